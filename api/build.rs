@@ -5,16 +5,26 @@ use std::path::PathBuf;
 
 const HUBBLE: [&str; 4] = ["flow", "observer", "peer", "relay"];
 /// `clusterctl -o json` prints the messages of these packages.
-const PRINTED: [&str; 8] = ["admin", "faults", "invites", "load", "maps", "policies", "trace", "traffic"];
+const PRINTED: [&str; 8] = [
+    "admin", "faults", "invites", "load", "maps", "policies", "trace", "traffic",
+];
 const OTHERS: [&str; 3] = ["certificates", "manifests", "node"];
 
 fn main() -> Result<(), Box<dyn Error>> {
     let mut compiler = protox::Compiler::new(["proto"])?;
-    compiler.include_imports(true).open_files(HUBBLE.map(|name| format!("hubble/{name}.proto")))?;
+    compiler
+        .include_imports(true)
+        .open_files(HUBBLE.map(|name| format!("hubble/{name}.proto")))?;
     let folder = PathBuf::from(std::env::var_os("OUT_DIR").ok_or("cargo sets OUT_DIR")?);
-    std::fs::write(folder.join("hubble.descriptors"), compiler.encode_file_descriptor_set())?;
+    std::fs::write(
+        folder.join("hubble.descriptors"),
+        compiler.encode_file_descriptor_set(),
+    )?;
 
-    let own = PRINTED.iter().chain(&OTHERS).map(|name| format!("landbridge/{name}/v1/{name}.proto"));
+    let own = PRINTED
+        .iter()
+        .chain(&OTHERS)
+        .map(|name| format!("landbridge/{name}/v1/{name}.proto"));
     compiler.include_source_info(true).open_files(own)?;
     let mut builder = tonic_prost_build::configure().include_file("all.rs");
     let derive = "#[derive(serde::Serialize)] #[serde(rename_all = \"camelCase\")]";

@@ -14,7 +14,9 @@ use landbridge_bpf_loader::{ConnectedSockets, Datapath, DatapathOptions, Kernel}
 use landbridge_daemon::metrics::Registry;
 use landbridge_daemon::{Readiness, ReadinessCheck, StatusServer, Tasks, chain};
 use landbridge_kvstore_client::{Backoff, ClientError, KvClient};
-use landbridge_kvstore_schema::{EdgeReport, Keyspace, Node, NodeGateways, ObjectName, Origin, RecordName};
+use landbridge_kvstore_schema::{
+    EdgeReport, Keyspace, Node, NodeGateways, ObjectName, Origin, RecordName,
+};
 use tokio::sync::{mpsc, watch};
 use tokio::task::block_in_place;
 use tokio::time::sleep;
@@ -91,7 +93,10 @@ pub struct Agent {
     outliers: OutlierDetector,
     encryptor: Encryptor,
     prefilter: PrefilterWriter,
-    return_path: (watch::Receiver<Vec<ReturnProbe>>, watch::Sender<Option<bool>>),
+    return_path: (
+        watch::Receiver<Vec<ReturnProbe>>,
+        watch::Sender<Option<bool>>,
+    ),
     handover: Option<HandoverServer>,
     slow_start_file: SlowStartFile,
     node_api: (NodeService, NodeSocket),
@@ -116,7 +121,10 @@ struct ReadinessChecks {
 impl ReadinessChecks {
     fn new() -> (Readiness, Self) {
         let mut readiness = Readiness::default();
-        let checks = Self { store: readiness.add("store"), datapath: readiness.add("datapath") };
+        let checks = Self {
+            store: readiness.add("store"),
+            datapath: readiness.add("datapath"),
+        };
         (readiness, checks)
     }
 }
@@ -151,7 +159,10 @@ impl Agent {
         loop {
             match Box::pin(Self::bind(config.clone())).await {
                 Err(error) if Instant::now() < deadline => {
-                    warn!(error = format!("{error:#}"), "cannot set up the node, will retry");
+                    warn!(
+                        error = format!("{error:#}"),
+                        "cannot set up the node, will retry"
+                    );
                 }
                 bound => return bound,
             }
@@ -163,7 +174,10 @@ impl Agent {
     ///
     /// # Errors
     /// A missing requirement or a failed step, with the next step for the user.
-    #[allow(clippy::too_many_lines, reason = "it connects all parts of the agent, one after the other")]
+    #[allow(
+        clippy::too_many_lines,
+        reason = "it connects all parts of the agent, one after the other"
+    )]
     pub async fn bind(config: Config) -> anyhow::Result<Self> {
         let netlink = Netlink::connect()?;
         let uplinks = preflight::check(&config, &netlink, preflight::Purpose::Start).await?;
@@ -181,47 +195,75 @@ impl Agent {
             if config.other_cni == OtherCni::Chained {
                 return chained(&uplinks, &state);
             }
-            pod_cidr(&config, &client, &state).await.map(PodNetwork::Cidr)
+            pod_cidr(&config, &client, &state)
+                .await
+                .map(PodNetwork::Cidr)
         };
         let pods = tokio::select! {
             pods = joining => pods?,
             never = apiservers::follow(config.apiservers_file.as_deref(), &client) => never,
         };
 
-        let network =
-            NodeNetwork::set_up(&netlink, &uplinks, pods, (config.routing, config.ports), config.mtu).await?;
+        let network = NodeNetwork::set_up(
+            &netlink,
+            &uplinks,
+            pods,
+            (config.routing, config.ports),
+            config.mtu,
+        )
+        .await?;
         info!(%uplinks, pod_mtu = network.pod_mtu, "node network set up");
-        let mut datapath =
-            block_in_place(|| Datapath::open_growing(&datapath_options(&config, &uplinks, pods, network)))?;
+        let mut datapath = block_in_place(|| {
+            Datapath::open_growing(&datapath_options(&config, &uplinks, pods, network))
+        })?;
         log_environment(&datapath, &config);
-        let connected = Arc::new(datapath.take_sockets().context("the socket map is in use")?);
-        let usage = datapath.take_usage().context("the usage of the maps has a reader")?;
+        let connected = Arc::new(
+            datapath
+                .take_sockets()
+                .context("the socket map is in use")?,
+        );
+        let usage = datapath
+            .take_usage()
+            .context("the usage of the maps has a reader")?;
         let events = datapath.take_events().context("the events have a reader")?;
-        let (prefilter, desired_prefilter, prefilter_state) =
-            PrefilterWriter::new(datapath.take_prefilter().context("the prefilter has a writer")?);
+        let (prefilter, desired_prefilter, prefilter_state) = PrefilterWriter::new(
+            datapath
+                .take_prefilter()
+                .context("the prefilter has a writer")?,
+        );
         let ((return_probes, probes), (return_path, has_return_path)) =
             (watch::channel(Vec::new()), watch::channel(None));
 
         let proxy = (config.proxy_folder(), config.proxy.clone());
-        let proxy =
-            ProxyKeeper::set_up(proxy, &netlink, &mut datapath, (network.pod_mtu, pods.has_ipv6())).await;
+        let proxy = ProxyKeeper::set_up(
+            proxy,
+            &netlink,
+            &mut datapath,
+            (network.pod_mtu, pods.has_ipv6()),
+        )
+        .await;
         let failed = |error: &_| {
-            warn!(error = format!("{error:#}"), "the node cannot have a proxy, which rules for layer 7 need");
+            warn!(
+                error = format!("{error:#}"),
+                "the node cannot have a proxy, which rules for layer 7 need"
+            );
         };
         let (proxy, handover) = proxy.inspect_err(failed).ok().unzip();
 
         let (mut store_events, events_to_apply) = mpsc::channel(EVENT_QUEUE_LEN);
         direct_peers::remove_credentials(&config.state_dir);
-        let direct_peers = config
-            .has_direct_peers
-            .then(|| DirectPeers::insert(&mut store_events, local_node(&config), &config.state_dir));
+        let direct_peers = config.has_direct_peers.then(|| {
+            DirectPeers::insert(&mut store_events, local_node(&config), &config.state_dir)
+        });
         let (endpoints, endpoint_requests) = EndpointClient::new();
         let (faults, fault_requests) = FaultClient::new();
         let (status, sync_status) = watch::channel(SyncStatus::default());
         let (service_health, service_reports) = watch::channel(Arc::default());
         let (view, queries) = NodeView::new(sync_status, service_reports);
         let view = view.with_proxy(config.proxy_folder());
-        let backend_health = datapath.take_backend_health().context("the health of backends has a reader")?;
+        let backend_health = datapath
+            .take_backend_health()
+            .context("the health of backends has a reader")?;
         let outliers = OutlierDetector::new(backend_health, view.clone(), service_health);
         let (drained_sockets, drained_connections) = DrainedSockets::new(view.clone());
         let (probe_targets, probed) = watch::channel(Targets::new());
@@ -229,7 +271,10 @@ impl Agent {
         let (socket_checks, checks) = watch::channel(());
         let (slow_start_file, slow_starts) = SlowStartFile::open(&config.state_dir);
         let (announcer, announced, addresses) = AddressAnnouncer::new(&uplinks)?;
-        let this_node = NodeRef { cluster: config.cluster.clone(), node: config.node.clone() };
+        let this_node = NodeRef {
+            cluster: config.cluster.clone(),
+            node: config.node.clone(),
+        };
         let (prober, health) = HealthProber::new(
             this_node.clone(),
             pods.routers().into_iter(),
@@ -248,9 +293,14 @@ impl Agent {
                 tunnel_port: config.ports.tunnel,
                 folder: config.socket.with_file_name("wireguard"),
                 mtu: wireguard_mtu(network.link_mtu()),
-                has_ipv6: pods.has_ipv6() || uplinks.iter().any(|uplink| uplink.addresses[1].is_some()),
+                has_ipv6: pods.has_ipv6()
+                    || uplinks.iter().any(|uplink| uplink.addresses[1].is_some()),
             },
-            encryption::Inputs { plans, health: health.clone(), reconciler: new_wireguard },
+            encryption::Inputs {
+                plans,
+                health: health.clone(),
+                reconciler: new_wireguard,
+            },
         )?;
         let mut registry = landbridge_daemon::metrics::registry("agent", env!("CARGO_PKG_VERSION"));
 
@@ -305,11 +355,24 @@ impl Agent {
         info!(node = %config.node, router = %pods.router(), "datapath ready");
 
         let resolver = FlowResolver::new(view.clone(), pods.router(), config.ports.node_ports);
-        let (recorder, server) =
-            grpc_server(&config, &view, faults.clone(), pods, &connected, &mut registry).await?;
-        let (monitor, flows, audited) =
-            Monitor::new(events, resolver, recorder, config.audits_host_policies(), config.events_per_second);
-        let (certificate_renewal, certificate_request) = certificate_renewal(&config, &client).unzip();
+        let (recorder, server) = grpc_server(
+            &config,
+            &view,
+            faults.clone(),
+            pods,
+            &connected,
+            &mut registry,
+        )
+        .await?;
+        let (monitor, flows, audited) = Monitor::new(
+            events,
+            resolver,
+            recorder,
+            config.audits_host_policies(),
+            config.events_per_second,
+        );
+        let (certificate_renewal, certificate_request) =
+            certificate_renewal(&config, &client).unzip();
         let sockets = SocketTerminator::new(connected, view.clone(), checks);
         let audited = config.audits_host_policies().then_some(audited);
         let sources = ReportSources {
@@ -338,11 +401,21 @@ impl Agent {
             maps: MapPressure::new(usage, config.map_sizes)?,
         };
         let (reporter, reports) = Reporter::new(client.clone(), this_node.clone(), sources);
-        let metrics = NodeMetrics { cluster: config.cluster.clone(), view: view.clone(), reports };
+        let metrics = NodeMetrics {
+            cluster: config.cluster.clone(),
+            view: view.clone(),
+            reports,
+        };
         registry.register_collector(Box::new(metrics));
         let (readiness, checks_to_pass) = ReadinessChecks::new();
         let (node, stop) = (Arc::new(this_node), CancellationToken::new());
-        let service = NodeService { node, endpoints, view: view.clone(), flows, stop };
+        let service = NodeService {
+            node,
+            endpoints,
+            view: view.clone(),
+            flows,
+            stop,
+        };
         Ok(Self {
             client,
             store_events,
@@ -364,13 +437,16 @@ impl Agent {
             reporter,
             node_api: (service, socket),
             view,
-            status_server: StatusServer::bind(&config.status_addresses, readiness, registry).await?,
+            status_server: StatusServer::bind(&config.status_addresses, readiness, registry)
+                .await?,
             readiness: checks_to_pass,
             apiservers_file: config.apiservers_file,
             certificate_source: config.certificate_source,
             certificate_renewal,
             workload_certificates,
-            cni_installation: config.cni_dirs.map(|dirs| (dirs, (config.socket, pods.cidr().is_none()))),
+            cni_installation: config
+                .cni_dirs
+                .map(|dirs| (dirs, (config.socket, pods.cidr().is_none()))),
             has_kube_proxy_ports: config.has_kube_proxy_ports,
             gateways: (config.node, own_gateways),
         })
@@ -395,21 +471,27 @@ impl Agent {
             tasks.spawn_cancellable("direct peers", direct_peers.run());
         }
         let nodes = self.prober.targets();
-        tasks.spawn_cancellable("probes of Cilium", async move { cilium_health::run(nodes).await });
+        tasks.spawn_cancellable("probes of Cilium", async move {
+            cilium_health::run(nodes).await
+        });
         let prober = self.prober.run(stop.clone());
-        tasks.spawn("health probes", async move { prober.await.context("cannot probe other nodes") });
+        tasks.spawn("health probes", async move {
+            prober.await.context("cannot probe other nodes")
+        });
         tasks.spawn_on_own_thread("monitor", async move { self.monitor.run().await });
-        tasks.spawn("gRPC server", self.server.run(self.client.clone(), stop.clone()));
+        tasks.spawn(
+            "gRPC server",
+            self.server.run(self.client.clone(), stop.clone()),
+        );
         let reporter = self.reporter.run(stop.clone());
         tasks.spawn("node report", async move {
             reporter.await;
             Ok(())
         });
         if let Some(checks) = self.health_checks {
-            tasks.spawn_cancellable(
-                "health check ports",
-                async move { health_check_ports::run(checks).await },
-            );
+            tasks.spawn_cancellable("health check ports", async move {
+                health_check_ports::run(checks).await
+            });
         }
         tasks.spawn_cancellable("load balancer addresses", self.announcer.run());
         tasks.spawn_cancellable("slow starts", async move {
@@ -417,24 +499,39 @@ impl Agent {
             // The reconciler has ended, and its error is the one to report.
             std::future::pending().await
         });
-        tasks.spawn_cancellable("socket termination", async move { self.sockets.run().await });
-        tasks.spawn_cancellable("drained backends", async move { self.drained_sockets.run().await });
-        tasks.spawn_cancellable("outlier detection", async move { self.outliers.run().await });
+        tasks.spawn_cancellable(
+            "socket termination",
+            async move { self.sockets.run().await },
+        );
+        tasks.spawn_cancellable("drained backends", async move {
+            self.drained_sockets.run().await
+        });
+        tasks.spawn_cancellable(
+            "outlier detection",
+            async move { self.outliers.run().await },
+        );
         tasks.spawn_cancellable("encryption", self.encryptor.run(self.client.clone()));
         tasks.spawn_cancellable("prefilter", async move { self.prefilter.run().await });
         let (probes, result) = self.return_path;
-        tasks.spawn_cancellable("return path", async move { return_path::run(probes, result).await });
+        tasks.spawn_cancellable("return path", async move {
+            return_path::run(probes, result).await
+        });
         if let Some(handover) = self.handover {
-            tasks.spawn_cancellable("handover to the proxy", async move { Ok(handover.run().await?) });
+            tasks.spawn_cancellable(
+                "handover to the proxy",
+                async move { Ok(handover.run().await?) },
+            );
         }
         if let Some((dirs, plugin)) = self.cni_installation {
-            tasks.spawn_cancellable("CNI installation", dirs.keep_installed(plugin, self.view.clone()));
+            tasks.spawn_cancellable(
+                "CNI installation",
+                dirs.keep_installed(plugin, self.view.clone()),
+            );
         }
         let (store, (node, gateways)) = (self.client.clone(), self.gateways);
-        tasks.spawn_cancellable(
-            "Gateways",
-            async move { node_gateways::publish(store, node, gateways).await },
-        );
+        tasks.spawn_cancellable("Gateways", async move {
+            node_gateways::publish(store, node, gateways).await
+        });
         if self.has_kube_proxy_ports {
             let ports = kube_proxy_ports::run(self.view.clone());
             tasks.spawn_cancellable("ports of kube-proxy", async move {
@@ -448,13 +545,17 @@ impl Agent {
         });
         if let Some(source) = self.certificate_source {
             let store = self.client.clone();
-            tasks.spawn_cancellable("certificate renewal", async move { source.run(store).await });
+            tasks.spawn_cancellable(
+                "certificate renewal",
+                async move { source.run(store).await },
+            );
         }
         if let Some(renewal) = self.certificate_renewal {
             tasks.spawn_cancellable("certificate renewal", async move { renewal.run().await });
         }
-        tasks
-            .spawn_cancellable("certificates of pods", async move { self.workload_certificates.run().await });
+        tasks.spawn_cancellable("certificates of pods", async move {
+            self.workload_certificates.run().await
+        });
         tasks.spawn_cancellable("readiness", update_readiness(self.view, self.readiness));
         tasks.spawn_cancellable("status server", self.status_server.run());
         let (service, socket) = self.node_api;
@@ -471,7 +572,11 @@ fn certificate_renewal(
     config: &Config,
     client: &KvClient,
 ) -> Option<(CertificateRenewal, watch::Receiver<String>)> {
-    let files = config.store.tls.clone().filter(|_| config.certificate_source.is_none())?;
+    let files = config
+        .store
+        .tls
+        .clone()
+        .filter(|_| config.certificate_source.is_none())?;
     Some(CertificateRenewal::new(client.clone(), &config.node, files))
 }
 
@@ -485,12 +590,25 @@ async fn grpc_server(
     registry: &mut Registry,
 ) -> anyhow::Result<(Option<FlowRecorder>, GrpcServer)> {
     let hubble = config.server.hubble.as_ref();
-    let (recorder, flows) = hubble.map(|hubble| FlowRecorder::new(hubble.buffer_bytes, registry)).unzip();
+    let (recorder, flows) = hubble
+        .map(|hubble| FlowRecorder::new(hubble.buffer_bytes, registry))
+        .unzip();
     let flows = flows.unwrap_or_else(|| watch::channel(FlowRing::new(0)).1);
-    let node = NodeRef { cluster: config.cluster.clone(), node: config.node.clone() };
+    let node = NodeRef {
+        cluster: config.cluster.clone(),
+        node: config.node.clone(),
+    };
     let (tls, connected) = (config.store.tls.clone(), Arc::clone(connected));
-    let server =
-        GrpcServer::bind(&config.server, tls, node, (view.clone(), faults), pods, flows, connected).await?;
+    let server = GrpcServer::bind(
+        &config.server,
+        tls,
+        node,
+        (view.clone(), faults),
+        pods,
+        flows,
+        connected,
+    )
+    .await?;
     Ok((recorder, server))
 }
 
@@ -515,8 +633,14 @@ async fn update_readiness(mut view: NodeView, checks: ReadinessChecks) -> anyhow
 
 /// Returns the endpoints of the store that are given by IP address.
 fn store_addresses(endpoints: &[String]) -> BTreeSet<SocketAddr> {
-    let authority = |url: &String| url.split_once("://").map_or(url.clone(), |(_, rest)| rest.to_owned());
-    endpoints.iter().filter_map(|url| authority(url).trim_end_matches('/').parse().ok()).collect()
+    let authority = |url: &String| {
+        url.split_once("://")
+            .map_or(url.clone(), |(_, rest)| rest.to_owned())
+    };
+    endpoints
+        .iter()
+        .filter_map(|url| authority(url).trim_end_matches('/').parse().ok())
+        .collect()
 }
 
 /// Logs what the agent found on the node.
@@ -525,14 +649,24 @@ fn log_environment(datapath: &Datapath, config: &Config) {
     log_dropping_chains(config.masquerade, config.ports.tunnel);
     let Kernel { release, missing } = datapath.kernel();
     if datapath.kernel().is_older_than_tested() {
-        warn!(kernel = release, "this kernel accepts the programs, but is older than all tested ones");
+        warn!(
+            kernel = release,
+            "this kernel accepts the programs, but is older than all tested ones"
+        );
     }
     for feature in missing {
         let fallback = feature.fallback().unwrap_or_default();
         warn!(kernel = release, %feature, fallback, "kernel feature missing, using the fallback");
     }
-    let (empty, full) = (datapath.reserved().memory().empty, datapath.sizes().memory().full);
-    info!(now_mib = empty >> 20, full_mib = full >> 20, "memory of the BPF maps");
+    let (empty, full) = (
+        datapath.reserved().memory().empty,
+        datapath.sizes().memory().full,
+    );
+    info!(
+        now_mib = empty >> 20,
+        full_mib = full >> 20,
+        "memory of the BPF maps"
+    );
     if config.policy_audit_mode {
         warn!("policy audit mode: packets that policies deny are forwarded (--policy-audit-mode)");
     }
@@ -545,10 +679,18 @@ fn chained(uplinks: &Uplinks, state: &StateDir) -> anyhow::Result<PodNetwork> {
             "--chained: Landbridge was the CNI of this node; drain it, and run landbridge-agent cleanup first"
         );
     }
-    let mut addresses = uplinks.iter().take(1).flat_map(|uplink| uplink.addresses).flatten();
-    let first =
-        addresses.next().with_context(|| format!("--chained: the uplink {uplinks} has no address"))?;
-    Ok(PodNetwork::Chained { first, second: addresses.next() })
+    let mut addresses = uplinks
+        .iter()
+        .take(1)
+        .flat_map(|uplink| uplink.addresses)
+        .flatten();
+    let first = addresses
+        .next()
+        .with_context(|| format!("--chained: the uplink {uplinks} has no address"))?;
+    Ok(PodNetwork::Chained {
+        first,
+        second: addresses.next(),
+    })
 }
 
 /// Returns the node's `PodCIDR`: the saved one, otherwise the one in the node's record.
@@ -558,7 +700,10 @@ async fn pod_cidr(config: &Config, client: &KvClient, state: &StateDir) -> anyho
     }
     let keyspace = Keyspace::state(config.cluster.clone());
     let key = keyspace.key(&RecordName::Node(config.node.clone()));
-    let origin = Origin { keyspace, cluster_id: config.cluster_id };
+    let origin = Origin {
+        keyspace,
+        cluster_id: config.cluster_id,
+    };
     let begin = Instant::now();
     let mut next_log = begin;
     loop {
@@ -574,7 +719,10 @@ async fn pod_cidr(config: &Config, client: &KvClient, state: &StateDir) -> anyho
                     None => format!("record {key} has no PodCIDR"),
                 }
             }
-            Ok(None) => format!("no record {key}: check that the Node object {} exists", config.node),
+            Ok(None) => format!(
+                "no record {key}: check that the Node object {} exists",
+                config.node
+            ),
             Err(ClientError::PermissionDenied { .. }) => format!(
                 "the store does not admit agent-{0} yet: check that the Node object {0} exists",
                 config.node
@@ -593,7 +741,11 @@ async fn pod_cidr(config: &Config, client: &KvClient, state: &StateDir) -> anyho
 }
 
 fn local_node(config: &Config) -> LocalNode {
-    LocalNode { cluster: config.cluster.clone(), id: config.cluster_id, node: config.node.clone() }
+    LocalNode {
+        cluster: config.cluster.clone(),
+        id: config.cluster_id,
+        node: config.node.clone(),
+    }
 }
 
 fn datapath_options(
@@ -610,7 +762,11 @@ fn datapath_options(
     for (setting, uplink) in settings.iter_mut().zip(uplinks.iter()) {
         // The loader adds the indices of the interfaces.
         let [masquerade, masquerade6] = uplink.addresses.map(address);
-        *setting = Uplink { masquerade, masquerade6, ..Uplink::NONE };
+        *setting = Uplink {
+            masquerade,
+            masquerade6,
+            ..Uplink::NONE
+        };
     }
     DatapathOptions {
         pins: config.bpf_dir.clone(),
@@ -628,7 +784,10 @@ fn datapath_options(
             node_ports: config.ports.node_ports.ports().into_inner().into(),
             cluster: config.cluster_id.get().into(),
             cluster_shift: config.cluster_id.max_clusters().local_bits(),
-            masquerade_ports: [*config.masquerade_ports.start(), *config.masquerade_ports.end()],
+            masquerade_ports: [
+                *config.masquerade_ports.start(),
+                *config.masquerade_ports.end(),
+            ],
             flags: config.datapath_flags(),
             // The loader adds the others.
             ..NodeConfig::default()

@@ -51,7 +51,9 @@ impl CleanupArgs {
     /// # Errors
     /// The first thing that cannot be removed. The next run continues there.
     pub async fn run(self) -> anyhow::Result<()> {
-        let Some(status_address) = self.status_address else { return self.clean_up().await };
+        let Some(status_address) = self.status_address else {
+            return self.clean_up().await;
+        };
         let signal = shutdown_signal().context("cannot listen for signals")?;
         let mut readiness = Readiness::default();
         let cleanup = readiness.add("cleanup");
@@ -64,11 +66,15 @@ impl CleanupArgs {
             cleanup.pass();
             future::pending().await
         });
-        tasks.run_until(async { info!(signal = signal.await, "stopping") }).await
+        tasks
+            .run_until(async { info!(signal = signal.await, "stopping") })
+            .await
     }
 
     async fn clean_up(&self) -> anyhow::Result<()> {
-        let Places { bpf_dir, state_dir, .. } = &self.places;
+        let Places {
+            bpf_dir, state_dir, ..
+        } = &self.places;
         // Its lock proves that no agent runs, which would create everything again.
         let state = StateDir::open(state_dir)?;
         if let Some(dirs) = self.places.cni_dirs() {
@@ -76,11 +82,20 @@ impl CleanupArgs {
         }
         let netlink = Netlink::connect()?;
         // Interfaces first: without its programs, an interface would let every packet through.
-        for endpoint in state.endpoints()?.into_iter().filter(|endpoint| endpoint.chained.is_empty()) {
+        for endpoint in state
+            .endpoints()?
+            .into_iter()
+            .filter(|endpoint| endpoint.chained.is_empty())
+        {
             netlink.remove_link(&endpoint.host_interface).await?;
         }
         for (destination, route) in routes::read(&netlink, routes::MAIN_TABLE).await? {
-            routes::apply(&netlink, routes::MAIN_TABLE, RouteChange::Remove(destination, route)).await?;
+            routes::apply(
+                &netlink,
+                routes::MAIN_TABLE,
+                RouteChange::Remove(destination, route),
+            )
+            .await?;
         }
         address_announcer::clean_up(&netlink).await?;
         netlink.remove_fair_queues().await?;

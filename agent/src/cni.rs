@@ -68,16 +68,28 @@ fn run(input: &[u8]) -> Result<Answer, CniError> {
     }
     let config = NetworkConfig::parse(input)?;
     let variable = |name: &str| env::var(name).ok();
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime =
-        runtime.map_err(|error| CniError::new(Code::Io, "cannot start a runtime").with_source(&error))?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build();
+    let runtime = runtime
+        .map_err(|error| CniError::new(Code::Io, "cannot start a runtime").with_source(&error))?;
     runtime.block_on(async {
         match command {
             Command::Add if config.chained => {
-                chained::add(&config, &invocation::target(variable)?, &invocation::pod(variable)?).await
+                chained::add(
+                    &config,
+                    &invocation::target(variable)?,
+                    &invocation::pod(variable)?,
+                )
+                .await
             }
             Command::Add => {
-                attach::add(&config, &invocation::target(variable)?, &invocation::pod(variable)?).await
+                attach::add(
+                    &config,
+                    &invocation::target(variable)?,
+                    &invocation::pod(variable)?,
+                )
+                .await
             }
             Command::Check => attach::check(&config, &invocation::target(variable)?).await,
             Command::Del => detach::del(&config, &invocation::attachment(variable)?).await,

@@ -35,10 +35,20 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 #[expect(clippy::struct_excessive_bools, reason = "each is a flag")]
 pub struct Args {
     /// Name of the cluster
-    #[arg(long, env = "LANDBRIDGE_AGENT_CLUSTER", value_name = "NAME", help_heading = "Node")]
+    #[arg(
+        long,
+        env = "LANDBRIDGE_AGENT_CLUSTER",
+        value_name = "NAME",
+        help_heading = "Node"
+    )]
     cluster: ClusterName,
     /// ID of the cluster, as given to its apiserver
-    #[arg(long, env = "LANDBRIDGE_AGENT_CLUSTER_ID", value_name = "ID", help_heading = "Node")]
+    #[arg(
+        long,
+        env = "LANDBRIDGE_AGENT_CLUSTER_ID",
+        value_name = "ID",
+        help_heading = "Node"
+    )]
     cluster_id: u32,
     /// Maximum number of connected clusters, as given to the apiserver: 255 or 511
     #[arg(
@@ -51,7 +61,12 @@ pub struct Args {
     )]
     max_clusters: MaxClusters,
     /// Name of the node, as in its Node object
-    #[arg(long, env = "LANDBRIDGE_AGENT_NODE", value_name = "NAME", help_heading = "Node")]
+    #[arg(
+        long,
+        env = "LANDBRIDGE_AGENT_NODE",
+        value_name = "NAME",
+        help_heading = "Node"
+    )]
     node: ObjectName,
     /// Check that this machine meets the requirements of the agent, and change nothing
     #[arg(long, help_heading = "Node")]
@@ -155,7 +170,12 @@ pub struct Args {
     ///
     /// Set it if a part of the network has a smaller MTU than the uplinks, such as a VPN between clusters. The agent
     /// subtracts the size of tunnel headers. It applies to new pods.
-    #[arg(long, env = "LANDBRIDGE_AGENT_MTU", value_name = "BYTES", help_heading = "Network")]
+    #[arg(
+        long,
+        env = "LANDBRIDGE_AGENT_MTU",
+        value_name = "BYTES",
+        help_heading = "Network"
+    )]
     mtu: Option<u32>,
     /// New connections avoid nodes with a longer round trip, while services have other backends
     #[arg(
@@ -186,7 +206,12 @@ pub struct Args {
     )]
     tunnel_protocol: TunnelProtocol,
     /// UDP port of tunnels, the same on all nodes of all connected clusters [default: 8472; 6081 for Geneve]
-    #[arg(long, env = "LANDBRIDGE_AGENT_TUNNEL_PORT", value_name = "PORT", help_heading = "Network")]
+    #[arg(
+        long,
+        env = "LANDBRIDGE_AGENT_TUNNEL_PORT",
+        value_name = "PORT",
+        help_heading = "Network"
+    )]
     tunnel_port: Option<NonZeroU16>,
     /// The node ports of the cluster, as --service-node-port-range of kube-apiserver
     #[arg(
@@ -229,7 +254,11 @@ pub struct Args {
     ///
     /// `landbridge-agent monitor --verdict AUDIT` shows this traffic. Use it to test policies before they are
     /// enforced.
-    #[arg(long, env = "LANDBRIDGE_AGENT_POLICY_AUDIT_MODE", help_heading = "Network")]
+    #[arg(
+        long,
+        env = "LANDBRIDGE_AGENT_POLICY_AUDIT_MODE",
+        help_heading = "Network"
+    )]
     policy_audit_mode: bool,
     #[command(flatten)]
     host_policies: HostPolicyArgs,
@@ -307,7 +336,11 @@ pub struct Args {
     )]
     status_address: Vec<SocketAddr>,
     /// Serve kube-proxy's ports: 10256 (/healthz, for load balancers) and 10249 (/proxyMode)
-    #[arg(long, env = "LANDBRIDGE_AGENT_KUBE_PROXY_PORTS", help_heading = "Files and ports")]
+    #[arg(
+        long,
+        env = "LANDBRIDGE_AGENT_KUBE_PROXY_PORTS",
+        help_heading = "Files and ports"
+    )]
     kube_proxy_ports: bool,
 
     #[command(flatten)]
@@ -324,10 +357,18 @@ pub struct ServiceArgs {
     ///
     /// As `socketLB.hostNamespaceOnly` in Cilium. Service meshes with sidecars, such as Istio, need it: their proxies have
     /// to see the address of the service.
-    #[arg(long, env = "LANDBRIDGE_AGENT_HOST_SOCKETS_ONLY", help_heading = "Network")]
+    #[arg(
+        long,
+        env = "LANDBRIDGE_AGENT_HOST_SOCKETS_ONLY",
+        help_heading = "Network"
+    )]
     pub host_sockets_only: bool,
     /// Serve node ports at the loopback addresses, too, for programs on the node
-    #[arg(long, env = "LANDBRIDGE_AGENT_LOCALHOST_NODE_PORTS", help_heading = "Network")]
+    #[arg(
+        long,
+        env = "LANDBRIDGE_AGENT_LOCALHOST_NODE_PORTS",
+        help_heading = "Network"
+    )]
     pub localhost_node_ports: bool,
 }
 
@@ -404,7 +445,10 @@ pub(crate) struct EncryptionArgs {
 
 /// Splits `HOST:PORT`, which may be part of a URL.
 fn host_and_port(text: &str) -> Option<(&str, u16)> {
-    let authority = text.split_once("://").map_or(text, |(_, rest)| rest).trim_end_matches('/');
+    let authority = text
+        .split_once("://")
+        .map_or(text, |(_, rest)| rest)
+        .trim_end_matches('/');
     let (host, port) = authority.rsplit_once(':')?;
     Some((host.trim_matches(['[', ']']), port.parse().ok()?))
         .filter(|(host, port)| !host.is_empty() && *port != 0)
@@ -486,9 +530,14 @@ struct HubbleArgs {
 
 impl HubbleArgs {
     fn config(self) -> ServerConfig {
-        let hubble =
-            HubbleConfig { socket: self.hubble_socket, buffer_bytes: usize::from(self.hubble_buffer) << 20 };
-        ServerConfig { listen: self.hubble_listen, hubble: self.is_enabled.then_some(hubble) }
+        let hubble = HubbleConfig {
+            socket: self.hubble_socket,
+            buffer_bytes: usize::from(self.hubble_buffer) << 20,
+        };
+        ServerConfig {
+            listen: self.hubble_listen,
+            hubble: self.is_enabled.then_some(hubble),
+        }
     }
 }
 
@@ -503,7 +552,10 @@ Example:
 
 /// Where the agent keeps things that stay when it stops.
 #[derive(Clone, Debug, clap::Args)]
-#[expect(clippy::struct_field_names, reason = "these are the names of the flags")]
+#[expect(
+    clippy::struct_field_names,
+    reason = "these are the names of the flags"
+)]
 pub(crate) struct Places {
     /// Directory for pinned programs and maps, on a BPF filesystem
     #[arg(
@@ -547,7 +599,10 @@ impl Places {
     /// `None` if the agent does not install the CNI plugin.
     pub(crate) fn cni_dirs(&self) -> Option<CniDirs> {
         let (plugins, configuration) = (self.cni_bin_dir.clone()?, self.cni_conf_dir.clone()?);
-        Some(CniDirs { plugins, configuration })
+        Some(CniDirs {
+            plugins,
+            configuration,
+        })
     }
 }
 
@@ -626,21 +681,34 @@ impl Config {
     /// The settings for host policies, with the connections that the agent needs.
     pub(crate) fn host_settings(&self) -> HostSettings {
         const DNS_PORT: u16 = 53;
-        let certificates = self.certificate_source.iter().flat_map(|source| &source.urls);
-        let servers = self.store.endpoints.iter().chain(certificates).chain(&self.host_policies.exempt);
-        let to_servers = servers.filter_map(|url| host_and_port(url)).flat_map(|(host, port)| {
-            match host.parse::<IpAddr>() {
+        let certificates = self
+            .certificate_source
+            .iter()
+            .flat_map(|source| &source.urls);
+        let servers = self
+            .store
+            .endpoints
+            .iter()
+            .chain(certificates)
+            .chain(&self.host_policies.exempt);
+        let to_servers = servers
+            .filter_map(|url| host_and_port(url))
+            .flat_map(|(host, port)| match host.parse::<IpAddr>() {
                 Ok(address) => vec![Exemption::to(address.into(), port)],
                 Err(_) => vec![Exemption::to_any(port), Exemption::to_any(DNS_PORT)],
-            }
-        });
-        let to_moving =
-            self.apiservers_file.iter().flat_map(|_| [STORE_PORT, CERTIFICATE_PORT].map(Exemption::to_any));
+            });
+        let to_moving = self
+            .apiservers_file
+            .iter()
+            .flat_map(|_| [STORE_PORT, CERTIFICATE_PORT].map(Exemption::to_any));
         let exemptions = to_servers
             .chain(to_moving)
             .chain([Exemption::between_nodes(self.server.listen.port())])
             .collect();
-        HostSettings { is_audited: self.audits_host_policies(), exemptions }
+        HostSettings {
+            is_audited: self.audits_host_policies(),
+            exemptions,
+        }
     }
 
     /// The settings that switch parts of the BPF programs on, as [`NodeConfig::flags`].
@@ -648,12 +716,21 @@ impl Config {
         let flag = |is_set: bool, flag: u32| if is_set { flag } else { 0 };
         flag(self.routing == Routing::Direct, NodeConfig::DIRECT)
             | flag(self.masquerade, NodeConfig::MASQUERADE)
-            | flag(self.services.host_sockets_only, NodeConfig::HOST_SOCKETS_ONLY)
+            | flag(
+                self.services.host_sockets_only,
+                NodeConfig::HOST_SOCKETS_ONLY,
+            )
             | flag(self.is_beside_kube_proxy, NodeConfig::BESIDE_KUBE_PROXY)
             | flag(self.other_cni == OtherCni::Migration, NodeConfig::MIGRATION)
             | flag(self.other_cni == OtherCni::Chained, NodeConfig::CHAINED)
-            | flag(self.edge.acceleration != Acceleration::Disabled, NodeConfig::XDP)
-            | flag(self.ports.tunnel_protocol == TunnelProtocol::Geneve, NodeConfig::GENEVE)
+            | flag(
+                self.edge.acceleration != Acceleration::Disabled,
+                NodeConfig::XDP,
+            )
+            | flag(
+                self.ports.tunnel_protocol == TunnelProtocol::Geneve,
+                NodeConfig::GENEVE,
+            )
     }
 }
 
@@ -669,12 +746,18 @@ impl TryFrom<Args> for Config {
             masquerade.end(),
             args.node_port_range
         );
-        let OtherNetworkArgs { kube_proxy_replacement, migration, chained } = args.others;
+        let OtherNetworkArgs {
+            kube_proxy_replacement,
+            migration,
+            chained,
+        } = args.others;
         let other_cni = match (migration, chained) {
             (false, false) => OtherCni::None,
             (true, false) => OtherCni::Migration,
             (false, true) => OtherCni::Chained,
-            (true, true) => bail!("--chained: a migration replaces the other CNI; leave out --migration"),
+            (true, true) => {
+                bail!("--chained: a migration replaces the other CNI; leave out --migration")
+            }
         };
         args.edge.check(other_cni)?;
         let is_beside_kube_proxy = chained || !kube_proxy_replacement;
@@ -686,22 +769,32 @@ impl TryFrom<Args> for Config {
             (args.tls_cert, args.tls_key)
         };
         let tls = match (args.tls_ca, certificate, key) {
-            (Some(ca), Some(certificate), Some(key)) => {
-                Some(TlsFiles { ca, certificate, key, server_name: None })
-            }
+            (Some(ca), Some(certificate), Some(key)) => Some(TlsFiles {
+                ca,
+                certificate,
+                key,
+                server_name: None,
+            }),
             _ => None,
         };
-        let certificate_source =
-            issued.zip(tls.clone()).map(|((urls, token), files)| CertificateSource { urls, token, files });
+        let certificate_source = issued
+            .zip(tls.clone())
+            .map(|((urls, token), files)| CertificateSource { urls, token, files });
         let mut map_sizes = MapSizes::default();
         for (name, size) in &args.map_size {
-            map_sizes.set(name, *size).expect("the parser has checked it");
+            map_sizes
+                .set(name, *size)
+                .expect("the parser has checked it");
         }
         Ok(Self {
             cluster: args.cluster,
             cluster_id: ClusterId::new(args.cluster_id, args.max_clusters)?,
             node: args.node,
-            store: ClientOptions { endpoints: args.kvstore_endpoint, tls, request_timeout: REQUEST_TIMEOUT },
+            store: ClientOptions {
+                endpoints: args.kvstore_endpoint,
+                tls,
+                request_timeout: REQUEST_TIMEOUT,
+            },
             apiservers_file: args.apiservers_file,
             certificate_source,
             socket: args.socket,
@@ -722,9 +815,15 @@ impl TryFrom<Args> for Config {
                 TcMode::Tcx => Some(Attachment::Tcx),
                 TcMode::Clsact => Some(Attachment::Clsact),
             },
-            routing: if chained { Routing::Direct } else { args.routing },
+            routing: if chained {
+                Routing::Direct
+            } else {
+                args.routing
+            },
             ports: PortSettings {
-                tunnel: args.tunnel_port.map_or(args.tunnel_protocol.default_port(), NonZeroU16::get),
+                tunnel: args
+                    .tunnel_port
+                    .map_or(args.tunnel_protocol.default_port(), NonZeroU16::get),
                 tunnel_protocol: args.tunnel_protocol,
                 node_ports: args.node_port_range,
             },
@@ -736,7 +835,12 @@ impl TryFrom<Args> for Config {
             proxy: Options {
                 dns_denial: args.dns_denial,
                 shows_queries: !args.hubble.redacts_queries,
-                shown_headers: args.hubble.shown_headers.iter().map(|name| name.to_lowercase()).collect(),
+                shown_headers: args
+                    .hubble
+                    .shown_headers
+                    .iter()
+                    .map(|name| name.to_lowercase())
+                    .collect(),
             },
             encryption: args.encryption,
             edge: args.edge,
@@ -748,14 +852,22 @@ impl TryFrom<Args> for Config {
 }
 
 fn map_size(text: &str) -> Result<(String, u32), String> {
-    let (name, size) = text.split_once('=').ok_or("no size, use MAP=SIZE such as policy=524288")?;
-    let size = size.parse().map_err(|_| format!("size {size:?} is not a number"))?;
-    MapSizes::default().set(name, size).map_err(|error| error.to_string())?;
+    let (name, size) = text
+        .split_once('=')
+        .ok_or("no size, use MAP=SIZE such as policy=524288")?;
+    let size = size
+        .parse()
+        .map_err(|_| format!("size {size:?} is not a number"))?;
+    MapSizes::default()
+        .set(name, size)
+        .map_err(|error| error.to_string())?;
     Ok((name.to_owned(), size))
 }
 
 fn masquerade_ports(text: &str) -> Result<RangeInclusive<u16>, String> {
-    let range = text.split_once('-').and_then(|(first, last)| Some(first.parse().ok()?..=last.parse().ok()?));
+    let range = text
+        .split_once('-')
+        .and_then(|(first, last)| Some(first.parse().ok()?..=last.parse().ok()?));
     let range = range.filter(|range| !range.is_empty() && *range.start() > 0);
     range.ok_or_else(|| "invalid port range, use FIRST-LAST such as 10000-29999".to_owned())
 }
@@ -803,19 +915,44 @@ mod tests {
     fn flags_become_settings_and_invalid_ones_are_refused() {
         let config = Config::try_from(Args::try_parse_from(REQUIRED).unwrap()).unwrap();
         assert_eq!((config.cluster_id.get(), config.store.tls), (1, None));
-        assert_eq!((config.routing, config.masquerade), (Routing::Overlay, true));
+        assert_eq!(
+            (config.routing, config.masquerade),
+            (Routing::Overlay, true)
+        );
         assert_eq!(config.masquerade_ports, MASQUERADE_PORTS);
         assert!(!config.policy_audit_mode);
         assert_eq!(config.map_sizes, MapSizes::default());
-        let flags = ["--routing", "direct", "--masquerade", "false", "--masquerade-ports", "33000-39999"];
+        let flags = [
+            "--routing",
+            "direct",
+            "--masquerade",
+            "false",
+            "--masquerade-ports",
+            "33000-39999",
+        ];
         let flags = flags.into_iter().chain(["--policy-audit-mode"]);
-        let flags = flags.chain(["--map-size", "policy=100,ipcache=200", "--map-size", "policy=300"]);
+        let flags = flags.chain([
+            "--map-size",
+            "policy=100,ipcache=200",
+            "--map-size",
+            "policy=300",
+        ]);
         let flags = REQUIRED.into_iter().chain(flags);
         let config = Config::try_from(Args::try_parse_from(flags).unwrap()).unwrap();
-        assert_eq!((config.routing, config.masquerade), (Routing::Direct, false));
+        assert_eq!(
+            (config.routing, config.masquerade),
+            (Routing::Direct, false)
+        );
         assert_eq!(config.masquerade_ports, 33_000..=39_999);
         assert!(config.policy_audit_mode);
-        assert_eq!(config.map_sizes, MapSizes { policy: 300, ipcache: 200, ..MapSizes::default() });
+        assert_eq!(
+            config.map_sizes,
+            MapSizes {
+                policy: 300,
+                ipcache: 200,
+                ..MapSizes::default()
+            }
+        );
         for (more, expected) in [
             (["--tls-ca", "x"], "--tls-cert"),
             (["--max-clusters", "300"], "not 255 or 511"),
@@ -824,19 +961,37 @@ mod tests {
             (["--masquerade-ports", "10000"], "use FIRST-LAST"),
             (["--masquerade-ports", "2000-1000"], "use FIRST-LAST"),
             (["--masquerade-ports", "0-1000"], "use FIRST-LAST"),
-            (["--masquerade-ports", "20000-30000"], "overlaps the NodePort range 30000-32767"),
-            (["--masquerade-ports", "1024-65535"], "overlaps the NodePort range 30000-32767"),
-            (["--node-port-range", "20000,40000"], "overlaps the NodePort range 20000-40000"),
+            (
+                ["--masquerade-ports", "20000-30000"],
+                "overlaps the NodePort range 30000-32767",
+            ),
+            (
+                ["--masquerade-ports", "1024-65535"],
+                "overlaps the NodePort range 30000-32767",
+            ),
+            (
+                ["--node-port-range", "20000,40000"],
+                "overlaps the NodePort range 20000-40000",
+            ),
             (["--node-port-range", "0-9"], "use FIRST-LAST"),
             (["--map-size", "policy"], "use MAP=SIZE"),
             (["--map-size", "policy=many"], "\"many\" is not a number"),
-            (["--map-size", "polices=5"], "ipcache, cidrs, endpoints, policy"),
+            (
+                ["--map-size", "polices=5"],
+                "ipcache, cidrs, endpoints, policy",
+            ),
             (["--map-size", "events=5000"], "a power of two"),
         ] {
-            let flags = REQUIRED.iter().filter(|flag| **flag != "--node" && **flag != "a1");
-            let node = if more[0] == "--node" { vec![] } else { vec!["--node", "a1"] };
-            let args =
-                Args::try_parse_from(flags.copied().chain(node).chain(more)).map_err(anyhow::Error::from);
+            let flags = REQUIRED
+                .iter()
+                .filter(|flag| **flag != "--node" && **flag != "a1");
+            let node = if more[0] == "--node" {
+                vec![]
+            } else {
+                vec!["--node", "a1"]
+            };
+            let args = Args::try_parse_from(flags.copied().chain(node).chain(more))
+                .map_err(anyhow::Error::from);
             let error = args.and_then(Config::try_from).unwrap_err().to_string();
             assert!(error.contains(expected), "{error}");
         }
@@ -855,10 +1010,17 @@ mod tests {
             "s",
         ];
         let config =
-            Config::try_from(Args::try_parse_from(REQUIRED.into_iter().chain(flags)).unwrap()).unwrap();
+            Config::try_from(Args::try_parse_from(REQUIRED.into_iter().chain(flags)).unwrap())
+                .unwrap();
         let files = config.store.tls.unwrap();
-        assert_eq!((files.certificate, files.key), ("s/client.crt".into(), "s/client.key".into()));
-        assert_eq!(config.certificate_source.unwrap().urls, ["https://a:2390", "https://b:2390"]);
+        assert_eq!(
+            (files.certificate, files.key),
+            ("s/client.crt".into(), "s/client.key".into())
+        );
+        assert_eq!(
+            config.certificate_source.unwrap().urls,
+            ["https://a:2390", "https://b:2390"]
+        );
     }
 
     #[test]

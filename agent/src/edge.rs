@@ -42,7 +42,11 @@ pub(crate) struct EdgeArgs {
     )]
     dsr_clusters: Vec<ClusterName>,
     /// Pace new pods with kubernetes.io/egress-bandwidth, with the queueing discipline fq on the uplinks
-    #[arg(long, env = "LANDBRIDGE_AGENT_BANDWIDTH_MANAGER", help_heading = "Edge")]
+    #[arg(
+        long,
+        env = "LANDBRIDGE_AGENT_BANDWIDTH_MANAGER",
+        help_heading = "Edge"
+    )]
     pub(crate) bandwidth_manager: bool,
 }
 
@@ -74,6 +78,9 @@ impl EdgeArgs {
     }
 
     pub(crate) fn dsr(&self) -> DsrSettings {
-        DsrSettings { mode: self.forwarding_mode, clusters: self.dsr_clusters.iter().cloned().collect() }
+        DsrSettings {
+            mode: self.forwarding_mode,
+            clusters: self.dsr_clusters.iter().cloned().collect(),
+        }
     }
 }

@@ -91,7 +91,8 @@ impl Encryptor {
         inputs: Inputs,
     ) -> anyhow::Result<(Self, watch::Receiver<EncryptionReport>)> {
         let keys = block_in_place(|| KeyFiles::open(state_dir, &this, lifetime))?;
-        let ((report, reports), now) = (watch::channel(EncryptionReport::default()), Instant::now());
+        let ((report, reports), now) =
+            (watch::channel(EncryptionReport::default()), Instant::now());
         let task = Self {
             this,
             inputs,
@@ -115,10 +116,15 @@ impl Encryptor {
 
     /// Runs until the future is dropped.
     pub(crate) async fn run(mut self, store: KvClient) -> anyhow::Result<()> {
-        let publishing = self.keys.publisher(store, &self.this.node, self.inputs.plans.clone());
+        let publishing = self
+            .keys
+            .publisher(store, &self.this.node, self.inputs.plans.clone());
         let stepping = async {
             loop {
-                let (begin, plan) = (Instant::now(), self.inputs.plans.borrow_and_update().clone());
+                let (begin, plan) = (
+                    Instant::now(),
+                    self.inputs.plans.borrow_and_update().clone(),
+                );
                 let plan = match plan {
                     Some(plan) => {
                         self.step(&plan).await;
@@ -126,7 +132,11 @@ impl Encryptor {
                     }
                     None => Arc::default(),
                 };
-                self.wait(&plan, Instant::now() + begin.elapsed().min(FAST_INTERVAL) * PAUSE_FACTOR).await;
+                self.wait(
+                    &plan,
+                    Instant::now() + begin.elapsed().min(FAST_INTERVAL) * PAUSE_FACTOR,
+                )
+                .await;
             }
         };
         tokio::select! {
@@ -138,13 +148,31 @@ impl Encryptor {
     /// Answers other agents until the next step is due, which is not before `earliest`.
     async fn wait(&mut self, plan: &EncryptionPlan, earliest: Instant) {
         let now = Instant::now();
-        let (attempt, is_expected) = self.peers.next_attempt().filter(|_| self.device.is_some()).unzip();
+        let (attempt, is_expected) = self
+            .peers
+            .next_attempt()
+            .filter(|_| self.device.is_some())
+            .unzip();
         let is_fast = is_expected == Some(true) || now < self.attentive_until;
-        let retry = self.failure.as_ref().map(|(since, _)| now + (now - *since).max(FAST_INTERVAL));
-        let question = self.rotation.as_ref().map(Rotation::next_question).filter(|_| retry.is_none());
-        let due =
-            [attempt.filter(|_| retry.is_none()), retry, question, is_fast.then(|| now + FAST_INTERVAL)];
-        let mut due = due.into_iter().flatten().fold(now + IDLE_INTERVAL, Instant::min);
+        let retry = self
+            .failure
+            .as_ref()
+            .map(|(since, _)| now + (now - *since).max(FAST_INTERVAL));
+        let question = self
+            .rotation
+            .as_ref()
+            .map(Rotation::next_question)
+            .filter(|_| retry.is_none());
+        let due = [
+            attempt.filter(|_| retry.is_none()),
+            retry,
+            question,
+            is_fast.then(|| now + FAST_INTERVAL),
+        ];
+        let mut due = due
+            .into_iter()
+            .flatten()
+            .fold(now + IDLE_INTERVAL, Instant::min);
         loop {
             tokio::select! {
                 () = sleep_until(due.max(earliest).into()) => return,
@@ -176,7 +204,10 @@ impl Encryptor {
         } else {
             self.update_device(plan).await
         };
-        let (now, error) = (Instant::now(), updated.and(rotated).err().map(|error| format!("{error:#}")));
+        let (now, error) = (
+            Instant::now(),
+            updated.and(rotated).err().map(|error| format!("{error:#}")),
+        );
         match (&error, &self.failure) {
             (Some(error), known) if known.as_ref().is_none_or(|(_, known)| known != error) => {
                 warn!(error, "WireGuard is not up to date, retrying");
@@ -184,11 +215,22 @@ impl Encryptor {
             (None, Some(_)) => info!("WireGuard is up to date again"),
             _ => {}
         }
-        self.failure = error.map(|error| (self.failure.as_ref().map_or(now, |(since, _)| *since), error));
-        let waits_for = self.rotation.iter().flat_map(|rotation| rotation.waits_for(now)).take(FEW);
+        self.failure = error.map(|error| {
+            (
+                self.failure.as_ref().map_or(now, |(since, _)| *since),
+                error,
+            )
+        });
+        let waits_for = self
+            .rotation
+            .iter()
+            .flat_map(|rotation| rotation.waits_for(now))
+            .take(FEW);
         self.report.send_replace(EncryptionReport {
             device: self.device.as_ref().map(Device::kind),
-            clusters: self.peers.paths(now, plan, &self.inputs.health.borrow().reachability),
+            clusters: self
+                .peers
+                .paths(now, plan, &self.inputs.health.borrow().reachability),
             key_waits_for: waits_for.map(ToString::to_string).collect(),
             problems: self
                 .failure
@@ -202,20 +244,29 @@ impl Encryptor {
     /// Creates the next key when it is due, and changes to it when all others are ready.
     fn rotate(&mut self, plan: &EncryptionPlan) -> anyhow::Result<()> {
         let (now, current) = (Instant::now(), self.keys.public().current);
-        if self.keys.public().next.is_none() && (self.keys.is_old() || plan.retired.keys.contains(&current)) {
+        if self.keys.public().next.is_none()
+            && (self.keys.is_old() || plan.retired.keys.contains(&current))
+        {
             block_in_place(|| self.keys.create_next())?;
         }
-        let Some(next) = self.keys.public().next.filter(|_| plan.published == Some(self.keys.public()))
+        let Some(next) = self
+            .keys
+            .public()
+            .next
+            .filter(|_| plan.published == Some(self.keys.public()))
         else {
             self.rotation = None;
             return Ok(());
         };
         let reachability = Arc::clone(&self.inputs.health.borrow().reachability);
         let is_forced = plan.retired.forced.contains(&current);
-        let needed = plan
-            .required()
-            .filter(|(name, node)| !is_forced && node.router.is_some() && reachability.is_reachable(name));
-        match self.rotation.get_or_insert_with(|| Rotation::new(now)).step(now, needed.map(|(name, _)| name))
+        let needed = plan.required().filter(|(name, node)| {
+            !is_forced && node.router.is_some() && reachability.is_reachable(name)
+        });
+        match self
+            .rotation
+            .get_or_insert_with(|| Rotation::new(now))
+            .step(now, needed.map(|(name, _)| name))
         {
             RotationStep::Ask(nodes) => {
                 let routers = nodes.iter().filter_map(|node| plan.nodes.get(node)?.router);
@@ -235,7 +286,11 @@ impl Encryptor {
         let is_audit = Instant::now() >= self.next_audit;
         let link = self.netlink.interface(WIREGUARD_INTERFACE).await?;
         let link = link.filter(|link| link.up && link.mtu == self.opener.mtu());
-        if self.device.take_if(|device| link.is_none_or(|link| link.index != device.index())).is_some() {
+        if self
+            .device
+            .take_if(|device| link.is_none_or(|link| link.index != device.index()))
+            .is_some()
+        {
             warn!(
                 interface = WIREGUARD_INTERFACE,
                 "interface is gone, down or has another MTU, setting it up again"
@@ -257,12 +312,19 @@ impl Encryptor {
         }
         let actual = device.peers().await?;
         device
-            .change(&self.peers.step(Instant::now(), (&self.this, self.keys.public()), plan, &actual))
+            .change(&self.peers.step(
+                Instant::now(),
+                (&self.this, self.keys.public()),
+                plan,
+                &actual,
+            ))
             .await?;
         let index = self.device.insert(device).index();
         self.routes.lead_into(&self.netlink, plan, index).await?;
         self.opener.set_kernel_parameters()?;
-        self.checks.open().context("cannot open the UDP port where agents confirm keys")?;
+        self.checks
+            .open()
+            .context("cannot open the UDP port where agents confirm keys")?;
         Ok(blocked?)
     }
 
@@ -279,7 +341,8 @@ impl Encryptor {
         if !self.is_clean {
             (self.device, self.checks) = Default::default();
             self.routes.forget();
-            self.peers.step(Instant::now(), (&self.this, self.keys.public()), plan, &[]);
+            self.peers
+                .step(Instant::now(), (&self.this, self.keys.public()), plan, &[]);
             clean_up(&self.netlink).await?;
             self.is_clean = true;
         }

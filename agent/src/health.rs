@@ -22,7 +22,9 @@ use std::time::{Duration, Instant};
 
 use itertools::EitherOrBoth::{Both, Left, Right};
 use itertools::merge_join_by;
-use landbridge_agent_mesh::{HealthOptions, NodePath, NodeRef, PathMtus, PathQuality, Prober, Reachability};
+use landbridge_agent_mesh::{
+    HealthOptions, NodePath, NodeRef, PathMtus, PathQuality, Prober, Reachability,
+};
 use landbridge_kvstore_schema::ClusterName;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -93,8 +95,10 @@ impl HealthProber {
         max_round_trip: Duration,
         targets: watch::Receiver<Targets>,
     ) -> io::Result<(Self, watch::Receiver<Health>)> {
-        let (health, results) =
-            watch::channel(Health { quality: PathQuality::unproven(), ..Health::default() });
+        let (health, results) = watch::channel(Health {
+            quality: PathQuality::unproven(),
+            ..Health::default()
+        });
         let [.., high, low] = std::process::id().to_be_bytes();
         let echo = Echo {
             // 0 is that of notices.
@@ -103,10 +107,16 @@ impl HealthProber {
         };
         let packet_len = u16::try_from(packet_len).unwrap_or(u16::MAX);
         let task = Self {
-            sockets: routers.map(|router| EchoSocket::open(router, echo)).collect::<Result<_, _>>()?,
+            sockets: routers
+                .map(|router| EchoSocket::open(router, echo))
+                .collect::<Result<_, _>>()?,
             cluster: this_node.cluster.clone(),
             prober: Prober::new(
-                HealthOptions { packet_len, max_round_trip, ..HealthOptions::default() },
+                HealthOptions {
+                    packet_len,
+                    max_round_trip,
+                    ..HealthOptions::default()
+                },
                 this_node,
             ),
             nodes: BTreeMap::new(),
@@ -131,8 +141,15 @@ impl HealthProber {
         // `is_waiting`: replies have arrived since the last tick.
         let (mut next_tick, mut is_waiting) = (Instant::now(), false);
         loop {
-            let wake_at = self.prober.next_deadline().unwrap_or_else(|| Instant::now() + IDLE_INTERVAL);
-            let wake_at = if is_waiting { next_tick } else { wake_at.max(next_tick) };
+            let wake_at = self
+                .prober
+                .next_deadline()
+                .unwrap_or_else(|| Instant::now() + IDLE_INTERVAL);
+            let wake_at = if is_waiting {
+                next_tick
+            } else {
+                wake_at.max(next_tick)
+            };
             tokio::select! {
                 biased;
                 () = stop.cancelled() => return Ok(()),
@@ -160,28 +177,45 @@ impl HealthProber {
         let probed = self.probed.get_or_insert_default();
         let changes = changes(probed, &self.targets.borrow_and_update());
         // A node may get the addresses of another one.
-        for TargetAddresses { health, router, .. } in changes.keys().filter_map(|node| probed.remove(node)) {
+        for TargetAddresses { health, router, .. } in
+            changes.keys().filter_map(|node| probed.remove(node))
+        {
             self.nodes.remove(&health);
             self.nodes.remove(&router);
         }
-        for (node, addresses) in changes.iter().filter_map(|(node, addresses)| Some((node, (*addresses)?))) {
-            self.nodes.extend([addresses.health, addresses.router].map(|address| (address, node.clone())));
+        for (node, addresses) in changes
+            .iter()
+            .filter_map(|(node, addresses)| Some((node, (*addresses)?)))
+        {
+            self.nodes.extend(
+                [addresses.health, addresses.router].map(|address| (address, node.clone())),
+            );
             probed.insert(node.clone(), addresses);
         }
-        let addresses =
-            changes.iter().map(|(node, target)| (node.clone(), target.map(|target| target.health)));
-        self.prober.change_targets(Instant::now(), addresses.collect());
+        let addresses = changes
+            .iter()
+            .map(|(node, target)| (node.clone(), target.map(|target| target.health)));
+        self.prober
+            .change_targets(Instant::now(), addresses.collect());
         for (node, target) in &changes {
-            self.prober.set_packet_len(node, target.and_then(|target| target.packet_len));
+            self.prober
+                .set_packet_len(node, target.and_then(|target| target.packet_len));
         }
     }
 
     fn send_due(&mut self, now: Instant) {
         for probe in self.prober.due(now) {
-            self.send(probe.address, |socket| socket.send(probe.address, probe.sequence, probe.len));
+            self.send(probe.address, |socket| {
+                socket.send(probe.address, probe.sequence, probe.len)
+            });
         }
         for (node, notice) in self.prober.due_notices(now) {
-            let Some(router) = self.targets.borrow().get(&node).map(|addresses| addresses.router) else {
+            let Some(router) = self
+                .targets
+                .borrow()
+                .get(&node)
+                .map(|addresses| addresses.router)
+            else {
                 continue;
             };
             self.send(router, |socket| socket.send_notice(router, &notice));
@@ -189,7 +223,13 @@ impl HealthProber {
     }
 
     fn send(&self, address: IpAddr, send: impl FnOnce(&EchoSocket) -> io::Result<()>) {
-        let Some(socket) = self.sockets.iter().find(|socket| socket.has_family_of(address)) else { return };
+        let Some(socket) = self
+            .sockets
+            .iter()
+            .find(|socket| socket.has_family_of(address))
+        else {
+            return;
+        };
         if let Err(error) = send(socket) {
             // The prober treats it as a lost packet.
             debug!(%address, %error, "probe or notice not sent");
@@ -223,7 +263,9 @@ impl HealthProber {
     /// Publishes a changed reachability at once, and round-trip times at intervals.
     fn publish(&mut self) {
         let settled = self.probed.is_some() && self.prober.is_settled();
-        let is_due = self.published_at.is_none_or(|at| at.elapsed() >= PATHS_INTERVAL);
+        let is_due = self
+            .published_at
+            .is_none_or(|at| at.elapsed() >= PATHS_INTERVAL);
         let before = self.health.borrow();
         let has_changed = self.prober.reachability_changes() != self.published_changes;
         if !has_changed && before.settled == settled && !is_due {
@@ -255,7 +297,9 @@ fn changes(before: &Targets, after: &Targets) -> BTreeMap<NodeRef, Option<Target
     let both = merge_join_by(before, after, |(one, _), (other, _)| one.cmp(other));
     let changed = both.filter_map(|target| match target {
         Both(before, after) if before.1 == after.1 => None,
-        Both(_, (node, addresses)) | Right((node, addresses)) => Some((node.clone(), Some(*addresses))),
+        Both(_, (node, addresses)) | Right((node, addresses)) => {
+            Some((node.clone(), Some(*addresses)))
+        }
         Left((node, _)) => Some((node.clone(), None)),
     });
     changed.collect()
@@ -272,8 +316,10 @@ async fn any_readable(sockets: &[EchoSocket]) -> io::Result<()> {
 
 fn is_path_error(error: &io::Error) -> bool {
     use io::ErrorKind::{ConnectionRefused, HostUnreachable, Interrupted, NetworkUnreachable};
-    matches!(error.kind(), ConnectionRefused | HostUnreachable | Interrupted | NetworkUnreachable)
-        || error.raw_os_error() == Some(rustix::io::Errno::MSGSIZE.raw_os_error())
+    matches!(
+        error.kind(),
+        ConnectionRefused | HostUnreachable | Interrupted | NetworkUnreachable
+    ) || error.raw_os_error() == Some(rustix::io::Errno::MSGSIZE.raw_os_error())
 }
 
 fn log_quality(before: &PathQuality, now: &PathQuality, reachability: &Reachability) {
@@ -282,7 +328,11 @@ fn log_quality(before: &PathQuality, now: &PathQuality, reachability: &Reachabil
             "nearly all paths of this node are lossy or slow, so it avoids none: check its load and its interfaces"
         );
     }
-    for (node, fault) in now.degraded.iter().filter(|(node, _)| !before.degraded.contains_key(node)) {
+    for (node, fault) in now
+        .degraded
+        .iter()
+        .filter(|(node, _)| !before.degraded.contains_key(node))
+    {
         warn!(%node, fault = fault.name(), "path to a node is bad, its backends get no traffic while others are healthy");
     }
     let is_good = |node: &&NodeRef| {

@@ -47,7 +47,10 @@ impl fmt::Display for Missing {
         match self {
             Self::Root => write!(f, "not root: start the agent as root"),
             Self::Capability(name) => {
-                write!(f, "no capability {name}: add it to the container or the systemd unit")
+                write!(
+                    f,
+                    "no capability {name}: add it to the container or the systemd unit"
+                )
             }
             Self::Tunnels(protocol) => write!(
                 f,
@@ -56,7 +59,11 @@ impl fmt::Display for Missing {
             ),
             Self::Kernel(error) => write!(f, "kernel cannot run the datapath: {}", chain(error)),
             Self::CgroupV2(path) => {
-                write!(f, "no cgroup v2 at {}: mount it there, or set --cgroup to its path", path.display())
+                write!(
+                    f,
+                    "no cgroup v2 at {}: mount it there, or set --cgroup to its path",
+                    path.display()
+                )
             }
             Self::BpfFilesystem(path) => write!(
                 f,
@@ -79,7 +86,10 @@ impl fmt::Display for Missing {
 
 impl Missing {
     fn list(missing: &[Self]) -> String {
-        missing.iter().flat_map(|one| ["\n  - ".to_owned(), one.to_string()]).collect()
+        missing
+            .iter()
+            .flat_map(|one| ["\n  - ".to_owned(), one.to_string()])
+            .collect()
     }
 }
 
@@ -122,12 +132,21 @@ pub(crate) async fn check(
     if config.bpf_dir.ancestors().find_map(filesystem_type) != Some(BPF_FS_MAGIC) {
         missing.push(Missing::BpfFilesystem(config.bpf_dir.clone()));
     }
-    if netlink.interface(OVERLAY_INTERFACE).await.is_ok_and(|own| own.is_none())
+    if netlink
+        .interface(OVERLAY_INTERFACE)
+        .await
+        .is_ok_and(|own| own.is_none())
         && is_taken(config.ports.tunnel)
     {
         missing.push(Missing::OverlayPort(config.ports.tunnel));
     }
-    missing.extend(config.cni_dirs.as_ref().and_then(CniDirs::obstacle).map(Missing::FirstConfiguration));
+    missing.extend(
+        config
+            .cni_dirs
+            .as_ref()
+            .and_then(CniDirs::obstacle)
+            .map(Missing::FirstConfiguration),
+    );
     match Uplinks::find(netlink, &config.uplinks).await {
         Ok(uplinks) if missing.is_empty() => {
             for missing in uplinks.missing() {
@@ -160,11 +179,19 @@ fn check_kernel(config: &Config, purpose: Purpose) -> Result<(), DatapathError> 
         return Ok(());
     }
     // The node may have no addresses yet. With these, the verifier sees the code of both IP families.
-    let (v4, v6) = (Address::from_ipv4([192, 0, 2, 1]), Address::from_words([1; 4]));
+    let (v4, v6) = (
+        Address::from_ipv4([192, 0, 2, 1]),
+        Address::from_words([1; 4]),
+    );
     let constants = NodeConfig {
         router: v4,
         router6: v6,
-        uplinks: Uplink { masquerade: v4, masquerade6: v6, interface: 1 }.alone(),
+        uplinks: Uplink {
+            masquerade: v4,
+            masquerade6: v6,
+            interface: 1,
+        }
+        .alone(),
         overlay_mtu: 1450,
         overlay_port: config.ports.tunnel.into(),
         flags: config.datapath_flags(),
@@ -175,7 +202,9 @@ fn check_kernel(config: &Config, purpose: Purpose) -> Result<(), DatapathError> 
 
 /// Returns the names of the capabilities that the agent needs and lacks.
 fn missing_capabilities() -> Vec<&'static str> {
-    let Ok(own) = capabilities(None) else { return Vec::new() };
+    let Ok(own) = capabilities(None) else {
+        return Vec::new();
+    };
     // SYS_ADMIN includes the first two (capabilities(7)).
     let needed = [
         ("BPF", CapabilitySet::BPF | CapabilitySet::SYS_ADMIN),
@@ -183,12 +212,17 @@ fn missing_capabilities() -> Vec<&'static str> {
         ("NET_ADMIN", CapabilitySet::NET_ADMIN),
         ("NET_RAW", CapabilitySet::NET_RAW),
     ];
-    needed.into_iter().filter(|(_, any)| !own.effective.intersects(*any)).map(|(name, _)| name).collect()
+    needed
+        .into_iter()
+        .filter(|(_, any)| !own.effective.intersects(*any))
+        .map(|(name, _)| name)
+        .collect()
 }
 
 /// Whether a program or a tunnel interface uses a UDP port.
 fn is_taken(port: u16) -> bool {
-    UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port)).is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
+    UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port))
+        .is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
 }
 
 /// Returns the type of the filesystem of `path`, if the path exists.
@@ -202,16 +236,24 @@ mod tests {
 
     #[test]
     fn an_error_lists_all_missing_requirements() {
-        let error =
-            PreflightError(vec![Missing::Root, Missing::Uplink(UplinkError::Missing("eth7".to_owned()))])
-                .to_string();
-        assert!(error.contains("\n  - not root") && error.contains("\n  - no interface eth7"), "{error}");
+        let error = PreflightError(vec![
+            Missing::Root,
+            Missing::Uplink(UplinkError::Missing("eth7".to_owned())),
+        ])
+        .to_string();
+        assert!(
+            error.contains("\n  - not root") && error.contains("\n  - no interface eth7"),
+            "{error}"
+        );
     }
 
     #[test]
     fn the_filesystem_of_a_missing_directory_is_that_of_its_parent() {
         let here = std::env::temp_dir();
-        assert_eq!(here.join("not/there").ancestors().find_map(filesystem_type), filesystem_type(&here));
+        assert_eq!(
+            here.join("not/there").ancestors().find_map(filesystem_type),
+            filesystem_type(&here)
+        );
         assert_eq!(filesystem_type(Path::new("/not/there")), None);
     }
 }

@@ -124,9 +124,14 @@ impl GrpcServer {
         ring: watch::Receiver<FlowRing>,
         connected: Arc<ConnectedSockets>,
     ) -> anyhow::Result<Self> {
-        let socket = config.hubble.as_ref().map(|hubble| NodeSocket::bind(&hubble.socket)).transpose();
-        let socket =
-            socket.context("cannot serve Hubble's clients: change --hubble-socket, or use --hubble false")?;
+        let socket = config
+            .hubble
+            .as_ref()
+            .map(|hubble| NodeSocket::bind(&hubble.socket))
+            .transpose();
+        let socket = socket.context(
+            "cannot serve Hubble's clients: change --hubble-socket, or use --hubble false",
+        )?;
         let port = match tls {
             Some(files) => {
                 tls::warn_about_names(&files, &node);
@@ -135,9 +140,13 @@ impl GrpcServer {
             None => None,
         };
         let of_node = view.clone();
-        let pods =
-            Box::new(move || pods.prefixes().chain(of_node.status().chained_pods.iter().copied()).collect());
-        let (traffic, traffic_subscribers) = TrafficReader::new(ring.clone(), node.cluster.clone(), pods);
+        let pods = Box::new(move || {
+            pods.prefixes()
+                .chain(of_node.status().chained_pods.iter().copied())
+                .collect()
+        });
+        let (traffic, traffic_subscribers) =
+            TrafficReader::new(ring.clone(), node.cluster.clone(), pods);
         Ok(Self {
             node: Arc::new(node),
             view,
@@ -159,8 +168,10 @@ impl GrpcServer {
     pub(crate) async fn run(self, store: KvClient, stop: CancellationToken) -> anyhow::Result<()> {
         let administrator = format!("admin-{}", self.node.cluster);
         // Only root can open the socket.
-        let (local, remote) =
-            (self.services(&stop, None), self.services(&stop, Some(administrator.as_str())));
+        let (local, remote) = (
+            self.services(&stop, None),
+            self.services(&stop, Some(administrator.as_str())),
+        );
         let traffic = self.traffic.run();
         let (listener, _path_and_lock) = self.socket.map(NodeSocket::into_listener).unzip();
         let local = async {
@@ -182,19 +193,36 @@ impl GrpcServer {
 
         let users = [format!("hubble-{}", self.node.cluster), administrator];
         let allowed = users.clone();
-        let check =
-            InterceptorLayer::new(move |request: Request<()>| check_user(&allowed, "read flows", request));
+        let check = InterceptorLayer::new(move |request: Request<()>| {
+            check_user(&allowed, "read flows", request)
+        });
         let remote = server().layer(check).add_routes(remote);
         let (sender, connections) = mpsc::channel(1);
         let revoked = watch::Sender::new(BTreeSet::new());
-        let connections =
-            mutual_tls::until_revoked(connections, revoked.subscribe(), |revoked, user, fingerprint| {
-                revoked.contains(&ClientKey { user: user.to_owned(), fingerprint })
-            });
-        let remote = remote.serve_with_incoming_shutdown(connections, stop.clone().cancelled_owned());
-        let TlsFiles { ca, certificate, key, .. } = files;
+        let connections = mutual_tls::until_revoked(
+            connections,
+            revoked.subscribe(),
+            |revoked, user, fingerprint| {
+                revoked.contains(&ClientKey {
+                    user: user.to_owned(),
+                    fingerprint,
+                })
+            },
+        );
+        let remote =
+            remote.serve_with_incoming_shutdown(connections, stop.clone().cancelled_owned());
+        let TlsFiles {
+            ca,
+            certificate,
+            key,
+            ..
+        } = files;
         let is_allowed = move |name: &str| users.iter().any(|user| user == name);
-        let files = ServerFiles { ca: Some(ca), certificate, key };
+        let files = ServerFiles {
+            ca: Some(ca),
+            certificate,
+            key,
+        };
         let accept = mutual_tls::accept(listener, files, is_allowed, MAX_REFUSED, sender);
         tokio::select! {
             served = async { tokio::try_join!(local, remote) } => Ok(served.map(drop)?),
@@ -207,7 +235,11 @@ impl GrpcServer {
     }
 
     /// Returns the services. Only `administrator` can use those that are not Hubble's, if there is one.
-    fn services(&self, stop: &CancellationToken, administrator: Option<&str>) -> tonic::service::Routes {
+    fn services(
+        &self,
+        stop: &CancellationToken,
+        administrator: Option<&str>,
+    ) -> tonic::service::Routes {
         let allowed: Option<Arc<[String]>> = administrator.map(|user| [user.to_owned()].into());
         let check = move |request: Request<()>| match &allowed {
             Some(allowed) => check_user(allowed, "use this service", request),
@@ -216,7 +248,11 @@ impl GrpcServer {
         let has_hubble = self.socket.is_some();
         let with_hubble = move |request: Request<()>| {
             let off = "Hubble is off: set the chart value hubble.enabled=true, or start agents without --hubble false";
-            if has_hubble { Ok(request) } else { Err(Status::failed_precondition(off)) }
+            if has_hubble {
+                Ok(request)
+            } else {
+                Err(Status::failed_precondition(off))
+            }
         };
         let observer = ObserverService {
             node: Arc::clone(&self.node),
@@ -232,14 +268,20 @@ impl GrpcServer {
             clients: ClientLimit::new(),
             stop: stop.clone(),
         };
-        let trace =
-            TraceService { node: Arc::clone(&self.node), view: self.view.clone(), flows: self.ring.clone() };
+        let trace = TraceService {
+            node: Arc::clone(&self.node),
+            view: self.view.clone(),
+            flows: self.ring.clone(),
+        };
         let traffic = TrafficService {
             subscribers: self.traffic_subscribers.clone(),
             clients: ClientLimit::new(),
             stop: stop.clone(),
         };
-        let maps = MapService { node: Arc::clone(&self.node), view: self.view.clone() };
+        let maps = MapService {
+            node: Arc::clone(&self.node),
+            view: self.view.clone(),
+        };
         let load = LoadService::new(
             Arc::clone(&self.node),
             self.view.clone(),
@@ -251,7 +293,8 @@ impl GrpcServer {
             view: self.view.clone(),
             flows: self.ring.clone(),
         };
-        let preview = NodePoliciesServer::new(preview).max_decoding_message_size(preview::MAX_REQUEST_BYTES);
+        let preview =
+            NodePoliciesServer::new(preview).max_decoding_message_size(preview::MAX_REQUEST_BYTES);
         let preview = InterceptedService::new(preview, {
             let check = check.clone();
             move |request| with_hubble(check(request)?)
@@ -298,21 +341,38 @@ async fn listen(address: SocketAddr) -> anyhow::Result<TcpListener> {
         bound => bound,
     };
     listener.with_context(|| {
-        format!("cannot listen at {address} for the apiserver and Hubble Relay: change --hubble-listen")
+        format!(
+            "cannot listen at {address} for the apiserver and Hubble Relay: change --hubble-listen"
+        )
     })
 }
 
 fn is_without_ipv6(error: &io::Error) -> bool {
-    let codes = [rustix::io::Errno::AFNOSUPPORT, rustix::io::Errno::ADDRNOTAVAIL];
-    codes.iter().any(|code| error.raw_os_error() == Some(code.raw_os_error()))
+    let codes = [
+        rustix::io::Errno::AFNOSUPPORT,
+        rustix::io::Errno::ADDRNOTAVAIL,
+    ];
+    codes
+        .iter()
+        .any(|code| error.raw_os_error() == Some(code.raw_os_error()))
 }
 
 /// Refuses clients with a certificate of another user.
-fn check_user(allowed: &[String], action: &str, request: Request<()>) -> Result<Request<()>, Status> {
-    let name = request.extensions().get().map(User::name).unwrap_or_default();
+fn check_user(
+    allowed: &[String],
+    action: &str,
+    request: Request<()>,
+) -> Result<Request<()>, Status> {
+    let name = request
+        .extensions()
+        .get()
+        .map(User::name)
+        .unwrap_or_default();
     if allowed.iter().any(|user| user == name) {
         return Ok(request);
     }
     let allowed = allowed.join(" or ");
-    Err(Status::permission_denied(format!("{name:?} may not {action}: use a certificate for {allowed}")))
+    Err(Status::permission_denied(format!(
+        "{name:?} may not {action}: use a certificate for {allowed}"
+    )))
 }

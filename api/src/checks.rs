@@ -316,7 +316,8 @@ Add an egress rule for the DNS server, with port 53, protocol ANY, and rules: {d
 
 /// Finds a check by its code, in upper or lower case.
 pub fn find(code: &str) -> Option<&'static Check> {
-    ALL.iter().find(|check| check.code.eq_ignore_ascii_case(code))
+    ALL.iter()
+        .find(|check| check.code.eq_ignore_ascii_case(code))
 }
 
 #[cfg(test)]

@@ -20,7 +20,9 @@ impl InjectRequest {
         fault.check()?;
         let lease = self.lease_millis;
         if !self.dry_run && !(1..=MAX_LEASE_MILLIS).contains(&lease) {
-            return Err(format!("the lease is {lease} ms; it must be between 1 and {MAX_LEASE_MILLIS}"));
+            return Err(format!(
+                "the lease is {lease} ms; it must be between 1 and {MAX_LEASE_MILLIS}"
+            ));
         }
         Ok(fault)
     }
@@ -28,7 +30,8 @@ impl InjectRequest {
 
 impl Fault {
     fn check(&self) -> Result<(), String> {
-        let is_valid = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
+        let is_valid =
+            |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
         if !(1..=MAX_ID_LEN).contains(&self.id.len()) || !self.id.bytes().all(is_valid) {
             return Err(format!(
                 "{:?} is not the ID of a fault; use at most {MAX_ID_LEN} lower-case letters, digits and \"-\"",
@@ -36,18 +39,27 @@ impl Fault {
             ));
         }
         match &self.target {
-            None => Err("the fault has no target; name a cluster, or the leader of the store".to_owned()),
+            None => Err(
+                "the fault has no target; name a cluster, or the leader of the store".to_owned(),
+            ),
             // It has one effect only.
             Some(Target::StoreLeader(_)) => match &self.effect {
                 None
-                | Some(Effect { direction: 0, loss: ALL, delay_millis: 0, refuse: false, withdraw: false }) => {
-                    Ok(())
-                }
+                | Some(Effect {
+                    direction: 0,
+                    loss: ALL,
+                    delay_millis: 0,
+                    refuse: false,
+                    withdraw: false,
+                }) => Ok(()),
                 Some(_) => Err("the leader of the store can only lose all requests".to_owned()),
             },
             Some(Target::Remote(remote)) => {
                 remote.check()?;
-                self.effect.as_ref().ok_or("the fault has no effect")?.check(!remote.service.is_empty())
+                self.effect
+                    .as_ref()
+                    .ok_or("the fault has no effect")?
+                    .check(!remote.service.is_empty())
             }
         }
     }
@@ -67,25 +79,45 @@ impl Remote {
 
 impl Effect {
     fn check(&self, is_for_service: bool) -> Result<(), String> {
-        let Self { direction, loss, delay_millis: delay, refuse, withdraw } = *self;
+        let Self {
+            direction,
+            loss,
+            delay_millis: delay,
+            refuse,
+            withdraw,
+        } = *self;
         if Direction::try_from(direction).is_err() {
-            return Err(format!("{direction} is not a direction; use BOTH, TO or FROM"));
+            return Err(format!(
+                "{direction} is not a direction; use BOTH, TO or FROM"
+            ));
         }
         if loss > ALL {
-            return Err(format!("the loss is {loss} thousandths; the maximum is {ALL}"));
+            return Err(format!(
+                "the loss is {loss} thousandths; the maximum is {ALL}"
+            ));
         }
         if delay > MAX_DELAY_MILLIS {
-            return Err(format!("the delay is {delay} ms; the maximum is {MAX_DELAY_MILLIS}"));
+            return Err(format!(
+                "the delay is {delay} ms; the maximum is {MAX_DELAY_MILLIS}"
+            ));
         }
         if refuse && !is_for_service {
-            return Err("only the backends of a service can refuse connections; name a service".to_owned());
+            return Err(
+                "only the backends of a service can refuse connections; name a service".to_owned(),
+            );
         }
         let has_others = loss > 0 || delay > 0 || refuse;
         if withdraw && (has_others || !is_for_service) {
-            return Err("only the backends of a service can be withdrawn, without another effect".to_owned());
+            return Err(
+                "only the backends of a service can be withdrawn, without another effect"
+                    .to_owned(),
+            );
         }
         if !has_others && !withdraw {
-            return Err("the fault has no effect; set a loss or a delay, or let a service refuse".to_owned());
+            return Err(
+                "the fault has no effect; set a loss or a delay, or let a service refuse"
+                    .to_owned(),
+            );
         }
         Ok(())
     }
@@ -98,48 +130,125 @@ mod tests {
 
     fn request(id: &str, remote: Remote, effect: Effect) -> InjectRequest {
         let (target, effect) = (Some(Target::Remote(remote)), Some(effect));
-        let fault = Some(Fault { id: id.to_owned(), target, effect });
-        InjectRequest { fault, lease_millis: 5000, dry_run: false }
+        let fault = Some(Fault {
+            id: id.to_owned(),
+            target,
+            effect,
+        });
+        InjectRequest {
+            fault,
+            lease_millis: 5000,
+            dry_run: false,
+        }
     }
 
     fn part(node: &str, service: &str) -> Remote {
-        Remote { cluster: "b".to_owned(), node: node.to_owned(), service: service.to_owned() }
+        Remote {
+            cluster: "b".to_owned(),
+            node: node.to_owned(),
+            service: service.to_owned(),
+        }
     }
 
     #[test]
     fn valid_faults_are_accepted() {
-        let loss = Effect { loss: ALL, ..Effect::default() };
-        let refuse = Effect { refuse: true, ..Effect::default() };
+        let loss = Effect {
+            loss: ALL,
+            ..Effect::default()
+        };
+        let refuse = Effect {
+            refuse: true,
+            ..Effect::default()
+        };
         for request in [
             request("drill-1", part("", ""), loss),
-            request("drill-1", part("b1", ""), Effect { loss: 1, delay_millis: 10_000, ..loss }),
+            request(
+                "drill-1",
+                part("b1", ""),
+                Effect {
+                    loss: 1,
+                    delay_millis: 10_000,
+                    ..loss
+                },
+            ),
             request("drill-1", part("", "shop/cart"), refuse),
         ] {
             assert_eq!(request.checked().unwrap().id, "drill-1");
         }
         let leader = Some(Target::StoreLeader(StoreLeader {}));
         for effect in [None, Some(loss)] {
-            let fault = Some(Fault { id: "x".to_owned(), target: leader.clone(), effect });
-            assert!(InjectRequest { fault, lease_millis: 0, dry_run: true }.checked().is_ok());
+            let fault = Some(Fault {
+                id: "x".to_owned(),
+                target: leader.clone(),
+                effect,
+            });
+            assert!(
+                InjectRequest {
+                    fault,
+                    lease_millis: 0,
+                    dry_run: true
+                }
+                .checked()
+                .is_ok()
+            );
         }
     }
 
     #[test]
     fn errors_name_the_wrong_field() {
-        let loss = |loss| Effect { loss, ..Effect::default() };
+        let loss = |loss| Effect {
+            loss,
+            ..Effect::default()
+        };
         let whole = || part("", "");
-        let lease = |lease_millis| InjectRequest { lease_millis, ..request("x", whole(), loss(1)) };
+        let lease = |lease_millis| InjectRequest {
+            lease_millis,
+            ..request("x", whole(), loss(1))
+        };
         for (request, expected) in [
             (InjectRequest::default(), "no fault"),
             (request("", whole(), loss(1)), "ID"),
             (request("Drill", whole(), loss(1)), "lower-case"),
             (request(&"x".repeat(64), whole(), loss(1)), "63"),
             (request("x", Remote::default(), loss(1)), "no cluster"),
-            (request("x", part("b1", "shop/cart"), loss(1)), "one of them"),
+            (
+                request("x", part("b1", "shop/cart"), loss(1)),
+                "one of them",
+            ),
             (request("x", whole(), loss(1001)), "1001 thousandths"),
-            (request("x", whole(), Effect { delay_millis: 10_001, ..loss(0) }), "10001 ms"),
-            (request("x", whole(), Effect { refuse: true, ..loss(0) }), "name a service"),
-            (request("x", whole(), Effect { direction: 3, ..loss(1) }), "3 is not a direction"),
+            (
+                request(
+                    "x",
+                    whole(),
+                    Effect {
+                        delay_millis: 10_001,
+                        ..loss(0)
+                    },
+                ),
+                "10001 ms",
+            ),
+            (
+                request(
+                    "x",
+                    whole(),
+                    Effect {
+                        refuse: true,
+                        ..loss(0)
+                    },
+                ),
+                "name a service",
+            ),
+            (
+                request(
+                    "x",
+                    whole(),
+                    Effect {
+                        direction: 3,
+                        ..loss(1)
+                    },
+                ),
+                "3 is not a direction",
+            ),
             (request("x", whole(), loss(0)), "no effect"),
             (lease(0), "0 ms"),
             (lease(60_001), "60001 ms"),

@@ -67,7 +67,8 @@ pub mod certificates {
     /// Source: Cilium `pkg/hubble/peer/types`, `pkg/hubble/relay/defaults`.
     pub fn hubble_names(node: &str, cluster: &str) -> [String; 2] {
         let label = |name: &str| name.replace('.', "-");
-        ["hubble-peer", node].map(|name| format!("{}.{}.hubble-grpc.cilium.io", label(name), label(cluster)))
+        ["hubble-peer", node]
+            .map(|name| format!("{}.{}.hubble-grpc.cilium.io", label(name), label(cluster)))
     }
 
     pub use crate::generated::landbridge::certificates::v1;

@@ -15,12 +15,16 @@ pub fn lacking_fields(ours: &Value, other: &Value) -> Option<String> {
     let used = ours["spec"]["versions"][0]["name"].as_str()?;
     let schema = |crd: &Value| {
         let versions = crd["spec"]["versions"].as_array()?;
-        let version = versions.iter().find(|version| version["name"] == used && version["served"] == true)?;
+        let version = versions
+            .iter()
+            .find(|version| version["name"] == used && version["served"] == true)?;
         Some(version["schema"]["openAPIV3Schema"].clone())
     };
     let name = ours["metadata"]["name"].as_str().unwrap_or_default();
     let Some(other) = schema(other) else {
-        return Some(format!("CRD {name} does not serve version {used}, so its objects are not read"));
+        return Some(format!(
+            "CRD {name} does not serve version {used}, so its objects are not read"
+        ));
     };
     let mut missing = Vec::new();
     compare(&schema(ours)?, &other, "", &mut missing);
@@ -33,16 +37,29 @@ pub fn lacking_fields(ours: &Value, other: &Value) -> Option<String> {
     let more = missing.len().saturating_sub(MAX_NAMES);
     missing.truncate(MAX_NAMES);
     missing.extend((more > 0).then(|| format!("{more} more fields")));
-    (!missing.is_empty())
-        .then(|| format!("CRD {name} lacks {}, which Kubernetes refuses or removes", missing.join(", ")))
+    (!missing.is_empty()).then(|| {
+        format!(
+            "CRD {name} lacks {}, which Kubernetes refuses or removes",
+            missing.join(", ")
+        )
+    })
 }
 
 fn compare(ours: &Value, other: &Value, path: &str, missing: &mut Vec<String>) {
     if ours["items"].is_object() && other["items"].is_object() {
-        compare(&ours["items"], &other["items"], &format!("{path}[]"), missing);
+        compare(
+            &ours["items"],
+            &other["items"],
+            &format!("{path}[]"),
+            missing,
+        );
     }
     for (name, field) in ours["properties"].as_object().into_iter().flatten() {
-        let path = if path.is_empty() { name.clone() } else { format!("{path}.{name}") };
+        let path = if path.is_empty() {
+            name.clone()
+        } else {
+            format!("{path}.{name}")
+        };
         match &other["properties"][name] {
             Value::Null if other["x-kubernetes-preserve-unknown-fields"] == true => {}
             Value::Null => missing.push(path),
@@ -64,12 +81,16 @@ mod tests {
             json!({"metadata": {"name": "x"}, "spec": {"versions": [{"name": version, "served": true, "schema": schema}]}})
         };
         let ours = crd("v2", json!({"properties": {"toCIDR": {}, "toNodes": {}}}));
-        let lacking = |version, rule| lacking_fields(&ours, &crd(version, rule)).unwrap_or_default();
+        let lacking =
+            |version, rule| lacking_fields(&ours, &crd(version, rule)).unwrap_or_default();
         assert!(
             lacking("v2", json!({"properties": {"toCIDR": {}}}))
                 .contains("lacks spec.egress[].toNodes, which")
         );
-        assert_eq!(lacking("v2", json!({"x-kubernetes-preserve-unknown-fields": true})), "");
+        assert_eq!(
+            lacking("v2", json!({"x-kubernetes-preserve-unknown-fields": true})),
+            ""
+        );
         assert!(lacking("v2alpha1", json!({})).contains("does not serve"));
     }
 }

@@ -135,9 +135,14 @@ pub async fn serve(
 ) -> anyhow::Result<()> {
     let routes = routes(&context, &relay, &stop).await;
     let at_socket = async |listener: Option<UnixListener>, role| {
-        let Some(listener) = listener else { return Ok(()) };
-        let server = Server::builder().add_routes(for_caller(routes.clone(), Caller { role, login: None }));
-        let served = server.serve_with_incoming_shutdown(local_clients(listener), stop.cancelled()).await;
+        let Some(listener) = listener else {
+            return Ok(());
+        };
+        let server =
+            Server::builder().add_routes(for_caller(routes.clone(), Caller { role, login: None }));
+        let served = server
+            .serve_with_incoming_shutdown(local_clients(listener), stop.cancelled())
+            .await;
         served.context("cannot serve the admin API")
     };
     let at_port = async {
@@ -145,13 +150,21 @@ pub async fn serve(
         if let (ObjectSource::Kubernetes { namespace, .. }, Some(kubernetes), Some(port)) =
             (&config.source, kubernetes, config.admin_port)
         {
-            let served = port::serve_port(&context, routes.clone(), kubernetes, namespace.clone(), port);
+            let served = port::serve_port(
+                &context,
+                routes.clone(),
+                kubernetes,
+                namespace.clone(),
+                port,
+            );
             stop.run_until_cancelled(served).await.transpose()?;
         }
         Ok(())
     };
-    let (admin, reader) =
-        (at_socket(Some(sockets.admin), Role::Administrator), at_socket(sockets.reader, Role::Reader));
+    let (admin, reader) = (
+        at_socket(Some(sockets.admin), Role::Administrator),
+        at_socket(sockets.reader, Role::Reader),
+    );
     tokio::select! {
         served = async { tokio::try_join!(admin, reader, at_port) } => served.map(drop),
         // Clients that do not read flows would keep the server.
@@ -167,8 +180,12 @@ fn add_services(routes: &mut RoutesBuilder, context: &Arc<AdminContext>) {
         .add_service(LoadServer::new(load::LoadService(Arc::clone(context))))
         .add_service(FaultsServer::new(faults::FaultService(Arc::clone(context))))
         .add_service(policies.max_decoding_message_size(policies::MAX_REQUEST_BYTES))
-        .add_service(ManifestsServer::new(manifests::ManifestService(Arc::clone(context))))
-        .add_service(InvitesServer::new(invites::InviteService(Arc::clone(context))))
+        .add_service(ManifestsServer::new(manifests::ManifestService(
+            Arc::clone(context),
+        )))
+        .add_service(InvitesServer::new(invites::InviteService(Arc::clone(
+            context,
+        ))))
         .add_service(JoinServer::new(join::ForwardedJoin::default()));
 }
 
@@ -183,15 +200,28 @@ pub async fn publish_store_endpoints(context: Arc<AdminContext>) {
             continue;
         }
         let (urls, ca_certificates) = (context.store_endpoints(), context.pki.trusted_cas());
-        let record = StoreEndpoints { urls, ca_certificates, flow_relay: context.flow_relay() }.encode();
+        let record = StoreEndpoints {
+            urls,
+            ca_certificates,
+            flow_relay: context.flow_relay(),
+        }
+        .encode();
         let published = async {
-            if context.store.get(&key).await?.is_none_or(|known| *known.value != *record) {
+            if context
+                .store
+                .get(&key)
+                .await?
+                .is_none_or(|known| *known.value != *record)
+            {
                 context.publishers_store.put(&key, record, None).await?;
             }
             Ok::<_, ClientError>(())
         };
         if let Err(error) = published.await {
-            warn!(error = chain(&error), "cannot publish the addresses of the store");
+            warn!(
+                error = chain(&error),
+                "cannot publish the addresses of the store"
+            );
         }
     }
 }

@@ -49,9 +49,20 @@ struct AgentChannel {
 
 impl AgentConnections {
     /// `port`: [`AGENT_PORT`].
-    pub fn new(cluster: ClusterName, nodes: RecordView<ObjectName, Node>, pki: Arc<Pki>, port: u16) -> Self {
+    pub fn new(
+        cluster: ClusterName,
+        nodes: RecordView<ObjectName, Node>,
+        pki: Arc<Pki>,
+        port: u16,
+    ) -> Self {
         let credentials = Arc::new(AgentCredentials::new(pki));
-        Self(Arc::new(Inner { cluster, nodes, port, credentials, channels: Mutex::default() }))
+        Self(Arc::new(Inner {
+            cluster,
+            nodes,
+            port,
+            credentials,
+            channels: Mutex::default(),
+        }))
     }
 
     /// Returns the names of all nodes.
@@ -60,13 +71,21 @@ impl AgentConnections {
     /// [`AgentError::Starting`] until the cluster's objects are read.
     pub fn nodes(&self) -> Result<Vec<ObjectName>, AgentError> {
         let nodes = self.0.nodes.borrow();
-        Ok(nodes.as_ref().ok_or(AgentError::Starting)?.records.keys().cloned().collect())
+        Ok(nodes
+            .as_ref()
+            .ok_or(AgentError::Starting)?
+            .records
+            .keys()
+            .cloned()
+            .collect())
     }
 
     /// Returns where the agent of a node listens.
     pub fn address(&self, node: &ObjectName) -> Option<SocketAddr> {
         let nodes = self.0.nodes.borrow().clone()?;
-        addresses(nodes.records.get(node)?, self.0.port).first().copied()
+        addresses(nodes.records.get(node)?, self.0.port)
+            .first()
+            .copied()
     }
 
     /// Returns the channel to the agent of a node. It connects when it is used.
@@ -76,20 +95,35 @@ impl AgentConnections {
     pub fn channel(&self, node: &ObjectName) -> Result<Channel, AgentError> {
         let inner = &self.0;
         let nodes = inner.nodes.borrow().clone().ok_or(AgentError::Starting)?;
-        let mut channels = inner.channels.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut channels = inner
+            .channels
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         if channels.len() > nodes.records.len() {
             channels.retain(|name, _| nodes.records.contains_key(name));
         }
-        let unknown = || AgentError::NoNode { node: node.clone(), cluster: inner.cluster.clone() };
+        let unknown = || AgentError::NoNode {
+            node: node.clone(),
+            cluster: inner.cluster.clone(),
+        };
         let addresses = addresses(nodes.records.get(node).ok_or_else(unknown)?, inner.port);
         if addresses.is_empty() {
             return Err(AgentError::NoAddress { node: node.clone() });
         }
-        if let Some(known) = channels.get(node).filter(|known| known.addresses == addresses) {
+        if let Some(known) = channels
+            .get(node)
+            .filter(|known| known.addresses == addresses)
+        {
             return Ok(known.channel.clone());
         }
         let channel = inner.open(node, addresses.clone());
-        channels.insert(node.clone(), AgentChannel { addresses, channel: channel.clone() });
+        channels.insert(
+            node.clone(),
+            AgentChannel {
+                addresses,
+                channel: channel.clone(),
+            },
+        );
         Ok(channel)
     }
 }
@@ -109,11 +143,20 @@ impl Inner {
 /// Returns where the agent of a node listens: at its internal addresses, or at the external ones if it has no others.
 fn addresses(node: &Node, port: u16) -> Vec<SocketAddr> {
     let of_type = |wanted: AddressType| {
-        let found = node.addresses.iter().filter(move |address| address.address_type == wanted);
-        found.map(|NodeAddress { ip, .. }| SocketAddr::new(*ip, port)).collect::<Vec<_>>()
+        let found = node
+            .addresses
+            .iter()
+            .filter(move |address| address.address_type == wanted);
+        found
+            .map(|NodeAddress { ip, .. }| SocketAddr::new(*ip, port))
+            .collect::<Vec<_>>()
     };
     let internal = of_type(AddressType::InternalIp);
-    if internal.is_empty() { of_type(AddressType::ExternalIp) } else { internal }
+    if internal.is_empty() {
+        of_type(AddressType::ExternalIp)
+    } else {
+        internal
+    }
 }
 
 /// Why there is no channel to an agent.
@@ -122,7 +165,10 @@ pub enum AgentError {
     #[error("the apiserver is starting and has not read its store yet; try again in a moment")]
     Starting,
     #[error("cluster {cluster} has no node {node}")]
-    NoNode { node: ObjectName, cluster: ClusterName },
+    NoNode {
+        node: ObjectName,
+        cluster: ClusterName,
+    },
     #[error("node {node} has no address")]
     NoAddress { node: ObjectName },
 }

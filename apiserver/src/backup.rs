@@ -38,7 +38,8 @@ pub use self::catch_up::Writers;
 use self::documents::{Document, Documents};
 pub use self::folder::Folder;
 pub use self::kubernetes::{
-    KubernetesObjects, MeshPeer, MeshPeerSpec, MeshPeerStatus, PeerAccess, PeerCondition, PeerConnection,
+    KubernetesObjects, MeshPeer, MeshPeerSpec, MeshPeerStatus, PeerAccess, PeerCondition,
+    PeerConnection,
 };
 use self::rebuild::Gate;
 use crate::peers::PeerStates;
@@ -100,12 +101,16 @@ impl Backup {
         may_be_old: bool,
         (is_external, leads): (bool, impl Fn() -> bool),
     ) -> anyhow::Result<Self> {
-        let needs_restore = || rebuild::needs_restore(store, is_external.then_some(&origin.keyspace.cluster));
+        let needs_restore =
+            || rebuild::needs_restore(store, is_external.then_some(&origin.keyspace.cluster));
         while !leads() && needs_restore().await? {
             sleep(RESTORE_CHECK_INTERVAL).await;
         }
         if leads() && needs_restore().await? {
-            let mut documents = copies.read().await.context("cannot rebuild the store, which is empty")?;
+            let mut documents = copies
+                .read()
+                .await
+                .context("cannot rebuild the store, which is empty")?;
             // Somebody may have created a MeshPeer for this cluster itself.
             let cluster = &origin.keyspace.cluster;
             for key in [Peer::key(cluster), Grantee::key(cluster)].map(|key| key.to_string()) {
@@ -127,12 +132,18 @@ impl Backup {
             // Its operator may have restored a snapshot.
             match copies.read().await {
                 Ok(documents) => rebuild::revoke_again(store, &documents).await?,
-                Err(error) => warn!(error = format!("{error:#}"), "cannot read the copy of the revoked keys"),
+                Err(error) => warn!(
+                    error = format!("{error:#}"),
+                    "cannot read the copy of the revoked keys"
+                ),
             }
         }
         let is_rebuilt = rebuild::is_incomplete(store).await?;
-        let admission =
-            if is_rebuilt || may_be_old { Admission::Administrators } else { Admission::Everyone };
+        let admission = if is_rebuilt || may_be_old {
+            Admission::Administrators
+        } else {
+            Admission::Everyone
+        };
         Ok(Self {
             store: store.clone(),
             origin,
@@ -156,14 +167,37 @@ impl Backup {
         tasks: &mut Tasks,
     ) -> BackupState {
         let (copy_error, waiting_for) = (watch::Sender::new(None), watch::Sender::new(None));
-        let state = BackupState { copy_error: copy_error.subscribe(), waiting_for: waiting_for.subscribe() };
-        let Self { store, origin, copies, admission, is_rebuilt, revision } = self;
+        let state = BackupState {
+            copy_error: copy_error.subscribe(),
+            waiting_for: waiting_for.subscribe(),
+        };
+        let Self {
+            store,
+            origin,
+            copies,
+            admission,
+            is_rebuilt,
+            revision,
+        } = self;
         let cluster = origin.keyspace.cluster;
-        let copier = Copier { store: store.clone(), cluster: cluster.clone(), copies, error: copy_error };
+        let copier = Copier {
+            store: store.clone(),
+            cluster: cluster.clone(),
+            copies,
+            error: copy_error,
+        };
         tasks.spawn_cancellable("backup", copier.run(is_publisher));
         tasks.spawn_cancellable("admission to the store", async move {
             if is_rebuilt {
-                Gate { store, cluster, peers: writers.peers, admission, waiting_for }.run().await;
+                Gate {
+                    store,
+                    cluster,
+                    peers: writers.peers,
+                    admission,
+                    waiting_for,
+                }
+                .run()
+                .await;
             } else if *admission.borrow() != Admission::Everyone {
                 writers.catch_up(&store, revision, &admission).await;
             }
@@ -178,7 +212,10 @@ impl BackupState {
     #[cfg(test)]
     pub(crate) fn complete() -> Self {
         let (_, none) = watch::channel(None);
-        Self { copy_error: none.clone(), waiting_for: none }
+        Self {
+            copy_error: none.clone(),
+            waiting_for: none,
+        }
     }
 
     /// Returns the current problems, one sentence each.
@@ -215,7 +252,11 @@ impl Copier {
             self.copy().await;
             return std::future::pending().await;
         }
-        while is_publisher.wait_for(|is_publisher| *is_publisher).await.is_ok() {
+        while is_publisher
+            .wait_for(|is_publisher| *is_publisher)
+            .await
+            .is_ok()
+        {
             tokio::select! {
                 _ = is_publisher.wait_for(|is_publisher| !is_publisher) => {}
                 () = self.copy() => {}
@@ -288,7 +329,10 @@ impl Copier {
         self.error.send_if_modified(|known| {
             let is_new = *known != error;
             if is_new && let Some(error) = &error {
-                warn!(error, "cannot back up identities, peers and keys, will retry");
+                warn!(
+                    error,
+                    "cannot back up identities, peers and keys, will retry"
+                );
             }
             *known = error;
             is_new
@@ -313,9 +357,11 @@ impl Copies {
     pub async fn restore_files(&self, origin: &Origin) -> anyhow::Result<bool> {
         match self {
             Self::Files(_) => Ok(true),
-            Self::Kubernetes { objects, data_dir, has_replicas } => {
-                objects.restore_files(data_dir, origin, *has_replicas).await
-            }
+            Self::Kubernetes {
+                objects,
+                data_dir,
+                has_replicas,
+            } => objects.restore_files(data_dir, origin, *has_replicas).await,
         }
     }
 
@@ -357,7 +403,9 @@ impl Copies {
             }
         }
         // A new key comes with a write of the peer's record, even if that stays the same.
-        if let Self::Kubernetes { objects, data_dir, .. } = self
+        if let Self::Kubernetes {
+            objects, data_dir, ..
+        } = self
             && let Err(error) = objects.copy_files(data_dir).await
         {
             errors.push(format!("{error:#}"));
@@ -365,7 +413,11 @@ impl Copies {
         // A full disk or a missing permission has the same error for many documents.
         errors.dedup();
         errors.truncate(3);
-        if errors.is_empty() { Ok(()) } else { bail!(errors.join("; ")) }
+        if errors.is_empty() {
+            Ok(())
+        } else {
+            bail!(errors.join("; "))
+        }
     }
 
     async fn write_one(&self, name: &str, document: Option<&Document>) -> anyhow::Result<()> {

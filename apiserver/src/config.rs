@@ -9,12 +9,14 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use clap::Args;
 use landbridge_kvstore_schema::{
-    AddressRange, ClusterId, ClusterName, EncryptionMode, IpPrefix, Keyspace, MaxClusters, NodePortRange,
-    Origin,
+    AddressRange, ClusterId, ClusterName, EncryptionMode, IpPrefix, Keyspace, MaxClusters,
+    NodePortRange, Origin,
 };
 
 use crate::identities::LabelFilter;
-use crate::objects::addresses::{ClusterCidrs, is_host_address_range, is_host_range, overlap, url_host};
+use crate::objects::addresses::{
+    ClusterCidrs, is_host_address_range, is_host_range, overlap, url_host,
+};
 use crate::objects::addresses::{ExternalIps, Ipam};
 use crate::objects::load_balancer_pool::LoadBalancerPool;
 use crate::publish::ClusterFacts;
@@ -33,10 +35,20 @@ const JOIN_PORT: u16 = 2391;
 #[expect(clippy::struct_excessive_bools, reason = "each is a flag")]
 pub struct ServeArgs {
     /// Name of the cluster, unique among connected clusters
-    #[arg(long, env = "LANDBRIDGE_APISERVER_CLUSTER", value_name = "NAME", help_heading = "Cluster")]
+    #[arg(
+        long,
+        env = "LANDBRIDGE_APISERVER_CLUSTER",
+        value_name = "NAME",
+        help_heading = "Cluster"
+    )]
     pub cluster: String,
     /// ID of the cluster, from 1 to --max-clusters, unique among connected clusters
-    #[arg(long, env = "LANDBRIDGE_APISERVER_CLUSTER_ID", value_name = "ID", help_heading = "Cluster")]
+    #[arg(
+        long,
+        env = "LANDBRIDGE_APISERVER_CLUSTER_ID",
+        value_name = "ID",
+        help_heading = "Cluster"
+    )]
     pub cluster_id: u32,
     /// Maximum number of connected clusters: 255 or 511, the same in every cluster
     ///
@@ -64,7 +76,12 @@ pub struct ServeArgs {
     /// Credentials for the Kubernetes API
     ///
     /// Without this flag, the apiserver uses the service account of its pod.
-    #[arg(long, env = "LANDBRIDGE_APISERVER_KUBECONFIG", value_name = "FILE", help_heading = "Cluster")]
+    #[arg(
+        long,
+        env = "LANDBRIDGE_APISERVER_KUBECONFIG",
+        value_name = "FILE",
+        help_heading = "Cluster"
+    )]
     pub kubeconfig: Option<PathBuf>,
     /// Namespace for copies of the cluster's CA, keys and identities, on Kubernetes
     ///
@@ -174,7 +191,11 @@ pub struct ServeArgs {
     pub encryption: bool,
 
     /// Give the agents the keys for the stores of connected clusters. Agents with --direct-peers read them themselves
-    #[arg(long, env = "LANDBRIDGE_APISERVER_DIRECT_PEERS", help_heading = "Network")]
+    #[arg(
+        long,
+        env = "LANDBRIDGE_APISERVER_DIRECT_PEERS",
+        help_heading = "Network"
+    )]
     pub direct_peers: bool,
 
     /// Export the services that have a ServiceExport, and import those of connected clusters
@@ -184,7 +205,11 @@ pub struct ServeArgs {
     pub mcs_api: bool,
 
     /// Serve Gateways and routes. It then reads the TLS Secrets and the ConfigMaps of all namespaces. With manifests, it always does
-    #[arg(long, env = "LANDBRIDGE_APISERVER_GATEWAY_API", help_heading = "Network")]
+    #[arg(
+        long,
+        env = "LANDBRIDGE_APISERVER_GATEWAY_API",
+        help_heading = "Network"
+    )]
     pub gateway_api: bool,
 
     /// Write endpoint slices with the backends of other clusters, for global services that ask for them
@@ -424,7 +449,11 @@ pub const DEFAULT_DATA_DIR: &str = "/var/lib/landbridge/apiserver";
 ///
 /// Old names of flags and variables are removed after one release.
 fn renamed(new: &'static str, old: &'static str) -> &'static str {
-    if var_os(new).is_none() && var_os(old).is_some() { old } else { new }
+    if var_os(new).is_none() && var_os(old).is_some() {
+        old
+    } else {
+        new
+    }
 }
 
 /// Parses a duration such as `24h`.
@@ -433,7 +462,11 @@ fn renamed(new: &'static str, old: &'static str) -> &'static str {
 /// If it is shorter than a renewal takes.
 pub fn parse_validity(text: &str) -> Result<Duration, String> {
     let validity = humantime::parse_duration(text).map_err(|error| error.to_string())?;
-    if validity < MIN_VALIDITY { Err("use 10m or more".to_owned()) } else { Ok(validity) }
+    if validity < MIN_VALIDITY {
+        Err("use 10m or more".to_owned())
+    } else {
+        Ok(validity)
+    }
 }
 
 /// Where the cluster's objects come from.
@@ -451,7 +484,10 @@ pub enum ObjectSource {
 
 /// Validated settings of the apiserver.
 #[derive(Clone, Debug)]
-#[expect(clippy::struct_excessive_bools, reason = "they are independent settings")]
+#[expect(
+    clippy::struct_excessive_bools,
+    reason = "they are independent settings"
+)]
 pub struct Config {
     /// Name and ID of the cluster, and the keyspace that it publishes in.
     pub origin: Origin,
@@ -501,7 +537,11 @@ impl Config {
     }
 
     pub fn has_other_replicas(&self) -> bool {
-        self.is_placed || self.replicas.as_ref().is_some_and(|replicas| replicas.others().next().is_some())
+        self.is_placed
+            || self
+                .replicas
+                .as_ref()
+                .is_some_and(|replicas| replicas.others().next().is_some())
     }
 
     /// Returns what the records of the cluster depend on, besides its objects.
@@ -510,8 +550,10 @@ impl Config {
         ClusterFacts {
             origin: self.origin.clone(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            replica: replicas
-                .map_or_else(|| self.cluster().to_string(), |replicas| replicas.own().name.clone()),
+            replica: replicas.map_or_else(
+                || self.cluster().to_string(),
+                |replicas| replicas.own().name.clone(),
+            ),
             cidrs: self.cidrs.clone(),
             identity_labels: self.identity_labels.clone(),
             external_ips: self.external_ips.clone(),
@@ -524,19 +566,36 @@ impl Config {
 
     /// The ports at which agents, other replicas and connected clusters call this apiserver.
     fn ports(&self) -> BTreeSet<u16> {
-        let replicas = self.replicas.iter().flat_map(|replicas| replicas.others().chain([replicas.own()]));
-        let urls = self.advertise.iter().chain(replicas.map(|replica| &replica.url));
-        let listening =
-            [Some(self.listen), Some(self.join_listen), self.certificate_listen, self.hubble_relay_listen];
-        let listening = listening.into_iter().flatten().map(|address| address.port());
-        urls.filter_map(|url| url.rsplit_once(':')?.1.parse().ok()).chain(listening).collect()
+        let replicas = self
+            .replicas
+            .iter()
+            .flat_map(|replicas| replicas.others().chain([replicas.own()]));
+        let urls = self
+            .advertise
+            .iter()
+            .chain(replicas.map(|replica| &replica.url));
+        let listening = [
+            Some(self.listen),
+            Some(self.join_listen),
+            self.certificate_listen,
+            self.hubble_relay_listen,
+        ];
+        let listening = listening
+            .into_iter()
+            .flatten()
+            .map(|address| address.port());
+        urls.filter_map(|url| url.rsplit_once(':')?.1.parse().ok())
+            .chain(listening)
+            .collect()
     }
 
     /// Hosts that the store's certificate must be valid for.
     pub fn hosts(&self) -> Vec<String> {
         let replica = self.replicas.as_ref().map(|replicas| &replicas.own().url);
         let advertised = self.advertise.iter().chain(replica);
-        let advertised = advertised.filter_map(|url| url_host(url)).map(str::to_owned);
+        let advertised = advertised
+            .filter_map(|url| url_host(url))
+            .map(str::to_owned);
         advertised.chain([self.listen.ip().to_string()]).collect()
     }
 }
@@ -549,17 +608,32 @@ impl TryFrom<ServeArgs> for Config {
         let max = max_clusters(args.max_clusters)?;
         let cluster_id = ClusterId::new(args.cluster_id, max).context("--cluster-id")?;
         if let Some((address, name)) = args.node_address.zip(args.name.as_ref()) {
-            let port = args.listen.port().checked_add(1).context("--listen: Raft needs the next port")?;
+            let port = args
+                .listen
+                .port()
+                .checked_add(1)
+                .context("--listen: Raft needs the next port")?;
             args.replicas = vec![format!("{name}=https://{}", SocketAddr::new(address, port))];
         }
         let replicas = Replicas::parse(&args.replicas, args.name.as_deref())?;
-        let default = replicas.as_ref().map(|replicas| replicas.own().url_with_port(args.listen.port()));
-        let advertise =
-            if args.advertise.is_empty() { default.into_iter().collect() } else { args.advertise };
-        ensure!(!advertise.is_empty(), "--advertise: missing URL, use https://<host>:<port>");
+        let default = replicas
+            .as_ref()
+            .map(|replicas| replicas.own().url_with_port(args.listen.port()));
+        let advertise = if args.advertise.is_empty() {
+            default.into_iter().collect()
+        } else {
+            args.advertise
+        };
+        ensure!(
+            !advertise.is_empty(),
+            "--advertise: missing URL, use https://<host>:<port>"
+        );
         let urls = advertise.iter().map(|url| ("--advertise", url));
         for (flag, url) in urls.chain(args.public_url.iter().map(|url| ("--public-url", url))) {
-            ensure!(url_host(url).is_some(), "{flag}: invalid URL {url:?}, use https://<host>:<port>");
+            ensure!(
+                url_host(url).is_some(),
+                "{flag}: invalid URL {url:?}, use https://<host>:<port>"
+            );
         }
         let source = match args.manifests {
             Some(dir) => {
@@ -571,18 +645,26 @@ impl TryFrom<ServeArgs> for Config {
                 );
                 ObjectSource::Manifests(dir)
             }
-            None => ObjectSource::Kubernetes { kubeconfig: args.kubeconfig, namespace: args.namespace },
+            None => ObjectSource::Kubernetes {
+                kubeconfig: args.kubeconfig,
+                namespace: args.namespace,
+            },
         };
         let has_control_plane = matches!(source, ObjectSource::Kubernetes { .. });
-        let pool =
-            LoadBalancerPool { ranges: args.load_balancer_pool, is_default: args.load_balancer_default };
+        let pool = LoadBalancerPool {
+            ranges: args.load_balancer_pool,
+            is_default: args.load_balancer_default,
+        };
         let cidrs = cluster_cidrs(args.pod_cidr, &args.service_cidr, has_control_plane, pool)?;
         ensure!(
             !(args.encryption && args.ipam == Ipam::Chained),
             "--encryption: Landbridge cannot encrypt behind another CNI; leave it out"
         );
         let config = Self {
-            origin: Origin { keyspace: Keyspace::state(cluster), cluster_id },
+            origin: Origin {
+                keyspace: Keyspace::state(cluster),
+                cluster_id,
+            },
             data_dir: args.data_dir,
             source,
             listen: args.listen,
@@ -598,16 +680,26 @@ impl TryFrom<ServeArgs> for Config {
             reader_socket: args.reader_socket,
             admin_port: args.admin_port,
             hubble_relay_listen: args.hubble_relay_listen,
-            join_listen: args.join_listen.unwrap_or(SocketAddr::new(args.listen.ip(), JOIN_PORT)),
+            join_listen: args
+                .join_listen
+                .unwrap_or(SocketAddr::new(args.listen.ip(), JOIN_PORT)),
             status_addresses: args.status_address,
-            cidrs: ClusterCidrs { node_ports: args.node_port_range, ipam: args.ipam, ..cidrs },
+            cidrs: ClusterCidrs {
+                node_ports: args.node_port_range,
+                ipam: args.ipam,
+                ..cidrs
+            },
             identity_labels: LabelFilter::new(args.identity_labels.iter().map(String::as_str))
                 .context("--identity-labels")?,
             has_direct_peers: args.direct_peers,
             has_mcs_api: args.mcs_api,
             has_gateway_api: args.gateway_api,
             syncs_slices: args.sync_endpoint_slices,
-            encryption: if args.encryption { EncryptionMode::On } else { EncryptionMode::Off },
+            encryption: if args.encryption {
+                EncryptionMode::On
+            } else {
+                EncryptionMode::Off
+            },
             external_ips: ExternalIps {
                 is_enabled: args.external_ips,
                 cidrs: args.external_ip_cidr,
@@ -679,7 +771,14 @@ impl EtcdArgs {
         let ((ca, certificate), key) = files.context(
             "--kvstore-endpoints: etcd needs mutual TLS; add --kvstore-ca, --kvstore-cert and --kvstore-key",
         )?;
-        Ok(Some(EtcdOptions { endpoints, tls: TlsFiles { ca, certificate, key } }))
+        Ok(Some(EtcdOptions {
+            endpoints,
+            tls: TlsFiles {
+                ca,
+                certificate,
+                key,
+            },
+        }))
     }
 }
 
@@ -700,23 +799,47 @@ fn cluster_cidrs(
         [] if has_control_plane => (None, None),
         [IpPrefix::V4(v4)] => (Some(v4), None),
         [IpPrefix::V6(v6)] => (None, Some(v6)),
-        [IpPrefix::V4(v4), IpPrefix::V6(v6)] | [IpPrefix::V6(v6), IpPrefix::V4(v4)] => (Some(v4), Some(v6)),
+        [IpPrefix::V4(v4), IpPrefix::V6(v6)] | [IpPrefix::V6(v6), IpPrefix::V4(v4)] => {
+            (Some(v4), Some(v6))
+        }
         _ => bail!("--service-cidr: use one range, or one range each for IPv4 and IPv6"),
     };
-    let cidrs = ClusterCidrs { pods, services, services6, load_balancers, ..ClusterCidrs::default() };
+    let cidrs = ClusterCidrs {
+        pods,
+        services,
+        services6,
+        load_balancers,
+        ..ClusterCidrs::default()
+    };
 
-    if let Some(range) = cidrs.load_balancers.ranges.iter().find(|range| !is_host_address_range(range)) {
+    if let Some(range) = cidrs
+        .load_balancers
+        .ranges
+        .iter()
+        .find(|range| !is_host_address_range(range))
+    {
         bail!("--load-balancer-pool: {range} contains addresses that hosts cannot have");
     }
     let flagged_pods = cidrs.pods.iter().map(|cidr| ("--pod-cidr", *cidr));
-    let all: Vec<_> =
-        flagged_pods.chain(cidrs.service_cidrs().map(|cidr| ("--service-cidr", cidr))).collect();
+    let all: Vec<_> = flagged_pods
+        .chain(cidrs.service_cidrs().map(|cidr| ("--service-cidr", cidr)))
+        .collect();
     for (index, (flag, cidr)) in all.iter().enumerate() {
-        ensure!(is_host_range(cidr), "{flag}: {cidr} contains addresses that hosts cannot have");
-        if let Some((other_flag, other)) = all[..index].iter().find(|(_, other)| overlap(other, cidr)) {
+        ensure!(
+            is_host_range(cidr),
+            "{flag}: {cidr} contains addresses that hosts cannot have"
+        );
+        if let Some((other_flag, other)) =
+            all[..index].iter().find(|(_, other)| overlap(other, cidr))
+        {
             bail!("{flag}: {cidr} overlaps {other} of {other_flag}; use separate ranges");
         }
-        if let Some(range) = cidrs.load_balancers.ranges.iter().find(|range| range.overlaps(cidr)) {
+        if let Some(range) = cidrs
+            .load_balancers
+            .ranges
+            .iter()
+            .find(|range| range.overlaps(cidr))
+        {
             bail!(
                 "--load-balancer-pool: {range} overlaps {cidr} of {flag}; use free addresses of the nodes' network"
             );
@@ -745,7 +868,10 @@ mod tests {
             kubeconfig: None,
             namespace: "landbridge-system".to_owned(),
             listen: "127.0.0.1:0".parse().unwrap(),
-            advertise: vec!["https://192.0.2.7:2379".to_owned(), "https://[fd00::7]:2379".to_owned()],
+            advertise: vec![
+                "https://192.0.2.7:2379".to_owned(),
+                "https://[fd00::7]:2379".to_owned(),
+            ],
             replicas: vec![],
             node_address: None,
             name: None,
@@ -797,16 +923,31 @@ mod tests {
             let error = format!("{:#}", Config::try_from(args).unwrap_err());
             assert!(error.contains(expected), "{error}");
         };
-        refused(|args| args.cluster = "Paris".to_owned(), "--cluster: cluster name \"Paris\"");
-        refused(|args| args.cluster_id = 0, "--cluster-id: cluster id 0 is not in 1..=255");
+        refused(
+            |args| args.cluster = "Paris".to_owned(),
+            "--cluster: cluster name \"Paris\"",
+        );
+        refused(
+            |args| args.cluster_id = 0,
+            "--cluster-id: cluster id 0 is not in 1..=255",
+        );
         refused(|args| args.cluster_id = 256, "--cluster-id: cluster id 256");
-        refused(|args| args.max_clusters = 256, "--max-clusters: invalid number 256");
+        refused(
+            |args| args.max_clusters = 256,
+            "--max-clusters: invalid number 256",
+        );
         refused(
             |args| args.advertise = vec!["http://192.0.2.7:2379".to_owned()],
             "--advertise: invalid URL \"http://",
         );
-        refused(|args| args.advertise = vec!["https://192.0.2.7".to_owned()], "--advertise");
-        refused(|args| args.manifests = Some("missing".into()), "--manifests");
+        refused(
+            |args| args.advertise = vec!["https://192.0.2.7".to_owned()],
+            "--advertise",
+        );
+        refused(
+            |args| args.manifests = Some("missing".into()),
+            "--manifests",
+        );
         refused(
             |args| args.identity_labels.push("a(".to_owned()),
             "--identity-labels: invalid pattern \"a(\"",
@@ -838,8 +979,14 @@ mod tests {
     #[test]
     fn old_names_of_flags_still_work() {
         let command = ServeArgs::augment_args(Command::new("serve"));
-        let required = "serve --cluster a --cluster-id 1 --manifests m --advertise https://a:2379".split(' ');
-        let old = ["--pod-range", "10.1.0.0/16,fd10:1::/32", "--service-range", "10.96.0.0/16"];
+        let required =
+            "serve --cluster a --cluster-id 1 --manifests m --advertise https://a:2379".split(' ');
+        let old = [
+            "--pod-range",
+            "10.1.0.0/16,fd10:1::/32",
+            "--service-range",
+            "10.96.0.0/16",
+        ];
         let matches = command.try_get_matches_from(required.chain(old)).unwrap();
         let args = ServeArgs::from_arg_matches(&matches).unwrap();
         assert_eq!((args.pod_cidr.len(), args.service_cidr.len()), (2, 1));

@@ -178,7 +178,8 @@ fn certificate(args: &CertificateArgs) -> anyhow::Result<()> {
     }
     let pki = pki.limit_validity(args.certificate_validity);
     let credentials = pki.issue_client(&user, now)?;
-    create_dir_all(&args.out).with_context(|| format!("--out: cannot create {}", args.out.display()))?;
+    create_dir_all(&args.out)
+        .with_context(|| format!("--out: cannot create {}", args.out.display()))?;
     credentials.write_to(&args.out)?;
     Ok(pki.keep_manual(&user, &credentials.certificate)?)
 }
@@ -201,7 +202,11 @@ async fn revoke(args: RevokeArgs) -> anyhow::Result<()> {
         "{file} is the certificate of this apiserver, which cannot run without it; replace the CA instead"
     );
     let tls = Some(client_files(admin, Some(store_name(&cluster))));
-    let options = ClientOptions { endpoints: vec![args.store], tls, request_timeout: REVOKE_TIMEOUT };
+    let options = ClientOptions {
+        endpoints: vec![args.store],
+        tls,
+        request_timeout: REVOKE_TIMEOUT,
+    };
     let store = KvClient::new(options).context("--store")?;
     revocation::revoke(&store, &user, &key)
         .await

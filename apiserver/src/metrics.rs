@@ -46,7 +46,9 @@ pub(crate) struct ApiserverMetrics(pub(crate) Arc<OnceLock<MetricSources>>);
 
 impl Collector for ApiserverMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        self.0.get().map_or(Ok(()), |sources| sources.encode(&mut encoder, Instant::now()))
+        self.0.get().map_or(Ok(()), |sources| {
+            sources.encode(&mut encoder, Instant::now())
+        })
     }
 }
 
@@ -54,7 +56,11 @@ impl MetricSources {
     fn encode(&self, encoder: &mut DescriptorEncoder<'_>, now: Instant) -> fmt::Result {
         let publisher = self.publisher.borrow().clone();
         for (name, help, value) in [
-            ("landbridge_apiserver_store_revision", "Revision of the cluster's store", self.store.revision()),
+            (
+                "landbridge_apiserver_store_revision",
+                "Revision of the cluster's store",
+                self.store.revision(),
+            ),
             (
                 "landbridge_apiserver_publisher_active",
                 "Whether this replica holds the publisher lock",
@@ -70,8 +76,16 @@ impl MetricSources {
         }
         let StoreSpace { used, limit, .. } = *self.store_space.borrow();
         for (name, help, bytes) in [
-            ("landbridge_apiserver_store_size", "Size of the cluster's store, with its history", used),
-            ("landbridge_apiserver_store_limit", "Size at which the cluster's store refuses writes", limit),
+            (
+                "landbridge_apiserver_store_size",
+                "Size of the cluster's store, with its history",
+                used,
+            ),
+            (
+                "landbridge_apiserver_store_limit",
+                "Size at which the cluster's store refuses writes",
+                limit,
+            ),
         ] {
             let bytes = ConstGauge::new(i64::try_from(bytes).unwrap_or(i64::MAX));
             encode_samples(encoder, name, help, Some(&Unit::Bytes), [([], bytes)])?;
@@ -97,45 +111,78 @@ impl MetricSources {
         let own = self.pki.certificates().into_iter();
         let own = own.map(|(name, certificate)| (name, certificate.validity()));
         let peers = self.peers.borrow().clone();
-        let of_peers = peers
-            .keys()
-            .filter_map(|name| Some((format!("peer {name}"), self.keys.certificate(name)?.validity())));
-        own.chain(of_peers).map(|(name, Validity { from, until })| (name, from..=until)).collect()
+        let of_peers = peers.keys().filter_map(|name| {
+            Some((
+                format!("peer {name}"),
+                self.keys.certificate(name)?.validity(),
+            ))
+        });
+        own.chain(of_peers)
+            .map(|(name, Validity { from, until })| (name, from..=until))
+            .collect()
     }
 
     fn encode_problems(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
         let problems = [
-            (&checks::CA_REPLACEMENT, usize::from(self.pki.is_being_replaced())),
+            (
+                &checks::CA_REPLACEMENT,
+                usize::from(self.pki.is_being_replaced()),
+            ),
             (&checks::BACKUP, self.backup.problems().len()),
             (&checks::OBJECTS, self.invalid_objects.borrow().len()),
         ];
         let problems = problems.map(|(check, count)| {
-            ([("code", check.code.to_owned())], ConstGauge::new(i64::try_from(count).unwrap_or(i64::MAX)))
+            (
+                [("code", check.code.to_owned())],
+                ConstGauge::new(i64::try_from(count).unwrap_or(i64::MAX)),
+            )
         });
         let help = "Problems by the code that clusterctl explains";
-        encode_samples(encoder, "landbridge_apiserver_problems", help, None, problems)
+        encode_samples(
+            encoder,
+            "landbridge_apiserver_problems",
+            help,
+            None,
+            problems,
+        )
     }
 
     /// Encodes the drains and weights that this cluster has decided.
-    #[expect(clippy::cast_precision_loss, reason = "a time in milliseconds has fewer than 52 bits")]
+    #[expect(
+        clippy::cast_precision_loss,
+        reason = "a time in milliseconds has fewer than 52 bits"
+    )]
     fn encode_traffic(&self, encoder: &mut DescriptorEncoder<'_>, now: i64) -> fmt::Result {
-        let (own, clients) = (self.drains.borrow().clone(), self.client_traffic.borrow().clone());
+        let (own, clients) = (
+            self.drains.borrow().clone(),
+            self.client_traffic.borrow().clone(),
+        );
         let clients = || clients.iter().flat_map(|view| view.records.values());
-        let own = own.iter().flat_map(|view| view.records.values()).map(|drains| (String::new(), drains));
-        let of_peers =
-            clients().flat_map(|clients| &clients.peers).map(|(peer, drains)| (peer.to_string(), drains));
-        let all: Vec<_> = own.chain(of_peers).collect();
-        let labels =
-            |peer: &String, part: &dyn fmt::Display| [("peer", peer.clone()), ("part", part.to_string())];
-        let share = |ramp: &Ramp| ConstGauge::new(f64::from(ramp.at(now)) / f64::from(Ramp::ALL));
-        let shares = all
+        let own = own
             .iter()
-            .flat_map(|(peer, drains)| drains.parts().map(|(part, ramp)| (labels(peer, &part), share(ramp))));
+            .flat_map(|view| view.records.values())
+            .map(|drains| (String::new(), drains));
+        let of_peers = clients()
+            .flat_map(|clients| &clients.peers)
+            .map(|(peer, drains)| (peer.to_string(), drains));
+        let all: Vec<_> = own.chain(of_peers).collect();
+        let labels = |peer: &String, part: &dyn fmt::Display| {
+            [("peer", peer.clone()), ("part", part.to_string())]
+        };
+        let share = |ramp: &Ramp| ConstGauge::new(f64::from(ramp.at(now)) / f64::from(Ramp::ALL));
+        let shares = all.iter().flat_map(|(peer, drains)| {
+            drains
+                .parts()
+                .map(|(part, ramp)| (labels(peer, &part), share(ramp)))
+        });
         let help = "Share of its usual new connections that a drained part gets. The peer is empty for parts of this cluster";
         encode_samples(encoder, "landbridge_drain_share_ratio", help, None, shares)?;
         let age = |since: i64| ConstGauge::new(now.saturating_sub(since) as f64 / 1e3);
         let ages = all.iter().flat_map(|(peer, drains)| {
-            drains.notes.iter().map(|(part, note)| (labels(peer, part), age(note.since)))
+            drains
+                .notes
+                .iter()
+                .map(|(part, note)| (labels(peer, part), age(note.since)))
         });
         encode_samples(
             encoder,
@@ -144,19 +191,36 @@ impl MetricSources {
             Some(&Unit::Seconds),
             ages,
         )?;
-        let weights = clients().flat_map(|clients| &clients.weights).flat_map(|(service, weights)| {
-            weights.iter().map(|(cluster, ramp)| {
-                ([("global_service", service.to_string()), ("to_cluster", cluster.to_string())], share(ramp))
-            })
-        });
+        let weights =
+            clients()
+                .flat_map(|clients| &clients.weights)
+                .flat_map(|(service, weights)| {
+                    weights.iter().map(|(cluster, ramp)| {
+                        (
+                            [
+                                ("global_service", service.to_string()),
+                                ("to_cluster", cluster.to_string()),
+                            ],
+                            share(ramp),
+                        )
+                    })
+                });
         let help = "Share of a cluster in a service that an operator has set for the clients of this cluster";
-        encode_samples(encoder, "landbridge_service_weight_ratio", help, None, weights)
+        encode_samples(
+            encoder,
+            "landbridge_service_weight_ratio",
+            help,
+            None,
+            weights,
+        )
     }
 
     fn encode_peers(&self, encoder: &mut DescriptorEncoder<'_>, now: Instant) -> fmt::Result {
         let states = self.peers.borrow().clone();
-        let peers: Vec<(String, PeerState)> =
-            states.iter().map(|(name, state)| (name.to_string(), state.borrow().clone())).collect();
+        let peers: Vec<(String, PeerState)> = states
+            .iter()
+            .map(|(name, state)| (name.to_string(), state.borrow().clone()))
+            .collect();
         let label = |name: &String| ("peer", name.clone());
 
         let states = peers.iter().flat_map(|(name, peer)| {
@@ -175,7 +239,9 @@ impl MetricSources {
             states,
         )?;
 
-        let revisions = peers.iter().map(|(name, peer)| ([label(name)], ConstGauge::new(peer.revision)));
+        let revisions = peers
+            .iter()
+            .map(|(name, peer)| ([label(name)], ConstGauge::new(peer.revision)));
         encode_samples(
             encoder,
             "landbridge_apiserver_peer_revision",
@@ -183,10 +249,17 @@ impl MetricSources {
             None,
             revisions,
         )?;
-        let mirrored =
-            peers.iter().map(|(name, peer)| ([label(name)], ConstGauge::new(peer.mirrored_revision)));
+        let mirrored = peers
+            .iter()
+            .map(|(name, peer)| ([label(name)], ConstGauge::new(peer.mirrored_revision)));
         let help = "Revision of a peer's store up to which its records are in the local store";
-        encode_samples(encoder, "landbridge_apiserver_peer_mirrored_revision", help, None, mirrored)?;
+        encode_samples(
+            encoder,
+            "landbridge_apiserver_peer_mirrored_revision",
+            help,
+            None,
+            mirrored,
+        )?;
 
         let ages = peers.iter().filter_map(|(name, peer)| {
             let age = now.saturating_duration_since(peer.last_response?);
@@ -204,11 +277,20 @@ impl MetricSources {
         let refused = peers.iter().flat_map(|(name, peer)| {
             peer.counts.refused.iter().map(move |(reason, records)| {
                 let records = i64::try_from(*records).unwrap_or(i64::MAX);
-                ([label(name), ("reason", (*reason).to_owned())], ConstGauge::new(records))
+                (
+                    [label(name), ("reason", (*reason).to_owned())],
+                    ConstGauge::new(records),
+                )
             })
         });
         let help = "Records that a peer publishes, but this cluster refuses";
-        encode_samples(encoder, "landbridge_apiserver_peer_refused_records", help, None, refused)
+        encode_samples(
+            encoder,
+            "landbridge_apiserver_peer_refused_records",
+            help,
+            None,
+            refused,
+        )
     }
 }
 
@@ -238,7 +320,11 @@ mod tests {
         (lyon.phase, lyon.revision, lyon.mirrored_revision) = (Phase::Synced, 42, 40);
         lyon.last_response = Instant::now().checked_sub(Duration::from_secs(3));
         lyon.counts.refused = [("address_taken", 2)].into();
-        let publisher = PublisherState { publishing: true, synced: true, ..PublisherState::default() };
+        let publisher = PublisherState {
+            publishing: true,
+            synced: true,
+            ..PublisherState::default()
+        };
         let pass_seconds = Histogram::new(exponential_buckets(0.001, 4.0, 8));
         pass_seconds.observe(0.002);
         let (_publisher, publisher) = watch::channel(publisher);
@@ -246,11 +332,20 @@ mod tests {
         let (_peers, peers) = watch::channel([(ClusterName::new("lyon").unwrap(), lyon)].into());
 
         let sources = Arc::new(OnceLock::new());
-        assert!(scrape(Arc::clone(&sources)).contains("landbridge_build_info"), "before the start, too");
+        assert!(
+            scrape(Arc::clone(&sources)).contains("landbridge_build_info"),
+            "before the start, too"
+        );
         let publisher_pass_seconds = pass_seconds;
-        let (_space, store_space) = watch::channel(StoreSpace { used: 5, limit: 9, is_etcd_full: false });
+        let (_space, store_space) = watch::channel(StoreSpace {
+            used: 5,
+            limit: 9,
+            is_etcd_full: false,
+        });
         let dir = tempfile::tempdir().unwrap();
-        let engine = Engine::open(EngineOptions::new(dir.path().join("store"))).await.unwrap();
+        let engine = Engine::open(EngineOptions::new(dir.path().join("store")))
+            .await
+            .unwrap();
         let (_objects, invalid_objects) = watch::channel(vec!["a mistake".to_owned()]);
         let measured = MetricSources {
             store: StoreMembers::of(engine.clone()),
@@ -264,7 +359,12 @@ mod tests {
             peers,
             keys: KeyFiles::open(dir.path().join("peers")).unwrap(),
             pki: Arc::new(
-                Pki::open(dir.path(), &ClusterName::new("paris").unwrap(), SystemTime::now()).unwrap(),
+                Pki::open(
+                    dir.path(),
+                    &ClusterName::new("paris").unwrap(),
+                    SystemTime::now(),
+                )
+                .unwrap(),
             ),
         };
         sources.set(measured).unwrap();
@@ -290,7 +390,10 @@ mod tests {
             "landbridge_apiserver_peer_last_response_age_seconds{peer=\"lyon\"} 3.",
             "landbridge_apiserver_peer_refused_records{peer=\"lyon\",reason=\"address_taken\"} 2",
         ] {
-            assert!(text.lines().any(|found| found.starts_with(line)), "{line} is missing in:\n{text}");
+            assert!(
+                text.lines().any(|found| found.starts_with(line)),
+                "{line} is missing in:\n{text}"
+            );
         }
     }
 }

@@ -54,8 +54,8 @@ pub(crate) use policy::selects;
 pub use policy::{Effect, NamedPolicy, PolicyKind, PolicyName};
 pub use prefilter::Prefilter;
 pub use service::{
-    AddressCondition, ClusterIps, LoadBalancer, RequestedAddress, RequestedNodePort, Service, ServicePort,
-    TargetPort, TrafficDistribution,
+    AddressCondition, ClusterIps, LoadBalancer, RequestedAddress, RequestedNodePort, Service,
+    ServicePort, TargetPort, TrafficDistribution,
 };
 pub use service_cidr::ServiceCidr;
 pub use service_export::{InvalidExport, ServiceExport};
@@ -81,7 +81,11 @@ impl Objects {
             && let Some(new) = Arc::get_mut(slice)
         {
             new.share_zones();
-            for node in new.endpoints.iter_mut().filter_map(|endpoint| endpoint.node.as_mut()) {
+            for node in new
+                .endpoints
+                .iter_mut()
+                .filter_map(|endpoint| endpoint.node.as_mut())
+            {
                 share_name(&self.nodes, node);
             }
         } else if let Object::Pod(pod) = object
@@ -96,14 +100,19 @@ impl Objects {
                 self.pods.range::<_, NamespacedName>(..&name),
                 self.pods.range::<_, NamespacedName>(&name..),
             );
-            let similar = before.rev().take(SIMILAR_PODS).chain(after.take(SIMILAR_PODS));
+            let similar = before
+                .rev()
+                .take(SIMILAR_PODS)
+                .chain(after.take(SIMILAR_PODS));
             similar.for_each(|(_, other)| new.share(other));
         }
     }
 
     /// Whether other clusters see what is in a namespace.
     pub fn is_global(&self, namespace: &ObjectName) -> bool {
-        self.namespaces.get(namespace).is_none_or(|namespace| namespace.global)
+        self.namespaces
+            .get(namespace)
+            .is_none_or(|namespace| namespace.global)
     }
 
     /// Returns the policy that applies to a service, and one that is equally specific but not used.
@@ -123,7 +132,11 @@ impl Objects {
 
     /// Returns the labels of a namespace. An undeclared namespace has the label that Kubernetes adds to each.
     pub fn namespace_labels(&self, namespace: &ObjectName) -> BTreeMap<String, String> {
-        let mut labels = self.namespaces.get(namespace).map(|found| found.labels.clone()).unwrap_or_default();
+        let mut labels = self
+            .namespaces
+            .get(namespace)
+            .map(|found| found.labels.clone())
+            .unwrap_or_default();
         labels.insert(NAMESPACE_NAME_LABEL.to_owned(), namespace.to_string());
         labels
     }
@@ -164,7 +177,10 @@ pub fn in_namespace<'a, T>(
     namespace: &'a ObjectName,
 ) -> impl Iterator<Item = &'a Arc<T>> {
     // No name sorts before "0".
-    let first = ObjectName::new("0").map(|name| NamespacedName { namespace: namespace.clone(), name });
+    let first = ObjectName::new("0").map(|name| NamespacedName {
+        namespace: namespace.clone(),
+        name,
+    });
     first
         .into_iter()
         .flat_map(|first| objects.range(first..))
@@ -190,7 +206,11 @@ pub struct ObjectId {
 impl ObjectId {
     /// `namespace` is `None` for kinds without a namespace.
     pub fn new(kind: &str, namespace: Option<&str>, name: &str) -> Self {
-        Self { kind: kind.to_owned(), namespace: namespace.map(str::to_owned), name: name.to_owned() }
+        Self {
+            kind: kind.to_owned(),
+            namespace: namespace.map(str::to_owned),
+            name: name.to_owned(),
+        }
     }
 
     pub fn is_cluster_scoped(&self) -> bool {
@@ -208,9 +228,20 @@ impl ObjectId {
 
     /// Returns the policy's name, if the object is a policy.
     pub fn policy_name(&self) -> Option<PolicyName> {
-        let kind = PolicyKind::ALL.into_iter().find(|kind| kind.as_str() == self.kind)?;
-        let namespace = self.namespace.as_deref().map(ObjectName::new).transpose().ok()?;
-        Some(PolicyName { kind, namespace, name: ObjectName::new(&self.name).ok()? })
+        let kind = PolicyKind::ALL
+            .into_iter()
+            .find(|kind| kind.as_str() == self.kind)?;
+        let namespace = self
+            .namespace
+            .as_deref()
+            .map(ObjectName::new)
+            .transpose()
+            .ok()?;
+        Some(PolicyName {
+            kind,
+            namespace,
+            name: ObjectName::new(&self.name).ok()?,
+        })
     }
 }
 

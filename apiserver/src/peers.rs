@@ -30,7 +30,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 use landbridge_daemon::chain;
 use landbridge_kvstore_client::{ClientOptions, KvClient};
-use landbridge_kvstore_schema::{ClusterId, ClusterName, InvalidClusterId, Node, ObjectName, Origin, Peer};
+use landbridge_kvstore_schema::{
+    ClusterId, ClusterName, InvalidClusterId, Node, ObjectName, Origin, Peer,
+};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{MissedTickBehavior, interval_at};
@@ -105,8 +107,12 @@ async fn watch_peers(
 ) -> anyhow::Result<()> {
     let (mut peers, mut nodes) = (context.records.peers.clone(), context.records.nodes.clone());
     let mut is_publisher = context.is_publisher.clone();
-    wait_for_records(&mut peers).await.context(PEERS_NOT_WATCHED)?;
-    wait_for_records(&mut nodes).await.context(NODES_NOT_WATCHED)?;
+    wait_for_records(&mut peers)
+        .await
+        .context(PEERS_NOT_WATCHED)?;
+    wait_for_records(&mut nodes)
+        .await
+        .context(NODES_NOT_WATCHED)?;
 
     let mut watchers = PeerWatchers {
         context,
@@ -124,8 +130,13 @@ async fn watch_peers(
     let mut ticks = interval_at(watchers.start, CHECK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     loop {
-        let latest = (peers.borrow_and_update().clone(), nodes.borrow_and_update().clone());
-        let (Some(latest_peers), Some(latest_nodes)) = latest else { bail!(PEERS_NOT_WATCHED) };
+        let latest = (
+            peers.borrow_and_update().clone(),
+            nodes.borrow_and_update().clone(),
+        );
+        let (Some(latest_peers), Some(latest_nodes)) = latest else {
+            bail!(PEERS_NOT_WATCHED)
+        };
         // Before the watchers write, they have to know which peer has which node address.
         let starts_to_write = *is_publisher.borrow_and_update() && !*watchers.may_write.borrow();
         if starts_to_write {
@@ -193,23 +204,41 @@ impl PeerWatchers {
         peers: &Arc<Records<ClusterName, Peer>>,
         nodes: &Arc<Records<ObjectName, Node>>,
     ) -> anyhow::Result<()> {
-        if let Some((name, _)) = self.running.iter().find(|(_, running)| running.task.is_finished()) {
+        if let Some((name, _)) = self
+            .running
+            .iter()
+            .find(|(_, running)| running.task.is_finished())
+        {
             bail!("the watcher of cluster {name} ended unexpectedly");
         }
-        let has_new_peers =
-            self.peers.replace(Arc::clone(peers)).is_none_or(|known| !Arc::ptr_eq(&known, peers));
+        let has_new_peers = self
+            .peers
+            .replace(Arc::clone(peers))
+            .is_none_or(|known| !Arc::ptr_eq(&known, peers));
         if has_new_peers {
             self.stop_outdated(peers).await;
             self.peer_count.send_replace(peers.records.len());
         }
         let has_new_owners = self.update_node_owners(&peers.records, has_new_peers);
         let objects = self.context.objects.borrow().clone();
-        let local = local_addresses(&self.context.cidrs, objects.as_deref(), nodes.records.values());
-        let has_new_addresses = self.clusters.get(&self.context.origin.keyspace.cluster) != Some(&local);
+        let local = local_addresses(
+            &self.context.cidrs,
+            objects.as_deref(),
+            nodes.records.values(),
+        );
+        let has_new_addresses =
+            self.clusters.get(&self.context.origin.keyspace.cluster) != Some(&local);
         if has_new_peers || has_new_owners || has_new_addresses {
             self.update_watchers(peers, local);
         }
-        self.direct.write(&self.context, &peers.records, &self.clusters, &self.node_owners).await;
+        self.direct
+            .write(
+                &self.context,
+                &peers.records,
+                &self.clusters,
+                &self.node_owners,
+            )
+            .await;
         self.purge_former_peers(peers).await;
         Ok(())
     }
@@ -217,12 +246,21 @@ impl PeerWatchers {
     /// Stops the watchers of former peers, and of those that need another connection.
     async fn stop_outdated(&mut self, peers: &Records<ClusterName, Peer>) {
         let is_current = |name: &ClusterName, running: &RunningWatcher| {
-            peers.records.get(name).is_some_and(|peer| connection(peer) == connection(&running.peer))
+            peers
+                .records
+                .get(name)
+                .is_some_and(|peer| connection(peer) == connection(&running.peer))
         };
-        let outdated = self.running.iter().filter(|(name, running)| !is_current(name, running));
+        let outdated = self
+            .running
+            .iter()
+            .filter(|(name, running)| !is_current(name, running));
         let outdated: Vec<_> = outdated.map(|(name, _)| name.clone()).collect();
         for name in outdated {
-            let mut running = self.running.remove(&name).expect("the name is from this map");
+            let mut running = self
+                .running
+                .remove(&name)
+                .expect("the name is from this map");
             running.task.abort();
             // After the task has ended, it cannot write records that the purge has just deleted.
             let _ = (&mut running.task).await;
@@ -232,7 +270,10 @@ impl PeerWatchers {
 
     /// Gives each peer a watcher with current rules. `local` are the addresses of this cluster.
     fn update_watchers(&mut self, peers: &Records<ClusterName, Peer>, local: Addresses) {
-        let clusters = peers.records.iter().map(|(name, peer)| (name.clone(), Addresses::of_peer(peer)));
+        let clusters = peers
+            .records
+            .iter()
+            .map(|(name, peer)| (name.clone(), Addresses::of_peer(peer)));
         let local_name = self.context.origin.keyspace.cluster.clone();
         let clusters: BTreeMap<_, _> = clusters.chain([(local_name, local)]).collect();
         // With the same pointer, the comparison of rules is cheap.
@@ -260,11 +301,16 @@ impl PeerWatchers {
                 self.running.insert(name.clone(), running);
             }
         }
-        let states: BTreeMap<_, _> =
-            self.running.iter().map(|(name, running)| (name.clone(), running.state.clone())).collect();
+        let states: BTreeMap<_, _> = self
+            .running
+            .iter()
+            .map(|(name, running)| (name.clone(), running.state.clone()))
+            .collect();
         self.states.send_if_modified(|current| {
             let is_changed = !current.keys().eq(states.keys())
-                || current.iter().any(|(name, state)| !states[name].same_channel(state));
+                || current
+                    .iter()
+                    .any(|(name, state)| !states[name].same_channel(state));
             *current = states;
             is_changed
         });
@@ -274,7 +320,9 @@ impl PeerWatchers {
     async fn read_node_owners(&mut self, peers: &BTreeMap<ClusterName, Peer>) {
         let mut copied = BTreeMap::new();
         for (name, peer) in peers {
-            let Ok(cluster_id) = self.cluster_id(peer) else { continue };
+            let Ok(cluster_id) = self.cluster_id(peer) else {
+                continue;
+            };
             match copied_nodes(&self.context.local_store, name, cluster_id).await {
                 Ok(nodes) => drop(copied.insert(name.clone(), nodes)),
                 Err(error) => {
@@ -289,12 +337,20 @@ impl PeerWatchers {
             nodes.extend(self.node_owners.of(name));
         }
         let now = Instant::now();
-        self.node_owners = Arc::new(NodeOwners::default().update(&copied, now).update(&known, now));
+        self.node_owners = Arc::new(
+            NodeOwners::default()
+                .update(&copied, now)
+                .update(&known, now),
+        );
         self.peers = None;
     }
 
     /// Gives each node address to the peer that has published it first. Returns whether the owners have changed.
-    fn update_node_owners(&mut self, peers: &BTreeMap<ClusterName, Peer>, has_new_peers: bool) -> bool {
+    fn update_node_owners(
+        &mut self,
+        peers: &BTreeMap<ClusterName, Peer>,
+        has_new_peers: bool,
+    ) -> bool {
         let now = Instant::now();
         let mut is_new = has_new_peers || self.node_owners.is_update_due(now);
         for running in self.running.values_mut() {
@@ -305,9 +361,17 @@ impl PeerWatchers {
             return false;
         }
         let claims = peers.iter().map(|(name, peer)| {
-            let claimed = self.running.get(name).and_then(|running| running.claimed_nodes.borrow().clone());
+            let claimed = self
+                .running
+                .get(name)
+                .and_then(|running| running.claimed_nodes.borrow().clone());
             // Before its first list, a peer has what it had before.
-            let known = || self.node_owners.of(name).chain(peer.node_addresses.iter().copied()).collect();
+            let known = || {
+                self.node_owners
+                    .of(name)
+                    .chain(peer.node_addresses.iter().copied())
+                    .collect()
+            };
             (name.clone(), claimed.unwrap_or_else(known))
         });
         let owners = self.node_owners.update(&claims.collect(), now);
@@ -319,7 +383,10 @@ impl PeerWatchers {
     }
 
     fn cluster_id(&self, peer: &Peer) -> Result<ClusterId, InvalidClusterId> {
-        ClusterId::new(peer.id.into(), self.context.origin.cluster_id.max_clusters())
+        ClusterId::new(
+            peer.id.into(),
+            self.context.origin.cluster_id.max_clusters(),
+        )
     }
 
     fn start(&self, name: &ClusterName, peer: &Peer, rules: AdmissionRules) -> RunningWatcher {
@@ -335,8 +402,11 @@ impl PeerWatchers {
         });
         let task = match client {
             Ok(client) => {
-                let pace =
-                    Pace { peer_count: self.peer_count.subscribe(), start: self.start, peer_id: peer.id };
+                let pace = Pace {
+                    peer_count: self.peer_count.subscribe(),
+                    start: self.start,
+                    peer_id: peer.id,
+                };
                 let (view, shared) = watch::channel(None);
                 let shared_watcher = SharedWatcher {
                     peer: name.clone(),
@@ -409,12 +479,19 @@ impl PeerWatchers {
             Err(error) => {
                 let waiting_for = format!("a valid endpoint: {}", chain(&error));
                 tokio::spawn(async move {
-                    state_sender.send_modify(|state| state.phase = Phase::Connecting { waiting_for });
+                    state_sender
+                        .send_modify(|state| state.phase = Phase::Connecting { waiting_for });
                     std::future::pending::<()>().await;
                 })
             }
         };
-        RunningWatcher { peer: peer.clone(), rules, state, claimed_nodes, task }
+        RunningWatcher {
+            peer: peer.clone(),
+            rules,
+            state,
+            claimed_nodes,
+            task,
+        }
     }
 
     /// Deletes the records of clusters that are no longer peers. The next pass retries what failed.
@@ -429,14 +506,21 @@ impl PeerWatchers {
                     && !peers.records.contains_key(name)
                     && !peers.unreadable.contains_key(&Peer::key(name).to_string())
             };
-            for name in mirrored_clusters(store).await?.iter().filter(|name| is_former(name)) {
+            for name in mirrored_clusters(store)
+                .await?
+                .iter()
+                .filter(|name| is_former(name))
+            {
                 purge::purge(store, name).await?;
             }
             Ok::<_, landbridge_kvstore_client::ClientError>(())
         };
         match purged.await {
             Ok(()) => self.is_purge_due = false,
-            Err(error) => warn!(error = chain(&error), "cannot delete the records of a former peer"),
+            Err(error) => warn!(
+                error = chain(&error),
+                "cannot delete the records of a former peer"
+            ),
         }
     }
 }

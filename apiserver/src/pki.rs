@@ -48,7 +48,9 @@ pub(crate) use request::request_for;
 pub use request::{KeyRequest, RequestError};
 pub use seal::SealError;
 
-use crate::pki::private_files::{FileError, create_private_dir, lock, read_text, remove_file, write_private};
+use crate::pki::private_files::{
+    FileError, create_private_dir, lock, read_text, remove_file, write_private,
+};
 use crate::pki::user::User;
 use authority::Signer;
 
@@ -113,7 +115,10 @@ impl Pki {
     /// Limits the validity of all certificates except for that of the CA.
     #[must_use]
     pub fn limit_validity(self, max_validity: Option<Duration>) -> Self {
-        Self { max_validity, ..self }
+        Self {
+            max_validity,
+            ..self
+        }
     }
 
     /// The certificate of the CA in use.
@@ -191,7 +196,10 @@ impl Pki {
     pub fn admin_of_ca_in_use(&self, now: SystemTime) -> Result<CertificateFiles, PkiError> {
         let ca = self.dir.join("ca-in-use.crt");
         write_private(&ca, self.ca().pem().as_bytes())?;
-        Ok(CertificateFiles { ca, ..self.admin(now)? })
+        Ok(CertificateFiles {
+            ca,
+            ..self.admin(now)?
+        })
     }
 
     fn current(&self) -> Arc<Authority> {
@@ -213,9 +221,17 @@ impl Pki {
             Some((name.to_owned(), Certificate::from_pem(&text).ok()?))
         };
         let issued = ["server", "admin", "replica"].into_iter().filter_map(read);
-        let manual =
-            self.manual().map(|copy| (format!("user {}", copy.common_name().unwrap_or_default()), copy));
-        [("ca".to_owned(), self.ca())].into_iter().chain(issued).chain(manual).collect()
+        let manual = self.manual().map(|copy| {
+            (
+                format!("user {}", copy.common_name().unwrap_or_default()),
+                copy,
+            )
+        });
+        [("ca".to_owned(), self.ca())]
+            .into_iter()
+            .chain(issued)
+            .chain(manual)
+            .collect()
     }
 
     /// Returns the server certificate of the store, valid for `hosts`.
@@ -261,9 +277,16 @@ impl Pki {
         let key = KeyPair::generate()?;
         let params = issue::user(&self.cluster, user, ADMIN_VALIDITY, now)?;
         let authority = self.current();
-        let certificate = self.limit(params, now).signed_by(&key, &authority.for_clients().issuer)?.pem();
+        let certificate = self
+            .limit(params, now)
+            .signed_by(&key, &authority.for_clients().issuer)?
+            .pem();
         let ca = authority.files.certificates.clone();
-        Ok(Credentials { ca, certificate, key: key.serialize_pem() })
+        Ok(Credentials {
+            ca,
+            certificate,
+            key: key.serialize_pem(),
+        })
     }
 
     /// Signs a request of the cluster `peer`. Returns a certificate for the user `remote-<peer>`, in PEM
@@ -291,7 +314,12 @@ impl Pki {
         request: &str,
         now: SystemTime,
     ) -> Result<String, RequestError> {
-        self.sign(&User::Remote(peer.clone()), issue::CA_VALIDITY, request, now)
+        self.sign(
+            &User::Remote(peer.clone()),
+            issue::CA_VALIDITY,
+            request,
+            now,
+        )
     }
 
     /// Signs a request of the agent of `node`. Returns a certificate for the user `agent-<node>`, in PEM
@@ -333,7 +361,9 @@ impl Pki {
     pub fn open_sealed(&self, name: &str, sealed: &[u8]) -> Result<Vec<u8>, SealError> {
         let authority = self.current();
         let mut signers = authority.signers.iter();
-        signers.find_map(|signer| signer.sealing_key.open(name, sealed).ok()).ok_or(SealError::OtherKey)
+        signers
+            .find_map(|signer| signer.sealing_key.open(name, sealed).ok())
+            .ok_or(SealError::OtherKey)
     }
 
     fn limit(&self, mut params: CertificateParams, now: SystemTime) -> CertificateParams {
@@ -355,7 +385,8 @@ impl Pki {
         let public_key = request::public_key(request)?;
         let params = issue::user(&self.cluster, user, validity, now);
         let signed = params.and_then(|params| {
-            self.limit(params, now).signed_by(&public_key, &self.current().for_clients().issuer)
+            self.limit(params, now)
+                .signed_by(&public_key, &self.current().for_clients().issuer)
         });
         Ok(signed.map_err(RequestError::Signing)?.pem())
     }
@@ -377,8 +408,9 @@ impl Pki {
         if !paths.key.exists() {
             write_private(&paths.key, KeyPair::generate()?.serialize_pem().as_bytes())?;
         }
-        let key = KeyPair::from_pem(&read_text(&paths.key)?)
-            .map_err(|_| PkiError::InvalidKey { path: paths.key.clone() })?;
+        let key = KeyPair::from_pem(&read_text(&paths.key)?).map_err(|_| PkiError::InvalidKey {
+            path: paths.key.clone(),
+        })?;
         let current = read_text(&paths.certificate).ok();
         let current = current.and_then(|pem| Certificate::from_pem(&pem).ok());
         let is_valid = current.is_some_and(|current| {
@@ -401,9 +433,11 @@ impl Credentials {
     /// # Errors
     /// [`PkiError::File`] if a file cannot be written.
     pub fn write_to(&self, dir: &Path) -> Result<(), PkiError> {
-        for (name, text) in
-            [("client.key", &self.key), ("client.crt", &self.certificate), ("ca.crt", &self.ca)]
-        {
+        for (name, text) in [
+            ("client.key", &self.key),
+            ("client.crt", &self.certificate),
+            ("ca.crt", &self.ca),
+        ] {
             write_private(&dir.join(name), text.as_bytes())?;
         }
         Ok(())
@@ -412,13 +446,18 @@ impl Credentials {
 
 impl std::fmt::Debug for Pki {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Pki").field("dir", &self.dir).field("cluster", &self.cluster).finish_non_exhaustive()
+        f.debug_struct("Pki")
+            .field("dir", &self.dir)
+            .field("cluster", &self.cluster)
+            .finish_non_exhaustive()
     }
 }
 
 impl std::fmt::Debug for Credentials {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Credentials").field("certificate", &self.certificate).finish_non_exhaustive()
+        f.debug_struct("Credentials")
+            .field("certificate", &self.certificate)
+            .finish_non_exhaustive()
     }
 }
 
@@ -432,7 +471,10 @@ pub enum PkiError {
     )]
     InvalidKey { path: PathBuf },
     #[error("{path:?} is not a valid CA certificate")]
-    InvalidCa { path: PathBuf, source: CertificateError },
+    InvalidCa {
+        path: PathBuf,
+        source: CertificateError,
+    },
     /// The CA certificate is missing, although the CA has signed certificates.
     #[error(
         "{path:?} is missing, but certificates that it signed exist; restore it from a backup: with a new \
@@ -442,7 +484,11 @@ pub enum PkiError {
     #[error(
         "{path:?} belongs to {found:?}, not to {expected:?}; use a separate data directory for each cluster"
     )]
-    OtherCluster { path: PathBuf, found: String, expected: String },
+    OtherCluster {
+        path: PathBuf,
+        found: String,
+        expected: String,
+    },
     #[error("{key:?} is not the key of {certificate:?}; restore both from the same backup")]
     Mismatch { certificate: PathBuf, key: PathBuf },
     #[error("cannot create a certificate")]

@@ -33,7 +33,8 @@ use crate::agents::{AGENT_PORT, AgentConnections};
 use crate::backup::{Backup, BackupState, Copies, Folder, KubernetesObjects, Writers};
 use crate::config::{Config, ObjectSource};
 use crate::controllers::{
-    GatewayController, ImportController, LoadBalancerAssigner, assign_node_cidrs, report_service_policies,
+    GatewayController, ImportController, LoadBalancerAssigner, assign_node_cidrs,
+    report_service_policies,
 };
 use crate::metrics::{ApiserverMetrics, MetricSources};
 use crate::peers::key_files::KeyFiles;
@@ -42,7 +43,9 @@ use crate::peers::{self, PeerStates, PeersContext};
 use crate::pki::Pki;
 use crate::publish::{Publisher, PublisherState, Timing};
 use crate::source::brake::follow_prune_requests;
-use crate::source::{Problems, Source, check_availability, connect_kubernetes, kubernetes_addresses};
+use crate::source::{
+    Problems, Source, check_availability, connect_kubernetes, kubernetes_addresses,
+};
 use crate::store::ca_replacement;
 use crate::store::data_dir::DataDir;
 use crate::store::external::lock_start;
@@ -80,7 +83,10 @@ impl Apiserver {
     ///
     /// # Errors
     /// The first part that cannot start. Then nothing runs.
-    #[expect(clippy::too_many_lines, reason = "it starts the parts one after the other")]
+    #[expect(
+        clippy::too_many_lines,
+        reason = "it starts the parts one after the other"
+    )]
     pub async fn start(mut config: Config) -> anyhow::Result<Self> {
         check_addresses(&config)?;
 
@@ -99,7 +105,8 @@ impl Apiserver {
         let objects = source.objects();
 
         let copies = copies(&config, kubernetes.as_ref());
-        let (running, current_replicas) = place(&mut config, kubernetes.as_ref(), &mut status).await?;
+        let (running, current_replicas) =
+            place(&mut config, kubernetes.as_ref(), &mut status).await?;
         obtain_ca(&config, &copies).await?;
         let data_dir = DataDir::open(&config.data_dir, &config.origin)?;
         let pki = Pki::open(&data_dir.join("pki"), config.cluster(), SystemTime::now())?;
@@ -109,17 +116,26 @@ impl Apiserver {
             error = status.failed() => return Err(error),
         };
         running.send_replace(Some(store.members()));
-        status.spawn_cancellable("leader of the store", follow_leader(store.members(), has_leader));
+        status.spawn_cancellable(
+            "leader of the store",
+            follow_leader(store.members(), has_leader),
+        );
         let client = store.client().clone();
 
         let mut record_tasks = Tasks::new();
-        let renewal = renew_certificates(Arc::clone(&pki), config.hosts(), config.replicas.is_some());
+        let renewal =
+            renew_certificates(Arc::clone(&pki), config.hosts(), config.replicas.is_some());
         record_tasks.spawn_cancellable("certificate renewal", renewal);
         follow_ca(Arc::clone(&pki), client.clone(), &mut record_tasks);
         let records = read_records(&config, &store, &backup, &mut record_tasks).await?;
 
-        let publishing =
-            Publishing::start(&config, client.clone(), source, kubernetes.clone(), publishing_tasks);
+        let publishing = Publishing::start(
+            &config,
+            client.clone(),
+            source,
+            kubernetes.clone(),
+            publishing_tasks,
+        );
         let is_publisher = publishing.is_publisher.clone();
         let publishers_client = client.fenced(publishing.fence.clone());
         let issuer = WorkloadIssuer {
@@ -139,9 +155,19 @@ impl Apiserver {
             records.clone(),
             is_publisher,
         );
-        issue_agent_certificates(&config, &pki, kubernetes.clone(), renewal, &mut record_tasks);
+        issue_agent_certificates(
+            &config,
+            &pki,
+            kubernetes.clone(),
+            renewal,
+            &mut record_tasks,
+        );
         let files = KeyFiles::open(data_dir.join("peers"))?;
-        let keys = SharedKeys { files, store: client.clone(), pki: Arc::clone(&pki) };
+        let keys = SharedKeys {
+            files,
+            store: client.clone(),
+            pki: Arc::clone(&pki),
+        };
         let context = PeersContext {
             local_store: publishers_client.clone(),
             origin: config.origin.clone(),
@@ -153,8 +179,14 @@ impl Apiserver {
             is_publisher: publishing.is_publisher.clone(),
         };
         let (peer_tasks, peer_states) = start_peers(context, copies);
-        let backup =
-            start_backup(backup, &records, &publishing, peer_states.clone(), store_ready, &mut record_tasks);
+        let backup = start_backup(
+            backup,
+            &records,
+            &publishing,
+            peer_states.clone(),
+            store_ready,
+            &mut record_tasks,
+        );
         let _ = metric_sources.set(MetricSources {
             store: store.members(),
             store_space: store.space(),
@@ -169,7 +201,8 @@ impl Apiserver {
             pki: Arc::clone(&pki),
         });
 
-        let (sockets, listeners) = Listeners::bind(&config.admin_socket, config.reader_socket.as_deref())?;
+        let (sockets, listeners) =
+            Listeners::bind(&config.admin_socket, config.reader_socket.as_deref())?;
         info!(
             cluster = %config.cluster(), store = %store.local_addr(), admin = %config.admin_socket.display(),
             status = ?status_addresses, "the apiserver is running"
@@ -180,7 +213,12 @@ impl Apiserver {
             Arc::clone(&pki),
             AGENT_PORT,
         );
-        let relay = Relay::new(config.cluster().clone(), agents.clone(), records.clone(), keys.files.clone());
+        let relay = Relay::new(
+            config.cluster().clone(),
+            agents.clone(),
+            records.clone(),
+            keys.files.clone(),
+        );
         let relay_port = open_relay_port(&config, &pki).await?;
         let admin = AdminContext {
             config,
@@ -259,11 +297,19 @@ impl StatusPort {
         let metric_sources = Arc::new(OnceLock::new());
         let mut registry = registry("apiserver", VERSION);
         registry.register_collector(Box::new(ApiserverMetrics(Arc::clone(&metric_sources))));
-        let server = StatusServer::bind(addresses, readiness, registry).await.context("--status-address")?;
+        let server = StatusServer::bind(addresses, readiness, registry)
+            .await
+            .context("--status-address")?;
         let addresses = server.local_addresses();
         let mut tasks = Tasks::new();
         tasks.spawn_cancellable("status server", server.run());
-        Ok(Self { tasks, addresses, store_ready, has_leader, metric_sources })
+        Ok(Self {
+            tasks,
+            addresses,
+            store_ready,
+            has_leader,
+            metric_sources,
+        })
     }
 }
 
@@ -272,13 +318,21 @@ async fn place(
     config: &mut Config,
     kubernetes: Option<&kube::Client>,
     tasks: &mut Tasks,
-) -> anyhow::Result<(watch::Sender<Option<StoreMembers>>, watch::Receiver<Vec<Replica>>)> {
+) -> anyhow::Result<(
+    watch::Sender<Option<StoreMembers>>,
+    watch::Receiver<Vec<Replica>>,
+)> {
     let (running, store) = watch::channel(None);
     let (placed, current) = watch::channel(Vec::new());
     match (&mut config.replicas, &config.source, kubernetes) {
-        (Some(replicas), ObjectSource::Kubernetes { namespace, .. }, Some(client)) if config.is_placed => {
-            let (data_dir, own, urls) =
-                (config.data_dir.clone(), replicas.own().clone(), config.advertise.clone());
+        (Some(replicas), ObjectSource::Kubernetes { namespace, .. }, Some(client))
+            if config.is_placed =>
+        {
+            let (data_dir, own, urls) = (
+                config.data_dir.clone(),
+                replicas.own().clone(),
+                config.advertise.clone(),
+            );
             let placement = Placement::new(client.clone(), namespace.clone(), data_dir, own, urls);
             if config.etcd.is_some() {
                 *replicas = Box::pin(placement.prepare_without_data()).await;
@@ -289,7 +343,10 @@ async fn place(
                 return Ok((running, current));
             }
             *replicas = Box::pin(placement.prepare()).await?;
-            tasks.spawn_cancellable("placement of the replicas", Box::pin(placement.follow(store, placed)));
+            tasks.spawn_cancellable(
+                "placement of the replicas",
+                Box::pin(placement.follow(store, placed)),
+            );
         }
         (Some(replicas), ..) => drop(placed.send_replace(replicas.all().to_vec())),
         _ => {}
@@ -303,7 +360,10 @@ async fn follow_leader(members: StoreMembers, ready: ReadinessCheck) -> anyhow::
     loop {
         ticks.tick().await;
         ready.set(
-            members.has_leader().then_some(()).ok_or_else(|| "this replica reaches no majority".to_owned()),
+            members
+                .has_leader()
+                .then_some(())
+                .ok_or_else(|| "this replica reaches no majority".to_owned()),
         );
     }
 }
@@ -337,7 +397,11 @@ async fn obtain_ca(config: &Config, copies: &Copies) -> anyhow::Result<()> {
 /// Checks that a replica does not create a CA of its own if there is a cluster.
 async fn check_ca(config: &Config) -> anyhow::Result<()> {
     let pki = config.data_dir.join("pki");
-    let Some(replicas) = config.replicas.as_ref().filter(|_| !pki.join("ca.crt").exists()) else {
+    let Some(replicas) = config
+        .replicas
+        .as_ref()
+        .filter(|_| !pki.join("ca.crt").exists())
+    else {
         return Ok(());
     };
     let copy = |from: &str| {
@@ -397,7 +461,11 @@ async fn start_store(
         admin_certificate: pki.admin(now)?,
         replica: config.replicas.as_ref().map(replica).transpose()?,
     };
-    if options.replica.as_ref().is_some_and(|replica| replica.force_new) {
+    if options
+        .replica
+        .as_ref()
+        .is_some_and(|replica| replica.force_new)
+    {
         data_dir.renew_id()?;
     }
     let started = match &config.etcd {
@@ -412,15 +480,19 @@ async fn start_store(
     let store = match started {
         Err(error) if error.is::<Removed>() => {
             data_dir.put_store_aside()?;
-            return Err(
-                error.context("start this replica again, then it joins them; its store is in store.outdated")
-            );
+            return Err(error.context(
+                "start this replica again, then it joins them; its store is in store.outdated",
+            ));
         }
         started => started?,
     };
     data_dir.store_started(config.force_new_cluster)?;
     let (origin, members) = (config.origin.clone(), store.members());
-    let lock = if config.etcd.is_some() { Some(lock_start(store.client()).await?) } else { None };
+    let lock = if config.etcd.is_some() {
+        Some(lock_start(store.client()).await?)
+    } else {
+        None
+    };
     let leads = || lock.is_some() || members.leads();
     let restored = Backup::restore(
         copies,
@@ -451,10 +523,18 @@ async fn read_records(
     tasks: &mut Tasks,
 ) -> anyhow::Result<LocalRecords> {
     let mut rules = store.access().subscribe();
-    let records =
-        LocalRecords::watch(store.client(), &config.origin, backup.admission(), store.access(), tasks);
+    let records = LocalRecords::watch(
+        store.client(),
+        &config.origin,
+        backup.admission(),
+        store.access(),
+        tasks,
+    );
     records.wait_until_read().await?;
-    rules.changed().await.context("the store has no rules for its users")?;
+    rules
+        .changed()
+        .await
+        .context("the store has no rules for its users")?;
     Ok(records)
 }
 
@@ -469,12 +549,19 @@ fn start_backup(
 ) -> BackupState {
     let mut admission = backup.admission();
     tasks.spawn_cancellable("readiness of the store", async move {
-        if admission.wait_for(|admission| *admission >= Admission::Peers).await.is_ok() {
+        if admission
+            .wait_for(|admission| *admission >= Admission::Peers)
+            .await
+            .is_ok()
+        {
             ready.pass();
         }
         std::future::pending().await
     });
-    let writers = Writers { peers: records.peers.clone(), peer_states };
+    let writers = Writers {
+        peers: records.peers.clone(),
+        peer_states,
+    };
     backup.start(writers, publishing.is_publisher.clone(), tasks)
 }
 
@@ -502,7 +589,9 @@ fn issue_agent_certificates(
             namespace: namespace.clone(),
         };
         let served = certificates.serve(listen);
-        tasks.spawn_cancellable("certificates of agents", async { served.await.map(|never| match never {}) });
+        tasks.spawn_cancellable("certificates of agents", async {
+            served.await.map(|never| match never {})
+        });
     }
 }
 
@@ -514,12 +603,20 @@ async fn start_source(
     match &config.source {
         ObjectSource::Manifests(dir) => {
             let source = Source::start(dir.clone(), stop).await;
-            Ok((source.with_context(|| format!("--manifests: {}", dir.display()))?, None))
+            Ok((
+                source.with_context(|| format!("--manifests: {}", dir.display()))?,
+                None,
+            ))
         }
         ObjectSource::Kubernetes { kubeconfig, .. } => {
             let client = connect_kubernetes(kubeconfig.as_deref()).await?;
             Ok((
-                Source::watch_kubernetes(client.clone(), config.cidrs.ipam, config.has_gateway_api, stop),
+                Source::watch_kubernetes(
+                    client.clone(),
+                    config.cidrs.ipam,
+                    config.has_gateway_api,
+                    stop,
+                ),
                 Some(client),
             ))
         }
@@ -544,8 +641,13 @@ async fn reserve_kubernetes_api(config: &mut Config) {
     }
 }
 
-async fn open_relay_port(config: &Config, pki: &Pki) -> anyhow::Result<Option<(TcpListener, ServerFiles)>> {
-    let Some(address) = config.hubble_relay_listen else { return Ok(None) };
+async fn open_relay_port(
+    config: &Config,
+    pki: &Pki,
+) -> anyhow::Result<Option<(TcpListener, ServerFiles)>> {
+    let Some(address) = config.hubble_relay_listen else {
+        return Ok(None);
+    };
     relay::listen(address, pki, &config.hosts()).await.map(Some)
 }
 
@@ -560,9 +662,15 @@ fn start_admin(
     let (context, mut tasks) = (Arc::new(context), Tasks::new());
     let stop = tasks.stop_token();
     if let Some((listener, files)) = relay_port {
-        tasks.spawn("flow relay", relay.clone().serve(listener, files, stop.clone()));
+        tasks.spawn(
+            "flow relay",
+            relay.clone().serve(listener, files, stop.clone()),
+        );
     }
-    tasks.spawn("admin API", admin::serve(Arc::clone(&context), relay, listeners, kubernetes, stop));
+    tasks.spawn(
+        "admin API",
+        admin::serve(Arc::clone(&context), relay, listeners, kubernetes, stop),
+    );
     let endpoints = admin::publish_store_endpoints(Arc::clone(&context));
     tasks.spawn_cancellable("addresses of the store", async {
         endpoints.await;
@@ -591,7 +699,11 @@ fn copies(config: &Config, kubernetes: Option<&kube::Client>) -> Copies {
     match (&config.source, kubernetes) {
         (ObjectSource::Kubernetes { namespace, .. }, Some(client)) => {
             let objects = KubernetesObjects::new(client.clone(), namespace.clone());
-            Copies::Kubernetes { objects, data_dir, has_replicas: config.has_other_replicas() }
+            Copies::Kubernetes {
+                objects,
+                data_dir,
+                has_replicas: config.has_other_replicas(),
+            }
         }
         _ => Copies::Files(Folder::new(data_dir.join("backup"))),
     }
@@ -631,10 +743,24 @@ impl Publishing {
             tasks.spawn_cancellable("availability of the Kubernetes API", checked);
         }
         let (objects, stop) = (source.objects(), tasks.stop_token());
-        let publisher =
-            Publisher::spawn(client.clone(), objects, is_available, facts, prune.subscribe(), timing, stop);
-        tasks.spawn_cancellable("requests to prune", follow_prune_requests(client.clone(), prune));
-        let (fence, state, pass_seconds) = (publisher.fence(), publisher.state(), publisher.pass_seconds());
+        let publisher = Publisher::spawn(
+            client.clone(),
+            objects,
+            is_available,
+            facts,
+            prune.subscribe(),
+            timing,
+            stop,
+        );
+        tasks.spawn_cancellable(
+            "requests to prune",
+            follow_prune_requests(client.clone(), prune),
+        );
+        let (fence, state, pass_seconds) = (
+            publisher.fence(),
+            publisher.state(),
+            publisher.pass_seconds(),
+        );
         let (without_address, address_problems) = watch::channel(Vec::new());
         let (unwritten, import_problems) = watch::channel(Vec::new());
         let (refused, gateway_problems) = watch::channel(Vec::new());
@@ -685,8 +811,12 @@ impl Publishing {
                     assigner.run().await.map(|never| match never {})
                 });
             }
-            let assigned =
-                assign_node_cidrs(kubernetes, source.objects(), is_publisher.clone(), config.cidrs.clone());
+            let assigned = assign_node_cidrs(
+                kubernetes,
+                source.objects(),
+                is_publisher.clone(),
+                config.cidrs.clone(),
+            );
             tasks.spawn_cancellable("pod CIDRs of nodes", async {
                 assigned.await.map(|never| match never {})
             });
@@ -699,7 +829,14 @@ impl Publishing {
             publisher.ended().await;
             Ok(())
         });
-        Self { tasks, fence, state, pass_seconds, is_publisher, problems }
+        Self {
+            tasks,
+            fence,
+            state,
+            pass_seconds,
+            is_publisher,
+            problems,
+        }
     }
 }
 
@@ -708,7 +845,11 @@ fn watch_publisher(
     tasks: &mut Tasks,
     mut publisher: watch::Receiver<PublisherState>,
     mut manifest_problems: watch::Receiver<Problems>,
-    [mut address_problems, mut import_problems, mut gateway_problems]: [watch::Receiver<Vec<String>>; 3],
+    [
+        mut address_problems,
+        mut import_problems,
+        mut gateway_problems,
+    ]: [watch::Receiver<Vec<String>>; 3],
 ) -> (watch::Receiver<bool>, watch::Receiver<Vec<String>>) {
     let (is_publisher_sender, is_publisher) = watch::channel(false);
     let (problems_sender, problems) = watch::channel(Vec::new());
@@ -718,11 +859,16 @@ fn watch_publisher(
             is_publisher_sender.send_if_modified(|is_publisher| {
                 std::mem::replace(is_publisher, state.publishing) != state.publishing
             });
-            let manifests = manifest_problems.borrow_and_update().iter().map(ToString::to_string).collect();
+            let manifests = manifest_problems
+                .borrow_and_update()
+                .iter()
+                .map(ToString::to_string)
+                .collect();
             let addresses = address_problems.borrow_and_update().clone();
             let imports = import_problems.borrow_and_update().clone();
             let gateways = gateway_problems.borrow_and_update().clone();
-            problems_sender.send_replace([manifests, addresses, imports, gateways, state.problems].concat());
+            problems_sender
+                .send_replace([manifests, addresses, imports, gateways, state.problems].concat());
             let changed = tokio::select! {
                 changed = publisher.changed() => changed,
                 changed = manifest_problems.changed() => changed,
@@ -749,7 +895,11 @@ fn follow_ca(pki: Arc<Pki>, store: KvClient, tasks: &mut Tasks) {
 
 /// Renews the cluster's certificates when they are due, or the CA is replaced. Servers and clients read the files for each
 /// connection.
-async fn renew_certificates(pki: Arc<Pki>, hosts: Vec<String>, has_replicas: bool) -> anyhow::Result<()> {
+async fn renew_certificates(
+    pki: Arc<Pki>,
+    hosts: Vec<String>,
+    has_replicas: bool,
+) -> anyhow::Result<()> {
     let mut ticks = interval(RENEWAL_CHECK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut authority = pki.authority();
@@ -764,10 +914,15 @@ async fn renew_certificates(pki: Arc<Pki>, hosts: Vec<String>, has_replicas: boo
             if has_replicas {
                 pki.replica(&hosts, now)?;
             }
-            pki.server(&hosts, now).and_then(|_| pki.admin(now)).map(drop)
+            pki.server(&hosts, now)
+                .and_then(|_| pki.admin(now))
+                .map(drop)
         });
         if let Err(error) = renewed.await.context("certificate renewal panicked")? {
-            error!(error = chain(&error), "cannot renew the cluster's certificates");
+            error!(
+                error = chain(&error),
+                "cannot renew the cluster's certificates"
+            );
         }
     }
 }

@@ -47,7 +47,9 @@ use crate::source::brake::PruneRequests;
 pub use annotation::{AnnotatedFile, AnnotationError, annotate};
 use directory::ManifestDir;
 pub(crate) use kubernetes::event_note;
-pub use kubernetes::{addresses as kubernetes_addresses, check_availability, connect as connect_kubernetes};
+pub use kubernetes::{
+    addresses as kubernetes_addresses, check_availability, connect as connect_kubernetes,
+};
 use missing_objects::{DirectoryBrake, HELD};
 pub use policies::{PolicyManifest, PolicyManifests, UnreadableManifest};
 pub use problem::{Position, Problem};
@@ -79,7 +81,10 @@ pub fn validate(dir: &Path) -> Result<Validated, DirectoryError> {
     let mut manifests = ManifestDir::default();
     manifests.update(scan::scan(dir)?);
     let (objects, problems) = manifests.objects();
-    Ok(Validated { objects, problems: problems.into() })
+    Ok(Validated {
+        objects,
+        problems: problems.into(),
+    })
 }
 
 /// Watches the objects of a cluster until it is stopped.
@@ -121,7 +126,12 @@ impl Source {
             watcher,
         };
         let task = tokio::spawn(watcher.run(stop));
-        Ok(Self { objects: objects_receiver, problems: problems_receiver, prune, task })
+        Ok(Self {
+            objects: objects_receiver,
+            problems: problems_receiver,
+            prune,
+            task,
+        })
     }
 
     pub fn objects(&self) -> LatestObjects {
@@ -191,10 +201,13 @@ impl DirectoryWatcher {
             }
         };
         if let Some(known) = &*self.objects.borrow()
-            && let Some(missing) = self.brake.hold(known, &mut objects, Instant::now().into_std())
+            && let Some(missing) = self
+                .brake
+                .hold(known, &mut objects, Instant::now().into_std())
         {
-            let message =
-                format!("{missing} objects are missing all at once, the directory may be half copied");
+            let message = format!(
+                "{missing} objects are missing all at once, the directory may be half copied"
+            );
             problems.push(Problem::of_source(message, HELD));
         }
         self.problems.send_if_modified(|known| {

@@ -35,13 +35,13 @@ use anyhow::{Context, bail, ensure};
 use landbridge_daemon::{Tasks, chain};
 use landbridge_kvstore_client::{ClientOptions, KeyValue, KvClient};
 use landbridge_kvstore_schema::{
-    ClientKey, ClientTraffic, ClusterName, Drains, Grantee, Invite, Keyspace, Kind, LandbridgeRecord, Node,
-    ObjectName, Origin, Peer, RecordName,
+    ClientKey, ClientTraffic, ClusterName, Drains, Grantee, Invite, Keyspace, Kind,
+    LandbridgeRecord, Node, ObjectName, Origin, Peer, RecordName,
 };
 use landbridge_kvstore_server::engine::{ClusterState, EngineOptions, has_running_cluster};
 use landbridge_kvstore_server::{
-    Access, AccessRules, EtcdOptions, ListenUrl, Proxy, ProxyOptions, Server, ServerOptions, ServiceSettings,
-    TlsFiles,
+    Access, AccessRules, EtcdOptions, ListenUrl, Proxy, ProxyOptions, Server, ServerOptions,
+    ServiceSettings, TlsFiles,
 };
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -56,8 +56,8 @@ pub use space::StoreSpace;
 
 use self::age::skip_lost_revisions;
 use self::cluster::{
-    Members, check_for_other_clusters, release_lost_lock, remove_former_replicas, stopped, update_own_url,
-    wait_for_majority,
+    Members, check_for_other_clusters, release_lost_lock, remove_former_replicas, stopped,
+    update_own_url, wait_for_majority,
 };
 use self::isolation::follow_isolation;
 use self::records::spawn_view;
@@ -114,13 +114,17 @@ impl LocalStore {
     /// # Errors
     /// If the address is in use, a certificate cannot be read, or the etcd belongs to another installation.
     pub async fn start_external(options: StoreOptions, etcd: EtcdOptions) -> anyhow::Result<Self> {
-        let own = Certificate::from_pem(&read_text(&options.admin_certificate.certificate)?)?.client_key();
+        let own = Certificate::from_pem(&read_text(&options.admin_certificate.certificate)?)?
+            .client_key();
         let (access, rules) = watch::channel(rules_at_start(&options.cluster, &own));
         let (listen, mut may_be_old) = (options.listen, true);
         let (name, current) = match options.replica {
             Some(replica) => {
                 for other in replica.replicas.others() {
-                    let store = Replica { name: other.name.clone(), url: other.url_with_port(listen.port()) };
+                    let store = Replica {
+                        name: other.name.clone(),
+                        url: other.url_with_port(listen.port()),
+                    };
                     may_be_old = may_be_old && !store.accepts_connections().await;
                 }
                 (replica.replicas.own().name.clone(), replica.current)
@@ -128,10 +132,28 @@ impl LocalStore {
             None => (options.cluster.to_string(), watch::channel(Vec::new()).1),
         };
         let members = external::members(name, options.advertise, listen.port(), current);
-        let CertificateFiles { ca, certificate, key } = options.server_certificate;
-        let owner = external::Owner { cluster: options.cluster, cas: ca.clone() };
-        let tls = TlsFiles { ca, certificate, key }.into();
-        let proxy = Proxy::start(ProxyOptions { listen, tls, rules, members: Arc::clone(&members), etcd });
+        let CertificateFiles {
+            ca,
+            certificate,
+            key,
+        } = options.server_certificate;
+        let owner = external::Owner {
+            cluster: options.cluster,
+            cas: ca.clone(),
+        };
+        let tls = TlsFiles {
+            ca,
+            certificate,
+            key,
+        }
+        .into();
+        let proxy = Proxy::start(ProxyOptions {
+            listen,
+            tls,
+            rules,
+            members: Arc::clone(&members),
+            etcd,
+        });
         let proxy = proxy.with_context(|| format!("cannot start the proxy of etcd at {listen}"))?;
         let address = proxy.local_addr();
         let client = admin_client(address, options.admin_certificate)?;
@@ -139,10 +161,25 @@ impl LocalStore {
         owner.claim(&client).await?;
         let mut tasks = Tasks::new();
         tasks.spawn_cancellable("data of etcd", external::check_for_loss(proxy.health()));
-        let members = StoreMembers(Members::External { list: members, proxy: Arc::new(proxy) });
+        let members = StoreMembers(Members::External {
+            list: members,
+            proxy: Arc::new(proxy),
+        });
         let (space_sender, space) = watch::channel(StoreSpace::default());
-        tasks.spawn_cancellable("owner and space of etcd", owner.keep(client.clone(), space_sender));
-        Ok(Self { server: None, members, address, access, client, space, may_be_old, tasks })
+        tasks.spawn_cancellable(
+            "owner and space of etcd",
+            owner.keep(client.clone(), space_sender),
+        );
+        Ok(Self {
+            server: None,
+            members,
+            address,
+            access,
+            client,
+            space,
+            may_be_old,
+            tasks,
+        })
     }
 
     /// Starts the store, and waits for a majority of the replicas.
@@ -153,15 +190,22 @@ impl LocalStore {
     /// If the address is in use, or the store's files cannot be read or written.
     pub async fn start(options: StoreOptions) -> anyhow::Result<Self> {
         let is_alone = options.is_alone();
-        let own = Certificate::from_pem(&read_text(&options.admin_certificate.certificate)?)?.client_key();
+        let own = Certificate::from_pem(&read_text(&options.admin_certificate.certificate)?)?
+            .client_key();
         let (access, rules) = watch::channel(rules_at_start(&options.cluster, &own));
         let mut engine = EngineOptions::new(options.data_dir);
         engine.cluster.token = format!("landbridge-{}", options.cluster);
         let files = options.server_certificate;
-        let tls = TlsFiles { ca: files.ca, certificate: files.certificate, key: files.key };
+        let tls = TlsFiles {
+            ca: files.ca,
+            certificate: files.certificate,
+            key: files.key,
+        };
         let listen = options.listen;
-        let replicas =
-            options.replica.as_ref().map(|replica| (replica.replicas.clone(), replica.current.clone()));
+        let replicas = options
+            .replica
+            .as_ref()
+            .map(|replica| (replica.replicas.clone(), replica.current.clone()));
         if let Some(replica) = options.replica {
             replica.configure(&options.cluster, listen.ip(), &mut engine);
         }
@@ -174,7 +218,10 @@ impl LocalStore {
             access: Access::Rules(rules),
             web_pages: landbridge_kvstore_server::WebPages::default(),
         };
-        let settings = ServiceSettings { compaction: HISTORY, ..ServiceSettings::default() };
+        let settings = ServiceSettings {
+            compaction: HISTORY,
+            ..ServiceSettings::default()
+        };
         if server_options.engine.cluster.force_new {
             ensure!(
                 !has_running_cluster(&server_options.engine).await,
@@ -185,7 +232,9 @@ impl LocalStore {
         }
         let server = Server::start_with(server_options, settings).await;
         let server = server.with_context(|| format!("cannot start the store at {listen}"))?;
-        let address = server.local_addr().context("the store does not listen at any address")?;
+        let address = server
+            .local_addr()
+            .context("the store does not listen at any address")?;
         let client = admin_client(address, options.admin_certificate)?;
         let (space_sender, space) = watch::channel(StoreSpace::default());
         wait_for_majority(server.engine()).await?;
@@ -213,7 +262,16 @@ impl LocalStore {
             Ok(())
         });
         let (members, server) = (StoreMembers::of(server.engine().clone()), Some(server));
-        Ok(Self { server, members, address, access, client, space, may_be_old: is_alone || is_old, tasks })
+        Ok(Self {
+            server,
+            members,
+            address,
+            access,
+            client,
+            space,
+            may_be_old: is_alone || is_old,
+            tasks,
+        })
     }
 
     /// A client with all permissions.
@@ -242,7 +300,9 @@ impl LocalStore {
 
     /// Waits until the store fails, for example because of its disk, and returns the reason.
     pub async fn failed(&mut self) -> anyhow::Error {
-        let Some(server) = &self.server else { return self.tasks.failed().await };
+        let Some(server) = &self.server else {
+            return self.tasks.failed().await;
+        };
         tokio::select! {
             error = self.tasks.failed() => error,
             reason = server.engine().ended() => stopped(reason),
@@ -259,8 +319,13 @@ impl LocalStore {
     /// If the store did not stop cleanly.
     pub async fn shutdown(self) -> anyhow::Result<()> {
         let tasks = self.tasks.shutdown().await;
-        let Some(server) = self.server else { return tasks };
-        let server = server.shutdown().await.context("cannot stop the store cleanly");
+        let Some(server) = self.server else {
+            return tasks;
+        };
+        let server = server
+            .shutdown()
+            .await
+            .context("cannot stop the store cleanly");
         server.and(tasks)
     }
 }
@@ -278,8 +343,17 @@ pub fn client_files(
     files: CertificateFiles,
     server_name: Option<String>,
 ) -> landbridge_kvstore_client::TlsFiles {
-    let CertificateFiles { ca, certificate, key } = files;
-    landbridge_kvstore_client::TlsFiles { ca, certificate, key, server_name }
+    let CertificateFiles {
+        ca,
+        certificate,
+        key,
+    } = files;
+    landbridge_kvstore_client::TlsFiles {
+        ca,
+        certificate,
+        key,
+        server_name,
+    }
 }
 
 /// Returns the address to connect to if a server listens at `listen`.
@@ -322,15 +396,51 @@ impl LocalRecords {
         let nodes = Keyspace::state(cluster.clone()).watch_prefix(Kind::Nodes);
         let origin = origin.clone();
         let records = Self {
-            peers: spawn_view(tasks, "peer records", client, &Peer::prefix(), decode_by_cluster),
-            readers: spawn_view(tasks, "reader records", client, &Grantee::prefix(), decode_by_cluster),
+            peers: spawn_view(
+                tasks,
+                "peer records",
+                client,
+                &Peer::prefix(),
+                decode_by_cluster,
+            ),
+            readers: spawn_view(
+                tasks,
+                "reader records",
+                client,
+                &Grantee::prefix(),
+                decode_by_cluster,
+            ),
             nodes: spawn_view(tasks, "node records", client, &nodes, move |record| {
                 decode_node(&origin, record)
             }),
-            revoked: spawn_view(tasks, "revoked keys", client, &ClientKey::revoked(), decode_revoked),
-            invites: spawn_view(tasks, "invite records", client, &Invite::prefix(), decode_by_key),
-            drains: spawn_view(tasks, "drain records", client, &Drains::key(), decode_by_key),
-            peer_drains: spawn_view(tasks, "drains of peers", client, &Drains::copies(), decode_by_key),
+            revoked: spawn_view(
+                tasks,
+                "revoked keys",
+                client,
+                &ClientKey::revoked(),
+                decode_revoked,
+            ),
+            invites: spawn_view(
+                tasks,
+                "invite records",
+                client,
+                &Invite::prefix(),
+                decode_by_key,
+            ),
+            drains: spawn_view(
+                tasks,
+                "drain records",
+                client,
+                &Drains::key(),
+                decode_by_key,
+            ),
+            peer_drains: spawn_view(
+                tasks,
+                "drains of peers",
+                client,
+                &Drains::copies(),
+                decode_by_key,
+            ),
             client_traffic: spawn_view(
                 tasks,
                 "traffic records",
@@ -352,7 +462,13 @@ impl LocalRecords {
     /// # Errors
     /// If the store does not respond within a minute.
     pub async fn wait_until_read(&self) -> anyhow::Result<()> {
-        let Self { mut peers, mut readers, mut nodes, mut revoked, .. } = self.clone();
+        let Self {
+            mut peers,
+            mut readers,
+            mut nodes,
+            mut revoked,
+            ..
+        } = self.clone();
         let all = async {
             wait_for_records(&mut peers).await.is_some()
                 && wait_for_records(&mut readers).await.is_some()
@@ -362,7 +478,9 @@ impl LocalRecords {
         match timeout(FIRST_READ_TIMEOUT, all).await {
             Ok(true) => Ok(()),
             _ => {
-                bail!("cannot read the local store within {FIRST_READ_TIMEOUT:?}, see the log for the reason")
+                bail!(
+                    "cannot read the local store within {FIRST_READ_TIMEOUT:?}, see the log for the reason"
+                )
             }
         }
     }
@@ -372,7 +490,12 @@ impl LocalRecords {
 async fn update_access_rules(
     cluster: &ClusterName,
     mut admission: watch::Receiver<Admission>,
-    LocalRecords { mut readers, mut nodes, mut revoked, .. }: LocalRecords,
+    LocalRecords {
+        mut readers,
+        mut nodes,
+        mut revoked,
+        ..
+    }: LocalRecords,
     access: &watch::Sender<AccessRules>,
 ) {
     loop {
@@ -423,7 +546,10 @@ fn decode_by_key<T: LandbridgeRecord>(record: &KeyValue) -> Result<(String, T), 
 
 fn decode_revoked(record: &KeyValue) -> Result<(ClientKey, ()), String> {
     let key = ClientKey::from_key(&ClientKey::revoked(), &record.key);
-    Ok((key.ok_or("the key does not end in a user and a fingerprint")?, ()))
+    Ok((
+        key.ok_or("the key does not end in a user and a fingerprint")?,
+        (),
+    ))
 }
 
 fn decode_node(origin: &Origin, record: &KeyValue) -> Result<(ObjectName, Node), String> {

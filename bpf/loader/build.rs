@@ -59,8 +59,8 @@ fn build_objects() -> Result<(), String> {
             }
             None => Toolchain::find()?.compile(&out, feature)?,
         };
-        let copied =
-            fs::read(&object).and_then(|object| fs::write(out.join(name), with_readable_names(object)));
+        let copied = fs::read(&object)
+            .and_then(|object| fs::write(out.join(name), with_readable_names(object)));
         copied.map_err(|error| format!("cannot copy {}: {error}", object.display()))?;
     }
     Ok(())
@@ -86,14 +86,20 @@ struct Toolchain {
 
 impl Toolchain {
     fn find() -> Result<Self, String> {
-        let missing = |tool| format!("the eBPF toolchain is missing ({tool}): run `cargo xtask setup`");
+        let missing =
+            |tool| format!("the eBPF toolchain is missing ({tool}): run `cargo xtask setup`");
         let rustc = path_from("LANDBRIDGE_BPF_RUSTC").or_else(rustc_with_sources);
         let rustc = rustc.ok_or_else(|| missing("a rustc with library sources"))?;
         let linker = path_from("LANDBRIDGE_BPF_LINKER").or_else(bpf_linker);
         let linker = linker.ok_or_else(|| missing("bpf-linker"))?;
         // cargo is in the same directory as rustc, both in a distribution and in a toolchain of rustup.
-        let cargo = path_from("LANDBRIDGE_BPF_CARGO").unwrap_or_else(|| rustc.with_file_name("cargo"));
-        Ok(Self { rustc, cargo, linker })
+        let cargo =
+            path_from("LANDBRIDGE_BPF_CARGO").unwrap_or_else(|| rustc.with_file_name("cargo"));
+        Ok(Self {
+            rustc,
+            cargo,
+            linker,
+        })
     }
 
     fn compile(&self, out: &Path, feature: Option<&str>) -> Result<PathBuf, String> {
@@ -132,8 +138,9 @@ impl Toolchain {
             // Writes zeros to small values directly. By default, the linker calls a function that loops over
             // the bytes.
             .args(["--", "-Clink-arg=--disable-expand-memcpy-in-order"]);
-        let status =
-            command.status().map_err(|error| format!("cannot start {}: {error}", self.cargo.display()))?;
+        let status = command
+            .status()
+            .map_err(|error| format!("cannot start {}: {error}", self.cargo.display()))?;
         if !status.success() {
             return Err("bpf/programs did not compile, see the errors above".to_owned());
         }
@@ -146,14 +153,21 @@ impl Toolchain {
 ///
 /// Variables for the access to registries stay.
 fn with_clean_environment(program: &Path) -> Command {
-    const KEPT: [&str; 6] =
-        ["CARGO_HOME", "CARGO_HTTP_", "CARGO_NET_", "CARGO_REGISTR", "CARGO_SOURCE_", "CARGO_TERM_"];
+    const KEPT: [&str; 6] = [
+        "CARGO_HOME",
+        "CARGO_HTTP_",
+        "CARGO_NET_",
+        "CARGO_REGISTR",
+        "CARGO_SOURCE_",
+        "CARGO_TERM_",
+    ];
     let mut command = Command::new(program);
     for (name, _) in env::vars_os() {
         let text = name.to_string_lossy();
         let of_cargo = text.starts_with("CARGO") && !KEPT.iter().any(|kept| text.starts_with(kept));
-        let of_rust =
-            ["RUSTC", "RUSTDOC", "RUSTFLAGS", "RUSTUP_TOOLCHAIN"].iter().any(|name| text.starts_with(name));
+        let of_rust = ["RUSTC", "RUSTDOC", "RUSTFLAGS", "RUSTUP_TOOLCHAIN"]
+            .iter()
+            .any(|name| text.starts_with(name));
         if of_cargo || of_rust {
             command.env_remove(&name);
         }
@@ -162,7 +176,8 @@ fn with_clean_environment(program: &Path) -> Command {
 }
 
 fn required(variable: &str) -> Result<OsString, String> {
-    env::var_os(variable).ok_or_else(|| format!("{variable} is not set: run this script with cargo"))
+    env::var_os(variable)
+        .ok_or_else(|| format!("{variable} is not set: run this script with cargo"))
 }
 
 fn path_from(variable: &str) -> Option<PathBuf> {
@@ -171,37 +186,51 @@ fn path_from(variable: &str) -> Option<PathBuf> {
 
 fn on_path(program: &str) -> Vec<PathBuf> {
     let path = env::var_os("PATH").unwrap_or_default();
-    env::split_paths(&path).map(|folder| folder.join(program)).filter(|file| file.is_file()).collect()
+    env::split_paths(&path)
+        .map(|folder| folder.join(program))
+        .filter(|file| file.is_file())
+        .collect()
 }
 
 /// Finds a compiler with library sources: on the PATH, in `/usr/bin`, or in a toolchain of rustup.
 fn rustc_with_sources() -> Option<PathBuf> {
     let mut candidates = on_path("rustc");
     candidates.push("/usr/bin/rustc".into());
-    let rustup =
-        path_from("RUSTUP_HOME").or_else(|| Some(PathBuf::from(env::var_os("HOME")?).join(".rustup")));
+    let rustup = path_from("RUSTUP_HOME")
+        .or_else(|| Some(PathBuf::from(env::var_os("HOME")?).join(".rustup")));
     if let Some(toolchains) = rustup.and_then(|home| fs::read_dir(home.join("toolchains")).ok()) {
-        candidates.extend(toolchains.flatten().map(|toolchain| toolchain.path().join("bin/rustc")));
+        candidates.extend(
+            toolchains
+                .flatten()
+                .map(|toolchain| toolchain.path().join("bin/rustc")),
+        );
     }
     candidates.iter().find_map(|rustc| real_compiler(rustc))
 }
 
 /// Returns the compiler itself if `rustc` is a proxy of rustup; `None` if it has no library sources.
 fn real_compiler(rustc: &Path) -> Option<PathBuf> {
-    let output = with_clean_environment(rustc).args(["--print", "sysroot"]).output().ok()?;
+    let output = with_clean_environment(rustc)
+        .args(["--print", "sysroot"])
+        .output()
+        .ok()?;
     let sysroot = PathBuf::from(String::from_utf8_lossy(&output.stdout).trim());
     let compiler = sysroot.join("bin/rustc");
-    let has_sources = sysroot.join("lib/rustlib/src/rust/library/core/Cargo.toml").is_file();
+    let has_sources = sysroot
+        .join("lib/rustlib/src/rust/library/core/Cargo.toml")
+        .is_file();
     (output.status.success() && has_sources && compiler.is_file()).then_some(compiler)
 }
 
 /// Finds bpf-linker where `cargo xtask setup` installs it, else on the PATH.
 fn bpf_linker() -> Option<PathBuf> {
     let cache = path_from("LANDBRIDGE_CACHE").or_else(|| {
-        let caches =
-            path_from("XDG_CACHE_HOME").or_else(|| Some(PathBuf::from(env::var_os("HOME")?).join(".cache")));
+        let caches = path_from("XDG_CACHE_HOME")
+            .or_else(|| Some(PathBuf::from(env::var_os("HOME")?).join(".cache")));
         Some(caches?.join("landbridge"))
     });
-    let installed = cache.map(|cache| cache.join("tools/bin/bpf-linker")).filter(|file| file.is_file());
+    let installed = cache
+        .map(|cache| cache.join("tools/bin/bpf-linker"))
+        .filter(|file| file.is_file());
     installed.or_else(|| on_path("bpf-linker").into_iter().next())
 }

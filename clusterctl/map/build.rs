@@ -29,7 +29,8 @@ fn main() -> Result<(), String> {
     for file in files {
         let name = file.file_stem().unwrap_or_default().to_string_lossy();
         let file = file.to_string_lossy();
-        writeln!(code, "    ({name:?}, include_bytes!({file:?})),").map_err(|error| error.to_string())?;
+        writeln!(code, "    ({name:?}, include_bytes!({file:?})),")
+            .map_err(|error| error.to_string())?;
     }
     code.push(']');
     fs::write(out.join("files.rs"), code).map_err(|error| error.to_string())
@@ -46,10 +47,18 @@ fn build(out: &Path) -> Result<Vec<PathBuf>, String> {
         let _ = fs::remove_dir_all(folder);
     }
     for path in SOURCES {
-        copy(Path::new(path), &source.join(path)).map_err(|error| format!("cannot copy {path}: {error}"))?;
+        copy(Path::new(path), &source.join(path))
+            .map_err(|error| format!("cannot copy {path}: {error}"))?;
     }
     if !has_packages {
-        let options = ["ci", "--omit=dev", "--ignore-scripts", "--no-audit", "--no-fund", "--loglevel=error"];
+        let options = [
+            "ci",
+            "--omit=dev",
+            "--ignore-scripts",
+            "--no-audit",
+            "--no-fund",
+            "--loglevel=error",
+        ];
         let installed = run(Command::new("npm").args(options).current_dir(&source));
         if installed.is_err() {
             // Without the lock file, the next build tries again.
@@ -57,7 +66,10 @@ fn build(out: &Path) -> Result<Vec<PathBuf>, String> {
         }
         installed?;
     }
-    run(Command::new("node").arg("build.mjs").arg(&page).current_dir(&source))?;
+    run(Command::new("node")
+        .arg("build.mjs")
+        .arg(&page)
+        .current_dir(&source))?;
     let entries = fs::read_dir(&page).map_err(|error| format!("the page has no files: {error}"))?;
     let mut files: Vec<_> = entries.flatten().map(|entry| entry.path()).collect();
     files.sort();
@@ -79,7 +91,9 @@ fn copy(from: &Path, to: &Path) -> std::io::Result<()> {
 fn run(command: &mut Command) -> Result<(), String> {
     let program = command.get_program().to_string_lossy().into_owned();
     let output = command.output().map_err(|error| {
-        format!("cannot run {program} ({error}); install Node.js 18 or later with npm, then build again")
+        format!(
+            "cannot run {program} ({error}); install Node.js 18 or later with npm, then build again"
+        )
     })?;
     if output.status.success() {
         return Ok(());

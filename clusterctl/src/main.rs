@@ -18,9 +18,9 @@ use clap_complete::CompleteEnv;
 use landbridge_output::{OutputArgs, print_error};
 
 use crate::commands::{
-    bpf, certs, check, connect, connectivity, demo, disconnect, drain, drill, events, forward, install,
-    invite, man_pages, node_cidrs, nodes, observe, peers, policy, prune, replace_ca, report, rotate_keys,
-    services, status, top, ui, why,
+    bpf, certs, check, connect, connectivity, demo, disconnect, drain, drill, events, forward,
+    install, invite, man_pages, node_cidrs, nodes, observe, peers, policy, prune, replace_ca,
+    report, rotate_keys, services, status, top, ui, why,
 };
 use crate::terminal::completion;
 
@@ -35,8 +35,10 @@ struct Args {
 }
 
 /// Cluster API has a program with the same name.
-const LONG_VERSION: &str =
-    concat!(env!("CARGO_PKG_VERSION"), "\nThis is clusterctl of Landbridge, not that of Cluster API.");
+const LONG_VERSION: &str = concat!(
+    env!("CARGO_PKG_VERSION"),
+    "\nThis is clusterctl of Landbridge, not that of Cluster API."
+);
 
 const EXAMPLES: &str = "\
 Examples:
@@ -126,17 +128,29 @@ impl fmt::Display for TimedOut {
 
 /// The runtime of commands that call clusters. One thread is enough, because they only wait.
 fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().context("cannot start the runtime")
+    tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .context("cannot start the runtime")
 }
 
 fn main() -> ExitCode {
     // Ends the program if a shell has called it for a completion.
     CompleteEnv::with_factory(Args::command).complete();
-    let outcome = completion::answer_kubectl(&mut Args::command())
-        .and_then(|is_completion| if is_completion { Ok(ExitCode::SUCCESS) } else { parse().run() });
+    let outcome = completion::answer_kubectl(&mut Args::command()).and_then(|is_completion| {
+        if is_completion {
+            Ok(ExitCode::SUCCESS)
+        } else {
+            parse().run()
+        }
+    });
     outcome.unwrap_or_else(|error| {
         print_error(&error);
-        if error.is::<TimedOut>() { ExitCode::from(TIMED_OUT) } else { ExitCode::FAILURE }
+        if error.is::<TimedOut>() {
+            ExitCode::from(TIMED_OUT)
+        } else {
+            ExitCode::FAILURE
+        }
     })
 }
 
@@ -145,7 +159,10 @@ fn parse() -> Args {
     let mut command = Args::command();
     // kubectl runs `kubectl-landbridge`, which is a link to this program.
     let program = env::args_os().next().unwrap_or_default();
-    if Path::new(&program).file_name().is_some_and(|name| name == "kubectl-landbridge") {
+    if Path::new(&program)
+        .file_name()
+        .is_some_and(|name| name == "kubectl-landbridge")
+    {
         command = command.bin_name("kubectl landbridge");
     }
     Args::from_arg_matches(&command.get_matches()).unwrap_or_else(|error| error.exit())

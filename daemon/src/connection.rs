@@ -40,12 +40,22 @@ pub struct Connection<S, U = ()> {
 impl<S: AsyncWrite + Unpin, U: Unpin> Connection<S, U> {
     pub(crate) fn new(stream: S, user: U, permit: OwnedSemaphorePermit) -> Self {
         let preface = Some((PREFACE_BYTES, Box::pin(sleep(PREFACE_TIMEOUT))));
-        Self { stream, user, preface, deadline: None, end: None, _permit: permit }
+        Self {
+            stream,
+            user,
+            preface,
+            deadline: None,
+            end: None,
+            _permit: permit,
+        }
     }
 
     /// Ends the connection, with all of its calls, when `end` completes.
     pub(crate) fn until(self, end: impl Future<Output = ()> + Send + 'static) -> Self {
-        Self { end: Some(maybe_done(Box::pin(end))), ..self }
+        Self {
+            end: Some(maybe_done(Box::pin(end))),
+            ..self
+        }
     }
 
     fn write<T>(
@@ -58,8 +68,13 @@ impl<S: AsyncWrite + Unpin, U: Unpin> Connection<S, U> {
             self.deadline = None;
             return written;
         }
-        let deadline = self.deadline.get_or_insert_with(|| Box::pin(sleep(WRITE_TIMEOUT)));
-        deadline.as_mut().poll(context).map(|()| Err(io::ErrorKind::TimedOut.into()))
+        let deadline = self
+            .deadline
+            .get_or_insert_with(|| Box::pin(sleep(WRITE_TIMEOUT)));
+        deadline
+            .as_mut()
+            .poll(context)
+            .map(|()| Err(io::ErrorKind::TimedOut.into()))
     }
 }
 
@@ -78,14 +93,23 @@ impl<S: AsyncRead + Unpin, U: Unpin> AsyncRead for Connection<S, U> {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let this = &mut *self;
-        if this.end.as_mut().is_some_and(|end| Pin::new(end).poll(context).is_ready()) {
+        if this
+            .end
+            .as_mut()
+            .is_some_and(|end| Pin::new(end).poll(context).is_ready())
+        {
             return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
         }
         let filled = buffer.filled().len();
         let read = Pin::new(&mut this.stream).poll_read(context, buffer);
-        let Some((missing, deadline)) = &mut this.preface else { return read };
+        let Some((missing, deadline)) = &mut this.preface else {
+            return read;
+        };
         if read.is_pending() {
-            return deadline.as_mut().poll(context).map(|()| Err(io::ErrorKind::TimedOut.into()));
+            return deadline
+                .as_mut()
+                .poll(context)
+                .map(|()| Err(io::ErrorKind::TimedOut.into()));
         }
         *missing = missing.saturating_sub(buffer.filled().len() - filled);
         if *missing == 0 {
@@ -109,7 +133,9 @@ impl<S: AsyncWrite + Unpin, U: Unpin> AsyncWrite for Connection<S, U> {
         context: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.write(context, |stream, context| stream.poll_write_vectored(context, slices))
+        self.write(context, |stream, context| {
+            stream.poll_write_vectored(context, slices)
+        })
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -137,7 +163,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_client_without_a_whole_preface_is_disconnected() {
-        for (sent, is_disconnected) in [(0, true), (PREFACE_BYTES - 1, true), (PREFACE_BYTES, false)] {
+        for (sent, is_disconnected) in
+            [(0, true), (PREFACE_BYTES - 1, true), (PREFACE_BYTES, false)]
+        {
             let (server, mut client) = duplex(PREFACE_BYTES);
             let permit = Arc::new(Semaphore::new(1)).acquire_owned().await.unwrap();
             let mut server = Connection::new(server, (), permit);
@@ -162,6 +190,9 @@ mod tests {
         };
         let (written, _client) = tokio::join!(server.write_all(b"four"), slow);
         written.unwrap();
-        assert_eq!(server.write_all(b"more").await.unwrap_err().kind(), io::ErrorKind::TimedOut);
+        assert_eq!(
+            server.write_all(b"more").await.unwrap_err().kind(),
+            io::ErrorKind::TimedOut
+        );
     }
 }

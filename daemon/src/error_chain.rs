@@ -31,6 +31,9 @@ mod tests {
         assert_eq!(chain(&refused), "connection refused");
         assert_eq!(chain(&repeats), "cannot read the store: connection refused");
         let error = anyhow::Error::new(refused).context("cannot read the store");
-        assert_eq!(chain(error.as_ref()), "cannot read the store: connection refused");
+        assert_eq!(
+            chain(error.as_ref()),
+            "cannot read the store: connection refused"
+        );
     }
 }

@@ -20,7 +20,10 @@ pub fn trim() {
 
 /// From `malloc.h`; see mallopt(3) and `malloc_trim`(3).
 #[cfg(target_env = "gnu")]
-#[expect(unsafe_code, reason = "std has no access to the settings of the allocator")]
+#[expect(
+    unsafe_code,
+    reason = "std has no access to the settings of the allocator"
+)]
 mod glibc {
     use std::ffi::c_int;
 

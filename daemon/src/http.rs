@@ -26,20 +26,25 @@ const FULL_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Serves one request per connection, until the future is dropped.
 pub async fn serve(mut listener: TcpListener, router: Router) {
-    let router = router
-        .layer(map_response(async |response: Response| ([(X_CONTENT_TYPE_OPTIONS, "nosniff")], response)));
+    let router = router.layer(map_response(async |response: Response| {
+        ([(X_CONTENT_TYPE_OPTIONS, "nosniff")], response)
+    }));
     let mut http = http1::Builder::new();
     http.keep_alive(false).half_close(true);
     let mut connections = JoinSet::new();
     loop {
         let (stream, _) = Listener::accept(&mut listener).await;
-        let connection =
-            http.serve_connection(TokioIo::new(stream), TowerToHyperService::new(router.clone()));
+        let connection = http.serve_connection(
+            TokioIo::new(stream),
+            TowerToHyperService::new(router.clone()),
+        );
         // Errors do not matter: a client that closes the connection early repeats its request.
         connections.spawn(timeout(REQUEST_TIMEOUT, connection));
         while connections.try_join_next().is_some() {}
         if connections.len() == MAX_CONNECTIONS
-            && timeout(FULL_TIMEOUT, connections.join_next()).await.is_err()
+            && timeout(FULL_TIMEOUT, connections.join_next())
+                .await
+                .is_err()
         {
             connections.shutdown().await;
         }

@@ -20,8 +20,15 @@ pub struct LocalClient(Option<UCred>);
 
 impl fmt::Display for LocalClient {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Some(process) = self.0 else { return f.write_str("an unknown process") };
-        write!(f, "uid {}, pid {}", process.uid(), process.pid().unwrap_or_default())
+        let Some(process) = self.0 else {
+            return f.write_str("an unknown process");
+        };
+        write!(
+            f,
+            "uid {}, pid {}",
+            process.uid(),
+            process.pid().unwrap_or_default()
+        )
     }
 }
 
@@ -34,6 +41,9 @@ pub fn local_clients(
         let permit = Arc::clone(&permits).acquire_owned().await.ok()?;
         let (stream, _) = Listener::accept(&mut listener).await;
         let client = LocalClient(stream.peer_cred().ok());
-        Some((Ok(Connection::new(stream, client, permit)), (listener, permits)))
+        Some((
+            Ok(Connection::new(stream, client, permit)),
+            (listener, permits),
+        ))
     })
 }

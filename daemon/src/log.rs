@@ -11,7 +11,13 @@ use tracing_subscriber::EnvFilter;
 #[command(next_help_heading = "Logging")]
 pub struct LogArgs {
     /// Log level, or levels per module, such as `debug` or `info,rustls=error`
-    #[arg(long, global = true, env = "RUST_LOG", value_name = "LEVEL", default_value = "info")]
+    #[arg(
+        long,
+        global = true,
+        env = "RUST_LOG",
+        value_name = "LEVEL",
+        default_value = "info"
+    )]
     log: String,
     /// Log format
     #[arg(
@@ -39,7 +45,9 @@ impl LogArgs {
     /// # Errors
     /// If the value of `--log` is invalid.
     pub fn init(&self) -> anyhow::Result<()> {
-        let subscriber = tracing_subscriber::fmt().with_env_filter(self.filter()?).with_writer(io::stderr);
+        let subscriber = tracing_subscriber::fmt()
+            .with_env_filter(self.filter()?)
+            .with_writer(io::stderr);
         match self.log_format {
             LogFormat::Text => subscriber.with_ansi(io::stderr().is_terminal()).init(),
             LogFormat::Json => subscriber.json().init(),
@@ -48,17 +56,26 @@ impl LogArgs {
     }
 
     fn filter(&self) -> anyhow::Result<EnvFilter> {
-        let invalid = || format!("--log: invalid value {:?}, use a level such as info or debug", self.log);
-        let filter = EnvFilter::builder().parse(&self.log).with_context(invalid)?;
+        let invalid = || {
+            format!(
+                "--log: invalid value {:?}, use a level such as info or debug",
+                self.log
+            )
+        };
+        let filter = EnvFilter::builder()
+            .parse(&self.log)
+            .with_context(invalid)?;
         if self.log.contains("openraft") {
             return Ok(filter);
         }
         // At level info, openraft logs every step of the protocol, at warn each failed call to a member that is down, and
         // at error each call that ends because the store stops.
         let directives = ["openraft=error", "openraft::raft::stream_append=off"];
-        directives.into_iter().try_fold(filter, |filter, directive| {
-            Ok(filter.add_directive(directive.parse().context("a constant directive")?))
-        })
+        directives
+            .into_iter()
+            .try_fold(filter, |filter, directive| {
+                Ok(filter.add_directive(directive.parse().context("a constant directive")?))
+            })
     }
 }
 
@@ -67,19 +84,31 @@ mod tests {
     use super::*;
 
     fn filter(log: &str) -> anyhow::Result<String> {
-        let args = LogArgs { log: log.to_owned(), log_format: LogFormat::Text };
+        let args = LogArgs {
+            log: log.to_owned(),
+            log_format: LogFormat::Text,
+        };
         args.filter().map(|filter| filter.to_string())
     }
 
     #[test]
     fn openraft_logs_errors_only_unless_the_user_asks_for_more() {
-        assert_eq!(filter("info").unwrap(), "openraft::raft::stream_append=off,openraft=error,info");
-        assert_eq!(filter("info,openraft=debug").unwrap(), "openraft=debug,info");
+        assert_eq!(
+            filter("info").unwrap(),
+            "openraft::raft::stream_append=off,openraft=error,info"
+        );
+        assert_eq!(
+            filter("info,openraft=debug").unwrap(),
+            "openraft=debug,info"
+        );
     }
 
     #[test]
     fn an_invalid_level_is_named() {
         let error = filter("landbridge=loud").unwrap_err();
-        assert!(format!("{error:#}").contains("\"landbridge=loud\""), "{error:#}");
+        assert!(
+            format!("{error:#}").contains("\"landbridge=loud\""),
+            "{error:#}"
+        );
     }
 }

@@ -31,9 +31,12 @@ pub fn encode_samples<const LABELS: usize>(
     samples: impl IntoIterator<Item = ([(&'static str, String); LABELS], impl EncodeMetric)>,
 ) -> fmt::Result {
     let mut samples = samples.into_iter().peekable();
-    let Some((_, first)) = samples.peek() else { return Ok(()) };
+    let Some((_, first)) = samples.peek() else {
+        return Ok(());
+    };
     // The registry also ends the help of its own metrics with a full stop.
-    let mut metric = encoder.encode_descriptor(name, &format!("{help}."), unit, first.metric_type())?;
+    let mut metric =
+        encoder.encode_descriptor(name, &format!("{help}."), unit, first.metric_type())?;
     for (labels, sample) in samples {
         if LABELS == 0 {
             return sample.encode(metric);
@@ -53,13 +56,24 @@ pub fn encode_certificates(
 ) -> fmt::Result {
     type Bound = fn(&RangeInclusive<i64>) -> &i64;
     let bounds: [(&str, &str, Bound); 2] = [
-        ("landbridge_cert_start_timestamp", "Begin", RangeInclusive::start),
-        ("landbridge_cert_expiry_timestamp", "End", RangeInclusive::end),
+        (
+            "landbridge_cert_start_timestamp",
+            "Begin",
+            RangeInclusive::start,
+        ),
+        (
+            "landbridge_cert_expiry_timestamp",
+            "End",
+            RangeInclusive::end,
+        ),
     ];
     for (name, what, bound) in bounds {
-        let samples = certificates
-            .iter()
-            .map(|(name, validity)| ([("certificate", name.clone())], ConstGauge::new(*bound(validity))));
+        let samples = certificates.iter().map(|(name, validity)| {
+            (
+                [("certificate", name.clone())],
+                ConstGauge::new(*bound(validity)),
+            )
+        });
         let help = format!("{what} of the validity of a certificate, in seconds since 1970");
         encode_samples(encoder, name, &help, Some(&Unit::Seconds), samples)?;
     }

@@ -80,7 +80,11 @@ impl User {
     fn of(certificate: &CertificateDer<'_>) -> Option<Self> {
         let (_, certificate) = X509Certificate::from_der(certificate).ok()?;
         let mut names = certificate.subject().iter_common_name();
-        let name = names.next()?.as_str().ok().filter(|_| names.next().is_none());
+        let name = names
+            .next()?
+            .as_str()
+            .ok()
+            .filter(|_| names.next().is_none());
         Some(Self {
             name: name.map(Arc::from),
             address: None,
@@ -109,7 +113,9 @@ impl Anonymous {
         if !address.to_canonical().is_loopback() {
             let tokens = self.0.entry(address).or_default();
             tokens.push_back(token.clone());
-            tokens.drain(..tokens.len().saturating_sub(MAX_ANONYMOUS)).for_each(|oldest| oldest.cancel());
+            tokens
+                .drain(..tokens.len().saturating_sub(MAX_ANONYMOUS))
+                .for_each(|oldest| oldest.cancel());
         }
         token
     }
@@ -134,7 +140,10 @@ pub async fn accept(
     let preferred = Arc::new(preferred);
     let (mut handshakes, mut anonymous) = (JoinSet::new(), Anonymous::default());
     loop {
-        let permit = Arc::clone(&permits).acquire_owned().await.expect("the semaphore is never closed");
+        let permit = Arc::clone(&permits)
+            .acquire_owned()
+            .await
+            .expect("the semaphore is never closed");
         while handshakes.try_join_next().is_some() {}
         let (stream, address) = Listener::accept(&mut listener).await;
         let (files, connections) = (files.clone(), connections.clone());
@@ -142,9 +151,13 @@ pub async fn accept(
         let end = anonymous.add(address.ip());
         handshakes.spawn(async move {
             let ends_with_connection = end.clone().drop_guard();
-            let handshake =
-                end.run_until_cancelled(timeout(HANDSHAKE_TIMEOUT, handshake(stream, &files))).await;
-            match handshake.and_then(Result::ok).unwrap_or_else(|| Err(io::ErrorKind::TimedOut.into())) {
+            let handshake = end
+                .run_until_cancelled(timeout(HANDSHAKE_TIMEOUT, handshake(stream, &files)))
+                .await;
+            match handshake
+                .and_then(Result::ok)
+                .unwrap_or_else(|| Err(io::ErrorKind::TimedOut.into()))
+            {
                 Ok((stream, user)) => {
                     let permit = if preferred(user.name()) {
                         permit
@@ -153,8 +166,14 @@ pub async fn accept(
                     } else {
                         return;
                     };
-                    let mut connection =
-                        Connection::new(stream, User { address: Some(address), ..user }, permit);
+                    let mut connection = Connection::new(
+                        stream,
+                        User {
+                            address: Some(address),
+                            ..user
+                        },
+                        permit,
+                    );
                     if files.ca.is_none() {
                         connection = connection.until(async move {
                             end.cancelled().await;
@@ -206,9 +225,15 @@ pub fn until_revoked<T: Send + Sync + 'static>(
     stream::poll_fn(move |context| connections.poll_recv(context)).map_ok(move |connection| {
         let (mut revoked, user) = (revoked.clone(), connection.connect_info());
         connection.until(async move {
-            if revoked.wait_for(|revoked| contains(revoked, user.name(), user.key_fingerprint)).await.is_ok()
+            if revoked
+                .wait_for(|revoked| contains(revoked, user.name(), user.key_fingerprint))
+                .await
+                .is_ok()
             {
-                warn!(user = user.name(), "closing the connection of a client with a revoked certificate");
+                warn!(
+                    user = user.name(),
+                    "closing the connection of a client with a revoked certificate"
+                );
             } else {
                 // The program stops, and the server ends its calls in order.
                 std::future::pending::<()>().await;
@@ -217,11 +242,18 @@ pub fn until_revoked<T: Send + Sync + 'static>(
     })
 }
 
-async fn handshake(stream: TcpStream, files: &ServerFiles) -> io::Result<(TlsStream<TcpStream>, User)> {
+async fn handshake(
+    stream: TcpStream,
+    files: &ServerFiles,
+) -> io::Result<(TlsStream<TcpStream>, User)> {
     stream.set_nodelay(true)?;
     let config = config(files).await?;
     let stream = TlsAcceptor::from(Arc::new(config)).accept(stream).await?;
-    let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+    let certificate = stream
+        .get_ref()
+        .1
+        .peer_certificates()
+        .and_then(<[_]>::first);
     let user = certificate.and_then(User::of).unwrap_or_default();
     Ok((stream, user))
 }
@@ -229,17 +261,21 @@ async fn handshake(stream: TcpStream, files: &ServerFiles) -> io::Result<(TlsStr
 /// Reads the certificates and creates the configuration of the server.
 async fn config(files: &ServerFiles) -> io::Result<ServerConfig> {
     let certificate = tokio::fs::read(&files.certificate).await?;
-    let key = PrivateKeyDer::from_pem_slice(&tokio::fs::read(&files.key).await?).map_err(io::Error::other)?;
+    let key = PrivateKeyDer::from_pem_slice(&tokio::fs::read(&files.key).await?)
+        .map_err(io::Error::other)?;
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let clients = match &files.ca {
         None => WebPkiClientVerifier::no_client_auth(),
         Some(ca) => {
             let mut roots = RootCertStore::empty();
             for ca in CertificateDer::pem_slice_iter(&tokio::fs::read(ca).await?) {
-                roots.add(ca.map_err(io::Error::other)?).map_err(io::Error::other)?;
+                roots
+                    .add(ca.map_err(io::Error::other)?)
+                    .map_err(io::Error::other)?;
             }
             let roots = Arc::new(roots);
-            let clients = WebPkiClientVerifier::builder_with_provider(roots, Arc::clone(&provider)).build();
+            let clients =
+                WebPkiClientVerifier::builder_with_provider(roots, Arc::clone(&provider)).build();
             clients.map_err(io::Error::other)?
         }
     };
@@ -263,12 +299,26 @@ mod tests {
     #[test]
     fn a_new_connection_ends_the_oldest_one_of_its_address_only() {
         let mut anonymous = Anonymous::default();
-        let [pod, other, forwarded] = [[192, 0, 2, 1], [192, 0, 2, 2], [127, 0, 0, 1]].map(IpAddr::from);
-        let mut open = |address, count| (0..count).map(|_| anonymous.add(address)).collect::<Vec<_>>();
-        let (kept, idle) = ([open(other, 1), open(forwarded, 100)].concat(), open(pod, 100));
-        let ended = |tokens: &[CancellationToken]| tokens.iter().filter(|token| token.is_cancelled()).count();
+        let [pod, other, forwarded] =
+            [[192, 0, 2, 1], [192, 0, 2, 2], [127, 0, 0, 1]].map(IpAddr::from);
+        let mut open = |address, count| {
+            (0..count)
+                .map(|_| anonymous.add(address))
+                .collect::<Vec<_>>()
+        };
+        let (kept, idle) = (
+            [open(other, 1), open(forwarded, 100)].concat(),
+            open(pod, 100),
+        );
+        let ended = |tokens: &[CancellationToken]| {
+            tokens.iter().filter(|token| token.is_cancelled()).count()
+        };
         assert_eq!(
-            (ended(&kept), ended(&idle), ended(&idle[100 - MAX_ANONYMOUS..])),
+            (
+                ended(&kept),
+                ended(&idle),
+                ended(&idle[100 - MAX_ANONYMOUS..])
+            ),
             (0, 100 - MAX_ANONYMOUS, 0)
         );
         // A connection that has ended leaves its place.

@@ -41,14 +41,22 @@ impl StatusServer {
         let mut listeners = Vec::new();
         for address in addresses {
             let listener = TcpListener::bind(address).await;
-            listeners.push(listener.with_context(|| format!("cannot listen at {address} for HTTP probes"))?);
+            listeners.push(
+                listener.with_context(|| format!("cannot listen at {address} for HTTP probes"))?,
+            );
         }
-        Ok(Self { listeners, router: router(readiness, Arc::new(registry)) })
+        Ok(Self {
+            listeners,
+            router: router(readiness, Arc::new(registry)),
+        })
     }
 
     /// Returns the addresses in use, with the ports that the kernel chose for port 0.
     pub fn local_addresses(&self) -> Vec<SocketAddr> {
-        self.listeners.iter().filter_map(|listener| listener.local_addr().ok()).collect()
+        self.listeners
+            .iter()
+            .filter_map(|listener| listener.local_addr().ok())
+            .collect()
     }
 
     /// Serves until the future is dropped.
@@ -76,12 +84,20 @@ fn router(readiness: Readiness, registry: Arc<Registry>) -> Router {
             (true, false) => (StatusCode::OK, "ok\n".to_owned()),
         })
     };
-    let metrics = move || ready(([(CONTENT_TYPE, metrics::CONTENT_TYPE)], metrics::render(&registry)));
+    let metrics = move || {
+        ready((
+            [(CONTENT_TYPE, metrics::CONTENT_TYPE)],
+            metrics::render(&registry),
+        ))
+    };
     Router::new()
         .route("/healthz", any("ok\n"))
         .route("/readyz", any(readyz))
         .route("/metrics", any(metrics))
-        .fallback((StatusCode::NOT_FOUND, "not found, try /healthz, /readyz or /metrics\n"))
+        .fallback((
+            StatusCode::NOT_FOUND,
+            "not found, try /healthz, /readyz or /metrics\n",
+        ))
 }
 
 #[cfg(test)]
@@ -101,7 +117,10 @@ mod tests {
             let mut response = String::new();
             stream.read_to_string(&mut response)?;
             let (head, body) = response.split_once("\r\n\r\n").unwrap_or_default();
-            Ok((head.lines().next().unwrap_or_default().to_owned(), body.to_owned()))
+            Ok((
+                head.lines().next().unwrap_or_default().to_owned(),
+                body.to_owned(),
+            ))
         };
         spawn_blocking(request).await.unwrap().unwrap()
     }
@@ -113,22 +132,38 @@ mod tests {
         let addresses = [SocketAddr::from((Ipv4Addr::LOCALHOST, 0)); 2];
         let server = StatusServer::bind(&addresses, readiness, metrics::registry("agent", "1.2.3"));
         let server = server.await.unwrap();
-        let [address, other] = server.local_addresses()[..] else { panic!("two addresses") };
+        let [address, other] = server.local_addresses()[..] else {
+            panic!("two addresses")
+        };
         let running = tokio::spawn(server.run());
 
         let unavailable = "HTTP/1.0 503 Service Unavailable";
-        assert_eq!(get(address, "/healthz").await, ("HTTP/1.0 200 OK".into(), "ok\n".into()));
+        assert_eq!(
+            get(address, "/healthz").await,
+            ("HTTP/1.0 200 OK".into(), "ok\n".into())
+        );
         store.pass();
         let expected = "[+]store ok\n[-]maps failed: starting\n";
-        assert_eq!(get(other, "/readyz").await, (unavailable.into(), expected.into()));
+        assert_eq!(
+            get(other, "/readyz").await,
+            (unavailable.into(), expected.into())
+        );
         maps.pass();
-        assert_eq!(get(address, "/readyz").await, ("HTTP/1.0 200 OK".into(), "ok\n".into()));
+        assert_eq!(
+            get(address, "/readyz").await,
+            ("HTTP/1.0 200 OK".into(), "ok\n".into())
+        );
         store.fail("no leader");
         let (status, body) = get(address, "/readyz?verbose").await;
-        assert_eq!((&*status, &*body), (unavailable, "[-]store failed: no leader\n[+]maps ok\n"));
+        assert_eq!(
+            (&*status, &*body),
+            (unavailable, "[-]store failed: no leader\n[+]maps ok\n")
+        );
 
         // Silent connections do not keep other clients out.
-        let silent: Vec<_> = (0..=MAX_CONNECTIONS).map(|_| TcpStream::connect(address).unwrap()).collect();
+        let silent: Vec<_> = (0..=MAX_CONNECTIONS)
+            .map(|_| TcpStream::connect(address).unwrap())
+            .collect();
         let (_, metrics) = get(address, "/metrics").await;
         assert!(
             metrics.contains("landbridge_build_info{component=\"agent\",version=\"1.2.3\"} 1"),

@@ -76,9 +76,13 @@ impl Tasks {
 
     /// Waits until a task ends although nothing asked it to, and returns the reason.
     pub async fn failed(&mut self) -> anyhow::Error {
-        let Some(ended) = self.running.join_next_with_id().await else { return pending().await };
+        let Some(ended) = self.running.join_next_with_id().await else {
+            return pending().await;
+        };
         let (name, outcome) = self.outcome(ended);
-        outcome.err().unwrap_or_else(|| anyhow!("task {name} ended unexpectedly"))
+        outcome
+            .err()
+            .unwrap_or_else(|| anyhow!("task {name} ended unexpectedly"))
     }
 
     /// Asks all tasks to end and waits for them.
@@ -96,7 +100,10 @@ impl Tasks {
         };
         if timeout(SHUTDOWN_TIMEOUT, all_ended).await.is_err() {
             let names: Vec<_> = self.names.into_values().collect();
-            bail!("tasks did not end within {SHUTDOWN_TIMEOUT:?}: {}", names.join(", "));
+            bail!(
+                "tasks did not end within {SHUTDOWN_TIMEOUT:?}: {}",
+                names.join(", ")
+            );
         }
         result
     }
@@ -124,7 +131,10 @@ impl Tasks {
             Err(error) => (error.id(), Err(error.into())),
         };
         let name = self.names.remove(&id).unwrap_or("unknown");
-        (name, outcome.map_err(|error| error.context(format!("task {name} failed"))))
+        (
+            name,
+            outcome.map_err(|error| error.context(format!("task {name} failed"))),
+        )
     }
 }
 
@@ -132,7 +142,10 @@ async fn until_stopped(
     stop: CancellationToken,
     task: impl Future<Output = anyhow::Result<()>>,
 ) -> anyhow::Result<()> {
-    stop.run_until_cancelled(task).await.filter(|_| !stop.is_cancelled()).unwrap_or(Ok(()))
+    stop.run_until_cancelled(task)
+        .await
+        .filter(|_| !stop.is_cancelled())
+        .unwrap_or(Ok(()))
 }
 
 #[cfg(test)]
@@ -169,11 +182,17 @@ mod tests {
     async fn a_task_that_ends_early_or_panics_is_named() {
         let mut tasks = Tasks::new();
         tasks.spawn("report", async { Ok(()) });
-        assert_eq!(tasks.failed().await.to_string(), "task report ended unexpectedly");
+        assert_eq!(
+            tasks.failed().await.to_string(),
+            "task report ended unexpectedly"
+        );
         tasks.spawn("monitor", async { panic!("a test") });
         assert_eq!(tasks.failed().await.to_string(), "task monitor failed");
         tasks.spawn_on_own_thread("flows", async { Err(anyhow!("no events")) });
-        assert_eq!(format!("{:#}", tasks.failed().await), "task flows failed: no events");
+        assert_eq!(
+            format!("{:#}", tasks.failed().await),
+            "task flows failed: no events"
+        );
         tasks.spawn_on_own_thread("stopped", pending());
         tasks.shutdown().await.unwrap();
     }

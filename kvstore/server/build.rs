@@ -29,8 +29,14 @@ fn main() -> Result<(), Box<dyn Error>> {
     compiler.include_imports(true).open_files(API)?;
     // Descriptors of the API, for reflection and for the gateway, which converts between JSON and messages.
     let folder = PathBuf::from(std::env::var_os("OUT_DIR").ok_or("cargo sets OUT_DIR")?);
-    std::fs::write(folder.join("api.descriptors"), compiler.encode_file_descriptor_set())?;
-    let files = compiler.include_source_info(true).open_files(OWN)?.file_descriptor_set();
+    std::fs::write(
+        folder.join("api.descriptors"),
+        compiler.encode_file_descriptor_set(),
+    )?;
+    let files = compiler
+        .include_source_info(true)
+        .open_files(OWN)?
+        .file_descriptor_set();
     // Keys and values refer to the message that they arrived in, instead of being copied.
     tonic_prost_build::configure()
         .bytes(".")

@@ -25,7 +25,12 @@ pub(crate) const WEB: &str = r#"
 
 pub(crate) fn import_image(cluster: &Kubernetes) {
     cluster
-        .import_images(&Programs::beside_this().unwrap().folder().join("../images/landbridge.tar"))
+        .import_images(
+            &Programs::beside_this()
+                .unwrap()
+                .folder()
+                .join("../images/landbridge.tar"),
+        )
         .unwrap();
 }
 
@@ -47,7 +52,11 @@ pub(crate) fn install(cluster: &Kubernetes, mut values: Value) -> String {
         .args(["-ec", &script])
         .arg(helm().unwrap())
         .arg(landbridge_demo::guides::repository().join("deploy/chart"));
-    let output = shell.current_dir(parent.path()).env("KUBECONFIG", cluster.kubeconfig()).output().unwrap();
+    let output = shell
+        .current_dir(parent.path())
+        .env("KUBECONFIG", cluster.kubeconfig())
+        .output()
+        .unwrap();
     assert!(output.status.success(), "{output:?}\n{}", logs(cluster));
     String::from_utf8(output.stdout).unwrap()
 }
@@ -60,11 +69,22 @@ pub(crate) fn kubectl(cluster: &Kubernetes, words: &str) -> String {
 
 /// Returns the whole output, as an error if the command fails.
 pub(crate) fn clusterctl(cluster: &Kubernetes, words: &str) -> Result<String, String> {
-    let mut command = cluster.control_plane().command(Programs::beside_this().unwrap().clusterctl()).unwrap();
-    let output = command.args(words.split(' ')).env("KUBECONFIG", cluster.kubeconfig()).output().unwrap();
+    let mut command = cluster
+        .control_plane()
+        .command(Programs::beside_this().unwrap().clusterctl())
+        .unwrap();
+    let output = command
+        .args(words.split(' '))
+        .env("KUBECONFIG", cluster.kubeconfig())
+        .output()
+        .unwrap();
     let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
     println!("$ clusterctl {words}\n{text}");
-    if output.status.success() { Ok(text) } else { Err(text) }
+    if output.status.success() {
+        Ok(text)
+    } else {
+        Err(text)
+    }
 }
 
 pub(crate) fn logs(cluster: &Kubernetes) -> String {
@@ -79,5 +99,11 @@ pub(crate) fn logs(cluster: &Kubernetes) -> String {
             "--ignore-errors",
         ],
     ];
-    commands.map(|args| cluster.kubectl(args).unwrap_or_else(|error| error.to_string())).concat()
+    commands
+        .map(|args| {
+            cluster
+                .kubectl(args)
+                .unwrap_or_else(|error| error.to_string())
+        })
+        .concat()
 }

@@ -31,17 +31,27 @@ static ALONE: Mutex<()> = Mutex::new(());
 /// One test with many steps, because the start of a cluster keeps a small machine busy for some time.
 #[test]
 fn pods_have_the_network_that_kubernetes_defines() {
-    if !met(&[Requirement::Namespaces, Requirement::Ebpf, Requirement::Kubernetes]) {
+    if !met(&[
+        Requirement::Namespaces,
+        Requirement::Ebpf,
+        Requirement::Kubernetes,
+    ]) {
         return;
     }
     let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
-    let (landbridge, kubernetes) = (Programs::beside_this().unwrap(), KubernetesPrograms::find().unwrap());
+    let (landbridge, kubernetes) = (
+        Programs::beside_this().unwrap(),
+        KubernetesPrograms::find().unwrap(),
+    );
     // Two nodes, and the host of the control plane.
     let spec = LabSpec::new(LabName::unique("kubernetes").unwrap()).with_clusters(1, 3, 0);
     let lab = Lab::start(spec.with_pods(PodWiring::Unwired)).unwrap();
-    let mut cluster = Kubernetes::start(&lab, "a", &landbridge, &kubernetes, PodNetwork::Landbridge).unwrap();
+    let mut cluster =
+        Kubernetes::start(&lab, "a", &landbridge, &kubernetes, PodNetwork::Landbridge).unwrap();
     cluster.apply(PODS).unwrap();
-    cluster.wait_for("condition=Ready", &["pod", "--all"]).unwrap();
+    cluster
+        .wait_for("condition=Ready", &["pod", "--all"])
+        .unwrap();
 
     traffic::pods_reach_each_other(&cluster);
     traffic::pods_nodes_and_others_reach_services(&cluster);
@@ -59,12 +69,19 @@ fn pods_have_the_network_that_kubernetes_defines() {
 
 #[test]
 fn nodes_are_replaced_without_a_command() {
-    with_helm("replace", 7, PodNetwork::None, replacement::all_nodes_are_replaced);
+    with_helm(
+        "replace",
+        7,
+        PodNetwork::None,
+        replacement::all_nodes_are_replaced,
+    );
 }
 
 #[test]
 fn a_running_cluster_is_migrated() {
-    with_helm("migrate", 3, PodNetwork::Reference, |_, cluster| migration::all_nodes_move(cluster));
+    with_helm("migrate", 3, PodNetwork::Reference, |_, cluster| {
+        migration::all_nodes_move(cluster)
+    });
 }
 
 #[test]
@@ -79,50 +96,92 @@ fn landbridge_runs_behind_ptp() {
 #[test]
 fn the_values_of_the_chart_take_effect() {
     if met(&[Requirement::Etcd]) {
-        with_helm("values", 5, PodNetwork::None, |lab, cluster| values::take_effect(lab, cluster));
+        with_helm("values", 5, PodNetwork::None, |lab, cluster| {
+            values::take_effect(lab, cluster)
+        });
     }
 }
 
 /// Runs a test on a cluster with this number of nodes. The lab also has the hosts for a [`peer`].
 fn with_helm(name: &str, nodes: u8, network: PodNetwork, test: fn(&Lab, &mut Kubernetes)) {
-    if !met(&[Requirement::Namespaces, Requirement::Ebpf, Requirement::Kubernetes, Requirement::Helm]) {
+    if !met(&[
+        Requirement::Namespaces,
+        Requirement::Ebpf,
+        Requirement::Kubernetes,
+        Requirement::Helm,
+    ]) {
         return;
     }
     let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
-    let (landbridge, kubernetes) = (Programs::beside_this().unwrap(), KubernetesPrograms::find().unwrap());
+    let (landbridge, kubernetes) = (
+        Programs::beside_this().unwrap(),
+        KubernetesPrograms::find().unwrap(),
+    );
     let mut spec = LabSpec::new(LabName::unique(name).unwrap()).with_clusters(2, 2, 3);
     (spec.clusters[0].nodes, spec.clusters[0].pods_per_node) = (nodes + 1, 0);
     let lab = Lab::start(spec.with_pods(PodWiring::Unwired)).unwrap();
-    test(&lab, &mut Kubernetes::start(&lab, "a", &landbridge, &kubernetes, network).unwrap());
+    test(
+        &lab,
+        &mut Kubernetes::start(&lab, "a", &landbridge, &kubernetes, network).unwrap(),
+    );
 }
 
 fn the_manifests_of_the_guides_are_valid(cluster: &Kubernetes) {
     let deploy = guides::repository().join("deploy");
-    cluster.kubectl(&["apply", "--filename", deploy.join("crds").to_str().unwrap()]).unwrap();
+    cluster
+        .kubectl(&["apply", "--filename", deploy.join("crds").to_str().unwrap()])
+        .unwrap();
     let suite = programs_of("gateway")
         .expect("`cargo xtask test --full kubernetes` installs the CRDs of Gateway API");
     let crds = suite.join("source/config/crd/standard");
-    cluster.kubectl(&["apply", "--server-side", "--filename", crds.to_str().unwrap()]).unwrap();
-    cluster.wait_for("condition=Established", &["crd", "--all"]).unwrap();
-    cluster.apply("apiVersion: v1\nkind: Namespace\nmetadata: {name: shop}").unwrap();
+    cluster
+        .kubectl(&[
+            "apply",
+            "--server-side",
+            "--filename",
+            crds.to_str().unwrap(),
+        ])
+        .unwrap();
+    cluster
+        .wait_for("condition=Established", &["crd", "--all"])
+        .unwrap();
+    cluster
+        .apply("apiVersion: v1\nkind: Namespace\nmetadata: {name: shop}")
+        .unwrap();
     for (guide, manifest) in guides::manifests().unwrap() {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, &manifest).unwrap();
-        let apply =
-            ["apply", "--dry-run=server", "--validate=strict", "--filename", file.path().to_str().unwrap()];
-        cluster.kubectl(&apply).unwrap_or_else(|error| panic!("docs/{guide}: {error}\n{manifest}"));
+        let apply = [
+            "apply",
+            "--dry-run=server",
+            "--validate=strict",
+            "--filename",
+            file.path().to_str().unwrap(),
+        ];
+        cluster
+            .kubectl(&apply)
+            .unwrap_or_else(|error| panic!("docs/{guide}: {error}\n{manifest}"));
     }
 }
 
 /// The tour checks each of its steps.
 #[test]
 fn the_tour_of_kubernetes_works() {
-    if !met(&[Requirement::Namespaces, Requirement::Ebpf, Requirement::Kubernetes]) {
+    if !met(&[
+        Requirement::Namespaces,
+        Requirement::Ebpf,
+        Requirement::Kubernetes,
+    ]) {
         return;
     }
     let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
     let mut tour = Command::new(Programs::beside_this().unwrap().clusterctl());
-    let output = tour.args(["demo", "run", "--kubernetes"]).stdin(Stdio::null()).output().unwrap();
-    let text = [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+    let output = tour
+        .args(["demo", "run", "--kubernetes"])
+        .stdin(Stdio::null())
+        .output()
+        .unwrap();
+    let text =
+        [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
     assert!(output.status.success(), "{}", text.concat());
 }

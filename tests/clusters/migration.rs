@@ -37,7 +37,9 @@ fn requests_of_pods(cluster: &Kubernetes, node: &str) -> Requests {
 fn wait_for_more_requests(cluster: &Kubernetes) {
     let now = SystemTime::now();
     for node in NODES {
-        wait_until("requests of each node", || requests_of_pods(cluster, node).since(now).sent() >= 20);
+        wait_until("requests of each node", || {
+            requests_of_pods(cluster, node).since(now).sent() >= 20
+        });
     }
 }
 
@@ -56,16 +58,24 @@ pub(super) fn stranger_is_served(cluster: &Kubernetes, node: &str) -> bool {
               containers: [{{name: stranger, image: 'landbridge.test/busybox:1'}}]}}}}"
         ))
         .unwrap();
-    cluster.wait_for("condition=Ready", &["pod/stranger"]).unwrap();
+    cluster
+        .wait_for("condition=Ready", &["pod/stranger"])
+        .unwrap();
     let web = kubectl(cluster, "get service web -o jsonpath={.spec.clusterIP}");
     let call = format!("timeout 3 wget -q -O- {web} || true");
-    cluster.kubectl(&["exec", "stranger", "--", "sh", "-c", &call]).unwrap().contains("web-")
+    cluster
+        .kubectl(&["exec", "stranger", "--", "sh", "-c", &call])
+        .unwrap()
+        .contains("web-")
 }
 
 pub(super) fn all_nodes_move(cluster: &Kubernetes) {
     import_image(cluster);
     cluster
-        .apply(&WEB.replace("ports: [{port: 80,", "type: NodePort, ports: [{nodePort: 30080, port: 80,"))
+        .apply(&WEB.replace(
+            "ports: [{port: 80,",
+            "type: NodePort, ports: [{nodePort: 30080, port: 80,",
+        ))
         .unwrap();
     kubectl(cluster, "rollout status deployment/web --timeout=5m");
     cluster.apply(&[CLIENTS, ONLY_CLIENTS].join("---")).unwrap();
@@ -73,8 +83,10 @@ pub(super) fn all_nodes_move(cluster: &Kubernetes) {
     wait_for_more_requests(cluster);
     let start = SystemTime::now();
     let outside = [2, 3, 4].map(|number| {
-        let mut command =
-            cluster.control_plane().command(Programs::beside_this().unwrap().clusterctl()).unwrap();
+        let mut command = cluster
+            .control_plane()
+            .command(Programs::beside_this().unwrap().clusterctl())
+            .unwrap();
         command.args([
             "demo",
             "load",
@@ -99,23 +111,37 @@ pub(super) fn all_nodes_move(cluster: &Kubernetes) {
     assert!(migrate(cluster, "").contains("Next: clusterctl migrate node a2"));
     assert!(stranger_is_served(cluster, "a2"));
     assert!(
-        clusterctl(cluster, "migrate node a2").unwrap_err().contains("default/stranger has no controller")
+        clusterctl(cluster, "migrate node a2")
+            .unwrap_err()
+            .contains("default/stranger has no controller")
     );
     let budget = json!({"apiVersion": "policy/v1", "kind": "PodDisruptionBudget", "metadata": {"name": "none"},
         "spec": {"minAvailable": 9, "selector": {}}});
     cluster.apply(&budget.to_string()).unwrap();
     assert!(
-        clusterctl(cluster, "migrate node a2 --force --timeout 5s").unwrap_err().contains("kubectl get pdb")
+        clusterctl(cluster, "migrate node a2 --force --timeout 5s")
+            .unwrap_err()
+            .contains("kubectl get pdb")
     );
-    assert!(clusterctl(cluster, "migrate node a3").unwrap_err().contains("node a2 is half moved"));
+    assert!(
+        clusterctl(cluster, "migrate node a3")
+            .unwrap_err()
+            .contains("node a2 is half moved")
+    );
     kubectl(cluster, "delete pdb none");
     migrate(cluster, "node a2 --force");
-    assert!(clusterctl(cluster, "migrate finish").unwrap_err().contains("is not moved, like 1 more"));
+    assert!(
+        clusterctl(cluster, "migrate finish")
+            .unwrap_err()
+            .contains("is not moved, like 1 more")
+    );
     migrate(cluster, "node a3");
     let addresses = |node| {
         kubectl(
             cluster,
-            &format!("get pods -l app=client --field-selector=spec.nodeName={node} -o jsonpath={{..podIP}}"),
+            &format!(
+                "get pods -l app=client --field-selector=spec.nodeName={node} -o jsonpath={{..podIP}}"
+            ),
         )
     };
     assert!(addresses("a2").starts_with("10.200."));
@@ -135,7 +161,11 @@ pub(super) fn all_nodes_move(cluster: &Kubernetes) {
     assert_eq!(all.map(Requests::failed).sum::<usize>(), 0);
     let mut world = cluster.control_plane().command("curl").unwrap();
     assert!(
-        !world.args(["-s", "-m", "2", "172.30.1.2:30080"]).status().unwrap().success(),
+        !world
+            .args(["-s", "-m", "2", "172.30.1.2:30080"])
+            .status()
+            .unwrap()
+            .success(),
         "all policies hold"
     );
     wait_until("no problems", || clusterctl(cluster, "status").is_ok());

@@ -8,8 +8,11 @@ use crate::helm::{clusterctl, logs};
 pub(crate) fn connect(lab: &Lab, cluster: &Kubernetes) -> Deployment {
     let manifests = landbridge_demo::guides::repository().join("deploy/demo/b");
     let peer = Deployment::start(lab, "b", &Programs::beside_this().unwrap(), &manifests).unwrap();
-    clusterctl(cluster, &format!("connect a {} --timeout 2m", target(&peer)))
-        .unwrap_or_else(|error| panic!("{error}\n{}", logs(cluster)));
+    clusterctl(
+        cluster,
+        &format!("connect a {} --timeout 2m", target(&peer)),
+    )
+    .unwrap_or_else(|error| panic!("{error}\n{}", logs(cluster)));
     peer
 }
 

@@ -18,8 +18,15 @@ pub(super) struct Pod {
 
 /// Returns the pods with the label `app`, sorted by node. Leaves out those that are being deleted.
 pub(super) fn pods(cluster: &Kubernetes, app: &str) -> Vec<Pod> {
-    let list =
-        cluster.kubectl(&["get", "pods", "--selector", &format!("app={app}"), "--output=json"]).unwrap();
+    let list = cluster
+        .kubectl(&[
+            "get",
+            "pods",
+            "--selector",
+            &format!("app={app}"),
+            "--output=json",
+        ])
+        .unwrap();
     let list: Value = serde_json::from_str(&list).unwrap();
     let items = list["items"].as_array().unwrap().iter();
     let present = items.filter(|pod| pod["metadata"]["deletionTimestamp"].is_null());
@@ -42,26 +49,40 @@ pub(super) fn pods(cluster: &Kubernetes, app: &str) -> Vec<Pod> {
 
 /// The cluster IP of the service `web`, with its port.
 pub(super) fn web_service(cluster: &Kubernetes) -> String {
-    cluster.kubectl(&["get", "service", "web", "--output=jsonpath={.spec.clusterIP}:80"]).unwrap()
+    cluster
+        .kubectl(&[
+            "get",
+            "service",
+            "web",
+            "--output=jsonpath={.spec.clusterIP}:80",
+        ])
+        .unwrap()
 }
 
 /// Sends an HTTP request from a pod to each target, such as `10.1.2.3:80`, one after the other.
 ///
 /// Returns the last line of each response, which is empty if there is none within ten seconds.
 pub(super) fn ask(cluster: &Kubernetes, pod: &Pod, targets: &[impl AsRef<str>]) -> Vec<String> {
-    let answers = cluster.kubectl(&["exec", &pod.name, "--", "sh", "-c", &requests(targets, 10)]).unwrap();
+    let answers = cluster
+        .kubectl(&["exec", &pod.name, "--", "sh", "-c", &requests(targets, 10)])
+        .unwrap();
     answers.lines().map(str::to_owned).collect()
 }
 
 /// Whether a request from a pod gets a response within two seconds.
 pub(super) fn reaches(cluster: &Kubernetes, pod: &Pod, target: &str) -> bool {
-    let answer = cluster.kubectl(&["exec", &pod.name, "--", "sh", "-c", &requests(&[target], 2)]).unwrap();
+    let answer = cluster
+        .kubectl(&["exec", &pod.name, "--", "sh", "-c", &requests(&[target], 2)])
+        .unwrap();
     !answer.trim().is_empty()
 }
 
 /// [`ask`] from a node or another host. `shell` starts a shell there.
 pub(super) fn ask_from(mut shell: Command, target: &str) -> String {
-    let output = shell.args(["-c", &requests(&[target], 10)]).output().unwrap();
+    let output = shell
+        .args(["-c", &requests(&[target], 10)])
+        .output()
+        .unwrap();
     assert!(output.status.success(), "{output:?}");
     String::from_utf8(output.stdout).unwrap()
 }
@@ -70,8 +91,9 @@ fn requests(targets: &[impl AsRef<str>], timeout_seconds: u8) -> String {
     let request = |target: &_| {
         let (address, port) = AsRef::<str>::as_ref(target).rsplit_once(':').unwrap();
         // Not with the wget of busybox. It crashes, because a static program cannot look up names.
-        let request =
-            format!("printf 'GET / HTTP/1.0\\r\\n\\r\\n' | busybox nc -w {timeout_seconds} {address} {port}");
+        let request = format!(
+            "printf 'GET / HTTP/1.0\\r\\n\\r\\n' | busybox nc -w {timeout_seconds} {address} {port}"
+        );
         format!("echo \"$({request} | tail -n 1)\"\n")
     };
     targets.iter().map(request).collect()

@@ -14,7 +14,14 @@ fn an_agent_renews_its_certificate_before_it_expires() {
         return;
     }
     let mut mesh = Mesh::start_connected(LabName::unique("renew").unwrap()).unwrap();
-    let files = mesh.a.nodes().next().unwrap().data_folder().unwrap().join("certificates");
+    let files = mesh
+        .a
+        .nodes()
+        .next()
+        .unwrap()
+        .data_folder()
+        .unwrap()
+        .join("certificates");
     let read = |path| fs::read_to_string(path).unwrap();
 
     // The CA signed the certificate 11 months ago. It expires in a month.
@@ -24,7 +31,9 @@ fn an_agent_renews_its_certificate_before_it_expires() {
     let month = Duration::from_hours(30 * 24);
     let now = SystemTime::now();
     let mut params = CertificateParams::default();
-    params.distinguished_name.push(DnType::CommonName, "agent-a1");
+    params
+        .distinguished_name
+        .push(DnType::CommonName, "agent-a1");
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
     (params.not_before, params.not_after) = ((now - 11 * month).into(), (now + month).into());
     let key = KeyPair::from_pem(&read(files.join("client.key"))).unwrap();
@@ -32,5 +41,7 @@ fn an_agent_renews_its_certificate_before_it_expires() {
     fs::write(files.join("client.crt"), &old).unwrap();
 
     mesh.a.restart_agent(0).unwrap();
-    wait_until("the agent has a new certificate", || read(files.join("client.crt")) != old);
+    wait_until("the agent has a new certificate", || {
+        read(files.join("client.crt")) != old
+    });
 }

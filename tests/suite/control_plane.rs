@@ -58,7 +58,8 @@ fn run(seed: u64) {
     let mut mesh = Mesh::start_connected(LabName::unique("control").unwrap()).unwrap();
     let loads = [(&mesh.a, "client-a1"), (&mesh.b, "client-b2")].map(|(cluster, pod)| {
         let service = mesh.web_service(cluster.cluster()).unwrap()[0];
-        mesh.start_load(cluster.pod(pod).unwrap().host(), service).unwrap()
+        mesh.start_load(cluster.pod(pod).unwrap().host(), service)
+            .unwrap()
     });
     let start = SystemTime::now();
     // A lost store is restored from copies that are up to a second old.
@@ -75,12 +76,19 @@ fn run(seed: u64) {
         eprintln!("seed {seed}: {fault:?}, {node}");
         inject(&mut mesh, fault, node, &loads);
         wait_until("both clusters to be healthy again", || {
-            ["a", "b"].into_iter().try_for_each(|cluster| check_health(&mesh, cluster))
+            ["a", "b"]
+                .into_iter()
+                .try_for_each(|cluster| check_health(&mesh, cluster))
         });
         for load in &loads {
             wait_for_requests(load);
             let requests = load.requests().unwrap().since(start);
-            assert_eq!(requests.failed(), 0, "seed {seed}, {fault:?}: {requests}\n{}", mesh.log_tails());
+            assert_eq!(
+                requests.failed(),
+                0,
+                "seed {seed}, {fault:?}: {requests}\n{}",
+                mesh.log_tails()
+            );
         }
     }
 }
@@ -88,14 +96,25 @@ fn run(seed: u64) {
 /// Waits until none of the certificates from the start is in use.
 fn wait_for_renewals(mesh: &Mesh) {
     let certificates = || {
-        let certificates = ["a", "b"].map(|cluster| mesh.status(cluster).unwrap()["certificates"].take());
-        certificates.map(|all| all.as_array().unwrap().clone()).concat()
+        let certificates =
+            ["a", "b"].map(|cluster| mesh.status(cluster).unwrap()["certificates"].take());
+        certificates
+            .map(|all| all.as_array().unwrap().clone())
+            .concat()
     };
     let mut first = certificates();
     first.retain(|certificate| certificate["name"] != "ca");
     let end = Instant::now() + Duration::from_mins(15);
-    while certificates().iter().any(|certificate| first.contains(certificate)) {
-        assert!(Instant::now() < end, "not renewed: {:?}\n{}", certificates(), mesh.log_tails());
+    while certificates()
+        .iter()
+        .any(|certificate| first.contains(certificate))
+    {
+        assert!(
+            Instant::now() < end,
+            "not renewed: {:?}\n{}",
+            certificates(),
+            mesh.log_tails()
+        );
         sleep(Duration::from_secs(5));
     }
 }
@@ -126,8 +145,16 @@ fn inject(mesh: &mut Mesh, fault: Fault, node: &str, loads: &[Load]) {
             });
         }
         Fault::CaIsReplaced => {
-            let replaced = mesh.clusterctl(&["replace-ca", "a"]).unwrap().output().unwrap();
-            assert!(replaced.status.success(), "{replaced:?}\n{}", mesh.log_tails());
+            let replaced = mesh
+                .clusterctl(&["replace-ca", "a"])
+                .unwrap()
+                .output()
+                .unwrap();
+            assert!(
+                replaced.status.success(),
+                "{replaced:?}\n{}",
+                mesh.log_tails()
+            );
         }
     }
 }
@@ -140,12 +167,18 @@ fn check_health(mesh: &Mesh, cluster: &str) -> Result<(), String> {
     if is_complete && has_peer && status["problems"].as_array().is_some_and(Vec::is_empty) {
         Ok(())
     } else {
-        Err(format!("cluster {cluster}: {} {} {}", status["problems"], status["peers"], status["replicas"]))
+        Err(format!(
+            "cluster {cluster}: {} {} {}",
+            status["problems"], status["peers"], status["replicas"]
+        ))
     }
 }
 
 /// Waits until a load has some more results.
 fn wait_for_requests(load: &Load) {
     let start = SystemTime::now();
-    load.wait_until("more requests", TIMEOUT, |seen| seen.since(start).sent() >= REQUESTS).unwrap();
+    load.wait_until("more requests", TIMEOUT, |seen| {
+        seen.since(start).sent() >= REQUESTS
+    })
+    .unwrap();
 }

@@ -22,11 +22,17 @@ const READY: &str = "the lab is ready";
 
 /// The processes whose network namespace is one of `namespaces`, by device and inode.
 fn processes_inside(namespaces: &[(u64, u64)]) -> Vec<String> {
-    let processes = fs::read_dir("/proc").unwrap().flatten().map(|entry| entry.path());
+    let processes = fs::read_dir("/proc")
+        .unwrap()
+        .flatten()
+        .map(|entry| entry.path());
     let inside = processes.filter(|process| {
-        fs::metadata(process.join("ns/net")).is_ok_and(|own| namespaces.contains(&(own.dev(), own.ino())))
+        fs::metadata(process.join("ns/net"))
+            .is_ok_and(|own| namespaces.contains(&(own.dev(), own.ino())))
     });
-    inside.map(|process| process.display().to_string()).collect()
+    inside
+        .map(|process| process.display().to_string())
+        .collect()
 }
 
 /// Starts a lab with everything that a killed process can leave behind, and waits.
@@ -50,10 +56,15 @@ fn run_as_victim(name: &str) -> ! {
 /// Runs this test a second time as the victim, and waits until its lab is ready.
 fn start_victim(name: &LabName, test: &str) -> Child {
     let mut command = Command::new(env::current_exe().unwrap());
-    command.args(["--exact", test, "--nocapture"]).env(VICTIM, name.as_str());
+    command
+        .args(["--exact", test, "--nocapture"])
+        .env(VICTIM, name.as_str());
     let mut victim = command.stdout(Stdio::piped()).spawn().unwrap();
     let mut lines = BufReader::new(victim.stdout.take().unwrap()).lines();
-    assert!(lines.any(|line| line.unwrap().ends_with(READY)), "the victim failed before its lab was ready");
+    assert!(
+        lines.any(|line| line.unwrap().ends_with(READY)),
+        "the victim failed before its lab was ready"
+    );
     victim
 }
 
@@ -68,7 +79,10 @@ fn clean_removes_the_lab_of_a_killed_process() {
     let name = LabName::unique("crash").unwrap();
     let mut victim = start_victim(&name, "crash::clean_removes_the_lab_of_a_killed_process");
     assert!(
-        landbridge_lab::remove_stale().unwrap().iter().all(|removed| *removed != name),
+        landbridge_lab::remove_stale()
+            .unwrap()
+            .iter()
+            .all(|removed| *removed != name),
         "the lab is still in use"
     );
     victim.kill().unwrap();
@@ -78,12 +92,21 @@ fn clean_removes_the_lab_of_a_killed_process() {
     let namespaces: Vec<(u64, u64)> = left
         .iter()
         .filter(|path| path.starts_with("/run/netns/"))
-        .map(|path| fs::metadata(path).map(|file| (file.dev(), file.ino())).unwrap())
+        .map(|path| {
+            fs::metadata(path)
+                .map(|file| (file.dev(), file.ino()))
+                .unwrap()
+        })
         .collect();
     assert_eq!(namespaces.len(), 7, "{left:?}");
-    assert_eq!(processes_inside(&namespaces).len(), 1, "the program should survive the lab's process");
-    let pin =
-        Path::new("/run/landbridge/lab").join(name.as_str()).join(format!("bpf/a1/landbridge/v{SCHEMA}"));
+    assert_eq!(
+        processes_inside(&namespaces).len(),
+        1,
+        "the program should survive the lab's process"
+    );
+    let pin = Path::new("/run/landbridge/lab")
+        .join(name.as_str())
+        .join(format!("bpf/a1/landbridge/v{SCHEMA}"));
     assert!(
         pin.join("maps/IPCACHE").exists() && pin.join("overlay").exists(),
         "the BPF programs should still be attached"
@@ -106,10 +129,20 @@ fn a_process_removes_its_lab_when_a_signal_ends_it() {
     const SIGINT: i32 = 2;
     for (signal, number) in [("-INT", SIGINT), ("-TERM", 15), ("-HUP", 1)] {
         let name = LabName::unique("ctrl-c").unwrap();
-        let mut victim = start_victim(&name, "crash::a_process_removes_its_lab_when_a_signal_ends_it");
-        let sent = Command::new("kill").args([signal, &victim.id().to_string()]).status().unwrap();
+        let mut victim = start_victim(
+            &name,
+            "crash::a_process_removes_its_lab_when_a_signal_ends_it",
+        );
+        let sent = Command::new("kill")
+            .args([signal, &victim.id().to_string()])
+            .status()
+            .unwrap();
         assert!(sent.success());
-        assert_eq!(victim.wait().unwrap().signal(), Some(number), "the signal should be the exit status");
+        assert_eq!(
+            victim.wait().unwrap().signal(),
+            Some(number),
+            "the signal should be the exit status"
+        );
         assert_eq!(traces(&name), [""; 0]);
     }
 }

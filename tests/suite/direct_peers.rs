@@ -26,7 +26,10 @@ fn add_pod(mesh: &Mesh, name: &str, node: &str, address: &str) {
 
 fn knows(mesh: &Mesh, node: &str, address: &str) -> bool {
     let ipcache = PinnedIpcache::open(&mesh.lab.host(node).unwrap().bpf_folder().unwrap()).unwrap();
-    ipcache.get(&address.parse::<IpAddr>().unwrap().into()).unwrap().is_some()
+    ipcache
+        .get(&address.parse::<IpAddr>().unwrap().into())
+        .unwrap()
+        .is_some()
 }
 
 #[test]
@@ -34,15 +37,34 @@ fn a_node_follows_a_peer_without_its_apiserver_and_gets_the_same_maps() {
     if !met(&[Requirement::Namespaces, Requirement::Ebpf]) {
         return;
     }
-    let mut mesh = start_with("direct", Flags { agents: &[], apiservers: &["--direct-peers"] });
-    let clusterctl =
-        |mesh: &Mesh, args: &[&str]| mesh.clusterctl(args).unwrap().output().unwrap().status.code();
-    let maps = |mesh: &Mesh| pinned_entries(&mesh.lab.host("a1").unwrap().bpf_folder().unwrap()).unwrap();
+    let mut mesh = start_with(
+        "direct",
+        Flags {
+            agents: &[],
+            apiservers: &["--direct-peers"],
+        },
+    );
+    let clusterctl = |mesh: &Mesh, args: &[&str]| {
+        mesh.clusterctl(args)
+            .unwrap()
+            .output()
+            .unwrap()
+            .status
+            .code()
+    };
+    let maps =
+        |mesh: &Mesh| pinned_entries(&mesh.lab.host("a1").unwrap().bpf_folder().unwrap()).unwrap();
     assert_eq!(clusterctl(&mesh, &["connect", "a", "b"]), Some(0));
     // Only node a1 reads cluster b.
     mesh.a.set_agent_env(SETTING, "true");
     mesh.a.restart_agent(0).unwrap();
-    let key = mesh.lab.host("a1").unwrap().data_folder().unwrap().join("agent/peers/b/key.pem");
+    let key = mesh
+        .lab
+        .host("a1")
+        .unwrap()
+        .data_folder()
+        .unwrap()
+        .join("agent/peers/b/key.pem");
     wait_until("the agent to have the key for cluster b", || key.exists());
     let service = mesh.web_service("a").unwrap()[0];
 
@@ -52,17 +74,28 @@ fn a_node_follows_a_peer_without_its_apiserver_and_gets_the_same_maps() {
     mesh.b.apply("thief.yaml", THIEF).unwrap();
     add_pod(&mesh, "stolen", "thief", "10.2.9.99");
     add_pod(&mesh, "late", "b1", "10.2.1.99");
-    wait_until("node a1 to know the new pod", || knows(&mesh, "a1", "10.2.1.99"));
+    wait_until("node a1 to know the new pod", || {
+        knows(&mesh, "a1", "10.2.1.99")
+    });
     assert!(!knows(&mesh, "a2", "10.2.1.99"));
-    assert_eq!(clusterctl(&mesh, &["drain", "b", "--force"]), Some(5), "cluster a cannot confirm it");
+    assert_eq!(
+        clusterctl(&mesh, &["drain", "b", "--force"]),
+        Some(5),
+        "cluster a cannot confirm it"
+    );
     let client = mesh.a.pod("client-a1").unwrap().host();
     let only_a_answers = || {
-        mesh.send_requests(client, service, 30).unwrap().iter().all(|request| request.cluster() == Some("a"))
+        mesh.send_requests(client, service, 30)
+            .unwrap()
+            .iter()
+            .all(|request| request.cluster() == Some("a"))
     };
     wait_until("node a1 to follow the drain", only_a_answers);
     assert!(!knows(&mesh, "a1", "10.2.9.99") && !knows(&mesh, "a1", "172.30.1.77"));
     add_pod(&mesh, "late", "b1", "10.2.1.98");
-    wait_until("the pod to move", || knows(&mesh, "a1", "10.2.1.98") && !knows(&mesh, "a1", "10.2.1.99"));
+    wait_until("the pod to move", || {
+        knows(&mesh, "a1", "10.2.1.98") && !knows(&mesh, "a1", "10.2.1.99")
+    });
     let direct = maps(&mesh);
     assert!(direct.len() > 20, "{direct:#?}");
 
@@ -75,7 +108,11 @@ fn a_node_follows_a_peer_without_its_apiserver_and_gets_the_same_maps() {
     add_pod(&mesh, "late", "b1", "10.2.1.98");
     try_wait_until("the same maps", std::time::Duration::from_secs(30), || {
         let cached = maps(&mesh);
-        if cached == direct { Ok(()) } else { Err(format!("{:#?}", cached.symmetric_difference(&direct))) }
+        if cached == direct {
+            Ok(())
+        } else {
+            Err(format!("{:#?}", cached.symmetric_difference(&direct)))
+        }
     })
     .unwrap();
 }

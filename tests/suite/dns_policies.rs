@@ -15,7 +15,12 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::hubble::has_gaps;
 
-const ASKED: [&str; 4] = ["api.example.com", "big.example.com", "whoami.example.com", "**.s3.example.com"];
+const ASKED: [&str; 4] = [
+    "api.example.com",
+    "big.example.com",
+    "whoami.example.com",
+    "**.s3.example.com",
+];
 const REACHED: [&str; 2] = ["api.example.com", "*.s3.example.com"];
 
 struct Scene {
@@ -32,33 +37,68 @@ impl Scene {
         if !met(&[Requirement::Namespaces, Requirement::Ebpf]) {
             return None;
         }
-        let (mesh, mut servers) =
-            (Mesh::start_connected(LabName::unique(stem).unwrap()).unwrap(), Servers::default());
-        for pod in mesh.a.pods().iter().chain(mesh.b.pods()).filter(|pod| pod.name().starts_with("web-")) {
-            pod.addresses().iter().for_each(|address| servers.serve_names(pod.host(), *address).unwrap());
+        let (mesh, mut servers) = (
+            Mesh::start_connected(LabName::unique(stem).unwrap()).unwrap(),
+            Servers::default(),
+        );
+        for pod in mesh
+            .a
+            .pods()
+            .iter()
+            .chain(mesh.b.pods())
+            .filter(|pod| pod.name().starts_with("web-"))
+        {
+            pod.addresses()
+                .iter()
+                .for_each(|address| servers.serve_names(pod.host(), *address).unwrap());
         }
         let node = mesh.lab.host("a1").unwrap();
-        node.run("ip", ["address", "add", "169.254.20.10/32", "dev", "lo"]).unwrap();
-        servers.serve_names(&node, [169, 254, 20, 10].into()).unwrap();
+        node.run("ip", ["address", "add", "169.254.20.10/32", "dev", "lo"])
+            .unwrap();
+        servers
+            .serve_names(&node, [169, 254, 20, 10].into())
+            .unwrap();
         servers.serve_outside(&mesh).unwrap();
-        let (client, server) =
-            (mesh.a.pod("client-a1").unwrap().host().clone(), mesh.a.pod("web-a2").unwrap().address());
-        let scene = Self { _servers: servers, mesh, client, server };
+        let (client, server) = (
+            mesh.a.pod("client-a1").unwrap().host().clone(),
+            mesh.a.pod("web-a2").unwrap().address(),
+        );
+        let scene = Self {
+            _servers: servers,
+            mesh,
+            client,
+            server,
+        };
         assert_eq!(scene.ask("ads"), ADS.to_string());
-        assert_eq!(node.find_process("landbridge-proxy"), None, "nothing needs it yet");
+        assert_eq!(
+            node.find_process("landbridge-proxy"),
+            None,
+            "nothing needs it yet"
+        );
         scene.apply(&ASKED, &REACHED);
         wait_until("the policy to apply", || scene.ask("ads") == "NXDOMAIN");
         Some(scene)
     }
 
     fn apply(&self, asked: &[&str], reached: &[&str]) {
-        self.mesh.a.apply("names.yaml", &policy(asked, reached)).unwrap();
+        self.mesh
+            .a
+            .apply("names.yaml", &policy(asked, reached))
+            .unwrap();
     }
 
     /// Returns the addresses of a name in `example.com`, or the error.
     fn ask_at(&self, server: IpAddr, name: &str, is_tcp: bool) -> String {
-        match self.client.inside(|| resolve(server, &format!("{name}.example.com"), is_tcp)).unwrap() {
-            Ok(addresses) => addresses.iter().map(ToString::to_string).collect::<Vec<_>>().join(" "),
+        match self
+            .client
+            .inside(|| resolve(server, &format!("{name}.example.com"), is_tcp))
+            .unwrap()
+        {
+            Ok(addresses) => addresses
+                .iter()
+                .map(ToString::to_string)
+                .collect::<Vec<_>>()
+                .join(" "),
             Err(error) => error.to_string(),
         }
     }
@@ -73,10 +113,18 @@ impl Scene {
 
     fn expect(&self, command: &str, text: &str) {
         wait_until(&format!("{text:?} in the output of {command}"), || {
-            let output =
-                self.mesh.clusterctl(&command.split(' ').collect::<Vec<_>>()).unwrap().output().unwrap();
+            let output = self
+                .mesh
+                .clusterctl(&command.split(' ').collect::<Vec<_>>())
+                .unwrap()
+                .output()
+                .unwrap();
             let output = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
-            if output.contains(text) { Ok(()) } else { Err(output) }
+            if output.contains(text) {
+                Ok(())
+            } else {
+                Err(output)
+            }
         });
     }
 
@@ -85,38 +133,58 @@ impl Scene {
     }
 
     fn signal(&self, program: &str, signal: Signal) {
-        kill_process(Pid::from_raw(self.process(program).unwrap().cast_signed()).unwrap(), signal).unwrap();
+        kill_process(
+            Pid::from_raw(self.process(program).unwrap().cast_signed()).unwrap(),
+            signal,
+        )
+        .unwrap();
     }
 }
 
 /// A first packet that is dropped would be repeated after a second.
 fn connect(host: &Host, address: IpAddr, port: u16) -> Option<TcpStream> {
-    host.inside(|| TcpStream::connect_timeout(&SocketAddr::new(address, port), Duration::from_millis(900)))
-        .unwrap()
-        .ok()
+    host.inside(|| {
+        TcpStream::connect_timeout(&SocketAddr::new(address, port), Duration::from_millis(900))
+    })
+    .unwrap()
+    .ok()
 }
 
 fn echoes(mut stream: &TcpStream, patience: Duration) -> bool {
     stream.set_read_timeout(Some(patience)).unwrap();
-    stream.write_all(b"x").and_then(|()| stream.read_exact(&mut [0])).is_ok()
+    stream
+        .write_all(b"x")
+        .and_then(|()| stream.read_exact(&mut [0]))
+        .is_ok()
 }
 
 #[test]
 fn a_pod_reaches_the_addresses_of_its_names_and_no_others() {
-    let Some(scene) = Scene::start("names") else { return };
+    let Some(scene) = Scene::start("names") else {
+        return;
+    };
     let own = scene.mesh.a.pod("client-a1").unwrap().addresses();
     let service = "{apiVersion: v1, kind: Service, metadata: {name: dns, namespace: shop}, spec: {clusterIP: 10.96.200.53, \
         selector: {app: web}, ports: [{name: udp, port: 53, protocol: UDP}, {name: tcp, port: 53}]}}";
     scene.mesh.a.apply("dns.yaml", service).unwrap();
     scene.expect("bpf services list a/a1 shop/dns", "web-a2");
-    let pods = [scene.mesh.a.pod("web-a1"), scene.mesh.a.pod("web-a2"), scene.mesh.b.pod("web-b1")];
-    let servers = pods.iter().flat_map(|pod| pod.as_ref().unwrap().addresses().to_vec());
+    let pods = [
+        scene.mesh.a.pod("web-a1"),
+        scene.mesh.a.pod("web-a2"),
+        scene.mesh.b.pod("web-b1"),
+    ];
+    let servers = pods
+        .iter()
+        .flat_map(|pod| pod.as_ref().unwrap().addresses().to_vec());
     for server in servers.chain([[169, 254, 20, 10].into(), [10, 96, 200, 53].into()]) {
         for is_tcp in [false, true] {
             let answers = ["whoami", "ads"].map(|name| scene.ask_at(server, name, is_tcp));
             assert_eq!(
                 answers,
-                [own[usize::from(server.is_ipv6())].to_string(), "NXDOMAIN".into()],
+                [
+                    own[usize::from(server.is_ipv6())].to_string(),
+                    "NXDOMAIN".into()
+                ],
                 "{server}, TCP: {is_tcp}"
             );
         }
@@ -128,20 +196,38 @@ fn a_pod_reaches_the_addresses_of_its_names_and_no_others() {
     }
     assert!(!scene.reaches(API[0], 22));
     assert!(connect(scene.mesh.a.pod("client-a2").unwrap().host(), API[0], 443).is_none());
-    assert_eq!(scene.ask_at(scene.server, "big", true).split(' ').count(), 100);
+    assert_eq!(
+        scene.ask_at(scene.server, "big", true).split(' ').count(),
+        100
+    );
     assert!(!scene.reaches(bucket(60_000), 443), "it may only ask");
 
-    scene.expect("bpf names list a/shop/client-a1 --limit 200", "api.example.com");
-    scene.expect("observe a --protocol dns --verdict DROPPED", "DNS Query ads.example.com. A");
-    scene.expect("observe a --to-fqdn *.com --verdict DROPPED", "-> api.example.com:22 (world)");
+    scene.expect(
+        "bpf names list a/shop/client-a1 --limit 200",
+        "api.example.com",
+    );
+    scene.expect(
+        "observe a --protocol dns --verdict DROPPED",
+        "DNS Query ads.example.com. A",
+    );
+    scene.expect(
+        "observe a --to-fqdn *.com --verdict DROPPED",
+        "-> api.example.com:22 (world)",
+    );
     scene.expect(
         "observe a --to-fqdn *.com --type policy-verdict",
         "allowed by CiliumNetworkPolicy shop/names",
     );
     scene.expect("why a/shop/client-a1 api.example.com:443", "can connect");
     scene.expect("why a/shop/client-a1 198.18.255.1:443", "can connect");
-    scene.expect("why a/shop/client-a1 api.example.com:22", "allow api.example.com with toFQDNs");
-    scene.expect("why a/shop/client-a1 ads.example.com:443", "no rule for DNS allows");
+    scene.expect(
+        "why a/shop/client-a1 api.example.com:22",
+        "allow api.example.com with toFQDNs",
+    );
+    scene.expect(
+        "why a/shop/client-a1 ads.example.com:443",
+        "no rule for DNS allows",
+    );
     scene.expect("nodes a -o wide", "running");
 }
 
@@ -153,12 +239,25 @@ fn what_users_of_cilium_have_reported_works() {
         spec: {endpointSelector: {matchLabels: {app: client}}, egress: [
           {toCIDR: [198.18.0.0/24], toPorts: [{ports: [{port: '22'}]}]},
           {toFQDNs: [{matchName: 62000.s3.example.com.}], toPorts: [{ports: [{port: '22'}]}]}]}}";
-    let Some(scene) = Scene::start("reports") else { return };
+    let Some(scene) = Scene::start("reports") else {
+        return;
+    };
     scene.mesh.a.apply("more.yaml", MORE).unwrap();
-    let names =
-        ["wide.example.com", "cut.example.com", "stray.example.com", "*.s3.example.com", "edge.example.net"];
-    scene
-        .apply(&[&names[..], &["api.example.com", "*._tcp.example.com", "ads.example.com"]].concat(), &names);
+    let names = [
+        "wide.example.com",
+        "cut.example.com",
+        "stray.example.com",
+        "*.s3.example.com",
+        "edge.example.net",
+    ];
+    scene.apply(
+        &[
+            &names[..],
+            &["api.example.com", "*._tcp.example.com", "ads.example.com"],
+        ]
+        .concat(),
+        &names,
+    );
     wait_until("the policies to apply", || {
         scene.ask("ads") == ADS.to_string() && scene.reaches(bucket(1), 22)
     });
@@ -184,18 +283,31 @@ fn what_users_of_cilium_have_reported_works() {
     assert!(!scene.reaches(API[0], 443));
     // 13938: names of services have underscores.
     scene.ask("_sip._tcp");
-    scene.expect("observe a --protocol dns --verdict FORWARDED", "DNS Query _sip._tcp.example.com. A");
+    scene.expect(
+        "observe a --protocol dns --verdict FORWARDED",
+        "DNS Query _sip._tcp.example.com. A",
+    );
     // 25877: many queries on one TCP connection, all sent before the first answer.
     let mut stream = connect(&scene.client, scene.server, 53).unwrap();
     stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     for number in 100..300 {
         let query = query(&format!("{number}.s3.example.com"), true).unwrap();
-        stream.write_all(&[&u16::try_from(query.len()).unwrap().to_be_bytes(), &query[..]].concat()).unwrap();
+        stream
+            .write_all(
+                &[
+                    &u16::try_from(query.len()).unwrap().to_be_bytes(),
+                    &query[..],
+                ]
+                .concat(),
+            )
+            .unwrap();
     }
     for _ in 100..300 {
         let mut len = [0; 2];
         stream.read_exact(&mut len).unwrap();
-        stream.read_exact(&mut vec![0; u16::from_be_bytes(len).into()]).unwrap();
+        stream
+            .read_exact(&mut vec![0; u16::from_be_bytes(len).into()])
+            .unwrap();
     }
     assert!((100..300).all(|number| scene.reaches(bucket(number), 443)));
 }
@@ -205,11 +317,16 @@ fn hubble_shows_queries_and_names() {
     if !met(&[Requirement::Hubble]) {
         return;
     }
-    let Some(scene) = Scene::start("dnsflows") else { return };
+    let Some(scene) = Scene::start("dnsflows") else {
+        return;
+    };
     scene.ask("api");
     assert!(scene.reaches(API[0], 443));
     let node = scene.mesh.lab.host("a1").unwrap();
-    let server = format!("unix://{}", node.data_folder().unwrap().join("hubble.sock").display());
+    let server = format!(
+        "unix://{}",
+        node.data_folder().unwrap().join("hubble.sock").display()
+    );
     for (flags, text, other) in [
         (
             "--protocol dns --verdict DROPPED",
@@ -221,12 +338,19 @@ fn hubble_shows_queries_and_names() {
             r#"dns-response proxy FORWARDED (DNS Answer "198.18.255.1""#,
             "TCP Flags",
         ),
-        ("--to-fqdn *.example.com", "-> api.example.com:443 (world)", "DNS"),
+        (
+            "--to-fqdn *.example.com",
+            "-> api.example.com:443 (world)",
+            "DNS",
+        ),
     ] {
         wait_until(text, || {
             let mut command = node.command(hubble("hubble").unwrap()).unwrap();
-            let output =
-                command.args(["observe", "--server", &server]).args(flags.split(' ')).output().unwrap();
+            let output = command
+                .args(["observe", "--server", &server])
+                .args(flags.split(' '))
+                .output()
+                .unwrap();
             let flows = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
             if flows.contains(text) && !flows.contains(other) && !has_gaps(&flows) {
                 Ok(())
@@ -235,39 +359,60 @@ fn hubble_shows_queries_and_names() {
             }
         });
     }
-    let metrics = node.run("curl", ["--silent", "http://127.0.0.1:9962/metrics"]).unwrap().stdout;
+    let metrics = node
+        .run("curl", ["--silent", "http://127.0.0.1:9962/metrics"])
+        .unwrap()
+        .stdout;
     let metrics = String::from_utf8(metrics).unwrap();
     for name in ["queries", "responses", "response_types"] {
-        assert!(metrics.contains(&format!("\nhubble_dns_{name}_total{{")), "{name}: {metrics}");
+        assert!(
+            metrics.contains(&format!("\nhubble_dns_{name}_total{{")),
+            "{name}: {metrics}"
+        );
     }
 }
 
 #[test]
 fn connections_outlive_their_address_but_not_their_rule() {
-    let Some(scene) = Scene::start("endless") else { return };
+    let Some(scene) = Scene::start("endless") else {
+        return;
+    };
     scene.ask("api");
     let open = connect(&scene.client, API[0], 443).unwrap();
     for number in 1..=4500 {
         // Below the limit for one pod.
         thread::sleep(Duration::from_micros(300));
-        assert_eq!(scene.ask(&format!("{number}.s3")), bucket(number).to_string());
-        assert!(number % 10 != 0 || scene.reaches(bucket(number), 443), "{number}");
+        assert_eq!(
+            scene.ask(&format!("{number}.s3")),
+            bucket(number).to_string()
+        );
+        assert!(
+            number % 10 != 0 || scene.reaches(bucket(number), 443),
+            "{number}"
+        );
     }
     assert!(echoes(&open, WAIT_TIMEOUT) && !scene.reaches(API[0], 443));
     scene.ask_at(scene.server, "big", true);
     scene.apply(&ASKED, &["big.example.com"]);
-    wait_until("a known address to be allowed", || scene.reaches(bucket(60_000), 443));
+    wait_until("a known address to be allowed", || {
+        scene.reaches(bucket(60_000), 443)
+    });
     assert!(!echoes(&open, Duration::from_millis(300)));
 }
 
 #[test]
 fn no_query_is_lost_while_agent_and_proxy_restart() {
-    let Some(mut scene) = Scene::start("handover") else { return };
+    let Some(mut scene) = Scene::start("handover") else {
+        return;
+    };
     let (client, server, is_done) = (scene.client.clone(), scene.server, AtomicBool::new(false));
     let ask = || {
         for number in (1..).take_while(|_| !is_done.load(Relaxed)) {
             let found = resolve(server, &format!("{number}.s3.example.com"), number % 8 == 0);
-            assert_eq!(found.map_err(|error| format!("{error:#}")), Ok(vec![bucket(number)]));
+            assert_eq!(
+                found.map_err(|error| format!("{error:#}")),
+                Ok(vec![bucket(number)])
+            );
             thread::sleep(Duration::from_millis(5));
         }
     };
@@ -277,15 +422,24 @@ fn no_query_is_lost_while_agent_and_proxy_restart() {
         let restarts = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
             scene.signal("landbridge-agent", Signal::KILL);
             let first = scene.process("landbridge-proxy").unwrap();
-            let successor = start_successor(&scene.mesh.lab.host("a1").unwrap(), None, &[]).unwrap();
+            let successor =
+                start_successor(&scene.mesh.lab.host("a1").unwrap(), None, &[]).unwrap();
             wait_until("the first proxy to end", || {
-                !scene.mesh.lab.host("a1").unwrap().processes().contains(&first)
+                !scene
+                    .mesh
+                    .lab
+                    .host("a1")
+                    .unwrap()
+                    .processes()
+                    .contains(&first)
             });
             scene.mesh.a.restart_agent(0).unwrap();
             scene.expect("bpf names list a/a1 198.18.255.1", "api.example.com");
             scene.signal("landbridge-proxy", Signal::TERM);
             wait_until("the agent to start one", || {
-                scene.process("landbridge-proxy").is_some_and(|pid| pid != successor.id())
+                scene
+                    .process("landbridge-proxy")
+                    .is_some_and(|pid| pid != successor.id())
             });
             scene.expect("bpf names list a/a1 198.18.255.1", "api.example.com");
             successor
@@ -294,17 +448,27 @@ fn no_query_is_lost_while_agent_and_proxy_restart() {
         asking.join().unwrap();
         restarts.unwrap()
     });
-    let status =
-        fs::read_to_string(format!("/proc/{}/status", scene.process("landbridge-proxy").unwrap())).unwrap();
-    assert!(status.contains("CapPrm:\t0000000000002000"), "only CAP_NET_RAW: {status}");
+    let status = fs::read_to_string(format!(
+        "/proc/{}/status",
+        scene.process("landbridge-proxy").unwrap()
+    ))
+    .unwrap();
+    assert!(
+        status.contains("CapPrm:\t0000000000002000"),
+        "only CAP_NET_RAW: {status}"
+    );
 }
 
 #[test]
 fn floods_and_a_missing_proxy_allow_nothing_more() {
-    let Some(scene) = Scene::start("noproxy") else { return };
+    let Some(scene) = Scene::start("noproxy") else {
+        return;
+    };
     let flood = || {
-        let (socket, query) =
-            (UdpSocket::bind("0.0.0.0:0").unwrap(), query("ads.example.com", true).unwrap());
+        let (socket, query) = (
+            UdpSocket::bind("0.0.0.0:0").unwrap(),
+            query("ads.example.com", true).unwrap(),
+        );
         for len in (0..5000).map(|number| number % (query.len() + 1)) {
             socket.send_to(&query[..len], (scene.server, 53)).unwrap();
         }
@@ -315,23 +479,40 @@ fn floods_and_a_missing_proxy_allow_nothing_more() {
     });
     assert_eq!(scene.ask("api"), API[0].to_string());
 
-    let saved = scene.mesh.lab.host("a1").unwrap().data_folder().unwrap().join("proxy/names.json");
+    let saved = scene
+        .mesh
+        .lab
+        .host("a1")
+        .unwrap()
+        .data_folder()
+        .unwrap()
+        .join("proxy/names.json");
     wait_until("the names to be saved", || {
         fs::read_to_string(&saved).is_ok_and(|names| names.contains("api."))
     });
-    let stop_both =
-        || ["landbridge-agent", "landbridge-proxy"].map(|program| scene.signal(program, Signal::STOP));
+    let stop_both = || {
+        ["landbridge-agent", "landbridge-proxy"].map(|program| scene.signal(program, Signal::STOP))
+    };
     stop_both();
-    assert_eq!([scene.ask("ads"), scene.ask_at(scene.server, "ads", true)], ["no answer"; 2]);
+    assert_eq!(
+        [scene.ask("ads"), scene.ask_at(scene.server, "ads", true)],
+        ["no answer"; 2]
+    );
     assert!(scene.reaches(API[0], 443));
     scene.signal("landbridge-agent", Signal::CONT);
     scene.apply(&["*"], &REACHED);
-    wait_until("the agent to replace the proxy", || scene.ask("ads") == ADS.to_string());
+    wait_until("the agent to replace the proxy", || {
+        scene.ask("ads") == ADS.to_string()
+    });
     scene.expect("bpf names list a/shop/client-a1", "api.example.com");
-    wait_until("the drops to be counted", || scene.mesh.dropped_packets("a", 252).unwrap() > 0);
+    wait_until("the drops to be counted", || {
+        scene.mesh.dropped_packets("a", 252).unwrap() > 0
+    });
 
     stop_both();
-    wait_until("queries to pass without a proxy", || scene.ask("1.s3") == bucket(1).to_string());
+    wait_until("queries to pass without a proxy", || {
+        scene.ask("1.s3") == bucket(1).to_string()
+    });
     assert!(!scene.reaches(bucket(1), 443));
 }
 
@@ -339,7 +520,9 @@ fn floods_and_a_missing_proxy_allow_nothing_more() {
 #[test]
 fn real_resolvers_get_past_denied_search_domains() {
     const GO: &str = "package main\nimport \"net\"\nfunc main() { all, _ := net.LookupHost(\"api.example.com\"); for _, one := range all { println(one) } }";
-    let Some(scene) = Scene::start("resolvers") else { return };
+    let Some(scene) = Scene::start("resolvers") else {
+        return;
+    };
     let folder = tempfile::tempdir().unwrap();
     let settings = format!(
         "nameserver {}\nsearch shop.svc.cluster.local svc.cluster.local cluster.local\noptions ndots:5\n",
@@ -347,7 +530,10 @@ fn real_resolvers_get_past_denied_search_domains() {
     );
     fs::write(folder.path().join("resolv.conf"), settings).unwrap();
     fs::write(folder.path().join("main.go"), GO).unwrap();
-    for resolver in ["getent ahostsv4 api.example.com", "CGO_ENABLED=0 go run main.go"] {
+    for resolver in [
+        "getent ahostsv4 api.example.com",
+        "CGO_ENABLED=0 go run main.go",
+    ] {
         let mut command = scene.client.command("unshare").unwrap();
         command.args([
             "--mount",
@@ -355,7 +541,8 @@ fn real_resolvers_get_past_denied_search_domains() {
             "-c",
             &format!("mount --bind resolv.conf /etc/resolv.conf && {resolver} 2>&1"),
         ]);
-        let output = String::from_utf8(command.current_dir(folder.path()).output().unwrap().stdout).unwrap();
+        let output =
+            String::from_utf8(command.current_dir(folder.path()).output().unwrap().stdout).unwrap();
         assert!(output.contains(&API[0].to_string()), "{resolver}: {output}");
     }
 }

@@ -29,8 +29,16 @@ struct Edge {
 
 impl Edge {
     /// Starts both clusters, with a server in each web pod.
-    fn start(stem: &str, manifests: Option<&Path>, flags: [&[&str]; 2], prepare: impl FnOnce(&Lab)) -> Self {
-        let (name, programs) = (LabName::unique(stem).unwrap(), Programs::beside_this().unwrap());
+    fn start(
+        stem: &str,
+        manifests: Option<&Path>,
+        flags: [&[&str]; 2],
+        prepare: impl FnOnce(&Lab),
+    ) -> Self {
+        let (name, programs) = (
+            LabName::unique(stem).unwrap(),
+            Programs::beside_this().unwrap(),
+        );
         let flags = flags.map(|agents| Flags {
             agents,
             apiservers: &["--external-ip-cidr", "198.51.100.0/28,2001:db8::/64"],
@@ -40,15 +48,25 @@ impl Edge {
             prepare(lab);
         });
         let mesh = mesh.unwrap();
-        for pod in mesh.a.pods().iter().chain(mesh.b.pods()).filter(|pod| pod.name().starts_with("web")) {
+        for pod in mesh
+            .a
+            .pods()
+            .iter()
+            .chain(mesh.b.pods())
+            .filter(|pod| pod.name().starts_with("web"))
+        {
             let (name, listener) = (
                 pod.name().to_owned(),
-                pod.host().inside(|| TcpListener::bind((Ipv6Addr::UNSPECIFIED, BACKEND_PORT))),
+                pod.host()
+                    .inside(|| TcpListener::bind((Ipv6Addr::UNSPECIFIED, BACKEND_PORT))),
             );
             let listener = listener.unwrap().unwrap();
             thread::spawn(move || serve(&name, &listener));
         }
-        let edge = Self { wan: mesh.lab.host("wan").unwrap(), mesh };
+        let edge = Self {
+            wan: mesh.lab.host("wan").unwrap(),
+            mesh,
+        };
         edge.apply_service("");
         edge.route_through(&["a3"]);
         edge
@@ -75,7 +93,10 @@ impl Edge {
     fn route_through(&self, nodes: &[&str]) {
         for (family, target) in targets().into_iter().enumerate() {
             let hop = |node: &&str| {
-                format!(" nexthop via {}", self.mesh.lab.host(node).unwrap().addresses().unwrap()[family])
+                format!(
+                    " nexthop via {}",
+                    self.mesh.lab.host(node).unwrap().addresses().unwrap()[family]
+                )
             };
             run(
                 &self.wan,
@@ -96,7 +117,10 @@ impl Edge {
     fn call(&self, family: usize) -> io::Result<(TcpStream, String, IpAddr)> {
         let (stream, mut line) = (connect(&self.wan, targets()[family])?, String::new());
         BufReader::new(&stream).read_line(&mut line)?;
-        let (pod, seen) = line.trim().split_once(' ').ok_or(io::ErrorKind::UnexpectedEof)?;
+        let (pod, seen) = line
+            .trim()
+            .split_once(' ')
+            .ok_or(io::ErrorKind::UnexpectedEof)?;
         Ok((stream, pod.to_owned(), seen.parse().unwrap()))
     }
 
@@ -107,9 +131,15 @@ impl Edge {
             wait_until("the backends to see the right address", || {
                 let (stream, pod, seen) = self.call(family).map_err(|error| error.to_string())?;
                 found.insert(pod, (seen == client, stream));
-                let now: Vec<_> =
-                    found.iter().map(|(pod, (is_direct, _))| (pod.as_str(), *is_direct)).collect();
-                if now == expected { Ok(()) } else { Err(format!("{now:?}")) }
+                let now: Vec<_> = found
+                    .iter()
+                    .map(|(pod, (is_direct, _))| (pod.as_str(), *is_direct))
+                    .collect();
+                if now == expected {
+                    Ok(())
+                } else {
+                    Err(format!("{now:?}"))
+                }
             });
             for (_, stream) in found.values_mut() {
                 exchange(stream, 100_000);
@@ -126,18 +156,27 @@ impl Edge {
     /// Waits until the status of cluster a fulfils a condition.
     fn wait_for_status(&self, what: &str, condition: impl Fn(&Value) -> bool) {
         wait_until(what, || {
-            let status = self.mesh.status("a").map_err(|error| format!("{error:#}"))?;
+            let status = self
+                .mesh
+                .status("a")
+                .map_err(|error| format!("{error:#}"))?;
             if condition(&status) {
                 Ok(())
             } else {
-                Err(format!("{} {}", status["problems"], status["nodes"][2]["edge"]))
+                Err(format!(
+                    "{} {}",
+                    status["problems"], status["nodes"][2]["edge"]
+                ))
             }
         });
     }
 
     fn apply_prefilter(&self, name: &str, cidrs: &[String]) {
         let object = json!({"apiVersion": "landbridge.io/v1alpha1", "kind": "Prefilter", "metadata": {"name": name}, "spec": {"cidrs": cidrs}});
-        self.mesh.a.apply(&format!("prefilter-{name}.yaml"), &object.to_string()).unwrap();
+        self.mesh
+            .a
+            .apply(&format!("prefilter-{name}.yaml"), &object.to_string())
+            .unwrap();
     }
 }
 
@@ -150,7 +189,9 @@ fn serve(name: &str, listener: &TcpListener) {
     while let Ok((mut stream, from)) = listener.accept() {
         let line = format!("{name} {}\n", from.ip().to_canonical());
         thread::spawn(move || {
-            stream.write_all(line.as_bytes()).and_then(|()| io::copy(&mut &stream, &mut &stream))
+            stream
+                .write_all(line.as_bytes())
+                .and_then(|()| io::copy(&mut &stream, &mut &stream))
         });
     }
 }
@@ -162,7 +203,11 @@ fn run(host: &Host, line: &str) -> String {
 }
 
 fn has_problem(status: &Value, text: &str) -> bool {
-    status["problems"].as_array().unwrap().iter().any(|problem| problem.as_str().unwrap().contains(text))
+    status["problems"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .any(|problem| problem.as_str().unwrap().contains(text))
 }
 
 #[test]
@@ -172,7 +217,12 @@ fn clients_outside_get_xdp_direct_replies_and_a_prefilter() {
     }
     let edge = Edge::start("edge", None, [&XDP_AND_DSR, &[]], |_| {});
     edge.connect_clusters("off");
-    edge.expect_direct(&[("web-a1", true), ("web-a2", true), ("web-b1", false), ("web-b2", false)]);
+    edge.expect_direct(&[
+        ("web-a1", true),
+        ("web-a2", true),
+        ("web-b1", false),
+        ("web-b2", false),
+    ]);
     edge.wait_for_status("XDP and a tested return path", |status| {
         let node = &status["nodes"][2]["edge"];
         node["acceleratedPackets"].as_u64() > Some(0)
@@ -181,11 +231,20 @@ fn clients_outside_get_xdp_direct_replies_and_a_prefilter() {
     });
     let table = edge.clusterctl(&["status", "a"], 0);
     assert!(
-        table.split_whitespace().collect::<Vec<_>>().join(" ").contains("a1,a2,a3 eth0 XDP dsr token bucket"),
+        table
+            .split_whitespace()
+            .collect::<Vec<_>>()
+            .join(" ")
+            .contains("a1,a2,a3 eth0 XDP dsr token bucket"),
         "{table}"
     );
     edge.apply_service("service.cilium.io/forwarding-mode: snat");
-    edge.expect_direct(&[("web-a1", false), ("web-a2", false), ("web-b1", false), ("web-b2", false)]);
+    edge.expect_direct(&[
+        ("web-a1", false),
+        ("web-a2", false),
+        ("web-b1", false),
+        ("web-b2", false),
+    ]);
     other_clusters_call_it_through_the_network(&edge);
     a_prefilter_drops_clients_but_no_nodes(&edge);
 }
@@ -194,31 +253,67 @@ fn clients_outside_get_xdp_direct_replies_and_a_prefilter() {
 fn other_clusters_call_it_through_the_network(edge: &Edge) {
     edge.mesh.b.delete("edge.yaml").unwrap();
     wait_until("cluster b to forget the service", || {
-        !edge.clusterctl(&["bpf", "services", "list", "b/b1"], 0).contains("shop/edge")
+        !edge
+            .clusterctl(&["bpf", "services", "list", "b/b1"], 0)
+            .contains("shop/edge")
     });
-    let clients = [edge.mesh.lab.host("b1").unwrap(), edge.mesh.b.pod("client-b1").unwrap().host().clone()];
-    for (client, target) in clients.iter().flat_map(|client| targets().map(|target| (client, target))) {
-        let stream = wait_until(&format!("a connection to {target}"), || connect(client, target).ok());
-        assert!(BufReader::new(stream).lines().next().unwrap().unwrap().starts_with("web-"));
+    let clients = [
+        edge.mesh.lab.host("b1").unwrap(),
+        edge.mesh.b.pod("client-b1").unwrap().host().clone(),
+    ];
+    for (client, target) in clients
+        .iter()
+        .flat_map(|client| targets().map(|target| (client, target)))
+    {
+        let stream = wait_until(&format!("a connection to {target}"), || {
+            connect(client, target).ok()
+        });
+        assert!(
+            BufReader::new(stream)
+                .lines()
+                .next()
+                .unwrap()
+                .unwrap()
+                .starts_with("web-")
+        );
     }
 }
 
 fn a_prefilter_drops_clients_but_no_nodes(edge: &Edge) {
     let client = edge.client()[0].to_string();
-    let [own, other] =
-        ["a2", "b2"].map(|node| edge.mesh.lab.host(node).unwrap().addresses().unwrap()[1].to_string());
-    let store = edge.mesh.lab.host("b1").unwrap().address().unwrap().to_string();
+    let [own, other] = ["a2", "b2"]
+        .map(|node| edge.mesh.lab.host(node).unwrap().addresses().unwrap()[1].to_string());
+    let store = edge
+        .mesh
+        .lab
+        .host("b1")
+        .unwrap()
+        .address()
+        .unwrap()
+        .to_string();
     edge.apply_prefilter("abuse", &[client.clone(), own, other, store]);
     edge.wait_for_status("the prefilter and its refusals", |status| {
-        status["nodes"].as_array().unwrap().iter().all(|node| node["edge"]["prefilterCidrs"] == 1)
+        status["nodes"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .all(|node| node["edge"]["prefilterCidrs"] == 1)
             && has_problem(status, "Prefilter abuse: refused 2 of its CIDRs")
             && has_problem(status, "would cut off the store of cluster b")
     });
     assert!(edge.call(0).is_err() && edge.call(1).is_ok());
-    wait_until("the drops to be counted", || edge.mesh.dropped_packets("a", PREFILTERED).unwrap() > 0);
-    for sides in [[client.as_str(), "a/shop/edge:80"], ["a/shop/client-a1", &format!("{client}:80")]] {
+    wait_until("the drops to be counted", || {
+        edge.mesh.dropped_packets("a", PREFILTERED).unwrap() > 0
+    });
+    for sides in [
+        [client.as_str(), "a/shop/edge:80"],
+        ["a/shop/client-a1", &format!("{client}:80")],
+    ] {
         let answer = edge.clusterctl(&["why", sides[0], sides[1]], 3);
-        assert!(answer.contains(&format!("Prefilter abuse has {client}/32")), "{answer}");
+        assert!(
+            answer.contains(&format!("Prefilter abuse has {client}/32")),
+            "{answer}"
+        );
     }
     edge.apply_prefilter("abuse", &[]);
     wait_until("the client to get through again", || edge.call(0).is_ok());
@@ -228,16 +323,25 @@ fn a_prefilter_drops_clients_but_no_nodes(edge: &Edge) {
 fn errors_arrive(edge: &Edge) {
     for (family, client) in edge.client().into_iter().enumerate() {
         let pod = edge.mesh.a.pod("web-a2").unwrap();
-        let server =
-            pod.host().inside(|| UdpSocket::bind((pod.addresses()[family], BACKEND_PORT))).unwrap().unwrap();
+        let server = pod
+            .host()
+            .inside(|| UdpSocket::bind((pod.addresses()[family], BACKEND_PORT)))
+            .unwrap()
+            .unwrap();
         server.set_read_timeout(Some(WAIT_TIMEOUT / 100)).unwrap();
         let (socket, from) = wait_until("a client with this backend", || {
             let socket = udp(&edge.wan, client);
-            socket.connect(targets()[family]).and_then(|()| socket.send(&[7; 1300])).unwrap();
+            socket
+                .connect(targets()[family])
+                .and_then(|()| socket.send(&[7; 1300]))
+                .unwrap();
             let (_, from) = server.recv_from(&mut [0; 8]).ok()?;
             (from == socket.local_addr().unwrap()).then_some((socket, from))
         });
-        server.connect(from).and_then(|()| server.send(&[7; 4000])).unwrap();
+        server
+            .connect(from)
+            .and_then(|()| server.send(&[7; 4000]))
+            .unwrap();
         assert_eq!(socket.recv(&mut [0; 5000]).unwrap(), 4000);
         drop(socket);
         edge.route_through(&["a1"]);
@@ -252,31 +356,50 @@ fn errors_arrive(edge: &Edge) {
 
 fn policies_see_the_client(edge: &Edge) {
     let allow = |cidrs: &[&str]| {
-        let from: Vec<_> = cidrs.iter().map(|cidr| json!({"ipBlock": {"cidr": cidr}})).collect();
-        let spec = json!({"podSelector": {"matchLabels": {"app": "web"}}, "ingress": [{"from": from}]});
+        let from: Vec<_> = cidrs
+            .iter()
+            .map(|cidr| json!({"ipBlock": {"cidr": cidr}}))
+            .collect();
+        let spec =
+            json!({"podSelector": {"matchLabels": {"app": "web"}}, "ingress": [{"from": from}]});
         let metadata = json!({"name": "edge", "namespace": "shop"});
         let policy = json!({"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": metadata, "spec": spec});
-        edge.mesh.a.apply("policy.yaml", &policy.to_string()).unwrap();
+        edge.mesh
+            .a
+            .apply("policy.yaml", &policy.to_string())
+            .unwrap();
     };
     allow(&["192.0.2.1/32"]);
-    wait_until("the policy to deny the client", || edge.call(0).is_err() && edge.call(0).is_err());
+    wait_until("the policy to deny the client", || {
+        edge.call(0).is_err() && edge.call(0).is_err()
+    });
     allow(&[&format!("{}/32", edge.client()[0])]);
-    wait_until("the policy to allow the client", || (0..10).all(|_| edge.call(0).is_ok()));
+    wait_until("the policy to allow the client", || {
+        (0..10).all(|_| edge.call(0).is_ok())
+    });
     assert!(edge.call(1).is_err());
     allow(&[]);
-    wait_until("the policy to allow everybody", || (0..10).all(|_| edge.call(1).is_ok()));
+    wait_until("the policy to allow everybody", || {
+        (0..10).all(|_| edge.call(1).is_ok())
+    });
 }
 
 fn connections_survive_their_first_node(edge: &mut Edge) {
     edge.apply_service("service.cilium.io/lb-algorithm: maglev");
     wait_until("all nodes to use Maglev", || {
         ["a/a1", "a/a3"].iter().all(|node| {
-            edge.clusterctl(&["bpf", "services", "list", node, "-o", "wide"], 0).contains("maglev")
+            edge.clusterctl(&["bpf", "services", "list", node, "-o", "wide"], 0)
+                .contains("maglev")
         })
     });
-    run(&edge.wan, "sysctl -w net.ipv4.fib_multipath_hash_policy=1 net.ipv6.fib_multipath_hash_policy=1");
+    run(
+        &edge.wan,
+        "sysctl -w net.ipv4.fib_multipath_hash_policy=1 net.ipv6.fib_multipath_hash_policy=1",
+    );
     edge.route_through(&["a1", "a3"]);
-    let mut streams: Vec<_> = (0..40).map(|number| edge.call(number % 2).unwrap().0).collect();
+    let mut streams: Vec<_> = (0..40)
+        .map(|number| edge.call(number % 2).unwrap().0)
+        .collect();
     let mut under_load = |event: &mut dyn FnMut()| {
         thread::scope(|scope| {
             for stream in &mut streams {
@@ -290,7 +413,9 @@ fn connections_survive_their_first_node(edge: &mut Edge) {
     };
     // XDP and tc take turns at a3.
     for acceleration in ["disabled", "native"] {
-        edge.mesh.a.set_agent_env("LANDBRIDGE_AGENT_ACCELERATION", acceleration);
+        edge.mesh
+            .a
+            .set_agent_env("LANDBRIDGE_AGENT_ACCELERATION", acceleration);
         under_load(&mut || edge.mesh.a.restart_agent(2).unwrap());
     }
     let node = edge.mesh.lab.host("a3").unwrap();
@@ -304,13 +429,22 @@ fn connections_survive_their_first_node(edge: &mut Edge) {
 fn direct_return_works(stem: &str, routing: &str) {
     let flags = ["--forwarding-mode", "dsr", "--routing", routing];
     let mut edge = Edge::start(stem, None, [&flags, &flags], |lab| {
-        for node in lab.hosts().filter_map(|host| host.node_addresses()).filter(|_| routing == "direct") {
+        for node in lab
+            .hosts()
+            .filter_map(|host| host.node_addresses())
+            .filter(|_| routing == "direct")
+        {
             for (cidr, address) in node.pod_cidrs().into_iter().zip(node.underlay()) {
-                run(&lab.host("wan").unwrap(), &format!("ip route replace {cidr} via {address}"));
+                run(
+                    &lab.host("wan").unwrap(),
+                    &format!("ip route replace {cidr} via {address}"),
+                );
             }
         }
     });
-    edge.mesh.a.set_agent_env("LANDBRIDGE_AGENT_ACCELERATION", "native");
+    edge.mesh
+        .a
+        .set_agent_env("LANDBRIDGE_AGENT_ACCELERATION", "native");
     edge.mesh.a.restart_agent(2).unwrap();
     edge.expect_direct(&[("web-a1", true), ("web-a2", true)]);
     errors_arrive(&edge);
@@ -341,12 +475,23 @@ fn direct_return_needs_the_consent_of_both_clusters_and_of_the_network() {
     let mut edge = Edge::start("consent", None, [&flags, &[]], |_| {});
     edge.connect_clusters("on");
     wait_until("cluster b to refuse", || {
-        assert!(!edge.call(0).is_ok_and(|(_, pod, _)| pod.starts_with("web-b")));
+        assert!(
+            !edge
+                .call(0)
+                .is_ok_and(|(_, pod, _)| pod.starts_with("web-b"))
+        );
         edge.mesh.dropped_packets("b", UNKNOWN_SENDER).unwrap() > 0
     });
-    edge.mesh.b.set_agent_env("LANDBRIDGE_AGENT_DSR_CLUSTERS", "a");
+    edge.mesh
+        .b
+        .set_agent_env("LANDBRIDGE_AGENT_DSR_CLUSTERS", "a");
     (0..2).for_each(|node| edge.mesh.b.restart_agent(node).unwrap());
-    edge.expect_direct(&[("web-a1", true), ("web-a2", true), ("web-b1", true), ("web-b2", true)]);
+    edge.expect_direct(&[
+        ("web-a1", true),
+        ("web-a2", true),
+        ("web-b1", true),
+        ("web-b2", true),
+    ]);
 
     // The source check of a cloud.
     let own = edge.mesh.lab.host("a2").unwrap().address().unwrap();
@@ -369,9 +514,13 @@ fn a_prefilter_holds_a_million_prefixes() {
     edge.expect_direct(&[("web-a1", true), ("web-a2", true)]);
     let (objects, client) = (by_size(5, 50), edge.client()[0]);
     for object in 0..objects {
-        let cidr =
-            |number: u32| Ipv4Addr::from_bits((32 << 24) + (object * 20_000 + number) * 61).to_string();
-        edge.apply_prefilter(&format!("list-{object}"), &(0..20_000).map(cidr).collect::<Vec<_>>());
+        let cidr = |number: u32| {
+            Ipv4Addr::from_bits((32 << 24) + (object * 20_000 + number) * 61).to_string()
+        };
+        edge.apply_prefilter(
+            &format!("list-{object}"),
+            &(0..20_000).map(cidr).collect::<Vec<_>>(),
+        );
         let all = u64::from(object + 1) * 20_000;
         if object % 5 == 4 {
             edge.wait_for_status("the prefixes", |status| {

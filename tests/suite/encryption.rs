@@ -24,16 +24,28 @@ impl Scene {
     }
 
     fn encrypt(&self, flags: &str) {
-        self.clusterctl(format!("connect a b --timeout 2m {flags}").trim(), 0, ENCRYPTED);
+        self.clusterctl(
+            format!("connect a b --timeout 2m {flags}").trim(),
+            0,
+            ENCRYPTED,
+        );
         self.is_secret.store(true, Relaxed);
     }
 
     /// Connects without encryption, and switches it on below open connections.
     fn switch_on(&self) -> Traffic {
-        self.clusterctl("connect a b --timeout 2m --encryption off", 0, "the traffic is not encrypted");
+        self.clusterctl(
+            "connect a b --timeout 2m --encryption off",
+            0,
+            "the traffic is not encrypted",
+        );
         let traffic = self.traffic("a2", "b2");
         traffic.assert_flows();
-        self.clusterctl("connect a b --timeout 2m", 0, "the traffic is not encrypted");
+        self.clusterctl(
+            "connect a b --timeout 2m",
+            0,
+            "the traffic is not encrypted",
+        );
         self.encrypt("--encryption on");
         traffic.assert_flows();
         traffic
@@ -41,18 +53,28 @@ impl Scene {
 
     fn switch_off(&self, traffic: &Traffic) {
         self.is_secret.store(false, Relaxed);
-        self.clusterctl("connect a b --timeout 2m --encryption off", 0, "the traffic is not encrypted");
+        self.clusterctl(
+            "connect a b --timeout 2m --encryption off",
+            0,
+            "the traffic is not encrypted",
+        );
         traffic.assert_flows();
     }
 
     /// Replaces the keys of both clusters.
     fn rotate_keys(&self, traffic: &Traffic) {
         let keys = || {
-            ["a", "b"].map(|cluster| self.mesh.status(cluster).unwrap()["nodes"][1]["publicKey"].to_string())
+            ["a", "b"].map(|cluster| {
+                self.mesh.status(cluster).unwrap()["nodes"][1]["publicKey"].to_string()
+            })
         };
         let before = keys();
         for cluster in ["a", "b"] {
-            self.clusterctl(&format!("rotate-keys {cluster}"), 0, "2 nodes have new keys");
+            self.clusterctl(
+                &format!("rotate-keys {cluster}"),
+                0,
+                "2 nodes have new keys",
+            );
             traffic.assert_flows();
         }
         assert!(keys().iter().zip(&before).all(|(new, old)| new != old));
@@ -71,10 +93,13 @@ impl Scene {
         );
         // Packets, errors and drops.
         let sent = || {
-            self.shell("a2", "awk '/lb_vxlan/ {print $11 + $12 + $13}' /proc/net/dev")
-                .trim()
-                .parse::<u64>()
-                .unwrap()
+            self.shell(
+                "a2",
+                "awk '/lb_vxlan/ {print $11 + $12 + $13}' /proc/net/dev",
+            )
+            .trim()
+            .parse::<u64>()
+            .unwrap()
         };
         let enough = sent() + 10;
         wait_until("packets to look for another way", || sent() > enough);
@@ -83,7 +108,11 @@ impl Scene {
         wait_until("the drops to be counted", || {
             self.mesh.dropped_packets("a", UNENCRYPTED).unwrap() > before
         });
-        if self.host("b2").find_process("landbridge-wireguard").is_some() {
+        if self
+            .host("b2")
+            .find_process("landbridge-wireguard")
+            .is_some()
+        {
             self.signal("b2", "landbridge-wireguard", Signal::KILL);
             traffic.assert_flows();
         }
@@ -109,8 +138,15 @@ impl Scene {
             forge("udp dport 7000 ip saddr set 172.30.2.1", &to.to_string())
         );
         let to_node = forge(&format!("udp dport 7000 ip saddr set {from}"), "172.30.1.1");
-        for (script, host) in [(in_tunnel, pod.host()), (to_pod, pod.host()), (to_node, &node)] {
-            let receiver = host.inside(|| UdpSocket::bind("0.0.0.0:7000")).unwrap().unwrap();
+        for (script, host) in [
+            (in_tunnel, pod.host()),
+            (to_pod, pod.host()),
+            (to_node, &node),
+        ] {
+            let receiver = host
+                .inside(|| UdpSocket::bind("0.0.0.0:7000"))
+                .unwrap()
+                .unwrap();
             receiver.set_nonblocking(true).unwrap();
             let dropped = || self.mesh.dropped_packets("a", UNENCRYPTED).unwrap();
             let before = dropped();
@@ -133,19 +169,30 @@ impl Scene {
 
 #[test]
 fn the_router_between_clusters_sees_no_payload() {
-    let Some(mut scene) = Scene::start("secret", &Settings::default()) else { return };
+    let Some(mut scene) = Scene::start("secret", &Settings::default()) else {
+        return;
+    };
     let wire = scene.capture("wan", "a");
     let traffic = scene.switch_on();
     scene.rotate_keys(&traffic);
     scene.expect("status", 0, "synced WireGuard (");
     scene.expect("peers", 0, "ms WireGuard (");
-    scene.expect("why a/shop/pod-a2 b/shop/pod-b2:80", 3, "encrypted with WireGuard (");
+    scene.expect(
+        "why a/shop/pod-a2 b/shop/pod-b2:80",
+        3,
+        "encrypted with WireGuard (",
+    );
     scene.expect("observe a --encrypted --last 1", 0, "shop/pod-b2");
     scene.assert_drops_forged_packets();
     scene.disturb(&traffic);
     scene.disconnect();
-    wait_until("the device to be removed", || !scene.shell("a2", "ip link; ip rule").contains("lb_wg"));
-    assert!(wire.assert_has_no_secret(), "before the switch, the capture has the payload");
+    wait_until("the device to be removed", || {
+        !scene.shell("a2", "ip link; ip rule").contains("lb_wg")
+    });
+    assert!(
+        wire.assert_has_no_secret(),
+        "before the switch, the capture has the payload"
+    );
 }
 
 #[test]
@@ -153,7 +200,9 @@ fn hubble_tells_encrypted_flows_from_plain_ones() {
     if !met(&[Requirement::Hubble]) {
         return;
     }
-    let Some(scene) = Scene::start("flags", &Settings::default()) else { return };
+    let Some(scene) = Scene::start("flags", &Settings::default()) else {
+        return;
+    };
     scene.encrypt("");
     let _traffic = [scene.traffic("a2", "b2"), scene.traffic("a2", "a1")];
     let socket = scene.host("a2").data_folder().unwrap().join("hubble.sock");
@@ -162,31 +211,64 @@ fn hubble_tells_encrypted_flows_from_plain_ones() {
         hubble("hubble").unwrap().display(),
         socket.display()
     );
-    for (flag, shown, hidden) in [("--encrypted", "pod-b2", "pod-a1"), ("--unencrypted", "pod-a1", "pod-b2")]
-    {
+    for (flag, shown, hidden) in [
+        ("--encrypted", "pod-b2", "pod-a1"),
+        ("--unencrypted", "pod-a1", "pod-b2"),
+    ] {
         wait_until(flag, || {
             let flows = scene.shell("a2", &format!("{observe} {flag}"));
-            if flows.contains(shown) && !flows.contains(hidden) { Ok(()) } else { Err(flows) }
+            if flows.contains(shown) && !flows.contains(hidden) {
+                Ok(())
+            } else {
+                Err(flows)
+            }
         });
     }
     assert!(
-        scene.shell("a2", &format!("{observe} --to-pod shop/pod-b2 -o json")).contains(r#""encrypted":true"#)
+        scene
+            .shell("a2", &format!("{observe} --to-pod shop/pod-b2 -o json"))
+            .contains(r#""encrypted":true"#)
     );
 }
 
 /// Cluster a also encrypts within itself. Where the kernel has WireGuard, its device works with itself and with the library.
 #[test]
 fn the_kernel_and_the_library_work_with_each_other() {
-    let own = Flags { apiservers: &["--encryption=true"], agents: &[] };
-    let flags = [own, Flags { apiservers: &[], agents: &["--wireguard=user-space"] }];
-    let Some(mut scene) = Scene::start("kinds", &Settings { flags, ..Settings::default() }) else { return };
+    let own = Flags {
+        apiservers: &["--encryption=true"],
+        agents: &[],
+    };
+    let flags = [
+        own,
+        Flags {
+            apiservers: &[],
+            agents: &["--wireguard=user-space"],
+        },
+    ];
+    let Some(mut scene) = Scene::start(
+        "kinds",
+        &Settings {
+            flags,
+            ..Settings::default()
+        },
+    ) else {
+        return;
+    };
     scene.is_secret.store(true, Relaxed);
     let wires = [scene.capture("wan", "b"), scene.capture("a2", "eth0")];
     let within = scene.traffic("a1", "a2");
     scene.encrypt("");
     let traffic = scene.traffic("a2", "b2");
     let has_module = Path::new("/sys/module/wireguard").exists();
-    scene.expect("peers a", 0, if has_module { "WireGuard (kernel)" } else { "WireGuard (user space)" });
+    scene.expect(
+        "peers a",
+        0,
+        if has_module {
+            "WireGuard (kernel)"
+        } else {
+            "WireGuard (user space)"
+        },
+    );
     scene.expect("peers b", 0, "WireGuard (user space)");
     scene.rotate_keys(&traffic);
     scene.assert_drops_forged_packets();
@@ -198,8 +280,19 @@ fn the_kernel_and_the_library_work_with_each_other() {
 
 #[test]
 fn direct_routing_gets_a_tunnel_for_encrypted_nodes() {
-    let flags = [Flags { apiservers: &[], agents: &["--routing=direct"] }; 2];
-    let Some(mut scene) = Scene::start("direct", &Settings { flags, ..Settings::default() }) else { return };
+    let flags = [Flags {
+        apiservers: &[],
+        agents: &["--routing=direct"],
+    }; 2];
+    let Some(mut scene) = Scene::start(
+        "direct",
+        &Settings {
+            flags,
+            ..Settings::default()
+        },
+    ) else {
+        return;
+    };
     scene.shell("wan", "for c in 1 2; do for n in 1 2; do
         ip route add 10.$c.$n.0/24 via 172.30.$c.$n; ip route add fd10:$c:$n::/64 via fd30:$c::$n; done; done");
     let wire = scene.capture("wan", "a");
@@ -215,15 +308,39 @@ fn direct_routing_gets_a_tunnel_for_encrypted_nodes() {
 /// Runs in virtual machines, because their kernels have Geneve.
 #[test]
 fn geneve_replaces_vxlan_with_and_without_encryption() {
-    let flags = [Flags { apiservers: &[], agents: &["--tunnel-protocol=geneve"] }, Flags::default()];
-    let Some(mut scene) = Scene::start("geneve", &Settings { flags, ..Settings::default() }) else { return };
-    scene.expect("connect a b --dry-run", 1, "the tunnels of cluster a use Geneve, but those of b use VXLAN");
-    scene.mesh.b.set_agent_env("LANDBRIDGE_AGENT_TUNNEL_PROTOCOL", "geneve");
+    let flags = [
+        Flags {
+            apiservers: &[],
+            agents: &["--tunnel-protocol=geneve"],
+        },
+        Flags::default(),
+    ];
+    let Some(mut scene) = Scene::start(
+        "geneve",
+        &Settings {
+            flags,
+            ..Settings::default()
+        },
+    ) else {
+        return;
+    };
+    scene.expect(
+        "connect a b --dry-run",
+        1,
+        "the tunnels of cluster a use Geneve, but those of b use VXLAN",
+    );
+    scene
+        .mesh
+        .b
+        .set_agent_env("LANDBRIDGE_AGENT_TUNNEL_PROTOCOL", "geneve");
     (0..2).for_each(|node| scene.mesh.b.restart_agent(node).unwrap());
     scene.expect("connect a b --dry-run", 0, "can be connected");
     let (wire, tunnels) = (scene.capture("wan", "a"), scene.capture("b2", "eth0"));
     let traffic = scene.switch_on();
-    assert!(tunnels.has([0, 0, 0x65, 0x58]), "Geneve without options, with Ethernet inside");
+    assert!(
+        tunnels.has([0, 0, 0x65, 0x58]),
+        "Geneve without options, with Ethernet inside"
+    );
     let interface = |scene: &Scene| scene.shell("a2", "ip -oneline link show lb_vxlan");
     let before = interface(&scene);
     scene.mesh.a.restart_agent(1).unwrap();
@@ -234,8 +351,13 @@ fn geneve_replaces_vxlan_with_and_without_encryption() {
 
 #[test]
 fn nodes_without_ipv4_encrypt() {
-    let Some(mut scene) = Scene::start("secret6", &Settings { has_ipv4: false, ..Settings::default() })
-    else {
+    let Some(mut scene) = Scene::start(
+        "secret6",
+        &Settings {
+            has_ipv4: false,
+            ..Settings::default()
+        },
+    ) else {
         return;
     };
     let wire = scene.capture("wan", "a");
@@ -249,8 +371,22 @@ fn nodes_without_ipv4_encrypt() {
 
 #[test]
 fn a_key_waits_for_nodes_that_cannot_learn_it() {
-    let flags = [Flags { apiservers: &[], agents: &["--key-lifetime=8s"] }, Flags::default()];
-    let Some(scene) = Scene::start("keys", &Settings { flags, ..Settings::default() }) else { return };
+    let flags = [
+        Flags {
+            apiservers: &[],
+            agents: &["--key-lifetime=8s"],
+        },
+        Flags::default(),
+    ];
+    let Some(scene) = Scene::start(
+        "keys",
+        &Settings {
+            flags,
+            ..Settings::default()
+        },
+    ) else {
+        return;
+    };
     let wire = scene.capture("wan", "a");
     scene.encrypt("");
     let traffic = scene.traffic("a2", "b2");
@@ -265,8 +401,16 @@ fn a_key_waits_for_nodes_that_cannot_learn_it() {
     };
     wait_for_a_new_key();
     scene.signal("b2", "landbridge-agent", Signal::STOP);
-    scene.expect("status a", 3, "nodes a1, a2: the next WireGuard key waits for b/b2");
-    scene.clusterctl("rotate-keys a --timeout 1s", 4, "a1, a2 will follow when b/b2 have learned the keys");
+    scene.expect(
+        "status a",
+        3,
+        "nodes a1, a2: the next WireGuard key waits for b/b2",
+    );
+    scene.clusterctl(
+        "rotate-keys a --timeout 1s",
+        4,
+        "a1, a2 will follow when b/b2 have learned the keys",
+    );
     traffic.assert_flows();
     let failovers = scene.failovers();
     scene.signal("b2", "landbridge-agent", Signal::CONT);
@@ -275,7 +419,14 @@ fn a_key_waits_for_nodes_that_cannot_learn_it() {
 
     // A removed node keeps its device and its sessions, because its agent does not learn of it.
     scene.signal("b2", "landbridge-agent", Signal::STOP);
-    scene.mesh.b.apply("b2.yaml", "{apiVersion: v1, kind: Namespace, metadata: {name: shop}}").unwrap();
+    scene
+        .mesh
+        .b
+        .apply(
+            "b2.yaml",
+            "{apiVersion: v1, kind: Namespace, metadata: {name: shop}}",
+        )
+        .unwrap();
     wait_until("the node to be removed", || {
         scene.mesh.status("a").unwrap()["nodes"][1]["encryptedPaths"][0]["nodes"] == 1
     });
@@ -287,7 +438,9 @@ fn a_key_waits_for_nodes_that_cannot_learn_it() {
 
 #[test]
 fn a_switch_looks_at_the_paths_and_agents_of_now() {
-    let Some(scene) = Scene::start("switch", &Settings::default()) else { return };
+    let Some(scene) = Scene::start("switch", &Settings::default()) else {
+        return;
+    };
     scene.encrypt("");
     let traffic = scene.traffic("a2", "b2");
     scene.shell(
@@ -319,20 +472,37 @@ fn nat(scene: &Scene, destinations: &str, sources: &str) {
 }
 
 const PUBLIC_STORES: [Flags<'static>; 2] = [
-    Flags { apiservers: &["--public-url=https://203.0.113.11:2379"], agents: &[] },
-    Flags { apiservers: &["--public-url=https://203.0.113.21:2379"], agents: &[] },
+    Flags {
+        apiservers: &["--public-url=https://203.0.113.11:2379"],
+        agents: &[],
+    },
+    Flags {
+        apiservers: &["--public-url=https://203.0.113.21:2379"],
+        agents: &[],
+    },
 ];
 
 /// Each node has a public address that is not on its interface.
 #[test]
 fn nodes_in_two_clouds_meet_at_their_public_addresses() {
     let of_node = |cluster, node| match cluster {
-        1 => [String::new(), format!("{{type: ExternalIP, address: 203.0.113.1{node}}}")],
-        _ => [format!("landbridge.io/public-address: '203.0.113.2{node}:40000'"), String::new()],
+        1 => [
+            String::new(),
+            format!("{{type: ExternalIP, address: 203.0.113.1{node}}}"),
+        ],
+        _ => [
+            format!("landbridge.io/public-address: '203.0.113.2{node}:40000'"),
+            String::new(),
+        ],
     };
-    let Some(scene) =
-        Scene::start("clouds", &Settings { flags: PUBLIC_STORES, of_node, ..Settings::default() })
-    else {
+    let Some(scene) = Scene::start(
+        "clouds",
+        &Settings {
+            flags: PUBLIC_STORES,
+            of_node,
+            ..Settings::default()
+        },
+    ) else {
         return;
     };
     let nodes = [(1, 1), (1, 2), (2, 1), (2, 2)]
@@ -345,7 +515,9 @@ fn nodes_in_two_clouds_meet_at_their_public_addresses() {
     nat(
         &scene,
         &inward.concat(),
-        &nodes.map(|(public, own)| format!("ip saddr {own} snat ip to {public};")).concat(),
+        &nodes
+            .map(|(public, own)| format!("ip saddr {own} snat ip to {public};"))
+            .concat(),
     );
     let wire = scene.capture("wan", "b");
     scene.clusterctl(
@@ -357,9 +529,17 @@ fn nodes_in_two_clouds_meet_at_their_public_addresses() {
     let traffic = scene.traffic("a2", "b2");
     scene.rotate_keys(&traffic);
     scene.expect("status", 0, "synced WireGuard (");
-    scene.expect("why a/shop/pod-a2 203.0.113.22:80", 0, "outside of the mesh");
+    scene.expect(
+        "why a/shop/pod-a2 203.0.113.22:80",
+        0,
+        "outside of the mesh",
+    );
     assert!(!wire.assert_has_no_secret());
-    scene.clusterctl("connect a b --encryption off", 1, "the encryption between a and b is as before");
+    scene.clusterctl(
+        "connect a b --encryption off",
+        1,
+        "the encryption between a and b is as before",
+    );
     traffic.assert_flows();
 }
 
@@ -376,9 +556,14 @@ fn a_cluster_in_a_basement_calls_one_that_can_be_reached() {
             },
         ]
     };
-    let Some(mut scene) =
-        Scene::start("basement", &Settings { flags: PUBLIC_STORES, of_node, ..Settings::default() })
-    else {
+    let Some(mut scene) = Scene::start(
+        "basement",
+        &Settings {
+            flags: PUBLIC_STORES,
+            of_node,
+            ..Settings::default()
+        },
+    ) else {
         return;
     };
     let stores = "ip daddr 203.0.113.21 tcp dport 2379 dnat ip to 172.30.2.1; ip daddr 203.0.113.11 tcp dport 2379 dnat ip to 172.30.1.1;";

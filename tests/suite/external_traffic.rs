@@ -53,12 +53,19 @@ fn external_clients_reach_services() {
     );
     let manifests = [
         service("cluster-policy", CLUSTER_POLICY_PORT, global, &node_port),
-        service("local-policy", LOCAL_POLICY_PORT, global, "type: NodePort\n  externalTrafficPolicy: Local"),
+        service(
+            "local-policy",
+            LOCAL_POLICY_PORT,
+            global,
+            "type: NodePort\n  externalTrafficPolicy: Local",
+        ),
         restricted_service("192.0.2.0/24"),
         service("balanced", 30_083, "", &balanced).replace("app: web", "app: vault"),
     ];
     for cluster in [&mesh.a, &mesh.b] {
-        cluster.apply("external.yaml", &manifests.join("---\n")).unwrap();
+        cluster
+            .apply("external.yaml", &manifests.join("---\n"))
+            .unwrap();
     }
     node_ports_reach_backends_of_both_clusters(&mesh);
     external_ips_reach_the_same_backends(&mesh);
@@ -81,9 +88,15 @@ fn send(mesh: &Mesh, from: &Host, target: SocketAddr, count: u32) -> Requests {
 fn at_nodes(mesh: &Mesh, port: u16) -> Vec<(String, SocketAddr)> {
     let at_node = |node: &Host| {
         let name = node.name().to_owned();
-        node.addresses().unwrap().map(|address| (name.clone(), SocketAddr::new(address, port)))
+        node.addresses()
+            .unwrap()
+            .map(|address| (name.clone(), SocketAddr::new(address, port)))
     };
-    mesh.a.nodes().chain(mesh.b.nodes()).flat_map(at_node).collect()
+    mesh.a
+        .nodes()
+        .chain(mesh.b.nodes())
+        .flat_map(at_node)
+        .collect()
 }
 
 fn node_ports_reach_backends_of_both_clusters(mesh: &Mesh) {
@@ -96,20 +109,35 @@ fn node_ports_reach_backends_of_both_clusters(mesh: &Mesh) {
         assert_eq!(requests.failed(), 0, "{target}: {requests}");
     }
     // Pods and nodes of the mesh can use node ports, too.
-    let (pod, node) = (mesh.a.pod("client-a1").unwrap().host(), mesh.lab.host("a1").unwrap());
+    let (pod, node) = (
+        mesh.a.pod("client-a1").unwrap().host(),
+        mesh.lab.host("a1").unwrap(),
+    );
     for (_, target) in at_nodes(mesh, CLUSTER_POLICY_PORT) {
         for client in [pod, &node] {
             let requests = send(mesh, client, target, 20);
-            assert_eq!(requests.failed(), 0, "{} to {target}: {requests}", client.name());
+            assert_eq!(
+                requests.failed(),
+                0,
+                "{} to {target}: {requests}",
+                client.name()
+            );
         }
     }
 }
 
 /// Checks that `clusterctl status` shows these cells for a service.
 fn assert_is_listed(mesh: &Mesh, cluster: &str, service: &str, cells: &[&str]) {
-    let status = mesh.clusterctl(&["status", cluster, "-o", "wide"]).unwrap().output().unwrap();
+    let status = mesh
+        .clusterctl(&["status", cluster, "-o", "wide"])
+        .unwrap()
+        .output()
+        .unwrap();
     let table = String::from_utf8(status.stdout).unwrap();
-    let row = table.lines().find(|line| line.starts_with(service)).unwrap_or_default();
+    let row = table
+        .lines()
+        .find(|line| line.starts_with(service))
+        .unwrap_or_default();
     let found: Vec<_> = row.split([' ', ',']).collect();
     assert!(cells.iter().all(|cell| found.contains(cell)), "{table}");
 }
@@ -117,35 +145,70 @@ fn assert_is_listed(mesh: &Mesh, cluster: &str, service: &str, cells: &[&str]) {
 /// Adds a route for an external IP to the router, with node a2 as the next hop.
 fn add_route_via_a2(mesh: &Mesh, address: &str) {
     let node = mesh.lab.host("a2").unwrap().addresses().unwrap()[0].to_string();
-    let output = external_client(mesh).run("ip", ["route", "add", address, "via", &node]).unwrap();
+    let output = external_client(mesh)
+        .run("ip", ["route", "add", address, "via", &node])
+        .unwrap();
     assert!(output.status.success(), "{output:?}");
 }
 
 fn external_ips_reach_the_same_backends(mesh: &Mesh) {
-    let (external, pod) = (external_client(mesh), mesh.b.pod("client-b1").unwrap().host());
+    let (external, pod) = (
+        external_client(mesh),
+        mesh.b.pod("client-b1").unwrap().host(),
+    );
     add_route_via_a2(mesh, EXTERNAL_IP);
     for client in [&external, pod] {
-        let requests = send(mesh, client, SocketAddr::new(EXTERNAL_IP.parse().unwrap(), 80), 40);
-        assert!(requests.clusters().len() == 2 && requests.failed() == 0, "{requests}");
+        let requests = send(
+            mesh,
+            client,
+            SocketAddr::new(EXTERNAL_IP.parse().unwrap(), 80),
+            40,
+        );
+        assert!(
+            requests.clusters().len() == 2 && requests.failed() == 0,
+            "{requests}"
+        );
     }
-    assert_is_listed(mesh, "a", "shop/cluster-policy", &[EXTERNAL_IP, &CLUSTER_POLICY_PORT.to_string()]);
+    assert_is_listed(
+        mesh,
+        "a",
+        "shop/cluster-policy",
+        &[EXTERNAL_IP, &CLUSTER_POLICY_PORT.to_string()],
+    );
 }
 
 fn with_local_policy_nodes_use_only_their_own_pods(mesh: &Mesh) {
     // Pods and nodes of the mesh are external clients of other nodes.
-    let (pod_client, node_client) = (mesh.a.pod("client-a1").unwrap(), mesh.lab.host("a1").unwrap());
+    let (pod_client, node_client) = (
+        mesh.a.pod("client-a1").unwrap(),
+        mesh.lab.host("a1").unwrap(),
+    );
     for (node, target) in at_nodes(mesh, LOCAL_POLICY_PORT) {
         let pod = format!("web-{node}");
         let clients = [&external_client(mesh), pod_client.host(), &node_client];
-        for client in clients.into_iter().filter(|client| node != "a1" || client.name() == "wan") {
+        for client in clients
+            .into_iter()
+            .filter(|client| node != "a1" || client.name() == "wan")
+        {
             if mesh.a.pod(&pod).or_else(|_| mesh.b.pod(&pod)).is_err() {
-                assert_eq!(send(mesh, client, target, 2).failed(), 2, "{node} has no pod");
+                assert_eq!(
+                    send(mesh, client, target, 2).failed(),
+                    2,
+                    "{node} has no pod"
+                );
                 continue;
             }
-            let is_own = |request: &Request| request.answer().is_some_and(|answer| answer.pod == pod);
-            wait_until(&format!("an answer at {target}"), || send(mesh, client, target, 1).failed() == 0);
+            let is_own =
+                |request: &Request| request.answer().is_some_and(|answer| answer.pod == pod);
+            wait_until(&format!("an answer at {target}"), || {
+                send(mesh, client, target, 1).failed() == 0
+            });
             let requests = send(mesh, client, target, 40);
-            assert!(requests.iter().all(is_own), "{} to {target}: {requests:?}", client.name());
+            assert!(
+                requests.iter().all(is_own),
+                "{} to {target}: {requests:?}",
+                client.name()
+            );
         }
     }
 }
@@ -160,12 +223,17 @@ fn health_check_ports_report_local_backends(mesh: &Mesh) {
         external_client(mesh).inside(get).unwrap()
     };
     for (node, target) in at_nodes(mesh, HEALTH_CHECK_PORT) {
-        let (status, count) =
-            if node == NODE_OF_VAULT { ("200 OK", 1) } else { ("503 Service Unavailable", 0) };
+        let (status, count) = if node == NODE_OF_VAULT {
+            ("200 OK", 1)
+        } else {
+            ("503 Service Unavailable", 0)
+        };
         wait_until(&format!("{target} to return {status}"), || {
             get(target).is_ok_and(|answer| {
                 answer.starts_with(&format!("HTTP/1.1 {status}\r\n"))
-                    && answer.contains(&format!("\r\nx-load-balancing-endpoint-weight: {count}\r\n"))
+                    && answer.contains(&format!(
+                        "\r\nx-load-balancing-endpoint-weight: {count}\r\n"
+                    ))
                     && answer.contains(&format!("\"localEndpoints\":{count}"))
             })
         });
@@ -175,27 +243,45 @@ fn health_check_ports_report_local_backends(mesh: &Mesh) {
 fn source_ranges_restrict_pods_and_external_clients(mesh: &Mesh) {
     add_route_via_a2(mesh, RESTRICTED_IP);
     let target = SocketAddr::new(RESTRICTED_IP.parse().unwrap(), 80);
-    let (external, pod) = (external_client(mesh), mesh.a.pod("client-a1").unwrap().host());
+    let (external, pod) = (
+        external_client(mesh),
+        mesh.a.pod("client-a1").unwrap().host(),
+    );
     // Node ports ignore the source ranges: there the load balancer enforces them.
-    let node = SocketAddr::new(mesh.lab.host("a2").unwrap().addresses().unwrap()[0], RESTRICTED_PORT);
-    wait_until("an answer at the node port", || send(mesh, &external, node, 3).failed() == 0);
+    let node = SocketAddr::new(
+        mesh.lab.host("a2").unwrap().addresses().unwrap()[0],
+        RESTRICTED_PORT,
+    );
+    wait_until("an answer at the node port", || {
+        send(mesh, &external, node, 3).failed() == 0
+    });
     for client in [&external, pod] {
         assert_eq!(send(mesh, client, target, 3).failed(), 3);
     }
     let all_addresses = "0.0.0.0/1, 128.0.0.0/1";
-    mesh.a.apply("external.yaml", &restricted_service(all_addresses)).unwrap();
+    mesh.a
+        .apply("external.yaml", &restricted_service(all_addresses))
+        .unwrap();
     for client in [&external, pod] {
-        wait_until("an answer for an allowed client", || send(mesh, client, target, 1).failed() == 0);
+        wait_until("an answer for an allowed client", || {
+            send(mesh, client, target, 1).failed() == 0
+        });
     }
 }
 
 fn load_balancers_have_an_address_in_the_network_of_the_nodes(mesh: &Mesh) {
-    let public =
-        service("public", 30_084, "", &format!("type: LoadBalancer\n  loadBalancerIP: {LOAD_BALANCER_IP}"));
+    let public = service(
+        "public",
+        30_084,
+        "",
+        &format!("type: LoadBalancer\n  loadBalancerIP: {LOAD_BALANCER_IP}"),
+    );
     mesh.b.apply("public.yaml", &public).unwrap();
     let target = SocketAddr::new(LOAD_BALANCER_IP.parse().unwrap(), 80);
     let external = external_client(mesh);
-    wait_until("an answer of the load balancer", || send(mesh, &external, target, 1).failed() == 0);
+    wait_until("an answer of the load balancer", || {
+        send(mesh, &external, target, 1).failed() == 0
+    });
     assert_eq!(send(mesh, &external, target, 10).failed(), 0);
     assert_is_listed(mesh, "b", "shop/public", &[LOAD_BALANCER_IP]);
 }

@@ -45,13 +45,29 @@ impl Shop {
         let pods = folder.join("a/pods");
         for (name, like) in [("web-a3", "web-a1"), ("web-a4", "web-a2")] {
             let manifest = fs::read_to_string(pods.join(format!("{like}.yaml"))).unwrap();
-            fs::write(pods.join(format!("{name}.yaml")), manifest.replace(like, name)).unwrap();
+            fs::write(
+                pods.join(format!("{name}.yaml")),
+                manifest.replace(like, name),
+            )
+            .unwrap();
         }
         let mesh = Mesh::start(LabName::unique("graded").unwrap(), Some(folder)).unwrap();
-        let connected = mesh.clusterctl(&["connect", "a", "b"]).unwrap().output().unwrap();
-        assert!(connected.status.success(), "{connected:?}\n{}", mesh.log_tails());
+        let connected = mesh
+            .clusterctl(&["connect", "a", "b"])
+            .unwrap()
+            .output()
+            .unwrap();
+        assert!(
+            connected.status.success(),
+            "{connected:?}\n{}",
+            mesh.log_tails()
+        );
         let service = mesh.web_service("a").unwrap()[0];
-        Self { mesh, manifests: folder.to_owned(), service }
+        Self {
+            mesh,
+            manifests: folder.to_owned(),
+            service,
+        }
     }
 
     /// Sets annotations and fields of the service in cluster a.
@@ -59,23 +75,42 @@ impl Shop {
         let manifest = fs::read_to_string(self.manifests.join("a/web.yaml")).unwrap();
         let global = "service.cilium.io/global: \"true\"\n";
         let manifest = manifest.replace(global, &format!("{global}    {annotations}\n"));
-        self.mesh.a.apply("web.yaml", &manifest.replace("spec:\n", &format!("spec:\n  {spec}\n"))).unwrap();
+        self.mesh
+            .a
+            .apply(
+                "web.yaml",
+                &manifest.replace("spec:\n", &format!("spec:\n  {spec}\n")),
+            )
+            .unwrap();
     }
 
     /// Sets which pods of cluster a or b are ready.
     fn set_ready(&self, ready: &[&str], pods: &[&str]) {
         for name in pods {
-            let cluster = if name.starts_with("web-a") { &self.mesh.a } else { &self.mesh.b };
+            let cluster = if name.starts_with("web-a") {
+                &self.mesh.a
+            } else {
+                &self.mesh.b
+            };
             let file = format!("pods/{name}.yaml");
-            let manifest = fs::read_to_string(self.manifests.join(cluster.cluster()).join(&file)).unwrap();
+            let manifest =
+                fs::read_to_string(self.manifests.join(cluster.cluster()).join(&file)).unwrap();
             let addresses = cluster.pod(name).unwrap().addresses().iter();
-            let addresses: Vec<_> = addresses.map(|address| format!("{{ip: \"{address}\"}}")).collect();
-            let status = if ready.contains(name) { "True" } else { "False" };
+            let addresses: Vec<_> = addresses
+                .map(|address| format!("{{ip: \"{address}\"}}"))
+                .collect();
+            let status = if ready.contains(name) {
+                "True"
+            } else {
+                "False"
+            };
             let status = format!(
                 "status:\n  phase: Running\n  podIPs: [{}]\n  conditions: [{{type: Ready, status: \"{status}\"}}]\n",
                 addresses.join(", ")
             );
-            cluster.apply(&file, &format!("{}\n{status}", manifest.trim_end())).unwrap();
+            cluster
+                .apply(&file, &format!("{}\n{status}", manifest.trim_end()))
+                .unwrap();
         }
     }
 
@@ -84,7 +119,10 @@ impl Shop {
     }
 
     fn send(&self, client: &str, count: u32) -> Requests {
-        let requests = self.mesh.send_requests(self.client(client), self.service, count).unwrap();
+        let requests = self
+            .mesh
+            .send_requests(self.client(client), self.service, count)
+            .unwrap();
         assert_eq!(requests.failed(), 0, "{requests}");
         requests
     }
@@ -92,7 +130,10 @@ impl Shop {
     /// The pods that answer a client.
     fn answering(&self, client: &str) -> BTreeSet<String> {
         let requests = self.send(client, 20);
-        requests.iter().filter_map(|request| Some(request.answer()?.pod.clone())).collect()
+        requests
+            .iter()
+            .filter_map(|request| Some(request.answer()?.pod.clone()))
+            .collect()
     }
 
     fn next_cluster_gets_what_the_first_cannot_take(&self) {
@@ -100,14 +141,17 @@ impl Shop {
         self.configure(annotations, "sessionAffinity: None");
         for (ready, expected) in [(4, 100), (3, 100), (2, 71), (1, 36), (0, 0), (4, 100_u32)] {
             self.set_ready(&PODS[..ready], &PODS);
-            wait_until(&format!("{expected} % in cluster a with {ready} backends"), || {
-                let status = self.mesh.status("a").unwrap();
-                let share = match status["failovers"][0]["shares"].as_object() {
-                    Some(shares) => shares.get("a").and_then(Value::as_u64).unwrap_or(0),
-                    None => 1000,
-                };
-                (share + 5) / 10 == u64::from(expected)
-            });
+            wait_until(
+                &format!("{expected} % in cluster a with {ready} backends"),
+                || {
+                    let status = self.mesh.status("a").unwrap();
+                    let share = match status["failovers"][0]["shares"].as_object() {
+                        Some(shares) => shares.get("a").and_then(Value::as_u64).unwrap_or(0),
+                        None => 1000,
+                    };
+                    (share + 5) / 10 == u64::from(expected)
+                },
+            );
             // There is no report before the first change either, and a report may be that of other nodes.
             if [0, 100].contains(&expected) {
                 wait_until("the node of the client to follow", || {
@@ -115,11 +159,20 @@ impl Shop {
                 });
             }
             let found = share_of_a(&self.send("client-a1", REQUESTS));
-            println!("{ready} of 4 backends ready: cluster a answers {found:.0} %, expected {expected} %");
+            println!(
+                "{ready} of 4 backends ready: cluster a answers {found:.0} %, expected {expected} %"
+            );
             // Three standard deviations of a random selection are 8 %.
-            let tolerance = if [0, 100].contains(&expected) { 0.0 } else { 12.0 };
+            let tolerance = if [0, 100].contains(&expected) {
+                0.0
+            } else {
+                12.0
+            };
             let difference = (found - f64::from(expected)).abs();
-            assert!(difference <= tolerance, "{found} % instead of {expected} % with {ready} backends");
+            assert!(
+                difference <= tolerance,
+                "{found} % instead of {expected} % with {ready} backends"
+            );
             if ready == 2 {
                 self.status_says_why();
             }
@@ -130,19 +183,31 @@ impl Shop {
         let reason = "2 of 4 backends in a are healthy, below 70 %";
         // Each node reports for itself.
         wait_until("all nodes to give the reason", || {
-            let output = self.mesh.clusterctl(&["status", "a"]).unwrap().output().unwrap();
+            let output = self
+                .mesh
+                .clusterctl(&["status", "a"])
+                .unwrap()
+                .output()
+                .unwrap();
             let table = String::from_utf8(output.stdout).unwrap();
             let rows = table.lines().map(|row| {
-                row.split("  ").map(str::trim).filter(|cell| !cell.is_empty()).collect::<Vec<_>>()
+                row.split("  ")
+                    .map(str::trim)
+                    .filter(|cell| !cell.is_empty())
+                    .collect::<Vec<_>>()
             });
-            let is_found = rows.into_iter().any(|cells| cells == ["a", "shop/web", "a 71 %, b 29 %", reason]);
+            let is_found = rows
+                .into_iter()
+                .any(|cells| cells == ["a", "shop/web", "a 71 %, b 29 %", reason]);
             if is_found { Ok(()) } else { Err(table) }
         });
     }
 
     /// Whether cluster a gets all connections of its clients.
     fn prefers_a(&self) -> bool {
-        self.mesh.status("a").unwrap()["failovers"].as_array().is_none_or(Vec::is_empty)
+        self.mesh.status("a").unwrap()["failovers"]
+            .as_array()
+            .is_none_or(Vec::is_empty)
     }
 
     fn backends_that_return_start_slowly(&self) {
@@ -151,21 +216,29 @@ impl Shop {
             "sessionAffinity: None",
         );
         self.set_ready(&[], &PODS);
-        let load = self.mesh.start_load(self.client("client-a1"), self.service).unwrap();
+        let load = self
+            .mesh
+            .start_load(self.client("client-a1"), self.service)
+            .unwrap();
         let only_b = |seen: &Requests| {
             let recent = seen.since(SystemTime::now() - Duration::from_secs(1));
             recent.sent() >= 25 && recent.clusters().into_iter().eq(["b"])
         };
-        load.wait_until("cluster b to answer alone", TIMEOUT, only_b).unwrap();
+        load.wait_until("cluster b to answer alone", TIMEOUT, only_b)
+            .unwrap();
         self.set_ready(&PODS, &PODS);
         load.wait_until("cluster a to answer", TIMEOUT, |seen: &Requests| {
-            seen.iter().last().is_some_and(|request| request.cluster() == Some("a"))
+            seen.iter()
+                .last()
+                .is_some_and(|request| request.cluster() == Some("a"))
         })
         .unwrap();
         let first = SystemTime::now();
         let end = first + Duration::from_secs(10);
-        load.wait_until("the end of the slow start", TIMEOUT, |seen: &Requests| seen.since(end).sent() >= 25)
-            .unwrap();
+        load.wait_until("the end of the slow start", TIMEOUT, |seen: &Requests| {
+            seen.since(end).sent() >= 25
+        })
+        .unwrap();
         let requests = load.requests().unwrap();
         assert_eq!(requests.failed(), 0, "{requests}");
         let share = |from: u64, until: u64| {
@@ -176,14 +249,18 @@ impl Shop {
         println!(
             "cluster a answers {shares:.0?} % at the start, in the middle, and at the end of its slow start"
         );
-        assert!(shares[0] < 55.0 && shares[1] > shares[0] && shares[2] > 99.9, "{shares:?}");
+        assert!(
+            shares[0] < 55.0 && shares[1] > shares[0] && shares[2] > 99.9,
+            "{shares:?}"
+        );
     }
 
     fn clients_keep_their_backend_in_the_next_cluster(&mut self) {
         self.configure("landbridge.io/order: local", "sessionAffinity: ClientIP");
         self.set_ready(&[], &PODS);
-        let in_b =
-            |pods: &BTreeSet<String>| pods.len() == 1 && pods.iter().all(|pod| pod.starts_with("web-b"));
+        let in_b = |pods: &BTreeSet<String>| {
+            pods.len() == 1 && pods.iter().all(|pod| pod.starts_with("web-b"))
+        };
         let kept = wait_until("a backend in cluster b", || {
             Some(self.answering("client-a1")).filter(|pods| in_b(pods))
         });
@@ -193,14 +270,28 @@ impl Shop {
         });
         self.set_ready(&PODS, &PODS);
         wait_until("cluster a to get new clients", || self.prefers_a());
-        assert!(self.answering("client-a2").iter().all(|pod| pod.starts_with("web-a")));
-        assert_eq!(self.answering("client-a1"), kept, "the backend is still healthy");
+        assert!(
+            self.answering("client-a2")
+                .iter()
+                .all(|pod| pod.starts_with("web-a"))
+        );
+        assert_eq!(
+            self.answering("client-a1"),
+            kept,
+            "the backend is still healthy"
+        );
         self.mesh.a.restart_agent(0).unwrap();
-        assert_eq!(self.answering("client-a1"), kept, "after a restart of the agent");
+        assert_eq!(
+            self.answering("client-a1"),
+            kept,
+            "after a restart of the agent"
+        );
         let pods: Vec<&str> = kept.iter().map(String::as_str).collect();
         self.set_ready(&[], &pods);
         wait_until("the client to leave the unhealthy backend", || {
-            self.answering("client-a1").iter().all(|pod| pod.starts_with("web-a"))
+            self.answering("client-a1")
+                .iter()
+                .all(|pod| pod.starts_with("web-a"))
         });
     }
 }
@@ -208,7 +299,10 @@ impl Shop {
 /// The part of the requests that cluster a has answered, in percent.
 fn share_of_a(requests: &Requests) -> f64 {
     let count = |number: usize| f64::from(u32::try_from(number).unwrap());
-    let of_a = requests.iter().filter(|request| request.cluster() == Some("a")).count();
+    let of_a = requests
+        .iter()
+        .filter(|request| request.cluster() == Some("a"))
+        .count();
     count(of_a) / count(requests.sent()) * 100.0
 }
 

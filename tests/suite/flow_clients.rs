@@ -20,20 +20,32 @@ const PORTS: u32 = 60_000;
 /// Lets an agent and an apiserver serve many such clients during a flood of flows.
 pub(crate) fn clients_that_never_read_need_little_memory(mesh: &Mesh) {
     let node = mesh.lab.host("b1").unwrap();
-    let (client, server) = (mesh.b.pod("client-b1").unwrap(), mesh.b.pod("web-b1").unwrap());
+    let (client, server) = (
+        mesh.b.pod("client-b1").unwrap(),
+        mesh.b.pod("web-b1").unwrap(),
+    );
     let web = mesh.web_service("b").unwrap()[0];
     let hubble = node.data_folder().unwrap().join("hubble.sock");
-    for (program, socket) in
-        [("landbridge-agent", &*hubble), ("landbridge-apiserver", &*mesh.b.admin_socket())]
-    {
+    for (program, socket) in [
+        ("landbridge-agent", &*hubble),
+        ("landbridge-apiserver", &*mesh.b.admin_socket()),
+    ] {
         let before = memory_mib(&node, program);
         let clients = number("LANDBRIDGE_FLOW_CLIENTS", 300);
         let clients: Vec<UnixStream> = (0..clients).map(|_| follow(socket).unwrap()).collect();
-        client.host().inside(|| send_packets(server.address())).unwrap().unwrap();
+        client
+            .host()
+            .inside(|| send_packets(server.address()))
+            .unwrap()
+            .unwrap();
         let requests = mesh.send_requests(client.host(), web, 20).unwrap();
         assert_eq!(requests.failed(), 0, "traffic is affected: {requests}");
         let growth = memory_mib(&node, program).saturating_sub(before);
-        assert!(growth < MAX_GROWTH_MIB, "{program} needs {growth} MiB for {} clients", clients.len());
+        assert!(
+            growth < MAX_GROWTH_MIB,
+            "{program} needs {growth} MiB for {} clients",
+            clients.len()
+        );
     }
 }
 
@@ -42,8 +54,14 @@ pub(crate) fn a_full_relay_is_an_error(mesh: &Mesh) {
     let mut clients = Vec::new();
     let refused = wait_until("the relay to refuse a client", || {
         clients.extend((0..64).map(|_| follow(&mesh.b.admin_socket()).unwrap()));
-        let output = mesh.clusterctl(&["observe", "b"]).unwrap().output().unwrap();
-        String::from_utf8_lossy(&output.stderr).contains("64 clients read flows already").then_some(output)
+        let output = mesh
+            .clusterctl(&["observe", "b"])
+            .unwrap()
+            .output()
+            .unwrap();
+        String::from_utf8_lossy(&output.stderr)
+            .contains("64 clients read flows already")
+            .then_some(output)
     });
     assert_eq!(refused.status.code(), Some(1), "{refused:?}");
 }
@@ -55,8 +73,16 @@ fn number(variable: &str, default: u32) -> u32 {
 fn memory_mib(node: &Host, program: &str) -> u64 {
     let id = node.find_process(program).unwrap();
     let status = fs::read_to_string(format!("/proc/{id}/status")).unwrap();
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap();
-    line.split_whitespace().next().unwrap().parse::<u64>().unwrap() / 1024
+    let line = status
+        .lines()
+        .find_map(|line| line.strip_prefix("VmRSS:"))
+        .unwrap();
+    line.split_whitespace()
+        .next()
+        .unwrap()
+        .parse::<u64>()
+        .unwrap()
+        / 1024
 }
 
 /// Sends packets that are all reported as flows.
@@ -85,12 +111,19 @@ fn follow(socket: &Path) -> io::Result<UnixStream> {
     const INITIAL_WINDOW_SIZE: [u8; 2] = [0, 4];
 
     let frame = |kind, flags, stream: u32, payload: &[u8]| {
-        let [_, length @ ..] = u32::try_from(payload.len()).unwrap_or_default().to_be_bytes();
+        let [_, length @ ..] = u32::try_from(payload.len())
+            .unwrap_or_default()
+            .to_be_bytes();
         [&length[..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
     };
     // RFC 7541: an index of the static table for the name, then the value.
     let header = |index: &[u8], value: &str| {
-        [index, &[u8::try_from(value.len()).unwrap_or_default()], value.as_bytes()].concat()
+        [
+            index,
+            &[u8::try_from(value.len()).unwrap_or_default()],
+            value.as_bytes(),
+        ]
+        .concat()
     };
     let headers = [
         vec![0x83, 0x86], // :method POST, :scheme http
@@ -107,7 +140,12 @@ fn follow(socket: &Path) -> io::Result<UnixStream> {
     stream.write_all(
         &[
             b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec(),
-            frame(SETTINGS, 0, 0, &[&INITIAL_WINDOW_SIZE[..], &MAX_WINDOW.to_be_bytes()].concat()),
+            frame(
+                SETTINGS,
+                0,
+                0,
+                &[&INITIAL_WINDOW_SIZE[..], &MAX_WINDOW.to_be_bytes()].concat(),
+            ),
             frame(WINDOW_UPDATE, 0, 0, &(MAX_WINDOW - 65_535).to_be_bytes()),
             frame(HEADERS, END_HEADERS, 1, &headers.concat()),
             frame(DATA, END_STREAM, 1, &message),

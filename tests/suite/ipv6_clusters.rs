@@ -45,11 +45,18 @@ fn manifests(lab: &Lab, cluster: &str) -> String {
             (vec![host.address().unwrap()], String::new())
         } else {
             let [ipv4, ipv6] = host.node_addresses().unwrap().pod_cidrs();
-            (host.addresses().unwrap().into(), format!("\"{ipv4}\", \"{ipv6}\""))
+            (
+                host.addresses().unwrap().into(),
+                format!("\"{ipv4}\", \"{ipv6}\""),
+            )
         };
-        let addresses = addresses.iter().map(|ip| format!("{{type: InternalIP, address: \"{ip}\"}}"));
+        let addresses = addresses
+            .iter()
+            .map(|ip| format!("{{type: InternalIP, address: \"{ip}\"}}"));
         let addresses = addresses.collect::<Vec<_>>().join(", ");
-        NODE.replace("NODE", host.name()).replace("PODS", &pods).replace("ADDRESSES", &addresses)
+        NODE.replace("NODE", host.name())
+            .replace("PODS", &pods)
+            .replace("ADDRESSES", &addresses)
     });
     SERVICE.to_owned() + &nodes.concat()
 }
@@ -88,25 +95,51 @@ fn pods_reach_the_other_cluster(change: fn(LabSpec) -> LabSpec) {
         fs::write(folder.path().join("all.yaml"), manifests(&lab, cluster)).unwrap();
         Deployment::start(&lab, cluster, &programs, folder.path()).unwrap()
     });
-    let [a, b] = clusters.each_ref().map(|cluster| format!("unix://{}", cluster.admin_socket().display()));
+    let [a, b] = clusters
+        .each_ref()
+        .map(|cluster| format!("unix://{}", cluster.admin_socket().display()));
     let clusterctl = |args: &[&str]| {
-        let output =
-            lab.host("a1").unwrap().command(programs.clusterctl()).unwrap().args(args).output().unwrap();
+        let output = lab
+            .host("a1")
+            .unwrap()
+            .command(programs.clusterctl())
+            .unwrap()
+            .args(args)
+            .output()
+            .unwrap();
         let logs = || clusters.each_ref().map(Deployment::log_tails).join("\n");
-        assert!(output.status.success() || args[0] == "status", "{output:?}\n{}", logs());
+        assert!(
+            output.status.success() || args[0] == "status",
+            "{output:?}\n{}",
+            logs()
+        );
         String::from_utf8(output.stdout).unwrap()
     };
     let connected = clusterctl(&["connect", &a, &b]);
-    assert!(connected.contains("all 8 paths between nodes work"), "{connected}");
+    assert!(
+        connected.contains("all 8 paths between nodes work"),
+        "{connected}"
+    );
 
     for (cluster, name) in clusters.iter().zip([&a, &b]) {
-        let status: Value = serde_json::from_str(&clusterctl(&["status", name, "-o", "json"])).unwrap();
+        let status: Value =
+            serde_json::from_str(&clusterctl(&["status", name, "-o", "json"])).unwrap();
         let status = &status["clusters"][0];
         // The pods of a cluster with IPv4 have 20 bytes more than fit into a tunnel over IPv6.
         let is_mixed = lab.spec().clusters[0].is_ipv6_only != lab.spec().clusters[1].is_ipv6_only;
-        let is_expected = |problem: &Value| is_mixed && problem.as_str().unwrap().contains("set --mtu");
-        assert!(status["problems"].as_array().unwrap().iter().all(is_expected), "{status}");
-        let addresses = status["services"][0]["clusterAddresses"].as_array().unwrap();
+        let is_expected =
+            |problem: &Value| is_mixed && problem.as_str().unwrap().contains("set --mtu");
+        assert!(
+            status["problems"]
+                .as_array()
+                .unwrap()
+                .iter()
+                .all(is_expected),
+            "{status}"
+        );
+        let addresses = status["services"][0]["clusterAddresses"]
+            .as_array()
+            .unwrap();
         let service = addresses.last().unwrap().as_str().unwrap();
         let client = cluster.pods()[0].host();
         for pod in clusters.iter().flat_map(Deployment::pods) {

@@ -17,15 +17,28 @@ const GENEVE: &str = "encryption::geneve_replaces_vxlan_with_and_without_encrypt
 fn assert_succeeds(series: &'static str, script: &str, program: &Path) {
     if met(&[Requirement::Guest(series)]) {
         let kernel = GuestKernel::find(series).unwrap();
-        let code = kernel.run(["sh".as_ref(), "-c".as_ref(), script.as_ref(), program.as_os_str()]).unwrap();
-        assert_eq!(code, 0, "`{script}` failed on Linux {}: see its output above", kernel.release());
+        let code = kernel
+            .run([
+                "sh".as_ref(),
+                "-c".as_ref(),
+                script.as_ref(),
+                program.as_os_str(),
+            ])
+            .unwrap();
+        assert_eq!(
+            code,
+            0,
+            "`{script}` failed on Linux {}: see its output above",
+            kernel.release()
+        );
     }
 }
 
 fn assert_passes(series: &'static str, test: &str) {
     // A test binary also succeeds if no test has this name.
-    let script =
-        format!(r#""$0" --list | grep -x '{test}: test' >/dev/null && "$0" --exact --nocapture {test}"#);
+    let script = format!(
+        r#""$0" --list | grep -x '{test}: test' >/dev/null && "$0" --exact --nocapture {test}"#
+    );
     assert_succeeds(series, &script, &env::current_exe().unwrap());
 }
 
@@ -87,7 +100,10 @@ fn second_tries_work_on_6_1() {
 
 #[test]
 fn rules_for_dns_work_on_6_1() {
-    assert_passes("6.1", "dns_policies::a_pod_reaches_the_addresses_of_its_names_and_no_others");
+    assert_passes(
+        "6.1",
+        "dns_policies::a_pod_reaches_the_addresses_of_its_names_and_no_others",
+    );
 }
 
 #[test]
@@ -102,7 +118,10 @@ fn rules_for_requests_work_on_6_12() {
 
 #[test]
 fn host_policies_work_on_6_1() {
-    assert_passes("6.1", "host_policies::a_host_policy_protects_a_node_and_cannot_cut_it_off");
+    assert_passes(
+        "6.1",
+        "host_policies::a_host_policy_protects_a_node_and_cannot_cut_it_off",
+    );
 }
 
 /// Both kernels have WireGuard. `modprobe` fails the test otherwise.

@@ -37,7 +37,10 @@ impl Scene {
         if !met(&[Requirement::Namespaces, Requirement::Ebpf]) {
             return None;
         }
-        let mut scene = Self { servers: Servers::default(), mesh: start_with(stem, flags) };
+        let mut scene = Self {
+            servers: Servers::default(),
+            mesh: start_with(stem, flags),
+        };
         assert_eq!(
             scene.clusterctl(&format!("connect a b{connect}")).0,
             Some(0),
@@ -51,7 +54,10 @@ impl Scene {
     }
 
     fn listen(&self, pod: &str, port: u16) -> TcpListener {
-        self.host(pod).inside(|| TcpListener::bind((Ipv6Addr::UNSPECIFIED, port))).unwrap().unwrap()
+        self.host(pod)
+            .inside(|| TcpListener::bind((Ipv6Addr::UNSPECIFIED, port)))
+            .unwrap()
+            .unwrap()
     }
 
     fn serve(&mut self, pod: &str, port: u16) {
@@ -60,7 +66,11 @@ impl Scene {
     }
 
     fn pod(&self, name: &str) -> &RunningPod {
-        self.mesh.a.pod(name).or_else(|_| self.mesh.b.pod(name)).unwrap()
+        self.mesh
+            .a
+            .pod(name)
+            .or_else(|_| self.mesh.b.pod(name))
+            .unwrap()
     }
 
     /// A pod, or another host of the lab.
@@ -89,24 +99,30 @@ impl Scene {
 
     #[track_caller]
     fn wait_for(&self, from: &str, to: SocketAddr, request: &str, status: u16) {
-        wait_until(&format!("status {status} for {request} from {from} to {to}"), || {
-            match self.status(from, to, request) {
+        wait_until(
+            &format!("status {status} for {request} from {from} to {to}"),
+            || match self.status(from, to, request) {
                 found if found == status => Ok(()),
                 found => Err(format!("{found}\n{}", self.mesh.log_tails())),
-            }
-        });
+            },
+        );
     }
 
     /// Gives the servers of both clusters these entries of `rules.http`, for two ports.
     fn allow(&self, rules: &Value) {
         for cluster in [&self.mesh.a, &self.mesh.b] {
-            cluster.apply("ingress.yaml", &policy("web", "ingress", &http(rules))).unwrap();
+            cluster
+                .apply("ingress.yaml", &policy("web", "ingress", &http(rules)))
+                .unwrap();
         }
     }
 
     /// Arguments are separated by spaces. `GET+/` stands for `GET /`.
     fn clusterctl(&self, command: &str) -> (Option<i32>, String) {
-        let arguments: Vec<_> = command.split(' ').map(|argument| argument.replace("T+/", "T /")).collect();
+        let arguments: Vec<_> = command
+            .split(' ')
+            .map(|argument| argument.replace("T+/", "T /"))
+            .collect();
         let output = self
             .mesh
             .clusterctl(&arguments.iter().map(String::as_str).collect::<Vec<_>>())
@@ -114,15 +130,24 @@ impl Scene {
             .output()
             .unwrap();
         let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
-        (output.status.code(), text.split(' ').filter(|word| !word.is_empty()).collect::<Vec<_>>().join(" "))
+        (
+            output.status.code(),
+            text.split(' ')
+                .filter(|word| !word.is_empty())
+                .collect::<Vec<_>>()
+                .join(" "),
+        )
     }
 
     #[track_caller]
     fn expect(&self, command: &str, text: &str) -> String {
-        wait_until(&format!("{text:?} in the output of {command}"), || match self.clusterctl(command).1 {
-            found if found.contains(text) => Ok(found),
-            found => Err(found),
-        })
+        wait_until(
+            &format!("{text:?} in the output of {command}"),
+            || match self.clusterctl(command).1 {
+                found if found.contains(text) => Ok(found),
+                found => Err(found),
+            },
+        )
     }
 
     fn metrics(&self, node: &str) -> String {
@@ -137,7 +162,10 @@ fn http(rules: &Value) -> Value {
 
 /// Checks mTLS between connected clusters that another test has started, and returns them without the rule.
 pub(crate) fn mtls_works(mesh: Mesh) -> Mesh {
-    let mut scene = Scene { servers: Servers::default(), mesh };
+    let mut scene = Scene {
+        servers: Servers::default(),
+        mesh,
+    };
     mtls::only_the_proxies_see_the_bytes(&mut scene);
     scene.mesh
 }
@@ -145,7 +173,9 @@ pub(crate) fn mtls_works(mesh: Mesh) -> Mesh {
 /// For virtual machines.
 #[test]
 fn a_request_passes_both_proxies() {
-    let Some(mut scene) = Scene::start("l7guest", Flags::default(), "") else { return };
+    let Some(mut scene) = Scene::start("l7guest", Flags::default(), "") else {
+        return;
+    };
     balancing::one_connection_reaches_all_backends(&mut scene);
     gateway::requests_reach_both_clusters(&scene);
     mtls::only_the_proxies_see_the_bytes(&mut scene);
@@ -154,14 +184,19 @@ fn a_request_passes_both_proxies() {
 
 #[test]
 fn pods_send_only_the_requests_that_rules_allow() {
-    let Some(mut scene) = Scene::start("layer7", Flags::default(), "") else { return };
+    let Some(mut scene) = Scene::start("layer7", Flags::default(), "") else {
+        return;
+    };
     let mut from_before = scene.connect("client-a2", scene.at("web-b2"));
     assert_eq!(from_before.ask("GET /admin").unwrap().status(), 200);
     balancing::one_connection_reaches_all_backends(&mut scene);
     gateway::requests_reach_both_clusters(&scene);
     mtls::only_the_proxies_see_the_bytes(&mut scene);
     both_sides_decide(&scene);
-    assert!(from_before.ask("GET /admin").is_err(), "a connection that bypasses the proxy should be reset");
+    assert!(
+        from_before.ask("GET /admin").is_err(),
+        "a connection that bypasses the proxy should be reset"
+    );
     grpc_has_streams_and_a_status(&scene);
     users_see_the_requests(&scene);
     open_connections_follow_new_rules(&scene);
@@ -174,16 +209,31 @@ fn both_sides_decide(scene: &Scene) {
     scene.allow(
         &json!([{"method": "GET|POST", "path": "/public/.*"}, {"path": "/only-ingress"}, {"path": grpc}]),
     );
-    let egress = http(&json!([{"path": "/public/.*"}, {"path": "/only-egress"}, {"path": "/grpc.*"}]));
-    scene.mesh.a.apply("egress.yaml", &policy("client", "egress", &egress)).unwrap();
+    let egress =
+        http(&json!([{"path": "/public/.*"}, {"path": "/only-egress"}, {"path": "/grpc.*"}]));
+    scene
+        .mesh
+        .a
+        .apply("egress.yaml", &policy("client", "egress", &egress))
+        .unwrap();
     for server in ["web-a1", "web-a2", "web-b1", "web-b2"] {
         for request in ["GET /only-ingress", "GET /only-egress"] {
             scene.wait_for("client-a1", scene.at(server), request, 403);
         }
-        for (own, address) in scene.pod("client-a1").addresses().iter().zip(scene.pod(server).addresses()) {
+        for (own, address) in scene
+            .pod("client-a1")
+            .addresses()
+            .iter()
+            .zip(scene.pod(server).addresses())
+        {
             let mut client = scene.connect("client-a1", (*address, PORT).into());
-            assert_eq!(client.ask("PUT /public/a").unwrap().body, "Access denied\r\n");
-            let response = client.ask("GET /x/..//public/%61?token=1234|X-Token: 5678").unwrap();
+            assert_eq!(
+                client.ask("PUT /public/a").unwrap().body,
+                "Access denied\r\n"
+            );
+            let response = client
+                .ask("GET /x/..//public/%61?token=1234|X-Token: 5678")
+                .unwrap();
             assert_eq!(
                 response.body,
                 "GET /public/a?token=1234 HTTP/1.1\r\nHost: web\r\nX-Token: 5678\r\n\r\n"
@@ -202,7 +252,11 @@ fn both_sides_decide(scene: &Scene) {
             assert!(client.send(large.as_bytes()).unwrap().body == large);
         }
     }
-    assert_eq!(scene.status("b1", scene.at("web-b1"), "GET /admin"), 200, "the node is always allowed");
+    assert_eq!(
+        scene.status("b1", scene.at("web-b1"), "GET /admin"),
+        200,
+        "the node is always allowed"
+    );
     scene.wait_for("client-a2", scene.at("web-b2"), "GET /only-ingress", 403);
 }
 
@@ -219,84 +273,180 @@ fn grpc_has_streams_and_a_status(scene: &Scene) {
             PORT + 1
         ));
         let mut client = HealthClient::new(endpoint.unwrap().connect().await.unwrap());
-        let denied = client.check(HealthCheckRequest::default()).await.unwrap_err();
-        assert_eq!((denied.code(), denied.message()), (Code::PermissionDenied, "Access denied"));
-        let mut stream = client.watch(HealthCheckRequest::default()).await.unwrap().into_inner();
+        let denied = client
+            .check(HealthCheckRequest::default())
+            .await
+            .unwrap_err();
+        assert_eq!(
+            (denied.code(), denied.message()),
+            (Code::PermissionDenied, "Access denied")
+        );
+        let mut stream = client
+            .watch(HealthCheckRequest::default())
+            .await
+            .unwrap()
+            .into_inner();
         assert_eq!(stream.message().await.unwrap().unwrap().status, 1);
-        reporter.set_service_status("", tonic_health::ServingStatus::NotServing).await;
+        reporter
+            .set_service_status("", tonic_health::ServingStatus::NotServing)
+            .await;
         assert_eq!(stream.message().await.unwrap().unwrap().status, 2);
         reporter.clone().clear_service_status("").await;
-        assert_eq!(stream.message().await.unwrap(), None, "the trailers should have the status OK");
+        assert_eq!(
+            stream.message().await.unwrap(),
+            None,
+            "the trailers should have the status OK"
+        );
     };
-    let run = || tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(call);
+    let run = || {
+        tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .unwrap()
+            .block_on(call)
+    };
     scene.host("client-a1").inside(run).unwrap();
 }
 
 fn users_see_the_requests(scene: &Scene) {
     let rule = "(HTTP/1.1 GET http://web/public/a), allowed by CiliumNetworkPolicy shop/web-ingress: GET|POST /public/.*";
-    let flows = scene.expect("observe b --protocol http --http-method get --http-path ^/public", rule);
-    assert!(flows.contains("a/shop/client-a1:") && !flows.contains("PUT"), "{flows}");
+    let flows = scene.expect(
+        "observe b --protocol http --http-method get --http-path ^/public",
+        rule,
+    );
+    assert!(
+        flows.contains("a/shop/client-a1:") && !flows.contains("PUT"),
+        "{flows}"
+    );
     let flows = scene.expect("observe b --protocol http -o json", "HUBBLE_REDACTED");
-    assert!(!flows.contains("token=1234") && !flows.contains("\"5678\""), "{flows}");
-    assert!(!scene.expect("observe b --http-status 4+", "HTTP/1.1 403").contains("HTTP/1.1 200"));
-    scene.expect("observe b --http-path Health/Watch", "HTTP/2 200 grpc-status 0");
+    assert!(
+        !flows.contains("token=1234") && !flows.contains("\"5678\""),
+        "{flows}"
+    );
+    assert!(
+        !scene
+            .expect("observe b --http-status 4+", "HTTP/1.1 403")
+            .contains("HTTP/1.1 200")
+    );
+    scene.expect(
+        "observe b --http-path Health/Watch",
+        "HTTP/2 200 grpc-status 0",
+    );
     let labels = "reporter=\"server\",source_cluster=\"a\",source_namespace=\"shop\",source_workload=\"client\",\
         destination_cluster=\"b\",destination_namespace=\"shop\",destination_workload=\"web\"";
     let count = format!(
         "hubble_http_requests_total{{method=\"PUT\",{labels},protocol=\"HTTP/1.1\",status=\"403\",grpc_status=\"\"}} 2\n"
     );
-    wait_until(&count, || Some(scene.metrics("b1")).filter(|metrics| metrics.contains(&count)));
+    wait_until(&count, || {
+        Some(scene.metrics("b1")).filter(|metrics| metrics.contains(&count))
+    });
     wait_until("the requests in top", || {
         scene.status("client-a1", scene.at("web-b1"), "GET /public/");
-        scene.clusterctl("top --requests").1.contains("b/shop/web 9000 HTTP")
+        scene
+            .clusterctl("top --requests")
+            .1
+            .contains("b/shop/web 9000 HTTP")
     });
-    let why = |request: &str| scene.clusterctl(&format!("why a/shop/client-a1 b/shop/web-b1:9000{request}"));
+    let why = |request: &str| {
+        scene.clusterctl(&format!("why a/shop/client-a1 b/shop/web-b1:9000{request}"))
+    };
     for (request, code, text) in [
         ("", 0, "the proxy allows only"),
-        (" --http GET+/public/a", 0, "is allowed by CiliumNetworkPolicy shop/web-ingress"),
-        (" --http GET+/only-egress", 3, "no rule allows GET /only-egress"),
+        (
+            " --http GET+/public/a",
+            0,
+            "is allowed by CiliumNetworkPolicy shop/web-ingress",
+        ),
+        (
+            " --http GET+/only-egress",
+            3,
+            "no rule allows GET /only-egress",
+        ),
     ] {
         let (found, answer) = why(request);
-        assert!(found == Some(code) && answer.contains(text), "{request}: {answer}");
+        assert!(
+            found == Some(code) && answer.contains(text),
+            "{request}: {answer}"
+        );
     }
     let file = scene.mesh.lab.data().join("stricter.yaml");
-    std::fs::write(&file, policy("web", "ingress", &http(&json!([{"method": "GET"}])))).unwrap();
-    let preview = scene.expect(&format!("policy preview b -f {}", file.display()), "9000/TCP POST /public/");
-    assert!(preview.contains("GET /only-egress") && !preview.contains("GET /public/"), "{preview}");
+    std::fs::write(
+        &file,
+        policy("web", "ingress", &http(&json!([{"method": "GET"}]))),
+    )
+    .unwrap();
+    let preview = scene.expect(
+        &format!("policy preview b -f {}", file.display()),
+        "9000/TCP POST /public/",
+    );
+    assert!(
+        preview.contains("GET /only-egress") && !preview.contains("GET /public/"),
+        "{preview}"
+    );
 }
 
 fn open_connections_follow_new_rules(scene: &Scene) {
     let [mut client, mut socket] = [(); 2].map(|()| scene.connect("client-b2", scene.at("web-b1")));
-    assert_eq!(socket.ask("GET /public/chat|Connection: Upgrade|Upgrade: websocket").unwrap().status(), 101);
-    assert_eq!(socket.send(b"no HTTP\r\n\r\n").unwrap().head, "no HTTP\r\n\r\n");
-    let mut becomes =
-        |request: &str, status| wait_until(request, || client.ask(request).unwrap().status() == status);
+    assert_eq!(
+        socket
+            .ask("GET /public/chat|Connection: Upgrade|Upgrade: websocket")
+            .unwrap()
+            .status(),
+        101
+    );
+    assert_eq!(
+        socket.send(b"no HTTP\r\n\r\n").unwrap().head,
+        "no HTTP\r\n\r\n"
+    );
+    let mut becomes = |request: &str, status| {
+        wait_until(request, || client.ask(request).unwrap().status() == status)
+    };
     becomes("GET /admin", 403);
     scene.allow(&json!([{"path": "/admin"}]));
     becomes("GET /admin", 200);
     becomes("GET /public/", 403);
-    assert_eq!(socket.read().unwrap_err().kind(), std::io::ErrorKind::ConnectionReset);
+    assert_eq!(
+        socket.read().unwrap_err().kind(),
+        std::io::ErrorKind::ConnectionReset
+    );
     let plain = json!([{"ports": [{"port": PORT.to_string()}]}]);
-    scene.mesh.b.apply("ingress.yaml", &policy("web", "ingress", &plain)).unwrap();
+    scene
+        .mesh
+        .b
+        .apply("ingress.yaml", &policy("web", "ingress", &plain))
+        .unwrap();
     becomes("GET /public/", 200);
 }
 
 fn tls_is_allowed_by_its_name(scene: &mut Scene) {
     let (dns, client) = (scene.pod("web-a2").address(), scene.host("client-a1"));
-    scene.servers.serve_names(&scene.host("web-a2"), dns).unwrap();
+    scene
+        .servers
+        .serve_names(&scene.host("web-a2"), dns)
+        .unwrap();
     scene.servers.serve_outside(&scene.mesh).unwrap();
     let rules = json!([
         {"toPorts": [{"ports": [{"port": "53"}], "rules": {"dns": [{"matchPattern": "*.example.com"}]}}]},
         {"toFQDNs": [{"matchName": "api.example.com"}], "toPorts": [{"ports": [{"port": "443"}], "serverNames": ["api.example.com"]}]},
     ]);
-    scene.mesh.a.apply("egress.yaml", &policy_with("client", "egress", &rules)).unwrap();
     scene
         .mesh
         .a
-        .apply("ingress.yaml", &policy_with("web", "ingress", &json!([{"fromEntities": ["all"]}])))
+        .apply("egress.yaml", &policy_with("client", "egress", &rules))
+        .unwrap();
+    scene
+        .mesh
+        .a
+        .apply(
+            "ingress.yaml",
+            &policy_with("web", "ingress", &json!([{"fromEntities": ["all"]}])),
+        )
         .unwrap();
     wait_until("the name to be known", || {
-        client.inside(|| resolve(dns, "api.example.com", false)).unwrap().is_ok()
+        client
+            .inside(|| resolve(dns, "api.example.com", false))
+            .unwrap()
+            .is_ok()
     });
     for (name, is_allowed) in [("api.example.com", true), ("ads.example.com", false)] {
         let config = rustls::ClientConfig::builder()
@@ -308,9 +458,22 @@ fn tls_is_allowed_by_its_name(scene: &mut Scene) {
             .write_tls(&mut hello)
             .unwrap();
         let Client(mut stream) = scene.connect("client-a1", (API[0], 443).into());
-        hello.chunks(7).for_each(|segment| stream.get_mut().write_all(segment).unwrap());
-        stream.take(hello.len() as u64).read_to_end(&mut reply).unwrap();
-        assert_eq!(reply, if is_allowed { hello } else { vec![21, 3, 3, 0, 2, 2, 49] }, "{name}");
+        hello
+            .chunks(7)
+            .for_each(|segment| stream.get_mut().write_all(segment).unwrap());
+        stream
+            .take(hello.len() as u64)
+            .read_to_end(&mut reply)
+            .unwrap();
+        assert_eq!(
+            reply,
+            if is_allowed {
+                hello
+            } else {
+                vec![21, 3, 3, 0, 2, 2, 49]
+            },
+            "{name}"
+        );
     }
     assert_eq!(scene.status("client-a1", (API[0], 443).into(), "GET /"), 0);
     scene.expect(

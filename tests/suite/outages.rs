@@ -23,7 +23,9 @@ impl Scene {
         }
         let mesh = Mesh::start_connected(LabName::unique(stem).unwrap()).unwrap();
         let web = mesh.web_service("a").unwrap()[0];
-        let load = mesh.start_load(mesh.a.pod("client-a1").unwrap().host(), web).unwrap();
+        let load = mesh
+            .start_load(mesh.a.pod("client-a1").unwrap().host(), web)
+            .unwrap();
         let scene = Self { load, mesh, web };
         scene.wait_until_healthy();
         Some(scene)
@@ -35,33 +37,52 @@ impl Scene {
 
     /// Returns the exit code and the output of `clusterctl`.
     fn run(&self, command: &str) -> (i32, String) {
-        let output = self.mesh.clusterctl(&command.split(' ').collect::<Vec<_>>()).unwrap().output().unwrap();
-        (output.status.code().unwrap(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
+        let output = self
+            .mesh
+            .clusterctl(&command.split(' ').collect::<Vec<_>>())
+            .unwrap()
+            .output()
+            .unwrap();
+        (
+            output.status.code().unwrap(),
+            String::from_utf8([output.stdout, output.stderr].concat()).unwrap(),
+        )
     }
 
     fn expect(&self, command: &str, code: i32, text: &str) {
         let (found, output) = self.run(command);
-        assert!(found == code && output.contains(text), "{command}: exit code {found}\n{output}");
+        assert!(
+            found == code && output.contains(text),
+            "{command}: exit code {found}\n{output}"
+        );
     }
 
     /// Returns the next 100 requests.
     fn next_requests(&self) -> Requests {
         let begin = SystemTime::now();
         let enough = |seen: &Requests| Some(seen.since(begin)).filter(|seen| seen.sent() >= 100);
-        self.load.wait_until("100 requests", WAIT_TIMEOUT, enough).unwrap()
+        self.load
+            .wait_until("100 requests", WAIT_TIMEOUT, enough)
+            .unwrap()
     }
 
     fn wait_until_healthy(&self) {
         self.expect("status --wait=1m", 0, "no problems found");
         let requests = self.next_requests();
-        assert!(requests.failed() == 0 && requests.clusters().len() == 2, "{requests}");
+        assert!(
+            requests.failed() == 0 && requests.clusters().len() == 2,
+            "{requests}"
+        );
     }
 
     /// Waits until the status of cluster a has a problem with this code. Returns what it says about the web service.
     fn wait_for_problem(&self, code: &str, condition: impl Fn(&Value) -> bool) -> Value {
         wait_until(&format!("problem {code}"), || {
             let status = self.mesh.status("a").unwrap();
-            let has_code = status["problemCodes"].as_array().unwrap().contains(&json!(code));
+            let has_code = status["problemCodes"]
+                .as_array()
+                .unwrap()
+                .contains(&json!(code));
             let web = status["serviceHealth"][0].clone();
             if has_code && condition(&status) {
                 Ok(web)
@@ -79,7 +100,9 @@ impl Scene {
         self.expect("status a", 3, "problem");
         let expected = (outage != Outage::DeadNode).then_some("a");
         self.load
-            .wait_until("no more errors", WAIT_TIMEOUT, |seen| seen.time_to_settle(begin, expected, 100))
+            .wait_until("no more errors", WAIT_TIMEOUT, |seen| {
+                seen.time_to_settle(begin, expected, 100)
+            })
             .unwrap();
         let requests = self.load.requests().unwrap().since(begin);
         println!("{}: {requests}", outage.text());
@@ -88,13 +111,23 @@ impl Scene {
 }
 
 fn link_to_b(status: &Value) -> &Value {
-    status["links"].as_array().unwrap().iter().find(|link| link["cluster"] == "b").unwrap()
+    status["links"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .find(|link| link["cluster"] == "b")
+        .unwrap()
 }
 
 fn ejected(status: &Value, cause: &str) -> usize {
-    let all = status["serviceHealth"][0]["ejected"].as_array().into_iter().flatten();
-    all.filter(|backend| backend["cluster"] == "b" && backend["cause"].as_str().unwrap().contains(cause))
-        .count()
+    let all = status["serviceHealth"][0]["ejected"]
+        .as_array()
+        .into_iter()
+        .flatten();
+    all.filter(|backend| {
+        backend["cluster"] == "b" && backend["cause"].as_str().unwrap().contains(cause)
+    })
+    .count()
 }
 
 /// A request whose handshake was complete when the outage began is lost.
@@ -102,56 +135,98 @@ const IN_FLIGHT: usize = 2;
 
 #[test]
 fn status_agrees_with_clients_while_backends_refuse() {
-    let Some(scene) = Scene::start("refusing") else { return };
-    let requests = scene.compare(Outage::RefusingBackends, "M0505", |status| ejected(status, "refuses") == 2);
+    let Some(scene) = Scene::start("refusing") else {
+        return;
+    };
+    let requests = scene.compare(Outage::RefusingBackends, "M0505", |status| {
+        ejected(status, "refuses") == 2
+    });
     assert!(requests.failed() <= IN_FLIGHT, "{requests}");
-    assert_eq!(scene.mesh.status("a").unwrap()["serviceHealth"][0]["failed"], 0);
+    assert_eq!(
+        scene.mesh.status("a").unwrap()["serviceHealth"][0]["failed"],
+        0
+    );
 
     scene.expect("drain a --service shop/web", 6, "last healthy backends");
     // Now only the refusing backends are left.
     scene.expect("drain a --force", 0, "");
-    let web =
-        scene.wait_for_problem("M0504", |status| status["serviceHealth"][0]["failed"].as_u64() > Some(0));
+    let web = scene.wait_for_problem("M0504", |status| {
+        status["serviceHealth"][0]["failed"].as_u64() > Some(0)
+    });
     let requests = scene.next_requests();
     assert_eq!(requests.failed(), requests.sent(), "{requests} {web}");
 }
 
 #[test]
 fn status_agrees_with_clients_in_each_outage() {
-    let Some(scene) = Scene::start("outages") else { return };
-    scene.compare(Outage::HangingBackends, "M0505", |status| ejected(status, "respond") == 2);
+    let Some(scene) = Scene::start("outages") else {
+        return;
+    };
+    scene.compare(Outage::HangingBackends, "M0505", |status| {
+        ejected(status, "respond") == 2
+    });
     for name in ["web-b1", "web-b2"] {
         scene.mesh.b.pod(name).unwrap().host().resume().unwrap();
     }
     scene.wait_until_healthy();
 
-    scene.compare(Outage::LossyLink, "M0312", |status| link_to_b(status)["lossy"].as_u64() > Some(0));
-    assert!(!scene.run("status a").1.contains("--mtu"), "the loss has nothing to do with the size");
+    scene.compare(Outage::LossyLink, "M0312", |status| {
+        link_to_b(status)["lossy"].as_u64() > Some(0)
+    });
+    assert!(
+        !scene.run("status a").1.contains("--mtu"),
+        "the loss has nothing to do with the size"
+    );
     scene.mesh.lab.link("b").unwrap().clear().unwrap();
     scene.wait_until_healthy();
 
     for (outage, paths) in [(Outage::DeadNode, 3), (Outage::DeadCluster, 6)] {
-        let requests = scene.compare(outage, "M0306", |status| link_to_b(status)["unreachable"] == paths);
+        let requests = scene.compare(outage, "M0306", |status| {
+            link_to_b(status)["unreachable"] == paths
+        });
         assert!(requests.failed() <= IN_FLIGHT, "{requests}");
-        assert_eq!(scene.mesh.status("a").unwrap()["serviceHealth"][0]["failed"], 0);
+        assert_eq!(
+            scene.mesh.status("a").unwrap()["serviceHealth"][0]["failed"],
+            0
+        );
     }
 }
 
 #[test]
 fn a_drain_succeeds_only_if_all_clients_have_left() {
-    let Some(mut scene) = Scene::start("drains") else { return };
+    let Some(mut scene) = Scene::start("drains") else {
+        return;
+    };
     // A third of these go to cluster b.
-    let connect = |_| scene.client().inside(|| TcpStream::connect(scene.web)).unwrap().unwrap();
+    let connect = |_| {
+        scene
+            .client()
+            .inside(|| TcpStream::connect(scene.web))
+            .unwrap()
+            .unwrap()
+    };
     let open: Vec<TcpStream> = (0..30).map(connect).collect();
     scene.expect("disconnect a b", 6, "shop/vault");
     scene.expect("drain b", 6, "shop/vault");
-    scene.expect("drain b --force --reason upgrade --wait-idle --wait-timeout 5s", 4, "shop/web");
+    scene.expect(
+        "drain b --force --reason upgrade --wait-idle --wait-timeout 5s",
+        4,
+        "shop/web",
+    );
     assert_eq!(scene.next_requests().clusters(), ["a"].into());
     scene.expect("status b", 0, "upgrade");
-    scene.expect("drain b --force --wait-idle --close-after 0s --close-over 1s", 0, "");
+    scene.expect(
+        "drain b --force --wait-idle --close-after 0s --close-over 1s",
+        0,
+        "",
+    );
     let is_closed = |mut stream: &TcpStream| {
-        stream.set_read_timeout(Some(Duration::from_millis(10))).unwrap();
-        !stream.read(&mut [0]).is_err_and(|error| error.kind() == std::io::ErrorKind::WouldBlock)
+        stream
+            .set_read_timeout(Some(Duration::from_millis(10)))
+            .unwrap();
+        !stream
+            .read(&mut [0])
+            .is_err_and(|error| error.kind() == std::io::ErrorKind::WouldBlock)
     };
     assert!((1..30).contains(&open.iter().filter(|stream| is_closed(stream)).count()));
     scene.expect("undrain b", 0, "");
@@ -160,27 +235,48 @@ fn a_drain_succeeds_only_if_all_clients_have_left() {
     // Each has the other as its substitute.
     let drain = |cluster| scene.run(&format!("drain {cluster} --service shop/web")).0;
     let codes = std::thread::scope(|scope| {
-        ["a", "b"].map(|name| scope.spawn(move || drain(name))).map(|it| it.join().unwrap())
+        ["a", "b"]
+            .map(|name| scope.spawn(move || drain(name)))
+            .map(|it| it.join().unwrap())
     });
     assert!(codes.contains(&6), "{codes:?}");
     for cluster in ["a", "b"] {
         scene.expect(&format!("undrain {cluster} --service shop/web"), 0, "");
     }
 
-    wait_until("both clusters to answer", || scene.next_requests().clusters().len() == 2);
+    wait_until("both clusters to answer", || {
+        scene.next_requests().clusters().len() == 2
+    });
     let node = scene.mesh.lab.host("a1").unwrap();
-    let agent =
-        rustix::process::Pid::from_raw(node.find_process("landbridge-agent").unwrap().cast_signed()).unwrap();
+    let agent = rustix::process::Pid::from_raw(
+        node.find_process("landbridge-agent").unwrap().cast_signed(),
+    )
+    .unwrap();
     rustix::process::kill_process(agent, rustix::process::Signal::KILL).unwrap();
-    scene.expect("drain b --service shop/web --wait --wait-timeout 3s", 5, "a/a1");
+    scene.expect(
+        "drain b --service shop/web --wait --wait-timeout 3s",
+        5,
+        "a/a1",
+    );
     assert_eq!(scene.next_requests().clusters().len(), 2);
     // Without its agent, the node still tries other backends.
-    scene.mesh.lab.link("b").unwrap().set_both(Impairment::CUT).unwrap();
+    scene
+        .mesh
+        .lab
+        .link("b")
+        .unwrap()
+        .set_both(Impairment::CUT)
+        .unwrap();
     let requests = scene.next_requests();
-    assert!(requests.failed() == 0 && requests.clusters().len() == 1, "{requests}");
+    assert!(
+        requests.failed() == 0 && requests.clusters().len() == 1,
+        "{requests}"
+    );
     scene.mesh.lab.link("b").unwrap().clear().unwrap();
     scene.mesh.a.restart_agent(0).unwrap();
     // The guard refuses until cluster b reaches a again.
-    wait_until("the drain to be confirmed", || scene.run("drain b --service shop/web --wait").0 == 0);
+    wait_until("the drain to be confirmed", || {
+        scene.run("drain b --service shop/web --wait").0 == 0
+    });
     assert_eq!(scene.next_requests().clusters(), ["a"].into());
 }

@@ -12,8 +12,8 @@ use std::process::Command;
 use std::{fs, thread};
 
 use landbridge_lab::{
-    Deployment, Host, Kubernetes, KubernetesPrograms, Lab, LabName, LabSpec, PodNetwork, PodWiring, Programs,
-    by_size, wait_until,
+    Deployment, Host, Kubernetes, KubernetesPrograms, Lab, LabName, LabSpec, PodNetwork, PodWiring,
+    Programs, by_size, wait_until,
 };
 use landbridge_lab::{
     Flags,
@@ -54,8 +54,10 @@ struct Cluster {
 /// Answers each request with the byte `name`, by TCP and UDP.
 fn serve(place: &Place, port: u16, name: u8) {
     let at = (place.address, port);
-    let (tcp, udp) =
-        place.host.inside(|| (TcpListener::bind(at).unwrap(), UdpSocket::bind(at).unwrap())).unwrap();
+    let (tcp, udp) = place
+        .host
+        .inside(|| (TcpListener::bind(at).unwrap(), UdpSocket::bind(at).unwrap()))
+        .unwrap();
     thread::spawn(move || {
         while let Ok((_, from)) = udp.recv_from(&mut [0]) {
             let _ = udp.send_to(&[name], from);
@@ -64,7 +66,11 @@ fn serve(place: &Place, port: u16, name: u8) {
     thread::spawn(move || {
         for mut stream in tcp.incoming().map_while(Result::ok) {
             thread::spawn(move || {
-                while stream.read_exact(&mut [0]).and_then(|()| stream.write_all(&[name])).is_ok() {}
+                while stream
+                    .read_exact(&mut [0])
+                    .and_then(|()| stream.write_all(&[name]))
+                    .is_ok()
+                {}
             });
         }
     });
@@ -90,12 +96,14 @@ impl Cluster {
             }));
         }
         let mut manifest: Vec<String> = objects.iter().map(Value::to_string).collect();
-        manifest.extend([("client", "a1"), ("near", "a1"), ("far", "a2")].map(|(name, node)| {
-            format!(
-                "apiVersion: v1\nkind: Pod\nmetadata: {{name: {name}, namespace: default}}\n\
+        manifest.extend(
+            [("client", "a1"), ("near", "a1"), ("far", "a2")].map(|(name, node)| {
+                format!(
+                    "apiVersion: v1\nkind: Pod\nmetadata: {{name: {name}, namespace: default}}\n\
                  spec: {{nodeName: {node}, containers: [{{name: main}}]}}"
-            )
-        }));
+                )
+            }),
+        );
         let folder = tempfile::tempdir().unwrap();
         fs::write(folder.path().join("cluster.yaml"), manifest.join("\n---\n")).unwrap();
         let programs = Programs::beside_this().unwrap();
@@ -104,48 +112,89 @@ impl Cluster {
             "a",
             &programs,
             folder.path(),
-            Flags { agents: agent_flags, apiservers: &[] },
+            Flags {
+                agents: agent_flags,
+                apiservers: &[],
+            },
         )
         .unwrap();
-        let pods =
-            [0, 1, 2].map(|index| &deployment.pods()[index]).map(|pod| (pod.host().clone(), pod.address()));
-        Self::new(lab, Proxy::Landbridge(Box::new(deployment)), ["a1", "a2", "wan"], &pods)
+        let pods = [0, 1, 2]
+            .map(|index| &deployment.pods()[index])
+            .map(|pod| (pod.host().clone(), pod.address()));
+        Self::new(
+            lab,
+            Proxy::Landbridge(Box::new(deployment)),
+            ["a1", "a2", "wan"],
+            &pods,
+        )
     }
 
     /// The pods are hosts of the lab, so that they can run this program. A CNI plugin would wire them in the same way.
     fn with_kube_proxy() -> Self {
         let spec = LabSpec::new(LabName::unique("proxies").unwrap()).with_clusters(1, 3, 2);
         let lab = Lab::start(spec.with_pods(PodWiring::Unwired)).unwrap();
-        let (landbridge, programs) = (Programs::beside_this().unwrap(), KubernetesPrograms::find().unwrap());
-        let cluster = Kubernetes::start(&lab, "a", &landbridge, &programs, PodNetwork::Reference).unwrap();
+        let (landbridge, programs) = (
+            Programs::beside_this().unwrap(),
+            KubernetesPrograms::find().unwrap(),
+        );
+        let cluster =
+            Kubernetes::start(&lab, "a", &landbridge, &programs, PodNetwork::Reference).unwrap();
         cluster.route_api_server_to_pods().unwrap();
         let pods = [("a2p1", 201), ("a2p2", 202), ("a3p1", 201)].map(|(name, last)| {
             let (pod, node) = (lab.host(name).unwrap(), lab.host(&name[..2]).unwrap());
-            let cidr =
-                cluster.kubectl(&["get", "node", node.name(), "--output=jsonpath={.spec.podCIDR}"]).unwrap();
+            let cidr = cluster
+                .kubectl(&[
+                    "get",
+                    "node",
+                    node.name(),
+                    "--output=jsonpath={.spec.podCIDR}",
+                ])
+                .unwrap();
             let address: IpAddr = cidr.replace(".0/24", &format!(".{last}")).parse().unwrap();
             let namespace = pod.namespace_path().display();
             for (host, line) in [
-                (&node, format!("link add {name} up type veth peer name eth0 netns {namespace}")),
-                (&node, format!("address add 169.254.1.1/32 dev {name} scope link")),
+                (
+                    &node,
+                    format!("link add {name} up type veth peer name eth0 netns {namespace}"),
+                ),
+                (
+                    &node,
+                    format!("address add 169.254.1.1/32 dev {name} scope link"),
+                ),
                 (&node, format!("route add {address} dev {name}")),
                 (&pod, "link set eth0 up".to_owned()),
                 (&pod, format!("address add {address}/32 dev eth0")),
-                (&pod, "route add default via 169.254.1.1 dev eth0 onlink".to_owned()),
+                (
+                    &pod,
+                    "route add default via 169.254.1.1 dev eth0 onlink".to_owned(),
+                ),
             ] {
                 // The kubelet has taken the node's cgroup.
-                host.inside(|| succeed(Command::new("ip").args(line.split(' ')))).unwrap();
+                host.inside(|| succeed(Command::new("ip").args(line.split(' '))))
+                    .unwrap();
             }
             (pod, address)
         });
-        Self::new(lab, Proxy::KubeProxy(Box::new(cluster)), ["a2", "a3", "a1"], &pods)
+        Self::new(
+            lab,
+            Proxy::KubeProxy(Box::new(cluster)),
+            ["a2", "a3", "a1"],
+            &pods,
+        )
     }
 
     /// `hosts` are the client's node, the other node and a host outside. `pods` are the client, its neighbor and a far pod.
     fn new(lab: Lab, proxy: Proxy, hosts: [&str; 3], pods: &[(Host, IpAddr); 3]) -> Self {
         let [near, far, outside] = hosts;
         let host = |name: &str| lab.host(name).unwrap();
-        let of_host = |name| (host(name), host(name).address().unwrap_or_else(|| router_of(&host(near))));
+        let of_host = |name| {
+            (
+                host(name),
+                host(name)
+                    .address()
+                    .unwrap_or_else(|| router_of(&host(near))),
+            )
+        };
         let places = BACKENDS.map(|backend| {
             let ((host, address), node) = match backend {
                 Backend::Client => (pods[0].clone(), Some(near)),
@@ -155,11 +204,20 @@ impl Cluster {
                 Backend::FarNode => (of_host(far), Some(far)),
                 Backend::Outside => (of_host(outside), None),
             };
-            let place = Place { host, address, node: node.map(str::to_owned) };
+            let place = Place {
+                host,
+                address,
+                node: node.map(str::to_owned),
+            };
             serve(&place, PORT, backend as u8);
             place
         });
-        let cluster = Self { proxy, places, markers: 0, lab };
+        let cluster = Self {
+            proxy,
+            places,
+            markers: 0,
+            lab,
+        };
         for (name, at) in [("names", SERVICE), ("marker", MARKER)] {
             let service = json!({
                 "apiVersion": "v1", "kind": "Service", "metadata": {"name": name, "namespace": "default"},
@@ -172,17 +230,25 @@ impl Cluster {
 
     fn apply(&self, name: &str, object: &Value) {
         match &self.proxy {
-            Proxy::Landbridge(deployment) => deployment.apply(&format!("{name}.yaml"), &object.to_string()),
+            Proxy::Landbridge(deployment) => {
+                deployment.apply(&format!("{name}.yaml"), &object.to_string())
+            }
             Proxy::KubeProxy(cluster) => cluster.apply(&object.to_string()),
         }
         .unwrap();
     }
 
-    fn set_backends(&self, service: &str, port: u16, backends: impl Iterator<Item = (Backend, Condition)>) {
+    fn set_backends(
+        &self,
+        service: &str,
+        port: u16,
+        backends: impl Iterator<Item = (Backend, Condition)>,
+    ) {
         let endpoint = |(backend, condition): (Backend, Condition)| {
             let Place { address, node, .. } = &self.places[backend as usize];
             let (ready, serving, terminating) = condition.flags()?;
-            let conditions = json!({"ready": ready, "serving": serving, "terminating": terminating});
+            let conditions =
+                json!({"ready": ready, "serving": serving, "terminating": terminating});
             Some(json!({"addresses": [address], "nodeName": node, "conditions": conditions}))
         };
         let name = format!("{service}-1");
@@ -197,17 +263,29 @@ impl Cluster {
     /// Makes a step happen. `state` is that after it.
     fn take(&mut self, step: Step, state: &State) {
         match (step, &mut self.proxy) {
-            (Step::Set(..) | Step::SetAll(_), _) => self.set_backends("names", PORT, state.backends()),
-            (Step::RestartAgent, Proxy::Landbridge(deployment)) => deployment.restart_agent(0).unwrap(),
+            (Step::Set(..) | Step::SetAll(_), _) => {
+                self.set_backends("names", PORT, state.backends())
+            }
+            (Step::RestartAgent, Proxy::Landbridge(deployment)) => {
+                deployment.restart_agent(0).unwrap()
+            }
             (Step::RestartApiserver, Proxy::Landbridge(deployment)) => {
                 deployment.restart_apiserver().unwrap();
             }
             (Step::Drain | Step::Undrain, Proxy::Landbridge(deployment)) => {
                 let admin = format!("unix://{}", deployment.admin_socket().display());
                 let config = self.lab.data().join("clusterctl.yaml");
-                fs::write(&config, json!({"clusters": [{"name": "a", "admin": admin}]}).to_string()).unwrap();
+                fs::write(
+                    &config,
+                    json!({"clusters": [{"name": "a", "admin": admin}]}).to_string(),
+                )
+                .unwrap();
                 let mut clusterctl = Command::new(Programs::beside_this().unwrap().clusterctl());
-                let verb = if step == Step::Drain { "drain" } else { "undrain" };
+                let verb = if step == Step::Drain {
+                    "drain"
+                } else {
+                    "undrain"
+                };
                 succeed(clusterctl.args([verb, "a/a2", "--config"]).arg(config));
             }
             (_, Proxy::KubeProxy(_)) => unreachable!("{step:?} is not generated for kube-proxy"),
@@ -219,9 +297,16 @@ impl Cluster {
     fn catch_up(&mut self, client: &mut Client) {
         for _ in 0..2 {
             self.markers += 1;
-            let (port, name) = (FIRST_MARKER_PORT + self.markers, self.markers.to_le_bytes()[0]);
+            let (port, name) = (
+                FIRST_MARKER_PORT + self.markers,
+                self.markers.to_le_bytes()[0],
+            );
             serve(&self.places[Backend::NearPod as usize], port, name);
-            self.set_backends("marker", port, [(Backend::NearPod, Condition::Ready)].into_iter());
+            self.set_backends(
+                "marker",
+                port,
+                [(Backend::NearPod, Condition::Ready)].into_iter(),
+            );
             wait_until("the marker to change", || {
                 let socket = client.open(Kind::Tcp, MARKER)?;
                 let answer = client.ask(socket, false);
@@ -234,7 +319,9 @@ impl Cluster {
 
 /// The address of the lab's router in the network of a node.
 fn router_of(node: &Host) -> IpAddr {
-    let Some(IpAddr::V4(address)) = node.address() else { panic!("{node:?} has no IPv4 address") };
+    let Some(IpAddr::V4(address)) = node.address() else {
+        panic!("{node:?} has no IPv4 address")
+    };
     let [a, b, c, _] = address.octets();
     IpAddr::from([a, b, c, 254])
 }
@@ -252,9 +339,17 @@ struct Session {
 
 /// Asks through a socket, and checks that one of `expected` answers; nobody, if it is empty.
 fn check(client: &mut Client, session: &mut Session, expected: &[Backend], history: &[Step]) {
-    let Session { socket, kind, backend: before } = *session;
-    session.backend = client.ask(socket, !expected.is_empty()).map(|name| BACKENDS[usize::from(name)]);
-    let is_expected = session.backend.map_or(expected.is_empty(), |backend| expected.contains(&backend));
+    let Session {
+        socket,
+        kind,
+        backend: before,
+    } = *session;
+    session.backend = client
+        .ask(socket, !expected.is_empty())
+        .map(|name| BACKENDS[usize::from(name)]);
+    let is_expected = session
+        .backend
+        .map_or(expected.is_empty(), |backend| expected.contains(&backend));
     assert!(
         is_expected,
         "{kind:?} of {before:?} reaches {:?} instead of {expected:?} after {history:?}",
@@ -281,18 +376,36 @@ fn follows_the_model(mut cluster: Cluster) {
             // Each backend gets a session. Without backends, a UDP socket waits for the first one.
             let mut missing: Vec<_> = accepting.iter().copied().map(Some).collect();
             missing.extend((accepting.is_empty() && kind != Kind::Tcp).then_some(None));
-            missing.retain(|backend| !sessions.iter().any(|old| (old.kind, old.backend) == (kind, *backend)));
+            missing.retain(|backend| {
+                !sessions
+                    .iter()
+                    .any(|old| (old.kind, old.backend) == (kind, *backend))
+            });
             for attempt in 0.. {
-                assert!(attempt < 500, "no new {kind:?} reaches {missing:?} after {history:?}");
+                assert!(
+                    attempt < 500,
+                    "no new {kind:?} reaches {missing:?} after {history:?}"
+                );
                 let socket = client.open(kind, SERVICE);
                 let is_refused = accepting.is_empty() && kind == Kind::Tcp;
-                assert_eq!(socket.is_none(), is_refused, "a new {kind:?} after {history:?}");
+                assert_eq!(
+                    socket.is_none(),
+                    is_refused,
+                    "a new {kind:?} after {history:?}"
+                );
                 let Some(socket) = socket else {
                     break;
                 };
-                let mut session = Session { socket, kind, backend: None };
+                let mut session = Session {
+                    socket,
+                    kind,
+                    backend: None,
+                };
                 check(&mut client, &mut session, &accepting, history);
-                if let Some(index) = missing.iter().position(|backend| *backend == session.backend) {
+                if let Some(index) = missing
+                    .iter()
+                    .position(|backend| *backend == session.backend)
+                {
                     missing.swap_remove(index);
                     sessions.push(session);
                 } else {

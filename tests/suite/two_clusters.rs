@@ -7,7 +7,9 @@ use std::process::Command;
 use std::time::{Duration, SystemTime};
 
 use landbridge_demo::{Load, Mesh, Requests, WEB_PORT};
-use landbridge_lab::{Deployment, Flags, Impairment, LabName, Programs, Sighting, sightings, wait_until};
+use landbridge_lab::{
+    Deployment, Flags, Impairment, LabName, Programs, Sighting, sightings, wait_until,
+};
 use landbridge_lab::{
     Host,
     requirement::{Requirement, met},
@@ -43,12 +45,17 @@ fn wait_until_both_answer(load: &Load, start: SystemTime, min_requests: usize) {
         let seen = seen.since(start);
         seen.sent() >= min_requests && seen.clusters().len() == 2
     };
-    load.wait_until("both clusters to answer", TIMEOUT, both_answer).unwrap();
+    load.wait_until("both clusters to answer", TIMEOUT, both_answer)
+        .unwrap();
 }
 
 #[test]
 fn pods_services_and_policies_work_across_clusters() {
-    if !met(&[Requirement::Namespaces, Requirement::Ebpf, Requirement::Etcd]) {
+    if !met(&[
+        Requirement::Namespaces,
+        Requirement::Ebpf,
+        Requirement::Etcd,
+    ]) {
         return;
     }
     let mut mesh = connected("packets");
@@ -66,12 +73,23 @@ fn pods_services_and_policies_work_across_clusters() {
 fn an_import_follows_its_exports_and_drains(mesh: &Mesh) {
     const EXPORT: &str = "{apiVersion: multicluster.x-k8s.io/v1beta1, kind: ServiceExport, metadata: {name: web, namespace: shop}}";
     let import = || {
-        let services = mesh.status("a").unwrap()["services"].as_array().unwrap().clone();
-        let import = services.iter().find(|service| service["name"] == "web.clusterset")?;
-        Some(SocketAddr::new(import["clusterAddresses"][0].as_str()?.parse().ok()?, 80))
+        let services = mesh.status("a").unwrap()["services"]
+            .as_array()
+            .unwrap()
+            .clone();
+        let import = services
+            .iter()
+            .find(|service| service["name"] == "web.clusterset")?;
+        Some(SocketAddr::new(
+            import["clusterAddresses"][0].as_str()?.parse().ok()?,
+            80,
+        ))
     };
     mesh.b.apply("export.yaml", EXPORT).unwrap();
-    let (client, address) = (mesh.a.pod("client-a1").unwrap().host(), wait_until("the import", import));
+    let (client, address) = (
+        mesh.a.pod("client-a1").unwrap().host(),
+        wait_until("the import", import),
+    );
     let expect = |clusters: &str| {
         wait_until(&format!("answers of {clusters}"), || {
             let requests = mesh.send_requests(client, address, 30).unwrap();
@@ -80,7 +98,11 @@ fn an_import_follows_its_exports_and_drains(mesh: &Mesh) {
     };
     expect("b");
     let why = mesh
-        .clusterctl(&["why", "a/shop/client-a1", "web.shop.svc.clusterset.local:80"])
+        .clusterctl(&[
+            "why",
+            "a/shop/client-a1",
+            "web.shop.svc.clusterset.local:80",
+        ])
         .unwrap()
         .output()
         .unwrap();
@@ -88,39 +110,71 @@ fn an_import_follows_its_exports_and_drains(mesh: &Mesh) {
     mesh.a.apply("export.yaml", EXPORT).unwrap();
     expect("ab");
     for (verb, clusters) in [("drain", "a"), ("undrain", "ab")] {
-        let output =
-            mesh.clusterctl(&[verb, "b", "--service", "shop/web.clusterset"]).unwrap().output().unwrap();
+        let output = mesh
+            .clusterctl(&[verb, "b", "--service", "shop/web.clusterset"])
+            .unwrap()
+            .output()
+            .unwrap();
         assert!(output.status.success(), "{output:?}");
         expect(clusters);
     }
-    mesh.b.apply("export.yaml", "{apiVersion: v1, kind: Namespace, metadata: {name: empty}}").unwrap();
+    mesh.b
+        .apply(
+            "export.yaml",
+            "{apiVersion: v1, kind: Namespace, metadata: {name: empty}}",
+        )
+        .unwrap();
     expect("a");
 }
 
 /// `ptp` and `host-local` give the pods their addresses, and the network routes them.
 #[test]
 fn clusters_behind_another_cni_have_services_and_policies() {
-    if !met(&[Requirement::Namespaces, Requirement::Ebpf, Requirement::CniPlugins]) {
+    if !met(&[
+        Requirement::Namespaces,
+        Requirement::Ebpf,
+        Requirement::CniPlugins,
+    ]) {
         return;
     }
-    let mut mesh = start_with("chain", Flags { agents: &["--chained"], apiservers: &["--ipam", "chained"] });
+    let mut mesh = start_with(
+        "chain",
+        Flags {
+            agents: &["--chained"],
+            apiservers: &["--ipam", "chained"],
+        },
+    );
     let router = mesh.lab.host("wan").unwrap();
     for (cluster, nodes) in [("a", 3), ("b", 2)] {
         for node in (1..=nodes).map(|number| mesh.lab.cluster(cluster).unwrap().node(number)) {
             for (cidr, via) in node.pod_cidrs().iter().zip(node.underlay()) {
-                let added =
-                    router.run("ip", ["route", "add", &cidr.to_string(), "via", &via.to_string()]).unwrap();
+                let added = router
+                    .run(
+                        "ip",
+                        ["route", "add", &cidr.to_string(), "via", &via.to_string()],
+                    )
+                    .unwrap();
                 assert!(added.status.success(), "{added:?}");
             }
         }
     }
     let connect = |flags: &[&str]| {
-        mesh.clusterctl(&[&["connect", "a", "b"], flags].concat()).unwrap().output().unwrap()
+        mesh.clusterctl(&[&["connect", "a", "b"], flags].concat())
+            .unwrap()
+            .output()
+            .unwrap()
     };
     let refused = connect(&[]);
-    assert!(String::from_utf8_lossy(&refused.stderr).contains("use --encryption off"), "{refused:?}");
+    assert!(
+        String::from_utf8_lossy(&refused.stderr).contains("use --encryption off"),
+        "{refused:?}"
+    );
     let connected = connect(&["--encryption", "off"]);
-    assert!(connected.status.success(), "{connected:?}\n{}", mesh.log_tails());
+    assert!(
+        connected.status.success(),
+        "{connected:?}\n{}",
+        mesh.log_tails()
+    );
 
     both_clusters_answer_for_a_global_service(&mesh);
     a_policy_denies_one_client_and_allows_the_other(&mesh);
@@ -135,7 +189,8 @@ fn no_request_fails_while_agents_and_apiservers_restart() {
     let mut mesh = connected("kill");
     let loads = [(&mesh.a, "client-a1"), (&mesh.b, "client-b2")].map(|(cluster, pod)| {
         let service = mesh.web_service(cluster.cluster()).unwrap()[0];
-        mesh.start_load(cluster.pod(pod).unwrap().host(), service).unwrap()
+        mesh.start_load(cluster.pod(pod).unwrap().host(), service)
+            .unwrap()
     });
     let start = SystemTime::now();
     for load in &loads {
@@ -156,7 +211,8 @@ fn no_request_fails_while_agents_and_apiservers_restart() {
     for cluster in ["a", "b"] {
         wait_until("the clusters to be synced after the restarts", || {
             let status = mesh.status(cluster).unwrap();
-            status["peers"][0]["state"] == "synced" && status["problems"].as_array().unwrap().is_empty()
+            status["peers"][0]["state"] == "synced"
+                && status["problems"].as_array().unwrap().is_empty()
         });
     }
 }
@@ -169,7 +225,8 @@ fn no_request_fails_while_a_cluster_rebuilds_its_store() {
     let mut mesh = connected("rebuild");
     let loads = [(&mesh.a, "client-a1"), (&mesh.b, "client-b2")].map(|(cluster, pod)| {
         let service = mesh.web_service(cluster.cluster()).unwrap()[0];
-        mesh.start_load(cluster.pod(pod).unwrap().host(), service).unwrap()
+        mesh.start_load(cluster.pod(pod).unwrap().host(), service)
+            .unwrap()
     });
     let start = SystemTime::now();
     for load in &loads {
@@ -179,12 +236,20 @@ fn no_request_fails_while_a_cluster_rebuilds_its_store() {
     // The other cluster has replicas that keep the data.
     mesh.b.lose_store().unwrap();
     for cluster in ["a", "b"] {
-        wait_until("the clusters to be synced after the loss of the store", || {
-            let status = mesh.status(cluster).unwrap();
-            status["peers"][0]["state"] == "synced" && status["problems"].as_array().unwrap().is_empty()
-        });
+        wait_until(
+            "the clusters to be synced after the loss of the store",
+            || {
+                let status = mesh.status(cluster).unwrap();
+                status["peers"][0]["state"] == "synced"
+                    && status["problems"].as_array().unwrap().is_empty()
+            },
+        );
     }
-    assert_eq!(mesh.web_service("b").unwrap(), service, "cluster IPs should survive");
+    assert_eq!(
+        mesh.web_service("b").unwrap(),
+        service,
+        "cluster IPs should survive"
+    );
     let rebuilt = SystemTime::now();
     for load in &loads {
         wait_until_both_answer(load, rebuilt, 4 * MIN_REQUESTS);
@@ -204,14 +269,18 @@ fn a_cluster_without_an_apiserver_still_serves_one_that_has_lost_its_store() {
         mesh.a.kill_replica(node).unwrap();
     }
     let service = mesh.web_service("b").unwrap()[0];
-    let load = mesh.start_load(mesh.b.pod("client-b2").unwrap().host(), service).unwrap();
+    let load = mesh
+        .start_load(mesh.b.pod("client-b2").unwrap().host(), service)
+        .unwrap();
     let start = SystemTime::now();
     wait_until_both_answer(&load, start, MIN_REQUESTS);
     mesh.b.lose_store().unwrap();
     wait_until("the agents to have read the new store", || {
         let nodes = mesh.status("b").unwrap()["nodes"].take();
         let has_read = |node: &Value| node["reporting"] == true && node["syncedPeers"][0].is_null();
-        nodes.as_array().is_some_and(|nodes| !nodes.is_empty() && nodes.iter().all(has_read))
+        nodes
+            .as_array()
+            .is_some_and(|nodes| !nodes.is_empty() && nodes.iter().all(has_read))
     });
     // Each prefix is listed on its own.
     wait_until_both_answer(&load, SystemTime::now(), 6 * MIN_REQUESTS);
@@ -231,17 +300,33 @@ fn clusters_can_be_disconnected_and_connected_again() {
     let send = |target, count| mesh.send_requests(client, target, count).unwrap();
     assert_eq!(send(web, 1).failed(), 0);
 
-    let output = mesh.clusterctl(&["disconnect", "a", "b", "--force"]).unwrap().output().unwrap();
+    let output = mesh
+        .clusterctl(&["disconnect", "a", "b", "--force"])
+        .unwrap()
+        .output()
+        .unwrap();
     assert!(output.status.success(), "{output:?}");
-    wait_until("pods of the other cluster to be unreachable", || send(web, 1).failed() == 1);
+    wait_until("pods of the other cluster to be unreachable", || {
+        send(web, 1).failed() == 1
+    });
     let service = mesh.web_service("a").unwrap()[0];
     wait_until("the service to have only backends of a", || {
-        send(service, 20).iter().all(|request| request.cluster() == Some("a"))
+        send(service, 20)
+            .iter()
+            .all(|request| request.cluster() == Some("a"))
     });
 
-    let output = mesh.clusterctl(&["connect", "a", "b"]).unwrap().output().unwrap();
+    let output = mesh
+        .clusterctl(&["connect", "a", "b"])
+        .unwrap()
+        .output()
+        .unwrap();
     assert!(output.status.success(), "{output:?}");
-    assert_eq!(send(web, 1).failed(), 0, "after connect, packets should reach the other cluster at once");
+    assert_eq!(
+        send(web, 1).failed(),
+        0,
+        "after connect, packets should reach the other cluster at once"
+    );
     assert_eq!(send(service, 100).clusters().len(), 2);
 }
 
@@ -255,7 +340,8 @@ fn a_drained_cluster_gets_no_new_connections_and_no_request_fails() {
     let clusterctl = |mesh: &Mesh, args: &[&str]| mesh.clusterctl(args).unwrap().output().unwrap();
     let loads = [(&mesh.a, "client-a1"), (&mesh.b, "client-b2")].map(|(cluster, pod)| {
         let service = mesh.web_service(cluster.cluster()).unwrap()[0];
-        mesh.start_load(cluster.pod(pod).unwrap().host(), service).unwrap()
+        mesh.start_load(cluster.pod(pod).unwrap().host(), service)
+            .unwrap()
     });
     let start = SystemTime::now();
     for load in &loads {
@@ -265,18 +351,29 @@ fn a_drained_cluster_gets_no_new_connections_and_no_request_fails() {
 
     let refused = clusterctl(&mesh, &["drain", "b"]);
     let reason = String::from_utf8_lossy(&refused.stderr);
-    assert!(refused.status.code() == Some(6) && reason.contains("shop/vault"), "{refused:?}");
+    assert!(
+        refused.status.code() == Some(6) && reason.contains("shop/vault"),
+        "{refused:?}"
+    );
     let drained = clusterctl(&mesh, &["drain", "b", "--over", "4s", "--force", "--wait"]);
     assert!(drained.status.success(), "{drained:?}");
     let limit = SystemTime::now();
     let only_a_answers = |load: &Load, since: SystemTime| {
         let has_results = |seen: &Requests| seen.since(since).sent() >= 2 * MIN_REQUESTS;
-        load.wait_until("requests after the drain", TIMEOUT, has_results).unwrap();
+        load.wait_until("requests after the drain", TIMEOUT, has_results)
+            .unwrap();
         let requests = load.requests().unwrap();
         let recent = requests.since(since);
-        let of_b = recent.iter().filter(|request| request.cluster() == Some("b"));
-        let late: Vec<_> = of_b.filter_map(|request| request.sent_at().duration_since(since).ok()).collect();
-        assert!(late.is_empty(), "b has answered this long after the drain: {late:?}");
+        let of_b = recent
+            .iter()
+            .filter(|request| request.cluster() == Some("b"));
+        let late: Vec<_> = of_b
+            .filter_map(|request| request.sent_at().duration_since(since).ok())
+            .collect();
+        assert!(
+            late.is_empty(),
+            "b has answered this long after the drain: {late:?}"
+        );
         assert_eq!(requests.since(start).failed(), 0, "{requests}");
     };
     for load in &loads {
@@ -284,7 +381,10 @@ fn a_drained_cluster_gets_no_new_connections_and_no_request_fails() {
     }
     assert_eq!(request_on(&mut open), "b", "an open connection stays");
     let why = clusterctl(&mesh, &["why", "a/shop/client-a1", "shop/vault:80"]);
-    assert!(String::from_utf8_lossy(&why.stdout).contains("were drained with --force"), "{why:?}");
+    assert!(
+        String::from_utf8_lossy(&why.stdout).contains("were drained with --force"),
+        "{why:?}"
+    );
 
     for deployment in [&mut mesh.a, &mut mesh.b] {
         deployment.restart_apiserver().unwrap();
@@ -314,7 +414,10 @@ fn connection_to(mesh: &Mesh, cluster: &str) -> TcpStream {
     let client = mesh.a.pod("client-a2").unwrap().host();
     let service = mesh.web_service("a").unwrap()[0];
     wait_until("a connection to the cluster", || {
-        let mut stream = client.inside(|| TcpStream::connect(service)).unwrap().unwrap();
+        let mut stream = client
+            .inside(|| TcpStream::connect(service))
+            .unwrap()
+            .unwrap();
         (request_on(&mut stream) == cluster).then_some(stream)
     })
 }
@@ -322,7 +425,9 @@ fn connection_to(mesh: &Mesh, cluster: &str) -> TcpStream {
 /// Sends a request on an open connection, and returns the cluster that answers.
 fn request_on(stream: &mut TcpStream) -> String {
     stream.set_read_timeout(Some(TIMEOUT)).unwrap();
-    stream.write_all(b"GET / HTTP/1.1\r\nHost: web\r\n\r\n").unwrap();
+    stream
+        .write_all(b"GET / HTTP/1.1\r\nHost: web\r\n\r\n")
+        .unwrap();
     let mut response = Vec::new();
     while !response.ends_with(b"}") {
         let mut byte = [0];
@@ -338,46 +443,94 @@ fn a_pod_with_two_addresses_counts_once(mesh: &Mesh) {
     let status = mesh.status("b").unwrap();
     let nodes = status["nodes"].as_array().unwrap().iter();
     let counted: u64 = nodes.map(|node| node["endpoints"].as_u64().unwrap()).sum();
-    assert_eq!(counted, u64::try_from(mesh.b.pods().len()).unwrap(), "{status}");
+    assert_eq!(
+        counted,
+        u64::try_from(mesh.b.pods().len()).unwrap(),
+        "{status}"
+    );
 }
 
 pub(crate) fn etcdctl_reads_the_records(mesh: &Mesh) {
     let admin = Credentials::admin(&mesh.a);
-    let names = admin.get(&mesh.a, &["--prefix", "--keys-only", "cilium/state/"]).unwrap();
-    for key in ["cilium/state/nodes/v1/a/a1", "cilium/state/services/v1/a/shop/web"] {
+    let names = admin
+        .get(&mesh.a, &["--prefix", "--keys-only", "cilium/state/"])
+        .unwrap();
+    for key in [
+        "cilium/state/nodes/v1/a/a1",
+        "cilium/state/services/v1/a/shop/web",
+    ] {
         assert!(names.lines().any(|line| line == key), "no {key} in {names}");
     }
-    let service = admin.get(&mesh.a, &["--print-value-only", "cilium/cache/services/v1/b/shop/web"]).unwrap();
+    let service = admin
+        .get(
+            &mesh.a,
+            &["--print-value-only", "cilium/cache/services/v1/b/shop/web"],
+        )
+        .unwrap();
     let service: Value = serde_json::from_str(&service).unwrap();
-    assert_eq!((&service["cluster"], &service["clusterID"]), (&"b".into(), &2.into()), "{service}");
+    assert_eq!(
+        (&service["cluster"], &service["clusterID"]),
+        (&"b".into(), &2.into()),
+        "{service}"
+    );
 
     let peer = Credentials::of_peer(&mesh.b, "a");
-    assert!(peer.get(&mesh.a, &["--prefix", "cilium/state/"]).unwrap().contains("web"));
-    for prefix in
-        ["cilium/cache/", "landbridge/local/", "landbridge/config/", "cilium/", "cilium/cluster-config/"]
-    {
+    assert!(
+        peer.get(&mesh.a, &["--prefix", "cilium/state/"])
+            .unwrap()
+            .contains("web")
+    );
+    for prefix in [
+        "cilium/cache/",
+        "landbridge/local/",
+        "landbridge/config/",
+        "cilium/",
+        "cilium/cluster-config/",
+    ] {
         let error = peer.get(&mesh.a, &["--prefix", prefix]).unwrap_err();
         assert!(error.contains("permission denied"), "{prefix}: {error}");
     }
-    let error = peer.etcdctl(&mesh.a, &["put", "cilium/state/nodes/v1/a/a1", "{}"]).unwrap_err();
+    let error = peer
+        .etcdctl(&mesh.a, &["put", "cilium/state/nodes/v1/a/a1", "{}"])
+        .unwrap_err();
     assert!(error.contains("permission denied"), "{error}");
     // Cluster a signed this certificate. The store of b does not accept it.
-    peer.get(&mesh.b, &["--prefix", "cilium/state/"]).unwrap_err();
+    peer.get(&mesh.b, &["--prefix", "cilium/state/"])
+        .unwrap_err();
 }
 
 fn pods_reach_both_addresses_of_a_pod(mesh: &Mesh) {
-    let (client, web) = (mesh.a.pod("client-a1").unwrap(), mesh.b.pod("web-b2").unwrap());
+    let (client, web) = (
+        mesh.a.pod("client-a1").unwrap(),
+        mesh.b.pod("web-b2").unwrap(),
+    );
     let families: Vec<bool> = web.addresses().iter().map(IpAddr::is_ipv4).collect();
     assert_eq!(families, [true, false], "{:?}", web.addresses());
     for address in web.addresses() {
-        let requests = mesh.send_requests(client.host(), SocketAddr::new(*address, WEB_PORT), 10).unwrap();
+        let requests = mesh
+            .send_requests(client.host(), SocketAddr::new(*address, WEB_PORT), 10)
+            .unwrap();
         assert_eq!(requests.failed(), 0, "{address}: {requests}");
     }
     // The gateways of pods in the other cluster, a node, and the router. The router has no routes to pods, so
     // this works only because the node masquerades.
-    for target in ["10.2.2.1", "fd10:2:2::1", "172.30.2.2", "fd30:2::2", "172.30.1.254", "fd30:1::fe"] {
-        let pong = client.host().run("ping", ["-c", "1", "-W", "5", target]).unwrap();
-        assert!(pong.status.success(), "{target}: {}", String::from_utf8_lossy(&pong.stdout));
+    for target in [
+        "10.2.2.1",
+        "fd10:2:2::1",
+        "172.30.2.2",
+        "fd30:2::2",
+        "172.30.1.254",
+        "fd30:1::fe",
+    ] {
+        let pong = client
+            .host()
+            .run("ping", ["-c", "1", "-W", "5", target])
+            .unwrap();
+        assert!(
+            pong.status.success(),
+            "{target}: {}",
+            String::from_utf8_lossy(&pong.stdout)
+        );
     }
 }
 
@@ -390,7 +543,10 @@ pub(crate) fn both_clusters_answer_for_a_global_service(mesh: &Mesh) {
             let requests = mesh.send_requests(client.host(), target, 100).unwrap();
             assert_eq!(requests.failed(), 0, "{requests}");
             for pod in ["web-a1", "web-a2", "web-b1", "web-b2"] {
-                assert!(requests.answered_by(pod) > 0, "{pod} answered no request to {target}");
+                assert!(
+                    requests.answered_by(pod) > 0,
+                    "{pod} answered no request to {target}"
+                );
             }
         }
     }
@@ -400,9 +556,13 @@ fn a_policy_denies_one_client_and_allows_the_other(mesh: &Mesh) {
     let vault = SocketAddr::new(mesh.b.pod("vault").unwrap().address(), WEB_PORT);
     let dropped = || mesh.dropped_packets("b", POLICY_DENIED).unwrap();
     let before = dropped();
-    let allowed = mesh.send_requests(mesh.a.pod("client-a1").unwrap().host(), vault, 5).unwrap();
+    let allowed = mesh
+        .send_requests(mesh.a.pod("client-a1").unwrap().host(), vault, 5)
+        .unwrap();
     assert_eq!(allowed.failed(), 0, "{allowed}");
-    let denied = mesh.send_requests(mesh.b.pod("client-b1").unwrap().host(), vault, 5).unwrap();
+    let denied = mesh
+        .send_requests(mesh.b.pod("client-b1").unwrap().host(), vault, 5)
+        .unwrap();
     assert_eq!(denied.failed(), 5, "{denied}");
     wait_until("the drops to be counted", || dropped() >= before + 5);
 }
@@ -413,16 +573,28 @@ fn a_policy_tells_apart_remote_pods_of_one_identity(mesh: &Mesh) {
                   endpointSelector: {matchLabels: {app: vault}}\n  ingressDeny:\n  - fromEndpoints:\n    - matchLabels: \
                   {io.cilium.k8s.policy.cluster: a, statefulset.kubernetes.io/pod-name: client-a2}\n";
     let vault = SocketAddr::new(mesh.b.pod("vault").unwrap().address(), WEB_PORT);
-    let connects = |pod| mesh.send_requests(mesh.a.pod(pod).unwrap().host(), vault, 1).unwrap().failed() == 0;
+    let connects = |pod| {
+        mesh.send_requests(mesh.a.pod(pod).unwrap().host(), vault, 1)
+            .unwrap()
+            .failed()
+            == 0
+    };
     wait_until("the second client to connect", || connects("client-a2"));
     mesh.b.apply("by-name.yaml", policy).unwrap();
-    wait_until("only the named client to be denied", || !connects("client-a2") && connects("client-a1"));
+    wait_until("only the named client to be denied", || {
+        !connects("client-a2") && connects("client-a1")
+    });
 }
 
 fn packets_in_the_tunnel_carry_the_identity(mesh: &Mesh) {
-    let (client, vault) = (mesh.a.pod("client-a1").unwrap(), mesh.b.pod("vault").unwrap());
+    let (client, vault) = (
+        mesh.a.pod("client-a1").unwrap(),
+        mesh.b.pod("vault").unwrap(),
+    );
     let key = format!("cilium/state/ip/v1/default/{}", client.address());
-    let record = Credentials::admin(&mesh.a).get(&mesh.a, &["--print-value-only", &key]).unwrap();
+    let record = Credentials::admin(&mesh.a)
+        .get(&mesh.a, &["--print-value-only", &key])
+        .unwrap();
     let record: Value = serde_json::from_str(&record).unwrap();
 
     let node = mesh.lab.host("b2").unwrap();
@@ -433,19 +605,29 @@ fn packets_in_the_tunnel_carry_the_identity(mesh: &Mesh) {
     capture.stop().unwrap();
     assert_eq!(requests.failed(), 0, "{requests}");
 
-    let of_client =
-        |seen: &&Sighting| seen.source.ip() == client.address() && seen.destination.ip() == vault.address();
+    let of_client = |seen: &&Sighting| {
+        seen.source.ip() == client.address() && seen.destination.ip() == vault.address()
+    };
     let seen = sightings(&file).unwrap();
     let of_client: Vec<&Sighting> = seen.iter().filter(of_client).collect();
-    assert!(!of_client.is_empty(), "none of {} packets is from the client", seen.len());
+    assert!(
+        !of_client.is_empty(),
+        "none of {} packets is from the client",
+        seen.len()
+    );
     for packet in of_client {
-        assert_eq!(u64::from(packet.tunnel.unwrap().vni), record["ID"].as_u64().unwrap());
+        assert_eq!(
+            u64::from(packet.tunnel.unwrap().vni),
+            record["ID"].as_u64().unwrap()
+        );
     }
 }
 
 pub(crate) fn traffic_leaves_a_dead_cluster_and_returns(mesh: &mut Mesh) {
     let service = mesh.web_service("a").unwrap()[0];
-    let load = mesh.start_load(mesh.a.pod("client-a2").unwrap().host(), service).unwrap();
+    let load = mesh
+        .start_load(mesh.a.pod("client-a2").unwrap().host(), service)
+        .unwrap();
     wait_until_both_answer(&load, SystemTime::now(), MIN_REQUESTS);
 
     let link = mesh.lab.link("b").unwrap();
@@ -454,7 +636,8 @@ pub(crate) fn traffic_leaves_a_dead_cluster_and_returns(mesh: &mut Mesh) {
     mesh.b.kill().unwrap();
     let limit = cut + Duration::from_secs(5);
     let has_results = |seen: &Requests| seen.since(limit).sent() >= MIN_REQUESTS;
-    load.wait_until("requests after the failover", TIMEOUT, has_results).unwrap();
+    load.wait_until("requests after the failover", TIMEOUT, has_results)
+        .unwrap();
     for request in load.requests().unwrap().since(limit).iter() {
         assert_eq!(request.cluster(), Some("a"), "{request:?}");
     }
@@ -477,19 +660,31 @@ pub(crate) struct Credentials {
 impl Credentials {
     pub(crate) fn admin(cluster: &Deployment) -> Self {
         let pki = cluster.data().join("pki");
-        Self { ca: pki.join("ca.crt"), certificate: pki.join("admin.crt"), key: pki.join("admin.key") }
+        Self {
+            ca: pki.join("ca.crt"),
+            certificate: pki.join("admin.crt"),
+            key: pki.join("admin.key"),
+        }
     }
 
     pub(crate) fn of_agent(node: &Host) -> Self {
         let file = |name: &str| node.data_folder().unwrap().join("certificates").join(name);
-        Self { ca: file("ca.crt"), certificate: file("client.crt"), key: file("client.key") }
+        Self {
+            ca: file("ca.crt"),
+            certificate: file("client.crt"),
+            key: file("client.key"),
+        }
     }
 
     /// The certificate with which `reader` reads the records of `peer`.
     pub(crate) fn of_peer(reader: &Deployment, peer: &str) -> Self {
         let folder = reader.data().join("peers").join(peer);
         let file = |name: &str| folder.join(name);
-        Self { ca: file("ca.pem"), certificate: file("certificate.pem"), key: file("key.pem") }
+        Self {
+            ca: file("ca.pem"),
+            certificate: file("certificate.pem"),
+            key: file("key.pem"),
+        }
     }
 
     fn get(&self, cluster: &Deployment, args: &[&str]) -> Result<String, String> {
@@ -501,7 +696,9 @@ impl Credentials {
         let mut command: Command = node.command("etcdctl").unwrap();
         let endpoint = format!("https://{}:2379", node.addresses().unwrap()[0]);
         let path = |path: &Path| path.to_str().unwrap().to_owned();
-        command.env("ETCDCTL_API", "3").args(["--endpoints", &endpoint, "--command-timeout=5s"]);
+        command
+            .env("ETCDCTL_API", "3")
+            .args(["--endpoints", &endpoint, "--command-timeout=5s"]);
         command.args([
             "--cacert",
             &path(&self.ca),
@@ -512,6 +709,10 @@ impl Credentials {
         ]);
         let output = command.args(args).output().unwrap();
         let text = |bytes| String::from_utf8(bytes).unwrap();
-        if output.status.success() { Ok(text(output.stdout)) } else { Err(text(output.stderr)) }
+        if output.status.success() {
+            Ok(text(output.stdout))
+        } else {
+            Err(text(output.stderr))
+        }
     }
 }

@@ -31,38 +31,69 @@ pub(crate) struct Args {
     /// Name of the benchmark; add --help to see its options
     name: OsString,
     /// Options of the benchmark, such as -o json
-    #[arg(value_name = "OPTIONS", trailing_var_arg = true, allow_hyphen_values = true)]
+    #[arg(
+        value_name = "OPTIONS",
+        trailing_var_arg = true,
+        allow_hyphen_values = true
+    )]
     rest: Vec<OsString>,
 }
 
 pub(crate) fn run(mut args: Args) -> anyhow::Result<ExitCode> {
-    let needs_no_peer =
-        |option: &OsString| ["--alone", "--help", "--peer", "-h"].iter().any(|name| option == name);
+    let needs_no_peer = |option: &OsString| {
+        ["--alone", "--help", "--peer", "-h"]
+            .iter()
+            .any(|name| option == name)
+    };
     if args.name == "kvstore" {
         if !args.rest.iter().any(needs_no_peer) {
             let cache = Cache::open()?;
             setup::build_on_demand(&setup::ETCD, &cache)?;
-            args.rest.extend(["--peer".into(), setup::ETCD.programs(&cache).join("server").into()]);
+            args.rest.extend([
+                "--peer".into(),
+                setup::ETCD.programs(&cache).join("server").into(),
+            ]);
         }
         build("landbridge-kvstore", &workspace::root())?;
     }
     // An earlier build overwrites our program, so it comes first.
-    if args.name == "mesh" && has_case(&args.rest, "apiserver-change") && !args.rest.iter().any(needs_no_peer)
+    if args.name == "mesh"
+        && has_case(&args.rest, "apiserver-change")
+        && !args.rest.iter().any(needs_no_peer)
     {
         earlier_build(EARLIER_BUILD, "landbridge-apiserver")?;
     }
     if args.name == "failover" && !args.rest.iter().any(needs_no_peer) {
         earlier_build(BEFORE_SECOND_TRIES, "landbridge-cni")?;
-        args.rest.extend(["--peer".into(), earlier_build(BEFORE_SECOND_TRIES, "landbridge-agent")?.into()]);
+        args.rest.extend([
+            "--peer".into(),
+            earlier_build(BEFORE_SECOND_TRIES, "landbridge-agent")?.into(),
+        ]);
     }
-    if ["apply", "dns", "encryption", "failover", "proxy"].iter().any(|name| args.name == *name) {
-        for package in ["landbridge-demo", "landbridge-proxy", "landbridge-wireguard"] {
+    if ["apply", "dns", "encryption", "failover", "proxy"]
+        .iter()
+        .any(|name| args.name == *name)
+    {
+        for package in [
+            "landbridge-demo",
+            "landbridge-proxy",
+            "landbridge-wireguard",
+        ] {
             build(package, &workspace::root())?;
         }
     }
-    if ["apply", "dns", "encryption", "kubernetes", "failover", "flows", "mesh", "proxy"]
-        .iter()
-        .any(|name| args.name == *name)
+    if [
+        "apply",
+        "dns",
+        "encryption",
+        "kubernetes",
+        "failover",
+        "flows",
+        "mesh",
+        "proxy",
+    ]
+    .iter()
+    .any(|name| args.name == *name)
     {
         for package in ["landbridge-agent", "landbridge-apiserver", "clusterctl"] {
             build(package, &workspace::root())?;
@@ -74,10 +105,16 @@ pub(crate) fn run(mut args: Args) -> anyhow::Result<ExitCode> {
     if args.name == "cilium" && !args.rest.iter().any(needs_no_peer) {
         setup::install(&setup::CILIUM_CLUSTER)?;
         // Together, they share the builds of their dependencies.
-        let programs =
-            cargo::PROGRAMS.iter().chain(&["landbridge-bench"]).flat_map(|program| ["--bin", program]);
+        let programs = cargo::PROGRAMS
+            .iter()
+            .chain(&["landbridge-bench"])
+            .flat_map(|program| ["--bin", program]);
         ensure!(
-            cargo::cargo().args(["build", "--release", "--workspace"]).args(programs).status()?.success(),
+            cargo::cargo()
+                .args(["build", "--release", "--workspace"])
+                .args(programs)
+                .status()?
+                .success(),
             "cannot build the programs"
         );
         images::write(&[Architecture::host()?], Build::Optimized)?;
@@ -89,18 +126,27 @@ pub(crate) fn run(mut args: Args) -> anyhow::Result<ExitCode> {
         build("landbridge-kvstore", &workspace::root())?;
     }
     let needs_programs = args.name != "datapath" || has_case(&args.rest, "policies");
-    let programs =
-        [("source", "landbridge-apiserver"), ("mesh", "landbridge-agent"), ("datapath", "landbridge-agent")];
+    let programs = [
+        ("source", "landbridge-apiserver"),
+        ("mesh", "landbridge-agent"),
+        ("datapath", "landbridge-agent"),
+    ];
     for (name, program) in programs {
         if args.name == name && needs_programs {
             if !args.rest.iter().any(needs_no_peer) {
-                args.rest.extend(["--peer".into(), earlier_build(EARLIER_BUILD, program)?.into()]);
+                args.rest.extend([
+                    "--peer".into(),
+                    earlier_build(EARLIER_BUILD, program)?.into(),
+                ]);
             }
             build(program, &workspace::root())?;
         }
     }
     let mut command = cargo::cargo();
-    command.args(["run", "--release", "--package", "landbridge-bench", "--"]).arg(args.name).args(args.rest);
+    command
+        .args(["run", "--release", "--package", "landbridge-bench", "--"])
+        .arg(args.name)
+        .args(args.rest);
     process::become_command(command)
 }
 
@@ -114,16 +160,24 @@ fn has_case(options: &[OsString], case: &str) -> bool {
 /// Builds a package in release mode.
 pub(crate) fn build(package: &str, source: &Path) -> anyhow::Result<()> {
     let mut build = cargo::cargo();
-    build.current_dir(source).env("CARGO_TARGET_DIR", workspace::target_dir());
+    build
+        .current_dir(source)
+        .env("CARGO_TARGET_DIR", workspace::target_dir());
     build.args(["build", "--release", "--package", package]);
-    ensure!(build.status()?.success(), "cannot build {package} in {}", source.display());
+    ensure!(
+        build.status()?.success(),
+        "cannot build {package} in {}",
+        source.display()
+    );
     Ok(())
 }
 
 /// Returns a program of a commit. The first call builds it, which takes minutes, and keeps it in the
 /// cache.
 fn earlier_build(commit: &str, program: &str) -> anyhow::Result<PathBuf> {
-    let folder = Cache::open()?.peers().join(format!("landbridge-{}", &commit[..7]));
+    let folder = Cache::open()?
+        .peers()
+        .join(format!("landbridge-{}", &commit[..7]));
     let (kept, source) = (folder.join(program), folder.join("source"));
     if kept.is_file() {
         return Ok(kept);
@@ -134,10 +188,24 @@ fn earlier_build(commit: &str, program: &str) -> anyhow::Result<PathBuf> {
         git
     };
     if !source.is_dir() {
-        process::run_quietly(git().args(["worktree", "add", "--detach"]).arg(&source).arg(commit))
-            .context("the benchmark needs the history of the repository: run `git fetch --unshallow`")?;
+        process::run_quietly(
+            git()
+                .args(["worktree", "add", "--detach"])
+                .arg(&source)
+                .arg(commit),
+        )
+        .context(
+            "the benchmark needs the history of the repository: run `git fetch --unshallow`",
+        )?;
     }
-    build(if program == "landbridge-cni" { "landbridge-agent" } else { program }, &source)?;
+    build(
+        if program == "landbridge-cni" {
+            "landbridge-agent"
+        } else {
+            program
+        },
+        &source,
+    )?;
     // Only a complete file gets the final name.
     let copy = folder.join(format!(".{program}"));
     fs::copy(workspace::target_dir().join("release").join(program), &copy)

@@ -41,7 +41,8 @@ impl Cache {
             anyhow!("cannot find a cache folder, because HOME is not set: set LANDBRIDGE_CACHE")
         })?;
         Ok(Self {
-            dir: std::path::absolute(&dir).with_context(|| format!("cache folder {}", dir.display()))?,
+            dir: std::path::absolute(&dir)
+                .with_context(|| format!("cache folder {}", dir.display()))?,
         })
     }
 
@@ -79,7 +80,10 @@ impl Cache {
                     "" => "another process".to_owned(),
                     process => format!("process {process}"),
                 };
-                println!("setup: waiting for {holder}, which has locked {}", path.display());
+                println!(
+                    "setup: waiting for {holder}, which has locked {}",
+                    path.display()
+                );
                 file.lock().with_context(context)?;
             }
             Err(TryLockError::Error(error)) => return Err(error).with_context(context),
@@ -87,14 +91,21 @@ impl Cache {
         file.set_len(0).with_context(context)?;
         file.rewind().with_context(context)?;
         writeln!(file, "{}", std::process::id()).with_context(context)?;
-        let locked = LockedCache { cache: self, _lock: file };
+        let locked = LockedCache {
+            cache: self,
+            _lock: file,
+        };
         locked.remove_stale_staging()?;
         Ok(locked)
     }
 }
 
 fn find(variable: impl Fn(&str) -> Option<OsString>) -> Option<PathBuf> {
-    let folder = |name: &str| variable(name).filter(|value| !value.is_empty()).map(PathBuf::from);
+    let folder = |name: &str| {
+        variable(name)
+            .filter(|value| !value.is_empty())
+            .map(PathBuf::from)
+    };
     folder("LANDBRIDGE_CACHE")
         .or_else(|| folder("XDG_CACHE_HOME").map(|dir| dir.join("landbridge")))
         .or_else(|| folder("HOME").map(|dir| dir.join(".cache/landbridge")))
@@ -111,7 +122,10 @@ impl LockedCache<'_> {
     ///
     /// The name contains the process ID, because a child of a killed xtask may still write to its own folder.
     pub(crate) fn staging(&self, purpose: &str) -> anyhow::Result<Staging> {
-        let path = self.cache.dir.join(format!("{STAGING_PREFIX}{purpose}-{}", std::process::id()));
+        let path = self
+            .cache
+            .dir
+            .join(format!("{STAGING_PREFIX}{purpose}-{}", std::process::id()));
         fs::create_dir_all(&path).with_context(|| format!("cannot create {}", path.display()))?;
         Ok(Staging { path })
     }
@@ -133,11 +147,17 @@ impl LockedCache<'_> {
     /// Removes the staging folders of killed processes. With the lock, no other process uses one.
     fn remove_stale_staging(&self) -> anyhow::Result<()> {
         let dir = &self.cache.dir;
-        let entries = fs::read_dir(dir).with_context(|| format!("cannot read {}", dir.display()))?;
+        let entries =
+            fs::read_dir(dir).with_context(|| format!("cannot read {}", dir.display()))?;
         for entry in entries.flatten() {
-            if entry.file_name().to_string_lossy().starts_with(STAGING_PREFIX) {
+            if entry
+                .file_name()
+                .to_string_lossy()
+                .starts_with(STAGING_PREFIX)
+            {
                 let stale = entry.path();
-                fs::remove_dir_all(&stale).with_context(|| format!("cannot remove {}", stale.display()))?;
+                fs::remove_dir_all(&stale)
+                    .with_context(|| format!("cannot remove {}", stale.display()))?;
             }
         }
         Ok(())
@@ -167,17 +187,31 @@ mod tests {
     use super::*;
 
     fn find_with(variables: &[(&str, &str)]) -> Option<PathBuf> {
-        find(|name| variables.iter().find(|(n, _)| *n == name).map(|(_, value)| value.into()))
+        find(|name| {
+            variables
+                .iter()
+                .find(|(n, _)| *n == name)
+                .map(|(_, value)| value.into())
+        })
     }
 
     #[test]
     fn the_most_specific_variable_wins() {
         let home = ("HOME", "/home/ada");
         let xdg = ("XDG_CACHE_HOME", "/big");
-        assert_eq!(find_with(&[home]), Some("/home/ada/.cache/landbridge".into()));
+        assert_eq!(
+            find_with(&[home]),
+            Some("/home/ada/.cache/landbridge".into())
+        );
         assert_eq!(find_with(&[home, xdg]), Some("/big/landbridge".into()));
-        assert_eq!(find_with(&[home, xdg, ("LANDBRIDGE_CACHE", "/here")]), Some("/here".into()));
-        assert_eq!(find_with(&[home, ("XDG_CACHE_HOME", "")]), Some("/home/ada/.cache/landbridge".into()));
+        assert_eq!(
+            find_with(&[home, xdg, ("LANDBRIDGE_CACHE", "/here")]),
+            Some("/here".into())
+        );
+        assert_eq!(
+            find_with(&[home, ("XDG_CACHE_HOME", "")]),
+            Some("/home/ada/.cache/landbridge".into())
+        );
         assert_eq!(find_with(&[]), None);
     }
 }

@@ -66,17 +66,29 @@ fn remove_variables(command: &mut Command, unwanted: fn(&str) -> bool) {
 
 /// Whether a variable describes the package that cargo runs or builds.
 fn describes_a_package(name: &str) -> bool {
-    const EXACT: [&str; 4] = ["CARGO", "CARGO_CRATE_NAME", "CARGO_PRIMARY_PACKAGE", "OUT_DIR"];
+    const EXACT: [&str; 4] = [
+        "CARGO",
+        "CARGO_CRATE_NAME",
+        "CARGO_PRIMARY_PACKAGE",
+        "OUT_DIR",
+    ];
     const PREFIXES: [&str; 4] = ["CARGO_PKG_", "CARGO_MANIFEST_", "CARGO_BIN_", "DEP_"];
     EXACT.contains(&name) || PREFIXES.iter().any(|prefix| name.starts_with(prefix))
 }
 
 /// Whether a variable affects the result of a build. Others only affect downloads and caches.
 fn changes_a_build(name: &str) -> bool {
-    const KEPT: [&str; 6] =
-        ["CARGO_HOME", "CARGO_NET_", "CARGO_HTTP_", "CARGO_REGISTR", "CARGO_SOURCE_", "CARGO_TERM_"];
+    const KEPT: [&str; 6] = [
+        "CARGO_HOME",
+        "CARGO_NET_",
+        "CARGO_HTTP_",
+        "CARGO_REGISTR",
+        "CARGO_SOURCE_",
+        "CARGO_TERM_",
+    ];
     let of_cargo = name.starts_with("CARGO") && !KEPT.iter().any(|prefix| name.starts_with(prefix));
-    let of_rustc = name.starts_with("RUSTC") || name.starts_with("RUSTFLAGS") || name.starts_with("RUSTDOC");
+    let of_rustc =
+        name.starts_with("RUSTC") || name.starts_with("RUSTFLAGS") || name.starts_with("RUSTDOC");
     of_cargo || of_rustc || name == "RUSTUP_TOOLCHAIN" || describes_a_package(name)
 }
 
@@ -86,17 +98,35 @@ mod tests {
 
     #[test]
     fn builds_of_the_workspace_keep_the_users_settings() {
-        for kept in ["CARGO_HOME", "CARGO_TARGET_DIR", "RUSTFLAGS", "RUSTUP_TOOLCHAIN", "CARGO_INCREMENTAL"] {
+        for kept in [
+            "CARGO_HOME",
+            "CARGO_TARGET_DIR",
+            "RUSTFLAGS",
+            "RUSTUP_TOOLCHAIN",
+            "CARGO_INCREMENTAL",
+        ] {
             assert!(!describes_a_package(kept), "{kept}");
         }
-        for removed in ["CARGO", "CARGO_MANIFEST_DIR", "CARGO_PKG_NAME", "CARGO_PRIMARY_PACKAGE", "OUT_DIR"] {
+        for removed in [
+            "CARGO",
+            "CARGO_MANIFEST_DIR",
+            "CARGO_PKG_NAME",
+            "CARGO_PRIMARY_PACKAGE",
+            "OUT_DIR",
+        ] {
             assert!(describes_a_package(removed), "{removed}");
         }
     }
 
     #[test]
     fn cargo_install_keeps_only_network_settings() {
-        for kept in ["CARGO_HOME", "CARGO_HTTP_PROXY", "CARGO_REGISTRIES_MINE_INDEX", "RUSTUP_HOME", "PATH"] {
+        for kept in [
+            "CARGO_HOME",
+            "CARGO_HTTP_PROXY",
+            "CARGO_REGISTRIES_MINE_INDEX",
+            "RUSTUP_HOME",
+            "PATH",
+        ] {
             assert!(!changes_a_build(kept), "{kept}");
         }
         for removed in [

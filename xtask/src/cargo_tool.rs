@@ -28,23 +28,44 @@ impl CargoTool {
     /// Builds the tool and returns its path in the cache.
     pub(crate) fn install(&self, cache: &LockedCache<'_>) -> anyhow::Result<PathBuf> {
         let (name, version) = (self.name, self.version);
-        println!("setup: building {name} {version}, which takes about {} min on 2 cores", self.minutes);
+        println!(
+            "setup: building {name} {version}, which takes about {} min on 2 cores",
+            self.minutes
+        );
         let start = Instant::now();
         let staging = cache.staging(name)?;
         let mut install = cargo::cargo_for_install();
         // An optimised build takes three times as long, and these tools spend little time in their own code.
-        install.args(["install", "--locked", "--no-track", "--debug", &format!("{name}@{version}")]);
-        install.args(&self.arguments).env("CARGO_PROFILE_DEV_DEBUG", "0");
+        install.args([
+            "install",
+            "--locked",
+            "--no-track",
+            "--debug",
+            &format!("{name}@{version}"),
+        ]);
+        install
+            .args(&self.arguments)
+            .env("CARGO_PROFILE_DEV_DEBUG", "0");
         install.arg("--root").arg(staging.path());
-        install.envs(self.variables.iter().map(|(variable, value)| (variable, value)));
+        install.envs(
+            self.variables
+                .iter()
+                .map(|(variable, value)| (variable, value)),
+        );
         install.env("CARGO_TARGET_DIR", staging.path().join("target"));
         process::run_quietly(&mut install).map_err(|error| {
             let next = next_step(&error, name);
             anyhow::Error::new(error).context(next)
         })?;
-        let place =
-            cache.publish(&staging.path().join("bin").join(name), &Path::new(TOOLS_BIN).join(name))?;
-        println!("setup: installed {name} {version} as {} ({:.0?})", place.display(), start.elapsed());
+        let place = cache.publish(
+            &staging.path().join("bin").join(name),
+            &Path::new(TOOLS_BIN).join(name),
+        )?;
+        println!(
+            "setup: installed {name} {version} as {} ({:.0?})",
+            place.display(),
+            start.elapsed()
+        );
         Ok(place)
     }
 }

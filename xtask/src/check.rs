@@ -19,24 +19,42 @@ pub(crate) fn run(_: &Args) -> ExitCode {
     // Lints and documentation need the BPF programs, and these need the tools of setup.
     setup::install_or_warn(&[]);
     let mut report = Report::default();
-    report.record("format", || stream(cargo::cargo().args(["fmt", "--all", "--check"])));
+    report.record("format", || {
+        stream(cargo::cargo().args(["fmt", "--all", "--check"]))
+    });
     report.record("format, bpf/programs", check_bpf_format);
     report.record("layers", check_layers);
     report.record("lints", || {
-        let arguments = ["clippy", "--workspace", "--all-targets", "--locked", "--", "--deny", "warnings"];
+        let arguments = [
+            "clippy",
+            "--workspace",
+            "--all-targets",
+            "--locked",
+            "--",
+            "--deny",
+            "warnings",
+        ];
         stream(cargo::cargo().args(arguments))
     });
     cargo_deny::check(&mut report);
     report.record("documentation", || {
         let arguments = ["doc", "--workspace", "--no-deps", "--locked"];
-        stream(cargo::cargo().args(arguments).env("RUSTDOCFLAGS", "-Dwarnings"))
+        stream(
+            cargo::cargo()
+                .args(arguments)
+                .env("RUSTDOCFLAGS", "-Dwarnings"),
+        )
     });
 
     println!();
     for line in report.lines() {
         println!("{line}");
     }
-    if report.any_failed() { ExitCode::FAILURE } else { ExitCode::SUCCESS }
+    if report.any_failed() {
+        ExitCode::FAILURE
+    } else {
+        ExitCode::SUCCESS
+    }
 }
 
 fn check_bpf_format() -> Outcome {
@@ -44,13 +62,20 @@ fn check_bpf_format() -> Outcome {
     if !manifest.is_file() {
         return Outcome::Skipped("there is no bpf/programs/Cargo.toml".to_owned());
     }
-    stream(cargo::cargo().args(["fmt", "--check", "--manifest-path"]).arg(manifest))
+    stream(
+        cargo::cargo()
+            .args(["fmt", "--check", "--manifest-path"])
+            .arg(manifest),
+    )
 }
 
 fn check_layers() -> Outcome {
     match layers::violations(&workspace::root()) {
         Ok(lines) if lines.is_empty() => Outcome::Ok,
-        Ok(lines) => Outcome::Failed(format!("imports against the layers\n  {}", lines.join("\n  "))),
+        Ok(lines) => Outcome::Failed(format!(
+            "imports against the layers\n  {}",
+            lines.join("\n  ")
+        )),
         Err(error) => Outcome::Failed(format!("{error:#}")),
     }
 }

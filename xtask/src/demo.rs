@@ -22,15 +22,26 @@ pub(crate) struct Args {
     #[arg(long)]
     kubernetes: bool,
     /// Options of `clusterctl demo run`, or another command of `clusterctl demo`
-    #[arg(value_name = "OPTIONS", trailing_var_arg = true, allow_hyphen_values = true)]
+    #[arg(
+        value_name = "OPTIONS",
+        trailing_var_arg = true,
+        allow_hyphen_values = true
+    )]
     rest: Vec<OsString>,
 }
 
 pub(crate) fn run(args: Args) -> anyhow::Result<ExitCode> {
     let mut command = Command::new(workspace::target_dir().join("debug/clusterctl"));
-    let is_command = args.rest.first().is_some_and(|first| !first.as_encoded_bytes().starts_with(b"-"));
+    let is_command = args
+        .rest
+        .first()
+        .is_some_and(|first| !first.as_encoded_bytes().starts_with(b"-"));
     command.arg("demo").args((!is_command).then_some("run"));
-    setup::install(if args.kubernetes { &[setup::Extra::Kubernetes] } else { &[] })?;
+    setup::install(if args.kubernetes {
+        &[setup::Extra::Kubernetes]
+    } else {
+        &[]
+    })?;
     cargo::build_programs(&cargo::PROGRAMS)?;
     if args.kubernetes {
         images::write_debug()?;

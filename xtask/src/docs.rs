@@ -7,7 +7,10 @@ use anyhow::{Context, ensure};
 use crate::workspace;
 
 /// The screenshots that the browser's test takes, with their names in `docs/pictures`.
-const PICTURES: [(&str, &str); 2] = [("demo-light.png", "map.png"), ("drill-light.png", "drill.png")];
+const PICTURES: [(&str, &str); 2] = [
+    ("demo-light.png", "map.png"),
+    ("drill-light.png", "drill.png"),
+];
 
 /// Write the reference of commands, chart values and annotations, and the chart of the benchmarks
 #[derive(clap::Args)]
@@ -19,15 +22,26 @@ pub(crate) struct Args {
 
 pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     let screenshots = workspace::target_dir().join("screenshots");
-    fs::create_dir_all(&screenshots).with_context(|| format!("cannot create {}", screenshots.display()))?;
+    fs::create_dir_all(&screenshots)
+        .with_context(|| format!("cannot create {}", screenshots.display()))?;
     let mut tests = Command::new(env::current_exe()?);
-    tests.args(["test", "generated_documents_are_current"]).env("LANDBRIDGE_WRITE_DOCS", "1");
+    tests
+        .args(["test", "generated_documents_are_current"])
+        .env("LANDBRIDGE_WRITE_DOCS", "1");
     if args.pictures {
-        tests.args(["--full", "browser"]).env("LANDBRIDGE_SCREENSHOTS", &screenshots);
+        tests
+            .args(["--full", "browser"])
+            .env("LANDBRIDGE_SCREENSHOTS", &screenshots);
     }
-    ensure!(tests.status()?.success(), "the tests that write the documents have failed");
+    ensure!(
+        tests.status()?.success(),
+        "the tests that write the documents have failed"
+    );
     for (taken, name) in PICTURES.into_iter().filter(|_| args.pictures) {
-        let copied = fs::copy(screenshots.join(taken), workspace::root().join("docs/pictures").join(name));
+        let copied = fs::copy(
+            screenshots.join(taken),
+            workspace::root().join("docs/pictures").join(name),
+        );
         copied.with_context(|| format!("no screenshot {taken}: run the command as root"))?;
     }
     Ok(())

@@ -60,14 +60,25 @@ const NAME: &str = "landbridge";
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
-    let build = if args.debug { Build::Debug } else { Build::Release };
+    let build = if args.debug {
+        Build::Debug
+    } else {
+        Build::Release
+    };
     if let Some(root) = &args.root {
         return install(Architecture::host()?, build, root).map(|()| ExitCode::SUCCESS);
     }
-    let architectures = if args.arch.is_empty() { vec![Architecture::host()?] } else { args.arch.clone() };
+    let architectures = if args.arch.is_empty() {
+        vec![Architecture::host()?]
+    } else {
+        args.arch.clone()
+    };
     let archive = write(&architectures, build)?;
     let size = fs::metadata(&archive)?.len() / 1_000_000;
-    println!("localhost/{NAME}:{VERSION} is in {} ({size} MB)", archive.display());
+    println!(
+        "localhost/{NAME}:{VERSION} is in {} ({size} MB)",
+        archive.display()
+    );
     if let Some(registry) = &args.push {
         push(&archive, registry)?;
     }
@@ -113,9 +124,12 @@ fn install(architecture: Architecture, build: Build, root: &Path) -> anyhow::Res
 fn push(archive: &Path, registry: &str) -> anyhow::Result<()> {
     let target = format!("{}/{NAME}:{VERSION}", registry.trim_end_matches('/'));
     let mut skopeo = Command::new("skopeo");
-    skopeo.args(["copy", "--all"]).arg(format!("oci-archive:{}", archive.display()));
+    skopeo
+        .args(["copy", "--all"])
+        .arg(format!("oci-archive:{}", archive.display()));
     skopeo.arg(format!("docker://{target}"));
-    process::run_quietly(&mut skopeo).context("cannot push the image; `skopeo login` stores credentials")?;
+    process::run_quietly(&mut skopeo)
+        .context("cannot push the image; `skopeo login` stores credentials")?;
     println!("pushed {target}");
     Ok(())
 }

@@ -18,7 +18,11 @@ use crate::{
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
     /// `kubernetes` with its options, `kernel` with a series and a command, or a command that `cargo xtask lab help` lists
-    #[arg(value_name = "ARGS", trailing_var_arg = true, allow_hyphen_values = true)]
+    #[arg(
+        value_name = "ARGS",
+        trailing_var_arg = true,
+        allow_hyphen_values = true
+    )]
     rest: Vec<OsString>,
 }
 
@@ -42,13 +46,18 @@ pub(crate) const GUEST: &str = "landbridge-guest";
 
 pub(crate) fn run(Args { rest }: Args) -> anyhow::Result<ExitCode> {
     let (extra, program, arguments) = match &rest[..] {
-        [first, options @ ..] if first == "kubernetes" => {
-            (Some(Extra::Kubernetes), "landbridge-kubernetes-lab", options.to_vec())
-        }
+        [first, options @ ..] if first == "kubernetes" => (
+            Some(Extra::Kubernetes),
+            "landbridge-kubernetes-lab",
+            options.to_vec(),
+        ),
         [first, arguments @ ..] if first == "kernel" => {
-            let series = arguments.first().map(|series| series.to_string_lossy()).unwrap_or_default();
-            let linux =
-                Linux::parse(&series).map_err(|known| anyhow!("there is no kernel {series:?}: {known}"))?;
+            let series = arguments
+                .first()
+                .map(|series| series.to_string_lossy())
+                .unwrap_or_default();
+            let linux = Linux::parse(&series)
+                .map_err(|known| anyhow!("there is no kernel {series:?}: {known}"))?;
             (Some(Extra::Guest(linux)), GUEST, arguments.to_vec())
         }
         _ => (None, "landbridge-demo", rest),

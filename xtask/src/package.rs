@@ -50,8 +50,15 @@ fi
 ";
 
 pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
-    let package = write(args.arch.map_or_else(Architecture::host, Ok)?, Build::Release)?;
-    println!("{} ({} MB)", package.display(), fs::metadata(&package)?.len() / 1_000_000);
+    let package = write(
+        args.arch.map_or_else(Architecture::host, Ok)?,
+        Build::Release,
+    )?;
+    println!(
+        "{} ({} MB)",
+        package.display(),
+        fs::metadata(&package)?.len() / 1_000_000
+    );
     Ok(ExitCode::SUCCESS)
 }
 
@@ -75,8 +82,9 @@ fn write(architecture: Architecture, build: Build) -> anyhow::Result<PathBuf> {
          The apiserver runs the store of a cluster, and the agent the network of a host.\n",
         architecture.name()
     );
-    let conffiles =
-        settings.iter().fold(String::new(), |list, name| list + "/" + SETTINGS + "/" + name + "\n");
+    let conffiles = settings.iter().fold(String::new(), |list, name| {
+        list + "/" + SETTINGS + "/" + name + "\n"
+    });
     for (name, content, mode) in [
         ("control", control.as_str(), 0o644),
         ("conffiles", &conffiles, 0o644),
@@ -87,9 +95,15 @@ fn write(architecture: Architecture, build: Build) -> anyhow::Result<PathBuf> {
     }
     let package = folder.join(format!("landbridge_{VERSION}_{}.deb", architecture.name()));
     // Tests unpack a debug build at once.
-    let compression = if build == Build::Debug { "-Znone" } else { "-Zgzip" };
+    let compression = if build == Build::Debug {
+        "-Znone"
+    } else {
+        "-Zgzip"
+    };
     let mut dpkg = Command::new("dpkg-deb");
-    dpkg.args(["--root-owner-group", compression, "--build"]).arg(&root).arg(&package);
+    dpkg.args(["--root-owner-group", compression, "--build"])
+        .arg(&root)
+        .arg(&package);
     process::run_quietly(&mut dpkg).context("cannot build the package")?;
     workspace::remove(&root)?;
     Ok(package)
@@ -99,12 +113,22 @@ fn write(architecture: Architecture, build: Build) -> anyhow::Result<PathBuf> {
 fn install_files(root: &Path) -> anyhow::Result<Vec<String>> {
     let source = workspace::root().join("deploy/systemd");
     let mut settings = Vec::new();
-    for entry in fs::read_dir(&source).with_context(|| format!("cannot read {}", source.display()))? {
+    for entry in
+        fs::read_dir(&source).with_context(|| format!("cannot read {}", source.display()))?
+    {
         let path = entry?.path();
-        let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+        let name = path
+            .file_name()
+            .unwrap_or_default()
+            .to_string_lossy()
+            .into_owned();
         let is_unit = name.ends_with(".service");
         let folder = if is_unit { UNITS } else { SETTINGS };
-        install(&root.join(folder).join(&name), &fs::read_to_string(&path)?, 0o644)?;
+        install(
+            &root.join(folder).join(&name),
+            &fs::read_to_string(&path)?,
+            0o644,
+        )?;
         if !is_unit {
             settings.push(name);
         }
@@ -119,12 +143,22 @@ fn install_files(root: &Path) -> anyhow::Result<Vec<String>> {
 /// Installs the manual of clusterctl, completion in shells, and the links by which kubectl finds clusterctl.
 fn install_help(architecture: Architecture, root: &Path) -> anyhow::Result<()> {
     for plugin in ["kubectl-landbridge", "kubectl_complete-landbridge"] {
-        symlink("clusterctl", root.join("usr/bin").join(plugin)).context("cannot link clusterctl")?;
+        symlink("clusterctl", root.join("usr/bin").join(plugin))
+            .context("cannot link clusterctl")?;
     }
     for (path, script) in [
-        ("bash-completion/completions/clusterctl", "source <(COMPLETE=bash clusterctl)\n"),
-        ("zsh/vendor-completions/_clusterctl", "#compdef clusterctl\nsource <(COMPLETE=zsh clusterctl)\n"),
-        ("fish/vendor_completions.d/clusterctl.fish", "COMPLETE=fish clusterctl | source\n"),
+        (
+            "bash-completion/completions/clusterctl",
+            "source <(COMPLETE=bash clusterctl)\n",
+        ),
+        (
+            "zsh/vendor-completions/_clusterctl",
+            "#compdef clusterctl\nsource <(COMPLETE=zsh clusterctl)\n",
+        ),
+        (
+            "fish/vendor_completions.d/clusterctl.fish",
+            "COMPLETE=fish clusterctl | source\n",
+        ),
     ] {
         install(&root.join("usr/share").join(path), script, 0o644)?;
     }
@@ -137,7 +171,11 @@ fn install_help(architecture: Architecture, root: &Path) -> anyhow::Result<()> {
     };
     let manual = root.join("usr/share/man/man1");
     process::run_quietly(Command::new(program).arg("man-pages").arg(&manual))?;
-    process::run_quietly(Command::new("gzip").args(["--recursive", "--best", "--no-name"]).arg(&manual))?;
+    process::run_quietly(
+        Command::new("gzip")
+            .args(["--recursive", "--best", "--no-name"])
+            .arg(&manual),
+    )?;
     Ok(())
 }
 

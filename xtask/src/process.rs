@@ -17,8 +17,15 @@ const TAIL_LINES: usize = 15;
 pub(crate) enum CommandError {
     #[error("cannot start `{command}`")]
     NotStarted { command: String, source: io::Error },
-    #[error("`{command}` failed ({status}); the end of its output:\n{}", tail(output))]
-    Failed { command: String, status: String, output: String },
+    #[error(
+        "`{command}` failed ({status}); the end of its output:\n{}",
+        tail(output)
+    )]
+    Failed {
+        command: String,
+        status: String,
+        output: String,
+    },
 }
 
 impl CommandError {
@@ -31,10 +38,17 @@ impl CommandError {
 /// Runs a command without input. Returns standard output and standard error, in the order of writing.
 pub(crate) fn run_quietly(command: &mut Command) -> Result<String, CommandError> {
     let shown = describe(command);
-    let not_started = |source| CommandError::NotStarted { command: shown.clone(), source };
+    let not_started = |source| CommandError::NotStarted {
+        command: shown.clone(),
+        source,
+    };
     let (mut reader, writer) = io::pipe().map_err(not_started)?;
     let second_writer = writer.try_clone().map_err(not_started)?;
-    let spawned = command.stdin(Stdio::null()).stdout(writer).stderr(second_writer).spawn();
+    let spawned = command
+        .stdin(Stdio::null())
+        .stdout(writer)
+        .stderr(second_writer)
+        .spawn();
     // Closes the write ends in `command`. Otherwise reading would never end.
     command.stdout(Stdio::null()).stderr(Stdio::null());
     let mut child = spawned.map_err(not_started)?;
@@ -45,14 +59,25 @@ pub(crate) fn run_quietly(command: &mut Command) -> Result<String, CommandError>
     if status.success() {
         Ok(output)
     } else {
-        Err(CommandError::Failed { command: shown, status: status.to_string(), output })
+        Err(CommandError::Failed {
+            command: shown,
+            status: status.to_string(),
+            output,
+        })
     }
 }
 
 /// Runs a command and returns its standard output, or `None` if it failed.
 pub(crate) fn query(command: &mut Command) -> Option<String> {
-    let output = command.stdin(Stdio::null()).stderr(Stdio::null()).output().ok()?;
-    output.status.success().then(|| String::from_utf8_lossy(&output.stdout).into_owned())
+    let output = command
+        .stdin(Stdio::null())
+        .stderr(Stdio::null())
+        .output()
+        .ok()?;
+    output
+        .status
+        .success()
+        .then(|| String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
 /// Replaces this process by a command, so that signals and the exit code are its own.
@@ -80,16 +105,28 @@ pub(crate) fn describe(command: &Command) -> String {
 
 fn quoted(word: &OsStr) -> String {
     let word = word.to_string_lossy();
-    let plain =
-        !word.is_empty() && !word.contains(|c: char| c.is_whitespace() || "'\"\\$&|;<>()*?".contains(c));
-    if plain { word.into_owned() } else { format!("'{}'", word.replace('\'', r"'\''")) }
+    let plain = !word.is_empty()
+        && !word.contains(|c: char| c.is_whitespace() || "'\"\\$&|;<>()*?".contains(c));
+    if plain {
+        word.into_owned()
+    } else {
+        format!("'{}'", word.replace('\'', r"'\''"))
+    }
 }
 
 /// Returns the last lines of an output, indented.
 pub(crate) fn tail(output: &str) -> String {
-    let lines: Vec<&str> = output.lines().filter(|line| !line.trim().is_empty()).collect();
-    let kept = lines.get(lines.len().saturating_sub(TAIL_LINES)..).unwrap_or_default();
-    kept.iter().map(|line| format!("  {line}")).collect::<Vec<_>>().join("\n")
+    let lines: Vec<&str> = output
+        .lines()
+        .filter(|line| !line.trim().is_empty())
+        .collect();
+    let kept = lines
+        .get(lines.len().saturating_sub(TAIL_LINES)..)
+        .unwrap_or_default();
+    kept.iter()
+        .map(|line| format!("  {line}"))
+        .collect::<Vec<_>>()
+        .join("\n")
 }
 
 /// Whether the output of apt, cargo, git or rustup says that a server could not be reached.
@@ -116,8 +153,8 @@ mod tests {
 
     #[test]
     fn errors_have_the_command_and_the_end_of_its_output() {
-        let error =
-            run_quietly(Command::new("sh").args(["-c", "seq 1 40; echo last >&2; exit 3"])).unwrap_err();
+        let error = run_quietly(Command::new("sh").args(["-c", "seq 1 40; echo last >&2; exit 3"]))
+            .unwrap_err();
         let text = error.to_string();
         assert!(
             text.starts_with("`sh -c 'seq 1 40; echo last >&2; exit 3'` failed (exit status: 3)"),
@@ -129,29 +166,42 @@ mod tests {
 
     #[test]
     fn standard_output_and_error_keep_their_order() {
-        let output = run_quietly(Command::new("sh").args(["-c", "echo a; echo b >&2; echo c"])).unwrap();
+        let output =
+            run_quietly(Command::new("sh").args(["-c", "echo a; echo b >&2; echo c"])).unwrap();
         assert_eq!(output, "a\nb\nc\n");
     }
 
     #[test]
     fn the_error_names_a_missing_program() {
         let error = run_quietly(&mut Command::new("landbridge-no-such-program")).unwrap_err();
-        assert_eq!(error.to_string(), "cannot start `landbridge-no-such-program`");
+        assert_eq!(
+            error.to_string(),
+            "cannot start `landbridge-no-such-program`"
+        );
     }
 
     #[test]
     fn commands_are_formatted_for_the_shell() {
         let mut command = Command::new("cargo");
-        command.env("LLVM_PREFIX", "/usr/lib/llvm-22").env("PATH", "/long").args(["install", "a b"]);
-        assert_eq!(describe(&command), "LLVM_PREFIX=/usr/lib/llvm-22 cargo install 'a b'");
+        command
+            .env("LLVM_PREFIX", "/usr/lib/llvm-22")
+            .env("PATH", "/long")
+            .args(["install", "a b"]);
+        assert_eq!(
+            describe(&command),
+            "LLVM_PREFIX=/usr/lib/llvm-22 cargo install 'a b'"
+        );
     }
 
     #[test]
     fn network_errors_are_recognised() {
         let apt = "W: Failed to fetch http://archive.example/dists/stable/InRelease  Temporary failure resolving 'archive.example'";
-        let cargo = "error: download of config.json failed\n\nCaused by:\n  [6] Couldn't resolve host name";
+        let cargo =
+            "error: download of config.json failed\n\nCaused by:\n  [6] Couldn't resolve host name";
         assert!(looks_unreachable(apt));
         assert!(looks_unreachable(cargo));
-        assert!(!looks_unreachable("error: linking with `cc` failed: exit status: 1\n  cannot find -lLLVM"));
+        assert!(!looks_unreachable(
+            "error: linking with `cc` failed: exit status: 1\n  cannot find -lLLVM"
+        ));
     }
 }

@@ -20,8 +20,10 @@ pub(crate) const OF_CLUSTERS: [(&str, &str); 5] = [
     ("landbridge-wireguard", "landbridge-wireguard"),
 ];
 /// The programs for people, and the store alone.
-pub(crate) const TOOLS: [(&str, &str); 2] =
-    [("clusterctl", "clusterctl"), ("landbridge-kvstore", "landbridge-kvstore")];
+pub(crate) const TOOLS: [(&str, &str); 2] = [
+    ("clusterctl", "clusterctl"),
+    ("landbridge-kvstore", "landbridge-kvstore"),
+];
 
 /// A processor architecture, with its name in images and packages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -66,7 +68,11 @@ impl Architecture {
 
     /// Returns a program of the GNU toolchain for this architecture, with the name that Debian gives it.
     fn tool(self, name: &str) -> String {
-        if self.rust() == ARCH { name.to_owned() } else { format!("{}-linux-gnu-{name}", self.rust()) }
+        if self.rust() == ARCH {
+            name.to_owned()
+        } else {
+            format!("{}-linux-gnu-{name}", self.rust())
+        }
     }
 }
 
@@ -85,7 +91,12 @@ pub(crate) fn install(
     };
     for (_, program) in programs {
         let mut strip = Command::new(architecture.tool("strip"));
-        process::run_quietly(strip.arg("-o").arg(folder.join(program)).arg(built.join(program)))?;
+        process::run_quietly(
+            strip
+                .arg("-o")
+                .arg(folder.join(program))
+                .arg(built.join(program)),
+        )?;
     }
     Ok(())
 }
@@ -99,8 +110,15 @@ fn build_release(architecture: Architecture, programs: &[(&str, &str)]) -> anyho
     cargo.args(["build", "--release", "--bins", "--target", &target]);
     // Released programs always have the page of `clusterctl ui`.
     cargo.env("LANDBRIDGE_REQUIRE_MAP", "1");
-    cargo.args(programs.iter().flat_map(|(package, _)| ["--package", package]));
-    cargo.env(format!("{variables}_RUSTFLAGS"), "-Ctarget-feature=+crt-static");
+    cargo.args(
+        programs
+            .iter()
+            .flat_map(|(package, _)| ["--package", package]),
+    );
+    cargo.env(
+        format!("{variables}_RUSTFLAGS"),
+        "-Ctarget-feature=+crt-static",
+    );
     let is_host = architecture.rust() == ARCH;
     if !is_host {
         cargo.env(format!("{variables}_LINKER"), architecture.tool("gcc"));
@@ -112,14 +130,20 @@ fn build_release(architecture: Architecture, programs: &[(&str, &str)]) -> anyho
         let compiler = format!("gcc-{}-linux-gnu", architecture.rust().replace('_', "-"));
         format!("; it needs `rustup target add {target}` and `apt-get install {compiler}`")
     };
-    ensure!(status.success(), "`{}` failed{hint}", process::describe(&cargo));
+    ensure!(
+        status.success(),
+        "`{}` failed{hint}",
+        process::describe(&cargo)
+    );
     Ok(workspace::target_dir().join(target).join("release"))
 }
 
 /// Copies the libraries that programs need to the same paths below `root`.
 pub(crate) fn install_libraries(programs: &Path, root: &Path) -> anyhow::Result<()> {
     for program in fs::read_dir(programs)? {
-        for library in libraries(&process::run_quietly(Command::new("ldd").arg(program?.path()))?) {
+        for library in libraries(&process::run_quietly(
+            Command::new("ldd").arg(program?.path()),
+        )?) {
             let copy = root.join(library.trim_start_matches('/'));
             fs::create_dir_all(copy.parent().context("libraries are in a folder")?)?;
             fs::copy(&library, &copy).with_context(|| format!("cannot copy {library}"))?;
@@ -130,7 +154,9 @@ pub(crate) fn install_libraries(programs: &Path, root: &Path) -> anyhow::Result<
 
 /// Returns the paths in the output of ldd, such as `libm.so.6 => /lib/libm.so.6 (0x7f)`.
 fn libraries(ldd: &str) -> Vec<String> {
-    let words = ldd.lines().filter_map(|line| line.split_whitespace().find(|word| word.starts_with('/')));
+    let words = ldd
+        .lines()
+        .filter_map(|line| line.split_whitespace().find(|word| word.starts_with('/')));
     words.map(str::to_owned).collect()
 }
 
@@ -142,6 +168,12 @@ mod tests {
     fn libraries_are_found_in_the_output_of_ldd() {
         let output = "\tlinux-vdso.so.1 (0x00007f)\n\tlibm.so.6 => /lib/x86_64-linux-gnu/libm.so.6 (0x00007f)\n\
                       \t/lib64/ld-linux-x86-64.so.2 (0x00007f)\n";
-        assert_eq!(libraries(output), ["/lib/x86_64-linux-gnu/libm.so.6", "/lib64/ld-linux-x86-64.so.2"]);
+        assert_eq!(
+            libraries(output),
+            [
+                "/lib/x86_64-linux-gnu/libm.so.6",
+                "/lib64/ld-linux-x86-64.so.2"
+            ]
+        );
     }
 }

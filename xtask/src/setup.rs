@@ -35,7 +35,9 @@ use crate::{
 pub(crate) use extra::Extra;
 use facts::Facts;
 use go_module::GoModule;
-pub(crate) use go_module::{CILIUM, ETCD, GATEWAY_TESTS, HELM, HUBBLE, MCS_TESTS, PROMETHEUS, SPIFFE};
+pub(crate) use go_module::{
+    CILIUM, ETCD, GATEWAY_TESTS, HELM, HUBBLE, MCS_TESTS, PROMETHEUS, SPIFFE,
+};
 pub(crate) use linux::{LINUX_5_10, LINUX_6_1, LINUX_6_12, LINUX_6_18, LINUX_7_3, Linux};
 use plan::{Plan, Step, plan};
 pub(crate) use tools::nextest;
@@ -68,15 +70,31 @@ pub(crate) struct Args {
 pub(crate) const KUBERNETES_TESTS: [Extra; 2] = [Extra::Kubernetes, Extra::KubernetesTests];
 
 /// What a cluster with the real Cilium needs.
-pub(crate) const CILIUM_CLUSTER: [Extra; 3] =
-    [Extra::Kubernetes, Extra::Programs(&HELM), Extra::Programs(&CILIUM)];
+pub(crate) const CILIUM_CLUSTER: [Extra; 3] = [
+    Extra::Kubernetes,
+    Extra::Programs(&HELM),
+    Extra::Programs(&CILIUM),
+];
 
 pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
-    let mut extras = if args.without_tests { Vec::new() } else { test::extras(args.full) };
-    let more =
-        KUBERNETES_TESTS.into_iter().filter(|_| args.kubernetes_tests).chain(args.kernel.map(Extra::Guest));
-    extras.extend(more.filter(|extra| !extras.contains(extra)).collect::<Vec<_>>());
-    if args.dry_run { dry_run(&look(&Cache::open()?, &extras)?.1) } else { install(&extras) }
+    let mut extras = if args.without_tests {
+        Vec::new()
+    } else {
+        test::extras(args.full)
+    };
+    let more = KUBERNETES_TESTS
+        .into_iter()
+        .filter(|_| args.kubernetes_tests)
+        .chain(args.kernel.map(Extra::Guest));
+    extras.extend(
+        more.filter(|extra| !extras.contains(extra))
+            .collect::<Vec<_>>(),
+    );
+    if args.dry_run {
+        dry_run(&look(&Cache::open()?, &extras)?.1)
+    } else {
+        install(&extras)
+    }
 }
 
 /// Installs the tools of the build, and `extras`.
@@ -113,16 +131,37 @@ pub(crate) struct Limits {
 
 /// Finds the limits of [`install`] within a second or two, without a change of the machine.
 pub(crate) fn limits(extras: &[Extra]) -> anyhow::Result<Limits> {
-    let (_, Plan { lacks_build_tools, by_hand, notes, .. }) = look(&Cache::open()?, extras)?;
-    Ok(Limits { lacks_build_tools, advice: [by_hand, notes].concat() })
+    let (
+        _,
+        Plan {
+            lacks_build_tools,
+            by_hand,
+            notes,
+            ..
+        },
+    ) = look(&Cache::open()?, extras)?;
+    Ok(Limits {
+        lacks_build_tools,
+        advice: [by_hand, notes].concat(),
+    })
 }
 
 /// Builds programs that only some commands need, unless the cache has them. Returns the Go compiler.
 pub(crate) fn build_on_demand(module: &'static GoModule, cache: &Cache) -> anyhow::Result<PathBuf> {
-    let go = gather::go()
-        .with_context(|| format!("{} needs Go 1.21 or newer: see https://go.dev/dl", module.name))?;
+    let go = gather::go().with_context(|| {
+        format!(
+            "{} needs Go 1.21 or newer: see https://go.dev/dl",
+            module.name
+        )
+    })?;
     if !module.is_built(cache) {
-        run_step(&Step::BuildPrograms { of: module, go: go.clone() }, &cache.lock()?)?;
+        run_step(
+            &Step::BuildPrograms {
+                of: module,
+                go: go.clone(),
+            },
+            &cache.lock()?,
+        )?;
     }
     Ok(go)
 }
@@ -201,28 +240,45 @@ fn run_step(step: &Step, locked: &LockedCache<'_>) -> anyhow::Result<()> {
         }
         Step::InstallNextest => tools::install_nextest(locked)?,
         Step::UnpackLinux(linux, mirror) => {
-            let release =
-                linux.unpack(mirror, locked).with_context(|| format!("cannot get Linux {}", linux.series))?;
+            let release = linux
+                .unpack(mirror, locked)
+                .with_context(|| format!("cannot get Linux {}", linux.series))?;
             println!("setup: unpacked Linux {release} ({:.0?})", start.elapsed());
         }
         Step::BuildKubernetes { go } => {
             println!("setup: building Kubernetes, which takes about 15 minutes on 2 cores");
             let place = kubernetes::build(go, locked)?;
-            println!("setup: built Kubernetes in {} ({:.0?})", place.display(), start.elapsed());
+            println!(
+                "setup: built Kubernetes in {} ({:.0?})",
+                place.display(),
+                start.elapsed()
+            );
         }
         Step::BuildKubernetesTests { go } => {
             println!("setup: building the network tests of Kubernetes");
             let place = kubernetes_tests::build(go, locked)?;
-            println!("setup: built the tests in {} ({:.0?})", place.display(), start.elapsed());
+            println!(
+                "setup: built the tests in {} ({:.0?})",
+                place.display(),
+                start.elapsed()
+            );
         }
         Step::BuildPrograms { of, go } => {
-            println!("setup: building {}, which takes about {} minutes on 2 cores", of.name, of.minutes);
+            println!(
+                "setup: building {}, which takes about {} minutes on 2 cores",
+                of.name, of.minutes
+            );
             let place = of.build(go, locked)?;
-            println!("setup: built {} in {} ({:.0?})", of.name, place.display(), start.elapsed());
+            println!(
+                "setup: built {} in {} ({:.0?})",
+                of.name,
+                place.display(),
+                start.elapsed()
+            );
         }
         Step::InstallLayer7 => {
-            let place =
-                layer7::install(locked).context("cannot install Kafka, its clients, gRPC and Envoy")?;
+            let place = layer7::install(locked)
+                .context("cannot install Kafka, its clients, gRPC and Envoy")?;
             println!(
                 "setup: installed Kafka, its clients, gRPC and Envoy in {} ({:.0?})",
                 place.display(),
@@ -230,14 +286,18 @@ fn run_step(step: &Step, locked: &LockedCache<'_>) -> anyhow::Result<()> {
             );
         }
         Step::UnpackEtcd => {
-            let place = etcd::unpack_own(locked).context("cannot unpack the distribution's etcd")?;
+            let place =
+                etcd::unpack_own(locked).context("cannot unpack the distribution's etcd")?;
             println!("setup: unpacked etcd to {}", place.display());
         }
         Step::UnpackNewerEtcd(mirror) => match etcd::unpack_newer(mirror, locked) {
             Ok(place) => println!("setup: unpacked a newer etcd to {}", place.display()),
             Err(error) => {
-                println!("setup: cannot get a newer etcd, using that of the distribution ({error:#})");
-                let place = etcd::unpack_own(locked).context("cannot unpack the distribution's etcd")?;
+                println!(
+                    "setup: cannot get a newer etcd, using that of the distribution ({error:#})"
+                );
+                let place =
+                    etcd::unpack_own(locked).context("cannot unpack the distribution's etcd")?;
                 println!("setup: unpacked etcd to {}", place.display());
             }
         },
@@ -247,11 +307,24 @@ fn run_step(step: &Step, locked: &LockedCache<'_>) -> anyhow::Result<()> {
 
 fn install_rust_nightly() -> anyhow::Result<()> {
     let mut command = Command::new("rustup");
-    command.args(["toolchain", "install", "nightly", "--profile", "minimal", "--component", "rust-src"]);
+    command.args([
+        "toolchain",
+        "install",
+        "nightly",
+        "--profile",
+        "minimal",
+        "--component",
+        "rust-src",
+    ]);
     process::run_quietly(&mut command).map_err(|error| {
-        let cause = if error.looks_unreachable() { "no network: " } else { "" };
+        let cause = if error.looks_unreachable() {
+            "no network: "
+        } else {
+            ""
+        };
         let next = "run the command below by hand, then `cargo xtask setup` again";
-        anyhow::Error::new(error).context(format!("{cause}rustup cannot install nightly Rust; {next}"))
+        anyhow::Error::new(error)
+            .context(format!("{cause}rustup cannot install nightly Rust; {next}"))
     })?;
     Ok(())
 }

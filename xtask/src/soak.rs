@@ -20,7 +20,11 @@ pub(crate) struct Args {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..), required_unless_present = "rest")]
     minutes: Option<u32>,
     /// `upgrade`, `kubernetes`, `mcs`, `gateway`, `cilium` or `etcd` with its options, or more options of the scenarios, such as --seed 7
-    #[arg(value_name = "ARGS", trailing_var_arg = true, allow_hyphen_values = true)]
+    #[arg(
+        value_name = "ARGS",
+        trailing_var_arg = true,
+        allow_hyphen_values = true
+    )]
     rest: Vec<OsString>,
 }
 
@@ -73,6 +77,8 @@ pub(crate) fn run(args: Args) -> anyhow::Result<ExitCode> {
     }
     let mut command = cargo::cargo();
     command.args(["run", "--release", "--package", "landbridge-soak", "--"]);
-    command.args(args.minutes.map(|minutes| format!("--minutes={minutes}"))).args(args.rest);
+    command
+        .args(args.minutes.map(|minutes| format!("--minutes={minutes}")))
+        .args(args.rest);
     process::become_command(command)
 }

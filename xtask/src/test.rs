@@ -80,7 +80,11 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
-    let selection = Selection { filters: &args.filters, is_full: args.full, kernel: args.kernel };
+    let selection = Selection {
+        filters: &args.filters,
+        is_full: args.full,
+        kernel: args.kernel,
+    };
     let is_root = rustix::process::geteuid().is_root();
     let needs = selection.needs(is_root);
     let limits = setup::limits(&extras_of(&needs))?;
@@ -98,9 +102,13 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
                 .to_owned(),
         );
         if args.kernel.is_some() || env::var_os("CI").is_some_and(|value| value == "true") {
-            run.problems.push("the other tests cannot be built".to_owned());
+            run.problems
+                .push("the other tests cannot be built".to_owned());
         }
-        run_libtest(args.cargo_test(PURE_CRATES.iter().flat_map(|name| ["--package", name])), &mut run)?;
+        run_libtest(
+            args.cargo_test(PURE_CRATES.iter().flat_map(|name| ["--package", name])),
+            &mut run,
+        )?;
     } else {
         if !is_root && args.kernel.is_none() {
             println!(
@@ -121,16 +129,35 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     for line in &verdict.lines {
         println!("{line}");
     }
-    Ok(if verdict.ok { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if verdict.ok {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
 }
 
 /// What setup installs for all tests of the gate, or for those of `--full`.
 pub(crate) fn extras(is_full: bool) -> Vec<Extra> {
-    extras_of(&Selection { is_full, ..Selection::default() }.needs(true))
+    extras_of(
+        &Selection {
+            is_full,
+            ..Selection::default()
+        }
+        .needs(true),
+    )
 }
 
 fn extras_of(needs: &[Need]) -> Vec<Extra> {
-    needs.iter().filter_map(|need| if let Need::Setup(extra) = need { Some(*extra) } else { None }).collect()
+    needs
+        .iter()
+        .filter_map(|need| {
+            if let Need::Setup(extra) = need {
+                Some(*extra)
+            } else {
+                None
+            }
+        })
+        .collect()
 }
 
 fn prepare(needs: &[Need]) -> anyhow::Result<()> {
@@ -144,54 +171,86 @@ fn prepare(needs: &[Need]) -> anyhow::Result<()> {
     if needs.contains(&Need::Image) {
         images::write_debug()?;
     }
-    if needs.contains(&Need::Package) && process::query(Command::new("dpkg-deb").arg("--version")).is_some() {
+    if needs.contains(&Need::Package)
+        && process::query(Command::new("dpkg-deb").arg("--version")).is_some()
+    {
         package::write_debug()?;
     }
     Ok(())
 }
 
 fn run_nextest(args: &Args, selection: Selection<'_>, run: &mut Run) -> anyhow::Result<()> {
-    let program =
-        setup::nextest(&Cache::open()?).context("there is no cargo-nextest: run `cargo xtask setup`")?;
+    let program = setup::nextest(&Cache::open()?)
+        .context("there is no cargo-nextest: run `cargo xtask setup`")?;
     let profile = match (args.kernel, args.full) {
         (Some(_), _) => "guest",
         (None, true) => "full",
         (None, false) => "default",
     };
     let mut nextest = cargo::with_cargo_environment(&program);
-    nextest.args(["nextest", "run", "--workspace", "--tests", "--cargo-quiet", "--profile", profile]);
+    nextest.args([
+        "nextest",
+        "run",
+        "--workspace",
+        "--tests",
+        "--cargo-quiet",
+        "--profile",
+        profile,
+    ]);
     // `#[ignore]` must not skip a test unnoticed. The verdict reports a run without tests.
-    nextest.args(["--run-ignored=all", "--no-tests=pass", "--filterset", &selection.filterset()]);
+    nextest.args([
+        "--run-ignored=all",
+        "--no-tests=pass",
+        "--filterset",
+        &selection.filterset(),
+    ]);
     if env::var_os("NEXTEST_TEST_THREADS").is_none() {
         let processors = std::thread::available_parallelism().map_or(1, usize::from);
-        nextest.arg(format!("--test-threads={}", SLOTS_PER_PROCESSOR * processors));
+        nextest.arg(format!(
+            "--test-threads={}",
+            SLOTS_PER_PROCESSOR * processors
+        ));
     }
     if args.show_output {
         nextest.args(["--status-level=pass", "--success-output=immediate"]);
     }
     if let Some(linux) = args.kernel {
-        let runner =
-            serde_json::json!([workspace::target_dir().join("debug").join(lab::GUEST), linux.series]);
-        nextest.arg("--config").arg(format!("target.x86_64-unknown-linux-gnu.runner={runner}"));
+        let runner = serde_json::json!([
+            workspace::target_dir().join("debug").join(lab::GUEST),
+            linux.series
+        ]);
+        nextest
+            .arg("--config")
+            .arg(format!("target.x86_64-unknown-linux-gnu.runner={runner}"));
     }
     let skip_log = SkipLog::create()?;
-    args.set_variables(&mut nextest).env(skip_log::VARIABLE, skip_log.path());
-    let report = workspace::root().join("target/nextest").join(profile).join("junit.xml");
+    args.set_variables(&mut nextest)
+        .env(skip_log::VARIABLE, skip_log.path());
+    let report = workspace::root()
+        .join("target/nextest")
+        .join(profile)
+        .join("junit.xml");
     // That of an earlier run must not stand for this one.
     let _ = fs::remove_file(&report);
-    let status = nextest.stdin(Stdio::null()).status().context("cannot start cargo-nextest")?;
+    let status = nextest
+        .stdin(Stdio::null())
+        .status()
+        .context("cannot start cargo-nextest")?;
 
     let report = fs::read_to_string(&report).unwrap_or_default();
     let counts = counts::parse_junit(&report).unwrap_or_default();
     run.counts = run.counts + counts;
     if !status.success() && counts.failed == 0 {
-        run.problems.push(format!("cargo-nextest failed ({status})"));
+        run.problems
+            .push(format!("cargo-nextest failed ({status})"));
     }
     if status.success() {
-        let unknown =
-            selection.listed_tests().filter(|test| !report.contains(&format!("<testcase name=\"{test}\"")));
-        run.problems
-            .extend(unknown.map(|test| format!("there is no test {test}: correct xtask/src/test/parts.rs")));
+        let unknown = selection
+            .listed_tests()
+            .filter(|test| !report.contains(&format!("<testcase name=\"{test}\"")));
+        run.problems.extend(
+            unknown.map(|test| format!("there is no test {test}: correct xtask/src/test/parts.rs")),
+        );
     }
     match skip_log.read()? {
         Ok(skips) => run.skips = skips,
@@ -203,9 +262,14 @@ fn run_nextest(args: &Args, selection: Selection<'_>, run: &mut Run) -> anyhow::
 /// Runs `cargo test`, for doc tests, which nextest cannot run, and on machines without the tools of the build.
 fn run_libtest(mut cargo: Command, run: &mut Run) -> anyhow::Result<()> {
     let shown = process::describe(&cargo);
-    let mut child = cargo.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().context("cannot run cargo")?;
-    let lines =
-        BufReader::new(child.stdout.take().context("the output is a pipe")?).lines().map_while(Result::ok);
+    let mut child = cargo
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .spawn()
+        .context("cannot run cargo")?;
+    let lines = BufReader::new(child.stdout.take().context("the output is a pipe")?)
+        .lines()
+        .map_while(Result::ok);
     let output: Vec<String> = lines.inspect(|line| println!("{line}")).collect();
     let counts = counts::parse_libtest(&output.join("\n")).unwrap_or_default();
     run.counts = run.counts + counts;
@@ -219,7 +283,11 @@ fn run_libtest(mut cargo: Command, run: &mut Run) -> anyhow::Result<()> {
 impl Args {
     fn cargo_test<'a>(&self, targets: impl IntoIterator<Item = &'a str>) -> Command {
         let mut command = cargo::cargo();
-        command.args(["test", "--no-fail-fast"]).args(targets).args(["--", "--quiet"]).args(&self.filters);
+        command
+            .args(["test", "--no-fail-fast"])
+            .args(targets)
+            .args(["--", "--quiet"])
+            .args(&self.filters);
         self.set_variables(&mut command);
         command
     }

@@ -10,9 +10,11 @@ use anyhow::Context;
 /// The folder of the root `Cargo.toml`.
 pub(crate) fn root() -> PathBuf {
     // Prefer the variable at run time, because the binary may come from the build of another source tree.
-    let xtask =
-        env::var_os("CARGO_MANIFEST_DIR").map_or_else(|| env!("CARGO_MANIFEST_DIR").into(), PathBuf::from);
-    xtask.parent().map_or_else(|| xtask.clone(), Path::to_path_buf)
+    let xtask = env::var_os("CARGO_MANIFEST_DIR")
+        .map_or_else(|| env!("CARGO_MANIFEST_DIR").into(), PathBuf::from);
+    xtask
+        .parent()
+        .map_or_else(|| xtask.clone(), Path::to_path_buf)
 }
 
 /// Cargo's target directory.
@@ -23,7 +25,11 @@ pub(crate) fn target_dir() -> PathBuf {
 /// Removes a folder of the build output, if it exists.
 pub(crate) fn remove(folder: &Path) -> anyhow::Result<()> {
     let context = || format!("cannot remove {}", folder.display());
-    if folder.exists() { fs::remove_dir_all(folder).with_context(context) } else { Ok(()) }
+    if folder.exists() {
+        fs::remove_dir_all(folder).with_context(context)
+    } else {
+        Ok(())
+    }
 }
 
 /// The manifest of the BPF programs, which are not part of the workspace.

@@ -18,20 +18,36 @@ pub(crate) struct Range {
 impl Range {
     pub(crate) fn address(address: IpAddr) -> Self {
         let bits = bits(address);
-        Self { first: bits, last: bits }
+        Self {
+            first: bits,
+            last: bits,
+        }
     }
 
     pub(crate) fn prefix(prefix: IpPrefix) -> Self {
         let key = cidr_key(prefix);
         let first = u128::from_be_bytes(key.address.0);
         let host_bits = u128::BITS - key.prefix_len;
-        Self { first, last: first | 1_u128.checked_shl(host_bits).map_or(u128::MAX, |size| size - 1) }
+        Self {
+            first,
+            last: first
+                | 1_u128
+                    .checked_shl(host_bits)
+                    .map_or(u128::MAX, |size| size - 1),
+        }
     }
 
     /// The /16 of an IPv4 address, or the /64 of an IPv6 address.
     pub(crate) fn block(address: IpAddr) -> Self {
-        let host = if address.to_canonical().is_ipv4() { u16::MAX.into() } else { u128::from(u64::MAX) };
-        Self { first: bits(address) & !host, last: bits(address) | host }
+        let host = if address.to_canonical().is_ipv4() {
+            u16::MAX.into()
+        } else {
+            u128::from(u64::MAX)
+        };
+        Self {
+            first: bits(address) & !host,
+            last: bits(address) | host,
+        }
     }
 
     /// The [blocks](Self::block) of the first and of the last address of a prefix.
@@ -54,8 +70,12 @@ impl Range {
     /// These are `0.0.0.0/8`, loopback, link-local, multicast, and all above multicast (RFC 6890).
     pub(crate) fn has_special_purpose(self) -> bool {
         let v4 = |first: [u8; 4], last: [u8; 4]| (bits(first.into()), bits(last.into()));
-        let v6 =
-            |first: u16, last: u16| (u128::from(first) << 112, u128::from(last) << 112 | u128::MAX >> 16);
+        let v6 = |first: u16, last: u16| {
+            (
+                u128::from(first) << 112,
+                u128::from(last) << 112 | u128::MAX >> 16,
+            )
+        };
         [
             v4([0, 0, 0, 0], [0, 255, 255, 255]),
             v4([127, 0, 0, 0], [127, 255, 255, 255]),
@@ -71,7 +91,10 @@ impl Range {
 
     /// The address at `offset` from the first one; `None` if the range is too short.
     pub(crate) fn nth(self, offset: u128) -> Option<IpAddr> {
-        let bits = self.first.checked_add(offset).filter(|bits| *bits <= self.last)?;
+        let bits = self
+            .first
+            .checked_add(offset)
+            .filter(|bits| *bits <= self.last)?;
         Some(Address(bits.to_be_bytes()).into())
     }
 }
@@ -82,16 +105,28 @@ fn bits(address: IpAddr) -> u128 {
 
 /// Converts a CIDR to a key of the `CIDRS` map.
 pub(crate) fn cidr_key(prefix: IpPrefix) -> CidrKey {
-    let prefix_len =
-        u32::from(prefix.len()) + if matches!(prefix, IpPrefix::V4(_)) { IPV4_PREFIX_BITS } else { 0 };
-    CidrKey { prefix_len, address: prefix.network().into() }
+    let prefix_len = u32::from(prefix.len())
+        + if matches!(prefix, IpPrefix::V4(_)) {
+            IPV4_PREFIX_BITS
+        } else {
+            0
+        };
+    CidrKey {
+        prefix_len,
+        address: prefix.network().into(),
+    }
 }
 
 /// Shortens the prefix of `key` to `len` bits.
 pub(crate) fn shortened(key: CidrKey, len: u32) -> CidrKey {
-    let mask = u128::MAX.checked_shl(u128::BITS.saturating_sub(len)).unwrap_or_default();
+    let mask = u128::MAX
+        .checked_shl(u128::BITS.saturating_sub(len))
+        .unwrap_or_default();
     let address = Address((u128::from_be_bytes(key.address.0) & mask).to_be_bytes());
-    CidrKey { prefix_len: len, address }
+    CidrKey {
+        prefix_len: len,
+        address,
+    }
 }
 
 /// Whether `outer` includes all addresses of `inner`.
@@ -107,7 +142,9 @@ pub(crate) struct Ranges<T> {
 
 impl<T> Default for Ranges<T> {
     fn default() -> Self {
-        Self { by_first: BTreeMap::new() }
+        Self {
+            by_first: BTreeMap::new(),
+        }
     }
 }
 
@@ -116,10 +153,16 @@ impl<T> Ranges<T> {
     pub(crate) fn overlapping(&self, range: Range) -> impl Iterator<Item = &T> {
         // The ranges are disjoint. So of those that start before `range`, only the last one can overlap with
         // it.
-        let before =
-            self.by_first.range(..range.first).next_back().filter(|(_, (last, _))| *last >= range.first);
+        let before = self
+            .by_first
+            .range(..range.first)
+            .next_back()
+            .filter(|(_, (last, _))| *last >= range.first);
         let within = self.by_first.range(range.first..=range.last);
-        before.into_iter().chain(within).map(|(_, (_, owner))| owner)
+        before
+            .into_iter()
+            .chain(within)
+            .map(|(_, (_, owner))| owner)
     }
 
     pub(crate) fn overlaps(&self, range: Range) -> bool {
@@ -128,7 +171,10 @@ impl<T> Ranges<T> {
 
     pub(crate) fn contains(&self, address: IpAddr) -> bool {
         let address = bits(address);
-        self.by_first.range(..=address).next_back().is_some_and(|(_, (last, _))| *last >= address)
+        self.by_first
+            .range(..=address)
+            .next_back()
+            .is_some_and(|(_, (last, _))| *last >= address)
     }
 
     /// Adds a range unless it overlaps with an existing one.
@@ -198,8 +244,10 @@ mod tests {
 
     #[test]
     fn a_block_stays_until_its_last_address_is_removed() {
-        for texts in [["10.1.2.3", "::ffff:10.1.9.9", "10.2.2.3"], ["fd00::1", "fd00::1:2", "fd00:0:0:1::1"]]
-        {
+        for texts in [
+            ["10.1.2.3", "::ffff:10.1.9.9", "10.2.2.3"],
+            ["fd00::1", "fd00::1:2", "fd00:0:0:1::1"],
+        ] {
             let [one, neighbour, far]: [IpAddr; 3] = texts.map(|text| text.parse().unwrap());
             let mut blocks = Blocks::new();
             blocks.insert(one);

@@ -16,8 +16,8 @@ use std::net::{IpAddr, SocketAddr};
 
 use landbridge_bpf_maps::CidrKey;
 use landbridge_kvstore_schema::{
-    ClusterEncryption, ClusterName, EncryptionMode, IpPrefix, NodeKeys, RetiredKeys, WIREGUARD_PORT,
-    WireGuardKind,
+    ClusterEncryption, ClusterName, EncryptionMode, IpPrefix, NodeKeys, RetiredKeys,
+    WIREGUARD_PORT, WireGuardKind,
 };
 
 pub use self::peers::{DevicePeer, KEEPALIVE_SECONDS, PeerChange, Peers};
@@ -81,27 +81,45 @@ pub struct EncryptedNode {
 impl EncryptionPlan {
     /// The nodes that get no plain packets.
     pub fn required(&self) -> impl Iterator<Item = (&NodeRef, &EncryptedNode)> {
-        self.nodes.iter().filter(|(name, _)| self.clusters.get(&name.cluster) == Some(&EncryptionMode::On))
+        self.nodes
+            .iter()
+            .filter(|(name, _)| self.clusters.get(&name.cluster) == Some(&EncryptionMode::On))
     }
 }
 
 impl Encryption {
     /// No cluster is encrypted. `actual` is the content of the `ENCRYPTED` map.
     pub fn new(own: ClusterName, actual: &BTreeMap<CidrKey, u32>) -> Self {
-        let guarded = actual.iter().filter(|(_, node)| **node == 0).map(|(key, _)| (*key, None)).collect();
+        let guarded = actual
+            .iter()
+            .filter(|(_, node)| **node == 0)
+            .map(|(key, _)| (*key, None))
+            .collect();
         let (clusters, retired) = Default::default();
-        Self { own, link_mtu: INTERNET_MTU, clusters, guarded, retired, device: None }
+        Self {
+            own,
+            link_mtu: INTERNET_MTU,
+            clusters,
+            guarded,
+            retired,
+            device: None,
+        }
     }
 
     /// Whether all traffic with the nodes of a cluster is encrypted.
     pub fn is_required(&self, cluster: &ClusterName) -> bool {
-        self.clusters.get(cluster).is_some_and(|settings| settings.mode == EncryptionMode::On)
+        self.clusters
+            .get(cluster)
+            .is_some_and(|settings| settings.mode == EncryptionMode::On)
     }
 
     /// The largest packet of a pod that fits into WireGuard to a node. `None` unless that [is required](Self::is_required).
     pub fn mtu(&self, node: &MeshNode) -> Option<u16> {
-        let link =
-            if node.name.cluster == self.own { self.link_mtu } else { self.link_mtu.min(INTERNET_MTU) };
+        let link = if node.name.cluster == self.own {
+            self.link_mtu
+        } else {
+            self.link_mtu.min(INTERNET_MTU)
+        };
         let tunnel = if node.underlay.is_ipv4() { 50 } else { 70 };
         let mtu = || u16::try_from(wireguard_mtu(link) - tunnel).unwrap_or(u16::MAX);
         self.is_required(&node.name.cluster).then(mtu)
@@ -114,7 +132,9 @@ impl Encryption {
 
     /// Those that no cluster has any more.
     pub(crate) fn former(&self) -> impl Iterator<Item = CidrKey> {
-        self.guarded.iter().filter_map(|(key, until)| until.map(|_| *key))
+        self.guarded
+            .iter()
+            .filter_map(|(key, until)| until.map(|_| *key))
     }
 
     pub(crate) fn next_expiry(&self) -> Option<i64> {
@@ -128,11 +148,18 @@ impl Encryption {
         is_needed: impl Fn(IpPrefix) -> bool,
         has_node: impl Fn(CidrKey) -> bool,
     ) {
-        let required = self.clusters.values().filter(|settings| settings.mode == EncryptionMode::On);
-        let cidrs = required.flat_map(|settings| &settings.pod_cidrs).filter(|cidr| !is_needed(**cidr));
+        let required = self
+            .clusters
+            .values()
+            .filter(|settings| settings.mode == EncryptionMode::On);
+        let cidrs = required
+            .flat_map(|settings| &settings.pod_cidrs)
+            .filter(|cidr| !is_needed(**cidr));
         let current: BTreeSet<CidrKey> = cidrs.copied().map(cidr_key).collect();
+        self.guarded.retain(|key, until| {
+            now < *until.get_or_insert(now + FORMER_PEER_MILLIS) && !has_node(*key)
+        });
         self.guarded
-            .retain(|key, until| now < *until.get_or_insert(now + FORMER_PEER_MILLIS) && !has_node(*key));
-        self.guarded.extend(current.into_iter().map(|key| (key, None)));
+            .extend(current.into_iter().map(|key| (key, None)));
     }
 }

@@ -186,7 +186,8 @@ impl Prober {
 
     /// Adds targets, or removes those without an address. Existing targets keep their state, even if their address changes.
     pub fn change_targets(&mut self, now: Instant, changes: BTreeMap<NodeRef, Option<IpAddr>>) {
-        self.last_changes.retain(|_, (node, _)| changes.get(node).is_none_or(Option::is_some));
+        self.last_changes
+            .retain(|_, (node, _)| changes.get(node).is_none_or(Option::is_some));
         // Spreads the probes over an interval, so that a thousand targets are not probed at once.
         let times = spread(now, self.options.interval, changes.len());
         for ((node, address), first_probe) in changes.into_iter().zip(times) {
@@ -194,8 +195,13 @@ impl Prober {
                 self.targets.remove(&node);
                 continue;
             };
-            if self.targets.update(&node, |target| target.set_address(address, now)).is_none() {
-                self.targets.insert(node, Target::new(address, first_probe, &self.options));
+            if self
+                .targets
+                .update(&node, |target| target.set_address(address, now))
+                .is_none()
+            {
+                self.targets
+                    .insert(node, Target::new(address, first_probe, &self.options));
             }
         }
         self.assign_roles(now);
@@ -204,7 +210,8 @@ impl Prober {
     /// Sets the size of the largest packet that the path to a target should forward. `None` for [`HealthOptions::packet_len`].
     pub fn set_packet_len(&mut self, node: &NodeRef, len: Option<u16>) {
         let len = len.unwrap_or(u16::MAX).min(self.options.packet_len);
-        self.targets.update(node, |target| target.set_packet_len(len));
+        self.targets
+            .update(node, |target| target.set_packet_len(len));
     }
 
     /// Returns the probes to send now. Also marks targets as unreachable whose timeout is over.
@@ -218,11 +225,20 @@ impl Prober {
                 Some((target.address(), target.send_if_due(now, &options)?))
             });
             if let Some((address, (sequence, len))) = sent {
-                probes.push(Probe { target: node, address, sequence, len });
+                probes.push(Probe {
+                    target: node,
+                    address,
+                    sequence,
+                    len,
+                });
             }
         }
         for Probe { target: node, .. } in &probes {
-            if self.targets.update(node, |target| target.take_failure(now, &options)) == Some(true) {
+            if self
+                .targets
+                .update(node, |target| target.take_failure(now, &options))
+                == Some(true)
+            {
                 self.on_change(now, node, Change::Failed);
             }
         }
@@ -240,7 +256,8 @@ impl Prober {
     /// Handles a reply. Ignores replies to unknown probes, and duplicates.
     pub fn on_reply(&mut self, now: Instant, node: &NodeRef, sequence: u16) {
         let options = self.options;
-        if let Some(change) = self.update_target(now, node, |target| target.on_reply(now, sequence, &options))
+        if let Some(change) =
+            self.update_target(now, node, |target| target.on_reply(now, sequence, &options))
         {
             self.on_change(now, node, change);
         }
@@ -259,10 +276,15 @@ impl Prober {
     /// When to call [`due`](Self::due) next; `None` without targets. The time may be in the past.
     pub fn next_deadline(&self) -> Option<Instant> {
         let sweep = self.sweep.as_ref().map(|(_, due)| *due);
-        [self.targets.deadline(), sweep, self.roles_stale_since, self.notices.deadline()]
-            .into_iter()
-            .flatten()
-            .min()
+        [
+            self.targets.deadline(),
+            sweep,
+            self.roles_stale_since,
+            self.notices.deadline(),
+        ]
+        .into_iter()
+        .flatten()
+        .min()
     }
 
     /// Whether every target has replied or timed out.
@@ -283,13 +305,18 @@ impl Prober {
 
     /// Health of the paths to all targets.
     pub fn paths(&self) -> BTreeMap<NodeRef, NodePath> {
-        self.targets.iter().map(|(node, target)| (node.clone(), target.path())).collect()
+        self.targets
+            .iter()
+            .map(|(node, target)| (node.clone(), target.path()))
+            .collect()
     }
 
     /// Lets tests show that failures are found without the sweep.
     #[cfg(test)]
     pub(crate) fn postpone_sweep(&mut self) {
-        self.sweep.iter_mut().for_each(|(_, due)| *due += Duration::from_hours(1));
+        self.sweep
+            .iter_mut()
+            .for_each(|(_, due)| *due += Duration::from_hours(1));
     }
 
     /// Applies a change that can make a target reachable or unreachable.
@@ -311,14 +338,22 @@ impl Prober {
 
     fn assign_roles(&mut self, now: Instant) {
         self.roles_stale_since = None;
-        let nodes: Vec<_> = self.targets.iter().map(|(node, target)| (node, target.is_reachable())).collect();
+        let nodes: Vec<_> = self
+            .targets
+            .iter()
+            .map(|(node, target)| (node, target.is_reachable()))
+            .collect();
         let roles = roles::assign(&self.this_node, &nodes);
         let has_swept = roles.contains(&Role::Swept);
         let mut roles = roles.into_iter();
         self.targets.update_each(
             |_, _| true,
             |target| {
-                target.set_role(roles.next().expect("each target has a role"), now, &self.options);
+                target.set_role(
+                    roles.next().expect("each target has a role"),
+                    now,
+                    &self.options,
+                );
             },
         );
         // Each node begins at another place.
@@ -327,19 +362,30 @@ impl Prober {
     }
 
     fn advance_sweep(&mut self, now: Instant) {
-        let Some((last, due)) = self.sweep.as_mut().filter(|(_, due)| *due <= now) else { return };
+        let Some((last, due)) = self.sweep.as_mut().filter(|(_, due)| *due <= now) else {
+            return;
+        };
         *due = (*due + SWEEP_INTERVAL).max(now);
-        let in_turn = self.targets.range((Excluded(&*last), Unbounded)).chain(self.targets.iter());
-        let Some((node, _)) = { in_turn }.find(|(_, target)| target.role() == Role::Swept) else { return };
+        let in_turn = self
+            .targets
+            .range((Excluded(&*last), Unbounded))
+            .chain(self.targets.iter());
+        let Some((node, _)) = { in_turn }.find(|(_, target)| target.role() == Role::Swept) else {
+            return;
+        };
         last.clone_from(node);
-        self.targets.update(last, |target| target.wake(now, &self.options));
+        self.targets
+            .update(last, |target| target.wake(now, &self.options));
     }
 
     /// Reacts to a change that no notice has announced: looks at other nodes of the cluster, and notifies others.
     fn on_change(&mut self, now: Instant, node: &NodeRef, change: Change) {
         let cluster = &node.cluster;
-        let last = self.last_changes.insert(cluster.clone(), (node.clone(), now));
-        let is_second = last.is_some_and(|(other, at)| other != *node && now < at + ESCALATION_WINDOW);
+        let last = self
+            .last_changes
+            .insert(cluster.clone(), (node.clone(), now));
+        let is_second =
+            last.is_some_and(|(other, at)| other != *node && now < at + ESCALATION_WINDOW);
         let notice = if is_second {
             let notice = Notice::Cluster(cluster.clone());
             self.check(now, &notice, false);
@@ -349,15 +395,22 @@ impl Prober {
                 .targets
                 .iter()
                 .filter(|(other, target)| other.cluster == *cluster && target.could_show(change));
-            let samples: Vec<_> = samples.take(SAMPLES).map(|(sample, _)| sample.clone()).collect();
+            let samples: Vec<_> = samples
+                .take(SAMPLES)
+                .map(|(sample, _)| sample.clone())
+                .collect();
             for sample in &samples {
-                self.targets.update(sample, |target| target.suspect(now, &self.options));
+                self.targets
+                    .update(sample, |target| target.suspect(now, &self.options));
             }
             Notice::Node(node.clone())
         };
         if self.targets[node].role() != Role::Watched {
             let own = &self.this_node.cluster;
-            let receivers = self.targets.keys().filter(|receiver| cluster == own || receiver.cluster == *own);
+            let receivers = self
+                .targets
+                .keys()
+                .filter(|receiver| cluster == own || receiver.cluster == *own);
             self.notices.push(now, notice, receivers.cloned().collect());
         }
     }
@@ -368,13 +421,18 @@ impl Prober {
         let is_wanted = |target: &Target| !(only_unreachable && target.is_reachable());
         match notice {
             Notice::Node(node) => {
-                self.targets
-                    .update(node, |target| is_wanted(target).then(|| target.on_notice(now, &options)));
+                self.targets.update(node, |target| {
+                    is_wanted(target).then(|| target.on_notice(now, &options))
+                });
             }
             Notice::Cluster(cluster) => {
                 let is_selected =
                     |node: &NodeRef, target: &Target| node.cluster == *cluster && is_wanted(target);
-                let count = self.targets.iter().filter(|(node, target)| is_selected(node, target)).count();
+                let count = self
+                    .targets
+                    .iter()
+                    .filter(|(node, target)| is_selected(node, target))
+                    .count();
                 let mut times = spread(now, options.fast_interval(), count);
                 self.targets.update_each(is_selected, |target| {
                     target.on_notice(times.next().unwrap_or(now), &options);

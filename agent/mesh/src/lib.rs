@@ -49,24 +49,27 @@ mod names;
 
 pub use announcement::address_claims::{AddressClaims, ClaimAction, MacAddress};
 pub use encryption::{
-    DevicePeer, EncryptedNode, Encryption, EncryptionPlan, KEEPALIVE_SECONDS, PeerChange, Peers, Rotation,
-    RotationStep, wireguard_mtu,
+    DevicePeer, EncryptedNode, Encryption, EncryptionPlan, KEEPALIVE_SECONDS, PeerChange, Peers,
+    Rotation, RotationStep, wireguard_mtu,
 };
-pub use health::{HealthOptions, NodePath, Notice, PathMtus, PathQuality, Probe, Prober, Reachability};
+pub use health::{
+    HealthOptions, NodePath, Notice, PathMtus, PathQuality, Probe, Prober, Reachability,
+};
 pub use maps::limits::{FullMap, MapLimits};
 pub use maps::{MapContents, MapWrite, ServiceSpec};
 pub use mesh::{
     AddressName, Arrival, ChangedVerdict, ClusterPart, Departure, Destination, Effect, FirstPacket,
-    HostSettings, LiveMaps, Mesh, MissingPeer, MissingRule, NextHop, NodeChange, Obstacle, OtherCni, Part,
-    Pass, PassScope, Preview, Question, ReturnProbe, SeenConnection, Sender, ServiceAddressError, Step,
-    StepKind, UnknownPart, WantedCertificates, Way,
+    HostSettings, LiveMaps, Mesh, MissingPeer, MissingRule, NextHop, NodeChange, Obstacle,
+    OtherCni, Part, Pass, PassScope, Preview, Question, ReturnProbe, SeenConnection, Sender,
+    ServiceAddressError, Step, StepKind, UnknownPart, WantedCertificates, Way,
 };
 pub use names::{AddressOwner, NodeRef};
 pub use names::{LocalEndpoint, LocalNode};
 pub use nodes::topology::MeshNode;
 pub use policy::{
     Allowed, HttpMatcher, NameSelector, NearestRule, PolicyExplanation, PolicyLookup, PolicyMatch,
-    PolicyName, ProxiedPod, ProxyRuleSet, ProxyRules, Request, RequestTarget, RuleList, TrustDomain,
+    PolicyName, ProxiedPod, ProxyRuleSet, ProxyRules, Request, RequestTarget, RuleList,
+    TrustDomain,
 };
 pub use prefilter::Prefilter;
 pub use problem::{ApplyError, Problem};

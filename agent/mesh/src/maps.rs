@@ -18,8 +18,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use landbridge_bpf_maps::{
     Address, Backend, BlockEntry, BlockKey, CidrKey, Endpoint, Exemption, IpcacheEntry, KeyForms,
-    NodeAddress, NodeEntry, NodeNumber, PolicyEntry, PolicyKey, PolicySet, ServiceKey, ServiceSettings,
-    SourceKey, identity,
+    NodeAddress, NodeEntry, NodeNumber, PolicyEntry, PolicyKey, PolicySet, ServiceKey,
+    ServiceSettings, SourceKey, identity,
 };
 
 use landbridge_bpf_verdict::packet::protocol::{SCTP, TCP, UDP};
@@ -68,7 +68,11 @@ impl ServiceSpec {
     /// A frontend as the maps have it, with its standby backends among the others.
     pub fn new(settings: ServiceSettings, all: Vec<Backend>) -> Self {
         let (backends, standby) = all.into_iter().partition(|backend| backend.is_standby == 0);
-        Self { settings, backends, standby }
+        Self {
+            settings,
+            backends,
+            standby,
+        }
     }
 
     /// The reverse of [`ServiceSpec::new`].
@@ -120,69 +124,107 @@ impl MapContents {
     #[must_use]
     pub fn writes(&self, actual: &Self, deletions: bool) -> Vec<MapWrite> {
         let encrypted = changed(&self.encrypted, &actual.encrypted);
-        let mut writes: Vec<_> =
-            encrypted.map(|(key, node)| MapWrite::UpsertEncrypted(*key, *node)).collect();
-        writes
-            .extend(changed(&self.nodes, &actual.nodes).map(|(key, value)| MapWrite::SetNode(*key, *value)));
+        let mut writes: Vec<_> = encrypted
+            .map(|(key, node)| MapWrite::UpsertEncrypted(*key, *node))
+            .collect();
         writes.extend(
-            changed(&self.cidrs, &actual.cidrs).map(|(key, value)| MapWrite::UpsertCidr(*key, *value)),
+            changed(&self.nodes, &actual.nodes).map(|(key, value)| MapWrite::SetNode(*key, *value)),
         );
         writes.extend(
-            changed(&self.routers, &actual.routers).map(|(key, value)| MapWrite::UpsertRouter(*key, *value)),
+            changed(&self.cidrs, &actual.cidrs)
+                .map(|(key, value)| MapWrite::UpsertCidr(*key, *value)),
         );
         writes.extend(
-            changed(&self.ipcache, &actual.ipcache).map(|(key, value)| MapWrite::UpsertIpcache(*key, *value)),
+            changed(&self.routers, &actual.routers)
+                .map(|(key, value)| MapWrite::UpsertRouter(*key, *value)),
+        );
+        writes.extend(
+            changed(&self.ipcache, &actual.ipcache)
+                .map(|(key, value)| MapWrite::UpsertIpcache(*key, *value)),
         );
         let node_addresses = changed(&self.node_addresses, &actual.node_addresses);
         writes.extend(node_addresses.map(|(key, value)| MapWrite::UpsertNodeAddress(*key, *value)));
         writes.extend(
-            self.exemptions.difference(&actual.exemptions).map(|key| MapWrite::InsertExemption(*key)),
+            self.exemptions
+                .difference(&actual.exemptions)
+                .map(|key| MapWrite::InsertExemption(*key)),
         );
         let used = self.policy_sets();
-        let (wrong, unused): (Vec<&PolicyKey>, Vec<&PolicyKey>) = stale(&self.policy, &actual.policy)
-            .partition(|key| used.contains(&key.set) || key.set == PolicySet::NOT_ENFORCED);
+        let (wrong, unused): (Vec<&PolicyKey>, Vec<&PolicyKey>) =
+            stale(&self.policy, &actual.policy)
+                .partition(|key| used.contains(&key.set) || key.set == PolicySet::NOT_ENFORCED);
         let (wrong_blocks, unused_blocks): (Vec<&BlockKey>, Vec<&BlockKey>) =
             stale(&self.ip_blocks, &actual.ip_blocks).partition(|key| used.contains(&key.set));
-        let (known, rules): (Vec<_>, Vec<_>) =
-            changed(&self.policy, &actual.policy).partition(|(key, _)| key.set == PolicySet::NOT_ENFORCED);
-        let upsert_policy = |(key, value): (&PolicyKey, &PolicyEntry)| MapWrite::UpsertPolicy(*key, *value);
+        let (known, rules): (Vec<_>, Vec<_>) = changed(&self.policy, &actual.policy)
+            .partition(|(key, _)| key.set == PolicySet::NOT_ENFORCED);
+        let upsert_policy =
+            |(key, value): (&PolicyKey, &PolicyEntry)| MapWrite::UpsertPolicy(*key, *value);
         writes.extend(rules.into_iter().map(upsert_policy));
         writes.extend(
             changed(&self.ip_blocks, &actual.ip_blocks)
                 .map(|(key, value)| MapWrite::UpsertIpBlock(*key, *value)),
         );
         writes.extend(wrong.into_iter().map(|key| MapWrite::DeletePolicy(*key)));
-        writes.extend(wrong_blocks.into_iter().map(|key| MapWrite::DeleteIpBlock(*key)));
+        writes.extend(
+            wrong_blocks
+                .into_iter()
+                .map(|key| MapWrite::DeleteIpBlock(*key)),
+        );
         writes.extend(
             changed(&self.endpoints, &actual.endpoints)
                 .map(|(key, value)| MapWrite::UpsertEndpoint(*key, *value)),
         );
         writes.extend(known.into_iter().map(upsert_policy));
-        writes.extend(self.sources.difference(&actual.sources).map(|key| MapWrite::InsertSource(*key)));
+        writes.extend(
+            self.sources
+                .difference(&actual.sources)
+                .map(|key| MapWrite::InsertSource(*key)),
+        );
         writes.extend(
             changed(&self.services, &actual.services)
                 .map(|(key, spec)| MapWrite::SetService(*key, spec.clone())),
         );
         if deletions {
-            writes.extend(stale(&self.services, &actual.services).map(|key| MapWrite::RemoveService(*key)));
-            writes.extend(actual.sources.difference(&self.sources).map(|key| MapWrite::DeleteSource(*key)));
-            writes
-                .extend(stale(&self.endpoints, &actual.endpoints).map(|key| MapWrite::DeleteEndpoint(*key)));
             writes.extend(
-                actual.exemptions.difference(&self.exemptions).map(|key| MapWrite::DeleteExemption(*key)),
+                stale(&self.services, &actual.services).map(|key| MapWrite::RemoveService(*key)),
+            );
+            writes.extend(
+                actual
+                    .sources
+                    .difference(&self.sources)
+                    .map(|key| MapWrite::DeleteSource(*key)),
+            );
+            writes.extend(
+                stale(&self.endpoints, &actual.endpoints).map(|key| MapWrite::DeleteEndpoint(*key)),
+            );
+            writes.extend(
+                actual
+                    .exemptions
+                    .difference(&self.exemptions)
+                    .map(|key| MapWrite::DeleteExemption(*key)),
             );
             writes.extend(
                 stale(&self.node_addresses, &actual.node_addresses)
                     .map(|key| MapWrite::DeleteNodeAddress(*key)),
             );
             writes.extend(unused.into_iter().map(|key| MapWrite::DeletePolicy(*key)));
-            writes.extend(unused_blocks.into_iter().map(|key| MapWrite::DeleteIpBlock(*key)));
-            writes.extend(stale(&self.ipcache, &actual.ipcache).map(|key| MapWrite::DeleteIpcache(*key)));
+            writes.extend(
+                unused_blocks
+                    .into_iter()
+                    .map(|key| MapWrite::DeleteIpBlock(*key)),
+            );
+            writes.extend(
+                stale(&self.ipcache, &actual.ipcache).map(|key| MapWrite::DeleteIpcache(*key)),
+            );
             writes.extend(stale(&self.cidrs, &actual.cidrs).map(|key| MapWrite::DeleteCidr(*key)));
-            writes.extend(stale(&self.routers, &actual.routers).map(|key| MapWrite::DeleteRouter(*key)));
+            writes.extend(
+                stale(&self.routers, &actual.routers).map(|key| MapWrite::DeleteRouter(*key)),
+            );
             writes.extend(stale(&self.nodes, &actual.nodes).map(|key| MapWrite::ClearNode(*key)));
-            writes
-                .extend(stale(&self.encrypted, &actual.encrypted).map(|key| MapWrite::DeleteEncrypted(*key)));
+            writes.extend(
+                stale(&self.encrypted, &actual.encrypted)
+                    .map(|key| MapWrite::DeleteEncrypted(*key)),
+            );
         }
         writes
     }
@@ -192,9 +234,17 @@ impl MapContents {
     /// If the old and the new rules do not fit together, the writes block the endpoints whose rules change, delete
     /// the old rules, and then add the new ones.
     #[must_use]
-    pub fn writes_within(&self, actual: &Self, deletions: bool, limits: &MapLimits) -> Vec<MapWrite> {
+    pub fn writes_within(
+        &self,
+        actual: &Self,
+        deletions: bool,
+        limits: &MapLimits,
+    ) -> Vec<MapWrite> {
         let writes = self.writes(actual, deletions);
-        let new_rules = writes.iter().filter(|write| matches!(write, MapWrite::UpsertPolicy(..))).count();
+        let new_rules = writes
+            .iter()
+            .filter(|write| matches!(write, MapWrite::UpsertPolicy(..)))
+            .count();
         if actual.policy.len() + new_rules <= limits.policy
             && together(&self.cidrs, &actual.cidrs) <= limits.cidrs
             && together(&self.ip_blocks, &actual.ip_blocks) <= limits.cidrs
@@ -210,22 +260,34 @@ impl MapContents {
     /// Returns `actual` with only the rules and CIDRs that stay. Endpoints whose rules change deny everything.
     fn with_blocked_endpoints(&self, actual: &Self, deletions: bool) -> Self {
         let mut blocked = actual.clone();
-        blocked.endpoints.retain(|address, _| !deletions || self.endpoints.contains_key(address));
+        blocked
+            .endpoints
+            .retain(|address, _| !deletions || self.endpoints.contains_key(address));
         for (address, endpoint) in &mut blocked.endpoints {
-            let Some(desired) = self.endpoints.get(address) else { continue };
+            let Some(desired) = self.endpoints.get(address) else {
+                continue;
+            };
             if ![PolicySet::NOT_ENFORCED, desired.ingress].contains(&endpoint.ingress) {
-                (endpoint.ingress, endpoint.ingress_unused_forms) = (PolicySet::DENY_ALL, KeyForms::ALL);
+                (endpoint.ingress, endpoint.ingress_unused_forms) =
+                    (PolicySet::DENY_ALL, KeyForms::ALL);
             }
             if ![PolicySet::NOT_ENFORCED, desired.egress].contains(&endpoint.egress) {
-                (endpoint.egress, endpoint.egress_unused_forms) = (PolicySet::DENY_ALL, KeyForms::ALL);
+                (endpoint.egress, endpoint.egress_unused_forms) =
+                    (PolicySet::DENY_ALL, KeyForms::ALL);
             }
         }
         let (staying, desired) = (blocked.policy_sets(), self.policy_sets());
-        blocked.policy.retain(|key, _| staying.contains(&key.set) || desired.contains(&key.set));
-        blocked.ip_blocks.retain(|key, _| staying.contains(&key.set) || desired.contains(&key.set));
+        blocked
+            .policy
+            .retain(|key, _| staying.contains(&key.set) || desired.contains(&key.set));
+        blocked
+            .ip_blocks
+            .retain(|key, _| staying.contains(&key.set) || desired.contains(&key.set));
         if deletions {
             let is_of_policy = |entry: &IpcacheEntry| entry.identity >= identity::FIRST_LOCAL;
-            blocked.cidrs.retain(|key, entry| !is_of_policy(entry) || self.cidrs.contains_key(key));
+            blocked
+                .cidrs
+                .retain(|key, entry| !is_of_policy(entry) || self.cidrs.contains_key(key));
         }
         blocked
     }
@@ -251,7 +313,9 @@ impl MapContents {
             MapWrite::DeleteEndpoint(key) => drop(self.endpoints.remove(key)),
             MapWrite::InsertExemption(key) => drop(self.exemptions.insert(*key)),
             MapWrite::DeleteExemption(key) => drop(self.exemptions.remove(key)),
-            MapWrite::UpsertNodeAddress(key, value) => drop(self.node_addresses.insert(*key, *value)),
+            MapWrite::UpsertNodeAddress(key, value) => {
+                drop(self.node_addresses.insert(*key, *value))
+            }
             MapWrite::DeleteNodeAddress(key) => drop(self.node_addresses.remove(key)),
             MapWrite::InsertSource(key) => drop(self.sources.insert(*key)),
             MapWrite::DeleteSource(key) => drop(self.sources.remove(key)),
@@ -262,7 +326,10 @@ impl MapContents {
 
     /// The rule sets that endpoints use.
     fn policy_sets(&self) -> BTreeSet<PolicySet> {
-        self.endpoints.values().flat_map(|endpoint| [endpoint.ingress, endpoint.egress]).collect()
+        self.endpoints
+            .values()
+            .flat_map(|endpoint| [endpoint.ingress, endpoint.egress])
+            .collect()
     }
 }
 
@@ -276,7 +343,9 @@ fn changed<'a, K: Ord, V: PartialEq>(
     desired: &'a BTreeMap<K, V>,
     actual: &'a BTreeMap<K, V>,
 ) -> impl Iterator<Item = (&'a K, &'a V)> {
-    desired.iter().filter(|(key, value)| actual.get(key) != Some(value))
+    desired
+        .iter()
+        .filter(|(key, value)| actual.get(key) != Some(value))
 }
 
 /// The keys that are only in `actual`.

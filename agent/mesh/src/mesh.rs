@@ -24,8 +24,8 @@ use std::sync::{Arc, OnceLock};
 
 use landbridge_bpf_maps::NodeNumber;
 use landbridge_kvstore_schema::{
-    AppliedDrains, ClusterConfig, ClusterName, FailoverReport, IpPrefix, Keyspace, LocalPod, LocalService,
-    NamespacedName, Node, NumericIdentity, cluster_of_config_key,
+    AppliedDrains, ClusterConfig, ClusterName, FailoverReport, IpPrefix, Keyspace, LocalPod,
+    LocalService, NamespacedName, Node, NumericIdentity, cluster_of_config_key,
 };
 
 use crate::nodes::ipcache::Ipcache;
@@ -41,8 +41,8 @@ use crate::services::slow_start::{SlowStart, SlowStarts};
 use crate::services::traffic::Traffic;
 use crate::services::{HealthCheck, ServiceSummary, Services, ServicesInMaps};
 use crate::{
-    ApplyError, CalledService, DrainedBackend, DsrSettings, Encryption, MacAddress, MapContents, MapLimits,
-    PathMtus, PathQuality, Problem, ProxyRules, Reachability,
+    ApplyError, CalledService, DrainedBackend, DsrSettings, Encryption, MacAddress, MapContents,
+    MapLimits, PathMtus, PathQuality, Problem, ProxyRules, Reachability,
 };
 
 pub use address_names::AddressName;
@@ -63,8 +63,8 @@ use crate::names::{LocalEndpoint, LocalNode};
 pub use pass::{NodeChange, Pass, PassScope};
 pub use service_address::ServiceAddressError;
 pub use trace::{
-    Arrival, Departure, Destination, FirstPacket, LiveMaps, MissingPeer, MissingRule, NextHop, Obstacle,
-    Question, Sender, Step, StepKind, Way,
+    Arrival, Departure, Destination, FirstPacket, LiveMaps, MissingPeer, MissingRule, NextHop,
+    Obstacle, Question, Sender, Step, StepKind, Way,
 };
 
 /// Collects the records of all clusters and computes the map contents of this node.
@@ -226,7 +226,11 @@ impl Mesh {
     /// Sets whether node ports are served at the loopback addresses, too.
     #[must_use]
     pub const fn with_localhost_node_ports(mut self, are_served: bool) -> Self {
-        self.localhosts = if are_served { &node_ports::LOCALHOSTS } else { &[] };
+        self.localhosts = if are_served {
+            &node_ports::LOCALHOSTS
+        } else {
+            &[]
+        };
         self
     }
 
@@ -266,17 +270,29 @@ impl Mesh {
 
     /// Sets the pods of this node by address.
     pub fn set_endpoints(&mut self, endpoints: BTreeMap<IpAddr, LocalEndpoint>) {
-        let endpoints = endpoints.into_iter().map(|(ip, endpoint)| (ip.to_canonical(), endpoint)).collect();
-        let (has_served, before) = (self.serves(), std::mem::replace(&mut self.endpoints, endpoints));
+        let endpoints = endpoints
+            .into_iter()
+            .map(|(ip, endpoint)| (ip.to_canonical(), endpoint))
+            .collect();
+        let (has_served, before) = (
+            self.serves(),
+            std::mem::replace(&mut self.endpoints, endpoints),
+        );
         if has_served != self.serves() {
             self.recompute();
         }
         if let Some(changes) = &mut self.changes {
             changes.policies = true;
-            let gone = before.iter().filter(|(ip, endpoint)| self.endpoints.get(ip) != Some(endpoint));
+            let gone = before
+                .iter()
+                .filter(|(ip, endpoint)| self.endpoints.get(ip) != Some(endpoint));
             changes.addresses.extend(gone.map(|(ip, _)| ip));
         }
-        let pods: BTreeSet<_> = self.endpoints.values().map(|endpoint| &endpoint.pod).collect();
+        let pods: BTreeSet<_> = self
+            .endpoints
+            .values()
+            .map(|endpoint| &endpoint.pod)
+            .collect();
         self.last_pods.retain(|pod, _| pods.contains(pod));
         for pod in pods {
             if let Some(record) = self.pods.get(pod) {
@@ -293,17 +309,26 @@ impl Mesh {
     /// Sets what probes say about reachable nodes. Returns whether that has changed.
     pub fn set_path_quality(&mut self, quality: &PathQuality) -> bool {
         let mut quality = quality.clone();
-        let was_in_use =
-            |peer: &Peer| peer.records.id().is_some_and(|id| self.in_use_at_start.contains(&id.get()));
+        let was_in_use = |peer: &Peer| {
+            peer.records
+                .id()
+                .is_some_and(|id| self.in_use_at_start.contains(&id.get()))
+        };
         if let Some(proven) = &mut quality.proven {
             proven.extend(
-                self.peers.iter().filter(|(_, peer)| was_in_use(peer)).map(|(cluster, _)| cluster.clone()),
+                self.peers
+                    .iter()
+                    .filter(|(_, peer)| was_in_use(peer))
+                    .map(|(cluster, _)| cluster.clone()),
             );
         }
         if self.complete {
             // A cluster that is connected again is a new peer.
-            let ids: BTreeSet<u16> =
-                self.peers.values().filter_map(|peer| Some(peer.records.id()?.get())).collect();
+            let ids: BTreeSet<u16> = self
+                .peers
+                .values()
+                .filter_map(|peer| Some(peer.records.id()?.get()))
+                .collect();
             self.in_use_at_start.retain(|id| ids.contains(id));
         }
         let has_changed = quality != self.quality;
@@ -344,20 +369,30 @@ impl Mesh {
         if self.traffic.set_time(now) {
             self.note_traffic();
         }
-        if self.encryption.next_expiry().is_some_and(|expiry| expiry <= now) {
+        if self
+            .encryption
+            .next_expiry()
+            .is_some_and(|expiry| expiry <= now)
+        {
             self.recompute();
         }
         if let Some(changes) = &mut self.changes {
-            changes.services.extend(self.slow_start.due(now, was_set_back).cloned());
+            changes
+                .services
+                .extend(self.slow_start.due(now, was_set_back).cloned());
         }
     }
 
     /// When a share of traffic changes next, in milliseconds since 1970.
     pub fn next_traffic_change(&self) -> Option<i64> {
-        [self.traffic.next_change(), self.slow_start.next_change(), self.encryption.next_expiry()]
-            .into_iter()
-            .flatten()
-            .min()
+        [
+            self.traffic.next_change(),
+            self.slow_start.next_change(),
+            self.encryption.next_expiry(),
+        ]
+        .into_iter()
+        .flatten()
+        .min()
     }
 
     /// Global services whose preferred clusters do not get all new connections from this node.
@@ -374,32 +409,57 @@ impl Mesh {
     pub fn problems(&self) -> Vec<Problem> {
         let mut rejected: BTreeMap<(ClusterName, &'static str), (usize, String)> = BTreeMap::new();
         let mut count = |cluster: &ClusterName, reason, key: &str| {
-            let entry = rejected.entry((cluster.clone(), reason)).or_insert_with(|| (0, key.to_owned()));
+            let entry = rejected
+                .entry((cluster.clone(), reason))
+                .or_insert_with(|| (0, key.to_owned()));
             entry.0 += 1;
         };
         for (key, reason) in &self.rejected {
             let cluster = cluster_of_config_key(key.as_bytes());
-            count(cluster.as_ref().unwrap_or(&self.local.cluster), reason.reason(), key);
+            count(
+                cluster.as_ref().unwrap_or(&self.local.cluster),
+                reason.reason(),
+                key,
+            );
         }
         for (cluster, records) in self.clusters() {
             for error in records.rejected() {
                 count(cluster, error.rejection.reason(), &error.key);
             }
         }
-        let rejected = rejected.into_iter().map(|((cluster, reason), (records, example))| {
-            Problem::RejectedRecords { cluster, reason, records, example }
-        });
-        let ids = self.peers.iter().filter(|(_, peer)| peer.records.id().is_none()).filter_map(
-            |(cluster, peer)| {
+        let rejected = rejected
+            .into_iter()
+            .map(
+                |((cluster, reason), (records, example))| Problem::RejectedRecords {
+                    cluster,
+                    reason,
+                    records,
+                    example,
+                },
+            );
+        let ids = self
+            .peers
+            .iter()
+            .filter(|(_, peer)| peer.records.id().is_none())
+            .filter_map(|(cluster, peer)| {
                 let id = peer.config.as_ref()?.id;
-                let holder = self.cluster_with_id(id, cluster).unwrap_or(&self.local.cluster).clone();
-                Some(Problem::ClusterId { cluster: cluster.clone(), id: id.get(), holder })
-            },
-        );
-        let conflicts = self.address_conflicts.iter().map(|(address, mac)| Problem::AddressInUse {
-            address: *address,
-            mac: mac.map(|byte| format!("{byte:02x}")).join(":"),
-        });
+                let holder = self
+                    .cluster_with_id(id, cluster)
+                    .unwrap_or(&self.local.cluster)
+                    .clone();
+                Some(Problem::ClusterId {
+                    cluster: cluster.clone(),
+                    id: id.get(),
+                    holder,
+                })
+            });
+        let conflicts = self
+            .address_conflicts
+            .iter()
+            .map(|(address, mac)| Problem::AddressInUse {
+                address: *address,
+                mac: mac.map(|byte| format!("{byte:02x}")).join(":"),
+            });
         rejected
             .chain(conflicts)
             .chain(ids)
@@ -412,7 +472,10 @@ impl Mesh {
     /// The record of a pod of this cluster; `None` until the labels of its identity are known, too, which policies need.
     pub fn pod(&self, pod: &NamespacedName) -> Option<&LocalPod> {
         let found = self.pods.get(pod)?;
-        self.own.identities().contains_key(&NumericIdentity(found.identity)).then_some(found)
+        self.own
+            .identities()
+            .contains_key(&NumericIdentity(found.identity))
+            .then_some(found)
     }
 
     /// Returns the rules for the proxy, as of the last pass. It needs them before the maps have the writes of that pass.
@@ -422,7 +485,9 @@ impl Mesh {
 
     /// Returns the `toFQDNs` selector that is a peer in a rule set.
     pub fn name_selector(&self, set: landbridge_bpf_maps::PolicySet, peer: u32) -> Option<&str> {
-        self.policies.selector(set, peer).map(landbridge_kvstore_schema::DnsPattern::as_str)
+        self.policies
+            .selector(set, peer)
+            .map(landbridge_kvstore_schema::DnsPattern::as_str)
     }
 
     /// The record of this node.
@@ -432,13 +497,16 @@ impl Mesh {
 
     /// This node with its addresses.
     pub fn this_node(&self) -> Option<MeshNode> {
-        self.own_node().and_then(|node| MeshNode::new(&self.local.cluster, self.local.id, node))
+        self.own_node()
+            .and_then(|node| MeshNode::new(&self.local.cluster, self.local.id, node))
     }
 
     /// All other nodes: first those of this cluster, then those of other clusters by name. Omits ignored
     /// nodes.
     pub fn remote_nodes(&self) -> Vec<MeshNode> {
-        self.other_nodes(&self.current_topology()).cloned().collect()
+        self.other_nodes(&self.current_topology())
+            .cloned()
+            .collect()
     }
 
     /// Returns a function that says whether an address is that of a node, or in its pod CIDRs.
@@ -449,31 +517,51 @@ impl Mesh {
 
     /// Numbers of the [lost](Reachability::lost) nodes.
     pub fn lost_nodes(&self) -> BTreeSet<NodeNumber> {
-        self.reachability.lost.iter().filter_map(|node| self.numbers.get(node)).collect()
+        self.reachability
+            .lost
+            .iter()
+            .filter_map(|node| self.numbers.get(node))
+            .collect()
     }
 
     /// Other clusters whose nodes, identities, IPs and services are all known.
     pub fn synced_clusters(&self) -> Arc<[ClusterName]> {
-        if self.complete { Arc::clone(&self.synced_clusters) } else { Arc::default() }
+        if self.complete {
+            Arc::clone(&self.synced_clusters)
+        } else {
+            Arc::default()
+        }
     }
 
     /// All services of this cluster, with their number of backends in each cluster.
     pub fn services(&self) -> Vec<ServiceSummary> {
         let topology = self.current_topology();
-        let remote = self.peers.iter().map(|(cluster, peer)| (cluster, &peer.records)).collect();
+        let remote = self
+            .peers
+            .iter()
+            .map(|(cluster, peer)| (cluster, &peer.records))
+            .collect();
         let services = self.service_parts(&topology, &remote);
-        self.services.iter().map(|(name, service)| services.summary(name, service)).collect()
+        self.services
+            .iter()
+            .map(|(name, service)| services.summary(name, service))
+            .collect()
     }
 
     /// Returns the services with these IDs, or all, and those with a limit of connections.
     pub fn called_services(&self, ids: Option<&BTreeSet<u32>>) -> BTreeMap<u32, CalledService> {
         let topology = self.current_topology();
-        let remote = self.peers.iter().map(|(cluster, peer)| (cluster, &peer.records)).collect();
+        let remote = self
+            .peers
+            .iter()
+            .map(|(cluster, peer)| (cluster, &peer.records))
+            .collect();
         let parts = self.service_parts(&topology, &remote);
         let called = self.services_in_maps.ids().iter().filter_map(|(name, id)| {
             let service = self.services.get(name)?;
             let has_limit = service.balance.failover.passive_health.max_connections > 0;
-            (has_limit || ids.is_none_or(|ids| ids.contains(id))).then(|| (*id, parts.called(name, service)))
+            (has_limit || ids.is_none_or(|ids| ids.contains(id)))
+                .then(|| (*id, parts.called(name, service)))
         });
         called.collect()
     }
@@ -481,14 +569,20 @@ impl Mesh {
     /// Returns the drains that `actual` reflects, if it is the result of the last pass and nothing has changed since.
     pub fn applied_drains(&self, actual: &MapContents) -> BTreeMap<ClusterName, AppliedDrains> {
         let topology = self.current_topology();
-        let remote = self.peers.iter().map(|(cluster, peer)| (cluster, &peer.records)).collect();
-        self.service_parts(&topology, &remote).applied_drains(&self.services, &actual.services)
+        let remote = self
+            .peers
+            .iter()
+            .map(|(cluster, peer)| (cluster, &peer.records))
+            .collect();
+        self.service_parts(&topology, &remote)
+            .applied_drains(&self.services, &actual.services)
     }
 
     /// Returns the generation of this cluster's drains, and the backends on this node that they concern. `None` without drains.
     pub fn drained_backends(&self) -> Option<(i64, Vec<DrainedBackend>)> {
         let (topology, remote) = (self.last_topology.as_ref()?, BTreeMap::new());
-        self.service_parts(topology, &remote).drained_backends(&self.services)
+        self.service_parts(topology, &remote)
+            .drained_backends(&self.services)
     }
 
     /// Health checks for external load balancers by `healthCheckNodePort`, as of the last pass.
@@ -499,7 +593,13 @@ impl Mesh {
         let services = self.service_parts(topology, &remote);
         let checks = self.services.iter().filter_map(|(name, service)| {
             let port = service.external.health_check_port?;
-            Some((port, HealthCheck { service: name.clone(), ready: services.ready_here(name, service) }))
+            Some((
+                port,
+                HealthCheck {
+                    service: name.clone(),
+                    ready: services.ready_here(name, service),
+                },
+            ))
         });
         checks.collect()
     }
@@ -507,12 +607,18 @@ impl Mesh {
     /// Load balancer addresses that this node should announce, as of the last pass. `None` before.
     pub fn announced_here(&self) -> Option<BTreeSet<IpAddr>> {
         let (topology, remote) = (self.last_topology.as_ref()?, BTreeMap::new());
-        Some(self.service_parts(topology, &remote).announced_here(&self.services))
+        Some(
+            self.service_parts(topology, &remote)
+                .announced_here(&self.services),
+        )
     }
 
     /// The records of all clusters: first this cluster, then others by name.
     fn clusters(&self) -> impl Iterator<Item = (&ClusterName, &Records)> {
-        let peers = self.peers.iter().map(|(cluster, peer)| (cluster, &peer.records));
+        let peers = self
+            .peers
+            .iter()
+            .map(|(cluster, peer)| (cluster, &peer.records));
         std::iter::once((&self.local.cluster, &self.own)).chain(peers)
     }
 
@@ -534,21 +640,35 @@ impl Mesh {
     }
 
     fn other_nodes<'a>(&self, topology: &'a Topology) -> impl Iterator<Item = &'a MeshNode> {
-        topology.nodes().filter(|node| !self.local.is_this_node(&node.name))
+        topology
+            .nodes()
+            .filter(|node| !self.local.is_this_node(&node.name))
     }
 
     fn topology(&self) -> Topology {
         let nodes = self.clusters().flat_map(|(cluster, records)| {
-            records.nodes().values().filter_map(move |node| Some((cluster, records.id()?, node)))
+            records
+                .nodes()
+                .values()
+                .filter_map(move |node| Some((cluster, records.id()?, node)))
         });
         let is_this = |cluster: &ClusterName, node: &Node| {
             *cluster == self.local.cluster && node.name == self.local.node
         };
-        let this = self.own_node().map(|node| (&self.local.cluster, self.local.id, node));
-        let nodes = this.into_iter().chain(nodes.filter(|(cluster, _, node)| !is_this(cluster, node)));
+        let this = self
+            .own_node()
+            .map(|node| (&self.local.cluster, self.local.id, node));
+        let nodes = this
+            .into_iter()
+            .chain(nodes.filter(|(cluster, _, node)| !is_this(cluster, node)));
         // Without an IPv4 address, this node can send tunnels to IPv6 addresses only.
         let prefers_ipv6 = self.this_node().is_some_and(|node| node.underlay.is_ipv6());
-        Topology::new(&self.local.cluster, prefers_ipv6, self.service_addresses(), nodes)
+        Topology::new(
+            &self.local.cluster,
+            prefers_ipv6,
+            self.service_addresses(),
+            nodes,
+        )
     }
 
     fn service_parts<'a>(
@@ -556,17 +676,45 @@ impl Mesh {
         topology: &'a Topology,
         remote: &'a BTreeMap<&'a ClusterName, &'a Records>,
     ) -> Services<'a> {
-        let Self { local, own, reachability, quality, traffic, .. } = self;
-        let reserved =
-            ReservedPorts { ports: self.ports, topology, own: &self.node_addresses, store: &self.store };
-        Services { local, topology, own, remote, reachability, quality, traffic, reserved, dsr: self.dsr() }
+        let Self {
+            local,
+            own,
+            reachability,
+            quality,
+            traffic,
+            ..
+        } = self;
+        let reserved = ReservedPorts {
+            ports: self.ports,
+            topology,
+            own: &self.node_addresses,
+            store: &self.store,
+        };
+        Services {
+            local,
+            topology,
+            own,
+            remote,
+            reachability,
+            quality,
+            traffic,
+            reserved,
+            dsr: self.dsr(),
+        }
     }
 
     fn ipcache<'a>(&'a self, topology: &'a Topology) -> Ipcache<'a> {
-        Ipcache::new(&self.local, topology, &self.numbers, self.other_cni != OtherCni::None)
+        Ipcache::new(
+            &self.local,
+            topology,
+            &self.numbers,
+            self.other_cni != OtherCni::None,
+        )
     }
 
     fn service_addresses(&self) -> impl Iterator<Item = IpAddr> {
-        self.services.values().flat_map(|service| service.addresses.iter().copied())
+        self.services
+            .values()
+            .flat_map(|service| service.addresses.iter().copied())
     }
 }

@@ -66,7 +66,9 @@ impl fmt::Display for AddressOwner {
         match self {
             Self::Node(node) => write!(f, "node {node}"),
             Self::Services(cluster) => write!(f, "services of cluster {cluster}"),
-            Self::SpecialPurpose => f.write_str("no cluster, because it is a special-purpose address"),
+            Self::SpecialPurpose => {
+                f.write_str("no cluster, because it is a special-purpose address")
+            }
         }
     }
 }

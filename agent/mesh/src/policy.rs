@@ -52,8 +52,8 @@ use landbridge_bpf_maps::{
     Address, Endpoint, KeyForms, PolicyEntry, PolicyKey, PolicySet, PolicyVerdict, identity,
 };
 use landbridge_kvstore_schema::{
-    ClusterId, ClusterName, DnsPattern, Labels, LocalPod, NamedPort, NamespacedName, NumericIdentity, Policy,
-    PolicyPeer, PolicyRule, RecordError, Selector,
+    ClusterId, ClusterName, DnsPattern, Labels, LocalPod, NamedPort, NamespacedName,
+    NumericIdentity, Policy, PolicyPeer, PolicyRule, RecordError, Selector,
 };
 
 use crate::nodes::topology::Topology;
@@ -66,7 +66,9 @@ pub use name::PolicyName;
 pub(crate) use named_ports::Subject;
 pub use nearest_rule::NearestRule;
 pub(crate) use nearest_rule::{is_of_namespace, port_text};
-pub use proxy_rules::{Allowed, NameSelector, ProxiedPod, ProxyRuleSet, ProxyRules, RuleList, TrustDomain};
+pub use proxy_rules::{
+    Allowed, NameSelector, ProxiedPod, ProxyRuleSet, ProxyRules, RuleList, TrustDomain,
+};
 pub use requests::{HttpMatcher, Request, RequestTarget};
 pub(crate) use subject::NAMESPACE_LABEL;
 
@@ -158,7 +160,10 @@ pub(crate) struct PolicyContext<'a> {
 impl<'a> PolicyContext<'a> {
     /// The records of all clusters.
     fn all_records(&self) -> impl Iterator<Item = (&'a ClusterName, &'a Records)> {
-        let peers = self.peers.iter().map(|(cluster, records)| (*cluster, *records));
+        let peers = self
+            .peers
+            .iter()
+            .map(|(cluster, records)| (*cluster, *records));
         std::iter::once((&self.local.cluster, self.records)).chain(peers)
     }
 }
@@ -201,9 +206,15 @@ impl Policies {
                 },
             )
         });
-        let pods = pods
-            .filter(|(_, pod)| rule_sets.contains_key(&pod.ingress) || rule_sets.contains_key(&pod.egress));
-        ProxyRules { pods: pods.collect(), rule_sets, identity_bits, trust_domains }
+        let pods = pods.filter(|(_, pod)| {
+            rule_sets.contains_key(&pod.ingress) || rule_sets.contains_key(&pod.egress)
+        });
+        ProxyRules {
+            pods: pods.collect(),
+            rule_sets,
+            identity_bits,
+            trust_domains,
+        }
     }
 
     /// Returns the part of a rule set for the proxy, if it has one.
@@ -213,14 +224,26 @@ impl Policies {
 
     /// Returns whether the rules for DNS of a rule set allow a name (`None` without any), and the selectors that match it.
     pub(crate) fn about_name(&self, set: PolicySet, name: &str) -> (Option<bool>, Vec<u32>) {
-        let Some(rules) = self.rule_sets.find(set) else { return (None, Vec::new()) };
-        let selectors = rules.selectors.iter().filter(|selector| selector.matches(name));
-        (rules.allows_query(name), selectors.map(proxy_rules::number_of).collect())
+        let Some(rules) = self.rule_sets.find(set) else {
+            return (None, Vec::new());
+        };
+        let selectors = rules
+            .selectors
+            .iter()
+            .filter(|selector| selector.matches(name));
+        (
+            rules.allows_query(name),
+            selectors.map(proxy_rules::number_of).collect(),
+        )
     }
 
     /// Returns the selector with a number, in a rule set.
     pub(crate) fn selector(&self, set: PolicySet, number: u32) -> Option<&DnsPattern> {
-        self.rule_sets.find(set)?.selectors.iter().find(|selector| proxy_rules::number_of(selector) == number)
+        self.rule_sets
+            .find(set)?
+            .selectors
+            .iter()
+            .find(|selector| proxy_rules::number_of(selector) == number)
     }
 
     /// Whether a pod that comes, goes or changes may have an effect on egress rules with port names.
@@ -235,23 +258,34 @@ impl Policies {
 
     /// Whether rules are about the backends of a service.
     pub(crate) fn refer_to(&self, service: &NamespacedName) -> bool {
-        self.by_address.values().any(|policy| peer_addresses::refer_to(policy, service))
+        self.by_address
+            .values()
+            .any(|policy| peer_addresses::refer_to(policy, service))
     }
 
     /// Whether rules need the address of a pod of this cluster. `labels` are those of its identity.
     pub(crate) fn need_address_of(&self, labels: &Labels, pod: &LocalPod) -> bool {
-        self.by_address.values().any(|policy| peer_addresses::include(policy, labels, pod))
+        self.by_address
+            .values()
+            .any(|policy| peer_addresses::include(policy, labels, pod))
     }
 
     /// Likewise for an address of another cluster.
     pub(crate) fn need_remote_address(&self, labels: &Labels, owner: &IpOwner) -> bool {
-        self.by_address.values().any(|policy| peer_addresses::depend_on(policy, labels, owner))
+        self.by_address
+            .values()
+            .any(|policy| peer_addresses::depend_on(policy, labels, owner))
     }
 
     /// Whether these labels of an identity matter for pods of this node, or for peers that rules name by address.
     pub(crate) fn need_labels_of(&self, identity: NumericIdentity, labels: &Labels) -> bool {
-        self.subjects.values().any(|subject| subject.identity == identity)
-            || self.by_address.values().any(|policy| peer_addresses::may_include(policy, labels))
+        self.subjects
+            .values()
+            .any(|subject| subject.identity == identity)
+            || self
+                .by_address
+                .values()
+                .any(|policy| peer_addresses::may_include(policy, labels))
     }
 
     /// Whether egress rules depend on the addresses of the pods in a cluster.
@@ -273,7 +307,9 @@ impl Policies {
         if has_changed {
             self.resolved.clear();
         }
-        self.authentication.set_labels(identity, labels) || has_changed || self.known.contains_key(cluster)
+        self.authentication.set_labels(identity, labels)
+            || has_changed
+            || self.known.contains_key(cluster)
     }
 
     /// Notes that rules [depend on](Self::depend_on) a changed record of a cluster.
@@ -328,30 +364,61 @@ impl Policies {
     ) -> (BTreeMap<Subject, EndpointRules>, RuleMaps) {
         self.peer_problems.clear();
         for (name, policy) in &self.by_address {
-            let (resolved, problem) =
-                peer_addresses::with_addresses(name, policy, &mut self.selectors_by_address, context);
+            let (resolved, problem) = peer_addresses::with_addresses(
+                name,
+                policy,
+                &mut self.selectors_by_address,
+                context,
+            );
             self.peer_problems.extend(problem);
             if self.records.get(name) != Some(&resolved) {
                 self.records.insert(name.clone(), resolved);
                 self.resolved.remove(name);
             }
         }
-        let selectors = self.records.values().map(|policy| &policy.subject).chain(self.unreadable.values());
+        let selectors = self
+            .records
+            .values()
+            .map(|policy| &policy.subject)
+            .chain(self.unreadable.values());
         self.subjects = named_ports::subjects(pods, self.records.values(), selectors);
-        self.subjects.extend(self.host_subject(context).map(|subject| (HOST.clone(), subject)));
+        self.subjects.extend(
+            self.host_subject(context)
+                .map(|subject| (HOST.clone(), subject)),
+        );
         let (identities, none) = (context.records.identities(), Labels::default());
         let labels = |subject: &Subject| {
-            if subject.is_host() { Some(&none) } else { identities.get(&subject.identity) }
+            if subject.is_host() {
+                Some(&none)
+            } else {
+                identities.get(&subject.identity)
+            }
         };
-        let subjects: BTreeMap<Subject, Option<&Labels>> =
-            self.subjects.values().map(|subject| (subject.clone(), labels(subject))).collect();
+        let subjects: BTreeMap<Subject, Option<&Labels>> = self
+            .subjects
+            .values()
+            .map(|subject| (subject.clone(), labels(subject)))
+            .collect();
         self.update_selected(&subjects);
-        let applying: BTreeSet<_> = self.selected.values().flat_map(|selected| &selected.names).collect();
+        let applying: BTreeSet<_> = self
+            .selected
+            .values()
+            .flat_map(|selected| &selected.names)
+            .collect();
         self.resolved.retain(|name, _| applying.contains(name));
-        let applying = applying.into_iter().filter_map(|name| self.records.get_key_value(name));
+        let applying = applying
+            .into_iter()
+            .filter_map(|name| self.records.get_key_value(name));
         let applying: Vec<_> = applying.collect();
-        self.selectors.retain(&applying.iter().flat_map(|(_, policy)| selectors_of(policy)).collect());
-        let has_other_receivers = self.receivers.update(applying.iter().map(|(_, policy)| *policy), context);
+        self.selectors.retain(
+            &applying
+                .iter()
+                .flat_map(|(_, policy)| selectors_of(policy))
+                .collect(),
+        );
+        let has_other_receivers = self
+            .receivers
+            .update(applying.iter().map(|(_, policy)| *policy), context);
         let has_other_families =
             std::mem::replace(&mut self.pod_families, context.pod_families) != context.pod_families;
         let problems = applying
@@ -373,12 +440,15 @@ impl Policies {
         self.rule_sets.assign(used.cloned());
 
         let number = |sets: &RuleSets, rules: &Option<RuleSet>| {
-            rules.as_ref().map_or(PolicySet::NOT_ENFORCED, |rules| sets.get(rules))
+            rules
+                .as_ref()
+                .map_or(PolicySet::NOT_ENFORCED, |rules| sets.get(rules))
         };
         let by_subject = merged.iter().map(|(subject, rules)| {
             let both = rules.ingress.iter().chain(&rules.egress);
-            let unused_forms =
-                |rules: &Option<RuleSet>| rules.as_ref().map_or(KeyForms::ALL, RuleSet::unused_forms);
+            let unused_forms = |rules: &Option<RuleSet>| {
+                rules.as_ref().map_or(KeyForms::ALL, RuleSet::unused_forms)
+            };
             let endpoint_rules = EndpointRules {
                 ingress: number(&self.rule_sets, &rules.ingress),
                 egress: number(&self.rule_sets, &rules.egress),
@@ -400,27 +470,53 @@ impl Policies {
         context: &PolicyContext<'_>,
     ) -> BTreeMap<Subject, ResolvedPolicy> {
         let limits = context.limits;
-        let (policy, cidrs) = (full_policy_map(limits.policy), FullMap { name: "cidrs", size: limits.cidrs });
+        let (policy, cidrs) = (
+            full_policy_map(limits.policy),
+            FullMap {
+                name: "cidrs",
+                size: limits.cidrs,
+            },
+        );
         let mut merged = BTreeMap::new();
         for subject in subjects {
             let rules = merge(self.active.get(subject), limits.policy);
-            merged.insert(subject.clone(), rules.unwrap_or_else(|| self.block(subject, policy)));
+            merged.insert(
+                subject.clone(),
+                rules.unwrap_or_else(|| self.block(subject, policy)),
+            );
         }
-        for subject in self.without_room_of(&merged, |rules| rules.cidrs().len(), limits.policy_cidrs()) {
+        for subject in
+            self.without_room_of(&merged, |rules| rules.cidrs().len(), limits.policy_cidrs())
+        {
             merged.insert(subject.clone(), self.block(&subject, cidrs));
         }
         // Without room for known identities, the deny rules of all namespaces would deny too much.
         let denied = denied_clusters(
-            merged.values().flat_map(ResolvedPolicy::rule_sets).flat_map(RuleSet::keys),
+            merged
+                .values()
+                .flat_map(ResolvedPolicy::rule_sets)
+                .flat_map(RuleSet::keys),
             context,
         );
-        let known: usize = denied.iter().map(|(_, records)| records.identities().len()).sum();
+        let known: usize = denied
+            .iter()
+            .map(|(_, records)| records.identities().len())
+            .sum();
         let room = limits.policy - known.min(limits.policy / 2);
         for subject in self.without_room_of(&merged, RuleSet::len, room) {
             merged.insert(subject.clone(), self.block(&subject, policy));
         }
-        let used: usize = merged.values().flat_map(ResolvedPolicy::rule_sets).map(RuleSet::len).sum();
-        self.authentication.extend(&mut merged, &self.records, room.saturating_sub(used), context);
+        let used: usize = merged
+            .values()
+            .flat_map(ResolvedPolicy::rule_sets)
+            .map(RuleSet::len)
+            .sum();
+        self.authentication.extend(
+            &mut merged,
+            &self.records,
+            room.saturating_sub(used),
+            context,
+        );
         merged
     }
 
@@ -431,15 +527,25 @@ impl Policies {
         size: impl Fn(&RuleSet) -> usize,
         limit: usize,
     ) -> Vec<Subject> {
-        let subjects: BTreeSet<_> =
-            self.subjects.iter().map(|(pod, subject)| (pod.namespace.as_str(), subject)).collect();
+        let subjects: BTreeSet<_> = self
+            .subjects
+            .iter()
+            .map(|(pod, subject)| (pod.namespace.as_str(), subject))
+            .collect();
         let rule_sets = subjects.into_iter().flat_map(|(namespace, subject)| {
-            merged[subject].rule_sets().map(move |rules| (namespace, rules))
+            merged[subject]
+                .rule_sets()
+                .map(move |rules| (namespace, rules))
         });
         let without_room = rule_sets::without_room(&rule_sets.collect::<Vec<_>>(), size, limit);
-        let is_without_room =
-            |(_, rules): &(_, &ResolvedPolicy)| rules.rule_sets().any(|rules| without_room.contains(rules));
-        merged.iter().filter(is_without_room).map(|(subject, _)| subject.clone()).collect()
+        let is_without_room = |(_, rules): &(_, &ResolvedPolicy)| {
+            rules.rule_sets().any(|rules| without_room.contains(rules))
+        };
+        merged
+            .iter()
+            .filter(is_without_room)
+            .map(|(subject, _)| subject.clone())
+            .collect()
     }
 
     /// Adds the keys of known identities, as far as the map has room. Rules deny the others like unknown ones.
@@ -451,10 +557,21 @@ impl Policies {
         self.known.clear();
         for (cluster, records) in denied_clusters(entries.keys(), context) {
             let room = context.limits.policy.saturating_sub(entries.len());
-            let known: BTreeSet<u32> =
-                records.identities().keys().take(room).map(|identity| identity.0).collect();
-            let entry = PolicyEntry { verdict: PolicyVerdict::Allow as u8, ..PolicyEntry::default() };
-            entries.extend(known.iter().map(|identity| (PolicyKey::known(*identity), entry)));
+            let known: BTreeSet<u32> = records
+                .identities()
+                .keys()
+                .take(room)
+                .map(|identity| identity.0)
+                .collect();
+            let entry = PolicyEntry {
+                verdict: PolicyVerdict::Allow as u8,
+                ..PolicyEntry::default()
+            };
+            entries.extend(
+                known
+                    .iter()
+                    .map(|identity| (PolicyKey::known(*identity), entry)),
+            );
             self.known.insert(cluster.clone(), known);
         }
     }
@@ -470,7 +587,10 @@ impl Policies {
             readable.or_else(|| self.unreadable.get(name))
         };
         let all = || {
-            let readable = self.records.iter().map(|(name, policy)| (name, &policy.subject));
+            let readable = self
+                .records
+                .iter()
+                .map(|(name, policy)| (name, &policy.subject));
             readable.chain(&self.unreadable)
         };
         let selected = subjects.iter().filter_map(|(subject, labels)| {
@@ -482,15 +602,31 @@ impl Policies {
                     selector::selects_pod(selector, labels, &subject.labels)
                 }
             };
-            let known = before.remove(subject).filter(|known| known.labels == *labels && !are_many_new);
+            let known = before
+                .remove(subject)
+                .filter(|known| known.labels == *labels && !are_many_new);
             let names = if let Some(SelectedPolicies { mut names, .. }) = known {
                 names.retain(|name| !changed.contains(name));
-                names.extend(changed.iter().filter(|name| selector_of(name).is_some_and(selects)).cloned());
+                names.extend(
+                    changed
+                        .iter()
+                        .filter(|name| selector_of(name).is_some_and(selects))
+                        .cloned(),
+                );
                 names
             } else {
-                all().filter(|(_, selector)| selects(selector)).map(|(name, _)| name.clone()).collect()
+                all()
+                    .filter(|(_, selector)| selects(selector))
+                    .map(|(name, _)| name.clone())
+                    .collect()
             };
-            Some((subject.clone(), SelectedPolicies { labels: labels.clone(), names }))
+            Some((
+                subject.clone(),
+                SelectedPolicies {
+                    labels: labels.clone(),
+                    names,
+                },
+            ))
         });
         let selected = selected.collect();
         self.selected = selected;
@@ -500,29 +636,43 @@ impl Policies {
     ///
     /// If one of them cannot be read or has no room, it blocks everything, so that the others do not matter.
     fn selecting(&mut self, subject: &Subject, context: &PolicyContext<'_>) -> ActivePolicies {
-        let names = || self.selected.get(subject).into_iter().flat_map(|selected| &selected.names);
+        let names = || {
+            self.selected
+                .get(subject)
+                .into_iter()
+                .flat_map(|selected| &selected.names)
+        };
         let unreadable = names().filter(|name| self.unreadable.contains_key(*name));
         let mut blocking: Vec<NamespacedName> = unreadable.cloned().collect();
         let mut resolved = ActivePolicies::new();
         for (name, policy) in names().filter_map(|name| self.records.get_key_value(name)) {
             let names = named_ports::ingress_names([policy].into_iter());
-            let ports = subject.ports.iter().filter(|port| names.contains(port.name.as_str()));
+            let ports = subject
+                .ports
+                .iter()
+                .filter(|port| names.contains(port.name.as_str()));
             let ports: BTreeSet<NamedPort> = ports.cloned().collect();
             let by_ports = self.resolved.entry(name.clone()).or_default();
             let rules = by_ports.entry(ports).or_insert_with_key(|ports| {
-                context.resolve((name, policy), ports, &self.receivers, &mut self.selectors).map(Arc::new)
+                context
+                    .resolve((name, policy), ports, &self.receivers, &mut self.selectors)
+                    .map(Arc::new)
             });
             if let Some(rules) = rules {
                 resolved.push((name.clone(), Arc::clone(rules)));
             } else {
-                self.without_room.insert(name.clone(), full_policy_map(context.limits.policy));
+                self.without_room
+                    .insert(name.clone(), full_policy_map(context.limits.policy));
                 blocking.push(name.clone());
             }
         }
         if blocking.is_empty() {
             return resolved;
         }
-        blocking.into_iter().map(|name| (name, Arc::new(ResolvedPolicy::deny_all()))).collect()
+        blocking
+            .into_iter()
+            .map(|name| (name, Arc::new(ResolvedPolicy::deny_all())))
+            .collect()
     }
 
     /// Blocks all traffic of pods whose rules do not fit into the map. Reports their largest policy.
@@ -530,7 +680,10 @@ impl Policies {
         let policies = self.active.remove(subject).unwrap_or_default();
         if let Some((name, _)) = policies.into_iter().max_by_key(|(_, rules)| rules.len()) {
             self.without_room.insert(name.clone(), map);
-            self.active.insert(subject.clone(), vec![(name, Arc::new(ResolvedPolicy::deny_all()))]);
+            self.active.insert(
+                subject.clone(),
+                vec![(name, Arc::new(ResolvedPolicy::deny_all()))],
+            );
         }
         ResolvedPolicy::deny_all()
     }
@@ -539,10 +692,14 @@ impl Policies {
     pub(crate) fn problems(&self) -> impl Iterator<Item = Problem> {
         let unreadable = self.unreadable.keys();
         let without_room = self.without_room.iter();
-        let without_room =
-            without_room.map(|(name, map)| Problem::PolicyWithoutRoom { policy: name.clone(), map: *map });
+        let without_room = without_room.map(|(name, map)| Problem::PolicyWithoutRoom {
+            policy: name.clone(),
+            map: *map,
+        });
         unreadable
-            .map(|name| Problem::UnreadablePolicy { policy: name.clone() })
+            .map(|name| Problem::UnreadablePolicy {
+                policy: name.clone(),
+            })
             .chain(without_room)
             .chain(self.peer_problems.iter().cloned())
             .chain(self.authentication.problem.clone())
@@ -551,7 +708,9 @@ impl Policies {
 
 /// The selectors of peers in the rules of a policy.
 fn selectors_of(policy: &Policy) -> impl Iterator<Item = &Selector> {
-    let peers = peer_addresses::rules(policy).filter_map(PolicyRule::own_peers).flatten();
+    let peers = peer_addresses::rules(policy)
+        .filter_map(PolicyRule::own_peers)
+        .flatten();
     peers.filter_map(|peer| match peer {
         PolicyPeer::Pods(selector) => Some(selector),
         PolicyPeer::Entity(_) | PolicyPeer::Addresses { .. } => None,
@@ -564,7 +723,10 @@ fn unknown_pods_of(cluster: ClusterId) -> u32 {
 }
 
 const fn full_policy_map(size: usize) -> FullMap {
-    FullMap { name: "policy", size }
+    FullMap {
+        name: "policy",
+        size,
+    }
 }
 
 /// The clusters whose unknown pods one of these rules denies.
@@ -572,10 +734,19 @@ fn denied_clusters<'a, 'k>(
     rules: impl Iterator<Item = &'k PolicyKey>,
     context: &PolicyContext<'a>,
 ) -> Vec<(&'a ClusterName, &'a Records)> {
-    let denied: BTreeSet<u32> =
-        rules.map(|key| key.peer).filter(|peer| *peer >= identity::FIRST_UNKNOWN_POD).collect();
-    let is_denied = |records: &Records| records.id().is_some_and(|id| denied.contains(&unknown_pods_of(id)));
-    context.all_records().filter(|(_, records)| is_denied(records)).collect()
+    let denied: BTreeSet<u32> = rules
+        .map(|key| key.peer)
+        .filter(|peer| *peer >= identity::FIRST_UNKNOWN_POD)
+        .collect();
+    let is_denied = |records: &Records| {
+        records
+            .id()
+            .is_some_and(|id| denied.contains(&unknown_pods_of(id)))
+    };
+    context
+        .all_records()
+        .filter(|(_, records)| is_denied(records))
+        .collect()
 }
 
 impl ResolvedPolicy {
@@ -585,12 +756,18 @@ impl ResolvedPolicy {
 
     /// Number of rules and CIDRs in both directions.
     fn len(&self) -> usize {
-        self.rule_sets().map(|rules| rules.len() + rules.by_address.len()).sum()
+        self.rule_sets()
+            .map(|rules| rules.len() + rules.by_address.len())
+            .sum()
     }
 
     /// Rule sets without rules, which deny everything.
     fn deny_all() -> Self {
-        Self { ingress: Some(RuleSet::default()), egress: Some(RuleSet::default()), ..Self::default() }
+        Self {
+            ingress: Some(RuleSet::default()),
+            egress: Some(RuleSet::default()),
+            ..Self::default()
+        }
     }
 }
 
@@ -598,16 +775,31 @@ impl ResolvedPolicy {
 ///
 /// Returns `None` as soon as there are more than `limit` rules, which have no room in the map.
 fn merge(policies: Option<&ActivePolicies>, limit: usize) -> Option<ResolvedPolicy> {
-    let Some(policies) = policies else { return Some(ResolvedPolicy::deny_all()) };
-    let mut merged = ResolvedPolicy { default_allow: [true; 2], ..ResolvedPolicy::default() };
+    let Some(policies) = policies else {
+        return Some(ResolvedPolicy::deny_all());
+    };
+    let mut merged = ResolvedPolicy {
+        default_allow: [true; 2],
+        ..ResolvedPolicy::default()
+    };
     for (_, policy) in policies {
         if merged.rule_sets().any(|rules| rules.len() > limit) {
             return None;
         }
         let [ingress, egress] = &mut merged.default_allow;
         for (rules, allow, more, more_allow) in [
-            (&mut merged.ingress, ingress, &policy.ingress, policy.default_allow[0]),
-            (&mut merged.egress, egress, &policy.egress, policy.default_allow[1]),
+            (
+                &mut merged.ingress,
+                ingress,
+                &policy.ingress,
+                policy.default_allow[0],
+            ),
+            (
+                &mut merged.egress,
+                egress,
+                &policy.egress,
+                policy.default_allow[1],
+            ),
         ] {
             if let Some(more) = more {
                 rules.get_or_insert_default().extend(more);
@@ -615,7 +807,10 @@ fn merge(policies: Option<&ActivePolicies>, limit: usize) -> Option<ResolvedPoli
             }
         }
     }
-    for (rules, allow) in [&mut merged.ingress, &mut merged.egress].into_iter().zip(merged.default_allow) {
+    for (rules, allow) in [&mut merged.ingress, &mut merged.egress]
+        .into_iter()
+        .zip(merged.default_allow)
+    {
         let Some(rules) = rules else { continue };
         rules.number_cidrs(limit)?;
         if allow {

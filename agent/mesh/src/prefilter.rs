@@ -51,8 +51,10 @@ impl Prefilter {
             let accepted = cidrs.iter().filter(|cidr| cut_off(**cidr).is_none());
             keys.extend(accepted.map(|cidr| PrefilterKey::new(cidr_key(*cidr))));
             let refused = before + cidrs.len() - keys.len();
-            if let Some((cidr, (at, needed))) =
-                cidrs.iter().filter(|_| refused > 0).find_map(|cidr| Some((cidr, cut_off(*cidr)?)))
+            if let Some((cidr, (at, needed))) = cidrs
+                .iter()
+                .filter(|_| refused > 0)
+                .find_map(|cidr| Some((cidr, cut_off(*cidr)?)))
             {
                 problems.push(format!(
                     "Prefilter {name}: refused {refused} of its CIDRs, such as {cidr}, which would cut off {needed} at {at}; use \
@@ -69,7 +71,10 @@ impl Prefilter {
     /// Returns the object and the CIDR that drop the packets from an address.
     pub(crate) fn find(&self, address: IpAddr) -> Option<(&ObjectName, IpPrefix)> {
         let cut_off = self.cut_off();
-        let mut all = self.lists.iter().flat_map(|(name, cidrs)| cidrs.iter().map(move |cidr| (name, *cidr)));
+        let mut all = self
+            .lists
+            .iter()
+            .flat_map(|(name, cidrs)| cidrs.iter().map(move |cidr| (name, *cidr)));
         all.find(|(_, cidr)| cidr.contains(address) && cut_off(*cidr).is_none())
     }
 
@@ -81,7 +86,12 @@ impl Prefilter {
         for needed @ (cidr, _) in &self.needed {
             ranges[family(*cidr)].insert_if_free(Range::prefix(*cidr), needed);
         }
-        move |cidr| ranges[family(cidr)].overlapping(Range::prefix(cidr)).next().copied()
+        move |cidr| {
+            ranges[family(cidr)]
+                .overlapping(Range::prefix(cidr))
+                .next()
+                .copied()
+        }
     }
 }
 
@@ -92,15 +102,25 @@ mod tests {
     #[test]
     fn an_object_applies_as_a_whole_or_not_at_all_when_the_map_is_full() {
         let list = |name: &str, cidrs: &[&str]| {
-            (ObjectName::new(name).unwrap(), cidrs.iter().map(|cidr| cidr.parse().unwrap()).collect())
+            (
+                ObjectName::new(name).unwrap(),
+                cidrs.iter().map(|cidr| cidr.parse().unwrap()).collect(),
+            )
         };
         let lists = [
             list("a", &["192.0.2.0/25"]),
             list("b", &["198.51.100.0/24", "203.0.113.0/24"]),
             list("c", &["192.0.2.128/25"]),
         ];
-        let (keys, problems) = Prefilter { lists: lists.into(), needed: Vec::new() }.keys_within(2);
+        let (keys, problems) = Prefilter {
+            lists: lists.into(),
+            needed: Vec::new(),
+        }
+        .keys_within(2);
         assert_eq!(keys.len(), 2);
-        assert_eq!(problems, ["Prefilter b does not apply: all objects together may have 2 CIDRs"]);
+        assert_eq!(
+            problems,
+            ["Prefilter b does not apply: all objects together may have 2 CIDRs"]
+        );
     }
 }

@@ -32,7 +32,11 @@ pub enum ApplyError {
     OwnCluster { key: String },
     /// This cluster, or a cluster whose name sorts before, has the same ID.
     #[error("cluster {cluster} has the same id {id} as cluster {holder}: change one of them")]
-    ClusterId { cluster: ClusterName, id: ClusterId, holder: ClusterName },
+    ClusterId {
+        cluster: ClusterName,
+        id: ClusterId,
+        holder: ClusterName,
+    },
     /// A record of another cluster claims an address of this cluster, or a special-purpose address.
     #[error("record {key} claims {address}, which belongs to {owner}")]
     Claim {
@@ -41,8 +45,14 @@ pub enum ApplyError {
         address: String,
         owner: AddressOwner,
     },
-    #[error("record {key} has identity {identity}, which does not belong to the cluster with id {cluster}")]
-    PodIdentity { key: String, identity: NumericIdentity, cluster: ClusterId },
+    #[error(
+        "record {key} has identity {identity}, which does not belong to the cluster with id {cluster}"
+    )]
+    PodIdentity {
+        key: String,
+        identity: NumericIdentity,
+        cluster: ClusterId,
+    },
 }
 
 impl ApplyError {
@@ -62,7 +72,9 @@ impl ApplyError {
 /// A problem with records, for as long as it lasts.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 pub enum Problem {
-    #[error("{records} records of cluster {cluster} are rejected ({reason}), for example {example}")]
+    #[error(
+        "{records} records of cluster {cluster} are rejected ({reason}), for example {example}"
+    )]
     RejectedRecords {
         cluster: ClusterName,
         /// As in [`ApplyError::reason`].
@@ -72,8 +84,14 @@ pub enum Problem {
         /// Key of the first one.
         example: String,
     },
-    #[error("cluster {cluster} is ignored: it has the same id {id} as cluster {holder}; change one of them")]
-    ClusterId { cluster: ClusterName, id: u16, holder: ClusterName },
+    #[error(
+        "cluster {cluster} is ignored: it has the same id {id} as cluster {holder}; change one of them"
+    )]
+    ClusterId {
+        cluster: ClusterName,
+        id: u16,
+        holder: ClusterName,
+    },
     #[error("node {node} is ignored: its {address} belongs to {owner}")]
     NodeClaim {
         node: NodeRef,
@@ -105,20 +123,29 @@ pub enum Problem {
         "some connections with mTLS of {policies} in cluster {cluster} fail: its rules with authentication need more than {limit} \
          pairs of identity and port for a pod of this node; use fewer ports or narrower selectors there"
     )]
-    TooManyAuthenticationRules { cluster: ClusterName, policies: String, limit: usize },
+    TooManyAuthenticationRules {
+        cluster: ClusterName,
+        policies: String,
+        limit: usize,
+    },
     #[error(
         "some connections with mTLS fail, because the map policy is full: raise its size with --map-size"
     )]
     NoRoomForAuthentication,
     #[error("a migration is not finished, so not all policies hold: see clusterctl migrate")]
     Migration,
-    #[error("Prefilter objects have no effect behind another CNI, which has the uplinks: delete them")]
+    #[error(
+        "Prefilter objects have no effect behind another CNI, which has the uplinks: delete them"
+    )]
     ChainedPrefilter,
     #[error(
         "{pods} pods were started without Landbridge, such as {example}, so no policy applies to them: delete them, then their \
          controllers create new ones"
     )]
-    UnmanagedPods { pods: usize, example: NamespacedName },
+    UnmanagedPods {
+        pods: usize,
+        example: NamespacedName,
+    },
     /// If two services have the same address and port, the first one by name gets it.
     #[error("service {service} is not reachable at {address}, which belongs to service {holder}")]
     FrontendTaken {
@@ -152,34 +179,55 @@ pub enum Problem {
         address: String,
     },
     #[error("host port {port} of pod {pod} is not reachable: nodes need this port themselves")]
-    ReservedHostPort { pod: NamespacedName, port: NonZeroU16 },
+    ReservedHostPort {
+        pod: NamespacedName,
+        port: NonZeroU16,
+    },
     #[error(
         "host port {port} of pod {pod} is not reachable: nodes cannot change the ports of SCTP; use the same number for \
          containerPort"
     )]
-    SctpHostPort { pod: NamespacedName, port: NonZeroU16 },
+    SctpHostPort {
+        pod: NamespacedName,
+        port: NonZeroU16,
+    },
     #[error(
         "host port {port} of pod {pod} is not reachable: it does not fit into BPF map {} with {} entries; raise --map-size \
          {}=… of the agent", map.name, map.size, map.name
     )]
-    HostPortWithoutRoom { pod: NamespacedName, port: NonZeroU16, map: FullMap },
-    #[error("policy {policy} cannot be read: all connections of the pods that it may select are blocked")]
+    HostPortWithoutRoom {
+        pod: NamespacedName,
+        port: NonZeroU16,
+        map: FullMap,
+    },
+    #[error(
+        "policy {policy} cannot be read: all connections of the pods that it may select are blocked"
+    )]
     UnreadablePolicy { policy: NamespacedName },
     #[error(
         "policy {policy} does not fit into BPF map {} with {} entries: pods that it selects are blocked; simplify it, or \
          raise --map-size {}=… of the agent", map.name, map.size, map.name
     )]
-    PolicyWithoutRoom { policy: NamespacedName, map: FullMap },
+    PolicyWithoutRoom {
+        policy: NamespacedName,
+        map: FullMap,
+    },
     #[error(
         "service {service} is not reachable: it does not fit into BPF map {} with {} entries; simplify it, or \
          raise --map-size {}=… of the agent", map.name, map.size, map.name
     )]
-    ServiceWithoutRoom { service: NamespacedName, map: FullMap },
+    ServiceWithoutRoom {
+        service: NamespacedName,
+        map: FullMap,
+    },
     #[error(
         "service {service} ignores weights and gradual drains: they do not fit into BPF map {} with {} entries; raise \
          --map-size {}=… of the agent", map.name, map.size, map.name
     )]
-    WeightsWithoutRoom { service: NamespacedName, map: FullMap },
+    WeightsWithoutRoom {
+        service: NamespacedName,
+        map: FullMap,
+    },
     #[error(
         "load balancer address {address} is not announced: the machine with MAC address {mac} has it; remove it there, or start \
          the agent if it is a node"
@@ -189,28 +237,48 @@ pub enum Problem {
         "clients of service {service} lose their session when a preferred cluster returns: the backends of other clusters do \
          not fit into BPF map {} with {} entries; raise --map-size {}=… of the agent", map.name, map.size, map.name
     )]
-    SessionsWithoutRoom { service: NamespacedName, map: FullMap },
+    SessionsWithoutRoom {
+        service: NamespacedName,
+        map: FullMap,
+    },
     #[error(
         "second tries of service {service} stay in its preferred clusters: the backends of others do not fit into BPF map {} \
          with {} entries; raise --map-size {}=… of the agent", map.name, map.size, map.name
     )]
-    StandbyWithoutRoom { service: NamespacedName, map: FullMap },
+    StandbyWithoutRoom {
+        service: NamespacedName,
+        map: FullMap,
+    },
     #[error(
         "policy {policy} selects pods of cluster {cluster} by a label that {cluster} does not publish: the rule allows none of \
          them, or denies all; if this lasts for minutes, use a label that is part of identities"
     )]
-    UnpublishedLabels { policy: NamespacedName, cluster: ClusterName },
+    UnpublishedLabels {
+        policy: NamespacedName,
+        cluster: ClusterName,
+    },
     #[error(
         "policy {policy} selects more than {limit} addresses of cluster {cluster} by a label that identities leave out: the rule \
          allows none of them, or denies all; use a label that is part of identities"
     )]
-    TooManyPeers { policy: NamespacedName, cluster: ClusterName, limit: usize },
+    TooManyPeers {
+        policy: NamespacedName,
+        cluster: ClusterName,
+        limit: usize,
+    },
     #[error(
         "policy {policy} needs more than {addresses} addresses or {ports} ports of cluster {cluster} for a port name: the rule \
          allows none of them, or denies all their ports; use the number of the port, or select fewer pods"
     )]
-    TooManyReceivers { policy: NamespacedName, cluster: ClusterName, addresses: usize, ports: usize },
-    #[error("labels of pod {pod} with identity {identity} are not known: its new connections are blocked")]
+    TooManyReceivers {
+        policy: NamespacedName,
+        cluster: ClusterName,
+        addresses: usize,
+        ports: usize,
+    },
+    #[error(
+        "labels of pod {pod} with identity {identity} are not known: its new connections are blocked"
+    )]
     UnknownLabels { pod: NamespacedName, identity: u32 },
     #[error("pod {pod} has no network: there is no record of it in this cluster")]
     UnknownPod { pod: NamespacedName },

@@ -16,9 +16,9 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use landbridge_kvstore_schema::{
-    ClusterId, ClusterService, Identity, IpIdentityPair, IpOrPrefix, IpPrefix, Keyspace, Kind, Labels,
-    LandbridgeRecord, NamedPort, NamespacedName, Node, NumericIdentity, ObjectName, Origin, RecordError,
-    RecordName,
+    ClusterId, ClusterService, Identity, IpIdentityPair, IpOrPrefix, IpPrefix, Keyspace, Kind,
+    Labels, LandbridgeRecord, NamedPort, NamespacedName, Node, NumericIdentity, ObjectName, Origin,
+    RecordError, RecordName,
 };
 
 pub(crate) use self::remote_service::RemoteService;
@@ -109,7 +109,9 @@ impl Records {
     /// The addresses in `cidr` that have a record.
     pub(crate) fn addresses_within(&self, cidr: IpPrefix) -> impl Iterator<Item = IpAddr> {
         let following = self.ips.range(IpOrPrefix::address(cidr.network())..);
-        following.map(|(ip, _)| ip.covered().network()).take_while(move |address| cidr.contains(*address))
+        following
+            .map(|(ip, _)| ip.covered().network())
+            .take_while(move |address| cidr.contains(*address))
     }
 
     pub(crate) const fn services(&self) -> &BTreeMap<NamespacedName, RemoteService> {
@@ -128,13 +130,16 @@ impl Records {
     ) -> impl Iterator<Item = &NamespacedName> {
         let is_near = self.backend_blocks.may_overlap(ranges);
         let services = is_near.then_some(&self.services).into_iter().flatten();
-        let found = services.filter(|(_, service)| service.backends().any(|(ip, _)| ranges.contains(*ip)));
+        let found =
+            services.filter(|(_, service)| service.backends().any(|(ip, _)| ranges.contains(*ip)));
         found.map(|(name, _)| name)
     }
 
     /// Errors of the rejected records.
     pub(crate) fn rejected(&self) -> impl Iterator<Item = &RecordError> {
-        self.undecoded.values().filter_map(|(_, reason)| reason.as_ref())
+        self.undecoded
+            .values()
+            .filter_map(|(_, reason)| reason.as_ref())
     }
 
     pub(crate) fn contains(&self, name: &RecordName) -> bool {
@@ -162,16 +167,24 @@ impl Records {
     ///
     /// # Errors
     /// [`RecordError`] if the value is rejected. The record counts as absent then.
-    pub(crate) fn apply(&mut self, name: RecordName, value: Option<&[u8]>) -> Result<(), RecordError> {
+    pub(crate) fn apply(
+        &mut self,
+        name: RecordName,
+        value: Option<&[u8]>,
+    ) -> Result<(), RecordError> {
         self.remove(&name);
         let Some(value) = value else { return Ok(()) };
         let Some(cluster_id) = self.id else {
             self.undecoded.insert(name, (value.to_vec(), None));
             return Ok(());
         };
-        let origin = Origin { keyspace: self.keyspace.clone(), cluster_id };
+        let origin = Origin {
+            keyspace: self.keyspace.clone(),
+            cluster_id,
+        };
         self.insert(&origin, &name, value).inspect_err(|error| {
-            self.undecoded.insert(name, (value.to_vec(), Some(error.clone())));
+            self.undecoded
+                .insert(name, (value.to_vec(), Some(error.clone())));
         })
     }
 
@@ -188,10 +201,16 @@ impl Records {
         }
     }
 
-    fn insert(&mut self, origin: &Origin, name: &RecordName, value: &[u8]) -> Result<(), RecordError> {
+    fn insert(
+        &mut self,
+        origin: &Origin,
+        name: &RecordName,
+        value: &[u8],
+    ) -> Result<(), RecordError> {
         match name {
             RecordName::Node(node) => {
-                self.nodes.insert(node.clone(), Node::decode(origin, node, value)?);
+                self.nodes
+                    .insert(node.clone(), Node::decode(origin, node, value)?);
             }
             RecordName::Identity(number) => {
                 let identity = Identity::decode(origin, *number, value)?;
@@ -201,9 +220,17 @@ impl Records {
                 let pair = IpIdentityPair::decode(origin, *ip, value)?;
                 let pod = NamespacedName::new(&pair.namespace, &pair.pod_name).ok();
                 let pod = pod.map(|pod| pod.to_string().into_boxed_str());
-                let details = PodDetails { named_ports: pair.named_ports, pod_labels: pair.pod_labels };
+                let details = PodDetails {
+                    named_ports: pair.named_ports,
+                    pod_labels: pair.pod_labels,
+                };
                 let details = self.shared(pair.identity, details);
-                let owner = IpOwner { identity: pair.identity, host: pair.host_ip, pod, details };
+                let owner = IpOwner {
+                    identity: pair.identity,
+                    host: pair.host_ip,
+                    pod,
+                    details,
+                };
                 self.ips.insert(*ip, owner);
                 self.ip_blocks.insert(ip.covered().network());
             }
@@ -220,11 +247,18 @@ impl Records {
         Ok(())
     }
 
-    fn shared(&mut self, identity: NumericIdentity, details: PodDetails) -> Option<Arc<PodDetails>> {
+    fn shared(
+        &mut self,
+        identity: NumericIdentity,
+        details: PodDetails,
+    ) -> Option<Arc<PodDetails>> {
         if details == PodDetails::default() {
             return None;
         }
-        let last = self.details.get(&identity).filter(|last| ***last == details);
+        let last = self
+            .details
+            .get(&identity)
+            .filter(|last| ***last == details);
         let shared = last.map_or_else(|| Arc::new(details), Arc::clone);
         self.details.insert(identity, Arc::clone(&shared));
         Some(shared)
@@ -244,7 +278,12 @@ impl Records {
                 }
             }
             RecordName::Service(service) => {
-                for (address, _) in self.services.remove(service).iter().flat_map(RemoteService::backends) {
+                for (address, _) in self
+                    .services
+                    .remove(service)
+                    .iter()
+                    .flat_map(RemoteService::backends)
+                {
                     self.backend_blocks.remove(*address);
                 }
             }
@@ -257,18 +296,26 @@ impl Records {
     /// It encodes decoded records again. The cluster ID rarely changes, so that it is not worth the memory to
     /// keep all values.
     fn take_values(&mut self) -> Vec<(RecordName, Vec<u8>)> {
-        let undecoded =
-            std::mem::take(&mut self.undecoded).into_iter().map(|(name, (value, _))| (name, value));
+        let undecoded = std::mem::take(&mut self.undecoded)
+            .into_iter()
+            .map(|(name, (value, _))| (name, value));
         let mut values: Vec<_> = undecoded.collect();
-        let Some(cluster_id) = self.id else { return values };
-        let origin = Origin { keyspace: self.keyspace.clone(), cluster_id };
+        let Some(cluster_id) = self.id else {
+            return values;
+        };
+        let origin = Origin {
+            keyspace: self.keyspace.clone(),
+            cluster_id,
+        };
         let nodes = std::mem::take(&mut self.nodes).into_values();
         values.extend(nodes.map(|node| (node.record_name(), node.encode(&origin))));
         let identities = std::mem::take(&mut self.identities).into_iter();
-        values.extend(
-            identities
-                .map(|(number, labels)| (RecordName::Identity(number), labels.to_string().into_bytes())),
-        );
+        values.extend(identities.map(|(number, labels)| {
+            (
+                RecordName::Identity(number),
+                labels.to_string().into_bytes(),
+            )
+        }));
         self.details.clear();
         let ips = std::mem::take(&mut self.ips).into_iter();
         values.extend(ips.map(|(ip, owner)| (RecordName::Ip(ip), owner.pair(ip).encode())));
@@ -287,7 +334,10 @@ impl IpOwner {
     }
 
     pub(crate) fn named_ports(&self) -> &[NamedPort] {
-        self.details.as_ref().map(|details| &details.named_ports[..]).unwrap_or_default()
+        self.details
+            .as_ref()
+            .map(|details| &details.named_ports[..])
+            .unwrap_or_default()
     }
 
     /// See [`IpIdentityPair::pod_labels`].
@@ -302,10 +352,15 @@ impl IpOwner {
     }
 
     fn pair(self, ip: IpOrPrefix) -> IpIdentityPair {
-        let (namespace, pod_name) =
-            self.pod.as_deref().and_then(|pod| pod.split_once('/')).unwrap_or_default();
-        let PodDetails { named_ports, pod_labels } =
-            self.details.map(Arc::unwrap_or_clone).unwrap_or_default();
+        let (namespace, pod_name) = self
+            .pod
+            .as_deref()
+            .and_then(|pod| pod.split_once('/'))
+            .unwrap_or_default();
+        let PodDetails {
+            named_ports,
+            pod_labels,
+        } = self.details.map(Arc::unwrap_or_clone).unwrap_or_default();
         IpIdentityPair {
             ip,
             host_ip: self.host,

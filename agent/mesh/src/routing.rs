@@ -109,7 +109,10 @@ impl Routing {
         ) -> Result<(), RecordError> {
             all.remove(&name);
             all.extend(
-                value.map(|value| T::decode(key, value)).transpose()?.map(|record| (name, Arc::new(record))),
+                value
+                    .map(|value| T::decode(key, value))
+                    .transpose()?
+                    .map(|record| (name, Arc::new(record))),
             );
             Ok(())
         }
@@ -121,14 +124,23 @@ impl Routing {
     }
 
     pub(crate) fn needs(&self) -> RouteNeeds {
-        let backends = self.routes.values().flat_map(|route| &route.rules).flat_map(RouteRule::all_backends);
-        let consumers =
-            self.routes.values().flat_map(|route| &route.parents).filter_map(|parent| match parent {
+        let backends = self
+            .routes
+            .values()
+            .flat_map(|route| &route.rules)
+            .flat_map(RouteRule::all_backends);
+        let consumers = self
+            .routes
+            .values()
+            .flat_map(|route| &route.parents)
+            .filter_map(|parent| match parent {
                 RouteParent::Service { clients, .. } => clients.clone(),
                 RouteParent::Listener { .. } => None,
             });
         RouteNeeds {
-            backends: backends.filter_map(|backend| backend.port.clone()).collect(),
+            backends: backends
+                .filter_map(|backend| backend.port.clone())
+                .collect(),
             consumers: consumers.collect(),
         }
     }
@@ -137,20 +149,37 @@ impl Routing {
 impl RouteTables {
     pub fn new(routing: &Routing) -> Self {
         let mut routes: Vec<_> = routing.routes.iter().collect();
-        routes.sort_by_key(|(name, route)| (&route.created, name.split_once('/').map(|(_kind, rest)| rest)));
+        routes.sort_by_key(|(name, route)| {
+            (
+                &route.created,
+                name.split_once('/').map(|(_kind, rest)| rest),
+            )
+        });
         let (mut tables, mut of_listeners) = (Self::default(), BTreeMap::<_, RouteTable>::new());
         for (name, route) in routes {
             for parent in &route.parents {
                 match parent {
-                    RouteParent::Listener { gateway, listener, hostnames } => {
+                    RouteParent::Listener {
+                        gateway,
+                        listener,
+                        hostnames,
+                    } => {
                         let table = of_listeners.entry((gateway, listener)).or_default();
                         for hostname in hostnames {
                             table.add(hostname, name, route);
                         }
                     }
-                    RouteParent::Service { service, ports, clients } => {
+                    RouteParent::Service {
+                        service,
+                        ports,
+                        clients,
+                    } => {
                         for &port in ports {
-                            let port = BackendPort { service: service.clone(), port, is_udp: false };
+                            let port = BackendPort {
+                                service: service.clone(),
+                                port,
+                                is_udp: false,
+                            };
                             tables
                                 .services
                                 .entry(port)
@@ -166,12 +195,18 @@ impl RouteTables {
         for (name, gateway) in &routing.gateways {
             let ports = tables.gateways.entry(name.clone()).or_default();
             for listener in &gateway.listeners {
-                let routes = of_listeners.remove(&(name, &listener.name)).unwrap_or_default();
-                let of_port =
-                    ports.entry((listener.port, listener.protocol == ListenerProtocol::Udp)).or_default();
+                let routes = of_listeners
+                    .remove(&(name, &listener.name))
+                    .unwrap_or_default();
+                let of_port = ports
+                    .entry((listener.port, listener.protocol == ListenerProtocol::Udp))
+                    .or_default();
                 of_port.0.insert(
                     host_key(&listener.hostname),
-                    RoutedListener { listener: listener.clone(), routes },
+                    RoutedListener {
+                        listener: listener.clone(),
+                        routes,
+                    },
                 );
             }
         }
@@ -184,7 +219,9 @@ impl RouteTables {
         gateway: &NamespacedName,
         port: (u16, bool),
     ) -> impl Iterator<Item = &RoutedListener> {
-        self.at(gateway, port).into_iter().flat_map(|all| all.0.values())
+        self.at(gateway, port)
+            .into_iter()
+            .flat_map(|all| all.0.values())
     }
 
     /// Returns the one with the most specific host name that fits. No other gets such requests.
@@ -198,7 +235,11 @@ impl RouteTables {
     }
 
     /// Returns the routes for the clients in a namespace. `None` if the service gets all their requests.
-    pub fn of_service(&self, port: &BackendPort, clients: Option<&ObjectName>) -> Option<&RouteTable> {
+    pub fn of_service(
+        &self,
+        port: &BackendPort,
+        clients: Option<&ObjectName>,
+    ) -> Option<&RouteTable> {
         let all = self.services.get(port)?;
         all.get(&clients.cloned()).or_else(|| all.get(&None))
     }
@@ -219,36 +260,58 @@ impl RouteTable {
             let shorter = |prefix: &&'_ str| prefix.rfind('/').map(|end| &request.path[..end]);
             let prefixes = std::iter::successors(Some(request.path), shorter)
                 .filter_map(|prefix| paths.prefixes.get(prefix));
-            let lists = paths.exact.get(request.path).into_iter().chain([&paths.patterns]).chain(prefixes);
+            let lists = paths
+                .exact
+                .get(request.path)
+                .into_iter()
+                .chain([&paths.patterns])
+                .chain(prefixes);
             lists.flatten().find(|entry| entry.fits(request, &header))
         })
     }
 
     /// Returns the match for a connection with this server name, or without one.
     pub fn for_connection(&self, host: &str) -> Option<&RouteEntry> {
-        self.find(&RoutedRequest { method: "", host, path: "/", query: "" }, |_| None)
+        self.find(
+            &RoutedRequest {
+                method: "",
+                host,
+                path: "/",
+                query: "",
+            },
+            |_| None,
+        )
     }
 
     pub(crate) fn entries(&self) -> impl Iterator<Item = &RouteEntry> {
         self.0
             .0
             .values()
-            .flat_map(|paths| paths.exact.values().chain([&paths.patterns]).chain(paths.prefixes.values()))
+            .flat_map(|paths| {
+                paths
+                    .exact
+                    .values()
+                    .chain([&paths.patterns])
+                    .chain(paths.prefixes.values())
+            })
             .flatten()
     }
 
     /// Routes have to come in their order.
     fn add(&mut self, hostname: &str, name: &Arc<str>, route: &Arc<Route>) {
         let paths = self.0.0.entry(host_key(hostname)).or_default();
-        let rank = |of: &RouteMatch| Reverse((of.method.is_some(), of.headers.len(), of.query_params.len()));
+        let rank = |of: &RouteMatch| {
+            Reverse((of.method.is_some(), of.headers.len(), of.query_params.len()))
+        };
         for (rule, RouteRule { matches, .. }) in route.rules.iter().enumerate() {
             for (at, new) in matches.iter().enumerate() {
                 let path = new.path.value.as_str();
                 let list = match new.path.kind {
                     MatchKind::Exact => paths.exact.entry(path.into()).or_default(),
-                    MatchKind::PathPrefix => {
-                        paths.prefixes.entry(path.trim_end_matches('/').into()).or_default()
-                    }
+                    MatchKind::PathPrefix => paths
+                        .prefixes
+                        .entry(path.trim_end_matches('/').into())
+                        .or_default(),
                     MatchKind::RegularExpression => &mut paths.patterns,
                 };
                 let entry = RouteEntry {
@@ -259,7 +322,10 @@ impl RouteTable {
                 };
                 // Most lists have one.
                 list.reserve_exact(usize::from(list.is_empty()));
-                list.insert(list.partition_point(|known| rank(known.condition()) <= rank(new)), entry);
+                list.insert(
+                    list.partition_point(|known| rank(known.condition()) <= rank(new)),
+                    entry,
+                );
             }
         }
     }
@@ -270,12 +336,20 @@ pub fn changed_path(path: &str, change: Option<&PathChange>, prefix: &str) -> St
     let changed = match change {
         None => path.to_owned(),
         Some(PathChange::ReplaceFullPath { replace_full_path }) => replace_full_path.clone(),
-        Some(PathChange::ReplacePrefixMatch { replace_prefix_match }) => {
-            let rest = path.strip_prefix(prefix.trim_end_matches('/')).unwrap_or_default();
+        Some(PathChange::ReplacePrefixMatch {
+            replace_prefix_match,
+        }) => {
+            let rest = path
+                .strip_prefix(prefix.trim_end_matches('/'))
+                .unwrap_or_default();
             [replace_prefix_match.trim_end_matches('/'), rest].concat()
         }
     };
-    if changed.is_empty() { "/".to_owned() } else { changed }
+    if changed.is_empty() {
+        "/".to_owned()
+    } else {
+        changed
+    }
 }
 
 impl RouteEntry {
@@ -299,18 +373,33 @@ impl RouteEntry {
     }
 
     /// An exact path or a prefix fits already.
-    fn fits<'h>(&self, request: &RoutedRequest<'_>, header: impl Fn(&str) -> Option<Cow<'h, [u8]>>) -> bool {
-        let RouteMatch { path, method, headers, query_params } = self.condition();
+    fn fits<'h>(
+        &self,
+        request: &RoutedRequest<'_>,
+        header: impl Fn(&str) -> Option<Cow<'h, [u8]>>,
+    ) -> bool {
+        let RouteMatch {
+            path,
+            method,
+            headers,
+            query_params,
+        } = self.condition();
         let has_pattern = |at: usize, found: &[u8]| {
             let patterns = self.patterns.get_or_init(|| {
-                let values = headers.iter().chain(query_params).map(|one| (one.kind, &one.value));
+                let values = headers
+                    .iter()
+                    .chain(query_params)
+                    .map(|one| (one.kind, &one.value));
                 let all = [(path.kind, &path.value)].into_iter().chain(values);
                 all.map(|(kind, text)| {
-                    (kind == MatchKind::RegularExpression).then(|| RouteMatch::pattern(text).ok())?
+                    (kind == MatchKind::RegularExpression)
+                        .then(|| RouteMatch::pattern(text).ok())?
                 })
                 .collect()
             });
-            patterns[at].as_ref().is_some_and(|pattern| pattern.is_match(found))
+            patterns[at]
+                .as_ref()
+                .is_some_and(|pattern| pattern.is_match(found))
         };
         let has = |at: usize, wanted: &ValueMatch, found: &[u8]| {
             if wanted.kind == MatchKind::RegularExpression {
@@ -319,13 +408,17 @@ impl RouteEntry {
                 wanted.value.as_bytes() == found
             }
         };
-        let parameter =
-            |name: &str| form_urlencoded::parse(request.query.as_bytes()).find(|(found, _)| found == name);
-        method.as_ref().is_none_or(|method| method == request.method)
-            && (path.kind != MatchKind::RegularExpression || has_pattern(0, request.path.as_bytes()))
-            && (1..)
-                .zip(headers)
-                .all(|(at, wanted)| header(&wanted.name).is_some_and(|found| has(at, wanted, &found)))
+        let parameter = |name: &str| {
+            form_urlencoded::parse(request.query.as_bytes()).find(|(found, _)| found == name)
+        };
+        method
+            .as_ref()
+            .is_none_or(|method| method == request.method)
+            && (path.kind != MatchKind::RegularExpression
+                || has_pattern(0, request.path.as_bytes()))
+            && (1..).zip(headers).all(|(at, wanted)| {
+                header(&wanted.name).is_some_and(|found| has(at, wanted, &found))
+            })
             && (1 + headers.len()..).zip(query_params).all(|(at, wanted)| {
                 parameter(&wanted.name).is_some_and(|(_, found)| has(at, wanted, found.as_bytes()))
             })
@@ -346,7 +439,11 @@ impl<T> ByHost<T> {
     /// The most specific one comes first.
     fn fitting<'a>(&'a self, host: &str) -> impl Iterator<Item = &'a T> {
         let wildcards = host.match_indices('.').map(|(at, _)| &host[at..]);
-        [host].into_iter().chain(wildcards).chain([""]).filter_map(|key| self.0.get(key))
+        [host]
+            .into_iter()
+            .chain(wildcards)
+            .chain([""])
+            .filter_map(|key| self.0.get(key))
     }
 }
 
@@ -358,7 +455,8 @@ mod tests {
 
     /// Each route is its name, the name of its listener, its host name, and its match.
     fn tables(routes: &[(&str, &str, &str, Value)]) -> RouteTables {
-        let listener = |name| json!({"name": name, "port": 80, "protocol": "http", "hostname": name});
+        let listener =
+            |name| json!({"name": name, "port": 80, "protocol": "http", "hostname": name});
         let routes = routes.iter().map(|(name, listener, hostname, condition)| {
             let parent =
                 json!({"listener": {"gateway": "a/b", "listener": listener, "hostnames": [hostname]}});
@@ -366,7 +464,9 @@ mod tests {
         });
         let gateways = json!({"a/b": {"listeners": [listener(""), listener("*.own.io")]}});
         let routes: BTreeMap<_, _> = routes.collect();
-        RouteTables::new(&serde_json::from_value(json!({"gateways": gateways, "routes": routes})).unwrap())
+        RouteTables::new(
+            &serde_json::from_value(json!({"gateways": gateways, "routes": routes})).unwrap(),
+        )
     }
 
     #[test]
@@ -386,7 +486,12 @@ mod tests {
                 "",
                 json!({"headers": [{"name": "user", "type": "RegularExpression", "value": "a|b"}]}),
             ),
-            ("query", "", "", json!({"queryParams": [{"name": "q", "value": "x y"}]})),
+            (
+                "query",
+                "",
+                "",
+                json!({"queryParams": [{"name": "q", "value": "x y"}]}),
+            ),
             ("wildcard", "", "*.shop.io", path("PathPrefix", "/w")),
             ("host", "", "a.shop.io", path("PathPrefix", "/w/h")),
             ("own", "*.own.io", "*.own.io", path("PathPrefix", "/own")),
@@ -409,13 +514,28 @@ mod tests {
             ("GET a.own.io /own - -", "own"),
             ("GET a.own.io / - -", ""),
         ] {
-            let [method, host, path, query, user] = request.split(' ').collect::<Vec<_>>()[..] else {
+            let [method, host, path, query, user] = request.split(' ').collect::<Vec<_>>()[..]
+            else {
                 panic!()
             };
-            let routes = &tables.listener(&"a/b".parse().unwrap(), (80, false), host).unwrap().routes;
-            let found =
-                routes.find(&RoutedRequest { method, host, path, query }, |_| Some(user.as_bytes().into()));
-            assert_eq!(found.map_or("", |entry| &entry.name["HTTPRoute/a/".len()..]), expected, "{request}");
+            let routes = &tables
+                .listener(&"a/b".parse().unwrap(), (80, false), host)
+                .unwrap()
+                .routes;
+            let found = routes.find(
+                &RoutedRequest {
+                    method,
+                    host,
+                    path,
+                    query,
+                },
+                |_| Some(user.as_bytes().into()),
+            );
+            assert_eq!(
+                found.map_or("", |entry| &entry.name["HTTPRoute/a/".len()..]),
+                expected,
+                "{request}"
+            );
         }
         assert!(RouteMatch::pattern("a)|(b").is_err());
     }

@@ -39,8 +39,8 @@ use landbridge_bpf_verdict::maglev;
 use landbridge_bpf_verdict::packet::protocol::SCTP;
 use landbridge_bpf_verdict::selection::{MAX_POSITIONS_PER_BACKEND, groups_of};
 use landbridge_kvstore_schema::{
-    Affinity, BalanceAlgorithm, ClusterName, FailoverReport, LocalBackend, LocalService, NamespacedName,
-    ObjectName, PathFault, Protocol, count_backends,
+    Affinity, BalanceAlgorithm, ClusterName, FailoverReport, LocalBackend, LocalService,
+    NamespacedName, ObjectName, PathFault, Protocol, count_backends,
 };
 
 use crate::address_ranges::cidr_key;
@@ -115,10 +115,17 @@ impl<'a> Services<'a> {
         services: &'a BTreeMap<NamespacedName, LocalService>,
         limits: MapLimits,
         slow_start: &mut SlowStart,
-    ) -> (BTreeMap<ServiceKey, ServiceSpec>, BTreeSet<SourceKey>, Vec<Problem>, ServicesInMaps) {
+    ) -> (
+        BTreeMap<ServiceKey, ServiceSpec>,
+        BTreeSet<SourceKey>,
+        Vec<Problem>,
+        ServicesInMaps,
+    ) {
         let mut numbers = BTreeSet::new();
-        let ids: BTreeMap<_, _> =
-            services.keys().map(|name| (name, service_id(name, &mut numbers))).collect();
+        let ids: BTreeMap<_, _> = services
+            .keys()
+            .map(|name| (name, service_id(name, &mut numbers)))
+            .collect();
         let mut problems = Vec::new();
         let mut room = limits.for_services();
         let without_room = |service: &NamespacedName, name, size| Problem::ServiceWithoutRoom {
@@ -126,7 +133,11 @@ impl<'a> Services<'a> {
             map: FullMap { name, size },
         };
         let served = self.with_room(services, &mut room, |service, map| {
-            let size = if map == "services" { limits.services } else { limits.sources };
+            let size = if map == "services" {
+                limits.services
+            } else {
+                limits.sources
+            };
             problems.push(without_room(service, map, size));
         });
         let names: BTreeSet<&NamespacedName> = served.iter().map(|(name, _)| *name).collect();
@@ -140,12 +151,13 @@ impl<'a> Services<'a> {
         slow_start.retain(|name| names.contains(name));
         for (name, service) in served {
             let settings = settings_of(service, ids[name]);
-            let candidates = self.current_candidates(name, service, slow_start, |cluster, address| {
-                claims
-                    .entry(cluster.clone())
-                    .or_insert_with(|| (0, format!("{address} of service {name}")))
-                    .0 += 1;
-            });
+            let candidates =
+                self.current_candidates(name, service, slow_start, |cluster, address| {
+                    claims
+                        .entry(cluster.clone())
+                        .or_insert_with(|| (0, format!("{address} of service {name}")))
+                        .0 += 1;
+                });
             problems.extend(self.other_ports(name, service));
             let mut of_service: BTreeMap<ServiceKey, ServiceSpec> = BTreeMap::new();
             let mut room_left = room;
@@ -174,7 +186,8 @@ impl<'a> Services<'a> {
                         };
                         candidates.select(service, &frontend, settings)
                     });
-                    full_map = take_reduced_room(name, spec, &mut room_left, &limits, &mut problems);
+                    full_map =
+                        take_reduced_room(name, spec, &mut room_left, &limits, &mut problems);
                     if full_map.is_some() {
                         break;
                     }
@@ -182,7 +195,11 @@ impl<'a> Services<'a> {
                     // Not reported again for external clients, who have the same address and port.
                     let (service, holder) = (name.clone(), owner.clone());
                     let address = frontend.describe();
-                    problems.push(Problem::FrontendTaken { service, address, holder });
+                    problems.push(Problem::FrontendTaken {
+                        service,
+                        address,
+                        holder,
+                    });
                 }
             }
             if let Some(FullMap { name: map, size }) = full_map {
@@ -190,22 +207,30 @@ impl<'a> Services<'a> {
             } else {
                 room = room_left;
                 failovers.extend(failover(name, service, &candidates, &of_service));
-                without_backends.extend(has_no_backends(service, &of_service).then(|| name.clone()));
+                without_backends
+                    .extend(has_no_backends(service, &of_service).then(|| name.clone()));
                 found.extend(of_service);
                 let ranges = service.external.source_ranges.iter();
-                sources.extend(ranges.map(|range| SourceKey::new(settings.service, cidr_key(*range))));
+                sources
+                    .extend(ranges.map(|range| SourceKey::new(settings.service, cidr_key(*range))));
             }
         }
-        problems.extend(claims.into_iter().map(|(cluster, (addresses, example))| Problem::AddressClaims {
-            cluster,
-            addresses,
-            example,
+        problems.extend(claims.into_iter().map(|(cluster, (addresses, example))| {
+            Problem::AddressClaims {
+                cluster,
+                addresses,
+                example,
+            }
         }));
         problems.sort_unstable();
         problems.dedup();
         let is_full = problems.iter().any(Problem::is_full_service_map);
-        let ids = ids.into_iter().map(|(name, id)| (name.clone(), id)).collect();
-        let mut in_maps = ServicesInMaps::new(services, self.reserved, ids, (!is_full).then_some(room));
+        let ids = ids
+            .into_iter()
+            .map(|(name, id)| (name.clone(), id))
+            .collect();
+        let mut in_maps =
+            ServicesInMaps::new(services, self.reserved, ids, (!is_full).then_some(room));
         (in_maps.failovers, in_maps.without_backends) = (failovers, without_backends);
         (found, sources, problems, in_maps)
     }
@@ -236,27 +261,35 @@ impl<'a> Services<'a> {
         by_size.sort_by_key(|(entries, _, (name, _))| {
             (of_namespaces[&name.namespace], &name.namespace, *entries)
         });
-        let fitting = by_size.into_iter().filter(|(_, frontends, (name, service))| {
-            let sources = service.external.source_ranges.len();
-            if *frontends > room.services {
-                reject(name, "services");
-            } else if sources > room.sources {
-                reject(name, "sources");
-            } else {
-                room.services -= frontends;
-                room.sources -= sources;
-                return true;
-            }
-            false
-        });
+        let fitting = by_size
+            .into_iter()
+            .filter(|(_, frontends, (name, service))| {
+                let sources = service.external.source_ranges.len();
+                if *frontends > room.services {
+                    reject(name, "services");
+                } else if sources > room.sources {
+                    reject(name, "sources");
+                } else {
+                    room.services -= frontends;
+                    room.sources -= sources;
+                    return true;
+                }
+                false
+            });
         fitting.map(|(.., service)| service).collect()
     }
 
     pub(crate) fn summary(&self, name: &NamespacedName, service: &LocalService) -> ServiceSummary {
         let mut backends: BTreeMap<ClusterName, BackendCount> = BTreeMap::new();
-        let Candidates { backends: candidates, clusters, .. } = self.candidates(name, service, |_, _| ());
+        let Candidates {
+            backends: candidates,
+            clusters,
+            ..
+        } = self.candidates(name, service, |_, _| ());
         for candidate in candidates {
-            let Some(cluster) = clusters.get(&candidate.cluster) else { continue };
+            let Some(cluster) = clusters.get(&candidate.cluster) else {
+                continue;
+            };
             let count = backends.entry(cluster.name.clone()).or_default();
             count.known += 1;
             count.healthy += usize::from(candidate.is_healthy());
@@ -272,17 +305,29 @@ impl<'a> Services<'a> {
 
     /// Describes a service for [`Outliers`](outliers::Outliers).
     pub(crate) fn called(&self, name: &NamespacedName, service: &LocalService) -> CalledService {
-        let Candidates { backends: candidates, clusters, .. } = self.candidates(name, service, |_, _| ());
+        let Candidates {
+            backends: candidates,
+            clusters,
+            ..
+        } = self.candidates(name, service, |_, _| ());
         let (mut backends, mut avoided) = (BTreeMap::new(), BTreeSet::new());
         for candidate in &candidates {
-            let Some(cluster) = clusters.get(&candidate.cluster) else { continue };
-            let all =
-                candidate.ports.iter().map(|(.., port)| (candidate.address.into(), port.get().to_be_bytes()));
-            avoided
-                .extend(all.clone().filter(|_| candidate.is_unreachable || candidate.path_fault.is_some()));
+            let Some(cluster) = clusters.get(&candidate.cluster) else {
+                continue;
+            };
+            let all = candidate
+                .ports
+                .iter()
+                .map(|(.., port)| (candidate.address.into(), port.get().to_be_bytes()));
+            avoided.extend(
+                all.clone()
+                    .filter(|_| candidate.is_unreachable || candidate.path_fault.is_some()),
+            );
             backends.extend(all.map(|to| (to, cluster.name.clone())));
         }
-        let in_service = candidates.iter().filter(|candidate| !candidate.is_draining && candidate.share > 0);
+        let in_service = candidates
+            .iter()
+            .filter(|candidate| !candidate.is_draining && candidate.share > 0);
         let in_service = count_backends(in_service.map(|candidate| &candidate.address));
         CalledService {
             name: name.clone(),
@@ -296,10 +341,13 @@ impl<'a> Services<'a> {
     /// Number of ready backends of `service` on this node.
     pub(crate) fn ready_here(&self, name: &NamespacedName, service: &LocalService) -> usize {
         let is_ready_here = |candidate: Candidate<'_>| {
-            candidate.location == Location::ThisNode && !candidate.is_draining && candidate.share > 0
+            candidate.location == Location::ThisNode
+                && !candidate.is_draining
+                && candidate.share > 0
         };
         let ready = service.all_backends().filter(|(address, backend)| {
-            self.local_candidate(name, **address, backend).is_some_and(is_ready_here)
+            self.local_candidate(name, **address, backend)
+                .is_some_and(is_ready_here)
         });
         count_backends(ready.map(|(address, _)| address))
     }
@@ -313,7 +361,10 @@ impl<'a> Services<'a> {
         reject: impl FnMut(&ClusterName, IpAddr),
     ) -> Candidates<'s> {
         let mut candidates = self.candidates(name, service, reject);
-        let healthy = candidates.backends.iter().filter(|backend| backend.is_healthy());
+        let healthy = candidates
+            .backends
+            .iter()
+            .filter(|backend| backend.is_healthy());
         let healthy = healthy.map(|backend| backend.address);
         let seconds = service.balance.failover.slow_start_seconds;
         let shares = slow_start.update(name, seconds, self.traffic.now(), healthy);
@@ -334,19 +385,34 @@ impl<'a> Services<'a> {
         let decided = self.traffic.weights(name);
         let weights = Some(decided.as_ref().unwrap_or(&service.balance.weights));
         let weights = weights.filter(|weights| service.global && !weights.is_empty());
-        let weight = |cluster: &ClusterName| Some(weights?.get(cluster).copied().unwrap_or_default());
+        let weight =
+            |cluster: &ClusterName| Some(weights?.get(cluster).copied().unwrap_or_default());
         let member = |name: &'s ClusterName, not_ready: [u64; 2]| {
             let weight = weight(name);
-            let health = not_ready.map(|known| Health { known, ..Health::default() });
+            let health = not_ready.map(|known| Health {
+                known,
+                ..Health::default()
+            });
             let own = &self.local.cluster;
-            let (level, timeout_shift) =
-                (level(service, weight, own, name), self.quality.timeout_shift(name));
-            Member { name, is_peer: name != own, level, weight, health, timeout_shift }
+            let (level, timeout_shift) = (
+                level(service, weight, own, name),
+                self.quality.timeout_shift(name),
+            );
+            Member {
+                name,
+                is_peer: name != own,
+                level,
+                weight,
+                health,
+                timeout_shift,
+            }
         };
         let not_ready = [true, false].map(|is_ipv4| {
+            let missing = service
+                .all_backends()
+                .filter(|(_, backend)| !backend.ready && !backend.terminating);
             let missing =
-                service.all_backends().filter(|(_, backend)| !backend.ready && !backend.terminating);
-            let missing = missing.filter(|(address, _)| address.to_canonical().is_ipv4() == is_ipv4);
+                missing.filter(|(address, _)| address.to_canonical().is_ipv4() == is_ipv4);
             missing.map(|_| 1).sum()
         });
         let own = (self.local.id.get(), member(&self.local.cluster, not_ready));
@@ -356,9 +422,13 @@ impl<'a> Services<'a> {
         let mut candidates: Vec<_> = local.collect();
         let place = self.place();
         for (cluster, records) in self.remote.iter().filter(|_| service.global) {
-            let Some((id, remote)) = records.id().zip(records.service(name)) else { continue };
+            let Some((id, remote)) = records.id().zip(records.service(name)) else {
+                continue;
+            };
             clusters.insert(id.get(), member(cluster, [remote.not_ready.into(); 2]));
-            for (address, backend) in remote.backends().filter(|_| !self.traffic.is_withdrawn(name, cluster))
+            for (address, backend) in remote
+                .backends()
+                .filter(|_| !self.traffic.is_withdrawn(name, cluster))
             {
                 let Ok(node) = node_of(self.topology, cluster, records, *address) else {
                     reject(cluster, *address);
@@ -366,8 +436,12 @@ impl<'a> Services<'a> {
                 };
                 candidates.push(Candidate {
                     cluster: id.get(),
-                    share: self.traffic.share(name, cluster, node.map(|node| &node.node)),
-                    is_removed: self.traffic.removes(name, cluster, node.map(|node| &node.node)),
+                    share: self
+                        .traffic
+                        .share(name, cluster, node.map(|node| &node.node)),
+                    is_removed: self
+                        .traffic
+                        .removes(name, cluster, node.map(|node| &node.node)),
                     location: Location::OtherCluster,
                     is_draining: false,
                     is_unreachable: node.is_some_and(|node| !self.reachability.is_reachable(node)),
@@ -386,7 +460,10 @@ impl<'a> Services<'a> {
             }
         }
         Candidates {
-            dsr: self.dsr_backends(service, candidates.iter().map(|candidate| candidate.address)),
+            dsr: self.dsr_backends(
+                service,
+                candidates.iter().map(|candidate| candidate.address),
+            ),
             backends: candidates,
             clusters,
             seed: crate::policy::hash(self.local.node.as_str().as_bytes()) as usize,
@@ -397,9 +474,14 @@ impl<'a> Services<'a> {
     fn path_fault(&self, node: &NodeRef) -> Option<PathFault> {
         let needs_proof = || {
             node.cluster != self.local.cluster
-                && self.topology.node(node).is_some_and(|node| !node.health.is_empty())
+                && self
+                    .topology
+                    .node(node)
+                    .is_some_and(|node| !node.health.is_empty())
         };
-        self.quality.fault(node).filter(|fault| *fault != PathFault::Unproven || needs_proof())
+        self.quality
+            .fault(node)
+            .filter(|fault| *fault != PathFault::Unproven || needs_proof())
     }
 
     fn local_candidate<'s>(
@@ -416,36 +498,65 @@ impl<'a> Services<'a> {
         }
         let address = address.to_canonical();
         let node = self.node_of_backend(address, backend);
-        let is_here = node.as_ref().is_some_and(|node| self.local.is_this_node(node));
+        let is_here = node
+            .as_ref()
+            .is_some_and(|node| self.local.is_this_node(node));
         let node_name = node.as_ref().map(|node| &node.node);
         Some(Candidate {
             cluster: self.local.id.get(),
             share: self.traffic.share(service, &self.local.cluster, node_name),
-            is_removed: self.traffic.removes(service, &self.local.cluster, node_name),
-            location: if is_here { Location::ThisNode } else { Location::ThisCluster },
+            is_removed: self
+                .traffic
+                .removes(service, &self.local.cluster, node_name),
+            location: if is_here {
+                Location::ThisNode
+            } else {
+                Location::ThisCluster
+            },
             is_draining,
             path_fault: node.as_ref().and_then(|node| self.path_fault(node)),
-            is_unreachable: !is_here && node.is_some_and(|node| !self.reachability.is_reachable(&node)),
+            is_unreachable: !is_here
+                && node.is_some_and(|node| !self.reachability.is_reachable(&node)),
             nearness: self.place().nearness(backend.hints.as_deref()),
             address,
             ports: self.usable_ports(
                 address,
-                backend.ports.iter().map(|(name, port)| (name.as_str(), port.protocol, port.port)),
+                backend
+                    .ports
+                    .iter()
+                    .map(|(name, port)| (name.as_str(), port.protocol, port.port)),
             ),
         })
     }
 
     /// Returns the node of a backend in this cluster.
-    pub(crate) fn node_of_backend(&self, address: IpAddr, backend: &LocalBackend) -> Option<NodeRef> {
-        let named = backend.node.clone().map(|node| NodeRef { cluster: self.local.cluster.clone(), node });
-        let found = || node_of(self.topology, &self.local.cluster, self.own, address).ok().flatten().cloned();
+    pub(crate) fn node_of_backend(
+        &self,
+        address: IpAddr,
+        backend: &LocalBackend,
+    ) -> Option<NodeRef> {
+        let named = backend.node.clone().map(|node| NodeRef {
+            cluster: self.local.cluster.clone(),
+            node,
+        });
+        let found = || {
+            node_of(self.topology, &self.local.cluster, self.own, address)
+                .ok()
+                .flatten()
+                .cloned()
+        };
         named.or_else(found)
     }
 
     fn place(&self) -> Place<'a> {
         let node = self.own.nodes().get(&self.local.node);
-        let zone = node.and_then(|node| node.labels.get(ZONE_LABEL)).map(String::as_str);
-        Place { node: &self.local.node, zone }
+        let zone = node
+            .and_then(|node| node.labels.get(ZONE_LABEL))
+            .map(String::as_str);
+        Place {
+            node: &self.local.node,
+            zone,
+        }
     }
 
     /// Leaves out the ports where tunnels end.
@@ -459,7 +570,9 @@ impl<'a> Services<'a> {
                 .iter()
                 .any(|number| self.reserved.is_tunnel(address, *number, port.get()))
         };
-        ports.filter(|(_, protocol, port)| !is_tunnel(*protocol, *port)).collect()
+        ports
+            .filter(|(_, protocol, port)| !is_tunnel(*protocol, *port))
+            .collect()
     }
 }
 
@@ -471,20 +584,31 @@ fn failover(
     frontends: &BTreeMap<ServiceKey, ServiceSpec>,
 ) -> Option<(NamespacedName, FailoverReport)> {
     let is_cluster_ip = |key: &ServiceKey| key.scope == ServiceKey::INTERNAL && !key.is_node_port();
-    let (key, spec) = frontends.iter().find(|(key, _)| service.global && is_cluster_ip(key))?;
-    Some((name.clone(), candidates.report(service, key.address.is_ipv4(), &spec.backends)?))
+    let (key, spec) = frontends
+        .iter()
+        .find(|(key, _)| service.global && is_cluster_ip(key))?;
+    Some((
+        name.clone(),
+        candidates.report(service, key.address.is_ipv4(), &spec.backends)?,
+    ))
 }
 
 /// Whether a global service refuses all connections.
 fn has_no_backends(service: &LocalService, frontends: &BTreeMap<ServiceKey, ServiceSpec>) -> bool {
-    service.global && !frontends.is_empty() && frontends.values().all(|spec| spec.backends.is_empty())
+    service.global
+        && !frontends.is_empty()
+        && frontends.values().all(|spec| spec.backends.is_empty())
 }
 
 /// Takes the room for a frontend in `backends` and `tables`. Returns the name of the map that has too little.
 fn take_room(spec: &ServiceSpec, room: &mut MapLimits) -> Option<&'static str> {
     let (positions, groups) = room_of(spec);
-    let Some(backends) = room.backends.checked_sub(positions) else { return Some("backends") };
-    let Some(tables) = room.tables.checked_sub(groups) else { return Some("tables") };
+    let Some(backends) = room.backends.checked_sub(positions) else {
+        return Some("backends");
+    };
+    let Some(tables) = room.tables.checked_sub(groups) else {
+        return Some("tables");
+    };
     (room.backends, room.tables) = (backends, tables);
     None
 }
@@ -498,20 +622,36 @@ fn take_reduced_room(
     limits: &MapLimits,
     problems: &mut Vec<Problem>,
 ) -> Option<FullMap> {
-    let map = |name| FullMap { name, size: if name == "backends" { limits.backends } else { limits.tables } };
+    let map = |name| FullMap {
+        name,
+        size: if name == "backends" {
+            limits.backends
+        } else {
+            limits.tables
+        },
+    };
     let mut full = take_room(spec, room)?;
     if !spec.standby.is_empty() {
         spec.standby.clear();
-        problems.push(Problem::StandbyWithoutRoom { service: name.clone(), map: map(full) });
+        problems.push(Problem::StandbyWithoutRoom {
+            service: name.clone(),
+            map: map(full),
+        });
         full = take_room(spec, room)?;
     }
     if spec.backends.iter().any(|backend| backend.weight == 0) {
         spec.backends.retain(|backend| backend.weight > 0);
-        problems.push(Problem::SessionsWithoutRoom { service: name.clone(), map: map(full) });
+        problems.push(Problem::SessionsWithoutRoom {
+            service: name.clone(),
+            map: map(full),
+        });
         full = take_room(spec, room)?;
     }
     if full == "tables" && drop_weights(spec) {
-        problems.push(Problem::WeightsWithoutRoom { service: name.clone(), map: map(full) });
+        problems.push(Problem::WeightsWithoutRoom {
+            service: name.clone(),
+            map: map(full),
+        });
         full = take_room(spec, room)?;
     }
     Some(map(full))
@@ -522,7 +662,9 @@ fn drop_weights(spec: &mut ServiceSpec) -> bool {
     let is_only_for_weights =
         spec.settings.algorithm != Algorithm::Maglev && spec.settings.affinity_seconds == 0;
     if is_only_for_weights {
-        spec.backends.iter_mut().for_each(|backend| backend.weight = 1);
+        spec.backends
+            .iter_mut()
+            .for_each(|backend| backend.weight = 1);
     }
     is_only_for_weights
 }
@@ -530,14 +672,30 @@ fn drop_weights(spec: &mut ServiceSpec) -> bool {
 /// The entries of a frontend in `backends` and `tables`.
 fn room_of(spec: &ServiceSpec) -> (usize, usize) {
     let keeps_positions = spec.settings.affinity_seconds > 0;
-    let positions = spec.backends.len() * if keeps_positions { MAX_POSITIONS_PER_BACKEND } else { 1 }
+    let positions = spec.backends.len()
+        * if keeps_positions {
+            MAX_POSITIONS_PER_BACKEND
+        } else {
+            1
+        }
         + spec.standby.len();
     // Those without a weight have no slots.
-    let weights = || spec.backends.iter().map(|backend| backend.weight).filter(|weight| *weight > 0);
-    let has_table =
-        keeps_positions || spec.settings.algorithm == Algorithm::Maglev || weights().min() != weights().max();
-    let table_len = maglev::table_len(weights()).filter(|_| has_table).unwrap_or_default();
-    (positions, usize::try_from(groups_of(table_len)).unwrap_or(usize::MAX))
+    let weights = || {
+        spec.backends
+            .iter()
+            .map(|backend| backend.weight)
+            .filter(|weight| *weight > 0)
+    };
+    let has_table = keeps_positions
+        || spec.settings.algorithm == Algorithm::Maglev
+        || weights().min() != weights().max();
+    let table_len = maglev::table_len(weights())
+        .filter(|_| has_table)
+        .unwrap_or_default();
+    (
+        positions,
+        usize::try_from(groups_of(table_len)).unwrap_or(usize::MAX),
+    )
 }
 
 impl ServiceSpec {

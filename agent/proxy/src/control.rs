@@ -15,8 +15,8 @@ use std::time::Duration;
 
 use landbridge_agent_mesh::ProxyRules;
 use rustix::net::{
-    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage,
-    SendFlags, recvmsg, sendmsg,
+    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
+    SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -165,7 +165,10 @@ impl Folder {
     pub async fn tell(&self, request: Request, body: &(impl Serialize + Sync)) -> io::Result<()> {
         let mut message = vec![request as u8];
         serde_json::to_writer(&mut message, body)?;
-        tokio::net::UnixStream::connect(self.proxy_socket()).await?.write_all(&message).await
+        tokio::net::UnixStream::connect(self.proxy_socket())
+            .await?
+            .write_all(&message)
+            .await
     }
 }
 
@@ -175,7 +178,9 @@ pub fn gateway_interface(endpoint: u16) -> String {
 }
 
 /// Reads JSON up to the end of a connection.
-pub(crate) async fn read_body<T: DeserializeOwned>(stream: &mut tokio::net::UnixStream) -> io::Result<T> {
+pub(crate) async fn read_body<T: DeserializeOwned>(
+    stream: &mut tokio::net::UnixStream,
+) -> io::Result<T> {
     let mut body = Vec::new();
     stream.take(MAX_BODY_BYTES).read_to_end(&mut body).await?;
     Ok(serde_json::from_slice(&body)?)
@@ -191,7 +196,11 @@ impl FollowedFile {
         &mut self,
         path: impl FnOnce() -> PathBuf,
     ) -> Option<serde_json::Result<T>> {
-        if self.0.as_ref().is_some_and(|file| file.metadata().is_ok_and(|file| file.nlink() > 0)) {
+        if self
+            .0
+            .as_ref()
+            .is_some_and(|file| file.metadata().is_ok_and(|file| file.nlink() > 0))
+        {
             return None;
         }
         let file = self.0.insert(File::open(path()).ok()?);
@@ -207,10 +216,19 @@ impl FollowedFile {
 impl Request {
     /// Waits for the request on a new connection. `None` if there is no known one.
     pub async fn read(stream: &mut tokio::net::UnixStream) -> Option<Self> {
-        let byte = tokio::time::timeout(TIMEOUT, stream.read_u8()).await.ok()?.ok()?;
-        [Self::Handover, Self::Events, Self::Names, Self::Results, Self::Allowances]
-            .into_iter()
-            .find(|request| *request as u8 == byte)
+        let byte = tokio::time::timeout(TIMEOUT, stream.read_u8())
+            .await
+            .ok()?
+            .ok()?;
+        [
+            Self::Handover,
+            Self::Events,
+            Self::Names,
+            Self::Results,
+            Self::Allowances,
+        ]
+        .into_iter()
+        .find(|request| *request as u8 == byte)
     }
 }
 
@@ -225,8 +243,13 @@ impl Handover {
         stream.write_all(&[Request::Handover as u8])?;
         let (mut text, mut space) = ([0; 1024], [MaybeUninit::uninit(); FDS_SPACE]);
         let mut control = RecvAncillaryBuffer::new(&mut space);
-        let len =
-            recvmsg(&stream, &mut [IoSliceMut::new(&mut text)], &mut control, RecvFlags::CMSG_CLOEXEC)?.bytes;
+        let len = recvmsg(
+            &stream,
+            &mut [IoSliceMut::new(&mut text)],
+            &mut control,
+            RecvFlags::CMSG_CLOEXEC,
+        )?
+        .bytes;
         let rights = control.drain().filter_map(|message| match message {
             RecvAncillaryMessage::ScmRights(fds) => Some(fds),
             _ => None,
@@ -234,7 +257,12 @@ impl Handover {
         let mut fds = rights.flatten();
         let mut next = || fds.next().ok_or(io::ErrorKind::UnexpectedEof);
         let (namespace, maps) = (next()?, [next()?, next()?]);
-        Ok(Self { sender: serde_json::from_slice(&text[..len])?, namespace, maps, listeners: fds.collect() })
+        Ok(Self {
+            sender: serde_json::from_slice(&text[..len])?,
+            namespace,
+            maps,
+            listeners: fds.collect(),
+        })
     }
 
     /// Answers a request. Beyond 250 listeners, the receiver has to open its own.
@@ -242,7 +270,10 @@ impl Handover {
     /// # Errors
     /// If the other side has left.
     pub fn send(&self, stream: impl AsFd) -> io::Result<()> {
-        let fds = [&self.namespace].into_iter().chain(&self.maps).chain(&self.listeners);
+        let fds = [&self.namespace]
+            .into_iter()
+            .chain(&self.maps)
+            .chain(&self.listeners);
         // The socket for TCP, and whole ports.
         let fds: Vec<BorrowedFd<'_>> = fds.map(AsFd::as_fd).take(MAX_FDS - 1).collect();
         let mut space = [MaybeUninit::uninit(); FDS_SPACE];

@@ -108,7 +108,9 @@ struct State {
 impl DnsProxy {
     pub(crate) fn new(folder: Folder, maps: ProxyMaps) -> Self {
         // Without them, addresses stay allowed, but have no names.
-        let saved = fs::read(folder.names()).ok().and_then(|text| serde_json::from_slice(&text).ok());
+        let saved = fs::read(folder.names())
+            .ok()
+            .and_then(|text| serde_json::from_slice(&text).ok());
         let now = Instant::now();
         let state = State {
             maps,
@@ -122,7 +124,11 @@ impl DnsProxy {
             events: DnsEvents::default(),
             events_until: now + EVENTS_LEASE,
         };
-        Self { folder, state: RefCell::new(state), open: Cell::new(0) }
+        Self {
+            folder,
+            state: RefCell::new(state),
+            open: Cell::new(0),
+        }
     }
 
     /// Saves names, reads new rules, removes expired addresses, and tells the programs that the proxy runs.
@@ -131,8 +137,10 @@ impl DnsProxy {
         if self.state.borrow().is_unsaved && begin >= self.state.borrow().next_save {
             self.save_names();
             let mut state = self.state.borrow_mut();
-            (state.is_unsaved, state.next_save) =
-                (false, begin + SAVE_INTERVAL.max(begin.elapsed() * PAUSE_RATIO));
+            (state.is_unsaved, state.next_save) = (
+                false,
+                begin + SAVE_INTERVAL.max(begin.elapsed() * PAUSE_RATIO),
+            );
         }
         let state = &mut *self.state.borrow_mut();
         state.follow_rules(&self.folder);
@@ -168,7 +176,13 @@ impl DnsProxy {
     /// The UDP ports of DNS servers in the rules.
     pub(crate) fn ports(&self) -> BTreeSet<u16> {
         let state = self.state.borrow();
-        let ports = state.rules.settings.rules.rule_sets.values().flat_map(|set| &set.ports);
+        let ports = state
+            .rules
+            .settings
+            .rules
+            .rule_sets
+            .values()
+            .flat_map(|set| &set.ports);
         ports
             .filter(|(protocol, _)| *protocol == UDP)
             .map(|(_, ports)| *ports.start())
@@ -187,9 +201,14 @@ impl DnsProxy {
     }
 
     pub(crate) fn save_names(&self) {
-        let (path, text) = (self.folder.names(), serde_json::to_vec(&self.names()).unwrap_or_default());
+        let (path, text) = (
+            self.folder.names(),
+            serde_json::to_vec(&self.names()).unwrap_or_default(),
+        );
         let unfinished = path.with_extension("new");
-        if let Err(error) = fs::write(&unfinished, text).and_then(|()| fs::rename(unfinished, &path)) {
+        if let Err(error) =
+            fs::write(&unfinished, text).and_then(|()| fs::rename(unfinished, &path))
+        {
             warn!(%error, path = %path.display(), "names not saved for the next proxy");
         }
     }
@@ -208,22 +227,35 @@ impl DnsProxy {
             .rules
             .egress_of(packet.client.ip())
             .filter(|(_, set)| !packet.is_ingress && !set.selectors.is_empty());
-        let key =
-            pod.map(|(pod, _)| NameKey { address: packet.server.ip().into(), endpoint_tag: pod.tag.into() });
+        let key = pod.map(|(pod, _)| NameKey {
+            address: packet.server.ip().into(),
+            endpoint_tag: pod.tag.into(),
+        });
         let is_outside = matches!(packet.peer, identity::WORLD | identity::FIRST_LOCAL);
-        let entry = key.filter(|_| is_outside).and_then(|key| state.maps.address(&key));
+        let entry = key
+            .filter(|_| is_outside)
+            .and_then(|key| state.maps.address(&key));
         let entry = entry.filter(|entry| ProxyMaps::now() <= entry.expires_at);
-        entry.into_iter().flat_map(|entry| entry.selectors).filter(|selector| *selector != 0).collect()
+        entry
+            .into_iter()
+            .flat_map(|entry| entry.selectors)
+            .filter(|selector| *selector != 0)
+            .collect()
     }
 
     fn check_query(&self, from: &Intercepted, query: &[u8]) -> Action<Question> {
-        let Some(question) = Question::of_query(query) else { return Action::Ignore };
+        let Some(question) = Question::of_query(query) else {
+            return Action::Ignore;
+        };
         let mut state = self.state.borrow_mut();
         state.follow_rules(&self.folder);
         let access = state.rules.for_new(from, &[]);
         let verdict = access.verdict(
             question.is_lookup
-                && access.lists.iter().any(|list| list.query_pattern(&question.name).is_some()),
+                && access
+                    .lists
+                    .iter()
+                    .any(|list| list.query_pattern(&question.name).is_some()),
         );
         state.record(from, verdict, &question, None);
         if verdict != Verdict::Denied {
@@ -236,7 +268,9 @@ impl DnsProxy {
 
     /// Learns the addresses in the answer to a query that was forwarded.
     fn check_answer(&self, to: &Intercepted, question: &Question, message: &[u8]) -> Action<()> {
-        let Some(answer) = Answer::of(message, question) else { return Action::Ignore };
+        let Some(answer) = Answer::of(message, question) else {
+            return Action::Ignore;
+        };
         let state = &mut *self.state.borrow_mut();
         let pod = state
             .rules
@@ -258,7 +292,9 @@ impl DnsProxy {
             return Action::Forward(());
         }
         debug!(name = question.name, "addresses do not fit into the map");
-        Failure::Server.reply_to(message).map_or(Action::Ignore, Action::Reply)
+        Failure::Server
+            .reply_to(message)
+            .map_or(Action::Ignore, Action::Reply)
     }
 
     fn count_open(&self, change: isize) {
@@ -268,19 +304,31 @@ impl DnsProxy {
 
 impl State {
     fn follow_rules(&mut self, folder: &Folder) {
-        let Some(settings) = self.rules_file.changed(|| folder.rules()) else { return };
+        let Some(settings) = self.rules_file.changed(|| folder.rules()) else {
+            return;
+        };
         let settings = settings.inspect_err(|error| {
             warn!(%error, "rules cannot be read and allow nothing: use the same version for agent and proxy");
         });
-        let rules = settings.map(|settings| self.rules.followed_by(settings)).unwrap_or_default();
+        let rules = settings
+            .map(|settings| self.rules.followed_by(settings))
+            .unwrap_or_default();
         let (old, new) = (&self.rules.settings.rules, &rules.settings.rules);
         if old != new {
-            self.selectors =
-                new.rule_sets.iter().map(|(id, set)| (*id, RuleSet::new(set.selectors.clone()))).collect();
+            self.selectors = new
+                .rule_sets
+                .iter()
+                .map(|(id, set)| (*id, RuleSet::new(set.selectors.clone())))
+                .collect();
         }
-        for (_, pod) in new.pods.iter().filter(|(address, pod)| old.pods.get(address) != Some(pod)) {
+        for (_, pod) in new
+            .pods
+            .iter()
+            .filter(|(address, pod)| old.pods.get(address) != Some(pod))
+        {
             if let Some(selectors) = self.selectors.get(&pod.egress) {
-                self.names.apply_rules(&mut self.maps, pod.tag, selectors, ProxyMaps::now());
+                self.names
+                    .apply_rules(&mut self.maps, pod.tag, selectors, ProxyMaps::now());
             }
         }
         self.rules = Arc::new(rules);
@@ -300,12 +348,28 @@ impl State {
             self.events.lost += 1;
             return;
         }
-        if let Some(answer) = answer.as_mut().filter(|answer| answer.addresses.len() > MAX_EVENT_RECORDS) {
+        if let Some(answer) = answer
+            .as_mut()
+            .filter(|answer| answer.addresses.len() > MAX_EVENT_RECORDS)
+        {
             answer.addresses = answer.addresses[..MAX_EVENT_RECORDS].to_vec();
         }
-        let Intercepted { client, server, is_tcp, .. } = *packet;
+        let Intercepted {
+            client,
+            server,
+            is_tcp,
+            ..
+        } = *packet;
         let (time, question) = (SystemTime::now(), question.clone());
-        self.events.events.push(DnsEvent { time, client, server, is_tcp, verdict, question, answer });
+        self.events.events.push(DnsEvent {
+            time,
+            client,
+            server,
+            is_tcp,
+            verdict,
+            question,
+            answer,
+        });
     }
 }
 

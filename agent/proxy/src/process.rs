@@ -37,7 +37,9 @@ use tracing::{info, warn};
 
 use crate::control::{Folder, Handover, Request, Sender, TIMEOUT, read_body};
 use crate::dns::{self, DnsEvents, DnsProxy};
-use crate::sockets::{Arrival, DatagramListener, Intercepted, listen_for_datagrams, port_of, room_above};
+use crate::sockets::{
+    Arrival, DatagramListener, Intercepted, listen_for_datagrams, port_of, room_above,
+};
 use crate::streams::{Balancer, DatagramRoutes, StreamEvents, Streams};
 
 const INTERVAL: Duration = Duration::from_millis(100);
@@ -71,13 +73,23 @@ pub struct Events {
 )]
 pub struct Args {
     /// Directory that it shares with the agent: `proxy`, beside the agent's --socket
-    #[arg(long, env = "LANDBRIDGE_PROXY_DIR", value_name = "DIR", default_value = "/run/landbridge/proxy")]
+    #[arg(
+        long,
+        env = "LANDBRIDGE_PROXY_DIR",
+        value_name = "DIR",
+        default_value = "/run/landbridge/proxy"
+    )]
     dir: PathBuf,
     /// Kubernetes or systemd restarts it. So it stays idle after a successor has taken over, until it gets a signal
     #[arg(long, env = "LANDBRIDGE_PROXY_SUPERVISED")]
     supervised: bool,
     /// How long open connections go on after a signal, or after a successor has taken over
-    #[arg(long, env = "LANDBRIDGE_PROXY_DRAIN_TIMEOUT", value_name = "DURATION", default_value = "30s")]
+    #[arg(
+        long,
+        env = "LANDBRIDGE_PROXY_DRAIN_TIMEOUT",
+        value_name = "DURATION",
+        default_value = "30s"
+    )]
     drain_timeout: humantime::Duration,
     /// Number of threads for HTTP, TLS and Kafka [default: that of the CPUs, at most 4]
     #[arg(long, env = "LANDBRIDGE_PROXY_THREADS", value_name = "N")]
@@ -93,18 +105,24 @@ pub struct Args {
 pub fn run(args: &Args) -> anyhow::Result<()> {
     let folder = Folder(args.dir.clone());
     let mut handover = wait_for_handover(&folder);
-    handover.sender =
-        Sender { version: env!("CARGO_PKG_VERSION").to_owned(), is_supervised: args.supervised };
+    handover.sender = Sender {
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        is_supervised: args.supervised,
+    };
     let maps = ProxyMaps::from_fds([handover.maps[0].try_clone()?, handover.maps[1].try_clone()?])?;
     confine(&handover.namespace)
         .context("cannot enter the network namespace: it needs CAP_SYS_ADMIN and CAP_NET_RAW")?;
     // New threads inherit the namespace and the privileges.
-    let threads = args
-        .threads
-        .or_else(|| std::thread::available_parallelism().ok().min(NonZeroUsize::new(MAX_THREADS)));
-    let streams =
-        Streams::start(threads.unwrap_or(NonZeroUsize::MIN)).context("cannot start the worker threads")?;
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let threads = args.threads.or_else(|| {
+        std::thread::available_parallelism()
+            .ok()
+            .min(NonZeroUsize::new(MAX_THREADS))
+    });
+    let streams = Streams::start(threads.unwrap_or(NonZeroUsize::MIN))
+        .context("cannot start the worker threads")?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
     LocalSet::new().block_on(&runtime, async {
         let dns = Rc::new(DnsProxy::new(folder.clone(), maps));
         Proxy {
@@ -126,7 +144,8 @@ pub fn run(args: &Args) -> anyhow::Result<()> {
 fn wait_for_handover(folder: &Folder) -> Handover {
     let mut is_first = true;
     loop {
-        match Handover::request(&folder.proxy_socket()).or_else(|_| Handover::request(&folder.agent_socket()))
+        match Handover::request(&folder.proxy_socket())
+            .or_else(|_| Handover::request(&folder.agent_socket()))
         {
             Ok(handover) => return handover,
             Err(error) if is_first => {
@@ -142,11 +161,21 @@ fn wait_for_handover(folder: &Folder) -> Handover {
 fn confine(namespace: &OwnedFd) -> io::Result<()> {
     move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))?;
     let maximum = getrlimit(Resource::Nofile).maximum;
-    setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum })?;
+    setrlimit(
+        Resource::Nofile,
+        Rlimit {
+            current: maximum,
+            maximum,
+        },
+    )?;
     let kept = CapabilitySet::NET_RAW;
     set_capabilities(
         None,
-        CapabilitySets { effective: kept, permitted: kept, inheritable: CapabilitySet::empty() },
+        CapabilitySets {
+            effective: kept,
+            permitted: kept,
+            inheritable: CapabilitySet::empty(),
+        },
     )?;
     Ok(set_no_new_privs(true)?)
 }
@@ -173,8 +202,8 @@ impl Proxy {
         let listener = self.inherit()?;
         self.check()?;
         let path = self.folder.proxy_socket();
-        let control =
-            take_over_socket(&path).with_context(|| format!("cannot listen at {}", path.display()))?;
+        let control = take_over_socket(&path)
+            .with_context(|| format!("cannot listen at {}", path.display()))?;
         let inode = || fs::metadata(&path).ok().map(|socket| socket.ino());
         let own = inode();
         info!("proxy started");
@@ -197,9 +226,17 @@ impl Proxy {
         };
         drop((control, listener));
         let has_successor = inode() != own;
-        self.finish_queries(if has_successor { QUERY_TIMEOUT } else { STOP_TIMEOUT }).await;
+        self.finish_queries(if has_successor {
+            QUERY_TIMEOUT
+        } else {
+            STOP_TIMEOUT
+        })
+        .await;
         if has_successor {
-            info!(connections = self.streams.open(), "another proxy has taken over");
+            info!(
+                connections = self.streams.open(),
+                "another proxy has taken over"
+            );
         } else {
             self.dns.save_names();
         }
@@ -213,7 +250,10 @@ impl Proxy {
             sleep(INTERVAL).await;
         }
         if self.streams.open() > 0 {
-            info!(connections = self.streams.open(), "closing the connections that are still open");
+            info!(
+                connections = self.streams.open(),
+                "closing the connections that are still open"
+            );
         }
         drop(self.streams);
         // A restart would take over from the successor again.
@@ -236,7 +276,11 @@ impl Proxy {
         for (port, sockets) in inherited {
             self.serve(port, sockets)?;
         }
-        let listener = self.handover.listeners.first().context("the handover has no socket for TCP")?;
+        let listener = self
+            .handover
+            .listeners
+            .first()
+            .context("the handover has no socket for TCP")?;
         Ok(TcpListener::from_std(listener.try_clone()?.into())?)
     }
 
@@ -255,23 +299,33 @@ impl Proxy {
     /// Tells the programs that the proxy runs, and follows the rules.
     fn check(&mut self) -> anyhow::Result<()> {
         // The call also fails without a free file descriptor.
-        let is_removed = nix::net::if_::if_nametoindex(crate::control::INTERFACE) == Err(Errno::ENODEV);
-        ensure!(!is_removed, "the agent has removed the interface of this proxy: start it again");
+        let is_removed =
+            nix::net::if_::if_nametoindex(crate::control::INTERFACE) == Err(Errno::ENODEV);
+        ensure!(
+            !is_removed,
+            "the agent has removed the interface of this proxy: start it again"
+        );
         self.dns.maintain()?;
         self.streams.set_rules(&self.dns.rules());
         self.streams.follow_certificates(&self.folder);
         self.streams.release_memory();
         self.balancer.maintain();
-        self.datagram_routes.follow(self.balancer.directory(), &mut self.streams);
+        self.datagram_routes
+            .follow(self.balancer.directory(), &mut self.streams);
         let wanted = self.dns.ports();
         self.ports.retain(|port, _| wanted.contains(port));
         self.failed_ports.retain(|port| wanted.contains(port));
         for port in wanted {
             if !self.ports.contains_key(&port)
-                && let Err(error) = listen_for_datagrams(port).and_then(|sockets| self.serve(port, sockets))
+                && let Err(error) =
+                    listen_for_datagrams(port).and_then(|sockets| self.serve(port, sockets))
                 && !self.failed_ports.contains(&port)
             {
-                warn!(port, error = chain(&error), "queries to a port get no answer, retrying");
+                warn!(
+                    port,
+                    error = chain(&error),
+                    "queries to a port get no answer, retrying"
+                );
                 self.failed_ports.push(port);
             }
         }
@@ -283,7 +337,11 @@ impl Proxy {
         let guard = stop.clone().drop_guard();
         for socket in &sockets {
             let listener = DatagramListener::new(Socket::from(socket.try_clone()?), port)?;
-            self.tasks.spawn_local(dns::udp::serve(Rc::clone(&self.dns), listener, stop.clone()));
+            self.tasks.spawn_local(dns::udp::serve(
+                Rc::clone(&self.dns),
+                listener,
+                stop.clone(),
+            ));
         }
         self.ports.insert(port, (sockets, guard));
         Ok(())
@@ -291,21 +349,32 @@ impl Proxy {
 
     /// Starts the task of a connection, or closes it.
     fn admit(&mut self, stream: TcpStream) {
-        let Some((packet, arrival)) = Intercepted::of_connection(&stream) else { return };
+        let Some((packet, arrival)) = Intercepted::of_connection(&stream) else {
+            return;
+        };
         self.streams.set_rules(&self.dns.rules());
         let room = room_above(&stream);
-        let Some(connection) = self.streams.admit(packet, self.dns.selectors(&packet), room) else {
+        let Some(connection) = self
+            .streams
+            .admit(packet, self.dns.selectors(&packet), room)
+        else {
             // A reset: the client must not take it for an empty answer.
             let _ = SockRef::from(&stream).set_linger(Some(Duration::ZERO));
             return;
         };
         if let Arrival::Balanced(tag) = arrival {
-            self.streams.serve(connection.for_service(self.balancer.directory(), tag), stream);
+            self.streams.serve(
+                connection.for_service(self.balancer.directory(), tag),
+                stream,
+            );
         } else if arrival == Arrival::Gateway {
             if let Some(connection) = connection.for_gateway(self.balancer.directory()) {
                 self.streams.serve(connection, stream);
             }
-        } else if connection.access().has(|rules| matches!(rules, Layer7Rules::Dns(_))) {
+        } else if connection
+            .access()
+            .has(|rules| matches!(rules, Layer7Rules::Dns(_)))
+        {
             let dns = Rc::clone(&self.dns);
             self.tasks.spawn_local(async move {
                 let connect = async || connection.connect_briefly().await;
@@ -326,7 +395,9 @@ impl Proxy {
                 ports.sort_by_key(|(port, _)| **port != dns::PORT);
                 let listeners = ports.into_iter().flat_map(|(_, (sockets, _))| sockets);
                 let own = self.handover.listeners.len();
-                self.handover.listeners.extend(listeners.map_while(|socket| socket.try_clone().ok()));
+                self.handover
+                    .listeners
+                    .extend(listeners.map_while(|socket| socket.try_clone().ok()));
                 let _ = self.handover.send(&stream);
                 return self.handover.listeners.truncate(own);
             }

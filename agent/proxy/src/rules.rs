@@ -60,26 +60,43 @@ pub(crate) struct Patterns<T>(HashMap<String, Vec<(DnsPattern, T)>>);
 impl Rules {
     /// Returns the next version. Lists that have not changed stay compiled.
     pub(crate) fn followed_by(&self, settings: Settings) -> Self {
-        let mut known: BTreeMap<_, _> =
-            self.lists.values().flatten().map(|list| (&list.source, Arc::clone(list))).collect();
+        let mut known: BTreeMap<_, _> = self
+            .lists
+            .values()
+            .flatten()
+            .map(|list| (&list.source, Arc::clone(list)))
+            .collect();
         let lists = settings.rules.rule_sets.iter().map(|(id, set)| {
             let lists = set.lists.iter().map(|source| {
                 let new = || {
-                    Arc::new(List { source: source.clone(), http: OnceLock::new(), names: OnceLock::new() })
+                    Arc::new(List {
+                        source: source.clone(),
+                        http: OnceLock::new(),
+                        names: OnceLock::new(),
+                    })
                 };
                 Arc::clone(known.entry(source).or_insert_with(new))
             });
             (*id, lists.collect())
         });
         let lists = lists.collect();
-        let before = if settings.rules == self.settings.rules { self.before.as_deref() } else { Some(self) };
+        let before = if settings.rules == self.settings.rules {
+            self.before.as_deref()
+        } else {
+            Some(self)
+        };
         let before = before.map(|before| Self {
             settings: before.settings.clone(),
             lists: before.lists.clone(),
             before: None,
             is_known: true,
         });
-        Self { settings, lists, before: before.map(Box::new), is_known: true }
+        Self {
+            settings,
+            lists,
+            before: before.map(Box::new),
+            is_known: true,
+        }
     }
 
     /// Returns a pod with its egress rules, if these have any for layer 7.
@@ -91,7 +108,9 @@ impl Rules {
     /// Returns what a new connection or a datagram may carry. `selectors` are those that match a name of the server.
     pub(crate) fn for_new(&self, packet: &Intercepted, selectors: &[u32]) -> Access {
         let earlier = || self.before.as_ref()?.find(packet, selectors);
-        self.find(packet, selectors).or_else(earlier).unwrap_or_default()
+        self.find(packet, selectors)
+            .or_else(earlier)
+            .unwrap_or_default()
     }
 
     /// Returns what a connection may carry from now on. `None` if that stays as it was.
@@ -103,19 +122,43 @@ impl Rules {
 
     /// Returns what a pod may send to a backend that the proxy has selected. The programs check only its address and port.
     pub(crate) fn for_backend(&self, packet: &Intercepted) -> Access {
-        let earlier = || self.before.as_ref().filter(|_| !self.settings.are_in_maps)?.find(packet, &[]);
-        let found = self.find(packet, &[]).or_else(earlier).filter(|_| !packet.is_hairpin());
-        found.unwrap_or_else(|| Access { allows_all: self.is_known, ..Access::default() })
+        let earlier = || {
+            self.before
+                .as_ref()
+                .filter(|_| !self.settings.are_in_maps)?
+                .find(packet, &[])
+        };
+        let found = self
+            .find(packet, &[])
+            .or_else(earlier)
+            .filter(|_| !packet.is_hairpin());
+        found.unwrap_or_else(|| Access {
+            allows_all: self.is_known,
+            ..Access::default()
+        })
     }
 
     /// For a connection with the rules of its server: whether the maps have enforced rules of its client for it, too.
     pub(crate) fn has_client_rules(&self, packet: &Intercepted) -> bool {
-        let in_maps = self.before.as_deref().filter(|_| !self.settings.are_in_maps).unwrap_or(self);
+        let in_maps = self
+            .before
+            .as_deref()
+            .filter(|_| !self.settings.are_in_maps)
+            .unwrap_or(self);
         let server = in_maps.settings.rules.pods.get(&packet.server.ip());
         let of_client = |server: &ProxiedPod| {
-            in_maps.find(&Intercepted { is_ingress: false, peer: server.identity, ..*packet }, &[])
+            in_maps.find(
+                &Intercepted {
+                    is_ingress: false,
+                    peer: server.identity,
+                    ..*packet
+                },
+                &[],
+            )
         };
-        server.and_then(of_client).is_some_and(|access| access.is_enforced())
+        server
+            .and_then(of_client)
+            .is_some_and(|access| access.is_enforced())
     }
 
     /// `None` if the pod has no rules for layer 7 or mTLS at the port.
@@ -136,19 +179,34 @@ impl Rules {
             port: packet.server.port().to_be_bytes(),
         };
         let (allowed, lists) = (
-            rules.rule_sets.get(&set)?.find(&lookup, selectors, rules.identity_bits)?,
+            rules
+                .rule_sets
+                .get(&set)?
+                .find(&lookup, selectors, rules.identity_bits)?,
             self.lists.get(&set)?,
         );
-        let lists = allowed.lists.into_iter().filter_map(|at| lists.get(at).cloned()).collect();
+        let lists = allowed
+            .lists
+            .into_iter()
+            .filter_map(|at| lists.get(at).cloned())
+            .collect();
         let is_excused = pod.is_audited && is_plain(direction, packet.peer, packet.client.port());
         let is_authenticated = allowed.is_authenticated && !is_excused;
-        Some(Access { allows_all: allowed.everything, is_audited: pod.is_audited, is_authenticated, lists })
+        Some(Access {
+            allows_all: allowed.everything,
+            is_audited: pod.is_audited,
+            is_authenticated,
+            lists,
+        })
     }
 }
 
 impl Access {
     pub(crate) fn everything() -> Self {
-        Self { allows_all: true, ..Self::default() }
+        Self {
+            allows_all: true,
+            ..Self::default()
+        }
     }
 
     /// Returns the verdict on a request that a rule matches, or none.
@@ -172,23 +230,33 @@ impl Access {
 
 impl List {
     pub(crate) fn http(&self) -> Option<(&[HttpRule], &HttpMatcher)> {
-        let Layer7Rules::Http(rules) = &*self.source.rules else { return None };
+        let Layer7Rules::Http(rules) = &*self.source.rules else {
+            return None;
+        };
         Some((rules, self.http.get_or_init(|| HttpMatcher::new(rules))))
     }
 
     pub(crate) fn kafka(&self) -> &[KafkaRule] {
-        if let Layer7Rules::Kafka(rules) = &*self.source.rules { rules } else { &[] }
+        if let Layer7Rules::Kafka(rules) = &*self.source.rules {
+            rules
+        } else {
+            &[]
+        }
     }
 
     /// Returns the pattern that allows a DNS query for a name.
     pub(crate) fn query_pattern<'a>(&'a self, name: &'a str) -> Option<&'a DnsPattern> {
-        let Layer7Rules::Dns(names) = &*self.source.rules else { return None };
+        let Layer7Rules::Dns(names) = &*self.source.rules else {
+            return None;
+        };
         self.pattern(names, name)
     }
 
     /// Likewise for the name of a TLS server.
     pub(crate) fn server_pattern<'a>(&'a self, name: &'a str) -> Option<&'a DnsPattern> {
-        let Layer7Rules::ServerNames(names) = &*self.source.rules else { return None };
+        let Layer7Rules::ServerNames(names) = &*self.source.rules else {
+            return None;
+        };
         self.pattern(names, name)
     }
 
@@ -197,7 +265,9 @@ impl List {
         all: impl IntoIterator<Item = &'a DnsPattern>,
         name: &'a str,
     ) -> Option<&'a DnsPattern> {
-        let patterns = self.names.get_or_init(|| Patterns::new(all.into_iter().map(|one| (one.clone(), ()))));
+        let patterns = self
+            .names
+            .get_or_init(|| Patterns::new(all.into_iter().map(|one| (one.clone(), ()))));
         patterns.matching(name).next().map(|(pattern, ())| pattern)
     }
 }
@@ -206,17 +276,24 @@ impl<T> Patterns<T> {
     pub(crate) fn new(patterns: impl IntoIterator<Item = (DnsPattern, T)>) -> Self {
         let mut all = Self(HashMap::new());
         for (pattern, value) in patterns {
-            all.0.entry(pattern.suffix().to_owned()).or_default().push((pattern, value));
+            all.0
+                .entry(pattern.suffix().to_owned())
+                .or_default()
+                .push((pattern, value));
         }
         all
     }
 
-    pub(crate) fn matching<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a (DnsPattern, T)> {
+    pub(crate) fn matching<'a>(
+        &'a self,
+        name: &'a str,
+    ) -> impl Iterator<Item = &'a (DnsPattern, T)> {
         let shorter = |suffix: &&'a str| {
             (!suffix.is_empty()).then(|| suffix.split_once('.').map_or("", |(_, rest)| rest))
         };
-        let candidates =
-            std::iter::successors(Some(name), shorter).filter_map(|suffix| self.0.get(suffix)).flatten();
+        let candidates = std::iter::successors(Some(name), shorter)
+            .filter_map(|suffix| self.0.get(suffix))
+            .flatten();
         candidates.filter(|(pattern, _)| pattern.matches(name))
     }
 }
@@ -237,23 +314,41 @@ pub(crate) mod tests {
         });
         let pods = json!({"10.0.0.2": {"tag": 1, "ingress": 7, "egress": 0, "isAudited": false}});
         let rules = json!({"pods": pods, "ruleSets": {"7": set}, "identityBits": 16});
-        let rules = list.map(|_| serde_json::from_value(rules).unwrap()).unwrap_or_default();
-        Settings { rules, are_in_maps, ..Settings::default() }
+        let rules = list
+            .map(|_| serde_json::from_value(rules).unwrap())
+            .unwrap_or_default();
+        Settings {
+            rules,
+            are_in_maps,
+            ..Settings::default()
+        }
     }
 
     fn packet(peer: u32) -> Intercepted {
-        let [client, server] = ["10.0.0.1:999", "10.0.0.2:80"].map(|address| address.parse().unwrap());
-        Intercepted { client, server, is_tcp: true, is_ingress: true, peer }
+        let [client, server] =
+            ["10.0.0.1:999", "10.0.0.2:80"].map(|address| address.parse().unwrap());
+        Intercepted {
+            client,
+            server,
+            is_tcp: true,
+            is_ingress: true,
+            peer,
+        }
     }
 
     pub(crate) fn access(list: &Value) -> Access {
-        Rules::default().followed_by(settings(Some(list), true)).for_new(&packet(FRIEND), &[])
+        Rules::default()
+            .followed_by(settings(Some(list), true))
+            .for_new(&packet(FRIEND), &[])
     }
 
     #[test]
     fn removed_rules_open_a_connection_only_when_the_maps_decide() {
         let first = Rules::default().followed_by(settings(Some(&json!({"http": [{}]})), true));
-        assert_eq!([FRIEND, FRIEND + 1].map(|peer| first.for_new(&packet(peer), &[]).lists.len()), [1, 0]);
+        assert_eq!(
+            [FRIEND, FRIEND + 1].map(|peer| first.for_new(&packet(peer), &[]).lists.len()),
+            [1, 0]
+        );
         let announced = first.followed_by(settings(None, false));
         assert!(announced.for_open(&packet(FRIEND), &[]).is_none());
         let written = announced.followed_by(settings(None, true));
@@ -261,7 +356,10 @@ pub(crate) mod tests {
         // One that waits in the backlog has the earlier rules, and one of an unknown pod has none.
         assert_eq!(written.for_new(&packet(FRIEND), &[]).lists.len(), 1);
         assert!(
-            Rules::default().followed_by(settings(None, true)).for_new(&packet(FRIEND), &[]).is_enforced()
+            Rules::default()
+                .followed_by(settings(None, true))
+                .for_new(&packet(FRIEND), &[])
+                .is_enforced()
         );
     }
 
@@ -270,8 +368,17 @@ pub(crate) mod tests {
         assert!(Rules::default().for_backend(&packet(FRIEND)).is_enforced());
         let first = Rules::default().followed_by(settings(Some(&json!({"http": [{}]})), true));
         let announced = first.followed_by(settings(None, false));
-        assert!([&first, &announced].iter().all(|rules| rules.for_backend(&packet(FRIEND)).is_enforced()));
-        assert!(announced.followed_by(settings(None, true)).for_backend(&packet(FRIEND)).allows_all);
+        assert!(
+            [&first, &announced]
+                .iter()
+                .all(|rules| rules.for_backend(&packet(FRIEND)).is_enforced())
+        );
+        assert!(
+            announced
+                .followed_by(settings(None, true))
+                .for_backend(&packet(FRIEND))
+                .allows_all
+        );
     }
 
     #[test]
@@ -281,7 +388,11 @@ pub(crate) mod tests {
             let pods = &mut Arc::make_mut(&mut settings.rules).pods;
             let server = pods.values_mut().next().unwrap();
             server.identity = FRIEND;
-            let client = ProxiedPod { ingress: 0, egress: 7, ..*server };
+            let client = ProxiedPod {
+                ingress: 0,
+                egress: 7,
+                ..*server
+            };
             pods.insert(packet(0).client.ip(), client);
             settings
         };

@@ -10,7 +10,8 @@ use landbridge_bpf_maps::{Direction, Proxy, identity};
 use landbridge_bpf_verdict::service_nat::hairpin_address;
 use nix::libc;
 use nix::sys::socket::sockopt::{
-    IpBindAddressNoPort, Ipv4PacketInfo, Ipv4RecvTtl, Ipv6RecvHopLimit, Ipv6RecvPacketInfo, RcvBufForce,
+    IpBindAddressNoPort, Ipv4PacketInfo, Ipv4RecvTtl, Ipv6RecvHopLimit, Ipv6RecvPacketInfo,
+    RcvBufForce,
 };
 use nix::sys::socket::{
     ControlMessage, ControlMessageOwned, MsgFlags, SockaddrStorage, recvmsg, sendmsg, setsockopt,
@@ -75,7 +76,10 @@ pub fn listen_for_connections() -> io::Result<OwnedFd> {
 /// If the port is in use, or the thread lacks `CAP_NET_RAW`.
 pub fn listen_for_datagrams(port: u16) -> io::Result<Vec<OwnedFd>> {
     let mut sockets = Vec::new();
-    for any in [IpAddr::from(Ipv4Addr::UNSPECIFIED), Ipv6Addr::UNSPECIFIED.into()] {
+    for any in [
+        IpAddr::from(Ipv4Addr::UNSPECIFIED),
+        Ipv6Addr::UNSPECIFIED.into(),
+    ] {
         let udp = match bind((any, port).into(), Type::DGRAM) {
             Err(error) if error.raw_os_error() == Some(libc::EAFNOSUPPORT) => continue,
             bound => bound?,
@@ -100,15 +104,23 @@ pub fn listen_for_datagrams(port: u16) -> io::Result<Vec<OwnedFd>> {
 /// # Errors
 /// If it is no socket of the internet protocols.
 pub fn port_of(socket: &OwnedFd) -> io::Result<u16> {
-    Ok(SockRef::from(socket).local_addr()?.as_socket().ok_or(io::ErrorKind::InvalidInput)?.port())
+    Ok(SockRef::from(socket)
+        .local_addr()?
+        .as_socket()
+        .ok_or(io::ErrorKind::InvalidInput)?
+        .port())
 }
 
 /// Returns how many more file descriptors the process may open, by its newest one.
 ///
 /// Linux gives out the lowest free number. So the result is too high while there are gaps, but filling those takes no new room.
 pub(crate) fn room_above(newest: &impl AsRawFd) -> usize {
-    let limit = getrlimit(Resource::Nofile).current.and_then(|limit| usize::try_from(limit).ok());
-    limit.unwrap_or(usize::MAX).saturating_sub(newest.as_raw_fd().unsigned_abs() as usize)
+    let limit = getrlimit(Resource::Nofile)
+        .current
+        .and_then(|limit| usize::try_from(limit).ok());
+    limit
+        .unwrap_or(usize::MAX)
+        .saturating_sub(newest.as_raw_fd().unsigned_abs() as usize)
 }
 
 /// Returns a socket with an address that need not be one of this machine. It does not block.
@@ -138,7 +150,10 @@ fn tune(socket: &Socket) -> io::Result<()> {
     // Otherwise the kernel queues megabytes for a side that does not read.
     socket.set_tcp_notsent_lowat(128 << 10)?;
     socket.set_tcp_keepalive(
-        &TcpKeepalive::new().with_time(KEEPALIVE * 3).with_interval(KEEPALIVE).with_retries(3),
+        &TcpKeepalive::new()
+            .with_time(KEEPALIVE * 3)
+            .with_interval(KEEPALIVE)
+            .with_retries(3),
     )
 }
 
@@ -170,20 +185,40 @@ impl Intercepted {
     fn new(ends: [SocketAddr; 2], is_tcp: bool, mark: u32) -> Option<Self> {
         let [client, server] = ends.map(|end| SocketAddr::new(end.ip().to_canonical(), end.port()));
         let (direction, peer) = Proxy::read_mark(mark)?;
-        Some(Self { client, server, is_tcp, is_ingress: direction == Direction::Ingress, peer })
+        Some(Self {
+            client,
+            server,
+            is_tcp,
+            is_ingress: direction == Direction::Ingress,
+            peer,
+        })
     }
 
     /// `None` if the connection has ended.
     pub(crate) fn of_connection(stream: &TcpStream) -> Option<(Self, Arrival)> {
-        let (mark, ends) =
-            (SockRef::from(stream).mark().ok()?, [stream.peer_addr().ok()?, stream.local_addr().ok()?]);
-        Some(match (Self::new(ends, true, mark & !Proxy::BALANCED), mark & Proxy::BALANCED) {
-            (Some(found), 0) => (found, Arrival::WithRules),
-            (Some(found), _) => (Self { peer: identity::WORLD, ..found }, Arrival::Balanced(found.peer)),
-            (None, _) => {
-                (Self::new(ends, true, Proxy::mark(Direction::Ingress, identity::WORLD))?, Arrival::Gateway)
-            }
-        })
+        let (mark, ends) = (
+            SockRef::from(stream).mark().ok()?,
+            [stream.peer_addr().ok()?, stream.local_addr().ok()?],
+        );
+        Some(
+            match (
+                Self::new(ends, true, mark & !Proxy::BALANCED),
+                mark & Proxy::BALANCED,
+            ) {
+                (Some(found), 0) => (found, Arrival::WithRules),
+                (Some(found), _) => (
+                    Self {
+                        peer: identity::WORLD,
+                        ..found
+                    },
+                    Arrival::Balanced(found.peer),
+                ),
+                (None, _) => (
+                    Self::new(ends, true, Proxy::mark(Direction::Ingress, identity::WORLD))?,
+                    Arrival::Gateway,
+                ),
+            },
+        )
     }
 
     /// Whether a pod is its own backend.
@@ -193,14 +228,26 @@ impl Intercepted {
 
     /// The address of the local pod: the server for ingress, the client for egress.
     pub const fn pod(&self) -> IpAddr {
-        if self.is_ingress { self.server.ip() } else { self.client.ip() }
+        if self.is_ingress {
+            self.server.ip()
+        } else {
+            self.client.ip()
+        }
     }
 
     /// Connects to the server, with the address of the client. A pod would drop its own, and sees the hairpin address.
     pub(crate) async fn connect(&self) -> io::Result<TcpStream> {
         let client = self.client.ip();
-        let source = if self.is_hairpin() { hairpin_address(&client.into()).into() } else { client };
-        let mark = if self.is_ingress || self.is_hairpin() { Proxy::INGRESS } else { Proxy::EGRESS };
+        let source = if self.is_hairpin() {
+            hairpin_address(&client.into()).into()
+        } else {
+            client
+        };
+        let mark = if self.is_ingress || self.is_hairpin() {
+            Proxy::INGRESS
+        } else {
+            Proxy::EGRESS
+        };
         if !self.is_ingress || self.client.port() < Proxy::FIRST_PORT {
             return connect((source, 0).into(), self.server, mark).await;
         }
@@ -208,7 +255,13 @@ impl Intercepted {
         let mut tries = PORT_TRIES;
         loop {
             tries -= 1;
-            match connect((source, fastrand::u16(SECOND_HOP_PORTS)).into(), self.server, mark).await {
+            match connect(
+                (source, fastrand::u16(SECOND_HOP_PORTS)).into(),
+                self.server,
+                mark,
+            )
+            .await
+            {
                 Err(error)
                     if tries > 0
                         && matches!(
@@ -232,7 +285,11 @@ async fn connect(source: SocketAddr, server: SocketAddr, mark: u32) -> io::Resul
     socket.bind(&source.into())?;
     socket.set_mark(mark)?;
     tune(&socket)?;
-    timeout(CONNECT_TIMEOUT, TcpSocket::from_std_stream(socket.into()).connect(server)).await?
+    timeout(
+        CONNECT_TIMEOUT,
+        TcpSocket::from_std_stream(socket.into()).connect(server),
+    )
+    .await?
 }
 
 /// Returns the socket for the datagrams that arrive at the interface of a Gateway. That of a successor takes them over.
@@ -270,8 +327,18 @@ pub(crate) async fn receive(socket: &UdpSocket, buffer: &mut [u8]) -> io::Result
             Some(&mut control),
             MsgFlags::empty(),
         )?;
-        let client = message.address.as_ref().and_then(socket_address).ok_or(io::ErrorKind::InvalidData)?;
-        let mut received = Received { len: message.bytes, client, ttl: 0, server: None, mark: 0 };
+        let client = message
+            .address
+            .as_ref()
+            .and_then(socket_address)
+            .ok_or(io::ErrorKind::InvalidData)?;
+        let mut received = Received {
+            len: message.bytes,
+            client,
+            ttl: 0,
+            server: None,
+            mark: 0,
+        };
         for part in message.cmsgs()? {
             match part {
                 ControlMessageOwned::Ipv4Ttl(ttl) | ControlMessageOwned::Ipv6HopLimit(ttl) => {
@@ -283,9 +350,13 @@ pub(crate) async fn receive(socket: &UdpSocket, buffer: &mut [u8]) -> io::Result
                 ControlMessageOwned::Ipv6PacketInfo(info) => {
                     received.server = Some(info.ipi6_addr.s6_addr.into());
                 }
-                ControlMessageOwned::Unknown(other) if other.cmsg_header.cmsg_type == libc::SO_MARK => {
-                    received.mark =
-                        other.data_bytes.first_chunk().map_or(0, |mark| u32::from_ne_bytes(*mark));
+                ControlMessageOwned::Unknown(other)
+                    if other.cmsg_header.cmsg_type == libc::SO_MARK =>
+                {
+                    received.mark = other
+                        .data_bytes
+                        .first_chunk()
+                        .map_or(0, |mark| u32::from_ne_bytes(*mark));
                 }
                 _ => {}
             }
@@ -296,8 +367,14 @@ pub(crate) async fn receive(socket: &UdpSocket, buffer: &mut [u8]) -> io::Result
 }
 
 fn socket_address(address: &SockaddrStorage) -> Option<SocketAddr> {
-    let v4 = address.as_sockaddr_in().map(|address| SocketAddr::from(*address));
-    v4.or_else(|| address.as_sockaddr_in6().map(|address| SocketAddr::from(*address)))
+    let v4 = address
+        .as_sockaddr_in()
+        .map(|address| SocketAddr::from(*address));
+    v4.or_else(|| {
+        address
+            .as_sockaddr_in6()
+            .map(|address| SocketAddr::from(*address))
+    })
 }
 
 /// A UDP socket of [`listen_for_datagrams`].
@@ -310,14 +387,23 @@ impl DatagramListener {
     pub(crate) fn new(socket: Socket, port: u16) -> io::Result<Self> {
         // Gateways may listen at the same port.
         socket.set_reuse_address(true)?;
-        Ok(Self { socket: UdpSocket::from_std(socket.into())?, port })
+        Ok(Self {
+            socket: UdpSocket::from_std(socket.into())?,
+            port,
+        })
     }
 
     /// Waits for a datagram, and returns its length. It is safe to cancel.
     pub(crate) async fn receive(&self, buffer: &mut [u8]) -> io::Result<(usize, Intercepted)> {
-        let Received { len, client, server, mark, .. } = receive(&self.socket, buffer).await?;
-        let packet =
-            server.and_then(|server| Intercepted::new([client, (server, self.port).into()], false, mark));
+        let Received {
+            len,
+            client,
+            server,
+            mark,
+            ..
+        } = receive(&self.socket, buffer).await?;
+        let packet = server
+            .and_then(|server| Intercepted::new([client, (server, self.port).into()], false, mark));
         Ok((len, packet.ok_or(io::ErrorKind::InvalidData)?))
     }
 
@@ -335,13 +421,21 @@ impl DatagramListener {
         };
         match to.server.ip() {
             IpAddr::V4(server) => {
-                let address = libc::in_addr { s_addr: u32::from_ne_bytes(server.octets()) };
-                let info = libc::in_pktinfo { ipi_ifindex: 0, ipi_spec_dst: address, ipi_addr: address };
+                let address = libc::in_addr {
+                    s_addr: u32::from_ne_bytes(server.octets()),
+                };
+                let info = libc::in_pktinfo {
+                    ipi_ifindex: 0,
+                    ipi_spec_dst: address,
+                    ipi_addr: address,
+                };
                 send(ControlMessage::Ipv4PacketInfo(&info))?
             }
             IpAddr::V6(server) => {
                 let info = libc::in6_pktinfo {
-                    ipi6_addr: libc::in6_addr { s6_addr: server.octets() },
+                    ipi6_addr: libc::in6_addr {
+                        s6_addr: server.octets(),
+                    },
                     ipi6_ifindex: 0,
                 };
                 send(ControlMessage::Ipv6PacketInfo(&info))?

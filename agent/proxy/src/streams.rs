@@ -46,7 +46,9 @@ use tracing::{debug, warn};
 
 pub(crate) use balancer::Balancer;
 pub use balancer::{Allowance, ResultCounts};
-pub use events::{Details, HttpDetails, KafkaDetails, Outcome, RequestCount, RequestEvent, StreamEvents};
+pub use events::{
+    Details, HttpDetails, KafkaDetails, Outcome, RequestCount, RequestEvent, StreamEvents,
+};
 pub(crate) use gateway::DatagramRoutes;
 
 use self::balancer::{Caller, Directory, Target};
@@ -117,8 +119,12 @@ impl Streams {
     pub(crate) fn start(threads: NonZeroUsize) -> io::Result<Self> {
         let stop = CancellationToken::new();
         let workers = (0..threads.get()).map(|number| {
-            let (runtime, stop) =
-                (runtime::Builder::new_current_thread().enable_all().build()?, stop.clone());
+            let (runtime, stop) = (
+                runtime::Builder::new_current_thread()
+                    .enable_all()
+                    .build()?,
+                stop.clone(),
+            );
             let handle = runtime.handle().clone();
             Ok((
                 handle,
@@ -144,8 +150,9 @@ impl Streams {
     }
 
     pub(crate) fn set_rules(&self, rules: &Arc<Rules>) {
-        self.rules
-            .send_if_modified(|known| !Arc::ptr_eq(&std::mem::replace(known, Arc::clone(rules)), rules));
+        self.rules.send_if_modified(|known| {
+            !Arc::ptr_eq(&std::mem::replace(known, Arc::clone(rules)), rules)
+        });
     }
 
     /// Reads the certificates of pods, if the agent has written new ones.
@@ -153,7 +160,9 @@ impl Streams {
         match self.certificates.changed::<Svids>(|| folder.certificates()) {
             Some(Ok(svids)) => self.authenticator.set_certificates(&svids),
             // The error may quote a key.
-            Some(Err(_)) => warn!("certificates stay as they are: use the same version for agent and proxy"),
+            Some(Err(_)) => {
+                warn!("certificates stay as they are: use the same version for agent and proxy")
+            }
             None => {}
         }
     }
@@ -190,7 +199,11 @@ impl Streams {
 
     /// Hands a connection to the next worker.
     pub(crate) fn serve(&mut self, connection: Connection, stream: TcpStream) {
-        let (stream, packet, guard) = (stream.into_std(), connection.packet, Arc::clone(&connection.guard));
+        let (stream, packet, guard) = (
+            stream.into_std(),
+            connection.packet,
+            Arc::clone(&connection.guard),
+        );
         self.spawn(async move {
             let Intercepted { client, server, .. } = packet;
             let served = tokio::select! {
@@ -247,9 +260,15 @@ impl Drop for Streams {
 impl Connection {
     /// The server is a service that is balanced per request, and the client has this tag.
     pub(crate) fn for_service(self, directory: &Arc<Directory>, tag: u32) -> Self {
-        let caller =
-            directory.caller((self.packet.client.ip(), tag.into()), Target::Frontend(self.packet.server));
-        Self { caller: Some(caller), routes: Some((Arc::clone(directory), Parent::Service(tag))), ..self }
+        let caller = directory.caller(
+            (self.packet.client.ip(), tag.into()),
+            Target::Frontend(self.packet.server),
+        );
+        Self {
+            caller: Some(caller),
+            routes: Some((Arc::clone(directory), Parent::Service(tag))),
+            ..self
+        }
     }
 
     /// Returns `None` unless the server is a Gateway.
@@ -258,14 +277,19 @@ impl Connection {
             directory.routes().gateway_at(self.packet.server.ip())?,
             self.packet.server.port(),
         );
-        Some(Self { routes: Some((Arc::clone(directory), Parent::Gateway(gateway))), ..self })
+        Some(Self {
+            routes: Some((Arc::clone(directory), Parent::Gateway(gateway))),
+            ..self
+        })
     }
 
     /// Returns what the present rules allow.
     pub(crate) fn access(&self) -> Arc<Access> {
         let (rules, access) = &mut *lock(&self.rules);
         if rules.has_changed().unwrap_or_default()
-            && let Some(new) = rules.borrow_and_update().for_open(&self.packet, &self.selectors)
+            && let Some(new) = rules
+                .borrow_and_update()
+                .for_open(&self.packet, &self.selectors)
         {
             *access = Arc::new(new);
         }
@@ -290,7 +314,10 @@ impl Connection {
             let (stream, peer) = Box::pin(self.authenticator.connect(&self.packet)).await?;
             return self.linked(stream, Link::Authenticated(Box::new(peer)));
         }
-        self.linked(plain(self.packet.connect().await?), Link::Plain(self.packet))
+        self.linked(
+            plain(self.packet.connect().await?),
+            Link::Plain(self.packet),
+        )
     }
 
     /// Like [`Connection::connect`]. The connection ends with a reset, which frees its port at once: a pod has only a few thousand.
@@ -311,7 +338,11 @@ impl Connection {
     }
 
     fn linked(&self, stream: Transport, link: Link) -> io::Result<Transport> {
-        if self.guard.set_link(link) { Ok(stream) } else { Err(io::ErrorKind::PermissionDenied.into()) }
+        if self.guard.set_link(link) {
+            Ok(stream)
+        } else {
+            Err(io::ErrorKind::PermissionDenied.into())
+        }
     }
 
     async fn serve(mut self, client: TcpStream) -> io::Result<()> {
@@ -321,7 +352,10 @@ impl Connection {
         }
         let mut client = self.accept(client).await?;
         if let Some(caller) = &self.caller {
-            caller.wait_for_service().await.inspect_err(|_| reset(socket(&client)))?;
+            caller
+                .wait_for_service()
+                .await
+                .inspect_err(|_| reset(socket(&client)))?;
             let read = read_first(&mut client, &mut first, http::may_begin_request);
             timeout(DETECTION_TIMEOUT, read).await.unwrap_or(Ok(()))?;
             if first.len() >= FIRST_BYTES && http::may_begin_request(&first) {
@@ -339,22 +373,32 @@ impl Connection {
         }
         let access = self.access();
         if !access.lists.is_empty() {
-            timeout(FIRST_REQUEST_TIMEOUT, read_first(&mut client, &mut first, |_| true)).await??;
+            timeout(
+                FIRST_REQUEST_TIMEOUT,
+                read_first(&mut client, &mut first, |_| true),
+            )
+            .await??;
         }
         // A frame of Kafka begins with its length, which is less than 2^27.
         match first.first() {
-            Some(&tls::HANDSHAKE) if access.has(|rules| matches!(rules, Layer7Rules::ServerNames(_))) => {
+            Some(&tls::HANDSHAKE)
+                if access.has(|rules| matches!(rules, Layer7Rules::ServerNames(_))) =>
+            {
                 tls::serve(&self, client, first).await
             }
             Some(0..8) if access.has(|rules| matches!(rules, Layer7Rules::Kafka(_))) => {
                 Box::pin(kafka::serve(&self, client, first)).await
             }
-            Some(b'A'..=b'z' | b'\r') if access.has(|rules| matches!(rules, Layer7Rules::Http(_))) => {
+            Some(b'A'..=b'z' | b'\r')
+                if access.has(|rules| matches!(rules, Layer7Rules::Http(_))) =>
+            {
                 http::serve(self, client, first.freeze()).await
             }
             None if !access.lists.is_empty() => Ok(()),
             byte => {
-                let details = || Details::Unknown { is_tls: byte == Some(&tls::HANDSHAKE) };
+                let details = || Details::Unknown {
+                    is_tls: byte == Some(&tls::HANDSHAKE),
+                };
                 if !access.allows_all {
                     self.begin(&access, None, details);
                 }
@@ -362,7 +406,8 @@ impl Connection {
                     reset(socket(&client));
                     return Ok(());
                 }
-                self.connect_tunnel(client, first.freeze(), |access| !access.is_enforced()).await
+                self.connect_tunnel(client, first.freeze(), |access| !access.is_enforced())
+                    .await
             }
         }
     }
@@ -373,8 +418,12 @@ impl Connection {
         first: Bytes,
         is_allowed: impl Fn(&Access) -> bool,
     ) -> io::Result<()> {
-        let server = self.connect().await.inspect_err(|_| reset(socket(&client)))?;
-        self.tunnel([(client, first), (server, Bytes::new())], is_allowed).await
+        let server = self
+            .connect()
+            .await
+            .inspect_err(|_| reset(socket(&client)))?;
+        self.tunnel([(client, first), (server, Bytes::new())], is_allowed)
+            .await
     }
 
     /// Copies bytes in both directions, while the rules allow it. Each side comes with those that were read from it.
@@ -388,10 +437,12 @@ impl Connection {
             tokio::try_join!(server.write_all(&of_client), client.write_all(&of_server))?;
             tokio::try_join!(server.flush(), client.flush())?;
             drop((of_client, of_server));
-            copy_bidirectional_with_sizes(&mut client, &mut server, BUFFER_BYTES, BUFFER_BYTES).await
+            copy_bidirectional_with_sizes(&mut client, &mut server, BUFFER_BYTES, BUFFER_BYTES)
+                .await
         };
         let mut changes = lock(&self.rules).0.clone();
-        let denied = async { while is_allowed(&self.access()) && changes.changed().await.is_ok() {} };
+        let denied =
+            async { while is_allowed(&self.access()) && changes.changed().await.is_ok() {} };
         let copied = tokio::select! {
             copied = copy => copied.map(drop),
             () = denied => Err(io::ErrorKind::PermissionDenied.into()),

@@ -63,7 +63,10 @@ async fn run(args: Args) -> anyhow::Result<()> {
     let config = Config::try_from(args)?; // every setting is checked here, once
     let signal = shutdown_signal().context("cannot listen for signals")?;
     let shutdown = async move {
-        info!(signal = signal.await, "agent stopping, the datapath keeps its state");
+        info!(
+            signal = signal.await,
+            "agent stopping, the datapath keeps its state"
+        );
     };
     Box::pin(Agent::run(config, shutdown)).await
 }

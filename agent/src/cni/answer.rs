@@ -42,7 +42,11 @@ pub(super) struct CniError {
 
 impl CniError {
     pub(super) fn new(code: Code, message: impl Into<String>) -> Self {
-        Self { code, message: message.into(), details: String::new() }
+        Self {
+            code,
+            message: message.into(),
+            details: String::new(),
+        }
     }
 
     #[must_use]
@@ -134,7 +138,11 @@ impl Attached {
             ip
         };
         let route = |(_, gateway): &(IpAddr, IpAddr)| {
-            let everything = if gateway.is_ipv4() { "0.0.0.0/0" } else { "::/0" };
+            let everything = if gateway.is_ipv4() {
+                "0.0.0.0/0"
+            } else {
+                "::/0"
+            };
             json!({ "dst": everything, "gw": gateway })
         };
         json!({
@@ -173,18 +181,30 @@ mod tests {
         let result: Value = serde_json::from_str(&attached.print("1.0.0")).unwrap();
         assert_eq!(result["cniVersion"], "1.0.0");
         assert_eq!(result["interfaces"][0]["mac"], "02:00:00:00:00:ff");
-        assert!(result["interfaces"][0].get("sandbox").is_none(), "the host interface has no sandbox");
+        assert!(
+            result["interfaces"][0].get("sandbox").is_none(),
+            "the host interface has no sandbox"
+        );
         let interface = usize::try_from(result["ips"][0]["interface"].as_u64().unwrap()).unwrap();
         assert_eq!(result["interfaces"][interface]["sandbox"], "/run/netns/x");
         assert_eq!(result["ips"][0]["address"], "10.1.1.3/32");
-        assert_eq!(result["routes"][0], json!({ "dst": "0.0.0.0/0", "gw": "10.1.1.1" }));
+        assert_eq!(
+            result["routes"][0],
+            json!({ "dst": "0.0.0.0/0", "gw": "10.1.1.1" })
+        );
         assert_eq!(
             result["ips"][1],
             json!({ "address": "fd10::3/128", "gateway": "fd10::1", "interface": 1 })
         );
-        assert_eq!(result["routes"][1], json!({ "dst": "::/0", "gw": "fd10::1" }));
+        assert_eq!(
+            result["routes"][1],
+            json!({ "dst": "::/0", "gw": "fd10::1" })
+        );
         let old: Value = serde_json::from_str(&attached.print("0.4.0")).unwrap();
-        assert_eq!((&old["ips"][0]["version"], &old["ips"][1]["version"]), (&json!("4"), &json!("6")));
+        assert_eq!(
+            (&old["ips"][0]["version"], &old["ips"][1]["version"]),
+            (&json!("4"), &json!("6"))
+        );
     }
 
     #[test]
@@ -195,9 +215,12 @@ mod tests {
             printed,
             json!({ "cniVersion": "1.1.0", "code": 11, "msg": "the agent does not respond" })
         );
-        let printed: Value = serde_json::from_str(&error.with_details("why").print("1.1.0")).unwrap();
+        let printed: Value =
+            serde_json::from_str(&error.with_details("why").print("1.1.0")).unwrap();
         assert_eq!(printed["details"], "why");
-        let printed = CniError::new(Code::Network, "x").with_details("interface not found").print("1.1.0");
+        let printed = CniError::new(Code::Network, "x")
+            .with_details("interface not found")
+            .print("1.1.0");
         assert!(!printed.contains("not found"), "{printed}");
     }
 

@@ -40,7 +40,10 @@ pub(super) async fn add(
 ) -> Result<Answer, CniError> {
     let namespace = ContainerNamespace::open(&target.namespace)?;
     let interface = &target.attachment.interface;
-    if namespace.within(async |netlink| Ok(netlink.interface(interface).await?))?.is_some() {
+    if namespace
+        .within(async |netlink| Ok(netlink.interface(interface).await?))?
+        .is_some()
+    {
         // The specification forbids a second ADD without a DEL. The existing interface stays unchanged.
         return Err(CniError::new(
             Code::Exists,
@@ -69,8 +72,15 @@ async fn attach(
 ) -> Result<Attached, CniError> {
     let attachment = &target.attachment;
     let allocation = allocate(agent, target, pod).await?;
-    let (host_mac, pod_mac) = create_interface(namespace, &attachment.interface, &allocation).await?;
-    activate(agent, (config, target), (host_mac, pod_mac), allocation.rate_limits.ingress > 0).await?;
+    let (host_mac, pod_mac) =
+        create_interface(namespace, &attachment.interface, &allocation).await?;
+    activate(
+        agent,
+        (config, target),
+        (host_mac, pod_mac),
+        allocation.rate_limits.ingress > 0,
+    )
+    .await?;
     Ok(Attached {
         host_interface: allocation.host_interface,
         host_mac,
@@ -81,7 +91,10 @@ async fn attach(
     })
 }
 
-pub(super) fn allocation_request(target: &Target, pod: &NamespacedName) -> node::AllocateEndpointRequest {
+pub(super) fn allocation_request(
+    target: &Target,
+    pod: &NamespacedName,
+) -> node::AllocateEndpointRequest {
     node::AllocateEndpointRequest {
         attachment: Some(message(&target.attachment)),
         namespace: pod.namespace.to_string(),
@@ -106,8 +119,12 @@ pub(super) async fn activate(
         rate_limited,
         network: config.name.clone(),
     };
-    let activated = agent.activate_endpoint(request(activation, STORE_TIMEOUT)).await;
-    activated.map(drop).map_err(|status| refused("activate the interface", &status))
+    let activated = agent
+        .activate_endpoint(request(activation, STORE_TIMEOUT))
+        .await;
+    activated
+        .map(drop)
+        .map_err(|status| refused("activate the interface", &status))
 }
 
 async fn allocate(
@@ -115,13 +132,19 @@ async fn allocate(
     target: &Target,
     pod: &NamespacedName,
 ) -> Result<Allocation, CniError> {
-    let answer = agent.allocate_endpoint(request(allocation_request(target, pod), STORE_TIMEOUT)).await;
-    let answer = answer.map_err(|status| refused("allocate an address", &status))?.into_inner();
+    let answer = agent
+        .allocate_endpoint(request(allocation_request(target, pod), STORE_TIMEOUT))
+        .await;
+    let answer = answer
+        .map_err(|status| refused("allocate an address", &status))?
+        .into_inner();
     let pairs = answer.addresses.iter().zip(&answer.gateways);
-    let addresses: Result<Vec<(IpAddr, IpAddr)>, _> =
-        pairs.map(|(address, gateway)| Ok((address.parse()?, gateway.parse()?))).collect();
+    let addresses: Result<Vec<(IpAddr, IpAddr)>, _> = pairs
+        .map(|(address, gateway)| Ok((address.parse()?, gateway.parse()?)))
+        .collect();
     let refused = |why: String| {
-        CniError::new(Code::Refused, why).with_details("install the plugin and the agent in the same version")
+        CniError::new(Code::Refused, why)
+            .with_details("install the plugin and the agent in the same version")
     };
     let addresses = addresses.map_err(|error: std::net::AddrParseError| {
         refused(format!("the agent returned an invalid address: {error}"))
@@ -129,7 +152,10 @@ async fn allocate(
     if addresses.is_empty() {
         return Err(refused("the agent returned no address".to_owned()));
     }
-    let rate_limits = RateLimits { ingress: answer.ingress_rate, egress: answer.egress_rate };
+    let rate_limits = RateLimits {
+        ingress: answer.ingress_rate,
+        egress: answer.egress_rate,
+    };
     Ok(Allocation {
         addresses,
         host_interface: answer.host_interface,
@@ -152,18 +178,29 @@ async fn create_interface(
     interface: &str,
     allocation: &Allocation,
 ) -> Result<(Mac, Mac), CniError> {
-    let failed =
-        |error: NodeNetworkError| network_error("cannot create the host side of the interface", &error);
+    let failed = |error: NodeNetworkError| {
+        network_error("cannot create the host side of the interface", &error)
+    };
     let netlink = Netlink::connect().map_err(|error| failed(error.into()))?;
-    let host = create_veth(&netlink, namespace, interface, allocation).await.map_err(failed)?;
+    let host = create_veth(&netlink, namespace, interface, allocation)
+        .await
+        .map_err(failed)?;
     let pod_mac = namespace.within(async |netlink| {
         let mac = set_up_container(&netlink, interface, allocation, host.mac).await?;
         let pod = netlink.existing(interface).await?;
-        netlink.limit_rate(pod.index, allocation.rate_limits.egress).await?;
+        netlink
+            .limit_rate(pod.index, allocation.rate_limits.egress)
+            .await?;
         Ok(mac)
     })?;
-    let addresses: Vec<_> = allocation.addresses.iter().map(|(address, _)| *address).collect();
-    set_up_host_side(&netlink, &allocation.host_interface, &addresses, pod_mac).await.map_err(failed)?;
+    let addresses: Vec<_> = allocation
+        .addresses
+        .iter()
+        .map(|(address, _)| *address)
+        .collect();
+    set_up_host_side(&netlink, &allocation.host_interface, &addresses, pod_mac)
+        .await
+        .map_err(failed)?;
     netlink
         .limit_rate(host.index, allocation.rate_limits.ingress)
         .await
@@ -181,7 +218,12 @@ async fn create_veth(
     // A killed ADD may have left this interface. The container does not have the other side.
     netlink.remove_link(host_interface).await?;
     netlink
-        .add_veth((host_interface, interface), allocation.host_mac, namespace.fd(), allocation.mtu)
+        .add_veth(
+            (host_interface, interface),
+            allocation.host_mac,
+            namespace.fd(),
+            allocation.mtu,
+        )
         .await?;
     Ok(netlink.existing(host_interface).await?)
 }
@@ -197,7 +239,9 @@ async fn set_up_container(
     let pod = netlink.existing(interface).await?;
     sysctl::set_ipv6(interface, allocation.has_ipv6())?;
     for (address, _) in &allocation.addresses {
-        netlink.add_address(pod.index, *address, host_prefix_len(*address)).await?;
+        netlink
+            .add_address(pod.index, *address, host_prefix_len(*address))
+            .await?;
     }
     netlink.set_up(pod.index, None).await?;
     let routes = netlink.routes().await?;
@@ -206,8 +250,14 @@ async fn set_up_container(
         netlink.set_neighbour(pod.index, *gateway, host_mac).await?;
         // A further interface of the pod sends only packets from its own address, such as replies.
         let is_further = routes.iter().any(|route| is_default(route, *gateway));
-        let table = if is_further { FIRST_TABLE + pod.index } else { RouteHeader::RT_TABLE_MAIN.into() };
-        netlink.add_default_route(pod.index, *gateway, table).await?;
+        let table = if is_further {
+            FIRST_TABLE + pod.index
+        } else {
+            RouteHeader::RT_TABLE_MAIN.into()
+        };
+        netlink
+            .add_default_route(pod.index, *gateway, table)
+            .await?;
         if is_further {
             netlink.add_rule_from(*address, table).await?;
         }
@@ -217,7 +267,11 @@ async fn set_up_container(
 
 /// Whether a route is a default route of the same address family as `gateway`.
 fn is_default(route: &RouteMessage, gateway: IpAddr) -> bool {
-    let family = if gateway.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 };
+    let family = if gateway.is_ipv4() {
+        AddressFamily::Inet
+    } else {
+        AddressFamily::Inet6
+    };
     route.header.destination_prefix_length == 0
         && route.header.address_family == family
         && route.header.kind == RouteType::Unicast
@@ -232,7 +286,9 @@ pub(super) async fn check(config: &NetworkConfig, target: &Target) -> Result<Ans
     let namespace = ContainerNamespace::open(&target.namespace)?;
     let interface = &target.attachment.interface;
     let present = namespace.within(async |netlink| {
-        let Some(pod) = netlink.interface(interface).await? else { return Ok(None) };
+        let Some(pod) = netlink.interface(interface).await? else {
+            return Ok(None);
+        };
         Ok(Some((pod.up, netlink.addresses(pod.index).await?)))
     })?;
     let broken = |defect: String| {
@@ -242,18 +298,29 @@ pub(super) async fn check(config: &NetworkConfig, target: &Target) -> Result<Ans
     let (up, addresses) =
         present.ok_or_else(|| broken(format!("the container has no interface {interface}")))?;
     if !up {
-        return Err(broken(format!("interface {interface} of the container is down")));
+        return Err(broken(format!(
+            "interface {interface} of the container is down"
+        )));
     }
     for wanted in previous {
-        if !addresses.iter().any(|(address, len)| format!("{address}/{len}") == wanted) {
-            return Err(broken(format!("interface {interface} of the container has lost {wanted}")));
+        if !addresses
+            .iter()
+            .any(|(address, len)| format!("{address}/{len}") == wanted)
+        {
+            return Err(broken(format!(
+                "interface {interface} of the container has lost {wanted}"
+            )));
         }
     }
     let mut agent = connect(config).await?;
     let checked = agent.check_endpoint(request(
-        node::CheckEndpointRequest { attachment: Some(message(&target.attachment)) },
+        node::CheckEndpointRequest {
+            attachment: Some(message(&target.attachment)),
+        },
         TIMEOUT,
     ));
-    checked.await.map_err(|status| broken(status.message().to_owned()))?;
+    checked
+        .await
+        .map_err(|status| broken(status.message().to_owned()))?;
     Ok(Answer::Done)
 }

@@ -27,7 +27,9 @@ pub(super) async fn add(
             Ok((interface, addresses))
         })?;
     addresses.retain(|(address, _)| {
-        previous.iter().any(|text| text.split('/').next().unwrap_or_default().parse() == Ok(*address))
+        previous
+            .iter()
+            .any(|text| text.split('/').next().unwrap_or_default().parse() == Ok(*address))
     });
     addresses.sort_unstable();
     let unfit = |defect: &str| {
@@ -50,17 +52,34 @@ pub(super) async fn add(
     }
     let allocation = node::AllocateEndpointRequest {
         chained_host_interface: host_name,
-        chained_addresses: addresses.iter().map(|(address, _)| address.to_string()).collect(),
+        chained_addresses: addresses
+            .iter()
+            .map(|(address, _)| address.to_string())
+            .collect(),
         ..allocation_request(target, pod)
     };
     let mut agent = connect(config).await?;
-    let allocated = agent.allocate_endpoint(request(allocation, STORE_TIMEOUT)).await;
-    let limit = allocated.map_err(|status| refused("add the endpoint", &status))?.into_inner().ingress_rate;
+    let allocated = agent
+        .allocate_endpoint(request(allocation, STORE_TIMEOUT))
+        .await;
+    let limit = allocated
+        .map_err(|status| refused("add the endpoint", &status))?
+        .into_inner()
+        .ingress_rate;
     // The plugin `bandwidth` may limit the rate.
-    if let Err(error) = activate(&mut agent, (config, target), (host.mac, interface.mac), limit > 0).await {
+    if let Err(error) = activate(
+        &mut agent,
+        (config, target),
+        (host.mac, interface.mac),
+        limit > 0,
+    )
+    .await
+    {
         // The container runtime calls DEL, too.
         let _ = detach::undo(&mut agent, &target.attachment).await;
         return Err(error);
     }
-    Ok(Answer::Previous(config.prev_result.clone().unwrap_or_default()))
+    Ok(Answer::Previous(
+        config.prev_result.clone().unwrap_or_default(),
+    ))
 }

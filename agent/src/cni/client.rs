@@ -31,16 +31,25 @@ pub(super) async fn connect(config: &NetworkConfig) -> Result<NodeClient<Channel
     let socket = config.agent_socket.display();
     let endpoint = Endpoint::from_shared(format!("unix://{socket}"));
     let endpoint = endpoint.map_err(|error| {
-        CniError::new(Code::InvalidConfig, format!("agentSocket {socket} is not a valid path"))
-            .with_source(&error)
-    })?;
-    let channel = endpoint.connect_timeout(TIMEOUT).connect().await.map_err(|error| {
         CniError::new(
-            Code::TryAgainLater,
-            format!("cannot connect to the agent at {socket}: check that landbridge-agent runs"),
+            Code::InvalidConfig,
+            format!("agentSocket {socket} is not a valid path"),
         )
         .with_source(&error)
     })?;
+    let channel = endpoint
+        .connect_timeout(TIMEOUT)
+        .connect()
+        .await
+        .map_err(|error| {
+            CniError::new(
+                Code::TryAgainLater,
+                format!(
+                    "cannot connect to the agent at {socket}: check that landbridge-agent runs"
+                ),
+            )
+            .with_source(&error)
+        })?;
     Ok(NodeClient::new(channel))
 }
 
@@ -60,10 +69,15 @@ pub(super) async fn status(config: &NetworkConfig) -> Result<Answer, CniError> {
 }
 
 async fn current_status(config: &NetworkConfig) -> Result<Answer, CniError> {
-    let unavailable =
-        |details: String| CniError::new(Code::NotAvailable, "the agent is not ready").with_details(details);
-    let mut agent = connect(config).await.map_err(|error| unavailable(error.to_string()))?;
-    let status = agent.get_status(request(node::GetStatusRequest {}, TIMEOUT)).await;
+    let unavailable = |details: String| {
+        CniError::new(Code::NotAvailable, "the agent is not ready").with_details(details)
+    };
+    let mut agent = connect(config)
+        .await
+        .map_err(|error| unavailable(error.to_string()))?;
+    let status = agent
+        .get_status(request(node::GetStatusRequest {}, TIMEOUT))
+        .await;
     status.map_err(|status| unavailable(status.message().to_owned()))?;
     Ok(Answer::Done)
 }

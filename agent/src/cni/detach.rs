@@ -14,7 +14,10 @@ use crate::datapath::endpoints::record::Attachment;
 use crate::host::netlink::Netlink;
 
 /// Removes the interface of a container. Succeeds if the interface or the container no longer exists.
-pub(super) async fn del(config: &NetworkConfig, attachment: &Attachment) -> Result<Answer, CniError> {
+pub(super) async fn del(
+    config: &NetworkConfig,
+    attachment: &Attachment,
+) -> Result<Answer, CniError> {
     match connect(config).await {
         Ok(mut agent) => undo(&mut agent, attachment).await?,
         Err(error) => {
@@ -40,14 +43,23 @@ pub(super) async fn gc(config: &NetworkConfig) -> Result<Answer, CniError> {
     };
     let valid: BTreeSet<Attachment> = valid.iter().cloned().map(Attachment::from).collect();
     let mut agent = connect(config).await?;
-    let status = agent.get_status(request(node::GetStatusRequest {}, TIMEOUT)).await;
-    let endpoints = status.map_err(|status| refused("list endpoints", &status))?.into_inner().endpoints;
+    let status = agent
+        .get_status(request(node::GetStatusRequest {}, TIMEOUT))
+        .await;
+    let endpoints = status
+        .map_err(|status| refused("list endpoints", &status))?
+        .into_inner()
+        .endpoints;
     let mut outcome = Ok(Answer::Done);
     // The runtime lists the attachments to this network only, and a node may have several.
-    let of_network = endpoints.into_iter().filter(|endpoint| endpoint.network == config.name);
+    let of_network = endpoints
+        .into_iter()
+        .filter(|endpoint| endpoint.network == config.name);
     for attachment in of_network.filter_map(|endpoint| endpoint.attachment) {
-        let attachment =
-            Attachment { container_id: attachment.container_id, interface: attachment.interface };
+        let attachment = Attachment {
+            container_id: attachment.container_id,
+            interface: attachment.interface,
+        };
         if !valid.contains(&attachment) {
             let removed = undo(&mut agent, &attachment).await;
             outcome = outcome.and_then(|answer| removed.map(|()| answer));
@@ -60,15 +72,29 @@ pub(super) async fn gc(config: &NetworkConfig) -> Result<Answer, CniError> {
 ///
 /// In this order, because an interface without an endpoint lets every packet through, and a released address
 /// may belong to another pod immediately.
-pub(super) async fn undo(agent: &mut NodeClient<Channel>, attachment: &Attachment) -> Result<(), CniError> {
+pub(super) async fn undo(
+    agent: &mut NodeClient<Channel>,
+    attachment: &Attachment,
+) -> Result<(), CniError> {
     remove_interface(attachment).await?;
-    let deletion = node::DeleteEndpointRequest { attachment: Some(message(attachment)) };
+    let deletion = node::DeleteEndpointRequest {
+        attachment: Some(message(attachment)),
+    };
     let deleted = agent.delete_endpoint(request(deletion, TIMEOUT)).await;
-    deleted.map(drop).map_err(|status| refused("delete the endpoint", &status))
+    deleted
+        .map(drop)
+        .map_err(|status| refused("delete the endpoint", &status))
 }
 
 /// Removes the host side of the veth pair, and the container's side with it.
 async fn remove_interface(attachment: &Attachment) -> Result<(), CniError> {
-    let outcome = async { Netlink::connect()?.remove_link(&attachment.host_interface()).await }.await;
-    outcome.map(drop).map_err(|error| network_error("cannot remove the interface", &error))
+    let outcome = async {
+        Netlink::connect()?
+            .remove_link(&attachment.host_interface())
+            .await
+    }
+    .await;
+    outcome
+        .map(drop)
+        .map_err(|error| network_error("cannot remove the interface", &error))
 }

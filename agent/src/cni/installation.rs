@@ -98,7 +98,15 @@ impl CniDirs {
                     view.status_changed().await;
                 }
             };
-            let _ = timeout(if is_chained { CHAINED_CHECK_INTERVAL } else { CHECK_INTERVAL }, moved).await;
+            let _ = timeout(
+                if is_chained {
+                    CHAINED_CHECK_INTERVAL
+                } else {
+                    CHECK_INTERVAL
+                },
+                moved,
+            )
+            .await;
         }
     }
 
@@ -107,18 +115,27 @@ impl CniDirs {
     /// # Errors
     /// If a file cannot be removed.
     pub(crate) fn remove(&self) -> anyhow::Result<()> {
-        let loopback = Some(self.plugins.join(LOOPBACK))
-            .filter(|path| fs::read(path).is_ok_and(|found| found == LOOPBACK_SUBSTITUTE.as_bytes()));
+        let loopback = Some(self.plugins.join(LOOPBACK)).filter(|path| {
+            fs::read(path).is_ok_and(|found| found == LOOPBACK_SUBSTITUTE.as_bytes())
+        });
         // Without the configuration, the runtime does not look for the plugin.
-        let paths = [self.configuration.join(CONFIGURATION), self.plugins.join(PLUGIN)];
-        paths.iter().chain(&loopback).try_for_each(|path| remove(path))
+        let paths = [
+            self.configuration.join(CONFIGURATION),
+            self.plugins.join(PLUGIN),
+        ];
+        paths
+            .iter()
+            .chain(&loopback)
+            .try_for_each(|path| remove(path))
     }
 
     /// Copies the plugin, which is beside the program of the agent.
     fn install_plugin(&self) -> anyhow::Result<()> {
-        let source =
-            std::env::current_exe().context("cannot find the agent's program")?.with_file_name(PLUGIN);
-        let plugin = fs::read(&source).with_context(|| format!("cannot read {}", source.display()))?;
+        let source = std::env::current_exe()
+            .context("cannot find the agent's program")?
+            .with_file_name(PLUGIN);
+        let plugin =
+            fs::read(&source).with_context(|| format!("cannot read {}", source.display()))?;
         install(&self.plugins, PLUGIN, &plugin, 0o755)
     }
 
@@ -128,14 +145,21 @@ impl CniDirs {
         if self.plugins.join(LOOPBACK).symlink_metadata().is_ok() {
             return Ok(());
         }
-        install(&self.plugins, LOOPBACK, LOOPBACK_SUBSTITUTE.as_bytes(), 0o755)
+        install(
+            &self.plugins,
+            LOOPBACK,
+            LOOPBACK_SUBSTITUTE.as_bytes(),
+            0o755,
+        )
     }
 
     /// Writes the configuration if it is missing or different. Returns whether it was.
     fn install_configuration(&self, agent_socket: &Path, is_chained: bool) -> anyhow::Result<bool> {
         let plugin = json!({ "type": PLUGIN, "agentSocket": agent_socket });
         let wanted = if is_chained {
-            let Some(chain) = self.chain(plugin)? else { return Ok(false) };
+            let Some(chain) = self.chain(plugin)? else {
+                return Ok(false);
+            };
             chain
         } else {
             json!({
@@ -147,8 +171,8 @@ impl CniDirs {
             })
         };
         let wanted = format!("{wanted:#}\n");
-        let is_installed =
-            fs::read(self.configuration.join(CONFIGURATION)).is_ok_and(|now| now == wanted.as_bytes());
+        let is_installed = fs::read(self.configuration.join(CONFIGURATION))
+            .is_ok_and(|now| now == wanted.as_bytes());
         if !is_installed {
             install(&self.configuration, CONFIGURATION, wanted.as_bytes(), 0o644)?;
         }
@@ -161,7 +185,8 @@ impl CniDirs {
     pub(crate) fn obstacle(&self) -> Option<String> {
         let first = self.first_configuration().ok()??;
         let is_installed = self.configuration.join(CONFIGURATION).exists();
-        (!is_installed && first.as_str() < CONFIGURATION && !first.contains("multus")).then_some(first)
+        (!is_installed && first.as_str() < CONFIGURATION && !first.contains("multus"))
+            .then_some(first)
     }
 
     /// Returns the file that the container runtime uses.
@@ -171,15 +196,24 @@ impl CniDirs {
 
     /// Returns the configuration of the other CNI, with our plugin at its end. `None` while there is no valid one.
     fn chain(&self, mut plugin: Value) -> anyhow::Result<Option<Value>> {
-        let other = self.configurations()?.into_iter().find(|name| name.as_str() > CONFIGURATION);
-        let read =
-            |name| serde_json::from_slice::<Value>(&fs::read(self.configuration.join(name)).ok()?).ok();
-        let Some(mut list) = other.and_then(read).filter(Value::is_object) else { return Ok(None) };
+        let other = self
+            .configurations()?
+            .into_iter()
+            .find(|name| name.as_str() > CONFIGURATION);
+        let read = |name| {
+            serde_json::from_slice::<Value>(&fs::read(self.configuration.join(name)).ok()?).ok()
+        };
+        let Some(mut list) = other.and_then(read).filter(Value::is_object) else {
+            return Ok(None);
+        };
         if list["plugins"].is_null() {
-            list = json!({"cniVersion": list["cniVersion"], "name": list["name"], "plugins": [list]});
+            list =
+                json!({"cniVersion": list["cniVersion"], "name": list["name"], "plugins": [list]});
         }
         plugin["chained"] = true.into();
-        let is_added = list["plugins"].as_array_mut().map(|plugins| plugins.push(plugin));
+        let is_added = list["plugins"]
+            .as_array_mut()
+            .map(|plugins| plugins.push(plugin));
         Ok(is_added.map(|()| list))
     }
 
@@ -188,7 +222,10 @@ impl CniDirs {
         let mut names = BTreeSet::new();
         for entry in fs::read_dir(&self.configuration).with_context(context)? {
             let name = PathBuf::from(entry.with_context(context)?.file_name());
-            if name.extension().is_some_and(|extension| EXTENSIONS.iter().any(|known| extension == *known)) {
+            if name
+                .extension()
+                .is_some_and(|extension| EXTENSIONS.iter().any(|known| extension == *known))
+            {
                 names.insert(name.to_string_lossy().into_owned());
             }
         }
@@ -218,14 +255,23 @@ mod tests {
     #[test]
     fn the_configuration_is_written_once_and_removed_completely() {
         let dir = tempfile::tempdir().unwrap();
-        let dirs = CniDirs { plugins: dir.path().join("bin"), configuration: dir.path().join("net.d") };
+        let dirs = CniDirs {
+            plugins: dir.path().join("bin"),
+            configuration: dir.path().join("net.d"),
+        };
         let socket = Path::new("/run/landbridge/agent.sock");
         assert!(dirs.install_configuration(socket, false).unwrap());
         assert!(!dirs.install_configuration(socket, false).unwrap());
-        assert_eq!(dirs.first_configuration().unwrap().as_deref(), Some(CONFIGURATION));
+        assert_eq!(
+            dirs.first_configuration().unwrap().as_deref(),
+            Some(CONFIGURATION)
+        );
         fs::write(dirs.configuration.join("00-other.conf"), "{}").unwrap();
         fs::write(dirs.configuration.join("00-backup.conf.old"), "{}").unwrap();
-        assert_eq!(dirs.first_configuration().unwrap().as_deref(), Some("00-other.conf"));
+        assert_eq!(
+            dirs.first_configuration().unwrap().as_deref(),
+            Some("00-other.conf")
+        );
         dirs.remove().unwrap();
         dirs.remove().unwrap();
         assert!(!dirs.configuration.join(CONFIGURATION).exists());
@@ -238,10 +284,22 @@ mod tests {
             for name in names {
                 fs::write(dir.path().join(name), "{}").unwrap();
             }
-            CniDirs { plugins: PathBuf::new(), configuration: dir.path().to_owned() }.obstacle()
+            CniDirs {
+                plugins: PathBuf::new(),
+                configuration: dir.path().to_owned(),
+            }
+            .obstacle()
         };
-        assert_eq!(obstacle(&["05-cilium.conflist"]).as_deref(), Some("05-cilium.conflist"));
-        for names in [&[][..], &["10-aws.conflist"], &["00-multus.conf"], &["00-other.conf", CONFIGURATION]] {
+        assert_eq!(
+            obstacle(&["05-cilium.conflist"]).as_deref(),
+            Some("05-cilium.conflist")
+        );
+        for names in [
+            &[][..],
+            &["10-aws.conflist"],
+            &["00-multus.conf"],
+            &["00-other.conf", CONFIGURATION],
+        ] {
             assert_eq!(obstacle(names), None, "{names:?}");
         }
     }
@@ -249,10 +307,14 @@ mod tests {
     #[test]
     fn a_chained_configuration_follows_that_of_the_other_cni() {
         let dir = tempfile::tempdir().unwrap();
-        let dirs = CniDirs { plugins: PathBuf::new(), configuration: dir.path().to_owned() };
+        let dirs = CniDirs {
+            plugins: PathBuf::new(),
+            configuration: dir.path().to_owned(),
+        };
         let after = |other: &str| {
             fs::write(dir.path().join("10-other.conf"), other).unwrap();
-            dirs.install_configuration(Path::new("socket"), true).unwrap();
+            dirs.install_configuration(Path::new("socket"), true)
+                .unwrap();
             serde_json::from_slice::<Value>(&fs::read(dir.path().join(CONFIGURATION)).ok()?).ok()
         };
         assert_eq!(after("{\"name\": "), None, "it is being written");
@@ -271,7 +333,10 @@ mod tests {
     #[test]
     fn a_loopback_plugin_of_the_node_stays() {
         let dir = tempfile::tempdir().unwrap();
-        let dirs = CniDirs { plugins: dir.path().join("bin"), configuration: dir.path().join("net.d") };
+        let dirs = CniDirs {
+            plugins: dir.path().join("bin"),
+            configuration: dir.path().join("net.d"),
+        };
         let loopback = dirs.plugins.join(LOOPBACK);
         dirs.install_loopback().unwrap();
         assert!(loopback.exists());

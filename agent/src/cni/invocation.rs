@@ -50,7 +50,11 @@ pub(super) struct NetworkConfig {
     #[serde(default)]
     pub(super) prev_result: Option<serde_json::Value>,
     /// Attachments in use, for GC. Runtimes send `null` if there are none.
-    #[serde(default, rename = "cni.dev/valid-attachments", deserialize_with = "null_as_empty")]
+    #[serde(
+        default,
+        rename = "cni.dev/valid-attachments",
+        deserialize_with = "null_as_empty"
+    )]
     pub(super) valid_attachments: Option<Vec<ValidAttachment>>,
 }
 
@@ -69,7 +73,10 @@ pub(super) struct ValidAttachment {
 
 impl From<ValidAttachment> for Attachment {
     fn from(valid: ValidAttachment) -> Self {
-        Self { container_id: valid.container_id, interface: valid.ifname }
+        Self {
+            container_id: valid.container_id,
+            interface: valid.ifname,
+        }
     }
 }
 
@@ -84,8 +91,12 @@ pub(super) fn version_of(input: &[u8]) -> String {
     struct Version {
         cni_version: String,
     }
-    let requested = serde_json::from_slice(input).ok().map(|version: Version| version.cni_version);
-    requested.filter(|version| !version.is_empty()).unwrap_or_else(|| FALLBACK_VERSION.to_owned())
+    let requested = serde_json::from_slice(input)
+        .ok()
+        .map(|version: Version| version.cni_version);
+    requested
+        .filter(|version| !version.is_empty())
+        .unwrap_or_else(|| FALLBACK_VERSION.to_owned())
 }
 
 impl Command {
@@ -97,7 +108,13 @@ impl Command {
             Some("GC") => Self::Gc,
             Some("STATUS") => Self::Status,
             Some("VERSION") => Self::Version,
-            other => return Err(variable("CNI_COMMAND", other, "ADD, CHECK, DEL, GC, STATUS or VERSION")),
+            other => {
+                return Err(variable(
+                    "CNI_COMMAND",
+                    other,
+                    "ADD, CHECK, DEL, GC, STATUS or VERSION",
+                ));
+            }
         })
     }
 }
@@ -106,14 +123,26 @@ impl NetworkConfig {
     /// Returns the addresses of `prevResult`, with their prefix lengths.
     pub(super) fn previous_addresses(&self) -> Result<Vec<&str>, CniError> {
         let previous = self.prev_result.as_ref().ok_or_else(|| {
-            CniError::new(Code::InvalidConfig, "this command needs prevResult in the network configuration")
+            CniError::new(
+                Code::InvalidConfig,
+                "this command needs prevResult in the network configuration",
+            )
         })?;
-        Ok(previous["ips"].as_array().into_iter().flatten().filter_map(|ip| ip["address"].as_str()).collect())
+        Ok(previous["ips"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter_map(|ip| ip["address"].as_str())
+            .collect())
     }
 
     pub(super) fn parse(input: &[u8]) -> Result<Self, CniError> {
         let config: Self = serde_json::from_slice(input).map_err(|error| {
-            CniError::new(Code::Decode, "cannot read the network configuration on stdin").with_source(&error)
+            CniError::new(
+                Code::Decode,
+                "cannot read the network configuration on stdin",
+            )
+            .with_source(&error)
         })?;
         if !SUPPORTED_VERSIONS.contains(&config.cni_version.as_str()) {
             let message = format!("cniVersion {:?} is not supported", config.cni_version);
@@ -121,49 +150,80 @@ impl NetworkConfig {
             return Err(CniError::new(Code::IncompatibleVersion, message).with_details(details));
         }
         if config.name.is_empty() {
-            return Err(CniError::new(Code::InvalidConfig, "the network configuration has no name"));
+            return Err(CniError::new(
+                Code::InvalidConfig,
+                "the network configuration has no name",
+            ));
         }
         Ok(config)
     }
 }
 
 /// Parses container ID and interface name.
-pub(super) fn attachment(environment: impl Fn(&str) -> Option<String>) -> Result<Attachment, CniError> {
+pub(super) fn attachment(
+    environment: impl Fn(&str) -> Option<String>,
+) -> Result<Attachment, CniError> {
     let valid = |name, wanted, is_valid: fn(&str) -> bool| {
         let given = environment(name);
-        given.clone().filter(|value| is_valid(value)).ok_or_else(|| variable(name, given.as_deref(), wanted))
+        given
+            .clone()
+            .filter(|value| is_valid(value))
+            .ok_or_else(|| variable(name, given.as_deref(), wanted))
     };
     let wanted = "letters, digits, '_', '.' and '-', starting with a letter or digit";
     let container_id = valid("CNI_CONTAINERID", wanted, is_container_id)?;
-    let interface = valid("CNI_IFNAME", "the name of an interface, up to 15 bytes", is_interface)?;
-    Ok(Attachment { container_id, interface })
+    let interface = valid(
+        "CNI_IFNAME",
+        "the name of an interface, up to 15 bytes",
+        is_interface,
+    )?;
+    Ok(Attachment {
+        container_id,
+        interface,
+    })
 }
 
 /// Parses container ID, interface name, network namespace and the UID of the pod.
 pub(super) fn target(environment: impl Fn(&str) -> Option<String>) -> Result<Target, CniError> {
     let namespace = environment("CNI_NETNS").filter(|path| !path.is_empty());
     let wanted = "the file of the container's network namespace";
-    let namespace = namespace.ok_or_else(|| variable("CNI_NETNS", None, wanted))?.into();
-    let pod_uid = argument(environment("CNI_ARGS").as_deref(), "K8S_POD_UID").unwrap_or_default().to_owned();
-    Ok(Target { attachment: attachment(environment)?, namespace, pod_uid })
+    let namespace = namespace
+        .ok_or_else(|| variable("CNI_NETNS", None, wanted))?
+        .into();
+    let pod_uid = argument(environment("CNI_ARGS").as_deref(), "K8S_POD_UID")
+        .unwrap_or_default()
+        .to_owned();
+    Ok(Target {
+        attachment: attachment(environment)?,
+        namespace,
+        pod_uid,
+    })
 }
 
 /// Finds a value in `KEY=value;KEY=value`.
 fn argument<'a>(arguments: Option<&'a str>, wanted: &str) -> Option<&'a str> {
-    let mut pairs = arguments?.split(';').filter_map(|pair| pair.split_once('='));
-    pairs.find(|(key, value)| *key == wanted && !value.is_empty()).map(|(_, value)| value)
+    let mut pairs = arguments?
+        .split(';')
+        .filter_map(|pair| pair.split_once('='));
+    pairs
+        .find(|(key, value)| *key == wanted && !value.is_empty())
+        .map(|(_, value)| value)
 }
 
 /// Parses the name of the pod from `CNI_ARGS`.
-pub(super) fn pod(environment: impl Fn(&str) -> Option<String>) -> Result<NamespacedName, CniError> {
+pub(super) fn pod(
+    environment: impl Fn(&str) -> Option<String>,
+) -> Result<NamespacedName, CniError> {
     let arguments = environment("CNI_ARGS");
     let argument = |wanted| argument(arguments.as_deref(), wanted);
-    let (Some(namespace), Some(name)) = (argument("K8S_POD_NAMESPACE"), argument("K8S_POD_NAME")) else {
+    let (Some(namespace), Some(name)) = (argument("K8S_POD_NAMESPACE"), argument("K8S_POD_NAME"))
+    else {
         let wanted = "K8S_POD_NAMESPACE=<namespace>;K8S_POD_NAME=<name>";
         return Err(variable("CNI_ARGS", arguments.as_deref(), wanted));
     };
     NamespacedName::new(namespace, name).map_err(|error| {
-        CniError::new(Code::InvalidEnvironment, "CNI_ARGS has an invalid pod name").with_source(&error)
+        CniError::new(Code::InvalidEnvironment, "CNI_ARGS has an invalid pod name")
+            .with_source(&error)
     })
 }
 
@@ -178,7 +238,9 @@ fn variable(name: &str, given: Option<&str>, wanted: &str) -> CniError {
 /// CNI specification 1.1.0, section 2, "Parameters".
 fn is_container_id(id: &str) -> bool {
     id.starts_with(|first: char| first.is_ascii_alphanumeric())
-        && id.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte))
+        && id
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte))
 }
 
 /// Same rules as `dev_valid_name` in the kernel.
@@ -212,7 +274,10 @@ mod tests {
     fn requests_are_parsed() {
         let target = target(environment).unwrap();
         assert_eq!(
-            (target.attachment.container_id.as_str(), target.attachment.interface.as_str()),
+            (
+                target.attachment.container_id.as_str(),
+                target.attachment.interface.as_str()
+            ),
             ("3fa4", "eth0")
         );
         assert_eq!(pod(environment).unwrap().to_string(), "shop/cart-1");
@@ -223,8 +288,13 @@ mod tests {
     fn missing_and_invalid_variables_are_errors_with_code_4() {
         for name in ["CNI_CONTAINERID", "CNI_IFNAME", "CNI_NETNS", "CNI_ARGS"] {
             for value in [None, Some(""), Some("../x")] {
-                let with =
-                    |other: &str| if other == name { value.map(str::to_owned) } else { environment(other) };
+                let with = |other: &str| {
+                    if other == name {
+                        value.map(str::to_owned)
+                    } else {
+                        environment(other)
+                    }
+                };
                 let error = target(with).map(drop).and_then(|()| pod(with).map(drop));
                 if (name, value) == ("CNI_NETNS", Some("../x")) {
                     error.unwrap();
@@ -243,11 +313,24 @@ mod tests {
     fn unsupported_versions_are_errors_with_code_1() {
         for version in ["0.2.0", "2.0.0", ""] {
             let config = format!(r#"{{"cniVersion":"{version}","name":"landbridge"}}"#);
-            assert_eq!(NetworkConfig::parse(config.as_bytes()).unwrap_err().code(), 1);
+            assert_eq!(
+                NetworkConfig::parse(config.as_bytes()).unwrap_err().code(),
+                1
+            );
         }
-        assert_eq!(NetworkConfig::parse(br#"{"name":"landbridge"}"#).unwrap_err().code(), 1);
+        assert_eq!(
+            NetworkConfig::parse(br#"{"name":"landbridge"}"#)
+                .unwrap_err()
+                .code(),
+            1
+        );
         assert_eq!(NetworkConfig::parse(b"{").unwrap_err().code(), 6);
-        assert_eq!(NetworkConfig::parse(br#"{"cniVersion":"1.0.0","name":""}"#).unwrap_err().code(), 7);
+        assert_eq!(
+            NetworkConfig::parse(br#"{"cniVersion":"1.0.0","name":""}"#)
+                .unwrap_err()
+                .code(),
+            7
+        );
     }
 
     #[test]
@@ -261,9 +344,15 @@ mod tests {
         assert_eq!(config.previous_addresses().unwrap(), ["10.1.1.3/32"]);
         assert_eq!(config.valid_attachments.unwrap().len(), 1);
         let none = br#"{"cniVersion":"1.1.0","name":"n","cni.dev/valid-attachments":null}"#;
-        assert_eq!(NetworkConfig::parse(none).unwrap().valid_attachments, Some(Vec::new()));
+        assert_eq!(
+            NetworkConfig::parse(none).unwrap().valid_attachments,
+            Some(Vec::new())
+        );
         let missing = br#"{"cniVersion":"1.1.0","name":"n"}"#;
-        assert_eq!(NetworkConfig::parse(missing).unwrap().valid_attachments, None);
+        assert_eq!(
+            NetworkConfig::parse(missing).unwrap().valid_attachments,
+            None
+        );
     }
 
     #[test]

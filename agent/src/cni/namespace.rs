@@ -28,12 +28,17 @@ impl ContainerNamespace {
     pub(super) fn open(path: &Path) -> Result<Self, CniError> {
         let shown = path.display();
         let missing = |error| {
-            CniError::new(Code::UnknownContainer, format!("cannot open CNI_NETNS {shown}"))
-                .with_source(&error)
+            CniError::new(
+                Code::UnknownContainer,
+                format!("cannot open CNI_NETNS {shown}"),
+            )
+            .with_source(&error)
         };
         let file = File::open(path).map_err(missing)?;
-        let (node, container) =
-            (std::fs::metadata(NODE).map_err(missing)?, file.metadata().map_err(missing)?);
+        let (node, container) = (
+            std::fs::metadata(NODE).map_err(missing)?,
+            file.metadata().map_err(missing)?,
+        );
         if (node.dev(), node.ino()) == (container.dev(), container.ino()) {
             let message = format!("CNI_NETNS {shown} is the network namespace of the node");
             return Err(CniError::new(Code::InvalidEnvironment, message)
@@ -52,17 +57,30 @@ impl ContainerNamespace {
         requests: impl AsyncFnOnce(Netlink) -> Result<T, NodeNetworkError> + Send,
     ) -> Result<T, CniError> {
         let failed = |error: io::Error| {
-            CniError::new(Code::Network, "cannot enter the container's network namespace").with_source(&error)
+            CniError::new(
+                Code::Network,
+                "cannot enter the container's network namespace",
+            )
+            .with_source(&error)
         };
         let run = || {
             move_into_link_name_space(self.fd(), Some(LinkNameSpaceType::Network))
                 .map_err(|error| failed(error.into()))?;
-            let runtime =
-                tokio::runtime::Builder::new_current_thread().enable_io().build().map_err(failed)?;
+            let runtime = tokio::runtime::Builder::new_current_thread()
+                .enable_io()
+                .build()
+                .map_err(failed)?;
             let outcome = runtime.block_on(async { requests(Netlink::connect()?).await });
-            outcome.map_err(|error| network_error("cannot configure the network of the container", &error))
+            outcome.map_err(|error| {
+                network_error("cannot configure the network of the container", &error)
+            })
         };
-        thread::scope(|scope| scope.spawn(run).join().unwrap_or_else(|panic| panic::resume_unwind(panic)))
+        thread::scope(|scope| {
+            scope
+                .spawn(run)
+                .join()
+                .unwrap_or_else(|panic| panic::resume_unwind(panic))
+        })
     }
 }
 

@@ -61,7 +61,10 @@ enum PendingRequest {
     /// Waits until the pod has an identity.
     Allocate(NewEndpoint, Reply<Allocation>),
     /// Waits until the maps contain the endpoint.
-    Activate { attachment: Attachment, reply: Reply<()> },
+    Activate {
+        attachment: Attachment,
+        reply: Reply<()>,
+    },
     /// Waits for the pass that deletes the endpoint from the maps.
     Delete { reply: Reply<()> },
 }
@@ -157,23 +160,31 @@ impl Endpoints {
     pub(crate) async fn handle(&mut self, request: EndpointRequest, datapath: &mut DatapathWriter) {
         // A reply is dropped if the caller has gone.
         match request {
-            EndpointRequest::Allocate(new, reply) => match self.release_predecessors(&new, datapath) {
-                Ok(()) => self.pending.push(PendingRequest::Allocate(new, reply)),
-                Err(error) => drop(reply.send(Err(error))),
-            },
-            EndpointRequest::Activate { attachment, activation, reply } => {
-                match self.activate(&attachment, activation, datapath).await {
-                    Ok(()) => self.pending.push(PendingRequest::Activate { attachment, reply }),
+            EndpointRequest::Allocate(new, reply) => {
+                match self.release_predecessors(&new, datapath) {
+                    Ok(()) => self.pending.push(PendingRequest::Allocate(new, reply)),
                     Err(error) => drop(reply.send(Err(error))),
                 }
             }
+            EndpointRequest::Activate {
+                attachment,
+                activation,
+                reply,
+            } => match self.activate(&attachment, activation, datapath).await {
+                Ok(()) => self
+                    .pending
+                    .push(PendingRequest::Activate { attachment, reply }),
+                Err(error) => drop(reply.send(Err(error))),
+            },
             EndpointRequest::Check { attachment, reply } => {
                 drop(reply.send(self.check(&attachment, datapath).await));
             }
-            EndpointRequest::Delete { attachment, reply } => match self.delete(&attachment, datapath).await {
-                Ok(()) => self.pending.push(PendingRequest::Delete { reply }),
-                Err(error) => drop(reply.send(Err(error))),
-            },
+            EndpointRequest::Delete { attachment, reply } => {
+                match self.delete(&attachment, datapath).await {
+                    Ok(()) => self.pending.push(PendingRequest::Delete { reply }),
+                    Err(error) => drop(reply.send(Err(error))),
+                }
+            }
         }
     }
 
@@ -187,8 +198,13 @@ impl Endpoints {
                 PendingRequest::Activate { reply, .. } if reply.is_closed() => {}
                 // Wait for all records, because the `PodCIDR` may have changed.
                 PendingRequest::Allocate(new, reply) => {
-                    match mesh.pod(&new.pod).filter(|found| mesh.is_complete() && has_uid(found, &new.uid)) {
-                        Some(published) => drop(reply.send(self.allocate(new, published, datapath))),
+                    match mesh
+                        .pod(&new.pod)
+                        .filter(|found| mesh.is_complete() && has_uid(found, &new.uid))
+                    {
+                        Some(published) => {
+                            drop(reply.send(self.allocate(new, published, datapath)))
+                        }
                         None => self.pending.push(PendingRequest::Allocate(new, reply)),
                     }
                 }
@@ -196,7 +212,9 @@ impl Endpoints {
                     match self.is_in_maps(&attachment, datapath) {
                         None => drop(reply.send(Err(UnknownEndpoint(attachment).into()))),
                         Some(true) => drop(reply.send(Ok(()))),
-                        Some(false) => self.pending.push(PendingRequest::Activate { attachment, reply }),
+                        Some(false) => self
+                            .pending
+                            .push(PendingRequest::Activate { attachment, reply }),
                     }
                 }
                 PendingRequest::Delete { reply } => drop(reply.send(Ok(()))),
@@ -210,13 +228,24 @@ impl Endpoints {
         new: &NewEndpoint,
         datapath: &mut DatapathWriter,
     ) -> Result<(), EndpointError> {
-        let Some(chained) = &new.chained else { return Ok(()) };
+        let Some(chained) = &new.chained else {
+            return Ok(());
+        };
         let is_replaced = |record: &&EndpointRecord| {
-            let has_address = record.chained.iter().any(|address| chained.addresses.contains(address));
+            let has_address = record
+                .chained
+                .iter()
+                .any(|address| chained.addresses.contains(address));
             record.attachment != new.attachment
                 && (has_address || record.host_interface == chained.host_interface)
         };
-        for record in self.table.iter().filter(is_replaced).cloned().collect::<Vec<_>>() {
+        for record in self
+            .table
+            .iter()
+            .filter(is_replaced)
+            .cloned()
+            .collect::<Vec<_>>()
+        {
             self.release(&record.attachment, &record.host_interface, datapath)?;
         }
         Ok(())
@@ -224,7 +253,12 @@ impl Endpoints {
 
     fn allocate(
         &mut self,
-        NewEndpoint { attachment, pod, chained, .. }: NewEndpoint,
+        NewEndpoint {
+            attachment,
+            pod,
+            chained,
+            ..
+        }: NewEndpoint,
         published: &LocalPod,
         datapath: &DatapathWriter,
     ) -> Result<Allocation, EndpointError> {
@@ -235,7 +269,9 @@ impl Endpoints {
         // Other nodes still map a published address to the identity of the pod that had it last.
         let is_reserved = |address: IpAddr| self.published.contains(address);
         let identity = published.identity;
-        let record = self.table.allocate(&attachment, (&pod, chained), is_reserved)?;
+        let record = self
+            .table
+            .allocate(&attachment, (&pod, chained), is_reserved)?;
         info!(%pod, address = %record.address, endpoint = record.id, identity, "endpoint allocated");
         let mut allocation = Allocation {
             addresses: record.addresses(network),
@@ -246,8 +282,11 @@ impl Endpoints {
             rate_limits: published.rate_limits,
         };
         // What is paced, the plugin does not limit.
-        let paced_rate =
-            if datapath.can_pace() { std::mem::take(&mut allocation.rate_limits.egress) } else { 0 };
+        let paced_rate = if datapath.can_pace() {
+            std::mem::take(&mut allocation.rate_limits.egress)
+        } else {
+            0
+        };
         self.table.pace(&attachment, paced_rate);
         Ok(allocation)
     }
@@ -258,7 +297,10 @@ impl Endpoints {
         activation: Activation,
         datapath: &mut DatapathWriter,
     ) -> Result<(), EndpointError> {
-        let record = self.table.get(attachment).ok_or_else(|| UnknownEndpoint(attachment.clone()))?;
+        let record = self
+            .table
+            .get(attachment)
+            .ok_or_else(|| UnknownEndpoint(attachment.clone()))?;
         let (name, id, pod) = (record.host_interface.clone(), record.id, record.pod());
         let interface = self.netlink.existing(&name).await?;
         // First the programs: they drop every packet until the maps have the endpoint.
@@ -304,9 +346,20 @@ impl Endpoints {
         Ok(record)
     }
 
-    async fn check(&self, attachment: &Attachment, datapath: &DatapathWriter) -> Result<(), EndpointError> {
-        let record = self.table.get(attachment).ok_or_else(|| UnknownEndpoint(attachment.clone()))?;
-        let broken = |defect| EndpointError::Broken { id: record.id, pod: record.pod(), defect };
+    async fn check(
+        &self,
+        attachment: &Attachment,
+        datapath: &DatapathWriter,
+    ) -> Result<(), EndpointError> {
+        let record = self
+            .table
+            .get(attachment)
+            .ok_or_else(|| UnknownEndpoint(attachment.clone()))?;
+        let broken = |defect| EndpointError::Broken {
+            id: record.id,
+            pod: record.pod(),
+            defect,
+        };
         if record.activation.is_none() {
             return Err(broken("was never activated"));
         }
@@ -314,7 +367,10 @@ impl Endpoints {
         if interface.map(|interface| interface.index) != self.interfaces.get(attachment).copied() {
             return Err(broken("has lost its interface"));
         }
-        if !datapath.attached_endpoints()?.contains(&record.host_interface) {
+        if !datapath
+            .attached_endpoints()?
+            .contains(&record.host_interface)
+        {
             return Err(broken("has lost its BPF programs"));
         }
         if self.is_in_maps(attachment, datapath) != Some(true) {
@@ -344,11 +400,17 @@ impl Endpoints {
         &mut self,
         datapath: &mut DatapathWriter,
     ) -> Result<(), EndpointError> {
-        let activated: Vec<_> =
-            self.table.iter().filter(|record| record.activation.is_some()).cloned().collect();
+        let activated: Vec<_> = self
+            .table
+            .iter()
+            .filter(|record| record.activation.is_some())
+            .cloned()
+            .collect();
         for record in activated {
             if let Some(interface) = self.netlink.interface(&record.host_interface).await? {
-                let before = self.interfaces.insert(record.attachment.clone(), interface.index);
+                let before = self
+                    .interfaces
+                    .insert(record.attachment.clone(), interface.index);
                 if before.is_some_and(|before| before != interface.index) {
                     datapath.attach_endpoint(&record)?;
                 }
@@ -369,8 +431,12 @@ impl Endpoints {
     /// If the CNI plugin is still running, its next request fails with [`EndpointError::Unknown`] and it
     /// cleans up.
     fn delete_unfinished(&mut self) -> Result<(), EndpointError> {
-        let unfinished: Vec<_> =
-            self.table.iter().filter(|record| record.activation.is_none()).cloned().collect();
+        let unfinished: Vec<_> = self
+            .table
+            .iter()
+            .filter(|record| record.activation.is_none())
+            .cloned()
+            .collect();
         for record in unfinished {
             warn!(pod = %record.pod(), endpoint = record.id, "endpoint was never activated, deleting it");
             block_in_place(|| self.table.release(&record.attachment))?;
@@ -387,10 +453,16 @@ impl Endpoints {
         }
         for interface in datapath.attached_endpoints()? {
             if interface != PROXY_INTERFACE
-                && !self.table.iter().any(|record| record.host_interface == interface)
+                && !self
+                    .table
+                    .iter()
+                    .any(|record| record.host_interface == interface)
             {
                 // The programs stay and drop every packet. Without them, every packet would pass.
-                warn!(interface, "interface has no endpoint, its pod has no network: delete the pod");
+                warn!(
+                    interface,
+                    "interface has no endpoint, its pod has no network: delete the pod"
+                );
             }
         }
         Ok(())

@@ -99,9 +99,18 @@ impl FaultClient {
     }
 
     /// Injects a fault, or extends its lease.
-    pub(crate) async fn inject(&self, fault: WantedFault, lease: Option<Duration>) -> Result<(), FaultError> {
+    pub(crate) async fn inject(
+        &self,
+        fault: WantedFault,
+        lease: Option<Duration>,
+    ) -> Result<(), FaultError> {
         let fault = Box::new(fault);
-        self.send(|reply| FaultRequest::Inject { fault, lease, reply }).await?
+        self.send(|reply| FaultRequest::Inject {
+            fault,
+            lease,
+            reply,
+        })
+        .await?
     }
 
     /// Ends a fault. Returns whether it existed.
@@ -118,7 +127,10 @@ impl FaultClient {
         request: impl FnOnce(oneshot::Sender<T>) -> FaultRequest,
     ) -> Result<T, FaultError> {
         let (reply, response) = oneshot::channel();
-        self.requests.send(request(reply)).await.map_err(|_| FaultError::NotRunning)?;
+        self.requests
+            .send(request(reply))
+            .await
+            .map_err(|_| FaultError::NotRunning)?;
         response.await.map_err(|_| FaultError::NotRunning)
     }
 }
@@ -155,12 +167,25 @@ impl Faults {
     ///
     /// # Errors
     /// [`FaultError::TooMany`] if the node has no room for another fault.
-    pub(crate) fn insert(&mut self, wanted: WantedFault, deadline: Duration) -> Result<(), FaultError> {
+    pub(crate) fn insert(
+        &mut self,
+        wanted: WantedFault,
+        deadline: Duration,
+    ) -> Result<(), FaultError> {
         let id = wanted.request.id.clone();
         let is_free = |number: &u32| self.0.values().all(|fault| fault.number != *number);
         let known = self.0.get(&id).map(|fault| fault.number);
-        let number = known.or_else(|| (0..FAULTS_LEN).find(is_free)).ok_or(FaultError::TooMany)?;
-        self.0.insert(id, PresentFault { number, wanted, deadline });
+        let number = known
+            .or_else(|| (0..FAULTS_LEN).find(is_free))
+            .ok_or(FaultError::TooMany)?;
+        self.0.insert(
+            id,
+            PresentFault {
+                number,
+                wanted,
+                deadline,
+            },
+        );
         Ok(())
     }
 
@@ -202,12 +227,26 @@ impl Faults {
     /// Computes the contents of the maps. Parts of the mesh that have gone have no targets.
     pub(crate) fn maps(&self, mesh: &Mesh) -> FaultMaps {
         let mut maps = FaultMaps::default();
-        for PresentFault { number, wanted, deadline } in
-            self.0.values().filter(|fault| !fault.wanted.withdraws())
+        for PresentFault {
+            number,
+            wanted,
+            deadline,
+        } in self.0.values().filter(|fault| !fault.wanted.withdraws())
         {
             let deadline = u64::try_from(deadline.as_nanos()).unwrap_or(u64::MAX);
-            let WantedFault { loss, delay_millis, flags, .. } = *wanted;
-            let fault = Fault { deadline, loss, flags, delay_millis, hold_interface: 0 };
+            let WantedFault {
+                loss,
+                delay_millis,
+                flags,
+                ..
+            } = *wanted;
+            let fault = Fault {
+                deadline,
+                loss,
+                flags,
+                delay_millis,
+                hold_interface: 0,
+            };
             maps.faults.insert(*number, fault);
             for target in mesh.fault_targets(&wanted.part).unwrap_or_default() {
                 *maps.targets.entry(target).or_default() |= 1 << *number;
@@ -232,9 +271,21 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     fn fault(id: &str) -> WantedFault {
-        let part = ClusterPart { cluster: ClusterName::new("b").unwrap(), part: Part::AllNodes };
-        let request = faults::Fault { id: id.to_owned(), ..faults::Fault::default() };
-        WantedFault { part, loss: 1000, delay_millis: 0, flags: Fault::TO, request }
+        let part = ClusterPart {
+            cluster: ClusterName::new("b").unwrap(),
+            part: Part::AllNodes,
+        };
+        let request = faults::Fault {
+            id: id.to_owned(),
+            ..faults::Fault::default()
+        };
+        WantedFault {
+            part,
+            loss: 1000,
+            delay_millis: 0,
+            flags: Fault::TO,
+            request,
+        }
     }
 
     #[test]
@@ -248,8 +299,16 @@ mod tests {
         assert_eq!(faults.next_deadline(), Some(SECOND));
         assert!(!faults.remove_expired(SECOND / 2));
         assert!(faults.remove_expired(SECOND));
-        let [left] = &faults.list(SECOND)[..] else { panic!("{faults:?}") };
-        assert_eq!((left.fault.as_ref().unwrap().id.as_str(), left.remaining_millis), ("one", 2000));
+        let [left] = &faults.list(SECOND)[..] else {
+            panic!("{faults:?}")
+        };
+        assert_eq!(
+            (
+                left.fault.as_ref().unwrap().id.as_str(),
+                left.remaining_millis
+            ),
+            ("one", 2000)
+        );
     }
 
     #[test]
@@ -258,7 +317,10 @@ mod tests {
         for number in 0..FAULTS_LEN {
             faults.insert(fault(&number.to_string()), SECOND).unwrap();
         }
-        assert!(matches!(faults.insert(fault("x"), SECOND), Err(FaultError::TooMany)));
+        assert!(matches!(
+            faults.insert(fault("x"), SECOND),
+            Err(FaultError::TooMany)
+        ));
         assert!(faults.remove("3") && !faults.remove("3"));
         faults.insert(fault("x"), SECOND).unwrap();
         assert_eq!(faults.0["x"].number, 3);

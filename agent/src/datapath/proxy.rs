@@ -74,25 +74,43 @@ impl ProxyKeeper {
         datapath: &mut Datapath,
         (mtu, has_ipv6): (u32, bool),
     ) -> anyhow::Result<(Self, HandoverServer)> {
-        let mut maps = datapath.take_proxy_maps().context("the maps of the proxy are in use")?;
+        let mut maps = datapath
+            .take_proxy_maps()
+            .context("the maps of the proxy are in use")?;
         let known = maps.proxy()?.interface;
         let fits = netlink
             .interface(PROXY_INTERFACE)
             .await?
             .is_some_and(|found| (found.index, found.mtu) == (known, mtu));
-        let has_port = |socket: &OwnedFd, port| sockets::port_of(socket).is_ok_and(|own| own == port);
+        let has_port =
+            |socket: &OwnedFd, port| sockets::port_of(socket).is_ok_and(|own| own == port);
         // That of an earlier version has another namespace.
         let is_usable = |running: &Handover| {
-            fits && running.listeners.iter().any(|socket| has_port(socket, LISTENER_PORT))
+            fits && running
+                .listeners
+                .iter()
+                .any(|socket| has_port(socket, LISTENER_PORT))
         };
-        let running = block_in_place(|| Handover::request(&folder.proxy_socket())).ok().filter(is_usable);
-        let own = Sender { version: env!("CARGO_PKG_VERSION").to_owned(), is_supervised: false };
-        let is_outdated =
-            running.as_ref().is_some_and(|running| !running.sender.is_supervised && running.sender != own);
+        let running = block_in_place(|| Handover::request(&folder.proxy_socket()))
+            .ok()
+            .filter(is_usable);
+        let own = Sender {
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            is_supervised: false,
+        };
+        let is_outdated = running
+            .as_ref()
+            .is_some_and(|running| !running.sender.is_supervised && running.sender != own);
         let is_namespace_new = running.is_none();
-        let (namespace, listeners) = if let Some(Handover { namespace, mut listeners, .. }) = running {
+        let (namespace, listeners) = if let Some(Handover {
+            namespace,
+            mut listeners,
+            ..
+        }) = running
+        {
             // The proxy closes the others when no rule has their port.
-            listeners.retain(|socket| has_port(socket, dns::PORT) || has_port(socket, LISTENER_PORT));
+            listeners
+                .retain(|socket| has_port(socket, dns::PORT) || has_port(socket, LISTENER_PORT));
             (namespace, listeners)
         } else {
             maps.set_proxy(Proxy::default())?;
@@ -111,9 +129,17 @@ impl ProxyKeeper {
         block_in_place(|| datapath.attach_endpoint(PROXY_INTERFACE))?;
         let interface = netlink.existing(PROXY_INTERFACE).await?.index;
         netlink.set_up(interface, None).await?;
-        maps.set_proxy(Proxy { interface, ..maps.proxy()? })?;
+        maps.set_proxy(Proxy {
+            interface,
+            ..maps.proxy()?
+        })?;
         let [first, second] = maps.fds().map(|fd| fd.try_clone_to_owned());
-        let handover = Handover { sender: own, namespace, maps: [first?, second?], listeners };
+        let handover = Handover {
+            sender: own,
+            namespace,
+            maps: [first?, second?],
+            listeners,
+        };
         let path = folder.agent_socket();
         let listener = landbridge_daemon::take_over_socket(&path)
             .with_context(|| format!("cannot listen at {}", path.display()))?;
@@ -138,7 +164,11 @@ impl ProxyKeeper {
 
     /// Gives the proxy new rules. Call it before the maps get them. Returns false if that has to be repeated.
     pub(crate) fn publish(&mut self, rules: &Arc<ProxyRules>) -> bool {
-        if self.rules.as_ref().is_some_and(|known| Arc::ptr_eq(known, rules) || known == rules) {
+        if self
+            .rules
+            .as_ref()
+            .is_some_and(|known| Arc::ptr_eq(known, rules) || known == rules)
+        {
             self.rules = Some(Arc::clone(rules));
             return true;
         }
@@ -156,7 +186,11 @@ impl ProxyKeeper {
     }
 
     /// Gives the proxy the routes, and then the backends that the maps have. Returns false if that has to be repeated.
-    pub(crate) fn publish_services(&mut self, routing: &Arc<Routing>, services: BalancedServices) -> bool {
+    pub(crate) fn publish_services(
+        &mut self,
+        routing: &Arc<Routing>,
+        services: BalancedServices,
+    ) -> bool {
         // A node that serves nothing needs no keys on its disk.
         let routing = if services.frontends.is_empty() && services.gateways.is_empty() {
             &Arc::default()
@@ -180,11 +214,19 @@ impl ProxyKeeper {
 
     /// Tells the proxy that the maps have the published rules. Returns false if that has to be repeated.
     pub(crate) fn confirm(&mut self) -> bool {
-        self.are_in_maps || self.rules.clone().is_none_or(|rules| self.write(&rules, true))
+        self.are_in_maps
+            || self
+                .rules
+                .clone()
+                .is_none_or(|rules| self.write(&rules, true))
     }
 
     fn write(&mut self, rules: &Arc<ProxyRules>, are_in_maps: bool) -> bool {
-        let settings = Settings { rules: Arc::clone(rules), are_in_maps, options: self.options.clone() };
+        let settings = Settings {
+            rules: Arc::clone(rules),
+            are_in_maps,
+            options: self.options.clone(),
+        };
         let is_written = write_json(&self.folder.rules(), &settings);
         if is_written {
             self.are_in_maps = are_in_maps;
@@ -194,8 +236,12 @@ impl ProxyKeeper {
 
     /// When to call [`ProxyKeeper::check`]. `None` while no pod needs the proxy.
     pub(crate) fn next_check(&self) -> Option<Instant> {
-        (self.rules.as_ref().is_some_and(|rules| !rules.pods.is_empty()) || self.has_services())
-            .then_some(self.next_check)
+        (self
+            .rules
+            .as_ref()
+            .is_some_and(|rules| !rules.pods.is_empty())
+            || self.has_services())
+        .then_some(self.next_check)
     }
 
     fn has_services(&self) -> bool {
@@ -211,14 +257,24 @@ impl ProxyKeeper {
             return;
         }
         self.next_check = now + CHECK_INTERVAL;
-        self.children.retain_mut(|child| matches!(child.try_wait(), Ok(None)));
-        let is_late =
-            self.maps.proxy().is_ok_and(|proxy| proxy.alive_until < ProxyMaps::now() + ProxyMaps::time(1));
-        if !is_late && !self.is_outdated || self.last_start.is_some_and(|last| now < last + START_INTERVAL) {
+        self.children
+            .retain_mut(|child| matches!(child.try_wait(), Ok(None)));
+        let is_late = self
+            .maps
+            .proxy()
+            .is_ok_and(|proxy| proxy.alive_until < ProxyMaps::now() + ProxyMaps::time(1));
+        if !is_late && !self.is_outdated
+            || self
+                .last_start
+                .is_some_and(|last| now < last + START_INTERVAL)
+        {
             return;
         }
         if let Err(error) = self.start() {
-            warn!(error = format!("{error:#}"), "cannot start the proxy, which rules for layer 7 need");
+            warn!(
+                error = format!("{error:#}"),
+                "cannot start the proxy, which rules for layer 7 need"
+            );
         }
         (self.last_start, self.is_outdated) = (Some(now), false);
     }
@@ -230,12 +286,23 @@ impl ProxyKeeper {
         let program = env::current_exe()?.with_file_name("landbridge-proxy");
         let mut command = Command::new(&program);
         // Signals for the agent's group do not reach it.
-        command.arg("--dir").arg(&self.folder.0).stdin(Stdio::null()).stdout(Stdio::null()).process_group(0);
-        let child = command.spawn().with_context(|| program.display().to_string())?;
+        command
+            .arg("--dir")
+            .arg(&self.folder.0)
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .process_group(0);
+        let child = command
+            .spawn()
+            .with_context(|| program.display().to_string())?;
         info!(pid = child.id(), "started the proxy");
         self.children.push(child);
         // The first queries wait for it. If it keeps failing, they do not.
-        Ok(if self.last_start.is_none() { self.maps.keep_alive() } else { Ok(()) }?)
+        Ok(if self.last_start.is_none() {
+            self.maps.keep_alive()
+        } else {
+            Ok(())
+        }?)
     }
 
     pub(crate) fn is_alive(&self) -> bool {
@@ -252,7 +319,9 @@ fn write_json(path: &Path, content: &impl Serialize) -> bool {
     let text = serde_json::to_vec(content).map_err(io::Error::from);
     let written = text.and_then(|text| files::replace(path, &text, 0o600));
     written
-        .inspect_err(|error| warn!(%error, path = %path.display(), "the proxy keeps its settings, retrying"))
+        .inspect_err(
+            |error| warn!(%error, path = %path.display(), "the proxy keeps its settings, retrying"),
+        )
         .is_ok()
 }
 

@@ -29,8 +29,8 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use landbridge_agent_mesh::{
-    EncryptionPlan, HealthCheck, LocalNode, MacAddress, Mesh, MeshNode, NodeChange, NodeRef, Pass, PassScope,
-    Prefilter, Problem, Reachability, ReturnProbe, SlowStarts, WantedCertificates,
+    EncryptionPlan, HealthCheck, LocalNode, MacAddress, Mesh, MeshNode, NodeChange, NodeRef, Pass,
+    PassScope, Prefilter, Problem, Reachability, ReturnProbe, SlowStarts, WantedCertificates,
 };
 use landbridge_bpf_loader::{Datapath, DatapathError};
 use landbridge_daemon::chain;
@@ -185,7 +185,11 @@ impl Reconciler {
     ///
     /// # Errors
     /// If maps, routes or endpoints cannot be read.
-    pub(crate) async fn start(node: Node, inputs: Inputs, outputs: Outputs) -> anyhow::Result<Self> {
+    pub(crate) async fn start(
+        node: Node,
+        inputs: Inputs,
+        outputs: Outputs,
+    ) -> anyhow::Result<Self> {
         heap::configure();
         let netlink = Arc::new(node.netlink);
         let mut datapath = DatapathWriter::new(
@@ -200,7 +204,8 @@ impl Reconciler {
         let keyspace = Keyspace::state(node.local.cluster.clone());
         let audit_mode = node.policy_audit_mode;
         let endpoints =
-            Endpoints::restore(node.endpoints, keyspace, netlink, audit_mode, &mut datapath).await?;
+            Endpoints::restore(node.endpoints, keyspace, netlink, audit_mode, &mut datapath)
+                .await?;
         datapath.check_queues(endpoints.is_any_paced()).await;
         let slow_starts = outputs.slow_starts.borrow().clone();
         let mut reconciler = Self {
@@ -305,7 +310,9 @@ impl Reconciler {
             self.remove_expired_faults().await;
             self.proxy.iter_mut().for_each(ProxyKeeper::check);
             let is_urgent = self.datapath.use_larger_maps() || is_urgent;
-            self.is_dirty |= self.until_traffic_change().is_some_and(|left| left.is_zero());
+            self.is_dirty |= self
+                .until_traffic_change()
+                .is_some_and(|left| left.is_zero());
             if self.is_dirty && (is_urgent || Instant::now() >= self.next_pass) {
                 self.pass().await;
             } else if is_urgent {
@@ -332,26 +339,43 @@ impl Reconciler {
         // A change that is due waits for the next pass.
         let next_shift = self.until_traffic_change().filter(|_| !self.is_dirty);
         let next_shift = next_shift.map(|left| Instant::now() + left.min(CLOCK_INTERVAL));
-        let growth = self.datapath.is_growing().then(|| Instant::now() + GROWTH_INTERVAL);
+        let growth = self
+            .datapath
+            .is_growing()
+            .then(|| Instant::now() + GROWTH_INTERVAL);
         let proxy = self.proxy.as_ref().and_then(ProxyKeeper::next_check);
-        let times =
-            [self.progress.deadline(), proxy, growth, next_pass, next_shift, self.next_fault_deadline()];
+        let times = [
+            self.progress.deadline(),
+            proxy,
+            growth,
+            next_pass,
+            next_shift,
+            self.next_fault_deadline(),
+        ];
         let next = times.into_iter().flatten().min();
         next.unwrap_or_else(|| Instant::now() + AUDIT_INTERVAL)
     }
 
     /// Time until a share of traffic changes, by the clock of this node. `None` while passes write no maps.
     fn until_traffic_change(&self) -> Option<Duration> {
-        let next = self.mesh.next_traffic_change().filter(|_| self.progress.is_running())?;
+        let next = self
+            .mesh
+            .next_traffic_change()
+            .filter(|_| self.progress.is_running())?;
         let left = next.saturating_sub(unix_millis());
-        Some(Duration::from_millis(u64::try_from(left).unwrap_or_default()))
+        Some(Duration::from_millis(
+            u64::try_from(left).unwrap_or_default(),
+        ))
     }
 
     fn handle_store_event(&mut self, feed: usize, event: FeedEvent) {
         if let FeedEvent::Interrupted { error } = &event {
             if self.progress.disconnected(feed) {
                 let (prefix, error) = (PREFIXES[feed], chain(error));
-                warn!(prefix, error, "store connection lost, the datapath keeps its state");
+                warn!(
+                    prefix,
+                    error, "store connection lost, the datapath keeps its state"
+                );
             }
             return;
         }
@@ -392,12 +416,15 @@ impl Reconciler {
     fn first_read_completed(&mut self) {
         self.mesh.set_complete(true);
         // Only now does the mesh know which peers had traffic before this agent.
-        self.mesh.set_path_quality(&self.inputs.health.borrow().quality);
+        self.mesh
+            .set_path_quality(&self.inputs.health.borrow().quality);
         if self.progress.needs_probes() {
             // Probes need the device, which may be gone.
             self.publish_encryption_plan();
             // Even an empty list has to reach the prober: only then can it report that it has settled.
-            self.outputs.probe_targets.send_replace(self.probe_targets());
+            self.outputs
+                .probe_targets
+                .send_replace(self.probe_targets());
         }
     }
 
@@ -440,7 +467,9 @@ impl Reconciler {
         if let Some(endpoints) = self.endpoints.take_changes() {
             if self.endpoints.network().cidr().is_none() {
                 let pods = endpoints.keys().copied().map(IpPrefix::host).collect();
-                self.outputs.status.send_modify(|status| status.chained_pods = pods);
+                self.outputs
+                    .status
+                    .send_modify(|status| status.chained_pods = pods);
             }
             self.mesh.set_endpoints(endpoints);
             self.is_dirty = true;
@@ -457,8 +486,9 @@ impl Reconciler {
             self.mesh.set_reachability(&self.reachability);
             self.are_sockets_stale = true;
         }
-        let has_changed =
-            self.mesh.set_path_mtus(&health.mtus) | self.mesh.set_path_quality(&health.quality) | has_changed;
+        let has_changed = self.mesh.set_path_mtus(&health.mtus)
+            | self.mesh.set_path_quality(&health.quality)
+            | has_changed;
         self.is_dirty |= has_changed || has_settled;
         has_changed || has_settled
     }
@@ -469,20 +499,31 @@ impl Reconciler {
     /// [`NetworkChanged`] if an interface or address that the programs depend on has changed.
     async fn audit(&mut self) -> Result<(), NetworkChanged> {
         self.datapath.check_overlay().await?;
-        self.datapath.check_kernel_parameters(self.endpoints.network().has_ipv6());
+        self.datapath
+            .check_kernel_parameters(self.endpoints.network().has_ipv6());
         self.datapath.make_room_for_sockets();
-        self.datapath.check_queues(self.endpoints.is_any_paced()).await;
+        self.datapath
+            .check_queues(self.endpoints.is_any_paced())
+            .await;
         self.check_addresses().await?;
         self.check_pod_cidr()?;
-        let checked = self.endpoints.delete_without_interface(&mut self.datapath).await;
+        let checked = self
+            .endpoints
+            .delete_without_interface(&mut self.datapath)
+            .await;
         self.follow_gateways().await;
         self.update_endpoints();
         self.is_dirty |= self.mesh.check_unmanaged_pods();
         if let Err(error) = checked {
-            warn!(error = chain(&error), "endpoints not compared with interfaces");
+            warn!(
+                error = chain(&error),
+                "endpoints not compared with interfaces"
+            );
         }
         match self.datapath.reload_routes().await {
-            Ok(()) if self.all_routes() != *self.datapath.routes() || self.mesh.has_old_problems() => {
+            Ok(())
+                if self.all_routes() != *self.datapath.routes() || self.mesh.has_old_problems() =>
+            {
                 self.is_dirty = true;
                 self.mesh.recompute();
             }
@@ -515,7 +556,9 @@ impl Reconciler {
             let Pass { scope, nodes, .. } = block_in_place(|| self.write_maps());
             if scope != PassScope::Entries {
                 self.update_probe_targets(scope, &nodes);
-                if (scope == PassScope::Everything || !nodes.is_empty()) && self.datapath.is_guarded() {
+                if (scope == PassScope::Everything || !nodes.is_empty())
+                    && self.datapath.is_guarded()
+                {
                     self.publish_encryption_plan();
                 }
                 send_if_changed(&self.outputs.health_checks, self.mesh.health_checks());
@@ -535,7 +578,8 @@ impl Reconciler {
             }
             scope
         } else {
-            self.datapath.delete_unknown_endpoints(self.endpoints.interfaces());
+            self.datapath
+                .delete_unknown_endpoints(self.endpoints.interfaces());
             self.write_all_routes().await;
             PassScope::Parts
         };
@@ -546,35 +590,58 @@ impl Reconciler {
         let duration = begin.elapsed();
         self.outputs.pass_duration.observe(duration.as_secs_f64());
         // An immediate retry would fail again.
-        let pause = if self.datapath.has_failed_writes() { MAX_PAUSE } else { pause_after(duration, scope) };
+        let pause = if self.datapath.has_failed_writes() {
+            MAX_PAUSE
+        } else {
+            pause_after(duration, scope)
+        };
         self.next_pass = Instant::now() + pause;
     }
 
     fn publish_encryption_plan(&self) {
-        send_if_changed(&self.outputs.encryption, Some(Arc::new(self.mesh.encryption_plan())));
+        send_if_changed(
+            &self.outputs.encryption,
+            Some(Arc::new(self.mesh.encryption_plan())),
+        );
     }
 
     fn write_maps(&mut self) -> Pass {
         self.mesh.set_time(unix_millis());
         let pass = self.mesh.pass(self.datapath.maps());
         // A check lists the sockets of all pods, which is expensive.
-        self.are_sockets_stale |= pass.writes.iter().any(|write| self.datapath.maps().can_make_stale(write));
-        let has_rules = self.proxy.as_mut().is_none_or(|proxy| proxy.publish(self.mesh.proxy_rules()));
+        self.are_sockets_stale |= pass
+            .writes
+            .iter()
+            .any(|write| self.datapath.maps().can_make_stale(write));
+        let has_rules = self
+            .proxy
+            .as_mut()
+            .is_none_or(|proxy| proxy.publish(self.mesh.proxy_rules()));
         send_if_changed(
             &self.outputs.certificates,
-            self.mesh.is_complete().then(|| self.mesh.wanted_certificates()),
+            self.mesh
+                .is_complete()
+                .then(|| self.mesh.wanted_certificates()),
         );
         let has_tunnel_ends = pass.scope != PassScope::Everything && pass.nodes.is_empty() || {
-            let written =
-                self.datapath.write_tunnel_ends(self.mesh.tunnel_sources(), &self.mesh.dsr_senders());
+            let written = self
+                .datapath
+                .write_tunnel_ends(self.mesh.tunnel_sources(), &self.mesh.dsr_senders());
             written
-                .inspect_err(|error| warn!(error = chain(error), "ends of tunnels not written, retrying"))
+                .inspect_err(|error| {
+                    warn!(
+                        error = chain(error),
+                        "ends of tunnels not written, retrying"
+                    )
+                })
                 .is_ok()
         };
         let is_written = self.datapath.write_maps(&pass.writes) && has_rules && has_tunnel_ends;
         let services = || self.mesh.balanced_services(self.datapath.maps());
-        let has_services =
-            self.proxy.as_mut().is_none_or(|proxy| proxy.publish_services(self.mesh.routing(), services()));
+        let has_services = self
+            .proxy
+            .as_mut()
+            .is_none_or(|proxy| proxy.publish_services(self.mesh.routing(), services()));
         if !is_written || !has_services || !self.proxy.as_mut().is_none_or(ProxyKeeper::confirm) {
             self.is_dirty = true;
             self.mesh.recompute();
@@ -589,7 +656,12 @@ impl Reconciler {
             let copies = failovers().map(|(service, report)| (service.clone(), report.clone()));
             self.failovers = Arc::new(copies.collect());
         }
-        let without_backends = || self.mesh.services_without_backends().iter().take(MAX_FAILOVERS);
+        let without_backends = || {
+            self.mesh
+                .services_without_backends()
+                .iter()
+                .take(MAX_FAILOVERS)
+        };
         if without_backends().ne(self.without_backends.iter()) {
             self.without_backends = Arc::new(without_backends().cloned().collect());
         }
@@ -611,27 +683,43 @@ impl Reconciler {
     }
 
     async fn write_all_routes(&mut self) {
-        self.datapath.write_routes(&self.all_routes(), |_, _| true).await;
+        self.datapath
+            .write_routes(&self.all_routes(), |_, _| true)
+            .await;
     }
 
     /// Writes the routes to these nodes, and all that do not lead to nodes.
     async fn write_changed_routes(&mut self, nodes: &[NodeChange]) {
         let present: Vec<MeshNode> = nodes.iter().filter_map(|node| node.after.clone()).collect();
-        let cidrs: BTreeSet<_> =
-            nodes.iter().flat_map(NodeChange::versions).flat_map(|node| &node.pod_cidrs).collect();
-        let may_be_gone = |prefix: &IpPrefix, route: &Route| !route.is_to_node() || cidrs.contains(prefix);
-        self.datapath.write_routes(&self.routes_with(Some(&present)), may_be_gone).await;
+        let cidrs: BTreeSet<_> = nodes
+            .iter()
+            .flat_map(NodeChange::versions)
+            .flat_map(|node| &node.pod_cidrs)
+            .collect();
+        let may_be_gone =
+            |prefix: &IpPrefix, route: &Route| !route.is_to_node() || cidrs.contains(prefix);
+        self.datapath
+            .write_routes(&self.routes_with(Some(&present)), may_be_gone)
+            .await;
     }
 
     fn all_routes(&self) -> RouteTable {
-        self.routes_with(self.mesh.is_complete().then(|| self.mesh.remote_nodes()).as_deref())
+        self.routes_with(
+            self.mesh
+                .is_complete()
+                .then(|| self.mesh.remote_nodes())
+                .as_deref(),
+        )
     }
 
     fn routes_with(&self, remote_nodes: Option<&[MeshNode]>) -> RouteTable {
-        let Some(cidr) = self.endpoints.network().cidr() else { return RouteTable::new() };
+        let Some(cidr) = self.endpoints.network().cidr() else {
+            return RouteTable::new();
+        };
         let interfaces = self.endpoints.interfaces();
         let pods = self.endpoints.iter();
-        let pods = pods.filter_map(|record| Some((record.address, *interfaces.get(&record.attachment)?)));
+        let pods =
+            pods.filter_map(|record| Some((record.address, *interfaces.get(&record.attachment)?)));
         desired_routes(
             self.datapath.network(),
             cidr,
@@ -656,13 +744,21 @@ impl Reconciler {
     }
 
     fn probe_targets(&self) -> Targets {
-        self.mesh.remote_nodes().iter().filter_map(|node| self.probe_target(node)).collect()
+        self.mesh
+            .remote_nodes()
+            .iter()
+            .filter_map(|node| self.probe_target(node))
+            .collect()
     }
 
     /// `None` if the node has no addresses in the IP families of this one.
     fn probe_target(&self, node: &MeshNode) -> Option<(NodeRef, TargetAddresses)> {
         let network = self.endpoints.network();
-        let usable = |all: &[IpAddr]| all.iter().copied().find(|address| network.has_family_of(*address));
+        let usable = |all: &[IpAddr]| {
+            all.iter()
+                .copied()
+                .find(|address| network.has_family_of(*address))
+        };
         Some((
             node.name.clone(),
             TargetAddresses {
@@ -722,14 +818,19 @@ impl Reconciler {
 
 /// Returns how long store events wait after a pass. A series of new policies needs few passes in this way.
 fn pause_after(pass: Duration, scope: PassScope) -> Duration {
-    let for_batch =
-        if scope == PassScope::Entries { Duration::ZERO } else { (pass * BATCH_FACTOR).min(BATCH_PAUSE) };
+    let for_batch = if scope == PassScope::Entries {
+        Duration::ZERO
+    } else {
+        (pass * BATCH_FACTOR).min(BATCH_PAUSE)
+    };
     pass.clamp(for_batch, MAX_PAUSE)
 }
 
 /// The time in milliseconds since 1970.
 pub(crate) fn unix_millis() -> i64 {
-    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    let now = SystemTime::now()
+        .duration_since(SystemTime::UNIX_EPOCH)
+        .unwrap_or_default();
     i64::try_from(now.as_millis()).unwrap_or(i64::MAX)
 }
 
@@ -737,7 +838,12 @@ pub(crate) fn unix_millis() -> i64 {
 fn report_of(problems: &BTreeSet<Problem>) -> Arc<[String]> {
     let more = problems.len().saturating_sub(MAX_REPORTED);
     let more = (more > 0).then(|| format!("{more} more problems are in the agent's log"));
-    problems.iter().take(MAX_REPORTED).map(Problem::to_string).chain(more).collect()
+    problems
+        .iter()
+        .take(MAX_REPORTED)
+        .map(Problem::to_string)
+        .chain(more)
+        .collect()
 }
 
 fn send_if_changed<T: PartialEq>(sender: &watch::Sender<T>, value: T) {
@@ -755,7 +861,13 @@ mod tests {
     #[test]
     fn short_passes_that_compute_whole_maps_get_a_longer_pause() {
         let pause = |millis, scope| pause_after(Duration::from_millis(millis), scope).as_millis();
-        assert_eq!([2, 20, 200, 2000].map(|millis| pause(millis, PassScope::Parts)), [18, 50, 200, 500]);
-        assert_eq!([2, 20, 200, 2000].map(|millis| pause(millis, PassScope::Entries)), [2, 20, 200, 500]);
+        assert_eq!(
+            [2, 20, 200, 2000].map(|millis| pause(millis, PassScope::Parts)),
+            [18, 50, 200, 500]
+        );
+        assert_eq!(
+            [2, 20, 200, 2000].map(|millis| pause(millis, PassScope::Entries)),
+            [2, 20, 200, 500]
+        );
     }
 }

@@ -30,15 +30,29 @@ const SUFFIX: &str = ".json";
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StateError {
     #[error("cannot {action} {path}")]
-    Io { action: &'static str, path: PathBuf, source: io::Error },
+    Io {
+        action: &'static str,
+        path: PathBuf,
+        source: io::Error,
+    },
     #[error(
         "{path} is locked by another agent: stop it, or use another --state-dir and --socket for this one"
     )]
     Locked { path: PathBuf },
-    #[error("{path} has invalid content: drain the node, remove the file and start the agent again")]
-    Malformed { path: PathBuf, source: serde_json::Error },
-    #[error("{path} has an invalid PodCIDR: remove the file, then the agent reads it from the store again")]
-    Prefix { path: PathBuf, source: InvalidPrefix },
+    #[error(
+        "{path} has invalid content: drain the node, remove the file and start the agent again"
+    )]
+    Malformed {
+        path: PathBuf,
+        source: serde_json::Error,
+    },
+    #[error(
+        "{path} has an invalid PodCIDR: remove the file, then the agent reads it from the store again"
+    )]
+    Prefix {
+        path: PathBuf,
+        source: InvalidPrefix,
+    },
     #[error("{path} has a PodCIDR that is too small")]
     PodCidr { path: PathBuf, source: TooSmall },
 }
@@ -68,7 +82,10 @@ impl StateDir {
     pub(crate) fn open(folder: &Path) -> Result<Self, StateError> {
         let endpoints = folder.join(ENDPOINTS);
         fs::create_dir_all(&endpoints).map_err(failed("create", &endpoints))?;
-        Ok(Self { _lock: lock(&folder.join("lock"))?, folder: folder.to_owned() })
+        Ok(Self {
+            _lock: lock(&folder.join("lock"))?,
+            folder: folder.to_owned(),
+        })
     }
 
     /// Reads the node's `PodCIDR`, if it was saved.
@@ -77,9 +94,18 @@ impl StateDir {
     /// Any [`StateError`] except [`StateError::Locked`].
     pub(crate) fn pod_cidr(&self) -> Result<Option<PodCidr>, StateError> {
         let path = self.folder.join(NODE);
-        let Some(state) = read::<NodeState>(&path)? else { return Ok(None) };
-        let no_prefix = |source| StateError::Prefix { path: path.clone(), source };
-        let second = state.pod_cidr6.map(|text| text.parse()).transpose().map_err(no_prefix)?;
+        let Some(state) = read::<NodeState>(&path)? else {
+            return Ok(None);
+        };
+        let no_prefix = |source| StateError::Prefix {
+            path: path.clone(),
+            source,
+        };
+        let second = state
+            .pod_cidr6
+            .map(|text| text.parse())
+            .transpose()
+            .map_err(no_prefix)?;
         let (v4, v6) = match state.pod_cidr.parse().map_err(no_prefix)? {
             IpPrefix::V4(first) => (Some(first), second),
             IpPrefix::V6(first) => (None, Some(first)),
@@ -93,7 +119,14 @@ impl StateDir {
     /// [`StateError::Io`] if the file cannot be written.
     pub(crate) fn save_pod_cidr(&self, cidr: PodCidr) -> Result<(), StateError> {
         let pod_cidr6 = cidr.prefixes().nth(1).map(|second| second.to_string());
-        write(&self.folder, NODE, &NodeState { pod_cidr: cidr.first().to_string(), pod_cidr6 })
+        write(
+            &self.folder,
+            NODE,
+            &NodeState {
+                pod_cidr: cidr.first().to_string(),
+                pod_cidr6,
+            },
+        )
     }
 
     /// Deletes the saved `PodCIDR`, so that the next agent reads it from the store.
@@ -127,7 +160,11 @@ impl StateDir {
     /// # Errors
     /// [`StateError::Io`] if the file cannot be written.
     pub(crate) fn save_endpoint(&self, record: &EndpointRecord) -> Result<(), StateError> {
-        write(&self.folder.join(ENDPOINTS), &format!("{}{SUFFIX}", record.id), record)
+        write(
+            &self.folder.join(ENDPOINTS),
+            &format!("{}{SUFFIX}", record.id),
+            record,
+        )
     }
 
     /// Deletes an endpoint, if it exists.
@@ -139,7 +176,9 @@ impl StateDir {
         let path = folder.join(format!("{id}{SUFFIX}"));
         match fs::remove_file(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            outcome => outcome.and_then(|()| sync_directory(&folder)).map_err(failed("remove", &path)),
+            outcome => outcome
+                .and_then(|()| sync_directory(&folder))
+                .map_err(failed("remove", &path)),
         }
     }
 }
@@ -156,19 +195,30 @@ pub(crate) fn socket_lock(socket: &Path) -> PathBuf {
 /// # Errors
 /// [`StateError::Locked`] if another process holds the lock, [`StateError::Io`].
 pub(crate) fn lock(path: &Path) -> Result<File, StateError> {
-    let file = File::options().create(true).append(true).open(path).map_err(failed("open", path))?;
+    let file = File::options()
+        .create(true)
+        .append(true)
+        .open(path)
+        .map_err(failed("open", path))?;
     match file.try_lock() {
         Ok(()) => Ok(file),
-        Err(TryLockError::WouldBlock) => Err(StateError::Locked { path: path.to_owned() }),
+        Err(TryLockError::WouldBlock) => Err(StateError::Locked {
+            path: path.to_owned(),
+        }),
         Err(TryLockError::Error(source)) => Err(failed("lock", path)(source)),
     }
 }
 
 fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, StateError> {
     match fs::read(path) {
-        Ok(bytes) => serde_json::from_slice(&bytes)
-            .map(Some)
-            .map_err(|source| StateError::Malformed { path: path.to_owned(), source }),
+        Ok(bytes) => {
+            serde_json::from_slice(&bytes)
+                .map(Some)
+                .map_err(|source| StateError::Malformed {
+                    path: path.to_owned(),
+                    source,
+                })
+        }
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(failed("read", path)(error)),
     }
@@ -183,7 +233,11 @@ fn write(folder: &Path, name: &str, value: &impl Serialize) -> Result<(), StateE
 
 fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> StateError {
     let path = path.to_owned();
-    move |source| StateError::Io { action, path, source }
+    move |source| StateError::Io {
+        action,
+        path,
+        source,
+    }
 }
 
 #[cfg(test)]
@@ -211,7 +265,13 @@ mod tests {
             assert_eq!(state.pod_cidr().unwrap(), Some(cidr));
         }
         fs::write(folder.path().join(NODE), "{").unwrap();
-        assert!(state.pod_cidr().unwrap_err().to_string().contains("node.json"));
+        assert!(
+            state
+                .pod_cidr()
+                .unwrap_err()
+                .to_string()
+                .contains("node.json")
+        );
     }
 
     #[test]

@@ -28,8 +28,8 @@ use landbridge_bpf_loader::DatapathError;
 use landbridge_bpf_maps::{Address, ServiceKey, SocketTranslation};
 use landbridge_kvstore_schema::ProxyState;
 use landbridge_kvstore_schema::{
-    AppliedDrains, ClusterName, ConnectErrors, EjectionCause, FailoverReport, Labels, NamespacedName,
-    RecordError, ServiceReport,
+    AppliedDrains, ClusterName, ConnectErrors, EjectionCause, FailoverReport, Labels,
+    NamespacedName, RecordError, ServiceReport,
 };
 use landbridge_proxy::control::{Folder, Request};
 use serde::de::DeserializeOwned;
@@ -232,11 +232,22 @@ impl NodeView {
         service_health: watch::Receiver<Arc<ServiceHealth>>,
     ) -> (Self, mpsc::Receiver<Query>) {
         let (queries, queue) = mpsc::channel(QUEUE_LEN);
-        (Self { queries, status, service_health, proxy: None }, queue)
+        (
+            Self {
+                queries,
+                status,
+                service_health,
+                proxy: None,
+            },
+            queue,
+        )
     }
 
     pub(crate) fn with_proxy(self, folder: Folder) -> Self {
-        Self { proxy: Some(folder), ..self }
+        Self {
+            proxy: Some(folder),
+            ..self
+        }
     }
 
     /// Asks the proxy. If no pod needs it, the reply is empty.
@@ -264,12 +275,16 @@ impl NodeView {
         body: &(impl serde::Serialize + Sync),
         patience: Duration,
     ) -> io::Result<()> {
-        let Some(folder) = self.used_proxy() else { return Ok(()) };
+        let Some(folder) = self.used_proxy() else {
+            return Ok(());
+        };
         tokio::time::timeout(patience, folder.tell(request, body)).await?
     }
 
     fn used_proxy(&self) -> Option<&Folder> {
-        self.proxy.as_ref().filter(|_| self.status.borrow().proxy != ProxyState::Unused)
+        self.proxy
+            .as_ref()
+            .filter(|_| self.status.borrow().proxy != ProxyState::Unused)
     }
 
     pub(crate) fn status(&self) -> SyncStatus {
@@ -315,7 +330,8 @@ impl NodeView {
         &self,
         connections: Vec<ServiceConnection>,
     ) -> Result<Vec<bool>, QueryError> {
-        self.send(|reply| Query::StaleConnections { connections, reply }).await
+        self.send(|reply| Query::StaleConnections { connections, reply })
+            .await
     }
 
     /// Returns the cluster IP and a TCP port of a service. `port` is 0 for the only one.
@@ -324,7 +340,12 @@ impl NodeView {
         service: NamespacedName,
         port: u16,
     ) -> Result<ServiceAddress, QueryError> {
-        self.send(|reply| Query::ServiceAddress { service, port, reply }).await
+        self.send(|reply| Query::ServiceAddress {
+            service,
+            port,
+            reply,
+        })
+        .await
     }
 
     /// Follows a connection from a sender on this node to the way out.
@@ -340,7 +361,13 @@ impl NodeView {
         arrival: Arrival,
         request: Option<landbridge_agent_mesh::Request>,
     ) -> Result<Reception, QueryError> {
-        self.send(|reply| Query::Arrive { packet, arrival, request, reply }).await
+        self.send(|reply| Query::Arrive {
+            packet,
+            arrival,
+            request,
+            reply,
+        })
+        .await
     }
 
     /// Returns entries of a BPF map.
@@ -355,7 +382,12 @@ impl NodeView {
         records: PolicyRecords,
         connections: Vec<SeenConnection>,
     ) -> Result<Result<Preview, RecordError>, QueryError> {
-        self.send(|reply| Query::Preview { records, connections, reply }).await
+        self.send(|reply| Query::Preview {
+            records,
+            connections,
+            reply,
+        })
+        .await
     }
 
     /// See [`Mesh::called_services`].
@@ -363,7 +395,8 @@ impl NodeView {
         &self,
         ids: Option<BTreeSet<u32>>,
     ) -> Result<CalledServices, QueryError> {
-        self.send(|reply| Query::CalledServices { ids, reply }).await
+        self.send(|reply| Query::CalledServices { ids, reply })
+            .await
     }
 
     /// Returns the drains that the maps reflect; `None` while a pass is due.
@@ -374,13 +407,18 @@ impl NodeView {
     }
 
     /// See [`Mesh::drained_backends`].
-    pub(crate) async fn drained_backends(&self) -> Result<Option<(i64, Vec<DrainedBackend>)>, QueryError> {
+    pub(crate) async fn drained_backends(
+        &self,
+    ) -> Result<Option<(i64, Vec<DrainedBackend>)>, QueryError> {
         self.send(|reply| Query::DrainedBackends { reply }).await
     }
 
     async fn send<T>(&self, query: impl FnOnce(Reply<T>) -> Query) -> Result<T, QueryError> {
         let (reply, answer) = oneshot::channel();
-        self.queries.send(query(reply)).await.map_err(|_| QueryError::Stopping)?;
+        self.queries
+            .send(query(reply))
+            .await
+            .map_err(|_| QueryError::Stopping)?;
         answer.await.unwrap_or(Err(QueryError::Stopping))
     }
 }
@@ -399,25 +437,47 @@ impl Query {
             Self::StaleConnections { connections, reply } => {
                 drop(reply.send(Ok(state.stale_connections(&connections))));
             }
-            Self::ServiceAddress { service, port, reply } => {
+            Self::ServiceAddress {
+                service,
+                port,
+                reply,
+            } => {
                 drop(reply.send(Ok(state.mesh.service_address(&service, port))));
             }
             Self::Depart { question, reply } => drop(reply.send(state.depart(&question))),
-            Self::Arrive { packet, arrival, request, reply } => {
+            Self::Arrive {
+                packet,
+                arrival,
+                request,
+                reply,
+            } => {
                 drop(reply.send(state.arrive(&packet, arrival, request.as_ref())));
             }
             Self::MapEntries { query, reply } => drop(reply.send(state.map_entries(&query))),
-            Self::Preview { records, connections, reply } => {
+            Self::Preview {
+                records,
+                connections,
+                reply,
+            } => {
                 drop(reply.send(Ok(state.mesh.preview(&records, &connections))));
             }
             Self::CalledServices { ids, reply } => {
-                let tags = state.datapath.maps().endpoints.iter().map(|(address, pod)| (*address, pod.tag()));
-                drop(reply.send(Ok((state.mesh.called_services(ids.as_ref()), tags.collect()))));
+                let tags = state
+                    .datapath
+                    .maps()
+                    .endpoints
+                    .iter()
+                    .map(|(address, pod)| (*address, pod.tag()));
+                drop(reply.send(Ok((
+                    state.mesh.called_services(ids.as_ref()),
+                    tags.collect(),
+                ))));
             }
             Self::AppliedDrains { reply } => {
                 drop(
-                    reply
-                        .send(Ok(state.is_current.then(|| state.mesh.applied_drains(state.datapath.maps())))),
+                    reply.send(Ok(state
+                        .is_current
+                        .then(|| state.mesh.applied_drains(state.datapath.maps())))),
                 );
             }
             Self::DrainedBackends { reply } => drop(reply.send(Ok(state.mesh.drained_backends()))),
@@ -428,13 +488,22 @@ impl Query {
 impl NodeState<'_> {
     fn endpoints(self) -> Vec<EndpointStatus> {
         let identity = |record: &EndpointRecord| {
-            let entry = self.datapath.maps().endpoints.get(&Address::from(record.address));
-            let in_maps = entry.filter(|entry| entry.id == record.id).map(|entry| entry.identity);
+            let entry = self
+                .datapath
+                .maps()
+                .endpoints
+                .get(&Address::from(record.address));
+            let in_maps = entry
+                .filter(|entry| entry.id == record.id)
+                .map(|entry| entry.identity);
             in_maps.or_else(|| self.mesh.pod(&record.pod()).map(|pod| pod.identity))
         };
         let endpoints = self.endpoints.iter();
         endpoints
-            .map(|record| EndpointStatus { record: record.clone(), identity: identity(record) })
+            .map(|record| EndpointStatus {
+                record: record.clone(),
+                identity: identity(record),
+            })
             .collect()
     }
 
@@ -445,8 +514,16 @@ impl NodeState<'_> {
             let entry = self.datapath.maps().ipcache.get(&Address::from(address))?;
             Some((address, entry.identity))
         };
-        let identities: BTreeMap<_, _> = query.unidentified.into_iter().filter_map(identity).collect();
-        let labelled: BTreeSet<u32> = identities.values().copied().chain(query.identities).collect();
+        let identities: BTreeMap<_, _> = query
+            .unidentified
+            .into_iter()
+            .filter_map(identity)
+            .collect();
+        let labelled: BTreeSet<u32> = identities
+            .values()
+            .copied()
+            .chain(query.identities)
+            .collect();
         Names {
             addresses: self.mesh.address_names(&query.addresses),
             encrypted: query
@@ -464,11 +541,24 @@ impl NodeState<'_> {
     fn stale_connections(self, connections: &[ServiceConnection]) -> Vec<bool> {
         let (lost, is_in_mesh) = (self.mesh.lost_nodes(), self.mesh.is_in_mesh());
         let is_stale = |connection: &ServiceConnection| {
-            let SocketTranslation { service: address, service_port: port, backend, backend_port } =
-                connection.translation;
+            let SocketTranslation {
+                service: address,
+                service_port: port,
+                backend,
+                backend_port,
+            } = connection.translation;
             let protocol = connection.protocol;
-            let service = ServiceKey { address, port, protocol, scope: ServiceKey::INTERNAL };
-            self.datapath.maps().is_stale(&service, backend, backend_port, &lost, |at| is_in_mesh(at.into()))
+            let service = ServiceKey {
+                address,
+                port,
+                protocol,
+                scope: ServiceKey::INTERNAL,
+            };
+            self.datapath
+                .maps()
+                .is_stale(&service, backend, backend_port, &lost, |at| {
+                    is_in_mesh(at.into())
+                })
         };
         connections.iter().map(is_stale).collect()
     }

@@ -166,7 +166,10 @@ impl DatapathWriter {
         if failed != self.failed_writes {
             if failed > 0 {
                 let error = error.unwrap_or_default();
-                warn!(failed_writes = failed, error, "maps not up to date, retrying");
+                warn!(
+                    failed_writes = failed,
+                    error, "maps not up to date, retrying"
+                );
             } else {
                 info!("maps up to date again");
             }
@@ -177,7 +180,10 @@ impl DatapathWriter {
         }
         let replaced = block_in_place(|| self.maps.datapath.take_over());
         if let Err(error) = &replaced {
-            warn!(error = chain(error), "programs of an older version not replaced, retrying");
+            warn!(
+                error = chain(error),
+                "programs of an older version not replaced, retrying"
+            );
         }
         replaced.is_ok() && self.follow_optional_programs()
     }
@@ -186,10 +192,16 @@ impl DatapathWriter {
     fn follow_optional_programs(&mut self) -> bool {
         let are_needed = self.maps().endpoints.contains_key(&Endpoint::HOST_KEY);
         let (has_guards, datapath) = (!self.maps().encrypted.is_empty(), &mut self.maps.datapath);
-        let attached =
-            block_in_place(|| datapath.set_host_programs(are_needed).and(datapath.set_guards(has_guards)));
+        let attached = block_in_place(|| {
+            datapath
+                .set_host_programs(are_needed)
+                .and(datapath.set_guards(has_guards))
+        });
         if let Err(error) = &attached {
-            warn!(error = chain(error), "programs for host policies or encryption not changed, retrying");
+            warn!(
+                error = chain(error),
+                "programs for host policies or encryption not changed, retrying"
+            );
         }
         attached.is_ok()
     }
@@ -221,9 +233,13 @@ impl DatapathWriter {
         let has_delay = desired.faults.values().any(|fault| fault.delay_millis > 0);
         if has_delay {
             let hold_interface = self.start_delay().await?;
-            desired.faults.values_mut().for_each(|fault| fault.hold_interface = hold_interface);
+            desired
+                .faults
+                .values_mut()
+                .for_each(|fault| fault.hold_interface = hold_interface);
         }
-        let written = block_in_place(|| faults::write(&mut self.maps.datapath, &mut self.faults, &desired));
+        let written =
+            block_in_place(|| faults::write(&mut self.maps.datapath, &mut self.faults, &desired));
         // After the maps, so that no packet goes to an interface that is gone.
         if let Some(delay) = self.delay.take_if(|_| !has_delay) {
             delay.stop().await;
@@ -244,15 +260,23 @@ impl DatapathWriter {
             let interface = self.netlink.existing(DELAY_INTERFACE).await?;
             self.netlink.set_up(interface.index, None).await?;
         }
-        Ok(block_in_place(|| self.maps.datapath.attach_delay(DELAY_INTERFACE))?)
+        Ok(block_in_place(|| {
+            self.maps.datapath.attach_delay(DELAY_INTERFACE)
+        })?)
     }
 
     /// Deletes endpoints from the maps whose interface is not one of `interfaces`.
     pub(crate) fn delete_unknown_endpoints(&mut self, interfaces: &BTreeMap<Attachment, u32>) {
-        let known: BTreeSet<u32> = interfaces.values().copied().chain([Endpoint::HOST_INTERFACE]).collect();
+        let known: BTreeSet<u32> = interfaces
+            .values()
+            .copied()
+            .chain([Endpoint::HOST_INTERFACE])
+            .collect();
         let entries = self.maps().endpoints.iter();
         let unknown = entries.filter(|(_, endpoint)| !known.contains(&endpoint.interface));
-        let writes: Vec<_> = unknown.map(|(address, _)| MapWrite::DeleteEndpoint(*address)).collect();
+        let writes: Vec<_> = unknown
+            .map(|(address, _)| MapWrite::DeleteEndpoint(*address))
+            .collect();
         if !writes.is_empty() {
             block_in_place(|| self.maps.write(&writes));
         }
@@ -299,7 +323,10 @@ impl DatapathWriter {
         match self.netlink.interface(OVERLAY_INTERFACE).await {
             Ok(Some(overlay)) if overlay.index == self.network.overlay => {
                 if !overlay.up && self.netlink.set_up(overlay.index, None).await.is_ok() {
-                    warn!(interface = OVERLAY_INTERFACE, "interface was down, set up again");
+                    warn!(
+                        interface = OVERLAY_INTERFACE,
+                        "interface was down, set up again"
+                    );
                 }
                 Ok(())
             }
@@ -339,7 +366,13 @@ impl DatapathWriter {
                 let is_outside = |found: &&HostAddress| {
                     found.interface != self.network.overlay && !found.address.is_loopback()
                 };
-                Ok(Some(addresses.iter().filter(is_outside).map(|found| found.address).collect()))
+                Ok(Some(
+                    addresses
+                        .iter()
+                        .filter(is_outside)
+                        .map(|found| found.address)
+                        .collect(),
+                ))
             }
             Err(error) => {
                 warn!(error = chain(&error), "addresses not checked");
@@ -350,10 +383,21 @@ impl DatapathWriter {
 
     /// Attaches the programs that guard a pod's host interface.
     pub(crate) fn attach_endpoint(&mut self, record: &EndpointRecord) -> Result<(), DatapathError> {
-        let (datapath, EndpointRecord { host_interface, paced_rate, .. }) = (&mut self.maps.datapath, record);
+        let (
+            datapath,
+            EndpointRecord {
+                host_interface,
+                paced_rate,
+                ..
+            },
+        ) = (&mut self.maps.datapath, record);
         block_in_place(|| {
             datapath.attach_endpoint(host_interface)?;
-            if *paced_rate > 0 { datapath.pace_endpoint(host_interface, *paced_rate) } else { Ok(()) }
+            if *paced_rate > 0 {
+                datapath.pace_endpoint(host_interface, *paced_rate)
+            } else {
+                Ok(())
+            }
         })
     }
 
@@ -378,8 +422,19 @@ impl DatapathWriter {
             .filter(|(reason, ..)| *reason == Reason::ACCELERATED)
             .map(|(.., count)| count.packets)
             .sum();
-        let edge = EdgeReport { uplinks: self.uplink_reports(), accelerated, ..EdgeReport::default() };
-        let drops = counts.into_iter().filter(|(reason, _, _)| reason.0 >= FIRST_DROP_REASON).collect();
-        Ok(DatapathStats { drops, maps: self.maps.usage(), edge })
+        let edge = EdgeReport {
+            uplinks: self.uplink_reports(),
+            accelerated,
+            ..EdgeReport::default()
+        };
+        let drops = counts
+            .into_iter()
+            .filter(|(reason, _, _)| reason.0 >= FIRST_DROP_REASON)
+            .collect();
+        Ok(DatapathStats {
+            drops,
+            maps: self.maps.usage(),
+            edge,
+        })
     }
 }

@@ -29,10 +29,25 @@ pub(crate) struct PrefilterWriter {
 impl PrefilterWriter {
     pub(crate) fn new(
         map: PrefilterMap,
-    ) -> (Self, watch::Sender<Option<Prefilter>>, watch::Receiver<PrefilterState>) {
-        let ((sender, desired), (state, states)) =
-            (watch::channel(None), watch::channel(PrefilterState::default()));
-        (Self { map, desired, state, actual: None }, sender, states)
+    ) -> (
+        Self,
+        watch::Sender<Option<Prefilter>>,
+        watch::Receiver<PrefilterState>,
+    ) {
+        let ((sender, desired), (state, states)) = (
+            watch::channel(None),
+            watch::channel(PrefilterState::default()),
+        );
+        (
+            Self {
+                map,
+                desired,
+                state,
+                actual: None,
+            },
+            sender,
+            states,
+        )
     }
 
     pub(crate) async fn run(mut self) -> ! {
@@ -43,7 +58,10 @@ impl PrefilterWriter {
                 let (keys, mut problems) = block_in_place(|| desired.keys());
                 let mut cidrs = u32::try_from(keys.len()).unwrap_or(u32::MAX);
                 if let Err(error) = self.write(keys).await {
-                    problems.push(format!("the prefilter is not up to date: {}", chain(&error)));
+                    problems.push(format!(
+                        "the prefilter is not up to date: {}",
+                        chain(&error)
+                    ));
                     (has_failed, cidrs) = (true, self.state.borrow().cidrs);
                 }
                 self.publish(&PrefilterState { cidrs, problems });
@@ -59,7 +77,10 @@ impl PrefilterWriter {
 
     /// Removes first, because a CIDR may cut off a new node, and because the map may be full.
     async fn write(&mut self, desired: Vec<PrefilterKey>) -> Result<(), MapError> {
-        let actual = self.actual.take().map_or_else(|| block_in_place(|| self.map.keys()), Ok)?;
+        let actual = self
+            .actual
+            .take()
+            .map_or_else(|| block_in_place(|| self.map.keys()), Ok)?;
         let only_in = |one: &[PrefilterKey], other: &[PrefilterKey]| -> Vec<_> {
             let mut other = other.iter().peekable();
             let is_missing = |key: &&PrefilterKey| {
@@ -85,7 +106,11 @@ impl PrefilterWriter {
         if state.cidrs != before.cidrs {
             info!(cidrs = state.cidrs, "prefilter changed");
         }
-        for problem in state.problems.iter().filter(|problem| !before.problems.contains(problem)) {
+        for problem in state
+            .problems
+            .iter()
+            .filter(|problem| !before.problems.contains(problem))
+        {
             warn!(problem, "problem found");
         }
     }

@@ -26,18 +26,26 @@ pub(crate) async fn run(
     let mut last = None;
     loop {
         let current = probes.borrow_and_update().clone();
-        let both = current
-            .iter()
-            .map(|probe| join(has_reply(probe.foreign, probe.to), has_reply(probe.own, probe.to)));
+        let both = current.iter().map(|probe| {
+            join(
+                has_reply(probe.foreign, probe.to),
+                has_reply(probe.own, probe.to),
+            )
+        });
         let replies = join_all(both).await;
-        let found =
-            replies.into_iter().filter(|(foreign, own)| *foreign || *own).map(|(foreign, _)| foreign).max();
+        let found = replies
+            .into_iter()
+            .filter(|(foreign, own)| *foreign || *own)
+            .map(|(foreign, _)| foreign)
+            .max();
         // A new node does not know this one yet, and has no tunnel for its reply.
         let is_confirmed = std::mem::replace(&mut last, found) == found || found != Some(false);
         if is_confirmed {
             match (result.send_replace(found), found) {
                 (None | Some(true), Some(false)) => {
-                    warn!("the network drops packets with a foreign source, direct server return fails");
+                    warn!(
+                        "the network drops packets with a foreign source, direct server return fails"
+                    );
                 }
                 (Some(false), Some(true)) => {
                     info!("the network forwards packets with a foreign source again");
@@ -60,7 +68,13 @@ async fn has_reply(from: IpAddr, to: IpAddr) -> bool {
 }
 
 async fn ping(from: IpAddr, to: IpAddr) -> io::Result<bool> {
-    let socket = EchoSocket::open(from, Echo { identifier: 1, secret: RandomState::new().hash_one(to) })?;
+    let socket = EchoSocket::open(
+        from,
+        Echo {
+            identifier: 1,
+            secret: RandomState::new().hash_one(to),
+        },
+    )?;
     for sequence in 0..TRIES {
         socket.writable().await?;
         socket.send(to, sequence, None)?;

@@ -95,7 +95,10 @@ impl Device {
 
     pub(super) async fn peers(&mut self) -> anyhow::Result<Vec<DevicePeer>> {
         match &mut self.backend {
-            Backend::Kernel(kernel) => kernel.peers().await.context("cannot read the peers of WireGuard"),
+            Backend::Kernel(kernel) => kernel
+                .peers()
+                .await
+                .context("cannot read the peers of WireGuard"),
             Backend::UserSpace(_) => Ok(self.ask(&Request::Read)?.peers),
         }
     }
@@ -103,15 +106,18 @@ impl Device {
     pub(super) async fn change(&mut self, changes: &[PeerChange]) -> anyhow::Result<()> {
         match &mut self.backend {
             _ if changes.is_empty() => Ok(()),
-            Backend::Kernel(kernel) => {
-                kernel.change(changes).await.context("cannot change the peers of WireGuard")
-            }
+            Backend::Kernel(kernel) => kernel
+                .change(changes)
+                .await
+                .context("cannot change the peers of WireGuard"),
             Backend::UserSpace(_) => self.ask(&Request::Change(changes.to_vec())).map(drop),
         }
     }
 
     fn ask(&self, request: &Request) -> anyhow::Result<Reply> {
-        let Backend::UserSpace(folder) = &self.backend else { bail!("the kernel has no process") };
+        let Backend::UserSpace(folder) = &self.backend else {
+            bail!("the kernel has no process")
+        };
         let reply = block_in_place(|| request.send(folder, &[])).context(NO_REPLY)?;
         ensure!(
             reply.interface == Some(self.index),
@@ -138,11 +144,18 @@ pub(super) struct DeviceOpener {
 
 impl DeviceOpener {
     pub(super) const fn new(settings: DeviceSettings) -> Self {
-        Self { settings, children: Vec::new() }
+        Self {
+            settings,
+            children: Vec::new(),
+        }
     }
 
     /// Returns a device that is up and has the key. One that exists keeps its peers and sessions.
-    pub(super) async fn open(&mut self, netlink: &Netlink, key: &PrivateKey) -> anyhow::Result<Device> {
+    pub(super) async fn open(
+        &mut self,
+        netlink: &Netlink,
+        key: &PrivateKey,
+    ) -> anyhow::Result<Device> {
         self.collect_ended_processes();
         let link = match netlink.interface(WIREGUARD_INTERFACE).await? {
             Some(link) if self.can_keep(&link)? => link,
@@ -155,14 +168,23 @@ impl DeviceOpener {
             InterfaceKind::WireGuard => Backend::Kernel(KernelWireGuard::connect(link.index)?),
             _ => Backend::UserSpace(self.settings.folder.clone()),
         };
-        let mut device = Device { index: link.index, key: key.clone(), backend };
+        let mut device = Device {
+            index: link.index,
+            key: key.clone(),
+            backend,
+        };
         device.write_key().await?;
         self.set_kernel_parameters()?;
         if !link.up || link.mtu != self.settings.mtu {
             // The kernel's device opens its port now.
-            netlink.set_up(link.index, Some(self.settings.mtu)).await.with_context(port_advice)?;
+            netlink
+                .set_up(link.index, Some(self.settings.mtu))
+                .await
+                .with_context(port_advice)?;
         }
-        netlink.add_unused_address(link.index, UNUSED_ADDRESS).await?;
+        netlink
+            .add_unused_address(link.index, UNUSED_ADDRESS)
+            .await?;
         // The kernel may have applied a smaller MTU of the interface to the node's own routes, and would fragment for ten minutes.
         let _ = sysctl::forget_path_mtus();
         Ok(device)
@@ -182,7 +204,8 @@ impl DeviceOpener {
     }
 
     pub(super) fn collect_ended_processes(&mut self) {
-        self.children.retain_mut(|child| matches!(child.try_wait(), Ok(None)));
+        self.children
+            .retain_mut(|child| matches!(child.try_wait(), Ok(None)));
     }
 
     fn can_keep(&mut self, link: &Interface) -> anyhow::Result<bool> {
@@ -191,7 +214,9 @@ impl DeviceOpener {
             (_, WireGuardMode::Kernel) => false,
             _ => {
                 link.mtu == self.settings.mtu
-                    && self.process()?.is_some_and(|reply| reply.interface == Some(link.index))
+                    && self
+                        .process()?
+                        .is_some_and(|reply| reply.interface == Some(link.index))
             }
         })
     }
@@ -199,7 +224,10 @@ impl DeviceOpener {
     async fn create(&mut self, netlink: &Netlink, key: &PrivateKey) -> anyhow::Result<Interface> {
         let mode = self.settings.mode;
         if mode != WireGuardMode::UserSpace && netlink.add_wireguard(WIREGUARD_INTERFACE).await? {
-            info!(interface = WIREGUARD_INTERFACE, "WireGuard runs in the kernel");
+            info!(
+                interface = WIREGUARD_INTERFACE,
+                "WireGuard runs in the kernel"
+            );
             return Ok(netlink.existing(WIREGUARD_INTERFACE).await?);
         }
         ensure!(
@@ -215,8 +243,11 @@ impl DeviceOpener {
         )?;
         self.start_process().await?;
         let link = netlink.existing(WIREGUARD_INTERFACE).await?;
-        let start =
-            Request::Start { interface: link.index, mtu: self.settings.mtu.try_into()?, key: key.clone() };
+        let start = Request::Start {
+            interface: link.index,
+            mtu: self.settings.mtu.try_into()?,
+            key: key.clone(),
+        };
         block_in_place(|| start.send(&self.settings.folder, &[file.as_fd(), socket.as_fd()]))
             .context(NO_REPLY)?;
         Ok(link)
@@ -226,10 +257,8 @@ impl DeviceOpener {
     fn process(&mut self) -> anyhow::Result<Option<Reply>> {
         use io::ErrorKind::{TimedOut, WouldBlock};
         match block_in_place(|| Request::Read.send(&self.settings.folder, &[])) {
-            Ok(reply) => {
-                Ok(Some(reply)
-                    .filter(|reply| reply.is_supervised || reply.version == env!("CARGO_PKG_VERSION")))
-            }
+            Ok(reply) => Ok(Some(reply)
+                .filter(|reply| reply.is_supervised || reply.version == env!("CARGO_PKG_VERSION"))),
             Err(error) if matches!(error.kind(), TimedOut | WouldBlock) => {
                 // It holds the port, so that no successor could start.
                 self.children.iter_mut().try_for_each(Child::kill)?;
@@ -252,7 +281,9 @@ impl DeviceOpener {
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .process_group(0);
-        let child = command.spawn().with_context(|| format!("cannot start {}", program.display()))?;
+        let child = command
+            .spawn()
+            .with_context(|| format!("cannot start {}", program.display()))?;
         info!(pid = child.id(), "started WireGuard in user space");
         self.children.push(child);
         let deadline = Instant::now() + START_TIMEOUT;

@@ -50,13 +50,21 @@ impl KeyChecks {
 
     /// Waits for a message. It is safe to cancel.
     pub(super) async fn receive(&self) -> (IpAddr, Message) {
-        let Some(socket) = &self.0 else { return pending().await };
+        let Some(socket) = &self.0 else {
+            return pending().await;
+        };
         loop {
             let mut datagram = [0; 33];
-            let Ok((33, from)) = socket.recv_from(&mut datagram).await else { continue };
+            let Ok((33, from)) = socket.recv_from(&mut datagram).await else {
+                continue;
+            };
             match datagram {
-                [b'?', key @ ..] => return (from.ip().to_canonical(), Message::Question(PublicKey(key))),
-                [b'!', key @ ..] => return (from.ip().to_canonical(), Message::Answer(PublicKey(key))),
+                [b'?', key @ ..] => {
+                    return (from.ip().to_canonical(), Message::Question(PublicKey(key)));
+                }
+                [b'!', key @ ..] => {
+                    return (from.ip().to_canonical(), Message::Answer(PublicKey(key)));
+                }
                 _ => {}
             }
         }

@@ -36,7 +36,10 @@ struct Keys {
 
 impl Keys {
     fn public(&self) -> NodeKeys {
-        NodeKeys { current: self.current.public(), next: self.next.as_ref().map(PrivateKey::public) }
+        NodeKeys {
+            current: self.current.public(),
+            next: self.next.as_ref().map(PrivateKey::public),
+        }
     }
 }
 
@@ -62,15 +65,26 @@ impl KeyFiles {
         let keys = if let Some(keys) = found.filter(|keys| keys.node == node) {
             keys
         } else {
-            let keys =
-                Keys { node, current: PrivateKey::generate()?, next: None, created: SystemTime::now() };
+            let keys = Keys {
+                node,
+                current: PrivateKey::generate()?,
+                next: None,
+                created: SystemTime::now(),
+            };
             write(folder, &keys)?;
             keys
         };
-        let endpoints =
-            fs::read(folder.join(ENDPOINTS)).ok().and_then(|text| serde_json::from_slice(&text).ok());
+        let endpoints = fs::read(folder.join(ENDPOINTS))
+            .ok()
+            .and_then(|text| serde_json::from_slice(&text).ok());
         let (folder, public) = (folder.to_owned(), watch::Sender::new(keys.public()));
-        Ok(Self { folder, keys, public, lifetime, endpoints: endpoints.unwrap_or_default() })
+        Ok(Self {
+            folder,
+            keys,
+            public,
+            lifetime,
+            endpoints: endpoints.unwrap_or_default(),
+        })
     }
 
     pub(super) const fn private(&self) -> &PrivateKey {
@@ -83,18 +97,27 @@ impl KeyFiles {
 
     /// Whether the key has reached its lifetime. That is up to a tenth shorter, so that nodes take turns.
     pub(super) fn is_old(&self) -> bool {
-        let lifetime =
-            self.lifetime.saturating_sub(self.lifetime / 2560 * u32::from(self.public().current.0[0]));
+        let lifetime = self
+            .lifetime
+            .saturating_sub(self.lifetime / 2560 * u32::from(self.public().current.0[0]));
         !lifetime.is_zero() && self.keys.created.elapsed().is_ok_and(|age| age >= lifetime)
     }
 
     pub(super) fn create_next(&mut self) -> anyhow::Result<()> {
-        self.replace(Keys { next: Some(PrivateKey::generate()?), ..self.keys.clone() })
+        self.replace(Keys {
+            next: Some(PrivateKey::generate()?),
+            ..self.keys.clone()
+        })
     }
 
     pub(super) fn use_next(&mut self) -> anyhow::Result<()> {
         let current = self.keys.next.clone().context("there is no next key")?;
-        self.replace(Keys { current, next: None, created: SystemTime::now(), node: self.keys.node.clone() })
+        self.replace(Keys {
+            current,
+            next: None,
+            created: SystemTime::now(),
+            node: self.keys.node.clone(),
+        })
     }
 
     fn replace(&mut self, keys: Keys) -> anyhow::Result<()> {
@@ -131,12 +154,21 @@ impl KeyFiles {
         async move {
             loop {
                 let keys = *public.borrow_and_update();
-                let is_published = plans.borrow().as_ref().is_some_and(|plan| plan.published == Some(keys));
+                let is_published = plans
+                    .borrow()
+                    .as_ref()
+                    .is_some_and(|plan| plan.published == Some(keys));
                 // The status names nodes without a key, where one is needed.
                 if !is_published && let Err(error) = publish(&store, &key, keys).await {
-                    debug!(error = chain(&error), "WireGuard key not published, retrying");
+                    debug!(
+                        error = chain(&error),
+                        "WireGuard key not published, retrying"
+                    );
                 }
-                if matches!(timeout(PUBLISH_INTERVAL, public.changed()).await, Ok(Err(_))) {
+                if matches!(
+                    timeout(PUBLISH_INTERVAL, public.changed()).await,
+                    Ok(Err(_))
+                ) {
                     return;
                 }
             }
@@ -146,7 +178,11 @@ impl KeyFiles {
 
 async fn publish(store: &KvClient, key: &str, keys: NodeKeys) -> Result<(), ClientError> {
     let value = keys.encode();
-    if store.get(key).await?.is_none_or(|stored| *stored.value != value) {
+    if store
+        .get(key)
+        .await?
+        .is_none_or(|stored| *stored.value != value)
+    {
         store.put(key, value, None).await?;
     }
     Ok(())

@@ -27,7 +27,11 @@ pub(super) struct TunnelRoutes {
 
 impl TunnelRoutes {
     pub(super) const fn new(port: u16) -> Self {
-        Self { port, into_device: RouteTable::new(), unreachable: RouteTable::new() }
+        Self {
+            port,
+            into_device: RouteTable::new(),
+            unreachable: RouteTable::new(),
+        }
     }
 
     pub(super) fn forget(&mut self) {
@@ -46,9 +50,22 @@ impl TunnelRoutes {
         netlink: &Netlink,
         plan: &EncryptionPlan,
     ) -> Result<(), NetlinkError> {
-        let route = Route { interface: None, source: None, mtu: None };
-        let desired = plan.required().map(|(_, node)| (IpPrefix::host(node.underlay), route)).collect();
-        write(netlink, (UNREACHABLE, self.port), &mut self.unreachable, &desired).await
+        let route = Route {
+            interface: None,
+            source: None,
+            mtu: None,
+        };
+        let desired = plan
+            .required()
+            .map(|(_, node)| (IpPrefix::host(node.underlay), route))
+            .collect();
+        write(
+            netlink,
+            (UNREACHABLE, self.port),
+            &mut self.unreachable,
+            &desired,
+        )
+        .await
     }
 
     pub(super) async fn lead_into(
@@ -57,12 +74,27 @@ impl TunnelRoutes {
         plan: &EncryptionPlan,
         device: u32,
     ) -> Result<(), NetlinkError> {
-        let desired = plan.required().filter(|(_, node)| node.source.is_some()).map(|(_, node)| {
-            (IpPrefix::host(node.underlay), Route { interface: Some(device), source: node.source, mtu: None })
-        });
+        let desired = plan
+            .required()
+            .filter(|(_, node)| node.source.is_some())
+            .map(|(_, node)| {
+                (
+                    IpPrefix::host(node.underlay),
+                    Route {
+                        interface: Some(device),
+                        source: node.source,
+                        mtu: None,
+                    },
+                )
+            });
         let before = self.into_device.len();
-        let written =
-            write(netlink, (INTO_DEVICE, self.port), &mut self.into_device, &desired.collect()).await;
+        let written = write(
+            netlink,
+            (INTO_DEVICE, self.port),
+            &mut self.into_device,
+            &desired.collect(),
+        )
+        .await;
         if self.into_device.len() < before {
             // The kernel may have applied the MTU of WireGuard to the node's own route. That ends by itself after ten minutes.
             let _ = sysctl::forget_path_mtus();
@@ -73,7 +105,13 @@ impl TunnelRoutes {
 
 pub(super) async fn remove_all(netlink: &Netlink) -> Result<(), NetlinkError> {
     for rule in [INTO_DEVICE, UNREACHABLE] {
-        write(netlink, (rule, 0), &mut routes::read(netlink, rule.1).await?, &RouteTable::new()).await?;
+        write(
+            netlink,
+            (rule, 0),
+            &mut routes::read(netlink, rule.1).await?,
+            &RouteTable::new(),
+        )
+        .await?;
     }
     Ok(())
 }
@@ -87,11 +125,21 @@ async fn write(
 ) -> Result<(), NetlinkError> {
     let mut outcome = Ok(());
     for change in routes::plan(desired, actual, |_, _| true) {
-        outcome = outcome.and(routes::apply(netlink, rule.1, change).await.map(|()| change.record(actual)));
+        outcome = outcome.and(
+            routes::apply(netlink, rule.1, change)
+                .await
+                .map(|()| change.record(actual)),
+        );
     }
     for is_ipv4 in [true, false] {
-        let is_wanted = desired.keys().any(|prefix| prefix.network().is_ipv4() == is_ipv4);
-        outcome = outcome.and(netlink.set_port_rule((port, is_ipv4), rule, is_wanted).await);
+        let is_wanted = desired
+            .keys()
+            .any(|prefix| prefix.network().is_ipv4() == is_ipv4);
+        outcome = outcome.and(
+            netlink
+                .set_port_rule((port, is_ipv4), rule, is_wanted)
+                .await,
+        );
     }
     outcome
 }

@@ -20,8 +20,8 @@ use std::time::{Duration, SystemTime};
 
 use landbridge_agent_mesh::{AddressName, PolicyExplanation, PolicyLookup};
 use landbridge_bpf_maps::{
-    Address, Direction, Event, EventKind, PolicyVerdict, Reason, SocketEvent, SocketPoint, SocketTranslation,
-    TracePoint, identity,
+    Address, Direction, Event, EventKind, PolicyVerdict, Reason, SocketEvent, SocketPoint,
+    SocketTranslation, TracePoint, identity,
 };
 use landbridge_kvstore_schema::{Label, Labels, NumericIdentity};
 use landbridge_proxy::dns::DnsEvent;
@@ -182,11 +182,16 @@ struct EventClock {
 impl EventClock {
     fn now() -> Self {
         let monotonic = Duration::try_from(clock_gettime(ClockId::Monotonic)).unwrap_or_default();
-        Self { monotonic, wall: SystemTime::now() }
+        Self {
+            monotonic,
+            wall: SystemTime::now(),
+        }
     }
 
     fn time_of(self, nanoseconds: u64) -> SystemTime {
-        let age = self.monotonic.saturating_sub(Duration::from_nanos(nanoseconds));
+        let age = self
+            .monotonic
+            .saturating_sub(Duration::from_nanos(nanoseconds));
         self.wall.checked_sub(age).unwrap_or(SystemTime::UNIX_EPOCH)
     }
 }
@@ -198,41 +203,60 @@ pub(crate) const fn is_audited(event: &Event) -> bool {
 
 /// Returns whether policies dropped the packet.
 pub(crate) const fn is_by_policy(reason: Reason) -> bool {
-    matches!(reason, Reason::POLICY_DENIED | Reason::POLICY_DENIED_BY_DENYLIST)
+    matches!(
+        reason,
+        Reason::POLICY_DENIED | Reason::POLICY_DENIED_BY_DENYLIST
+    )
 }
 
 /// Returns whether a packet was dropped on its way into a service, so that it still has the address that was called.
 const fn is_refused_call(event: &Event) -> bool {
     event.kind == EventKind::Drop as u8
-        && matches!(Reason(event.sub_type), Reason::NO_SERVICE_BACKEND | Reason::FORBIDDEN_SOURCE)
+        && matches!(
+            Reason(event.sub_type),
+            Reason::NO_SERVICE_BACKEND | Reason::FORBIDDEN_SOURCE
+        )
 }
 
 /// Returns whether a packet takes WireGuard. Packets between the addresses of two nodes do not, and some were dropped for that.
 fn is_encrypted(event: &Event, names: &FlowNames) -> bool {
     let is_trace = event.kind == EventKind::Trace as u8;
     let is_plain = if is_trace {
-        [TracePoint::ToNetwork, TracePoint::FromNetwork].iter().any(|point| *point as u8 == event.sub_type)
+        [TracePoint::ToNetwork, TracePoint::FromNetwork]
+            .iter()
+            .any(|point| *point as u8 == event.sub_type)
     } else {
-        matches!(Reason(event.sub_type), Reason::UNENCRYPTED | Reason::INVALID_SOURCE)
+        matches!(
+            Reason(event.sub_type),
+            Reason::UNENCRYPTED | Reason::INVALID_SOURCE
+        )
     };
     let is_node = |identity| matches!(identity, identity::HOST | identity::REMOTE_NODE);
     let is_between_nodes = is_node(event.source_identity) && is_node(event.destination_identity);
     !is_plain
         && !is_between_nodes
-        && [event.source, event.destination].iter().any(|end| names.encrypted.contains(&(*end).into()))
+        && [event.source, event.destination]
+            .iter()
+            .any(|end| names.encrypted.contains(&(*end).into()))
 }
 
 /// Returns the question that policies answered about a packet, if they decided about it.
 fn policy_lookup(event: &Event) -> Option<PolicyLookup> {
-    let is_policy_drop = event.kind == EventKind::Drop as u8 && is_by_policy(Reason(event.sub_type));
+    let is_policy_drop =
+        event.kind == EventKind::Drop as u8 && is_by_policy(Reason(event.sub_type));
     let source = (event.source, event.source_identity);
     let destination = (event.destination, event.destination_identity);
-    let (direction, (pod, _), (peer_address, peer)) = if event.direction == Direction::Ingress as u8 {
+    let (direction, (pod, _), (peer_address, peer)) = if event.direction == Direction::Ingress as u8
+    {
         (Direction::Ingress, destination, source)
     } else {
         (Direction::Egress, source, destination)
     };
-    let Event { protocol, destination_port: port, .. } = *event;
+    let Event {
+        protocol,
+        destination_port: port,
+        ..
+    } = *event;
     (is_policy_drop || event.kind == EventKind::PolicyVerdict as u8).then_some(PolicyLookup {
         pod,
         direction,
@@ -247,10 +271,15 @@ fn policy_lookup(event: &Event) -> Option<PolicyLookup> {
 ///
 /// `None` if they say something else than the datapath did: they may have changed since, and a node may
 /// always reach its own pods.
-fn policy_explanation<'a>(event: &Event, names: &'a FlowNames) -> Option<&'a Arc<PolicyExplanation>> {
+fn policy_explanation<'a>(
+    event: &Event,
+    names: &'a FlowNames,
+) -> Option<&'a Arc<PolicyExplanation>> {
     let answer = names.policies.get(&policy_lookup(event)?)?;
     let is_consistent = match (Reason(event.sub_type), answer.verdict) {
-        (Reason::FORWARDED, verdict) => (verdict == Some(PolicyVerdict::Allow)) != is_audited(event),
+        (Reason::FORWARDED, verdict) => {
+            (verdict == Some(PolicyVerdict::Allow)) != is_audited(event)
+        }
         (Reason::POLICY_DENIED_BY_DENYLIST, verdict) => verdict == Some(PolicyVerdict::Deny),
         (_, verdict) => verdict.is_none(),
     };
@@ -269,13 +298,28 @@ impl Flow {
 
     fn of_dns(event: DnsEvent, names: &FlowNames) -> Self {
         let [client, server] = [event.client, event.server].map(|at| {
-            let identity =
-                names.identities.get(&at.ip()).copied().filter(|identity| *identity != identity::UNKNOWN);
-            Some(FlowEndpoint::new(at.ip(), at.port(), identity.unwrap_or(identity::WORLD), names))
+            let identity = names
+                .identities
+                .get(&at.ip())
+                .copied()
+                .filter(|identity| *identity != identity::UNKNOWN);
+            Some(FlowEndpoint::new(
+                at.ip(),
+                at.port(),
+                identity.unwrap_or(identity::WORLD),
+                names,
+            ))
         });
-        let (source, destination) = if event.answer.is_some() { (server, client) } else { (client, server) };
-        let (time, verdict, protocol) =
-            (event.time, event.verdict.into(), if event.is_tcp { TCP } else { UDP });
+        let (source, destination) = if event.answer.is_some() {
+            (server, client)
+        } else {
+            (client, server)
+        };
+        let (time, verdict, protocol) = (
+            event.time,
+            event.verdict.into(),
+            if event.is_tcp { TCP } else { UDP },
+        );
         let details = FlowDetails::Dns(Box::new(event));
         Self {
             time,
@@ -297,35 +341,61 @@ impl Flow {
         } else {
             (client, server, event.verdict.into())
         };
-        let direction = if event.connection.is_ingress { Direction::Ingress } else { Direction::Egress };
+        let direction = if event.connection.is_ingress {
+            Direction::Ingress
+        } else {
+            Direction::Egress
+        };
         let drop_reason = match event.details {
             Details::Overloaded => Some(Reason::RATE_LIMITED),
             Details::Unauthenticated { .. } => Some(Reason::AUTHENTICATION_REQUIRED),
             _ => None,
         };
         let (time, details) = (event.time, FlowDetails::Request(Box::new(event)));
-        Self { time, verdict, direction, drop_reason, source, destination, protocol: TCP, details }
+        Self {
+            time,
+            verdict,
+            direction,
+            drop_reason,
+            source,
+            destination,
+            protocol: TCP,
+            details,
+        }
     }
 
     /// Returns why the programs have dropped it, or the proxy.
     pub(crate) fn denial(&self) -> Option<Reason> {
         self.drop_reason
-            .or((self.verdict == Verdict::Dropped && self.kind().is_none()).then_some(Reason::POLICY_DENIED))
+            .or((self.verdict == Verdict::Dropped && self.kind().is_none())
+                .then_some(Reason::POLICY_DENIED))
     }
 
     pub(crate) const fn is_encrypted(&self) -> bool {
-        matches!(self.details, FlowDetails::Packet(PacketDetails { is_encrypted: true, .. }))
+        matches!(
+            self.details,
+            FlowDetails::Packet(PacketDetails {
+                is_encrypted: true,
+                ..
+            })
+        )
     }
 
     /// Whether the flow is the trace of an arriving packet.
     pub(crate) fn is_arrival(&self) -> bool {
-        let FlowDetails::Packet(packet) = &self.details else { return false };
-        packet.trace_point.is_some_and(|point| ARRIVALS.contains(&point))
+        let FlowDetails::Packet(packet) = &self.details else {
+            return false;
+        };
+        packet
+            .trace_point
+            .is_some_and(|point| ARRIVALS.contains(&point))
     }
 
     /// Creates the flow of a packet event. `None` if the event has an unknown type.
     fn of_packet(event: &Event, names: &FlowNames, clock: EventClock) -> Option<Self> {
-        let kind = EventKind::ALL.into_iter().find(|kind| *kind as u8 == event.kind)?;
+        let kind = EventKind::ALL
+            .into_iter()
+            .find(|kind| *kind as u8 == event.kind)?;
         let is_trace = kind == EventKind::Trace;
         let reason = Reason(event.sub_type);
         let drop_reason = (!is_trace && reason != Reason::FORWARDED).then_some(reason);
@@ -333,9 +403,18 @@ impl Flow {
         let [source_port, destination_port] =
             [event.source_port, event.destination_port].map(u16::from_be_bytes);
         let endpoint = |address: Address, port, identity| {
-            FlowEndpoint::new(address.into(), if is_icmp { 0 } else { port }, identity, names)
+            FlowEndpoint::new(
+                address.into(),
+                if is_icmp { 0 } else { port },
+                identity,
+                names,
+            )
         };
-        let mut destination = endpoint(event.destination, destination_port, event.destination_identity);
+        let mut destination = endpoint(
+            event.destination,
+            destination_port,
+            event.destination_identity,
+        );
         if is_refused_call(event) {
             destination = destination.called(event.protocol, names);
         }
@@ -360,10 +439,15 @@ impl Flow {
                 trace_point: TracePoint::ALL
                     .into_iter()
                     .find(|point| is_trace && *point as u8 == event.sub_type),
-                tcp_flags: if event.protocol == TCP { event.tcp_flags } else { 0 },
+                tcp_flags: if event.protocol == TCP {
+                    event.tcp_flags
+                } else {
+                    0
+                },
                 icmp_type: is_icmp.then_some(destination_port),
                 opens: event.flags & OPENS_TRACKED == OPENS_TRACKED,
-                is_reply: (event.flags & Event::TRACKED != 0).then_some(event.flags & Event::REPLY != 0),
+                is_reply: (event.flags & Event::TRACKED != 0)
+                    .then_some(event.flags & Event::REPLY != 0),
                 is_encrypted: is_encrypted(event, names),
                 length: event.len,
                 interface: event.interface,
@@ -379,8 +463,12 @@ impl Flow {
         names: &FlowNames,
         clock: EventClock,
     ) -> Self {
-        let SocketTranslation { service: address, service_port: port, backend, backend_port } =
-            event.translation;
+        let SocketTranslation {
+            service: address,
+            service_port: port,
+            backend,
+            backend_port,
+        } = event.translation;
         let endpoint = |address: Address, port| {
             let address = address.into();
             let identity = names.identities.get(&address).copied().unwrap_or_default();
@@ -397,7 +485,11 @@ impl Flow {
             let client = endpoint(event.client, event.client_port);
             // The ipcache has no entries for hosts outside of the mesh.
             FlowEndpoint {
-                identity: if client.identity == 0 { identity::WORLD } else { client.identity },
+                identity: if client.identity == 0 {
+                    identity::WORLD
+                } else {
+                    client.identity
+                },
                 ..client
             }
         });
@@ -405,15 +497,20 @@ impl Flow {
             |client: &FlowEndpoint| matches!(client.name.as_deref(), Some(AddressName::Pod { .. }));
         Self {
             time: clock.time_of(event.time),
-            verdict: if has_backend { Verdict::Translated } else { Verdict::Dropped },
+            verdict: if has_backend {
+                Verdict::Translated
+            } else {
+                Verdict::Dropped
+            },
             direction: if of_packet.as_ref().is_none_or(is_of_pod) {
                 Direction::Egress
             } else {
                 Direction::Ingress
             },
             drop_reason: (!has_backend).then_some(Reason::NO_SERVICE_BACKEND),
-            source: of_packet
-                .or_else(|| owner.map(|owner| FlowEndpoint::new(owner.address, 0, owner.identity, names))),
+            source: of_packet.or_else(|| {
+                owner.map(|owner| FlowEndpoint::new(owner.address, 0, owner.identity, names))
+            }),
             destination: has_backend.then(|| endpoint(backend, backend_port)),
             protocol: event.protocol,
             details: FlowDetails::Socket(Box::new(SocketDetails {
@@ -429,21 +526,38 @@ impl Flow {
 impl FlowEndpoint {
     fn new(address: IpAddr, port: u16, identity: u32, names: &FlowNames) -> Self {
         // The number of a selector of toFQDNs means nothing to others.
-        let identity = if identity >= identity::FIRST_NAME { identity::WORLD } else { identity };
+        let identity = if identity >= identity::FIRST_NAME {
+            identity::WORLD
+        } else {
+            identity
+        };
         let (name, labels) = (names.addresses.get(&address), names.labels.get(&identity));
-        Self { address, port, identity, name: name.cloned(), labels: labels.cloned() }
+        Self {
+            address,
+            port,
+            identity,
+            name: name.cloned(),
+            labels: labels.cloned(),
+        }
     }
 
     /// Returns the client and the server of a connection through the proxy.
     fn of_connection(connection: &Intercepted, names: &FlowNames) -> [Self; 2] {
         [connection.client, connection.server].map(|at| {
             let own = names.identities.get(&at.ip()).copied();
-            let peer =
-                if connection.peer >= identity::FIRST_LOCAL { identity::WORLD } else { connection.peer };
+            let peer = if connection.peer >= identity::FIRST_LOCAL {
+                identity::WORLD
+            } else {
+                connection.peer
+            };
             Self::new(
                 at.ip(),
                 at.port(),
-                if at.ip() == connection.pod() { own.unwrap_or_default() } else { peer },
+                if at.ip() == connection.pod() {
+                    own.unwrap_or_default()
+                } else {
+                    peer
+                },
                 names,
             )
         })
@@ -451,11 +565,16 @@ impl FlowEndpoint {
 
     /// Names the address that a client has called after the service, if it is a `NodePort`.
     fn called(self, protocol: u8, names: &FlowNames) -> Self {
-        let is_node =
-            matches!(self.name.as_deref(), Some(AddressName::Node(_))) || self.identity == identity::HOST;
-        let service =
-            names.node_ports.get(&(self.port, protocol)).filter(|_| is_node || self.address.is_loopback());
-        Self { name: service.cloned().or(self.name), ..self }
+        let is_node = matches!(self.name.as_deref(), Some(AddressName::Node(_)))
+            || self.identity == identity::HOST;
+        let service = names
+            .node_ports
+            .get(&(self.port, protocol))
+            .filter(|_| is_node || self.address.is_loopback());
+        Self {
+            name: service.cloned().or(self.name),
+            ..self
+        }
     }
 
     /// Returns the labels of the pod, or the label of a reserved identity.
@@ -503,7 +622,10 @@ pub(super) mod tests {
             },
             direction: Direction::Egress,
             drop_reason: None,
-            source: Some(endpoint(3, Some(Arc::new(AddressName::Pod { cluster, pod })))),
+            source: Some(endpoint(
+                3,
+                Some(Arc::new(AddressName::Pod { cluster, pod })),
+            )),
             destination: Some(endpoint(4, None)),
             protocol: TCP,
             details: FlowDetails::Packet(PacketDetails {
@@ -523,7 +645,10 @@ pub(super) mod tests {
 
     fn flow(event: Event) -> Flow {
         let name = Arc::new(AddressName::Range("192.0.2.0/24".parse().unwrap()));
-        let names = FlowNames { addresses: [(OUTSIDE.into(), name)].into(), ..FlowNames::default() };
+        let names = FlowNames {
+            addresses: [(OUTSIDE.into(), name)].into(),
+            ..FlowNames::default()
+        };
         Flow::of_packet(&event, &names, EventClock::now()).unwrap()
     }
 
@@ -544,17 +669,35 @@ pub(super) mod tests {
 
     #[test]
     fn a_refused_call_of_a_node_port_names_the_service() {
-        let service = Arc::new(AddressName::Service(NamespacedName::new("shop", "web").unwrap()));
-        let names =
-            FlowNames { node_ports: [((30_080, TCP), Arc::clone(&service))].into(), ..FlowNames::default() };
+        let service = Arc::new(AddressName::Service(
+            NamespacedName::new("shop", "web").unwrap(),
+        ));
+        let names = FlowNames {
+            node_ports: [((30_080, TCP), Arc::clone(&service))].into(),
+            ..FlowNames::default()
+        };
         let named = |reason: Reason, destination_identity| {
             let destination_port = 30_080u16.to_be_bytes();
-            let event =
-                Event { destination_port, destination_identity, ..event(EventKind::Drop, reason.0, 0) };
-            Flow::of_packet(&event, &names, EventClock::now()).unwrap().destination.unwrap().name
+            let event = Event {
+                destination_port,
+                destination_identity,
+                ..event(EventKind::Drop, reason.0, 0)
+            };
+            Flow::of_packet(&event, &names, EventClock::now())
+                .unwrap()
+                .destination
+                .unwrap()
+                .name
         };
-        assert_eq!(named(Reason::NO_SERVICE_BACKEND, identity::HOST), Some(service));
-        assert_eq!(named(Reason::NO_SERVICE_BACKEND, identity::WORLD), None, "the same port of another host");
+        assert_eq!(
+            named(Reason::NO_SERVICE_BACKEND, identity::HOST),
+            Some(service)
+        );
+        assert_eq!(
+            named(Reason::NO_SERVICE_BACKEND, identity::WORLD),
+            None,
+            "the same port of another host"
+        );
         assert_eq!(named(Reason::POLICY_DENIED, identity::HOST), None);
     }
 
@@ -562,16 +705,46 @@ pub(super) mod tests {
     fn the_verdict_follows_from_the_event() {
         let denied = Reason::POLICY_DENIED;
         for (kind, sub_type, flags, expected) in [
-            (EventKind::Drop, denied.0, 0, (Verdict::Dropped, Some(denied), None)),
-            (EventKind::PolicyVerdict, denied.0, 0, (Verdict::Dropped, Some(denied), None)),
-            (EventKind::PolicyVerdict, 0, Event::AUDITED, (Verdict::Audit, None, None)),
-            (EventKind::PolicyVerdict, 0, Event::OPENS, (Verdict::Forwarded, None, None)),
+            (
+                EventKind::Drop,
+                denied.0,
+                0,
+                (Verdict::Dropped, Some(denied), None),
+            ),
+            (
+                EventKind::PolicyVerdict,
+                denied.0,
+                0,
+                (Verdict::Dropped, Some(denied), None),
+            ),
+            (
+                EventKind::PolicyVerdict,
+                0,
+                Event::AUDITED,
+                (Verdict::Audit, None, None),
+            ),
+            (
+                EventKind::PolicyVerdict,
+                0,
+                Event::OPENS,
+                (Verdict::Forwarded, None, None),
+            ),
             // The sub-type of a trace is its observation point, and policies do not matter.
-            (EventKind::Trace, 4, Event::AUDITED, (Verdict::Forwarded, None, Some(TracePoint::ToOverlay))),
+            (
+                EventKind::Trace,
+                4,
+                Event::AUDITED,
+                (Verdict::Forwarded, None, Some(TracePoint::ToOverlay)),
+            ),
         ] {
             let flow = flow(event(kind, sub_type, flags));
-            let FlowDetails::Packet(packet) = &flow.details else { panic!("{flow:?}") };
-            assert_eq!((flow.verdict, flow.drop_reason, packet.trace_point), expected);
+            let FlowDetails::Packet(packet) = &flow.details else {
+                panic!("{flow:?}")
+            };
+            assert_eq!(
+                (flow.verdict, flow.drop_reason, packet.trace_point),
+                expected
+            );
         }
     }
 
@@ -579,12 +752,26 @@ pub(super) mod tests {
     fn icmp_has_a_type_instead_of_ports() {
         let event = event(EventKind::Trace, 3, Event::TRACKED);
         let details = |flow: &Flow| {
-            let (source, destination) = (flow.source.as_ref().unwrap(), flow.destination.as_ref().unwrap());
-            let FlowDetails::Packet(packet) = &flow.details else { panic!("{flow:?}") };
-            (source.port, destination.port, packet.icmp_type, packet.is_reply)
+            let (source, destination) = (
+                flow.source.as_ref().unwrap(),
+                flow.destination.as_ref().unwrap(),
+            );
+            let FlowDetails::Packet(packet) = &flow.details else {
+                panic!("{flow:?}")
+            };
+            (
+                source.port,
+                destination.port,
+                packet.icmp_type,
+                packet.is_reply,
+            )
         };
         assert_eq!(details(&flow(event)), (40_000, 443, None, Some(false)));
-        let icmp = flow(Event { protocol: ICMP, destination_port: [0, 8], ..event });
+        let icmp = flow(Event {
+            protocol: ICMP,
+            destination_port: [0, 8],
+            ..event
+        });
         assert_eq!(details(&icmp), (0, 0, Some(8), Some(false)));
     }
 }

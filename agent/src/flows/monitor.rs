@@ -75,12 +75,20 @@ impl LiveFlows {
     fn new() -> Self {
         // Room for all flows of one interval.
         let ring = || watch::Sender::new(FlowRing::new(MAX_BATCHES * BATCH_LEN * FLOW_BYTES));
-        Self { without_arrivals: ring(), with_arrivals: ring() }
+        Self {
+            without_arrivals: ring(),
+            with_arrivals: ring(),
+        }
     }
 
     /// Returns a ring that gets all flows until the receiver is dropped. `arrivals` adds traces of arriving packets.
     pub(crate) fn follow(&self, arrivals: bool) -> watch::Receiver<FlowRing> {
-        if arrivals { &self.with_arrivals } else { &self.without_arrivals }.subscribe()
+        if arrivals {
+            &self.with_arrivals
+        } else {
+            &self.without_arrivals
+        }
+        .subscribe()
     }
 
     fn is_followed(&self) -> bool {
@@ -89,13 +97,17 @@ impl LiveFlows {
 
     /// Adds flows and the number of lost events to the rings that have a client, and empties the others.
     fn publish(&self, flows: &[Arc<Flow>], lost: u64) {
-        for (sender, has_arrivals) in [(&self.without_arrivals, false), (&self.with_arrivals, true)] {
+        for (sender, has_arrivals) in [(&self.without_arrivals, false), (&self.with_arrivals, true)]
+        {
             let is_followed = !sender.is_closed();
             sender.send_modify(|ring| {
                 if !is_followed {
                     return ring.clear();
                 }
-                for flow in flows.iter().filter(|flow| has_arrivals || !flow.is_arrival()) {
+                for flow in flows
+                    .iter()
+                    .filter(|flow| has_arrivals || !flow.is_arrival())
+                {
                     ring.push(Arc::clone(flow));
                 }
                 if lost > 0 {
@@ -142,7 +154,10 @@ impl Monitor {
             let read = self.read_events().await;
             match &read {
                 Err(error) if !self.is_failing => {
-                    warn!(error = chain(error), "events of the datapath not read, retrying");
+                    warn!(
+                        error = chain(error),
+                        "events of the datapath not read, retrying"
+                    );
                 }
                 Ok(()) if self.is_failing => info!("events of the datapath read again"),
                 _ => {}
@@ -159,11 +174,11 @@ impl Monitor {
         }
         let mut lost_in_proxy = 0;
         for _ in 0..MAX_BATCHES {
-            let events: Vec<DatapathEvent> =
-                std::iter::from_fn(|| self.events.read()).take(BATCH_LEN).collect();
+            let events: Vec<DatapathEvent> = std::iter::from_fn(|| self.events.read())
+                .take(BATCH_LEN)
+                .collect();
             let is_last = events.len() < BATCH_LEN;
-            let is_audited =
-                |event: &&DatapathEvent| matches!(event, DatapathEvent::Packet(event) if is_audited(event));
+            let is_audited = |event: &&DatapathEvent| matches!(event, DatapathEvent::Packet(event) if is_audited(event));
             let mut audited = events.iter().filter(is_audited).count();
             if self.needs_flows() {
                 // After the events, so that it has the answers that have led to them.
@@ -171,7 +186,10 @@ impl Monitor {
                 if let Some((recorder, counts)) = self.recorder.as_mut().zip(counts) {
                     recorder.record_requests(counts);
                 }
-                audited += flows.iter().filter(|flow| flow.verdict == Verdict::Audit).count();
+                audited += flows
+                    .iter()
+                    .filter(|flow| flow.verdict == Verdict::Audit)
+                    .count();
                 let has_two_sources = !flows.is_empty();
                 lost_in_proxy += lost;
                 if !events.is_empty() {
@@ -185,16 +203,23 @@ impl Monitor {
                 }
             }
             if audited > 0 {
-                self.audited.send_modify(|count| *count += u64::try_from(audited).unwrap_or_default());
+                self.audited
+                    .send_modify(|count| *count += u64::try_from(audited).unwrap_or_default());
             }
             if is_last {
                 break;
             }
         }
-        let LostEvents { limited, overflowed } = self.events.lost()?;
-        let lost =
-            (limited + overflowed).saturating_sub(self.lost.limited + self.lost.overflowed) + lost_in_proxy;
-        self.lost = LostEvents { limited, overflowed };
+        let LostEvents {
+            limited,
+            overflowed,
+        } = self.events.lost()?;
+        let lost = (limited + overflowed).saturating_sub(self.lost.limited + self.lost.overflowed)
+            + lost_in_proxy;
+        self.lost = LostEvents {
+            limited,
+            overflowed,
+        };
         if let Some(recorder) = self.recorder.as_ref().filter(|_| lost > 0) {
             recorder.record_lost(lost);
         }
@@ -213,7 +238,10 @@ impl Monitor {
             (false, true) => &[EventKind::PolicyVerdict],
             (false, false) => &[],
         };
-        let needed = EnabledEvents { kinds, arrivals: !self.live.with_arrivals.is_closed() };
+        let needed = EnabledEvents {
+            kinds,
+            arrivals: !self.live.with_arrivals.is_closed(),
+        };
         match &self.enabled {
             None if needed.kinds.is_empty() => return Ok(()),
             None => {
@@ -221,12 +249,23 @@ impl Monitor {
                 while self.events.read().is_some() {}
                 self.lost = self.events.lost()?;
             }
-            Some((enabled, at)) if *enabled == needed && at.elapsed() < RENEWAL_INTERVAL => return Ok(()),
+            Some((enabled, at)) if *enabled == needed && at.elapsed() < RENEWAL_INTERVAL => {
+                return Ok(());
+            }
             Some(_) => {}
         }
-        let lease = if kinds.is_empty() { Duration::ZERO } else { LEASE };
+        let lease = if kinds.is_empty() {
+            Duration::ZERO
+        } else {
+            LEASE
+        };
         let arrivals = needed.arrivals;
-        self.events.listen(&Subscription { kinds, arrivals, per_second: self.events_per_second, lease })?;
+        self.events.listen(&Subscription {
+            kinds,
+            arrivals,
+            per_second: self.events_per_second,
+            lease,
+        })?;
         self.enabled = (!kinds.is_empty()).then(|| (needed, Instant::now()));
         Ok(())
     }
@@ -234,7 +273,12 @@ impl Monitor {
     fn publish(&mut self, flows: Vec<Arc<Flow>>) {
         self.live.publish(&flows, 0);
         if let Some(recorder) = &mut self.recorder {
-            recorder.record(flows.into_iter().filter(|flow| !flow.is_arrival()).collect());
+            recorder.record(
+                flows
+                    .into_iter()
+                    .filter(|flow| !flow.is_arrival())
+                    .collect(),
+            );
         }
     }
 }
@@ -264,6 +308,9 @@ mod tests {
 
         drop(all);
         live.publish(&flows, 7);
-        assert_eq!((plain.borrow().len(), live.follow(true).borrow().len()), (3, 0));
+        assert_eq!(
+            (plain.borrow().len(), live.follow(true).borrow().len()),
+            (3, 0)
+        );
     }
 }

@@ -25,11 +25,16 @@ pub(crate) struct SimilarConnections {
 /// Returns the connections, the latest ones if there are too many, and the time of the oldest flow that was read.
 pub(crate) async fn recent_connections(
     ring: &watch::Receiver<FlowRing>,
-) -> (BTreeMap<SeenConnection, SimilarConnections>, Option<SystemTime>) {
+) -> (
+    BTreeMap<SeenConnection, SimilarConnections>,
+    Option<SystemTime>,
+) {
     let (mut found, mut oldest) = (BTreeMap::new(), None);
     let mut end = ring.borrow().end();
     loop {
-        let chunk = ring.borrow().read(end.saturating_sub(CHUNK_LEN as u64)..end);
+        let chunk = ring
+            .borrow()
+            .read(end.saturating_sub(CHUNK_LEN as u64)..end);
         end -= chunk.entries.len() as u64;
         for entry in chunk.entries.iter().rev() {
             if found.len() == MAX_CONNECTIONS {
@@ -37,13 +42,19 @@ pub(crate) async fn recent_connections(
             }
             let Entry::Flow(flow) = entry else { continue };
             oldest = Some(flow.time);
-            let Some((seen, client, server)) = connection_of(flow) else { continue };
+            let Some((seen, client, server)) = connection_of(flow) else {
+                continue;
+            };
             let similar = || SimilarConnections {
                 client: client.clone(),
                 server: server.clone(),
                 client_ports: BTreeSet::new(),
             };
-            found.entry(seen).or_insert_with(similar).client_ports.insert(client.port);
+            found
+                .entry(seen)
+                .or_insert_with(similar)
+                .client_ports
+                .insert(client.port);
         }
         if chunk.entries.is_empty() {
             return (found, oldest);
@@ -59,13 +70,17 @@ fn connection_of(flow: &Flow) -> Option<(SeenConnection, &FlowEndpoint, &FlowEnd
         FlowDetails::Dns(event) if event.answer.is_none() => {
             (source, destination, None, Some(event.question.name.clone()))
         }
-        FlowDetails::Request(event) if event.response.is_none() => (source, destination, None, None),
+        FlowDetails::Request(event) if event.response.is_none() => {
+            (source, destination, None, None)
+        }
         FlowDetails::Packet(packet) => match (packet.kind, packet.is_reply) {
             (EventKind::PolicyVerdict, _) | (EventKind::Trace, Some(false)) => {
                 (source, destination, packet.icmp_type, None)
             }
             // If the server speaks first, only its packets are traced.
-            (EventKind::Trace, Some(true)) if packet.icmp_type.is_none() => (destination, source, None, None),
+            (EventKind::Trace, Some(true)) if packet.icmp_type.is_none() => {
+                (destination, source, None, None)
+            }
             _ => return None,
         },
         FlowDetails::Dns(_) | FlowDetails::Request(_) | FlowDetails::Socket(_) => return None,
@@ -89,15 +104,22 @@ fn connection_of(flow: &Flow) -> Option<(SeenConnection, &FlowEndpoint, &FlowEnd
 }
 
 fn request_of(flow: &Flow) -> Option<Request> {
-    let FlowDetails::Request(event) = &flow.details else { return None };
+    let FlowDetails::Request(event) = &flow.details else {
+        return None;
+    };
     match &event.details {
         Details::Http(http) => Some(Request::Http {
             method: http.method.clone(),
             host: Some(http.host.clone()),
             target: http.target.clone(),
         }),
-        Details::Kafka(kafka) => Some(Request::Kafka { api: kafka.api, topic: kafka.topic.clone() }),
-        Details::Tls { server_name } => server_name.clone().map(|server_name| Request::Tls { server_name }),
+        Details::Kafka(kafka) => Some(Request::Kafka {
+            api: kafka.api,
+            topic: kafka.topic.clone(),
+        }),
+        Details::Tls { server_name } => server_name
+            .clone()
+            .map(|server_name| Request::Tls { server_name }),
         Details::Unknown { .. }
         | Details::Overloaded
         | Details::Authenticated { .. }

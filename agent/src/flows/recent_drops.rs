@@ -24,7 +24,9 @@ pub(crate) async fn recent_drops(
     let (mut packets, mut last) = (0, None);
     let mut end = ring.borrow().end();
     'search: loop {
-        let chunk = ring.borrow().read(end.saturating_sub(CHUNK_LEN as u64)..end);
+        let chunk = ring
+            .borrow()
+            .read(end.saturating_sub(CHUNK_LEN as u64)..end);
         end -= chunk.entries.len() as u64;
         if chunk.entries.is_empty() {
             break;
@@ -46,20 +48,31 @@ pub(crate) async fn recent_drops(
     let (last, reason) = last?;
     let reason = Reason::name(reason).to_owned();
     let last_millis_ago = millis(now.duration_since(last).unwrap_or_default());
-    Some(RecentDrops { packets, last_millis_ago, period_millis: millis(PERIOD), reason })
+    Some(RecentDrops {
+        packets,
+        last_millis_ago,
+        period_millis: millis(PERIOD),
+        reason,
+    })
 }
 
 fn is_drop_of(flow: &Flow, packet: &FirstPacket) -> bool {
     let is_at = |endpoint: &Option<FlowEndpoint>, address: Address| {
-        endpoint.as_ref().is_some_and(|endpoint| Address::from(endpoint.address) == address)
+        endpoint
+            .as_ref()
+            .is_some_and(|endpoint| Address::from(endpoint.address) == address)
     };
     let is_same_port = match &flow.details {
-        FlowDetails::Packet(details) if details.icmp_type.is_some() => details.icmp_type == Some(packet.port),
-        _ => flow.destination.as_ref().is_some_and(|destination| destination.port == packet.port),
+        FlowDetails::Packet(details) if details.icmp_type.is_some() => {
+            details.icmp_type == Some(packet.port)
+        }
+        _ => flow
+            .destination
+            .as_ref()
+            .is_some_and(|destination| destination.port == packet.port),
     };
     // A policy's drop also has a verdict event.
-    let is_verdict =
-        matches!(&flow.details, FlowDetails::Packet(details) if details.kind == EventKind::PolicyVerdict);
+    let is_verdict = matches!(&flow.details, FlowDetails::Packet(details) if details.kind == EventKind::PolicyVerdict);
     flow.verdict == Verdict::Dropped
         && !is_verdict
         && flow.protocol == packet.protocol

@@ -18,8 +18,8 @@ use tokio::sync::watch;
 
 use self::requests::RequestMetrics;
 use super::hubble::message::{
-    dns, icmp_name, icmp6_name, ip_version, is_reply, layer7_name, packet, protocol_name, response_code_name,
-    tcp_flags, verdict,
+    dns, icmp_name, icmp6_name, ip_version, is_reply, layer7_name, packet, protocol_name,
+    response_code_name, tcp_flags, verdict,
 };
 use super::ring::FlowRing;
 use crate::flows::flow::{Flow, ICMP, ICMP6, RequestCounts, TCP, trace_point_name};
@@ -31,8 +31,9 @@ const MAX_PORTS: usize = 1000;
 const FIRST_CLIENT_PORT: u16 = 32_768;
 
 /// Types of DNS records with a time series of their own.
-const DNS_TYPES: [&str; 12] =
-    ["A", "AAAA", "ANY", "CNAME", "HTTPS", "MX", "NS", "PTR", "SOA", "SRV", "SVCB", "TXT"];
+const DNS_TYPES: [&str; 12] = [
+    "A", "AAAA", "ANY", "CNAME", "HTTPS", "MX", "NS", "PTR", "SOA", "SRV", "SVCB", "TXT",
+];
 /// Answers with more addresses are counted with this number.
 const MAX_ADDRESSES: usize = 16;
 
@@ -61,20 +62,35 @@ struct Counters {
 
 impl FlowRecorder {
     /// Creates a recorder with a buffer of this size, and a reader of the buffer.
-    pub(crate) fn new(buffer_bytes: usize, registry: &mut Registry) -> (Self, watch::Receiver<FlowRing>) {
+    pub(crate) fn new(
+        buffer_bytes: usize,
+        registry: &mut Registry,
+    ) -> (Self, watch::Receiver<FlowRing>) {
         let counters = Counters::default();
         counters.register(registry);
         let mut ring = FlowRing::new(buffer_bytes);
-        ring.missed = counters.lost.get_or_create(&[("source", "hubble_ring_buffer".to_owned())]).clone();
+        ring.missed = counters
+            .lost
+            .get_or_create(&[("source", "hubble_ring_buffer".to_owned())])
+            .clone();
         let (ring, flows) = watch::channel(ring);
-        (Self { ring, counters, requests: RequestMetrics::new(registry), ports: BTreeSet::new() }, flows)
+        (
+            Self {
+                ring,
+                counters,
+                requests: RequestMetrics::new(registry),
+                ports: BTreeSet::new(),
+            },
+            flows,
+        )
     }
 
     pub(crate) fn record(&mut self, flows: Vec<Arc<Flow>>) {
         for flow in &flows {
             self.count(flow);
         }
-        self.ring.send_modify(|ring| flows.into_iter().for_each(|flow| ring.push(flow)));
+        self.ring
+            .send_modify(|ring| flows.into_iter().for_each(|flow| ring.push(flow)));
     }
 
     pub(crate) fn record_requests(&mut self, counts: RequestCounts) {
@@ -84,13 +100,28 @@ impl FlowRecorder {
 
     /// Records events that the datapath reported faster than the monitor could read them.
     pub(crate) fn record_lost(&self, count: u64) {
-        self.counters.lost.get_or_create(&lost_source()).inc_by(count);
-        self.ring.send_modify(|ring| ring.push_lost(count, SystemTime::now()));
+        self.counters
+            .lost
+            .get_or_create(&lost_source())
+            .inc_by(count);
+        self.ring
+            .send_modify(|ring| ring.push_lost(count, SystemTime::now()));
     }
 
     fn count(&mut self, flow: &Flow) {
-        let Counters { flows, drops, tcp_flags: flags, ports, icmp, .. } = &self.counters;
-        let protocol = || layer7_name(flow).unwrap_or_else(|| protocol_name(flow.protocol)).to_owned();
+        let Counters {
+            flows,
+            drops,
+            tcp_flags: flags,
+            ports,
+            icmp,
+            ..
+        } = &self.counters;
+        let protocol = || {
+            layer7_name(flow)
+                .unwrap_or_else(|| protocol_name(flow.protocol))
+                .to_owned()
+        };
         if let Some(event) = dns(flow) {
             self.counters.count_dns(event);
         }
@@ -105,13 +136,20 @@ impl FlowRecorder {
         if let Some(reason) = flow.drop_reason {
             let reason = DropReason::try_from(i32::from(reason.0)).unwrap_or_default();
             drops
-                .get_or_create(&[("reason", reason.as_str_name().to_owned()), ("protocol", protocol())])
+                .get_or_create(&[
+                    ("reason", reason.as_str_name().to_owned()),
+                    ("protocol", protocol()),
+                ])
                 .inc();
         }
         let Some(packet) = packet(flow) else { return };
         let family = || ("family", ip_version(flow).as_str_name().to_owned());
         if let Some(icmp_type) = packet.icmp_type {
-            let name = if flow.protocol == ICMP6 { icmp6_name(icmp_type) } else { icmp_name(icmp_type) };
+            let name = if flow.protocol == ICMP6 {
+                icmp6_name(icmp_type)
+            } else {
+                icmp_name(icmp_type)
+            };
             icmp.get_or_create(&[family(), ("type", name)]).inc();
         }
         if verdict(flow) != Verdict::Forwarded {
@@ -126,12 +164,21 @@ impl FlowRecorder {
                 (found.rst, "RST"),
             ];
             for (_, name) in names.into_iter().filter(|(is_set, _)| *is_set) {
-                flags.get_or_create(&[("flag", name.to_owned()), family()]).inc();
+                flags
+                    .get_or_create(&[("flag", name.to_owned()), family()])
+                    .inc();
             }
         }
         if is_reply(flow) == Some(false) {
-            let port = flow.destination.as_ref().map_or(0, |destination| destination.port);
-            let port = if matches!(flow.protocol, ICMP | ICMP6) { 0 } else { port };
+            let port = flow
+                .destination
+                .as_ref()
+                .map_or(0, |destination| destination.port);
+            let port = if matches!(flow.protocol, ICMP | ICMP6) {
+                0
+            } else {
+                port
+            };
             let is_known = self.ports.contains(&(flow.protocol, port));
             // A packet from the middle of an unknown connection may go to the port of its client.
             let flags = tcp_flags(packet.tcp_flags);
@@ -140,14 +187,28 @@ impl FlowRecorder {
                 self.ports.insert((flow.protocol, port));
             }
             let is_counted = is_known || self.ports.contains(&(flow.protocol, port));
-            let port = if is_counted { port.to_string() } else { "other".to_owned() };
-            ports.get_or_create(&[("protocol", protocol()), ("port", port)]).inc();
+            let port = if is_counted {
+                port.to_string()
+            } else {
+                "other".to_owned()
+            };
+            ports
+                .get_or_create(&[("protocol", protocol()), ("port", port)])
+                .inc();
         }
     }
 }
 
 impl Counters {
-    fn count_dns(&self, DnsEvent { question, answer, verdict, .. }: &DnsEvent) {
+    fn count_dns(
+        &self,
+        DnsEvent {
+            question,
+            answer,
+            verdict,
+            ..
+        }: &DnsEvent,
+    ) {
         // A pod and its server could create a series for each type and each number of addresses.
         let name = |number: u16| match Question::type_name(number) {
             name if DNS_TYPES.contains(&name.as_str()) => name,
@@ -160,7 +221,9 @@ impl Counters {
                 response_code_name(answer.code),
                 answer.addresses.len().min(MAX_ADDRESSES),
             ),
-            None if *verdict == landbridge_proxy::Verdict::Denied => (&self.dns_queries, "Policy denied", 0),
+            None if *verdict == landbridge_proxy::Verdict::Denied => {
+                (&self.dns_queries, "Policy denied", 0)
+            }
             None => (&self.dns_queries, "", 0),
         };
         family
@@ -171,18 +234,32 @@ impl Counters {
             ])
             .inc();
         for found in answer.iter().flat_map(|answer| &answer.record_types) {
-            self.dns_types.get_or_create(&[("type", name(*found)), asked.clone()]).inc();
+            self.dns_types
+                .get_or_create(&[("type", name(*found)), asked.clone()])
+                .inc();
         }
     }
 
     fn register(&self, registry: &mut Registry) {
-        registry.register("hubble_flows_processed", "Total number of flows processed", self.flows.clone());
+        registry.register(
+            "hubble_flows_processed",
+            "Total number of flows processed",
+            self.flows.clone(),
+        );
         registry.register("hubble_drop", "Number of drops", self.drops.clone());
-        registry.register("hubble_tcp_flags", "TCP flag occurrences", self.tcp_flags.clone());
+        registry.register(
+            "hubble_tcp_flags",
+            "TCP flag occurrences",
+            self.tcp_flags.clone(),
+        );
         let help = "Number of packets by destination port";
         registry.register("hubble_port_distribution", help, self.ports.clone());
         registry.register("hubble_icmp", "Number of ICMP messages", self.icmp.clone());
-        registry.register("hubble_dns_queries", "Number of DNS queries observed", self.dns_queries.clone());
+        registry.register(
+            "hubble_dns_queries",
+            "Number of DNS queries observed",
+            self.dns_queries.clone(),
+        );
         registry.register(
             "hubble_dns_responses",
             "Number of DNS responses observed",
@@ -193,7 +270,11 @@ impl Counters {
             "Number of DNS responses by type of their records",
             self.dns_types.clone(),
         );
-        registry.register("hubble_lost_events", "Number of lost events", self.lost.clone());
+        registry.register(
+            "hubble_lost_events",
+            "Number of lost events",
+            self.lost.clone(),
+        );
         // A counter that appears with its first loss shows no increase to `rate()`.
         drop(self.lost.get_or_create(&lost_source()));
     }
@@ -206,12 +287,17 @@ fn lost_source() -> Labels<1> {
 
 /// Returns the type and the subtype in Hubble's metrics.
 fn type_name(flow: &Flow) -> (&'static str, &'static str) {
-    let Some(kind) = flow.kind() else { return ("L7", layer7_name(flow).unwrap_or_default()) };
+    let Some(kind) = flow.kind() else {
+        return ("L7", layer7_name(flow).unwrap_or_default());
+    };
     match kind {
         EventKind::Drop => ("Drop", ""),
-        EventKind::Trace => {
-            ("Trace", packet(flow).and_then(|packet| packet.trace_point).map_or("", trace_point_name))
-        }
+        EventKind::Trace => (
+            "Trace",
+            packet(flow)
+                .and_then(|packet| packet.trace_point)
+                .map_or("", trace_point_name),
+        ),
         EventKind::PolicyVerdict => ("PolicyVerdict", ""),
         // Hubble has no name for it.
         EventKind::Socket => ("Unknown", "7"),
@@ -240,12 +326,19 @@ mod tests {
             flow.destination.as_mut().unwrap().port = port;
             flow
         };
-        let mut ping = Flow { protocol: ICMP, ..sample_flow(EventKind::Drop) };
+        let mut ping = Flow {
+            protocol: ICMP,
+            ..sample_flow(EventKind::Drop)
+        };
         if let crate::flows::flow::FlowDetails::Packet(packet) = &mut ping.details {
             packet.icmp_type = Some(8);
         }
-        let flows_to_many_ports =
-            [46_712].into_iter().chain(1..=2000).map(port).chain([denied, ping]).map(Arc::new);
+        let flows_to_many_ports = [46_712]
+            .into_iter()
+            .chain(1..=2000)
+            .map(port)
+            .chain([denied, ping])
+            .map(Arc::new);
         recorder.record(flows_to_many_ports.collect());
         recorder.record_lost(3);
         flows.borrow().missed.inc_by(4);
@@ -263,7 +356,10 @@ mod tests {
             "hubble_lost_events_total{source=\"hubble_ring_buffer\"} 4",
             "hubble_icmp_total{family=\"IPv4\",type=\"EchoRequest\"} 1",
         ] {
-            assert!(text.lines().any(|found| found == line), "{line} is missing in:\n{text}");
+            assert!(
+                text.lines().any(|found| found == line),
+                "{line} is missing in:\n{text}"
+            );
         }
     }
 
@@ -271,7 +367,10 @@ mod tests {
     fn each_drop_reason_has_a_name_in_hubble() {
         for reason in Reason::ALL {
             let found = DropReason::try_from(i32::from(reason.0));
-            assert!(found.is_ok(), "{reason:?} is missing in proto/hubble/flow.proto");
+            assert!(
+                found.is_ok(),
+                "{reason:?} is missing in proto/hubble/flow.proto"
+            );
         }
     }
 }

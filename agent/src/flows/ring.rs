@@ -94,8 +94,15 @@ impl FlowRing {
     pub(crate) fn push(&mut self, flow: Arc<Flow>) {
         self.seen += 1;
         for endpoint in [&flow.source, &flow.destination].into_iter().flatten() {
-            if let Some(AddressName::Pod { cluster, pod: Some(pod) }) = endpoint.name.as_deref() {
-                let known = self.namespaces.get_mut(cluster).and_then(|names| names.get_mut(&pod.namespace));
+            if let Some(AddressName::Pod {
+                cluster,
+                pod: Some(pod),
+            }) = endpoint.name.as_deref()
+            {
+                let known = self
+                    .namespaces
+                    .get_mut(cluster)
+                    .and_then(|names| names.get_mut(&pod.namespace));
                 if let Some(last) = known {
                     *last = flow.time;
                 } else {
@@ -127,11 +134,20 @@ impl FlowRing {
         let end = positions.end.min(self.end());
         let begin = positions.start.max(self.first).min(end);
         let missed = begin.saturating_sub(positions.start);
-        let index =
-            |position: u64| usize::try_from(position.saturating_sub(self.first)).unwrap_or(usize::MAX);
-        let entries = self.entries.range(index(begin)..index(end)).take(CHUNK_LEN).cloned();
+        let index = |position: u64| {
+            usize::try_from(position.saturating_sub(self.first)).unwrap_or(usize::MAX)
+        };
+        let entries = self
+            .entries
+            .range(index(begin)..index(end))
+            .take(CHUNK_LEN)
+            .cloned();
         let entries: Vec<_> = entries.collect();
-        Chunk { missed, end: begin + entries.len() as u64, entries }
+        Chunk {
+            missed,
+            end: begin + entries.len() as u64,
+            entries,
+        }
     }
 
     /// Position after the newest entry.
@@ -146,10 +162,17 @@ impl FlowRing {
 
     /// Returns how many flows after `since` were overwritten, counted in whole minutes.
     pub(crate) fn overwritten_since(&self, since: SystemTime) -> u64 {
-        if self.entries.front().is_none_or(|oldest| oldest.time() <= since) {
+        if self
+            .entries
+            .front()
+            .is_none_or(|oldest| oldest.time() <= since)
+        {
             return 0;
         }
-        self.overwritten.range(minute(since)..).map(|(_, count)| count).sum()
+        self.overwritten
+            .range(minute(since)..)
+            .map(|(_, count)| count)
+            .sum()
     }
 
     /// Number of flows in the ring.
@@ -176,16 +199,30 @@ impl FlowRing {
             Some(oldest) if older == 0 && self.first > 0 => oldest.time(),
             _ => begin,
         };
-        #[expect(clippy::cast_precision_loss, reason = "a ring has far fewer than 2^52 flows")]
+        #[expect(
+            clippy::cast_precision_loss,
+            reason = "a ring has far fewer than 2^52 flows"
+        )]
         let recent = (self.entries.len() - older) as f64;
-        recent / now.duration_since(begin).unwrap_or(MINUTE).max(Duration::from_millis(1)).as_secs_f64()
+        recent
+            / now
+                .duration_since(begin)
+                .unwrap_or(MINUTE)
+                .max(Duration::from_millis(1))
+                .as_secs_f64()
     }
 
     /// Returns the namespaces with flows in the last hour, sorted.
-    pub(crate) fn namespaces(&self, now: SystemTime) -> impl Iterator<Item = (&ClusterName, &ObjectName)> {
-        let all =
-            self.namespaces.iter().flat_map(|(cluster, names)| names.iter().map(move |name| (cluster, name)));
-        all.filter(move |(_, (_, last))| is_recent(**last, now)).map(|(cluster, (name, _))| (cluster, name))
+    pub(crate) fn namespaces(
+        &self,
+        now: SystemTime,
+    ) -> impl Iterator<Item = (&ClusterName, &ObjectName)> {
+        let all = self
+            .namespaces
+            .iter()
+            .flat_map(|(cluster, names)| names.iter().map(move |name| (cluster, name)));
+        all.filter(move |(_, (_, last))| is_recent(**last, now))
+            .map(|(cluster, (name, _))| (cluster, name))
     }
 
     fn append(&mut self, entry: Entry) {
@@ -234,7 +271,10 @@ fn is_recent(last_flow: SystemTime, now: SystemTime) -> bool {
 }
 
 fn minute(time: SystemTime) -> u64 {
-    time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs() / MINUTE.as_secs()
+    time.duration_since(SystemTime::UNIX_EPOCH)
+        .unwrap_or_default()
+        .as_secs()
+        / MINUTE.as_secs()
 }
 
 fn size(entry: &Entry) -> usize {
@@ -262,7 +302,10 @@ fn size(entry: &Entry) -> usize {
                         let headers = http.headers.iter().map(|(name, value)| {
                             2 * OVERHEAD + name.len() + value.as_ref().map_or(0, String::len)
                         });
-                        http.method.len() + http.host.len() + http.target.len() + headers.sum::<usize>()
+                        http.method.len()
+                            + http.host.len()
+                            + http.target.len()
+                            + headers.sum::<usize>()
                     }
                     Details::Authenticated { client, server } => client.len() + server.len(),
                     Details::Unauthenticated { reason } => reason.len(),
@@ -296,7 +339,10 @@ mod tests {
 
     fn flow(seconds: u64) -> Arc<Flow> {
         let time = SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
-        Arc::new(Flow { time, ..sample_flow(EventKind::Trace) })
+        Arc::new(Flow {
+            time,
+            ..sample_flow(EventKind::Trace)
+        })
     }
 
     #[test]
@@ -308,21 +354,35 @@ mod tests {
     fn old_flows_are_overwritten_and_slow_readers_learn_how_many() {
         let mut ring = FlowRing::new(10 * FLOW_BYTES);
         (0..25).for_each(|second| ring.push(flow(second * 10)));
-        assert_eq!((ring.len(), ring.capacity(), ring.seen(), ring.end()), (10, 10, 25, 25));
+        assert_eq!(
+            (ring.len(), ring.capacity(), ring.seen(), ring.end()),
+            (10, 10, 25, 25)
+        );
         let seconds = |chunk: &Chunk| {
             let entries = chunk.entries.iter().map(|entry| match entry {
-                Entry::Flow(flow) => flow.time.duration_since(SystemTime::UNIX_EPOCH).unwrap().as_secs(),
+                Entry::Flow(flow) => flow
+                    .time
+                    .duration_since(SystemTime::UNIX_EPOCH)
+                    .unwrap()
+                    .as_secs(),
                 Entry::Lost(_) | Entry::Requests(_) => 0,
             });
             entries.collect::<Vec<_>>()
         };
         let chunk = ring.read(5..17);
-        assert_eq!((chunk.missed, seconds(&chunk), chunk.end), (10, vec![150, 160], 17));
+        assert_eq!(
+            (chunk.missed, seconds(&chunk), chunk.end),
+            (10, vec![150, 160], 17)
+        );
         let chunk = ring.read(24..u64::MAX);
-        assert_eq!((chunk.missed, seconds(&chunk), chunk.end), (0, vec![240], 25));
+        assert_eq!(
+            (chunk.missed, seconds(&chunk), chunk.end),
+            (0, vec![240], 25)
+        );
         assert_eq!(ring.read(25..u64::MAX).end, 25);
         // The first 15 flows: six in each minute.
-        let since = |seconds| ring.overwritten_since(SystemTime::UNIX_EPOCH + Duration::from_secs(seconds));
+        let since =
+            |seconds| ring.overwritten_since(SystemTime::UNIX_EPOCH + Duration::from_secs(seconds));
         assert_eq!([0, 60, 120, 150].map(since), [15, 9, 3, 0]);
     }
 
@@ -332,7 +392,9 @@ mod tests {
         ring.push(flow(0));
         let names = |seconds| {
             let now = SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
-            ring.namespaces(now).map(|(cluster, name)| format!("{cluster}/{name}")).collect::<Vec<_>>()
+            ring.namespaces(now)
+                .map(|(cluster, name)| format!("{cluster}/{name}"))
+                .collect::<Vec<_>>()
         };
         assert_eq!(names(3599), ["a/shop"]);
         assert!(names(3600).is_empty());
@@ -344,7 +406,11 @@ mod tests {
             let mut ring = FlowRing::new(capacity * FLOW_BYTES);
             (0..200).for_each(|number| ring.push(flow(number / 2)));
             let rate = |seconds| ring.rate(SystemTime::UNIX_EPOCH + Duration::from_secs(seconds));
-            assert!((rate(100) - 2.0).abs() < 0.01 && rate(200) < 0.01, "{capacity}: {}", rate(100));
+            assert!(
+                (rate(100) - 2.0).abs() < 0.01 && rate(200) < 0.01,
+                "{capacity}: {}",
+                rate(100)
+            );
         }
     }
 }

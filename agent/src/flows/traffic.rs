@@ -104,7 +104,17 @@ impl TrafficReader {
     ) -> (Self, TrafficSubscribers) {
         let (sender, subscribers) = mpsc::channel(WAITING_LEN);
         let (responses, _) = broadcast::channel(QUEUE_LEN);
-        (Self { ring, cluster, pods, subscribers, responses, current: None }, TrafficSubscribers(sender))
+        (
+            Self {
+                ring,
+                cluster,
+                pods,
+                subscribers,
+                responses,
+                current: None,
+            },
+            TrafficSubscribers(sender),
+        )
     }
 
     /// Never returns.
@@ -127,16 +137,23 @@ impl TrafficReader {
         if self.current.is_none() {
             self.start(SystemTime::now()).await;
         }
-        let Some(current) = &mut self.current else { return };
+        let Some(current) = &mut self.current else {
+            return;
+        };
         current.used_at = Instant::now();
-        let subscription = Subscription { first: current.history(history), next: self.responses.subscribe() };
+        let subscription = Subscription {
+            first: current.history(history),
+            next: self.responses.subscribe(),
+        };
         // The client may have gone.
         drop(reply.send(subscription));
     }
 
     fn stop_if_idle(&mut self) {
         let has_clients = self.responses.receiver_count() > 0;
-        let Some(current) = &mut self.current else { return };
+        let Some(current) = &mut self.current else {
+            return;
+        };
         if has_clients {
             current.used_at = Instant::now();
         } else if current.used_at.elapsed() > IDLE_TIME {
@@ -147,10 +164,19 @@ impl TrafficReader {
     /// Counts the flows that are in the ring already.
     async fn start(&mut self, now: SystemTime) {
         // An interval that has just ended is not complete yet, so the history ends before it.
-        let begin = start_of_interval(now.checked_sub(MAX_HISTORY + DELAY).unwrap_or(SystemTime::UNIX_EPOCH));
+        let begin = start_of_interval(
+            now.checked_sub(MAX_HISTORY + DELAY)
+                .unwrap_or(SystemTime::UNIX_EPOCH),
+        );
         let position = position_of(&self.ring, begin).await;
         let is_complete = self.ring.borrow().overwritten_since(begin) == 0;
-        let first = self.ring.borrow().read(position..position + 1).entries.first().map(Entry::time);
+        let first = self
+            .ring
+            .borrow()
+            .read(position..position + 1)
+            .entries
+            .first()
+            .map(Entry::time);
         self.current = Some(CurrentInterval {
             position,
             end: begin + INTERVAL,
@@ -164,7 +190,9 @@ impl TrafficReader {
 
     /// Counts new flows, and sends a response at the end of each interval.
     async fn read(&mut self, now: SystemTime) {
-        let Some(current) = &mut self.current else { return };
+        let Some(current) = &mut self.current else {
+            return;
+        };
         current.counter.pods = (self.pods)();
         loop {
             let chunk = self.ring.borrow().read(current.position..u64::MAX);
@@ -189,7 +217,11 @@ impl TrafficReader {
 
 impl CurrentInterval {
     /// If the interval has ended at `time`, sends its response and begins the next one.
-    fn finish_before(&mut self, time: SystemTime, responses: &broadcast::Sender<Arc<WatchResponse>>) {
+    fn finish_before(
+        &mut self,
+        time: SystemTime,
+        responses: &broadcast::Sender<Arc<WatchResponse>>,
+    ) {
         if time < self.end {
             return;
         }
@@ -215,9 +247,14 @@ impl CurrentInterval {
         if let Some((_, last)) = self.past.back() {
             totals.add_reporting(&last.reporting_clusters);
         }
-        let covered = now.duration_since(self.complete_since.max(begin)).unwrap_or_default();
+        let covered = now
+            .duration_since(self.complete_since.max(begin))
+            .unwrap_or_default();
         let interval_millis = covered.as_millis().try_into().unwrap_or(u32::MAX).max(1);
-        Arc::new(WatchResponse { interval_millis, ..totals.finish(MAX_EDGES) })
+        Arc::new(WatchResponse {
+            interval_millis,
+            ..totals.finish(MAX_EDGES)
+        })
     }
 }
 
@@ -234,14 +271,23 @@ impl TrafficSubscribers {
 impl Traffic for TrafficService {
     type WatchStream = Pin<Box<dyn Stream<Item = Result<WatchResponse, Status>> + Send>>;
 
-    async fn watch(&self, request: Request<WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
-        let WatchRequest { service, history_millis } = request.into_inner();
+    async fn watch(
+        &self,
+        request: Request<WatchRequest>,
+    ) -> Result<Response<Self::WatchStream>, Status> {
+        let WatchRequest {
+            service,
+            history_millis,
+        } = request.into_inner();
         if !service.is_empty() && service.parse::<NamespacedName>().is_err() {
             let message = format!("invalid service {service:?}: use NAMESPACE/NAME");
             return Err(Status::invalid_argument(message));
         }
         let client = self.clients.admit()?;
-        let subscription = self.subscribers.subscribe(Duration::from_millis(history_millis.into())).await;
+        let subscription = self
+            .subscribers
+            .subscribe(Duration::from_millis(history_millis.into()))
+            .await;
         let Subscription { first, next } =
             subscription.ok_or_else(|| Status::unavailable("the agent is stopping"))?;
         // A client that is too slow misses whole intervals.
@@ -250,7 +296,9 @@ impl Traffic for TrafficService {
             let _until_the_end = &client;
             Ok(only(&service, &response))
         });
-        Ok(Response::new(Box::pin(responses.take_until(self.stop.clone().cancelled_owned()))))
+        Ok(Response::new(Box::pin(
+            responses.take_until(self.stop.clone().cancelled_owned()),
+        )))
     }
 }
 
@@ -259,10 +307,20 @@ fn only(service: &str, response: &WatchResponse) -> WatchResponse {
     if service.is_empty() {
         return response.clone();
     }
-    let WatchResponse { interval_millis, omitted_edges, lost_events, .. } = *response;
+    let WatchResponse {
+        interval_millis,
+        omitted_edges,
+        lost_events,
+        ..
+    } = *response;
     WatchResponse {
         interval_millis,
-        edges: response.edges.iter().filter(|edge| edge.service == service).cloned().collect(),
+        edges: response
+            .edges
+            .iter()
+            .filter(|edge| edge.service == service)
+            .cloned()
+            .collect(),
         omitted_edges,
         missing_nodes: response.missing_nodes.clone(),
         lost_events,
@@ -274,8 +332,15 @@ fn only(service: &str, response: &WatchResponse) -> WatchResponse {
 async fn position_of(ring: &watch::Receiver<FlowRing>, time: SystemTime) -> u64 {
     let mut position = ring.borrow().end();
     loop {
-        let chunk = ring.borrow().read(position.saturating_sub(CHUNK_LEN as u64)..position);
-        let later = chunk.entries.iter().rev().take_while(|entry| entry.time() >= time).count();
+        let chunk = ring
+            .borrow()
+            .read(position.saturating_sub(CHUNK_LEN as u64)..position);
+        let later = chunk
+            .entries
+            .iter()
+            .rev()
+            .take_while(|entry| entry.time() >= time)
+            .count();
         position -= later as u64;
         if later < chunk.entries.len() || chunk.entries.is_empty() {
             return position;
@@ -285,7 +350,9 @@ async fn position_of(ring: &watch::Receiver<FlowRing>, time: SystemTime) -> u64 
 }
 
 fn start_of_interval(time: SystemTime) -> SystemTime {
-    let since_1970 = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    let since_1970 = time
+        .duration_since(SystemTime::UNIX_EPOCH)
+        .unwrap_or_default();
     let interval = INTERVAL.as_secs();
     SystemTime::UNIX_EPOCH + Duration::from_secs(since_1970.as_secs() / interval * interval)
 }
@@ -300,7 +367,10 @@ mod tests {
 
     /// A packet that opens a connection.
     fn connection(time: SystemTime) -> Arc<Flow> {
-        let mut flow = Flow { time, ..sample_flow(EventKind::Trace) };
+        let mut flow = Flow {
+            time,
+            ..sample_flow(EventKind::Trace)
+        };
         if let FlowDetails::Packet(packet) = &mut flow.details {
             (packet.opens, packet.trace_point) = (true, Some(TracePoint::ToOverlay));
         }
@@ -311,7 +381,8 @@ mod tests {
     async fn the_first_response_covers_the_past() {
         // At any time of an interval.
         for millis in [0, 100, 250, 1_999] {
-            let now = SystemTime::UNIX_EPOCH + Duration::from_secs(1_000) + Duration::from_millis(millis);
+            let now =
+                SystemTime::UNIX_EPOCH + Duration::from_secs(1_000) + Duration::from_millis(millis);
             let (ring, flows) = watch::channel(FlowRing::new(1 << 20));
             ring.send_modify(|ring| {
                 for age in [50, 20, 20] {
@@ -322,10 +393,18 @@ mod tests {
             let (mut reader, _) = TrafficReader::new(flows, ClusterName::new("a").unwrap(), pods);
             reader.start(now).await;
             for (seconds, expected) in [(0, 0), (30, 2), (60, 3)] {
-                let first = reader.current.as_ref().unwrap().history(Duration::from_secs(seconds));
+                let first = reader
+                    .current
+                    .as_ref()
+                    .unwrap()
+                    .history(Duration::from_secs(seconds));
                 let connections = first.edges.iter().map(|edge| edge.connections).sum::<u64>();
                 let found = (connections, u64::from(first.interval_millis));
-                assert_eq!(found, (expected, 1000 * seconds.max(2)), "{seconds} s, after {millis} ms");
+                assert_eq!(
+                    found,
+                    (expected, 1000 * seconds.max(2)),
+                    "{seconds} s, after {millis} ms"
+                );
             }
         }
     }

@@ -59,16 +59,30 @@ pub(crate) fn workload_in(endpoint: &FlowEndpoint, cluster: &str) -> Workload {
         None => world("world"),
         Some(AddressName::Range(range)) => world(&range.to_string()),
         Some(AddressName::Host(name)) => world(name),
-        Some(AddressName::Node(node)) => workload(node.cluster.as_str(), "", node.node.as_str(), Kind::Node),
-        Some(AddressName::Service(service)) => {
-            workload(cluster, service.namespace.as_str(), service.name.as_str(), Kind::Service)
+        Some(AddressName::Node(node)) => {
+            workload(node.cluster.as_str(), "", node.node.as_str(), Kind::Node)
         }
-        Some(AddressName::Pod { cluster, pod: Some(pod) }) => {
-            workload(cluster.as_str(), pod.namespace.as_str(), Owner::of(pod, endpoint).name, Kind::Pod)
-        }
-        Some(AddressName::Pod { cluster, pod: None }) => {
-            workload(cluster.as_str(), "", &endpoint.address.to_string(), Kind::Pod)
-        }
+        Some(AddressName::Service(service)) => workload(
+            cluster,
+            service.namespace.as_str(),
+            service.name.as_str(),
+            Kind::Service,
+        ),
+        Some(AddressName::Pod {
+            cluster,
+            pod: Some(pod),
+        }) => workload(
+            cluster.as_str(),
+            pod.namespace.as_str(),
+            Owner::of(pod, endpoint).name,
+            Kind::Pod,
+        ),
+        Some(AddressName::Pod { cluster, pod: None }) => workload(
+            cluster.as_str(),
+            "",
+            &endpoint.address.to_string(),
+            Kind::Pod,
+        ),
     }
 }
 
@@ -77,11 +91,16 @@ impl<'a> Owner<'a> {
     pub(crate) fn of(pod: &'a NamespacedName, endpoint: &'a FlowEndpoint) -> Self {
         let name = pod.name.as_str();
         let label = |key: &&str| {
-            let label = endpoint.labels().find(|label| label.key() == *key && !label.value().is_empty())?;
+            let label = endpoint
+                .labels()
+                .find(|label| label.key() == *key && !label.value().is_empty())?;
             Some(label.value())
         };
         without_random_part(name).unwrap_or_else(|| Self {
-            name: NAME_LABELS.iter().find_map(label).unwrap_or_else(|| without_number(name)),
+            name: NAME_LABELS
+                .iter()
+                .find_map(label)
+                .unwrap_or_else(|| without_number(name)),
             kind: None,
         })
     }
@@ -98,15 +117,25 @@ fn without_random_part(name: &str) -> Option<Owner<'_>> {
         !deployment.is_empty() && HASH_LENS.contains(&hash.len()) && is_generated(hash)
     });
     Some(match deployment {
-        Some((name, _)) => Owner { name, kind: Some("Deployment") },
-        None => Owner { name: owner, kind: None },
+        Some((name, _)) => Owner {
+            name,
+            kind: Some("Deployment"),
+        },
+        None => Owner {
+            name: owner,
+            kind: None,
+        },
     })
 }
 
 /// Returns the name of the `StatefulSet` of a pod.
 fn without_number(name: &str) -> &str {
     match name.rsplit_once('-') {
-        Some((set, number)) if !set.is_empty() && number.bytes().all(|byte| byte.is_ascii_digit()) => set,
+        Some((set, number))
+            if !set.is_empty() && number.bytes().all(|byte| byte.is_ascii_digit()) =>
+        {
+            set
+        }
         _ => name,
     }
 }
@@ -143,7 +172,11 @@ mod tests {
             ("node-exporter-x2x9k", "", "node-exporter"),
             ("db-0", "", "db"),
             ("cart-1", "k8s:app=basket;", "basket"),
-            ("cart-1", "k8s:app=basket;k8s:app.kubernetes.io/name=cart;", "cart"),
+            (
+                "cart-1",
+                "k8s:app=basket;k8s:app.kubernetes.io/name=cart;",
+                "cart",
+            ),
             ("client-a1", "", "client-a1"),
             ("web-proxy", "", "web-proxy"),
             ("0", "", "0"),

@@ -30,7 +30,10 @@ const ECHO_LEN: usize = SECRET.end;
 /// Longer packets are truncated. The longest notice fits.
 const PACKET_LEN: usize = 512;
 /// The header of a notice. Its text follows, filled up with a zero to an even length.
-const NOTICE: Echo = Echo { identifier: 0, secret: u64::from_be_bytes(*b"lbnotice") };
+const NOTICE: Echo = Echo {
+    identifier: 0,
+    secret: u64::from_be_bytes(*b"lbnotice"),
+};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Message {
@@ -65,8 +68,11 @@ impl Echo {
     ///
     /// An IPv4 packet begins with its IP header, an IPv6 packet does not.
     fn parse(self, packet: &[u8], is_ipv6: bool) -> Option<Message> {
-        let header_len =
-            if is_ipv6 { 0 } else { (usize::from(packet.first()? & 0x0f) * 4).max(IP_HEADER[0]) };
+        let header_len = if is_ipv6 {
+            0
+        } else {
+            (usize::from(packet.first()? & 0x0f) * 4).max(IP_HEADER[0])
+        };
         let (header, data) = packet.get(header_len..)?.split_first_chunk::<ECHO_LEN>()?;
         let sequence = u16::from_be_bytes([header[6], header[7]]);
         // The kernel has verified the checksum.
@@ -76,7 +82,8 @@ impl Echo {
                 && header[SECRET] == echo.secret.to_be_bytes()
         };
         if is(REQUEST, NOTICE) {
-            return Notice::parse(str::from_utf8(data).ok()?.trim_end_matches('\0')).map(Message::Notice);
+            return Notice::parse(str::from_utf8(data).ok()?.trim_end_matches('\0'))
+                .map(Message::Notice);
         }
         is(REPLY, self).then_some(Message::Reply(sequence))
     }
@@ -84,7 +91,9 @@ impl Echo {
 
 /// The Internet checksum (RFC 1071) of an even number of bytes.
 fn checksum(packet: &[u8]) -> u16 {
-    let words = packet.chunks_exact(2).map(|pair| u32::from(u16::from_be_bytes([pair[0], pair[1]])));
+    let words = packet
+        .chunks_exact(2)
+        .map(|pair| u32::from(u16::from_be_bytes([pair[0], pair[1]])));
     let sum: u32 = words.sum();
     let folded = (sum & 0xffff) + (sum >> 16);
     !u16::try_from((folded & 0xffff) + (folded >> 16)).expect("two foldings leave 16 bits")
@@ -116,7 +125,11 @@ impl EchoSocket {
             IpAddr::V6(_) => set_ipv6_mtu_discover(&socket, Ipv6PathMtuDiscovery::PROBE)?,
         }
         bind(&socket, &SocketAddr::new(address, 0))?;
-        Ok(Self { socket: UdpSocket::from_std(socket.into())?, echo, is_ipv6: address.is_ipv6() })
+        Ok(Self {
+            socket: UdpSocket::from_std(socket.into())?,
+            echo,
+            is_ipv6: address.is_ipv6(),
+        })
     }
 
     /// Whether the socket can send to `address`.
@@ -130,19 +143,28 @@ impl EchoSocket {
     }
 
     /// Sends a request. `packet_len` is the length of its IP packet, which is filled up with zeros.
-    pub(crate) fn send(&self, address: IpAddr, sequence: u16, packet_len: Option<u16>) -> io::Result<()> {
+    pub(crate) fn send(
+        &self,
+        address: IpAddr,
+        sequence: u16,
+        packet_len: Option<u16>,
+    ) -> io::Result<()> {
         let mut request = self.echo.request(sequence, &[], self.is_ipv6);
         // Zeros do not change the checksum.
         let header = IP_HEADER[usize::from(self.is_ipv6)];
         let len = packet_len.map_or(0, |len| usize::from(len).saturating_sub(header));
         request.resize(len.max(request.len()), 0);
-        self.socket.try_send_to(&request, SocketAddr::new(address, 0)).map(drop)
+        self.socket
+            .try_send_to(&request, SocketAddr::new(address, 0))
+            .map(drop)
     }
 
     /// Sends a notice to the router address of a node.
     pub(crate) fn send_notice(&self, address: IpAddr, notice: &Notice) -> io::Result<()> {
         let request = NOTICE.request(0, notice.to_string().as_bytes(), self.is_ipv6);
-        self.socket.try_send_to(&request, SocketAddr::new(address, 0)).map(drop)
+        self.socket
+            .try_send_to(&request, SocketAddr::new(address, 0))
+            .map(drop)
     }
 
     /// Returns the next packet with its source, or `None` if it is not for this process.
@@ -152,7 +174,10 @@ impl EchoSocket {
     pub(crate) fn receive(&self) -> io::Result<Option<(IpAddr, Message)>> {
         let mut packet = [0; PACKET_LEN];
         let (len, from) = self.socket.try_recv_from(&mut packet)?;
-        Ok(self.echo.parse(&packet[..len], self.is_ipv6).map(|message| (from.ip(), message)))
+        Ok(self
+            .echo
+            .parse(&packet[..len], self.is_ipv6)
+            .map(|message| (from.ip(), message)))
     }
 
     /// Returns whether the socket has a packet, or wakes the task when it has one.
@@ -170,7 +195,11 @@ mod tests {
     /// Builds the packet that a raw socket receives after a request: the type changes, and with it the checksum.
     fn reply(mut request: Vec<u8>, options: usize, is_ipv6: bool) -> Vec<u8> {
         request[0] = REPLY[usize::from(is_ipv6)];
-        let mut packet = if is_ipv6 { Vec::new() } else { vec![0; IP_HEADER[0] + options * 4] };
+        let mut packet = if is_ipv6 {
+            Vec::new()
+        } else {
+            vec![0; IP_HEADER[0] + options * 4]
+        };
         if let Some(version_and_len) = packet.first_mut() {
             *version_and_len = 0x45 + u8::try_from(options).unwrap();
         }
@@ -199,11 +228,21 @@ mod tests {
 
     #[test]
     fn a_notice_is_read_but_the_kernels_reply_to_it_is_not() {
-        let echo = Echo { identifier: 7, secret: 9 };
-        for text in ["paris", "rome", &format!("paris/{}", ["node"; 50].join("."))] {
+        let echo = Echo {
+            identifier: 7,
+            secret: 9,
+        };
+        for text in [
+            "paris",
+            "rome",
+            &format!("paris/{}", ["node"; 50].join(".")),
+        ] {
             assert_eq!(checksum(&NOTICE.request(0, text.as_bytes(), false)), 0);
             let request = NOTICE.request(0, text.as_bytes(), true);
-            assert_eq!(echo.parse(&request, true), Some(Message::Notice(Notice::parse(text).unwrap())));
+            assert_eq!(
+                echo.parse(&request, true),
+                Some(Message::Notice(Notice::parse(text).unwrap()))
+            );
             assert_eq!(echo.parse(&reply(request, 0, true), true), None);
         }
         assert_eq!(echo.parse(&NOTICE.request(0, b"\x1b[2J", true), true), None);
@@ -211,7 +250,10 @@ mod tests {
 
     #[test]
     fn an_own_request_is_no_reply() {
-        let echo = Echo { identifier: 7, secret: 9 };
+        let echo = Echo {
+            identifier: 7,
+            secret: 9,
+        };
         let mut packet = reply(echo.request(3, &[], false), 0, false);
         packet[IP_HEADER[0]] = REQUEST[0];
         assert_eq!(echo.parse(&packet, false), None);

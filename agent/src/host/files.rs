@@ -12,7 +12,12 @@ use std::path::Path;
 pub(crate) fn replace(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let unfinished = path.with_file_name(format!(".{name}.new"));
-    let mut file = File::options().create(true).write(true).truncate(true).mode(mode).open(&unfinished)?;
+    let mut file = File::options()
+        .create(true)
+        .write(true)
+        .truncate(true)
+        .mode(mode)
+        .open(&unfinished)?;
     // The process may have a umask.
     file.set_permissions(fs::Permissions::from_mode(mode))?;
     file.write_all(content)?;

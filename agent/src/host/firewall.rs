@@ -63,7 +63,9 @@ struct BaseChain {
 
 /// Logs the firewall chains that may drop traffic of the mesh.
 pub(crate) fn log_dropping_chains(is_masquerading: bool, tunnel_port: u16) {
-    if fs::read_to_string(LEGACY_TABLES).is_ok_and(|tables| tables.lines().any(|table| table == "filter")) {
+    if fs::read_to_string(LEGACY_TABLES)
+        .is_ok_and(|tables| tables.lines().any(|table| table == "filter"))
+    {
         info!(
             "the agent cannot read the rules of iptables-legacy: check that INPUT accepts UDP port {tunnel_port} and packets of pods (interfaces lb+)"
         );
@@ -73,9 +75,16 @@ pub(crate) fn log_dropping_chains(is_masquerading: bool, tunnel_port: u16) {
         // The kernel may have no nftables.
         Err(error) => return debug!(%error, "firewall not checked"),
     };
-    for BaseChain { table, name, hook, .. } in chains {
-        let chain = format!("{} {}", String::from_utf8_lossy(&table), String::from_utf8_lossy(&name))
-            .replace('\0', "");
+    for BaseChain {
+        table, name, hook, ..
+    } in chains
+    {
+        let chain = format!(
+            "{} {}",
+            String::from_utf8_lossy(&table),
+            String::from_utf8_lossy(&name)
+        )
+        .replace('\0', "");
         match (hook, is_masquerading) {
             (INPUT, _) => warn!(
                 chain,
@@ -96,13 +105,23 @@ pub(crate) fn log_dropping_chains(is_masquerading: bool, tunnel_port: u16) {
 /// Returns the chains of the hooks `INPUT` and `FORWARD` that drop all packets that no rule accepts.
 fn dropping_chains() -> io::Result<Vec<BaseChain>> {
     let mut chains = Vec::new();
-    dump(NFT_MSG_GETCHAIN, ALL_FAMILIES, &[], |family, chain| chains.extend(base_chain(family, chain)))?;
+    dump(NFT_MSG_GETCHAIN, ALL_FAMILIES, &[], |family, chain| {
+        chains.extend(base_chain(family, chain))
+    })?;
     let mut found = Vec::new();
-    for chain in chains.into_iter().filter(|chain| [INPUT, FORWARD].contains(&chain.hook)) {
+    for chain in chains
+        .into_iter()
+        .filter(|chain| [INPUT, FORWARD].contains(&chain.hook))
+    {
         let mut drops = chain.drops_by_policy;
         if !drops {
-            let filter = [(NFTA_RULE_TABLE, &chain.table[..]), (NFTA_RULE_CHAIN, &chain.name[..])];
-            dump(NFT_MSG_GETRULE, chain.family, &filter, |_, rule| drops |= drops_everything(rule))?;
+            let filter = [
+                (NFTA_RULE_TABLE, &chain.table[..]),
+                (NFTA_RULE_CHAIN, &chain.name[..]),
+            ];
+            dump(NFT_MSG_GETRULE, chain.family, &filter, |_, rule| {
+                drops |= drops_everything(rule)
+            })?;
         }
         found.extend(drops.then_some(chain));
     }
@@ -110,36 +129,56 @@ fn dropping_chains() -> io::Result<Vec<BaseChain>> {
 }
 
 /// Lists the objects that match the attributes in `filter`. `visit` gets the address family and the attributes of each.
-fn dump(kind: u16, family: u8, filter: &[(u16, &[u8])], mut visit: impl FnMut(u8, &[u8])) -> io::Result<()> {
+fn dump(
+    kind: u16,
+    family: u8,
+    filter: &[(u16, &[u8])],
+    mut visit: impl FnMut(u8, &[u8]),
+) -> io::Result<()> {
     let socket = socket(AddressFamily::NETLINK, SocketType::RAW, Some(NETFILTER))?;
     set_socket_timeout(&socket, Timeout::Recv, Some(TIMEOUT))?;
-    sendto(&socket, &request(kind, family, filter), SendFlags::empty(), &SocketAddrNetlink::new(0, 0))?;
+    sendto(
+        &socket,
+        &request(kind, family, filter),
+        SendFlags::empty(),
+        &SocketAddrNetlink::new(0, 0),
+    )?;
     let mut buffer = vec![0; BUFFER_LEN];
     loop {
         let (_, len) = recv(&socket, &mut buffer[..], RecvFlags::empty())?;
         let mut rest = buffer.get(..len).unwrap_or_default();
         while let Ok(message) = NetlinkBuffer::new_checked(rest) {
-            match (message.message_type(), message.payload().split_first_chunk::<FAMILY_HEADER>()) {
+            match (
+                message.message_type(),
+                message.payload().split_first_chunk::<FAMILY_HEADER>(),
+            ) {
                 (NLMSG_DONE, _) => return Ok(()),
                 (NLMSG_ERROR, _) => return Err(io::Error::other("the kernel refused the request")),
                 (_, Some(([family, ..], attributes))) => visit(*family, attributes),
                 (_, None) => {}
             }
-            let next = usize::try_from(message.length()).unwrap_or(usize::MAX).next_multiple_of(4);
+            let next = usize::try_from(message.length())
+                .unwrap_or(usize::MAX)
+                .next_multiple_of(4);
             rest = rest.get(next..).unwrap_or_default();
         }
     }
 }
 
 fn request(kind: u16, family: u8, filter: &[(u16, &[u8])]) -> Vec<u8> {
-    let filter: Vec<_> = filter.iter().map(|(kind, value)| DefaultNla::new(*kind, value.to_vec())).collect();
+    let filter: Vec<_> = filter
+        .iter()
+        .map(|(kind, value)| DefaultNla::new(*kind, value.to_vec()))
+        .collect();
     let mut request = vec![0; HEADER + FAMILY_HEADER + filter.as_slice().buffer_len()];
     let len = u32::try_from(request.len()).expect("names are short");
     request[..4].copy_from_slice(&len.to_ne_bytes());
     request[4..6].copy_from_slice(&(NFNL_SUBSYS_NFTABLES << 8 | kind).to_ne_bytes());
     request[6..8].copy_from_slice(&NLM_F_REQUEST_AND_DUMP.to_ne_bytes());
     request[HEADER] = family;
-    filter.as_slice().emit(&mut request[HEADER + FAMILY_HEADER..]);
+    filter
+        .as_slice()
+        .emit(&mut request[HEADER + FAMILY_HEADER..]);
     request
 }
 
@@ -175,11 +214,18 @@ fn drops_everything(rule: &[u8]) -> bool {
 
 /// Returns the value of an attribute. Each kind in `path` is nested in the one before.
 fn value(attributes: &[u8], path: &[u16]) -> Option<Vec<u8>> {
-    let Some((kind, path)) = path.split_first() else { return Some(attributes.to_vec()) };
-    let found = NlasIterator::new(attributes).map_while(Result::ok).find(|found| found.kind() == *kind)?;
+    let Some((kind, path)) = path.split_first() else {
+        return Some(attributes.to_vec());
+    };
+    let found = NlasIterator::new(attributes)
+        .map_while(Result::ok)
+        .find(|found| found.kind() == *kind)?;
     value(found.value(), path)
 }
 
 fn number(attributes: &[u8], path: &[u16]) -> Option<u32> {
-    value(attributes, path)?.first_chunk().copied().map(u32::from_be_bytes)
+    value(attributes, path)?
+        .first_chunk()
+        .copied()
+        .map(u32::from_be_bytes)
 }

@@ -14,14 +14,17 @@ type Ports = RangeInclusive<u16>;
 /// Logs a warning with the conflicting ports and the `sysctl` command that reserves them.
 pub(crate) fn warn_about_conflicts(masquerade: &Ports, node_ports: &Ports) {
     let setting = |name: &str| fs::read_to_string(Path::new("/proc/sys/net/ipv4").join(name));
-    let (Ok(local), Ok(reserved)) = (setting("ip_local_port_range"), setting("ip_local_reserved_ports"))
-    else {
+    let (Ok(local), Ok(reserved)) = (
+        setting("ip_local_port_range"),
+        setting("ip_local_reserved_ports"),
+    ) else {
         return;
     };
     let ranges = [masquerade, node_ports].into_iter();
     let conflicts = ranges.filter(|ports| has_conflict(&local, &reserved, ports));
-    let conflicts: Vec<String> =
-        conflicts.map(|ports| format!("{}-{}", ports.start(), ports.end())).collect();
+    let conflicts: Vec<String> = conflicts
+        .map(|ports| format!("{}-{}", ports.start(), ports.end()))
+        .collect();
     if conflicts.is_empty() {
         return;
     }
@@ -39,8 +42,13 @@ pub(crate) fn warn_about_conflicts(masquerade: &Ports, node_ports: &Ports) {
 
 /// Returns whether the kernel may assign one of `ports` to a socket.
 fn has_conflict(local: &str, reserved: &str, ports: &Ports) -> bool {
-    let local: Vec<u16> = local.split_whitespace().filter_map(|port| port.parse().ok()).collect();
-    let [first, last] = local[..] else { return false };
+    let local: Vec<u16> = local
+        .split_whitespace()
+        .filter_map(|port| port.parse().ok())
+        .collect();
+    let [first, last] = local[..] else {
+        return false;
+    };
     let reserved: Vec<Ports> = reserved.trim().split(',').filter_map(parse).collect();
     let mut local = ports.clone().filter(|port| (first..=last).contains(port));
     local.any(|port| !reserved.iter().any(|reserved| reserved.contains(&port)))
@@ -61,7 +69,10 @@ mod tests {
         let has_conflict = |local, reserved| has_conflict(local, reserved, &(10_000..=29_999));
         assert!(!has_conflict("32768\t60999\n", "\n"));
         assert!(has_conflict("1024\t65000\n", "\n") && has_conflict("29999\t65000\n", "\n"));
-        assert!(!has_conflict("1024\t65000\n", "8080,10000-29999,48270-48279\n"));
+        assert!(!has_conflict(
+            "1024\t65000\n",
+            "8080,10000-29999,48270-48279\n"
+        ));
         assert!(!has_conflict("1024\t65000\n", "10000-19999,20000-32767\n"));
         assert!(has_conflict("1024\t65000\n", "10000-19999,20001-32767\n"));
     }

@@ -14,13 +14,14 @@ use futures_util::TryStreamExt;
 use landbridge_kvstore_schema::TunnelProtocol;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressScope};
 use rtnetlink::packet_route::link::{
-    InfoData, InfoGeneve, InfoKind, InfoVeth, InfoVxlan, LinkAttribute, LinkFlags, LinkInfo, LinkMessage,
+    InfoData, InfoGeneve, InfoKind, InfoVeth, InfoVxlan, LinkAttribute, LinkFlags, LinkInfo,
+    LinkMessage,
 };
 use rtnetlink::packet_route::route::{RouteMessage, RouteScope, RouteType};
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute};
 use rtnetlink::{
-    AddressMessageBuilder, Error as KernelError, Handle, LinkGeneve, LinkMessageBuilder, LinkUnspec,
-    LinkVeth, LinkVxlan, RouteMessageBuilder, new_connection,
+    AddressMessageBuilder, Error as KernelError, Handle, LinkGeneve, LinkMessageBuilder,
+    LinkUnspec, LinkVeth, LinkVxlan, RouteMessageBuilder, new_connection,
 };
 use rustix::io::Errno;
 use tokio_util::task::AbortOnDropHandle;
@@ -43,12 +44,18 @@ pub(crate) struct NetlinkError {
 
 impl NetlinkError {
     fn new(action: impl Into<String>, source: io::Error) -> Self {
-        Self { action: action.into(), source }
+        Self {
+            action: action.into(),
+            source,
+        }
     }
 
     /// Whether another interface or socket has the address or port.
     pub(crate) fn is_taken(&self) -> bool {
-        matches!(self.source.kind(), io::ErrorKind::AddrInUse | io::ErrorKind::AlreadyExists)
+        matches!(
+            self.source.kind(),
+            io::ErrorKind::AddrInUse | io::ErrorKind::AlreadyExists
+        )
     }
 }
 
@@ -100,14 +107,22 @@ pub(crate) struct Netlink {
 impl Netlink {
     /// Connects in the network namespace of the calling thread.
     pub(crate) fn connect() -> Result<Self, NetlinkError> {
-        let (connection, handle, _) =
-            new_connection().map_err(|source| NetlinkError::new("open a netlink socket", source))?;
-        Ok(Self { handle, _connection: AbortOnDropHandle::new(tokio::spawn(connection)) })
+        let (connection, handle, _) = new_connection()
+            .map_err(|source| NetlinkError::new("open a netlink socket", source))?;
+        Ok(Self {
+            handle,
+            _connection: AbortOnDropHandle::new(tokio::spawn(connection)),
+        })
     }
 
     /// Returns the interface `name`, if it exists.
     pub(crate) async fn interface(&self, name: &str) -> Result<Option<Interface>, NetlinkError> {
-        let mut replies = self.handle.link().get().match_name(name.to_owned()).execute();
+        let mut replies = self
+            .handle
+            .link()
+            .get()
+            .match_name(name.to_owned())
+            .execute();
         match replies.try_next().await {
             Ok(message) => Ok(message.as_ref().map(interface)),
             Err(error) if errno(&error) == Some(Errno::NODEV) => Ok(None),
@@ -122,7 +137,10 @@ impl Netlink {
     }
 
     /// Returns the interface with an index, and its name.
-    pub(crate) async fn interface_at(&self, index: u32) -> Result<(String, Interface), NetlinkError> {
+    pub(crate) async fn interface_at(
+        &self,
+        index: u32,
+    ) -> Result<(String, Interface), NetlinkError> {
         let action = format!("find interface {index}");
         let found = self
             .handle
@@ -134,22 +152,38 @@ impl Netlink {
             .await
             .map_err(failed(&action))?;
         let name = |attribute: &LinkAttribute| {
-            if let LinkAttribute::IfName(name) = attribute { Some(name.clone()) } else { None }
+            if let LinkAttribute::IfName(name) = attribute {
+                Some(name.clone())
+            } else {
+                None
+            }
         };
-        let found =
-            found.and_then(|message| Some((message.attributes.iter().find_map(name)?, interface(&message))));
+        let found = found.and_then(|message| {
+            Some((
+                message.attributes.iter().find_map(name)?,
+                interface(&message),
+            ))
+        });
         found.ok_or_else(|| NetlinkError::new(action, Errno::NODEV.into()))
     }
 
     /// Whether the kernel lacks such interfaces. Changes nothing, because it asks for one with an invalid MTU.
     pub(crate) async fn lacks_tunnels(&self, protocol: TunnelProtocol) -> bool {
         let refused = self.add_overlay("lb_probe", protocol, 1, 1).await;
-        refused.is_err_and(|error| error.source.raw_os_error() == Some(Errno::OPNOTSUPP.raw_os_error()))
+        refused.is_err_and(|error| {
+            error.source.raw_os_error() == Some(Errno::OPNOTSUPP.raw_os_error())
+        })
     }
 
     /// Returns all interfaces.
     pub(crate) async fn links(&self) -> Result<Vec<LinkMessage>, NetlinkError> {
-        self.handle.link().get().execute().try_collect().await.map_err(failed("list interfaces"))
+        self.handle
+            .link()
+            .get()
+            .execute()
+            .try_collect()
+            .await
+            .map_err(failed("list interfaces"))
     }
 
     /// Creates a tunnel interface in external mode: each packet carries its tunnel metadata.
@@ -176,7 +210,11 @@ impl Netlink {
                 .arp(false)
                 .build(),
         };
-        self.add_link(message, format!("create the {protocol} interface {name} at UDP port {port}")).await
+        self.add_link(
+            message,
+            format!("create the {protocol} interface {name} at UDP port {port}"),
+        )
+        .await
     }
 
     /// Creates a veth pair: `name` with `mac` here, and `peer` in another namespace. Both are down.
@@ -187,15 +225,27 @@ impl Netlink {
         peer_namespace: BorrowedFd<'_>,
         mtu: u32,
     ) -> Result<(), NetlinkError> {
-        let peer_end =
-            LinkUnspec::new_with_name(peer).setns_by_fd(peer_namespace.as_raw_fd()).mtu(mtu).build();
-        let pair = LinkVeth::new(name, peer).set_info_data(InfoData::Veth(InfoVeth::Peer(peer_end))).mtu(mtu);
-        self.add_link(pair.address(mac.to_vec()).build(), format!("create the veth pair {name} and {peer}"))
-            .await
+        let peer_end = LinkUnspec::new_with_name(peer)
+            .setns_by_fd(peer_namespace.as_raw_fd())
+            .mtu(mtu)
+            .build();
+        let pair = LinkVeth::new(name, peer)
+            .set_info_data(InfoData::Veth(InfoVeth::Peer(peer_end)))
+            .mtu(mtu);
+        self.add_link(
+            pair.address(mac.to_vec()).build(),
+            format!("create the veth pair {name} and {peer}"),
+        )
+        .await
     }
 
     async fn add_link(&self, message: LinkMessage, action: String) -> Result<(), NetlinkError> {
-        self.handle.link().add(message).execute().await.map_err(failed(action))
+        self.handle
+            .link()
+            .add(message)
+            .execute()
+            .await
+            .map_err(failed(action))
     }
 
     /// Sets an interface up, and its MTU if given.
@@ -210,7 +260,11 @@ impl Netlink {
         let outcome = self
             .handle
             .link()
-            .set(LinkUnspec::new_with_index(index).address(mac.to_vec()).build())
+            .set(
+                LinkUnspec::new_with_index(index)
+                    .address(mac.to_vec())
+                    .build(),
+            )
             .execute()
             .await;
         outcome.map_err(failed(format!("set the MAC address of interface {index}")))
@@ -218,7 +272,9 @@ impl Netlink {
 
     /// Deletes the interface `name`, and the other end of a veth pair with it. Returns whether it existed.
     pub(crate) async fn remove_link(&self, name: &str) -> Result<bool, NetlinkError> {
-        let Some(link) = self.interface(name).await? else { return Ok(false) };
+        let Some(link) = self.interface(name).await? else {
+            return Ok(false);
+        };
         match self.handle.link().del(link.index).execute().await {
             Ok(()) => Ok(true),
             Err(error) if errno(&error) == Some(Errno::NODEV) => Ok(false),
@@ -228,14 +284,23 @@ impl Netlink {
 
     /// Returns the addresses of an interface with their prefix lengths, without link-local ones.
     pub(crate) async fn addresses(&self, index: u32) -> Result<Vec<(IpAddr, u8)>, NetlinkError> {
-        let found = self.host_addresses().await?.into_iter().filter(|found| found.interface == index);
-        Ok(found.map(|found| (found.address, found.prefix_len)).collect())
+        let found = self
+            .host_addresses()
+            .await?
+            .into_iter()
+            .filter(|found| found.interface == index);
+        Ok(found
+            .map(|found| (found.address, found.prefix_len))
+            .collect())
     }
 
     /// Returns the addresses of all interfaces, without link-local ones.
     pub(crate) async fn host_addresses(&self) -> Result<Vec<HostAddress>, NetlinkError> {
         let request = self.handle.address().get().execute();
-        let messages: Vec<_> = request.try_collect().await.map_err(failed("list addresses"))?;
+        let messages: Vec<_> = request
+            .try_collect()
+            .await
+            .map_err(failed("list addresses"))?;
         // On a point-to-point link, `Address` is the IPv4 address of the peer and `Local` the own one.
         let address = |attributes: &[AddressAttribute]| {
             attributes.iter().find_map(|attribute| match attribute {
@@ -244,14 +309,21 @@ impl Netlink {
                 _ => None,
             })
         };
-        let found = messages.iter().filter(|message| message.header.scope != AddressScope::Link);
+        let found = messages
+            .iter()
+            .filter(|message| message.header.scope != AddressScope::Link);
         let found = found.filter_map(|message| {
             let (interface, prefix_len) = (message.header.index, message.header.prefix_len);
             let is_secondary = message
                 .header
                 .flags
                 .intersects(AddressHeaderFlags::Secondary | AddressHeaderFlags::Deprecated);
-            Some(HostAddress { interface, address: address(&message.attributes)?, prefix_len, is_secondary })
+            Some(HostAddress {
+                interface,
+                address: address(&message.attributes)?,
+                prefix_len,
+                is_secondary,
+            })
         });
         Ok(found.collect())
     }
@@ -263,14 +335,17 @@ impl Netlink {
         address: IpAddr,
         prefix_len: u8,
     ) -> Result<(), NetlinkError> {
-        let mut request = self.handle.address().add(index, address, prefix_len).replace();
+        let mut request = self
+            .handle
+            .address()
+            .add(index, address, prefix_len)
+            .replace();
         if address.is_ipv6() {
             request.message_mut().header.flags |= AddressHeaderFlags::Nodad;
         }
-        request
-            .execute()
-            .await
-            .map_err(failed(format!("add address {address}/{prefix_len} to interface {index}")))
+        request.execute().await.map_err(failed(format!(
+            "add address {address}/{prefix_len} to interface {index}"
+        )))
     }
 
     pub(crate) async fn remove_address(
@@ -280,15 +355,19 @@ impl Netlink {
         prefix_len: u8,
     ) -> Result<(), NetlinkError> {
         let message = match address {
-            IpAddr::V4(address) => {
-                AddressMessageBuilder::<Ipv4Addr>::new().index(index).address(address, prefix_len).build()
-            }
-            IpAddr::V6(address) => {
-                AddressMessageBuilder::<Ipv6Addr>::new().index(index).address(address, prefix_len).build()
-            }
+            IpAddr::V4(address) => AddressMessageBuilder::<Ipv4Addr>::new()
+                .index(index)
+                .address(address, prefix_len)
+                .build(),
+            IpAddr::V6(address) => AddressMessageBuilder::<Ipv6Addr>::new()
+                .index(index)
+                .address(address, prefix_len)
+                .build(),
         };
         let outcome = self.handle.address().del(message).execute().await;
-        outcome.map_err(failed(format!("remove address {address}/{prefix_len} from interface {index}")))
+        outcome.map_err(failed(format!(
+            "remove address {address}/{prefix_len} from interface {index}"
+        )))
     }
 
     /// Adds a permanent neighbour entry.
@@ -298,24 +377,44 @@ impl Netlink {
         address: IpAddr,
         mac: Mac,
     ) -> Result<(), NetlinkError> {
-        let request = self.handle.neighbours().add(index, address).link_layer_address(&mac).replace();
-        request.execute().await.map_err(failed(format!("add neighbour {address} to interface {index}")))
+        let request = self
+            .handle
+            .neighbours()
+            .add(index, address)
+            .link_layer_address(&mac)
+            .replace();
+        request.execute().await.map_err(failed(format!(
+            "add neighbour {address} to interface {index}"
+        )))
     }
 
     /// Returns all routes of both address families.
     pub(crate) async fn routes(&self) -> Result<Vec<RouteMessage>, NetlinkError> {
         let mut routes: Vec<RouteMessage> = Vec::new();
-        let (v4, v6) = (RouteMessageBuilder::<Ipv4Addr>::new(), RouteMessageBuilder::<Ipv6Addr>::new());
+        let (v4, v6) = (
+            RouteMessageBuilder::<Ipv4Addr>::new(),
+            RouteMessageBuilder::<Ipv6Addr>::new(),
+        );
         for all in [v4.build(), v6.build()] {
-            let found: Vec<_> =
-                self.handle.route().get(all).execute().try_collect().await.map_err(failed("list routes"))?;
+            let found: Vec<_> = self
+                .handle
+                .route()
+                .get(all)
+                .execute()
+                .try_collect()
+                .await
+                .map_err(failed("list routes"))?;
             routes.extend(found);
         }
         Ok(routes)
     }
 
     /// Adds a route. It is an error if another route has the same destination.
-    pub(crate) async fn add_route(&self, route: RouteMessage, what: &str) -> Result<(), NetlinkError> {
+    pub(crate) async fn add_route(
+        &self,
+        route: RouteMessage,
+        what: &str,
+    ) -> Result<(), NetlinkError> {
         self.handle.route().add(route).execute().await.map_err(|error| {
             let taken = if errno(&error) == Some(Errno::EXIST) {
                 format!(" because another program has one: check `ip route show {what}` and remove it")
@@ -327,7 +426,11 @@ impl Netlink {
     }
 
     /// Adds a route and replaces one with the same destination.
-    pub(crate) async fn replace_route(&self, route: RouteMessage, what: &str) -> Result<(), NetlinkError> {
+    pub(crate) async fn replace_route(
+        &self,
+        route: RouteMessage,
+        what: &str,
+    ) -> Result<(), NetlinkError> {
         let outcome = self.handle.route().add(route).replace().execute().await;
         outcome.map_err(failed(format!("replace route {what}")))
     }
@@ -342,11 +445,19 @@ impl Netlink {
         let route = match gateway {
             IpAddr::V4(gateway) => {
                 let route = RouteMessageBuilder::<Ipv4Addr>::new().gateway(gateway);
-                route.output_interface(index).onlink().table_id(table).build()
+                route
+                    .output_interface(index)
+                    .onlink()
+                    .table_id(table)
+                    .build()
             }
             IpAddr::V6(gateway) => {
                 let route = RouteMessageBuilder::<Ipv6Addr>::new().gateway(gateway);
-                route.output_interface(index).onlink().table_id(table).build()
+                route
+                    .output_interface(index)
+                    .onlink()
+                    .table_id(table)
+                    .build()
             }
         };
         let outcome = self.handle.route().add(route).execute().await;
@@ -354,8 +465,17 @@ impl Netlink {
     }
 
     /// Lets packets from an address use another routing table.
-    pub(crate) async fn add_rule_from(&self, address: IpAddr, table: u32) -> Result<(), NetlinkError> {
-        let rule = self.handle.rule().add().table_id(table).action(RuleAction::ToTable);
+    pub(crate) async fn add_rule_from(
+        &self,
+        address: IpAddr,
+        table: u32,
+    ) -> Result<(), NetlinkError> {
+        let rule = self
+            .handle
+            .rule()
+            .add()
+            .table_id(table)
+            .action(RuleAction::ToTable);
         let outcome = match address {
             IpAddr::V4(address) => rule.v4().source_prefix(address, 32).execute().await,
             IpAddr::V6(address) => rule.v6().source_prefix(address, 128).execute().await,
@@ -370,9 +490,21 @@ impl Netlink {
         is_ipv4: bool,
         table: u32,
     ) -> Result<(), NetlinkError> {
-        let mut rule = self.handle.rule().add().fw_mark(bits).table_id(table).action(RuleAction::ToTable);
-        rule.message_mut().attributes.push(RuleAttribute::FwMask(bits));
-        let outcome = if is_ipv4 { rule.v4().execute().await } else { rule.v6().execute().await };
+        let mut rule = self
+            .handle
+            .rule()
+            .add()
+            .fw_mark(bits)
+            .table_id(table)
+            .action(RuleAction::ToTable);
+        rule.message_mut()
+            .attributes
+            .push(RuleAttribute::FwMask(bits));
+        let outcome = if is_ipv4 {
+            rule.v4().execute().await
+        } else {
+            rule.v6().execute().await
+        };
         outcome.map_err(failed(format!("add the rule for the mark {bits:#x}")))
     }
 
@@ -386,8 +518,13 @@ impl Netlink {
         table: u32,
     ) -> Result<(), NetlinkError> {
         let rule = self.handle.rule().add().input_interface("lo".to_owned());
-        let mut rule = rule.fw_mark(mark).table_id(table).action(RuleAction::ToTable);
-        rule.message_mut().attributes.push(RuleAttribute::FwMask(mask));
+        let mut rule = rule
+            .fw_mark(mark)
+            .table_id(table)
+            .action(RuleAction::ToTable);
+        rule.message_mut()
+            .attributes
+            .push(RuleAttribute::FwMask(mask));
         let outcome = match address {
             IpAddr::V4(address) => rule.v4().source_prefix(address, 32).execute().await,
             IpAddr::V6(address) => rule.v6().source_prefix(address, 128).execute().await,
@@ -402,12 +539,24 @@ impl Netlink {
         table: u32,
         interface: &str,
     ) -> Result<(), NetlinkError> {
-        let listed =
-            self.handle.rule().get(if is_ipv4 { rtnetlink::IpVersion::V4 } else { rtnetlink::IpVersion::V6 });
-        let rules: Vec<_> =
-            listed.execute().try_collect().await.map_err(failed("list the rules".to_owned()))?;
-        let marks = [RuleAttribute::Table(table), RuleAttribute::Iifname(interface.to_owned())];
-        for rule in rules.into_iter().filter(|rule| marks.iter().any(|mark| rule.attributes.contains(mark))) {
+        let listed = self.handle.rule().get(if is_ipv4 {
+            rtnetlink::IpVersion::V4
+        } else {
+            rtnetlink::IpVersion::V6
+        });
+        let rules: Vec<_> = listed
+            .execute()
+            .try_collect()
+            .await
+            .map_err(failed("list the rules".to_owned()))?;
+        let marks = [
+            RuleAttribute::Table(table),
+            RuleAttribute::Iifname(interface.to_owned()),
+        ];
+        for rule in rules
+            .into_iter()
+            .filter(|rule| marks.iter().any(|mark| rule.attributes.contains(mark)))
+        {
             self.handle
                 .rule()
                 .del(rule)
@@ -434,18 +583,30 @@ impl Netlink {
             .action(RuleAction::ToTable);
         let (added, mut route) = if is_ipv4 {
             let route = RouteMessageBuilder::<Ipv4Addr>::new().scope(RouteScope::Host);
-            (rule.v4().execute().await, route.output_interface(loopback).table_id(table).build())
+            (
+                rule.v4().execute().await,
+                route.output_interface(loopback).table_id(table).build(),
+            )
         } else {
             let route = RouteMessageBuilder::<Ipv6Addr>::new();
-            (rule.v6().execute().await, route.output_interface(loopback).table_id(table).build())
+            (
+                rule.v6().execute().await,
+                route.output_interface(loopback).table_id(table).build(),
+            )
         };
-        added.map_err(failed(format!("add the rule for packets from interface {interface}")))?;
+        added.map_err(failed(format!(
+            "add the rule for packets from interface {interface}"
+        )))?;
         route.header.kind = RouteType::Local;
         self.replace_route(route, "local default").await
     }
 
     /// Removes a route, if it exists.
-    pub(crate) async fn remove_route(&self, route: RouteMessage, what: &str) -> Result<(), NetlinkError> {
+    pub(crate) async fn remove_route(
+        &self,
+        route: RouteMessage,
+        what: &str,
+    ) -> Result<(), NetlinkError> {
         match self.handle.route().del(route).execute().await {
             Err(error) if !matches!(errno(&error), Some(Errno::SRCH | Errno::NODEV)) => {
                 Err(failed(format!("remove route {what}"))(error))
@@ -481,27 +642,48 @@ fn interface(message: &LinkMessage) -> Interface {
 }
 
 fn kind(infos: &[LinkInfo]) -> InterfaceKind {
-    let kind = infos.iter().find_map(|info| if let LinkInfo::Kind(kind) = info { Some(kind) } else { None });
+    let kind = infos.iter().find_map(|info| {
+        if let LinkInfo::Kind(kind) = info {
+            Some(kind)
+        } else {
+            None
+        }
+    });
     match kind {
         Some(InfoKind::Veth) => InterfaceKind::Veth,
         Some(InfoKind::Wireguard) => InterfaceKind::WireGuard,
-        Some(InfoKind::Vxlan | InfoKind::Geneve) => {
-            infos.iter().find_map(overlay).unwrap_or(InterfaceKind::Other)
-        }
+        Some(InfoKind::Vxlan | InfoKind::Geneve) => infos
+            .iter()
+            .find_map(overlay)
+            .unwrap_or(InterfaceKind::Other),
         _ => InterfaceKind::Other,
     }
 }
 
 fn overlay(info: &LinkInfo) -> Option<InterfaceKind> {
     let (protocol, port) = match info {
-        LinkInfo::Data(InfoData::Vxlan(settings)) if settings.contains(&InfoVxlan::CollectMetadata(true)) => {
-            let port =
-                |setting: &InfoVxlan| if let InfoVxlan::Port(port) = setting { Some(*port) } else { None };
+        LinkInfo::Data(InfoData::Vxlan(settings))
+            if settings.contains(&InfoVxlan::CollectMetadata(true)) =>
+        {
+            let port = |setting: &InfoVxlan| {
+                if let InfoVxlan::Port(port) = setting {
+                    Some(*port)
+                } else {
+                    None
+                }
+            };
             (TunnelProtocol::Vxlan, settings.iter().find_map(port)?)
         }
-        LinkInfo::Data(InfoData::Geneve(settings)) if settings.contains(&InfoGeneve::CollectMetadata) => {
-            let port =
-                |setting: &InfoGeneve| if let InfoGeneve::Port(port) = setting { Some(*port) } else { None };
+        LinkInfo::Data(InfoData::Geneve(settings))
+            if settings.contains(&InfoGeneve::CollectMetadata) =>
+        {
+            let port = |setting: &InfoGeneve| {
+                if let InfoGeneve::Port(port) = setting {
+                    Some(*port)
+                } else {
+                    None
+                }
+            };
             (TunnelProtocol::Geneve, settings.iter().find_map(port)?)
         }
         _ => return None,

@@ -42,7 +42,11 @@ pub(crate) enum NodeNetworkError {
     #[error(
         "MTU {mtu} is too small: tunnels need {needed} bytes or more; raise the MTU of all uplinks ({uplinks}), or --mtu"
     )]
-    Mtu { uplinks: Uplinks, mtu: u32, needed: u32 },
+    Mtu {
+        uplinks: Uplinks,
+        mtu: u32,
+        needed: u32,
+    },
     #[error(
         "another interface or program uses UDP port {0}, which {OVERLAY_INTERFACE} needs: set another tunnelPort \
          (--tunnel-port), or remove it, for example `ip link delete flannel.1` or `cilium_vxlan`"
@@ -92,7 +96,12 @@ impl NodeNetwork {
         (routing, ports): (Routing, PortSettings),
         mtu: Option<u32>,
     ) -> Result<Self, NodeNetworkError> {
-        let mtu = uplinks.iter().map(|uplink| uplink.mtu).chain(mtu).min().unwrap_or_default();
+        let mtu = uplinks
+            .iter()
+            .map(|uplink| uplink.mtu)
+            .chain(mtu)
+            .min()
+            .unwrap_or_default();
         let (overhead, smallest) =
             if pods.has_ipv4() && uplinks.iter().any(|uplink| uplink.addresses[0].is_some()) {
                 (OVERLAY_OVERHEAD, SMALLEST_MTU)
@@ -101,7 +110,11 @@ impl NodeNetwork {
             };
         let needed = overhead + smallest;
         if mtu < needed {
-            return Err(NodeNetworkError::Mtu { uplinks: uplinks.clone(), mtu, needed });
+            return Err(NodeNetworkError::Mtu {
+                uplinks: uplinks.clone(),
+                mtu,
+                needed,
+            });
         }
         let overlay_mtu = mtu - overhead;
         let has_ipv6 = pods.has_ipv6();
@@ -111,8 +124,18 @@ impl NodeNetwork {
         if pods.cidr().is_some() {
             warn_about_other_interfaces(netlink, uplinks, pods).await?;
         }
-        let pod_mtu = if routing == Routing::Direct { mtu } else { overlay_mtu };
-        Ok(Self { overlay, routing, pod_mtu, overlay_mtu, overlay_mtu4: mtu - OVERLAY_OVERHEAD })
+        let pod_mtu = if routing == Routing::Direct {
+            mtu
+        } else {
+            overlay_mtu
+        };
+        Ok(Self {
+            overlay,
+            routing,
+            pod_mtu,
+            overlay_mtu,
+            overlay_mtu4: mtu - OVERLAY_OVERHEAD,
+        })
     }
 }
 
@@ -120,7 +143,10 @@ impl NodeNetwork {
 pub(crate) fn set_kernel_parameters(uplinks: &Uplinks, has_ipv6: bool) -> Result<(), SysctlError> {
     sysctl::allow_forwarding()?;
     sysctl::accept_asymmetric_routes(OVERLAY_INTERFACE)?;
-    for uplink in uplinks.iter().filter(|uplink| sysctl::has_interface(&uplink.name)) {
+    for uplink in uplinks
+        .iter()
+        .filter(|uplink| sysctl::has_interface(&uplink.name))
+    {
         sysctl::accept_asymmetric_routes(&uplink.name)?;
         if has_ipv6 {
             sysctl::accept_router_advertisements(&uplink.name)?;
@@ -146,7 +172,11 @@ async fn warn_about_other_interfaces(
     others.retain(|interface, _| !is_uplink(interface) && interface != OVERLAY_INTERFACE);
     for (interface, destinations) in others {
         let rule = |range: IpPrefix| {
-            let tool = if range.network().is_ipv4() { "iptables" } else { "ip6tables" };
+            let tool = if range.network().is_ipv4() {
+                "iptables"
+            } else {
+                "ip6tables"
+            };
             format!("{tool} -t nat -A POSTROUTING -s {range} -o {interface} -j MASQUERADE")
         };
         let rules: Vec<String> = pods.prefixes().map(rule).collect();
@@ -164,7 +194,11 @@ async fn warn_about_other_interfaces(
 /// Lists a few destinations and the number of the others. A node with BGP has thousands.
 fn abbreviated(destinations: &BTreeSet<IpPrefix>) -> String {
     const FEW: usize = 8;
-    let mut words: Vec<String> = destinations.iter().take(FEW).map(ToString::to_string).collect();
+    let mut words: Vec<String> = destinations
+        .iter()
+        .take(FEW)
+        .map(ToString::to_string)
+        .collect();
     if let Some(more) = destinations.len().checked_sub(FEW).filter(|more| *more > 0) {
         words.push(format!("and {more} more"));
     }
@@ -176,9 +210,17 @@ const SMALLEST_MTU: u32 = 576;
 /// IPv6 needs this MTU on every link (RFC 8200, section 5).
 const SMALLEST_MTU6: u32 = 1280;
 
-async fn set_addresses(netlink: &Netlink, overlay: u32, pods: PodNetwork) -> Result<(), NetlinkError> {
+async fn set_addresses(
+    netlink: &Netlink,
+    overlay: u32,
+    pods: PodNetwork,
+) -> Result<(), NetlinkError> {
     // Behind another CNI, the uplink has them.
-    let own = pods.routers().into_iter().chain(pods.health()).filter(|_| pods.cidr().is_some());
+    let own = pods
+        .routers()
+        .into_iter()
+        .chain(pods.health())
+        .filter(|_| pods.cidr().is_some());
     let wanted: Vec<_> = own.map(|ip| (ip, host_prefix_len(ip))).collect();
     let present = netlink.addresses(overlay).await?;
     for (address, len) in wanted.iter().filter(|address| !present.contains(address)) {
@@ -198,23 +240,40 @@ pub(crate) const fn host_prefix_len(address: IpAddr) -> u8 {
 
 async fn set_up_overlay(
     netlink: &Netlink,
-    PortSettings { tunnel: port, tunnel_protocol: protocol, .. }: PortSettings,
+    PortSettings {
+        tunnel: port,
+        tunnel_protocol: protocol,
+        ..
+    }: PortSettings,
     mtu: u32,
     has_ipv6: bool,
 ) -> Result<u32, NodeNetworkError> {
     let explain = |error: NetlinkError| {
-        if error.is_taken() { NodeNetworkError::PortTaken(port, error) } else { error.into() }
+        if error.is_taken() {
+            NodeNetworkError::PortTaken(port, error)
+        } else {
+            error.into()
+        }
     };
     match netlink.interface(OVERLAY_INTERFACE).await? {
         Some(Interface { kind, .. }) if kind == (InterfaceKind::Overlay { protocol, port }) => {}
         Some(other) => {
             warn!(interface = OVERLAY_INTERFACE, kind = ?other.kind, "replacing an interface of another kind");
             netlink.remove_link(OVERLAY_INTERFACE).await?;
-            netlink.add_overlay(OVERLAY_INTERFACE, protocol, port, mtu).await.map_err(explain)?;
+            netlink
+                .add_overlay(OVERLAY_INTERFACE, protocol, port, mtu)
+                .await
+                .map_err(explain)?;
         }
         None => {
-            netlink.add_overlay(OVERLAY_INTERFACE, protocol, port, mtu).await.map_err(explain)?;
-            info!(interface = OVERLAY_INTERFACE, mtu, "overlay interface created");
+            netlink
+                .add_overlay(OVERLAY_INTERFACE, protocol, port, mtu)
+                .await
+                .map_err(explain)?;
+            info!(
+                interface = OVERLAY_INTERFACE,
+                mtu, "overlay interface created"
+            );
         }
     }
     let overlay = netlink.existing(OVERLAY_INTERFACE).await?;
@@ -223,7 +282,10 @@ async fn set_up_overlay(
     }
     sysctl::set_ipv6(OVERLAY_INTERFACE, has_ipv6)?;
     if !overlay.up || overlay.mtu != mtu {
-        netlink.set_up(overlay.index, Some(mtu)).await.map_err(explain)?;
+        netlink
+            .set_up(overlay.index, Some(mtu))
+            .await
+            .map_err(explain)?;
     }
     Ok(overlay.index)
 }
@@ -235,9 +297,15 @@ mod tests {
     #[test]
     fn long_lists_of_destinations_are_abbreviated() {
         let shown = |count: u8| {
-            abbreviated(&(0..count).map(|last| IpPrefix::host([192, 0, 2, last].into())).collect())
+            abbreviated(
+                &(0..count)
+                    .map(|last| IpPrefix::host([192, 0, 2, last].into()))
+                    .collect(),
+            )
         };
         assert_eq!(shown(2), "192.0.2.0/32 192.0.2.1/32");
-        assert!(shown(8).ends_with("192.0.2.7/32") && shown(200).ends_with("192.0.2.7/32 and 192 more"));
+        assert!(
+            shown(8).ends_with("192.0.2.7/32") && shown(200).ends_with("192.0.2.7/32 and 192 more")
+        );
     }
 }

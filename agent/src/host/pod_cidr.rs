@@ -47,7 +47,10 @@ impl PodCidr {
     ///
     /// # Errors
     /// [`TooSmall`] if there is no room for pods, or if there are fewer IPv6 than IPv4 addresses.
-    pub(crate) fn new(v4: Option<Ipv4Prefix>, v6: Option<Ipv6Prefix>) -> Result<Option<Self>, TooSmall> {
+    pub(crate) fn new(
+        v4: Option<Ipv4Prefix>,
+        v6: Option<Ipv6Prefix>,
+    ) -> Result<Option<Self>, TooSmall> {
         let first = v4.map(IpPrefix::V4).or(v6.map(IpPrefix::V6));
         let Some(first) = first else { return Ok(None) };
         if first.len() > longest(&first) {
@@ -70,7 +73,9 @@ impl PodCidr {
 
     /// Returns the ranges, IPv4 first.
     pub(crate) fn prefixes(self) -> impl Iterator<Item = IpPrefix> {
-        [Some(self.first), self.second.map(IpPrefix::V6)].into_iter().flatten()
+        [Some(self.first), self.second.map(IpPrefix::V6)]
+            .into_iter()
+            .flatten()
     }
 
     /// Returns the range that replaces one of these, if the node has the ranges `published` now, IPv4 first.
@@ -78,19 +83,30 @@ impl PodCidr {
     /// An additional or a missing IPv6 range replaces none: pods keep their addresses.
     pub(crate) fn replacement(self, published: &[IpPrefix]) -> Option<IpPrefix> {
         let second = published.iter().find(|range| range.network().is_ipv6());
-        let pairs = self.prefixes().zip(published.first().into_iter().chain(second));
-        pairs.filter(|(own, new)| own != *new).map(|(_, new)| *new).next()
+        let pairs = self
+            .prefixes()
+            .zip(published.first().into_iter().chain(second));
+        pairs
+            .filter(|(own, new)| own != *new)
+            .map(|(_, new)| *new)
+            .next()
     }
 
     /// Whether pods have addresses of the family of `address`.
     pub(crate) fn has_family_of(self, address: IpAddr) -> bool {
-        self.prefixes().any(|range| range.network().is_ipv4() == address.is_ipv4())
+        self.prefixes()
+            .any(|range| range.network().is_ipv4() == address.is_ipv4())
     }
 
     /// Returns all addresses of the pod or purpose that `address` of the first range belongs to. It comes first.
     pub(crate) fn of_each_family(self, address: IpAddr) -> impl Iterator<Item = IpAddr> {
         let second = self.second.zip(self.offset(address));
-        [Some(address), second.map(|(v6, offset)| nth(IpPrefix::V6(v6), offset))].into_iter().flatten()
+        [
+            Some(address),
+            second.map(|(v6, offset)| nth(IpPrefix::V6(v6), offset)),
+        ]
+        .into_iter()
+        .flatten()
     }
 
     /// Returns the router address: the pods' gateway, and the node's own address in the pod network.
@@ -105,7 +121,8 @@ impl PodCidr {
 
     /// Returns whether `address` can be a pod's, and is in the first range.
     pub(crate) fn is_for_pods(self, address: IpAddr) -> bool {
-        self.offset(address).is_some_and(|offset| (FIRST_POD..self.last()).contains(&offset))
+        self.offset(address)
+            .is_some_and(|offset| (FIRST_POD..self.last()).contains(&offset))
     }
 
     /// Returns a pod address of the first range that is not in `taken`, or `None` if there is none.
@@ -119,7 +136,9 @@ impl PodCidr {
         is_reserved: impl Fn(IpAddr) -> bool,
     ) -> Option<IpAddr> {
         let count = self.last() - FIRST_POD;
-        let last = last.filter(|last| self.is_for_pods(*last)).and_then(|last| self.offset(last));
+        let last = last
+            .filter(|last| self.is_for_pods(*last))
+            .and_then(|last| self.offset(last));
         let start = last.map_or(0, |last| (last - FIRST_POD + 1) % count);
         // Ends after as many steps as there are taken or reserved addresses, plus one.
         let mut free = (0..count)
@@ -132,10 +151,13 @@ impl PodCidr {
     /// Returns the position of an address in the first range.
     fn offset(self, address: IpAddr) -> Option<u32> {
         let offset = match (self.first.network(), address) {
-            (IpAddr::V4(first), IpAddr::V4(address)) => address.to_bits().checked_sub(first.to_bits()),
-            (IpAddr::V6(first), IpAddr::V6(address)) => {
-                address.to_bits().checked_sub(first.to_bits()).and_then(|offset| offset.try_into().ok())
+            (IpAddr::V4(first), IpAddr::V4(address)) => {
+                address.to_bits().checked_sub(first.to_bits())
             }
+            (IpAddr::V6(first), IpAddr::V6(address)) => address
+                .to_bits()
+                .checked_sub(first.to_bits())
+                .and_then(|offset| offset.try_into().ok()),
             _ => None,
         };
         offset.filter(|_| self.first.contains(address))
@@ -196,41 +218,77 @@ pub(crate) mod tests {
     fn the_first_two_addresses_belong_to_the_node() {
         for (range, addresses) in [
             ("10.1.2.0/24", ["10.1.2.1", "10.1.2.2", "10.1.2.3"]),
-            ("fd10:1:2::/64", ["fd10:1:2::1", "fd10:1:2::2", "fd10:1:2::3"]),
+            (
+                "fd10:1:2::/64",
+                ["fd10:1:2::1", "fd10:1:2::2", "fd10:1:2::3"],
+            ),
         ] {
             let cidr = cidr(range);
-            let first = cidr.free_address(&BTreeSet::new(), None, |_| false).unwrap();
-            assert_eq!(shown([cidr.router(), cidr.health(), first].into_iter()), addresses);
+            let first = cidr
+                .free_address(&BTreeSet::new(), None, |_| false)
+                .unwrap();
+            assert_eq!(
+                shown([cidr.router(), cidr.health(), first].into_iter()),
+                addresses
+            );
         }
     }
 
     #[test]
     fn both_addresses_of_a_pod_have_the_same_offset() {
-        let of = |range: &str, address: &str| shown(cidr(range).of_each_family(address.parse().unwrap()));
+        let of = |range: &str, address: &str| {
+            shown(cidr(range).of_each_family(address.parse().unwrap()))
+        };
         assert_eq!(of("10.1.2.0/24", "10.1.2.1"), ["10.1.2.1"]);
         assert_eq!(of("fd10:1:2::/64", "fd10:1:2::1"), ["fd10:1:2::1"]);
-        assert_eq!(of("10.1.2.0/24,fd10:1:2::/64", "10.1.2.254"), ["10.1.2.254", "fd10:1:2::fe"]);
-        assert_eq!(of("10.1.2.0/24,fd10:1:2::ff00/120", "10.1.2.255"), ["10.1.2.255", "fd10:1:2::ffff"]);
+        assert_eq!(
+            of("10.1.2.0/24,fd10:1:2::/64", "10.1.2.254"),
+            ["10.1.2.254", "fd10:1:2::fe"]
+        );
+        assert_eq!(
+            of("10.1.2.0/24,fd10:1:2::ff00/120", "10.1.2.255"),
+            ["10.1.2.255", "fd10:1:2::ffff"]
+        );
         let error = parse("10.1.2.0/24,fd10:1:2::/121").unwrap_err().to_string();
-        assert!(error.contains("fd10:1:2::/121") && error.contains("/120"), "{error}");
+        assert!(
+            error.contains("fd10:1:2::/121") && error.contains("/120"),
+            "{error}"
+        );
     }
 
     #[test]
     fn a_changed_range_of_each_family_is_noticed() {
         let replacement = |published: &[&str]| {
-            let published: Vec<IpPrefix> = published.iter().map(|range| range.parse().unwrap()).collect();
-            cidr("10.1.2.0/24,fd10:1:2::/64").replacement(&published).map(|range| range.to_string())
+            let published: Vec<IpPrefix> = published
+                .iter()
+                .map(|range| range.parse().unwrap())
+                .collect();
+            cidr("10.1.2.0/24,fd10:1:2::/64")
+                .replacement(&published)
+                .map(|range| range.to_string())
         };
         assert_eq!(replacement(&[]), None);
-        assert_eq!(replacement(&["10.1.2.0/24", "10.1.9.0/24", "fd10:1:2::/64"]), None);
-        assert_eq!(replacement(&["10.1.7.0/24", "fd10:1:2::/64"]).unwrap(), "10.1.7.0/24");
-        assert_eq!(replacement(&["10.1.2.0/24", "fd10:1:7::/64"]).unwrap(), "fd10:1:7::/64");
+        assert_eq!(
+            replacement(&["10.1.2.0/24", "10.1.9.0/24", "fd10:1:2::/64"]),
+            None
+        );
+        assert_eq!(
+            replacement(&["10.1.7.0/24", "fd10:1:2::/64"]).unwrap(),
+            "10.1.7.0/24"
+        );
+        assert_eq!(
+            replacement(&["10.1.2.0/24", "fd10:1:7::/64"]).unwrap(),
+            "fd10:1:7::/64"
+        );
     }
 
     #[test]
     fn a_range_without_room_for_pods_is_refused() {
-        for (text, longest) in [("10.0.0.0/30", "a /29"), ("10.0.0.0/32", "a /29"), ("fd00::/126", "a /125")]
-        {
+        for (text, longest) in [
+            ("10.0.0.0/30", "a /29"),
+            ("10.0.0.0/32", "a /29"),
+            ("fd00::/126", "a /125"),
+        ] {
             let error = parse(text).unwrap_err().to_string();
             assert!(error.contains(text) && error.contains(longest), "{error}");
         }
@@ -259,7 +317,9 @@ pub(crate) mod tests {
         let next = |taken: &[u8], reserved: &[u8]| {
             let address = |last: &u8| IpAddr::from([10, 1, 2, *last]);
             let taken = taken.iter().map(address).collect();
-            cidr.free_address(&taken, None, |free| reserved.iter().any(|last| address(last) == free))
+            cidr.free_address(&taken, None, |free| {
+                reserved.iter().any(|last| address(last) == free)
+            })
         };
         assert_eq!(next(&[3], &[4]), Some([10, 1, 2, 5].into()));
         assert_eq!(next(&[3], &[4, 5, 6]), Some([10, 1, 2, 4].into()));

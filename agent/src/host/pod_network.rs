@@ -52,12 +52,17 @@ impl PodNetwork {
 
     /// The addresses that other nodes probe, one for each IP family.
     pub(crate) fn health(self) -> Vec<IpAddr> {
-        self.cidr().map_or_else(|| self.routers(), |cidr| cidr.of_each_family(cidr.health()).collect())
+        self.cidr().map_or_else(
+            || self.routers(),
+            |cidr| cidr.of_each_family(cidr.health()).collect(),
+        )
     }
 
     /// Whether pods may have addresses of the family of `address`.
     pub(crate) fn has_family_of(self, address: IpAddr) -> bool {
-        self.routers().iter().any(|router| router.is_ipv4() == address.is_ipv4())
+        self.routers()
+            .iter()
+            .any(|router| router.is_ipv4() == address.is_ipv4())
     }
 
     pub(crate) fn has_ipv4(self) -> bool {
@@ -79,7 +84,10 @@ pub(crate) async fn set_up_host_side(
     addresses: &[IpAddr],
     pod_mac: Mac,
 ) -> Result<(), NodeNetworkError> {
-    let (index, has_ipv6) = (netlink.existing(name).await?.index, addresses.iter().any(IpAddr::is_ipv6));
+    let (index, has_ipv6) = (
+        netlink.existing(name).await?.index,
+        addresses.iter().any(IpAddr::is_ipv6),
+    );
     if has_ipv6 {
         sysctl::disable_link_local_address(name)?;
     }

@@ -41,7 +41,10 @@ pub(crate) struct GatewayInterface<'a> {
 
 /// Returns a gateway of each IP family. No packet has these addresses: they stand for a MAC address.
 fn gateways(number: u8) -> [IpAddr; 2] {
-    [Ipv4Addr::new(169, 254, 1, number).into(), Ipv6Addr::new(0x100, 0, 0, 0, 0, 0, 0, number.into()).into()]
+    [
+        Ipv4Addr::new(169, 254, 1, number).into(),
+        Ipv6Addr::new(0x100, 0, 0, 0, 0, 0, 0, number.into()).into(),
+    ]
 }
 
 /// Creates the namespace, and returns it with its listening sockets. The interface [`PROXY_INTERFACE`] must not exist, and is down
@@ -57,18 +60,39 @@ pub(crate) fn create(mtu: u32, has_ipv6: bool) -> anyhow::Result<(OwnedFd, Vec<O
         unsafe { rustix::thread::unshare_unsafe(UnshareFlags::NEWNET) }
             .context("cannot create a network namespace")?;
         let namespace = File::open("/proc/thread-self/ns/net")?;
-        node.add_veth((PROXY_INTERFACE, INTERFACE), Proxy::HOST_MAC, namespace.as_fd(), mtu).await?;
+        node.add_veth(
+            (PROXY_INTERFACE, INTERFACE),
+            Proxy::HOST_MAC,
+            namespace.as_fd(),
+            mtu,
+        )
+        .await?;
         configure(&Netlink::connect()?, has_ipv6).await?;
-        let mut listeners = vec![sockets::listen_for_connections().context("cannot listen for connections")?];
-        listeners.extend(sockets::listen_for_datagrams(dns::PORT).context("cannot listen for DNS queries")?);
+        let mut listeners =
+            vec![sockets::listen_for_connections().context("cannot listen for connections")?];
+        listeners.extend(
+            sockets::listen_for_datagrams(dns::PORT).context("cannot listen for DNS queries")?,
+        );
         Ok((namespace.into(), listeners))
     })
 }
 
 /// Runs steps that leave the network namespace of the node.
-fn on_own_thread<T: Send>(steps: impl AsyncFnOnce() -> anyhow::Result<T> + Send) -> anyhow::Result<T> {
-    let run = || tokio::runtime::Builder::new_current_thread().enable_io().build()?.block_on(steps());
-    thread::scope(|scope| scope.spawn(run).join().unwrap_or_else(|panic| panic::resume_unwind(panic)))
+fn on_own_thread<T: Send>(
+    steps: impl AsyncFnOnce() -> anyhow::Result<T> + Send,
+) -> anyhow::Result<T> {
+    let run = || {
+        tokio::runtime::Builder::new_current_thread()
+            .enable_io()
+            .build()?
+            .block_on(steps())
+    };
+    thread::scope(|scope| {
+        scope
+            .spawn(run)
+            .join()
+            .unwrap_or_else(|panic| panic::resume_unwind(panic))
+    })
 }
 
 fn enter(namespace: &OwnedFd) -> anyhow::Result<Netlink> {
@@ -84,15 +108,34 @@ impl GatewayInterface<'_> {
     ///
     /// # Errors
     /// The step that the kernel has refused.
-    pub(crate) async fn create(&self, node: &Netlink, namespace: &OwnedFd, mtu: u32) -> anyhow::Result<Mac> {
-        let (name, table) =
-            (gateway_interface(self.endpoint), FIRST_GATEWAY_TABLE + u32::from(self.endpoint));
+    pub(crate) async fn create(
+        &self,
+        node: &Netlink,
+        namespace: &OwnedFd,
+        mtu: u32,
+    ) -> anyhow::Result<Mac> {
+        let (name, table) = (
+            gateway_interface(self.endpoint),
+            FIRST_GATEWAY_TABLE + u32::from(self.endpoint),
+        );
         node.remove_link(self.host_interface).await?;
         block_in_place(|| self.remove_from(namespace))?;
-        node.add_veth((self.host_interface, &name), self.host_mac, namespace.as_fd(), mtu).await?;
+        node.add_veth(
+            (self.host_interface, &name),
+            self.host_mac,
+            namespace.as_fd(),
+            mtu,
+        )
+        .await?;
         let configure = async || {
-            let (netlink, has_ipv6) = (enter(namespace)?, self.addresses.iter().any(IpAddr::is_ipv6));
-            let (loopback, own) = (netlink.existing("lo").await?.index, netlink.existing(&name).await?);
+            let (netlink, has_ipv6) = (
+                enter(namespace)?,
+                self.addresses.iter().any(IpAddr::is_ipv6),
+            );
+            let (loopback, own) = (
+                netlink.existing("lo").await?.index,
+                netlink.existing(&name).await?,
+            );
             sysctl::disable_reverse_path_filter(&name)?;
             if has_ipv6 {
                 sysctl::disable_link_local_address(&name)?;
@@ -101,12 +144,20 @@ impl GatewayInterface<'_> {
             netlink.set_up(own.index, None).await?;
             for &address in self.addresses {
                 let next_hop = gateways(1)[usize::from(address.is_ipv6())];
-                netlink.set_neighbour(own.index, next_hop, self.host_mac).await?;
-                netlink.add_default_route(own.index, next_hop, table).await?;
+                netlink
+                    .set_neighbour(own.index, next_hop, self.host_mac)
+                    .await?;
+                netlink
+                    .add_default_route(own.index, next_hop, table)
+                    .await?;
                 for mark in GATEWAY_MARKS {
-                    netlink.add_rule_from_with_mark(address, mark, table).await?;
+                    netlink
+                        .add_rule_from_with_mark(address, mark, table)
+                        .await?;
                 }
-                netlink.accept_all_addresses((&name, loopback), address.is_ipv4(), LOCAL_TABLE).await?;
+                netlink
+                    .accept_all_addresses((&name, loopback), address.is_ipv4(), LOCAL_TABLE)
+                    .await?;
             }
             Ok(own.mac)
         };
@@ -124,7 +175,11 @@ impl GatewayInterface<'_> {
             let (netlink, name) = (enter(namespace)?, gateway_interface(self.endpoint));
             for address in self.addresses {
                 netlink
-                    .remove_rules(address.is_ipv4(), FIRST_GATEWAY_TABLE + u32::from(self.endpoint), &name)
+                    .remove_rules(
+                        address.is_ipv4(),
+                        FIRST_GATEWAY_TABLE + u32::from(self.endpoint),
+                        &name,
+                    )
                     .await?;
             }
             Ok(netlink.remove_link(&name).await.map(drop)?)
@@ -139,20 +194,35 @@ async fn configure(netlink: &Netlink, has_ipv6: bool) -> anyhow::Result<()> {
     }
     sysctl::set_ipv6("lo", has_ipv6)?;
     sysctl::set_ipv6(INTERFACE, has_ipv6)?;
-    let (loopback, own) = (netlink.existing("lo").await?.index, netlink.existing(INTERFACE).await?.index);
+    let (loopback, own) = (
+        netlink.existing("lo").await?.index,
+        netlink.existing(INTERFACE).await?.index,
+    );
     netlink.set_mac(own, Proxy::MAC).await?;
     for interface in [loopback, own] {
         netlink.set_up(interface, None).await?;
     }
-    for (gateway, of_ingress) in
-        gateways(1).into_iter().zip(gateways(2)).filter(|(one, _)| one.is_ipv4() || has_ipv6)
+    for (gateway, of_ingress) in gateways(1)
+        .into_iter()
+        .zip(gateways(2))
+        .filter(|(one, _)| one.is_ipv4() || has_ipv6)
     {
         netlink.set_neighbour(own, gateway, Proxy::HOST_MAC).await?;
-        netlink.add_default_route(own, gateway, RouteHeader::RT_TABLE_MAIN.into()).await?;
-        netlink.set_neighbour(own, of_ingress, Proxy::INGRESS_MAC).await?;
-        netlink.add_default_route(own, of_ingress, INGRESS_TABLE).await?;
-        netlink.add_rule_for_mark(Proxy::INGRESS, gateway.is_ipv4(), INGRESS_TABLE).await?;
-        netlink.accept_all_addresses((INTERFACE, loopback), gateway.is_ipv4(), LOCAL_TABLE).await?;
+        netlink
+            .add_default_route(own, gateway, RouteHeader::RT_TABLE_MAIN.into())
+            .await?;
+        netlink
+            .set_neighbour(own, of_ingress, Proxy::INGRESS_MAC)
+            .await?;
+        netlink
+            .add_default_route(own, of_ingress, INGRESS_TABLE)
+            .await?;
+        netlink
+            .add_rule_for_mark(Proxy::INGRESS, gateway.is_ipv4(), INGRESS_TABLE)
+            .await?;
+        netlink
+            .accept_all_addresses((INTERFACE, loopback), gateway.is_ipv4(), LOCAL_TABLE)
+            .await?;
     }
     Ok(())
 }

@@ -16,8 +16,8 @@ use landbridge_kvstore_schema::IpPrefix;
 use rtnetlink::RouteMessageBuilder;
 use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::route::{
-    RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteMetric, RouteProtocol, RouteScope,
-    RouteType,
+    RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteMetric, RouteProtocol,
+    RouteScope, RouteType,
 };
 
 use crate::host::netlink::{Netlink, NetlinkError};
@@ -65,28 +65,35 @@ pub(crate) fn plan(
     actual: &RouteTable,
     may_be_gone: impl Fn(&IpPrefix, &Route) -> bool,
 ) -> Vec<RouteChange> {
-    let added = desired.iter().filter_map(|(prefix, route)| match actual.get(prefix) {
-        None => Some(RouteChange::Add(*prefix, *route)),
-        Some(now) => (now != route).then_some(RouteChange::Replace(*prefix, *route)),
-    });
-    let gone =
-        actual.iter().filter(|(prefix, route)| may_be_gone(prefix, route) && !desired.contains_key(prefix));
-    added.chain(gone.map(|(prefix, route)| RouteChange::Remove(*prefix, *route))).collect()
+    let added = desired
+        .iter()
+        .filter_map(|(prefix, route)| match actual.get(prefix) {
+            None => Some(RouteChange::Add(*prefix, *route)),
+            Some(now) => (now != route).then_some(RouteChange::Replace(*prefix, *route)),
+        });
+    let gone = actual
+        .iter()
+        .filter(|(prefix, route)| may_be_gone(prefix, route) && !desired.contains_key(prefix));
+    added
+        .chain(gone.map(|(prefix, route)| RouteChange::Remove(*prefix, *route)))
+        .collect()
 }
 
 impl RouteChange {
     pub(crate) const fn route(self) -> (IpPrefix, Route) {
         match self {
-            Self::Add(prefix, route) | Self::Replace(prefix, route) | Self::Remove(prefix, route) => {
-                (prefix, route)
-            }
+            Self::Add(prefix, route)
+            | Self::Replace(prefix, route)
+            | Self::Remove(prefix, route) => (prefix, route),
         }
     }
 
     /// Records a change of the kernel's routes in `table`.
     pub(crate) fn record(self, table: &mut RouteTable) {
         match self {
-            Self::Add(prefix, route) | Self::Replace(prefix, route) => drop(table.insert(prefix, route)),
+            Self::Add(prefix, route) | Self::Replace(prefix, route) => {
+                drop(table.insert(prefix, route))
+            }
             Self::Remove(prefix, _) => drop(table.remove(&prefix)),
         }
     }
@@ -97,23 +104,38 @@ impl RouteChange {
 /// # Errors
 /// [`NetlinkError`] if the kernel refuses the request.
 pub(crate) async fn read(netlink: &Netlink, table: u32) -> Result<RouteTable, NetlinkError> {
-    Ok(netlink.routes().await?.iter().filter_map(|message| from_message(message, table)).collect())
+    Ok(netlink
+        .routes()
+        .await?
+        .iter()
+        .filter_map(|message| from_message(message, table))
+        .collect())
 }
 
 /// Executes a change in the kernel.
 ///
 /// # Errors
 /// [`NetlinkError`] if the kernel refuses the request.
-pub(crate) async fn apply(netlink: &Netlink, table: u32, change: RouteChange) -> Result<(), NetlinkError> {
+pub(crate) async fn apply(
+    netlink: &Netlink,
+    table: u32,
+    change: RouteChange,
+) -> Result<(), NetlinkError> {
     match change {
         RouteChange::Add(prefix, route) => {
-            netlink.add_route(message(table, prefix, route), &prefix.to_string()).await
+            netlink
+                .add_route(message(table, prefix, route), &prefix.to_string())
+                .await
         }
         RouteChange::Replace(prefix, route) => {
-            netlink.replace_route(message(table, prefix, route), &prefix.to_string()).await
+            netlink
+                .replace_route(message(table, prefix, route), &prefix.to_string())
+                .await
         }
         RouteChange::Remove(prefix, route) => {
-            netlink.remove_route(message(table, prefix, route), &prefix.to_string()).await
+            netlink
+                .remove_route(message(table, prefix, route), &prefix.to_string())
+                .await
         }
     }
 }
@@ -125,9 +147,9 @@ fn message(table: u32, prefix: IpPrefix, route: Route) -> RouteMessage {
             .scope(RouteScope::Link)
             .build(),
         // IPv6 routes have no scope.
-        IpPrefix::V6(prefix) => {
-            RouteMessageBuilder::<Ipv6Addr>::new().destination_prefix(prefix.network(), prefix.len()).build()
-        }
+        IpPrefix::V6(prefix) => RouteMessageBuilder::<Ipv6Addr>::new()
+            .destination_prefix(prefix.network(), prefix.len())
+            .build(),
     };
     message.header.protocol = PROTOCOL;
     // It replaces the number in the header, which has only 8 bits.
@@ -137,10 +159,14 @@ fn message(table: u32, prefix: IpPrefix, route: Route) -> RouteMessage {
         None => message.header.kind = RouteType::Unreachable,
     }
     if let Some(source) = route.source {
-        message.attributes.push(RouteAttribute::PrefSource(source.into()));
+        message
+            .attributes
+            .push(RouteAttribute::PrefSource(source.into()));
     }
     if let Some(mtu) = route.mtu {
-        message.attributes.push(RouteAttribute::Metrics(vec![RouteMetric::Mtu(mtu)]));
+        message
+            .attributes
+            .push(RouteAttribute::Metrics(vec![RouteMetric::Mtu(mtu)]));
     }
     message
 }
@@ -156,16 +182,25 @@ fn destination(message: &RouteMessage) -> Option<IpPrefix> {
         AddressFamily::Inet6 => IpAddr::V6(Ipv6Addr::UNSPECIFIED),
         _ => return None,
     };
-    let network = message.attributes.iter().find_map(|attribute| match attribute {
-        RouteAttribute::Destination(address) => Some(ip(address)),
-        _ => None,
-    });
-    IpPrefix::new(network.unwrap_or(Some(everywhere))?, message.header.destination_prefix_length).ok()
+    let network = message
+        .attributes
+        .iter()
+        .find_map(|attribute| match attribute {
+            RouteAttribute::Destination(address) => Some(ip(address)),
+            _ => None,
+        });
+    IpPrefix::new(
+        network.unwrap_or(Some(everywhere))?,
+        message.header.destination_prefix_length,
+    )
+    .ok()
 }
 
 /// Parses a route of this agent in a table.
 fn from_message(message: &RouteMessage, table: u32) -> Option<(IpPrefix, Route)> {
-    if message.header.protocol != PROTOCOL || !message.attributes.contains(&RouteAttribute::Table(table)) {
+    if message.header.protocol != PROTOCOL
+        || !message.attributes.contains(&RouteAttribute::Table(table))
+    {
         return None;
     }
     let mut interface = None;
@@ -189,7 +224,14 @@ fn from_message(message: &RouteMessage, table: u32) -> Option<(IpPrefix, Route)>
     } else {
         interface?;
     }
-    Some((destination(message)?, Route { interface, source, mtu }))
+    Some((
+        destination(message)?,
+        Route {
+            interface,
+            source,
+            mtu,
+        },
+    ))
 }
 
 fn ip(address: &RouteAddress) -> Option<IpAddr> {
@@ -219,15 +261,24 @@ mod tests {
             move |(is_v4, interface, source)| {
                 let interface = interface.map(|index| 1 + u32::from(index % 3));
                 let source = source.map(|other| address(is_v4, u8::from(other), 1));
-                Route { interface, source, mtu: source.map(|_| 1450) }
+                Route {
+                    interface,
+                    source,
+                    mtu: source.map(|_| 1450),
+                }
             },
         );
-        let prefix = (any::<bool>(), 0u8..4, prop::sample::select(vec![16u8, 24, 32])).prop_map(
-            move |(is_v4, third, len)| match address(is_v4, third, 0) {
+        let prefix = (
+            any::<bool>(),
+            0u8..4,
+            prop::sample::select(vec![16u8, 24, 32]),
+        )
+            .prop_map(move |(is_v4, third, len)| match address(is_v4, third, 0) {
                 IpAddr::V4(network) => IpPrefix::V4(Ipv4Prefix::containing(network, len).unwrap()),
-                IpAddr::V6(network) => IpPrefix::V6(Ipv6Prefix::containing(network, len + 16).unwrap()),
-            },
-        );
+                IpAddr::V6(network) => {
+                    IpPrefix::V6(Ipv6Prefix::containing(network, len + 16).unwrap())
+                }
+            });
         prop::collection::btree_map(prefix, route, 0..6)
     }
 
@@ -236,13 +287,23 @@ mod tests {
         for change in changes {
             match change {
                 RouteChange::Add(prefix, _) => {
-                    assert!(!table.contains_key(prefix), "an existing route is replaced, not added");
+                    assert!(
+                        !table.contains_key(prefix),
+                        "an existing route is replaced, not added"
+                    );
                 }
                 RouteChange::Replace(prefix, _) => {
-                    assert!(table.contains_key(prefix), "only an existing route is replaced");
+                    assert!(
+                        table.contains_key(prefix),
+                        "only an existing route is replaced"
+                    );
                 }
                 RouteChange::Remove(prefix, route) => {
-                    assert_eq!(table.get(prefix), Some(route), "only an existing route is removed");
+                    assert_eq!(
+                        table.get(prefix),
+                        Some(route),
+                        "only an existing route is removed"
+                    );
                 }
             }
             change.record(&mut table);
@@ -282,7 +343,15 @@ mod tests {
     #[test]
     fn routes_of_other_programs_are_ignored() {
         let prefix = "10.1.2.0/24".parse().unwrap();
-        let mut other = message(MAIN_TABLE, prefix, Route { interface: Some(3), source: None, mtu: None });
+        let mut other = message(
+            MAIN_TABLE,
+            prefix,
+            Route {
+                interface: Some(3),
+                source: None,
+                mtu: None,
+            },
+        );
         other.header.protocol = RouteProtocol::Static;
         assert_eq!(from_message(&other, MAIN_TABLE), None);
     }

@@ -72,19 +72,31 @@ const ACCEPT_ALWAYS: u8 = 2;
 pub(crate) fn set_ipv6(interface: &str, on: bool) -> Result<(), SysctlError> {
     let path = setting6(interface, "disable_ipv6");
     let value = u8::from(!on);
-    if on || path.exists() { set(&path, value, |now| now == value) } else { Ok(()) }
+    if on || path.exists() {
+        set(&path, value, |now| now == value)
+    } else {
+        Ok(())
+    }
 }
 
 /// Disables the automatic link-local address of an interface. Nothing on its link would reply to it.
 pub(crate) fn disable_link_local_address(interface: &str) -> Result<(), SysctlError> {
     const NONE: u8 = 1;
-    set(&setting6(interface, "addr_gen_mode"), NONE, |now| now == NONE)
+    set(&setting6(interface, "addr_gen_mode"), NONE, |now| {
+        now == NONE
+    })
 }
 
 /// Lets an interface answer for its proxy neighbours, and at once. By default, it waits for up to 800 ms.
 pub(crate) fn answer_for_proxy_neighbours(interface: &str) -> Result<(), SysctlError> {
-    set(&setting("neigh").join(interface).join("proxy_delay"), 0, |now| now == 0)?;
-    let delay = Path::new("/proc/sys/net/ipv6/neigh").join(interface).join("proxy_delay");
+    set(
+        &setting("neigh").join(interface).join("proxy_delay"),
+        0,
+        |now| now == 0,
+    )?;
+    let delay = Path::new("/proc/sys/net/ipv6/neigh")
+        .join(interface)
+        .join("proxy_delay");
     if delay.exists() {
         set(&delay, 0, |now| now == 0)?;
         set(&setting6(interface, "proxy_ndp"), 1, |now| now == 1)?;
@@ -95,7 +107,10 @@ pub(crate) fn answer_for_proxy_neighbours(interface: &str) -> Result<(), SysctlE
 /// Sets up the network namespace of the proxy, which sends from `first_port` and higher ones.
 pub(crate) fn prepare_for_proxy(first_port: u16, has_ipv6: bool) -> Result<(), SysctlError> {
     write(&setting("ip_unprivileged_port_start"), "0")?;
-    write(&setting("ip_local_port_range"), &format!("{first_port} {}", u16::MAX))?;
+    write(
+        &setting("ip_local_port_range"),
+        &format!("{first_port} {}", u16::MAX),
+    )?;
     // A connection gets the mark of its SYN.
     write(&setting("tcp_fwmark_accept"), "1")?;
     // A reset gets the mark of its cause, which selects the route.
@@ -105,7 +120,9 @@ pub(crate) fn prepare_for_proxy(first_port: u16, has_ipv6: bool) -> Result<(), S
     }
     // A client has only a few thousand ports here for each server.
     write(&setting("tcp_max_tw_buckets"), "0")?;
-    ["all", landbridge_proxy::control::INTERFACE].into_iter().try_for_each(disable_reverse_path_filter)
+    ["all", landbridge_proxy::control::INTERFACE]
+        .into_iter()
+        .try_for_each(disable_reverse_path_filter)
 }
 
 /// New namespaces inherit the filter. It would drop all packets on an interface without addresses.
@@ -122,7 +139,9 @@ pub(crate) fn forget_path_mtus() -> Result<(), SysctlError> {
 }
 
 fn setting6(interface: &str, name: &str) -> PathBuf {
-    Path::new("/proc/sys/net/ipv6/conf").join(interface).join(name)
+    Path::new("/proc/sys/net/ipv6/conf")
+        .join(interface)
+        .join(name)
 }
 
 /// The kernel uses the maximum of the values of the interface and of `all`.
@@ -167,11 +186,19 @@ fn make_writable() -> io::Result<()> {
 
 /// Reads a parameter before it is set to `value`, which the error names. `None` if it is not a small number.
 fn read(path: &Path, value: u8) -> Result<Option<u8>, SysctlError> {
-    Ok(fs::read_to_string(path).map_err(failed(path, value))?.trim().parse().ok())
+    Ok(fs::read_to_string(path)
+        .map_err(failed(path, value))?
+        .trim()
+        .parse()
+        .ok())
 }
 
 fn failed(path: &Path, value: impl std::fmt::Display) -> impl FnOnce(io::Error) -> SysctlError {
-    move |source| SysctlError { path: path.to_owned(), value: value.to_string(), source }
+    move |source| SysctlError {
+        path: path.to_owned(),
+        value: value.to_string(),
+        source,
+    }
 }
 
 #[cfg(test)]
@@ -181,8 +208,13 @@ mod tests {
     #[test]
     fn the_larger_rp_filter_value_applies() {
         let strict = [(0, 1), (1, 0), (1, 1)];
-        for (all, interface) in (0..=2).flat_map(|all| (0..=2).map(move |interface| (all, interface))) {
-            assert_eq!(is_strict(Some(all), interface), strict.contains(&(all, interface)));
+        for (all, interface) in
+            (0..=2).flat_map(|all| (0..=2).map(move |interface| (all, interface)))
+        {
+            assert_eq!(
+                is_strict(Some(all), interface),
+                strict.contains(&(all, interface))
+            );
         }
     }
 }

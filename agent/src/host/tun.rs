@@ -30,10 +30,23 @@ const IFF_NO_PI: u16 = 0x1000;
 pub(crate) fn open(name: &str, kind: Kind) -> io::Result<File> {
     let mut options = OpenOptions::new();
     let flags = i32::try_from(OFlags::NONBLOCK.bits()).map_err(io::Error::other)?;
-    let file = options.read(true).write(true).custom_flags(flags).open("/dev/net/tun")?;
-    let mut request = InterfaceRequest { name: [0; 16], flags: kind as u16 | IFF_NO_PI, reserved: [0; 22] };
+    let file = options
+        .read(true)
+        .write(true)
+        .custom_flags(flags)
+        .open("/dev/net/tun")?;
+    let mut request = InterfaceRequest {
+        name: [0; 16],
+        flags: kind as u16 | IFF_NO_PI,
+        reserved: [0; 22],
+    };
     request.name[..name.len()].copy_from_slice(name.as_bytes());
     // SAFETY: this is the number of `TUNSETIFF`, which reads and writes an `ifreq`, and the struct has its layout.
-    unsafe { ioctl(&file, Updater::<0x4004_54ca, InterfaceRequest>::new(&mut request)) }?;
+    unsafe {
+        ioctl(
+            &file,
+            Updater::<0x4004_54ca, InterfaceRequest>::new(&mut request),
+        )
+    }?;
     Ok(file)
 }

@@ -6,8 +6,8 @@ use landbridge_agent_mesh::{ClusterPart, Part};
 use landbridge_api::faults::fault::Target;
 use landbridge_api::faults::faults_server::Faults;
 use landbridge_api::faults::{
-    Direction, Fault, InjectRequest, InjectResponse, ListRequest, ListResponse, Remote, RemoveRequest,
-    RemoveResponse,
+    Direction, Fault, InjectRequest, InjectResponse, ListRequest, ListResponse, Remote,
+    RemoveRequest, RemoveResponse,
 };
 use landbridge_bpf_maps as maps;
 use landbridge_daemon::chain;
@@ -21,16 +21,29 @@ pub(super) struct FaultService(pub(super) FaultClient);
 
 #[tonic::async_trait]
 impl Faults for FaultService {
-    async fn inject(&self, request: Request<InjectRequest>) -> Result<Response<InjectResponse>, Status> {
+    async fn inject(
+        &self,
+        request: Request<InjectRequest>,
+    ) -> Result<Response<InjectResponse>, Status> {
         let request = request.into_inner();
         let fault = wanted(request.checked().map_err(Status::invalid_argument)?)?;
         let lease = Duration::from_millis(request.lease_millis.into());
-        self.0.inject(fault, (!request.dry_run).then_some(lease)).await.map_err(|error| status(&error))?;
+        self.0
+            .inject(fault, (!request.dry_run).then_some(lease))
+            .await
+            .map_err(|error| status(&error))?;
         Ok(Response::new(InjectResponse::default()))
     }
 
-    async fn remove(&self, request: Request<RemoveRequest>) -> Result<Response<RemoveResponse>, Status> {
-        let removed = self.0.remove(request.into_inner().id).await.map_err(|error| status(&error))?;
+    async fn remove(
+        &self,
+        request: Request<RemoveRequest>,
+    ) -> Result<Response<RemoveResponse>, Status> {
+        let removed = self
+            .0
+            .remove(request.into_inner().id)
+            .await
+            .map_err(|error| status(&error))?;
         Ok(Response::new(RemoveResponse { removed }))
     }
 
@@ -46,36 +59,55 @@ fn status(error: &FaultError) -> Status {
         FaultError::NotRunning | FaultError::Delay(_) => Status::failed_precondition(text),
         FaultError::Unknown(_) => Status::not_found(text),
         FaultError::TooMany => Status::resource_exhausted(text),
-        FaultError::Datapath(_) | FaultError::Interface(_) | FaultError::Sysctl(_) => Status::internal(text),
+        FaultError::Datapath(_) | FaultError::Interface(_) | FaultError::Sysctl(_) => {
+            Status::internal(text)
+        }
     }
 }
 
 /// Converts a valid fault.
 fn wanted(fault: &Fault) -> Result<WantedFault, Status> {
     let (Some(Target::Remote(remote)), Some(effect)) = (&fault.target, &fault.effect) else {
-        return Err(Status::invalid_argument("only apiservers inject faults into the store"));
+        return Err(Status::invalid_argument(
+            "only apiservers inject faults into the store",
+        ));
     };
-    let refuse = if effect.refuse { maps::Fault::REFUSE } else { 0 };
+    let refuse = if effect.refuse {
+        maps::Fault::REFUSE
+    } else {
+        0
+    };
     let flags = match effect.direction() {
         Direction::Both => maps::Fault::TO | maps::Fault::FROM,
         Direction::To => maps::Fault::TO,
         Direction::From => maps::Fault::FROM,
     };
     let (loss, delay_millis) = (effect.loss, effect.delay_millis);
-    Ok(WantedFault { part: part(remote)?, loss, delay_millis, flags: flags | refuse, request: fault.clone() })
+    Ok(WantedFault {
+        part: part(remote)?,
+        loss,
+        delay_millis,
+        flags: flags | refuse,
+        request: fault.clone(),
+    })
 }
 
 fn part(remote: &Remote) -> Result<ClusterPart, Status> {
-    let Remote { cluster, node, service } = remote;
-    let cluster = ClusterName::new(cluster).map_err(|error| Status::invalid_argument(error.to_string()))?;
+    let Remote {
+        cluster,
+        node,
+        service,
+    } = remote;
+    let cluster =
+        ClusterName::new(cluster).map_err(|error| Status::invalid_argument(error.to_string()))?;
     let part = match (node.as_str(), service.as_str()) {
         ("", "") => Part::AllNodes,
         ("", service) => Part::Service(service.parse().map_err(|_| {
             Status::invalid_argument(format!("{service:?} is not a service; use NAMESPACE/NAME"))
         })?),
-        (node, _) => {
-            Part::Node(ObjectName::new(node).map_err(|error| Status::invalid_argument(error.to_string()))?)
-        }
+        (node, _) => Part::Node(
+            ObjectName::new(node).map_err(|error| Status::invalid_argument(error.to_string()))?,
+        ),
     };
     Ok(ClusterPart { cluster, part })
 }

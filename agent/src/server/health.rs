@@ -18,9 +18,14 @@ pub(super) struct HealthService {
 
 fn check(request: &HealthCheckRequest) -> Result<HealthCheckResponse, Status> {
     if SERVICES.contains(&request.service.as_str()) {
-        return Ok(HealthCheckResponse { status: ServingStatus::Serving.into() });
+        return Ok(HealthCheckResponse {
+            status: ServingStatus::Serving.into(),
+        });
     }
-    Err(Status::not_found(format!("there is no service {:?}, use {:?}", request.service, SERVICES[1])))
+    Err(Status::not_found(format!(
+        "there is no service {:?}, use {:?}",
+        request.service, SERVICES[1]
+    )))
 }
 
 #[tonic::async_trait]
@@ -41,6 +46,8 @@ impl Health for HealthService {
         // The status never changes, and the stream ends with the agent.
         let status = check(request.get_ref())?;
         let watch = stream::iter([Ok(status)]).chain(stream::pending());
-        Ok(Response::new(Box::pin(watch.take_until(self.stop.clone().cancelled_owned()))))
+        Ok(Response::new(Box::pin(
+            watch.take_until(self.stop.clone().cancelled_owned()),
+        )))
     }
 }

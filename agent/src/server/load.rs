@@ -65,9 +65,18 @@ impl LoadService {
         stop: CancellationToken,
     ) -> Self {
         let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX) / SHARE_OF_FILES;
-        let open_calls = usize::try_from(files).unwrap_or(MAX_OPEN_CALLS).min(MAX_OPEN_CALLS);
+        let open_calls = usize::try_from(files)
+            .unwrap_or(MAX_OPEN_CALLS)
+            .min(MAX_OPEN_CALLS);
         let limit = |permits| Arc::new(Semaphore::new(permits));
-        Self { node, view, connected, runs: limit(MAX_RUNS), open_calls: limit(open_calls), stop }
+        Self {
+            node,
+            view,
+            connected,
+            runs: limit(MAX_RUNS),
+            open_calls: limit(open_calls),
+            stop,
+        }
     }
 }
 
@@ -85,7 +94,10 @@ impl Load for LoadService {
                 self.node
             ))
         })?;
-        let found = self.view.service_address(settings.service.clone(), settings.port).await;
+        let found = self
+            .view
+            .service_address(settings.service.clone(), settings.port)
+            .await;
         let found = found.map_err(|error| Status::unavailable(chain(&error)))?;
         let address = found.map_err(|error| Status::not_found(error.to_string()))?;
         let target = Target {
@@ -118,7 +130,9 @@ impl Load for LoadService {
             let response = run.next().await?;
             Some((Ok(response), run))
         });
-        Ok(Response::new(Box::pin(responses.take_until(self.stop.clone().cancelled_owned()))))
+        Ok(Response::new(Box::pin(
+            responses.take_until(self.stop.clone().cancelled_owned()),
+        )))
     }
 }
 
@@ -136,26 +150,51 @@ struct Settings {
 impl Settings {
     fn new(request: &RunRequest) -> Result<Self, Status> {
         let invalid = |text: String| Status::invalid_argument(text);
-        let RunRequest { service, port, http_path, rate, .. } = request;
+        let RunRequest {
+            service,
+            port,
+            http_path,
+            rate,
+            ..
+        } = request;
         let service = service.parse::<NamespacedName>();
-        let service = service.map_err(|_| invalid(format!("{:?} is no NAMESPACE/NAME", request.service)))?;
+        let service =
+            service.map_err(|_| invalid(format!("{:?} is no NAMESPACE/NAME", request.service)))?;
         let port = u16::try_from(*port).map_err(|_| invalid(format!("{port} is no port")))?;
-        let path = http_path.starts_with('/').then(|| http_path.parse::<PathAndQuery>().ok()).flatten();
+        let path = http_path
+            .starts_with('/')
+            .then(|| http_path.parse::<PathAndQuery>().ok())
+            .flatten();
         if path.is_none() && !http_path.is_empty() {
-            return Err(invalid(format!("{http_path:?} is no path; it starts with /")));
+            return Err(invalid(format!(
+                "{http_path:?} is no path; it starts with /"
+            )));
         }
         if !(1..=MAX_RATE).contains(rate) {
-            return Err(invalid(format!("{rate} calls per second: use 1 to {MAX_RATE}")));
+            return Err(invalid(format!(
+                "{rate} calls per second: use 1 to {MAX_RATE}"
+            )));
         }
         let timeout = Duration::from_millis(request.timeout_millis.into());
         if timeout.is_zero() || timeout > MAX_TIMEOUT {
-            return Err(invalid(format!("a timeout of {timeout:?}: use 1 ms to {MAX_TIMEOUT:?}")));
+            return Err(invalid(format!(
+                "a timeout of {timeout:?}: use 1 ms to {MAX_TIMEOUT:?}"
+            )));
         }
         let duration = Duration::from_secs(request.duration_seconds.into());
         if duration.is_zero() || duration > MAX_DURATION {
-            return Err(invalid(format!("a duration of {duration:?}: use 1 s to a day")));
+            return Err(invalid(format!(
+                "a duration of {duration:?}: use 1 s to a day"
+            )));
         }
-        Ok(Self { service, port, path, interval: Duration::from_secs(1) / *rate, timeout, duration })
+        Ok(Self {
+            service,
+            port,
+            path,
+            interval: Duration::from_secs(1) / *rate,
+            timeout,
+            duration,
+        })
     }
 }
 
@@ -201,18 +240,26 @@ impl Run {
         self.find_clusters(&broken).await;
         let [calls, broken] =
             [ended, broken].map(|calls| calls.iter().map(|call| self.message(call)).collect());
-        Some(RunResponse { calls, skipped, node: self.node.clone(), broken })
+        Some(RunResponse {
+            calls,
+            skipped,
+            node: self.node.clone(),
+            broken,
+        })
     }
 
     /// Opens a long-lived connection.
     fn hold(&mut self) {
         let (target, connected) = (Arc::clone(&self.target), Arc::clone(&self.connected));
-        self.long_lived.spawn(async move { target.hold(&connected).await });
+        self.long_lived
+            .spawn(async move { target.hold(&connected).await });
     }
 
     /// Starts a call. Returns false if too many are open.
     fn call(&mut self) -> bool {
-        let Ok(permit) = Arc::clone(&self.open_calls).try_acquire_owned() else { return false };
+        let Ok(permit) = Arc::clone(&self.open_calls).try_acquire_owned() else {
+            return false;
+        };
         let (target, connected) = (Arc::clone(&self.target), Arc::clone(&self.connected));
         self.calls.spawn(async move {
             let ended = target.call(&connected).await;
@@ -224,32 +271,45 @@ impl Run {
 
     async fn find_clusters(&mut self, calls: &[Ended]) {
         let backends = calls.iter().filter_map(|call| Some(call.backend?.ip()));
-        let addresses: BTreeSet<IpAddr> =
-            backends.filter(|address| !self.clusters.contains_key(address)).collect();
+        let addresses: BTreeSet<IpAddr> = backends
+            .filter(|address| !self.clusters.contains_key(address))
+            .collect();
         if addresses.is_empty() {
             return;
         }
         // Without an answer, the next calls ask again.
-        let names = self.view.names(NameQuery { addresses, ..NameQuery::default() }).await;
-        let clusters =
-            names.unwrap_or_default().addresses.into_iter().filter_map(|(address, name)| match name {
+        let names = self
+            .view
+            .names(NameQuery {
+                addresses,
+                ..NameQuery::default()
+            })
+            .await;
+        let clusters = names.unwrap_or_default().addresses.into_iter().filter_map(
+            |(address, name)| match name {
                 AddressName::Pod { cluster, .. } => Some((address, cluster.to_string())),
                 AddressName::Node(node) => Some((address, node.cluster.to_string())),
                 AddressName::Service(_) | AddressName::Range(_) | AddressName::Host(_) => None,
-            });
+            },
+        );
         self.clusters.extend(clusters);
     }
 
     fn message(&self, call: &Ended) -> load::Call {
         let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
-        let cluster = call.backend.and_then(|backend| self.clusters.get(&backend.ip()));
+        let cluster = call
+            .backend
+            .and_then(|backend| self.clusters.get(&backend.ip()));
         load::Call {
             start_micros: micros(call.start.saturating_duration_since(self.start)),
             duration_micros: u32::try_from(call.duration.as_micros()).unwrap_or(u32::MAX),
             outcome: call.outcome.into(),
             http_status: call.status.into(),
             cluster: cluster.cloned().unwrap_or_default(),
-            backend: call.backend.map(|backend| backend.to_string()).unwrap_or_default(),
+            backend: call
+                .backend
+                .map(|backend| backend.to_string())
+                .unwrap_or_default(),
         }
     }
 }
@@ -272,14 +332,62 @@ mod tests {
         assert_eq!(settings.interval, Duration::from_millis(5));
         assert_eq!(settings.path.unwrap().as_str(), "/health?full=1");
         for (request, expected) in [
-            (RunRequest { service: "cart".to_owned(), ..valid.clone() }, "NAMESPACE/NAME"),
-            (RunRequest { port: 65536, ..valid.clone() }, "65536 is no port"),
-            (RunRequest { http_path: "health".to_owned(), ..valid.clone() }, "starts with /"),
-            (RunRequest { http_path: "/a b\r\nX: y".to_owned(), ..valid.clone() }, "no path"),
-            (RunRequest { rate: 0, ..valid.clone() }, "use 1 to 1000"),
-            (RunRequest { rate: 1001, ..valid.clone() }, "use 1 to 1000"),
-            (RunRequest { timeout_millis: 0, ..valid.clone() }, "timeout"),
-            (RunRequest { duration_seconds: 86_401, ..valid }, "a day"),
+            (
+                RunRequest {
+                    service: "cart".to_owned(),
+                    ..valid.clone()
+                },
+                "NAMESPACE/NAME",
+            ),
+            (
+                RunRequest {
+                    port: 65536,
+                    ..valid.clone()
+                },
+                "65536 is no port",
+            ),
+            (
+                RunRequest {
+                    http_path: "health".to_owned(),
+                    ..valid.clone()
+                },
+                "starts with /",
+            ),
+            (
+                RunRequest {
+                    http_path: "/a b\r\nX: y".to_owned(),
+                    ..valid.clone()
+                },
+                "no path",
+            ),
+            (
+                RunRequest {
+                    rate: 0,
+                    ..valid.clone()
+                },
+                "use 1 to 1000",
+            ),
+            (
+                RunRequest {
+                    rate: 1001,
+                    ..valid.clone()
+                },
+                "use 1 to 1000",
+            ),
+            (
+                RunRequest {
+                    timeout_millis: 0,
+                    ..valid.clone()
+                },
+                "timeout",
+            ),
+            (
+                RunRequest {
+                    duration_seconds: 86_401,
+                    ..valid
+                },
+                "a day",
+            ),
         ] {
             let error = Settings::new(&request).unwrap_err();
             assert!(error.message().contains(expected), "{error}");

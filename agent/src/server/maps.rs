@@ -27,30 +27,64 @@ impl Maps for MapService {
         check_node(&self.node, &request.node)?;
         let mut query = query(&request)?;
         if query.map == Map::Names {
-            let learned = self.view.ask_proxy(control::Request::Names, control::TIMEOUT).await;
-            query.learned = learned
-                .map_err(|error| Status::unavailable(format!("the node's proxy does not answer: {error}")))?;
+            let learned = self
+                .view
+                .ask_proxy(control::Request::Names, control::TIMEOUT)
+                .await;
+            query.learned = learned.map_err(|error| {
+                Status::unavailable(format!("the node's proxy does not answer: {error}"))
+            })?;
         }
-        let entries = self.view.map_entries(query).await.map_err(|error| unavailable(&error))?;
-        Ok(Response::new(ListResponse { node: self.node.node.to_string(), ..entries }))
+        let entries = self
+            .view
+            .map_entries(query)
+            .await
+            .map_err(|error| unavailable(&error))?;
+        Ok(Response::new(ListResponse {
+            node: self.node.node.to_string(),
+            ..entries
+        }))
     }
 }
 
 fn query(request: &ListRequest) -> Result<MapQuery, Status> {
-    let ListRequest { node: _, map, pod, about, limit } = request;
+    let ListRequest {
+        node: _,
+        map,
+        pod,
+        about,
+        limit,
+    } = request;
     let map = Map::try_from(*map).map_err(|_| {
-        Status::invalid_argument(format!("this agent does not know the map with number {map}; upgrade it"))
+        Status::invalid_argument(format!(
+            "this agent does not know the map with number {map}; upgrade it"
+        ))
     })?;
     let about = match (pod.as_str(), about.as_str()) {
         ("", "") => None,
         ("", about) => Some(parse(about)?),
         (pod, "") => Some(About::Pod(pod.parse().map_err(|_| {
-            Status::invalid_argument(format!("{pod:?} is not the name of a pod; use NAMESPACE/NAME"))
+            Status::invalid_argument(format!(
+                "{pod:?} is not the name of a pod; use NAMESPACE/NAME"
+            ))
         })?)),
-        _ => return Err(Status::invalid_argument("use either a pod or something else to select entries")),
+        _ => {
+            return Err(Status::invalid_argument(
+                "use either a pod or something else to select entries",
+            ));
+        }
     };
-    let limit = if *limit == 0 { DEFAULT_LIMIT } else { (*limit).min(MAX_LIMIT) };
-    Ok(MapQuery { map, about, limit: limit as usize, learned: Vec::new() })
+    let limit = if *limit == 0 {
+        DEFAULT_LIMIT
+    } else {
+        (*limit).min(MAX_LIMIT)
+    };
+    Ok(MapQuery {
+        map,
+        about,
+        limit: limit as usize,
+        learned: Vec::new(),
+    })
 }
 
 fn parse(about: &str) -> Result<About, Status> {
@@ -60,11 +94,14 @@ fn parse(about: &str) -> Result<About, Status> {
     if let Ok(range) = about.parse() {
         return Ok(About::Addresses(range));
     }
-    about.parse::<NamespacedName>().map(About::Name).map_err(|_| {
-        Status::invalid_argument(format!(
-            "{about:?} is neither an IP address, nor a CIDR, nor NAMESPACE/NAME"
-        ))
-    })
+    about
+        .parse::<NamespacedName>()
+        .map(About::Name)
+        .map_err(|_| {
+            Status::invalid_argument(format!(
+                "{about:?} is neither an IP address, nor a CIDR, nor NAMESPACE/NAME"
+            ))
+        })
 }
 
 #[cfg(test)]
@@ -74,7 +111,10 @@ mod tests {
     #[test]
     fn a_request_selects_addresses_or_a_name() {
         let about = |about: &str| {
-            let request = ListRequest { about: about.to_owned(), ..ListRequest::default() };
+            let request = ListRequest {
+                about: about.to_owned(),
+                ..ListRequest::default()
+            };
             query(&request)
                 .map(|query| (query.about, query.limit))
                 .map_err(|status| status.message().to_owned())
@@ -82,9 +122,15 @@ mod tests {
         let range = |text: &str| Some(About::Addresses(text.parse().unwrap()));
         assert_eq!(about("10.1.0.7"), Ok((range("10.1.0.7/32"), 100)));
         assert_eq!(about("10.1.0.0/16"), Ok((range("10.1.0.0/16"), 100)));
-        assert_eq!(about("shop/db"), Ok((Some(About::Name("shop/db".parse().unwrap())), 100)));
+        assert_eq!(
+            about("shop/db"),
+            Ok((Some(About::Name("shop/db".parse().unwrap())), 100))
+        );
         assert!(about("db").unwrap_err().contains("\"db\" is neither"));
-        let unknown = ListRequest { map: 99, ..ListRequest::default() };
+        let unknown = ListRequest {
+            map: 99,
+            ..ListRequest::default()
+        };
         assert!(query(&unknown).unwrap_err().message().contains("99"));
     }
 }

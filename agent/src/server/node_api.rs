@@ -71,7 +71,9 @@ impl NodeService {
         let synced = self.view.status().synced_feeds;
         let total = PREFIXES.len();
         let advice = if synced < total {
-            format!("{synced} of {total} store prefixes are read, check the agent's log for store errors")
+            format!(
+                "{synced} of {total} store prefixes are read, check the agent's log for store errors"
+            )
         } else {
             advice.to_owned()
         };
@@ -87,10 +89,28 @@ impl Node for NodeService {
         &self,
         request: Request<node::MonitorRequest>,
     ) -> Result<Response<Self::MonitorStream>, Status> {
-        let node::MonitorRequest { whitelist, blacklist, arrivals } = request.into_inner();
-        let request = GetFlowsRequest { follow: true, whitelist, blacklist, ..GetFlowsRequest::default() };
-        let flows = flows(&self.node, &self.view, self.flows.follow(arrivals), request, arrivals).await?;
-        Ok(Response::new(Box::pin(flows.take_until(self.stop.clone().cancelled_owned()))))
+        let node::MonitorRequest {
+            whitelist,
+            blacklist,
+            arrivals,
+        } = request.into_inner();
+        let request = GetFlowsRequest {
+            follow: true,
+            whitelist,
+            blacklist,
+            ..GetFlowsRequest::default()
+        };
+        let flows = flows(
+            &self.node,
+            &self.view,
+            self.flows.follow(arrivals),
+            request,
+            arrivals,
+        )
+        .await?;
+        Ok(Response::new(Box::pin(
+            flows.take_until(self.stop.clone().cancelled_owned()),
+        )))
     }
 
     async fn allocate_endpoint(
@@ -103,25 +123,51 @@ impl Node for NodeService {
         let pod = NamespacedName::new(&request.namespace, &request.pod)
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
         let uid = request.pod_uid;
-        let with_uid = if uid.is_empty() { String::new() } else { format!(" with the UID {uid:?}") };
-        let addresses =
-            request.chained_addresses.iter().map(|address| address.parse()).collect::<Result<Vec<_>, _>>();
-        let addresses =
-            addresses.map_err(|_| Status::invalid_argument("chained_addresses has an invalid address"))?;
-        let chained = (!addresses.is_empty())
-            .then_some(ChainedInterface { host_interface: request.chained_host_interface, addresses });
+        let with_uid = if uid.is_empty() {
+            String::new()
+        } else {
+            format!(" with the UID {uid:?}")
+        };
+        let addresses = request
+            .chained_addresses
+            .iter()
+            .map(|address| address.parse())
+            .collect::<Result<Vec<_>, _>>();
+        let addresses = addresses
+            .map_err(|_| Status::invalid_argument("chained_addresses has an invalid address"))?;
+        let chained = (!addresses.is_empty()).then_some(ChainedInterface {
+            host_interface: request.chained_host_interface,
+            addresses,
+        });
         let allocation = timeout(
             wait,
-            self.endpoints.allocate(NewEndpoint { attachment, pod: pod.clone(), uid, chained }),
+            self.endpoints.allocate(NewEndpoint {
+                attachment,
+                pod: pod.clone(),
+                uid,
+                chained,
+            }),
         )
         .await;
         let allocation = allocation.map_err(|_| {
-            self.timed_out(&format!("pod {pod}{with_uid} has no identity"), wait, IDENTITY_ADVICE)
+            self.timed_out(
+                &format!("pod {pod}{with_uid} has no identity"),
+                wait,
+                IDENTITY_ADVICE,
+            )
         })?;
         let allocation = allocation.map_err(|error| status(&error))?;
         Ok(Response::new(node::AllocateEndpointResponse {
-            addresses: allocation.addresses.iter().map(ToString::to_string).collect(),
-            gateways: allocation.gateways.iter().map(ToString::to_string).collect(),
+            addresses: allocation
+                .addresses
+                .iter()
+                .map(ToString::to_string)
+                .collect(),
+            gateways: allocation
+                .gateways
+                .iter()
+                .map(ToString::to_string)
+                .collect(),
             host_interface: allocation.host_interface,
             mtu: allocation.mtu,
             identity: allocation.identity,
@@ -145,8 +191,9 @@ impl Node for NodeService {
             network: request.network,
         };
         let activated = timeout(wait, self.endpoints.activate(attachment, activation)).await;
-        let activated = activated
-            .map_err(|_| self.timed_out("the endpoint is not in the BPF maps", wait, MAPS_ADVICE))?;
+        let activated = activated.map_err(|_| {
+            self.timed_out("the endpoint is not in the BPF maps", wait, MAPS_ADVICE)
+        })?;
         activated.map_err(|error| status(&error))?;
         Ok(Response::new(node::ActivateEndpointResponse {}))
     }
@@ -156,7 +203,10 @@ impl Node for NodeService {
         request: Request<node::DeleteEndpointRequest>,
     ) -> Result<Response<node::DeleteEndpointResponse>, Status> {
         let attachment = attachment(request.into_inner().attachment)?;
-        self.endpoints.delete(attachment).await.map_err(|error| status(&error))?;
+        self.endpoints
+            .delete(attachment)
+            .await
+            .map_err(|error| status(&error))?;
         Ok(Response::new(node::DeleteEndpointResponse {}))
     }
 
@@ -165,7 +215,10 @@ impl Node for NodeService {
         request: Request<node::CheckEndpointRequest>,
     ) -> Result<Response<node::CheckEndpointResponse>, Status> {
         let attachment = attachment(request.into_inner().attachment)?;
-        self.endpoints.check(attachment).await.map_err(|error| status(&error))?;
+        self.endpoints
+            .check(attachment)
+            .await
+            .map_err(|error| status(&error))?;
         Ok(Response::new(node::CheckEndpointResponse {}))
     }
 
@@ -175,17 +228,22 @@ impl Node for NodeService {
     ) -> Result<Response<node::GetStatusResponse>, Status> {
         let endpoints = self.view.endpoints().await;
         let endpoints = endpoints.map_err(|error| Status::unavailable(chain(&error)))?;
-        let endpoints = endpoints.into_iter().map(|EndpointStatus { record, identity }| node::Endpoint {
-            namespace: record.namespace.to_string(),
-            pod: record.pod.to_string(),
-            addresses: vec![record.address.to_string()],
-            identity: identity.unwrap_or_default(),
-            network: record.activation.map(|activation| activation.network).unwrap_or_default(),
-            attachment: Some(node::Attachment {
-                container_id: record.attachment.container_id,
-                interface: record.attachment.interface,
-            }),
-        });
+        let endpoints = endpoints
+            .into_iter()
+            .map(|EndpointStatus { record, identity }| node::Endpoint {
+                namespace: record.namespace.to_string(),
+                pod: record.pod.to_string(),
+                addresses: vec![record.address.to_string()],
+                identity: identity.unwrap_or_default(),
+                network: record
+                    .activation
+                    .map(|activation| activation.network)
+                    .unwrap_or_default(),
+                attachment: Some(node::Attachment {
+                    container_id: record.attachment.container_id,
+                    interface: record.attachment.interface,
+                }),
+            });
         Ok(Response::new(node::GetStatusResponse {
             cluster: self.node.cluster.to_string(),
             node: self.node.node.to_string(),
@@ -198,8 +256,12 @@ impl Node for NodeService {
 fn attachment(attachment: Option<node::Attachment>) -> Result<Attachment, Status> {
     let attachment = attachment.filter(|attachment| !attachment.container_id.is_empty());
     let attachment = attachment.filter(|attachment| !attachment.interface.is_empty());
-    let attachment = attachment.ok_or_else(|| Status::invalid_argument("the attachment is incomplete"))?;
-    Ok(Attachment { container_id: attachment.container_id, interface: attachment.interface })
+    let attachment =
+        attachment.ok_or_else(|| Status::invalid_argument("the attachment is incomplete"))?;
+    Ok(Attachment {
+        container_id: attachment.container_id,
+        interface: attachment.interface,
+    })
 }
 
 fn mac(field: &str, bytes: &[u8]) -> Result<Mac, Status> {
@@ -229,8 +291,13 @@ fn status(error: &EndpointError) -> Status {
 
 /// Returns how long a call may wait so that its response arrives before the deadline.
 fn wait<T>(request: &Request<T>) -> Duration {
-    let deadline = request.metadata().get("grpc-timeout").and_then(|value| value.to_str().ok());
-    let deadline = deadline.and_then(parse_timeout).map(|deadline| deadline.saturating_sub(RESPONSE_TIME));
+    let deadline = request
+        .metadata()
+        .get("grpc-timeout")
+        .and_then(|value| value.to_str().ok());
+    let deadline = deadline
+        .and_then(parse_timeout)
+        .map(|deadline| deadline.saturating_sub(RESPONSE_TIME));
     deadline.unwrap_or(MAX_WAIT).min(MAX_WAIT)
 }
 
@@ -274,9 +341,13 @@ mod tests {
     fn a_call_ends_before_its_deadline() {
         let mut request = Request::new(());
         assert_eq!(wait(&request), MAX_WAIT);
-        request.metadata_mut().insert("grpc-timeout", "2000m".parse().unwrap());
+        request
+            .metadata_mut()
+            .insert("grpc-timeout", "2000m".parse().unwrap());
         assert_eq!(wait(&request), Duration::from_millis(1500));
-        request.metadata_mut().insert("grpc-timeout", "100m".parse().unwrap());
+        request
+            .metadata_mut()
+            .insert("grpc-timeout", "100m".parse().unwrap());
         assert_eq!(wait(&request), Duration::ZERO);
     }
 }

@@ -34,40 +34,72 @@ impl NodePolicies for PreviewService {
         &self,
         request: Request<NodePreviewRequest>,
     ) -> Result<Response<PreviewResponse>, Status> {
-        let records = request.into_inner().records.into_iter().map(|PolicyRecord { name, value }| {
-            let invalid = |_| Status::invalid_argument(format!("invalid name of a policy {name:?}"));
-            Ok((name.parse().map_err(invalid)?, value))
-        });
+        let records =
+            request
+                .into_inner()
+                .records
+                .into_iter()
+                .map(|PolicyRecord { name, value }| {
+                    let invalid =
+                        |_| Status::invalid_argument(format!("invalid name of a policy {name:?}"));
+                    Ok((name.parse().map_err(invalid)?, value))
+                });
         let records = records.collect::<Result<_, Status>>()?;
         let (found, oldest) = recent_connections(&self.flows).await;
         let (seen, similar): (Vec<_>, Vec<_>) = found.into_iter().unzip();
-        let preview = self.view.preview(records, seen.clone()).await.map_err(|error| unavailable(&error))?;
+        let preview = self
+            .view
+            .preview(records, seen.clone())
+            .await
+            .map_err(|error| unavailable(&error))?;
         let preview = preview.map_err(|error| Status::invalid_argument(chain(&error)))?;
 
         // Several flows of one connection may know more or less about it.
         let connections_at = |at: usize| {
-            let SeenConnection { client, server, protocol, port, .. } = seen[at];
-            similar[at].client_ports.iter().map(move |own| (client.0, *own, server.0, port, protocol))
+            let SeenConnection {
+                client,
+                server,
+                protocol,
+                port,
+                ..
+            } = seen[at];
+            similar[at]
+                .client_ports
+                .iter()
+                .map(move |own| (client.0, *own, server.0, port, protocol))
         };
-        let named: BTreeSet<_> =
-            (0..seen.len()).filter(|at| seen[*at].server_name.is_some()).flat_map(connections_at).collect();
+        let named: BTreeSet<_> = (0..seen.len())
+            .filter(|at| seen[*at].server_name.is_some())
+            .flat_map(connections_at)
+            .collect();
         let mut changes = BTreeMap::<_, BTreeSet<_>>::new();
-        for ChangedVerdict { connection: at, effect, direction, policies } in preview.changes {
+        for ChangedVerdict {
+            connection: at,
+            effect,
+            direction,
+            policies,
+        } in preview.changes
+        {
             let ends = [&similar[at].client, &similar[at].server].map(|end| self.name_of(end));
-            let connections =
-                connections_at(at).filter(|one| seen[at].server_name.is_some() || !named.contains(one));
+            let connections = connections_at(at)
+                .filter(|one| seen[at].server_name.is_some() || !named.contains(one));
             let key = (
                 effect,
                 direction == Direction::Ingress,
                 ends,
                 seen[at].protocol,
                 seen[at].port,
-                (seen[at].query.clone(), seen[at].request.as_ref().map(ToString::to_string)),
+                (
+                    seen[at].query.clone(),
+                    seen[at].request.as_ref().map(ToString::to_string),
+                ),
                 policies,
             );
             changes.entry(key).or_default().extend(connections);
         }
-        let changes = changes.into_iter().filter(|(_, connections)| !connections.is_empty());
+        let changes = changes
+            .into_iter()
+            .filter(|(_, connections)| !connections.is_empty());
         let changes = changes.map(
             |(
                 (effect, is_ingress, [client, server], protocol, port, (query, request), policies),
@@ -94,9 +126,18 @@ impl NodePolicies for PreviewService {
                        apply it with hostFirewall.auditMode=true to see those";
         Ok(Response::new(PreviewResponse {
             changes: changes.collect(),
-            connections: (0..seen.len()).flat_map(connections_at).collect::<BTreeSet<_>>().len() as u64,
-            period_millis: period.map_or(0, |period| period.as_millis().try_into().unwrap_or(u64::MAX)),
-            warnings: preview.misses_host_flows.then(|| warning.to_owned()).into_iter().collect(),
+            connections: (0..seen.len())
+                .flat_map(connections_at)
+                .collect::<BTreeSet<_>>()
+                .len() as u64,
+            period_millis: period.map_or(0, |period| {
+                period.as_millis().try_into().unwrap_or(u64::MAX)
+            }),
+            warnings: preview
+                .misses_host_flows
+                .then(|| warning.to_owned())
+                .into_iter()
+                .collect(),
             is_incomplete: preview.misses_host_flows,
             ..PreviewResponse::default()
         }))
@@ -113,7 +154,11 @@ impl PreviewService {
             _ => {
                 let found = workload(end, &self.node.cluster);
                 let parts = [found.cluster, found.namespace, found.name];
-                parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join("/")
+                parts
+                    .into_iter()
+                    .filter(|part| !part.is_empty())
+                    .collect::<Vec<_>>()
+                    .join("/")
             }
         }
     }

@@ -11,11 +11,20 @@ use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 /// Logs a warning if the certificate is from an apiserver that did not know Hubble.
 pub(super) fn warn_about_names(files: &TlsFiles, node: &NodeRef) {
     let names = hubble_names(node.node.as_str(), node.cluster.as_str());
-    let Ok(certificate) = CertificateDer::from_pem_file(&files.certificate) else { return };
-    let Ok((_, certificate)) = X509Certificate::from_der(&certificate) else { return };
+    let Ok(certificate) = CertificateDer::from_pem_file(&files.certificate) else {
+        return;
+    };
+    let Ok((_, certificate)) = X509Certificate::from_der(&certificate) else {
+        return;
+    };
     let found = certificate.subject_alternative_name().ok().flatten();
-    let found = found.map(|names| &names.value.general_names[..]).unwrap_or_default();
-    if !names.iter().all(|name| found.contains(&GeneralName::DNSName(name))) {
+    let found = found
+        .map(|names| &names.value.general_names[..])
+        .unwrap_or_default();
+    if !names
+        .iter()
+        .all(|name| found.contains(&GeneralName::DNSName(name)))
+    {
         warn!(
             certificate = %files.certificate.display(),
             "Hubble Relay cannot reach this node until its certificate is renewed; issue a new one with \

@@ -17,7 +17,8 @@ use landbridge_agent_mesh::{Destination, FirstPacket, NodeRef, Question, Sender}
 use landbridge_api::maps::Map;
 use landbridge_api::trace::trace_server::Trace;
 use landbridge_api::trace::{
-    ArriveRequest, ArriveResponse, DepartRequest, DepartResponse, FindRequest, FindResponse, Obstacle, Step,
+    ArriveRequest, ArriveResponse, DepartRequest, DepartResponse, FindRequest, FindResponse,
+    Obstacle, Step,
 };
 use landbridge_bpf_maps::BackendKey;
 use landbridge_bpf_verdict::packet::protocol::TCP;
@@ -47,26 +48,49 @@ impl TraceService {
         else {
             return None;
         };
-        let learned: Vec<_> = self.view.ask_proxy(control::Request::Names, control::TIMEOUT).await.ok()?;
-        let query =
-            MapQuery { map: Map::Names, about: Some(About::Pod(pod.clone())), limit: usize::MAX, learned };
-        self.view.map_entries(query).await.ok()?.names.into_iter().find_map(|entry| {
-            let address = entry.address.parse().ok().filter(|_| entry.expires_seconds > 0)?;
-            let name = match &question.destination {
-                Destination::Host(name, _) => entry.names.iter().find(|known| *known == name),
-                Destination::Address(wanted) if *wanted == address && !entry.selectors.is_empty() => {
-                    entry.names.first()
-                }
-                _ => None,
-            };
-            Some(Destination::Host(name?.clone(), address))
-        })
+        let learned: Vec<_> = self
+            .view
+            .ask_proxy(control::Request::Names, control::TIMEOUT)
+            .await
+            .ok()?;
+        let query = MapQuery {
+            map: Map::Names,
+            about: Some(About::Pod(pod.clone())),
+            limit: usize::MAX,
+            learned,
+        };
+        self.view
+            .map_entries(query)
+            .await
+            .ok()?
+            .names
+            .into_iter()
+            .find_map(|entry| {
+                let address = entry
+                    .address
+                    .parse()
+                    .ok()
+                    .filter(|_| entry.expires_seconds > 0)?;
+                let name = match &question.destination {
+                    Destination::Host(name, _) => entry.names.iter().find(|known| *known == name),
+                    Destination::Address(wanted)
+                        if *wanted == address && !entry.selectors.is_empty() =>
+                    {
+                        entry.names.first()
+                    }
+                    _ => None,
+                };
+                Some(Destination::Host(name?.clone(), address))
+            })
     }
 }
 
 #[tonic::async_trait]
 impl Trace for TraceService {
-    async fn depart(&self, request: Request<DepartRequest>) -> Result<Response<DepartResponse>, Status> {
+    async fn depart(
+        &self,
+        request: Request<DepartRequest>,
+    ) -> Result<Response<DepartResponse>, Status> {
         let request = request.into_inner();
         check_node(&self.node, &request.node)?;
         let http = request.http.clone();
@@ -75,16 +99,31 @@ impl Trace for TraceService {
             question.destination = learned;
         }
         let (is_from_node, health) = (question.sender == Sender::Node, self.view.service_health());
-        let departure = self.view.depart(question).await.map_err(|error| unavailable(&error))?;
+        let departure = self
+            .view
+            .depart(question)
+            .await
+            .map_err(|error| unavailable(&error))?;
         let mut response = wire::departure(&departure, &self.node.node);
         for (way, message) in departure.ways.iter().zip(&mut response.ways) {
             if let Some(packet) = &mut message.packet {
                 packet.http.clone_from(&http);
             }
             message.drops = recent_drops(&self.flows, &way.packet, SystemTime::now()).await;
-            let FirstPacket { source, destination, port, .. } = way.packet;
-            let client = if is_from_node { BackendKey::NODE } else { source };
-            let ejected = health.ejected.get(&(client.into(), SocketAddr::new(destination.into(), port)));
+            let FirstPacket {
+                source,
+                destination,
+                port,
+                ..
+            } = way.packet;
+            let client = if is_from_node {
+                BackendKey::NODE
+            } else {
+                source
+            };
+            let ejected = health
+                .ejected
+                .get(&(client.into(), SocketAddr::new(destination.into(), port)));
             message.steps.extend(
                 ejected
                     .filter(|_| way.packet.protocol == TCP)
@@ -94,24 +133,46 @@ impl Trace for TraceService {
         Ok(Response::new(response))
     }
 
-    async fn arrive(&self, request: Request<ArriveRequest>) -> Result<Response<ArriveResponse>, Status> {
+    async fn arrive(
+        &self,
+        request: Request<ArriveRequest>,
+    ) -> Result<Response<ArriveResponse>, Status> {
         let request = request.into_inner();
         check_node(&self.node, &request.node)?;
         let http = wire::parse_request(request.packet.as_ref().map_or("", |packet| &packet.http))?;
         let (packet, arrival) = wire::packet(request.packet)?;
-        let Reception { steps, pod, blocked_connections } =
-            self.view.arrive(packet, arrival, http).await.map_err(|error| unavailable(&error))?;
+        let Reception {
+            steps,
+            pod,
+            blocked_connections,
+        } = self
+            .view
+            .arrive(packet, arrival, http)
+            .await
+            .map_err(|error| unavailable(&error))?;
         let mut steps: Vec<Step> = steps.iter().map(wire::step).collect();
         if let Some((pod, namespace)) = pod {
-            let found = spawn_blocking(move || listening(&namespace, packet.protocol, packet.port)).await;
-            steps.extend(found.ok().flatten().map(|found| socket_step(&pod, &packet, found)));
+            let found =
+                spawn_blocking(move || listening(&namespace, packet.protocol, packet.port)).await;
+            steps.extend(
+                found
+                    .ok()
+                    .flatten()
+                    .map(|found| socket_step(&pod, &packet, found)),
+            );
         }
         let drops = recent_drops(&self.flows, &packet, SystemTime::now()).await;
-        Ok(Response::new(ArriveResponse { steps, drops, blocked_connections }))
+        Ok(Response::new(ArriveResponse {
+            steps,
+            drops,
+            blocked_connections,
+        }))
     }
 
     async fn find(&self, _: Request<FindRequest>) -> Result<Response<FindResponse>, Status> {
-        Err(Status::unimplemented("only the apiserver knows the objects of the cluster"))
+        Err(Status::unimplemented(
+            "only the apiserver knows the objects of the cluster",
+        ))
     }
 }
 
@@ -120,7 +181,9 @@ pub(super) fn check_node(own: &NodeRef, node: &str) -> Result<(), Status> {
     if node.is_empty() || node == own.node.as_str() {
         return Ok(());
     }
-    Err(Status::invalid_argument(format!("this is the agent of node {own}, and not of {node}")))
+    Err(Status::invalid_argument(format!(
+        "this is the agent of node {own}, and not of {node}"
+    )))
 }
 
 pub(super) fn unavailable(error: &QueryError) -> Status {
@@ -128,10 +191,19 @@ pub(super) fn unavailable(error: &QueryError) -> Status {
 }
 
 fn ejection_step(service: &NamespacedName, cause: EjectionCause) -> Step {
-    let text =
-        format!("the backend {}, so it is ejected from service {service} for this client", cause.text());
+    let text = format!(
+        "the backend {}, so it is ejected from service {service} for this client",
+        cause.text()
+    );
     let advice = "look at the log of the backend; it is tried again by itself".to_owned();
-    Step { name: "health".to_owned(), text, obstacle: Some(Obstacle { advice, ..Obstacle::default() }) }
+    Step {
+        name: "health".to_owned(),
+        text,
+        obstacle: Some(Obstacle {
+            advice,
+            ..Obstacle::default()
+        }),
+    }
 }
 
 /// Says whether a process of the pod listens at the port.
@@ -141,8 +213,13 @@ fn socket_step(pod: &NamespacedName, packet: &FirstPacket, found: Listening) -> 
         Listening::Yes => (format!("a process of {pod} listens at port {port}"), None),
         Listening::Sidecar => (format!("a sidecar of {pod} accepts the connection"), None),
         Listening::OnlyAtLoopback => (
-            format!("the process of {pod} at port {port} accepts only connections from the pod itself"),
-            Some("let the process listen at all addresses (0.0.0.0 or ::), not at localhost".to_owned()),
+            format!(
+                "the process of {pod} at port {port} accepts only connections from the pod itself"
+            ),
+            Some(
+                "let the process listen at all addresses (0.0.0.0 or ::), not at localhost"
+                    .to_owned(),
+            ),
         ),
         Listening::No { others } if others.is_empty() => (
             format!("no process of {pod} listens at port {port}"),
@@ -152,10 +229,20 @@ fn socket_step(pod: &NamespacedName, packet: &FirstPacket, found: Listening) -> 
             let others: Vec<_> = others.iter().map(ToString::to_string).collect();
             (
                 format!("no process of {pod} listens at port {port}"),
-                Some(format!("its processes listen at {}: use one of these ports", others.join(", "))),
+                Some(format!(
+                    "its processes listen at {}: use one of these ports",
+                    others.join(", ")
+                )),
             )
         }
     };
-    let obstacle = advice.map(|advice| Obstacle { advice, ..Obstacle::default() });
-    Step { name: "socket".to_owned(), text, obstacle }
+    let obstacle = advice.map(|advice| Obstacle {
+        advice,
+        ..Obstacle::default()
+    });
+    Step {
+        name: "socket".to_owned(),
+        text,
+        obstacle,
+    }
 }

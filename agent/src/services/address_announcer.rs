@@ -58,10 +58,22 @@ impl AddressAnnouncer {
     /// Returns a sender for the wanted addresses and a receiver of the status, too.
     pub(crate) fn new(
         uplinks: &Uplinks,
-    ) -> Result<(Self, watch::Sender<WantedAddresses>, watch::Receiver<AddressStatus>), NetlinkError> {
+    ) -> Result<
+        (
+            Self,
+            watch::Sender<WantedAddresses>,
+            watch::Receiver<AddressStatus>,
+        ),
+        NetlinkError,
+    > {
         let (wanted_sender, wanted) = watch::channel(None);
         let (status, status_receiver) = watch::channel(AddressStatus::default());
-        let announcer = Self { netlink: Netlink::connect()?, uplinks: uplinks.clone(), wanted, status };
+        let announcer = Self {
+            netlink: Netlink::connect()?,
+            uplinks: uplinks.clone(),
+            wanted,
+            status,
+        };
         Ok((announcer, wanted_sender, status_receiver))
     }
 
@@ -82,9 +94,14 @@ impl AddressAnnouncer {
         // Most clusters have no such addresses.
         let held = self.netlink.proxy_neighbours().await?;
         let held: BTreeSet<IpAddr> = held.into_iter().map(|(_, address)| address).collect();
-        self.publish(AddressStatus { held: Some(held.clone()), ..AddressStatus::default() });
+        self.publish(AddressStatus {
+            held: Some(held.clone()),
+            ..AddressStatus::default()
+        });
         let is_needed = |wanted: &WantedAddresses| {
-            wanted.as_ref().is_some_and(|wanted| !(wanted.is_empty() && held.is_empty()))
+            wanted
+                .as_ref()
+                .is_some_and(|wanted| !(wanted.is_empty() && held.is_empty()))
         };
         if self.wanted.wait_for(is_needed).await.is_err() {
             return std::future::pending().await;
@@ -115,7 +132,10 @@ impl AddressAnnouncer {
                 }
             }
             let conflicts = claims.conflicts(Instant::now());
-            self.publish(AddressStatus { held: Some(claims.held()), conflicts });
+            self.publish(AddressStatus {
+                held: Some(claims.held()),
+                conflicts,
+            });
         }
     }
 
@@ -144,8 +164,14 @@ impl AddressAnnouncer {
                 Some(IpAddr::V4(address)) => Some(ArpSocket::open(uplink.index, mac, address)?),
                 _ => None,
             };
-            let ndp = ipv6.map(|_| NdpSocket::open(&uplink.name, uplink.index, mac)).transpose()?;
-            links.push(Link { index: uplink.index, arp, ndp });
+            let ndp = ipv6
+                .map(|_| NdpSocket::open(&uplink.name, uplink.index, mac))
+                .transpose()?;
+            links.push(Link {
+                index: uplink.index,
+                arp,
+                ndp,
+            });
             own.insert(mac);
         }
         Ok((links, own))
@@ -156,7 +182,11 @@ impl AddressAnnouncer {
             for link in links {
                 if let Err(error) = self.execute_at(link, action).await {
                     // The next check of the address repeats it.
-                    warn!(?action, error = chain(&*error), "load balancer address not announced, retrying");
+                    warn!(
+                        ?action,
+                        error = chain(&*error),
+                        "load balancer address not announced, retrying"
+                    );
                 }
             }
             match action {
@@ -170,13 +200,19 @@ impl AddressAnnouncer {
     async fn execute_at(&self, link: &Link, action: ClaimAction) -> anyhow::Result<()> {
         match action {
             ClaimAction::Take(address) | ClaimAction::Confirm(address) => {
-                self.netlink.add_proxy_neighbour(link.index, address).await?;
+                self.netlink
+                    .add_proxy_neighbour(link.index, address)
+                    .await?;
             }
             ClaimAction::Release(address) => {
-                self.netlink.remove_proxy_neighbour(link.index, address).await?;
+                self.netlink
+                    .remove_proxy_neighbour(link.index, address)
+                    .await?;
             }
             ClaimAction::Ask(address) => link.send(address, ArpSocket::ask, NdpSocket::ask)?,
-            ClaimAction::Announce(address) => link.send(address, ArpSocket::announce, NdpSocket::announce)?,
+            ClaimAction::Announce(address) => {
+                link.send(address, ArpSocket::announce, NdpSocket::announce)?
+            }
         }
         Ok(())
     }
@@ -201,11 +237,17 @@ impl Link {
     fn answers(&self) -> Vec<(IpAddr, MacAddress)> {
         let arp = self.arp.iter().flat_map(|socket| {
             let packets = std::iter::repeat_with(|| socket.receive()).take(BATCH_LEN);
-            packets.map_while(Result::ok).flatten().map(|(address, mac)| (address.into(), mac))
+            packets
+                .map_while(Result::ok)
+                .flatten()
+                .map(|(address, mac)| (address.into(), mac))
         });
         let ndp = self.ndp.iter().flat_map(|socket| {
             let packets = std::iter::repeat_with(|| socket.receive()).take(BATCH_LEN);
-            packets.map_while(Result::ok).flatten().map(|(address, mac)| (address.into(), mac))
+            packets
+                .map_while(Result::ok)
+                .flatten()
+                .map(|(address, mac)| (address.into(), mac))
         });
         arp.chain(ndp).collect()
     }
@@ -215,8 +257,14 @@ impl Link {
 async fn any_readable(links: &[Link]) -> io::Result<()> {
     poll_fn(|context| {
         for link in links {
-            let arp = link.arp.as_ref().map(|socket| socket.poll_readable(context));
-            let ndp = link.ndp.as_ref().map(|socket| socket.poll_readable(context));
+            let arp = link
+                .arp
+                .as_ref()
+                .map(|socket| socket.poll_readable(context));
+            let ndp = link
+                .ndp
+                .as_ref()
+                .map(|socket| socket.poll_readable(context));
             if let Some(ready) = arp.into_iter().chain(ndp).find(Poll::is_ready) {
                 return ready;
             }

@@ -83,7 +83,10 @@ impl OutlierDetector {
             if let Err(error) = &outcome
                 && !is_failing
             {
-                warn!(error = chain(&**error), "health of backends not updated, retrying");
+                warn!(
+                    error = chain(&**error),
+                    "health of backends not updated, retrying"
+                );
             }
             is_failing = outcome.is_err();
         }
@@ -96,12 +99,17 @@ impl OutlierDetector {
         if is_due || self.outliers.has_unknown(&stats) {
             // At first, any service may have connections from before this agent.
             let called = stats.keys().map(|key| key.service);
-            let ids = self.next_count.map(|_| self.outliers.services().into_iter().chain(called).collect());
+            let ids = self
+                .next_count
+                .map(|_| self.outliers.services().into_iter().chain(called).collect());
             // The agent is stopping otherwise.
-            let Ok((services, pods)) = self.view.called_services(ids).await else { return Ok(()) };
+            let Ok((services, pods)) = self.view.called_services(ids).await else {
+                return Ok(());
+            };
             self.outliers.set_services(now, services);
             self.outliers.retain_clients(|client| {
-                pods.get(client).is_some_and(|tag| self.pods.get(client).is_none_or(|old| old == tag))
+                pods.get(client)
+                    .is_some_and(|tag| self.pods.get(client).is_none_or(|old| old == tag))
             });
             self.pods = pods;
         }
@@ -119,14 +127,28 @@ impl OutlierDetector {
             self.has_allowances = true;
             self.maps.set_allowances(&allowances, ALLOWANCE_LIFETIME)?;
             self.has_allowances = !allowances.is_empty();
-            let of_pods = allowances.iter().filter(|(key, _)| self.pods.contains_key(&key.client));
-            let of_pods: Vec<_> = of_pods.map(|(key, requests)| Allowance::new(key, *requests)).collect();
+            let of_pods = allowances
+                .iter()
+                .filter(|(key, _)| self.pods.contains_key(&key.client));
+            let of_pods: Vec<_> = of_pods
+                .map(|(key, requests)| Allowance::new(key, *requests))
+                .collect();
             // The status says if it does not run.
-            let _ = self.view.tell_proxy(Request::Allowances, &of_pods, PROXY_TIMEOUT).await;
+            let _ = self
+                .view
+                .tell_proxy(Request::Allowances, &of_pods, PROXY_TIMEOUT)
+                .await;
         }
-        let (reports, totals, ejected) =
-            (self.outliers.reports(now), self.outliers.totals(), self.outliers.ejected(now));
-        let health = Arc::new(ServiceHealth { reports, totals, ejected });
+        let (reports, totals, ejected) = (
+            self.outliers.reports(now),
+            self.outliers.totals(),
+            self.outliers.ejected(now),
+        );
+        let health = Arc::new(ServiceHealth {
+            reports,
+            totals,
+            ejected,
+        });
         log_changes(&self.health.send_replace(Arc::clone(&health)), &health);
         Ok(())
     }
@@ -134,10 +156,22 @@ impl OutlierDetector {
     /// Returns the results of connections and of requests since the last call.
     async fn take_results(&mut self) -> anyhow::Result<BTreeMap<BackendKey, BackendResults>> {
         let of_maps = self.maps.take_stats()?.into_iter();
-        let mut all: BTreeMap<_, _> =
-            of_maps.map(|(key, connects)| (key, BackendResults { connects, server_errors: 0 })).collect();
-        let of_proxy: Vec<ResultCounts> =
-            self.view.ask_proxy(Request::Results, PROXY_TIMEOUT).await.unwrap_or_default();
+        let mut all: BTreeMap<_, _> = of_maps
+            .map(|(key, connects)| {
+                (
+                    key,
+                    BackendResults {
+                        connects,
+                        server_errors: 0,
+                    },
+                )
+            })
+            .collect();
+        let of_proxy: Vec<ResultCounts> = self
+            .view
+            .ask_proxy(Request::Results, PROXY_TIMEOUT)
+            .await
+            .unwrap_or_default();
         for (key, results) in of_proxy.iter().map(ResultCounts::parts) {
             *all.entry(key).or_default() += results;
         }
@@ -148,13 +182,15 @@ impl OutlierDetector {
         let begin = Instant::now();
         if !self.outliers.services().is_empty() {
             let open = block_in_place(|| {
-                self.maps.open_connections(|client, tag| self.pods.get(client) == Some(&tag))
+                self.maps
+                    .open_connections(|client, tag| self.pods.get(client) == Some(&tag))
             });
             self.outliers.set_open(now, open);
         }
         if is_due {
-            self.next_count =
-                Some(now + (begin.elapsed() * PAUSE_RATIO).clamp(COUNT_INTERVAL, MAX_COUNT_INTERVAL));
+            self.next_count = Some(
+                now + (begin.elapsed() * PAUSE_RATIO).clamp(COUNT_INTERVAL, MAX_COUNT_INTERVAL),
+            );
         }
     }
 }
@@ -162,11 +198,17 @@ impl OutlierDetector {
 /// Logs a few of the changes, since each client has its own.
 fn log_changes(before: &ServiceHealth, now: &ServiceHealth) {
     const MAX_LINES: usize = 5;
-    let new = now.ejected.iter().filter(|(key, _)| !before.ejected.contains_key(key));
+    let new = now
+        .ejected
+        .iter()
+        .filter(|(key, _)| !before.ejected.contains_key(key));
     for ((client, backend), (service, cause)) in new.take(MAX_LINES) {
         warn!(%service, %backend, %client, cause = cause.text(), "backend ejected");
     }
-    let returned = before.ejected.iter().filter(|(key, _)| !now.ejected.contains_key(key));
+    let returned = before
+        .ejected
+        .iter()
+        .filter(|(key, _)| !now.ejected.contains_key(key));
     for ((client, backend), (service, _)) in returned.take(MAX_LINES) {
         info!(%service, %backend, %client, "backend no longer ejected");
     }

@@ -16,8 +16,13 @@ const PORT: u16 = 4240;
 pub(crate) async fn run(mut nodes: watch::Receiver<Targets>) -> ! {
     let has_cilium = |nodes: &Targets| nodes.values().any(|node| node.is_cilium);
     while nodes.wait_for(has_cilium).await.is_ok() {
-        let serve =
-            async { http::serve(listen(None, PORT).await, Router::new().route("/hello", get(()))).await };
+        let serve = async {
+            http::serve(
+                listen(None, PORT).await,
+                Router::new().route("/hello", get(())),
+            )
+            .await
+        };
         tokio::select! {
             () = serve => {}
             _ = async { nodes.wait_for(|nodes| !has_cilium(nodes)).await.is_ok() } => {}
@@ -41,10 +46,22 @@ mod tests {
 
     fn nodes(is_cilium: bool) -> Targets {
         let (name, address) = (
-            NodeRef { cluster: "b".parse().unwrap(), node: "b1".parse().unwrap() },
+            NodeRef {
+                cluster: "b".parse().unwrap(),
+                node: "b1".parse().unwrap(),
+            },
             IpAddr::from([10, 2, 1, 9]),
         );
-        [(name, TargetAddresses { health: address, router: address, packet_len: None, is_cilium })].into()
+        [(
+            name,
+            TargetAddresses {
+                health: address,
+                router: address,
+                packet_len: None,
+                is_cilium,
+            },
+        )]
+        .into()
     }
 
     #[tokio::test]
@@ -57,10 +74,18 @@ mod tests {
             yield_now().await;
             let stream = TcpStream::connect((Ipv4Addr::LOCALHOST, PORT)).await;
             assert_eq!(stream.is_ok(), is_cilium);
-            let (Ok(mut stream), mut response) = (stream, String::new()) else { continue };
-            stream.write_all(b"GET /hello HTTP/1.1\r\nHost: node\r\n\r\n").await.unwrap();
+            let (Ok(mut stream), mut response) = (stream, String::new()) else {
+                continue;
+            };
+            stream
+                .write_all(b"GET /hello HTTP/1.1\r\nHost: node\r\n\r\n")
+                .await
+                .unwrap();
             stream.read_to_string(&mut response).await.unwrap();
-            assert!(response.starts_with("HTTP/1.1 200") && response.ends_with("\r\n\r\n"), "{response}");
+            assert!(
+                response.starts_with("HTTP/1.1 200") && response.ends_with("\r\n\r\n"),
+                "{response}"
+            );
         }
     }
 }

@@ -44,7 +44,9 @@ pub(crate) async fn run(mut checks: watch::Receiver<HealthChecks>) -> ! {
             closed.abort();
         }
         for port in current.keys() {
-            ports.entry(*port).or_insert_with(|| tasks.spawn(serve(*port, checks.clone())));
+            ports
+                .entry(*port)
+                .or_insert_with(|| tasks.spawn(serve(*port, checks.clone())));
         }
         tokio::select! {
             // After the reconciler has ended, this branch is disabled and the ports stay open until the agent
@@ -105,7 +107,11 @@ fn response(check: &HealthCheck) -> Response {
         "localEndpoints": ready,
         "serviceProxyHealthy": true,
     });
-    let status = if *ready > 0 { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+    let status = if *ready > 0 {
+        StatusCode::OK
+    } else {
+        StatusCode::SERVICE_UNAVAILABLE
+    };
     (status, [(WEIGHT, *ready)], Json(body)).into_response()
 }
 
@@ -167,7 +173,9 @@ mod tests {
         assert_eq!(body, expected.to_string());
 
         // Silent connections do not keep other clients out.
-        let silent: Vec<_> = (0..=http::MAX_CONNECTIONS).map(|_| connect(port).unwrap()).collect();
+        let silent: Vec<_> = (0..=http::MAX_CONNECTIONS)
+            .map(|_| connect(port).unwrap())
+            .collect();
         checks.send_replace(check("api", 0));
         let (status, body) = get(port).await.unwrap();
         assert_eq!(status, "HTTP/1.0 503 Service Unavailable");

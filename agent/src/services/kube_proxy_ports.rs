@@ -24,7 +24,9 @@ const STATUS_PORT: u16 = 10_249;
 /// Opens both ports as soon as kube-proxy does not use them. Never returns.
 pub(crate) async fn run(view: NodeView) {
     let healthz = any(move || ready(health(view.status().is_written)));
-    let health = Router::new().route("/healthz", healthz.clone()).route("/livez", healthz);
+    let health = Router::new()
+        .route("/healthz", healthz.clone())
+        .route("/livez", healthz);
     let status = Router::new().route("/proxyMode", any("ebpf"));
     let serve = async |address: Option<IpAddr>, port: u16, router: Router, known: &'static str| {
         let router = router.fallback((StatusCode::NOT_FOUND, format!("not found, try {known}\n")));
@@ -32,13 +34,25 @@ pub(crate) async fn run(view: NodeView) {
     };
     tokio::join!(
         serve(None, HEALTH_PORT, health, "/healthz"),
-        serve(Some(Ipv4Addr::LOCALHOST.into()), STATUS_PORT, status, "/proxyMode")
+        serve(
+            Some(Ipv4Addr::LOCALHOST.into()),
+            STATUS_PORT,
+            status,
+            "/proxyMode"
+        )
     );
 }
 
 /// The response has the fields of kube-proxy.
 fn health(is_healthy: bool) -> (StatusCode, Json<Value>) {
     let now = humantime::format_rfc3339_nanos(SystemTime::now()).to_string();
-    let status = if is_healthy { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
-    (status, Json(json!({"lastUpdated": now, "currentTime": now, "healthy": is_healthy})))
+    let status = if is_healthy {
+        StatusCode::OK
+    } else {
+        StatusCode::SERVICE_UNAVAILABLE
+    };
+    (
+        status,
+        Json(json!({"lastUpdated": now, "currentTime": now, "healthy": is_healthy})),
+    )
 }

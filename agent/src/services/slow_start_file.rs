@@ -60,11 +60,17 @@ fn read(path: &Path) -> io::Result<SlowStarts> {
     };
     let invalid = |error| io::Error::new(io::ErrorKind::InvalidData, error);
     let content: Content = serde_json::from_slice(&bytes)?;
-    content.into_iter().map(|(name, starts)| Ok((name.parse().map_err(invalid)?, starts))).collect()
+    content
+        .into_iter()
+        .map(|(name, starts)| Ok((name.parse().map_err(invalid)?, starts)))
+        .collect()
 }
 
 fn write(path: &Path, starts: SlowStarts) -> io::Result<()> {
-    let content: Content = starts.into_iter().map(|(name, starts)| (name.to_string(), starts)).collect();
+    let content: Content = starts
+        .into_iter()
+        .map(|(name, starts)| (name.to_string(), starts))
+        .collect();
     replace(path, &serde_json::to_vec_pretty(&content)?, 0o644)
 }
 
@@ -79,7 +85,15 @@ mod tests {
         assert_eq!(*sender.borrow(), SlowStarts::new());
         let starts = |since| -> SlowStarts {
             let service = "shop/cart".parse().unwrap();
-            [(service, [([10, 1, 1, 9].into(), since), ("fd10::9".parse().unwrap(), since)].into())].into()
+            [(
+                service,
+                [
+                    ([10, 1, 1, 9].into(), since),
+                    ("fd10::9".parse().unwrap(), since),
+                ]
+                .into(),
+            )]
+            .into()
         };
         let task = tokio::spawn(file.run());
         sender.send_replace(starts(1000));
@@ -92,9 +106,18 @@ mod tests {
     #[test]
     fn an_unreadable_file_is_ignored() {
         let folder = tempfile::tempdir().unwrap();
-        for text in ["", "{", r#"{"cart": {}}"#, r#"{"shop/cart": {"10.1.1": 1}}"#] {
+        for text in [
+            "",
+            "{",
+            r#"{"cart": {}}"#,
+            r#"{"shop/cart": {"10.1.1": 1}}"#,
+        ] {
             fs::write(folder.path().join(NAME), text).unwrap();
-            assert_eq!(*SlowStartFile::open(folder.path()).1.borrow(), SlowStarts::new(), "{text}");
+            assert_eq!(
+                *SlowStartFile::open(folder.path()).1.borrow(),
+                SlowStarts::new(),
+                "{text}"
+            );
         }
     }
 }

@@ -60,8 +60,17 @@ struct TranslatedSocket {
 }
 
 impl SocketTerminator {
-    pub(crate) fn new(connected: Arc<ConnectedSockets>, view: NodeView, checks: watch::Receiver<()>) -> Self {
-        Self { connected, view, checks, terminated: watch::Sender::default() }
+    pub(crate) fn new(
+        connected: Arc<ConnectedSockets>,
+        view: NodeView,
+        checks: watch::Receiver<()>,
+    ) -> Self {
+        Self {
+            connected,
+            view,
+            checks,
+            terminated: watch::Sender::default(),
+        }
     }
 
     /// Returns the number of sockets that were terminated so far.
@@ -85,14 +94,19 @@ impl SocketTerminator {
     /// which the kernel walks through its table of connections once for each pod.
     async fn may_have_stale_sockets(&self, redirected: &Redirected) -> Result<bool, QueryError> {
         let connected = Arc::clone(&self.connected);
-        let Ok(Ok(mut translations)) = spawn_blocking(move || connected.translations()).await else {
+        let Ok(Ok(mut translations)) = spawn_blocking(move || connected.translations()).await
+        else {
             return Ok(true);
         };
-        let moves: BTreeSet<_> = redirected.iter().map(|([_, first], present)| (*first, *present)).collect();
+        let moves: BTreeSet<_> = redirected
+            .iter()
+            .map(|([_, first], present)| (*first, *present))
+            .collect();
         let moved = translations.iter().flat_map(|&translation| {
             let first = (translation.backend, translation.backend_port);
-            let moves =
-                moves.range((first, Default::default())..).take_while(move |(from, _)| *from == first);
+            let moves = moves
+                .range((first, Default::default())..)
+                .take_while(move |(from, _)| *from == first);
             moves.map(move |&(_, (backend, backend_port))| SocketTranslation {
                 backend,
                 backend_port,
@@ -101,33 +115,52 @@ impl SocketTerminator {
         });
         translations.append(&mut moved.collect());
         // The maps do not have the protocol.
-        let with_protocols =
-            |translation| [TCP, UDP].map(|protocol| ServiceConnection { protocol, translation });
+        let with_protocols = |translation| {
+            [TCP, UDP].map(|protocol| ServiceConnection {
+                protocol,
+                translation,
+            })
+        };
         let connections = translations.into_iter().flat_map(with_protocols).collect();
-        Ok(self.view.stale_connections(connections).await?.contains(&true))
+        Ok(self
+            .view
+            .stale_connections(connections)
+            .await?
+            .contains(&true))
     }
 
     async fn check(&self) -> Result<(), QueryError> {
         let connected = Arc::clone(&self.connected);
-        let Ok(Ok(redirected)) = spawn_blocking(move || connected.redirected()).await else { return Ok(()) };
+        let Ok(Ok(redirected)) = spawn_blocking(move || connected.redirected()).await else {
+            return Ok(());
+        };
         if !self.may_have_stale_sockets(&redirected).await? {
             return Ok(());
         }
         let endpoints = self.view.endpoints().await?.into_iter();
         let activations = endpoints.filter_map(|endpoint| endpoint.record.activation);
-        let paths: Vec<PathBuf> = activations.map(|activation| activation.network_namespace.into()).collect();
+        let paths: Vec<PathBuf> = activations
+            .map(|activation| activation.network_namespace.into())
+            .collect();
         let connected = Arc::clone(&self.connected);
-        let Ok(namespaces) = spawn_blocking(move || list(&paths, &connected)).await else { return Ok(()) };
+        let Ok(namespaces) = spawn_blocking(move || list(&paths, &connected)).await else {
+            return Ok(());
+        };
         let sockets = namespaces.iter().flat_map(|namespace| &namespace.sockets);
         let connections: Vec<_> = sockets.map(TranslatedSocket::connection).collect();
         if connections.is_empty() {
             return Ok(());
         }
         let stale = self.view.stale_connections(connections).await?;
-        let terminated = spawn_blocking(move || terminate(&namespaces, &stale)).await.unwrap_or_default();
+        let terminated = spawn_blocking(move || terminate(&namespaces, &stale))
+            .await
+            .unwrap_or_default();
         if terminated > 0 {
             self.terminated.send_modify(|sum| *sum += terminated as u64);
-            info!(sockets = terminated, "terminated sockets whose backend is gone");
+            info!(
+                sockets = terminated,
+                "terminated sockets whose backend is gone"
+            );
         }
         Ok(())
     }
@@ -140,9 +173,15 @@ impl TranslatedSocket {
             .translation(socket.cookie())
             .inspect_err(|error| warn!(error = chain(error), "socket not checked"))
             .ok()??;
-        let peer = (socket.id.destination_address.into(), socket.id.destination_port.to_be_bytes());
+        let peer = (
+            socket.id.destination_address.into(),
+            socket.id.destination_port.to_be_bytes(),
+        );
         let is_current = peer == (translation.backend, translation.backend_port);
-        is_current.then_some(Self { socket, translation })
+        is_current.then_some(Self {
+            socket,
+            translation,
+        })
     }
 
     /// Replaces the backend if a second try has led to another one.
@@ -152,13 +191,19 @@ impl TranslatedSocket {
             (id.source_address.into(), id.source_port.to_be_bytes()),
             (translation.backend, translation.backend_port),
         ];
-        if let Some(present) = redirected.get(&ends).filter(|_| self.socket.protocol == TCP) {
+        if let Some(present) = redirected
+            .get(&ends)
+            .filter(|_| self.socket.protocol == TCP)
+        {
             (translation.backend, translation.backend_port) = *present;
         }
     }
 
     const fn connection(&self) -> ServiceConnection {
-        ServiceConnection { protocol: self.socket.protocol, translation: self.translation }
+        ServiceConnection {
+            protocol: self.socket.protocol,
+            translation: self.translation,
+        }
     }
 }
 
@@ -172,12 +217,16 @@ fn list(paths: &[PathBuf], connected: &ConnectedSockets) -> Vec<Namespace> {
         let others = paths.iter().filter_map(|path| {
             network_namespace::enter(path)
                 .and_then(|()| Diagnosis::open())
-                .inspect_err(|error| debug!(?path, error = chain(error), "network namespace not entered"))
+                .inspect_err(|error| {
+                    debug!(?path, error = chain(error), "network namespace not entered")
+                })
                 .ok()
         });
         // The datapath moves the UDP sockets of pods to another backend.
         let own = own.ok().map(|own| (own, &[TCP, UDP][..]));
-        own.into_iter().chain(others.map(|pod| (pod, &[TCP][..]))).collect::<Vec<_>>()
+        own.into_iter()
+            .chain(others.map(|pod| (pod, &[TCP][..])))
+            .collect::<Vec<_>>()
     };
     // A separate thread, because it cannot return to the node's namespace.
     let diagnoses = thread::scope(|scope| scope.spawn(open_all).join().unwrap_or_default());
@@ -196,7 +245,9 @@ fn list(paths: &[PathBuf], connected: &ConnectedSockets) -> Vec<Namespace> {
     });
     let mut namespaces: Vec<Namespace> = namespaces.collect();
     // After the sockets, so that it has all of them that are established.
-    let Ok(redirected) = connected.redirected() else { return Vec::new() };
+    let Ok(redirected) = connected.redirected() else {
+        return Vec::new();
+    };
     namespaces
         .iter_mut()
         .flat_map(|namespace| &mut namespace.sockets)
@@ -206,10 +257,16 @@ fn list(paths: &[PathBuf], connected: &ConnectedSockets) -> Vec<Namespace> {
 
 /// Destroys the sockets that are `stale`, which has one value per socket. Returns how many still existed.
 fn terminate(namespaces: &[Namespace], stale: &[bool]) -> usize {
-    let sockets = namespaces
-        .iter()
-        .flat_map(|namespace| namespace.sockets.iter().map(move |socket| (&namespace.diagnosis, socket)));
-    let stale = sockets.zip(stale).filter(|(_, is_stale)| **is_stale).map(|(socket, _)| socket);
+    let sockets = namespaces.iter().flat_map(|namespace| {
+        namespace
+            .sockets
+            .iter()
+            .map(move |socket| (&namespace.diagnosis, socket))
+    });
+    let stale = sockets
+        .zip(stale)
+        .filter(|(_, is_stale)| **is_stale)
+        .map(|(socket, _)| socket);
     let terminated = stale.filter(|(diagnosis, socket)| {
         diagnosis.destroy(&socket.socket).unwrap_or_else(|error| {
             warn!(backend = ?socket.translation.backend, error = chain(&error), "socket not terminated");

@@ -58,7 +58,11 @@ impl MapPressure {
             let lru_maps = Arc::clone(&self.lru_maps);
             let count = move || {
                 let begin = thread_cpu_time();
-                Ok((lru_maps.in_use()?, lru_maps.unwritten()?, thread_cpu_time().saturating_sub(begin)))
+                Ok((
+                    lru_maps.in_use()?,
+                    lru_maps.unwritten()?,
+                    thread_cpu_time().saturating_sub(begin),
+                ))
             };
             // The task has no result only if the agent is stopping.
             if let Ok(counted) = spawn_blocking(count).await {
@@ -73,12 +77,19 @@ impl MapPressure {
     }
 
     fn set_usage(&mut self, in_use: &[InUse], unwritten: &Unwritten) {
-        let usage = in_use.iter().map(|InUse { map, entries, size, evicts }| MapUsage {
-            name: self.sizes.of(*map).0.to_owned(),
-            entries: *entries,
-            size: *size,
-            evicts: *evicts,
-        });
+        let usage = in_use.iter().map(
+            |InUse {
+                 map,
+                 entries,
+                 size,
+                 evicts,
+             }| MapUsage {
+                name: self.sizes.of(*map).0.to_owned(),
+                entries: *entries,
+                size: *size,
+                evicts: *evicts,
+            },
+        );
         self.usage = usage.collect();
         let unwritten = since(&self.unwritten_before, unwritten, &self.sizes);
         for (map, count) in &unwritten {
@@ -86,7 +97,8 @@ impl MapPressure {
             if entries > 0 {
                 warn!(
                     map,
-                    entries, "BPF map is full, entries in use were refused or evicted: raise its --map-size"
+                    entries,
+                    "BPF map is full, entries in use were refused or evicted: raise its --map-size"
                 );
             }
         }
@@ -95,12 +107,24 @@ impl MapPressure {
 
     fn log_changes(&mut self, maps: &[MapUsage]) {
         for map in maps {
-            let MapUsage { name, entries, size, evicts } = map;
+            let MapUsage {
+                name,
+                entries,
+                size,
+                evicts,
+            } = map;
             // The gap between the two thresholds avoids repeated messages.
             let has_room = u64::from(*entries) * 10 < u64::from(*size) * 8;
             if map.is_nearly_full() && self.nearly_full.insert(name.clone()) {
-                let when_full = if *evicts { "evicts entries in use" } else { "rejects new entries" };
-                warn!(map = name, entries, size, when_full, "BPF map is nearly full: raise its --map-size");
+                let when_full = if *evicts {
+                    "evicts entries in use"
+                } else {
+                    "rejects new entries"
+                };
+                warn!(
+                    map = name,
+                    entries, size, when_full, "BPF map is nearly full: raise its --map-size"
+                );
             } else if has_room && self.nearly_full.remove(name) {
                 info!(map = name, entries, size, "BPF map has room again");
             }
@@ -110,14 +134,21 @@ impl MapPressure {
 
 /// A busy node may keep a thread waiting for a second. By the wall clock, the next count would then be minutes later.
 fn thread_cpu_time() -> Duration {
-    clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap_or_default()
+    clock_gettime(ClockId::ThreadCPUTime)
+        .try_into()
+        .unwrap_or_default()
 }
 
 /// Returns the differences between two counters by map name, without zeros.
 fn since(before: &Unwritten, now: &Unwritten, sizes: &MapSizes) -> BTreeMap<String, u64> {
-    let counts = before.iter().zip(now).map(|((map, before), (_, now))| (map, now.saturating_sub(*before)));
+    let counts = before
+        .iter()
+        .zip(now)
+        .map(|((map, before), (_, now))| (map, now.saturating_sub(*before)));
     let counts = counts.filter(|(_, count)| *count > 0);
-    counts.map(|(map, count)| (sizes.of(*map).0.to_owned(), count)).collect()
+    counts
+        .map(|(map, count)| (sizes.of(*map).0.to_owned(), count))
+        .collect()
 }
 
 #[cfg(test)]
@@ -135,6 +166,9 @@ mod tests {
         };
         let since = |now| since(&counted(5, 0), &now, &MapSizes::default());
         assert_eq!(since(counted(5, 0)), [].into());
-        assert_eq!(since(counted(7, 1)), [("connections".to_owned(), 2), ("sockets".to_owned(), 1)].into());
+        assert_eq!(
+            since(counted(7, 1)),
+            [("connections".to_owned(), 2), ("sockets".to_owned(), 1)].into()
+        );
     }
 }

@@ -13,8 +13,8 @@ use landbridge_daemon::metrics::metrics::gauge::ConstGauge;
 use landbridge_daemon::metrics::metrics::histogram::{Histogram, exponential_buckets};
 use landbridge_daemon::metrics::{Registry, Unit, encode_certificates, encode_samples};
 use landbridge_kvstore_schema::{
-    ClusterName, ConnectErrors, EdgeReport, EncryptionReport, NamespacedName, NodeReport, PathFault,
-    PathReport,
+    ClusterName, ConnectErrors, EdgeReport, EncryptionReport, NamespacedName, NodeReport,
+    PathFault, PathReport,
 };
 use tokio::sync::watch;
 
@@ -49,7 +49,9 @@ impl Collector for NodeMetrics {
         encode_status(&mut encoder, &self.view.status())?;
         encode_services(&mut encoder, &self.view.service_health())?;
         let report = self.reports.borrow().clone();
-        report.map_or(Ok(()), |report| encode_report(&mut encoder, &report, &self.cluster))
+        report.map_or(Ok(()), |report| {
+            encode_report(&mut encoder, &report, &self.cluster)
+        })
     }
 }
 
@@ -57,49 +59,98 @@ fn encode_status(encoder: &mut DescriptorEncoder<'_>, status: &SyncStatus) -> fm
     let is_synced = i64::from(status.synced_feeds == PREFIXES.len());
     let endpoints = i64::from(status.endpoints);
     for (name, help, value) in [
-        ("landbridge_agent_store_synced", "Whether the store was read completely", is_synced),
+        (
+            "landbridge_agent_store_synced",
+            "Whether the store was read completely",
+            is_synced,
+        ),
         (
             "landbridge_agent_store_revision",
             "Store revision that the BPF maps reflect",
             status.applied_revision,
         ),
-        ("landbridge_agent_endpoints", "Pods of this node in the BPF maps", endpoints),
+        (
+            "landbridge_agent_endpoints",
+            "Pods of this node in the BPF maps",
+            endpoints,
+        ),
     ] {
         encode_samples(encoder, name, help, None, [([], ConstGauge::new(value))])?;
     }
     let services = status.without_backends.iter();
-    let services =
-        services.map(|service| ([("global_service", service.to_string())], ConstGauge::new(1_i64)));
-    let help = "1 for each global service that refuses connections, because no cluster has a backend";
-    encode_samples(encoder, "landbridge_agent_service_without_backends", help, None, services)?;
-    let age = status.current_at.map(|at| ([], ConstGauge::new(at.elapsed().as_secs_f64())));
+    let services = services.map(|service| {
+        (
+            [("global_service", service.to_string())],
+            ConstGauge::new(1_i64),
+        )
+    });
+    let help =
+        "1 for each global service that refuses connections, because no cluster has a backend";
+    encode_samples(
+        encoder,
+        "landbridge_agent_service_without_backends",
+        help,
+        None,
+        services,
+    )?;
+    let age = status
+        .current_at
+        .map(|at| ([], ConstGauge::new(at.elapsed().as_secs_f64())));
     let help = "Time since the agent last had all changes of the store, normally below 15 s";
-    encode_samples(encoder, "landbridge_agent_store_age", help, Some(&Unit::Seconds), age)
+    encode_samples(
+        encoder,
+        "landbridge_agent_store_age",
+        help,
+        Some(&Unit::Seconds),
+        age,
+    )
 }
 
 /// Encodes what has become of the TCP connections to the services that this node's clients call.
 fn encode_services(encoder: &mut DescriptorEncoder<'_>, health: &ServiceHealth) -> fmt::Result {
     let label = |service: &NamespacedName| ("called_service", service.to_string());
-    let results = health.totals.iter().flat_map(|(service, (accepted, errors))| {
-        let ConnectErrors { refused, unanswered, stalled, failed, server_errors } = *errors;
-        [
-            ("accepted", *accepted),
-            ("refused", refused),
-            ("unanswered", unanswered),
-            ("stalled", stalled),
-            ("failed", failed),
-            ("server_error", server_errors),
-        ]
-        .map(|(result, count)| ([label(service), ("result", result.to_owned())], ConstCounter::new(count)))
-    });
+    let results = health
+        .totals
+        .iter()
+        .flat_map(|(service, (accepted, errors))| {
+            let ConnectErrors {
+                refused,
+                unanswered,
+                stalled,
+                failed,
+                server_errors,
+            } = *errors;
+            [
+                ("accepted", *accepted),
+                ("refused", refused),
+                ("unanswered", unanswered),
+                ("stalled", stalled),
+                ("failed", failed),
+                ("server_error", server_errors),
+            ]
+            .map(|(result, count)| {
+                (
+                    [label(service), ("result", result.to_owned())],
+                    ConstCounter::new(count),
+                )
+            })
+        });
     let help = "Results of TCP connections to a service, or of its requests with lb-l7. Refused and unanswered count tries; failed, connections without a try left";
-    encode_samples(encoder, "landbridge_agent_service_connects", help, None, results)?;
+    encode_samples(
+        encoder,
+        "landbridge_agent_service_connects",
+        help,
+        None,
+        results,
+    )?;
     let gauge = |value: u64| ConstGauge::new(i64::try_from(value).unwrap_or(i64::MAX));
     let open = health.reports.iter().flat_map(|(service, report)| {
-        report
-            .open
-            .iter()
-            .map(move |(cluster, open)| ([label(service), ("to_cluster", cluster.to_string())], gauge(*open)))
+        report.open.iter().map(move |(cluster, open)| {
+            (
+                [label(service), ("to_cluster", cluster.to_string())],
+                gauge(*open),
+            )
+        })
     });
     encode_samples(
         encoder,
@@ -108,24 +159,42 @@ fn encode_services(encoder: &mut DescriptorEncoder<'_>, health: &ServiceHealth) 
         None,
         open,
     )?;
-    let is_failing = |service| health.reports.get(service).is_some_and(|report| report.has_too_many_errors);
+    let is_failing = |service| {
+        health
+            .reports
+            .get(service)
+            .is_some_and(|report| report.has_too_many_errors)
+    };
     let help = "1 for each service with more refused and unanswered tries than it allows";
     encode_samples(
         encoder,
         "landbridge_agent_service_failing",
         help,
         None,
-        health.totals.keys().map(|service| ([label(service)], gauge(is_failing(service).into()))),
+        health
+            .totals
+            .keys()
+            .map(|service| ([label(service)], gauge(is_failing(service).into()))),
     )?;
-    let mut ejected: BTreeMap<&NamespacedName, BTreeSet<_>> =
-        health.totals.keys().map(|service| (service, BTreeSet::new())).collect();
+    let mut ejected: BTreeMap<&NamespacedName, BTreeSet<_>> = health
+        .totals
+        .keys()
+        .map(|service| (service, BTreeSet::new()))
+        .collect();
     for ((_, backend), (service, _)) in &health.ejected {
         ejected.entry(service).or_default().insert(backend);
     }
-    let ejected =
-        ejected.into_iter().map(|(service, backends)| ([label(service)], gauge(backends.len() as u64)));
+    let ejected = ejected
+        .into_iter()
+        .map(|(service, backends)| ([label(service)], gauge(backends.len() as u64)));
     let help = "Backends of a service that are ejected for at least one client";
-    encode_samples(encoder, "landbridge_agent_service_ejected_backends", help, None, ejected)
+    encode_samples(
+        encoder,
+        "landbridge_agent_service_ejected_backends",
+        help,
+        None,
+        ejected,
+    )
 }
 
 fn encode_report(
@@ -138,27 +207,51 @@ fn encode_report(
     encode_encryption(encoder, &report.encryption)?;
     encode_edge(encoder, &report.edge)?;
 
-    let certificates =
-        [("agent", report.certificate), ("workloads", report.workload_certificate)].into_iter();
-    let certificates =
-        certificates.filter_map(|(name, validity)| Some((name.to_owned(), validity?.from..=validity?.until)));
+    let certificates = [
+        ("agent", report.certificate),
+        ("workloads", report.workload_certificate),
+    ]
+    .into_iter();
+    let certificates = certificates
+        .filter_map(|(name, validity)| Some((name.to_owned(), validity?.from..=validity?.until)));
     encode_certificates(encoder, &certificates.collect::<Vec<_>>())?;
 
     let problems = i64::try_from(report.problems.len()).unwrap_or(i64::MAX);
     let help = "Records and objects that the agent cannot use";
-    encode_samples(encoder, "landbridge_agent_problems", help, None, [([], ConstGauge::new(problems))])?;
+    encode_samples(
+        encoder,
+        "landbridge_agent_problems",
+        help,
+        None,
+        [([], ConstGauge::new(problems))],
+    )?;
     encode_maps(encoder, report)?;
 
     let drops = || {
         report.drops.iter().map(|drop| {
             let direction = drop.direction.to_uppercase();
-            ([("reason", drop.name.clone()), ("direction", direction)], drop)
+            (
+                [("reason", drop.name.clone()), ("direction", direction)],
+                drop,
+            )
         })
     };
     let packets = drops().map(|(labels, drop)| (labels, ConstCounter::new(drop.packets)));
-    encode_samples(encoder, "cilium_drop_count", "Total dropped packets", None, packets)?;
+    encode_samples(
+        encoder,
+        "cilium_drop_count",
+        "Total dropped packets",
+        None,
+        packets,
+    )?;
     let bytes = drops().map(|(labels, drop)| (labels, ConstCounter::new(drop.bytes)));
-    encode_samples(encoder, "cilium_drop_bytes", "Total dropped bytes", None, bytes)
+    encode_samples(
+        encoder,
+        "cilium_drop_bytes",
+        "Total dropped bytes",
+        None,
+        bytes,
+    )
 }
 
 /// Encodes the state of connected clusters, and which nodes this one cannot reach.
@@ -168,11 +261,22 @@ fn encode_peers(
     own_cluster: &ClusterName,
 ) -> fmt::Result {
     let label = |name, cluster: &ClusterName| [(name, cluster.to_string())];
-    let peers = || report.paths.iter().filter(|(cluster, _)| *cluster != own_cluster);
-    let known: BTreeSet<_> = peers().map(|(cluster, _)| cluster).chain(&report.synced).collect();
-    let synced = known
-        .into_iter()
-        .map(|cluster| (label("peer", cluster), ConstGauge::new(i64::from(report.synced.contains(cluster)))));
+    let peers = || {
+        report
+            .paths
+            .iter()
+            .filter(|(cluster, _)| *cluster != own_cluster)
+    };
+    let known: BTreeSet<_> = peers()
+        .map(|(cluster, _)| cluster)
+        .chain(&report.synced)
+        .collect();
+    let synced = known.into_iter().map(|cluster| {
+        (
+            label("peer", cluster),
+            ConstGauge::new(i64::from(report.synced.contains(cluster))),
+        )
+    });
     let help = "Whether all records of a connected cluster are in the BPF maps";
     encode_samples(encoder, "landbridge_agent_peer_synced", help, None, synced)?;
 
@@ -180,60 +284,125 @@ fn encode_peers(
         let is_up = nodes.values().any(|path| path.reachable);
         (label("peer", cluster), ConstGauge::new(i64::from(is_up)))
     });
-    let help = "Whether a node of a connected cluster responds to this one, on the path of pod traffic";
+    let help =
+        "Whether a node of a connected cluster responds to this one, on the path of pod traffic";
     encode_samples(encoder, "landbridge_peer_up", help, None, up)?;
 
     let round_trips = peers().filter_map(|(cluster, nodes)| {
-        let reachable = nodes.values().filter(|path| path.reachable && path.round_trip_micros > 0);
+        let reachable = nodes
+            .values()
+            .filter(|path| path.reachable && path.round_trip_micros > 0);
         let longest = reachable.map(|path| path.round_trip_micros).max()?;
-        Some((label("peer", cluster), ConstGauge::new(f64::from(longest) / 1e6)))
+        Some((
+            label("peer", cluster),
+            ConstGauge::new(f64::from(longest) / 1e6),
+        ))
     });
     let help = "Longest round trip to the reachable nodes of a connected cluster";
-    encode_samples(encoder, "landbridge_peer_rtt", help, Some(&Unit::Seconds), round_trips)?;
+    encode_samples(
+        encoder,
+        "landbridge_peer_rtt",
+        help,
+        Some(&Unit::Seconds),
+        round_trips,
+    )?;
 
     let loss = report.paths.iter().map(|(cluster, nodes)| {
-        let highest = nodes.values().map(|path| path.loss_percent).max().unwrap_or_default();
-        (label("to_cluster", cluster), ConstGauge::new(f64::from(highest) / 100.0))
-    });
-    let help = "Highest share of lost probes on the paths to a cluster, there and back";
-    encode_samples(encoder, "landbridge_agent_path_loss_ratio", help, None, loss)?;
-
-    let avoided = report.paths.iter().map(|(cluster, nodes)| {
-        let is_bad = |path: &&PathReport| matches!(path.fault, Some(PathFault::Lossy | PathFault::Slow));
+        let highest = nodes
+            .values()
+            .map(|path| path.loss_percent)
+            .max()
+            .unwrap_or_default();
         (
             label("to_cluster", cluster),
-            ConstGauge::new(i64::try_from(nodes.values().filter(is_bad).count()).unwrap_or(i64::MAX)),
+            ConstGauge::new(f64::from(highest) / 100.0),
+        )
+    });
+    let help = "Highest share of lost probes on the paths to a cluster, there and back";
+    encode_samples(
+        encoder,
+        "landbridge_agent_path_loss_ratio",
+        help,
+        None,
+        loss,
+    )?;
+
+    let avoided = report.paths.iter().map(|(cluster, nodes)| {
+        let is_bad =
+            |path: &&PathReport| matches!(path.fault, Some(PathFault::Lossy | PathFault::Slow));
+        (
+            label("to_cluster", cluster),
+            ConstGauge::new(
+                i64::try_from(nodes.values().filter(is_bad).count()).unwrap_or(i64::MAX),
+            ),
         )
     });
     let help = "Nodes that this one avoids because their path is lossy or slow, by cluster";
-    encode_samples(encoder, "landbridge_agent_degraded_nodes", help, None, avoided)?;
+    encode_samples(
+        encoder,
+        "landbridge_agent_degraded_nodes",
+        help,
+        None,
+        avoided,
+    )?;
 
     let unreachable = report.paths.iter().map(|(cluster, nodes)| {
         let count = nodes.values().filter(|path| !path.reachable).count();
-        (label("to_cluster", cluster), ConstGauge::new(i64::try_from(count).unwrap_or(i64::MAX)))
+        (
+            label("to_cluster", cluster),
+            ConstGauge::new(i64::try_from(count).unwrap_or(i64::MAX)),
+        )
     });
     let help = "Nodes that do not respond to this one, by cluster";
-    encode_samples(encoder, "landbridge_agent_unreachable_nodes", help, None, unreachable)
+    encode_samples(
+        encoder,
+        "landbridge_agent_unreachable_nodes",
+        help,
+        None,
+        unreachable,
+    )
 }
 
 /// Encodes where connections go instead of the preferred clusters of a service.
 fn encode_failovers(encoder: &mut DescriptorEncoder<'_>, report: &NodeReport) -> fmt::Result {
     let count = i64::try_from(report.failovers.len()).unwrap_or(i64::MAX);
     let help = "Global services whose preferred clusters do not get all new connections";
-    encode_samples(encoder, "landbridge_agent_failovers", help, None, [([], ConstGauge::new(count))])?;
+    encode_samples(
+        encoder,
+        "landbridge_agent_failovers",
+        help,
+        None,
+        [([], ConstGauge::new(count))],
+    )?;
     let shares = report.failovers.iter().flat_map(|(service, failover)| {
         failover.shares.iter().map(move |(cluster, thousandths)| {
-            let labels = [("global_service", service.to_string()), ("to_cluster", cluster.to_string())];
+            let labels = [
+                ("global_service", service.to_string()),
+                ("to_cluster", cluster.to_string()),
+            ];
             (labels, ConstGauge::new(f64::from(*thousandths) / 1e3))
         })
     });
     let help = "Share of a cluster in the new connections of such a service";
-    encode_samples(encoder, "landbridge_agent_failover_share_ratio", help, None, shares)
+    encode_samples(
+        encoder,
+        "landbridge_agent_failover_share_ratio",
+        help,
+        None,
+        shares,
+    )
 }
 
-fn encode_encryption(encoder: &mut DescriptorEncoder<'_>, report: &EncryptionReport) -> fmt::Result {
-    let device =
-        report.device.map(|kind| ([("implementation", kind.name().to_owned())], ConstGauge::new(1_i64)));
+fn encode_encryption(
+    encoder: &mut DescriptorEncoder<'_>,
+    report: &EncryptionReport,
+) -> fmt::Result {
+    let device = report.device.map(|kind| {
+        (
+            [("implementation", kind.name().to_owned())],
+            ConstGauge::new(1_i64),
+        )
+    });
     encode_samples(
         encoder,
         "landbridge_agent_wireguard_device",
@@ -241,9 +410,14 @@ fn encode_encryption(encoder: &mut DescriptorEncoder<'_>, report: &EncryptionRep
         None,
         device,
     )?;
-    let clusters =
-        || report.clusters.iter().map(|(cluster, paths)| ([("to_cluster", cluster.to_string())], paths));
-    let sessions = clusters().map(|(labels, paths)| (labels, ConstGauge::new(i64::from(paths.sessions))));
+    let clusters = || {
+        report
+            .clusters
+            .iter()
+            .map(|(cluster, paths)| ([("to_cluster", cluster.to_string())], paths))
+    };
+    let sessions =
+        clusters().map(|(labels, paths)| (labels, ConstGauge::new(i64::from(paths.sessions))));
     encode_samples(
         encoder,
         "landbridge_agent_wireguard_sessions",
@@ -251,42 +425,107 @@ fn encode_encryption(encoder: &mut DescriptorEncoder<'_>, report: &EncryptionRep
         None,
         sessions,
     )?;
-    let ages = clusters()
-        .map(|(labels, paths)| (labels, ConstGauge::new(i64::from(paths.oldest_handshake_seconds))));
+    let ages = clusters().map(|(labels, paths)| {
+        (
+            labels,
+            ConstGauge::new(i64::from(paths.oldest_handshake_seconds)),
+        )
+    });
     let help = "Longest time without a handshake with a node of a cluster, normally below 150 s";
-    encode_samples(encoder, "landbridge_agent_wireguard_handshake_age", help, Some(&Unit::Seconds), ages)
+    encode_samples(
+        encoder,
+        "landbridge_agent_wireguard_handshake_age",
+        help,
+        Some(&Unit::Seconds),
+        ages,
+    )
 }
 
 fn encode_edge(encoder: &mut DescriptorEncoder<'_>, report: &EdgeReport) -> fmt::Result {
     let features = report.uplinks.iter().flat_map(|(name, uplink)| {
-        [("xdp", &uplink.xdp), ("pacing", &uplink.pacing)].into_iter().filter_map(move |(feature, state)| {
-            let labels = [("interface", name.clone()), ("feature", feature.to_owned())];
-            Some((labels, ConstGauge::new(i64::from(state.as_ref()?.is_ok()))))
-        })
+        [("xdp", &uplink.xdp), ("pacing", &uplink.pacing)]
+            .into_iter()
+            .filter_map(move |(feature, state)| {
+                let labels = [("interface", name.clone()), ("feature", feature.to_owned())];
+                Some((labels, ConstGauge::new(i64::from(state.as_ref()?.is_ok()))))
+            })
     });
     let help = "Whether an uplink has XDP or pacing, if it should";
-    encode_samples(encoder, "landbridge_agent_uplink_feature", help, None, features)?;
-    let (help, packets) = ("Packets that XDP has forwarded", ConstCounter::new(report.accelerated));
-    encode_samples(encoder, "landbridge_agent_xdp_forwarded_packets", help, None, [([], packets)])?;
-    let (help, cidrs) = ("CIDRs that the node drops", ConstGauge::new(i64::from(report.prefilter_cidrs)));
-    encode_samples(encoder, "landbridge_agent_prefilter_cidrs", help, None, [([], cidrs)])?;
-    let help = "Whether the network forwards the replies of direct server return, if that is tested";
-    let is_open = report.has_return_path.map(|is_open| ([], ConstGauge::new(i64::from(is_open))));
+    encode_samples(
+        encoder,
+        "landbridge_agent_uplink_feature",
+        help,
+        None,
+        features,
+    )?;
+    let (help, packets) = (
+        "Packets that XDP has forwarded",
+        ConstCounter::new(report.accelerated),
+    );
+    encode_samples(
+        encoder,
+        "landbridge_agent_xdp_forwarded_packets",
+        help,
+        None,
+        [([], packets)],
+    )?;
+    let (help, cidrs) = (
+        "CIDRs that the node drops",
+        ConstGauge::new(i64::from(report.prefilter_cidrs)),
+    );
+    encode_samples(
+        encoder,
+        "landbridge_agent_prefilter_cidrs",
+        help,
+        None,
+        [([], cidrs)],
+    )?;
+    let help =
+        "Whether the network forwards the replies of direct server return, if that is tested";
+    let is_open = report
+        .has_return_path
+        .map(|is_open| ([], ConstGauge::new(i64::from(is_open))));
     encode_samples(encoder, "landbridge_agent_return_path", help, None, is_open)
 }
 
 fn encode_maps(encoder: &mut DescriptorEncoder<'_>, report: &NodeReport) -> fmt::Result {
-    let maps = || report.maps.iter().map(|map| ([("map", map.name.clone())], map));
+    let maps = || {
+        report
+            .maps
+            .iter()
+            .map(|map| ([("map", map.name.clone())], map))
+    };
     let entries = maps().map(|(labels, map)| (labels, ConstGauge::new(i64::from(map.entries))));
-    encode_samples(encoder, "landbridge_agent_map_entries", "Entries in a BPF map", None, entries)?;
+    encode_samples(
+        encoder,
+        "landbridge_agent_map_entries",
+        "Entries in a BPF map",
+        None,
+        entries,
+    )?;
     let capacity = maps().map(|(labels, map)| (labels, ConstGauge::new(i64::from(map.size))));
-    encode_samples(encoder, "landbridge_agent_map_max_entries", "Capacity of a BPF map", None, capacity)?;
+    encode_samples(
+        encoder,
+        "landbridge_agent_map_max_entries",
+        "Capacity of a BPF map",
+        None,
+        capacity,
+    )?;
     // Also those without any: a counter that appears with its first increase shows none to `rate()`.
     let rejected = maps().map(|(labels, map)| {
-        (labels, ConstCounter::new(report.unwritten.get(&map.name).copied().unwrap_or_default()))
+        (
+            labels,
+            ConstCounter::new(report.unwritten.get(&map.name).copied().unwrap_or_default()),
+        )
     });
     let help = "Entries that a full BPF map refused, and established connections that it evicted";
-    encode_samples(encoder, "landbridge_agent_map_rejected_entries", help, None, rejected)
+    encode_samples(
+        encoder,
+        "landbridge_agent_map_rejected_entries",
+        help,
+        None,
+        rejected,
+    )
 }
 
 #[cfg(test)]
@@ -319,22 +558,39 @@ mod tests {
             packets: 5,
             bytes: 300,
         };
-        let map = MapUsage { name: "policy".to_owned(), entries: 7, size: 100, evicts: false };
+        let map = MapUsage {
+            name: "policy".to_owned(),
+            entries: 7,
+            size: 100,
+            evicts: false,
+        };
         let node = |name, reachable, round_trip_micros| {
             (
                 ObjectName::new(name).unwrap(),
-                PathReport { reachable, round_trip_micros, ..PathReport::default() },
+                PathReport {
+                    reachable,
+                    round_trip_micros,
+                    ..PathReport::default()
+                },
             )
         };
         let shares = [(cluster("a"), 250), (cluster("b"), 750)].into();
-        let failover = FailoverReport { shares, reason: "1 of 4 backends in a is healthy".to_owned() };
+        let failover = FailoverReport {
+            shares,
+            reason: "1 of 4 backends in a is healthy".to_owned(),
+        };
         let report = NodeReport {
             synced: vec![cluster("b")],
             paths: [
                 (cluster("a"), [node("a2", false, 0)].into()),
                 (
                     cluster("b"),
-                    [node("b1", true, 500), node("b2", true, 1500), node("b3", false, 9000)].into(),
+                    [
+                        node("b1", true, 500),
+                        node("b2", true, 1500),
+                        node("b3", false, 9000),
+                    ]
+                    .into(),
                 ),
                 (cluster("c"), [node("c1", false, 700)].into()),
             ]
@@ -352,7 +608,11 @@ mod tests {
         let mut registry = registry("agent", "1.0.0");
         register_pass_duration(&mut registry).observe(0.002);
         let view = NodeView::new(status, watch::channel(Arc::default()).1).0;
-        registry.register_collector(Box::new(NodeMetrics { cluster: cluster("a"), view, reports }));
+        registry.register_collector(Box::new(NodeMetrics {
+            cluster: cluster("a"),
+            view,
+            reports,
+        }));
         let mut text = String::new();
         encoding::text::encode(&mut text, &registry).unwrap();
         for line in [
@@ -379,9 +639,18 @@ mod tests {
             "cilium_drop_count_total{reason=\"Policy denied\",direction=\"INGRESS\"} 5",
             "cilium_drop_bytes_total{reason=\"Policy denied\",direction=\"INGRESS\"} 300",
         ] {
-            assert!(text.lines().any(|found| found.starts_with(line)), "{line} is missing in:\n{text}");
+            assert!(
+                text.lines().any(|found| found.starts_with(line)),
+                "{line} is missing in:\n{text}"
+            );
         }
-        assert!(!text.contains("peer=\"a\""), "the own cluster is not connected to itself");
-        assert!(!text.contains("{cluster="), "Prometheus overwrites this label");
+        assert!(
+            !text.contains("peer=\"a\""),
+            "the own cluster is not connected to itself"
+        );
+        assert!(
+            !text.contains("{cluster="),
+            "Prometheus overwrites this label"
+        );
     }
 }

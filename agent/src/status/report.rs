@@ -15,8 +15,9 @@ use landbridge_bpf_maps::{Direction, Reason, TrafficCount};
 use landbridge_daemon::chain;
 use landbridge_kvstore_client::{ClientError, KvClient, LeaseKeeper};
 use landbridge_kvstore_schema::{
-    AppliedDrains, ClusterName, ConnectErrors, DrainedConnections, DropCount, EdgeReport, EncryptionReport,
-    IpPrefix, LandbridgeRecord, NodeReport, ObjectName, PathReport, TunnelProtocol,
+    AppliedDrains, ClusterName, ConnectErrors, DrainedConnections, DropCount, EdgeReport,
+    EncryptionReport, IpPrefix, LandbridgeRecord, NodeReport, ObjectName, PathReport,
+    TunnelProtocol,
 };
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
@@ -165,12 +166,19 @@ impl Reporter {
             Ok(unwritten) => unwritten,
             Err(error) => return self.withdraw(&chain(&error)),
         };
-        let faults = faults.into_iter().filter_map(|active| Some(active.fault?.id)).collect();
+        let faults = faults
+            .into_iter()
+            .filter_map(|active| Some(active.fault?.id))
+            .collect();
         if let Some(drains) = drains {
             self.drains = drains;
         }
-        let mut report =
-            NodeReport { unwritten, faults, drains: self.drains.clone(), ..self.sources.report(stats) };
+        let mut report = NodeReport {
+            unwritten,
+            faults,
+            drains: self.drains.clone(),
+            ..self.sources.report(stats)
+        };
         self.latest.send_replace(Some(report.clone()));
         let nodes = 1 + report.paths.get(&self.cluster).map_or(0, BTreeMap::len);
         report.limit_paths();
@@ -209,9 +217,15 @@ impl Reporter {
     async fn write(&mut self, report: &NodeReport) -> Result<(), ClientError> {
         let lease = match &self.lease {
             Some(lease) => lease.id(),
-            None => self.lease.insert(self.client.keep_lease(LEASE_TTL).await?).id(),
+            None => self
+                .lease
+                .insert(self.client.keep_lease(LEASE_TTL).await?)
+                .id(),
         };
-        let written = self.client.put(&self.key, report.encode(), Some(lease)).await;
+        let written = self
+            .client
+            .put(&self.key, report.encode(), Some(lease))
+            .await;
         if matches!(written, Err(ClientError::LeaseNotFound { .. })) {
             self.lease = None;
         }
@@ -233,7 +247,10 @@ impl ReportSources {
                 loss_percent: path.loss_percent,
                 fault: health.quality.fault(node).filter(|_| path.reachable),
             };
-            paths.entry(node.cluster.clone()).or_default().insert(node.node.clone(), report);
+            paths
+                .entry(node.cluster.clone())
+                .or_default()
+                .insert(node.node.clone(), report);
         }
         let certificate = self.certificate.as_mut().and_then(CertificateState::get);
         NodeReport {
@@ -254,9 +271,20 @@ impl ReportSources {
                 .problems
                 .iter()
                 .cloned()
-                .chain(self.unread_peers.iter().flat_map(|problems| problems.borrow().clone()))
+                .chain(
+                    self.unread_peers
+                        .iter()
+                        .flat_map(|problems| problems.borrow().clone()),
+                )
                 .chain(self.workloads.borrow().problem.clone())
-                .chain(self.prefilter.borrow().problems.iter().take(MAX_PREFILTER_PROBLEMS).cloned())
+                .chain(
+                    self.prefilter
+                        .borrow()
+                        .problems
+                        .iter()
+                        .take(MAX_PREFILTER_PROBLEMS)
+                        .cloned(),
+                )
                 .collect(),
             failovers: BTreeMap::clone(&status.failovers),
             has_own_path_fault: health.quality.is_own_fault,
@@ -293,7 +321,8 @@ fn is_due(written: &NodeReport, report: &NodeReport, age: Duration, nodes: usize
     if written == report {
         return false;
     }
-    let [bytes, nodes] = [report.encode().len(), nodes].map(|count| u32::try_from(count).unwrap_or(u32::MAX));
+    let [bytes, nodes] =
+        [report.encode().len(), nodes].map(|count| u32::try_from(count).unwrap_or(u32::MAX));
     let time = |rate| Duration::from_secs(1) * bytes / rate;
     if state(written) == state(report) {
         age >= time(MAX_MEASUREMENT_RATE).max(time(MAX_CLUSTER_MEASUREMENT_RATE) * nodes)
@@ -312,21 +341,34 @@ fn state(report: &NodeReport) -> NodeReport {
         path.round_trip_micros = path.round_trip_micros.min(1);
         path.loss_percent = 0;
     }
-    state.encryption.clusters.values_mut().for_each(|paths| paths.oldest_handshake_seconds = 0);
+    state
+        .encryption
+        .clusters
+        .values_mut()
+        .for_each(|paths| paths.oldest_handshake_seconds = 0);
     state.services.retain(|_, service| service.is_suffering());
     for service in state.services.values_mut() {
-        service.errors = ConnectErrors { failed: service.errors.failed.min(1), ..ConnectErrors::default() };
+        service.errors = ConnectErrors {
+            failed: service.errors.failed.min(1),
+            ..ConnectErrors::default()
+        };
         service.accepted.clear();
         service.open.clear();
     }
-    state.omitted_paths.values_mut().for_each(|omitted| omitted.longest_round_trip_micros = 0);
+    state
+        .omitted_paths
+        .values_mut()
+        .for_each(|omitted| omitted.longest_round_trip_micros = 0);
     for drop in &mut state.drops {
         (drop.packets, drop.bytes) = (drop.packets.min(1), 0);
     }
     for map in &mut state.maps {
         map.entries = map.is_nearly_full().into();
     }
-    state.unwritten.values_mut().for_each(|entries| *entries = 1);
+    state
+        .unwritten
+        .values_mut()
+        .for_each(|entries| *entries = 1);
     state
 }
 
@@ -359,20 +401,45 @@ mod tests {
     use super::*;
 
     fn report(nodes: usize) -> NodeReport {
-        let path = PathReport { reachable: true, round_trip_micros: 200, ..PathReport::default() };
+        let path = PathReport {
+            reachable: true,
+            round_trip_micros: 200,
+            ..PathReport::default()
+        };
         let node = |number| (ObjectName::new(&format!("node-{number}")).unwrap(), path);
-        let drop = DropCount { reason: 133, packets: 5, bytes: 500, ..DropCount::default() };
+        let drop = DropCount {
+            reason: 133,
+            packets: 5,
+            bytes: 500,
+            ..DropCount::default()
+        };
         NodeReport {
             applied_revision: 7,
-            paths: [(ClusterName::new("paris").unwrap(), (0..nodes).map(node).collect())].into(),
+            paths: [(
+                ClusterName::new("paris").unwrap(),
+                (0..nodes).map(node).collect(),
+            )]
+            .into(),
             drops: vec![drop],
-            maps: vec![MapUsage { name: "policy".to_owned(), entries: 5, size: 100, evicts: false }],
+            maps: vec![MapUsage {
+                name: "policy".to_owned(),
+                entries: 5,
+                size: 100,
+                evicts: false,
+            }],
             ..NodeReport::default()
         }
     }
 
     fn path(report: &mut NodeReport) -> &mut PathReport {
-        report.paths.values_mut().next().unwrap().values_mut().next().unwrap()
+        report
+            .paths
+            .values_mut()
+            .next()
+            .unwrap()
+            .values_mut()
+            .next()
+            .unwrap()
     }
 
     #[test]
@@ -428,19 +495,30 @@ mod tests {
 
     #[test]
     fn a_large_report_keeps_paths_with_problems_and_counts_the_others() {
-        let (paris, name) = (ClusterName::new("paris").unwrap(), |node| ObjectName::new(node).unwrap());
+        let (paris, name) = (ClusterName::new("paris").unwrap(), |node| {
+            ObjectName::new(node).unwrap()
+        });
         let mut report = report(200);
         let paths = report.paths.get_mut(&paris).unwrap();
-        paths.values_mut().take(50).for_each(|path| path.round_trip_micros = 0);
+        paths
+            .values_mut()
+            .take(50)
+            .for_each(|path| path.round_trip_micros = 0);
         paths.get_mut(&name("node-98")).unwrap().reachable = false;
         paths.get_mut(&name("node-99")).unwrap().mtu = 1_200;
         report.limit_paths();
         assert!(
-            ["node-98", "node-99"].into_iter().all(|node| report.paths[&paris].contains_key(&name(node)))
+            ["node-98", "node-99"]
+                .into_iter()
+                .all(|node| report.paths[&paris].contains_key(&name(node)))
         );
         assert_eq!(
             report.omitted_paths[&paris],
-            PathCounts { replying: 149 - 32, silent: 51 - 32, longest_round_trip_micros: 200 }
+            PathCounts {
+                replying: 149 - 32,
+                silent: 51 - 32,
+                longest_round_trip_micros: 200
+            }
         );
     }
 }

@@ -32,11 +32,17 @@ pub(crate) fn read(file: &Path) -> anyhow::Result<BTreeSet<String>> {
 
 /// Keeps the endpoints of the client current. Without a file, they are fixed.
 pub(crate) async fn follow(file: Option<&Path>, store: &KvClient) -> ! {
-    let file = if let Some(file) = file { file } else { pending().await };
+    let file = if let Some(file) = file {
+        file
+    } else {
+        pending().await
+    };
     let mut members = BTreeSet::new();
     loop {
         members = store.member_urls().await.unwrap_or(members);
-        if let Err(error) = read(file).and_then(|listed| Ok(store.set_endpoints(&(&listed | &members))?)) {
+        if let Err(error) =
+            read(file).and_then(|listed| Ok(store.set_endpoints(&(&listed | &members))?))
+        {
             warn!(error = format!("{error:#}"), "cannot follow the apiservers");
         }
         sleep(INTERVAL).await;

@@ -66,14 +66,22 @@ impl CertificateSource {
         let mut next_log = begin;
         while let Err(error) = self.renew(store).await {
             if self.files.certificate.exists() {
-                warn!(error = format!("{error:#}"), "cannot renew the certificate, using the existing one");
+                warn!(
+                    error = format!("{error:#}"),
+                    "cannot renew the certificate, using the existing one"
+                );
                 return Ok(());
             }
             if begin.elapsed() >= FIRST_TIMEOUT {
-                return Err(error.context(format!("no certificate for the store after {FIRST_TIMEOUT:?}")));
+                return Err(error.context(format!(
+                    "no certificate for the store after {FIRST_TIMEOUT:?}"
+                )));
             }
             if Instant::now() >= next_log {
-                warn!(reason = format!("{error:#}"), "waiting for a certificate for the store");
+                warn!(
+                    reason = format!("{error:#}"),
+                    "waiting for a certificate for the store"
+                );
                 next_log = Instant::now() + FIRST_LOG_INTERVAL;
             }
             sleep(FIRST_INTERVAL).await;
@@ -96,7 +104,10 @@ impl CertificateSource {
             }
             match self.renew(&store).await {
                 Ok(()) => renewed = Some(Instant::now()),
-                Err(error) => warn!(error = format!("{error:#}"), "cannot renew the certificate, will retry"),
+                Err(error) => warn!(
+                    error = format!("{error:#}"),
+                    "cannot renew the certificate, will retry"
+                ),
             }
         }
     }
@@ -105,9 +116,16 @@ impl CertificateSource {
     async fn renew(&self, store: &KvClient) -> anyhow::Result<()> {
         let certificate_request = request_for(&self.key()?)?;
         let token = read(&self.token)?.trim().to_owned();
-        let request = SignAgentCertificateRequest { token, certificate_request };
+        let request = SignAgentCertificateRequest {
+            token,
+            certificate_request,
+        };
         let mut errors = Vec::new();
-        let urls = if self.urls.is_empty() { certificate_urls(store) } else { self.urls.clone() };
+        let urls = if self.urls.is_empty() {
+            certificate_urls(store)
+        } else {
+            self.urls.clone()
+        };
         for url in &urls {
             match self.request(url, request.clone()).await {
                 Ok(certificate) => {
@@ -121,18 +139,36 @@ impl CertificateSource {
         bail!(errors.join("; "))
     }
 
-    async fn request(&self, url: &str, request: SignAgentCertificateRequest) -> anyhow::Result<String> {
+    async fn request(
+        &self,
+        url: &str,
+        request: SignAgentCertificateRequest,
+    ) -> anyhow::Result<String> {
         let endpoint = Endpoint::from_shared(url.to_owned())?;
         // IPv6 addresses have brackets in a URL, but not in a certificate.
-        let host = endpoint.uri().host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
+        let host = endpoint
+            .uri()
+            .host()
+            .unwrap_or_default()
+            .trim_matches(['[', ']'])
+            .to_owned();
         let ca = Certificate::from_pem(read(&self.files.ca)?);
         let tls = ClientTlsConfig::new().ca_certificate(ca).domain_name(host);
-        let endpoint = endpoint.tls_config(tls)?.connect_timeout(CONNECT_TIMEOUT).timeout(REQUEST_TIMEOUT);
+        let endpoint = endpoint
+            .tls_config(tls)?
+            .connect_timeout(CONNECT_TIMEOUT)
+            .timeout(REQUEST_TIMEOUT);
         let channel = endpoint.connect().await;
-        let channel = channel.with_context(|| format!("cannot connect to the apiserver at {url}"))?;
-        let signed = CertificatesClient::new(channel).sign_agent_certificate(request).await;
+        let channel =
+            channel.with_context(|| format!("cannot connect to the apiserver at {url}"))?;
+        let signed = CertificatesClient::new(channel)
+            .sign_agent_certificate(request)
+            .await;
         let signed = signed.map_err(|status| {
-            anyhow!("the apiserver at {url} does not sign the certificate: {}", status.message())
+            anyhow!(
+                "the apiserver at {url} does not sign the certificate: {}",
+                status.message()
+            )
         })?;
         Ok(signed.into_inner().certificate)
     }
@@ -170,5 +206,6 @@ fn read(path: &Path) -> anyhow::Result<String> {
 }
 
 fn write_private(path: &Path, content: &str) -> anyhow::Result<()> {
-    replace(path, content.as_bytes(), 0o600).with_context(|| format!("cannot write {}", path.display()))
+    replace(path, content.as_bytes(), 0o600)
+        .with_context(|| format!("cannot write {}", path.display()))
 }

@@ -87,7 +87,11 @@ struct Updates {
 
 impl DirectPeers {
     /// Takes over the queue of the reconciler, and puts its own in the place.
-    pub(crate) fn insert(queue: &mut mpsc::Sender<StoreEvent>, local: LocalNode, state_dir: &Path) -> Self {
+    pub(crate) fn insert(
+        queue: &mut mpsc::Sender<StoreEvent>,
+        local: LocalNode,
+        state_dir: &Path,
+    ) -> Self {
         let (sender, events) = mpsc::channel(EVENT_QUEUE_LEN);
         Self {
             local,
@@ -162,13 +166,19 @@ impl DirectPeers {
     }
 
     /// Brings the watchers up to date. Returns the changes of the copies of peers that can no longer be read.
-    fn check(&mut self, queue: &mpsc::Sender<(ClusterName, Update)>) -> anyhow::Result<Vec<StoreEvent>> {
+    fn check(
+        &mut self,
+        queue: &mpsc::Sender<(ClusterName, Update)>,
+    ) -> anyhow::Result<Vec<StoreEvent>> {
         if self.synced_feeds.len() < PREFIXES.len() {
             return Ok(Vec::new());
         }
         let mut is_outdated = std::mem::take(&mut self.has_new_records);
         for (name, watcher) in &mut self.watchers {
-            ensure!(!watcher.task.is_finished(), "the watcher of cluster {name} ended unexpectedly");
+            ensure!(
+                !watcher.task.is_finished(),
+                "the watcher of cluster {name} ended unexpectedly"
+            );
             is_outdated |= watcher.claimed_nodes.borrow_and_update().has_changed();
         }
         if is_outdated {
@@ -178,25 +188,43 @@ impl DirectPeers {
         is_unread.remove(&self.local.cluster);
         for (name, watcher) in &self.watchers {
             let state = watcher.state.borrow();
-            let is_read = state.outage.is_none() && state.phase == Phase::Synced && is_unread.remove(name);
+            let is_read =
+                state.outage.is_none() && state.phase == Phase::Synced && is_unread.remove(name);
             // After a pause, a complete list replaces what came from the copy.
-            watcher.may_write.send_if_modified(|may_write| std::mem::replace(may_write, is_read) != is_read);
+            watcher
+                .may_write
+                .send_if_modified(|may_write| std::mem::replace(may_write, is_read) != is_read);
         }
-        let events = is_unread.iter().flat_map(|peer| self.copies.fall_back(peer)).collect();
+        let events = is_unread
+            .iter()
+            .flat_map(|peer| self.copies.fall_back(peer))
+            .collect();
         self.report(is_unread);
         Ok(events)
     }
 
     fn report(&mut self, unread: BTreeSet<ClusterName>) {
-        let since = |peer: &ClusterName| self.unread.get(peer).copied().unwrap_or_else(Instant::now);
-        self.unread = unread.into_iter().map(|peer| (peer.clone(), since(&peer))).collect();
-        let lasting = self.unread.iter().filter(|(_, since)| since.elapsed() >= PROBLEM_DELAY);
+        let since =
+            |peer: &ClusterName| self.unread.get(peer).copied().unwrap_or_else(Instant::now);
+        self.unread = unread
+            .into_iter()
+            .map(|peer| (peer.clone(), since(&peer)))
+            .collect();
+        let lasting = self
+            .unread
+            .iter()
+            .filter(|(_, since)| since.elapsed() >= PROBLEM_DELAY);
         let problems = lasting.take(MAX_NAMED).map(|(peer, _)| {
             let advice = match self.records.get(peer) {
-                Some(record) => format!("check that the node reaches {}", record.peer.endpoints.join(", ")),
+                Some(record) => format!(
+                    "check that the node reaches {}",
+                    record.peer.endpoints.join(", ")
+                ),
                 None => "start the apiserver with --direct-peers".to_owned(),
             };
-            format!("cannot read the store of cluster {peer}, and uses the apiserver's copy: {advice}")
+            format!(
+                "cannot read the store of cluster {peer}, and uses the apiserver's copy: {advice}"
+            )
         });
         self.problems.send_replace(problems.collect());
     }
@@ -206,10 +234,16 @@ impl DirectPeers {
         self.node_owners = Arc::new(self.next_owners(&running));
         self.peer_count.send_replace(self.records.len());
         if let Some(own) = self.own_addresses.clone() {
-            let peers =
-                self.records.iter().map(|(name, record)| (name.clone(), Addresses::of_peer(&record.peer)));
-            let clusters =
-                Arc::new(peers.chain([(self.local.cluster.clone(), own)]).collect::<BTreeMap<_, _>>().into());
+            let peers = self
+                .records
+                .iter()
+                .map(|(name, record)| (name.clone(), Addresses::of_peer(&record.peer)));
+            let clusters = Arc::new(
+                peers
+                    .chain([(self.local.cluster.clone(), own)])
+                    .collect::<BTreeMap<_, _>>()
+                    .into(),
+            );
             for (name, record) in &self.records {
                 let rules = AdmissionRules::new(
                     (name, &record.peer),
@@ -217,9 +251,14 @@ impl DirectPeers {
                     &clusters,
                     &self.node_owners,
                 );
-                let updates = Updates { peer: name.clone(), queue: queue.clone() };
+                let updates = Updates {
+                    peer: name.clone(),
+                    queue: queue.clone(),
+                };
                 let watcher = running.remove(name);
-                match rules.map_err(Into::into).and_then(|rules| self.watch(watcher, record, rules, updates))
+                match rules
+                    .map_err(Into::into)
+                    .and_then(|rules| self.watch(watcher, record, rules, updates))
                 {
                     Ok(watcher) => drop(self.watchers.insert(name.clone(), watcher)),
                     Err(error) => {
@@ -238,9 +277,23 @@ impl DirectPeers {
     fn next_owners(&self, running: &BTreeMap<ClusterName, Watcher>) -> NodeOwners {
         let with = |is_included: &dyn Fn(&ClusterName, IpAddr) -> bool| {
             let claims = self.records.iter().map(|(name, record)| {
-                let seen = running.get(name).and_then(|watcher| watcher.claimed_nodes.borrow().clone());
-                let seen = seen.into_iter().flatten().filter(|address| is_included(name, *address));
-                (name.clone(), record.peer.node_addresses.iter().copied().chain(seen).collect())
+                let seen = running
+                    .get(name)
+                    .and_then(|watcher| watcher.claimed_nodes.borrow().clone());
+                let seen = seen
+                    .into_iter()
+                    .flatten()
+                    .filter(|address| is_included(name, *address));
+                (
+                    name.clone(),
+                    record
+                        .peer
+                        .node_addresses
+                        .iter()
+                        .copied()
+                        .chain(seen)
+                        .collect(),
+                )
             });
             claims.collect()
         };
@@ -251,7 +304,9 @@ impl DirectPeers {
         ];
         in_order
             .iter()
-            .fold(NodeOwners::default(), |owners, claims| owners.update(claims, Instant::now().into_std()))
+            .fold(NodeOwners::default(), |owners, claims| {
+                owners.update(claims, Instant::now().into_std())
+            })
     }
 
     /// Returns the `running` watcher with new rules, or a new one if that needs another connection.
@@ -263,28 +318,53 @@ impl DirectPeers {
         updates: Updates,
     ) -> anyhow::Result<Watcher> {
         let folder = self.folder.join(updates.peer.as_str());
-        let [ca, certificate, key] = ["ca.pem", "certificate.pem", "key.pem"].map(|file| folder.join(file));
+        let [ca, certificate, key] =
+            ["ca.pem", "certificate.pem", "key.pem"].map(|file| folder.join(file));
         let credentials =
             |record: &DirectPeer| [&record.ca, &record.certificate, &record.key].map(String::clone);
-        if running.as_ref().is_none_or(|running| credentials(&running.record) != credentials(record)) {
+        if running
+            .as_ref()
+            .is_none_or(|running| credentials(&running.record) != credentials(record))
+        {
             fs::create_dir_all(&folder)?;
-            for (path, content) in [&ca, &certificate, &key].into_iter().zip(credentials(record)) {
+            for (path, content) in [&ca, &certificate, &key]
+                .into_iter()
+                .zip(credentials(record))
+            {
                 replace(path, content.as_bytes(), 0o600)?;
             }
         }
-        let connection =
-            |record: &DirectPeer| (record.peer.id, record.peer.endpoints.clone(), record.ca.clone());
-        if let Some(running) = running.filter(|running| connection(&running.record) == connection(record)) {
+        let connection = |record: &DirectPeer| {
+            (
+                record.peer.id,
+                record.peer.endpoints.clone(),
+                record.ca.clone(),
+            )
+        };
+        if let Some(running) =
+            running.filter(|running| connection(&running.record) == connection(record))
+        {
             running.rules.send_replace(rules);
-            return Ok(Watcher { record: record.clone(), ..running });
+            return Ok(Watcher {
+                record: record.clone(),
+                ..running
+            });
         }
         let peer_store = KvClient::untrusted(ClientOptions {
             endpoints: record.peer.endpoints.clone(),
-            tls: Some(TlsFiles { ca, certificate, key, server_name: Some(store_name(&updates.peer)) }),
+            tls: Some(TlsFiles {
+                ca,
+                certificate,
+                key,
+                server_name: Some(store_name(&updates.peer)),
+            }),
             request_timeout: REQUEST_TIMEOUT,
         })?;
-        let pace =
-            Pace { peer_count: self.peer_count.subscribe(), start: Instant::now(), peer_id: record.peer.id };
+        let pace = Pace {
+            peer_count: self.peer_count.subscribe(),
+            start: Instant::now(),
+            peer_id: record.peer.id,
+        };
         let (rules, may_write) = (watch::Sender::new(rules), watch::Sender::new(false));
         let (state_sender, state) = watch::channel(PeerState::new());
         let (claimed_sender, claimed_nodes) = watch::channel(None);
@@ -308,7 +388,11 @@ impl DirectPeers {
             pace,
         };
         let task = tokio::spawn(async {
-            tokio::join!(watcher.run(), shared_watcher.run(), updates.follow_drains(shared));
+            tokio::join!(
+                watcher.run(),
+                shared_watcher.run(),
+                updates.follow_drains(shared)
+            );
         });
         Ok(Watcher {
             record: record.clone(),
@@ -339,11 +423,15 @@ impl Updates {
     async fn follow_drains(self, mut shared: SharedView) {
         let mut last = None;
         while shared.changed().await.is_ok() {
-            let published = shared.borrow_and_update().as_ref().map(|shared| shared.drains.clone());
+            let published = shared
+                .borrow_and_update()
+                .as_ref()
+                .map(|shared| shared.drains.clone());
             // The last valid record stays.
             if published != last
-                && let Some(Ok(drains)) =
-                    published.as_ref().map(|drains| drains.as_deref().map(admit_drains).transpose())
+                && let Some(Ok(drains)) = published
+                    .as_ref()
+                    .map(|drains| drains.as_deref().map(admit_drains).transpose())
             {
                 self.send(Update::Drains(drains)).await;
             }
@@ -358,7 +446,12 @@ impl Destination for Updates {
         Ok(())
     }
 
-    async fn replace_all(&self, _: &ClusterName, _: &[u8], mirror: &Mirror) -> Result<(), ClientError> {
+    async fn replace_all(
+        &self,
+        _: &ClusterName,
+        _: &[u8],
+        mirror: &Mirror,
+    ) -> Result<(), ClientError> {
         self.send(Update::List(mirror.diff([]))).await;
         Ok(())
     }

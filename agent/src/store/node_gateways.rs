@@ -26,13 +26,23 @@ pub(crate) async fn publish(
             if let Err(error) = &written
                 && !is_failing
             {
-                warn!(error = chain(error), "addresses of Gateways not published, retrying");
+                warn!(
+                    error = chain(error),
+                    "addresses of Gateways not published, retrying"
+                );
             }
             is_failing = written.is_err();
         }
         let is_checked = is_failing || own.is_some_and(|own| !own.addresses.is_empty());
-        if let Ok(Err(_)) =
-            timeout(if is_checked { CHECK_INTERVAL } else { Duration::MAX }, gateways.changed()).await
+        if let Ok(Err(_)) = timeout(
+            if is_checked {
+                CHECK_INTERVAL
+            } else {
+                Duration::MAX
+            },
+            gateways.changed(),
+        )
+        .await
         {
             // The reconciler has ended, and its error is the one to report.
             std::future::pending::<()>().await;
@@ -41,7 +51,10 @@ pub(crate) async fn publish(
 }
 
 async fn write(store: &KvClient, key: &str, own: &NodeGateways) -> Result<(), ClientError> {
-    let stored = store.get(key).await?.and_then(|found| NodeGateways::decode(key, &found.value).ok());
+    let stored = store
+        .get(key)
+        .await?
+        .and_then(|found| NodeGateways::decode(key, &found.value).ok());
     if stored.unwrap_or_default() != *own {
         store.put(key, own.encode(), None).await?;
     }

@@ -18,19 +18,39 @@ use crate::world::{World, v4};
 
 fn until_reported(world: &World, object: &str) {
     wait_until("the problem to be reported", || {
-        report(world, "a1")?.problems.iter().any(|problem| problem.contains(object)).then_some(())
+        report(world, "a1")?
+            .problems
+            .iter()
+            .any(|problem| problem.contains(object))
+            .then_some(())
     });
 }
 
 /// Allows a pod to reach these TCP ports, and to send pings.
 fn egress(pod: &str, ports: RangeInclusive<u16>, ping: bool) -> Policy {
     let key = "app".parse().unwrap();
-    let expression = LabelExpression { key, operator: LabelOperator::In, values: vec![pod.to_owned()] };
-    let port = |port| PolicyPort { protocol: Protocol::Tcp, port: NonZeroU16::new(port), end_port: None };
-    let rule = |ports| PolicyRule { ports, ..PolicyRule::default() };
-    let rules = ping.then(|| rule(None)).into_iter().chain([rule(Some(ports.map(port).collect()))]);
+    let expression = LabelExpression {
+        key,
+        operator: LabelOperator::In,
+        values: vec![pod.to_owned()],
+    };
+    let port = |port| PolicyPort {
+        protocol: Protocol::Tcp,
+        port: NonZeroU16::new(port),
+        end_port: None,
+    };
+    let rule = |ports| PolicyRule {
+        ports,
+        ..PolicyRule::default()
+    };
+    let rules = ping
+        .then(|| rule(None))
+        .into_iter()
+        .chain([rule(Some(ports.map(port).collect()))]);
     Policy {
-        subject: Selector { expressions: vec![expression] },
+        subject: Selector {
+            expressions: vec![expression],
+        },
         ingress: None,
         egress: Some(rules.collect()),
         ..Policy::default()
@@ -39,7 +59,11 @@ fn egress(pod: &str, ports: RangeInclusive<u16>, ping: bool) -> Policy {
 
 #[test]
 fn connections_continue_while_a_map_grows() {
-    if !met(&[Requirement::Namespaces, Requirement::Ebpf, Requirement::Etcd]) {
+    if !met(&[
+        Requirement::Namespaces,
+        Requirement::Ebpf,
+        Requirement::Etcd,
+    ]) {
         return;
     }
     let world = World::start("growth");
@@ -56,18 +80,27 @@ fn connections_continue_while_a_map_grows() {
     let mut large = egress("a1p1", 1..=200, true);
     let peer = |at| {
         let range = format!("192.0.2.{at}/32").parse().unwrap();
-        PolicyPeer::Addresses { range, except: Vec::new(), mesh: false }
+        PolicyPeer::Addresses {
+            range,
+            except: Vec::new(),
+            mesh: false,
+        }
     };
     let rules = large.egress.as_mut().unwrap();
     rules[1].peers = Some((1..=200).map(peer).collect());
     // Addresses with the same rules would share them.
     rules.extend((1..=200).map(|at| {
-        let mut own = egress("a1p1", 1000 + at..=1000 + at, false).egress.unwrap().remove(0);
+        let mut own = egress("a1p1", 1000 + at..=1000 + at, false)
+            .egress
+            .unwrap()
+            .remove(0);
         own.peers = Some(vec![peer(at)]);
         own
     }));
     put_policy(&world, "large", &large);
-    wait_until("the map to grow", || agent.process.log().contains("BPF maps have grown"));
+    wait_until("the map to grow", || {
+        agent.process.log().contains("BPF maps have grown")
+    });
     connection.continues();
     connection.stop();
     // The attached programs read the new map.
@@ -79,7 +112,11 @@ fn connections_continue_while_a_map_grows() {
 
 #[test]
 fn a_policy_that_fills_the_map_affects_only_its_pods() {
-    if !met(&[Requirement::Namespaces, Requirement::Ebpf, Requirement::Etcd]) {
+    if !met(&[
+        Requirement::Namespaces,
+        Requirement::Ebpf,
+        Requirement::Etcd,
+    ]) {
         return;
     }
     let world = World::start("fullpolicy");
@@ -105,12 +142,18 @@ fn a_policy_that_fills_the_map_affects_only_its_pods() {
     wait_until("the new rules", || !reaches("a1p1"));
     put_policy(&world, "large", &egress("a1p1", 1..=50, true));
     wait_until("the old rules again", || reaches("a1p1"));
-    wait_until("no problem to be left", || report(&world, "a1").filter(|report| report.problems.is_empty()));
+    wait_until("no problem to be left", || {
+        report(&world, "a1").filter(|report| report.problems.is_empty())
+    });
 }
 
 #[test]
 fn a_service_with_too_many_frontends_does_not_block_the_agent() {
-    if !met(&[Requirement::Namespaces, Requirement::Ebpf, Requirement::Etcd]) {
+    if !met(&[
+        Requirement::Namespaces,
+        Requirement::Ebpf,
+        Requirement::Etcd,
+    ]) {
         return;
     }
     let world = World::start("fullservices");
@@ -125,7 +168,9 @@ fn a_service_with_too_many_frontends_does_not_block_the_agent() {
         addresses: vec![v4("10.96.0.10").into()],
         ports: (1..=1_500).map(port).collect(),
         external: ExternalAccess {
-            addresses: (1..=200).map(|last| IpAddr::from([192, 0, 2, last])).collect(),
+            addresses: (1..=200)
+                .map(|last| IpAddr::from([192, 0, 2, last]))
+                .collect(),
             ..ExternalAccess::default()
         },
         ..LocalService::default()
@@ -135,5 +180,7 @@ fn a_service_with_too_many_frontends_does_not_block_the_agent() {
     until_reported(&world, "shop/large");
     let node = world.host("a1").addresses().unwrap()[0];
     world.add_pod(&agent, "a1p1");
-    wait_until("the pod to reach its node", || world.host("a1p1").reaches(node).unwrap());
+    wait_until("the pod to reach its node", || {
+        world.host("a1p1").reaches(node).unwrap()
+    });
 }

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use landbridge_kvstore_schema::{
-    LandbridgeRecord, LocalBackend, LocalBackendPort, LocalPort, LocalService, NamespacedName, Protocol,
+    LandbridgeRecord, LocalBackend, LocalBackendPort, LocalPort, LocalService, NamespacedName,
+    Protocol,
 };
 use landbridge_lab::requirement::{Requirement, met};
 use landbridge_lab::wait_until;
@@ -22,7 +23,11 @@ const NODE_PORT: u16 = 30_080;
 
 #[test]
 fn a_cluster_needs_no_ipv4_addresses() {
-    if !met(&[Requirement::Namespaces, Requirement::Ebpf, Requirement::Etcd]) {
+    if !met(&[
+        Requirement::Namespaces,
+        Requirement::Ebpf,
+        Requirement::Etcd,
+    ]) {
         return;
     }
     let world = World::start_without_ipv4("ipv6");
@@ -34,20 +39,46 @@ fn a_cluster_needs_no_ipv4_addresses() {
         [near, neighbour, far].map(|ip| ip.to_string()),
         ["fd10:1:1::3", "fd10:1:1::4", "fd10:1:2::3"]
     );
-    for (from, to) in [("a1p1", neighbour), ("a1p1", far), ("a2p1", near), ("a1", far), ("a2", far)] {
+    for (from, to) in [
+        ("a1p1", neighbour),
+        ("a1p1", far),
+        ("a2p1", near),
+        ("a1", far),
+        ("a2", far),
+    ] {
         until_reached(&world, from, to);
     }
     until_reachable(&world, true);
     let (pod, wan) = (world.host("a1p1"), world.host("wan"));
     // A tunnel over IPv6 adds 70 bytes. The largest packet of a pod still fits.
-    let sent =
-        pod.run("ping", ["-c1", "-W3", "-Mdo", "-s", &(1430 - 48).to_string(), &far.to_string()]).unwrap();
-    assert!(sent.status.success(), "{}", String::from_utf8_lossy(&sent.stdout));
+    let sent = pod
+        .run(
+            "ping",
+            [
+                "-c1",
+                "-W3",
+                "-Mdo",
+                "-s",
+                &(1430 - 48).to_string(),
+                &far.to_string(),
+            ],
+        )
+        .unwrap();
+    assert!(
+        sent.status.success(),
+        "{}",
+        String::from_utf8_lossy(&sent.stdout)
+    );
 
     // Pods leave the cluster under the address of their node.
     let own = world.address("a1");
-    wait_until("the first connection", || source_seen(&pod, &wan, OUTSIDE.parse().unwrap()) == Some(own));
-    assert_eq!(source_seen(&pod, &world.host("a2"), world.address("a2")), Some(own));
+    wait_until("the first connection", || {
+        source_seen(&pod, &wan, OUTSIDE.parse().unwrap()) == Some(own)
+    });
+    assert_eq!(
+        source_seen(&pod, &world.host("a2"), world.address("a2")),
+        Some(own)
+    );
 
     serve(&world.host("a2p1"), far, "far!");
     publish_service(&world, far);
@@ -58,9 +89,10 @@ fn a_cluster_needs_no_ipv4_addresses() {
     }
     for client in ["a1p1", "a1", "wan"] {
         for node in ["a1", "a2"] {
-            wait_until(&format!("{client} to reach the node port of {node}"), || {
-                ask(&world.host(client), "tcp", world.address(node), NODE_PORT) == "far!"
-            });
+            wait_until(
+                &format!("{client} to reach the node port of {node}"),
+                || ask(&world.host(client), "tcp", world.address(node), NODE_PORT) == "far!",
+            );
         }
     }
 
@@ -77,7 +109,13 @@ fn a_cluster_needs_no_ipv4_addresses() {
 /// Publishes a service with a cluster IP and a node port.
 fn publish_service(world: &World, backend: std::net::IpAddr) {
     let (protocol, name) = (Protocol::Tcp, String::new());
-    let ports = [(name.clone(), LocalBackendPort { protocol, port: PORT.try_into().unwrap() })];
+    let ports = [(
+        name.clone(),
+        LocalBackendPort {
+            protocol,
+            port: PORT.try_into().unwrap(),
+        },
+    )];
     let ready = LocalBackend {
         node: None,
         ports: BTreeMap::from(ports),

@@ -17,7 +17,11 @@ fn ip(agent: &Agent, args: &[&str]) {
 
 #[test]
 fn a_refused_add_does_not_affect_the_existing_pod() {
-    if !met(&[Requirement::Namespaces, Requirement::Ebpf, Requirement::Etcd]) {
+    if !met(&[
+        Requirement::Namespaces,
+        Requirement::Ebpf,
+        Requirement::Etcd,
+    ]) {
         return;
     }
     let world = World::start("left-other");
@@ -25,16 +29,31 @@ fn a_refused_add_does_not_affect_the_existing_pod() {
     world.add_pod(&agent, "a1p1");
     world.publish_pod("a1p2");
     // Another pod has the container ID of the first one.
-    let error = agent.cni_as(&world, "ADD", "container-a1p1", "a1p2").unwrap_err();
-    assert!(error["details"].as_str().unwrap().contains("belongs to pod shop/a1p1"), "{error}");
-    assert_eq!((agent.saved_endpoints(), agent.pod_interfaces().len()), (1, 1));
+    let error = agent
+        .cni_as(&world, "ADD", "container-a1p1", "a1p2")
+        .unwrap_err();
+    assert!(
+        error["details"]
+            .as_str()
+            .unwrap()
+            .contains("belongs to pod shop/a1p1"),
+        "{error}"
+    );
+    assert_eq!(
+        (agent.saved_endpoints(), agent.pod_interfaces().len()),
+        (1, 1)
+    );
     let previous = r#","prevResult":{"cniVersion":"1.1.0","ips":[{"address":"10.1.1.3/32"}]}"#;
     agent.cni_with(&world, "CHECK", "a1p1", previous).unwrap();
 }
 
 #[test]
 fn the_address_of_an_interrupted_add_is_released() {
-    if !met(&[Requirement::Namespaces, Requirement::Ebpf, Requirement::Etcd]) {
+    if !met(&[
+        Requirement::Namespaces,
+        Requirement::Ebpf,
+        Requirement::Etcd,
+    ]) {
         return;
     }
     let world = World::start("left-half");
@@ -53,12 +72,18 @@ fn the_address_of_an_interrupted_add_is_released() {
     fs::write(folder.join("2.json"), record.to_string()).unwrap();
     agent.process.restart().unwrap();
     agent.until_ready();
-    wait_until("the address to be released", || agent.saved_endpoints() == 1);
+    wait_until("the address to be released", || {
+        agent.saved_endpoints() == 1
+    });
 }
 
 #[test]
 fn pods_without_saved_state_are_isolated_and_keep_their_addresses() {
-    if !met(&[Requirement::Namespaces, Requirement::Ebpf, Requirement::Etcd]) {
+    if !met(&[
+        Requirement::Namespaces,
+        Requirement::Ebpf,
+        Requirement::Etcd,
+    ]) {
         return;
     }
     let world = World::start("left-wiped");
@@ -72,15 +97,30 @@ fn pods_without_saved_state_are_isolated_and_keep_their_addresses() {
     agent.until_ready();
     // The programs drop packets of interfaces without an endpoint, and the next pod gets another address.
     assert_eq!(agent.attached_programs(), attached);
-    assert!(!world.host("a1p1").reaches(agent.node.addresses().unwrap()[0]).unwrap());
+    assert!(
+        !world
+            .host("a1p1")
+            .reaches(agent.node.addresses().unwrap()[0])
+            .unwrap()
+    );
     assert_eq!(world.add_pod(&agent, "a1p2"), v4("10.1.1.4"));
     agent.cni(&world, "DEL", "a1p1").unwrap();
-    assert_eq!((agent.pod_interfaces().len(), agent.attached_programs().len()), (1, attached.len()));
+    assert_eq!(
+        (
+            agent.pod_interfaces().len(),
+            agent.attached_programs().len()
+        ),
+        (1, attached.len())
+    );
 }
 
 #[test]
 fn a_published_address_is_not_reused() {
-    if !met(&[Requirement::Namespaces, Requirement::Ebpf, Requirement::Etcd]) {
+    if !met(&[
+        Requirement::Namespaces,
+        Requirement::Ebpf,
+        Requirement::Etcd,
+    ]) {
         return;
     }
     let world = World::start("left-rest");
@@ -95,30 +135,63 @@ fn a_published_address_is_not_reused() {
 
 #[test]
 fn a_foreign_route_stays_and_the_agent_restores_its_route_and_forwarding() {
-    if !met(&[Requirement::Namespaces, Requirement::Ebpf, Requirement::Etcd]) {
+    if !met(&[
+        Requirement::Namespaces,
+        Requirement::Ebpf,
+        Requirement::Etcd,
+    ]) {
         return;
     }
     let world = World::start("left-route");
     let node = world.host("a1");
-    let foreign = ["route", "add", "10.1.2.0/24", "dev", "eth0", "proto", "static"];
+    let foreign = [
+        "route",
+        "add",
+        "10.1.2.0/24",
+        "dev",
+        "eth0",
+        "proto",
+        "static",
+    ];
     assert!(node.run("ip", foreign).unwrap().status.success());
     let agent = world.start_agent("a1");
     wait_until("the agent to log the conflict", || {
-        agent.process.log().contains("route not changed").then_some(())
+        agent
+            .process
+            .log()
+            .contains("route not changed")
+            .then_some(())
     });
-    let routes = agent.node.run("ip", ["route", "show", "10.1.2.0/24"]).unwrap();
+    let routes = agent
+        .node
+        .run("ip", ["route", "show", "10.1.2.0/24"])
+        .unwrap();
     let routes = String::from_utf8(routes.stdout).unwrap();
-    assert!(routes.contains("proto static") && routes.lines().count() == 1, "{routes}");
+    assert!(
+        routes.contains("proto static") && routes.lines().count() == 1,
+        "{routes}"
+    );
     // As `sysctl --system` does on a hardened node. The same check notices it.
     sh(&node, "echo 0 > /proc/sys/net/ipv4/ip_forward");
     ip(&agent, &["route", "del", "10.1.2.0/24", "proto", "static"]);
-    wait_until("forwarding", || node.run("cat", ["/proc/sys/net/ipv4/ip_forward"]).unwrap().stdout == b"1\n");
-    wait_until("the agent's own route", || agent.routes().contains("10.1.2.0/24 dev lb_vxlan"));
+    wait_until("forwarding", || {
+        node.run("cat", ["/proc/sys/net/ipv4/ip_forward"])
+            .unwrap()
+            .stdout
+            == b"1\n"
+    });
+    wait_until("the agent's own route", || {
+        agent.routes().contains("10.1.2.0/24 dev lb_vxlan")
+    });
 }
 
 #[test]
 fn an_agent_creates_its_deleted_overlay_interface_again() {
-    if !met(&[Requirement::Namespaces, Requirement::Ebpf, Requirement::Etcd]) {
+    if !met(&[
+        Requirement::Namespaces,
+        Requirement::Ebpf,
+        Requirement::Etcd,
+    ]) {
         return;
     }
     let world = World::start("left-overlay");
@@ -126,32 +199,61 @@ fn an_agent_creates_its_deleted_overlay_interface_again() {
     let (_near, far) = (world.add_pod(&one, "a1p1"), world.add_pod(&two, "a2p1"));
     ip(&one, &["link", "del", "lb_vxlan"]);
     one.until_set_up_again(1);
-    assert!(one.process.log().contains("lb_vxlan is gone"), "{}", one.process.log());
+    assert!(
+        one.process.log().contains("lb_vxlan is gone"),
+        "{}",
+        one.process.log()
+    );
     let pod = world.host("a1p1");
-    wait_until("pods to reach each other again", || pod.reaches(far.into()).unwrap());
+    wait_until("pods to reach each other again", || {
+        pod.reaches(far.into()).unwrap()
+    });
 }
 
 #[test]
 fn an_interface_that_uses_the_port_of_the_overlay_is_reported() {
-    if !met(&[Requirement::Namespaces, Requirement::Ebpf, Requirement::Etcd]) {
+    if !met(&[
+        Requirement::Namespaces,
+        Requirement::Ebpf,
+        Requirement::Etcd,
+    ]) {
         return;
     }
     let world = World::start("left-port");
     let mut agent = world.start_agent("a1");
     agent.process.kill().unwrap();
     ip(&agent, &["link", "del", "lb_vxlan"]);
-    let other =
-        ["link", "add", "flannel.1", "up", "type", "vxlan", "id", "1", "dev", "eth0", "dstport", "8472"];
+    let other = [
+        "link",
+        "add",
+        "flannel.1",
+        "up",
+        "type",
+        "vxlan",
+        "id",
+        "1",
+        "dev",
+        "eth0",
+        "dstport",
+        "8472",
+    ];
     ip(&agent, &other);
     agent.process.restart().unwrap();
     assert_eq!(agent.process.wait(DEADLINE).unwrap().code(), Some(1));
     let log = agent.process.log();
-    assert!(log.contains("uses UDP port 8472, which lb_vxlan needs"), "{log}");
+    assert!(
+        log.contains("uses UDP port 8472, which lb_vxlan needs"),
+        "{log}"
+    );
 }
 
 #[test]
 fn connections_continue_when_map_sizes_change() {
-    if !met(&[Requirement::Namespaces, Requirement::Ebpf, Requirement::Etcd]) {
+    if !met(&[
+        Requirement::Namespaces,
+        Requirement::Ebpf,
+        Requirement::Etcd,
+    ]) {
         return;
     }
     let world = World::start("sizes");
@@ -162,10 +264,16 @@ fn connections_continue_when_map_sizes_change() {
     let connection = PingPong::start(&world.host("a1p1"), &world.host("a1p2"), neighbour);
     connection.continues();
     let fill = |name: &str| {
-        let maps = report(&world, "a1").map(|report| report.maps).unwrap_or_default();
-        maps.into_iter().find(|map| map.name == name).unwrap_or_default()
+        let maps = report(&world, "a1")
+            .map(|report| report.maps)
+            .unwrap_or_default();
+        maps.into_iter()
+            .find(|map| map.name == name)
+            .unwrap_or_default()
     };
-    wait_until("the report", || fill("policy").size == 1 << 18 && fill("ipcache").entries > 0);
+    wait_until("the report", || {
+        fill("policy").size == 1 << 18 && fill("ipcache").entries > 0
+    });
     drop(agent);
 
     let agent = world.start_agent_with("a1", &["--map-size", "policy=1000,ipcache=2000"]);

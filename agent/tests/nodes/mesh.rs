@@ -18,16 +18,24 @@ const KERNEL_NOISE: [u8; 2] = [132, 139];
 pub(crate) fn until_reached(world: &World, from: &str, to: impl Into<IpAddr>) {
     let to = to.into();
     let host = world.host(from);
-    wait_until(&format!("{from} to reach {to}"), || host.reaches(to).unwrap());
+    wait_until(&format!("{from} to reach {to}"), || {
+        host.reaches(to).unwrap()
+    });
 }
 
 pub(crate) fn report(world: &World, node: &str) -> Option<NodeReport> {
     let key = NodeReport::key(&ObjectName::new(node).unwrap()).to_string();
-    world.get(&key).map(|value| NodeReport::decode(&key, &value).unwrap())
+    world
+        .get(&key)
+        .map(|value| NodeReport::decode(&key, &value).unwrap())
 }
 
 fn path(report: &NodeReport, node: &str) -> Option<PathReport> {
-    report.paths.get(&ClusterName::new("a").unwrap())?.get(&ObjectName::new(node).unwrap()).copied()
+    report
+        .paths
+        .get(&ClusterName::new("a").unwrap())?
+        .get(&ObjectName::new(node).unwrap())
+        .copied()
 }
 
 /// Waits until a1 has probed a2, with this result. Before its first reply, a node also counts as reachable.
@@ -40,20 +48,31 @@ pub(crate) fn until_reachable(world: &World, wanted: bool) {
 
 #[test]
 fn traffic_continues_while_agents_and_store_are_down() {
-    if !met(&[Requirement::Namespaces, Requirement::Ebpf, Requirement::Etcd]) {
+    if !met(&[
+        Requirement::Namespaces,
+        Requirement::Ebpf,
+        Requirement::Etcd,
+    ]) {
         return;
     }
     let mut world = World::start("mesh");
     let (mut one, mut two) = (world.start_agent("a1"), world.start_agent("a2"));
-    let (near, neighbour, far) =
-        (world.add_pod(&one, "a1p1"), world.add_pod(&one, "a1p2"), world.add_pod(&two, "a2p1"));
-    assert_eq!([near, neighbour, far], [v4("10.1.1.3"), v4("10.1.1.4"), v4("10.1.2.3")]);
+    let (near, neighbour, far) = (
+        world.add_pod(&one, "a1p1"),
+        world.add_pod(&one, "a1p2"),
+        world.add_pod(&two, "a2p1"),
+    );
+    assert_eq!(
+        [near, neighbour, far],
+        [v4("10.1.1.3"), v4("10.1.1.4"), v4("10.1.2.3")]
+    );
     until_reached(&world, "a1p1", far);
     until_reached(&world, "a2p1", near);
     until_reached(&world, "a1p1", neighbour);
     until_reached(&world, "a1", far);
     assert!(
-        one.routes().contains("10.1.2.0/24 dev lb_vxlan scope link src 10.1.1.1 mtu 1450"),
+        one.routes()
+            .contains("10.1.2.0/24 dev lb_vxlan scope link src 10.1.1.1 mtu 1450"),
         "{}",
         one.routes()
     );
@@ -79,7 +98,11 @@ fn traffic_continues_while_agents_and_store_are_down() {
     one.cni_with(&world, "CHECK", "a1p1", previous).unwrap();
     connection.continues();
     until_reached(&world, "a1p2", late);
-    assert!(one.process.log().contains("store connection lost"), "{}", one.process.log());
+    assert!(
+        one.process.log().contains("store connection lost"),
+        "{}",
+        one.process.log()
+    );
 
     // A pod can be deleted without the store.
     one.cni(&world, "DEL", "a1p2").unwrap();
@@ -87,30 +110,57 @@ fn traffic_continues_while_agents_and_store_are_down() {
     connection.continues();
 
     world.etcd.restart().unwrap();
-    wait_until("the agent to report again", || report(&world, "a1").filter(|report| report.endpoints == 1));
+    wait_until("the agent to report again", || {
+        report(&world, "a1").filter(|report| report.endpoints == 1)
+    });
     let drops = report(&world, "a1").unwrap().drops;
-    assert!(drops.iter().all(|drop| !KERNEL_NOISE.contains(&drop.reason)), "{drops:?}");
+    assert!(
+        drops
+            .iter()
+            .all(|drop| !KERNEL_NOISE.contains(&drop.reason)),
+        "{drops:?}"
+    );
     connection.continues();
     println!("the longest round took {:?}", connection.stop());
 
-    assert!(one.process.terminate(crate::world::DEADLINE).unwrap().success());
-    assert!(world.host("a1p1").reaches(far.into()).unwrap(), "traffic continues after the agent has stopped");
-    wait_until("the report of a node without agent to go", || report(&world, "a1").is_none());
+    assert!(
+        one.process
+            .terminate(crate::world::DEADLINE)
+            .unwrap()
+            .success()
+    );
+    assert!(
+        world.host("a1p1").reaches(far.into()).unwrap(),
+        "traffic continues after the agent has stopped"
+    );
+    wait_until("the report of a node without agent to go", || {
+        report(&world, "a1").is_none()
+    });
 }
 
 #[test]
 fn nodes_report_reachability_over_the_path_of_pod_traffic() {
-    if !met(&[Requirement::Namespaces, Requirement::Ebpf, Requirement::Etcd]) {
+    if !met(&[
+        Requirement::Namespaces,
+        Requirement::Ebpf,
+        Requirement::Etcd,
+    ]) {
         return;
     }
     let world = World::start("health");
     // As on a hardened node. The datapath replies to probes, so its stack does not have to.
-    crate::outside::sh(&world.host("a2"), "echo 1 > /proc/sys/net/ipv4/icmp_echo_ignore_all");
+    crate::outside::sh(
+        &world.host("a2"),
+        "echo 1 > /proc/sys/net/ipv4/icmp_echo_ignore_all",
+    );
     let (_one, mut two) = (world.start_agent("a1"), world.start_agent("a2"));
     until_reachable(&world, true);
     let report = report(&world, "a1").unwrap();
     assert!(report.applied_revision > 0, "{report:?}");
-    assert!(report.subnets.contains(&"172.30.1.0/24".parse().unwrap()), "{report:?}");
+    assert!(
+        report.subnets.contains(&"172.30.1.0/24".parse().unwrap()),
+        "{report:?}"
+    );
 
     // The other node's kernel replies, not its agent.
     two.process.kill().unwrap();
@@ -123,7 +173,11 @@ fn nodes_report_reachability_over_the_path_of_pod_traffic() {
 
 #[test]
 fn a_nearly_full_connection_map_is_reported_before_it_evicts_entries() {
-    if !met(&[Requirement::Namespaces, Requirement::Ebpf, Requirement::Etcd]) {
+    if !met(&[
+        Requirement::Namespaces,
+        Requirement::Ebpf,
+        Requirement::Etcd,
+    ]) {
         return;
     }
     let world = World::start("full");
@@ -133,14 +187,22 @@ fn a_nearly_full_connection_map_is_reported_before_it_evicts_entries() {
     until_reached(&world, "a1p1", neighbour);
     let connections = || {
         let maps = report(&world, "a1")?.maps;
-        maps.into_iter().find(|map| map.name == "connections" && map.entries > 0)
+        maps.into_iter()
+            .find(|map| map.name == "connections" && map.entries > 0)
     };
     let few = wait_until("connections to be counted", connections);
-    assert!(few.evicts && few.size == 4096 && !few.is_nearly_full(), "{few:?}");
+    assert!(
+        few.evicts && few.size == 4096 && !few.is_nearly_full(),
+        "{few:?}"
+    );
 
     // Each connection has an entry per pod, for a minute. The hash has a secret key, so that some parts of the map stay
     // empty by chance: each attempt uses other ports.
-    let socket = world.host("a1p1").inside(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))).unwrap().unwrap();
+    let socket = world
+        .host("a1p1")
+        .inside(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)))
+        .unwrap()
+        .unwrap();
     let mut ports = (1..=u16::MAX).cycle();
     wait_until("the map to be nearly full", || {
         for port in ports.by_ref().take(500) {
@@ -148,6 +210,10 @@ fn a_nearly_full_connection_map_is_reported_before_it_evicts_entries() {
         }
         connections().filter(MapUsage::is_nearly_full)
     });
-    assert!(agent.process.log().contains("BPF map is nearly full"), "{}", agent.process.log());
+    assert!(
+        agent.process.log().contains("BPF map is nearly full"),
+        "{}",
+        agent.process.log()
+    );
     assert_eq!(report(&world, "a1").unwrap().unwritten, [].into());
 }

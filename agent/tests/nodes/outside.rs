@@ -15,18 +15,29 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) const OUTSIDE: &str = "172.30.1.254";
 
 /// A rule of kube-proxy and firewalld.
-pub(crate) const DROP_INVALID: &str = "iptables-nft -A FORWARD -m conntrack --ctstate INVALID -j DROP";
+pub(crate) const DROP_INVALID: &str =
+    "iptables-nft -A FORWARD -m conntrack --ctstate INVALID -j DROP";
 
 pub(crate) fn sh(host: &Host, line: &str) {
     let output = host.run("sh", ["-ec", line]).unwrap();
-    assert!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr));
+    assert!(
+        output.status.success(),
+        "{line}: {}",
+        String::from_utf8_lossy(&output.stderr)
+    );
 }
 
 /// Connects to a server, which returns the address that it sees.
 pub(crate) fn source_seen(client: &Host, server: &Host, address: IpAddr) -> Option<IpAddr> {
-    let listener = server.inside(|| TcpListener::bind((address, 0))).unwrap().unwrap();
+    let listener = server
+        .inside(|| TcpListener::bind((address, 0)))
+        .unwrap()
+        .unwrap();
     let to = listener.local_addr().unwrap();
-    let mut stream = client.inside(|| TcpStream::connect_timeout(&to, TIMEOUT)).unwrap().ok()?;
+    let mut stream = client
+        .inside(|| TcpStream::connect_timeout(&to, TIMEOUT))
+        .unwrap()
+        .ok()?;
     let (mut accepted, from) = listener.accept().unwrap();
     // Enough packets for a firewall that tracks connections.
     for _ in 0..3 {
@@ -41,29 +52,50 @@ pub(crate) fn source_seen(client: &Host, server: &Host, address: IpAddr) -> Opti
 
 #[test]
 fn pods_reach_other_nodes_and_the_world_under_the_address_of_their_node() {
-    if !met(&[Requirement::Namespaces, Requirement::Ebpf, Requirement::Etcd, Requirement::Firewall]) {
+    if !met(&[
+        Requirement::Namespaces,
+        Requirement::Ebpf,
+        Requirement::Etcd,
+        Requirement::Firewall,
+    ]) {
         return;
     }
     let world = World::start("sources");
     let (mut one, _two) = (world.start_agent("a1"), world.start_agent("a2"));
     world.add_pod(&one, "a1p1");
-    let (pod, node, other, wan) = (world.host("a1p1"), world.host("a1"), world.host("a2"), world.host("wan"));
+    let (pod, node, other, wan) = (
+        world.host("a1p1"),
+        world.host("a1"),
+        world.host("a2"),
+        world.host("wan"),
+    );
     let (own, there) = (node.addresses().unwrap()[0], other.addresses().unwrap()[0]);
     let outside = v4(OUTSIDE).into();
-    wait_until("the first connection", || source_seen(&pod, &wan, outside) == Some(own));
+    wait_until("the first connection", || {
+        source_seen(&pod, &wan, outside) == Some(own)
+    });
     assert_eq!(source_seen(&pod, &other, there), Some(own));
 
     // The metadata service of a cloud is behind the firewall, so both directions have to pass it.
     sh(&wan, "ip address add 169.254.169.254/32 dev lo");
     sh(&node, DROP_INVALID);
-    assert_eq!(source_seen(&pod, &wan, v4("169.254.169.254").into()), Some(own));
+    assert_eq!(
+        source_seen(&pod, &wan, v4("169.254.169.254").into()),
+        Some(own)
+    );
 
     // As Docker does.
-    sh(&node, "iptables-nft -P FORWARD DROP; iptables-legacy -P FORWARD DROP");
+    sh(
+        &node,
+        "iptables-nft -P FORWARD DROP; iptables-legacy -P FORWARD DROP",
+    );
     assert_eq!(source_seen(&pod, &wan, outside), Some(own));
     assert_eq!(source_seen(&pod, &other, there), Some(own));
 
-    sh(&node, "iptables-nft -A INPUT -j ACCEPT; iptables-nft -P INPUT DROP");
+    sh(
+        &node,
+        "iptables-nft -A INPUT -j ACCEPT; iptables-nft -P INPUT DROP",
+    );
     // firewalld and the images of some clouds accept by policy, and reject in their last rule.
     sh(
         &node,
@@ -82,16 +114,25 @@ fn pods_reach_other_nodes_and_the_world_under_the_address_of_their_node() {
     let log = one.process.log();
     for chain in ["filter INPUT", "security INPUT", "rejects in"] {
         assert!(
-            log.contains(&format!(r#"UDP port 8472 from other nodes chain="{chain}""#)),
+            log.contains(&format!(
+                r#"UDP port 8472 from other nodes chain="{chain}""#
+            )),
             "{chain}: {log}"
         );
     }
-    assert!(log.contains("rules of iptables-legacy") && !log.contains("harmless"), "{log}");
+    assert!(
+        log.contains("rules of iptables-legacy") && !log.contains("harmless"),
+        "{log}"
+    );
 }
 
 #[test]
 fn a_node_takes_a_new_pod_cidr_when_its_last_pod_is_gone() {
-    if !met(&[Requirement::Namespaces, Requirement::Ebpf, Requirement::Etcd]) {
+    if !met(&[
+        Requirement::Namespaces,
+        Requirement::Ebpf,
+        Requirement::Etcd,
+    ]) {
         return;
     }
     let world = World::start("new-cidr");
@@ -112,14 +153,24 @@ fn a_node_takes_a_new_pod_cidr_when_its_last_pod_is_gone() {
 
 #[test]
 fn a_path_that_forwards_only_smaller_packets_is_reported() {
-    if !met(&[Requirement::Namespaces, Requirement::Ebpf, Requirement::Etcd]) {
+    if !met(&[
+        Requirement::Namespaces,
+        Requirement::Ebpf,
+        Requirement::Etcd,
+    ]) {
         return;
     }
     let world = World::start("path-mtu");
     let (_one, two) = (world.start_agent("a1"), world.start_agent("a2"));
     let limit = || {
         let report = crate::mesh::report(&world, "a1")?;
-        report.paths.values().next()?.values().next().map(|path| path.mtu)
+        report
+            .paths
+            .values()
+            .next()?
+            .values()
+            .next()
+            .map(|path| path.mtu)
     };
     wait_until("the first report", || limit() == Some(0));
     // Longer packets get lost on the way to the node.
@@ -134,7 +185,11 @@ fn a_path_that_forwards_only_smaller_packets_is_reported() {
 
 #[test]
 fn tcp_adapts_to_a_path_that_fragments() {
-    if !met(&[Requirement::Namespaces, Requirement::Ebpf, Requirement::Etcd]) {
+    if !met(&[
+        Requirement::Namespaces,
+        Requirement::Ebpf,
+        Requirement::Etcd,
+    ]) {
         return;
     }
     let world = World::start("narrow");
@@ -145,7 +200,12 @@ fn tcp_adapts_to_a_path_that_fragments() {
             "sysctl -w net.ipv4.conf.all.accept_redirects=0 net.ipv4.conf.eth0.accept_redirects=0; ip route add {there} via {OUTSIDE}"
         ),
     );
-    sh(&wan, &format!("ip route add {there} $(ip route get {there} | grep -o 'dev [^ ]*') mtu lock 1400"));
+    sh(
+        &wan,
+        &format!(
+            "ip route add {there} $(ip route get {there} | grep -o 'dev [^ ]*') mtu lock 1400"
+        ),
+    );
     let (one, two) = (world.start_agent("a1"), world.start_agent("a2"));
     world.add_pod(&one, "a1p1");
     let server = world.add_pod(&two, "a2p1");
@@ -153,21 +213,38 @@ fn tcp_adapts_to_a_path_that_fragments() {
         (1342..=1350).any(|mtu| one.routes().contains(&format!("mtu {mtu}")))
     });
 
-    let listener = world.host("a2p1").inside(|| TcpListener::bind((server, 0))).unwrap().unwrap();
+    let listener = world
+        .host("a2p1")
+        .inside(|| TcpListener::bind((server, 0)))
+        .unwrap()
+        .unwrap();
     let fragmented = || {
-        let counters = String::from_utf8(wan.run("nstat", ["-asz", "IpFragOKs"]).unwrap().stdout).unwrap();
-        counters.split_whitespace().nth(2).unwrap().parse::<u64>().unwrap()
+        let counters =
+            String::from_utf8(wan.run("nstat", ["-asz", "IpFragOKs"]).unwrap().stdout).unwrap();
+        counters
+            .split_whitespace()
+            .nth(2)
+            .unwrap()
+            .parse::<u64>()
+            .unwrap()
     };
     for client in ["a1p1", "a1"] {
         let before = fragmented();
         let to = listener.local_addr().unwrap();
-        let mut stream =
-            world.host(client).inside(|| TcpStream::connect_timeout(&to, TIMEOUT)).unwrap().unwrap();
-        let sender =
-            std::thread::spawn(move || std::io::Write::write_all(&mut stream, &vec![0; 1 << 20]).unwrap());
+        let mut stream = world
+            .host(client)
+            .inside(|| TcpStream::connect_timeout(&to, TIMEOUT))
+            .unwrap()
+            .unwrap();
+        let sender = std::thread::spawn(move || {
+            std::io::Write::write_all(&mut stream, &vec![0; 1 << 20]).unwrap()
+        });
         let (mut accepted, _) = listener.accept().unwrap();
         accepted.set_read_timeout(Some(10 * TIMEOUT)).unwrap();
-        assert_eq!(std::io::copy(&mut accepted, &mut std::io::sink()).unwrap(), 1 << 20);
+        assert_eq!(
+            std::io::copy(&mut accepted, &mut std::io::sink()).unwrap(),
+            1 << 20
+        );
         sender.join().unwrap();
         assert_eq!(fragmented(), before, "{client}");
     }
@@ -175,7 +252,11 @@ fn tcp_adapts_to_a_path_that_fragments() {
 
 #[test]
 fn the_mtu_flag_applies_to_pods_and_to_routes_of_the_node() {
-    if !met(&[Requirement::Namespaces, Requirement::Ebpf, Requirement::Etcd]) {
+    if !met(&[
+        Requirement::Namespaces,
+        Requirement::Ebpf,
+        Requirement::Etcd,
+    ]) {
         return;
     }
     let world = World::start("set-mtu");
@@ -183,22 +264,33 @@ fn the_mtu_flag_applies_to_pods_and_to_routes_of_the_node() {
     world.add_pod(&agent, "a1p1");
     // The tunnel needs 50 bytes.
     sh(&world.host("a1p1"), "ip link show eth0 | grep 'mtu 1250 '");
-    wait_until("the route to the other node", || agent.routes().contains("src 10.1.1.1 mtu 1250"));
+    wait_until("the route to the other node", || {
+        agent.routes().contains("src 10.1.1.1 mtu 1250")
+    });
 }
 
 #[test]
 fn unused_addresses_are_refused_at_once() {
-    if !met(&[Requirement::Namespaces, Requirement::Ebpf, Requirement::Etcd]) {
+    if !met(&[
+        Requirement::Namespaces,
+        Requirement::Ebpf,
+        Requirement::Etcd,
+    ]) {
         return;
     }
     let world = World::start("unused");
     let agent = world.start_agent("a1");
     let pod = world.add_pod(&agent, "a1p1");
-    let cidrs = ServiceCidrs { cidrs: vec!["10.96.0.0/16".parse().unwrap()] };
+    let cidrs = ServiceCidrs {
+        cidrs: vec!["10.96.0.0/16".parse().unwrap()],
+    };
     world.put(&ServiceCidrs::key().to_string(), cidrs.encode());
     let connect = |host: &str, address: Ipv4Addr| {
         let to = SocketAddr::from((address, 80));
-        let connected = world.host(host).inside(|| TcpStream::connect_timeout(&to, TIMEOUT)).unwrap();
+        let connected = world
+            .host(host)
+            .inside(|| TcpStream::connect_timeout(&to, TIMEOUT))
+            .unwrap();
         connected.unwrap_err().kind()
     };
     wait_until("the service CIDR to be known", || {
@@ -209,17 +301,33 @@ fn unused_addresses_are_refused_at_once() {
     sh(&wan, "ip address add 10.96.7.7/32 dev lo");
     assert!(!node.reaches(v4("10.96.7.7").into()).unwrap());
     // An address of this node that no pod has.
-    assert_eq!(connect("a1", v4("10.1.1.77")), std::io::ErrorKind::HostUnreachable);
-    assert_eq!(connect("a1p1", v4("10.1.1.77")), std::io::ErrorKind::HostUnreachable);
+    assert_eq!(
+        connect("a1", v4("10.1.1.77")),
+        std::io::ErrorKind::HostUnreachable
+    );
+    assert_eq!(
+        connect("a1p1", v4("10.1.1.77")),
+        std::io::ErrorKind::HostUnreachable
+    );
     // With direct routing, such packets come from the router.
-    sh(&wan, &format!("ip route add 10.1.1.77 via {}", world.address("a1")));
-    assert_eq!(connect("wan", v4("10.1.1.77")), std::io::ErrorKind::HostUnreachable);
+    sh(
+        &wan,
+        &format!("ip route add 10.1.1.77 via {}", world.address("a1")),
+    );
+    assert_eq!(
+        connect("wan", v4("10.1.1.77")),
+        std::io::ErrorKind::HostUnreachable
+    );
     assert_eq!(pod, v4("10.1.1.3"));
 }
 
 #[test]
 fn a_virtual_address_of_the_node_leads_to_its_services() {
-    if !met(&[Requirement::Namespaces, Requirement::Ebpf, Requirement::Etcd]) {
+    if !met(&[
+        Requirement::Namespaces,
+        Requirement::Ebpf,
+        Requirement::Etcd,
+    ]) {
         return;
     }
     let world = World::start("virtual");
@@ -230,7 +338,12 @@ fn a_virtual_address_of_the_node_leads_to_its_services() {
     let node = world.host("a1");
     let is_reached = || {
         let line = "exec 3<>/dev/tcp/172.30.1.100/80 && echo -n '?' >&3 && timeout 1 head -c 4 <&3";
-        world.host("wan").run("timeout", ["2", "bash", "-c", line]).unwrap().stdout == b"here"
+        world
+            .host("wan")
+            .run("timeout", ["2", "bash", "-c", line])
+            .unwrap()
+            .stdout
+            == b"here"
     };
     // As keepalived and kube-vip do.
     sh(&node, "ip address add 172.30.1.100/32 dev eth0");
@@ -241,7 +354,11 @@ fn a_virtual_address_of_the_node_leads_to_its_services() {
 
 #[test]
 fn load_balancers_and_tools_get_the_responses_of_kube_proxy() {
-    if !met(&[Requirement::Namespaces, Requirement::Ebpf, Requirement::Etcd]) {
+    if !met(&[
+        Requirement::Namespaces,
+        Requirement::Ebpf,
+        Requirement::Etcd,
+    ]) {
         return;
     }
     let world = World::start("proxy-ports");
@@ -252,10 +369,18 @@ fn load_balancers_and_tools_get_the_responses_of_kube_proxy() {
         let line = format!(
             "exec 3<>/dev/tcp/{address}/{port}; printf 'GET {path} HTTP/1.0\\r\\n\\r\\n' >&3; cat <&3"
         );
-        String::from_utf8(client.run("timeout", ["5", "bash", "-c", &line]).unwrap().stdout).unwrap()
+        String::from_utf8(
+            client
+                .run("timeout", ["5", "bash", "-c", &line])
+                .unwrap()
+                .stdout,
+        )
+        .unwrap()
     };
     let own = node.addresses().unwrap()[0];
-    wait_until("the maps to be written", || get(&wan, own, "/healthz").contains("200 OK"));
+    wait_until("the maps to be written", || {
+        get(&wan, own, "/healthz").contains("200 OK")
+    });
     assert!(get(&node, v4("127.0.0.1").into(), "/healthz").contains("\"lastUpdated\""));
     assert!(get(&node, v4("127.0.0.1").into(), "/proxyMode").contains("200 OK"));
     assert_eq!(get(&wan, own, "/proxyMode"), "", "only for the node itself");

@@ -38,7 +38,10 @@ impl PingPong {
         let mut stream = from.inside(connect).unwrap().unwrap();
         stream.set_nodelay(true).unwrap();
         stream.set_read_timeout(Some(LONGEST_ROUND)).unwrap();
-        let (stop, rounds) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
+        let (stop, rounds) = (
+            Arc::new(AtomicBool::new(false)),
+            Arc::new(AtomicU64::new(0)),
+        );
         let client = std::thread::spawn({
             let (stop, rounds) = (Arc::clone(&stop), Arc::clone(&rounds));
             move || {
@@ -54,13 +57,20 @@ impl PingPong {
                 longest
             }
         });
-        Self { stop, rounds, client, server }
+        Self {
+            stop,
+            rounds,
+            client,
+            server,
+        }
     }
 
     /// Waits for 20 more rounds.
     pub(crate) fn continues(&self) {
         let before = self.rounds.load(Ordering::Relaxed);
-        wait_until("more rounds", || (self.rounds.load(Ordering::Relaxed) > before + 20).then_some(()));
+        wait_until("more rounds", || {
+            (self.rounds.load(Ordering::Relaxed) > before + 20).then_some(())
+        });
     }
 
     /// Closes the connection and returns the duration of the longest round.

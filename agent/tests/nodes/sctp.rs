@@ -6,8 +6,8 @@ use std::os::fd::OwnedFd;
 use std::time::Duration;
 
 use landbridge_kvstore_schema::{
-    LandbridgeRecord, LocalBackend, LocalBackendPort, LocalPort, LocalService, NamespacedName, ObjectName,
-    Policy, PolicyPort, PolicyRule, Protocol,
+    LandbridgeRecord, LocalBackend, LocalBackendPort, LocalPort, LocalService, NamespacedName,
+    ObjectName, Policy, PolicyPort, PolicyRule, Protocol,
 };
 use landbridge_lab::requirement::{Requirement, met};
 use landbridge_lab::wait_until;
@@ -39,8 +39,19 @@ impl Pod {
     /// Sends a packet to `called`. Returns its source address at `receiver`, if it arrives there with the same bytes:
     /// any change would make its checksum invalid.
     fn send(&self, ports: [u16; 2], called: Ipv4Addr, receiver: &Self) -> Option<Ipv4Addr> {
-        let packet = [&ports[0].to_be_bytes()[..], &ports[1].to_be_bytes(), b"tag crc data"].concat();
-        sendto(&self.socket, &packet, SendFlags::empty(), &SocketAddrV4::new(called, 0)).unwrap();
+        let packet = [
+            &ports[0].to_be_bytes()[..],
+            &ports[1].to_be_bytes(),
+            b"tag crc data",
+        ]
+        .concat();
+        sendto(
+            &self.socket,
+            &packet,
+            SendFlags::empty(),
+            &SocketAddrV4::new(called, 0),
+        )
+        .unwrap();
         let mut buffer = [0; 100];
         loop {
             let (len, _) = recv(&receiver.socket, &mut buffer, RecvFlags::empty()).ok()?;
@@ -59,28 +70,64 @@ impl Pod {
 
 #[test]
 fn sctp_reaches_pods_and_services_as_far_as_policies_allow() {
-    if !met(&[Requirement::Namespaces, Requirement::Ebpf, Requirement::Etcd]) {
+    if !met(&[
+        Requirement::Namespaces,
+        Requirement::Ebpf,
+        Requirement::Etcd,
+    ]) {
         return;
     }
     let world = World::start("sctp");
     let [one, two] = ["a1", "a2"].map(|node| world.start_agent(node));
     let client = Pod::start(&world, &one, "a1p1");
-    let servers = [Pod::start(&world, &one, "a1p2"), Pod::start(&world, &two, "a2p1")];
-    let reached = |port| servers.each_ref().map(|server| client.calls(server.address, port, server));
+    let servers = [
+        Pod::start(&world, &one, "a1p2"),
+        Pod::start(&world, &two, "a2p1"),
+    ];
+    let reached = |port| {
+        servers
+            .each_ref()
+            .map(|server| client.calls(server.address, port, server))
+    };
     wait_until("SCTP to reach both pods", || reached(80) == [true; 2]);
 
     // The client is isolated, too. Replies reach it because they belong to a connection.
-    let port = |protocol, port| PolicyPort { protocol, port, end_port: None };
+    let port = |protocol, port| PolicyPort {
+        protocol,
+        port,
+        end_port: None,
+    };
     let ports = vec![port(Protocol::Sctp, Some(PORT)), port(Protocol::Udp, None)];
-    let rule = PolicyRule { ports: Some(ports), ..PolicyRule::default() };
-    put_policy(&world, "diameter", &Policy { ingress: Some(vec![rule]), ..Policy::default() });
+    let rule = PolicyRule {
+        ports: Some(ports),
+        ..PolicyRule::default()
+    };
+    put_policy(
+        &world,
+        "diameter",
+        &Policy {
+            ingress: Some(vec![rule]),
+            ..Policy::default()
+        },
+    );
     let mut other_ports = 81..;
-    wait_until("other ports to be closed", || reached(other_ports.next().unwrap()) == [false; 2]);
-    wait_until("the allowed port to work", || reached(PORT.get()) == [true; 2]);
+    wait_until("other ports to be closed", || {
+        reached(other_ports.next().unwrap()) == [false; 2]
+    });
+    wait_until("the allowed port to work", || {
+        reached(PORT.get()) == [true; 2]
+    });
 
     let backend = LocalBackend {
         node: Some(ObjectName::new("a2").unwrap()),
-        ports: [(String::new(), LocalBackendPort { protocol: Protocol::Sctp, port: PORT })].into(),
+        ports: [(
+            String::new(),
+            LocalBackendPort {
+                protocol: Protocol::Sctp,
+                port: PORT,
+            },
+        )]
+        .into(),
         ready: true,
         serving: true,
         terminating: false,
@@ -89,11 +136,18 @@ fn sctp_reaches_pods_and_services_as_far_as_policies_allow() {
     let (address, server) = (v4("10.96.0.5"), Pod::start(&world, &two, "a2p2"));
     let service = LocalService {
         addresses: vec![address.into()],
-        ports: vec![LocalPort { name: String::new(), protocol: Protocol::Sctp, port: PORT, node_port: None }],
+        ports: vec![LocalPort {
+            name: String::new(),
+            protocol: Protocol::Sctp,
+            port: PORT,
+            node_port: None,
+        }],
         backends: [(server.address.into(), backend)].into(),
         ..LocalService::default()
     };
     let key = LocalService::key(&NamespacedName::new("shop", "diameter").unwrap());
     world.put(&key.to_string(), service.encode());
-    wait_until("the service to answer", || client.calls(address, PORT.get(), &server));
+    wait_until("the service to answer", || {
+        client.calls(address, PORT.get(), &server)
+    });
 }

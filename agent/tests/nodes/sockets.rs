@@ -12,8 +12,8 @@ use std::thread;
 use std::time::Duration;
 
 use landbridge_kvstore_schema::{
-    LandbridgeRecord, LocalBackend, LocalBackendPort, LocalPort, LocalService, NamespacedName, ObjectName,
-    Protocol,
+    LandbridgeRecord, LocalBackend, LocalBackendPort, LocalPort, LocalService, NamespacedName,
+    ObjectName, Protocol,
 };
 use landbridge_lab::requirement::{Requirement, met};
 use landbridge_lab::{Direction, Host, wait_until};
@@ -86,7 +86,9 @@ struct Client {
 impl Client {
     fn start(pod: &Host, protocol: &str) -> Self {
         let mut command = pod.command(env::current_exe().unwrap()).unwrap();
-        command.args(["--exact", TEST, "--nocapture"]).env(CLIENT_TARGET, format!("{protocol} {SERVICE}"));
+        command
+            .args(["--exact", TEST, "--nocapture"])
+            .env(CLIENT_TARGET, format!("{protocol} {SERVICE}"));
         let mut process = command.stdout(Stdio::piped()).spawn().unwrap();
         let lines = BufReader::new(process.stdout.take().unwrap());
         Self { process, lines }
@@ -96,7 +98,10 @@ impl Client {
     fn next_result(&mut self) -> String {
         loop {
             let mut line = String::new();
-            assert!(self.lines.read_line(&mut line).unwrap() > 0, "the client ended");
+            assert!(
+                self.lines.read_line(&mut line).unwrap() > 0,
+                "the client ended"
+            );
             if let Some((_, result)) = line.split_once("result: ") {
                 return result.trim().to_owned();
             }
@@ -119,7 +124,12 @@ impl Drop for Client {
 pub(crate) fn serve(pod: &Host, at: impl Into<IpAddr>, name: &'static str) {
     let at = at.into();
     let (tcp, udp) = pod
-        .inside(|| (TcpListener::bind((at, PORT)).unwrap(), UdpSocket::bind((at, PORT)).unwrap()))
+        .inside(|| {
+            (
+                TcpListener::bind((at, PORT)).unwrap(),
+                UdpSocket::bind((at, PORT)).unwrap(),
+            )
+        })
         .unwrap();
     thread::spawn(move || {
         while let Ok((_, from)) = udp.recv_from(&mut [0; 16]) {
@@ -144,7 +154,12 @@ pub(crate) fn publish(world: &World, backends: &[(Ipv4Addr, &str, bool)]) {
     let names = [("tcp", Protocol::Tcp), ("udp", Protocol::Udp)];
     let ports = names.map(|(name, protocol)| {
         let (protocol, port) = port(protocol, 80);
-        LocalPort { name: name.to_owned(), protocol, port, node_port: None }
+        LocalPort {
+            name: name.to_owned(),
+            protocol,
+            port,
+            node_port: None,
+        }
     });
     let backend_ports: BTreeMap<_, _> = names
         .into_iter()
@@ -178,7 +193,10 @@ fn until_served(client: &Host) {
     let service: SocketAddr = SERVICE.parse().unwrap();
     wait_until("the service", || {
         let mut command = client.command("bash").unwrap();
-        command.args(["-c", &format!("exec 3<>/dev/tcp/{}/{}", service.ip(), service.port())]);
+        command.args([
+            "-c",
+            &format!("exec 3<>/dev/tcp/{}/{}", service.ip(), service.port()),
+        ]);
         command.stderr(Stdio::null()).status().unwrap().success()
     });
 }
@@ -191,7 +209,9 @@ fn with_servers(name: &str) -> (World, [Agent; 2], [Ipv4Addr; 2]) {
     let (near, far) = (world.add_pod(&one, "a1p2"), world.add_pod(&two, "a2p1"));
     serve(&world.host("a1p2"), near, "near");
     serve(&world.host("a2p1"), far, "far!");
-    wait_until("the far pod to be reached", || world.host("a1p1").reaches(far.into()).unwrap());
+    wait_until("the far pod to be reached", || {
+        world.host("a1p1").reaches(far.into()).unwrap()
+    });
     // On a busy machine the first probe may be late. Sockets to an unreachable node would be terminated.
     until_reachable(&world, true);
     (world, [one, two], [near, far])
@@ -202,7 +222,11 @@ fn sockets_are_terminated_with_their_backends() {
     if let Ok(target) = env::var(CLIENT_TARGET) {
         return run_client(&target);
     }
-    if !met(&[Requirement::Namespaces, Requirement::Ebpf, Requirement::Etcd]) {
+    if !met(&[
+        Requirement::Namespaces,
+        Requirement::Ebpf,
+        Requirement::Etcd,
+    ]) {
         return;
     }
     let (world, _agents, [near, far]) = with_servers("sockets");
@@ -224,14 +248,23 @@ fn sockets_are_terminated_with_their_backends() {
     assert!(tcp.is_running());
 
     // A backend on a lost node loses its TCP connections, too.
-    world.lab.link("a2").unwrap().cut(Direction::Outbound).unwrap();
+    world
+        .lab
+        .link("a2")
+        .unwrap()
+        .cut(Direction::Outbound)
+        .unwrap();
     assert_eq!(tcp.next_result(), "ConnectionAborted");
     assert!(udp.is_running());
 }
 
 #[test]
 fn connections_survive_a_short_interruption() {
-    if !met(&[Requirement::Namespaces, Requirement::Ebpf, Requirement::Etcd]) {
+    if !met(&[
+        Requirement::Namespaces,
+        Requirement::Ebpf,
+        Requirement::Etcd,
+    ]) {
         return;
     }
     let (world, [one, _two], [near, far]) = with_servers("short");
@@ -248,6 +281,8 @@ fn connections_survive_a_short_interruption() {
         one.process.log().contains("node does not reply to probes")
     });
     link.clear().unwrap();
-    wait_until("its end to be noticed", || one.process.log().contains("node replies to probes again"));
+    wait_until("its end to be noticed", || {
+        one.process.log().contains("node replies to probes again")
+    });
     assert!(connection.is_running(), "{}", connection.next_result());
 }

@@ -6,7 +6,8 @@ use std::thread;
 use std::time::Duration;
 
 use landbridge_kvstore_schema::{
-    LandbridgeRecord, LocalBackend, LocalBackendPort, LocalPort, LocalService, NamespacedName, Protocol,
+    LandbridgeRecord, LocalBackend, LocalBackendPort, LocalPort, LocalService, NamespacedName,
+    Protocol,
 };
 use landbridge_lab::requirement::{Requirement, met};
 use landbridge_lab::{Host, wait_until};
@@ -31,12 +32,20 @@ fn add_interface(node: &Host, outside: &Host) {
              ip address add {SECOND}/24 dev eth1"
         ),
     );
-    sh(outside, &format!("ip address add {SECOND_OUTSIDE}/24 dev second; ip link set second up"));
+    sh(
+        outside,
+        &format!("ip address add {SECOND_OUTSIDE}/24 dev second; ip link set second up"),
+    );
 }
 
 #[test]
 fn all_uplinks_masquerade_pods_and_offer_services() {
-    if !met(&[Requirement::Namespaces, Requirement::Ebpf, Requirement::Etcd, Requirement::Firewall]) {
+    if !met(&[
+        Requirement::Namespaces,
+        Requirement::Ebpf,
+        Requirement::Etcd,
+        Requirement::Firewall,
+    ]) {
         return;
     }
     let world = World::start("two-uplinks");
@@ -51,53 +60,91 @@ fn all_uplinks_masquerade_pods_and_offer_services() {
     // As kube-proxy does. The stack never sees these packets.
     sh(&node, "iptables-nft -P FORWARD DROP");
     let first = node.addresses().unwrap()[0];
-    for (own, outside) in [(first, v4(OUTSIDE).into()), (v4(SECOND).into(), v4(SECOND_OUTSIDE).into())] {
+    for (own, outside) in [
+        (first, v4(OUTSIDE).into()),
+        (v4(SECOND).into(), v4(SECOND_OUTSIDE).into()),
+    ] {
         let pod = world.host("a1p1");
-        wait_until("a connection", || source_seen(&pod, &wan, outside) == Some(own));
+        wait_until("a connection", || {
+            source_seen(&pod, &wan, outside) == Some(own)
+        });
         wait_until("a response", || answers(&wan, own));
     }
     // The world behind the second uplink, nodes behind the first one.
-    sh(&node, &format!("ip route replace default via {SECOND_OUTSIDE}"));
+    sh(
+        &node,
+        &format!("ip route replace default via {SECOND_OUTSIDE}"),
+    );
     sh(&wan, "ip address add 198.51.100.1/32 dev lo");
-    assert_eq!(source_seen(&world.host("a1p1"), &wan, v4("198.51.100.1").into()), Some(v4(SECOND).into()));
+    assert_eq!(
+        source_seen(&world.host("a1p1"), &wan, v4("198.51.100.1").into()),
+        Some(v4(SECOND).into())
+    );
 
     // A reset of the driver creates the interface again, and a new lease changes its address.
     let leased = IpAddr::from(v4("192.0.2.2"));
     let until_used = |own: IpAddr, changes: usize| {
         agent.until_set_up_again(changes);
         let pod = world.host("a1p1");
-        wait_until("a connection", || source_seen(&pod, &wan, v4(SECOND_OUTSIDE).into()) == Some(own));
+        wait_until("a connection", || {
+            source_seen(&pod, &wan, v4(SECOND_OUTSIDE).into()) == Some(own)
+        });
         wait_until("a response", || answers(&wan, own));
     };
-    sh(&node, &format!("ip route replace default via {OUTSIDE}; ip link delete eth1"));
+    sh(
+        &node,
+        &format!("ip route replace default via {OUTSIDE}; ip link delete eth1"),
+    );
     add_interface(&node, &wan);
     until_used(v4(SECOND).into(), 2);
-    sh(&node, &format!("ip address delete {SECOND}/24 dev eth1; ip address add {leased}/24 dev eth1"));
+    sh(
+        &node,
+        &format!("ip address delete {SECOND}/24 dev eth1; ip address add {leased}/24 dev eth1"),
+    );
     until_used(leased, 3);
 }
 
 #[test]
 fn warnings_about_other_interfaces_and_port_conflicts_have_a_remedy() {
-    if !met(&[Requirement::Namespaces, Requirement::Ebpf, Requirement::Etcd, Requirement::Firewall]) {
+    if !met(&[
+        Requirement::Namespaces,
+        Requirement::Ebpf,
+        Requirement::Etcd,
+        Requirement::Firewall,
+    ]) {
         return;
     }
     let world = World::start("uplinks");
     let node = world.host("a1");
     add_interface(&node, &world.host("wan"));
-    sh(&node, "echo 1024 65000 > /proc/sys/net/ipv4/ip_local_port_range");
+    sh(
+        &node,
+        "echo 1024 65000 > /proc/sys/net/ipv4/ip_local_port_range",
+    );
 
     let mut agent = world.start_agent_with("a1", &["--uplink", "eth0"]);
     let log = agent.process.log();
     let warning = |text: &str, remedy: &str| {
-        let line =
-            log.lines().find(|line| line.contains(text)).unwrap_or_else(|| panic!("no {text:?} in {log}"));
+        let line = log
+            .lines()
+            .find(|line| line.contains(text))
+            .unwrap_or_else(|| panic!("no {text:?} in {log}"));
         let (_, remedy) = line.split_once(&format!("{remedy}=\"")).unwrap();
-        (line.to_owned(), remedy.split_once('"').unwrap().0.to_owned())
+        (
+            line.to_owned(),
+            remedy.split_once('"').unwrap().0.to_owned(),
+        )
     };
     let (uplink, masquerade) = warning("only at the uplinks", "to_masquerade");
-    assert!(uplink.contains(r#"interface="eth1" destinations="192.0.2.0/24""#), "{uplink}");
+    assert!(
+        uplink.contains(r#"interface="eth1" destinations="192.0.2.0/24""#),
+        "{uplink}"
+    );
     let (ports, reserve) = warning("the kernel may assign ports", "remedy");
-    assert!(ports.contains(r#"ports="10000-29999,30000-32767""#), "{ports}");
+    assert!(
+        ports.contains(r#"ports="10000-29999,30000-32767""#),
+        "{ports}"
+    );
 
     world.add_pod(&agent, "a1p1");
     let pod = world.host("a1p1");
@@ -112,12 +159,20 @@ fn warnings_about_other_interfaces_and_port_conflicts_have_a_remedy() {
     agent.until_ready();
     let log = agent.process.log();
     let count = |text| log.matches(text).count();
-    assert_eq!((count("only at the uplinks"), count("may assign ports")), (2, 1), "{log}");
+    assert_eq!(
+        (count("only at the uplinks"), count("may assign ports")),
+        (2, 1),
+        "{log}"
+    );
 }
 
 #[test]
 fn without_masquerading_services_are_still_reachable_from_outside() {
-    if !met(&[Requirement::Namespaces, Requirement::Ebpf, Requirement::Etcd]) {
+    if !met(&[
+        Requirement::Namespaces,
+        Requirement::Ebpf,
+        Requirement::Etcd,
+    ]) {
         return;
     }
     let world = World::start("unmasked");
@@ -131,17 +186,30 @@ fn without_masquerading_services_are_still_reachable_from_outside() {
 
 #[test]
 fn without_masquerading_pods_pass_a_firewall_that_tracks_connections() {
-    if !met(&[Requirement::Namespaces, Requirement::Ebpf, Requirement::Etcd, Requirement::Firewall]) {
+    if !met(&[
+        Requirement::Namespaces,
+        Requirement::Ebpf,
+        Requirement::Etcd,
+        Requirement::Firewall,
+    ]) {
         return;
     }
     let world = World::start("tracked");
-    let [one, _two] = ["a1", "a2"].map(|node| world.start_agent_with(node, &["--masquerade", "false"]));
+    let [one, _two] =
+        ["a1", "a2"].map(|node| world.start_agent_with(node, &["--masquerade", "false"]));
     let own = IpAddr::from(world.add_pod(&one, "a1p1"));
     let [pod, node, other, wan] = ["a1p1", "a1", "a2", "wan"].map(|name| world.host(name));
     sh(&node, DROP_INVALID);
-    sh(&wan, &format!("ip route add {own} via {}", world.address("a1")));
-    wait_until("a connection to the outside", || source_seen(&pod, &wan, v4(OUTSIDE).into()) == Some(own));
-    wait_until("a connection to a node", || source_seen(&pod, &other, world.address("a2")) == Some(own));
+    sh(
+        &wan,
+        &format!("ip route add {own} via {}", world.address("a1")),
+    );
+    wait_until("a connection to the outside", || {
+        source_seen(&pod, &wan, v4(OUTSIDE).into()) == Some(own)
+    });
+    wait_until("a connection to a node", || {
+        source_seen(&pod, &other, world.address("a2")) == Some(own)
+    });
     assert_eq!(source_seen(&wan, &pod, own), Some(v4(OUTSIDE).into()));
 }
 
@@ -151,8 +219,10 @@ const FLOOD: u32 = 25_000;
 /// Sends [`FLOOD`] packets, each from another address that does not respond.
 fn flood(host: &Host, to: SocketAddr, packet_from: impl Fn(Ipv4Addr) -> Vec<u8>) {
     sh(host, "ip route add blackhole 198.18.0.0/15");
-    let raw =
-        host.inside(|| socket(AddressFamily::INET, SocketType::RAW, Some(ipproto::RAW))).unwrap().unwrap();
+    let raw = host
+        .inside(|| socket(AddressFamily::INET, SocketType::RAW, Some(ipproto::RAW)))
+        .unwrap()
+        .unwrap();
     for number in 0..FLOOD {
         let source = Ipv4Addr::from_bits(v4("198.18.0.0").to_bits() + number);
         sendto(&raw, &packet_from(source), SendFlags::empty(), &to).unwrap();
@@ -161,7 +231,11 @@ fn flood(host: &Host, to: SocketAddr, packet_from: impl Fn(Ipv4Addr) -> Vec<u8>)
 
 #[test]
 fn a_flood_of_half_open_connections_closes_no_node_port() {
-    if !met(&[Requirement::Namespaces, Requirement::Ebpf, Requirement::Etcd]) {
+    if !met(&[
+        Requirement::Namespaces,
+        Requirement::Ebpf,
+        Requirement::Etcd,
+    ]) {
         return;
     }
     let world = World::start("flood");
@@ -174,7 +248,10 @@ fn a_flood_of_half_open_connections_closes_no_node_port() {
     wait_until("a response", || answers(&wan, node.into()));
     let mut idle = wan.inside(|| TcpStream::connect(to)).unwrap().unwrap();
     idle.set_read_timeout(Some(crate::world::DEADLINE)).unwrap();
-    let mut exchange = || idle.write_all(b"?").and_then(|()| idle.read_exact(&mut [0; 4]));
+    let mut exchange = || {
+        idle.write_all(b"?")
+            .and_then(|()| idle.read_exact(&mut [0; 4]))
+    };
     exchange().unwrap();
 
     flood(&wan, to, |source| syn(source, node, to.port()));
@@ -185,14 +262,21 @@ fn a_flood_of_half_open_connections_closes_no_node_port() {
 
 #[test]
 fn a_flood_of_udp_packets_closes_no_node_port() {
-    if !met(&[Requirement::Namespaces, Requirement::Ebpf, Requirement::Etcd]) {
+    if !met(&[
+        Requirement::Namespaces,
+        Requirement::Ebpf,
+        Requirement::Etcd,
+    ]) {
         return;
     }
     let world = World::start("flood-udp");
     let (_one, two) = (world.start_agent("a1"), world.start_agent("a2"));
     let (pod, backend) = (world.add_pod(&two, "a2p1"), world.host("a2p1"));
     // It responds with the address that it sees, which shows the port of a flow on the node.
-    let server = backend.inside(|| UdpSocket::bind((pod, PORT))).unwrap().unwrap();
+    let server = backend
+        .inside(|| UdpSocket::bind((pod, PORT)))
+        .unwrap()
+        .unwrap();
     thread::spawn(move || {
         while let Ok((_, from)) = server.recv_from(&mut [0; 1]) {
             let _ = server.send_to(from.to_string().as_bytes(), from);
@@ -201,11 +285,20 @@ fn a_flood_of_udp_packets_closes_no_node_port() {
     publish_service_with(&world, pod, Protocol::Udp);
     let (node, wan) = (v4(&world.address("a1").to_string()), world.host("wan"));
     let to = SocketAddr::from((node, 30_080));
-    let client = || wan.inside(|| UdpSocket::bind("0.0.0.0:0")).unwrap().unwrap();
+    let client = || {
+        wan.inside(|| UdpSocket::bind("0.0.0.0:0"))
+            .unwrap()
+            .unwrap()
+    };
     let source = |client: &UdpSocket| {
         let mut response = [0; 32];
-        client.set_read_timeout(Some(Duration::from_millis(200))).unwrap();
-        let len = client.send_to(b"?", to).and_then(|_| client.recv(&mut response)).ok()?;
+        client
+            .set_read_timeout(Some(Duration::from_millis(200)))
+            .unwrap();
+        let len = client
+            .send_to(b"?", to)
+            .and_then(|_| client.recv(&mut response))
+            .ok()?;
         Some(response[..len].to_vec())
     };
     let idle = client();
@@ -215,7 +308,10 @@ fn a_flood_of_udp_packets_closes_no_node_port() {
 
     flood(&wan, to, |source| datagram(source, node, to.port()));
     wait_until("a response to a new client", || source(&client()));
-    assert_eq!(wait_until("a response to the idle client", || source(&idle)), before);
+    assert_eq!(
+        wait_until("a response to the idle client", || source(&idle)),
+        before
+    );
 }
 
 /// An IPv4 packet with an empty UDP datagram, which needs no checksum.
@@ -223,7 +319,13 @@ fn datagram(source: Ipv4Addr, destination: Ipv4Addr, port: u16) -> Vec<u8> {
     const UDP: u8 = 17;
     let header = [0x45, 0, 0, 0, 0, 0, 0, 0, 64, UDP, 0, 0];
     let datagram = [999, port, 8, 0].map(u16::to_be_bytes);
-    [&header[..], &source.octets(), &destination.octets(), datagram.as_flattened()].concat()
+    [
+        &header[..],
+        &source.octets(),
+        &destination.octets(),
+        datagram.as_flattened(),
+    ]
+    .concat()
 }
 
 /// An IPv4 packet with a TCP SYN. The kernel fills in the length and the checksum of the IP header.
@@ -260,7 +362,14 @@ fn publish_service_with(world: &World, pod: Ipv4Addr, protocol: Protocol) {
     let name = String::new();
     let backend = LocalBackend {
         node: None,
-        ports: [(name.clone(), LocalBackendPort { protocol, port: PORT.try_into().unwrap() })].into(),
+        ports: [(
+            name.clone(),
+            LocalBackendPort {
+                protocol,
+                port: PORT.try_into().unwrap(),
+            },
+        )]
+        .into(),
         ready: true,
         serving: true,
         terminating: false,
@@ -268,7 +377,12 @@ fn publish_service_with(world: &World, pod: Ipv4Addr, protocol: Protocol) {
     };
     let port = 80.try_into().unwrap();
     let service = LocalService {
-        ports: vec![LocalPort { name, protocol, port, node_port: Some(30_080.try_into().unwrap()) }],
+        ports: vec![LocalPort {
+            name,
+            protocol,
+            port,
+            node_port: Some(30_080.try_into().unwrap()),
+        }],
         backends: [(pod.into(), backend)].into(),
         ..LocalService::default()
     };
@@ -279,5 +393,9 @@ fn publish_service_with(world: &World, pod: Ipv4Addr, protocol: Protocol) {
 /// Whether the service answers at the node port of an address.
 fn answers(client: &Host, node: IpAddr) -> bool {
     let line = format!("exec 3<>/dev/tcp/{node}/30080 && echo -n '?' >&3 && head -c 4 <&3");
-    client.run("timeout", ["5", "bash", "-c", &line]).unwrap().stdout == b"near"
+    client
+        .run("timeout", ["5", "bash", "-c", &line])
+        .unwrap()
+        .stdout
+        == b"near"
 }

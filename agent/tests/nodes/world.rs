@@ -9,9 +9,10 @@ use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
 use landbridge_kvstore_schema::{
-    AddressType, Capabilities, ClusterConfig, ClusterId, ClusterName, HostPort, Identity, IpIdentityPair,
-    IpOrPrefix, Keyspace, Label, Labels, LandbridgeRecord, LocalPod, MaxClusters, NamespacedName, Node,
-    NodeAddress, NumericIdentity, ObjectName, Origin, Protocol, RateLimits, RecordName, cluster_config_key,
+    AddressType, Capabilities, ClusterConfig, ClusterId, ClusterName, HostPort, Identity,
+    IpIdentityPair, IpOrPrefix, Keyspace, Label, Labels, LandbridgeRecord, LocalPod, MaxClusters,
+    NamespacedName, Node, NodeAddress, NumericIdentity, ObjectName, Origin, Protocol, RateLimits,
+    RecordName, cluster_config_key,
 };
 use landbridge_lab::{Etcd, Host, Lab, LabName, LabSpec, PodWiring, Process, wait_until};
 use serde_json::Value;
@@ -50,7 +51,10 @@ fn cluster() -> ClusterName {
 
 fn origin() -> Origin {
     let cluster_id = ClusterId::new(1, MaxClusters::Of255).unwrap();
-    Origin { keyspace: Keyspace::state(cluster()), cluster_id }
+    Origin {
+        keyspace: Keyspace::state(cluster()),
+        cluster_id,
+    }
 }
 
 impl World {
@@ -112,17 +116,24 @@ impl World {
     }
 
     pub(crate) fn put(&self, key: &str, value: Vec<u8>) {
-        self.etcdctl(&["put", "--", key, &String::from_utf8(value).unwrap()]).unwrap();
+        self.etcdctl(&["put", "--", key, &String::from_utf8(value).unwrap()])
+            .unwrap();
     }
 
     /// Returns the value of a key, if it exists.
     pub(crate) fn get(&self, key: &str) -> Option<Vec<u8>> {
         let value = self.etcdctl(&["get", "--print-value-only", key]).unwrap();
-        value.strip_suffix(b"\n").filter(|value| !value.is_empty()).map(<[u8]>::to_vec)
+        value
+            .strip_suffix(b"\n")
+            .filter(|value| !value.is_empty())
+            .map(<[u8]>::to_vec)
     }
 
     fn publish_cluster(&self, nodes: u8) {
-        let config = ClusterConfig { id: origin().cluster_id, capabilities: Capabilities::default() };
+        let config = ClusterConfig {
+            id: origin().cluster_id,
+            capabilities: Capabilities::default(),
+        };
         self.put(&cluster_config_key(&cluster()), config.encode());
         for number in 1..=nodes {
             let node = &format!("a{number}");
@@ -137,18 +148,25 @@ impl World {
     pub(crate) fn publish_node(&self, node: &str, pod_cidr: &str) {
         let ip = self.address(node);
         let record = Node {
-            addresses: vec![NodeAddress { address_type: AddressType::InternalIp, ip }],
+            addresses: vec![NodeAddress {
+                address_type: AddressType::InternalIp,
+                ip,
+            }],
             ipv4_pod_cidrs: pod_cidr.parse().into_iter().collect(),
             ipv6_pod_cidrs: pod_cidr.parse().into_iter().collect(),
             ..Node::new(name(node))
         };
-        self.put(&origin().keyspace.key(&record.record_name()), record.encode(&origin()));
+        self.put(
+            &origin().keyspace.key(&record.record_name()),
+            record.encode(&origin()),
+        );
     }
 
     /// Publishes a pod without an address, as the apiserver does first. The lab's pod `a1p1` is `shop/a1p1`.
     pub(crate) fn publish_pod(&self, pod: &str) {
-        let number =
-            NumericIdentity(65_536 + 256 + u32::from(pod.as_bytes()[1]) * 256 + u32::from(pod.as_bytes()[3]));
+        let number = NumericIdentity(
+            65_536 + 256 + u32::from(pod.as_bytes()[1]) * 256 + u32::from(pod.as_bytes()[3]),
+        );
         let mut labels = Labels::default();
         labels.insert(Label::new("k8s", "app", pod).unwrap());
         let identity = Identity::new(&origin(), number, labels).unwrap();
@@ -174,7 +192,9 @@ impl World {
             container_port: NonZeroU16::new(crate::sockets::PORT).unwrap(),
             protocol: *protocol,
         };
-        self.change_pod(pod, |record| record.host_ports = ports.iter().map(host_port).collect());
+        self.change_pod(pod, |record| {
+            record.host_ports = ports.iter().map(host_port).collect()
+        });
     }
 
     pub(crate) fn change_pod(&self, pod: &str, change: impl FnOnce(&mut LocalPod)) {
@@ -187,7 +207,9 @@ impl World {
     /// Publishes the address of a pod, as the apiserver does when the pod's status has it.
     pub(crate) fn publish_address(&self, pod: &str, address: IpAddr) {
         let key = LocalPod::key(&NamespacedName::new(NAMESPACE, pod).unwrap()).to_string();
-        let identity = LocalPod::decode(&key, &self.get(&key).unwrap()).unwrap().identity;
+        let identity = LocalPod::decode(&key, &self.get(&key).unwrap())
+            .unwrap()
+            .identity;
         let record = IpIdentityPair {
             ip: IpOrPrefix::address(address),
             host_ip: Some(self.address(&pod[..2])),
@@ -200,13 +222,18 @@ impl World {
             named_ports: Vec::new(),
             pod_labels: [].into(),
         };
-        self.put(&origin().keyspace.key(&RecordName::Ip(record.ip)), record.encode());
+        self.put(
+            &origin().keyspace.key(&RecordName::Ip(record.ip)),
+            record.encode(),
+        );
     }
 
     /// Returns the command that starts the agent of a node.
     pub(crate) fn agent_command(&self, node: &Host) -> Command {
         let data = node.data_folder().unwrap();
-        let mut command = node.command(env!("CARGO_BIN_EXE_landbridge-agent")).unwrap();
+        let mut command = node
+            .command(env!("CARGO_BIN_EXE_landbridge-agent"))
+            .unwrap();
         command.args(["--cluster", "a", "--cluster-id", "1", "--node", node.name()]);
         command.args(["--kvstore-endpoint", &self.etcd.endpoint, "--log", "info"]);
         command.arg("--socket").arg(data.join("agent.sock"));
@@ -257,7 +284,11 @@ impl World {
         self.publish_pod(pod);
         self.change_pod(pod, |record| record.rate_limits = limits);
         let result = agent.cni(self, "ADD", pod).unwrap();
-        let (address, _) = result["ips"][0]["address"].as_str().unwrap().split_once('/').unwrap();
+        let (address, _) = result["ips"][0]["address"]
+            .as_str()
+            .unwrap()
+            .split_once('/')
+            .unwrap();
         let address = address.parse().unwrap();
         self.publish_address(pod, address);
         address
@@ -270,7 +301,10 @@ impl Agent {
         wait_until("the agent", || {
             let (code, answer) = self.run_cni(&self.config(""), [("CNI_COMMAND", "STATUS")]);
             (code == 0).then_some(()).or_else(|| {
-                assert_eq!(serde_json::from_slice::<Value>(&answer).unwrap()["code"], 50);
+                assert_eq!(
+                    serde_json::from_slice::<Value>(&answer).unwrap()["code"],
+                    50
+                );
                 None
             })
         });
@@ -278,7 +312,12 @@ impl Agent {
 
     /// Waits until the same process has set up its node again, `count` times since its start.
     pub(crate) fn until_set_up_again(&self, count: usize) {
-        let logged = || self.process.log().matches("setting up the node again").count();
+        let logged = || {
+            self.process
+                .log()
+                .matches("setting up the node again")
+                .count()
+        };
         wait_until("the agent to notice the change", || logged() >= count);
         self.until_ready();
     }
@@ -295,10 +334,21 @@ impl Agent {
         config: &str,
         environment: impl IntoIterator<Item = (&'a str, &'a str)>,
     ) -> (i32, Vec<u8>) {
-        let mut command = self.node.command(env!("CARGO_BIN_EXE_landbridge-cni")).unwrap();
-        command.envs(environment).stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut command = self
+            .node
+            .command(env!("CARGO_BIN_EXE_landbridge-cni"))
+            .unwrap();
+        command
+            .envs(environment)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped());
         let mut plugin = command.spawn().unwrap();
-        plugin.stdin.take().unwrap().write_all(config.as_bytes()).unwrap();
+        plugin
+            .stdin
+            .take()
+            .unwrap()
+            .write_all(config.as_bytes())
+            .unwrap();
         let Output { status, stdout, .. } = plugin.wait_with_output().unwrap();
         (status.code().unwrap(), stdout)
     }
@@ -316,7 +366,13 @@ impl Agent {
         pod: &str,
         more: &str,
     ) -> Result<Value, Value> {
-        self.call(world, command, (&format!("container-{pod}"), "eth0"), pod, more)
+        self.call(
+            world,
+            command,
+            (&format!("container-{pod}"), "eth0"),
+            pod,
+            more,
+        )
     }
 
     /// Runs the CNI plugin for another interface of a pod.
@@ -327,7 +383,13 @@ impl Agent {
         pod: &str,
         interface: &str,
     ) -> Result<Value, Value> {
-        self.call(world, command, (&format!("container-{pod}"), interface), pod, "")
+        self.call(
+            world,
+            command,
+            (&format!("container-{pod}"), interface),
+            pod,
+            "",
+        )
     }
 
     /// Runs the CNI plugin with another container ID.
@@ -350,8 +412,9 @@ impl Agent {
         more: &str,
     ) -> Result<Value, Value> {
         let namespace = world.host(pod).namespace_path().display().to_string();
-        let arguments =
-            format!("IgnoreUnknown=1;K8S_POD_NAMESPACE={NAMESPACE};K8S_POD_NAME={pod};K8S_POD_UID=uid-{pod}");
+        let arguments = format!(
+            "IgnoreUnknown=1;K8S_POD_NAMESPACE={NAMESPACE};K8S_POD_NAME={pod};K8S_POD_UID=uid-{pod}"
+        );
         let (code, answer) = self.run_cni(
             &self.config(more),
             [
@@ -363,7 +426,11 @@ impl Agent {
                 ("CNI_PATH", "/opt/cni/bin"),
             ],
         );
-        let answer = if answer.is_empty() { Value::Null } else { serde_json::from_slice(&answer).unwrap() };
+        let answer = if answer.is_empty() {
+            Value::Null
+        } else {
+            serde_json::from_slice(&answer).unwrap()
+        };
         assert_eq!(code == 0, answer.get("code").is_none(), "{answer}");
         if code == 0 { Ok(answer) } else { Err(answer) }
     }
@@ -371,12 +438,21 @@ impl Agent {
     /// Returns the number of endpoints on disk.
     pub(crate) fn saved_endpoints(&self) -> usize {
         let folder = self.node.data_folder().unwrap().join("agent/endpoints");
-        folder.read_dir().unwrap().filter(|entry| is_json(&entry.as_ref().unwrap().path())).count()
+        folder
+            .read_dir()
+            .unwrap()
+            .filter(|entry| is_json(&entry.as_ref().unwrap().path()))
+            .count()
     }
 
     /// Returns the pinned links of the programs at pod interfaces.
     pub(crate) fn attached_programs(&self) -> Vec<PathBuf> {
-        let files = |folder: PathBuf| folder.read_dir().unwrap().map(|entry| entry.unwrap().path());
+        let files = |folder: PathBuf| {
+            folder
+                .read_dir()
+                .unwrap()
+                .map(|entry| entry.unwrap().path())
+        };
         let versions = files(self.node.bpf_folder().unwrap());
         let folders = versions.flat_map(|version| files(version.join("endpoints")));
         let folders = folders.filter(|folder| !folder.to_string_lossy().contains("/lb_proxy@"));
@@ -387,15 +463,25 @@ impl Agent {
 
     /// Returns the host interfaces of pods.
     pub(crate) fn pod_interfaces(&self) -> Vec<String> {
-        let links = self.node.run("ip", ["-json", "link", "show", "type", "veth"]).unwrap();
+        let links = self
+            .node
+            .run("ip", ["-json", "link", "show", "type", "veth"])
+            .unwrap();
         let links: Vec<Value> = serde_json::from_slice(&links.stdout).unwrap();
-        let names = links.iter().map(|link| link["ifname"].as_str().unwrap().to_owned());
-        names.filter(|name| name != "eth0" && name != "lb_proxy").collect()
+        let names = links
+            .iter()
+            .map(|link| link["ifname"].as_str().unwrap().to_owned());
+        names
+            .filter(|name| name != "eth0" && name != "lb_proxy")
+            .collect()
     }
 
     /// Returns the agent's routes.
     pub(crate) fn routes(&self) -> String {
-        let routes = self.node.run("ip", ["route", "show", "proto", "76"]).unwrap();
+        let routes = self
+            .node
+            .run("ip", ["route", "show", "proto", "76"])
+            .unwrap();
         String::from_utf8(routes.stdout).unwrap()
     }
 }
@@ -403,11 +489,16 @@ impl Agent {
 impl Drop for Agent {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            eprintln!("log of the agent on {}:\n{}", self.node.name(), self.process.log());
+            eprintln!(
+                "log of the agent on {}:\n{}",
+                self.node.name(),
+                self.process.log()
+            );
         }
     }
 }
 
 fn is_json(path: &Path) -> bool {
-    path.extension().is_some_and(|extension| extension == "json")
+    path.extension()
+        .is_some_and(|extension| extension == "json")
 }

@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use landbridge_agent_mesh::{DevicePeer, PeerChange};
 use rustix::net::{
-    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage,
-    SendFlags, recvmsg, sendmsg,
+    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
+    SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
 };
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt as _, Interest};
@@ -70,25 +70,43 @@ impl Request {
         let mut space = [MaybeUninit::uninit(); FDS_SPACE];
         let mut control = SendAncillaryBuffer::new(&mut space);
         control.push(SendAncillaryMessage::ScmRights(fds));
-        sendmsg(&stream, &[IoSlice::new(&[0])], &mut control, SendFlags::NOSIGNAL)?;
+        sendmsg(
+            &stream,
+            &[IoSlice::new(&[0])],
+            &mut control,
+            SendFlags::NOSIGNAL,
+        )?;
         stream.write_all(&serde_json::to_vec(self)?)?;
         stream.shutdown(Shutdown::Write)?;
         let mut reply: Reply = serde_json::from_reader(BufReader::new(stream))?;
-        reply.error.take().map_or(Ok(reply), |error| Err(io::Error::other(error)))
+        reply
+            .error
+            .take()
+            .map_or(Ok(reply), |error| Err(io::Error::other(error)))
     }
 
-    pub(crate) async fn receive(stream: &mut tokio::net::UnixStream) -> io::Result<(Self, Vec<OwnedFd>)> {
+    pub(crate) async fn receive(
+        stream: &mut tokio::net::UnixStream,
+    ) -> io::Result<(Self, Vec<OwnedFd>)> {
         let receive_fds = || {
             let mut space = [MaybeUninit::uninit(); FDS_SPACE];
             let mut control = RecvAncillaryBuffer::new(&mut space);
-            recvmsg(&*stream, &mut [IoSliceMut::new(&mut [0])], &mut control, RecvFlags::CMSG_CLOEXEC)?;
+            recvmsg(
+                &*stream,
+                &mut [IoSliceMut::new(&mut [0])],
+                &mut control,
+                RecvFlags::CMSG_CLOEXEC,
+            )?;
             let rights = control.drain().filter_map(|message| match message {
                 RecvAncillaryMessage::ScmRights(fds) => Some(fds),
                 _ => None,
             });
             Ok(rights.flatten().collect())
         };
-        let (fds, mut text) = (stream.async_io(Interest::READABLE, receive_fds).await?, Vec::new());
+        let (fds, mut text) = (
+            stream.async_io(Interest::READABLE, receive_fds).await?,
+            Vec::new(),
+        );
         stream.read_to_end(&mut text).await?;
         // The error of the parser could quote a key.
         let request = serde_json::from_slice(&text)

@@ -26,23 +26,36 @@ impl Device {
         mtu: u16,
         key: &PrivateKey,
     ) -> io::Result<Self> {
-        let builder = DeviceBuilder::new().with_udp(Udp::new(udp)?).with_ip(Tun::new(tun, mtu)?);
-        let device = Self { interface, inner: builder.build().await.map_err(io::Error::other)? };
+        let builder = DeviceBuilder::new()
+            .with_udp(Udp::new(udp)?)
+            .with_ip(Tun::new(tun, mtu)?);
+        let device = Self {
+            interface,
+            inner: builder.build().await.map_err(io::Error::other)?,
+        };
         // Not in the builder: a device that is built with a key and without peers opens no socket, also not for later ones.
         device.set_key(key).await?;
         Ok(device)
     }
 
     pub(crate) async fn set_key(&self, key: &PrivateKey) -> io::Result<()> {
-        self.inner.set_private_key(key.expose().into()).await.map_err(io::Error::other)
+        self.inner
+            .set_private_key(key.expose().into())
+            .await
+            .map_err(io::Error::other)
     }
 
     pub(crate) async fn change(&self, changes: &[PeerChange]) -> io::Result<()> {
         let written = self.inner.write(async |device| {
             for change in changes {
                 match *change {
-                    PeerChange::Set { key, address, endpoint } => {
-                        let mut peer = Peer::new(key.0.into()).with_allowed_ips(address.map(Into::into));
+                    PeerChange::Set {
+                        key,
+                        address,
+                        endpoint,
+                    } => {
+                        let mut peer =
+                            Peer::new(key.0.into()).with_allowed_ips(address.map(Into::into));
                         (peer.endpoint, peer.keepalive) = (endpoint, Some(KEEPALIVE_SECONDS));
                         if !device.add_peer(peer) {
                             let modified = device
@@ -75,12 +88,22 @@ impl Device {
     }
 
     pub(crate) async fn peers(&self) -> Vec<DevicePeer> {
-        let peers = self.inner.peers().await.into_iter().map(|found| DevicePeer {
-            key: PublicKey(found.peer.public_key.to_bytes()),
-            address: found.peer.allowed_ips.first().copied().map(|network| network.ip()),
-            endpoint: found.peer.endpoint,
-            handshake_age: found.stats.last_handshake,
-        });
+        let peers = self
+            .inner
+            .peers()
+            .await
+            .into_iter()
+            .map(|found| DevicePeer {
+                key: PublicKey(found.peer.public_key.to_bytes()),
+                address: found
+                    .peer
+                    .allowed_ips
+                    .first()
+                    .copied()
+                    .map(|network| network.ip()),
+                endpoint: found.peer.endpoint,
+                handshake_age: found.stats.last_handshake,
+            });
         peers.collect()
     }
 

@@ -56,15 +56,26 @@ pub fn run(args: &Args) -> anyhow::Result<()> {
     // Without `CAP_SYS_NICE` this fails, and the weight of its container decides.
     let _ = rustix::process::setpriority_process(None, NICE);
     let none = CapabilitySet::empty();
-    set_capabilities(None, CapabilitySets { effective: none, permitted: none, inheritable: none })?;
+    set_capabilities(
+        None,
+        CapabilitySets {
+            effective: none,
+            permitted: none,
+            inheritable: none,
+        },
+    )?;
     set_no_new_privs(true)?;
-    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(serve(args))
+    tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?
+        .block_on(serve(args))
 }
 
 async fn serve(args: &Args) -> anyhow::Result<()> {
     let mut signal = pin!(shutdown_signal().context("cannot listen for signals")?);
     let path = control::socket(&args.dir);
-    let listen = || take_over_socket(&path).with_context(|| format!("cannot listen at {}", path.display()));
+    let listen =
+        || take_over_socket(&path).with_context(|| format!("cannot listen at {}", path.display()));
     let (mut listener, mut device) = (listen()?, None::<Device>);
     loop {
         let is_idle = device.is_none();
@@ -101,9 +112,20 @@ async fn handle(
 ) -> io::Result<Reply> {
     let mut reply = Reply::default();
     match (request?, device.as_mut()) {
-        ((Request::Start { interface, mtu, key }, fds), _) => {
-            let fds =
-                fds.try_into().map_err(|_| io::Error::other("a device needs an interface and a socket"))?;
+        (
+            (
+                Request::Start {
+                    interface,
+                    mtu,
+                    key,
+                },
+                fds,
+            ),
+            _,
+        ) => {
+            let fds = fds
+                .try_into()
+                .map_err(|_| io::Error::other("a device needs an interface and a socket"))?;
             *device = Some(Device::start(fds, interface, mtu, &key).await?);
             info!(interface, mtu, "WireGuard runs in user space");
         }

@@ -32,7 +32,10 @@ pub(crate) struct Tun {
 impl Tun {
     pub(crate) fn new(file: OwnedFd, mtu: u16) -> io::Result<Self> {
         #[expect(deprecated, reason = "a file stays open while it has an owner")]
-        Ok(Self { file: Arc::new(AsyncFd::new(file)?), mtu })
+        Ok(Self {
+            file: Arc::new(AsyncFd::new(file)?),
+            mtu,
+        })
     }
 }
 
@@ -50,15 +53,22 @@ impl IpRecv for Tun {
         pool: &mut PacketBufPool,
     ) -> io::Result<impl Iterator<Item = Packet<Ip>> + 'a> {
         let mut packets = Vec::new();
-        let mut ready = self.file.ready(Interest::READABLE | Interest::ERROR).await?;
+        let mut ready = self
+            .file
+            .ready(Interest::READABLE | Interest::ERROR)
+            .await?;
         while packets.len() < BATCH_LEN {
             let mut packet = pool.get();
             packet.buf_mut().resize(self.mtu.into(), 0);
-            let Ok(len) = ready.try_io(|file| Ok(rustix::io::read(file, &mut packet[..])?)) else { break };
+            let Ok(len) = ready.try_io(|file| Ok(rustix::io::read(file, &mut packet[..])?)) else {
+                break;
+            };
             packet.truncate(len?);
             packets.push(packet);
         }
-        Ok(packets.into_iter().filter_map(|packet| packet.try_into_ip().ok()))
+        Ok(packets
+            .into_iter()
+            .filter_map(|packet| packet.try_into_ip().ok()))
     }
 
     fn mtu(&self) -> MtuWatcher {
@@ -78,12 +88,23 @@ impl Udp {
 
     /// Sends packets as one. All but the last have the same size.
     async fn send_segments(&self, packets: &[(Packet, SocketAddr)]) -> io::Result<()> {
-        let parts: Vec<_> = packets.iter().map(|(packet, _)| IoSlice::new(packet)).collect();
-        let (size, to) =
-            (u16::try_from(parts[0].len()).map_err(io::Error::other)?, SockaddrStorage::from(packets[0].1));
+        let parts: Vec<_> = packets
+            .iter()
+            .map(|(packet, _)| IoSlice::new(packet))
+            .collect();
+        let (size, to) = (
+            u16::try_from(parts[0].len()).map_err(io::Error::other)?,
+            SockaddrStorage::from(packets[0].1),
+        );
         let send = || {
             let control = [ControlMessage::UdpGsoSegments(&size)];
-            Ok(sendmsg(self.0.as_raw_fd(), &parts, &control, MsgFlags::empty(), Some(&to))?)
+            Ok(sendmsg(
+                self.0.as_raw_fd(),
+                &parts,
+                &control,
+                MsgFlags::empty(),
+                Some(&to),
+            )?)
         };
         self.0.async_io(Interest::WRITABLE, send).await.map(drop)
     }
@@ -110,10 +131,16 @@ impl UdpSend for Udp {
     }
 
     /// A peer without a route does not stop the packets to others.
-    async fn send_many_to(&self, (): &mut (), packets: &mut Vec<(Packet, SocketAddr)>) -> io::Result<()> {
+    async fn send_many_to(
+        &self,
+        (): &mut (),
+        packets: &mut Vec<(Packet, SocketAddr)>,
+    ) -> io::Result<()> {
         let mut rest = &packets[..];
         while !rest.is_empty() {
-            let (batch, later) = rest.split_at(segments(rest.iter().map(|(packet, to)| (packet.len(), *to))));
+            let (batch, later) = rest.split_at(segments(
+                rest.iter().map(|(packet, to)| (packet.len(), *to)),
+            ));
             // Segments cannot be fragmented. So they fail if the path has a smaller MTU.
             if batch.len() == 1 || self.send_segments(batch).await.is_err() {
                 for (packet, to) in batch {
@@ -129,12 +156,17 @@ impl UdpSend for Udp {
 
 /// Returns how many of the first packets, with their size and destination, can be segments of one. At least 1.
 fn segments(mut packets: impl Iterator<Item = (usize, SocketAddr)>) -> usize {
-    let Some((size, first)) = packets.next() else { return 1 };
+    let Some((size, first)) = packets.next() else {
+        return 1;
+    };
     let mut last = size;
     let fits = |(len, to): &(usize, SocketAddr)| {
         *to == first && *len <= size && std::mem::replace(&mut last, *len) == size
     };
-    1 + packets.take((MAX_BYTES / size.max(1)).saturating_sub(1)).take_while(fits).count()
+    1 + packets
+        .take((MAX_BYTES / size.max(1)).saturating_sub(1))
+        .take_while(fits)
+        .count()
 }
 
 impl UdpRecv for Udp {
@@ -165,7 +197,11 @@ impl UdpRecv for Udp {
                 ControlMessageOwned::UdpGroSegments(size) => usize::try_from(size).ok(),
                 _ => None,
             });
-            Ok((message.bytes, size.unwrap_or(message.bytes).max(1), message.address.and_then(address_of)))
+            Ok((
+                message.bytes,
+                size.unwrap_or(message.bytes).max(1),
+                message.address.and_then(address_of),
+            ))
         };
         let (len, size, Some(from)) = self.0.async_io(Interest::READABLE, receive).await? else {
             return Ok(());
@@ -181,8 +217,14 @@ impl UdpRecv for Udp {
 }
 
 fn address_of(address: SockaddrStorage) -> Option<SocketAddr> {
-    let v4 = address.as_sockaddr_in().map(|address| SocketAddr::from(*address));
-    let mut found = v4.or_else(|| address.as_sockaddr_in6().map(|address| SocketAddr::from(*address)))?;
+    let v4 = address
+        .as_sockaddr_in()
+        .map(|address| SocketAddr::from(*address));
+    let mut found = v4.or_else(|| {
+        address
+            .as_sockaddr_in6()
+            .map(|address| SocketAddr::from(*address))
+    })?;
     found.set_ip(found.ip().to_canonical());
     Some(found)
 }
@@ -194,7 +236,11 @@ mod tests {
     #[test]
     fn segments_have_one_size_and_one_destination() {
         let count = |packets: &[(usize, u16)]| {
-            segments(packets.iter().map(|(len, port)| (*len, SocketAddr::from(([10, 0, 0, 1], *port)))))
+            segments(
+                packets
+                    .iter()
+                    .map(|(len, port)| (*len, SocketAddr::from(([10, 0, 0, 1], *port)))),
+            )
         };
         assert_eq!(count(&[(1452, 1), (1452, 1), (100, 1), (100, 1)]), 3);
         assert_eq!(count(&[(100, 1), (1452, 1)]), 1);

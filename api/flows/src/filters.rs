@@ -39,7 +39,11 @@ struct Sides {
 impl Filters {
     /// Returns the filters as they are sent: for flows that are shown, and for those that are not.
     pub fn encode(&self) -> (Vec<Vec<u8>>, Vec<Vec<u8>>) {
-        let shown = self.shown.encode().filter(|filter| !filter.is_empty()).collect();
+        let shown = self
+            .shown
+            .encode()
+            .filter(|filter| !filter.is_empty())
+            .collect();
         (shown, self.hidden.iter().flat_map(Sides::encode).collect())
     }
 
@@ -48,10 +52,14 @@ impl Filters {
         let given = flags.iter().flat_map(|flag| {
             flag.names().flat_map(move |(name, use_of)| {
                 let values = occurrences(matches, name);
-                values.into_iter().map(move |(at, value)| (at, Some((flag, use_of, name, value))))
+                values
+                    .into_iter()
+                    .map(move |(at, value)| (at, Some((flag, use_of, name, value))))
             })
         });
-        let negations = occurrences(matches, NOT).into_iter().map(|(at, _)| (at, None));
+        let negations = occurrences(matches, NOT)
+            .into_iter()
+            .map(|(at, _)| (at, None));
         let mut given: Vec<_> = given.chain(negations).collect();
         given.sort_by_key(|(at, _)| *at);
 
@@ -70,7 +78,9 @@ impl Filters {
                 &mut filters.shown
             };
             let applied = sides.apply(&flag.condition, use_of, &value);
-            applied.map_err(|reason| invalid(format_args!("--{name}: invalid value {value:?}, {reason}")))?;
+            applied.map_err(|reason| {
+                invalid(format_args!("--{name}: invalid value {value:?}, {reason}"))
+            })?;
         }
         if is_negated {
             return Err(invalid("--not: add a filter after it"));
@@ -89,22 +99,42 @@ impl Sides {
                 self.namespaces[use_of as usize].0.push(value.to_owned());
                 Ok(())
             }
-            (Condition::Side { source, destination }, Use::Either) => {
+            (
+                Condition::Side {
+                    source,
+                    destination,
+                },
+                Use::Either,
+            ) => {
                 let other = self.other.get_or_insert_with(|| self.one.clone());
                 source(&mut self.one, value)?;
                 destination(other, value)
             }
-            (Condition::Flow(set) | Condition::Side { source: set, .. }, Use::Either | Use::Source)
-            | (Condition::Flow(set) | Condition::Side { destination: set, .. }, Use::Destination) => {
+            (
+                Condition::Flow(set) | Condition::Side { source: set, .. },
+                Use::Either | Use::Source,
+            )
+            | (
+                Condition::Flow(set)
+                | Condition::Side {
+                    destination: set, ..
+                },
+                Use::Destination,
+            ) => {
                 set(&mut self.one, value)?;
-                self.other.as_mut().map_or(Ok(()), |other| set(other, value))
+                self.other
+                    .as_mut()
+                    .map_or(Ok(()), |other| set(other, value))
             }
         }
     }
 
     fn apply_namespaces(&mut self) -> Outcome {
         let [either, source, destination] = &self.namespaces;
-        for filter in [Some(&mut self.one), self.other.as_mut()].into_iter().flatten() {
+        for filter in [Some(&mut self.one), self.other.as_mut()]
+            .into_iter()
+            .flatten()
+        {
             source.limit_source(filter)?;
             destination.limit_destination(filter)?;
         }
@@ -119,7 +149,10 @@ impl Sides {
     }
 
     fn encode(&self) -> impl Iterator<Item = Vec<u8>> {
-        [Some(&self.one), self.other.as_ref()].into_iter().flatten().map(Message::encode_to_vec)
+        [Some(&self.one), self.other.as_ref()]
+            .into_iter()
+            .flatten()
+            .map(Message::encode_to_vec)
     }
 }
 
@@ -180,8 +213,17 @@ impl FromArgMatches for Filters {
 
 /// Returns the values of a flag, with their positions in the command line.
 fn occurrences(matches: &ArgMatches, name: &str) -> Vec<(usize, String)> {
-    let values = matches.get_many::<String>(name).into_iter().flatten().cloned();
-    matches.indices_of(name).into_iter().flatten().zip(values).collect()
+    let values = matches
+        .get_many::<String>(name)
+        .into_iter()
+        .flatten()
+        .cloned();
+    matches
+        .indices_of(name)
+        .into_iter()
+        .flatten()
+        .zip(values)
+        .collect()
 }
 
 fn invalid(reason: impl Display) -> Error {
@@ -196,10 +238,14 @@ mod tests {
 
     fn parse(args: &[&str]) -> Result<(Vec<FlowFilter>, Vec<FlowFilter>), String> {
         let command = Filters::augment_args(Command::new("observe"));
-        let matches = command.try_get_matches_from([&["observe"], args].concat()).unwrap();
+        let matches = command
+            .try_get_matches_from([&["observe"], args].concat())
+            .unwrap();
         let filters = Filters::from_arg_matches(&matches).map_err(|error| error.to_string())?;
         let decode = |list: Vec<Vec<u8>>| {
-            list.iter().map(|filter| FlowFilter::decode(&filter[..]).unwrap()).collect::<Vec<_>>()
+            list.iter()
+                .map(|filter| FlowFilter::decode(&filter[..]).unwrap())
+                .collect::<Vec<_>>()
         };
         let (shown, hidden) = filters.encode();
         Ok((decode(shown), decode(hidden)))
@@ -207,9 +253,17 @@ mod tests {
 
     #[test]
     fn a_filter_for_both_sides_becomes_two_with_all_other_conditions() {
-        let (shown, hidden) =
-            parse(&["--verdict", "dropped", "--pod", "shop/web", "--pod", "bank/", "--to-port", "80"])
-                .unwrap();
+        let (shown, hidden) = parse(&[
+            "--verdict",
+            "dropped",
+            "--pod",
+            "shop/web",
+            "--pod",
+            "bank/",
+            "--to-port",
+            "80",
+        ])
+        .unwrap();
         let common = FlowFilter {
             verdict: vec![Verdict::Dropped.into()],
             destination_port: vec!["80".to_owned()],
@@ -217,8 +271,14 @@ mod tests {
         };
         let pods = vec!["shop/web".to_owned(), "bank/".to_owned()];
         let expected = [
-            FlowFilter { source_pod: pods.clone(), ..common.clone() },
-            FlowFilter { destination_pod: pods, ..common },
+            FlowFilter {
+                source_pod: pods.clone(),
+                ..common.clone()
+            },
+            FlowFilter {
+                destination_pod: pods,
+                ..common
+            },
         ];
         assert_eq!((&shown[..], &hidden[..]), (&expected[..], &[][..]));
         assert_eq!(parse(&[]).unwrap(), (vec![], vec![]));
@@ -228,8 +288,15 @@ mod tests {
     fn names(args: &str) -> Vec<String> {
         let (shown, _) = parse(&args.split(' ').collect::<Vec<_>>()).unwrap();
         let text = |filter: FlowFilter| {
-            let sources = [filter.source_pod, filter.source_service].concat().join(",");
-            format!("{sources} > {}", [filter.destination_pod, filter.destination_service].concat().join(","))
+            let sources = [filter.source_pod, filter.source_service]
+                .concat()
+                .join(",");
+            format!(
+                "{sources} > {}",
+                [filter.destination_pod, filter.destination_service]
+                    .concat()
+                    .join(",")
+            )
         };
         shown.into_iter().map(text).collect()
     }
@@ -238,18 +305,40 @@ mod tests {
     fn a_namespace_applies_to_pods_and_services() {
         assert_eq!(names("-n shop"), ["shop/ > ", " > shop/"]);
         assert_eq!(names("-n shop --pod db"), ["shop/db > ", " > shop/db"]);
-        assert_eq!(names("--service db -n shop -n bank"), ["shop/db,bank/db > ", " > shop/db,bank/db"]);
-        assert_eq!(names("-n shop --pod a/shop/db"), ["a/shop/db > ", " > a/shop/db"]);
-        assert_eq!(names("--from-namespace shop --to-namespace bank --to-pod db"), ["shop/ > bank/db"]);
-        assert_eq!(names("-n shop --to-pod db"), ["shop/ > shop/db", " > shop/db"]);
+        assert_eq!(
+            names("--service db -n shop -n bank"),
+            ["shop/db,bank/db > ", " > shop/db,bank/db"]
+        );
+        assert_eq!(
+            names("-n shop --pod a/shop/db"),
+            ["a/shop/db > ", " > a/shop/db"]
+        );
+        assert_eq!(
+            names("--from-namespace shop --to-namespace bank --to-pod db"),
+            ["shop/ > bank/db"]
+        );
+        assert_eq!(
+            names("-n shop --to-pod db"),
+            ["shop/ > shop/db", " > shop/db"]
+        );
     }
 
     #[test]
     fn some_flags_need_no_value() {
         assert_eq!(names("-A --pod db"), ["/db > ", " > /db"]);
-        let (shown, hidden) =
-            parse(&["--reply", "-4", "--not", "--encrypted", "--to-workload", "Job/mail"]).unwrap();
-        let destination_workload = vec![Workload { name: "mail".to_owned(), kind: "Job".to_owned() }];
+        let (shown, hidden) = parse(&[
+            "--reply",
+            "-4",
+            "--not",
+            "--encrypted",
+            "--to-workload",
+            "Job/mail",
+        ])
+        .unwrap();
+        let destination_workload = vec![Workload {
+            name: "mail".to_owned(),
+            kind: "Job".to_owned(),
+        }];
         assert_eq!(
             shown,
             [FlowFilter {
@@ -259,19 +348,44 @@ mod tests {
                 ..FlowFilter::default()
             }]
         );
-        assert_eq!(hidden, [FlowFilter { encrypted: vec![true], ..FlowFilter::default() }]);
+        assert_eq!(
+            hidden,
+            [FlowFilter {
+                encrypted: vec![true],
+                ..FlowFilter::default()
+            }]
+        );
         assert_eq!(parse(&["--reply=false"]).unwrap().0[0].reply, [false]);
     }
 
     #[test]
     fn not_hides_flows_that_match_the_next_filter() {
-        let args = ["--not", "--from-identity", "world", "--port", "53", "--not", "--type", "trace:to-stack"];
+        let args = [
+            "--not",
+            "--from-identity",
+            "world",
+            "--port",
+            "53",
+            "--not",
+            "--type",
+            "trace:to-stack",
+        ];
         let (shown, hidden) = parse(&args).unwrap();
         assert_eq!(shown.len(), 2);
-        let event = EventTypeFilter { r#type: 4, match_sub_type: true, sub_type: 3 };
+        let event = EventTypeFilter {
+            r#type: 4,
+            match_sub_type: true,
+            sub_type: 3,
+        };
         let expected = [
-            FlowFilter { source_identity: vec![2], ..FlowFilter::default() },
-            FlowFilter { event_type: vec![event], ..FlowFilter::default() },
+            FlowFilter {
+                source_identity: vec![2],
+                ..FlowFilter::default()
+            },
+            FlowFilter {
+                event_type: vec![event],
+                ..FlowFilter::default()
+            },
         ];
         assert_eq!(hidden, expected);
     }
@@ -279,12 +393,24 @@ mod tests {
     #[test]
     fn an_error_names_the_flag_and_its_value() {
         for (args, expected) in [
-            (&["--verdict", "maybe"][..], "--verdict: invalid value \"maybe\", use FORWARDED"),
-            (&["--type", "capture"], "--type: invalid value \"capture\", use drop"),
-            (&["-n", "bank", "--pod", "shop/db"], "shop/db is not in the namespace bank"),
+            (
+                &["--verdict", "maybe"][..],
+                "--verdict: invalid value \"maybe\", use FORWARDED",
+            ),
+            (
+                &["--type", "capture"],
+                "--type: invalid value \"capture\", use drop",
+            ),
+            (
+                &["-n", "bank", "--pod", "shop/db"],
+                "shop/db is not in the namespace bank",
+            ),
             (&["--tcp-flags", "SYN,X"], "use SYN, ACK"),
             (&["--port", "1", "--not"], "--not: add a filter after it"),
-            (&["--not", "--not", "--port", "1"], "--not: add a filter between"),
+            (
+                &["--not", "--not", "--port", "1"],
+                "--not: add a filter between",
+            ),
         ] {
             let error = parse(args).unwrap_err();
             assert!(error.contains(expected), "{error}");

@@ -13,8 +13,13 @@ pub struct FlowJson(MessageDescriptor);
 
 impl Default for FlowJson {
     fn default() -> Self {
-        let messages = DescriptorPool::decode(DESCRIPTORS).expect("the build has compiled the descriptors");
-        Self(messages.get_message_by_name("flow.Flow").expect("flow.proto has this message"))
+        let messages =
+            DescriptorPool::decode(DESCRIPTORS).expect("the build has compiled the descriptors");
+        Self(
+            messages
+                .get_message_by_name("flow.Flow")
+                .expect("flow.proto has this message"),
+        )
     }
 }
 
@@ -24,7 +29,9 @@ impl FlowJson {
         // Hubble keeps the names of fields, such as `node_name`.
         let options = SerializeOptions::new().use_proto_field_name(true);
         let flow = DynamicMessage::decode(self.0.clone(), encoded).ok()?;
-        let flow = flow.serialize_with_options(serde_json::value::Serializer, &options).ok()?;
+        let flow = flow
+            .serialize_with_options(serde_json::value::Serializer, &options)
+            .ok()?;
         let time = humantime::format_rfc3339_nanos(time(response)).to_string();
         Some(json!({ "flow": flow, "node_name": response.node_name, "time": time }))
     }

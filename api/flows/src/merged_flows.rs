@@ -80,7 +80,9 @@ pub fn merged_flows(
     metadata: MetadataMap,
 ) -> impl Stream<Item = Result<GetFlowsResponse, Status>> + Send {
     let merged = MergedFlows::new(servers, request, metadata);
-    stream::unfold(merged, |mut merged| async { Some((merged.next().await?, merged)) })
+    stream::unfold(merged, |mut merged| async {
+        Some((merged.next().await?, merged))
+    })
 }
 
 struct MergedFlows {
@@ -125,7 +127,11 @@ struct Head {
 
 enum Event {
     Opened(Expected, Result<Streaming<GetFlowsResponse>, Status>),
-    Received(Expected, Streaming<GetFlowsResponse>, Result<Option<GetFlowsResponse>, Status>),
+    Received(
+        Expected,
+        Streaming<GetFlowsResponse>,
+        Result<Option<GetFlowsResponse>, Status>,
+    ),
 }
 
 /// Changes of servers that the client does not know yet.
@@ -153,7 +159,11 @@ impl MergedFlows {
             order: TimeOrder::new(),
             newest: (!first && (1..=MAX_NEWEST).contains(&number)).then(|| Newest::new(number)),
             ready: VecDeque::new(),
-            remaining: if first && number > 0 { number } else { u64::MAX },
+            remaining: if first && number > 0 {
+                number
+            } else {
+                u64::MAX
+            },
             retry_at: Instant::now() + DISCOVERY_INTERVAL,
             changes: StateChanges::default(),
         };
@@ -200,8 +210,16 @@ impl MergedFlows {
     /// Asks all servers without a stream for flows: at first for those of the request, later for those after the last one.
     fn open_missing(&mut self, is_first: bool) {
         let servers = (self.servers)();
-        self.known.retain(|name, known| known.is_open || servers.iter().any(|server| *server.name == **name));
-        for FlowServer { name, is_relay, channel, check } in servers {
+        self.known.retain(|name, known| {
+            known.is_open || servers.iter().any(|server| *server.name == **name)
+        });
+        for FlowServer {
+            name,
+            is_relay,
+            channel,
+            check,
+        } in servers
+        {
             let name: Server = name.into();
             let known = self.known.entry(Arc::clone(&name)).or_default();
             if known.is_open {
@@ -211,8 +229,13 @@ impl MergedFlows {
             let mut message = self.request.clone();
             if !is_first {
                 message.number = 0;
-                let after = known.last.and_then(|last| last.checked_add(Duration::from_nanos(1)));
-                message.since = after.map(Into::into).or(message.since).or(Some(self.started_at.into()));
+                let after = known
+                    .last
+                    .and_then(|last| last.checked_add(Duration::from_nanos(1)));
+                message.since = after
+                    .map(Into::into)
+                    .or(message.since)
+                    .or(Some(self.started_at.into()));
             }
             let mut request = Request::new(message);
             *request.metadata_mut() = self.metadata.clone();
@@ -224,12 +247,23 @@ impl MergedFlows {
             };
             let expected = self.order.expect(name, Instant::now() + patience);
             self.changes.opening += 1;
-            self.events.push(Box::pin(async { Event::Opened(expected, open(channel, request).await) }));
+            self.events.push(Box::pin(async {
+                Event::Opened(expected, open(channel, request).await)
+            }));
         }
     }
 
     /// Accepts the oldest flow, and reads the next response of its server.
-    fn advance(&mut self, server: Server, Head { flow, mut stream, place, arrived_at }: Head) {
+    fn advance(
+        &mut self,
+        server: Server,
+        Head {
+            flow,
+            mut stream,
+            place,
+            arrived_at,
+        }: Head,
+    ) {
         self.accept(flow, place, self.is_peer(&server));
         let until = match (self.request.follow, place > self.started_at) {
             (false, _) => Instant::now() + PATIENCE,
@@ -252,7 +286,9 @@ impl MergedFlows {
         let has_timeout = !self.request.follow && self.is_peer(&expected.server);
         self.events.push(Box::pin(async move {
             let received = if has_timeout {
-                timeout(PEER_TIMEOUT, stream.message()).await.unwrap_or_else(|_| Err(unfinished()))
+                timeout(PEER_TIMEOUT, stream.message())
+                    .await
+                    .unwrap_or_else(|_| Err(unfinished()))
             } else {
                 stream.message().await
             };
@@ -261,7 +297,9 @@ impl MergedFlows {
     }
 
     fn is_peer(&self, server: &Server) -> bool {
-        self.known.get(server).is_some_and(|known| known.check.is_some())
+        self.known
+            .get(server)
+            .is_some_and(|known| known.check.is_some())
     }
 
     fn handle(&mut self, event: Event, arrived_at: Instant) {
@@ -310,8 +348,21 @@ impl MergedFlows {
         if let Some(ResponseTypes::Flow(_)) = response.response_types {
             let time = time(&response);
             known.last = Some(time.min(now));
-            let place = if is_peer { self.peer_limits.place(time, now) } else { time };
-            self.order.arrived(expected, place, Head { flow: response, stream, place, arrived_at });
+            let place = if is_peer {
+                self.peer_limits.place(time, now)
+            } else {
+                time
+            };
+            self.order.arrived(
+                expected,
+                place,
+                Head {
+                    flow: response,
+                    stream,
+                    place,
+                    arrived_at,
+                },
+            );
         } else {
             // It tells about the server, and has no place in the order.
             self.read(expected, stream);
@@ -332,7 +383,13 @@ impl MergedFlows {
     }
 
     fn send_newest(&mut self) {
-        self.ready.extend(self.newest.take().into_iter().flat_map(Newest::into_flows).map(Ok));
+        self.ready.extend(
+            self.newest
+                .take()
+                .into_iter()
+                .flat_map(Newest::into_flows)
+                .map(Ok),
+        );
     }
 
     fn connected(&mut self, server: &Server) {
@@ -350,13 +407,26 @@ impl MergedFlows {
         known.is_open = false;
         if status.code() == Code::InvalidArgument && known.check.is_none() {
             // All servers get the same request.
-            self.ready.push_back(Err(Status::invalid_argument(status.message())));
+            self.ready
+                .push_back(Err(Status::invalid_argument(status.message())));
             self.remaining = 0;
-            self.changes = StateChanges { opening: self.changes.opening, ..StateChanges::default() };
+            self.changes = StateChanges {
+                opening: self.changes.opening,
+                ..StateChanges::default()
+            };
         } else if !std::mem::replace(&mut known.has_failed, true) {
-            let is_unavailable = matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded);
-            let state = if is_unavailable { NodeState::NodeUnavailable } else { NodeState::NodeError };
-            self.changes.failed.entry((state, reason(status))).or_default().push(server.to_string());
+            let is_unavailable =
+                matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded);
+            let state = if is_unavailable {
+                NodeState::NodeUnavailable
+            } else {
+                NodeState::NodeError
+            };
+            self.changes
+                .failed
+                .entry((state, reason(status)))
+                .or_default()
+                .push(server.to_string());
         }
     }
 }
@@ -366,9 +436,15 @@ impl StateChanges {
         let connected = std::mem::take(&mut self.connected);
         let connected =
             (!connected.is_empty()).then(|| ((NodeState::NodeConnected, String::new()), connected));
-        let changes = connected.into_iter().chain(std::mem::take(&mut self.failed));
+        let changes = connected
+            .into_iter()
+            .chain(std::mem::take(&mut self.failed));
         changes.map(|((state, message), node_names)| {
-            let event = NodeStatusEvent { state_change: state.into(), node_names, message };
+            let event = NodeStatusEvent {
+                state_change: state.into(),
+                node_names,
+                message,
+            };
             GetFlowsResponse {
                 response_types: Some(ResponseTypes::NodeStatus(event.encode_to_vec())),
                 time: Some(SystemTime::now().into()),
@@ -385,8 +461,8 @@ async fn open(
     let client = ObserverClient::new(channel.map_err(Status::unavailable)?);
     let mut client = client.max_decoding_message_size(MAX_RESPONSE_BYTES);
     let opened = timeout(OPEN_TIMEOUT, client.get_flows(request)).await;
-    let opened =
-        opened.map_err(|_| Status::deadline_exceeded(format!("no response within {OPEN_TIMEOUT:?}")))?;
+    let opened = opened
+        .map_err(|_| Status::deadline_exceeded(format!("no response within {OPEN_TIMEOUT:?}")))?;
     opened.map(tonic::Response::into_inner)
 }
 
@@ -396,7 +472,9 @@ fn unfinished() -> Status {
 
 /// Returns the time of a flow. Those without one come first.
 fn time(response: &GetFlowsResponse) -> SystemTime {
-    let time = response.time.and_then(|time| SystemTime::try_from(time).ok());
+    let time = response
+        .time
+        .and_then(|time| SystemTime::try_from(time).ok());
     time.unwrap_or(SystemTime::UNIX_EPOCH)
 }
 
@@ -405,7 +483,9 @@ pub fn reason(status: &Status) -> String {
     let first = std::error::Error::source(status);
     let cause = std::iter::successors(first, |error| error.source()).last();
     match cause.map(ToString::to_string) {
-        Some(cause) if !status.message().contains(&cause) => format!("{}: {cause}", status.message()),
+        Some(cause) if !status.message().contains(&cause) => {
+            format!("{}: {cause}", status.message())
+        }
         _ => status.message().to_owned(),
     }
 }

@@ -127,7 +127,11 @@ impl ServerKind {
 
 enum Event {
     Opened(ServerName, Result<Streaming<WatchResponse>, Status>),
-    Received(ServerName, Streaming<WatchResponse>, Result<Option<WatchResponse>, Status>),
+    Received(
+        ServerName,
+        Streaming<WatchResponse>,
+        Result<Option<WatchResponse>, Status>,
+    ),
 }
 
 impl Known {
@@ -183,12 +187,16 @@ impl MergedTraffic {
 
     /// Returns when the response is sent if nothing else happens.
     fn due_at(&self) -> Instant {
-        let earliest = self.last_sent_at.map_or(self.started_at, |at| at + MIN_INTERVAL);
+        let earliest = self
+            .last_sent_at
+            .map_or(self.started_at, |at| at + MIN_INTERVAL);
         let Some(begun_at) = self.begun_at else {
             return self.last_sent_at.unwrap_or(self.started_at) + MAX_SILENCE;
         };
         let awaited = self.known.values().filter(|known| known.is_awaited());
-        let patience = awaited.map(|known| known.kind.patience(self.last_sent_at.is_none())).max();
+        let patience = awaited
+            .map(|known| known.kind.patience(self.last_sent_at.is_none()))
+            .max();
         earliest.max(begun_at + patience.unwrap_or_default())
     }
 
@@ -196,7 +204,11 @@ impl MergedTraffic {
         let mut totals = std::mem::take(&mut self.totals);
         let is_first = self.last_sent_at.is_none();
         for (name, known) in &mut self.known {
-            known.missed = if known.has_sent { 0 } else { known.missed.saturating_add(1) };
+            known.missed = if known.has_sent {
+                0
+            } else {
+                known.missed.saturating_add(1)
+            };
             if !known.is_open || known.missed >= MAX_MISSED || is_first && !known.has_sent {
                 totals.add_missing(name);
             } else {
@@ -218,9 +230,20 @@ impl MergedTraffic {
     /// Asks all servers without a stream for their traffic.
     fn open_missing(&mut self) {
         let servers = (self.servers)();
-        self.peers = servers.iter().filter(|server| server.check.is_some()).count();
-        self.known.retain(|name, known| known.is_open || servers.iter().any(|server| *server.name == **name));
-        for FlowServer { name, is_relay, channel, check } in servers {
+        self.peers = servers
+            .iter()
+            .filter(|server| server.check.is_some())
+            .count();
+        self.known.retain(|name, known| {
+            known.is_open || servers.iter().any(|server| *server.name == **name)
+        });
+        for FlowServer {
+            name,
+            is_relay,
+            channel,
+            check,
+        } in servers
+        {
             let name: ServerName = name.into();
             let known = self.known.entry(Arc::clone(&name)).or_default();
             if known.is_open {
@@ -234,7 +257,9 @@ impl MergedTraffic {
             };
             let mut request = Request::new(self.request.clone());
             *request.metadata_mut() = self.metadata.clone();
-            self.events.push(Box::pin(async { Event::Opened(name, open(channel, request).await) }));
+            self.events.push(Box::pin(async {
+                Event::Opened(name, open(channel, request).await)
+            }));
         }
     }
 
@@ -250,7 +275,10 @@ impl MergedTraffic {
                 return Ok(());
             }
             Event::Opened(name, Err(status)) | Event::Received(name, _, Err(status)) => {
-                let is_trusted = self.known.get(&name).is_some_and(|known| known.kind != ServerKind::Peer);
+                let is_trusted = self
+                    .known
+                    .get(&name)
+                    .is_some_and(|known| known.kind != ServerKind::Peer);
                 if status.code() == Code::InvalidArgument && is_trusted {
                     // All servers get the same request.
                     return Err(Status::invalid_argument(status.message()));
@@ -300,8 +328,8 @@ async fn open(
 ) -> Result<Streaming<WatchResponse>, Status> {
     let mut client = TrafficClient::new(channel.map_err(Status::unavailable)?);
     let opened = timeout(OPEN_TIMEOUT, client.watch(request)).await;
-    let opened =
-        opened.map_err(|_| Status::deadline_exceeded(format!("no response within {OPEN_TIMEOUT:?}")))?;
+    let opened = opened
+        .map_err(|_| Status::deadline_exceeded(format!("no response within {OPEN_TIMEOUT:?}")))?;
     opened.map(tonic::Response::into_inner)
 }
 
@@ -323,25 +351,50 @@ mod tests {
             channel: Err(String::new()),
             check,
         };
-        let servers = vec![server("paris/n1", None), server("lyon", Some(Arc::new(|_| Ok(()))))];
+        let servers = vec![
+            server("paris/n1", None),
+            server("lyon", Some(Arc::new(|_| Ok(())))),
+        ];
         let mut merged = MergedTraffic::new(
             Arc::new(move || servers.clone()),
             WatchRequest::default(),
             MetadataMap::new(),
         );
-        let response = |cluster: &str, interval_millis, ports: std::ops::Range<u32>, connections| {
-            let source = Some(Workload { cluster: cluster.to_owned(), ..Workload::default() });
-            let edges =
-                ports.map(|port| Edge { source: source.clone(), port, connections, ..Edge::default() });
-            WatchResponse { interval_millis, edges: edges.collect(), ..WatchResponse::default() }
-        };
+        let response =
+            |cluster: &str, interval_millis, ports: std::ops::Range<u32>, connections| {
+                let source = Some(Workload {
+                    cluster: cluster.to_owned(),
+                    ..Workload::default()
+                });
+                let edges = ports.map(|port| Edge {
+                    source: source.clone(),
+                    port,
+                    connections,
+                    ..Edge::default()
+                });
+                WatchResponse {
+                    interval_millis,
+                    edges: edges.collect(),
+                    ..WatchResponse::default()
+                }
+            };
         for first in [0, 2000, 4000] {
-            merged.received(&"lyon".into(), response("lyon", 60_000, first..first + 2000, 1000));
+            merged.received(
+                &"lyon".into(),
+                response("lyon", 60_000, first..first + 2000, 1000),
+            );
         }
         merged.received(&"paris/n1".into(), response("paris", 2000, 0..1000, 1));
         let total = merged.finish();
-        let own = total.edges.iter().filter(|edge| edge.connections == 1).count();
-        assert_eq!((total.interval_millis, own, total.omitted_edges), (2000, 1000, 3500));
+        let own = total
+            .edges
+            .iter()
+            .filter(|edge| edge.connections == 1)
+            .count();
+        assert_eq!(
+            (total.interval_millis, own, total.omitted_edges),
+            (2000, 1000, 3500)
+        );
 
         merged.received(&"lyon".into(), response("lyon", 2000, 0..1, 1));
         let total = merged.finish();

@@ -62,17 +62,27 @@ impl FlowText {
         let source = endpoint(
             flow.source.as_ref(),
             flow.source_service.as_ref(),
-            flow.source_names.first().or(ip.map(|ip| &ip.source)).map_or("", String::as_str),
+            flow.source_names
+                .first()
+                .or(ip.map(|ip| &ip.source))
+                .map_or("", String::as_str),
             source_port,
         );
         let destination = endpoint(
             flow.destination.as_ref(),
             flow.destination_service.as_ref(),
-            flow.destination_names.first().or(ip.map(|ip| &ip.destination)).map_or("", String::as_str),
+            flow.destination_names
+                .first()
+                .or(ip.map(|ip| &ip.destination))
+                .map_or("", String::as_str),
             destination_port,
         );
         let is_reply = flow.is_reply == Some(true);
-        let (source, destination) = if is_reply { (destination, source) } else { (source, destination) };
+        let (source, destination) = if is_reply {
+            (destination, source)
+        } else {
+            (source, destination)
+        };
         Self {
             source,
             destination,
@@ -91,25 +101,44 @@ impl FlowText {
 
     /// Formats the flow as one line. `response` is its envelope.
     pub fn line(&self, response: &GetFlowsResponse, shows_node: bool) -> String {
-        let Self { source, destination, is_reply, event, verdict, summary, policy } = self;
+        let Self {
+            source,
+            destination,
+            is_reply,
+            event,
+            verdict,
+            summary,
+            policy,
+        } = self;
         let time = Self::time(response);
-        let node = if shows_node { format!(" [{}]", response.node_name) } else { String::new() };
+        let node = if shows_node {
+            format!(" [{}]", response.node_name)
+        } else {
+            String::new()
+        };
         let arrow = if *is_reply { "<-" } else { "->" };
         let comma = if policy.is_empty() { "" } else { ", " };
-        format!("{time}{node}: {source} {arrow} {destination} {event} {verdict} ({summary}){comma}{policy}")
+        format!(
+            "{time}{node}: {source} {arrow} {destination} {event} {verdict} ({summary}){comma}{policy}"
+        )
     }
 }
 
 /// Returns the time of a flow. Later years than 9999 cannot be printed.
 pub(crate) fn time(response: &GetFlowsResponse) -> SystemTime {
-    let time = response.time.filter(|time| (0..MAX_SECONDS).contains(&time.seconds));
-    time.and_then(|time| SystemTime::try_from(time).ok()).unwrap_or(SystemTime::UNIX_EPOCH)
+    let time = response
+        .time
+        .filter(|time| (0..MAX_SECONDS).contains(&time.seconds));
+    time.and_then(|time| SystemTime::try_from(time).ok())
+        .unwrap_or(SystemTime::UNIX_EPOCH)
 }
 
 fn ports(flow: &Flow) -> (u32, u32) {
     match flow.l4.as_ref().and_then(|l4| l4.protocol.as_ref()) {
         Some(Protocol::Tcp(tcp)) => (tcp.source_port, tcp.destination_port),
-        Some(Protocol::Udp(ports) | Protocol::Sctp(ports)) => (ports.source_port, ports.destination_port),
+        Some(Protocol::Udp(ports) | Protocol::Sctp(ports)) => {
+            (ports.source_port, ports.destination_port)
+        }
         _ => (0, 0),
     }
 }
@@ -118,8 +147,17 @@ fn ports(flow: &Flow) -> (u32, u32) {
 fn endpoint(endpoint: Option<&Endpoint>, service: Option<&Service>, ip: &str, port: u32) -> String {
     let service = service.map(|service| format!("{}/{}", service.namespace, service.name));
     let (name, called) = match endpoint.filter(|endpoint| !endpoint.pod_name.is_empty()) {
-        Some(Endpoint { cluster_name, namespace, pod_name, .. }) => {
-            let cluster = if cluster_name.is_empty() { String::new() } else { format!("{cluster_name}/") };
+        Some(Endpoint {
+            cluster_name,
+            namespace,
+            pod_name,
+            ..
+        }) => {
+            let cluster = if cluster_name.is_empty() {
+                String::new()
+            } else {
+                format!("{cluster_name}/")
+            };
             (format!("{cluster}{namespace}/{pod_name}"), service)
         }
         None => (service.unwrap_or_else(|| ip.to_owned()), None),
@@ -131,31 +169,57 @@ fn endpoint(endpoint: Option<&Endpoint>, service: Option<&Service>, ip: &str, po
         port => format!("{name}:{port}"),
     };
     let identity = endpoint.map_or(0, |endpoint| endpoint.identity);
-    let identity = match RESERVED_IDENTITIES.iter().find(|(reserved, _)| *reserved == identity) {
+    let identity = match RESERVED_IDENTITIES
+        .iter()
+        .find(|(reserved, _)| *reserved == identity)
+    {
         Some((_, name)) => format!(" ({name})"),
         None if identity != 0 => format!(" (ID:{identity})"),
         None => String::new(),
     };
-    let called = called.map(|service| format!(" (service {service})")).unwrap_or_default();
+    let called = called
+        .map(|service| format!(" (service {service})"))
+        .unwrap_or_default();
     format!("{end}{identity}{called}")
 }
 
 fn event(flow: &Flow) -> String {
-    let Some(event) = &flow.event_type else { return "unknown".to_owned() };
+    let Some(event) = &flow.event_type else {
+        return "unknown".to_owned();
+    };
     match event.r#type {
-        1 => u8::try_from(event.sub_type).map_or("Unknown", |reason| Reason(reason).name()).to_owned(),
+        1 => u8::try_from(event.sub_type)
+            .map_or("Unknown", |reason| Reason(reason).name())
+            .to_owned(),
         4 => {
-            let point = TRACE_POINTS.iter().find(|(point, _)| *point == event.sub_type);
-            point.map_or_else(|| format!("trace:{}", event.sub_type), |(_, name)| (*name).to_owned())
+            let point = TRACE_POINTS
+                .iter()
+                .find(|(point, _)| *point == event.sub_type);
+            point.map_or_else(
+                || format!("trace:{}", event.sub_type),
+                |(_, name)| (*name).to_owned(),
+            )
         }
         5 => format!("policy-verdict:{} {}", match_type(flow), direction(flow)),
         7 => {
-            let names = ["unknown", "pre-xlate-fwd", "post-xlate-fwd", "pre-xlate-rev", "post-xlate-rev"];
-            let point = usize::try_from(flow.sock_xlate_point).ok().and_then(|point| names.get(point));
+            let names = [
+                "unknown",
+                "pre-xlate-fwd",
+                "post-xlate-fwd",
+                "pre-xlate-rev",
+                "post-xlate-rev",
+            ];
+            let point = usize::try_from(flow.sock_xlate_point)
+                .ok()
+                .and_then(|point| names.get(point));
             (*point.unwrap_or(&"unknown")).to_owned()
         }
         129 => {
-            let kind = if flow.is_reply == Some(true) { "response" } else { "request" };
+            let kind = if flow.is_reply == Some(true) {
+                "response"
+            } else {
+                "request"
+            };
             match flow.l7.as_ref().map(|l7| (&l7.dns, &l7.http, &l7.kafka)) {
                 Some((Some(_), ..)) => format!("dns-{kind} proxy"),
                 Some((_, Some(_), _)) => format!("http-{kind}"),
@@ -191,9 +255,17 @@ const fn match_type(flow: &Flow) -> &'static str {
 
 /// Names the policies that decided about a packet.
 fn policy(flow: &Flow) -> String {
-    let deciding =
-        [&flow.ingress_denied_by, &flow.egress_denied_by, &flow.ingress_allowed_by, &flow.egress_allowed_by];
-    let name = |Policy { kind, namespace, name }: &Policy| match namespace.as_str() {
+    let deciding = [
+        &flow.ingress_denied_by,
+        &flow.egress_denied_by,
+        &flow.ingress_allowed_by,
+        &flow.egress_allowed_by,
+    ];
+    let name = |Policy {
+                    kind,
+                    namespace,
+                    name,
+                }: &Policy| match namespace.as_str() {
         "" => format!("{kind} {name}"),
         namespace => format!("{kind} {namespace}/{name}"),
     };
@@ -204,7 +276,11 @@ fn policy(flow: &Flow) -> String {
         (_, 0) => "not allowed by",
         _ => "denied by",
     };
-    let details: String = flow.policy_log.iter().flat_map(|text| [": ", text]).collect();
+    let details: String = flow
+        .policy_log
+        .iter()
+        .flat_map(|text| [": ", text])
+        .collect();
     format!("{verb} {}{details}", names.join(", "))
 }
 
@@ -224,17 +300,38 @@ mod tests {
 
     fn pod(cluster: &str, name: &str, identity: u32) -> Endpoint {
         let [cluster_name, namespace, pod_name] = [cluster, "shop", name].map(str::to_owned);
-        Endpoint { cluster_name, namespace, pod_name, identity, ..Endpoint::default() }
+        Endpoint {
+            cluster_name,
+            namespace,
+            pod_name,
+            identity,
+            ..Endpoint::default()
+        }
     }
 
     fn flow(event: i32, sub_type: i32) -> Flow {
-        let ports = Ports { source_port: 4000, destination_port: 53 };
+        let ports = Ports {
+            source_port: 4000,
+            destination_port: 53,
+        };
         Flow {
-            ip: Some(Ip { source: "10.1.1.3".into(), destination: "fd00::7".into(), ..Ip::default() }),
-            l4: Some(Layer4 { protocol: Some(Protocol::Udp(ports)) }),
+            ip: Some(Ip {
+                source: "10.1.1.3".into(),
+                destination: "fd00::7".into(),
+                ..Ip::default()
+            }),
+            l4: Some(Layer4 {
+                protocol: Some(Protocol::Udp(ports)),
+            }),
             source: Some(pod("a", "web-1", 65_800)),
-            destination: Some(Endpoint { identity: 2, ..Endpoint::default() }),
-            event_type: Some(EventType { r#type: event, sub_type }),
+            destination: Some(Endpoint {
+                identity: 2,
+                ..Endpoint::default()
+            }),
+            event_type: Some(EventType {
+                r#type: event,
+                sub_type,
+            }),
             verdict: Verdict::Forwarded.into(),
             is_reply: Some(false),
             ..Flow::default()
@@ -245,11 +342,20 @@ mod tests {
     fn ends_have_the_names_of_clusters() {
         let text = FlowText::new(&flow(4, 3));
         assert_eq!(text.source, "a/shop/web-1:4000 (ID:65800)");
-        assert_eq!((&text.destination[..], &text.event[..]), ("[fd00::7]:53 (world)", "to-stack"));
-        let reply = FlowText::new(&Flow { is_reply: Some(true), ..flow(4, 0) });
+        assert_eq!(
+            (&text.destination[..], &text.event[..]),
+            ("[fd00::7]:53 (world)", "to-stack")
+        );
+        let reply = FlowText::new(&Flow {
+            is_reply: Some(true),
+            ..flow(4, 0)
+        });
         assert_eq!(reply.destination, "a/shop/web-1:4000 (ID:65800)");
 
-        let service = Service { name: "cart".to_owned(), namespace: "shop".to_owned() };
+        let service = Service {
+            name: "cart".to_owned(),
+            namespace: "shop".to_owned(),
+        };
         let call = Flow {
             destination: Some(pod("b", "cart-1", 7_000_000)),
             destination_service: Some(service.clone()),
@@ -257,26 +363,59 @@ mod tests {
             ..flow(7, 2)
         };
         let text = FlowText::new(&call);
-        assert_eq!(text.destination, "b/shop/cart-1:53 (ID:7000000) (service shop/cart)");
+        assert_eq!(
+            text.destination,
+            "b/shop/cart-1:53 (ID:7000000) (service shop/cart)"
+        );
         assert_eq!(text.event, "post-xlate-fwd");
-        let without_pod = Flow { destination_service: Some(service), ..flow(4, 3) };
-        assert_eq!(FlowText::new(&without_pod).destination, "shop/cart:53 (world)");
+        let without_pod = Flow {
+            destination_service: Some(service),
+            ..flow(4, 3)
+        };
+        assert_eq!(
+            FlowText::new(&without_pod).destination,
+            "shop/cart:53 (world)"
+        );
     }
 
     #[test]
     fn the_policy_that_decided_is_named() {
         let policies = |name: &str| {
             let [kind, namespace, name] = ["NetworkPolicy", "shop", name].map(str::to_owned);
-            vec![Policy { kind, namespace, name }]
+            vec![Policy {
+                kind,
+                namespace,
+                name,
+            }]
         };
-        let dropped = Flow { verdict: Verdict::Dropped.into(), ..flow(1, 133) };
-        let text = FlowText::new(&Flow { ingress_denied_by: policies("vault"), ..dropped.clone() });
+        let dropped = Flow {
+            verdict: Verdict::Dropped.into(),
+            ..flow(1, 133)
+        };
+        let text = FlowText::new(&Flow {
+            ingress_denied_by: policies("vault"),
+            ..dropped.clone()
+        });
         assert_eq!(text.event, "Policy denied");
         assert_eq!(text.policy, "not allowed by NetworkPolicy shop/vault");
-        let denied = Flow { egress_denied_by: policies("out"), policy_match_type: 2, ..dropped };
-        assert_eq!(FlowText::new(&denied).policy, "denied by NetworkPolicy shop/out");
-        let allowed = Flow { ingress_allowed_by: policies("in"), policy_match_type: 4, ..flow(5, 0) };
-        let allowed = FlowText::new(&Flow { traffic_direction: 1, ..allowed });
+        let denied = Flow {
+            egress_denied_by: policies("out"),
+            policy_match_type: 2,
+            ..dropped
+        };
+        assert_eq!(
+            FlowText::new(&denied).policy,
+            "denied by NetworkPolicy shop/out"
+        );
+        let allowed = Flow {
+            ingress_allowed_by: policies("in"),
+            policy_match_type: 4,
+            ..flow(5, 0)
+        };
+        let allowed = FlowText::new(&Flow {
+            traffic_direction: 1,
+            ..allowed
+        });
         assert_eq!(allowed.event, "policy-verdict:all ingress");
         assert_eq!(allowed.policy, "allowed by NetworkPolicy shop/in");
     }

@@ -75,7 +75,8 @@ impl TrafficTotals {
         self.omitted_edges = self.omitted_edges.saturating_add(omitted_edges);
         self.lost_events = self.lost_events.saturating_add(lost_events);
         let room = MAX_MISSING.saturating_sub(self.missing_nodes.len());
-        self.missing_nodes.extend(missing_nodes.into_iter().take(room));
+        self.missing_nodes
+            .extend(missing_nodes.into_iter().take(room));
         self.reporting_clusters.extend(reporting_clusters);
         for edge in edges {
             self.add_edge(edge);
@@ -98,12 +99,21 @@ impl TrafficTotals {
         let totals = self.edges.entry(key).or_default();
         totals.connections = totals.connections.saturating_add(edge.connections);
         add_buckets(&mut totals.latencies, &edge.latencies);
-        for (sum, requests) in [(&mut totals.sent, edge.sent), (&mut totals.received, edge.received)] {
+        for (sum, requests) in [
+            (&mut totals.sent, edge.sent),
+            (&mut totals.received, edge.received),
+        ] {
             if let Some(requests) = requests {
                 sum.get_or_insert_default().add(&requests);
             }
         }
-        for DropCount { reason, name, packets, policies } in edge.drops {
+        for DropCount {
+            reason,
+            name,
+            packets,
+            policies,
+        } in edge.drops
+        {
             let reason = (reason, name);
             if totals.drops.len() >= MAX_REASONS && !totals.drops.contains_key(&reason) {
                 continue;
@@ -122,9 +132,15 @@ impl TrafficTotals {
     #[must_use]
     pub fn finish(mut self, max_edges: usize) -> WatchResponse {
         let reporting = &self.reporting_clusters;
-        self.edges.retain(|key, _| !(key.counted_by_destination && reporting.contains(&key.source.cluster)));
+        self.edges.retain(|key, _| {
+            !(key.counted_by_destination && reporting.contains(&key.source.cluster))
+        });
         self.assign_drops_to_services();
-        let mut edges: Vec<_> = self.edges.into_iter().map(|(key, totals)| totals.into_edge(key)).collect();
+        let mut edges: Vec<_> = self
+            .edges
+            .into_iter()
+            .map(|(key, totals)| totals.into_edge(key))
+            .collect();
         edges.sort_unstable_by(|one, other| rank(one).cmp(&rank(other)));
         let omitted = u32::try_from(edges.len().saturating_sub(max_edges)).unwrap_or(u32::MAX);
         edges.truncate(max_edges);
@@ -152,8 +168,14 @@ impl TrafficTotals {
     ///
     /// Only the node of the source knows the service, but the node of the destination may drop the packets.
     fn assign_drops_to_services(&mut self) {
-        let pair =
-            |key: &EdgeKey| (key.source.clone(), key.destination.clone(), key.port, key.protocol.clone());
+        let pair = |key: &EdgeKey| {
+            (
+                key.source.clone(),
+                key.destination.clone(),
+                key.port,
+                key.protocol.clone(),
+            )
+        };
         let is_without_service =
             |key: &EdgeKey, totals: &EdgeTotals| key.service.is_empty() && totals.connections == 0;
         let unassigned: Vec<EdgeKey> = self
@@ -167,14 +189,20 @@ impl TrafficTotals {
         }
         let mut services: HashMap<_, (u64, EdgeKey)> = HashMap::new();
         for (key, totals) in self.edges.iter().filter(|(key, _)| !key.service.is_empty()) {
-            let most = services.entry(pair(key)).or_insert_with(|| (0, key.clone()));
+            let most = services
+                .entry(pair(key))
+                .or_insert_with(|| (0, key.clone()));
             if (totals.connections, &key.service) > (most.0, &most.1.service) {
                 *most = (totals.connections, key.clone());
             }
         }
         for key in unassigned {
-            let Some((_, service)) = services.get(&pair(&key)) else { continue };
-            let Some(totals) = self.edges.remove(&key) else { continue };
+            let Some((_, service)) = services.get(&pair(&key)) else {
+                continue;
+            };
+            let Some(totals) = self.edges.remove(&key) else {
+                continue;
+            };
             self.add_edge(totals.into_edge(service.clone()));
         }
     }
@@ -182,12 +210,15 @@ impl TrafficTotals {
 
 impl EdgeTotals {
     fn into_edge(self, key: EdgeKey) -> Edge {
-        let drops = self.drops.into_iter().map(|((reason, name), drops)| DropCount {
-            reason,
-            name,
-            packets: drops.packets,
-            policies: drops.policies.into_iter().collect(),
-        });
+        let drops = self
+            .drops
+            .into_iter()
+            .map(|((reason, name), drops)| DropCount {
+                reason,
+                name,
+                packets: drops.packets,
+                policies: drops.policies.into_iter().collect(),
+            });
         Edge {
             source: Some(key.source),
             destination: Some(key.destination),
@@ -226,21 +257,43 @@ impl RequestTotals {
 
     #[must_use]
     pub fn finish(self) -> Requests {
-        let Self { count, failed, denied, durations } = self;
+        let Self {
+            count,
+            failed,
+            denied,
+            durations,
+        } = self;
         let [p50_micros, p99_micros] = [50, 99].map(|percent| percentile(&durations, percent));
-        Requests { count, failed, denied, durations: buckets(durations), p50_micros, p99_micros }
+        Requests {
+            count,
+            failed,
+            denied,
+            durations: buckets(durations),
+            p50_micros,
+            p99_micros,
+        }
     }
 }
 
 fn add_buckets(histogram: &mut BTreeMap<u32, u64>, buckets: &[LatencyBucket]) {
-    for LatencyBucket { up_to_micros, count } in buckets {
+    for LatencyBucket {
+        up_to_micros,
+        count,
+    } in buckets
+    {
         let bucket = histogram.entry(latency_bound(*up_to_micros)).or_default();
         *bucket = bucket.saturating_add(*count);
     }
 }
 
 fn buckets(histogram: BTreeMap<u32, u64>) -> Vec<LatencyBucket> {
-    histogram.into_iter().map(|(up_to_micros, count)| LatencyBucket { up_to_micros, count }).collect()
+    histogram
+        .into_iter()
+        .map(|(up_to_micros, count)| LatencyBucket {
+            up_to_micros,
+            count,
+        })
+        .collect()
 }
 
 /// Orders edges: those with the most connections and drops first, and equal ones by name.
@@ -249,10 +302,23 @@ fn rank(edge: &Edge) -> impl Ord + '_ {
         workload.map(|workload| (&*workload.cluster, &*workload.namespace, &*workload.name))
     }
     let packets = edge.drops.iter().map(|drops| drops.packets);
-    let requests = edge.sent.iter().chain(&edge.received).map(|requests| requests.count);
-    let events = packets.chain(requests).fold(edge.connections, u64::saturating_add);
+    let requests = edge
+        .sent
+        .iter()
+        .chain(&edge.received)
+        .map(|requests| requests.count);
+    let events = packets
+        .chain(requests)
+        .fold(edge.connections, u64::saturating_add);
     let names = (name(edge.source.as_ref()), name(edge.destination.as_ref()));
-    (Reverse(events), names, &edge.service, edge.port, &edge.protocol, edge.counted_by_destination)
+    (
+        Reverse(events),
+        names,
+        &edge.service,
+        edge.port,
+        &edge.protocol,
+        edge.counted_by_destination,
+    )
 }
 
 /// Returns the largest time of the histogram's bucket for a time: at most 6 % more, and at least 1.

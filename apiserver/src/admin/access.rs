@@ -57,19 +57,34 @@ pub(super) struct Caller {
 
 /// Returns `routes` as `caller` may use them.
 pub(super) fn for_caller(routes: Routes, caller: Caller) -> Routes {
-    routes.into_axum_router().layer(from_fn_with_state(caller, check)).into()
+    routes
+        .into_axum_router()
+        .layer(from_fn_with_state(caller, check))
+        .into()
 }
 
-async fn check(State(Caller { role, login }): State<Caller>, request: Request, next: Next) -> Response {
+async fn check(
+    State(Caller { role, login }): State<Caller>,
+    request: Request,
+    next: Next,
+) -> Response {
     if is_reading(request.uri().path()) {
         return next.run(request).await;
     }
     let (head, body) = request.into_parts();
     let call = shortened(head.uri.path().trim_start_matches('/'));
-    let local = || head.extensions.get::<LocalClient>().map(ToString::to_string);
+    let local = || {
+        head.extensions
+            .get::<LocalClient>()
+            .map(ToString::to_string)
+    };
     let caller = login.as_deref().map(str::to_owned).or_else(local);
     // The client chooses this text.
-    let client = head.headers.get(USER_AGENT).and_then(|text| text.to_str().ok()).map(shortened);
+    let client = head
+        .headers
+        .get(USER_AGENT)
+        .and_then(|text| text.to_str().ok())
+        .map(shortened);
     if role == Role::Reader {
         warn!(caller, client, call, "refused a change by a reader");
         let account = login::ADMIN_ACCOUNT;
@@ -81,8 +96,9 @@ async fn check(State(Caller { role, login }): State<Caller>, request: Request, n
     let Ok(body) = to_bytes(body, MAX_REQUEST_BYTES).await else {
         return Status::invalid_argument("the request is incomplete, or too large").into_http();
     };
-    let request =
-        shortened(&describe(&call, body.get(HEADER_BYTES..).unwrap_or_default()).unwrap_or_default());
+    let request = shortened(
+        &describe(&call, body.get(HEADER_BYTES..).unwrap_or_default()).unwrap_or_default(),
+    );
     // Before the call, because a client that goes away ends it half way.
     info!(caller, client, call, request, "change requested");
     let response = next.run(Request::from_parts(head, Body::from(body))).await;
@@ -95,23 +111,30 @@ async fn check(State(Caller { role, login }): State<Caller>, request: Request, n
 }
 
 fn is_reading(path: &str) -> bool {
-    READING.iter().any(|known| *known == path || known.ends_with(['/', '.']) && path.starts_with(known))
+    READING
+        .iter()
+        .any(|known| *known == path || known.ends_with(['/', '.']) && path.starts_with(known))
 }
 
 /// Describes the request of a call, without certificates and tokens. `None` if it has nothing else.
 fn describe(call: &str, message: &[u8]) -> Option<String> {
     fn whole<T: Message + Default + std::fmt::Debug>(message: &[u8]) -> Option<String> {
-        T::decode(message).ok().map(|request| format!("{request:?}"))
+        T::decode(message)
+            .ok()
+            .map(|request| format!("{request:?}"))
     }
     match call.rsplit('.').next()? {
         "Admin/RequestCertificate" => whole::<admin::RequestCertificateRequest>(message),
-        "Admin/SignCertificate" => {
-            Some(format!("peer {}", admin::SignCertificateRequest::decode(message).ok()?.peer))
-        }
+        "Admin/SignCertificate" => Some(format!(
+            "peer {}",
+            admin::SignCertificateRequest::decode(message).ok()?.peer
+        )),
         "Admin/AddPeer" => {
             let request = admin::AddPeerRequest::decode(message).ok()?;
             let peer = request.peer?;
-            let admin::AddPeerRequest { dry_run, encrypt, .. } = request;
+            let admin::AddPeerRequest {
+                dry_run, encrypt, ..
+            } = request;
             Some(format!(
                 "peer {}, pod CIDRs {:?}, dry run: {dry_run}, encrypt: {encrypt}",
                 peer.name, peer.pod_cidrs

@@ -19,7 +19,8 @@ impl AdminContext {
         node: &str,
         call: impl AsyncFnOnce(Channel) -> Result<Response<T>, Status>,
     ) -> Result<Response<T>, Status> {
-        let name = ObjectName::new(node).map_err(|error| Status::invalid_argument(error.to_string()))?;
+        let name =
+            ObjectName::new(node).map_err(|error| Status::invalid_argument(error.to_string()))?;
         let channel = self.agents.channel(&name);
         let channel = channel.map_err(|error| Status::not_found(error.to_string()))?;
         let called = timeout(AGENT_TIMEOUT, call(channel)).await;
@@ -32,7 +33,9 @@ impl AdminContext {
             Err(_) => Err(silent(format!(" within {} s", AGENT_TIMEOUT.as_secs()))),
             Ok(Err(status)) if status.code() == Code::Unimplemented => {
                 let advice = "does not know this command yet; upgrade it";
-                Err(Status::unimplemented(format!("the agent of node {node} {advice}")))
+                Err(Status::unimplemented(format!(
+                    "the agent of node {node} {advice}"
+                )))
             }
             Ok(Err(status)) if matches!(status.code(), Code::Unavailable | Code::Unknown) => {
                 Err(silent(format!(" ({})", status.message())))

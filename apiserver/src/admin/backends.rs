@@ -5,8 +5,8 @@ use std::net::IpAddr;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use landbridge_kvstore_schema::{
-    ClusterId, ClusterName, ClusterService, Keyspace, Kind, LocalService, NamespacedName, Node, NodeReport,
-    ObjectName, Origin, Peer, RecordName, TrafficRecords,
+    ClusterId, ClusterName, ClusterService, Keyspace, Kind, LocalService, NamespacedName, Node,
+    NodeReport, ObjectName, Origin, Peer, RecordName, TrafficRecords,
 };
 
 use super::AdminContext;
@@ -28,17 +28,31 @@ impl AdminContext {
         let unreachable = UnreachableNodes::new(reports);
         let mut backends = Backends::own(self.config.cluster(), services, &unreachable);
         let global = services.iter().filter(|(_, service)| service.global);
-        let global = &global.map(|(name, _)| (name.shared_name().into_owned(), name)).collect();
+        let global = &global
+            .map(|(name, _)| (name.shared_name().into_owned(), name))
+            .collect();
         let mut reads = Vec::new();
         for (name, peer) in peers {
             let max = self.config.origin.cluster_id.max_clusters();
-            let Ok(cluster_id) = ClusterId::new(peer.id.into(), max) else { continue };
-            let origin = Origin { keyspace: Keyspace::cache(name.clone()), cluster_id };
+            let Ok(cluster_id) = ClusterId::new(peer.id.into(), max) else {
+                continue;
+            };
+            let origin = Origin {
+                keyspace: Keyspace::cache(name.clone()),
+                cluster_id,
+            };
             // The nodes of all peers would be the largest part of a status.
             let needs_nodes = unreachable.has_any_of(name)
-                || traffic.drains.get(name).is_some_and(|drains| !drains.nodes.is_empty());
+                || traffic
+                    .drains
+                    .get(name)
+                    .is_some_and(|drains| !drains.nodes.is_empty());
             reads.push(async move {
-                let nodes = if needs_nodes { self.nodes_of(&origin).await? } else { Vec::new() };
+                let nodes = if needs_nodes {
+                    self.nodes_of(&origin).await?
+                } else {
+                    Vec::new()
+                };
                 Ok::<_, AdminError>((name, self.services_of(&origin, global).await?, nodes))
             });
         }
@@ -57,25 +71,35 @@ impl AdminContext {
         origin: &Origin,
         global: &BTreeMap<NamespacedName, &NamespacedName>,
     ) -> Result<Vec<(NamespacedName, Vec<IpAddr>)>, AdminError> {
-        let records =
-            self.store.list(origin.keyspace.watch_prefix(Kind::Services).as_str()).await?.key_values;
-        let services =
-            records.iter().filter_map(|record| match origin.keyspace.parse(record.key.as_bytes()) {
+        let records = self
+            .store
+            .list(origin.keyspace.watch_prefix(Kind::Services).as_str())
+            .await?
+            .key_values;
+        let services = records.iter().filter_map(|record| {
+            match origin.keyspace.parse(record.key.as_bytes()) {
                 Ok(RecordName::Service(name)) => {
                     let own = *global.get(&name)?;
                     let service = ClusterService::decode(origin, &name, &record.value).ok()?;
                     Some((own.clone(), service.backends.into_keys().collect()))
                 }
                 _ => None,
-            });
+            }
+        });
         Ok(services.collect())
     }
 
     async fn nodes_of(&self, origin: &Origin) -> Result<Vec<Node>, AdminError> {
-        let records = self.store.list(origin.keyspace.watch_prefix(Kind::Nodes).as_str()).await?.key_values;
-        let nodes = records.iter().filter_map(|record| match origin.keyspace.parse(record.key.as_bytes()) {
-            Ok(RecordName::Node(name)) => Node::decode(origin, &name, &record.value).ok(),
-            _ => None,
+        let records = self
+            .store
+            .list(origin.keyspace.watch_prefix(Kind::Nodes).as_str())
+            .await?
+            .key_values;
+        let nodes = records.iter().filter_map(|record| {
+            match origin.keyspace.parse(record.key.as_bytes()) {
+                Ok(RecordName::Node(name)) => Node::decode(origin, &name, &record.value).ok(),
+                _ => None,
+            }
         });
         Ok(nodes.collect())
     }

@@ -45,12 +45,28 @@ const MAX_CONFIRM_TIMEOUT_SECONDS: u32 = 3600;
 const PURGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl AdminContext {
-    pub(super) async fn describe(&self, now: SystemTime) -> Result<DescribeClusterResponse, AdminError> {
-        let nodes = self.records.nodes.borrow().clone().ok_or(AdminError::Starting)?;
-        let peers = self.records.peers.borrow().clone().ok_or(AdminError::Starting)?;
+    pub(super) async fn describe(
+        &self,
+        now: SystemTime,
+    ) -> Result<DescribeClusterResponse, AdminError> {
+        let nodes = self
+            .records
+            .nodes
+            .borrow()
+            .clone()
+            .ok_or(AdminError::Starting)?;
+        let peers = self
+            .records
+            .peers
+            .borrow()
+            .clone()
+            .ok_or(AdminError::Starting)?;
         let addresses = self.addresses(&nodes.records);
         let reports = reports(&self.store, &mut Vec::new()).await?;
-        let clock_micros = now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_micros();
+        let clock_micros = now
+            .duration_since(SystemTime::UNIX_EPOCH)
+            .unwrap_or_default()
+            .as_micros();
         Ok(DescribeClusterResponse {
             name: self.config.cluster().to_string(),
             id: self.config.origin.cluster_id.get().into(),
@@ -60,7 +76,13 @@ impl AdminContext {
             ca_certificate: self.pki.ca().pem().to_owned(),
             ca_fingerprint: self.pki.ca().fingerprint(),
             // Peers accept these CIDRs only, not those that a node declares outside of them.
-            pod_cidrs: self.config.cidrs.pods.iter().map(ToString::to_string).collect(),
+            pod_cidrs: self
+                .config
+                .cidrs
+                .pods
+                .iter()
+                .map(ToString::to_string)
+                .collect(),
             node_addresses: addresses.nodes.iter().map(ToString::to_string).collect(),
             node_cidrs: Self::own_node_cidrs(&reports, &nodes.records)
                 .iter()
@@ -72,7 +94,11 @@ impl AdminContext {
             can_encrypt: !self.is_chained(),
             is_chained: self.is_chained(),
             lacks_flow_relay: self.config.hubble_relay_listen.is_none(),
-            tunnel_port: reports.values().find_map(|report| report.tunnel_port).unwrap_or_default().into(),
+            tunnel_port: reports
+                .values()
+                .find_map(|report| report.tunnel_port)
+                .unwrap_or_default()
+                .into(),
             is_cilium: false,
             cilium_peers: peers
                 .records
@@ -80,7 +106,9 @@ impl AdminContext {
                 .filter(|(_, peer)| peer.is_cilium)
                 .map(|(name, _)| name.to_string())
                 .collect(),
-            uses_geneve: reports.values().any(|report| report.tunnel_protocol == TunnelProtocol::Geneve),
+            uses_geneve: reports
+                .values()
+                .any(|report| report.tunnel_protocol == TunnelProtocol::Geneve),
         })
     }
 
@@ -105,7 +133,11 @@ impl AdminContext {
     ) -> Result<String, AdminError> {
         let peer = self.parse_peer(peer)?;
         self.check_ca()?;
-        let sign = if is_lasting { Pki::sign_lasting_request } else { Pki::sign_request };
+        let sign = if is_lasting {
+            Pki::sign_lasting_request
+        } else {
+            Pki::sign_request
+        };
         let certificate = sign(&self.pki, &peer, request, now)?;
         let _lock = self.connect_lock.lock().await;
         let key = Grantee::key(&peer).to_string();
@@ -116,11 +148,18 @@ impl AdminContext {
             .map(|record| Grantee::decode(&record.key, &record.value))
             .transpose()?;
         // A confirmed reader renews its certificate. Its access must not expire.
-        let reader = existing.filter(|existing| existing.unconfirmed_until.is_none()).unwrap_or_else(|| {
-            let unconfirmed_until = Some(deadline(now, CONFIRM_TIMEOUT_SECONDS));
-            Grantee { unconfirmed_until, ..Grantee::default() }
-        });
-        let client_key = Certificate::from_pem(&certificate).expect("the CA has just signed it").client_key();
+        let reader = existing
+            .filter(|existing| existing.unconfirmed_until.is_none())
+            .unwrap_or_else(|| {
+                let unconfirmed_until = Some(deadline(now, CONFIRM_TIMEOUT_SECONDS));
+                Grantee {
+                    unconfirmed_until,
+                    ..Grantee::default()
+                }
+            });
+        let client_key = Certificate::from_pem(&certificate)
+            .expect("the CA has just signed it")
+            .client_key();
         self.store.put(&key, reader.encode(), None).await?;
         revocation::add_issued(&self.store, &client_key).await?;
         info!(cluster = %peer, "signed a certificate, the cluster may read this one");
@@ -134,12 +173,18 @@ impl AdminContext {
         trust: Trust<'_>,
         now: SystemTime,
     ) -> Result<AddPeerResponse, AdminError> {
-        let description = request.peer.as_ref().ok_or(AdminError::Missing { field: "peer" })?;
+        let description = request
+            .peer
+            .as_ref()
+            .ok_or(AdminError::Missing { field: "peer" })?;
         self.check_ca()?;
         let timeout_seconds = match request.confirm_within_seconds {
             0 => CONFIRM_TIMEOUT_SECONDS,
             seconds if seconds > MAX_CONFIRM_TIMEOUT_SECONDS => {
-                return Err(AdminError::Deadline { seconds, max: MAX_CONFIRM_TIMEOUT_SECONDS });
+                return Err(AdminError::Deadline {
+                    seconds,
+                    max: MAX_CONFIRM_TIMEOUT_SECONDS,
+                });
             }
             seconds => seconds,
         };
@@ -156,20 +201,38 @@ impl AdminContext {
             return Err(AdminError::Conflicts(found));
         }
         // A renewal does not widen them: the peer may list any address by now.
-        let kept = known.get(&peer.name).filter(|known| known.unconfirmed_until.is_none());
-        let kept = kept.and_then(|known| known.node_cidrs.clone()).filter(|cidrs| !cidrs.is_empty());
+        let kept = known
+            .get(&peer.name)
+            .filter(|known| known.unconfirmed_until.is_none());
+        let kept = kept
+            .and_then(|known| known.node_cidrs.clone())
+            .filter(|cidrs| !cidrs.is_empty());
         let node_cidrs = kept.map_or_else(|| trust.node_cidrs(&peer), Ok)?;
-        let response =
-            AddPeerResponse { revision: 0, node_cidrs: node_cidrs.iter().map(ToString::to_string).collect() };
+        let response = AddPeerResponse {
+            revision: 0,
+            node_cidrs: node_cidrs.iter().map(ToString::to_string).collect(),
+        };
         if request.dry_run {
             return Ok(response);
         }
         let user = User::Remote(self.config.cluster().clone()).common_name(&peer.name);
-        self.keys.install(&peer.name, &user, &request.certificate, &peer.ca, now).await?;
-        let confirmed = known.get(&peer.name).filter(|known| known.unconfirmed_until.is_none());
-        let requested = if request.encrypt { EncryptionMode::On } else { EncryptionMode::Off };
+        self.keys
+            .install(&peer.name, &user, &request.certificate, &peer.ca, now)
+            .await?;
+        let confirmed = known
+            .get(&peer.name)
+            .filter(|known| known.unconfirmed_until.is_none());
+        let requested = if request.encrypt {
+            EncryptionMode::On
+        } else {
+            EncryptionMode::Off
+        };
         // A command that repeats an interrupted one asks for nothing. That must not end the encryption.
-        let kept = if request.encrypt { confirmed } else { known.get(&peer.name) };
+        let kept = if request.encrypt {
+            confirmed
+        } else {
+            known.get(&peer.name)
+        };
         let record = Peer {
             id: u16::try_from(peer.id).expect("`conflicts` has checked the ID"),
             endpoints: peer.endpoints,
@@ -180,17 +243,34 @@ impl AdminContext {
             unconfirmed_until: confirmed.is_none().then(|| deadline(now, timeout_seconds)),
             encryption: kept.map_or(requested, |known| known.encryption),
             is_cilium: description.is_cilium,
-            given_urls: if description.is_cilium { self.store_endpoints() } else { Vec::new() },
-            flow_relays: known.remove(&peer.name).map(|known| known.flow_relays).unwrap_or_default(),
+            given_urls: if description.is_cilium {
+                self.store_endpoints()
+            } else {
+                Vec::new()
+            },
+            flow_relays: known
+                .remove(&peer.name)
+                .map(|known| known.flow_relays)
+                .unwrap_or_default(),
         };
-        self.extend_reader(&peer.name, deadline(now, timeout_seconds)).await?;
-        let revision = self.store.put(&Peer::key(&peer.name).to_string(), record.encode(), None).await?;
+        self.extend_reader(&peer.name, deadline(now, timeout_seconds))
+            .await?;
+        let revision = self
+            .store
+            .put(&Peer::key(&peer.name).to_string(), record.encode(), None)
+            .await?;
         info!(cluster = %peer.name, id = peer.id, "added a peer");
-        Ok(AddPeerResponse { revision, ..response })
+        Ok(AddPeerResponse {
+            revision,
+            ..response
+        })
     }
 
     /// Replaces the node addresses of peers by those that they publish now.
-    async fn update_node_addresses(&self, peers: &mut BTreeMap<ClusterName, Peer>) -> Result<(), AdminError> {
+    async fn update_node_addresses(
+        &self,
+        peers: &mut BTreeMap<ClusterName, Peer>,
+    ) -> Result<(), AdminError> {
         for (name, peer) in peers {
             let nodes = self.copied_nodes(name, peer).await?;
             if !nodes.is_empty() {
@@ -207,37 +287,61 @@ impl AdminContext {
         peer: &Peer,
     ) -> Result<BTreeSet<IpAddr>, AdminError> {
         let max = self.config.origin.cluster_id.max_clusters();
-        let Ok(cluster_id) = ClusterId::new(peer.id.into(), max) else { return Ok(BTreeSet::new()) };
+        let Ok(cluster_id) = ClusterId::new(peer.id.into(), max) else {
+            return Ok(BTreeSet::new());
+        };
         Ok(copied_nodes(&self.store, name, cluster_id).await?)
     }
 
     /// Extends the deadline of an unconfirmed reader: `ConfirmPeer` confirms peer and reader together.
     async fn extend_reader(&self, name: &ClusterName, until: i64) -> Result<(), AdminError> {
         let key = Grantee::key(name).to_string();
-        let Some(stored) = self.store.get(&key).await? else { return Ok(()) };
+        let Some(stored) = self.store.get(&key).await? else {
+            return Ok(());
+        };
         let reader = Grantee::decode(&key, &stored.value)?;
-        if reader.unconfirmed_until.is_some_and(|deadline| deadline < until) {
-            let extended = Grantee { unconfirmed_until: Some(until), ..reader };
+        if reader
+            .unconfirmed_until
+            .is_some_and(|deadline| deadline < until)
+        {
+            let extended = Grantee {
+                unconfirmed_until: Some(until),
+                ..reader
+            };
             self.store.put(&key, extended.encode(), None).await?;
         }
         Ok(())
     }
 
     /// Removes the deadlines of a peer and a reader. `allow_flows`: whether the reader may read flows, if that changes.
-    pub(super) async fn confirm_peer(&self, peer: &str, allow_flows: Option<bool>) -> Result<(), AdminError> {
+    pub(super) async fn confirm_peer(
+        &self,
+        peer: &str,
+        allow_flows: Option<bool>,
+    ) -> Result<(), AdminError> {
         let name = self.parse_peer(peer)?;
         if allow_flows == Some(true) && self.config.hubble_relay_listen.is_none() {
-            return Err(AdminError::NoFlowRelay { cluster: self.config.cluster().clone() });
+            return Err(AdminError::NoFlowRelay {
+                cluster: self.config.cluster().clone(),
+            });
         }
         let _lock = self.connect_lock.lock().await;
         let confirm_peer = |peer: &mut Peer| peer.unconfirmed_until = None;
-        let as_peer = self.change_record(&name, &Peer::key(&name).to_string(), confirm_peer).await?;
+        let as_peer = self
+            .change_record(&name, &Peer::key(&name).to_string(), confirm_peer)
+            .await?;
         let confirm_reader = |reader: &mut Grantee| {
             reader.unconfirmed_until = None;
             reader.reads_flows = allow_flows.unwrap_or(reader.reads_flows);
         };
-        let as_reader = self.change_record(&name, &Grantee::key(&name).to_string(), confirm_reader).await?;
-        if as_peer || as_reader { Ok(()) } else { Err(AdminError::NoPeer { name }) }
+        let as_reader = self
+            .change_record(&name, &Grantee::key(&name).to_string(), confirm_reader)
+            .await?;
+        if as_peer || as_reader {
+            Ok(())
+        } else {
+            Err(AdminError::NoPeer { name })
+        }
     }
 
     /// Deletes a peer and a reader. Waits a moment until the peer's records are purged.
@@ -260,19 +364,34 @@ impl AdminContext {
     /// Deletes peers and readers that were not confirmed in time.
     pub(super) async fn remove_expired(&self, now: SystemTime) -> Result<(), AdminError> {
         let now_seconds = deadline(now, 0);
-        let is_expired = |deadline: Option<i64>| deadline.is_some_and(|deadline| deadline <= now_seconds);
+        let is_expired =
+            |deadline: Option<i64>| deadline.is_some_and(|deadline| deadline <= now_seconds);
         // The watched records cost no request. Only the store decides, because they may be outdated.
-        let watched = self.records.peers.borrow().clone().zip(self.records.readers.borrow().clone());
+        let watched = self
+            .records
+            .peers
+            .borrow()
+            .clone()
+            .zip(self.records.readers.borrow().clone());
         let is_due = watched.is_none_or(|(peers, readers)| {
-            peers.records.values().any(|peer| is_expired(peer.unconfirmed_until))
-                || readers.records.values().any(|reader| is_expired(reader.unconfirmed_until))
+            peers
+                .records
+                .values()
+                .any(|peer| is_expired(peer.unconfirmed_until))
+                || readers
+                    .records
+                    .values()
+                    .any(|reader| is_expired(reader.unconfirmed_until))
         });
         if !is_due {
             return Ok(());
         }
         let _lock = self.connect_lock.lock().await;
         let peers = self.list_records::<Peer>(&Peer::prefix()).await?;
-        for (name, _) in peers.iter().filter(|(_, peer)| is_expired(peer.unconfirmed_until)) {
+        for (name, _) in peers
+            .iter()
+            .filter(|(_, peer)| is_expired(peer.unconfirmed_until))
+        {
             info!(cluster = %name, "removed a peer that was not confirmed in time");
             self.delete_records(&self.publishers_store, name).await?;
         }
@@ -287,15 +406,22 @@ impl AdminContext {
 
     /// Deletes the local files with keys of clusters that are not peers.
     pub(super) fn remove_abandoned_keys(&self, now: SystemTime) -> Result<(), AdminError> {
-        let Some(peers) = self.records.peers.borrow().clone() else { return Ok(()) };
+        let Some(peers) = self.records.peers.borrow().clone() else {
+            return Ok(());
+        };
         // Keep the key of a peer whose record is unreadable: a deleted key cannot be restored.
-        let is_unreadable = |name: &ClusterName| peers.unreadable.contains_key(&Peer::key(name).to_string());
+        let is_unreadable =
+            |name: &ClusterName| peers.unreadable.contains_key(&Peer::key(name).to_string());
         let is_peer = |name: &ClusterName| peers.records.contains_key(name) || is_unreadable(name);
         Ok(self.keys.files.remove_abandoned(is_peer, now)?)
     }
 
     /// Deletes the records of a peer and a reader, then the key. The caller holds `connect_lock`.
-    async fn delete_records(&self, store: &KvClient, name: &ClusterName) -> Result<bool, AdminError> {
+    async fn delete_records(
+        &self,
+        store: &KvClient,
+        name: &ClusterName,
+    ) -> Result<bool, AdminError> {
         let was_reader = self.delete_reader(store, name).await?;
         let was_peer = store.delete(&Peer::key(name).to_string()).await?;
         store.delete(&used_ca_key(name).to_string()).await?;
@@ -304,7 +430,11 @@ impl AdminContext {
     }
 
     /// Revokes the keys of a reader, and deletes it. Returns whether it existed.
-    async fn delete_reader(&self, store: &KvClient, name: &ClusterName) -> Result<bool, AdminError> {
+    async fn delete_reader(
+        &self,
+        store: &KvClient,
+        name: &ClusterName,
+    ) -> Result<bool, AdminError> {
         let user = User::Remote(name.clone()).common_name(self.config.cluster());
         revocation::revoke_issued(store, &user).await?;
         Ok(store.delete(&Grantee::key(name).to_string()).await?)
@@ -317,11 +447,18 @@ impl AdminContext {
         key: &str,
         change: impl FnOnce(&mut T),
     ) -> Result<bool, AdminError> {
-        let Some(stored) = self.store.get(key).await? else { return Ok(false) };
+        let Some(stored) = self.store.get(key).await? else {
+            return Ok(false);
+        };
         let mut record = T::decode(key, &stored.value)?;
         change(&mut record);
         let changed = record.encode();
-        if changed != *stored.value && !self.store.replace(key, changed, stored.mod_revision).await? {
+        if changed != *stored.value
+            && !self
+                .store
+                .replace(key, changed, stored.mod_revision)
+                .await?
+        {
             return Err(AdminError::Changed { name: name.clone() });
         }
         Ok(true)
@@ -341,7 +478,12 @@ impl AdminContext {
     }
 
     fn local_cluster(&self) -> Result<LocalCluster, AdminError> {
-        let nodes = self.records.nodes.borrow().clone().ok_or(AdminError::Starting)?;
+        let nodes = self
+            .records
+            .nodes
+            .borrow()
+            .clone()
+            .ok_or(AdminError::Starting)?;
         Ok(LocalCluster {
             name: self.config.cluster().clone(),
             id: self.config.origin.cluster_id,
@@ -356,16 +498,27 @@ impl AdminContext {
             return self.config.public_urls.clone();
         }
         let endpoints = self.service_urls(self.config.listen.port());
-        let endpoints = if endpoints.is_empty() { self.members.client_urls() } else { endpoints };
+        let endpoints = if endpoints.is_empty() {
+            self.members.client_urls()
+        } else {
+            endpoints
+        };
         // The store's members do not have their URLs until the first start is complete.
-        if endpoints.is_empty() { self.config.advertise.clone() } else { endpoints }
+        if endpoints.is_empty() {
+            self.config.advertise.clone()
+        } else {
+            endpoints
+        }
     }
 
     /// Returns where other clusters reach the flow relay, and which may use it.
     pub(super) fn flow_relay(&self) -> Option<FlowRelay> {
         let port = self.config.hubble_relay_listen?.port();
         let readers = self.records.readers.borrow().clone()?;
-        let readers = readers.records.iter().filter(|(_, reader)| reader.reads_flows);
+        let readers = readers
+            .records
+            .iter()
+            .filter(|(_, reader)| reader.reads_flows);
         let readers = readers.map(|(name, _)| name.clone()).collect();
         let urls = self.service_urls(port);
         let at_hosts = || {
@@ -373,7 +526,10 @@ impl AdminContext {
             let hosts = stores.iter().filter_map(|url| url_host(url));
             hosts.map(|host| url_of(host, port)).collect()
         };
-        Some(FlowRelay { urls: if urls.is_empty() { at_hosts() } else { urls }, readers })
+        Some(FlowRelay {
+            urls: if urls.is_empty() { at_hosts() } else { urls },
+            readers,
+        })
     }
 
     /// Returns the URLs of a port of the store's Service, if other clusters can use it.
@@ -397,7 +553,9 @@ impl AdminContext {
     fn check_ca(&self) -> Result<(), AdminError> {
         let cluster = self.config.cluster();
         if self.pki.is_being_replaced() {
-            Err(AdminError::CaReplacement { cluster: cluster.clone() })
+            Err(AdminError::CaReplacement {
+                cluster: cluster.clone(),
+            })
         } else {
             Ok(())
         }
@@ -406,12 +564,21 @@ impl AdminContext {
     /// Parses the name of a peer, which must not be this cluster.
     pub(super) fn parse_peer(&self, name: &str) -> Result<ClusterName, AdminError> {
         let name = ClusterName::new(name)?;
-        if name == *self.config.cluster() { Err(AdminError::SameCluster { name }) } else { Ok(name) }
+        if name == *self.config.cluster() {
+            Err(AdminError::SameCluster { name })
+        } else {
+            Ok(name)
+        }
     }
 }
 
 /// Returns the time `seconds` from now, in seconds since 1970.
 pub(super) fn deadline(now: SystemTime, seconds: u32) -> i64 {
-    let now = now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
-    i64::try_from(now).unwrap_or(i64::MAX).saturating_add(seconds.into())
+    let now = now
+        .duration_since(SystemTime::UNIX_EPOCH)
+        .unwrap_or_default()
+        .as_secs();
+    i64::try_from(now)
+        .unwrap_or(i64::MAX)
+        .saturating_add(seconds.into())
 }

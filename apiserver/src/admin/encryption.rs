@@ -14,7 +14,10 @@ use crate::objects::addresses::comma_separated;
 const FEW: usize = 10;
 
 impl AdminContext {
-    pub(super) async fn set_encryption(&self, request: &SetEncryptionRequest) -> Result<(), AdminError> {
+    pub(super) async fn set_encryption(
+        &self,
+        request: &SetEncryptionRequest,
+    ) -> Result<(), AdminError> {
         let name = self.parse_peer(&request.peer)?;
         let mode = EncryptionMode::from_name(&request.mode).ok_or(AdminError::EncryptionMode)?;
         if mode != EncryptionMode::Off && self.is_chained() {
@@ -22,7 +25,9 @@ impl AdminContext {
         }
         let _lock = self.connect_lock.lock().await;
         if !self
-            .change_record(&name, &Peer::key(&name).to_string(), |peer: &mut Peer| peer.encryption = mode)
+            .change_record(&name, &Peer::key(&name).to_string(), |peer: &mut Peer| {
+                peer.encryption = mode
+            })
             .await?
         {
             return Err(AdminError::NoPeer { name });
@@ -36,13 +41,24 @@ impl AdminContext {
         &self,
         request: &RotateKeysRequest,
     ) -> Result<RotateKeysResponse, AdminError> {
-        let nodes = self.records.nodes.borrow().clone().ok_or(AdminError::Starting)?;
-        let current = nodes
+        let nodes = self
             .records
-            .iter()
-            .map(|(name, node)| (name.as_str(), node.wireguard_keys().map(|keys| keys.current)));
+            .nodes
+            .borrow()
+            .clone()
+            .ok_or(AdminError::Starting)?;
+        let current = nodes.records.iter().map(|(name, node)| {
+            (
+                name.as_str(),
+                node.wireguard_keys().map(|keys| keys.current),
+            )
+        });
         let mut current: BTreeMap<_, _> = current.collect();
-        if let Some(name) = request.nodes.iter().find(|name| !current.contains_key(name.as_str())) {
+        if let Some(name) = request
+            .nodes
+            .iter()
+            .find(|name| !current.contains_key(name.as_str()))
+        {
             let nodes = comma_separated(current.keys().take(FEW));
             return Err(AdminError::NoNode {
                 name: name.clone(),
@@ -51,25 +67,43 @@ impl AdminContext {
             });
         }
         let in_use: BTreeSet<_> = current.values().flatten().copied().collect();
-        current
-            .retain(|name, _| request.nodes.is_empty() || request.nodes.iter().any(|wanted| wanted == name));
+        current.retain(|name, _| {
+            request.nodes.is_empty() || request.nodes.iter().any(|wanted| wanted == name)
+        });
 
-        let (_lock, key) = (self.connect_lock.lock().await, RetiredKeys::key().to_string());
+        let (_lock, key) = (
+            self.connect_lock.lock().await,
+            RetiredKeys::key().to_string(),
+        );
         let stored = self.store.get(&key).await?;
         let earlier = stored
             .as_ref()
             .and_then(|stored| RetiredKeys::decode(&key, &stored.value).ok())
             .unwrap_or_default();
-        let mut retired = RetiredKeys { keys: &earlier.keys & &in_use, forced: &earlier.forced & &in_use };
+        let mut retired = RetiredKeys {
+            keys: &earlier.keys & &in_use,
+            forced: &earlier.forced & &in_use,
+        };
         retired.keys.extend(current.values().flatten());
-        retired.forced.extend(current.values().flatten().filter(|_| request.force));
-        if !self.store.replace(&key, retired.encode(), stored.map_or(0, |stored| stored.mod_revision)).await?
+        retired
+            .forced
+            .extend(current.values().flatten().filter(|_| request.force));
+        if !self
+            .store
+            .replace(
+                &key,
+                retired.encode(),
+                stored.map_or(0, |stored| stored.mod_revision),
+            )
+            .await?
         {
             return Err(AdminError::Contended { key });
         }
         let retired = current
             .into_iter()
             .map(|(name, key)| (name.to_owned(), key.map(String::from).unwrap_or_default()));
-        Ok(RotateKeysResponse { retired: retired.collect() })
+        Ok(RotateKeysResponse {
+            retired: retired.collect(),
+        })
     }
 }

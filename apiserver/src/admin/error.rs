@@ -40,7 +40,11 @@ pub enum AdminError {
     #[error(transparent)]
     Cidr(#[from] InvalidPrefix),
     #[error("{cidr} is not one of the node CIDRs of cluster {name}, which are: {cidrs}")]
-    NoNodeCidr { name: ClusterName, cidr: IpPrefix, cidrs: String },
+    NoNodeCidr {
+        name: ClusterName,
+        cidr: IpPrefix,
+        cidrs: String,
+    },
     #[error(
         "cluster {name} has the pod CIDR {cidr}, which is not for private networks: an invite is not enough, use \
          `clusterctl connect`"
@@ -63,12 +67,19 @@ pub enum AdminError {
     )]
     NoFlowRelay { cluster: ClusterName },
     #[error("cluster {cluster} has no node {name}; it has {nodes}")]
-    NoNode { name: String, cluster: ClusterName, nodes: String },
+    NoNode {
+        name: String,
+        cluster: ClusterName,
+        nodes: String,
+    },
     #[error(
         "cluster {cluster} has no global service {name}; its Service needs the annotation service.cilium.io/global, and an \
          import is named NAMESPACE/NAME.clusterset"
     )]
-    NoService { name: NamespacedName, cluster: ClusterName },
+    NoService {
+        name: NamespacedName,
+        cluster: ClusterName,
+    },
     #[error("{name:?} is not the name of a service; use NAMESPACE/NAME")]
     ServiceName { name: String },
     #[error("an invite is valid for at most 7 days")]
@@ -79,8 +90,13 @@ pub enum AdminError {
         "cluster {cluster} has a connection with {name} already: an invite cannot change it. Use `clusterctl disconnect` first, or \
          `clusterctl connect` to renew it"
     )]
-    Connected { name: ClusterName, cluster: ClusterName },
-    #[error("only its own cluster can drain a node; drain the whole cluster, or one of its services")]
+    Connected {
+        name: ClusterName,
+        cluster: ClusterName,
+    },
+    #[error(
+        "only its own cluster can drain a node; drain the whole cluster, or one of its services"
+    )]
     PeerNode,
     #[error("a shift of traffic takes at most 7 days")]
     Duration,
@@ -122,8 +138,13 @@ pub enum AdminError {
         "cluster {peer} runs Cilium, which cannot learn a new CA; run `clusterctl disconnect {cluster} {peer}`, replace the CA, \
          and connect them again"
     )]
-    CaOfCiliumPeer { cluster: ClusterName, peer: ClusterName },
-    #[error("the CA with the fingerprint {fingerprint} is not in use; another replacement has begun since")]
+    CaOfCiliumPeer {
+        cluster: ClusterName,
+        peer: ClusterName,
+    },
+    #[error(
+        "the CA with the fingerprint {fingerprint} is not in use; another replacement has begun since"
+    )]
     OtherCa { fingerprint: String },
     #[error("{}", chain(.0))]
     Ca(#[from] CaError),
@@ -148,8 +169,12 @@ impl AdminError {
             | Self::InviteValidity
             | Self::Weights { .. }
             | Self::Description(_)
-            | Self::Request(RequestError::Malformed | RequestError::KeyType | RequestError::Signature)
-            | Self::Keys(SharedKeysError::Files(KeyFilesError::Certificate(_))) => Code::InvalidArgument,
+            | Self::Request(
+                RequestError::Malformed | RequestError::KeyType | RequestError::Signature,
+            )
+            | Self::Keys(SharedKeysError::Files(KeyFilesError::Certificate(_))) => {
+                Code::InvalidArgument
+            }
             Self::Conflicts(_)
             | Self::OtherCa { .. }
             | Self::Connected { .. }
@@ -165,10 +190,13 @@ impl AdminError {
             )) => Code::FailedPrecondition,
             Self::PublicPods { .. } | Self::InvitedNodes { .. } => Code::PermissionDenied,
             Self::NoPeer { .. } | Self::NoNode { .. } | Self::NoNodeCidr { .. } => Code::NotFound,
-            Self::Changed { .. } | Self::Contended { .. } | Self::Ca(CaError::Changed) => Code::Aborted,
-            Self::Starting | Self::NoLeader | Self::Store(_) | Self::Keys(SharedKeysError::Store(_)) => {
-                Code::Unavailable
+            Self::Changed { .. } | Self::Contended { .. } | Self::Ca(CaError::Changed) => {
+                Code::Aborted
             }
+            Self::Starting
+            | Self::NoLeader
+            | Self::Store(_)
+            | Self::Keys(SharedKeysError::Store(_)) => Code::Unavailable,
             Self::Attempts { .. } => Code::ResourceExhausted,
             Self::Record(_) => Code::DataLoss,
             Self::NoRandomness

@@ -18,7 +18,8 @@ use landbridge_api::faults::{
     RemoveRequest, RemoveResponse,
 };
 use landbridge_kvstore_schema::{
-    ClusterName, Keyspace, Kind, LocalService, NamespacedName, ObjectName, RecordName, stopped_fault_key,
+    ClusterName, Keyspace, Kind, LocalService, NamespacedName, ObjectName, RecordName,
+    stopped_fault_key,
 };
 use tokio::time::timeout;
 use tonic::transport::Channel;
@@ -37,65 +38,106 @@ pub(super) struct FaultService(pub(super) Arc<AdminContext>);
 
 #[tonic::async_trait]
 impl Faults for FaultService {
-    async fn inject(&self, request: Request<InjectRequest>) -> Result<Response<InjectResponse>, Status> {
+    async fn inject(
+        &self,
+        request: Request<InjectRequest>,
+    ) -> Result<Response<InjectResponse>, Status> {
         let request = request.into_inner();
         let fault = request.checked().map_err(Status::invalid_argument)?;
         // The fault may be that the store does not respond.
-        let stopped =
-            timeout(STORE_TIMEOUT, self.0.store.get(&stopped_fault_key(&fault.id).to_string())).await;
+        let stopped = timeout(
+            STORE_TIMEOUT,
+            self.0.store.get(&stopped_fault_key(&fault.id).to_string()),
+        )
+        .await;
         if matches!(stopped, Ok(Ok(Some(_)))) {
             return Err(Status::aborted("somebody has stopped the drill"));
         }
         let Some(Target::Remote(target)) = &fault.target else {
             let lease = (!request.dry_run).then_some(request.lease_millis);
-            self.0.isolate_store_leader(&fault.id, lease, SystemTime::now()).await?;
+            self.0
+                .isolate_store_leader(&fault.id, lease, SystemTime::now())
+                .await?;
             return Ok(Response::new(InjectResponse::default()));
         };
         self.0.check_target(target).await?;
         if !request.dry_run {
             // Callers repeat the request to extend the lease.
-            debug!(id = fault.id, ?target, lease_ms = request.lease_millis, "fault of a drill requested");
+            debug!(
+                id = fault.id,
+                ?target,
+                lease_ms = request.lease_millis,
+                "fault of a drill requested"
+            );
         }
         let responses = self
-            .call_all(&request, |mut agent, request| Box::pin(async move { agent.inject(request).await }))
+            .call_all(&request, |mut agent, request| {
+                Box::pin(async move { agent.inject(request).await })
+            })
             .await?;
         let missing = responses.into_iter().filter_map(|(node, response)| {
-            Some(MissingNode { node: node.to_string(), reason: response.err()?.message().to_owned() })
+            Some(MissingNode {
+                node: node.to_string(),
+                reason: response.err()?.message().to_owned(),
+            })
         });
-        Ok(Response::new(InjectResponse { missing_nodes: missing.collect() }))
+        Ok(Response::new(InjectResponse {
+            missing_nodes: missing.collect(),
+        }))
     }
 
-    async fn remove(&self, request: Request<RemoveRequest>) -> Result<Response<RemoveResponse>, Status> {
+    async fn remove(
+        &self,
+        request: Request<RemoveRequest>,
+    ) -> Result<Response<RemoveResponse>, Status> {
         let request = request.into_inner();
         if request.stop {
-            let name =
-                ObjectName::new(&request.id).map_err(|error| Status::invalid_argument(error.to_string()))?;
+            let name = ObjectName::new(&request.id)
+                .map_err(|error| Status::invalid_argument(error.to_string()))?;
             // Nothing renews the lease.
-            let lease = self.0.store.keep_lease(STOP_TTL).await.map_err(AdminError::from)?;
+            let lease = self
+                .0
+                .store
+                .keep_lease(STOP_TTL)
+                .await
+                .map_err(AdminError::from)?;
             let key = stopped_fault_key(name.as_str()).to_string();
-            self.0.store.put(&key, Vec::new(), Some(lease.id())).await.map_err(AdminError::from)?;
+            self.0
+                .store
+                .put(&key, Vec::new(), Some(lease.id()))
+                .await
+                .map_err(AdminError::from)?;
         }
         if self.0.end_isolation(&request.id, SystemTime::now()).await? {
             return Ok(Response::new(RemoveResponse { removed: true }));
         }
         let responses = self
-            .call_all(&request, |mut agent, request| Box::pin(async move { agent.remove(request).await }))
+            .call_all(&request, |mut agent, request| {
+                Box::pin(async move { agent.remove(request).await })
+            })
             .await?;
         // On silent nodes, the fault ends with its lease.
-        let removed =
-            responses.iter().any(|(_, response)| response.as_ref().is_ok_and(|found| found.removed));
+        let removed = responses
+            .iter()
+            .any(|(_, response)| response.as_ref().is_ok_and(|found| found.removed));
         Ok(Response::new(RemoveResponse { removed }))
     }
 
     async fn list(&self, request: Request<ListRequest>) -> Result<Response<ListResponse>, Status> {
         let request = request.into_inner();
         let responses = self
-            .call_all(&request, |mut agent, request| Box::pin(async move { agent.list(request).await }))
+            .call_all(&request, |mut agent, request| {
+                Box::pin(async move { agent.list(request).await })
+            })
             .await?;
-        let found =
-            responses.into_iter().filter_map(|(_, response)| response.ok()).flat_map(|found| found.faults);
+        let found = responses
+            .into_iter()
+            .filter_map(|(_, response)| response.ok())
+            .flat_map(|found| found.faults);
         let isolation = self.0.isolation_fault(SystemTime::now());
-        Ok(Response::new(ListResponse { faults: merge(found.chain(isolation)) }))
+        Ok(Response::new(ListResponse {
+            faults: merge(found.chain(isolation)),
+        }))
     }
 }
 
@@ -106,11 +148,16 @@ impl FaultService {
         request: &R,
         call: Call<R, T>,
     ) -> Result<Vec<(ObjectName, Result<T, Status>)>, Status> {
-        let nodes = self.0.agents.nodes().map_err(|error| Status::unavailable(error.to_string()))?;
+        let nodes = self
+            .0
+            .agents
+            .nodes()
+            .map_err(|error| Status::unavailable(error.to_string()))?;
         let responses = nodes.into_iter().map(async |node| {
             let request = request.clone();
-            let response =
-                self.0.call_agent(node.as_str(), async |agent| call(FaultsClient::new(agent), request).await);
+            let response = self.0.call_agent(node.as_str(), async |agent| {
+                call(FaultsClient::new(agent), request).await
+            });
             let response = response.await.map(Response::into_inner);
             (node, response)
         });
@@ -134,14 +181,21 @@ impl AdminContext {
         if !target.node.is_empty() {
             let prefix = keyspace.watch_prefix(Kind::Nodes);
             let records = self.store.list(prefix.as_str()).await?.key_values;
-            let names = records.iter().filter_map(|record| match keyspace.parse(record.key.as_bytes()) {
-                Ok(RecordName::Node(node)) => Some(node),
-                _ => None,
-            });
+            let names =
+                records
+                    .iter()
+                    .filter_map(|record| match keyspace.parse(record.key.as_bytes()) {
+                        Ok(RecordName::Node(node)) => Some(node),
+                        _ => None,
+                    });
             let names: Vec<ObjectName> = names.collect();
             if !names.iter().any(|name| name.as_str() == target.node) {
                 let (name, nodes) = (target.node.clone(), comma_separated(&names));
-                return Err(AdminError::NoNode { name, cluster, nodes });
+                return Err(AdminError::NoNode {
+                    name,
+                    cluster,
+                    nodes,
+                });
             }
         }
         if !target.service.is_empty() {
@@ -163,7 +217,11 @@ impl AdminContext {
 fn merge(found: impl Iterator<Item = ActiveFault>) -> Vec<ActiveFault> {
     let mut faults: BTreeMap<String, ActiveFault> = BTreeMap::new();
     for fault in found {
-        let id = fault.fault.as_ref().map(|fault| fault.id.clone()).unwrap_or_default();
+        let id = fault
+            .fault
+            .as_ref()
+            .map(|fault| fault.id.clone())
+            .unwrap_or_default();
         let known = faults.entry(id).or_insert_with(|| fault.clone());
         known.remaining_millis = known.remaining_millis.max(fault.remaining_millis);
     }

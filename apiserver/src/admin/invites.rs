@@ -15,8 +15,8 @@ use std::time::{Duration, SystemTime};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use landbridge_api::invites::{
-    CreateRequest, CreateResponse, Invite as InviteStatus, ListRequest, ListResponse, RevokeRequest,
-    RevokeResponse, invites_server::Invites,
+    CreateRequest, CreateResponse, Invite as InviteStatus, ListRequest, ListResponse,
+    RevokeRequest, RevokeResponse, invites_server::Invites,
 };
 use landbridge_kvstore_schema::{ClusterName, Invite, LandbridgeRecord, ObjectName};
 use ring::rand::{SecureRandom as _, SystemRandom};
@@ -67,7 +67,10 @@ impl Token {
 
     /// Parses text from anywhere.
     pub(super) fn parse(text: &str) -> Option<Self> {
-        let text = text.trim().strip_prefix(TOKEN_PREFIX).filter(|text| text.len() <= MAX_TOKEN_BYTES)?;
+        let text = text
+            .trim()
+            .strip_prefix(TOKEN_PREFIX)
+            .filter(|text| text.len() <= MAX_TOKEN_BYTES)?;
         serde_json::from_slice(&URL_SAFE_NO_PAD.decode(text).ok()?).ok()
     }
 
@@ -78,7 +81,9 @@ impl Token {
 
 fn random<const N: usize>() -> Result<[u8; N], AdminError> {
     let mut bytes = [0; N];
-    SystemRandom::new().fill(&mut bytes).map_err(|_| AdminError::NoRandomness)?;
+    SystemRandom::new()
+        .fill(&mut bytes)
+        .map_err(|_| AdminError::NoRandomness)?;
     Ok(bytes)
 }
 
@@ -94,7 +99,9 @@ impl AdminContext {
             seconds => seconds,
         };
         let cluster = &request.for_cluster;
-        let cluster = (!cluster.is_empty()).then(|| self.parse_peer(cluster)).transpose()?;
+        let cluster = (!cluster.is_empty())
+            .then(|| self.parse_peer(cluster))
+            .transpose()?;
         let id = format!("{:08x}", u32::from_be_bytes(random()?));
         let id = ObjectName::new(&id).expect("digits and letters are a name");
         let token = Token {
@@ -111,10 +118,15 @@ impl AdminContext {
             certificates: 0,
             node_cidrs: merged(node_cidrs::parse(&request.node_cidrs)?),
         };
-        self.store.put(&Invite::key(&id).to_string(), invite.encode(), None).await?;
+        self.store
+            .put(&Invite::key(&id).to_string(), invite.encode(), None)
+            .await?;
         info!(invite = %id, expires = invite.expires, "created an invite");
         self.wait_for_join_port().await;
-        Ok(CreateResponse { token: token.encode(), invite: Some(status(&id, &invite)) })
+        Ok(CreateResponse {
+            token: token.encode(),
+            invite: Some(status(&id, &invite)),
+        })
     }
 
     /// Waits until the port for invited clusters is open, so that the token works at once.
@@ -137,11 +149,18 @@ impl AdminContext {
             return urls;
         }
         let stores = self.store_endpoints();
-        stores.iter().filter_map(|url| url_host(url)).map(|host| url_of(host, port)).collect()
+        stores
+            .iter()
+            .filter_map(|url| url_host(url))
+            .map(|host| url_of(host, port))
+            .collect()
     }
 
     /// Returns the invites that have not expired.
-    pub(super) async fn invites(&self, now: SystemTime) -> Result<Vec<(ObjectName, Invite)>, AdminError> {
+    pub(super) async fn invites(
+        &self,
+        now: SystemTime,
+    ) -> Result<Vec<(ObjectName, Invite)>, AdminError> {
         let (prefix, now) = (Invite::prefix(), deadline(now, 0));
         let records = self.store.list(prefix.as_str()).await?.key_values;
         let invites = records.iter().filter_map(|record| {
@@ -153,7 +172,9 @@ impl AdminContext {
 
     /// Deletes expired invites.
     pub(super) async fn remove_expired_invites(&self, now: SystemTime) -> Result<(), AdminError> {
-        if !has_record(&self.records.invites, |invite| invite.expires <= deadline(now, 0)) {
+        if !has_record(&self.records.invites, |invite| {
+            invite.expires <= deadline(now, 0)
+        }) {
             return Ok(());
         }
         let prefix = Invite::prefix();
@@ -168,28 +189,54 @@ impl AdminContext {
 }
 
 fn status(id: &ObjectName, invite: &Invite) -> InviteStatus {
-    let for_cluster = invite.cluster.as_ref().map(ToString::to_string).unwrap_or_default();
-    InviteStatus { id: id.to_string(), for_cluster, expires: invite.expires }
+    let for_cluster = invite
+        .cluster
+        .as_ref()
+        .map(ToString::to_string)
+        .unwrap_or_default();
+    InviteStatus {
+        id: id.to_string(),
+        for_cluster,
+        expires: invite.expires,
+    }
 }
 
 pub(super) struct InviteService(pub(super) Arc<AdminContext>);
 
 #[tonic::async_trait]
 impl Invites for InviteService {
-    async fn create(&self, request: Request<CreateRequest>) -> Result<Response<CreateResponse>, Status> {
-        Ok(Response::new(self.0.create_invite(request.get_ref(), SystemTime::now()).await?))
+    async fn create(
+        &self,
+        request: Request<CreateRequest>,
+    ) -> Result<Response<CreateResponse>, Status> {
+        Ok(Response::new(
+            self.0
+                .create_invite(request.get_ref(), SystemTime::now())
+                .await?,
+        ))
     }
 
     async fn list(&self, _: Request<ListRequest>) -> Result<Response<ListResponse>, Status> {
         let invites = self.0.invites(SystemTime::now()).await?;
-        let invites = invites.iter().map(|(id, invite)| status(id, invite)).collect();
+        let invites = invites
+            .iter()
+            .map(|(id, invite)| status(id, invite))
+            .collect();
         Ok(Response::new(ListResponse { invites }))
     }
 
-    async fn revoke(&self, request: Request<RevokeRequest>) -> Result<Response<RevokeResponse>, Status> {
+    async fn revoke(
+        &self,
+        request: Request<RevokeRequest>,
+    ) -> Result<Response<RevokeResponse>, Status> {
         let id = ObjectName::new(&request.get_ref().id);
         let id = id.map_err(|error| Status::invalid_argument(error.to_string()))?;
-        let deleted = self.0.store.delete(&Invite::key(&id).to_string()).await.map_err(AdminError::from)?;
+        let deleted = self
+            .0
+            .store
+            .delete(&Invite::key(&id).to_string())
+            .await
+            .map_err(AdminError::from)?;
         Ok(Response::new(RevokeResponse { revoked: deleted }))
     }
 }
@@ -208,9 +255,18 @@ mod tests {
             secret: "s3cret".to_owned(),
         };
         let text = token.encode();
-        assert!(text.starts_with(TOKEN_PREFIX) && !text.contains(char::is_whitespace), "{text}");
+        assert!(
+            text.starts_with(TOKEN_PREFIX) && !text.contains(char::is_whitespace),
+            "{text}"
+        );
         assert_eq!(Token::parse(&format!("{text}\n")), Some(token));
-        for other in ["", "landbridge-invite-", "landbridge-invite-e30", &text[..40], &text[5..]] {
+        for other in [
+            "",
+            "landbridge-invite-",
+            "landbridge-invite-e30",
+            &text[..40],
+            &text[5..],
+        ] {
             assert_eq!(Token::parse(other), None, "{other:?}");
         }
     }

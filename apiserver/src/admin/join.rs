@@ -15,13 +15,15 @@ use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
 use landbridge_api::admin::{
-    AddPeerRequest, AddPeerResponse, ConfirmPeerRequest, ConfirmPeerResponse, DescribeClusterRequest,
-    DescribeClusterResponse, GetStatusRequest, GetStatusResponse, NodeStatus, RemovePeerRequest,
-    RemovePeerResponse, RequestCertificateRequest, RequestCertificateResponse, SignCertificateRequest,
-    SignCertificateResponse,
+    AddPeerRequest, AddPeerResponse, ConfirmPeerRequest, ConfirmPeerResponse,
+    DescribeClusterRequest, DescribeClusterResponse, GetStatusRequest, GetStatusResponse,
+    NodeStatus, RemovePeerRequest, RemovePeerResponse, RequestCertificateRequest,
+    RequestCertificateResponse, SignCertificateRequest, SignCertificateResponse,
 };
 use landbridge_api::invites::join_server::Join;
-use landbridge_kvstore_schema::{ClusterName, Grantee, Invite, IpPrefix, LandbridgeRecord, ObjectName, Peer};
+use landbridge_kvstore_schema::{
+    ClusterName, Grantee, Invite, IpPrefix, LandbridgeRecord, ObjectName, Peer,
+};
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
 use tracing::{info, warn};
@@ -56,7 +58,10 @@ struct Guest {
 
 /// Returns a header as text.
 fn header<'a>(metadata: &'a MetadataMap, name: &str) -> &'a str {
-    metadata.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
+    metadata
+        .get(name)
+        .and_then(|value| value.to_str().ok())
+        .unwrap_or_default()
 }
 
 impl InvitedJoin {
@@ -73,9 +78,16 @@ impl InvitedJoin {
         };
         let token = Token::parse(header(metadata, TOKEN)).ok_or_else(refused)?;
         let key = Invite::key(&token.id).to_string();
-        let stored = context.store.get(&key).await.map_err(AdminError::from)?.ok_or_else(refused)?;
+        let stored = context
+            .store
+            .get(&key)
+            .await
+            .map_err(AdminError::from)?
+            .ok_or_else(refused)?;
         let invite = Invite::decode(&key, &stored.value).map_err(AdminError::from)?;
-        if invite.secret_hash != token.secret_hash() || invite.expires <= deadline(SystemTime::now(), 0) {
+        if invite.secret_hash != token.secret_hash()
+            || invite.expires <= deadline(SystemTime::now(), 0)
+        {
             return Err(refused());
         }
         match &invite.cluster {
@@ -87,8 +99,14 @@ impl InvitedJoin {
             None if binds => {
                 let _lock = context.connect_lock.lock().await;
                 self.check_unknown(&name).await?;
-                let bound = Invite { cluster: Some(name.clone()), ..invite.clone() };
-                let replaced = context.store.replace(&key, bound.encode(), stored.mod_revision).await;
+                let bound = Invite {
+                    cluster: Some(name.clone()),
+                    ..invite.clone()
+                };
+                let replaced = context
+                    .store
+                    .replace(&key, bound.encode(), stored.mod_revision)
+                    .await;
                 if !replaced.map_err(AdminError::from)? {
                     return Err(AdminError::Changed { name }.into());
                 }
@@ -96,31 +114,56 @@ impl InvitedJoin {
             _ => {}
         }
         self.check_unconnected(&name).await?;
-        Ok(Guest { name, invite: token.id, node_cidrs: invite.node_cidrs })
+        Ok(Guest {
+            name,
+            invite: token.id,
+            node_cidrs: invite.node_cidrs,
+        })
     }
 
     async fn count_certificate(&self, guest: &Guest) -> Result<(), AdminError> {
         let (key, name) = (Invite::key(&guest.invite).to_string(), guest.name.clone());
-        let Some(stored) = self.0.store.get(&key).await? else { return Err(AdminError::Changed { name }) };
+        let Some(stored) = self.0.store.get(&key).await? else {
+            return Err(AdminError::Changed { name });
+        };
         let mut invite = Invite::decode(&key, &stored.value)?;
         if invite.certificates >= MAX_CERTIFICATES {
             return Err(AdminError::Attempts { name });
         }
         invite.certificates += 1;
-        let is_counted = self.0.store.replace(&key, invite.encode(), stored.mod_revision).await?;
-        if is_counted { Ok(()) } else { Err(AdminError::Changed { name }) }
+        let is_counted = self
+            .0
+            .store
+            .replace(&key, invite.encode(), stored.mod_revision)
+            .await?;
+        if is_counted {
+            Ok(())
+        } else {
+            Err(AdminError::Changed { name })
+        }
     }
 
     /// Refuses a cluster that is connected already, or that has the name of one.
     async fn check_unconnected(&self, name: &ClusterName) -> Result<(), AdminError> {
         let store = &self.0.store;
         let (peer, reader) = (Peer::key(name).to_string(), Grantee::key(name).to_string());
-        let peer = store.get(&peer).await?.map(|record| Peer::decode(&peer, &record.value)).transpose()?;
-        let reader =
-            store.get(&reader).await?.map(|record| Grantee::decode(&reader, &record.value)).transpose()?;
+        let peer = store
+            .get(&peer)
+            .await?
+            .map(|record| Peer::decode(&peer, &record.value))
+            .transpose()?;
+        let reader = store
+            .get(&reader)
+            .await?
+            .map(|record| Grantee::decode(&reader, &record.value))
+            .transpose()?;
         let is_connected = peer.is_some_and(|peer| peer.unconfirmed_until.is_none())
             || reader.is_some_and(|reader| reader.unconfirmed_until.is_none());
-        if is_connected { Err(self.connected(name)) } else { Ok(()) }
+        if is_connected {
+            Err(self.connected(name))
+        } else {
+            Ok(())
+        }
     }
 
     /// Refuses a name with any record: an administrator may be connecting a cluster with it. The caller holds
@@ -135,7 +178,10 @@ impl InvitedJoin {
     }
 
     fn connected(&self, name: &ClusterName) -> AdminError {
-        AdminError::Connected { name: name.clone(), cluster: self.0.config.cluster().clone() }
+        AdminError::Connected {
+            name: name.clone(),
+            cluster: self.0.config.cluster().clone(),
+        }
     }
 }
 
@@ -148,7 +194,10 @@ impl Join for InvitedJoin {
         self.admit(request.metadata(), false).await?;
         // Other peers are no business of the guest.
         let description = self.0.describe(SystemTime::now()).await?;
-        Ok(Response::new(DescribeClusterResponse { peers: Vec::new(), ..description }))
+        Ok(Response::new(DescribeClusterResponse {
+            peers: Vec::new(),
+            ..description
+        }))
     }
 
     async fn get_status(
@@ -156,8 +205,14 @@ impl Join for InvitedJoin {
         request: Request<GetStatusRequest>,
     ) -> Result<Response<GetStatusResponse>, Status> {
         let guest = self.admit(request.metadata(), false).await?;
-        let all = GetStatusRequest { without_paths: false, without_services: true };
-        let status = self.0.status(SystemTime::now(), Instant::now(), all).await?;
+        let all = GetStatusRequest {
+            without_paths: false,
+            without_services: true,
+        };
+        let status = self
+            .0
+            .status(SystemTime::now(), Instant::now(), all)
+            .await?;
         Ok(Response::new(visible_to(&guest.name, status)))
     }
 
@@ -167,7 +222,9 @@ impl Join for InvitedJoin {
     ) -> Result<Response<RequestCertificateResponse>, Status> {
         let guest = self.admit(request.metadata(), true).await?;
         let certificate_request = self.0.request_certificate(guest.name.as_str()).await?;
-        Ok(Response::new(RequestCertificateResponse { certificate_request }))
+        Ok(Response::new(RequestCertificateResponse {
+            certificate_request,
+        }))
     }
 
     async fn sign_certificate(
@@ -177,16 +234,32 @@ impl Join for InvitedJoin {
         let guest = self.admit(request.metadata(), true).await?;
         self.count_certificate(&guest).await?;
         let certificate_request = &request.get_ref().certificate_request;
-        let signed =
-            self.0.sign_certificate(guest.name.as_str(), certificate_request, false, SystemTime::now()).await;
-        Ok(Response::new(SignCertificateResponse { certificate: signed? }))
+        let signed = self
+            .0
+            .sign_certificate(
+                guest.name.as_str(),
+                certificate_request,
+                false,
+                SystemTime::now(),
+            )
+            .await;
+        Ok(Response::new(SignCertificateResponse {
+            certificate: signed?,
+        }))
     }
 
-    async fn add_peer(&self, request: Request<AddPeerRequest>) -> Result<Response<AddPeerResponse>, Status> {
+    async fn add_peer(
+        &self,
+        request: Request<AddPeerRequest>,
+    ) -> Result<Response<AddPeerResponse>, Status> {
         let binds = !request.get_ref().dry_run;
         let guest = self.admit(request.metadata(), binds).await?;
         let mut request = request.into_inner();
-        let described = request.peer.as_ref().map(|peer| peer.name.as_str()).unwrap_or_default();
+        let described = request
+            .peer
+            .as_ref()
+            .map(|peer| peer.name.as_str())
+            .unwrap_or_default();
         if described != guest.name.as_str() {
             return Err(Status::permission_denied(format!(
                 "the invite is used by cluster {}, and cannot connect {described:?}",
@@ -195,7 +268,9 @@ impl Join for InvitedJoin {
         }
         request.confirm_within_seconds = request.confirm_within_seconds.min(MAX_CONFIRM_SECONDS);
         Ok(Response::new(
-            self.0.add_peer(request, Trust::Invite(&guest.node_cidrs), SystemTime::now()).await?,
+            self.0
+                .add_peer(request, Trust::Invite(&guest.node_cidrs), SystemTime::now())
+                .await?,
         ))
     }
 
@@ -206,7 +281,11 @@ impl Join for InvitedJoin {
         let Guest { name, invite, .. } = self.admit(request.metadata(), true).await?;
         // Only the administrators of this cluster share its flows.
         self.0.confirm_peer(name.as_str(), None).await?;
-        self.0.store.delete(&Invite::key(&invite).to_string()).await.map_err(AdminError::from)?;
+        self.0
+            .store
+            .delete(&Invite::key(&invite).to_string())
+            .await
+            .map_err(AdminError::from)?;
         info!(cluster = %name, invite = %invite, "an invited cluster is connected");
         Ok(Response::new(ConfirmPeerResponse {}))
     }
@@ -227,11 +306,27 @@ fn visible_to(guest: &ClusterName, status: GetStatusResponse) -> GetStatusRespon
     let nodes = status.nodes.into_iter().map(|node| NodeStatus {
         name: node.name,
         reporting: node.reporting,
-        paths: node.paths.into_iter().filter(|path| path.cluster == guest).collect(),
-        omitted_paths: node.omitted_paths.into_iter().filter(|paths| paths.cluster == guest).collect(),
-        synced_peers: node.synced_peers.into_iter().filter(|peer| peer == guest).collect(),
+        paths: node
+            .paths
+            .into_iter()
+            .filter(|path| path.cluster == guest)
+            .collect(),
+        omitted_paths: node
+            .omitted_paths
+            .into_iter()
+            .filter(|paths| paths.cluster == guest)
+            .collect(),
+        synced_peers: node
+            .synced_peers
+            .into_iter()
+            .filter(|peer| peer == guest)
+            .collect(),
         wireguard: node.wireguard,
-        encrypted_paths: node.encrypted_paths.into_iter().filter(|paths| paths.cluster == guest).collect(),
+        encrypted_paths: node
+            .encrypted_paths
+            .into_iter()
+            .filter(|paths| paths.cluster == guest)
+            .collect(),
         ..NodeStatus::default()
     });
     GetStatusResponse {
@@ -239,7 +334,11 @@ fn visible_to(guest: &ClusterName, status: GetStatusResponse) -> GetStatusRespon
         id: status.id,
         version: status.version,
         nodes: nodes.collect(),
-        peers: status.peers.into_iter().filter(|peer| peer.name == guest).collect(),
+        peers: status
+            .peers
+            .into_iter()
+            .filter(|peer| peer.name == guest)
+            .collect(),
         ..GetStatusResponse::default()
     }
 }
@@ -252,8 +351,14 @@ mod tests {
 
     #[test]
     fn a_guest_sees_nothing_about_others() {
-        let path = |cluster: &str| Path { cluster: cluster.to_owned(), ..Path::default() };
-        let peer = |name: &str| PeerStatus { name: name.to_owned(), ..PeerStatus::default() };
+        let path = |cluster: &str| Path {
+            cluster: cluster.to_owned(),
+            ..Path::default()
+        };
+        let peer = |name: &str| PeerStatus {
+            name: name.to_owned(),
+            ..PeerStatus::default()
+        };
         let node = NodeStatus {
             name: "b1".to_owned(),
             pod_cidr: "10.2.1.0/24".to_owned(),
@@ -281,6 +386,9 @@ mod tests {
             peers: vec![peer("a")],
             ..GetStatusResponse::default()
         };
-        assert_eq!(visible_to(&ClusterName::new("a").unwrap(), status), expected);
+        assert_eq!(
+            visible_to(&ClusterName::new("a").unwrap(), status),
+            expected
+        );
     }
 }

@@ -23,7 +23,11 @@ impl Load for LoadService {
             request.node = self.reporting_node().await?;
         }
         let node = request.node.clone();
-        self.0.call_agent(&node, async |agent| LoadClient::new(agent).run(request).await).await
+        self.0
+            .call_agent(&node, async |agent| {
+                LoadClient::new(agent).run(request).await
+            })
+            .await
     }
 }
 

@@ -21,18 +21,39 @@ impl Manifests for ManifestService {
         &self,
         request: Request<AnnotateRequest>,
     ) -> Result<Response<AnnotateResponse>, Status> {
-        let AnnotateRequest { kind, namespace, name, annotation, value } = request.into_inner();
+        let AnnotateRequest {
+            kind,
+            namespace,
+            name,
+            annotation,
+            value,
+        } = request.into_inner();
         let ObjectSource::Manifests(dir) = self.0.config.source.clone() else {
-            return Err(Status::failed_precondition("this cluster has no manifests; use kubectl annotate"));
+            return Err(Status::failed_precondition(
+                "this cluster has no manifests; use kubectl annotate",
+            ));
         };
         let id = ObjectId::new(&kind, Some(&namespace), &name);
         let found = spawn_blocking(move || annotate(&dir, &id, &annotation, &value)).await;
         let found = found.map_err(|error| Status::internal(chain(&error)))?;
-        let AnnotatedFile { path, line, before, after } = found.map_err(|error| match error {
+        let AnnotatedFile {
+            path,
+            line,
+            before,
+            after,
+        } = found.map_err(|error| match error {
             AnnotationError::Missing { .. } => Status::not_found(error.to_string()),
             _ => Status::failed_precondition(chain(&error)),
         })?;
-        let (file, line) = (path.display().to_string(), u32::try_from(line).unwrap_or(u32::MAX));
-        Ok(Response::new(AnnotateResponse { file, line, before, after }))
+        let (file, line) = (
+            path.display().to_string(),
+            u32::try_from(line).unwrap_or(u32::MAX),
+        );
+        Ok(Response::new(AnnotateResponse {
+            file,
+            line,
+            before,
+            after,
+        }))
     }
 }

@@ -21,13 +21,25 @@ impl Maps for MapService {
     async fn list(&self, request: Request<ListRequest>) -> Result<Response<ListResponse>, Status> {
         let mut request = request.into_inner();
         if request.node.is_empty() {
-            let objects = self.0.objects.borrow().clone().ok_or(AdminError::Starting)?;
+            let objects = self
+                .0
+                .objects
+                .borrow()
+                .clone()
+                .ok_or(AdminError::Starting)?;
             let pod = find(&objects, &request.pod).pod.ok_or_else(|| {
-                Status::not_found(format!("cluster {} has no pod {:?}", self.0.config.cluster(), request.pod))
+                Status::not_found(format!(
+                    "cluster {} has no pod {:?}",
+                    self.0.config.cluster(),
+                    request.pod
+                ))
             })?;
             if pod.node.is_empty() || pod.host_network {
-                let reason =
-                    if pod.host_network { "uses the network of its node" } else { "has no node yet" };
+                let reason = if pod.host_network {
+                    "uses the network of its node"
+                } else {
+                    "has no node yet"
+                };
                 return Err(Status::failed_precondition(format!(
                     "pod {} {reason}, so that no map has entries for it",
                     request.pod

@@ -26,9 +26,16 @@ pub(super) enum Trust<'a> {
 impl Trust<'_> {
     /// Returns the node CIDRs of a new peer. An invited cluster must not get the traffic to the internet.
     pub(super) fn node_cidrs(self, peer: &ClusterDescription) -> Result<Vec<IpPrefix>, AdminError> {
-        let Self::Invite(of_invite) = self else { return Ok(peer.node_cidrs.clone()) };
+        let Self::Invite(of_invite) = self else {
+            return Ok(peer.node_cidrs.clone());
+        };
         let name = peer.name.clone();
-        if let Some(cidr) = peer.addresses.pod_cidrs.iter().find(|cidr| !is_private(cidr)) {
+        if let Some(cidr) = peer
+            .addresses
+            .pod_cidrs
+            .iter()
+            .find(|cidr| !is_private(cidr))
+        {
             return Err(AdminError::PublicPods { name, cidr: *cidr });
         }
         if !of_invite.is_empty() {
@@ -44,7 +51,10 @@ impl Trust<'_> {
 
 /// Parses the CIDRs of a request.
 pub(super) fn parse(cidrs: &[String]) -> Result<Vec<IpPrefix>, AdminError> {
-    Ok(cidrs.iter().map(|cidr| cidr.parse()).collect::<Result<_, _>>()?)
+    Ok(cidrs
+        .iter()
+        .map(|cidr| cidr.parse())
+        .collect::<Result<_, _>>()?)
 }
 
 impl AdminContext {
@@ -55,7 +65,9 @@ impl AdminContext {
     ) -> Vec<IpPrefix> {
         merged(nodes.iter().flat_map(|(name, node)| {
             let subnets = reports.get(name).map_or(&[][..], |report| &report.subnets);
-            needed_addresses(node).into_iter().map(move |address| default_cidr(address, subnets))
+            needed_addresses(node)
+                .into_iter()
+                .map(move |address| default_cidr(address, subnets))
         }))
     }
 
@@ -67,33 +79,73 @@ impl AdminContext {
         let (added, removed) = (parse(&request.add)?, parse(&request.remove)?);
         let _lock = self.connect_lock.lock().await;
         let key = Peer::key(&name).to_string();
-        let Some(stored) = self.store.get(&key).await? else { return Err(AdminError::NoPeer { name }) };
+        let Some(stored) = self.store.get(&key).await? else {
+            return Err(AdminError::NoPeer { name });
+        };
         let peer = Peer::decode(&key, &stored.value)?;
         let nodes = self.copied_nodes(&name, &peer).await?;
-        let derived = || nodes.iter().chain(&peer.node_addresses).map(|node| default_cidr(*node, &[]));
+        let derived = || {
+            nodes
+                .iter()
+                .chain(&peer.node_addresses)
+                .map(|node| default_cidr(*node, &[]))
+        };
         let before = peer.node_cidrs.clone().unwrap_or_else(|| merged(derived()));
         if let Some(cidr) = removed.iter().find(|cidr| !before.contains(cidr)) {
-            return Err(AdminError::NoNodeCidr { name, cidr: *cidr, cidrs: comma_separated(before) });
+            return Err(AdminError::NoNodeCidr {
+                name,
+                cidr: *cidr,
+                cidrs: comma_separated(before),
+            });
         }
-        let after = merged(before.iter().copied().filter(|cidr| !removed.contains(cidr)).chain(added));
-        let refused_nodes: Vec<_> =
-            nodes.iter().filter(|node| !allows(&after, **node)).map(ToString::to_string).collect();
-        let cidrs = if refused_nodes.is_empty() || request.force { after } else { before };
+        let after = merged(
+            before
+                .iter()
+                .copied()
+                .filter(|cidr| !removed.contains(cidr))
+                .chain(added),
+        );
+        let refused_nodes: Vec<_> = nodes
+            .iter()
+            .filter(|node| !allows(&after, **node))
+            .map(ToString::to_string)
+            .collect();
+        let cidrs = if refused_nodes.is_empty() || request.force {
+            after
+        } else {
+            before
+        };
         let node_cidrs = cidrs.iter().map(ToString::to_string).collect();
         if peer.node_cidrs.as_ref() != Some(&cidrs) {
-            let changed = Peer { node_cidrs: Some(cidrs), ..peer };
-            if !self.store.replace(&key, changed.encode(), stored.mod_revision).await? {
+            let changed = Peer {
+                node_cidrs: Some(cidrs),
+                ..peer
+            };
+            if !self
+                .store
+                .replace(&key, changed.encode(), stored.mod_revision)
+                .await?
+            {
                 return Err(AdminError::Changed { name });
             }
             info!(cluster = %name, ?node_cidrs, "set the node CIDRs of a peer");
         }
-        Ok(ChangeNodeCidrsResponse { node_cidrs, refused_nodes })
+        Ok(ChangeNodeCidrsResponse {
+            node_cidrs,
+            refused_nodes,
+        })
     }
 
     /// Gives the peers of an older version the CIDRs of the nodes that they have now.
     pub(super) async fn derive_node_cidrs(&self) -> Result<(), AdminError> {
-        let Some(peers) = self.records.peers.borrow().clone() else { return Ok(()) };
-        for (name, peer) in peers.records.iter().filter(|(_, peer)| peer.node_cidrs.is_none()) {
+        let Some(peers) = self.records.peers.borrow().clone() else {
+            return Ok(());
+        };
+        for (name, peer) in peers
+            .records
+            .iter()
+            .filter(|(_, peer)| peer.node_cidrs.is_none())
+        {
             // A rebuilt store has no copies at first.
             if !self.copied_nodes(name, peer).await?.is_empty() {
                 self.change_node_cidrs(&ChangeNodeCidrsRequest {

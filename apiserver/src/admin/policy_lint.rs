@@ -47,14 +47,23 @@ pub struct Finding {
 }
 
 /// Returns the mistakes in `policies`, in their order. Their rules are also compared with those of `others`.
-pub fn lint(policies: &[PolicyManifest], others: &[PolicyManifest], facts: &Facts<'_>) -> Vec<Finding> {
+pub fn lint(
+    policies: &[PolicyManifest],
+    others: &[PolicyManifest],
+    facts: &Facts<'_>,
+) -> Vec<Finding> {
     let mut coverage = Coverage::default();
     for other in others {
         coverage.add(&other.id, None, written_specs(other, facts));
     }
     let mut findings = Vec::new();
     for (at, policy) in policies.iter().enumerate() {
-        let mut linter = Linter { policy: at, facts, findings: &mut findings, unusable: Vec::new() };
+        let mut linter = Linter {
+            policy: at,
+            facts,
+            findings: &mut findings,
+            unusable: Vec::new(),
+        };
         linter.read(policy);
         let specs = written_specs(policy, facts);
         for spec in &specs {
@@ -78,7 +87,12 @@ struct Linter<'a> {
 
 impl Linter<'_> {
     fn add(&mut self, path: &FieldPath, check: &'static Check, message: String) {
-        self.findings.push(Finding { policy: self.policy, path: path.clone(), check, message });
+        self.findings.push(Finding {
+            policy: self.policy,
+            path: path.clone(),
+            check,
+            message,
+        });
     }
 
     /// Reports what the source does not understand.
@@ -92,8 +106,14 @@ impl Linter<'_> {
             self.add(&error.path, &checks::POLICY_READABLE, message);
         }
         for warning in gaps::all_gaps(policy, warnings) {
-            let loss = gaps::loss(policy, &warning).map(|loss| format!(": {loss}")).unwrap_or_default();
-            self.add(&warning.path, &checks::POLICY_PARTS, format!("{}{loss}", warning.message));
+            let loss = gaps::loss(policy, &warning)
+                .map(|loss| format!(": {loss}"))
+                .unwrap_or_default();
+            self.add(
+                &warning.path,
+                &checks::POLICY_PARTS,
+                format!("{}{loss}", warning.message),
+            );
             self.unusable.push(warning.path);
         }
     }
@@ -101,7 +121,10 @@ impl Linter<'_> {
     fn spec(&mut self, spec: &WrittenSpec) {
         self.subject(spec);
         for rule in &spec.rules {
-            let is_unusable = self.unusable.iter().any(|path| path.starts_with(&rule.path));
+            let is_unusable = self
+                .unusable
+                .iter()
+                .any(|path| path.starts_with(&rule.path));
             if !is_unusable && !rule.has_unknown_labels {
                 self.rule(spec, rule);
             }
@@ -115,7 +138,11 @@ impl Linter<'_> {
             return;
         }
         if spec.subject.on_nodes().is_some() {
-            if !workloads.nodes.iter().any(|labels| spec.subject.selects_node(labels)) {
+            if !workloads
+                .nodes
+                .iter()
+                .any(|labels| spec.subject.selects_node(labels))
+            {
                 let message = "the policy applies to no node: none has these labels".to_owned();
                 self.add(&spec.subject_path, &checks::POLICY_SUBJECT, message);
             }
@@ -125,7 +152,8 @@ impl Linter<'_> {
         let message = if selected.peek().is_none() {
             workloads.missing(&spec.subject)
         } else if selected.all(|workload| workload.host_network) {
-            "it selects only pods in the host network, which need a policy with nodeSelector".to_owned()
+            "it selects only pods in the host network, which need a policy with nodeSelector"
+                .to_owned()
         } else {
             return;
         };
@@ -142,22 +170,41 @@ impl Linter<'_> {
             let message = format!("the rule {effect} nothing, because it has an empty list");
             return self.add(&rule.path, &checks::POLICY_RULES, message);
         }
-        for peer in rule.peers.iter().filter(|_| !self.facts.workloads.are_unknown) {
+        for peer in rule
+            .peers
+            .iter()
+            .filter(|_| !self.facts.workloads.are_unknown)
+        {
             self.peer(spec, rule, peer);
         }
         let lists = rule.rules.iter().filter_map(|rule| rule.layer7.as_deref());
-        let entries =
-            lists.flat_map(|list| if let Layer7Rules::Http(entries) = list { &entries[..] } else { &[] });
+        let entries = lists.flat_map(|list| {
+            if let Layer7Rules::Http(entries) = list {
+                &entries[..]
+            } else {
+                &[]
+            }
+        });
         for message in entries.filter_map(likely_mistake).collect::<BTreeSet<_>>() {
             self.add(&rule.path, &checks::POLICY_RULES, message);
         }
-        let peers = rule.rules.iter().flat_map(|rule| rule.peers.iter().flatten());
+        let peers = rule
+            .rules
+            .iter()
+            .flat_map(|rule| rule.peers.iter().flatten());
         let of_pods: BTreeSet<String> = peers
             .filter_map(|peer| match peer {
-                PolicyPeer::Addresses { range, mesh: false, .. } => Some(range),
+                PolicyPeer::Addresses {
+                    range, mesh: false, ..
+                } => Some(range),
                 _ => None,
             })
-            .filter(|range| self.facts.pod_cidrs.iter().any(|cidr| coverage::contains(cidr, range)))
+            .filter(|range| {
+                self.facts
+                    .pod_cidrs
+                    .iter()
+                    .any(|cidr| coverage::contains(cidr, range))
+            })
             .map(ToString::to_string)
             .collect();
         for range in of_pods {
@@ -176,22 +223,39 @@ impl Linter<'_> {
             BTreeSet::new()
         } else {
             let everywhere = without_cluster(&peer.selector);
-            let found = workloads.selected_by(&everywhere).map(|workload| &workload.cluster);
+            let found = workloads
+                .selected_by(&everywhere)
+                .map(|workload| &workload.cluster);
             found.filter(|found| *found != cluster).collect()
         };
-        let others = elsewhere.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+        let others = elsewhere
+            .iter()
+            .map(ToString::to_string)
+            .collect::<Vec<_>>()
+            .join(", ");
         let message = match (here.is_empty(), elsewhere.is_empty()) {
             (true, true) => {
-                let message = format!("the rule selects no pod: {}", workloads.missing(&peer.selector));
+                let message = format!(
+                    "the rule selects no pod: {}",
+                    workloads.missing(&peer.selector)
+                );
                 return self.add(&peer.path, &checks::POLICY_RULES, message);
             }
             (_, true) => return,
-            (true, false) => format!("it selects no pod: cluster {cluster} has none, but {others} has"),
+            (true, false) => {
+                format!("it selects no pod: cluster {cluster} has none, but {others} has")
+            }
             (false, false) => {
                 // Its connections cross clusters.
                 let subject: Vec<_> = workloads.selected_by(&spec.subject).collect();
-                let servers = if rule.direction == Direction::Ingress { &subject } else { &here };
-                let Some(service) = servers.iter().find_map(|workload| workload.global_service.as_ref())
+                let servers = if rule.direction == Direction::Ingress {
+                    &subject
+                } else {
+                    &here
+                };
+                let Some(service) = servers
+                    .iter()
+                    .find_map(|workload| workload.global_service.as_ref())
                 else {
                     return;
                 };
@@ -205,25 +269,39 @@ impl Linter<'_> {
             "a selector without a cluster means the policy's own one. Add {{key: {CLUSTER_LABEL}, operator: Exists}} to \
              its matchExpressions to select all clusters"
         );
-        self.add(&peer.path, &checks::POLICY_CLUSTERS, format!("{message}; {advice}"));
+        self.add(
+            &peer.path,
+            &checks::POLICY_CLUSTERS,
+            format!("{message}; {advice}"),
+        );
     }
 }
 
 /// Returns the selector for the same pods of all clusters.
 fn without_cluster(selector: &Selector) -> Selector {
-    let others = selector.expressions.iter().filter(|expression| expression.key.key != CLUSTER_LABEL);
-    Selector { expressions: others.cloned().collect() }
+    let others = selector
+        .expressions
+        .iter()
+        .filter(|expression| expression.key.key != CLUSTER_LABEL);
+    Selector {
+        expressions: others.cloned().collect(),
+    }
 }
 
 /// Says why an entry of `rules.http` matches less than its author expects.
 fn likely_mistake(HttpRule { method, path, .. }: &HttpRule) -> Option<String> {
     let is_word = |text: &&str| text.bytes().all(|byte| byte.is_ascii_lowercase());
     if let Some(method) = method.as_deref().filter(is_word) {
-        return Some(format!("method {method} matches no usual request, write {}", method.to_uppercase()));
+        return Some(format!(
+            "method {method} matches no usual request, write {}",
+            method.to_uppercase()
+        ));
     }
     let path = path.as_deref()?;
     if path.starts_with(|first: char| first.is_ascii_alphanumeric()) {
-        return Some(format!("path {path} matches no request, because paths begin with /"));
+        return Some(format!(
+            "path {path} matches no request, because paths begin with /"
+        ));
     }
     let folder = path.strip_suffix("/*")?;
     Some(format!(

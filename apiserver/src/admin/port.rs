@@ -73,11 +73,23 @@ pub(super) async fn serve_port(
         }
         sleep(backoff.failed()).await;
     };
-    let files = context.pki.server(&context.config.hosts(), SystemTime::now())?;
-    let files = ServerFiles { ca: None, certificate: files.certificate, key: files.key };
+    let files = context
+        .pki
+        .server(&context.config.hosts(), SystemTime::now())?;
+    let files = ServerFiles {
+        ca: None,
+        certificate: files.certificate,
+        key: files.key,
+    };
     let login = Login { namespace, routes };
     let (sender, mut connections) = mpsc::channel(1);
-    let mut accepting = std::pin::pin!(accept(listener, files, |_: &str| false, MAX_CONNECTIONS, sender));
+    let mut accepting = std::pin::pin!(accept(
+        listener,
+        files,
+        |_: &str| false,
+        MAX_CONNECTIONS,
+        sender
+    ));
     let (mut clients, reviews) = (JoinSet::new(), Arc::new(Semaphore::new(MAX_REVIEWS)));
     loop {
         tokio::select! {
@@ -104,19 +116,26 @@ impl Login {
         let mut client = BufReader::new(client);
         let login = async {
             let mut token = String::new();
-            let read = (&mut client).take(login::MAX_LINE_BYTES).read_line(&mut token).await;
+            let read = (&mut client)
+                .take(login::MAX_LINE_BYTES)
+                .read_line(&mut token)
+                .await;
             read.map_err(|error| format!("cannot read the token: {error}"))?;
             let reviewed = review(token.trim_end().to_owned()).await?;
             caller_of(&reviewed, &self.namespace)
         };
         let caller = timeout(LOGIN_TIMEOUT, login).await;
-        let caller = caller.unwrap_or_else(|_| Err("the token was not reviewed in time".to_owned()));
-        let answer =
-            caller.as_ref().map_or_else(|reason| reason.replace('\n', " "), |_| login::ACCEPTED.to_owned());
+        let caller =
+            caller.unwrap_or_else(|_| Err("the token was not reviewed in time".to_owned()));
+        let answer = caller.as_ref().map_or_else(
+            |reason| reason.replace('\n', " "),
+            |_| login::ACCEPTED.to_owned(),
+        );
         // Either side may end the connection at any time.
         let _ = client.write_all(format!("{answer}\n").as_bytes()).await;
         let _ = client.flush().await;
-        let Ok(caller) = caller.inspect_err(|reason| warn!(reason, "refused a client of the admin API"))
+        let Ok(caller) =
+            caller.inspect_err(|reason| warn!(reason, "refused a client of the admin API"))
         else {
             return;
         };
@@ -124,7 +143,10 @@ impl Login {
         let (mut near, far) = duplex(BUFFER_BYTES);
         let server = Server::builder().add_routes(for_caller(self.routes, caller));
         let served = server.serve_with_incoming(stream::iter([std::io::Result::Ok(far)]));
-        drop(tokio::join!(served, copy_bidirectional(&mut client, &mut near)));
+        drop(tokio::join!(
+            served,
+            copy_bidirectional(&mut client, &mut near)
+        ));
     }
 }
 
@@ -133,12 +155,20 @@ impl Login {
 /// # Errors
 /// If it is not a token of either service account, with the reason.
 fn caller_of(review: &TokenReviewStatus, namespace: &str) -> Result<Caller, String> {
-    let user_of = |account, role| token_review::user_of(review, namespace, account).map(|user| (user, role));
+    let user_of =
+        |account, role| token_review::user_of(review, namespace, account).map(|user| (user, role));
     let (user, role) = user_of(login::READER_ACCOUNT, Role::Reader)
         .or_else(|_| user_of(login::ADMIN_ACCOUNT, Role::Administrator))?;
-    let token = user.extra.unwrap_or_default().remove(CREDENTIAL_ID).unwrap_or_default();
+    let token = user
+        .extra
+        .unwrap_or_default()
+        .remove(CREDENTIAL_ID)
+        .unwrap_or_default();
     let login: Vec<_> = user.username.into_iter().chain(token).collect();
-    Ok(Caller { role, login: Some(login.join(", ").into()) })
+    Ok(Caller {
+        role,
+        login: Some(login.join(", ").into()),
+    })
 }
 
 #[cfg(test)]
@@ -160,7 +190,11 @@ mod tests {
         Ok(TokenReviewStatus {
             authenticated: Some(!token.is_empty()),
             audiences: Some(vec![AUDIENCE.to_owned()]),
-            user: Some(UserInfo { username, extra, ..UserInfo::default() }),
+            user: Some(UserInfo {
+                username,
+                extra,
+                ..UserInfo::default()
+            }),
             error: None,
         })
     }
@@ -168,23 +202,43 @@ mod tests {
     /// Returns the codes of a call that reads and of one that changes, or why the login is refused.
     async fn call_with(token: &str) -> Result<[Code; 2], String> {
         // It has no services, so a call that gets through is unimplemented.
-        let login = Login { namespace: "system".to_owned(), routes: Routes::default() };
+        let login = Login {
+            namespace: "system".to_owned(),
+            routes: Routes::default(),
+        };
         let (client, server) = duplex(1024);
-        let _server = tokio_util::task::AbortOnDropHandle::new(tokio::spawn(login.serve(server, review)));
+        let _server =
+            tokio_util::task::AbortOnDropHandle::new(tokio::spawn(login.serve(server, review)));
         let (mut client, mut answer) = (BufReader::new(client), String::new());
-        client.write_all(format!("{token}\n").as_bytes()).await.unwrap();
+        client
+            .write_all(format!("{token}\n").as_bytes())
+            .await
+            .unwrap();
         client.read_line(&mut answer).await.unwrap();
         if answer.trim_end() != login::ACCEPTED {
-            assert_eq!(client.read_line(&mut answer).await.unwrap(), 0, "the connection ends");
+            assert_eq!(
+                client.read_line(&mut answer).await.unwrap(),
+                0,
+                "the connection ends"
+            );
             return Err(answer);
         }
         let mut client = Some(TokioIo::new(client));
         let connector = tower::service_fn(move |_| std::future::ready(client.take().ok_or("used")));
         let mut api = AdminClient::new(
-            Endpoint::from_static("http://api").connect_with_connector(connector).await.unwrap(),
+            Endpoint::from_static("http://api")
+                .connect_with_connector(connector)
+                .await
+                .unwrap(),
         );
-        let read = api.get_status(GetStatusRequest::default()).await.unwrap_err();
-        Ok([read.code(), api.drain(DrainRequest::default()).await.unwrap_err().code()])
+        let read = api
+            .get_status(GetStatusRequest::default())
+            .await
+            .unwrap_err();
+        Ok([
+            read.code(),
+            api.drain(DrainRequest::default()).await.unwrap_err().code(),
+        ])
     }
 
     #[tokio::test]
@@ -198,7 +252,10 @@ mod tests {
             let refusal = call_with(token).await.unwrap_err();
             assert!(refusal.starts_with(expected), "{token}: {refusal}");
         }
-        assert_eq!(call_with("system:landbridge-admin").await, Ok([Code::Unimplemented; 2]));
+        assert_eq!(
+            call_with("system:landbridge-admin").await,
+            Ok([Code::Unimplemented; 2])
+        );
         assert_eq!(
             call_with("system:landbridge-reader").await,
             Ok([Code::Unimplemented, Code::PermissionDenied])
@@ -207,8 +264,14 @@ mod tests {
 
     #[tokio::test]
     async fn the_log_has_the_id_of_the_token() {
-        let caller =
-            caller_of(&review("system:landbridge-admin".to_owned()).await.unwrap(), "system").unwrap();
-        assert_eq!(caller.login.as_deref(), Some("system:serviceaccount:system:landbridge-admin, JTI=7"));
+        let caller = caller_of(
+            &review("system:landbridge-admin".to_owned()).await.unwrap(),
+            "system",
+        )
+        .unwrap();
+        assert_eq!(
+            caller.login.as_deref(),
+            Some("system:serviceaccount:system:landbridge-admin, JTI=7")
+        );
     }
 }

@@ -31,10 +31,23 @@ impl AdminContext {
         if !self.pki.is_being_replaced() {
             let peers = self.list_records::<Peer>(&Peer::prefix()).await?;
             if let Some((peer, _)) = peers.into_iter().find(|(_, peer)| peer.is_cilium) {
-                return Err(AdminError::CaOfCiliumPeer { cluster: self.config.cluster().clone(), peer });
+                return Err(AdminError::CaOfCiliumPeer {
+                    cluster: self.config.cluster().clone(),
+                    peer,
+                });
             }
-            share(&self.pki, &self.store, known, self.pki.start_replacement(now)?, now).await?;
-            info!(ca = self.pki.ca().fingerprint(), "created a new CA for the cluster");
+            share(
+                &self.pki,
+                &self.store,
+                known,
+                self.pki.start_replacement(now)?,
+                now,
+            )
+            .await?;
+            info!(
+                ca = self.pki.ca().fingerprint(),
+                "created a new CA for the cluster"
+            );
         }
         Ok(self.pki.ca().fingerprint())
     }
@@ -61,19 +74,38 @@ impl AdminContext {
             return Ok(waiting_for);
         }
         if !self.pki.signs_servers() {
-            share(&self.pki, &self.store, known, self.pki.switch_servers(), now).await?;
+            share(
+                &self.pki,
+                &self.store,
+                known,
+                self.pki.switch_servers(),
+                now,
+            )
+            .await?;
         }
         // They may be encrypted with the former CA's key, which is gone now.
         for peer in self.list_records::<Peer>(&Peer::prefix()).await?.keys() {
             self.keys.share(peer).await?;
         }
-        waiting_for = self.replicas_without(self.pki.admin_of_ca_in_use(now)?).await;
+        waiting_for = self
+            .replicas_without(self.pki.admin_of_ca_in_use(now)?)
+            .await;
         // The others need a moment for their new certificates.
         waiting_for.retain(|replica| !(request.force && silent.contains(replica)));
         if waiting_for.is_empty() {
             let known = receive(&self.pki, &self.store, now).await?;
-            share(&self.pki, &self.store, known, self.pki.complete_replacement(), now).await?;
-            info!(ca = self.pki.ca().fingerprint(), "the former CA is no longer trusted");
+            share(
+                &self.pki,
+                &self.store,
+                known,
+                self.pki.complete_replacement(),
+                now,
+            )
+            .await?;
+            info!(
+                ca = self.pki.ca().fingerprint(),
+                "the former CA is no longer trusted"
+            );
         }
         Ok(waiting_for)
     }
@@ -81,13 +113,30 @@ impl AdminContext {
     /// Returns the agents and peers that would lose access without the former CA.
     async fn users_of_former_ca(&self) -> Result<Vec<String>, AdminError> {
         let ca = self.pki.ca().serial_number();
-        let nodes = self.records.nodes.borrow().clone().ok_or(AdminError::Starting)?;
+        let nodes = self
+            .records
+            .nodes
+            .borrow()
+            .clone()
+            .ok_or(AdminError::Starting)?;
         let reports = reports(&self.store, &mut Vec::new()).await?;
         let has_ca = |node| reports.get(node).is_some_and(|report| report.used_ca == ca);
         let agents = nodes.records.keys().filter(|node| !has_ca(node));
-        let mut users: Vec<_> = agents.map(|node| format!("the agent of node {node}")).collect();
-        let readers = self.records.readers.borrow().clone().ok_or(AdminError::Starting)?;
-        let peers = self.records.peers.borrow().clone().ok_or(AdminError::Starting)?;
+        let mut users: Vec<_> = agents
+            .map(|node| format!("the agent of node {node}"))
+            .collect();
+        let readers = self
+            .records
+            .readers
+            .borrow()
+            .clone()
+            .ok_or(AdminError::Starting)?;
+        let peers = self
+            .records
+            .peers
+            .borrow()
+            .clone()
+            .ok_or(AdminError::Starting)?;
         let peers = readers.records.keys().map(async |name| {
             let used = match peers.records.get(name) {
                 Some(peer) => self.ca_used_by(name, peer).await,
@@ -112,10 +161,17 @@ impl AdminContext {
     async fn ca_used_by(&self, name: &ClusterName, peer: &Peer) -> Option<String> {
         let client = KvClient::untrusted(ClientOptions {
             endpoints: peer.endpoints.clone(),
-            tls: Some(client_files(self.keys.files.of(name), Some(store_name(name)))),
+            tls: Some(client_files(
+                self.keys.files.of(name),
+                Some(store_name(name)),
+            )),
             request_timeout: PEER_TIMEOUT,
         });
-        let used = client.ok()?.get(&used_ca_key(self.config.cluster()).to_string()).await.ok()??;
+        let used = client
+            .ok()?
+            .get(&used_ca_key(self.config.cluster()).to_string())
+            .await
+            .ok()??;
         String::from_utf8(used.value.to_vec()).ok()
     }
 }

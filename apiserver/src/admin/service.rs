@@ -5,13 +5,14 @@ use std::time::{Instant, SystemTime};
 
 use landbridge_api::admin::admin_server::Admin;
 use landbridge_api::admin::{
-    AddPeerRequest, AddPeerResponse, ChangeNodeCidrsRequest, ChangeNodeCidrsResponse, ConfirmPeerRequest,
-    ConfirmPeerResponse, DescribeClusterRequest, DescribeClusterResponse, DrainRequest, DrainResponse,
-    FinishCaReplacementRequest, FinishCaReplacementResponse, GetStatusRequest, GetStatusResponse,
-    PruneRequest, PruneResponse, RemovePeerRequest, RemovePeerResponse, RequestCertificateRequest,
-    RequestCertificateResponse, RotateKeysRequest, RotateKeysResponse, SetEncryptionRequest,
-    SetEncryptionResponse, SetWeightsRequest, SetWeightsResponse, SignCertificateRequest,
-    SignCertificateResponse, StartCaReplacementRequest, StartCaReplacementResponse,
+    AddPeerRequest, AddPeerResponse, ChangeNodeCidrsRequest, ChangeNodeCidrsResponse,
+    ConfirmPeerRequest, ConfirmPeerResponse, DescribeClusterRequest, DescribeClusterResponse,
+    DrainRequest, DrainResponse, FinishCaReplacementRequest, FinishCaReplacementResponse,
+    GetStatusRequest, GetStatusResponse, PruneRequest, PruneResponse, RemovePeerRequest,
+    RemovePeerResponse, RequestCertificateRequest, RequestCertificateResponse, RotateKeysRequest,
+    RotateKeysResponse, SetEncryptionRequest, SetEncryptionResponse, SetWeightsRequest,
+    SetWeightsResponse, SignCertificateRequest, SignCertificateResponse, StartCaReplacementRequest,
+    StartCaReplacementResponse,
 };
 use tonic::{Request, Response, Status};
 
@@ -35,7 +36,10 @@ impl Admin for AdminService {
         &self,
         request: Request<GetStatusRequest>,
     ) -> Result<Response<GetStatusResponse>, Status> {
-        let status = self.0.status(SystemTime::now(), Instant::now(), request.into_inner()).await?;
+        let status = self
+            .0
+            .status(SystemTime::now(), Instant::now(), request.into_inner())
+            .await?;
         Ok(Response::new(status))
     }
 
@@ -44,22 +48,39 @@ impl Admin for AdminService {
         request: Request<RequestCertificateRequest>,
     ) -> Result<Response<RequestCertificateResponse>, Status> {
         let certificate_request = self.0.request_certificate(&request.get_ref().peer).await?;
-        Ok(Response::new(RequestCertificateResponse { certificate_request }))
+        Ok(Response::new(RequestCertificateResponse {
+            certificate_request,
+        }))
     }
 
     async fn sign_certificate(
         &self,
         request: Request<SignCertificateRequest>,
     ) -> Result<Response<SignCertificateResponse>, Status> {
-        let SignCertificateRequest { peer, certificate_request, is_lasting } = request.into_inner();
-        let certificate =
-            self.0.sign_certificate(&peer, &certificate_request, is_lasting, SystemTime::now()).await?;
+        let SignCertificateRequest {
+            peer,
+            certificate_request,
+            is_lasting,
+        } = request.into_inner();
+        let certificate = self
+            .0
+            .sign_certificate(&peer, &certificate_request, is_lasting, SystemTime::now())
+            .await?;
         Ok(Response::new(SignCertificateResponse { certificate }))
     }
 
-    async fn add_peer(&self, request: Request<AddPeerRequest>) -> Result<Response<AddPeerResponse>, Status> {
+    async fn add_peer(
+        &self,
+        request: Request<AddPeerRequest>,
+    ) -> Result<Response<AddPeerResponse>, Status> {
         Ok(Response::new(
-            self.0.add_peer(request.into_inner(), Trust::Administrator, SystemTime::now()).await?,
+            self.0
+                .add_peer(
+                    request.into_inner(),
+                    Trust::Administrator,
+                    SystemTime::now(),
+                )
+                .await?,
         ))
     }
 
@@ -67,7 +88,9 @@ impl Admin for AdminService {
         &self,
         request: Request<ChangeNodeCidrsRequest>,
     ) -> Result<Response<ChangeNodeCidrsResponse>, Status> {
-        Ok(Response::new(self.0.change_node_cidrs(request.get_ref()).await?))
+        Ok(Response::new(
+            self.0.change_node_cidrs(request.get_ref()).await?,
+        ))
     }
 
     async fn set_encryption(
@@ -114,23 +137,40 @@ impl Admin for AdminService {
         &self,
         request: Request<FinishCaReplacementRequest>,
     ) -> Result<Response<FinishCaReplacementResponse>, Status> {
-        let waiting_for = self.0.finish_ca_replacement(request.get_ref(), SystemTime::now()).await?;
+        let waiting_for = self
+            .0
+            .finish_ca_replacement(request.get_ref(), SystemTime::now())
+            .await?;
         Ok(Response::new(FinishCaReplacementResponse { waiting_for }))
     }
 
-    async fn drain(&self, request: Request<DrainRequest>) -> Result<Response<DrainResponse>, Status> {
-        Ok(Response::new(self.0.drain(request.get_ref(), SystemTime::now()).await?))
+    async fn drain(
+        &self,
+        request: Request<DrainRequest>,
+    ) -> Result<Response<DrainResponse>, Status> {
+        Ok(Response::new(
+            self.0.drain(request.get_ref(), SystemTime::now()).await?,
+        ))
     }
 
     async fn set_weights(
         &self,
         request: Request<SetWeightsRequest>,
     ) -> Result<Response<SetWeightsResponse>, Status> {
-        Ok(Response::new(self.0.set_weights(request.get_ref(), SystemTime::now()).await?))
+        Ok(Response::new(
+            self.0
+                .set_weights(request.get_ref(), SystemTime::now())
+                .await?,
+        ))
     }
 
-    async fn prune(&self, _request: Request<PruneRequest>) -> Result<Response<PruneResponse>, Status> {
-        request_prune(&self.0.store).await.map_err(AdminError::from)?;
+    async fn prune(
+        &self,
+        _request: Request<PruneRequest>,
+    ) -> Result<Response<PruneResponse>, Status> {
+        request_prune(&self.0.store)
+            .await
+            .map_err(AdminError::from)?;
         Ok(Response::new(PruneResponse {}))
     }
 }

@@ -34,11 +34,16 @@ impl Listeners {
     /// # Errors
     /// As for [`Listeners::check`], and if a socket cannot be created.
     pub fn bind(admin: &Path, reader: Option<&Path>) -> anyhow::Result<(Vec<AdminSocket>, Self)> {
-        let (more, reader) =
-            reader.map(|reader| AdminSocket::bind(READER, reader, 0o660)).transpose()?.unzip();
+        let (more, reader) = reader
+            .map(|reader| AdminSocket::bind(READER, reader, 0o660))
+            .transpose()?
+            .unzip();
         // Last, because scripts wait for this one.
         let (file, admin) = AdminSocket::bind(ADMIN, admin, 0o600)?;
-        Ok(([file].into_iter().chain(more).collect(), Self { admin, reader }))
+        Ok((
+            [file].into_iter().chain(more).collect(),
+            Self { admin, reader },
+        ))
     }
 }
 
@@ -101,7 +106,12 @@ impl AdminSocket {
         let _ = std::fs::remove_dir_all(&private_dir);
         let listener = created.with_context(failed)?;
         let listener = UnixListener::from_std(listener).with_context(failed)?;
-        Ok((Self { path: path.to_owned() }, listener))
+        Ok((
+            Self {
+                path: path.to_owned(),
+            },
+            listener,
+        ))
     }
 }
 
@@ -127,7 +137,9 @@ mod tests {
             1,
             "no temporary file is left"
         );
-        let error = AdminSocket::bind(ADMIN, &path, 0o600).unwrap_err().to_string();
+        let error = AdminSocket::bind(ADMIN, &path, 0o600)
+            .unwrap_err()
+            .to_string();
         assert!(error.contains("another process listens"), "{error}");
         drop(socket);
         assert!(!path.exists());
@@ -142,7 +154,12 @@ mod tests {
         drop(AdminSocket::bind(ADMIN, &path, 0o600).unwrap());
 
         std::fs::write(&path, "precious").unwrap();
-        assert!(AdminSocket::bind(ADMIN, &path, 0o600).unwrap_err().to_string().contains("is not a socket"));
+        assert!(
+            AdminSocket::bind(ADMIN, &path, 0o600)
+                .unwrap_err()
+                .to_string()
+                .contains("is not a socket")
+        );
         assert_eq!(std::fs::read_to_string(&path).unwrap(), "precious");
     }
 }

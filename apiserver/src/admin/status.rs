@@ -22,8 +22,8 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use landbridge_api::admin::{
-    CertificateStatus, DropCount, GetStatusRequest, GetStatusResponse, NodeStatus, OmittedPaths, Path,
-    PeerStatus, ReplicaStatus, ServicePort, ServiceStatus,
+    CertificateStatus, DropCount, GetStatusRequest, GetStatusResponse, NodeStatus, OmittedPaths,
+    Path, PeerStatus, ReplicaStatus, ServicePort, ServiceStatus,
 };
 use landbridge_api::checks::Check;
 use landbridge_kvstore_schema::{
@@ -84,16 +84,32 @@ pub(super) fn response(snapshot: &StatusSnapshot, request: GetStatusRequest) -> 
         nodes: snapshot
             .nodes
             .values()
-            .map(|node| node_status(node, snapshot.reports.get(&node.name), request.without_paths))
+            .map(|node| {
+                node_status(
+                    node,
+                    snapshot.reports.get(&node.name),
+                    request.without_paths,
+                )
+            })
             .collect(),
-        peers: snapshot.peers.iter().map(|(name, peer)| peer_status(name, peer, snapshot.now)).collect(),
+        peers: snapshot
+            .peers
+            .iter()
+            .map(|(name, peer)| peer_status(name, peer, snapshot.now))
+            .collect(),
         services: snapshot
             .services
             .iter()
             .map(|(name, service)| service_status(snapshot, name, service))
             .filter(|service| !request.without_services || is_without_backends(service))
             .collect(),
-        global_services: count(snapshot.services.values().filter(|service| service.global).count()),
+        global_services: count(
+            snapshot
+                .services
+                .values()
+                .filter(|service| service.global)
+                .count(),
+        ),
         problems: problems.texts,
         problem_codes: problems.codes,
         replicas: snapshot.replicas.clone(),
@@ -111,16 +127,23 @@ pub(super) fn response(snapshot: &StatusSnapshot, request: GetStatusRequest) -> 
 fn certificates(snapshot: &StatusSnapshot) -> Vec<CertificateStatus> {
     let own = snapshot.certificates.iter().cloned();
     let reports = snapshot.reports.iter();
-    let agents = reports.filter_map(|(node, report)| Some((format!("agent {node}"), report.certificate?)));
+    let agents =
+        reports.filter_map(|(node, report)| Some((format!("agent {node}"), report.certificate?)));
     let peers = snapshot.peers.iter();
     let peers = peers.filter_map(|(name, peer)| Some((format!("peer {name}"), peer.certificate?)));
-    let status =
-        |(name, Validity { from, until })| CertificateStatus { name, valid_from: from, expires: until };
+    let status = |(name, Validity { from, until })| CertificateStatus {
+        name,
+        valid_from: from,
+        expires: until,
+    };
     own.chain(agents).chain(peers).map(status).collect()
 }
 
 fn node_status(node: &Node, report: Option<&NodeReport>, without_paths: bool) -> NodeStatus {
-    let internal = node.addresses.iter().find(|address| address.address_type == AddressType::InternalIp);
+    let internal = node
+        .addresses
+        .iter()
+        .find(|address| address.address_type == AddressType::InternalIp);
     let no_report = NodeReport::default();
     let is_reporting = report.is_some();
     let report = report.unwrap_or(&no_report);
@@ -132,16 +155,30 @@ fn node_status(node: &Node, report: Option<&NodeReport>, without_paths: bool) ->
     };
     NodeStatus {
         name: node.name.to_string(),
-        address: internal.map(|address| address.ip.to_string()).unwrap_or_default(),
-        pod_cidr: node.pod_cidrs().next().map(|cidr| cidr.to_string()).unwrap_or_default(),
+        address: internal
+            .map(|address| address.ip.to_string())
+            .unwrap_or_default(),
+        pod_cidr: node
+            .pod_cidrs()
+            .next()
+            .map(|cidr| cidr.to_string())
+            .unwrap_or_default(),
         reporting: is_reporting,
         endpoints: report.endpoints,
         aborted_connections: report.aborted_connections,
         proxy: report.proxy.name().to_owned(),
-        wireguard: report.encryption.device.map(|kind| kind.name().to_owned()).unwrap_or_default(),
+        wireguard: report
+            .encryption
+            .device
+            .map(|kind| kind.name().to_owned())
+            .unwrap_or_default(),
         public_key: node.wireguard_public_key.clone(),
         key_waits_for: report.encryption.key_waits_for.clone(),
-        encrypted_paths: if without_paths { Vec::new() } else { encryption::paths(report) },
+        encrypted_paths: if without_paths {
+            Vec::new()
+        } else {
+            encryption::paths(report)
+        },
         edge: edge::status(&report.edge),
         applied_revision: report.applied_revision,
         paths,
@@ -159,19 +196,25 @@ fn paths(report: &NodeReport) -> Vec<Path> {
             reachable: path.reachable,
             round_trip_micros: path.round_trip_micros,
             loss_percent: path.loss_percent.into(),
-            fault: path.fault.map(|fault| fault.name().to_owned()).unwrap_or_default(),
+            fault: path
+                .fault
+                .map(|fault| fault.name().to_owned())
+                .unwrap_or_default(),
         })
     });
     paths.collect()
 }
 
 fn omitted_paths(report: &NodeReport) -> Vec<OmittedPaths> {
-    let omitted = report.omitted_paths.iter().map(|(cluster, counts)| OmittedPaths {
-        cluster: cluster.to_string(),
-        replying: counts.replying,
-        silent: counts.silent,
-        longest_round_trip_micros: counts.longest_round_trip_micros,
-    });
+    let omitted = report
+        .omitted_paths
+        .iter()
+        .map(|(cluster, counts)| OmittedPaths {
+            cluster: cluster.to_string(),
+            replying: counts.replying,
+            silent: counts.silent,
+            longest_round_trip_micros: counts.longest_round_trip_micros,
+        });
     omitted.collect()
 }
 
@@ -189,11 +232,23 @@ fn drops(report: &NodeReport) -> Vec<DropCount> {
 fn peer_status(name: &ClusterName, peer: &PeerSnapshot, now: Instant) -> PeerStatus {
     let state = &peer.state;
     let (summary, message) = state.summary(now);
-    let records = |kind| count(state.counts.admitted.get(&kind).copied().unwrap_or_default());
-    let age = state
-        .last_response
-        .map_or(u128::MAX, |last_response| now.saturating_duration_since(last_response).as_millis());
-    let round_trip = state.round_trip.map(|round_trip| round_trip.as_micros()).unwrap_or_default();
+    let records = |kind| {
+        count(
+            state
+                .counts
+                .admitted
+                .get(&kind)
+                .copied()
+                .unwrap_or_default(),
+        )
+    };
+    let age = state.last_response.map_or(u128::MAX, |last_response| {
+        now.saturating_duration_since(last_response).as_millis()
+    });
+    let round_trip = state
+        .round_trip
+        .map(|round_trip| round_trip.as_micros())
+        .unwrap_or_default();
     PeerStatus {
         name: name.to_string(),
         id: peer.record.id.into(),
@@ -213,31 +268,58 @@ fn peer_status(name: &ClusterName, peer: &PeerSnapshot, now: Instant) -> PeerSta
         reads_flows: peer.reads_flows,
         is_cilium: peer.record.is_cilium,
         encryption: peer.record.encryption.name().to_owned(),
-        node_cidrs: peer.record.node_cidrs.iter().flatten().map(ToString::to_string).collect(),
+        node_cidrs: peer
+            .record
+            .node_cidrs
+            .iter()
+            .flatten()
+            .map(ToString::to_string)
+            .collect(),
     }
 }
 
-fn service_status(snapshot: &StatusSnapshot, name: &NamespacedName, service: &LocalService) -> ServiceStatus {
+fn service_status(
+    snapshot: &StatusSnapshot,
+    name: &NamespacedName,
+    service: &LocalService,
+) -> ServiceStatus {
     let is_drained = |cluster: &ClusterName, backend: &Backend| {
-        let nodes = snapshot.traffic.drains.get(cluster).map(|drains| &drains.nodes);
-        let ramp = nodes.zip(backend.node.as_ref()).and_then(|(nodes, node)| nodes.get(node));
+        let nodes = snapshot
+            .traffic
+            .drains
+            .get(cluster)
+            .map(|drains| &drains.nodes);
+        let ramp = nodes
+            .zip(backend.node.as_ref())
+            .and_then(|(nodes, node)| nodes.get(node));
         ramp.is_some_and(|ramp| ramp.at(snapshot.now_seconds * 1000) == 0)
     };
     let by_name = |(cluster, count): (ClusterName, u32)| (cluster.to_string(), count);
     let (traffic, now) = (&snapshot.traffic, snapshot.now_seconds * 1000);
     let mut healthy = snapshot.backends.healthy(name);
-    let is_forced =
-        healthy.any(|(cluster, backend)| traffic.removes(name, cluster, backend.node.as_ref(), now));
+    let is_forced = healthy
+        .any(|(cluster, backend)| traffic.removes(name, cluster, backend.node.as_ref(), now));
     // As for agents: after a forced drain, backends that are out of service do not count.
     let counts = |cluster: &ClusterName, backend: &Backend| {
         !is_forced || traffic.share(name, cluster, backend.node.as_ref(), now) > 0
     };
-    let backends = snapshot.backends.count(name, counts).into_iter().map(by_name).collect();
-    let drained =
-        snapshot.backends.count(name, |cluster, backend| !is_forced && is_drained(cluster, backend));
+    let backends = snapshot
+        .backends
+        .count(name, counts)
+        .into_iter()
+        .map(by_name)
+        .collect();
+    let drained = snapshot.backends.count(name, |cluster, backend| {
+        !is_forced && is_drained(cluster, backend)
+    });
     let drained = drained.into_iter().filter(|(_, count)| *count > 0);
-    let own = snapshot.backends.healthy(name).filter(|(cluster, _)| **cluster == snapshot.cluster);
-    let own = own.filter(|(cluster, backend)| !is_drained(cluster, backend)).map(|(_, backend)| backend);
+    let own = snapshot
+        .backends
+        .healthy(name)
+        .filter(|(cluster, _)| **cluster == snapshot.cluster);
+    let own = own
+        .filter(|(cluster, backend)| !is_drained(cluster, backend))
+        .map(|(_, backend)| backend);
     ServiceStatus {
         namespace: name.namespace.to_string(),
         name: name.name.to_string(),
@@ -254,12 +336,25 @@ fn service_status(snapshot: &StatusSnapshot, name: &NamespacedName, service: &Lo
                 node_port: port.node_port.map_or(0, |port| port.get().into()),
             })
             .collect(),
-        external_addresses: service.external.addresses.iter().map(ToString::to_string).collect(),
+        external_addresses: service
+            .external
+            .addresses
+            .iter()
+            .map(ToString::to_string)
+            .collect(),
         shared: service.global && service.shared,
         only_node: only_node(own).map(ToString::to_string).unwrap_or_default(),
-        order: service.balance.failover.order.iter().map(ToString::to_string).collect(),
+        order: service
+            .balance
+            .failover
+            .order
+            .iter()
+            .map(ToString::to_string)
+            .collect(),
         on_drained_nodes: drained.map(by_name).collect(),
-        own_backends: count(count_backends(service.all_backends().map(|(address, _)| address))),
+        own_backends: count(count_backends(
+            service.all_backends().map(|(address, _)| address),
+        )),
     }
 }
 

@@ -20,7 +20,10 @@ pub(super) struct TraceService(pub(super) Arc<AdminContext>);
 
 #[tonic::async_trait]
 impl Trace for TraceService {
-    async fn depart(&self, request: Request<DepartRequest>) -> Result<Response<DepartResponse>, Status> {
+    async fn depart(
+        &self,
+        request: Request<DepartRequest>,
+    ) -> Result<Response<DepartResponse>, Status> {
         let mut request = request.into_inner();
         if request.node.is_empty() {
             let pod = self.sender(&request.pod).await?;
@@ -30,13 +33,24 @@ impl Trace for TraceService {
             request.node = pod.node;
         }
         let node = request.node.clone();
-        self.0.call_agent(&node, async |agent| TraceClient::new(agent).depart(request).await).await
+        self.0
+            .call_agent(&node, async |agent| {
+                TraceClient::new(agent).depart(request).await
+            })
+            .await
     }
 
-    async fn arrive(&self, request: Request<ArriveRequest>) -> Result<Response<ArriveResponse>, Status> {
+    async fn arrive(
+        &self,
+        request: Request<ArriveRequest>,
+    ) -> Result<Response<ArriveResponse>, Status> {
         let request = request.into_inner();
         let node = request.node.clone();
-        self.0.call_agent(&node, async |agent| TraceClient::new(agent).arrive(request).await).await
+        self.0
+            .call_agent(&node, async |agent| {
+                TraceClient::new(agent).arrive(request).await
+            })
+            .await
     }
 
     async fn find(&self, request: Request<FindRequest>) -> Result<Response<FindResponse>, Status> {
@@ -52,34 +66,56 @@ impl TraceService {
     /// Imports, and the pods and Services of Gateways, need not be objects of the source.
     async fn look_up(&self, text: &str) -> Result<FindResponse, AdminError> {
         let found = find(&*self.objects()?, text);
-        let Some(name) =
-            text.parse::<NamespacedName>().ok().filter(|_| !found.is_service && found.pod.is_none())
+        let Some(name) = text
+            .parse::<NamespacedName>()
+            .ok()
+            .filter(|_| !found.is_service && found.pod.is_none())
         else {
             return Ok(found);
         };
         if let Some(record) = self.0.store.get(&LocalPod::key(&name).to_string()).await? {
-            let node = LocalPod::decode(&record.key, &record.value)?.node.to_string();
+            let node = LocalPod::decode(&record.key, &record.value)?
+                .node
+                .to_string();
             return Ok(FindResponse {
-                pod: Gateway::is_pod(&name).then(|| Pod { node, ..Pod::default() }),
+                pod: Gateway::is_pod(&name).then(|| Pod {
+                    node,
+                    ..Pod::default()
+                }),
                 ..found
             });
         }
-        let Some(record) = self.0.store.get(&LocalService::key(&name).to_string()).await? else {
+        let Some(record) = self
+            .0
+            .store
+            .get(&LocalService::key(&name).to_string())
+            .await?
+        else {
             return Ok(found);
         };
         let ports = LocalService::decode(&record.key, &record.value)?.ports;
         let service_ports = ports.iter().map(|port| port.port.get().into()).collect();
-        Ok(FindResponse { is_service: true, service_ports, ..found })
+        Ok(FindResponse {
+            is_service: true,
+            service_ports,
+            ..found
+        })
     }
 
     /// Returns a pod that can send packets.
     async fn sender(&self, name: &str) -> Result<Pod, Status> {
         let cluster = self.0.config.cluster();
         let Some(pod) = self.look_up(name).await?.pod else {
-            return Err(Status::not_found(format!("cluster {cluster} has no pod {name:?}")));
+            return Err(Status::not_found(format!(
+                "cluster {cluster} has no pod {name:?}"
+            )));
         };
         if pod.node.is_empty() || pod.problem == ENDED {
-            let problem = if pod.node.is_empty() { "has no node yet" } else { ENDED };
+            let problem = if pod.node.is_empty() {
+                "has no node yet"
+            } else {
+                ENDED
+            };
             return Err(Status::failed_precondition(format!(
                 "pod {name} {problem}, so that it sends nothing"
             )));
@@ -94,16 +130,31 @@ pub(super) fn find(objects: &Objects, name: &str) -> FindResponse {
     let Ok(name) = name.parse::<NamespacedName>() else {
         let node = ObjectName::new(name).ok();
         let is_node = node.is_some_and(|node| objects.nodes.contains_key(&node));
-        return FindResponse { is_node, ..FindResponse::default() };
+        return FindResponse {
+            is_node,
+            ..FindResponse::default()
+        };
     };
     let pod = objects.pods.get(&name).map(|pod| state(pod));
     let service = objects.services.get(&name);
-    let ports = service.iter().flat_map(|service| &service.ports).map(|port| port.port.get().into());
-    FindResponse { pod, is_service: service.is_some(), is_node: false, service_ports: ports.collect() }
+    let ports = service
+        .iter()
+        .flat_map(|service| &service.ports)
+        .map(|port| port.port.get().into());
+    FindResponse {
+        pod,
+        is_service: service.is_some(),
+        is_node: false,
+        service_ports: ports.collect(),
+    }
 }
 
 fn state(pod: &objects::Pod) -> Pod {
-    let Readiness { ready, terminating, ended } = pod.readiness;
+    let Readiness {
+        ready,
+        terminating,
+        ended,
+    } = pod.readiness;
     let problem = match pod.node {
         None => "has no node yet",
         Some(_) if ended => ENDED,
@@ -112,7 +163,11 @@ fn state(pod: &objects::Pod) -> Pod {
         Some(_) => "",
     };
     Pod {
-        node: pod.node.as_ref().map(ToString::to_string).unwrap_or_default(),
+        node: pod
+            .node
+            .as_ref()
+            .map(ToString::to_string)
+            .unwrap_or_default(),
         host_network: pod.host_network,
         problem: problem.to_owned(),
     }

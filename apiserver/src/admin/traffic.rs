@@ -50,16 +50,31 @@ impl AdminContext {
         now: SystemTime,
     ) -> Result<DrainResponse, AdminError> {
         let (now, duration) = (unix_millis(now), duration(request.over_millis)?);
-        let peer = if request.peer.is_empty() { None } else { Some(self.parse_known_peer(&request.peer)?) };
+        let peer = if request.peer.is_empty() {
+            None
+        } else {
+            Some(self.parse_known_peer(&request.peer)?)
+        };
         let part = Part {
-            cluster: peer.clone().unwrap_or_else(|| self.config.cluster().clone()),
+            cluster: peer
+                .clone()
+                .unwrap_or_else(|| self.config.cluster().clone()),
             node: self.parse_node(request, peer.is_some())?,
-            service: (!request.service.is_empty()).then(|| parse_service(&request.service)).transpose()?,
+            service: (!request.service.is_empty())
+                .then(|| parse_service(&request.service))
+                .transpose()?,
         };
         let note = note(request, now, duration, peer.is_some())?;
-        let guard =
-            if request.undrain { Guard::default() } else { self.guard(&part, request.dry_run).await? };
-        let last: BTreeSet<_> = guard.needed_by.iter().map(|(service, _)| service.clone()).collect();
+        let guard = if request.undrain {
+            Guard::default()
+        } else {
+            self.guard(&part, request.dry_run).await?
+        };
+        let last: BTreeSet<_> = guard
+            .needed_by
+            .iter()
+            .map(|(service, _)| service.clone())
+            .collect();
         let last: Vec<_> = last.into_iter().collect();
         let is_refused = !last.is_empty() && !request.force;
         let target = if request.undrain { Ramp::ALL } else { 0 };
@@ -74,14 +89,22 @@ impl AdminContext {
             if !is_refused && !request.dry_run {
                 drains.clone_from(&changed);
                 if !request.undrain {
-                    amend(drains.notes.entry(part.key()).or_insert_with(|| note.clone()), &note);
+                    amend(
+                        drains
+                            .notes
+                            .entry(part.key())
+                            .or_insert_with(|| note.clone()),
+                        &note,
+                    );
                 }
             }
             (ramp, is_changed, changed)
         };
         let (ramp, is_changed, drains) = self.change_drains(&part.cluster, now, change).await?;
-        let checked =
-            DrainResponse { last_backends: last.iter().map(ToString::to_string).collect(), ..guard.into() };
+        let checked = DrainResponse {
+            last_backends: last.iter().map(ToString::to_string).collect(),
+            ..guard.into()
+        };
         if is_refused {
             return Ok(checked);
         }
@@ -92,12 +115,22 @@ impl AdminContext {
         if request.undrain {
             remaining.extend(drain_status(&part.cluster, &drains, peer.is_some(), now));
             if let Some(peer) = &peer {
-                let published = self.traffic().await?.drains.remove(peer).unwrap_or_default();
+                let published = self
+                    .traffic()
+                    .await?
+                    .drains
+                    .remove(peer)
+                    .unwrap_or_default();
                 remaining.extend(drain_status(peer, &published, false, now));
             }
             remaining.retain(|drain| drain.target < Ramp::ALL);
         }
-        Ok(DrainResponse { changed: is_changed, complete_millis: ramp.end, remaining, ..checked })
+        Ok(DrainResponse {
+            changed: is_changed,
+            complete_millis: ramp.end,
+            remaining,
+            ..checked
+        })
     }
 
     /// Changes the drains of this cluster, or what it has decided about those of a peer.
@@ -109,12 +142,18 @@ impl AdminContext {
     ) -> Result<T, AdminError> {
         if cluster == self.config.cluster() {
             return Ok(self
-                .update(&Drains::key(), false, |drains: &mut Drains| drains.change(now, &change))
+                .update(&Drains::key(), false, |drains: &mut Drains| {
+                    drains.change(now, &change)
+                })
                 .await?
                 .0);
         }
         let change = |traffic: &mut ClientTraffic| {
-            let result = traffic.peers.entry(cluster.clone()).or_default().change(now, &change);
+            let result = traffic
+                .peers
+                .entry(cluster.clone())
+                .or_default()
+                .change(now, &change);
             traffic.peers.retain(|_, drains| !drains.is_empty());
             result
         };
@@ -135,7 +174,10 @@ impl AdminContext {
             return if request.weights.is_empty() {
                 self.remove_weights(&name, request.dry_run).await
             } else {
-                Err(AdminError::NoService { name, cluster: self.config.cluster().clone() })
+                Err(AdminError::NoService {
+                    name,
+                    cluster: self.config.cluster().clone(),
+                })
             };
         };
         if request.weights.is_empty() {
@@ -150,22 +192,39 @@ impl AdminContext {
             weights.insert(cluster, *weight);
         }
         if weights.values().all(|weight| *weight == 0)
-            || weights.values().any(|weight| *weight > LoadBalancing::MAX_WEIGHT)
+            || weights
+                .values()
+                .any(|weight| *weight > LoadBalancing::MAX_WEIGHT)
         {
-            return Err(AdminError::Weights { max: LoadBalancing::MAX_WEIGHT });
+            return Err(AdminError::Weights {
+                max: LoadBalancing::MAX_WEIGHT,
+            });
         }
         let targets = thousandths(&weights);
-        let usual = usual_shares(service, self.config.cluster(), state.backends.count(&name, |_, _| true));
+        let usual = usual_shares(
+            service,
+            self.config.cluster(),
+            state.backends.count(&name, |_, _| true),
+        );
         let change = |traffic: &mut ClientTraffic| {
             let before = traffic.weights.remove(&name);
             let ramps = shift_weights(before.as_ref(), &usual, &targets, now, duration);
-            let end = ramps.values().map(|ramp| ramp.end).max().unwrap_or_default();
+            let end = ramps
+                .values()
+                .map(|ramp| ramp.end)
+                .max()
+                .unwrap_or_default();
             traffic.weights.insert(name.clone(), ramps);
             (before, end)
         };
-        let ((replaced, end), is_changed, _) =
-            self.update(&ClientTraffic::key(), request.dry_run, change).await?;
-        Ok(SetWeightsResponse { changed: is_changed, complete_millis: end, replaced: targets_of(replaced) })
+        let ((replaced, end), is_changed, _) = self
+            .update(&ClientTraffic::key(), request.dry_run, change)
+            .await?;
+        Ok(SetWeightsResponse {
+            changed: is_changed,
+            complete_millis: end,
+            replaced: targets_of(replaced),
+        })
     }
 
     async fn remove_weights(
@@ -175,21 +234,36 @@ impl AdminContext {
     ) -> Result<SetWeightsResponse, AdminError> {
         let change = |traffic: &mut ClientTraffic| traffic.weights.remove(name);
         let (replaced, changed, _) = self.update(&ClientTraffic::key(), dry_run, change).await?;
-        Ok(SetWeightsResponse { changed, complete_millis: 0, replaced: targets_of(replaced) })
+        Ok(SetWeightsResponse {
+            changed,
+            complete_millis: 0,
+            replaced: targets_of(replaced),
+        })
     }
 
     /// Makes completed shifts independent of the clocks of nodes, and removes those about former peers.
     pub(super) async fn settle_traffic(&self, now: SystemTime) -> Result<(), AdminError> {
         let now = unix_millis(now);
-        let peers = self.records.peers.borrow().clone().filter(|peers| peers.unreadable.is_empty());
-        self.settle(&Drains::key(), &self.records.drains, |drains| drains.settle(now)).await?;
+        let peers = self
+            .records
+            .peers
+            .borrow()
+            .clone()
+            .filter(|peers| peers.unreadable.is_empty());
+        self.settle(&Drains::key(), &self.records.drains, |drains| {
+            drains.settle(now)
+        })
+        .await?;
         let settle = |traffic: &mut ClientTraffic| {
             traffic.settle(now);
             if let Some(peers) = &peers {
-                traffic.peers.retain(|peer, _| peers.records.contains_key(peer));
+                traffic
+                    .peers
+                    .retain(|peer, _| peers.records.contains_key(peer));
             }
         };
-        self.settle(&ClientTraffic::key(), &self.records.client_traffic, settle).await
+        self.settle(&ClientTraffic::key(), &self.records.client_traffic, settle)
+            .await
     }
 
     /// Changes a record. If its `view` shows that nothing would change, the store gets no request.
@@ -221,7 +295,10 @@ impl AdminContext {
         let key = key.to_string();
         for _ in 0..MAX_ATTEMPTS {
             let stored = self.store.get(&key).await?;
-            let before = stored.as_ref().map(|stored| R::decode(&key, &stored.value)).transpose()?;
+            let before = stored
+                .as_ref()
+                .map(|stored| R::decode(&key, &stored.value))
+                .transpose()?;
             let before = before.unwrap_or_default();
             let mut record = before.clone();
             let result = change(&mut record);
@@ -237,32 +314,62 @@ impl AdminContext {
     }
 
     async fn service_state(&self) -> Result<ServiceState, AdminError> {
-        let peers = self.records.peers.borrow().clone().ok_or(AdminError::Starting)?;
+        let peers = self
+            .records
+            .peers
+            .borrow()
+            .clone()
+            .ok_or(AdminError::Starting)?;
         // Unreadable records are in the status.
         let mut problems = Vec::new();
         let services = services(&self.store, &mut problems).await?;
         let reports = reports(&self.store, &mut problems).await?;
         let traffic = self.traffic().await?;
-        let backends = self.backends(&peers.records, &services, &reports, &traffic).await?;
-        Ok(ServiceState { services, backends, traffic, failing: failing_backends(&reports) })
+        let backends = self
+            .backends(&peers.records, &services, &reports, &traffic)
+            .await?;
+        Ok(ServiceState {
+            services,
+            backends,
+            traffic,
+            failing: failing_backends(&reports),
+        })
     }
 
     /// Parses the name of a connected cluster.
     pub(super) fn parse_known_peer(&self, name: &str) -> Result<ClusterName, AdminError> {
         let name = self.parse_peer(name)?;
-        let peers = self.records.peers.borrow().clone().ok_or(AdminError::Starting)?;
-        if peers.records.contains_key(&name) { Ok(name) } else { Err(AdminError::NoPeer { name }) }
+        let peers = self
+            .records
+            .peers
+            .borrow()
+            .clone()
+            .ok_or(AdminError::Starting)?;
+        if peers.records.contains_key(&name) {
+            Ok(name)
+        } else {
+            Err(AdminError::NoPeer { name })
+        }
     }
 
     /// Parses the node of a request. To return a node to service, it need not exist any more.
-    fn parse_node(&self, request: &DrainRequest, is_of_peer: bool) -> Result<Option<ObjectName>, AdminError> {
+    fn parse_node(
+        &self,
+        request: &DrainRequest,
+        is_of_peer: bool,
+    ) -> Result<Option<ObjectName>, AdminError> {
         if request.node.is_empty() {
             return Ok(None);
         }
         if is_of_peer {
             return Err(AdminError::PeerNode);
         }
-        let nodes = self.records.nodes.borrow().clone().ok_or(AdminError::Starting)?;
+        let nodes = self
+            .records
+            .nodes
+            .borrow()
+            .clone()
+            .ok_or(AdminError::Starting)?;
         let node = ObjectName::new(&request.node).ok();
         match node.filter(|node| request.undrain || nodes.records.contains_key(node)) {
             Some(node) => Ok(Some(node)),
@@ -276,18 +383,37 @@ impl AdminContext {
 }
 
 /// Returns the note for a drain that begins now, and takes `duration` milliseconds.
-fn note(request: &DrainRequest, now: i64, duration: i64, is_of_peer: bool) -> Result<DrainNote, AdminError> {
+fn note(
+    request: &DrainRequest,
+    now: i64,
+    duration: i64,
+    is_of_peer: bool,
+) -> Result<DrainNote, AdminError> {
     const MAX_CHARS: usize = 200;
     if is_of_peer && request.close_after_millis.is_some() {
         return Err(AdminError::ClosePeer);
     }
-    let start =
-        request.close_after_millis.map(self::duration).transpose()?.map(|after| now + duration + after);
+    let start = request
+        .close_after_millis
+        .map(self::duration)
+        .transpose()?
+        .map(|after| now + duration + after);
     let over = self::duration(request.close_over_millis)?;
     let [author, reason] =
         [&request.author, &request.reason].map(|text| text.chars().take(MAX_CHARS).collect());
-    let close = start.map(|start| Ramp { start, end: start + over, from: Ramp::ALL, to: 0 });
-    Ok(DrainNote { author, reason, since: now, complete_in: 0, close })
+    let close = start.map(|start| Ramp {
+        start,
+        end: start + over,
+        from: Ramp::ALL,
+        to: 0,
+    });
+    Ok(DrainNote {
+        author,
+        reason,
+        since: now,
+        complete_in: 0,
+        close,
+    })
 }
 
 /// Adds what a repeated command says to the note of a drain. Its age stays.
@@ -299,7 +425,9 @@ fn amend(note: &mut DrainNote, new: &DrainNote) {
 }
 
 pub(super) fn parse_service(name: &str) -> Result<NamespacedName, AdminError> {
-    name.parse().map_err(|_| AdminError::ServiceName { name: name.to_owned() })
+    name.parse().map_err(|_| AdminError::ServiceName {
+        name: name.to_owned(),
+    })
 }
 
 fn duration(millis: u64) -> Result<i64, AdminError> {
@@ -308,7 +436,10 @@ fn duration(millis: u64) -> Result<i64, AdminError> {
 }
 
 pub(crate) fn unix_millis(now: SystemTime) -> i64 {
-    let now = now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_millis();
+    let now = now
+        .duration_since(SystemTime::UNIX_EPOCH)
+        .unwrap_or_default()
+        .as_millis();
     i64::try_from(now).unwrap_or(i64::MAX)
 }
 
@@ -319,7 +450,10 @@ fn thousandths(weights: &BTreeMap<ClusterName, u32>) -> BTreeMap<ClusterName, u3
         let share = (u64::from(weight) * u64::from(Ramp::ALL) + sum / 2) / sum.max(1);
         u32::try_from(share).unwrap_or(Ramp::ALL).max(weight.min(1))
     };
-    weights.iter().map(|(cluster, weight)| (cluster.clone(), share(*weight))).collect()
+    weights
+        .iter()
+        .map(|(cluster, weight)| (cluster.clone(), share(*weight)))
+        .collect()
 }
 
 /// Returns the shares of clusters without the weights of an operator. `healthy` has their numbers of backends.
@@ -332,7 +466,10 @@ fn usual_shares(
         return thousandths(&service.balance.weights);
     }
     healthy.retain(|_, count| *count > 0);
-    let best = healthy.keys().map(|cluster| service.preference(own, cluster)).min();
+    let best = healthy
+        .keys()
+        .map(|cluster| service.preference(own, cluster))
+        .min();
     healthy.retain(|cluster, _| Some(service.preference(own, cluster)) == best);
     thousandths(&healthy)
 }
@@ -356,13 +493,20 @@ fn shift_weights(
         let target = targets.get(cluster).copied().unwrap_or_default();
         present(cluster).towards(target, now, duration)
     };
-    clusters.into_iter().map(|cluster| (cluster.clone(), ramp(cluster))).collect()
+    clusters
+        .into_iter()
+        .map(|cluster| (cluster.clone(), ramp(cluster)))
+        .collect()
 }
 
 /// The weights at the end of their ramps.
-fn targets_of(weights: Option<BTreeMap<ClusterName, Ramp>>) -> std::collections::HashMap<String, u32> {
+fn targets_of(
+    weights: Option<BTreeMap<ClusterName, Ramp>>,
+) -> std::collections::HashMap<String, u32> {
     let weights = weights.into_iter().flatten();
-    weights.map(|(cluster, ramp)| (cluster.to_string(), ramp.to)).collect()
+    weights
+        .map(|(cluster, ramp)| (cluster.to_string(), ramp.to))
+        .collect()
 }
 
 #[cfg(test)]

@@ -75,15 +75,25 @@ impl AgentCertificates {
     /// If the address is in use, or the certificate cannot be read.
     pub(crate) async fn serve(self, listen: SocketAddr) -> anyhow::Result<Infallible> {
         let mut authority = self.pki.authority();
-        let service = Arc::new(Service { issuer: self, reviews: Semaphore::new(MAX_REVIEWS) });
+        let service = Arc::new(Service {
+            issuer: self,
+            reviews: Semaphore::new(MAX_REVIEWS),
+        });
         loop {
             authority.mark_unchanged();
             service.issuer.publish_ca().await;
-            let files = service.issuer.pki.server(&service.issuer.hosts, SystemTime::now())?;
-            let files = ServerFiles { ca: None, certificate: files.certificate, key: files.key };
+            let files = service
+                .issuer
+                .pki
+                .server(&service.issuer.hosts, SystemTime::now())?;
+            let files = ServerFiles {
+                ca: None,
+                certificate: files.certificate,
+                key: files.key,
+            };
             let listener = TcpListener::bind(listen).await;
-            let listener =
-                listener.with_context(|| format!("--certificate-listen: cannot listen at {listen}"))?;
+            let listener = listener
+                .with_context(|| format!("--certificate-listen: cannot listen at {listen}"))?;
             let service = CertificatesServer::from_arc(Arc::clone(&service));
             let routes = Routes::new(service.max_decoding_message_size(MAX_REQUEST_BYTES));
             tokio::select! {
@@ -105,15 +115,25 @@ impl AgentCertificates {
         let config_maps = Api::<ConfigMap>::namespaced(self.kubernetes.clone(), &self.namespace);
         let params = PatchParams::apply("landbridge-apiserver").force();
         let mut backoff = Backoff::default();
-        while let Err(error) = config_maps.patch(CA_CONFIG_MAP, &params, &Patch::Apply(&config_map)).await {
+        while let Err(error) = config_maps
+            .patch(CA_CONFIG_MAP, &params, &Patch::Apply(&config_map))
+            .await
+        {
             let (name, namespace) = (CA_CONFIG_MAP, &self.namespace);
-            warn!(name, namespace, error = chain(&error), "cannot write the ConfigMap that agents wait for");
+            warn!(
+                name,
+                namespace,
+                error = chain(&error),
+                "cannot write the ConfigMap that agents wait for"
+            );
             sleep(backoff.failed()).await;
         }
     }
 
     async fn review(&self, token: String) -> Result<ObjectName, Status> {
-        let reviewed = token_review::review(&self.kubernetes, token).await.map_err(Status::unavailable)?;
+        let reviewed = token_review::review(&self.kubernetes, token)
+            .await
+            .map_err(Status::unavailable)?;
         node_of(&reviewed, &self.namespace).map_err(Status::permission_denied)
     }
 }
@@ -123,7 +143,9 @@ impl AgentCertificates {
 /// # Errors
 /// If it is not the token of an agent, with the reason.
 fn node_of(review: &TokenReviewStatus, namespace: &str) -> Result<ObjectName, String> {
-    let extra = token_review::user_of(review, namespace, SERVICE_ACCOUNT)?.extra.unwrap_or_default();
+    let extra = token_review::user_of(review, namespace, SERVICE_ACCOUNT)?
+        .extra
+        .unwrap_or_default();
     match extra.get(NODE_NAME).map(Vec::as_slice) {
         Some([node]) => ObjectName::new(node).map_err(|error| error.to_string()),
         _ => Err("the token is not bound to a node: use Kubernetes 1.30 or newer".to_owned()),
@@ -142,13 +164,23 @@ impl Certificates for Service {
         request: Request<SignAgentCertificateRequest>,
     ) -> Result<Response<SignAgentCertificateResponse>, Status> {
         let address = request.extensions().get::<User>().and_then(User::address);
-        let SignAgentCertificateRequest { token, certificate_request } = request.into_inner();
-        let permit =
-            self.reviews.acquire().await.map_err(|_| Status::unavailable("the apiserver is stopping"))?;
+        let SignAgentCertificateRequest {
+            token,
+            certificate_request,
+        } = request.into_inner();
+        let permit = self
+            .reviews
+            .acquire()
+            .await
+            .map_err(|_| Status::unavailable("the apiserver is stopping"))?;
         let reviewed = self.issuer.review(token).await;
         drop(permit);
         let node = reviewed.inspect_err(|status| {
-            warn!(?address, reason = status.message(), "refused a certificate for an agent");
+            warn!(
+                ?address,
+                reason = status.message(),
+                "refused a certificate for an agent"
+            );
         })?;
         let signed = self.issuer.pki.sign_agent_request(
             &node,
@@ -187,13 +219,28 @@ mod tests {
     fn only_tokens_of_agents_are_accepted() {
         let agent = "system:serviceaccount:landbridge-system:landbridge-agent";
         let node = |review: &TokenReviewStatus| node_of(review, "landbridge-system");
-        assert_eq!(node(&review(AUDIENCE, agent, Some("a1"))).unwrap().as_str(), "a1");
+        assert_eq!(
+            node(&review(AUDIENCE, agent, Some("a1"))).unwrap().as_str(),
+            "a1"
+        );
         let other = "system:serviceaccount:shop:landbridge-agent";
         for (review, expected) in [
             (TokenReviewStatus::default(), "not valid"),
-            (review("https://kubernetes.default.svc", agent, Some("a1")), "not valid"),
-            (TokenReviewStatus { audiences: None, ..review(AUDIENCE, agent, Some("a1")) }, "not valid"),
-            (review(AUDIENCE, other, Some("a1")), "not of system:serviceaccount:landbridge-system"),
+            (
+                review("https://kubernetes.default.svc", agent, Some("a1")),
+                "not valid",
+            ),
+            (
+                TokenReviewStatus {
+                    audiences: None,
+                    ..review(AUDIENCE, agent, Some("a1"))
+                },
+                "not valid",
+            ),
+            (
+                review(AUDIENCE, other, Some("a1")),
+                "not of system:serviceaccount:landbridge-system",
+            ),
             (review(AUDIENCE, agent, None), "not bound to a node"),
         ] {
             let reason = node(&review).unwrap_err();

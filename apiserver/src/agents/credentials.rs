@@ -25,7 +25,10 @@ struct Issued {
 
 impl AgentCredentials {
     pub(super) const fn new(pki: Arc<Pki>) -> Self {
-        Self { pki, issued: Mutex::new(None) }
+        Self {
+            pki,
+            issued: Mutex::new(None),
+        }
     }
 
     /// Returns the configuration for a new connection. Issues another certificate when it is due for renewal, or the CA has
@@ -43,10 +46,18 @@ impl AgentCredentials {
             return Ok(Arc::clone(&issued.config));
         }
         // Only administrators may follow and open connections.
-        let credentials = self.pki.issue_client(&User::Admin, now).map_err(io::Error::other)?;
-        let certificate = Certificate::from_pem(&credentials.certificate).map_err(io::Error::other)?;
+        let credentials = self
+            .pki
+            .issue_client(&User::Admin, now)
+            .map_err(io::Error::other)?;
+        let certificate =
+            Certificate::from_pem(&credentials.certificate).map_err(io::Error::other)?;
         let config = Arc::new(client_config(&credentials)?);
-        *issued = Some(Issued { certificate, trusted_cas, config: Arc::clone(&config) });
+        *issued = Some(Issued {
+            certificate,
+            trusted_cas,
+            config: Arc::clone(&config),
+        });
         Ok(config)
     }
 }

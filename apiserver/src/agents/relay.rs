@@ -80,8 +80,17 @@ impl Relay {
         keys: KeyFiles,
     ) -> Self {
         let peers = PeerRelays::new(records.peers.clone(), keys);
-        let servers = Servers { cluster: cluster.clone(), agents, peers };
-        Self { cluster, servers: Arc::new(servers), records, limits: Arc::new(Limits::new()) }
+        let servers = Servers {
+            cluster: cluster.clone(),
+            agents,
+            peers,
+        };
+        Self {
+            cluster,
+            servers: Arc::new(servers),
+            records,
+            limits: Arc::new(Limits::new()),
+        }
     }
 
     /// Returns the services for clients that may read everything, until `stop`.
@@ -99,18 +108,28 @@ impl Relay {
         files: ServerFiles,
         stop: CancellationToken,
     ) -> anyhow::Result<()> {
-        let access =
-            Access::ByCertificate { cluster: self.cluster.clone(), readers: self.records.readers.clone() };
+        let access = Access::ByCertificate {
+            cluster: self.cluster.clone(),
+            readers: self.records.readers.clone(),
+        };
         let routes = self.routes(access, &stop).await.routes();
         let users = [User::Hubble, User::Admin].map(|user| user.common_name(&self.cluster));
         let preferred = move |name: &str| users.iter().any(|user| user == name);
         let (sender, connections) = mpsc::channel(1);
         let accepting = accept(listener, files, preferred, MAX_OTHER_CONNECTIONS, sender);
-        let connections =
-            until_revoked(connections, self.records.revoked.clone(), |revoked, user, fingerprint| {
-                let key = ClientKey { user: user.to_owned(), fingerprint };
-                revoked.as_ref().is_none_or(|revoked| revoked.records.contains_key(&key))
-            });
+        let connections = until_revoked(
+            connections,
+            self.records.revoked.clone(),
+            |revoked, user, fingerprint| {
+                let key = ClientKey {
+                    user: user.to_owned(),
+                    fingerprint,
+                };
+                revoked
+                    .as_ref()
+                    .is_none_or(|revoked| revoked.records.contains_key(&key))
+            },
+        );
         let served = server()
             .add_routes(routes)
             .serve_with_incoming_shutdown(connections, stop.clone().cancelled_owned());
@@ -130,11 +149,14 @@ impl Relay {
             stop: stop.clone(),
         };
         let (health, health_service) = tonic_health::server::health_reporter();
-        health.set_service_status(HEALTH_SERVICE, ServingStatus::Serving).await;
+        health
+            .set_service_status(HEALTH_SERVICE, ServingStatus::Serving)
+            .await;
         let mut routes = RoutesBuilder::default();
         let traffic = TrafficServer::new(service.clone());
         routes.add_service(traffic.max_decoding_message_size(MAX_REQUEST_BYTES));
-        routes.add_service(ObserverServer::new(service).max_decoding_message_size(MAX_REQUEST_BYTES));
+        routes
+            .add_service(ObserverServer::new(service).max_decoding_message_size(MAX_REQUEST_BYTES));
         routes.add_service(health_service);
         routes
     }
@@ -157,8 +179,16 @@ pub async fn listen(
     hosts: &[String],
 ) -> anyhow::Result<(TcpListener, ServerFiles)> {
     let listener = TcpListener::bind(address).await;
-    let listener = listener.with_context(|| format!("--hubble-relay-listen: cannot listen at {address}"))?;
+    let listener =
+        listener.with_context(|| format!("--hubble-relay-listen: cannot listen at {address}"))?;
     let files = pki.server(hosts, SystemTime::now())?;
     info!(%address, "the flow relay is running");
-    Ok((listener, ServerFiles { ca: Some(files.ca), certificate: files.certificate, key: files.key }))
+    Ok((
+        listener,
+        ServerFiles {
+            ca: Some(files.ca),
+            certificate: files.certificate,
+            key: files.key,
+        },
+    ))
 }

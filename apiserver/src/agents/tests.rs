@@ -26,10 +26,22 @@ fn name(text: &str) -> ObjectName {
 fn set_nodes(nodes: &Nodes, known: &[(&str, &str)]) {
     let node = |(node, address): &(&str, &str)| {
         let ip: IpAddr = address.parse().unwrap();
-        let addresses = vec![NodeAddress { address_type: AddressType::InternalIp, ip }];
-        (name(node), Node { addresses, ..Node::new(name(node)) })
+        let addresses = vec![NodeAddress {
+            address_type: AddressType::InternalIp,
+            ip,
+        }];
+        (
+            name(node),
+            Node {
+                addresses,
+                ..Node::new(name(node))
+            },
+        )
     };
-    let records = Records { records: known.iter().map(node).collect(), unreadable: BTreeMap::new() };
+    let records = Records {
+        records: known.iter().map(node).collect(),
+        unreadable: BTreeMap::new(),
+    };
     nodes.send_replace(Some(Arc::new(records)));
 }
 
@@ -37,12 +49,20 @@ fn set_nodes(nodes: &Nodes, known: &[(&str, &str)]) {
 async fn start_agent(pki: &Pki, node: &str, address: &str) -> (SocketAddr, JoinHandle<()>) {
     let listener = TcpListener::bind(address).await.unwrap();
     let address = listener.local_addr().unwrap();
-    let credentials = pki.issue_client(&User::Agent(name(node)), SystemTime::now()).unwrap();
+    let credentials = pki
+        .issue_client(&User::Agent(name(node)), SystemTime::now())
+        .unwrap();
     let tls = ServerTlsConfig::new()
-        .identity(Identity::from_pem(&credentials.certificate, &credentials.key))
+        .identity(Identity::from_pem(
+            &credentials.certificate,
+            &credentials.key,
+        ))
         .client_ca_root(Certificate::from_pem(&credentials.ca));
     let (_, health) = tonic_health::server::health_reporter();
-    let server = Server::builder().tls_config(tls).unwrap().add_service(health);
+    let server = Server::builder()
+        .tls_config(tls)
+        .unwrap()
+        .add_service(health);
     let serving = server.serve_with_incoming(TcpListenerStream::new(listener));
     (address, tokio::spawn(async { serving.await.unwrap() }))
 }
@@ -58,7 +78,9 @@ async fn wait_for(agents: &AgentConnections, node: &str) {
             sleep(Duration::from_millis(10)).await;
         }
     };
-    timeout(Duration::from_secs(10), responds).await.expect("the agent responds again");
+    timeout(Duration::from_secs(10), responds)
+        .await
+        .expect("the agent responds again");
 }
 
 #[tokio::test]
@@ -69,12 +91,21 @@ async fn channels_follow_nodes_agents_and_certificates() {
     let (nodes, view) = watch::channel(None);
     let (address, agent) = start_agent(&pki, "n1", "127.0.0.1:0").await;
     let agents = AgentConnections::new(cluster, view, Arc::clone(&pki), address.port());
-    assert!(matches!(agents.channel(&name("n1")), Err(AgentError::Starting)));
+    assert!(matches!(
+        agents.channel(&name("n1")),
+        Err(AgentError::Starting)
+    ));
 
     set_nodes(&nodes, &[("n1", "127.0.0.1"), ("n2", "127.0.0.1")]);
     assert!(responds(&agents, "n1").await);
-    assert!(!responds(&agents, "n2").await, "this is the agent of another node");
-    assert_eq!(agents.channel(&name("n3")).unwrap_err().to_string(), "cluster paris has no node n3");
+    assert!(
+        !responds(&agents, "n2").await,
+        "this is the agent of another node"
+    );
+    assert_eq!(
+        agents.channel(&name("n3")).unwrap_err().to_string(),
+        "cluster paris has no node n3"
+    );
 
     // The agent gets a certificate of a new CA, and starts again.
     agent.abort();
@@ -93,5 +124,9 @@ async fn channels_follow_nodes_agents_and_certificates() {
     assert!(!responds(&agents, "n1").await);
     let (_, _agent) = start_agent(&pki, "n1", &format!("127.0.0.2:{}", address.port())).await;
     wait_for(&agents, "n1").await;
-    assert_eq!(agents.0.channels.lock().unwrap().len(), 1, "former nodes have no connection");
+    assert_eq!(
+        agents.0.channels.lock().unwrap().len(),
+        1,
+        "former nodes have no connection"
+    );
 }

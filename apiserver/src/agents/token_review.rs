@@ -1,6 +1,8 @@
 //! Asks Kubernetes whether the token of a service account is valid.
 
-use k8s_openapi::api::authentication::v1::{TokenReview, TokenReviewSpec, TokenReviewStatus, UserInfo};
+use k8s_openapi::api::authentication::v1::{
+    TokenReview, TokenReviewSpec, TokenReviewStatus, UserInfo,
+};
 use kube::api::PostParams;
 use kube::{Api, Client};
 use landbridge_api::certificates::AUDIENCE;
@@ -8,12 +10,23 @@ use landbridge_daemon::chain;
 
 /// # Errors
 /// If Kubernetes does not answer, with the reason.
-pub(crate) async fn review(kubernetes: &Client, token: String) -> Result<TokenReviewStatus, String> {
-    let spec = TokenReviewSpec { audiences: Some(vec![AUDIENCE.to_owned()]), token: Some(token) };
-    let review = TokenReview { spec, ..TokenReview::default() };
-    let reviewed = Api::<TokenReview>::all(kubernetes.clone()).create(&PostParams::default(), &review).await;
-    let reviewed =
-        reviewed.map_err(|error| format!("Kubernetes cannot review the token: {}", chain(&error)))?;
+pub(crate) async fn review(
+    kubernetes: &Client,
+    token: String,
+) -> Result<TokenReviewStatus, String> {
+    let spec = TokenReviewSpec {
+        audiences: Some(vec![AUDIENCE.to_owned()]),
+        token: Some(token),
+    };
+    let review = TokenReview {
+        spec,
+        ..TokenReview::default()
+    };
+    let reviewed = Api::<TokenReview>::all(kubernetes.clone())
+        .create(&PostParams::default(), &review)
+        .await;
+    let reviewed = reviewed
+        .map_err(|error| format!("Kubernetes cannot review the token: {}", chain(&error)))?;
     Ok(reviewed.status.unwrap_or_default())
 }
 
@@ -27,9 +40,16 @@ pub(crate) fn user_of(
     account: &str,
 ) -> Result<UserInfo, String> {
     // An API server that does not know audiences leaves them out.
-    let has_audience = review.audiences.iter().flatten().any(|audience| audience == AUDIENCE);
+    let has_audience = review
+        .audiences
+        .iter()
+        .flatten()
+        .any(|audience| audience == AUDIENCE);
     if review.authenticated != Some(true) || !has_audience {
-        let reason = review.error.as_deref().unwrap_or("expired, or for another audience");
+        let reason = review
+            .error
+            .as_deref()
+            .unwrap_or("expired, or for another audience");
         return Err(format!("the token is not valid for {AUDIENCE}: {reason}"));
     }
     let user = review.user.clone().unwrap_or_default();

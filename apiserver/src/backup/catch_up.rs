@@ -52,7 +52,9 @@ impl Writers {
             }
         };
         if timeout(PUBLISH_TIMEOUT, published).await.is_err() {
-            warn!("cannot compare the records with the objects of this cluster yet, agents get old ones");
+            warn!(
+                "cannot compare the records with the objects of this cluster yet, agents get old ones"
+            );
         }
         if wait_for_records(&mut self.peers).await.is_none() {
             return std::future::pending().await;
@@ -66,7 +68,10 @@ impl Writers {
             };
             if timeout(PEERS_TIMEOUT, updated).await.is_err() {
                 let clusters = comma_separated(self.outdated_peers());
-                info!(clusters, "cannot update the records of these clusters yet, agents get old ones");
+                info!(
+                    clusters,
+                    "cannot update the records of these clusters yet, agents get old ones"
+                );
             }
         }
         admission.send_replace(Admission::Everyone);
@@ -82,6 +87,11 @@ impl Writers {
             })
         };
         let peers = self.peers.borrow().clone();
-        peers.iter().flat_map(|peers| peers.records.keys()).filter(is_outdated).cloned().collect()
+        peers
+            .iter()
+            .flat_map(|peers| peers.records.keys())
+            .filter(is_outdated)
+            .cloned()
+            .collect()
     }
 }

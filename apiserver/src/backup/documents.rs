@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use landbridge_kvstore_schema::{
-    Area, ClientKey, ClientTraffic, ClusterName, Drains, Grantee, Keyspace, Kind, Peer, Policy, RecordName,
-    is_local_traffic_key, peer_keys_prefix, requested_peer_keys_prefix,
+    Area, ClientKey, ClientTraffic, ClusterName, Drains, Grantee, Keyspace, Kind, Peer, Policy,
+    RecordName, is_local_traffic_key, peer_keys_prefix, requested_peer_keys_prefix,
 };
 
 /// Values of records by key. One document is one file or Kubernetes object.
@@ -27,16 +27,29 @@ pub(super) struct Documents {
 
 impl Documents {
     pub(super) fn new(cluster: &ClusterName) -> Self {
-        let keyspaces = [Keyspace::state, Keyspace::private].map(|keyspace| keyspace(cluster.clone()));
-        Self { keyspaces, by_name: BTreeMap::new(), outdated: BTreeSet::new() }
+        let keyspaces =
+            [Keyspace::state, Keyspace::private].map(|keyspace| keyspace(cluster.clone()));
+        Self {
+            keyspaces,
+            by_name: BTreeMap::new(),
+            outdated: BTreeSet::new(),
+        }
     }
 
     /// Prefixes of the copied records, without policies.
     pub(super) fn prefixes(&self) -> [String; 7] {
-        let [public, private] = self.keyspaces.each_ref().map(|all| all.watch_prefix(Kind::Identities));
-        let [public, private, config, of_peers, revoked] =
-            [public, private, Area::Config.prefix(), Drains::copies(), ClientKey::revoked()]
-                .map(|prefix| prefix.to_string());
+        let [public, private] = self
+            .keyspaces
+            .each_ref()
+            .map(|all| all.watch_prefix(Kind::Identities));
+        let [public, private, config, of_peers, revoked] = [
+            public,
+            private,
+            Area::Config.prefix(),
+            Drains::copies(),
+            ClientKey::revoked(),
+        ]
+        .map(|prefix| prefix.to_string());
         [
             public,
             private,
@@ -50,7 +63,9 @@ impl Documents {
 
     /// Sets a record, or deletes it if there is no value. Ignores keys that are not copied.
     pub(super) fn set(&mut self, key: &str, value: Option<&str>) {
-        let Some(name) = self.document_of(key) else { return };
+        let Some(name) = self.document_of(key) else {
+            return;
+        };
         let document = self.by_name.entry(name.clone()).or_default();
         let before = match value {
             Some(value) => document.insert(key.to_owned(), value.to_owned()),
@@ -88,9 +103,15 @@ impl Documents {
 
     /// Returns the name of the document that has the record `key`.
     fn document_of(&self, key: &str) -> Option<String> {
-        let name = self.keyspaces.iter().find_map(|keyspace| keyspace.parse(key.as_bytes()).ok());
+        let name = self
+            .keyspaces
+            .iter()
+            .find_map(|keyspace| keyspace.parse(key.as_bytes()).ok());
         if let Some(RecordName::Identity(number)) = name {
-            return Some(format!("identities-{}", number.0 - number.0 % IDENTITIES_PER_DOCUMENT));
+            return Some(format!(
+                "identities-{}",
+                number.0 - number.0 % IDENTITIES_PER_DOCUMENT
+            ));
         }
         let is_in = |prefix: landbridge_kvstore_schema::KeyPrefix| prefix.contains(key.as_bytes());
         if is_in(Policy::prefix()) {
@@ -109,7 +130,9 @@ impl Documents {
         if is_in(peer_keys_prefix()) || is_in(requested_peer_keys_prefix()) {
             return None;
         }
-        let (folder, _) = key.strip_prefix(Area::Config.prefix().as_str())?.split_once('/')?;
+        let (folder, _) = key
+            .strip_prefix(Area::Config.prefix().as_str())?
+            .split_once('/')?;
         Some(folder.to_owned())
     }
 }
@@ -146,7 +169,10 @@ mod tests {
             "landbridge/local/peer-drains/lyon",
             "landbridge/local/revoked-keys/admin-paris/0a",
         ] {
-            assert!(prefixes.iter().any(|prefix| key.starts_with(prefix)), "{key}");
+            assert!(
+                prefixes.iter().any(|prefix| key.starts_with(prefix)),
+                "{key}"
+            );
             documents.set(key, Some("x"));
         }
         let expected = [

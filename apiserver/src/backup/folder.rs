@@ -41,17 +41,28 @@ impl Folder {
     pub fn read(&self) -> Result<BTreeMap<String, Document>, FolderError> {
         let failed = |source| FileError::new("cannot read directory", &self.0, source);
         let entries = match std::fs::read_dir(&self.0) {
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(BTreeMap::new()),
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
+                return Ok(BTreeMap::new());
+            }
             entries => entries.map_err(failed)?,
         };
         let mut documents = BTreeMap::new();
         for entry in entries {
             let path = entry.map_err(failed)?.path();
-            let name = path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
+            let name = path
+                .file_stem()
+                .unwrap_or_default()
+                .to_string_lossy()
+                .into_owned();
             // An interrupted write leaves a hidden file.
-            if path.extension().is_some_and(|extension| extension == EXTENSION) && !name.starts_with('.') {
+            if path
+                .extension()
+                .is_some_and(|extension| extension == EXTENSION)
+                && !name.starts_with('.')
+            {
                 let content = std::fs::read(&path);
-                let content = content.map_err(|source| FileError::new("cannot read", &path, source))?;
+                let content =
+                    content.map_err(|source| FileError::new("cannot read", &path, source))?;
                 documents.insert(name, decode(&path, &content)?);
             }
         }
@@ -78,12 +89,18 @@ impl Folder {
 }
 
 fn encode(document: &Document) -> String {
-    let checked = Checked { sha256: checksum(document), records: document.clone() };
+    let checked = Checked {
+        sha256: checksum(document),
+        records: document.clone(),
+    };
     serde_json::to_string_pretty(&checked).expect("texts can always be encoded")
 }
 
 fn decode(path: &Path, content: &[u8]) -> Result<Document, FolderError> {
-    let damaged = |reason: String| FolderError::Damaged { path: path.to_owned(), reason };
+    let damaged = |reason: String| FolderError::Damaged {
+        path: path.to_owned(),
+        reason,
+    };
     let Checked { sha256, records } =
         serde_json::from_slice(content).map_err(|error| damaged(error.to_string()))?;
     if checksum(&records) != sha256 {
@@ -116,7 +133,10 @@ mod tests {
     use super::*;
 
     fn document(values: &[(&str, &str)]) -> Document {
-        values.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect()
+        values
+            .iter()
+            .map(|(key, value)| ((*key).to_owned(), (*value).to_owned()))
+            .collect()
     }
 
     #[test]
@@ -127,11 +147,16 @@ mod tests {
         folder.write("peers", None).unwrap();
         let peers = document(&[("landbridge/config/peers/lyon", "{\"id\": 2}\n"), ("é", "")]);
         folder.write("peers", Some(&peers)).unwrap();
-        folder.write("node-ports", Some(&document(&[("a", "1")]))).unwrap();
+        folder
+            .write("node-ports", Some(&document(&[("a", "1")])))
+            .unwrap();
         folder.write("node-ports", None).unwrap();
         // An interrupted write.
         fs::write(dir.path().join("backup/.peers.json.1.1.tmp"), "{").unwrap();
-        assert_eq!(folder.read().unwrap(), BTreeMap::from([("peers".to_owned(), peers)]));
+        assert_eq!(
+            folder.read().unwrap(),
+            BTreeMap::from([("peers".to_owned(), peers)])
+        );
     }
 
     #[test]
@@ -143,11 +168,15 @@ mod tests {
         let path = dir.path().join("peers.json");
         let intact = fs::read(&path).unwrap();
         for at in 0..intact.len() {
-            let replaced = [b'#', 0xff].map(|byte| [&intact[..at], &[byte], &intact[at + 1..]].concat());
+            let replaced =
+                [b'#', 0xff].map(|byte| [&intact[..at], &[byte], &intact[at + 1..]].concat());
             for damaged in replaced.into_iter().chain([intact[..at].to_vec()]) {
                 fs::write(&path, damaged).unwrap();
                 let error = folder.read().unwrap_err().to_string();
-                assert!(error.contains("peers.json") && error.contains("restore the file"), "{error}");
+                assert!(
+                    error.contains("peers.json") && error.contains("restore the file"),
+                    "{error}"
+                );
             }
         }
     }
@@ -159,6 +188,9 @@ mod tests {
         let folder = Folder::new(dir.path().join("backup"));
         let error = folder.write("peers", Some(&Document::new())).unwrap_err();
         assert!(error.to_string().contains("backup"), "{error}");
-        assert_eq!(fs::read_to_string(dir.path().join("backup")).unwrap(), "a file");
+        assert_eq!(
+            fs::read_to_string(dir.path().join("backup")).unwrap(),
+            "a file"
+        );
     }
 }

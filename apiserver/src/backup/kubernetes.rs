@@ -69,12 +69,16 @@ impl KubernetesObjects {
     pub(super) async fn read(&self) -> anyhow::Result<BTreeMap<String, Document>> {
         let copies = ListParams::default().labels(&format!("{}={}", LABEL.0, LABEL.1));
         let found = self.config_maps().list(&copies).await;
-        let found =
-            found.with_context(|| format!("cannot list ConfigMaps in namespace {}", self.namespace))?;
+        let found = found
+            .with_context(|| format!("cannot list ConfigMaps in namespace {}", self.namespace))?;
         let mut documents = BTreeMap::new();
         for found in found {
             let name = found.name_any();
-            let records = found.data.as_ref().and_then(|data| data.get(RECORDS)).map(String::as_str);
+            let records = found
+                .data
+                .as_ref()
+                .and_then(|data| data.get(RECORDS))
+                .map(String::as_str);
             let records = serde_json::from_str(records.unwrap_or_default()).with_context(|| {
                 format!(
                     "ConfigMap {}/{name} is damaged; restore it from a backup, or delete it to start without \
@@ -88,13 +92,17 @@ impl KubernetesObjects {
         for peer in self.list_peers().await?.unwrap_or_default() {
             let name = peer.name_any();
             if ClusterName::new(name.as_str()).is_err() {
-                warn!(name, "ignoring a MeshPeer, it does not have the name of a cluster");
+                warn!(
+                    name,
+                    "ignoring a MeshPeer, it does not have the name of a cluster"
+                );
                 continue;
             }
             let records = mesh_peer::records(&name, peer.spec);
-            peers.extend(
-                records.with_context(|| format!("MeshPeer {name} is invalid; correct or delete it"))?,
-            );
+            peers
+                .extend(records.with_context(|| {
+                    format!("MeshPeer {name} is invalid; correct or delete it")
+                })?);
         }
         if !peers.is_empty() {
             documents.insert(PEERS.to_owned(), peers);
@@ -106,12 +114,18 @@ impl KubernetesObjects {
     ///
     /// # Errors
     /// If Kubernetes does not respond, or refuses the change.
-    pub(super) async fn write(&self, name: &str, document: Option<&Document>) -> anyhow::Result<()> {
+    pub(super) async fn write(
+        &self,
+        name: &str,
+        document: Option<&Document>,
+    ) -> anyhow::Result<()> {
         if name == PEERS {
             return self.write_peers(document.unwrap_or(&Document::new())).await;
         }
         let name = format!("{PREFIX}{name}");
-        let Some(document) = document else { return delete(&self.config_maps(), &name).await };
+        let Some(document) = document else {
+            return delete(&self.config_maps(), &name).await;
+        };
         let config_map = json!({
             "apiVersion": "v1",
             "kind": "ConfigMap",
@@ -132,8 +146,14 @@ impl KubernetesObjects {
                  deploy/crds/landbridge.io_meshpeers.yaml"
             );
         };
-        let known: BTreeMap<_, _> = known.into_iter().map(|peer| (peer.name_any(), peer.spec)).collect();
-        for (name, spec) in wanted.iter().filter(|(name, spec)| known.get(name.as_str()) != Some(*spec)) {
+        let known: BTreeMap<_, _> = known
+            .into_iter()
+            .map(|peer| (peer.name_any(), peer.spec))
+            .collect();
+        for (name, spec) in wanted
+            .iter()
+            .filter(|(name, spec)| known.get(name.as_str()) != Some(*spec))
+        {
             let peer = json!({
                 "apiVersion": MeshPeer::api_version(&()),
                 "kind": MeshPeer::kind(&()),
@@ -142,8 +162,14 @@ impl KubernetesObjects {
             });
             apply(&self.mesh_peers(), name.as_str(), &peer).await?;
         }
-        for name in known.keys().filter(|name| !wanted.keys().any(|wanted| wanted.as_str() == *name)) {
-            warn!(cluster = name, "deleting a MeshPeer of a cluster that is not connected");
+        for name in known
+            .keys()
+            .filter(|name| !wanted.keys().any(|wanted| wanted.as_str() == *name))
+        {
+            warn!(
+                cluster = name,
+                "deleting a MeshPeer of a cluster that is not connected"
+            );
             delete(&self.mesh_peers(), name).await?;
         }
         Ok(())
@@ -161,7 +187,9 @@ impl KubernetesObjects {
 
 impl Debug for KubernetesObjects {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("KubernetesObjects").field("namespace", &self.namespace).finish_non_exhaustive()
+        f.debug_struct("KubernetesObjects")
+            .field("namespace", &self.namespace)
+            .finish_non_exhaustive()
     }
 }
 
@@ -182,6 +210,8 @@ async fn delete<K>(api: &Api<K>, name: &str) -> anyhow::Result<()>
 where
     K: Clone + DeserializeOwned + Debug,
 {
-    api.delete_opt(name, &DeleteParams::default()).await.with_context(|| format!("cannot delete {name}"))?;
+    api.delete_opt(name, &DeleteParams::default())
+        .await
+        .with_context(|| format!("cannot delete {name}"))?;
     Ok(())
 }

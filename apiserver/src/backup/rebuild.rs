@@ -17,8 +17,9 @@ use std::time::Duration;
 use landbridge_daemon::chain;
 use landbridge_kvstore_client::{ClientError, KvClient, Write};
 use landbridge_kvstore_schema::{
-    Area, ClientKey, ClusterEncryption, ClusterId, ClusterName, Identity, Keyspace, Label, LandbridgeKey,
-    LandbridgeRecord, NumericIdentity, Origin, Peer, RecordName, cluster_config_key, lost_cache_key,
+    Area, ClientKey, ClusterEncryption, ClusterId, ClusterName, Identity, Keyspace, Label,
+    LandbridgeKey, LandbridgeRecord, NumericIdentity, Origin, Peer, RecordName, cluster_config_key,
+    lost_cache_key,
 };
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -44,7 +45,9 @@ const SKIPPED_IDENTITIES: u32 = 256;
 
 /// Key of the mark: exists until a rebuilt store is complete.
 fn mark() -> String {
-    LandbridgeKey::new(Area::Lock, &["rebuild"]).expect("the segment is valid").to_string()
+    LandbridgeKey::new(Area::Lock, &["rebuild"])
+        .expect("the segment is valid")
+        .to_string()
 }
 
 /// Whether a store has to be filled with copied records: it was never written, or a restore was interrupted.
@@ -56,7 +59,9 @@ pub(super) async fn needs_restore(
 ) -> Result<bool, ClientError> {
     match store.get(&mark()).await? {
         Some(mark) => Ok(*mark.value == *RESTORING),
-        None if let Some(cluster) = external => Ok(store.get(&cluster_config_key(cluster)).await?.is_none()),
+        None if let Some(cluster) = external => {
+            Ok(store.get(&cluster_config_key(cluster)).await?.is_none())
+        }
         // etcd's API: the revision of a store without writes is 1.
         None => Ok(store.probe().await?.revision <= 1),
     }
@@ -78,8 +83,19 @@ pub(super) async fn restore(
     let records = records.map(|(key, value)| (key.clone(), value.clone()));
     let records: Vec<_> = records.chain(last_identity(origin, copies)).collect();
     let count = records.len();
-    let put = |(key, value): (String, String)| Write::Put { key, value: value.into_bytes() };
-    store.apply(records.into_iter().map(put).chain(lost_caches(origin, copies)).collect()).await?;
+    let put = |(key, value): (String, String)| Write::Put {
+        key,
+        value: value.into_bytes(),
+    };
+    store
+        .apply(
+            records
+                .into_iter()
+                .map(put)
+                .chain(lost_caches(origin, copies))
+                .collect(),
+        )
+        .await?;
     store.put(&mark(), PUBLISHING, None).await?;
     if count == 0 {
         warn!(
@@ -87,7 +103,10 @@ pub(super) async fn restore(
              clusters have to be connected again"
         );
     } else {
-        info!(records = count, "the store was empty, restored identities, peers and allocations");
+        info!(
+            records = count,
+            "the store was empty, restored identities, peers and allocations"
+        );
     }
     Ok(())
 }
@@ -98,8 +117,11 @@ pub(super) async fn revoke_again(
     copies: &BTreeMap<String, Document>,
 ) -> Result<(), ClientError> {
     let prefix = ClientKey::revoked();
-    let mut lost: BTreeSet<&String> =
-        copies.values().flat_map(Document::keys).filter(|key| prefix.contains(key.as_bytes())).collect();
+    let mut lost: BTreeSet<&String> = copies
+        .values()
+        .flat_map(Document::keys)
+        .filter(|key| prefix.contains(key.as_bytes()))
+        .collect();
     for record in store.list(prefix.as_str()).await?.key_values {
         lost.remove(&record.key);
     }
@@ -109,7 +131,14 @@ pub(super) async fn revoke_again(
             "the store is older than its copies, revoked keys again; check `clusterctl peers`"
         );
         store
-            .apply(lost.into_iter().map(|key| Write::Put { key: key.clone(), value: Vec::new() }).collect())
+            .apply(
+                lost.into_iter()
+                    .map(|key| Write::Put {
+                        key: key.clone(),
+                        value: Vec::new(),
+                    })
+                    .collect(),
+            )
             .await?;
     }
     Ok(())
@@ -122,11 +151,24 @@ fn lost_caches(origin: &Origin, copies: &BTreeMap<String, Document>) -> Vec<Writ
         let peer = Peer::decode(key, value.as_bytes()).ok()?;
         let encryption = ClusterEncryption::new(peer.encryption, &peer.pod_cidrs);
         let id = ClusterId::new(peer.id.into(), origin.cluster_id.max_clusters()).ok()?;
-        let config =
-            Write::Put { key: cluster_config_key(&name), value: mirrored_config(id, encryption).encode() };
-        Some([config, Write::Put { key: lost_cache_key(&name), value: Vec::new() }])
+        let config = Write::Put {
+            key: cluster_config_key(&name),
+            value: mirrored_config(id, encryption).encode(),
+        };
+        Some([
+            config,
+            Write::Put {
+                key: lost_cache_key(&name),
+                value: Vec::new(),
+            },
+        ])
     };
-    copies.values().flatten().filter_map(writes).flatten().collect()
+    copies
+        .values()
+        .flatten()
+        .filter_map(writes)
+        .flatten()
+        .collect()
 }
 
 /// An unused identity above all copied ones.
@@ -134,11 +176,15 @@ fn lost_caches(origin: &Origin, copies: &BTreeMap<String, Document>) -> Vec<Writ
 /// New identities continue after the highest one. Without a gap, a label set could get the number that
 /// another one had just before the data was lost, and agents could confuse both for some seconds.
 fn last_identity(origin: &Origin, copies: &BTreeMap<String, Document>) -> Option<(String, String)> {
-    let keyspaces = [origin.keyspace.clone(), Keyspace::private(origin.keyspace.cluster.clone())];
-    let names = copies
-        .values()
-        .flat_map(BTreeMap::keys)
-        .filter_map(|key| keyspaces.iter().find_map(|keyspace| keyspace.parse(key.as_bytes()).ok()));
+    let keyspaces = [
+        origin.keyspace.clone(),
+        Keyspace::private(origin.keyspace.cluster.clone()),
+    ];
+    let names = copies.values().flat_map(BTreeMap::keys).filter_map(|key| {
+        keyspaces
+            .iter()
+            .find_map(|keyspace| keyspace.parse(key.as_bytes()).ok())
+    });
     let identities = names.filter_map(|name| match name {
         RecordName::Identity(number) => Some(number),
         _ => None,
@@ -182,23 +228,34 @@ impl Gate {
     }
 
     /// Returns which records are missing. If none are, or it is too late for them, deletes the mark.
-    async fn check(&self, published_at: &mut Option<Instant>) -> Result<Option<String>, ClientError> {
+    async fn check(
+        &self,
+        published_at: &mut Option<Instant>,
+    ) -> Result<Option<String>, ClientError> {
         let peers = self.peers.borrow().clone();
         let peers = peers.iter().flat_map(|peers| peers.records.keys());
         let canaries = self.store.list(CANARIES).await?.key_values;
         let canaries = canaries.into_iter().map(|canary| canary.key).collect();
         let missing = match Missing::new(&self.cluster, peers, &canaries) {
-            Missing::Own => return Ok(Some("all objects of this cluster are published".to_owned())),
+            Missing::Own => {
+                return Ok(Some("all objects of this cluster are published".to_owned()));
+            }
             Missing::Peers(missing) => missing,
         };
-        self.admission
-            .send_if_modified(|admission| std::mem::replace(admission, Admission::Peers) != Admission::Peers);
+        self.admission.send_if_modified(|admission| {
+            std::mem::replace(admission, Admission::Peers) != Admission::Peers
+        });
         let names = comma_separated(&missing);
         if !missing.is_empty() {
             if published_at.get_or_insert_with(Instant::now).elapsed() < PEERS_TIMEOUT {
-                return Ok(Some(format!("the records of other clusters are copied: {names}")));
+                return Ok(Some(format!(
+                    "the records of other clusters are copied: {names}"
+                )));
             }
-            warn!(clusters = names, "the rebuilt store lacks the records of clusters that do not respond");
+            warn!(
+                clusters = names,
+                "the rebuilt store lacks the records of clusters that do not respond"
+            );
         }
         self.store.delete(&mark()).await?;
         Ok(None)
@@ -220,8 +277,11 @@ impl Missing {
         peers: impl Iterator<Item = &'a ClusterName>,
         canaries: &BTreeSet<String>,
     ) -> Self {
-        let is_complete =
-            |keyspace: &Keyspace| KINDS.iter().all(|kind| canaries.contains(&keyspace.canary(*kind)));
+        let is_complete = |keyspace: &Keyspace| {
+            KINDS
+                .iter()
+                .all(|kind| canaries.contains(&keyspace.canary(*kind)))
+        };
         if !is_complete(&Keyspace::state(cluster.clone())) {
             return Self::Own;
         }
@@ -244,7 +304,8 @@ mod tests {
     fn a_store_is_complete_with_all_canaries_of_all_clusters() {
         let canaries = |keyspace: Keyspace| KINDS.map(|kind| keyspace.canary(kind));
         let peers = [name("lyon"), name("nice")];
-        let missing = |canaries: &BTreeSet<String>| Missing::new(&name("paris"), peers.iter(), canaries);
+        let missing =
+            |canaries: &BTreeSet<String>| Missing::new(&name("paris"), peers.iter(), canaries);
         let mut found = BTreeSet::from(canaries(Keyspace::cache(name("nice"))));
         found.extend(canaries(Keyspace::state(name("paris"))).into_iter().skip(1));
         assert_eq!(missing(&found), Missing::Own);
@@ -257,16 +318,32 @@ mod tests {
     #[test]
     fn new_identities_leave_a_gap_after_the_copied_ones() {
         let keyspace = Keyspace::state(name("paris"));
-        let origin = Origin { keyspace, cluster_id: ClusterId::new(1, MaxClusters::Of255).unwrap() };
+        let origin = Origin {
+            keyspace,
+            cluster_id: ClusterId::new(1, MaxClusters::Of255).unwrap(),
+        };
         let copies = |numbers: [u32; 2]| {
-            let key =
-                |number| (origin.keyspace.key(&RecordName::Identity(NumericIdentity(number))), String::new());
-            BTreeMap::from([("identities".to_owned(), numbers.map(key).into_iter().collect())])
+            let key = |number| {
+                (
+                    origin
+                        .keyspace
+                        .key(&RecordName::Identity(NumericIdentity(number))),
+                    String::new(),
+                )
+            };
+            BTreeMap::from([(
+                "identities".to_owned(),
+                numbers.map(key).into_iter().collect(),
+            )])
         };
         let (key, value) = last_identity(&origin, &copies([65_793, 66_000])).unwrap();
         assert_eq!(key, "cilium/state/identities/v1/id/66256");
         Identity::decode(&origin, NumericIdentity(66_256), value.as_bytes()).unwrap();
-        assert_eq!(last_identity(&origin, &copies([65_793, 131_071])), None, "the range ends there");
+        assert_eq!(
+            last_identity(&origin, &copies([65_793, 131_071])),
+            None,
+            "the range ends there"
+        );
         assert_eq!(last_identity(&origin, &BTreeMap::new()), None);
     }
 }

@@ -48,13 +48,24 @@ impl GatewayController {
         // With the error and the time of the next attempt.
         let mut sent = BTreeMap::<(ObjectId, bool), (Change, Option<(String, Instant)>)>::new();
         loop {
-            let PublisherState { publishing, synced, gateways, .. } =
-                self.publisher.borrow_and_update().clone();
-            let wanted = if publishing && synced { changes(&gateways) } else { BTreeMap::new() };
+            let PublisherState {
+                publishing,
+                synced,
+                gateways,
+                ..
+            } = self.publisher.borrow_and_update().clone();
+            let wanted = if publishing && synced {
+                changes(&gateways)
+            } else {
+                BTreeMap::new()
+            };
             sent.retain(|key, _| wanted.contains_key(key));
             let due = wanted.into_iter().filter(|(key, change)| {
                 sent.get(key).is_none_or(|(last, failure)| {
-                    last != change || failure.as_ref().is_some_and(|(_, retry)| *retry <= Instant::now())
+                    last != change
+                        || failure
+                            .as_ref()
+                            .is_some_and(|(_, retry)| *retry <= Instant::now())
                 })
             });
             let (due, client): (Vec<_>, _) = (due.collect(), self.kubernetes.clone());
@@ -64,23 +75,34 @@ impl GatewayController {
             });
             let mut requests = requests.buffer_unordered(PARALLEL_REQUESTS);
             while let Some((result, key, change)) = requests.next().await {
-                let problem = result.err().and_then(|error| change.problem(&key.0, &error));
-                if let Some(problem) =
-                    problem.as_ref().filter(|_| sent.get(&key).is_none_or(|(_, failure)| failure.is_none()))
+                let problem = result
+                    .err()
+                    .and_then(|error| change.problem(&key.0, &error));
+                if let Some(problem) = problem
+                    .as_ref()
+                    .filter(|_| sent.get(&key).is_none_or(|(_, failure)| failure.is_none()))
                 {
                     warn!(problem, "Gateway API problem");
                 }
-                sent.insert(key, (change, problem.map(|problem| (problem, Instant::now() + RETRY_INTERVAL))));
+                sent.insert(
+                    key,
+                    (
+                        change,
+                        problem.map(|problem| (problem, Instant::now() + RETRY_INTERVAL)),
+                    ),
+                );
             }
             let problems: Vec<_> = sent
                 .values()
                 .filter_map(|(_, failure)| Some(failure.as_ref()?.0.clone()))
                 .take(MAX_PROBLEMS)
                 .collect();
-            self.problems.send_if_modified(|known| std::mem::replace(known, problems.clone()) != problems);
+            self.problems
+                .send_if_modified(|known| std::mem::replace(known, problems.clone()) != problems);
             sleep(MIN_PAUSE).await;
             let is_new = |state: &PublisherState| {
-                state.gateways != gateways || (state.publishing, state.synced) != (publishing, synced)
+                state.gateways != gateways
+                    || (state.publishing, state.synced) != (publishing, synced)
             };
             let changed = async { self.publisher.wait_for(is_new).await.map(drop) };
             timeout(RETRY_INTERVAL, changed).await.unwrap_or(Ok(()))?;
@@ -90,16 +112,37 @@ impl GatewayController {
 
 /// By their object, and whether they are for its status.
 fn changes(objects: &GatewayObjects) -> BTreeMap<(ObjectId, bool), Change> {
-    let class = objects
-        .lacks_class
-        .then(|| ((ObjectId::new(Kind::GatewayClass.name(), None, DEFAULT_CLASS), false), Change::Class));
-    let services = objects.services.iter().map(|(name, (manifest, current))| {
-        let id = ObjectId::new(Kind::Service.name(), Some(name.namespace.as_str()), name.name.as_str());
-        ((id, false), Change::Service(name.clone(), manifest.clone(), current.clone()))
+    let class = objects.lacks_class.then(|| {
+        (
+            (
+                ObjectId::new(Kind::GatewayClass.name(), None, DEFAULT_CLASS),
+                false,
+            ),
+            Change::Class,
+        )
     });
-    let statuses =
-        objects.statuses.iter().chain(&objects.plan.statuses).filter(|status| status.change("").is_some());
-    let statuses = statuses.map(|status| ((status.id(), true), Change::Status(Box::new(status.clone()))));
+    let services = objects.services.iter().map(|(name, (manifest, current))| {
+        let id = ObjectId::new(
+            Kind::Service.name(),
+            Some(name.namespace.as_str()),
+            name.name.as_str(),
+        );
+        (
+            (id, false),
+            Change::Service(name.clone(), manifest.clone(), current.clone()),
+        )
+    });
+    let statuses = objects
+        .statuses
+        .iter()
+        .chain(&objects.plan.statuses)
+        .filter(|status| status.change("").is_some());
+    let statuses = statuses.map(|status| {
+        (
+            (status.id(), true),
+            Change::Status(Box::new(status.clone())),
+        )
+    });
     class.into_iter().chain(services).chain(statuses).collect()
 }
 
@@ -115,7 +158,10 @@ impl Change {
             Self::Class => {
                 let class = DynamicObject::new(DEFAULT_CLASS, &Kind::GatewayClass.resource())
                     .data(json!({"spec": {"controllerName": CONTROLLER}}));
-                api(Kind::GatewayClass, None).create(&PostParams::default(), &class).await.map(drop)
+                api(Kind::GatewayClass, None)
+                    .create(&PostParams::default(), &class)
+                    .await
+                    .map(drop)
             }
             Self::Service(NamespacedName { namespace, name }, Some(manifest), _) => {
                 let parameters = PatchParams::apply(FIELD_MANAGER).force();
@@ -124,10 +170,12 @@ impl Change {
                     .await
                     .map(drop)
             }
-            Self::Service(NamespacedName { namespace, name }, None, _) => api(Kind::Service, Some(namespace))
-                .delete(name.as_str(), &DeleteParams::default())
-                .await
-                .map(drop),
+            Self::Service(NamespacedName { namespace, name }, None, _) => {
+                api(Kind::Service, Some(namespace))
+                    .delete(name.as_str(), &DeleteParams::default())
+                    .await
+                    .map(drop)
+            }
             Self::Status(status) => {
                 // With the version, it cannot overwrite what another controller has just written.
                 let metadata = json!({"resourceVersion": status.revision.resource_version});
@@ -149,7 +197,8 @@ impl Change {
                 "install the CRDs of Gateway API 1.6".to_owned()
             }
             Error::Api(status)
-                if matches!(status.code, 404 | 409) || status.message.contains("is being terminated") =>
+                if matches!(status.code, 404 | 409)
+                    || status.message.contains("is being terminated") =>
             {
                 return None;
             }

@@ -90,8 +90,9 @@ impl ImportController {
                 }
                 let pause = (began.elapsed() * PAUSE_RATIO).clamp(MIN_PAUSE, MAX_INTERVAL);
                 let problems = writer.write(desired, mesh.is_complete()).await;
-                self.problems
-                    .send_if_modified(|known| std::mem::replace(known, problems.clone()) != problems);
+                self.problems.send_if_modified(|known| {
+                    std::mem::replace(known, problems.clone()) != problems
+                });
                 sleep(pause).await;
             }
             let changed = async {

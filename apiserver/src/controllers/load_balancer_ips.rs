@@ -50,17 +50,23 @@ impl LoadBalancerAssigner {
             if !*self.is_publisher.borrow_and_update() {
                 (earlier, known) = (LoadBalancerIps::new(), None);
                 self.problems.send_replace(Vec::new());
-                self.is_publisher.wait_for(|is_publisher| *is_publisher).await?;
+                self.is_publisher
+                    .wait_for(|is_publisher| *is_publisher)
+                    .await?;
             }
             let latest = self.objects.borrow_and_update().clone();
             let is_due = retries_at.is_some_and(|at| at <= Instant::now());
-            let is_new = |latest: &Objects| known.as_ref().is_none_or(|known| !is_same(known, latest));
+            let is_new =
+                |latest: &Objects| known.as_ref().is_none_or(|known| !is_same(known, latest));
             if let Some(latest) = latest.filter(|latest| is_due || is_new(latest)) {
                 add_known(&mut earlier, &latest);
                 let assigned = assign_load_balancer_ips(&latest, &earlier, &self.pool);
                 let is_written = self.write(&latest, &assigned).await;
-                retries_at = backoff.after(is_written).map(|pause| Instant::now() + pause);
-                self.problems.send_replace(assigned.problems.into_values().collect());
+                retries_at = backoff
+                    .after(is_written)
+                    .map(|pause| Instant::now() + pause);
+                self.problems
+                    .send_replace(assigned.problems.into_values().collect());
                 (earlier, known) = (assigned.ips, Some(Objects::clone(&latest)));
             }
             tokio::select! {
@@ -76,7 +82,9 @@ impl LoadBalancerAssigner {
     async fn write(&self, objects: &Objects, assigned: &AssignedIps) -> bool {
         let mut is_written = true;
         for (name, service) in &objects.services {
-            let Some(load_balancer) = service.load_balancer.as_deref() else { continue };
+            let Some(load_balancer) = service.load_balancer.as_deref() else {
+                continue;
+            };
             let ips = assigned.ips.get(name).cloned().unwrap_or_default();
             let problem = assigned.problems.get(name);
             let status = if self.pool.serves(load_balancer) {
@@ -104,9 +112,12 @@ impl LoadBalancerAssigner {
 
     async fn patch(&self, service: &Service, status: Value) -> kube::Result<KubernetesService> {
         let NamespacedName { namespace, name } = &service.name;
-        let services = Api::<KubernetesService>::namespaced(self.client.clone(), namespace.as_str());
+        let services =
+            Api::<KubernetesService>::namespaced(self.client.clone(), namespace.as_str());
         let patch = Patch::Strategic(json!({ "status": status }));
-        services.patch_status(name.as_str(), &PatchParams::default(), &patch).await
+        services
+            .patch_status(name.as_str(), &PatchParams::default(), &patch)
+            .await
     }
 
     /// Creates an Event, which `kubectl describe service` shows.
@@ -120,7 +131,10 @@ impl LoadBalancerAssigner {
             secondary: None,
         };
         if let Err(error) = recorder.publish(&event, &service.object_ref(&())).await {
-            warn!(error = chain(&error), "cannot create an Event about a service");
+            warn!(
+                error = chain(&error),
+                "cannot create an Event about a service"
+            );
         }
     }
 }
@@ -135,7 +149,9 @@ fn add_known(earlier: &mut LoadBalancerIps, objects: &Objects) {
     for (name, service) in &objects.services {
         let assigned = service.load_balancer.iter().map(|found| &found.assigned);
         for assigned in assigned.filter(|assigned| !assigned.is_empty()) {
-            earlier.entry(name.clone()).or_insert_with(|| assigned.clone());
+            earlier
+                .entry(name.clone())
+                .or_insert_with(|| assigned.clone());
         }
     }
 }
@@ -147,7 +163,10 @@ fn assigned_status(
     problem: Option<&String>,
 ) -> Option<Value> {
     let condition = match problem {
-        Some(problem) if ips.is_empty() => AddressCondition { is_assigned: false, message: problem.clone() },
+        Some(problem) if ips.is_empty() => AddressCondition {
+            is_assigned: false,
+            message: problem.clone(),
+        },
         // It has no cluster IP yet.
         None if ips.is_empty() => return released_status(current),
         _ => AddressCondition::assigned(ips),
@@ -155,7 +174,11 @@ fn assigned_status(
     if current.assigned == *ips && current.condition.as_ref() == Some(&condition) {
         return None;
     }
-    let (status, reason) = if condition.is_assigned { ("True", "Assigned") } else { ("False", "NoAddress") };
+    let (status, reason) = if condition.is_assigned {
+        ("True", "Assigned")
+    } else {
+        ("False", "NoAddress")
+    };
     let ingress: Vec<_> = ips.iter().map(|ip| json!({ "ip": ip })).collect();
     let condition = json!({
         "type": AddressCondition::TYPE, "status": status, "reason": reason, "message": condition.message,
@@ -167,8 +190,10 @@ fn assigned_status(
 /// Returns the status of a service that gets no address of the pool any more, unless it has it.
 fn released_status(current: &LoadBalancer) -> Option<Value> {
     current.condition.as_ref()?;
-    let mut status =
-        BTreeMap::from([("conditions", json!([{ "$patch": "delete", "type": AddressCondition::TYPE }]))]);
+    let mut status = BTreeMap::from([(
+        "conditions",
+        json!([{ "$patch": "delete", "type": AddressCondition::TYPE }]),
+    )]);
     if !current.assigned.is_empty() {
         status.insert("loadBalancer", json!({ "ingress": null }));
     }

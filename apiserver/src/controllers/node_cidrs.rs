@@ -44,21 +44,40 @@ pub async fn assign_node_cidrs(
     let nodes = Api::<Node>::all(client);
     let mut waiting = BTreeMap::new();
     let mut reported = Vec::new();
-    let grace = if cidrs.ipam == Ipam::Kubernetes { GRACE_PERIOD } else { Duration::ZERO };
+    let grace = if cidrs.ipam == Ipam::Kubernetes {
+        GRACE_PERIOD
+    } else {
+        Duration::ZERO
+    };
     loop {
         is_publisher.wait_for(|is_publisher| *is_publisher).await?;
         let latest = objects.borrow().clone();
-        let overdue = latest.as_ref().map(|objects| overdue(objects, &mut waiting, grace, Instant::now()));
+        let overdue = latest
+            .as_ref()
+            .map(|objects| overdue(objects, &mut waiting, grace, Instant::now()));
         if let Some(objects) = latest.as_ref().filter(|_| cidrs.ipam != Ipam::Migration) {
             mark_available(&nodes, objects).await;
         }
-        if let Some((objects, overdue)) = latest.zip(overdue).filter(|(_, overdue)| !overdue.is_empty()) {
+        if let Some((objects, overdue)) = latest
+            .zip(overdue)
+            .filter(|(_, overdue)| !overdue.is_empty())
+        {
             let (assigned, problems) = assign_pod_cidrs(&objects, &cidrs);
-            for (node, cidr) in assigned.into_iter().filter(|(node, _)| overdue.contains(node)) {
-                let cidr = cidr.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
+            for (node, cidr) in assigned
+                .into_iter()
+                .filter(|(node, _)| overdue.contains(node))
+            {
+                let cidr = cidr
+                    .iter()
+                    .map(ToString::to_string)
+                    .collect::<Vec<_>>()
+                    .join(",");
                 let annotations = BTreeMap::from([(annotations::POD_CIDRS, &cidr)]);
                 let patch = Patch::Merge(json!({"metadata": {"annotations": annotations}}));
-                match nodes.patch(node.as_str(), &PatchParams::default(), &patch).await {
+                match nodes
+                    .patch(node.as_str(), &PatchParams::default(), &patch)
+                    .await
+                {
                     Ok(_) => info!(node = %node, cidr = %cidr, "assigned a pod CIDR"),
                     Err(error) => {
                         warn!(node = %node, error = chain(&error), "cannot write the pod CIDR of a node");
@@ -78,11 +97,17 @@ pub async fn assign_node_cidrs(
 
 /// Clears `NetworkUnavailable` of the nodes that have a pod CIDR. They still are not ready before their agents.
 async fn mark_available(nodes: &Api<Node>, objects: &Objects) {
-    let unavailable = objects.nodes.values().filter(|node| node.is_network_unavailable);
+    let unavailable = objects
+        .nodes
+        .values()
+        .filter(|node| node.is_network_unavailable);
     for node in unavailable.filter(|node| node.pod_cidr.is_some() || node.pod_cidr6.is_some()) {
         let condition = json!({"type": "NetworkUnavailable", "status": "False", "reason": "LandbridgeIsUp", "message": ""});
         let patch = Patch::Strategic(json!({"status": {"conditions": [condition]}}));
-        if let Err(error) = nodes.patch_status(node.name.as_str(), &PatchParams::default(), &patch).await {
+        if let Err(error) = nodes
+            .patch_status(node.name.as_str(), &PatchParams::default(), &patch)
+            .await
+        {
             warn!(node = %node.name, error = chain(&error), "cannot clear NetworkUnavailable");
         }
     }
@@ -97,12 +122,17 @@ fn overdue(
     now: Instant,
 ) -> BTreeSet<ObjectName> {
     let has_none = |name: &ObjectName| {
-        objects.nodes.get(name).is_some_and(|node| node.pod_cidr.is_none() && node.pod_cidr6.is_none())
+        objects
+            .nodes
+            .get(name)
+            .is_some_and(|node| node.pod_cidr.is_none() && node.pod_cidr6.is_none())
     };
     waiting.retain(|name, _| has_none(name));
     for name in objects.nodes.keys().filter(|name| has_none(name)) {
         waiting.entry(name.clone()).or_insert(now);
     }
-    let overdue = waiting.iter().filter(|(_, since)| now.duration_since(**since) >= grace);
+    let overdue = waiting
+        .iter()
+        .filter(|(_, since)| now.duration_since(**since) >= grace);
     overdue.map(|(name, _)| name.clone()).collect()
 }

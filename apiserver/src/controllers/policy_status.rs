@@ -14,8 +14,8 @@ use tracing::{debug, warn};
 
 use crate::objects::label_keys::IMPORT_LABEL;
 use crate::objects::{
-    GlobalServicePolicy, GlobalServicePolicyStatus, LatestObjects, Objects, PolicyCondition, ServicePolicy,
-    Warnings, in_namespace,
+    GlobalServicePolicy, GlobalServicePolicyStatus, LatestObjects, Objects, PolicyCondition,
+    ServicePolicy, Warnings, in_namespace,
 };
 
 /// How often the policies are checked.
@@ -55,12 +55,26 @@ async fn report(client: &Client, resource: &ApiResource, policy: DynamicObject, 
     let (name, namespace) = (policy.name_any(), policy.namespace().unwrap_or_default());
     let generation = policy.metadata.generation.unwrap_or_default();
     let now = Timestamp::from_second(Timestamp::now().as_second()).unwrap_or_default();
-    let Ok(policy) = serde_json::to_value(policy) else { return };
-    let Some(condition) = changed_condition(&policy, generation, objects, now) else { return };
+    let Ok(policy) = serde_json::to_value(policy) else {
+        return;
+    };
+    let Some(condition) = changed_condition(&policy, generation, objects, now) else {
+        return;
+    };
     let api = Api::<DynamicObject>::namespaced_with(client.clone(), &namespace, resource);
-    let patch = Patch::Merge(json!({ "status": GlobalServicePolicyStatus { conditions: vec![condition] } }));
-    if let Err(error) = api.patch_status(&name, &PatchParams::default(), &patch).await {
-        warn!(namespace, name, error = chain(&error), "cannot write the status of a GlobalServicePolicy");
+    let patch = Patch::Merge(
+        json!({ "status": GlobalServicePolicyStatus { conditions: vec![condition] } }),
+    );
+    if let Err(error) = api
+        .patch_status(&name, &PatchParams::default(), &patch)
+        .await
+    {
+        warn!(
+            namespace,
+            name,
+            error = chain(&error),
+            "cannot write the status of a GlobalServicePolicy"
+        );
     }
 }
 
@@ -71,31 +85,48 @@ fn changed_condition(
     objects: &Objects,
     now: Timestamp,
 ) -> Option<PolicyCondition> {
-    let (status, reason, message) = match ServicePolicy::from_kubernetes(policy, &mut Warnings::new()) {
-        Err(error) => ("False", "Invalid", error.to_string()),
-        Ok(policy) => {
-            let is_used =
-                |service| objects.service_policy(service).is_some_and(|(used, _)| used.name == policy.name);
-            // Each import with a cluster IP has a derived Service.
-            let imports = in_namespace(&objects.services, &policy.name.namespace)
-                .filter_map(|service| service.labels.get(IMPORT_LABEL)?.parse().ok())
-                .filter(|import| policy.names(import));
-            match objects.services.values().filter(|service| is_used(service)).count() + imports.count() {
-                0 => ("True", "NoService", "no global service uses the policy".to_owned()),
-                1 => ("True", ACCEPTED, "1 service uses the policy".to_owned()),
-                count => ("True", ACCEPTED, format!("{count} services use the policy")),
+    let (status, reason, message) =
+        match ServicePolicy::from_kubernetes(policy, &mut Warnings::new()) {
+            Err(error) => ("False", "Invalid", error.to_string()),
+            Ok(policy) => {
+                let is_used = |service| {
+                    objects
+                        .service_policy(service)
+                        .is_some_and(|(used, _)| used.name == policy.name)
+                };
+                // Each import with a cluster IP has a derived Service.
+                let imports = in_namespace(&objects.services, &policy.name.namespace)
+                    .filter_map(|service| service.labels.get(IMPORT_LABEL)?.parse().ok())
+                    .filter(|import| policy.names(import));
+                match objects
+                    .services
+                    .values()
+                    .filter(|service| is_used(service))
+                    .count()
+                    + imports.count()
+                {
+                    0 => (
+                        "True",
+                        "NoService",
+                        "no global service uses the policy".to_owned(),
+                    ),
+                    1 => ("True", ACCEPTED, "1 service uses the policy".to_owned()),
+                    count => ("True", ACCEPTED, format!("{count} services use the policy")),
+                }
             }
-        }
-    };
-    let known = serde_json::from_value::<PolicyCondition>(policy["status"]["conditions"][0].clone()).ok();
+        };
+    let known =
+        serde_json::from_value::<PolicyCondition>(policy["status"]["conditions"][0].clone()).ok();
     let since = known.as_ref().filter(|known| known.status == status);
     let condition = PolicyCondition {
         condition_type: ACCEPTED.to_owned(),
         status: status.to_owned(),
         reason: reason.to_owned(),
         message,
-        last_transition_time: since
-            .map_or_else(|| now.to_string(), |known| known.last_transition_time.clone()),
+        last_transition_time: since.map_or_else(
+            || now.to_string(),
+            |known| known.last_transition_time.clone(),
+        ),
         observed_generation: generation,
     };
     (known.as_ref() != Some(&condition)).then_some(condition)
@@ -116,8 +147,15 @@ mod tests {
         });
         let objects = Objects::default();
         let first = changed_condition(&policy, 1, &objects, time(0)).unwrap();
-        assert_eq!((first.status.as_str(), first.reason.as_str()), ("False", "Invalid"));
-        assert!(first.message.starts_with("spec.slowStart: invalid value"), "{}", first.message);
+        assert_eq!(
+            (first.status.as_str(), first.reason.as_str()),
+            ("False", "Invalid")
+        );
+        assert!(
+            first.message.starts_with("spec.slowStart: invalid value"),
+            "{}",
+            first.message
+        );
         policy["status"] = json!({ "conditions": [first] });
         assert_eq!(changed_condition(&policy, 1, &objects, time(5)), None);
         policy["spec"]["slowStart"] = "30s".into();

@@ -77,7 +77,10 @@ impl IdentityAllocator {
         if self.range.contains(&number.0) {
             self.fresh = self.fresh.max(number.0 + 1);
         }
-        while self.by_number.contains_key(&NumericIdentity(self.lowest_free)) {
+        while self
+            .by_number
+            .contains_key(&NumericIdentity(self.lowest_free))
+        {
             self.lowest_free += 1;
         }
     }
@@ -89,7 +92,9 @@ impl IdentityAllocator {
 
     /// Notes that a pod with these labels is gone.
     pub fn remove_user(&mut self, labels: &Labels) {
-        self.update(labels.clone(), |set| set.users = set.users.saturating_sub(1));
+        self.update(labels.clone(), |set| {
+            set.users = set.users.saturating_sub(1)
+        });
     }
 
     fn update(&mut self, labels: Labels, change: impl FnOnce(&mut LabelSet)) {
@@ -125,7 +130,9 @@ impl IdentityAllocator {
 
     /// Returns all allocated identities.
     pub fn iter(&self) -> impl Iterator<Item = (NumericIdentity, &Labels)> {
-        self.by_number.iter().map(|(number, labels)| (*number, labels))
+        self.by_number
+            .iter()
+            .map(|(number, labels)| (*number, labels))
     }
 
     /// Returns a free number, if possible one that was never allocated.
@@ -136,11 +143,16 @@ impl IdentityAllocator {
     /// # Errors
     /// [`Exhausted`] if all numbers of the cluster are in use.
     pub fn next_free(&self) -> Result<NumericIdentity, Exhausted> {
-        let free = [self.fresh, self.lowest_free].into_iter().find(|number| self.range.contains(number));
+        let free = [self.fresh, self.lowest_free]
+            .into_iter()
+            .find(|number| self.range.contains(number));
         if let Some(number) = free {
             return Ok(NumericIdentity(number));
         }
-        Err(Exhausted { cluster: self.cluster, numbers: self.range.end() - self.range.start() + 1 })
+        Err(Exhausted {
+            cluster: self.cluster,
+            numbers: self.range.end() - self.range.start() + 1,
+        })
     }
 
     /// Returns the labels of pods that have no identity yet.
@@ -167,7 +179,9 @@ impl IdentityAllocator {
 
     fn remove(&mut self, number: NumericIdentity) {
         self.unused.remove(&number);
-        let Some(labels) = self.by_number.remove(&number) else { return };
+        let Some(labels) = self.by_number.remove(&number) else {
+            return;
+        };
         self.update(labels, |set| {
             set.numbers.remove(&number);
         });

@@ -97,8 +97,12 @@ impl LabelFilter {
         for text in patterns.into_iter().filter(|text| !text.is_empty()) {
             let (source, key) = text.split_once(':').unwrap_or((SOURCE, text));
             if !matches!(source, SOURCE | RESERVED) {
-                let reason = format!("unknown source {source:?}, use {SOURCE}:KEY or {SOURCE}:!KEY");
-                return Err(InvalidPattern { pattern: text.to_owned(), reason });
+                let reason =
+                    format!("unknown source {source:?}, use {SOURCE}:KEY or {SOURCE}:!KEY");
+                return Err(InvalidPattern {
+                    pattern: text.to_owned(),
+                    reason,
+                });
             }
             let pattern = Pattern::parse(key)?;
             is_inclusive |= !pattern.excludes;
@@ -108,12 +112,18 @@ impl LabelFilter {
         }
         let keys = || all.iter().map(|pattern| pattern.key.as_str());
         // Each pattern is within the size limit.
-        let set =
-            RegexSetBuilder::new(keys()).size_limit(usize::MAX).build().map_err(|error| InvalidPattern {
+        let set = RegexSetBuilder::new(keys())
+            .size_limit(usize::MAX)
+            .build()
+            .map_err(|error| InvalidPattern {
                 pattern: keys().skip(DEFAULT.len()).collect::<Vec<_>>().join(" "),
                 reason: error.to_string(),
             })?;
-        Ok(Self { patterns: all, set, is_inclusive })
+        Ok(Self {
+            patterns: all,
+            set,
+            is_inclusive,
+        })
     }
 
     /// Whether a label with this key is part of the identity.
@@ -122,8 +132,15 @@ impl LabelFilter {
     /// shortest match that excludes it.
     pub fn is_relevant(&self, key: &str) -> bool {
         let (mut included, mut excluded) = (0, 0);
-        for pattern in self.set.matches(key).into_iter().map(|index| &self.patterns[index]) {
-            let Some(found) = pattern.key.find(key) else { continue };
+        for pattern in self
+            .set
+            .matches(key)
+            .into_iter()
+            .map(|index| &self.patterns[index])
+        {
+            let Some(found) = pattern.key.find(key) else {
+                continue;
+            };
             if !pattern.excludes {
                 included = included.max(found.end());
             } else if excluded == 0 || found.end() < excluded {
@@ -139,15 +156,28 @@ impl Pattern {
         let key = text.strip_prefix('!');
         let excludes = key.is_some();
         let key = key.unwrap_or(text);
-        let invalid = |reason: String| InvalidPattern { pattern: text.to_owned(), reason };
+        let invalid = |reason: String| InvalidPattern {
+            pattern: text.to_owned(),
+            reason,
+        };
         if key.is_empty() {
             return Err(invalid("it has no key".to_owned()));
         }
         // Parse it alone first, so that `a)(b` is an error.
         let parsed = Regex::new(key).and_then(|_| Regex::new(&format!("^(?:{key})")));
         // The last line has the reason, the others show the position.
-        let reason = |error: regex::Error| error.to_string().lines().last().unwrap_or_default().to_owned();
-        Ok(Self { excludes, key: parsed.map_err(|error| invalid(reason(error)))? })
+        let reason = |error: regex::Error| {
+            error
+                .to_string()
+                .lines()
+                .last()
+                .unwrap_or_default()
+                .to_owned()
+        };
+        Ok(Self {
+            excludes,
+            key: parsed.map_err(|error| invalid(reason(error)))?,
+        })
     }
 }
 
@@ -157,7 +187,10 @@ mod tests {
 
     fn relevant<'a>(patterns: &str, keys: &[&'a str]) -> Vec<&'a str> {
         let filter = LabelFilter::new(patterns.split(' ')).unwrap();
-        keys.iter().copied().filter(|key| filter.is_relevant(key)).collect()
+        keys.iter()
+            .copied()
+            .filter(|key| filter.is_relevant(key))
+            .collect()
     }
 
     const KEYS: [&str; 8] = [
@@ -208,7 +241,10 @@ mod tests {
         assert_eq!(relevant("!kind k8s:!job-name", &KEYS).len(), KEYS.len() - 3);
         // The longer match wins.
         assert_eq!(relevant("!kind kind-of", &["kind", "kind-of"]), ["kind-of"]);
-        assert_eq!(relevant(r"!io\.cilium\.k8s\.namespace\.labels\.team", &KEYS).len(), KEYS.len() - 1);
+        assert_eq!(
+            relevant(r"!io\.cilium\.k8s\.namespace\.labels\.team", &KEYS).len(),
+            KEYS.len() - 1
+        );
         assert_eq!(relevant("reserved:.*", &KEYS).len(), 3);
     }
 
@@ -218,9 +254,15 @@ mod tests {
             ("!", r#"invalid pattern "!": it has no key"#),
             ("app(", r#"invalid pattern "app(": error: unclosed group"#),
             ("a)(b", r#"invalid pattern "a)(b": error: unopened group"#),
-            ("!k8s:app", r#"invalid pattern "!k8s:app": unknown source "!k8s", use k8s:KEY or k8s:!KEY"#),
+            (
+                "!k8s:app",
+                r#"invalid pattern "!k8s:app": unknown source "!k8s", use k8s:KEY or k8s:!KEY"#,
+            ),
         ] {
-            assert_eq!(LabelFilter::new([pattern]).unwrap_err().to_string(), expected);
+            assert_eq!(
+                LabelFilter::new([pattern]).unwrap_err().to_string(),
+                expected
+            );
         }
     }
 }

@@ -24,10 +24,16 @@ pub fn identity_labels(
 ) -> Result<Labels, InvalidLabel> {
     let labels = all_labels(pod, namespace_labels).filter(|(key, _)| filter.is_relevant(key));
     // Policies and peers need these.
-    let origin = [(NAMESPACE_LABEL, pod.name.namespace.as_str()), (CLUSTER_LABEL, cluster.as_str())];
+    let origin = [
+        (NAMESPACE_LABEL, pod.name.namespace.as_str()),
+        (CLUSTER_LABEL, cluster.as_str()),
+    ];
     let origin = origin.map(|(key, value)| (Cow::from(key), value));
     let labels: Vec<_> = labels.chain(origin).collect();
-    labels.iter().map(|(key, value)| Label::new(SOURCE, key, value)).collect()
+    labels
+        .iter()
+        .map(|(key, value)| Label::new(SOURCE, key, value))
+        .collect()
 }
 
 /// Returns the labels of `pod` with these keys, whether they define its identity or not.
@@ -37,7 +43,9 @@ pub fn labels_with(
     keys: &BTreeSet<String>,
 ) -> BTreeMap<String, String> {
     let labels = all_labels(pod, namespace_labels).filter(|(key, _)| keys.contains(&**key));
-    labels.map(|(key, value)| (key.into_owned(), value.to_owned())).collect()
+    labels
+        .map(|(key, value)| (key.into_owned(), value.to_owned()))
+        .collect()
 }
 
 /// Returns the labels of a pod, its namespace and its service account, by the keys that policies use.
@@ -45,11 +53,18 @@ fn all_labels<'a>(
     pod: &'a Pod,
     namespace_labels: &'a BTreeMap<String, String>,
 ) -> impl Iterator<Item = (Cow<'a, str>, &'a str)> {
-    let own = pod.labels.iter().map(|(key, value)| (Cow::from(key), value));
+    let own = pod
+        .labels
+        .iter()
+        .map(|(key, value)| (Cow::from(key), value));
     let own = own.filter(|(key, _)| !RESERVED.iter().any(|prefix| key.starts_with(prefix)));
     let of_namespace = namespace_labels.iter();
-    let of_namespace =
-        of_namespace.map(|(key, value)| ([NAMESPACE_LABELS_PREFIX, key].concat().into(), value.as_str()));
+    let of_namespace = of_namespace.map(|(key, value)| {
+        (
+            [NAMESPACE_LABELS_PREFIX, key].concat().into(),
+            value.as_str(),
+        )
+    });
     let account = (SERVICE_ACCOUNT_LABEL.into(), &*pod.service_account);
     own.chain(of_namespace).chain([account])
 }

@@ -53,7 +53,10 @@ pub enum Ipam {
 impl ClusterCidrs {
     /// The service CIDRs of both families.
     pub fn service_cidrs(&self) -> impl Iterator<Item = IpPrefix> {
-        self.services.map(IpPrefix::V4).into_iter().chain(self.services6.map(IpPrefix::V6))
+        self.services
+            .map(IpPrefix::V4)
+            .into_iter()
+            .chain(self.services6.map(IpPrefix::V6))
     }
 }
 
@@ -63,15 +66,23 @@ pub fn local_addresses<'a>(
     objects: Option<&Objects>,
     nodes: impl IntoIterator<Item = &'a Node>,
 ) -> Addresses {
-    let is_underlay = |address: &&NodeAddress| address.address_type != AddressType::CiliumInternalIp;
+    let is_underlay =
+        |address: &&NodeAddress| address.address_type != AddressType::CiliumInternalIp;
     let mut local = Addresses {
         pod_cidrs: cidrs.pods.clone(),
         service_cidrs: service_cidrs(cidrs, objects),
         nodes: BTreeSet::new(),
     };
     for node in nodes {
-        local.nodes.extend(node.addresses.iter().filter(is_underlay).map(|address| address.ip));
-        let outside = node.pod_cidrs().filter(|cidr| !cidrs.pods.iter().any(|pods| contains(pods, cidr)));
+        local.nodes.extend(
+            node.addresses
+                .iter()
+                .filter(is_underlay)
+                .map(|address| address.ip),
+        );
+        let outside = node
+            .pod_cidrs()
+            .filter(|cidr| !cidrs.pods.iter().any(|pods| contains(pods, cidr)));
         local.pod_cidrs.extend(outside);
     }
     local
@@ -79,9 +90,18 @@ pub fn local_addresses<'a>(
 
 /// Returns the service CIDRs of this cluster: those of the Kubernetes control plane, if `objects` have any.
 pub fn service_cidrs(cidrs: &ClusterCidrs, objects: Option<&Objects>) -> Vec<IpPrefix> {
-    let declared = objects.into_iter().flat_map(|objects| objects.service_cidrs.values());
-    let declared: Vec<_> = declared.flat_map(|declared| &declared.cidrs).copied().collect();
-    if declared.is_empty() { cidrs.service_cidrs().collect() } else { declared }
+    let declared = objects
+        .into_iter()
+        .flat_map(|objects| objects.service_cidrs.values());
+    let declared: Vec<_> = declared
+        .flat_map(|declared| &declared.cidrs)
+        .copied()
+        .collect();
+    if declared.is_empty() {
+        cidrs.service_cidrs().collect()
+    } else {
+        declared
+    }
 }
 
 /// The host of `https://<host>:<port>`, without the brackets of an IPv6 address.
@@ -89,8 +109,13 @@ pub(crate) fn url_host(url: &str) -> Option<&str> {
     let (host, port) = url.strip_prefix("https://")?.rsplit_once(':')?;
     port.parse::<u16>().ok().filter(|port| *port != 0)?;
     let is_ipv6 = host.starts_with('[') && host.ends_with(']');
-    let host = if is_ipv6 { &host[1..host.len() - 1] } else { host };
-    let is_valid = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-') || (is_ipv6 && c == ':');
+    let host = if is_ipv6 {
+        &host[1..host.len() - 1]
+    } else {
+        host
+    };
+    let is_valid =
+        |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-') || (is_ipv6 && c == ':');
     (!host.is_empty() && host.chars().all(is_valid)).then_some(host)
 }
 
@@ -106,11 +131,25 @@ mod tests {
 
     #[test]
     fn a_cidr_that_a_node_declares_outside_of_the_pod_cidr_belongs_to_the_cluster() {
-        let cidrs = ClusterCidrs { pods: vec!["10.1.0.0/16".parse().unwrap()], ..ClusterCidrs::default() };
-        let nodes = [node("n1", "172.30.1.1", "10.1.1.0/24"), node("n2", "172.30.1.2", "10.9.1.0/24")];
+        let cidrs = ClusterCidrs {
+            pods: vec!["10.1.0.0/16".parse().unwrap()],
+            ..ClusterCidrs::default()
+        };
+        let nodes = [
+            node("n1", "172.30.1.1", "10.1.1.0/24"),
+            node("n2", "172.30.1.2", "10.9.1.0/24"),
+        ];
         let local = local_addresses(&cidrs, None, &nodes);
-        assert_eq!(comma_separated(&local.pod_cidrs), "10.1.0.0/16, 10.9.1.0/24");
-        assert!(local.find_overlap(&"10.9.0.0/16".parse().unwrap()).is_some(), "no peer may use it");
+        assert_eq!(
+            comma_separated(&local.pod_cidrs),
+            "10.1.0.0/16, 10.9.1.0/24"
+        );
+        assert!(
+            local
+                .find_overlap(&"10.9.0.0/16".parse().unwrap())
+                .is_some(),
+            "no peer may use it"
+        );
         assert_eq!(comma_separated(&local.nodes), "172.30.1.1, 172.30.1.2");
     }
 }

@@ -32,13 +32,12 @@ impl CidrGroup {
     pub fn from_kubernetes(object: &Value, warnings: &mut Warnings) -> Result<Self, FieldError> {
         let metadata: ObjectMeta = parse(&FieldPath::of(&["metadata"]), &object["metadata"])?;
         let (path, before) = (FieldPath::of(&["spec"]), warnings.len());
-        let mut refuse =
-            |error: FieldError| {
-                warnings.push(error.path.error(format!(
-                    "{}; rules that deny this group deny all addresses outside",
-                    error.message
-                )));
-            };
+        let mut refuse = |error: FieldError| {
+            warnings.push(error.path.error(format!(
+                "{}; rules that deny this group deny all addresses outside",
+                error.message
+            )));
+        };
         let texts = parse::<CidrGroupSpec>(&path, &object["spec"])
             .map(|spec| spec.external_cidrs)
             .map_err(&mut refuse);

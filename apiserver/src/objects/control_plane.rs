@@ -48,9 +48,13 @@ pub fn assign_pod_cidrs(
     objects: &Objects,
     cidrs: &ClusterCidrs,
 ) -> (BTreeMap<ObjectName, Vec<IpPrefix>>, Vec<String>) {
-    let mut former =
-        objects.nodes.values().flat_map(|node| &node.ignored_cidrs).filter(|_| cidrs.ipam == Ipam::Migration);
-    if let Some(former) = former.find(|former| cidrs.pods.iter().any(|pods| overlap(pods, former))) {
+    let mut former = objects
+        .nodes
+        .values()
+        .flat_map(|node| &node.ignored_cidrs)
+        .filter(|_| cidrs.ipam == Ipam::Migration);
+    if let Some(former) = former.find(|former| cidrs.pods.iter().any(|pods| overlap(pods, former)))
+    {
         let problem = format!(
             "no node gets a pod CIDR, because the former CNI uses {former}; set a second range in --pod-cidr"
         );
@@ -59,9 +63,19 @@ pub fn assign_pod_cidrs(
     let assign = |pods: &[IpPrefix], problems: &mut _| {
         pod_cidrs::assign(&mut objects.clone(), &BTreeMap::new(), pods, problems)
     };
-    let (mut problems, ipv6): (_, Vec<_>) =
-        (Vec::new(), cidrs.pods.iter().copied().filter(|pods| pods.network().is_ipv6()).collect());
-    let (first, second) = (assign(&cidrs.pods, &mut problems), assign(&ipv6, &mut Vec::new()));
+    let (mut problems, ipv6): (_, Vec<_>) = (
+        Vec::new(),
+        cidrs
+            .pods
+            .iter()
+            .copied()
+            .filter(|pods| pods.network().is_ipv6())
+            .collect(),
+    );
+    let (first, second) = (
+        assign(&cidrs.pods, &mut problems),
+        assign(&ipv6, &mut Vec::new()),
+    );
     let both = first.into_iter().map(|(node, cidr)| {
         let second = second.get(&node).copied().filter(|second| *second != cidr);
         (node, [cidr].into_iter().chain(second).collect())
@@ -114,19 +128,41 @@ pub fn complete(declared: &Objects, earlier: &Allocations, cidrs: &ClusterCidrs)
         }
     });
 
-    let assigned = assign_load_balancer_ips(&objects, &earlier.load_balancer_ips, &cidrs.load_balancers);
+    let assigned =
+        assign_load_balancer_ips(&objects, &earlier.load_balancer_ips, &cidrs.load_balancers);
     update_all(&mut objects.services, |name, service| {
-        assigned.ips.get(name).into_iter().for_each(|ips| service.set_load_balancer_ips(ips));
+        assigned
+            .ips
+            .get(name)
+            .into_iter()
+            .for_each(|ips| service.set_load_balancer_ips(ips));
     });
     problems.extend(assigned.problems.into_values());
     let load_balancer_ips = assigned.ips;
 
-    let node_ports = node_ports::assign(&mut objects, &earlier.node_ports, cidrs.node_ports, &mut problems);
+    let node_ports = node_ports::assign(
+        &mut objects,
+        &earlier.node_ports,
+        cidrs.node_ports,
+        &mut problems,
+    );
     let pod_cidrs = pod_cidrs::assign(&mut objects, &earlier.pod_cidrs, &cidrs.pods, &mut problems);
     for slice in endpoint_slices::of_services(&objects) {
-        objects.endpoint_slices.insert(slice.name.clone(), Arc::new(slice));
+        objects
+            .endpoint_slices
+            .insert(slice.name.clone(), Arc::new(slice));
     }
 
-    let allocations = Allocations { cluster_ips, cluster_ips6, load_balancer_ips, node_ports, pod_cidrs };
-    Completed { objects, allocations, problems }
+    let allocations = Allocations {
+        cluster_ips,
+        cluster_ips6,
+        load_balancer_ips,
+        node_ports,
+        pod_cidrs,
+    };
+    Completed {
+        objects,
+        allocations,
+        problems,
+    }
 }

@@ -27,7 +27,11 @@ impl EndpointSlice {
     /// Endpoints in the same zone share its name.
     pub(super) fn share_zones(&mut self) {
         let mut zones = BTreeSet::new();
-        for zone in self.endpoints.iter_mut().filter_map(|endpoint| endpoint.zone.as_mut()) {
+        for zone in self
+            .endpoints
+            .iter_mut()
+            .filter_map(|endpoint| endpoint.zone.as_mut())
+        {
             match zones.get(zone) {
                 Some(known) => *zone = Arc::clone(known),
                 None => drop(zones.insert(Arc::clone(zone))),
@@ -36,7 +40,10 @@ impl EndpointSlice {
     }
 
     pub fn service_name(&self) -> NamespacedName {
-        NamespacedName { namespace: self.name.namespace.clone(), name: self.service.clone() }
+        NamespacedName {
+            namespace: self.name.namespace.clone(),
+            name: self.service.clone(),
+        }
     }
 }
 

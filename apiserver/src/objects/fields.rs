@@ -46,18 +46,23 @@ impl FieldPath {
 
     /// Creates an error about this field.
     pub fn error(&self, message: impl Into<String>) -> FieldError {
-        FieldError { path: self.clone(), message: message.into() }
+        FieldError {
+            path: self.clone(),
+            message: message.into(),
+        }
     }
 }
 
 impl fmt::Display for FieldPath {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.segments().enumerate().try_for_each(|(at, segment)| match segment {
-            _ if segment.bytes().all(|byte| byte.is_ascii_digit()) => write!(f, "[{segment}]"),
-            _ if segment.contains('.') => write!(f, "[{segment:?}]"),
-            _ if at == 0 => f.write_str(segment),
-            _ => write!(f, ".{segment}"),
-        })
+        self.segments()
+            .enumerate()
+            .try_for_each(|(at, segment)| match segment {
+                _ if segment.bytes().all(|byte| byte.is_ascii_digit()) => write!(f, "[{segment}]"),
+                _ if segment.contains('.') => write!(f, "[{segment:?}]"),
+                _ if at == 0 => f.write_str(segment),
+                _ => write!(f, ".{segment}"),
+            })
     }
 }
 
@@ -90,21 +95,31 @@ pub(super) fn object_name(metadata: &ObjectMeta) -> Result<ObjectName, FieldErro
 }
 
 pub(super) fn namespaced_name(metadata: &ObjectMeta) -> Result<NamespacedName, FieldError> {
-    let namespace = metadata.namespace.as_deref().filter(|namespace| !namespace.is_empty());
+    let namespace = metadata
+        .namespace
+        .as_deref()
+        .filter(|namespace| !namespace.is_empty());
     let namespace = namespace_name(namespace.or(Some(DEFAULT_NAMESPACE)), "namespace")?;
-    Ok(NamespacedName { namespace, name: object_name(metadata)? })
+    Ok(NamespacedName {
+        namespace,
+        name: object_name(metadata)?,
+    })
 }
 
 pub(crate) const DEFAULT_NAMESPACE: &str = "default";
 
 pub(super) fn namespace_name(name: Option<&str>, field: &str) -> Result<ObjectName, FieldError> {
     let path = FieldPath::of(&["metadata", field]);
-    let name = name.filter(|name| !name.is_empty()).ok_or_else(|| path.error("the namespace has no name"))?;
+    let name = name
+        .filter(|name| !name.is_empty())
+        .ok_or_else(|| path.error("the namespace has no name"))?;
     ObjectName::new(name)
         .ok()
         .filter(|name| name.as_str().len() <= MAX_LABEL_BYTES && !name.as_str().contains('.'))
         .ok_or_else(|| {
-            path.error(format!("invalid namespace {name:?}, use up to 63 lower-case letters, digits and '-'"))
+            path.error(format!(
+                "invalid namespace {name:?}, use up to 63 lower-case letters, digits and '-'"
+            ))
         })
 }
 
@@ -113,8 +128,11 @@ pub(super) fn labels(
 ) -> Result<BTreeMap<String, String>, FieldError> {
     let labels = labels.unwrap_or_default();
     for (key, value) in &labels {
-        Label::new("k8s", key, value)
-            .map_err(|error| FieldPath::of(&["metadata", "labels"]).field(key).error(format!("{error}")))?;
+        Label::new("k8s", key, value).map_err(|error| {
+            FieldPath::of(&["metadata", "labels"])
+                .field(key)
+                .error(format!("{error}"))
+        })?;
     }
     Ok(labels)
 }
@@ -122,11 +140,18 @@ pub(super) fn labels(
 /// Parses an address. Numbers with leading zeros are decimal: Kubernetes accepted them for years (KEP-4858).
 pub(super) fn ip(path: &FieldPath, text: &str) -> Result<IpAddr, FieldError> {
     let decimal = || {
-        let without_zeros = text.split('.').map(|number| match number.trim_start_matches('0') {
-            "" if !number.is_empty() => "0",
-            rest => rest,
-        });
-        without_zeros.collect::<Vec<_>>().join(".").parse::<Ipv4Addr>().ok().map(IpAddr::V4)
+        let without_zeros = text
+            .split('.')
+            .map(|number| match number.trim_start_matches('0') {
+                "" if !number.is_empty() => "0",
+                rest => rest,
+            });
+        without_zeros
+            .collect::<Vec<_>>()
+            .join(".")
+            .parse::<Ipv4Addr>()
+            .ok()
+            .map(IpAddr::V4)
     };
     let address = text.parse().ok().or_else(decimal);
     let address = address.ok_or_else(|| path.error(format!("{text:?} is not an IP address")))?;
@@ -146,13 +171,22 @@ pub(super) fn check_annotations(
         let field = || FieldPath::of(&["metadata", "annotations"]).field(name);
         let names = || known.iter().chain(switches);
         // The distance takes quadratic time.
-        let is_near =
-            |known: &&&str| known.len().abs_diff(name.len()) <= 2 && strsim::osa_distance(known, name) <= 2;
+        let is_near = |known: &&&str| {
+            known.len().abs_diff(name.len()) <= 2 && strsim::osa_distance(known, name) <= 2
+        };
         if switches.contains(&name.as_str()) {
-            if !["true", "false"].iter().any(|valid| value.eq_ignore_ascii_case(valid)) {
-                warnings.push(field().error(format!("{value:?} counts as false, use \"true\" or \"false\"")));
+            if !["true", "false"]
+                .iter()
+                .any(|valid| value.eq_ignore_ascii_case(valid))
+            {
+                warnings.push(field().error(format!(
+                    "{value:?} counts as false, use \"true\" or \"false\""
+                )));
             }
-        } else if let Some(meant) = names().find(is_near).filter(|_| !known.contains(&name.as_str())) {
+        } else if let Some(meant) = names()
+            .find(is_near)
+            .filter(|_| !known.contains(&name.as_str()))
+        {
             warnings.push(field().error(format!("unknown annotation, use {meant}")));
         }
     }
@@ -174,7 +208,9 @@ pub(super) fn end_port(
     };
     let last = port(path, last)?;
     if last < first {
-        return Err(path.error(format!("{last} is lower than port {first}, the start of the range")));
+        return Err(path.error(format!(
+            "{last} is lower than port {first}, the start of the range"
+        )));
     }
     Ok(last)
 }
@@ -221,7 +257,11 @@ pub(super) fn addresses(path: &FieldPath, text: &str) -> Result<IpPrefix, FieldE
     let Some((address, len)) = text.split_once('/') else {
         return text.parse().map(IpPrefix::host).map_err(|_| invalid());
     };
-    let (address, len) = address.parse::<IpAddr>().ok().zip(len.parse::<u8>().ok()).ok_or_else(invalid)?;
+    let (address, len) = address
+        .parse::<IpAddr>()
+        .ok()
+        .zip(len.parse::<u8>().ok())
+        .ok_or_else(invalid)?;
     let range = match address {
         IpAddr::V4(address) => Ipv4Prefix::containing(address, len).map(IpPrefix::V4),
         IpAddr::V6(address) => Ipv6Prefix::containing(address, len).map(IpPrefix::V6),

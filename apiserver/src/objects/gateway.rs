@@ -116,10 +116,12 @@ impl Plan {
     pub fn new(objects: &Objects, has_addresses: bool) -> Self {
         let (mut plan, mut references) = (Self::default(), References::new(objects));
         let classes = plan.add_classes(objects);
-        let own = objects
-            .gateways
-            .values()
-            .filter_map(|gateway| Some((gateway, classes.get(gateway.spec.gateway_class_name.as_str())?)));
+        let own = objects.gateways.values().filter_map(|gateway| {
+            Some((
+                gateway,
+                classes.get(gateway.spec.gateway_class_name.as_str())?,
+            ))
+        });
         let mut own: Vec<_> = own.collect();
         own.sort_by_key(|(gateway, _)| gateway.age());
         let mut gateways = BTreeMap::new();
@@ -160,7 +162,9 @@ impl Plan {
                 one.name, one.spec.gateway_class_name
             )
         });
-        plan.problems = ignored.chain(plan.statuses.iter().flat_map(Status::problems)).collect();
+        plan.problems = ignored
+            .chain(plan.statuses.iter().flat_map(Status::problems))
+            .collect();
         plan
     }
 
@@ -170,13 +174,16 @@ impl Plan {
     pub fn validity_warnings(&self, now: i64) -> impl Iterator<Item = String> {
         self.validities.iter().filter_map(move |(name, validity)| {
             let warning = certificates::validity_warning(*validity, now)?;
-            Some(format!("the Gateway certificate in Secret {name} {warning}"))
+            Some(format!(
+                "the Gateway certificate in Secret {name} {warning}"
+            ))
         })
     }
 
     /// Whether the plan for these objects would be the same. Cheap.
     pub fn is_same_for(one: &Objects, other: &Objects) -> bool {
-        let is_unused = |objects: &Objects| objects.gateways.is_empty() && objects.routes().next().is_none();
+        let is_unused =
+            |objects: &Objects| objects.gateways.is_empty() && objects.routes().next().is_none();
         let inputs = |of: &Objects| Objects {
             namespaces: one.namespaces.clone(),
             nodes: one.nodes.clone(),
@@ -186,7 +193,8 @@ impl Plan {
             ..of.clone()
         };
         let has_same_references = || {
-            one.namespaces.ptr_eq(&other.namespaces) && one.services.diff(&other.services).next().is_none()
+            one.namespaces.ptr_eq(&other.namespaces)
+                && one.services.diff(&other.services).next().is_none()
         };
         inputs(one).is_same(&inputs(other)) && (is_unused(other) || has_same_references())
     }
@@ -207,11 +215,21 @@ impl Plan {
                         format!("GatewayClass {name} takes no parameters; remove parametersRef"),
                     )
                 };
-                let accepted = class.spec.parameters_ref.as_ref().map_or(Ok(()), |_| Err(fault()));
+                let accepted = class
+                    .spec
+                    .parameters_ref
+                    .as_ref()
+                    .map_or(Ok(()), |_| Err(fault()));
                 let features = FEATURES.map(|name| json!({"name": name}));
                 let wanted = json!({"conditions": [condition("Accepted", &accepted)], "supportedFeatures": features.as_slice()});
                 let (kind, revision) = (Kind::GatewayClass, Arc::clone(&class.revision));
-                self.statuses.push(Status { kind, namespace: None, name: name.clone(), revision, wanted });
+                self.statuses.push(Status {
+                    kind,
+                    namespace: None,
+                    name: name.clone(),
+                    revision,
+                    wanted,
+                });
                 classes.insert(name.as_str(), accepted);
             }
         }

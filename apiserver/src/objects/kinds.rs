@@ -16,8 +16,9 @@ use self::Found::{Always, ForGateways, InManifests, InNewerApi, WithCrd};
 use self::Scope::{Cluster, Namespaced};
 use super::gateway::{CertificateSource, types};
 use super::{
-    CidrGroup, EndpointSlice, Endpoints, FieldError, NamedPolicy, Namespace, Node, ObjectId, ObjectMap, Pod,
-    PolicyName, Prefilter, Service, ServiceCidr, ServiceExport, ServicePolicy, Warnings,
+    CidrGroup, EndpointSlice, Endpoints, FieldError, NamedPolicy, Namespace, Node, ObjectId,
+    ObjectMap, Pod, PolicyName, Prefilter, Service, ServiceCidr, ServiceExport, ServicePolicy,
+    Warnings,
 };
 
 /// Generates [`Kind`], [`Object`] and [`Objects`] from the table.
@@ -265,11 +266,14 @@ impl Kind {
 
     /// Returns the kinds that are read from the Kubernetes API.
     pub fn watched(has_gateway_api: bool) -> impl Iterator<Item = Self> {
-        Self::ALL.iter().copied().filter(move |kind| match kind.row().found {
-            InManifests => false,
-            ForGateways => has_gateway_api,
-            Always | WithCrd | InNewerApi => true,
-        })
+        Self::ALL
+            .iter()
+            .copied()
+            .filter(move |kind| match kind.row().found {
+                InManifests => false,
+                ForGateways => has_gateway_api,
+                Always | WithCrd | InNewerApi => true,
+            })
     }
 
     /// Returns the `kind` field of its objects.
@@ -283,7 +287,12 @@ impl Kind {
     }
 
     pub fn resource(self) -> ApiResource {
-        let Row { api_version, name, plural, .. } = self.row();
+        let Row {
+            api_version,
+            name,
+            plural,
+            ..
+        } = self.row();
         let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
         ApiResource::from_gvk_with_plural(&GroupVersionKind::gvk(group, version, name), plural)
     }
@@ -347,7 +356,11 @@ impl Key for NamespacedName {
     }
 
     fn id(&self, kind: Kind) -> ObjectId {
-        ObjectId::new(kind.name(), Some(self.namespace.as_str()), self.name.as_str())
+        ObjectId::new(
+            kind.name(),
+            Some(self.namespace.as_str()),
+            self.name.as_str(),
+        )
     }
 }
 
@@ -357,7 +370,11 @@ impl Key for PolicyName {
     }
 
     fn id(&self, _: Kind) -> ObjectId {
-        ObjectId::new(self.kind.as_str(), self.namespace.as_ref().map(ObjectName::as_str), self.name.as_str())
+        ObjectId::new(
+            self.kind.as_str(),
+            self.namespace.as_ref().map(ObjectName::as_str),
+            self.name.as_str(),
+        )
     }
 }
 
@@ -368,9 +385,12 @@ mod tests {
     #[test]
     fn the_chart_allows_to_watch_each_kind() {
         let chart = include_str!("../../../deploy/chart/templates/apiserver.yaml");
-        let rules = chart.lines().filter_map(|line| line.trim().strip_prefix("- {apiGroups:"));
-        let rules: Vec<Value> =
-            rules.map(|rule| serde_saphyr::from_str(&format!("{{apiGroups:{rule}")).unwrap()).collect();
+        let rules = chart
+            .lines()
+            .filter_map(|line| line.trim().strip_prefix("- {apiGroups:"));
+        let rules: Vec<Value> = rules
+            .map(|rule| serde_saphyr::from_str(&format!("{{apiGroups:{rule}")).unwrap())
+            .collect();
         let has = |list: &Value, word: &str| list.as_array().unwrap().contains(&word.into());
         for ApiResource { group, plural, .. } in Kind::watched(true).map(Kind::resource) {
             let allows = |rule: &Value| {

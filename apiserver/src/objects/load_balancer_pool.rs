@@ -36,7 +36,10 @@ impl LoadBalancerPool {
 
     /// Returns all addresses of one family, in the order of assignment.
     pub(crate) fn addresses(&self, is_ipv4: bool) -> impl Iterator<Item = IpAddr> {
-        self.ranges.iter().filter(move |range| range.is_ipv4() == is_ipv4).flat_map(AddressRange::addresses)
+        self.ranges
+            .iter()
+            .filter(move |range| range.is_ipv4() == is_ipv4)
+            .flat_map(AddressRange::addresses)
     }
 }
 
@@ -52,8 +55,14 @@ mod tests {
 
     #[test]
     fn an_ipv6_range_may_be_large() {
-        let pool = LoadBalancerPool { ranges: vec!["2001:db8::/64".parse().unwrap()], is_default: true };
-        assert_eq!(pool.addresses(false).nth(1), Some("2001:db8::2".parse().unwrap()));
+        let pool = LoadBalancerPool {
+            ranges: vec!["2001:db8::/64".parse().unwrap()],
+            is_default: true,
+        };
+        assert_eq!(
+            pool.addresses(false).nth(1),
+            Some("2001:db8::2".parse().unwrap())
+        );
         assert_eq!(pool.addresses(true).next(), None);
         assert!(pool.contains("2001:db8::ffff:1".parse().unwrap()));
         assert!(!pool.contains("2001:db8:0:1::1".parse().unwrap()));

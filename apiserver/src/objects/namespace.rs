@@ -31,7 +31,9 @@ impl Namespace {
         Ok(Some(Self {
             name: namespace_name(object.metadata.name.as_deref(), "name")?,
             labels: labels(object.metadata.labels)?,
-            global: annotations.get(GLOBAL_NAMESPACE).is_none_or(|value| value.eq_ignore_ascii_case("true")),
+            global: annotations
+                .get(GLOBAL_NAMESPACE)
+                .is_none_or(|value| value.eq_ignore_ascii_case("true")),
         }))
     }
 }

@@ -45,8 +45,12 @@ impl Node {
     /// Uses only the pod CIDRs that the apiserver has assigned.
     pub fn ignore_declared_cidrs(&mut self) {
         if (self.pod_cidr, self.pod_cidr6) != self.assigned_cidrs {
-            self.ignored_cidrs =
-                self.pod_cidr.map(IpPrefix::V4).into_iter().chain(self.pod_cidr6.map(IpPrefix::V6)).collect();
+            self.ignored_cidrs = self
+                .pod_cidr
+                .map(IpPrefix::V4)
+                .into_iter()
+                .chain(self.pod_cidr6.map(IpPrefix::V6))
+                .collect();
             (self.pod_cidr, self.pod_cidr6) = self.assigned_cidrs;
         }
     }
@@ -63,12 +67,19 @@ impl Node {
     ///
     /// That one comes before external ones: where it works, the path is private and cheaper.
     pub fn wireguard_endpoints(&self) -> Vec<SocketAddr> {
-        let external =
-            self.addresses.iter().filter(|address| address.address_type == AddressType::ExternalIp);
+        let external = self
+            .addresses
+            .iter()
+            .filter(|address| address.address_type == AddressType::ExternalIp);
         let external: Vec<_> = external.map(|address| address.ip).collect();
-        let all = self.internal_ip().filter(|_| !external.is_empty()).into_iter().chain(external);
+        let all = self
+            .internal_ip()
+            .filter(|_| !external.is_empty())
+            .into_iter()
+            .chain(external);
         let all = all.map(|ip| SocketAddr::new(ip, WIREGUARD_PORT));
-        self.public_address.map_or_else(|| all.collect(), |address| vec![address])
+        self.public_address
+            .map_or_else(|| all.collect(), |address| vec![address])
     }
 
     /// Returns the gateway address of its pods: the first address of the pod CIDR.

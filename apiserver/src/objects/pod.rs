@@ -72,7 +72,9 @@ pub struct PodLabels(Arc<str>);
 
 impl PodLabels {
     pub fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
-        self.0.split_terminator(';').filter_map(|label| label.split_once('='))
+        self.0
+            .split_terminator(';')
+            .filter_map(|label| label.split_once('='))
     }
 
     /// Returns the length of the text.
@@ -85,7 +87,9 @@ impl PodLabels {
     }
 
     pub fn get(&self, key: &str) -> Option<&str> {
-        self.iter().find(|(found, _)| *found == key).map(|(_, value)| value)
+        self.iter()
+            .find(|(found, _)| *found == key)
+            .map(|(_, value)| value)
     }
 }
 

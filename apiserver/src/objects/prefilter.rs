@@ -40,9 +40,15 @@ impl Prefilter {
     pub fn from_kubernetes(object: &Value, warnings: &mut Warnings) -> Result<Self, FieldError> {
         let metadata: ObjectMeta = parse(&FieldPath::of(&["metadata"]), &object["metadata"])?;
         let PrefilterSpec { cidrs: texts } = parse(&FieldPath::of(&["spec"]), &object["spec"])?;
-        let (path, max) = (FieldPath::of(&["spec", "cidrs"]), PrefilterRecord::MAX_CIDRS);
+        let (path, max) = (
+            FieldPath::of(&["spec", "cidrs"]),
+            PrefilterRecord::MAX_CIDRS,
+        );
         if texts.len() > max {
-            return Err(path.error(format!("{} CIDRs, use several objects with at most {max}", texts.len())));
+            return Err(path.error(format!(
+                "{} CIDRs, use several objects with at most {max}",
+                texts.len()
+            )));
         }
         let (mut cidrs, mut first_invalid) = (Vec::with_capacity(texts.len()), None);
         for (at, text) in texts.iter().enumerate() {
@@ -58,7 +64,10 @@ impl Prefilter {
                 texts.len()
             )));
         }
-        Ok(Self { name: object_name(&metadata)?, cidrs })
+        Ok(Self {
+            name: object_name(&metadata)?,
+            cidrs,
+        })
     }
 }
 
@@ -72,11 +81,15 @@ mod tests {
     #[test]
     fn the_definition_in_deploy_is_current() {
         let generated = serde_json::to_value(PrefilterObject::crd()).unwrap();
-        let installed: Value =
-            serde_saphyr::from_str(include_str!("../../../deploy/crds/landbridge.io_prefilters.yaml"))
-                .unwrap();
+        let installed: Value = serde_saphyr::from_str(include_str!(
+            "../../../deploy/crds/landbridge.io_prefilters.yaml"
+        ))
+        .unwrap();
         let yaml = serde_saphyr::to_string(&generated).unwrap();
-        assert_eq!(installed, generated, "write this to deploy/crds/landbridge.io_prefilters.yaml:\n{yaml}");
+        assert_eq!(
+            installed, generated,
+            "write this to deploy/crds/landbridge.io_prefilters.yaml:\n{yaml}"
+        );
     }
 
     #[test]
@@ -88,13 +101,23 @@ mod tests {
             )
         };
         let mut warnings = Warnings::new();
-        let found = read(json!(["192.0.2.7/24", "192.0.2.0/33", "x", "2001:db8::1"]), &mut warnings).unwrap();
-        assert_eq!(found.cidrs, ["192.0.2.0/24", "2001:db8::1/128"].map(|text| text.parse().unwrap()));
+        let found = read(
+            json!(["192.0.2.7/24", "192.0.2.0/33", "x", "2001:db8::1"]),
+            &mut warnings,
+        )
+        .unwrap();
+        assert_eq!(
+            found.cidrs,
+            ["192.0.2.0/24", "2001:db8::1/128"].map(|text| text.parse().unwrap())
+        );
         assert!(
             matches!(&warnings[..], [only] if only.message.ends_with("/33\"; 2 of 4 CIDRs apply")),
             "{warnings:?}"
         );
         let error = read(json!(vec!["192.0.2.1"; 20_001]), &mut warnings).unwrap_err();
-        assert_eq!(error.message, "20001 CIDRs, use several objects with at most 20000");
+        assert_eq!(
+            error.message,
+            "20001 CIDRs, use several objects with at most 20000"
+        );
     }
 }

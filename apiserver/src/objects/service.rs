@@ -12,8 +12,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::num::NonZeroU16;
 
 use landbridge_kvstore_schema::{
-    Affinity, ExportedService, ExternalAccess, LoadBalancing, NamespacedName, Protocol, ServiceProperties,
-    TrafficPolicy,
+    Affinity, ExportedService, ExternalAccess, LoadBalancing, NamespacedName, Protocol,
+    ServiceProperties, TrafficPolicy,
 };
 
 use super::service_policy::FailoverSettings;
@@ -21,7 +21,10 @@ pub use load_balancer::{AddressCondition, LoadBalancer};
 pub(super) use load_balancing::is_http;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[expect(clippy::struct_excessive_bools, reason = "they are independent fields of the object")]
+#[expect(
+    clippy::struct_excessive_bools,
+    reason = "they are independent fields of the object"
+)]
 pub struct Service {
     pub name: NamespacedName,
     pub labels: BTreeMap<String, String>,
@@ -67,7 +70,8 @@ impl Service {
         if let Some(load_balancer) = &mut self.load_balancer {
             load_balancer.assigned.clone_from(addresses);
             self.external.addresses.extend(addresses);
-            self.load_balancers.extend(addresses.iter().map(IpAddr::to_string));
+            self.load_balancers
+                .extend(addresses.iter().map(IpAddr::to_string));
         }
     }
 }
@@ -93,8 +97,11 @@ pub struct ClusterIps {
 
 impl ClusterIps {
     /// For a service of type `ExternalName`, which has neither addresses nor endpoints.
-    pub const EXTERNAL_NAME: Self =
-        Self { ipv4: RequestedAddress::None, ipv6: RequestedAddress::None, has_default_family: false };
+    pub const EXTERNAL_NAME: Self = Self {
+        ipv4: RequestedAddress::None,
+        ipv6: RequestedAddress::None,
+        has_default_family: false,
+    };
 
     /// Whether the service uses the address family of `address`.
     pub fn has_family_of(&self, address: &IpAddr) -> bool {
@@ -111,7 +118,11 @@ impl ClusterIps {
         if !self.has_default_family {
             return self;
         }
-        Self { ipv4: self.ipv6.for_other_family(), ipv6: self.ipv4.for_other_family(), ..self }
+        Self {
+            ipv4: self.ipv6.for_other_family(),
+            ipv6: self.ipv4.for_other_family(),
+            ..self
+        }
     }
 
     pub fn is_headless(&self) -> bool {
@@ -120,7 +131,11 @@ impl ClusterIps {
 
     /// Returns the known addresses.
     pub fn given(&self) -> impl Iterator<Item = IpAddr> {
-        self.ipv4.given().map(IpAddr::V4).into_iter().chain(self.ipv6.given().map(IpAddr::V6))
+        self.ipv4
+            .given()
+            .map(IpAddr::V4)
+            .into_iter()
+            .chain(self.ipv6.given().map(IpAddr::V6))
     }
 }
 

@@ -17,10 +17,19 @@ pub struct ServiceCidr {
 impl ServiceCidr {
     /// # Errors
     /// [`FieldError`] with the first invalid field.
-    pub fn from_kubernetes(object: types::ServiceCidr, _: &mut Warnings) -> Result<Option<Self>, FieldError> {
+    pub fn from_kubernetes(
+        object: types::ServiceCidr,
+        _: &mut Warnings,
+    ) -> Result<Option<Self>, FieldError> {
         let path = FieldPath::of(&["spec", "cidrs"]);
         let declared = object.spec.and_then(|spec| spec.cidrs).unwrap_or_default();
-        let cidrs = declared.iter().enumerate().map(|(at, text)| addresses(&path.index(at), text));
-        Ok(Some(Self { name: object_name(&object.metadata)?, cidrs: cidrs.collect::<Result<_, _>>()? }))
+        let cidrs = declared
+            .iter()
+            .enumerate()
+            .map(|(at, text)| addresses(&path.index(at), text));
+        Ok(Some(Self {
+            name: object_name(&object.metadata)?,
+            cidrs: cidrs.collect::<Result<_, _>>()?,
+        }))
     }
 }

@@ -68,13 +68,16 @@ impl ServiceExport {
     pub fn from_kubernetes(object: &Value, _: &mut Warnings) -> Result<Self, FieldError> {
         let metadata: ObjectMeta = parse(&FieldPath::of(&["metadata"]), &object["metadata"])?;
         let spec: Option<ExportSpec> = parse(&FieldPath::of(&["spec"]), &object["spec"])?;
-        let created =
-            metadata.creation_timestamp.as_ref().and_then(|time| u64::try_from(time.0.as_second()).ok());
+        let created = metadata
+            .creation_timestamp
+            .as_ref()
+            .and_then(|time| u64::try_from(time.0.as_second()).ok());
         Ok(Self {
             name: namespaced_name(&metadata)?,
             uid: metadata.uid,
             generation: metadata.generation,
-            created: SystemTime::UNIX_EPOCH + created.map_or(WITHOUT_TIMESTAMP, Duration::from_secs),
+            created: SystemTime::UNIX_EPOCH
+                + created.map_or(WITHOUT_TIMESTAMP, Duration::from_secs),
             has_status: !object["status"]["conditions"][0].is_null(),
             spec: spec.unwrap_or_default(),
         })
@@ -90,7 +93,10 @@ impl ServiceExport {
         keyspace: &Keyspace,
         cidrs: &ClusterCidrs,
     ) -> Result<ExportedService, InvalidExport> {
-        let service = objects.services.get(&self.name).ok_or(InvalidExport::NoService)?;
+        let service = objects
+            .services
+            .get(&self.name)
+            .ok_or(InvalidExport::NoService)?;
         if service.cluster_ips == ClusterIps::EXTERNAL_NAME {
             return Err(InvalidExport::InvalidServiceType);
         }
@@ -115,9 +121,15 @@ impl ServiceExport {
 
 /// Returns the families of the cluster IPs that a service of a manifest gets.
 fn assigned_families(service: &Service, cidrs: &ClusterCidrs) -> Vec<IpFamily> {
-    let ips =
-        if cidrs.services.is_some() { service.cluster_ips } else { service.cluster_ips.in_ipv6_cluster() };
+    let ips = if cidrs.services.is_some() {
+        service.cluster_ips
+    } else {
+        service.cluster_ips.in_ipv6_cluster()
+    };
     let ipv4 = ips.ipv4 != RequestedAddress::None && cidrs.services.is_some();
     let ipv6 = ips.ipv6 != RequestedAddress::None && cidrs.services6.is_some();
-    [ipv4.then_some(IpFamily::V4), ipv6.then_some(IpFamily::V6)].into_iter().flatten().collect()
+    [ipv4.then_some(IpFamily::V4), ipv6.then_some(IpFamily::V6)]
+        .into_iter()
+        .flatten()
+        .collect()
 }

@@ -54,12 +54,18 @@ pub fn imports(
     let mut all = Exports::new();
     for export in objects.service_exports.values() {
         if let Ok(record) = export.record(objects, keyspace, cidrs) {
-            all.insert(export.name.clone(), [(keyspace.cluster.clone(), Arc::new(record))].into());
+            all.insert(
+                export.name.clone(),
+                [(keyspace.cluster.clone(), Arc::new(record))].into(),
+            );
         }
     }
     for (name, exports) in of_peers {
         if all.contains_key(name)
-            || objects.namespaces.get(&name.namespace).is_some_and(|namespace| namespace.global)
+            || objects
+                .namespaces
+                .get(&name.namespace)
+                .is_some_and(|namespace| namespace.global)
         {
             all.entry(name.clone()).or_default().extend(exports.clone());
         }
@@ -70,18 +76,27 @@ pub fn imports(
 }
 
 impl ServiceImport {
-    fn merge(exports: BTreeMap<ClusterName, Arc<ExportedService>>, objects: &Objects) -> Option<Self> {
+    fn merge(
+        exports: BTreeMap<ClusterName, Arc<ExportedService>>,
+        objects: &Objects,
+    ) -> Option<Self> {
         let mut exports = Vec::from_iter(exports);
         // Exports of the same age stay in the order of their clusters.
         exports.sort_by_key(|(_, export)| export.created);
         let mut merged = ExportedService::clone(&exports.first()?.1);
-        let ServiceProperties { ports, ip_families, .. } = &mut merged.properties;
-        for ServiceProperties { ports: more, ip_families: others, .. } in
-            exports.iter().map(|(_, export)| &export.properties)
+        let ServiceProperties {
+            ports, ip_families, ..
+        } = &mut merged.properties;
+        for ServiceProperties {
+            ports: more,
+            ip_families: others,
+            ..
+        } in exports.iter().map(|(_, export)| &export.properties)
         {
             for port in more {
                 if !ports.iter().any(|known| {
-                    known.name == port.name || (known.protocol, known.port) == (port.protocol, port.port)
+                    known.name == port.name
+                        || (known.protocol, known.port) == (port.protocol, port.port)
                 }) {
                     ports.push(port.clone());
                 }
@@ -92,16 +107,28 @@ impl ServiceImport {
                 ip_families.retain(|family| others.contains(family));
             }
         }
-        let holder = objects.services.get(&*merged.name.import_name()?.shared_name());
+        let holder = objects
+            .services
+            .get(&*merged.name.import_name()?.shared_name());
         // Cilium gives its derived Services the same label.
         let holder = holder.filter(|service| {
-            service.labels.get(IMPORT_LABEL).is_none_or(|name| name != merged.name.name.as_str())
+            service
+                .labels
+                .get(IMPORT_LABEL)
+                .is_none_or(|name| name != merged.name.name.as_str())
         });
-        Some(Self { blocked_by: holder.map(|service| service.name.clone()), merged, exports })
+        Some(Self {
+            blocked_by: holder.map(|service| service.name.clone()),
+            merged,
+            exports,
+        })
     }
 
     pub fn export_of(&self, cluster: &ClusterName) -> Option<&ExportedService> {
-        self.exports.iter().find(|(exporting, _)| exporting == cluster).map(|(_, export)| &**export)
+        self.exports
+            .iter()
+            .find(|(exporting, _)| exporting == cluster)
+            .map(|(_, export)| &**export)
     }
 
     pub fn is_headless(&self) -> bool {
@@ -117,7 +144,9 @@ impl ServiceImport {
     pub fn conflicts(&self) -> Vec<Conflict> {
         type Differs = fn(&ExportedService, &ExportedService) -> bool;
         const PROPERTIES: [(&str, &str, Differs); 9] = [
-            ("TypeConflict", "type", |a, b| a.properties.import_type != b.properties.import_type),
+            ("TypeConflict", "type", |a, b| {
+                a.properties.import_type != b.properties.import_type
+            }),
             ("PortConflict", "ports", |a, b| {
                 let [a, b] = [a, b].map(|export| &export.properties.ports);
                 a.len() != b.len() || a.iter().any(|port| !b.contains(port))
@@ -125,33 +154,54 @@ impl ServiceImport {
             ("SessionAffinityConflict", "sessionAffinity", |a, b| {
                 a.properties.session_affinity != b.properties.session_affinity
             }),
-            ("SessionAffinityConfigConflict", "sessionAffinityConfig", |a, b| {
-                a.properties.session_affinity_config != b.properties.session_affinity_config
+            (
+                "SessionAffinityConfigConflict",
+                "sessionAffinityConfig",
+                |a, b| a.properties.session_affinity_config != b.properties.session_affinity_config,
+            ),
+            ("LabelsConflict", "exportedLabels", |a, b| {
+                a.labels != b.labels
             }),
-            ("LabelsConflict", "exportedLabels", |a, b| a.labels != b.labels),
-            ("AnnotationsConflict", "exportedAnnotations", |a, b| a.annotations != b.annotations),
-            ("InternalTrafficPolicyConflict", "internalTrafficPolicy", |a, b| {
-                let [a, b] = [a, b]
-                    .map(|export| export.properties.internal_traffic_policy.as_deref() == Some("Local"));
-                a != b
+            ("AnnotationsConflict", "exportedAnnotations", |a, b| {
+                a.annotations != b.annotations
             }),
-            ("TrafficDistributionConflict", "trafficDistribution", |a, b| {
-                a.properties.traffic_distribution != b.properties.traffic_distribution
-            }),
+            (
+                "InternalTrafficPolicyConflict",
+                "internalTrafficPolicy",
+                |a, b| {
+                    let [a, b] = [a, b].map(|export| {
+                        export.properties.internal_traffic_policy.as_deref() == Some("Local")
+                    });
+                    a != b
+                },
+            ),
+            (
+                "TrafficDistributionConflict",
+                "trafficDistribution",
+                |a, b| a.properties.traffic_distribution != b.properties.traffic_distribution,
+            ),
             ("IPFamilyConflict", "ipFamilies", |a, b| {
                 let [a, b] = [a, b].map(|export| &export.properties.ip_families);
                 !a.is_empty() && !b.is_empty() && !a.iter().any(|family| b.contains(family))
             }),
         ];
-        let Some(((oldest, first), others)) = self.exports.split_first() else { return Vec::new() };
+        let Some(((oldest, first), others)) = self.exports.split_first() else {
+            return Vec::new();
+        };
         let conflict = |(reason, field, differs): (_, _, Differs)| {
-            let (other, _) =
-                others.iter().find(|(_, export)| differs(export, first) || differs(export, &self.merged))?;
-            let outcome =
-                if field == "ports" { "the import has all ports; for the same name or number," } else { "" };
+            let (other, _) = others
+                .iter()
+                .find(|(_, export)| differs(export, first) || differs(export, &self.merged))?;
+            let outcome = if field == "ports" {
+                "the import has all ports; for the same name or number,"
+            } else {
+                ""
+            };
             let outcome = format!("{outcome} the older export of {oldest} wins");
-            let message =
-                format!("clusters {oldest} and {other} differ in {field}: {}", outcome.trim_start());
+            let message = format!(
+                "clusters {oldest} and {other} differ in {field}: {}",
+                outcome.trim_start()
+            );
             Some(Conflict { reason, message })
         };
         PROPERTIES.into_iter().filter_map(conflict).collect()
@@ -159,19 +209,32 @@ impl ServiceImport {
 
     /// Returns the global service for it. On Kubernetes, it has the addresses of the derived Service among `objects`.
     /// `warnings` gets its invalid annotations.
-    pub fn service(&self, objects: &Objects, own: &ClusterName, warnings: &mut Warnings) -> Option<Service> {
+    pub fn service(
+        &self,
+        objects: &Objects,
+        own: &ClusterName,
+        warnings: &mut Warnings,
+    ) -> Option<Service> {
         if self.blocked_by.is_some() {
             return None;
         }
-        let (ExportedService { name, annotations, properties, .. }, export) =
-            (&self.merged, self.export_of(own));
+        let (
+            ExportedService {
+                name,
+                annotations,
+                properties,
+                ..
+            },
+            export,
+        ) = (&self.merged, self.export_of(own));
         let mut annotations = annotations.clone();
         annotations.remove(SYNC_SLICES);
         annotations.extend(
             [(GLOBAL[0], true), (SHARED[0], export.is_some())]
                 .map(|(key, value)| (key.to_owned(), value.to_string())),
         );
-        let metadata = json!({"name": name.name, "namespace": name.namespace, "annotations": annotations});
+        let metadata =
+            json!({"name": name.name, "namespace": name.namespace, "annotations": annotations});
         let mut spec = json!(ServiceProperties {
             ports: self.named_ports(),
             ip_families: Vec::new(),
@@ -179,16 +242,22 @@ impl ServiceImport {
         });
         spec["type"] = "ClusterIP".into();
         let object = serde_json::from_value(json!({"metadata": metadata, "spec": spec})).ok()?;
-        let mut service =
-            Service::from_kubernetes(object, warnings).map_err(|error| warnings.push(error)).ok()??;
+        let mut service = Service::from_kubernetes(object, warnings)
+            .map_err(|error| warnings.push(error))
+            .ok()??;
         for (port, merged) in service.ports.iter_mut().zip(&properties.ports) {
             port.name.clone_from(&merged.name);
         }
         service.name = name.import_name()?;
         // Policies select services by labels, so a peer must not set them.
-        service.labels = export.map(|export| export.labels.clone()).unwrap_or_default();
+        service.labels = export
+            .map(|export| export.labels.clone())
+            .unwrap_or_default();
         service.export = export.cloned().map(Box::new);
-        let derived = objects.services.get(&*service.name.shared_name()).map(|derived| derived.cluster_ips);
+        let derived = objects
+            .services
+            .get(&*service.name.shared_name())
+            .map(|derived| derived.cluster_ips);
         let derived = derived.filter(|_| objects.has_control_plane);
         service.cluster_ips = ClusterIps {
             ipv4: self.request(IpFamily::V4, derived.and_then(|ips| ips.ipv4.given())),
@@ -202,7 +271,10 @@ impl ServiceImport {
     pub fn named_ports(&self) -> Vec<ExportedPort> {
         let mut ports = self.merged.properties.ports.clone();
         let taken: Vec<String> = ports.iter().map(|port| port.name.clone()).collect();
-        if let Some(port) = ports.iter_mut().find(|port| port.name.is_empty() && taken.len() > 1) {
+        if let Some(port) = ports
+            .iter_mut()
+            .find(|port| port.name.is_empty() && taken.len() > 1)
+        {
             port.name = (0..=taken.len())
                 .map(|number| format!("port-{number}"))
                 .find(|name| !taken.contains(name))

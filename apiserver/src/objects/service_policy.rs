@@ -35,11 +35,17 @@ impl ServicePolicy {
     /// Returns how the policy selects a service of its namespace; `None` if it does not.
     pub fn selects(&self, service: &Service) -> Option<SelectedBy> {
         if self.names(&service.name.name)
-            || service.name.exported_name().is_some_and(|exported| self.names(&exported.name))
+            || service
+                .name
+                .exported_name()
+                .is_some_and(|exported| self.names(&exported.name))
         {
             return Some(SelectedBy::Name);
         }
-        self.selector.as_ref()?.matches(&service.labels).then_some(SelectedBy::Labels)
+        self.selector
+            .as_ref()?
+            .matches(&service.labels)
+            .then_some(SelectedBy::Labels)
     }
 
     /// Whether it selects the service and the import with this name. Without names and labels, its own name counts.
@@ -73,17 +79,27 @@ impl FailoverSettings {
             }
         }
         set(&mut balance.weights, self.weights.as_ref());
-        let Failover { order, min_healthy_percent, slow_start_seconds, passive_health: health } =
-            &mut balance.failover;
+        let Failover {
+            order,
+            min_healthy_percent,
+            slow_start_seconds,
+            passive_health: health,
+        } = &mut balance.failover;
         set(order, self.order.as_ref());
         set(min_healthy_percent, self.min_healthy_percent.as_ref());
         set(slow_start_seconds, self.slow_start_seconds.as_ref());
         set(&mut health.connect_tries, self.connect_tries.as_ref());
         set(&mut health.eject_after, self.eject_after.as_ref());
         set(&mut health.ejection_seconds, self.ejection_seconds.as_ref());
-        set(&mut health.max_ejected_percent, self.max_ejected_percent.as_ref());
+        set(
+            &mut health.max_ejected_percent,
+            self.max_ejected_percent.as_ref(),
+        );
         set(&mut health.max_connections, self.max_connections.as_ref());
-        set(&mut health.max_errors_percent, self.max_errors_percent.as_ref());
+        set(
+            &mut health.max_errors_percent,
+            self.max_errors_percent.as_ref(),
+        );
     }
 }
 
@@ -113,7 +129,10 @@ pub(super) fn order<'a>(names: impl Iterator<Item = &'a str>) -> Result<Vec<Clus
 /// # Errors
 /// A message with the invalid value. A number alone is invalid, because it could mean a number of backends.
 pub(super) fn percentage(text: &str) -> Result<u8, String> {
-    let percent = text.trim().strip_suffix('%').and_then(|number| number.trim_end().parse::<u8>().ok());
+    let percent = text
+        .trim()
+        .strip_suffix('%')
+        .and_then(|number| number.trim_end().parse::<u8>().ok());
     percent
         .filter(|percent| *percent <= 100)
         .ok_or_else(|| format!("invalid value {text:?}, use a percentage from 0% to 100%"))
@@ -124,9 +143,12 @@ pub(super) fn percentage(text: &str) -> Result<u8, String> {
 /// # Errors
 /// A message with the invalid value.
 pub(super) fn count(text: &str) -> Result<u32, String> {
-    text.trim()
-        .parse()
-        .map_err(|_| format!("invalid value {text:?}, use a whole number from 0 to {}", u32::MAX))
+    text.trim().parse().map_err(|_| {
+        format!(
+            "invalid value {text:?}, use a whole number from 0 to {}",
+            u32::MAX
+        )
+    })
 }
 
 /// Checks the number of backends that a connection tries.
@@ -134,8 +156,15 @@ pub(super) fn count(text: &str) -> Result<u32, String> {
 /// # Errors
 /// A message with the invalid value.
 pub(super) fn tries(count: u32) -> Result<u8, String> {
-    let tries = u8::try_from(count).ok().filter(|tries| (1..=PassiveHealth::MAX_TRIES).contains(tries));
-    tries.ok_or_else(|| format!("invalid value {count}, use 1 to {}", PassiveHealth::MAX_TRIES))
+    let tries = u8::try_from(count)
+        .ok()
+        .filter(|tries| (1..=PassiveHealth::MAX_TRIES).contains(tries));
+    tries.ok_or_else(|| {
+        format!(
+            "invalid value {count}, use 1 to {}",
+            PassiveHealth::MAX_TRIES
+        )
+    })
 }
 
 /// Reads a duration such as `30s`.
@@ -144,9 +173,13 @@ pub(super) fn tries(count: u32) -> Result<u8, String> {
 /// A message with the invalid value.
 pub(super) fn duration(text: &str) -> Result<u32, String> {
     let limit = Duration::from_secs(Failover::MAX_SLOW_START_SECONDS.into());
-    let duration = humantime::parse_duration(text.trim()).ok().filter(|duration| *duration <= limit);
+    let duration = humantime::parse_duration(text.trim())
+        .ok()
+        .filter(|duration| *duration <= limit);
     let seconds = duration.filter(|duration| duration.subsec_nanos() == 0);
     seconds
         .and_then(|duration| u32::try_from(duration.as_secs()).ok())
-        .ok_or_else(|| format!("invalid value {text:?}, use whole seconds up to an hour, such as 30s or 5m"))
+        .ok_or_else(|| {
+            format!("invalid value {text:?}, use whole seconds up to an hour, such as 30s or 5m")
+        })
 }

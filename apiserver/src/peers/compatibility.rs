@@ -35,23 +35,45 @@ pub enum Conflict {
     #[error("both clusters are named {name}; rename one of them")]
     Name { name: ClusterName },
     #[error("clusters {peer} and {other} both have ID {id}; IDs must be unique in the mesh")]
-    Id { peer: ClusterName, id: u32, other: ClusterName },
+    Id {
+        peer: ClusterName,
+        id: u32,
+        other: ClusterName,
+    },
     #[error("cluster {peer} has ID {id}, which is not in 1..={max}")]
-    InvalidId { peer: ClusterName, id: u32, max: u16 },
-    #[error("cluster {peer} is connected with ID {known}, but now has ID {id}; disconnect it first")]
-    IdChanged { peer: ClusterName, id: u32, known: u16 },
+    InvalidId {
+        peer: ClusterName,
+        id: u32,
+        max: u16,
+    },
+    #[error(
+        "cluster {peer} is connected with ID {known}, but now has ID {id}; disconnect it first"
+    )]
+    IdChanged {
+        peer: ClusterName,
+        id: u32,
+        known: u16,
+    },
     /// Their identities use different bits for the cluster ID.
     #[error(
         "cluster {peer} has --max-clusters {peer_max}, but {local} has {local_max}; use the same number in \
          all clusters"
     )]
-    MaxClusters { peer: ClusterName, peer_max: u32, local: ClusterName, local_max: u16 },
+    MaxClusters {
+        peer: ClusterName,
+        peer_max: u32,
+        local: ClusterName,
+        local_max: u16,
+    },
     /// Each cluster would accept the users of the other one as its own.
     #[error(
         "clusters {peer} and {local} have the same CA; if one data directory is a copy of the other, delete \
          the directory pki in the copy"
     )]
-    SameCa { peer: ClusterName, local: ClusterName },
+    SameCa {
+        peer: ClusterName,
+        local: ClusterName,
+    },
     #[error(
         "cluster {peer} is connected with another CA certificate; if its CA was replaced, disconnect it first"
     )]
@@ -59,22 +81,41 @@ pub enum Conflict {
     #[error(
         "pod CIDR {cidr} of cluster {peer} overlaps {used} of {other}; addresses must be unique in the mesh"
     )]
-    PodCidr { peer: ClusterName, cidr: IpPrefix, used: IpPrefix, other: ClusterName },
+    PodCidr {
+        peer: ClusterName,
+        cidr: IpPrefix,
+        used: IpPrefix,
+        other: ClusterName,
+    },
     #[error(
         "node address {address} of cluster {peer} is in {used} of {other}; addresses must be unique in the \
          mesh"
     )]
-    NodeAddress { peer: ClusterName, address: IpAddr, used: IpPrefix, other: ClusterName },
+    NodeAddress {
+        peer: ClusterName,
+        address: IpAddr,
+        used: IpPrefix,
+        other: ClusterName,
+    },
     #[error(
         "{what} of cluster {peer} have {family} addresses only, but those of {local} have none, so that they cannot \
          reach each other; use the same IP family in both clusters"
     )]
-    NoCommonFamily { what: &'static str, peer: ClusterName, family: &'static str, local: ClusterName },
+    NoCommonFamily {
+        what: &'static str,
+        peer: ClusterName,
+        family: &'static str,
+        local: ClusterName,
+    },
     #[error(
         "the store of cluster {peer} has {family} addresses only, but nodes of {local} have none; add a URL of the other IP \
          family to --advertise of {peer}"
     )]
-    StoreFamily { peer: ClusterName, family: &'static str, local: ClusterName },
+    StoreFamily {
+        peer: ClusterName,
+        family: &'static str,
+        local: ClusterName,
+    },
     #[error(
         "the tunnels of cluster {} use UDP port {}, but those of {} use {}; set the same tunnelPort in all clusters",
         .names[0], .ports[0], .names[1], .ports[1]
@@ -103,39 +144,68 @@ pub fn conflicts(
 ) -> Vec<Conflict> {
     let mut found = Vec::new();
     if peer.name == local.name {
-        return vec![Conflict::Name { name: local.name.clone() }];
+        return vec![Conflict::Name {
+            name: local.name.clone(),
+        }];
     }
     check_id(local, peers, peer, &mut found);
     if peer.ca.fingerprint() == local.ca_fingerprint {
-        found.push(Conflict::SameCa { peer: peer.name.clone(), local: local.name.clone() });
+        found.push(Conflict::SameCa {
+            peer: peer.name.clone(),
+            local: local.name.clone(),
+        });
     }
     if let Some(known) = peers.get(&peer.name) {
         let known_ca = Certificate::from_pem(&known.ca_certificate);
         if known_ca.is_ok_and(|known| known.fingerprint() != peer.ca.fingerprint()) {
-            found.push(Conflict::CaChanged { peer: peer.name.clone() });
+            found.push(Conflict::CaChanged {
+                peer: peer.name.clone(),
+            });
         }
     }
     found.extend(family_conflict(local, peer));
     check_addresses(&local.name, &local.addresses, peer, &mut found);
     for (name, other) in peers.iter().filter(|(name, _)| **name != peer.name) {
         let nodes = other.node_addresses.iter().copied().collect();
-        check_addresses(name, &Addresses { nodes, ..Addresses::of_peer(other) }, peer, &mut found);
+        check_addresses(
+            name,
+            &Addresses {
+                nodes,
+                ..Addresses::of_peer(other)
+            },
+            peer,
+            &mut found,
+        );
     }
-    let Addresses { pod_cidrs, nodes, .. } = &peer.addresses;
-    let overlaps_earlier = |index: usize, cidr| pod_cidrs[..index].iter().any(|other| overlap(other, cidr));
-    let contains_node = |cidr: &IpPrefix| !peer.is_chained && nodes.iter().any(|node| cidr.contains(*node));
-    if pod_cidrs.iter().enumerate().any(|(index, cidr)| overlaps_earlier(index, cidr) || contains_node(cidr))
+    let Addresses {
+        pod_cidrs, nodes, ..
+    } = &peer.addresses;
+    let overlaps_earlier =
+        |index: usize, cidr| pod_cidrs[..index].iter().any(|other| overlap(other, cidr));
+    let contains_node =
+        |cidr: &IpPrefix| !peer.is_chained && nodes.iter().any(|node| cidr.contains(*node));
+    if pod_cidrs
+        .iter()
+        .enumerate()
+        .any(|(index, cidr)| overlaps_earlier(index, cidr) || contains_node(cidr))
     {
-        found.push(Conflict::SelfOverlap { peer: peer.name.clone(), cidrs: comma_separated(pod_cidrs) });
+        found.push(Conflict::SelfOverlap {
+            peer: peer.name.clone(),
+            cidrs: comma_separated(pod_cidrs),
+        });
     }
     found
 }
 
 /// Compares how the nodes of two clusters send packets.
 pub fn network_conflict(clusters: [&DescribeClusterResponse; 2]) -> Option<Conflict> {
-    let (names, ports) =
-        (clusters.map(|cluster| cluster.name.clone()), clusters.map(|cluster| cluster.tunnel_port));
-    if let Some(chained) = [0, 1].into_iter().find(|side| clusters[*side].is_chained && ports[1 - side] != 0)
+    let (names, ports) = (
+        clusters.map(|cluster| cluster.name.clone()),
+        clusters.map(|cluster| cluster.tunnel_port),
+    );
+    if let Some(chained) = [0, 1]
+        .into_iter()
+        .find(|side| clusters[*side].is_chained && ports[1 - side] != 0)
     {
         return Some(Conflict::Chained {
             chained: names[chained].clone(),
@@ -145,8 +215,9 @@ pub fn network_conflict(clusters: [&DescribeClusterResponse; 2]) -> Option<Confl
     if ports.contains(&0) {
         return None;
     }
-    if let Some(side) =
-        [0, 1].into_iter().find(|side| clusters[*side].uses_geneve && !clusters[1 - side].uses_geneve)
+    if let Some(side) = [0, 1]
+        .into_iter()
+        .find(|side| clusters[*side].uses_geneve && !clusters[1 - side].uses_geneve)
     {
         return Some(Conflict::TunnelProtocol {
             geneve: names[side].clone(),
@@ -172,28 +243,44 @@ fn check_id(
         });
     }
     if ClusterId::new(peer.id, max).is_err() {
-        found.push(Conflict::InvalidId { peer: peer.name.clone(), id: peer.id, max: max.get() });
+        found.push(Conflict::InvalidId {
+            peer: peer.name.clone(),
+            id: peer.id,
+            max: max.get(),
+        });
     }
     let has_id = |id: u16| u32::from(id) == peer.id;
-    let others = peers.iter().filter(|(name, other)| **name != peer.name && has_id(other.id));
-    let owners = others.map(|(name, _)| name).chain(has_id(local.id.get()).then_some(&local.name));
+    let others = peers
+        .iter()
+        .filter(|(name, other)| **name != peer.name && has_id(other.id));
+    let owners = others
+        .map(|(name, _)| name)
+        .chain(has_id(local.id.get()).then_some(&local.name));
     found.extend(owners.map(|other| Conflict::Id {
         peer: peer.name.clone(),
         id: peer.id,
         other: other.clone(),
     }));
     if let Some(known) = peers.get(&peer.name).filter(|known| !has_id(known.id)) {
-        found.push(Conflict::IdChanged { peer: peer.name.clone(), id: peer.id, known: known.id });
+        found.push(Conflict::IdChanged {
+            peer: peer.name.clone(),
+            id: peer.id,
+            known: known.id,
+        });
     }
 }
 
 /// Finds out whether the clusters need an IP family that one of them does not have.
 fn family_conflict(local: &LocalCluster, peer: &ClusterDescription) -> Option<Conflict> {
-    let of_pods = |addresses: &Addresses| families(addresses.pod_cidrs.iter().map(IpPrefix::network));
+    let of_pods =
+        |addresses: &Addresses| families(addresses.pod_cidrs.iter().map(IpPrefix::network));
     let of_nodes = |addresses: &Addresses| families(addresses.nodes.iter().copied());
     // A cluster without nodes has no family.
     let missing = |own: &BTreeSet<&str>, of_peer: &BTreeSet<&'static str>| {
-        of_peer.first().copied().filter(|_| !own.is_empty() && own.is_disjoint(of_peer))
+        of_peer
+            .first()
+            .copied()
+            .filter(|_| !own.is_empty() && own.is_disjoint(of_peer))
     };
     let own_nodes = of_nodes(&local.addresses);
     for (what, own, of_peer) in [
@@ -202,17 +289,38 @@ fn family_conflict(local: &LocalCluster, peer: &ClusterDescription) -> Option<Co
     ] {
         if let Some(family) = missing(own, &of_peer) {
             let (peer, local) = (peer.name.clone(), local.name.clone());
-            return Some(Conflict::NoCommonFamily { what, peer, family, local });
+            return Some(Conflict::NoCommonFamily {
+                what,
+                peer,
+                family,
+                local,
+            });
         }
     }
     // A name can have addresses of both families.
-    let store: Option<Vec<IpAddr>> = peer.endpoints.iter().map(|url| url_host(url)?.parse().ok()).collect();
+    let store: Option<Vec<IpAddr>> = peer
+        .endpoints
+        .iter()
+        .map(|url| url_host(url)?.parse().ok())
+        .collect();
     let family = missing(&own_nodes, &families(store.unwrap_or_default().into_iter()))?;
-    Some(Conflict::StoreFamily { peer: peer.name.clone(), family, local: local.name.clone() })
+    Some(Conflict::StoreFamily {
+        peer: peer.name.clone(),
+        family,
+        local: local.name.clone(),
+    })
 }
 
 fn families(addresses: impl Iterator<Item = IpAddr>) -> BTreeSet<&'static str> {
-    addresses.map(|address| if address.is_ipv4() { Ipv4Addr::NAME } else { Ipv6Addr::NAME }).collect()
+    addresses
+        .map(|address| {
+            if address.is_ipv4() {
+                Ipv4Addr::NAME
+            } else {
+                Ipv6Addr::NAME
+            }
+        })
+        .collect()
 }
 
 /// Adds a conflict for each address of `peer` that the cluster `other` uses.
@@ -225,13 +333,23 @@ fn check_addresses(
     for cidr in &peer.addresses.pod_cidrs {
         if let Some(used) = addresses.find_overlap(cidr) {
             let (peer, cidr, other) = (peer.name.clone(), *cidr, other.clone());
-            found.push(Conflict::PodCidr { peer, cidr, used, other });
+            found.push(Conflict::PodCidr {
+                peer,
+                cidr,
+                used,
+                other,
+            });
         }
     }
     for address in &peer.addresses.nodes {
         if let Some(used) = addresses.find_overlap(&IpPrefix::host(*address)) {
             let (peer, address, other) = (peer.name.clone(), *address, other.clone());
-            found.push(Conflict::NodeAddress { peer, address, used, other });
+            found.push(Conflict::NodeAddress {
+                peer,
+                address,
+                used,
+                other,
+            });
         }
     }
 }

@@ -38,17 +38,35 @@ impl DirectRecords {
             desired.insert(Addresses::key().to_string(), own.map(Addresses::encode));
             for (name, peer) in peers {
                 // A new replica may not have the key yet.
-                let record = context.keys.files.get(name).map(|PeerKey { key, certificate, ca }| {
-                    let peer = Peer { node_addresses: node_owners.of(name).collect(), ..peer.clone() };
-                    DirectPeer { peer, ca, certificate, key }.encode()
-                });
+                let record = context.keys.files.get(name).map(
+                    |PeerKey {
+                         key,
+                         certificate,
+                         ca,
+                     }| {
+                        let peer = Peer {
+                            node_addresses: node_owners.of(name).collect(),
+                            ..peer.clone()
+                        };
+                        DirectPeer {
+                            peer,
+                            ca,
+                            certificate,
+                            key,
+                        }
+                        .encode()
+                    },
+                );
                 desired.insert(DirectPeer::key(name).to_string(), record);
             }
         }
         if written.as_ref() != Some(&desired)
             && let Err(error) = replace(&context.local_store, &desired).await
         {
-            return warn!(error = chain(&error), "cannot tell the agents how to read the peers");
+            return warn!(
+                error = chain(&error),
+                "cannot tell the agents how to read the peers"
+            );
         }
         self.0 = Some(desired);
     }
@@ -56,12 +74,26 @@ impl DirectRecords {
 
 async fn replace(store: &KvClient, desired: &Records) -> Result<(), ClientError> {
     let actual = store.list(DirectPeer::prefix().as_str()).await?.key_values;
-    let actual: BTreeMap<_, _> = actual.into_iter().map(|record| (record.key, record.value)).collect();
+    let actual: BTreeMap<_, _> = actual
+        .into_iter()
+        .map(|record| (record.key, record.value))
+        .collect();
     let puts = desired.iter().filter_map(|(key, value)| {
-        let value = value.as_ref().filter(|value| actual.get(key).is_none_or(|actual| actual != *value))?;
-        Some(Write::Put { key: key.clone(), value: value.clone() })
+        let value = value
+            .as_ref()
+            .filter(|value| actual.get(key).is_none_or(|actual| actual != *value))?;
+        Some(Write::Put {
+            key: key.clone(),
+            value: value.clone(),
+        })
     });
     let stale = actual.keys().filter(|key| !desired.contains_key(*key));
-    let writes: Vec<_> = puts.chain(stale.map(|key| Write::Delete { key: key.clone() })).collect();
-    if writes.is_empty() { Ok(()) } else { store.apply(writes).await.map(drop) }
+    let writes: Vec<_> = puts
+        .chain(stale.map(|key| Write::Delete { key: key.clone() }))
+        .collect();
+    if writes.is_empty() {
+        Ok(())
+    } else {
+        store.apply(writes).await.map(drop)
+    }
 }

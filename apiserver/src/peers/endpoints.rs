@@ -55,12 +55,22 @@ impl EndpointUpdater {
 
     async fn update(&self) -> Result<(), SharedKeysError> {
         let key = StoreEndpoints::key().to_string();
-        let published = shared_view::current(&self.shared).and_then(|shared| shared.store_endpoints);
-        let Some(Ok(published)) = published.map(|value| StoreEndpoints::decode(&key, &value)) else {
+        let published =
+            shared_view::current(&self.shared).and_then(|shared| shared.store_endpoints);
+        let Some(Ok(published)) = published.map(|value| StoreEndpoints::decode(&key, &value))
+        else {
             return Ok(());
         };
-        let StoreEndpoints { urls, ca_certificates, flow_relay } = published;
-        let known = self.peers.borrow().as_ref().and_then(|peers| peers.records.get(&self.peer).cloned());
+        let StoreEndpoints {
+            urls,
+            ca_certificates,
+            flow_relay,
+        } = published;
+        let known = self
+            .peers
+            .borrow()
+            .as_ref()
+            .and_then(|peers| peers.records.get(&self.peer).cloned());
         let Some(known) = known else { return Ok(()) };
         let mut peer = known.clone();
         if !ca_certificates.is_empty() {
@@ -89,16 +99,33 @@ impl EndpointUpdater {
         if let Some(record) = self.local_store.get(&key).await?
             && Peer::decode(&key, &record.value).is_ok_and(|stored| stored == *known)
         {
-            self.local_store.replace(&key, peer.encode(), record.mod_revision).await?;
+            self.local_store
+                .replace(&key, peer.encode(), record.mod_revision)
+                .await?;
         }
         Ok(())
     }
 
     /// Trusts the CAs that the peer has published. With wrong ones, this cluster could not get others any more.
-    async fn update_cas(&self, published: &str, endpoints: &[String]) -> Result<(), SharedKeysError> {
+    async fn update_cas(
+        &self,
+        published: &str,
+        endpoints: &[String],
+    ) -> Result<(), SharedKeysError> {
         let files = &self.keys.files;
-        let Some(ca) = files.stage_cas(&self.peer, published, SystemTime::now())? else { return Ok(()) };
-        if self.responds(endpoints, TlsFiles { ca, ..self.tls.clone() }).await {
+        let Some(ca) = files.stage_cas(&self.peer, published, SystemTime::now())? else {
+            return Ok(());
+        };
+        if self
+            .responds(
+                endpoints,
+                TlsFiles {
+                    ca,
+                    ..self.tls.clone()
+                },
+            )
+            .await
+        {
             files.use_staged_cas(&self.peer)?;
             self.keys.share(&self.peer).await?;
             info!(cluster = %self.peer, "the peer replaces its CA");
@@ -138,7 +165,12 @@ mod tests {
 
     #[test]
     fn addresses_are_replaced_when_too_few_are_valid() {
-        let urls = |hosts: &str| hosts.chars().map(|host| format!("https://{host}:2379")).collect::<Vec<_>>();
+        let urls = |hosts: &str| {
+            hosts
+                .chars()
+                .map(|host| format!("https://{host}:2379"))
+                .collect::<Vec<_>>()
+        };
         let outdated = |known: &str, published: &str| is_outdated(&urls(known), &urls(published));
         assert!(outdated("a", "abc") && outdated("abc", "abd") && outdated("a", "b"));
         assert!(
@@ -147,6 +179,9 @@ mod tests {
                 && !outdated("abc", "a")
                 && !outdated("a", "")
         );
-        assert_eq!(usable(vec!["http://a:1".to_owned(), "https://a:1".to_owned()]), ["https://a:1"]);
+        assert_eq!(
+            usable(vec!["http://a:1".to_owned(), "https://a:1".to_owned()]),
+            ["https://a:1"]
+        );
     }
 }

@@ -18,8 +18,12 @@ use rcgen::KeyPair;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use serde::{Deserialize, Serialize};
 
-use crate::pki::private_files::{FileError, create_private_dir, read_text, remove_dir, write_private};
-use crate::pki::{Certificate, CertificateError, CertificateFiles, KeyRequest, blocks, request_for};
+use crate::pki::private_files::{
+    FileError, create_private_dir, read_text, remove_dir, write_private,
+};
+use crate::pki::{
+    Certificate, CertificateError, CertificateFiles, KeyRequest, blocks, request_for,
+};
 
 const KEY: &str = "key.pem";
 const NEW_KEY: &str = "key.pem.new";
@@ -63,13 +67,20 @@ impl KeyFiles {
                 remove_dir(&entry.path())?;
             }
         }
-        Ok(Self { dir, changes: Arc::default() })
+        Ok(Self {
+            dir,
+            changes: Arc::default(),
+        })
     }
 
     /// The files that are in use for `peer`.
     pub fn of(&self, peer: &ClusterName) -> CertificateFiles {
         let dir = self.dir.join(peer.as_str());
-        CertificateFiles { ca: dir.join(CA), certificate: dir.join(CERTIFICATE), key: dir.join(KEY) }
+        CertificateFiles {
+            ca: dir.join(CA),
+            certificate: dir.join(CERTIFICATE),
+            key: dir.join(KEY),
+        }
     }
 
     /// The client certificate for `peer`, if it exists.
@@ -84,7 +95,9 @@ impl KeyFiles {
     /// [`KeyFilesError`] if they cannot be read.
     pub fn cas(&self, peer: &ClusterName) -> Result<Vec<Certificate>, KeyFilesError> {
         let text = read_text(&self.of(peer).ca)?;
-        Ok(blocks(&text).map(Certificate::from_pem).collect::<Result<_, _>>()?)
+        Ok(blocks(&text)
+            .map(Certificate::from_pem)
+            .collect::<Result<_, _>>()?)
     }
 
     /// Writes the CAs that `peer` has published to a separate file, and returns its path. `None` if they are in use.
@@ -97,7 +110,9 @@ impl KeyFiles {
         published: &str,
         now: SystemTime,
     ) -> Result<Option<PathBuf>, KeyFilesError> {
-        let cas: Vec<_> = blocks(published).map(Certificate::from_pem).collect::<Result<_, _>>()?;
+        let cas: Vec<_> = blocks(published)
+            .map(Certificate::from_pem)
+            .collect::<Result<_, _>>()?;
         if cas.len() > MAX_CAS {
             return Err(CertificateError::Malformed.into());
         }
@@ -126,9 +141,17 @@ impl KeyFiles {
     /// The key that is in use for `peer`. `None` if a file is missing.
     pub fn get(&self, peer: &ClusterName) -> Option<PeerKey> {
         let _lock = self.lock();
-        let CertificateFiles { ca, certificate, key } = self.of(peer);
+        let CertificateFiles {
+            ca,
+            certificate,
+            key,
+        } = self.of(peer);
         let read = |path: PathBuf| read_text(&path).ok();
-        Some(PeerKey { key: read(key)?, certificate: read(certificate)?, ca: read(ca)? })
+        Some(PeerKey {
+            key: read(key)?,
+            certificate: read(certificate)?,
+            ca: read(ca)?,
+        })
     }
 
     /// Puts a key of another replica into use.
@@ -178,7 +201,9 @@ impl KeyFiles {
         let _lock = self.lock();
         let current = self.dir.join(peer.as_str());
         let key = match read_text(&current.join(NEW_KEY)) {
-            Err(error) if error.is_not_found() => return Err(KeyFilesError::NoKey { peer: peer.clone() }),
+            Err(error) if error.is_not_found() => {
+                return Err(KeyFilesError::NoKey { peer: peer.clone() });
+            }
             key => key?,
         };
         let parsed = Certificate::from_pem(certificate)?;
@@ -187,7 +212,14 @@ impl KeyFiles {
             return Err(KeyFilesError::OtherKey { peer: peer.clone() });
         }
         let (certificate, ca) = (certificate.to_owned(), ca.pem().to_owned());
-        Ok(self.replace(peer, &PeerKey { key, certificate, ca })?)
+        Ok(self.replace(
+            peer,
+            &PeerKey {
+                key,
+                certificate,
+                ca,
+            },
+        )?)
     }
 
     /// Replaces the directory of `peer`. The caller holds the lock.
@@ -196,7 +228,11 @@ impl KeyFiles {
         let next = self.dir.join(format!(".{peer}.new"));
         remove_dir(&next)?;
         create_private_dir(&next)?;
-        for (name, text) in [(KEY, &new.key), (CERTIFICATE, &new.certificate), (CA, &new.ca)] {
+        for (name, text) in [
+            (KEY, &new.key),
+            (CERTIFICATE, &new.certificate),
+            (CA, &new.ca),
+        ] {
             write_private(&next.join(name), text.as_bytes())?;
         }
         // Both directories have to exist to be exchanged.
@@ -234,7 +270,8 @@ impl KeyFiles {
         let renewed = Certificate::from_pem(renewed)?;
         let cas = self.cas(peer)?;
         let ca = cas.first().ok_or(CertificateError::Malformed)?;
-        let is_later = renewed.expires() > current.expires() || current.check_signed_by(ca, now).is_err();
+        let is_later =
+            renewed.expires() > current.expires() || current.check_signed_by(ca, now).is_err();
         if !renewed.has_key(&key) || !is_later {
             return Ok(false);
         }
@@ -255,12 +292,21 @@ impl KeyFiles {
         let failed = |source| FileError::new("cannot read directory", &self.dir, source);
         for entry in std::fs::read_dir(&self.dir).map_err(failed)? {
             let entry = entry.map_err(failed)?;
-            let name = entry.file_name().to_str().and_then(|name| ClusterName::new(name).ok());
+            let name = entry
+                .file_name()
+                .to_str()
+                .and_then(|name| ClusterName::new(name).ok());
             if name.is_none_or(|name| is_peer(&name)) {
                 continue;
             }
-            let changed = entry.metadata().and_then(|dir| dir.modified()).map_err(failed)?;
-            if now.duration_since(changed).is_ok_and(|age| age > ABANDONED_AFTER) {
+            let changed = entry
+                .metadata()
+                .and_then(|dir| dir.modified())
+                .map_err(failed)?;
+            if now
+                .duration_since(changed)
+                .is_ok_and(|age| age > ABANDONED_AFTER)
+            {
                 remove_dir(&entry.path())?;
             }
         }
@@ -288,14 +334,22 @@ impl PeerKey {
             let ca = Certificate::from_pem(blocks(&key.ca).next()?).ok()?;
             Some((Certificate::from_pem(&key.certificate).ok()?, ca))
         };
-        let Some((certificate, ca)) = parse(self).filter(|_| self.key == other.key) else { return false };
-        let Some((other_certificate, other_ca)) = parse(other) else { return true };
+        let Some((certificate, ca)) = parse(self).filter(|_| self.key == other.key) else {
+            return false;
+        };
+        let Some((other_certificate, other_ca)) = parse(other) else {
+            return true;
+        };
         if ca.fingerprint() != other_ca.fingerprint() {
             let is_replaced = other.ca.contains(ca.pem().trim());
             return !is_replaced && ca.validity().from > other_ca.validity().from;
         }
-        let rank =
-            |certificate: Certificate| (certificate.check_signed_by(&ca, now).is_ok(), certificate.expires());
+        let rank = |certificate: Certificate| {
+            (
+                certificate.check_signed_by(&ca, now).is_ok(),
+                certificate.expires(),
+            )
+        };
         rank(certificate) > rank(other_certificate)
     }
 
@@ -316,7 +370,9 @@ pub enum KeyFilesError {
     #[error("there is no new key for cluster {peer}; request a certificate first")]
     NoKey { peer: ClusterName },
     /// For example a key of an earlier request.
-    #[error("the certificate of cluster {peer} is not for the key that was requested last; connect again")]
+    #[error(
+        "the certificate of cluster {peer} is not for the key that was requested last; connect again"
+    )]
     OtherKey { peer: ClusterName },
     #[error("the certificate cannot be used: {0}")]
     Certificate(#[from] CertificateError),
@@ -335,20 +391,40 @@ mod tests {
         let [paris, lyon] = ["paris", "lyon"].map(|name| ClusterName::new(name).unwrap());
         let (created, now) = (KeyRequest::new().unwrap(), SystemTime::now());
         let key_of = |hours_ago: u64| {
-            let (dir, then) = (tempfile::tempdir().unwrap(), now - Duration::from_hours(hours_ago));
+            let (dir, then) = (
+                tempfile::tempdir().unwrap(),
+                now - Duration::from_hours(hours_ago),
+            );
             let pki = Pki::open(dir.path(), &paris, then).unwrap();
             let certificate = pki.sign_request(&lyon, &created.request, then).unwrap();
-            PeerKey { key: created.key.clone(), certificate, ca: pki.trusted_cas() }
+            PeerKey {
+                key: created.key.clone(),
+                certificate,
+                ca: pki.trusted_cas(),
+            }
         };
         let (old, new) = (key_of(48), key_of(0));
-        let with_both = |key: &PeerKey| PeerKey { ca: format!("{}{}", new.ca, old.ca), ..key.clone() };
+        let with_both = |key: &PeerKey| PeerKey {
+            ca: format!("{}{}", new.ca, old.ca),
+            ..key.clone()
+        };
         let steps = [old.clone(), with_both(&old), with_both(&new)];
         for (index, step) in steps.iter().enumerate() {
             let renewed = steps.each_ref().map(|other| step.renews(other, now));
-            assert_eq!(renewed, [0, 1, 2].map(|other| other < index), "step {index}");
+            assert_eq!(
+                renewed,
+                [0, 1, 2].map(|other| other < index),
+                "step {index}"
+            );
         }
         assert!(new.renews(&old, now) && !with_both(&new).renews(&new, now));
-        let other_key = PeerKey { key: KeyRequest::new().unwrap().key, ..old };
-        assert!(!new.renews(&other_key, now), "the clusters were connected again");
+        let other_key = PeerKey {
+            key: KeyRequest::new().unwrap().key,
+            ..old
+        };
+        assert!(
+            !new.renews(&other_key, now),
+            "the clusters were connected again"
+        );
     }
 }

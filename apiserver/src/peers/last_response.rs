@@ -14,7 +14,8 @@ use landbridge_kvstore_peers::state::PeerState;
 /// The record exists while the peer does not respond.
 pub(super) fn last_response_key(peer: &ClusterName) -> String {
     let key = LandbridgeKey::new(Area::Lock, &["last-response", peer.as_str()]);
-    key.expect("a cluster name is a valid segment of a key").to_string()
+    key.expect("a cluster name is a valid segment of a key")
+        .to_string()
 }
 
 /// Keeps the record of one peer.
@@ -53,13 +54,19 @@ impl LastResponse {
         let (key, may_write) = (last_response_key(&self.peer), *self.may_write.borrow());
         match last {
             None if is_out => {
-                if let Some(last) = self.local_store.get(&key).await?.and_then(|record| parse(&record.value))
+                if let Some(last) = self
+                    .local_store
+                    .get(&key)
+                    .await?
+                    .and_then(|record| parse(&record.value))
                 {
                     self.state.send_modify(|state| state.extend_outage(last));
                 }
             }
             Some(last) if is_out && may_write => {
-                self.local_store.put(&key, rfc3339(SystemTime::now() - last.elapsed()), None).await?;
+                self.local_store
+                    .put(&key, rfc3339(SystemTime::now() - last.elapsed()), None)
+                    .await?;
             }
             Some(_) if may_write => drop(self.local_store.delete(&key).await?),
             _ => {}

@@ -11,9 +11,9 @@ use std::collections::BTreeSet;
 
 use landbridge_kvstore_client::{ClientError, KvClient};
 use landbridge_kvstore_schema::{
-    Area, AuthenticationRules, CLUSTER_CONFIG_PREFIX, ClusterName, Drains, KeyPrefix, Keyspace, Kind,
-    LandbridgeKey, TrustBundle, WantedLabels, certificate_request_key, cluster_config_key, lost_cache_key,
-    signed_certificate_key, synced_prefix,
+    Area, AuthenticationRules, CLUSTER_CONFIG_PREFIX, ClusterName, Drains, KeyPrefix, Keyspace,
+    Kind, LandbridgeKey, TrustBundle, WantedLabels, certificate_request_key, cluster_config_key,
+    lost_cache_key, signed_certificate_key, synced_prefix,
 };
 use tracing::info;
 
@@ -23,12 +23,16 @@ use super::last_response::last_response_key;
 const MARK: &str = "draining";
 
 /// Returns the clusters that have records in the local store, or an incomplete purge.
-pub(crate) async fn mirrored_clusters(local_store: &KvClient) -> Result<BTreeSet<ClusterName>, ClientError> {
+pub(crate) async fn mirrored_clusters(
+    local_store: &KvClient,
+) -> Result<BTreeSet<ClusterName>, ClientError> {
     let marks = format!("{}{MARK}/", Area::Config.prefix());
     let mut clusters = BTreeSet::new();
     for prefix in [CLUSTER_CONFIG_PREFIX, "cilium/synced/", marks.as_str()] {
         let records = local_store.list(prefix).await?.key_values;
-        let names = records.iter().filter_map(|record| record.key.strip_prefix(prefix)?.split('/').next());
+        let names = records
+            .iter()
+            .filter_map(|record| record.key.strip_prefix(prefix)?.split('/').next());
         clusters.extend(names.filter_map(|name| ClusterName::new(name).ok()));
     }
     Ok(clusters)
@@ -40,7 +44,9 @@ pub(super) async fn purge(local_store: &KvClient, peer: &ClusterName) -> Result<
         .expect("a cluster name is a valid segment of a key");
     local_store.put(&mark.to_string(), Vec::new(), None).await?;
     local_store.delete(&cluster_config_key(peer)).await?;
-    local_store.delete_prefix(synced_prefix(peer).as_str()).await?;
+    local_store
+        .delete_prefix(synced_prefix(peer).as_str())
+        .await?;
     let keyspace = Keyspace::cache(peer.clone());
     let mut records = 0;
     for kind in Kind::ALL {

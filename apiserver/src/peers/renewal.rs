@@ -16,7 +16,8 @@ use std::time::SystemTime;
 use landbridge_daemon::chain;
 use landbridge_kvstore_client::{ClientError, KvClient};
 use landbridge_kvstore_schema::{
-    ClusterName, Grantee, LandbridgeKey, certificate_request_key, signed_certificate_key, used_ca_key,
+    ClusterName, Grantee, LandbridgeKey, certificate_request_key, signed_certificate_key,
+    used_ca_key,
 };
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout};
@@ -58,7 +59,11 @@ impl Renewal {
     /// Runs until the future is dropped.
     pub(super) async fn run(mut self) {
         // Otherwise the first check would know nothing of the peer.
-        let _ = timeout(CHECK_INTERVAL, shared_view::wait_until_current(&mut self.shared)).await;
+        let _ = timeout(
+            CHECK_INTERVAL,
+            shared_view::wait_until_current(&mut self.shared),
+        )
+        .await;
         let mut next = Instant::now();
         let mut is_failing = false;
         loop {
@@ -67,7 +72,11 @@ impl Renewal {
             next = started + CHECK_INTERVAL;
             // Another replica may have written a request or an answer meanwhile.
             if self.is_publisher.has_changed().unwrap_or(true) {
-                (self.may_have_request, self.may_have_answer, self.may_be_unshared) = (true, true, true);
+                (
+                    self.may_have_request,
+                    self.may_have_answer,
+                    self.may_be_unshared,
+                ) = (true, true, true);
             }
             if !*self.is_publisher.borrow_and_update() {
                 continue;
@@ -89,7 +98,9 @@ impl Renewal {
 
     /// Renews this cluster's certificate for the store of the peer, if it is due.
     async fn renew(&mut self, now: SystemTime) -> Result<(), RenewalError> {
-        let Some(current) = self.keys.files.certificate(&self.peer) else { return Ok(()) };
+        let Some(current) = self.keys.files.certificate(&self.peer) else {
+            return Ok(());
+        };
         let key = certificate_request_key(&self.peer);
         let requested = self.read_own(&key, self.may_have_request).await?;
         self.share().await?;
@@ -104,13 +115,20 @@ impl Renewal {
         self.may_have_request = true;
         if !requested.is_some_and(|request| current.answers(&request).unwrap_or(false)) {
             let request = self.keys.files.renewal_request(&self.peer)?;
-            self.local_store.put(&key.to_string(), request, None).await?;
+            self.local_store
+                .put(&key.to_string(), request, None)
+                .await?;
             info!(cluster = %self.peer, "requested a new client certificate for the peer's store");
         }
-        let Some(shared) = shared_view::current(&self.shared) else { return Ok(()) };
+        let Some(shared) = shared_view::current(&self.shared) else {
+            return Ok(());
+        };
         let user = User::Remote(self.cluster.clone()).common_name(&self.peer);
         if let Some(certificate) = shared.signed_certificate.as_deref().map(text)
-            && self.keys.files.renew(&self.peer, &user, &certificate, now)?
+            && self
+                .keys
+                .files
+                .renew(&self.peer, &user, &certificate, now)?
         {
             info!(cluster = %self.peer, "renewed the client certificate for the peer's store");
             self.may_be_unshared = true;
@@ -140,7 +158,9 @@ impl Renewal {
     /// Tells the peer which of its CAs this cluster uses.
     async fn confirm_ca(&mut self, used: String) -> Result<(), RenewalError> {
         if used != self.confirmed_ca {
-            self.local_store.put(&used_ca_key(&self.peer).to_string(), used.clone(), None).await?;
+            self.local_store
+                .put(&used_ca_key(&self.peer).to_string(), used.clone(), None)
+                .await?;
             self.confirmed_ca = used;
         }
         Ok(())
@@ -148,7 +168,9 @@ impl Renewal {
 
     /// Signs the certificate that the peer requests for the store of this cluster.
     async fn sign(&mut self, now: SystemTime) -> Result<(), RenewalError> {
-        let Some(shared) = shared_view::current(&self.shared) else { return Ok(()) };
+        let Some(shared) = shared_view::current(&self.shared) else {
+            return Ok(());
+        };
         let key = signed_certificate_key(&self.peer);
         let signed = self.read_own(&key, self.may_have_answer).await?;
         let Some(request) = shared.certificate_request.as_deref().map(text) else {
@@ -169,27 +191,45 @@ impl Renewal {
         }
         let certificate = self.keys.pki.sign_request(&self.peer, &request, now)?;
         // A disconnect has to revoke the key.
-        let client_key = Certificate::from_pem(&certificate).expect("the CA has just signed it").client_key();
+        let client_key = Certificate::from_pem(&certificate)
+            .expect("the CA has just signed it")
+            .client_key();
         if !revocation::add_issued_within(&self.local_store, &client_key, 1).await? {
             return Err(RenewalError::OtherKey);
         }
-        self.local_store.put(&key.to_string(), certificate, None).await?;
+        self.local_store
+            .put(&key.to_string(), certificate, None)
+            .await?;
         info!(cluster = %self.peer, "signed a new certificate for a connected cluster");
         Ok(())
     }
 
     fn is_confirmed_reader(&self) -> bool {
         let readers = self.readers.borrow();
-        let reader = readers.as_ref().and_then(|readers| readers.records.get(&self.peer));
+        let reader = readers
+            .as_ref()
+            .and_then(|readers| readers.records.get(&self.peer));
         reader.is_some_and(|reader| reader.unconfirmed_until.is_none())
     }
 
-    async fn read_own(&self, key: &LandbridgeKey, may_exist: bool) -> Result<Option<String>, ClientError> {
-        let record = if may_exist { self.local_store.get(&key.to_string()).await? } else { None };
+    async fn read_own(
+        &self,
+        key: &LandbridgeKey,
+        may_exist: bool,
+    ) -> Result<Option<String>, ClientError> {
+        let record = if may_exist {
+            self.local_store.get(&key.to_string()).await?
+        } else {
+            None
+        };
         Ok(record.map(|record| text(&record.value)))
     }
 
-    async fn delete(&self, key: &LandbridgeKey, current: Option<&String>) -> Result<(), RenewalError> {
+    async fn delete(
+        &self,
+        key: &LandbridgeKey,
+        current: Option<&String>,
+    ) -> Result<(), RenewalError> {
         if current.is_some() {
             self.local_store.delete(&key.to_string()).await?;
         }

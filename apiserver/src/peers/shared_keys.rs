@@ -36,7 +36,10 @@ impl SharedKeys {
     /// Returns the same keys with another client of the store, such as a fenced one.
     #[must_use]
     pub fn through(&self, store: &KvClient) -> Self {
-        Self { store: store.clone(), ..self.clone() }
+        Self {
+            store: store.clone(),
+            ..self.clone()
+        }
     }
 
     /// Creates a key for `peer` and returns the request for its certificate (PEM). Any replica can
@@ -48,7 +51,12 @@ impl SharedKeys {
         let created = self.files.request(peer)?;
         // A request without an answer expires.
         let lease = self.store.keep_lease(REQUEST_TTL).await?;
-        self.put(&requested_peer_key_key(peer), created.key.as_bytes(), Some(lease.id())).await?;
+        self.put(
+            &requested_peer_key_key(peer),
+            created.key.as_bytes(),
+            Some(lease.id()),
+        )
+        .await?;
         Ok(created.request)
     }
 
@@ -90,9 +98,16 @@ impl SharedKeys {
     pub(super) async fn share_if_newer(&self, peer: &ClusterName) -> Result<(), SharedKeysError> {
         let stored = self.store.get(&peer_key_key(peer).to_string()).await?;
         let stored = stored.and_then(|record| self.decode(&record).ok());
-        let is_older =
-            |stored| self.files.get(peer).is_some_and(|own| own.renews(&stored, SystemTime::now()));
-        if stored.is_some_and(is_older) { self.share(peer).await } else { Ok(()) }
+        let is_older = |stored| {
+            self.files
+                .get(peer)
+                .is_some_and(|own| own.renews(&stored, SystemTime::now()))
+        };
+        if stored.is_some_and(is_older) {
+            self.share(peer).await
+        } else {
+            Ok(())
+        }
     }
 
     /// Deletes all keys for `peer`.
@@ -118,17 +133,28 @@ impl SharedKeys {
                 _ => Ok(()),
             };
             if let Err(error) = result {
-                warn!(error = chain(&error), "cannot share the client keys for peers with other replicas");
+                warn!(
+                    error = chain(&error),
+                    "cannot share the client keys for peers with other replicas"
+                );
             }
         }
     }
 
     async fn receive(&self, record: &KeyValue) -> Result<(), SharedKeysError> {
-        let name = record.key.strip_prefix(peer_keys_prefix().as_str()).unwrap_or_default();
-        let Ok(peer) = ClusterName::new(name) else { return Ok(()) };
+        let name = record
+            .key
+            .strip_prefix(peer_keys_prefix().as_str())
+            .unwrap_or_default();
+        let Ok(peer) = ClusterName::new(name) else {
+            return Ok(());
+        };
         let key = self.decode(record)?;
         let own = self.files.get(&peer);
-        if own.as_ref().is_some_and(|own| own.renews(&key, SystemTime::now())) {
+        if own
+            .as_ref()
+            .is_some_and(|own| own.renews(&key, SystemTime::now()))
+        {
             return self.share(&peer).await;
         }
         if own.as_ref() != Some(&key) {
@@ -138,10 +164,20 @@ impl SharedKeys {
         Ok(())
     }
 
-    async fn share_missing(&self, peers: &mut RecordView<ClusterName, Peer>) -> Result<(), SharedKeysError> {
-        let Some(peers) = wait_for_records(peers).await else { return Ok(()) };
+    async fn share_missing(
+        &self,
+        peers: &mut RecordView<ClusterName, Peer>,
+    ) -> Result<(), SharedKeysError> {
+        let Some(peers) = wait_for_records(peers).await else {
+            return Ok(());
+        };
         for peer in peers.records.keys() {
-            if self.store.get(&peer_key_key(peer).to_string()).await?.is_none() {
+            if self
+                .store
+                .get(&peer_key_key(peer).to_string())
+                .await?
+                .is_none()
+            {
                 self.share(peer).await?;
             }
         }

@@ -14,13 +14,16 @@ use std::sync::Arc;
 
 use landbridge_daemon::chain;
 use landbridge_kvstore_client::{Backoff, ClientError, KvClient};
-use landbridge_kvstore_schema::{AuthenticationRules, ClusterName, Drains, TrustBundle, WantedLabels};
+use landbridge_kvstore_schema::{
+    AuthenticationRules, ClusterName, Drains, TrustBundle, WantedLabels,
+};
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tracing::warn;
 
 use landbridge_kvstore_peers::admission::{
-    admit_authentication_rules, admit_client_view, admit_drains, admit_trust_bundle, admit_wanted_labels,
+    admit_authentication_rules, admit_client_view, admit_drains, admit_trust_bundle,
+    admit_wanted_labels,
 };
 use landbridge_kvstore_peers::shared_view::{SharedValue, SharedView};
 use landbridge_kvstore_peers::state::PeerState;
@@ -59,9 +62,15 @@ impl RecordCopier {
     async fn follow_clients(&self) {
         let (mut shared, mut last) = (self.shared.clone(), None);
         loop {
-            let published = shared.borrow_and_update().as_ref().and_then(|shared| shared.clients.clone());
+            let published = shared
+                .borrow_and_update()
+                .as_ref()
+                .and_then(|shared| shared.clients.clone());
             if !is_same(last.as_ref(), published.as_ref()) {
-                let admitted = published.as_deref().and_then(admit_client_view).map(Arc::new);
+                let admitted = published
+                    .as_deref()
+                    .and_then(admit_client_view)
+                    .map(Arc::new);
                 self.state.send_modify(|state| state.clients = admitted);
                 last = published;
             }
@@ -77,16 +86,21 @@ impl RecordCopier {
         // The peer's record at the last copy.
         let mut copied: Option<SharedValue> = None;
         loop {
-            let published = shared.borrow_and_update().as_ref().map(|shared| match kind {
-                Record::Drains => shared.drains.clone(),
-                Record::WantedLabels => shared.wanted_labels.clone(),
-                Record::TrustBundle => shared.trust_bundle.clone(),
-                Record::AuthenticationRules => shared.authentication_rules.clone(),
-            });
+            let published = shared
+                .borrow_and_update()
+                .as_ref()
+                .map(|shared| match kind {
+                    Record::Drains => shared.drains.clone(),
+                    Record::WantedLabels => shared.wanted_labels.clone(),
+                    Record::TrustBundle => shared.trust_bundle.clone(),
+                    Record::AuthenticationRules => shared.authentication_rules.clone(),
+                });
             let is_writer = *may_write.borrow();
             if let Some(published) = published.filter(|published| {
                 is_writer
-                    && !copied.as_ref().is_some_and(|copied| is_same(copied.as_ref(), published.as_ref()))
+                    && !copied
+                        .as_ref()
+                        .is_some_and(|copied| is_same(copied.as_ref(), published.as_ref()))
             }) {
                 if let Err(error) = self.copy(kind, published.as_deref()).await {
                     warn!(cluster = %self.peer, record = ?kind, error = chain(&error), "cannot copy a record of a peer");
@@ -119,12 +133,14 @@ impl RecordCopier {
                 (Drains::copy_key(&self.peer), admitted)
             }
             // The agents of the peer report labels that they do not get.
-            Record::WantedLabels => {
-                (WantedLabels::copy_key(&self.peer), published.map(admit_wanted_labels).transpose())
-            }
-            Record::TrustBundle => {
-                (TrustBundle::copy_key(&self.peer), published.map(admit_trust_bundle).transpose())
-            }
+            Record::WantedLabels => (
+                WantedLabels::copy_key(&self.peer),
+                published.map(admit_wanted_labels).transpose(),
+            ),
+            Record::TrustBundle => (
+                TrustBundle::copy_key(&self.peer),
+                published.map(admit_trust_bundle).transpose(),
+            ),
             Record::AuthenticationRules => (
                 AuthenticationRules::copy_key(&self.peer),
                 published.map(admit_authentication_rules).transpose(),

@@ -65,8 +65,15 @@ impl AuthorityFiles {
             Err(error) if error.is_not_found() => String::new(),
             text => text?,
         };
-        let (certificates, keys) = (read_text(&pki.join(CERTIFICATES))?, read_text(&pki.join(KEYS))?);
-        Ok(Self { certificates, keys, replaced })
+        let (certificates, keys) = (
+            read_text(&pki.join(CERTIFICATES))?,
+            read_text(&pki.join(KEYS))?,
+        );
+        Ok(Self {
+            certificates,
+            keys,
+            replaced,
+        })
     }
 
     /// Writes the files. After an interruption, there is a key for the first certificate.
@@ -87,7 +94,9 @@ impl AuthorityFiles {
             let first = blocks(&files.certificates).next()?;
             Some(Certificate::from_pem(first).ok()?.fingerprint())
         };
-        let (Some(own), Some(other_ca)) = (in_use(self), in_use(other)) else { return false };
+        let (Some(own), Some(other_ca)) = (in_use(self), in_use(other)) else {
+            return false;
+        };
         let left = |files: &Self| blocks(&files.certificates).count() + blocks(&files.keys).count();
         if own == other_ca {
             left(self) < left(other)
@@ -111,30 +120,60 @@ impl Authority {
         let (certificates, keys) = (pki.join(CERTIFICATES), pki.join(KEYS));
         let parsed: Result<Vec<_>, _> = blocks(&files.keys).map(KeyPair::from_pem).collect();
         let mut unused = parsed.ok().filter(|keys| !keys.is_empty());
-        let unused = unused.as_mut().ok_or(PkiError::InvalidKey { path: keys.clone() })?;
-        let invalid = |source| PkiError::InvalidCa { path: certificates.clone(), source };
-        let trusted: Result<Vec<_>, _> = blocks(&files.certificates).map(Certificate::from_pem).collect();
+        let unused = unused
+            .as_mut()
+            .ok_or(PkiError::InvalidKey { path: keys.clone() })?;
+        let invalid = |source| PkiError::InvalidCa {
+            path: certificates.clone(),
+            source,
+        };
+        let trusted: Result<Vec<_>, _> = blocks(&files.certificates)
+            .map(Certificate::from_pem)
+            .collect();
         let trusted = trusted.map_err(invalid)?;
-        let current = trusted.first().ok_or_else(|| invalid(CertificateError::Malformed))?;
+        let current = trusted
+            .first()
+            .ok_or_else(|| invalid(CertificateError::Malformed))?;
         current.check_ca(now).map_err(invalid)?;
         let expected = issue::ca_name(cluster);
-        if let Some(other) = trusted.iter().find(|ca| ca.common_name() != Some(&expected)) {
+        if let Some(other) = trusted
+            .iter()
+            .find(|ca| ca.common_name() != Some(&expected))
+        {
             let found = other.common_name().unwrap_or_default().to_owned();
-            return Err(PkiError::OtherCluster { path: certificates, found, expected });
+            return Err(PkiError::OtherCluster {
+                path: certificates,
+                found,
+                expected,
+            });
         }
         if !unused.iter().any(|key| current.has_key(key)) {
-            return Err(PkiError::Mismatch { certificate: certificates, key: keys });
+            return Err(PkiError::Mismatch {
+                certificate: certificates,
+                key: keys,
+            });
         }
         let mut signers = Vec::new();
         for ca in &trusted {
-            let Some(index) = unused.iter().position(|key| ca.has_key(key)) else { continue };
+            let Some(index) = unused.iter().position(|key| ca.has_key(key)) else {
+                continue;
+            };
             let key = unused.swap_remove(index);
             let sealing_key = SealingKey::derive(&key.serialize_der());
             let workloads = WorkloadCa::derive(cluster, ca, &key.serialize_der())?;
             let issuer = Issuer::from_ca_cert_pem(ca.pem(), key)?;
-            signers.push(Signer { ca: ca.clone(), issuer, sealing_key, workloads });
+            signers.push(Signer {
+                ca: ca.clone(),
+                issuer,
+                sealing_key,
+                workloads,
+            });
         }
-        Ok(Self { files, trusted, signers })
+        Ok(Self {
+            files,
+            trusted,
+            signers,
+        })
     }
 
     /// The CA in use.
@@ -143,14 +182,20 @@ impl Authority {
     }
 
     pub(super) fn for_servers(&self) -> &Signer {
-        self.signers.last().expect("there is a key for the CA in use")
+        self.signers
+            .last()
+            .expect("there is a key for the CA in use")
     }
 
     /// Starts to replace the CA by a new one.
     ///
     /// # Errors
     /// If no certificate can be created.
-    pub(super) fn started(&self, cluster: &ClusterName, now: SystemTime) -> Result<AuthorityFiles, PkiError> {
+    pub(super) fn started(
+        &self,
+        cluster: &ClusterName,
+        now: SystemTime,
+    ) -> Result<AuthorityFiles, PkiError> {
         let (certificates, keys) = create(cluster, now)?;
         let ca = &self.for_clients().ca;
         Ok(AuthorityFiles {
@@ -162,18 +207,30 @@ impl Authority {
 
     /// The new CA signs everything.
     pub(super) fn switched(&self) -> AuthorityFiles {
-        let keys = blocks(&self.files.keys).next().unwrap_or_default().to_owned();
-        AuthorityFiles { keys, ..self.files.clone() }
+        let keys = blocks(&self.files.keys)
+            .next()
+            .unwrap_or_default()
+            .to_owned();
+        AuthorityFiles {
+            keys,
+            ..self.files.clone()
+        }
     }
 
     /// Only the new CA is trusted.
     pub(super) fn completed(&self) -> AuthorityFiles {
-        AuthorityFiles { certificates: self.trusted[0].pem().to_owned(), ..self.switched() }
+        AuthorityFiles {
+            certificates: self.trusted[0].pem().to_owned(),
+            ..self.switched()
+        }
     }
 }
 
 /// Creates a CA, and returns its certificate and private key in PEM format.
-pub(super) fn create(cluster: &ClusterName, now: SystemTime) -> Result<(String, String), rcgen::Error> {
+pub(super) fn create(
+    cluster: &ClusterName,
+    now: SystemTime,
+) -> Result<(String, String), rcgen::Error> {
     let key = KeyPair::generate()?;
     let certificate = issue::ca(cluster, now)?.self_signed(&key)?;
     Ok((certificate.pem(), key.serialize_pem()))
@@ -193,6 +250,8 @@ pub(crate) fn blocks(text: &str) -> impl Iterator<Item = &str> {
 
 impl std::fmt::Debug for AuthorityFiles {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("AuthorityFiles").field("certificates", &self.certificates).finish_non_exhaustive()
+        f.debug_struct("AuthorityFiles")
+            .field("certificates", &self.certificates)
+            .finish_non_exhaustive()
     }
 }

@@ -33,17 +33,26 @@ impl Certificate {
     /// [`CertificateError::Malformed`] if the text contains anything else.
     pub fn from_pem(text: &str) -> Result<Self, CertificateError> {
         let der = der_of(text, "CERTIFICATE").ok_or(CertificateError::Malformed)?;
-        let (rest, parsed) = X509Certificate::from_der(&der).map_err(|_| CertificateError::Malformed)?;
+        let (rest, parsed) =
+            X509Certificate::from_der(&der).map_err(|_| CertificateError::Malformed)?;
         if !rest.is_empty() {
             return Err(CertificateError::Malformed);
         }
-        let names: Vec<_> = parsed.subject().iter_common_name().map(AttributeTypeAndValue::as_str).collect();
+        let names: Vec<_> = parsed
+            .subject()
+            .iter_common_name()
+            .map(AttributeTypeAndValue::as_str)
+            .collect();
         let common_name = match names[..] {
             [Ok(name)] => Some(name.to_owned()),
             // With two names, another program could use the other one.
             _ => None,
         };
-        Ok(Self { pem: text.to_owned(), der, common_name })
+        Ok(Self {
+            pem: text.to_owned(),
+            der,
+            common_name,
+        })
     }
 
     /// The PEM text.
@@ -69,13 +78,19 @@ impl Certificate {
     /// The user and its public key. The user is empty unless there is one common name.
     pub fn client_key(&self) -> ClientKey {
         let fingerprint = Sha256::digest(self.parsed().public_key().raw).into();
-        ClientKey { user: self.common_name.clone().unwrap_or_default(), fingerprint }
+        ClientKey {
+            user: self.common_name.clone().unwrap_or_default(),
+            fingerprint,
+        }
     }
 
     pub fn validity(&self) -> Validity {
         let parsed = self.parsed();
         let validity = parsed.validity();
-        Validity { from: validity.not_before.timestamp(), until: validity.not_after.timestamp() }
+        Validity {
+            from: validity.not_before.timestamp(),
+            until: validity.not_after.timestamp(),
+        }
     }
 
     /// End of the validity, in seconds since 1970.
@@ -105,7 +120,9 @@ impl Certificate {
     pub(crate) fn covers(&self, hosts: &[String]) -> bool {
         let parsed = self.parsed();
         let names = parsed.subject_alternative_name().ok().flatten();
-        let names = names.map(|names| names.value.general_names.as_slice()).unwrap_or_default();
+        let names = names
+            .map(|names| names.value.general_names.as_slice())
+            .unwrap_or_default();
         let mut names: Vec<_> = names.iter().filter_map(host).collect();
         names.sort();
         names == hosts
@@ -117,8 +134,9 @@ impl Certificate {
     /// [`CertificateError`] with the first condition that does not hold.
     pub fn check_ca(&self, now: SystemTime) -> Result<(), CertificateError> {
         let parsed = self.parsed();
-        let can_sign =
-            parsed.key_usage().is_ok_and(|usage| usage.is_none_or(|usage| usage.value.key_cert_sign()));
+        let can_sign = parsed
+            .key_usage()
+            .is_ok_and(|usage| usage.is_none_or(|usage| usage.value.key_cert_sign()));
         if !parsed.is_ca() || !can_sign {
             return Err(CertificateError::NotACa);
         }
@@ -138,14 +156,20 @@ impl Certificate {
     /// [`CertificateError`] with the first condition that does not hold.
     pub fn check_signed_by(&self, ca: &Self, now: SystemTime) -> Result<(), CertificateError> {
         if !self.is_signed_by(ca) {
-            return Err(CertificateError::OtherCa { fingerprint: ca.fingerprint() });
+            return Err(CertificateError::OtherCa {
+                fingerprint: ca.fingerprint(),
+            });
         }
         let (Validity { from, until }, now) = (self.validity(), unix_seconds(now));
         if now < from {
-            return Err(CertificateError::NotYetValid { seconds: from - now });
+            return Err(CertificateError::NotYetValid {
+                seconds: from - now,
+            });
         }
         if now > until {
-            return Err(CertificateError::Expired { seconds: now - until });
+            return Err(CertificateError::Expired {
+                seconds: now - until,
+            });
         }
         Ok(())
     }
@@ -154,22 +178,36 @@ impl Certificate {
     ///
     /// # Errors
     /// [`CertificateError`] with the first condition that does not hold.
-    pub fn check_client(&self, user: &str, ca: &Self, now: SystemTime) -> Result<(), CertificateError> {
+    pub fn check_client(
+        &self,
+        user: &str,
+        ca: &Self,
+        now: SystemTime,
+    ) -> Result<(), CertificateError> {
         self.check_signed_by(ca, now)?;
-        let is_client =
-            self.parsed().extended_key_usage().ok().flatten().is_some_and(|usage| usage.value.client_auth);
+        let is_client = self
+            .parsed()
+            .extended_key_usage()
+            .ok()
+            .flatten()
+            .is_some_and(|usage| usage.value.client_auth);
         if !is_client {
             return Err(CertificateError::NotAClient);
         }
         if self.common_name() != Some(user) {
             let found = self.common_name().unwrap_or_default().to_owned();
-            return Err(CertificateError::OtherUser { found, expected: user.to_owned() });
+            return Err(CertificateError::OtherUser {
+                found,
+                expected: user.to_owned(),
+            });
         }
         Ok(())
     }
 
     fn parsed(&self) -> X509Certificate<'_> {
-        X509Certificate::from_der(&self.der).expect("`from_pem` has parsed it already").1
+        X509Certificate::from_der(&self.der)
+            .expect("`from_pem` has parsed it already")
+            .1
     }
 }
 
@@ -196,7 +234,9 @@ fn host(name: &GeneralName<'_>) -> Option<String> {
 }
 
 pub(crate) fn unix_seconds(time: SystemTime) -> i64 {
-    let since = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    let since = time
+        .duration_since(SystemTime::UNIX_EPOCH)
+        .unwrap_or_default();
     i64::try_from(since.as_secs()).unwrap_or(i64::MAX)
 }
 

@@ -6,8 +6,10 @@ use sha2::{Digest, Sha256};
 
 /// SHA-256 of `data`, as lower-case hex.
 pub(crate) fn sha256(data: impl AsRef<[u8]>) -> String {
-    Sha256::digest(data).iter().fold(String::with_capacity(64), |mut hex, byte| {
-        write!(hex, "{byte:02x}").expect("writing to a string cannot fail");
-        hex
-    })
+    Sha256::digest(data)
+        .iter()
+        .fold(String::with_capacity(64), |mut hex, byte| {
+            write!(hex, "{byte:02x}").expect("writing to a string cannot fail");
+            hex
+        })
 }

@@ -30,7 +30,9 @@ impl PublicKeyData for ForeignKey {
 
 impl SigningKey for ForeignKey {
     fn sign(&self, message: &[u8]) -> Result<Vec<u8>, rcgen::Error> {
-        self.signer.sign(message).map_err(|_| rcgen::Error::RemoteKeyError)
+        self.signer
+            .sign(message)
+            .map_err(|_| rcgen::Error::RemoteKeyError)
     }
 }
 
@@ -51,14 +53,24 @@ pub fn sign_with_foreign_ca(
         let key = any_supported_type(&key).map_err(|_| rcgen::Error::CouldNotParseKeyPair)?;
         let schemes = [
             (SignatureScheme::RSA_PKCS1_SHA256, &rcgen::PKCS_RSA_SHA256),
-            (SignatureScheme::ECDSA_NISTP256_SHA256, &rcgen::PKCS_ECDSA_P256_SHA256),
-            (SignatureScheme::ECDSA_NISTP384_SHA384, &rcgen::PKCS_ECDSA_P384_SHA384),
+            (
+                SignatureScheme::ECDSA_NISTP256_SHA256,
+                &rcgen::PKCS_ECDSA_P256_SHA256,
+            ),
+            (
+                SignatureScheme::ECDSA_NISTP384_SHA384,
+                &rcgen::PKCS_ECDSA_P384_SHA384,
+            ),
             (SignatureScheme::ED25519, &rcgen::PKCS_ED25519),
         ];
         let key = schemes.into_iter().find_map(|(scheme, algorithm)| {
-            Some(ForeignKey { signer: key.choose_scheme(&[scheme])?, algorithm })
+            Some(ForeignKey {
+                signer: key.choose_scheme(&[scheme])?,
+                algorithm,
+            })
         });
-        let issuer = Issuer::from_ca_cert_pem(ca, key.ok_or(rcgen::Error::UnsupportedSignatureAlgorithm)?)?;
+        let issuer =
+            Issuer::from_ca_cert_pem(ca, key.ok_or(rcgen::Error::UnsupportedSignatureAlgorithm)?)?;
         let mut params = issue::client(user, issue::CA_VALIDITY, now)?;
         params.use_authority_key_identifier_extension = false;
         params.signed_by(&public_key, &issuer)

@@ -6,8 +6,8 @@ use std::time::{Duration, SystemTime};
 use landbridge_api::certificates::hubble_names;
 use landbridge_kvstore_schema::{ClusterName, store_name};
 use rcgen::{
-    BasicConstraints, CertificateParams, DistinguishedName, DnType, Error, ExtendedKeyUsagePurpose, IsCa,
-    KeyUsagePurpose, SerialNumber,
+    BasicConstraints, CertificateParams, DistinguishedName, DnType, Error, ExtendedKeyUsagePurpose,
+    IsCa, KeyUsagePurpose, SerialNumber,
 };
 
 use crate::pki::user::User;
@@ -59,8 +59,10 @@ pub(super) fn replica(
     now: SystemTime,
 ) -> Result<CertificateParams, Error> {
     let mut params = params(&replica_user(cluster), SERVER_VALIDITY, now, hosts)?;
-    params.extended_key_usages =
-        vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+    params.extended_key_usages = vec![
+        ExtendedKeyUsagePurpose::ServerAuth,
+        ExtendedKeyUsagePurpose::ClientAuth,
+    ];
     Ok(params)
 }
 
@@ -77,15 +79,28 @@ pub(super) fn user(
     now: SystemTime,
 ) -> Result<CertificateParams, Error> {
     let name = user.common_name(cluster);
-    let User::Agent(node) = user else { return client(&name, validity, now) };
-    let mut params = params(&name, validity, now, &hubble_names(node.as_str(), cluster.as_str()))?;
-    params.extended_key_usages =
-        vec![ExtendedKeyUsagePurpose::ClientAuth, ExtendedKeyUsagePurpose::ServerAuth];
+    let User::Agent(node) = user else {
+        return client(&name, validity, now);
+    };
+    let mut params = params(
+        &name,
+        validity,
+        now,
+        &hubble_names(node.as_str(), cluster.as_str()),
+    )?;
+    params.extended_key_usages = vec![
+        ExtendedKeyUsagePurpose::ClientAuth,
+        ExtendedKeyUsagePurpose::ServerAuth,
+    ];
     Ok(params)
 }
 
 /// A client certificate. Its common name is the user.
-pub(super) fn client(user: &str, validity: Duration, now: SystemTime) -> Result<CertificateParams, Error> {
+pub(super) fn client(
+    user: &str,
+    validity: Duration,
+    now: SystemTime,
+) -> Result<CertificateParams, Error> {
     let mut params = params(user, validity, now, &[])?;
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
     Ok(params)
@@ -95,12 +110,29 @@ pub(super) fn client(user: &str, validity: Duration, now: SystemTime) -> Result<
 ///
 /// The result is sorted and has no duplicates. Unspecified addresses such as `0.0.0.0` are omitted.
 pub(super) fn server_hosts(cluster: &ClusterName, hosts: &[String]) -> Vec<String> {
-    let always =
-        ["localhost", "127.0.0.1", "::1", "*.mesh.cilium.io", "*.hubble-relay.cilium.io"].map(str::to_owned);
-    let all = hosts.iter().cloned().chain(always).chain([store_name(cluster)]);
-    let is_host = |host: &String| !host.parse().is_ok_and(|address: IpAddr| address.is_unspecified());
+    let always = [
+        "localhost",
+        "127.0.0.1",
+        "::1",
+        "*.mesh.cilium.io",
+        "*.hubble-relay.cilium.io",
+    ]
+    .map(str::to_owned);
+    let all = hosts
+        .iter()
+        .cloned()
+        .chain(always)
+        .chain([store_name(cluster)]);
+    let is_host = |host: &String| {
+        !host
+            .parse()
+            .is_ok_and(|address: IpAddr| address.is_unspecified())
+    };
     // An IPv6 address can be written in several ways. Certificates return one of them.
-    let canonical = |host: String| host.parse().map_or(host, |address: IpAddr| address.to_string());
+    let canonical = |host: String| {
+        host.parse()
+            .map_or(host, |address: IpAddr| address.to_string())
+    };
     let mut all: Vec<_> = all.filter(is_host).map(canonical).collect();
     all.sort();
     all.dedup();
@@ -130,7 +162,9 @@ pub(super) fn params(
 fn serial_number() -> Result<SerialNumber, Error> {
     let mut bytes = [0; 16];
     let random = rustls::crypto::ring::default_provider().secure_random;
-    random.fill(&mut bytes).map_err(|_| Error::RingUnspecified)?;
+    random
+        .fill(&mut bytes)
+        .map_err(|_| Error::RingUnspecified)?;
     bytes[0] = bytes[0] & 0x3f | 0x40;
     Ok(SerialNumber::from_slice(&bytes))
 }

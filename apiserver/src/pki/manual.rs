@@ -16,9 +16,15 @@ impl Pki {
     /// # Errors
     /// [`PkiError::File`] if the copy cannot be written.
     pub fn keep_manual(&self, user: &User, certificate: &str) -> Result<(), PkiError> {
-        if self.manual_users().contains(&user.common_name(&self.cluster)) {
+        if self
+            .manual_users()
+            .contains(&user.common_name(&self.cluster))
+        {
             create_private_dir(&self.dir.join(FOLDER))?;
-            write_private(&self.manual_path(&user.common_name(&self.cluster)), certificate.as_bytes())?;
+            write_private(
+                &self.manual_path(&user.common_name(&self.cluster)),
+                certificate.as_bytes(),
+            )?;
         }
         Ok(())
     }
@@ -37,13 +43,20 @@ impl Pki {
 
     /// Whether a CA that is trusted has signed a certificate. It may have expired.
     pub fn has_signed(&self, certificate: &Certificate) -> bool {
-        self.current().trusted.iter().any(|ca| certificate.is_signed_by(ca))
+        self.current()
+            .trusted
+            .iter()
+            .any(|ca| certificate.is_signed_by(ca))
     }
 
     /// The copies, without those of a CA that was replaced.
     pub(crate) fn manual(&self) -> impl Iterator<Item = Certificate> {
-        let read = |user: String| Certificate::from_pem(&read_text(&self.manual_path(&user)).ok()?).ok();
-        self.manual_users().into_iter().filter_map(read).filter(|copy| self.has_signed(copy))
+        let read =
+            |user: String| Certificate::from_pem(&read_text(&self.manual_path(&user)).ok()?).ok();
+        self.manual_users()
+            .into_iter()
+            .filter_map(read)
+            .filter(|copy| self.has_signed(copy))
     }
 
     fn manual_users(&self) -> [String; 3] {

@@ -47,9 +47,13 @@ where
         let connected = (!is_silent).then(&connect);
         let silent_since = Arc::clone(&silent_since);
         async move {
-            let Some(connected) = connected else { return Err(io::ErrorKind::TimedOut.into()) };
+            let Some(connected) = connected else {
+                return Err(io::ErrorKind::TimedOut.into());
+            };
             let connected = connected.await;
-            let is_silent = connected.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::TimedOut);
+            let is_silent = connected
+                .as_ref()
+                .is_err_and(|error| error.kind() == io::ErrorKind::TimedOut);
             *lock(&silent_since) = is_silent.then(Instant::now);
             connected.map(TokioIo::new)
         }
@@ -92,8 +96,10 @@ pub(crate) async fn connect(
 
 /// Creates the configuration of a client that trusts only the CAs in `credentials`.
 pub(crate) fn client_config(credentials: &Credentials) -> io::Result<ClientConfig> {
-    let chain = CertificateDer::pem_slice_iter(credentials.certificate.as_bytes()).collect::<Result<_, _>>();
-    let key = PrivateKeyDer::from_pem_slice(credentials.key.as_bytes()).map_err(io::Error::other)?;
+    let chain = CertificateDer::pem_slice_iter(credentials.certificate.as_bytes())
+        .collect::<Result<_, _>>();
+    let key =
+        PrivateKeyDer::from_pem_slice(credentials.key.as_bytes()).map_err(io::Error::other)?;
     let mut config = trusting(&credentials.ca)?
         .with_client_auth_cert(chain.map_err(io::Error::other)?, key)
         .map_err(io::Error::other)?;
@@ -111,9 +117,14 @@ pub(crate) fn anonymous_config(ca: &str) -> io::Result<ClientConfig> {
 fn trusting(ca: &str) -> io::Result<ConfigBuilder<ClientConfig, WantsClientCert>> {
     let mut roots = RootCertStore::empty();
     for ca in CertificateDer::pem_slice_iter(ca.as_bytes()) {
-        roots.add(ca.map_err(io::Error::other)?).map_err(io::Error::other)?;
+        roots
+            .add(ca.map_err(io::Error::other)?)
+            .map_err(io::Error::other)?;
     }
-    let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
-    let builder = builder.with_safe_default_protocol_versions().map_err(io::Error::other)?;
+    let builder =
+        ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+    let builder = builder
+        .with_safe_default_protocol_versions()
+        .map_err(io::Error::other)?;
     Ok(builder.with_root_certificates(roots))
 }

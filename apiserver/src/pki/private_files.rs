@@ -21,7 +21,11 @@ impl FileError {
     }
 
     pub(crate) fn new(action: &'static str, path: &Path, source: io::Error) -> Self {
-        Self { action, path: path.to_owned(), source }
+        Self {
+            action,
+            path: path.to_owned(),
+            source,
+        }
     }
 }
 
@@ -63,7 +67,14 @@ pub(crate) fn remove_file(path: &Path) -> Result<(), FileError> {
 /// Waits for the lock of `dir`. It is released when the file is dropped or the process ends.
 pub(crate) fn lock(dir: &Path) -> Result<File, FileError> {
     let path = dir.join(".lock");
-    let open = || OpenOptions::new().create(true).truncate(false).write(true).mode(0o600).open(&path);
+    let open = || {
+        OpenOptions::new()
+            .create(true)
+            .truncate(false)
+            .write(true)
+            .mode(0o600)
+            .open(&path)
+    };
     let file = open().map_err(failed("cannot open lock", &path))?;
     file.lock().map_err(failed("cannot lock", &path))?;
     Ok(file)
@@ -82,7 +93,11 @@ pub(crate) fn write_private(path: &Path, content: &[u8]) -> Result<(), FileError
     // An earlier process with the same ID may have crashed during a write.
     let _ = std::fs::remove_file(&temporary);
     let write = || {
-        let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temporary)?;
+        let mut file = OpenOptions::new()
+            .write(true)
+            .create_new(true)
+            .mode(0o600)
+            .open(&temporary)?;
         file.write_all(content)?;
         file.sync_all()
     };

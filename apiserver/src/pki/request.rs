@@ -24,13 +24,18 @@ impl KeyRequest {
     /// [`rcgen::Error`] if no random numbers are available.
     pub fn new() -> Result<Self, rcgen::Error> {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
-        Ok(Self { request: request_for(&key)?, key: key.serialize_pem() })
+        Ok(Self {
+            request: request_for(&key)?,
+            key: key.serialize_pem(),
+        })
     }
 }
 
 impl std::fmt::Debug for KeyRequest {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("KeyRequest").field("request", &self.request).finish_non_exhaustive()
+        f.debug_struct("KeyRequest")
+            .field("request", &self.request)
+            .finish_non_exhaustive()
     }
 }
 
@@ -44,17 +49,24 @@ pub(crate) fn request_for(key: &KeyPair) -> Result<String, rcgen::Error> {
 /// Returns the public key of a request that is signed with its private key.
 pub(super) fn public_key(request: &str) -> Result<SubjectPublicKeyInfo, RequestError> {
     let der = der_of(request, "CERTIFICATE REQUEST").ok_or(RequestError::Malformed)?;
-    let (rest, request) = X509CertificationRequest::from_der(&der).map_err(|_| RequestError::Malformed)?;
+    let (rest, request) =
+        X509CertificationRequest::from_der(&der).map_err(|_| RequestError::Malformed)?;
     if !rest.is_empty() {
         return Err(RequestError::Malformed);
     }
     let key = &request.certification_request_info.subject_pki;
     let public_key = SubjectPublicKeyInfo::from_der(key.raw).map_err(|_| RequestError::KeyType)?;
-    let accepted = [&PKCS_ECDSA_P256_SHA256, &PKCS_ECDSA_P384_SHA384, &PKCS_ED25519];
+    let accepted = [
+        &PKCS_ECDSA_P256_SHA256,
+        &PKCS_ECDSA_P384_SHA384,
+        &PKCS_ED25519,
+    ];
     if !accepted.contains(&public_key.algorithm()) {
         return Err(RequestError::KeyType);
     }
-    request.verify_signature().map_err(|_| RequestError::Signature)?;
+    request
+        .verify_signature()
+        .map_err(|_| RequestError::Signature)?;
     Ok(public_key)
 }
 

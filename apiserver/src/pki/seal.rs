@@ -15,29 +15,39 @@ pub(super) struct SealingKey(LessSafeKey);
 impl SealingKey {
     pub(super) fn derive(ca_key: &[u8]) -> Self {
         let secret = Salt::new(HKDF_SHA256, &[]).extract(ca_key);
-        let key = secret.expand(&[PURPOSE], &AES_256_GCM).expect("one key is not too long for HKDF");
+        let key = secret
+            .expand(&[PURPOSE], &AES_256_GCM)
+            .expect("one key is not too long for HKDF");
         Self(LessSafeKey::new(UnboundKey::from(key)))
     }
 
     /// Encrypts `secret`, and returns it as text. It can only be opened with the same `name`.
     pub(super) fn seal(&self, name: &str, secret: &[u8]) -> Result<String, SealError> {
         let mut nonce = [0; NONCE_LEN];
-        SystemRandom::new().fill(&mut nonce).map_err(|_| SealError::NoRandomness)?;
+        SystemRandom::new()
+            .fill(&mut nonce)
+            .map_err(|_| SealError::NoRandomness)?;
         let mut sealed = secret.to_vec();
         let aad = Aad::from(name.as_bytes());
         let nonce_used = Nonce::assume_unique_for_key(nonce);
         self.0
             .seal_in_place_append_tag(nonce_used, aad, &mut sealed)
-            .map_err(|_| SealError::TooLong { bytes: secret.len() })?;
+            .map_err(|_| SealError::TooLong {
+                bytes: secret.len(),
+            })?;
         Ok(STANDARD.encode([&nonce[..], &sealed].concat()))
     }
 
     pub(super) fn open(&self, name: &str, sealed: &[u8]) -> Result<Vec<u8>, SealError> {
         let sealed = STANDARD.decode(sealed).map_err(|_| SealError::OtherKey)?;
-        let (nonce, sealed) = sealed.split_at_checked(NONCE_LEN).ok_or(SealError::OtherKey)?;
+        let (nonce, sealed) = sealed
+            .split_at_checked(NONCE_LEN)
+            .ok_or(SealError::OtherKey)?;
         let nonce = Nonce::try_assume_unique_for_key(nonce).map_err(|_| SealError::OtherKey)?;
         let mut secret = sealed.to_vec();
-        let opened = self.0.open_in_place(nonce, Aad::from(name.as_bytes()), &mut secret);
+        let opened = self
+            .0
+            .open_in_place(nonce, Aad::from(name.as_bytes()), &mut secret);
         let length = opened.map_err(|_| SealError::OtherKey)?.len();
         secret.truncate(length);
         Ok(secret)
@@ -65,15 +75,28 @@ mod tests {
         let key = SealingKey::derive(b"a CA key");
         let sealed = key.seal("lyon", b"secret").unwrap();
         assert_eq!(key.open("lyon", sealed.as_bytes()).unwrap(), b"secret");
-        assert_ne!(key.seal("lyon", b"secret").unwrap(), sealed, "the nonce is random");
+        assert_ne!(
+            key.seal("lyon", b"secret").unwrap(),
+            sealed,
+            "the nonce is random"
+        );
 
-        assert_eq!(key.open("nice", sealed.as_bytes()), Err(SealError::OtherKey));
-        assert_eq!(SealingKey::derive(b"another").open("lyon", sealed.as_bytes()), Err(SealError::OtherKey));
+        assert_eq!(
+            key.open("nice", sealed.as_bytes()),
+            Err(SealError::OtherKey)
+        );
+        assert_eq!(
+            SealingKey::derive(b"another").open("lyon", sealed.as_bytes()),
+            Err(SealError::OtherKey)
+        );
         let bytes = STANDARD.decode(&sealed).unwrap();
         for changed in 0..bytes.len() {
             let mut damaged = bytes.clone();
             damaged[changed] ^= 1;
-            assert_eq!(key.open("lyon", STANDARD.encode(damaged).as_bytes()), Err(SealError::OtherKey));
+            assert_eq!(
+                key.open("lyon", STANDARD.encode(damaged).as_bytes()),
+                Err(SealError::OtherKey)
+            );
             let short = STANDARD.encode(&bytes[..changed]);
             assert_eq!(key.open("lyon", short.as_bytes()), Err(SealError::OtherKey));
         }

@@ -27,7 +27,9 @@ fn open(dir: &Path) -> Pki {
 }
 
 fn ders(pem: &str) -> Vec<CertificateDer<'static>> {
-    CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<Result<_, _>>().unwrap()
+    CertificateDer::pem_slice_iter(pem.as_bytes())
+        .collect::<Result<_, _>>()
+        .unwrap()
 }
 
 fn roots(ca: &str) -> Arc<RootCertStore> {
@@ -45,19 +47,25 @@ fn unix(time: SystemTime) -> UnixTime {
 /// Whether a store with the CA `ca` accepts a client certificate.
 fn is_accepted(certificate: &str, ca: &str, time: SystemTime) -> bool {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let verifier =
-        rustls::server::WebPkiClientVerifier::builder_with_provider(roots(ca), provider).build().unwrap();
-    verifier.verify_client_cert(&ders(certificate)[0], &[], unix(time)).is_ok()
+    let verifier = rustls::server::WebPkiClientVerifier::builder_with_provider(roots(ca), provider)
+        .build()
+        .unwrap();
+    verifier
+        .verify_client_cert(&ders(certificate)[0], &[], unix(time))
+        .is_ok()
 }
 
 /// Whether a client with the CA `ca` trusts the certificate of a store.
 fn is_trusted(certificate: &str, ca: &str, host: &str, time: SystemTime) -> bool {
     use rustls::client::danger::ServerCertVerifier;
     let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let verifier =
-        rustls::client::WebPkiServerVerifier::builder_with_provider(roots(ca), provider).build().unwrap();
+    let verifier = rustls::client::WebPkiServerVerifier::builder_with_provider(roots(ca), provider)
+        .build()
+        .unwrap();
     let host = ServerName::try_from(host.to_owned()).unwrap();
-    verifier.verify_server_cert(&ders(certificate)[0], &[], &host, &[], unix(time)).is_ok()
+    verifier
+        .verify_server_cert(&ders(certificate)[0], &[], &host, &[], unix(time))
+        .is_ok()
 }
 
 #[test]
@@ -71,7 +79,11 @@ fn a_ca_is_created_once_and_its_files_are_private() {
     assert_eq!(dir.metadata().unwrap().permissions().mode() & 0o777, 0o700);
     for entry in std::fs::read_dir(&dir).unwrap() {
         let entry = entry.unwrap();
-        assert_eq!(entry.metadata().unwrap().permissions().mode() & 0o777, 0o600, "{entry:?}");
+        assert_eq!(
+            entry.metadata().unwrap().permissions().mode() & 0o777,
+            0o600,
+            "{entry:?}"
+        );
     }
 }
 
@@ -83,15 +95,18 @@ fn concurrent_processes_create_one_ca() {
         std::thread::spawn(move || {
             let pki = open(&dir);
             let files = pki.server(&["192.0.2.1".to_owned()], now()).unwrap();
-            let certificate = Certificate::from_pem(&read_text(&files.certificate).unwrap()).unwrap();
+            let certificate =
+                Certificate::from_pem(&read_text(&files.certificate).unwrap()).unwrap();
             let key = KeyPair::from_pem(&read_text(&files.key).unwrap()).unwrap();
             assert!(certificate.has_key(&key));
             pki.ca().fingerprint()
         })
     };
     let threads: Vec<_> = (0..8).map(open_all).collect();
-    let fingerprints: std::collections::BTreeSet<_> =
-        threads.into_iter().map(|thread| thread.join().unwrap()).collect();
+    let fingerprints: std::collections::BTreeSet<_> = threads
+        .into_iter()
+        .map(|thread| thread.join().unwrap())
+        .collect();
     assert_eq!(fingerprints.len(), 1);
 }
 
@@ -99,17 +114,29 @@ fn concurrent_processes_create_one_ca() {
 fn files_that_do_not_match_are_refused() {
     let dir = tempfile::tempdir().unwrap();
     open(dir.path());
-    assert!(matches!(Pki::open(dir.path(), &cluster("lyon"), now()), Err(PkiError::OtherCluster { .. })));
+    assert!(matches!(
+        Pki::open(dir.path(), &cluster("lyon"), now()),
+        Err(PkiError::OtherCluster { .. })
+    ));
     assert!(matches!(
         Pki::open(dir.path(), &cluster("paris"), now() + DAY * 3700),
         Err(PkiError::InvalidCa { .. })
     ));
 
-    write_private(&dir.path().join("ca.key"), KeyPair::generate().unwrap().serialize_pem().as_bytes())
-        .unwrap();
-    assert!(matches!(Pki::open(dir.path(), &cluster("paris"), now()), Err(PkiError::Mismatch { .. })));
+    write_private(
+        &dir.path().join("ca.key"),
+        KeyPair::generate().unwrap().serialize_pem().as_bytes(),
+    )
+    .unwrap();
+    assert!(matches!(
+        Pki::open(dir.path(), &cluster("paris"), now()),
+        Err(PkiError::Mismatch { .. })
+    ));
     write_private(&dir.path().join("ca.key"), b"no key").unwrap();
-    assert!(matches!(Pki::open(dir.path(), &cluster("paris"), now()), Err(PkiError::InvalidKey { .. })));
+    assert!(matches!(
+        Pki::open(dir.path(), &cluster("paris"), now()),
+        Err(PkiError::InvalidKey { .. })
+    ));
     assert!(matches!(
         Pki::load(&dir.path().join("nowhere"), &cluster("paris"), now()),
         Err(PkiError::File(_))
@@ -121,20 +148,45 @@ fn the_server_certificate_is_valid_for_each_name_of_the_store_only() {
     let dir = tempfile::tempdir().unwrap();
     let pki = open(dir.path());
     let files = pki
-        .server(&["192.0.2.1".to_owned(), "0.0.0.0".to_owned(), "mesh.example".to_owned()], now())
+        .server(
+            &[
+                "192.0.2.1".to_owned(),
+                "0.0.0.0".to_owned(),
+                "mesh.example".to_owned(),
+            ],
+            now(),
+        )
         .unwrap();
     let certificate = read_text(&files.certificate).unwrap();
-    for host in ["192.0.2.1", "mesh.example", "localhost", "127.0.0.1", "::1", "paris.mesh.cilium.io"] {
-        assert!(is_trusted(&certificate, pki.ca().pem(), host, now()), "{host}");
+    for host in [
+        "192.0.2.1",
+        "mesh.example",
+        "localhost",
+        "127.0.0.1",
+        "::1",
+        "paris.mesh.cilium.io",
+    ] {
+        assert!(
+            is_trusted(&certificate, pki.ca().pem(), host, now()),
+            "{host}"
+        );
     }
     for host in ["192.0.2.2", "0.0.0.0", "example.com"] {
-        assert!(!is_trusted(&certificate, pki.ca().pem(), host, now()), "{host}");
+        assert!(
+            !is_trusted(&certificate, pki.ca().pem(), host, now()),
+            "{host}"
+        );
     }
     assert!(
         !is_accepted(&certificate, pki.ca().pem(), now()),
         "a server certificate is not a client certificate"
     );
-    assert!(!is_trusted(&certificate, pki.ca().pem(), "localhost", now() + DAY * 366));
+    assert!(!is_trusted(
+        &certificate,
+        pki.ca().pem(),
+        "localhost",
+        now() + DAY * 366
+    ));
 }
 
 #[test]
@@ -142,7 +194,10 @@ fn certificates_are_renewed_in_time_with_the_same_key() {
     let dir = tempfile::tempdir().unwrap();
     let pki = open(dir.path());
     let files = pki.admin(now()).unwrap();
-    let (key, first) = (read_text(&files.key).unwrap(), read_text(&files.certificate).unwrap());
+    let (key, first) = (
+        read_text(&files.key).unwrap(),
+        read_text(&files.certificate).unwrap(),
+    );
     pki.admin(now() + DAY * 240).unwrap();
     assert_eq!(read_text(&files.certificate).unwrap(), first);
     pki.admin(now() + DAY * 245).unwrap();
@@ -154,9 +209,17 @@ fn certificates_are_renewed_in_time_with_the_same_key() {
     let files = pki.server(&["192.0.2.1".to_owned()], now()).unwrap();
     let first = read_text(&files.certificate).unwrap();
     pki.server(&["192.0.2.1".to_owned()], now()).unwrap();
-    assert_eq!(read_text(&files.certificate).unwrap(), first, "the hosts are the same");
+    assert_eq!(
+        read_text(&files.certificate).unwrap(),
+        first,
+        "the hosts are the same"
+    );
     pki.server(&["192.0.2.2".to_owned()], now()).unwrap();
-    assert_ne!(read_text(&files.certificate).unwrap(), first, "a new host needs a new certificate");
+    assert_ne!(
+        read_text(&files.certificate).unwrap(),
+        first,
+        "a new host needs a new certificate"
+    );
 }
 
 #[test]
@@ -177,7 +240,16 @@ fn only_the_clusters_own_store_accepts_its_users() {
 
     let out = tempfile::tempdir().unwrap();
     issued.write_to(out.path()).unwrap();
-    assert_eq!(out.path().join("client.key").metadata().unwrap().permissions().mode() & 0o777, 0o600);
+    assert_eq!(
+        out.path()
+            .join("client.key")
+            .metadata()
+            .unwrap()
+            .permissions()
+            .mode()
+            & 0o777,
+        0o600
+    );
 }
 
 #[test]
@@ -189,38 +261,63 @@ fn the_certificate_of_an_agent_is_for_hubble_relay_but_not_for_the_store() {
         pki.issue_client(&user, now()).unwrap().certificate
     };
     let agent = certificate("agent-n1.example");
-    let names = ["n1-example", "hubble-peer"].map(|name| format!("{name}.paris.hubble-grpc.cilium.io"));
+    let names =
+        ["n1-example", "hubble-peer"].map(|name| format!("{name}.paris.hubble-grpc.cilium.io"));
     for name in &names {
         assert!(is_trusted(&agent, pki.ca().pem(), name, now()), "{name}");
-        assert!(!is_trusted(&certificate("hubble-paris"), pki.ca().pem(), name, now()));
+        assert!(!is_trusted(
+            &certificate("hubble-paris"),
+            pki.ca().pem(),
+            name,
+            now()
+        ));
     }
-    for name in ["n2.paris.hubble-grpc.cilium.io", "paris.mesh.cilium.io", "localhost"] {
+    for name in [
+        "n2.paris.hubble-grpc.cilium.io",
+        "paris.mesh.cilium.io",
+        "localhost",
+    ] {
         assert!(!is_trusted(&agent, pki.ca().pem(), name, now()), "{name}");
     }
-    assert!(is_accepted(&certificate("hubble-paris"), pki.ca().pem(), now()));
+    assert!(is_accepted(
+        &certificate("hubble-paris"),
+        pki.ca().pem(),
+        now()
+    ));
 }
 
 #[test]
 fn the_ca_chooses_the_subject_whatever_a_peer_requests() {
     let dir = tempfile::tempdir().unwrap();
     let pki = open(dir.path());
-    for algorithm in [&rcgen::PKCS_ECDSA_P256_SHA256, &PKCS_ECDSA_P384_SHA384, &PKCS_ED25519] {
+    for algorithm in [
+        &rcgen::PKCS_ECDSA_P256_SHA256,
+        &PKCS_ECDSA_P384_SHA384,
+        &PKCS_ED25519,
+    ] {
         let key = KeyPair::generate_for(algorithm).unwrap();
         let mut params = CertificateParams::new(["admin-paris".to_owned()]).unwrap();
-        params.distinguished_name.push(rcgen::DnType::CommonName, "admin-paris");
+        params
+            .distinguished_name
+            .push(rcgen::DnType::CommonName, "admin-paris");
         params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
         params.extended_key_usages = vec![rcgen::ExtendedKeyUsagePurpose::ServerAuth];
         let request = params.serialize_request(&key).unwrap().pem().unwrap();
 
         let signed = pki.sign_request(&cluster("lyon"), &request, now()).unwrap();
         let certificate = Certificate::from_pem(&signed).unwrap();
-        assert_eq!(certificate.check_client("remote-lyon", &pki.ca(), now()), Ok(()));
+        assert_eq!(
+            certificate.check_client("remote-lyon", &pki.ca(), now()),
+            Ok(())
+        );
         assert!(certificate.has_key(&key));
         assert!(is_accepted(&signed, pki.ca().pem(), now() + DAY * 89));
         assert!(!is_accepted(&signed, pki.ca().pem(), now() + DAY * 91));
         assert!(!is_trusted(&signed, pki.ca().pem(), "admin-paris", now()));
         let der = ders(&signed);
-        let parsed = x509_parser::certificate::X509Certificate::from_der(&der[0]).unwrap().1;
+        let parsed = x509_parser::certificate::X509Certificate::from_der(&der[0])
+            .unwrap()
+            .1;
         assert!(!parsed.is_ca());
         assert!(parsed.subject_alternative_name().unwrap().is_none());
         assert_eq!(parsed.subject().iter().count(), 1);
@@ -236,18 +333,28 @@ fn invalid_requests_are_not_signed() {
     assert!(sign(&created.request).is_ok());
     assert!(!format!("{created:?}").contains("PRIVATE KEY"));
 
-    for text in ["", "hello", created.key.as_str(), pki.ca().pem(), &format!("{0}{0}", created.request)] {
+    for text in [
+        "",
+        "hello",
+        created.key.as_str(),
+        pki.ca().pem(),
+        &format!("{0}{0}", created.request),
+    ] {
         assert!(matches!(sign(text), Err(RequestError::Malformed)), "{text}");
     }
     // The last bytes are in the signature.
-    let mut der = rustls::pki_types::CertificateSigningRequestDer::from_pem_slice(created.request.as_bytes())
-        .unwrap()
-        .to_vec();
+    let mut der =
+        rustls::pki_types::CertificateSigningRequestDer::from_pem_slice(created.request.as_bytes())
+            .unwrap()
+            .to_vec();
     let last = der.len() - 1;
     der[last] ^= 1;
     let forged = pem_of("CERTIFICATE REQUEST", &der);
     assert!(matches!(sign(&forged), Err(RequestError::Signature)));
-    assert!(matches!(sign(RSA_REQUEST), Err(RequestError::KeyType | RequestError::Malformed)));
+    assert!(matches!(
+        sign(RSA_REQUEST),
+        Err(RequestError::KeyType | RequestError::Malformed)
+    ));
 }
 
 #[test]
@@ -255,14 +362,32 @@ fn the_checks_of_a_certificate_return_the_reason() {
     let (dir, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (pki, other) = (open(dir.path()), open(other.path()));
     let created = KeyRequest::new().unwrap();
-    let signed = pki.sign_request(&cluster("lyon"), &created.request, now()).unwrap();
+    let signed = pki
+        .sign_request(&cluster("lyon"), &created.request, now())
+        .unwrap();
     let certificate = Certificate::from_pem(&signed).unwrap();
-    let check = |user, ca: &Certificate, time| certificate.check_client(user, ca, time).unwrap_err();
-    assert!(matches!(check("remote-nice", &pki.ca(), now()), CertificateError::OtherUser { .. }));
-    assert!(matches!(check("remote-lyon", &other.ca(), now()), CertificateError::OtherCa { .. }));
-    assert!(matches!(check("remote-lyon", &pki.ca(), now() + DAY * 91), CertificateError::Expired { .. }));
-    assert!(matches!(check("remote-lyon", &pki.ca(), now() - DAY), CertificateError::NotYetValid { .. }));
-    assert!(matches!(certificate.check_ca(now()), Err(CertificateError::NotACa)));
+    let check =
+        |user, ca: &Certificate, time| certificate.check_client(user, ca, time).unwrap_err();
+    assert!(matches!(
+        check("remote-nice", &pki.ca(), now()),
+        CertificateError::OtherUser { .. }
+    ));
+    assert!(matches!(
+        check("remote-lyon", &other.ca(), now()),
+        CertificateError::OtherCa { .. }
+    ));
+    assert!(matches!(
+        check("remote-lyon", &pki.ca(), now() + DAY * 91),
+        CertificateError::Expired { .. }
+    ));
+    assert!(matches!(
+        check("remote-lyon", &pki.ca(), now() - DAY),
+        CertificateError::NotYetValid { .. }
+    ));
+    assert!(matches!(
+        certificate.check_ca(now()),
+        Err(CertificateError::NotACa)
+    ));
 
     let server = read_text(&pki.server(&[], now()).unwrap().certificate).unwrap();
     let server = Certificate::from_pem(&server).unwrap();
@@ -270,7 +395,10 @@ fn the_checks_of_a_certificate_return_the_reason() {
         server.check_client("server-paris", &pki.ca(), now()),
         Err(CertificateError::NotAClient)
     ));
-    assert!(matches!(Certificate::from_pem(&format!("{signed}{signed}")), Err(CertificateError::Malformed)));
+    assert!(matches!(
+        Certificate::from_pem(&format!("{signed}{signed}")),
+        Err(CertificateError::Malformed)
+    ));
     assert_eq!(pki.ca().fingerprint().len(), 64);
 }
 
@@ -279,12 +407,18 @@ fn the_validity_can_be_limited() {
     let dir = tempfile::tempdir().unwrap();
     let max = Duration::from_mins(10);
     let pki = open(dir.path()).limit_validity(Some(max));
-    let signed = pki.sign_request(&cluster("lyon"), &KeyRequest::new().unwrap().request, now()).unwrap();
+    let signed = pki
+        .sign_request(&cluster("lyon"), &KeyRequest::new().unwrap().request, now())
+        .unwrap();
     let server = read_text(&pki.server(&[], now()).unwrap().certificate).unwrap();
     for certificate in [signed, server].map(|text| Certificate::from_pem(&text).unwrap()) {
         assert!(!certificate.is_due_for_renewal(now() + max / 2));
         assert!(certificate.is_due_for_renewal(now() + max * 2 / 3));
-        assert!(certificate.check_signed_by(&pki.ca(), now() + max * 2).is_err());
+        assert!(
+            certificate
+                .check_signed_by(&pki.ca(), now() + max * 2)
+                .is_err()
+        );
     }
 }
 
@@ -300,36 +434,57 @@ fn clients_and_servers_trust_each_other_while_the_ca_is_replaced() {
     let former = pki.ca();
     let sealed = pki.seal("lyon", b"secret").unwrap();
 
-    let steps: [fn(&Pki) -> AuthorityFiles; 3] =
-        [|pki| pki.start_replacement(now()).unwrap(), Pki::switch_servers, Pki::complete_replacement];
+    let steps: [fn(&Pki) -> AuthorityFiles; 3] = [
+        |pki| pki.start_replacement(now()).unwrap(),
+        Pki::switch_servers,
+        Pki::complete_replacement,
+    ];
     for (step, files) in steps.into_iter().enumerate() {
         // Replicas follow one after the other.
         let next = files(&pki);
-        assert!(next.succeeds(&pki.files()) && !pki.files().succeeds(&next) && !next.succeeds(&next));
-        let record = pki.seal_with_ca_in_use("ca", &serde_json::to_vec(&next).unwrap()).unwrap();
+        assert!(
+            next.succeeds(&pki.files()) && !pki.files().succeeds(&next) && !next.succeeds(&next)
+        );
+        let record = pki
+            .seal_with_ca_in_use("ca", &serde_json::to_vec(&next).unwrap())
+            .unwrap();
         for replica in [&pki, &other] {
             let received = replica.open_sealed("ca", record.as_bytes()).unwrap();
-            assert!(replica.adopt(serde_json::from_slice(&received).unwrap(), now()).unwrap());
+            assert!(
+                replica
+                    .adopt(serde_json::from_slice(&received).unwrap(), now())
+                    .unwrap()
+            );
             assert!(!replica.adopt(next.clone(), now()).unwrap());
             for pki in [&pki, &other] {
                 let server = read_text(&pki.server(&[], now()).unwrap().certificate).unwrap();
                 for client in &clients {
-                    assert!(is_trusted(&server, &client.ca, "localhost", now()), "step {step}");
-                    assert!(is_accepted(&client.certificate, &pki.trusted_cas(), now()), "step {step}");
+                    assert!(
+                        is_trusted(&server, &client.ca, "localhost", now()),
+                        "step {step}"
+                    );
+                    assert!(
+                        is_accepted(&client.certificate, &pki.trusted_cas(), now()),
+                        "step {step}"
+                    );
                 }
             }
         }
         // All clients use the new CA before the servers do.
         clients.push(pki.issue_client(&user, now()).unwrap());
         if step == 0 {
-            assert_eq!(pki.open_sealed("lyon", sealed.as_bytes()).unwrap(), b"secret");
+            assert_eq!(
+                pki.open_sealed("lyon", sealed.as_bytes()).unwrap(),
+                b"secret"
+            );
             clients.remove(0);
         }
     }
     assert!(!pki.is_being_replaced() && pki.ca() != former);
     assert_eq!(pki.trusted_cas(), pki.ca().pem());
     assert!(!is_accepted(
-        &pki.sign_request(&cluster("lyon"), &KeyRequest::new().unwrap().request, now()).unwrap(),
+        &pki.sign_request(&cluster("lyon"), &KeyRequest::new().unwrap().request, now())
+            .unwrap(),
         former.pem(),
         now()
     ));
@@ -340,8 +495,11 @@ fn clients_and_servers_trust_each_other_while_the_ca_is_replaced() {
 fn an_interrupted_step_leaves_a_valid_ca() {
     let dir = tempfile::tempdir().unwrap();
     let pki = open(dir.path());
-    let steps: [fn(&Pki) -> AuthorityFiles; 3] =
-        [|pki| pki.start_replacement(now()).unwrap(), Pki::switch_servers, Pki::complete_replacement];
+    let steps: [fn(&Pki) -> AuthorityFiles; 3] = [
+        |pki| pki.start_replacement(now()).unwrap(),
+        Pki::switch_servers,
+        Pki::complete_replacement,
+    ];
     for files in steps {
         let (before, after) = (pki.files(), files(&pki));
         let keys = format!("{}{}", after.keys, before.keys);
@@ -371,10 +529,16 @@ fn pem_of(label: &str, der: &[u8]) -> String {
     const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
     let mut text = String::new();
     for chunk in der.chunks(3) {
-        let bits = (0..3).fold(0u32, |bits, index| bits << 8 | u32::from(*chunk.get(index).unwrap_or(&0)));
+        let bits = (0..3).fold(0u32, |bits, index| {
+            bits << 8 | u32::from(*chunk.get(index).unwrap_or(&0))
+        });
         for index in 0..4 {
             let symbol = ALPHABET[(bits >> (18 - 6 * index) & 63) as usize];
-            text.push(if index <= chunk.len() { char::from(symbol) } else { '=' });
+            text.push(if index <= chunk.len() {
+                char::from(symbol)
+            } else {
+                '='
+            });
         }
     }
     format!("-----BEGIN {label}-----\n{text}\n-----END {label}-----\n")

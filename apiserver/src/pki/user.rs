@@ -31,14 +31,19 @@ impl User {
     /// # Errors
     /// [`UnknownUser`] if the name has no known role, or names another cluster.
     pub fn parse(cluster: &ClusterName, name: &str) -> Result<Self, UnknownUser> {
-        let unknown = || UnknownUser { name: name.to_owned(), cluster: cluster.clone() };
+        let unknown = || UnknownUser {
+            name: name.to_owned(),
+            cluster: cluster.clone(),
+        };
         let (role, of) = name.split_once('-').ok_or_else(unknown)?;
         match role {
             "admin" if of == cluster.as_str() => Ok(Self::Admin),
             "local" if of == cluster.as_str() => Ok(Self::Local),
             "hubble" if of == cluster.as_str() => Ok(Self::Hubble),
             "agent" => ObjectName::new(of).map(Self::Agent).map_err(|_| unknown()),
-            "remote" => ClusterName::new(of).map(Self::Remote).map_err(|_| unknown()),
+            "remote" => ClusterName::new(of)
+                .map(Self::Remote)
+                .map_err(|_| unknown()),
             _ => Err(unknown()),
         }
     }

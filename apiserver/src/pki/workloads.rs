@@ -8,7 +8,8 @@ use std::time::{Duration, SystemTime};
 
 use landbridge_kvstore_schema::{ClusterName, SpiffeId};
 use rcgen::{
-    DistinguishedName, DnType, Error, ExtendedKeyUsagePurpose, Issuer, KeyPair, SanType, SerialNumber,
+    DistinguishedName, DnType, Error, ExtendedKeyUsagePurpose, Issuer, KeyPair, SanType,
+    SerialNumber,
 };
 use ring::hkdf::{HKDF_SHA256, Salt};
 
@@ -19,7 +20,9 @@ const VALIDITY: Duration = Duration::from_hours(24);
 /// Separates this use of the store CA's key from others.
 const PURPOSE: &[u8] = b"landbridge workload CA";
 /// An Ed25519 key in PKCS #8, up to its seed (RFC 8410, section 10.3).
-const PKCS8_PREFIX: [u8; 16] = [0x30, 0x2e, 2, 1, 0, 0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 4, 0x22, 4, 0x20];
+const PKCS8_PREFIX: [u8; 16] = [
+    0x30, 0x2e, 2, 1, 0, 0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 4, 0x22, 4, 0x20,
+];
 
 pub(super) struct WorkloadCa {
     /// In PEM format.
@@ -40,25 +43,43 @@ impl WorkloadCa {
             .and_then(|key| key.fill(&mut seed))
             .map_err(|_| Error::RingUnspecified)?;
         let key = KeyPair::try_from([&PKCS8_PREFIX[..], &seed].concat())?;
-        let time = |seconds: i64| SystemTime::UNIX_EPOCH + Duration::from_secs(seconds.max(0).unsigned_abs());
-        let (mut params, validity) =
-            (issue::ca(cluster, SystemTime::UNIX_EPOCH + VALIDITY)?, store_ca.validity());
-        (params.not_before, params.not_after) = (time(validity.from).into(), time(validity.until).into());
+        let time = |seconds: i64| {
+            SystemTime::UNIX_EPOCH + Duration::from_secs(seconds.max(0).unsigned_abs())
+        };
+        let (mut params, validity) = (
+            issue::ca(cluster, SystemTime::UNIX_EPOCH + VALIDITY)?,
+            store_ca.validity(),
+        );
+        (params.not_before, params.not_after) =
+            (time(validity.from).into(), time(validity.until).into());
         params.serial_number = Some(SerialNumber::from(1));
         // Two CAs of a cluster must differ in name or serial number (RFC 5280, section 4.1.2.2).
         params.distinguished_name = DistinguishedName::new();
-        params.distinguished_name.push(DnType::CommonName, format!("landbridge-workloads-{cluster}"));
-        params.distinguished_name.push(DnType::OrganizationalUnitName, store_ca.serial_number());
+        params.distinguished_name.push(
+            DnType::CommonName,
+            format!("landbridge-workloads-{cluster}"),
+        );
+        params
+            .distinguished_name
+            .push(DnType::OrganizationalUnitName, store_ca.serial_number());
         let domain = format!("spiffe://{}", SpiffeId::trust_domain(cluster));
         params.subject_alt_names = vec![SanType::URI(domain.try_into()?)];
-        Ok(Self { certificate: params.self_signed(&key)?.pem(), issuer: Issuer::new(params, key) })
+        Ok(Self {
+            certificate: params.self_signed(&key)?.pem(),
+            issuer: Issuer::new(params, key),
+        })
     }
 }
 
 impl Pki {
     /// Returns the certificates of the workloads' CAs in PEM format, first that of the CA that signs.
     pub fn workload_cas(&self) -> Vec<String> {
-        self.current().signers.iter().rev().map(|signer| signer.workloads.certificate.clone()).collect()
+        self.current()
+            .signers
+            .iter()
+            .rev()
+            .map(|signer| signer.workloads.certificate.clone())
+            .collect()
     }
 
     /// Signs a request for the pods with a numeric identity. Returns a certificate for clients and servers, in PEM format.
@@ -75,11 +96,16 @@ impl Pki {
         let sign = || {
             let names = [SpiffeId::identity_name(&self.cluster, identity)];
             let mut params = issue::params(&format!("identity-{identity}"), VALIDITY, now, &names)?;
-            params.subject_alt_names.push(SanType::URI(id.to_string().try_into()?));
-            params.extended_key_usages =
-                vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+            params
+                .subject_alt_names
+                .push(SanType::URI(id.to_string().try_into()?));
+            params.extended_key_usages = vec![
+                ExtendedKeyUsagePurpose::ServerAuth,
+                ExtendedKeyUsagePurpose::ClientAuth,
+            ];
             // A new CA signs only when all peers trust it.
-            self.limit(params, now).signed_by(&public_key, &self.current().for_servers().workloads.issuer)
+            self.limit(params, now)
+                .signed_by(&public_key, &self.current().for_servers().workloads.issuer)
         };
         Ok(sign().map_err(RequestError::Signing)?.pem())
     }

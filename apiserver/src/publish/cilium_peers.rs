@@ -39,9 +39,17 @@ impl CiliumPeers {
         let is_drained = |node| self.drains.share(service, node, SETTLED) == 0;
         let are_last = backends.clone().all(|(_, node)| is_drained(node))
             && self.without_backends.contains(&service.shared_name());
-        let is_withheld =
-            |node| if are_last { self.drains.removes(service, node, SETTLED) } else { is_drained(node) };
-        backends.filter(|(_, node)| is_withheld(*node)).map(|(address, _)| address).collect()
+        let is_withheld = |node| {
+            if are_last {
+                self.drains.removes(service, node, SETTLED)
+            } else {
+                is_drained(node)
+            }
+        };
+        backends
+            .filter(|(_, node)| is_withheld(*node))
+            .map(|(address, _)| address)
+            .collect()
     }
 }
 
@@ -56,31 +64,62 @@ impl CiliumWatch {
     pub(super) async fn open(client: &KvClient) -> Self {
         // The other fields change more often, and all services would be computed again.
         let decode = |found: &KeyValue| {
-            let Drains { cluster, nodes, services, forced, forced_on_nodes, .. } =
-                Drains::decode(&found.key, &found.value).ok()?;
-            Some(Drains { cluster, nodes, services, forced, forced_on_nodes, ..Drains::default() })
+            let Drains {
+                cluster,
+                nodes,
+                services,
+                forced,
+                forced_on_nodes,
+                ..
+            } = Drains::decode(&found.key, &found.value).ok()?;
+            Some(Drains {
+                cluster,
+                nodes,
+                services,
+                forced,
+                forced_on_nodes,
+                ..Drains::default()
+            })
         };
-        Self { drains: RecordFeed::open(client, &Drains::key(), decode).await, empty: None }
+        Self {
+            drains: RecordFeed::open(client, &Drains::key(), decode).await,
+            empty: None,
+        }
     }
 
     /// Cancel safe.
     pub(super) async fn changed(&mut self) {
         match &mut self.empty {
-            Some(empty) => tokio::select! { () = empty.changed() => {}, () = self.drains.changed() => {} },
+            Some(empty) => {
+                tokio::select! { () = empty.changed() => {}, () = self.drains.changed() => {} }
+            }
             None => self.drains.changed().await,
         }
     }
 
     pub(super) async fn read(&mut self, client: &KvClient, mesh: &PeerExports) -> CiliumPeers {
-        let peers: BTreeSet<_> =
-            mesh.peers().filter(|(_, peer)| peer.is_cilium).map(|(name, _)| name).collect();
-        let drains =
-            self.drains.records().values().find(|drains| !peers.is_empty() && !drains.is_empty()).cloned();
+        let peers: BTreeSet<_> = mesh
+            .peers()
+            .filter(|(_, peer)| peer.is_cilium)
+            .map(|(name, _)| name)
+            .collect();
+        let drains = self
+            .drains
+            .records()
+            .values()
+            .find(|drains| !peers.is_empty() && !drains.is_empty())
+            .cloned();
         if drains.is_none() {
             self.empty = None;
         } else if self.empty.is_none() {
-            self.empty =
-                Some(RecordFeed::open(client, &Layout::Cache.prefix_of(Kind::Services), empty_service).await);
+            self.empty = Some(
+                RecordFeed::open(
+                    client,
+                    &Layout::Cache.prefix_of(Kind::Services),
+                    empty_service,
+                )
+                .await,
+            );
         }
         let empty = self.empty.iter().flat_map(|empty| empty.records().values());
         CiliumPeers {
@@ -100,9 +139,14 @@ fn empty_service(found: &KeyValue) -> Option<(ClusterName, NamespacedName)> {
     struct Record {
         backends: Option<BTreeMap<String, IgnoredAny>>,
     }
-    let (keyspace, RecordName::Service(name)) = Layout::Cache.parse(&found.key)? else { return None };
+    let (keyspace, RecordName::Service(name)) = Layout::Cache.parse(&found.key)? else {
+        return None;
+    };
     let record: Record = serde_json::from_slice(&found.value).ok()?;
-    record.backends.is_none_or(|backends| backends.is_empty()).then_some((keyspace.cluster, name))
+    record
+        .backends
+        .is_none_or(|backends| backends.is_empty())
+        .then_some((keyspace.cluster, name))
 }
 
 #[cfg(test)]
@@ -113,23 +157,42 @@ mod tests {
 
     #[test]
     fn cilium_keeps_drained_backends_only_as_its_last_ones() {
-        let (service, nodes) =
-            ("shop/web".parse().unwrap(), ["n1", "n2"].map(|name| ObjectName::new(name).unwrap()));
+        let (service, nodes) = (
+            "shop/web".parse().unwrap(),
+            ["n1", "n2"].map(|name| ObjectName::new(name).unwrap()),
+        );
         let withheld = |peers: &CiliumPeers| {
-            let backends =
-                nodes.iter().zip(1..).map(|(node, host)| (IpAddr::from([10, 1, 0, host]), Some(node)));
+            let backends = nodes
+                .iter()
+                .zip(1..)
+                .map(|(node, host)| (IpAddr::from([10, 1, 0, host]), Some(node)));
             peers.withheld(&service, backends).len()
         };
-        let mut peers = CiliumPeers { exist: true, ..CiliumPeers::default() };
-        peers.drains.cluster = Some(Ramp { start: 1, end: 2, from: Ramp::ALL, to: 0 });
-        assert_eq!(withheld(&peers), 0, "Cilium has no weights, so it follows at the end");
+        let mut peers = CiliumPeers {
+            exist: true,
+            ..CiliumPeers::default()
+        };
+        peers.drains.cluster = Some(Ramp {
+            start: 1,
+            end: 2,
+            from: Ramp::ALL,
+            to: 0,
+        });
+        assert_eq!(
+            withheld(&peers),
+            0,
+            "Cilium has no weights, so it follows at the end"
+        );
         peers.drains.cluster = Some(Ramp::constant(0));
         assert_eq!(withheld(&peers), 2);
         peers.without_backends.insert(service.clone());
         assert_eq!(withheld(&peers), 0);
         peers.drains.forced.insert(service.clone());
         assert_eq!(withheld(&peers), 2);
-        peers.drains = Drains { nodes: [(nodes[0].clone(), Ramp::constant(0))].into(), ..Drains::default() };
+        peers.drains = Drains {
+            nodes: [(nodes[0].clone(), Ramp::constant(0))].into(),
+            ..Drains::default()
+        };
         assert_eq!(withheld(&peers), 1);
     }
 }

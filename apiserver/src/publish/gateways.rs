@@ -39,28 +39,44 @@ impl Gateways {
     /// Call it before the objects get their addresses.
     pub(super) fn add_services(&mut self, objects: &mut Objects, facts: &ClusterFacts) {
         if !Plan::is_same_for(&self.inputs, objects) {
-            self.plan =
-                Arc::new(Plan::new(objects, !matches!(facts.cidrs.ipam, Ipam::Chained | Ipam::Migration)));
+            self.plan = Arc::new(Plan::new(
+                objects,
+                !matches!(facts.cidrs.ipam, Ipam::Chained | Ipam::Migration),
+            ));
         }
         self.inputs = objects.clone();
         for (name, routed) in &self.plan.routed_ports {
-            let Some(service) = objects.services.get_mut(name).map(Arc::make_mut) else { continue };
+            let Some(service) = objects.services.get_mut(name).map(Arc::make_mut) else {
+                continue;
+            };
             let opaque_ports = service.ports.iter().map(|port| port.port.get()).collect();
             let settings = service
                 .balance
                 .per_request
-                .get_or_insert(Box::new(RequestBalancing { opaque_ports, ..RequestBalancing::default() }));
+                .get_or_insert(Box::new(RequestBalancing {
+                    opaque_ports,
+                    ..RequestBalancing::default()
+                }));
             settings.opaque_ports.retain(|port| !routed.contains(port));
         }
-        for gateway in self.plan.gateways.values().filter(|_| !objects.has_control_plane) {
-            let Some(name) = gateway.service_name().filter(|name| !objects.services.contains_key(name))
+        for gateway in self
+            .plan
+            .gateways
+            .values()
+            .filter(|_| !objects.has_control_plane)
+        {
+            let Some(name) = gateway
+                .service_name()
+                .filter(|name| !objects.services.contains_key(name))
             else {
                 continue;
             };
             let read = serde_json::from_value(gateway.service())
                 .ok()
                 .and_then(|one| Service::from_kubernetes(one, &mut Vec::new()).ok()?);
-            objects.services.extend(read.map(|service| (name, Arc::new(service))));
+            objects
+                .services
+                .extend(read.map(|service| (name, Arc::new(service))));
         }
     }
 
@@ -71,9 +87,17 @@ impl Gateways {
         reports: &BTreeMap<String, NodeGateways>,
     ) -> GatewayObjects {
         let (mut statuses, mut services) = (Vec::new(), BTreeMap::new());
-        let nodes = objects.nodes.values().take_while(|_| !self.plan.gateways.is_empty());
+        let nodes = objects
+            .nodes
+            .values()
+            .take_while(|_| !self.plan.gateways.is_empty());
         let nodes: Vec<_> = nodes
-            .map(|node| (Arc::clone(node), reports.get(&NodeGateways::key(&node.name).to_string())))
+            .map(|node| {
+                (
+                    Arc::clone(node),
+                    reports.get(&NodeGateways::key(&node.name).to_string()),
+                )
+            })
             .collect();
         for (name, gateway) in &self.plan.gateways {
             let Some(service_name) = gateway.service_name() else {
@@ -81,34 +105,65 @@ impl Gateways {
                 continue;
             };
             let pods = nodes.iter().filter_map(|(node, report)| {
-                let addresses = report.iter().filter_map(|report| report.addresses.get(name)).flatten();
+                let addresses = report
+                    .iter()
+                    .filter_map(|report| report.addresses.get(name))
+                    .flatten();
                 // A node must not give its Gateway the address of another one.
-                let addresses: Vec<_> =
-                    addresses.copied().filter(|address| has_for_pods(node, *address)).take(2).collect();
+                let addresses: Vec<_> = addresses
+                    .copied()
+                    .filter(|address| has_for_pods(node, *address))
+                    .take(2)
+                    .collect();
                 gateway
-                    .pod(&node.name, &addresses, report.is_some_and(|report| report.is_ready))
+                    .pod(
+                        &node.name,
+                        &addresses,
+                        report.is_some_and(|report| report.is_ready),
+                    )
                     .map(Arc::new)
             });
             let (pods, service): (Vec<Arc<Pod>>, _) =
                 (pods.collect(), objects.services.get(&service_name).cloned());
-            statuses.push(gateway.status(service.as_deref(), pods.iter().any(|pod| pod.readiness.ready)));
+            statuses.push(gateway.status(
+                service.as_deref(),
+                pods.iter().any(|pod| pod.readiness.ready),
+            ));
             if service.as_ref().is_none_or(|service| gateway.owns(service)) {
-                objects.endpoint_slices.insert(service_name.clone(), Arc::new(gateway.slice(&pods)));
+                objects
+                    .endpoint_slices
+                    .insert(service_name.clone(), Arc::new(gateway.slice(&pods)));
                 services.insert(service_name, (Some(gateway.service()), service));
             }
-            objects.pods.extend(pods.into_iter().map(|pod| (pod.name.clone(), pod)));
+            objects
+                .pods
+                .extend(pods.into_iter().map(|pod| (pod.name.clone(), pod)));
         }
         let classes = &objects.gateway_classes;
         // Kubernetes deletes that of a deleted Gateway by itself.
-        for (name, service) in objects.services.iter().take_while(|_| !objects.gateways.is_empty()) {
+        for (name, service) in objects
+            .services
+            .iter()
+            .take_while(|_| !objects.gateways.is_empty())
+        {
             if service.labels.contains_key(SERVICE_LABEL)
-                && name.name.as_str().starts_with(crate::objects::gateway::SERVICE_PREFIX)
+                && name
+                    .name
+                    .as_str()
+                    .starts_with(crate::objects::gateway::SERVICE_PREFIX)
             {
-                services.entry(name.clone()).or_insert_with(|| (None, Some(Arc::clone(service))));
+                services
+                    .entry(name.clone())
+                    .or_insert_with(|| (None, Some(Arc::clone(service))));
             }
         }
         let lacks_class = !classes.keys().any(|name| name.as_str() == DEFAULT_CLASS);
-        GatewayObjects { plan: Arc::clone(&self.plan), statuses, services, lacks_class }
+        GatewayObjects {
+            plan: Arc::clone(&self.plan),
+            statuses,
+            services,
+            lacks_class,
+        }
     }
 }
 
@@ -116,11 +171,21 @@ impl GatewayObjects {
     /// Returns what is wrong, one sentence each.
     pub(super) fn problems(&self, now: SystemTime) -> Vec<String> {
         let of_certificates = self.plan.validity_warnings(unix_seconds(now));
-        let of_gateways: Vec<_> =
-            self.statuses.iter().flat_map(Status::problems).chain(of_certificates).collect();
+        let of_gateways: Vec<_> = self
+            .statuses
+            .iter()
+            .flat_map(Status::problems)
+            .chain(of_certificates)
+            .collect();
         let more = (of_gateways.len() + self.plan.problems.len()).saturating_sub(MAX_PROBLEMS);
-        let first = of_gateways.iter().chain(&self.plan.problems).take(MAX_PROBLEMS).cloned();
-        first.chain((more > 0).then(|| format!("Gateways and routes have {more} more problems"))).collect()
+        let first = of_gateways
+            .iter()
+            .chain(&self.plan.problems)
+            .take(MAX_PROBLEMS)
+            .cloned();
+        first
+            .chain((more > 0).then(|| format!("Gateways and routes have {more} more problems")))
+            .collect()
     }
 }
 

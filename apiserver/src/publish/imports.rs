@@ -20,10 +20,26 @@ pub struct ImportedServices {
 
 impl ImportedServices {
     /// Returns the objects with the services for imports, and without the derived Services that hold their addresses.
-    pub fn add_to(&mut self, declared: &Objects, facts: &ClusterFacts, of_peers: Arc<Exports>) -> Objects {
-        let Objects { namespaces, services, service_exports, has_control_plane, .. } = declared.clone();
-        let inputs =
-            Objects { has_control_plane, namespaces, services, service_exports, ..self.objects.clone() };
+    pub fn add_to(
+        &mut self,
+        declared: &Objects,
+        facts: &ClusterFacts,
+        of_peers: Arc<Exports>,
+    ) -> Objects {
+        let Objects {
+            namespaces,
+            services,
+            service_exports,
+            has_control_plane,
+            ..
+        } = declared.clone();
+        let inputs = Objects {
+            has_control_plane,
+            namespaces,
+            services,
+            service_exports,
+            ..self.objects.clone()
+        };
         if !inputs.is_same(&self.objects) || !Arc::ptr_eq(&of_peers, &self.of_peers) {
             (self.objects, self.of_peers) = (inputs, of_peers);
             self.update(facts);
@@ -31,7 +47,9 @@ impl ImportedServices {
         let mut objects = declared.clone();
         for service in &self.services {
             objects.services.remove(&*service.name.shared_name());
-            objects.services.insert(service.name.clone(), Arc::clone(service));
+            objects
+                .services
+                .insert(service.name.clone(), Arc::clone(service));
         }
         objects
     }
@@ -48,24 +66,39 @@ impl ImportedServices {
             return;
         }
         let imports = imports(objects, keyspace, &facts.cidrs, &self.of_peers);
-        let problem =
-            |name: &NamespacedName, text: &dyn std::fmt::Display| format!("ServiceExport {name}: {text}");
-        let problems = exports.filter_map(|export| match export.record(objects, keyspace, &facts.cidrs) {
-            Err(invalid) => Some(problem(&export.name, &invalid)),
-            Ok(_) => Some(problem(&export.name, &imports.get(&export.name)?.conflicts().first()?.message)),
-        });
+        let problem = |name: &NamespacedName, text: &dyn std::fmt::Display| {
+            format!("ServiceExport {name}: {text}")
+        };
+        let problems =
+            exports.filter_map(
+                |export| match export.record(objects, keyspace, &facts.cidrs) {
+                    Err(invalid) => Some(problem(&export.name, &invalid)),
+                    Ok(_) => Some(problem(
+                        &export.name,
+                        &imports.get(&export.name)?.conflicts().first()?.message,
+                    )),
+                },
+            );
         self.problems = problems.collect();
         self.services.clear();
         for (name, import) in &imports {
             let mut warnings = Vec::new();
-            self.services.extend(import.service(objects, &keyspace.cluster, &mut warnings).map(Arc::new));
+            self.services.extend(
+                import
+                    .service(objects, &keyspace.cluster, &mut warnings)
+                    .map(Arc::new),
+            );
             // Only the cluster that can correct them reports them.
-            let warnings = warnings.iter().filter(|_| import.exports[0].0 == keyspace.cluster);
-            self.problems.extend(warnings.map(|warning| problem(name, warning)));
+            let warnings = warnings
+                .iter()
+                .filter(|_| import.exports[0].0 == keyspace.cluster);
+            self.problems
+                .extend(warnings.map(|warning| problem(name, warning)));
             let blocked = |service| {
                 format!("ServiceImport {name}: it needs the name of Service {service}; rename that")
             };
-            self.problems.extend(import.blocked_by.as_ref().map(blocked));
+            self.problems
+                .extend(import.blocked_by.as_ref().map(blocked));
         }
     }
 }

@@ -6,9 +6,10 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 
 use landbridge_kvstore_client::Write;
 use landbridge_kvstore_schema::{
-    Area, AuthenticationRules, ClientKey, DirectPeer, Keyspace, NamespacedName, NodeGateways, Policy,
-    RetiredKeys, SharedFacts, TrustBundle, WantedLabels, cluster_config_key, is_local_traffic_key,
-    load_balancer_ips_prefix, node_port_prefix, pod_cidr_prefix, service_address_prefix, synced_prefix,
+    Area, AuthenticationRules, ClientKey, DirectPeer, Keyspace, NamespacedName, NodeGateways,
+    Policy, RetiredKeys, SharedFacts, TrustBundle, WantedLabels, cluster_config_key,
+    is_local_traffic_key, load_balancer_ips_prefix, node_port_prefix, pod_cidr_prefix,
+    service_address_prefix, synced_prefix,
 };
 
 use super::policies::policy_of_record;
@@ -26,7 +27,10 @@ pub(super) struct ProtectedRecords {
 impl ProtectedRecords {
     /// Protects the records of objects that may exist, but are unreadable.
     pub(super) fn of(objects: &Objects) -> Self {
-        Self { everything: !objects.is_complete, policies: objects.unreadable_policies.clone() }
+        Self {
+            everything: !objects.is_complete,
+            policies: objects.unreadable_policies.clone(),
+        }
     }
 
     pub(super) fn contains(&self, key: &str) -> bool {
@@ -45,7 +49,8 @@ impl ProtectedRecords {
             || NodeGateways::prefix().contains(key.as_bytes())
             || key == RetiredKeys::key().to_string()
             || ClientKey::revoked().contains(key.as_bytes())
-            || (!self.policies.is_empty() && policy().is_some_and(|policy| self.policies.contains(&policy)))
+            || (!self.policies.is_empty()
+                && policy().is_some_and(|policy| self.policies.contains(&policy)))
     }
 }
 
@@ -91,8 +96,12 @@ const STATE_PREFIX: &str = "cilium/state/";
 pub(super) fn in_order(mut upserts: Vec<(String, Vec<u8>)>, mut stale: Vec<String>) -> Vec<Write> {
     upserts.sort_by_key(|(key, _)| rank(key));
     stale.sort_by_key(|key| Reverse(rank(key)));
-    let upserts = upserts.into_iter().map(|(key, value)| Write::Put { key, value });
-    upserts.chain(stale.into_iter().map(|key| Write::Delete { key })).collect()
+    let upserts = upserts
+        .into_iter()
+        .map(|(key, value)| Write::Put { key, value });
+    upserts
+        .chain(stale.into_iter().map(|key| Write::Delete { key }))
+        .collect()
 }
 
 /// Position of a key in the order of writes.
@@ -115,5 +124,8 @@ fn rank(key: &str) -> usize {
         "landbridge/",
         "cilium/cluster-config/",
     ];
-    ORDER.iter().position(|prefix| key.starts_with(prefix)).unwrap_or(ORDER.len())
+    ORDER
+        .iter()
+        .position(|prefix| key.starts_with(prefix))
+        .unwrap_or(ORDER.len())
 }

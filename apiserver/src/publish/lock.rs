@@ -48,12 +48,19 @@ impl Lock {
             () = lease.lost() => return Box::pin(Self::acquire(client, holder, ttl, can_publish, waits)).await,
         };
         update_candidate(client, holder, id, false).await?;
-        Ok(Self { lease, client: client.clone(), create_revision })
+        Ok(Self {
+            lease,
+            client: client.clone(),
+            create_revision,
+        })
     }
 
     /// Lets the store refuse writes after the lock was lost.
     pub(super) fn fence(&self) -> Fence {
-        Fence { key: PUBLISHER_LOCK.to_owned(), create_revision: self.create_revision }
+        Fence {
+            key: PUBLISHER_LOCK.to_owned(),
+            create_revision: self.create_revision,
+        }
     }
 
     /// Waits until the lock is lost.
@@ -82,8 +89,15 @@ pub(super) async fn is_better_elsewhere(
     patience: Duration,
 ) {
     // Without a sender, the source of the objects is always there.
-    while can_publish.wait_for(|can_publish| !can_publish).await.is_ok() {
-        if timeout(patience, can_publish.wait_for(|can_publish| *can_publish)).await.is_ok() {
+    while can_publish
+        .wait_for(|can_publish| !can_publish)
+        .await
+        .is_ok()
+    {
+        if timeout(patience, can_publish.wait_for(|can_publish| *can_publish))
+            .await
+            .is_ok()
+        {
             continue;
         }
         while !*can_publish.borrow() {
@@ -100,7 +114,9 @@ pub(super) async fn is_better_elsewhere(
 
 /// The key of a replica that waits for the lock and reads current objects.
 fn candidate_key() -> String {
-    LandbridgeKey::new(Area::Lock, &["candidate"]).expect("the segment is valid").to_string()
+    LandbridgeKey::new(Area::Lock, &["candidate"])
+        .expect("the segment is valid")
+        .to_string()
 }
 
 /// Writes or deletes the key of the candidate. Another replica keeps it.
@@ -134,8 +150,15 @@ async fn take(
             // The lease of an earlier run of this replica, which was killed, has not expired yet.
             Some(key_value) if *key_value.value == *holder.as_bytes() => {
                 let create_revision = key_value.create_revision;
-                let lock = Fence { key: PUBLISHER_LOCK.to_owned(), create_revision };
-                match client.fenced(watch::channel(Some(lock)).1).delete(PUBLISHER_LOCK).await {
+                let lock = Fence {
+                    key: PUBLISHER_LOCK.to_owned(),
+                    create_revision,
+                };
+                match client
+                    .fenced(watch::channel(Some(lock)).1)
+                    .delete(PUBLISHER_LOCK)
+                    .await
+                {
                     Ok(_) | Err(ClientError::LockLost { .. }) => continue,
                     Err(error) => return Err(error),
                 }

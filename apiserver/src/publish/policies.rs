@@ -22,12 +22,18 @@ use crate::objects::{NamedPolicy, Objects, PolicyKind, PolicyName};
 /// | `CiliumClusterwideNetworkPolicy`, rule *n* | `clusterwide.spec-<n>` | of the policy |
 ///
 /// `n` counts from 1.
-pub fn policy_records(policy: &NamedPolicy, cluster: &ClusterName) -> Vec<(NamespacedName, Policy)> {
+pub fn policy_records(
+    policy: &NamedPolicy,
+    cluster: &ClusterName,
+) -> Vec<(NamespacedName, Policy)> {
     let rules = policy.rules.iter().enumerate();
     rules
         .map(|(at, rule)| {
             let namespace = policy.name.namespace.as_ref();
-            (record_name(&policy.name, at), normalise(rule, namespace, cluster))
+            (
+                record_name(&policy.name, at),
+                normalise(rule, namespace, cluster),
+            )
         })
         .collect()
 }
@@ -39,10 +45,15 @@ pub(crate) fn published_records(
     facts: &ClusterFacts,
     problems: &mut Vec<String>,
 ) -> Vec<(NamespacedName, Policy)> {
-    let (name, mut records) = (&policy.name, policy_records(policy, &facts.origin.keyspace.cluster));
+    let (name, mut records) = (
+        &policy.name,
+        policy_records(policy, &facts.origin.keyspace.cluster),
+    );
     for (_, rule) in &mut records {
         problems.extend(
-            super::references::resolve(rule, objects).iter().map(|problem| format!("{name} {problem}")),
+            super::references::resolve(rule, objects)
+                .iter()
+                .map(|problem| format!("{name} {problem}")),
         );
         if let Some(label) = remove_unauthenticable(rule, &facts.identity_labels) {
             problems.push(format!(
@@ -53,12 +64,19 @@ pub(crate) fn published_records(
         if rule.encode().len() > MAX_RECORD_BYTES {
             let closed = |rules: &Option<Vec<_>>| rules.as_ref().map(|_| Vec::new());
             let (ingress, egress) = (closed(&rule.ingress), closed(&rule.egress));
-            *rule = Policy { subject: rule.subject.clone(), ingress, egress, ..Policy::default() };
-            problems
-                .push(format!("{name} is too large and denies all traffic; split it into several policies"));
+            *rule = Policy {
+                subject: rule.subject.clone(),
+                ingress,
+                egress,
+                ..Policy::default()
+            };
+            problems.push(format!(
+                "{name} is too large and denies all traffic; split it into several policies"
+            ));
         }
-        rule.pod_labels =
-            labels_besides_identities(rule, &facts.identity_labels).map(str::to_owned).collect();
+        rule.pod_labels = labels_besides_identities(rule, &facts.identity_labels)
+            .map(str::to_owned)
+            .collect();
         if rule.subject.on_nodes().is_some() {
             rule.exempt_ports.clone_from(&facts.ports);
         }
@@ -72,7 +90,8 @@ fn remove_unauthenticable(policy: &mut Policy, identity_labels: &LabelFilter) ->
     for rules in policy.ingress.iter_mut().chain(&mut policy.egress) {
         rules.retain(|rule| {
             let selectors = [&policy.subject].into_iter().chain(selectors_of(rule));
-            let label = left_out(selectors.filter(|_| rule.is_authenticated), identity_labels).next();
+            let label =
+                left_out(selectors.filter(|_| rule.is_authenticated), identity_labels).next();
             found = found.take().or_else(|| label.map(str::to_owned));
             label.is_none()
         });
@@ -86,7 +105,10 @@ pub(super) fn labels_besides_identities<'a>(
     identity_labels: &'a LabelFilter,
 ) -> impl Iterator<Item = &'a str> {
     let subject = Some(&policy.subject).filter(|subject| subject.on_nodes().is_none());
-    left_out(subject.into_iter().chain(peer_selectors(policy)), identity_labels)
+    left_out(
+        subject.into_iter().chain(peer_selectors(policy)),
+        identity_labels,
+    )
 }
 
 /// Likewise for the selectors that may select pods outside of the cluster `own`. The policy must be [normalised](normalise).
@@ -96,13 +118,18 @@ pub(crate) fn labels_of_other_clusters<'a>(
     own: &ClusterName,
 ) -> impl Iterator<Item = &'a str> + use<'a> {
     let of_own_cluster = is(CLUSTER_LABEL, own.as_str());
-    let selectors =
-        peer_selectors(policy).filter(move |selector| !selector.expressions.contains(&of_own_cluster));
+    let selectors = peer_selectors(policy)
+        .filter(move |selector| !selector.expressions.contains(&of_own_cluster));
     left_out(selectors, identity_labels)
 }
 
 fn peer_selectors(policy: &Policy) -> impl Iterator<Item = &Selector> {
-    policy.ingress.iter().chain(&policy.egress).flatten().flat_map(selectors_of)
+    policy
+        .ingress
+        .iter()
+        .chain(&policy.egress)
+        .flatten()
+        .flat_map(selectors_of)
 }
 
 fn selectors_of(rule: &PolicyRule) -> impl Iterator<Item = &Selector> {
@@ -126,9 +153,19 @@ fn left_out<'a>(
 }
 
 /// Returns the record for a policy that cannot be read: it isolates all pods that the policy may select.
-pub(super) fn isolating_record(name: &PolicyName, cluster: &ClusterName) -> (NamespacedName, Policy) {
-    let all = Policy { ingress: Some(Vec::new()), egress: Some(Vec::new()), ..Policy::default() };
-    (record_name(name, 0), normalise(&all, name.namespace.as_ref(), cluster))
+pub(super) fn isolating_record(
+    name: &PolicyName,
+    cluster: &ClusterName,
+) -> (NamespacedName, Policy) {
+    let all = Policy {
+        ingress: Some(Vec::new()),
+        egress: Some(Vec::new()),
+        ..Policy::default()
+    };
+    (
+        record_name(name, 0),
+        normalise(&all, name.namespace.as_ref(), cluster),
+    )
 }
 
 /// Returns the policy that a record belongs to.
@@ -146,11 +183,18 @@ pub(super) fn policy_of_record(name: &NamespacedName) -> Option<PolicyName> {
         Some((namespace, _)) => (namespace, PolicyKind::Cilium),
     };
     let namespace = Some(ObjectName::new(namespace).ok()?);
-    Some(PolicyName { kind, namespace, name: name.name.clone() })
+    Some(PolicyName {
+        kind,
+        namespace,
+        name: name.name.clone(),
+    })
 }
 
 fn record_name(name: &PolicyName, rule: usize) -> NamespacedName {
-    let namespace = name.namespace.as_ref().map_or("clusterwide", ObjectName::as_str);
+    let namespace = name
+        .namespace
+        .as_ref()
+        .map_or("clusterwide", ObjectName::as_str);
     let namespace = match name.kind {
         PolicyKind::Cilium if rule == 0 => namespace.to_owned(),
         PolicyKind::Cilium => format!("{namespace}.rule-{}", rule + 1),
@@ -158,7 +202,10 @@ fn record_name(name: &PolicyName, rule: usize) -> NamespacedName {
         PolicyKind::Kubernetes => format!("{namespace}.kubernetes"),
     };
     let namespace = ObjectName::new(&namespace).expect("a namespace name has room for the suffix");
-    NamespacedName { namespace, name: name.name.clone() }
+    NamespacedName {
+        namespace,
+        name: name.name.clone(),
+    }
 }
 
 /// Adds the policy's namespace and cluster to its selectors. `namespace` is `None` for a clusterwide policy.
@@ -174,16 +221,27 @@ pub fn normalise(policy: &Policy, namespace: Option<&ObjectName>, cluster: &Clus
     // it selects pods of another cluster, it must select no pod here.
     let mut subject = policy.subject.clone();
     let of_namespace = namespace.map(|namespace| is(NAMESPACE_LABEL, namespace.as_str()));
-    for origin in of_namespace.into_iter().chain([is(CLUSTER_LABEL, cluster.as_str())]) {
+    for origin in of_namespace
+        .into_iter()
+        .chain([is(CLUSTER_LABEL, cluster.as_str())])
+    {
         if subject.on_nodes().is_none() && !subject.expressions.contains(&origin) {
             subject.expressions.push(origin);
         }
     }
     let rules = |rules: &Option<Vec<PolicyRule>>| {
         let rules = rules.as_ref()?.iter();
-        Some(rules.map(|rule| normalise_rule(rule, namespace, cluster)).collect())
+        Some(
+            rules
+                .map(|rule| normalise_rule(rule, namespace, cluster))
+                .collect(),
+        )
     };
-    let Policy { ingress_default_allow, egress_default_allow, .. } = *policy;
+    let Policy {
+        ingress_default_allow,
+        egress_default_allow,
+        ..
+    } = *policy;
     Policy {
         subject,
         ingress: rules(&policy.ingress),
@@ -195,16 +253,32 @@ pub fn normalise(policy: &Policy, namespace: Option<&ObjectName>, cluster: &Clus
     }
 }
 
-fn normalise_rule(rule: &PolicyRule, namespace: Option<&ObjectName>, cluster: &ClusterName) -> PolicyRule {
+fn normalise_rule(
+    rule: &PolicyRule,
+    namespace: Option<&ObjectName>,
+    cluster: &ClusterName,
+) -> PolicyRule {
     let peer = |peer: &PolicyPeer| match peer {
-        PolicyPeer::Pods(selector) => PolicyPeer::Pods(normalise_peer(selector, namespace, cluster)),
+        PolicyPeer::Pods(selector) => {
+            PolicyPeer::Pods(normalise_peer(selector, namespace, cluster))
+        }
         PolicyPeer::Entity(_) | PolicyPeer::Addresses { .. } => peer.clone(),
     };
-    let peers = rule.peers.as_ref().map(|peers| peers.iter().map(peer).collect());
-    PolicyRule { peers, ..rule.clone() }
+    let peers = rule
+        .peers
+        .as_ref()
+        .map(|peers| peers.iter().map(peer).collect());
+    PolicyRule {
+        peers,
+        ..rule.clone()
+    }
 }
 
-fn normalise_peer(selector: &Selector, namespace: Option<&ObjectName>, cluster: &ClusterName) -> Selector {
+fn normalise_peer(
+    selector: &Selector,
+    namespace: Option<&ObjectName>,
+    cluster: &ClusterName,
+) -> Selector {
     let mut selector = selector.clone();
     let has = |selector: &Selector, fits: &dyn Fn(&str) -> bool| {
         selector
@@ -216,7 +290,9 @@ fn normalise_peer(selector: &Selector, namespace: Option<&ObjectName>, cluster: 
     let names_labels = has(&selector, &|key| key.starts_with(NAMESPACE_LABELS_PREFIX));
     match namespace {
         Some(namespace) if !names_namespace && !names_labels => {
-            selector.expressions.push(is(NAMESPACE_LABEL, namespace.as_str()));
+            selector
+                .expressions
+                .push(is(NAMESPACE_LABEL, namespace.as_str()));
         }
         None if !names_namespace => selector.expressions.push(LabelExpression {
             key: kubernetes_key(NAMESPACE_LABEL),
@@ -226,7 +302,9 @@ fn normalise_peer(selector: &Selector, namespace: Option<&ObjectName>, cluster: 
         _ => {}
     }
     if !has(&selector, &|key| key == CLUSTER_LABEL) {
-        selector.expressions.push(is(CLUSTER_LABEL, cluster.as_str()));
+        selector
+            .expressions
+            .push(is(CLUSTER_LABEL, cluster.as_str()));
     }
     selector
 }
@@ -237,9 +315,16 @@ fn is_kubernetes(key: &LabelKey) -> bool {
 }
 
 fn is(key: &str, value: &str) -> LabelExpression {
-    LabelExpression { key: kubernetes_key(key), operator: LabelOperator::In, values: vec![value.to_owned()] }
+    LabelExpression {
+        key: kubernetes_key(key),
+        operator: LabelOperator::In,
+        values: vec![value.to_owned()],
+    }
 }
 
 fn kubernetes_key(key: &str) -> LabelKey {
-    LabelKey { source: Some("k8s".to_owned()), key: key.to_owned() }
+    LabelKey {
+        source: Some("k8s".to_owned()),
+        key: key.to_owned(),
+    }
 }

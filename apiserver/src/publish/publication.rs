@@ -25,8 +25,8 @@ use std::time::SystemTime;
 use landbridge_kvstore_client::Write;
 use landbridge_kvstore_schema::{
     AuthenticationRule, ClusterEndpointSlice, ClusterName, IpOrPrefix, Keyspace, Kind, Labels,
-    LandbridgeRecord, LocalPod, LocalService, NamespacedName, NodeKeys, NumericIdentity, ObjectName, Origin,
-    Policy, PrefilterRecord, RecordName,
+    LandbridgeRecord, LocalPod, LocalService, NamespacedName, NodeKeys, NumericIdentity,
+    ObjectName, Origin, Policy, PrefilterRecord, RecordName,
 };
 
 use self::address_owners::AddressOwners;
@@ -34,7 +34,9 @@ use self::affected::affected;
 use self::stored_records::StoredRecords;
 use super::cilium_peers::CiliumPeers;
 use super::keys::{ProtectedRecords, in_order};
-use super::policies::{isolating_record, labels_besides_identities, policy_records, published_records};
+use super::policies::{
+    isolating_record, labels_besides_identities, policy_records, published_records,
+};
 use super::records::{
     ClusterFacts, MAX_RECORD_BYTES, Records, allocation_records, canaries, cluster_records,
 };
@@ -155,7 +157,9 @@ impl Publication {
 
     /// Notes a record below [`NodeKeys::prefix`], or its deletion. Returns whether the keys of its node have changed.
     pub fn set_node_keys(&mut self, key: &str, value: Option<&[u8]>) -> bool {
-        let node = key.strip_prefix(NodeKeys::prefix().as_str()).and_then(|name| ObjectName::new(name).ok());
+        let node = key
+            .strip_prefix(NodeKeys::prefix().as_str())
+            .and_then(|name| ObjectName::new(name).ok());
         let Some(node) = node else { return false };
         let keys = value.and_then(|value| NodeKeys::decode(key, value).ok());
         if self.node_keys.get(&node) == keys.as_ref() {
@@ -187,7 +191,8 @@ impl Publication {
     pub fn set_cilium_peers(&mut self, cilium: CiliumPeers) {
         if cilium != self.cilium {
             self.compares_all |= cilium.exist != self.cilium.exist;
-            self.affected.extend(self.objects.services.keys().cloned().map(Subject::Service));
+            self.affected
+                .extend(self.objects.services.keys().cloned().map(Subject::Service));
             self.cilium = cilium;
         }
     }
@@ -195,10 +200,19 @@ impl Publication {
     pub fn set_gateways(&mut self, plan: &Arc<Plan>) {
         let before = std::mem::replace(&mut self.gateways, Arc::clone(plan));
         if !Arc::ptr_eq(&before, plan) {
-            let changed = plan.records.iter().filter(|(key, value)| before.records.get(*key) != Some(value));
-            self.affected.extend(changed.map(|(key, _)| Subject::Routing(key.clone())));
-            self.earlier_keys
-                .extend(before.records.keys().filter(|key| !plan.records.contains_key(*key)).cloned());
+            let changed = plan
+                .records
+                .iter()
+                .filter(|(key, value)| before.records.get(*key) != Some(value));
+            self.affected
+                .extend(changed.map(|(key, _)| Subject::Routing(key.clone())));
+            self.earlier_keys.extend(
+                before
+                    .records
+                    .keys()
+                    .filter(|key| !plan.records.contains_key(*key))
+                    .cloned(),
+            );
         }
     }
 
@@ -206,7 +220,8 @@ impl Publication {
     pub fn set_objects(&mut self, objects: Objects, allocations: Allocations) {
         let protected = ProtectedRecords::of(&objects);
         if allocations != self.allocations {
-            self.earlier_keys.extend(allocation_records(&self.allocations).map(|(key, _)| key));
+            self.earlier_keys
+                .extend(allocation_records(&self.allocations).map(|(key, _)| key));
             self.compares_all = true;
         }
         let service_cidrs = |objects| service_cidrs(&self.facts.cidrs, Some(objects));
@@ -226,7 +241,10 @@ impl Publication {
                 }
             }
             if let Some(new) = new {
-                self.slices.entry(new.service_name()).or_default().insert(new.name.name.clone(), new.clone());
+                self.slices
+                    .entry(new.service_name())
+                    .or_default()
+                    .insert(new.name.name.clone(), new.clone());
             }
         }
         let (old, new) = (&before.namespaces, &self.objects.namespaces);
@@ -237,8 +255,11 @@ impl Publication {
             .collect();
         if !moves.is_empty() {
             // Its identities get other keys.
-            let keys: Vec<_> =
-                self.identities.iter().flat_map(|(number, _)| self.identity_keys(number)).collect();
+            let keys: Vec<_> = self
+                .identities
+                .iter()
+                .flat_map(|(number, _)| self.identity_keys(number))
+                .collect();
             self.earlier_keys.extend(keys);
             self.compares_all = true;
         }
@@ -250,7 +271,8 @@ impl Publication {
                 self.update_pod(&before, name);
             }
             if let Subject::Service(name) = &subject {
-                self.earlier_keys.extend(self.slice_keys.remove(name).unwrap_or_default());
+                self.earlier_keys
+                    .extend(self.slice_keys.remove(name).unwrap_or_default());
             }
             self.earlier_keys.extend(self.keys(&subject, &before));
             if !self.compares_all {
@@ -261,16 +283,29 @@ impl Publication {
 
     /// Publishes the labels of pods that new policies need.
     fn add_policy_labels(&mut self, before: &Objects) {
-        let changes = before.policies.diff(&self.objects.policies).map(|change| affected::sides(&change));
-        let rules = changes.filter_map(|(_, new)| new).flat_map(|policy| &policy.rules);
-        let labels = rules.flat_map(|rule| labels_besides_identities(rule, &self.facts.identity_labels));
-        let new: BTreeSet<String> =
-            labels.filter(|label| !self.policy_labels.contains(*label)).map(str::to_owned).collect();
+        let changes = before
+            .policies
+            .diff(&self.objects.policies)
+            .map(|change| affected::sides(&change));
+        let rules = changes
+            .filter_map(|(_, new)| new)
+            .flat_map(|policy| &policy.rules);
+        let labels =
+            rules.flat_map(|rule| labels_besides_identities(rule, &self.facts.identity_labels));
+        let new: BTreeSet<String> = labels
+            .filter(|label| !self.policy_labels.contains(*label))
+            .map(str::to_owned)
+            .collect();
         if new.is_empty() {
             return;
         }
         let has_one = |pod: &&Arc<Pod>| !self.labels_with(pod, &new).is_empty();
-        let pods = self.objects.pods.values().filter(has_one).map(|pod| Subject::Pod(pod.name.clone()));
+        let pods = self
+            .objects
+            .pods
+            .values()
+            .filter(has_one)
+            .map(|pod| Subject::Pod(pod.name.clone()));
         let pods: Vec<_> = pods.collect();
         self.affected.extend(pods);
         self.policy_labels.extend(new);
@@ -280,13 +315,21 @@ impl Publication {
         if keys.is_empty() {
             return BTreeMap::new();
         }
-        labels_with(pod, &self.objects.namespace_labels(&pod.name.namespace), keys)
+        labels_with(
+            pod,
+            &self.objects.namespace_labels(&pod.name.namespace),
+            keys,
+        )
     }
 
     /// Updates the owners of addresses and the users of identities after a change of a pod.
     fn update_pod(&mut self, before: &Objects, name: &NamespacedName) {
         let old = before.pods.get(name).filter(|pod| pod.has_own_network());
-        let new = self.objects.pods.get(name).filter(|pod| pod.has_own_network());
+        let new = self
+            .objects
+            .pods
+            .get(name)
+            .filter(|pod| pod.has_own_network());
         // Add first, so that labels that stay in use are never unused.
         if let Some(labels) = new.and_then(|pod| self.labels(&self.objects, pod).ok()) {
             self.identities.add_user(labels);
@@ -298,22 +341,35 @@ impl Publication {
             self.addresses.remove(address, name);
         }
         if let Some(pod) = new {
-            pod.addresses.iter().for_each(|address| self.addresses.insert(*address, pod));
+            pod.addresses
+                .iter()
+                .for_each(|address| self.addresses.insert(*address, pod));
         }
         // Another pod with the same address may get it, or lose it.
         for address in old.into_iter().chain(new).flat_map(|pod| &pod.addresses) {
-            let others = self.addresses.get(address).filter(|other| other.name != *name);
-            self.affected.extend(others.map(|other| Subject::Pod(other.name.clone())));
+            let others = self
+                .addresses
+                .get(address)
+                .filter(|other| other.name != *name);
+            self.affected
+                .extend(others.map(|other| Subject::Pod(other.name.clone())));
         }
     }
 
     /// Returns the labels of a pod's identity, or why it has none.
     fn labels(&self, objects: &Objects, pod: &Pod) -> Result<Labels, String> {
         if pod.labels.len() > MAX_LABEL_BYTES {
-            let relevant = pod.labels.iter().filter(|(key, _)| self.facts.identity_labels.is_relevant(key));
-            let bytes: usize = relevant.map(|(key, value)| format!("{key}={value};").len()).sum();
+            let relevant = pod
+                .labels
+                .iter()
+                .filter(|(key, _)| self.facts.identity_labels.is_relevant(key));
+            let bytes: usize = relevant
+                .map(|(key, value)| format!("{key}={value};").len())
+                .sum();
             if bytes > MAX_LABEL_BYTES {
-                return Err(format!("its labels have {bytes} bytes, use at most {MAX_LABEL_BYTES}"));
+                return Err(format!(
+                    "its labels have {bytes} bytes, use at most {MAX_LABEL_BYTES}"
+                ));
             }
         }
         let namespace = objects.namespace_labels(&pod.name.namespace);
@@ -324,21 +380,37 @@ impl Publication {
 
     /// Returns the origin with the keyspace for records about a namespace.
     fn origin(&self, objects: &Objects, namespace: &ObjectName) -> Origin {
-        let Origin { keyspace, cluster_id } = self.facts.origin.clone();
-        let keyspace =
-            if objects.is_global(namespace) { keyspace } else { Keyspace::private(keyspace.cluster) };
-        Origin { keyspace, cluster_id }
+        let Origin {
+            keyspace,
+            cluster_id,
+        } = self.facts.origin.clone();
+        let keyspace = if objects.is_global(namespace) {
+            keyspace
+        } else {
+            Keyspace::private(keyspace.cluster)
+        };
+        Origin {
+            keyspace,
+            cluster_id,
+        }
     }
 
     /// Likewise for an identity. Its pods are in one namespace, unless identities leave out the namespace.
     fn origin_of_identity(&self, labels: &Labels) -> Origin {
-        let namespace = labels.get(NAMESPACE_LABEL).and_then(|label| ObjectName::new(label.value()).ok());
-        namespace.map_or_else(|| self.facts.origin.clone(), |name| self.origin(&self.objects, &name))
+        let namespace = labels
+            .get(NAMESPACE_LABEL)
+            .and_then(|label| ObjectName::new(label.value()).ok());
+        namespace.map_or_else(
+            || self.facts.origin.clone(),
+            |name| self.origin(&self.objects, &name),
+        )
     }
 
     /// Returns the key of the record that reserves the number of an identity.
     pub fn identity_key(&self, number: NumericIdentity, labels: &Labels) -> String {
-        self.origin_of_identity(labels).keyspace.key(&RecordName::Identity(number))
+        self.origin_of_identity(labels)
+            .keyspace
+            .key(&RecordName::Identity(number))
     }
 
     /// Returns the keys that an identity can have.
@@ -354,12 +426,22 @@ impl Publication {
         match subject {
             Subject::Identity(number) => self.identity_keys(*number).into(),
             Subject::Node(name) if objects.nodes.contains_key(name) => {
-                vec![key(&RecordName::Node(name.clone())), NodeKeys::key(name).to_string()]
+                vec![
+                    key(&RecordName::Node(name.clone())),
+                    NodeKeys::key(name).to_string(),
+                ]
             }
             Subject::Service(name) if objects.services.contains_key(name) => {
                 let shared = RecordName::Service(name.shared_name().into_owned());
-                let shared = name.exported_name().map(RecordName::ServiceExport).into_iter().chain([shared]);
-                shared.map(|name| key(&name)).chain([LocalService::key(name).to_string()]).collect()
+                let shared = name
+                    .exported_name()
+                    .map(RecordName::ServiceExport)
+                    .into_iter()
+                    .chain([shared]);
+                shared
+                    .map(|name| key(&name))
+                    .chain([LocalService::key(name).to_string()])
+                    .collect()
             }
             Subject::Routing(key) => vec![key.clone()],
             Subject::Prefilter(name) => vec![PrefilterRecord::key(name).to_string()],
@@ -375,15 +457,17 @@ impl Publication {
                 };
                 let keyspace = self.origin(objects, &name.namespace).keyspace;
                 let addresses = pod.addresses.iter();
-                let addresses =
-                    addresses.map(|address| keyspace.key(&RecordName::Ip(IpOrPrefix::address(*address))));
+                let addresses = addresses
+                    .map(|address| keyspace.key(&RecordName::Ip(IpOrPrefix::address(*address))));
                 addresses.chain([LocalPod::key(name).to_string()]).collect()
             }
             Subject::Policy(name) => {
                 let rules = objects.policies.get(name).into_iter();
-                let rules =
-                    rules.flat_map(|policy| policy_records(policy, &self.facts.origin.keyspace.cluster));
-                rules.map(|(name, _)| Policy::key(&name).to_string()).collect()
+                let rules = rules
+                    .flat_map(|policy| policy_records(policy, &self.facts.origin.keyspace.cluster));
+                rules
+                    .map(|(name, _)| Policy::key(&name).to_string())
+                    .collect()
             }
         }
     }
@@ -406,13 +490,20 @@ impl Publication {
         } else {
             Box::new(affected.into_iter())
         };
-        Writes { publication: self, now, compares_all, subjects: Some(subjects) }
+        Writes {
+            publication: self,
+            now,
+            compares_all,
+            subjects: Some(subjects),
+        }
     }
 
     /// Returns the records that do not depend on subjects, and differ from the store.
     fn changed_cluster_records(&mut self, now: SystemTime) -> Vec<(String, Vec<u8>)> {
         let records = cluster_records(&self.facts, &self.objects, self.cilium.exist);
-        let mut changed: Vec<_> = records.filter(|(key, value)| self.stored.update(key, value)).collect();
+        let mut changed: Vec<_> = records
+            .filter(|(key, value)| self.stored.update(key, value))
+            .collect();
         for (key, value) in canaries(&self.facts, now) {
             // An existing canary keeps its value. A new one would say that all records are there.
             if !self.stored.confirm(&key) && !self.protected.everything {
@@ -428,23 +519,53 @@ impl Publication {
     fn stale_keys(&mut self) -> Vec<String> {
         let mut stale = std::mem::take(&mut self.earlier_keys);
         stale.retain(|key| !self.stored.is_confirmed(key));
-        (self.earlier_keys, stale) = stale.into_iter().partition(|key| self.protected.contains(key));
-        stale.into_iter().filter(|key| self.stored.remove(key)).collect()
+        (self.earlier_keys, stale) = stale
+            .into_iter()
+            .partition(|key| self.protected.contains(key));
+        stale
+            .into_iter()
+            .filter(|key| self.stored.remove(key))
+            .collect()
     }
 
     /// Returns all subjects. The objects are shared, so that the records can be updated meanwhile.
     fn subjects(&self) -> impl Iterator<Item = Subject> + use<> {
-        let Objects { nodes, pods, services, policies, prefilters, .. } = self.objects.clone();
-        let identities: Vec<_> =
-            self.identities.iter().map(|(number, _)| Subject::Identity(number)).collect();
+        let Objects {
+            nodes,
+            pods,
+            services,
+            policies,
+            prefilters,
+            ..
+        } = self.objects.clone();
+        let identities: Vec<_> = self
+            .identities
+            .iter()
+            .map(|(number, _)| Subject::Identity(number))
+            .collect();
         let nodes = nodes.into_iter().map(|(name, _)| Subject::Node(name));
         let pods = pods.into_iter().map(|(name, _)| Subject::Pod(name));
         let services = services.into_iter().map(|(name, _)| Subject::Service(name));
         let unreadable = self.objects.unreadable_policies.clone().into_iter();
-        let policies = policies.into_iter().map(|(name, _)| name).chain(unreadable).map(Subject::Policy);
-        let first = [Subject::Allocations].into_iter().chain(policies).chain(identities);
-        let prefilters = prefilters.into_iter().map(|(name, _)| Subject::Prefilter(name));
-        let routing: Vec<_> = self.gateways.records.keys().cloned().map(Subject::Routing).collect();
+        let policies = policies
+            .into_iter()
+            .map(|(name, _)| name)
+            .chain(unreadable)
+            .map(Subject::Policy);
+        let first = [Subject::Allocations]
+            .into_iter()
+            .chain(policies)
+            .chain(identities);
+        let prefilters = prefilters
+            .into_iter()
+            .map(|(name, _)| Subject::Prefilter(name));
+        let routing: Vec<_> = self
+            .gateways
+            .records
+            .keys()
+            .cloned()
+            .map(Subject::Routing)
+            .collect();
         first
             .chain([Subject::WantedLabels, Subject::AuthenticationRules])
             .chain(nodes)
@@ -470,7 +591,10 @@ impl Publication {
 
     /// Computes the records of a subject, and adds those that differ from the store to `upserts`.
     fn update(&mut self, subject: Subject, upserts: &mut Vec<(String, Vec<u8>)>) {
-        let Records { records, mut problems } = self.records(&subject);
+        let Records {
+            records,
+            mut problems,
+        } = self.records(&subject);
         if let Subject::Policy(name) = &subject
             && self.objects.unreadable_policies.contains(name)
         {
@@ -482,21 +606,30 @@ impl Publication {
             self.stored.confirm(&NodeKeys::key(name).to_string());
         }
         if let Subject::Service(name) = &subject {
-            let prefix = self.facts.origin.keyspace.watch_prefix(Kind::EndpointSlices);
+            let prefix = self
+                .facts
+                .origin
+                .keyspace
+                .watch_prefix(Kind::EndpointSlices);
             let keys: Vec<_> = records
                 .iter()
                 .map(|(key, _)| key)
                 .filter(|key| prefix.contains(key.as_bytes()))
                 .cloned()
                 .collect();
-            self.earlier_keys.extend(self.slice_keys.remove(name).unwrap_or_default());
-            self.slice_keys.extend((!keys.is_empty()).then(|| (name.clone(), keys)));
+            self.earlier_keys
+                .extend(self.slice_keys.remove(name).unwrap_or_default());
+            self.slice_keys
+                .extend((!keys.is_empty()).then(|| (name.clone(), keys)));
         }
         for (key, value) in records {
             if value.len() > MAX_RECORD_BYTES {
                 // The store would refuse it, with all other changes. Its earlier version stays.
                 self.stored.confirm(&key);
-                problems.push(format!("{key} is not updated, because it has {} bytes", value.len()));
+                problems.push(format!(
+                    "{key} is not updated, because it has {} bytes",
+                    value.len()
+                ));
             } else if self.stored.update(&key, &value) {
                 upserts.push((key, value));
             }
@@ -511,7 +644,9 @@ impl Publication {
     fn records(&self, subject: &Subject) -> Records {
         let mut records = Records::default();
         match subject {
-            Subject::Allocations => records.records.extend(allocation_records(&self.allocations)),
+            Subject::Allocations => records
+                .records
+                .extend(allocation_records(&self.allocations)),
             Subject::Identity(number) => {
                 if let Some(labels) = self.identities.labels(*number) {
                     records.identity(&self.origin_of_identity(labels), *number, labels);
@@ -523,16 +658,24 @@ impl Publication {
                 }
             }
             Subject::Pod(name) => {
-                if let Some(pod) = self.objects.pods.get(name).filter(|pod| pod.has_own_network()) {
+                if let Some(pod) = self
+                    .objects
+                    .pods
+                    .get(name)
+                    .filter(|pod| pod.has_own_network())
+                {
                     self.pod_records(pod, &mut records);
                 }
             }
             Subject::WantedLabels => self.wanted_labels_record(&mut records),
             Subject::AuthenticationRules => self.authentication_record(&mut records),
             Subject::Service(name) => self.service_records(name, &mut records),
-            Subject::Routing(key) => records
-                .records
-                .extend(self.gateways.records.get(key).map(|value| (key.clone(), value.to_vec()))),
+            Subject::Routing(key) => records.records.extend(
+                self.gateways
+                    .records
+                    .get(key)
+                    .map(|value| (key.clone(), value.to_vec())),
+            ),
             Subject::Prefilter(name) => self.prefilter_record(name, &mut records),
             Subject::Policy(name) => {
                 if let Some(policy) = self.objects.policies.get(name) {
@@ -551,12 +694,16 @@ impl Publication {
         let labels = match self.labels(&self.objects, pod) {
             Ok(labels) => labels,
             Err(error) => {
-                records.problems.push(format!("pod {} is not published: {error}", pod.name));
+                records
+                    .problems
+                    .push(format!("pod {} is not published: {error}", pod.name));
                 return;
             }
         };
         // All identities are in use. The session reports this once.
-        let Some(identity) = self.identities.number(&labels) else { return };
+        let Some(identity) = self.identities.number(&labels) else {
+            return;
+        };
         let Some(node) = &pod.node else { return };
         let local = LocalPod {
             node: node.clone(),
@@ -575,14 +722,25 @@ impl Publication {
             ));
             return;
         };
-        let Some(host_ip) = host.internal_ip() else { return }; // already a problem of the node
+        let Some(host_ip) = host.internal_ip() else {
+            return;
+        }; // already a problem of the node
         for address in &pod.addresses {
             if let Some(owner) = self.other_owner(address, pod) {
                 let (name, owner) = (&pod.name, &owner.name);
-                records.problems.push(format!("pod {name} has address {address}, which pod {owner} uses"));
+                records.problems.push(format!(
+                    "pod {name} has address {address}, which pod {owner} uses"
+                ));
             } else {
                 let origin = self.origin(&self.objects, &pod.name.namespace);
-                records.address(&origin, *address, host_ip, identity, pod, self.answer_to_peers(pod));
+                records.address(
+                    &origin,
+                    *address,
+                    host_ip,
+                    identity,
+                    pod,
+                    self.answer_to_peers(pod),
+                );
             }
         }
     }
@@ -592,18 +750,26 @@ impl Publication {
         fn rank(pod: &Pod) -> (bool, &NamespacedName) {
             (pod.readiness.terminating, &pod.name)
         }
-        let earlier = self.addresses.get(address).filter(|other| rank(other) < rank(pod));
+        let earlier = self
+            .addresses
+            .get(address)
+            .filter(|other| rank(other) < rank(pod));
         let reachable = earlier.filter(|other| {
             let labels = self.labels(&self.objects, other);
             let has_identity = labels.is_ok_and(|labels| self.identities.number(&labels).is_some());
-            let node = other.node.as_ref().and_then(|node| self.objects.nodes.get(node));
+            let node = other
+                .node
+                .as_ref()
+                .and_then(|node| self.objects.nodes.get(node));
             has_identity && node.is_some_and(|node| node.internal_ip().is_some())
         });
         reachable.min_by(|one, other| rank(one).cmp(&rank(other)))
     }
 
     fn service_records(&self, name: &NamespacedName, records: &mut Records) {
-        let Some(service) = self.objects.services.get(name) else { return };
+        let Some(service) = self.objects.services.get(name) else {
+            return;
+        };
         if service.cluster_ips == ClusterIps::EXTERNAL_NAME {
             return;
         }
@@ -625,18 +791,28 @@ impl Publication {
                  them select it"
             ));
         }
-        if let Some(exported) =
-            served.exported(&self.cilium).filter(|_| self.objects.is_global(&name.namespace))
+        if let Some(exported) = served
+            .exported(&self.cilium)
+            .filter(|_| self.objects.is_global(&name.namespace))
         {
             let origin = &self.facts.origin;
-            records.add(origin.keyspace.key(&exported.record_name()), exported.encode(origin));
+            records.add(
+                origin.keyspace.key(&exported.record_name()),
+                exported.encode(origin),
+            );
             if self.cilium.exist {
                 for slice in ClusterEndpointSlice::split(&exported, &origin.keyspace.cluster) {
-                    records.add(origin.keyspace.key(&slice.record_name()), slice.encode(origin));
+                    records.add(
+                        origin.keyspace.key(&slice.record_name()),
+                        slice.encode(origin),
+                    );
                 }
             }
             if let Some(export) = &service.export {
-                records.add(origin.keyspace.key(&export.record_name()), export.encode(&origin.keyspace));
+                records.add(
+                    origin.keyspace.key(&export.record_name()),
+                    export.encode(&origin.keyspace),
+                );
             }
         }
     }

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use landbridge_kvstore_client::KeyValue;
 use landbridge_kvstore_schema::{
-    ClusterName, Gateway, KeyPrefix, Keyspace, Kind, LocalPod, LocalService, NamespacedName, ObjectName,
-    Policy,
+    ClusterName, Gateway, KeyPrefix, Keyspace, Kind, LocalPod, LocalService, NamespacedName,
+    ObjectName, Policy,
 };
 
 use super::policies::policy_records;
@@ -24,7 +24,9 @@ pub(super) struct PublishedNames {
 impl PublishedNames {
     pub(super) fn of(keyspace: &Keyspace, records: &[KeyValue]) -> Self {
         let names = |prefix: &KeyPrefix| {
-            let names = records.iter().filter_map(|record| record.key.strip_prefix(prefix.as_str()));
+            let names = records
+                .iter()
+                .filter_map(|record| record.key.strip_prefix(prefix.as_str()));
             names.map(str::to_owned).collect::<Vec<_>>()
         };
         let namespaced = |prefix: &KeyPrefix| {
@@ -48,14 +50,26 @@ impl PublishedNames {
     pub(super) fn removals(&self, objects: &Objects, cluster: &ClusterName) -> [Removal; 4] {
         fn count<T>(published: &[T], exists: impl Fn(&T) -> bool) -> Removal {
             let missing = published.iter().filter(|name| !exists(name)).count();
-            Removal { missing, known: published.len(), are_nodes: false }
+            Removal {
+                missing,
+                known: published.len(),
+                are_nodes: false,
+            }
         }
         let nodes: BTreeSet<_> = objects.nodes.keys().map(ObjectName::as_str).collect();
-        let policies = objects.policies.values().flat_map(|policy| policy_records(policy, cluster));
+        let policies = objects
+            .policies
+            .values()
+            .flat_map(|policy| policy_records(policy, cluster));
         let policies: BTreeSet<_> = policies.map(|(name, _)| name).collect();
         [
-            Removal { are_nodes: true, ..count(&self.nodes, |name| nodes.contains(name.as_str())) },
-            count(&self.pods, |name| Gateway::is_pod(name) || objects.pods.contains_key(name)),
+            Removal {
+                are_nodes: true,
+                ..count(&self.nodes, |name| nodes.contains(name.as_str()))
+            },
+            count(&self.pods, |name| {
+                Gateway::is_pod(name) || objects.pods.contains_key(name)
+            }),
             count(&self.services, |name| {
                 name.exported_name().is_some()
                     || name.name.as_str().starts_with(SERVICE_PREFIX)

@@ -140,7 +140,11 @@ impl Publisher {
     async fn run(mut self, stop: CancellationToken) {
         let holder = self.facts.replica.clone();
         let has_objects = async { self.objects.wait_for(Option::is_some).await.is_ok() };
-        if stop.run_until_cancelled(timeout(self.timing.objects_timeout, has_objects)).await.is_none() {
+        if stop
+            .run_until_cancelled(timeout(self.timing.objects_timeout, has_objects))
+            .await
+            .is_none()
+        {
             return;
         }
         loop {
@@ -160,7 +164,11 @@ impl Publisher {
                 Some(Ok(lock)) => lock,
                 Some(Err(error)) => {
                     self.report_failure(&error);
-                    if stop.run_until_cancelled(sleep(self.timing.retry_interval)).await.is_none() {
+                    if stop
+                        .run_until_cancelled(sleep(self.timing.retry_interval))
+                        .await
+                        .is_none()
+                    {
                         return;
                     }
                     continue;
@@ -184,11 +192,13 @@ impl Publisher {
                 () = self.publish() => false,
             };
             self.fence.send_replace(None);
-            self.state.send_modify(|state| (state.publishing, state.synced) = (false, false));
+            self.state
+                .send_modify(|state| (state.publishing, state.synced) = (false, false));
             if is_released {
                 release(lock, self.timing.lock_ttl).await;
                 // The other replica gets the lock first.
-                let is_available = async { self.is_source_available.wait_for(|is| *is).await.is_ok() };
+                let is_available =
+                    async { self.is_source_available.wait_for(|is| *is).await.is_ok() };
                 let available = timeout(self.timing.objects_timeout, is_available);
                 if stop.run_until_cancelled(available).await.is_none() {
                     return;
@@ -203,7 +213,13 @@ impl Publisher {
     async fn publish(&mut self) {
         let client = self.client.fenced(self.fence.subscribe());
         loop {
-            let session = Session::new(&client, &mut self.objects, &self.facts, self.timing, &self.state);
+            let session = Session::new(
+                &client,
+                &mut self.objects,
+                &self.facts,
+                self.timing,
+                &self.state,
+            );
             let error = match Box::pin(session.run(&mut self.prune, &self.pass_seconds)).await {
                 Ok(never) => match never {},
                 Err(ClientError::LockLost { .. }) => return,
@@ -220,7 +236,9 @@ impl Publisher {
         let problem = format!("{STORE_PROBLEM}: {error}");
         self.state.send_modify(|state| {
             state.synced = false;
-            state.problems.retain(|problem| !problem.starts_with(STORE_PROBLEM));
+            state
+                .problems
+                .retain(|problem| !problem.starts_with(STORE_PROBLEM));
             state.problems.push(problem);
         });
     }

@@ -5,11 +5,11 @@ use std::net::IpAddr;
 use std::time::SystemTime;
 
 use landbridge_kvstore_schema::{
-    AddressType, Capabilities, ClusterConfig, ClusterEncryption, EncryptionMode, EndpointSlicesExportMode,
-    Family, Identity, IpIdentityPair, IpOrPrefix, Kind, Labels, LandbridgeKey, LandbridgeRecord,
-    NamespacedName, Node as NodeRecord, NodeAddress, NodeKeys, NumericIdentity, Origin, ServiceCidrs,
-    SharedFacts, cluster_config_key, load_balancer_ips_key, node_port_key, pod_cidr_key, rfc3339,
-    service_address_key,
+    AddressType, Capabilities, ClusterConfig, ClusterEncryption, EncryptionMode,
+    EndpointSlicesExportMode, Family, Identity, IpIdentityPair, IpOrPrefix, Kind, Labels,
+    LandbridgeKey, LandbridgeRecord, NamespacedName, Node as NodeRecord, NodeAddress, NodeKeys,
+    NumericIdentity, Origin, ServiceCidrs, SharedFacts, cluster_config_key, load_balancer_ips_key,
+    node_port_key, pod_cidr_key, rfc3339, service_address_key,
 };
 
 use crate::identities::LabelFilter;
@@ -65,7 +65,9 @@ impl Records {
     pub(super) fn identity(&mut self, origin: &Origin, number: NumericIdentity, labels: &Labels) {
         match Identity::new(origin, number, labels.clone()) {
             Ok(identity) => self.add(origin.keyspace.key(&identity.name()), identity.encode()),
-            Err(error) => self.problems.push(format!("identity {number} is not published: {error}")),
+            Err(error) => self
+                .problems
+                .push(format!("identity {number} is not published: {error}")),
         }
     }
 
@@ -77,8 +79,15 @@ impl Records {
                 node.name
             ));
         }
-        let routers = node.router().map(IpAddr::V4).into_iter().chain(node.router6().map(IpAddr::V6));
-        let routers = routers.map(|ip| NodeAddress { address_type: AddressType::CiliumInternalIp, ip });
+        let routers = node
+            .router()
+            .map(IpAddr::V4)
+            .into_iter()
+            .chain(node.router6().map(IpAddr::V6));
+        let routers = routers.map(|ip| NodeAddress {
+            address_type: AddressType::CiliumInternalIp,
+            ip,
+        });
         let mut record = NodeRecord {
             name: node.name.clone(),
             addresses: node.addresses.iter().cloned().chain(routers).collect(),
@@ -96,22 +105,38 @@ impl Records {
         };
         if facts.cidrs.ipam == Ipam::Chained {
             // Other nodes probe the node itself.
-            (record.addresses, record.ipv4_pod_cidrs, record.ipv6_pod_cidrs) =
-                (node.addresses.clone(), Vec::new(), Vec::new());
-            let internal =
-                node.addresses.iter().filter(|address| address.address_type == AddressType::InternalIp);
-            record.ipv4_health = internal
-                .clone()
-                .find_map(|address| if let IpAddr::V4(ip) = address.ip { Some(ip) } else { None });
-            record.ipv6_health = internal
-                .clone()
-                .find_map(|address| if let IpAddr::V6(ip) = address.ip { Some(ip) } else { None });
+            (
+                record.addresses,
+                record.ipv4_pod_cidrs,
+                record.ipv6_pod_cidrs,
+            ) = (node.addresses.clone(), Vec::new(), Vec::new());
+            let internal = node
+                .addresses
+                .iter()
+                .filter(|address| address.address_type == AddressType::InternalIp);
+            record.ipv4_health = internal.clone().find_map(|address| {
+                if let IpAddr::V4(ip) = address.ip {
+                    Some(ip)
+                } else {
+                    None
+                }
+            });
+            record.ipv6_health = internal.clone().find_map(|address| {
+                if let IpAddr::V6(ip) = address.ip {
+                    Some(ip)
+                } else {
+                    None
+                }
+            });
         }
         record.set_wireguard_endpoints(&node.wireguard_endpoints());
         if let Some(keys) = keys {
             record.set_wireguard_keys(keys);
         }
-        self.add(origin.keyspace.key(&record.record_name()), record.encode(origin));
+        self.add(
+            origin.keyspace.key(&record.record_name()),
+            record.encode(origin),
+        );
     }
 
     /// Adds the record of one address of a pod. `host_ip` is the address of its node.
@@ -146,7 +171,10 @@ pub(super) fn cluster_records(
     objects: &Objects,
     has_slices: bool,
 ) -> impl Iterator<Item = (String, Vec<u8>)> {
-    let Origin { keyspace, cluster_id } = &facts.origin;
+    let Origin {
+        keyspace,
+        cluster_id,
+    } = &facts.origin;
     let config = ClusterConfig {
         id: *cluster_id,
         capabilities: Capabilities {
@@ -162,8 +190,13 @@ pub(super) fn cluster_records(
             encryption: ClusterEncryption::new(facts.encryption, &facts.cidrs.pods),
         },
     };
-    let shared = SharedFacts { version: facts.version.clone(), pod_cidrs: facts.cidrs.pods.clone() };
-    let services = ServiceCidrs { cidrs: service_cidrs(&facts.cidrs, Some(objects)) };
+    let shared = SharedFacts {
+        version: facts.version.clone(),
+        pod_cidrs: facts.cidrs.pods.clone(),
+    };
+    let services = ServiceCidrs {
+        cidrs: service_cidrs(&facts.cidrs, Some(objects)),
+    };
     [
         (ServiceCidrs::key().to_string(), services.encode()),
         (cluster_config_key(&keyspace.cluster), config.encode()),
@@ -173,24 +206,44 @@ pub(super) fn cluster_records(
 }
 
 /// Returns the records of values that this cluster has assigned to its objects.
-pub(super) fn allocation_records(allocations: &Allocations) -> impl Iterator<Item = (String, Vec<u8>)> {
-    let addresses =
-        cluster_ip_records(&allocations.cluster_ips).chain(cluster_ip_records(&allocations.cluster_ips6));
+pub(super) fn allocation_records(
+    allocations: &Allocations,
+) -> impl Iterator<Item = (String, Vec<u8>)> {
+    let addresses = cluster_ip_records(&allocations.cluster_ips)
+        .chain(cluster_ip_records(&allocations.cluster_ips6));
     let ips = allocations.load_balancer_ips.iter();
     let ips = ips.map(|(name, ips)| (load_balancer_ips_key(name), comma_separated(ips)));
     let ports = allocations.node_ports.iter();
-    let ports = ports.map(|((name, port), number)| (node_port_key(name, *port), number.to_string()));
-    let ranges = allocations.pod_cidrs.iter().map(|(node, range)| (pod_cidr_key(node), range.to_string()));
-    addresses.chain(ips).chain(ports).chain(ranges).map(|(key, text)| (key.to_string(), text.into_bytes()))
+    let ports =
+        ports.map(|((name, port), number)| (node_port_key(name, *port), number.to_string()));
+    let ranges = allocations
+        .pod_cidrs
+        .iter()
+        .map(|(node, range)| (pod_cidr_key(node), range.to_string()));
+    addresses
+        .chain(ips)
+        .chain(ports)
+        .chain(ranges)
+        .map(|(key, text)| (key.to_string(), text.into_bytes()))
 }
 
 fn cluster_ip_records<A: Family>(
     addresses: &BTreeMap<NamespacedName, A>,
 ) -> impl Iterator<Item = (LandbridgeKey, String)> {
-    addresses.iter().map(|(name, address)| (service_address_key::<A>(name), address.to_string()))
+    addresses
+        .iter()
+        .map(|(name, address)| (service_address_key::<A>(name), address.to_string()))
 }
 
 /// Returns the canaries. Write them after all records. Only their keys matter.
-pub(super) fn canaries(facts: &ClusterFacts, now: SystemTime) -> impl Iterator<Item = (String, Vec<u8>)> {
-    Kind::ALL.into_iter().map(move |kind| (facts.origin.keyspace.canary(kind), rfc3339(now).into_bytes()))
+pub(super) fn canaries(
+    facts: &ClusterFacts,
+    now: SystemTime,
+) -> impl Iterator<Item = (String, Vec<u8>)> {
+    Kind::ALL.into_iter().map(move |kind| {
+        (
+            facts.origin.keyspace.canary(kind),
+            rfc3339(now).into_bytes(),
+        )
+    })
 }

@@ -2,29 +2,44 @@
 
 use std::net::IpAddr;
 
-use landbridge_kvstore_schema::{IpPrefix, PeerReference, Policy, PolicyPeer, PolicyRule, ServiceName};
+use landbridge_kvstore_schema::{
+    IpPrefix, PeerReference, Policy, PolicyPeer, PolicyRule, ServiceName,
+};
 
 use crate::objects::{CidrGroup, Objects, selects};
 
 pub(super) fn references(policy: &Policy) -> impl Iterator<Item = &PeerReference> {
-    policy.ingress.iter().chain(&policy.egress).flatten().flat_map(|rule| &rule.references)
+    policy
+        .ingress
+        .iter()
+        .chain(&policy.egress)
+        .flatten()
+        .flat_map(|rule| &rule.references)
 }
 
 /// Returns the problems, each as the end of a sentence about the policy.
 pub(super) fn resolve(policy: &mut Policy, objects: &Objects) -> Vec<String> {
     let mut problems = Vec::new();
-    for rule in policy.ingress.iter_mut().chain(&mut policy.egress).flatten() {
+    for rule in policy
+        .ingress
+        .iter_mut()
+        .chain(&mut policy.egress)
+        .flatten()
+    {
         for reference in std::mem::take(&mut rule.references) {
             match reference {
                 PeerReference::Services(selector, namespace) => {
                     let services = objects.services.values().filter(|service| {
-                        namespace.as_ref().is_none_or(|namespace| *namespace == service.name.namespace)
+                        namespace
+                            .as_ref()
+                            .is_none_or(|namespace| *namespace == service.name.namespace)
                             && selects(&selector, &service.labels)
                     });
                     let names = services.map(|service| service.name.clone());
-                    rule.services.extend(
-                        names.map(|name| ServiceName { namespace: Some(name.namespace), name: name.name }),
-                    );
+                    rule.services.extend(names.map(|name| ServiceName {
+                        namespace: Some(name.namespace),
+                        name: name.name,
+                    }));
                 }
                 PeerReference::CidrGroup(name, except) => match objects.cidr_groups.get(&name) {
                     Some(group) => add_group(rule, group, &except),
@@ -33,17 +48,26 @@ pub(super) fn resolve(policy: &mut Policy, objects: &Objects) -> Vec<String> {
                     )),
                 },
                 PeerReference::CidrGroups(selector, except) => {
-                    for group in
-                        objects.cidr_groups.values().filter(|group| selects(&selector, &group.labels))
+                    for group in objects
+                        .cidr_groups
+                        .values()
+                        .filter(|group| selects(&selector, &group.labels))
                     {
                         add_group(rule, group, &except);
                     }
                 }
                 PeerReference::Nodes(selector) => {
-                    for node in objects.nodes.values().filter(|node| selects(&selector, &node.labels)) {
+                    for node in objects
+                        .nodes
+                        .values()
+                        .filter(|node| selects(&selector, &node.labels))
+                    {
                         // Through the tunnel, a node sends from the address of its router.
-                        let routers =
-                            node.router().map(IpAddr::V4).into_iter().chain(node.router6().map(IpAddr::V6));
+                        let routers = node
+                            .router()
+                            .map(IpAddr::V4)
+                            .into_iter()
+                            .chain(node.router6().map(IpAddr::V6));
                         let ranges = node
                             .addresses
                             .iter()
@@ -65,14 +89,28 @@ pub(super) fn resolve(policy: &mut Policy, objects: &Objects) -> Vec<String> {
 }
 
 fn add_group(rule: &mut PolicyRule, group: &CidrGroup, except: &[IpPrefix]) {
-    let has =
-        |range: &IpPrefix, inner: &IpPrefix| range.len() <= inner.len() && range.contains(inner.network());
-    let ranges = group.cidrs.iter().filter(|range| !except.iter().any(|exception| has(exception, range)));
+    let has = |range: &IpPrefix, inner: &IpPrefix| {
+        range.len() <= inner.len() && range.contains(inner.network())
+    };
+    let ranges = group
+        .cidrs
+        .iter()
+        .filter(|range| !except.iter().any(|exception| has(exception, range)));
     let peers = ranges.map(|range| {
-        let except = except.iter().filter(|exception| has(range, exception)).copied().collect();
-        PolicyPeer::Addresses { range: *range, except, mesh: false }
+        let except = except
+            .iter()
+            .filter(|exception| has(range, exception))
+            .copied()
+            .collect();
+        PolicyPeer::Addresses {
+            range: *range,
+            except,
+            mesh: false,
+        }
     });
     let unknown = (rule.deny && group.is_damaged)
         .then_some(PolicyPeer::Entity(landbridge_kvstore_schema::Entity::World));
-    rule.peers.get_or_insert_default().extend(peers.chain(unknown));
+    rule.peers
+        .get_or_insert_default()
+        .extend(peers.chain(unknown));
 }

@@ -40,7 +40,11 @@ impl<'a> ServiceBackends<'a> {
         if let Some(policy) = policy {
             policy.apply_to(&mut balance);
         }
-        let mut served = Self { service, balance, backends: BTreeMap::new() };
+        let mut served = Self {
+            service,
+            balance,
+            backends: BTreeMap::new(),
+        };
         let is_headless = service.cluster_ips.is_headless();
         slices
             .filter(|slice| is_headless || !slice.is_headless || service.export.is_some())
@@ -51,7 +55,13 @@ impl<'a> ServiceBackends<'a> {
     /// Adds the endpoints of a slice.
     fn add(&mut self, slice: &EndpointSlice) {
         let ports = slice.ports.iter().filter_map(|(name, (protocol, port))| {
-            Some((self.port_name(name)?.to_owned(), LocalBackendPort { protocol: *protocol, port: *port }))
+            Some((
+                self.port_name(name)?.to_owned(),
+                LocalBackendPort {
+                    protocol: *protocol,
+                    port: *port,
+                },
+            ))
         });
         let ports: BTreeMap<_, _> = ports.collect();
         for endpoint in &slice.endpoints {
@@ -68,24 +78,51 @@ impl<'a> ServiceBackends<'a> {
 
     /// Returns the name that a port of a slice has in the service. An import lacks a port that has lost a conflict.
     fn port_name<'s>(&'s self, name: &'s str) -> Option<&'s str> {
-        let Some(export) = &self.service.export else { return Some(name) };
-        let own = export.properties.ports.iter().find(|port| port.name == name)?;
-        let merged =
-            self.service.ports.iter().find(|port| (port.protocol, port.port) == (own.protocol, own.port))?;
+        let Some(export) = &self.service.export else {
+            return Some(name);
+        };
+        let own = export
+            .properties
+            .ports
+            .iter()
+            .find(|port| port.name == name)?;
+        let merged = self
+            .service
+            .ports
+            .iter()
+            .find(|port| (port.protocol, port.port) == (own.protocol, own.port))?;
         Some(&merged.name)
     }
 
     /// Returns the addresses that the service has only because of its `externalIPs`.
     fn declared_addresses(&self) -> impl Iterator<Item = IpAddr> {
-        let Service { external, external_ips, load_balancer, .. } = self.service;
-        let is_assigned =
-            |address: &IpAddr| load_balancer.iter().any(|found| found.assigned.contains(address));
-        external_ips.intersection(&external.addresses).copied().filter(move |address| !is_assigned(address))
+        let Service {
+            external,
+            external_ips,
+            load_balancer,
+            ..
+        } = self.service;
+        let is_assigned = |address: &IpAddr| {
+            load_balancer
+                .iter()
+                .any(|found| found.assigned.contains(address))
+        };
+        external_ips
+            .intersection(&external.addresses)
+            .copied()
+            .filter(move |address| !is_assigned(address))
     }
 
     /// Returns the `externalIPs` that the service does not get, each with the reason.
-    fn refused_external_ips(&self, facts: &ClusterFacts) -> impl Iterator<Item = (IpAddr, &'static str)> {
-        let ExternalIps { is_enabled, cidrs, kubernetes_api } = &facts.external_ips;
+    fn refused_external_ips(
+        &self,
+        facts: &ClusterFacts,
+    ) -> impl Iterator<Item = (IpAddr, &'static str)> {
+        let ExternalIps {
+            is_enabled,
+            cidrs,
+            kubernetes_api,
+        } = &facts.external_ips;
         self.declared_addresses().filter_map(move |address| {
             let mut called = self.service.ports.iter().map(|port| (address, port.port.get()).into());
             let reason = if !is_enabled {
@@ -108,7 +145,15 @@ impl<'a> ServiceBackends<'a> {
     /// Returns the record for agents of this cluster.
     pub(super) fn local(&self, facts: &ClusterFacts) -> LocalService {
         let pool = &facts.cidrs.load_balancers;
-        let Service { ports, global, shared, affinity, traffic, external, .. } = self.service;
+        let Service {
+            ports,
+            global,
+            shared,
+            affinity,
+            traffic,
+            external,
+            ..
+        } = self.service;
         let port = |port: &crate::objects::ServicePort| LocalPort {
             name: port.name.clone(),
             protocol: port.protocol,
@@ -130,7 +175,11 @@ impl<'a> ServiceBackends<'a> {
         for (address, _) in self.refused_external_ips(facts) {
             external.addresses.remove(&address);
         }
-        let load_balancer = self.service.load_balancer.iter().filter(|found| pool.serves(found));
+        let load_balancer = self
+            .service
+            .load_balancer
+            .iter()
+            .filter(|found| pool.serves(found));
         let assigned = load_balancer.flat_map(|found| &found.assigned).copied();
         external.announced = assigned
             .filter(|address| external.addresses.contains(address) && pool.contains(*address))
@@ -154,27 +203,46 @@ impl<'a> ServiceBackends<'a> {
         if !(self.service.global && self.service.shared) {
             return None;
         }
-        let ports = self
-            .service
-            .ports
-            .iter()
-            .map(|port| (port.name.clone(), ServicePort { protocol: port.protocol, port: port.port }));
+        let ports = self.service.ports.iter().map(|port| {
+            (
+                port.name.clone(),
+                ServicePort {
+                    protocol: port.protocol,
+                    port: port.port,
+                },
+            )
+        });
         let ports: BTreeMap<_, _> = ports.collect();
         let ready = self.backends.iter().flat_map(|(address, found)| {
             let ready = found.iter().filter(|backend| backend.local.ready);
-            ready
-                .flat_map(|backend| backend.local.ports.keys().map(|name| (address.is_ipv4(), name.as_str())))
+            ready.flat_map(|backend| {
+                backend
+                    .local
+                    .ports
+                    .keys()
+                    .map(|name| (address.is_ipv4(), name.as_str()))
+            })
         });
         let ready: BTreeSet<(bool, &str)> = ready.collect();
         let backends = self.backends.iter().filter_map(|(address, found)| {
-            Some((*address, exported(found, |name| ready.contains(&(address.is_ipv4(), name)))?))
+            Some((
+                *address,
+                exported(found, |name| ready.contains(&(address.is_ipv4(), name)))?,
+            ))
         });
         let backends: BTreeMap<_, _> = backends.collect();
-        let nodes = backends.keys().map(|address| (*address, self.backends[address][0].local.node.as_ref()));
+        let nodes = backends
+            .keys()
+            .map(|address| (*address, self.backends[address][0].local.node.as_ref()));
         Some(ClusterService {
             name: self.service.name.shared_name().into_owned(),
             withheld: cilium.withheld(&self.service.name, nodes),
-            frontends: self.service.cluster_ips.given().map(|address| (address, ports.clone())).collect(),
+            frontends: self
+                .service
+                .cluster_ips
+                .given()
+                .map(|address| (address, ports.clone()))
+                .collect(),
             backends,
             labels: self.service.labels.clone(),
             selector: self.service.selector.clone(),
@@ -188,14 +256,24 @@ impl<'a> ServiceBackends<'a> {
         if self.balance.failover.min_healthy_percent == 0 {
             return 0;
         }
-        let is_missing = |backend: &ServiceBackend| !backend.local.ready && !backend.local.terminating;
-        let missing = self.backends.iter().filter(|(_, found)| found.iter().all(is_missing));
+        let is_missing =
+            |backend: &ServiceBackend| !backend.local.ready && !backend.local.terminating;
+        let missing = self
+            .backends
+            .iter()
+            .filter(|(_, found)| found.iter().all(is_missing));
         u32::try_from(count_backends(missing.map(|(address, _)| address))).unwrap_or(u32::MAX)
     }
 
     /// Describes settings of the service that have no effect.
     pub(super) fn problems(&self, facts: &ClusterFacts) -> impl Iterator<Item = String> {
-        let Service { name, global, affinity, failover, .. } = self.service;
+        let Service {
+            name,
+            global,
+            affinity,
+            failover,
+            ..
+        } = self.service;
         let declares = |is_set: Option<bool>| is_set == Some(true);
         let declares_minimum = declares(failover.min_healthy_percent.map(|percent| percent > 0));
         let declares_order = declares(failover.order.as_ref().map(|order| !order.is_empty()));
@@ -225,16 +303,34 @@ impl<'a> ServiceBackends<'a> {
                  clustermesh.enableEndpointSliceSynchronization, or --sync-endpoint-slices"
             )
         });
-        [slices, self.sctp_problem(), self.port_name_problem(), failover, refused].into_iter().flatten()
+        [
+            slices,
+            self.sctp_problem(),
+            self.port_name_problem(),
+            failover,
+            refused,
+        ]
+        .into_iter()
+        .flatten()
     }
 
     /// Describes a port without backends, if endpoints have a port that the service does not have.
     fn port_name_problem(&self) -> Option<String> {
-        let Service { name, ports, cluster_ips, .. } = self.service;
-        let declared = self.backends.values().flatten().flat_map(|backend| backend.local.ports.keys());
+        let Service {
+            name,
+            ports,
+            cluster_ips,
+            ..
+        } = self.service;
+        let declared = self
+            .backends
+            .values()
+            .flatten()
+            .flat_map(|backend| backend.local.ports.keys());
         let mut declared: BTreeSet<&String> = declared.collect();
-        let missing =
-            ports.iter().find(|port| !cluster_ips.is_headless() && !declared.contains(&port.name))?;
+        let missing = ports
+            .iter()
+            .find(|port| !cluster_ips.is_headless() && !declared.contains(&port.name))?;
         for port in ports {
             declared.remove(&port.name);
         }
@@ -270,7 +366,16 @@ impl<'a> ServiceBackends<'a> {
 
 impl ServiceBackend {
     fn new(endpoint: &Endpoint, ports: BTreeMap<String, LocalBackendPort>) -> Self {
-        let Endpoint { ready, serving, terminating, node, hostname, zone, hints, .. } = endpoint;
+        let Endpoint {
+            ready,
+            serving,
+            terminating,
+            node,
+            hostname,
+            zone,
+            hints,
+            ..
+        } = endpoint;
         Self {
             local: LocalBackend {
                 node: node.clone(),
@@ -326,23 +431,39 @@ fn exported(found: &[ServiceBackend], is_ready: impl Fn(&str) -> bool) -> Option
     let mut ports = BTreeMap::new();
     let mut first = None;
     for backend in by_readiness {
-        let LocalBackend { ready, serving, terminating, .. } = backend.local;
+        let LocalBackend {
+            ready,
+            serving,
+            terminating,
+            ..
+        } = backend.local;
         if ready {
             first.get_or_insert(backend);
         }
         let is_used = |name: &str| ready || (serving && terminating && !is_ready(name));
         for (name, port) in backend.local.ports.iter().filter(|(name, _)| is_used(name)) {
-            ports.entry(name.clone()).or_insert(ServicePort { protocol: port.protocol, port: port.port });
+            ports.entry(name.clone()).or_insert(ServicePort {
+                protocol: port.protocol,
+                port: port.port,
+            });
             first.get_or_insert(backend);
         }
     }
-    let ServiceBackend { hostname, zone, local } = first?;
+    let ServiceBackend {
+        hostname,
+        zone,
+        local,
+    } = first?;
     Some(Backend {
         ports,
         hostname: hostname.as_deref().map(str::to_owned),
         zone: zone.as_deref().map(|zone| Zone {
             zone: zone.to_owned(),
-            for_zones: local.hints.as_ref().map(|hints| hints.zones.clone()).unwrap_or_default(),
+            for_zones: local
+                .hints
+                .as_ref()
+                .map(|hints| hints.zones.clone())
+                .unwrap_or_default(),
         }),
     })
 }

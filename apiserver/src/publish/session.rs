@@ -10,11 +10,14 @@ use std::time::{Duration, Instant, SystemTime};
 
 use futures_util::future::try_join_all;
 use landbridge_daemon::metrics::metrics::histogram::Histogram;
-use landbridge_kvstore_client::{ClientError, Creation, FeedEvent, KeyValue, KvClient, LeaseKeeper, Write};
+use landbridge_kvstore_client::{
+    ClientError, Creation, FeedEvent, KeyValue, KvClient, LeaseKeeper, Write,
+};
 use landbridge_kvstore_schema::{
-    Area, Family, HEARTBEAT, Identity, IpPrefix, Keyspace, Labels, LandbridgeKey, LandbridgeRecord as _,
-    NamespacedName, NodeGateways, NodeKeys, NumericIdentity, ObjectName, RecordName, WantedLabels,
-    load_balancer_ips_prefix, node_port_prefix, pod_cidr_prefix, rfc3339, service_address_prefix,
+    Area, Family, HEARTBEAT, Identity, IpPrefix, Keyspace, Labels, LandbridgeKey,
+    LandbridgeRecord as _, NamespacedName, NodeGateways, NodeKeys, NumericIdentity, ObjectName,
+    RecordName, WantedLabels, load_balancer_ips_prefix, node_port_prefix, pod_cidr_prefix, rfc3339,
+    service_address_prefix,
 };
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::watch;
@@ -38,12 +41,16 @@ use crate::store::{PeerExports, RecordFeed};
 
 /// Key that each publisher writes when it has compared all records with the objects.
 pub(crate) fn published_key() -> String {
-    LandbridgeKey::new(Area::Lock, &["published"]).expect("the segment is valid").to_string()
+    LandbridgeKey::new(Area::Lock, &["published"])
+        .expect("the segment is valid")
+        .to_string()
 }
 
 /// Key of the first problems of the publisher, one in each line, for the status of the other replicas.
 pub(crate) fn problems_key() -> String {
-    LandbridgeKey::new(Area::Lock, &["problems"]).expect("the segment is valid").to_string()
+    LandbridgeKey::new(Area::Lock, &["problems"])
+        .expect("the segment is valid")
+        .to_string()
 }
 const MAX_SHARED_PROBLEMS: usize = 100;
 
@@ -109,8 +116,12 @@ impl<'a> Session<'a> {
         self.restore_allocations(&found);
         self.set_labels_for_peers(&found);
         let of_nodes = NodeKeys::prefix();
-        for found in found.iter().filter(|found| of_nodes.contains(found.key.as_bytes())) {
-            self.publication.set_node_keys(&found.key, Some(&found.value));
+        for found in found
+            .iter()
+            .filter(|found| of_nodes.contains(found.key.as_bytes()))
+        {
+            self.publication
+                .set_node_keys(&found.key, Some(&found.value));
         }
         let mut wanted_labels = self.client.feed(WantedLabels::copies().as_str());
         let (mut may_want_others, mut next_labels) = (false, tokio::time::Instant::now());
@@ -137,32 +148,47 @@ impl<'a> Session<'a> {
         let heartbeat = heartbeat?;
         let published = PublishedNames::of(&self.facts.origin.keyspace, &found);
         let mut is_announced = false;
-        let mut shared_problems = problems?.map(|found| found.value.to_vec()).unwrap_or_default();
+        let mut shared_problems = problems?
+            .map(|found| found.value.to_vec())
+            .unwrap_or_default();
         let mut earlier = Some((published, Brake::default()));
         drop(found);
-        let [mut resyncs, mut heartbeats] = [self.timing.resync_interval, self.timing.heartbeat_interval]
-            .map(|period| {
+        let [mut resyncs, mut heartbeats] =
+            [self.timing.resync_interval, self.timing.heartbeat_interval].map(|period| {
                 let mut ticks = interval(period);
                 ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
                 ticks.reset();
                 ticks
             });
         loop {
-            self.wait_for_plausible_objects(&mut earlier, prune, &heartbeat).await?;
+            self.wait_for_plausible_objects(&mut earlier, prune, &heartbeat)
+                .await?;
             let started = Instant::now();
-            self.publication.set_cilium_peers(cilium.read(self.client, &mesh).await);
+            self.publication
+                .set_cilium_peers(cilium.read(self.client, &mesh).await);
             self.publication.set_peers(mesh.peers());
-            self.reconcile(&mut mesh, node_gateways.records(), SystemTime::now()).await?;
+            self.reconcile(&mut mesh, node_gateways.records(), SystemTime::now())
+                .await?;
             if !is_announced && self.state.borrow().synced {
-                self.client.put(&published_key(), rfc3339(SystemTime::now()), None).await?;
+                self.client
+                    .put(&published_key(), rfc3339(SystemTime::now()), None)
+                    .await?;
                 is_announced = true;
             }
-            let problems: Vec<_> =
-                self.state.borrow().problems.iter().take(MAX_SHARED_PROBLEMS).cloned().collect();
+            let problems: Vec<_> = self
+                .state
+                .borrow()
+                .problems
+                .iter()
+                .take(MAX_SHARED_PROBLEMS)
+                .cloned()
+                .collect();
             let problems = problems.join("\n");
             if problems.as_bytes() != shared_problems {
                 shared_problems = problems.into_bytes();
-                self.client.put(&problems_key(), shared_problems.clone(), None).await?;
+                self.client
+                    .put(&problems_key(), shared_problems.clone(), None)
+                    .await?;
             }
             pass_seconds.observe(started.elapsed().as_secs_f64());
             loop {
@@ -210,8 +236,11 @@ impl<'a> Session<'a> {
     /// Returns whether peers ask for other labels than before.
     fn set_labels_for_peers(&mut self, found: &[KeyValue]) -> bool {
         let prefix = WantedLabels::copies();
-        let copies = found.iter().filter(|found| prefix.contains(found.key.as_bytes()));
-        self.publication.set_labels_for_peers(copies.map(|found| (found.key.as_str(), &*found.value)))
+        let copies = found
+            .iter()
+            .filter(|found| prefix.contains(found.key.as_bytes()));
+        self.publication
+            .set_labels_for_peers(copies.map(|found| (found.key.as_str(), &*found.value)))
     }
 
     /// Waits while much is missing of what an earlier publisher has written: the directory may be half copied.
@@ -223,7 +252,9 @@ impl<'a> Session<'a> {
         prune: &mut watch::Receiver<u64>,
         heartbeat: &LeaseKeeper,
     ) -> Result<(), ClientError> {
-        let Some((published, brake)) = earlier else { return Ok(()) };
+        let Some((published, brake)) = earlier else {
+            return Ok(());
+        };
         let mut heartbeats = interval(self.timing.heartbeat_interval);
         heartbeats.reset();
         // Earlier requests were about something else.
@@ -235,7 +266,8 @@ impl<'a> Session<'a> {
                 // Then nothing is deleted.
                 Some(objects) if !objects.is_complete => return Ok(()),
                 Some(objects) => {
-                    let removals = published.removals(&objects, &self.facts.origin.keyspace.cluster);
+                    let removals =
+                        published.removals(&objects, &self.facts.origin.keyspace.cluster);
                     if !brake.holds(removals, Instant::now()) {
                         *earlier = None;
                         return Ok(());
@@ -269,7 +301,9 @@ impl<'a> Session<'a> {
     }
 
     async fn write_heartbeat(&self, lease: &LeaseKeeper) -> Result<(), ClientError> {
-        self.client.put(HEARTBEAT, rfc3339(SystemTime::now()), Some(lease.id())).await?;
+        self.client
+            .put(HEARTBEAT, rfc3339(SystemTime::now()), Some(lease.id()))
+            .await?;
         Ok(())
     }
 
@@ -281,10 +315,18 @@ impl<'a> Session<'a> {
             try_join_all(own.prefixes.iter().map(|prefix| self.client.list(prefix))),
             try_join_all(own.keys.iter().map(|key| self.client.get(key))),
         )?;
-        self.revision = listings.iter().map(|listing| listing.revision).max().unwrap_or(self.revision);
+        self.revision = listings
+            .iter()
+            .map(|listing| listing.revision)
+            .max()
+            .unwrap_or(self.revision);
         let listed = listings.into_iter().flat_map(|listing| listing.key_values);
         let found: Vec<_> = listed.chain(single.into_iter().flatten()).collect();
-        self.publication.replace_stored(found.iter().map(|found| (found.key.as_str(), &*found.value)));
+        self.publication.replace_stored(
+            found
+                .iter()
+                .map(|found| (found.key.as_str(), &*found.value)),
+        );
         Ok(found)
     }
 
@@ -298,7 +340,9 @@ impl<'a> Session<'a> {
             } else if let Some((service, address)) = parse_cluster_ip::<Ipv6Addr>(key, value) {
                 self.allocations.cluster_ips6.insert(service, address);
             } else if let Some((service, addresses)) = parse_load_balancer_ips(key, value) {
-                self.allocations.load_balancer_ips.insert(service, addresses);
+                self.allocations
+                    .load_balancer_ips
+                    .insert(service, addresses);
             } else if let Some((service_port, number)) = parse_node_port(key, value) {
                 self.allocations.node_ports.insert(service_port, number);
             } else if let Some((node, range)) = parse_pod_cidr(key, value) {
@@ -310,11 +354,16 @@ impl<'a> Session<'a> {
     fn parse_identity(&self, key: &str, value: &[u8]) -> Option<(NumericIdentity, Labels)> {
         let origin = &self.facts.origin;
         let private = Keyspace::private(origin.keyspace.cluster.clone());
-        let parsed = [&origin.keyspace, &private].into_iter().find_map(|all| all.parse(key.as_bytes()).ok());
-        let Some(RecordName::Identity(number)) = parsed else { return None };
+        let parsed = [&origin.keyspace, &private]
+            .into_iter()
+            .find_map(|all| all.parse(key.as_bytes()).ok());
+        let Some(RecordName::Identity(number)) = parsed else {
+            return None;
+        };
         let decoded = Identity::decode(origin, number, value);
-        let identity =
-            decoded.inspect_err(|error| warn!(key, error = %error.rejection, "ignored an invalid identity"));
+        let identity = decoded.inspect_err(
+            |error| warn!(key, error = %error.rejection, "ignored an invalid identity"),
+        );
         Some((number, identity.ok()?.labels().clone()))
     }
 
@@ -332,13 +381,17 @@ impl<'a> Session<'a> {
         let (mut objects, allocations, mut problems) = if declared.has_control_plane {
             (declared, Allocations::default(), Vec::new())
         } else {
-            let declared = Objects { has_all_imports: mesh.is_complete(), ..declared };
+            let declared = Objects {
+                has_all_imports: mesh.is_complete(),
+                ..declared
+            };
             let completed = complete(&declared, &self.allocations, &self.facts.cidrs);
             (completed.objects, completed.allocations, completed.problems)
         };
         if !objects.is_complete {
             problems.push(
-                "a manifest is unreadable; nothing is deleted from the mesh until it is fixed".to_owned(),
+                "a manifest is unreadable; nothing is deleted from the mesh until it is fixed"
+                    .to_owned(),
             );
         }
         let gateways = Arc::new(self.gateways.add_pods(&mut objects, reports));
@@ -348,8 +401,12 @@ impl<'a> Session<'a> {
                 .and_then(|name| name.parse::<ObjectName>().ok())
                 .is_some_and(|name| objects.nodes.contains_key(&name))
         };
-        let orphans = reports.keys().filter(|key| objects.is_complete && !has_node(key));
-        let orphans: Vec<_> = orphans.map(|key| Write::Delete { key: key.clone() }).collect();
+        let orphans = reports
+            .keys()
+            .filter(|key| objects.is_complete && !has_node(key));
+        let orphans: Vec<_> = orphans
+            .map(|key| Write::Delete { key: key.clone() })
+            .collect();
         if !orphans.is_empty() {
             self.client.apply(orphans).await?;
         }
@@ -358,7 +415,10 @@ impl<'a> Session<'a> {
         self.allocations = allocations.clone();
         self.publication.set_objects(objects, allocations);
         self.allocate().await?;
-        let mut batches = self.publication.writes(now).filter(|writes| !writes.is_empty());
+        let mut batches = self
+            .publication
+            .writes(now)
+            .filter(|writes| !writes.is_empty());
         while let Some(writes) = compute(|| batches.next()) {
             let count = writes.len();
             self.revision = self.client.apply(writes).await?;
@@ -370,10 +430,20 @@ impl<'a> Session<'a> {
         problems.extend(self.publication.problems().cloned());
         let revision = self.revision;
         self.state.send_if_modified(|state| {
-            let new = PublisherState { publishing: true, synced: true, revision, problems, gateways };
+            let new = PublisherState {
+                publishing: true,
+                synced: true,
+                revision,
+                problems,
+                gateways,
+            };
             let is_new = *state != new;
             let earlier: HashSet<_> = state.problems.iter().collect();
-            for problem in new.problems.iter().filter(|problem| !earlier.contains(problem)) {
+            for problem in new
+                .problems
+                .iter()
+                .filter(|problem| !earlier.contains(problem))
+            {
                 warn!(problem, "publishing problem");
             }
             *state = new;
@@ -462,17 +532,29 @@ fn parse_cluster_ip<A: Family>(key: &str, value: &[u8]) -> Option<(NamespacedNam
 fn parse_load_balancer_ips(key: &str, value: &[u8]) -> Option<(NamespacedName, BTreeSet<IpAddr>)> {
     let (namespace, name) = strip_key(&load_balancer_ips_prefix(), key)?.split_once('/')?;
     let addresses = str::from_utf8(value).ok()?.split(", ").map(str::parse);
-    Some((NamespacedName::new(namespace, name).ok()?, addresses.collect::<Result<_, _>>().ok()?))
+    Some((
+        NamespacedName::new(namespace, name).ok()?,
+        addresses.collect::<Result<_, _>>().ok()?,
+    ))
 }
 
 fn parse_node_port(key: &str, value: &[u8]) -> Option<((NamespacedName, NonZeroU16), NonZeroU16)> {
     let (service, port) = strip_key(&node_port_prefix(), key)?.rsplit_once('/')?;
     let (namespace, name) = service.split_once('/')?;
     let number = str::from_utf8(value).ok()?.parse().ok()?;
-    Some(((NamespacedName::new(namespace, name).ok()?, port.parse().ok()?), number))
+    Some((
+        (
+            NamespacedName::new(namespace, name).ok()?,
+            port.parse().ok()?,
+        ),
+        number,
+    ))
 }
 
 fn parse_pod_cidr(key: &str, value: &[u8]) -> Option<(ObjectName, IpPrefix)> {
     let node = strip_key(&pod_cidr_prefix(), key)?;
-    Some((ObjectName::new(node).ok()?, str::from_utf8(value).ok()?.parse().ok()?))
+    Some((
+        ObjectName::new(node).ok()?,
+        str::from_utf8(value).ok()?.parse().ok()?,
+    ))
 }

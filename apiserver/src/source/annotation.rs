@@ -29,7 +29,11 @@ pub enum AnnotationError {
     Missing { id: ObjectId, dir: PathBuf },
     /// Such as a manifest in JSON, or an empty map in the style of JSON.
     #[error("the text of the {id} cannot be changed safely: add the annotation to {}:{line} yourself", path.display())]
-    Style { id: ObjectId, path: PathBuf, line: usize },
+    Style {
+        id: ObjectId,
+        path: PathBuf,
+        line: usize,
+    },
 }
 
 /// Finds an object in a directory, and sets its annotation in a copy of the text.
@@ -44,13 +48,27 @@ pub fn annotate(
 ) -> Result<AnnotatedFile, AnnotationError> {
     for (name, text) in scan::scan(dir)? {
         let Ok(before) = text else { continue };
-        let Some(changed) = annotated_text(&before, id, annotation, value) else { continue };
+        let Some(changed) = annotated_text(&before, id, annotation, value) else {
+            continue;
+        };
         let path = dir.join(name);
-        let refused = |line| AnnotationError::Style { id: id.clone(), path: path.clone(), line };
+        let refused = |line| AnnotationError::Style {
+            id: id.clone(),
+            path: path.clone(),
+            line,
+        };
         let (line, after) = changed.map_err(refused)?;
-        return Ok(AnnotatedFile { path, line, before, after });
+        return Ok(AnnotatedFile {
+            path,
+            line,
+            before,
+            after,
+        });
     }
-    Err(AnnotationError::Missing { id: id.clone(), dir: dir.to_owned() })
+    Err(AnnotationError::Missing {
+        id: id.clone(),
+        dir: dir.to_owned(),
+    })
 }
 
 /// Returns the line of the change and the new text. `None` if the text does not have the object, and only the line if it cannot
@@ -62,7 +80,10 @@ fn annotated_text(
     value: &str,
 ) -> Option<Result<(usize, String), usize>> {
     let documents = document::split(text);
-    let mut objects = documents.iter().flat_map(manifest::declared_objects).filter_map(Result::ok);
+    let mut objects = documents
+        .iter()
+        .flat_map(manifest::declared_objects)
+        .filter_map(Result::ok);
     let object = objects.find(|object| object.id() == *id)?;
     let metadata = FieldPath::of(&["metadata"]);
     let line_of = |path: &FieldPath| line(&object.document, path);
@@ -70,7 +91,10 @@ fn annotated_text(
     let declared: Value = manifest::parse(&object.document).ok()?;
     let annotations = &declared["metadata"]["annotations"];
     if annotations[annotation] == value {
-        return Some(Ok((line_of(&metadata.field("annotations").field(annotation))?, text.to_owned())));
+        return Some(Ok((
+            line_of(&metadata.field("annotations").field(annotation))?,
+            text.to_owned(),
+        )));
     }
     let mut lines: Vec<String> = text.split_inclusive('\n').map(str::to_owned).collect();
     let quoted = json!(value);
@@ -88,16 +112,25 @@ fn annotated_text(
         parent + 1
     } else {
         let indent = child_indent(&lines, place);
-        lines.insert(place, format!("{indent}annotations:\n{indent}  {annotation}: {quoted}\n"));
+        lines.insert(
+            place,
+            format!("{indent}annotations:\n{indent}  {annotation}: {quoted}\n"),
+        );
         place + 1
     };
     let after = lines.concat();
     let is_safe = has_only_changed(text, &after, id, annotation, value);
-    Some(if is_safe { Ok((changed, after)) } else { Err(place) })
+    Some(if is_safe {
+        Ok((changed, after))
+    } else {
+        Err(place)
+    })
 }
 
 fn line(document: &Document, path: &FieldPath) -> Option<usize> {
-    usize::try_from(locate(document, path)?.line).ok().filter(|line| *line > 0)
+    usize::try_from(locate(document, path)?.line)
+        .ok()
+        .filter(|line| *line > 0)
 }
 
 /// Returns the indentation of the first line after `parent` that has content.
@@ -109,17 +142,28 @@ fn child_indent(lines: &[String], parent: usize) -> String {
 }
 
 /// Whether both texts have the same objects, except for the annotation.
-fn has_only_changed(before: &str, after: &str, id: &ObjectId, annotation: &str, value: &str) -> bool {
+fn has_only_changed(
+    before: &str,
+    after: &str,
+    id: &ObjectId,
+    annotation: &str,
+    value: &str,
+) -> bool {
     let objects = |text: &str| {
         let documents = document::split(text);
         let objects = documents.iter().flat_map(manifest::declared_objects);
         let objects = objects.map(|object| {
             let object = object.ok()?;
-            Some((object.id(), manifest::parse::<Value>(&object.document).ok()?))
+            Some((
+                object.id(),
+                manifest::parse::<Value>(&object.document).ok()?,
+            ))
         });
         objects.collect::<Option<Vec<_>>>()
     };
-    let (Some(mut expected), Some(found)) = (objects(before), objects(after)) else { return false };
+    let (Some(mut expected), Some(found)) = (objects(before), objects(after)) else {
+        return false;
+    };
     if let Some((_, object)) = expected.iter_mut().find(|(declared, _)| declared == id) {
         if !object["metadata"]["annotations"].is_object() {
             object["metadata"]["annotations"] = json!({});
@@ -136,19 +180,26 @@ mod tests {
     const KEY: &str = "service.cilium.io/global";
 
     fn annotated(text: &str) -> Result<(usize, String), usize> {
-        annotated_text(text, &ObjectId::new("Service", Some("shop"), "web"), KEY, "true").unwrap()
+        annotated_text(
+            text,
+            &ObjectId::new("Service", Some("shop"), "web"),
+            KEY,
+            "true",
+        )
+        .unwrap()
     }
 
     #[test]
     fn only_the_annotation_changes() {
-        let service =
-            "kind: Service\napiVersion: v1\nmetadata:\n  # front end\n  name: web\n  namespace: shop\n";
+        let service = "kind: Service\napiVersion: v1\nmetadata:\n  # front end\n  name: web\n  namespace: shop\n";
         let others = "# first\n---\nkind: Service\napiVersion: v1\nmetadata: {name: other}\n---\n";
         let added = "metadata:\n  annotations:\n    service.cilium.io/global: \"true\"\n";
         let expected = format!("{others}{}", service.replace("metadata:\n", added));
         assert_eq!(annotated(&format!("{others}{service}")), Ok((10, expected)));
 
-        let with = |annotation: &str| format!("{service}  annotations:\n{annotation}    x: y\nspec: {{}}\n");
+        let with = |annotation: &str| {
+            format!("{service}  annotations:\n{annotation}    x: y\nspec: {{}}\n")
+        };
         let expected = with("    service.cilium.io/global: \"true\"\n");
         assert_eq!(annotated(&with("")), Ok((8, expected.clone())));
         assert_eq!(
@@ -160,11 +211,9 @@ mod tests {
 
     #[test]
     fn a_text_in_another_style_is_left_alone() {
-        let json =
-            r#"{"kind": "Service", "apiVersion": "v1", "metadata": {"name": "web", "namespace": "shop"}}"#;
+        let json = r#"{"kind": "Service", "apiVersion": "v1", "metadata": {"name": "web", "namespace": "shop"}}"#;
         assert_eq!(annotated(json), Err(1));
-        let empty =
-            "kind: Service\napiVersion: v1\nmetadata:\n  name: web\n  namespace: shop\n  annotations: {}\n";
+        let empty = "kind: Service\napiVersion: v1\nmetadata:\n  name: web\n  namespace: shop\n  annotations: {}\n";
         assert_eq!(annotated(empty), Err(3));
     }
 }

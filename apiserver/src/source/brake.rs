@@ -31,7 +31,11 @@ pub(crate) struct Removal {
 impl Removal {
     /// Whether it is suspicious: many objects, and more than a fifth of them.
     const fn is_of_many(&self) -> bool {
-        let min = if self.are_nodes { MIN_NODES } else { MIN_OBJECTS };
+        let min = if self.are_nodes {
+            MIN_NODES
+        } else {
+            MIN_OBJECTS
+        };
         self.missing >= min && self.missing * 5 > self.known
     }
 }
@@ -47,7 +51,11 @@ pub(crate) struct Brake {
 
 impl Brake {
     /// Returns whether to keep the missing objects for now.
-    pub(crate) fn holds(&mut self, removals: impl IntoIterator<Item = Removal>, now: Instant) -> bool {
+    pub(crate) fn holds(
+        &mut self,
+        removals: impl IntoIterator<Item = Removal>,
+        now: Instant,
+    ) -> bool {
         if removals.into_iter().any(|removal| removal.is_of_many()) {
             let since = *self.since.get_or_insert(now);
             if !self.is_released && now.saturating_duration_since(since) < HOLD_TIME {
@@ -73,18 +81,29 @@ impl Brake {
 pub(crate) type PruneRequests = watch::Sender<u64>;
 
 fn prune_key() -> String {
-    LandbridgeKey::new(Area::Lock, &["prune"]).expect("the segment is valid").to_string()
+    LandbridgeKey::new(Area::Lock, &["prune"])
+        .expect("the segment is valid")
+        .to_string()
 }
 
 /// Requests that all replicas remove missing objects at once.
 pub(crate) async fn request_prune(store: &KvClient) -> Result<(), ClientError> {
     let lease = store.keep_lease(REQUEST_TTL).await?;
-    store.put(&prune_key(), rfc3339(std::time::SystemTime::now()), Some(lease.id())).await?;
+    store
+        .put(
+            &prune_key(),
+            rfc3339(std::time::SystemTime::now()),
+            Some(lease.id()),
+        )
+        .await?;
     Ok(())
 }
 
 /// Passes the requests of all replicas on, until the future is dropped.
-pub(crate) async fn follow_prune_requests(store: KvClient, requests: PruneRequests) -> anyhow::Result<()> {
+pub(crate) async fn follow_prune_requests(
+    store: KvClient,
+    requests: PruneRequests,
+) -> anyhow::Result<()> {
     let mut feed = store.feed(&prune_key());
     while let Some(event) = feed.next().await {
         match event {
@@ -103,7 +122,9 @@ pub(crate) async fn follow_prune_requests(store: KvClient, requests: PruneReques
 }
 
 fn is_recent(time: &[u8]) -> bool {
-    let time = str::from_utf8(time).ok().and_then(|time| time.parse::<Timestamp>().ok());
+    let time = str::from_utf8(time)
+        .ok()
+        .and_then(|time| time.parse::<Timestamp>().ok());
     time.is_some_and(|time| Timestamp::now().duration_since(time).unsigned_abs() < 2 * REQUEST_TTL)
 }
 
@@ -126,17 +147,26 @@ mod tests {
         let start = Instant::now();
         let after = |seconds| start + Duration::from_secs(seconds);
         let mut brake = Brake::default();
-        assert!(!brake.holds(objects(&[(9, 9), (20, 100)]), start), "few objects, or a small part of them");
+        assert!(
+            !brake.holds(objects(&[(9, 9), (20, 100)]), start),
+            "few objects, or a small part of them"
+        );
         assert!(brake.holds(objects(&[(0, 50), (21, 100)]), start));
         assert!(brake.holds(objects(&[(0, 50), (21, 100)]), after(29)));
         assert!(!brake.holds(objects(&[(0, 50), (21, 100)]), after(30)));
         // The next one is held as long.
         assert!(brake.holds(objects(&[(10, 10)]), after(31)));
-        assert!(!brake.holds(objects(&[(0, 10)]), after(32)), "the objects are back");
+        assert!(
+            !brake.holds(objects(&[(0, 10)]), after(32)),
+            "the objects are back"
+        );
         assert!(brake.holds(objects(&[(10, 10)]), after(60)));
         assert!(brake.holds(objects(&[(10, 10)]), after(89)));
         brake.release();
-        assert!(!brake.holds(objects(&[(10, 10)]), after(89)), "an administrator has confirmed it");
+        assert!(
+            !brake.holds(objects(&[(10, 10)]), after(89)),
+            "an administrator has confirmed it"
+        );
         brake.release();
         assert!(
             brake.holds(objects(&[(10, 10)]), after(90)),
@@ -147,7 +177,11 @@ mod tests {
     #[test]
     fn two_missing_nodes_are_suspicious() {
         let holds = |missing, known| {
-            let removal = Removal { missing, known, are_nodes: true };
+            let removal = Removal {
+                missing,
+                known,
+                are_nodes: true,
+            };
             Brake::default().holds([removal], Instant::now())
         };
         assert!(holds(4, 5) && holds(2, 2) && holds(21, 100));

@@ -48,7 +48,10 @@ impl ManifestDir {
         let is_first = !std::mem::replace(&mut self.had_manifests, true);
         for (path, content) in files {
             let file = self.files.entry(path.clone());
-            let file = file.or_insert_with(|| File { may_have_unknown_objects: is_first, ..File::default() });
+            let file = file.or_insert_with(|| File {
+                may_have_unknown_objects: is_first,
+                ..File::default()
+            });
             let checksum = Some(checksum(&content));
             if file.checksum != checksum {
                 file.update(&path, &content);
@@ -69,7 +72,9 @@ impl ManifestDir {
         for (path, file) in &self.files {
             problems.extend(file.problems.iter().cloned());
             objects.is_complete &= !file.may_have_unknown_objects;
-            objects.unreadable_policies.extend(file.unreadable_policies.iter().cloned());
+            objects
+                .unreadable_policies
+                .extend(file.unreadable_policies.iter().cloned());
             for (id, object) in &file.objects {
                 if let Some(owner) = owners.get(id) {
                     problems.push(Problem {
@@ -121,13 +126,18 @@ impl File {
             }
         };
         *self = match content {
-            Err(error) => {
-                keep_all(ManifestError { position: None, message: format!("cannot read the file: {error}") })
-            }
+            Err(error) => keep_all(ManifestError {
+                position: None,
+                message: format!("cannot read the file: {error}"),
+            }),
             Ok(text) => match Self::read(path, text, &before) {
                 Ok(file) if file.is_empty() && !before.objects.is_empty() => {
-                    let message = "the file is empty, delete the file to delete its objects".to_owned();
-                    keep_all(ManifestError { position: None, message })
+                    let message =
+                        "the file is empty, delete the file to delete its objects".to_owned();
+                    keep_all(ManifestError {
+                        position: None,
+                        message,
+                    })
                 }
                 Ok(file) => file,
                 Err(error) => keep_all(error),
@@ -147,9 +157,14 @@ impl File {
                 Manifest::Unreadable(error) => return Err(error),
                 Manifest::Ignored => {}
                 Manifest::Valid(id, object, warnings) => {
-                    let hint = if object.is_some() { "the rest of the object is used" } else { NOT_USED };
-                    let warnings =
-                        warnings.into_iter().map(|error| problem(path, Some(&id), error, hint.to_owned()));
+                    let hint = if object.is_some() {
+                        "the rest of the object is used"
+                    } else {
+                        NOT_USED
+                    };
+                    let warnings = warnings
+                        .into_iter()
+                        .map(|error| problem(path, Some(&id), error, hint.to_owned()));
                     file.problems.extend(warnings);
                     if let Some(object) = object {
                         file.insert(path, id, *object);
@@ -157,7 +172,8 @@ impl File {
                 }
                 Manifest::Invalid(id, error) => {
                     let hint = file.keep(&id, before);
-                    file.problems.push(problem(path, Some(&id), error, hint.to_owned()));
+                    file.problems
+                        .push(problem(path, Some(&id), error, hint.to_owned()));
                 }
             }
         }
@@ -188,9 +204,13 @@ impl File {
                 free.insert(object);
             }
             Entry::Occupied(taken) => {
-                let error = ManifestError { position: None, message: "duplicate in this file".to_owned() };
+                let error = ManifestError {
+                    position: None,
+                    message: "duplicate in this file".to_owned(),
+                };
                 let hint = "the first one is used; remove one of them".to_owned();
-                self.problems.push(problem(path, Some(taken.key()), error, hint));
+                self.problems
+                    .push(problem(path, Some(taken.key()), error, hint));
             }
         }
     }
@@ -198,7 +218,11 @@ impl File {
 
 fn checksum(content: &Result<String, String>) -> [u8; 32] {
     let (Ok(text) | Err(text)) = content;
-    Sha256::new().chain_update([content.is_ok().into()]).chain_update(text).finalize().into()
+    Sha256::new()
+        .chain_update([content.is_ok().into()])
+        .chain_update(text)
+        .finalize()
+        .into()
 }
 
 fn problem(path: &Path, id: Option<&ObjectId>, error: ManifestError, hint: String) -> Problem {

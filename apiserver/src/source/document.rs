@@ -24,7 +24,10 @@ impl Document {
     /// Returns the position in the file, or `None` if it is unknown.
     pub(super) fn position(&self, location: Location) -> Option<Position> {
         let line = location.line() + self.lines_before as u64;
-        (location.line() > 0).then(|| Position { line, column: location.column() })
+        (location.line() > 0).then(|| Position {
+            line,
+            column: location.column(),
+        })
     }
 
     /// Returns the objects in the field `items`.
@@ -42,13 +45,22 @@ impl Document {
     }
 
     fn item(&self, start: Location) -> Option<Self> {
-        let text = self.text.get(usize::try_from(start.span().byte_offset()?).ok()?..)?;
+        let text = self
+            .text
+            .get(usize::try_from(start.span().byte_offset()?).ok()?..)?;
         let line = usize::try_from(start.line()).ok()?.checked_sub(1)?;
         let indent = usize::try_from(start.column()).ok()?.checked_sub(1)?;
-        let len = if text.starts_with(['{', '[']) { flow_len(text) } else { block_len(text, indent) };
+        let len = if text.starts_with(['{', '[']) {
+            flow_len(text)
+        } else {
+            block_len(text, indent)
+        };
         // Keep the columns.
         let text = " ".repeat(indent) + text.get(..len)?;
-        Some(Self { text, lines_before: self.lines_before + line })
+        Some(Self {
+            text,
+            lines_before: self.lines_before + line,
+        })
     }
 }
 
@@ -96,7 +108,10 @@ pub(super) fn split(text: &str) -> Vec<Document> {
     let mut has_content = false;
     for (line_at, line) in text.split_inclusive('\n').enumerate() {
         if is_marker(line) {
-            let next = Document { text: String::new(), lines_before: line_at };
+            let next = Document {
+                text: String::new(),
+                lines_before: line_at,
+            };
             let finished = std::mem::replace(&mut current, next);
             documents.extend(has_content.then_some(finished));
             has_content = false;
@@ -109,7 +124,8 @@ pub(super) fn split(text: &str) -> Vec<Document> {
 }
 
 fn is_marker(line: &str) -> bool {
-    line.strip_prefix("---").is_some_and(|rest| rest.is_empty() || rest.starts_with(char::is_whitespace))
+    line.strip_prefix("---")
+        .is_some_and(|rest| rest.is_empty() || rest.starts_with(char::is_whitespace))
 }
 
 fn is_content(line: &str) -> bool {
@@ -123,16 +139,21 @@ mod tests {
     use super::*;
 
     fn document(lines_before: usize, text: &str) -> Document {
-        Document { text: text.to_owned(), lines_before }
+        Document {
+            text: text.to_owned(),
+            lines_before,
+        }
     }
 
     #[test]
     fn documents_keep_their_line_numbers() {
-        let text =
-            "# nothing here\n---\nkind: A\n---\n---\n# empty\n--- # comment\nkind: B\ntext: |\n  ---\n";
+        let text = "# nothing here\n---\nkind: A\n---\n---\n# empty\n--- # comment\nkind: B\ntext: |\n  ---\n";
         assert_eq!(
             split(text),
-            [document(1, "---\nkind: A\n"), document(6, "--- # comment\nkind: B\ntext: |\n  ---\n")]
+            [
+                document(1, "---\nkind: A\n"),
+                document(6, "--- # comment\nkind: B\ntext: |\n  ---\n")
+            ]
         );
         assert_eq!(split("kind: A"), [document(0, "kind: A")]);
         assert_eq!(split("# x\n\n---\n"), []);
@@ -144,7 +165,10 @@ mod tests {
         let list = "---\nitems:\n- a: 1\n\n  b:\n  - |\n    - c\n# comment\n-   a: 2\nkind: List\n";
         assert_eq!(
             document(3, list).items().unwrap(),
-            [document(5, "  a: 1\n\n  b:\n  - |\n    - c\n# comment\n"), document(11, "    a: 2\n")]
+            [
+                document(5, "  a: 1\n\n  b:\n  - |\n    - c\n# comment\n"),
+                document(11, "    a: 2\n")
+            ]
         );
         let json = r#"{"kind": "List", "items": [{"a": "}\"]"}, {"b": ['{']}]}"#;
         let found = document(0, json).items().unwrap();

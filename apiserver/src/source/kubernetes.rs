@@ -68,9 +68,15 @@ impl Source {
         let prune = PruneRequests::default();
         let requests = prune.subscribe();
         let task = tokio::spawn(async move {
-            stop.run_until_cancelled(watcher.run(client, requests)).await;
+            stop.run_until_cancelled(watcher.run(client, requests))
+                .await;
         });
-        Self { objects: objects_receiver, problems: problems_receiver, prune, task }
+        Self {
+            objects: objects_receiver,
+            problems: problems_receiver,
+            prune,
+            task,
+        }
     }
 }
 
@@ -133,12 +139,18 @@ impl KubernetesWatcher {
             is_new
         });
         self.objects.send_if_modified(|known| {
-            let Some(objects) = self.observed.objects() else { return false };
+            let Some(objects) = self.observed.objects() else {
+                return false;
+            };
             if known.as_deref().is_some_and(|known| known.is_same(objects)) {
                 return false;
             }
             if known.is_none() {
-                info!(nodes = objects.nodes.len(), pods = objects.pods.len(), "read all objects");
+                info!(
+                    nodes = objects.nodes.len(),
+                    pods = objects.pods.len(),
+                    "read all objects"
+                );
             }
             *known = Some(Arc::new(objects.clone()));
             true

@@ -18,13 +18,19 @@ pub(super) fn locate(document: &Document, path: &FieldPath) -> Option<Position> 
     for segment in path.segments() {
         let child = match tree {
             Tree::Map(entries) => {
-                entries.into_iter().find(|(key, _)| key.value == segment).map(|(key, value)| {
-                    // For a scalar, return the position of the value. For maps and lists, return that of the
-                    // key.
-                    let position =
-                        if matches!(value.value, Tree::Scalar) { value.referenced } else { key.referenced };
-                    (position, value.value)
-                })
+                entries
+                    .into_iter()
+                    .find(|(key, _)| key.value == segment)
+                    .map(|(key, value)| {
+                        // For a scalar, return the position of the value. For maps and lists, return that of the
+                        // key.
+                        let position = if matches!(value.value, Tree::Scalar) {
+                            value.referenced
+                        } else {
+                            key.referenced
+                        };
+                        (position, value.value)
+                    })
             }
             Tree::Seq(mut elements) => segment
                 .parse::<usize>()
@@ -34,7 +40,9 @@ pub(super) fn locate(document: &Document, path: &FieldPath) -> Option<Position> 
                 .map(|element| (element.referenced, element.value)),
             Tree::Scalar => None,
         };
-        let Some((position, value)) = child else { break };
+        let Some((position, value)) = child else {
+            break;
+        };
         found = position;
         tree = value;
     }

@@ -46,7 +46,10 @@ struct Header {
 impl Header {
     /// Whether it is from a file of Helm or Kustomize, and not from an incomplete object.
     fn is_of_other_tool(&self) -> bool {
-        let has_name = self.metadata.as_ref().is_some_and(|metadata| metadata.name.is_some());
+        let has_name = self
+            .metadata
+            .as_ref()
+            .is_some_and(|metadata| metadata.name.is_some());
         match (&self.api_version, &self.kind) {
             (Some(_), Some(_)) => false,
             (Some(_), None) => self.name.is_some() && !has_name,
@@ -89,7 +92,9 @@ pub(super) fn read(document: &Document) -> Vec<Manifest> {
 }
 
 /// Returns the objects of a document. It has several if it is a list, and none if it has values for Helm or a kustomization.
-pub(super) fn declared_objects(document: &Document) -> Vec<Result<DeclaredObject<'_>, ManifestError>> {
+pub(super) fn declared_objects(
+    document: &Document,
+) -> Vec<Result<DeclaredObject<'_>, ManifestError>> {
     declared_as(Cow::Borrowed(document), None)
 }
 
@@ -116,7 +121,11 @@ fn declared_as<'a>(
         Some(kind) if kind.is_empty() || supported(kind).is_some() => {
             declared_in_list(&document, kind, object_type.api_version.clone())
         }
-        _ => vec![Ok(DeclaredObject { document, object_type, metadata })],
+        _ => vec![Ok(DeclaredObject {
+            document,
+            object_type,
+            metadata,
+        })],
     }
 }
 
@@ -131,11 +140,16 @@ fn declared_in_list<'a>(
     kind: &str,
     api_version: String,
 ) -> Vec<Result<DeclaredObject<'a>, ManifestError>> {
-    let item_type = (!kind.is_empty()).then(|| TypeMeta { api_version, kind: kind.to_owned() });
+    let item_type = (!kind.is_empty()).then(|| TypeMeta {
+        api_version,
+        kind: kind.to_owned(),
+    });
     match document.items() {
         Ok(items) => {
             let items = items.into_iter();
-            items.flat_map(|item| declared_as(Cow::Owned(item), item_type.as_ref())).collect()
+            items
+                .flat_map(|item| declared_as(Cow::Owned(item), item_type.as_ref()))
+                .collect()
         }
         Err(error) => vec![Err(parse_error(document, &error))],
     }
@@ -152,10 +166,15 @@ impl DeclaredObject<'_> {
     /// If only another version of the kind is, or if the kind is misspelled.
     pub(super) fn kind(&self) -> Result<Option<Kind>, ManifestError> {
         let TypeMeta { api_version, kind } = &self.object_type;
-        let Some(known) = supported(kind) else { return self.check_spelling().map(|()| None) };
+        let Some(known) = supported(kind) else {
+            return self.check_spelling().map(|()| None);
+        };
         let version = known.api_version();
-        let group =
-            |version: &str| version.rsplit_once('/').map_or_else(String::new, |(group, _)| group.to_owned());
+        let group = |version: &str| {
+            version
+                .rsplit_once('/')
+                .map_or_else(String::new, |(group, _)| group.to_owned())
+        };
         if group(version) != group(api_version) {
             return Ok(None); // a kind of another project with the same name
         }
@@ -169,7 +188,10 @@ impl DeclaredObject<'_> {
             && !earlier.contains(&(known, api_version.as_str()))
         {
             let message = format!("unsupported version {api_version} of {kind}, use {version}");
-            return Err(ManifestError { position: None, message });
+            return Err(ManifestError {
+                position: None,
+                message,
+            });
         }
         Ok(Some(known))
     }
@@ -189,12 +211,19 @@ impl DeclaredObject<'_> {
         });
         let Some(meant) = meant else { return Ok(()) };
         let message = format!("{api_version} has no kind {kind}, use {}", meant.name());
-        Err(ManifestError { position: None, message })
+        Err(ManifestError {
+            position: None,
+            message,
+        })
     }
 }
 
 fn read_object(object: &DeclaredObject<'_>) -> Manifest {
-    let DeclaredObject { document, object_type: TypeMeta { api_version, kind }, .. } = object;
+    let DeclaredObject {
+        document,
+        object_type: TypeMeta { api_version, kind },
+        ..
+    } = object;
     let id = object.id();
     let kind = match object.kind() {
         Ok(Some(kind)) => kind,
@@ -207,7 +236,10 @@ fn read_object(object: &DeclaredObject<'_>) -> Manifest {
             return Manifest::Valid(id, None, vec![warning]);
         }
         Ok(None) => {
-            debug!(kind, api_version, "ignored an object of an unsupported kind");
+            debug!(
+                kind,
+                api_version, "ignored an object of an unsupported kind"
+            );
             return Manifest::Ignored;
         }
         Err(error) => return Manifest::Invalid(id, error),
@@ -215,7 +247,10 @@ fn read_object(object: &DeclaredObject<'_>) -> Manifest {
     let mut warnings = Warnings::new();
     match kind.read_with(ReadDocument(document, &mut warnings)) {
         Ok(object) => {
-            let warnings = warnings.into_iter().map(|note| located_error(document, &note)).collect();
+            let warnings = warnings
+                .into_iter()
+                .map(|note| located_error(document, &note))
+                .collect();
             Manifest::Valid(id, object.map(Box::new), warnings)
         }
         Err(error) => Manifest::Invalid(id, error),
@@ -225,7 +260,10 @@ fn read_object(object: &DeclaredObject<'_>) -> Manifest {
 impl Metadata {
     fn id(&self, kind: &str) -> ObjectId {
         let is_cluster_scoped = supported(kind).is_some_and(|kind| !kind.is_namespaced());
-        let namespace = self.namespace.as_deref().filter(|namespace| !namespace.is_empty());
+        let namespace = self
+            .namespace
+            .as_deref()
+            .filter(|namespace| !namespace.is_empty());
         let namespace = (!is_cluster_scoped).then(|| namespace.unwrap_or("default"));
         ObjectId::new(kind, namespace, self.name.as_deref().unwrap_or_default())
     }
@@ -243,7 +281,8 @@ impl Reader for ReadDocument<'_> {
         wrap: fn(Arc<T>) -> Object,
     ) -> Self::Output {
         let Self(document, warnings) = self;
-        let object = validate(parse(document)?, warnings).map_err(|error| located_error(document, &error))?;
+        let object = validate(parse(document)?, warnings)
+            .map_err(|error| located_error(document, &error))?;
         Ok(object.map(Arc::new).map(wrap))
     }
 
@@ -253,23 +292,33 @@ impl Reader for ReadDocument<'_> {
         wrap: fn(Arc<T>) -> Object,
     ) -> Self::Output {
         let Self(document, warnings) = self;
-        let object =
-            validate(&parse(document)?, warnings).map_err(|error| located_error(document, &error))?;
+        let object = validate(&parse(document)?, warnings)
+            .map_err(|error| located_error(document, &error))?;
         Ok(Some(wrap(Arc::new(object))))
     }
 }
 
 fn located_error(document: &Document, error: &FieldError) -> ManifestError {
-    ManifestError { position: locate(document, &error.path), message: error.to_string() }
+    ManifestError {
+        position: locate(document, &error.path),
+        message: error.to_string(),
+    }
 }
 
 pub(super) fn parse<T: DeserializeOwned>(document: &Document) -> Result<T, ManifestError> {
-    document.parse().map_err(|error| parse_error(document, &error))
+    document
+        .parse()
+        .map_err(|error| parse_error(document, &error))
 }
 
 fn parse_error(document: &Document, error: &serde_saphyr::Error) -> ManifestError {
-    let position = error.location().and_then(|location| document.position(location));
-    ManifestError { position, message: message_of(error) }
+    let position = error
+        .location()
+        .and_then(|location| document.position(location));
+    ManifestError {
+        position,
+        message: message_of(error),
+    }
 }
 
 /// Removes the position from the parser's message, because it is returned separately.

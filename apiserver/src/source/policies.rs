@@ -84,7 +84,12 @@ impl PolicyManifests {
                     Ok(policy) => self.policies.extend(policy),
                     Err((id, ManifestError { position, message })) => {
                         let file = file.to_owned();
-                        self.unreadable.push(UnreadableManifest { file, position, id, message });
+                        self.unreadable.push(UnreadableManifest {
+                            file,
+                            position,
+                            id,
+                            message,
+                        });
                     }
                 }
             }
@@ -120,10 +125,22 @@ impl PolicyManifests {
         let policies = list_policy_objects(client).await?.into_iter();
         let policies = policies.map(|(kind, object)| {
             let field = |name: &str| object["metadata"][name].as_str();
-            let id = ObjectId::new(kind.as_str(), field("namespace"), field("name").unwrap_or_default());
-            PolicyManifest { id, kind, object, place: None }
+            let id = ObjectId::new(
+                kind.as_str(),
+                field("namespace"),
+                field("name").unwrap_or_default(),
+            );
+            PolicyManifest {
+                id,
+                kind,
+                object,
+                place: None,
+            }
         });
-        Ok(Self { policies: policies.collect(), unreadable: Vec::new() })
+        Ok(Self {
+            policies: policies.collect(),
+            unreadable: Vec::new(),
+        })
     }
 }
 
@@ -135,13 +152,24 @@ fn declared_policy(
     let id = declared.id();
     let named = |error| (Some(id.clone()), error);
     declared.check_spelling().map_err(named)?;
-    let Some(kind) = PolicyKind::ALL.into_iter().find(|kind| kind.as_str() == id.kind()) else {
+    let Some(kind) = PolicyKind::ALL
+        .into_iter()
+        .find(|kind| kind.as_str() == id.kind())
+    else {
         return Ok(None);
     };
     if declared.kind().map_err(named)?.is_none() {
         return Ok(None);
     }
     let object = manifest::parse(&declared.document).map_err(named)?;
-    let place = Place { file: file.to_owned(), document: declared.document.into_owned() };
-    Ok(Some(PolicyManifest { id, kind, object, place: Some(place) }))
+    let place = Place {
+        file: file.to_owned(),
+        document: declared.document.into_owned(),
+    };
+    Ok(Some(PolicyManifest {
+        id,
+        kind,
+        object,
+        place: Some(place),
+    }))
 }

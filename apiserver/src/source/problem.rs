@@ -26,7 +26,13 @@ pub struct Problem {
 impl Problem {
     /// A problem of the directory or the API itself, not of a file or an object.
     pub(super) fn of_source(message: String, hint: &str) -> Self {
-        Self { file: PathBuf::new(), position: None, object: None, message, hint: hint.to_owned() }
+        Self {
+            file: PathBuf::new(),
+            position: None,
+            object: None,
+            message,
+            hint: hint.to_owned(),
+        }
     }
 }
 

@@ -23,7 +23,10 @@ pub struct DirectoryError {
 
 impl From<DirectoryError> for Problem {
     fn from(error: DirectoryError) -> Self {
-        Self::of_source(format!("{error}: {}", error.source), "all earlier objects stay in use")
+        Self::of_source(
+            format!("{error}: {}", error.source),
+            "all earlier objects stay in use",
+        )
     }
 }
 
@@ -36,7 +39,10 @@ pub(super) fn scan(dir: &Path) -> Result<Files, DirectoryError> {
     let mut files = Files::new();
     let mut pending = vec![(dir.to_path_buf(), 0)];
     while let Some((parent, depth)) = pending.pop() {
-        let failed = |source| DirectoryError { dir: parent.clone(), source };
+        let failed = |source| DirectoryError {
+            dir: parent.clone(),
+            source,
+        };
         for entry in fs::read_dir(&parent).map_err(failed)? {
             let entry = entry.map_err(failed)?;
             if entry.file_name().to_string_lossy().starts_with('.') {
@@ -52,7 +58,8 @@ pub(super) fn scan(dir: &Path) -> Result<Files, DirectoryError> {
                 match read(&path) {
                     // The file was deleted after the listing. A dangling link is an error instead: it may be
                     // fixed in a moment.
-                    Err(error) if error.kind() == io::ErrorKind::NotFound && !path.is_symlink() => {}
+                    Err(error) if error.kind() == io::ErrorKind::NotFound && !path.is_symlink() => {
+                    }
                     content => drop(files.insert(name, content.map_err(|error| error.to_string()))),
                 }
             }
@@ -73,7 +80,9 @@ fn read(path: &Path) -> io::Result<String> {
         return Err(io::Error::other("not a regular file"));
     }
     if metadata.len() > MAX_BYTES {
-        return Err(io::Error::other(format!("larger than {MAX_BYTES} bytes, split it into several files")));
+        return Err(io::Error::other(format!(
+            "larger than {MAX_BYTES} bytes, split it into several files"
+        )));
     }
     fs::read_to_string(path)
 }

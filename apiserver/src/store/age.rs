@@ -20,18 +20,25 @@ const REVISIONS_PER_SECOND: i64 = 100_000;
 /// Returns whether the store may have lost revisions. The leader skips them.
 pub(super) async fn skip_lost_revisions(engine: &Engine, now: SystemTime) -> anyhow::Result<bool> {
     let key = KeyRange::Single(HEARTBEAT.as_bytes().into());
-    let heartbeat =
-        engine.read(|store| store.range(&RangeRequest::new(key))).context("cannot read the store")?;
-    let heartbeat =
-        heartbeat.kvs.first().and_then(|heartbeat| str::from_utf8(heartbeat.value()).ok()?.parse().ok());
+    let heartbeat = engine
+        .read(|store| store.range(&RangeRequest::new(key)))
+        .context("cannot read the store")?;
+    let heartbeat = heartbeat
+        .kvs
+        .first()
+        .and_then(|heartbeat| str::from_utf8(heartbeat.value()).ok()?.parse().ok());
     let revision = engine.read(landbridge_kvstore_store::Store::revision);
-    let Some(to) = heartbeat.and_then(|heartbeat| first_unused_revision(revision, heartbeat, now)) else {
+    let Some(to) = heartbeat.and_then(|heartbeat| first_unused_revision(revision, heartbeat, now))
+    else {
         return Ok(false);
     };
     if !engine.status().is_leader {
         return Ok(true);
     }
-    engine.propose(Command::SkipRevisions { to }).await?.outcome?;
+    engine
+        .propose(Command::SkipRevisions { to })
+        .await?
+        .outcome?;
     info!(
         revision,
         to, "the store was stopped for long, or is an old copy: its readers list all records again"
@@ -42,9 +49,13 @@ pub(super) async fn skip_lost_revisions(engine: &Engine, now: SystemTime) -> any
 /// Returns a revision that the store cannot have reached before `now`. `None` if it has certainly lost none.
 fn first_unused_revision(revision: i64, heartbeat: Timestamp, now: SystemTime) -> Option<i64> {
     // The clock may have been wrong then, or may be now.
-    let pause = Timestamp::try_from(now).ok()?.duration_since(heartbeat).unsigned_abs();
+    let pause = Timestamp::try_from(now)
+        .ok()?
+        .duration_since(heartbeat)
+        .unsigned_abs();
     let seconds = i64::try_from(pause.as_secs()).ok()?;
-    (pause > LONGEST_PAUSE).then(|| revision.saturating_add(seconds.saturating_mul(REVISIONS_PER_SECOND)))
+    (pause > LONGEST_PAUSE)
+        .then(|| revision.saturating_add(seconds.saturating_mul(REVISIONS_PER_SECOND)))
 }
 
 #[cfg(test)]
@@ -55,7 +66,11 @@ mod tests {
     fn a_store_skips_revisions_only_after_a_long_pause() {
         let now = SystemTime::UNIX_EPOCH + Duration::from_secs(1_790_000_000);
         let to = |heartbeat: i64| {
-            first_unused_revision(7, Timestamp::from_second(1_790_000_000 + heartbeat).unwrap(), now)
+            first_unused_revision(
+                7,
+                Timestamp::from_second(1_790_000_000 + heartbeat).unwrap(),
+                now,
+            )
         };
         assert_eq!([to(0), to(-60), to(60)], [None; 3]);
         assert_eq!(to(-3_600), Some(360_000_007));

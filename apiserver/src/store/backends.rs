@@ -4,12 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use landbridge_kvstore_schema::{
-    ClusterName, IpPrefix, LocalService, NamespacedName, Node, NodeReport, ObjectName, count_backends,
+    ClusterName, IpPrefix, LocalService, NamespacedName, Node, NodeReport, ObjectName,
+    count_backends,
 };
 
 /// The ready backends of each service.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Backends(pub(crate) BTreeMap<NamespacedName, BTreeMap<ClusterName, Vec<Backend>>>);
+pub(crate) struct Backends(
+    pub(crate) BTreeMap<NamespacedName, BTreeMap<ClusterName, Vec<Backend>>>,
+);
 
 /// One address of a ready backend.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -38,7 +41,10 @@ impl Backends {
             let ready = ready.map(|(address, backend)| Backend {
                 address: *address,
                 node: backend.node.clone(),
-                is_reachable: !backend.node.as_ref().is_some_and(|node| unreachable.contains(cluster, node)),
+                is_reachable: !backend
+                    .node
+                    .as_ref()
+                    .is_some_and(|node| unreachable.contains(cluster, node)),
             });
             (name.clone(), [(cluster.clone(), ready.collect())].into())
         };
@@ -55,17 +61,34 @@ impl Backends {
     ) {
         let mut ranges: BTreeMap<IpAddr, (IpPrefix, &ObjectName)> = BTreeMap::new();
         for node in nodes {
-            let hosts = node.addresses.iter().map(|address| IpPrefix::host(address.ip));
+            let hosts = node
+                .addresses
+                .iter()
+                .map(|address| IpPrefix::host(address.ip));
             // The search below needs ranges that do not overlap.
-            let hosts = hosts.filter(|host| !node.pod_cidrs().any(|cidr| cidr.contains(host.network())));
-            ranges.extend(node.pod_cidrs().chain(hosts).map(|range| (range.network(), (range, &node.name))));
+            let hosts =
+                hosts.filter(|host| !node.pod_cidrs().any(|cidr| cidr.contains(host.network())));
+            ranges.extend(
+                node.pod_cidrs()
+                    .chain(hosts)
+                    .map(|range| (range.network(), (range, &node.name))),
+            );
         }
-        let is_down = !nodes.is_empty() && nodes.iter().all(|node| unreachable.contains(peer, &node.name));
+        let is_down = !nodes.is_empty()
+            && nodes
+                .iter()
+                .all(|node| unreachable.contains(peer, &node.name));
         let backend = |address: IpAddr| {
             let range = ranges.range(..=address).next_back().map(|(_, range)| range);
-            let node = range.filter(|(range, _)| range.contains(address)).map(|(_, node)| *node);
+            let node = range
+                .filter(|(range, _)| range.contains(address))
+                .map(|(_, node)| *node);
             let is_reachable = !node.map_or(is_down, |node| unreachable.contains(peer, node));
-            Backend { address, node: node.cloned(), is_reachable }
+            Backend {
+                address,
+                node: node.cloned(),
+                is_reachable,
+            }
         };
         for (name, addresses) in services {
             self.0
@@ -76,10 +99,13 @@ impl Backends {
     }
 
     /// Returns the healthy backends of a service: they are ready, and their node is reachable.
-    pub(crate) fn healthy(&self, service: &NamespacedName) -> impl Iterator<Item = (&ClusterName, &Backend)> {
+    pub(crate) fn healthy(
+        &self,
+        service: &NamespacedName,
+    ) -> impl Iterator<Item = (&ClusterName, &Backend)> {
         let clusters = self.0.get(service).into_iter().flatten();
-        let all =
-            clusters.flat_map(|(cluster, backends)| backends.iter().map(move |backend| (cluster, backend)));
+        let all = clusters
+            .flat_map(|(cluster, backends)| backends.iter().map(move |backend| (cluster, backend)));
         all.filter(|(_, backend)| backend.is_reachable)
     }
 
@@ -90,12 +116,18 @@ impl Backends {
         is_wanted: impl Fn(&ClusterName, &Backend) -> bool,
     ) -> BTreeMap<ClusterName, u32> {
         let count = |(cluster, backends): (&ClusterName, &Vec<Backend>)| {
-            let wanted =
-                backends.iter().filter(|backend| backend.is_reachable && is_wanted(cluster, backend));
+            let wanted = backends
+                .iter()
+                .filter(|backend| backend.is_reachable && is_wanted(cluster, backend));
             let count = count_backends(wanted.map(|backend| &backend.address));
             (cluster.clone(), u32::try_from(count).unwrap_or(u32::MAX))
         };
-        self.0.get(service).into_iter().flatten().map(count).collect()
+        self.0
+            .get(service)
+            .into_iter()
+            .flatten()
+            .map(count)
+            .collect()
     }
 }
 
@@ -105,17 +137,22 @@ impl<'a> UnreachableNodes<'a> {
         let mut failures: BTreeMap<(&ClusterName, Option<&ObjectName>), usize> = BTreeMap::new();
         for report in reports.values() {
             for (cluster, paths) in &report.paths {
-                let unreachable =
-                    paths.iter().filter(|(_, path)| !path.reachable).map(|(node, _)| Some(node));
-                let is_down =
-                    report.omitted_paths.contains_key(cluster) && paths.values().all(|path| !path.reachable);
+                let unreachable = paths
+                    .iter()
+                    .filter(|(_, path)| !path.reachable)
+                    .map(|(node, _)| Some(node));
+                let is_down = report.omitted_paths.contains_key(cluster)
+                    && paths.values().all(|path| !path.reachable);
                 for node in unreachable.chain(is_down.then_some(None)) {
                     *failures.entry((cluster, node)).or_default() += 1;
                 }
             }
         }
         let mut nodes = Self::default();
-        for ((cluster, node), _) in failures.into_iter().filter(|(_, count)| count * 2 > reports.len()) {
+        for ((cluster, node), _) in failures
+            .into_iter()
+            .filter(|(_, count)| count * 2 > reports.len())
+        {
             nodes.0.entry(cluster).or_default().insert(node);
         }
         nodes
@@ -126,7 +163,9 @@ impl<'a> UnreachableNodes<'a> {
     }
 
     fn contains(&self, cluster: &ClusterName, node: &ObjectName) -> bool {
-        self.0.get(cluster).is_some_and(|nodes| nodes.contains(&None) || nodes.contains(&Some(node)))
+        self.0
+            .get(cluster)
+            .is_some_and(|nodes| nodes.contains(&None) || nodes.contains(&Some(node)))
     }
 }
 
@@ -146,11 +185,19 @@ mod tests {
                 round_trip_micros: 1,
                 ..PathReport::default()
             };
-            let paths = (0..100).map(|number| (node(number), path(number))).collect();
-            let mut report = NodeReport { paths: [(peer.clone(), paths)].into(), ..NodeReport::default() };
+            let paths = (0..100)
+                .map(|number| (node(number), path(number)))
+                .collect();
+            let mut report = NodeReport {
+                paths: [(peer.clone(), paths)].into(),
+                ..NodeReport::default()
+            };
             report.limit_paths();
             let reports = [(node(0), report)].into();
-            assert_eq!(UnreachableNodes::new(&reports).contains(&peer, &node(99)), replying == 0);
+            assert_eq!(
+                UnreachableNodes::new(&reports).contains(&peer, &node(99)),
+                replying == 0
+            );
         }
     }
 }

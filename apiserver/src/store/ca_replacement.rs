@@ -56,10 +56,15 @@ pub(crate) async fn share(
 /// # Errors
 /// [`CaError`] if the store or the files of the CA cannot be used.
 pub(crate) async fn receive(pki: &Pki, store: &KvClient, now: SystemTime) -> Result<i64, CaError> {
-    let Some(record) = store.get(&certificate_authority_key().to_string()).await? else { return Ok(0) };
+    let Some(record) = store.get(&certificate_authority_key().to_string()).await? else {
+        return Ok(0);
+    };
     let files = serde_json::from_slice(&pki.open_sealed(&record.key, &record.value)?)?;
     if pki.adopt(files, now)? {
-        info!(ca = pki.ca().fingerprint(), "the CA of the cluster is being replaced");
+        info!(
+            ca = pki.ca().fingerprint(),
+            "the CA of the cluster is being replaced"
+        );
     }
     Ok(record.mod_revision)
 }

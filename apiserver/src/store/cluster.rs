@@ -19,8 +19,8 @@ use landbridge_kvstore_server::engine::{
     ClusterMember, ClusterState, Engine, EngineOptions, InitialMember, PeerOptions,
 };
 use landbridge_kvstore_server::{
-    AllowedNames, ClientCertificates, EtcdHealth, ListenUrl, PeerTls, Proxy, ProxyMembers, ServerTls,
-    TlsVersions,
+    AllowedNames, ClientCertificates, EtcdHealth, ListenUrl, PeerTls, Proxy, ProxyMembers,
+    ServerTls, TlsVersions,
 };
 use landbridge_kvstore_store::{KeyRange, RangeRequest};
 use tokio::sync::watch;
@@ -70,9 +70,19 @@ impl ReplicaOptions {
         listen: std::net::IpAddr,
         engine: &mut EngineOptions,
     ) {
-        let Self { replicas, certificate: files, creates_cluster, force_new, .. } = self;
+        let Self {
+            replicas,
+            certificate: files,
+            creates_cluster,
+            force_new,
+            ..
+        } = self;
         let own = replicas.own();
-        let CertificateFiles { ca, certificate, key } = files;
+        let CertificateFiles {
+            ca,
+            certificate,
+            key,
+        } = files;
         // All users of the store have certificates of the same CA.
         let clients = ClientCertificates::Required {
             ca: ca.clone(),
@@ -92,7 +102,13 @@ impl ReplicaOptions {
         engine.peers = PeerOptions {
             listen: vec![ListenUrl::https(replicas.listen(listen))],
             advertise: vec![own.url.clone()],
-            tls: Some(PeerTls { server, certificate, key, ca: Some(ca), local_address: None }),
+            tls: Some(PeerTls {
+                server,
+                certificate,
+                key,
+                ca: Some(ca),
+                local_address: None,
+            }),
         };
         engine.cluster.force_new = force_new;
         if !creates_cluster {
@@ -156,7 +172,11 @@ impl StoreMembers {
 
     /// Where clients reach the stores of all replicas.
     pub fn client_urls(&self) -> Vec<String> {
-        let mut urls: Vec<_> = self.list().into_iter().flat_map(|member| member.client_urls).collect();
+        let mut urls: Vec<_> = self
+            .list()
+            .into_iter()
+            .flat_map(|member| member.client_urls)
+            .collect();
         urls.sort_unstable();
         urls.dedup();
         urls
@@ -178,13 +198,17 @@ impl StoreMembers {
     /// The member that a drill has isolated, as far as this one knows.
     pub fn isolation(&self) -> Option<Isolation> {
         let key = KeyRange::Single(ISOLATION.as_bytes().into());
-        let found = self.engine()?.read(|store| store.range(&RangeRequest::new(key))).ok()?;
+        let found = self
+            .engine()?
+            .read(|store| store.range(&RangeRequest::new(key)))
+            .ok()?;
         serde_json::from_slice(found.kvs.first()?.value()).ok()
     }
 
     /// Whether the member of this replica leads.
     pub fn leads(&self) -> bool {
-        self.engine().is_some_and(|engine| engine.status().is_leader)
+        self.engine()
+            .is_some_and(|engine| engine.status().is_leader)
     }
 }
 
@@ -195,7 +219,10 @@ pub struct Removed;
 
 /// Describes why the store has stopped.
 pub(super) fn stopped(reason: Option<String>) -> anyhow::Error {
-    anyhow!("the store stopped: {}", reason.unwrap_or_else(|| "no reason given".to_owned()))
+    anyhow!(
+        "the store stopped: {}",
+        reason.unwrap_or_else(|| "no reason given".to_owned())
+    )
 }
 
 /// Waits until a majority of the replicas runs.
@@ -228,8 +255,14 @@ pub(super) async fn wait_for_majority(engine: &Engine) -> anyhow::Result<()> {
 
 /// Fails if this replica is the only member of its cluster, while others have a cluster, too. Its data directory may be
 /// a copy.
-pub(super) async fn check_for_other_clusters(engine: &Engine, replicas: &Replicas) -> anyhow::Result<()> {
-    let others: Vec<_> = replicas.others().map(|replica| vec![replica.url.clone()]).collect();
+pub(super) async fn check_for_other_clusters(
+    engine: &Engine,
+    replicas: &Replicas,
+) -> anyhow::Result<()> {
+    let others: Vec<_> = replicas
+        .others()
+        .map(|replica| vec![replica.url.clone()])
+        .collect();
     let mut checks = 0;
     while engine.voters().len() == 1 {
         // Of two that are alone, the first one is right.
@@ -283,16 +316,19 @@ pub(super) async fn update_own_url(engine: &Engine, url: &str) {
 ///
 /// They count for the majority. While a list changes, not all replicas have the same one: only those that are silent
 /// for long are removed, and only if all others respond.
-pub(super) async fn remove_former_replicas(engine: &Engine, replicas: &watch::Receiver<Vec<Replica>>) {
+pub(super) async fn remove_former_replicas(
+    engine: &Engine,
+    replicas: &watch::Receiver<Vec<Replica>>,
+) {
     let mut silent_since: BTreeMap<u64, Instant> = BTreeMap::new();
     loop {
         sleep(FORMER_CHECK_INTERVAL).await;
         let is_listed = |member: &ClusterMember| {
             let replicas = replicas.borrow();
             replicas.is_empty()
-                || replicas
-                    .iter()
-                    .any(|replica| replica.name == member.name || member.peer_urls.contains(&replica.url))
+                || replicas.iter().any(|replica| {
+                    replica.name == member.name || member.peer_urls.contains(&replica.url)
+                })
         };
         let (listed, former): (Vec<_>, Vec<_>) = engine.members().into_iter().partition(is_listed);
         let is_silent = |member: &&ClusterMember| !engine.has_contact(member.id);
@@ -308,8 +344,13 @@ pub(super) async fn remove_former_replicas(engine: &Engine, replicas: &watch::Re
                 continue;
             }
             match engine.remove_member(member.id).await {
-                Ok(()) => info!(name = member.name, "removed a former replica from the cluster"),
-                Err(error) => warn!(%error, name = member.name, "cannot remove a former replica, retrying"),
+                Ok(()) => info!(
+                    name = member.name,
+                    "removed a former replica from the cluster"
+                ),
+                Err(error) => {
+                    warn!(%error, name = member.name, "cannot remove a former replica, retrying")
+                }
             }
         }
     }
@@ -332,9 +373,17 @@ pub(super) async fn release_lost_lock(engine: &Engine, client: &KvClient) {
         }
         let key = KeyRange::Single(PUBLISHER_LOCK.as_bytes().into());
         let found = engine.read(|store| store.range(&RangeRequest::new(key)));
-        let Some(lock) = found.ok().and_then(|found| found.kvs.into_iter().next()) else { continue };
-        let holder = engine.members().into_iter().find(|member| member.name.as_bytes() == lock.value());
-        if holder.as_ref().is_none_or(|holder| engine.has_contact(holder.id)) {
+        let Some(lock) = found.ok().and_then(|found| found.kvs.into_iter().next()) else {
+            continue;
+        };
+        let holder = engine
+            .members()
+            .into_iter()
+            .find(|member| member.name.as_bytes() == lock.value());
+        if holder
+            .as_ref()
+            .is_none_or(|holder| engine.has_contact(holder.id))
+        {
             continue;
         }
         // A leader that was paused has not heard of anyone, and may no longer lead.
@@ -346,12 +395,18 @@ pub(super) async fn release_lost_lock(engine: &Engine, client: &KvClient) {
         if holder.is_some_and(|holder| engine.has_contact(holder.id)) {
             continue;
         }
-        let fence = Fence { key: PUBLISHER_LOCK.to_owned(), create_revision: lock.create_revision() };
+        let fence = Fence {
+            key: PUBLISHER_LOCK.to_owned(),
+            create_revision: lock.create_revision(),
+        };
         let (_sender, fence) = watch::channel(Some(fence));
         // After an error, another replica has the lock, or there is no majority. The next check finds out.
         if client.fenced(fence).delete(PUBLISHER_LOCK).await.is_ok() {
             let holder = String::from_utf8_lossy(lock.value()).into_owned();
-            warn!(holder, "the publisher does not respond, another replica takes over");
+            warn!(
+                holder,
+                "the publisher does not respond, another replica takes over"
+            );
         }
     }
 }

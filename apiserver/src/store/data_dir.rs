@@ -18,7 +18,9 @@ use anyhow::{Context, bail, ensure};
 use landbridge_kvstore_schema::{ClusterId, ClusterName, MaxClusters, Origin};
 use serde::{Deserialize, Serialize};
 
-use crate::pki::private_files::{create_private_dir, read_text, remove_dir, remove_file, write_private};
+use crate::pki::private_files::{
+    create_private_dir, read_text, remove_dir, remove_file, write_private,
+};
 
 /// File with the ID of the store's data, see `backup/kubernetes/secrets.rs`.
 pub(crate) const ID: &str = "id";
@@ -71,12 +73,18 @@ impl DataDir {
         }
         let context = || format!("--data-dir: {shown} cannot be used");
         create_private_dir(path).with_context(context)?;
-        let lock = File::options().create(true).truncate(false).write(true).open(path.join(".lock"));
+        let lock = File::options()
+            .create(true)
+            .truncate(false)
+            .write(true)
+            .open(path.join(".lock"));
         let lock = lock.with_context(context)?;
         match lock.try_lock() {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => {
-                bail!("--data-dir: {shown} is in use by another apiserver; stop it, or use another directory")
+                bail!(
+                    "--data-dir: {shown} is in use by another apiserver; stop it, or use another directory"
+                )
             }
             Err(TryLockError::Error(error)) => return Err(error).with_context(context),
         }
@@ -88,7 +96,11 @@ impl DataDir {
             let text = serde_json::to_vec(&wanted).context("cannot encode cluster.json")?;
             write_private(&path.join("cluster.json"), &text).with_context(context)?;
         }
-        Ok(Self { path: path.to_owned(), is_new: existing.is_none(), _lock: lock })
+        Ok(Self {
+            path: path.to_owned(),
+            is_new: existing.is_none(),
+            _lock: lock,
+        })
     }
 
     /// Whether no apiserver has used it before.
@@ -157,7 +169,12 @@ pub(crate) fn renew_id(data_dir: &Path) -> anyhow::Result<()> {
     let path = data_dir.join(ID);
     let ids = std::fs::read_to_string(&path).unwrap_or_default();
     let earlier = ids.lines().next().unwrap_or_default();
-    Ok(write_private(&path, format!("{:032x}\n{earlier}", fastrand::u128(..)).trim_end().as_bytes())?)
+    Ok(write_private(
+        &path,
+        format!("{:032x}\n{earlier}", fastrand::u128(..))
+            .trim_end()
+            .as_bytes(),
+    )?)
 }
 
 /// Renames a part of a data directory to `<name>.outdated`.
@@ -165,10 +182,14 @@ pub(crate) fn renew_id(data_dir: &Path) -> anyhow::Result<()> {
 /// # Errors
 /// If the directory is not writable.
 pub(crate) fn put_aside(data_dir: &Path, name: &str) -> anyhow::Result<()> {
-    let (current, aside) = (data_dir.join(name), data_dir.join(format!("{name}.outdated")));
+    let (current, aside) = (
+        data_dir.join(name),
+        data_dir.join(format!("{name}.outdated")),
+    );
     if current.exists() {
         remove_dir(&aside)?;
-        std::fs::rename(&current, &aside).with_context(|| format!("cannot rename {}", current.display()))?;
+        std::fs::rename(&current, &aside)
+            .with_context(|| format!("cannot rename {}", current.display()))?;
     }
     Ok(())
 }
@@ -184,8 +205,15 @@ pub fn cluster_of(path: &Path) -> anyhow::Result<(ClusterName, ClusterId)> {
             "--data-dir: {shown} is not the data directory of a cluster; run landbridge-apiserver serve first"
         )
     })?;
-    let max = if identity.max_clusters == 511 { MaxClusters::Of511 } else { MaxClusters::Of255 };
-    Ok((ClusterName::new(&identity.name)?, ClusterId::new(identity.id.into(), max)?))
+    let max = if identity.max_clusters == 511 {
+        MaxClusters::Of511
+    } else {
+        MaxClusters::Of255
+    };
+    Ok((
+        ClusterName::new(&identity.name)?,
+        ClusterId::new(identity.id.into(), max)?,
+    ))
 }
 
 fn read_identity(path: &Path) -> anyhow::Result<Option<ClusterIdentity>> {
@@ -209,9 +237,17 @@ pub(crate) fn check_copy(shown: &str, copy: &[u8], origin: &Origin) -> anyhow::R
     check(&shown, &existing, &ClusterIdentity::new(origin))
 }
 
-fn check(shown: &dyn Display, existing: &ClusterIdentity, wanted: &ClusterIdentity) -> anyhow::Result<()> {
+fn check(
+    shown: &dyn Display,
+    existing: &ClusterIdentity,
+    wanted: &ClusterIdentity,
+) -> anyhow::Result<()> {
     let advice = "use another data directory, because identities and certificates depend on it";
-    let ClusterIdentity { name, id, max_clusters } = existing;
+    let ClusterIdentity {
+        name,
+        id,
+        max_clusters,
+    } = existing;
     ensure!(
         *name == wanted.name,
         "--cluster: {shown} belongs to cluster {name}, not {}; {advice}",
@@ -238,20 +274,36 @@ mod tests {
 
     fn origin(name: &str, id: u32, max: MaxClusters) -> Origin {
         let keyspace = Keyspace::state(ClusterName::new(name).unwrap());
-        Origin { keyspace, cluster_id: ClusterId::new(id, max).unwrap() }
+        Origin {
+            keyspace,
+            cluster_id: ClusterId::new(id, max).unwrap(),
+        }
     }
 
     #[test]
     fn a_data_directory_belongs_to_one_cluster_and_one_process() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("data");
-        assert!(cluster_of(&path).unwrap_err().to_string().contains("not the data directory"));
+        assert!(
+            cluster_of(&path)
+                .unwrap_err()
+                .to_string()
+                .contains("not the data directory")
+        );
         let paris = origin("paris", 7, MaxClusters::Of255);
         let locked = DataDir::open(&path, &paris).unwrap();
-        assert!(DataDir::open(&path, &paris).unwrap_err().to_string().contains("in use"));
+        assert!(
+            DataDir::open(&path, &paris)
+                .unwrap_err()
+                .to_string()
+                .contains("in use")
+        );
         drop(locked);
         DataDir::open(&path, &paris).unwrap();
-        assert_eq!(cluster_of(&path).unwrap(), (paris.keyspace.cluster.clone(), paris.cluster_id));
+        assert_eq!(
+            cluster_of(&path).unwrap(),
+            (paris.keyspace.cluster.clone(), paris.cluster_id)
+        );
 
         for (other, flag) in [
             (origin("lyon", 7, MaxClusters::Of255), "--cluster: "),
@@ -259,7 +311,10 @@ mod tests {
             (origin("paris", 7, MaxClusters::Of511), "--max-clusters: "),
         ] {
             let error = DataDir::open(&path, &other).unwrap_err().to_string();
-            assert!(error.starts_with(flag) && error.contains("use another data directory"), "{error}");
+            assert!(
+                error.starts_with(flag) && error.contains("use another data directory"),
+                "{error}"
+            );
         }
     }
 }

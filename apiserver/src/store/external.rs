@@ -57,16 +57,28 @@ pub(super) fn members(
 }
 
 pub(super) async fn wait_until_etcd_responds(mut health: watch::Receiver<EtcdHealth>) {
-    while timeout(LOG_INTERVAL, health.wait_for(|health| *health == EtcdHealth::Responds)).await.is_err() {
+    while timeout(
+        LOG_INTERVAL,
+        health.wait_for(|health| *health == EtcdHealth::Responds),
+    )
+    .await
+    .is_err()
+    {
         if let EtcdHealth::Unreachable(error) = &*health.borrow() {
-            warn!(error, "waiting for etcd: check --kvstore-endpoints and the certificates");
+            warn!(
+                error,
+                "waiting for etcd: check --kvstore-endpoints and the certificates"
+            );
         }
     }
 }
 
 /// Fails when etcd has lost data.
 pub(super) async fn check_for_loss(mut health: watch::Receiver<EtcdHealth>) -> anyhow::Result<()> {
-    health.wait_for(|health| *health == EtcdHealth::LostData).await.context("the proxy of etcd has ended")?;
+    health
+        .wait_for(|health| *health == EtcdHealth::LostData)
+        .await
+        .context("the proxy of etcd has ended")?;
     bail!(
         "etcd has lost data, or is another one; the apiserver restores its records at the next start if etcd has none of them, \
          and otherwise only the revoked certificates"
@@ -82,7 +94,9 @@ pub(super) struct Owner {
 
 impl Owner {
     fn key() -> String {
-        LandbridgeKey::new(Area::Lock, &["owner"]).expect("the segment is valid").to_string()
+        LandbridgeKey::new(Area::Lock, &["owner"])
+            .expect("the segment is valid")
+            .to_string()
     }
 
     fn value(&self) -> anyhow::Result<String> {
@@ -102,7 +116,11 @@ impl Owner {
                     format!("--kvstore-endpoints: this etcd has records of Cilium; {ADVICE}")
                 })?
             }
-            None => match store.create(&key, own.clone().into_bytes(), None).await.map_err(with_advice)? {
+            None => match store
+                .create(&key, own.clone().into_bytes(), None)
+                .await
+                .map_err(with_advice)?
+            {
                 Creation::Created { .. } => return Ok(()),
                 Creation::Exists(found) => found,
             },
@@ -117,7 +135,11 @@ impl Owner {
     }
 
     /// Follows a replacement of the CA, and finds out whether etcd is full. Runs until the future is dropped.
-    pub(super) async fn keep(self, store: KvClient, space: watch::Sender<StoreSpace>) -> anyhow::Result<()> {
+    pub(super) async fn keep(
+        self,
+        store: KvClient,
+        space: watch::Sender<StoreSpace>,
+    ) -> anyhow::Result<()> {
         let mut written = String::new();
         loop {
             if let Ok(value) = self.value()
@@ -129,7 +151,10 @@ impl Owner {
             // A full etcd grants no lease. Its list of alarms would need the role root.
             let tried = async { store.keep_lease(START_LOCK_TTL).await?.revoke().await };
             let is_etcd_full = tried.await.is_err_and(|error| is_full(&error));
-            space.send_replace(StoreSpace { is_etcd_full, ..StoreSpace::default() });
+            space.send_replace(StoreSpace {
+                is_etcd_full,
+                ..StoreSpace::default()
+            });
             sleep(CHECK_INTERVAL).await;
         }
     }
@@ -140,7 +165,11 @@ fn is_full(error: &ClientError) -> bool {
 }
 
 fn with_advice(error: ClientError) -> anyhow::Error {
-    if is_full(&error) { anyhow!(ETCD_IS_FULL) } else { error.into() }
+    if is_full(&error) {
+        anyhow!(ETCD_IS_FULL)
+    } else {
+        error.into()
+    }
 }
 
 /// Waits until no other replica starts, so that only one fills an empty etcd. The lock ends with the lease.
@@ -148,9 +177,17 @@ fn with_advice(error: ClientError) -> anyhow::Error {
 /// # Errors
 /// If the store does not respond.
 pub(crate) async fn lock_start(store: &KvClient) -> anyhow::Result<LeaseKeeper> {
-    let key = LandbridgeKey::new(Area::Lock, &["start"]).expect("the segment is valid").to_string();
-    let lease = store.keep_lease(START_LOCK_TTL).await.map_err(with_advice)?;
-    while !matches!(store.create(&key, Vec::new(), Some(lease.id())).await?, Creation::Created { .. }) {
+    let key = LandbridgeKey::new(Area::Lock, &["start"])
+        .expect("the segment is valid")
+        .to_string();
+    let lease = store
+        .keep_lease(START_LOCK_TTL)
+        .await
+        .map_err(with_advice)?;
+    while !matches!(
+        store.create(&key, Vec::new(), Some(lease.id())).await?,
+        Creation::Created { .. }
+    ) {
         sleep(START_LOCK_INTERVAL).await;
     }
     Ok(lease)

@@ -70,7 +70,11 @@ pub(super) async fn follow_isolation(engine: &Engine, client: &KvClient) {
         if let Some(Isolation { fault, member, .. }) = isolation {
             isolate(engine, member);
             if !was_isolated {
-                warn!(fault, member = format!("{member:x}"), "a drill isolates a member of the store");
+                warn!(
+                    fault,
+                    member = format!("{member:x}"),
+                    "a drill isolates a member of the store"
+                );
             }
         } else if was_isolated {
             info!("the isolated member of the store is connected again");
@@ -81,7 +85,11 @@ pub(super) async fn follow_isolation(engine: &Engine, client: &KvClient) {
 /// Blocks the connections of this member with `isolated`, or with all others if it is `isolated` itself.
 fn isolate(engine: &Engine, isolated: u64) {
     let own = engine.status().member_id;
-    let others = engine.members().into_iter().map(|member| member.id).filter(|id| *id != own);
+    let others = engine
+        .members()
+        .into_iter()
+        .map(|member| member.id)
+        .filter(|id| *id != own);
     for other in others.filter(|other| own == isolated || *other == isolated) {
         for direction in [Direction::To, Direction::From] {
             engine.partition().cut(other, direction);

@@ -24,17 +24,43 @@ impl StoreMembers {
                 "Whether this replica is in contact with the leader",
                 self.has_leader(),
             ),
-            ("etcd_server_is_leader", "Whether this replica is the leader", self.leads()),
+            (
+                "etcd_server_is_leader",
+                "Whether this replica is the leader",
+                self.leads(),
+            ),
         ] {
-            encode_samples(encoder, name, help, None, [([], ConstGauge::new(i64::from(is_true)))])?;
+            encode_samples(
+                encoder,
+                name,
+                help,
+                None,
+                [([], ConstGauge::new(i64::from(is_true)))],
+            )?;
         }
-        let Some(engine) = self.engine() else { return Ok(()) };
+        let Some(engine) = self.engine() else {
+            return Ok(());
+        };
         let counters = engine.counters();
         for (name, help, counter) in [
-            ("etcd_server_leader_changes_seen", "Changes of the leader", &counters.leader_changes),
-            ("etcd_server_proposals_failed", "Writes that failed", &counters.proposals_failed),
+            (
+                "etcd_server_leader_changes_seen",
+                "Changes of the leader",
+                &counters.leader_changes,
+            ),
+            (
+                "etcd_server_proposals_failed",
+                "Writes that failed",
+                &counters.proposals_failed,
+            ),
         ] {
-            encode_samples(encoder, name, help, None, [([], ConstCounter::new(counter.get()))])?;
+            encode_samples(
+                encoder,
+                name,
+                help,
+                None,
+                [([], ConstCounter::new(counter.get()))],
+            )?;
         }
         encode_durations(
             encoder,
@@ -58,6 +84,7 @@ fn encode_durations(
     let count = durations.count.get().max(in_buckets);
     buckets.push((f64::INFINITY, count - in_buckets));
     let seconds = Duration::from_nanos(durations.sum_nanoseconds.get()).as_secs_f64();
-    let mut metric = encoder.encode_descriptor(name, help, Some(&Unit::Seconds), MetricType::Histogram)?;
+    let mut metric =
+        encoder.encode_descriptor(name, help, Some(&Unit::Seconds), MetricType::Histogram)?;
     metric.encode_histogram::<NoLabelSet>(seconds, count, &buckets, None)
 }

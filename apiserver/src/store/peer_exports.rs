@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use landbridge_kvstore_client::{KeyValue, KvClient};
 use landbridge_kvstore_schema::{
-    ClusterName, ExportedService, Keyspace, Kind, LandbridgeRecord, Layout, Peer, RecordName, SYNCED_PREFIX,
+    ClusterName, ExportedService, Keyspace, Kind, LandbridgeRecord, Layout, Peer, RecordName,
+    SYNCED_PREFIX,
 };
 
 use super::RecordFeed;
@@ -23,10 +24,14 @@ impl PeerExports {
     /// Waits until all records were read once.
     pub(crate) async fn open(client: &KvClient) -> Self {
         let peer = |found: &KeyValue| {
-            Some((found.key.rsplit('/').next()?.parse().ok()?, Peer::decode(&found.key, &found.value).ok()?))
+            Some((
+                found.key.rsplit('/').next()?.parse().ok()?,
+                Peer::decode(&found.key, &found.value).ok()?,
+            ))
         };
         let export = |found: &KeyValue| {
-            let (keyspace, RecordName::ServiceExport(name)) = Layout::Cache.parse(&found.key)? else {
+            let (keyspace, RecordName::ServiceExport(name)) = Layout::Cache.parse(&found.key)?
+            else {
                 return None;
             };
             let export = ExportedService::decode(&keyspace, &name, &found.value).ok()?;
@@ -35,7 +40,12 @@ impl PeerExports {
         Self {
             peers: RecordFeed::open(client, &Peer::prefix(), peer).await,
             canaries: RecordFeed::open(client, &SYNCED_PREFIX, |_| Some(())).await,
-            exports: RecordFeed::open(client, &Layout::Cache.prefix_of(Kind::ServiceExports), export).await,
+            exports: RecordFeed::open(
+                client,
+                &Layout::Cache.prefix_of(Kind::ServiceExports),
+                export,
+            )
+            .await,
             by_service: None,
         }
     }
@@ -55,9 +65,13 @@ impl PeerExports {
 
     /// Whether all exports are known. They are not if the store has lost its data, and a peer has not responded since.
     pub(crate) fn is_complete(&self) -> bool {
-        let mut confirmed = self.peers().filter(|(_, peer)| peer.unconfirmed_until.is_none());
+        let mut confirmed = self
+            .peers()
+            .filter(|(_, peer)| peer.unconfirmed_until.is_none());
         confirmed.all(|(name, _)| {
-            self.canaries.records().contains_key(&Keyspace::cache(name.clone()).canary(Kind::Services))
+            self.canaries
+                .records()
+                .contains_key(&Keyspace::cache(name.clone()).canary(Kind::Services))
         })
     }
 
@@ -70,7 +84,9 @@ impl PeerExports {
         let by_service = self.by_service.get_or_insert_with(|| {
             let mut all: Exports = BTreeMap::new();
             for (cluster, export) in self.exports.records().values() {
-                all.entry(export.name.clone()).or_default().insert(cluster.clone(), Arc::clone(export));
+                all.entry(export.name.clone())
+                    .or_default()
+                    .insert(cluster.clone(), Arc::clone(export));
             }
             Arc::new(all)
         });

@@ -70,11 +70,14 @@ enum Step {
 impl Situation {
     /// Pods on deleted nodes stay for a minute.
     fn pods(&self) -> impl Iterator<Item = (&String, &Pod)> {
-        self.pods.iter().filter(|(node, _)| self.nodes.contains_key(*node))
+        self.pods
+            .iter()
+            .filter(|(node, _)| self.nodes.contains_key(*node))
     }
 
     fn has_ready_pod_besides(&self, own: &str) -> bool {
-        self.pods().any(|(node, pod)| node != own && pod.is_ready && self.nodes[node])
+        self.pods()
+            .any(|(node, pod)| node != own && pod.is_ready && self.nodes[node])
     }
 
     /// Returns the members that are gone, if the others cannot be a majority.
@@ -85,7 +88,9 @@ impl Situation {
                 .get(node)
                 .is_none_or(|responds| *responds && node != own && !self.pods.contains_key(node))
         };
-        let gone = members.iter().filter(|(node, member)| member.has_lost_data || is_gone(node));
+        let gone = members
+            .iter()
+            .filter(|(node, member)| member.has_lost_data || is_gone(node));
         let gone: BTreeSet<String> = gone.map(|(node, _)| node.clone()).collect();
         // The record may be behind.
         (!gone.is_empty() && gone.len() * 2 >= members.len() && !self.has_ready_pod_besides(own))
@@ -121,14 +126,31 @@ mod tests {
     /// Members on nodes a, b and c. Each letter of `nodes` exists, and responds unless it is a capital; likewise for ready `pods`.
     fn situation(nodes: &str, pods: &str) -> Situation {
         let name = |letter: char| letter.to_ascii_lowercase().to_string();
-        let members = "abc".chars().map(|node| (name(node), Member::default())).collect();
+        let members = "abc"
+            .chars()
+            .map(|node| (name(node), Member::default()))
+            .collect();
         Situation {
-            record: Some(Members { generation: "1".to_owned(), members }),
+            record: Some(Members {
+                generation: "1".to_owned(),
+                members,
+            }),
             pods: pods
                 .chars()
-                .map(|node| (name(node), Pod { url: None, is_ready: node.is_lowercase() }))
+                .map(|node| {
+                    (
+                        name(node),
+                        Pod {
+                            url: None,
+                            is_ready: node.is_lowercase(),
+                        },
+                    )
+                })
                 .collect(),
-            nodes: nodes.chars().map(|node| (name(node), node.is_lowercase())).collect(),
+            nodes: nodes
+                .chars()
+                .map(|node| (name(node), node.is_lowercase()))
+                .collect(),
         }
     }
 
@@ -151,7 +173,11 @@ mod tests {
             ("ade", "aDe", Step::Join),
             ("a", "AD", Step::Wait),
         ] {
-            assert_eq!(situation(nodes, pods).step("d", None), expected, "{nodes} {pods}");
+            assert_eq!(
+                situation(nodes, pods).step("d", None),
+                expected,
+                "{nodes} {pods}"
+            );
         }
         assert_eq!(situation("aBC", "ABC").step("a", Some("1")), Step::Run);
         assert_eq!(situation("a", "a").step("a", Some("1")), found("bc"));
@@ -161,7 +187,11 @@ mod tests {
     fn data_count_only_for_a_member_of_their_generation() {
         assert_eq!(situation("abc", "Abc").step("a", Some("1")), Step::Run);
         assert_eq!(situation("abc", "Abc").step("a", Some("0")), Step::Join);
-        assert_eq!(situation("abcd", "bcD").step("d", Some("1")), Step::Join, "it was removed");
+        assert_eq!(
+            situation("abcd", "bcD").step("d", Some("1")),
+            Step::Join,
+            "it was removed"
+        );
     }
 
     #[test]
@@ -169,7 +199,14 @@ mod tests {
         let mut all_new = situation("abc", "ABC");
         let mut report = |node: &str| {
             assert_eq!(all_new.step(node, None), Step::ReportLoss);
-            all_new.record.as_mut().unwrap().members.get_mut(node).unwrap().has_lost_data = true;
+            all_new
+                .record
+                .as_mut()
+                .unwrap()
+                .members
+                .get_mut(node)
+                .unwrap()
+                .has_lost_data = true;
             all_new.step(node, None)
         };
         assert_eq!([report("a"), report("b")], [Step::Wait, found("ab")]);
@@ -177,7 +214,13 @@ mod tests {
 
     #[test]
     fn an_installation_without_the_record_keeps_its_store() {
-        let step = |pods, data| Situation { record: None, ..situation("abd", pods) }.step("d", data);
+        let step = |pods, data| {
+            Situation {
+                record: None,
+                ..situation("abd", pods)
+            }
+            .step("d", data)
+        };
         assert_eq!(
             [step("D", Some("")), step("abD", None), step("AD", None)],
             [Step::Run, Step::Join, found("")]

@@ -19,7 +19,11 @@ impl<T: PartialEq> RecordFeed<T> {
         prefix: &(impl ToString + Sync),
         decode: fn(&KeyValue) -> Option<T>,
     ) -> Self {
-        let mut this = Self { feed: client.feed(&prefix.to_string()), decode, records: BTreeMap::new() };
+        let mut this = Self {
+            feed: client.feed(&prefix.to_string()),
+            decode,
+            records: BTreeMap::new(),
+        };
         loop {
             match this.next().await {
                 FeedEvent::Synced { .. } => return this,
@@ -54,7 +58,9 @@ impl<T: PartialEq> RecordFeed<T> {
 
     async fn next(&mut self) -> FeedEvent {
         // A feed ends only with the runtime.
-        let Some(event) = self.feed.next().await else { return std::future::pending().await };
+        let Some(event) = self.feed.next().await else {
+            return std::future::pending().await;
+        };
         event
     }
 

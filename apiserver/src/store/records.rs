@@ -44,7 +44,9 @@ where
 
 /// Whether the view has a record for which `is_match` holds. `false` before the first list.
 pub fn has_record<K, T>(view: &RecordView<K, T>, is_match: impl Fn(&T) -> bool) -> bool {
-    view.borrow().as_ref().is_some_and(|view| view.records.values().any(is_match))
+    view.borrow()
+        .as_ref()
+        .is_some_and(|view| view.records.values().any(is_match))
 }
 
 /// Sends the records after each change, until the future is dropped.
@@ -66,7 +68,10 @@ async fn watch_records<K: Ord + Clone, T: Clone>(
                     by_key.insert(key_value.key, record);
                 }
                 Err(error) => {
-                    warn!(key = key_value.key, error, "cannot decode a record of the local store");
+                    warn!(
+                        key = key_value.key,
+                        error, "cannot decode a record of the local store"
+                    );
                     by_key.remove(&key_value.key);
                     unreadable.insert(key_value.key, error);
                 }
@@ -78,13 +83,20 @@ async fn watch_records<K: Ord + Clone, T: Clone>(
             FeedEvent::Synced { .. } => is_complete = true,
             FeedEvent::Progress { .. } | FeedEvent::TooManyKeys { .. } => continue,
             FeedEvent::Interrupted { error } => {
-                warn!(prefix, error = chain(&error), "lost the connection to the local store");
+                warn!(
+                    prefix,
+                    error = chain(&error),
+                    "lost the connection to the local store"
+                );
                 continue;
             }
         }
         if is_complete {
             let records = by_key.values().cloned().collect();
-            sender.send_replace(Some(Arc::new(Records { records, unreadable: unreadable.clone() })));
+            sender.send_replace(Some(Arc::new(Records {
+                records,
+                unreadable: unreadable.clone(),
+            })));
         }
     }
 }

@@ -39,8 +39,14 @@ impl Replica {
 
     /// Whether a store listens for other replicas there.
     pub(crate) async fn accepts_connections(&self) -> bool {
-        let (host, port) = (url_host(&self.url).unwrap_or_default(), url_port(&self.url).unwrap_or_default());
-        matches!(timeout(CONNECT_TIMEOUT, TcpStream::connect((host, port))).await, Ok(Ok(_)))
+        let (host, port) = (
+            url_host(&self.url).unwrap_or_default(),
+            url_port(&self.url).unwrap_or_default(),
+        );
+        matches!(
+            timeout(CONNECT_TIMEOUT, TcpStream::connect((host, port))).await,
+            Ok(Ok(_))
+        )
     }
 }
 
@@ -52,19 +58,33 @@ impl Replicas {
     pub(crate) fn parse(replicas: &[String], own: Option<&str>) -> anyhow::Result<Option<Self>> {
         let mut all: Vec<Replica> = Vec::new();
         for entry in replicas {
-            let parsed =
-                entry.split_once('=').filter(|(name, url)| !name.is_empty() && url_host(url).is_some());
+            let parsed = entry
+                .split_once('=')
+                .filter(|(name, url)| !name.is_empty() && url_host(url).is_some());
             let (name, url) = parsed.with_context(|| {
                 format!("--replicas: invalid entry {entry:?}, use <name>=https://<host>:<port>")
             })?;
-            if let Some(other) = all.iter().find(|other| other.name == name || other.url == url) {
-                bail!("--replicas: {entry} and {}={} are the same replica", other.name, other.url);
+            if let Some(other) = all
+                .iter()
+                .find(|other| other.name == name || other.url == url)
+            {
+                bail!(
+                    "--replicas: {entry} and {}={} are the same replica",
+                    other.name,
+                    other.url
+                );
             }
-            all.push(Replica { name: name.to_owned(), url: url.to_owned() });
+            all.push(Replica {
+                name: name.to_owned(),
+                url: url.to_owned(),
+            });
         }
         let names = comma_separated(all.iter().map(|replica| &replica.name));
         let Some(own) = own else {
-            ensure!(all.is_empty(), "--name: missing, use the one of {names} that runs here");
+            ensure!(
+                all.is_empty(),
+                "--name: missing, use the one of {names} that runs here"
+            );
             return Ok(None);
         };
         let own = all.iter().position(|replica| replica.name == own);
@@ -75,7 +95,10 @@ impl Replicas {
     /// This replica is the first one only if it is alone.
     pub(crate) fn after_others(own: Replica, mut others: Vec<Replica>) -> Self {
         others.push(own);
-        Self { own: others.len() - 1, all: others }
+        Self {
+            own: others.len() - 1,
+            all: others,
+        }
     }
 
     pub fn all(&self) -> &[Replica] {
@@ -122,7 +145,10 @@ mod tests {
         let list = "a1=https://192.0.2.1:2380,a2=https://[fd00::2]:2381";
         let replicas = parse(list, Some("a2")).unwrap().unwrap();
         assert!(!replicas.is_first() && replicas.first().name == "a1");
-        assert_eq!(replicas.listen("::".parse().unwrap()), "[::]:2381".parse().unwrap());
+        assert_eq!(
+            replicas.listen("::".parse().unwrap()),
+            "[::]:2381".parse().unwrap()
+        );
         assert_eq!(replicas.own().url_with_port(2379), "https://[fd00::2]:2379");
     }
 
@@ -133,12 +159,32 @@ mod tests {
             assert!(error.contains(expected), "{error}");
         };
         refused("a1", Some("a1"), "--replicas: invalid entry \"a1\"");
-        refused("a1=http://192.0.2.1:2380", Some("a1"), "use <name>=https://");
+        refused(
+            "a1=http://192.0.2.1:2380",
+            Some("a1"),
+            "use <name>=https://",
+        );
         refused("=https://192.0.2.1:2380", Some("a1"), "use <name>=https://");
-        refused("a=https://192.0.2.1:1,a=https://192.0.2.2:1", Some("a"), "are the same replica");
-        refused("a=https://192.0.2.1:1,b=https://192.0.2.1:1", Some("a"), "are the same replica");
-        refused("a=https://192.0.2.1:1,b=https://192.0.2.2:1", None, "--name: missing, use the one of a, b");
-        refused("a=https://192.0.2.1:1", Some("c"), "--name: not in --replicas, which has a");
+        refused(
+            "a=https://192.0.2.1:1,a=https://192.0.2.2:1",
+            Some("a"),
+            "are the same replica",
+        );
+        refused(
+            "a=https://192.0.2.1:1,b=https://192.0.2.1:1",
+            Some("a"),
+            "are the same replica",
+        );
+        refused(
+            "a=https://192.0.2.1:1,b=https://192.0.2.2:1",
+            None,
+            "--name: missing, use the one of a, b",
+        );
+        refused(
+            "a=https://192.0.2.1:1",
+            Some("c"),
+            "--name: not in --replicas, which has a",
+        );
         refused("", Some("c"), "--name: not in --replicas");
     }
 }

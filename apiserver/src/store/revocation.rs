@@ -17,13 +17,22 @@ use crate::pki::user::User;
 /// # Errors
 /// If the store fails.
 pub async fn revoke(store: &KvClient, user: &User, key: &ClientKey) -> Result<(), ClientError> {
-    store.put(&key.key(&ClientKey::revoked()), Vec::new(), None).await?;
-    if matches!(user, User::Agent(_)) { revoke_issued(store, &key.user).await } else { Ok(()) }
+    store
+        .put(&key.key(&ClientKey::revoked()), Vec::new(), None)
+        .await?;
+    if matches!(user, User::Agent(_)) {
+        revoke_issued(store, &key.user).await
+    } else {
+        Ok(())
+    }
 }
 
 /// Remembers that a connected cluster or an agent has a certificate for `key`.
 pub(crate) async fn add_issued(store: &KvClient, key: &ClientKey) -> Result<(), ClientError> {
-    store.put(&key.key(&ClientKey::issued()), Vec::new(), None).await.map(drop)
+    store
+        .put(&key.key(&ClientKey::issued()), Vec::new(), None)
+        .await
+        .map(drop)
 }
 
 /// Like [`add_issued`], unless the user has `max_keys` other keys. Returns whether the key has a record now.
@@ -47,14 +56,25 @@ pub(crate) async fn add_issued_within(
 async fn issued(store: &KvClient, user: &str) -> Result<Vec<ClientKey>, ClientError> {
     let prefix = ClientKey::issued();
     let records = store.list(&format!("{prefix}{user}/")).await?.key_values;
-    Ok(records.iter().filter_map(|record| ClientKey::from_key(&prefix, &record.key)).collect())
+    Ok(records
+        .iter()
+        .filter_map(|record| ClientKey::from_key(&prefix, &record.key))
+        .collect())
 }
 
 /// Revokes all [`issued`] keys of a user.
 pub(crate) async fn revoke_issued(store: &KvClient, user: &str) -> Result<(), ClientError> {
     let moves = issued(store, user).await?.into_iter().flat_map(|key| {
-        let revoked = Write::Put { key: key.key(&ClientKey::revoked()), value: Vec::new() };
-        [revoked, Write::Delete { key: key.key(&ClientKey::issued()) }]
+        let revoked = Write::Put {
+            key: key.key(&ClientKey::revoked()),
+            value: Vec::new(),
+        };
+        [
+            revoked,
+            Write::Delete {
+                key: key.key(&ClientKey::issued()),
+            },
+        ]
     });
     store.apply(moves.collect()).await.map(drop)
 }

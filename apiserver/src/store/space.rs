@@ -36,7 +36,11 @@ pub struct StoreSpace {
 impl StoreSpace {
     /// Describes the problem, if more than 80 % are in use.
     pub fn problem(self) -> Option<String> {
-        let Self { used, limit, is_etcd_full } = self;
+        let Self {
+            used,
+            limit,
+            is_etcd_full,
+        } = self;
         if is_etcd_full {
             return Some(ETCD_IS_FULL.to_owned());
         }
@@ -88,23 +92,35 @@ pub(super) async fn keep_space(engine: Engine, space: watch::Sender<StoreSpace>)
 async fn free_space(engine: &Engine, freed_to: &mut u64) -> Result<(), ProposeError> {
     let space = StoreSpace::of(engine);
     *freed_to = space.used.min(*freed_to);
-    let alarms: Vec<_> =
-        engine.alarms().into_iter().filter(|alarm| alarm.kind == AlarmKind::NoSpace).collect();
+    let alarms: Vec<_> = engine
+        .alarms()
+        .into_iter()
+        .filter(|alarm| alarm.kind == AlarmKind::NoSpace)
+        .collect();
     // A store that refuses writes does not grow, but deleted records become history.
     let is_worth_it = !alarms.is_empty() || space.used > freed_to.saturating_add(space.limit / 20);
     let revision = engine.read(Store::revision);
-    if space.uses_more_than(80) && is_worth_it && engine.read(Store::compacted_revision) < revision {
+    if space.uses_more_than(80) && is_worth_it && engine.read(Store::compacted_revision) < revision
+    {
         engine.propose(Command::Compact { revision }).await?;
         engine.compaction_finished().await;
         let StoreSpace { used, limit, .. } = StoreSpace::of(engine);
         *freed_to = used;
-        warn!(before = space.used, used, limit, "the store was nearly full, deleted its history");
+        warn!(
+            before = space.used,
+            used, limit, "the store was nearly full, deleted its history"
+        );
     }
     if StoreSpace::of(engine).uses_more_than(90) {
         return Ok(());
     }
     for alarm in alarms {
-        engine.propose(Command::Alarm { alarm, raised: false }).await?;
+        engine
+            .propose(Command::Alarm {
+                alarm,
+                raised: false,
+            })
+            .await?;
         info!("the store has space again and accepts writes");
     }
     Ok(())
@@ -124,8 +140,11 @@ mod tests {
         options.quota_bytes = 1 << 20;
         let engine = Engine::open(options).await.unwrap();
         let put = || {
-            let put =
-                PutRequest { key: "report".into(), value: vec![7; 64 << 10].into(), ..PutRequest::default() };
+            let put = PutRequest {
+                key: "report".into(),
+                value: vec![7; 64 << 10].into(),
+                ..PutRequest::default()
+            };
             engine.propose(Command::Put(put))
         };
         while put().await.is_ok_and(|applied| applied.outcome.is_ok()) {}
@@ -137,15 +156,24 @@ mod tests {
         // The last deletion of the history has freed nothing.
         let mut freed_to = StoreSpace::of(&engine).used;
         free_space(&engine, &mut freed_to).await.unwrap();
-        assert_eq!((engine.alarms(), StoreSpace::of(&engine).problem()), (vec![], None));
+        assert_eq!(
+            (engine.alarms(), StoreSpace::of(&engine).problem()),
+            (vec![], None)
+        );
         assert!(put().await.unwrap().outcome.is_ok());
         engine.shutdown().await.unwrap();
     }
 
     #[test]
     fn a_store_that_is_nearly_full_is_a_problem() {
-        let problem =
-            |used: u64| StoreSpace { used: used << 20, limit: 2048 << 20, is_etcd_full: false }.problem();
+        let problem = |used: u64| {
+            StoreSpace {
+                used: used << 20,
+                limit: 2048 << 20,
+                is_etcd_full: false,
+            }
+            .problem()
+        };
         assert_eq!(problem(1600), None);
         assert!(problem(1700).unwrap().contains("1700 of 2048 MiB"));
         assert_eq!(StoreSpace::default().problem(), None, "not measured yet");

@@ -20,8 +20,9 @@
 use std::collections::BTreeMap;
 
 use landbridge_kvstore_schema::{
-    Area, CLUSTER_CONFIG_PREFIX, ClientKey, ClusterName, KeyPrefix, NodeGateways, NodeKeys, NodeReport,
-    ObjectName, WorkloadCertificates, WorkloadRequests, cluster_config_key, heartbeat_prefix, synced_prefix,
+    Area, CLUSTER_CONFIG_PREFIX, ClientKey, ClusterName, KeyPrefix, NodeGateways, NodeKeys,
+    NodeReport, ObjectName, WorkloadCertificates, WorkloadRequests, cluster_config_key,
+    heartbeat_prefix, synced_prefix,
 };
 use landbridge_kvstore_server::{AccessRules, Grant};
 use landbridge_kvstore_store::KeyRange;
@@ -48,15 +49,25 @@ pub fn access_rules<'a>(
 ) -> AccessRules {
     let mut revoked_by_user: BTreeMap<&str, Vec<_>> = BTreeMap::new();
     for key in revoked {
-        revoked_by_user.entry(&key.user).or_default().push(key.fingerprint);
+        revoked_by_user
+            .entry(&key.user)
+            .or_default()
+            .push(key.fingerprint);
     }
-    let agents = nodes.into_iter().cloned().map(User::Agent).chain([User::Local]);
+    let agents = nodes
+        .into_iter()
+        .cloned()
+        .map(User::Agent)
+        .chain([User::Local]);
     let agents = agents.filter(|_| admission >= Admission::Everyone);
     let readers = readers.into_iter().cloned().map(User::Remote);
     let readers = readers.filter(|_| admission >= Admission::Peers);
     let users = [User::Admin].into_iter().chain(agents).chain(readers);
     let grants = users.map(|user| grant(cluster, &user)).map(|grant| {
-        let revoked = revoked_by_user.get(grant.user.as_str()).cloned().unwrap_or_default();
+        let revoked = revoked_by_user
+            .get(grant.user.as_str())
+            .cloned()
+            .unwrap_or_default();
         Grant { revoked, ..grant }
     });
     AccessRules::ByUser(grants.collect())
@@ -64,7 +75,10 @@ pub fn access_rules<'a>(
 
 /// Returns rules that admit only the apiserver itself. Until it has read the revoked keys, no other can be trusted.
 pub fn rules_at_start(cluster: &ClusterName, own: &ClientKey) -> AccessRules {
-    AccessRules::ByUser(vec![Grant { only_key: Some(own.fingerprint), ..grant(cluster, &User::Admin) }])
+    AccessRules::ByUser(vec![Grant {
+        only_key: Some(own.fingerprint),
+        ..grant(cluster, &User::Admin)
+    }])
 }
 
 fn grant(cluster: &ClusterName, user: &User) -> Grant {
@@ -76,10 +90,16 @@ fn grant(cluster: &ClusterName, user: &User) -> Grant {
     let area = |area: Area| range(&area.prefix());
     let (root, read, write) = match user {
         User::Admin => (true, vec![], vec![]),
-        User::Local => (false, vec![heartbeat(), cache(), configs(), canaries()], vec![]),
+        User::Local => (
+            false,
+            vec![heartbeat(), cache(), configs(), canaries()],
+            vec![],
+        ),
         User::Agent(node) => {
             let areas = [Area::Shared, Area::Local, Area::Health].map(area);
-            let read = [heartbeat(), state(), cache(), configs(), canaries()].into_iter().chain(areas);
+            let read = [heartbeat(), state(), cache(), configs(), canaries()]
+                .into_iter()
+                .chain(areas);
             let read = read.chain([prefix(&WorkloadCertificates::key(node).to_string())]);
             (
                 false,
@@ -96,12 +116,24 @@ fn grant(cluster: &ClusterName, user: &User) -> Grant {
         }
         User::Remote(_) => {
             let config = single(&cluster_config_key(cluster));
-            let read = vec![heartbeat(), state(), config, range(&synced_prefix(cluster)), area(Area::Shared)];
+            let read = vec![
+                heartbeat(),
+                state(),
+                config,
+                range(&synced_prefix(cluster)),
+                area(Area::Shared),
+            ];
             (false, read, vec![])
         }
         User::Hubble => (false, vec![], vec![]),
     };
-    Grant { user: user.common_name(cluster), root, read, write, ..Grant::default() }
+    Grant {
+        user: user.common_name(cluster),
+        root,
+        read,
+        write,
+        ..Grant::default()
+    }
 }
 
 fn single(key: &str) -> KeyRange {

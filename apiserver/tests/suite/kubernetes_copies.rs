@@ -5,13 +5,16 @@ use std::path::Path;
 use std::time::SystemTime;
 
 use kube::CustomResourceExt;
-use landbridge_apiserver::backup::{Backup, BackupState, Copies, KubernetesObjects, MeshPeer, Writers};
+use landbridge_apiserver::backup::{
+    Backup, BackupState, Copies, KubernetesObjects, MeshPeer, Writers,
+};
 use landbridge_apiserver::pki::Pki;
 use landbridge_apiserver::store::data_dir::DataDir;
 use landbridge_apiserver::store::{LocalRecords, LocalStore, StoreOptions};
 use landbridge_daemon::Tasks;
 use landbridge_kvstore_schema::{
-    ClusterId, ClusterName, EncryptionMode, Grantee, Keyspace, LandbridgeRecord, MaxClusters, Origin, Peer,
+    ClusterId, ClusterName, EncryptionMode, Grantee, Keyspace, LandbridgeRecord, MaxClusters,
+    Origin, Peer,
 };
 use landbridge_lab::{SimulatedKubernetesApi, wait_until_async};
 use serde_json::json;
@@ -31,7 +34,10 @@ struct Apiserver {
 
 fn origin(cluster: &str) -> Origin {
     let keyspace = Keyspace::state(ClusterName::new(cluster).unwrap());
-    Origin { keyspace, cluster_id: ClusterId::new(7, MaxClusters::Of255).unwrap() }
+    Origin {
+        keyspace,
+        cluster_id: ClusterId::new(7, MaxClusters::Of255).unwrap(),
+    }
 }
 
 fn objects(api: &SimulatedKubernetesApi) -> KubernetesObjects {
@@ -57,25 +63,56 @@ impl Apiserver {
         };
         let store = LocalStore::start(options).await.unwrap();
         let client = store.client().clone();
-        let copies = Copies::Kubernetes { objects, data_dir: volume.to_owned(), has_replicas: false };
+        let copies = Copies::Kubernetes {
+            objects,
+            data_dir: volume.to_owned(),
+            has_replicas: false,
+        };
         let is_new = data_dir.is_new();
-        let backup =
-            Backup::restore(copies, &client, origin.clone(), is_new, false, (false, || true)).await.unwrap();
+        let backup = Backup::restore(
+            copies,
+            &client,
+            origin.clone(),
+            is_new,
+            false,
+            (false, || true),
+        )
+        .await
+        .unwrap();
         let mut tasks = Tasks::new();
-        let records = LocalRecords::watch(&client, &origin, backup.admission(), store.access(), &mut tasks);
+        let records = LocalRecords::watch(
+            &client,
+            &origin,
+            backup.admission(),
+            store.access(),
+            &mut tasks,
+        );
         let is_publisher = watch::Sender::new(true);
         let peer_states = watch::Sender::default();
-        let writers = Writers { peers: records.peers, peer_states: peer_states.subscribe() };
+        let writers = Writers {
+            peers: records.peers,
+            peer_states: peer_states.subscribe(),
+        };
         let backup = backup.start(writers, is_publisher.subscribe(), &mut tasks);
         tasks.spawn_cancellable("publisher", async move {
             is_publisher.closed().await;
             Ok(())
         });
-        Self { store, tasks, backup, ca: pki.ca().fingerprint() }
+        Self {
+            store,
+            tasks,
+            backup,
+            ca: pki.ca().fingerprint(),
+        }
     }
 
     async fn value(&self, key: &str) -> Option<Vec<u8>> {
-        self.store.client().get(key).await.unwrap().map(|record| record.value.to_vec())
+        self.store
+            .client()
+            .get(key)
+            .await
+            .unwrap()
+            .map(|record| record.value.to_vec())
     }
 
     async fn stop(self) {
@@ -103,13 +140,29 @@ fn peer() -> Peer {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_that_lost_its_volume_is_restored_from_kubernetes() {
     let api = SimulatedKubernetesApi::start().unwrap();
-    let (volume, lyon) = (tempfile::tempdir().unwrap(), ClusterName::new("lyon").unwrap());
+    let (volume, lyon) = (
+        tempfile::tempdir().unwrap(),
+        ClusterName::new("lyon").unwrap(),
+    );
     let paris = Apiserver::start(&api, &volume.path().join("data")).await;
     let store = paris.store.client();
-    let (peer_key, reader_key) = (Peer::key(&lyon).to_string(), Grantee::key(&lyon).to_string());
-    store.put(IDENTITY, "k8s:app=cart;k8s:io.cilium.k8s.policy.cluster=paris;", None).await.unwrap();
+    let (peer_key, reader_key) = (
+        Peer::key(&lyon).to_string(),
+        Grantee::key(&lyon).to_string(),
+    );
+    store
+        .put(
+            IDENTITY,
+            "k8s:app=cart;k8s:io.cilium.k8s.policy.cluster=paris;",
+            None,
+        )
+        .await
+        .unwrap();
     store.put(&peer_key, peer().encode(), None).await.unwrap();
-    store.put(&reader_key, Grantee::default().encode(), None).await.unwrap();
+    store
+        .put(&reader_key, Grantee::default().encode(), None)
+        .await
+        .unwrap();
     let keys = volume.path().join("data/peers/lyon");
     fs::create_dir_all(&keys).unwrap();
     for file in ["key.pem", "certificate.pem", "ca.pem"] {
@@ -117,30 +170,53 @@ async fn a_cluster_that_lost_its_volume_is_restored_from_kubernetes() {
     }
 
     let problem = wait_until_async("the status says how to install MeshPeers", async || {
-        paris.backup.problems().into_iter().find(|problem| problem.contains("kubectl apply"))
+        paris
+            .backup
+            .problems()
+            .into_iter()
+            .find(|problem| problem.contains("kubectl apply"))
     })
     .await;
-    assert!(problem.contains("deploy/crds/landbridge.io_meshpeers.yaml"), "{problem}");
+    assert!(
+        problem.contains("deploy/crds/landbridge.io_meshpeers.yaml"),
+        "{problem}"
+    );
     api.apply(serde_json::to_value(MeshPeer::crd()).unwrap());
     wait_until_async("everything is copied", async || {
         let is_copied = api.object("meshpeers.landbridge.io", "lyon").is_some()
-            && api.object("secrets", &format!("{NAMESPACE}/landbridge-peer-keys")).is_some()
-            && api.object("configmaps", &format!("{NAMESPACE}/landbridge-identities-459008")).is_some();
+            && api
+                .object("secrets", &format!("{NAMESPACE}/landbridge-peer-keys"))
+                .is_some()
+            && api
+                .object(
+                    "configmaps",
+                    &format!("{NAMESPACE}/landbridge-identities-459008"),
+                )
+                .is_some();
         (is_copied && paris.backup.problems().is_empty()).then_some(())
     })
     .await;
     let mesh_peer = api.object("meshpeers.landbridge.io", "lyon").unwrap();
-    assert_eq!(mesh_peer["spec"]["connection"]["clusterID"], 2, "{mesh_peer}");
+    assert_eq!(
+        mesh_peer["spec"]["connection"]["clusterID"], 2,
+        "{mesh_peer}"
+    );
     let (ca, identity) = (paris.ca.clone(), paris.value(IDENTITY).await);
     paris.stop().await;
 
-    let other_cluster =
-        objects(&api).restore_files(&volume.path().join("other"), &origin("lyon"), false).await;
+    let other_cluster = objects(&api)
+        .restore_files(&volume.path().join("other"), &origin("lyon"), false)
+        .await;
     let error = format!("{:#}", other_cluster.unwrap_err());
-    assert!(error.contains("landbridge-system/landbridge-ca belongs to cluster paris"), "{error}");
+    assert!(
+        error.contains("landbridge-system/landbridge-ca belongs to cluster paris"),
+        "{error}"
+    );
 
     let used_volume = || {
-        let ca = api.object("secrets", &format!("{NAMESPACE}/landbridge-ca")).unwrap();
+        let ca = api
+            .object("secrets", &format!("{NAMESPACE}/landbridge-ca"))
+            .unwrap();
         ca["data"]["data-directory"].as_str().unwrap().to_owned()
     };
     let first = used_volume();
@@ -156,25 +232,50 @@ async fn a_cluster_that_lost_its_volume_is_restored_from_kubernetes() {
     assert_eq!(paris.value(IDENTITY).await, identity);
     assert_eq!(paris.value(&peer_key).await, Some(peer().encode()));
     assert!(paris.value(&reader_key).await.is_some());
-    assert_eq!(paris.value(&Peer::key(&ClusterName::new("paris").unwrap()).to_string()).await, None);
-    assert_eq!(fs::read_to_string(new_volume.path().join("data/peers/lyon/key.pem")).unwrap(), "key.pem");
+    assert_eq!(
+        paris
+            .value(&Peer::key(&ClusterName::new("paris").unwrap()).to_string())
+            .await,
+        None
+    );
+    assert_eq!(
+        fs::read_to_string(new_volume.path().join("data/peers/lyon/key.pem")).unwrap(),
+        "key.pem"
+    );
 
     // The apiserver starts with its first volume again. The store there is outdated.
     let store = paris.store.client();
     store.delete(&peer_key).await.unwrap();
     store.delete(&reader_key).await.unwrap();
-    store.put(LATER_IDENTITY, "k8s:app=till;k8s:io.cilium.k8s.policy.cluster=paris;", None).await.unwrap();
+    store
+        .put(
+            LATER_IDENTITY,
+            "k8s:app=till;k8s:io.cilium.k8s.policy.cluster=paris;",
+            None,
+        )
+        .await
+        .unwrap();
     let later = paris.value(LATER_IDENTITY).await;
     wait_until_async("the changes are copied", async || {
-        let identities =
-            api.object("configmaps", &format!("{NAMESPACE}/landbridge-identities-459008")).unwrap();
+        let identities = api
+            .object(
+                "configmaps",
+                &format!("{NAMESPACE}/landbridge-identities-459008"),
+            )
+            .unwrap();
         let is_disconnected = api.object("meshpeers.landbridge.io", "lyon").is_none();
         used_volume() != first && identities.to_string().contains("app=till") && is_disconnected
     })
     .await;
     paris.stop().await;
     let paris = Apiserver::start(&api, &volume.path().join("data")).await;
-    assert_eq!((paris.value(IDENTITY).await, paris.value(LATER_IDENTITY).await), (identity, later));
+    assert_eq!(
+        (
+            paris.value(IDENTITY).await,
+            paris.value(LATER_IDENTITY).await
+        ),
+        (identity, later)
+    );
     assert_eq!(paris.value(&peer_key).await, None);
     paris.stop().await;
 
@@ -182,11 +283,20 @@ async fn a_cluster_that_lost_its_volume_is_restored_from_kubernetes() {
     let other = tempfile::tempdir().unwrap();
     let data_dir = other.path().join("data");
     drop(DataDir::open(&data_dir, &origin("paris")).unwrap());
-    Pki::open(&data_dir.join("pki"), &ClusterName::new("paris").unwrap(), SystemTime::now()).unwrap();
+    Pki::open(
+        &data_dir.join("pki"),
+        &ClusterName::new("paris").unwrap(),
+        SystemTime::now(),
+    )
+    .unwrap();
     let paris = Apiserver::start(&api, &data_dir).await;
     assert_ne!(paris.ca, ca, "the local CA stays in use");
     wait_until_async("the status shows that the CAs differ", async || {
-        paris.backup.problems().into_iter().find(|problem| problem.contains("kubectl delete secret"))
+        paris
+            .backup
+            .problems()
+            .into_iter()
+            .find(|problem| problem.contains("kubectl delete secret"))
     })
     .await;
     paris.stop().await;
@@ -205,13 +315,27 @@ async fn a_replica_with_old_data_gets_those_of_the_cluster() {
     // From an earlier installation, with another CA.
     let old = tempfile::tempdir().unwrap();
     drop(DataDir::open(old.path(), &origin("paris")).unwrap());
-    Pki::open(&old.path().join("pki"), &origin("paris").keyspace.cluster, SystemTime::now()).unwrap();
+    Pki::open(
+        &old.path().join("pki"),
+        &origin("paris").keyspace.cluster,
+        SystemTime::now(),
+    )
+    .unwrap();
     fs::create_dir(old.path().join("store")).unwrap();
     let restored = async || {
-        objects(&api).restore_files(old.path(), &origin("paris"), true).await.unwrap();
+        objects(&api)
+            .restore_files(old.path(), &origin("paris"), true)
+            .await
+            .unwrap();
         let read = |dir: &Path, name: &str| fs::read(dir.join(name)).unwrap();
-        assert_eq!(read(old.path(), "pki/ca.crt"), read(&first.path().join("data"), "pki/ca.crt"));
-        assert_eq!(read(old.path(), "id"), read(&first.path().join("data"), "id"));
+        assert_eq!(
+            read(old.path(), "pki/ca.crt"),
+            read(&first.path().join("data"), "pki/ca.crt")
+        );
+        assert_eq!(
+            read(old.path(), "id"),
+            read(&first.path().join("data"), "id")
+        );
     };
     restored().await;
     assert!(!old.path().join("store").exists() && old.path().join("store.outdated").exists());

@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use aya::Ebpf;
 use aya::maps::{HashMap, IterableMap as _, MapData};
-use landbridge_bpf_maps::{Address, Allowance, BACKEND_KEYS_LEN, BackendKey, ConnectStats, Direction};
+use landbridge_bpf_maps::{
+    Address, Allowance, BACKEND_KEYS_LEN, BackendKey, ConnectStats, Direction,
+};
 use landbridge_bpf_verdict::{conntrack::is_open, packet::protocol::TCP};
 
 use crate::batch;
@@ -59,14 +61,30 @@ impl BackendHealth {
         all: &BTreeMap<BackendKey, u32>,
         lifetime: Duration,
     ) -> Result<(), MapError> {
-        let old: Vec<_> =
-            self.allowances.entries()?.into_keys().filter(|key| !all.contains_key(key)).collect();
-        self.allowances.remove_all(&old).map_err(|(_, error)| error)?;
-        let expires_at = now().saturating_add(u64::try_from(lifetime.as_nanos()).unwrap_or(u64::MAX));
-        let entries =
-            all.iter().map(|(key, allowed)| (*key, Allowance { connections: (*allowed).into(), expires_at }));
+        let old: Vec<_> = self
+            .allowances
+            .entries()?
+            .into_keys()
+            .filter(|key| !all.contains_key(key))
+            .collect();
+        self.allowances
+            .remove_all(&old)
+            .map_err(|(_, error)| error)?;
+        let expires_at =
+            now().saturating_add(u64::try_from(lifetime.as_nanos()).unwrap_or(u64::MAX));
+        let entries = all.iter().map(|(key, allowed)| {
+            (
+                *key,
+                Allowance {
+                    connections: (*allowed).into(),
+                    expires_at,
+                },
+            )
+        });
         let (keys, values): (Vec<_>, Vec<_>) = entries.unzip();
-        self.allowances.upsert_all(&keys, &values).map_err(|(_, error)| error)
+        self.allowances
+            .upsert_all(&keys, &values)
+            .map_err(|(_, error)| error)
     }
 
     /// Counts the TCP connections of this node's pods and external clients that their server has not closed, by its address and port.
@@ -84,7 +102,9 @@ impl BackendHealth {
                 && is_open(&entry, now)
                 && (key.endpoint_tag == 0 || has_client(&key.source, key.endpoint_tag))
             {
-                *open.entry((key.destination, key.destination_port)).or_default() += 1;
+                *open
+                    .entry((key.destination, key.destination_port))
+                    .or_default() += 1;
             }
         });
         open

@@ -13,17 +13,25 @@ const MAX_POSITIONS: usize = 65_521;
 ///
 /// New backends take free positions, then new ones at the end. A position that stays free has no address.
 pub(crate) fn keep_positions(before: &[Backend], backends: &[Backend]) -> Vec<Backend> {
-    let mut new: BTreeMap<(Address, [u8; 2]), Backend> =
-        backends.iter().map(|backend| ((backend.address, backend.port), *backend)).collect();
+    let mut new: BTreeMap<(Address, [u8; 2]), Backend> = backends
+        .iter()
+        .map(|backend| ((backend.address, backend.port), *backend))
+        .collect();
     let is_compact =
         before.len() <= MAX_POSITIONS_PER_BACKEND * backends.len() && before.len() <= MAX_POSITIONS;
     let before = if is_compact { before } else { &[] };
     let mut positions: Vec<Backend> = before
         .iter()
-        .map(|backend| new.remove(&(backend.address, backend.port)).unwrap_or_default())
+        .map(|backend| {
+            new.remove(&(backend.address, backend.port))
+                .unwrap_or_default()
+        })
         .collect();
     let mut new = new.into_values();
-    for position in positions.iter_mut().filter(|position| position.address.is_none()) {
+    for position in positions
+        .iter_mut()
+        .filter(|position| position.address.is_none())
+    {
         *position = new.next().unwrap_or_default();
     }
     positions.extend(new);
@@ -37,15 +45,23 @@ pub(crate) fn lookup_table(algorithm: Algorithm, positions: &[Backend]) -> Vec<u
     if positions.len() < 2 || positions.len() > MAX_POSITIONS {
         return Vec::new();
     }
-    let backends = || positions.iter().zip(0u16..).filter(|(backend, _)| backend.weight > 0);
+    let backends = || {
+        positions
+            .iter()
+            .zip(0u16..)
+            .filter(|(backend, _)| backend.weight > 0)
+    };
     let weights = || backends().map(|(backend, _)| backend.weight);
     let are_equal = weights().min() == weights().max() && weights().count() == positions.len();
     if are_equal && algorithm != Algorithm::Maglev {
         return Vec::new();
     }
-    let Some(len) = maglev::table_len(weights()) else { return Vec::new() };
-    let mut permutations: Vec<Permutation> =
-        backends().map(|(backend, position)| Permutation::new(backend, position, len)).collect();
+    let Some(len) = maglev::table_len(weights()) else {
+        return Vec::new();
+    };
+    let mut permutations: Vec<Permutation> = backends()
+        .map(|(backend, position)| Permutation::new(backend, position, len))
+        .collect();
     let mut table = vec![0; len as usize];
     maglev::fill(&mut table, &mut permutations);
     table
@@ -87,7 +103,10 @@ mod tests {
 
     #[test]
     fn lookup_tables_have_all_backends_and_no_free_position() {
-        assert_eq!(lookup_table(Algorithm::Random, &positions(&[1, 2, 3])), [0; 0]);
+        assert_eq!(
+            lookup_table(Algorithm::Random, &positions(&[1, 2, 3])),
+            [0; 0]
+        );
         assert_eq!(lookup_table(Algorithm::Maglev, &positions(&[1])), [0; 0]);
         for (algorithm, numbers) in [
             (Algorithm::Random, &[1, 0, 3][..]),

@@ -95,7 +95,12 @@ pub(crate) fn update<K: Pod, V: Pod>(
     keys: &[K],
     values: &[V],
 ) -> Result<(), PartialBatch> {
-    change(BPF_MAP_UPDATE_BATCH, map, &keys[..keys.len().min(values.len())], values.as_ptr() as u64)
+    change(
+        BPF_MAP_UPDATE_BATCH,
+        map,
+        &keys[..keys.len().min(values.len())],
+        values.as_ptr() as u64,
+    )
 }
 
 /// Deletes entries in their order, up to the first one that does not exist.
@@ -113,7 +118,9 @@ fn change<K: Pod>(
         return Ok(());
     }
     let refused = |source| PartialBatch { written: 0, source };
-    let count = i32::try_from(keys.len()).map_err(io::Error::other).map_err(refused)?;
+    let count = i32::try_from(keys.len())
+        .map_err(io::Error::other)
+        .map_err(refused)?;
     let mut attributes: Attributes = [0; 16];
     // keys, values, then count and map_fd
     attributes[2] = keys.as_ptr() as u64;
@@ -124,7 +131,9 @@ fn change<K: Pod>(
         // The kernel returns the number of processed entries. If it fails before the first one, the number is
         // unchanged.
         Err(source) => {
-            let written = Some(processed(&attributes)).filter(|count| *count < keys.len()).unwrap_or(0);
+            let written = Some(processed(&attributes))
+                .filter(|count| *count < keys.len())
+                .unwrap_or(0);
             Err(PartialBatch { written, source })
         }
     }

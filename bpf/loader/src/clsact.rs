@@ -10,7 +10,9 @@ use aya::programs::tc::{self, NlOptions, SchedClassifierLink, TcAttachOptions, T
 use aya::programs::{ProgramError, SchedClassifier, TcAttachType};
 
 use crate::error::DatapathError;
-use crate::hooks::{InterfaceProgram, POSITIONS, interface_exists, interface_of, position, remove_pin};
+use crate::hooks::{
+    InterfaceProgram, POSITIONS, interface_exists, interface_of, position, remove_pin,
+};
 
 /// Lower than the priorities that the kernel assigns by itself, which start at 49,152. So the filter runs
 /// first.
@@ -44,9 +46,16 @@ pub(crate) fn attach(
     let (name, hook) = program_at;
     let refused = |source| match source {
         ProgramError::TcError(error) if errno(&error) == Some(libc::ENOENT) => {
-            DatapathError::NoClsact { program: name, interface: interface.to_owned() }
+            DatapathError::NoClsact {
+                program: name,
+                interface: interface.to_owned(),
+            }
         }
-        source => DatapathError::Attach { program: name, target: interface.to_owned(), source },
+        source => DatapathError::Attach {
+            program: name,
+            target: interface.to_owned(),
+            source,
+        },
     };
     let priority = priority(program_at);
     match tc::qdisc_add_clsact(interface) {
@@ -57,9 +66,18 @@ pub(crate) fn attach(
     let existing = existing.map_err(|error| refused(TcError::IoError(error).into()))?;
     let (id, is_new) = match program.attach_to_link(existing) {
         Err(ProgramError::TcError(error)) if errno(&error) == Some(libc::ENOENT) => {
-            let options = NlOptions { priority, handle: HANDLE, classid: None };
+            let options = NlOptions {
+                priority,
+                handle: HANDLE,
+                classid: None,
+            };
             let options = TcAttachOptions::Netlink(options);
-            (program.attach_with_options(interface, hook, options).map_err(refused)?, true)
+            (
+                program
+                    .attach_with_options(interface, hook, options)
+                    .map_err(refused)?,
+                true,
+            )
         }
         replaced => (replaced.map_err(refused)?, false),
     };
@@ -67,17 +85,22 @@ pub(crate) fn attach(
     std::mem::forget(program.take_link(id).map_err(refused)?);
     let path = marker(directory, name);
     remove_pin(&path)?;
-    program.pin(&path).map_err(|source| DatapathError::Pin { path: path.clone(), source })?;
+    program.pin(&path).map_err(|source| DatapathError::Pin {
+        path: path.clone(),
+        source,
+    })?;
     Ok(is_new)
 }
 
 /// Deletes the filters of a newer version from the interface of a directory: those at positions that this one does not use.
 pub(crate) fn detach_unknown(directory: &Path) {
-    let Some((interface, _)) = interface_of(directory).filter(|(name, index)| interface_exists(name, *index))
+    let Some((interface, _)) =
+        interface_of(directory).filter(|(name, index)| interface_exists(name, *index))
     else {
         return;
     };
-    for position in (-MAX_POSITION..=MAX_POSITION).filter(|position| !POSITIONS.contains(position)) {
+    for position in (-MAX_POSITION..=MAX_POSITION).filter(|position| !POSITIONS.contains(position))
+    {
         for hook in [TcAttachType::Ingress, TcAttachType::Egress] {
             let filter = SchedClassifierLink::attached(
                 &interface,
@@ -111,10 +134,12 @@ pub(crate) fn detach(program: InterfaceProgram, directory: &Path) -> Result<(), 
             interface: interface.clone(),
             source: Box::new(source),
         };
-        let filter = SchedClassifierLink::attached(&interface, hook, priority(program), HANDLE, None);
+        let filter =
+            SchedClassifierLink::attached(&interface, hook, priority(program), HANDLE, None);
         let filter = filter.map_err(|error| refused(TcError::IoError(error).into()))?;
         match filter.detach() {
-            Err(ProgramError::NetlinkError(error)) if error.raw_os_error() == Some(libc::ENOENT) => {}
+            Err(ProgramError::NetlinkError(error))
+                if error.raw_os_error() == Some(libc::ENOENT) => {}
             outcome => outcome.map_err(refused)?,
         }
     }

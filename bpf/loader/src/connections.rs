@@ -35,7 +35,11 @@ impl Connections {
         let groups = sizes.connection_groups();
         let table = Self {
             groups: MmapArray::new(CONNECTION_STATES, groups + 1, states)?,
-            slots: MmapArray::new(CONNECTIONS, groups * SLOTS_PER_CONNECTION_GROUP, connections)?,
+            slots: MmapArray::new(
+                CONNECTIONS,
+                groups * SLOTS_PER_CONNECTION_GROUP,
+                connections,
+            )?,
         };
         if table.secret() == [0; SECRET_WORDS] {
             let random = RandomState::new();
@@ -48,13 +52,19 @@ impl Connections {
     }
 
     fn secret(&self) -> [u64; SECRET_WORDS] {
-        std::array::from_fn(|word| self.groups.word(self.groups.len() - 1, word).unwrap_or_default())
+        std::array::from_fn(|word| {
+            self.groups
+                .word(self.groups.len() - 1, word)
+                .unwrap_or_default()
+        })
     }
 
     fn place(&self, key: &ConnectionKey) -> (Slots<'_>, u32) {
         let secret = self.secret();
         let Location { group, fingerprint } =
-            locate(key, self.groups.len() - 1, |address, port| side_hash(address, port, |word| secret[word]));
+            locate(key, self.groups.len() - 1, |address, port| {
+                side_hash(address, port, |word| secret[word])
+            });
         (Slots { table: self, group }, fingerprint)
     }
 
@@ -74,20 +84,34 @@ impl Connections {
 impl Entries<ConnectionKey, ConnectionEntry> for Connections {
     fn upsert(&mut self, key: &ConnectionKey, entry: &ConnectionEntry) -> Result<(), MapError> {
         let (group, fingerprint) = self.place(key);
-        let before = insert(&group, find_fingerprint(&group, fingerprint), key, fingerprint, entry, now());
-        before.map(drop).ok_or(MapError::Full { map: CONNECTIONS, size: self.slots.len() })
+        let before = insert(
+            &group,
+            find_fingerprint(&group, fingerprint),
+            key,
+            fingerprint,
+            entry,
+            now(),
+        );
+        before.map(drop).ok_or(MapError::Full {
+            map: CONNECTIONS,
+            size: self.slots.len(),
+        })
     }
 
     fn remove(&mut self, key: &ConnectionKey) -> Result<bool, MapError> {
         let (group, fingerprint) = self.place(key);
-        let Some(slot) = find(&group, key, fingerprint) else { return Ok(false) };
+        let Some(slot) = find(&group, key, fingerprint) else {
+            return Ok(false);
+        };
         let state = group.state(slot);
         Ok(is_occupied(state) && group.compare_exchange(slot, state, 0))
     }
 
     fn get(&self, key: &ConnectionKey) -> Result<Option<ConnectionEntry>, MapError> {
         let (group, fingerprint) = self.place(key);
-        Ok(find(&group, key, fingerprint).and_then(|slot| group.entry(slot)).map(|(_, entry)| entry))
+        Ok(find(&group, key, fingerprint)
+            .and_then(|slot| group.entry(slot))
+            .map(|(_, entry)| entry))
     }
 
     fn entries(&self) -> Result<BTreeMap<ConnectionKey, ConnectionEntry>, MapError> {
@@ -119,7 +143,13 @@ impl Slots<'_> {
     fn entry(&self, slot: usize) -> Option<(ConnectionKey, ConnectionEntry)> {
         let state = Some(self.state(slot)).filter(|state| is_occupied(*state))?;
         let Connection { key, peer, .. } = self.connection(slot)?;
-        Some((key, ConnectionEntry { peer, ..unpack_state(state) }))
+        Some((
+            key,
+            ConnectionEntry {
+                peer,
+                ..unpack_state(state)
+            },
+        ))
     }
 }
 
@@ -138,11 +168,17 @@ impl Group for Slots<'_> {
     }
 
     fn has_key(&self, slot: usize, key: &ConnectionKey) -> bool {
-        self.connection(slot).is_some_and(|connection| connection.key == *key)
+        self.connection(slot)
+            .is_some_and(|connection| connection.key == *key)
     }
 
     fn write_key(&self, slot: usize, key: &ConnectionKey, peer: u32) {
-        let connection = Connection { key: *key, peer, flags: 0, reserved: [0; 4] };
+        let connection = Connection {
+            key: *key,
+            peer,
+            flags: 0,
+            reserved: [0; 4],
+        };
         for (word, value) in connection.words().into_iter().enumerate() {
             let written = self.table.slots.write_word(self.index(slot), word, value);
             debug_assert!(written, "slot {slot} exists in every group");

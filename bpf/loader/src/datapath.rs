@@ -14,8 +14,8 @@ use crate::error::{DatapathError, MapError};
 use crate::events::Events;
 use crate::growth;
 use crate::hooks::{
-    self, Attachment, DELAY_PROGRAMS, ENDPOINT_PROGRAMS, FAULT_PROGRAMS, GUARD_PROGRAMS, HOST_PROGRAMS,
-    OVERLAY_PROGRAMS, PACING_PROGRAMS, UPLINK_PROGRAMS, WIREGUARD_PROGRAMS,
+    self, Attachment, DELAY_PROGRAMS, ENDPOINT_PROGRAMS, FAULT_PROGRAMS, GUARD_PROGRAMS,
+    HOST_PROGRAMS, OVERLAY_PROGRAMS, PACING_PROGRAMS, UPLINK_PROGRAMS, WIREGUARD_PROGRAMS,
 };
 use crate::kernel_features::{Feature, Kernel};
 use crate::map_sizes::MapSizes;
@@ -136,19 +136,31 @@ impl PlannedGrowth {
     /// # Errors
     /// [`DatapathError`], for example for lack of memory.
     pub fn prepare(self) -> Result<LargerMaps, DatapathError> {
-        let Self { directory, names, .. } = &self;
+        let Self {
+            directory, names, ..
+        } = &self;
         growth::remove_unfinished(directory)?;
         let pin = |name| {
-            if names.contains(&name) { growth::next_pin(directory, name) } else { directory.join(name) }
+            if names.contains(&name) {
+                growth::next_pin(directory, name)
+            } else {
+                directory.join(name)
+            }
         };
         let pins = map_specs::all(&self.sizes).map(|(name, _)| (name, pin(name)));
-        let pins: Vec<_> = pins.iter().map(|(name, path)| (*name, path.as_path())).collect();
+        let pins: Vec<_> = pins
+            .iter()
+            .map(|(name, path)| (*name, path.as_path()))
+            .collect();
         let mut object = load(self.build, &pins, self.config, &self.sizes)?;
         hooks::load_programs(&mut object, &self.config)?;
         if self.has_faults {
             hooks::load_faults(&mut object)?;
         }
-        Ok(LargerMaps { object, planned: self })
+        Ok(LargerMaps {
+            object,
+            planned: self,
+        })
     }
 }
 
@@ -176,7 +188,11 @@ impl Datapath {
     /// # Errors
     /// See [`Datapath::open`].
     pub fn open_growing(options: &DatapathOptions) -> Result<Self, DatapathError> {
-        Self::open_with(options, Build::Released, growth::first_sizes(&options.pins, &options.sizes)?)
+        Self::open_with(
+            options,
+            Build::Released,
+            growth::first_sizes(&options.pins, &options.sizes)?,
+        )
     }
 
     /// Like [`Datapath::open`], with the programs of this build.
@@ -188,9 +204,17 @@ impl Datapath {
         Self::open_with(options, build, options.sizes)
     }
 
-    fn open_with(options: &DatapathOptions, build: Build, reserved: MapSizes) -> Result<Self, DatapathError> {
+    fn open_with(
+        options: &DatapathOptions,
+        build: Build,
+        reserved: MapSizes,
+    ) -> Result<Self, DatapathError> {
         let kernel = Kernel::probe()?;
-        let newest = if kernel.has(Feature::TcxLinks) { Attachment::Tcx } else { Attachment::Clsact };
+        let newest = if kernel.has(Feature::TcxLinks) {
+            Attachment::Tcx
+        } else {
+            Attachment::Clsact
+        };
         let attachment = options.attachment.unwrap_or(newest);
         let mut uplinks = options.config.uplinks;
         debug_assert!(options.uplink_interfaces.len() <= MAX_UPLINKS);
@@ -198,7 +222,11 @@ impl Datapath {
             uplink.interface = hooks::index_of(name)?;
         }
         let has_uplink = !options.uplink_interfaces.is_empty();
-        let needs_uplink = if has_uplink { 0 } else { NodeConfig::DIRECT | NodeConfig::MASQUERADE };
+        let needs_uplink = if has_uplink {
+            0
+        } else {
+            NodeConfig::DIRECT | NodeConfig::MASQUERADE
+        };
         let config = NodeConfig {
             flags: options.config.flags & !needs_uplink | kernel.node_flags(),
             overlay_interface: hooks::index_of(&options.overlay_interface)?,
@@ -212,11 +240,15 @@ impl Datapath {
         upgrade::set_aside_resized(&options.pins, &reserved)?;
         upgrade::describe(&pins)?;
         let older = upgrade::older(&options.pins)?;
-        older.iter().try_for_each(|older| upgrade::move_pins(older, &pins, &reserved))?;
+        older
+            .iter()
+            .try_for_each(|older| upgrade::move_pins(older, &pins, &reserved))?;
         let mut object = load_pinned(build, &pins.join(MAPS), config, &reserved)?;
         hooks::load_programs(&mut object, &config)?;
         // Without them, the datapath works as well.
-        let rejected_faults = hooks::load_faults(&mut object).err().map(|error| error.to_string());
+        let rejected_faults = hooks::load_faults(&mut object)
+            .err()
+            .map(|error| error.to_string());
         let usage = MapUsage::take(&mut object, &config, &options.sizes)?;
         let socket_map = usage.sockets.clone();
         let backend_health = Some(BackendHealth::take(&mut object, &reserved)?);
@@ -225,7 +257,11 @@ impl Datapath {
         let maps = DatapathMaps::take(&mut object, &reserved)?
             .ok_or_else(|| DatapathError::DamagedServices(options.pins.clone()))?;
         let events = Some(Events::take(&mut object)?);
-        let sockets = Some(ConnectedSockets::take(&mut object, &pins.join(MAPS), socket_map.clone())?);
+        let sockets = Some(ConnectedSockets::take(
+            &mut object,
+            &pins.join(MAPS),
+            socket_map.clone(),
+        )?);
         let options = options.clone();
         let mut datapath = Self {
             object,
@@ -283,7 +319,9 @@ impl Datapath {
     /// # Errors
     /// [`DatapathError`]. The call can be repeated.
     pub fn grow(&mut self, needed: &MapSizes) -> Result<bool, DatapathError> {
-        let Some(planned) = self.plan_growth(needed)? else { return Ok(false) };
+        let Some(planned) = self.plan_growth(needed)? else {
+            return Ok(false);
+        };
         self.complete_growth(planned.prepare()?).map(|()| true)
     }
 
@@ -291,7 +329,10 @@ impl Datapath {
     ///
     /// # Errors
     /// [`DatapathError`] if an earlier growth has failed half way, and does so again.
-    pub fn plan_growth(&mut self, needed: &MapSizes) -> Result<Option<PlannedGrowth>, DatapathError> {
+    pub fn plan_growth(
+        &mut self,
+        needed: &MapSizes,
+    ) -> Result<Option<PlannedGrowth>, DatapathError> {
         self.finish_growth()?;
         let mut sizes = growth::next_sizes(self.reserved, *needed, self.options.sizes);
         if self.is_preparing() {
@@ -313,26 +354,55 @@ impl Datapath {
     /// # Errors
     /// [`DatapathError`]. A new growth can be planned then.
     pub fn complete_growth(&mut self, larger: LargerMaps) -> Result<(), DatapathError> {
-        let LargerMaps { mut object, planned: PlannedGrowth { sizes, directory, names, .. } } = larger;
-        names.iter().try_for_each(|name| growth::fill(&directory, name))?;
-        let socket_map = names.contains(&SOCKET_SERVICE).then(|| SocketMap::take(&mut object)).transpose()?;
+        let LargerMaps {
+            mut object,
+            planned:
+                PlannedGrowth {
+                    sizes,
+                    directory,
+                    names,
+                    ..
+                },
+        } = larger;
+        names
+            .iter()
+            .try_for_each(|name| growth::fill(&directory, name))?;
+        let socket_map = names
+            .contains(&SOCKET_SERVICE)
+            .then(|| SocketMap::take(&mut object))
+            .transpose()?;
         self.maps = DatapathMaps::take(&mut object, &sizes)?
             .ok_or_else(|| DatapathError::DamagedServices(self.options.pins.clone()))?;
-        (self.object, self.reserved, self.growth) = (object, sizes, Some(Growth { names, socket_map }));
+        (self.object, self.reserved, self.growth) =
+            (object, sizes, Some(Growth { names, socket_map }));
         self.finish_growth()
     }
 
     /// Pins the larger maps under their names, and attaches their programs.
     fn finish_growth(&mut self) -> Result<(), DatapathError> {
-        let Some(Growth { names, socket_map }) = &self.growth else { return Ok(()) };
+        let Some(Growth { names, socket_map }) = &self.growth else {
+            return Ok(());
+        };
         let socket_map = socket_map.clone();
         growth::replace_pins(&self.pins.join(MAPS), names)?;
         if !self.is_preparing() {
             self.replace_programs()?;
-            hooks::refresh(&mut self.object, &self.pins.join(FAULTS), &FAULT_PROGRAMS, self.attachment)?;
-            hooks::refresh(&mut self.object, &self.pins.join(DELAY), &DELAY_PROGRAMS, self.attachment)?;
+            hooks::refresh(
+                &mut self.object,
+                &self.pins.join(FAULTS),
+                &FAULT_PROGRAMS,
+                self.attachment,
+            )?;
+            hooks::refresh(
+                &mut self.object,
+                &self.pins.join(DELAY),
+                &DELAY_PROGRAMS,
+                self.attachment,
+            )?;
         }
-        socket_map.map(|larger| self.socket_map.replace(&larger)).transpose()?;
+        socket_map
+            .map(|larger| self.socket_map.replace(&larger))
+            .transpose()?;
         self.growth = None;
         Ok(())
     }
@@ -371,23 +441,49 @@ impl Datapath {
         tail_calls::set_all(&mut self.object)?;
         let options = self.options.clone();
         let endpoints = self.endpoint_links();
-        hooks::refresh(&mut self.object, &endpoints, &ENDPOINT_PROGRAMS, self.attachment)?;
-        hooks::refresh(&mut self.object, &self.pins.join(WIREGUARD), &WIREGUARD_PROGRAMS, self.attachment)?;
-        hooks::refresh(&mut self.object, &self.pins.join(PACING), &PACING_PROGRAMS, self.attachment)?;
+        hooks::refresh(
+            &mut self.object,
+            &endpoints,
+            &ENDPOINT_PROGRAMS,
+            self.attachment,
+        )?;
+        hooks::refresh(
+            &mut self.object,
+            &self.pins.join(WIREGUARD),
+            &WIREGUARD_PROGRAMS,
+            self.attachment,
+        )?;
+        hooks::refresh(
+            &mut self.object,
+            &self.pins.join(PACING),
+            &PACING_PROGRAMS,
+            self.attachment,
+        )?;
         self.has_guards = None;
         let are_needed = !self.maps.encrypted().entries()?.is_empty();
         self.set_guards(are_needed)?;
         let overlay = std::slice::from_ref(&options.overlay_interface);
         let is_chained = options.config.flags & NodeConfig::CHAINED != 0;
-        let uplinks = if is_chained { &[] } else { &options.uplink_interfaces[..] };
-        for (links, interfaces, programs) in
-            [(OVERLAY, overlay, &OVERLAY_PROGRAMS), (UPLINK, uplinks, &UPLINK_PROGRAMS)]
-        {
+        let uplinks = if is_chained {
+            &[]
+        } else {
+            &options.uplink_interfaces[..]
+        };
+        for (links, interfaces, programs) in [
+            (OVERLAY, overlay, &OVERLAY_PROGRAMS),
+            (UPLINK, uplinks, &UPLINK_PROGRAMS),
+        ] {
             let links = self.pins.join(links);
             let current: Result<Vec<PathBuf>, DatapathError> = interfaces
                 .iter()
                 .map(|interface| {
-                    hooks::attach_interface(&mut self.object, &links, interface, programs, self.attachment)
+                    hooks::attach_interface(
+                        &mut self.object,
+                        &links,
+                        interface,
+                        programs,
+                        self.attachment,
+                    )
                 })
                 .collect();
             hooks::remove_others(&links, &current?, programs)?;
@@ -399,9 +495,18 @@ impl Datapath {
     }
 
     fn attach_xdp(&mut self) -> Result<(), DatapathError> {
-        let is_wanted = self.config.flags & (NodeConfig::XDP | NodeConfig::CHAINED) == NodeConfig::XDP;
-        let interfaces = if is_wanted { &self.options.uplink_interfaces[..] } else { &[] };
-        let program = if self.has_faults { xdp::PAUSED } else { xdp::ACTIVE };
+        let is_wanted =
+            self.config.flags & (NodeConfig::XDP | NodeConfig::CHAINED) == NodeConfig::XDP;
+        let interfaces = if is_wanted {
+            &self.options.uplink_interfaces[..]
+        } else {
+            &[]
+        };
+        let program = if self.has_faults {
+            xdp::PAUSED
+        } else {
+            xdp::ACTIVE
+        };
         self.xdp = xdp::attach_all(&mut self.object, program, &self.pins.join(XDP), interfaces)?;
         Ok(())
     }
@@ -410,7 +515,8 @@ impl Datapath {
     fn set_has_faults(&mut self, has_faults: bool) -> Result<(), DatapathError> {
         if has_faults != self.has_faults && !self.xdp.is_empty() {
             self.has_faults = has_faults;
-            self.attach_xdp().inspect_err(|_| self.has_faults = !has_faults)?;
+            self.attach_xdp()
+                .inspect_err(|_| self.has_faults = !has_faults)?;
         }
         self.has_faults = has_faults;
         Ok(())
@@ -425,14 +531,35 @@ impl Datapath {
     ///
     /// # Errors
     /// [`DatapathError`], for example [`DatapathError::NoInterface`].
-    pub fn pace_endpoint(&mut self, interface: &str, bits_per_second: u64) -> Result<(), DatapathError> {
+    pub fn pace_endpoint(
+        &mut self,
+        interface: &str,
+        bits_per_second: u64,
+    ) -> Result<(), DatapathError> {
         let index = hooks::index_of(interface)?;
-        if self.maps.pacing.get(&index)?.is_none_or(|pacing| pacing.bits_per_second != bits_per_second) {
-            self.maps.pacing.upsert(&index, &Pacing { bits_per_second, next_departure: 0 })?;
+        if self
+            .maps
+            .pacing
+            .get(&index)?
+            .is_none_or(|pacing| pacing.bits_per_second != bits_per_second)
+        {
+            self.maps.pacing.upsert(
+                &index,
+                &Pacing {
+                    bits_per_second,
+                    next_departure: 0,
+                },
+            )?;
         }
         let links = self.pins.join(PACING);
-        hooks::attach_interface(&mut self.object, &links, interface, &PACING_PROGRAMS, self.attachment)
-            .map(drop)
+        hooks::attach_interface(
+            &mut self.object,
+            &links,
+            interface,
+            &PACING_PROGRAMS,
+            self.attachment,
+        )
+        .map(drop)
     }
 
     /// Attaches the programs that enforce host policies to all interfaces of the datapath, or detaches them. Without such a
@@ -478,13 +605,30 @@ impl Datapath {
             return Ok(());
         }
         self.has_guards = None;
-        let (links, (of_overlay, of_uplinks)) = (self.pins.join(GUARDS), GUARD_PROGRAMS.split_at(2));
-        let uplinks = self.options.uplink_interfaces.iter().map(|uplink| (uplink, of_uplinks));
-        let all = uplinks.chain([(&self.options.overlay_interface, of_overlay)]).filter(|_| are_needed);
+        let (links, (of_overlay, of_uplinks)) =
+            (self.pins.join(GUARDS), GUARD_PROGRAMS.split_at(2));
+        let uplinks = self
+            .options
+            .uplink_interfaces
+            .iter()
+            .map(|uplink| (uplink, of_uplinks));
+        let all = uplinks
+            .chain([(&self.options.overlay_interface, of_overlay)])
+            .filter(|_| are_needed);
         let current = all.map(|(interface, programs)| {
-            hooks::attach_interface(&mut self.object, &links, interface, programs, self.attachment)
+            hooks::attach_interface(
+                &mut self.object,
+                &links,
+                interface,
+                programs,
+                self.attachment,
+            )
         });
-        hooks::remove_others(&links, &current.collect::<Result<Vec<_>, _>>()?, &GUARD_PROGRAMS)?;
+        hooks::remove_others(
+            &links,
+            &current.collect::<Result<Vec<_>, _>>()?,
+            &GUARD_PROGRAMS,
+        )?;
         self.has_guards = Some(are_needed);
         Ok(())
     }
@@ -495,8 +639,13 @@ impl Datapath {
     /// [`DatapathError`] if the interface does not exist, or the kernel refuses a program.
     pub fn attach_wireguard(&mut self, interface: &str) -> Result<(), DatapathError> {
         let (links, attachment) = (self.pins.join(WIREGUARD), self.attachment);
-        let current =
-            hooks::attach_interface(&mut self.object, &links, interface, &WIREGUARD_PROGRAMS, attachment)?;
+        let current = hooks::attach_interface(
+            &mut self.object,
+            &links,
+            interface,
+            &WIREGUARD_PROGRAMS,
+            attachment,
+        )?;
         hooks::remove_others(&links, &[current], &WIREGUARD_PROGRAMS)
     }
 
@@ -509,7 +658,12 @@ impl Datapath {
         namespace: BorrowedFd<'_>,
         listener: BorrowedFd<'_>,
     ) -> Result<(), DatapathError> {
-        hooks::attach_listener(&mut self.object, &self.pins.join(PROXY), namespace, listener)
+        hooks::attach_listener(
+            &mut self.object,
+            &self.pins.join(PROXY),
+            namespace,
+            listener,
+        )
     }
 
     /// Attaches the endpoint programs to `interface`, the node's end of a pod's veth pair.
@@ -520,16 +674,31 @@ impl Datapath {
     /// [`DatapathError`], for example [`DatapathError::NoInterface`]. No program stays attached then.
     pub fn attach_endpoint(&mut self, interface: &str) -> Result<(), DatapathError> {
         let links = self.endpoint_links();
-        if self.is_preparing() && self.attached_endpoints()?.iter().any(|attached| attached == interface) {
+        if self.is_preparing()
+            && self
+                .attached_endpoints()?
+                .iter()
+                .any(|attached| attached == interface)
+        {
             return Ok(());
         }
         let attachment = self.attachment;
-        hooks::attach_interface(&mut self.object, &links, interface, &ENDPOINT_PROGRAMS, attachment)?;
+        hooks::attach_interface(
+            &mut self.object,
+            &links,
+            interface,
+            &ENDPOINT_PROGRAMS,
+            attachment,
+        )?;
         if self.has_host_programs == Some(true) {
             let links = self.pins.join(HOST);
-            if let Err(error) =
-                hooks::attach_interface(&mut self.object, &links, interface, &HOST_PROGRAMS, attachment)
-            {
+            if let Err(error) = hooks::attach_interface(
+                &mut self.object,
+                &links,
+                interface,
+                &HOST_PROGRAMS,
+                attachment,
+            ) {
                 // The first error is the one to return.
                 let _ = self.detach_endpoint(interface);
                 return Err(error);
@@ -543,9 +712,11 @@ impl Datapath {
     /// # Errors
     /// If the kernel refuses to detach a program, or a pin cannot be deleted.
     pub fn detach_endpoint(&mut self, interface: &str) -> Result<(), DatapathError> {
-        for (links, programs) in
-            [(ENDPOINTS, &ENDPOINT_PROGRAMS[..]), (HOST, &HOST_PROGRAMS), (PACING, &PACING_PROGRAMS)]
-        {
+        for (links, programs) in [
+            (ENDPOINTS, &ENDPOINT_PROGRAMS[..]),
+            (HOST, &HOST_PROGRAMS),
+            (PACING, &PACING_PROGRAMS),
+        ] {
             for directory in hooks::directories(&self.pins.join(links))? {
                 if let Some((_, index)) =
                     hooks::interface_of(&directory).filter(|(name, _)| name == interface)
@@ -565,7 +736,9 @@ impl Datapath {
     pub fn attached_endpoints(&self) -> Result<Vec<String>, DatapathError> {
         let directories = hooks::directories(&self.endpoint_links())?;
         let attached = directories.iter().filter(|directory| {
-            ENDPOINT_PROGRAMS.iter().all(|program| hooks::is_attached(*program, directory))
+            ENDPOINT_PROGRAMS
+                .iter()
+                .all(|program| hooks::is_attached(*program, directory))
         });
         let interfaces = attached.filter_map(|directory| hooks::interface_of(directory));
         let existing = interfaces.filter(|(name, index)| hooks::interface_exists(name, *index));
@@ -585,9 +758,17 @@ impl Datapath {
             return Err(DatapathError::RejectedFaults { reason });
         }
         let links = self.pins.join(FAULTS);
-        let interfaces = [&self.options.overlay_interface].into_iter().chain(&self.options.uplink_interfaces);
+        let interfaces = [&self.options.overlay_interface]
+            .into_iter()
+            .chain(&self.options.uplink_interfaces);
         for interface in interfaces {
-            hooks::attach_interface(&mut self.object, &links, interface, &FAULT_PROGRAMS, self.attachment)?;
+            hooks::attach_interface(
+                &mut self.object,
+                &links,
+                interface,
+                &FAULT_PROGRAMS,
+                self.attachment,
+            )?;
         }
         self.set_has_faults(true)
     }
@@ -600,8 +781,13 @@ impl Datapath {
     pub fn attach_delay(&mut self, interface: &str) -> Result<u32, DatapathError> {
         let links = self.pins.join(DELAY);
         let attachment = self.attachment;
-        let current =
-            hooks::attach_interface(&mut self.object, &links, interface, &DELAY_PROGRAMS, attachment)?;
+        let current = hooks::attach_interface(
+            &mut self.object,
+            &links,
+            interface,
+            &DELAY_PROGRAMS,
+            attachment,
+        )?;
         hooks::remove_others(&links, &[current], &DELAY_PROGRAMS)?;
         hooks::index_of(interface)
     }
@@ -660,11 +846,20 @@ impl Datapath {
     /// [`DatapathError::Load`] if the kernel does not return the number.
     pub fn verified_instructions(&self) -> Result<Vec<(String, u32)>, DatapathError> {
         let instructions = |(name, program): (&str, &aya::programs::Program)| {
-            let info =
-                program.info().map_err(|source| DatapathError::Load { program: "of the object", source })?;
-            Ok((name.to_owned(), info.verified_instruction_count().unwrap_or_default()))
+            let info = program.info().map_err(|source| DatapathError::Load {
+                program: "of the object",
+                source,
+            })?;
+            Ok((
+                name.to_owned(),
+                info.verified_instruction_count().unwrap_or_default(),
+            ))
         };
-        self.object.programs().filter(|(_, program)| program.fd().is_ok()).map(instructions).collect()
+        self.object
+            .programs()
+            .filter(|(_, program)| program.fd().is_ok())
+            .map(instructions)
+            .collect()
     }
 
     /// Detaches all programs and deletes all pins in `pins`, of all versions.
@@ -687,7 +882,9 @@ impl Datapath {
                 (PACING, &PACING_PROGRAMS),
             ] {
                 let directories = hooks::directories(&version.join(links))?;
-                directories.iter().try_for_each(|directory| hooks::remove_interface(directory, programs))?;
+                directories
+                    .iter()
+                    .try_for_each(|directory| hooks::remove_interface(directory, programs))?;
             }
             xdp::detach_others(&version.join(XDP), &[])?;
             hooks::remove_directory(&version)?;
@@ -722,7 +919,9 @@ const _: () = {
 
 impl fmt::Debug for Datapath {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Datapath").field("pins", &self.pins).finish_non_exhaustive()
+        f.debug_struct("Datapath")
+            .field("pins", &self.pins)
+            .finish_non_exhaustive()
     }
 }
 
@@ -735,11 +934,16 @@ fn load_pinned(
 ) -> Result<Ebpf, DatapathError> {
     hooks::create_directory(directory)?;
     let pins = map_specs::all(sizes).map(|(name, spec)| (name, directory.join(name), spec));
-    pins.iter().try_for_each(|(name, path, spec)| map_specs::check_pinned(name, path, *spec))?;
-    let paths: Vec<(&str, &Path)> = pins.iter().map(|(name, path, _)| (*name, path.as_path())).collect();
+    pins.iter()
+        .try_for_each(|(name, path, spec)| map_specs::check_pinned(name, path, *spec))?;
+    let paths: Vec<(&str, &Path)> = pins
+        .iter()
+        .map(|(name, path, _)| (*name, path.as_path()))
+        .collect();
     let object = load(build, &paths, config, sizes)?;
     // Checks the maps that were just created from the declarations in the object file.
-    pins.iter().try_for_each(|(name, path, spec)| map_specs::check_pinned(name, path, *spec))?;
+    pins.iter()
+        .try_for_each(|(name, path, spec)| map_specs::check_pinned(name, path, *spec))?;
     Ok(object)
 }
 
@@ -752,7 +956,8 @@ pub(crate) fn load(
 ) -> Result<Ebpf, DatapathError> {
     let config = [config];
     let (ipcache_lines, connection_groups) = (sizes.ipcache_lines(), sizes.connection_groups());
-    let [masquerade_slots, flow_slots] = [sizes.masquerade, sizes.service_flows].map(map_specs::owner_slots);
+    let [masquerade_slots, flow_slots] =
+        [sizes.masquerade, sizes.service_flows].map(map_specs::owner_slots);
     let mut loader = EbpfLoader::new();
     loader
         .override_global(CONFIG, &config[..], true)

@@ -5,11 +5,11 @@ use std::fmt;
 use aya::Ebpf;
 use aya::maps::{Array, Map, MapData, PerCpuArray};
 use landbridge_bpf_maps::{
-    Address, BlockEntry, BlockKey, CidrKey, ConnectionEntry, ConnectionKey, DSR_SENDERS_LEN, Direction,
-    ENCRYPTED_LEN, EXEMPTIONS_LEN, Endpoint, Exemption, FAULT_TARGETS_LEN, FAULTS_LEN, Fault, FaultTarget,
-    FragmentKey, FragmentPorts, IpcacheEntry, METRICS_LEN, MasqueradeEntry, MasqueradeKey,
-    NODE_ADDRESSES_LEN, NodeAddress, NodeEntry, PACING_LEN, Pacing, PolicyEntry, PolicyKey, Reason,
-    ServiceFlow, ServiceFlowKey, SourceKey, TrafficCount, metrics_index,
+    Address, BlockEntry, BlockKey, CidrKey, ConnectionEntry, ConnectionKey, DSR_SENDERS_LEN,
+    Direction, ENCRYPTED_LEN, EXEMPTIONS_LEN, Endpoint, Exemption, FAULT_TARGETS_LEN, FAULTS_LEN,
+    Fault, FaultTarget, FragmentKey, FragmentPorts, IpcacheEntry, METRICS_LEN, MasqueradeEntry,
+    MasqueradeKey, NODE_ADDRESSES_LEN, NodeAddress, NodeEntry, PACING_LEN, Pacing, PolicyEntry,
+    PolicyKey, Reason, ServiceFlow, ServiceFlowKey, SourceKey, TrafficCount, metrics_index,
 };
 
 use crate::connections::Connections;
@@ -18,9 +18,10 @@ use crate::generation::Generation;
 use crate::ipcache::Ipcache;
 use crate::map_sizes::MapSizes;
 use crate::map_specs::{
-    BACKENDS, CIDRS, DSR_SENDERS, ENCRYPTED, ENDPOINTS, EXEMPTIONS, FAULT_TARGETS, FAULTS, FRAGMENTS,
-    GENERATION, IP_BLOCKS, IPCACHE, IPCACHE_REST, MAGLEV, MASQUERADE, METRICS, NODE_ADDRESSES, NODES, PACING,
-    POLICY, ROUTERS, SERVICE_FLOWS, SERVICES, SOURCES, TUNNEL_SOURCES,
+    BACKENDS, CIDRS, DSR_SENDERS, ENCRYPTED, ENDPOINTS, EXEMPTIONS, FAULT_TARGETS, FAULTS,
+    FRAGMENTS, GENERATION, IP_BLOCKS, IPCACHE, IPCACHE_REST, MAGLEV, MASQUERADE, METRICS,
+    NODE_ADDRESSES, NODES, PACING, POLICY, ROUTERS, SERVICE_FLOWS, SERVICES, SOURCES,
+    TUNNEL_SOURCES,
 };
 use crate::mmap_array::MmapArray;
 use crate::nodes::Nodes;
@@ -60,7 +61,9 @@ impl DatapathMaps {
         let services = KernelMap::new(SERVICES, sizes.services, take(object, SERVICES)?)?;
         let backends = MmapArray::new(BACKENDS, sizes.backends, &take(object, BACKENDS)?)?;
         let slots = MmapArray::new(MAGLEV, sizes.tables, &take(object, MAGLEV)?)?;
-        let Some(services) = ServiceMaps::new(services, backends, slots)? else { return Ok(None) };
+        let Some(services) = ServiceMaps::new(services, backends, slots)? else {
+            return Ok(None);
+        };
         Ok(Some(Self {
             ipcache: Ipcache::new(
                 MmapArray::new(IPCACHE, sizes.ipcache_lines(), &take(object, IPCACHE)?)?,
@@ -81,20 +84,30 @@ impl DatapathMaps {
             sources: KernelMap::new(SOURCES, sizes.sources, take(object, SOURCES)?)?,
             connections: Connections::of(object, sizes)?,
             fragments: KernelMap::new(FRAGMENTS, sizes.fragments, take(object, FRAGMENTS)?)?,
-            service_flows: KernelMap::new(SERVICE_FLOWS, sizes.service_flows, take(object, SERVICE_FLOWS)?)?,
+            service_flows: KernelMap::new(
+                SERVICE_FLOWS,
+                sizes.service_flows,
+                take(object, SERVICE_FLOWS)?,
+            )?,
             masquerade: KernelMap::new(MASQUERADE, sizes.masquerade, take(object, MASQUERADE)?)?,
             faults: KernelMap::new(FAULTS, FAULTS_LEN, take(object, FAULTS)?)?,
-            fault_targets: KernelMap::new(FAULT_TARGETS, FAULT_TARGETS_LEN, take(object, FAULT_TARGETS)?)?,
+            fault_targets: KernelMap::new(
+                FAULT_TARGETS,
+                FAULT_TARGETS_LEN,
+                take(object, FAULT_TARGETS)?,
+            )?,
             dsr_senders: KernelMap::new(DSR_SENDERS, DSR_SENDERS_LEN, take(object, DSR_SENDERS)?)?,
             tunnel_sources: Array::try_from(take(object, TUNNEL_SOURCES)?)
                 .map_err(MapError::reading(TUNNEL_SOURCES))?,
             pacing: KernelMap::new(PACING, PACING_LEN, take(object, PACING)?)?,
             nodes: Array::try_from(take(object, NODES)?).map_err(MapError::reading(NODES))?,
             generation: Generation::new(
-                Array::try_from(take(object, GENERATION)?).map_err(MapError::reading(GENERATION))?,
+                Array::try_from(take(object, GENERATION)?)
+                    .map_err(MapError::reading(GENERATION))?,
             )?,
             services,
-            metrics: PerCpuArray::try_from(take(object, METRICS)?).map_err(MapError::reading(METRICS))?,
+            metrics: PerCpuArray::try_from(take(object, METRICS)?)
+                .map_err(MapError::reading(METRICS))?,
         }))
     }
 
@@ -212,8 +225,9 @@ impl DatapathMaps {
     /// # Errors
     /// [`MapError::Kernel`] if the kernel refuses to write the map.
     pub fn set_tunnel_sources(&mut self, sources: [Address; 2]) -> Result<(), MapError> {
-        let written =
-            (0..).zip(sources).try_for_each(|(index, source)| self.tunnel_sources.set(index, source, 0));
+        let written = (0..)
+            .zip(sources)
+            .try_for_each(|(index, source)| self.tunnel_sources.set(index, source, 0));
         written.map_err(MapError::reading(TUNNEL_SOURCES))
     }
 
@@ -224,26 +238,40 @@ impl DatapathMaps {
 
     /// The other nodes of the mesh.
     pub fn nodes(&mut self) -> Nodes<'_> {
-        Nodes { map: &mut self.nodes, generation: &mut self.generation }
+        Nodes {
+            map: &mut self.nodes,
+            generation: &mut self.generation,
+        }
     }
 
     /// Services with their backends.
     pub fn services(&mut self) -> Services<'_> {
-        Services { maps: &mut self.services }
+        Services {
+            maps: &mut self.services,
+        }
     }
 
     /// Packets and bytes with this reason and direction since the maps were created, over all CPUs.
     ///
     /// # Errors
     /// [`DatapathError::Map`] if the kernel refuses to read the map.
-    pub fn count(&self, reason: Reason, direction: Direction) -> Result<TrafficCount, DatapathError> {
+    pub fn count(
+        &self,
+        reason: Reason,
+        direction: Direction,
+    ) -> Result<TrafficCount, DatapathError> {
         let index = metrics_index(reason, direction);
         debug_assert!(index < METRICS_LEN);
-        let by_cpu = self.metrics.get(&index, 0).map_err(MapError::reading(METRICS))?;
-        Ok(by_cpu.iter().fold(TrafficCount::default(), |sum, count| TrafficCount {
-            packets: sum.packets + count.packets,
-            bytes: sum.bytes + count.bytes,
-        }))
+        let by_cpu = self
+            .metrics
+            .get(&index, 0)
+            .map_err(MapError::reading(METRICS))?;
+        Ok(by_cpu
+            .iter()
+            .fold(TrafficCount::default(), |sum, count| TrafficCount {
+                packets: sum.packets + count.packets,
+                bytes: sum.bytes + count.bytes,
+            }))
     }
 
     /// All counters since the maps were created, over all CPUs. Omits zeros.

@@ -23,16 +23,26 @@ pub enum DatapathError {
     #[error(
         "the pinned map {path} is a {found}, but this version needs a {wanted}: configure the size that it has, or delete the pins, which interrupts the pods until the agent has filled new maps"
     )]
-    MapMismatch { path: PathBuf, found: MapSpec, wanted: MapSpec },
+    MapMismatch {
+        path: PathBuf,
+        found: MapSpec,
+        wanted: MapSpec,
+    },
     /// Two services share backends, or point to backends outside of the map.
     #[error("the pinned map SERVICES is damaged: delete the pins {0}, the agent fills new maps")]
     DamagedServices(PathBuf),
     #[error(transparent)]
     Rejected(Rejection),
     #[error("cannot load program {program}")]
-    Load { program: &'static str, source: ProgramError },
+    Load {
+        program: &'static str,
+        source: ProgramError,
+    },
     #[error("cannot find interface {interface:?} in this network namespace")]
-    NoInterface { interface: String, source: io::Error },
+    NoInterface {
+        interface: String,
+        source: io::Error,
+    },
     #[error("cannot read the cookie of this network namespace")]
     Namespace(#[source] io::Error),
     #[error("cannot open cgroup {path}: it must be a directory of cgroup v2")]
@@ -45,7 +55,11 @@ pub enum DatapathError {
         source: ProgramError,
     },
     #[error("cannot detach program {program} from {interface:?}")]
-    Detach { program: &'static str, interface: String, source: Box<ProgramError> },
+    Detach {
+        program: &'static str,
+        interface: String,
+        source: Box<ProgramError>,
+    },
     #[error(
         "this process may not use BPF: run it in the user namespace of the host, with the capability BPF, and with a seccomp \
          profile that allows the call bpf"
@@ -55,13 +69,23 @@ pub enum DatapathError {
         "cannot attach program {program} to {interface:?}: the kernel lacks the module sch_ingress or cls_bpf; install them, or use \
          Linux 6.6 or newer"
     )]
-    NoClsact { program: &'static str, interface: String },
+    NoClsact {
+        program: &'static str,
+        interface: String,
+    },
     #[error("the kernel {release} does not support {feature}: use a kernel that is built with it")]
     MissingFeature { release: String, feature: Feature },
     #[error("cannot replace program {program} of the pinned link {path}")]
-    Replace { program: &'static str, path: PathBuf, source: io::Error },
+    Replace {
+        program: &'static str,
+        path: PathBuf,
+        source: io::Error,
+    },
     #[error("cannot keep the link of program {program}")]
-    Link { program: &'static str, source: LinkError },
+    Link {
+        program: &'static str,
+        source: LinkError,
+    },
     #[error("cannot pin {path}: it must be on a bpf filesystem")]
     Pin { path: PathBuf, source: PinError },
     #[error("cannot {action} {path}")]
@@ -83,13 +107,26 @@ pub enum MapError {
     #[error("the map {map} is full with {size} entries: increase its size with --map-size")]
     Full { map: &'static str, size: u32 },
     #[error("the map {map} has entries 1 to {last}, but no entry {index}")]
-    NoSuchEntry { map: &'static str, index: u32, last: u32 },
+    NoSuchEntry {
+        map: &'static str,
+        index: u32,
+        last: u32,
+    },
     #[error("cannot mmap the array {map}")]
-    Mmap { map: &'static str, source: io::Error },
+    Mmap {
+        map: &'static str,
+        source: io::Error,
+    },
     #[error("cannot wait for events of the map {map}")]
-    Wait { map: &'static str, source: io::Error },
+    Wait {
+        map: &'static str,
+        source: io::Error,
+    },
     #[error("cannot access the map {map}")]
-    Kernel { map: &'static str, source: aya::maps::MapError },
+    Kernel {
+        map: &'static str,
+        source: aya::maps::MapError,
+    },
 }
 
 impl MapError {

@@ -60,7 +60,10 @@ const _: () = assert!(SOCKET_EVENT != PACKET_EVENT);
 /// Converts a record of the ring buffer; `None` if it is too short.
 fn of_bytes<T: Pod>(record: &[u8]) -> Option<T> {
     let bytes = record.get(..size_of::<T>())?;
-    #[expect(unsafe_code, reason = "no safe conversion from bytes exists for this type")]
+    #[expect(
+        unsafe_code,
+        reason = "no safe conversion from bytes exists for this type"
+    )]
     // SAFETY: the length is right, and all bytes are valid for a `Pod`.
     Some(unsafe { bytes.as_ptr().cast::<T>().read_unaligned() })
 }
@@ -70,8 +73,10 @@ impl Events {
         let reading = MapError::reading;
         Ok(Self {
             ring: RingBuf::try_from(take(object, EVENTS)?).map_err(reading(EVENTS))?,
-            control: Array::try_from(take(object, EVENT_CONTROL)?).map_err(reading(EVENT_CONTROL))?,
-            budget: PerCpuArray::try_from(take(object, EVENT_BUDGET)?).map_err(reading(EVENT_BUDGET))?,
+            control: Array::try_from(take(object, EVENT_CONTROL)?)
+                .map_err(reading(EVENT_CONTROL))?,
+            budget: PerCpuArray::try_from(take(object, EVENT_BUDGET)?)
+                .map_err(reading(EVENT_BUDGET))?,
         })
     }
 
@@ -81,13 +86,22 @@ impl Events {
     /// [`MapError::Kernel`] if the kernel refuses to write the map.
     pub fn listen(&mut self, interest: &Subscription<'_>) -> Result<(), MapError> {
         let nanoseconds = |time: Duration| u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
-        let arrivals = if interest.arrivals { EventControl::ARRIVALS } else { 0 };
+        let arrivals = if interest.arrivals {
+            EventControl::ARRIVALS
+        } else {
+            0
+        };
         let control = EventControl {
             expires_at: nanoseconds(monotonic().saturating_add(interest.lease)),
-            kinds: interest.kinds.iter().fold(arrivals, |kinds, kind| kinds | kind.bit()),
+            kinds: interest
+                .kinds
+                .iter()
+                .fold(arrivals, |kinds, kind| kinds | kind.bit()),
             tokens_per_event: (1_000_000_000 / interest.per_second).max(1),
         };
-        self.control.set(0, control, 0).map_err(MapError::reading(EVENT_CONTROL))
+        self.control
+            .set(0, control, 0)
+            .map_err(MapError::reading(EVENT_CONTROL))
     }
 
     /// Takes the oldest event out of the ring buffer.
@@ -111,12 +125,18 @@ impl Events {
     /// # Errors
     /// [`MapError::Wait`] if polling the ring buffer fails.
     pub fn wait(&self, timeout: Duration) -> Result<bool, MapError> {
-        let timeout = Timespec::try_from(timeout).unwrap_or(Timespec { tv_sec: i64::MAX, tv_nsec: 0 });
+        let timeout = Timespec::try_from(timeout).unwrap_or(Timespec {
+            tv_sec: i64::MAX,
+            tv_nsec: 0,
+        });
         let mut ring = [PollFd::new(&self.ring, PollFlags::IN)];
         match poll(&mut ring, Some(&timeout)) {
             Ok(count) => Ok(count > 0),
             Err(rustix::io::Errno::INTR) => Ok(false),
-            Err(error) => Err(MapError::Wait { map: EVENTS, source: error.into() }),
+            Err(error) => Err(MapError::Wait {
+                map: EVENTS,
+                source: error.into(),
+            }),
         }
     }
 
@@ -125,11 +145,16 @@ impl Events {
     /// # Errors
     /// [`MapError::Kernel`] if the kernel refuses to read the map.
     pub fn lost(&self) -> Result<LostEvents, MapError> {
-        let by_cpu = self.budget.get(&0, 0).map_err(MapError::reading(EVENT_BUDGET))?;
-        Ok(by_cpu.iter().fold(LostEvents::default(), |sum, budget| LostEvents {
-            limited: sum.limited + budget.limited,
-            overflowed: sum.overflowed + budget.overflowed,
-        }))
+        let by_cpu = self
+            .budget
+            .get(&0, 0)
+            .map_err(MapError::reading(EVENT_BUDGET))?;
+        Ok(by_cpu
+            .iter()
+            .fold(LostEvents::default(), |sum, budget| LostEvents {
+                limited: sum.limited + budget.limited,
+                overflowed: sum.overflowed + budget.overflowed,
+            }))
     }
 }
 
@@ -142,6 +167,8 @@ impl Drop for Events {
 
 impl fmt::Debug for Events {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Events").field("ring", &self.ring.as_fd()).finish_non_exhaustive()
+        f.debug_struct("Events")
+            .field("ring", &self.ring.as_fd())
+            .finish_non_exhaustive()
     }
 }

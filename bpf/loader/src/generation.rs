@@ -20,7 +20,11 @@ impl Generation {
     /// Starts a new generation, because an earlier process may have died during a change.
     pub(crate) fn new(map: Array<MapData, u64>) -> Result<Self, MapError> {
         let number = map.get(&0, 0).map_err(MapError::reading(GENERATION))?;
-        let mut generation = Self { map, number, depth: 0 };
+        let mut generation = Self {
+            map,
+            number,
+            depth: 0,
+        };
         generation.set(number | 1)?;
         generation.set((number | 1) + 1)?;
         Ok(generation)
@@ -54,7 +58,9 @@ impl Generation {
     }
 
     fn set(&mut self, number: u64) -> Result<(), MapError> {
-        self.map.set(0, number, 0).map_err(MapError::reading(GENERATION))?;
+        self.map
+            .set(0, number, 0)
+            .map_err(MapError::reading(GENERATION))?;
         self.number = number;
         Ok(())
     }

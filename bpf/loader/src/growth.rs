@@ -15,8 +15,8 @@ use std::path::{Path, PathBuf};
 use aya::Pod;
 use aya::maps::MapData;
 use landbridge_bpf_maps::{
-    AffinityEntry, AffinityKey, Backend, PolicyEntry, PolicyKey, ServiceEntry, ServiceKey, SlotGroup,
-    SocketTranslation,
+    AffinityEntry, AffinityKey, Backend, PolicyEntry, PolicyKey, ServiceEntry, ServiceKey,
+    SlotGroup, SocketTranslation,
 };
 
 use crate::error::{DatapathError, MapError};
@@ -51,8 +51,12 @@ pub(crate) fn first_sizes(pins: &Path, limits: &MapSizes) -> Result<MapSizes, Da
     let mut sizes = *limits;
     for (name, size, first) in growing(&mut sizes) {
         let kept = older.iter().filter(|version| upgrade::keeps(version, name));
-        let versions = [&current].into_iter().chain(kept.map(|(_, version)| version));
-        let pin = versions.map(|version| version.join(MAPS).join(name)).find(|pin| pin.exists());
+        let versions = [&current]
+            .into_iter()
+            .chain(kept.map(|(_, version)| version));
+        let pin = versions
+            .map(|version| version.join(MAPS).join(name))
+            .find(|pin| pin.exists());
         let pinned = pin.map(|pin| map_specs::read(name, &pin)).transpose()?;
         *size = pinned.map_or(first, |spec| spec.max_entries).min(*size);
     }
@@ -60,9 +64,15 @@ pub(crate) fn first_sizes(pins: &Path, limits: &MapSizes) -> Result<MapSizes, Da
 }
 
 /// Returns the sizes that have room for `needed`, as far as `limits` allow. No map shrinks.
-pub(crate) fn next_sizes(mut sizes: MapSizes, mut needed: MapSizes, mut limits: MapSizes) -> MapSizes {
+pub(crate) fn next_sizes(
+    mut sizes: MapSizes,
+    mut needed: MapSizes,
+    mut limits: MapSizes,
+) -> MapSizes {
     let wanted = growing(&mut needed).into_iter().zip(growing(&mut limits));
-    for ((_, size, _), ((_, needed, _), (_, limit, _))) in growing(&mut sizes).into_iter().zip(wanted) {
+    for ((_, size, _), ((_, needed, _), (_, limit, _))) in
+        growing(&mut sizes).into_iter().zip(wanted)
+    {
         while *size < (*needed).min(*limit) {
             *size = size.saturating_mul(FACTOR).min(*limit);
         }
@@ -72,9 +82,13 @@ pub(crate) fn next_sizes(mut sizes: MapSizes, mut needed: MapSizes, mut limits: 
 
 /// Names of the maps that differ between two sizes.
 pub(crate) fn changed(before: &MapSizes, after: &MapSizes) -> Vec<&'static str> {
-    let both = map_specs::all(before).into_iter().zip(map_specs::all(after));
-    let mut names: Vec<_> =
-        both.filter(|(before, after)| before != after).map(|((name, _), _)| name).collect();
+    let both = map_specs::all(before)
+        .into_iter()
+        .zip(map_specs::all(after));
+    let mut names: Vec<_> = both
+        .filter(|(before, after)| before != after)
+        .map(|((name, _), _)| name)
+        .collect();
     // Entries move between the two maps of the ipcache.
     if names.contains(&IPCACHE) || names.contains(&IPCACHE_REST) {
         names.retain(|name| ![IPCACHE, IPCACHE_REST].contains(name));
@@ -96,7 +110,9 @@ pub(crate) fn fill(maps: &Path, name: &'static str) -> Result<(), MapError> {
         IPCACHE => {
             let entries = Ipcache::open(&old, &maps.join(IPCACHE_REST))?.entries()?;
             let mut larger = Ipcache::open(&new, &next_pin(maps, IPCACHE_REST))?;
-            return entries.iter().try_for_each(|(address, entry)| larger.upsert(address, entry));
+            return entries
+                .iter()
+                .try_for_each(|(address, entry)| larger.upsert(address, entry));
         }
         POLICY => copy::<PolicyKey, PolicyEntry>,
         SERVICES => copy::<ServiceKey, ServiceEntry>,
@@ -120,19 +136,24 @@ pub(crate) fn copy<K: Pod + Default, V: Pod + Default>(
         keys.push(key);
         values.push(value);
     });
-    read.and_then(|()| batch::update(to.fd().as_fd(), &keys, &values).map_err(|partial| partial.source))
-        .map_err(|source| MapError::reading(name)(source.into()))
+    read.and_then(|()| {
+        batch::update(to.fd().as_fd(), &keys, &values).map_err(|partial| partial.source)
+    })
+    .map_err(|source| MapError::reading(name)(source.into()))
 }
 
 /// Gives filled maps the names of their predecessors. The call can be repeated.
 pub(crate) fn replace_pins(maps: &Path, names: &[&str]) -> Result<(), DatapathError> {
-    names.iter().try_for_each(|name| upgrade::rename(&next_pin(maps, name), &maps.join(name)))
+    names
+        .iter()
+        .try_for_each(|name| upgrade::rename(&next_pin(maps, name), &maps.join(name)))
 }
 
 /// Deletes the maps of a growth that was not completed.
 pub(crate) fn remove_unfinished(maps: &Path) -> Result<(), DatapathError> {
     let all = map_specs::all(&MapSizes::default());
-    all.iter().try_for_each(|(name, _)| hooks::remove_pin(&next_pin(maps, name)))
+    all.iter()
+        .try_for_each(|(name, _)| hooks::remove_pin(&next_pin(maps, name)))
 }
 
 #[cfg(test)]
@@ -151,7 +172,14 @@ mod tests {
 
     #[test]
     fn the_ipcache_for_50_000_pods_takes_10_mib() {
-        let larger = next_sizes(first(), MapSizes { ipcache: 2 * 50_000, ..first() }, MapSizes::default());
+        let larger = next_sizes(
+            first(),
+            MapSizes {
+                ipcache: 2 * 50_000,
+                ..first()
+            },
+            MapSizes::default(),
+        );
         let added = larger.memory().empty - first().memory().empty;
         assert!(added < 10 << 20, "{added}");
     }
@@ -160,10 +188,32 @@ mod tests {
     fn maps_grow_in_steps_up_to_their_limit_and_never_shrink() {
         let limits = MapSizes::default();
         let next = |needed| next_sizes(first(), needed, limits);
-        assert_eq!(next(MapSizes { ipcache: 1, connections: u32::MAX, ..first() }), first());
-        let larger = next(MapSizes { ipcache: first().ipcache + 1, ..first() });
-        assert_eq!(larger, MapSizes { ipcache: FACTOR * first().ipcache, ..first() });
+        assert_eq!(
+            next(MapSizes {
+                ipcache: 1,
+                connections: u32::MAX,
+                ..first()
+            }),
+            first()
+        );
+        let larger = next(MapSizes {
+            ipcache: first().ipcache + 1,
+            ..first()
+        });
+        assert_eq!(
+            larger,
+            MapSizes {
+                ipcache: FACTOR * first().ipcache,
+                ..first()
+            }
+        );
         assert_eq!(changed(&first(), &larger), [IPCACHE, IPCACHE_REST]);
-        assert_eq!(next(MapSizes { policy: u32::MAX, ..limits }), limits);
+        assert_eq!(
+            next(MapSizes {
+                policy: u32::MAX,
+                ..limits
+            }),
+            limits
+        );
     }
 }

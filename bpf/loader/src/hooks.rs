@@ -14,7 +14,9 @@ use aya::Ebpf;
 use aya::maps::SockMap;
 use aya::programs::links::FdLink;
 use aya::programs::tc::TcAttachOptions;
-use aya::programs::{CgroupAttachMode, LinkOrder, Program, ProgramError, SchedClassifier, TcAttachType};
+use aya::programs::{
+    CgroupAttachMode, LinkOrder, Program, ProgramError, SchedClassifier, TcAttachType,
+};
 use landbridge_bpf_maps::{NodeConfig, Step};
 use rustix::net::{AddressFamily, SocketType, netdevice, socket};
 
@@ -41,25 +43,35 @@ pub(crate) const SOCKET_PROGRAMS: [&str; 12] = [
     "tcp_events",
 ];
 /// Programs for the tunnel interface.
-pub(crate) const OVERLAY_PROGRAMS: [InterfaceProgram; 2] =
-    [("from_overlay", TcAttachType::Ingress), ("to_overlay", TcAttachType::Egress)];
+pub(crate) const OVERLAY_PROGRAMS: [InterfaceProgram; 2] = [
+    ("from_overlay", TcAttachType::Ingress),
+    ("to_overlay", TcAttachType::Egress),
+];
 /// Programs for the interfaces to other nodes and to the world.
-pub(crate) const UPLINK_PROGRAMS: [InterfaceProgram; 2] =
-    [("from_uplink", TcAttachType::Ingress), ("to_uplink", TcAttachType::Egress)];
+pub(crate) const UPLINK_PROGRAMS: [InterfaceProgram; 2] = [
+    ("from_uplink", TcAttachType::Ingress),
+    ("to_uplink", TcAttachType::Egress),
+];
 /// Programs for the node's end of a pod's veth pair.
-pub(crate) const ENDPOINT_PROGRAMS: [InterfaceProgram; 2] =
-    [("from_pod", TcAttachType::Ingress), ("to_pod", TcAttachType::Egress)];
+pub(crate) const ENDPOINT_PROGRAMS: [InterfaceProgram; 2] = [
+    ("from_pod", TcAttachType::Ingress),
+    ("to_pod", TcAttachType::Egress),
+];
 
 /// Program for the same interface if the pod has a rate. It runs before the others.
 pub(crate) const PACING_PROGRAMS: [InterfaceProgram; 1] = [("pace", TcAttachType::Ingress)];
 
 /// Programs for all these interfaces while a host policy selects the node. They run next to the network stack.
-pub(crate) const HOST_PROGRAMS: [InterfaceProgram; 2] =
-    [("from_host", TcAttachType::Egress), ("to_host", TcAttachType::Ingress)];
+pub(crate) const HOST_PROGRAMS: [InterfaceProgram; 2] = [
+    ("from_host", TcAttachType::Egress),
+    ("to_host", TcAttachType::Ingress),
+];
 
 /// Programs for the WireGuard interface.
-pub(crate) const WIREGUARD_PROGRAMS: [InterfaceProgram; 2] =
-    [("from_wireguard", TcAttachType::Ingress), ("stop_loop", TcAttachType::Egress)];
+pub(crate) const WIREGUARD_PROGRAMS: [InterfaceProgram; 2] = [
+    ("from_wireguard", TcAttachType::Ingress),
+    ("stop_loop", TcAttachType::Egress),
+];
 /// Programs while the traffic with any node has to be encrypted: two for the tunnel interface, and two for the uplinks.
 pub(crate) const GUARD_PROGRAMS: [InterfaceProgram; 4] = [
     ("require_decrypted", TcAttachType::Ingress),
@@ -69,8 +81,10 @@ pub(crate) const GUARD_PROGRAMS: [InterfaceProgram; 4] = [
 ];
 
 /// Programs for the interfaces to other nodes while a drill injects faults. They run before those of the datapath.
-pub(crate) const FAULT_PROGRAMS: [InterfaceProgram; 2] =
-    [("fault_in", TcAttachType::Ingress), ("fault_out", TcAttachType::Egress)];
+pub(crate) const FAULT_PROGRAMS: [InterfaceProgram; 2] = [
+    ("fault_in", TcAttachType::Ingress),
+    ("fault_out", TcAttachType::Egress),
+];
 
 /// Program for the interface through which the agent returns delayed packets.
 pub(crate) const DELAY_PROGRAMS: [InterfaceProgram; 1] = [("fault_release", TcAttachType::Ingress)];
@@ -92,7 +106,12 @@ pub enum Attachment {
 
 /// Loads all programs into the kernel, before any of them is attached. Those for drills are missing.
 pub(crate) fn load_programs(object: &mut Ebpf, config: &NodeConfig) -> Result<(), DatapathError> {
-    let of_interfaces = [OVERLAY_PROGRAMS, UPLINK_PROGRAMS, ENDPOINT_PROGRAMS, HOST_PROGRAMS];
+    let of_interfaces = [
+        OVERLAY_PROGRAMS,
+        UPLINK_PROGRAMS,
+        ENDPOINT_PROGRAMS,
+        HOST_PROGRAMS,
+    ];
     let for_encryption = GUARD_PROGRAMS.into_iter().chain([WIREGUARD_PROGRAMS[0]]);
     let of_interfaces = of_interfaces
         .into_iter()
@@ -101,13 +120,31 @@ pub(crate) fn load_programs(object: &mut Ebpf, config: &NodeConfig) -> Result<()
         .chain(PACING_PROGRAMS)
         .map(|(name, _)| name);
     let steps = Step::ALL.map(Step::program);
-    load(object, SOCKET_PROGRAMS.into_iter().chain(of_interfaces).chain(steps).chain([LISTENER_PROGRAM]))?;
-    load(object, [xdp::ACTIVE, xdp::PAUSED].into_iter().filter(|_| config.flags & NodeConfig::XDP != 0))
+    load(
+        object,
+        SOCKET_PROGRAMS
+            .into_iter()
+            .chain(of_interfaces)
+            .chain(steps)
+            .chain([LISTENER_PROGRAM]),
+    )?;
+    load(
+        object,
+        [xdp::ACTIVE, xdp::PAUSED]
+            .into_iter()
+            .filter(|_| config.flags & NodeConfig::XDP != 0),
+    )
 }
 
 /// Loads the programs for drills.
 pub(crate) fn load_faults(object: &mut Ebpf) -> Result<(), DatapathError> {
-    load(object, FAULT_PROGRAMS.iter().chain(&DELAY_PROGRAMS).map(|(name, _)| *name))
+    load(
+        object,
+        FAULT_PROGRAMS
+            .iter()
+            .chain(&DELAY_PROGRAMS)
+            .map(|(name, _)| *name),
+    )
 }
 
 pub(crate) fn load(
@@ -125,13 +162,22 @@ pub(crate) fn load(
             _ => return Err(DatapathError::Missing(name)),
         };
         outcome.map_err(|error| match error {
-            ProgramError::LoadError { verifier_log, io_error } => {
+            ProgramError::LoadError {
+                verifier_log,
+                io_error,
+            } => {
                 match Rejection::new(name, kernel_features::release(), &verifier_log.to_string()) {
                     Some(rejection) => DatapathError::Rejected(rejection),
-                    None => DatapathError::Load { program: name, source: ProgramError::IOError(io_error) },
+                    None => DatapathError::Load {
+                        program: name,
+                        source: ProgramError::IOError(io_error),
+                    },
                 }
             }
-            source => DatapathError::Load { program: name, source },
+            source => DatapathError::Load {
+                program: name,
+                source,
+            },
         })?;
     }
     Ok(())
@@ -139,36 +185,65 @@ pub(crate) fn load(
 
 /// Attaches the socket programs to a cgroup and pins their links below `links`. Deletes links to other
 /// cgroups.
-pub(crate) fn attach_cgroup(object: &mut Ebpf, links: &Path, cgroup: &Path) -> Result<(), DatapathError> {
-    let unopened = |source| DatapathError::Cgroup { path: cgroup.to_owned(), source };
+pub(crate) fn attach_cgroup(
+    object: &mut Ebpf,
+    links: &Path,
+    cgroup: &Path,
+) -> Result<(), DatapathError> {
+    let unopened = |source| DatapathError::Cgroup {
+        path: cgroup.to_owned(),
+        source,
+    };
     let file = File::open(cgroup).map_err(unopened)?;
     // The inode number of a cgroup's directory is the cgroup ID.
-    let id = rustix::fs::fstat(&file).map_err(|error| unopened(error.into()))?.st_ino;
+    let id = rustix::fs::fstat(&file)
+        .map_err(|error| unopened(error.into()))?
+        .st_ino;
     let directory = links.join(id.to_string());
     create_directory(&directory)?;
     for name in SOCKET_PROGRAMS {
-        let refused =
-            |source| DatapathError::Attach { program: name, target: cgroup.display().to_string(), source };
+        let refused = |source| DatapathError::Attach {
+            program: name,
+            target: cgroup.display().to_string(),
+            source,
+        };
         let path = directory.join(name);
-        let program = object.program_mut(name).ok_or(DatapathError::Missing(name))?;
+        let program = object
+            .program_mut(name)
+            .ok_or(DatapathError::Missing(name))?;
         if replace_pinned(&path, name, program.fd().map_err(refused)?)? {
             continue;
         }
-        let unlinked = |source| DatapathError::Link { program: name, source };
+        let unlinked = |source| DatapathError::Link {
+            program: name,
+            source,
+        };
         // Links allow other programs on the cgroup in any case. The kernel accepts no other mode for them.
         let mode = CgroupAttachMode::Single;
         let link = match program {
             Program::CgroupSockAddr(program) => {
                 let id = program.attach(&file, mode).map_err(refused)?;
-                program.take_link(id).map_err(refused)?.try_into().map_err(unlinked)?
+                program
+                    .take_link(id)
+                    .map_err(refused)?
+                    .try_into()
+                    .map_err(unlinked)?
             }
             Program::CgroupSock(program) => {
                 let id = program.attach(&file, mode).map_err(refused)?;
-                program.take_link(id).map_err(refused)?.try_into().map_err(unlinked)?
+                program
+                    .take_link(id)
+                    .map_err(refused)?
+                    .try_into()
+                    .map_err(unlinked)?
             }
             Program::SockOps(program) => {
                 let id = program.attach(&file, mode).map_err(refused)?;
-                program.take_link(id).map_err(refused)?.try_into().map_err(unlinked)?
+                program
+                    .take_link(id)
+                    .map_err(refused)?
+                    .try_into()
+                    .map_err(unlinked)?
             }
             _ => return Err(DatapathError::Missing(name)),
         };
@@ -184,7 +259,9 @@ pub(crate) fn attach_listener(
     namespace: BorrowedFd<'_>,
     listener: BorrowedFd<'_>,
 ) -> Result<(), DatapathError> {
-    let map = object.map_mut(LISTENER_MAP).ok_or(DatapathError::Missing(LISTENER_MAP))?;
+    let map = object
+        .map_mut(LISTENER_MAP)
+        .ok_or(DatapathError::Missing(LISTENER_MAP))?;
     let written = SockMap::try_from(map).and_then(|mut map| map.set(0, &listener, 0));
     written.map_err(|source| MapError::writing(LISTENER_MAP, 1, source))?;
     let Some(Program::SkLookup(program)) = object.program_mut(LISTENER_PROGRAM) else {
@@ -260,15 +337,20 @@ fn refresh_classifier(
         return replace_pinned(
             &link,
             name,
-            classifier(object, name)?.fd().map_err(attach_error(name, directory))?,
+            classifier(object, name)?
+                .fd()
+                .map_err(attach_error(name, directory))?,
         );
     }
     if !is_link && !clsact::marker(directory, name).exists() {
         return Ok(false);
     }
     // A filter, or a change between links and filters, needs the interface.
-    let existing = interface_of(directory).filter(|(interface, index)| interface_exists(interface, *index));
-    let Some((interface, _)) = existing else { return Ok(false) };
+    let existing =
+        interface_of(directory).filter(|(interface, index)| interface_exists(interface, *index));
+    let Some((interface, _)) = existing else {
+        return Ok(false);
+    };
     attach_classifier(object, program, &interface, directory, attachment).map(|_| true)
 }
 
@@ -283,7 +365,11 @@ fn classifier<'a>(
 }
 
 fn attach_error(program: &'static str, target: &Path) -> impl Fn(ProgramError) -> DatapathError {
-    move |source| DatapathError::Attach { program, target: target.display().to_string(), source }
+    move |source| DatapathError::Attach {
+        program,
+        target: target.display().to_string(),
+        source,
+    }
 }
 
 /// Attaches a program, or replaces the attached one. Returns whether nothing was attached before.
@@ -299,7 +385,9 @@ fn attach_classifier(
     let (name, hook) = program;
     let link = directory.join(name);
     let from_host = classifier(object, HOST_PROGRAMS[0].0)?;
-    let behind_host = LinkOrder::after_program(from_host).ok().filter(|_| name == FAULT_PROGRAMS[1].0);
+    let behind_host = LinkOrder::after_program(from_host)
+        .ok()
+        .filter(|_| name == FAULT_PROGRAMS[1].0);
     let loaded = classifier(object, name)?;
     if attachment == Attachment::Clsact {
         let is_new = clsact::attach(loaded, program, interface, directory)?;
@@ -314,11 +402,21 @@ fn attach_classifier(
         let id = match behind_host.map(&mut attach) {
             Some(Ok(id)) => Ok(id),
             // The interface has no program for host policies.
-            _ => attach(if position(program) < 0 { LinkOrder::first() } else { LinkOrder::default() }),
+            _ => attach(if position(program) < 0 {
+                LinkOrder::first()
+            } else {
+                LinkOrder::default()
+            }),
         };
         let id = id.map_err(&refused)?;
         let new = loaded.take_link(id).map_err(&refused)?;
-        pin(new.try_into().map_err(|source| DatapathError::Link { program: name, source })?, link)?;
+        pin(
+            new.try_into().map_err(|source| DatapathError::Link {
+                program: name,
+                source,
+            })?,
+            link,
+        )?;
     }
     clsact::detach(program, directory)?;
     Ok(is_new)
@@ -356,7 +454,11 @@ pub(crate) fn replace_pinned(
     name: &'static str,
     program: impl AsFd,
 ) -> Result<bool, DatapathError> {
-    let failed = |source| DatapathError::Replace { program: name, path: path.to_owned(), source };
+    let failed = |source| DatapathError::Replace {
+        program: name,
+        path: path.to_owned(),
+        source,
+    };
     match replace_program(path, program.as_fd()) {
         Ok(()) => Ok(true),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
@@ -369,7 +471,9 @@ pub(crate) fn replace_pinned(
 }
 
 pub(crate) fn pin(link: FdLink, path: PathBuf) -> Result<(), DatapathError> {
-    link.pin(&path).map(drop).map_err(|source| DatapathError::Pin { path, source })
+    link.pin(&path)
+        .map(drop)
+        .map_err(|source| DatapathError::Pin { path, source })
 }
 
 /// Index of an interface in the network namespace of the calling thread.
@@ -404,12 +508,18 @@ pub(crate) fn interface_of(directory: &Path) -> Option<(String, u32)> {
 
 /// Lists the subdirectories of `path`. The list is empty if `path` does not exist.
 pub(crate) fn directories(path: &Path) -> Result<Vec<PathBuf>, DatapathError> {
-    let failed = |source| DatapathError::Directory { action: "read", path: path.to_owned(), source };
+    let failed = |source| DatapathError::Directory {
+        action: "read",
+        path: path.to_owned(),
+        source,
+    };
     let entries = match fs::read_dir(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         entries => entries.map_err(failed)?,
     };
-    entries.map(|entry| entry.map(|entry| entry.path()).map_err(failed)).collect()
+    entries
+        .map(|entry| entry.map(|entry| entry.path()).map_err(failed))
+        .collect()
 }
 
 pub(crate) fn create_directory(path: &Path) -> Result<(), DatapathError> {
@@ -431,17 +541,24 @@ pub(crate) fn is_attached((name, _): InterfaceProgram, directory: &Path) -> bool
 }
 
 /// Detaches the programs of an interface and deletes its directory.
-pub(crate) fn remove_interface(directory: &Path, programs: &[InterfaceProgram]) -> Result<(), DatapathError> {
-    programs.iter().try_for_each(|program| detach_classifier(*program, directory))?;
+pub(crate) fn remove_interface(
+    directory: &Path,
+    programs: &[InterfaceProgram],
+) -> Result<(), DatapathError> {
+    programs
+        .iter()
+        .try_for_each(|program| detach_classifier(*program, directory))?;
     remove_directory(directory)
 }
 
 /// Deletes a pin if it exists.
 pub(crate) fn remove_pin(path: &Path) -> Result<(), DatapathError> {
     match fs::remove_file(path) {
-        Err(source) if source.kind() != io::ErrorKind::NotFound => {
-            Err(DatapathError::Directory { action: "delete", path: path.to_owned(), source })
-        }
+        Err(source) if source.kind() != io::ErrorKind::NotFound => Err(DatapathError::Directory {
+            action: "delete",
+            path: path.to_owned(),
+            source,
+        }),
         _ => Ok(()),
     }
 }
@@ -449,9 +566,11 @@ pub(crate) fn remove_pin(path: &Path) -> Result<(), DatapathError> {
 /// Deletes a directory with pins. This detaches the programs of its links.
 pub(crate) fn remove_directory(path: &Path) -> Result<(), DatapathError> {
     match fs::remove_dir_all(path) {
-        Err(source) if source.kind() != io::ErrorKind::NotFound => {
-            Err(DatapathError::Directory { action: "delete", path: path.to_owned(), source })
-        }
+        Err(source) if source.kind() != io::ErrorKind::NotFound => Err(DatapathError::Directory {
+            action: "delete",
+            path: path.to_owned(),
+            source,
+        }),
         _ => Ok(()),
     }
 }
@@ -463,7 +582,9 @@ pub(crate) fn remove_others(
     programs: &[InterfaceProgram],
 ) -> Result<(), DatapathError> {
     let directories = directories(links)?;
-    let mut others = directories.iter().filter(|directory| !kept.contains(directory));
+    let mut others = directories
+        .iter()
+        .filter(|directory| !kept.contains(directory));
     others.try_for_each(|directory| remove_interface(directory, programs))
 }
 
@@ -476,7 +597,10 @@ mod tests {
         for name in ["lxc1", "eth0.100", "a@b"] {
             let directory = directory_name(name, 7);
             assert!(!directory.contains('.'));
-            assert_eq!(interface_of(&Path::new("/x").join(directory)), Some((name.to_owned(), 7)));
+            assert_eq!(
+                interface_of(&Path::new("/x").join(directory)),
+                Some((name.to_owned(), 7))
+            );
         }
     }
 }

@@ -29,8 +29,14 @@ impl Ipcache {
         rest: KernelMap<Address, IpcacheEntry>,
     ) -> Result<Self, MapError> {
         let in_rest = rest.entries()?.len();
-        let mut ipcache = Self { lines, rest, len: 0 };
-        let in_lines: usize = (0..ipcache.lines.len()).map(|index| ipcache.entries_of(index).count()).sum();
+        let mut ipcache = Self {
+            lines,
+            rest,
+            len: 0,
+        };
+        let in_lines: usize = (0..ipcache.lines.len())
+            .map(|index| ipcache.entries_of(index).count())
+            .sum();
         ipcache.len = u32::try_from(in_lines + in_rest).unwrap_or(u32::MAX);
         Ok(ipcache)
     }
@@ -46,11 +52,19 @@ impl Ipcache {
     }
 
     fn entries_of(&self, index: u32) -> impl Iterator<Item = (Address, IpcacheEntry)> + use<> {
-        entries(&self.lines.get(index).unwrap_or_default(), index, self.lines.len())
+        entries(
+            &self.lines.get(index).unwrap_or_default(),
+            index,
+            self.lines.len(),
+        )
     }
 
     fn line_of(&mut self, address: &Address) -> Line<'_> {
-        Line { index: index_of(address, self.lines.len()), lines: &mut self.lines, rest: &mut self.rest }
+        Line {
+            index: index_of(address, self.lines.len()),
+            lines: &mut self.lines,
+            rest: &mut self.rest,
+        }
     }
 }
 
@@ -77,13 +91,18 @@ impl Entries<Address, IpcacheEntry> for Ipcache {
     }
 
     fn get(&self, address: &Address) -> Result<Option<IpcacheEntry>, MapError> {
-        let here = self.entries_of(index_of(address, self.lines.len())).find(|(found, _)| found == address);
+        let here = self
+            .entries_of(index_of(address, self.lines.len()))
+            .find(|(found, _)| found == address);
         here.map_or_else(|| self.rest.get(address), |(_, entry)| Ok(Some(entry)))
     }
 
     fn entries(&self) -> Result<BTreeMap<Address, IpcacheEntry>, MapError> {
         let rest = self.rest.entries()?;
-        Ok((0..self.lines.len()).flat_map(|index| self.entries_of(index)).chain(rest).collect())
+        Ok((0..self.lines.len())
+            .flat_map(|index| self.entries_of(index))
+            .chain(rest)
+            .collect())
     }
 }
 

@@ -76,11 +76,19 @@ impl Kernel {
         Self::with(release(), is_supported)
     }
 
-    fn with(release: String, is_supported: impl Fn(Feature) -> bool) -> Result<Self, DatapathError> {
-        let missing: Vec<Feature> =
-            Feature::ALL.into_iter().filter(|feature| !is_supported(*feature)).collect();
+    fn with(
+        release: String,
+        is_supported: impl Fn(Feature) -> bool,
+    ) -> Result<Self, DatapathError> {
+        let missing: Vec<Feature> = Feature::ALL
+            .into_iter()
+            .filter(|feature| !is_supported(*feature))
+            .collect();
         match missing.iter().find(|feature| feature.fallback().is_none()) {
-            Some(feature) => Err(DatapathError::MissingFeature { release, feature: *feature }),
+            Some(feature) => Err(DatapathError::MissingFeature {
+                release,
+                feature: *feature,
+            }),
             None => Ok(Self { release, missing }),
         }
     }
@@ -96,13 +104,20 @@ impl Kernel {
 
     /// The [`NodeConfig::flags`] that select the fallbacks in the programs.
     pub(crate) fn node_flags(&self) -> u32 {
-        if self.has(Feature::SocketErrors) { 0 } else { NodeConfig::EPERM_ONLY }
+        if self.has(Feature::SocketErrors) {
+            0
+        } else {
+            NodeConfig::EPERM_ONLY
+        }
     }
 }
 
 /// The output of `uname -r`.
 pub(crate) fn release() -> String {
-    rustix::system::uname().release().to_string_lossy().into_owned()
+    rustix::system::uname()
+        .release()
+        .to_string_lossy()
+        .into_owned()
 }
 
 /// False for a custom kernel without a version number.
@@ -114,7 +129,8 @@ fn is_supported(feature: Feature) -> bool {
     match feature {
         Feature::TcxLinks => SchedClassifier::query_tcx(LOOPBACK, TcAttachType::Ingress).is_ok(),
         Feature::SocketErrors => {
-            is_helper_supported(ProgramType::CgroupSockAddr, BpfHelper::BPF_FUNC_set_retval).unwrap_or(false)
+            is_helper_supported(ProgramType::CgroupSockAddr, BpfHelper::BPF_FUNC_set_retval)
+                .unwrap_or(false)
         }
         Feature::RingBuffer => is_map_supported(MapType::RingBuf).unwrap_or(false),
     }
@@ -122,7 +138,9 @@ fn is_supported(feature: Feature) -> bool {
 
 /// Major and minor version of a release.
 fn version(release: &str) -> Option<(u32, u32)> {
-    let mut numbers = release.split(|character: char| !character.is_ascii_digit()).map(str::parse);
+    let mut numbers = release
+        .split(|character: char| !character.is_ascii_digit())
+        .map(str::parse);
     Some((numbers.next()?.ok()?, numbers.next()?.ok()?))
 }
 
@@ -133,7 +151,11 @@ mod tests {
     #[test]
     fn the_version_never_refuses_a_kernel() {
         let kernel = |release: &str| Kernel::with(release.to_owned(), |_| true).unwrap();
-        for release in ["5.14.0-570.12.1.el9_6.x86_64", "4.18.0-553.el8.x86_64", "5.15.0-113-generic"] {
+        for release in [
+            "5.14.0-570.12.1.el9_6.x86_64",
+            "4.18.0-553.el8.x86_64",
+            "5.15.0-113-generic",
+        ] {
             assert!(kernel(release).is_older_than_tested(), "{release}");
         }
         for release in ["6.1.0-rc1", "6.18.44", "10.0", "unknown"] {
@@ -143,10 +165,12 @@ mod tests {
 
     #[test]
     fn missing_features_need_a_fallback() {
-        let kernel = Kernel::with("5.15.0".to_owned(), |feature| feature != Feature::TcxLinks).unwrap();
+        let kernel =
+            Kernel::with("5.15.0".to_owned(), |feature| feature != Feature::TcxLinks).unwrap();
         assert_eq!(kernel.missing, [Feature::TcxLinks]);
         assert!(!kernel.has(Feature::TcxLinks) && kernel.has(Feature::RingBuffer));
-        let error = Kernel::with("6.6.0".to_owned(), |feature| feature != Feature::RingBuffer).unwrap_err();
+        let error =
+            Kernel::with("6.6.0".to_owned(), |feature| feature != Feature::RingBuffer).unwrap_err();
         assert!(error.to_string().contains("ring buffers"), "{error}");
     }
 }

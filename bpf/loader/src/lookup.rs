@@ -5,8 +5,9 @@
 use std::time::Duration;
 
 use landbridge_bpf_maps::{
-    Address, Backend, BlockEntry, BlockKey, CidrKey, ConnectionEntry, ConnectionKey, Endpoint, IpcacheEntry,
-    NodeAddress, NodeEntry, NodeNumber, PolicyEntry, PolicyKey, PolicySet, ServiceKey, ServiceSettings,
+    Address, Backend, BlockEntry, BlockKey, CidrKey, ConnectionEntry, ConnectionKey, Endpoint,
+    IpcacheEntry, NodeAddress, NodeEntry, NodeNumber, PolicyEntry, PolicyKey, PolicySet,
+    ServiceKey, ServiceSettings,
 };
 use landbridge_bpf_verdict::conntrack::{is_alive, to_nanoseconds};
 
@@ -18,7 +19,10 @@ use crate::typed_map::Entries as _;
 
 /// A single address as the key of a trie.
 const fn whole(address: &Address) -> CidrKey {
-    CidrKey { prefix_len: 128, address: *address }
+    CidrKey {
+        prefix_len: 128,
+        address: *address,
+    }
 }
 
 impl DatapathMaps {
@@ -50,7 +54,11 @@ impl DatapathMaps {
     ///
     /// # Errors
     /// Likewise.
-    pub fn find_ip_block(&self, set: PolicySet, address: &Address) -> Result<Option<BlockEntry>, MapError> {
+    pub fn find_ip_block(
+        &self,
+        set: PolicySet,
+        address: &Address,
+    ) -> Result<Option<BlockEntry>, MapError> {
         let address = self.routers.get(address)?.unwrap_or(*address);
         self.ip_blocks.find(&BlockKey::around(set, address))
     }
@@ -88,8 +96,13 @@ impl DatapathMaps {
         let now = now();
         self.connections.each(|key, entry| {
             if is_alive(&entry, now) {
-                let left = Duration::from_nanos(to_nanoseconds(entry.expires_at).saturating_sub(now));
-                visit(key, entry, u32::try_from(left.as_secs()).unwrap_or(u32::MAX));
+                let left =
+                    Duration::from_nanos(to_nanoseconds(entry.expires_at).saturating_sub(now));
+                visit(
+                    key,
+                    entry,
+                    u32::try_from(left.as_secs()).unwrap_or(u32::MAX),
+                );
             }
         });
     }
@@ -98,9 +111,11 @@ impl DatapathMaps {
     pub fn count_connections(&self, like: &ConnectionKey) -> u32 {
         let mut count = 0;
         self.each_connection(|key, entry, _| {
-            let is_like =
-                ConnectionKey { source_port: like.source_port, endpoint_tag: like.endpoint_tag, ..key }
-                    == *like;
+            let is_like = ConnectionKey {
+                source_port: like.source_port,
+                endpoint_tag: like.endpoint_tag,
+                ..key
+            } == *like;
             let is_open = entry.flags & (ConnectionEntry::REPLIED | ConnectionEntry::CLOSED)
                 == ConnectionEntry::REPLIED;
             count += u32::from(is_like && is_open);

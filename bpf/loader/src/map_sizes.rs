@@ -103,7 +103,9 @@ pub enum InvalidSize {
     Name { name: String },
     #[error("map {name} can have 1 to {MAX_SIZE} entries, not {size}")]
     Range { name: &'static str, size: u32 },
-    #[error("size of events must be a power of two from {PAGE_SIZE} to {MAX_SIZE} bytes, not {size}")]
+    #[error(
+        "size of events must be a power of two from {PAGE_SIZE} to {MAX_SIZE} bytes, not {size}"
+    )]
     RingBuffer { size: u32 },
 }
 
@@ -158,7 +160,9 @@ impl MapSizes {
     /// [`InvalidSize`] for an unknown name or an invalid size.
     pub fn set(&mut self, name: &str, size: u32) -> Result<(), InvalidSize> {
         let field = self.fields().into_iter().find(|(known, _)| *known == name);
-        let (name, field) = field.ok_or_else(|| InvalidSize::Name { name: name.to_owned() })?;
+        let (name, field) = field.ok_or_else(|| InvalidSize::Name {
+            name: name.to_owned(),
+        })?;
         if name == "events" && !(size.is_power_of_two() && (PAGE_SIZE..=MAX_SIZE).contains(&size)) {
             return Err(InvalidSize::RingBuffer { size });
         }
@@ -177,7 +181,11 @@ impl MapSizes {
     /// Number of groups in the connection table.
     pub(crate) const fn connection_groups(&self) -> u32 {
         let groups = self.connections.div_ceil(SLOTS_PER_CONNECTION_GROUP);
-        if groups < ADJACENT_GROUPS { ADJACENT_GROUPS } else { groups }
+        if groups < ADJACENT_GROUPS {
+            ADJACENT_GROUPS
+        } else {
+            groups
+        }
     }
 
     /// Number of slots in the connection table.
@@ -196,10 +204,15 @@ impl MapSizes {
     /// Estimates the memory of all maps on this machine. Some maps have entries for each CPU.
     pub fn memory(&self) -> MapMemory {
         let cpus = aya::util::nr_cpus().map_or(1, |cpus| cpus as u64);
-        map_specs::all(self).iter().fold(MapMemory::default(), |sum, (_, spec)| {
-            let MapMemory { empty, full } = memory_of(spec, cpus);
-            MapMemory { empty: sum.empty + empty, full: sum.full + full }
-        })
+        map_specs::all(self)
+            .iter()
+            .fold(MapMemory::default(), |sum, (_, spec)| {
+                let MapMemory { empty, full } = memory_of(spec, cpus);
+                MapMemory {
+                    empty: sum.empty + empty,
+                    full: sum.full + full,
+                }
+            })
     }
 }
 
@@ -235,7 +248,14 @@ mod tests {
         let mut sizes = MapSizes::default();
         sizes.set("policy", 1 << 20).unwrap();
         sizes.set("events", 1 << 23).unwrap();
-        assert_eq!(sizes, MapSizes { policy: 1 << 20, events: 1 << 23, ..MapSizes::default() });
+        assert_eq!(
+            sizes,
+            MapSizes {
+                policy: 1 << 20,
+                events: 1 << 23,
+                ..MapSizes::default()
+            }
+        );
         for (name, size, expected) in [
             ("nodes", 5, "ipcache, cidrs"),
             ("policy", 0, "policy can have 1 to"),
@@ -259,10 +279,16 @@ mod tests {
         let added = 1 << 18;
         // An entry has 48 bytes, 16 for the key and 8 for the value. A bucket has 16 bytes.
         assert_eq!(
-            more(MapSizes { policy: 2 * added, ..MapSizes::default() }),
+            more(MapSizes {
+                policy: 2 * added,
+                ..MapSizes::default()
+            }),
             (added as u64 * 16, added as u64 * 88)
         );
-        let (empty, full) = more(MapSizes { connections: 2 * added, ..MapSizes::default() });
+        let (empty, full) = more(MapSizes {
+            connections: 2 * added,
+            ..MapSizes::default()
+        });
         assert_eq!(empty, full);
     }
 }

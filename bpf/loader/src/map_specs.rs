@@ -21,16 +21,18 @@ use aya::maps::{MapInfo, MapType};
 #[cfg(feature = "trial")]
 use landbridge_bpf_maps::LruMap;
 use landbridge_bpf_maps::{
-    Address, AffinityEntry, AffinityKey, Allowance, BACKEND_KEYS_LEN, Backend, BackendKey, BlockEntry,
-    BlockKey, CALLS_LEN, CONNECTED_LEN, CachedFlow, Call, CidrKey, ConnectStats, ConnectedSocket, Connection,
-    ConnectionGroup, DSR_SENDERS_LEN, ENCRYPTED_LEN, EXEMPTIONS_LEN, Endpoint, EventBudget, EventControl,
-    Exemption, FAULT_TARGETS_LEN, FAULTS_LEN, Fault, FaultTarget, FragmentKey, FragmentPorts, GENERATION_LEN,
-    HANDSHAKES_LEN, HELD_FRAGMENTS_PER_HOOK, HOLDING_HOOKS, Handshake, HandshakeKey, HeldFragment, HeldSlots,
+    Address, AffinityEntry, AffinityKey, Allowance, BACKEND_KEYS_LEN, Backend, BackendKey,
+    BlockEntry, BlockKey, CALLS_LEN, CONNECTED_LEN, CachedFlow, Call, CidrKey, ConnectStats,
+    ConnectedSocket, Connection, ConnectionGroup, DSR_SENDERS_LEN, ENCRYPTED_LEN, EXEMPTIONS_LEN,
+    Endpoint, EventBudget, EventControl, Exemption, FAULT_TARGETS_LEN, FAULTS_LEN, Fault,
+    FaultTarget, FragmentKey, FragmentPorts, GENERATION_LEN, HANDSHAKES_LEN,
+    HELD_FRAGMENTS_PER_HOOK, HOLDING_HOOKS, Handshake, HandshakeKey, HeldFragment, HeldSlots,
     IpcacheEntry, IpcacheLine, KNOWN_FLOWS_LEN, METRICS_LEN, MasqueradeEntry, MasqueradeKey,
-    NAMED_ADDRESSES_LEN, NODE_ADDRESSES_LEN, NameEntry, NameKey, NodeAddress, NodeEntry, Owner, PACING_LEN,
-    PREFILTER_LEN, PROXY_BUDGETS_LEN, Pacing, PolicyEntry, PolicyKey, PrefilterKey, Proxy, ProxyBudget,
-    ServiceEntry, ServiceFlow, ServiceFlowKey, ServiceKey, SlotGroup, SocketTranslation, SourceKey, Step,
-    TUNNEL_SOURCES_LEN, TrafficCount, UNWRITTEN_LEN, UdpPeerKey,
+    NAMED_ADDRESSES_LEN, NODE_ADDRESSES_LEN, NameEntry, NameKey, NodeAddress, NodeEntry, Owner,
+    PACING_LEN, PREFILTER_LEN, PROXY_BUDGETS_LEN, Pacing, PolicyEntry, PolicyKey, PrefilterKey,
+    Proxy, ProxyBudget, ServiceEntry, ServiceFlow, ServiceFlowKey, ServiceKey, SlotGroup,
+    SocketTranslation, SourceKey, Step, TUNNEL_SOURCES_LEN, TrafficCount, UNWRITTEN_LEN,
+    UdpPeerKey,
 };
 
 use crate::error::{DatapathError, MapError};
@@ -101,7 +103,12 @@ pub struct MapSpec {
 impl MapSpec {
     fn new<K, V>(kind: MapType, max_entries: u32) -> Self {
         let size = |bytes: usize| u32::try_from(bytes).expect("map elements are small");
-        Self { kind, key_size: size(size_of::<K>()), value_size: size(size_of::<V>()), max_entries }
+        Self {
+            kind,
+            key_size: size(size_of::<K>()),
+            value_size: size(size_of::<V>()),
+            max_entries,
+        }
     }
 
     fn of_map(info: &MapInfo) -> Result<Self, aya::maps::MapError> {
@@ -116,7 +123,12 @@ impl MapSpec {
 
 impl fmt::Display for MapSpec {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { kind, key_size, value_size, max_entries } = self;
+        let Self {
+            kind,
+            key_size,
+            value_size,
+            max_entries,
+        } = self;
         write!(
             f,
             "{kind:?} map of {max_entries} entries with {key_size}-byte keys and {value_size}-byte values"
@@ -129,7 +141,10 @@ const STEPS_LEN: u32 = Step::ALL.len() as u32;
 
 /// Number of possible CPUs; 1 if the kernel does not say.
 fn cpus() -> u32 {
-    aya::util::nr_cpus().ok().and_then(|cpus| u32::try_from(cpus).ok()).unwrap_or(1)
+    aya::util::nr_cpus()
+        .ok()
+        .and_then(|cpus| u32::try_from(cpus).ok())
+        .unwrap_or(1)
 }
 
 /// Each CPU takes this many free entries of an LRU map at a time (`LOCAL_FREE_TARGET` in `kernel/bpf/bpf_lru_list.c`).
@@ -147,58 +162,175 @@ pub(crate) fn owner_slots(size: u32) -> u32 {
 pub(crate) fn all(sizes: &MapSizes) -> [(&'static str, MapSpec); 50] {
     use MapType::{Array, Hash, LpmTrie, LruHash, PerCpuArray, ProgramArray, RingBuf};
     [
-        (IPCACHE, MapSpec::new::<u32, IpcacheLine>(Array, sizes.ipcache_lines())),
-        (IPCACHE_REST, MapSpec::new::<Address, IpcacheEntry>(Hash, sizes.ipcache_rest())),
-        (CIDRS, MapSpec::new::<CidrKey, IpcacheEntry>(LpmTrie, sizes.cidrs)),
-        (IP_BLOCKS, MapSpec::new::<BlockKey, BlockEntry>(LpmTrie, sizes.cidrs)),
+        (
+            IPCACHE,
+            MapSpec::new::<u32, IpcacheLine>(Array, sizes.ipcache_lines()),
+        ),
+        (
+            IPCACHE_REST,
+            MapSpec::new::<Address, IpcacheEntry>(Hash, sizes.ipcache_rest()),
+        ),
+        (
+            CIDRS,
+            MapSpec::new::<CidrKey, IpcacheEntry>(LpmTrie, sizes.cidrs),
+        ),
+        (
+            IP_BLOCKS,
+            MapSpec::new::<BlockKey, BlockEntry>(LpmTrie, sizes.cidrs),
+        ),
         (ROUTERS, MapSpec::new::<Address, Address>(Hash, sizes.nodes)),
-        (EXEMPTIONS, MapSpec::new::<Exemption, u8>(Hash, EXEMPTIONS_LEN)),
-        (NODE_ADDRESSES, MapSpec::new::<Address, NodeAddress>(Hash, NODE_ADDRESSES_LEN)),
-        (ENCRYPTED, MapSpec::new::<CidrKey, u32>(LpmTrie, ENCRYPTED_LEN)),
-        (ENDPOINTS, MapSpec::new::<Address, Endpoint>(Hash, sizes.endpoints)),
-        (POLICY, MapSpec::new::<PolicyKey, PolicyEntry>(Hash, sizes.policy)),
+        (
+            EXEMPTIONS,
+            MapSpec::new::<Exemption, u8>(Hash, EXEMPTIONS_LEN),
+        ),
+        (
+            NODE_ADDRESSES,
+            MapSpec::new::<Address, NodeAddress>(Hash, NODE_ADDRESSES_LEN),
+        ),
+        (
+            ENCRYPTED,
+            MapSpec::new::<CidrKey, u32>(LpmTrie, ENCRYPTED_LEN),
+        ),
+        (
+            ENDPOINTS,
+            MapSpec::new::<Address, Endpoint>(Hash, sizes.endpoints),
+        ),
+        (
+            POLICY,
+            MapSpec::new::<PolicyKey, PolicyEntry>(Hash, sizes.policy),
+        ),
         (NODES, MapSpec::new::<u32, NodeEntry>(Array, sizes.nodes)),
-        (SERVICES, MapSpec::new::<ServiceKey, ServiceEntry>(Hash, sizes.services)),
-        (BACKENDS, MapSpec::new::<u32, Backend>(Array, sizes.backends)),
+        (
+            SERVICES,
+            MapSpec::new::<ServiceKey, ServiceEntry>(Hash, sizes.services),
+        ),
+        (
+            BACKENDS,
+            MapSpec::new::<u32, Backend>(Array, sizes.backends),
+        ),
         (MAGLEV, MapSpec::new::<u32, SlotGroup>(Array, sizes.tables)),
-        (SOURCES, MapSpec::new::<SourceKey, u8>(LpmTrie, sizes.sources)),
-        (AFFINITY, MapSpec::new::<AffinityKey, AffinityEntry>(LruHash, sizes.affinity)),
+        (
+            SOURCES,
+            MapSpec::new::<SourceKey, u8>(LpmTrie, sizes.sources),
+        ),
+        (
+            AFFINITY,
+            MapSpec::new::<AffinityKey, AffinityEntry>(LruHash, sizes.affinity),
+        ),
         // One entry more, for the secret key of the hash.
-        (CONNECTION_STATES, MapSpec::new::<u32, ConnectionGroup>(Array, sizes.connection_groups() + 1)),
-        (CONNECTIONS, MapSpec::new::<u32, Connection>(Array, sizes.connection_slots())),
-        (KNOWN_FLOWS, MapSpec::new::<u32, CachedFlow>(Array, KNOWN_FLOWS_LEN * cpus())),
+        (
+            CONNECTION_STATES,
+            MapSpec::new::<u32, ConnectionGroup>(Array, sizes.connection_groups() + 1),
+        ),
+        (
+            CONNECTIONS,
+            MapSpec::new::<u32, Connection>(Array, sizes.connection_slots()),
+        ),
+        (
+            KNOWN_FLOWS,
+            MapSpec::new::<u32, CachedFlow>(Array, KNOWN_FLOWS_LEN * cpus()),
+        ),
         (GENERATION, MapSpec::new::<u32, u64>(Array, GENERATION_LEN)),
-        (FRAGMENTS, MapSpec::new::<FragmentKey, FragmentPorts>(LruHash, sizes.fragments)),
-        (HELD_SLOTS, MapSpec::new::<u32, HeldSlots>(Array, HOLDING_HOOKS)),
-        (HELD_FRAGMENTS, MapSpec::new::<u32, HeldFragment>(Array, HOLDING_HOOKS * HELD_FRAGMENTS_PER_HOOK)),
-        (MASQUERADE, MapSpec::new::<MasqueradeKey, MasqueradeEntry>(LruHash, sizes.masquerade)),
-        (SERVICE_FLOWS, MapSpec::new::<ServiceFlowKey, ServiceFlow>(LruHash, sizes.service_flows)),
+        (
+            FRAGMENTS,
+            MapSpec::new::<FragmentKey, FragmentPorts>(LruHash, sizes.fragments),
+        ),
+        (
+            HELD_SLOTS,
+            MapSpec::new::<u32, HeldSlots>(Array, HOLDING_HOOKS),
+        ),
+        (
+            HELD_FRAGMENTS,
+            MapSpec::new::<u32, HeldFragment>(Array, HOLDING_HOOKS * HELD_FRAGMENTS_PER_HOOK),
+        ),
+        (
+            MASQUERADE,
+            MapSpec::new::<MasqueradeKey, MasqueradeEntry>(LruHash, sizes.masquerade),
+        ),
+        (
+            SERVICE_FLOWS,
+            MapSpec::new::<ServiceFlowKey, ServiceFlow>(LruHash, sizes.service_flows),
+        ),
         // One entry more, for a counter.
-        (MASQUERADE_OWNERS, MapSpec::new::<u32, Owner>(Array, owner_slots(sizes.masquerade) + 1)),
-        (FLOW_OWNERS, MapSpec::new::<u32, Owner>(Array, owner_slots(sizes.service_flows) + 1)),
-        (UDP_PEERS, MapSpec::new::<UdpPeerKey, SocketTranslation>(LruHash, sizes.udp_peers)),
-        (SOCKET_SERVICE, MapSpec::new::<u64, SocketTranslation>(LruHash, sizes.sockets)),
-        (CONNECTED, MapSpec::new::<u32, ConnectedSocket>(Array, CONNECTED_LEN)),
-        (HANDSHAKES, MapSpec::new::<HandshakeKey, Handshake>(LruHash, HANDSHAKES_LEN + LOCAL_FREE * cpus())),
-        (NEW_HANDSHAKE, MapSpec::new::<u32, Handshake>(PerCpuArray, 1)),
+        (
+            MASQUERADE_OWNERS,
+            MapSpec::new::<u32, Owner>(Array, owner_slots(sizes.masquerade) + 1),
+        ),
+        (
+            FLOW_OWNERS,
+            MapSpec::new::<u32, Owner>(Array, owner_slots(sizes.service_flows) + 1),
+        ),
+        (
+            UDP_PEERS,
+            MapSpec::new::<UdpPeerKey, SocketTranslation>(LruHash, sizes.udp_peers),
+        ),
+        (
+            SOCKET_SERVICE,
+            MapSpec::new::<u64, SocketTranslation>(LruHash, sizes.sockets),
+        ),
+        (
+            CONNECTED,
+            MapSpec::new::<u32, ConnectedSocket>(Array, CONNECTED_LEN),
+        ),
+        (
+            HANDSHAKES,
+            MapSpec::new::<HandshakeKey, Handshake>(LruHash, HANDSHAKES_LEN + LOCAL_FREE * cpus()),
+        ),
+        (
+            NEW_HANDSHAKE,
+            MapSpec::new::<u32, Handshake>(PerCpuArray, 1),
+        ),
         (CALLS, MapSpec::new::<u32, Call>(Array, CALLS_LEN)),
-        (CONNECT_STATS, MapSpec::new::<BackendKey, ConnectStats>(Hash, BACKEND_KEYS_LEN)),
-        (ALLOWANCES, MapSpec::new::<BackendKey, Allowance>(Hash, BACKEND_KEYS_LEN)),
+        (
+            CONNECT_STATS,
+            MapSpec::new::<BackendKey, ConnectStats>(Hash, BACKEND_KEYS_LEN),
+        ),
+        (
+            ALLOWANCES,
+            MapSpec::new::<BackendKey, Allowance>(Hash, BACKEND_KEYS_LEN),
+        ),
         (PROXY, MapSpec::new::<u32, Proxy>(Array, 1)),
-        (PROXY_BUDGETS, MapSpec::new::<u32, ProxyBudget>(Array, PROXY_BUDGETS_LEN)),
-        (NAMED_ADDRESSES, MapSpec::new::<NameKey, NameEntry>(Hash, NAMED_ADDRESSES_LEN)),
-        (PREFILTER, MapSpec::new::<PrefilterKey, u8>(LpmTrie, PREFILTER_LEN)),
-        (DSR_SENDERS, MapSpec::new::<Address, u8>(Hash, DSR_SENDERS_LEN)),
-        (TUNNEL_SOURCES, MapSpec::new::<u32, Address>(Array, TUNNEL_SOURCES_LEN)),
+        (
+            PROXY_BUDGETS,
+            MapSpec::new::<u32, ProxyBudget>(Array, PROXY_BUDGETS_LEN),
+        ),
+        (
+            NAMED_ADDRESSES,
+            MapSpec::new::<NameKey, NameEntry>(Hash, NAMED_ADDRESSES_LEN),
+        ),
+        (
+            PREFILTER,
+            MapSpec::new::<PrefilterKey, u8>(LpmTrie, PREFILTER_LEN),
+        ),
+        (
+            DSR_SENDERS,
+            MapSpec::new::<Address, u8>(Hash, DSR_SENDERS_LEN),
+        ),
+        (
+            TUNNEL_SOURCES,
+            MapSpec::new::<u32, Address>(Array, TUNNEL_SOURCES_LEN),
+        ),
         (PACING, MapSpec::new::<u32, Pacing>(Hash, PACING_LEN)),
         (STEPS, MapSpec::new::<u32, u32>(ProgramArray, STEPS_LEN)),
-        (METRICS, MapSpec::new::<u32, TrafficCount>(PerCpuArray, METRICS_LEN)),
-        (UNWRITTEN, MapSpec::new::<u32, u64>(PerCpuArray, UNWRITTEN_LEN)),
+        (
+            METRICS,
+            MapSpec::new::<u32, TrafficCount>(PerCpuArray, METRICS_LEN),
+        ),
+        (
+            UNWRITTEN,
+            MapSpec::new::<u32, u64>(PerCpuArray, UNWRITTEN_LEN),
+        ),
         (EVENTS, MapSpec::new::<(), ()>(RingBuf, sizes.events)),
         (EVENT_CONTROL, MapSpec::new::<u32, EventControl>(Array, 1)),
         (FAULTS, MapSpec::new::<u32, Fault>(Hash, FAULTS_LEN)),
-        (FAULT_TARGETS, MapSpec::new::<FaultTarget, u32>(Hash, FAULT_TARGETS_LEN)),
-        (EVENT_BUDGET, MapSpec::new::<u32, EventBudget>(PerCpuArray, 1)),
+        (
+            FAULT_TARGETS,
+            MapSpec::new::<FaultTarget, u32>(Hash, FAULT_TARGETS_LEN),
+        ),
+        (
+            EVENT_BUDGET,
+            MapSpec::new::<u32, EventBudget>(PerCpuArray, 1),
+        ),
     ]
 }
 
@@ -235,7 +367,10 @@ pub(crate) fn of_lru_map(map: LruMap, sizes: &MapSizes) -> (&'static str, MapSpe
         LruMap::Sockets => SOCKET_SERVICE,
         LruMap::UdpPeers => UDP_PEERS,
     };
-    all(sizes).into_iter().find(|(name, _)| *name == wanted).expect("`all` has every map")
+    all(sizes)
+        .into_iter()
+        .find(|(name, _)| *name == wanted)
+        .expect("`all` has every map")
 }
 
 /// Reads the specification of the map that is pinned at `path`.
@@ -243,7 +378,9 @@ pub(crate) fn of_lru_map(map: LruMap, sizes: &MapSizes) -> (&'static str, MapSpe
 /// # Errors
 /// [`MapError::Kernel`] if the pin cannot be opened.
 pub(crate) fn read(name: &'static str, path: &Path) -> Result<MapSpec, MapError> {
-    MapInfo::from_pin(path).and_then(|info| MapSpec::of_map(&info)).map_err(MapError::reading(name))
+    MapInfo::from_pin(path)
+        .and_then(|info| MapSpec::of_map(&info))
+        .map_err(MapError::reading(name))
 }
 
 /// Checks that the map pinned at `path` has the wanted specification. A missing pin is fine.
@@ -252,7 +389,11 @@ pub(crate) fn read(name: &'static str, path: &Path) -> Result<MapSpec, MapError>
 ///
 /// # Errors
 /// [`DatapathError::MapMismatch`] if the specifications differ.
-pub(crate) fn check_pinned(name: &'static str, path: &Path, wanted: MapSpec) -> Result<(), DatapathError> {
+pub(crate) fn check_pinned(
+    name: &'static str,
+    path: &Path,
+    wanted: MapSpec,
+) -> Result<(), DatapathError> {
     if !path.exists() {
         return Ok(());
     }
@@ -260,7 +401,11 @@ pub(crate) fn check_pinned(name: &'static str, path: &Path, wanted: MapSpec) -> 
     if found == wanted {
         return Ok(());
     }
-    Err(DatapathError::MapMismatch { path: path.to_owned(), found, wanted })
+    Err(DatapathError::MapMismatch {
+        path: path.to_owned(),
+        found,
+        wanted,
+    })
 }
 
 #[cfg(test)]

@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use aya::Ebpf;
 use aya::maps::{MapData, PerCpuArray};
-use landbridge_bpf_maps::{ConnectionEntry, ConnectionKey, Direction, LruMap, NodeConfig, identity};
+use landbridge_bpf_maps::{
+    ConnectionEntry, ConnectionKey, Direction, LruMap, NodeConfig, identity,
+};
 use landbridge_bpf_verdict::{conntrack::is_alive, identity::is_allocated};
 use rustix::time::{ClockId, Timespec, clock_getres, clock_gettime};
 
@@ -65,9 +67,16 @@ impl MapUsage {
     /// [`MapError::Kernel`] if the kernel refuses to read the map.
     pub fn in_use(&self) -> Result<[InUse; 4], MapError> {
         let now = now();
-        let [mut connections, mut to_services, mut masqueraded, mut local_backends] = [0u32; 4];
+        let [
+            mut connections,
+            mut to_services,
+            mut masqueraded,
+            mut local_backends,
+        ] = [0u32; 4];
         let count = |key: ConnectionKey, entry: ConnectionEntry| {
-            if !is_alive(&entry, now) || entry.flags & ConnectionEntry::CLOSED == ConnectionEntry::CLOSED {
+            if !is_alive(&entry, now)
+                || entry.flags & ConnectionEntry::CLOSED == ConnectionEntry::CLOSED
+            {
                 return;
             }
             connections += 1;
@@ -91,13 +100,21 @@ impl MapUsage {
         Ok([
             (LruMap::Connections, connections),
             (LruMap::ServiceFlows, 2 * to_services),
-            (LruMap::Masquerade, 2 * masqueraded.saturating_sub(local_backends)),
+            (
+                LruMap::Masquerade,
+                2 * masqueraded.saturating_sub(local_backends),
+            ),
             (LruMap::Sockets, self.sockets.count()?),
         ]
         .map(|(map, entries)| {
             let (_, size) = self.sizes.of(map);
             let evicts = matches!(map, LruMap::Connections | LruMap::Sockets);
-            InUse { map, entries, size: if evicts { size } else { 2 * owner_slots(size) }, evicts }
+            InUse {
+                map,
+                entries,
+                size: if evicts { size } else { 2 * owner_slots(size) },
+                evicts,
+            }
         }))
     }
 
@@ -108,7 +125,10 @@ impl MapUsage {
     pub fn unwritten(&self) -> Result<[(LruMap, u64); LruMap::ALL.len()], MapError> {
         let mut counts = LruMap::ALL.map(|map| (map, 0));
         for (map, count) in &mut counts {
-            let by_cpu = self.unwritten.get(&(*map as u32), 0).map_err(MapError::reading(UNWRITTEN))?;
+            let by_cpu = self
+                .unwritten
+                .get(&(*map as u32), 0)
+                .map_err(MapError::reading(UNWRITTEN))?;
             *count = by_cpu.iter().sum();
         }
         Ok(counts)
@@ -128,8 +148,12 @@ pub(crate) fn now() -> u64 {
 /// The kernel's `HZ`: its coarse clock advances with each tick. 0 if the resolution is another one.
 pub(crate) fn ticks_per_second() -> u32 {
     let tick = clock_getres(ClockId::MonotonicCoarse).tv_nsec;
-    let ticks = (1_000_000_000 + tick / 2).checked_div(tick).and_then(|ticks| u32::try_from(ticks).ok());
-    ticks.filter(|ticks| (100..=1000).contains(ticks)).unwrap_or_default()
+    let ticks = (1_000_000_000 + tick / 2)
+        .checked_div(tick)
+        .and_then(|ticks| u32::try_from(ticks).ok());
+    ticks
+        .filter(|ticks| (100..=1000).contains(ticks))
+        .unwrap_or_default()
 }
 
 /// The kernel's monotonic clock.

@@ -22,17 +22,26 @@ pub(crate) struct MmapArray<V> {
     of: PhantomData<V>,
 }
 
-#[expect(unsafe_code, reason = "the pointer prevents the automatic implementation")]
+#[expect(
+    unsafe_code,
+    reason = "the pointer prevents the automatic implementation"
+)]
 // SAFETY: this value owns the mapping, and its entries are plain bytes.
 unsafe impl<V: Pod + Send> Send for MmapArray<V> {}
-#[expect(unsafe_code, reason = "the pointer prevents the automatic implementation")]
+#[expect(
+    unsafe_code,
+    reason = "the pointer prevents the automatic implementation"
+)]
 // SAFETY: methods with a shared reference only read entries, or write whole words atomically.
 unsafe impl<V: Pod + Sync> Sync for MmapArray<V> {}
 
 impl<V: Pod> MmapArray<V> {
     /// Size of an entry, also in the kernel.
     const SIZE: usize = {
-        assert!(size_of::<V>().is_multiple_of(8), "the kernel would add padding between the entries");
+        assert!(
+            size_of::<V>().is_multiple_of(8),
+            "the kernel would add padding between the entries"
+        );
         size_of::<V>()
     };
 
@@ -42,7 +51,9 @@ impl<V: Pod> MmapArray<V> {
     /// [`MapError::Mmap`] if the kernel refuses the mapping.
     pub(crate) fn new(name: &'static str, len: u32, map: &Map) -> Result<Self, MapError> {
         let failed = |source| MapError::Mmap { map: name, source };
-        let Map::Array(array) = map else { return Err(failed(std::io::ErrorKind::InvalidInput.into())) };
+        let Map::Array(array) = map else {
+            return Err(failed(std::io::ErrorKind::InvalidInput.into()));
+        };
         Self::of(len, array).map_err(|error| failed(error.into()))
     }
 
@@ -50,9 +61,22 @@ impl<V: Pod> MmapArray<V> {
         let (flags, access) = (MapFlags::SHARED, ProtFlags::READ | ProtFlags::WRITE);
         #[expect(unsafe_code, reason = "mapping memory is unsafe")]
         // SAFETY: the kernel chooses the address, so that no other mapping is replaced.
-        let memory = unsafe { mmap(null_mut(), Self::bytes(len), access, flags, array.fd().as_fd(), 0)? };
+        let memory = unsafe {
+            mmap(
+                null_mut(),
+                Self::bytes(len),
+                access,
+                flags,
+                array.fd().as_fd(),
+                0,
+            )?
+        };
         let memory = NonNull::new(memory.cast()).ok_or(rustix::io::Errno::NOMEM)?;
-        Ok(Self { memory, len, of: PhantomData })
+        Ok(Self {
+            memory,
+            len,
+            of: PhantomData,
+        })
     }
 
     fn bytes(len: u32) -> usize {
@@ -66,7 +90,10 @@ impl<V: Pod> MmapArray<V> {
     /// Reads an entry; `None` if the index is too large.
     pub(crate) fn get(&self, index: u32) -> Option<V> {
         let index = (index < self.len).then_some(index as usize)?;
-        #[expect(unsafe_code, reason = "the memory cannot be a slice, because BPF programs may write to it")]
+        #[expect(
+            unsafe_code,
+            reason = "the memory cannot be a slice, because BPF programs may write to it"
+        )]
         // SAFETY: the entry is within the mapping and aligned, and all bytes are valid for its type.
         Some(unsafe { self.memory.add(index).read_volatile() })
     }
@@ -76,10 +103,21 @@ impl<V: Pod> MmapArray<V> {
         if index >= self.len || word >= Self::SIZE / size_of::<u64>() {
             return None;
         }
-        #[expect(unsafe_code, reason = "the memory cannot be a slice, because BPF programs may write to it")]
+        #[expect(
+            unsafe_code,
+            reason = "the memory cannot be a slice, because BPF programs may write to it"
+        )]
         // SAFETY: the word is within the mapping. It is aligned, because entries consist of whole words and
         // the mapping starts at a page. All others write it atomically, too.
-        Some(unsafe { AtomicU64::from_ptr(self.memory.add(index as usize).cast::<u64>().add(word).as_ptr()) })
+        Some(unsafe {
+            AtomicU64::from_ptr(
+                self.memory
+                    .add(index as usize)
+                    .cast::<u64>()
+                    .add(word)
+                    .as_ptr(),
+            )
+        })
     }
 
     /// Reads a word with acquire ordering; `None` if there is no such word.
@@ -90,23 +128,31 @@ impl<V: Pod> MmapArray<V> {
     /// Writes a word atomically with release ordering. Returns false if there is no such word.
     #[must_use]
     pub(crate) fn write_word(&self, index: u32, word: usize, value: u64) -> bool {
-        self.atomic(index, word).map(|word| word.store(value, Ordering::Release)).is_some()
+        self.atomic(index, word)
+            .map(|word| word.store(value, Ordering::Release))
+            .is_some()
     }
 
     /// Replaces a word atomically if its value is `old`. Returns whether it was.
     pub(crate) fn replace_word(&self, index: u32, word: usize, old: u64, new: u64) -> bool {
         let (written, failed) = (Ordering::AcqRel, Ordering::Acquire);
-        self.atomic(index, word).is_some_and(|word| word.compare_exchange(old, new, written, failed).is_ok())
+        self.atomic(index, word)
+            .is_some_and(|word| word.compare_exchange(old, new, written, failed).is_ok())
     }
 
     /// Writes consecutive entries from `first`. Returns false if the array is too short.
     #[must_use]
     pub(crate) fn write(&mut self, first: u32, values: &[V]) -> bool {
-        let Ok(count) = u32::try_from(values.len()) else { return false };
+        let Ok(count) = u32::try_from(values.len()) else {
+            return false;
+        };
         if first.checked_add(count).is_none_or(|end| end > self.len) {
             return false;
         }
-        #[expect(unsafe_code, reason = "the memory cannot be a slice, because BPF programs may write to it")]
+        #[expect(
+            unsafe_code,
+            reason = "the memory cannot be a slice, because BPF programs may write to it"
+        )]
         // SAFETY: the entries are within the mapping and aligned. `values` cannot overlap with it, because no
         // reference to the mapping exists.
         unsafe {
@@ -121,7 +167,15 @@ impl<V> Drop for MmapArray<V> {
     fn drop(&mut self) {
         #[expect(unsafe_code, reason = "unmapping memory is unsafe")]
         // SAFETY: this is the whole mapping, and no reference to it exists.
-        let unmapped = unsafe { munmap(self.memory.as_ptr().cast(), size_of::<V>() * self.len as usize) };
-        debug_assert!(unmapped.is_ok(), "address and length are those of the mapping");
+        let unmapped = unsafe {
+            munmap(
+                self.memory.as_ptr().cast(),
+                size_of::<V>() * self.len as usize,
+            )
+        };
+        debug_assert!(
+            unmapped.is_ok(),
+            "address and length are those of the mapping"
+        );
     }
 }

@@ -23,10 +23,16 @@ impl Nodes<'_> {
     pub fn set(&mut self, number: NodeNumber, node: NodeEntry) -> Result<(), MapError> {
         let last = self.map.len().saturating_sub(1);
         if number == NodeNumber::NONE || number.0 > last {
-            return Err(MapError::NoSuchEntry { map: NODES, index: number.0, last });
+            return Err(MapError::NoSuchEntry {
+                map: NODES,
+                index: number.0,
+                last,
+            });
         }
         let _change = Change::of(self.generation)?;
-        self.map.set(number.0, node, 0).map_err(MapError::reading(NODES))
+        self.map
+            .set(number.0, node, 0)
+            .map_err(MapError::reading(NODES))
     }
 
     /// Clears the entry of a node. Packets to and from the node are dropped from then on.
@@ -43,7 +49,12 @@ impl Nodes<'_> {
     /// [`MapError::Kernel`] if the kernel refuses to read the map.
     pub fn entries(&self) -> Result<BTreeMap<NodeNumber, NodeEntry>, MapError> {
         let all = (0..).map(NodeNumber).zip(self.map.iter());
-        let set = all.filter(|(_, node)| !node.as_ref().is_ok_and(|node| *node == NodeEntry::default()));
-        set.map(|(number, node)| Ok((number, node.map_err(MapError::reading(NODES))?))).collect()
+        let set = all.filter(|(_, node)| {
+            !node
+                .as_ref()
+                .is_ok_and(|node| *node == NodeEntry::default())
+        });
+        set.map(|(number, node)| Ok((number, node.map_err(MapError::reading(NODES))?)))
+            .collect()
     }
 }

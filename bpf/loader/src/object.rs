@@ -5,7 +5,8 @@ use aya::EbpfLoader;
 use landbridge_bpf_maps::InjectedFault;
 
 // The ELF parser needs aligned bytes.
-pub(crate) static RELEASED: &[u8] = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/landbridge.o"));
+pub(crate) static RELEASED: &[u8] =
+    aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/landbridge.o"));
 #[cfg(feature = "trial")]
 static TRIAL: &[u8] = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/landbridge-trial.o"));
 
@@ -18,7 +19,10 @@ static NUMBERS: [u32; 7] = [0, 1, 2, 3, 4, 5, 6];
 
 /// An object file with the BPF programs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[cfg_attr(not(feature = "trial"), expect(unreachable_pub, reason = "only tests can choose"))]
+#[cfg_attr(
+    not(feature = "trial"),
+    expect(unreachable_pub, reason = "only tests can choose")
+)]
 pub enum Build {
     /// The programs that nodes run.
     Released,
@@ -31,7 +35,10 @@ impl Build {
     /// Returns the bytes of the object file, and sets the constants that only this build has.
     #[cfg_attr(
         not(feature = "trial"),
-        expect(unused_variables, reason = "the released programs have no further constants")
+        expect(
+            unused_variables,
+            reason = "the released programs have no further constants"
+        )
     )]
     pub(crate) fn prepare(self, loader: &mut EbpfLoader<'_>) -> &'static [u8] {
         match self {

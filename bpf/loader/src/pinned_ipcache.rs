@@ -46,7 +46,10 @@ impl PinnedIpcache {
 /// [`MapError`] if a map cannot be read.
 pub fn pinned_entries(pins: &Path) -> Result<BTreeSet<String>, MapError> {
     fn lines(entries: impl IntoIterator<Item = impl Debug>) -> Vec<String> {
-        entries.into_iter().map(|entry| format!("{entry:?}")).collect()
+        entries
+            .into_iter()
+            .map(|entry| format!("{entry:?}"))
+            .collect()
     }
     let folder = upgrade::directory(pins).join(MAPS);
     let len = |name| Ok::<_, MapError>(map_specs::read(name, &folder.join(name))?.max_entries);
@@ -58,12 +61,27 @@ pub fn pinned_entries(pins: &Path) -> Result<BTreeSet<String>, MapError> {
     )?;
     let all = [
         lines(PinnedIpcache::open(pins)?.0.entries()?),
-        lines(KernelMap::<CidrKey, IpcacheEntry>::new(CIDRS, 0, Map::LpmTrie(open(CIDRS)?))?.entries()?),
-        lines(KernelMap::<CidrKey, u32>::new(ENCRYPTED, 0, Map::LpmTrie(open(ENCRYPTED)?))?.entries()?),
-        lines(KernelMap::<Address, Address>::new(ROUTERS, 0, Map::HashMap(open(ROUTERS)?))?.entries()?),
-        lines(KernelMap::<PolicyKey, PolicyEntry>::new(POLICY, 0, Map::LpmTrie(open(POLICY)?))?.entries()?),
         lines(
-            services.map(|mut maps| Services { maps: &mut maps }.entries()).transpose()?.unwrap_or_default(),
+            KernelMap::<CidrKey, IpcacheEntry>::new(CIDRS, 0, Map::LpmTrie(open(CIDRS)?))?
+                .entries()?,
+        ),
+        lines(
+            KernelMap::<CidrKey, u32>::new(ENCRYPTED, 0, Map::LpmTrie(open(ENCRYPTED)?))?
+                .entries()?,
+        ),
+        lines(
+            KernelMap::<Address, Address>::new(ROUTERS, 0, Map::HashMap(open(ROUTERS)?))?
+                .entries()?,
+        ),
+        lines(
+            KernelMap::<PolicyKey, PolicyEntry>::new(POLICY, 0, Map::LpmTrie(open(POLICY)?))?
+                .entries()?,
+        ),
+        lines(
+            services
+                .map(|mut maps| Services { maps: &mut maps }.entries())
+                .transpose()?
+                .unwrap_or_default(),
         ),
     ];
     Ok(all.into_iter().flatten().collect())

@@ -15,7 +15,9 @@ use crate::upgrade::MAPS;
 /// # Errors
 /// If a map cannot be opened, or the kernel does not report its memory.
 pub fn pinned_memory(pins: &Path) -> io::Result<u64> {
-    fs::read_dir(pins)?.map(|version| memory_of_maps(&version?.path().join(MAPS))).sum()
+    fs::read_dir(pins)?
+        .map(|version| memory_of_maps(&version?.path().join(MAPS)))
+        .sum()
 }
 
 /// Returns the bytes of the maps that any program has pinned in one folder.
@@ -26,8 +28,14 @@ pub fn memory_of_maps(folder: &Path) -> io::Result<u64> {
     let mut sum = 0;
     for pin in fs::read_dir(folder)? {
         let map = MapData::from_pin(pin?.path()).map_err(io::Error::other)?;
-        let info = fs::read_to_string(format!("/proc/self/fdinfo/{}", map.fd().as_fd().as_raw_fd()))?;
-        let bytes = info.lines().find_map(|line| line.strip_prefix("memlock:")).unwrap_or_default();
+        let info = fs::read_to_string(format!(
+            "/proc/self/fdinfo/{}",
+            map.fd().as_fd().as_raw_fd()
+        ))?;
+        let bytes = info
+            .lines()
+            .find_map(|line| line.strip_prefix("memlock:"))
+            .unwrap_or_default();
         sum += bytes.trim().parse::<u64>().map_err(io::Error::other)?;
     }
     Ok(sum)

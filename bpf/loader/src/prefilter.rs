@@ -14,7 +14,11 @@ pub struct PrefilterMap(KernelMap<PrefilterKey, u8>);
 
 impl PrefilterMap {
     pub(crate) fn take(object: &mut Ebpf) -> Result<Self, DatapathError> {
-        Ok(Self(KernelMap::new(PREFILTER, PREFILTER_LEN, take(object, PREFILTER)?)?))
+        Ok(Self(KernelMap::new(
+            PREFILTER,
+            PREFILTER_LEN,
+            take(object, PREFILTER)?,
+        )?))
     }
 
     /// Returns all keys, sorted.
@@ -28,7 +32,9 @@ impl PrefilterMap {
     /// # Errors
     /// [`MapError::Full`], or [`MapError::Kernel`]. Some keys may be written then.
     pub fn insert(&mut self, keys: &[PrefilterKey]) -> Result<(), MapError> {
-        self.0.upsert_all(keys, &vec![0; keys.len()]).map_err(|(_, error)| error)
+        self.0
+            .upsert_all(keys, &vec![0; keys.len()])
+            .map_err(|(_, error)| error)
     }
 
     /// # Errors

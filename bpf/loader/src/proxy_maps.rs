@@ -25,13 +25,18 @@ pub struct ProxyMaps {
 #[expect(clippy::missing_errors_doc, reason = "the type has them")]
 impl ProxyMaps {
     pub(crate) fn take(object: &mut Ebpf) -> Result<Self, DatapathError> {
-        Ok(Self::new(take(object, PROXY)?, take(object, NAMED_ADDRESSES)?)?)
+        Ok(Self::new(
+            take(object, PROXY)?,
+            take(object, NAMED_ADDRESSES)?,
+        )?)
     }
 
     fn new(proxy: Map, addresses: Map) -> Result<Self, MapError> {
         Ok(Self {
             proxy: proxy.try_into().map_err(MapError::reading(PROXY))?,
-            addresses: addresses.try_into().map_err(MapError::reading(NAMED_ADDRESSES))?,
+            addresses: addresses
+                .try_into()
+                .map_err(MapError::reading(NAMED_ADDRESSES))?,
         })
     }
 
@@ -59,12 +64,16 @@ impl ProxyMaps {
     /// Whether the programs send packets to the proxy.
     #[must_use]
     pub fn is_alive(&self) -> bool {
-        self.proxy().is_ok_and(|proxy| Self::now() < proxy.alive_until)
+        self.proxy()
+            .is_ok_and(|proxy| Self::now() < proxy.alive_until)
     }
 
     /// Lets the programs send packets to the proxy for the next two seconds.
     pub fn keep_alive(&mut self) -> Result<(), MapError> {
-        self.set_proxy(Proxy { alive_until: Self::now() + Self::time(2), ..self.proxy()? })
+        self.set_proxy(Proxy {
+            alive_until: Self::now() + Self::time(2),
+            ..self.proxy()?
+        })
     }
 
     /// Converts seconds to the unit of these maps, rounded up.
@@ -74,7 +83,9 @@ impl ProxyMaps {
     }
 
     pub fn set_proxy(&mut self, proxy: Proxy) -> Result<(), MapError> {
-        self.proxy.set(0, proxy, 0).map_err(|source| MapError::writing(PROXY, 1, source))
+        self.proxy
+            .set(0, proxy, 0)
+            .map_err(|source| MapError::writing(PROXY, 1, source))
     }
 
     /// `None` also after an error.
@@ -97,8 +108,10 @@ impl ProxyMaps {
 
     pub fn addresses(&self) -> Result<Vec<(NameKey, NameEntry)>, MapError> {
         let mut all = Vec::new();
-        batch::read(self.addresses.map().fd().as_fd(), |key, entry| all.push((key, entry)))
-            .map_err(|source| MapError::reading(NAMED_ADDRESSES)(source.into()))?;
+        batch::read(self.addresses.map().fd().as_fd(), |key, entry| {
+            all.push((key, entry))
+        })
+        .map_err(|source| MapError::reading(NAMED_ADDRESSES)(source.into()))?;
         Ok(all)
     }
 }

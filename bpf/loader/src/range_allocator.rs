@@ -29,7 +29,11 @@ pub(crate) struct RangeAllocator {
 impl RangeAllocator {
     /// An allocator for `len` free entries.
     pub(crate) fn new(len: u32) -> Self {
-        let mut ranges = Self { free: BTreeMap::new(), by_len: BTreeSet::new(), quarantine: VecDeque::new() };
+        let mut ranges = Self {
+            free: BTreeMap::new(),
+            by_len: BTreeSet::new(),
+            quarantine: VecDeque::new(),
+        };
         if len > 0 {
             ranges.insert(0, len);
         }
@@ -47,8 +51,12 @@ impl RangeAllocator {
         if len == 0 {
             return true;
         }
-        let Some((&start, &free)) = self.free.range(..=first).next_back() else { return false };
-        let (Some(end), free_end) = (first.checked_add(len), start + free) else { return false };
+        let Some((&start, &free)) = self.free.range(..=first).next_back() else {
+            return false;
+        };
+        let (Some(end), free_end) = (first.checked_add(len), start + free) else {
+            return false;
+        };
         if end > free_end {
             return false;
         }
@@ -87,8 +95,10 @@ impl RangeAllocator {
         }
         self.quarantine.push_back((first, len));
         if self.quarantine.len() > QUARANTINE {
-            let (first, len) =
-                self.quarantine.pop_front().expect("the queue has more than QUARANTINE ranges");
+            let (first, len) = self
+                .quarantine
+                .pop_front()
+                .expect("the queue has more than QUARANTINE ranges");
             self.free(first, len);
         }
     }
@@ -144,14 +154,23 @@ mod tests {
     /// Whether the ranges neither overlap nor exceed the array.
     fn disjoint(ranges: &[(u32, u32)]) -> bool {
         let mut marked = [false; LEN as usize];
-        ranges.iter().flat_map(|(first, len)| *first..first + len).all(|entry| {
-            marked.get_mut(entry as usize).is_some_and(|marked| !std::mem::replace(marked, true))
-        })
+        ranges
+            .iter()
+            .flat_map(|(first, len)| *first..first + len)
+            .all(|entry| {
+                marked
+                    .get_mut(entry as usize)
+                    .is_some_and(|marked| !std::mem::replace(marked, true))
+            })
     }
 
     /// Length of the longest free range.
     fn longest_gap(ranges: &[(u32, u32)]) -> u32 {
-        let taken = |entry| ranges.iter().any(|(first, len)| (*first..first + len).contains(&entry));
+        let taken = |entry| {
+            ranges
+                .iter()
+                .any(|(first, len)| (*first..first + len).contains(&entry))
+        };
         let gaps = (0..LEN).scan(0, |gap, entry| {
             *gap = if taken(entry) { 0 } else { *gap + 1 };
             Some(*gap)
@@ -205,7 +224,11 @@ mod tests {
             assert_ne!(next, old);
             ranges.release(next, 4);
         }
-        assert_eq!(ranges.allocate(4), Some(old), "reused after {QUARANTINE} releases");
+        assert_eq!(
+            ranges.allocate(4),
+            Some(old),
+            "reused after {QUARANTINE} releases"
+        );
     }
 
     #[test]

@@ -10,7 +10,9 @@
 
 use std::collections::BTreeMap;
 
-use landbridge_bpf_maps::{Backend, SLOTS_PER_GROUP, ServiceEntry, ServiceKey, ServiceSettings, SlotGroup};
+use landbridge_bpf_maps::{
+    Backend, SLOTS_PER_GROUP, ServiceEntry, ServiceKey, ServiceSettings, SlotGroup,
+};
 use landbridge_bpf_verdict::selection::groups_of;
 
 use crate::backend_positions::{keep_positions, lookup_table};
@@ -60,7 +62,14 @@ impl ServiceMaps {
                 && table_ranges.reserve(service.maglev_group, groups_of(service.maglev_len))
         });
         let has_services = !entries.is_empty();
-        let maps = Self { services, has_services, backends, tables, backend_ranges, table_ranges };
+        let maps = Self {
+            services,
+            has_services,
+            backends,
+            tables,
+            backend_ranges,
+            table_ranges,
+        };
         Ok(is_consistent.then_some(maps))
     }
 
@@ -92,15 +101,27 @@ impl ServiceMaps {
         settings: ServiceSettings,
         backends: &[Backend],
     ) -> Result<(), MapError> {
-        let backends_full = MapError::Full { map: BACKENDS, size: self.backends.len() };
-        let tables_full = MapError::Full { map: MAGLEV, size: self.tables.len() };
-        let before = if settings.affinity_seconds > 0 { self.positions(&key)? } else { Vec::new() };
+        let backends_full = MapError::Full {
+            map: BACKENDS,
+            size: self.backends.len(),
+        };
+        let tables_full = MapError::Full {
+            map: MAGLEV,
+            size: self.tables.len(),
+        };
+        let before = if settings.affinity_seconds > 0 {
+            self.positions(&key)?
+        } else {
+            Vec::new()
+        };
         let (mut standby, backends): (Vec<_>, Vec<_>) =
             backends.iter().partition(|backend| backend.is_standby != 0);
         standby.truncate(Backend::MAX_STANDBY);
         let standby_count = u8::try_from(standby.len()).unwrap_or_default();
         let mut positions = keep_positions(&before, &backends);
-        let Ok(backend_count) = u32::try_from(positions.len()) else { return Err(backends_full) };
+        let Ok(backend_count) = u32::try_from(positions.len()) else {
+            return Err(backends_full);
+        };
         let table = lookup_table(settings.algorithm, &positions);
         let maglev_len = u32::try_from(table.len()).unwrap_or_default();
         positions.append(&mut standby);
@@ -141,9 +162,12 @@ impl ServiceMaps {
             has_limit: has_limit.into(),
             is_per_request: is_per_request.into(),
         });
-        let groups: Vec<SlotGroup> = table.chunks(SLOTS_PER_GROUP as usize).map(group_of).collect();
-        let written =
-            self.backends.write(first_backend, &positions) && self.tables.write(maglev_group, &groups);
+        let groups: Vec<SlotGroup> = table
+            .chunks(SLOTS_PER_GROUP as usize)
+            .map(group_of)
+            .collect();
+        let written = self.backends.write(first_backend, &positions)
+            && self.tables.write(maglev_group, &groups);
         debug_assert!(written, "allocated ranges are within the arrays");
         Ok(())
     }
@@ -151,11 +175,17 @@ impl ServiceMaps {
     /// The backends of a service by position, including free positions. Empty if the service does not exist.
     fn positions(&self, key: &ServiceKey) -> Result<Vec<Backend>, MapError> {
         let entry = self.services.get(key)?.unwrap_or_default();
-        Ok(self.backends_of(&entry).filter(|backend| backend.is_standby == 0).collect())
+        Ok(self
+            .backends_of(&entry)
+            .filter(|backend| backend.is_standby == 0)
+            .collect())
     }
 
     /// The settings and sorted backends of a service.
-    pub(crate) fn find(&self, key: &ServiceKey) -> Result<Option<(ServiceSettings, Vec<Backend>)>, MapError> {
+    pub(crate) fn find(
+        &self,
+        key: &ServiceKey,
+    ) -> Result<Option<(ServiceSettings, Vec<Backend>)>, MapError> {
         Ok(self.services.get(key)?.map(|entry| self.resolved(&entry)))
     }
 
@@ -173,8 +203,10 @@ impl ServiceMaps {
 
     fn release(&mut self, entries: &[ServiceEntry]) {
         for entry in entries {
-            self.backend_ranges.release(entry.first_backend, entry.all_backends());
-            self.table_ranges.release(entry.maglev_group, groups_of(entry.maglev_len));
+            self.backend_ranges
+                .release(entry.first_backend, entry.all_backends());
+            self.table_ranges
+                .release(entry.maglev_group, groups_of(entry.maglev_len));
         }
     }
 
@@ -248,7 +280,9 @@ impl Services<'_> {
         &mut self,
         services: &BTreeMap<ServiceKey, (ServiceSettings, &[Backend])>,
     ) -> Result<(), MapError> {
-        let services = services.iter().map(|(key, (settings, backends))| (*key, *settings, *backends));
+        let services = services
+            .iter()
+            .map(|(key, (settings, backends))| (*key, *settings, *backends));
         let prepared = self.maps.prepare(services)?;
         self.maps.write(prepared)
     }
@@ -258,7 +292,9 @@ impl Services<'_> {
     /// # Errors
     /// [`MapError::Kernel`] if the kernel refuses to read or write a map.
     pub fn remove(&mut self, key: &ServiceKey) -> Result<bool, MapError> {
-        let Some(old) = self.maps.services.get(key)? else { return Ok(false) };
+        let Some(old) = self.maps.services.get(key)? else {
+            return Ok(false);
+        };
         let removed = self.maps.services.remove(key)?;
         self.maps.release(&[old]);
         Ok(removed)
@@ -268,8 +304,12 @@ impl Services<'_> {
     ///
     /// # Errors
     /// [`MapError::Kernel`] if the kernel refuses to read or write a map.
-    pub fn entries(&self) -> Result<BTreeMap<ServiceKey, (ServiceSettings, Vec<Backend>)>, MapError> {
+    pub fn entries(
+        &self,
+    ) -> Result<BTreeMap<ServiceKey, (ServiceSettings, Vec<Backend>)>, MapError> {
         let services = self.maps.services.entries()?.into_iter();
-        Ok(services.map(|(key, entry)| (key, self.maps.resolved(&entry))).collect())
+        Ok(services
+            .map(|(key, entry)| (key, self.maps.resolved(&entry)))
+            .collect())
     }
 }

@@ -9,7 +9,9 @@ use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 
 use aya::Ebpf;
 use aya::maps::{Array, HashMap, IterableMap as _, MapData, MapError as KernelError};
-use landbridge_bpf_maps::{Address, ConnectedSocket, ServiceFlow, ServiceFlowKey, SocketTranslation};
+use landbridge_bpf_maps::{
+    Address, ConnectedSocket, ServiceFlow, ServiceFlowKey, SocketTranslation,
+};
 use rustix::net::{AddressFamily, SocketType};
 
 use crate::datapath_maps::take;
@@ -31,9 +33,19 @@ pub fn namespace_cookie() -> io::Result<u64> {
     // SAFETY: the kernel writes at most `len` bytes, the size of `cookie`.
     let outcome = unsafe {
         let value = (&raw mut cookie).cast();
-        libc::getsockopt(socket.as_raw_fd(), libc::SOL_SOCKET, libc::SO_NETNS_COOKIE, value, &raw mut len)
+        libc::getsockopt(
+            socket.as_raw_fd(),
+            libc::SOL_SOCKET,
+            libc::SO_NETNS_COOKIE,
+            value,
+            &raw mut len,
+        )
     };
-    if outcome == 0 { Ok(cookie) } else { Err(io::Error::last_os_error()) }
+    if outcome == 0 {
+        Ok(cookie)
+    } else {
+        Err(io::Error::last_os_error())
+    }
 }
 
 type Translations = HashMap<MapData, u64, SocketTranslation>;
@@ -44,8 +56,8 @@ pub(crate) struct SocketMap(Arc<RwLock<Translations>>);
 
 impl SocketMap {
     pub(crate) fn take(object: &mut Ebpf) -> Result<Self, DatapathError> {
-        let map =
-            HashMap::try_from(take(object, SOCKET_SERVICE)?).map_err(MapError::reading(SOCKET_SERVICE))?;
+        let map = HashMap::try_from(take(object, SOCKET_SERVICE)?)
+            .map_err(MapError::reading(SOCKET_SERVICE))?;
         Ok(Self(Arc::new(RwLock::new(map))))
     }
 
@@ -54,8 +66,10 @@ impl SocketMap {
     }
 
     fn each(&self, mut visit: impl FnMut(SocketTranslation)) -> Result<(), MapError> {
-        batch::read(self.current().map().fd().as_fd(), |_: u64, translation| visit(translation))
-            .map_err(|source| MapError::reading(SOCKET_SERVICE)(source.into()))
+        batch::read(self.current().map().fd().as_fd(), |_: u64, translation| {
+            visit(translation)
+        })
+        .map_err(|source| MapError::reading(SOCKET_SERVICE)(source.into()))
     }
 
     pub(crate) fn count(&self) -> Result<u32, MapError> {
@@ -87,11 +101,20 @@ pub type ConnectionEnds = [(Address, [u8; 2]); 2];
 
 impl ConnectedSockets {
     /// `pins` is the directory with the maps.
-    pub(crate) fn take(object: &mut Ebpf, pins: &Path, rest: SocketMap) -> Result<Self, DatapathError> {
-        let service_flows =
-            MapData::from_pin(pins.join(SERVICE_FLOWS)).map_err(MapError::reading(SERVICE_FLOWS))?;
-        let connected = Array::try_from(take(object, CONNECTED)?).map_err(MapError::reading(CONNECTED))?;
-        Ok(Self { connected, rest, service_flows })
+    pub(crate) fn take(
+        object: &mut Ebpf,
+        pins: &Path,
+        rest: SocketMap,
+    ) -> Result<Self, DatapathError> {
+        let service_flows = MapData::from_pin(pins.join(SERVICE_FLOWS))
+            .map_err(MapError::reading(SERVICE_FLOWS))?;
+        let connected =
+            Array::try_from(take(object, CONNECTED)?).map_err(MapError::reading(CONNECTED))?;
+        Ok(Self {
+            connected,
+            rest,
+            service_flows,
+        })
     }
 
     /// Returns the backends of the TCP connections of pods that have left their first backend during the handshake. Closed
@@ -101,12 +124,15 @@ impl ConnectedSockets {
     /// [`MapError::Kernel`] if the kernel refuses to read the map.
     pub fn redirected(&self) -> Result<BTreeMap<ConnectionEnds, (Address, [u8; 2])>, MapError> {
         let mut found = BTreeMap::new();
-        batch::read(self.service_flows.fd().as_fd(), |key: ServiceFlowKey, entry: ServiceFlow| {
-            if entry.position == ServiceFlow::REDIRECTED && key.endpoint_tag != 0 {
-                let ends = [(key.client, key.client_port), (key.server, key.server_port)];
-                found.insert(ends, (entry.address, entry.port));
-            }
-        })
+        batch::read(
+            self.service_flows.fd().as_fd(),
+            |key: ServiceFlowKey, entry: ServiceFlow| {
+                if entry.position == ServiceFlow::REDIRECTED && key.endpoint_tag != 0 {
+                    let ends = [(key.client, key.client_port), (key.server, key.server_port)];
+                    found.insert(ends, (entry.address, entry.port));
+                }
+            },
+        )
         .map_err(|source| MapError::reading(SERVICE_FLOWS)(source.into()))?;
         Ok(found)
     }
@@ -117,11 +143,14 @@ impl ConnectedSockets {
     /// [`MapError::Kernel`] if the kernel refuses to read the map.
     pub fn translations(&self) -> Result<BTreeSet<SocketTranslation>, MapError> {
         let mut found = BTreeSet::new();
-        batch::read(self.connected.map().fd().as_fd(), |_: u32, socket: ConnectedSocket| {
-            if socket.socket_cookie != 0 {
-                found.insert(socket.translation);
-            }
-        })
+        batch::read(
+            self.connected.map().fd().as_fd(),
+            |_: u32, socket: ConnectedSocket| {
+                if socket.socket_cookie != 0 {
+                    found.insert(socket.translation);
+                }
+            },
+        )
         .map_err(|source| MapError::reading(CONNECTED)(source.into()))?;
         self.rest.each(|translation| {
             found.insert(translation);
@@ -136,8 +165,10 @@ impl ConnectedSockets {
     /// # Errors
     /// [`MapError::Kernel`] if the kernel refuses to read the map.
     pub fn translation(&self, cookie: u64) -> Result<Option<SocketTranslation>, MapError> {
-        let socket =
-            self.connected.get(&ConnectedSocket::index(cookie), 0).map_err(MapError::reading(CONNECTED))?;
+        let socket = self
+            .connected
+            .get(&ConnectedSocket::index(cookie), 0)
+            .map_err(MapError::reading(CONNECTED))?;
         if socket.socket_cookie == cookie {
             return Ok(Some(socket.translation));
         }

@@ -49,8 +49,17 @@ struct Function {
 
 impl Instruction {
     fn decode([opcode, registers, low, high, constant @ ..]: [u8; INSTRUCTION_BYTES]) -> Self {
-        let (offset, constant) = (i16::from_le_bytes([low, high]), i32::from_le_bytes(constant));
-        Self { opcode, destination: registers & 0xf, source: registers >> 4, offset, constant }
+        let (offset, constant) = (
+            i16::from_le_bytes([low, high]),
+            i32::from_le_bytes(constant),
+        );
+        Self {
+            opcode,
+            destination: registers & 0xf,
+            source: registers >> 4,
+            offset,
+            constant,
+        }
     }
 }
 
@@ -58,14 +67,23 @@ impl Instruction {
 fn frame_bytes(code: &[Instruction]) -> u32 {
     let mut copies_of_frame_pointer = BTreeSet::new();
     let mut lowest = 0;
-    for &Instruction { opcode, destination, source, offset, constant } in code {
+    for &Instruction {
+        opcode,
+        destination,
+        source,
+        offset,
+        constant,
+    } in code
+    {
         match (opcode, opcode & CLASS) {
             (MOVE, _) if source == FRAME_POINTER => _ = copies_of_frame_pointer.insert(destination),
             (ADD_CONSTANT, _) if copies_of_frame_pointer.remove(&destination) => {
                 lowest = constant.min(lowest);
             }
             (_, LOAD) if source == FRAME_POINTER => lowest = lowest.min(offset.into()),
-            (_, STORE | STORE_CONSTANT) if destination == FRAME_POINTER => lowest = lowest.min(offset.into()),
+            (_, STORE | STORE_CONSTANT) if destination == FRAME_POINTER => {
+                lowest = lowest.min(offset.into())
+            }
             _ => {}
         }
     }
@@ -75,57 +93,112 @@ fn frame_bytes(code: &[Instruction]) -> u32 {
 fn functions(object: &[u8]) -> BTreeMap<Place, Function> {
     let file = object::File::parse(object).unwrap();
     let place = |symbol: &object::Symbol<'_, '_>| {
-        (symbol.section_index().unwrap().0, symbol.address().cast_signed() / 8)
+        (
+            symbol.section_index().unwrap().0,
+            symbol.address().cast_signed() / 8,
+        )
     };
     let read = |symbol: object::Symbol<'_, '_>| {
         let (index, first) = place(&symbol);
         let section = file.section_by_index(SectionIndex(index)).unwrap();
         let relocations: BTreeMap<u64, _> = section.relocations().collect();
-        let bytes = section.data_range(symbol.address(), symbol.size()).unwrap().unwrap();
-        let code: Vec<_> = bytes.as_chunks().0.iter().copied().map(Instruction::decode).collect();
-        let calls =
-            (first..).zip(&code).filter(|(_, call)| call.opcode == CALL && call.source == PSEUDO_CALL);
+        let bytes = section
+            .data_range(symbol.address(), symbol.size())
+            .unwrap()
+            .unwrap();
+        let code: Vec<_> = bytes
+            .as_chunks()
+            .0
+            .iter()
+            .copied()
+            .map(Instruction::decode)
+            .collect();
+        let calls = (first..)
+            .zip(&code)
+            .filter(|(_, call)| call.opcode == CALL && call.source == PSEUDO_CALL);
         // A call counts from its symbol, or from itself if it has none.
         let target = |(number, call): (i64, &Instruction)| {
-            let (index, base) =
-                match relocations.get(&(number * 8).cast_unsigned()).map(object::Relocation::target) {
-                    Some(RelocationTarget::Symbol(symbol)) => place(&file.symbol_by_index(symbol).unwrap()),
-                    _ => (index, number),
-                };
+            let (index, base) = match relocations
+                .get(&(number * 8).cast_unsigned())
+                .map(object::Relocation::target)
+            {
+                Some(RelocationTarget::Symbol(symbol)) => {
+                    place(&file.symbol_by_index(symbol).unwrap())
+                }
+                _ => (index, number),
+            };
             (index, base + i64::from(call.constant) + 1)
         };
         let name = symbol.name().unwrap().to_owned();
         (
             (index, first),
-            Function { name, frame_bytes: frame_bytes(&code), calls: calls.map(target).collect() },
+            Function {
+                name,
+                frame_bytes: frame_bytes(&code),
+                calls: calls.map(target).collect(),
+            },
         )
     };
-    file.symbols().filter(|symbol| symbol.kind() == SymbolKind::Text && symbol.size() > 0).map(read).collect()
+    file.symbols()
+        .filter(|symbol| symbol.kind() == SymbolKind::Text && symbol.size() > 0)
+        .map(read)
+        .collect()
 }
 
 /// Returns all call chains that begin with `first`.
-fn chains<'a>(functions: &'a BTreeMap<Place, Function>, first: &'a Function) -> Vec<Vec<&'a Function>> {
-    let longer = first.calls.iter().flat_map(|called| chains(functions, &functions[called]));
-    longer.chain([Vec::new()]).map(|rest| [vec![first], rest].concat()).collect()
+fn chains<'a>(
+    functions: &'a BTreeMap<Place, Function>,
+    first: &'a Function,
+) -> Vec<Vec<&'a Function>> {
+    let longer = first
+        .calls
+        .iter()
+        .flat_map(|called| chains(functions, &functions[called]));
+    longer
+        .chain([Vec::new()])
+        .map(|rest| [vec![first], rest].concat())
+        .collect()
 }
 
 fn stack_bytes(chain: &[&Function]) -> u32 {
-    chain.iter().map(|function| function.frame_bytes.max(1).next_multiple_of(FRAME_ALIGNMENT)).sum()
+    chain
+        .iter()
+        .map(|function| {
+            function
+                .frame_bytes
+                .max(1)
+                .next_multiple_of(FRAME_ALIGNMENT)
+        })
+        .sum()
 }
 
 fn describe(chain: &[&Function]) -> String {
-    let frames: Vec<_> =
-        chain.iter().map(|function| format!("{} {}", function.name, function.frame_bytes)).collect();
+    let frames: Vec<_> = chain
+        .iter()
+        .map(|function| format!("{} {}", function.name, function.frame_bytes))
+        .collect();
     format!("{} bytes: {}", stack_bytes(chain), frames.join(" > "))
 }
 
 #[test]
 fn every_call_chain_fits_into_the_stack() {
     let functions = functions(RELEASED);
-    let chains: Vec<_> = functions.values().flat_map(|function| chains(&functions, function)).collect();
-    println!("largest: {}", describe(chains.iter().max_by_key(|chain| stack_bytes(chain)).unwrap()));
-    let too_large =
-        chains.iter().filter(|chain| stack_bytes(chain) > BUDGET_BYTES || chain.len() > MAX_FRAMES);
+    let chains: Vec<_> = functions
+        .values()
+        .flat_map(|function| chains(&functions, function))
+        .collect();
+    println!(
+        "largest: {}",
+        describe(
+            chains
+                .iter()
+                .max_by_key(|chain| stack_bytes(chain))
+                .unwrap()
+        )
+    );
+    let too_large = chains
+        .iter()
+        .filter(|chain| stack_bytes(chain) > BUDGET_BYTES || chain.len() > MAX_FRAMES);
     let too_large: Vec<_> = too_large.map(|chain| describe(chain)).collect();
     assert!(
         too_large.is_empty(),
@@ -135,7 +208,10 @@ fn every_call_chain_fits_into_the_stack() {
 
     // The analysis follows calls from a program to a function, and between functions.
     let known = ["pod_slow", "check_endpoint_global", "matching_global"];
-    let known = chains.iter().find(|chain| chain.iter().map(|function| &function.name).eq(known)).unwrap();
+    let known = chains
+        .iter()
+        .find(|chain| chain.iter().map(|function| &function.name).eq(known))
+        .unwrap();
     assert!(
         known[0].frame_bytes as usize >= size_of::<landbridge_bpf_verdict::Flow>(),
         "{}",
@@ -154,8 +230,10 @@ fn a_frame_reaches_to_the_lowest_access_or_address() {
     };
     let store = instruction(0x7b, FRAME_POINTER, 1, -8, 0);
     let load = instruction(0x79, 1, FRAME_POINTER, -24, 0);
-    let (copy, subtract) =
-        (instruction(MOVE, 2, FRAME_POINTER, 0, 0), instruction(ADD_CONSTANT, 2, 0, 0, -100));
+    let (copy, subtract) = (
+        instruction(MOVE, 2, FRAME_POINTER, 0, 0),
+        instruction(ADD_CONSTANT, 2, 0, 0, -100),
+    );
     assert_eq!(frame_bytes(&[store]), 8);
     assert_eq!(frame_bytes(&[store, load, subtract]), 24);
     assert_eq!(frame_bytes(&[copy, store, subtract, load]), 100);
@@ -163,7 +241,10 @@ fn a_frame_reaches_to_the_lowest_access_or_address() {
 
 #[test]
 fn each_frame_is_rounded_up_and_an_empty_one_counts() {
-    let [empty, full, more] =
-        [0, 32, 33].map(|frame_bytes| Function { name: String::new(), frame_bytes, calls: BTreeSet::new() });
+    let [empty, full, more] = [0, 32, 33].map(|frame_bytes| Function {
+        name: String::new(),
+        frame_bytes,
+        calls: BTreeSet::new(),
+    });
     assert_eq!(stack_bytes(&[&empty, &full, &more]), 32 + 32 + 64);
 }

@@ -9,7 +9,9 @@ pub(crate) type Attributes = [u64; 16];
 /// Packs two consecutive `u32` fields into one word.
 pub(crate) fn pair(first: i32, second: i32) -> io::Result<u64> {
     let [first, second] = [first, second].map(u32::try_from);
-    let (Ok(first), Ok(second)) = (first, second) else { return Err(io::ErrorKind::InvalidInput.into()) };
+    let (Ok(first), Ok(second)) = (first, second) else {
+        return Err(io::ErrorKind::InvalidInput.into());
+    };
     let mut bytes = [0; 8];
     bytes[..4].copy_from_slice(&first.to_ne_bytes());
     bytes[4..].copy_from_slice(&second.to_ne_bytes());
@@ -20,9 +22,19 @@ pub(crate) fn pair(first: i32, second: i32) -> io::Result<u64> {
 pub(crate) fn bpf(command: libc::c_long, attributes: &mut Attributes) -> io::Result<libc::c_long> {
     // SAFETY: the kernel accesses no more than the given size of the attributes. The pointers in them stay
     // valid for the call.
-    let result =
-        unsafe { libc::syscall(libc::SYS_bpf, command, attributes.as_mut_ptr(), size_of::<Attributes>()) };
-    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(result) }
+    let result = unsafe {
+        libc::syscall(
+            libc::SYS_bpf,
+            command,
+            attributes.as_mut_ptr(),
+            size_of::<Attributes>(),
+        )
+    };
+    if result < 0 {
+        Err(io::Error::last_os_error())
+    } else {
+        Ok(result)
+    }
 }
 
 /// Owns the file descriptor that [`bpf`] has returned.

@@ -18,10 +18,15 @@ pub(crate) fn set_all(object: &mut Ebpf) -> Result<(), DatapathError> {
         };
         let fd = fd
             .and_then(|fd| Ok(fd.try_clone()?))
-            .map_err(|source| DatapathError::Load { program: name, source })?;
+            .map_err(|source| DatapathError::Load {
+                program: name,
+                source,
+            })?;
         let map = object.map_mut(STEPS).ok_or(DatapathError::Missing(STEPS))?;
         let mut steps = ProgramArray::try_from(map).map_err(MapError::reading(STEPS))?;
-        steps.set(step as u32, &fd, 0).map_err(MapError::reading(STEPS))?;
+        steps
+            .set(step as u32, &fd, 0)
+            .map_err(MapError::reading(STEPS))?;
     }
     Ok(())
 }
@@ -31,5 +36,7 @@ pub(crate) fn set_all(object: &mut Ebpf) -> Result<(), DatapathError> {
 pub(crate) fn clear(object: &mut Ebpf, step: Step) -> Result<(), DatapathError> {
     let map = object.map_mut(STEPS).ok_or(DatapathError::Missing(STEPS))?;
     let mut steps = ProgramArray::try_from(map).map_err(MapError::reading(STEPS))?;
-    Ok(steps.clear_index(&(step as u32)).map_err(MapError::reading(STEPS))?)
+    Ok(steps
+        .clear_index(&(step as u32))
+        .map_err(MapError::reading(STEPS))?)
 }

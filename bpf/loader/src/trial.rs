@@ -55,7 +55,13 @@ pub struct TrialPacket<'a> {
 impl<'a> TrialPacket<'a> {
     /// A frame of the node itself at the loopback interface.
     pub fn new(frame: &'a [u8]) -> Self {
-        Self { frame, interface: 1, arrival_interface: 0, mark: 0, tunnel: None }
+        Self {
+            frame,
+            interface: 1,
+            arrival_interface: 0,
+            mark: 0,
+            tunnel: None,
+        }
     }
 }
 
@@ -94,7 +100,13 @@ mod field {
     pub(super) const COUNT: usize = 17;
 }
 /// Additional programs of [`Build::Trial`], for benchmarks.
-const BENCHMARKS: [&str; 5] = ["no_op", "encapsulate", "lookup_tunnel_source", "lookup_random", "no_lookup"];
+const BENCHMARKS: [&str; 5] = [
+    "no_op",
+    "encapsulate",
+    "lookup_tunnel_source",
+    "lookup_random",
+    "no_lookup",
+];
 /// More than the size of the kernel's `struct __sk_buff`.
 const CONTEXT_LEN: usize = 512;
 /// Maximum number of bytes that a program may add to a frame.
@@ -117,14 +129,24 @@ impl Trial {
         for name in BENCHMARKS {
             // `Build::Released` does not have them.
             if let Some(Program::SchedClassifier(program)) = object.program_mut(name) {
-                program.load().map_err(|source| DatapathError::Load { program: name, source })?;
+                program.load().map_err(|source| DatapathError::Load {
+                    program: name,
+                    source,
+                })?;
             }
         }
         let usage = MapUsage::take(&mut object, config, sizes)?;
-        let maps = DatapathMaps::take(&mut object, sizes)?.ok_or(DatapathError::Missing("empty SERVICES"))?;
+        let maps = DatapathMaps::take(&mut object, sizes)?
+            .ok_or(DatapathError::Missing("empty SERVICES"))?;
         let events = Events::take(&mut object)?;
         let prefilter = PrefilterMap::take(&mut object)?;
-        Ok(Self { object, maps, events, usage, prefilter })
+        Ok(Self {
+            object,
+            maps,
+            events,
+            usage,
+            prefilter,
+        })
     }
 
     /// Loads the released programs, but replaces an LRU map by a hash with room for `entries`, which can
@@ -142,8 +164,19 @@ impl Trial {
     ) -> Result<Self, DatapathError> {
         let (name, spec) = map_specs::of_lru_map(map, sizes);
         let path = directory.join(name);
-        let failed = |source| DatapathError::Directory { action: "pin a map at", path: path.clone(), source };
-        link::create_hash(&path, &MapSpec { max_entries: entries, ..spec }).map_err(failed)?;
+        let failed = |source| DatapathError::Directory {
+            action: "pin a map at",
+            path: path.clone(),
+            source,
+        };
+        link::create_hash(
+            &path,
+            &MapSpec {
+                max_entries: entries,
+                ..spec
+            },
+        )
+        .map_err(failed)?;
         let loaded = datapath::load(Build::Released, &[(name, &path)], config, sizes);
         fs::remove_file(&path).map_err(failed)?;
         Self::of(loaded?, &config, sizes)
@@ -165,7 +198,11 @@ impl Trial {
     /// # Errors
     /// [`DatapathError`] if the kernel or the driver refuses the program.
     pub fn attach_xdp(&mut self, name: &'static str, interface: &str) -> Result<(), DatapathError> {
-        if self.object.program(name).is_some_and(|program| program.fd().is_err()) {
+        if self
+            .object
+            .program(name)
+            .is_some_and(|program| program.fd().is_err())
+        {
             hooks::load(&mut self.object, [name].into_iter())?;
         }
         let Some(Program::Xdp(program)) = self.object.program_mut(name) else {
@@ -192,7 +229,11 @@ impl Trial {
     /// # Errors
     /// [`DatapathError::Missing`] for an unknown program, [`DatapathError::Load`] if the kernel rejects the
     /// frame.
-    pub fn run(&self, program: &'static str, packet: &TrialPacket<'_>) -> Result<TrialResult, DatapathError> {
+    pub fn run(
+        &self,
+        program: &'static str,
+        packet: &TrialPacket<'_>,
+    ) -> Result<TrialResult, DatapathError> {
         self.run_repeatedly(program, packet, 1)
     }
 

@@ -27,7 +27,10 @@ pub(crate) trait Entries<K, V>: fmt::Debug + Send {
     where
         Self: Sized,
     {
-        TypedMap { map: self, generation }
+        TypedMap {
+            map: self,
+            generation,
+        }
     }
 
     fn upsert(&mut self, key: &K, value: &V) -> Result<(), MapError>;
@@ -35,7 +38,9 @@ pub(crate) trait Entries<K, V>: fmt::Debug + Send {
     /// Writes entries in their order. The error includes the number of written entries.
     fn upsert_all(&mut self, keys: &[K], values: &[V]) -> Result<(), (usize, MapError)> {
         let mut all = keys.iter().zip(values).enumerate();
-        all.try_for_each(|(done, (key, value))| self.upsert(key, value).map_err(|error| (done, error)))
+        all.try_for_each(|(done, (key, value))| {
+            self.upsert(key, value).map_err(|error| (done, error))
+        })
     }
 
     /// Removes an entry. Returns whether it existed.
@@ -67,9 +72,18 @@ impl<K: Pod + Ord + Default, V: Pod + Default> KernelMap<K, V> {
     pub(crate) fn new(name: &'static str, size: u32, map: Map) -> Result<Self, MapError> {
         let is_trie = matches!(map, Map::LpmTrie(_));
         // Both have the same system calls. The key of a trie includes the prefix length.
-        let map = if let Map::LpmTrie(data) = map { Map::HashMap(data) } else { map };
+        let map = if let Map::LpmTrie(data) = map {
+            Map::HashMap(data)
+        } else {
+            map
+        };
         let map = HashMap::try_from(map).map_err(MapError::reading(name))?;
-        Ok(Self { name, size, is_trie, map })
+        Ok(Self {
+            name,
+            size,
+            is_trie,
+            map,
+        })
     }
 
     /// Looks up a key as the programs do. In a trie, this finds the longest prefix.
@@ -88,13 +102,18 @@ where
     V: Pod + Default + fmt::Debug + Send,
 {
     fn upsert(&mut self, key: &K, value: &V) -> Result<(), MapError> {
-        self.map.insert(key, value, 0).map_err(|source| MapError::writing(self.name, self.size, source))
+        self.map
+            .insert(key, value, 0)
+            .map_err(|source| MapError::writing(self.name, self.size, source))
     }
 
     fn upsert_all(&mut self, keys: &[K], values: &[V]) -> Result<(), (usize, MapError)> {
         batch::update(self.map.map().fd().as_fd(), keys, values).map_err(
             |PartialBatch { written, source }| {
-                (written, MapError::writing(self.name, self.size, source.into()))
+                (
+                    written,
+                    MapError::writing(self.name, self.size, source.into()),
+                )
             },
         )
     }
@@ -130,8 +149,10 @@ where
 
     fn entries(&self) -> Result<BTreeMap<K, V>, MapError> {
         let mut entries = Vec::new();
-        batch::read(self.map.map().fd().as_fd(), |key, value| entries.push((key, value)))
-            .map_err(|source| MapError::reading(self.name)(source.into()))?;
+        batch::read(self.map.map().fd().as_fd(), |key, value| {
+            entries.push((key, value))
+        })
+        .map_err(|source| MapError::reading(self.name)(source.into()))?;
         Ok(entries.into_iter().collect())
     }
 }

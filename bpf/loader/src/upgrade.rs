@@ -44,13 +44,20 @@ pub(crate) fn directory(pins: &Path) -> PathBuf {
 /// # Errors
 /// [`DatapathError::Directory`] or [`DatapathError::Map`] if a pin cannot be read or moved.
 pub(crate) fn set_aside_resized(pins: &Path, sizes: &MapSizes) -> Result<(), DatapathError> {
-    let (maps, aside) = (directory(pins).join(MAPS), pins.join(format!("v{SCHEMA}{RESIZED}")).join(MAPS));
+    let (maps, aside) = (
+        directory(pins).join(MAPS),
+        pins.join(format!("v{SCHEMA}{RESIZED}")).join(MAPS),
+    );
     let mut is_resized = false;
     for (name, wanted) in map_specs::all(sizes) {
         let pin = maps.join(name);
         if pin.exists() {
             let found = map_specs::read(name, &pin)?;
-            is_resized |= found != wanted && MapSpec { max_entries: wanted.max_entries, ..found } == wanted;
+            is_resized |= found != wanted
+                && MapSpec {
+                    max_entries: wanted.max_entries,
+                    ..found
+                } == wanted;
         }
     }
     if !is_resized {
@@ -77,9 +84,13 @@ pub(crate) fn older(pins: &Path) -> Result<Vec<(u32, PathBuf)>, DatapathError> {
     let mut older = Vec::new();
     for path in directories(pins)? {
         let name = path.file_name().and_then(|name| name.to_str());
-        let Some(name) = name.and_then(|name| name.strip_prefix('v')) else { continue };
+        let Some(name) = name.and_then(|name| name.strip_prefix('v')) else {
+            continue;
+        };
         let resized = name.strip_suffix(RESIZED);
-        let Ok(schema) = resized.unwrap_or(name).parse() else { continue };
+        let Ok(schema) = resized.unwrap_or(name).parse() else {
+            continue;
+        };
         if schema != SCHEMA || resized.is_some() {
             older.push((schema, path));
         }
@@ -89,9 +100,9 @@ pub(crate) fn older(pins: &Path) -> Result<Vec<(u32, PathBuf)>, DatapathError> {
 
 /// Tells other versions which maps they can keep.
 pub(crate) fn describe(current: &Path) -> Result<(), DatapathError> {
-    KEPT_ON_UPGRADE
-        .iter()
-        .try_for_each(|(name, since)| create_directory(&current.join(format!("{KEPT}/{name}-{since}"))))
+    KEPT_ON_UPGRADE.iter().try_for_each(|(name, since)| {
+        create_directory(&current.join(format!("{KEPT}/{name}-{since}")))
+    })
 }
 
 /// Whether the entries of a map mean the same in another version and in this one.
@@ -107,15 +118,23 @@ pub(crate) fn keeps((schema, other): &(u32, PathBuf), map: &str) -> bool {
 }
 
 fn link_groups(version: &Path) -> Result<impl Iterator<Item = PathBuf>, DatapathError> {
-    Ok(directories(version)?.into_iter().filter(|links| !links.ends_with(MAPS) && !links.ends_with(KEPT)))
+    Ok(directories(version)?
+        .into_iter()
+        .filter(|links| !links.ends_with(MAPS) && !links.ends_with(KEPT)))
 }
 
 /// Detaches the programs that this version does not have. They would go on with maps that nobody writes.
-pub(crate) fn detach_unknown(current: &Path, is_known: impl Fn(&str) -> bool) -> Result<(), DatapathError> {
+pub(crate) fn detach_unknown(
+    current: &Path,
+    is_known: impl Fn(&str) -> bool,
+) -> Result<(), DatapathError> {
     for links in link_groups(current)? {
         for directory in directories(&links)? {
             for pin in directories(&directory)? {
-                let name = pin.file_name().and_then(|name| name.to_str()).unwrap_or_default();
+                let name = pin
+                    .file_name()
+                    .and_then(|name| name.to_str())
+                    .unwrap_or_default();
                 let filter = name.strip_suffix(clsact::MARKER);
                 if is_known(filter.unwrap_or(name)) {
                     continue;
@@ -168,23 +187,29 @@ pub(crate) fn move_pins(
 /// # Errors
 /// [`DatapathError::Directory`] if a pin cannot be deleted.
 pub(crate) fn delete(older: &[(u32, PathBuf)]) -> Result<(), DatapathError> {
-    older.iter().try_for_each(|(_, directory)| remove_directory(directory))
+    older
+        .iter()
+        .try_for_each(|(_, directory)| remove_directory(directory))
 }
 
 fn remove(pin: &Path) -> Result<(), DatapathError> {
     match fs::remove_file(pin) {
-        Err(source) if source.kind() != io::ErrorKind::NotFound => {
-            Err(DatapathError::Directory { action: "delete", path: pin.to_owned(), source })
-        }
+        Err(source) if source.kind() != io::ErrorKind::NotFound => Err(DatapathError::Directory {
+            action: "delete",
+            path: pin.to_owned(),
+            source,
+        }),
         _ => Ok(()),
     }
 }
 
 pub(crate) fn rename(from: &Path, to: &Path) -> Result<(), DatapathError> {
     match fs::rename(from, to) {
-        Err(source) if source.kind() != io::ErrorKind::NotFound => {
-            Err(DatapathError::Directory { action: "move", path: from.to_owned(), source })
-        }
+        Err(source) if source.kind() != io::ErrorKind::NotFound => Err(DatapathError::Directory {
+            action: "move",
+            path: from.to_owned(),
+            source,
+        }),
         _ => Ok(()),
     }
 }

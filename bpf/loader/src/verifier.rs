@@ -14,7 +14,12 @@ use crate::{datapath, hooks};
 const LOG_LINES: usize = 8;
 const LINE_CHARS: usize = 120;
 /// The beginnings of the lines that follow the reason. Linux 7.3 has a line for each function.
-const STATISTICS: [&str; 4] = ["verification time ", "stack depth ", "processed ", "subprog "];
+const STATISTICS: [&str; 4] = [
+    "verification time ",
+    "stack depth ",
+    "processed ",
+    "subprog ",
+];
 
 /// The verifier has rejected a program. The first line of the text is complete without the others.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -30,11 +35,19 @@ impl Rejection {
     /// Returns `None` if the log has no reason: then the load failed before the verifier ran, or after it.
     pub(crate) fn new(program: &'static str, kernel: String, log: &str) -> Option<Self> {
         let is_statistics = |line: &str| STATISTICS.iter().any(|start| line.starts_with(start));
-        let lines: Vec<&str> =
-            log.lines().filter(|line| !line.trim().is_empty() && !is_statistics(line)).collect();
-        let log: Vec<String> =
-            lines[lines.len().saturating_sub(LOG_LINES)..].iter().map(|&line| line.to_owned()).collect();
-        (!log.is_empty()).then_some(Self { program, kernel, log })
+        let lines: Vec<&str> = log
+            .lines()
+            .filter(|line| !line.trim().is_empty() && !is_statistics(line))
+            .collect();
+        let log: Vec<String> = lines[lines.len().saturating_sub(LOG_LINES)..]
+            .iter()
+            .map(|&line| line.to_owned())
+            .collect();
+        (!log.is_empty()).then_some(Self {
+            program,
+            kernel,
+            log,
+        })
     }
 
     /// The verifier's own words.
@@ -45,24 +58,38 @@ impl Rejection {
 
 impl fmt::Display for Rejection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { program, kernel, log } = self;
+        let Self {
+            program,
+            kernel,
+            log,
+        } = self;
         write!(
             f,
             "the verifier of Linux {kernel} rejects the BPF program {program}: \"{}\"; ",
             self.reason()
         )?;
         if self.reason().contains("non-JITed") {
-            return write!(f, "turn on the kernel's JIT compiler: sysctl net.core.bpf_jit_enable=1");
+            return write!(
+                f,
+                "turn on the kernel's JIT compiler: sysctl net.core.bpf_jit_enable=1"
+            );
         }
         if kernel_features::is_older_than_tested(kernel) {
             let (major, minor) = OLDEST_TESTED;
-            write!(f, "use Linux {major}.{minor} or newer, or ask for support of this kernel")?;
+            write!(
+                f,
+                "use Linux {major}.{minor} or newer, or ask for support of this kernel"
+            )?;
         } else {
             write!(f, "this is a bug of Landbridge: report it")?;
         }
-        write!(f, " in the project's issue tracker, with this message (see docs/kernels.md)")?;
+        write!(
+            f,
+            " in the project's issue tracker, with this message (see docs/kernels.md)"
+        )?;
         write!(f, "\n    the verifier's log ends with:")?;
-        log.iter().try_for_each(|line| write!(f, "\n    {line:.LINE_CHARS$}"))
+        log.iter()
+            .try_for_each(|line| write!(f, "\n    {line:.LINE_CHARS$}"))
     }
 }
 
@@ -80,8 +107,19 @@ pub fn verify_programs(kernel: &Kernel, config: NodeConfig) -> Result<(), Datapa
     const EVENTS: u32 = 1 << 16;
     let mut sizes = MapSizes::default();
     sizes.fields().into_iter().for_each(|(_, size)| *size = 64);
-    let config = NodeConfig { flags: config.flags | kernel.node_flags(), ..config };
-    let mut object = datapath::load(Build::Released, &[], config, &MapSizes { events: EVENTS, ..sizes })?;
+    let config = NodeConfig {
+        flags: config.flags | kernel.node_flags(),
+        ..config
+    };
+    let mut object = datapath::load(
+        Build::Released,
+        &[],
+        config,
+        &MapSizes {
+            events: EVENTS,
+            ..sizes
+        },
+    )?;
     hooks::load_programs(&mut object, &config)
 }
 
@@ -97,14 +135,21 @@ mod tests {
 
     #[test]
     fn the_first_line_has_the_reason_however_many_statistics_follow() {
-        let functions = "subprog 1 (hash_side) global insns_self 50 insns_total 50 stack 4\n".repeat(30);
+        let functions =
+            "subprog 1 (hash_side) global insns_self 50 insns_total 50 stack 4\n".repeat(30);
         let log = format!(
             "Func#9 is safe for any args that match its prototype\n{REASON}\nverification time 5 usec\nstack depth 144+184\n\
              {functions}processed 9459 insns (limit 1000000)\n\n"
         );
         let text = rejection("7.3.8+deb13-amd64", &log).unwrap();
         let first = text.lines().next().unwrap();
-        for part in [REASON, "7.3.8+deb13-amd64", "pod_slow", "this is a bug", "issue tracker"] {
+        for part in [
+            REASON,
+            "7.3.8+deb13-amd64",
+            "pod_slow",
+            "this is a bug",
+            "issue tracker",
+        ] {
             assert!(first.contains(part), "{part} is not in {first}");
         }
         assert!(text.contains("Func#9") && !text.contains("insns"), "{text}");
@@ -112,7 +157,9 @@ mod tests {
 
     #[test]
     fn a_rejection_has_the_end_of_a_long_log() {
-        let log: Vec<String> = (1..=100).map(|number| format!("{number}: (bf) r1 = r6")).collect();
+        let log: Vec<String> = (1..=100)
+            .map(|number| format!("{number}: (bf) r1 = r6"))
+            .collect();
         let rejection = Rejection::new("pod_slow", String::new(), &log.join("\n")).unwrap();
         assert_eq!(rejection.log, log[100 - LOG_LINES..]);
     }
@@ -120,12 +167,18 @@ mod tests {
     #[test]
     fn an_old_kernel_gets_the_advice_to_upgrade() {
         let text = rejection("5.10.0-30-amd64", REASON).unwrap();
-        assert!(text.contains("use Linux 6.1 or newer") && !text.contains("bug"), "{text}");
+        assert!(
+            text.contains("use Linux 6.1 or newer") && !text.contains("bug"),
+            "{text}"
+        );
     }
 
     #[test]
     fn a_log_without_a_reason_is_no_rejection() {
         assert_eq!(rejection("6.1.0", ""), None);
-        assert_eq!(rejection("6.1.0", "processed 12 insns (limit 1000000)\n"), None);
+        assert_eq!(
+            rejection("6.1.0", "processed 12 insns (limit 1000000)\n"),
+            None
+        );
     }
 }

@@ -50,8 +50,9 @@ pub(crate) fn attach_all(
 
 /// Detaches the program from all interfaces except those with the directories `kept`.
 pub(crate) fn detach_others(links: &Path, kept: &[PathBuf]) -> Result<(), DatapathError> {
-    for directory in
-        crate::hooks::directories(links)?.into_iter().filter(|directory| !kept.contains(directory))
+    for directory in crate::hooks::directories(links)?
+        .into_iter()
+        .filter(|directory| !kept.contains(directory))
     {
         // If this fails, the program is detached when its pin is deleted.
         let _ = link::detach(&directory.join(ACTIVE));
@@ -65,7 +66,11 @@ fn attach(
     interface: &str,
     path: PathBuf,
 ) -> Result<Result<(), XdpRefusal>, DatapathError> {
-    let failed = |source| DatapathError::Attach { program: name, target: interface.to_owned(), source };
+    let failed = |source| DatapathError::Attach {
+        program: name,
+        target: interface.to_owned(),
+        source,
+    };
     let Some(Program::Xdp(program)) = object.program_mut(name) else {
         return Err(DatapathError::Missing(name));
     };
@@ -82,7 +87,14 @@ fn attach(
         Err(error) => return Err(failed(error)),
     };
     let link = program.take_link(id).map_err(failed)?;
-    pin(link.try_into().map_err(|source| DatapathError::Link { program: name, source })?, path).map(Ok)
+    pin(
+        link.try_into().map_err(|source| DatapathError::Link {
+            program: name,
+            source,
+        })?,
+        path,
+    )
+    .map(Ok)
 }
 
 fn refusal(error: &io::Error) -> XdpRefusal {

@@ -10,7 +10,10 @@ use core::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 /// Aligned to 4 bytes, because BPF programs read unaligned memory byte by byte.
 #[repr(C, align(4))]
 #[derive(Clone, Copy, Default, Eq, PartialOrd, Ord, Hash)]
-#[expect(clippy::derived_hash_with_manual_eq, reason = "both compare the same bytes")]
+#[expect(
+    clippy::derived_hash_with_manual_eq,
+    reason = "both compare the same bytes"
+)]
 pub struct Address(pub [u8; 16]);
 
 /// Compares words: a comparison of bytes takes a hundred BPF instructions.
@@ -41,7 +44,10 @@ impl Address {
     ///
     /// With a conversion through bytes, the compiler would move every byte on its own.
     #[inline]
-    #[expect(unsafe_code, reason = "the compiler splits every safe conversion from words to bytes")]
+    #[expect(
+        unsafe_code,
+        reason = "the compiler splits every safe conversion from words to bytes"
+    )]
     pub const fn from_words(words: [u32; 4]) -> Self {
         // SAFETY: both types have 16 bytes, and all bytes are valid for both.
         unsafe { core::mem::transmute(words) }
@@ -49,7 +55,10 @@ impl Address {
 
     /// The words of [`Address::from_words`].
     #[inline]
-    #[expect(unsafe_code, reason = "the compiler splits every safe conversion from bytes to words")]
+    #[expect(
+        unsafe_code,
+        reason = "the compiler splits every safe conversion from bytes to words"
+    )]
     pub const fn words(self) -> [u32; 4] {
         // SAFETY: both types have 16 bytes, and all bytes are valid for both.
         unsafe { core::mem::transmute(self) }
@@ -66,7 +75,11 @@ impl Address {
     #[inline]
     pub const fn ipv4(self) -> Option<[u8; 4]> {
         let [_, _, _, last] = self.words();
-        if self.is_ipv4() { Some(last.to_ne_bytes()) } else { None }
+        if self.is_ipv4() {
+            Some(last.to_ne_bytes())
+        } else {
+            None
+        }
     }
 
     /// The upper and the lower half as numbers. They sort like addresses.
@@ -103,9 +116,10 @@ impl From<Ipv4Addr> for Address {
 
 impl From<Address> for IpAddr {
     fn from(address: Address) -> Self {
-        address
-            .ipv4()
-            .map_or_else(|| Self::V6(Ipv6Addr::from(address.0)), |bytes| Self::V4(Ipv4Addr::from(bytes)))
+        address.ipv4().map_or_else(
+            || Self::V6(Ipv6Addr::from(address.0)),
+            |bytes| Self::V4(Ipv4Addr::from(bytes)),
+        )
     }
 }
 

@@ -30,7 +30,10 @@ impl ConnectionKey {
     /// The bytes as words of eight.
     #[inline]
     #[must_use]
-    #[expect(unsafe_code, reason = "the compiler splits every safe conversion from bytes to words")]
+    #[expect(
+        unsafe_code,
+        reason = "the compiler splits every safe conversion from bytes to words"
+    )]
     pub const fn words(self) -> [u64; 5] {
         // SAFETY: both types have the same size, and all bytes are valid for both.
         unsafe { core::mem::transmute(self) }
@@ -108,7 +111,10 @@ impl Connection {
     /// The bytes as words of eight.
     #[inline]
     #[must_use]
-    #[expect(unsafe_code, reason = "the compiler splits every safe conversion from bytes to words")]
+    #[expect(
+        unsafe_code,
+        reason = "the compiler splits every safe conversion from bytes to words"
+    )]
     pub const fn words(self) -> [u64; 8] {
         // SAFETY: both types have the same size, and all bytes are valid for both.
         unsafe { core::mem::transmute(self) }

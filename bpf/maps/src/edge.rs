@@ -40,8 +40,14 @@ impl PrefilterKey {
     #[must_use]
     pub const fn new(cidr: CidrKey) -> Self {
         let version = if cidr.address.is_ipv4() { 4 } else { 6 };
-        let source = VersionedAddress { version, address: cidr.address };
-        Self { prefix_len: Self::VERSION_BITS + cidr.prefix_len, source }
+        let source = VersionedAddress {
+            version,
+            address: cidr.address,
+        };
+        Self {
+            prefix_len: Self::VERSION_BITS + cidr.prefix_len,
+            source,
+        }
     }
 }
 

@@ -66,7 +66,11 @@ impl HeldPacket {
     /// `identity` has 24 bits, as in a tunnel header.
     #[must_use]
     pub const fn new(identity: u32, way: u32, millis: u32) -> Self {
-        Self { marked_identity: identity & 0xff_ffff | Self::MARK, way, millis }
+        Self {
+            marked_identity: identity & 0xff_ffff | Self::MARK,
+            way,
+            millis,
+        }
     }
 
     #[must_use]
@@ -82,7 +86,9 @@ impl HeldPacket {
     /// Reads the beginning of a frame. `None` if the programs did not write it.
     #[must_use]
     pub fn of(frame: &[u8]) -> Option<Self> {
-        let (words, _) = frame.first_chunk::<{ size_of::<Self>() }>()?.as_chunks::<4>();
+        let (words, _) = frame
+            .first_chunk::<{ size_of::<Self>() }>()?
+            .as_chunks::<4>();
         let [marked_identity, way, millis] = *words.first_chunk()?;
         let held = Self {
             marked_identity: u32::from_ne_bytes(marked_identity),
@@ -115,17 +121,35 @@ impl FaultTarget {
     /// All nodes of a cluster.
     #[must_use]
     pub const fn cluster(id: u32) -> Self {
-        Self { address: Address([0; 16]), cluster: id, port: [0; 2], protocol: 0, reserved: 0 }
+        Self {
+            address: Address([0; 16]),
+            cluster: id,
+            port: [0; 2],
+            protocol: 0,
+            reserved: 0,
+        }
     }
 
     /// The node with an underlay address.
     #[must_use]
     pub const fn node(underlay: Address) -> Self {
-        Self { address: underlay, cluster: 0, port: [0; 2], protocol: 0, reserved: 0 }
+        Self {
+            address: underlay,
+            cluster: 0,
+            port: [0; 2],
+            protocol: 0,
+            reserved: 0,
+        }
     }
 
     #[must_use]
     pub const fn backend(address: Address, port: [u8; 2], protocol: u8) -> Self {
-        Self { address, cluster: 0, port, protocol, reserved: 0 }
+        Self {
+            address,
+            cluster: 0,
+            port,
+            protocol,
+            reserved: 0,
+        }
     }
 }

@@ -89,7 +89,13 @@ impl BackendKey {
     #[inline]
     #[must_use]
     pub const fn new(client: Address, service: u32, address: Address, port: [u8; 2]) -> Self {
-        Self { client, service, address, port, reserved: [0; 2] }
+        Self {
+            client,
+            service,
+            address,
+            port,
+            reserved: [0; 2],
+        }
     }
 
     /// The key for counts that belong to no backend.

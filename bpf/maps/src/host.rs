@@ -23,7 +23,11 @@ impl Exemption {
     /// Connections of the node to a server.
     #[inline]
     pub const fn to(address: Address, port: u16) -> Self {
-        Self { address, port: port.to_be_bytes(), between_nodes: 0 }
+        Self {
+            address,
+            port: port.to_be_bytes(),
+            between_nodes: 0,
+        }
     }
 
     /// Connections of the node to a port of any server.
@@ -34,7 +38,10 @@ impl Exemption {
 
     #[inline]
     pub const fn between_nodes(port: u16) -> Self {
-        Self { between_nodes: 1, ..Self::to_any(port) }
+        Self {
+            between_nodes: 1,
+            ..Self::to_any(port)
+        }
     }
 }
 

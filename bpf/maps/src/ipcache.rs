@@ -92,7 +92,10 @@ impl IpcacheLine {
     /// The bytes as words of eight, two for each slot.
     #[inline]
     #[must_use]
-    #[expect(unsafe_code, reason = "the compiler splits every safe conversion from bytes to words")]
+    #[expect(
+        unsafe_code,
+        reason = "the compiler splits every safe conversion from bytes to words"
+    )]
     pub const fn words(self) -> [u64; 8] {
         // SAFETY: both types have the same size, and all bytes are valid for both.
         unsafe { core::mem::transmute(self) }

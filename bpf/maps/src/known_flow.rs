@@ -28,7 +28,10 @@ pub struct FlowKey {
 
 impl FlowKey {
     #[inline]
-    #[expect(unsafe_code, reason = "the compiler splits every safe conversion from bytes to words")]
+    #[expect(
+        unsafe_code,
+        reason = "the compiler splits every safe conversion from bytes to words"
+    )]
     const fn words(&self) -> [u32; 11] {
         // SAFETY: both types have the same size, and all bytes are valid for both.
         unsafe { core::mem::transmute(*self) }
@@ -40,7 +43,11 @@ impl PartialEq for FlowKey {
     #[inline]
     fn eq(&self, other: &Self) -> bool {
         let others = other.words();
-        self.words().into_iter().zip(others).fold(0, |differs, (a, b)| differs | (a ^ b)) == 0
+        self.words()
+            .into_iter()
+            .zip(others)
+            .fold(0, |differs, (a, b)| differs | (a ^ b))
+            == 0
     }
 }
 

@@ -68,21 +68,26 @@ mod step;
 
 pub use address::{Address, IPV4_PREFIX_BITS};
 pub use connection::{
-    CONNECTIONS_PER_GROUP, Connection, ConnectionEntry, ConnectionGroup, ConnectionKey, ConnectionState,
+    CONNECTIONS_PER_GROUP, Connection, ConnectionEntry, ConnectionGroup, ConnectionKey,
+    ConnectionState,
 };
 pub use edge::{
-    DSR_SENDERS_LEN, PACING_LEN, PREFILTER_LEN, Pacing, PrefilterKey, TUNNEL_SOURCES_LEN, VersionedAddress,
+    DSR_SENDERS_LEN, PACING_LEN, PREFILTER_LEN, Pacing, PrefilterKey, TUNNEL_SOURCES_LEN,
+    VersionedAddress,
 };
 pub use encryption::{ENCRYPTED_LEN, KEY_CHECK_PORT, WIREGUARD_MARK, WIREGUARD_PORT};
 pub use endpoint::Endpoint;
-pub use event::{Event, EventBudget, EventControl, EventKind, SocketEvent, SocketPoint, TracePoint};
+pub use event::{
+    Event, EventBudget, EventControl, EventKind, SocketEvent, SocketPoint, TracePoint,
+};
 pub use fault::{FAULT_TARGETS_LEN, FAULTS_LEN, Fault, FaultTarget, HeldPacket};
 pub use fragment::{
-    FragmentKey, FragmentPorts, HELD_FRAGMENTS_PER_HOOK, HOLDING_HOOKS, HeldFragment, HeldSlots, MAX_HELD_LEN,
+    FragmentKey, FragmentPorts, HELD_FRAGMENTS_PER_HOOK, HOLDING_HOOKS, HeldFragment, HeldSlots,
+    MAX_HELD_LEN,
 };
 pub use handshake::{
-    Allowance, BACKEND_KEYS_LEN, BackendKey, CALLS_LEN, Call, ConnectResult, ConnectStats, HANDSHAKES_LEN,
-    Handshake, HandshakeKey, MAX_TRIES, TriedBackend,
+    Allowance, BACKEND_KEYS_LEN, BackendKey, CALLS_LEN, Call, ConnectResult, ConnectStats,
+    HANDSHAKES_LEN, Handshake, HandshakeKey, MAX_TRIES, TriedBackend,
 };
 pub use host::{EXEMPTIONS_LEN, Exemption, NODE_ADDRESSES_LEN, NodeAddress};
 #[cfg(feature = "trial")]
@@ -102,9 +107,9 @@ pub use policy::{
 pub use proxy::{NAMED_ADDRESSES_LEN, NameEntry, NameKey, PROXY_BUDGETS_LEN, Proxy, ProxyBudget};
 pub use reason::Reason;
 pub use service::{
-    AffinityEntry, AffinityKey, Algorithm, BACKENDS_LEN, Backend, CONNECTED_LEN, ConnectedSocket, MAGLEV_LEN,
-    SLOTS_PER_GROUP, ServiceEntry, ServiceKey, ServiceSettings, SlotGroup, SocketTranslation, Source,
-    SourceKey, UdpPeerKey,
+    AffinityEntry, AffinityKey, Algorithm, BACKENDS_LEN, Backend, CONNECTED_LEN, ConnectedSocket,
+    MAGLEV_LEN, SLOTS_PER_GROUP, ServiceEntry, ServiceKey, ServiceSettings, SlotGroup,
+    SocketTranslation, Source, SourceKey, UdpPeerKey,
 };
 pub use service_flow::{ServiceFlow, ServiceFlowKey};
 pub use step::Step;

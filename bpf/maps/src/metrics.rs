@@ -50,7 +50,10 @@ mod tests {
         for reason in 0..=u8::MAX {
             for direction in [Direction::Ingress, Direction::Egress] {
                 let index = metrics_index(Reason(reason), direction) as usize;
-                assert!(!core::mem::replace(&mut taken[index], true), "reason {reason}, {direction:?}");
+                assert!(
+                    !core::mem::replace(&mut taken[index], true),
+                    "reason {reason}, {direction:?}"
+                );
             }
         }
     }

@@ -19,7 +19,11 @@ pub struct Uplink {
 }
 
 impl Uplink {
-    pub const NONE: Self = Self { masquerade: Address([0; 16]), masquerade6: Address([0; 16]), interface: 0 };
+    pub const NONE: Self = Self {
+        masquerade: Address([0; 16]),
+        masquerade6: Address([0; 16]),
+        interface: 0,
+    };
 
     /// Returns the [`NodeConfig::uplinks`] of a node with this uplink only.
     #[must_use]
@@ -30,7 +34,11 @@ impl Uplink {
     /// Returns the masquerading address for an IP version.
     #[must_use]
     pub const fn masquerade(&self, version: u8) -> Address {
-        if version == 4 { self.masquerade } else { self.masquerade6 }
+        if version == 4 {
+            self.masquerade
+        } else {
+            self.masquerade6
+        }
     }
 }
 
@@ -105,8 +113,14 @@ impl NodeConfig {
     #[inline]
     #[must_use]
     pub const fn is_node_port(range: [u16; 2], port: [u8; 2]) -> bool {
-        let ([first, last], port) =
-            (if range[1] == 0 { [30_000, 32_767] } else { range }, u16::from_be_bytes(port));
+        let ([first, last], port) = (
+            if range[1] == 0 {
+                [30_000, 32_767]
+            } else {
+                range
+            },
+            u16::from_be_bytes(port),
+        );
         first <= port && port <= last
     }
 

@@ -64,7 +64,15 @@ impl PolicyKey {
     #[must_use]
     pub const fn known(identity: u32) -> Self {
         let (set, kind) = (PolicySet::NOT_ENFORCED, PeerKind::Identity as u8);
-        Self { set, peer: identity, port: [0; 2], protocol: 0, kind, port_prefix_len: 0, reserved: [0; 3] }
+        Self {
+            set,
+            peer: identity,
+            port: [0; 2],
+            protocol: 0,
+            kind,
+            port_prefix_len: 0,
+            reserved: [0; 3],
+        }
     }
 }
 
@@ -86,19 +94,32 @@ impl BlockKey {
     #[inline]
     #[must_use]
     pub const fn new(set: PolicySet, range: CidrKey) -> Self {
-        Self { prefix_len: Self::SET_BITS + range.prefix_len, set, address: range.address }
+        Self {
+            prefix_len: Self::SET_BITS + range.prefix_len,
+            set,
+            address: range.address,
+        }
     }
 
     /// The key that finds the smallest CIDR around an address.
     #[inline]
     #[must_use]
     pub const fn around(set: PolicySet, address: Address) -> Self {
-        Self::new(set, CidrKey { prefix_len: 128, address })
+        Self::new(
+            set,
+            CidrKey {
+                prefix_len: 128,
+                address,
+            },
+        )
     }
 
     #[must_use]
     pub const fn range(&self) -> CidrKey {
-        CidrKey { prefix_len: self.prefix_len.saturating_sub(Self::SET_BITS), address: self.address }
+        CidrKey {
+            prefix_len: self.prefix_len.saturating_sub(Self::SET_BITS),
+            address: self.address,
+        }
     }
 }
 
@@ -179,7 +200,10 @@ impl KeyForms {
     /// The forms that none of `keys` has.
     #[must_use]
     pub fn unused_by<'a>(keys: impl IntoIterator<Item = &'a PolicyKey>) -> Self {
-        Self(keys.into_iter().fold(Self::ALL.0, |lacked, key| lacked & !Self::of(key).0))
+        Self(
+            keys.into_iter()
+                .fold(Self::ALL.0, |lacked, key| lacked & !Self::of(key).0),
+        )
     }
 
     /// Whether the two sets have a form in common.

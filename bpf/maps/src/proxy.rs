@@ -44,8 +44,16 @@ impl Proxy {
     #[inline]
     #[must_use]
     pub const fn mark(direction: Direction, peer: u32) -> u32 {
-        let peer = if peer < identity::FIRST_LOCAL { peer } else { identity::FIRST_LOCAL };
-        peer | if matches!(direction, Direction::Ingress) { Self::INGRESS } else { Self::EGRESS }
+        let peer = if peer < identity::FIRST_LOCAL {
+            peer
+        } else {
+            identity::FIRST_LOCAL
+        };
+        peer | if matches!(direction, Direction::Ingress) {
+            Self::INGRESS
+        } else {
+            Self::EGRESS
+        }
     }
 
     /// The reverse of [`Proxy::mark`].

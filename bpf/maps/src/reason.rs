@@ -121,7 +121,10 @@ mod tests {
     fn numbers_and_names_of_reasons_are_unique() {
         for (place, reason) in Reason::ALL.iter().enumerate() {
             let mut others = Reason::ALL[place + 1..].iter();
-            assert!(others.all(|other| other != reason && other.name() != reason.name()), "{reason:?}");
+            assert!(
+                others.all(|other| other != reason && other.name() != reason.name()),
+                "{reason:?}"
+            );
         }
         assert_eq!(Reason(1).name(), "Unknown");
     }

@@ -35,7 +35,12 @@ impl ServiceKey {
     #[inline]
     #[must_use]
     pub const fn node_address(address: Address) -> Self {
-        Self { address, port: [0; 2], protocol: 0, scope: Self::NODE_ADDRESS }
+        Self {
+            address,
+            port: [0; 2],
+            protocol: 0,
+            scope: Self::NODE_ADDRESS,
+        }
     }
 
     /// Whether it is the key of a `NodePort`.
@@ -50,7 +55,11 @@ impl ServiceKey {
     #[inline]
     #[must_use]
     pub const fn as_node_port(self) -> Self {
-        let address = if self.address.is_ipv4() { Self::NODE_PORT } else { Self::NODE_PORT6 };
+        let address = if self.address.is_ipv4() {
+            Self::NODE_PORT
+        } else {
+            Self::NODE_PORT6
+        };
         Self { address, ..self }
     }
 }
@@ -146,8 +155,14 @@ impl SourceKey {
     /// Lets all clients in `range` use the service with this ID.
     #[must_use]
     pub const fn new(service: u32, range: CidrKey) -> Self {
-        let source = Source { service, address: range.address };
-        Self { prefix_len: Source::SERVICE_BITS + range.prefix_len, source }
+        let source = Source {
+            service,
+            address: range.address,
+        };
+        Self {
+            prefix_len: Source::SERVICE_BITS + range.prefix_len,
+            source,
+        }
     }
 }
 
@@ -245,13 +260,27 @@ impl Backend {
     /// A standby backend.
     #[must_use]
     pub const fn standby(address: Address, port: [u8; 2], cluster: u16) -> Self {
-        Self { address, port, cluster, weight: 0, is_standby: 1, has_dsr: 0 }
+        Self {
+            address,
+            port,
+            cluster,
+            weight: 0,
+            is_standby: 1,
+            has_dsr: 0,
+        }
     }
 
     /// A backend with weight 1.
     #[must_use]
     pub const fn new(address: Address, port: [u8; 2], cluster: u16) -> Self {
-        Self { address, port, cluster, weight: 1, is_standby: 0, has_dsr: 0 }
+        Self {
+            address,
+            port,
+            cluster,
+            weight: 1,
+            is_standby: 0,
+            has_dsr: 0,
+        }
     }
 }
 
@@ -349,7 +378,10 @@ impl ConnectedSocket {
     /// The index of the socket with this cookie.
     #[inline]
     #[must_use]
-    #[expect(clippy::cast_possible_truncation, reason = "the index is the end of the cookie")]
+    #[expect(
+        clippy::cast_possible_truncation,
+        reason = "the index is the end of the cookie"
+    )]
     pub const fn index(socket: u64) -> u32 {
         socket as u32 & (CONNECTED_LEN - 1)
     }
@@ -380,14 +412,26 @@ impl UdpPeerKey {
     #[inline]
     #[must_use]
     pub const fn backend(socket_cookie: u64, address: Address, port: [u8; 2]) -> Self {
-        Self { socket_cookie, address, port, session: 0, reserved: [0; 4] }
+        Self {
+            socket_cookie,
+            address,
+            port,
+            session: 0,
+            reserved: [0; 4],
+        }
     }
 
     /// The key for one of the services that a socket has called, numbered from 1 to [`UdpPeerKey::SESSIONS`].
     #[inline]
     #[must_use]
     pub const fn session(socket_cookie: u64, session: u16) -> Self {
-        Self { socket_cookie, address: Address([0; 16]), port: [0; 2], session, reserved: [0; 4] }
+        Self {
+            socket_cookie,
+            address: Address([0; 16]),
+            port: [0; 2],
+            session,
+            reserved: [0; 4],
+        }
     }
 }
 
@@ -401,8 +445,19 @@ mod tests {
             (Address::from_ipv4([172, 30, 1, 1]), ServiceKey::NODE_PORT),
             (Address([0xfd; 16]), ServiceKey::NODE_PORT6),
         ] {
-            let key = ServiceKey { address, port: [117, 128], protocol: 6, scope: ServiceKey::EXTERNAL };
-            assert_eq!(key.as_node_port(), ServiceKey { address: expected, ..key });
+            let key = ServiceKey {
+                address,
+                port: [117, 128],
+                protocol: 6,
+                scope: ServiceKey::EXTERNAL,
+            };
+            assert_eq!(
+                key.as_node_port(),
+                ServiceKey {
+                    address: expected,
+                    ..key
+                }
+            );
         }
     }
 }

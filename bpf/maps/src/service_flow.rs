@@ -72,6 +72,10 @@ impl ServiceFlow {
     #[inline]
     #[must_use]
     pub const fn client_port_or(&self, before: [u8; 2]) -> [u8; 2] {
-        if u16::from_ne_bytes(self.client_port) == 0 { before } else { self.client_port }
+        if u16::from_ne_bytes(self.client_port) == 0 {
+            before
+        } else {
+            self.client_port
+        }
     }
 }

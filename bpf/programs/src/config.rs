@@ -38,7 +38,11 @@ macro_rules! address {
     ($field:ident) => {{
         let config: *const NodeConfig = (&raw const CONFIG).cast();
         // SAFETY: as above, and an address is aligned like its words.
-        Address::from_words(unsafe { (&raw const (*config).$field).cast::<[u32; 4]>().read_volatile() })
+        Address::from_words(unsafe {
+            (&raw const (*config).$field)
+                .cast::<[u32; 4]>()
+                .read_volatile()
+        })
     }};
 }
 
@@ -62,7 +66,9 @@ macro_rules! uplink {
         unsafe {
             let uplinks = (&raw const (*config).uplinks).cast::<Uplink>();
             let uplink = uplinks.add($number as usize & (MAX_UPLINKS - 1));
-            (&raw const (*uplink).$field).cast::<$kind>().read_volatile()
+            (&raw const (*uplink).$field)
+                .cast::<$kind>()
+                .read_volatile()
         }
     }};
 }
@@ -76,7 +82,9 @@ pub fn uplink_interface(number: u32) -> u32 {
 /// The number of the uplink with an interface. The first one stands for interfaces that are none.
 #[inline(always)]
 pub fn uplink_number(interface: u32) -> u32 {
-    (1..MAX_UPLINKS as u32).find(|number| uplink_interface(*number) == interface).unwrap_or_default()
+    (1..MAX_UPLINKS as u32)
+        .find(|number| uplink_interface(*number) == interface)
+        .unwrap_or_default()
 }
 
 /// Whether an interface is an uplink.
@@ -177,8 +185,9 @@ pub fn masquerade_address(uplink: u32, version: u8) -> Address {
 /// Whether an address is the masquerading address of an uplink.
 #[inline(always)]
 pub fn is_masquerade_address(address: &Address, version: u8) -> bool {
-    (0..MAX_UPLINKS as u32)
-        .any(|number| uplink_interface(number) != 0 && *address == masquerade_address(number, version))
+    (0..MAX_UPLINKS as u32).any(|number| {
+        uplink_interface(number) != 0 && *address == masquerade_address(number, version)
+    })
 }
 
 /// First and last masquerading port.
@@ -236,5 +245,10 @@ pub fn is_of_this_node(address: &Address) -> bool {
 /// Whether other nodes probe this node at an address.
 #[inline(always)]
 pub fn is_health_address(address: &Address) -> bool {
-    *address == if address.is_ipv4() { address!(health) } else { address!(health6) }
+    *address
+        == if address.is_ipv4() {
+            address!(health)
+        } else {
+            address!(health6)
+        }
 }

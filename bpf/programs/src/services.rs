@@ -11,8 +11,8 @@ use aya_ebpf::{
     macros::btf_map,
 };
 use landbridge_bpf_maps::{
-    Address, AffinityEntry, AffinityKey, Algorithm, BACKENDS_LEN, Backend, LruMap, MAGLEV_LEN, ServiceEntry,
-    ServiceFlow, ServiceKey, SlotGroup, SocketTranslation, Source, identity,
+    Address, AffinityEntry, AffinityKey, Algorithm, BACKENDS_LEN, Backend, LruMap, MAGLEV_LEN,
+    ServiceEntry, ServiceFlow, ServiceKey, SlotGroup, SocketTranslation, Source, identity,
 };
 use landbridge_bpf_verdict::{
     selection::{Request, Services, client_key, select, slot_of},
@@ -28,9 +28,11 @@ use crate::state::tables::ipcache_entry;
 static SERVICES: HashMap<ServiceKey, ServiceEntry, { 1 << 16 }, { BPF_F_NO_PREALLOC as usize }> =
     HashMap::new();
 #[btf_map]
-static BACKENDS: Array<Backend, { BACKENDS_LEN as usize }, { BPF_F_MMAPABLE as usize }> = Array::new();
+static BACKENDS: Array<Backend, { BACKENDS_LEN as usize }, { BPF_F_MMAPABLE as usize }> =
+    Array::new();
 #[btf_map]
-static MAGLEV: Array<SlotGroup, { MAGLEV_LEN as usize }, { BPF_F_MMAPABLE as usize }> = Array::new();
+static MAGLEV: Array<SlotGroup, { MAGLEV_LEN as usize }, { BPF_F_MMAPABLE as usize }> =
+    Array::new();
 #[btf_map]
 static AFFINITY: LruHashMap<AffinityKey, AffinityEntry, { 1 << 16 }> = LruHashMap::new();
 #[btf_map]
@@ -64,7 +66,13 @@ impl Services for Maps {
     }
 
     #[inline(always)]
-    fn search_step(&self, service: &ServiceEntry, wanted: &ServiceFlow, index: u32, step: u32) -> u32 {
+    fn search_step(
+        &self,
+        service: &ServiceEntry,
+        wanted: &ServiceFlow,
+        index: u32,
+        step: u32,
+    ) -> u32 {
         search_step_global(service, wanted, index, step) as u32
     }
 
@@ -83,7 +91,8 @@ pub extern "C" fn is_in_row_global(
     first: u32,
 ) -> u64 {
     // SAFETY: null or valid, see `tables`.
-    let (Some(service), Some(wanted)) = (unsafe { service.as_ref() }, unsafe { wanted.as_ref() }) else {
+    let (Some(service), Some(wanted)) = (unsafe { service.as_ref() }, unsafe { wanted.as_ref() })
+    else {
         return 0;
     };
     u64::from(is_in_row(&Maps, service, wanted, first))
@@ -92,12 +101,20 @@ pub extern "C" fn is_in_row_global(
 /// Whether a service has the backend of a socket.
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub extern "C" fn has_backend_of(service: *const ServiceEntry, socket: *const SocketTranslation) -> u64 {
+pub extern "C" fn has_backend_of(
+    service: *const ServiceEntry,
+    socket: *const SocketTranslation,
+) -> u64 {
     // SAFETY: null or valid, see `tables`.
-    let (Some(service), Some(socket)) = (unsafe { service.as_ref() }, unsafe { socket.as_ref() }) else {
+    let (Some(service), Some(socket)) = (unsafe { service.as_ref() }, unsafe { socket.as_ref() })
+    else {
         return 0;
     };
-    let wanted = ServiceFlow { address: socket.backend, port: socket.backend_port, ..ServiceFlow::default() };
+    let wanted = ServiceFlow {
+        address: socket.backend,
+        port: socket.backend_port,
+        ..ServiceFlow::default()
+    };
     u64::from(has_backend_anywhere(&Maps, service, &wanted))
 }
 
@@ -111,7 +128,8 @@ pub extern "C" fn search_step_global(
     step: u32,
 ) -> u64 {
     // SAFETY: null or valid, see `tables`.
-    let (Some(service), Some(wanted)) = (unsafe { service.as_ref() }, unsafe { wanted.as_ref() }) else {
+    let (Some(service), Some(wanted)) = (unsafe { service.as_ref() }, unsafe { wanted.as_ref() })
+    else {
         return u64::from(index);
     };
     u64::from(search_step(&Maps, service, wanted, index, step))
@@ -146,7 +164,9 @@ pub fn find_service(key: &mut ServiceKey) -> Option<*mut ServiceEntry> {
 #[inline(never)]
 pub extern "C" fn is_service(key: *mut ServiceKey) -> u64 {
     // SAFETY: null or valid (see `tables`), and not aliased.
-    let Some(key) = (unsafe { key.as_mut() }) else { return 0 };
+    let Some(key) = (unsafe { key.as_mut() }) else {
+        return 0;
+    };
     if SERVICES.get_ptr(*key).is_some() {
         return 1;
     }
@@ -158,11 +178,15 @@ pub extern "C" fn is_service(key: *mut ServiceKey) -> u64 {
 #[inline(never)]
 pub extern "C" fn resolve_node_port(key: *mut ServiceKey) -> u64 {
     // SAFETY: null or valid (see `tables`), and not aliased.
-    let Some(key) = (unsafe { key.as_mut() }) else { return 0 };
+    let Some(key) = (unsafe { key.as_mut() }) else {
+        return 0;
+    };
     let node = ServiceKey::node_address(key.address);
     *key = key.as_node_port();
     // The port first: most ports belong to no service, and the lookup of the address is slower.
-    let Some(service) = SERVICES.get_ptr(*key) else { return 0 };
+    let Some(service) = SERVICES.get_ptr(*key) else {
+        return 0;
+    };
     // SAFETY: the kernel keeps the entry while the program runs.
     let is_for_this_node = |entry: *const ServiceEntry| unsafe { (*entry).is_for_this_node != 0 };
     let is_marked = || {
@@ -180,8 +204,20 @@ pub extern "C" fn resolve_node_port(key: *mut ServiceKey) -> u64 {
 #[inline(never)]
 pub extern "C" fn is_allowed_source(service: u32, client: *const Address) -> u64 {
     // SAFETY: null or valid, see `tables`.
-    let Some(client) = (unsafe { client.as_ref() }) else { return 0 };
-    u64::from(SOURCES.get(&Key::new(Source::BITS, Source { service, address: *client })).is_some())
+    let Some(client) = (unsafe { client.as_ref() }) else {
+        return 0;
+    };
+    u64::from(
+        SOURCES
+            .get(&Key::new(
+                Source::BITS,
+                Source {
+                    service,
+                    address: *client,
+                },
+            ))
+            .is_some(),
+    )
 }
 
 const NONE: u64 = u64::MAX;
@@ -216,9 +252,17 @@ fn select_backend_index(
 ) -> u64 {
     // SAFETY: the kernel keeps the entry while the program runs, and user space replaces entries whole.
     let entry = unsafe { &*service };
-    let turn = if is_message { number } else { entry.round_robin };
+    let turn = if is_message {
+        number
+    } else {
+        entry.round_robin
+    };
     // SAFETY: the helper only reads the clock.
-    let now = if entry.affinity_seconds > 0 { unsafe { bpf_ktime_get_ns() } } else { 0 };
+    let now = if entry.affinity_seconds > 0 {
+        unsafe { bpf_ktime_get_ns() }
+    } else {
+        0
+    };
     let client = client_key(AffinityKey::of_namespace(client), key, entry);
     match select(&Maps, entry, &client, &Request { number, turn, now }) {
         Some(selected) => {

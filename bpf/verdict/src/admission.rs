@@ -25,7 +25,9 @@
 
 use landbridge_bpf_maps::{ConnectionEntry, Direction, Endpoint, Reason, identity};
 
-use crate::conntrack::{Connections, ConntrackStatus, closed_flags, is_syn, is_syn_ack, reply_flags};
+use crate::conntrack::{
+    Connections, ConntrackStatus, closed_flags, is_syn, is_syn_ack, reply_flags,
+};
 use crate::fragment::Fragments;
 use crate::identity::{Ipcache, is_allocated};
 use crate::packet::{Flow, Translated, protocol, tcp};
@@ -87,7 +89,9 @@ fn check<T: Rules + Ipcache + Connections>(
             tables.connection_flags(&reloaded(flow).connection(direction, endpoint.tag()), now)
     {
         // The error is about a reply of the endpoint.
-        return Ok(ConntrackStatus::from_flags(flags & ConnectionEntry::PROXIED));
+        return Ok(ConntrackStatus::from_flags(
+            flags & ConnectionEntry::PROXIED,
+        ));
     }
     let (set, unused_forms) = match direction {
         Direction::Ingress => (endpoint.ingress, endpoint.ingress_unused_forms),
@@ -111,7 +115,9 @@ fn check<T: Rules + Ipcache + Connections>(
             Decision::Allow if !lacks_authentication(verdicts, flow, direction, peer) => {}
             // A pod may always reach itself, so it may do so through a service, too.
             _ if flow.is_hairpin() => {}
-            _ if endpoint.flags & audit_flags(direction, peer) != 0 => audited = ConntrackStatus::AUDITED,
+            _ if endpoint.flags & audit_flags(direction, peer) != 0 => {
+                audited = ConntrackStatus::AUDITED
+            }
             Decision::Allow => return Err(Reason::AUTHENTICATION_REQUIRED),
             Decision::Deny => return Err(Reason::POLICY_DENIED_BY_DENYLIST),
             Decision::NoMatch => return Err(Reason::POLICY_DENIED),
@@ -122,7 +128,8 @@ fn check<T: Rules + Ipcache + Connections>(
     }
     // Built again here, so that it shares its place on the stack with the query.
     let connection = reloaded(flow).connection(direction, endpoint.tag());
-    let flags = closed_flags(flow, ConnectionEntry::CLOSED_BY_SOURCE) | translated_flag(flow, direction);
+    let flags =
+        closed_flags(flow, ConnectionEntry::CLOSED_BY_SOURCE) | translated_flag(flow, direction);
     // A SYN starts a new connection, even on the ports of an old one.
     if !is_syn(flow) {
         if let Some(status) = tables.update_connection(&connection, flags, now) {
@@ -140,7 +147,9 @@ fn check<T: Rules + Ipcache + Connections>(
         return Ok(ConntrackStatus::default());
     }
     if tables.create_connection(&connection, peer, flags, now) {
-        Ok(ConntrackStatus::NEW.union(ConntrackStatus::UPDATED).union(audited))
+        Ok(ConntrackStatus::NEW
+            .union(ConntrackStatus::UPDATED)
+            .union(audited))
     } else {
         Err(Reason::CONNECTION_NOT_TRACKED)
     }
@@ -157,8 +166,8 @@ fn audit_flags(direction: Direction, peer: u32) -> u32 {
 /// those to a pod, a SYN has to wait, and a datagram takes over the replies.
 #[inline(always)]
 fn may_need_alias(flow: &Flow, direction: Direction) -> bool {
-    let is_of_pod =
-        matches!(direction, Direction::Egress) && matches!(flow.protocol, protocol::TCP | protocol::UDP);
+    let is_of_pod = matches!(direction, Direction::Egress)
+        && matches!(flow.protocol, protocol::TCP | protocol::UDP);
     flow.translated == Translated::NOT && (is_of_pod || is_syn(flow))
 }
 

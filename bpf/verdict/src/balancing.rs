@@ -11,7 +11,10 @@ use crate::packet::Flow;
 /// Whether the pod with this tag has a connection to the proxy with the addresses and ports of a packet.
 #[inline(always)]
 pub fn is_with_proxy(tables: &impl Connections, flow: &Flow, tag: u16) -> bool {
-    let flags = tables.connection_flags(&flow.connection(Direction::Egress, tag), to_nanoseconds(flow.time));
+    let flags = tables.connection_flags(
+        &flow.connection(Direction::Egress, tag),
+        to_nanoseconds(flow.time),
+    );
     flags.is_some_and(|flags| {
         flags & (ConnectionEntry::PROXIED | ConnectionEntry::TRANSLATED) == ConnectionEntry::PROXIED
     })
@@ -20,7 +23,10 @@ pub fn is_with_proxy(tables: &impl Connections, flow: &Flow, tag: u16) -> bool {
 /// Tracks a packet to the proxy, so that its replies pass. Returns false if there is no room, or the connection has ended.
 #[inline(always)]
 pub fn track(tables: &impl Connections, flow: &Flow, tag: u16) -> bool {
-    let (key, now) = (flow.connection(Direction::Egress, tag), to_nanoseconds(flow.time));
+    let (key, now) = (
+        flow.connection(Direction::Egress, tag),
+        to_nanoseconds(flow.time),
+    );
     let flags = closed_flags(flow, ConnectionEntry::CLOSED_BY_SOURCE);
     if is_syn(flow) {
         tables.create_connection(&key, identity::UNKNOWN, flags, now)

@@ -53,7 +53,9 @@ mod tests {
     fn after_a_long_pause_the_events_of_one_second_are_allowed() {
         let mut budget = EventBudget::default();
         let now = 3_600_000_000_000;
-        let allowed = (0..200).filter(|_| spend(&mut budget, now, 10_000_000)).count();
+        let allowed = (0..200)
+            .filter(|_| spend(&mut budget, now, 10_000_000))
+            .count();
         assert_eq!((allowed, budget.limited), (100, 100));
     }
 }

@@ -51,7 +51,9 @@ pub fn locate(key: &ConnectionKey, groups: u32, hash: impl Fn(&Address, u32) -> 
     let [.., last] = key.words();
     let source = hash(&key.source, last as u32 & HASHED);
     let destination = hash(&key.destination, (last >> 16) as u32 & HASHED);
-    let both = source.wrapping_add(destination).wrapping_add(last >> 32 & 0xff);
+    let both = source
+        .wrapping_add(destination)
+        .wrapping_add(last >> 32 & 0xff);
     let mixed = (both ^ both >> 32).wrapping_mul(MULTIPLIERS[0]);
     let first = (((mixed >> 32) * u64::from(groups)) >> 32) as u32;
     let port = (last >> PORT) as u32 & (ADJACENT_GROUPS - 1);
@@ -62,7 +64,11 @@ pub fn locate(key: &ConnectionKey, groups: u32, hash: impl Fn(&Address, u32) -> 
     let endpoint = (last >> 48) as u32;
     let rest = direction | endpoint << 2 | port << 18 | u32::from(source > destination) << 24;
     Location {
-        group: if group < groups { group } else { group - groups },
+        group: if group < groups {
+            group
+        } else {
+            group - groups
+        },
         fingerprint: (mixed as u32 ^ rest.wrapping_mul(MULTIPLIERS[0] as u32)) & FINGERPRINT,
     }
 }
@@ -77,7 +83,8 @@ pub fn locate(key: &ConnectionKey, groups: u32, hash: impl Fn(&Address, u32) -> 
 pub fn side_hash(address: &Address, port: u32, secret: impl Fn(usize) -> u64) -> u64 {
     let [a, b, c, d] = address.words();
     let product = |one: u32, other: u32, secret: u64| {
-        u64::from(one.wrapping_add(secret as u32)) * u64::from(other.wrapping_add((secret >> 32) as u32))
+        u64::from(one.wrapping_add(secret as u32))
+            * u64::from(other.wrapping_add((secret >> 32) as u32))
     };
     let sum = product(a, b, secret(0))
         .wrapping_add(product(c, d, secret(1)))
@@ -141,7 +148,11 @@ pub const fn pack_state(fingerprint: u32, entry: &ConnectionEntry) -> u64 {
 #[must_use]
 #[expect(clippy::cast_possible_truncation, reason = "it is taken apart")]
 pub const fn unpack_state(state: u64) -> ConnectionEntry {
-    ConnectionEntry { expires_at: (state >> 32) as u32, peer: 0, flags: state as u32 >> FLAGS }
+    ConnectionEntry {
+        expires_at: (state >> 32) as u32,
+        peer: 0,
+        flags: state as u32 >> FLAGS,
+    }
 }
 
 /// Whether a slot holds a connection, and no CPU is writing it.
@@ -171,7 +182,10 @@ pub fn find<G: Group>(group: &G, key: &ConnectionKey, fingerprint: u32) -> Optio
 }
 
 #[inline(always)]
-#[expect(clippy::cast_possible_truncation, reason = "the fingerprint is in the lower half")]
+#[expect(
+    clippy::cast_possible_truncation,
+    reason = "the fingerprint is in the lower half"
+)]
 const fn has_fingerprint(state: u64, fingerprint: u32) -> bool {
     (state as u32 ^ fingerprint) & FINGERPRINT == 0
 }
@@ -180,7 +194,11 @@ const fn has_fingerprint(state: u64, fingerprint: u32) -> bool {
 #[inline(always)]
 pub fn read_slot<G: Group>(group: &G, slot: usize, fingerprint: u32) -> Option<ConnectionEntry> {
     let state = group.state(slot);
-    if has_fingerprint(state, fingerprint) { Some(unpack_state(state)) } else { None }
+    if has_fingerprint(state, fingerprint) {
+        Some(unpack_state(state))
+    } else {
+        None
+    }
 }
 
 /// Applies a packet to the connection that was found in a slot, see [`update_entry`].
@@ -202,7 +220,9 @@ pub fn update<G: Group>(
     };
     let state = group.state(slot);
     let updated = apply_to(state)?;
-    if updated.is_changed && !group.compare_exchange(slot, state, pack_state(fingerprint, &updated.entry)) {
+    if updated.is_changed
+        && !group.compare_exchange(slot, state, pack_state(fingerprint, &updated.entry))
+    {
         // Another CPU updated the connection at the same time. One more attempt is enough: that is rare.
         let state = group.state(slot);
         if let Some(updated) = apply_to(state) {

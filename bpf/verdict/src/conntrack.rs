@@ -25,7 +25,12 @@ pub trait Connections {
 
     /// Applies a packet to its connection, see [`update_entry`]. `None` if there is no such connection.
     #[inline(always)]
-    fn update_connection(&self, key: &ConnectionKey, flags: u32, now: u64) -> Option<ConntrackStatus> {
+    fn update_connection(
+        &self,
+        key: &ConnectionKey,
+        flags: u32,
+        now: u64,
+    ) -> Option<ConntrackStatus> {
         self.update_connection_as(key, key.protocol, flags, now)
     }
 
@@ -83,7 +88,10 @@ pub const REPLACEABLE: u32 = 1 << 6;
 /// have a meaning of their own.
 #[inline(always)]
 #[must_use]
-#[expect(clippy::cast_possible_truncation, reason = "no machine runs for so long")]
+#[expect(
+    clippy::cast_possible_truncation,
+    reason = "no machine runs for so long"
+)]
 pub const fn coarse_time(now: u64) -> u32 {
     (now >> 27) as u32
 }
@@ -154,7 +162,9 @@ pub fn reply_flags(flow: &Flow) -> u32 {
     // A reply with a SYN is a SYN-ACK.
     const _: () = assert!((tcp::SYN as u32) << 3 == HANDSHAKE);
     let handshake = u32::from(flow.tcp_flags & tcp::SYN) << 3;
-    ConnectionEntry::REPLIED | closed_flags(flow, ConnectionEntry::CLOSED_BY_DESTINATION) | handshake
+    ConnectionEntry::REPLIED
+        | closed_flags(flow, ConnectionEntry::CLOSED_BY_DESTINATION)
+        | handshake
 }
 
 /// The flags for the end of a connection: `half` for a FIN, both halves for a RST.
@@ -193,7 +203,11 @@ pub(crate) fn is_syn_ack(flow: &Flow) -> bool {
 #[inline(always)]
 #[must_use]
 pub fn new_entry(protocol: u8, peer: u32, flags: u32, now: u64) -> ConnectionEntry {
-    ConnectionEntry { expires_at: coarse_time(now) + Lifetimes::of(protocol).get(flags), peer, flags }
+    ConnectionEntry {
+        expires_at: coarse_time(now) + Lifetimes::of(protocol).get(flags),
+        peer,
+        flags,
+    }
 }
 
 /// The lifetimes of the connections of a protocol.
@@ -208,18 +222,30 @@ static LIFETIMES: [[u32; 32]; 4] = {
     let mut lifetimes = [[0; 32]; 4];
     let mut flags = 0;
     while flags < 32 {
-        let is_established = flags & (ConnectionEntry::REPLIED | HANDSHAKE) == ConnectionEntry::REPLIED;
+        let is_established =
+            flags & (ConnectionEntry::REPLIED | HANDSHAKE) == ConnectionEntry::REPLIED;
         let is_closed = flags & ConnectionEntry::CLOSED == ConnectionEntry::CLOSED;
-        lifetimes[0][flags as usize] = if is_established { LIFETIME_OTHER } else { LIFETIME_OPENING };
+        lifetimes[0][flags as usize] = if is_established {
+            LIFETIME_OTHER
+        } else {
+            LIFETIME_OPENING
+        };
         lifetimes[1][flags as usize] = match (is_closed, is_established) {
             (true, _) => LIFETIME_TCP_CLOSED,
             (false, true) => LIFETIME_TCP,
             (false, false) => LIFETIME_OPENING,
         };
-        lifetimes[2][flags as usize] = if is_established { LIFETIME_SCTP } else { LIFETIME_OPENING };
+        lifetimes[2][flags as usize] = if is_established {
+            LIFETIME_SCTP
+        } else {
+            LIFETIME_OPENING
+        };
         // The server may still send after the client's FIN.
-        lifetimes[3][flags as usize] =
-            if is_established && !is_closed { LIFETIME_ONE_WAY } else { LIFETIME_OPENING };
+        lifetimes[3][flags as usize] = if is_established && !is_closed {
+            LIFETIME_ONE_WAY
+        } else {
+            LIFETIME_OPENING
+        };
         flags += 1;
     }
     lifetimes
@@ -299,7 +325,11 @@ impl UpdatedEntry {
     #[inline(always)]
     #[must_use]
     pub const fn status(&self) -> ConntrackStatus {
-        let updated = if self.is_changed { ConntrackStatus::UPDATED } else { ConntrackStatus(0) };
+        let updated = if self.is_changed {
+            ConntrackStatus::UPDATED
+        } else {
+            ConntrackStatus(0)
+        };
         updated.union(ConntrackStatus::from_flags(self.entry.flags))
     }
 }
@@ -316,8 +346,8 @@ pub fn update_entry(
     flags: u32,
     now: u64,
 ) -> Option<UpdatedEntry> {
-    let is_same_connection =
-        flags & ConnectionEntry::REPLIED != 0 || (entry.flags ^ flags) & ConnectionEntry::TRANSLATED == 0;
+    let is_same_connection = flags & ConnectionEntry::REPLIED != 0
+        || (entry.flags ^ flags) & ConnectionEntry::TRANSLATED == 0;
     if !is_alive(entry, now) || !is_same_connection {
         return None;
     }
@@ -325,9 +355,19 @@ pub fn update_entry(
     let state = entry.flags | flags & !ConnectionEntry::REPLIED;
     let expires_at = coarse_time(now) + lifetimes.get(state);
     let flags = (entry.flags | flags) & !HANDSHAKE;
-    let updated = ConnectionEntry { expires_at, peer: entry.peer, flags };
+    let updated = ConnectionEntry {
+        expires_at,
+        peer: entry.peer,
+        flags,
+    };
     // Signed: another CPU may have written a later expiry after this CPU read the clock.
-    let later = updated.expires_at.wrapping_sub(entry.expires_at).cast_signed();
+    let later = updated
+        .expires_at
+        .wrapping_sub(entry.expires_at)
+        .cast_signed();
     let is_changed = updated.flags != entry.flags || later >= REFRESH_INTERVAL.cast_signed();
-    Some(UpdatedEntry { entry: updated, is_changed })
+    Some(UpdatedEntry {
+        entry: updated,
+        is_changed,
+    })
 }

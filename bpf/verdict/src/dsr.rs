@@ -35,10 +35,14 @@ pub fn is_outsider(client: IpcacheEntry) -> bool {
 /// Returns the first 12 bytes of a frame for a backend.
 #[inline(always)]
 #[must_use]
-#[expect(clippy::many_single_char_names, reason = "they are the bytes, in their order")]
+#[expect(
+    clippy::many_single_char_names,
+    reason = "they are the bytes, in their order"
+)]
 pub const fn encode(backend: &ServiceFlow) -> [u32; 3] {
     let [_, _, high, low] = backend.address.words();
-    let ([a, b, c, d], [e, f, g, h], [i, j]) = (high.to_ne_bytes(), low.to_ne_bytes(), backend.port);
+    let ([a, b, c, d], [e, f, g, h], [i, j]) =
+        (high.to_ne_bytes(), low.to_ne_bytes(), backend.port);
     [
         u32::from_ne_bytes([LOCAL_MAC, a, b, c]),
         u32::from_ne_bytes([d, e, LOCAL_MAC, f]),
@@ -50,12 +54,23 @@ pub const fn encode(backend: &ServiceFlow) -> [u32; 3] {
 /// packet.
 #[inline(always)]
 #[must_use]
-#[expect(clippy::many_single_char_names, reason = "they are the bytes, in their order")]
+#[expect(
+    clippy::many_single_char_names,
+    reason = "they are the bytes, in their order"
+)]
 pub const fn decode(macs: [u32; 3], gateway: &Address) -> (Address, [u8; 2]) {
-    let ([_, a, b, c], [d, e, _, f], [g, h, i, j]) =
-        (macs[0].to_ne_bytes(), macs[1].to_ne_bytes(), macs[2].to_ne_bytes());
+    let ([_, a, b, c], [d, e, _, f], [g, h, i, j]) = (
+        macs[0].to_ne_bytes(),
+        macs[1].to_ne_bytes(),
+        macs[2].to_ne_bytes(),
+    );
     let [first, second, ..] = gateway.words();
-    let words = [first, second, u32::from_ne_bytes([a, b, c, d]), u32::from_ne_bytes([e, f, g, h])];
+    let words = [
+        first,
+        second,
+        u32::from_ne_bytes([a, b, c, d]),
+        u32::from_ne_bytes([e, f, g, h]),
+    ];
     (Address::from_words(words), [i, j])
 }
 
@@ -67,7 +82,9 @@ pub const fn decode(macs: [u32; 3], gateway: &Address) -> (Address, [u8; 2]) {
 #[must_use]
 pub fn clamp_segment_size(option: u32, mtu: u32, version: u8) -> Option<u32> {
     const TCP_LEN: u32 = 20;
-    let [2, 4, high, low] = option.to_ne_bytes() else { return None };
+    let [2, 4, high, low] = option.to_ne_bytes() else {
+        return None;
+    };
     let ip_len = if version == 4 { 20 } else { 40 };
     let largest = u16::try_from(mtu.checked_sub(ip_len + TCP_LEN)?).ok()?;
     let [a, b] = largest.to_be_bytes();
@@ -97,18 +114,38 @@ mod tests {
 
     #[test]
     fn only_clients_outside_of_all_clusters_get_direct_replies() {
-        let is = |identity, node| is_outsider(IpcacheEntry { identity, node: NodeNumber(node) });
+        let is = |identity, node| {
+            is_outsider(IpcacheEntry {
+                identity,
+                node: NodeNumber(node),
+            })
+        };
         assert!(is(identity::WORLD, 0) && is(identity::FIRST_LOCAL + 3, 0));
-        assert!(!is(identity::HOST, 0) && !is(identity::REMOTE_NODE, 0) && !is(70_000, 0) && !is(70_000, 1));
+        assert!(
+            !is(identity::HOST, 0)
+                && !is(identity::REMOTE_NODE, 0)
+                && !is(70_000, 0)
+                && !is(70_000, 1)
+        );
     }
 
     #[test]
     fn only_large_segments_are_clamped() {
-        let option = |size: u16| u32::from_ne_bytes([2, 4, size.to_be_bytes()[0], size.to_be_bytes()[1]]);
-        assert_eq!(clamp_segment_size(option(1460), 1450, 4), Some(option(1410)));
-        assert_eq!(clamp_segment_size(option(1440), 1450, 6), Some(option(1390)));
+        let option =
+            |size: u16| u32::from_ne_bytes([2, 4, size.to_be_bytes()[0], size.to_be_bytes()[1]]);
+        assert_eq!(
+            clamp_segment_size(option(1460), 1450, 4),
+            Some(option(1410))
+        );
+        assert_eq!(
+            clamp_segment_size(option(1440), 1450, 6),
+            Some(option(1390))
+        );
         assert_eq!(clamp_segment_size(option(1410), 1450, 4), None);
-        assert_eq!(clamp_segment_size(u32::from_ne_bytes([1, 1, 8, 10]), 1450, 4), None);
+        assert_eq!(
+            clamp_segment_size(u32::from_ne_bytes([1, 1, 8, 10]), 1450, 4),
+            None
+        );
         assert_eq!(clamp_segment_size(option(1460), 0, 4), None);
     }
 }

@@ -14,7 +14,10 @@ fn transport(load: &impl Fn(u32) -> Option<[u8; 8]>, start: u32) -> Option<(u8, 
     let first = load(start)?;
     if first[0] >> 4 == 4 {
         let is_first = u16::from_be_bytes([first[6], first[7]]).trailing_zeros() >= 13;
-        return Some((load(start + 8)?[1], is_first.then_some(start + u32::from(first[0] & 0xf) * 4)));
+        return Some((
+            load(start + 8)?[1],
+            is_first.then_some(start + u32::from(first[0] & 0xf) * 4),
+        ));
     }
     if first[6] != FRAGMENT_HEADER {
         return Some((first[6], Some(start + IPV6_LEN)));
@@ -39,7 +42,10 @@ pub fn may_be_tunnel_packet(load: &impl Fn(u32) -> Option<[u8; 8]>, port: u32) -
 #[inline(always)]
 pub fn reveals_tunnel(load: &impl Fn(u32) -> Option<[u8; 8]>, port: u32) -> bool {
     let is_error = |protocol, at| {
-        matches!((protocol, load(at)), (ICMP, Some([3 | 11 | 12, ..])) | (ICMP6, Some([1..=4, ..])))
+        matches!(
+            (protocol, load(at)),
+            (ICMP, Some([3 | 11 | 12, ..])) | (ICMP6, Some([1..=4, ..]))
+        )
     };
     let found = match transport(load, 0) {
         Some((protocol, Some(at))) if is_error(protocol, at) => transport(load, at + ICMP_LEN),
@@ -56,7 +62,12 @@ mod tests {
 
     fn ipv4(protocol: u8, fragment: u16, payload: &[u8]) -> Vec<u8> {
         let [high, low] = fragment.to_be_bytes();
-        [&[0x45, 0, 0, 0, 0, 0, high, low, 64, protocol][..], &[0; 10], payload].concat()
+        [
+            &[0x45, 0, 0, 0, 0, 0, high, low, 64, protocol][..],
+            &[0; 10],
+            payload,
+        ]
+        .concat()
     }
 
     fn ipv6(protocol: u8, payload: &[u8]) -> Vec<u8> {
@@ -65,9 +76,14 @@ mod tests {
 
     #[test]
     fn tunnel_packets_are_found_in_fragments_and_errors() {
-        let (tunnel, other) = ([9, 9, 0x21, 0x18, 0, 0, 0, 0], [0x21, 0x18, 9, 9, 0, 0, 0, 0]);
-        let error = |kind: u8, quoted: Vec<u8>| [&[kind, 3, 0, 0, 0, 0, 0, 0][..], &quoted].concat();
-        let fragment = |offset: u8, udp: [u8; 8]| ipv6(44, &[[UDP, 0, 0, offset, 0, 0, 0, 0], udp].concat());
+        let (tunnel, other) = (
+            [9, 9, 0x21, 0x18, 0, 0, 0, 0],
+            [0x21, 0x18, 9, 9, 0, 0, 0, 0],
+        );
+        let error =
+            |kind: u8, quoted: Vec<u8>| [&[kind, 3, 0, 0, 0, 0, 0, 0][..], &quoted].concat();
+        let fragment =
+            |offset: u8, udp: [u8; 8]| ipv6(44, &[[UDP, 0, 0, offset, 0, 0, 0, 0], udp].concat());
         for (packet, expected) in [
             (ipv4(UDP, 0x4000, &tunnel), (true, true)),
             (ipv4(UDP, 0x2000, &tunnel), (true, true)),
@@ -76,9 +92,18 @@ mod tests {
             (ipv4(6, 0, &tunnel), (false, false)),
             (ipv4(6, 0x00b0, &tunnel), (false, false)),
             (ipv4(UDP, 0, &[]), (false, false)),
-            (ipv4(ICMP, 0, &error(3, ipv4(UDP, 0, &tunnel))), (false, true)),
-            (ipv4(ICMP, 0, &error(3, ipv4(UDP, 0, &other))), (false, false)),
-            (ipv4(ICMP, 0, &error(8, ipv4(UDP, 0, &tunnel))), (false, false)),
+            (
+                ipv4(ICMP, 0, &error(3, ipv4(UDP, 0, &tunnel))),
+                (false, true),
+            ),
+            (
+                ipv4(ICMP, 0, &error(3, ipv4(UDP, 0, &other))),
+                (false, false),
+            ),
+            (
+                ipv4(ICMP, 0, &error(8, ipv4(UDP, 0, &tunnel))),
+                (false, false),
+            ),
             (ipv6(UDP, &tunnel), (true, true)),
             (fragment(1, tunnel), (true, true)),
             (fragment(1, other), (false, false)),
@@ -86,7 +111,10 @@ mod tests {
             (ipv6(ICMP6, &error(3, fragment(1, tunnel))), (false, true)),
         ] {
             let load = |at: u32| packet.get(at as usize..)?.first_chunk().copied();
-            let found = (may_be_tunnel_packet(&load, 8472), reveals_tunnel(&load, 8472));
+            let found = (
+                may_be_tunnel_packet(&load, 8472),
+                reveals_tunnel(&load, 8472),
+            );
             assert_eq!(found, expected, "{packet:?}");
         }
     }

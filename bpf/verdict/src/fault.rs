@@ -54,7 +54,11 @@ pub fn effect(
     // One statement for each key, so that they share their place on the stack.
     let mut of_peer = faults.of_target(&FaultTarget::node(node.underlay));
     of_peer |= faults.of_target(&FaultTarget::cluster(node.cluster));
-    of_peer |= faults.of_target(&FaultTarget::backend(*flow.peer_address(direction), port, flow.protocol));
+    of_peer |= faults.of_target(&FaultTarget::backend(
+        *flow.peer_address(direction),
+        port,
+        flow.protocol,
+    ));
     if of_peer == 0 {
         return Effect::None;
     }
@@ -65,7 +69,9 @@ pub fn effect(
         if of_peer & 1 << number == 0 {
             continue;
         }
-        let Some(fault) = faults.fault(number) else { continue };
+        let Some(fault) = faults.fault(number) else {
+            continue;
+        };
         if now >= fault.deadline {
             continue;
         }
@@ -73,7 +79,9 @@ pub fn effect(
             return Effect::Lost;
         }
         if is_egress {
-            if fault.flags & Fault::REFUSE != 0 && flow.tcp_flags & (tcp::SYN | tcp::ACK) == tcp::SYN {
+            if fault.flags & Fault::REFUSE != 0
+                && flow.tcp_flags & (tcp::SYN | tcp::ACK) == tcp::SYN
+            {
                 return Effect::Refused;
             }
             let ways = (fault.flags & Fault::TO) + (fault.flags & Fault::FROM) / Fault::FROM;
@@ -81,7 +89,11 @@ pub fn effect(
             through |= fault.hold_interface;
         }
     }
-    if millis == 0 { Effect::None } else { Effect::Delayed { millis, through } }
+    if millis == 0 {
+        Effect::None
+    } else {
+        Effect::Delayed { millis, through }
+    }
 }
 
 #[cfg(test)]
@@ -94,8 +106,16 @@ mod tests {
 
     const CLIENT: Address = Address::from_ipv4([10, 1, 1, 10]);
     const SERVER: Address = Address::from_ipv4([10, 2, 1, 10]);
-    const NODE: NodeEntry = NodeEntry { underlay: Address::from_ipv4([172, 30, 2, 1]), cluster: 2, mtu: 0 };
-    const OUTSIDE: NodeEntry = NodeEntry { underlay: Address([0; 16]), cluster: 0, mtu: 0 };
+    const NODE: NodeEntry = NodeEntry {
+        underlay: Address::from_ipv4([172, 30, 2, 1]),
+        cluster: 2,
+        mtu: 0,
+    };
+    const OUTSIDE: NodeEntry = NodeEntry {
+        underlay: Address([0; 16]),
+        cluster: 0,
+        mtu: 0,
+    };
     const DEADLINE: u64 = 1000;
     const BOTH: u32 = Fault::TO | Fault::FROM;
 
@@ -119,7 +139,15 @@ mod tests {
         fn with(mut self, target: FaultTarget, loss: u32, flags: u32) -> Self {
             let number = u32::try_from(self.faults.len()).unwrap();
             *self.targets.entry(target).or_default() |= 1 << number;
-            self.faults.insert(number, Fault { deadline: DEADLINE, loss, flags, ..Fault::default() });
+            self.faults.insert(
+                number,
+                Fault {
+                    deadline: DEADLINE,
+                    loss,
+                    flags,
+                    ..Fault::default()
+                },
+            );
             self
         }
 
@@ -140,8 +168,9 @@ mod tests {
                 destination_port: [160, 0],
                 ..request
             };
-            [(request, Direction::Egress), (reply, Direction::Ingress)]
-                .map(|(flow, direction)| effect(self, &flow, node, direction, now, random) == Effect::Lost)
+            [(request, Direction::Egress), (reply, Direction::Ingress)].map(|(flow, direction)| {
+                effect(self, &flow, node, direction, now, random) == Effect::Lost
+            })
         }
     }
 
@@ -154,7 +183,9 @@ mod tests {
         ];
         for target in targets {
             assert_eq!(
-                Tables::default().with(target, 1000, BOTH).loses(&NODE, 0, 999),
+                Tables::default()
+                    .with(target, 1000, BOTH)
+                    .loses(&NODE, 0, 999),
                 [true; 2],
                 "{target:?}"
             );
@@ -168,7 +199,9 @@ mod tests {
         ];
         for target in others {
             assert_eq!(
-                Tables::default().with(target, 1000, BOTH).loses(&NODE, 0, 0),
+                Tables::default()
+                    .with(target, 1000, BOTH)
+                    .loses(&NODE, 0, 0),
                 [false; 2],
                 "{target:?}"
             );
@@ -180,7 +213,11 @@ mod tests {
     #[test]
     fn a_fault_acts_in_its_direction_until_its_deadline() {
         let target = FaultTarget::cluster(2);
-        for (flags, lost) in [(Fault::TO, [true, false]), (Fault::FROM, [false, true]), (BOTH, [true; 2])] {
+        for (flags, lost) in [
+            (Fault::TO, [true, false]),
+            (Fault::FROM, [false, true]),
+            (BOTH, [true; 2]),
+        ] {
             let faults = Tables::default().with(target, 1000, flags);
             assert_eq!(faults.loses(&NODE, DEADLINE - 1, 0), lost);
             assert_eq!(faults.loses(&NODE, DEADLINE, 0), [false; 2]);
@@ -189,7 +226,11 @@ mod tests {
 
     #[test]
     fn the_largest_share_of_lost_packets_counts() {
-        let lost = |faults: &Tables| (0..10_000).filter(|random| faults.loses(&NODE, 0, *random)[0]).count();
+        let lost = |faults: &Tables| {
+            (0..10_000)
+                .filter(|random| faults.loses(&NODE, 0, *random)[0])
+                .count()
+        };
         let one = Tables::default().with(FaultTarget::cluster(2), 100, BOTH);
         assert_eq!(lost(&one), 1000);
         let two = one.with(FaultTarget::node(NODE.underlay), 300, BOTH);
@@ -238,11 +279,28 @@ mod tests {
             for fault in faults.faults.values_mut() {
                 (fault.delay_millis, fault.hold_interface) = (10, 7);
             }
-            let flow = Flow { source: CLIENT, destination: SERVER, ..Flow::default() };
+            let flow = Flow {
+                source: CLIENT,
+                destination: SERVER,
+                ..Flow::default()
+            };
             let found = effect(&faults, &flow, &NODE, Direction::Egress, 0, 0);
-            assert_eq!(found, Effect::Delayed { millis: expected, through: 7 });
-            let reply = Flow { source: SERVER, destination: CLIENT, ..Flow::default() };
-            assert_eq!(effect(&faults, &reply, &NODE, Direction::Ingress, 0, 0), Effect::None);
+            assert_eq!(
+                found,
+                Effect::Delayed {
+                    millis: expected,
+                    through: 7
+                }
+            );
+            let reply = Flow {
+                source: SERVER,
+                destination: CLIENT,
+                ..Flow::default()
+            };
+            assert_eq!(
+                effect(&faults, &reply, &NODE, Direction::Ingress, 0, 0),
+                Effect::None
+            );
         }
     }
 }

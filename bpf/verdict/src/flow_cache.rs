@@ -23,7 +23,9 @@ use landbridge_bpf_maps::{Address, CachedFlow, FlowKey, KNOWN_FLOWS_LEN};
 
 use crate::conntrack::ConntrackStatus;
 use crate::hash::MULTIPLIERS;
-use crate::packet::{ETHERNET_LEN, Flow, Fragment, IPV6_LEN, Packet, TYPE_IPV4, TYPE_IPV6, protocol, tcp};
+use crate::packet::{
+    ETHERNET_LEN, Flow, Fragment, IPV6_LEN, Packet, TYPE_IPV4, TYPE_IPV6, protocol, tcp,
+};
 use crate::service_nat::is_hairpin_reply;
 
 /// Lifetime of an entry in ticks of the kernel (jiffies): 0.1 to 1 second, as kernels have 100 to 1,000 ticks
@@ -48,7 +50,10 @@ pub struct Headers {
 /// That is every packet that is fragmented, has IP options, opens or closes a TCP connection, expires here,
 /// or is neither TCP nor UDP.
 #[inline(always)]
-#[expect(clippy::cast_possible_truncation, reason = "the headers before the transport have 54 bytes at most")]
+#[expect(
+    clippy::cast_possible_truncation,
+    reason = "the headers before the transport have 54 bytes at most"
+)]
 pub fn read_flow_key<P: Packet + ?Sized>(packet: &P, key: &mut FlowKey) -> Option<Headers> {
     // From the end of the Ethernet header on: as much as every packet has.
     let [link, first, fragment, third]: [u32; 4] = packet.words(ETHERNET_LEN - 4)?;
@@ -86,7 +91,14 @@ pub fn read_flow_key<P: Packet + ?Sized>(packet: &P, key: &mut FlowKey) -> Optio
     key.version = version;
     let at = ETHERNET_LEN + if version == 4 { IPV4_LEN } else { IPV6_LEN };
     let transport = read_transport(packet, at, key)?;
-    if ttl > 1 { Some(Headers { version, len: at as u16 + transport }) } else { None }
+    if ttl > 1 {
+        Some(Headers {
+            version,
+            len: at as u16 + transport,
+        })
+    } else {
+        None
+    }
 }
 
 /// Reads the ports. Returns the length of the TCP or UDP header.
@@ -129,7 +141,8 @@ pub fn is_valid(known: &CachedFlow, key: &FlowKey, generation: u32, now: u64) ->
 /// connection. Returns whether the packet belongs to the tunnel.
 #[inline(always)]
 pub fn merge_tunnel_flows(key: &mut FlowKey, port: u16) -> bool {
-    let is_tunnel = key.protocol == protocol::UDP && u16::from_be_bytes(key.destination_port) == port;
+    let is_tunnel =
+        key.protocol == protocol::UDP && u16::from_be_bytes(key.destination_port) == port;
     if is_tunnel {
         key.source_port = [0; 2];
     }
@@ -172,7 +185,10 @@ pub fn is_cacheable(flow: &Flow, status: ConntrackStatus, generation: u32) -> bo
     // With an entry for the packets of the proxy, those of the pod could bypass it.
     let is_expected = is_expected && !status.contains(ConntrackStatus::PROXIED);
     // Replies to the hairpin address are rewritten one by one.
-    is_expected && flow.fragment == Fragment::WHOLE && !is_hairpin_reply(flow) && generation & 1 == 0
+    is_expected
+        && flow.fragment == Fragment::WHOLE
+        && !is_hairpin_reply(flow)
+        && generation & 1 == 0
 }
 
 #[inline(always)]

@@ -59,7 +59,9 @@ pub fn fill_in_ports<F: Fragments + ?Sized>(fragments: &F, flow: &mut Flow) -> R
     if flow.fragment != Fragment::LATER {
         return Ok(());
     }
-    let Some(ports) = fragments.fragment_ports(&key(flow)) else { return Err(Reason::FRAGMENT_NOT_FOUND) };
+    let Some(ports) = fragments.fragment_ports(&key(flow)) else {
+        return Err(Reason::FRAGMENT_NOT_FOUND);
+    };
     flow.source_port = ports.source_port;
     flow.destination_port = ports.destination_port;
     flow.policy_port = ports.policy_port;
@@ -94,14 +96,20 @@ pub fn must_wait<F: Fragments + ?Sized>(fragments: &F, flow: &Flow) -> bool {
 pub fn held_state(flow: &Flow) -> u64 {
     let mix = |hash: u32, word: u32| (hash ^ word).wrapping_mul(0x9e37_79b1).rotate_left(15);
     let address = |hash, [a, b, c, d]: [u32; 4]| mix(mix(mix(mix(hash, a), b), c), d);
-    let hash = mix(flow.policy_protocol.into(), u32::from_ne_bytes(flow.identification));
+    let hash = mix(
+        flow.policy_protocol.into(),
+        u32::from_ne_bytes(flow.identification),
+    );
     let hash = address(address(hash, flow.source.words()), flow.destination.words());
     u64::from(hash | 1) << 32 | u64::from(flow.time)
 }
 
 /// Whether a slot holds a fragment of the same datagram as the one with the state `own`, and not for too long.
 #[inline(always)]
-#[expect(clippy::cast_possible_truncation, reason = "the lower half is the time")]
+#[expect(
+    clippy::cast_possible_truncation,
+    reason = "the lower half is the time"
+)]
 pub const fn is_held_for(state: u64, own: u64) -> bool {
     (state ^ own) >> 32 == 0 && is_recent(state as u32, own as u32)
 }
@@ -126,11 +134,24 @@ mod tests {
             ..Flow::default()
         };
         let releases = |first: Flow| is_held_for(held_state(&held), held_state(&first));
-        let after = |time: u32| Flow { time: held.time.wrapping_add(time), ..held };
+        let after = |time: u32| Flow {
+            time: held.time.wrapping_add(time),
+            ..held
+        };
         assert!(releases(held) && releases(after(HOLD_TIME - 1)) && releases(after(u32::MAX)));
         assert!(!releases(after(HOLD_TIME)));
-        assert!(!releases(Flow { identification: [0, 8, 0, 0], ..held }));
-        assert!(!releases(Flow { source: v4([10, 1, 1, 4]), ..held }));
-        assert!([0, 1].iter().all(|unused| !is_held_for(*unused, held_state(&Flow::default()))));
+        assert!(!releases(Flow {
+            identification: [0, 8, 0, 0],
+            ..held
+        }));
+        assert!(!releases(Flow {
+            source: v4([10, 1, 1, 4]),
+            ..held
+        }));
+        assert!(
+            [0, 1]
+                .iter()
+                .all(|unused| !is_held_for(*unused, held_state(&Flow::default())))
+        );
     }
 }

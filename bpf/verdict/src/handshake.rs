@@ -66,7 +66,11 @@ impl State {
     #[inline(always)]
     #[must_use]
     pub const fn new(tries: u32) -> Self {
-        let tries = if tries > MAX_TRIES as u32 { MAX_TRIES as u32 } else { tries };
+        let tries = if tries > MAX_TRIES as u32 {
+            MAX_TRIES as u32
+        } else {
+            tries
+        };
         Self((tries.saturating_sub(1) as u64) << LAST_SHIFT)
     }
 
@@ -144,7 +148,11 @@ impl State {
     #[must_use]
     pub const fn after(self, event: Event) -> Self {
         let present = self.present();
-        let failed = if self.has_tries_left() { 0 } else { bit(ConnectResult::Failed, present) };
+        let failed = if self.has_tries_left() {
+            0
+        } else {
+            bit(ConnectResult::Failed, present)
+        };
         Self(match event {
             Event::Accepted(number) => {
                 let answered = self.0 & !bit(ConnectResult::Unanswered, number);
@@ -158,19 +166,27 @@ impl State {
             // The connection is open, so a RST ends it.
             Event::Refused(number) if self.is_accepted() && number == present => self.0,
             Event::Refused(number) => {
-                let refused =
-                    self.0 & !bit(ConnectResult::Unanswered, number) | bit(ConnectResult::Refused, number);
-                if number == present { refused | failed } else { refused }
+                let refused = self.0 & !bit(ConnectResult::Unanswered, number)
+                    | bit(ConnectResult::Refused, number);
+                if number == present {
+                    refused | failed
+                } else {
+                    refused
+                }
             }
             _ if self.is_accepted() => self.0,
-            Event::Repeated if self.has(DENIED | bit(ConnectResult::Refused, present)) => self.0 | OVERDUE,
+            Event::Repeated if self.has(DENIED | bit(ConnectResult::Refused, present)) => {
+                self.0 | OVERDUE
+            }
             Event::Repeated => self.0 | OVERDUE | bit(ConnectResult::Unanswered, present) | failed,
             Event::Denied => self.0 | DENIED,
             Event::Skipped => self.0 | SKIPPED,
             Event::Moved if self.is_skipped() => self.0 & !SKIPPED | REDIRECTED,
             Event::Moved => (self.0 + 1) & !(DENIED | OVERDUE) | REDIRECTED,
             // The packet is already on the way of those that are translated.
-            Event::Stayed => self.0 & !(TRY_MASK << LAST_SHIFT) | (present as u64) << LAST_SHIFT | REDIRECTED,
+            Event::Stayed => {
+                self.0 & !(TRY_MASK << LAST_SHIFT) | (present as u64) << LAST_SHIFT | REDIRECTED
+            }
         })
     }
 
@@ -264,29 +280,42 @@ pub fn syn_sequence<P: Packet + ?Sized>(packet: &P, flow: &Flow) -> Option<u32> 
     let transport = usize::from(flow.transport);
     let [first, second, third]: [u32; 3] = packet.words(transport)?;
     if !flow.is_error() {
-        let is_answer = is_syn_ack(flow) || flow.tcp_flags & (tcp::RST | tcp::ACK) == tcp::RST | tcp::ACK;
+        let is_answer =
+            is_syn_ack(flow) || flow.tcp_flags & (tcp::RST | tcp::ACK) == tcp::RST | tcp::ACK;
         let acknowledged = is_answer.then_some(u32::from_be(third).wrapping_sub(1));
-        return if is_syn(flow) { Some(u32::from_be(second)) } else { acknowledged };
+        return if is_syn(flow) {
+            Some(u32::from_be(second))
+        } else {
+            acknowledged
+        };
     }
     let ([kind, code, ..], [version_and_len, ..]) = (first.to_ne_bytes(), third.to_ne_bytes());
     let quoted_header = match flow.version {
-        4 if kind == UNREACHABLE && code != FRAGMENTATION_NEEDED => usize::from(version_and_len & 0xf) * 4,
+        4 if kind == UNREACHABLE && code != FRAGMENTATION_NEEDED => {
+            usize::from(version_and_len & 0xf) * 4
+        }
         6 if kind == UNREACHABLE6 => IPV6_LEN,
         _ => return None,
     };
-    packet.words(transport + 8 + quoted_header + 4).map(|[sequence]: [u32; 1]| u32::from_be(sequence))
+    packet
+        .words(transport + 8 + quoted_header + 4)
+        .map(|[sequence]: [u32; 1]| u32::from_be(sequence))
 }
 
 /// Whether a TCP segment has data, or cannot be read.
 #[inline(always)]
 pub fn has_data<P: Packet + ?Sized>(packet: &P, flow: &Flow) -> bool {
     let transport = usize::from(flow.transport);
-    let (Some([first, second]), Some([offset])) = (packet.words(ETHERNET_LEN), packet.words(transport + 12))
+    let (Some([first, second]), Some([offset])) =
+        (packet.words(ETHERNET_LEN), packet.words(transport + 12))
     else {
         return true;
     };
-    let ([_, _, a, b], [c, d, ..], [offset, ..]) =
-        (first.to_ne_bytes(), second.to_ne_bytes(), offset.to_ne_bytes());
+    let ([_, _, a, b], [c, d, ..], [offset, ..]) = (
+        first.to_ne_bytes(),
+        second.to_ne_bytes(),
+        offset.to_ne_bytes(),
+    );
     // The frame may have padding behind the packet.
     let len = match flow.version {
         4 => usize::from(u16::from_be_bytes([a, b])),

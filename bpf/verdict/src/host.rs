@@ -2,7 +2,9 @@
 //!
 //! Without this traffic, the node could not learn that a wrong policy was deleted.
 
-use landbridge_bpf_maps::{Direction, Exemption, KEY_CHECK_PORT, NodeAddress, WIREGUARD_PORT, identity};
+use landbridge_bpf_maps::{
+    Direction, Exemption, KEY_CHECK_PORT, NodeAddress, WIREGUARD_PORT, identity,
+};
 
 use crate::conntrack::is_syn;
 use crate::masquerade::{MasqueradeMappings, forget_mapping, has_mapping};
@@ -23,7 +25,9 @@ pub fn always_passes(flow: &Flow, direction: Direction, peer: u32, tunnel_port: 
     let is_node = peer == identity::REMOTE_NODE;
     match flow.policy_protocol {
         protocol::ICMP | protocol::ICMP6 => is_node || flow.is_error(),
-        protocol::UDP if is_node && (u32::from(ports[1]) == tunnel_port || ports[1] == KEY_CHECK_PORT) => {
+        protocol::UDP
+            if is_node && (u32::from(ports[1]) == tunnel_port || ports[1] == KEY_CHECK_PORT) =>
+        {
             true
         }
         protocol::UDP if matches!(direction, Direction::Ingress) => {
@@ -46,7 +50,8 @@ pub fn is_exempt(
     matches!(flow.policy_protocol, protocol::TCP | protocol::UDP)
         && (peer == identity::REMOTE_NODE && contains(&Exemption::between_nodes(port))
             || matches!(direction, Direction::Egress)
-                && (contains(&Exemption::to(flow.destination, port)) || contains(&Exemption::to_any(port))))
+                && (contains(&Exemption::to(flow.destination, port))
+                    || contains(&Exemption::to_any(port))))
 }
 
 /// Whether a packet of a pod to the underlay address of a node takes the tunnel. Otherwise it is masqueraded, and the node
@@ -84,17 +89,41 @@ mod tests {
     fn flow(protocol: u8, source_port: u16, destination_port: u16) -> Flow {
         let (source, destination) = (v4([10, 1, 1, 3]), v4([172, 30, 1, 2]));
         let [source_port, destination_port] = [source_port, destination_port].map(u16::to_be_bytes);
-        let flow = Flow { source, origin: source, destination, ..Flow::default() };
-        Flow { source_port, destination_port, protocol, policy_protocol: protocol, ..flow }
+        let flow = Flow {
+            source,
+            origin: source,
+            destination,
+            ..Flow::default()
+        };
+        Flow {
+            source_port,
+            destination_port,
+            protocol,
+            policy_protocol: protocol,
+            ..flow
+        }
     }
 
     #[test]
     fn tunnels_probes_errors_and_dhcp_always_pass() {
-        let error = Flow { icmp_kind: IcmpKind::ERROR, ..flow(protocol::ICMP, 0, 0) };
+        let error = Flow {
+            icmp_kind: IcmpKind::ERROR,
+            ..flow(protocol::ICMP, 0, 0)
+        };
         for (flow, direction, peer, passes) in [
-            (flow(protocol::UDP, 50_000, 8472), Ingress, REMOTE_NODE, true),
+            (
+                flow(protocol::UDP, 50_000, 8472),
+                Ingress,
+                REMOTE_NODE,
+                true,
+            ),
             (flow(protocol::UDP, 50_000, 8472), Egress, WORLD, false),
-            (flow(protocol::TCP, 50_000, 8472), Ingress, REMOTE_NODE, false),
+            (
+                flow(protocol::TCP, 50_000, 8472),
+                Ingress,
+                REMOTE_NODE,
+                false,
+            ),
             (flow(protocol::ICMP, 1, 1), Ingress, REMOTE_NODE, true),
             (flow(protocol::ICMP, 1, 1), Ingress, WORLD, false),
             (error, Ingress, WORLD, true),
@@ -103,36 +132,66 @@ mod tests {
             (flow(protocol::UDP, 68, 67), Ingress, WORLD, false),
             (flow(protocol::UDP, 67, 53), Ingress, WORLD, false),
         ] {
-            assert_eq!(always_passes(&flow, direction, peer, 8472), passes, "{flow:?} {direction:?} {peer}");
+            assert_eq!(
+                always_passes(&flow, direction, peer, 8472),
+                passes,
+                "{flow:?} {direction:?} {peer}"
+            );
         }
     }
 
     #[test]
     fn an_exemption_opens_only_its_port_for_its_peers() {
-        let all =
-            [Exemption::between_nodes(2379), Exemption::to(v4([172, 30, 1, 2]), 443), Exemption::to_any(53)];
+        let all = [
+            Exemption::between_nodes(2379),
+            Exemption::to(v4([172, 30, 1, 2]), 443),
+            Exemption::to_any(53),
+        ];
         let is_open = |port, direction, peer| {
-            is_exempt(&flow(protocol::TCP, 2379, port), direction, peer, |key| all.contains(key))
+            is_exempt(&flow(protocol::TCP, 2379, port), direction, peer, |key| {
+                all.contains(key)
+            })
         };
         assert!(is_open(2379, Ingress, REMOTE_NODE) && is_open(2379, Egress, REMOTE_NODE));
         assert!(is_open(443, Egress, WORLD) && is_open(53, Egress, WORLD));
         assert!(!is_open(2379, Ingress, WORLD) && !is_open(2379, Egress, WORLD));
         assert!(!is_open(443, Ingress, WORLD) && !is_open(53, Ingress, WORLD));
-        assert!(!is_open(22, Ingress, REMOTE_NODE), "the source port does not count");
+        assert!(
+            !is_open(22, Ingress, REMOTE_NODE),
+            "the source port does not count"
+        );
     }
 
     #[test]
     fn a_tcp_connection_keeps_its_way_and_a_new_one_follows_the_policy() {
         let tables = Tables::default();
         let takes = |tcp_flags, has_policy| {
-            let flow = Flow { tcp_flags, ..flow(protocol::TCP, 40_000, 9100) };
-            takes_tunnel(&tables, &flow, 7, NodeAddress { node: NodeNumber(1), has_policy })
+            let flow = Flow {
+                tcp_flags,
+                ..flow(protocol::TCP, 40_000, 9100)
+            };
+            takes_tunnel(
+                &tables,
+                &flow,
+                7,
+                NodeAddress {
+                    node: NodeNumber(1),
+                    has_policy,
+                },
+            )
         };
         assert!(!takes(tcp::SYN, 0));
-        let source = MasqueradeEntry { address: v4([172, 30, 1, 1]), port: [40, 0], endpoint_tag: 7 };
+        let source = MasqueradeEntry {
+            address: v4([172, 30, 1, 1]),
+            port: [40, 0],
+            endpoint_tag: 7,
+        };
         store_mapping(&tables, &flow(protocol::TCP, 40_000, 9100), &source);
         assert!(!takes(tcp::ACK, 1), "it was masqueraded");
-        assert!(takes(tcp::SYN, 1) && takes(tcp::ACK, 1), "the same ports again");
+        assert!(
+            takes(tcp::SYN, 1) && takes(tcp::ACK, 1),
+            "the same ports again"
+        );
         assert!(takes(tcp::ACK, 0), "the policy is gone");
     }
 }

@@ -34,11 +34,19 @@ impl IcmpError {
         let is_v4 = version == 4;
         let (kind, code, rest) = match self {
             // Both versions have the MTU in the last two bytes.
-            Self::PacketTooBig(mtu) => (if is_v4 { 3 } else { 2 }, if is_v4 { 4 } else { 0 }, mtu as u32),
+            Self::PacketTooBig(mtu) => (
+                if is_v4 { 3 } else { 2 },
+                if is_v4 { 4 } else { 0 },
+                mtu as u32,
+            ),
             Self::TimeExceeded => (if is_v4 { 11 } else { 3 }, 0, 0),
             Self::PortUnreachable => (if is_v4 { 3 } else { 1 }, if is_v4 { 3 } else { 4 }, 0),
         };
-        IcmpHeader { kind, code, rest: rest.to_be() }
+        IcmpHeader {
+            kind,
+            code,
+            rest: rest.to_be(),
+        }
     }
 }
 
@@ -147,11 +155,18 @@ pub fn tunnel_mtu(node: &NodeEntry, overlay_mtu: u32, version: u8) -> u32 {
     const LONGER_HEADER: u32 = 20;
     /// IPv6 senders ignore less (RFC 8201, section 4).
     const SMALLEST6: u32 = 1280;
-    let of_interfaces =
-        if node.underlay.is_ipv4() { overlay_mtu } else { overlay_mtu.saturating_sub(LONGER_HEADER) };
+    let of_interfaces = if node.underlay.is_ipv4() {
+        overlay_mtu
+    } else {
+        overlay_mtu.saturating_sub(LONGER_HEADER)
+    };
     match node.mtu {
         0 => of_interfaces,
-        of_path => of_interfaces.min(if version == 4 { of_path } else { of_path.max(SMALLEST6) }),
+        of_path => of_interfaces.min(if version == 4 {
+            of_path
+        } else {
+            of_path.max(SMALLEST6)
+        }),
     }
 }
 
@@ -167,14 +182,19 @@ pub(crate) mod tests {
     }
 
     fn words<const N: usize>(bytes: &[u8]) -> [u32; N] {
-        core::array::from_fn(|place| u32::from_ne_bytes(bytes[4 * place..4 * place + 4].try_into().unwrap()))
+        core::array::from_fn(|place| {
+            u32::from_ne_bytes(bytes[4 * place..4 * place + 4].try_into().unwrap())
+        })
     }
 
     /// Computes the checksum byte by byte (RFC 1071): 0 if the data includes its correct checksum.
     fn check(parts: &[&[u8]]) -> u16 {
         let mut sum = 0u32;
         for part in parts {
-            sum += part.chunks(2).map(|pair| u32::from(u16::from_be_bytes([pair[0], pair[1]]))).sum::<u32>();
+            sum += part
+                .chunks(2)
+                .map(|pair| u32::from(u16::from_be_bytes([pair[0], pair[1]])))
+                .sum::<u32>();
         }
         while sum >> 16 != 0 {
             sum = (sum & 0xffff) + (sum >> 16);
@@ -184,7 +204,12 @@ pub(crate) mod tests {
 
     pub(crate) fn check6(packet: &[u8]) -> u16 {
         let len = u32::try_from(packet.len() - 40).unwrap().to_be_bytes();
-        check(&[&packet[8..40], &len, &[0, 0, 0, protocol::ICMP6], &packet[40..]])
+        check(&[
+            &packet[8..40],
+            &len,
+            &[0, 0, 0, protocol::ICMP6],
+            &packet[40..],
+        ])
     }
 
     fn frame(kind: [u8; 2], packet: &[u8]) -> Vec<u8> {
@@ -192,8 +217,8 @@ pub(crate) mod tests {
     }
 
     const SENT4: [u8; 28] = [
-        0x45, 0, 5, 220, 1, 2, 0x40, 0, 1, 6, 9, 9, 10, 1, 1, 10, 10, 2, 1, 10, 0x9c, 0x40, 1, 187, 1, 2, 3,
-        4,
+        0x45, 0, 5, 220, 1, 2, 0x40, 0, 1, 6, 9, 9, 10, 1, 1, 10, 10, 2, 1, 10, 0x9c, 0x40, 1, 187,
+        1, 2, 3, 4,
     ];
 
     #[test]
@@ -205,14 +230,31 @@ pub(crate) mod tests {
             (IcmpError::PortUnreachable, [3, 3, 0, 0, 0, 0]),
         ] {
             let error = bytes(&error4(router, trouble.header(4), &words(&SENT4)));
-            assert_eq!(usize::from(u16::from_be_bytes([error[2], error[3]])), error.len());
+            assert_eq!(
+                usize::from(u16::from_be_bytes([error[2], error[3]])),
+                error.len()
+            );
             assert_eq!((check(&[&error[..20]]), check(&[&error[20..]])), (0, 0));
-            assert_eq!((&error[12..16], &error[16..20]), (&router[..], &SENT4[12..16]));
-            assert_eq!([error[20], error[21], error[24], error[25], error[26], error[27]], expected);
+            assert_eq!(
+                (&error[12..16], &error[16..20]),
+                (&router[..], &SENT4[12..16])
+            );
+            assert_eq!(
+                [
+                    error[20], error[21], error[24], error[25], error[26], error[27]
+                ],
+                expected
+            );
             let mut flow = Flow::default();
-            assert_eq!(parse(&frame(TYPE_IPV4, &error)[..], &mut flow), Ok(Scope::Network));
+            assert_eq!(
+                parse(&frame(TYPE_IPV4, &error)[..], &mut flow),
+                Ok(Scope::Network)
+            );
             assert!(flow.is_error());
-            assert_eq!((flow.protocol, flow.source_port, flow.destination_port), (6, [1, 187], [0x9c, 0x40]));
+            assert_eq!(
+                (flow.protocol, flow.source_port, flow.destination_port),
+                (6, [1, 187], [0x9c, 0x40])
+            );
         }
         let (sender, router) = (Address([0xfd; 16]), Address([0xfc; 16]));
         let mut sent = [0; 4 * QUOTED6];
@@ -226,11 +268,20 @@ pub(crate) mod tests {
             (IcmpError::PortUnreachable, [1, 4], [0; 4]),
         ] {
             let error = bytes(&error6(&router, trouble.header(6), &words(&sent)));
-            assert_eq!((check6(&error), error[40], error[41], error[7]), (0, kind, code, HOPS));
-            assert_eq!(usize::from(u16::from_be_bytes([error[4], error[5]])), error.len() - 40);
+            assert_eq!(
+                (check6(&error), error[40], error[41], error[7]),
+                (0, kind, code, HOPS)
+            );
+            assert_eq!(
+                usize::from(u16::from_be_bytes([error[4], error[5]])),
+                error.len() - 40
+            );
             assert_eq!(error[44..48], rest);
             let mut flow = Flow::default();
-            assert_eq!(parse(&frame(TYPE_IPV6, &error)[..], &mut flow), Ok(Scope::Network));
+            assert_eq!(
+                parse(&frame(TYPE_IPV6, &error)[..], &mut flow),
+                Ok(Scope::Network)
+            );
             assert!(flow.is_error());
             assert_eq!((flow.source, flow.destination), (router, sender));
             assert_eq!((flow.destination_port, flow.source_port), ([1, 2], [3, 4]));

@@ -1,7 +1,8 @@
 //! The identity and the node of an address, and the structure of identity numbers.
 
 use landbridge_bpf_maps::{
-    Address, BlockEntry, Direction, IpcacheEntry, NodeAddress, NodeEntry, NodeNumber, PolicySet, identity,
+    Address, BlockEntry, Direction, IpcacheEntry, NodeAddress, NodeEntry, NodeNumber, PolicySet,
+    identity,
 };
 
 use crate::packet::Flow;
@@ -77,8 +78,16 @@ mod tests {
             (identity::MAX + 1, 16, false, 256, false),
         ] {
             assert_eq!(is_allocated(identity), allocated, "{identity:#x}");
-            assert_eq!(cluster_of(identity, shift), cluster, "{identity:#x} >> {shift}");
-            assert_eq!(is_cluster_only(identity, shift), cluster_only, "{identity:#x} >> {shift}");
+            assert_eq!(
+                cluster_of(identity, shift),
+                cluster,
+                "{identity:#x} >> {shift}"
+            );
+            assert_eq!(
+                is_cluster_only(identity, shift),
+                cluster_only,
+                "{identity:#x} >> {shift}"
+            );
         }
     }
 }

@@ -166,7 +166,11 @@ pub fn replace<S: Storage>(
 ///
 /// # Errors
 /// Likewise.
-pub fn add<S: Storage>(storage: &mut S, address: &Address, entry: IpcacheEntry) -> Result<(), S::Error> {
+pub fn add<S: Storage>(
+    storage: &mut S,
+    address: &Address,
+    entry: IpcacheEntry,
+) -> Result<(), S::Error> {
     let words = storage.line().words();
     if let Some(slot) = slots(address).find(|slot| words[*slot] & ONE_SEQUENCE == 0) {
         if !address.is_ipv4() {
@@ -175,14 +179,19 @@ pub fn add<S: Storage>(storage: &mut S, address: &Address, entry: IpcacheEntry) 
             storage.write(slot + FIRST_BYTES + 1, b);
         }
         storage.write(slot + ENTRY, word_of(entry));
-        storage.write(slot, changed(words[slot]) & !ADDRESS_SUFFIX | taken_by(address) & ADDRESS_SUFFIX);
+        storage.write(
+            slot,
+            changed(words[slot]) & !ADDRESS_SUFFIX | taken_by(address) & ADDRESS_SUFFIX,
+        );
         return Ok(());
     }
     // `overflow` is incremented first, and decremented last, so that lookups never miss the entry.
     if words[0] & OVERFLOW != OVERFLOW {
         storage.write(0, words[0] + ONE_OVERFLOW);
     }
-    storage.put_into_rest(address, entry).inspect_err(|_| storage.write(0, words[0]))
+    storage
+        .put_into_rest(address, entry)
+        .inspect_err(|_| storage.write(0, words[0]))
 }
 
 /// Removes an address; returns whether it had an entry.
@@ -217,17 +226,27 @@ pub fn entries(
         let [a, b, c] = if is_ipv4 {
             Address::IPV4_PREFIX
         } else {
-            let ([a, b], [c, _]) = (halves(words[slot + FIRST_BYTES]), halves(words[slot + FIRST_BYTES + 1]));
+            let ([a, b], [c, _]) = (
+                halves(words[slot + FIRST_BYTES]),
+                halves(words[slot + FIRST_BYTES + 1]),
+            );
             [a, b, c]
         };
         let [last, _] = halves(words[slot]);
-        (Address::from_words([a, b, c, last]), entry_of(words[slot + ENTRY]))
+        (
+            Address::from_words([a, b, c, last]),
+            entry_of(words[slot + ENTRY]),
+        )
     })
 }
 
 /// Indices of the first words of the slots that an address may use.
 fn slots(address: &Address) -> impl Iterator<Item = usize> {
-    (0..LINE).step_by(if address.is_ipv4() { IPV4_SLOT } else { IPV6_SLOT })
+    (0..LINE).step_by(if address.is_ipv4() {
+        IPV4_SLOT
+    } else {
+        IPV6_SLOT
+    })
 }
 
 fn is_at(words: &[u64; LINE], slot: usize, address: &Address) -> bool {
@@ -260,7 +279,10 @@ const fn word_of(entry: IpcacheEntry) -> u64 {
 #[inline(always)]
 const fn entry_of(word: u64) -> IpcacheEntry {
     let [identity, node] = halves(word);
-    IpcacheEntry { identity, node: NodeNumber(node) }
+    IpcacheEntry {
+        identity,
+        node: NodeNumber(node),
+    }
 }
 
 /// Two 32-bit words as one of 64 bits, the first one at the lower address: the BPF machine is little-endian.

@@ -24,14 +24,21 @@ const FREE: u16 = u16::MAX;
 /// Returns the table length for backends of these weights; `None` if there are too many for any table.
 pub fn table_len(weights: impl Iterator<Item = u16> + Clone) -> Option<u32> {
     let weights = weights.map(|weight| u64::from(weight.max(1)));
-    let (count, sum) = weights.clone().fold((0, 0), |(count, sum), weight| (count + 1, sum + weight));
+    let (count, sum) = weights
+        .clone()
+        .fold((0, 0), |(count, sum), weight| (count + 1, sum + weight));
     let smallest = weights.min()?;
     let [.., largest_table] = LENGTHS;
     if count > u64::from(largest_table) {
         return None;
     }
     let wanted = (SLOTS_PER_BACKEND * count).max(SLOTS_OF_SMALLEST * sum.div_ceil(smallest));
-    Some(LENGTHS.into_iter().find(|len| u64::from(*len) >= wanted).unwrap_or(largest_table))
+    Some(
+        LENGTHS
+            .into_iter()
+            .find(|len| u64::from(*len) >= wanted)
+            .unwrap_or(largest_table),
+    )
 }
 
 /// The order in which a backend takes slots.
@@ -52,7 +59,10 @@ pub struct Permutation {
 impl Permutation {
     /// The permutation of the backend with index `place`, for a table of `len` slots.
     pub fn new(backend: &Backend, place: u16, len: u32) -> Self {
-        let hash = Hash::new().address(&backend.address).ports(backend.port, [0; 2]).end();
+        let hash = Hash::new()
+            .address(&backend.address)
+            .ports(backend.port, [0; 2])
+            .end();
         let [start, step] = [hash >> 32, hash & u64::from(u32::MAX)];
         Self {
             name: (backend.address.0, backend.port),
@@ -75,8 +85,16 @@ fn scaled(number: u64, bound: u32) -> u32 {
 pub fn fill(table: &mut [u16], permutations: &mut [Permutation]) {
     table.fill(FREE);
     permutations.sort_unstable_by_key(|permutation| permutation.name);
-    let Some(largest) = permutations.iter().map(|permutation| permutation.weight).max() else { return };
-    let Ok(len) = u32::try_from(table.len()) else { return };
+    let Some(largest) = permutations
+        .iter()
+        .map(|permutation| permutation.weight)
+        .max()
+    else {
+        return;
+    };
+    let Ok(len) = u32::try_from(table.len()) else {
+        return;
+    };
     // Start with half a turn, so that rounding does not favour the largest weight.
     for permutation in &mut *permutations {
         permutation.credit = largest / 2;
@@ -116,11 +134,17 @@ mod tests {
 
     fn table(backends: &[Backend]) -> Vec<Backend> {
         let len = table_len(backends.iter().map(|backend| backend.weight)).unwrap();
-        let mut permutations: Vec<Permutation> =
-            backends.iter().zip(0..).map(|(backend, place)| Permutation::new(backend, place, len)).collect();
+        let mut permutations: Vec<Permutation> = backends
+            .iter()
+            .zip(0..)
+            .map(|(backend, place)| Permutation::new(backend, place, len))
+            .collect();
         let mut table = vec![0; len as usize];
         fill(&mut table, &mut permutations);
-        table.into_iter().map(|place| backends[usize::from(place)]).collect()
+        table
+            .into_iter()
+            .map(|place| backends[usize::from(place)])
+            .collect()
     }
 
     fn backend(number: u16) -> Backend {
@@ -129,7 +153,10 @@ mod tests {
     }
 
     fn backends(weight: impl Strategy<Value = u16>) -> impl Strategy<Value = Vec<Backend>> {
-        let one = (any::<u16>(), weight).prop_map(|(number, weight)| Backend { weight, ..backend(number) });
+        let one = (any::<u16>(), weight).prop_map(|(number, weight)| Backend {
+            weight,
+            ..backend(number)
+        });
         proptest::collection::btree_map(any::<u16>(), one, 1..40).prop_map(|found| {
             let mut backends: Vec<Backend> = found.into_values().collect();
             backends.sort_unstable_by_key(|backend| (backend.address, backend.port));
@@ -194,8 +221,9 @@ mod tests {
         let (mut moved_in_all, mut slots) = (0, 0);
         for count in 2..40u16 {
             for left in (0..count).step_by(3) {
-                let mut backends: Vec<Backend> =
-                    (0..count).map(|number| backend(count * 1000 + number * 7)).collect();
+                let mut backends: Vec<Backend> = (0..count)
+                    .map(|number| backend(count * 1000 + number * 7))
+                    .collect();
                 if let Some((moved, len)) = moved(&mut backends, usize::from(left)) {
                     (moved_in_all, slots) = (moved_in_all + moved, slots + len);
                 }
@@ -211,8 +239,15 @@ mod tests {
             [of(0, 1), of(1, 1), of(2, 7), of(3, 1), of(6, 1)],
             [None, Some(251), Some(251), Some(509), Some(1021)]
         );
-        assert_eq!([of(655, 1), of(65_521, 1), of(65_522, 1)], [Some(65_521), Some(65_521), None]);
-        assert_eq!(table_len([1, 99].into_iter()), Some(1021), "the small backend has slots");
+        assert_eq!(
+            [of(655, 1), of(65_521, 1), of(65_522, 1)],
+            [Some(65_521), Some(65_521), None]
+        );
+        assert_eq!(
+            table_len([1, 99].into_iter()),
+            Some(1021),
+            "the small backend has slots"
+        );
     }
 
     #[test]
@@ -221,7 +256,10 @@ mod tests {
         let table = table(&[backend(1), backend(2), backend(3)]);
         let places: BTreeSet<Address> = table.iter().map(|backend| backend.address).collect();
         assert_eq!(places.len(), 3);
-        let first: Vec<u8> = table[..16].iter().map(|backend| backend.address.0[15]).collect();
+        let first: Vec<u8> = table[..16]
+            .iter()
+            .map(|backend| backend.address.0[15])
+            .collect();
         assert_eq!(first, [2, 2, 3, 3, 3, 1, 1, 1, 1, 1, 3, 3, 3, 2, 1, 1]);
     }
 }

@@ -18,7 +18,9 @@
 //! - The entries of a connection stay until another one needs the room, see [`owners`](crate::owners).
 //! - Replies to a client that connected to the pod's own address keep that address.
 
-use landbridge_bpf_maps::{Address, ConnectionKey, Direction, MasqueradeEntry, MasqueradeKey, Reason};
+use landbridge_bpf_maps::{
+    Address, ConnectionKey, Direction, MasqueradeEntry, MasqueradeKey, Reason,
+};
 
 use crate::conntrack::{Connections, REPLACEABLE, is_syn, is_syn_ack};
 use crate::packet::{Flow, has_ports, protocol};
@@ -87,7 +89,11 @@ const fn key_of(flow: &Flow) -> MasqueradeKey {
 /// The entry for replies if the sender of this packet owns the port.
 #[inline(always)]
 const fn port_holder(flow: &Flow, endpoint_tag: u16) -> MasqueradeEntry {
-    MasqueradeEntry { address: flow.origin, port: flow.source_port, endpoint_tag }
+    MasqueradeEntry {
+        address: flow.origin,
+        port: flow.source_port,
+        endpoint_tag,
+    }
 }
 
 /// Returns the node's address and port for a packet of the pod with this endpoint tag, if the connection has
@@ -103,7 +109,8 @@ pub fn existing_mapping<T: MasqueradeMappings>(
     let mut key = key_of(flow);
     let entry = tables.mapping(&key)?;
     (key.local, key.local_port) = (entry.address, entry.port);
-    let is_ours = entry.address == *node && tables.mapping(&key)? == port_holder(flow, endpoint_tag);
+    let is_ours =
+        entry.address == *node && tables.mapping(&key)? == port_holder(flow, endpoint_tag);
     is_ours.then_some(entry)
 }
 
@@ -117,7 +124,11 @@ pub fn has_mapping<T: MasqueradeMappings>(tables: &T, flow: &Flow) -> bool {
 /// that connected to the pod's own address, or an error. `now` is the monotonic clock in nanoseconds.
 #[inline(always)]
 pub fn keeps_source<T: Connections>(tables: &T, flow: &Flow, endpoint_tag: u16, now: u64) -> bool {
-    flow.is_error() || tables.has_connection(&flow.replied_connection(Direction::Egress, endpoint_tag), now)
+    flow.is_error()
+        || tables.has_connection(
+            &flow.replied_connection(Direction::Egress, endpoint_tag),
+            now,
+        )
 }
 
 /// Masquerades a new connection: finds a free port and stores both entries.
@@ -148,7 +159,10 @@ pub fn create_mapping<T: MasqueradeMappings + Connections>(
         let [.., a, b] = (first + place).to_be_bytes();
         source.port = [a, b];
         if tables.take_port(flow, source, now, tries >= TRIES / 2) {
-            return tables.store_mapping(flow, source).then_some(()).ok_or(Reason::CONNECTION_NOT_TRACKED);
+            return tables
+                .store_mapping(flow, source)
+                .then_some(())
+                .ok_or(Reason::CONNECTION_NOT_TRACKED);
         }
         number = number.wrapping_add(STRIDE);
         tries += 1;
@@ -168,7 +182,11 @@ pub fn take_port<T: MasqueradeMappings + Connections + ?Sized>(
     now: u64,
     replaces: bool,
 ) -> bool {
-    let back = MasqueradeKey { local: source.address, local_port: source.port, ..key_of(flow) };
+    let back = MasqueradeKey {
+        local: source.address,
+        local_port: source.port,
+        ..key_of(flow)
+    };
     let back = reloaded(&back);
     let Some(holder) = tables.mapping(back) else {
         return tables.claim_mapping(back, &port_holder(flow, source.endpoint_tag));
@@ -191,7 +209,11 @@ const fn connection_of(holder: &MasqueradeEntry, back: &MasqueradeKey) -> Connec
         source: holder.address,
         destination: back.remote,
         source_port: holder.port,
-        destination_port: if has_ports(back.protocol) { back.remote_port } else { holder.port },
+        destination_port: if has_ports(back.protocol) {
+            back.remote_port
+        } else {
+            holder.port
+        },
         protocol: back.protocol,
         direction: Direction::Egress as u8,
         endpoint_tag: holder.endpoint_tag,
@@ -219,14 +241,27 @@ pub fn forget_mapping<T: MasqueradeMappings>(tables: &T, connection: &Connection
         protocol: connection.protocol,
         reserved: [0; 3],
     };
-    let Some(entry) = tables.mapping(&key).filter(|entry| entry.endpoint_tag == connection.endpoint_tag)
+    let Some(entry) = tables
+        .mapping(&key)
+        .filter(|entry| entry.endpoint_tag == connection.endpoint_tag)
     else {
         return;
     };
     tables.remove_mapping(&key);
     (key.local, key.local_port) = (entry.address, entry.port);
-    let ConnectionKey { source: address, source_port: port, endpoint_tag, .. } = *reloaded(connection);
-    if tables.mapping(&key) == Some(MasqueradeEntry { address, port, endpoint_tag }) {
+    let ConnectionKey {
+        source: address,
+        source_port: port,
+        endpoint_tag,
+        ..
+    } = *reloaded(connection);
+    if tables.mapping(&key)
+        == Some(MasqueradeEntry {
+            address,
+            port,
+            endpoint_tag,
+        })
+    {
         tables.remove_mapping(&key);
     }
 }

@@ -59,7 +59,11 @@ pub fn check<P: Packet + ?Sized>(
         // table of the node with invented addresses. Duplicate address detection has no sender.
         let [sender] = packet.words(ETHERNET_LEN + ARP_SENDER).ok_or(cut_off)?;
         let is_own = sender == 0 || is_own(&Address::from_ipv4(sender.to_ne_bytes()));
-        return if is_own { Ok(NdpAction::Pass) } else { Err(Reason::INVALID_SOURCE) };
+        return if is_own {
+            Ok(NdpAction::Pass)
+        } else {
+            Err(Reason::INVALID_SOURCE)
+        };
     }
     let header: [u32; 6] = packet.words(ETHERNET_LEN).ok_or(cut_off)?;
     let [_, next, source @ ..] = header;
@@ -69,7 +73,11 @@ pub fn check<P: Packet + ?Sized>(
     if !source.is_none() && !is_self(&source) {
         return Err(Reason::INVALID_SOURCE);
     }
-    let begin = if next == HOP_BY_HOP { MESSAGE + HOP_BY_HOP_LEN } else { MESSAGE };
+    let begin = if next == HOP_BY_HOP {
+        MESSAGE + HOP_BY_HOP_LEN
+    } else {
+        MESSAGE
+    };
     let [message] = packet.words(begin).ok_or(cut_off)?;
     let [message, _, _, _] = message.to_ne_bytes();
     match (next, message) {
@@ -103,7 +111,11 @@ const fn is_link_local(address: &Address) -> bool {
 /// It is everything behind the Ethernet header, as words in the byte order of the packet.
 #[inline(always)]
 #[must_use]
-pub fn advertisement(gateway: &Address, solicitor: &Address, mac: [u8; 6]) -> [u32; ADVERTISEMENT_WORDS] {
+pub fn advertisement(
+    gateway: &Address,
+    solicitor: &Address,
+    mac: [u8; 6],
+) -> [u32; ADVERTISEMENT_WORDS] {
     const KIND: [u8; 2] = [ADVERTISEMENT, 0];
     /// Router, solicited, override.
     const FLAGS: u8 = 0xe0;
@@ -167,29 +179,95 @@ mod tests {
     fn a_pod_may_only_speak_for_its_own_addresses() {
         let (spoofed, forbidden) = (Err(Reason::INVALID_SOURCE), Err(Reason::FORBIDDEN_ICMP6));
         for (name, source, kind, target, expected) in [
-            ("solicitation for the gateway", OWN, 135, GATEWAY, Ok(NdpAction::Advertise(OWN))),
-            ("the same from the link-local address", LINK, 135, GATEWAY, Ok(NdpAction::Advertise(LINK))),
-            ("duplicate address detection", UNSPECIFIED, 135, OWN, Ok(NdpAction::Pass)),
-            ("solicitation for another pod", OWN, 135, OTHER, Ok(NdpAction::Pass)),
-            ("solicitation from a foreign address", OTHER, 135, GATEWAY, spoofed),
-            ("advertisement of its own address", OWN, 136, OWN, Ok(NdpAction::Pass)),
-            ("advertisement of its link-local address", OWN, 136, LINK, Ok(NdpAction::Pass)),
-            ("advertisement of a foreign address", OWN, 136, OTHER, spoofed),
+            (
+                "solicitation for the gateway",
+                OWN,
+                135,
+                GATEWAY,
+                Ok(NdpAction::Advertise(OWN)),
+            ),
+            (
+                "the same from the link-local address",
+                LINK,
+                135,
+                GATEWAY,
+                Ok(NdpAction::Advertise(LINK)),
+            ),
+            (
+                "duplicate address detection",
+                UNSPECIFIED,
+                135,
+                OWN,
+                Ok(NdpAction::Pass),
+            ),
+            (
+                "solicitation for another pod",
+                OWN,
+                135,
+                OTHER,
+                Ok(NdpAction::Pass),
+            ),
+            (
+                "solicitation from a foreign address",
+                OTHER,
+                135,
+                GATEWAY,
+                spoofed,
+            ),
+            (
+                "advertisement of its own address",
+                OWN,
+                136,
+                OWN,
+                Ok(NdpAction::Pass),
+            ),
+            (
+                "advertisement of its link-local address",
+                OWN,
+                136,
+                LINK,
+                Ok(NdpAction::Pass),
+            ),
+            (
+                "advertisement of a foreign address",
+                OWN,
+                136,
+                OTHER,
+                spoofed,
+            ),
             ("advertisement of the gateway", LINK, 136, GATEWAY, spoofed),
-            ("router solicitation", LINK, 133, UNSPECIFIED, Ok(NdpAction::Ignore)),
+            (
+                "router solicitation",
+                LINK,
+                133,
+                UNSPECIFIED,
+                Ok(NdpAction::Ignore),
+            ),
             ("router advertisement", LINK, 134, UNSPECIFIED, forbidden),
             ("redirect", LINK, 137, OTHER, forbidden),
         ] {
-            assert_eq!(checked(&frame(source, 58, &message(kind, target))), expected, "{name}");
+            assert_eq!(
+                checked(&frame(source, 58, &message(kind, target))),
+                expected,
+                "{name}"
+            );
         }
         let arp = |sender: [u8; 4]| {
             let frame = [&[0; 12][..], &[8, 6], &[0; 14], &sender, &[0; 10]].concat();
             assert_eq!(parse(&frame[..], &mut Flow::default()), Ok(Scope::Link));
-            check(&frame[..], &GATEWAY, |address| *address == Address::from_ipv4([10, 1, 1, 10]))
+            check(&frame[..], &GATEWAY, |address| {
+                *address == Address::from_ipv4([10, 1, 1, 10])
+            })
         };
         let senders = [[0; 4], [10, 1, 1, 10], [10, 1, 1, 11]];
-        assert_eq!(senders.map(arp), [Ok(NdpAction::Pass), Ok(NdpAction::Pass), spoofed]);
-        assert_eq!(checked(&frame(OWN, 58, &[135, 0, 0, 0, 0, 0, 0, 0])), Err(Reason::INVALID_PACKET));
+        assert_eq!(
+            senders.map(arp),
+            [Ok(NdpAction::Pass), Ok(NdpAction::Pass), spoofed]
+        );
+        assert_eq!(
+            checked(&frame(OWN, 58, &[135, 0, 0, 0, 0, 0, 0, 0])),
+            Err(Reason::INVALID_PACKET)
+        );
     }
 
     #[test]
@@ -203,7 +281,11 @@ mod tests {
             assert_eq!(checked(&behind(kind)), Ok(NdpAction::Pass), "{kind}");
         }
         for kind in 133..=137 {
-            assert_eq!(checked(&behind(kind)), Err(Reason::FORBIDDEN_ICMP6), "{kind}");
+            assert_eq!(
+                checked(&behind(kind)),
+                Err(Reason::FORBIDDEN_ICMP6),
+                "{kind}"
+            );
         }
     }
 
@@ -211,8 +293,17 @@ mod tests {
     fn the_gateway_is_advertised_to_the_solicitor() {
         let (gateway, solicitor) = (Address([0xfd; 16]), Address([0xfe; 16]));
         let sent = bytes(&advertisement(&gateway, &solicitor, [2, 0, 0, 1, 2, 3]));
-        assert_eq!((check6(&sent), sent[7], sent[40], sent[44]), (0, 255, 136, 0xe0));
-        assert_eq!((&sent[8..24], &sent[24..40]), (&gateway.0[..], &solicitor.0[..]));
-        assert_eq!((&sent[48..64], &sent[64..]), (&gateway.0[..], &[2, 1, 2, 0, 0, 1, 2, 3][..]));
+        assert_eq!(
+            (check6(&sent), sent[7], sent[40], sent[44]),
+            (0, 255, 136, 0xe0)
+        );
+        assert_eq!(
+            (&sent[8..24], &sent[24..40]),
+            (&gateway.0[..], &solicitor.0[..])
+        );
+        assert_eq!(
+            (&sent[48..64], &sent[64..]),
+            (&gateway.0[..], &[2, 1, 2, 0, 0, 1, 2, 3][..])
+        );
     }
 }

@@ -35,7 +35,12 @@ const GRACE: u32 = 2;
 /// `turn` is the number of translations before this one, and `random` any number. `remaining` returns the
 /// [`remaining_lifetime`] of a slot.
 #[inline(always)]
-pub fn slot_to_reuse(slots: u32, turn: u32, random: u32, remaining: impl Fn(u32) -> u32) -> Option<u32> {
+pub fn slot_to_reuse(
+    slots: u32,
+    turn: u32,
+    random: u32,
+    remaining: impl Fn(u32) -> u32,
+) -> Option<u32> {
     let mut slot = turn.checked_rem(slots)?;
     let (mut number, mut probes) = (u64::from(random), 0);
     // The lifetime is above the slot, so that the minimum also tells the slot.
@@ -43,7 +48,11 @@ pub fn slot_to_reuse(slots: u32, turn: u32, random: u32, remaining: impl Fn(u32)
     while probes < PROBES {
         earliest = smaller(earliest, u64::from(remaining(slot)) << 31 | u64::from(slot));
         probes += 1;
-        let enough = if probes < PROBES_FOR_ENDED { ENDED } else { LIFETIME_OPENING };
+        let enough = if probes < PROBES_FOR_ENDED {
+            ENDED
+        } else {
+            LIFETIME_OPENING
+        };
         if earliest >> 31 <= u64::from(enough) {
             return u32::try_from(earliest & ((1 << 31) - 1)).ok();
         }
@@ -101,14 +110,20 @@ mod tests {
                 probes.set(probes.get() + 1);
                 lifetime
             };
-            assert_eq!((slot_to_reuse(100, 207, 5, remaining), probes.get()), (Some(7), 1));
+            assert_eq!(
+                (slot_to_reuse(100, 207, 5, remaining), probes.get()),
+                (Some(7), 1)
+            );
         }
     }
 
     #[test]
     fn ended_connections_go_before_opening_ones_and_established_ones_never() {
         assert_eq!(chosen(&[LIFETIME_OPENING, 0], 0, 1), Some(1));
-        assert_eq!(chosen(&[LIFETIME_OPENING, LIFETIME_TCP_CLOSED], 0, 1), Some(1));
+        assert_eq!(
+            chosen(&[LIFETIME_OPENING, LIFETIME_TCP_CLOSED], 0, 1),
+            Some(1)
+        );
         assert_eq!(chosen(&[ESTABLISHED, LIFETIME_OPENING], 0, 1), Some(1));
         assert_eq!(chosen(&[ESTABLISHED, LIFETIME_OPENING + 1], 0, 1), None);
         assert_eq!(chosen(&[], 0, 1), None);
@@ -116,17 +131,28 @@ mod tests {
 
     #[test]
     fn a_long_row_of_established_connections_refuses_nobody() {
-        let lifetimes: Vec<_> = (0..4_000).map(|slot| if slot < 2_000 { ESTABLISHED } else { 0 }).collect();
+        let lifetimes: Vec<_> = (0..4_000)
+            .map(|slot| if slot < 2_000 { ESTABLISHED } else { 0 })
+            .collect();
         for turn in 0..2_000 {
-            assert!(chosen(&lifetimes, turn, turn).is_some_and(|slot| slot >= 2_000), "{turn}");
+            assert!(
+                chosen(&lifetimes, turn, turn).is_some_and(|slot| slot >= 2_000),
+                "{turn}"
+            );
         }
     }
 
     #[test]
     fn a_new_owner_counts_as_opening_before_it_has_a_connection() {
-        let owner = Owner { created_at: 100, ..Owner::default() };
+        let owner = Owner {
+            created_at: 100,
+            ..Owner::default()
+        };
         let at = |owner, time| remaining_lifetime(owner, to_nanoseconds(time), || 0);
-        assert_eq!([99, 100, 101, 102].map(|time| at(&owner, time) > ENDED), [true, true, true, false]);
+        assert_eq!(
+            [99, 100, 101, 102].map(|time| at(&owner, time) > ENDED),
+            [true, true, true, false]
+        );
         assert_eq!(at(&Owner::default(), 1), 0);
     }
 

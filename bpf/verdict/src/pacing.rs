@@ -22,11 +22,21 @@ pub struct Departure {
 /// alone, so that a socket with a slow pace does not hold up the others.
 #[inline(always)]
 #[must_use]
-pub fn schedule(bits_per_second: u64, next: u64, len: u32, wanted: u64, now: u64) -> Option<Departure> {
+pub fn schedule(
+    bits_per_second: u64,
+    next: u64,
+    len: u32,
+    wanted: u64,
+    now: u64,
+) -> Option<Departure> {
     let start = next.max(now);
-    let duration = u64::from(len).wrapping_mul(BIT_NANOSECONDS).checked_div(bits_per_second)?;
-    (start - now <= HORIZON)
-        .then_some(Departure { at: start.max(wanted), next: start.wrapping_add(duration) })
+    let duration = u64::from(len)
+        .wrapping_mul(BIT_NANOSECONDS)
+        .checked_div(bits_per_second)?;
+    (start - now <= HORIZON).then_some(Departure {
+        at: start.max(wanted),
+        next: start.wrapping_add(duration),
+    })
 }
 
 #[cfg(test)]
@@ -40,14 +50,26 @@ mod tests {
     #[test]
     fn packets_follow_each_other_at_the_rate() {
         let first = schedule(RATE, 0, 1250, 0, 7).unwrap();
-        assert_eq!(first, Departure { at: 7, next: 1_000_007 });
+        assert_eq!(
+            first,
+            Departure {
+                at: 7,
+                next: 1_000_007
+            }
+        );
         assert_eq!(
             schedule(RATE, first.next, 1250, 0, 8),
-            Some(Departure { at: 1_000_007, next: 2_000_007 })
+            Some(Departure {
+                at: 1_000_007,
+                next: 2_000_007
+            })
         );
         assert_eq!(
             schedule(RATE, first.next, 1250, 9_000_000, 8),
-            Some(Departure { at: 9_000_000, next: 2_000_007 })
+            Some(Departure {
+                at: 9_000_000,
+                next: 2_000_007
+            })
         );
     }
 

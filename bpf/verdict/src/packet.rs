@@ -93,8 +93,9 @@ pub enum Scope {
 #[inline(always)]
 pub fn parse<P: Packet + ?Sized>(packet: &P, flow: &mut Flow) -> Result<Scope, Reason> {
     // From the end of the Ethernet header to that of an IPv4 header without options: no packet is shorter.
-    let [link, header @ ..]: [u32; 1 + ipv4::WORDS] =
-        packet.first_words(ETHERNET_LEN - 4).ok_or(Reason::INVALID_PACKET)?;
+    let [link, header @ ..]: [u32; 1 + ipv4::WORDS] = packet
+        .first_words(ETHERNET_LEN - 4)
+        .ok_or(Reason::INVALID_PACKET)?;
     match second(link) {
         TYPE_IPV4 => ipv4::read(&header, packet.zero(), flow)?,
         TYPE_IPV6 => ipv6::read(packet, flow)?,
@@ -107,7 +108,11 @@ pub fn parse<P: Packet + ?Sized>(packet: &P, flow: &mut Flow) -> Result<Scope, R
     let [none, _] = none;
     (flow.tcp_flags, flow.policy_protocol, flow.icmp_kind) = (none, flow.protocol, IcmpKind::OTHER);
     if flow.fragment == Fragment::LATER {
-        return if is_supported(flow) { Ok(Scope::Network) } else { Err(Reason::UNKNOWN_TRANSPORT) };
+        return if is_supported(flow) {
+            Ok(Scope::Network)
+        } else {
+            Err(Reason::UNKNOWN_TRANSPORT)
+        };
     }
     read_transport(packet, flow)
 }
@@ -124,7 +129,11 @@ fn read_transport<P: Packet + ?Sized>(packet: &P, flow: &mut Flow) -> Result<Sco
             let [ports, _, _, flags]: [u32; 4] = packet.words(at).ok_or(cut_off)?;
             set_ports(flow, ports);
             [_, flow.tcp_flags] = first(flags);
-            if has_valid_flags(flow.tcp_flags) { Ok(Scope::Network) } else { Err(Reason::INVALID_CONNECTION) }
+            if has_valid_flags(flow.tcp_flags) {
+                Ok(Scope::Network)
+            } else {
+                Err(Reason::INVALID_CONNECTION)
+            }
         }
         protocol::UDP | protocol::SCTP => {
             let [ports, tag] = packet.words(at).ok_or(cut_off)?;

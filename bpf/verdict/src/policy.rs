@@ -10,8 +10,8 @@
 //! might be the denied ones.
 
 use landbridge_bpf_maps::{
-    BlockEntry, Direction, KeyForms, PeerKind, PolicyEntry, PolicyKey, PolicySet, PolicyVerdict, Proxy,
-    identity,
+    BlockEntry, Direction, KeyForms, PeerKind, PolicyEntry, PolicyKey, PolicySet, PolicyVerdict,
+    Proxy, identity,
 };
 
 use crate::identity::{Ipcache, cluster_of, is_allocated};
@@ -32,7 +32,11 @@ pub trait Rules {
     /// Calls [`Rules::verdict`], unless the set has no key of this form.
     #[inline(always)]
     fn form_verdict(&self, key: &PolicyKey, form: KeyForms, unused_forms: KeyForms) -> u8 {
-        if unused_forms.has(form) { 0 } else { self.verdict(key) }
+        if unused_forms.has(form) {
+            0
+        } else {
+            self.verdict(key)
+        }
     }
 
     /// Calls [`range_verdict`] with these rules.
@@ -53,7 +57,9 @@ pub trait Rules {
     where
         Self: Ipcache,
     {
-        matching(self, question, |set| self.block_around_peer(set, flow, direction))
+        matching(self, question, |set| {
+            self.block_around_peer(set, flow, direction)
+        })
     }
 
     /// Calls [`verdicts`] with these rules.
@@ -97,7 +103,14 @@ impl PolicyQuery {
     /// The key of the rule for the port itself and this [`PeerKind`]; `None` if the kind does not cover the peer.
     #[inline(always)]
     const fn key(&self, kind: u8) -> Option<PolicyKey> {
-        let Self { set, peer, shift, protocol, port, .. } = *self;
+        let Self {
+            set,
+            peer,
+            shift,
+            protocol,
+            port,
+            ..
+        } = *self;
         if !is_allocated(peer) && kind != IDENTITY && kind != ANY {
             return None;
         }
@@ -140,7 +153,11 @@ pub fn matching<R: Rules + ?Sized>(
     block: impl FnOnce(PolicySet) -> BlockEntry,
 ) -> u8 {
     let is_name = question.peer >= identity::FIRST_NAME;
-    let peer = if is_name { question.peer } else { question.peer.min(identity::FIRST_LOCAL) };
+    let peer = if is_name {
+        question.peer
+    } else {
+        question.peer.min(identity::FIRST_LOCAL)
+    };
     question.peer = peer;
     let mut seen = all_verdicts(rules, question);
     if !question.unused_forms.has(KeyForms::UNKNOWN_PODS)
@@ -152,7 +169,11 @@ pub fn matching<R: Rules + ?Sized>(
     }
     if !question.unused_forms.has(KeyForms::BLOCKS) && peer != identity::WORLD {
         let BlockEntry { outside, mesh } = block(question.set);
-        question.peer = if peer == identity::FIRST_LOCAL { outside } else { mesh };
+        question.peer = if peer == identity::FIRST_LOCAL {
+            outside
+        } else {
+            mesh
+        };
         seen |= all_verdicts(rules, question);
     }
     seen
@@ -166,7 +187,9 @@ impl Decision {
         match verdicts & !PolicyEntry::AUTHENTICATION {
             0 => Self::NoMatch,
             ALLOW => Self::Allow,
-            _ if verdicts & (PolicyEntry::PROXY | PolicyVerdict::Deny as u8) == PolicyEntry::PROXY => {
+            _ if verdicts & (PolicyEntry::PROXY | PolicyVerdict::Deny as u8)
+                == PolicyEntry::PROXY =>
+            {
                 Self::Allow
             }
             _ => Self::Deny,
@@ -193,13 +216,19 @@ pub const fn takes_proxy(verdicts: u8, is_audited: bool, may_join: bool) -> bool
 #[inline(always)]
 #[must_use]
 pub const fn is_plain(direction: Direction, peer: u32, client_port: u16) -> bool {
-    !is_allocated(peer) || matches!(direction, Direction::Ingress) && client_port < Proxy::FIRST_PORT
+    !is_allocated(peer)
+        || matches!(direction, Direction::Ingress) && client_port < Proxy::FIRST_PORT
 }
 
 /// Whether the result of [`matching`] requires mTLS of a packet that cannot have it.
 #[inline(always)]
 #[must_use]
-pub const fn lacks_authentication(verdicts: u8, flow: &Flow, direction: Direction, peer: u32) -> bool {
+pub const fn lacks_authentication(
+    verdicts: u8,
+    flow: &Flow,
+    direction: Direction,
+    peer: u32,
+) -> bool {
     verdicts & PolicyEntry::AUTHENTICATION != 0
         && is_plain(direction, peer, u16::from_be_bytes(flow.source_port))
 }
@@ -244,7 +273,9 @@ pub fn verdicts<R: Rules + ?Sized>(rules: &R, question: &PolicyQuery) -> u8 {
 /// Combines the verdicts of the rules with a port range that match, for one [`PeerKind`].
 #[inline(always)]
 pub fn range_verdicts<R: Rules + ?Sized>(rules: &R, question: &PolicyQuery, kind: u8) -> u8 {
-    let Some(key) = question.key(kind) else { return 0 };
+    let Some(key) = question.key(kind) else {
+        return 0;
+    };
     let prefixes = question.port_prefixes;
     let mut seen = rules.opaque_zero();
     let mut bits = 1;
@@ -261,7 +292,11 @@ pub fn range_verdicts<R: Rules + ?Sized>(rules: &R, question: &PolicyQuery, kind
 #[inline(always)]
 pub fn range_verdict<R: Rules + ?Sized>(rules: &R, key: &PolicyKey, bits: u8) -> u8 {
     let port = u16::from_be_bytes(key.port) & !u16::MAX.wrapping_shr(bits.into());
-    rules.verdict(&PolicyKey { port: port.to_be_bytes(), port_prefix_len: bits, ..*key })
+    rules.verdict(&PolicyKey {
+        port: port.to_be_bytes(),
+        port_prefix_len: bits,
+        ..*key
+    })
 }
 
 const IDENTITY: u8 = PeerKind::Identity as u8;
@@ -305,8 +340,14 @@ mod tests {
                 unused_forms,
             },
             |_| match peer {
-                identity::FIRST_LOCAL.. => BlockEntry { outside: block, mesh: 0 },
-                _ => BlockEntry { outside: 0, mesh: block },
+                identity::FIRST_LOCAL.. => BlockEntry {
+                    outside: block,
+                    mesh: 0,
+                },
+                _ => BlockEntry {
+                    outside: 0,
+                    mesh: block,
+                },
             },
         )
     }
@@ -375,7 +416,9 @@ mod tests {
             };
             let first = u32::from(u16::from_be_bytes(key.port));
             let of_port = (first..first + (1 << (16 - key.port_prefix_len))).contains(&port.into());
-            key.set.0 == set && of_peer && (key.protocol == 0 || key.protocol == protocol && of_port)
+            key.set.0 == set
+                && of_peer
+                && (key.protocol == 0 || key.protocol == protocol && of_port)
         });
         let verdicts: Vec<PolicyVerdict> = matching.map(|(_, verdict)| *verdict).collect();
         if verdicts.contains(&PolicyVerdict::Deny) {
@@ -420,8 +463,18 @@ mod tests {
     #[test]
     fn an_unknown_verdict_denies() {
         let mut tables = Tables::default();
-        let key = PolicyKey { set: PolicySet(1), kind: PeerKind::Any as u8, ..PolicyKey::default() };
-        tables.rules.insert(key, PolicyEntry { verdict: 0x81, ..PolicyEntry::default() });
+        let key = PolicyKey {
+            set: PolicySet(1),
+            kind: PeerKind::Any as u8,
+            ..PolicyKey::default()
+        };
+        tables.rules.insert(
+            key,
+            PolicyEntry {
+                verdict: 0x81,
+                ..PolicyEntry::default()
+            },
+        );
         assert_eq!(ask(&tables, 1, identity::WORLD, 0, 6, 80), Decision::Deny);
     }
 }

@@ -7,8 +7,8 @@
 //! ```
 
 use landbridge_bpf_maps::{
-    Address, AffinityEntry, AffinityKey, Algorithm, Backend, SLOTS_PER_GROUP, ServiceEntry, ServiceFlow,
-    ServiceKey, SlotGroup,
+    Address, AffinityEntry, AffinityKey, Algorithm, Backend, SLOTS_PER_GROUP, ServiceEntry,
+    ServiceFlow, ServiceKey, SlotGroup,
 };
 
 use crate::hash::Hash;
@@ -27,7 +27,13 @@ pub trait Services {
 
     /// Calls [`search_step`] with these maps.
     #[inline(always)]
-    fn search_step(&self, service: &ServiceEntry, wanted: &ServiceFlow, index: u32, step: u32) -> u32 {
+    fn search_step(
+        &self,
+        service: &ServiceEntry,
+        wanted: &ServiceFlow,
+        index: u32,
+        step: u32,
+    ) -> u32 {
         search_step(self, service, wanted, index, step)
     }
 
@@ -72,7 +78,10 @@ pub fn select<S: Services>(
 ) -> Option<Selected> {
     if service.affinity_seconds == 0 {
         let index = choose(maps, service, request.number, request.turn)?;
-        return Some(Selected { index, is_new: true });
+        return Some(Selected {
+            index,
+            is_new: true,
+        });
     }
     if let Some(had) = maps.affinity(client)
         && request.now.saturating_sub(had.last_used) < nanoseconds(service.affinity_seconds)
@@ -81,9 +90,15 @@ pub fn select<S: Services>(
         let index = service.first_backend.wrapping_add(had.position);
         let backend = maps.backend(index)?;
         if backend.address == had.address && backend.port == had.port {
-            let entry = AffinityEntry { last_used: request.now, ..*had };
+            let entry = AffinityEntry {
+                last_used: request.now,
+                ..*had
+            };
             maps.store_affinity(client, &entry);
-            return Some(Selected { index, is_new: false });
+            return Some(Selected {
+                index,
+                is_new: false,
+            });
         }
     }
     let index = choose(maps, service, request.number, request.turn)?;
@@ -96,7 +111,10 @@ pub fn select<S: Services>(
         reserved: [0; 2],
     };
     maps.store_affinity(client, &entry);
-    Some(Selected { index, is_new: true })
+    Some(Selected {
+        index,
+        is_new: true,
+    })
 }
 
 #[inline(always)]
@@ -106,10 +124,23 @@ fn nanoseconds(seconds: u32) -> u64 {
 
 /// Returns the index of the backend that `number` or `turn` selects.
 #[inline(always)]
-pub fn choose<S: Services>(maps: &S, service: &ServiceEntry, number: u32, turn: u32) -> Option<u32> {
-    let among = if service.maglev_len > 0 { service.maglev_len } else { service.backend_count };
+pub fn choose<S: Services>(
+    maps: &S,
+    service: &ServiceEntry,
+    number: u32,
+    turn: u32,
+) -> Option<u32> {
+    let among = if service.maglev_len > 0 {
+        service.maglev_len
+    } else {
+        service.backend_count
+    };
     let takes_turns = service.algorithm == Algorithm::RoundRobin as u8;
-    let at = if takes_turns { turn.checked_rem(among)? } else { scaled(number, among) };
+    let at = if takes_turns {
+        turn.checked_rem(among)?
+    } else {
+        scaled(number, among)
+    };
     let place = if service.maglev_len > 0 {
         let group = service.maglev_group.wrapping_add(at / SLOTS_PER_GROUP);
         u32::from(maps.slot(group, at % SLOTS_PER_GROUP)?)
@@ -128,10 +159,20 @@ pub const SUBSTITUTE_STEPS: u32 = DRAWN + IN_A_ROW + Backend::MAX_STANDBY as u32
 
 /// Returns the index of the backend that a step of the search for a substitute looks at. `seed` is the same for all steps.
 #[inline(always)]
-#[expect(clippy::cast_possible_truncation, reason = "any bits of a hash will do")]
-pub fn substitute<S: Services>(maps: &S, service: &ServiceEntry, seed: u32, step: u32) -> Option<u32> {
+#[expect(
+    clippy::cast_possible_truncation,
+    reason = "any bits of a hash will do"
+)]
+pub fn substitute<S: Services>(
+    maps: &S,
+    service: &ServiceEntry,
+    seed: u32,
+    step: u32,
+) -> Option<u32> {
     if step < DRAWN {
-        let number = Hash::new().word(u64::from(seed) << 32 | u64::from(step)).end() as u32;
+        let number = Hash::new()
+            .word(u64::from(seed) << 32 | u64::from(step))
+            .end() as u32;
         return choose(maps, service, number, number);
     }
     let (first, count) = if step < DRAWN + IN_A_ROW {
@@ -140,7 +181,12 @@ pub fn substitute<S: Services>(maps: &S, service: &ServiceEntry, seed: u32, step
         (service.backend_count, service.standby_count.into())
     };
     let place = ((seed >> 8) + step).checked_rem(count)?;
-    Some(service.first_backend.wrapping_add(first).wrapping_add(place))
+    Some(
+        service
+            .first_backend
+            .wrapping_add(first)
+            .wrapping_add(place),
+    )
 }
 
 /// Scales a number to one below `bound`, without a division.
@@ -152,15 +198,33 @@ fn scaled(number: u32, bound: u32) -> u32 {
 /// The key for the session affinity of a client.
 #[inline(always)]
 pub const fn client_key(client: Address, key: &ServiceKey, service: &ServiceEntry) -> AffinityKey {
-    AffinityKey { client, service: service.service, port: key.port, protocol: key.protocol, reserved: 0 }
+    AffinityKey {
+        client,
+        service: service.service,
+        port: key.port,
+        protocol: key.protocol,
+        reserved: 0,
+    }
 }
 
 /// Hashes a connection, with the same result on every node. With session affinity, the client's port is not
 /// part of it.
 #[inline(always)]
-pub fn tuple_hash(key: &ServiceKey, service: &ServiceEntry, client: &Address, port: [u8; 2]) -> u32 {
-    let port = if service.affinity_seconds == 0 { port } else { [0; 2] };
-    let hash = Hash::new().address(client).address(&key.address).ports(port, key.port);
+pub fn tuple_hash(
+    key: &ServiceKey,
+    service: &ServiceEntry,
+    client: &Address,
+    port: [u8; 2],
+) -> u32 {
+    let port = if service.affinity_seconds == 0 {
+        port
+    } else {
+        [0; 2]
+    };
+    let hash = Hash::new()
+        .address(client)
+        .address(&key.address)
+        .ports(port, key.port);
     (hash.word(key.protocol as u64).end() >> 32) as u32
 }
 

@@ -36,7 +36,9 @@ pub fn check<O: Ipcache>(
     claimed: u32,
     shift: u32,
 ) -> Result<(), Reason> {
-    let Some(entry) = ipcache.ipcache_entry(source) else { return Err(Reason::UNKNOWN_SENDER) };
+    let Some(entry) = ipcache.ipcache_entry(source) else {
+        return Err(Reason::UNKNOWN_SENDER);
+    };
     if entry.node == NodeNumber::NONE {
         // Outside of its pod CIDR, a node may only use the address where the tunnel starts.
         let itself = entry.identity == identity::REMOTE_NODE && source == tunnel_source;
@@ -46,7 +48,9 @@ pub fn check<O: Ipcache>(
             (true, _) => Err(Reason::INVALID_IDENTITY),
         };
     }
-    let Some(node) = ipcache.node(entry.node) else { return Err(Reason::UNKNOWN_SENDER) };
+    let Some(node) = ipcache.node(entry.node) else {
+        return Err(Reason::UNKNOWN_SENDER);
+    };
     if node.underlay != *tunnel_source || node.underlay.is_none() {
         return Err(Reason::UNKNOWN_SENDER);
     }
@@ -58,8 +62,13 @@ pub fn check<O: Ipcache>(
     if !is_allocated(claimed) || cluster_of(claimed, shift) != node.cluster {
         return Err(Reason::INVALID_IDENTITY);
     }
-    let is_of_pod = is_allocated(entry.identity) && cluster_of(entry.identity, shift) == node.cluster;
-    if is_of_pod { Ok(()) } else { Err(Reason::INVALID_IDENTITY) }
+    let is_of_pod =
+        is_allocated(entry.identity) && cluster_of(entry.identity, shift) == node.cluster;
+    if is_of_pod {
+        Ok(())
+    } else {
+        Err(Reason::INVALID_IDENTITY)
+    }
 }
 
 #[cfg(test)]
@@ -86,16 +95,69 @@ mod tests {
         let mut tables = Tables::default();
         let node = NodeNumber(1);
         tables.addresses.extend([
-            (POD, IpcacheEntry { identity: POD_IDENTITY, node }),
-            (ROUTER, IpcacheEntry { identity: identity::REMOTE_NODE, node }),
-            (NODE, IpcacheEntry { identity: identity::REMOTE_NODE, node: NodeNumber::NONE }),
-            (v4([10, 1, 1, 1]), IpcacheEntry { identity: identity::HOST, node: NodeNumber::NONE }),
-            (v4([10, 9, 9, 9]), IpcacheEntry { identity: POD_IDENTITY, node: NodeNumber(7) }),
+            (
+                POD,
+                IpcacheEntry {
+                    identity: POD_IDENTITY,
+                    node,
+                },
+            ),
+            (
+                ROUTER,
+                IpcacheEntry {
+                    identity: identity::REMOTE_NODE,
+                    node,
+                },
+            ),
+            (
+                NODE,
+                IpcacheEntry {
+                    identity: identity::REMOTE_NODE,
+                    node: NodeNumber::NONE,
+                },
+            ),
+            (
+                v4([10, 1, 1, 1]),
+                IpcacheEntry {
+                    identity: identity::HOST,
+                    node: NodeNumber::NONE,
+                },
+            ),
+            (
+                v4([10, 9, 9, 9]),
+                IpcacheEntry {
+                    identity: POD_IDENTITY,
+                    node: NodeNumber(7),
+                },
+            ),
         ]);
-        let range = CidrKey { prefix_len: IPV4_PREFIX_BITS + 24, address: v4([10, 2, 1, 0]) };
-        tables.prefixes.insert(range, IpcacheEntry { identity: 2 << SHIFT, node });
-        tables.nodes.insert(node, NodeEntry { underlay: NODE, cluster: 2, mtu: 0 });
-        tables.nodes.insert(NodeNumber(2), NodeEntry { underlay: OTHER_NODE, cluster: 3, mtu: 0 });
+        let range = CidrKey {
+            prefix_len: IPV4_PREFIX_BITS + 24,
+            address: v4([10, 2, 1, 0]),
+        };
+        tables.prefixes.insert(
+            range,
+            IpcacheEntry {
+                identity: 2 << SHIFT,
+                node,
+            },
+        );
+        tables.nodes.insert(
+            node,
+            NodeEntry {
+                underlay: NODE,
+                cluster: 2,
+                mtu: 0,
+            },
+        );
+        tables.nodes.insert(
+            NodeNumber(2),
+            NodeEntry {
+                underlay: OTHER_NODE,
+                cluster: 3,
+                mtu: 0,
+            },
+        );
         tables.nodes.insert(NodeNumber(7), NodeEntry::default());
         tables
     }
@@ -108,34 +170,134 @@ mod tests {
         let remote_node = identity::REMOTE_NODE;
         for (name, source, tunnel_source, claimed, expected) in [
             ("a pod as itself", POD, NODE, POD_IDENTITY, Ok(())),
-            ("a pod as another of its cluster", POD, NODE, POD_IDENTITY + 1, Ok(())),
-            ("a pod as one of another cluster", POD, NODE, of_cluster(3, 300), invalid),
+            (
+                "a pod as another of its cluster",
+                POD,
+                NODE,
+                POD_IDENTITY + 1,
+                Ok(()),
+            ),
+            (
+                "a pod as one of another cluster",
+                POD,
+                NODE,
+                of_cluster(3, 300),
+                invalid,
+            ),
             ("a pod as its cluster", POD, NODE, 2 << SHIFT, Ok(())),
             ("a pod without an identity", POD, NODE, 0, invalid),
             ("a pod as the host", POD, NODE, identity::HOST, invalid),
             ("a pod as the world", POD, NODE, identity::WORLD, invalid),
             ("a pod as a node", POD, NODE, remote_node, invalid),
-            ("a pod from another node", POD, OTHER_NODE, POD_IDENTITY, unknown),
-            ("a pod without a tunnel source", POD, Address::default(), POD_IDENTITY, unknown),
-            ("a pod without a record", NEW_POD, NODE, of_cluster(2, 999), Ok(())),
-            ("a pod without a record as one of another cluster", NEW_POD, NODE, of_cluster(3, 999), invalid),
-            ("a pod without a record as a node", NEW_POD, NODE, remote_node, invalid),
-            ("a pod without a record from another node", NEW_POD, OTHER_NODE, of_cluster(2, 999), unknown),
+            (
+                "a pod from another node",
+                POD,
+                OTHER_NODE,
+                POD_IDENTITY,
+                unknown,
+            ),
+            (
+                "a pod without a tunnel source",
+                POD,
+                Address::default(),
+                POD_IDENTITY,
+                unknown,
+            ),
+            (
+                "a pod without a record",
+                NEW_POD,
+                NODE,
+                of_cluster(2, 999),
+                Ok(()),
+            ),
+            (
+                "a pod without a record as one of another cluster",
+                NEW_POD,
+                NODE,
+                of_cluster(3, 999),
+                invalid,
+            ),
+            (
+                "a pod without a record as a node",
+                NEW_POD,
+                NODE,
+                remote_node,
+                invalid,
+            ),
+            (
+                "a pod without a record from another node",
+                NEW_POD,
+                OTHER_NODE,
+                of_cluster(2, 999),
+                unknown,
+            ),
             ("a node's router address", ROUTER, NODE, remote_node, Ok(())),
-            ("a node's router address as a pod", ROUTER, NODE, POD_IDENTITY, invalid),
-            ("a node's router address as the host", ROUTER, NODE, identity::HOST, invalid),
-            ("a node's router address from another node", ROUTER, OTHER_NODE, remote_node, unknown),
-            ("a node's router address for an external client", ROUTER, NODE, identity::WORLD, Ok(())),
-            ("the same from another node", ROUTER, OTHER_NODE, identity::WORLD, unknown),
-            ("a node's underlay address for an external client", NODE, NODE, identity::WORLD, invalid),
+            (
+                "a node's router address as a pod",
+                ROUTER,
+                NODE,
+                POD_IDENTITY,
+                invalid,
+            ),
+            (
+                "a node's router address as the host",
+                ROUTER,
+                NODE,
+                identity::HOST,
+                invalid,
+            ),
+            (
+                "a node's router address from another node",
+                ROUTER,
+                OTHER_NODE,
+                remote_node,
+                unknown,
+            ),
+            (
+                "a node's router address for an external client",
+                ROUTER,
+                NODE,
+                identity::WORLD,
+                Ok(()),
+            ),
+            (
+                "the same from another node",
+                ROUTER,
+                OTHER_NODE,
+                identity::WORLD,
+                unknown,
+            ),
+            (
+                "a node's underlay address for an external client",
+                NODE,
+                NODE,
+                identity::WORLD,
+                invalid,
+            ),
             ("a node as itself", NODE, NODE, remote_node, Ok(())),
             ("a node as a pod", NODE, NODE, POD_IDENTITY, invalid),
             ("a node as another", NODE, OTHER_NODE, remote_node, unknown),
             ("this node", v4([10, 1, 1, 1]), NODE, remote_node, unknown),
-            ("an address outside of the mesh", v4([8, 8, 8, 8]), NODE, identity::WORLD, unknown),
-            ("an address of an unknown node", v4([10, 9, 9, 9]), Address::default(), POD_IDENTITY, unknown),
+            (
+                "an address outside of the mesh",
+                v4([8, 8, 8, 8]),
+                NODE,
+                identity::WORLD,
+                unknown,
+            ),
+            (
+                "an address of an unknown node",
+                v4([10, 9, 9, 9]),
+                Address::default(),
+                POD_IDENTITY,
+                unknown,
+            ),
         ] {
-            assert_eq!(check(&tables, &source, &tunnel_source, claimed, SHIFT), expected, "{name}");
+            assert_eq!(
+                check(&tables, &source, &tunnel_source, claimed, SHIFT),
+                expected,
+                "{name}"
+            );
         }
     }
 }

@@ -28,7 +28,9 @@ use landbridge_bpf_maps::{
     ServiceFlow, ServiceFlowKey, ServiceKey, TriedBackend,
 };
 
-use crate::conntrack::{Connections, ConntrackStatus, ONE_WAY_TCP, closed_flags, is_syn, is_syn_ack};
+use crate::conntrack::{
+    Connections, ConntrackStatus, ONE_WAY_TCP, closed_flags, is_syn, is_syn_ack,
+};
 use crate::hash::Hash;
 use crate::packet::{Flow, SCTP_INIT, protocol, tcp};
 use crate::selection::{Request, Selected, Services, client_key, select, tuple_hash};
@@ -102,9 +104,15 @@ pub struct Direct<'a>(pub &'a ServiceFlowKey);
 impl Candidates for Direct<'_> {
     #[inline(always)]
     fn candidate(&self, _: u32) -> Option<Candidate> {
-        let entry =
-            ServiceFlow { address: self.0.server, port: self.0.server_port, ..ServiceFlow::default() };
-        Some(Candidate { entry, is_new: false })
+        let entry = ServiceFlow {
+            address: self.0.server,
+            port: self.0.server_port,
+            ..ServiceFlow::default()
+        };
+        Some(Candidate {
+            entry,
+            is_new: false,
+        })
     }
 
     #[inline(always)]
@@ -122,8 +130,16 @@ impl Candidates for Redirected<'_> {
     #[inline(always)]
     fn candidate(&self, _: u32) -> Option<Candidate> {
         let (TriedBackend { address, port, .. }, position) = (*self.0, ServiceFlow::REDIRECTED);
-        let entry = ServiceFlow { address, port, client_port: ServiceFlow::SAME_PORT, position };
-        Some(Candidate { entry, is_new: false })
+        let entry = ServiceFlow {
+            address,
+            port,
+            client_port: ServiceFlow::SAME_PORT,
+            position,
+        };
+        Some(Candidate {
+            entry,
+            is_new: false,
+        })
     }
 
     #[inline(always)]
@@ -182,7 +198,10 @@ pub const fn request_key(flow: &Flow, endpoint_tag: u16) -> ServiceFlowKey {
 #[inline(always)]
 #[must_use]
 pub const fn direct_reply_key(flow: &Flow, endpoint_tag: u16) -> ServiceFlowKey {
-    ServiceFlowKey { direction: ServiceFlowKey::FROM_BACKEND, ..request_key(flow, endpoint_tag) }
+    ServiceFlowKey {
+        direction: ServiceFlowKey::FROM_BACKEND,
+        ..request_key(flow, endpoint_tag)
+    }
 }
 
 /// The key for replies of a backend. For replies to the hairpin address, `client` is the backend's address.
@@ -204,7 +223,12 @@ pub const fn reply_key(flow: &Flow, client: Address, endpoint_tag: u16) -> Servi
 #[inline(always)]
 #[must_use]
 pub const fn service_key(flow_key: &ServiceFlowKey, scope: u8) -> ServiceKey {
-    ServiceKey { address: flow_key.server, port: flow_key.server_port, protocol: flow_key.protocol, scope }
+    ServiceKey {
+        address: flow_key.server,
+        port: flow_key.server_port,
+        protocol: flow_key.protocol,
+        scope,
+    }
 }
 
 /// Selects a backend of `service` for a connection. `key` is the service's key.
@@ -229,7 +253,12 @@ pub fn select_candidate<S: Services>(
         turn: request.turn.wrapping_add(attempt),
         now: request.now,
     };
-    select(maps, service, &client_key(flow_key.client, key, service), &request)
+    select(
+        maps,
+        service,
+        &client_key(flow_key.client, key, service),
+        &request,
+    )
 }
 
 /// The entry for a connection to the backend with this index.
@@ -240,22 +269,33 @@ pub const fn entry_of(service: &ServiceEntry, index: u32, backend: &Backend) -> 
         address: backend.address,
         port: backend.port,
         client_port: ServiceFlow::SAME_PORT,
-        position: index.wrapping_sub(service.first_backend) | (backend.has_dsr as u32 * ServiceFlow::DSR),
+        position: index.wrapping_sub(service.first_backend)
+            | (backend.has_dsr as u32 * ServiceFlow::DSR),
     }
 }
 
 /// Whether a service has a backend: first at its old index, then by binary search.
 #[inline(always)]
 pub fn has_backend<S: Services>(maps: &S, service: &ServiceEntry, entry: &ServiceFlow) -> bool {
-    is_at(maps, service, entry, service.first_backend.wrapping_add(entry.position & !ServiceFlow::DSR))
-        || is_at(maps, service, entry, index_in_order(maps, service, entry))
+    is_at(
+        maps,
+        service,
+        entry,
+        service
+            .first_backend
+            .wrapping_add(entry.position & !ServiceFlow::DSR),
+    ) || is_at(maps, service, entry, index_in_order(maps, service, entry))
 }
 
 /// Like [`has_backend`], for a backend whose position is unknown.
 ///
 /// With session affinity, backends keep their positions and are not in order. Then it searches the first 1,024.
 #[inline(always)]
-pub fn has_backend_anywhere<S: Services>(maps: &S, service: &ServiceEntry, wanted: &ServiceFlow) -> bool {
+pub fn has_backend_anywhere<S: Services>(
+    maps: &S,
+    service: &ServiceEntry,
+    wanted: &ServiceFlow,
+) -> bool {
     if service.affinity_seconds == 0 {
         return is_at(maps, service, wanted, index_in_order(maps, service, wanted));
     }
@@ -283,7 +323,10 @@ pub fn is_in_row<S: Services + ?Sized>(
             maps,
             service,
             reloaded(wanted),
-            service.first_backend.wrapping_add(first).wrapping_add(place),
+            service
+                .first_backend
+                .wrapping_add(first)
+                .wrapping_add(place),
         ) {
             return true;
         }
@@ -293,7 +336,12 @@ pub fn is_in_row<S: Services + ?Sized>(
 }
 
 #[inline(always)]
-fn is_at<S: Services + ?Sized>(maps: &S, service: &ServiceEntry, entry: &ServiceFlow, index: u32) -> bool {
+fn is_at<S: Services + ?Sized>(
+    maps: &S,
+    service: &ServiceEntry,
+    entry: &ServiceFlow,
+    index: u32,
+) -> bool {
     index.wrapping_sub(service.first_backend) < service.backend_count
         && maps
             .backend(index)
@@ -325,9 +373,15 @@ pub fn search_step<S: Services + ?Sized>(
     if next.wrapping_sub(service.first_backend) >= service.backend_count {
         return index;
     }
-    let Some(backend) = maps.backend(next) else { return index };
-    let ([high, low], [found_high, found_low]) = (wanted.address.halves(), backend.address.halves());
-    let (port, found_port) = (u16::from_be_bytes(wanted.port), u16::from_be_bytes(backend.port));
+    let Some(backend) = maps.backend(next) else {
+        return index;
+    };
+    let ([high, low], [found_high, found_low]) =
+        (wanted.address.halves(), backend.address.halves());
+    let (port, found_port) = (
+        u16::from_be_bytes(wanted.port),
+        u16::from_be_bytes(backend.port),
+    );
     let is_not_greater = found_high < high
         || found_high == high && (found_low < low || found_low == low && found_port <= port);
     if is_not_greater { next } else { index }
@@ -343,16 +397,21 @@ pub fn existing_backend<T: ServiceFlows + Connections, O: Candidates>(
     now: u64,
     known: &mut ServiceFlow,
 ) -> bool {
-    let Some(entry) = tables.service_flow(flow_key) else { return false };
+    let Some(entry) = tables.service_flow(flow_key) else {
+        return false;
+    };
     *known = entry;
-    let Some(flags) = tables.connection_flags(&connection_key(flow_key, reloaded(known)), now) else {
+    let Some(flags) = tables.connection_flags(&connection_key(flow_key, reloaded(known)), now)
+    else {
         return false;
     };
     let is_new_syn = is_syn(flow);
     // Clients of SCTP often have a fixed port, so a new association has the entry of the old one.
     let is_init = flow.policy_protocol == protocol::SCTP && flow.tcp_flags == SCTP_INIT;
     let may_change_backend = is_new_syn || is_init || flow.policy_protocol == protocol::UDP;
-    if is_new_syn && flags & ConnectionEntry::CLOSED != 0 || may_change_backend && !candidates.has(known) {
+    if is_new_syn && flags & ConnectionEntry::CLOSED != 0
+        || may_change_backend && !candidates.has(known)
+    {
         return false;
     }
     tables.has_reply_entry(flow_key, known)
@@ -374,7 +433,9 @@ pub fn assign_backend<T: ServiceFlows + Connections, O: Candidates>(
     while attempt < ATTEMPTS {
         // A number instead of a branch, because the verifier would follow both ways.
         let is_sctp = black_box(u32::from(reloaded(flow_key).protocol == protocol::SCTP));
-        let candidate = candidates.candidate(attempt * is_sctp).ok_or(Reason::NO_SERVICE_BACKEND)?;
+        let candidate = candidates
+            .candidate(attempt * is_sctp)
+            .ok_or(Reason::NO_SERVICE_BACKEND)?;
         *entry = candidate.entry;
         if entry.address.is_ipv4() != flow_key.server.is_ipv4() {
             return Err(Reason::NO_SERVICE_BACKEND);
@@ -393,12 +454,17 @@ pub fn assign_backend<T: ServiceFlows + Connections, O: Candidates>(
 /// Returns [`ServiceFlow::client_port`] for an attempt to assign a backend. The first one keeps the client's port.
 #[inline(always)]
 #[must_use]
-#[expect(clippy::cast_possible_truncation, reason = "it is below the number of aliases")]
+#[expect(
+    clippy::cast_possible_truncation,
+    reason = "it is below the number of aliases"
+)]
 pub const fn alias(flow_key: &ServiceFlowKey, attempt: u32) -> [u8; 2] {
     if attempt == 0 || flow_key.protocol == protocol::SCTP {
         return ServiceFlow::SAME_PORT;
     }
-    let hash = Hash::new().address(&flow_key.server).ports(flow_key.client_port, flow_key.server_port);
+    let hash = Hash::new()
+        .address(&flow_key.server)
+        .ports(flow_key.client_port, flow_key.server_port);
     let (first, count) = ALIASES;
     (first + (((hash.word(attempt as u64).end() >> 32) * count) >> 32) as u16).to_be_bytes()
 }
@@ -410,7 +476,10 @@ pub fn needs_alias<T: ServiceFlows + Connections + ?Sized>(
     connection: &ConnectionKey,
     now: u64,
 ) -> bool {
-    if tables.connection_flags(connection, now).is_some_and(|flags| is_open(flags) && is_translated(flags)) {
+    if tables
+        .connection_flags(connection, now)
+        .is_some_and(|flags| is_open(flags) && is_translated(flags))
+    {
         return true;
     }
     connection.direction == Direction::Egress as u8 && tables.has_alias(connection)
@@ -420,7 +489,9 @@ pub fn needs_alias<T: ServiceFlows + Connections + ?Sized>(
 #[inline(always)]
 pub fn has_alias<T: ServiceFlows + ?Sized>(tables: &T, connection: &ConnectionKey) -> bool {
     let key = flow_key_of(connection, ServiceFlowKey::TO_SERVICE);
-    tables.service_flow(&key).is_some_and(|entry| Direct(reloaded(&key)).has(&entry))
+    tables
+        .service_flow(&key)
+        .is_some_and(|entry| Direct(reloaded(&key)).has(&entry))
 }
 
 #[inline(always)]
@@ -448,7 +519,10 @@ pub fn backend_for<T: ServiceFlows + Connections, O: Candidates>(
 ) -> Result<Option<Candidate>, Reason> {
     let mut entry = ServiceFlow::default();
     if existing_backend(tables, candidates, flow, flow_key, now, &mut entry) {
-        return Ok(Some(Candidate { entry, is_new: false }));
+        return Ok(Some(Candidate {
+            entry,
+            is_new: false,
+        }));
     }
     if flow.is_error() {
         return Ok(None);
@@ -456,7 +530,11 @@ pub fn backend_for<T: ServiceFlows + Connections, O: Candidates>(
     let is_new = assign_backend(tables, candidates, flow_key, now, &mut entry)?;
     forget_service_flow(tables, &connection_key(flow_key, &entry));
     let is_stored = store_service_flow(tables, flow_key, &entry);
-    if is_stored { Ok(Some(Candidate { entry, is_new })) } else { Err(Reason::CONNECTION_NOT_TRACKED) }
+    if is_stored {
+        Ok(Some(Candidate { entry, is_new }))
+    } else {
+        Err(Reason::CONNECTION_NOT_TRACKED)
+    }
 }
 
 /// Tracks a request of an external client, after its destination has become the backend with the identity `backend`.
@@ -480,10 +558,15 @@ pub fn track_request<T: Connections>(
     let connection = flow.connection(Direction::Egress, 0);
     // Numbers instead of branches, because the verifier would follow both ways.
     let dsr = black_box(u32::from(has_dsr));
-    let closing = ConnectionEntry::CLOSED_BY_SOURCE | (dsr * ConnectionEntry::CLOSED_BY_DESTINATION);
+    let closing =
+        ConnectionEntry::CLOSED_BY_SOURCE | (dsr * ConnectionEntry::CLOSED_BY_DESTINATION);
     let flags = black_box(closed_flags(flow, closing)) | ConnectionEntry::TRANSLATED;
     if !is_syn(flow) {
-        let lifetimes = if dsr != 0 && flow.protocol == protocol::TCP { ONE_WAY_TCP } else { flow.protocol };
+        let lifetimes = if dsr != 0 && flow.protocol == protocol::TCP {
+            ONE_WAY_TCP
+        } else {
+            flow.protocol
+        };
         let flags = flags | (dsr * ConnectionEntry::REPLIED);
         if let Some(status) = tables.update_connection_as(&connection, lifetimes, flags, now) {
             return Ok(ConntrackStatus(status.0 & ConntrackStatus::UPDATED.0));
@@ -521,7 +604,10 @@ pub fn is_backend_free<T: ServiceFlows + Connections + ?Sized>(
     now: u64,
 ) -> bool {
     let mut connection = connection_key(flow_key, entry);
-    if let Some(flags) = tables.connection_flags(&connection, now).filter(|flags| is_open(*flags)) {
+    if let Some(flags) = tables
+        .connection_flags(&connection, now)
+        .filter(|flags| is_open(*flags))
+    {
         // Without the flag, the client connected to the backend directly.
         return is_translated(flags) && tables.is_reply_entry_free(flow_key, entry);
     }
@@ -529,9 +615,13 @@ pub fn is_backend_free<T: ServiceFlows + Connections + ?Sized>(
         return true;
     }
     // A direct connection of an external client is known at the backend only.
-    let Some(backend) = tables.endpoint_tag(&connection.destination) else { return true };
+    let Some(backend) = tables.endpoint_tag(&connection.destination) else {
+        return true;
+    };
     (connection.direction, connection.endpoint_tag) = (Direction::Ingress as u8, backend);
-    tables.connection_flags(&connection, now).is_none_or(|flags| !is_open(flags) || is_translated(flags))
+    tables
+        .connection_flags(&connection, now)
+        .is_none_or(|flags| !is_open(flags) || is_translated(flags))
 }
 
 /// See [`ServiceFlows::is_reply_entry_free`].
@@ -579,7 +669,9 @@ pub fn store_service_flow<T: ServiceFlows + ?Sized>(
 #[inline(always)]
 pub fn forget_service_flow<T: ServiceFlows>(tables: &T, connection: &ConnectionKey) -> bool {
     let mut key = flow_key_of(connection, ServiceFlowKey::FROM_BACKEND);
-    let Some(service) = tables.service_flow(&key) else { return false };
+    let Some(service) = tables.service_flow(&key) else {
+        return false;
+    };
     tables.remove_service_flow(&key);
     (key.server, key.server_port, key.direction) =
         (service.address, service.port, ServiceFlowKey::TO_SERVICE);
@@ -628,8 +720,17 @@ const fn reply_key_of(flow_key: &ServiceFlowKey, entry: &ServiceFlow) -> Service
 #[inline(always)]
 const fn reply_entry(flow_key: &ServiceFlowKey, entry: &ServiceFlow) -> ServiceFlow {
     let has_alias = u16::from_ne_bytes(entry.client_port) != 0;
-    let client_port = if has_alias { flow_key.client_port } else { ServiceFlow::SAME_PORT };
-    ServiceFlow { address: flow_key.server, port: flow_key.server_port, client_port, position: 0 }
+    let client_port = if has_alias {
+        flow_key.client_port
+    } else {
+        ServiceFlow::SAME_PORT
+    };
+    ServiceFlow {
+        address: flow_key.server,
+        port: flow_key.server_port,
+        client_port,
+        position: 0,
+    }
 }
 
 /// The key with the addresses and ports of a connection.

@@ -4,15 +4,15 @@ use core::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 
 use landbridge_bpf_maps::{
-    Address, BlockEntry, CidrKey, ConnectionEntry, ConnectionKey, Direction, FragmentKey, FragmentPorts,
-    IpcacheEntry, MasqueradeEntry, MasqueradeKey, NodeEntry, NodeNumber, PolicyEntry, PolicyKey, PolicySet,
-    ServiceFlow, ServiceFlowKey,
+    Address, BlockEntry, CidrKey, ConnectionEntry, ConnectionKey, Direction, FragmentKey,
+    FragmentPorts, IpcacheEntry, MasqueradeEntry, MasqueradeKey, NodeEntry, NodeNumber,
+    PolicyEntry, PolicyKey, PolicySet, ServiceFlow, ServiceFlowKey,
 };
 
 use crate::conntrack::{Lifetimes, is_alive, new_entry, update_entry, visible_flags};
 use crate::{
-    Connections, ConntrackStatus, Flow, Fragments, Ipcache, MasqueradeMappings, Packet, Rules, ServiceFlows,
-    service_nat,
+    Connections, ConntrackStatus, Flow, Fragments, Ipcache, MasqueradeMappings, Packet, Rules,
+    ServiceFlows, service_nat,
 };
 
 #[derive(Clone, Debug, Default)]
@@ -41,7 +41,10 @@ impl Packet for [u8] {
     fn words<const N: usize>(&self, offset: usize) -> Option<[u32; N]> {
         let bytes = self.get(offset..offset.checked_add(4 * N)?)?;
         let (words, _) = bytes.as_chunks::<4>();
-        words.try_into().ok().map(|words: [[u8; 4]; N]| words.map(u32::from_ne_bytes))
+        words
+            .try_into()
+            .ok()
+            .map(|words: [[u8; 4]; N]| words.map(u32::from_ne_bytes))
     }
 }
 
@@ -61,7 +64,10 @@ impl Ipcache for Tables {
     fn block_around_peer(&self, set: PolicySet, flow: &Flow, direction: Direction) -> BlockEntry {
         let address = flow.peer_address(direction);
         let address = self.routers.get(address).unwrap_or(address);
-        self.blocks.get(&set).and_then(|blocks| longest_match(blocks, address)).unwrap_or_default()
+        self.blocks
+            .get(&set)
+            .and_then(|blocks| longest_match(blocks, address))
+            .unwrap_or_default()
     }
 }
 
@@ -69,10 +75,15 @@ fn longest_match<V: Copy>(cidrs: &BTreeMap<CidrKey, V>, address: &Address) -> Op
     let bits = u128::from_be_bytes(address.0);
     let covers = |key: &CidrKey| {
         let behind = 128 - key.prefix_len.min(128);
-        (bits ^ u128::from_be_bytes(key.address.0)).checked_shr(behind).unwrap_or_default() == 0
+        (bits ^ u128::from_be_bytes(key.address.0))
+            .checked_shr(behind)
+            .unwrap_or_default()
+            == 0
     };
     let covering = cidrs.iter().filter(|(key, _)| covers(key));
-    covering.max_by_key(|(key, _)| key.prefix_len).map(|(_, entry)| *entry)
+    covering
+        .max_by_key(|(key, _)| key.prefix_len)
+        .map(|(_, entry)| *entry)
 }
 
 impl Rules for Tables {

@@ -32,13 +32,19 @@ pub trait PacketMut: Packet {
 #[inline(always)]
 pub fn plain_len<P: Packet>(packet: &P, flow: &Flow) -> Option<u16> {
     let is_tcp = flow.policy_protocol == protocol::TCP;
-    if flow.fragment != Fragment::WHOLE || flow.ttl <= 1 || !is_tcp && flow.policy_protocol != protocol::UDP {
+    if flow.fragment != Fragment::WHOLE
+        || flow.ttl <= 1
+        || !is_tcp && flow.policy_protocol != protocol::UDP
+    {
         return None;
     }
     let [start, next] = packet.words(ETHERNET_LEN)?;
     let (header, len) = match flow.version {
         4 => (IPV4_LEN, usize::from(u16::from_be_bytes(second(start)))),
-        _ => (IPV6_LEN, usize::from(u16::from_be_bytes(first(next))) + IPV6_LEN),
+        _ => (
+            IPV6_LEN,
+            usize::from(u16::from_be_bytes(first(next))) + IPV6_LEN,
+        ),
     };
     let [word] = packet.words(ETHERNET_LEN + header + checksum_word(is_tcp))?;
     let is_plain = usize::from(flow.transport) == ETHERNET_LEN + header
@@ -65,10 +71,17 @@ pub fn translate<P: PacketMut>(packet: &mut P, flow: &Flow) -> Option<()> {
         (ETHERNET_LEN + IPV4_LEN, of_addresses)
     } else {
         let of_source = replace(packet, ETHERNET_LEN + 8, from)?;
-        (ETHERNET_LEN + IPV6_LEN, of_source + replace(packet, ETHERNET_LEN + 24, to)?)
+        (
+            ETHERNET_LEN + IPV6_LEN,
+            of_source + replace(packet, ETHERNET_LEN + 24, to)?,
+        )
     };
     let change = change + replace(packet, transport, [ports])?;
-    add_to_checksum(packet, transport + checksum_word(flow.protocol == protocol::TCP), change)?;
+    add_to_checksum(
+        packet,
+        transport + checksum_word(flow.protocol == protocol::TCP),
+        change,
+    )?;
     decrement_ttl(packet, flow.version)
 }
 
@@ -81,12 +94,24 @@ pub fn decrement_ttl<P: PacketMut>(packet: &mut P, version: u8) -> Option<()> {
     }
     let [word] = packet.words(ETHERNET_LEN + 4)?;
     let [a, b, next_header, hop_limit] = word.to_ne_bytes();
-    packet.set_words(ETHERNET_LEN + 4, [u32::from_ne_bytes([a, b, next_header, hop_limit.wrapping_sub(1)])])
+    packet.set_words(
+        ETHERNET_LEN + 4,
+        [u32::from_ne_bytes([
+            a,
+            b,
+            next_header,
+            hop_limit.wrapping_sub(1),
+        ])],
+    )
 }
 
 /// Writes words, and returns what that adds to a checksum (RFC 1624).
 #[inline(always)]
-fn replace<P: PacketMut, const N: usize>(packet: &mut P, offset: usize, new: [u32; N]) -> Option<u64> {
+fn replace<P: PacketMut, const N: usize>(
+    packet: &mut P,
+    offset: usize,
+    new: [u32; N],
+) -> Option<u64> {
     let old: [u32; N] = packet.words(offset)?;
     packet.set_words(offset, new)?;
     Some(sum(&new) + negated(sum(&old)))
@@ -138,21 +163,36 @@ impl Tunnel {
     #[inline(always)]
     #[must_use]
     pub const fn overhead(&self) -> usize {
-        ETHERNET_LEN + if self.destination.is_ipv4() { IPV4_LEN } else { IPV6_LEN } + UDP_LEN + TUNNEL_LEN
+        ETHERNET_LEN
+            + if self.destination.is_ipv4() {
+                IPV4_LEN
+            } else {
+                IPV6_LEN
+            }
+            + UDP_LEN
+            + TUNNEL_LEN
     }
 
     /// Writes all outer headers except for the MAC addresses. The plain frame begins after [`Tunnel::overhead`] bytes.
     #[inline(always)]
     pub fn write<P: PacketMut>(&self, packet: &mut P, is_geneve: bool) -> Option<()> {
         let (from, to) = (self.source.words(), self.destination.words());
-        let udp_len = self.inner_len.wrapping_add(const { (UDP_LEN + TUNNEL_LEN + ETHERNET_LEN) as u16 });
+        let udp_len = self
+            .inner_len
+            .wrapping_add(const { (UDP_LEN + TUNNEL_LEN + ETHERNET_LEN) as u16 });
         let [len_high, len_low] = udp_len.to_be_bytes();
-        let ([a, b], [c, d]) =
-            ((SOURCE_PORTS.0 | self.hash & SOURCE_PORTS.1).to_be_bytes(), self.port.to_be_bytes());
+        let ([a, b], [c, d]) = (
+            (SOURCE_PORTS.0 | self.hash & SOURCE_PORTS.1).to_be_bytes(),
+            self.port.to_be_bytes(),
+        );
         let mut rest = [
             u32::from_ne_bytes([a, b, c, d]),
             u32::from_ne_bytes([len_high, len_low, 0, 0]),
-            u32::from_ne_bytes(if is_geneve { [0, 0, 0x65, 0x58] } else { [8, 0, 0, 0] }),
+            u32::from_ne_bytes(if is_geneve {
+                [0, 0, 0x65, 0x58]
+            } else {
+                [8, 0, 0, 0]
+            }),
             (self.vni << 8).to_be(),
             self.inner_macs[0],
             self.inner_macs[1],
@@ -160,8 +200,10 @@ impl Tunnel {
         ];
         if self.destination.is_ipv4() {
             let inner = Inner::read(packet, ETHERNET_LEN + IPV4_LEN + UDP_LEN + TUNNEL_LEN)?;
-            let ([a, b], [c, d]) =
-                (udp_len.wrapping_add(IPV4_LEN as u16).to_be_bytes(), self.identification.to_ne_bytes());
+            let ([a, b], [c, d]) = (
+                udp_len.wrapping_add(IPV4_LEN as u16).to_be_bytes(),
+                self.identification.to_ne_bytes(),
+            );
             let mut ip = [
                 u32::from_ne_bytes([0x45, inner.ecn, a, b]),
                 u32::from_ne_bytes([c, d, 0, 0]),
@@ -175,8 +217,9 @@ impl Tunnel {
             return packet.set_words(ETHERNET_LEN + IPV4_LEN, rest);
         }
         let inner = Inner::read(packet, ETHERNET_LEN + IPV6_LEN + UDP_LEN + TUNNEL_LEN)?;
-        let pseudo =
-            sum(&from) + sum(&to) + u64::from(u32::from_ne_bytes([len_high, len_low, 0, protocol::UDP]));
+        let pseudo = sum(&from)
+            + sum(&to)
+            + u64::from(u32::from_ne_bytes([len_high, len_low, 0, protocol::UDP]));
         rest[1] = checked(first(rest[1]), pseudo + sum(&rest) + inner.sum);
         let start = [
             u32::from_ne_bytes([0x60, inner.ecn << 4, 0, 0]),
@@ -210,18 +253,36 @@ impl Inner {
     #[inline(always)]
     fn read<P: Packet>(packet: &P, frame: usize) -> Option<Self> {
         const CONGESTED: u8 = 3;
-        let [link, start, next, third, source, destination] = packet.words(frame + ETHERNET_LEN - 4)?;
+        let [link, start, next, third, source, destination] =
+            packet.words(frame + ETHERNET_LEN - 4)?;
         let ([_, class], kind) = (first(start), second(link));
         let (ecn, header, pseudo) = if kind == TYPE_IPV4 {
             // A correct header adds up to 0.
-            let [high, low] = u16::from_be_bytes(second(start)).wrapping_sub(IPV4_LEN as u16).to_be_bytes();
-            (class & 3, 0, sum(&[source, destination, u32::from_ne_bytes([high, low, 0, first(third)[1]])]))
+            let [high, low] = u16::from_be_bytes(second(start))
+                .wrapping_sub(IPV4_LEN as u16)
+                .to_be_bytes();
+            (
+                class & 3,
+                0,
+                sum(&[
+                    source,
+                    destination,
+                    u32::from_ne_bytes([high, low, 0, first(third)[1]]),
+                ]),
+            )
         } else {
             // The addresses are in both.
             let [high, low, next_header, _] = next.to_ne_bytes();
-            (class >> 4 & 3, sum(&[start, next]), u32::from_ne_bytes([high, low, 0, next_header]).into())
+            (
+                class >> 4 & 3,
+                sum(&[start, next]),
+                u32::from_ne_bytes([high, low, 0, next_header]).into(),
+            )
         };
         let sum = u64::from(u16::from_ne_bytes(kind)) + header + negated(pseudo);
-        Some(Self { ecn: ecn - u8::from(ecn == CONGESTED), sum })
+        Some(Self {
+            ecn: ecn - u8::from(ecn == CONGESTED),
+            sum,
+        })
     }
 }

@@ -56,14 +56,23 @@ impl Format {
         const NO_JSON: &str = "cannot write the result as JSON";
         let text = match self {
             Self::Json => serde_json::to_string_pretty(value).context(NO_JSON)?,
-            Self::Yaml => serde_saphyr::to_string(value).context("cannot write the result as YAML")?,
+            Self::Yaml => {
+                serde_saphyr::to_string(value).context("cannot write the result as YAML")?
+            }
             Self::Ndjson => {
                 let document = serde_json::to_value(value).context(NO_JSON)?;
-                let items =
-                    document["items"].as_array().map_or(std::slice::from_ref(&document), Vec::as_slice);
-                items.iter().map(Value::to_string).collect::<Vec<_>>().join("\n")
+                let items = document["items"]
+                    .as_array()
+                    .map_or(std::slice::from_ref(&document), Vec::as_slice);
+                items
+                    .iter()
+                    .map(Value::to_string)
+                    .collect::<Vec<_>>()
+                    .join("\n")
             }
-            Self::JsonPath(template) => template.render(&serde_json::to_value(value).context(NO_JSON)?),
+            Self::JsonPath(template) => {
+                template.render(&serde_json::to_value(value).context(NO_JSON)?)
+            }
             Self::Table | Self::Wide | Self::Name => return Ok(None),
         };
         Ok(Some(text.trim_end_matches('\n').to_owned()))
@@ -78,12 +87,17 @@ pub struct FormatParser {
 
 impl FormatParser {
     fn values(self) -> impl Iterator<Item = PossibleValue> {
-        let allowed =
-            move |format: &Format| self.has_columns || !matches!(format, Format::Wide | Format::Name);
-        let formats = FORMATS.into_iter().filter(move |(format, ..)| allowed(format));
-        let template =
-            PossibleValue::new("jsonpath=TEMPLATE").help("Values of the JSON document, as in kubectl");
-        formats.map(|(_, name, help)| PossibleValue::new(name).help(help)).chain([template])
+        let allowed = move |format: &Format| {
+            self.has_columns || !matches!(format, Format::Wide | Format::Name)
+        };
+        let formats = FORMATS
+            .into_iter()
+            .filter(move |(format, ..)| allowed(format));
+        let template = PossibleValue::new("jsonpath=TEMPLATE")
+            .help("Values of the JSON document, as in kubectl");
+        formats
+            .map(|(_, name, help)| PossibleValue::new(name).help(help))
+            .chain([template])
     }
 }
 
@@ -98,15 +112,27 @@ impl ValueParserFactory for Format {
 impl TypedValueParser for FormatParser {
     type Value = Format;
 
-    fn parse_ref(&self, command: &Command, arg: Option<&Arg>, value: &OsStr) -> Result<Format, clap::Error> {
-        if let Some(template) = value.to_str().and_then(|value| value.strip_prefix("jsonpath=")) {
+    fn parse_ref(
+        &self,
+        command: &Command,
+        arg: Option<&Arg>,
+        value: &OsStr,
+    ) -> Result<Format, clap::Error> {
+        if let Some(template) = value
+            .to_str()
+            .and_then(|value| value.strip_prefix("jsonpath="))
+        {
             // A program has one template, until it ends.
-            let parse =
-                |text: &str| Template::parse(text).map(|parsed| Format::JsonPath(Box::leak(parsed.into())));
+            let parse = |text: &str| {
+                Template::parse(text).map(|parsed| Format::JsonPath(Box::leak(parsed.into())))
+            };
             return parse.parse_ref(command, arg, template.as_ref());
         }
         let name = PossibleValuesParser::new(self.values()).parse_ref(command, arg, value)?;
-        Ok(FORMATS.iter().find(|(_, known, _)| *known == name).map_or(Format::Table, |(format, ..)| *format))
+        Ok(FORMATS
+            .iter()
+            .find(|(_, known, _)| *known == name)
+            .map_or(Format::Table, |(format, ..)| *format))
     }
 
     fn possible_values(&self) -> Option<Box<dyn Iterator<Item = PossibleValue> + '_>> {

@@ -78,12 +78,20 @@ impl OutputArgs {
     /// Returns the environment variables that give another program the same flags.
     pub fn variables(&self) -> impl Iterator<Item = (&'static str, &'static str)> {
         let variables = [
-            (self.color == ColorChoice::Always, ("CLUSTERCTL_COLOR", "always")),
-            (self.color == ColorChoice::Never, ("CLUSTERCTL_COLOR", "never")),
+            (
+                self.color == ColorChoice::Always,
+                ("CLUSTERCTL_COLOR", "always"),
+            ),
+            (
+                self.color == ColorChoice::Never,
+                ("CLUSTERCTL_COLOR", "never"),
+            ),
             (self.ascii, ("CLUSTERCTL_ASCII", "1")),
             (self.no_pager, ("CLUSTERCTL_NO_PAGER", "1")),
         ];
-        variables.into_iter().filter_map(|(is_set, variable)| is_set.then_some(variable))
+        variables
+            .into_iter()
+            .filter_map(|(is_set, variable)| is_set.then_some(variable))
     }
 }
 
@@ -112,7 +120,11 @@ pub fn print_hint(line: fmt::Arguments<'_>) {
 pub fn print_error(error: &anyhow::Error) {
     if !is_closed_pipe(error) {
         // Errors contain text from clusters and programs.
-        eprintln!("{}: {}", Tone::Bad.paint("error"), escaped_lines(&format!("{error:#}")));
+        eprintln!(
+            "{}: {}",
+            Tone::Bad.paint("error"),
+            escaped_lines(&format!("{error:#}"))
+        );
     }
 }
 
@@ -126,7 +138,9 @@ pub fn clear_screen() -> anyhow::Result<()> {
         return Ok(());
     }
     // ECMA-48: CUP to the upper left corner, then ED for the whole screen.
-    stdout.write_all(b"\x1b[H\x1b[2J").context("cannot write to standard output")
+    stdout
+        .write_all(b"\x1b[H\x1b[2J")
+        .context("cannot write to standard output")
 }
 
 /// Returns true if the reader of standard output has gone, for example `head`. A program then ends silently.
@@ -214,9 +228,13 @@ static IS_ASCII: AtomicBool = AtomicBool::new(false);
 
 /// Whether the locale is UTF-8. The first variable that is set decides (POSIX, "Environment Variables").
 fn has_unicode() -> bool {
-    let set =
-        ["LC_ALL", "LC_CTYPE", "LANG"].into_iter().filter_map(env::var_os).find(|value| !value.is_empty());
-    let locale = set.map(|value| value.to_string_lossy().to_lowercase()).unwrap_or_default();
+    let set = ["LC_ALL", "LC_CTYPE", "LANG"]
+        .into_iter()
+        .filter_map(env::var_os)
+        .find(|value| !value.is_empty());
+    let locale = set
+        .map(|value| value.to_string_lossy().to_lowercase())
+        .unwrap_or_default();
     locale.contains("utf-8") || locale.contains("utf8")
 }
 
@@ -226,7 +244,10 @@ mod tests {
 
     #[test]
     fn control_characters_are_escaped() {
-        assert_eq!(escaped("a\u{1b}[2J\r\n\u{202e}ä"), "a\\u{1b}[2J\\r\\n\\u{202e}ä");
+        assert_eq!(
+            escaped("a\u{1b}[2J\r\n\u{202e}ä"),
+            "a\\u{1b}[2J\\r\\n\\u{202e}ä"
+        );
         assert_eq!(escaped_lines("two\nlines\u{7}"), "two\nlines\\u{7}");
     }
 }

@@ -34,7 +34,12 @@ impl Listing {
         columns: &'static [&'static str],
         wide_columns: &'static [&'static str],
     ) -> Self {
-        Self { kind, columns, wide_columns, items: Vec::new() }
+        Self {
+            kind,
+            columns,
+            wide_columns,
+            items: Vec::new(),
+        }
     }
 
     /// Adds an item. `cells` are the values of all columns, and `name` is what other commands call it.
@@ -61,7 +66,11 @@ impl Listing {
         rows: Vec<Vec<String>>,
     ) -> anyhow::Result<()> {
         let value = serde_json::to_value(value).context("cannot write the result as JSON")?;
-        self.items.push(Item { name: name.into(), value, rows });
+        self.items.push(Item {
+            name: name.into(),
+            value,
+            rows,
+        });
         Ok(())
     }
 
@@ -83,15 +92,26 @@ impl Listing {
             return Ok(text);
         }
         if format == Format::Name {
-            return Ok(self.items.iter().map(|item| item.name.as_str()).collect::<Vec<_>>().join("\n"));
+            return Ok(self
+                .items
+                .iter()
+                .map(|item| item.name.as_str())
+                .collect::<Vec<_>>()
+                .join("\n"));
         }
         if self.items.is_empty() {
             return Ok(String::new());
         }
-        let wide = if format == Format::Wide { self.wide_columns } else { &[] };
+        let wide = if format == Format::Wide {
+            self.wide_columns
+        } else {
+            &[]
+        };
         let header = [self.columns, wide].concat();
         let rows = self.items.iter().flat_map(|item| &item.rows);
-        let rows: Vec<_> = rows.map(|cells| &cells[..header.len().min(cells.len())]).collect();
+        let rows: Vec<_> = rows
+            .map(|cells| &cells[..header.len().min(cells.len())])
+            .collect();
         Ok(table(&header, &rows))
     }
 
@@ -112,8 +132,16 @@ mod tests {
     fn a_list_has_all_formats() {
         let mut list = Listing::new("NodeList", &["NODE"], &["ADDRESS"]);
         assert_eq!(list.render(Format::Table, &[]).unwrap(), "");
-        list.push("a/a1", &json!({"name": "a1"}), ["a1", "10.0.0.1"].map(str::to_owned).to_vec()).unwrap();
-        let text = |format| list.render(format, &[("unreachable", json!(["b"]))]).unwrap();
+        list.push(
+            "a/a1",
+            &json!({"name": "a1"}),
+            ["a1", "10.0.0.1"].map(str::to_owned).to_vec(),
+        )
+        .unwrap();
+        let text = |format| {
+            list.render(format, &[("unreachable", json!(["b"]))])
+                .unwrap()
+        };
         assert_eq!(text(Format::Table), "NODE\na1");
         assert_eq!(text(Format::Wide), "NODE  ADDRESS\na1    10.0.0.1");
         assert_eq!(text(Format::Name), "a/a1");
@@ -123,6 +151,10 @@ mod tests {
             json,
             json!({"apiVersion": API_VERSION, "kind": "NodeList", "items": [{"name": "a1"}], "unreachable": ["b"]})
         );
-        assert!(text(Format::Yaml).contains("kind: NodeList"), "{}", text(Format::Yaml));
+        assert!(
+            text(Format::Yaml).contains("kind: NodeList"),
+            "{}",
+            text(Format::Yaml)
+        );
     }
 }

@@ -28,7 +28,11 @@ pub fn print_paged(text: &str) -> anyhow::Result<()> {
         && io::stdout().is_terminal()
         && env::var_os("TERM").is_some_and(|terminal| terminal != "dumb")
         && text.lines().nth(MIN_LINES).is_some();
-    if text.is_empty() || (is_for_pager && page(text).is_some()) { Ok(()) } else { print_line(text) }
+    if text.is_empty() || (is_for_pager && page(text).is_some()) {
+        Ok(())
+    } else {
+        print_line(text)
+    }
 }
 
 /// Waits until the user leaves the pager. `None` if there is no pager, or if it fails.
@@ -50,7 +54,11 @@ fn page(text: &str) -> Option<()> {
     }
     let mut pager = command.stdin(Stdio::piped()).spawn().ok()?;
     let has_colors = AutoStream::choice(&io::stdout()) != ColorChoice::Never;
-    let text = if has_colors { text.to_owned() } else { strip_colors(text) };
+    let text = if has_colors {
+        text.to_owned()
+    } else {
+        strip_colors(text)
+    };
     if let Some(mut input) = pager.stdin.take() {
         // The user may leave before the end.
         let _ = writeln!(input, "{text}");

@@ -18,9 +18,14 @@ impl Progress {
     /// Starts an empty bar. `what` stands in front of it, such as `draining`.
     pub fn start(what: &'static str) -> Self {
         let style = ProgressStyle::with_template("{msg} [{bar:30}] {percent:>3} %  {elapsed}");
-        let style = style.unwrap_or_else(|_| ProgressStyle::default_bar()).progress_chars("=> ");
+        let style = style
+            .unwrap_or_else(|_| ProgressStyle::default_bar())
+            .progress_chars("=> ");
         let bar = BARS.add(
-            ProgressBar::new(1).with_style(style).with_message(what).with_finish(ProgressFinish::AndClear),
+            ProgressBar::new(1)
+                .with_style(style)
+                .with_message(what)
+                .with_finish(ProgressFinish::AndClear),
         );
         bar.enable_steady_tick(TICK_INTERVAL);
         Self(bar)

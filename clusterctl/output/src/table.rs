@@ -12,11 +12,19 @@ const GAP: usize = 2;
 pub fn table<Row: AsRef<[String]>>(header: &[&str], rows: &[Row]) -> String {
     let header: Vec<String> = header.iter().map(|&title| title.to_owned()).collect();
     let lines = || std::iter::once(&header[..]).chain(rows.iter().map(AsRef::as_ref));
-    let widest = |column: usize| lines().filter_map(|line| line.get(column)).map(|cell| width(cell)).max();
-    let widths: Vec<usize> = (0..header.len()).map(|column| widest(column).unwrap_or_default()).collect();
+    let widest = |column: usize| {
+        lines()
+            .filter_map(|line| line.get(column))
+            .map(|cell| width(cell))
+            .max()
+    };
+    let widths: Vec<usize> = (0..header.len())
+        .map(|column| widest(column).unwrap_or_default())
+        .collect();
     let aligned = |line: &[String]| {
         let cells = line.iter().zip(&widths);
-        let padded = cells.map(|(cell, widest)| format!("{cell}{}", " ".repeat(widest + GAP - width(cell))));
+        let padded =
+            cells.map(|(cell, widest)| format!("{cell}{}", " ".repeat(widest + GAP - width(cell))));
         padded.collect::<String>().trim_end().to_owned()
     };
     lines().map(aligned).collect::<Vec<_>>().join("\n")
@@ -45,8 +53,11 @@ mod tests {
     #[test]
     fn columns_are_aligned_without_counting_colours() {
         let row = |state: String, name: &str| [state, name.to_owned()];
-        let rows =
-            [row(Tone::Good.paint("ok"), "a"), row("NotReady".to_owned(), "北"), row(String::new(), "")];
+        let rows = [
+            row(Tone::Good.paint("ok"), "a"),
+            row("NotReady".to_owned(), "北"),
+            row(String::new(), ""),
+        ];
         let text = strip_str(&table(&["STATE", "NAME"], &rows)).to_string();
         assert_eq!(text, "STATE     NAME\nok        a\nNotReady  北\n");
     }

@@ -25,7 +25,10 @@ impl Template {
     /// # Errors
     /// If it is no template, with the reason.
     pub(crate) fn parse(mut text: &str) -> anyhow::Result<Self> {
-        ensure!(text.contains('{'), "it has no path; use one such as '{{.items[*].name}}'");
+        ensure!(
+            text.contains('{'),
+            "it has no path; use one such as '{{.items[*].name}}'"
+        );
         let (mut parts, mut outer) = (Vec::new(), Vec::new());
         while let Some((before, rest)) = text.split_once('{') {
             parts.push(Part::Text(before.to_owned()));
@@ -33,7 +36,9 @@ impl Template {
             text = after;
             if action.starts_with('"') {
                 let quoted = serde_json::from_str(action);
-                parts.push(Part::Text(quoted.map_err(|_| anyhow!("{action} is no valid string"))?));
+                parts.push(Part::Text(
+                    quoted.map_err(|_| anyhow!("{action} is no valid string"))?,
+                ));
             } else if let Some(range) = action.strip_prefix("range ") {
                 outer.push((path(range.trim())?, std::mem::take(&mut parts)));
             } else if action == "end" {
@@ -72,7 +77,11 @@ fn split_action(text: &str) -> Option<(&str, &str)> {
 
 fn path(text: &str) -> anyhow::Result<String> {
     let relative = text.strip_prefix(['$', '@']).unwrap_or(text);
-    let path = if relative == "." { "$".to_owned() } else { format!("${relative}") };
+    let path = if relative == "." {
+        "$".to_owned()
+    } else {
+        format!("${relative}")
+    };
     if Value::Null.query(&path).is_err() {
         bail!("{text:?} is no path; use one such as .items[*].name or .backends['my-cluster']");
     }
@@ -81,7 +90,11 @@ fn path(text: &str) -> anyhow::Result<String> {
 
 fn render(parts: &[Part], value: &Value) -> String {
     let values = |path: &str| value.query(path).unwrap_or_default().into_iter();
-    let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), escaped_lines);
+    let text = |value: &Value| {
+        value
+            .as_str()
+            .map_or_else(|| value.to_string(), escaped_lines)
+    };
     let part = |part: &Part| match part {
         Part::Text(text) => text.clone(),
         Part::Values(path) => values(path).map(text).collect::<Vec<_>>().join(" "),
@@ -98,14 +111,22 @@ mod tests {
 
     #[test]
     fn templates_work_as_in_kubectl() {
-        let document = json!({"items": [{"name": "a", "ports": [80, 443]}, {"name": "b\u{1b}", "up": true}]});
+        let document =
+            json!({"items": [{"name": "a", "ports": [80, 443]}, {"name": "b\u{1b}", "up": true}]});
         for (template, expected) in [
             ("{.items[*].name}", r"a b\u{1b}"),
             ("first: {.items[0].ports}.", "first: [80,443]."),
             ("{.items[?(@.name=='a')].ports[1]}{.nothing}", "443"),
-            (r#"{range .items[*]}{range .ports[*]}{@},{end}{.up}{"}\n"}{end}"#, "80,443,}\ntrue}\n"),
+            (
+                r#"{range .items[*]}{range .ports[*]}{@},{end}{.up}{"}\n"}{end}"#,
+                "80,443,}\ntrue}\n",
+            ),
         ] {
-            assert_eq!(Template::parse(template).unwrap().render(&document), expected, "{template}");
+            assert_eq!(
+                Template::parse(template).unwrap().render(&document),
+                expected,
+                "{template}"
+            );
         }
     }
 

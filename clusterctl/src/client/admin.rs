@@ -59,11 +59,19 @@ impl Cluster {
             Ok(target) => target.channel().await,
             Err(error) => Err(error),
         };
-        let channel = connected
-            .with_context(|| format!("cluster {} does not respond at {}", context.name, context.access))?;
+        let channel = connected.with_context(|| {
+            format!(
+                "cluster {} does not respond at {}",
+                context.name, context.access
+            )
+        })?;
         // A status has no fixed size.
         let api = AdminClient::new(channel.clone()).max_decoding_message_size(usize::MAX);
-        Ok(Self { context, api, channel })
+        Ok(Self {
+            context,
+            api,
+            channel,
+        })
     }
 
     /// Returns a client of the API that follows connections.
@@ -74,13 +82,20 @@ impl Cluster {
     /// Returns the flow relay of the cluster.
     pub(crate) fn flow_server(&self) -> FlowServer {
         let channel = Ok(self.channel.clone());
-        FlowServer { name: self.context.name.clone(), is_relay: true, channel, check: None }
+        FlowServer {
+            name: self.context.name.clone(),
+            is_relay: true,
+            channel,
+            check: None,
+        }
     }
 
     /// Turns an error of the cluster's API into one that names the cluster.
     pub(crate) fn error(&self, status: &Status) -> anyhow::Error {
         if status.code() == Code::Unimplemented {
-            return anyhow!("cluster {self}: its apiserver does not know this command yet; upgrade it");
+            return anyhow!(
+                "cluster {self}: its apiserver does not know this command yet; upgrade it"
+            );
         }
         let message = escaped_lines(&reason(status));
         if message.starts_with(&format!("cluster {self} ")) {
@@ -96,12 +111,14 @@ pub(crate) async fn in_time<T>(
     timeout: Duration,
     answer: impl Future<Output = anyhow::Result<T>>,
 ) -> anyhow::Result<T> {
-    tokio::time::timeout(timeout, answer).await.unwrap_or_else(|_| {
-        bail!(
-            "cluster {cluster} did not respond within {}; check its apiserver",
-            humantime::format_duration(timeout)
-        )
-    })
+    tokio::time::timeout(timeout, answer)
+        .await
+        .unwrap_or_else(|_| {
+            bail!(
+                "cluster {cluster} did not respond within {}; check its apiserver",
+                humantime::format_duration(timeout)
+            )
+        })
 }
 
 /// Returns the metadata for calls of several flow relays: each reports its own nodes only, unless there is a single one.
@@ -119,8 +136,14 @@ fn endpoint() -> Endpoint {
         .connect_timeout(CONNECT_TIMEOUT)
         .timeout(CALL_TIMEOUT);
     // For the apiserver's log of changes.
-    let user = std::env::var("SUDO_USER").or_else(|_| std::env::var("USER")).unwrap_or_default();
-    let client = format!("clusterctl/{} ({})", env!("CARGO_PKG_VERSION"), user.escape_default());
+    let user = std::env::var("SUDO_USER")
+        .or_else(|_| std::env::var("USER"))
+        .unwrap_or_default();
+    let client = format!(
+        "clusterctl/{} ({})",
+        env!("CARGO_PKG_VERSION"),
+        user.escape_default()
+    );
     endpoint.clone().user_agent(client).unwrap_or(endpoint)
 }
 
@@ -143,7 +166,10 @@ impl Target {
         match access {
             Access::Socket(path) => Ok(Self::Socket(path.clone())),
             Access::Invalid(reason) => bail!("{reason}"),
-            Access::Kubernetes { kubeconfig, context } => {
+            Access::Kubernetes {
+                kubeconfig,
+                context,
+            } => {
                 let client = client(kubeconfig.as_ref().clone(), context).await?;
                 Ok(Self::Pod(Box::new(ApiserverPod::find(client).await?)))
             }
@@ -153,7 +179,10 @@ impl Target {
     pub(crate) async fn connect(&self) -> io::Result<Box<dyn Connection>> {
         match self {
             Self::Socket(path) => Ok(Box::new(UnixStream::connect(path).await?)),
-            Self::Pod(pod) => pod.connect().await.map_err(|error| io::Error::other(format!("{error:#}"))),
+            Self::Pod(pod) => pod
+                .connect()
+                .await
+                .map_err(|error| io::Error::other(format!("{error:#}"))),
         }
     }
 

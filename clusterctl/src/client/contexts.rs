@@ -79,7 +79,10 @@ pub(crate) enum Access {
     /// On this machine.
     Socket(PathBuf),
     /// Through the Kubernetes API.
-    Kubernetes { kubeconfig: Box<Kubeconfig>, context: String },
+    Kubernetes {
+        kubeconfig: Box<Kubeconfig>,
+        context: String,
+    },
     /// The configuration is wrong, for this reason. Commands treat the cluster like one that does not respond.
     Invalid(String),
 }
@@ -88,7 +91,9 @@ impl fmt::Display for Access {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Socket(path) => write!(f, "unix://{}", path.display()),
-            Self::Kubernetes { context, .. } => write!(f, "the Kubernetes API of context {context}"),
+            Self::Kubernetes { context, .. } => {
+                write!(f, "the Kubernetes API of context {context}")
+            }
             Self::Invalid(reason) => f.write_str(reason),
         }
     }
@@ -97,15 +102,24 @@ impl fmt::Display for Access {
 impl Contexts {
     /// The files of a user who sets no flags.
     pub(crate) fn from_environment() -> Self {
-        Self { config: env::var_os(CONFIG_VARIABLE).map(PathBuf::from), ..Self::default() }
+        Self {
+            config: env::var_os(CONFIG_VARIABLE).map(PathBuf::from),
+            ..Self::default()
+        }
     }
 
     /// Returns the names of all clusters, for completions. Ignores files that cannot be read.
     pub(crate) fn names(&self) -> BTreeSet<String> {
         let config = self.load().ok().and_then(|(_, config)| config);
         let demo = self.demo().ok().flatten().map(|(_, config)| config);
-        let entries = config.into_iter().chain(demo).flat_map(|config| config.clusters);
-        let contexts = self.kubeconfig().into_iter().flat_map(|kubeconfig| &kubeconfig.contexts);
+        let entries = config
+            .into_iter()
+            .chain(demo)
+            .flat_map(|config| config.clusters);
+        let contexts = self
+            .kubeconfig()
+            .into_iter()
+            .flat_map(|kubeconfig| &kubeconfig.contexts);
         let contexts = contexts.map(|context| context.name.clone());
         entries.map(|entry| entry.name).chain(contexts).collect()
     }
@@ -114,7 +128,10 @@ impl Contexts {
     /// admin API.
     pub(crate) fn find(&self, name: &str) -> anyhow::Result<ClusterContext> {
         if let Some(path) = name.strip_prefix("unix://") {
-            return Ok(ClusterContext { name: name.to_owned(), access: Access::Socket(path.into()) });
+            return Ok(ClusterContext {
+                name: name.to_owned(),
+                access: Access::Socket(path.into()),
+            });
         }
         let (path, config) = self.load()?;
         let entries = config.map(|config| config.clusters);
@@ -140,7 +157,10 @@ impl Contexts {
         let known = list(entries.iter().flatten().map(|entry| &entry.name));
         let of_demo = match &demo {
             Ok(Some((_, demo))) => {
-                format!("; the demo has {}", list(demo.clusters.iter().map(|entry| &entry.name)))
+                format!(
+                    "; the demo has {}",
+                    list(demo.clusters.iter().map(|entry| &entry.name))
+                )
             }
             Ok(None) => String::new(),
             Err(_) => "; a cluster of `demo up` needs sudo".to_owned(),
@@ -161,12 +181,19 @@ impl Contexts {
         let (path, config) = self.load()?;
         let Some(config) = config else {
             if let Ok(Some((path, demo))) = self.demo() {
-                return Ok(demo.clusters.iter().map(|entry| self.resolve(&path, entry)).collect());
+                return Ok(demo
+                    .clusters
+                    .iter()
+                    .map(|entry| self.resolve(&path, entry))
+                    .collect());
             }
             if Path::new(LOCAL_SOCKET).exists() {
                 return Ok(vec![local()]);
             }
-            let current = self.kubeconfig().ok().and_then(|kubeconfig| kubeconfig.current_context.clone());
+            let current = self
+                .kubeconfig()
+                .ok()
+                .and_then(|kubeconfig| kubeconfig.current_context.clone());
             let current = current.with_context(|| {
                 format!(
                     "no cluster is known: name one, add it to {}, or set the current context of the kubeconfig",
@@ -176,14 +203,26 @@ impl Contexts {
             return Ok(vec![self.find(&current)?]);
         };
         if config.clusters.is_empty() {
-            bail!("{} has no clusters: add one, or name the address of an admin API", path.display());
+            bail!(
+                "{} has no clusters: add one, or name the address of an admin API",
+                path.display()
+            );
         }
-        Ok(config.clusters.iter().map(|entry| self.resolve(&path, entry)).collect())
+        Ok(config
+            .clusters
+            .iter()
+            .map(|entry| self.resolve(&path, entry))
+            .collect())
     }
 
     fn resolve(&self, path: &Path, entry: &Entry) -> ClusterContext {
-        let access = self.access(path, entry).unwrap_or_else(|error| Access::Invalid(format!("{error:#}")));
-        ClusterContext { name: entry.name.clone(), access }
+        let access = self
+            .access(path, entry)
+            .unwrap_or_else(|error| Access::Invalid(format!("{error:#}")));
+        ClusterContext {
+            name: entry.name.clone(),
+            access,
+        }
     }
 
     fn access(&self, path: &Path, entry: &Entry) -> anyhow::Result<Access> {
@@ -198,7 +237,10 @@ impl Contexts {
                 Ok(Access::Socket(socket.into()))
             }
             (None, Some(context)) => {
-                match self.kubernetes(context).with_context(|| format!("cluster {name}"))? {
+                match self
+                    .kubernetes(context)
+                    .with_context(|| format!("cluster {name}"))?
+                {
                     Ok(found) => Ok(found.access),
                     Err(known) => bail!(
                         "cluster {name} has the context {context:?} in {path}, but the kubeconfig has: {}",
@@ -213,13 +255,24 @@ impl Contexts {
     /// Finds a context of the kubeconfig, or returns the names of all.
     fn kubernetes(&self, context: &str) -> anyhow::Result<Result<ClusterContext, Vec<String>>> {
         let kubeconfig = self.kubeconfig()?;
-        if kubeconfig.contexts.iter().any(|found| found.name == context) {
+        if kubeconfig
+            .contexts
+            .iter()
+            .any(|found| found.name == context)
+        {
             let name = context.to_owned();
             let kubeconfig = Box::new(single_context(kubeconfig, context));
-            let access = Access::Kubernetes { kubeconfig, context: name.clone() };
+            let access = Access::Kubernetes {
+                kubeconfig,
+                context: name.clone(),
+            };
             Ok(Ok(ClusterContext { name, access }))
         } else {
-            Ok(Err(kubeconfig.contexts.iter().map(|found| found.name.clone()).collect()))
+            Ok(Err(kubeconfig
+                .contexts
+                .iter()
+                .map(|found| found.name.clone())
+                .collect()))
         }
     }
 
@@ -246,9 +299,18 @@ impl Contexts {
 
     /// Whether a cluster belongs to `clusterctl demo up`.
     pub(crate) fn is_demo(&self, context: &ClusterContext) -> bool {
-        let Access::Socket(path) = &context.access else { return false };
-        let demo = self.demo().ok().flatten().map(|(_, config)| config.clusters).unwrap_or_default();
-        let mut sockets = demo.iter().filter_map(|entry| entry.admin.as_ref()?.strip_prefix("unix://"));
+        let Access::Socket(path) = &context.access else {
+            return false;
+        };
+        let demo = self
+            .demo()
+            .ok()
+            .flatten()
+            .map(|(_, config)| config.clusters)
+            .unwrap_or_default();
+        let mut sockets = demo
+            .iter()
+            .filter_map(|entry| entry.admin.as_ref()?.strip_prefix("unix://"));
         sockets.any(|socket| Path::new(socket) == path)
     }
 
@@ -268,13 +330,24 @@ impl Contexts {
 
 /// Returns the entries that a context needs.
 fn single_context(kubeconfig: &Kubeconfig, name: &str) -> Kubeconfig {
-    let contexts = kubeconfig.contexts.iter().filter(|found| found.name == name);
+    let contexts = kubeconfig
+        .contexts
+        .iter()
+        .filter(|found| found.name == name);
     let contexts: Vec<_> = contexts.cloned().collect();
     let context = contexts.first().and_then(|found| found.context.as_ref());
-    let (cluster, user) =
-        (context.map(|context| &context.cluster), context.and_then(|context| context.user.as_ref()));
-    let clusters = kubeconfig.clusters.iter().filter(|found| Some(&found.name) == cluster);
-    let users = kubeconfig.auth_infos.iter().filter(|found| Some(&found.name) == user);
+    let (cluster, user) = (
+        context.map(|context| &context.cluster),
+        context.and_then(|context| context.user.as_ref()),
+    );
+    let clusters = kubeconfig
+        .clusters
+        .iter()
+        .filter(|found| Some(&found.name) == cluster);
+    let users = kubeconfig
+        .auth_infos
+        .iter()
+        .filter(|found| Some(&found.name) == user);
     Kubeconfig {
         clusters: clusters.cloned().collect(),
         auth_infos: users.cloned().collect(),
@@ -284,18 +357,26 @@ fn single_context(kubeconfig: &Kubeconfig, name: &str) -> Kubeconfig {
 }
 
 fn read(path: &Path) -> anyhow::Result<Config> {
-    let text = fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
+    let text =
+        fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
     serde_saphyr::from_str(&text)
         .map_err(|error| anyhow!("invalid configuration {}: {error}", path.display()))
 }
 
 fn local() -> ClusterContext {
-    ClusterContext { name: LOCAL.to_owned(), access: Access::Socket(LOCAL_SOCKET.into()) }
+    ClusterContext {
+        name: LOCAL.to_owned(),
+        access: Access::Socket(LOCAL_SOCKET.into()),
+    }
 }
 
 fn list<'a>(names: impl Iterator<Item = &'a String>) -> String {
     let names: Vec<_> = names.map(String::as_str).collect();
-    if names.is_empty() { "none".to_owned() } else { names.join(", ") }
+    if names.is_empty() {
+        "none".to_owned()
+    } else {
+        names.join(", ")
+    }
 }
 
 fn default_path() -> anyhow::Result<PathBuf> {
@@ -317,10 +398,18 @@ mod tests {
 
     fn contexts(config: &str) -> (tempfile::TempDir, Contexts) {
         let folder = tempfile::tempdir().unwrap();
-        let [file, kubeconfig] = ["clusterctl.yaml", "kubeconfig"].map(|name| folder.path().join(name));
+        let [file, kubeconfig] =
+            ["clusterctl.yaml", "kubeconfig"].map(|name| folder.path().join(name));
         fs::write(&file, config).unwrap();
         fs::write(&kubeconfig, KUBECONFIG).unwrap();
-        (folder, Contexts { config: Some(file), kubeconfig: Some(kubeconfig), ..Contexts::default() })
+        (
+            folder,
+            Contexts {
+                config: Some(file),
+                kubeconfig: Some(kubeconfig),
+                ..Contexts::default()
+            },
+        )
     }
 
     #[test]
@@ -334,10 +423,18 @@ mod tests {
             ("unix:///x.sock", "unix:///x.sock"),
         ] {
             let found = contexts.find(name).unwrap();
-            assert_eq!((found.name.as_str(), found.access.to_string()), (name, access.to_owned()));
+            assert_eq!(
+                (found.name.as_str(), found.access.to_string()),
+                (name, access.to_owned())
+            );
         }
         let all = contexts.find_all(&[]).unwrap();
-        assert_eq!(all.iter().map(|found| found.name.as_str()).collect::<Vec<_>>(), ["a", "b"]);
+        assert_eq!(
+            all.iter()
+                .map(|found| found.name.as_str())
+                .collect::<Vec<_>>(),
+            ["a", "b"]
+        );
     }
 
     #[test]
@@ -345,10 +442,19 @@ mod tests {
         let (_folder, contexts) =
             contexts("clusters: [{name: a, admin: x}, {name: b}, {name: c, context: d}]");
         let error = |name: &str| contexts.find(name).unwrap_err().to_string();
-        assert!(error("berlin").contains("has a, b, c, and the kubeconfig has the contexts paris, rome"));
+        assert!(
+            error("berlin")
+                .contains("has a, b, c, and the kubeconfig has the contexts paris, rome")
+        );
         // A wrong entry does not keep commands from the other clusters.
         let all = contexts.find_all(&[]).unwrap();
-        let error = |name: &str| all.iter().find(|found| found.name == name).unwrap().access.to_string();
+        let error = |name: &str| {
+            all.iter()
+                .find(|found| found.name == name)
+                .unwrap()
+                .access
+                .to_string()
+        };
         assert!(error("a").contains("unix:///path"));
         assert!(error("b").contains("needs either `admin` or `context`"));
         assert!(error("c").contains("but the kubeconfig has: paris, rome"));

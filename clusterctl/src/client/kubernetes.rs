@@ -19,12 +19,17 @@ pub(crate) fn read_kubeconfig(path: Option<&Path>) -> anyhow::Result<Kubeconfig>
     match path {
         Some(path) => Kubeconfig::read_from(path)
             .with_context(|| format!("--kubeconfig: cannot use {}", path.display())),
-        None => Kubeconfig::read().context("cannot read a kubeconfig; set --kubeconfig or KUBECONFIG"),
+        None => {
+            Kubeconfig::read().context("cannot read a kubeconfig; set --kubeconfig or KUBECONFIG")
+        }
     }
 }
 
 pub(crate) fn is_pod_ready(pod: &Pod) -> bool {
-    let mut conditions = pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    let mut conditions = pod
+        .status
+        .iter()
+        .flat_map(|status| status.conditions.iter().flatten());
     conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True")
 }
 
@@ -40,17 +45,28 @@ pub(crate) struct Connection {
 ///
 /// # Errors
 /// If there is no such context, or the cluster does not respond.
-pub(crate) async fn connect(kubeconfig: Option<&Path>, context: Option<&str>) -> anyhow::Result<Connection> {
+pub(crate) async fn connect(
+    kubeconfig: Option<&Path>,
+    context: Option<&str>,
+) -> anyhow::Result<Connection> {
     let config = read_kubeconfig(kubeconfig)?;
-    let known: Vec<_> = config.contexts.iter().map(|context| context.name.clone()).collect();
+    let known: Vec<_> = config
+        .contexts
+        .iter()
+        .map(|context| context.name.clone())
+        .collect();
     let context = match context {
         Some(context) if !known.iter().any(|name| name == context) => {
-            bail!("--context: the kubeconfig has no context {context:?}, only: {}", known.join(", "))
+            bail!(
+                "--context: the kubeconfig has no context {context:?}, only: {}",
+                known.join(", ")
+            )
         }
         Some(context) => context.to_owned(),
-        None => {
-            config.current_context.clone().context("the kubeconfig has no current context: set --context")?
-        }
+        None => config
+            .current_context
+            .clone()
+            .context("the kubeconfig has no current context: set --context")?,
     };
     Connection::new(config, context).await
 }
@@ -60,19 +76,33 @@ pub(crate) async fn connect(kubeconfig: Option<&Path>, context: Option<&str>) ->
 /// # Errors
 /// If its entries cannot be used.
 pub(crate) async fn client(kubeconfig: Kubeconfig, context: &str) -> anyhow::Result<Client> {
-    Ok(Connection::new(kubeconfig, context.to_owned()).await?.client)
+    Ok(Connection::new(kubeconfig, context.to_owned())
+        .await?
+        .client)
 }
 
 impl Connection {
     async fn new(kubeconfig: Kubeconfig, context: String) -> anyhow::Result<Self> {
-        let options = KubeConfigOptions { context: Some(context.clone()), ..KubeConfigOptions::default() };
+        let options = KubeConfigOptions {
+            context: Some(context.clone()),
+            ..KubeConfigOptions::default()
+        };
         let config = Config::from_custom_kubeconfig(kubeconfig, &options).await;
-        let mut config = config.with_context(|| format!("cannot use context {context} of the kubeconfig"))?;
+        let mut config =
+            config.with_context(|| format!("cannot use context {context} of the kubeconfig"))?;
         config.connect_timeout = Some(CONNECT_TIMEOUT);
         let url = &config.cluster_url;
-        let server = (url.host().unwrap_or_default().to_owned(), url.port_u16().unwrap_or(443));
-        let client = Client::try_from(config).context("cannot create a client of the Kubernetes API")?;
-        Ok(Self { client, context, server })
+        let server = (
+            url.host().unwrap_or_default().to_owned(),
+            url.port_u16().unwrap_or(443),
+        );
+        let client =
+            Client::try_from(config).context("cannot create a client of the Kubernetes API")?;
+        Ok(Self {
+            client,
+            context,
+            server,
+        })
     }
 }
 
@@ -88,7 +118,9 @@ impl std::error::Error for NotInstalled {}
 impl std::fmt::Display for NotInstalled {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self.cilium {
-            Some(_) => "it runs Cilium, which has no admin API: see docs/cilium.md for what works with it",
+            Some(_) => {
+                "it runs Cilium, which has no admin API: see docs/cilium.md for what works with it"
+            }
             None => "Landbridge is not installed there: use `clusterctl install --wait`",
         })
     }
@@ -98,8 +130,10 @@ impl std::fmt::Display for NotInstalled {
 ///
 /// Only an administrator of the cluster can write a binding. Any user can give a pod or a `ConfigMap` a name or a label.
 pub(crate) async fn namespace_of(client: &Client, binding: &str) -> anyhow::Result<Option<String>> {
-    let binding =
-        kube::Api::<ClusterRoleBinding>::all(client.clone()).get_opt(binding).await.map_err(api_error)?;
+    let binding = kube::Api::<ClusterRoleBinding>::all(client.clone())
+        .get_opt(binding)
+        .await
+        .map_err(api_error)?;
     Ok(binding.and_then(|binding| binding.subjects?.into_iter().next()?.namespace))
 }
 

@@ -36,15 +36,23 @@ pub(crate) struct Member {
 }
 
 impl Member {
-    pub(crate) async fn open_within(context: ClusterContext, timeout: Duration) -> anyhow::Result<Self> {
+    pub(crate) async fn open_within(
+        context: ClusterContext,
+        timeout: Duration,
+    ) -> anyhow::Result<Self> {
         let name = context.name.clone();
         in_time(&name, timeout, Self::open(context)).await
     }
 
     pub(crate) async fn open(context: ClusterContext) -> anyhow::Result<Self> {
         let mut cluster = Cluster::open(context).await?;
-        let description = cluster.api.describe_cluster(DescribeClusterRequest {}).await;
-        let description = description.map_err(|status| cluster.error(&status))?.into_inner();
+        let description = cluster
+            .api
+            .describe_cluster(DescribeClusterRequest {})
+            .await;
+        let description = description
+            .map_err(|status| cluster.error(&status))?
+            .into_inner();
         Ok(Self {
             cluster,
             name: description.name,
@@ -60,10 +68,18 @@ impl Mesh {
     ///
     /// A cluster that needs longer than `timeout` is unreachable.
     pub(crate) async fn open(contexts: &Contexts, names: &[String], timeout: Duration) -> Self {
-        let mut all: Vec<_> = names.iter().filter_map(|name| contexts.find(name).ok()).collect();
+        let mut all: Vec<_> = names
+            .iter()
+            .filter_map(|name| contexts.find(name).ok())
+            .collect();
         match contexts.find_all(&[]) {
             Ok(configured) => all.extend(configured),
-            Err(error) if all.is_empty() => return Self { unreachable: vec![error], ..Self::default() },
+            Err(error) if all.is_empty() => {
+                return Self {
+                    unreachable: vec![error],
+                    ..Self::default()
+                };
+            }
             // The names are enough without a configuration.
             Err(_) => {}
         }
@@ -75,7 +91,10 @@ impl Mesh {
         all.sort_by(|a, b| a.name.cmp(&b.name));
         all.dedup_by(|a, b| a.name == b.name);
         let open = |context: ClusterContext| async move {
-            (context.name.clone(), Member::open_within(context, timeout).await)
+            (
+                context.name.clone(),
+                Member::open_within(context, timeout).await,
+            )
         };
         let mut opening: JoinSet<_> = all.into_iter().map(open).collect();
         let (mut members, mut unreachable) = (Vec::<Member>::new(), Vec::new());
@@ -105,20 +124,32 @@ impl Mesh {
             }
         }
         members.sort_by(|a, b| a.name.cmp(&b.name));
-        let mut mesh = Self { members, unreachable: Vec::new(), own_names };
+        let mut mesh = Self {
+            members,
+            unreachable: Vec::new(),
+            own_names,
+        };
         // It has no admin API.
         unreachable.retain(|(name, _)| !mesh.cilium_peers().contains(name.as_str()));
-        mesh.unreachable.extend(unreachable.into_iter().map(|(_, error)| error));
+        mesh.unreachable
+            .extend(unreachable.into_iter().map(|(_, error)| error));
         mesh
     }
 
     /// Returns the connected clusters that run Cilium.
     pub(crate) fn cilium_peers(&self) -> BTreeSet<&str> {
-        self.members.iter().flat_map(|member| &member.cilium_peers).map(String::as_str).collect()
+        self.members
+            .iter()
+            .flat_map(|member| &member.cilium_peers)
+            .map(String::as_str)
+            .collect()
     }
 
     /// Returns the name that a cluster calls itself. `given` may be its name in the configuration.
     pub(crate) fn own_name(&self, given: &str) -> String {
-        self.own_names.get(given).map_or(given, String::as_str).to_owned()
+        self.own_names
+            .get(given)
+            .map_or(given, String::as_str)
+            .to_owned()
     }
 }

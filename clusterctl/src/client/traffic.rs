@@ -48,10 +48,16 @@ impl ServiceTraffic {
     pub(crate) fn latency(&self) -> Latency {
         let mut totals = TrafficTotals::default();
         for edge in &self.edges {
-            totals.add_edge(Edge { latencies: edge.latencies.clone(), ..Edge::default() });
+            totals.add_edge(Edge {
+                latencies: edge.latencies.clone(),
+                ..Edge::default()
+            });
         }
         let edge = totals.finish(1).edges.pop().unwrap_or_default();
-        Latency { p50_micros: edge.latency_p50_micros, p99_micros: edge.latency_p99_micros }
+        Latency {
+            p50_micros: edge.latency_p50_micros,
+            p99_micros: edge.latency_p99_micros,
+        }
     }
 }
 
@@ -61,10 +67,15 @@ pub(crate) fn by_service(traffic: &WatchResponse) -> BTreeMap<String, ServiceTra
     for edge in traffic.edges.iter().filter(|edge| !edge.service.is_empty()) {
         let service = services.entry(edge.service.clone()).or_default();
         // The address of a former peer has no cluster any more.
-        if let Some(destination) =
-            edge.destination.as_ref().filter(|to| edge.connections > 0 && !to.cluster.is_empty())
+        if let Some(destination) = edge
+            .destination
+            .as_ref()
+            .filter(|to| edge.connections > 0 && !to.cluster.is_empty())
         {
-            *service.connections.entry(destination.cluster.clone()).or_default() += edge.connections;
+            *service
+                .connections
+                .entry(destination.cluster.clone())
+                .or_default() += edge.connections;
         }
         for drops in &edge.drops {
             *service.drops.entry(drops.name.clone()).or_default() += drops.packets;
@@ -84,12 +95,26 @@ pub(crate) async fn recent(
     longest: Duration,
 ) -> Option<WatchResponse> {
     let history_millis = duration.as_millis().try_into().unwrap_or(u32::MAX);
-    let mut request = Request::new(WatchRequest { history_millis, ..WatchRequest::default() });
+    let mut request = Request::new(WatchRequest {
+        history_millis,
+        ..WatchRequest::default()
+    });
     if own_only {
-        request.metadata_mut().insert(OWN_NODES_ONLY, MetadataValue::from_static("true"));
+        request
+            .metadata_mut()
+            .insert(OWN_NODES_ONLY, MetadataValue::from_static("true"));
     }
     let mut client = TrafficClient::new(cluster.channel.clone());
-    let first = async { client.watch(request).await.ok()?.into_inner().message().await.ok()? };
+    let first = async {
+        client
+            .watch(request)
+            .await
+            .ok()?
+            .into_inner()
+            .message()
+            .await
+            .ok()?
+    };
     timeout(longest.min(TIMEOUT), first).await.ok()?
 }
 

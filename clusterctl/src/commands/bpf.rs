@@ -6,7 +6,8 @@ use anyhow::bail;
 use clap::{Args, Subcommand};
 use landbridge_api::maps::maps_client::MapsClient;
 use landbridge_api::maps::{
-    Address, Backend, Connection, ListRequest, ListResponse, Map, NamedAddress, PodPolicy, Rule, Service,
+    Address, Backend, Connection, ListRequest, ListResponse, Map, NamedAddress, PodPolicy, Rule,
+    Service,
 };
 use landbridge_output::{Format, Listing, Tone, eprintln, escaped, print_paged};
 use serde_json::json;
@@ -106,18 +107,35 @@ impl List {
         let is_cluster = |name: &str| self.contexts.find(name).is_ok();
         let (context, node, pod) = match Target::parse(&self.place, is_cluster)?.name {
             Name::Node { cluster, node } => (cluster, node, String::new()),
-            Name::Object { cluster: Some(cluster), name } => (cluster, String::new(), name),
+            Name::Object {
+                cluster: Some(cluster),
+                name,
+            } => (cluster, String::new(), name),
             _ => bail!("{}: use CLUSTER/NODE or CLUSTER/NAMESPACE/POD", self.place),
         };
         if !pod.is_empty() && self.about.is_some() {
             bail!("name either a pod, or a node and what the entries are about");
         }
         let about = self.about.clone().unwrap_or_default();
-        let request = ListRequest { node, map: map.into(), pod, about, limit: self.limit };
-        let response = runtime()?
-            .block_on(async { fetch(&Cluster::open(self.contexts.find(&context)?).await?, request).await })?;
+        let request = ListRequest {
+            node,
+            map: map.into(),
+            pod,
+            about,
+            limit: self.limit,
+        };
+        let response = runtime()?.block_on(async {
+            fetch(
+                &Cluster::open(self.contexts.find(&context)?).await?,
+                request,
+            )
+            .await
+        })?;
         let list = listing(map, &response)?;
-        let more = [("node", json!(response.node)), ("omitted", json!(response.omitted))];
+        let more = [
+            ("node", json!(response.node)),
+            ("omitted", json!(response.omitted)),
+        ];
         print_paged(&list.render(self.output, &more)?)?;
         if self.output.is_for_people() {
             if list.is_empty() {
@@ -136,13 +154,21 @@ impl List {
 
 async fn fetch(cluster: &Cluster, request: ListRequest) -> anyhow::Result<ListResponse> {
     let mut maps = MapsClient::new(cluster.channel.clone()).max_decoding_message_size(usize::MAX);
-    Ok(maps.list(request).await.map_err(|status| cluster.error(&status))?.into_inner())
+    Ok(maps
+        .list(request)
+        .await
+        .map_err(|status| cluster.error(&status))?
+        .into_inner())
 }
 
 /// Returns the first thousands of entries of a node's map, as a table.
 pub(crate) async fn table(cluster: &Cluster, node: &str, map: Map) -> anyhow::Result<String> {
-    let request =
-        ListRequest { node: node.to_owned(), map: map.into(), limit: 5000, ..ListRequest::default() };
+    let request = ListRequest {
+        node: node.to_owned(),
+        map: map.into(),
+        limit: 5000,
+        ..ListRequest::default()
+    };
     let response = fetch(cluster, request).await?;
     Ok(format!(
         "{}\n{} entries left out\n",
@@ -171,8 +197,16 @@ fn services(services: &[Service]) -> anyhow::Result<Listing> {
         &["CLIENTS", "SELECTION", "SESSION AFFINITY"],
     );
     for service in services {
-        let Service { name, address, port, protocol, external, backends, affinity_seconds, algorithm } =
-            service;
+        let Service {
+            name,
+            address,
+            port,
+            protocol,
+            external,
+            backends,
+            affinity_seconds,
+            algorithm,
+        } = service;
         let address = match address.as_str() {
             "" => format!("node port {port}/{protocol}"),
             address if address.contains(':') => format!("[{address}]:{port}/{protocol}"),
@@ -182,9 +216,18 @@ fn services(services: &[Service]) -> anyhow::Result<Listing> {
             dash(name),
             escaped(&address),
             backend_cell(backends),
-            if *external { "outside of the mesh" } else { "pods and nodes" }.to_owned(),
+            if *external {
+                "outside of the mesh"
+            } else {
+                "pods and nodes"
+            }
+            .to_owned(),
             escaped(algorithm),
-            if *affinity_seconds == 0 { "-".to_owned() } else { format!("{affinity_seconds} s") },
+            if *affinity_seconds == 0 {
+                "-".to_owned()
+            } else {
+                format!("{affinity_seconds} s")
+            },
         ];
         list.push(escaped(&format!("{name} {address}")), service, cells)?;
     }
@@ -193,12 +236,26 @@ fn services(services: &[Service]) -> anyhow::Result<Listing> {
 
 /// Such as `a/shop/cart-1:8080, b/shop/cart-1:8080`, with the weights unless they are equal.
 fn backend_cell(backends: &[Backend]) -> String {
-    let has_weights = backends.iter().any(|backend| backend.weight != backends[0].weight);
-    let sum: u64 = backends.iter().map(|backend| u64::from(backend.weight)).sum();
-    let text = |Backend { address, port, name, weight }: &Backend| {
+    let has_weights = backends
+        .iter()
+        .any(|backend| backend.weight != backends[0].weight);
+    let sum: u64 = backends
+        .iter()
+        .map(|backend| u64::from(backend.weight))
+        .sum();
+    let text = |Backend {
+                    address,
+                    port,
+                    name,
+                    weight,
+                }: &Backend| {
         let name = escaped(if name.is_empty() { address } else { name });
         let share = u64::from(*weight) * 100 / sum.max(1);
-        if has_weights { format!("{name}:{port} {share} %") } else { format!("{name}:{port}") }
+        if has_weights {
+            format!("{name}:{port} {share} %")
+        } else {
+            format!("{name}:{port}")
+        }
     };
     let mut texts: Vec<_> = backends.iter().take(MAX_BACKENDS).map(text).collect();
     match backends.len() {
@@ -216,22 +273,63 @@ fn policies(policies: &[PodPolicy]) -> anyhow::Result<Listing> {
         &["IDENTITY OR CLUSTER ID"],
     );
     for policy in policies {
-        let PodPolicy { pod, direction, enforced, rules, audit } = policy;
+        let PodPolicy {
+            pod,
+            direction,
+            enforced,
+            rules,
+            audit,
+        } = policy;
         let row = |verdict: String, peer: &str, ports: &str, id: String| {
-            vec![escaped(pod), escaped(direction), verdict, escaped(peer), escaped(ports), id]
+            vec![
+                escaped(pod),
+                escaped(direction),
+                verdict,
+                escaped(peer),
+                escaped(ports),
+                id,
+            ]
         };
         let verdict = |verdict: &str| {
-            if verdict == "deny" { Tone::Bad.paint("deny") } else { Tone::Good.paint(escaped(verdict)) }
+            if verdict == "deny" {
+                Tone::Bad.paint("deny")
+            } else {
+                Tone::Good.paint(escaped(verdict))
+            }
         };
         let dash = || "-".to_owned();
         let rest = match (enforced, audit) {
-            (false, _) => row(verdict("allow"), "everyone, because there is no policy", "all", dash()),
+            (false, _) => row(
+                verdict("allow"),
+                "everyone, because there is no policy",
+                "all",
+                dash(),
+            ),
             (true, false) => row(verdict("deny"), "everyone else", "all", dash()),
-            (true, true) => row("report".to_owned(), "everyone else (audit mode)", "all", dash()),
+            (true, true) => row(
+                "report".to_owned(),
+                "everyone else (audit mode)",
+                "all",
+                dash(),
+            ),
         };
         let rules = rules.iter().map(|rule| {
-            let Rule { verdict: found, peer, peer_id, ports } = rule;
-            row(verdict(found), peer, ports, if *peer_id == 0 { dash() } else { peer_id.to_string() })
+            let Rule {
+                verdict: found,
+                peer,
+                peer_id,
+                ports,
+            } = rule;
+            row(
+                verdict(found),
+                peer,
+                ports,
+                if *peer_id == 0 {
+                    dash()
+                } else {
+                    peer_id.to_string()
+                },
+            )
         });
         let rows = rules.chain([rest]).collect();
         list.push_rows(escaped(&format!("{pod} {direction}")), policy, rows)?;
@@ -243,9 +341,20 @@ fn addresses(addresses: &[Address]) -> anyhow::Result<Listing> {
     let columns = &["ADDRESS", "NAME", "IDENTITY", "THROUGH TUNNEL TO"];
     let mut list = Listing::new("IpcacheMap", columns, &["LABELS"]);
     for entry in addresses {
-        let Address { address, identity, labels, name, tunnel_endpoint } = entry;
-        let cells =
-            vec![escaped(address), dash(name), identity.to_string(), dash(tunnel_endpoint), dash(labels)];
+        let Address {
+            address,
+            identity,
+            labels,
+            name,
+            tunnel_endpoint,
+        } = entry;
+        let cells = vec![
+            escaped(address),
+            dash(name),
+            identity.to_string(),
+            dash(tunnel_endpoint),
+            dash(labels),
+        ];
         list.push(escaped(address), entry, cells)?;
     }
     Ok(list)
@@ -259,7 +368,14 @@ fn connections(connections: &[Connection]) -> anyhow::Result<Listing> {
     );
     for connection in connections {
         let Connection {
-            source, source_name, destination, destination_name, protocol, direction, state, ..
+            source,
+            source_name,
+            destination,
+            destination_name,
+            protocol,
+            direction,
+            state,
+            ..
         } = connection;
         let cells = vec![
             side(source, source_name),
@@ -271,15 +387,29 @@ fn connections(connections: &[Connection]) -> anyhow::Result<Listing> {
             escaped(source),
             escaped(destination),
         ];
-        list.push(escaped(&format!("{source}-{destination}")), connection, cells)?;
+        list.push(
+            escaped(&format!("{source}-{destination}")),
+            connection,
+            cells,
+        )?;
     }
     Ok(list)
 }
 
 fn names(addresses: &[NamedAddress]) -> anyhow::Result<Listing> {
-    let mut list = Listing::new("NameMap", &["POD", "NAMES", "ADDRESS", "ALLOWED BY", "EXPIRES IN"], &[]);
+    let mut list = Listing::new(
+        "NameMap",
+        &["POD", "NAMES", "ADDRESS", "ALLOWED BY", "EXPIRES IN"],
+        &[],
+    );
     for entry in addresses {
-        let NamedAddress { pod, address, names, selectors, expires_seconds } = entry;
+        let NamedAddress {
+            pod,
+            address,
+            names,
+            selectors,
+            expires_seconds,
+        } = entry;
         let cells = vec![
             dash(pod),
             dash(&names.join(", ")),
@@ -301,7 +431,11 @@ fn side(address: &str, name: &str) -> String {
 }
 
 fn dash(text: &str) -> String {
-    if text.is_empty() { "-".to_owned() } else { escaped(text) }
+    if text.is_empty() {
+        "-".to_owned()
+    } else {
+        escaped(text)
+    }
 }
 
 #[cfg(test)]
@@ -316,8 +450,14 @@ mod tests {
             name: name.to_owned(),
             weight,
         };
-        assert_eq!(backend_cell(&[backend("a/s/x", 1), backend("", 1)]), "a/s/x:80, 10.1.0.5:80");
-        assert_eq!(backend_cell(&[backend("x", 9), backend("y", 1)]), "x:80 90 %, y:80 10 %");
+        assert_eq!(
+            backend_cell(&[backend("a/s/x", 1), backend("", 1)]),
+            "a/s/x:80, 10.1.0.5:80"
+        );
+        assert_eq!(
+            backend_cell(&[backend("x", 9), backend("y", 1)]),
+            "x:80 90 %, y:80 10 %"
+        );
         assert!(backend_cell(&vec![backend("x", 1); 9]).ends_with("and 5 more"));
     }
 }

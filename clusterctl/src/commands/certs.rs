@@ -39,13 +39,22 @@ Exit codes:
 
 impl Certs {
     pub(crate) fn run(&self) -> anyhow::Result<ExitCode> {
-        let min = self.min.map_or(0, |min| i64::try_from(min.as_secs()).unwrap_or(i64::MAX));
+        let min = self
+            .min
+            .map_or(0, |min| i64::try_from(min.as_secs()).unwrap_or(i64::MAX));
         self.reading.run(SUMMARY, |answers| {
             let now = seconds_since_1970();
-            let mut certificates = answers.clusters.iter().flat_map(|cluster| &cluster.certificates);
-            let has_problems = certificates.any(|certificate| certificate.expires < now.saturating_add(min));
+            let mut certificates = answers
+                .clusters
+                .iter()
+                .flat_map(|cluster| &cluster.certificates);
+            let has_problems =
+                certificates.any(|certificate| certificate.expires < now.saturating_add(min));
             let list = listing(answers, now)?;
-            let text = list.render(self.reading.output, &[("unreachable", json!(answers.unreachable))])?;
+            let text = list.render(
+                self.reading.output,
+                &[("unreachable", json!(answers.unreachable))],
+            )?;
             if self.reading.output.is_for_people() {
                 answers.report_unreachable();
             }
@@ -78,23 +87,39 @@ pub(crate) fn listing(answers: &Answers, now: i64) -> anyhow::Result<Listing> {
 }
 
 fn renewal(cluster: &GetStatusResponse, certificate: &CertificateStatus, now: i64) -> String {
-    let CertificateStatus { name, valid_from, expires } = certificate;
+    let CertificateStatus {
+        name,
+        valid_from,
+        expires,
+    } = certificate;
     if name == "ca" {
         return format!("clusterctl replace-ca {}", escaped(&cluster.cluster));
     }
-    let is_overdue = expires.saturating_sub(now).saturating_mul(3) < expires.saturating_sub(*valid_from);
+    let is_overdue =
+        expires.saturating_sub(now).saturating_mul(3) < expires.saturating_sub(*valid_from);
     let renewal = match name.split_once(' ') {
         Some(("user", _)) => "landbridge-apiserver certificate",
-        Some(("peer", name)) if cluster.peers.iter().any(|peer| peer.is_cilium && peer.name == name) => {
+        Some(("peer", name))
+            if cluster
+                .peers
+                .iter()
+                .any(|peer| peer.is_cilium && peer.name == name) =>
+        {
             "clusterctl connect"
         }
         _ => "automatic",
     };
-    if is_overdue { Tone::Bad.paint("overdue") } else { renewal.to_owned() }
+    if is_overdue {
+        Tone::Bad.paint("overdue")
+    } else {
+        renewal.to_owned()
+    }
 }
 
 pub(crate) fn seconds_since_1970() -> i64 {
-    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    let now = SystemTime::now()
+        .duration_since(SystemTime::UNIX_EPOCH)
+        .unwrap_or_default();
     i64::try_from(now.as_secs()).unwrap_or(i64::MAX)
 }
 
@@ -104,11 +129,21 @@ mod tests {
 
     #[test]
     fn a_certificate_in_its_last_third_is_overdue() {
-        let a = &GetStatusResponse { cluster: "a".to_owned(), ..GetStatusResponse::default() };
-        let certificate = CertificateStatus { name: "server".to_owned(), valid_from: 0, expires: 300 };
+        let a = &GetStatusResponse {
+            cluster: "a".to_owned(),
+            ..GetStatusResponse::default()
+        };
+        let certificate = CertificateStatus {
+            name: "server".to_owned(),
+            valid_from: 0,
+            expires: 300,
+        };
         assert_eq!(renewal(a, &certificate, 200), "automatic");
         assert_eq!(renewal(a, &certificate, 201), Tone::Bad.paint("overdue"));
-        let ca = CertificateStatus { name: "ca".to_owned(), ..certificate };
+        let ca = CertificateStatus {
+            name: "ca".to_owned(),
+            ..certificate
+        };
         assert_eq!(renewal(a, &ca, 299), "clusterctl replace-ca a");
     }
 }

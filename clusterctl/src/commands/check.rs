@@ -78,10 +78,17 @@ impl CheckArgs {
             let text = if self.reading.output.is_for_people() {
                 text(&outcomes)
             } else {
-                let report = Report { api_version: API_VERSION, kind: "CheckReport", checks: outcomes };
+                let report = Report {
+                    api_version: API_VERSION,
+                    kind: "CheckReport",
+                    checks: outcomes,
+                };
                 let names = || {
                     let failed = report.checks.iter().filter(|outcome| outcome.has_failed());
-                    failed.map(|outcome| outcome.code.as_str()).collect::<Vec<_>>().join("\n")
+                    failed
+                        .map(|outcome| outcome.code.as_str())
+                        .collect::<Vec<_>>()
+                        .join("\n")
                 };
                 self.reading.output.document(&report)?.unwrap_or_else(names)
             };
@@ -99,7 +106,10 @@ pub(crate) fn report_text(answers: &Answers) -> String {
 fn outcomes(answers: &Answers) -> Vec<Outcome> {
     let mut problems: BTreeMap<String, Vec<Problem>> = BTreeMap::new();
     let mut add = |code: &str, cluster: &str, message: String| {
-        let problem = Problem { cluster: cluster.to_owned(), message };
+        let problem = Problem {
+            cluster: cluster.to_owned(),
+            message,
+        };
         problems.entry(code.to_owned()).or_default().push(problem);
     };
     for cluster in &answers.clusters {
@@ -111,15 +121,22 @@ fn outcomes(answers: &Answers) -> Vec<Outcome> {
         add(checks::RESPONSE.code, "", unreachable.reason.clone());
     }
     for (cluster, peer) in one_way_connections(answers) {
-        let message =
-            format!("{peer} does not have {cluster} as its peer; run clusterctl connect {cluster} {peer}");
+        let message = format!(
+            "{peer} does not have {cluster} as its peer; run clusterctl connect {cluster} {peer}"
+        );
         add(checks::CONNECTED.code, cluster, message);
     }
     for service in services_without_backends(answers) {
-        add(checks::BACKENDS.code, "", format!("service {service} has no healthy backend"));
+        add(
+            checks::BACKENDS.code,
+            "",
+            format!("service {service} has no healthy backend"),
+        );
     }
     // `policy lint` checks policies.
-    let of_clusters = checks::ALL.iter().filter(|check| check.part != Part::Policies);
+    let of_clusters = checks::ALL
+        .iter()
+        .filter(|check| check.part != Part::Policies);
     let known = of_clusters.map(|check| Outcome {
         code: check.code.to_owned(),
         part: check.part.to_string(),
@@ -140,14 +157,21 @@ fn outcomes(answers: &Answers) -> Vec<Outcome> {
 /// Returns pairs of a cluster and a peer that does not know it.
 fn one_way_connections(answers: &Answers) -> Vec<(&str, &str)> {
     let has_peer = |cluster: &str, peer: &str| {
-        let found = answers.clusters.iter().find(|other| other.cluster == cluster);
+        let found = answers
+            .clusters
+            .iter()
+            .find(|other| other.cluster == cluster);
         found.is_none_or(|found| found.peers.iter().any(|other| other.name == peer))
     };
-    let pairs = answers
-        .clusters
-        .iter()
-        .flat_map(|cluster| cluster.peers.iter().map(|peer| (cluster.cluster.as_str(), peer.name.as_str())));
-    pairs.filter(|(cluster, peer)| !has_peer(peer, cluster)).collect()
+    let pairs = answers.clusters.iter().flat_map(|cluster| {
+        cluster
+            .peers
+            .iter()
+            .map(|peer| (cluster.cluster.as_str(), peer.name.as_str()))
+    });
+    pairs
+        .filter(|(cluster, peer)| !has_peer(peer, cluster))
+        .collect()
 }
 
 fn text(outcomes: &[Outcome]) -> String {
@@ -162,19 +186,39 @@ fn text(outcomes: &[Outcome]) -> String {
             lines.push(format!("  {} {code} {description}", Mark::Good));
             continue;
         }
-        let (mark, tone) =
-            if outcome.has_failed() { (Mark::Bad, Tone::Bad) } else { (Mark::Warning, Tone::Warning) };
+        let (mark, tone) = if outcome.has_failed() {
+            (Mark::Bad, Tone::Bad)
+        } else {
+            (Mark::Warning, Tone::Warning)
+        };
         lines.push(format!("  {mark} {code} {}", tone.paint(description)));
         for Problem { cluster, message } in &outcome.problems {
-            let cluster = if cluster.is_empty() { String::new() } else { format!("cluster {cluster}: ") };
+            let cluster = if cluster.is_empty() {
+                String::new()
+            } else {
+                format!("cluster {cluster}: ")
+            };
             lines.push(format!("      {}", escaped(&format!("{cluster}{message}"))));
         }
-        lines.push(format!("      {}", Tone::Command.paint(format!("clusterctl explain {code}"))));
+        lines.push(format!(
+            "      {}",
+            Tone::Command.paint(format!("clusterctl explain {code}"))
+        ));
     }
-    lines.push(match outcomes.iter().filter(|outcome| outcome.has_failed()).count() {
-        0 => format!("\n{} all {} checks passed", Mark::Good, outcomes.len()),
-        failed => format!("\n{} {failed} of {} checks failed", Mark::Bad, outcomes.len()),
-    });
+    lines.push(
+        match outcomes
+            .iter()
+            .filter(|outcome| outcome.has_failed())
+            .count()
+        {
+            0 => format!("\n{} all {} checks passed", Mark::Good, outcomes.len()),
+            failed => format!(
+                "\n{} {failed} of {} checks failed",
+                Mark::Bad,
+                outcomes.len()
+            ),
+        },
+    );
     lines.join("\n")
 }
 
@@ -192,10 +236,14 @@ pub(crate) struct Explain {
 impl Explain {
     pub(crate) fn run(&self) -> anyhow::Result<ExitCode> {
         match &self.code {
-            None => checks::ALL.iter().try_for_each(|check| print_line(title(check)))?,
+            None => checks::ALL
+                .iter()
+                .try_for_each(|check| print_line(title(check)))?,
             Some(code) => {
                 let unknown = || {
-                    anyhow!("there is no check {code:?}: `clusterctl explain` lists the codes of all checks")
+                    anyhow!(
+                        "there is no check {code:?}: `clusterctl explain` lists the codes of all checks"
+                    )
                 };
                 let check = checks::find(code).ok_or_else(unknown)?;
                 print_line(format_args!("{}\n\n{}", title(check), check.explanation))?;
@@ -217,7 +265,10 @@ mod tests {
 
     #[test]
     fn failed_checks_have_their_problems() {
-        let peer = PeerStatus { name: "b".to_owned(), ..PeerStatus::default() };
+        let peer = PeerStatus {
+            name: "b".to_owned(),
+            ..PeerStatus::default()
+        };
         let cluster = |name: &str, peers| GetStatusResponse {
             cluster: name.to_owned(),
             peers,
@@ -226,10 +277,19 @@ mod tests {
             ..GetStatusResponse::default()
         };
         let clusters = vec![cluster("a", vec![peer]), cluster("b", vec![])];
-        let outcomes = outcomes(&Answers { clusters, ..Answers::default() });
-        let failed: Vec<_> = outcomes.iter().filter(|outcome| !outcome.problems.is_empty()).collect();
+        let outcomes = outcomes(&Answers {
+            clusters,
+            ..Answers::default()
+        });
+        let failed: Vec<_> = outcomes
+            .iter()
+            .filter(|outcome| !outcome.problems.is_empty())
+            .collect();
         assert_eq!(
-            failed.iter().map(|outcome| outcome.code.as_str()).collect::<Vec<_>>(),
+            failed
+                .iter()
+                .map(|outcome| outcome.code.as_str())
+                .collect::<Vec<_>>(),
             ["M0502", "M9999"]
         );
         assert!(text(&outcomes).contains("clusterctl connect a b"));

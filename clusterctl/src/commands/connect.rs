@@ -28,9 +28,9 @@ use clap::Args;
 use futures_util::future::try_join_all;
 use futures_util::{StreamExt as _, stream};
 use landbridge_api::admin::{
-    AddPeerRequest, AddPeerResponse, ConfirmPeerRequest, DescribeClusterRequest, DescribeClusterResponse,
-    GetStatusRequest, GetStatusResponse, RemovePeerRequest, RequestCertificateRequest,
-    SignCertificateRequest,
+    AddPeerRequest, AddPeerResponse, ConfirmPeerRequest, DescribeClusterRequest,
+    DescribeClusterResponse, GetStatusRequest, GetStatusResponse, RemovePeerRequest,
+    RequestCertificateRequest, SignCertificateRequest,
 };
 use landbridge_output::{Mark, eprintln, escaped, print_line};
 use tokio::sync::Mutex;
@@ -117,16 +117,33 @@ Examples:
 
 impl Connect {
     pub(crate) fn run(self) -> anyhow::Result<()> {
-        let all = self.contexts.find_all(&[std::slice::from_ref(&self.near), &self.far].concat())?;
-        let Self { share_flows, encryption, dry_run, .. } = self;
+        let all = self
+            .contexts
+            .find_all(&[std::slice::from_ref(&self.near), &self.far].concat())?;
+        let Self {
+            share_flows,
+            encryption,
+            dry_run,
+            ..
+        } = self;
         runtime()?.block_on(async {
             // All have to respond before any is changed.
-            let sides =
-                try_join_all(all.into_iter().map(|context| Side::open_any(context, &self.cilium))).await?;
-            let timeout = self
-                .timeout
-                .map_or_else(|| sides.iter().map(Side::timeout).fold(TIMEOUT, Duration::max), Into::into);
-            let options = Options { timeout, share_flows, encryption, dry_run, progress: Progress::Steps };
+            let sides = try_join_all(
+                all.into_iter()
+                    .map(|context| Side::open_any(context, &self.cilium)),
+            )
+            .await?;
+            let timeout = self.timeout.map_or_else(
+                || sides.iter().map(Side::timeout).fold(TIMEOUT, Duration::max),
+                Into::into,
+            );
+            let options = Options {
+                timeout,
+                share_flows,
+                encryption,
+                dry_run,
+                progress: Progress::Steps,
+            };
             if let [near, far] = &sides[..] {
                 return connect(near.clone(), far.clone(), options).await;
             }
@@ -141,7 +158,11 @@ impl Connect {
 
 /// Connects pairs of clusters at the same time, after all have passed the preflight. A pair that fails does not stop the others.
 async fn connect_all(pairs: Vec<(&Side, &Side, Options)>) -> anyhow::Result<()> {
-    preflight::check_neighbours(pairs.iter().map(|(near, far, _)| [&near.description, &far.description]))?;
+    preflight::check_neighbours(
+        pairs
+            .iter()
+            .map(|(near, far, _)| [&near.description, &far.description]),
+    )?;
     let run = async |dry_run: bool| {
         let outcomes = stream::iter(&pairs).map(async |&(near, far, options)| {
             let progress = if dry_run == options.dry_run {
@@ -149,13 +170,31 @@ async fn connect_all(pairs: Vec<(&Side, &Side, Options)>) -> anyhow::Result<()> 
             } else {
                 Progress::Nothing
             };
-            let outcome = connect(near.clone(), far.clone(), Options { dry_run, progress, ..options }).await;
-            outcome.inspect_err(|error| eprintln!("{} {near} - {far}: {error:#}", Mark::Bad)).is_ok()
+            let outcome = connect(
+                near.clone(),
+                far.clone(),
+                Options {
+                    dry_run,
+                    progress,
+                    ..options
+                },
+            )
+            .await;
+            outcome
+                .inspect_err(|error| eprintln!("{} {near} - {far}: {error:#}", Mark::Bad))
+                .is_ok()
         });
-        outcomes.buffer_unordered(PAIRS_AT_ONCE).filter(|is_ok| ready(!is_ok)).count().await
+        outcomes
+            .buffer_unordered(PAIRS_AT_ONCE)
+            .filter(|is_ok| ready(!is_ok))
+            .count()
+            .await
     };
     let (all, refused) = (pairs.len(), run(true).await);
-    ensure!(refused == 0, "{refused} of {all} pairs cannot be connected; nothing was changed");
+    ensure!(
+        refused == 0,
+        "{refused} of {all} pairs cannot be connected; nothing was changed"
+    );
     if pairs.iter().all(|(.., options)| options.dry_run) {
         return Ok(());
     }
@@ -170,7 +209,11 @@ async fn connect_all(pairs: Vec<(&Side, &Side, Options)>) -> anyhow::Result<()> 
             running.await
         }
     };
-    let others = if failed < all { "; the others are connected" } else { "" };
+    let others = if failed < all {
+        "; the others are connected"
+    } else {
+        ""
+    };
     ensure!(failed == 0, "{failed} of {all} pairs have failed{others}");
     Ok(())
 }
@@ -186,7 +229,11 @@ pub(crate) struct JoinOptions {
 pub(crate) async fn join(
     context: ClusterContext,
     token: &str,
-    JoinOptions { timeout, encryption, dry_run }: JoinOptions,
+    JoinOptions {
+        timeout,
+        encryption,
+        dry_run,
+    }: JoinOptions,
 ) -> anyhow::Result<()> {
     let own = Cluster::open(context).await?;
     let near = Side::describe(Api::Admin(own.clone().into())).await?;
@@ -218,7 +265,10 @@ pub(crate) fn parse_timeout(text: &str) -> Result<humantime::Duration, String> {
     if *timeout <= MAX_TIMEOUT {
         Ok(timeout)
     } else {
-        Err(format!("the maximum is {}", humantime::format_duration(MAX_TIMEOUT)))
+        Err(format!(
+            "the maximum is {}",
+            humantime::format_duration(MAX_TIMEOUT)
+        ))
     }
 }
 
@@ -242,15 +292,27 @@ enum Progress {
 
 impl Progress {
     fn step(self, text: impl fmt::Display) -> anyhow::Result<()> {
-        if self == Self::Steps { print_line(text) } else { Ok(()) }
+        if self == Self::Steps {
+            print_line(text)
+        } else {
+            Ok(())
+        }
     }
 
     fn success(self, text: fmt::Arguments<'_>) -> anyhow::Result<()> {
-        self.step(format_args!("  {} {}", Mark::Good, escaped(&text.to_string())))
+        self.step(format_args!(
+            "  {} {}",
+            Mark::Good,
+            escaped(&text.to_string())
+        ))
     }
 
     fn result(self, text: fmt::Arguments<'_>) -> anyhow::Result<()> {
-        if self >= Self::Result { print_line(text) } else { Ok(()) }
+        if self >= Self::Result {
+            print_line(text)
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -300,7 +362,9 @@ async fn connect(mut near: Side, mut far: Side, mut options: Options) -> anyhow:
             options.share_flows,
         )?;
     } else {
-        options.encryption = options.encryption.or((!is_connected).then_some(Encryption::On));
+        options.encryption = options
+            .encryption
+            .or((!is_connected).then_some(Encryption::On));
     }
     preflight::check_encryption([&near.description, &far.description], options.encryption)?;
     preflight::check_flows([&near.description, &far.description], options.share_flows)?;
@@ -317,8 +381,11 @@ async fn connect(mut near: Side, mut far: Side, mut options: Options) -> anyhow:
         b.pod_cidrs.join(", ")
     ))?;
     if has_cilium {
-        let (own, other, cidrs) =
-            if far.is_cilium() { (&near, &far, &of_far) } else { (&far, &near, &of_near) };
+        let (own, other, cidrs) = if far.is_cilium() {
+            (&near, &far, &of_far)
+        } else {
+            (&far, &near, &of_near)
+        };
         progress.success(format_args!(
             "{other} runs Cilium with settings that fit, and may have nodes in {}",
             listed(cidrs)
@@ -334,8 +401,9 @@ async fn connect(mut near: Side, mut far: Side, mut options: Options) -> anyhow:
         progress.success(format_args!("clocks differ by {}", millis(skew)))?;
     }
     if options.dry_run {
-        return progress
-            .result(format_args!("clusters {near} and {far} can be connected; nothing was changed"));
+        return progress.result(format_args!(
+            "clusters {near} and {far} can be connected; nothing was changed"
+        ));
     }
 
     if is_connected && !has_cilium {
@@ -348,32 +416,58 @@ async fn connect(mut near: Side, mut far: Side, mut options: Options) -> anyhow:
     };
     if let Err(error) = outcome {
         if is_connected {
-            return Err(error.context("the clusters stay connected, but not everything was renewed"));
+            return Err(
+                error.context("the clusters stay connected, but not everything was renewed")
+            );
         }
         undo(&mut near, &mut far).await;
         return Err(error);
     }
-    progress.result(format_args!("connected {near} and {far} in {:.1} s", start.elapsed().as_secs_f64()))
+    progress.result(format_args!(
+        "connected {near} and {far} in {:.1} s",
+        start.elapsed().as_secs_f64()
+    ))
 }
 
 /// Shows what would change in a Cilium cluster, and asks whether plain traffic is acceptable.
-fn agree_to_cilium(own: &Side, other: &Side, options: Options, is_connected: bool) -> anyhow::Result<()> {
+fn agree_to_cilium(
+    own: &Side,
+    other: &Side,
+    options: Options,
+    is_connected: bool,
+) -> anyhow::Result<()> {
     options.progress.step(format_args!("In cluster {other}"))?;
-    for change in other.api.cilium().into_iter().flat_map(|cilium| cilium.changes(&own.description.name)) {
-        options.progress.step(format_args!("  - {}", escaped(&change)))?;
+    for change in other
+        .api
+        .cilium()
+        .into_iter()
+        .flat_map(|cilium| cilium.changes(&own.description.name))
+    {
+        options
+            .progress
+            .step(format_args!("  - {}", escaped(&change)))?;
     }
     let urls = escaped(&own.description.store_endpoints.join(", "));
+    options.progress.step(format_args!(
+        "  - it reads the store of {own} at {urls}; if that moves, connect again"
+    ))?;
+    let plain = format!("the traffic between {own} and {other} will not be encrypted");
     options
         .progress
-        .step(format_args!("  - it reads the store of {own} at {urls}; if that moves, connect again"))?;
-    let plain = format!("the traffic between {own} and {other} will not be encrypted");
-    options.progress.step(format_args!("  {} {plain}", Mark::Warning))?;
+        .step(format_args!("  {} {plain}", Mark::Warning))?;
     let is_alone = options.progress == Progress::Steps;
     if options.encryption.is_some() || is_connected || options.dry_run && is_alone {
         return Ok(());
     }
-    let answer = if is_alone { ask("Connect them?")? } else { None };
-    ensure!(answer == Some(true), "nothing was changed, because {plain}; --encryption off accepts that");
+    let answer = if is_alone {
+        ask("Connect them?")?
+    } else {
+        None
+    };
+    ensure!(
+        answer == Some(true),
+        "nothing was changed, because {plain}; --encryption off accepts that"
+    );
     Ok(())
 }
 
@@ -381,15 +475,27 @@ fn agree_to_cilium(own: &Side, other: &Side, options: Options, is_connected: boo
 async fn change_both(
     near: &mut Side,
     far: &mut Side,
-    Options { timeout, share_flows, encryption, progress, .. }: Options,
+    Options {
+        timeout,
+        share_flows,
+        encryption,
+        progress,
+        ..
+    }: Options,
     is_connected: bool,
 ) -> anyhow::Result<()> {
     progress.step("Certificates")?;
     let for_near = near.certificate_from(far).await?;
     let for_far = far.certificate_from(near).await?;
     let has_cilium = near.is_cilium() || far.is_cilium();
-    let keys = if has_cilium { "" } else { "; private keys stay in their cluster" };
-    progress.success(format_args!("{near} and {far} signed certificates for each other{keys}"))?;
+    let keys = if has_cilium {
+        ""
+    } else {
+        "; private keys stay in their cluster"
+    };
+    progress.success(format_args!(
+        "{near} and {far} signed certificates for each other{keys}"
+    ))?;
 
     if !is_connected {
         wait_until_old_reports_are_gone(near, far, Deadline::now() + timeout).await?;
@@ -397,12 +503,22 @@ async fn change_both(
     progress.step("Peers")?;
     let confirm_within = timeout + CONFIRM_MARGIN;
     let change = |certificate| {
-        Some(PeerChange { certificate, confirm_within, encrypt: encryption == Some(Encryption::On) })
+        Some(PeerChange {
+            certificate,
+            confirm_within,
+            encrypt: encryption == Some(Encryption::On),
+        })
     };
     let (a, b) = (near.description.clone(), far.description.clone());
     let revision_near = near.add_peer(&b, change(for_near)).await?.revision;
     let revision_far = far.add_peer(&a, change(for_far)).await?.revision;
-    let at = |revision| if revision == 0 { String::new() } else { format!(" (revision {revision})") };
+    let at = |revision| {
+        if revision == 0 {
+            String::new()
+        } else {
+            format!(" (revision {revision})")
+        }
+    };
     progress.success(format_args!(
         "{near} has the peer {far}{}, {far} has the peer {near}{}",
         at(revision_near),
@@ -411,8 +527,14 @@ async fn change_both(
 
     progress.step("Verify")?;
     let proof = wait_until_verified(near, far, Deadline::now() + timeout).await?;
-    progress.success(format_args!("all nodes have the records of the other cluster: {}", proof.records))?;
-    progress.success(format_args!("all {} paths between nodes work: {}", proof.paths, proof.round_trips))?;
+    progress.success(format_args!(
+        "all nodes have the records of the other cluster: {}",
+        proof.records
+    ))?;
+    progress.success(format_args!(
+        "all {} paths between nodes work: {}",
+        proof.paths, proof.round_trips
+    ))?;
     if proof.wireguard.is_empty() {
         progress.step("  - the traffic is not encrypted")?;
     } else {
@@ -423,14 +545,20 @@ async fn change_both(
     }
     if !proof.missing_nodes.is_empty() {
         let nodes = escaped(&proof.missing_nodes.join(", "));
-        progress.step(format_args!("  - left out, because their agents do not report: {nodes}"))?;
+        progress.step(format_args!(
+            "  - left out, because their agents do not report: {nodes}"
+        ))?;
     }
     near.confirm(&b.name, share_flows).await?;
     far.confirm(&a.name, share_flows).await
 }
 
 /// Waits until no node reports an earlier connection of the two clusters, which would look like this one.
-async fn wait_until_old_reports_are_gone(near: &Side, far: &Side, deadline: Deadline) -> anyhow::Result<()> {
+async fn wait_until_old_reports_are_gone(
+    near: &Side,
+    far: &Side,
+    deadline: Deadline,
+) -> anyhow::Result<()> {
     loop {
         let (at_near, at_far) = tokio::try_join!(near.status(), far.status())?;
         let nodes = verify::nodes_with_old_reports([&at_near, &at_far]);
@@ -448,7 +576,11 @@ async fn wait_until_old_reports_are_gone(near: &Side, far: &Side, deadline: Dead
     }
 }
 
-async fn wait_until_verified(near: &Side, far: &Side, deadline: Deadline) -> anyhow::Result<verify::Proof> {
+async fn wait_until_verified(
+    near: &Side,
+    far: &Side,
+    deadline: Deadline,
+) -> anyhow::Result<verify::Proof> {
     let verified = match (near.is_cilium(), far.is_cilium()) {
         (true, _) => wait_for([far, near], deadline, verify::verify_from_first).await,
         (_, true) => wait_for([near, far], deadline, verify::verify_from_first).await,
@@ -494,7 +626,9 @@ async fn undo(near: &mut Side, far: &mut Side) {
         match side.undo_add_peer(&peer).await {
             Ok(true) => eprintln!("cluster {side} is unchanged"),
             Ok(false) => {
-                eprintln!("cluster {side} keeps its peer {shown}, which another user connected meanwhile");
+                eprintln!(
+                    "cluster {side} keeps its peer {shown}, which another user connected meanwhile"
+                );
             }
             Err(error) if side.confirming || side.is_cilium() => eprintln!(
                 "cluster {side} does not respond and may keep its peer {shown}: run `clusterctl disconnect` for both \
@@ -529,9 +663,13 @@ impl Side {
 
     /// How long the cluster may need to follow a new peer.
     fn timeout(&self) -> Duration {
-        self.api
-            .cilium()
-            .map_or(TIMEOUT, |cilium| if cilium.writes_values() { MAX_TIMEOUT } else { CILIUM_TIMEOUT })
+        self.api.cilium().map_or(TIMEOUT, |cilium| {
+            if cilium.writes_values() {
+                MAX_TIMEOUT
+            } else {
+                CILIUM_TIMEOUT
+            }
+        })
     }
 
     async fn describe(api: Api) -> anyhow::Result<Self> {
@@ -554,7 +692,9 @@ impl Side {
 
     /// Creates a key in this cluster, and lets the other one sign the certificate.
     async fn certificate_from(&mut self, signer: &mut Self) -> anyhow::Result<String> {
-        let request = RequestCertificateRequest { peer: signer.description.name.clone() };
+        let request = RequestCertificateRequest {
+            peer: signer.description.name.clone(),
+        };
         let request = self.api.request_certificate(request).await;
         let certificate_request = request.map_err(|status| self.api.error(&status))?;
         let request = SignCertificateRequest {
@@ -563,7 +703,9 @@ impl Side {
             is_lasting: self.is_cilium(),
         };
         let signed = signer.api.sign_certificate(request).await;
-        Ok(signed.map_err(|status| signer.api.error(&status))?.certificate)
+        Ok(signed
+            .map_err(|status| signer.api.error(&status))?
+            .certificate)
     }
 
     /// Adds a peer. Without a change, only checks that this is possible.
@@ -573,11 +715,18 @@ impl Side {
         change: Option<PeerChange>,
     ) -> anyhow::Result<AddPeerResponse> {
         let dry_run = change.is_none();
-        let PeerChange { certificate, confirm_within, encrypt } = change.unwrap_or_default();
+        let PeerChange {
+            certificate,
+            confirm_within,
+            encrypt,
+        } = change.unwrap_or_default();
         let request = AddPeerRequest {
             peer: Some(peer.clone()),
             certificate,
-            confirm_within_seconds: confirm_within.as_secs().try_into().context("the timeout is too long")?,
+            confirm_within_seconds: confirm_within
+                .as_secs()
+                .try_into()
+                .context("the timeout is too long")?,
             dry_run,
             encrypt,
         };
@@ -591,29 +740,55 @@ impl Side {
         if let Some((_, status)) = last.as_ref().filter(|(asked, _)| *asked >= called) {
             return Ok(Rc::clone(status));
         }
-        let (asked, request) =
-            (Instant::now(), GetStatusRequest { without_paths: false, without_services: true });
-        let status = Rc::new(self.api.get_status(request).await.map_err(|status| self.api.error(&status))?);
+        let (asked, request) = (
+            Instant::now(),
+            GetStatusRequest {
+                without_paths: false,
+                without_services: true,
+            },
+        );
+        let status = Rc::new(
+            self.api
+                .get_status(request)
+                .await
+                .map_err(|status| self.api.error(&status))?,
+        );
         *last = Some((asked, Rc::clone(&status)));
         Ok(status)
     }
 
     async fn confirm(&mut self, peer: &str, allow_flows: Option<bool>) -> anyhow::Result<()> {
         self.confirming = true;
-        let request = ConfirmPeerRequest { peer: peer.to_owned(), allow_flows };
+        let request = ConfirmPeerRequest {
+            peer: peer.to_owned(),
+            allow_flows,
+        };
         let confirmed = self.api.confirm_peer(request).await;
-        confirmed.map(drop).map_err(|status| self.api.error(&status))
+        confirmed
+            .map(drop)
+            .map_err(|status| self.api.error(&status))
     }
 
     /// Removes `peer`. Returns false and changes nothing if another user has connected it.
     async fn undo_add_peer(&mut self, peer: &str) -> anyhow::Result<bool> {
-        let is_confirmed =
-            self.status().await?.peers.iter().any(|known| known.name == peer && known.confirmed);
+        let is_confirmed = self
+            .status()
+            .await?
+            .peers
+            .iter()
+            .any(|known| known.name == peer && known.confirmed);
         if is_confirmed && !self.confirming {
             return Ok(false);
         }
-        let removed = self.api.remove_peer(RemovePeerRequest { peer: peer.to_owned() }).await;
-        removed.map(|_| true).map_err(|status| self.api.error(&status))
+        let removed = self
+            .api
+            .remove_peer(RemovePeerRequest {
+                peer: peer.to_owned(),
+            })
+            .await;
+        removed
+            .map(|_| true)
+            .map_err(|status| self.api.error(&status))
     }
 }
 
@@ -623,6 +798,8 @@ fn millis(micros: u64) -> String {
 
 /// Microseconds since 1970, by this machine's clock.
 fn now_micros() -> i64 {
-    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    let now = SystemTime::now()
+        .duration_since(SystemTime::UNIX_EPOCH)
+        .unwrap_or_default();
     i64::try_from(now.as_micros()).unwrap_or(i64::MAX)
 }

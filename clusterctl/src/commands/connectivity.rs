@@ -125,7 +125,9 @@ impl Connectivity {
             match self.command {
                 Command::Test(test) => test.run().await,
                 Command::Serve { name } => probe::serve(name).await,
-                Command::Reach { addresses } => probe::reach(addresses).await.map(|()| ExitCode::SUCCESS),
+                Command::Reach { addresses } => {
+                    probe::reach(addresses).await.map(|()| ExitCode::SUCCESS)
+                }
                 Command::Probe => probe::run_input().await.map(|()| ExitCode::SUCCESS),
             }
         })
@@ -149,10 +151,17 @@ impl Test {
             bail!("no cluster responds");
         }
         // The same in all clusters, for the global service. Tests at the same time have different ones.
-        let micros = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_micros();
+        let micros = SystemTime::UNIX_EPOCH
+            .elapsed()
+            .unwrap_or_default()
+            .as_micros();
         let namespace = format!("landbridge-test-{:06x}", micros & 0xff_ffff);
-        let workloads =
-            try_join_all(mesh.members.iter().map(|member| Workload::new(member, &namespace))).await?;
+        let workloads = try_join_all(
+            mesh.members
+                .iter()
+                .map(|member| Workload::new(member, &namespace)),
+        )
+        .await?;
         if self.cleanup {
             for workload in &workloads {
                 let count = workload.delete_all().await?;
@@ -162,7 +171,11 @@ impl Test {
                     workload.cluster
                 ))?;
             }
-            return Ok(if mesh.unreachable.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(PARTIAL) });
+            return Ok(if mesh.unreachable.is_empty() {
+                ExitCode::SUCCESS
+            } else {
+                ExitCode::from(PARTIAL)
+            });
         }
         let mut signals = Signals::new()?;
         eprintln!("starting pods in the namespace {namespace}");
@@ -171,45 +184,85 @@ impl Test {
             () = signals.next() => Err(anyhow!("interrupted")),
         };
         let mut is_complete = mesh.unreachable.is_empty();
-        for error in
-            join_all(workloads.iter().map(Workload::delete)).await.into_iter().filter_map(Result::err)
+        for error in join_all(workloads.iter().map(Workload::delete))
+            .await
+            .into_iter()
+            .filter_map(Result::err)
         {
-            eprintln!("{} {error:#}; run `clusterctl connectivity test --cleanup` later", Mark::Bad);
+            eprintln!(
+                "{} {error:#}; run `clusterctl connectivity test --cleanup` later",
+                Mark::Bad
+            );
             is_complete = false;
         }
-        let report = Report { api_version: API_VERSION, kind: "ConnectivityTest", checks: outcomes? };
-        print_line(self.output.document(&report)?.unwrap_or_else(|| summary(&report.checks)))?;
-        Ok(match report.checks.iter().any(|outcome| outcome.error.is_some()) {
-            true => ExitCode::from(PROBLEMS),
-            false if is_complete => ExitCode::SUCCESS,
-            false => ExitCode::from(PARTIAL),
-        })
+        let report = Report {
+            api_version: API_VERSION,
+            kind: "ConnectivityTest",
+            checks: outcomes?,
+        };
+        print_line(
+            self.output
+                .document(&report)?
+                .unwrap_or_else(|| summary(&report.checks)),
+        )?;
+        Ok(
+            match report.checks.iter().any(|outcome| outcome.error.is_some()) {
+                true => ExitCode::from(PROBLEMS),
+                false if is_complete => ExitCode::SUCCESS,
+                false => ExitCode::from(PARTIAL),
+            },
+        )
     }
 
     async fn test(&self, mesh: &Mesh, workloads: &[Workload]) -> anyhow::Result<Vec<Outcome>> {
-        let (deadline, selector) = (Instant::now() + *self.timeout, self.node_selector.as_deref());
-        let started = workloads.iter().map(|workload| workload.start(self.nodes.into(), selector, deadline));
+        let (deadline, selector) = (
+            Instant::now() + *self.timeout,
+            self.node_selector.as_deref(),
+        );
+        let started = workloads
+            .iter()
+            .map(|workload| workload.start(self.nodes.into(), selector, deadline));
         let clusters = try_join_all(started).await?;
         let pods = workloads
             .iter()
             .zip(&clusters)
-            .flat_map(|(workload, cluster)| cluster.pods.iter().map(move |pod| (workload, cluster, pod)));
+            .flat_map(|(workload, cluster)| {
+                cluster.pods.iter().map(move |pod| (workload, cluster, pod))
+            });
         let outcomes = try_join_all(pods.map(async |(workload, cluster, pod)| {
             let checks = plan::checks(&clusters, cluster, pod);
             let errors = workload
-                .probe(&pod.name, checks.iter().filter_map(|check| check.probe.as_ref()).collect())
+                .probe(
+                    &pod.name,
+                    checks
+                        .iter()
+                        .filter_map(|check| check.probe.as_ref())
+                        .collect(),
+                )
                 .await?;
-            anyhow::Ok(checks.into_iter().zip(errors).map(|(check, error)| Outcome { check, error }))
+            anyhow::Ok(
+                checks
+                    .into_iter()
+                    .zip(errors)
+                    .map(|(check, error)| Outcome { check, error }),
+            )
         }));
         let mut outcomes: Vec<_> = outcomes.await?.into_iter().flatten().collect();
         for Member { cluster, .. } in &mesh.members {
             let status = cluster
                 .api
                 .clone()
-                .get_status(GetStatusRequest { without_paths: false, without_services: true })
+                .get_status(GetStatusRequest {
+                    without_paths: false,
+                    without_services: true,
+                })
                 .await;
-            let status = status.map_err(|status| cluster.error(&status))?.into_inner();
-            let reported = plan::encryption(&status).into_iter().chain(plan::direct_return(&status));
+            let status = status
+                .map_err(|status| cluster.error(&status))?
+                .into_inner();
+            let reported = plan::encryption(&status)
+                .into_iter()
+                .chain(plan::direct_return(&status));
             outcomes.extend(reported.map(|(check, error)| Outcome { check, error }));
         }
         Ok(outcomes)
@@ -220,26 +273,65 @@ impl Test {
 fn summary(outcomes: &[Outcome]) -> String {
     let mut kinds: BTreeMap<(bool, Kind), Vec<&Outcome>> = BTreeMap::new();
     for outcome in outcomes {
-        kinds.entry((outcome.check.between_clusters, outcome.check.kind)).or_default().push(outcome);
+        kinds
+            .entry((outcome.check.between_clusters, outcome.check.kind))
+            .or_default()
+            .push(outcome);
     }
     let (mut lines, mut heading) = (Vec::new(), None);
     for ((is_between, kind), all) in kinds {
         if heading.replace(is_between) != Some(is_between) {
-            lines.push(if is_between { "Between clusters" } else { "Within clusters" }.to_owned());
+            lines.push(
+                if is_between {
+                    "Between clusters"
+                } else {
+                    "Within clusters"
+                }
+                .to_owned(),
+            );
         }
-        let failed: Vec<_> =
-            all.iter().filter_map(|outcome| Some((&outcome.check, outcome.error.as_ref()?))).collect();
-        let mark = if failed.is_empty() { Mark::Good } else { Mark::Bad };
-        lines.push(format!("  {mark} {}: {} of {}", kind.title(), all.len() - failed.len(), all.len()));
-        for (Check { from, to, probe, .. }, error) in failed.iter().take(SHOWN_FAILURES) {
-            let target = probe.as_ref().map(|probe| format!(" ({})", probe.target())).unwrap_or_default();
+        let failed: Vec<_> = all
+            .iter()
+            .filter_map(|outcome| Some((&outcome.check, outcome.error.as_ref()?)))
+            .collect();
+        let mark = if failed.is_empty() {
+            Mark::Good
+        } else {
+            Mark::Bad
+        };
+        lines.push(format!(
+            "  {mark} {}: {} of {}",
+            kind.title(),
+            all.len() - failed.len(),
+            all.len()
+        ));
+        for (
+            Check {
+                from, to, probe, ..
+            },
+            error,
+        ) in failed.iter().take(SHOWN_FAILURES)
+        {
+            let target = probe
+                .as_ref()
+                .map(|probe| format!(" ({})", probe.target()))
+                .unwrap_or_default();
             lines.push(escaped(&format!("      {from} to {to}{target}: {error}")));
         }
         lines.extend((!failed.is_empty()).then(|| format!("      hint: {}", kind.hint())));
     }
-    lines.push(match outcomes.iter().filter(|outcome| outcome.error.is_some()).count() {
-        0 => format!("all {} checks passed", outcomes.len()),
-        failed => format!("{failed} of {} checks failed; `-o json` lists all", outcomes.len()),
-    });
+    lines.push(
+        match outcomes
+            .iter()
+            .filter(|outcome| outcome.error.is_some())
+            .count()
+        {
+            0 => format!("all {} checks passed", outcomes.len()),
+            failed => format!(
+                "{failed} of {} checks failed; `-o json` lists all",
+                outcomes.len()
+            ),
+        },
+    );
     lines.join("\n")
 }

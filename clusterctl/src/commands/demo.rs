@@ -17,7 +17,11 @@ use landbridge_output::OutputArgs;
 #[command(disable_help_flag = true)]
 pub(crate) struct Demo {
     /// A command such as `up` or `down`, with its options
-    #[arg(value_name = "COMMAND", trailing_var_arg = true, allow_hyphen_values = true)]
+    #[arg(
+        value_name = "COMMAND",
+        trailing_var_arg = true,
+        allow_hyphen_values = true
+    )]
     arguments: Vec<OsString>,
 }
 
@@ -32,7 +36,9 @@ impl Demo {
             program.display()
         );
         let mut demo = Command::new(&program);
-        demo.arg0(env::args_os().next().unwrap_or_else(|| this.into())).envs(output.variables());
-        Err(demo.args(self.arguments).exec()).with_context(|| format!("cannot run {}", program.display()))
+        demo.arg0(env::args_os().next().unwrap_or_else(|| this.into()))
+            .envs(output.variables());
+        Err(demo.args(self.arguments).exec())
+            .with_context(|| format!("cannot run {}", program.display()))
     }
 }

@@ -52,21 +52,31 @@ Exit codes:
 impl Disconnect {
     pub(crate) fn run(self) -> anyhow::Result<ExitCode> {
         // One of them may be unknown, because it no longer exists.
-        let (near, far) = match (self.contexts.find(&self.near), self.contexts.find(&self.far)) {
+        let (near, far) = match (
+            self.contexts.find(&self.near),
+            self.contexts.find(&self.far),
+        ) {
             (Err(error), Err(_)) => return Err(error),
             found => found,
         };
         runtime()?.block_on(async {
-            let (near, far) =
-                tokio::join!(with_name(open(near), &self.near), with_name(open(far), &self.far));
+            let (near, far) = tokio::join!(
+                with_name(open(near), &self.near),
+                with_name(open(far), &self.far)
+            );
             let (near_is_up, far_is_up) = (near.0.is_ok(), far.0.is_ok());
             let needs = [
                 needs_peer(near.0.as_ref().ok().and_then(Member::landbridge), &far.1).await,
                 needs_peer(far.0.as_ref().ok().and_then(Member::landbridge), &near.1).await,
             ];
             // With --force, a cluster that cannot answer is no reason to stop.
-            let needs =
-                needs.into_iter().map(|needs| if self.force { Ok(needs.unwrap_or(true)) } else { needs });
+            let needs = needs.into_iter().map(|needs| {
+                if self.force {
+                    Ok(needs.unwrap_or(true))
+                } else {
+                    needs
+                }
+            });
             let is_safe = !needs.collect::<anyhow::Result<Vec<_>>>()?.contains(&true);
             if !is_safe && !self.force {
                 eprintln!("nothing has changed; start backends elsewhere, or use --force");
@@ -75,11 +85,16 @@ impl Disconnect {
             for (member, peer) in [(&near.0, &far.1), (&far.0, &near.1)] {
                 if let (Ok(Member::Cilium(cilium)), false) = (member, self.force) {
                     let checked = cilium.check_removal(peer).await;
-                    checked.context("nothing has changed; --force removes the peer from one cluster only")?;
+                    checked.context(
+                        "nothing has changed; --force removes the peer from one cluster only",
+                    )?;
                 }
             }
             if self.dry_run {
-                let errors: Vec<_> = [near.0, far.0].into_iter().filter_map(Result::err).collect();
+                let errors: Vec<_> = [near.0, far.0]
+                    .into_iter()
+                    .filter_map(Result::err)
+                    .collect();
                 for error in &errors {
                     eprintln!("{} {error:#}", Mark::Bad);
                 }
@@ -89,7 +104,11 @@ impl Disconnect {
                         Mark::Good
                     ))?;
                 }
-                return Ok(if errors.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(PARTIAL) });
+                return Ok(if errors.is_empty() {
+                    ExitCode::SUCCESS
+                } else {
+                    ExitCode::from(PARTIAL)
+                });
             }
             let near_done = remove_peer(near.0, &far.1, far_is_up).await?;
             let far_done = remove_peer(far.0, &near.1, near_is_up).await?;
@@ -109,7 +128,11 @@ enum Member {
 
 impl Member {
     const fn landbridge(&self) -> Option<&Cluster> {
-        if let Self::Landbridge(cluster) = self { Some(cluster) } else { None }
+        if let Self::Landbridge(cluster) = self {
+            Some(cluster)
+        } else {
+            None
+        }
     }
 }
 
@@ -136,22 +159,36 @@ async fn with_name(
         }
         Err(error) => return (Err(error), fallback.to_owned()),
     };
-    let description = cluster.api.describe_cluster(DescribeClusterRequest {}).await;
+    let description = cluster
+        .api
+        .describe_cluster(DescribeClusterRequest {})
+        .await;
     match description {
-        Ok(description) => (Ok(Member::Landbridge(cluster)), description.into_inner().name),
+        Ok(description) => (
+            Ok(Member::Landbridge(cluster)),
+            description.into_inner().name,
+        ),
         Err(status) => (Err(cluster.error(&status)), fallback.to_owned()),
     }
 }
 
 /// Returns whether the clients of a cluster have their last healthy backends in `peer`, and names the services.
 pub(super) async fn needs_peer(cluster: Option<&Cluster>, peer: &str) -> anyhow::Result<bool> {
-    let Some(cluster) = cluster else { return Ok(false) };
+    let Some(cluster) = cluster else {
+        return Ok(false);
+    };
     // The same question as before a drain.
-    let request = DrainRequest { peer: peer.to_owned(), dry_run: true, ..DrainRequest::default() };
+    let request = DrainRequest {
+        peer: peer.to_owned(),
+        dry_run: true,
+        ..DrainRequest::default()
+    };
     let services = match cluster.api.clone().drain(request).await {
         Ok(response) => response.into_inner().last_backends,
         // It has no such peer. The removal says so.
-        Err(status) if matches!(status.code(), Code::NotFound | Code::InvalidArgument) => Vec::new(),
+        Err(status) if matches!(status.code(), Code::NotFound | Code::InvalidArgument) => {
+            Vec::new()
+        }
         Err(status) => return Err(cluster.error(&status).context("nothing has changed")),
     };
     if !services.is_empty() {
@@ -165,13 +202,20 @@ pub(super) async fn needs_peer(cluster: Option<&Cluster>, peer: &str) -> anyhow:
 }
 
 async fn remove_from_cilium(cilium: &Cilium, peer: &str) -> anyhow::Result<bool> {
-    let (removed, name, peer) = (cilium.remove_peer(peer).await, escaped(cilium.name()), escaped(peer));
+    let (removed, name, peer) = (
+        cilium.remove_peer(peer).await,
+        escaped(cilium.name()),
+        escaped(peer),
+    );
     match &removed {
         Ok(true) => print_line(format_args!(
             "{} cluster {name} removed its peer {peer}; if the values of Cilium's chart have it, remove it there, too",
             Mark::Good
         ))?,
-        Ok(false) => print_line(format_args!("{} cluster {name} had no peer {peer}", Mark::Good))?,
+        Ok(false) => print_line(format_args!(
+            "{} cluster {name} had no peer {peer}",
+            Mark::Good
+        ))?,
         Err(error) => eprintln!("{} cluster {name}: {error:#}", Mark::Bad),
     }
     Ok(removed.is_ok())
@@ -180,7 +224,11 @@ async fn remove_from_cilium(cilium: &Cilium, peer: &str) -> anyhow::Result<bool>
 /// Removes `peer` from a cluster. Returns false and prints the reason if that failed.
 ///
 /// If the peer is down, its name comes from the command line and may be wrong.
-async fn remove_peer(cluster: anyhow::Result<Member>, peer: &str, peer_is_up: bool) -> anyhow::Result<bool> {
+async fn remove_peer(
+    cluster: anyhow::Result<Member>,
+    peer: &str,
+    peer_is_up: bool,
+) -> anyhow::Result<bool> {
     let mut cluster = match cluster {
         Ok(Member::Landbridge(cluster)) => cluster,
         Ok(Member::Cilium(cilium)) => return remove_from_cilium(&cilium, peer).await,
@@ -189,7 +237,13 @@ async fn remove_peer(cluster: anyhow::Result<Member>, peer: &str, peer_is_up: bo
             return Ok(false);
         }
     };
-    match cluster.api.remove_peer(RemovePeerRequest { peer: peer.to_owned() }).await {
+    match cluster
+        .api
+        .remove_peer(RemovePeerRequest {
+            peer: peer.to_owned(),
+        })
+        .await
+    {
         Ok(response) => {
             let (removed, peer) = (response.into_inner().removed, escaped(peer));
             if !removed && !peer_is_up {
@@ -200,8 +254,15 @@ async fn remove_peer(cluster: anyhow::Result<Member>, peer: &str, peer_is_up: bo
                 );
                 return Ok(false);
             }
-            let outcome = if removed { "removed its peer" } else { "had no peer" };
-            print_line(format_args!("{} cluster {cluster} {outcome} {peer}", Mark::Good))?;
+            let outcome = if removed {
+                "removed its peer"
+            } else {
+                "had no peer"
+            };
+            print_line(format_args!(
+                "{} cluster {cluster} {outcome} {peer}",
+                Mark::Good
+            ))?;
             Ok(true)
         }
         Err(status) => {

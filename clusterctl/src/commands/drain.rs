@@ -47,7 +47,12 @@ pub(crate) struct Drain {
     #[arg(long, value_name = "DURATION", conflicts_with = "from")]
     close_after: Option<humantime::Duration>,
     /// Close them one by one, over this time
-    #[arg(long, default_value = "10s", value_name = "DURATION", requires = "close_after")]
+    #[arg(
+        long,
+        default_value = "10s",
+        value_name = "DURATION",
+        requires = "close_after"
+    )]
     close_over: humantime::Duration,
     /// Also remove the last healthy backends of services. These services then refuse new connections
     #[arg(long)]
@@ -163,10 +168,18 @@ impl Drain {
                 ..part.request()
             };
             let (mut responses, mut drains) = (Vec::new(), Vec::new());
-            let code = self.drain(&part, members, &request, &mut responses, &mut drains).await?;
-            let document =
-                Document { api_version: API_VERSION, kind: "Drain", responses: &responses, drains: &drains };
-            self.output.document(&document)?.map_or(Ok(()), print_line)?;
+            let code = self
+                .drain(&part, members, &request, &mut responses, &mut drains)
+                .await?;
+            let document = Document {
+                api_version: API_VERSION,
+                kind: "Drain",
+                responses: &responses,
+                drains: &drains,
+            };
+            self.output
+                .document(&document)?
+                .map_or(Ok(()), print_line)?;
             Ok(ExitCode::from(code))
         })
     }
@@ -181,16 +194,32 @@ impl Drain {
         drains: &mut Vec<DrainStatus>,
     ) -> anyhow::Result<u8> {
         // Several clusters are asked before any of them changes.
-        let first = DrainRequest { dry_run: request.dry_run || members.len() > 1, ..request.clone() };
+        let first = DrainRequest {
+            dry_run: request.dry_run || members.len() > 1,
+            ..request.clone()
+        };
         *responses = try_join_all(members.iter().map(|member| call(member, first.clone()))).await?;
         if !may_begin(part, responses, self.force) {
             return Ok(REFUSED);
         }
-        let mut code =
-            if responses.iter().all(|response| response.unchecked.is_empty()) { 0 } else { PARTIAL };
+        let mut code = if responses
+            .iter()
+            .all(|response| response.unchecked.is_empty())
+        {
+            0
+        } else {
+            PARTIAL
+        };
         if self.dry_run {
-            if code == 0 && responses.iter().all(|response| response.last_backends.is_empty()) {
-                self.say(format_args!("{} {part} can be drained: services have other backends", Mark::Good))?;
+            if code == 0
+                && responses
+                    .iter()
+                    .all(|response| response.last_backends.is_empty())
+            {
+                self.say(format_args!(
+                    "{} {part} can be drained: services have other backends",
+                    Mark::Good
+                ))?;
             }
             return Ok(code);
         }
@@ -201,16 +230,20 @@ impl Drain {
             } else {
                 format!(" from cluster {}", escaped(&member.name))
             };
-            let response =
-                if first.dry_run { call(&member, request.clone()).await } else { Ok(checked.clone()) };
+            let response = if first.dry_run {
+                call(&member, request.clone()).await
+            } else {
+                Ok(checked.clone())
+            };
             match response {
                 Ok(response) if self.force || response.last_backends.is_empty() => {
                     *checked = response;
                     begun.push((member, from, &*checked));
                 }
                 failed => {
-                    let error =
-                        failed.err().unwrap_or_else(|| anyhow!("a service has just lost its other backends"));
+                    let error = failed
+                        .err()
+                        .unwrap_or_else(|| anyhow!("a service has just lost its other backends"));
                     eprintln!("{} {part} is not drained{from}: {error:#}", Mark::Bad);
                 }
             }
@@ -222,13 +255,26 @@ impl Drain {
             code = PARTIAL;
         }
         for (member, from, response) in begun {
-            let cluster = if request.peer.is_empty() { member.name.clone() } else { request.peer.clone() };
-            let watched = Watched { part, cluster, from, response, output: &self.output };
+            let cluster = if request.peer.is_empty() {
+                member.name.clone()
+            } else {
+                request.peer.clone()
+            };
+            let watched = Watched {
+                part,
+                cluster,
+                from,
+                response,
+                output: &self.output,
+            };
             let (outcome, last) = self.wait.follow(&watched, member).await?;
             drains.extend(last);
             code = if outcome == 0 { code } else { outcome };
         }
-        self.say(format_args!("  Progress: clusterctl status    Undo: {}", self.target.undo()))?;
+        self.say(format_args!(
+            "  Progress: clusterctl status    Undo: {}",
+            self.target.undo()
+        ))?;
         Ok(code)
     }
 
@@ -248,9 +294,19 @@ fn say(output: &Format, line: fmt::Arguments<'_>) -> anyhow::Result<()> {
 
 /// Prints what the guard for last backends has found. Returns whether the drain may begin.
 fn may_begin(part: &Part, responses: &[DrainResponse], force: bool) -> bool {
-    let last: BTreeSet<_> = responses.iter().flat_map(|response| &response.last_backends).collect();
-    let services = last.iter().map(|name| escaped(name)).collect::<Vec<_>>().join(", ");
-    let clusters = responses.iter().flat_map(|response| &response.needed_by).map(|user| user.cluster.clone());
+    let last: BTreeSet<_> = responses
+        .iter()
+        .flat_map(|response| &response.last_backends)
+        .collect();
+    let services = last
+        .iter()
+        .map(|name| escaped(name))
+        .collect::<Vec<_>>()
+        .join(", ");
+    let clusters = responses
+        .iter()
+        .flat_map(|response| &response.needed_by)
+        .map(|user| user.cluster.clone());
     let clients = match names(&clusters.collect()).as_str() {
         "-" => String::new(),
         clusters => format!(" for clients in {clusters}"),
@@ -281,7 +337,9 @@ fn may_begin(part: &Part, responses: &[DrainResponse], force: bool) -> bool {
 
 /// Such as `ann@laptop`.
 fn author() -> String {
-    let user = ["SUDO_USER", "USER", "LOGNAME"].into_iter().find_map(|name| env::var(name).ok());
+    let user = ["SUDO_USER", "USER", "LOGNAME"]
+        .into_iter()
+        .find_map(|name| env::var(name).ok());
     let host = rustix::system::uname();
     format!(
         "{}@{}",
@@ -292,14 +350,21 @@ fn author() -> String {
 
 async fn call(member: &Member, request: DrainRequest) -> anyhow::Result<DrainResponse> {
     let response = member.cluster.api.clone().drain(request).await;
-    Ok(response.map_err(|status| member.cluster.error(&status))?.into_inner())
+    Ok(response
+        .map_err(|status| member.cluster.error(&status))?
+        .into_inner())
 }
 
 impl Undrain {
     pub(crate) fn run(self) -> anyhow::Result<ExitCode> {
         let part = self.target.part()?;
         let (dry_run, over_millis) = (self.dry_run, millis(self.over));
-        let request = DrainRequest { undrain: true, dry_run, over_millis, ..part.request() };
+        let request = DrainRequest {
+            undrain: true,
+            dry_run,
+            over_millis,
+            ..part.request()
+        };
         runtime()?.block_on(async {
             let Target { contexts, timeout, from, .. } = &self.target;
             let (mut mesh, owner) = if from.is_empty() {
@@ -338,7 +403,12 @@ impl Undrain {
     }
 
     /// Prints the responses of clusters. Returns false if the part stays drained.
-    fn print(&self, part: &Part, owner: &str, responses: &[(&str, DrainResponse)]) -> anyhow::Result<bool> {
+    fn print(
+        &self,
+        part: &Part,
+        owner: &str,
+        responses: &[(&str, DrainResponse)],
+    ) -> anyhow::Result<bool> {
         let has_owner = responses.iter().any(|(name, _)| *name == owner);
         let (mut lines, mut is_back) = (BTreeSet::new(), true);
         for (name, response) in responses {
@@ -346,19 +416,31 @@ impl Undrain {
             let is_current = |drain: &&DrainStatus| drain.only_here || *name == owner || !has_owner;
             for drain in response.remaining.iter().filter(is_current) {
                 is_back &= !part.is_drained_by(owner, drain);
-                lines.insert(format!("  {} is still drained: {}", Part::of(drain), undo_of(drain, name)));
+                lines.insert(format!(
+                    "  {} is still drained: {}",
+                    Part::of(drain),
+                    undo_of(drain, name)
+                ));
             }
         }
         let has_changed = responses.iter().any(|(_, response)| response.changed);
-        let left = responses.iter().filter_map(|(_, response)| time_until(response.complete_millis)).max();
+        let left = responses
+            .iter()
+            .filter_map(|(_, response)| time_until(response.complete_millis))
+            .max();
         let state = match left.map(humantime::format_duration) {
-            _ if !is_back => "stays out of service, because it is drained for all clusters".to_owned(),
+            _ if !is_back => {
+                "stays out of service, because it is drained for all clusters".to_owned()
+            }
             _ if !has_changed => "was in service".to_owned(),
             _ if self.dry_run => "would return to service; nothing has changed".to_owned(),
             None => "is in service again".to_owned(),
             Some(left) => format!("returns to service within {left}"),
         };
-        print_line(format_args!("{} {part} {state}", if is_back { Mark::Good } else { Mark::Bad }))?;
+        print_line(format_args!(
+            "{} {part} {state}",
+            if is_back { Mark::Good } else { Mark::Bad }
+        ))?;
         lines.iter().try_for_each(print_line)?;
         Ok(is_back)
     }
@@ -369,13 +451,30 @@ impl Target {
     fn part(&self) -> anyhow::Result<Part> {
         let target = &self.name;
         // In the admin API, an empty name means the whole cluster.
-        ensure!(self.service.as_deref() != Some(""), "--service is empty; use NAMESPACE/NAME");
-        let whole = Part { cluster: target.clone(), node: None, service: self.service.clone() };
+        ensure!(
+            self.service.as_deref() != Some(""),
+            "--service is empty; use NAMESPACE/NAME"
+        );
+        let whole = Part {
+            cluster: target.clone(),
+            node: None,
+            service: self.service.clone(),
+        };
         match target.rsplit_once('/') {
             Some((cluster, node)) if self.contexts.find(target).is_err() => {
-                ensure!(!node.is_empty(), "{target} names no node; use CLUSTER or CLUSTER/NODE");
-                ensure!(self.service.is_none(), "{target} is a node: name either a node or a service");
-                Ok(Part { cluster: cluster.to_owned(), node: Some(node.to_owned()), service: None })
+                ensure!(
+                    !node.is_empty(),
+                    "{target} names no node; use CLUSTER or CLUSTER/NODE"
+                );
+                ensure!(
+                    self.service.is_none(),
+                    "{target} is a node: name either a node or a service"
+                );
+                Ok(Part {
+                    cluster: cluster.to_owned(),
+                    node: Some(node.to_owned()),
+                    service: None,
+                })
             }
             _ => Ok(whole),
         }
@@ -393,7 +492,10 @@ impl Target {
     async fn clients(&self, part: &Part) -> anyhow::Result<(Mesh, String)> {
         let mesh = Mesh::of(self.contexts.find_all(&self.from)?, *self.timeout).await;
         // That cluster is probably down, so it is asked only if its context has another name.
-        if !mesh.members.iter().any(|member| member.peers.contains(&part.cluster))
+        if !mesh
+            .members
+            .iter()
+            .any(|member| member.peers.contains(&part.cluster))
             && let Ok(context) = self.contexts.find(&part.cluster)
             && let Ok(owner) = Member::open_within(context, *self.timeout).await
         {
@@ -404,17 +506,32 @@ impl Target {
 
     /// The command that undoes a drain.
     fn undo(&self) -> String {
-        let service = self.service.as_ref().map(|service| format!(" --service {service}"));
+        let service = self
+            .service
+            .as_ref()
+            .map(|service| format!(" --service {service}"));
         let from = (!self.from.is_empty()).then(|| format!(" --from {}", self.from.join(",")));
-        format!("clusterctl undrain {}{}{}", self.name, service.unwrap_or_default(), from.unwrap_or_default())
+        format!(
+            "clusterctl undrain {}{}{}",
+            self.name,
+            service.unwrap_or_default(),
+            from.unwrap_or_default()
+        )
     }
 
     /// What to do if the cluster to be drained does not respond.
     async fn advice(&self, part: &Part) -> String {
         let mesh = Mesh::open(&self.contexts, &[], *self.timeout).await;
-        let others: Vec<_> = mesh.members.iter().map(|member| member.cluster.context.name.as_str()).collect();
-        let service =
-            self.service.as_ref().map(|service| format!(" --service {service}")).unwrap_or_default();
+        let others: Vec<_> = mesh
+            .members
+            .iter()
+            .map(|member| member.cluster.context.name.as_str())
+            .collect();
+        let service = self
+            .service
+            .as_ref()
+            .map(|service| format!(" --service {service}"))
+            .unwrap_or_default();
         if part.node.is_some() || others.is_empty() {
             return "nodes that do not respond get no new connections anyway".to_owned();
         }
@@ -438,7 +555,11 @@ pub(crate) struct Part {
 impl Part {
     pub(crate) fn of(drain: &DrainStatus) -> Self {
         let given = |text: &String| (!text.is_empty()).then(|| text.clone());
-        Self { cluster: drain.cluster.clone(), node: given(&drain.node), service: given(&drain.service) }
+        Self {
+            cluster: drain.cluster.clone(),
+            node: given(&drain.node),
+            service: given(&drain.service),
+        }
     }
 
     fn request(&self) -> DrainRequest {
@@ -463,24 +584,48 @@ impl fmt::Display for Part {
 
 /// The command that ends a drain. `reported_by` is the cluster whose status has it.
 pub(crate) fn undo_of(drain: &DrainStatus, reported_by: &str) -> String {
-    let node = if drain.node.is_empty() { String::new() } else { format!("/{}", drain.node) };
-    let service =
-        if drain.service.is_empty() { String::new() } else { format!(" --service {}", drain.service) };
-    let from = if drain.only_here { format!(" --from {reported_by}") } else { String::new() };
-    escaped(&format!("clusterctl undrain {}{node}{service}{from}", drain.cluster))
+    let node = if drain.node.is_empty() {
+        String::new()
+    } else {
+        format!("/{}", drain.node)
+    };
+    let service = if drain.service.is_empty() {
+        String::new()
+    } else {
+        format!(" --service {}", drain.service)
+    };
+    let from = if drain.only_here {
+        format!(" --from {reported_by}")
+    } else {
+        String::new()
+    };
+    escaped(&format!(
+        "clusterctl undrain {}{node}{service}{from}",
+        drain.cluster
+    ))
 }
 
 pub(crate) fn millis(duration: Option<humantime::Duration>) -> u64 {
-    duration.map_or(0, |duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX))
+    duration.map_or(0, |duration| {
+        u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+    })
 }
 
 /// Returns the time from now until a time in milliseconds since 1970, in whole seconds; `None` if it is over.
 pub(crate) fn time_until(unix_millis: i64) -> Option<Duration> {
-    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    let now = SystemTime::now()
+        .duration_since(SystemTime::UNIX_EPOCH)
+        .unwrap_or_default();
     let until = Duration::from_millis(u64::try_from(unix_millis).unwrap_or_default());
     let left = until.saturating_sub(now);
-    (!left.is_zero())
-        .then(|| Duration::from_secs(left.as_millis().div_ceil(1000).try_into().unwrap_or(u64::MAX)))
+    (!left.is_zero()).then(|| {
+        Duration::from_secs(
+            left.as_millis()
+                .div_ceil(1000)
+                .try_into()
+                .unwrap_or(u64::MAX),
+        )
+    })
 }
 
 #[cfg(test)]
@@ -495,7 +640,13 @@ mod tests {
             only_here: true,
             ..Default::default()
         };
-        assert_eq!(undo_of(&drain, "a"), "clusterctl undrain b --service shop/cart --from a");
-        assert_eq!(Part::of(&drain).to_string(), "service shop/cart in cluster b");
+        assert_eq!(
+            undo_of(&drain, "a"),
+            "clusterctl undrain b --service shop/cart --from a"
+        );
+        assert_eq!(
+            Part::of(&drain).to_string(),
+            "service shop/cart in cluster b"
+        );
     }
 }

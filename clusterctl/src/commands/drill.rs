@@ -116,7 +116,15 @@ impl List {
     fn print(&self, reports: &[Report], unreadable: &[String]) -> anyhow::Result<()> {
         let mut list = Listing::new(
             "DrillReportList",
-            &["ID", "RESULT", "FAULT", "SERVICE", "ERRORS", "DETECTED", "RECOVERED"],
+            &[
+                "ID",
+                "RESULT",
+                "FAULT",
+                "SERVICE",
+                "ERRORS",
+                "DETECTED",
+                "RECOVERED",
+            ],
             &["STARTED", "FROM"],
         );
         for report in reports {
@@ -177,7 +185,10 @@ impl Show {
 /// The command that has started this program, to copy into a shell.
 fn command_line() -> String {
     let args = env::args().skip(1).map(|arg| quoted(&arg));
-    std::iter::once("clusterctl".to_owned()).chain(args).collect::<Vec<_>>().join(" ")
+    std::iter::once("clusterctl".to_owned())
+        .chain(args)
+        .collect::<Vec<_>>()
+        .join(" ")
 }
 
 /// Quotes an argument for a shell, if it needs that.

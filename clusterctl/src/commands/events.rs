@@ -91,10 +91,17 @@ impl Events {
     fn print(&self, events: &[Event]) -> anyhow::Result<()> {
         let time = Timestamp::now().strftime("%Y-%m-%dT%H:%M:%SZ").to_string();
         if !self.output.is_for_people() {
-            let format = if self.output == Format::Json { Format::Ndjson } else { self.output };
+            let format = if self.output == Format::Json {
+                Format::Ndjson
+            } else {
+                self.output
+            };
             let separator = if format == Format::Yaml { "---\n" } else { "" };
             return events.iter().try_for_each(|event| {
-                let document = format.document(&Dated { time: time.clone(), event })?;
+                let document = format.document(&Dated {
+                    time: time.clone(),
+                    event,
+                })?;
                 print_line(format_args!("{separator}{}", document.unwrap_or_default()))
             });
         }
@@ -102,10 +109,28 @@ impl Events {
             (&one.cluster, &one.code, one.change) == (&next.cluster, &next.code, next.change)
         };
         for events in events.chunk_by(same_kind) {
-            for Event { cluster, change, message, .. } in events.iter().take(MAX_OF_A_KIND) {
-                let mark = if *change == Change::Ends { Mark::Good } else { Mark::Bad };
-                let over = if *change == Change::Ends { "over: " } else { "" };
-                print_line(format_args!("{time} {mark} {}: {over}{}", escaped(cluster), escaped(message)))?;
+            for Event {
+                cluster,
+                change,
+                message,
+                ..
+            } in events.iter().take(MAX_OF_A_KIND)
+            {
+                let mark = if *change == Change::Ends {
+                    Mark::Good
+                } else {
+                    Mark::Bad
+                };
+                let over = if *change == Change::Ends {
+                    "over: "
+                } else {
+                    ""
+                };
+                print_line(format_args!(
+                    "{time} {mark} {}: {over}{}",
+                    escaped(cluster),
+                    escaped(message)
+                ))?;
             }
             if let Some(more @ 1..) = events.len().checked_sub(MAX_OF_A_KIND) {
                 print_line(format_args!("{time}   and {more} more like this"))?;
@@ -125,22 +150,45 @@ fn state(answers: &Answers, before: &State) -> State {
     let mut state = State::new();
     for status in &answers.clusters {
         for (code, problem) in status.problem_codes.iter().zip(&status.problems) {
-            state.insert(key(&status.cluster, code, &without_digits(problem)), problem.clone());
+            state.insert(
+                key(&status.cluster, code, &without_digits(problem)),
+                problem.clone(),
+            );
         }
-        for FailoverStatus { service, shares: found, reason, .. } in &status.failovers {
-            let found = shares(&found.iter().map(|(name, share)| (name.clone(), *share)).collect());
+        for FailoverStatus {
+            service,
+            shares: found,
+            reason,
+            ..
+        } in &status.failovers
+        {
+            let found = shares(
+                &found
+                    .iter()
+                    .map(|(name, share)| (name.clone(), *share))
+                    .collect(),
+            );
             let text = format!("new connections to {service} go to {found}: {reason}");
-            state.insert(key(&status.cluster, "", &format!("{service} {found}")), text);
+            state.insert(
+                key(&status.cluster, "", &format!("{service} {found}")),
+                text,
+            );
         }
     }
     if !answers.unreachable.is_empty() {
         // The names of silent clusters are those of the configuration, which may be others than in `before`.
-        let has_answered = |name: &str| answers.clusters.iter().any(|status| status.cluster == name);
-        let kept = before.iter().filter(|(key, _)| key.code != UNREACHABLE && !has_answered(&key.cluster));
+        let has_answered =
+            |name: &str| answers.clusters.iter().any(|status| status.cluster == name);
+        let kept = before
+            .iter()
+            .filter(|(key, _)| key.code != UNREACHABLE && !has_answered(&key.cluster));
         state.extend(kept.map(|(key, text)| (key.clone(), text.clone())));
     }
     for unreachable in &answers.unreachable {
-        state.insert(key(&unreachable.name, UNREACHABLE, ""), unreachable.reason.clone());
+        state.insert(
+            key(&unreachable.name, UNREACHABLE, ""),
+            unreachable.reason.clone(),
+        );
     }
     state
 }
@@ -148,7 +196,10 @@ fn state(answers: &Answers, before: &State) -> State {
 /// Numbers such as the age of a problem change all the time. Names keep their numbers, because a letter stands before them.
 fn without_digits(text: &str) -> String {
     let is_number = |word: &&str| word.starts_with(|char: char| char.is_ascii_digit());
-    text.split(' ').filter(|word| !is_number(word)).collect::<Vec<_>>().join(" ")
+    text.split(' ')
+        .filter(|word| !is_number(word))
+        .collect::<Vec<_>>()
+        .join(" ")
 }
 
 fn changes(before: &State, now: &State) -> Vec<Event> {
@@ -161,7 +212,9 @@ fn changes(before: &State, now: &State) -> Vec<Event> {
     let ended = before.iter().filter(|(key, _)| !now.contains_key(key));
     let begun = now.iter().filter(|(key, _)| !before.contains_key(key));
     let ended = ended.map(|entry| event(Change::Ends, entry));
-    ended.chain(begun.map(|entry| event(Change::Begins, entry))).collect()
+    ended
+        .chain(begun.map(|entry| event(Change::Begins, entry)))
+        .collect()
 }
 
 #[cfg(test)]
@@ -174,18 +227,26 @@ mod tests {
     fn answers(problems: &[&str]) -> Answers {
         let status = GetStatusResponse {
             cluster: "a".to_owned(),
-            problems: problems.iter().map(|problem| (*problem).to_owned()).collect(),
+            problems: problems
+                .iter()
+                .map(|problem| (*problem).to_owned())
+                .collect(),
             problem_codes: problems.iter().map(|_| "M0401".to_owned()).collect(),
             ..GetStatusResponse::default()
         };
-        Answers { clusters: vec![status], ..Answers::default() }
+        Answers {
+            clusters: vec![status],
+            ..Answers::default()
+        }
     }
 
     #[test]
     fn a_problem_begins_and_ends_once() {
         let texts = |before: &State, now: &State| {
             let changes = changes(before, now).into_iter();
-            changes.map(|event| format!("{:?} {}", event.change, event.message)).collect::<Vec<_>>()
+            changes
+                .map(|event| format!("{:?} {}", event.change, event.message))
+                .collect::<Vec<_>>()
         };
         let none = state(&answers(&[]), &State::new());
         let first = state(&answers(&["no response from b1 for 3 s"]), &none);
@@ -196,8 +257,14 @@ mod tests {
         assert_eq!(texts(&later, &other).len(), 2);
 
         // While the cluster does not respond, it is unknown whether its problems are over.
-        let silent = Unreachable { name: "admin@a".to_owned(), reason: "a is down".to_owned() };
-        let silent = Answers { unreachable: vec![silent], ..Answers::default() };
+        let silent = Unreachable {
+            name: "admin@a".to_owned(),
+            reason: "a is down".to_owned(),
+        };
+        let silent = Answers {
+            unreachable: vec![silent],
+            ..Answers::default()
+        };
         let silent = state(&silent, &later);
         assert_eq!(texts(&later, &silent), ["Begins a is down"]);
         assert_eq!(texts(&silent, &none).len(), 2);

@@ -61,7 +61,12 @@ impl Forward {
             let mut signals = Signals::new()?;
             let target = Target::find(&context.access).await?;
             // An error is clearer now than at the first use.
-            let unreachable = || format!("cluster {} does not respond at {}", context.name, context.access);
+            let unreachable = || {
+                format!(
+                    "cluster {} does not respond at {}",
+                    context.name, context.access
+                )
+            };
             drop(target.connect().await.with_context(unreachable)?);
             remove_unused(&socket)?;
             let mut listener =
@@ -85,7 +90,8 @@ fn remove_unused(path: &Path) -> anyhow::Result<()> {
     match BlockingStream::connect(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
         Err(error) if error.kind() == ErrorKind::ConnectionRefused && is_socket(path) => {
-            fs::remove_file(path).with_context(|| format!("cannot replace the unused socket {shown}"))
+            fs::remove_file(path)
+                .with_context(|| format!("cannot replace the unused socket {shown}"))
         }
         Ok(_) => bail!("another program serves {shown}: end it, or use another path"),
         Err(_) if path.exists() => bail!("{shown} exists: delete it, or use another path"),
@@ -123,7 +129,10 @@ async fn serve(mut client: UnixStream, target: Target, access: Access) {
     match connect(&target, &access).await {
         // Either side may end the connection at any time.
         Ok(mut server) => drop(copy_bidirectional(&mut client, &mut server).await),
-        Err(error) => eprintln!("cannot connect to the cluster: {}", escaped(&format!("{error:#}"))),
+        Err(error) => eprintln!(
+            "cannot connect to the cluster: {}",
+            escaped(&format!("{error:#}"))
+        ),
     }
 }
 

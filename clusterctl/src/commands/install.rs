@@ -55,7 +55,12 @@ struct Target {
     #[arg(long, value_name = "FILE", global = true)]
     kubeconfig: Option<PathBuf>,
     /// Namespace of Landbridge
-    #[arg(long, value_name = "NAME", default_value = "landbridge-system", global = true)]
+    #[arg(
+        long,
+        value_name = "NAME",
+        default_value = "landbridge-system",
+        global = true
+    )]
     namespace: String,
 }
 
@@ -171,7 +176,11 @@ impl Install {
             let given = self.settings.given()?;
             return print(&Values::new(&[given])?, &self.target.namespace);
         }
-        let mode = if self.remove_others { Mode::Replace } else { Mode::Install };
+        let mode = if self.remove_others {
+            Mode::Replace
+        } else {
+            Mode::Install
+        };
         runtime()?.block_on(deploy(&self.target, &self.settings, mode))
     }
 }
@@ -200,7 +209,11 @@ async fn deploy(target: &Target, settings: &Settings, mode: Mode) -> anyhow::Res
         mode != Mode::Upgrade || facts.installed.is_some(),
         "clusterctl has not installed Landbridge in namespace {namespace}: use clusterctl install"
     );
-    let others = if mode == Mode::Replace { preflight::removable(&facts) } else { Vec::new() };
+    let others = if mode == Mode::Replace {
+        preflight::removable(&facts)
+    } else {
+        Vec::new()
+    };
     for (_, name) in &others {
         facts.daemon_sets.remove(name);
     }
@@ -227,7 +240,11 @@ async fn deploy(target: &Target, settings: &Settings, mode: Mode) -> anyhow::Res
         );
         anyhow::Ok(())
     };
-    let problems = if mode == Mode::Upgrade { preflight::new_problems } else { preflight::problems };
+    let problems = if mode == Mode::Upgrade {
+        preflight::new_problems
+    } else {
+        preflight::problems
+    };
     refuse(&problems(&facts, &values))?;
 
     let rendered = facts.with_replicas(values.clone());
@@ -242,24 +259,48 @@ async fn deploy(target: &Target, settings: &Settings, mode: Mode) -> anyhow::Res
     if !settings.dry_run && !settings.ignore_problems {
         refuse(&node_checks::problems(&client, &facts, &objects, deadline).await?)?;
     }
-    let rollout = Rollout { client: &client, namespace, dry_run: settings.dry_run, deadline };
+    let rollout = Rollout {
+        client: &client,
+        namespace,
+        dry_run: settings.dry_run,
+        deadline,
+    };
     if rendered.shared_crds.enabled {
         rollout.apply_shared_crds().await?;
     }
-    rollout.apply(&objects, rendered.apiserver.replicas, &others).await?;
-    rollout.delete_former(&objects, facts.installed.as_ref()).await?;
+    rollout
+        .apply(&objects, rendered.apiserver.replicas, &others)
+        .await?;
+    rollout
+        .delete_former(&objects, facts.installed.as_ref())
+        .await?;
     if settings.dry_run {
         return print_line("nothing was changed (--dry-run)");
     }
     if settings.wait {
-        let LeftOut { lost, without_agent } = wait_for(&client, namespace, Goal::Running, deadline).await?;
-        let exceptions = [(lost, "do not respond"), (without_agent, "get no agent because of a taint")];
-        let exceptions = exceptions.into_iter().filter(|(nodes, _)| !nodes.is_empty());
+        let LeftOut {
+            lost,
+            without_agent,
+        } = wait_for(&client, namespace, Goal::Running, deadline).await?;
+        let exceptions = [
+            (lost, "do not respond"),
+            (without_agent, "get no agent because of a taint"),
+        ];
+        let exceptions = exceptions
+            .into_iter()
+            .filter(|(nodes, _)| !nodes.is_empty());
         let exceptions: Vec<_> = exceptions
             .map(|(nodes, why)| format!(", except those that {why}: {}", nodes.join(", ")))
             .collect();
-        let mark = if exceptions.is_empty() { Mark::Good } else { Mark::Warning };
-        print_line(format_args!("{mark} all nodes are Ready{}", exceptions.concat()))?;
+        let mark = if exceptions.is_empty() {
+            Mark::Good
+        } else {
+            Mark::Warning
+        };
+        print_line(format_args!(
+            "{mark} all nodes are Ready{}",
+            exceptions.concat()
+        ))?;
     }
     if facts.old_pods.is_empty() {
         return Ok(());
@@ -271,25 +312,42 @@ async fn deploy(target: &Target, settings: &Settings, mode: Mode) -> anyhow::Res
 /// ones.
 async fn replace_pods(client: &Client, pods: &[OldPod], delete: bool) -> anyhow::Result<()> {
     if !delete {
-        print_line("These pods are older than this installation and need a restart to use Landbridge:")?;
+        print_line(
+            "These pods are older than this installation and need a restart to use Landbridge:",
+        )?;
         let mut by_namespace: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-        for OldPod { namespace, name, .. } in pods {
+        for OldPod {
+            namespace, name, ..
+        } in pods
+        {
             by_namespace.entry(namespace).or_default().push(name);
         }
         for (namespace, names) in by_namespace {
-            print_line(format_args!("  kubectl delete pod --namespace {namespace} {}", names.join(" ")))?;
+            print_line(format_args!(
+                "  kubectl delete pod --namespace {namespace} {}",
+                names.join(" ")
+            ))?;
         }
         return Ok(());
     }
-    for OldPod { namespace, name, .. } in pods {
+    for OldPod {
+        namespace, name, ..
+    } in pods
+    {
         let api = Api::<Pod>::namespaced(client.clone(), namespace);
         let has_controller = api
             .get_opt(name)
             .await
             .map_err(api_error)?
-            .is_some_and(|pod| pod.owner_references().iter().any(|owner| owner.controller == Some(true)));
+            .is_some_and(|pod| {
+                pod.owner_references()
+                    .iter()
+                    .any(|owner| owner.controller == Some(true))
+            });
         if has_controller {
-            api.delete_opt(name, &DeleteParams::default()).await.map_err(api_error)?;
+            api.delete_opt(name, &DeleteParams::default())
+                .await
+                .map_err(api_error)?;
             print_line(format_args!("restarted  Pod {namespace}/{name}"))?;
         } else {
             print_line(format_args!(
@@ -317,7 +375,8 @@ impl Rollout<'_> {
         for text in POLICY_CRDS.into_iter().chain(chart::MCS_CRDS) {
             let ours = chart::parse(text)?;
             let found = objects::get(self.client, &ours).await?;
-            let Some(other) = found.filter(|found| found.labels().get(PART_OF) != ours.labels().get(PART_OF))
+            let Some(other) =
+                found.filter(|found| found.labels().get(PART_OF) != ours.labels().get(PART_OF))
             else {
                 let change = apply(self.client, &ours, self.dry_run).await?;
                 print_line(format_args!("{change:<9}  {}", describe(&ours)))?;
@@ -341,7 +400,12 @@ impl Rollout<'_> {
         replicas: u8,
         others: &[(String, String)],
     ) -> anyhow::Result<()> {
-        let Self { client, namespace, dry_run, deadline } = *self;
+        let Self {
+            client,
+            namespace,
+            dry_run,
+            deadline,
+        } = *self;
         if !dry_run {
             delete_lost_apiservers(client, namespace, false).await?;
         }
@@ -358,7 +422,10 @@ impl Rollout<'_> {
             }
             for (namespace, name) in others.iter().filter(|_| is_kind(object, "DaemonSet")) {
                 let daemon_sets = Api::<DaemonSet>::namespaced(client.clone(), namespace);
-                daemon_sets.delete_opt(name, &DeleteParams::default()).await.map_err(api_error)?;
+                daemon_sets
+                    .delete_opt(name, &DeleteParams::default())
+                    .await
+                    .map_err(api_error)?;
                 print_line(format_args!("deleted    DaemonSet {namespace}/{name}"))?;
             }
             let change = apply(client, object, dry_run).await?;
@@ -373,11 +440,14 @@ impl Rollout<'_> {
         objects: &[DynamicObject],
         installed: Option<&Value>,
     ) -> anyhow::Result<()> {
-        let is_current = |object: &DynamicObject| objects.iter().any(|new| describe(new) == describe(object));
+        let is_current =
+            |object: &DynamicObject| objects.iter().any(|new| describe(new) == describe(object));
         // Those of an interrupted installation may be incomplete.
-        let former = installed.and_then(|installed| Values::new(std::slice::from_ref(installed)).ok());
         let former =
-            former.and_then(|former| chart::objects(&former, self.namespace).ok()).unwrap_or_default();
+            installed.and_then(|installed| Values::new(std::slice::from_ref(installed)).ok());
+        let former = former
+            .and_then(|former| chart::objects(&former, self.namespace).ok())
+            .unwrap_or_default();
         for object in former.iter().filter(|object| !is_current(object)) {
             if self.dry_run || delete(self.client, object, self.deadline).await? {
                 print_line(format_args!("deleted    {}", describe(object)))?;
@@ -402,7 +472,11 @@ fn all_objects(
 }
 
 /// Returns the `ConfigMap` with which later commands continue.
-fn values_object(values: &Values, namespace: &str, old_pods: &[OldPod]) -> anyhow::Result<DynamicObject> {
+fn values_object(
+    values: &Values,
+    namespace: &str,
+    old_pods: &[OldPod],
+) -> anyhow::Result<DynamicObject> {
     let object = json!({
         "apiVersion": "v1",
         "kind": "ConfigMap",
@@ -422,19 +496,36 @@ enum Owner {
 }
 
 async fn owner(client: &Client, namespace: &str) -> anyhow::Result<Owner> {
-    let found = Api::<Namespace>::all(client.clone()).get_opt(namespace).await.map_err(api_error)?;
-    Ok(match found.filter(|found| found.metadata.deletion_timestamp.is_none()) {
-        None => Owner::None,
-        Some(found) if found.labels().get(MANAGED_BY.0).is_some_and(|by| by == MANAGED_BY.1) => {
-            Owner::Clusterctl
-        }
-        Some(_) => Owner::User,
-    })
+    let found = Api::<Namespace>::all(client.clone())
+        .get_opt(namespace)
+        .await
+        .map_err(api_error)?;
+    Ok(
+        match found.filter(|found| found.metadata.deletion_timestamp.is_none()) {
+            None => Owner::None,
+            Some(found)
+                if found
+                    .labels()
+                    .get(MANAGED_BY.0)
+                    .is_some_and(|by| by == MANAGED_BY.1) =>
+            {
+                Owner::Clusterctl
+            }
+            Some(_) => Owner::User,
+        },
+    )
 }
 
 /// Waits until the namespace is gone, if it is being deleted. Until then, Kubernetes creates nothing in it.
-async fn finish_deletion(client: &Client, namespace: &str, deadline: Instant) -> anyhow::Result<()> {
-    let found = Api::<Namespace>::all(client.clone()).get_opt(namespace).await.map_err(api_error)?;
+async fn finish_deletion(
+    client: &Client,
+    namespace: &str,
+    deadline: Instant,
+) -> anyhow::Result<()> {
+    let found = Api::<Namespace>::all(client.clone())
+        .get_opt(namespace)
+        .await
+        .map_err(api_error)?;
     if found.is_some_and(|found| found.metadata.deletion_timestamp.is_some()) {
         delete(client, &chart::prerequisites(namespace)?[0], deadline).await?;
     }
@@ -445,8 +536,8 @@ async fn finish_deletion(client: &Client, namespace: &str, deadline: Instant) ->
 fn print(values: &Values, namespace: &str) -> anyhow::Result<()> {
     values.check()?;
     for object in &all_objects([values; 2], namespace, &[])? {
-        let yaml =
-            serde_saphyr::to_string(object).with_context(|| format!("cannot print {}", describe(object)))?;
+        let yaml = serde_saphyr::to_string(object)
+            .with_context(|| format!("cannot print {}", describe(object)))?;
         print_line(format_args!("---\n{}", yaml.trim_end()))?;
     }
     Ok(())

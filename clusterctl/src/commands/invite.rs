@@ -125,7 +125,10 @@ impl OwnCluster {
         let mut all = self.contexts.find_all(&[])?;
         if all.len() > 1 {
             let names: Vec<_> = all.iter().map(|context| context.name.as_str()).collect();
-            bail!("which one is your cluster? Use --cluster with one of: {}", names.join(", "));
+            bail!(
+                "which one is your cluster? Use --cluster with one of: {}",
+                names.join(", ")
+            );
         }
         all.pop().context("no cluster is known")
     }
@@ -142,17 +145,27 @@ impl Invite {
         };
         runtime()?.block_on(async {
             let cluster = Cluster::open(context).await?;
-            let created = InvitesClient::new(cluster.channel.clone()).create(request).await;
-            let created = created.map_err(|status| cluster.error(&status))?.into_inner();
+            let created = InvitesClient::new(cluster.channel.clone())
+                .create(request)
+                .await;
+            let created = created
+                .map_err(|status| cluster.error(&status))?
+                .into_inner();
             print_line(&created.token)?;
-            let (name, id) = (escaped(&cluster.context.name), created.invite.map(|invite| invite.id));
+            let (name, id) = (
+                escaped(&cluster.context.name),
+                created.invite.map(|invite| invite.id),
+            );
             let left = humantime::format_duration(Duration::from_secs(valid_seconds));
             eprintln!(
                 "{} the token is valid for one cluster and {left}; pass it on like a password",
                 Mark::Good
             );
             eprintln!("  Use it: clusterctl join FILE --cluster THEIRS");
-            eprintln!("  Revoke it: clusterctl invites revoke {name}/{}", escaped(&id.unwrap_or_default()));
+            eprintln!(
+                "  Revoke it: clusterctl invites revoke {name}/{}",
+                escaped(&id.unwrap_or_default())
+            );
             Ok(())
         })
     }
@@ -169,8 +182,11 @@ impl Join {
             fs::read_to_string(&self.token)
         };
         let token = token.with_context(|| format!("cannot read the invite {file}"))?;
-        let options =
-            JoinOptions { timeout: *self.timeout, encryption: self.encryption, dry_run: self.dry_run };
+        let options = JoinOptions {
+            timeout: *self.timeout,
+            encryption: self.encryption,
+            dry_run: self.dry_run,
+        };
         runtime()?.block_on(join(context, &token, options))
     }
 }
@@ -181,10 +197,15 @@ impl Invites {
             return revoke.run().map(|()| ExitCode::SUCCESS);
         }
         let responses = runtime()?.block_on(self.asking.call(async |cluster: &Cluster| {
-            InvitesClient::new(cluster.channel.clone()).list(ListRequest {}).await
+            InvitesClient::new(cluster.channel.clone())
+                .list(ListRequest {})
+                .await
         }))?;
         let list = listing(&responses)?;
-        let text = list.render(self.output, &[("unreachable", json!(responses.unreachable))])?;
+        let text = list.render(
+            self.output,
+            &[("unreachable", json!(responses.unreachable))],
+        )?;
         if !text.is_empty() {
             print_line(text)?;
         }
@@ -205,9 +226,17 @@ fn listing(responses: &Responses<ListResponse>) -> anyhow::Result<Listing> {
     for (cluster, response) in &responses.clusters {
         for invite in &response.invites {
             let name = escaped(&format!("{cluster}/{}", invite.id));
-            let guest = if invite.for_cluster.is_empty() { "any cluster" } else { &invite.for_cluster };
+            let guest = if invite.for_cluster.is_empty() {
+                "any cluster"
+            } else {
+                &invite.for_cluster
+            };
             let left = minutes_left(invite.expires);
-            invites.push(name.clone(), &in_cluster(cluster, invite), vec![name, escaped(guest), left])?;
+            invites.push(
+                name.clone(),
+                &in_cluster(cluster, invite),
+                vec![name, escaped(guest), left],
+            )?;
         }
     }
     Ok(invites)

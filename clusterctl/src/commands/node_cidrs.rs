@@ -55,12 +55,21 @@ fn cidr(text: &str) -> Result<IpPrefix, <IpPrefix as FromStr>::Err> {
 impl NodeCidrs {
     pub(crate) fn run(self) -> anyhow::Result<ExitCode> {
         let context = self.contexts.find(&self.cluster)?;
-        let wide: Vec<_> =
-            self.add.iter().filter(|cidr| cidr.len() < WIDE).map(ToString::to_string).collect();
+        let wide: Vec<_> = self
+            .add
+            .iter()
+            .filter(|cidr| cidr.len() < WIDE)
+            .map(ToString::to_string)
+            .collect();
         let [add, remove] =
             [self.add, self.remove].map(|cidrs| cidrs.iter().map(ToString::to_string).collect());
         let (peer, force) = (escaped(&self.peer), self.force);
-        let request = ChangeNodeCidrsRequest { peer: self.peer, add, remove, force };
+        let request = ChangeNodeCidrsRequest {
+            peer: self.peer,
+            add,
+            remove,
+            force,
+        };
         runtime()?.block_on(async {
             let mut cluster = Cluster::open(context).await?;
             let changed = cluster.api.change_node_cidrs(request).await;
@@ -92,5 +101,9 @@ impl NodeCidrs {
 
 /// Joins CIDRs or addresses that a cluster has sent.
 pub(crate) fn listed(cidrs: &[String]) -> String {
-    if cidrs.is_empty() { "no CIDR".to_owned() } else { escaped(&cidrs.join(", ")) }
+    if cidrs.is_empty() {
+        "no CIDR".to_owned()
+    } else {
+        escaped(&cidrs.join(", "))
+    }
 }

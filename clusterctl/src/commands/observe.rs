@@ -131,13 +131,18 @@ impl Observe {
                 print(&mut printer, &response)?;
             }
             printer.finish()?;
-            Ok(if clusters.iter().all(|cluster| failed.contains(&cluster.context.name)) {
-                ExitCode::FAILURE
-            } else if unreachable || !failed.is_empty() {
-                ExitCode::from(PARTIAL)
-            } else {
-                ExitCode::SUCCESS
-            })
+            Ok(
+                if clusters
+                    .iter()
+                    .all(|cluster| failed.contains(&cluster.context.name))
+                {
+                    ExitCode::FAILURE
+                } else if unreachable || !failed.is_empty() {
+                    ExitCode::from(PARTIAL)
+                } else {
+                    ExitCode::SUCCESS
+                },
+            )
         })
     }
 
@@ -164,7 +169,10 @@ impl Observe {
     fn request(&self) -> GetFlowsRequest {
         let (whitelist, blacklist) = self.filters.encode();
         let selects = self.all || self.follow || self.since.is_some() || self.until.is_some();
-        let number = self.first.or(self.last).or_else(|| self.all.then_some(u64::MAX));
+        let number = self
+            .first
+            .or(self.last)
+            .or_else(|| self.all.then_some(u64::MAX));
         GetFlowsRequest {
             number: number.unwrap_or(if selects { 0 } else { DEFAULT_LAST }),
             first: self.first.is_some(),
@@ -173,18 +181,30 @@ impl Observe {
             until: self.until.map(Into::into),
             whitelist,
             blacklist,
-            field_mask: (!self.field_mask.is_empty()).then(|| FieldMask { paths: self.field_mask.clone() }),
+            field_mask: (!self.field_mask.is_empty()).then(|| FieldMask {
+                paths: self.field_mask.clone(),
+            }),
         }
     }
 }
 
 /// Returns the last drops of a cluster, as one JSON document on each line.
 pub(crate) async fn last_drops(cluster: &Cluster, number: u64) -> anyhow::Result<String> {
-    let dropped = FlowFilter { verdict: vec![Verdict::Dropped.into()], ..FlowFilter::default() };
-    let request =
-        GetFlowsRequest { number, whitelist: vec![dropped.encode_to_vec()], ..GetFlowsRequest::default() };
+    let dropped = FlowFilter {
+        verdict: vec![Verdict::Dropped.into()],
+        ..FlowFilter::default()
+    };
+    let request = GetFlowsRequest {
+        number,
+        whitelist: vec![dropped.encode_to_vec()],
+        ..GetFlowsRequest::default()
+    };
     let servers = vec![cluster.flow_server()];
-    let mut flows = pin!(merged_flows(Arc::new(move || servers.clone()), request, relay_metadata(1)));
+    let mut flows = pin!(merged_flows(
+        Arc::new(move || servers.clone()),
+        request,
+        relay_metadata(1)
+    ));
     let (json, mut lines) = (FlowJson::default(), Vec::new());
     while let Some(response) = flows.next().await {
         let response = response.map_err(|status| anyhow!("{}", reason(&status)))?;
@@ -205,10 +225,19 @@ pub(crate) struct Failure {
 impl Failure {
     /// `None` if the response reports no failure.
     pub(crate) fn of(response: &GetFlowsResponse) -> Option<Self> {
-        let Some(ResponseTypes::NodeStatus(event)) = &response.response_types else { return None };
+        let Some(ResponseTypes::NodeStatus(event)) = &response.response_types else {
+            return None;
+        };
         let event = NodeStatusEvent::decode(&event[..]).ok()?;
-        let text = escaped(&format!("no flows from {}: {}", event.node_names.join(", "), event.message));
-        (event.state_change() != NodeState::NodeConnected).then_some(Self { names: event.node_names, text })
+        let text = escaped(&format!(
+            "no flows from {}: {}",
+            event.node_names.join(", "),
+            event.message
+        ));
+        (event.state_change() != NodeState::NodeConnected).then_some(Self {
+            names: event.node_names,
+            text,
+        })
     }
 }
 
@@ -219,7 +248,11 @@ fn print(printer: &mut Printer, response: &GetFlowsResponse) -> anyhow::Result<(
         Some(ResponseTypes::LostEvents(lost)) => {
             let lost = LostEvent::decode(&lost[..]).map_err(|_| malformed())?;
             let node = escaped(&response.node_name);
-            eprintln!("{} flows of node {node} are lost: {}", lost.num_events_lost, loss_reason(&lost));
+            eprintln!(
+                "{} flows of node {node} are lost: {}",
+                lost.num_events_lost,
+                loss_reason(&lost)
+            );
             Ok(())
         }
         Some(ResponseTypes::NodeStatus(_)) | None => Ok(()),
@@ -229,7 +262,9 @@ fn print(printer: &mut Printer, response: &GetFlowsResponse) -> anyhow::Result<(
 /// Parses an age such as `5m`, or a date.
 fn parse_time(text: &str) -> Result<SystemTime, String> {
     if let Ok(age) = humantime::parse_duration(text) {
-        return SystemTime::now().checked_sub(age).ok_or_else(|| "this is before all dates".to_owned());
+        return SystemTime::now()
+            .checked_sub(age)
+            .ok_or_else(|| "this is before all dates".to_owned());
     }
     let time: Timestamp = text
         .parse()
@@ -237,7 +272,9 @@ fn parse_time(text: &str) -> Result<SystemTime, String> {
     let before_1970 = || "use a date after 1970".to_owned();
     let seconds = u64::try_from(time.as_second()).map_err(|_| before_1970())?;
     let since_1970 = Duration::new(seconds, time.subsec_nanosecond().unsigned_abs());
-    SystemTime::UNIX_EPOCH.checked_add(since_1970).ok_or_else(before_1970)
+    SystemTime::UNIX_EPOCH
+        .checked_add(since_1970)
+        .ok_or_else(before_1970)
 }
 
 #[cfg(test)]
@@ -254,18 +291,38 @@ mod tests {
 
     #[test]
     fn the_selection_is_that_of_hubble() {
-        let request = |args: &[&str]| Cli::parse_from([&["observe"], args].concat()).observe.request();
+        let request = |args: &[&str]| {
+            Cli::parse_from([&["observe"], args].concat())
+                .observe
+                .request()
+        };
         assert_eq!(request(&[]).number, 20);
-        assert_eq!((request(&["--first", "3"]).number, request(&["--first", "3"]).first), (3, true));
+        assert_eq!(
+            (
+                request(&["--first", "3"]).number,
+                request(&["--first", "3"]).first
+            ),
+            (3, true)
+        );
         assert_eq!(request(&["--all"]).number, u64::MAX);
         let since = request(&["--since", "2026-12-01T08:00:00+01:00"]);
-        assert_eq!((since.number, since.since.unwrap().seconds), (0, 1_796_108_400));
+        assert_eq!(
+            (since.number, since.since.unwrap().seconds),
+            (0, 1_796_108_400)
+        );
         assert_eq!(request(&["-f", "--last", "5"]).number, 5);
         let masked = request(&["--field-mask", "time,verdict", "--print-policy-names"]);
         assert_eq!(masked.field_mask.unwrap().paths, ["time", "verdict"]);
         assert!(request(&["-f"]).follow && request(&["-f"]).number == 0);
-        for args in [&["-f", "--first", "1"][..], &["--since", "yesterday"], &["--last", "1", "--all"]] {
-            assert!(Cli::try_parse_from([&["observe"], args].concat()).is_err(), "{args:?}");
+        for args in [
+            &["-f", "--first", "1"][..],
+            &["--since", "yesterday"],
+            &["--last", "1", "--all"],
+        ] {
+            assert!(
+                Cli::try_parse_from([&["observe"], args].concat()).is_err(),
+                "{args:?}"
+            );
         }
     }
 }

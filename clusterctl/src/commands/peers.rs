@@ -29,13 +29,31 @@ impl Peers {
 pub(crate) fn listing(answers: &Answers) -> anyhow::Result<Listing> {
     let mut peers = Listing::new(
         "PeerList",
-        &["CLUSTER", "PEER", "STATUS", "LAG", "LAST SEEN", "RTT", "ENCRYPTION"],
-        &["NODES", "ADDRESSES", "SERVICES", "REFUSED RECORDS", "NODE CIDRS"],
+        &[
+            "CLUSTER",
+            "PEER",
+            "STATUS",
+            "LAG",
+            "LAST SEEN",
+            "RTT",
+            "ENCRYPTION",
+        ],
+        &[
+            "NODES",
+            "ADDRESSES",
+            "SERVICES",
+            "REFUSED RECORDS",
+            "NODE CIDRS",
+        ],
     );
     for cluster in &answers.clusters {
         for peer in &cluster.peers {
             let name = escaped(&format!("{}/{}", cluster.cluster, peer.name));
-            peers.push(name, &in_cluster(&cluster.cluster, peer), cells(cluster, peer))?;
+            peers.push(
+                name,
+                &in_cluster(&cluster.cluster, peer),
+                cells(cluster, peer),
+            )?;
         }
     }
     Ok(peers)
@@ -50,15 +68,30 @@ fn cells(cluster: &GetStatusResponse, peer: &PeerStatus) -> Vec<String> {
         1 => "1 revision behind".to_owned(),
         behind => format!("{behind} revisions behind"),
     };
-    let tone = if peer.state == "synced" { Tone::Good } else { Tone::Bad };
+    let tone = if peer.state == "synced" {
+        Tone::Good
+    } else {
+        Tone::Bad
+    };
     vec![
         escaped(&cluster.cluster),
         escaped(&peer.name) + if peer.is_cilium { " (Cilium)" } else { "" },
         tone.paint(escaped(&peer.state)),
-        if peer.revision == 0 { "-".to_owned() } else { lag },
-        if peer.revision == 0 { "never".to_owned() } else { ago(peer.heard_millis_ago) },
+        if peer.revision == 0 {
+            "-".to_owned()
+        } else {
+            lag
+        },
+        if peer.revision == 0 {
+            "never".to_owned()
+        } else {
+            ago(peer.heard_millis_ago)
+        },
         millis(peer.round_trip_micros),
-        match (peer.encryption.as_str(), cluster.links.iter().find(|link| link.cluster == peer.name)) {
+        match (
+            peer.encryption.as_str(),
+            cluster.links.iter().find(|link| link.cluster == peer.name),
+        ) {
             ("prepared", _) => Tone::Bad.paint("switching"),
             (mode, None) => escaped(mode),
             (_, link) => encryption(link.into_iter()),
@@ -67,7 +100,11 @@ fn cells(cluster: &GetStatusResponse, peer: &PeerStatus) -> Vec<String> {
         peer.addresses.to_string(),
         peer.services.to_string(),
         peer.refused.to_string(),
-        if peer.node_cidrs.is_empty() { "-".to_owned() } else { escaped(&peer.node_cidrs.join(",")) },
+        if peer.node_cidrs.is_empty() {
+            "-".to_owned()
+        } else {
+            escaped(&peer.node_cidrs.join(","))
+        },
     ]
 }
 
@@ -78,7 +115,11 @@ mod tests {
     #[test]
     fn the_lag_of_a_peer_is_a_sentence() {
         let row = |revision, mirrored_revision| {
-            let peer = PeerStatus { revision, mirrored_revision, ..PeerStatus::default() };
+            let peer = PeerStatus {
+                revision,
+                mirrored_revision,
+                ..PeerStatus::default()
+            };
             let cells = cells(&GetStatusResponse::default(), &peer);
             (cells[3].clone(), cells[4].clone())
         };

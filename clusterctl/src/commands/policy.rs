@@ -89,9 +89,13 @@ impl Policy {
 
 impl Lint {
     fn run(&self) -> anyhow::Result<ExitCode> {
-        let request = LintRequest { files: read_all(&self.files)? };
+        let request = LintRequest {
+            files: read_all(&self.files)?,
+        };
         let lint = async |cluster: &Cluster| {
-            PoliciesClient::new(cluster.channel.clone()).lint(request.clone()).await
+            PoliciesClient::new(cluster.channel.clone())
+                .lint(request.clone())
+                .await
         };
         let needs_cluster = self.files.is_empty() || self.asking.names_clusters();
         let responses = match (!self.offline).then(|| runtime()?.block_on(self.asking.call(lint))) {
@@ -107,15 +111,19 @@ impl Lint {
                 }
             }
         };
-        let has_findings = responses.clusters.iter().any(|(_, response)| !response.findings.is_empty());
+        let has_findings = responses
+            .clusters
+            .iter()
+            .any(|(_, response)| !response.findings.is_empty());
         let text = match self.output {
             Format::Table | Format::Wide => {
                 responses.report_unreachable();
                 text(&responses, !self.files.is_empty())
             }
-            _ => {
-                listing(&responses)?.render(self.output, &[("unreachable", json!(responses.unreachable))])?
-            }
+            _ => listing(&responses)?.render(
+                self.output,
+                &[("unreachable", json!(responses.unreachable))],
+            )?,
         };
         if !text.is_empty() {
             print_line(text)?;
@@ -139,8 +147,13 @@ fn read(path: &Path, files: &mut Vec<File>) -> anyhow::Result<()> {
     let name = path.display().to_string();
     if name == "-" {
         let mut text = String::new();
-        io::stdin().read_to_string(&mut text).context("cannot read standard input")?;
-        files.push(File { name: "standard input".to_owned(), text });
+        io::stdin()
+            .read_to_string(&mut text)
+            .context("cannot read standard input")?;
+        files.push(File {
+            name: "standard input".to_owned(),
+            text,
+        });
         return Ok(());
     }
     if !path.is_dir() {
@@ -149,8 +162,11 @@ fn read(path: &Path, files: &mut Vec<File>) -> anyhow::Result<()> {
         return Ok(());
     }
     let entries = fs::read_dir(path).and_then(Iterator::collect::<io::Result<Vec<_>>>);
-    let mut entries: Vec<PathBuf> =
-        entries.with_context(|| format!("cannot read {name}"))?.iter().map(fs::DirEntry::path).collect();
+    let mut entries: Vec<PathBuf> = entries
+        .with_context(|| format!("cannot read {name}"))?
+        .iter()
+        .map(fs::DirEntry::path)
+        .collect();
     entries.sort();
     for entry in entries {
         let extension = entry.extension().and_then(|extension| extension.to_str());
@@ -178,12 +194,32 @@ fn text(responses: &Responses<LintResponse>, of_files: bool) -> String {
     for (cluster, response) in &responses.clusters {
         let cluster = escaped(cluster);
         for finding in &response.findings {
-            let Finding { code, policy, message, .. } = finding;
-            let place = if finding.file.is_empty() { cluster.clone() } else { place(finding) };
-            let policy = if policy.is_empty() { String::new() } else { format!(" {}", escaped(policy)) };
-            let field =
-                if finding.file.is_empty() { format!(" {}", escaped(&finding.field)) } else { String::new() };
-            lines.push(format!("{} {place}: {}{policy}{field}", Mark::Warning, escaped(code)));
+            let Finding {
+                code,
+                policy,
+                message,
+                ..
+            } = finding;
+            let place = if finding.file.is_empty() {
+                cluster.clone()
+            } else {
+                place(finding)
+            };
+            let policy = if policy.is_empty() {
+                String::new()
+            } else {
+                format!(" {}", escaped(policy))
+            };
+            let field = if finding.file.is_empty() {
+                format!(" {}", escaped(&finding.field))
+            } else {
+                String::new()
+            };
+            lines.push(format!(
+                "{} {place}: {}{policy}{field}",
+                Mark::Warning,
+                escaped(code)
+            ));
             lines.push(format!("  {}", escaped(message)));
         }
         if response.omitted > 0 {
@@ -204,16 +240,31 @@ fn text(responses: &Responses<LintResponse>, of_files: bool) -> String {
             count => format!("{} {policies} {place}: {count} likely mistakes", Mark::Bad),
         });
     }
-    let findings = responses.clusters.iter().flat_map(|(_, response)| &response.findings);
+    let findings = responses
+        .clusters
+        .iter()
+        .flat_map(|(_, response)| &response.findings);
     let codes: BTreeSet<_> = findings.map(|finding| escaped(&finding.code)).collect();
-    lines.extend(
-        codes.iter().map(|code| format!("  {}", Tone::Command.paint(format!("clusterctl explain {code}")))),
-    );
+    lines.extend(codes.iter().map(|code| {
+        format!(
+            "  {}",
+            Tone::Command.paint(format!("clusterctl explain {code}"))
+        )
+    }));
     lines.join("\n")
 }
 
 /// Returns the place as editors read it, or the field if there is no file.
-fn place(Finding { policy, field, file, line, column, .. }: &Finding) -> String {
+fn place(
+    Finding {
+        policy,
+        field,
+        file,
+        line,
+        column,
+        ..
+    }: &Finding,
+) -> String {
     escaped(&match (file.is_empty(), line) {
         (true, _) => format!("{policy}: {field}"),
         (false, 0) => file.clone(),

@@ -35,7 +35,10 @@ impl Prune {
             let mut cluster = Cluster::open(context).await?;
             let pruned = cluster.api.prune(PruneRequest {}).await;
             pruned.map_err(|status| cluster.error(&status))?;
-            print_line(format_args!("{} cluster {cluster} removes missing objects now", Mark::Good))?;
+            print_line(format_args!(
+                "{} cluster {cluster} removes missing objects now",
+                Mark::Good
+            ))?;
             Ok(ExitCode::SUCCESS)
         })
     }

@@ -45,25 +45,39 @@ impl ReplaceCa {
         let context = self.contexts.find(&self.cluster)?;
         runtime()?.block_on(async {
             let mut cluster = Cluster::open(context).await?;
-            let started = cluster.api.start_ca_replacement(StartCaReplacementRequest {}).await;
-            let ca_fingerprint =
-                started.map_err(|status| cluster.error(&status))?.into_inner().ca_fingerprint;
+            let started = cluster
+                .api
+                .start_ca_replacement(StartCaReplacementRequest {})
+                .await;
+            let ca_fingerprint = started
+                .map_err(|status| cluster.error(&status))?
+                .into_inner()
+                .ca_fingerprint;
             print_line(format_args!(
                 "{} cluster {cluster} has a new CA with the fingerprint {}",
                 Mark::Good,
                 escaped(&ca_fingerprint)
             ))?;
-            let mut request =
-                FinishCaReplacementRequest { ca_fingerprint, force: false, dry_run: self.keep_old };
+            let mut request = FinishCaReplacementRequest {
+                ca_fingerprint,
+                force: false,
+                dry_run: self.keep_old,
+            };
             let (start, mut printed) = (Instant::now(), Vec::new());
             loop {
                 let finished = cluster.api.finish_ca_replacement(request.clone()).await;
-                let waiting_for = finished.map_err(|status| cluster.error(&status))?.into_inner().waiting_for;
+                let waiting_for = finished
+                    .map_err(|status| cluster.error(&status))?
+                    .into_inner()
+                    .waiting_for;
                 if waiting_for.is_empty() {
                     break;
                 }
                 if waiting_for != printed {
-                    print_line(format_args!("  waiting for {}", escaped(&first_few(&waiting_for))))?;
+                    print_line(format_args!(
+                        "  waiting for {}",
+                        escaped(&first_few(&waiting_for))
+                    ))?;
                     printed = waiting_for;
                 }
                 tokio::time::sleep(CHECK_INTERVAL).await;

@@ -79,13 +79,21 @@ impl Report {
     pub(crate) fn run(&self) -> anyhow::Result<ExitCode> {
         let now = seconds_since_1970();
         let name = format!("landbridge-report-{now}");
-        let path = self.output.clone().unwrap_or_else(|| PathBuf::from(format!("{name}.tar.gz")));
+        let path = self
+            .output
+            .clone()
+            .unwrap_or_else(|| PathBuf::from(format!("{name}.tar.gz")));
         let contexts = self.asking.contexts()?;
         let (answers, logs) = runtime()?.block_on(async {
-            let logs = contexts.iter().map(|context| logs_of(context, self.asking.timeout()));
-            let (answers, logs) = tokio::join!(self.asking.ask(GetStatusRequest::default()), join_all(logs));
+            let logs = contexts
+                .iter()
+                .map(|context| logs_of(context, self.asking.timeout()));
+            let (answers, logs) =
+                tokio::join!(self.asking.ask(GetStatusRequest::default()), join_all(logs));
             let answers = answers?;
-            let datapaths = contexts.iter().map(|context| datapath_of(context, self.asking.timeout()));
+            let datapaths = contexts
+                .iter()
+                .map(|context| datapath_of(context, self.asking.timeout()));
             anyhow::Ok((answers, [logs, join_all(datapaths).await].concat().concat()))
         })?;
 
@@ -94,7 +102,8 @@ impl Report {
             ("check.txt".to_owned(), strip_colors(&report_text(&answers))),
         ];
         for cluster in &answers.clusters {
-            let status = serde_json::to_string_pretty(cluster).context("cannot write a status as JSON")?;
+            let status =
+                serde_json::to_string_pretty(cluster).context("cannot write a status as JSON")?;
             files.push((format!("clusters/{}/status.json", cluster.cluster), status));
         }
         files.extend(logs);
@@ -105,7 +114,11 @@ impl Report {
         let mut redaction = Redaction::default();
         let count = files.len();
         for (file, text) in files {
-            let text = if self.with_addresses { text } else { redaction.apply(&text) };
+            let text = if self.with_addresses {
+                text
+            } else {
+                redaction.apply(&text)
+            };
             let mut header = tar::Header::new_gnu();
             header.set_size(text.len() as u64);
             header.set_mode(0o644);
@@ -114,11 +127,25 @@ impl Report {
                 .append_data(&mut header, format!("{name}/{file}"), text.as_bytes())
                 .with_context(context)?;
         }
-        archive.into_inner().and_then(GzEncoder::finish).with_context(context)?;
-        print_line(format_args!("{} wrote {count} files to {}", Mark::Good, path.display()))?;
-        print_line(format_args!("  Look inside before you share it: tar -xzf {}", path.display()))?;
+        archive
+            .into_inner()
+            .and_then(GzEncoder::finish)
+            .with_context(context)?;
+        print_line(format_args!(
+            "{} wrote {count} files to {}",
+            Mark::Good,
+            path.display()
+        ))?;
+        print_line(format_args!(
+            "  Look inside before you share it: tar -xzf {}",
+            path.display()
+        ))?;
         answers.report_unreachable();
-        Ok(if answers.unreachable.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(PARTIAL) })
+        Ok(if answers.unreachable.is_empty() {
+            ExitCode::SUCCESS
+        } else {
+            ExitCode::from(PARTIAL)
+        })
     }
 
     fn readme(&self) -> String {
@@ -143,17 +170,32 @@ impl Report {
 /// Returns the last drops of a cluster, and the maps of some nodes. An error becomes the content of its file.
 async fn datapath_of(context: &ClusterContext, timeout: Duration) -> Vec<(String, String)> {
     // The status reports a cluster that does not respond.
-    let Ok(member) = Member::open_within(context.clone(), timeout).await else { return Vec::new() };
+    let Ok(member) = Member::open_within(context.clone(), timeout).await else {
+        return Vec::new();
+    };
     let (cluster, name, timeout) = (&member.cluster, &member.name, timeout.saturating_mul(5));
-    let text = |outcome: anyhow::Result<String>| outcome.unwrap_or_else(|error| format!("{error:#}"));
+    let text =
+        |outcome: anyhow::Result<String>| outcome.unwrap_or_else(|error| format!("{error:#}"));
     let drops = in_time(name, timeout, last_drops(cluster, DROPS)).await;
     let mut files = vec![(format!("clusters/{name}/drops.json"), text(drops))];
-    let status =
-        async { cluster.api.clone().get_status(SUMMARY).await.map_err(|status| cluster.error(&status)) };
-    let nodes =
-        in_time(name, timeout, status).await.map(|status| status.into_inner().nodes).unwrap_or_default();
+    let status = async {
+        cluster
+            .api
+            .clone()
+            .get_status(SUMMARY)
+            .await
+            .map_err(|status| cluster.error(&status))
+    };
+    let nodes = in_time(name, timeout, status)
+        .await
+        .map(|status| status.into_inner().nodes)
+        .unwrap_or_default();
     for node in nodes.iter().filter(|node| node.reporting).take(NODES) {
-        for (map, file) in [(Map::Services, "services"), (Map::Policy, "policy"), (Map::Ipcache, "ipcache")] {
+        for (map, file) in [
+            (Map::Services, "services"),
+            (Map::Policy, "policy"),
+            (Map::Ipcache, "ipcache"),
+        ] {
             let entries = in_time(name, timeout, bpf::table(cluster, &node.name, map)).await;
             files.push((
                 format!("clusters/{name}/maps/{}/{file}.txt", node.name),
@@ -168,23 +210,48 @@ async fn datapath_of(context: &ClusterContext, timeout: Duration) -> Vec<(String
 ///
 /// `timeout` applies to the list of pods. Logs get more time, each on its own: the node of one may be down.
 async fn logs_of(context: &ClusterContext, timeout: Duration) -> Vec<(String, String)> {
-    let Access::Kubernetes { kubeconfig, context: name } = &context.access else { return Vec::new() };
+    let Access::Kubernetes {
+        kubeconfig,
+        context: name,
+    } = &context.access
+    else {
+        return Vec::new();
+    };
     let folder = format!("clusters/{}/logs", context.name);
     let read = async {
-        let client = in_time(&context.name, timeout, client(kubeconfig.as_ref().clone(), name)).await?;
-        let ours = ListParams::default()
-            .labels("app.kubernetes.io/name in (landbridge-apiserver, landbridge-agent, landbridge-proxy)");
-        let pods = async { Api::<Pod>::all(client.clone()).list(&ours).await.map_err(api_error) };
+        let client = in_time(
+            &context.name,
+            timeout,
+            client(kubeconfig.as_ref().clone(), name),
+        )
+        .await?;
+        let ours = ListParams::default().labels(
+            "app.kubernetes.io/name in (landbridge-apiserver, landbridge-agent, landbridge-proxy)",
+        );
+        let pods = async {
+            Api::<Pod>::all(client.clone())
+                .list(&ours)
+                .await
+                .map_err(api_error)
+        };
         let pods = in_time(&context.name, timeout, pods).await?;
         let read = async |pod: &Pod| {
             let (namespace, name) = (pod.namespace().unwrap_or_default(), pod.name_any());
-            let params = LogParams { tail_lines: Some(LOG_LINES), timestamps: true, ..LogParams::default() };
+            let params = LogParams {
+                tail_lines: Some(LOG_LINES),
+                timestamps: true,
+                ..LogParams::default()
+            };
             let pods = Api::<Pod>::namespaced(client.clone(), &namespace);
             let log = async { pods.logs(&name, &params).await.map_err(api_error) };
             let log = in_time(&context.name, timeout.saturating_mul(5), log).await;
-            (format!("{folder}/{name}.log"), log.unwrap_or_else(|error| format!("{error:#}")))
+            (
+                format!("{folder}/{name}.log"),
+                log.unwrap_or_else(|error| format!("{error:#}")),
+            )
         };
         anyhow::Ok(join_all(pods.iter().map(read)).await)
     };
-    read.await.unwrap_or_else(|error| vec![(format!("{folder}/error.txt"), format!("{error:#}"))])
+    read.await
+        .unwrap_or_else(|error| vec![(format!("{folder}/error.txt"), format!("{error:#}"))])
 }

@@ -98,9 +98,18 @@ impl RotateKeys {
 
 /// Explains why nodes still have their old keys.
 fn reasons(waiting: &[&NodeStatus], down: &[&NodeStatus]) -> String {
-    let names =
-        |nodes: &[&NodeStatus]| first_few(&nodes.iter().map(|node| node.name.clone()).collect::<Vec<_>>());
-    let others: BTreeSet<_> = waiting.iter().flat_map(|node| node.key_waits_for.clone()).collect();
+    let names = |nodes: &[&NodeStatus]| {
+        first_few(
+            &nodes
+                .iter()
+                .map(|node| node.name.clone())
+                .collect::<Vec<_>>(),
+        )
+    };
+    let others: BTreeSet<_> = waiting
+        .iter()
+        .flat_map(|node| node.key_waits_for.clone())
+        .collect();
     let waits = (!waiting.is_empty()).then(|| match &Vec::from_iter(others)[..] {
         [] => format!("{} will follow: see `clusterctl status`", names(waiting)),
         others => format!(
@@ -109,7 +118,7 @@ fn reasons(waiting: &[&NodeStatus], down: &[&NodeStatus]) -> String {
             first_few(others)
         ),
     });
-    let rest =
-        (!down.is_empty()).then(|| format!("{} will follow when their agents report again", names(down)));
+    let rest = (!down.is_empty())
+        .then(|| format!("{} will follow when their agents report again", names(down)));
     waits.into_iter().chain(rest).collect::<Vec<_>>().join("; ")
 }

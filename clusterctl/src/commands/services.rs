@@ -85,7 +85,11 @@ struct Weight {
     #[arg(value_name = "NAMESPACE/NAME", add = services())]
     service: String,
     /// Weight of each cluster, from 0 to 1000
-    #[arg(value_name = "CLUSTER=WEIGHT", required_unless_present = "reset", conflicts_with = "reset")]
+    #[arg(
+        value_name = "CLUSTER=WEIGHT",
+        required_unless_present = "reset",
+        conflicts_with = "reset"
+    )]
     weights: Vec<ClusterWeight>,
     /// Change the weights gradually, over this time [default: at once]
     #[arg(long, value_name = "DURATION", conflicts_with = "reset")]
@@ -130,9 +134,16 @@ impl FromStr for ClusterWeight {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let (cluster, weight) = text.rsplit_once('=').ok_or("use CLUSTER=WEIGHT, such as a=90")?;
-        let weight = weight.parse().map_err(|_| format!("{weight:?} is not a number from 0 to 1000"))?;
-        Ok(Self { cluster: cluster.to_owned(), weight })
+        let (cluster, weight) = text
+            .rsplit_once('=')
+            .ok_or("use CLUSTER=WEIGHT, such as a=90")?;
+        let weight = weight
+            .parse()
+            .map_err(|_| format!("{weight:?} is not a number from 0 to 1000"))?;
+        Ok(Self {
+            cluster: cluster.to_owned(),
+            weight,
+        })
     }
 }
 
@@ -145,8 +156,14 @@ impl Services {
             None if self.at_risk => at_risk::run(&self.reading, self.all),
             None => {
                 let nothing = "no global services found; `--all` lists those of single clusters";
-                let status = GetStatusRequest { without_paths: true, without_services: false };
-                let question = Question { status, traffic: TRAFFIC_PERIOD };
+                let status = GetStatusRequest {
+                    without_paths: true,
+                    without_services: false,
+                };
+                let question = Question {
+                    status,
+                    traffic: TRAFFIC_PERIOD,
+                };
                 let named = self.reading.take_services();
                 let is_wanted = |name: &str, is_global: bool| {
                     let namespace = name.split_once('/').map(|(namespace, _)| namespace);
@@ -155,10 +172,17 @@ impl Services {
                     } else {
                         named.iter().any(|it| it == name)
                     };
-                    is_listed && (self.namespace.is_none() || self.namespace.as_deref() == namespace)
+                    is_listed
+                        && (self.namespace.is_none() || self.namespace.as_deref() == namespace)
                 };
-                let nothing = if named.is_empty() { nothing } else { "no cluster has such a service" };
-                self.reading.list(question, nothing, |answers| list::listing(answers, is_wanted))
+                let nothing = if named.is_empty() {
+                    nothing
+                } else {
+                    "no cluster has such a service"
+                };
+                self.reading.list(question, nothing, |answers| {
+                    list::listing(answers, is_wanted)
+                })
             }
         }
     }
@@ -166,15 +190,24 @@ impl Services {
 
 impl Weight {
     fn run(self) -> anyhow::Result<ExitCode> {
-        let names: Vec<String> = self.weights.iter().map(|weight| weight.cluster.clone()).collect();
-        if let Some(name) =
-            names.iter().enumerate().find_map(|(at, name)| names[..at].contains(name).then_some(name))
+        let names: Vec<String> = self
+            .weights
+            .iter()
+            .map(|weight| weight.cluster.clone())
+            .collect();
+        if let Some(name) = names
+            .iter()
+            .enumerate()
+            .find_map(|(at, name)| names[..at].contains(name).then_some(name))
         {
             bail!("cluster {name} has two weights: name each cluster once");
         }
         runtime()?.block_on(async {
             let mut mesh = Mesh::open(&self.contexts, &names, *self.timeout).await;
-            let weights = self.weights.iter().map(|weight| (mesh.own_name(&weight.cluster), weight.weight));
+            let weights = self
+                .weights
+                .iter()
+                .map(|weight| (mesh.own_name(&weight.cluster), weight.weight));
             let weights: BTreeMap<_, _> = weights.collect();
             let request = SetWeightsRequest {
                 service: self.service.clone(),
@@ -192,7 +225,8 @@ impl Weight {
                 ))?;
                 return Ok(report_unchanged(&mesh));
             }
-            let (mut done, mut failed, mut replaced, mut complete) = (vec![], vec![], HashMap::new(), 0);
+            let (mut done, mut failed, mut replaced, mut complete) =
+                (vec![], vec![], HashMap::new(), 0);
             for (member, response) in members.iter().zip(set_weights(&members, &request).await) {
                 match response {
                     Ok(response) => {
@@ -227,7 +261,14 @@ impl Weight {
         request: &SetWeightsRequest,
     ) -> anyhow::Result<(Vec<&'a Member>, Vec<anyhow::Error>)> {
         let all: Vec<_> = all.iter().collect();
-        let responses = set_weights(&all, &SetWeightsRequest { dry_run: true, ..request.clone() }).await;
+        let responses = set_weights(
+            &all,
+            &SetWeightsRequest {
+                dry_run: true,
+                ..request.clone()
+            },
+        )
+        .await;
         let (mut members, mut silent, mut reasons) = (Vec::new(), Vec::new(), Vec::new());
         for (member, response) in all.into_iter().zip(responses) {
             match response {
@@ -241,11 +282,18 @@ impl Weight {
                 {
                     silent.push(member.cluster.error(&status));
                 }
-                Err(status) => return Err(member.cluster.error(&status).context("nothing has changed")),
+                Err(status) => {
+                    return Err(member.cluster.error(&status).context("nothing has changed"));
+                }
             }
         }
         if members.is_empty() {
-            reasons.extend(unreachable.iter().chain(&silent).map(|error| format!("{error:#}")));
+            reasons.extend(
+                unreachable
+                    .iter()
+                    .chain(&silent)
+                    .map(|error| format!("{error:#}")),
+            );
             bail!("{}", reasons.join("\n"));
         }
         Ok((members, silent))
@@ -260,25 +308,36 @@ impl Weight {
         let (mark, service) = (Mark::Good, escaped(&self.service));
         let clients = format!("clients in {}", clusters.join(", "));
         if self.reset {
-            print_line(format_args!("{mark} {clients} use the weights of the Service {service} again"))?;
+            print_line(format_args!(
+                "{mark} {clients} use the weights of the Service {service} again"
+            ))?;
         } else {
-            let within =
-                time_until(complete).map(|left| format!(", within {}", humantime::format_duration(left)));
-            let weights = self.weights.iter().map(|weight| (weight.cluster.clone(), weight.weight)).collect();
+            let within = time_until(complete)
+                .map(|left| format!(", within {}", humantime::format_duration(left)));
+            let weights = self
+                .weights
+                .iter()
+                .map(|weight| (weight.cluster.clone(), weight.weight))
+                .collect();
             let (shares, within) = (shares(&weights), within.unwrap_or_default());
             print_line(format_args!(
                 "{mark} {clients} distribute new connections to {service}: {shares}{within}"
             ))?;
         }
         let undo: BTreeMap<_, _> = replaced.iter().collect();
-        let undo: Vec<_> =
-            undo.into_iter().map(|(cluster, weight)| format!("{}={weight}", escaped(cluster))).collect();
+        let undo: Vec<_> = undo
+            .into_iter()
+            .map(|(cluster, weight)| format!("{}={weight}", escaped(cluster)))
+            .collect();
         match (undo.is_empty(), self.reset) {
             (true, true) => Ok(()),
-            (true, false) => print_line(format_args!("  Undo: clusterctl services weight {service} --reset")),
-            (false, _) => {
-                print_line(format_args!("  Undo: clusterctl services weight {service} {}", undo.join(" ")))
-            }
+            (true, false) => print_line(format_args!(
+                "  Undo: clusterctl services weight {service} --reset"
+            )),
+            (false, _) => print_line(format_args!(
+                "  Undo: clusterctl services weight {service} {}",
+                undo.join(" ")
+            )),
         }
     }
 }
@@ -289,7 +348,13 @@ async fn set_weights(
     request: &SetWeightsRequest,
 ) -> Vec<Result<SetWeightsResponse, Status>> {
     let call = async |member: &&Member| {
-        member.cluster.api.clone().set_weights(request.clone()).await.map(Response::into_inner)
+        member
+            .cluster
+            .api
+            .clone()
+            .set_weights(request.clone())
+            .await
+            .map(Response::into_inner)
     };
     join_all(members.iter().map(call)).await
 }
@@ -315,14 +380,25 @@ fn report_unchanged(mesh: &Mesh) -> ExitCode {
         }
     }
     let is_complete = unknown.is_empty() && mesh.unreachable.is_empty();
-    if is_complete { ExitCode::SUCCESS } else { ExitCode::from(PARTIAL) }
+    if is_complete {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::from(PARTIAL)
+    }
 }
 
 /// Returns the shares of clusters as percentages, such as `a 90 %, b 10 %`. `-` if there is none.
 pub(crate) fn shares<T: Copy + Into<u64>>(counts: &BTreeMap<String, T>) -> String {
-    let sum = counts.values().map(|count| -> u64 { (*count).into() }).sum::<u64>();
+    let sum = counts
+        .values()
+        .map(|count| -> u64 { (*count).into() })
+        .sum::<u64>();
     let share = |count: u64| (count * 100 + sum / 2) / sum.max(1);
-    list(counts.iter().map(|(cluster, count)| format!("{} {} %", escaped(cluster), share((*count).into()))))
+    list(
+        counts
+            .iter()
+            .map(|(cluster, count)| format!("{} {} %", escaped(cluster), share((*count).into()))),
+    )
 }
 
 #[cfg(test)]
@@ -332,16 +408,28 @@ mod tests {
     #[test]
     fn weights_are_shown_as_percentages() {
         let weights = |pairs: &[(&str, u32)]| {
-            pairs.iter().map(|(name, weight)| ((*name).to_owned(), *weight)).collect()
+            pairs
+                .iter()
+                .map(|(name, weight)| ((*name).to_owned(), *weight))
+                .collect()
         };
         assert_eq!(shares(&weights(&[("a", 90), ("b", 10)])), "a 90 %, b 10 %");
-        assert_eq!(shares(&weights(&[("a", 1), ("b", 2), ("c", 0)])), "a 33 %, b 67 %, c 0 %");
+        assert_eq!(
+            shares(&weights(&[("a", 1), ("b", 2), ("c", 0)])),
+            "a 33 %, b 67 %, c 0 %"
+        );
     }
 
     #[test]
     fn the_name_of_a_cluster_may_contain_an_equals_sign() {
         let parsed: ClusterWeight = "x=y=7".parse().unwrap();
-        assert_eq!(parsed, ClusterWeight { cluster: "x=y".to_owned(), weight: 7 });
+        assert_eq!(
+            parsed,
+            ClusterWeight {
+                cluster: "x=y".to_owned(),
+                weight: 7
+            }
+        );
         assert!("a".parse::<ClusterWeight>().is_err() && "a=-1".parse::<ClusterWeight>().is_err());
     }
 }

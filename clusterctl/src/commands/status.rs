@@ -71,9 +71,17 @@ impl StatusArgs {
     pub(crate) fn run(&self) -> anyhow::Result<ExitCode> {
         let format = self.reading.output;
         let is_short = matches!(format, Format::Table | Format::Name);
-        let request = if is_short { SUMMARY } else { GetStatusRequest::default() };
-        let has_problems =
-            |answers: &Answers| answers.clusters.iter().any(|cluster| !cluster.problems.is_empty());
+        let request = if is_short {
+            SUMMARY
+        } else {
+            GetStatusRequest::default()
+        };
+        let has_problems = |answers: &Answers| {
+            answers
+                .clusters
+                .iter()
+                .any(|cluster| !cluster.problems.is_empty())
+        };
         if let Some(patience) = self.wait {
             let answers = self.reading.wait_until(request, *patience, |answers| {
                 answers.unreachable.is_empty() && !has_problems(answers)
@@ -86,19 +94,35 @@ impl StatusArgs {
             };
         }
         self.reading.run(request, |answers| {
-            Ok(Shown { text: render(answers, format)?, has_problems: has_problems(answers) })
+            Ok(Shown {
+                text: render(answers, format)?,
+                has_problems: has_problems(answers),
+            })
         })
     }
 }
 
 fn render(answers: &Answers, format: Format) -> anyhow::Result<String> {
-    let Answers { clusters, unreachable, .. } = answers;
-    let report = Report { api_version: API_VERSION, kind: "MeshStatus", clusters, unreachable };
+    let Answers {
+        clusters,
+        unreachable,
+        ..
+    } = answers;
+    let report = Report {
+        api_version: API_VERSION,
+        kind: "MeshStatus",
+        clusters,
+        unreachable,
+    };
     if let Some(text) = format.document(&report)? {
         return Ok(text);
     }
     if format == Format::Name {
-        return Ok(clusters.iter().map(|cluster| escaped(&cluster.cluster)).collect::<Vec<_>>().join("\n"));
+        return Ok(clusters
+            .iter()
+            .map(|cluster| escaped(&cluster.cluster))
+            .collect::<Vec<_>>()
+            .join("\n"));
     }
     let mut sections = vec![cluster_table(clusters), links::pair_table(clusters)];
     if format == Format::Wide {
@@ -109,14 +133,25 @@ fn render(answers: &Answers, format: Format) -> anyhow::Result<String> {
         clusters,
         |cluster| traffic::drain_rows(clusters, cluster),
     ));
-    sections.push(section(&["CLIENTS IN", "SERVICE", "WEIGHTS"], clusters, traffic::weight_rows));
+    sections.push(section(
+        &["CLIENTS IN", "SERVICE", "WEIGHTS"],
+        clusters,
+        traffic::weight_rows,
+    ));
     sections.push(section(
         &["CLIENTS IN", "SERVICE", "NEW CONNECTIONS", "REASON"],
         clusters,
         traffic::failover_rows,
     ));
     sections.push(section(
-        &["CLIENTS IN", "SERVICE", "FAILED", "BAD TRIES", "EJECTED", "ACCEPTED BY"],
+        &[
+            "CLIENTS IN",
+            "SERVICE",
+            "FAILED",
+            "BAD TRIES",
+            "EJECTED",
+            "ACCEPTED BY",
+        ],
         clusters,
         traffic::error_rows,
     ));
@@ -128,10 +163,17 @@ fn render(answers: &Answers, format: Format) -> anyhow::Result<String> {
 
 /// The tables of the other commands.
 fn details(answers: &Answers) -> anyhow::Result<Vec<String>> {
-    let replicas =
-        section(&["CLUSTER", "APISERVER", "STATUS", "ROLES", "STORE"], &answers.clusters, |cluster| {
-            cluster.replicas.iter().map(|replica| replica_row(cluster, replica)).collect()
-        });
+    let replicas = section(
+        &["CLUSTER", "APISERVER", "STATUS", "ROLES", "STORE"],
+        &answers.clusters,
+        |cluster| {
+            cluster
+                .replicas
+                .iter()
+                .map(|replica| replica_row(cluster, replica))
+                .collect()
+        },
+    );
     let lists = [
         nodes::listing(answers)?,
         peers::listing(answers)?,
@@ -149,12 +191,24 @@ fn section<const N: usize>(
     rows: impl Fn(&GetStatusResponse) -> Vec<[String; N]>,
 ) -> String {
     let rows: Vec<_> = clusters.iter().flat_map(rows).collect();
-    if rows.is_empty() { String::new() } else { table(header, &rows) }
+    if rows.is_empty() {
+        String::new()
+    } else {
+        table(header, &rows)
+    }
 }
 
 fn cluster_table(clusters: &[GetStatusResponse]) -> String {
-    const HEADER: [&str; 8] =
-        ["CLUSTER", "STATUS", "NODES READY", "PODS", "PEERS", "GLOBAL SERVICES", "CERTIFICATES", "VERSION"];
+    const HEADER: [&str; 8] = [
+        "CLUSTER",
+        "STATUS",
+        "NODES READY",
+        "PODS",
+        "PEERS",
+        "GLOBAL SERVICES",
+        "CERTIFICATES",
+        "VERSION",
+    ];
     let now = seconds_since_1970();
     section(&HEADER, clusters, |cluster| vec![cluster_row(cluster, now)])
 }
@@ -167,7 +221,11 @@ fn cluster_row(cluster: &GetStatusResponse, now: i64) -> [String; 8] {
         1 => Tone::Bad.paint("1 problem"),
         count => Tone::Bad.paint(format!("{count} problems")),
     };
-    let certificates = cluster.certificates.iter().map(|certificate| certificate.expires).min();
+    let certificates = cluster
+        .certificates
+        .iter()
+        .map(|certificate| certificate.expires)
+        .min();
     [
         escaped(&cluster.cluster),
         state,
@@ -189,12 +247,24 @@ fn peer_cell(cluster: &GetStatusResponse) -> String {
 }
 
 fn replica_row(cluster: &GetStatusResponse, replica: &ReplicaStatus) -> [String; 5] {
-    let roles = [(replica.leader, "store leader"), (replica.publisher, "publisher")];
+    let roles = [
+        (replica.leader, "store leader"),
+        (replica.publisher, "publisher"),
+    ];
     [
         escaped(&cluster.cluster),
         escaped(&replica.name),
-        if replica.ready { Tone::Good.paint("Ready") } else { Tone::Bad.paint("NotReady") },
-        list(roles.into_iter().filter(|(has_role, _)| *has_role).map(|(_, role)| role.to_owned())),
+        if replica.ready {
+            Tone::Good.paint("Ready")
+        } else {
+            Tone::Bad.paint("NotReady")
+        },
+        list(
+            roles
+                .into_iter()
+                .filter(|(has_role, _)| *has_role)
+                .map(|(_, role)| role.to_owned()),
+        ),
         escaped(&replica.url),
     ]
 }
@@ -203,27 +273,44 @@ fn replica_row(cluster: &GetStatusResponse, replica: &ReplicaStatus) -> [String;
 fn problems(answers: &Answers) -> String {
     let mut lines: Vec<String> = answers.clusters.iter().flat_map(problems_of).collect();
     lines.extend(
-        answers.unreachable.iter().map(|unreachable| format!("{} {}", Mark::Bad, unreachable.reason)),
+        answers
+            .unreachable
+            .iter()
+            .map(|unreachable| format!("{} {}", Mark::Bad, unreachable.reason)),
     );
     let warnings = services_without_backends(answers).map(|service| {
         let command = Tone::Command.paint("clusterctl services");
-        format!("{} service {service} has no healthy backends: {command}", Mark::Warning)
+        format!(
+            "{} service {service} has no healthy backends: {command}",
+            Mark::Warning
+        )
     });
     let mut warnings: Vec<_> = warnings.collect();
     for cluster in &answers.clusters {
         let name = escaped(&cluster.cluster);
         let shown = cluster.warnings.iter().take(MAX_OF_A_KIND);
-        warnings
-            .extend(shown.map(|warning| format!("{} cluster {name}: {}", Mark::Warning, escaped(warning))));
+        warnings.extend(
+            shown.map(|warning| format!("{} cluster {name}: {}", Mark::Warning, escaped(warning))),
+        );
     }
     if lines.is_empty() {
-        let checked = if warnings.is_empty() { "" } else { " in clusters, nodes and their connections" };
-        lines.push(format!("{} no problems found{checked}{}", Mark::Good, next_step(&answers.clusters)));
+        let checked = if warnings.is_empty() {
+            ""
+        } else {
+            " in clusters, nodes and their connections"
+        };
+        lines.push(format!(
+            "{} no problems found{checked}{}",
+            Mark::Good,
+            next_step(&answers.clusters)
+        ));
     }
     lines.extend(warnings);
     let peers = answers.clusters.iter().flat_map(|cluster| &cluster.peers);
-    let with_cilium: BTreeSet<_> =
-        peers.filter(|peer| peer.is_cilium).map(|peer| escaped(&peer.name)).collect();
+    let with_cilium: BTreeSet<_> = peers
+        .filter(|peer| peer.is_cilium)
+        .map(|peer| escaped(&peer.name))
+        .collect();
     lines.extend(with_cilium.iter().map(|name| {
         format!(
             "  cluster {name} runs Cilium; only `cilium clustermesh status` shows its side of the connection"
@@ -235,7 +322,11 @@ fn problems(answers: &Answers) -> String {
 fn problems_of(cluster: &GetStatusResponse) -> Vec<String> {
     let mut by_code: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     // An older apiserver sends no codes.
-    let codes = cluster.problem_codes.iter().map(String::as_str).chain(std::iter::repeat(""));
+    let codes = cluster
+        .problem_codes
+        .iter()
+        .map(String::as_str)
+        .chain(std::iter::repeat(""));
     for (problem, code) in cluster.problems.iter().zip(codes) {
         by_code.entry(code).or_default().push(problem);
     }
@@ -243,9 +334,13 @@ fn problems_of(cluster: &GetStatusResponse) -> Vec<String> {
     let mut lines = Vec::new();
     for (code, problems) in by_code {
         let shown = problems.iter().take(MAX_OF_A_KIND);
-        lines.extend(shown.map(|problem| format!("{} cluster {name}: {}", Mark::Bad, escaped(problem))));
+        lines.extend(
+            shown.map(|problem| format!("{} cluster {name}: {}", Mark::Bad, escaped(problem))),
+        );
         if let Some(more @ 1..) = problems.len().checked_sub(MAX_OF_A_KIND) {
-            lines.push(format!("  and {more} more like this: clusterctl check {name}"));
+            lines.push(format!(
+                "  and {more} more like this: clusterctl check {name}"
+            ));
         }
         if !code.is_empty() {
             let command = format!("clusterctl explain {}", escaped(code));
@@ -259,9 +354,15 @@ fn problems_of(cluster: &GetStatusResponse) -> Vec<String> {
 fn next_step(clusters: &[GetStatusResponse]) -> String {
     match clusters {
         [first, second, ..] if clusters.iter().all(|cluster| cluster.peers.is_empty()) => {
-            let command =
-                format!("clusterctl connect {} {}", escaped(&first.cluster), escaped(&second.cluster));
-            format!("; the clusters are not connected: {}", Tone::Command.paint(command))
+            let command = format!(
+                "clusterctl connect {} {}",
+                escaped(&first.cluster),
+                escaped(&second.cluster)
+            );
+            format!(
+                "; the clusters are not connected: {}",
+                Tone::Command.paint(command)
+            )
         }
         _ => String::new(),
     }
@@ -274,8 +375,14 @@ mod tests {
     fn cluster(problems: &[(&str, &str)]) -> GetStatusResponse {
         GetStatusResponse {
             cluster: "a".to_owned(),
-            problems: problems.iter().map(|(_, text)| (*text).to_owned()).collect(),
-            problem_codes: problems.iter().map(|(code, _)| (*code).to_owned()).collect(),
+            problems: problems
+                .iter()
+                .map(|(_, text)| (*text).to_owned())
+                .collect(),
+            problem_codes: problems
+                .iter()
+                .map(|(code, _)| (*code).to_owned())
+                .collect(),
             ..GetStatusResponse::default()
         }
     }
@@ -283,11 +390,16 @@ mod tests {
     #[test]
     fn problems_of_a_kind_share_their_next_step() {
         let problem = |code| (code, "no answer");
-        let lines = problems_of(&cluster(&[[problem("M0306"); 5].as_slice(), &[problem("M0302")]].concat()));
+        let lines = problems_of(&cluster(
+            &[[problem("M0306"); 5].as_slice(), &[problem("M0302")]].concat(),
+        ));
         assert_eq!(lines.len(), 2 + 3 + 2, "{lines:?}");
         assert!(lines[1].contains("clusterctl explain M0302"), "{lines:?}");
         assert!(lines[5].contains("and 2 more"), "{lines:?}");
-        let old = GetStatusResponse { problem_codes: vec![], ..cluster(&[problem("")]) };
+        let old = GetStatusResponse {
+            problem_codes: vec![],
+            ..cluster(&[problem("")])
+        };
         assert_eq!(problems_of(&old).len(), 1);
     }
 }

@@ -58,7 +58,10 @@ struct Row<'a> {
 
 impl Top {
     pub(crate) fn run(self) -> anyhow::Result<ExitCode> {
-        let question = Question { status: SUMMARY, traffic: PERIOD };
+        let question = Question {
+            status: SUMMARY,
+            traffic: PERIOD,
+        };
         let nothing = if self.requests {
             "no request has passed a rule for HTTP or Kafka within the last 10 seconds; the rule `http: [{}]` allows and shows all"
         } else {
@@ -93,10 +96,14 @@ fn listing(answers: &Answers) -> anyhow::Result<Listing> {
         ],
         &["BAD TRIES", "DROP REASONS"],
     );
-    let period = Duration::from_millis(answers.traffic.interval_millis.into()).max(Duration::from_secs(1));
+    let period =
+        Duration::from_millis(answers.traffic.interval_millis.into()).max(Duration::from_secs(1));
     #[expect(clippy::cast_precision_loss, reason = "only a few digits are shown")]
     let rate = |count: u64| format!("{:.1}", count as f64 / period.as_secs_f64());
-    let (mut services, health) = (by_service(&answers.traffic), Health::by_service(&answers.clusters));
+    let (mut services, health) = (
+        by_service(&answers.traffic),
+        Health::by_service(&answers.clusters),
+    );
     // Streams have no new connections.
     for service in health.keys() {
         services.entry(service.clone()).or_default();
@@ -106,7 +113,13 @@ fn listing(answers: &Answers) -> anyhow::Result<Listing> {
     for (service, traffic) in &services {
         let latency = traffic.latency();
         let health = &health.get(service).cloned().unwrap_or_default();
-        let row = Row { service, period_seconds: period.as_secs_f64(), traffic, latency, health };
+        let row = Row {
+            service,
+            period_seconds: period.as_secs_f64(),
+            traffic,
+            latency,
+            health,
+        };
         let cells = vec![
             escaped(service),
             rate(traffic.total()),
@@ -118,7 +131,12 @@ fn listing(answers: &Answers) -> anyhow::Result<Listing> {
             millis(latency.p99_micros),
             shares(&traffic.connections),
             health.bad_tries(),
-            list(traffic.drops.iter().map(|(reason, packets)| format!("{} {packets}", escaped(reason)))),
+            list(
+                traffic
+                    .drops
+                    .iter()
+                    .map(|(reason, packets)| format!("{} {packets}", escaped(reason))),
+            ),
         ];
         rows.push(escaped(service), &row, cells)?;
     }
@@ -136,28 +154,83 @@ mod tests {
     fn the_busiest_service_comes_first() {
         let edge = |service: &str, cluster: &str, connections| Edge {
             service: service.to_owned(),
-            destination: Some(Workload { cluster: cluster.to_owned(), ..Workload::default() }),
+            destination: Some(Workload {
+                cluster: cluster.to_owned(),
+                ..Workload::default()
+            }),
             connections,
-            latencies: vec![LatencyBucket { up_to_micros: 1536, count: connections }],
+            latencies: vec![LatencyBucket {
+                up_to_micros: 1536,
+                count: connections,
+            }],
             ..Edge::default()
         };
-        let denied = DropCount { name: "Policy denied".to_owned(), packets: 5, ..DropCount::default() };
+        let denied = DropCount {
+            name: "Policy denied".to_owned(),
+            packets: 5,
+            ..DropCount::default()
+        };
         let edges = vec![
-            Edge { drops: vec![denied], latencies: vec![], ..edge("shop/db", "b", 0) },
+            Edge {
+                drops: vec![denied],
+                latencies: vec![],
+                ..edge("shop/db", "b", 0)
+            },
             edge("shop/cart", "a", 90),
             edge("shop/cart", "b", 10),
             edge("", "b", 1000),
         ];
-        let traffic = WatchResponse { interval_millis: 10_000, edges, ..WatchResponse::default() };
-        let rows = listing(&Answers { traffic, ..Answers::default() }).unwrap();
+        let traffic = WatchResponse {
+            interval_millis: 10_000,
+            edges,
+            ..WatchResponse::default()
+        };
+        let rows = listing(&Answers {
+            traffic,
+            ..Answers::default()
+        })
+        .unwrap();
         let text = rows.render(Format::Wide, &[]).unwrap();
-        let lines: Vec<_> = text.lines().skip(1).map(|line| line.split("  ").map(str::trim)).collect();
-        let cells = lines.into_iter().map(|line| line.filter(|cell| !cell.is_empty()).collect::<Vec<_>>());
+        let lines: Vec<_> = text
+            .lines()
+            .skip(1)
+            .map(|line| line.split("  ").map(str::trim))
+            .collect();
+        let cells = lines
+            .into_iter()
+            .map(|line| line.filter(|cell| !cell.is_empty()).collect::<Vec<_>>());
         let cells: Vec<_> = cells.collect();
         assert_eq!(
             cells[0],
-            ["shop/cart", "10.0", "0", "-", "-", "0.0", "1.54 ms", "1.54 ms", "a 90 %, b 10 %", "-", "-"]
+            [
+                "shop/cart",
+                "10.0",
+                "0",
+                "-",
+                "-",
+                "0.0",
+                "1.54 ms",
+                "1.54 ms",
+                "a 90 %, b 10 %",
+                "-",
+                "-"
+            ]
         );
-        assert_eq!(cells[1], ["shop/db", "0.0", "0", "-", "-", "0.5", "-", "-", "-", "-", "Policy denied 5"]);
+        assert_eq!(
+            cells[1],
+            [
+                "shop/db",
+                "0.0",
+                "0",
+                "-",
+                "-",
+                "0.5",
+                "-",
+                "-",
+                "-",
+                "-",
+                "Policy denied 5"
+            ]
+        );
     }
 }

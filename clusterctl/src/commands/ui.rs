@@ -39,7 +39,12 @@ pub(crate) struct Ui {
     #[command(flatten)]
     asking: Asking,
     /// Port on 127.0.0.1 [default: any free port]
-    #[arg(long, default_value_t = 0, hide_default_value = true, value_name = "PORT")]
+    #[arg(
+        long,
+        default_value_t = 0,
+        hide_default_value = true,
+        value_name = "PORT"
+    )]
     port: u16,
     /// Only print the link
     #[arg(long)]
@@ -64,14 +69,18 @@ impl Ui {
         runtime()?.block_on(async {
             let address = SocketAddr::from((Ipv4Addr::LOCALHOST, self.port));
             let listener = TcpListener::bind(address).await;
-            let listener = listener.with_context(|| format!("--port: cannot listen at {address}"))?;
+            let listener =
+                listener.with_context(|| format!("--port: cannot listen at {address}"))?;
             let address = listener.local_addr().context("the page has no address")?;
             let access = Access::new()?;
             let link = format!("http://{address}/#token={}", access.token());
             let clusters = Clusters::new(contexts, self.asking.timeout());
             let server = Server::new(access, clusters.state(), self.asking.files().clone());
             // Programs read the last word.
-            print_line(format_args!("Map, until Ctrl-C: {}", Tone::Command.paint(&link)))?;
+            print_line(format_args!(
+                "Map, until Ctrl-C: {}",
+                Tone::Command.paint(&link)
+            ))?;
             if !self.no_browser {
                 open_browser(&link);
             }
@@ -89,8 +98,17 @@ fn open_browser(link: &str) {
     if rustix::process::geteuid().is_root() {
         return;
     }
-    let mut open = Command::new(if cfg!(target_os = "macos") { "open" } else { "xdg-open" });
-    let started = open.arg(link).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
+    let mut open = Command::new(if cfg!(target_os = "macos") {
+        "open"
+    } else {
+        "xdg-open"
+    });
+    let started = open
+        .arg(link)
+        .stdin(Stdio::null())
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .spawn();
     if started.is_err() {
         eprintln!("No browser was found: open the link yourself");
     }

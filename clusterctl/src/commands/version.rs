@@ -27,9 +27,16 @@ impl Version {
         }
         let answers = runtime()?.block_on(self.asking.ask(SUMMARY))?;
         for cluster in &answers.clusters {
-            print_line(escaped(&format!("cluster {}: {}", cluster.cluster, cluster.version)))?;
+            print_line(escaped(&format!(
+                "cluster {}: {}",
+                cluster.cluster, cluster.version
+            )))?;
         }
         answers.report_unreachable();
-        Ok(if answers.unreachable.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(PARTIAL) })
+        Ok(if answers.unreachable.is_empty() {
+            ExitCode::SUCCESS
+        } else {
+            ExitCode::from(PARTIAL)
+        })
     }
 }

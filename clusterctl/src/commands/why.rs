@@ -101,9 +101,20 @@ fn http_request(text: &str) -> Result<String, &'static str> {
 /// Returns the document that `clusterctl why FROM TO -o json` prints.
 pub(crate) async fn explain(from: String, to: String, contexts: Contexts) -> anyhow::Result<Value> {
     let (protocol, pod, policy, output) = (None, false, false, Format::Json);
-    let why = Why { from, to, http: None, protocol, pod, policy, output, contexts };
+    let why = Why {
+        from,
+        to,
+        http: None,
+        protocol,
+        pod,
+        policy,
+        output,
+        contexts,
+    };
     let (from, to) = why.targets()?;
-    let answer = why.ask(&from, &to, &mut Clusters::new(&why.contexts)).await?;
+    let answer = why
+        .ask(&from, &to, &mut Clusters::new(&why.contexts))
+        .await?;
     serde_json::to_value(answer).context("cannot write the answer as JSON")
 }
 
@@ -128,25 +139,46 @@ impl Why {
 
     fn targets(&self) -> anyhow::Result<(Target, Target)> {
         let is_cluster = |name: &str| self.contexts.find(name).is_ok();
-        let (from, to) = (Target::parse(&self.from, is_cluster)?, Target::parse(&self.to, is_cluster)?);
+        let (from, to) = (
+            Target::parse(&self.from, is_cluster)?,
+            Target::parse(&self.to, is_cluster)?,
+        );
         if from.port.is_some() {
-            bail!("{}: the client has no port, because each connection uses another one", self.from);
+            bail!(
+                "{}: the client has no port, because each connection uses another one",
+                self.from
+            );
         }
         Ok((from, to))
     }
 
-    async fn ask(&self, from: &Target, to: &Target, clusters: &mut Clusters<'_>) -> anyhow::Result<Answer> {
+    async fn ask(
+        &self,
+        from: &Target,
+        to: &Target,
+        clusters: &mut Clusters<'_>,
+    ) -> anyhow::Result<Answer> {
         let (context, request) = match &from.name {
             Name::Object { cluster, name } => {
                 let context = match cluster {
                     Some(cluster) => cluster.clone(),
                     None => clusters.only(&self.from)?,
                 };
-                (context, DepartRequest { pod: name.clone(), ..DepartRequest::default() })
+                (
+                    context,
+                    DepartRequest {
+                        pod: name.clone(),
+                        ..DepartRequest::default()
+                    },
+                )
             }
-            Name::Node { cluster, node } => {
-                (cluster.clone(), DepartRequest { node: node.clone(), ..DepartRequest::default() })
-            }
+            Name::Node { cluster, node } => (
+                cluster.clone(),
+                DepartRequest {
+                    node: node.clone(),
+                    ..DepartRequest::default()
+                },
+            ),
             Name::Address(address) => return self.ask_for_outsider(*address, to, clusters).await,
             Name::Host(_) => {
                 bail!(
@@ -159,7 +191,9 @@ impl Why {
         let protocol = self.protocol.or(to.protocol).unwrap_or(Protocol::Tcp);
         let mut answer = Answer::new(&self.from, &self.to, protocol);
         let destination = self.destination(&client, to, clusters, &mut answer).await?;
-        let Some(destination) = destination else { return Ok(answer) };
+        let Some(destination) = destination else {
+            return Ok(answer);
+        };
         let port = match (protocol, to.port) {
             (Protocol::Icmp, _) => ECHO_REQUEST,
             (_, Some(port)) => port.into(),
@@ -168,22 +202,57 @@ impl Why {
         };
         let destination = Some(destination);
         let http = self.http.clone().unwrap_or_default();
-        let request = DepartRequest { destination, protocol: protocol.number(), port, http, ..request };
+        let request = DepartRequest {
+            destination,
+            protocol: protocol.number(),
+            port,
+            http,
+            ..request
+        };
         let (node, next_hops) = depart(clusters, &client, request.clone(), &mut answer).await?;
         if next_hops.iter().any(|hop| hop.gateway.is_empty()) {
             // The routes decide, and not the backends of the service.
             (answer.steps, answer.ways) = Default::default();
         }
-        for NextHop { step, gateway, service, port, http } in next_hops {
-            let mut hop =
-                Answer::new(if gateway.is_empty() { &self.from } else { &gateway }, &service, protocol);
-            hop.steps.extend(step.map(|step| NodeStep { node: format!("{client}/{node}"), step }));
+        for NextHop {
+            step,
+            gateway,
+            service,
+            port,
+            http,
+        } in next_hops
+        {
+            let mut hop = Answer::new(
+                if gateway.is_empty() {
+                    &self.from
+                } else {
+                    &gateway
+                },
+                &service,
+                protocol,
+            );
+            hop.steps.extend(step.map(|step| NodeStep {
+                node: format!("{client}/{node}"),
+                step,
+            }));
             if !service.is_empty() {
-                let pod = if gateway.is_empty() { request.pod.clone() } else { gateway };
-                let destination =
-                    Some(Destination { kind: Some(Kind::Service(service)), ..Destination::default() });
-                let request =
-                    DepartRequest { node: node.clone(), pod, destination, port, http, ..request.clone() };
+                let pod = if gateway.is_empty() {
+                    request.pod.clone()
+                } else {
+                    gateway
+                };
+                let destination = Some(Destination {
+                    kind: Some(Kind::Service(service)),
+                    ..Destination::default()
+                });
+                let request = DepartRequest {
+                    node: node.clone(),
+                    pod,
+                    destination,
+                    port,
+                    http,
+                    ..request.clone()
+                };
                 depart(clusters, &client, request, &mut hop).await?;
             }
             hop.follow_arrivals(clusters).await;
@@ -203,14 +272,24 @@ impl Why {
         clusters: &mut Clusters<'_>,
     ) -> anyhow::Result<Answer> {
         let context = match &to.name {
-            Name::Object { cluster: Some(cluster), .. } | Name::Node { cluster, .. } => cluster.clone(),
+            Name::Object {
+                cluster: Some(cluster),
+                ..
+            }
+            | Name::Node { cluster, .. } => cluster.clone(),
             Name::Object { cluster: None, .. } => clusters.only(&self.to)?,
             Name::Address(_) | Name::Host(_) => {
-                bail!("{}: name the server as CLUSTER/NAMESPACE/NAME or CLUSTER/NODE", self.to)
+                bail!(
+                    "{}: name the server as CLUSTER/NAMESPACE/NAME or CLUSTER/NODE",
+                    self.to
+                )
             }
         };
         let name = clusters.open(&context).await?;
-        let cluster = &clusters.member(&name).context("the cluster of the server is open")?.cluster;
+        let cluster = &clusters
+            .member(&name)
+            .context("the cluster of the server is open")?
+            .cluster;
         let status = cluster
             .api
             .clone()
@@ -220,7 +299,9 @@ impl Why {
             .into_inner();
         let node = status.nodes.into_iter().find(|node| node.reporting);
         let request = DepartRequest {
-            node: node.with_context(|| format!("no node of cluster {name} reports"))?.name,
+            node: node
+                .with_context(|| format!("no node of cluster {name} reports"))?
+                .name,
             destination: Some(Destination {
                 kind: Some(Kind::Address(client.to_string())),
                 ..Destination::default()
@@ -229,13 +310,26 @@ impl Why {
             port: ECHO_REQUEST,
             ..DepartRequest::default()
         };
-        let response =
-            cluster.trace().depart(request).await.map_err(|status| cluster.error(&status))?.into_inner();
-        let mut answer =
-            Answer::new(&self.from, &self.to, self.protocol.or(to.protocol).unwrap_or(Protocol::Tcp));
-        let steps =
-            response.ways.into_iter().flat_map(|way| way.steps).filter(|step| step.name == "prefilter");
-        answer.steps.extend(steps.map(|step| NodeStep { node: name.clone(), step }));
+        let response = cluster
+            .trace()
+            .depart(request)
+            .await
+            .map_err(|status| cluster.error(&status))?
+            .into_inner();
+        let mut answer = Answer::new(
+            &self.from,
+            &self.to,
+            self.protocol.or(to.protocol).unwrap_or(Protocol::Tcp),
+        );
+        let steps = response
+            .ways
+            .into_iter()
+            .flat_map(|way| way.steps)
+            .filter(|step| step.name == "prefilter");
+        answer.steps.extend(steps.map(|step| NodeStep {
+            node: name.clone(),
+            step,
+        }));
         if answer.steps.is_empty() {
             answer.allowed = None;
             answer.unknown.push(format!(
@@ -254,16 +348,27 @@ impl Why {
         answer: &mut Answer,
     ) -> anyhow::Result<Option<Destination>> {
         let of = |cluster: &str, kind| {
-            Some(Destination { cluster: cluster.to_owned(), kind: Some(kind), host: String::new() })
+            Some(Destination {
+                cluster: cluster.to_owned(),
+                kind: Some(kind),
+                host: String::new(),
+            })
         };
         let (context, name) = match &to.name {
             Name::Address(address) => return Ok(of("", Kind::Address(address.to_string()))),
             Name::Host(host) => {
                 let kind = Some(Kind::Address(resolve(host, &mut answer.notes).await?));
-                return Ok(Some(Destination { cluster: String::new(), kind, host: host.clone() }));
+                return Ok(Some(Destination {
+                    cluster: String::new(),
+                    kind,
+                    host: host.clone(),
+                }));
             }
             Name::Node { cluster, node } => {
-                let cluster = clusters.open(cluster).await.unwrap_or_else(|_| cluster.clone());
+                let cluster = clusters
+                    .open(cluster)
+                    .await
+                    .unwrap_or_else(|_| cluster.clone());
                 return Ok(of(&cluster, Kind::Node(node.clone())));
             }
             Name::Object { cluster, name } => (cluster, name),
@@ -278,24 +383,39 @@ impl Why {
                 answer.unknown.push(format!("{error:#}"));
                 // The client's cluster has copies of the records.
                 let is_service = !self.pod && find(clusters, client, name).await?.is_service;
-                let kind = if is_service { Kind::Service(name.clone()) } else { Kind::Pod(name.clone()) };
+                let kind = if is_service {
+                    Kind::Service(name.clone())
+                } else {
+                    Kind::Pod(name.clone())
+                };
                 return Ok(of(context.as_deref().unwrap_or_default(), kind));
             }
         };
         let found = find(clusters, &owner, name).await?;
-        let FindResponse { pod, is_service, service_ports, is_node: _ } = found;
+        let FindResponse {
+            pod,
+            is_service,
+            service_ports,
+            is_node: _,
+        } = found;
         // If a service and a pod have the same name, the port decides.
-        let is_of_service = to.port.is_none_or(|port| service_ports.contains(&port.into()));
+        let is_of_service = to
+            .port
+            .is_none_or(|port| service_ports.contains(&port.into()));
         if is_service && !self.pod && (is_of_service || pod.is_none()) {
             if pod.is_some() {
-                answer.notes.push(format!("{name} is a service and a pod: use --pod for the pod"));
+                answer.notes.push(format!(
+                    "{name} is a service and a pod: use --pod for the pod"
+                ));
             }
             let only_there = if owner == client { "" } else { &owner };
             return Ok(of(only_there, Kind::Service(name.clone())));
         }
         let Some(pod) = pod else {
-            let text =
-                format!("cluster {owner} has no pod{} {name}", if self.pod { "" } else { " or service" });
+            let text = format!(
+                "cluster {owner} has no pod{} {name}",
+                if self.pod { "" } else { " or service" }
+            );
             answer.steps.push(NodeStep::failed(
                 &owner,
                 "destination",
@@ -315,7 +435,10 @@ impl Why {
             return Ok(None);
         }
         if !pod.problem.is_empty() {
-            answer.notes.push(format!("pod {owner}/{name} {}, so that services do not use it", pod.problem));
+            answer.notes.push(format!(
+                "pod {owner}/{name} {}, so that services do not use it",
+                pod.problem
+            ));
         }
         if pod.host_network {
             return Ok(of(&owner, Kind::Node(pod.node)));
@@ -335,18 +458,36 @@ async fn depart(
     request: DepartRequest,
     answer: &mut Answer,
 ) -> anyhow::Result<(String, Vec<NextHop>)> {
-    let member = clusters.member(client).context("the cluster of the client is open")?;
-    match member.cluster.trace().depart(request).await.map(tonic::Response::into_inner) {
+    let member = clusters
+        .member(client)
+        .context("the cluster of the client is open")?;
+    match member
+        .cluster
+        .trace()
+        .depart(request)
+        .await
+        .map(tonic::Response::into_inner)
+    {
         Ok(mut response) => {
-            let routed = (response.node.clone(), std::mem::take(&mut response.next_hops));
+            let routed = (
+                response.node.clone(),
+                std::mem::take(&mut response.next_hops),
+            );
             answer.add_departure(response, client);
             return Ok(routed);
         }
         Err(status) => match status.code() {
             Code::NotFound | Code::FailedPrecondition => {
-                answer.steps.push(NodeStep::failed(client, "source", status.message(), SOURCE_ADVICE));
+                answer.steps.push(NodeStep::failed(
+                    client,
+                    "source",
+                    status.message(),
+                    SOURCE_ADVICE,
+                ));
             }
-            Code::Unavailable => answer.unknown.push(format!("{:#}", member.cluster.error(&status))),
+            Code::Unavailable => answer
+                .unknown
+                .push(format!("{:#}", member.cluster.error(&status))),
             _ => return Err(member.cluster.error(&status)),
         },
     }
@@ -354,9 +495,19 @@ async fn depart(
 }
 
 async fn find(clusters: &Clusters<'_>, cluster: &str, name: &str) -> anyhow::Result<FindResponse> {
-    let member = clusters.member(cluster).with_context(|| format!("cluster {cluster} does not respond"))?;
-    let found = member.cluster.trace().find(FindRequest { name: name.to_owned() }).await;
-    Ok(found.map_err(|status| member.cluster.error(&status))?.into_inner())
+    let member = clusters
+        .member(cluster)
+        .with_context(|| format!("cluster {cluster} does not respond"))?;
+    let found = member
+        .cluster
+        .trace()
+        .find(FindRequest {
+            name: name.to_owned(),
+        })
+        .await;
+    Ok(found
+        .map_err(|status| member.cluster.error(&status))?
+        .into_inner())
 }
 
 /// Resolves a name outside of the mesh on this machine.
@@ -369,11 +520,17 @@ async fn resolve(host: &str, notes: &mut Vec<String>) -> anyhow::Result<String> 
         return Ok(ANY_OUTSIDE.to_owned());
     }
     let found = found.with_context(|| {
-        format!("cannot resolve {host}; write a service as NAMESPACE/NAME or CLUSTER/NAMESPACE/NAME")
+        format!(
+            "cannot resolve {host}; write a service as NAMESPACE/NAME or CLUSTER/NAMESPACE/NAME"
+        )
     })?;
     let mut addresses: Vec<_> = found.map(|address| address.ip()).collect();
     addresses.sort_unstable();
-    let address = addresses.first().with_context(|| format!("{host} has no address"))?;
-    notes.push(format!("{host} has the address {address} on this machine; pods may get another one"));
+    let address = addresses
+        .first()
+        .with_context(|| format!("{host} has no address"))?;
+    notes.push(format!(
+        "{host} has the address {address} on this machine; pods may get another one"
+    ));
     Ok(address.to_string())
 }

@@ -22,11 +22,19 @@ pub(crate) const fn in_cluster<'a, T>(cluster: &'a str, item: &'a T) -> InCluste
 /// Joins values with commas. An empty list becomes `-`.
 pub(crate) fn list(values: impl Iterator<Item = String>) -> String {
     let values: Vec<String> = values.collect();
-    if values.is_empty() { "-".to_owned() } else { values.join(", ") }
+    if values.is_empty() {
+        "-".to_owned()
+    } else {
+        values.join(", ")
+    }
 }
 
 pub(crate) fn millis(micros: u32) -> String {
-    if micros == 0 { "-".to_owned() } else { format!("{:.2} ms", f64::from(micros) / 1_000.0) }
+    if micros == 0 {
+        "-".to_owned()
+    } else {
+        format!("{:.2} ms", f64::from(micros) / 1_000.0)
+    }
 }
 
 pub(crate) fn ago(millis: u64) -> String {
@@ -36,7 +44,10 @@ pub(crate) fn ago(millis: u64) -> String {
 /// The day of a time in seconds since 1970, in UTC.
 pub(crate) fn date(seconds: i64) -> String {
     let time = Timestamp::from_second(seconds);
-    time.map_or_else(|_| "-".to_owned(), |time| time.strftime("%Y-%m-%d").to_string())
+    time.map_or_else(
+        |_| "-".to_owned(),
+        |time| time.strftime("%Y-%m-%d").to_string(),
+    )
 }
 
 /// The time between two times in seconds since 1970, in days or hours.
@@ -72,7 +83,11 @@ pub(crate) fn first_few(names: &[String]) -> String {
 pub(crate) fn encryption<'a>(links: impl Iterator<Item = &'a LinkStatus>) -> String {
     let (mut states, mut kinds) = (BTreeSet::new(), BTreeSet::new());
     for link in links {
-        states.insert(if link.encryption.is_empty() { "off" } else { &link.encryption });
+        states.insert(if link.encryption.is_empty() {
+            "off"
+        } else {
+            &link.encryption
+        });
         kinds.extend(link.wireguard.iter().map(|kind| escaped(kind)));
     }
     match Vec::from_iter(states)[..] {

@@ -29,7 +29,11 @@ const SERVICES_TIMEOUT: Duration = Duration::from_secs(1);
 /// Completes the name of a cluster.
 pub(crate) fn clusters() -> ArgValueCandidates {
     ArgValueCandidates::new(|| {
-        Contexts::from_environment().names().into_iter().map(CompletionCandidate::new).collect()
+        Contexts::from_environment()
+            .names()
+            .into_iter()
+            .map(CompletionCandidate::new)
+            .collect()
     })
 }
 
@@ -47,16 +51,25 @@ fn known_services(all: bool) -> anyhow::Result<Vec<CompletionCandidate>> {
     let mut names: Vec<String> = runtime()?.block_on(async {
         let mut found = Vec::new();
         let ask = async {
-            for member in
-                mesh::Mesh::open(&Contexts::from_environment(), &[], SERVICES_TIMEOUT / 2).await.members
+            for member in mesh::Mesh::open(&Contexts::from_environment(), &[], SERVICES_TIMEOUT / 2)
+                .await
+                .members
             {
                 let mut api = member.cluster.api;
                 let status = api
-                    .get_status(GetStatusRequest { without_paths: true, without_services: false })
+                    .get_status(GetStatusRequest {
+                        without_paths: true,
+                        without_services: false,
+                    })
                     .await?
                     .into_inner();
-                let services = status.services.into_iter().filter(|service| service.global || all);
-                found.extend(services.map(|service| format!("{}/{}", service.namespace, service.name)));
+                let services = status
+                    .services
+                    .into_iter()
+                    .filter(|service| service.global || all);
+                found.extend(
+                    services.map(|service| format!("{}/{}", service.namespace, service.name)),
+                );
             }
             anyhow::Ok(())
         };
@@ -71,14 +84,19 @@ fn known_services(all: bool) -> anyhow::Result<Vec<CompletionCandidate>> {
 /// Answers kubectl, if it has called this program for a completion. Returns whether it has.
 pub(crate) fn answer_kubectl(command: &mut Command) -> anyhow::Result<bool> {
     let mut args: Vec<OsString> = env::args_os().collect();
-    let name = args.first().and_then(|program| Path::new(program).file_name());
+    let name = args
+        .first()
+        .and_then(|program| Path::new(program).file_name());
     if name.is_none_or(|name| name != KUBECTL_COMPLETION) {
         return Ok(false);
     }
     let (last, folder) = (args.len().saturating_sub(1), env::current_dir().ok());
     args[0] = "clusterctl".into();
     for candidate in complete(command, args, last, folder.as_deref())? {
-        let help = candidate.get_help().map(|help| format!("\t{help}")).unwrap_or_default();
+        let help = candidate
+            .get_help()
+            .map(|help| format!("\t{help}"))
+            .unwrap_or_default();
         print_line(format_args!("{}{help}", candidate.get_value().display()))?;
     }
     print_line(NO_FILES)?;
@@ -88,7 +106,8 @@ pub(crate) fn answer_kubectl(command: &mut Command) -> anyhow::Result<bool> {
 /// Completes the code of a check.
 pub(crate) fn checks() -> ArgValueCandidates {
     ArgValueCandidates::new(|| {
-        let candidate = |check: &Check| CompletionCandidate::new(check.code).help(Some(check.healthy.into()));
+        let candidate =
+            |check: &Check| CompletionCandidate::new(check.code).help(Some(check.healthy.into()));
         ALL.iter().map(candidate).collect()
     })
 }

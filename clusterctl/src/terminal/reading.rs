@@ -28,7 +28,10 @@ use crate::{PARTIAL, PROBLEMS, runtime};
 pub(crate) const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A request without the details of nodes and services, for commands that do not show them.
-pub(crate) const SUMMARY: GetStatusRequest = GetStatusRequest { without_paths: true, without_services: true };
+pub(crate) const SUMMARY: GetStatusRequest = GetStatusRequest {
+    without_paths: true,
+    without_services: true,
+};
 
 /// What a command wants to know.
 #[derive(Clone, Copy, Debug)]
@@ -40,7 +43,10 @@ pub(crate) struct Question {
 
 impl From<GetStatusRequest> for Question {
     fn from(status: GetStatusRequest) -> Self {
-        Self { status, traffic: Duration::ZERO }
+        Self {
+            status,
+            traffic: Duration::ZERO,
+        }
     }
 }
 
@@ -163,9 +169,13 @@ impl Reading {
 
     /// Takes the arguments of the form `NAMESPACE/NAME` that are no clusters.
     pub(crate) fn take_services(&mut self) -> Vec<String> {
-        let Asking { clusters, contexts, .. } = &mut self.asking;
+        let Asking {
+            clusters, contexts, ..
+        } = &mut self.asking;
         clusters
-            .extract_if(.., |name| name.parse::<NamespacedName>().is_ok() && contexts.find(name).is_err())
+            .extract_if(.., |name| {
+                name.parse::<NamespacedName>().is_ok() && contexts.find(name).is_err()
+            })
             .collect()
     }
 
@@ -185,7 +195,10 @@ impl Reading {
                     eprintln!("{nothing}");
                 }
             }
-            Ok(Shown { text, has_problems: false })
+            Ok(Shown {
+                text,
+                has_problems: false,
+            })
         })
     }
 }
@@ -207,7 +220,8 @@ impl Asking {
 
     /// Finds the clusters that the user means.
     pub(crate) fn contexts(&self) -> anyhow::Result<Vec<ClusterContext>> {
-        self.contexts.find_all(&[&self.clusters, self.context.as_slice()].concat())
+        self.contexts
+            .find_all(&[&self.clusters, self.context.as_slice()].concat())
     }
 
     /// Asks all clusters at the same time. The order of the responses is that of the clusters.
@@ -218,7 +232,8 @@ impl Asking {
         let longest = *self.timeout / 2;
         let ask = async |context: ClusterContext| {
             let name = context.name.clone();
-            self.in_time(&name, answer(context, question, is_alone, longest)).await
+            self.in_time(&name, answer(context, question, is_alone, longest))
+                .await
         };
         let (mut answers, mut traffic) = (Answers::default(), TrafficTotals::default());
         for answer in join_all(contexts.into_iter().map(ask)).await {
@@ -236,9 +251,11 @@ impl Asking {
         }
         // It has no admin API.
         let peers = answers.clusters.iter().flat_map(|cluster| &cluster.peers);
-        answers
-            .unreachable
-            .retain(|cluster| !peers.clone().any(|peer| peer.is_cilium && peer.name == cluster.name));
+        answers.unreachable.retain(|cluster| {
+            !peers
+                .clone()
+                .any(|peer| peer.is_cilium && peer.name == cluster.name)
+        });
         answers.traffic = traffic.finish(usize::MAX);
         Ok(answers)
     }
@@ -285,5 +302,10 @@ async fn answer(
         recent(&cluster, question.traffic, !is_alone, longest).await
     };
     let (status, traffic) = tokio::join!(api.get_status(question.status), traffic);
-    Ok((status.map_err(|status| cluster.error(&status))?.into_inner(), traffic))
+    Ok((
+        status
+            .map_err(|status| cluster.error(&status))?
+            .into_inner(),
+        traffic,
+    ))
 }

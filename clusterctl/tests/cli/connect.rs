@@ -26,7 +26,10 @@ impl Clusters {
     pub(crate) fn new() -> Self {
         let folder = tempfile::tempdir().unwrap();
         fs::write(folder.path().join("clusterctl.yaml"), "clusters:\n").unwrap();
-        Self { folder, running: Vec::new() }
+        Self {
+            folder,
+            running: Vec::new(),
+        }
     }
 
     /// Adds a cluster to the configuration, under the name `context`. Does not start it.
@@ -34,8 +37,14 @@ impl Clusters {
         let path = self.folder.path().join("clusterctl.yaml");
         let config = fs::read_to_string(&path).unwrap();
         let admin = self.admin_socket(cluster);
-        fs::write(path, format!("{config}  - name: {context}\n    admin: unix://{}\n", admin.display()))
-            .unwrap();
+        fs::write(
+            path,
+            format!(
+                "{config}  - name: {context}\n    admin: unix://{}\n",
+                admin.display()
+            ),
+        )
+        .unwrap();
     }
 
     pub(crate) fn start(mut self, cluster: &str, id: u32, pod_cidr: &str) -> Self {
@@ -43,15 +52,30 @@ impl Clusters {
         let pid = std::process::id();
         // Every cluster of every test process has its own loopback address.
         let number = NEXT.fetch_add(1, Ordering::Relaxed) % 250 + 1;
-        let address = format!("127.{}.{}.{number}:2379", pid >> 8 & 0x7f | 0x80, pid & 0xff);
+        let address = format!(
+            "127.{}.{}.{number}:2379",
+            pid >> 8 & 0x7f | 0x80,
+            pid & 0xff
+        );
         self.add_context(cluster, cluster);
         let data = self.data(cluster);
         let manifests = self.manifests(cluster);
         fs::create_dir(&manifests).unwrap();
         let log = fs::File::create(self.folder.path().join(format!("{cluster}.log"))).unwrap();
         let mut child = Command::new(Path::new(CLUSTERCTL).with_file_name("landbridge-apiserver"))
-            .args(["serve", "--cluster", cluster, "--cluster-id", &id.to_string()])
-            .args(["--listen", &address, "--advertise", &format!("https://{address}")])
+            .args([
+                "serve",
+                "--cluster",
+                cluster,
+                "--cluster-id",
+                &id.to_string(),
+            ])
+            .args([
+                "--listen",
+                &address,
+                "--advertise",
+                &format!("https://{address}"),
+            ])
             .args(["--pod-cidr", pod_cidr, "--service-cidr", "10.96.0.0/16"])
             .args(["--status-address", "127.0.0.1:0"])
             .arg("--data-dir")
@@ -100,7 +124,10 @@ impl Clusters {
 
     pub(crate) fn clusterctl(&self, args: &[&str]) -> Output {
         let mut command = Command::new(CLUSTERCTL);
-        command.args(args).arg("--config").arg(self.folder.path().join("clusterctl.yaml"));
+        command
+            .args(args)
+            .arg("--config")
+            .arg(self.folder.path().join("clusterctl.yaml"));
         command.output().unwrap()
     }
 
@@ -129,7 +156,11 @@ impl Clusters {
     fn fail_to_connect(&self, args: &[&str]) -> String {
         let before = ["a", "b"].map(|cluster| self.state(cluster));
         let error = self.fail(&[&["connect", "a", "b"], args].concat());
-        assert_eq!(["a", "b"].map(|cluster| self.state(cluster)), before, "{error}");
+        assert_eq!(
+            ["a", "b"].map(|cluster| self.state(cluster)),
+            before,
+            "{error}"
+        );
         error
     }
 }
@@ -160,13 +191,20 @@ fn if_one_cluster_is_down_the_other_is_unchanged() {
 
 #[test]
 fn conflicting_clusters_are_refused_with_the_reason() {
-    let twins = Clusters::new().start("a", 1, "10.1.0.0/16").start("b", 1, "10.2.0.0/16");
+    let twins = Clusters::new()
+        .start("a", 1, "10.1.0.0/16")
+        .start("b", 1, "10.2.0.0/16");
     let error = twins.fail_to_connect(&[]);
     assert!(error.contains("both have ID 1"), "{error}");
 
-    let overlapping = Clusters::new().start("a", 1, "10.1.0.0/16").start("b", 2, "10.1.128.0/17");
+    let overlapping = Clusters::new()
+        .start("a", 1, "10.1.0.0/16")
+        .start("b", 2, "10.1.128.0/17");
     let error = overlapping.fail_to_connect(&[]);
-    assert!(error.contains("10.1.0.0/16") && error.contains("10.1.128.0/17"), "{error}");
+    assert!(
+        error.contains("10.1.0.0/16") && error.contains("10.1.128.0/17"),
+        "{error}"
+    );
 }
 
 #[test]
@@ -174,7 +212,10 @@ fn a_cluster_is_not_connected_to_itself() {
     let clusters = Clusters::new().start("a", 1, "10.1.0.0/16");
     clusters.add_context("b", "a");
     let error = clusters.fail_to_connect(&[]);
-    assert!(error.contains("both arguments lead to cluster a"), "{error}");
+    assert!(
+        error.contains("both arguments lead to cluster a"),
+        "{error}"
+    );
 }
 
 /// Calls the admin API of a cluster.
@@ -183,10 +224,17 @@ pub(crate) fn call<T>(
     cluster: &str,
     request: impl AsyncFnOnce(AdminClient<Channel>) -> Result<T, Status>,
 ) -> T {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .unwrap();
     runtime.block_on(async {
         let address = format!("unix://{}", clusters.admin_socket(cluster).display());
-        let channel = Endpoint::from_shared(address).unwrap().connect().await.unwrap();
+        let channel = Endpoint::from_shared(address)
+            .unwrap()
+            .connect()
+            .await
+            .unwrap();
         request(AdminClient::new(channel)).await.unwrap()
     })
 }
@@ -196,12 +244,24 @@ pub(crate) fn call<T>(
 /// Clusters without nodes cannot be verified, so that the command waits there.
 pub(crate) fn interrupt_connect(clusters: &Clusters, before_the_signal: impl FnOnce()) -> String {
     let mut command = Command::new(CLUSTERCTL);
-    command.args(["connect", "a", "b", "--config"]).arg(clusters.folder.path().join("clusterctl.yaml"));
-    let mut connect = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    command
+        .args(["connect", "a", "b", "--config"])
+        .arg(clusters.folder.path().join("clusterctl.yaml"));
+    let mut connect = command
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
     let mut lines = BufReader::new(connect.stdout.take().unwrap()).lines();
     assert!(lines.any(|line| line.unwrap() == "Verify"));
     before_the_signal();
-    assert!(Command::new("kill").args(["-INT", &connect.id().to_string()]).status().unwrap().success());
+    assert!(
+        Command::new("kill")
+            .args(["-INT", &connect.id().to_string()])
+            .status()
+            .unwrap()
+            .success()
+    );
     let output = connect.wait_with_output().unwrap();
     assert_eq!(output.status.code(), Some(1));
     String::from_utf8(output.stderr).unwrap()
@@ -209,42 +269,64 @@ pub(crate) fn interrupt_connect(clusters: &Clusters, before_the_signal: impl FnO
 
 #[test]
 fn an_interrupted_connect_is_undone_unless_it_was_confirmed_meanwhile() {
-    let clusters = Clusters::new().start("a", 1, "10.1.0.0/16").start("b", 2, "10.2.0.0/16");
+    let clusters = Clusters::new()
+        .start("a", 1, "10.1.0.0/16")
+        .start("b", 2, "10.2.0.0/16");
     let before = ["a", "b"].map(|cluster| clusters.state(cluster));
     let errors = interrupt_connect(&clusters, || ());
-    assert!(errors.contains("interrupted") && errors.contains("cluster a is unchanged"), "{errors}");
+    assert!(
+        errors.contains("interrupted") && errors.contains("cluster a is unchanged"),
+        "{errors}"
+    );
     assert_eq!(["a", "b"].map(|cluster| clusters.state(cluster)), before);
 
     let errors = interrupt_connect(&clusters, || {
         for (cluster, peer) in [("a", "b"), ("b", "a")] {
             let peer = peer.to_owned();
             call(&clusters, cluster, async |mut api| {
-                api.confirm_peer(ConfirmPeerRequest { peer, allow_flows: None }).await
+                api.confirm_peer(ConfirmPeerRequest {
+                    peer,
+                    allow_flows: None,
+                })
+                .await
             });
         }
     });
     assert!(errors.contains("cluster a keeps its peer b"), "{errors}");
     for (cluster, peer) in [("a", "b"), ("b", "a")] {
         let (peers, _) = clusters.state(cluster);
-        assert_eq!((&peers[0]["name"], &peers[0]["confirmed"]), (&peer.into(), &true.into()), "{peers}");
+        assert_eq!(
+            (&peers[0]["name"], &peers[0]["confirmed"]),
+            (&peer.into(), &true.into()),
+            "{peers}"
+        );
     }
 }
 
 #[test]
 fn a_peer_that_is_down_is_removed_only_by_its_own_name() {
-    let mut clusters = Clusters::new().start("a", 1, "10.1.0.0/16").start("b", 2, "10.2.0.0/16");
+    let mut clusters = Clusters::new()
+        .start("a", 1, "10.1.0.0/16")
+        .start("b", 2, "10.2.0.0/16");
     interrupt_connect(&clusters, || {
         for (cluster, peer) in [("a", "b"), ("b", "a")] {
             let peer = peer.to_owned();
             call(&clusters, cluster, async |mut api| {
-                api.confirm_peer(ConfirmPeerRequest { peer, allow_flows: None }).await
+                api.confirm_peer(ConfirmPeerRequest {
+                    peer,
+                    allow_flows: None,
+                })
+                .await
             });
         }
     });
     clusters.add_context("far-away", "b");
     clusters.stop_last();
     let error = clusters.fail(&["disconnect", "a", "far-away"]);
-    assert!(error.contains("a has no peer far-away") && error.contains("clusterctl status a"), "{error}");
+    assert!(
+        error.contains("a has no peer far-away") && error.contains("clusterctl status a"),
+        "{error}"
+    );
     let output = clusters.clusterctl(&["disconnect", "a", "b"]);
     assert_eq!(output.status.code(), Some(5), "{output:?}");
     assert_eq!(clusters.state("a").0, serde_json::json!([]));
@@ -261,7 +343,9 @@ fn an_invalid_timeout_is_a_usage_error() {
 
 #[test]
 fn a_connect_without_verification_is_undone() {
-    let clusters = Clusters::new().start("a", 1, "10.1.0.0/16").start("b", 2, "10.2.0.0/16");
+    let clusters = Clusters::new()
+        .start("a", 1, "10.1.0.0/16")
+        .start("b", 2, "10.2.0.0/16");
     let checked = clusters.clusterctl(&["connect", "a", "b", "--dry-run"]);
     assert!(checked.status.success(), "{checked:?}");
 

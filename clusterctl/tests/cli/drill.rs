@@ -8,7 +8,15 @@ use serde_json::Value;
 
 use crate::journeys::{Background, Playground};
 
-const KILL: [&str; 7] = ["drill", "run", "--kill", "b", "--service", "shop/cart", "--baseline=1s"];
+const KILL: [&str; 7] = [
+    "drill",
+    "run",
+    "--kill",
+    "b",
+    "--service",
+    "shop/cart",
+    "--baseline=1s",
+];
 
 /// Starts a long drill, and waits for its fault.
 fn start(user: &Playground, fault: &[&str]) -> Background {
@@ -26,7 +34,11 @@ fn start(user: &Playground, fault: &[&str]) -> Background {
     wait_until("the fault", || {
         if drill.process.try_wait().unwrap().is_some() {
             // Several short faults make a path count as lossy for a while.
-            assert!(drill.output().contains("no call went to cluster b"), "{}", drill.output());
+            assert!(
+                drill.output().contains("no call went to cluster b"),
+                "{}",
+                drill.output()
+            );
             drill = user.start(&[&long[..], fault].concat());
         }
         drill.output().contains("fault on")
@@ -44,7 +56,10 @@ fn is_over(user: &Playground) -> bool {
 /// Clusters that answer the requests of cluster a.
 fn answering(user: &Playground) -> String {
     let (_, text) = user.run(&["demo", "requests", "--count=40"]);
-    text.lines().find(|line| line.starts_with("a/web-1")).unwrap_or_default().to_owned()
+    text.lines()
+        .find(|line| line.starts_with("a/web-1"))
+        .unwrap_or_default()
+        .to_owned()
 }
 
 #[test]
@@ -53,14 +68,21 @@ fn only_flows_need_hubble() {
         return;
     }
     let user = Playground::new();
-    let mut up = user.command(&["demo", "up", "--until-exit", &std::process::id().to_string()]);
+    let mut up = user.command(&[
+        "demo",
+        "up",
+        "--until-exit",
+        &std::process::id().to_string(),
+    ]);
     let up = up.env("LANDBRIDGE_AGENT_HUBBLE", "false").output().unwrap();
     assert!(up.status.success(), "{up:?}");
     let drill = [&KILL[..], &["--dry-run"]].concat();
     assert_eq!(user.run(&["connect", "a", "b"]).0, 0);
-    for command in
-        [&["why", "a/shop/web-1", "shop/cart:80"], &["bpf", "services", "list", "a/a1"][..], &drill]
-    {
+    for command in [
+        &["why", "a/shop/web-1", "shop/cart:80"],
+        &["bpf", "services", "list", "a/a1"][..],
+        &drill,
+    ] {
         wait_until(&format!("clusterctl {command:?} to succeed"), || {
             let (code, text) = user.run(command);
             (code == 0).then_some(()).ok_or(text)
@@ -90,14 +112,22 @@ fn a_drill_measures_a_failover_and_always_ends_its_fault() {
     let is_in_status = || user.run(&["status"]).1.contains("a drill is running");
     wait_until("status to show the drill", is_in_status);
     let id = drill.process.id().to_string();
-    assert!(Command::new("kill").args(["-INT", &id]).status().unwrap().success());
+    assert!(
+        Command::new("kill")
+            .args(["-INT", &id])
+            .status()
+            .unwrap()
+            .success()
+    );
     assert_eq!(drill.process.wait().unwrap().code(), Some(130));
     assert!(is_over(&user));
     wait_until("status to show its end", || !is_in_status());
 
     // Others can end it, too.
     let mut drill = start(&user, &["--remove-backends=b"]);
-    wait_until("cluster a to answer alone", || !answering(&user).contains("by b"));
+    wait_until("cluster a to answer alone", || {
+        !answering(&user).contains("by b")
+    });
     assert_eq!(user.run(&["drill", "stop"]).0, 0);
     assert!(!wait_until("the drill to end", || drill.process.try_wait().unwrap()).success());
     assert!(is_over(&user));
@@ -112,13 +142,19 @@ fn a_drill_measures_a_failover_and_always_ends_its_fault() {
     user.signal("-KILL", "landbridge-agent", "a2");
     let status = wait_until("the drill to end", || drill.process.try_wait().unwrap());
     let text = drill.output();
-    assert!(status.code() == Some(1) && text.contains("cannot renew the fault: a/a2"), "{text}");
+    assert!(
+        status.code() == Some(1) && text.contains("cannot renew the fault: a/a2"),
+        "{text}"
+    );
 }
 
 fn each_fault_reaches_the_packets(user: &Playground) {
     // The calls only open connections, so a delay is in their time once.
-    let (slow, timeout, refused) =
-        (("/latency/maxMicros", 200_000), ("/causes/timeout", 1), ("/causes/refused", 1));
+    let (slow, timeout, refused) = (
+        ("/latency/maxMicros", 200_000),
+        ("/causes/timeout", 1),
+        ("/causes/refused", 1),
+    );
     for (fault, (field, minimum)) in [
         (&["--delay=a:b=200ms"][..], slow),
         (&["--slow-backends=b=200ms"], slow),
@@ -136,9 +172,19 @@ fn each_fault_reaches_the_packets(user: &Playground) {
             "--rate=100",
             "--keep-going",
         ];
-        let args =
-            [&["drill", "run", "--service=shop/cart", "--max-errors=0%", "-o", "json"][..], &short, fault]
-                .concat();
+        let args = [
+            &[
+                "drill",
+                "run",
+                "--service=shop/cart",
+                "--max-errors=0%",
+                "-o",
+                "json",
+            ][..],
+            &short,
+            fault,
+        ]
+        .concat();
         // A delay loses no call, not even at its end.
         let code = if field == slow.0 { 0 } else { 3 };
         // Another attempt is needed while the nodes still avoid the backends of the drill before.
@@ -147,43 +193,88 @@ fn each_fault_reaches_the_packets(user: &Playground) {
             let report: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
             let found = report["phases"][1].pointer(field).and_then(Value::as_u64);
             let has_effect = found >= Some(minimum) && output.status.code() == Some(code);
-            has_effect.then_some(()).ok_or_else(|| String::from_utf8_lossy(&output.stderr).into_owned())
+            has_effect
+                .then_some(())
+                .ok_or_else(|| String::from_utf8_lossy(&output.stderr).into_owned())
         });
     }
 }
 
 fn a_failover_is_measured(user: &Playground) {
-    let short = ["--duration=5s", "--recovery=6s", "--http=/", "--max-errors=50%", "-o", "json"];
-    let output = user.command(&[&KILL[..], &short].concat()).output().unwrap();
+    let short = [
+        "--duration=5s",
+        "--recovery=6s",
+        "--http=/",
+        "--max-errors=50%",
+        "-o",
+        "json",
+    ];
+    let output = user
+        .command(&[&KILL[..], &short].concat())
+        .output()
+        .unwrap();
     let text = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(0), "{text}");
-    for event in ["fault on", "first error: ", "new connections avoid cluster b", "fault off"] {
+    for event in [
+        "fault on",
+        "first error: ",
+        "new connections avoid cluster b",
+        "fault off",
+    ] {
         assert!(text.contains(event), "{event} is missing in {text}");
     }
     let report: Value = serde_json::from_slice(&output.stdout).unwrap();
-    let millis = |name: &str| report[name].as_u64().unwrap_or_else(|| panic!("no {name}: {text}"));
-    assert!(millis("detectMillis") > 0 && millis("recoverMillis") > 0, "{text}");
-    let [before, during, after] = &report["phases"].as_array().unwrap()[..] else { panic!("{report}") };
-    assert!(before["errors"] == 0 && during["errors"].as_u64().unwrap() > 0, "{before} {during} {after}");
+    let millis = |name: &str| {
+        report[name]
+            .as_u64()
+            .unwrap_or_else(|| panic!("no {name}: {text}"))
+    };
+    assert!(
+        millis("detectMillis") > 0 && millis("recoverMillis") > 0,
+        "{text}"
+    );
+    let [before, during, after] = &report["phases"].as_array().unwrap()[..] else {
+        panic!("{report}")
+    };
+    assert!(
+        before["errors"] == 0 && during["errors"].as_u64().unwrap() > 0,
+        "{before} {during} {after}"
+    );
     assert!(before["clusters"]["b"].as_u64() > Some(0), "{before}");
 
     // The report stays.
     let id = report["id"].as_str().unwrap();
     let folder = user.home.path().join(".local/share/landbridge/drills");
     let page = std::fs::read_to_string(folder.join(id).with_extension("html")).unwrap();
-    assert!(page.contains("cluster b is unreachable for all others"), "{page}");
+    assert!(
+        page.contains("cluster b is unreachable for all others"),
+        "{page}"
+    );
     let (_, list) = user.run(&["drill", "list"]);
     assert!(list.contains(id) && list.contains("passed"), "{list}");
     let (code, shown) = user.run(&["drill", "show"]);
-    assert!(code == 0 && shown.contains("time to detect") && shown.contains("--kill b"), "{shown}");
+    assert!(
+        code == 0 && shown.contains("time to detect") && shown.contains("--kill b"),
+        "{shown}"
+    );
     let (code, compared) = user.run(&["drill", "compare", id]);
-    assert!(code == 0 && compared.contains("time to recover"), "{compared}");
+    assert!(
+        code == 0 && compared.contains("time to recover"),
+        "{compared}"
+    );
 
     // Without any errors allowed, the fault ends early.
-    wait_until("cluster b to answer again", || answering(user).contains("by b"));
+    wait_until("cluster b to answer again", || {
+        answering(user).contains("by b")
+    });
     let (code, text) = user.run(&[&KILL[..], &["--recovery=1s", "--max-errors=0%"]].concat());
-    assert!(code == 3 && text.contains("too many errors") && text.contains("--keep-going"), "{text}");
-    wait_until("cluster b to answer again", || answering(user).contains("by b"));
+    assert!(
+        code == 3 && text.contains("too many errors") && text.contains("--keep-going"),
+        "{text}"
+    );
+    wait_until("cluster b to answer again", || {
+        answering(user).contains("by b")
+    });
 }
 
 fn refusals(user: &Playground) {
@@ -191,23 +282,53 @@ fn refusals(user: &Playground) {
     for (args, expected_code, expected) in [
         (&["--kill", "b"][..], 2, "--service"),
         (&["--service", "shop/cart"], 2, "--kill"),
-        (&["--kill", "b", "--service", "shop/car"], 1, "global services are shop/cart, shop/db"),
-        (&["--kill", "x", "--service", "shop/cart"], 1, "known are a, b"),
-        (&["--store-leader", "a", "--service", "shop/cart"], 1, "has a single member"),
+        (
+            &["--kill", "b", "--service", "shop/car"],
+            1,
+            "global services are shop/cart, shop/db",
+        ),
+        (
+            &["--kill", "x", "--service", "shop/cart"],
+            1,
+            "known are a, b",
+        ),
+        (
+            &["--store-leader", "a", "--service", "shop/cart"],
+            1,
+            "has a single member",
+        ),
     ] {
         let (code, error) = run(args);
-        assert!(code == expected_code && error.contains(expected), "{args:?}: {code} {error}");
+        assert!(
+            code == expected_code && error.contains(expected),
+            "{args:?}: {code} {error}"
+        );
     }
     // Cluster a has no backend while it is drained.
     user.run(&["drain", "a", "--service", "shop/cart"]);
     let (code, error) = run(&["--kill", "b", "--service", "shop/cart"]);
-    assert!(code == 6 && error.contains("lose the last healthy backends of shop/cart"), "{error}");
-    let (code, text) = run(&["--delay", "b=10s", "--service", "shop/cart", "--force", "--dry-run"]);
-    assert!(code == 0 && text.contains("lose the last healthy backends of shop/cart"), "{text}");
+    assert!(
+        code == 6 && error.contains("lose the last healthy backends of shop/cart"),
+        "{error}"
+    );
+    let (code, text) = run(&[
+        "--delay",
+        "b=10s",
+        "--service",
+        "shop/cart",
+        "--force",
+        "--dry-run",
+    ]);
+    assert!(
+        code == 0 && text.contains("lose the last healthy backends of shop/cart"),
+        "{text}"
+    );
     user.run(&["undrain", "a", "--service", "shop/cart"]);
     // Without calls to cluster b, its loss proves nothing.
     // The drain is refused until cluster b knows that a is in service again.
-    wait_until("the drain of cluster b", || user.run(&["drain", "b", "--service", "shop/cart"]).0 == 0);
+    wait_until("the drain of cluster b", || {
+        user.run(&["drain", "b", "--service", "shop/cart"]).0 == 0
+    });
     let backends = |node| user.run(&["bpf", "services", "list", node, "shop/cart"]).1;
     wait_until("cluster b to be drained", || {
         ["a/a1", "a/a2"]
@@ -217,17 +338,35 @@ fn refusals(user: &Playground) {
     });
     let reports = user.home.path().join("nothing");
     let (code, error) = user.run(
-        &[&KILL[..], &["--rate=20", "--max-errors=100%", "--reports", reports.to_str().unwrap()]].concat(),
+        &[
+            &KILL[..],
+            &[
+                "--rate=20",
+                "--max-errors=100%",
+                "--reports",
+                reports.to_str().unwrap(),
+            ],
+        ]
+        .concat(),
     );
     assert!(
         code == 1 && error.contains("no call went to cluster b") && !error.contains("fault on"),
         "{error}"
     );
     user.run(&["undrain", "b", "--service", "shop/cart"]);
-    wait_until("cluster b to answer again", || answering(user).contains("by b"));
+    wait_until("cluster b to answer again", || {
+        answering(user).contains("by b")
+    });
     // Named by another file, these could be real clusters.
     let config = user.config();
-    let named = ["--config", config.to_str().unwrap(), "--kill", "b", "--service", "shop/cart"];
+    let named = [
+        "--config",
+        config.to_str().unwrap(),
+        "--kill",
+        "b",
+        "--service",
+        "shop/cart",
+    ];
     let (code, error) = run(&named);
     assert!(code == 6 && error.contains("use --yes"), "{error}");
 }

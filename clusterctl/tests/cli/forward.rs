@@ -14,16 +14,28 @@ use crate::{CLUSTERCTL, clusterctl, error_line};
 fn forward(server: &Path, socket: &Path) -> Child {
     let server = format!("unix://{}", server.display());
     let mut command = Command::new(CLUSTERCTL);
-    command.args(["forward", &server]).arg(socket).stdout(Stdio::null()).stderr(Stdio::piped());
+    command
+        .args(["forward", &server])
+        .arg(socket)
+        .stdout(Stdio::null())
+        .stderr(Stdio::piped());
     command.spawn().unwrap()
 }
 
 /// Ends the command with a signal, and returns its errors.
 fn end(mut forward: Child, signal: &str) -> String {
-    let killed = Command::new("kill").args([signal, &forward.id().to_string()]).status().unwrap();
+    let killed = Command::new("kill")
+        .args([signal, &forward.id().to_string()])
+        .status()
+        .unwrap();
     assert!(killed.success());
     let mut errors = String::new();
-    forward.stderr.take().unwrap().read_to_string(&mut errors).unwrap();
+    forward
+        .stderr
+        .take()
+        .unwrap()
+        .read_to_string(&mut errors)
+        .unwrap();
     forward.wait().unwrap();
     errors
 }
@@ -51,7 +63,9 @@ fn the_socket_of_forward_disappears_and_an_unused_one_is_replaced() {
     for signal in ["-KILL", "-TERM"] {
         let running = forward(&server, &socket);
         for text in ["one", "two"] {
-            wait_until("a response", || echo(&socket, text).is_some_and(|response| response == text));
+            wait_until("a response", || {
+                echo(&socket, text).is_some_and(|response| response == text)
+            });
         }
         let second = forward(&server, &socket).wait_with_output().unwrap();
         assert!(error_line(second).contains("another program serves"));
@@ -62,6 +76,13 @@ fn the_socket_of_forward_disappears_and_an_unused_one_is_replaced() {
 
     fs::write(&socket, "not a socket").unwrap();
     let [server, socket] = [server, socket].map(|path| path.display().to_string());
-    let refused = error_line(clusterctl(&["forward", &format!("unix://{server}"), &socket]));
-    assert!(refused.contains("hubble.sock exists: delete it"), "{refused}");
+    let refused = error_line(clusterctl(&[
+        "forward",
+        &format!("unix://{server}"),
+        &socket,
+    ]));
+    assert!(
+        refused.contains("hubble.sock exists: delete it"),
+        "{refused}"
+    );
 }

@@ -30,17 +30,31 @@ fn the_guides_to_services_and_policies_work_in_the_demo() {
                 None => &[],
             };
             for cluster in clusters {
-                apply(&user.config().with_file_name(format!("hosts/{cluster}1/manifests")), &example.text);
+                apply(
+                    &user
+                        .config()
+                        .with_file_name(format!("hosts/{cluster}1/manifests")),
+                    &example.text,
+                );
                 applied += 1;
             }
-            for step in example.text.split("$ clusterctl ").skip(1).filter(|_| example.language == "console")
+            for step in example
+                .text
+                .split("$ clusterctl ")
+                .skip(1)
+                .filter(|_| example.language == "console")
             {
-                let [command, expected, ..] = step.lines().collect::<Vec<_>>()[..] else { panic!("{step}") };
+                let [command, expected, ..] = step.lines().collect::<Vec<_>>()[..] else {
+                    panic!("{step}")
+                };
                 let expected = expected.trim_end_matches(['…', ' ']);
-                wait_until(&format!("{guide}: clusterctl {command} to print {expected}"), || {
-                    let (_, text) = user.run(&command.split(' ').collect::<Vec<_>>());
-                    text.starts_with(expected).then_some(()).ok_or(text)
-                });
+                wait_until(
+                    &format!("{guide}: clusterctl {command} to print {expected}"),
+                    || {
+                        let (_, text) = user.run(&command.split(' ').collect::<Vec<_>>());
+                        text.starts_with(expected).then_some(()).ok_or(text)
+                    },
+                );
                 commands += 1;
             }
         }
@@ -54,7 +68,9 @@ fn apply(folder: &Path, manifest: &str) {
         let object: Value = serde_saphyr::from_str(text).unwrap_or_default();
         format!("{}-{}", object["kind"], object["metadata"]["name"]).replace('"', "")
     };
-    let mut files = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
+    let mut files = fs::read_dir(folder)
+        .unwrap()
+        .map(|entry| entry.unwrap().path());
     let known = files.find(|file| name(&fs::read_to_string(file).unwrap()) == name(manifest));
     let file = known.unwrap_or_else(|| folder.join(name(manifest) + ".yaml"));
     fs::write(file.with_extension("draft"), manifest).unwrap();

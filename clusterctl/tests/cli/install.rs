@@ -14,7 +14,10 @@ const COMPLETE: &str = "cluster.name=a,cluster.id=1,\
 #[test]
 fn print_writes_all_manifests() {
     let manifests = succeed(&["install", "--print", "--set", COMPLETE]);
-    let kinds: Vec<_> = manifests.lines().filter_map(|line| line.strip_prefix("kind: ")).collect();
+    let kinds: Vec<_> = manifests
+        .lines()
+        .filter_map(|line| line.strip_prefix("kind: "))
+        .collect();
     assert_eq!(
         kinds,
         [
@@ -47,7 +50,8 @@ fn errors_name_the_flag_to_set() {
     let error = |args: &[&str]| error_line(clusterctl(&[&["install", "--print"], args].concat()));
     assert!(error(&[]).contains("add --set cluster.name=paris,cluster.id=1"));
     assert!(
-        error(&["--set", COMPLETE, "--set", "k8sServiceHost="]).contains("k8sServiceHost: set the address")
+        error(&["--set", COMPLETE, "--set", "k8sServiceHost="])
+            .contains("k8sServiceHost: set the address")
     );
     assert!(error(&["--set", COMPLETE, "--set", "cluster.nam=b"]).contains("unknown field `nam`"));
     let unknown = clusterctl(&["install", "--kubeconfig", "/missing", "--set", COMPLETE]);
@@ -64,11 +68,18 @@ fn helm_renders_the_same_objects() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let path = file.path().to_str().unwrap();
     let ipv6 = COMPLETE.replace("192.0.2.1", "fd30::1");
-    let ipv6 = ipv6.replace("IPv4PodCIDRList={10.1.0.0/16}", "IPv6PodCIDRList={fd10:1::/56}");
+    let ipv6 = ipv6.replace(
+        "IPv4PodCIDRList={10.1.0.0/16}",
+        "IPv6PodCIDRList={fd10:1::/56}",
+    );
     for (in_file, complete, more) in [
         ("{}", COMPLETE, "image.pullPolicy=Never"),
         ("{}", &ipv6, "image.pullPolicy=Never"),
-        ("{}", COMPLETE, "devices=eth0,routingMode=native,policyAuditMode=true"),
+        (
+            "{}",
+            COMPLETE,
+            "devices=eth0,routingMode=native,policyAuditMode=true",
+        ),
         (
             r#"{"prometheus": {"serviceMonitor": {"labels": {"release": "x"}}}}"#,
             COMPLETE,
@@ -89,22 +100,39 @@ fn helm_renders_the_same_objects() {
                 "k8sServicePort": "", "podLabels": {"team": "a"}, "podAnnotations": {"a": "b"}, "affinity": {"nodeAffinity": {"a": 1}},
                 "clustermesh": {"apiserver": {"service": {"type": "NodePort", "nodePort": 32379}}}}"#,
             COMPLETE,
-            &format!("image.useDigest=false,image.digest=sha256:{}", "0".repeat(64)),
+            &format!(
+                "image.useDigest=false,image.digest=sha256:{}",
+                "0".repeat(64)
+            ),
         ),
-        (others, COMPLETE, "apiserver.replicas=5,k8sServiceHost=hostIP,maxUnavailable=10%,image.tag=x"),
+        (
+            others,
+            COMPLETE,
+            "apiserver.replicas=5,k8sServiceHost=hostIP,maxUnavailable=10%,image.tag=x",
+        ),
     ] {
         std::fs::write(path, in_file).unwrap();
         let values = format!("{complete},{more}");
         let run = |args: &[&str]| {
             let mut command = Command::new(helm().unwrap());
-            let output =
-                command.args(args).args([chart, "--values", path, "--set", &values]).output().unwrap();
+            let output = command
+                .args(args)
+                .args([chart, "--values", path, "--set", &values])
+                .output()
+                .unwrap();
             assert!(output.status.success(), "{output:?}");
             String::from_utf8(output.stdout).unwrap()
         };
         run(&["lint", "--strict"]);
-        let mut by_helm = objects(&run(&["template", "landbridge", "--namespace", "landbridge-system"]));
-        let mut printed = objects(&succeed(&["install", "--print", "--values", path, "--set", &values]));
+        let mut by_helm = objects(&run(&[
+            "template",
+            "landbridge",
+            "--namespace",
+            "landbridge-system",
+        ]));
+        let mut printed = objects(&succeed(&[
+            "install", "--print", "--values", path, "--set", &values,
+        ]));
         // Helm creates these on its own.
         let is_own = |name: &str| {
             ["Namespace", "CustomResource", "ConfigMap landbridge-values"]
@@ -113,8 +141,10 @@ fn helm_renders_the_same_objects() {
         };
         let kept = by_helm.extract_if(.., |name, _| name.starts_with("CustomResource"));
         assert_eq!(
-            kept.filter(|(_, crd)| crd["metadata"]["annotations"]["helm.sh/resource-policy"] == "keep")
-                .count(),
+            kept.filter(
+                |(_, crd)| crd["metadata"]["annotations"]["helm.sh/resource-policy"] == "keep"
+            )
+            .count(),
             5
         );
         printed.retain(|name, _| !is_own(name));
@@ -124,9 +154,16 @@ fn helm_renders_the_same_objects() {
 
 /// Parses manifests. Returns each object by its kind and name.
 fn objects(manifests: &str) -> BTreeMap<String, Value> {
-    let documents = manifests.split("---\n").filter(|document| document.contains("kind:"));
+    let documents = manifests
+        .split("---\n")
+        .filter(|document| document.contains("kind:"));
     let parsed = documents.map(|document| serde_saphyr::from_str::<Value>(document).unwrap());
     parsed
-        .map(|object| (format!("{} {}", object["kind"], object["metadata"]["name"]).replace('"', ""), object))
+        .map(|object| {
+            (
+                format!("{} {}", object["kind"], object["metadata"]["name"]).replace('"', ""),
+                object,
+            )
+        })
         .collect()
 }

@@ -47,27 +47,47 @@ impl Drop for Background {
 
 impl Playground {
     pub(crate) fn new() -> Self {
-        Self { lab: LabName::unique("play").unwrap(), home: tempfile::tempdir().unwrap() }
+        Self {
+            lab: LabName::unique("play").unwrap(),
+            home: tempfile::tempdir().unwrap(),
+        }
     }
 
     /// The file that names both clusters.
     pub(crate) fn config(&self) -> PathBuf {
-        Path::new("/var/lib/landbridge/lab").join(self.lab.as_str()).join("clusterctl.yaml")
+        Path::new("/var/lib/landbridge/lab")
+            .join(self.lab.as_str())
+            .join("clusterctl.yaml")
     }
 
     /// `clusterctl`, as this user calls it.
     pub(crate) fn command(&self, args: &[&str]) -> Command {
         let mut command = Command::new(CLUSTERCTL);
-        command.arg0("clusterctl").args(args).current_dir("/").env_clear();
-        command.env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin").env("LANG", "C.UTF-8");
-        command.env("HOME", self.home.path()).env("CLUSTERCTL_LAB", self.lab.as_str());
+        command
+            .arg0("clusterctl")
+            .args(args)
+            .current_dir("/")
+            .env_clear();
+        command
+            .env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin")
+            .env("LANG", "C.UTF-8");
+        command
+            .env("HOME", self.home.path())
+            .env("CLUSTERCTL_LAB", self.lab.as_str());
         command
     }
 
     pub(crate) fn run(&self, args: &[&str]) -> (i32, String) {
-        let Output { status, stdout, stderr } = self.command(args).output().unwrap();
+        let Output {
+            status,
+            stdout,
+            stderr,
+        } = self.command(args).output().unwrap();
         let text = String::from_utf8([stdout, stderr].concat()).unwrap();
-        assert!(!text.contains('\u{1b}'), "colours belong on a terminal only: {text}");
+        assert!(
+            !text.contains('\u{1b}'),
+            "colours belong on a terminal only: {text}"
+        );
         (status.code().unwrap(), text)
     }
 
@@ -75,7 +95,15 @@ impl Playground {
     pub(crate) fn start(&self, args: &[&str]) -> Background {
         let output = NamedTempFile::new_in(self.home.path()).unwrap();
         let file = || output.as_file().try_clone().unwrap();
-        Background { process: self.command(args).stdout(file()).stderr(file()).spawn().unwrap(), output }
+        Background {
+            process: self
+                .command(args)
+                .stdout(file())
+                .stderr(file())
+                .spawn()
+                .unwrap(),
+            output,
+        }
     }
 
     /// Runs a command, and compares its output and exit code.
@@ -91,7 +119,8 @@ impl Playground {
         wait_until(&format!("clusterctl {args:?} to print {expected}"), || {
             let (actual_code, text) = self.run(args);
             (actual_code == code
-                && without_numbers(&text.replace("(kernel)", "(user space)")).trim() == expected.trim())
+                && without_numbers(&text.replace("(kernel)", "(user space)")).trim()
+                    == expected.trim())
             .then_some(())
             .ok_or(text)
         });
@@ -100,14 +129,28 @@ impl Playground {
     /// Sends a signal to a program on a node.
     pub(crate) fn signal(&self, signal: &str, program: &str, node: &str) {
         let pattern = format!("{program} .*/{}/hosts/{node}/", self.lab);
-        let found = Command::new("pgrep").args(["-f", &pattern]).output().unwrap();
+        let found = Command::new("pgrep")
+            .args(["-f", &pattern])
+            .output()
+            .unwrap();
         let process = String::from_utf8(found.stdout).unwrap();
         assert_eq!(process.lines().count(), 1, "{pattern}: {process}");
-        assert!(Command::new("kill").args([signal, process.trim()]).status().unwrap().success());
+        assert!(
+            Command::new("kill")
+                .args([signal, process.trim()])
+                .status()
+                .unwrap()
+                .success()
+        );
     }
 
     pub(crate) fn up(&self) -> String {
-        let (code, text) = self.run(&["demo", "up", "--until-exit", &std::process::id().to_string()]);
+        let (code, text) = self.run(&[
+            "demo",
+            "up",
+            "--until-exit",
+            &std::process::id().to_string(),
+        ]);
         assert_eq!(code, 0, "{text}");
         text
     }
@@ -115,18 +158,31 @@ impl Playground {
 
 /// Replaces what varies from run to run, and the spaces that align columns.
 fn without_numbers(text: &str) -> String {
-    let text = Regex::new(r"\b\d+(\.\d+)? ?(ms|s|days|hours|m)\b").unwrap().replace_all(text, "N $2");
+    let text = Regex::new(r"\b\d+(\.\d+)? ?(ms|s|days|hours|m)\b")
+        .unwrap()
+        .replace_all(text, "N $2");
     let text = Regex::new(r"\brevision \d+|\d+ revisions? behind|up to date")
         .unwrap()
         .replace_all(&text, "revision N");
-    let text = Regex::new(r"\b\d\d answered|\b\d+\.\d+ to").unwrap().replace_all(&text, "N");
+    let text = Regex::new(r"\b\d\d answered|\b\d+\.\d+ to")
+        .unwrap()
+        .replace_all(&text, "N");
     // Those of a Gateway may come a moment later.
-    let text = Regex::new(r"\b\d+ addresses").unwrap().replace_all(&text, "N addresses");
+    let text = Regex::new(r"\b\d+ addresses")
+        .unwrap()
+        .replace_all(&text, "N addresses");
     let text = Regex::new(r"\b\d+ %").unwrap().replace_all(&text, "N %");
-    let text = Regex::new(r"\b20\d\d-\d\d-\d\d\b").unwrap().replace_all(&text, "DATE");
-    let text = Regex::new(r"\S+@\S+, (just now|.+ ago)").unwrap().replace_all(&text, "AUTHOR");
+    let text = Regex::new(r"\b20\d\d-\d\d-\d\d\b")
+        .unwrap()
+        .replace_all(&text, "DATE");
+    let text = Regex::new(r"\S+@\S+, (just now|.+ ago)")
+        .unwrap()
+        .replace_all(&text, "AUTHOR");
     let text = Regex::new(r"  +").unwrap().replace_all(&text, "  ");
-    Regex::new(r" +\n").unwrap().replace_all(&text, "\n").into_owned()
+    Regex::new(r" +\n")
+        .unwrap()
+        .replace_all(&text, "\n")
+        .into_owned()
 }
 
 #[test]
@@ -136,10 +192,16 @@ fn the_first_minutes() {
     }
     let user = Playground::new();
     let (code, error) = user.run(&["connect", "a", "b"]);
-    assert!(code == 1 && error.contains("unknown cluster \"a\""), "{error}");
+    assert!(
+        code == 1 && error.contains("unknown cluster \"a\""),
+        "{error}"
+    );
 
     let text = user.up();
-    assert!(text.contains("clusterctl connect a b") && text.contains("clusterctl demo down"), "{text}");
+    assert!(
+        text.contains("clusterctl connect a b") && text.contains("clusterctl demo down"),
+        "{text}"
+    );
     assert!(user.up().contains("clusters a and b have been running for"));
 
     user.expect_soon(&["status"], 0, UNCONNECTED);
@@ -150,7 +212,9 @@ fn the_first_minutes() {
 
     let (code, text) = user.run(&["drain", "b", "--wait"]);
     // The shop has clients all the time, so a node may count one of their last connections.
-    let text = Regex::new(r"  open connections: shop/.*\n").unwrap().replace(&text, "");
+    let text = Regex::new(r"  open connections: shop/.*\n")
+        .unwrap()
+        .replace(&text, "");
     assert_eq!((code, without_numbers(&text).trim()), (0, DRAIN.trim()));
     until_b_gets_no_requests(&user);
     user.expect_soon(&["status"], 0, DRAINED);
@@ -170,7 +234,11 @@ fn the_first_minutes() {
     );
 
     user.expect_soon(&["peers", "-o", "name"], 0, "a/b\nb/a");
-    user.expect_soon(&["status", "-o", "jsonpath={.clusters[*].cluster}"], 0, "a b");
+    user.expect_soon(
+        &["status", "-o", "jsonpath={.clusters[*].cluster}"],
+        0,
+        "a b",
+    );
     user.expect_soon(&["status", "--context", "b", "-o", "name"], 0, "b");
     shell_completes_names(&user);
     weights_are_measured(&user);
@@ -180,35 +248,67 @@ fn the_first_minutes() {
     user.signal("-KILL", "landbridge-agent", "a2");
     user.expect_soon(&["status", "a"], 3, WITHOUT_AGENT);
     let (code, text) = user.run(&["check", "a"]);
-    assert!(code == 3 && text.contains("✗ M0302 all agents report"), "{text}");
+    assert!(
+        code == 3 && text.contains("✗ M0302 all agents report"),
+        "{text}"
+    );
 
     let (code, text) = user.run(&["explain", "M0302"]);
-    assert!(code == 0 && text.starts_with("M0302") && text.contains("all agents report\n\n"), "{text}");
+    assert!(
+        code == 0 && text.starts_with("M0302") && text.contains("all agents report\n\n"),
+        "{text}"
+    );
 
     // A cluster that does not respond is named, and the others are shown.
     user.signal("-STOP", "landbridge-apiserver", "b1");
     let (code, text) = user.run(&["services", "--timeout", "5s"]);
-    assert!(code == 5 && text.contains("cluster b did not respond within 5s"), "{text}");
+    assert!(
+        code == 5 && text.contains("cluster b did not respond within 5s"),
+        "{text}"
+    );
     assert!(text.contains("a 2/2, b 2"), "{text}");
     let (code, text) = user.run(&["drain", "b", "--from", "a", "--force", "--timeout", "1m"]);
-    assert!(code == 0 && text.contains("drained from cluster a, but not confirmed by node a/a2"), "{text}");
+    assert!(
+        code == 0 && text.contains("drained from cluster a, but not confirmed by node a/a2"),
+        "{text}"
+    );
     a_report_has_the_clusters_that_respond(&user);
 }
 
 fn shell_completes_names(user: &Playground) {
     let complete = |args: &[&str]| {
-        let output = user.command(args).arg0("kubectl_complete-landbridge").output().unwrap();
+        let output = user
+            .command(args)
+            .arg0("kubectl_complete-landbridge")
+            .output()
+            .unwrap();
         String::from_utf8(output.stdout).unwrap()
     };
     assert!(complete(&["drain", ""]).starts_with("a\nb\n"));
-    wait_until("the names of services", || complete(&["services", "weight", "shop/c"]) == "shop/cart\n:4\n");
+    wait_until("the names of services", || {
+        complete(&["services", "weight", "shop/c"]) == "shop/cart\n:4\n"
+    });
     let mut fish = user.command(&["--", "clusterctl", "explain", "M0302"]);
-    assert!(fish.env("COMPLETE", "fish").output().unwrap().stdout.starts_with(b"M0302"));
+    assert!(
+        fish.env("COMPLETE", "fish")
+            .output()
+            .unwrap()
+            .stdout
+            .starts_with(b"M0302")
+    );
 }
 
 fn weights_are_measured(user: &Playground) {
-    let mut watch =
-        user.start(&["services", "weight", "shop/cart", "a=100", "b=0", "--watch", "--timeout", "1m"]);
+    let mut watch = user.start(&[
+        "services",
+        "weight",
+        "shop/cart",
+        "a=100",
+        "b=0",
+        "--watch",
+        "--timeout",
+        "1m",
+    ]);
     let status = wait_until("connections to follow the weights", || {
         user.run(&["demo", "requests", "--count=20"]);
         watch.process.try_wait().unwrap()
@@ -220,7 +320,18 @@ fn weights_are_measured(user: &Playground) {
         "{text}"
     );
     until_b_gets_no_requests(user);
-    assert_eq!(user.run(&["services", "weight", "shop/cart", "--reset", "--timeout", "1m"]).0, 0);
+    assert_eq!(
+        user.run(&[
+            "services",
+            "weight",
+            "shop/cart",
+            "--reset",
+            "--timeout",
+            "1m"
+        ])
+        .0,
+        0
+    );
 }
 
 fn until_b_gets_no_requests(user: &Playground) {
@@ -240,7 +351,9 @@ fn a_cluster_dies(user: &Playground) {
     };
     assert_eq!(user.run(&["demo", "link", "b", "--cut"]).0, 0);
     wait_for("✗ a: ");
-    wait_until("the backends of b to be unhealthy", || user.run(&["services", "a"]).1.contains("a 2/2, b 0"));
+    wait_until("the backends of b to be unhealthy", || {
+        user.run(&["services", "a"]).1.contains("a 2/2, b 0")
+    });
     let (code, text) = user.run(&["services", "--at-risk", "a"]);
     assert!(code == 3 && text.contains("cluster a, node a/a2"), "{text}");
     let (code, text) = user.run(&["drain", "a", "--dry-run"]);
@@ -253,18 +366,39 @@ fn a_cluster_dies(user: &Playground) {
 fn a_report_has_the_clusters_that_respond(user: &Playground) {
     let path = user.home.path().join("report.tar.gz");
     let (code, text) = user.run(&["report", "-o", path.to_str().unwrap()]);
-    assert!(code == 5 && text.contains("cluster b did not respond"), "{text}");
-    let content = Command::new("tar").arg("-xzOf").arg(&path).output().unwrap().stdout;
+    assert!(
+        code == 5 && text.contains("cluster b did not respond"),
+        "{text}"
+    );
+    let content = Command::new("tar")
+        .arg("-xzOf")
+        .arg(&path)
+        .output()
+        .unwrap()
+        .stdout;
     let content = String::from_utf8(content).unwrap();
-    assert!(content.contains("M0302") && content.contains("\"cluster\": \"a\""), "{content}");
-    assert!(!content.contains("172.30.") && !content.contains("BEGIN"), "{content}");
+    assert!(
+        content.contains("M0302") && content.contains("\"cluster\": \"a\""),
+        "{content}"
+    );
+    assert!(
+        !content.contains("172.30.") && !content.contains("BEGIN"),
+        "{content}"
+    );
 }
 
 #[test]
 fn kubectl_and_the_manual_know_the_commands() {
-    let help =
-        Command::new(CLUSTERCTL).arg0("kubectl-landbridge").args(["drain", "--help"]).output().unwrap();
-    assert!(String::from_utf8(help.stdout).unwrap().contains("Usage: kubectl landbridge drain"));
+    let help = Command::new(CLUSTERCTL)
+        .arg0("kubectl-landbridge")
+        .args(["drain", "--help"])
+        .output()
+        .unwrap();
+    assert!(
+        String::from_utf8(help.stdout)
+            .unwrap()
+            .contains("Usage: kubectl landbridge drain")
+    );
     let folder = tempfile::tempdir().unwrap();
     crate::succeed(&["man-pages", folder.path().to_str().unwrap()]);
     let page = std::fs::read_to_string(folder.path().join("clusterctl-drill-run.1")).unwrap();
@@ -366,36 +500,67 @@ fn two_administrators_connect_their_clusters_and_publish_a_service() {
     // A policy of the shop selects pods of both clusters.
     let (code, text) = user.run(&["policy", "lint", "a"]);
     assert!(
-        code == 3 && text.contains(".yaml:14:11: M0604") && text.contains("clusterctl explain M0604"),
+        code == 3
+            && text.contains(".yaml:14:11: M0604")
+            && text.contains("clusterctl explain M0604"),
         "{text}"
     );
 
-    let invited = user.command(&["invite", "--cluster", "b"]).output().unwrap();
+    let invited = user
+        .command(&["invite", "--cluster", "b"])
+        .output()
+        .unwrap();
     let hints = String::from_utf8(invited.stderr).unwrap();
-    assert!(invited.status.success() && hints.contains("valid for one cluster and 15m"), "{hints}");
+    assert!(
+        invited.status.success() && hints.contains("valid for one cluster and 15m"),
+        "{hints}"
+    );
     let token = user.home.path().join("b.token");
     std::fs::write(&token, invited.stdout).unwrap();
     let join = ["join", token.to_str().unwrap(), "--cluster", "a"];
     assert_eq!(user.run(&["invites", "-o", "name"]).1.lines().count(), 1);
     user.expect(&join, 0, CONNECT);
     let (code, text) = user.run(&join);
-    assert!(code == 1 && !text.contains("revision"), "a token works once: {text}");
+    assert!(
+        code == 1 && !text.contains("revision"),
+        "a token works once: {text}"
+    );
     user.expect(&["invites"], 0, "no valid invites found");
     user.expect(&["policy", "lint"], 0, LINTED);
     user.mistakes_in_a_file();
 
-    user.expect_soon(&["services", "--at-risk"], 0, "✓ no service depends on a single cluster or node");
-    user.expect(&["drain", "b", "--service", "shop/db", "--wait"], 0, DRAIN_DB);
+    user.expect_soon(
+        &["services", "--at-risk"],
+        0,
+        "✓ no service depends on a single cluster or node",
+    );
+    user.expect(
+        &["drain", "b", "--service", "shop/db", "--wait"],
+        0,
+        DRAIN_DB,
+    );
     user.expect_soon(&["services", "--at-risk"], 3, AT_RISK);
     let (code, text) = user.run(&["services", "publish", "shop/web"]);
-    assert!(code == 0 && text.matches("shop/web is global in cluster").count() == 2, "{text}");
+    assert!(
+        code == 0 && text.matches("shop/web is global in cluster").count() == 2,
+        "{text}"
+    );
     wait_until("both clusters to share the service", || {
-        user.run(&["services"]).1.contains("shop/web   a, b         a, b         a 1/1, b 1/1")
+        user.run(&["services"])
+            .1
+            .contains("shop/web   a, b         a, b         a 1/1, b 1/1")
     });
-    user.expect_soon(&["bpf", "services", "list", "a/a1", "shop/web"], 0, WEB_SERVICE);
+    user.expect_soon(
+        &["bpf", "services", "list", "a/a1", "shop/web"],
+        0,
+        WEB_SERVICE,
+    );
     user.expect_soon(&["bpf", "policy", "list", "b/shop/db-1"], 0, DB_POLICY);
     let (code, text) = user.run(&["bpf", "ipcache", "list", "a/a1", "10.2.2.0/24"]);
-    assert!(code == 0 && text.contains("b/shop/db-1") && text.contains("172.30.2.2"), "{text}");
+    assert!(
+        code == 0 && text.contains("b/shop/db-1") && text.contains("172.30.2.2"),
+        "{text}"
+    );
     let (code, text) = user.run(&["bpf", "connections", "list", "a/shop/web-1"]);
     assert!(code == 0 && text.contains("a/shop/web-1:"), "{text}");
 }
@@ -406,16 +571,26 @@ impl Playground {
         let name = file.to_str().unwrap();
         std::fs::write(&file, MISTAKES).unwrap();
         let (code, text) = self.run(&["policy", "lint", "-f", name, "a"]);
-        let places: Vec<_> = text.lines().filter_map(|line| line.split(name).nth(1)).collect();
+        let places: Vec<_> = text
+            .lines()
+            .filter_map(|line| line.split(name).nth(1))
+            .collect();
         let policy = "CiliumNetworkPolicy shop/cart";
         let expected = [
             format!(":11:7: M0606 {policy}"),
             format!(":12:7: M0604 {policy}"),
             format!(":15:7: M0602 {policy}"),
         ];
-        assert_eq!((code, places.join("\n")), (3, expected.join("\n")), "{text}");
+        assert_eq!(
+            (code, places.join("\n")),
+            (3, expected.join("\n")),
+            "{text}"
+        );
         let (code, text) = self.run(&["policy", "lint", "-f", name, "--offline"]);
-        assert!(code == 3 && text.contains("can no longer reach") && !text.contains("M0604"), "{text}");
+        assert!(
+            code == 3 && text.contains("can no longer reach") && !text.contains("M0604"),
+            "{text}"
+        );
     }
 }
 
@@ -468,19 +643,40 @@ fn everything_is_removed_after_a_crash_and_a_reboot() {
     }
     let user = Playground::new();
     // Killed while it starts: the next start removes what is left.
-    let mut up = user.command(&["demo", "up"]).stdout(std::process::Stdio::null()).spawn().unwrap();
+    let mut up = user
+        .command(&["demo", "up"])
+        .stdout(std::process::Stdio::null())
+        .spawn()
+        .unwrap();
     wait_until("some programs to run", || !traces(&user.lab).is_empty());
     up.kill().unwrap();
     up.wait().unwrap();
-    assert!(user.up().contains("an interrupted `demo up` had left behind"));
+    assert!(
+        user.up()
+            .contains("an interrupted `demo up` had left behind")
+    );
 
     // After a reboot there are no programs and no records, but the files on the disk.
     let data = Path::new("/var/lib/landbridge/lab").join(user.lab.as_str());
     let copy = user.home.path().join("data");
-    assert!(Command::new("cp").arg("--archive").args([&data, &copy]).status().unwrap().success());
+    assert!(
+        Command::new("cp")
+            .arg("--archive")
+            .args([&data, &copy])
+            .status()
+            .unwrap()
+            .success()
+    );
     user.run(&["demo", "down"]);
     assert_eq!(traces(&user.lab), [""; 0]);
-    assert!(Command::new("cp").arg("--archive").args([&copy, &data]).status().unwrap().success());
+    assert!(
+        Command::new("cp")
+            .arg("--archive")
+            .args([&copy, &data])
+            .status()
+            .unwrap()
+            .success()
+    );
     let (code, text) = user.run(&["demo", "down"]);
     assert!(code == 0 && text.contains("removed"), "{text}");
     assert_eq!(traces(&user.lab), [""; 0]);

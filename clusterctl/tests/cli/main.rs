@@ -26,13 +26,21 @@ fn clusterctl(args: &[&str]) -> Output {
 /// Runs a command that has to succeed, and returns its standard output.
 fn succeed(args: &[&str]) -> String {
     let output = clusterctl(args);
-    assert!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stderr));
+    assert!(
+        output.status.success(),
+        "{args:?}: {}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     String::from_utf8(output.stdout).unwrap()
 }
 
 /// Returns the error of a command that failed. It has to be a single line.
 fn error_line(output: Output) -> String {
     let error = String::from_utf8(output.stderr).unwrap();
-    assert_eq!((output.status.code(), error.lines().count()), (Some(1), 1), "{error}");
+    assert_eq!(
+        (output.status.code(), error.lines().count()),
+        (Some(1), 1),
+        "{error}"
+    );
     error
 }

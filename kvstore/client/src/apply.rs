@@ -18,12 +18,21 @@ impl KvClient {
     }
 
     /// Like [`Self::apply`], with the keys attached to `lease`; 0 for none.
-    pub(crate) async fn apply_with_lease(&self, writes: Vec<Write>, lease: i64) -> Result<i64, ClientError> {
+    pub(crate) async fn apply_with_lease(
+        &self,
+        writes: Vec<Write>,
+        lease: i64,
+    ) -> Result<i64, ClientError> {
         let mut last = None;
         for transaction in transactions(writes) {
             let key = transaction.first().map_or("", key_of).to_owned();
             let txn = Txn::new().and_then(ops(transaction, lease));
-            last = Some(self.txn("apply", &key, txn, |response| revision(response.header.as_ref())).await?);
+            last = Some(
+                self.txn("apply", &key, txn, |response| {
+                    revision(response.header.as_ref())
+                })
+                .await?,
+            );
         }
         match last {
             Some(revision) => Ok(revision),
@@ -40,7 +49,9 @@ fn key_of(write: &Write) -> &str {
 
 fn ops(transaction: Vec<Write>, lease: i64) -> Vec<TxnOp> {
     let op = |write| match write {
-        Write::Put { key, value } => TxnOp::put(key, value, Some(PutOptions::new().with_lease(lease))),
+        Write::Put { key, value } => {
+            TxnOp::put(key, value, Some(PutOptions::new().with_lease(lease)))
+        }
         Write::Delete { key } => TxnOp::delete(key, None),
     };
     transaction.into_iter().map(op).collect()
@@ -62,7 +73,8 @@ pub(crate) fn transactions(writes: Vec<Write>) -> Vec<Vec<Write>> {
             Write::Put { key, value } => (key, key.len() + value.len()),
             Write::Delete { key } => (key, key.len()),
         };
-        let fits = keys.len() < MAX_WRITES && bytes + write_bytes <= MAX_BYTES && !keys.contains(key);
+        let fits =
+            keys.len() < MAX_WRITES && bytes + write_bytes <= MAX_BYTES && !keys.contains(key);
         if !fits {
             keys.clear();
             bytes = 0;
@@ -86,8 +98,14 @@ mod tests {
     fn any_write() -> impl Strategy<Value = Write> {
         let key = || (0..200_u32).prop_map(|n| format!("key/{n}"));
         prop_oneof![
-            (key(), 0..300_000_usize).prop_map(|(key, len)| Write::Put { key, value: vec![7; len] }),
-            (key(), Just(1)).prop_map(|(key, len)| Write::Put { key, value: vec![7; len] }),
+            (key(), 0..300_000_usize).prop_map(|(key, len)| Write::Put {
+                key,
+                value: vec![7; len]
+            }),
+            (key(), Just(1)).prop_map(|(key, len)| Write::Put {
+                key,
+                value: vec![7; len]
+            }),
             key().prop_map(|key| Write::Delete { key }),
         ]
     }
@@ -119,7 +137,10 @@ mod tests {
 
     #[test]
     fn oversized_write_has_its_own_transaction() {
-        let put = |key: &str, len| Write::Put { key: key.to_owned(), value: vec![0; len] };
+        let put = |key: &str, len| Write::Put {
+            key: key.to_owned(),
+            value: vec![0; len],
+        };
         let cut = transactions(vec![put("a", 1), put("b", 2 * MAX_BYTES), put("c", 1)]);
         assert_eq!(cut.iter().map(Vec::len).collect::<Vec<_>>(), [1, 1, 1]);
     }

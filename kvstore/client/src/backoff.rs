@@ -12,9 +12,12 @@ const LONGEST: Duration = Duration::from_secs(5);
 ///
 /// Without the jitter, all clients of a recovered store would reconnect at the same time.
 pub(crate) fn delay(failures: u32, random: f64) -> Duration {
-    let Some(doublings) = failures.checked_sub(1) else { return Duration::ZERO };
-    let whole =
-        2_u32.checked_pow(doublings).map_or(LONGEST, |factor| FIRST.saturating_mul(factor).min(LONGEST));
+    let Some(doublings) = failures.checked_sub(1) else {
+        return Duration::ZERO;
+    };
+    let whole = 2_u32
+        .checked_pow(doublings)
+        .map_or(LONGEST, |factor| FIRST.saturating_mul(factor).min(LONGEST));
     whole.mul_f64(0.5 + random.clamp(0.0, 1.0) / 2.0)
 }
 
@@ -52,7 +55,12 @@ pub(crate) struct Rotation {
 impl Rotation {
     /// `endpoints` must be at least 1.
     pub(crate) fn new(endpoints: usize) -> Self {
-        Self { endpoints, selected: 0, failures: 0, not_before: None }
+        Self {
+            endpoints,
+            selected: 0,
+            failures: 0,
+            not_before: None,
+        }
     }
 
     /// Index of the selected endpoint.
@@ -114,7 +122,10 @@ mod tests {
             rotation.failed(now, 1.0);
         }
         assert_eq!((tried, rotation.selected()), (vec![0, 1, 2], 0));
-        assert_eq!(rotation.not_before(), Some(now + Duration::from_millis(100)));
+        assert_eq!(
+            rotation.not_before(),
+            Some(now + Duration::from_millis(100))
+        );
         rotation.failed(now, 1.0);
         assert_eq!((rotation.selected(), rotation.not_before()), (1, None));
         rotation.succeeded();

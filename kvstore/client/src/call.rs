@@ -15,6 +15,10 @@ pub struct Call {
 
 impl fmt::Display for Call {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} of {:?} at {}", self.operation, self.key, self.endpoint)
+        write!(
+            f,
+            "{} of {:?} at {}",
+            self.operation, self.key, self.endpoint
+        )
     }
 }

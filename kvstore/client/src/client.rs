@@ -5,7 +5,9 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use etcd_client::proto::{PbKeyValue, PbRangeResponse, PbResponseHeader, PbTxnOpResponse, PbTxnResponse};
+use etcd_client::proto::{
+    PbKeyValue, PbRangeResponse, PbResponseHeader, PbTxnOpResponse, PbTxnResponse,
+};
 use etcd_client::{Compare, CompareOp, DeleteOptions, GetOptions, PutOptions, Txn, TxnOp};
 use fastrand::Rng;
 use tokio::sync::watch;
@@ -78,11 +80,22 @@ impl KvClient {
         Self::with_limit(options, MAX_MESSAGE_BYTES, Rng::with_seed(seed))
     }
 
-    fn with_limit(options: ClientOptions, max_message_bytes: usize, rng: Rng) -> Result<Self, OptionsError> {
+    fn with_limit(
+        options: ClientOptions,
+        max_message_bytes: usize,
+        rng: Rng,
+    ) -> Result<Self, OptionsError> {
         options.check()?;
-        let ClientOptions { endpoints, tls, request_timeout } = options;
+        let ClientOptions {
+            endpoints,
+            tls,
+            request_timeout,
+        } = options;
         let connections = Connections::new(endpoints, tls, max_message_bytes, rng);
-        Ok(Self { requests: Arc::new(Requests::new(connections, request_timeout)), fence: None })
+        Ok(Self {
+            requests: Arc::new(Requests::new(connections, request_timeout)),
+            fence: None,
+        })
     }
 
     /// Returns a client whose writes fail with [`ClientError::LockLost`] unless the current lock of `fence` is
@@ -91,7 +104,10 @@ impl KvClient {
     /// It shares the connection of this one. Leases and reads do not need the lock.
     #[must_use]
     pub fn fenced(&self, fence: watch::Receiver<Option<Fence>>) -> Self {
-        Self { requests: Arc::clone(&self.requests), fence: Some(fence) }
+        Self {
+            requests: Arc::clone(&self.requests),
+            fence: Some(fence),
+        }
     }
 
     /// Reads the current version of a key (linearizable). `None` if it does not exist.
@@ -100,7 +116,8 @@ impl KvClient {
     /// [`ClientError`] if the store does not respond in time, or refuses the request.
     pub async fn get(&self, key: &str) -> Result<Option<KeyValue>, ClientError> {
         let send = |response: PbRangeResponse| only(key, response.kvs);
-        self.range("get", key, key.as_bytes().to_vec(), GetOptions::new(), send).await
+        self.range("get", key, key.as_bytes().to_vec(), GetOptions::new(), send)
+            .await
     }
 
     /// Reads all keys with `prefix` at one revision, in pages.
@@ -112,7 +129,9 @@ impl KvClient {
         let mut restarts = 0;
         loop {
             match self.list_once(prefix).await {
-                Err(ClientError::RevisionGone { .. }) if restarts < MAX_LIST_RESTARTS => restarts += 1,
+                Err(ClientError::RevisionGone { .. }) if restarts < MAX_LIST_RESTARTS => {
+                    restarts += 1
+                }
                 done => return done,
             }
         }
@@ -125,7 +144,14 @@ impl KvClient {
         let (cluster_id, revision) = (first.header.cluster_id, first.header.revision);
         let (mut key_values, mut next) = (first.key_values, first.next);
         while let Some(start) = next {
-            let page = self.page(prefix, &range, Some(Position { start, revision }), &mut limit).await?;
+            let page = self
+                .page(
+                    prefix,
+                    &range,
+                    Some(Position { start, revision }),
+                    &mut limit,
+                )
+                .await?;
             if page.header.cluster_id != cluster_id {
                 let call = self.requests.unsent("list", prefix);
                 let message = "the endpoint belongs to another cluster now".to_owned();
@@ -134,7 +160,10 @@ impl KvClient {
             key_values.extend(page.key_values);
             next = page.next;
         }
-        Ok(Listing { key_values, revision })
+        Ok(Listing {
+            key_values,
+            revision,
+        })
     }
 
     /// Reads the page at `position`, or the first one.
@@ -153,7 +182,10 @@ impl KvClient {
         let check = |response| Page::from_wire(range, &start, response);
         let page = loop {
             let options = options.clone().with_limit(limit.keys());
-            match self.range("list", prefix, start.clone(), options, check).await {
+            match self
+                .range("list", prefix, start.clone(), options, check)
+                .await
+            {
                 Err(ClientError::TooLarge { .. }) if limit.keys() > 1 => limit.decrease(),
                 page => break page?,
             }
@@ -176,7 +208,9 @@ impl KvClient {
             let check = &check;
             async move { check(kv.get(start, Some(options)).await?.0).map_err(ResponseError::Malformed) }
         };
-        self.requests.call(operation, key, Effect::Reads, send).await
+        self.requests
+            .call(operation, key, Effect::Reads, send)
+            .await
     }
 
     /// Sets a key and returns the new revision. Without `lease`, detaches the key from its lease.
@@ -193,7 +227,11 @@ impl KvClient {
         let options = PutOptions::new().with_lease(lease.unwrap_or(0));
         if self.fence.is_some() {
             let txn = Txn::new().and_then([TxnOp::put(key, value, Some(options))]);
-            return self.txn("put", key, txn, |response| revision(response.header.as_ref())).await;
+            return self
+                .txn("put", key, txn, |response| {
+                    revision(response.header.as_ref())
+                })
+                .await;
         }
         let send = |connection: Arc<Connection>| {
             let (mut kv, value, options) = (connection.kv.clone(), value.clone(), options.clone());
@@ -220,14 +258,22 @@ impl KvClient {
             .or_else([TxnOp::get(key, None)]);
         let check = |response: PbTxnResponse| {
             if response.succeeded {
-                return Ok(Creation::Created { revision: revision(response.header.as_ref())? });
+                return Ok(Creation::Created {
+                    revision: revision(response.header.as_ref())?,
+                });
             }
-            let first = response.responses.into_iter().next().and_then(|op| op.response);
+            let first = response
+                .responses
+                .into_iter()
+                .next()
+                .and_then(|op| op.response);
             let Some(PbTxnOpResponse::ResponseRange(range)) = first else {
                 return Err(ResponseError::Malformed("the range response is missing"));
             };
             let existing = only(key, range.kvs).map_err(ResponseError::Malformed)?;
-            existing.map(Creation::Exists).ok_or(ResponseError::Malformed("the key exists, but is missing"))
+            existing
+                .map(Creation::Exists)
+                .ok_or(ResponseError::Malformed("the key exists, but is missing"))
         };
         self.txn("create", key, txn, check).await
     }
@@ -248,9 +294,14 @@ impl KvClient {
         // etcd refuses `ignore_lease` for a key that does not exist.
         let options = (expected_mod_revision > 0).then(|| PutOptions::new().with_ignore_lease());
         let txn = Txn::new()
-            .when([Compare::mod_revision(key, CompareOp::Equal, expected_mod_revision)])
+            .when([Compare::mod_revision(
+                key,
+                CompareOp::Equal,
+                expected_mod_revision,
+            )])
             .and_then([TxnOp::put(key, value, options)]);
-        self.txn("replace", key, txn, |response| Ok(response.succeeded)).await
+        self.txn("replace", key, txn, |response| Ok(response.succeeded))
+            .await
     }
 
     /// Deletes a key. Returns whether it existed.
@@ -258,7 +309,9 @@ impl KvClient {
     /// # Errors
     /// [`ClientError`] if the store does not respond in time, or refuses the request.
     pub async fn delete(&self, key: &str) -> Result<bool, ClientError> {
-        let deleted = self.delete_range("delete", key, key.as_bytes().to_vec(), DeleteOptions::new()).await?;
+        let deleted = self
+            .delete_range("delete", key, key.as_bytes().to_vec(), DeleteOptions::new())
+            .await?;
         Ok(deleted > 0)
     }
 
@@ -268,7 +321,13 @@ impl KvClient {
     /// [`ClientError`] if the store does not respond in time, or refuses the request.
     pub async fn delete_prefix(&self, prefix: &str) -> Result<i64, ClientError> {
         let KeyRange { start, end } = KeyRange::of_prefix(prefix);
-        self.delete_range("delete prefix", prefix, start, DeleteOptions::new().with_range(end)).await
+        self.delete_range(
+            "delete prefix",
+            prefix,
+            start,
+            DeleteOptions::new().with_range(end),
+        )
+        .await
     }
 
     async fn delete_range(
@@ -280,17 +339,24 @@ impl KvClient {
     ) -> Result<i64, ClientError> {
         if self.fence.is_some() {
             let txn = Txn::new().and_then([TxnOp::delete(start, Some(options))]);
-            let check = |response: PbTxnResponse| match response.responses.first().map(|op| &op.response) {
-                Some(Some(PbTxnOpResponse::ResponseDeleteRange(deleted))) => Ok(deleted.deleted),
-                _ => Err(ResponseError::Malformed("the deletion's response is missing")),
-            };
+            let check =
+                |response: PbTxnResponse| match response.responses.first().map(|op| &op.response) {
+                    Some(Some(PbTxnOpResponse::ResponseDeleteRange(deleted))) => {
+                        Ok(deleted.deleted)
+                    }
+                    _ => Err(ResponseError::Malformed(
+                        "the deletion's response is missing",
+                    )),
+                };
             return self.txn(operation, key, txn, check).await;
         }
         let send = |connection: Arc<Connection>| {
             let (mut kv, start, options) = (connection.kv.clone(), start.clone(), options.clone());
             async move { Ok(kv.delete(start, Some(options)).await?.deleted()) }
         };
-        self.requests.call(operation, key, Effect::Writes, send).await
+        self.requests
+            .call(operation, key, Effect::Writes, send)
+            .await
     }
 
     pub(crate) async fn txn<T>(
@@ -304,17 +370,27 @@ impl KvClient {
         let txn = match &fence {
             None => txn,
             Some(Some(fence)) => fence.guard(txn),
-            Some(None) => return Err(ClientError::LockLost { call: self.requests.unsent(operation, key) }),
+            Some(None) => {
+                return Err(ClientError::LockLost {
+                    call: self.requests.unsent(operation, key),
+                });
+            }
         };
         let send = |connection: Arc<Connection>| {
             let (mut kv, txn) = (connection.kv.clone(), txn.clone());
             let (check, is_fenced) = (&check, fence.is_some());
             async move {
                 let response = kv.txn(txn).await?.0;
-                check(if is_fenced { guarded(response)? } else { response })
+                check(if is_fenced {
+                    guarded(response)?
+                } else {
+                    response
+                })
             }
         };
-        self.requests.call(operation, key, Effect::Writes, send).await
+        self.requests
+            .call(operation, key, Effect::Writes, send)
+            .await
     }
 
     /// Checks that the store serves linearizable reads, with the cheapest one, and measures the round trip.
@@ -328,8 +404,15 @@ impl KvClient {
         };
         let options = GetOptions::new().with_count_only();
         let key = PROBE_KEY.as_bytes().to_vec();
-        let Header { cluster_id, revision } = self.range("probe", PROBE_KEY, key, options, check).await?;
-        Ok(Probe { revision, cluster_id, round_trip: asked.elapsed() })
+        let Header {
+            cluster_id,
+            revision,
+        } = self.range("probe", PROBE_KEY, key, options, check).await?;
+        Ok(Probe {
+            revision,
+            cluster_id,
+            round_trip: asked.elapsed(),
+        })
     }
 
     /// The URLs that it tries.
@@ -352,9 +435,16 @@ impl KvClient {
     pub async fn member_urls(&self) -> Result<BTreeSet<String>, ClientError> {
         let send = |connection: Arc<Connection>| async move {
             let list = connection.cluster.clone().member_list().await?;
-            Ok(list.members().iter().flat_map(etcd_client::Member::client_urls).cloned().collect())
+            Ok(list
+                .members()
+                .iter()
+                .flat_map(etcd_client::Member::client_urls)
+                .cloned()
+                .collect())
         };
-        self.requests.call("list members", "", Effect::Reads, send).await
+        self.requests
+            .call("list members", "", Effect::Reads, send)
+            .await
     }
 
     /// Grants a lease, and renews it until the returned keeper is dropped.
@@ -413,12 +503,18 @@ impl KvClient {
 
 /// The revision after a write.
 pub(crate) fn revision(header: Option<&PbResponseHeader>) -> Result<i64, ResponseError> {
-    Ok(Header::from_wire(header).ok_or(ResponseError::Malformed("it has no cluster ID"))?.revision)
+    Ok(Header::from_wire(header)
+        .ok_or(ResponseError::Malformed("it has no cluster ID"))?
+        .revision)
 }
 
 /// The version of `key` in a response that can have at most this key.
 fn only(key: &str, key_values: Vec<PbKeyValue>) -> Result<Option<KeyValue>, &'static str> {
-    let Some(first) = key_values.into_iter().next() else { return Ok(None) };
-    let key_value = KeyValue::from_wire(first).ok().filter(|read| read.key == key);
+    let Some(first) = key_values.into_iter().next() else {
+        return Ok(None);
+    };
+    let key_value = KeyValue::from_wire(first)
+        .ok()
+        .filter(|read| read.key == key);
     key_value.map(Some).ok_or("it contains another key")
 }

@@ -16,7 +16,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use etcd_client::{
-    Certificate, ClusterClient, ConnectOptions, Identity, KvClient, LeaseClient, TlsOptions, WatchClient,
+    Certificate, ClusterClient, ConnectOptions, Identity, KvClient, LeaseClient, TlsOptions,
+    WatchClient,
 };
 use fastrand::Rng;
 use tonic::transport::Uri;
@@ -73,9 +74,19 @@ impl Connections {
     ) -> Self {
         rng.shuffle(&mut endpoints);
         let rotation = Rotation::new(endpoints.len());
-        let state =
-            Mutex::new(State { endpoints, current: None, opened: 0, rotation, last_failure: None, rng });
-        Self { tls, max_message_bytes, state }
+        let state = Mutex::new(State {
+            endpoints,
+            current: None,
+            opened: 0,
+            rotation,
+            last_failure: None,
+            rng,
+        });
+        Self {
+            tls,
+            max_message_bytes,
+            state,
+        }
     }
 
     pub(crate) fn endpoints(&self) -> Vec<String> {
@@ -121,7 +132,11 @@ impl Connections {
                 tokio::time::sleep_until(not_before.into()).await;
                 continue; // another request may have connected in the meantime
             }
-            let call = Call { operation, key: key.to_owned(), endpoint: selected.clone() };
+            let call = Call {
+                operation,
+                key: key.to_owned(),
+                endpoint: selected.clone(),
+            };
             let opened = self.open(&call).await;
             let mut state = self.lock();
             match opened {
@@ -159,18 +174,31 @@ impl Connections {
     /// Whether a new connection may be admitted, although the store denies this one: another replica may have complete records,
     /// or a revoked certificate was replaced. It reads that small file without a thread, because denials are rare.
     pub(crate) fn has_alternative(&self, denied: &Connection) -> bool {
-        let is_replaced =
-            |files: &TlsFiles| std::fs::read(&files.certificate).is_ok_and(|now| now != denied.certificate);
+        let is_replaced = |files: &TlsFiles| {
+            std::fs::read(&files.certificate).is_ok_and(|now| now != denied.certificate)
+        };
         self.lock().endpoints.len() > 1 || self.tls.as_ref().is_some_and(is_replaced)
     }
 
     /// The error for a request that reached its deadline before it had a connection.
-    pub(crate) fn deadline_error(&self, operation: &'static str, key: &str, after: Duration) -> ClientError {
+    pub(crate) fn deadline_error(
+        &self,
+        operation: &'static str,
+        key: &str,
+        after: Duration,
+    ) -> ClientError {
         let state = self.lock();
         let endpoint = state.selected().to_owned();
-        let call = Call { operation, key: key.to_owned(), endpoint };
+        let call = Call {
+            operation,
+            key: key.to_owned(),
+            endpoint,
+        };
         match state.last_failure.clone() {
-            Some(last) => ClientError::Unreachable { call, source: Arc::new(last) },
+            Some(last) => ClientError::Unreachable {
+                call,
+                source: Arc::new(last),
+            },
             None => ClientError::TimedOut { call, after },
         }
     }
@@ -192,8 +220,12 @@ impl Connections {
         Ok(Connection {
             number: 0,
             endpoint: call.endpoint.clone(),
-            kv: client.kv_client().max_decoding_message_size(self.max_message_bytes),
-            watch: client.watch_client().max_decoding_message_size(self.max_message_bytes),
+            kv: client
+                .kv_client()
+                .max_decoding_message_size(self.max_message_bytes),
+            watch: client
+                .watch_client()
+                .max_decoding_message_size(self.max_message_bytes),
             cluster: client.cluster_client(),
             lease: client.lease_client(),
             certificate,
@@ -211,7 +243,9 @@ impl State {
     }
 
     fn is_current(&self, connection: &Connection) -> bool {
-        self.current.as_ref().is_some_and(|current| current.number == connection.number)
+        self.current
+            .as_ref()
+            .is_some_and(|current| current.number == connection.number)
     }
 
     fn note_failure(&mut self, error: &ClientError) {
@@ -222,17 +256,33 @@ impl State {
 }
 
 async fn read(path: &Path, call: &Call) -> Result<Vec<u8>, ClientError> {
-    let failed =
-        |source| ClientError::TlsFile { call: call.clone(), path: path.to_owned(), source: Arc::new(source) };
+    let failed = |source| ClientError::TlsFile {
+        call: call.clone(),
+        path: path.to_owned(),
+        source: Arc::new(source),
+    };
     tokio::fs::read(path).await.map_err(failed)
 }
 
-async fn tls_options(files: &TlsFiles, certificate: &[u8], call: &Call) -> Result<TlsOptions, ClientError> {
+async fn tls_options(
+    files: &TlsFiles,
+    certificate: &[u8],
+    call: &Call,
+) -> Result<TlsOptions, ClientError> {
     let ca = Certificate::from_pem(read(&files.ca, call).await?);
     let identity = Identity::from_pem(certificate, read(&files.key, call).await?);
-    let uri: Uri = call.endpoint.parse().expect("endpoints are checked when the client is created");
+    let uri: Uri = call
+        .endpoint
+        .parse()
+        .expect("endpoints are checked when the client is created");
     // IPv6 addresses have brackets in a URL, but not in a certificate.
-    let host = uri.host().expect("endpoints are checked to have a host").trim_matches(['[', ']']);
+    let host = uri
+        .host()
+        .expect("endpoints are checked to have a host")
+        .trim_matches(['[', ']']);
     let name = files.server_name.as_deref().unwrap_or(host);
-    Ok(TlsOptions::new().ca_certificate(ca).identity(identity).domain_name(name))
+    Ok(TlsOptions::new()
+        .ca_certificate(ca)
+        .identity(identity)
+        .domain_name(name))
 }

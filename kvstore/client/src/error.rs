@@ -15,13 +15,23 @@ use crate::call::Call;
 pub enum ClientError {
     /// A TLS file cannot be read. The next request tries again.
     #[error("{call}: cannot read the TLS file {path}")]
-    TlsFile { call: Call, path: PathBuf, source: Arc<io::Error> },
+    TlsFile {
+        call: Call,
+        path: PathBuf,
+        source: Arc<io::Error>,
+    },
     /// Connecting has failed. The request was not sent.
     #[error("{call}: cannot connect")]
-    Unreachable { call: Call, source: Arc<dyn Error + Send + Sync> },
+    Unreachable {
+        call: Call,
+        source: Arc<dyn Error + Send + Sync>,
+    },
     /// The connection broke before the response. A write may have been applied.
     #[error("{call}: the connection broke before the response")]
-    Disconnected { call: Call, source: Arc<dyn Error + Send + Sync> },
+    Disconnected {
+        call: Call,
+        source: Arc<dyn Error + Send + Sync>,
+    },
     /// There was no response in time. A write may have been applied.
     #[error("{call}: no response within {after:?}")]
     TimedOut { call: Call, after: Duration },
@@ -125,25 +135,38 @@ impl ClientError {
     pub(crate) fn from_library(call: Call, error: etcd_client::Error) -> Self {
         match error {
             etcd_client::Error::GRpcStatus(status) => Self::from_status(call, status),
-            other => Self::Unreachable { call, source: Arc::new(other) },
+            other => Self::Unreachable {
+                call,
+                source: Arc::new(other),
+            },
         }
     }
 
     fn from_status(call: Call, status: Status) -> Self {
         // Errors from this side of the connection have a source. A server only sends a code and a text.
         if has_source::<ConnectError>(&status) {
-            return Self::Unreachable { call, source: Arc::new(LocalFailure(status)) };
+            return Self::Unreachable {
+                call,
+                source: Arc::new(LocalFailure(status)),
+            };
         }
         if status.source().is_some() {
-            return Self::Disconnected { call, source: Arc::new(LocalFailure(status)) };
+            return Self::Disconnected {
+                call,
+                source: Arc::new(LocalFailure(status)),
+            };
         }
         let message = status.message().to_owned();
         match status.code() {
             Code::Unavailable => Self::Unavailable { call, message },
-            Code::PermissionDenied | Code::Unauthenticated => Self::PermissionDenied { call, message },
+            Code::PermissionDenied | Code::Unauthenticated => {
+                Self::PermissionDenied { call, message }
+            }
             // etcd uses this code for other errors, too. Its texts are part of the API
             // (`api/v3rpc/rpctypes`).
-            Code::NotFound if message.ends_with("requested lease not found") => Self::LeaseNotFound { call },
+            Code::NotFound if message.ends_with("requested lease not found") => {
+                Self::LeaseNotFound { call }
+            }
             Code::OutOfRange if message.contains("mvcc: required revision") => {
                 Self::RevisionGone { call, message }
             }
@@ -151,7 +174,11 @@ impl ClientError {
             Code::OutOfRange if message.contains("decoded message length too large") => {
                 Self::TooLarge { call }
             }
-            code => Self::Refused { call, code, message },
+            code => Self::Refused {
+                call,
+                code,
+                message,
+            },
         }
     }
 }
@@ -191,7 +218,11 @@ mod tests {
     use super::*;
 
     fn call() -> Call {
-        Call { operation: "put", key: "k".into(), endpoint: "http://store".into() }
+        Call {
+            operation: "put",
+            key: "k".into(),
+            endpoint: "http://store".into(),
+        }
     }
 
     #[test]
@@ -199,21 +230,39 @@ mod tests {
         let status = Status::from_error(Box::new(io::Error::from(io::ErrorKind::ConnectionReset)));
         let error = ClientError::from_status(call(), status);
         let causes = std::iter::successors(error.source(), |&cause| cause.source());
-        assert_eq!(causes.map(ToString::to_string).collect::<Vec<_>>(), ["connection reset"]);
+        assert_eq!(
+            causes.map(ToString::to_string).collect::<Vec<_>>(),
+            ["connection reset"]
+        );
     }
 
     /// An error counts as "not applied" only if its code excludes that the request was applied.
     #[test]
     fn ambiguous_errors_may_be_applied() {
-        let refused = |code| ClientError::from_status(call(), Status::new(code, "etcdserver: some words"));
-        for code in
-            [Code::Unknown, Code::Internal, Code::Cancelled, Code::DeadlineExceeded, Code::Unavailable]
-        {
+        let refused =
+            |code| ClientError::from_status(call(), Status::new(code, "etcdserver: some words"));
+        for code in [
+            Code::Unknown,
+            Code::Internal,
+            Code::Cancelled,
+            Code::DeadlineExceeded,
+            Code::Unavailable,
+        ] {
             assert!(refused(code).may_be_applied(), "{code:?}");
         }
-        for code in [Code::InvalidArgument, Code::FailedPrecondition, Code::PermissionDenied] {
+        for code in [
+            Code::InvalidArgument,
+            Code::FailedPrecondition,
+            Code::PermissionDenied,
+        ] {
             assert!(!refused(code).may_be_applied(), "{code:?}");
         }
-        assert!(ClientError::Malformed { call: call(), reason: "no header" }.may_be_applied());
+        assert!(
+            ClientError::Malformed {
+                call: call(),
+                reason: "no header"
+            }
+            .may_be_applied()
+        );
     }
 }

@@ -99,9 +99,20 @@ pub(crate) fn start(client: KvClient, prefix: &str, silence: Duration, max_keys:
     let (sender, events) = mpsc::channel(QUEUE_LEN);
     let rng = client.requests().connections.fork_rng();
     let range = KeyRange::of_prefix(prefix);
-    let source = Source { client, prefix: prefix.to_owned(), range, silence, max_keys };
-    let task = source.run(sender, rng).instrument(debug_span!("feed", prefix));
-    Feed { events, _task: AbortOnDropHandle::new(tokio::spawn(task)) }
+    let source = Source {
+        client,
+        prefix: prefix.to_owned(),
+        range,
+        silence,
+        max_keys,
+    };
+    let task = source
+        .run(sender, rng)
+        .instrument(debug_span!("feed", prefix));
+    Feed {
+        events,
+        _task: AbortOnDropHandle::new(tokio::spawn(task)),
+    }
 }
 
 /// The keys that a feed reads.
@@ -121,8 +132,10 @@ impl Source {
         let (mut watch, mut page_limit, mut queued_bytes) = (None, PageLimit::default(), 0);
         loop {
             let step = state.step();
-            let input =
-                self.act(step, &mut watch, &mut page_limit).await.unwrap_or_else(|error| match error {
+            let input = self
+                .act(step, &mut watch, &mut page_limit)
+                .await
+                .unwrap_or_else(|error| match error {
                     ClientError::RevisionGone { .. } => Input::Compacted,
                     error => Input::Failed(error),
                 });
@@ -158,16 +171,26 @@ impl Source {
         watch: &mut Option<Watch>,
         page_limit: &mut PageLimit,
     ) -> Result<Input, ClientError> {
-        let Self { client, prefix, range, silence, .. } = self;
+        let Self {
+            client,
+            prefix,
+            range,
+            silence,
+            ..
+        } = self;
         let from = match step {
             Step::List(position) => {
-                return Ok(Input::Page(client.page(prefix, range, position, page_limit).await?));
+                return Ok(Input::Page(
+                    client.page(prefix, range, position, page_limit).await?,
+                ));
             }
             Step::Watch { from } => from,
         };
         let running = match watch {
             Some(running) => running,
-            None => watch.insert(Watch::open(client.requests(), prefix, range, from, *silence).await?),
+            None => {
+                watch.insert(Watch::open(client.requests(), prefix, range, from, *silence).await?)
+            }
         };
         match running.next(client.requests()).await {
             // The store would send the same batch again. A list has the same result.

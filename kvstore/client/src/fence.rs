@@ -22,7 +22,8 @@ pub struct Fence {
 impl Fence {
     /// Returns a transaction that executes `txn` only while the lock is held.
     pub(crate) fn guard(&self, txn: Txn) -> Txn {
-        let held = Compare::create_revision(self.key.as_str(), CompareOp::Equal, self.create_revision);
+        let held =
+            Compare::create_revision(self.key.as_str(), CompareOp::Equal, self.create_revision);
         Txn::new().when([held]).and_then([TxnOp::txn(txn)])
     }
 }
@@ -35,9 +36,17 @@ pub(crate) fn guarded(response: PbTxnResponse) -> Result<PbTxnResponse, Response
     if !response.succeeded {
         return Err(ResponseError::LockLost);
     }
-    match response.responses.into_iter().next().and_then(|op| op.response) {
+    match response
+        .responses
+        .into_iter()
+        .next()
+        .and_then(|op| op.response)
+    {
         // etcd omits most of the inner header.
-        Some(PbTxnOpResponse::ResponseTxn(inner)) => Ok(PbTxnResponse { header: response.header, ..inner }),
+        Some(PbTxnOpResponse::ResponseTxn(inner)) => Ok(PbTxnResponse {
+            header: response.header,
+            ..inner
+        }),
         _ => Err(ResponseError::Malformed("the inner response is missing")),
     }
 }

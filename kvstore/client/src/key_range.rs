@@ -16,9 +16,17 @@ impl KeyRange {
             // UTF-8 never contains 0xff, so this cannot overflow.
             Some(last) => *last += 1,
             // The API refuses an empty start. One zero byte is the lowest key.
-            None => return Self { start: vec![0], end: vec![0] },
+            None => {
+                return Self {
+                    start: vec![0],
+                    end: vec![0],
+                };
+            }
         }
-        Self { start: prefix.as_bytes().to_vec(), end }
+        Self {
+            start: prefix.as_bytes().to_vec(),
+            end,
+        }
     }
 
     pub(crate) fn contains(&self, key: &[u8]) -> bool {
@@ -33,9 +41,14 @@ mod tests {
     #[test]
     fn range_ends_before_the_next_prefix_and_empty_prefix_has_no_end() {
         let range = KeyRange::of_prefix("nodes/a");
-        assert_eq!((range.start.as_slice(), range.end.as_slice()), (&b"nodes/a"[..], &b"nodes/b"[..]));
+        assert_eq!(
+            (range.start.as_slice(), range.end.as_slice()),
+            (&b"nodes/a"[..], &b"nodes/b"[..])
+        );
         assert!(
-            range.contains(b"nodes/a") && range.contains(b"nodes/a\xff\xff") && !range.contains(b"nodes/b")
+            range.contains(b"nodes/a")
+                && range.contains(b"nodes/a\xff\xff")
+                && !range.contains(b"nodes/b")
         );
         assert!(!range.contains(b"nodes/"));
         assert!(KeyRange::of_prefix("").contains(b"\xff"));

@@ -24,15 +24,34 @@ pub struct KeyValue {
 impl KeyValue {
     /// Returns the key as an error if it is not UTF-8.
     pub(crate) fn from_wire(wire: PbKeyValue) -> Result<Self, Vec<u8>> {
-        let PbKeyValue { key, value, create_revision, mod_revision, version, lease } = wire;
-        let key = String::from_utf8(compact(key)).map_err(std::string::FromUtf8Error::into_bytes)?;
-        Ok(Self { key, value: compact(value).into(), create_revision, mod_revision, version, lease })
+        let PbKeyValue {
+            key,
+            value,
+            create_revision,
+            mod_revision,
+            version,
+            lease,
+        } = wire;
+        let key =
+            String::from_utf8(compact(key)).map_err(std::string::FromUtf8Error::into_bytes)?;
+        Ok(Self {
+            key,
+            value: compact(value).into(),
+            create_revision,
+            mod_revision,
+            version,
+            lease,
+        })
     }
 }
 
 /// Frees unused capacity, which limits do not count. A field that a message repeats keeps the capacity of its longest version.
 fn compact(bytes: Vec<u8>) -> Vec<u8> {
-    if bytes.capacity() > 2 * bytes.len() { bytes.as_slice().to_vec() } else { bytes }
+    if bytes.capacity() > 2 * bytes.len() {
+        bytes.as_slice().to_vec()
+    } else {
+        bytes
+    }
 }
 
 /// Keys with a prefix, at one revision.
@@ -83,7 +102,10 @@ pub(crate) struct Header {
 impl Header {
     pub(crate) fn from_wire(wire: Option<&PbResponseHeader>) -> Option<Self> {
         let header = wire?;
-        (header.cluster_id != 0).then_some(Self { cluster_id: header.cluster_id, revision: header.revision })
+        (header.cluster_id != 0).then_some(Self {
+            cluster_id: header.cluster_id,
+            revision: header.revision,
+        })
     }
 }
 
@@ -96,8 +118,12 @@ mod tests {
     #[test]
     fn a_repeated_field_needs_only_the_memory_of_its_last_version() {
         let encoded = |len| {
-            PbKeyValue { key: vec![b'k'; len], value: vec![b'v'; len], ..PbKeyValue::default() }
-                .encode_to_vec()
+            PbKeyValue {
+                key: vec![b'k'; len],
+                value: vec![b'v'; len],
+                ..PbKeyValue::default()
+            }
+            .encode_to_vec()
         };
         let wire = PbKeyValue::decode(&[encoded(1_000), encoded(10)].concat()[..]).unwrap();
         let KeyValue { key, value, .. } = KeyValue::from_wire(wire).unwrap();

@@ -32,7 +32,10 @@ pub struct LeaseKeeper {
 
 impl std::fmt::Debug for LeaseKeeper {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("LeaseKeeper").field("id", &self.id).field("ttl", &self.ttl).finish_non_exhaustive()
+        f.debug_struct("LeaseKeeper")
+            .field("id", &self.id)
+            .field("ttl", &self.ttl)
+            .finish_non_exhaustive()
     }
 }
 
@@ -60,13 +63,18 @@ impl LeaseKeeper {
     /// # Errors
     /// [`ClientError`] if the store does not confirm it. Then the lease expires.
     pub async fn revoke(self) -> Result<(), ClientError> {
-        let Self { id, task, requests, .. } = self;
+        let Self {
+            id, task, requests, ..
+        } = self;
         drop(task);
         let send = |connection: Arc<Connection>| {
             let mut lease = connection.lease.clone();
             async move { Ok(lease.revoke(id).await.map(drop)?) }
         };
-        match requests.call("lease revoke", &name(id), Effect::Writes, send).await {
+        match requests
+            .call("lease revoke", &name(id), Effect::Writes, send)
+            .await
+        {
             Err(ClientError::LeaseNotFound { .. }) => Ok(()),
             done => done,
         }
@@ -79,24 +87,44 @@ fn name(id: i64) -> String {
 }
 
 /// Grants a lease and starts to renew it.
-pub(crate) async fn grant(requests: Arc<Requests>, ttl: Duration) -> Result<LeaseKeeper, ClientError> {
-    let whole_seconds = i64::try_from(ttl.as_secs() + u64::from(ttl.subsec_nanos() > 0)).unwrap_or(i64::MAX);
+pub(crate) async fn grant(
+    requests: Arc<Requests>,
+    ttl: Duration,
+) -> Result<LeaseKeeper, ClientError> {
+    let whole_seconds =
+        i64::try_from(ttl.as_secs() + u64::from(ttl.subsec_nanos() > 0)).unwrap_or(i64::MAX);
     let send = |connection: Arc<Connection>| {
         let mut lease = connection.lease.clone();
         async move {
             let requested = Instant::now();
             let granted = lease.grant(whole_seconds, None).await?;
-            let ttl = u64::try_from(granted.ttl()).ok().filter(|seconds| *seconds > 0);
+            let ttl = u64::try_from(granted.ttl())
+                .ok()
+                .filter(|seconds| *seconds > 0);
             let ttl = ttl.ok_or(ResponseError::Malformed("the granted TTL is 0"))?;
             Ok((requested, granted.id(), Duration::from_secs(ttl)))
         }
     };
-    let (requested, id, ttl) = requests.call("lease grant", "", Effect::Writes, send).await?;
+    let (requested, id, ttl) = requests
+        .call("lease grant", "", Effect::Writes, send)
+        .await?;
     let lost = CancellationToken::new();
     let renewal = Renewal::new(ttl, requested);
     let rng = requests.connections.fork_rng();
-    let task = tokio::spawn(keep(requests.clone(), id, renewal, rng, lost.clone().drop_guard()));
-    Ok(LeaseKeeper { id, ttl, lost, task: AbortOnDropHandle::new(task), requests })
+    let task = tokio::spawn(keep(
+        requests.clone(),
+        id,
+        renewal,
+        rng,
+        lost.clone().drop_guard(),
+    ));
+    Ok(LeaseKeeper {
+        id,
+        ttl,
+        lost,
+        task: AbortOnDropHandle::new(task),
+        requests,
+    })
 }
 
 /// Renews the lease until it is lost. Dropping the guard reports the loss, whatever the reason.
@@ -112,12 +140,17 @@ async fn keep(
         match renewal.next(Instant::now()) {
             Next::RenewAt(at) => tokio::time::sleep_until(at.into()).await,
             Next::Lost => {
-                warn!(lease, "lease was not renewed in time, treating it as expired");
+                warn!(
+                    lease,
+                    "lease was not renewed in time, treating it as expired"
+                );
                 return;
             }
         }
         let requested = Instant::now();
-        let deadline = renewal.deadline(requested).min(requested + requests.timeout);
+        let deadline = renewal
+            .deadline(requested)
+            .min(requested + requests.timeout);
         match renew(&requests, id, &lease, deadline).await {
             Ok(true) => renewal.renewed(requested),
             Ok(false) => {
@@ -125,7 +158,11 @@ async fn keep(
                 return;
             }
             Err(error) => {
-                debug!(lease, error = &error as &dyn std::error::Error, "lease renewal failed");
+                debug!(
+                    lease,
+                    error = &error as &dyn std::error::Error,
+                    "lease renewal failed"
+                );
                 renewal.failed(Instant::now(), rng.f64());
             }
         }
@@ -133,7 +170,12 @@ async fn keep(
 }
 
 /// Returns whether the lease still exists.
-async fn renew(requests: &Requests, id: i64, name: &str, deadline: Instant) -> Result<bool, ClientError> {
+async fn renew(
+    requests: &Requests,
+    id: i64,
+    name: &str,
+    deadline: Instant,
+) -> Result<bool, ClientError> {
     let send = |connection: Arc<Connection>| {
         let mut lease = connection.lease.clone();
         async move {
@@ -146,5 +188,8 @@ async fn renew(requests: &Requests, id: i64, name: &str, deadline: Instant) -> R
             }
         }
     };
-    requests.once("lease renewal", name, deadline.into(), send).await.map(|(exists, _)| exists)
+    requests
+        .once("lease renewal", name, deadline.into(), send)
+        .await
+        .map(|(exists, _)| exists)
 }

@@ -61,10 +61,28 @@ impl LeasedKeys {
         let feed = client.feed(prefix);
         let rng = client.requests().connections.fork_rng();
         let actual = Actual::default();
-        let keeper = Keeper { client, feed, rng, ttl, changes, synced_out, actual, lease: None, failures: 0 };
-        let task = keeper.run(stop.clone()).instrument(debug_span!("leased keys", prefix));
+        let keeper = Keeper {
+            client,
+            feed,
+            rng,
+            ttl,
+            changes,
+            synced_out,
+            actual,
+            lease: None,
+            failures: 0,
+        };
+        let task = keeper
+            .run(stop.clone())
+            .instrument(debug_span!("leased keys", prefix));
         let task = AbortOnDropHandle::new(tokio::spawn(task));
-        Self { prefix: prefix.to_owned(), desired, synced, stop, task }
+        Self {
+            prefix: prefix.to_owned(),
+            desired,
+            synced,
+            stop,
+            task,
+        }
     }
 
     /// Sets the key `<prefix><name>`.
@@ -91,7 +109,10 @@ impl LeasedKeys {
     pub async fn synced(&mut self) {
         let version = self.desired.borrow().version;
         // The sender is only dropped when the runtime shuts down.
-        let _ = self.synced.wait_for(|synced| synced.is_some_and(|synced| synced >= version)).await;
+        let _ = self
+            .synced
+            .wait_for(|synced| synced.is_some_and(|synced| synced >= version))
+            .await;
     }
 
     /// Deletes all keys at one revision, by revoking their lease.
@@ -128,7 +149,10 @@ impl Keeper {
         loop {
             let desired = self.changes.borrow_and_update().clone();
             let lease = self.lease.as_ref().map(LeaseKeeper::id);
-            let writes = self.actual.is_complete.then(|| self.actual.plan(&desired.keys, lease));
+            let writes = self
+                .actual
+                .is_complete
+                .then(|| self.actual.plan(&desired.keys, lease));
             let is_due = match &writes {
                 None => false,
                 Some(writes) if writes.is_empty() => {
@@ -185,7 +209,10 @@ impl Keeper {
     async fn write(&mut self, desired: &Desired) -> Result<(), ClientError> {
         let lease = match &self.lease {
             Some(lease) => lease.id(),
-            None => self.lease.insert(self.client.keep_lease(self.ttl).await?).id(),
+            None => self
+                .lease
+                .insert(self.client.keep_lease(self.ttl).await?)
+                .id(),
         };
         let writes = self.actual.plan(&desired.keys, Some(lease));
         let count = writes.len();

@@ -64,12 +64,20 @@ pub(crate) fn check_endpoints<'a>(
 }
 
 fn check_endpoint(endpoint: &str, has_files: bool) -> Result<(), OptionsError> {
-    let invalid = || OptionsError::InvalidEndpoint { endpoint: endpoint.to_owned() };
+    let invalid = || OptionsError::InvalidEndpoint {
+        endpoint: endpoint.to_owned(),
+    };
     let uri: Uri = endpoint.parse().map_err(|_| invalid())?;
-    uri.host().filter(|host| !host.is_empty()).ok_or_else(invalid)?;
+    uri.host()
+        .filter(|host| !host.is_empty())
+        .ok_or_else(invalid)?;
     let endpoint = endpoint.to_owned();
     // The library also compares these prefixes, and treats everything else as a host without a scheme.
-    match (endpoint.starts_with("https://"), endpoint.starts_with("http://"), has_files) {
+    match (
+        endpoint.starts_with("https://"),
+        endpoint.starts_with("http://"),
+        has_files,
+    ) {
         (true, _, true) | (_, true, false) => Ok(()),
         (true, _, false) => Err(OptionsError::TlsWithoutFiles { endpoint }),
         (_, true, true) => Err(OptionsError::FilesWithoutTls { endpoint }),

@@ -74,15 +74,23 @@ impl Page {
             _ => None,
         };
         let (key_values, skipped) = split(wire.kvs);
-        Ok(Self { header, key_values, skipped, next })
+        Ok(Self {
+            header,
+            key_values,
+            skipped,
+            next,
+        })
     }
 }
 
 /// Returns the key-value pairs with a UTF-8 key, and the other keys.
 fn split(wire: Vec<PbKeyValue>) -> (Vec<KeyValue>, Vec<Vec<u8>>) {
     let mut skipped = Vec::new();
-    let key_values =
-        wire.into_iter().filter_map(|kv| KeyValue::from_wire(kv).map_err(|key| skipped.push(key)).ok());
+    let key_values = wire.into_iter().filter_map(|kv| {
+        KeyValue::from_wire(kv)
+            .map_err(|key| skipped.push(key))
+            .ok()
+    });
     (key_values.collect(), skipped)
 }
 
@@ -93,9 +101,24 @@ mod tests {
     use super::*;
 
     fn page(keys: &[&[u8]], more: bool) -> Result<Page, &'static str> {
-        let header = PbResponseHeader { cluster_id: 1, revision: 7, ..PbResponseHeader::default() };
-        let kvs = keys.iter().map(|key| PbKeyValue { key: key.to_vec(), ..PbKeyValue::default() }).collect();
-        let wire = PbRangeResponse { header: Some(header), kvs, more, count: 9 };
+        let header = PbResponseHeader {
+            cluster_id: 1,
+            revision: 7,
+            ..PbResponseHeader::default()
+        };
+        let kvs = keys
+            .iter()
+            .map(|key| PbKeyValue {
+                key: key.to_vec(),
+                ..PbKeyValue::default()
+            })
+            .collect();
+        let wire = PbRangeResponse {
+            header: Some(header),
+            kvs,
+            more,
+            count: 9,
+        };
         Page::from_wire(&KeyRange::of_prefix("k/"), b"k/b", wire)
     }
 
@@ -113,7 +136,12 @@ mod tests {
         page(&[b"k/c", b"k/c"], true).unwrap_err();
         page(&[b"k/a"], false).unwrap_err();
         page(&[b"l"], false).unwrap_err();
-        Page::from_wire(&KeyRange::of_prefix("k/"), b"k/", PbRangeResponse::default()).unwrap_err();
+        Page::from_wire(
+            &KeyRange::of_prefix("k/"),
+            b"k/",
+            PbRangeResponse::default(),
+        )
+        .unwrap_err();
         page(&[], false).unwrap();
     }
 }

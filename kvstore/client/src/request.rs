@@ -53,7 +53,11 @@ pub(crate) struct Requests {
 
 impl Requests {
     pub(crate) fn new(connections: Connections, timeout: Duration) -> Self {
-        Self { connections, timeout, skipped_keys: AtomicU64::new(0) }
+        Self {
+            connections,
+            timeout,
+            skipped_keys: AtomicU64::new(0),
+        }
     }
 
     /// Sends a request, and retries it at other endpoints until the request timeout, if that is safe.
@@ -76,7 +80,9 @@ impl Requests {
                 done => return done.map(|(response, _)| response),
             }
         }
-        self.once(operation, key, deadline, &send).await.map(|(response, _)| response)
+        self.once(operation, key, deadline, &send)
+            .await
+            .map(|(response, _)| response)
     }
 
     /// Sends a request once. Also returns the connection that it used.
@@ -93,17 +99,26 @@ impl Requests {
     {
         let connection = timeout_at(deadline, self.connections.get(operation, key)).await;
         let Ok(connection) = connection else {
-            return Err(self.connections.deadline_error(operation, key, self.timeout));
+            return Err(self
+                .connections
+                .deadline_error(operation, key, self.timeout));
         };
         let connection = connection?;
-        let call = || Call { operation, key: key.to_owned(), endpoint: connection.endpoint.clone() };
+        let call = || Call {
+            operation,
+            key: key.to_owned(),
+            endpoint: connection.endpoint.clone(),
+        };
         let error = match timeout_at(deadline, send(connection.clone())).await {
             Ok(Ok(response)) => {
                 self.connections.succeeded(&connection);
                 return Ok((response, connection));
             }
             Ok(Err(error)) => error.for_call(call()),
-            Err(_) => ClientError::TimedOut { call: call(), after: self.timeout },
+            Err(_) => ClientError::TimedOut {
+                call: call(),
+                after: self.timeout,
+            },
         };
         self.report(&connection, &error);
         Err(error)
@@ -112,7 +127,8 @@ impl Requests {
     /// Drops the connection if the error is one of the connection, or if a new one may be admitted.
     pub(crate) fn report(&self, connection: &Connection, error: &ClientError) {
         let is_refused = matches!(error, ClientError::PermissionDenied { .. });
-        if error.is_connection_error() || is_refused && self.connections.has_alternative(connection) {
+        if error.is_connection_error() || is_refused && self.connections.has_alternative(connection)
+        {
             self.connections.failed(connection, error);
         } else {
             self.connections.succeeded(connection);
@@ -121,13 +137,18 @@ impl Requests {
 
     /// A request that is not tied to a single endpoint.
     pub(crate) fn unsent(&self, operation: &'static str, key: &str) -> Call {
-        Call { operation, key: key.to_owned(), endpoint: self.connections.endpoints().join(",") }
+        Call {
+            operation,
+            key: key.to_owned(),
+            endpoint: self.connections.endpoints().join(","),
+        }
     }
 
     /// Counts keys that are not UTF-8, and logs one line for all of them.
     pub(crate) fn note_skipped(&self, prefix: &str, keys: &[Vec<u8>]) {
         let Some(first) = keys.first() else { return };
-        self.skipped_keys.fetch_add(keys.len() as u64, Ordering::Relaxed);
+        self.skipped_keys
+            .fetch_add(keys.len() as u64, Ordering::Relaxed);
         warn!(prefix, keys = keys.len(), first = %first.escape_ascii(), "skipped keys that are not UTF-8");
     }
 
@@ -139,6 +160,9 @@ impl Requests {
 fn may_retry(error: &ClientError, effect: Effect) -> bool {
     match effect {
         Effect::Reads => error.is_connection_error(),
-        Effect::Writes => matches!(error, ClientError::Unreachable { .. } | ClientError::TlsFile { .. }),
+        Effect::Writes => matches!(
+            error,
+            ClientError::Unreachable { .. } | ClientError::TlsFile { .. }
+        ),
     }
 }

@@ -20,9 +20,18 @@ pub fn contains(outer: &IpPrefix, inner: &IpPrefix) -> bool {
 
 /// Ranges that hold no host addresses (RFC 6890), and IPv4 embedded in IPv6.
 static SPECIAL_RANGES: LazyLock<Vec<IpPrefix>> = LazyLock::new(|| {
-    let v4 = ["0.0.0.0/8", "127.0.0.0/8", "169.254.0.0/16", "224.0.0.0/4", "240.0.0.0/4"];
+    let v4 = [
+        "0.0.0.0/8",
+        "127.0.0.0/8",
+        "169.254.0.0/16",
+        "224.0.0.0/4",
+        "240.0.0.0/4",
+    ];
     let v6 = ["::/96", "fe80::/10", "ff00::/8"];
-    v4.iter().chain(&v6).map(|text| text.parse().expect("these are ranges")).collect()
+    v4.iter()
+        .chain(&v6)
+        .map(|text| text.parse().expect("these are ranges"))
+        .collect()
 });
 
 /// Whether hosts can have every address of `range`, as [`is_host_range`] says.

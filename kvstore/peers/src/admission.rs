@@ -21,9 +21,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use landbridge_kvstore_schema::{
     AddressType, AuthenticationRules, ClientView, ClusterId, ClusterName, ClusterService, Drains,
-    EncryptionMode, ExportedService, Identity, InvalidClusterId, IpIdentityPair, IpPrefix, Keyspace, Kind,
-    LandbridgeRecord, MaxClusters, Node, NodeAddress, Origin, Peer, Protocol, RecordError, RecordName,
-    Rejection, TrustBundle, WantedLabels,
+    EncryptionMode, ExportedService, Identity, InvalidClusterId, IpIdentityPair, IpPrefix,
+    Keyspace, Kind, LandbridgeRecord, MaxClusters, Node, NodeAddress, Origin, Peer, Protocol,
+    RecordError, RecordName, Rejection, TrustBundle, WantedLabels,
 };
 
 use super::node_cidrs::{allows, needed_addresses};
@@ -33,8 +33,13 @@ use crate::addresses::{AddressesByCluster, comma_separated, contains, is_host_ra
 /// Kinds of records that each cluster has.
 pub const KINDS: [Kind; 4] = [Kind::Nodes, Kind::Identities, Kind::Ips, Kind::Services];
 /// Kinds of records that are copied from peers.
-pub const COPIED_KINDS: [Kind; 5] =
-    [Kind::Nodes, Kind::Identities, Kind::Ips, Kind::Services, Kind::ServiceExports];
+pub const COPIED_KINDS: [Kind; 5] = [
+    Kind::Nodes,
+    Kind::Identities,
+    Kind::Ips,
+    Kind::Services,
+    Kind::ServiceExports,
+];
 
 /// Maximum number of records per peer. All clusters share the capacity of the BPF maps.
 pub const fn limit(kind: Kind) -> usize {
@@ -99,7 +104,10 @@ const MAX_DRAINS_BYTES: usize = 256 << 10;
 pub fn admit_drains(value: &[u8]) -> Result<Vec<u8>, RecordError> {
     let key = Drains::key().to_string();
     if value.len() > MAX_DRAINS_BYTES {
-        let rejection = Rejection::TooLarge { size_bytes: value.len(), max_bytes: MAX_DRAINS_BYTES };
+        let rejection = Rejection::TooLarge {
+            size_bytes: value.len(),
+            max_bytes: MAX_DRAINS_BYTES,
+        };
         return Err(RecordError { key, rejection });
     }
     Ok(Drains::decode(&key, value)?.encode())
@@ -126,7 +134,9 @@ pub fn admit_wanted_labels(value: &[u8]) -> Result<Vec<u8>, RecordError> {
 /// [`RecordError`] if the record is invalid.
 pub fn admit_trust_bundle(value: &[u8]) -> Result<Vec<u8>, RecordError> {
     let mut bundle = TrustBundle::decode(&TrustBundle::key().to_string(), value)?;
-    bundle.certificates.retain(|certificate| certificate.len() <= TrustBundle::MAX_CERTIFICATE_BYTES);
+    bundle
+        .certificates
+        .retain(|certificate| certificate.len() <= TrustBundle::MAX_CERTIFICATE_BYTES);
     bundle.certificates.truncate(TrustBundle::MAX_CERTIFICATES);
     Ok(bundle.encode())
 }
@@ -172,9 +182,10 @@ pub fn admit(
     value: &[u8],
 ) -> Result<Admitted, Refusal> {
     match name {
-        RecordName::Node(node) => {
-            check_size(admit_node(rules, Node::decode(&rules.origin, node, value)?)?, value)
-        }
+        RecordName::Node(node) => check_size(
+            admit_node(rules, Node::decode(&rules.origin, node, value)?)?,
+            value,
+        ),
         RecordName::Identity(number) => {
             Identity::decode(&rules.origin, *number, value)?;
             Ok(Admitted::default())
@@ -187,10 +198,17 @@ pub fn admit(
                 rules.check_owner(&BTreeSet::from([host]))?;
                 rules.check_node_cidrs(host)?;
             }
-            Ok(Admitted { host: pair.host_ip, ..Admitted::default() })
+            Ok(Admitted {
+                host: pair.host_ip,
+                ..Admitted::default()
+            })
         }
         RecordName::Service(service) => check_size(
-            admit_service(rules, is_node, ClusterService::decode(&rules.origin, service, value)?)?,
+            admit_service(
+                rules,
+                is_node,
+                ClusterService::decode(&rules.origin, service, value)?,
+            )?,
             value,
         ),
         RecordName::ServiceExport(service) => {
@@ -204,10 +222,17 @@ pub fn admit(
 
 /// Refuses a copy that is too large for the store, or much larger than the `original` record.
 fn check_size(admitted: Admitted, original: &[u8]) -> Result<Admitted, Refusal> {
-    let bytes = admitted.reduced.as_ref().map_or(original.len(), |(reduced, _)| reduced.len());
+    let bytes = admitted
+        .reduced
+        .as_ref()
+        .map_or(original.len(), |(reduced, _)| reduced.len());
     // Escapes can make a reduced copy six times as large. The limits of a peer count only the original.
     let max_bytes = MAX_COPY_BYTES.min(2 * original.len() + 1024);
-    if bytes > max_bytes { Err(Refusal::LargeCopy { bytes, max_bytes }) } else { Ok(admitted) }
+    if bytes > max_bytes {
+        Err(Refusal::LargeCopy { bytes, max_bytes })
+    } else {
+        Ok(admitted)
+    }
 }
 
 /// Leaves out refused backends. Without any other backend, the service is refused.
@@ -225,46 +250,74 @@ fn admit_service(
             return true;
         }
         let result = rules.check_pod_range("backends", &IpPrefix::host(*ip));
-        result.map_err(|refusal| refused.get_or_insert(refusal)).is_ok()
+        result
+            .map_err(|refusal| refused.get_or_insert(refusal))
+            .is_ok()
     });
     match refused {
         Some(refusal) if service.backends.is_empty() => Err(refusal),
         Some(refusal) => {
             let value = service.encode(&rules.origin).into();
             // A refused backend may be on a node that is not known yet.
-            Ok(Admitted { depends_on_nodes: true, reduced: Some((value, refusal)), ..Admitted::default() })
+            Ok(Admitted {
+                depends_on_nodes: true,
+                reduced: Some((value, refusal)),
+                ..Admitted::default()
+            })
         }
-        None => Ok(Admitted { depends_on_nodes, ..Admitted::default() }),
+        None => Ok(Admitted {
+            depends_on_nodes,
+            ..Admitted::default()
+        }),
     }
 }
 
 /// Leaves out addresses outside of the node CIDRs. Without any other address, the node is refused.
 fn admit_node(rules: &AdmissionRules, mut node: Node) -> Result<Admitted, Refusal> {
     if node.addresses.len() > MAX_NODE_ADDRESSES {
-        return Err(Refusal::TooManyAddresses { addresses: node.addresses.len() });
+        return Err(Refusal::TooManyAddresses {
+            addresses: node.addresses.len(),
+        });
     }
     let cidrs = cidrs_of(&node);
     if cidrs > MAX_NODE_CIDRS {
         return Err(Refusal::TooManyNodeCidrs { cidrs });
     }
-    node.pod_cidrs().try_for_each(|range| rules.check_pod_range("AllocCIDR", &range))?;
+    node.pod_cidrs()
+        .try_for_each(|range| rules.check_pod_range("AllocCIDR", &range))?;
 
-    let health = [node.ipv4_health.map(IpAddr::V4), node.ipv6_health.map(IpAddr::V6)];
-    let ingress = [node.ipv4_ingress.map(IpAddr::V4), node.ipv6_ingress.map(IpAddr::V6)];
-    let in_overlay = |field, address: &IpAddr| rules.check_pod_range(field, &IpPrefix::host(*address));
+    let health = [
+        node.ipv4_health.map(IpAddr::V4),
+        node.ipv6_health.map(IpAddr::V6),
+    ];
+    let ingress = [
+        node.ipv4_ingress.map(IpAddr::V4),
+        node.ipv6_ingress.map(IpAddr::V6),
+    ];
+    let in_overlay =
+        |field, address: &IpAddr| rules.check_pod_range(field, &IpPrefix::host(*address));
     // Behind another CNI, a node is probed at its own address.
-    let mut health =
-        health.iter().flatten().filter(|health| !underlay_addresses(&node).any(|own| own == **health));
+    let mut health = health
+        .iter()
+        .flatten()
+        .filter(|health| !underlay_addresses(&node).any(|own| own == **health));
     health.try_for_each(|address| in_overlay("HealthIP", address))?;
-    ingress.iter().flatten().try_for_each(|address| in_overlay("IngressIP", address))?;
+    ingress
+        .iter()
+        .flatten()
+        .try_for_each(|address| in_overlay("IngressIP", address))?;
 
-    let needed = needed_addresses(&node).into_iter().try_for_each(|address| rules.check_node_cidrs(address));
+    let needed = needed_addresses(&node)
+        .into_iter()
+        .try_for_each(|address| rules.check_node_cidrs(address));
     let is_outside = |address: &mut NodeAddress| {
-        address.address_type != AddressType::CiliumInternalIp && rules.check_node_cidrs(address.ip).is_err()
+        address.address_type != AddressType::CiliumInternalIp
+            && rules.check_node_cidrs(address.ip).is_err()
     };
     let outside: Vec<_> = node.addresses.extract_if(.., is_outside).collect();
-    let refusal =
-        needed.err().or(outside.first().map(|unused| Refusal::UnusedAddress { address: unused.ip }));
+    let refusal = needed.err().or(outside
+        .first()
+        .map(|unused| Refusal::UnusedAddress { address: unused.ip }));
     for address in &node.addresses {
         if address.address_type == AddressType::CiliumInternalIp {
             in_overlay("CiliumInternalIP", &address.ip)?;
@@ -278,7 +331,11 @@ fn admit_node(rules: &AdmissionRules, mut node: Node) -> Result<Admitted, Refusa
         Some(refusal) if node_addresses.is_empty() => return Err(refusal),
         refusal => refusal.map(|refusal| (node.encode(&rules.origin).into(), refusal)),
     };
-    Ok(Admitted { node_addresses, reduced, ..Admitted::default() })
+    Ok(Admitted {
+        node_addresses,
+        reduced,
+        ..Admitted::default()
+    })
 }
 
 /// The addresses at which other nodes reach a node.
@@ -315,21 +372,32 @@ impl AdmissionRules {
 
     /// The CIDRs and node addresses of other clusters that overlap the peer's pod CIDRs. Usually there are none.
     pub(super) fn pod_ranges_of_others(&self) -> impl Iterator<Item = (&ClusterName, IpPrefix)> {
-        self.pod_cidrs.iter().flat_map(|cidr| self.clusters.overlaps(cidr, &self.origin.keyspace.cluster))
+        self.pod_cidrs
+            .iter()
+            .flat_map(|cidr| self.clusters.overlaps(cidr, &self.origin.keyspace.cluster))
     }
 
     /// Whether no other cluster uses the address of a node.
     pub(super) fn allows_node_at(&self, address: IpAddr) -> bool {
         let peer = &self.origin.keyspace.cluster;
-        self.node_owners.get(address).is_none_or(|owner| owner == peer)
-            && self.clusters.find_overlap(&IpPrefix::host(address), peer).is_none()
+        self.node_owners
+            .get(address)
+            .is_none_or(|owner| owner == peer)
+            && self
+                .clusters
+                .find_overlap(&IpPrefix::host(address), peer)
+                .is_none()
     }
 
     /// Checks a range that the peer assigns to pods.
     fn check_pod_range(&self, field: &'static str, range: &IpPrefix) -> Result<(), Refusal> {
         if !self.pod_cidrs.iter().any(|agreed| contains(agreed, range)) {
             let agreed = comma_separated(&self.pod_cidrs);
-            return Err(Refusal::OutsidePodCidrs { field, range: *range, agreed });
+            return Err(Refusal::OutsidePodCidrs {
+                field,
+                range: *range,
+                agreed,
+            });
         }
         // Pod CIDRs are compared when a peer is connected, but other clusters may get new nodes later.
         self.check_unused(field, range)
@@ -342,38 +410,69 @@ impl AdmissionRules {
             return Err(Refusal::NotAHost { field, address });
         }
         // Behind another CNI, both may share a subnet. It was agreed on for both then.
-        let is_shared = self.node_cidrs.as_ref().is_some_and(|cidrs| allows(cidrs, address));
-        if let Some(agreed) = self.pod_cidrs.iter().find(|agreed| !is_shared && agreed.contains(address)) {
-            return Err(Refusal::NodeInPodCidr { field, address, agreed: *agreed });
+        let is_shared = self
+            .node_cidrs
+            .as_ref()
+            .is_some_and(|cidrs| allows(cidrs, address));
+        if let Some(agreed) = self
+            .pod_cidrs
+            .iter()
+            .find(|agreed| !is_shared && agreed.contains(address))
+        {
+            return Err(Refusal::NodeInPodCidr {
+                field,
+                address,
+                agreed: *agreed,
+            });
         }
         self.check_unused(field, &range)
     }
 
     /// Checks that the peer may have a node at `address`.
     fn check_node_cidrs(&self, address: IpAddr) -> Result<(), Refusal> {
-        if self.node_cidrs.as_ref().is_none_or(|cidrs| allows(cidrs, address)) {
+        if self
+            .node_cidrs
+            .as_ref()
+            .is_none_or(|cidrs| allows(cidrs, address))
+        {
             return Ok(());
         }
-        Err(Refusal::OutsideNodeCidrs { address, peer: self.origin.keyspace.cluster.clone() })
+        Err(Refusal::OutsideNodeCidrs {
+            address,
+            peer: self.origin.keyspace.cluster.clone(),
+        })
     }
 
     /// Checks that no other peer has a node with one of the `addresses` of a node.
     fn check_owner(&self, addresses: &BTreeSet<IpAddr>) -> Result<(), Refusal> {
         let peer = &self.origin.keyspace.cluster;
         let owner = |address: &IpAddr| Some((*address, self.node_owners.get(*address)?));
-        match addresses.iter().filter_map(owner).find(|(_, owner)| *owner != peer) {
+        match addresses
+            .iter()
+            .filter_map(owner)
+            .find(|(_, owner)| *owner != peer)
+        {
             None => Ok(()),
-            Some((address, owner)) => {
-                Err(Refusal::NodeInUse { address, cluster: owner.clone(), claimed: addresses.clone() })
-            }
+            Some((address, owner)) => Err(Refusal::NodeInUse {
+                address,
+                cluster: owner.clone(),
+                claimed: addresses.clone(),
+            }),
         }
     }
 
     /// Checks that no other cluster uses an address of `range`.
     fn check_unused(&self, field: &'static str, range: &IpPrefix) -> Result<(), Refusal> {
-        let overlap = self.clusters.find_overlap(range, &self.origin.keyspace.cluster);
+        let overlap = self
+            .clusters
+            .find_overlap(range, &self.origin.keyspace.cluster);
         overlap.map_or(Ok(()), |(cluster, used)| {
-            Err(Refusal::AddressInUse { field, range: *range, used, cluster: cluster.clone() })
+            Err(Refusal::AddressInUse {
+                field,
+                range: *range,
+                used,
+                cluster: cluster.clone(),
+            })
         })
     }
 }
@@ -407,7 +506,11 @@ pub enum Refusal {
     #[error("{kind} are not copied from peers")]
     Kind { kind: Kind },
     #[error("{field} is {range}, which is not in the agreed pod CIDRs {agreed}")]
-    OutsidePodCidrs { field: &'static str, range: IpPrefix, agreed: String },
+    OutsidePodCidrs {
+        field: &'static str,
+        range: IpPrefix,
+        agreed: String,
+    },
     #[error(
         "node address {address} is not in the node CIDRs of {peer}; if it belongs to {peer}, allow it with clusterctl \
          node-cidrs --add"
@@ -417,7 +520,12 @@ pub enum Refusal {
     #[error("the external address {address} is not in the node CIDRs")]
     UnusedAddress { address: IpAddr },
     #[error("{field} is {range}, which overlaps {used} of cluster {cluster}")]
-    AddressInUse { field: &'static str, range: IpPrefix, used: IpPrefix, cluster: ClusterName },
+    AddressInUse {
+        field: &'static str,
+        range: IpPrefix,
+        used: IpPrefix,
+        cluster: ClusterName,
+    },
     #[error("its node address {address} is that of a node of cluster {cluster}")]
     NodeInUse {
         address: IpAddr,
@@ -427,11 +535,22 @@ pub enum Refusal {
     },
     /// Packets for a pod with this address would bypass the overlay.
     #[error("{field} is {address}, a node address in the pod CIDR {agreed}")]
-    NodeInPodCidr { field: &'static str, address: IpAddr, agreed: IpPrefix },
+    NodeInPodCidr {
+        field: &'static str,
+        address: IpAddr,
+        agreed: IpPrefix,
+    },
     #[error("{field} is {address}, which is not a host address")]
-    NotAHost { field: &'static str, address: IpAddr },
+    NotAHost {
+        field: &'static str,
+        address: IpAddr,
+    },
     #[error("the peer has more than {limit} {kind}, or more than {limit_bytes} bytes of them")]
-    TooMany { kind: Kind, limit: usize, limit_bytes: usize },
+    TooMany {
+        kind: Kind,
+        limit: usize,
+        limit_bytes: usize,
+    },
     #[error("the key contains an invalid name")]
     InvalidKey,
 }
@@ -442,9 +561,9 @@ impl Refusal {
         match self {
             Self::Record(error) => Rejection::reason(&error.rejection),
             Self::Kind { .. } => "kind",
-            Self::OutsidePodCidrs { .. } | Self::OutsideNodeCidrs { .. } | Self::UnusedAddress { .. } => {
-                "outside_agreed_ranges"
-            }
+            Self::OutsidePodCidrs { .. }
+            | Self::OutsideNodeCidrs { .. }
+            | Self::UnusedAddress { .. } => "outside_agreed_ranges",
             Self::AddressInUse { .. } | Self::NodeInUse { .. } => "address_taken",
             Self::NodeInPodCidr { .. } => "node_among_pods",
             Self::NotAHost { .. } => "no_host_address",

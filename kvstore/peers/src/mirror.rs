@@ -22,7 +22,9 @@ use landbridge_kvstore_client::Write;
 use landbridge_kvstore_schema::{KeyError, Keyspace, Kind, NamespacedName, RecordName};
 
 use self::slices::Slices;
-use super::admission::{AdmissionRules, Admitted, MAX_CIDRS, Refusal, admit, cidr_count, limit, limit_bytes};
+use super::admission::{
+    AdmissionRules, Admitted, MAX_CIDRS, Refusal, admit, cidr_count, limit, limit_bytes,
+};
 
 /// Maximum number of refused records in [`Counts::refusals`], and one more line per exceeded limit.
 pub const MAX_LISTED_REFUSALS: usize = 20;
@@ -102,7 +104,10 @@ impl Mirror {
     /// Reads the backends of services from endpoint slices, instead of service records.
     #[must_use]
     pub fn with_slices(self) -> Self {
-        Self { slices: Some(Slices::default()), ..self }
+        Self {
+            slices: Some(Slices::default()),
+            ..self
+        }
     }
 
     /// Adds or replaces a record of the peer. Returns the changes of the copy.
@@ -117,10 +122,15 @@ impl Mirror {
     }
 
     fn set_slice(&mut self, name: &NamespacedName, value: Option<&[u8]>) -> Vec<Write> {
-        let Some(slices) = &mut self.slices else { return Vec::new() };
+        let Some(slices) = &mut self.slices else {
+            return Vec::new();
+        };
         let services = slices.set(&self.rules.origin, name, value).into_iter();
         let writes = services.flat_map(|(name, record)| match record {
-            Some(record) => self.insert(RecordName::Service(name), record.encode(&self.rules.origin).into()),
+            Some(record) => self.insert(
+                RecordName::Service(name),
+                record.encode(&self.rules.origin).into(),
+            ),
             None => self.remove(&RecordName::Service(name)),
         });
         writes.collect()
@@ -164,15 +174,24 @@ impl Mirror {
     }
 
     fn remove(&mut self, name: &RecordName) -> Vec<Write> {
-        let removed = self.records.get_mut(&name.kind()).and_then(|records| records.remove(name));
-        let Some(Record { value, result }) = removed else { return Vec::new() };
+        let removed = self
+            .records
+            .get_mut(&name.kind())
+            .and_then(|records| records.remove(name));
+        let Some(Record { value, result }) = removed else {
+            return Vec::new();
+        };
         *self.bytes.entry(name.kind()).or_default() -= value.len();
         self.total_cidrs -= self.cidrs.remove(name).unwrap_or_default();
         self.refused.remove(&(name.kind(), name.clone()));
         self.node_changes += u64::from(name.kind() == Kind::Nodes);
-        let Ok(admitted) = result else { return Vec::new() };
+        let Ok(admitted) = result else {
+            return Vec::new();
+        };
         recount(&mut self.hosts, &admitted.host, []);
-        let delete = Write::Delete { key: self.copy.key(name) };
+        let delete = Write::Delete {
+            key: self.copy.key(name),
+        };
         let services = self.replace_node(&admitted.node_addresses, &BTreeSet::new());
         [delete].into_iter().chain(services).collect()
     }
@@ -185,21 +204,35 @@ impl Mirror {
         let affects_all = before.origin != rules.origin
             || before.pod_cidrs != rules.pod_cidrs
             || before.node_cidrs != rules.node_cidrs
-            || !before.pod_ranges_of_others().eq(rules.pod_ranges_of_others());
+            || !before
+                .pod_ranges_of_others()
+                .eq(rules.pod_ranges_of_others());
         let in_use = self.nodes.keys().chain(self.hosts.keys());
-        let lost: BTreeSet<IpAddr> =
-            in_use.copied().filter(|address| !rules.allows_node_at(*address)).collect();
+        let lost: BTreeSet<IpAddr> = in_use
+            .copied()
+            .filter(|address| !rules.allows_node_at(*address))
+            .collect();
         let is_affected = |record: &Record| match &record.result {
             _ if affects_all => true,
-            Ok(admitted) => {
-                admitted.node_addresses.iter().chain(&admitted.host).any(|address| lost.contains(address))
-            }
-            Err(refusal) => matches!(refusal, Refusal::NodeInUse { .. } | Refusal::AddressInUse { .. }),
+            Ok(admitted) => admitted
+                .node_addresses
+                .iter()
+                .chain(&admitted.host)
+                .any(|address| lost.contains(address)),
+            Err(refusal) => matches!(
+                refusal,
+                Refusal::NodeInUse { .. } | Refusal::AddressInUse { .. }
+            ),
         };
         let affected = if affects_all || !lost.is_empty() {
             values_of(self.records.values().flatten(), is_affected)
         } else {
-            values_of(self.refused.iter().map(|(kind, name)| (name, &self.records[kind][name])), is_affected)
+            values_of(
+                self.refused
+                    .iter()
+                    .map(|(kind, name)| (name, &self.records[kind][name])),
+                is_affected,
+            )
         };
         self.changes += u64::from(!affected.is_empty());
         self.recheck(affected)
@@ -207,7 +240,11 @@ impl Mirror {
 
     /// Returns the addresses of all nodes that are valid, whether another peer has them or not.
     pub fn claimed_nodes(&self) -> BTreeSet<IpAddr> {
-        let nodes = self.records.get(&Kind::Nodes).into_iter().flat_map(BTreeMap::values);
+        let nodes = self
+            .records
+            .get(&Kind::Nodes)
+            .into_iter()
+            .flat_map(BTreeMap::values);
         let claimed = nodes.filter_map(|record| match &record.result {
             Ok(admitted) => Some(&admitted.node_addresses),
             Err(Refusal::NodeInUse { claimed, .. }) => Some(claimed),
@@ -226,15 +263,26 @@ impl Mirror {
     /// `actual` has all records under the copy's prefixes.
     pub fn diff<'a>(&self, actual: impl IntoIterator<Item = (&'a str, &'a [u8])>) -> Vec<Write> {
         let actual: BTreeMap<_, _> = actual.into_iter().collect();
-        let desired: BTreeMap<String, &Bytes> =
-            self.copies().map(|(name, value)| (self.copy.key(name), value)).collect();
+        let desired: BTreeMap<String, &Bytes> = self
+            .copies()
+            .map(|(name, value)| (self.copy.key(name), value))
+            .collect();
         let puts = self.copies().filter_map(|(name, value)| {
             let key = self.copy.key(name);
-            (actual.get(key.as_str()) != Some(&&value[..])).then(|| Write::Put { key, value: value.to_vec() })
+            (actual.get(key.as_str()) != Some(&&value[..])).then(|| Write::Put {
+                key,
+                value: value.to_vec(),
+            })
         });
         // Reverse order: an address is deleted before its identity.
-        let stale = actual.keys().rev().filter(|key| !desired.contains_key(**key));
-        puts.chain(stale.map(|key| Write::Delete { key: (*key).to_owned() })).collect()
+        let stale = actual
+            .keys()
+            .rev()
+            .filter(|key| !desired.contains_key(**key));
+        puts.chain(stale.map(|key| Write::Delete {
+            key: (*key).to_owned(),
+        }))
+        .collect()
     }
 
     /// Increases whenever [`Mirror::counts`] may have changed.
@@ -244,20 +292,29 @@ impl Mirror {
 
     /// Counts admitted and refused records.
     pub fn counts(&self) -> Counts {
-        let admitted = self.records.iter().map(|(kind, records)| (*kind, records.len()));
-        let mut counts = Counts { admitted: admitted.collect(), ..Counts::default() };
+        let admitted = self
+            .records
+            .iter()
+            .map(|(kind, records)| (*kind, records.len()));
+        let mut counts = Counts {
+            admitted: admitted.collect(),
+            ..Counts::default()
+        };
         let mut harmless = Vec::new();
         for (kind, name) in &self.refused {
             let refusal = match &self.records[kind][name].result {
-                Ok(admitted) => {
-                    admitted.reduced.as_ref().map(|(_, refusal)| (refusal, "; the other ones are used"))
-                }
+                Ok(admitted) => admitted
+                    .reduced
+                    .as_ref()
+                    .map(|(_, refusal)| (refusal, "; the other ones are used")),
                 Err(refusal) => {
                     *counts.admitted.entry(*kind).or_default() -= 1;
                     Some((refusal, ""))
                 }
             };
-            let Some((refusal, remark)) = refusal else { continue };
+            let Some((refusal, remark)) = refusal else {
+                continue;
+            };
             let listed = if matches!(refusal, Refusal::UnusedAddress { .. }) {
                 &mut harmless
             } else {
@@ -271,24 +328,39 @@ impl Mirror {
         }
         counts.admitted.retain(|_, records| *records > 0);
         if !self.invalid_keys.is_empty() {
-            *counts.refused.entry(Refusal::InvalidKey.reason()).or_default() +=
-                self.invalid_keys.len() as u64;
+            *counts
+                .refused
+                .entry(Refusal::InvalidKey.reason())
+                .or_default() += self.invalid_keys.len() as u64;
             let room = MAX_LISTED_REFUSALS - counts.refusals.len();
             counts.refusals.extend(
-                self.invalid_keys.iter().take(room).map(|key| format!("{key:?}: {}", Refusal::InvalidKey)),
+                self.invalid_keys
+                    .iter()
+                    .take(room)
+                    .map(|key| format!("{key:?}: {}", Refusal::InvalidKey)),
             );
         }
         let of_kinds = self.overflow.iter().map(|(kind, records)| {
-            (Refusal::TooMany { kind: *kind, limit: limit(*kind), limit_bytes: limit_bytes(*kind) }, *records)
+            (
+                Refusal::TooMany {
+                    kind: *kind,
+                    limit: limit(*kind),
+                    limit_bytes: limit_bytes(*kind),
+                },
+                *records,
+            )
         });
-        let of_cidrs = (self.cidr_overflow > 0).then_some((Refusal::TooManyCidrs, self.cidr_overflow));
+        let of_cidrs =
+            (self.cidr_overflow > 0).then_some((Refusal::TooManyCidrs, self.cidr_overflow));
         for (refusal, records) in of_kinds.chain(of_cidrs) {
             *counts.refused.entry(refusal.reason()).or_default() += records;
             counts.refusals.push(refusal.to_string());
         }
         for (name, refusal) in self.slices.iter().flat_map(|slices| &slices.refused) {
             *counts.refused.entry(refusal.reason()).or_default() += 1;
-            counts.refusals.push(format!("endpoint slice {name}: {refusal}"));
+            counts
+                .refusals
+                .push(format!("endpoint slice {name}: {refusal}"));
         }
         counts.refusals.extend(harmless);
         counts
@@ -299,16 +371,25 @@ impl Mirror {
     pub fn needs_relist(&self) -> bool {
         let len = |kind| self.records.get(&kind).map_or(0, BTreeMap::len);
         let bytes = |kind| self.bytes.get(&kind).copied().unwrap_or_default();
-        let has_room = |kind| len(kind) < limit(kind) / 10 * 9 && bytes(kind) < limit_bytes(kind) / 10 * 9;
+        let has_room =
+            |kind| len(kind) < limit(kind) / 10 * 9 && bytes(kind) < limit_bytes(kind) / 10 * 9;
         self.overflow.keys().any(|kind| has_room(*kind))
             || (self.cidr_overflow > 0 && self.total_cidrs < MAX_CIDRS / 10 * 9)
     }
 
     /// Checks a record and stores it with the result. Returns the changes of the copy.
     fn check(&mut self, name: RecordName, value: Bytes) -> Vec<Write> {
-        let result = admit(&self.rules, |address| self.nodes.contains_key(&address), &name, &value);
+        let result = admit(
+            &self.rules,
+            |address| self.nodes.contains_key(&address),
+            &name,
+            &value,
+        );
         let key = self.copy.key(&name);
-        if result.as_ref().is_ok_and(|admitted| admitted.reduced.is_none()) {
+        if result
+            .as_ref()
+            .is_ok_and(|admitted| admitted.reduced.is_none())
+        {
             self.refused.remove(&(name.kind(), name.clone()));
         } else {
             self.refused.insert((name.kind(), name.clone()));
@@ -316,15 +397,30 @@ impl Mirror {
         let record = Record { value, result };
         let copy = record.copy().cloned();
         let nodes = |record: &Record| {
-            record.result.as_ref().map(|admitted| admitted.node_addresses.clone()).unwrap_or_default()
+            record
+                .result
+                .as_ref()
+                .map(|admitted| admitted.node_addresses.clone())
+                .unwrap_or_default()
         };
         let (new, host) = (nodes(&record), record.host());
         self.node_changes += u64::from(name.kind() == Kind::Nodes);
-        let before = self.records.entry(name.kind()).or_default().insert(name, record);
-        recount(&mut self.hosts, &before.as_ref().and_then(Record::host), &host);
+        let before = self
+            .records
+            .entry(name.kind())
+            .or_default()
+            .insert(name, record);
+        recount(
+            &mut self.hosts,
+            &before.as_ref().and_then(Record::host),
+            &host,
+        );
         let write = match (before.as_ref().and_then(Record::copy), copy) {
             (Some(before), Some(copy)) if *before == copy => None,
-            (_, Some(copy)) => Some(Write::Put { key, value: copy.into() }),
+            (_, Some(copy)) => Some(Write::Put {
+                key,
+                value: copy.into(),
+            }),
             (Some(_), None) => Some(Write::Delete { key }),
             (None, None) => None,
         };
@@ -346,7 +442,10 @@ impl Mirror {
     }
 
     fn recheck(&mut self, records: Vec<(RecordName, Bytes)>) -> Vec<Write> {
-        records.into_iter().flat_map(|(name, value)| self.check(name, value)).collect()
+        records
+            .into_iter()
+            .flat_map(|(name, value)| self.check(name, value))
+            .collect()
     }
 
     fn parse_key(&mut self, key: &str) -> Option<RecordName> {
@@ -355,7 +454,8 @@ impl Mirror {
             // The peer may use kinds and versions that this version does not know.
             Err(KeyError::OtherKeyspace { .. }) => None,
             Err(KeyError::InvalidName { .. }) => {
-                if self.invalid_keys.len() < MAX_INVALID_KEYS && key.len() <= MAX_INVALID_KEY_BYTES {
+                if self.invalid_keys.len() < MAX_INVALID_KEYS && key.len() <= MAX_INVALID_KEY_BYTES
+                {
                     self.invalid_keys.insert(key.to_owned());
                 }
                 None
@@ -365,7 +465,10 @@ impl Mirror {
 
     /// The values in the copy.
     fn copies(&self) -> impl Iterator<Item = (&RecordName, &Bytes)> {
-        self.records.values().flatten().filter_map(|(name, record)| Some((name, record.copy()?)))
+        self.records
+            .values()
+            .flatten()
+            .filter_map(|(name, record)| Some((name, record.copy()?)))
     }
 }
 
@@ -374,7 +477,9 @@ fn values_of<'a>(
     is_wanted: impl Fn(&Record) -> bool,
 ) -> Vec<(RecordName, Bytes)> {
     let wanted = records.filter(|(_, record)| is_wanted(record));
-    wanted.map(|(name, record)| (name.clone(), record.value.clone())).collect()
+    wanted
+        .map(|(name, record)| (name.clone(), record.value.clone()))
+        .collect()
 }
 
 /// Counts the `new` addresses of a record instead of its `old` ones.
@@ -387,7 +492,9 @@ fn recount<'a>(
         *counts.entry(*address).or_default() += 1;
     }
     for address in old {
-        let count = counts.get_mut(address).expect("an address was counted when it came");
+        let count = counts
+            .get_mut(address)
+            .expect("an address was counted when it came");
         *count -= 1;
         if *count == 0 {
             counts.remove(address);
@@ -404,7 +511,12 @@ impl Record {
     /// The value in the copy; `None` if the record is refused.
     fn copy(&self) -> Option<&Bytes> {
         let admitted = self.result.as_ref().ok()?;
-        Some(admitted.reduced.as_ref().map_or(&self.value, |(reduced, _)| reduced))
+        Some(
+            admitted
+                .reduced
+                .as_ref()
+                .map_or(&self.value, |(reduced, _)| reduced),
+        )
     }
 }
 

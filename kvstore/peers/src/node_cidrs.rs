@@ -24,8 +24,15 @@ pub const MAX_INVITED_CIDRS: usize = 64;
 
 /// RFC 1918, 6598, 2544 and 4193.
 static PRIVATE: LazyLock<[IpPrefix; 6]> = LazyLock::new(|| {
-    ["10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "198.18.0.0/15", "fc00::/7"]
-        .map(|text| text.parse().expect("these are ranges"))
+    [
+        "10.0.0.0/8",
+        "172.16.0.0/12",
+        "192.168.0.0/16",
+        "100.64.0.0/10",
+        "198.18.0.0/15",
+        "fc00::/7",
+    ]
+    .map(|text| text.parse().expect("these are ranges"))
 });
 
 /// Whether all addresses of `cidr` are for private networks.
@@ -45,7 +52,9 @@ pub fn min_len(address: IpAddr) -> u8 {
 /// Returns the default CIDR for the address of a node. `subnets` are the networks of that node, if they are known.
 pub fn default_cidr(address: IpAddr, subnets: &[IpPrefix]) -> IpPrefix {
     let host = IpPrefix::host(address);
-    let subnet = subnets.iter().find(|subnet| subnet.contains(address) && **subnet != host);
+    let subnet = subnets
+        .iter()
+        .find(|subnet| subnet.contains(address) && **subnet != host);
     let len = match (subnet, address) {
         (Some(subnet), _) => subnet.len().max(min_len(address)),
         (None, IpAddr::V4(_)) if is_private(&host) => 24,
@@ -57,9 +66,16 @@ pub fn default_cidr(address: IpAddr, subnets: &[IpPrefix]) -> IpPrefix {
 
 /// Returns the addresses that other nodes send to: the internal ones. A node without any is reached at the others.
 pub fn needed_addresses(node: &Node) -> Vec<IpAddr> {
-    let internal = node.addresses.iter().filter(|address| address.address_type == AddressType::InternalIp);
+    let internal = node
+        .addresses
+        .iter()
+        .filter(|address| address.address_type == AddressType::InternalIp);
     let internal: Vec<_> = internal.map(|address| address.ip).collect();
-    if internal.is_empty() { underlay_addresses(node).collect() } else { internal }
+    if internal.is_empty() {
+        underlay_addresses(node).collect()
+    } else {
+        internal
+    }
 }
 
 /// Sorts CIDRs, and leaves out those that another one contains.
@@ -100,15 +116,44 @@ mod tests {
 
     #[test]
     fn a_cidr_inside_of_another_one_is_left_out() {
-        let cidrs = ["fd00::/64", "10.0.1.0/24", "10.1.0.0/24", "10.0.0.0/24", "10.0.0.0/16", "10.1.0.0/24"];
+        let cidrs = [
+            "fd00::/64",
+            "10.0.1.0/24",
+            "10.1.0.0/24",
+            "10.0.0.0/24",
+            "10.0.0.0/16",
+            "10.1.0.0/24",
+        ];
         let merged = merged(cidrs.map(|cidr| cidr.parse().unwrap()));
-        assert_eq!(comma_separated(merged), "10.0.0.0/16, 10.1.0.0/24, fd00::/64");
+        assert_eq!(
+            comma_separated(merged),
+            "10.0.0.0/16, 10.1.0.0/24, fd00::/64"
+        );
     }
 
     #[test]
     fn a_cidr_with_any_public_address_is_not_private() {
         let private = |cidr: &str| is_private(&cidr.parse().unwrap());
-        assert!(!["8.8.8.0/24", "0.0.0.0/0", "10.0.0.0/7", "2001:db8::/32", "::/0"].into_iter().any(private));
-        assert!(["10.0.0.0/8", "172.31.0.0/16", "100.64.0.0/10", "fd10:1::/32"].into_iter().all(private));
+        assert!(
+            ![
+                "8.8.8.0/24",
+                "0.0.0.0/0",
+                "10.0.0.0/7",
+                "2001:db8::/32",
+                "::/0"
+            ]
+            .into_iter()
+            .any(private)
+        );
+        assert!(
+            [
+                "10.0.0.0/8",
+                "172.31.0.0/16",
+                "100.64.0.0/10",
+                "fd10:1::/32"
+            ]
+            .into_iter()
+            .all(private)
+        );
     }
 }

@@ -45,7 +45,10 @@ impl NodeOwners {
 
     /// Returns the node addresses of a peer.
     pub fn of(&self, peer: &ClusterName) -> impl Iterator<Item = IpAddr> {
-        self.0.iter().filter(move |(_, owner)| owner.peer == *peer).map(|(address, _)| *address)
+        self.0
+            .iter()
+            .filter(move |(_, owner)| owner.peer == *peer)
+            .map(|(address, _)| *address)
     }
 
     /// Returns the owners after the peers have published `claims`. Peers without an entry there are disconnected.
@@ -55,13 +58,24 @@ impl NodeOwners {
             let is_claimed = claims.get(&owner.peer)?.contains(address);
             let withdrawn = (!is_claimed).then(|| owner.withdrawn.unwrap_or(now));
             let is_over = withdrawn.is_some_and(|since| now.duration_since(since) >= HOLD_TIME);
-            (!is_over).then(|| (*address, Owner { peer: owner.peer.clone(), withdrawn }))
+            (!is_over).then(|| {
+                (
+                    *address,
+                    Owner {
+                        peer: owner.peer.clone(),
+                        withdrawn,
+                    },
+                )
+            })
         });
         let mut owners: BTreeMap<_, _> = kept.collect();
         release_oldest(&mut owners);
         for (peer, nodes) in claims {
             for address in nodes {
-                owners.entry(*address).or_insert_with(|| Owner { peer: peer.clone(), withdrawn: None });
+                owners.entry(*address).or_insert_with(|| Owner {
+                    peer: peer.clone(),
+                    withdrawn: None,
+                });
             }
         }
         Self(owners)
@@ -76,11 +90,14 @@ impl NodeOwners {
 
 /// Releases the withdrawn addresses of each peer beyond [`MAX_WITHDRAWN`].
 fn release_oldest(owners: &mut BTreeMap<IpAddr, Owner>) {
-    let withdrawn =
-        owners.iter().filter_map(|(address, owner)| Some((&owner.peer, Reverse(owner.withdrawn?), *address)));
+    let withdrawn = owners
+        .iter()
+        .filter_map(|(address, owner)| Some((&owner.peer, Reverse(owner.withdrawn?), *address)));
     let mut withdrawn: Vec<_> = withdrawn.collect();
     withdrawn.sort_unstable();
-    let oldest = withdrawn.chunk_by(|a, b| a.0 == b.0).flat_map(|of_peer| of_peer.iter().skip(MAX_WITHDRAWN));
+    let oldest = withdrawn
+        .chunk_by(|a, b| a.0 == b.0)
+        .flat_map(|of_peer| of_peer.iter().skip(MAX_WITHDRAWN));
     let oldest: Vec<_> = oldest.map(|(.., address)| *address).collect();
     for address in oldest {
         owners.remove(&address);
@@ -96,13 +113,23 @@ pub async fn copied_nodes(
     peer: &ClusterName,
     cluster_id: ClusterId,
 ) -> Result<BTreeSet<IpAddr>, ClientError> {
-    let origin = Origin { keyspace: Keyspace::cache(peer.clone()), cluster_id };
-    let copies = local_store.list(origin.keyspace.watch_prefix(Kind::Nodes).as_str()).await?.key_values;
-    let nodes = copies.iter().filter_map(|copy| match origin.keyspace.parse(copy.key.as_bytes()) {
-        Ok(RecordName::Node(name)) => Node::decode(&origin, &name, &copy.value).ok(),
-        _ => None,
-    });
-    Ok(nodes.flat_map(|node| underlay_addresses(&node).collect::<Vec<_>>()).collect())
+    let origin = Origin {
+        keyspace: Keyspace::cache(peer.clone()),
+        cluster_id,
+    };
+    let copies = local_store
+        .list(origin.keyspace.watch_prefix(Kind::Nodes).as_str())
+        .await?
+        .key_values;
+    let nodes = copies
+        .iter()
+        .filter_map(|copy| match origin.keyspace.parse(copy.key.as_bytes()) {
+            Ok(RecordName::Node(name)) => Node::decode(&origin, &name, &copy.value).ok(),
+            _ => None,
+        });
+    Ok(nodes
+        .flat_map(|node| underlay_addresses(&node).collect::<Vec<_>>())
+        .collect())
 }
 
 #[cfg(test)]
@@ -114,13 +141,20 @@ mod tests {
         let [lyon, nice] = ["lyon", "nice"].map(|name| ClusterName::new(name).unwrap());
         let address = |number: usize| IpAddr::from(u32::try_from(number).unwrap().to_be_bytes());
         let (start, of_nice) = (Instant::now(), IpAddr::from([172, 30, 3, 1]));
-        let mut owners = NodeOwners::default().update(&[(nice.clone(), [of_nice].into())].into(), start);
+        let mut owners =
+            NodeOwners::default().update(&[(nice.clone(), [of_nice].into())].into(), start);
         for (round, seconds) in (0..4).zip(1..) {
-            let of_lyon = (round * MAX_WITHDRAWN..(round + 1) * MAX_WITHDRAWN).map(address).collect();
+            let of_lyon = (round * MAX_WITHDRAWN..(round + 1) * MAX_WITHDRAWN)
+                .map(address)
+                .collect();
             let claims = [(lyon.clone(), of_lyon), (nice.clone(), BTreeSet::new())];
             owners = owners.update(&claims.into(), start + Duration::from_secs(seconds));
         }
-        assert!(owners.of(&lyon).eq((2 * MAX_WITHDRAWN..4 * MAX_WITHDRAWN).map(address)));
+        assert!(
+            owners
+                .of(&lyon)
+                .eq((2 * MAX_WITHDRAWN..4 * MAX_WITHDRAWN).map(address))
+        );
         assert_eq!(owners.get(of_nice), Some(&nice));
     }
 
@@ -130,7 +164,10 @@ mod tests {
         let address = |last: u8| IpAddr::from([172, 30, 1, last]);
         let claims = |of_lyon: &[u8], of_nice: &[u8]| {
             let addresses = |lasts: &[u8]| lasts.iter().map(|last| address(*last)).collect();
-            BTreeMap::from([(lyon.clone(), addresses(of_lyon)), (nice.clone(), addresses(of_nice))])
+            BTreeMap::from([
+                (lyon.clone(), addresses(of_lyon)),
+                (nice.clone(), addresses(of_nice)),
+            ])
         };
         let start = Instant::now();
         let owners = NodeOwners::default().update(&claims(&[], &[1, 2]), start);
@@ -146,12 +183,17 @@ mod tests {
         assert_eq!(owners.get(address(1)), Some(&nice));
 
         // It does not return.
-        assert!(!owners.is_update_due(start + HOLD_TIME) && owners.is_update_due(start + 2 * HOLD_TIME));
+        assert!(
+            !owners.is_update_due(start + HOLD_TIME) && owners.is_update_due(start + 2 * HOLD_TIME)
+        );
         let owners = owners.update(&claims(&[1, 3], &[2]), start + 2 * HOLD_TIME);
         assert_eq!(owners.get(address(1)), Some(&lyon));
         // Disconnected peers have no addresses.
         let only_nice = BTreeMap::from([(nice.clone(), BTreeSet::from([address(3)]))]);
         let owners = owners.update(&only_nice, start);
-        assert_eq!([1, 3].map(|last| owners.get(address(last))), [None, Some(&nice)]);
+        assert_eq!(
+            [1, 3].map(|last| owners.get(address(last))),
+            [None, Some(&nice)]
+        );
     }
 }

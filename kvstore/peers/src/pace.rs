@@ -50,7 +50,10 @@ impl Pace {
 
     /// The first turn after `last`. It is at most `interval` later, which has whole seconds.
     fn next_turn(&self, last: Instant, interval: Duration) -> Instant {
-        let (second, interval) = (last.duration_since(self.start).as_secs(), interval.as_secs());
+        let (second, interval) = (
+            last.duration_since(self.start).as_secs(),
+            interval.as_secs(),
+        );
         let since_turn = (second + u64::from(self.peer_id)) % interval;
         self.start + Duration::from_secs(second + interval - since_turn)
     }
@@ -67,7 +70,11 @@ mod tests {
     use super::*;
 
     fn pace(peers: usize, peer_id: u16, start: Instant) -> Pace {
-        Pace { peer_count: watch::channel(peers).1, start, peer_id }
+        Pace {
+            peer_count: watch::channel(peers).1,
+            start,
+            peer_id,
+        }
     }
 
     #[test]
@@ -75,19 +82,32 @@ mod tests {
         let start = Instant::now();
         let seconds = [0, 25, 26, 250].map(|peers| {
             let pace = pace(peers, 0, start);
-            [pace.next_probe(start) - start, pace.next_check(start) - start, pace.progress_interval()]
-                .map(|interval| interval.as_secs())
+            [
+                pace.next_probe(start) - start,
+                pace.next_check(start) - start,
+                pace.progress_interval(),
+            ]
+            .map(|interval| interval.as_secs())
         });
-        assert_eq!(seconds, [[1, 10, 15], [1, 10, 15], [2, 20, 30], [10, 60, 60]]);
+        assert_eq!(
+            seconds,
+            [[1, 10, 15], [1, 10, 15], [2, 20, 30], [10, 60, 60]]
+        );
     }
 
     #[test]
     fn peers_take_turns_at_whole_seconds() {
         let start = Instant::now();
         let last = start + Duration::from_millis(100_300);
-        let turns: Vec<_> = (1..=250).map(|id| pace(250, id, start).next_probe(last) - start).collect();
+        let turns: Vec<_> = (1..=250)
+            .map(|id| pace(250, id, start).next_probe(last) - start)
+            .collect();
         for second in (101..=110).map(Duration::from_secs) {
-            assert_eq!(turns.iter().filter(|turn| **turn == second).count(), GROUP_LEN, "{second:?}");
+            assert_eq!(
+                turns.iter().filter(|turn| **turn == second).count(),
+                GROUP_LEN,
+                "{second:?}"
+            );
         }
     }
 }

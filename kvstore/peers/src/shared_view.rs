@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use landbridge_kvstore_client::{FeedEvent, KvClient};
 use landbridge_kvstore_schema::{
-    Area, AuthenticationRules, ClientView, ClusterName, Drains, StoreEndpoints, TrustBundle, WantedLabels,
-    certificate_request_key, signed_certificate_key,
+    Area, AuthenticationRules, ClientView, ClusterName, Drains, StoreEndpoints, TrustBundle,
+    WantedLabels, certificate_request_key, signed_certificate_key,
 };
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -56,7 +56,9 @@ pub fn current(view: &SharedView) -> Option<SharedRecords> {
 
 /// Waits until the records are current, or are no longer watched.
 pub async fn wait_until_current(view: &mut SharedView) {
-    let _ = view.wait_for(|records| records.as_ref().is_some_and(|records| records.is_current)).await;
+    let _ = view
+        .wait_for(|records| records.as_ref().is_some_and(|records| records.is_current))
+        .await;
 }
 
 /// Watches the records of one peer.
@@ -76,11 +78,16 @@ impl SharedWatcher {
         let prefix = Area::Shared.prefix();
         let mut pause = Duration::ZERO;
         loop {
-            let mut feed =
-                self.peer_store.feed_with_limit(prefix.as_str(), MAX_KEYS, self.pace.progress_interval());
+            let mut feed = self.peer_store.feed_with_limit(
+                prefix.as_str(),
+                MAX_KEYS,
+                self.pace.progress_interval(),
+            );
             let (mut reader, started) = (Reader::new(&self.cluster, &self.view), Instant::now());
             let shortest = loop {
-                let Some(event) = feed.next().await else { return };
+                let Some(event) = feed.next().await else {
+                    return;
+                };
                 if let FeedEvent::TooManyKeys { .. } | FeedEvent::Synced { .. } = event {
                     self.report(matches!(event, FeedEvent::TooManyKeys { .. }));
                 }
@@ -106,7 +113,11 @@ impl SharedWatcher {
 
 /// Doubles the pause while watches end soon: a peer may answer each list, and cancel each watch.
 fn next_pause(last: Duration, watched_for: Duration) -> Duration {
-    if watched_for < STABLE_TIME { (2 * last).min(RELIST_INTERVAL) } else { Duration::ZERO }
+    if watched_for < STABLE_TIME {
+        (2 * last).min(RELIST_INTERVAL)
+    } else {
+        Duration::ZERO
+    }
 }
 
 /// Applies the events of one feed to the view.
@@ -130,7 +141,11 @@ impl<'a> Reader<'a> {
             certificate_request_key(cluster),
             signed_certificate_key(cluster),
         ];
-        Self { keys: keys.map(|key| key.to_string()), listed: Some(SharedRecords::default()), view }
+        Self {
+            keys: keys.map(|key| key.to_string()),
+            listed: Some(SharedRecords::default()),
+            view,
+        }
     }
 
     /// Returns the shortest pause until the next feed, if this one has to end.
@@ -140,11 +155,16 @@ impl<'a> Reader<'a> {
             FeedEvent::Delete { key, .. } => self.set(&key, None),
             FeedEvent::Synced { .. } => {
                 if let Some(records) = self.listed.take() {
-                    self.view.send_replace(Some(SharedRecords { is_current: true, ..records }));
+                    self.view.send_replace(Some(SharedRecords {
+                        is_current: true,
+                        ..records
+                    }));
                 }
             }
             // A resumed watch would miss writes if the peer's store was restored meanwhile. A certificate request is written once.
-            FeedEvent::Interrupted { .. } if self.listed.is_none() => return Some(self.end(SHORTEST_PAUSE)),
+            FeedEvent::Interrupted { .. } if self.listed.is_none() => {
+                return Some(self.end(SHORTEST_PAUSE));
+            }
             FeedEvent::TooManyKeys { .. } => return Some(self.end(RELIST_INTERVAL)),
             FeedEvent::Progress { .. } | FeedEvent::Interrupted { .. } => {}
         }
@@ -152,7 +172,9 @@ impl<'a> Reader<'a> {
     }
 
     fn set(&mut self, key: &str, value: Option<&[u8]>) {
-        let Some(index) = self.keys.iter().position(|own| own == key) else { return };
+        let Some(index) = self.keys.iter().position(|own| own == key) else {
+            return;
+        };
         let value = value.map(|value| value[..value.len().min(MAX_VALUE_BYTES)].into());
         let set = |records: &mut SharedRecords| {
             let SharedRecords {
@@ -179,12 +201,17 @@ impl<'a> Reader<'a> {
         };
         match &mut self.listed {
             Some(records) => set(records),
-            None => self.view.send_modify(|view| set(view.get_or_insert_default())),
+            None => self
+                .view
+                .send_modify(|view| set(view.get_or_insert_default())),
         }
     }
 
     fn end(&self, pause: Duration) -> Duration {
-        self.view.send_modify(|view| view.iter_mut().for_each(|records| records.is_current = false));
+        self.view.send_modify(|view| {
+            view.iter_mut()
+                .for_each(|records| records.is_current = false)
+        });
         pause
     }
 }
@@ -196,9 +223,13 @@ mod tests {
     #[test]
     fn a_peer_that_ends_each_watch_is_listed_less_and_less_often() {
         let after_short_watch = |last: &Duration| Some(next_pause(*last, Duration::ZERO));
-        let pauses: Vec<_> =
-            std::iter::successors(Some(SHORTEST_PAUSE), after_short_watch).take(12).collect();
-        assert!(pauses.is_sorted() && pauses[10..] == [RELIST_INTERVAL; 2], "{pauses:?}");
+        let pauses: Vec<_> = std::iter::successors(Some(SHORTEST_PAUSE), after_short_watch)
+            .take(12)
+            .collect();
+        assert!(
+            pauses.is_sorted() && pauses[10..] == [RELIST_INTERVAL; 2],
+            "{pauses:?}"
+        );
         assert_eq!(next_pause(RELIST_INTERVAL, STABLE_TIME), Duration::ZERO);
     }
 
@@ -207,15 +238,25 @@ mod tests {
     fn records_stay_until_the_next_list_is_complete() {
         let (sender, view) = watch::channel(None);
         let [paris, nice] = ["paris", "nice"].map(|name| ClusterName::new(name).unwrap());
-        let drains = || view.borrow().as_ref().and_then(|records: &SharedRecords| records.drains.clone());
+        let drains = || {
+            view.borrow()
+                .as_ref()
+                .and_then(|records: &SharedRecords| records.drains.clone())
+        };
         let mut reader = Reader::new(&paris, &sender);
-        reader.set(&certificate_request_key(&nice).to_string(), Some(b"for another cluster"));
+        reader.set(
+            &certificate_request_key(&nice).to_string(),
+            Some(b"for another cluster"),
+        );
         assert!(view.borrow().is_none());
         reader.apply(FeedEvent::Synced { revision: 1 });
         assert_eq!(current(&view).unwrap().certificate_request, None);
 
         reader.set(&Drains::key().to_string(), Some(b"drained"));
-        assert_eq!(reader.apply(FeedEvent::TooManyKeys { limit: 1 }), Some(RELIST_INTERVAL));
+        assert_eq!(
+            reader.apply(FeedEvent::TooManyKeys { limit: 1 }),
+            Some(RELIST_INTERVAL)
+        );
         let mut reader = Reader::new(&paris, &sender);
         reader.set(&WantedLabels::key().to_string(), Some(b"labels"));
         assert!(current(&view).is_none() && drains().is_some());

@@ -54,7 +54,9 @@ impl PeerState {
     /// The state before the first response.
     pub fn new() -> Self {
         Self {
-            phase: Phase::Connecting { waiting_for: "the first response of its store".to_owned() },
+            phase: Phase::Connecting {
+                waiting_for: "the first response of its store".to_owned(),
+            },
             outage: None,
             revision: 0,
             mirrored_revision: 0,
@@ -81,11 +83,16 @@ impl PeerState {
             let seconds = now.saturating_duration_since(outage.since).as_secs();
             return (
                 "unreachable",
-                format!("no response from its store for {seconds} s: {}", outage.message),
+                format!(
+                    "no response from its store for {seconds} s: {}",
+                    outage.message
+                ),
             );
         }
         match &self.phase {
-            Phase::Connecting { waiting_for } => ("connecting", format!("waiting for {waiting_for}")),
+            Phase::Connecting { waiting_for } => {
+                ("connecting", format!("waiting for {waiting_for}"))
+            }
             Phase::Syncing { waiting_for } => ("syncing", format!("waiting for {waiting_for}")),
             Phase::Synced => ("synced", String::new()),
         }

@@ -92,7 +92,11 @@ impl<D: Destination> PeerWatcher<D> {
                     state.outage = Some(Outage { since, message });
                 }
             });
-            let next = if result.is_ok() { self.pace.next_probe(started) } else { started + PROBE_INTERVAL };
+            let next = if result.is_ok() {
+                self.pace.next_probe(started)
+            } else {
+                started + PROBE_INTERVAL
+            };
             sleep_until(next).await;
         }
     }
@@ -120,8 +124,9 @@ impl<D: Destination> PeerWatcher<D> {
 
     /// Sets the revision of the peer up to which this replica has all records.
     fn set_mirrored(&self, revision: i64) {
-        self.state
-            .send_if_modified(|state| std::mem::replace(&mut state.mirrored_revision, revision) != revision);
+        self.state.send_if_modified(|state| {
+            std::mem::replace(&mut state.mirrored_revision, revision) != revision
+        });
     }
 
     /// Waits until the peer's config has the ID that was agreed on.
@@ -129,7 +134,9 @@ impl<D: Destination> PeerWatcher<D> {
         loop {
             match self.read_config().await {
                 Ok(config) => return config,
-                Err(ConfigError::Unavailable(waiting_for) | ConfigError::NotAgreed(waiting_for)) => {
+                Err(
+                    ConfigError::Unavailable(waiting_for) | ConfigError::NotAgreed(waiting_for),
+                ) => {
                     self.set_phase(Phase::Connecting { waiting_for });
                 }
             }
@@ -140,8 +147,8 @@ impl<D: Destination> PeerWatcher<D> {
     async fn read_config(&self) -> Result<ClusterConfig, ConfigError> {
         let agreed_id = self.rules.borrow().origin.cluster_id;
         let record = self.peer_store.get(&cluster_config_key(&self.name)).await;
-        let record =
-            record.map_err(|error| ConfigError::Unavailable(format!("its config: {}", chain(&error))))?;
+        let record = record
+            .map_err(|error| ConfigError::Unavailable(format!("its config: {}", chain(&error))))?;
         let not_agreed = |waiting_for| Err(ConfigError::NotAgreed(waiting_for));
         let Some(record) = record else {
             let name = &self.name;
@@ -149,10 +156,13 @@ impl<D: Destination> PeerWatcher<D> {
                 "its config: its store has no config of cluster {name}; is its apiserver publishing?"
             ));
         };
-        let config = match ClusterConfig::decode(&self.name, agreed_id.max_clusters(), &record.value) {
-            Ok(config) => config,
-            Err(error) => return not_agreed(format!("its config, which is invalid: {}", chain(&error))),
-        };
+        let config =
+            match ClusterConfig::decode(&self.name, agreed_id.max_clusters(), &record.value) {
+                Ok(config) => config,
+                Err(error) => {
+                    return not_agreed(format!("its config, which is invalid: {}", chain(&error)));
+                }
+            };
         let id = config.id;
         if id != agreed_id {
             return not_agreed(format!(
@@ -162,7 +172,8 @@ impl<D: Destination> PeerWatcher<D> {
         }
         if config.capabilities.cached {
             return not_agreed(
-                "its config: its store has only a copy of the cluster; connect the cluster itself".into(),
+                "its config: its store has only a copy of the cluster; connect the cluster itself"
+                    .into(),
             );
         }
         Ok(config)
@@ -180,7 +191,10 @@ impl<D: Destination> PeerWatcher<D> {
         };
         let mut feed = open();
         while !missing.is_empty() {
-            let waiting_for = format!("its apiserver to publish all records: {} missing", missing.join(", "));
+            let waiting_for = format!(
+                "its apiserver to publish all records: {} missing",
+                missing.join(", ")
+            );
             self.set_phase(Phase::Syncing { waiting_for });
             match feed.next().await {
                 Some(FeedEvent::Upsert(canary)) => missing.retain(|key| *key != canary.key),
@@ -201,12 +215,17 @@ impl<D: Destination> PeerWatcher<D> {
             rules.borrow_and_update().clone(),
             config.capabilities.endpoint_slices_export_mode,
         );
-        let mut feed =
-            self.peer_store.feed_with_limit(STATE_PREFIX, MAX_RECORDS, self.pace.progress_interval());
+        let mut feed = self.peer_store.feed_with_limit(
+            STATE_PREFIX,
+            MAX_RECORDS,
+            self.pace.progress_interval(),
+        );
         let mut ticks = interval(CHECK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (mut config_read, started) = (Instant::now(), Instant::now());
-        self.set_phase(Phase::Syncing { waiting_for: "the list of its records".to_owned() });
+        self.set_phase(Phase::Syncing {
+            waiting_for: "the list of its records".to_owned(),
+        });
         loop {
             let next_config_read = self.pace.next_check(config_read);
             tokio::select! {
@@ -291,13 +310,25 @@ impl<D: Destination> PeerWatcher<D> {
     /// Keys of the peer's canaries. Each says that all records of one kind are published.
     fn canaries(&self, config: &ClusterConfig) -> Vec<String> {
         let keyspace = self.rules.borrow().origin.keyspace.clone();
-        let Capabilities { endpoint_slices_export_mode: mode, service_exports_enabled, .. } =
-            &config.capabilities;
+        let Capabilities {
+            endpoint_slices_export_mode: mode,
+            service_exports_enabled,
+            ..
+        } = &config.capabilities;
         let has_only_slices = *mode == EndpointSlicesExportMode::EndpointSlicesOnly;
-        let kinds = KINDS
-            .map(|kind| if kind == Kind::Services && has_only_slices { Kind::EndpointSlices } else { kind });
+        let kinds = KINDS.map(|kind| {
+            if kind == Kind::Services && has_only_slices {
+                Kind::EndpointSlices
+            } else {
+                kind
+            }
+        });
         let exports = (*service_exports_enabled == Some(true)).then_some(Kind::ServiceExports);
-        kinds.into_iter().chain(exports).map(|kind| keyspace.canary(kind)).collect()
+        kinds
+            .into_iter()
+            .chain(exports)
+            .map(|kind| keyspace.canary(kind))
+            .collect()
     }
 
     async fn write(&self, records: &mut PeerRecords) {
@@ -313,7 +344,11 @@ impl<D: Destination> PeerWatcher<D> {
         let mut may_write = self.may_write.clone();
         let lock_lost = async { may_write.wait_for(|may_write| !may_write).await.map(drop) };
         let writing = async {
-            if is_full_sync { self.full_sync(records).await } else { self.write_pending(records).await }
+            if is_full_sync {
+                self.full_sync(records).await
+            } else {
+                self.write_pending(records).await
+            }
         };
         // Once this replica has lost the lock, another one may write.
         let result = tokio::select! {
@@ -328,28 +363,35 @@ impl<D: Destination> PeerWatcher<D> {
                 if is_full_sync && let Some(counts) = records.changed_counts() {
                     self.state.send_modify(|state| state.counts = counts);
                 }
-                self.state.send_if_modified(|state| !std::mem::replace(&mut state.is_written, true));
+                self.state
+                    .send_if_modified(|state| !std::mem::replace(&mut state.is_written, true));
                 self.set_phase(records.interrupted_phase().unwrap_or(Phase::Synced));
             }
             Some(Err(error)) => {
                 warn!(cluster = %self.name, error = chain(&error), "cannot write records of a peer");
                 records.needs_full_sync = true;
                 records.can_write = false;
-                self.set_phase(Phase::Syncing { waiting_for: format!("the local store: {}", chain(&error)) });
+                self.set_phase(Phase::Syncing {
+                    waiting_for: format!("the local store: {}", chain(&error)),
+                });
             }
         }
     }
 
     async fn write_pending(&self, records: &mut PeerRecords) -> Result<(), ClientError> {
         if !records.pending.is_empty() {
-            self.destination.change(std::mem::take(&mut records.pending)).await?;
+            self.destination
+                .change(std::mem::take(&mut records.pending))
+                .await?;
         }
         Ok(())
     }
 
     async fn full_sync(&self, records: &mut PeerRecords) -> Result<(), ClientError> {
         records.pending.clear();
-        self.destination.replace_all(&self.name, &records.config, &records.mirror).await?;
+        self.destination
+            .replace_all(&self.name, &records.config, &records.mirror)
+            .await?;
         records.needs_full_sync = false;
         Ok(())
     }

@@ -58,7 +58,12 @@ impl FromStr for AddressRange {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let text = text.trim();
-        let address = |text: &str| text.trim().parse::<IpAddr>().ok().map(|address| address.to_canonical());
+        let address = |text: &str| {
+            text.trim()
+                .parse::<IpAddr>()
+                .ok()
+                .map(|address| address.to_canonical())
+        };
         let ends = if let Some((first, last)) = text.split_once('-') {
             address(first).zip(address(last))
         } else if text.contains('/') {
@@ -70,9 +75,16 @@ impl FromStr for AddressRange {
         } else {
             address(text).map(|single| (single, single))
         };
-        let is_valid = |(first, last): &(IpAddr, IpAddr)| first.is_ipv4() == last.is_ipv4() && first <= last;
-        let (first, last) = ends.filter(is_valid).ok_or_else(|| InvalidAddressRange(text.to_owned()))?;
-        Ok(Self { text: text.to_owned(), first, last })
+        let is_valid =
+            |(first, last): &(IpAddr, IpAddr)| first.is_ipv4() == last.is_ipv4() && first <= last;
+        let (first, last) = ends
+            .filter(is_valid)
+            .ok_or_else(|| InvalidAddressRange(text.to_owned()))?;
+        Ok(Self {
+            text: text.to_owned(),
+            first,
+            last,
+        })
     }
 }
 
@@ -84,8 +96,15 @@ fn usable<A: Family>(cidr: Prefix<A>) -> (IpAddr, IpAddr) {
     let last = first | cidr.last_host();
     let has_network = host_bits > 1;
     let is_ipv4 = A::MAX_LEN == Ipv4Addr::MAX_LEN;
-    let end = |number| A::from_number(number).expect("the number is in the CIDR").into();
-    (end(first + u128::from(has_network)), end(last - u128::from(has_network && is_ipv4)))
+    let end = |number| {
+        A::from_number(number)
+            .expect("the number is in the CIDR")
+            .into()
+    };
+    (
+        end(first + u128::from(has_network)),
+        end(last - u128::from(has_network && is_ipv4)),
+    )
 }
 
 impl fmt::Display for AddressRange {
@@ -116,9 +135,14 @@ mod tests {
         ] {
             assert_eq!(ends(text), expected);
         }
-        for wrong in
-            ["", "192.0.2.20-192.0.2.10", "192.0.2.1-2001:db8::1", "192.0.2.1/28", "192.0.2.256", "a-b"]
-        {
+        for wrong in [
+            "",
+            "192.0.2.20-192.0.2.10",
+            "192.0.2.1-2001:db8::1",
+            "192.0.2.1/28",
+            "192.0.2.256",
+            "a-b",
+        ] {
             let error = wrong.parse::<AddressRange>().unwrap_err().to_string();
             assert!(error.contains(&format!("{wrong:?}")), "{error}");
         }

@@ -19,9 +19,9 @@ pub use endpoint_slice::{ClusterEndpointSlice, SERVICE_NAME_LABEL, SliceEndpoint
 pub use identity::{Identity, IdentityScope, NumericIdentity};
 pub use ip::{IpIdentityPair, NamedPort};
 pub use key::{
-    CLUSTER_CONFIG_PREFIX, Canary, HEARTBEAT, KeyError, KeyPrefix, Keyspace, Kind, Layout, RecordName,
-    SYNCED_PREFIX, cluster_config_key, cluster_of_config_key, cluster_of_lost_cache_key, heartbeat_prefix,
-    lost_cache_key, synced_prefix,
+    CLUSTER_CONFIG_PREFIX, Canary, HEARTBEAT, KeyError, KeyPrefix, Keyspace, Kind, Layout,
+    RecordName, SYNCED_PREFIX, cluster_config_key, cluster_of_config_key,
+    cluster_of_lost_cache_key, heartbeat_prefix, lost_cache_key, synced_prefix,
 };
 pub use labels::{CLUSTER_LABEL, InvalidLabel, Label, Labels, LabelsError};
 pub use node::{AddressType, Node, NodeAddress};

@@ -26,8 +26,8 @@ impl ClusterName {
     /// [`InvalidClusterName`] if `name` breaks a rule of the type.
     pub fn new(name: &str) -> Result<Self, InvalidClusterName> {
         let is_edge = |byte: &u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
-        let edges_fit =
-            name.as_bytes().first().is_some_and(is_edge) && name.as_bytes().last().is_some_and(is_edge);
+        let edges_fit = name.as_bytes().first().is_some_and(is_edge)
+            && name.as_bytes().last().is_some_and(is_edge);
         if !edges_fit || !name.bytes().all(|byte| is_edge(&byte) || byte == b'-') {
             return Err(InvalidClusterName::Characters(Excerpt::new(name)));
         }
@@ -116,8 +116,13 @@ impl ClusterId {
     /// # Errors
     /// [`InvalidClusterId`] if `id` is 0 or above `max`.
     pub fn new(id: u32, max: MaxClusters) -> Result<Self, InvalidClusterId> {
-        let fitting = u16::try_from(id).ok().filter(|id| *id <= max.get()).and_then(NonZeroU16::new);
-        fitting.map(|id| Self { id, max }).ok_or(InvalidClusterId { id, max: max.get() })
+        let fitting = u16::try_from(id)
+            .ok()
+            .filter(|id| *id <= max.get())
+            .and_then(NonZeroU16::new);
+        fitting
+            .map(|id| Self { id, max })
+            .ok_or(InvalidClusterId { id, max: max.get() })
     }
 
     pub const fn get(self) -> u16 {
@@ -179,10 +184,22 @@ mod tests {
             assert_eq!(ClusterName::new(name).unwrap().as_str(), name);
         }
         for name in ["", "-a", "a-", "A", "a.b", "a_b", "a/b", "ä", "a b", "-"] {
-            assert!(matches!(ClusterName::new(name), Err(InvalidClusterName::Characters(_))), "{name}");
+            assert!(
+                matches!(
+                    ClusterName::new(name),
+                    Err(InvalidClusterName::Characters(_))
+                ),
+                "{name}"
+            );
         }
-        assert!(matches!(ClusterName::new(&"x".repeat(33)), Err(InvalidClusterName::TooLong(_))));
-        assert_eq!(ClusterName::new("default"), Err(InvalidClusterName::Default));
+        assert!(matches!(
+            ClusterName::new(&"x".repeat(33)),
+            Err(InvalidClusterName::TooLong(_))
+        ));
+        assert_eq!(
+            ClusterName::new("default"),
+            Err(InvalidClusterName::Default)
+        );
     }
 
     #[test]
@@ -191,7 +208,13 @@ mod tests {
             assert!(ClusterId::new(0, max).is_err());
             assert_eq!(ClusterId::new(1, max).unwrap().get(), 1);
             assert_eq!(u32::from(ClusterId::new(last, max).unwrap().get()), last);
-            assert_eq!(ClusterId::new(last + 1, max), Err(InvalidClusterId { id: last + 1, max: max.get() }));
+            assert_eq!(
+                ClusterId::new(last + 1, max),
+                Err(InvalidClusterId {
+                    id: last + 1,
+                    max: max.get()
+                })
+            );
             assert!(ClusterId::new(65_537, max).is_err());
         }
     }

@@ -17,7 +17,10 @@ impl Excerpt {
 
     pub(crate) fn new(text: &str) -> Self {
         let end = text.floor_char_boundary(Self::MAX_BYTES);
-        Self { text: text[..end].to_owned(), cut: end < text.len() }
+        Self {
+            text: text[..end].to_owned(),
+            cut: end < text.len(),
+        }
     }
 
     pub(crate) fn of_bytes(bytes: &[u8]) -> Self {
@@ -55,6 +58,9 @@ mod tests {
 
     #[test]
     fn control_characters_are_escaped() {
-        assert_eq!(Excerpt::of_bytes(b"a\n\x1b[31m\xff").to_string(), r#""a\n\u{1b}[31m�""#);
+        assert_eq!(
+            Excerpt::of_bytes(b"a\n\x1b[31m\xff").to_string(),
+            r#""a\n\u{1b}[31m�""#
+        );
     }
 }

@@ -68,38 +68,42 @@ mod traffic;
 mod tunnel;
 
 pub use authentication::{
-    AuthenticationRule, AuthenticationRules, SpiffeId, TrustBundle, WorkloadCertificates, WorkloadRequest,
-    WorkloadRequests,
+    AuthenticationRule, AuthenticationRules, SpiffeId, TrustBundle, WorkloadCertificates,
+    WorkloadRequest, WorkloadRequests,
 };
 pub use config::{
-    Grantee, Invite, Peer, certificate_authority_key, load_balancer_ips_key, load_balancer_ips_prefix,
-    node_port_key, node_port_prefix, peer_key_key, peer_keys_prefix, pod_cidr_key, pod_cidr_prefix,
-    requested_peer_key_key, requested_peer_keys_prefix, service_address_key, service_address_prefix,
+    Grantee, Invite, Peer, certificate_authority_key, load_balancer_ips_key,
+    load_balancer_ips_prefix, node_port_key, node_port_prefix, peer_key_key, peer_keys_prefix,
+    pod_cidr_key, pod_cidr_prefix, requested_peer_key_key, requested_peer_keys_prefix,
+    service_address_key, service_address_prefix,
 };
 pub use encryption::{
-    ClusterEncryption, EncryptionMode, InvalidPublicKey, NodeKeys, PublicKey, RetiredKeys, WIREGUARD_PORT,
+    ClusterEncryption, EncryptionMode, InvalidPublicKey, NodeKeys, PublicKey, RetiredKeys,
+    WIREGUARD_PORT,
 };
 pub use health::{
-    AppliedDrains, ConnectErrors, DrainedConnections, DropCount, EdgeReport, Ejection, EjectionCause,
-    EncryptedPaths, EncryptionReport, FailoverReport, MapUsage, NodeReport, PathCounts, PathFault,
-    PathReport, ProxyState, ServiceReport, UplinkReport, Validity, WireGuardKind, agent_certificate_key,
+    AppliedDrains, ConnectErrors, DrainedConnections, DropCount, EdgeReport, Ejection,
+    EjectionCause, EncryptedPaths, EncryptionReport, FailoverReport, MapUsage, NodeReport,
+    PathCounts, PathFault, PathReport, ProxyState, ServiceReport, UplinkReport, Validity,
+    WireGuardKind, agent_certificate_key,
 };
 pub use key::{Area, LandbridgeKey, PUBLISHER_LOCK};
 pub use local::{
     Addresses, Affinity, BackendPort, BackendTls, BalanceAlgorithm, Certificates, ClientKey, Cors,
-    DirectPeer, DnsPattern, DnsRule, Entity, ExternalAccess, Failover, Filters, ForwardingMode, Gateway,
-    Header, HeaderChanges, HeaderMatch, HostPort, HttpRule, IcmpType, InvalidDnsPattern, KafkaApi, KafkaRole,
-    KafkaRule, LabelExpression, LabelKey, LabelOperator, Layer7Rules, Listener, ListenerProtocol,
-    LoadBalancing, LocalBackend, LocalBackendPort, LocalPod, LocalPort, LocalService, MIGRATED_LABEL,
-    MatchKind, Mirror, Mismatch, NodeGateways, NodePortRange, PassiveHealth, PathChange, PathMatch,
-    PeerReference, Policy, PolicyPeer, PolicyPort, PolicyRule, PortName, PrefilterRecord, RateLimits,
-    Redirect, RequestAlgorithm, RequestBalancing, Rewrite, Route, RouteBackend, RouteMatch, RouteParent,
-    RouteRule, RoutingKey, Selector, ServiceCidrs, ServiceName, TopologyHints, TrafficPolicy, ValueMatch,
-    count_backends, stopped_fault_key,
+    DirectPeer, DnsPattern, DnsRule, Entity, ExternalAccess, Failover, Filters, ForwardingMode,
+    Gateway, Header, HeaderChanges, HeaderMatch, HostPort, HttpRule, IcmpType, InvalidDnsPattern,
+    KafkaApi, KafkaRole, KafkaRule, LabelExpression, LabelKey, LabelOperator, Layer7Rules,
+    Listener, ListenerProtocol, LoadBalancing, LocalBackend, LocalBackendPort, LocalPod, LocalPort,
+    LocalService, MIGRATED_LABEL, MatchKind, Mirror, Mismatch, NodeGateways, NodePortRange,
+    PassiveHealth, PathChange, PathMatch, PeerReference, Policy, PolicyPeer, PolicyPort,
+    PolicyRule, PortName, PrefilterRecord, RateLimits, Redirect, RequestAlgorithm,
+    RequestBalancing, Rewrite, Route, RouteBackend, RouteMatch, RouteParent, RouteRule, RoutingKey,
+    Selector, ServiceCidrs, ServiceName, TopologyHints, TrafficPolicy, ValueMatch, count_backends,
+    stopped_fault_key,
 };
 pub use shared::{
-    FlowRelay, SharedFacts, StoreEndpoints, WantedLabels, certificate_request_key, signed_certificate_key,
-    used_ca_key,
+    FlowRelay, SharedFacts, StoreEndpoints, WantedLabels, certificate_request_key,
+    signed_certificate_key, used_ca_key,
 };
 pub use traffic::{
     ClientTraffic, ClientView, DrainNote, DrainedPart, Drains, Proposal, Ramp, TrafficRecords,
@@ -127,10 +131,14 @@ pub trait LandbridgeRecord: Serialize + DeserializeOwned {
     /// [`RecordError`] if the value is too large or is not JSON of this record.
     fn decode(key: &str, value: &[u8]) -> Result<Self, RecordError> {
         let decoded = Rejection::check_size(value, MAX_BYTES).and_then(|()| {
-            serde_json::from_slice(value)
-                .map_err(|error| Rejection::Malformed { value: Excerpt::new(&error.to_string()) })
+            serde_json::from_slice(value).map_err(|error| Rejection::Malformed {
+                value: Excerpt::new(&error.to_string()),
+            })
         });
-        decoded.map_err(|rejection| RecordError { key: key.to_owned(), rejection })
+        decoded.map_err(|rejection| RecordError {
+            key: key.to_owned(),
+            rejection,
+        })
     }
 }
 

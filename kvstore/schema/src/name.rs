@@ -27,8 +27,14 @@ impl ObjectName {
         let fits = name.len() <= Self::MAX_BYTES
             && name.as_bytes().first().is_some_and(is_edge)
             && name.as_bytes().last().is_some_and(is_edge)
-            && name.bytes().all(|byte| is_edge(&byte) || matches!(byte, b'-' | b'.'));
-        if fits { Ok(Self(name.into())) } else { Err(InvalidName(Excerpt::new(name))) }
+            && name
+                .bytes()
+                .all(|byte| is_edge(&byte) || matches!(byte, b'-' | b'.'));
+        if fits {
+            Ok(Self(name.into()))
+        } else {
+            Err(InvalidName(Excerpt::new(name)))
+        }
     }
 
     pub fn as_str(&self) -> &str {
@@ -66,7 +72,10 @@ impl NamespacedName {
     /// # Errors
     /// [`InvalidName`] with the part that is not an [`ObjectName`].
     pub fn new(namespace: &str, name: &str) -> Result<Self, InvalidName> {
-        Ok(Self { namespace: ObjectName::new(namespace)?, name: ObjectName::new(name)? })
+        Ok(Self {
+            namespace: ObjectName::new(namespace)?,
+            name: ObjectName::new(name)?,
+        })
     }
 }
 
@@ -75,7 +84,9 @@ impl FromStr for NamespacedName {
 
     /// Parses `namespace/name`.
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let (namespace, name) = text.split_once('/').ok_or_else(|| InvalidName(Excerpt::new(text)))?;
+        let (namespace, name) = text
+            .split_once('/')
+            .ok_or_else(|| InvalidName(Excerpt::new(text)))?;
         Self::new(namespace, name)
     }
 }
@@ -95,7 +106,21 @@ mod tests {
         for name in ["a", "paris-w3", "node-1.eu.example", "0", &"x".repeat(253)] {
             assert_eq!(ObjectName::new(name).unwrap().to_string(), name);
         }
-        for name in ["", ".", "..", "a/b", "/", "a/", "-a", "a.", "A", "a b", "a\n", "ä", &"x".repeat(254)] {
+        for name in [
+            "",
+            ".",
+            "..",
+            "a/b",
+            "/",
+            "a/",
+            "-a",
+            "a.",
+            "A",
+            "a b",
+            "a\n",
+            "ä",
+            &"x".repeat(254),
+        ] {
             assert!(ObjectName::new(name).is_err(), "{name:?}");
         }
     }

@@ -103,11 +103,15 @@ impl<A: Family> Prefix<A> {
     /// # Errors
     /// [`InvalidPrefix`] like [`Prefix::new`], except for host bits.
     pub fn containing(address: A, len: u8) -> Result<Self, InvalidPrefix> {
-        let is_mapped = matches!(address.into(), IpAddr::V6(address) if address.to_ipv4_mapped().is_some());
+        let is_mapped =
+            matches!(address.into(), IpAddr::V6(address) if address.to_ipv4_mapped().is_some());
         if len > A::MAX_LEN || is_mapped {
             return Err(InvalidPrefix::new(&format!("{address}/{len}")));
         }
-        Ok(Self { network: address.network(len), len })
+        Ok(Self {
+            network: address.network(len),
+            len,
+        })
     }
 
     /// The first address.
@@ -159,8 +163,11 @@ impl<A: Family> Prefix<A> {
             IpAddr::V4(_) => <[u8; 4]>::try_from(bytes).map(IpAddr::from),
             IpAddr::V6(_) => <[u8; 16]>::try_from(bytes).map(IpAddr::from),
         };
-        let len = mask.ok().and_then(|mask| ipnet::ip_mask_to_prefix(mask).ok());
-        let invalid = || InvalidPrefix::new(&format!("{address} with mask {}", Excerpt::new(base64)));
+        let len = mask
+            .ok()
+            .and_then(|mask| ipnet::ip_mask_to_prefix(mask).ok());
+        let invalid =
+            || InvalidPrefix::new(&format!("{address} with mask {}", Excerpt::new(base64)));
         Self::containing(address, len.ok_or_else(invalid)?)
     }
 }
@@ -200,8 +207,14 @@ impl IpPrefix {
     /// The CIDR with `address` only, of length 32 or 128.
     pub fn host(address: IpAddr) -> Self {
         match address.to_canonical() {
-            IpAddr::V4(network) => Self::V4(Prefix { network, len: Ipv4Addr::MAX_LEN }),
-            IpAddr::V6(network) => Self::V6(Prefix { network, len: Ipv6Addr::MAX_LEN }),
+            IpAddr::V4(network) => Self::V4(Prefix {
+                network,
+                len: Ipv4Addr::MAX_LEN,
+            }),
+            IpAddr::V6(network) => Self::V6(Prefix {
+                network,
+                len: Ipv6Addr::MAX_LEN,
+            }),
         }
     }
 
@@ -268,7 +281,9 @@ impl FromStr for IpPrefix {
     type Err = InvalidPrefix;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        text.parse().map(Self::V4).or_else(|_| text.parse().map(Self::V6))
+        text.parse()
+            .map(Self::V4)
+            .or_else(|_| text.parse().map(Self::V6))
     }
 }
 
@@ -284,11 +299,17 @@ pub struct IpOrPrefix {
 impl IpOrPrefix {
     /// An IPv4 address that is mapped into IPv6 counts as IPv4, as in Go's `net.IP`.
     pub fn address(address: IpAddr) -> Self {
-        Self { covered: IpPrefix::host(address), with_len: false }
+        Self {
+            covered: IpPrefix::host(address),
+            with_len: false,
+        }
     }
 
     pub const fn prefix(prefix: IpPrefix) -> Self {
-        Self { covered: prefix, with_len: true }
+        Self {
+            covered: prefix,
+            with_len: true,
+        }
     }
 
     /// The addresses as a CIDR. For one address, its length is 32 or 128.
@@ -304,7 +325,11 @@ impl IpOrPrefix {
 
 impl fmt::Display for IpOrPrefix {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.with_len { self.covered.fmt(f) } else { self.covered.network().fmt(f) }
+        if self.with_len {
+            self.covered.fmt(f)
+        } else {
+            self.covered.network().fmt(f)
+        }
     }
 }
 
@@ -319,7 +344,11 @@ impl FromStr for IpOrPrefix {
             Ok(address) => Self::address(address),
             Err(_) => Self::prefix(text.parse()?),
         };
-        if parsed.to_string() == text { Ok(parsed) } else { Err(InvalidPrefix::new(text)) }
+        if parsed.to_string() == text {
+            Ok(parsed)
+        } else {
+            Err(InvalidPrefix::new(text))
+        }
     }
 }
 
@@ -336,7 +365,9 @@ impl InvalidPrefix {
 
 /// Parses an address. IPv4 mapped into IPv6 becomes IPv4. Zones are refused, as in Cilium.
 pub(crate) fn parse_address(text: &str) -> Option<IpAddr> {
-    text.parse::<IpAddr>().ok().map(|address| address.to_canonical())
+    text.parse::<IpAddr>()
+        .ok()
+        .map(|address| address.to_canonical())
 }
 
 /// Formats an address like Go's `net.IP`: mapped IPv4 as IPv4, and IPv6 by RFC 5952.
@@ -355,19 +386,33 @@ mod tests {
         assert_eq!(v4.base64_mask(), "////AA==");
         let v6: Ipv6Prefix = "fd00::/64".parse().unwrap();
         assert_eq!(v6.base64_mask(), "//////////8AAAAAAAAAAA==");
-        assert_eq!(Ipv4Prefix::new(Ipv4Addr::UNSPECIFIED, 0).unwrap().base64_mask(), "AAAAAA==");
-        assert_eq!("10.0.0.0/9".parse::<Ipv4Prefix>().unwrap().base64_mask(), "/4AAAA==");
+        assert_eq!(
+            Ipv4Prefix::new(Ipv4Addr::UNSPECIFIED, 0)
+                .unwrap()
+                .base64_mask(),
+            "AAAAAA=="
+        );
+        assert_eq!(
+            "10.0.0.0/9".parse::<Ipv4Prefix>().unwrap().base64_mask(),
+            "/4AAAA=="
+        );
     }
 
     #[test]
     fn masks_of_every_length_round_trip() {
         for len in 0..=32 {
             let prefix = Ipv4Prefix::containing(Ipv4Addr::BROADCAST, len).unwrap();
-            assert_eq!(Prefix::from_base64_mask(prefix.network(), &prefix.base64_mask()), Ok(prefix));
+            assert_eq!(
+                Prefix::from_base64_mask(prefix.network(), &prefix.base64_mask()),
+                Ok(prefix)
+            );
         }
         for len in 0..=128 {
             let prefix = Ipv6Prefix::containing("fd00::1".parse().unwrap(), len).unwrap();
-            assert_eq!(Prefix::from_base64_mask(prefix.network(), &prefix.base64_mask()), Ok(prefix));
+            assert_eq!(
+                Prefix::from_base64_mask(prefix.network(), &prefix.base64_mask()),
+                Ok(prefix)
+            );
         }
     }
 
@@ -375,7 +420,10 @@ mod tests {
     fn invalid_masks_are_refused() {
         let (hole, wide, empty) = ("/wD/AA==", "//////////8AAAAAAAAAAA==", "");
         for mask in [hole, wide, empty, "????", "////AA"] {
-            assert!(Prefix::from_base64_mask(Ipv4Addr::new(10, 7, 3, 0), mask).is_err(), "{mask}");
+            assert!(
+                Prefix::from_base64_mask(Ipv4Addr::new(10, 7, 3, 0), mask).is_err(),
+                "{mask}"
+            );
         }
     }
 

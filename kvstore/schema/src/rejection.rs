@@ -17,7 +17,10 @@ pub struct RecordError {
 
 impl RecordError {
     pub(crate) fn new(origin: &Origin, name: &RecordName, rejection: Rejection) -> Self {
-        Self { key: origin.keyspace.key(name), rejection }
+        Self {
+            key: origin.keyspace.key(name),
+            rejection,
+        }
     }
 }
 
@@ -40,7 +43,11 @@ pub enum Rejection {
     NotUtf8 { value: Excerpt },
     /// The record contains another name than its key.
     #[error("{field} is {value}, but the key says {expected}")]
-    KeyMismatch { field: &'static str, value: Excerpt, expected: String },
+    KeyMismatch {
+        field: &'static str,
+        value: Excerpt,
+        expected: String,
+    },
     /// The record contains the name of another cluster.
     #[error("{field} is {value}, but the record comes from cluster {expected}")]
     ClusterMismatch {
@@ -60,7 +67,10 @@ pub enum Rejection {
     },
     /// A cluster config has an ID that is not valid in this mesh.
     #[error("{field}: {source}")]
-    InvalidClusterId { field: &'static str, source: InvalidClusterId },
+    InvalidClusterId {
+        field: &'static str,
+        source: InvalidClusterId,
+    },
     /// A cluster config is from a mesh of another size. Only checked in a mesh of 511 clusters.
     #[error("{field} is {value}, but this mesh has {expected}")]
     MaxClustersMismatch {
@@ -171,14 +181,25 @@ impl Rejection {
 
     pub(crate) fn check_size(value: &[u8], max_bytes: usize) -> Result<(), Self> {
         let size_bytes = value.len();
-        if size_bytes > max_bytes { Err(Self::TooLarge { size_bytes, max_bytes }) } else { Ok(()) }
+        if size_bytes > max_bytes {
+            Err(Self::TooLarge {
+                size_bytes,
+                max_bytes,
+            })
+        } else {
+            Ok(())
+        }
     }
 
     pub(crate) fn check_key(field: &'static str, value: &str, expected: &str) -> Result<(), Self> {
         if value == expected {
             return Ok(());
         }
-        Err(Self::KeyMismatch { field, value: Excerpt::new(value), expected: expected.to_owned() })
+        Err(Self::KeyMismatch {
+            field,
+            value: Excerpt::new(value),
+            expected: expected.to_owned(),
+        })
     }
 
     pub(crate) fn check_cluster(
@@ -189,14 +210,26 @@ impl Rejection {
         if value == expected.as_str() {
             return Ok(());
         }
-        Err(Self::ClusterMismatch { field, value: Excerpt::new(value), expected: expected.clone() })
+        Err(Self::ClusterMismatch {
+            field,
+            value: Excerpt::new(value),
+            expected: expected.clone(),
+        })
     }
 
-    pub(crate) fn check_cluster_id(field: &'static str, value: u32, expected: ClusterId) -> Result<(), Self> {
+    pub(crate) fn check_cluster_id(
+        field: &'static str,
+        value: u32,
+        expected: ClusterId,
+    ) -> Result<(), Self> {
         if value == u32::from(expected.get()) {
             Ok(())
         } else {
-            Err(Self::ClusterIdMismatch { field, value, expected })
+            Err(Self::ClusterIdMismatch {
+                field,
+                value,
+                expected,
+            })
         }
     }
 }

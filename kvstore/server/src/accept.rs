@@ -80,14 +80,21 @@ pub(crate) async fn accept_loop<C: Send + 'static>(
     ready: mpsc::Sender<io::Result<C>>,
     stop: CancellationToken,
 ) {
-    let AcceptOptions { endpoint, max_handshakes, handshake_timeout } = options;
+    let AcceptOptions {
+        endpoint,
+        max_handshakes,
+        handshake_timeout,
+    } = options;
     let permits = Arc::new(Semaphore::new(max_handshakes));
     let permits_by_address = FairSemaphore::new(max_handshakes);
     let rejections = Arc::new(Rejections::default());
     let mut handshakes = JoinSet::new();
     loop {
         let accept = async {
-            let permit = Arc::clone(&permits).acquire_owned().await.expect("the semaphore is never closed");
+            let permit = Arc::clone(&permits)
+                .acquire_owned()
+                .await
+                .expect("the semaphore is never closed");
             (listener.accept().await, permit)
         };
         tokio::select! {
@@ -131,7 +138,8 @@ impl Rejections {
     /// Logs why a connection was refused, seldom for each address.
     fn report(&self, endpoint: &str, address: Option<IpAddr>, error: &io::Error) {
         // Load balancers check a port by opening and closing a connection.
-        let is_check = [io::ErrorKind::UnexpectedEof, io::ErrorKind::ConnectionReset].contains(&error.kind());
+        let is_check =
+            [io::ErrorKind::UnexpectedEof, io::ErrorKind::ConnectionReset].contains(&error.kind());
         let mut logged = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         logged.retain(|_, since| since.elapsed() < REPORT_INTERVAL);
         let error = tls::describe(error, "client");
@@ -142,7 +150,10 @@ impl Rejections {
         logged.insert(address, Instant::now());
         let remote_addr = address.map(|address| address.to_string());
         // As in etcd, because operators search for it.
-        warn!(remote_addr, error, "rejected connection on {endpoint} endpoint");
+        warn!(
+            remote_addr,
+            error, "rejected connection on {endpoint} endpoint"
+        );
     }
 }
 
@@ -160,12 +171,20 @@ async fn handshake(
         Protocol::Tls(source) | Protocol::PlainOrTls(source) => source,
     };
     let tls = Arc::clone(&source);
-    let config = tokio::task::spawn_blocking(move || tls.config()).await.map_err(io::Error::other)?;
+    let config = tokio::task::spawn_blocking(move || tls.config())
+        .await
+        .map_err(io::Error::other)?;
     let config = config.map_err(|error| {
-        io::Error::other(format!("the certificate files are unusable: {}", chain(&error)))
+        io::Error::other(format!(
+            "the certificate files are unusable: {}",
+            chain(&error)
+        ))
     })?;
     let tls = TlsAcceptor::from(config).accept(stream).await?;
     let leaf = tls.get_ref().1.peer_certificates().and_then(<[_]>::first);
     source.check_address(leaf, address).await?;
-    Ok(AcceptedStream::Tls { stream: Box::new(tls), names_user: source.names_user() })
+    Ok(AcceptedStream::Tls {
+        stream: Box::new(tls),
+        names_user: source.names_user(),
+    })
 }

@@ -47,7 +47,10 @@ pub struct AuthOptions {
 
 impl Default for AuthOptions {
     fn default() -> Self {
-        Self { token: AuthToken::Simple, bcrypt_cost: 10 }
+        Self {
+            token: AuthToken::Simple,
+            bcrypt_cost: 10,
+        }
     }
 }
 
@@ -104,8 +107,12 @@ impl AccessRules {
     /// [`AccessError::Anonymous`] if users have grants and there is no certificate, [`AccessError::Denied`]
     /// if the user has no grant.
     pub fn of(&self, user: Option<&str>) -> Result<Permissions, AccessError> {
-        let Self::ByUser(grants) = self else { return Ok(Permissions::all()) };
-        let user = user.filter(|user| !user.is_empty()).ok_or(AccessError::Anonymous)?;
+        let Self::ByUser(grants) = self else {
+            return Ok(Permissions::all());
+        };
+        let user = user
+            .filter(|user| !user.is_empty())
+            .ok_or(AccessError::Anonymous)?;
         let grants: Vec<&Grant> = grants.iter().filter(|grant| grant.user == user).collect();
         if grants.is_empty() {
             return Err(AccessError::Denied);
@@ -113,15 +120,25 @@ impl AccessRules {
         if grants.iter().any(|grant| grant.root) {
             return Ok(Permissions::all());
         }
-        let read = grants.iter().flat_map(|grant| grant.read.iter().cloned()).collect();
-        let write = grants.iter().flat_map(|grant| grant.write.iter().cloned()).collect();
+        let read = grants
+            .iter()
+            .flat_map(|grant| grant.read.iter().cloned())
+            .collect();
+        let write = grants
+            .iter()
+            .flat_map(|grant| grant.write.iter().cloned())
+            .collect();
         Ok(Permissions::from_rules(read, write))
     }
 
     fn is_revoked(&self, user: &str, key: &KeyFingerprint) -> bool {
-        let Self::ByUser(grants) = self else { return false };
+        let Self::ByUser(grants) = self else {
+            return false;
+        };
         let mut of_user = grants.iter().filter(|grant| grant.user == user);
-        of_user.any(|grant| grant.revoked.contains(key) || grant.only_key.is_some_and(|only| only != *key))
+        of_user.any(|grant| {
+            grant.revoked.contains(key) || grant.only_key.is_some_and(|only| only != *key)
+        })
     }
 }
 

@@ -47,7 +47,11 @@ pub enum AuthTokenError {
     #[error("cannot read {path}")]
     Read { path: PathBuf, source: io::Error },
     #[error("{path} contains no key for {method}: {reason}")]
-    Key { path: PathBuf, method: String, reason: String },
+    Key {
+        path: PathBuf,
+        method: String,
+        reason: String,
+    },
 }
 
 impl FromStr for AuthToken {
@@ -55,13 +59,17 @@ impl FromStr for AuthToken {
 
     /// Parses the value of etcd's `--auth-token`, and reads the key files in it. Blocks.
     fn from_str(given: &str) -> Result<Self, AuthTokenError> {
-        let form = || AuthTokenError::Form { given: given.to_owned() };
+        let form = || AuthTokenError::Form {
+            given: given.to_owned(),
+        };
         let mut parts = given.split(',');
         let kind = parts.next().unwrap_or_default();
         let mut options = BTreeMap::new();
         for part in parts {
-            let (name, value) =
-                part.split_once('=').filter(|(_, value)| !value.contains('=')).ok_or_else(form)?;
+            let (name, value) = part
+                .split_once('=')
+                .filter(|(_, value)| !value.contains('='))
+                .ok_or_else(form)?;
             if options.insert(name, value).is_some() {
                 return Err(form());
             }
@@ -84,7 +92,9 @@ pub(crate) fn random_secret() -> io::Result<String> {
     let mut secret = String::with_capacity(16);
     while secret.len() < 16 {
         let mut bytes = [0; 32];
-        random.fill(&mut bytes).map_err(|_| io::Error::other("the kernel provides no random bytes"))?;
+        random
+            .fill(&mut bytes)
+            .map_err(|_| io::Error::other("the kernel provides no random bytes"))?;
         let usable = bytes.iter().filter(|byte| **byte < LIMIT);
         let letters = usable.map(|byte| char::from(LETTERS[usize::from(byte % 52)]));
         secret.extend(letters.take(16 - secret.len()));
@@ -109,10 +119,19 @@ mod tests {
         assert!(matches!("simple".parse(), Ok(AuthToken::Simple)));
         assert!(matches!("".parse(), Ok(AuthToken::None)));
         for given in ["other", "jwt,a", "jwt,a=b=c", "jwt,ttl=1s,ttl=2s"] {
-            assert!(matches!(given.parse::<AuthToken>(), Err(AuthTokenError::Form { .. })), "{given}");
+            assert!(
+                matches!(given.parse::<AuthToken>(), Err(AuthTokenError::Form { .. })),
+                "{given}"
+            );
         }
         let no_method = "jwt,priv-key=/none".parse::<AuthToken>();
-        assert!(matches!(no_method, Err(AuthTokenError::Value { name: "sign-method", .. })));
+        assert!(matches!(
+            no_method,
+            Err(AuthTokenError::Value {
+                name: "sign-method",
+                ..
+            })
+        ));
         let no_key = "jwt,sign-method=RS256".parse::<AuthToken>();
         assert!(matches!(no_key, Err(AuthTokenError::NoKey)));
     }

@@ -108,7 +108,11 @@ impl BufferLimit {
             response_read: Arc::default(),
             close,
         });
-        let mut connections = self.0.connections.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut connections = self
+            .0
+            .connections
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         if connections.len() == connections.capacity() {
             connections.retain(|connection| connection.strong_count() > 0);
         }
@@ -130,12 +134,17 @@ impl Shared {
     fn close_stalled(&self) {
         let stall_timeout = u64::try_from(STALL_TIMEOUT.as_millis()).unwrap_or(u64::MAX);
         let now = self.now();
-        let connections = self.connections.lock().unwrap_or_else(PoisonError::into_inner);
+        let connections = self
+            .connections
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         for connection in connections.iter().filter_map(Weak::upgrade) {
             let response_bytes = connection.response_bytes.load(Relaxed);
             let request_bytes = connection.request_bytes.load(Relaxed);
-            let is_stalled = now.saturating_sub(connection.last_progress.load(Relaxed)) >= stall_timeout;
-            if is_stalled && response_bytes + request_bytes > 0 && !connection.close.is_cancelled() {
+            let is_stalled =
+                now.saturating_sub(connection.last_progress.load(Relaxed)) >= stall_timeout;
+            if is_stalled && response_bytes + request_bytes > 0 && !connection.close.is_cancelled()
+            {
                 warn!(
                     response_bytes,
                     request_bytes, "closing a stalled connection: others wait for its memory"
@@ -153,7 +162,10 @@ impl ConnectionBuffers {
         let Connection { shared, .. } = &*self.0;
         while self.is_full() || shared.is_full() {
             // Both have to exist before the state is checked again, or a response read in between is missed.
-            let (own, any) = (self.0.response_read.notified(), shared.response_read.notified());
+            let (own, any) = (
+                self.0.response_read.notified(),
+                shared.response_read.notified(),
+            );
             let response_read = match (self.is_full(), shared.is_full()) {
                 (true, _) => own,
                 (false, true) => any,
@@ -198,7 +210,11 @@ impl ConnectionBuffers {
         if built == Built::OnDemand {
             self.0.on_demand_bytes.fetch_add(len, Relaxed);
         }
-        Bytes::from_owner(TrackedResponse { bytes, built, buffers: self.clone() })
+        Bytes::from_owner(TrackedResponse {
+            bytes,
+            built,
+            buffers: self.clone(),
+        })
     }
 
     /// Notes that the client has read or sent something.
@@ -222,7 +238,13 @@ impl AsRef<[u8]> for TrackedResponse {
 
 impl Drop for TrackedResponse {
     fn drop(&mut self) {
-        let Connection { shared, response_bytes, on_demand_bytes, response_read, .. } = &*self.buffers.0;
+        let Connection {
+            shared,
+            response_bytes,
+            on_demand_bytes,
+            response_read,
+            ..
+        } = &*self.buffers.0;
         if self.built == Built::OnDemand {
             on_demand_bytes.fetch_sub(self.bytes.len(), Relaxed);
         }
@@ -243,7 +265,10 @@ pub(crate) struct RequestBuffer {
 
 impl RequestBuffer {
     pub(crate) fn new(buffers: ConnectionBuffers) -> Self {
-        Self { buffers, counted: 0 }
+        Self {
+            buffers,
+            counted: 0,
+        }
     }
 
     /// Sets how many bytes of the request are in memory.
@@ -251,11 +276,19 @@ impl RequestBuffer {
     /// # Errors
     /// [`BufferLimitExceeded`] if the request has grown, and the connection or the server holds too much.
     pub(crate) fn set(&mut self, bytes: usize) -> Result<(), BufferLimitExceeded> {
-        let bytes = if bytes < MIN_COUNTED_REQUEST { 0 } else { bytes };
+        let bytes = if bytes < MIN_COUNTED_REQUEST {
+            0
+        } else {
+            bytes
+        };
         if bytes == 0 && self.counted == 0 {
             return Ok(());
         }
-        let Connection { shared, request_bytes, .. } = &*self.buffers.0;
+        let Connection {
+            shared,
+            request_bytes,
+            ..
+        } = &*self.buffers.0;
         self.buffers.note_progress();
         // Added before the old value is subtracted, so that others never see too little.
         let own = request_bytes.fetch_add(bytes, Relaxed) + bytes - self.counted;
@@ -277,7 +310,11 @@ impl RequestBuffer {
 
 impl Drop for RequestBuffer {
     fn drop(&mut self) {
-        let Connection { shared, request_bytes, .. } = &*self.buffers.0;
+        let Connection {
+            shared,
+            request_bytes,
+            ..
+        } = &*self.buffers.0;
         request_bytes.fetch_sub(self.counted, Relaxed);
         shared.request_bytes.fetch_sub(self.counted, Relaxed);
     }
@@ -307,7 +344,10 @@ mod tests {
         assert!(timeout(STALL_TIMEOUT * 2, room.as_mut()).await.is_err());
         drop(part);
         room.await;
-        assert!(!greedy.0.close.is_cancelled(), "no other connection waited for it");
+        assert!(
+            !greedy.0.close.is_cancelled(),
+            "no other connection waited for it"
+        );
     }
 
     #[tokio::test]
@@ -325,22 +365,33 @@ mod tests {
     async fn stalled_connections_are_closed_when_others_wait() {
         let limit = BufferLimit::new(80_000);
         let connect = || limit.add_connection(CancellationToken::new());
-        let (stalled, idle, active, new, waiting) = (connect(), connect(), connect(), connect(), connect());
+        let (stalled, idle, active, new, waiting) =
+            (connect(), connect(), connect(), connect(), connect());
         let of_stalled = stalled.track_response(response(40_000), Built::AtOnce);
         let of_active = active.track_response(response(9_000), Built::AtOnce);
         tokio::time::sleep(STALL_TIMEOUT).await;
         active.note_progress();
         let of_new = new.track_response(response(40_000), Built::AtOnce);
         let mut room = std::pin::pin!(waiting.wait_for_room());
-        assert!(timeout(STALL_CHECK_INTERVAL * 2, room.as_mut()).await.is_err());
-        let is_closed =
-            [&stalled, &idle, &active, &new, &waiting].map(|buffers| buffers.0.close.is_cancelled());
+        assert!(
+            timeout(STALL_CHECK_INTERVAL * 2, room.as_mut())
+                .await
+                .is_err()
+        );
+        let is_closed = [&stalled, &idle, &active, &new, &waiting]
+            .map(|buffers| buffers.0.close.is_cancelled());
         assert_eq!(is_closed, [true, false, false, false, false]);
         // A closed connection drops its responses.
         drop(of_stalled);
         room.await;
         drop((of_active, of_new));
-        assert_eq!((limit.0.response_bytes.load(Relaxed), limit.0.request_bytes.load(Relaxed)), (0, 0));
+        assert_eq!(
+            (
+                limit.0.response_bytes.load(Relaxed),
+                limit.0.request_bytes.load(Relaxed)
+            ),
+            (0, 0)
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -348,7 +399,8 @@ mod tests {
         let limit = BufferLimit::new(400_000);
         let add_connection = || limit.add_connection(CancellationToken::new());
         let (one, other) = (add_connection(), add_connection());
-        let mut requests: Vec<RequestBuffer> = (0..3).map(|_| RequestBuffer::new(one.clone())).collect();
+        let mut requests: Vec<RequestBuffer> =
+            (0..3).map(|_| RequestBuffer::new(one.clone())).collect();
         requests[0].set(MIN_COUNTED_REQUEST - 1).unwrap();
         assert_eq!(limit.0.request_bytes.load(Relaxed), 0);
         requests[0].set(100_000).unwrap();

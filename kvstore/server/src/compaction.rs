@@ -59,7 +59,11 @@ async fn compact_to(engine: &Engine, revision: i64) {
     }
     match engine.propose(Command::Compact { revision }).await {
         // The store refuses it if another member has just done the same.
-        Ok(applied) => debug!(revision, done = applied.outcome.is_ok(), "history compacted"),
+        Ok(applied) => debug!(
+            revision,
+            done = applied.outcome.is_ok(),
+            "history compacted"
+        ),
         Err(error) => warn!(%error, "cannot compact the history, will retry"),
     }
 }
@@ -77,10 +81,19 @@ struct RevisionSamples {
 
 impl RevisionSamples {
     fn new(retention: Duration) -> Self {
-        let interval =
-            retention.min(MAX_INTERVAL).max(MIN_INTERVAL * SAMPLES_PER_INTERVAL) / SAMPLES_PER_INTERVAL;
-        let kept = usize::try_from(retention.as_nanos() / interval.as_nanos()).unwrap_or(usize::MAX).max(1);
-        Self { interval, kept, revisions: VecDeque::new(), since_compaction: SAMPLES_PER_INTERVAL }
+        let interval = retention
+            .min(MAX_INTERVAL)
+            .max(MIN_INTERVAL * SAMPLES_PER_INTERVAL)
+            / SAMPLES_PER_INTERVAL;
+        let kept = usize::try_from(retention.as_nanos() / interval.as_nanos())
+            .unwrap_or(usize::MAX)
+            .max(1);
+        Self {
+            interval,
+            kept,
+            revisions: VecDeque::new(),
+            since_compaction: SAMPLES_PER_INTERVAL,
+        }
     }
 
     /// Adds the current revision. Returns the revision to compact to, if a compaction is due.
@@ -106,16 +119,24 @@ mod tests {
     #[test]
     fn history_is_kept_for_the_retention_period_and_compacted_every_hour_at_least() {
         let mut samples = RevisionSamples::new(Duration::from_mins(150));
-        assert_eq!((samples.interval, samples.kept), (Duration::from_mins(6), 25));
+        assert_eq!(
+            (samples.interval, samples.kept),
+            (Duration::from_mins(6), 25)
+        );
         // The number of the sample is the revision.
-        let compacted: Vec<(i64, i64)> =
-            (1..=60).filter_map(|sample| Some((sample, samples.add(sample)?))).collect();
+        let compacted: Vec<(i64, i64)> = (1..=60)
+            .filter_map(|sample| Some((sample, samples.add(sample)?)))
+            .collect();
         assert_eq!(compacted, [(26, 1), (36, 11), (46, 21), (56, 31)]);
 
         let mut samples = RevisionSamples::new(Duration::from_mins(10));
-        assert_eq!((samples.interval, samples.kept), (Duration::from_mins(1), 10));
-        let compacted: Vec<(i64, i64)> =
-            (1..=25).filter_map(|sample| Some((sample, samples.add(sample)?))).collect();
+        assert_eq!(
+            (samples.interval, samples.kept),
+            (Duration::from_mins(1), 10)
+        );
+        let compacted: Vec<(i64, i64)> = (1..=25)
+            .filter_map(|sample| Some((sample, samples.add(sample)?)))
+            .collect();
         assert_eq!(compacted, [(11, 1), (21, 11)]);
         assert_eq!(RevisionSamples::new(Duration::ZERO).interval, MIN_INTERVAL);
     }

@@ -39,15 +39,29 @@ impl Connection {
         let credentials = match &stream {
             AcceptedStream::Plain(_) => Credentials::default(),
             AcceptedStream::Tls { stream, names_user } => {
-                let leaf = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-                leaf.filter(|_| *names_user).map(Credentials::from_certificate).unwrap_or_default()
+                let leaf = stream
+                    .get_ref()
+                    .1
+                    .peer_certificates()
+                    .and_then(<[_]>::first);
+                leaf.filter(|_| *names_user)
+                    .map(Credentials::from_certificate)
+                    .unwrap_or_default()
             }
         };
         let Some(permit) = permits.try_acquire(credentials.user.clone()) else {
-            warn!(user = credentials.user.as_deref(), "closing a connection: too many are open");
+            warn!(
+                user = credentials.user.as_deref(),
+                "closing a connection: too many are open"
+            );
             return Err(io::ErrorKind::QuotaExceeded.into());
         };
-        Ok(Self { stream, credentials, closed: Box::pin(close.cancelled_owned()), _permit: permit })
+        Ok(Self {
+            stream,
+            credentials,
+            closed: Box::pin(close.cancelled_owned()),
+            _permit: permit,
+        })
     }
 
     pub(crate) const fn has_tls(&self) -> bool {
@@ -56,7 +70,10 @@ impl Connection {
 
     fn check_open(&mut self, context: &mut Context<'_>) -> io::Result<()> {
         if self.closed.as_mut().poll(context).is_ready() {
-            return Err(io::Error::new(io::ErrorKind::ConnectionAborted, "the server has stopped"));
+            return Err(io::Error::new(
+                io::ErrorKind::ConnectionAborted,
+                "the server has stopped",
+            ));
         }
         Ok(())
     }
@@ -105,7 +122,9 @@ impl AsyncWrite for Connection {
         self.check_open(context)?;
         match &mut self.stream {
             AcceptedStream::Plain(stream) => Pin::new(stream).poll_write_vectored(context, slices),
-            AcceptedStream::Tls { stream, .. } => Pin::new(stream).poll_write_vectored(context, slices),
+            AcceptedStream::Tls { stream, .. } => {
+                Pin::new(stream).poll_write_vectored(context, slices)
+            }
         }
     }
 

@@ -81,7 +81,8 @@ pub use joining::has_running_cluster;
 pub use members::ClusterMember;
 pub use membership::MemberError;
 pub use options::{
-    ClusterOptions, ClusterState, CorruptChecks, EngineOptions, EngineStatus, InitialMember, PeerOptions,
+    ClusterOptions, ClusterState, CorruptChecks, EngineOptions, EngineStatus, InitialMember,
+    PeerOptions,
 };
 pub use peers::{Direction, Partition, Traffic};
 pub use snapshot::{Damage, SnapshotError};
@@ -151,7 +152,10 @@ struct Inner {
 
 impl fmt::Debug for Inner {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.debug_struct("Inner").field("identity", &self.identity).finish_non_exhaustive()
+        formatter
+            .debug_struct("Inner")
+            .field("identity", &self.identity)
+            .finish_non_exhaustive()
     }
 }
 
@@ -199,20 +203,38 @@ impl Engine {
     ///
     /// # Errors
     /// As for [`Self::propose`].
-    pub async fn propose_as(&self, command: Command, auth_revision: u64) -> Result<Applied, ProposeError> {
-        let Inner { proposals, counters, failure, peers, .. } = &*self.0;
+    pub async fn propose_as(
+        &self,
+        command: Command,
+        auth_revision: u64,
+    ) -> Result<Applied, ProposeError> {
+        let Inner {
+            proposals,
+            counters,
+            failure,
+            peers,
+            ..
+        } = &*self.0;
         // Commands that free space, or disarm the alarm, are accepted.
         let exceeds_quota = alarms::grows(&command) && self.has_reached_quota();
         if exceeds_quota || self.is_disk_full() {
             return Err(ProposeError::NoSpace);
         }
         let pending = counters.proposals_pending.hold();
-        let answer =
-            timeout(self.request_timeout(), proposals.propose(Request { command, auth_revision })).await;
+        let answer = timeout(
+            self.request_timeout(),
+            proposals.propose(Request {
+                command,
+                auth_revision,
+            }),
+        )
+        .await;
         drop(pending);
         let Ok(answer) = answer else {
             counters.proposals_failed.add(1);
-            return Err(ProposeError::TimedOut { has_leader: self.leader().is_some() });
+            return Err(ProposeError::TimedOut {
+                has_leader: self.leader().is_some(),
+            });
         };
         let answer = answer.unwrap_or_else(|| Err(error::End::new(failure, peers, None).into()));
         answer.inspect_err(|_| counters.proposals_failed.add(1))
@@ -267,7 +289,9 @@ impl Engine {
     /// Whether this member is a learner. Learners serve only a few kinds of requests.
     pub fn is_learner(&self) -> bool {
         let metrics = self.0.server_metrics.borrow_watched();
-        let node = metrics.membership_config.get_node(&self.0.identity.member_id);
+        let node = metrics
+            .membership_config
+            .get_node(&self.0.identity.member_id);
         !metrics.state.is_leader() && node.is_some_and(|node| node.is_learner)
     }
 
@@ -300,8 +324,15 @@ impl Engine {
 
     /// Whether the store has reached its quota. Requests the alarm, which remains after space was freed.
     fn has_reached_quota(&self) -> bool {
-        let Inner { shared, options, quota_exceeded, .. } = &*self.0;
-        let has_reached_quota = options.quota().is_some_and(|quota| shared.size_bytes() >= quota);
+        let Inner {
+            shared,
+            options,
+            quota_exceeded,
+            ..
+        } = &*self.0;
+        let has_reached_quota = options
+            .quota()
+            .is_some_and(|quota| shared.size_bytes() >= quota);
         if has_reached_quota {
             quota_exceeded.notify_one();
         }
@@ -339,7 +370,8 @@ impl Engine {
             Some(leader) if leader == self.0.identity.member_id => {
                 let is_only_voter = metrics.membership_config.voter_ids().eq([leader]);
                 let acked = metrics.last_quorum_acked.as_ref();
-                is_only_voter || acked.is_some_and(|acked| acked.elapsed() <= self.0.options.election_timeout)
+                is_only_voter
+                    || acked.is_some_and(|acked| acked.elapsed() <= self.0.options.election_timeout)
             }
             Some(_) => self.0.peers.has_leader_contact(),
         };
@@ -348,9 +380,16 @@ impl Engine {
 
     /// The state of this member. Reads the sizes of its files.
     pub fn status(&self) -> EngineStatus {
-        let Inner { identity, options, shared, snapshots, .. } = &*self.0;
+        let Inner {
+            identity,
+            options,
+            shared,
+            snapshots,
+            ..
+        } = &*self.0;
         let snapshot_bytes = snapshots.bytes();
-        let disk_bytes = snapshot_bytes + storage::dir_bytes(&*snapshots.platform.disk, &options.log_dir());
+        let disk_bytes =
+            snapshot_bytes + storage::dir_bytes(&*snapshots.platform.disk, &options.log_dir());
         let applied_index = *shared.applied.borrow();
         let has_leader = self.has_leader();
         // openraft cannot update its metrics while they are borrowed.
@@ -379,14 +418,17 @@ impl Engine {
     ///
     /// `None` if there is no such lease, or if this member does not lead.
     pub fn lease_remaining(&self, id: LeaseId) -> Option<Duration> {
-        self.0.shared.with_clock(|clock, now| clock.remaining(now, id)).flatten()
+        self.0
+            .shared
+            .with_clock(|clock, now| clock.remaining(now, id))
+            .flatten()
     }
 
     /// Sorts leases by their remaining time. Leases with the same time keep their order.
     pub fn sort_leases(&self, leases: &mut [LeaseId]) {
-        self.0
-            .shared
-            .with_clock(|clock, now| leases.sort_by_cached_key(|lease| clock.remaining(now, *lease)));
+        self.0.shared.with_clock(|clock, now| {
+            leases.sort_by_cached_key(|lease| clock.remaining(now, *lease))
+        });
     }
 
     /// Waits until the cluster knows the name and the client URLs of this member.

@@ -27,7 +27,10 @@ pub(crate) struct FairPermit<Holder: Ord> {
 
 impl<Holder: Ord + Clone> FairSemaphore<Holder> {
     pub(crate) fn new(permits: usize) -> Self {
-        Self { permits, acquired: Arc::default() }
+        Self {
+            permits,
+            acquired: Arc::default(),
+        }
     }
 
     /// Returns a permit, or `None` if all are taken or `holder` has its share.
@@ -40,7 +43,10 @@ impl<Holder: Ord + Clone> FairSemaphore<Holder> {
             return None;
         }
         acquired.insert(holder.clone(), own + 1);
-        Some(FairPermit { semaphore: self.clone(), holder })
+        Some(FairPermit {
+            semaphore: self.clone(),
+            holder,
+        })
     }
 }
 

@@ -38,7 +38,11 @@ struct MissedChecks(u32);
 impl MissedChecks {
     /// Adds the result of a check. Returns whether the leader has been missing for too long.
     fn too_many_after(&mut self, has_leader: bool) -> bool {
-        self.0 = if has_leader { 0 } else { self.0.saturating_add(1) };
+        self.0 = if has_leader {
+            0
+        } else {
+            self.0.saturating_add(1)
+        };
         self.0 >= MAX_MISSED_CHECKS
     }
 }
@@ -50,9 +54,16 @@ mod tests {
     #[test]
     fn a_leader_is_lost_after_three_checks_without_one_until_it_is_back() {
         let mut missed = MissedChecks::default();
-        let checks = [true, false, false, true, false, false, false, false, true, false];
+        let checks = [
+            true, false, false, true, false, false, false, false, true, false,
+        ];
         let lost = checks.map(|has_leader| missed.too_many_after(has_leader));
-        assert_eq!(lost, [false, false, false, false, false, false, true, true, false, false]);
+        assert_eq!(
+            lost,
+            [
+                false, false, false, false, false, false, true, true, false, false
+            ]
+        );
     }
 
     /// There may be a leader again since the last check: a loss that it found must not end a new stream.

@@ -32,12 +32,18 @@ pub struct InvalidListenUrl {
 impl ListenUrl {
     /// A port without TLS.
     pub fn http(address: SocketAddr) -> Self {
-        Self { tls: false, address: ListenAddress::Tcp(address) }
+        Self {
+            tls: false,
+            address: ListenAddress::Tcp(address),
+        }
     }
 
     /// A port with TLS.
     pub fn https(address: SocketAddr) -> Self {
-        Self { tls: true, address: ListenAddress::Tcp(address) }
+        Self {
+            tls: true,
+            address: ListenAddress::Tcp(address),
+        }
     }
 }
 
@@ -47,32 +53,47 @@ impl FromStr for ListenUrl {
     /// Parses `http://`, `https://`, `unix://` or `unixs://`. As in etcd, the host has to be an IP address or
     /// `localhost`.
     fn from_str(url: &str) -> Result<Self, InvalidListenUrl> {
-        let invalid = |reason| InvalidListenUrl { url: url.to_owned(), reason };
+        let invalid = |reason| InvalidListenUrl {
+            url: url.to_owned(),
+            reason,
+        };
         let (scheme, rest) = url
             .split_once("://")
             .ok_or_else(|| invalid("begin it with http://, https://, unix:// or unixs://"))?;
         match scheme {
             "unix" | "unixs" if rest.is_empty() => Err(invalid("name a path")),
-            "unix" | "unixs" => {
-                Ok(Self { tls: scheme == "unixs", address: ListenAddress::Unix(PathBuf::from(rest)) })
-            }
+            "unix" | "unixs" => Ok(Self {
+                tls: scheme == "unixs",
+                address: ListenAddress::Unix(PathBuf::from(rest)),
+            }),
             "http" | "https" => {
                 let (host, port) = rest
                     .strip_suffix('/')
                     .unwrap_or(rest)
                     .rsplit_once(':')
                     .ok_or_else(|| invalid("name a port"))?;
-                let port =
-                    port.parse().map_err(|_| invalid("end it with a port, a number from 0 to 65535"))?;
-                let host = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
+                let port = port
+                    .parse()
+                    .map_err(|_| invalid("end it with a port, a number from 0 to 65535"))?;
+                let host = host
+                    .strip_prefix('[')
+                    .and_then(|host| host.strip_suffix(']'))
+                    .unwrap_or(host);
                 let host = match host {
                     "localhost" => IpAddr::V4(Ipv4Addr::LOCALHOST),
-                    host => host.parse().map_err(|_| invalid("name an IP address of this machine"))?,
+                    host => host
+                        .parse()
+                        .map_err(|_| invalid("name an IP address of this machine"))?,
                 };
                 let address = ListenAddress::Tcp(SocketAddr::new(host, port));
-                Ok(Self { tls: scheme == "https", address })
+                Ok(Self {
+                    tls: scheme == "https",
+                    address,
+                })
             }
-            _ => Err(invalid("begin it with http://, https://, unix:// or unixs://")),
+            _ => Err(invalid(
+                "begin it with http://, https://, unix:// or unixs://",
+            )),
         }
     }
 }
@@ -103,10 +124,18 @@ mod tests {
 
     #[test]
     fn parsing_and_printing_a_url_round_trips() {
-        for text in ["http://127.0.0.1:2380", "https://[::1]:0", "unix://a/b", "unixs:///run/store"] {
+        for text in [
+            "http://127.0.0.1:2380",
+            "https://[::1]:0",
+            "unix://a/b",
+            "unixs:///run/store",
+        ] {
             assert_eq!(text.parse::<ListenUrl>().unwrap().to_string(), text);
         }
-        assert_eq!("http://localhost:1".parse(), "http://127.0.0.1:1".parse::<ListenUrl>());
+        assert_eq!(
+            "http://localhost:1".parse(),
+            "http://127.0.0.1:1".parse::<ListenUrl>()
+        );
     }
 
     #[test]

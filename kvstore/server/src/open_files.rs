@@ -11,7 +11,13 @@ const RESERVED: u64 = 150;
 /// raise it themselves, as etcd's runtime does. If the kernel refuses, the limit stays.
 pub fn raise_open_files() -> Option<u64> {
     let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
-    let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
+    let _ = setrlimit(
+        Resource::Nofile,
+        Rlimit {
+            current: maximum,
+            maximum,
+        },
+    );
     getrlimit(Resource::Nofile).current
 }
 
@@ -32,7 +38,10 @@ mod tests {
 
     #[test]
     fn connections_leave_file_descriptors_for_the_log() {
-        assert_eq!([1024, 1_048_576, 100, 0].map(connections_within), [874, 1_048_426, 50, 0]);
+        assert_eq!(
+            [1024, 1_048_576, 100, 0].map(connections_within),
+            [874, 1_048_426, 50, 0]
+        );
     }
 
     #[test]

@@ -59,7 +59,9 @@ mod switch {
 
     /// Whether a bug is switched on, and switches it off.
     pub fn planted_once(bug: PlantedBug) -> bool {
-        PLANTED.compare_exchange(bug as u8, 0, Ordering::Relaxed, Ordering::Relaxed).is_ok()
+        PLANTED
+            .compare_exchange(bug as u8, 0, Ordering::Relaxed, Ordering::Relaxed)
+            .is_ok()
     }
 
     /// Switches one bug on, or all off, for the whole process.

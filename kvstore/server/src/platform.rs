@@ -94,6 +94,8 @@ impl Platform {
         if self.simulated.is_some() {
             return Ok(work());
         }
-        tokio::task::spawn_blocking(work).await.map_err(io::Error::other)
+        tokio::task::spawn_blocking(work)
+            .await
+            .map_err(io::Error::other)
     }
 }

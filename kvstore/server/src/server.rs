@@ -40,8 +40,11 @@ use crate::transport::Listener;
 /// How long requests in progress may take when the server stops.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
-const CLIENTS: AcceptOptions =
-    AcceptOptions { endpoint: "client", max_handshakes: 256, handshake_timeout: Duration::from_secs(10) };
+const CLIENTS: AcceptOptions = AcceptOptions {
+    endpoint: "client",
+    max_handshakes: 256,
+    handshake_timeout: Duration::from_secs(10),
+};
 
 /// Settings of a server.
 #[derive(Clone, Debug)]
@@ -101,7 +104,10 @@ impl Server {
     ///
     /// # Errors
     /// As [`Server::start`].
-    pub async fn start_with(options: ServerOptions, settings: ServiceSettings) -> Result<Self, StartError> {
+    pub async fn start_with(
+        options: ServerOptions,
+        settings: ServiceSettings,
+    ) -> Result<Self, StartError> {
         Self::start_on(options, settings, Platform::default()).await
     }
 
@@ -114,7 +120,15 @@ impl Server {
         settings: ServiceSettings,
         platform: Platform,
     ) -> Result<Self, StartError> {
-        let ServerOptions { mut engine, listen, listen_metrics, advertise, tls, access, web_pages } = options;
+        let ServerOptions {
+            mut engine,
+            listen,
+            listen_metrics,
+            advertise,
+            tls,
+            access,
+            web_pages,
+        } = options;
         engine.client_urls.clone_from(&advertise);
         let tls = tls.map(TlsSource::new).transpose()?.map(Arc::new);
         if listen.is_empty() {
@@ -148,14 +162,26 @@ impl Server {
         let mut accept = |listeners: Vec<BoundListener>, served: &str| {
             let (ready, accepted) = mpsc::channel(READY_CONNECTIONS);
             let mut all_urls = Vec::with_capacity(listeners.len());
-            for BoundListener { urls, listener, protocol } in listeners {
+            for BoundListener {
+                urls,
+                listener,
+                protocol,
+            } in listeners
+            {
                 for url in urls {
                     info!(%url, served, "listening");
                     all_urls.push(url);
                 }
                 let (connections, close) = (connections.clone(), close.clone());
                 let admit = move |stream| Connection::admit(stream, &connections, close.clone());
-                tasks.spawn(accept_loop(listener, protocol, CLIENTS, admit, ready.clone(), stop.clone()));
+                tasks.spawn(accept_loop(
+                    listener,
+                    protocol,
+                    CLIENTS,
+                    admit,
+                    ready.clone(),
+                    stop.clone(),
+                ));
             }
             (all_urls, accepted)
         };
@@ -163,7 +189,8 @@ impl Server {
         let (metrics_urls, metrics_connections) = accept(metrics_listeners, "metrics");
 
         let observed = engine.clone();
-        let leader_watcher = watch_leader(move || observed.has_leader(), election_timeout, leader_lost);
+        let leader_watcher =
+            watch_leader(move || observed.has_leader(), election_timeout, leader_lost);
         run_until_stop(&mut tasks, &stop, leader_watcher);
         let compacted = engine.clone();
         run_until_stop(&mut tasks, &stop, async move {
@@ -178,10 +205,22 @@ impl Server {
         });
         let watch_counters = Arc::clone(service.watch_hub().counters());
         let router = Router::new(service, web_pages);
-        tasks.spawn(serve(metrics_connections, router.metrics_only(), stop.clone()));
+        tasks.spawn(serve(
+            metrics_connections,
+            router.metrics_only(),
+            stop.clone(),
+        ));
         tasks.spawn(serve(client_connections, router, stop.clone()));
         let (stop, close) = (stop.drop_guard(), close.drop_guard());
-        Ok(Self { engine, listen_urls, metrics_urls, watch_counters, tasks, stop, close })
+        Ok(Self {
+            engine,
+            listen_urls,
+            metrics_urls,
+            watch_counters,
+            tasks,
+            stop,
+            close,
+        })
     }
 
     /// The URLs where clients connect, with the ports that the kernel chose.
@@ -215,13 +254,25 @@ impl Server {
     /// # Errors
     /// [`ShutdownError`]; the server has stopped nevertheless.
     pub async fn shutdown(self) -> Result<(), ShutdownError> {
-        let Self { engine, mut tasks, stop, close, .. } = self;
+        let Self {
+            engine,
+            mut tasks,
+            stop,
+            close,
+            ..
+        } = self;
         drop(stop);
-        let drained = timeout(DRAIN_TIMEOUT, async { while tasks.join_next().await.is_some() {} }).await;
+        let drained = timeout(DRAIN_TIMEOUT, async {
+            while tasks.join_next().await.is_some() {}
+        })
+        .await;
         drop(close);
         if drained.is_err() {
             info!("closing connections of clients that are still connected");
-            let closed = timeout(DRAIN_TIMEOUT, async { while tasks.join_next().await.is_some() {} }).await;
+            let closed = timeout(DRAIN_TIMEOUT, async {
+                while tasks.join_next().await.is_some() {}
+            })
+            .await;
             if closed.is_err() {
                 warn!("some connections did not end when they were closed");
             }
@@ -250,7 +301,10 @@ struct BoundListener {
 }
 
 /// Listens on all of `urls`. Two URLs that differ only in TLS share a port, as in etcd.
-fn bind_all(urls: &[ListenUrl], tls: Option<&Arc<TlsSource>>) -> Result<Vec<BoundListener>, StartError> {
+fn bind_all(
+    urls: &[ListenUrl],
+    tls: Option<&Arc<TlsSource>>,
+) -> Result<Vec<BoundListener>, StartError> {
     // With each URL, whether another one shares its port.
     let mut ports: Vec<(&ListenUrl, bool)> = Vec::new();
     for url in urls {
@@ -269,13 +323,25 @@ fn bind_all(urls: &[ListenUrl], tls: Option<&Arc<TlsSource>>) -> Result<Vec<Boun
             (true, Some(tls)) => Protocol::Tls(Arc::clone(tls)),
             (true, None) => return Err(StartError::NoCertificate { url: url.clone() }),
         };
-        let failed = |source| StartError::Listen { url: url.clone(), source };
+        let failed = |source| StartError::Listen {
+            url: url.clone(),
+            source,
+        };
         let listener = Listener::bind(&url.address).map_err(failed)?;
         let address = listener.address().map_err(failed)?;
         let both = [url.tls, !url.tls];
         let urls = both[..=usize::from(is_shared)].iter();
-        let urls = urls.map(|tls| ListenUrl { tls: *tls, address: address.clone() }).collect();
-        Ok(BoundListener { urls, listener, protocol })
+        let urls = urls
+            .map(|tls| ListenUrl {
+                tls: *tls,
+                address: address.clone(),
+            })
+            .collect();
+        Ok(BoundListener {
+            urls,
+            listener,
+            protocol,
+        })
     };
     ports.into_iter().map(bind).collect()
 }

@@ -43,7 +43,11 @@ pub enum TlsError {
     #[error("{path} cannot be used as a CA: {reason}")]
     Ca { path: PathBuf, reason: String },
     #[error("{certificate} and {key} do not work together: {reason}")]
-    Pair { certificate: PathBuf, key: PathBuf, reason: rustls::Error },
+    Pair {
+        certificate: PathBuf,
+        key: PathBuf,
+        reason: rustls::Error,
+    },
 }
 
 /// Returns the text of an error during a connection to a `peer`: a client or a server.
@@ -99,14 +103,23 @@ impl std::fmt::Debug for FileContents {
 impl TlsSource {
     /// Builds the configuration, to report errors early.
     pub(crate) fn new(settings: ServerTls) -> Result<Self, TlsError> {
-        let source = Self { settings, latest: Mutex::new(None) };
+        let source = Self {
+            settings,
+            latest: Mutex::new(None),
+        };
         source.config()?;
         Ok(source)
     }
 
     /// Whether the common name of a client's certificate is its user.
     pub(crate) fn names_user(&self) -> bool {
-        matches!(self.settings.clients, ClientCertificates::Required { names_user: true, .. })
+        matches!(
+            self.settings.clients,
+            ClientCertificates::Required {
+                names_user: true,
+                ..
+            }
+        )
     }
 
     /// Checks that the certificate is valid for the client's IP address, if the settings require that.
@@ -119,9 +132,14 @@ impl TlsSource {
         address: Option<IpAddr>,
     ) -> io::Result<()> {
         match (&self.settings.clients, leaf, address) {
-            (ClientCertificates::Required { must_match_address: true, .. }, Some(leaf), Some(address)) => {
-                names::check_address(leaf, address).await
-            }
+            (
+                ClientCertificates::Required {
+                    must_match_address: true,
+                    ..
+                },
+                Some(leaf),
+                Some(address),
+            ) => names::check_address(leaf, address).await,
             _ => Ok(()),
         }
     }
@@ -129,12 +147,24 @@ impl TlsSource {
     /// Returns the current configuration. Reads a few small files, and rebuilds it only if they have changed.
     pub(crate) fn config(&self) -> Result<Arc<ServerConfig>, TlsError> {
         let read = |path: &PathBuf| {
-            fs::read(path).map_err(|source| TlsError::Read { path: path.to_owned(), source })
+            fs::read(path).map_err(|source| TlsError::Read {
+                path: path.to_owned(),
+                source,
+            })
         };
-        let ServerTls { certificate, key, clients, .. } = &self.settings;
+        let ServerTls {
+            certificate,
+            key,
+            clients,
+            ..
+        } = &self.settings;
         let (ca, revocation_list) = match clients {
             ClientCertificates::NotRequested => (None, None),
-            ClientCertificates::Required { ca, revocation_list, .. } => (Some(ca), revocation_list.as_ref()),
+            ClientCertificates::Required {
+                ca,
+                revocation_list,
+                ..
+            } => (Some(ca), revocation_list.as_ref()),
         };
         let contents = FileContents {
             ca: ca.map(read).transpose()?,
@@ -154,13 +184,26 @@ impl TlsSource {
     }
 
     fn build(&self, contents: &FileContents) -> Result<ServerConfig, TlsError> {
-        let ServerTls { certificate, key, clients, versions, cipher_suites } = &self.settings;
+        let ServerTls {
+            certificate,
+            key,
+            clients,
+            versions,
+            cipher_suites,
+        } = &self.settings;
         let provider = provider(cipher_suites);
         let verifier = verifier(clients, contents, &provider)?;
         let chain = certificates(certificate, &contents.certificate)?;
-        let private_key = PrivateKeyDer::from_pem_slice(&contents.key)
-            .map_err(|_| TlsError::Content { path: key.clone(), wanted: "private key" })?;
-        let pair = |reason| TlsError::Pair { certificate: certificate.clone(), key: key.clone(), reason };
+        let private_key =
+            PrivateKeyDer::from_pem_slice(&contents.key).map_err(|_| TlsError::Content {
+                path: key.clone(),
+                wanted: "private key",
+            })?;
+        let pair = |reason| TlsError::Pair {
+            certificate: certificate.clone(),
+            key: key.clone(),
+            reason,
+        };
         let mut config = ServerConfig::builder_with_provider(provider)
             .with_protocol_versions(&versions.supported())
             .map_err(pair)?
@@ -192,38 +235,58 @@ fn verifier(
     contents: &FileContents,
     provider: &Arc<CryptoProvider>,
 ) -> Result<Arc<dyn ClientCertVerifier>, TlsError> {
-    let ClientCertificates::Required { ca, revocation_list, allowed, .. } = clients else {
+    let ClientCertificates::Required {
+        ca,
+        revocation_list,
+        allowed,
+        ..
+    } = clients
+    else {
         return Ok(WebPkiClientVerifier::no_client_auth());
     };
-    let untrusted =
-        |reason: &dyn std::fmt::Display| TlsError::Ca { path: ca.clone(), reason: reason.to_string() };
+    let untrusted = |reason: &dyn std::fmt::Display| TlsError::Ca {
+        path: ca.clone(),
+        reason: reason.to_string(),
+    };
     let mut roots = RootCertStore::empty();
     let trusted = certificates(ca, contents.ca.as_deref().unwrap_or_default())?;
     for root in &trusted {
         roots.add(root.clone()).map_err(|error| untrusted(&error))?;
     }
-    let mut builder = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::clone(provider));
+    let mut builder =
+        WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::clone(provider));
     if let (Some(path), Some(list)) = (revocation_list, &contents.revocation_list) {
-        let lists = revocation_lists(list)
-            .ok_or_else(|| TlsError::Content { path: path.clone(), wanted: "revocation list" })?;
+        let lists = revocation_lists(list).ok_or_else(|| TlsError::Content {
+            path: path.clone(),
+            wanted: "revocation list",
+        })?;
         // As in etcd, a certificate that no list covers is not revoked.
-        builder =
-            builder.with_crls(lists).allow_unknown_revocation_status().only_check_end_entity_revocation();
+        builder = builder
+            .with_crls(lists)
+            .allow_unknown_revocation_status()
+            .only_check_end_entity_revocation();
     }
     let inner = builder.build().map_err(|error| untrusted(&error))?;
     // A self-signed certificate skips the revocation lists, so it is accepted only without any.
-    let verifier =
-        if revocation_list.is_some() { inner } else { Arc::new(SelfSignedVerifier { trusted, inner }) };
+    let verifier = if revocation_list.is_some() {
+        inner
+    } else {
+        Arc::new(SelfSignedVerifier { trusted, inner })
+    };
     Ok(match allowed {
         AllowedNames::Any => verifier,
-        allowed => Arc::new(NameVerifier { inner: verifier, allowed: allowed.clone() }),
+        allowed => Arc::new(NameVerifier {
+            inner: verifier,
+            allowed: allowed.clone(),
+        }),
     })
 }
 
 /// Parses a file of revocation lists: one in DER form, as in etcd, or any number in PEM form.
 fn revocation_lists(bytes: &[u8]) -> Option<Vec<CertificateRevocationListDer<'static>>> {
     if !bytes.trim_ascii_start().starts_with(b"-----BEGIN") {
-        return (!bytes.is_empty()).then(|| vec![CertificateRevocationListDer::from(bytes.to_vec())]);
+        return (!bytes.is_empty())
+            .then(|| vec![CertificateRevocationListDer::from(bytes.to_vec())]);
     }
     let found: Result<Vec<_>, _> = CertificateRevocationListDer::pem_slice_iter(bytes).collect();
     found.ok().filter(|found| !found.is_empty())
@@ -233,7 +296,10 @@ fn certificates(path: &Path, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>,
     let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
     match found {
         Ok(found) if !found.is_empty() => Ok(found),
-        _ => Err(TlsError::Content { path: path.to_owned(), wanted: "certificate" }),
+        _ => Err(TlsError::Content {
+            path: path.to_owned(),
+            wanted: "certificate",
+        }),
     }
 }
 
@@ -256,9 +322,20 @@ mod tests {
 
     #[test]
     fn alerts_have_the_text_of_go() {
-        let text = |alert| describe(&io::Error::other(rustls::Error::AlertReceived(alert)), "client");
-        assert_eq!(text(AlertDescription::BadCertificate), "remote error: tls: bad certificate");
-        assert_eq!(text(AlertDescription::UnknownCA), "remote error: tls: unknown certificate authority");
+        let text = |alert| {
+            describe(
+                &io::Error::other(rustls::Error::AlertReceived(alert)),
+                "client",
+            )
+        };
+        assert_eq!(
+            text(AlertDescription::BadCertificate),
+            "remote error: tls: bad certificate"
+        );
+        assert_eq!(
+            text(AlertDescription::UnknownCA),
+            "remote error: tls: unknown certificate authority"
+        );
         assert_eq!(describe(&io::Error::other("closed"), "client"), "closed");
     }
 
@@ -266,9 +343,14 @@ mod tests {
     fn the_common_name_is_the_user_and_a_corrupt_certificate_does_not_panic() {
         let key = rcgen::KeyPair::generate().unwrap();
         let mut params = rcgen::CertificateParams::new(Vec::new()).unwrap();
-        params.distinguished_name.push(rcgen::DnType::CommonName, "alice");
+        params
+            .distinguished_name
+            .push(rcgen::DnType::CommonName, "alice");
         let der = params.self_signed(&key).unwrap().der().to_vec();
-        assert_eq!(user(&CertificateDer::from(&der[..])).as_deref(), Some("alice"));
+        assert_eq!(
+            user(&CertificateDer::from(&der[..])).as_deref(),
+            Some("alice")
+        );
         for seed in 0..20_000 {
             let mut rng = fastrand::Rng::with_seed(seed);
             let mut corrupt = der.clone();

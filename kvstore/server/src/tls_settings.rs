@@ -97,14 +97,26 @@ pub struct TlsVersions {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidTlsSetting {
     #[error("min version ({oldest:?}) is greater than max version ({newest:?})")]
-    Versions { oldest: TlsVersion, newest: TlsVersion },
+    Versions {
+        oldest: TlsVersion,
+        newest: TlsVersion,
+    },
     #[error("unexpected TLS cipher suite {name:?}: known are {}", known.join(","))]
-    CipherSuite { name: String, known: Vec<&'static str> },
+    CipherSuite {
+        name: String,
+        known: Vec<&'static str>,
+    },
 }
 
 impl From<TlsFiles> for ServerTls {
     /// Requires a client certificate of the CA, whose common name is the user.
-    fn from(TlsFiles { ca, certificate, key }: TlsFiles) -> Self {
+    fn from(
+        TlsFiles {
+            ca,
+            certificate,
+            key,
+        }: TlsFiles,
+    ) -> Self {
         Self {
             certificate,
             key,
@@ -118,8 +130,18 @@ impl From<TlsFiles> for ServerTls {
 impl From<TlsFiles> for PeerTls {
     /// All members show certificates of the same CA.
     fn from(files: TlsFiles) -> Self {
-        let TlsFiles { ca, certificate, key } = files.clone();
-        Self { server: files.into(), certificate, key, ca: Some(ca), local_address: None }
+        let TlsFiles {
+            ca,
+            certificate,
+            key,
+        } = files.clone();
+        Self {
+            server: files.into(),
+            certificate,
+            key,
+            ca: Some(ca),
+            local_address: None,
+        }
     }
 }
 
@@ -138,7 +160,10 @@ impl ClientCertificates {
 
 impl Default for TlsVersions {
     fn default() -> Self {
-        Self { oldest: TlsVersion::V1_2, newest: TlsVersion::V1_3 }
+        Self {
+            oldest: TlsVersion::V1_2,
+            newest: TlsVersion::V1_3,
+        }
     }
 }
 
@@ -160,16 +185,24 @@ impl TlsVersions {
     }
 
     pub(crate) fn supported(self) -> Vec<&'static SupportedProtocolVersion> {
-        let versions = [(TlsVersion::V1_3, &version::TLS13), (TlsVersion::V1_2, &version::TLS12)];
-        let allowed =
-            versions.into_iter().filter(|(version, _)| (self.oldest..=self.newest).contains(version));
+        let versions = [
+            (TlsVersion::V1_3, &version::TLS13),
+            (TlsVersion::V1_2, &version::TLS12),
+        ];
+        let allowed = versions
+            .into_iter()
+            .filter(|(version, _)| (self.oldest..=self.newest).contains(version));
         allowed.map(|(_, supported)| supported).collect()
     }
 }
 
 /// Returns the names of all supported cipher suites of TLS 1.2 and 1.3.
 pub fn cipher_suites() -> Vec<&'static str> {
-    ALL_CIPHER_SUITES.iter().filter_map(|suite| suite.suite().as_str()).map(iana_name).collect()
+    ALL_CIPHER_SUITES
+        .iter()
+        .filter_map(|suite| suite.suite().as_str())
+        .map(iana_name)
+        .collect()
 }
 
 /// Returns IANA's name of a suite. rustls writes `TLS13` instead of `TLS` for those of TLS 1.3.
@@ -197,13 +230,16 @@ pub fn parse_cipher_suites<'n>(
             "TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305" => {
                 Some(&cipher_suite::TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256)
             }
-            name => {
-                ALL_CIPHER_SUITES.iter().find(|suite| suite.suite().as_str().map(iana_name) == Some(name))
-            }
+            name => ALL_CIPHER_SUITES
+                .iter()
+                .find(|suite| suite.suite().as_str().map(iana_name) == Some(name)),
         };
         suite
             .map(SupportedCipherSuite::suite)
-            .ok_or_else(|| InvalidTlsSetting::CipherSuite { name: name.to_owned(), known: cipher_suites() })
+            .ok_or_else(|| InvalidTlsSetting::CipherSuite {
+                name: name.to_owned(),
+                known: cipher_suites(),
+            })
     };
     names.into_iter().map(parse).collect()
 }
@@ -219,7 +255,10 @@ mod tests {
             parse_cipher_suites([name]).unwrap();
         }
         let long = parse_cipher_suites(["TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256"]).unwrap();
-        assert_eq!(parse_cipher_suites(["TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305"]).unwrap(), long);
+        assert_eq!(
+            parse_cipher_suites(["TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305"]).unwrap(),
+            long
+        );
         let error = parse_cipher_suites(["TLS_RSA_WITH_RC4_128_SHA"]).unwrap_err();
         assert!(error.to_string().contains("TLS_RSA_WITH_RC4_128_SHA"));
     }
@@ -227,6 +266,10 @@ mod tests {
     #[test]
     fn a_version_range_must_not_be_reversed() {
         assert!(TlsVersions::new(TlsVersion::V1_3, TlsVersion::V1_2).is_err());
-        assert!(!TlsVersions::new(TlsVersion::V1_3, TlsVersion::V1_3).unwrap().allows_1_2());
+        assert!(
+            !TlsVersions::new(TlsVersion::V1_3, TlsVersion::V1_3)
+                .unwrap()
+                .allows_1_2()
+        );
     }
 }

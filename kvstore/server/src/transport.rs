@@ -53,7 +53,11 @@ impl Listener {
                 remove_stale(path)?;
                 let listener = UnixListener::bind(path)?;
                 let inode = fs::symlink_metadata(path)?.ino();
-                Ok(Self::Unix { listener, path: path.clone(), inode })
+                Ok(Self::Unix {
+                    listener,
+                    path: path.clone(),
+                    inode,
+                })
             }
         }
     }
@@ -103,13 +107,17 @@ fn bind_tcp(address: SocketAddr) -> io::Result<TcpListener> {
 /// Removes a socket file that no process listens on.
 fn remove_stale(path: &Path) -> io::Result<()> {
     match fs::symlink_metadata(path) {
-        Ok(found) if found.file_type().is_socket() => match std::os::unix::net::UnixStream::connect(path) {
-            Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => fs::remove_file(path),
-            _ => {
-                let text = "another process listens there: choose another path";
-                Err(io::Error::new(io::ErrorKind::AddrInUse, text))
+        Ok(found) if found.file_type().is_socket() => {
+            match std::os::unix::net::UnixStream::connect(path) {
+                Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
+                    fs::remove_file(path)
+                }
+                _ => {
+                    let text = "another process listens there: choose another path";
+                    Err(io::Error::new(io::ErrorKind::AddrInUse, text))
+                }
             }
-        },
+        }
         Ok(_) => {
             let text = "the file exists and is no socket: choose another path";
             Err(io::Error::new(io::ErrorKind::AlreadyExists, text))
@@ -159,7 +167,11 @@ impl AsyncRead for Stream {
 }
 
 impl AsyncWrite for Stream {
-    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         match self.get_mut() {
             Self::Tcp(stream) => Pin::new(stream).poll_write(context, bytes),
             Self::Unix(stream) => Pin::new(stream).poll_write(context, bytes),

@@ -57,7 +57,10 @@ pub struct WalOptions {
 
 impl Default for WalOptions {
     fn default() -> Self {
-        Self { segment_bytes: 64 << 20, spares: 2 }
+        Self {
+            segment_bytes: 64 << 20,
+            spares: 2,
+        }
     }
 }
 
@@ -123,15 +126,39 @@ impl Wal {
     ///
     /// # Errors
     /// As for [`Self::open_on`].
-    pub fn open(dir: &Path, options: WalOptions, prologue: &[u8]) -> Result<(Self, Recovery), WalError> {
+    pub fn open(
+        dir: &Path,
+        options: WalOptions,
+        prologue: &[u8],
+    ) -> Result<(Self, Recovery), WalError> {
         let mut frames = Vec::new();
         let mut visit = |location: &FrameLocation, payload: &[u8]| {
-            frames.push(Recovered { number: location.number(), payload: payload.to_vec() });
+            frames.push(Recovered {
+                number: location.number(),
+                payload: payload.to_vec(),
+            });
         };
-        let (wal, opened) =
-            Self::open_on(Arc::new(RealDisk), dir, options, Preallocation::Background, prologue, &mut visit)?;
-        let Opened { prologue, torn_bytes, .. } = opened;
-        Ok((wal, Recovery { prologue, frames, torn_bytes }))
+        let (wal, opened) = Self::open_on(
+            Arc::new(RealDisk),
+            dir,
+            options,
+            Preallocation::Background,
+            prologue,
+            &mut visit,
+        )?;
+        let Opened {
+            prologue,
+            torn_bytes,
+            ..
+        } = opened;
+        Ok((
+            wal,
+            Recovery {
+                prologue,
+                frames,
+                torn_bytes,
+            },
+        ))
     }
 
     /// Opens the log in `dir` of a disk, or creates one that begins with `prologue`.
@@ -163,7 +190,9 @@ impl Wal {
         let mut next_number = 1;
         for (position, &sequence) in sequences.iter().enumerate() {
             if sequence != sequences[0] + position as u64 {
-                return Err(WalError::Missing { path: segment::path(dir, sequences[0] + position as u64) });
+                return Err(WalError::Missing {
+                    path: segment::path(dir, sequences[0] + position as u64),
+                });
             }
             let is_last = position + 1 == sequences.len();
             let (segment, found) = Segment::recover(&*disk, dir, sequence, is_last, visit)?;
@@ -171,7 +200,10 @@ impl Wal {
                 opened.prologue = Some(found.prologue);
                 next_number = segment.first_number();
             } else if segment.first_number() != next_number {
-                return Err(WalError::Damaged { path: segment.path().to_owned(), offset: 0 });
+                return Err(WalError::Damaged {
+                    path: segment.path().to_owned(),
+                    offset: 0,
+                });
             }
             opened.torn_bytes += found.torn_bytes;
             opened.frames += found.frames;
@@ -181,7 +213,15 @@ impl Wal {
         let disk_space = DiskSpace::default();
         disk_space.set_reserve(RESERVE_BYTES.min(options.segment_bytes / 4));
         let spares = |ahead| {
-            Spares::new(Arc::clone(&disk), dir, options.segment_bytes, disk_space.clone(), ahead, raw, ready)
+            Spares::new(
+                Arc::clone(&disk),
+                dir,
+                options.segment_bytes,
+                disk_space.clone(),
+                ahead,
+                raw,
+                ready,
+            )
         };
         let (active, spares) = if let Some(active) = segments.pop_back() {
             (active, spares(preallocation == Preallocation::Background)?)
@@ -189,14 +229,28 @@ impl Wal {
             let spares = spares(preallocation == Preallocation::Background)?;
             let least = segment::len_for(prologue.len(), 0);
             let ready = spares.make_new(options.segment_bytes.min(FIRST_BYTES).max(least))?;
-            (Segment::create(&*disk, dir, 1, next_number, prologue, ready)?, spares)
+            (
+                Segment::create(&*disk, dir, 1, next_number, prologue, ready)?,
+                spares,
+            )
         };
         disk_space.set_left(active.left());
         request_next_segment(&spares, &active, options);
         let (dir, sealed) = (dir.to_owned(), segments);
         let failed = false;
         Ok((
-            Self { disk, dir, options, sealed, active, next_number, spares, disk_space, failed, _lock: lock },
+            Self {
+                disk,
+                dir,
+                options,
+                sealed,
+                active,
+                next_number,
+                spares,
+                disk_space,
+                failed,
+                _lock: lock,
+            },
             opened,
         ))
     }
@@ -225,16 +279,28 @@ impl Wal {
         let needed = frame::encoded_len(payload.len());
         if !self.active.has_room_for(needed) {
             let prologue = prologue();
-            let bytes = next_len(&self.active, self.options).max(segment::len_for(prologue.len(), needed));
+            let bytes =
+                next_len(&self.active, self.options).max(segment::len_for(prologue.len(), needed));
             let ready = self.spares.take(bytes)?;
             let sequence = self.active.sequence() + 1;
             // From here on a file may have the segment's name, so a failure is final.
-            let next = Segment::create(&*self.disk, &self.dir, sequence, self.next_number, &prologue, ready);
+            let next = Segment::create(
+                &*self.disk,
+                &self.dir,
+                sequence,
+                self.next_number,
+                &prologue,
+                ready,
+            );
             let next = next.inspect_err(|_| self.failed = true)?;
-            self.sealed.push_back(std::mem::replace(&mut self.active, next));
+            self.sealed
+                .push_back(std::mem::replace(&mut self.active, next));
         }
         let number = self.next_number;
-        let location = self.active.append(number, payload).inspect_err(|_| self.failed = true)?;
+        let location = self
+            .active
+            .append(number, payload)
+            .inspect_err(|_| self.failed = true)?;
         self.next_number += 1;
         self.disk_space.set_left(self.active.left());
         request_next_segment(&self.spares, &self.active, self.options);
@@ -264,13 +330,16 @@ impl Wal {
             }
             // Oldest first, each one durably, so that a crash leaves no gap. A file is reused only after its
             // old name is durably gone.
-            if self.spares.len() < self.options.spares && oldest.len() == self.options.segment_bytes {
+            if self.spares.len() < self.options.spares && oldest.len() == self.options.segment_bytes
+            {
                 let spare = segment::discard(&*self.disk, &self.dir, oldest.sequence())?;
                 self.sealed.pop_front();
                 sync_dir(&*self.disk, &self.dir)?;
                 self.spares.recycle(spare);
             } else {
-                self.disk.remove(oldest.path()).map_err(WalError::io("remove", oldest.path()))?;
+                self.disk
+                    .remove(oldest.path())
+                    .map_err(WalError::io("remove", oldest.path()))?;
                 self.sealed.pop_front();
                 sync_dir(&*self.disk, &self.dir)?;
             }
@@ -287,7 +356,10 @@ impl Wal {
 /// Length of the segment after `active`. Segments grow, so that a small store has a small log and opens
 /// quickly.
 fn next_len(active: &Segment, options: WalOptions) -> u64 {
-    active.len().saturating_mul(GROWTH).min(options.segment_bytes)
+    active
+        .len()
+        .saturating_mul(GROWTH)
+        .min(options.segment_bytes)
 }
 
 /// Requests the next segment once half of the active one is used.
@@ -306,13 +378,21 @@ fn sort_files(
 ) -> Result<(Option<Ready>, Vec<PathBuf>), WalError> {
     let (mut ready, mut raw) = (None, Vec::new());
     for path in listed.ready.iter().chain(&listed.raw) {
-        let file = disk.open(path, Access::Change).map_err(WalError::io("open", path))?;
+        let file = disk
+            .open(path, Access::Change)
+            .map_err(WalError::io("open", path))?;
         let len = file.len().map_err(WalError::io("look at", path))?;
         let is_zeros = listed.ready.contains(path);
-        if len != options.segment_bytes || raw.len() + usize::from(ready.is_some()) >= options.spares.max(1) {
+        if len != options.segment_bytes
+            || raw.len() + usize::from(ready.is_some()) >= options.spares.max(1)
+        {
             disk.remove(path).map_err(WalError::io("remove", path))?;
         } else if is_zeros && ready.is_none() {
-            ready = Some(Ready { path: path.clone(), file, len });
+            ready = Some(Ready {
+                path: path.clone(),
+                file,
+                len,
+            });
         } else {
             raw.push(path.clone());
         }
@@ -324,7 +404,9 @@ fn sort_files(
 fn lock(disk: &dyn Disk, dir: &Path) -> Result<Box<dyn Lock>, WalError> {
     let path = dir.join("lock");
     disk.lock(&path).map_err(|error| match error.kind() {
-        io::ErrorKind::WouldBlock => WalError::InUse { path: dir.to_owned() },
+        io::ErrorKind::WouldBlock => WalError::InUse {
+            path: dir.to_owned(),
+        },
         _ => WalError::io("lock", &path)(error),
     })
 }

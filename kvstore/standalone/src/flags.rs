@@ -77,24 +77,71 @@ pub(crate) struct Group {
 
 /// All flags.
 pub(crate) const GROUPS: &[Group] = &[
-    Group { title: "Member", flags: member::FLAGS },
-    Group { title: "Clustering", flags: clustering::FLAGS },
-    Group { title: "TLS for clients", flags: security::CLIENT_TLS },
-    Group { title: "TLS between members", flags: security::PEER_TLS },
-    Group { title: "TLS for both", flags: security::TLS },
-    Group { title: "Authentication", flags: security::AUTHENTICATION },
-    Group { title: "Monitoring", flags: operations::MONITORING },
-    Group { title: "Logging", flags: operations::LOGGING },
-    Group { title: "Corruption checks", flags: operations::CORRUPTION_CHECKS },
-    Group { title: "Others", flags: operations::OTHERS },
+    Group {
+        title: "Member",
+        flags: member::FLAGS,
+    },
+    Group {
+        title: "Clustering",
+        flags: clustering::FLAGS,
+    },
+    Group {
+        title: "TLS for clients",
+        flags: security::CLIENT_TLS,
+    },
+    Group {
+        title: "TLS between members",
+        flags: security::PEER_TLS,
+    },
+    Group {
+        title: "TLS for both",
+        flags: security::TLS,
+    },
+    Group {
+        title: "Authentication",
+        flags: security::AUTHENTICATION,
+    },
+    Group {
+        title: "Monitoring",
+        flags: operations::MONITORING,
+    },
+    Group {
+        title: "Logging",
+        flags: operations::LOGGING,
+    },
+    Group {
+        title: "Corruption checks",
+        flags: operations::CORRUPTION_CHECKS,
+    },
+    Group {
+        title: "Others",
+        flags: operations::OTHERS,
+    },
 ];
 
-const fn supported(name: &'static str, kind: Kind, default: &'static str, doc: &'static str) -> Flag {
-    Flag { name, kind, default, effect: Effect::Supported, doc }
+const fn supported(
+    name: &'static str,
+    kind: Kind,
+    default: &'static str,
+    doc: &'static str,
+) -> Flag {
+    Flag {
+        name,
+        kind,
+        default,
+        effect: Effect::Supported,
+        doc,
+    }
 }
 
 const fn ignored(name: &'static str, kind: Kind, default: &'static str, why: &'static str) -> Flag {
-    Flag { name, kind, default, effect: Effect::Ignored(why), doc: why }
+    Flag {
+        name,
+        kind,
+        default,
+        effect: Effect::Ignored(why),
+        doc: why,
+    }
 }
 
 const fn refused_on_first_start(
@@ -103,11 +150,23 @@ const fn refused_on_first_start(
     default: &'static str,
     why: &'static str,
 ) -> Flag {
-    Flag { name, kind, default, effect: Effect::RefusedOnFirstStart(why), doc: why }
+    Flag {
+        name,
+        kind,
+        default,
+        effect: Effect::RefusedOnFirstStart(why),
+        doc: why,
+    }
 }
 
 const fn refused(name: &'static str, kind: Kind, default: &'static str, why: &'static str) -> Flag {
-    Flag { name, kind, default, effect: Effect::Refused(why), doc: why }
+    Flag {
+        name,
+        kind,
+        default,
+        effect: Effect::Refused(why),
+        doc: why,
+    }
 }
 
 /// All flags in the order of the help.
@@ -116,15 +175,23 @@ pub(crate) fn all() -> impl Iterator<Item = &'static Flag> {
 }
 
 /// Older names of etcd's flags, and names that only its configuration file has.
-const OTHER_NAMES: [(&str, &str); 2] =
-    [("log-output", "log-outputs"), ("experimental-snapshot-catch-up-entries", "snapshot-catchup-entries")];
+const OTHER_NAMES: [(&str, &str); 2] = [
+    ("log-output", "log-outputs"),
+    (
+        "experimental-snapshot-catch-up-entries",
+        "snapshot-catchup-entries",
+    ),
+];
 
 /// Finds a flag by its name, with or without the prefix `experimental-`.
 ///
 /// etcd has removed that prefix from most flags.
 pub(crate) fn find(name: &str) -> Option<&'static Flag> {
     let named = |name: &str| all().find(|flag| flag.name == name);
-    let name = OTHER_NAMES.iter().find(|(other, _)| *other == name).map_or(name, |(_, name)| name);
+    let name = OTHER_NAMES
+        .iter()
+        .find(|(other, _)| *other == name)
+        .map_or(name, |(_, name)| name);
     named(name)
         .or_else(|| named(name.strip_prefix("experimental-")?))
         .or_else(|| named(&format!("experimental-{name}")))
@@ -132,8 +199,9 @@ pub(crate) fn find(name: &str) -> Option<&'static Flag> {
 
 /// The flag with the most similar name, for a "did you mean" hint.
 pub(crate) fn nearest(name: &str) -> Option<&'static Flag> {
-    let closest =
-        all().map(|flag| (distance(flag.name, name), flag)).min_by_key(|(distance, _)| *distance)?;
+    let closest = all()
+        .map(|flag| (distance(flag.name, name), flag))
+        .min_by_key(|(distance, _)| *distance)?;
     (closest.0 <= 1 + name.len() / 4).then_some(closest.1)
 }
 
@@ -164,8 +232,16 @@ mod tests {
         for flag in all() {
             let name = flag.name.strip_prefix("experimental-").unwrap_or(flag.name);
             assert!(names.insert(name), "{name} exists twice");
-            assert!(!flag.doc.is_empty() && !flag.doc.ends_with('.'), "{}", flag.name);
-            assert!(flag.default.is_empty() || values::check(flag, flag.default).is_ok(), "{}", flag.name);
+            assert!(
+                !flag.doc.is_empty() && !flag.doc.ends_with('.'),
+                "{}",
+                flag.name
+            );
+            assert!(
+                flag.default.is_empty() || values::check(flag, flag.default).is_ok(),
+                "{}",
+                flag.name
+            );
         }
     }
 
@@ -219,17 +295,26 @@ mod tests {
         for name in ETCD_FLAGS.split_whitespace() {
             assert!(find(name).is_some(), "--{name}");
             let plain = name.strip_prefix("experimental-").unwrap_or(name);
-            assert_eq!(find(plain).map(|flag| flag.name), find(name).map(|flag| flag.name), "--{name}");
+            assert_eq!(
+                find(plain).map(|flag| flag.name),
+                find(name).map(|flag| flag.name),
+                "--{name}"
+            );
         }
     }
 
     #[test]
     fn misspelled_flag_finds_the_nearest_one() {
-        assert_eq!(nearest("listen-client-url").map(|flag| flag.name), Some("listen-client-urls"));
+        assert_eq!(
+            nearest("listen-client-url").map(|flag| flag.name),
+            Some("listen-client-urls")
+        );
         assert_eq!(nearest("datadir").map(|flag| flag.name), Some("data-dir"));
         assert!(nearest("bogus").is_none());
         assert_eq!(
-            find("experimental-watch-progress-notify-interval").unwrap().name,
+            find("experimental-watch-progress-notify-interval")
+                .unwrap()
+                .name,
             "watch-progress-notify-interval"
         );
     }

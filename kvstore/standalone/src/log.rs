@@ -34,9 +34,13 @@ pub(crate) fn init(values: &Values) -> Result<()> {
     // openraft logs every step of the protocol, and each failed call to a member that is down.
     let raft = if level == "debug" { level } else { "error" };
     // It also reports calls that end because the member stops.
-    let filter = EnvFilter::new(format!("{level},openraft={raft},openraft::raft::stream_append=off"));
+    let filter = EnvFilter::new(format!(
+        "{level},openraft={raft},openraft::raft::stream_append=off"
+    ));
     let (writer, is_terminal) = outputs(values)?;
-    let subscriber = tracing_subscriber::fmt().with_env_filter(filter).with_writer(writer);
+    let subscriber = tracing_subscriber::fmt()
+        .with_env_filter(filter)
+        .with_writer(writer);
     match values.text("log-format") {
         "console" => subscriber.with_ansi(is_terminal).init(),
         _ => subscriber.event_format(JsonLines).init(),
@@ -47,9 +51,14 @@ pub(crate) fn init(values: &Values) -> Result<()> {
 /// Combines all outputs, and returns whether they are a terminal.
 fn outputs(values: &Values) -> Result<(BoxMakeWriter, bool)> {
     let names = &values.list("log-outputs")[..];
-    ensure!(!names.is_empty(), "--log-outputs is empty: set it to stderr, stdout or a file");
+    ensure!(
+        !names.is_empty(),
+        "--log-outputs is empty: set it to stderr, stdout or a file"
+    );
     let is_file = |name: &&str| !["default", "stderr", "systemd/journal", "stdout"].contains(name);
-    let rotation = values.switch("enable-log-rotation").then(|| values.text("log-rotation-config-json"));
+    let rotation = values
+        .switch("enable-log-rotation")
+        .then(|| values.text("log-rotation-config-json"));
     ensure!(
         rotation.is_none() || names.iter().any(is_file),
         "--enable-log-rotation needs a file in --log-outputs"
@@ -64,7 +73,9 @@ fn outputs(values: &Values) -> Result<(BoxMakeWriter, bool)> {
             }
             path => {
                 let file = OpenOptions::new().create(true).append(true).open(path);
-                BoxMakeWriter::new(file.with_context(|| format!("--log-outputs: cannot write to {path}"))?)
+                BoxMakeWriter::new(
+                    file.with_context(|| format!("--log-outputs: cannot write to {path}"))?,
+                )
             }
         };
         all = Some(match all {
@@ -125,7 +136,11 @@ where
 fn caller(metadata: &Metadata<'_>) -> String {
     let file = metadata.file().unwrap_or_default();
     let folder = file.rmatch_indices('/').nth(1).map_or(0, |(at, _)| at + 1);
-    format!("{}:{}", &file[folder..], metadata.line().unwrap_or_default())
+    format!(
+        "{}:{}",
+        &file[folder..],
+        metadata.line().unwrap_or_default()
+    )
 }
 
 #[derive(Default)]
@@ -195,16 +210,27 @@ mod tests {
     #[test]
     fn lines_have_the_format_of_etcd() {
         let buffer = Buffer::default();
-        let subscriber =
-            tracing_subscriber::fmt().event_format(JsonLines).with_writer(buffer.clone()).finish();
+        let subscriber = tracing_subscriber::fmt()
+            .event_format(JsonLines)
+            .with_writer(buffer.clone())
+            .finish();
         tracing::subscriber::with_default(subscriber, || {
             tracing::warn!(data_dir = "a\"b", keys = 3, "the store is \n read");
         });
         let line = buffer.0.lock().unwrap().clone();
         let line: Value = serde_json::from_slice(&line).unwrap();
-        assert_eq!((&line["level"], &line["msg"]), (&"warn".into(), &"the store is \n read".into()));
-        assert_eq!((&line["data-dir"], &line["keys"]), (&"a\"b".into(), &3.into()));
-        assert!(line["caller"].as_str().unwrap().starts_with("src/log.rs:"), "{line}");
+        assert_eq!(
+            (&line["level"], &line["msg"]),
+            (&"warn".into(), &"the store is \n read".into())
+        );
+        assert_eq!(
+            (&line["data-dir"], &line["keys"]),
+            (&"a\"b".into(), &3.into())
+        );
+        assert!(
+            line["caller"].as_str().unwrap().starts_with("src/log.rs:"),
+            "{line}"
+        );
         assert!(line["ts"].as_str().unwrap().ends_with('Z'));
     }
 }

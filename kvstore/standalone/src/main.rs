@@ -36,7 +36,10 @@ const INVALID_FLAGS: u8 = 2;
 
 fn main() -> ExitCode {
     let mut arguments = env::args().skip(1).peekable();
-    if arguments.next_if(|word| word == snapshot::COMMAND).is_some() {
+    if arguments
+        .next_if(|word| word == snapshot::COMMAND)
+        .is_some()
+    {
         return match snapshot::run(arguments) {
             Ok(()) => ExitCode::SUCCESS,
             Err(Failure::InvalidArguments(text)) => {
@@ -57,7 +60,11 @@ fn main() -> ExitCode {
             eprintln!("{error}\nrun `landbridge-kvstore --help` for all flags");
             // As in etcd, an argument that is not a flag has another exit code.
             let is_flag = !matches!(error, UsageError::NoFlag(_));
-            return if is_flag { ExitCode::from(INVALID_FLAGS) } else { ExitCode::FAILURE };
+            return if is_flag {
+                ExitCode::from(INVALID_FLAGS)
+            } else {
+                ExitCode::FAILURE
+            };
         }
     }
     ExitCode::SUCCESS
@@ -93,11 +100,18 @@ async fn run(settings: Settings) -> Result<()> {
     for warning in &settings.warnings {
         warn!("{warning}");
     }
-    let Settings { options, service, .. } = settings;
+    let Settings {
+        options, service, ..
+    } = settings;
     let engine = options.engine.clone();
     let imported = tokio::task::spawn_blocking(move || import_etcd(&engine)).await?;
-    if let Some(BackupFile { keys, revision, .. }) = imported.context("cannot use the data of etcd")? {
-        info!(keys, revision, "imported the data of etcd, whose own files stay in the data directory");
+    if let Some(BackupFile { keys, revision, .. }) =
+        imported.context("cannot use the data of etcd")?
+    {
+        info!(
+            keys,
+            revision, "imported the data of etcd, whose own files stay in the data directory"
+        );
     }
     let server = tokio::select! {
         server = Server::start_with(options, service) => server?,
@@ -107,7 +121,10 @@ async fn run(settings: Settings) -> Result<()> {
         }
     };
     let outcome = run_until(&server, stop).await;
-    let closed = server.shutdown().await.context("cannot close the store cleanly");
+    let closed = server
+        .shutdown()
+        .await
+        .context("cannot close the store cleanly");
     outcome.and(closed)
 }
 
@@ -147,7 +164,10 @@ fn announce(server: &Server) {
         if url.tls {
             info!(traffic, address, "serving client traffic securely");
         } else {
-            info!(traffic, address, "serving client traffic insecurely; this is strongly discouraged!");
+            info!(
+                traffic,
+                address, "serving client traffic insecurely; this is strongly discouraged!"
+            );
         }
     }
     if let Err(error) = notify::ready() {

@@ -11,11 +11,15 @@ use std::os::unix::net::{SocketAddr, UnixDatagram};
 /// # Errors
 /// If the socket does not accept the message.
 pub(crate) fn ready() -> io::Result<()> {
-    let Some(path) = env::var_os("NOTIFY_SOCKET").filter(|path| !path.is_empty()) else { return Ok(()) };
+    let Some(path) = env::var_os("NOTIFY_SOCKET").filter(|path| !path.is_empty()) else {
+        return Ok(());
+    };
     // A name with `@` is an abstract socket, which is not a file.
     let address = match path.as_bytes().strip_prefix(b"@") {
         Some(name) => SocketAddr::from_abstract_name(name)?,
         None => SocketAddr::from_pathname(&path)?,
     };
-    UnixDatagram::unbound()?.send_to_addr(b"READY=1\n", &address).map(drop)
+    UnixDatagram::unbound()?
+        .send_to_addr(b"READY=1\n", &address)
+        .map(drop)
 }

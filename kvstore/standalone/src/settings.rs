@@ -13,8 +13,8 @@ use landbridge_kvstore_server::backup::RestoreOptions;
 use landbridge_kvstore_server::engine::{CorruptChecks, EngineOptions};
 use landbridge_kvstore_server::wal::WalOptions;
 use landbridge_kvstore_server::{
-    Access, AuthOptions, CompactionMode, ListenAddress, ListenUrl, NameList, ServerOptions, ServiceSettings,
-    WebPages,
+    Access, AuthOptions, CompactionMode, ListenAddress, ListenUrl, NameList, ServerOptions,
+    ServiceSettings, WebPages,
 };
 
 use crate::flags::{Values, parse_duration};
@@ -63,7 +63,9 @@ impl Settings {
             }
         }
         if values.is_given("listen-client-urls") && !values.is_given("advertise-client-urls") {
-            bail!("--advertise-client-urls is required when --listen-client-urls is set explicitly");
+            bail!(
+                "--advertise-client-urls is required when --listen-client-urls is set explicitly"
+            );
         }
         let advertise = advertised(values, "advertise-client-urls")?;
         let listen_metrics = match values.some("listen-metrics-urls") {
@@ -75,9 +77,24 @@ impl Settings {
         let access = Access::Store(users(values, &mut warnings)?);
         let engine = engine(values, data_dir, &mut warnings)?;
         let names = |flag| NameList::new(values.list(flag));
-        let web_pages = WebPages { origins: names("cors"), hosts: names("host-whitelist") };
-        let options = ServerOptions { engine, listen, listen_metrics, advertise, tls, access, web_pages };
-        Ok(Self { options, service: service(values)?, warnings })
+        let web_pages = WebPages {
+            origins: names("cors"),
+            hosts: names("host-whitelist"),
+        };
+        let options = ServerOptions {
+            engine,
+            listen,
+            listen_metrics,
+            advertise,
+            tls,
+            access,
+            web_pages,
+        };
+        Ok(Self {
+            options,
+            service: service(values)?,
+            warnings,
+        })
     }
 }
 
@@ -101,21 +118,36 @@ pub(crate) fn of_restored_member(values: &Values) -> Result<RestoreOptions> {
 /// Authentication. An invalid bcrypt cost is replaced by the default, as in etcd.
 fn users(values: &Values, warnings: &mut Vec<String>) -> Result<AuthOptions> {
     let given = values.text("auth-token");
-    let token = given.parse().with_context(|| format!("--auth-token={given} is invalid"))?;
+    let token = given
+        .parse()
+        .with_context(|| format!("--auth-token={given} is invalid"))?;
     let default = AuthOptions::default().bcrypt_cost;
     let cost = values.number("bcrypt-cost");
-    let bcrypt_cost = u32::try_from(cost).ok().filter(|cost| (4..=31).contains(cost));
+    let bcrypt_cost = u32::try_from(cost)
+        .ok()
+        .filter(|cost| (4..=31).contains(cost));
     if bcrypt_cost.is_none() {
-        warnings.push(format!("--bcrypt-cost={cost} is not between 4 and 31, using {default}"));
+        warnings.push(format!(
+            "--bcrypt-cost={cost} is not between 4 and 31, using {default}"
+        ));
     }
-    Ok(AuthOptions { token, bcrypt_cost: bcrypt_cost.unwrap_or(default) })
+    Ok(AuthOptions {
+        token,
+        bcrypt_cost: bcrypt_cost.unwrap_or(default),
+    })
 }
 
 fn engine(values: &Values, data_dir: PathBuf, warnings: &mut Vec<String>) -> Result<EngineOptions> {
     let heartbeat = Duration::from_millis(values.number("heartbeat-interval"));
     let election_timeout = Duration::from_millis(values.number("election-timeout"));
-    ensure!(!heartbeat.is_zero(), "--heartbeat-interval must be >0 (set to 0ms)");
-    ensure!(!election_timeout.is_zero(), "--election-timeout must be >0 (set to 0ms)");
+    ensure!(
+        !heartbeat.is_zero(),
+        "--heartbeat-interval must be >0 (set to 0ms)"
+    );
+    ensure!(
+        !election_timeout.is_zero(),
+        "--election-timeout must be >0 (set to 0ms)"
+    );
     ensure!(
         5 * heartbeat <= election_timeout,
         "--election-timeout[{}ms] should be at least as 5 times as --heartbeat-interval[{}ms]",
@@ -129,7 +161,10 @@ fn engine(values: &Values, data_dir: PathBuf, warnings: &mut Vec<String>) -> Res
         MAX_ELECTION_TIMEOUT.as_millis()
     );
     let snapshot_entries = values.number("snapshot-count");
-    ensure!(snapshot_entries > 0, "--snapshot-count is 0: set it to 1 or more");
+    ensure!(
+        snapshot_entries > 0,
+        "--snapshot-count is 0: set it to 1 or more"
+    );
     let mut options = EngineOptions {
         wal_dir: values.some("wal-dir").map(PathBuf::from),
         name: values.text("name").to_owned(),
@@ -151,17 +186,25 @@ fn engine(values: &Values, data_dir: PathBuf, warnings: &mut Vec<String>) -> Res
     if !values.switch("strict-reconfig-check") {
         options.strict_reconfig_check = None;
     }
-    options.cluster =
-        if options.has_log() { cluster::of_known(values, warnings) } else { cluster::of(values)? };
+    options.cluster = if options.has_log() {
+        cluster::of_known(values, warnings)
+    } else {
+        cluster::of(values)?
+    };
     Ok(options)
 }
 
 /// The source address for connections to other members, if it has to be the advertised one.
 fn local_address(values: &Values) -> Option<IpAddr> {
-    let is_enabled = values.switch("set-member-localaddr") || has_feature(values, "SetMemberLocalAddr");
-    let urls = values.list("initial-advertise-peer-urls").into_iter().filter(|_| is_enabled);
-    let mut addresses =
-        urls.filter_map(|url| url.parse::<ListenUrl>().ok()).filter_map(|url| match url.address {
+    let is_enabled =
+        values.switch("set-member-localaddr") || has_feature(values, "SetMemberLocalAddr");
+    let urls = values
+        .list("initial-advertise-peer-urls")
+        .into_iter()
+        .filter(|_| is_enabled);
+    let mut addresses = urls
+        .filter_map(|url| url.parse::<ListenUrl>().ok())
+        .filter_map(|url| match url.address {
             ListenAddress::Tcp(address) => Some(address.ip()),
             ListenAddress::Unix(_) => None,
         });
@@ -170,16 +213,26 @@ fn local_address(values: &Values) -> Option<IpAddr> {
 
 /// Whether one of [`FEATURES`] is enabled by `--feature-gates`. Before etcd 3.6, each had its own flag.
 fn has_feature(values: &Values, feature: &str) -> bool {
-    values.list("feature-gates").into_iter().any(|given| given.split_once('=') == Some((feature, "true")))
+    values
+        .list("feature-gates")
+        .into_iter()
+        .any(|given| given.split_once('=') == Some((feature, "true")))
 }
 
 /// Refuses unknown feature gates.
 fn check_features(values: &Values) -> Result<()> {
     for feature in values.list("feature-gates") {
-        let (name, value) =
-            feature.split_once('=').with_context(|| format!("missing bool value for {feature}"))?;
-        ensure!(FEATURES.contains(&name), "--feature-gates: unrecognized feature gate: {name}");
-        ensure!(["true", "false"].contains(&value), "--feature-gates: {name} takes true or false");
+        let (name, value) = feature
+            .split_once('=')
+            .with_context(|| format!("missing bool value for {feature}"))?;
+        ensure!(
+            FEATURES.contains(&name),
+            "--feature-gates: unrecognized feature gate: {name}"
+        );
+        ensure!(
+            ["true", "false"].contains(&value),
+            "--feature-gates: {name} takes true or false"
+        );
     }
     Ok(())
 }
@@ -187,23 +240,31 @@ fn check_features(values: &Values) -> Result<()> {
 /// etcd has two ways to compare running members. This store has one, which detects the same differences.
 fn corrupt_checks(values: &Values) -> CorruptChecks {
     let time = |name: &str| Some(values.duration(name)).filter(|time| !time.is_zero());
-    let of_compactions =
-        values.switch("experimental-compact-hash-check-enabled") || has_feature(values, "CompactHashCheck");
-    let of_compactions = of_compactions.then(|| time("compact-hash-check-time")).flatten();
+    let of_compactions = values.switch("experimental-compact-hash-check-enabled")
+        || has_feature(values, "CompactHashCheck");
+    let of_compactions = of_compactions
+        .then(|| time("compact-hash-check-time"))
+        .flatten();
     CorruptChecks {
         at_start: values.switch("experimental-initial-corrupt-check")
             || has_feature(values, "InitialCorruptCheck"),
-        every: time("corrupt-check-time").into_iter().chain(of_compactions).min(),
+        every: time("corrupt-check-time")
+            .into_iter()
+            .chain(of_compactions)
+            .min(),
     }
 }
 
 fn data_dir(values: &Values) -> PathBuf {
     let name = values.text("name");
-    values.some("data-dir").map_or_else(|| PathBuf::from(format!("{name}.etcd")), PathBuf::from)
+    values
+        .some("data-dir")
+        .map_or_else(|| PathBuf::from(format!("{name}.etcd")), PathBuf::from)
 }
 
 fn service(values: &Values) -> Result<ServiceSettings> {
-    let size = |name: &str| usize::try_from(values.number(name)).with_context(|| format!("--{name}"));
+    let size =
+        |name: &str| usize::try_from(values.number(name)).with_context(|| format!("--{name}"));
     let max_request_bytes = size("max-request-bytes")?;
     let largest = usize::try_from(i32::MAX)? - (1 << 20);
     ensure!(
@@ -213,10 +274,18 @@ fn service(values: &Values) -> Result<ServiceSettings> {
     let max_txn_ops = size("max-txn-ops")?;
     ensure!(max_txn_ops > 0, "--max-txn-ops is 0: set it to 1 or more");
     let progress_interval = values.duration("watch-progress-notify-interval");
-    ensure!(!progress_interval.is_zero(), "--watch-progress-notify-interval is 0: set it to 10m");
-    let (ping_interval, ping_timeout) =
-        (values.duration("grpc-keepalive-interval"), values.duration("grpc-keepalive-timeout"));
-    ensure!(!ping_timeout.is_zero(), "--grpc-keepalive-timeout is 0: set it to 20s");
+    ensure!(
+        !progress_interval.is_zero(),
+        "--watch-progress-notify-interval is 0: set it to 10m"
+    );
+    let (ping_interval, ping_timeout) = (
+        values.duration("grpc-keepalive-interval"),
+        values.duration("grpc-keepalive-timeout"),
+    );
+    ensure!(
+        !ping_timeout.is_zero(),
+        "--grpc-keepalive-timeout is 0: set it to 20s"
+    );
     let mut settings = ServiceSettings {
         max_request_bytes,
         max_txn_ops,
@@ -233,7 +302,10 @@ fn service(values: &Values) -> Result<ServiceSettings> {
         let streams = u32::try_from(streams).ok().filter(|streams| *streams > 0);
         settings.max_streams = streams.with_context(|| {
             let given = values.text("max-concurrent-streams");
-            format!("--max-concurrent-streams is {given}: set it to 1 to {}", u32::MAX)
+            format!(
+                "--max-concurrent-streams is {given}: set it to 1 to {}",
+                u32::MAX
+            )
         })?;
     }
     Ok(settings)
@@ -244,7 +316,10 @@ fn compaction(values: &Values) -> Result<CompactionMode> {
     let given = values.text("auto-compaction-retention");
     match values.text("auto-compaction-mode") {
         "revision" => {
-            let revisions = given.parse::<i64>().ok().filter(|revisions| *revisions >= 0);
+            let revisions = given
+                .parse::<i64>()
+                .ok()
+                .filter(|revisions| *revisions >= 0);
             let revisions = revisions.with_context(|| {
                 format!("error parsing auto-compaction-retention {given:?}: set a number of revisions, 0 keeps everything")
             })?;
@@ -256,17 +331,29 @@ fn compaction(values: &Values) -> Result<CompactionMode> {
 
 /// How long history is kept. A number without a unit means hours, and 0 keeps everything.
 fn retention(text: &str) -> Result<Duration> {
-    let hours = text.parse::<u32>().ok().map(|hours| Duration::from_hours(u64::from(hours)));
+    let hours = text
+        .parse::<u32>()
+        .ok()
+        .map(|hours| Duration::from_hours(u64::from(hours)));
     let Some(retention) = hours.or_else(|| parse_duration(text)) else {
-        bail!("error parsing auto-compaction-retention {text:?}: set hours, or a duration such as 5m");
+        bail!(
+            "error parsing auto-compaction-retention {text:?}: set hours, or a duration such as 5m"
+        );
     };
-    Ok(if retention.is_zero() { Duration::MAX } else { retention })
+    Ok(if retention.is_zero() {
+        Duration::MAX
+    } else {
+        retention
+    })
 }
 
 /// The URLs of a flag to listen on.
 fn urls(values: &Values, name: &str) -> Result<Vec<ListenUrl>> {
     let list = values.list(name);
-    ensure!(!list.is_empty(), "--{name} is empty: set a URL such as http://localhost:2379");
+    ensure!(
+        !list.is_empty(),
+        "--{name} is empty: set a URL such as http://localhost:2379"
+    );
     let mut urls: Vec<ListenUrl> = Vec::new();
     for url in list {
         let url = url.parse().with_context(|| format!("--{name}"))?;
@@ -280,7 +367,10 @@ fn urls(values: &Values, name: &str) -> Result<Vec<ListenUrl>> {
 /// The URLs of a flag that others use to reach this member. They may contain host names.
 fn advertised(values: &Values, name: &str) -> Result<Vec<String>> {
     let list = values.list(name);
-    ensure!(!list.is_empty(), "--{name} is empty: set the URL of this member");
+    ensure!(
+        !list.is_empty(),
+        "--{name} is empty: set the URL of this member"
+    );
     list.into_iter()
         .map(|url| {
             check_url(url).with_context(|| format!("--{name}"))?;
@@ -299,10 +389,15 @@ fn check_url(url: &str) -> Result<()> {
         "http" | "https" => {
             let (host, path) = rest.split_once('/').unwrap_or((rest, ""));
             ensure!(path.is_empty(), "URL must not contain a path: {url}");
-            let port = host.rsplit_once(':').filter(|(host, _)| !host.contains(':') || host.ends_with(']'));
-            let (_, port) =
-                port.with_context(|| format!("URL address does not have the form \"host:port\": {url}"))?;
-            port.parse::<u16>().map(drop).with_context(|| format!("invalid port in {url}"))
+            let port = host
+                .rsplit_once(':')
+                .filter(|(host, _)| !host.contains(':') || host.ends_with(']'));
+            let (_, port) = port.with_context(|| {
+                format!("URL address does not have the form \"host:port\": {url}")
+            })?;
+            port.parse::<u16>()
+                .map(drop)
+                .with_context(|| format!("invalid port in {url}"))
         }
         _ => bail!("URL scheme must be http, https, unix, or unixs: {url}"),
     }

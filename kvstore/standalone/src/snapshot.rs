@@ -94,8 +94,11 @@ enum ValueKind {
     Switch,
 }
 
-const STATUS_FLAGS: &[(&str, ValueKind)] =
-    &[("o", ValueKind::Format), ("w", ValueKind::Format), ("write-out", ValueKind::Format)];
+const STATUS_FLAGS: &[(&str, ValueKind)] = &[
+    ("o", ValueKind::Format),
+    ("w", ValueKind::Format),
+    ("write-out", ValueKind::Format),
+];
 
 const RESTORE_FLAGS: &[(&str, ValueKind)] = &[
     ("data-dir", ValueKind::AsServer),
@@ -112,9 +115,19 @@ const RESTORE_FLAGS: &[(&str, ValueKind)] = &[
 #[derive(Debug, PartialEq, Eq)]
 enum Task {
     Help,
-    Verify { file: String },
-    Status { file: String, format: Format },
-    Restore { file: String, values: Values, bump_revision: u64, mark_compacted: bool },
+    Verify {
+        file: String,
+    },
+    Status {
+        file: String,
+        format: Format,
+    },
+    Restore {
+        file: String,
+        values: Values,
+        bump_revision: u64,
+        mark_compacted: bool,
+    },
 }
 
 /// Runs the command with the arguments after `snapshot`. Blocks.
@@ -126,21 +139,40 @@ pub(crate) fn run(arguments: impl Iterator<Item = String>) -> Result<(), Failure
         Task::Help => HELP.to_owned(),
         Task::Verify { file } => {
             let backup = read(&file)?;
-            let BackupFile { revision, keys, cluster_id, .. } = backup;
-            format!("{file} is complete: {keys} keys at revision {revision} of cluster {cluster_id:x}\n")
+            let BackupFile {
+                revision,
+                keys,
+                cluster_id,
+                ..
+            } = backup;
+            format!(
+                "{file} is complete: {keys} keys at revision {revision} of cluster {cluster_id:x}\n"
+            )
         }
         Task::Status { file, format } => status::of(&read(&file)?, format),
-        Task::Restore { file, values, bump_revision, mark_compacted } => {
-            let options =
-                RestoreOptions { bump_revision, mark_compacted, ..settings::of_restored_member(&values)? };
+        Task::Restore {
+            file,
+            values,
+            bump_revision,
+            mark_compacted,
+        } => {
+            let options = RestoreOptions {
+                bump_revision,
+                mark_compacted,
+                ..settings::of_restored_member(&values)?
+            };
             let backup = read(&file)?;
             restore(&backup, &options).with_context(|| format!("cannot restore {file}"))?;
             let RestoreOptions { data_dir, name, .. } = options;
             let (keys, dir) = (backup.keys, data_dir.display());
-            format!("restored {keys} keys from {file} to {dir}, for member {name} of a new cluster\n")
+            format!(
+                "restored {keys} keys from {file} to {dir}, for member {name} of a new cluster\n"
+            )
         }
     };
-    io::stdout().write_all(text.as_bytes()).context("cannot write to standard output")?;
+    io::stdout()
+        .write_all(text.as_bytes())
+        .context("cannot write to standard output")?;
     Ok(())
 }
 
@@ -171,22 +203,43 @@ fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Task, Failure> {
             )));
         }
     };
-    let Some((files, mut given)) = split(arguments, flags)? else { return Ok(Task::Help) };
+    let Some((files, mut given)) = split(arguments, flags)? else {
+        return Ok(Task::Help);
+    };
     let Ok([file]) = <[String; 1]>::try_from(files) else {
-        return Err(Failure::InvalidArguments(format!("snapshot {command} needs exactly one file")));
+        return Err(Failure::InvalidArguments(format!(
+            "snapshot {command} needs exactly one file"
+        )));
     };
     Ok(match command.as_str() {
         "verify" => Task::Verify { file },
         "status" => {
             let format = given.into_values().next();
-            Task::Status { file, format: format.as_deref().and_then(Format::parse).unwrap_or_default() }
+            Task::Status {
+                file,
+                format: format
+                    .as_deref()
+                    .and_then(Format::parse)
+                    .unwrap_or_default(),
+            }
         }
         _ => {
-            let bump_revision = given.remove("bump-revision").and_then(|n| n.parse().ok()).unwrap_or(0);
-            let mark_compacted = given.remove("mark-compacted").is_some_and(|text| text == "true");
+            let bump_revision = given
+                .remove("bump-revision")
+                .and_then(|n| n.parse().ok())
+                .unwrap_or(0);
+            let mark_compacted = given
+                .remove("mark-compacted")
+                .is_some_and(|text| text == "true");
             // All other flags are those of the server.
-            let values = Values::of(given).map_err(|error| Failure::InvalidArguments(error.to_string()))?;
-            Task::Restore { file, values, bump_revision, mark_compacted }
+            let values =
+                Values::of(given).map_err(|error| Failure::InvalidArguments(error.to_string()))?;
+            Task::Restore {
+                file,
+                values,
+                bump_revision,
+                mark_compacted,
+            }
         }
     })
 }
@@ -200,7 +253,10 @@ fn split(
 ) -> Result<Option<(Vec<String>, BTreeMap<&'static str, String>)>, Failure> {
     let (mut words, mut given) = (Vec::new(), BTreeMap::new());
     while let Some(argument) = arguments.next() {
-        let Some(flag) = argument.strip_prefix("--").or_else(|| argument.strip_prefix('-')) else {
+        let Some(flag) = argument
+            .strip_prefix("--")
+            .or_else(|| argument.strip_prefix('-'))
+        else {
             words.push(argument);
             continue;
         };
@@ -215,22 +271,29 @@ fn split(
         if matches!(name, "h" | "help") {
             return Ok(None);
         }
-        let &(name, kind) = flags.iter().find(|(known, _)| *known == name).ok_or_else(|| {
-            Failure::InvalidArguments(format!(
-                "unknown flag: {argument}: run `landbridge-kvstore snapshot --help`"
-            ))
-        })?;
+        let &(name, kind) = flags
+            .iter()
+            .find(|(known, _)| *known == name)
+            .ok_or_else(|| {
+                Failure::InvalidArguments(format!(
+                    "unknown flag: {argument}: run `landbridge-kvstore snapshot --help`"
+                ))
+            })?;
         let value = match (kind, value) {
             (_, Some(value)) => value,
             (ValueKind::Switch, None) => "true".to_owned(),
             (_, None) => {
                 let value = arguments.next();
-                value.ok_or_else(|| Failure::InvalidArguments(format!("flag needs an argument: --{name}")))?
+                value.ok_or_else(|| {
+                    Failure::InvalidArguments(format!("flag needs an argument: --{name}"))
+                })?
             }
         };
         let expected = match kind {
             ValueKind::Number if value.parse::<u64>().is_err() => Some("a number, 0 or more"),
-            ValueKind::Switch if !matches!(value.as_str(), "true" | "false") => Some("true or false"),
+            ValueKind::Switch if !matches!(value.as_str(), "true" | "false") => {
+                Some("true or false")
+            }
             ValueKind::Format if Format::parse(&value).is_none() => Some("simple, table or json"),
             _ => None,
         };
@@ -258,10 +321,19 @@ mod tests {
     #[test]
     fn restore_flags_are_those_of_the_server() {
         let line = "restore f.db --name=a -data-dir d --bump-revision 7 --mark-compacted";
-        let Ok(Task::Restore { file, values, bump_revision: 7, mark_compacted: true }) = parsed(line) else {
+        let Ok(Task::Restore {
+            file,
+            values,
+            bump_revision: 7,
+            mark_compacted: true,
+        }) = parsed(line)
+        else {
             panic!("{line}");
         };
-        assert_eq!((file.as_str(), values.text("name"), values.text("data-dir")), ("f.db", "a", "d"));
+        assert_eq!(
+            (file.as_str(), values.text("name"), values.text("data-dir")),
+            ("f.db", "a", "d")
+        );
         assert_eq!(values.text("initial-cluster-token"), "etcd-cluster");
     }
 
@@ -283,7 +355,10 @@ mod tests {
             assert!(error.contains(text), "{line}: {error}");
         }
         assert_eq!(parsed("restore --help"), Ok(Task::Help));
-        let json = Task::Status { file: "a".to_owned(), format: Format::Json };
+        let json = Task::Status {
+            file: "a".to_owned(),
+            format: Format::Json,
+        };
         assert_eq!(parsed("status a -w=json"), Ok(json));
     }
 }

@@ -91,7 +91,12 @@ pub struct EffectivePermissions {
 
 impl Default for AuthStore {
     fn default() -> Self {
-        Self { enabled: false, revision: 1, users: BTreeMap::new(), roles: BTreeMap::new() }
+        Self {
+            enabled: false,
+            revision: 1,
+            users: BTreeMap::new(),
+            roles: BTreeMap::new(),
+        }
     }
 }
 
@@ -109,7 +114,12 @@ impl AuthStore {
         users: impl IntoIterator<Item = (String, User)>,
         roles: impl IntoIterator<Item = (String, Role)>,
     ) -> Self {
-        Self { enabled, revision, users: users.into_iter().collect(), roles: roles.into_iter().collect() }
+        Self {
+            enabled,
+            revision,
+            users: users.into_iter().collect(),
+            roles: roles.into_iter().collect(),
+        }
     }
 
     pub fn is_enabled(&self) -> bool {
@@ -123,7 +133,11 @@ impl AuthStore {
 
     /// The version of the permissions that requests are authorized with: the revision, or [`AuthStore::OFF`].
     pub fn version(&self) -> u64 {
-        if self.enabled { self.revision } else { Self::OFF }
+        if self.enabled {
+            self.revision
+        } else {
+            Self::OFF
+        }
     }
 
     /// Whether a request that was authorized at `version` must be authorized again.
@@ -166,15 +180,28 @@ impl AuthStore {
             return Err(AuthError::UserEmpty);
         }
         let user = self.user(user).ok_or(AuthError::UserNotFound)?;
-        if user.roles.contains(ROOT) { Ok(()) } else { Err(AuthError::PermissionDenied) }
+        if user.roles.contains(ROOT) {
+            Ok(())
+        } else {
+            Err(AuthError::PermissionDenied)
+        }
     }
 
     /// The permissions of all roles of a user. `None` if the user does not exist.
     pub fn granted(&self, user: &str) -> Option<EffectivePermissions> {
         let user = self.user(user)?;
-        let permissions =
-            || user.roles.iter().filter_map(|role| self.role(role)).flat_map(|role| &role.permissions);
-        let cover = |kind| permissions().filter(|given| given.allows(kind)).map(Permission::range).collect();
+        let permissions = || {
+            user.roles
+                .iter()
+                .filter_map(|role| self.role(role))
+                .flat_map(|role| &role.permissions)
+        };
+        let cover = |kind| {
+            permissions()
+                .filter(|given| given.allows(kind))
+                .map(Permission::range)
+                .collect()
+        };
         Some(EffectivePermissions {
             root: user.roles.contains(ROOT),
             read: cover(PermissionKind::Read),

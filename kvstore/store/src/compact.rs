@@ -29,7 +29,10 @@ pub(crate) struct Sweep {
 impl Sweep {
     /// Progress of a store without invisible versions, compacted to `compacted`.
     pub(crate) fn new(compacted: i64) -> Self {
-        Self { next: (compacted.max(FIRST_REVISION), 0), done: compacted }
+        Self {
+            next: (compacted.max(FIRST_REVISION), 0),
+            done: compacted,
+        }
     }
 }
 
@@ -65,7 +68,10 @@ impl Store {
         while self.sweep.done < compacted && left > 0 {
             let (revision, done) = self.sweep.next;
             let changes = self.history.at(revision);
-            let events = changes.as_ref().and_then(|changes| changes.get(done..)).unwrap_or_default();
+            let events = changes
+                .as_ref()
+                .and_then(|changes| changes.get(done..))
+                .unwrap_or_default();
             let now = events.len().min(left);
             for event in &events[..now] {
                 let size = &mut self.size;
@@ -73,7 +79,14 @@ impl Store {
                     let is_left = versions.is_none_or(|versions| {
                         versions.compact(compacted, |gone| *size -= size_of_version(gone))
                     });
-                    (if is_left { Change::Keep } else { Change::Remove }, ())
+                    (
+                        if is_left {
+                            Change::Keep
+                        } else {
+                            Change::Remove
+                        },
+                        (),
+                    )
                 });
             }
             // A revision without changes also counts, so that a step is bounded.
@@ -102,16 +115,34 @@ mod tests {
     fn next_compaction_removes_a_deletion_that_steps_had_passed() {
         let mut store = Store::new();
         for key in ["a", "b"] {
-            store.put(&PutRequest { key: key.into(), ..PutRequest::default() }).unwrap();
+            store
+                .put(&PutRequest {
+                    key: key.into(),
+                    ..PutRequest::default()
+                })
+                .unwrap();
         }
         let everything = KeyRange::From("\0".into());
-        store.delete(&DeleteRequest { range: everything, prev_kv: false }).unwrap();
-        store.put(&PutRequest { key: "c".into(), ..PutRequest::default() }).unwrap();
+        store
+            .delete(&DeleteRequest {
+                range: everything,
+                prev_kv: false,
+            })
+            .unwrap();
+        store
+            .put(&PutRequest {
+                key: "c".into(),
+                ..PutRequest::default()
+            })
+            .unwrap();
         store.compact(4).unwrap();
         // One step for each put, and one for the first deletion.
         store.compact_step(3);
         store.compact(5).unwrap();
         while store.compact_step(1) {}
-        assert_eq!(store.size_bytes(), size_of_version(store.current(b"c").unwrap()));
+        assert_eq!(
+            store.size_bytes(),
+            size_of_version(store.current(b"c").unwrap())
+        );
     }
 }

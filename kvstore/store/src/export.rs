@@ -59,17 +59,26 @@ pub enum BuildError {
 impl Store {
     /// Exports the store.
     pub fn parts(&self) -> impl Iterator<Item = StorePart> {
-        let beginning = StorePart::Header { compacted: self.compacted, revision: self.revision() };
+        let beginning = StorePart::Header {
+            compacted: self.compacted,
+            revision: self.revision(),
+        };
         let leases = self.leases.ids().filter_map(|id| {
-            self.leases.ttl_seconds(id).map(|ttl_seconds| StorePart::Lease { id, ttl_seconds })
+            self.leases
+                .ttl_seconds(id)
+                .map(|ttl_seconds| StorePart::Lease { id, ttl_seconds })
         });
-        let versions = self.versions().map(|version| StorePart::Version(Event::new(version.clone())));
+        let versions = self
+            .versions()
+            .map(|version| StorePart::Version(Event::new(version.clone())));
         iter::once(beginning).chain(leases).chain(versions)
     }
 
     /// All versions that are not compacted, in the order of their keys and then of their revisions.
     pub fn versions(&self) -> impl Iterator<Item = &KeyValue> {
-        self.keys.iter().flat_map(|versions| versions.kept(self.compacted))
+        self.keys
+            .iter()
+            .flat_map(|versions| versions.kept(self.compacted))
     }
 }
 
@@ -96,14 +105,23 @@ impl StoreBuilder {
     /// [`BuildError`] if the part does not follow the previous ones. The builder cannot be used afterwards.
     pub fn add(&mut self, part: StorePart) -> Result<(), BuildError> {
         let Some(store) = &mut self.store else {
-            let StorePart::Header { compacted, revision } = part else {
+            let StorePart::Header {
+                compacted,
+                revision,
+            } = part
+            else {
                 return Err(BuildError::MisplacedHeader);
             };
             if compacted < -1 || revision < compacted.max(1) {
                 return Err(BuildError::MisplacedHeader);
             }
             let history = History::from(compacted.max(FIRST_REVISION));
-            self.store = Some(Store { history, compacted, sweep: Sweep::new(compacted), ..Store::new() });
+            self.store = Some(Store {
+                history,
+                compacted,
+                sweep: Sweep::new(compacted),
+                ..Store::new()
+            });
             self.revision = revision;
             return Ok(());
         };
@@ -113,7 +131,10 @@ impl StoreBuilder {
                 if self.last.is_some() || store.leases.last() >= Some(id) {
                     return Err(BuildError::OutOfOrder);
                 }
-                store.leases.grant(id, ttl_seconds).map_err(|_| BuildError::OutOfOrder)
+                store
+                    .leases
+                    .grant(id, ttl_seconds)
+                    .map_err(|_| BuildError::OutOfOrder)
             }
             StorePart::Version(event) => self.add_version(event),
         }
@@ -126,7 +147,8 @@ impl StoreBuilder {
     pub fn finish(mut self) -> Result<Store, BuildError> {
         self.finish_key()?;
         let mut store = self.store.ok_or(BuildError::MisplacedHeader)?;
-        self.changes.sort_unstable_by_key(|(revision, number, _)| (*revision, *number));
+        self.changes
+            .sort_unstable_by_key(|(revision, number, _)| (*revision, *number));
         let mut changes = self.changes.into_iter().peekable();
         for revision in store.revision() + 1..=self.revision {
             let mut events = Vec::new();
@@ -143,32 +165,51 @@ impl StoreBuilder {
             }
             store.history.push(Changes::new(events));
         }
-        if changes.next().is_some() { Err(BuildError::OutOfOrder) } else { Ok(store) }
+        if changes.next().is_some() {
+            Err(BuildError::OutOfOrder)
+        } else {
+            Ok(store)
+        }
     }
 
     fn add_version(&mut self, event: Event) -> Result<(), BuildError> {
-        if self.last.as_ref().is_some_and(|last| last.key() != event.key()) {
+        if self
+            .last
+            .as_ref()
+            .is_some_and(|last| last.key() != event.key())
+        {
             self.finish_key()?;
         }
-        let Some(store) = &mut self.store else { return Err(BuildError::MisplacedHeader) };
+        let Some(store) = &mut self.store else {
+            return Err(BuildError::MisplacedHeader);
+        };
         let version = event.key_value().clone();
         let revision = event.revision();
         store.size += size_of_version(&version);
         match &mut self.last {
-            Some(last) if last.newest().mod_revision() >= revision => return Err(BuildError::OutOfOrder),
+            Some(last) if last.newest().mod_revision() >= revision => {
+                return Err(BuildError::OutOfOrder);
+            }
             Some(last) => last.push(version),
             None => self.last = Some(Versions::new(version)),
         }
         if revision >= store.history.revisions().oldest {
-            self.changes.push((revision, event.key_value().sub_revision(), event));
+            self.changes
+                .push((revision, event.key_value().sub_revision(), event));
         }
         Ok(())
     }
 
     /// Adds the key whose versions are complete to the store.
     fn finish_key(&mut self) -> Result<(), BuildError> {
-        let (Some(versions), Some(store)) = (self.last.take(), &mut self.store) else { return Ok(()) };
-        if store.keys.last().is_some_and(|last| last.key() >= versions.key()) {
+        let (Some(versions), Some(store)) = (self.last.take(), &mut self.store) else {
+            return Ok(());
+        };
+        if store
+            .keys
+            .last()
+            .is_some_and(|last| last.key() >= versions.key())
+        {
             return Err(BuildError::OutOfOrder);
         }
         if let Some(kv) = versions.current()
@@ -191,7 +232,12 @@ mod tests {
 
     fn put(store: &mut Store, key: &'static str, lease: Option<i64>) {
         let lease = lease.map(|id| LeaseId::new(id).unwrap());
-        let request = PutRequest { key: key.into(), value: key.into(), lease, ..PutRequest::default() };
+        let request = PutRequest {
+            key: key.into(),
+            value: key.into(),
+            lease,
+            ..PutRequest::default()
+        };
         store.put(&request).unwrap();
     }
 
@@ -203,7 +249,12 @@ mod tests {
         put(&mut store, "a", Some(7));
         put(&mut store, "b", Some(7));
         put(&mut store, "c", Some(7));
-        store.delete(&DeleteRequest { range: KeyRange::Single("c".into()), prev_kv: false }).unwrap();
+        store
+            .delete(&DeleteRequest {
+                range: KeyRange::Single("c".into()),
+                prev_kv: false,
+            })
+            .unwrap();
         store
     }
 
@@ -222,7 +273,10 @@ mod tests {
             }
             let copy = built(store.parts()).unwrap();
             assert!(copy.parts().eq(store.parts()), "{copy:?}");
-            assert_eq!((copy.revision(), copy.compacted_revision()), (6, store.compacted_revision()));
+            assert_eq!(
+                (copy.revision(), copy.compacted_revision()),
+                (6, store.compacted_revision())
+            );
             let seven = LeaseId::new(7).unwrap();
             assert!(copy.lease_keys(seven).eq([b"a", b"b"]), "{copy:?}");
         }
@@ -232,7 +286,10 @@ mod tests {
     fn import_shares_versions_with_the_history() {
         let copy = built(store().parts()).unwrap();
         let events = copy.history.since(3).next().unwrap();
-        assert!(events[0].key_value().is_same(copy.current(b"a").unwrap()), "{copy:?}");
+        assert!(
+            events[0].key_value().is_same(copy.current(b"a").unwrap()),
+            "{copy:?}"
+        );
     }
 
     #[test]
@@ -241,7 +298,10 @@ mod tests {
         let without = |left_out: &dyn Fn(&StorePart) -> bool| {
             built(parts.iter().filter(|part| !left_out(part)).cloned()).unwrap_err()
         };
-        assert_eq!(without(&|part| matches!(part, StorePart::Header { .. })), BuildError::MisplacedHeader);
+        assert_eq!(
+            without(&|part| matches!(part, StorePart::Header { .. })),
+            BuildError::MisplacedHeader
+        );
         assert_eq!(
             without(&|part| matches!(part, StorePart::Lease { id, .. } if id.get() == 7)),
             BuildError::UnknownLease { lease: 7 }

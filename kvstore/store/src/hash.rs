@@ -30,9 +30,16 @@ impl Store {
         if revision > 0 && revision < self.compacted {
             return Err(RangeError::Compacted);
         }
-        let revision = if revision == 0 { self.revision() } else { revision };
+        let revision = if revision == 0 {
+            self.revision()
+        } else {
+            revision
+        };
         // etcd takes the versions that a compaction to `revision` would keep, or all if no key exists there.
-        let none_exists = self.keys.iter().all(|versions| versions.at(revision).is_none());
+        let none_exists = self
+            .keys
+            .iter()
+            .all(|versions| versions.at(revision).is_none());
         Ok(self.hash(revision, self.compacted, none_exists))
     }
 
@@ -42,9 +49,12 @@ impl Store {
     /// [`Store::compact_step`] must not have run since the compaction to `revision`.
     pub fn hash_compaction(&self, before: i64, revision: i64) -> HashKv {
         // A deletion at the compacted revision counts as a version that is kept.
-        let is_kept = |change: &KeyValue| !change.is_deletion() || change.mod_revision() == revision;
-        let none_is_kept =
-            self.keys.iter().all(|versions| !versions.change_at(revision).is_some_and(is_kept));
+        let is_kept =
+            |change: &KeyValue| !change.is_deletion() || change.mod_revision() == revision;
+        let none_is_kept = self
+            .keys
+            .iter()
+            .all(|versions| !versions.change_at(revision).is_some_and(is_kept));
         self.hash(revision, before, none_is_kept)
     }
 
@@ -57,8 +67,9 @@ impl Store {
             let current = versions.at(revision);
             for version in versions.kept(compacted) {
                 let when = version.mod_revision();
-                let is_kept =
-                    when > compacted || everything || current.is_some_and(|current| current.is_same(version));
+                let is_kept = when > compacted
+                    || everything
+                    || current.is_some_and(|current| current.is_same(version));
                 // etcd before 3.5.16 removed a deletion at the compacted revision. So it never counts.
                 let is_dropped_by_etcd = when == compacted && version.is_deletion();
                 if when <= revision && is_kept && !is_dropped_by_etcd {
@@ -67,15 +78,29 @@ impl Store {
             }
         }
         hashed.sort_unstable_by_key(|(when, number, _)| (*when, *number));
-        let hash = hashed.into_iter().fold(crc32c::crc32c(b"key"), |hash, (when, number, version)| {
-            let mut place = [0; 18];
-            place[..8].copy_from_slice(&when.to_be_bytes());
-            place[8] = b'_';
-            place[9..17].copy_from_slice(&u64::from(number).to_be_bytes());
-            place[17] = b't';
-            let place = if version.is_deletion() { &place[..] } else { &place[..17] };
-            crc32c::crc32c_append(crc32c::crc32c_append(hash, place), version.stored_by_etcd())
-        });
-        HashKv { hash, hash_revision: revision, compact_revision: compacted }
+        let hash =
+            hashed
+                .into_iter()
+                .fold(crc32c::crc32c(b"key"), |hash, (when, number, version)| {
+                    let mut place = [0; 18];
+                    place[..8].copy_from_slice(&when.to_be_bytes());
+                    place[8] = b'_';
+                    place[9..17].copy_from_slice(&u64::from(number).to_be_bytes());
+                    place[17] = b't';
+                    let place = if version.is_deletion() {
+                        &place[..]
+                    } else {
+                        &place[..17]
+                    };
+                    crc32c::crc32c_append(
+                        crc32c::crc32c_append(hash, place),
+                        version.stored_by_etcd(),
+                    )
+                });
+        HashKv {
+            hash,
+            hash_revision: revision,
+            compact_revision: compacted,
+        }
     }
 }

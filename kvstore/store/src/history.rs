@@ -32,7 +32,11 @@ impl Event {
     /// The new version, or `None` if the key was deleted. Its create and mod revisions are equal if the put
     /// created the key.
     pub fn put(&self) -> Option<&KeyValue> {
-        if self.is_deletion() { None } else { Some(&self.0) }
+        if self.is_deletion() {
+            None
+        } else {
+            Some(&self.0)
+        }
     }
 
     /// Whether the key was deleted.
@@ -122,7 +126,11 @@ impl History {
 
     /// An empty history whose first revision will be `oldest`.
     pub(crate) fn from(oldest: i64) -> Self {
-        Self { oldest, full: Tree::default(), tail: Arc::new(Chunk::new(oldest)) }
+        Self {
+            oldest,
+            full: Tree::default(),
+            tail: Arc::new(Chunk::new(oldest)),
+        }
     }
 
     /// Adds the next revision.
@@ -136,19 +144,29 @@ impl History {
     }
 
     pub(crate) fn revisions(&self) -> Revisions {
-        Revisions { oldest: self.oldest, newest: self.tail.end() - 1 }
+        Revisions {
+            oldest: self.oldest,
+            newest: self.tail.end() - 1,
+        }
     }
 
     /// The changes of each revision, starting with `first`.
     pub(crate) fn since(&self, first: i64) -> impl Iterator<Item = &[Event]> {
         let first = first.max(self.oldest);
-        self.chunks(first).flat_map(move |chunk| chunk.since(first)).map(|changes| &**changes)
+        self.chunks(first)
+            .flat_map(move |chunk| chunk.since(first))
+            .map(|changes| &**changes)
     }
 
     /// By how much the number of keys in `range` has increased since `revision`.
     ///
     /// `None` if this needs more than `max_visits` comparisons.
-    pub(crate) fn growth_since(&self, revision: i64, range: &KeyRange, max_visits: usize) -> Option<i64> {
+    pub(crate) fn growth_since(
+        &self,
+        revision: i64,
+        range: &KeyRange,
+        max_visits: usize,
+    ) -> Option<i64> {
         // Comparisons for the two binary searches in a chunk.
         const COMPARED: usize = 2 * CHUNK_LEN.ilog2() as usize;
         let bounds = range.bounds()?;
@@ -164,7 +182,10 @@ impl History {
             if visited > max_visits {
                 return None;
             }
-            for event in chunk.key_count_changes_since(first).flat_map(|changes| &**changes) {
+            for event in chunk
+                .key_count_changes_since(first)
+                .flat_map(|changes| &**changes)
+            {
                 visited += 1;
                 if visited > max_visits {
                     return None;
@@ -184,7 +205,10 @@ impl History {
 
     /// The changes of a revision, unless they were removed. A compacted revision may still have them.
     pub(crate) fn at(&self, revision: i64) -> Option<Changes> {
-        let chunk = self.chunks(revision).next().filter(|chunk| chunk.first() <= revision)?;
+        let chunk = self
+            .chunks(revision)
+            .next()
+            .filter(|chunk| chunk.first() <= revision)?;
         chunk.since(revision).next().cloned()
     }
 
@@ -194,7 +218,9 @@ impl History {
         if revision >= self.tail.first() {
             return remove(&mut self.tail);
         }
-        let Some(first) = self.chunks(revision).next().map(Chunk::first) else { return };
+        let Some(first) = self.chunks(revision).next().map(Chunk::first) else {
+            return;
+        };
         self.full.alter(&first, |chunk| match chunk {
             Some(chunk) if chunk.end() - 1 > revision => {
                 remove(chunk);
@@ -208,12 +234,18 @@ impl History {
     /// The chunks, starting with the one that contains revision `first`.
     fn chunks(&self, first: i64) -> impl Iterator<Item = &Chunk> {
         let before = first.saturating_sub(CHUNK_REVISIONS);
-        let full = self.full.range((Bound::Excluded(&before), Bound::Unbounded));
+        let full = self
+            .full
+            .range((Bound::Excluded(&before), Bound::Unbounded));
         full.map(|chunk| &**chunk).chain([&*self.tail])
     }
 }
 
 /// By how much `events` increase the number of keys in `range`.
 pub(crate) fn growth(events: &[Event], range: &KeyRange) -> i64 {
-    events.iter().filter(|event| range.contains(event.key())).map(key_count_change).sum()
+    events
+        .iter()
+        .filter(|event| range.contains(event.key()))
+        .map(key_count_change)
+        .sum()
 }

@@ -62,7 +62,9 @@ impl KeyRange {
     pub(crate) fn bounds(&self) -> Option<Bounds<'_>> {
         match self {
             Self::Single(key) => Some((Bound::Included(key), Bound::Included(key))),
-            Self::Between(start, end) if start < end => Some((Bound::Included(start), Bound::Excluded(end))),
+            Self::Between(start, end) if start < end => {
+                Some((Bound::Included(start), Bound::Excluded(end)))
+            }
             Self::Between(..) => None,
             Self::From(start) => Some((Bound::Included(start), Bound::Unbounded)),
         }
@@ -82,7 +84,10 @@ mod tests {
         assert!(!range(b"a", b"").contains(b"a\0"));
         assert!(range(b"b", b"a").is_empty());
         assert!(!range(b"a", b"b").contains(b"b"));
-        assert_eq!(KeyRange::prefix(b"\xff\xff"), KeyRange::From((&b"\xff\xff"[..]).into()));
+        assert_eq!(
+            KeyRange::prefix(b"\xff\xff"),
+            KeyRange::From((&b"\xff\xff"[..]).into())
+        );
         assert_eq!(KeyRange::prefix(b"a\xff"), range(b"a\xff", b"b"));
     }
 

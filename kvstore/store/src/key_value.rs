@@ -57,7 +57,8 @@ impl KeyValue {
     pub fn with_sub_revision(fields: &Fields<'_>, sub_revision: u32) -> Self {
         let prefix = if sub_revision == 0 { 0 } else { PREFIX_LEN };
         // Encoded in place, so that there is only one allocation.
-        let mut bytes: Arc<[u8]> = std::iter::repeat_n(0, prefix + wire::encoded_len(fields)).collect();
+        let mut bytes: Arc<[u8]> =
+            std::iter::repeat_n(0, prefix + wire::encoded_len(fields)).collect();
         if let Some(bytes) = Arc::get_mut(&mut bytes) {
             let (before, encoded) = bytes.split_at_mut(prefix);
             if let Some(number) = before.get_mut(1..) {
@@ -104,7 +105,11 @@ impl KeyValue {
         }
         let version = Self::from_encoded(stored, sub_revision)?;
         let is_put = version.mod_revision() == revision && !version.is_deletion();
-        if is_put { Ok(version) } else { Err(InvalidKeyValue) }
+        if is_put {
+            Ok(version)
+        } else {
+            Err(InvalidKeyValue)
+        }
     }
 
     /// Reads from the start of the allocation, so that the processor fetches it.
@@ -164,14 +169,22 @@ impl KeyValue {
     }
 
     pub(crate) fn deletion(key: &[u8], revision: i64, sub_revision: u32) -> Self {
-        let fields = Fields { key, mod_revision: revision, ..Fields::default() };
+        let fields = Fields {
+            key,
+            mod_revision: revision,
+            ..Fields::default()
+        };
         Self::with_sub_revision(&fields, sub_revision)
     }
 
     /// The bytes that etcd stores on disk and hashes: for a deletion, only the key.
     pub fn stored_by_etcd(&self) -> &[u8] {
         let encoded = self.encoded();
-        if self.is_deletion() { wire::key_field(encoded) } else { encoded }
+        if self.is_deletion() {
+            wire::key_field(encoded)
+        } else {
+            encoded
+        }
     }
 
     /// Whether this version is the deletion of the key.
@@ -191,7 +204,12 @@ impl Eq for KeyValue {}
 
 impl fmt::Debug for KeyValue {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "{:?}, sub revision {}", self.fields(), self.sub_revision())
+        write!(
+            formatter,
+            "{:?}, sub revision {}",
+            self.fields(),
+            self.sub_revision()
+        )
     }
 }
 
@@ -204,12 +222,27 @@ mod tests {
     #[test]
     fn encoding_matches_etcd() {
         let lease = LeaseId::new(-1).ok();
-        let fields =
-            Fields { key: b"k", create_revision: 2, mod_revision: 300, version: 2, value: b"v", lease };
-        let lease = [0x30, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x01];
-        let expected = [&b"\x0a\x01k\x10\x02\x18\xac\x02\x20\x02\x2a\x01v"[..], &lease].concat();
+        let fields = Fields {
+            key: b"k",
+            create_revision: 2,
+            mod_revision: 300,
+            version: 2,
+            value: b"v",
+            lease,
+        };
+        let lease = [
+            0x30, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x01,
+        ];
+        let expected = [
+            &b"\x0a\x01k\x10\x02\x18\xac\x02\x20\x02\x2a\x01v"[..],
+            &lease,
+        ]
+        .concat();
         assert_eq!(KeyValue::new(&fields).encoded(), expected);
-        assert_eq!(KeyValue::deletion(b"k", 5, 0).encoded(), b"\x0a\x01k\x18\x05");
+        assert_eq!(
+            KeyValue::deletion(b"k", 5, 0).encoded(),
+            b"\x0a\x01k\x18\x05"
+        );
     }
 
     #[test]
@@ -226,7 +259,11 @@ mod tests {
             b"\x38\x01",
         ];
         for bytes in refused {
-            assert_eq!(KeyValue::from_encoded(bytes, 0), Err(InvalidKeyValue), "{bytes:x?}");
+            assert_eq!(
+                KeyValue::from_encoded(bytes, 0),
+                Err(InvalidKeyValue),
+                "{bytes:x?}"
+            );
         }
     }
 

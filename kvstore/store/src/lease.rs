@@ -92,13 +92,20 @@ impl Leases {
         if self.exists(id) {
             return Err(StoreError::LeaseExists);
         }
-        self.0.insert(Lease { id, ttl_seconds, keys: Tree::default() });
+        self.0.insert(Lease {
+            id,
+            ttl_seconds,
+            keys: Tree::default(),
+        });
         Ok(())
     }
 
     /// Removes a lease and returns its keys in order.
     pub(crate) fn revoke(&mut self, id: LeaseId) -> Result<Tree<AttachedKey>, StoreError> {
-        self.0.remove(&id).map(|lease| lease.keys).ok_or(StoreError::LeaseNotFound)
+        self.0
+            .remove(&id)
+            .map(|lease| lease.keys)
+            .ok_or(StoreError::LeaseNotFound)
     }
 
     pub(crate) fn exists(&self, id: LeaseId) -> bool {
@@ -118,7 +125,11 @@ impl Leases {
     }
 
     pub(crate) fn keys(&self, id: LeaseId) -> impl Iterator<Item = &[u8]> {
-        self.0.get(&id).into_iter().flat_map(|lease| lease.keys.iter()).map(Item::key)
+        self.0
+            .get(&id)
+            .into_iter()
+            .flat_map(|lease| lease.keys.iter())
+            .map(Item::key)
     }
 
     /// The first key of a lease that is not below `from`.

@@ -17,7 +17,11 @@ const MAX_TTL_SECONDS: i64 = 9_000_000_000;
 /// # Errors
 /// [`StoreError::TtlTooLarge`] above 9,000,000,000 s.
 pub fn granted_ttl_seconds(requested: i64, minimum: i64) -> Result<i64, StoreError> {
-    if requested > MAX_TTL_SECONDS { Err(StoreError::TtlTooLarge) } else { Ok(requested.max(minimum)) }
+    if requested > MAX_TTL_SECONDS {
+        Err(StoreError::TtlTooLarge)
+    } else {
+        Ok(requested.max(minimum))
+    }
 }
 
 /// Deadlines of all leases, on the leader.
@@ -75,12 +79,17 @@ impl LeaseClock {
 
     /// Remaining time of a lease. Zero if it has expired but is not revoked yet.
     pub fn remaining(&self, now: Instant, id: LeaseId) -> Option<Duration> {
-        self.leases.get(&id).map(|timer| timer.deadline.saturating_duration_since(now))
+        self.leases
+            .get(&id)
+            .map(|timer| timer.deadline.saturating_duration_since(now))
     }
 
     /// Up to `max` expired leases, the earliest deadline first. Includes them until they are revoked.
     pub fn expired(&self, now: Instant, max: usize) -> Vec<LeaseId> {
-        let due = self.by_deadline.iter().take_while(|(deadline, _)| *deadline <= now);
+        let due = self
+            .by_deadline
+            .iter()
+            .take_while(|(deadline, _)| *deadline <= now);
         due.take(max).map(|(_, id)| *id).collect()
     }
 
@@ -117,7 +126,10 @@ mod tests {
         assert_eq!(clock.expired(almost, 9), []);
         assert_eq!(clock.renew(almost, lease(1)), Some(10));
         assert_eq!(clock.expired(start + Duration::from_secs(19), 9), []);
-        assert_eq!(clock.expired(almost + Duration::from_secs(10), 9), [lease(1)]);
+        assert_eq!(
+            clock.expired(almost + Duration::from_secs(10), 9),
+            [lease(1)]
+        );
     }
 
     #[test]
@@ -129,7 +141,10 @@ mod tests {
         assert_eq!(clock.remaining(later, lease(1)), Some(Duration::ZERO));
         assert_eq!(clock.expired(later, 9), clock.expired(later, 9));
         clock.revoke(lease(1));
-        assert_eq!((clock.remaining(later, lease(1)), clock.next_deadline()), (None, None));
+        assert_eq!(
+            (clock.remaining(later, lease(1)), clock.next_deadline()),
+            (None, None)
+        );
     }
 
     #[test]
@@ -150,10 +165,16 @@ mod tests {
     fn ttls_are_raised_to_the_minimum_and_bounded() {
         assert_eq!(granted_ttl_seconds(-1, 2), Ok(2));
         assert_eq!(granted_ttl_seconds(MAX_TTL_SECONDS, 2), Ok(MAX_TTL_SECONDS));
-        assert_eq!(granted_ttl_seconds(MAX_TTL_SECONDS + 1, 2), Err(StoreError::TtlTooLarge));
+        assert_eq!(
+            granted_ttl_seconds(MAX_TTL_SECONDS + 1, 2),
+            Err(StoreError::TtlTooLarge)
+        );
         let mut clock = LeaseClock::default();
         clock.grant(Instant::now(), lease(1), i64::MAX);
-        assert_eq!(clock.renew(Instant::now(), lease(1)), Some(i64::MAX.unsigned_abs()));
+        assert_eq!(
+            clock.renew(Instant::now(), lease(1)),
+            Some(i64::MAX.unsigned_abs())
+        );
     }
 
     proptest! {

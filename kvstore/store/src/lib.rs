@@ -49,7 +49,8 @@ pub use lease_clock::{LeaseClock, granted_ttl_seconds};
 pub use range::{RangeRequest, RangeResponse, SortOrder, SortTarget};
 pub use store::{DeleteRequest, DeleteResponse, PutRequest, PutResponse, Store};
 pub use txn::{
-    Compare, CompareOperator, CompareTarget, Op, OpResponse, OpResult, TxnLimits, TxnRequest, TxnResponse,
+    Compare, CompareOperator, CompareTarget, Op, OpResponse, OpResult, TxnLimits, TxnRequest,
+    TxnResponse,
 };
 pub use watch::{WatchBatch, WatchFilter, WatchStep, Watcher};
 pub use watch_index::{WatchIndex, WatcherId};

@@ -72,17 +72,27 @@ impl RangeRequest {
     }
 
     fn is_within_bounds(&self, kv: &KeyValue) -> bool {
-        let within =
-            |value: i64, min: i64, max: i64| (min == 0 || value >= min) && (max == 0 || value <= max);
-        within(kv.mod_revision(), self.min_mod_revision, self.max_mod_revision)
-            && within(kv.create_revision(), self.min_create_revision, self.max_create_revision)
+        let within = |value: i64, min: i64, max: i64| {
+            (min == 0 || value >= min) && (max == 0 || value <= max)
+        };
+        within(
+            kv.mod_revision(),
+            self.min_mod_revision,
+            self.max_mod_revision,
+        ) && within(
+            kv.create_revision(),
+            self.min_create_revision,
+            self.max_create_revision,
+        )
     }
 
     /// Whether the first keys in key order are also the first keys of the response.
     fn keeps_key_order(&self) -> bool {
         use SortOrder::{Ascending, AscendingAfterLimit};
-        matches!(self.sort, None | Some((SortTarget::Key, Ascending | AscendingAfterLimit)))
-            && self.has_no_bounds()
+        matches!(
+            self.sort,
+            None | Some((SortTarget::Key, Ascending | AscendingAfterLimit))
+        ) && self.has_no_bounds()
     }
 
     /// Whether there are no bounds on revisions.
@@ -131,14 +141,22 @@ impl Store {
 
     /// Reads keys within a transaction. `pending` are its changes so far, which are not in the history yet.
     pub(crate) fn range_checked(&self, request: &RangeRequest, pending: &[Event]) -> RangeResponse {
-        let Some(bounds) = request.range.bounds() else { return RangeResponse::default() };
+        let Some(bounds) = request.range.bounds() else {
+            return RangeResponse::default();
+        };
         let revision = (request.revision > 0).then_some(request.revision);
         if request.count_only {
             let count = counted(self.count_at(&request.range, bounds, revision, pending));
-            return RangeResponse { count, ..RangeResponse::default() };
+            return RangeResponse {
+                count,
+                ..RangeResponse::default()
+            };
         }
         let keys = self.keys_at(bounds, revision);
-        let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
+        let limit = usize::try_from(request.limit)
+            .ok()
+            .filter(|limit| *limit > 0)
+            .unwrap_or(usize::MAX);
         if request.keeps_key_order() {
             let kvs: Vec<KeyValue> = keys.take(limit).cloned().collect();
             let count = if kvs.len() < limit {
@@ -146,13 +164,23 @@ impl Store {
             } else {
                 self.count_at(&request.range, bounds, revision, pending)
             };
-            return RangeResponse { count: counted(count), more: count > kvs.len(), kvs };
+            return RangeResponse {
+                count: counted(count),
+                more: count > kvs.len(),
+                kvs,
+            };
         }
         let mut count = 0;
-        let limited =
-            matches!(request.sort, Some((_, SortOrder::AscendingAfterLimit))) && request.has_no_bounds();
-        let sorted = if limited { limit.saturating_add(1) } else { usize::MAX };
-        let mut admitted = keys.inspect(|_| count += 1).filter(|kv| request.is_within_bounds(kv));
+        let limited = matches!(request.sort, Some((_, SortOrder::AscendingAfterLimit)))
+            && request.has_no_bounds();
+        let sorted = if limited {
+            limit.saturating_add(1)
+        } else {
+            usize::MAX
+        };
+        let mut admitted = keys
+            .inspect(|_| count += 1)
+            .filter(|kv| request.is_within_bounds(kv));
         let mut kvs: Vec<KeyValue> = admitted.by_ref().take(sorted).cloned().collect();
         admitted.for_each(drop);
         if let Some((target, order)) = request.sort {
@@ -163,7 +191,11 @@ impl Store {
         }
         let more = kvs.len() > limit;
         kvs.truncate(limit);
-        RangeResponse { kvs, count: counted(count), more }
+        RangeResponse {
+            kvs,
+            count: counted(count),
+            more,
+        }
     }
 
     /// The keys of a range at `revision`, or at the current revision.
@@ -187,7 +219,9 @@ impl Store {
         pending: &[Event],
     ) -> usize {
         let now = self.keys.count_range(bounds);
-        let Some(revision) = revision else { return now.live };
+        let Some(revision) = revision else {
+            return now.live;
+        };
         let growth = self.history.growth_since(revision, range, now.items);
         let then = growth.and_then(|growth| {
             let growth = isize::try_from(growth + history::growth(pending, range)).ok()?;

@@ -98,7 +98,11 @@ impl Store {
 
     /// The changes of a revision in order. `None` if it is compacted or in the future.
     pub fn changes_at(&self, revision: i64) -> Option<Changes> {
-        if revision < self.history.revisions().oldest { None } else { self.history.at(revision) }
+        if revision < self.history.revisions().oldest {
+            None
+        } else {
+            self.history.at(revision)
+        }
     }
 
     /// # Errors
@@ -186,14 +190,24 @@ impl Store {
 
     /// Checks that the lease exists.
     pub(crate) fn check_put_lease(&self, request: &PutRequest) -> Result<(), StoreError> {
-        let missing = request.lease.is_some_and(|lease| !self.leases.exists(lease));
-        if missing { Err(StoreError::LeaseNotFound) } else { Ok(()) }
+        let missing = request
+            .lease
+            .is_some_and(|lease| !self.leases.exists(lease));
+        if missing {
+            Err(StoreError::LeaseNotFound)
+        } else {
+            Ok(())
+        }
     }
 
     /// Checks that the key exists if the put keeps its value or lease.
     pub(crate) fn check_put_key(&self, request: &PutRequest) -> Result<(), StoreError> {
         let keeps = request.ignore_value || request.ignore_lease;
-        if keeps && self.current(&request.key).is_none() { Err(StoreError::KeyNotFound) } else { Ok(()) }
+        if keeps && self.current(&request.key).is_none() {
+            Err(StoreError::KeyNotFound)
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -227,7 +241,11 @@ impl KeyRange {
     /// An empty start is etcd's error, not "everything": that is a start of one zero byte.
     pub(crate) fn validate(&self) -> Result<(), StoreError> {
         let (Self::Single(start) | Self::Between(start, _) | Self::From(start)) = self;
-        if start.is_empty() { Err(StoreError::EmptyKey) } else { Ok(()) }
+        if start.is_empty() {
+            Err(StoreError::EmptyKey)
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -241,26 +259,42 @@ pub(crate) struct Write<'a> {
 impl<'a> Write<'a> {
     pub(crate) fn new(store: &'a mut Store) -> Self {
         let revision = store.revision() + 1;
-        Self { store, revision, events: Vec::new() }
+        Self {
+            store,
+            revision,
+            events: Vec::new(),
+        }
     }
 
     /// The revision that reads within the request see: the next one after the first change.
     pub(crate) fn revision(&self) -> i64 {
-        if self.events.is_empty() { self.revision - 1 } else { self.revision }
+        if self.events.is_empty() {
+            self.revision - 1
+        } else {
+            self.revision
+        }
     }
 
     pub(crate) fn put(&mut self, request: &PutRequest) -> PutResponse {
         let (revision, sub_revision) = (self.revision, self.sub_revision());
         let (previous, kv) = self.store.keys.alter(&request.key, |versions| {
-            let previous = versions.as_ref().and_then(|versions| versions.current().cloned());
+            let previous = versions
+                .as_ref()
+                .and_then(|versions| versions.current().cloned());
             let kept = previous.as_ref().map(KeyValue::fields);
-            let lease = if request.ignore_lease { kept.and_then(|kv| kv.lease) } else { request.lease };
+            let lease = if request.ignore_lease {
+                kept.and_then(|kv| kv.lease)
+            } else {
+                request.lease
+            };
             let fields = Fields {
                 key: &request.key,
                 create_revision: kept.map_or(revision, |kv| kv.create_revision),
                 mod_revision: revision,
                 version: kept.map_or(0, |kv| kv.version) + 1,
-                value: kept.filter(|_| request.ignore_value).map_or(&request.value, |kv| kv.value),
+                value: kept
+                    .filter(|_| request.ignore_value)
+                    .map_or(&request.value, |kv| kv.value),
                 lease,
             };
             let kv = KeyValue::with_sub_revision(&fields, sub_revision);
@@ -276,30 +310,52 @@ impl<'a> Write<'a> {
         self.store.size += size_of_version(&kv);
         self.store.leases.put(previous.as_ref(), &kv);
         self.events.push(Event::new(kv));
-        PutResponse { prev_kv: previous.filter(|_| request.prev_kv) }
+        PutResponse {
+            prev_kv: previous.filter(|_| request.prev_kv),
+        }
     }
 
     pub(crate) fn delete(&mut self, request: &DeleteRequest) -> DeleteResponse {
-        let Some(bounds) = request.range.bounds() else { return DeleteResponse::default() };
-        let existing: Vec<KeyValue> =
-            self.store.keys.live(bounds).map(|versions| versions.newest().clone()).collect();
+        let Some(bounds) = request.range.bounds() else {
+            return DeleteResponse::default();
+        };
+        let existing: Vec<KeyValue> = self
+            .store
+            .keys
+            .live(bounds)
+            .map(|versions| versions.newest().clone())
+            .collect();
         self.delete_keys(existing.iter().map(KeyValue::key));
-        let mut leased: Vec<(LeaseId, &KeyValue)> =
-            existing.iter().filter_map(|kv| Some((kv.lease()?, kv))).collect();
+        let mut leased: Vec<(LeaseId, &KeyValue)> = existing
+            .iter()
+            .filter_map(|kv| Some((kv.lease()?, kv)))
+            .collect();
         // A stable sort, so that keys of one lease stay in order.
         leased.sort_by_key(|(lease, _)| *lease);
         for kvs in leased.chunk_by(|(one, _), (other, _)| one == other) {
-            self.store.leases.detach(kvs[0].0, kvs.iter().map(|(_, kv)| kv.key()));
+            self.store
+                .leases
+                .detach(kvs[0].0, kvs.iter().map(|(_, kv)| kv.key()));
         }
         DeleteResponse {
             deleted: i64::try_from(existing.len()).expect("there is less memory than numbers"),
-            prev_kvs: if request.prev_kv { existing } else { Vec::new() },
+            prev_kvs: if request.prev_kv {
+                existing
+            } else {
+                Vec::new()
+            },
         }
     }
 
     /// Deletes existing keys. `keys` has to be sorted.
     fn delete_keys<'k>(&mut self, keys: impl Iterator<Item = &'k [u8]>) {
-        let Self { store: Store { keys: index, size, .. }, revision, events } = self;
+        let Self {
+            store: Store {
+                keys: index, size, ..
+            },
+            revision,
+            events,
+        } = self;
         index.alter_each(keys, |versions| {
             let deletion = KeyValue::deletion(versions.key(), *revision, sub_revision(events));
             *size += size_of_version(&deletion);

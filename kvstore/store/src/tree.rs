@@ -63,7 +63,10 @@ pub(crate) struct Count {
 
 impl Count {
     fn of(item: &impl Item) -> Self {
-        Self { items: 1, live: usize::from(item.is_live()) }
+        Self {
+            items: 1,
+            live: usize::from(item.is_live()),
+        }
     }
 }
 
@@ -71,7 +74,10 @@ impl std::ops::Add for Count {
     type Output = Self;
 
     fn add(self, other: Self) -> Self {
-        Self { items: self.items + other.items, live: self.live + other.live }
+        Self {
+            items: self.items + other.items,
+            live: self.live + other.live,
+        }
     }
 }
 
@@ -80,7 +86,10 @@ impl std::ops::Sub for Count {
 
     /// Saturates at 0, because the bounds of a range may be inverted.
     fn sub(self, other: Self) -> Self {
-        Self { items: self.items.saturating_sub(other.items), live: self.live.saturating_sub(other.live) }
+        Self {
+            items: self.items.saturating_sub(other.items),
+            live: self.live.saturating_sub(other.live),
+        }
     }
 }
 
@@ -98,13 +107,19 @@ pub(crate) struct Tree<T: Item> {
 
 impl<T: Item> Clone for Tree<T> {
     fn clone(&self) -> Self {
-        Self { root: self.root.clone(), count: self.count }
+        Self {
+            root: self.root.clone(),
+            count: self.count,
+        }
     }
 }
 
 impl<T: Item> Default for Tree<T> {
     fn default() -> Self {
-        Self { root: None, count: Count::default() }
+        Self {
+            root: None,
+            count: Count::default(),
+        }
     }
 }
 
@@ -125,7 +140,10 @@ impl<T: Item> Tree<T> {
             match node {
                 Node::Inner(inner) => node = &inner.children[inner.index_of(key)].node,
                 Node::Leaf(items) => {
-                    return items.binary_search_by(|item| item.key().cmp(key)).ok().map(|at| &items[at]);
+                    return items
+                        .binary_search_by(|item| item.key().cmp(key))
+                        .ok()
+                        .map(|at| &items[at]);
                 }
             }
         }
@@ -160,7 +178,9 @@ impl<T: Item> Tree<T> {
     /// The number of items below `key`, or up to and including it with `inclusive`.
     fn rank(&self, key: &T::Key, inclusive: bool) -> Count {
         let mut before = Count::default();
-        let Some(mut node) = self.root.as_deref() else { return before };
+        let Some(mut node) = self.root.as_deref() else {
+            return before;
+        };
         loop {
             match node {
                 Node::Inner(inner) => {
@@ -169,8 +189,9 @@ impl<T: Item> Tree<T> {
                     node = &inner.children[at].node;
                 }
                 Node::Leaf(items) => {
-                    let at =
-                        items.partition_point(|item| item.key() < key || (inclusive && item.key() == key));
+                    let at = items.partition_point(|item| {
+                        item.key() < key || (inclusive && item.key() == key)
+                    });
                     return before + items[..at].iter().map(Count::of).sum();
                 }
             }

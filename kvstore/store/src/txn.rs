@@ -12,8 +12,8 @@ use bytes::Bytes;
 use crate::store::Write;
 use crate::versions::Versions;
 use crate::{
-    DeleteRequest, DeleteResponse, KeyRange, KeyValue, LeaseId, PutRequest, PutResponse, RangeError,
-    RangeRequest, RangeResponse, Store, StoreError,
+    DeleteRequest, DeleteResponse, KeyRange, KeyValue, LeaseId, PutRequest, PutResponse,
+    RangeError, RangeRequest, RangeResponse, Store, StoreError,
 };
 
 /// Runs `success` if all comparisons hold, otherwise `failure`.
@@ -104,7 +104,11 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError`]; then nothing has changed.
-    pub fn txn(&mut self, request: &TxnRequest, limits: TxnLimits) -> Result<TxnResponse, StoreError> {
+    pub fn txn(
+        &mut self,
+        request: &TxnRequest,
+        limits: TxnLimits,
+    ) -> Result<TxnResponse, StoreError> {
         validate(request, limits.max_ops)?;
         request.check_changes()?;
         let branch = self.choose(request);
@@ -122,7 +126,11 @@ impl Store {
     ///
     /// # Panics
     /// If the request is not [read-only](TxnRequest::is_read_only).
-    pub fn read_txn(&self, request: &TxnRequest, limits: TxnLimits) -> Result<TxnResponse, StoreError> {
+    pub fn read_txn(
+        &self,
+        request: &TxnRequest,
+        limits: TxnLimits,
+    ) -> Result<TxnResponse, StoreError> {
         validate(request, limits.max_ops)?;
         let branch = self.choose(request);
         self.check_branch(&branch)?;
@@ -136,25 +144,40 @@ impl Store {
                 Step::Txn(inner) => OpResult::Txn(self.read_branch(inner)),
                 Step::Put(_) | Step::Delete(_) => unreachable!("the transaction is read-only"),
             };
-            OpResponse { revision: self.revision(), result }
+            OpResponse {
+                revision: self.revision(),
+                result,
+            }
         };
-        TxnResponse { succeeded: branch.succeeded, responses: branch.steps.iter().map(read).collect() }
+        TxnResponse {
+            succeeded: branch.succeeded,
+            responses: branch.steps.iter().map(read).collect(),
+        }
     }
 
     fn choose<'r>(&self, request: &'r TxnRequest) -> Branch<'r> {
         let succeeded = request.compare.iter().all(|compare| self.holds(compare));
-        let ops = if succeeded { &request.success } else { &request.failure };
+        let ops = if succeeded {
+            &request.success
+        } else {
+            &request.failure
+        };
         let steps = ops.iter().map(|op| match op {
             Op::Range(range) => Step::Range(range),
             Op::Put(put) => Step::Put(put),
             Op::Delete(delete) => Step::Delete(delete),
             Op::Txn(txn) => Step::Txn(self.choose(txn)),
         });
-        Branch { succeeded, steps: steps.collect() }
+        Branch {
+            succeeded,
+            steps: steps.collect(),
+        }
     }
 
     fn holds(&self, compare: &Compare) -> bool {
-        let Some(bounds) = compare.range.bounds() else { return compare.holds_for(None) };
+        let Some(bounds) = compare.range.bounds() else {
+            return compare.holds_for(None);
+        };
         let mut keys = self.keys.live(bounds).map(Versions::newest).peekable();
         if keys.peek().is_none() {
             return compare.holds_for(None);
@@ -171,7 +194,9 @@ impl Store {
     fn check_puts(&self, branch: &Branch<'_>) -> Result<(), StoreError> {
         branch.steps.iter().try_for_each(|step| match step {
             // In reverse order compared with a single put, as in etcd.
-            Step::Put(put) => self.check_put_key(put).and_then(|()| self.check_put_lease(put)),
+            Step::Put(put) => self
+                .check_put_key(put)
+                .and_then(|()| self.check_put_lease(put)),
             Step::Txn(inner) => self.check_puts(inner),
             Step::Range(_) | Step::Delete(_) => Ok(()),
         })
@@ -180,7 +205,9 @@ impl Store {
     fn check_ranges(&self, branch: &Branch<'_>) -> Result<(), StoreError> {
         branch.steps.iter().try_for_each(|step| match step {
             // Only outside of a transaction does etcd read at the current revision for revisions below 0.
-            Step::Range(range) if range.revision < 0 && range.revision < self.compacted_revision() => {
+            Step::Range(range)
+                if range.revision < 0 && range.revision < self.compacted_revision() =>
+            {
                 Err(StoreError::Range(RangeError::Compacted))
             }
             Step::Range(range) => Ok(self.check_range(range)?),
@@ -218,7 +245,9 @@ impl Compare {
             CompareTarget::Version(given) => number(KeyValue::version).cmp(given),
             CompareTarget::CreateRevision(given) => number(KeyValue::create_revision).cmp(given),
             CompareTarget::ModRevision(given) => number(KeyValue::mod_revision).cmp(given),
-            CompareTarget::Lease(given) => number(|kv| kv.lease().map_or(0, LeaseId::get)).cmp(given),
+            CompareTarget::Lease(given) => {
+                number(|kv| kv.lease().map_or(0, LeaseId::get)).cmp(given)
+            }
             CompareTarget::Value(given) => match kv {
                 Some(kv) => kv.value().cmp(given),
                 None => return false,
@@ -250,22 +279,37 @@ impl Write<'_> {
     fn run(&mut self, branch: &Branch<'_>) -> TxnResponse {
         let run = |step: &Step<'_>| {
             let result = match step {
-                Step::Range(range) => OpResult::Range(self.store.range_checked(range, &self.events)),
+                Step::Range(range) => {
+                    OpResult::Range(self.store.range_checked(range, &self.events))
+                }
                 Step::Put(put) => OpResult::Put(self.put(put)),
                 Step::Delete(delete) => OpResult::Delete(self.delete(delete)),
                 Step::Txn(inner) => OpResult::Txn(self.run(inner)),
             };
-            OpResponse { revision: self.revision(), result }
+            OpResponse {
+                revision: self.revision(),
+                result,
+            }
         };
-        TxnResponse { succeeded: branch.succeeded, responses: branch.steps.iter().map(run).collect() }
+        TxnResponse {
+            succeeded: branch.succeeded,
+            responses: branch.steps.iter().map(run).collect(),
+        }
     }
 }
 
 /// Checks the form of both branches. [`TxnRequest::check_changes`] checks for duplicate keys.
 fn validate(request: &TxnRequest, max_ops: usize) -> Result<(), StoreError> {
-    let longest = request.compare.len().max(request.success.len()).max(request.failure.len());
+    let longest = request
+        .compare
+        .len()
+        .max(request.success.len())
+        .max(request.failure.len());
     let left = max_ops.checked_sub(longest).ok_or(StoreError::TooManyOps)?;
-    request.compare.iter().try_for_each(|compare| compare.range.validate())?;
+    request
+        .compare
+        .iter()
+        .try_for_each(|compare| compare.range.validate())?;
     for ops in [&request.success, &request.failure] {
         for op in ops {
             match op {
@@ -294,8 +338,14 @@ impl<'r> Changes<'r> {
         for op in ops {
             let more = match op {
                 Op::Range(_) => Self::default(),
-                Op::Put(put) => Self { puts: [&put.key[..]].into(), deletes: Vec::new() },
-                Op::Delete(delete) => Self { deletes: vec![&delete.range], ..Self::default() },
+                Op::Put(put) => Self {
+                    puts: [&put.key[..]].into(),
+                    deletes: Vec::new(),
+                },
+                Op::Delete(delete) => Self {
+                    deletes: vec![&delete.range],
+                    ..Self::default()
+                },
                 // Only one of its branches runs, so both may change the same keys.
                 Op::Txn(inner) => Self::of(&inner.success)?.or(Self::of(&inner.failure)?),
             };
@@ -320,6 +370,9 @@ impl<'r> Changes<'r> {
 
     fn deletes_any_of(&self, keys: &BTreeSet<&[u8]>) -> bool {
         let hits = |bounds| keys.range::<[u8], _>(bounds).next().is_some();
-        self.deletes.iter().filter_map(|range| range.bounds()).any(hits)
+        self.deletes
+            .iter()
+            .filter_map(|range| range.bounds())
+            .any(hits)
     }
 }

@@ -29,7 +29,10 @@ pub(crate) struct VersionList {
 
 impl VersionList {
     fn iter(&self) -> impl DoubleEndedIterator<Item = &KeyValue> {
-        self.older.iter().chain(&self.before).chain(once(&self.newest))
+        self.older
+            .iter()
+            .chain(&self.before)
+            .chain(once(&self.newest))
     }
 
     fn len(&self) -> usize {
@@ -41,7 +44,12 @@ impl Versions {
     /// A key with its first version.
     pub(crate) fn new(newest: KeyValue) -> Self {
         if newest.is_deletion() {
-            Self::Many(Arc::new(VersionList { older: Vec::new(), before: None, newest, is_live: false }))
+            Self::Many(Arc::new(VersionList {
+                older: Vec::new(),
+                before: None,
+                newest,
+                is_live: false,
+            }))
         } else {
             Self::One(newest)
         }
@@ -53,7 +61,12 @@ impl Versions {
         match self {
             Self::One(before) => {
                 let before = Some(before.clone());
-                *self = Self::Many(Arc::new(VersionList { older: Vec::new(), before, newest, is_live }));
+                *self = Self::Many(Arc::new(VersionList {
+                    older: Vec::new(),
+                    before,
+                    newest,
+                    is_live,
+                }));
             }
             Self::Many(list) => {
                 let list = Arc::make_mut(list);
@@ -79,17 +92,26 @@ impl Versions {
 
     /// The version at `revision`, if the key existed.
     pub(crate) fn at(&self, revision: i64) -> Option<&KeyValue> {
-        self.change_at(revision).filter(|version| !version.is_deletion())
+        self.change_at(revision)
+            .filter(|version| !version.is_deletion())
     }
 
     /// The last change at or before `revision`, which may be a deletion.
     pub(crate) fn change_at(&self, revision: i64) -> Option<&KeyValue> {
         let is_seen = |version: &&KeyValue| version.mod_revision() <= revision;
-        let Self::Many(list) = self else { return Some(self.newest()).filter(is_seen) };
-        if let Some(found) = [Some(&list.newest), list.before.as_ref()].into_iter().flatten().find(is_seen) {
+        let Self::Many(list) = self else {
+            return Some(self.newest()).filter(is_seen);
+        };
+        if let Some(found) = [Some(&list.newest), list.before.as_ref()]
+            .into_iter()
+            .flatten()
+            .find(is_seen)
+        {
             return Some(found);
         }
-        let later = list.older.partition_point(|version| version.mod_revision() <= revision);
+        let later = list
+            .older
+            .partition_point(|version| version.mod_revision() <= revision);
         list.older[..later].last()
     }
 
@@ -100,7 +122,9 @@ impl Versions {
             Self::Many(list) => (None, Some(list)),
         };
         let removable = self.removable(revision);
-        one.into_iter().chain(list.into_iter().flat_map(|list| list.iter())).skip(removable)
+        one.into_iter()
+            .chain(list.into_iter().flat_map(|list| list.iter()))
+            .skip(removable)
     }
 
     /// Number of versions that no read at `revision` or later can see.
@@ -108,7 +132,11 @@ impl Versions {
     /// A deletion at exactly `revision` is kept for watches that start there.
     fn removable(&self, revision: i64) -> usize {
         let Self::Many(list) = self else { return 0 };
-        let later = list.iter().rev().take_while(|version| version.mod_revision() > revision).count();
+        let later = list
+            .iter()
+            .rev()
+            .take_while(|version| version.mod_revision() > revision)
+            .count();
         let seen = list.len() - later;
         match list.iter().nth(seen.wrapping_sub(1)) {
             Some(last) if last.is_deletion() && last.mod_revision() < revision => seen,
@@ -165,7 +193,11 @@ impl Item for Versions {
 
 /// The shortest key that is above `before` and not above `from`.
 pub(crate) fn separator(before: &[u8], from: &[u8]) -> Arc<[u8]> {
-    let common = before.iter().zip(from).take_while(|(one, other)| one == other).count();
+    let common = before
+        .iter()
+        .zip(from)
+        .take_while(|(one, other)| one == other)
+        .count();
     from[..from.len().min(common + 1)].into()
 }
 
@@ -193,7 +225,15 @@ mod tests {
 
     /// Revisions of the versions; negative for deletions.
     fn revisions<'a>(versions: impl Iterator<Item = &'a KeyValue>) -> Vec<i64> {
-        versions.map(|kv| if kv.is_deletion() { -kv.mod_revision() } else { kv.mod_revision() }).collect()
+        versions
+            .map(|kv| {
+                if kv.is_deletion() {
+                    -kv.mod_revision()
+                } else {
+                    kv.mod_revision()
+                }
+            })
+            .collect()
     }
 
     #[test]
@@ -216,9 +256,16 @@ mod tests {
         ];
         for (revision, expected) in kept {
             let mut compacted = versions(&all);
-            assert_eq!(revisions(compacted.kept(revision)), expected, "at {revision}");
+            assert_eq!(
+                revisions(compacted.kept(revision)),
+                expected,
+                "at {revision}"
+            );
             let mut forgotten = 0;
-            assert_eq!(compacted.compact(revision, |_| forgotten += 1), !expected.is_empty());
+            assert_eq!(
+                compacted.compact(revision, |_| forgotten += 1),
+                !expected.is_empty()
+            );
             assert_eq!(forgotten, all.len() - expected.len());
             if !expected.is_empty() {
                 assert_eq!(revisions(compacted.kept(0)), expected);

@@ -24,7 +24,11 @@ pub struct WatchFilter {
 
 impl WatchFilter {
     pub fn accepts(self, event: &Event) -> bool {
-        !if event.is_deletion() { self.no_delete } else { self.no_put }
+        !if event.is_deletion() {
+            self.no_delete
+        } else {
+            self.no_put
+        }
     }
 }
 
@@ -73,8 +77,17 @@ impl Watcher {
         filter: WatchFilter,
         prev_kv: bool,
     ) -> Self {
-        let next_revision = if start_revision == 0 { store.revision() + 1 } else { start_revision };
-        Self { range, filter, prev_kv, next_revision }
+        let next_revision = if start_revision == 0 {
+            store.revision() + 1
+        } else {
+            start_revision
+        };
+        Self {
+            range,
+            filter,
+            prev_kv,
+            next_revision,
+        }
     }
 
     /// All events before this revision were delivered.
@@ -97,7 +110,12 @@ impl Watcher {
     /// `events` must be all events for this watcher from its next revision up to and including `revision`, in
     /// order. This does not read the history, so compactions make no difference. `store` is only needed if
     /// [`Watcher::wants_previous`].
-    pub fn batch(&mut self, events: Vec<Event>, revision: i64, store: Option<&Store>) -> WatchBatch {
+    pub fn batch(
+        &mut self,
+        events: Vec<Event>,
+        revision: i64,
+        store: Option<&Store>,
+    ) -> WatchBatch {
         let previous = |event: &Event| store.and_then(|store| self.previous(store, event));
         let events = events
             .into_iter()
@@ -119,7 +137,10 @@ impl Watcher {
             return WatchStep::Waiting;
         }
         let mut events = Vec::new();
-        let unseen = store.history.since(self.next_revision).take(REVISIONS_PER_STEP);
+        let unseen = store
+            .history
+            .since(self.next_revision)
+            .take(REVISIONS_PER_STEP);
         let mut seen = 0;
         let mut bytes = 0;
         for changes in unseen {
@@ -137,9 +158,16 @@ impl Watcher {
         self.next_revision = self.next_revision.max(store.revisions().oldest) + seen;
         if events.is_empty() {
             let up_to_date = self.next_revision > store.revision();
-            return if up_to_date { WatchStep::UpToDate(store.revision()) } else { WatchStep::Behind };
+            return if up_to_date {
+                WatchStep::UpToDate(store.revision())
+            } else {
+                WatchStep::Behind
+            };
         }
-        WatchStep::Events(WatchBatch { events, revision: self.next_revision - 1 })
+        WatchStep::Events(WatchBatch {
+            events,
+            revision: self.next_revision - 1,
+        })
     }
 
     fn wants(&self, event: &Event) -> bool {
@@ -152,6 +180,10 @@ impl Watcher {
         if !self.prev_kv || before < store.compacted_revision() {
             return None;
         }
-        store.keys.get(event.key()).and_then(|versions| versions.at(before)).cloned()
+        store
+            .keys
+            .get(event.key())
+            .and_then(|versions| versions.at(before))
+            .cloned()
     }
 }

@@ -74,7 +74,13 @@ impl End {
 impl<T> WatchIndex<T> {
     /// An empty index. `seed` must be random and secret.
     pub fn new(seed: u64) -> Self {
-        Self { watched: BTreeMap::new(), single: BTreeMap::new(), ranges: None, seed, next: 0 }
+        Self {
+            watched: BTreeMap::new(),
+            single: BTreeMap::new(),
+            ranges: None,
+            seed,
+            next: 0,
+        }
     }
 
     pub fn len(&self) -> usize {
@@ -91,7 +97,10 @@ impl<T> WatchIndex<T> {
         self.next += 1;
         match &range {
             KeyRange::Single(key) => {
-                self.single.entry(key.clone()).or_default().insert(id, value);
+                self.single
+                    .entry(key.clone())
+                    .or_default()
+                    .insert(id, value);
             }
             KeyRange::Between(..) | KeyRange::From(_) => {
                 let span = Span::of(&range);
@@ -135,10 +144,14 @@ impl Span {
     /// The range must not be a single key.
     fn of(range: &KeyRange) -> Self {
         match range {
-            KeyRange::Between(start, end) => Self { start: start.clone(), end: End::Before(end.clone()) },
-            KeyRange::From(start) | KeyRange::Single(start) => {
-                Self { start: start.clone(), end: End::Unbounded }
-            }
+            KeyRange::Between(start, end) => Self {
+                start: start.clone(),
+                end: End::Before(end.clone()),
+            },
+            KeyRange::From(start) | KeyRange::Single(start) => Self {
+                start: start.clone(),
+                end: End::Unbounded,
+            },
         }
     }
 }
@@ -146,13 +159,27 @@ impl Span {
 impl<T> Node<T> {
     fn new(span: Span, priority: u64, id: WatcherId, value: T) -> Box<Self> {
         let (max_end, members) = (span.end.clone(), BTreeMap::from([(id, value)]));
-        Box::new(Self { span, members, priority, max_end, left: None, right: None })
+        Box::new(Self {
+            span,
+            members,
+            priority,
+            max_end,
+            left: None,
+            right: None,
+        })
     }
 
     /// Recalculates `max_end` after a subtree has changed.
     fn update(&mut self) {
-        let below = self.left.iter().chain(&self.right).map(|node| &node.max_end);
-        self.max_end = below.max().map_or(&self.span.end, |below| below.max(&self.span.end)).clone();
+        let below = self
+            .left
+            .iter()
+            .chain(&self.right)
+            .map(|node| &node.max_end);
+        self.max_end = below
+            .max()
+            .map_or(&self.span.end, |below| below.max(&self.span.end))
+            .clone();
     }
 }
 
@@ -171,7 +198,11 @@ fn find<'a, T>(mut link: &'a mut Link<T>, span: &Span) -> Option<&'a mut Node<T>
 fn insert<T>(link: &mut Link<T>, mut new: Box<Node<T>>) {
     match link {
         Some(node) if node.priority >= new.priority => {
-            let side = if new.span < node.span { &mut node.left } else { &mut node.right };
+            let side = if new.span < node.span {
+                &mut node.left
+            } else {
+                &mut node.right
+            };
             insert(side, new);
             node.update();
         }
@@ -185,7 +216,9 @@ fn insert<T>(link: &mut Link<T>, mut new: Box<Node<T>>) {
 
 /// Splits a tree into the nodes before `span` and those after it.
 fn split<T>(link: Link<T>, span: &Span) -> (Link<T>, Link<T>) {
-    let Some(mut node) = link else { return (None, None) };
+    let Some(mut node) = link else {
+        return (None, None);
+    };
     if node.span < *span {
         let (before, after) = split(node.right.take(), span);
         node.right = before;
@@ -263,11 +296,15 @@ mod tests {
     use super::*;
 
     fn height<T>(link: Option<&Node<T>>) -> usize {
-        link.map_or(0, |node| 1 + height(node.left.as_deref()).max(height(node.right.as_deref())))
+        link.map_or(0, |node| {
+            1 + height(node.left.as_deref()).max(height(node.right.as_deref()))
+        })
     }
 
     fn nodes<T>(link: Option<&Node<T>>) -> usize {
-        link.map_or(0, |node| 1 + nodes(node.left.as_deref()) + nodes(node.right.as_deref()))
+        link.map_or(0, |node| {
+            1 + nodes(node.left.as_deref()) + nodes(node.right.as_deref())
+        })
     }
 
     /// Ranges in ascending order, which would turn an unbalanced tree into a list.
@@ -275,9 +312,15 @@ mod tests {
     fn ascending_ranges_keep_the_tree_shallow() {
         let mut index = WatchIndex::new(7);
         let ids: Vec<_> = (0..10_000)
-            .map(|number| index.register(KeyRange::prefix(format!("{number:05}/").as_bytes()), number))
+            .map(|number| {
+                index.register(KeyRange::prefix(format!("{number:05}/").as_bytes()), number)
+            })
             .collect();
-        assert!(height(index.ranges.as_deref()) < 64, "{}", height(index.ranges.as_deref()));
+        assert!(
+            height(index.ranges.as_deref()) < 64,
+            "{}",
+            height(index.ranges.as_deref())
+        );
         let mut found = Vec::new();
         index.matching(b"04711/a", |number| found.push(*number));
         assert_eq!(found, [4711]);
@@ -290,7 +333,9 @@ mod tests {
     #[test]
     fn watchers_of_one_range_share_a_node() {
         let mut index = WatchIndex::new(7);
-        let ids: Vec<_> = (0..1000).map(|number| index.register(KeyRange::prefix(b"a"), number)).collect();
+        let ids: Vec<_> = (0..1000)
+            .map(|number| index.register(KeyRange::prefix(b"a"), number))
+            .collect();
         assert_eq!((nodes(index.ranges.as_deref()), index.len()), (1, 1000));
         let mut count = 0;
         index.matching(b"ab", |_| count += 1);

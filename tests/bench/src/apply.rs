@@ -25,27 +25,52 @@ impl Args {
         // Each way gets new clusters.
         let seconds = |commands: fn(&[&str]) -> Vec<(String, String)>| {
             let fleet = Fleet::start(LabName::unique("apply")?, count)?;
-            let (names, start): (Vec<_>, _) =
-                (fleet.clusters.iter().map(Deployment::cluster).collect(), Instant::now());
+            let (names, start): (Vec<_>, _) = (
+                fleet.clusters.iter().map(Deployment::cluster).collect(),
+                Instant::now(),
+            );
             for (command, input) in commands(&names) {
                 let (code, output) = fleet.clusterctl(&command, &input)?;
                 ensure!(code == 0, "{command}: {output}");
             }
             Ok(Some(start.elapsed().as_secs_f64()))
         };
-        let ours =
-            seconds(|names| vec![("apply -f -".to_owned(), format!("clusters: [{}]", names.join(", ")))])?;
+        let ours = seconds(|names| {
+            vec![(
+                "apply -f -".to_owned(),
+                format!("clusters: [{}]", names.join(", ")),
+            )]
+        })?;
         let peer = seconds(|names| {
             let pairs = names
                 .iter()
                 .enumerate()
                 .flat_map(|(at, near)| names[at + 1..].iter().map(move |far| (near, far)));
-            pairs.map(|(near, far)| (format!("connect {near} {far}"), String::new())).collect()
+            pairs
+                .map(|(near, far)| (format!("connect {near} {far}"), String::new()))
+                .collect()
         })?;
-        let goal = if self.quick { Goal::None } else { Goal::RatioAtMost(0.2) };
-        let rows = vec![Row::new(format!("connect {count} clusters to each other"), "s", (ours, peer), goal)];
-        let (peer, command) = ("clusterctl connect".to_owned(), "cargo xtask bench apply".to_owned());
-        let report = Report { bench: "apply", peer, command, rows };
+        let goal = if self.quick {
+            Goal::None
+        } else {
+            Goal::RatioAtMost(0.2)
+        };
+        let rows = vec![Row::new(
+            format!("connect {count} clusters to each other"),
+            "s",
+            (ours, peer),
+            goal,
+        )];
+        let (peer, command) = (
+            "clusterctl connect".to_owned(),
+            "cargo xtask bench apply".to_owned(),
+        );
+        let report = Report {
+            bench: "apply",
+            peer,
+            command,
+            rows,
+        };
         if self.write {
             write_section(report.bench, &report)?;
         }

@@ -17,7 +17,9 @@ use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
 use landbridge_lab::{Impairment, Kubernetes};
 use landbridge_soak::cilium_chart;
-use landbridge_soak::two_clusters::{TIMEOUT, TwoClusters, address_of, expect_answers, kubectl, start_load};
+use landbridge_soak::two_clusters::{
+    TIMEOUT, TwoClusters, address_of, expect_answers, kubectl, start_load,
+};
 use serde_json::json;
 
 use crate::datapath::load::{LoadResult, Mode};
@@ -28,7 +30,10 @@ use crate::report::{Goal, Report, Row, write_section};
 const CILIUM_VALUES: &str = "--set=ipv6.enabled=true,ipam.operator.clusterPoolIPv6PodCIDRList={fd10:2::/104},\
     bpf.ctTcpMax=65536,bpf.ctAnyMax=65536,bpf.natMax=65536,bpf.neighMax=65536";
 /// The fastest failover that kvstoremesh offers. It still waits for two missing heartbeats.
-const BEST_SETTINGS: [&str; 2] = ["--clustermesh-cache-ttl=1s", "--kvstore-max-consecutive-quorum-errors=1"];
+const BEST_SETTINGS: [&str; 2] = [
+    "--clustermesh-cache-ttl=1s",
+    "--kvstore-max-consecutive-quorum-errors=1",
+];
 const OUTAGE: Duration = Duration::from_mins(3);
 const REPEATS: usize = 9;
 /// Two runs of the same program differ by up to this factor.
@@ -87,8 +92,16 @@ impl Args {
             }
             Ok(())
         })?;
-        let (peer, command) = ("Cilium 1.20.5".to_owned(), "cargo xtask bench cilium".to_owned());
-        let report = Report { bench: "cilium", peer, command, rows };
+        let (peer, command) = (
+            "Cilium 1.20.5".to_owned(),
+            "cargo xtask bench cilium".to_owned(),
+        );
+        let report = Report {
+            bench: "cilium",
+            peer,
+            command,
+            rows,
+        };
         if self.write {
             write_section(report.bench, &report)?;
         }
@@ -99,17 +112,35 @@ impl Args {
 /// Starts the server on one node. Returns a function that measures from a pod on the other.
 fn echo_client(cluster: &Kubernetes) -> Result<impl Fn(Mode) -> Result<f64>> {
     let name = cluster.cluster();
-    cluster.apply(&ECHO.replace("NODE", &format!("{name}3")).replace("PROGRAM", PROGRAM))?;
+    cluster.apply(
+        &ECHO
+            .replace("NODE", &format!("{name}3"))
+            .replace("PROGRAM", PROGRAM),
+    )?;
     cluster.wait_for("condition=Ready", &["pod/echo"])?;
-    let find = format!("get pods --selector=app=client --field-selector=spec.nodeName={name}2 --output=name");
-    let (client, service): (_, SocketAddr) = (kubectl(cluster, &find)?, address_of(cluster, "service/echo")?);
-    let run = move |words: String| kubectl(cluster, &format!("exec {} -- {PROGRAM} {words}", client.trim()));
+    let find = format!(
+        "get pods --selector=app=client --field-selector=spec.nodeName={name}2 --output=name"
+    );
+    let (client, service): (_, SocketAddr) = (
+        kubectl(cluster, &find)?,
+        address_of(cluster, "service/echo")?,
+    );
+    let run = move |words: String| {
+        kubectl(
+            cluster,
+            &format!("exec {} -- {PROGRAM} {words}", client.trim()),
+        )
+    };
     run(format!("await {service} 1"))?;
     Ok(move |mode: Mode| {
         let mode = mode.to_possible_value().context("all modes have a name")?;
         let result: LoadResult =
             serde_json::from_str(&run(format!("client {} {service} 1500", mode.get_name()))?)?;
-        ensure!(result.errors == 0, "{} operations have failed in cluster {name}", result.errors);
+        ensure!(
+            result.errors == 0,
+            "{} operations have failed in cluster {name}",
+            result.errors
+        );
         Ok(result.rate)
     })
 }
@@ -171,5 +202,10 @@ fn outage(TwoClusters { a, b, lab, .. }: &TwoClusters, settings: &str) -> Result
     });
     link.set_both(Impairment::default())?;
     let metric = format!("failed of 9,000 requests in 3 minutes after a cluster dies, {settings}");
-    Ok(Row::new(metric, "requests", (Some(ours?), Some(cilium?)), Goal::None))
+    Ok(Row::new(
+        metric,
+        "requests",
+        (Some(ours?), Some(cilium?)),
+        Goal::None,
+    ))
 }

@@ -86,11 +86,20 @@ struct Scale {
 
 impl Args {
     pub(crate) fn measure(self) -> Result<Report> {
-        let scale = Scale { repeats: self.repeats, time: Duration::from_millis(self.milliseconds) };
+        let scale = Scale {
+            repeats: self.repeats,
+            time: Duration::from_millis(self.milliseconds),
+        };
         let is_wanted = |case| self.cases.is_empty() || self.cases.contains(&case);
         // A missing program is an error before the measurements, not after them.
-        let filters = (is_wanted(Case::Services) && !self.alone).then(packet_filters).transpose()?;
-        let peers = [Some("plain routing"), filters.as_deref(), Some("for policies, commit d205b9f")];
+        let filters = (is_wanted(Case::Services) && !self.alone)
+            .then(packet_filters)
+            .transpose()?;
+        let peers = [
+            Some("plain routing"),
+            filters.as_deref(),
+            Some("for policies, commit d205b9f"),
+        ];
         let peer = peers.into_iter().flatten().collect::<Vec<_>>().join("; ");
         let mut rows = Vec::new();
         if is_wanted(Case::Services) {
@@ -110,10 +119,19 @@ impl Args {
         if is_wanted(Case::Policies) {
             let own = std::env::current_exe().context("cannot find this program's own file")?;
             let ours = own.with_file_name("landbridge-agent");
-            let size = if self.quick { policies::Size::QUICK } else { policies::Size::FULL };
+            let size = if self.quick {
+                policies::Size::QUICK
+            } else {
+                policies::Size::FULL
+            };
             rows.extend(policies::rows(scale, size, &ours, self.peer.as_deref())?);
         }
-        let report = Report { bench: "datapath", peer, command: self.command(), rows };
+        let report = Report {
+            bench: "datapath",
+            peer,
+            command: self.command(),
+            rows,
+        };
         if self.write {
             crate::report::write_section("datapath", &report)?;
         }
@@ -149,11 +167,14 @@ impl Args {
 fn packet_filters() -> Result<String> {
     let version = |program: &str| {
         let output = Command::new(program).arg("--version").output();
-        let output = output.with_context(|| format!("cannot run {program}: run `cargo xtask setup`"))?;
+        let output =
+            output.with_context(|| format!("cannot run {program}: run `cargo xtask setup`"))?;
         Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
     };
-    let versions: Result<Vec<String>> =
-        ["iptables-legacy", "iptables-nft", "nft"].map(version).into_iter().collect();
+    let versions: Result<Vec<String>> = ["iptables-legacy", "iptables-nft", "nft"]
+        .map(version)
+        .into_iter()
+        .collect();
     Ok(versions?.join(", "))
 }
 

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use landbridge_bpf_loader::maps::{
-    Address, Endpoint, EventKind, IpcacheEntry, KeyForms, NodeConfig, NodeEntry, NodeNumber, PeerKind,
-    PolicyEntry, PolicyKey, PolicySet, PolicyVerdict, TRIAL_ADDRESSES, Uplink, identity,
+    Address, Endpoint, EventKind, IpcacheEntry, KeyForms, NodeConfig, NodeEntry, NodeNumber,
+    PeerKind, PolicyEntry, PolicyKey, PolicySet, PolicyVerdict, TRIAL_ADDRESSES, Uplink, identity,
 };
 use landbridge_bpf_loader::{Build, MapSizes, Subscription, Trial, TrialPacket};
 
@@ -46,7 +46,9 @@ const SYN: u8 = 2;
 impl Args {
     pub(crate) fn measure(self) -> Result<Report> {
         let minimum = |once: &mut dyn FnMut() -> Result<f64>| -> Result<f64> {
-            let figures = (0..self.repeats).map(|_| once()).collect::<Result<Vec<_>>>()?;
+            let figures = (0..self.repeats)
+                .map(|_| once())
+                .collect::<Result<Vec<_>>>()?;
             Ok(figures.into_iter().fold(f64::INFINITY, f64::min))
         };
         let row = |metric: &str, ours: f64, goal| Row::new(metric, "ns", (Some(ours), None), goal);
@@ -56,11 +58,23 @@ impl Args {
         let mut port = 0;
         let mut baseline = Trial::load(Build::Trial(None), config(0), &MapSizes::default())?;
         let any = segment(WORLD, 1, ACK);
-        rows.push(row("empty program", minimum(&mut || repeated(&baseline, "no_op", &any))?, Goal::None));
+        rows.push(row(
+            "empty program",
+            minimum(&mut || repeated(&baseline, "no_op", &any))?,
+            Goal::None,
+        ));
         let single = minimum(&mut || one_by_one(&baseline, "no_op", WORLD, &mut port))?;
-        rows.push(row("empty program, one run per system call", single, Goal::None));
+        rows.push(row(
+            "empty program, one run per system call",
+            single,
+            Goal::None,
+        ));
         let redirect = minimum(&mut || repeated(&baseline, "encapsulate", &any))?;
-        rows.push(row("program that only redirects into a tunnel", redirect, Goal::None));
+        rows.push(row(
+            "program that only redirects into a tunnel",
+            redirect,
+            Goal::None,
+        ));
 
         let few = node(0, 10)?;
         let direct = node(NodeConfig::DIRECT, 10)?;
@@ -71,13 +85,22 @@ impl Args {
             ("to the world", &few, WORLD),
         ] {
             let known = minimum(&mut || known_flow(trial, to))?;
-            rows.push(row(&format!("known flow, {path}"), known, Goal::AtMost(70.0)));
+            rows.push(row(
+                &format!("known flow, {path}"),
+                known,
+                Goal::AtMost(70.0),
+            ));
         }
-        for (path, trial, to) in
-            [("to a pod on the same node", &few, NEIGHBOUR), ("through a tunnel", &few, FAR)]
-        {
+        for (path, trial, to) in [
+            ("to a pod on the same node", &few, NEIGHBOUR),
+            ("through a tunnel", &few, FAR),
+        ] {
             let new = minimum(&mut || new_flows(trial, to, &mut port))?;
-            rows.push(row(&format!("new flow, {path}"), new, Goal::AtMost(1_000.0)));
+            rows.push(row(
+                &format!("new flow, {path}"),
+                new,
+                Goal::AtMost(1_000.0),
+            ));
             let first = segment(to, 40_001, SYN);
             let again = minimum(&mut || repeated(trial, "from_pod", &first))?;
             let metric = format!("new flow, {path}, many runs per system call");
@@ -85,23 +108,39 @@ impl Args {
         }
         let many = node(0, 200_000)?;
         let new = minimum(&mut || new_flows(&many, FAR, &mut port))?;
-        rows.push(row("new flow, through a tunnel, 200,000 policy rules", new, Goal::AtMost(1_000.0)));
+        rows.push(row(
+            "new flow, through a tunnel, 200,000 policy rules",
+            new,
+            Goal::AtMost(1_000.0),
+        ));
         drop(many);
         let mut monitored = node(0, 10)?;
         let per_second = NonZeroU32::new(10_000_000).context("the number is not 0")?;
         let lease = Duration::from_mins(10);
-        let interest = Subscription { kinds: &EventKind::ALL, arrivals: false, per_second, lease };
+        let interest = Subscription {
+            kinds: &EventKind::ALL,
+            arrivals: false,
+            per_second,
+            lease,
+        };
         monitored.events.listen(&interest)?;
         let with_events = minimum(&mut || {
             let time = new_flows(&monitored, FAR, &mut port)?;
             while monitored.events.read().is_some() {}
             Ok(time)
         })?;
-        rows.push(row("new flow, through a tunnel, with events", with_events, Goal::AtMost(1_000.0)));
+        rows.push(row(
+            "new flow, through a tunnel, with events",
+            with_events,
+            Goal::AtMost(1_000.0),
+        ));
 
         for number in 0..TRIAL_ADDRESSES {
             let address = Ipv4Addr::from_bits(10 << 24 | number);
-            let entry = IpcacheEntry { identity: identity::FIRST_ALLOCATED + number, node: NodeNumber(1) };
+            let entry = IpcacheEntry {
+                identity: identity::FIRST_ALLOCATED + number,
+                node: NodeNumber(1),
+            };
             baseline.maps.ipcache().upsert(&address.into(), &entry)?;
         }
         let with_lookup = minimum(&mut || repeated(&baseline, "lookup_random", &any))?;
@@ -109,8 +148,16 @@ impl Args {
         let metric = format!("ipcache lookup, {TRIAL_ADDRESSES} addresses");
         rows.push(row(&metric, with_lookup - without, Goal::AtMost(100.0)));
 
-        let command = format!("cargo xtask bench datapath-programs --repeats {}", self.repeats);
-        let report = Report { bench: "datapath-programs", peer: "none".to_owned(), command, rows };
+        let command = format!(
+            "cargo xtask bench datapath-programs --repeats {}",
+            self.repeats
+        );
+        let report = Report {
+            bench: "datapath-programs",
+            peer: "none".to_owned(),
+            command,
+            rows,
+        };
         if self.write {
             crate::report::write_section("datapath-programs", &report)?;
         }
@@ -122,7 +169,12 @@ fn config(flags: u32) -> NodeConfig {
     NodeConfig {
         router: Ipv4Addr::new(10, 1, 1, 1).into(),
         health: Ipv4Addr::new(10, 1, 1, 2).into(),
-        uplinks: Uplink { interface: INTERFACE, masquerade: NODE.into(), ..Uplink::NONE }.alone(),
+        uplinks: Uplink {
+            interface: INTERFACE,
+            masquerade: NODE.into(),
+            ..Uplink::NONE
+        }
+        .alone(),
         cluster: 1,
         cluster_shift: SHIFT,
         flags: NodeConfig::MASQUERADE | flags,
@@ -135,14 +187,36 @@ fn config(flags: u32) -> NodeConfig {
 fn node(flags: u32, rules: u32) -> Result<Trial> {
     let mut trial = Trial::load(Build::Released, config(flags), &MapSizes::default())?;
     let set = PolicySet(1);
-    let far = IpcacheEntry { identity: (2 << SHIFT) + 300, node: NodeNumber(1) };
+    let far = IpcacheEntry {
+        identity: (2 << SHIFT) + 300,
+        node: NodeNumber(1),
+    };
     trial.maps.ipcache().upsert(&FAR.into(), &far)?;
     let underlay = Address::from(Ipv4Addr::new(172, 30, 2, 1));
-    trial.maps.nodes().set(NodeNumber(1), NodeEntry { underlay, cluster: 2, mtu: 0 })?;
-    let allow = PolicyEntry { verdict: PolicyVerdict::Allow as u8, ..PolicyEntry::default() };
-    let any_peer = PolicyKey { set, kind: PeerKind::Any as u8, ..PolicyKey::default() };
+    trial.maps.nodes().set(
+        NodeNumber(1),
+        NodeEntry {
+            underlay,
+            cluster: 2,
+            mtu: 0,
+        },
+    )?;
+    let allow = PolicyEntry {
+        verdict: PolicyVerdict::Allow as u8,
+        ..PolicyEntry::default()
+    };
+    let any_peer = PolicyKey {
+        set,
+        kind: PeerKind::Any as u8,
+        ..PolicyKey::default()
+    };
     let peers = identity::FIRST_ALLOCATED..identity::FIRST_ALLOCATED + rules.saturating_sub(1);
-    let key_for = |peer| PolicyKey { set, peer, kind: PeerKind::Identity as u8, ..PolicyKey::default() };
+    let key_for = |peer| PolicyKey {
+        set,
+        peer,
+        kind: PeerKind::Identity as u8,
+        ..PolicyKey::default()
+    };
     let keys: Vec<PolicyKey> = peers.map(key_for).chain([any_peer]).collect();
     for key in &keys {
         trial.maps.policy().upsert(key, &allow)?;
@@ -165,7 +239,11 @@ fn node(flags: u32, rules: u32) -> Result<Trial> {
 
 /// Mean time of a program in nanoseconds, with many runs per system call.
 fn repeated(trial: &Trial, program: &'static str, frame: &[u8]) -> Result<f64> {
-    Ok(nanoseconds(trial.run_repeatedly(program, &TrialPacket::new(frame), RUNS)?.duration))
+    Ok(nanoseconds(
+        trial
+            .run_repeatedly(program, &TrialPacket::new(frame), RUNS)?
+            .duration,
+    ))
 }
 
 /// Mean time for a packet of a known flow, in nanoseconds.
@@ -185,7 +263,11 @@ fn one_by_one(trial: &Trial, program: &'static str, to: Ipv4Addr, port: &mut u16
     let mut sum = 0.0;
     for _ in 0..NEW_FLOWS {
         *port = port.wrapping_add(1);
-        sum += nanoseconds(trial.run(program, &TrialPacket::new(&segment(to, *port, SYN)))?.duration);
+        sum += nanoseconds(
+            trial
+                .run(program, &TrialPacket::new(&segment(to, *port, SYN)))?
+                .duration,
+        );
     }
     Ok(sum / f64::from(NEW_FLOWS))
 }

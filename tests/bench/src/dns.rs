@@ -33,13 +33,21 @@ pub(crate) struct Args {
 impl Args {
     pub(crate) fn measure(&self) -> Result<Report> {
         let (seconds, addresses) = if self.quick { (3, 500) } else { (20, 10_000) };
-        let (mesh, folder) = (Mesh::start(LabName::unique("dns")?, None)?, tempfile::tempdir()?);
+        let (mesh, folder) = (
+            Mesh::start(LabName::unique("dns")?, None)?,
+            tempfile::tempdir()?,
+        );
         let (client, server) = (mesh.a.pod("client-a1")?, mesh.a.pod("web-a1")?);
         let mut servers = Servers::default();
         servers.serve_names(server.host(), server.address())?;
         servers.serve_outside(&mesh)?;
-        let names: Vec<String> = (1..=SELECTORS).map(|number| format!("{number}.s3.example.com")).collect();
-        let (queries, settings) = (folder.path().join("queries"), folder.path().join("dnsdist.conf"));
+        let names: Vec<String> = (1..=SELECTORS)
+            .map(|number| format!("{number}.s3.example.com"))
+            .collect();
+        let (queries, settings) = (
+            folder.path().join("queries"),
+            folder.path().join("dnsdist.conf"),
+        );
         fs::write(&queries, names.join(" A\n") + " A\n")?;
 
         let forwarding = format!(
@@ -48,14 +56,23 @@ impl Args {
         );
         fs::write(&settings, forwarding)?;
         let mut dnsdist = client.host().command("dnsdist")?;
-        dnsdist.args(["--supervised", "--disable-syslog", "--config"]).arg(&settings);
+        dnsdist
+            .args(["--supervised", "--disable-syslog", "--config"])
+            .arg(&settings);
         let dnsdist = client.host().spawn("dnsdist", dnsdist)?;
-        let answers =
-            |from: &Host, at, name| from.inside(|| resolve(at, name, false)).is_ok_and(|found| found.is_ok());
+        let answers = |from: &Host, at, name| {
+            from.inside(|| resolve(at, name, false))
+                .is_ok_and(|found| found.is_ok())
+        };
         try_wait_until("dnsdist to answer; is it installed?", WAIT_TIMEOUT, || {
             answers(server.host(), client.address(), "ads.example.com")
         })?;
-        let peer = load(dnsdist.id(), (server.host(), client.address()), &queries, seconds)?;
+        let peer = load(
+            dnsdist.id(),
+            (server.host(), client.address()),
+            &queries,
+            seconds,
+        )?;
         drop(dnsdist);
 
         let mut names: Vec<&str> = names.iter().map(String::as_str).collect();
@@ -64,9 +81,15 @@ impl Args {
         try_wait_until("the policy to apply", WAIT_TIMEOUT, || {
             !answers(client.host(), server.address(), "ads.example.com")
         })?;
-        let proxy = mesh.lab.host("a1")?.find_process("landbridge-proxy").context("no proxy runs")?;
+        let proxy = mesh
+            .lab
+            .host("a1")?
+            .find_process("landbridge-proxy")
+            .context("no proxy runs")?;
         let ours = load(proxy, (client.host(), server.address()), &queries, seconds)?;
-        let dropped = client.host().inside(|| dropped_first_packets(server.address(), addresses))??;
+        let dropped = client
+            .host()
+            .inside(|| dropped_first_packets(server.address(), addresses))??;
 
         let goal = |goal| if self.quick { Goal::None } else { goal };
         let rows = vec![
@@ -103,16 +126,34 @@ impl Args {
 }
 
 /// Returns the microseconds of CPU that a process needs for a query, and its memory before the first one.
-fn load(pid: u32, (client, server): (&Host, IpAddr), queries: &Path, seconds: u32) -> Result<(f64, f64)> {
+fn load(
+    pid: u32,
+    (client, server): (&Host, IpAddr),
+    queries: &Path,
+    seconds: u32,
+) -> Result<(f64, f64)> {
     let (memory, before) = (memory_mib(pid)?, cpu_seconds(pid)?);
-    let options = format!("-s {server} -d {} -Q {RATE} -l {seconds}", queries.display());
-    let output =
-        client.command("dnsperf")?.args(options.split(' ')).output().context("cannot run dnsperf")?;
-    let (used, text) = (cpu_seconds(pid)? - before, String::from_utf8_lossy(&output.stdout));
-    let answered =
-        text.split_once("NOERROR ").and_then(|(_, rest)| rest.split(' ').next()?.parse::<f64>().ok());
+    let options = format!(
+        "-s {server} -d {} -Q {RATE} -l {seconds}",
+        queries.display()
+    );
+    let output = client
+        .command("dnsperf")?
+        .args(options.split(' '))
+        .output()
+        .context("cannot run dnsperf")?;
+    let (used, text) = (
+        cpu_seconds(pid)? - before,
+        String::from_utf8_lossy(&output.stdout),
+    );
+    let answered = text
+        .split_once("NOERROR ")
+        .and_then(|(_, rest)| rest.split(' ').next()?.parse::<f64>().ok());
     let answered = answered.with_context(|| format!("dnsperf got no answers:\n{text}"))?;
-    ensure!(answered >= 0.9 * f64::from(RATE * seconds), "dnsperf got too few answers:\n{text}");
+    ensure!(
+        answered >= 0.9 * f64::from(RATE * seconds),
+        "dnsperf got too few answers:\n{text}"
+    );
     Ok((used * 1e6 / answered, memory))
 }
 
@@ -121,8 +162,10 @@ fn dropped_first_packets(server: IpAddr, addresses: u16) -> Result<f64> {
     let mut dropped = 0;
     for number in (SELECTORS + 1..).take(addresses.into()) {
         resolve(server, &format!("{number}.s3.example.com"), false)?;
-        let connected =
-            TcpStream::connect_timeout(&SocketAddr::new(bucket(number), 443), Duration::from_millis(900));
+        let connected = TcpStream::connect_timeout(
+            &SocketAddr::new(bucket(number), 443),
+            Duration::from_millis(900),
+        );
         dropped += u32::from(connected.is_err());
         // The server accepts in batches.
         thread::sleep(Duration::from_micros(200));

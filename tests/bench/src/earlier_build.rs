@@ -28,7 +28,10 @@ pub(crate) struct Options {
 impl Options {
     /// Returns the path of the measured program. `name` is its file name in this build.
     pub(crate) fn ours(&self, name: &str) -> Result<PathBuf> {
-        ensure!(!(self.write && self.quick), "--write needs full measurements: leave out --quick");
+        ensure!(
+            !(self.write && self.quick),
+            "--write needs full measurements: leave out --quick"
+        );
         if let Some(path) = &self.ours {
             return Ok(path.clone());
         }
@@ -44,7 +47,11 @@ impl Options {
         goal: Goal,
     ) -> Row {
         // The goals are for the full size.
-        let (note, goal) = if self.quick { (" (quick)", Goal::None) } else { ("", goal) };
+        let (note, goal) = if self.quick {
+            (" (quick)", Goal::None)
+        } else {
+            ("", goal)
+        };
         Row::new(format!("{metric}{note}"), unit, (Some(ours), peer), goal)
     }
 

@@ -36,25 +36,66 @@ pub(crate) struct Args {
 
 impl Args {
     pub(crate) fn measure(&self) -> Result<Report> {
-        let (rounds, time) =
-            if self.quick { (1, Duration::from_secs(1)) } else { (7, Duration::from_secs(3)) };
+        let (rounds, time) = if self.quick {
+            (1, Duration::from_secs(1))
+        } else {
+            (7, Duration::from_secs(3))
+        };
         let goal = |goal| if self.quick { Goal::None } else { goal };
         let first = Sample::start()?;
         let [cost, leave] = encrypted_path(&first, rounds, time)?;
         let samples = [first, Sample::start()?];
         let [noise, exchanges, bulk] = plain_path(&samples, rounds * 10)?;
         let rows = [
-            ("CPU, pod to pod, vs wireguard-go", "s/GB", cost, Goal::RatioAtMost(1.0)),
-            ("leave a dead cluster, vs no encryption", "ms", leave, Goal::RatioAtMost(1.1)),
-            ("round trips on a plain path, vs no encryption", "1/s", exchanges, Goal::RatioAtLeast(0.95)),
-            ("bulk on a plain path, vs no encryption", "Gbit/s", bulk, Goal::RatioAtLeast(0.95)),
-            ("noise: round trips in two meshes without encryption", "1/s", noise, Goal::None),
+            (
+                "CPU, pod to pod, vs wireguard-go",
+                "s/GB",
+                cost,
+                Goal::RatioAtMost(1.0),
+            ),
+            (
+                "leave a dead cluster, vs no encryption",
+                "ms",
+                leave,
+                Goal::RatioAtMost(1.1),
+            ),
+            (
+                "round trips on a plain path, vs no encryption",
+                "1/s",
+                exchanges,
+                Goal::RatioAtLeast(0.95),
+            ),
+            (
+                "bulk on a plain path, vs no encryption",
+                "Gbit/s",
+                bulk,
+                Goal::RatioAtLeast(0.95),
+            ),
+            (
+                "noise: round trips in two meshes without encryption",
+                "1/s",
+                noise,
+                Goal::None,
+            ),
         ];
         let rows = rows.into_iter().map(|(metric, unit, figures, wanted)| {
-            Row::new(metric.to_owned(), unit, figures.map(|all| Some(median(all))).into(), goal(wanted))
+            Row::new(
+                metric.to_owned(),
+                unit,
+                figures.map(|all| Some(median(all))).into(),
+                goal(wanted),
+            )
         });
-        let (peer, command) = ("see each row".to_owned(), "cargo xtask bench encryption".to_owned());
-        let report = Report { bench: "encryption", peer, command, rows: rows.collect() };
+        let (peer, command) = (
+            "see each row".to_owned(),
+            "cargo xtask bench encryption".to_owned(),
+        );
+        let report = Report {
+            bench: "encryption",
+            peer,
+            command,
+            rows: rows.collect(),
+        };
         if self.write {
             write_section(report.bench, &report)?;
         }
@@ -76,23 +117,47 @@ struct Sample {
 
 impl Sample {
     fn start() -> Result<Self> {
-        let flags = [Flags { agents: &["--wireguard=user-space"], apiservers: &[] }; 2];
-        let mut spec =
-            LabSpec::new(LabName::unique("encryption")?).with_clusters(2, 2, 4).with_pods(PodWiring::Unwired);
+        let flags = [Flags {
+            agents: &["--wireguard=user-space"],
+            apiservers: &[],
+        }; 2];
+        let mut spec = LabSpec::new(LabName::unique("encryption")?)
+            .with_clusters(2, 2, 4)
+            .with_pods(PodWiring::Unwired);
         let demo = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/demo");
         spec.clusters[0].nodes = 3;
-        let mesh = Mesh::start_with(spec, Programs::beside_this()?, flags, |_, _| Ok(demo.into()))?;
-        let (client, pods) =
-            (mesh.a.pod("client-a1")?.host().clone(), [mesh.a.pod("web-a2")?, mesh.b.pod("web-b2")?]);
+        let mesh = Mesh::start_with(
+            spec,
+            Programs::beside_this()?,
+            flags,
+            |_, _| Ok(demo.into()),
+        )?;
+        let (client, pods) = (
+            mesh.a.pod("client-a1")?.host().clone(),
+            [mesh.a.pod("web-a2")?, mesh.b.pod("web-b2")?],
+        );
         let servers = [serve(pods[0].host())?, serve(pods[1].host())?];
         let [near, far] = pods.map(|pod| SocketAddr::new(pod.address(), PORT));
-        Ok(Self { client, near, far, _servers: servers, mesh })
+        Ok(Self {
+            client,
+            near,
+            far,
+            _servers: servers,
+            mesh,
+        })
     }
 
     fn set_encryption(&self, is_on: bool) -> Result<()> {
         let value = if is_on { "on" } else { "off" };
-        let output = self.mesh.clusterctl(&["connect", "a", "b", "--encryption", value])?.output()?;
-        ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        let output = self
+            .mesh
+            .clusterctl(&["connect", "a", "b", "--encryption", value])?
+            .output()?;
+        ensure!(
+            output.status.success(),
+            "{}",
+            String::from_utf8_lossy(&output.stderr)
+        );
         Ok(())
     }
 
@@ -126,7 +191,9 @@ fn plain_path(meshes: &[Sample; 2], bursts: usize) -> Result<[Figures; 3]> {
         }
         anyhow::Ok(())
     };
-    meshes.iter().try_for_each(|mesh| mesh.set_encryption(false))?;
+    meshes
+        .iter()
+        .try_for_each(|mesh| mesh.set_encryption(false))?;
     measure(meshes.each_ref(), Mode::Exchange, 1.0, &mut noise)?;
     for pair in [[&meshes[0], &meshes[1]], [&meshes[1], &meshes[0]]] {
         pair[0].set_encryption(true)?;
@@ -147,9 +214,18 @@ fn cpu_per_gb(client: &Host, server: SocketAddr, time: Duration) -> Result<f64> 
     let busy = || {
         let text = fs::read_to_string("/proc/stat")?;
         // Without idle, iowait and steal.
-        let ticks =
-            text.split_whitespace().skip(1).take(7).enumerate().filter(|(at, _)| ![3, 4].contains(at));
-        anyhow::Ok(ticks.map(|(_, ticks)| ticks.parse::<f64>()).sum::<Result<f64, _>>()? / TICKS_PER_SECOND)
+        let ticks = text
+            .split_whitespace()
+            .skip(1)
+            .take(7)
+            .enumerate()
+            .filter(|(at, _)| ![3, 4].contains(at));
+        anyhow::Ok(
+            ticks
+                .map(|(_, ticks)| ticks.parse::<f64>())
+                .sum::<Result<f64, _>>()?
+                / TICKS_PER_SECOND,
+        )
     };
     let before = busy()?;
     let rate = load::client(client, Mode::Bulk, server, time)?.rate;
@@ -158,7 +234,10 @@ fn cpu_per_gb(client: &Host, server: SocketAddr, time: Duration) -> Result<f64> 
 
 /// Cuts cluster b off. Returns the milliseconds until node a1 avoids both of its nodes.
 fn time_to_leave(mesh: &Mesh) -> Result<f64> {
-    let (link, log) = (mesh.lab.link("b")?, mesh.lab.data().join("log/a1-agent.log"));
+    let (link, log) = (
+        mesh.lab.link("b")?,
+        mesh.lab.data().join("log/a1-agent.log"),
+    );
     let count = |text| fs::read_to_string(&log).map_or(0, |log| log.matches(text).count());
     let (before, start) = (count("does not reply to probes"), Instant::now());
     link.set_both(Impairment::CUT)?;
@@ -171,7 +250,9 @@ fn time_to_leave(mesh: &Mesh) -> Result<f64> {
             .is_ok_and(|mut status| status.output().is_ok_and(|output| output.status.success()))
     };
     // Otherwise the reports of the outage could arrive during the next switch, and make it turn back.
-    try_wait_until("the status to show the outage", WAIT_TIMEOUT, || !is_healthy())?;
+    try_wait_until("the status to show the outage", WAIT_TIMEOUT, || {
+        !is_healthy()
+    })?;
     link.set_both(Impairment::NONE)?;
     try_wait_until("the mesh to recover", WAIT_TIMEOUT, is_healthy)?;
     Ok(time.as_secs_f64() * 1000.0)
@@ -190,12 +271,22 @@ impl WireGuardGo {
         let lab = Lab::start(LabSpec::new(LabName::unique("wggo")?).with_clusters(2, 1, 1))?;
         let (nodes, mut processes) = ([lab.host("a1")?, lab.host("b1")?], Vec::new());
         let shell = |host: &Host, script: String| {
-            let output = host.run("sh", ["-ec", &format!("cd {}; {script}", lab.data().display())])?;
-            ensure!(output.status.success(), "{script}: {}", String::from_utf8_lossy(&output.stderr));
+            let output = host.run(
+                "sh",
+                ["-ec", &format!("cd {}; {script}", lab.data().display())],
+            )?;
+            ensure!(
+                output.status.success(),
+                "{script}: {}",
+                String::from_utf8_lossy(&output.stderr)
+            );
             Ok(())
         };
-        shell(&nodes[0], "umask 077; wg genkey >1.key; wg genkey >2.key".to_owned())
-            .context("install wireguard-tools")?;
+        shell(
+            &nodes[0],
+            "umask 077; wg genkey >1.key; wg genkey >2.key".to_owned(),
+        )
+        .context("install wireguard-tools")?;
         for (node, (own, other)) in nodes.iter().zip([(1, 2), (2, 1)]) {
             // All network namespaces share the folder of its sockets.
             let name = format!("wg{}-{own}", std::process::id());
@@ -206,9 +297,11 @@ impl WireGuardGo {
                 &format!("exec $(command -v wireguard-go wireguard | head -1) --foreground {name}"),
             ]);
             processes.push(node.spawn("wireguard-go", daemon)?);
-            try_wait_until("wireguard-go to start; is it installed?", WAIT_TIMEOUT, || {
-                shell(node, format!("wg show {name}")).is_ok()
-            })?;
+            try_wait_until(
+                "wireguard-go to start; is it installed?",
+                WAIT_TIMEOUT,
+                || shell(node, format!("wg show {name}")).is_ok(),
+            )?;
             shell(
                 node,
                 format!(
@@ -222,6 +315,11 @@ impl WireGuardGo {
         }
         processes.push(serve(&nodes[1])?);
         let [client, _] = nodes;
-        Ok(Self { client, server: ([192, 168, 1, 2], PORT).into(), _processes: processes, _lab: lab })
+        Ok(Self {
+            client,
+            server: ([192, 168, 1, 2], PORT).into(),
+            _processes: processes,
+            _lab: lab,
+        })
     }
 }

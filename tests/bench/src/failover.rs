@@ -44,15 +44,26 @@ pub(crate) struct Args {
 impl Args {
     pub(crate) fn measure(&self) -> Result<Report> {
         let folder = tempfile::tempdir()?;
-        let ours = programs(&self.options.ours("landbridge-agent")?, &folder.path().join("ours"))?;
+        let ours = programs(
+            &self.options.ours("landbridge-agent")?,
+            &folder.path().join("ours"),
+        )?;
         let peer = self
             .options
             .peer
             .as_ref()
             .map(|agent| programs(agent, &folder.path().join("peer")))
             .transpose()?;
-        let (seconds, calm) = if self.options.quick { (5, 10) } else { (30, 600) };
-        let outages = if self.cases.is_empty() { clap::ValueEnum::value_variants() } else { &self.cases[..] };
+        let (seconds, calm) = if self.options.quick {
+            (5, 10)
+        } else {
+            (30, 600)
+        };
+        let outages = if self.cases.is_empty() {
+            clap::ValueEnum::value_variants()
+        } else {
+            &self.cases[..]
+        };
         let (mut rows, mut curves) = (Vec::new(), Vec::new());
         for &outage in outages.iter().filter(|_| !self.keep_alive) {
             let measure = |programs: &Programs| failures(programs, outage, seconds);
@@ -95,28 +106,48 @@ impl Args {
             ));
         }
         if self.options.write {
-            let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/pictures/failover.svg");
+            let path =
+                Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/pictures/failover.svg");
             fs::write(&path, picture(&curves)?).with_context(|| path.display().to_string())?;
         }
-        let (peer, command) = ("commit ff54ab1a".to_owned(), "cargo xtask bench failover".to_owned());
-        self.options.finish(Report { bench: "failover", peer, command, rows })
+        let (peer, command) = (
+            "commit ff54ab1a".to_owned(),
+            "cargo xtask bench failover".to_owned(),
+        );
+        self.options.finish(Report {
+            bench: "failover",
+            peer,
+            command,
+            rows,
+        })
     }
 
     /// Both meshes run at once, and take turns.
     fn connection_rate(&self, ours: &Programs, peer: Option<&Programs>) -> Result<Row> {
-        let meshes: Vec<_> =
-            [Some(ours), peer].into_iter().flatten().map(with_echo_service).collect::<Result<_>>()?;
+        let meshes: Vec<_> = [Some(ours), peer]
+            .into_iter()
+            .flatten()
+            .map(with_echo_service)
+            .collect::<Result<_>>()?;
         let mut rates = vec![Vec::new(); meshes.len()];
         for _ in 0..ROUNDS {
             for ((_, mesh), rates) in meshes.iter().zip(&mut rates) {
                 let client = mesh.a.pod(CLIENTS[0])?.host();
-                rates.push(load::client(client, Mode::ConnectExchange, ECHO, Duration::from_secs(1))?.rate);
+                rates.push(
+                    load::client(client, Mode::ConnectExchange, ECHO, Duration::from_secs(1))?.rate,
+                );
             }
         }
-        let mut medians =
-            rates.into_iter().map(|mut rates| *rates.select_nth_unstable_by(ROUNDS / 2, f64::total_cmp).1);
+        let mut medians = rates
+            .into_iter()
+            .map(|mut rates| *rates.select_nth_unstable_by(ROUNDS / 2, f64::total_cmp).1);
         let rates = (medians.next().context("no rate")?, medians.next());
-        Ok(self.options.row("new connections without an outage", "1/s", rates, Goal::RatioAtLeast(0.95)))
+        Ok(self.options.row(
+            "new connections without an outage",
+            "1/s",
+            rates,
+            Goal::RatioAtLeast(0.95),
+        ))
     }
 }
 
@@ -124,10 +155,16 @@ impl Args {
 fn programs(agent: &Path, folder: &Path) -> Result<Programs> {
     fs::create_dir(folder)?;
     for name in ["landbridge-agent", "landbridge-cni"] {
-        symlink(std::path::absolute(agent.with_file_name(name))?, folder.join(name))?;
+        symlink(
+            std::path::absolute(agent.with_file_name(name))?,
+            folder.join(name),
+        )?;
     }
     for name in ["clusterctl", "landbridge-apiserver"] {
-        symlink(Programs::beside_this()?.folder().join(name), folder.join(name))?;
+        symlink(
+            Programs::beside_this()?.folder().join(name),
+            folder.join(name),
+        )?;
     }
     Ok(Programs::in_folder(folder)?)
 }
@@ -159,12 +196,24 @@ fn failures(programs: &Programs, outage: Outage, seconds: u32) -> Result<Vec<u32
     thread::sleep(length);
     let mut curve = vec![0; seconds as usize];
     for load in &loads {
-        load.wait_until("the last results", WAIT_TIMEOUT, |seen| seen.since(begin + length).sent() > 0)?;
-        for request in
-            load.requests()?.since(begin - Duration::from_secs(1)).iter().filter(|it| it.answer().is_none())
+        load.wait_until("the last results", WAIT_TIMEOUT, |seen| {
+            seen.since(begin + length).sent() > 0
+        })?;
+        for request in load
+            .requests()?
+            .since(begin - Duration::from_secs(1))
+            .iter()
+            .filter(|it| it.answer().is_none())
         {
-            let second = request.sent_at().duration_since(begin).unwrap_or_default().as_secs();
-            curve.get_mut(usize::try_from(second)?).into_iter().for_each(|count| *count += 1);
+            let second = request
+                .sent_at()
+                .duration_since(begin)
+                .unwrap_or_default()
+                .as_secs();
+            curve
+                .get_mut(usize::try_from(second)?)
+                .into_iter()
+                .for_each(|count| *count += 1);
         }
     }
     Ok(curve)
@@ -180,20 +229,30 @@ fn with_echo_service(programs: &Programs) -> Result<(Vec<Process>, Mesh)> {
             ECHO.ip(),
             ECHO.port()
         );
-        for pod in cluster.pods().iter().filter(|pod| pod.name().starts_with("web-")) {
+        for pod in cluster
+            .pods()
+            .iter()
+            .filter(|pod| pod.name().starts_with("web-"))
+        {
             let mut server = pod.host().command(std::env::current_exe()?)?;
             server.args(["load", "server", &format!("0.0.0.0:{}", ECHO.port())]);
             servers.push(pod.host().spawn("echo", server)?);
         }
         cluster.apply("echo.yaml", &service)?;
     }
-    try_wait_until("the echo service to have all backends", WAIT_TIMEOUT, || {
-        let status = mesh.status("a").unwrap_or_default();
-        let mut services = status["services"].as_array().into_iter().flatten();
-        services.any(|service| {
-            service["name"] == "echo" && service["backends"]["a"] == 2 && service["backends"]["b"] == 2
-        })
-    })?;
+    try_wait_until(
+        "the echo service to have all backends",
+        WAIT_TIMEOUT,
+        || {
+            let status = mesh.status("a").unwrap_or_default();
+            let mut services = status["services"].as_array().into_iter().flatten();
+            services.any(|service| {
+                service["name"] == "echo"
+                    && service["backends"]["a"] == 2
+                    && service["backends"]["b"] == 2
+            })
+        },
+    )?;
     Ok((servers, mesh))
 }
 
@@ -201,7 +260,10 @@ fn with_echo_service(programs: &Programs) -> Result<(Vec<Process>, Mesh)> {
 fn false_alarms(programs: &Programs, length: Duration) -> Result<f64> {
     let mesh = start(programs)?;
     let _loads = start_loads(&mesh)?;
-    mesh.lab.link("b")?.set_both(Impairment { delay: Duration::from_millis(100), ..Impairment::NONE })?;
+    mesh.lab.link("b")?.set_both(Impairment {
+        delay: Duration::from_millis(100),
+        ..Impairment::NONE
+    })?;
     let (end, is_done) = (Instant::now() + length, AtomicBool::new(false));
     let watch = || {
         let mut highest = 0;
@@ -244,8 +306,17 @@ fn picture(curves: &[(Outage, [Vec<u32>; 2])]) -> Result<String> {
     );
     for (row, (outage, curves)) in curves.iter().enumerate() {
         let base = 100 * row + 95;
-        writeln!(svg, "<text x='10' y='{}' font-weight='bold'>{}</text>", base - 55, outage.text())?;
-        writeln!(svg, "<path d='M180 {base}h600M180 {}h600' stroke='#e3e6ea'/>", base - 67)?;
+        writeln!(
+            svg,
+            "<text x='10' y='{}' font-weight='bold'>{}</text>",
+            base - 55,
+            outage.text()
+        )?;
+        writeln!(
+            svg,
+            "<path d='M180 {base}h600M180 {}h600' stroke='#e3e6ea'/>",
+            base - 67
+        )?;
         writeln!(
             svg,
             "<text x='780' y='{}' text-anchor='end' fill='#57606a'>100 failed requests a second</text>",
@@ -259,7 +330,12 @@ fn picture(curves: &[(Outage, [Vec<u32>; 2])]) -> Result<String> {
             )?;
             let mut bars = String::new();
             for (second, count) in curve.iter().enumerate().filter(|(_, count)| **count > 0) {
-                write!(bars, "M{} {base}h9v-{}h-9z", 180 + 20 * second + 9 * build, (count * 2).div_ceil(3))?;
+                write!(
+                    bars,
+                    "M{} {base}h9v-{}h-9z",
+                    180 + 20 * second + 9 * build,
+                    (count * 2).div_ceil(3)
+                )?;
             }
             writeln!(svg, "<path d='{bars}' fill='{color}'/>")?;
         }

@@ -59,8 +59,12 @@ impl Args {
             "cargo xtask bench flows --repeats {} --milliseconds {} --flood {}",
             self.repeats, self.milliseconds, self.flood
         );
-        let report =
-            Report { bench: "flows", peer: "Landbridge with --hubble false".to_owned(), command, rows };
+        let report = Report {
+            bench: "flows",
+            peer: "Landbridge with --hubble false".to_owned(),
+            command,
+            rows,
+        };
         if self.write {
             crate::report::write_section("flows", &report)?;
         }
@@ -82,7 +86,11 @@ impl Args {
             for (mode, ..) in modes {
                 for (cluster, has_flows) in clusters {
                     let LoadResult { rate, .. } = cluster.load(mode, time)?;
-                    let rate = if mode == Mode::Bulk { rate * 8.0 / 1e9 } else { rate };
+                    let rate = if mode == Mode::Bulk {
+                        rate * 8.0 / 1e9
+                    } else {
+                        rate
+                    };
                     results.entry((mode, has_flows)).or_default().push(rate);
                 }
             }
@@ -90,7 +98,12 @@ impl Args {
         let mut figure = |mode, has_flows| results.remove(&(mode, has_flows)).map(median);
         let row = |(mode, what, unit)| {
             let figures = (figure(mode, true), figure(mode, false));
-            Row::new(format!("{what}, with flows vs without"), unit, figures, Goal::RatioAtLeast(0.97))
+            Row::new(
+                format!("{what}, with flows vs without"),
+                unit,
+                figures,
+                Goal::RatioAtLeast(0.97),
+            )
         };
         Ok(modes.map(row).into())
     }
@@ -116,9 +129,24 @@ impl Args {
         let row = |metric: &str, unit, ours, goal| Row::new(metric, unit, (Some(ours), None), goal);
         Ok(vec![
             row("events that the agent got", "/s", per_second, Goal::None),
-            row("CPU time of the agent for 100,000 events per second", "CPUs", cpus, Goal::AtMost(0.5)),
-            row("the same while `clusterctl top --watch` runs", "CPUs", counting_cpus, Goal::AtMost(0.5)),
-            row("memory for a flow", "bytes", filled.memory_bytes / filled.recorded, Goal::AtMost(200.0)),
+            row(
+                "CPU time of the agent for 100,000 events per second",
+                "CPUs",
+                cpus,
+                Goal::AtMost(0.5),
+            ),
+            row(
+                "the same while `clusterctl top --watch` runs",
+                "CPUs",
+                counting_cpus,
+                Goal::AtMost(0.5),
+            ),
+            row(
+                "memory for a flow",
+                "bytes",
+                filled.memory_bytes / filled.recorded,
+                Goal::AtMost(200.0),
+            ),
         ])
     }
 
@@ -128,12 +156,20 @@ impl Args {
         let time = Duration::from_secs(self.flood);
         cluster.flood(EVENTS / EVENTS_PER_PACKET, time)?;
         sleep(SETTLE_TIME);
-        let Usage { recorded, lost, cpu_seconds, .. } = cluster.usage()?.since(&before);
+        let Usage {
+            recorded,
+            lost,
+            cpu_seconds,
+            ..
+        } = cluster.usage()?.since(&before);
         ensure!(
             recorded >= (recorded + lost) * MIN_RECORDED,
             "the agent has lost {lost} of {} events: this machine has too little CPU time for the benchmark",
             recorded + lost
         );
-        Ok((recorded / time.as_secs_f64(), cpu_seconds / recorded * f64::from(EVENTS)))
+        Ok((
+            recorded / time.as_secs_f64(),
+            cpu_seconds / recorded * f64::from(EVENTS),
+        ))
     }
 }

@@ -40,8 +40,14 @@ struct Size {
     services: u16,
 }
 
-const FULL: Size = Size { rollout_pods: 100, services: 500 };
-const QUICK: Size = Size { rollout_pods: 10, services: 50 };
+const FULL: Size = Size {
+    rollout_pods: 100,
+    services: 500,
+};
+const QUICK: Size = Size {
+    rollout_pods: 10,
+    services: 50,
+};
 
 /// The results for one cluster.
 struct Figures {
@@ -57,7 +63,11 @@ struct Figures {
 
 impl Args {
     pub(crate) fn measure(self) -> Result<Report> {
-        for requirement in [Requirement::Namespaces, Requirement::Ebpf, Requirement::Kubernetes] {
+        for requirement in [
+            Requirement::Namespaces,
+            Requirement::Ebpf,
+            Requirement::Kubernetes,
+        ] {
             if let Some(missing) = requirement.missing() {
                 bail!(missing);
             }
@@ -93,7 +103,10 @@ impl Args {
             let goal = if self.quick { Goal::None } else { goal };
             Row::new(metric, unit, (of(ours), of(peer)), goal)
         };
-        let Size { rollout_pods, services } = size;
+        let Size {
+            rollout_pods,
+            services,
+        } = size;
         vec![
             row(
                 "service on another node: connect and exchange".to_owned(),
@@ -108,7 +121,9 @@ impl Args {
                 Goal::None,
             ),
             row(
-                format!("rollout of {rollout_pods} pods: CPU of agent or kube-proxy, and CNI plugins"),
+                format!(
+                    "rollout of {rollout_pods} pods: CPU of agent or kube-proxy, and CNI plugins"
+                ),
                 "s",
                 |of| Some(of.rollout_cpu_seconds),
                 Goal::RatioAtMost(0.5),
@@ -125,7 +140,12 @@ impl Args {
                 |of| Some(of.services_seconds),
                 Goal::None,
             ),
-            row("CNI ADD".to_owned(), "ms", |of| Some(of.add_ms), Goal::RatioAtMost(1.0)),
+            row(
+                "CNI ADD".to_owned(),
+                "ms",
+                |of| Some(of.add_ms),
+                Goal::RatioAtMost(1.0),
+            ),
         ]
     }
 }
@@ -133,13 +153,19 @@ impl Args {
 fn figures(kubernetes: &KubernetesPrograms, network: PodNetwork, size: Size) -> Result<Figures> {
     let cluster = Cluster::start(kubernetes, network)?;
     let (requests_per_second, exchanges_per_second) = cluster.measure_requests()?;
-    eprintln!("{network:?}: {requests_per_second:.0} requests/s, {exchanges_per_second:.0} exchanges/s");
+    eprintln!(
+        "{network:?}: {requests_per_second:.0} requests/s, {exchanges_per_second:.0} exchanges/s"
+    );
     let add_ms = median(cluster.measure_additions()?);
     eprintln!("{network:?}: {add_ms:.1} ms for an ADD");
-    let (rollout_cpu_seconds, apiserver_cpu_seconds) = cluster.measure_rollout(size.rollout_pods)?;
+    let (rollout_cpu_seconds, apiserver_cpu_seconds) =
+        cluster.measure_rollout(size.rollout_pods)?;
     eprintln!("{network:?}: {rollout_cpu_seconds:.2} s of CPU for a rollout");
     let services_seconds = cluster.measure_services(size.services)?;
-    eprintln!("{network:?}: {services_seconds:.2} s until {} services answer", size.services);
+    eprintln!(
+        "{network:?}: {services_seconds:.2} s until {} services answer",
+        size.services
+    );
     Ok(Figures {
         requests_per_second,
         exchanges_per_second,
@@ -151,9 +177,14 @@ fn figures(kubernetes: &KubernetesPrograms, network: PodNetwork, size: Size) -> 
 }
 
 fn version(kubernetes: &KubernetesPrograms) -> Result<String> {
-    let output = Command::new(kubernetes.kube_proxy()).arg("--version").output();
+    let output = Command::new(kubernetes.kube_proxy())
+        .arg("--version")
+        .output();
     let output = output.context("cannot run kube-proxy: run `cargo xtask setup --full`")?;
-    ensure!(output.status.success(), "kube-proxy --version failed: {output:?}");
+    ensure!(
+        output.status.success(),
+        "kube-proxy --version failed: {output:?}"
+    );
     let version = String::from_utf8_lossy(&output.stdout);
     Ok(version.trim().trim_start_matches("Kubernetes v").to_owned())
 }

@@ -88,17 +88,33 @@ const fn metric(name: &'static str, unit: &'static str, goal: Goal) -> Metric {
     Metric { name, unit, goal }
 }
 
-const CASES: [&[Case]; 6] =
-    [requests::CASES, bulk::CASES, watch::CASES, lease::CASES, failover::CASES, pods::CASES];
+const CASES: [&[Case]; 6] = [
+    requests::CASES,
+    bulk::CASES,
+    watch::CASES,
+    lease::CASES,
+    failover::CASES,
+    pods::CASES,
+];
 
 impl Args {
     pub(crate) fn measure(self) -> Result<Report> {
         let all: Vec<&Case> = CASES.into_iter().flatten().collect();
-        let names = all.iter().map(|case| case.name).collect::<Vec<_>>().join(", ");
+        let names = all
+            .iter()
+            .map(|case| case.name)
+            .collect::<Vec<_>>()
+            .join(", ");
         for wanted in &self.cases {
-            ensure!(all.iter().any(|case| case.name == wanted), "unknown case {wanted}: use one of {names}");
+            ensure!(
+                all.iter().any(|case| case.name == wanted),
+                "unknown case {wanted}: use one of {names}"
+            );
         }
-        ensure!(!(self.write && self.quick), "--write needs full measurements: leave out --quick");
+        ensure!(
+            !(self.write && self.quick),
+            "--write needs full measurements: leave out --quick"
+        );
         let is_chosen =
             |case: &&Case| self.cases.is_empty() || self.cases.iter().any(|name| name == case.name);
         let chosen: Vec<&Case> = all.into_iter().filter(is_chosen).collect();
@@ -106,12 +122,22 @@ impl Args {
         let peer = if self.alone {
             None
         } else {
-            Some(Contender::new(Program::Etcd, self.peer.clone(), self.dir.clone())?)
+            Some(Contender::new(
+                Program::Etcd,
+                self.peer.clone(),
+                self.dir.clone(),
+            )?)
         };
         let scale = if self.quick {
-            Scale { time: Duration::from_secs(2), divisor: 20 }
+            Scale {
+                time: Duration::from_secs(2),
+                divisor: 20,
+            }
         } else {
-            Scale { time: Duration::from_secs(10), divisor: 1 }
+            Scale {
+                time: Duration::from_secs(10),
+                divisor: 1,
+            }
         };
         let mut rows = Vec::new();
         for case in chosen {
@@ -153,31 +179,53 @@ impl Args {
             for (index, contender) in [Some(ours), peer].into_iter().enumerate() {
                 let Some(contender) = contender else { continue };
                 // With its own runtime, a measurement leaves no tasks for the next one.
-                let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
+                let runtime = tokio::runtime::Builder::new_multi_thread()
+                    .enable_all()
+                    .build();
                 let runtime = runtime.context("cannot start the load generator")?;
                 let figures = runtime.block_on((case.run)(contender, scale));
                 runtime.shutdown_timeout(Duration::from_secs(5));
                 match figures {
                     Ok(figures) => {
-                        let texts: Vec<String> =
-                            figures.iter().map(|(name, figure)| format!("{name} {figure:.3}")).collect();
-                        eprintln!("{} {turn}/{}, {contender}: {}", case.name, self.repeats, texts.join(", "));
+                        let texts: Vec<String> = figures
+                            .iter()
+                            .map(|(name, figure)| format!("{name} {figure:.3}"))
+                            .collect();
+                        eprintln!(
+                            "{} {turn}/{}, {contender}: {}",
+                            case.name,
+                            self.repeats,
+                            texts.join(", ")
+                        );
                         for (name, figure) in figures {
                             found[index].entry(name).or_default().push(figure);
                         }
                     }
-                    Err(error) => eprintln!("{} {turn}/{}, {contender}: {error:#}", case.name, self.repeats),
+                    Err(error) => eprintln!(
+                        "{} {turn}/{}, {contender}: {error:#}",
+                        case.name, self.repeats
+                    ),
                 }
             }
         }
         let [ours, peer] = found;
-        let figure =
-            |of: &BTreeMap<&str, Vec<f64>>, metric: &Metric| of.get(metric.name).cloned().map(median);
+        let figure = |of: &BTreeMap<&str, Vec<f64>>, metric: &Metric| {
+            of.get(metric.name).cloned().map(median)
+        };
         let row = |metric: &Metric| {
             let figures = (figure(&ours, metric), figure(&peer, metric));
             // The goals are for full sizes.
-            let (size, goal) = if self.quick { (" (quick)", Goal::None) } else { ("", metric.goal) };
-            Row::new(format!("{}{size}: {}", case.name, metric.name), metric.unit, figures, goal)
+            let (size, goal) = if self.quick {
+                (" (quick)", Goal::None)
+            } else {
+                ("", metric.goal)
+            };
+            Row::new(
+                format!("{}{size}: {}", case.name, metric.name),
+                metric.unit,
+                figures,
+                goal,
+            )
         };
         Ok(case.metrics.iter().map(row).collect())
     }

@@ -33,7 +33,12 @@ impl Args {
             bench: "lab",
             peer: ip_version()?,
             command: format!("cargo xtask bench lab --repeats {}", self.repeats),
-            rows: vec![Row::new("start of 2 clusters x 2 nodes x 2 pods", "s", figures, Goal::AtMost(2.0))],
+            rows: vec![Row::new(
+                "start of 2 clusters x 2 nodes x 2 pods",
+                "s",
+                figures,
+                Goal::AtMost(2.0),
+            )],
         })
     }
 }
@@ -58,7 +63,9 @@ fn start_lab() -> Result<Duration> {
 fn start_script() -> Result<Duration> {
     let script = format!("mount -t tmpfs none /run/netns\n{}", script("script"));
     let mut command = Command::new("unshare");
-    command.args(["--mount", "sh", "-ec", &script]).stdin(Stdio::null());
+    command
+        .args(["--mount", "sh", "-ec", &script])
+        .stdin(Stdio::null());
     let start = Instant::now();
     let status = command.status().context("cannot run unshare")?;
     let time = start.elapsed();
@@ -102,28 +109,49 @@ fn script(prefix: &str) -> String {
             ));
             let other = 3 - node;
             for (from, to, via) in [(&wan, node, node), (&host, other, other)] {
-                lines.push(format!("ip -n {from} route add 10.{number}.{to}.0/24 via 172.30.{number}.{via}"));
-                lines
-                    .push(format!("ip -n {from} route add fd10:{number}:{to}::/64 via fd30:{number}::{via}"));
+                lines.push(format!(
+                    "ip -n {from} route add 10.{number}.{to}.0/24 via 172.30.{number}.{via}"
+                ));
+                lines.push(format!(
+                    "ip -n {from} route add fd10:{number}:{to}::/64 via fd30:{number}::{via}"
+                ));
             }
             for pod in 1..=2 {
                 let pod_host = format!("{host}p{pod}");
                 let port = format!("lxc{pod}");
-                let (v4, v6) = (format!("10.{number}.{node}"), format!("fd10:{number}:{node}:"));
+                let (v4, v6) = (
+                    format!("10.{number}.{node}"),
+                    format!("fd10:{number}:{node}:"),
+                );
                 lines.push(format!("ip netns add {pod_host}"));
                 lines.extend(cable(&host, &port, &pod_host, "eth0"));
-                lines.extend(addresses(&host, &port, &format!("{v4}.1/32"), &format!("{v6}:1/128")));
+                lines.extend(addresses(
+                    &host,
+                    &port,
+                    &format!("{v4}.1/32"),
+                    &format!("{v6}:1/128"),
+                ));
                 lines.extend(addresses(
                     &pod_host,
                     "eth0",
                     &format!("{v4}.{}/32", 9 + pod),
                     &format!("{v6}:{}/128", 9 + pod),
                 ));
-                lines.push(format!("ip -n {host} route add {v4}.{}/32 dev {port}", 9 + pod));
-                lines.push(format!("ip -n {host} route add {v6}:{}/128 dev {port}", 9 + pod));
+                lines.push(format!(
+                    "ip -n {host} route add {v4}.{}/32 dev {port}",
+                    9 + pod
+                ));
+                lines.push(format!(
+                    "ip -n {host} route add {v6}:{}/128 dev {port}",
+                    9 + pod
+                ));
                 lines.push(format!("ip -n {pod_host} route add {v4}.1/32 dev eth0"));
                 lines.push(format!("ip -n {pod_host} route add {v6}:1/128 dev eth0"));
-                lines.extend(default_routes(&pod_host, &format!("{v4}.1"), &format!("{v6}:1")));
+                lines.extend(default_routes(
+                    &pod_host,
+                    &format!("{v4}.1"),
+                    &format!("{v6}:1"),
+                ));
             }
         }
     }
@@ -150,10 +178,19 @@ fn addresses(host: &str, interface: &str, v4: &str, v6: &str) -> [String; 2] {
 }
 
 fn default_routes(host: &str, v4: &str, v6: &str) -> [String; 2] {
-    [format!("ip -n {host} route add default via {v4}"), format!("ip -n {host} route add default via {v6}")]
+    [
+        format!("ip -n {host} route add default via {v4}"),
+        format!("ip -n {host} route add default via {v6}"),
+    ]
 }
 
 fn ip_version() -> Result<String> {
-    let output = Command::new("ip").arg("-V").output().context("cannot run ip: run `cargo xtask setup`")?;
-    Ok(format!("a script of ip(8), {}", String::from_utf8_lossy(&output.stdout).trim()))
+    let output = Command::new("ip")
+        .arg("-V")
+        .output()
+        .context("cannot run ip: run `cargo xtask setup`")?;
+    Ok(format!(
+        "a script of ip(8), {}",
+        String::from_utf8_lossy(&output.stdout).trim()
+    ))
 }

@@ -26,13 +26,35 @@ use crate::source::objects::Size as OwnSize;
 use agent::{Agent, Store};
 use records::Size;
 
-const FULL: Size = Size { clusters: 250, nodes: 4, endpoints: 1_000 };
-const QUICK: Size = Size { clusters: 10, nodes: 4, endpoints: 100 };
+const FULL: Size = Size {
+    clusters: 250,
+    nodes: 4,
+    endpoints: 1_000,
+};
+const QUICK: Size = Size {
+    clusters: 10,
+    nodes: 4,
+    endpoints: 100,
+};
 /// A real apiserver publishes the objects of this cluster.
-const OWN_FULL: OwnSize = OwnSize { nodes: 4, namespaces: 20, services: 100, pods: 1_000 };
-const OWN_QUICK: OwnSize = OwnSize { nodes: 4, namespaces: 4, services: 12, pods: 120 };
+const OWN_FULL: OwnSize = OwnSize {
+    nodes: 4,
+    namespaces: 20,
+    services: 100,
+    pods: 1_000,
+};
+const OWN_QUICK: OwnSize = OwnSize {
+    nodes: 4,
+    namespaces: 4,
+    services: 12,
+    pods: 120,
+};
 /// For the number of probes.
-const MANY_NODES: Size = Size { clusters: 4, nodes: 250, endpoints: 0 };
+const MANY_NODES: Size = Size {
+    clusters: 4,
+    nodes: 250,
+    endpoints: 0,
+};
 /// Changes in one measurement, and the pause after each. One change is too short for the resolution of the CPU time, 10 ms.
 const CHANGES: (usize, Duration) = (5_000, Duration::from_millis(2));
 /// Likewise for new services and nodes, which take longer.
@@ -73,7 +95,11 @@ enum Case {
 
 impl Args {
     pub(crate) fn measure(self) -> Result<Report> {
-        let cases = if self.cases.is_empty() { Case::value_variants() } else { &self.cases };
+        let cases = if self.cases.is_empty() {
+            Case::value_variants()
+        } else {
+            &self.cases
+        };
         let mut all = self.report("mesh", &self.cases, Vec::new());
         for case in cases {
             // Each has its own table in the document.
@@ -85,7 +111,11 @@ impl Args {
                 Case::ApiserverChange => ("mesh apiserver-change", self.apiserver_change()?),
                 Case::Latency => ("mesh latency", self.latency()?),
             };
-            all.rows.extend(self.options.finish(self.report(table, &[*case], rows))?.rows);
+            all.rows.extend(
+                self.options
+                    .finish(self.report(table, &[*case], rows))?
+                    .rows,
+            );
         }
         Ok(all)
     }
@@ -94,45 +124,100 @@ impl Args {
         let mut words = vec!["cargo xtask bench mesh".to_owned()];
         let cases = cases.iter().filter_map(Case::to_possible_value);
         words.extend(cases.map(|case| format!("--case {}", case.get_name())));
-        words.extend(self.clusters.map(|clusters| format!("--clusters {clusters}")));
+        words.extend(
+            self.clusters
+                .map(|clusters| format!("--clusters {clusters}")),
+        );
         words.extend(self.options.quick.then(|| "--quick".to_owned()));
-        let peer = if self.options.peer.is_some() { "commit d205b9f" } else { "none" };
-        Report { bench, peer: peer.to_owned(), command: words.join(" "), rows }
+        let peer = if self.options.peer.is_some() {
+            "commit d205b9f"
+        } else {
+            "none"
+        };
+        Report {
+            bench,
+            peer: peer.to_owned(),
+            command: words.join(" "),
+            rows,
+        }
     }
 
     fn sizes(&self) -> (Size, OwnSize) {
-        let (size, own) = if self.options.quick { (QUICK, OWN_QUICK) } else { (FULL, OWN_FULL) };
-        (Size { clusters: self.clusters.unwrap_or(size.clusters), ..size }, own)
+        let (size, own) = if self.options.quick {
+            (QUICK, OWN_QUICK)
+        } else {
+            (FULL, OWN_FULL)
+        };
+        (
+            Size {
+                clusters: self.clusters.unwrap_or(size.clusters),
+                ..size
+            },
+            own,
+        )
     }
 
     fn programs(&self) -> Result<Programs> {
         let agent = self.options.ours("landbridge-agent")?;
-        Ok(Programs::in_folder(agent.parent().context("the agent is in no folder")?)?)
+        Ok(Programs::in_folder(
+            agent.parent().context("the agent is in no folder")?,
+        )?)
     }
 
     /// Measures our agent, then the earlier one. `measure` gets `true` for the earlier one.
     fn both_agents<T>(&self, measure: impl Fn(&Path, bool) -> Result<T>) -> Result<(T, Option<T>)> {
         let ours = measure(&self.options.ours("landbridge-agent")?, false)?;
-        Ok((ours, self.options.peer.as_ref().map(|peer| measure(peer, true)).transpose()?))
+        Ok((
+            ours,
+            self.options
+                .peer
+                .as_ref()
+                .map(|peer| measure(peer, true))
+                .transpose()?,
+        ))
     }
 
     fn agent_memory(&self) -> Result<Vec<Row>> {
         let (size, _) = self.sizes();
         let (ours, peer) = self.both_agents(|program, _| {
-            let empty_mib = Agent::start(program, store(Size { endpoints: 0, ..size })?)?.memory_mib()?;
+            let empty_mib = Agent::start(
+                program,
+                store(Size {
+                    endpoints: 0,
+                    ..size
+                })?,
+            )?
+            .memory_mib()?;
             let agent = Agent::start(program, store(size)?)?;
             let mib = agent.memory_mib()?;
-            eprintln!("{}: {empty_mib:.1} MiB without endpoints, {mib:.1} MiB with them", program.display());
-            #[expect(clippy::cast_precision_loss, reason = "a mesh has fewer than 2^52 endpoints")]
+            eprintln!(
+                "{}: {empty_mib:.1} MiB without endpoints, {mib:.1} MiB with them",
+                program.display()
+            );
+            #[expect(
+                clippy::cast_precision_loss,
+                reason = "a mesh has fewer than 2^52 endpoints"
+            )]
             let bytes = (mib - empty_mib) * 1_048_576.0 / size.all_endpoints() as f64;
             Ok((bytes, agent.cpu_seconds()?))
         })?;
         let bytes = (ours.0, peer.map(|(bytes, _)| bytes));
         let seconds = (ours.1, peer.map(|(_, seconds)| seconds));
         Ok(vec![
-            self.options.row("memory of an agent per endpoint", "B", bytes, Goal::AtMost(400.0)),
-            self.options.row("memory of an agent per endpoint", "B", bytes, Goal::RatioAtMost(0.333)),
-            self.options.row("start of an agent: CPU", "s", seconds, Goal::None),
+            self.options.row(
+                "memory of an agent per endpoint",
+                "B",
+                bytes,
+                Goal::AtMost(400.0),
+            ),
+            self.options.row(
+                "memory of an agent per endpoint",
+                "B",
+                bytes,
+                Goal::RatioAtMost(0.333),
+            ),
+            self.options
+                .row("start of an agent: CPU", "s", seconds, Goal::None),
         ])
     }
 
@@ -143,7 +228,9 @@ impl Args {
             let agent = Agent::start(program, store(size)?)?;
             let meter = agent.meter()?;
             Ok([
-                agent.measure_changes(&meter, pace(CHANGES), |change| Ok(size.changed_endpoint(change)))?,
+                agent.measure_changes(&meter, pace(CHANGES), |change| {
+                    Ok(size.changed_endpoint(change))
+                })?,
                 agent.measure_changes(&meter, pace(RARE_CHANGES), records::new_service)?,
                 agent.measure_changes(&meter, pace(RARE_CHANGES), |change| {
                     size.new_node(change, Layout::Cache)
@@ -151,31 +238,56 @@ impl Args {
             ])
         })?;
         let row = |index: usize, metric, goal| {
-            self.options.row(metric, "ms", (ours[index], peer.map(|peer| peer[index])), goal)
+            self.options.row(
+                metric,
+                "ms",
+                (ours[index], peer.map(|peer| peer[index])),
+                goal,
+            )
         };
         Ok(vec![
-            row(0, "change of one endpoint: CPU of an agent", Goal::RatioAtMost(0.01)),
+            row(
+                0,
+                "change of one endpoint: CPU of an agent",
+                Goal::RatioAtMost(0.01),
+            ),
             row(1, "new service: CPU of an agent", Goal::None),
             row(2, "new node: CPU of an agent", Goal::None),
         ])
     }
 
     fn probes(&self) -> Result<Vec<Row>> {
-        let rates =
-            self.both_agents(|program, _| Agent::start(program, store(MANY_NODES)?)?.measure_probes())?;
-        Ok(vec![self.options.row("probes of a node among 1,000", "1/s", rates, Goal::AtMost(100.0))])
+        let rates = self.both_agents(|program, _| {
+            Agent::start(program, store(MANY_NODES)?)?.measure_probes()
+        })?;
+        Ok(vec![self.options.row(
+            "probes of a node among 1,000",
+            "1/s",
+            rates,
+            Goal::AtMost(100.0),
+        )])
     }
 
     fn apiserver_idle(&self) -> Result<Vec<Row>> {
         // The rarest checks of a peer come once a minute.
         let time = Duration::from_secs(if self.options.quick { 10 } else { 60 });
         let percent = apiserver::idle_share(&self.programs()?, self.sizes(), time)? * 100.0;
-        Ok(vec![self.options.row("idle apiserver: CPU", "% of a core", (percent, None), Goal::AtMost(2.0))])
+        Ok(vec![self.options.row(
+            "idle apiserver: CPU",
+            "% of a core",
+            (percent, None),
+            Goal::AtMost(2.0),
+        )])
     }
 
     fn apiserver_change(&self) -> Result<Vec<Row>> {
-        let earlier = self.options.peer.as_ref().map(|agent| agent.with_file_name("landbridge-apiserver"));
-        let (ours, peer) = apiserver::change_times(&self.programs()?, earlier.as_deref(), self.sizes())?;
+        let earlier = self
+            .options
+            .peer
+            .as_ref()
+            .map(|agent| agent.with_file_name("landbridge-apiserver"));
+        let (ours, peer) =
+            apiserver::change_times(&self.programs()?, earlier.as_deref(), self.sizes())?;
         let own = (ours.own_endpoint, peer.map(|peer| peer.own_endpoint));
         let copied = (ours.peer_endpoint, peer.map(|peer| peer.peer_endpoint));
         let node = (ours.peer_node, peer.map(|peer| peer.peer_node));
@@ -183,7 +295,12 @@ impl Args {
         Ok(vec![
             row("change of an own endpoint: CPU of an apiserver", own),
             row("change of a peer's endpoint: CPU of an apiserver", copied),
-            self.options.row("new node of a peer: CPU of an apiserver", "ms", node, Goal::None),
+            self.options.row(
+                "new node of a peer: CPU of an apiserver",
+                "ms",
+                node,
+                Goal::None,
+            ),
         ])
     }
 
@@ -192,7 +309,12 @@ impl Args {
         let row = |metric, unit, figure, goal| self.options.row(metric, unit, (figure, None), goal);
         Ok(vec![
             row("changes of pods", "1/s", measured.per_second, Goal::None),
-            row("from the source to a map in another cluster, p50", "ms", measured.p50_ms, Goal::None),
+            row(
+                "from the source to a map in another cluster, p50",
+                "ms",
+                measured.p50_ms,
+                Goal::None,
+            ),
             row(
                 "from the source to a map in another cluster, p99",
                 "ms",
@@ -206,6 +328,7 @@ impl Args {
 /// Starts a store with the copies of all clusters.
 fn store(size: Size) -> Result<Store> {
     let store = Store::start(0, PodWiring::Routed)?;
-    size.numbers().try_for_each(|cluster| store.write(size.records_of(cluster, Layout::Cache)))?;
+    size.numbers()
+        .try_for_each(|cluster| store.write(size.records_of(cluster, Layout::Cache)))?;
     Ok(store)
 }

@@ -58,10 +58,21 @@ struct Contender<'a> {
 
 impl Args {
     pub(crate) fn measure(&self) -> Result<Report> {
-        let (requests, megabytes) = if self.quick { (2000, 20) } else { (30_000, 100) };
-        let (mesh, folder) = (Mesh::start(LabName::unique("proxy")?, None)?, tempfile::tempdir()?);
-        let (node, near, far, folder) =
-            (mesh.lab.host("a1")?, mesh.a.pod("client-a1")?, mesh.a.pod("web-a1")?, folder.path());
+        let (requests, megabytes) = if self.quick {
+            (2000, 20)
+        } else {
+            (30_000, 100)
+        };
+        let (mesh, folder) = (
+            Mesh::start(LabName::unique("proxy")?, None)?,
+            tempfile::tempdir()?,
+        );
+        let (node, near, far, folder) = (
+            mesh.lab.host("a1")?,
+            mesh.a.pod("client-a1")?,
+            mesh.a.pod("web-a1")?,
+            folder.path(),
+        );
         let rules: Vec<Value> = (0..RULES)
             .map(|number| json!({"method": "GET", "path": format!("/api/{number}/[a-z]+")}))
             .collect();
@@ -70,10 +81,13 @@ impl Args {
         // If it were still starting, it would take over from its successor.
         let socket = node.data_folder()?.join("proxy/proxy.sock");
         let first = try_wait_until("the proxy", WAIT_TIMEOUT, || {
-            node.find_process("landbridge-proxy").filter(|_| socket.exists())
+            node.find_process("landbridge-proxy")
+                .filter(|_| socket.exists())
         })?;
         let proxy = start_successor(&node, self.proxy.as_deref(), &["--threads", "1"])?;
-        try_wait_until("the handover", WAIT_TIMEOUT, || !node.processes().contains(&first))?;
+        try_wait_until("the handover", WAIT_TIMEOUT, || {
+            !node.processes().contains(&first)
+        })?;
         let envoy = [0, 1].map(|version| {
             let folder = folder.join(version.to_string());
             fs::create_dir(&folder)?;
@@ -84,11 +98,17 @@ impl Args {
                 &folder,
             )
         });
-        let ([envoy1, envoy2], haproxy) = (envoy, start_haproxy(near.host(), far.address(), folder)?);
-        let (envoy1, envoy2, at) =
-            (envoy1?, envoy2?, |address: IpAddr, ports: [u16; 2]| ports.map(|port| (address, port).into()));
+        let ([envoy1, envoy2], haproxy) =
+            (envoy, start_haproxy(near.host(), far.address(), folder)?);
+        let (envoy1, envoy2, at) = (envoy1?, envoy2?, |address: IpAddr, ports: [u16; 2]| {
+            ports.map(|port| (address, port).into())
+        });
         let contenders = [
-            Contender { processes: [&proxy; 2], client: near.host(), targets: at(far.address(), RULED) },
+            Contender {
+                processes: [&proxy; 2],
+                client: near.host(),
+                targets: at(far.address(), RULED),
+            },
             Contender {
                 processes: [&envoy1, &envoy2],
                 client: far.host(),
@@ -99,16 +119,29 @@ impl Args {
                 client: far.host(),
                 targets: at(near.address(), OPEN.map(|port| port + 10)),
             },
-            Contender { processes: [&proxy; 2], client: near.host(), targets: at(SERVICE, OPEN) },
+            Contender {
+                processes: [&proxy; 2],
+                client: near.host(),
+                targets: at(SERVICE, OPEN),
+            },
         ];
         let idle = each(&contenders, Contender::memory_at_rest)?;
-        let cpu = [0, 1]
-            .map(|version| medians(|| each(&contenders, |one| one.load(version, LOADS[version], requests))));
+        let cpu = [0, 1].map(|version| {
+            medians(|| {
+                each(&contenders, |one| {
+                    one.load(version, LOADS[version], requests)
+                })
+            })
+        });
         let busy = each(&contenders[..3], |one| {
-            one.load(0, MANY, requests).and_then(|_| peak_memory_mib(one.processes[0].id()))
+            one.load(0, MANY, requests)
+                .and_then(|_| peak_memory_mib(one.processes[0].id()))
         })?;
         let _kafka = start_kafka(far, near.address(), folder)?;
-        let ways = [(&proxy, near.host(), far.address(), 9092), (&haproxy, far.host(), near.address(), 9096)];
+        let ways = [
+            (&proxy, near.host(), far.address(), 9092),
+            (&haproxy, far.host(), near.address(), 9096),
+        ];
         let kafka = medians(|| {
             each(&ways, |(process, client, host, port)| {
                 load_kafka(process, client, (*host, *port).into(), megabytes)
@@ -122,25 +155,88 @@ impl Args {
                 name.to_owned(),
                 unit,
                 (Some(ours), Some(peer)),
-                goal.filter(|_| !self.quick).map_or(Goal::None, Goal::RatioAtMost),
+                goal.filter(|_| !self.quick)
+                    .map_or(Goal::None, Goal::RatioAtMost),
             )
         };
         let mut rows = vec![
-            row("CPU per request, HTTP/1.1, Envoy", "µs", http1[0], http1[1], Some(0.5)),
-            row("CPU per request, HTTP/2, Envoy", "µs", http2[0], http2[1], Some(0.5)),
-            row("CPU per request, HTTP/1.1, HAProxy", "µs", http1[0], http1[2], Some(1.5)),
-            row("CPU per request, HTTP/2, HAProxy", "µs", http2[0], http2[2], None),
-            row("CPU per balanced request, HTTP/1.1, Envoy", "µs", http1[3], http1[1], Some(0.5)),
-            row("CPU per balanced request, HTTP/2, Envoy", "µs", http2[3], http2[1], Some(0.5)),
-            row("memory at rest, Envoy", "MiB", idle[0], idle[1], Some(1.0 / 3.0)),
-            row("peak memory, 1,000 connections, Envoy", "MiB", busy[0], busy[1], Some(0.75)),
-            row("CPU per MB of Kafka, HAProxy in TCP mode", "µs", kafka[0], kafka[1], Some(1.5)),
+            row(
+                "CPU per request, HTTP/1.1, Envoy",
+                "µs",
+                http1[0],
+                http1[1],
+                Some(0.5),
+            ),
+            row(
+                "CPU per request, HTTP/2, Envoy",
+                "µs",
+                http2[0],
+                http2[1],
+                Some(0.5),
+            ),
+            row(
+                "CPU per request, HTTP/1.1, HAProxy",
+                "µs",
+                http1[0],
+                http1[2],
+                Some(1.5),
+            ),
+            row(
+                "CPU per request, HTTP/2, HAProxy",
+                "µs",
+                http2[0],
+                http2[2],
+                None,
+            ),
+            row(
+                "CPU per balanced request, HTTP/1.1, Envoy",
+                "µs",
+                http1[3],
+                http1[1],
+                Some(0.5),
+            ),
+            row(
+                "CPU per balanced request, HTTP/2, Envoy",
+                "µs",
+                http2[3],
+                http2[1],
+                Some(0.5),
+            ),
+            row(
+                "memory at rest, Envoy",
+                "MiB",
+                idle[0],
+                idle[1],
+                Some(1.0 / 3.0),
+            ),
+            row(
+                "peak memory, 1,000 connections, Envoy",
+                "MiB",
+                busy[0],
+                busy[1],
+                Some(0.75),
+            ),
+            row(
+                "CPU per MB of Kafka, HAProxy in TCP mode",
+                "µs",
+                kafka[0],
+                kafka[1],
+                Some(1.5),
+            ),
         ];
-        let routed = gateway::measure(&mesh, &proxy, folder, (requests, if self.quick { 50 } else { 5000 }))?;
-        rows.extend(routed.map(|(name, unit, [ours, peer], goal)| row(name, unit, ours, peer, Some(goal))));
+        let routed = gateway::measure(
+            &mesh,
+            &proxy,
+            folder,
+            (requests, if self.quick { 50 } else { 5000 }),
+        )?;
+        rows.extend(
+            routed.map(|(name, unit, [ours, peer], goal)| row(name, unit, ours, peer, Some(goal))),
+        );
         let encrypted = mtls::measure(&mesh, &proxy, folder, requests)?;
         rows.extend(
-            encrypted.map(|(name, unit, [ours, peer], goal)| row(name, unit, ours, peer, Some(goal))),
+            encrypted
+                .map(|(name, unit, [ours, peer], goal)| row(name, unit, ours, peer, Some(goal))),
         );
         let report = Report {
             bench: "proxy",
@@ -157,22 +253,27 @@ impl Args {
 
 /// Declares the rules of the server, and its balanced service.
 fn declare(mesh: &Mesh, rules: &[Value]) -> Result<()> {
-    let ports =
-        |ports: &[u16]| ports.iter().map(|port| json!({"port": port.to_string()})).collect::<Vec<_>>();
+    let ports = |ports: &[u16]| {
+        ports
+            .iter()
+            .map(|port| json!({"port": port.to_string()}))
+            .collect::<Vec<_>>()
+    };
     let topics = ["produce", "consume"].map(|role| json!({"role": role, "topic": "payments"}));
     let to_ports = json!([
         {"ports": ports(&[OPEN[0], OPEN[1], 9096])},
         {"ports": ports(&RULED), "rules": {"http": rules}},
         {"ports": ports(&[9092]), "rules": {"kafka": topics}},
     ]);
-    mesh.a.apply("rules.yaml", &policy("web", "ingress", &to_ports))?;
-    let metadata =
-        json!({"name": "nginx", "namespace": "shop", "annotations": {"service.cilium.io/lb-l7": "enabled"}});
+    mesh.a
+        .apply("rules.yaml", &policy("web", "ingress", &to_ports))?;
+    let metadata = json!({"name": "nginx", "namespace": "shop", "annotations": {"service.cilium.io/lb-l7": "enabled"}});
     let spec = json!({"clusterIP": SERVICE, "selector": {"app": "web"}, "internalTrafficPolicy": "Local",
             "ports": OPEN.map(|port| json!({"name": format!("p{port}"), "port": port, "appProtocol": if port == OPEN[0] { "http" } else { "h2c" }}))});
     mesh.a.apply(
         "nginx.yaml",
-        &json!({"apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": spec}).to_string(),
+        &json!({"apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": spec})
+            .to_string(),
     )?;
     Ok(())
 }
@@ -180,11 +281,15 @@ fn declare(mesh: &Mesh, rules: &[Value]) -> Result<()> {
 impl Contender<'_> {
     /// After a first request.
     fn memory_at_rest(&self) -> Result<f64> {
-        try_wait_until("an answer; are haproxy and nginx installed?", WAIT_TIMEOUT, || {
-            let response = Client::connect(self.client, self.targets[0])
-                .and_then(|mut client| client.ask(&format!("GET {PATH}")));
-            response.is_ok_and(|response| response.status() == 200)
-        })?;
+        try_wait_until(
+            "an answer; are haproxy and nginx installed?",
+            WAIT_TIMEOUT,
+            || {
+                let response = Client::connect(self.client, self.targets[0])
+                    .and_then(|mut client| client.ask(&format!("GET {PATH}")));
+                response.is_ok_and(|response| response.status() == 200)
+            },
+        )?;
         memory_mib(self.processes[0].id())
     }
 
@@ -194,8 +299,19 @@ impl Contender<'_> {
     }
 
     /// The same for several processes together.
-    fn load_of(&self, processes: &[&Process], version: usize, options: &str, requests: u32) -> Result<f64> {
-        let cpu = || processes.iter().map(|process| cpu_seconds(process.id())).sum::<Result<f64>>();
+    fn load_of(
+        &self,
+        processes: &[&Process],
+        version: usize,
+        options: &str,
+        requests: u32,
+    ) -> Result<f64> {
+        let cpu = || {
+            processes
+                .iter()
+                .map(|process| cpu_seconds(process.id()))
+                .sum::<Result<f64>>()
+        };
         let (before, mut command) = (cpu()?, self.client.command("h2load")?);
         command.args(options.split(' ')).args([
             "-n",
@@ -229,10 +345,19 @@ fn medians(round: impl Fn() -> Result<Vec<f64>>) -> Result<Vec<f64>> {
 /// Returns the microseconds of CPU for a megabyte that is written or read.
 fn load_kafka(process: &Process, client: &Host, broker: SocketAddr, megabytes: u32) -> Result<f64> {
     let before = cpu_seconds(process.id())?;
-    let arguments =
-        ["load".to_owned(), broker.ip().to_string(), broker.port().to_string(), megabytes.to_string()];
-    let output = script(client, "kafka_clients.py")?.args(arguments).output()?;
-    ensure!(output.status.success(), "the client of Kafka has failed: {output:?}");
+    let arguments = [
+        "load".to_owned(),
+        broker.ip().to_string(),
+        broker.port().to_string(),
+        megabytes.to_string(),
+    ];
+    let output = script(client, "kafka_clients.py")?
+        .args(arguments)
+        .output()?;
+    ensure!(
+        output.status.success(),
+        "the client of Kafka has failed: {output:?}"
+    );
     Ok((cpu_seconds(process.id())? - before) * 1e6 / f64::from(2 * megabytes))
 }
 
@@ -250,7 +375,9 @@ fn start_nginx(host: &Host, folder: &Path) -> Result<Process> {
     );
     fs::write(folder.join("nginx.conf"), settings)?;
     let mut command = host.command("nginx")?;
-    command.args(["-e", "stderr", "-c", "nginx.conf", "-p"]).arg(folder);
+    command
+        .args(["-e", "stderr", "-c", "nginx.conf", "-p"])
+        .arg(folder);
     Ok(host.spawn("nginx", command)?)
 }
 
@@ -267,7 +394,11 @@ fn start_haproxy(host: &Host, server: IpAddr, folder: &Path) -> Result<Process> 
     let kafka = format!("listen kafka\n mode tcp\n bind :9096\n server one {server}:9096");
     fs::write(
         folder.join("haproxy.cfg"),
-        format!("{common}\n{}{}{kafka}\n", listener(OPEN[0], ""), listener(OPEN[1], " proto h2")),
+        format!(
+            "{common}\n{}{}{kafka}\n",
+            listener(OPEN[0], ""),
+            listener(OPEN[1], " proto h2")
+        ),
     )?;
     let mut command = host.command("haproxy")?;
     command.arg("-f").arg(folder.join("haproxy.cfg"));

@@ -82,7 +82,15 @@ impl Row {
             Goal::RatioAtLeast(limit) => ratio.is_some_and(|ratio| ratio >= limit),
             Goal::None => ours.is_some(),
         };
-        Self { metric: metric.into(), unit, ours, peer, ratio, goal, met }
+        Self {
+            metric: metric.into(),
+            unit,
+            ours,
+            peer,
+            ratio,
+            goal,
+            met,
+        }
     }
 }
 
@@ -92,8 +100,9 @@ impl Report {
         let mut table = Table::new();
         table.load_style(presets::NOTHING);
         table.set_header(["METRIC", "UNIT", "OURS", "PEER", "RATIO", "GOAL", "MET"]);
-        let figure =
-            |figure: Option<f64>| figure.map_or_else(|| "-".to_owned(), |figure| format!("{figure:.3}"));
+        let figure = |figure: Option<f64>| {
+            figure.map_or_else(|| "-".to_owned(), |figure| format!("{figure:.3}"))
+        };
         table.add_rows(self.rows.iter().map(|row| {
             let met = match (row.goal, row.met) {
                 (Goal::None, _) => "-",
@@ -119,8 +128,16 @@ impl Report {
                 column.set_cell_alignment(CellAlignment::Right);
             }
         }
-        let lines: Vec<String> = table.lines().map(|line| line.trim_end().to_owned()).collect();
-        format!("peer: {}\n\n{}\n\nrepeat: {}\n", self.peer, lines.join("\n"), self.command)
+        let lines: Vec<String> = table
+            .lines()
+            .map(|line| line.trim_end().to_owned())
+            .collect();
+        format!(
+            "peer: {}\n\n{}\n\nrepeat: {}\n",
+            self.peer,
+            lines.join("\n"),
+            self.command
+        )
     }
 }
 
@@ -131,10 +148,15 @@ pub(crate) fn write_section(name: &str, report: &Report) -> Result<()> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => "# Results\n".to_owned(),
         text => text.with_context(|| path.display().to_string())?,
     };
-    let (begin, end) = (format!("<!-- begin {name} -->\n"), format!("<!-- end {name} -->\n"));
+    let (begin, end) = (
+        format!("<!-- begin {name} -->\n"),
+        format!("<!-- end {name} -->\n"),
+    );
     let section = format!("{begin}```text\n{}```\n{end}", report.table());
     let text = match (text.find(&begin), text.find(&end)) {
-        (Some(from), Some(to)) if from < to => text[..from].to_owned() + &section + &text[to + end.len()..],
+        (Some(from), Some(to)) if from < to => {
+            text[..from].to_owned() + &section + &text[to + end.len()..]
+        }
         _ => format!("{text}\n## {name}\n\n{section}"),
     };
     fs::write(&path, text).with_context(|| path.display().to_string())

@@ -17,8 +17,18 @@ use crate::report::{Goal, Report};
 use apiserver::{Apiserver, Source};
 use objects::Size;
 
-const FULL: Size = Size { nodes: 100, namespaces: 200, services: 5_000, pods: 50_000 };
-const QUICK: Size = Size { nodes: 10, namespaces: 20, services: 500, pods: 5_000 };
+const FULL: Size = Size {
+    nodes: 100,
+    namespaces: 200,
+    services: 5_000,
+    pods: 50_000,
+};
+const QUICK: Size = Size {
+    nodes: 10,
+    namespaces: 20,
+    services: 500,
+    pods: 5_000,
+};
 /// Changes in one measurement. One change is too short for the resolution of the CPU time, 10 ms.
 const CHANGES: usize = 100;
 
@@ -44,7 +54,9 @@ impl Args {
     pub(crate) fn measure(self) -> Result<Report> {
         let ours = self.options.ours("landbridge-apiserver")?;
         let size = if self.options.quick { QUICK } else { FULL };
-        let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .enable_all()
+            .build();
         let runtime = runtime.context("cannot start the runtime")?;
         let ours = runtime.block_on(self.figures(&ours, Source::kubernetes, size, CHANGES))?;
         let peer = self
@@ -55,19 +67,38 @@ impl Args {
         let peer = peer.transpose()?;
 
         let row = |metric, unit, figure: fn(&Figures) -> f64, goal| {
-            self.options.row(metric, unit, (figure(&ours), peer.as_ref().map(figure)), goal)
+            self.options.row(
+                metric,
+                unit,
+                (figure(&ours), peer.as_ref().map(figure)),
+                goal,
+            )
         };
         self.options.finish(Report {
             bench: "source",
-            peer: if peer.is_some() { "commit d205b9f, from a folder".to_owned() } else { "none".to_owned() },
+            peer: if peer.is_some() {
+                "commit d205b9f, from a folder".to_owned()
+            } else {
+                "none".to_owned()
+            },
             command: format!(
                 "cargo xtask bench source --repeats {}{}",
                 self.repeats,
                 if self.options.quick { " --quick" } else { "" }
             ),
             rows: vec![
-                row("change of one pod: CPU", "ms", |of| of.change_cpu_ms, Goal::RatioAtMost(0.02)),
-                row("memory per pod", "KiB", |of| of.pod_memory_kib, Goal::AtMost(2.0)),
+                row(
+                    "change of one pod: CPU",
+                    "ms",
+                    |of| of.change_cpu_ms,
+                    Goal::RatioAtMost(0.02),
+                ),
+                row(
+                    "memory per pod",
+                    "KiB",
+                    |of| of.pod_memory_kib,
+                    Goal::AtMost(2.0),
+                ),
                 row("start: CPU", "s", |of| of.start_cpu_seconds, Goal::None),
             ],
         })
@@ -87,7 +118,10 @@ impl Args {
 
         let mut apiserver = Apiserver::start(program, source(size)?, size).await?;
         let start_cpu_seconds = apiserver.cpu_seconds()?;
-        #[expect(clippy::cast_precision_loss, reason = "a cluster has fewer than 2^52 pods")]
+        #[expect(
+            clippy::cast_precision_loss,
+            reason = "a cluster has fewer than 2^52 pods"
+        )]
         let pod_memory_kib = (apiserver.memory_mib()? - empty_mib) * 1024.0 / size.pods as f64;
         eprintln!(
             "{}: start {start_cpu_seconds} s of CPU, {empty_mib:.0} MiB without pods, {pod_memory_kib:.3} KiB per pod",
@@ -97,13 +131,19 @@ impl Args {
         let mut times = Vec::new();
         for turn in 0..usize::from(self.repeats) {
             let before = apiserver.cpu_seconds()?;
-            apiserver.publish_changes(turn * changes..(turn + 1) * changes).await?;
+            apiserver
+                .publish_changes(turn * changes..(turn + 1) * changes)
+                .await?;
             #[expect(clippy::cast_precision_loss, reason = "there are few changes")]
             let time = (apiserver.cpu_seconds()? - before) * 1000.0 / changes as f64;
             eprintln!("{}: {time:.3} ms of CPU per change", program.display());
             times.push(time);
         }
         times.sort_by(f64::total_cmp);
-        Ok(Figures { start_cpu_seconds, change_cpu_ms: times[times.len() / 2], pod_memory_kib })
+        Ok(Figures {
+            start_cpu_seconds,
+            change_cpu_ms: times[times.len() / 2],
+            pod_memory_kib,
+        })
     }
 }

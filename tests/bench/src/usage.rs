@@ -16,8 +16,12 @@ pub(crate) fn cpu_seconds(pid: u32) -> Result<f64> {
     let stat = fs::read_to_string(&path).with_context(|| path.clone())?;
     // The process name is in parentheses and may contain spaces.
     let (_, fields) = stat.rsplit_once(')').with_context(|| path.clone())?;
-    let ticks: Vec<f64> =
-        fields.split_whitespace().skip(11).take(4).filter_map(|field| field.parse().ok()).collect();
+    let ticks: Vec<f64> = fields
+        .split_whitespace()
+        .skip(11)
+        .take(4)
+        .filter_map(|field| field.parse().ok())
+        .collect();
     ensure!(ticks.len() == 4, "{path} has no CPU times");
     Ok(ticks.iter().sum::<f64>() / TICKS_PER_SECOND)
 }
@@ -44,14 +48,20 @@ pub(crate) struct ChangeMeter {
 impl ChangeMeter {
     /// Measures the idle process, for 10 s.
     pub(crate) fn new(pid: u32) -> Result<Self> {
-        Ok(Self { pid, idle_share: cpu_share(pid, Duration::from_secs(10))? })
+        Ok(Self {
+            pid,
+            idle_share: cpu_share(pid, Duration::from_secs(10))?,
+        })
     }
 
     /// Returns the milliseconds for each of the `changes` that `make` makes.
     pub(crate) fn measure(&self, changes: usize, make: impl FnOnce() -> Result<()>) -> Result<f64> {
         let (before, start) = (cpu_seconds(self.pid)?, Instant::now());
         make()?;
-        let (used, elapsed) = (cpu_seconds(self.pid)? - before, start.elapsed().as_secs_f64());
+        let (used, elapsed) = (
+            cpu_seconds(self.pid)? - before,
+            start.elapsed().as_secs_f64(),
+        );
         eprintln!(
             "{changes} changes: {used:.2} s of CPU in {elapsed:.1} s, idle {:.1} %",
             self.idle_share * 100.0
@@ -79,7 +89,10 @@ pub(crate) fn anonymous_memory_mib(pid: u32) -> Result<f64> {
 fn status_mib(pid: u32, field: &str) -> Result<f64> {
     let path = format!("/proc/{pid}/status");
     let status = fs::read_to_string(&path).with_context(|| path.clone())?;
-    let line = status.lines().find_map(|line| line.strip_prefix(field)).with_context(|| path.clone())?;
+    let line = status
+        .lines()
+        .find_map(|line| line.strip_prefix(field))
+        .with_context(|| path.clone())?;
     let kib: f64 = line.trim().trim_end_matches(" kB").parse().context(path)?;
     Ok(kib / 1024.0)
 }

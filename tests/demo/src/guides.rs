@@ -16,7 +16,11 @@ pub struct Example {
 impl Example {
     /// Whether it has Kubernetes objects.
     pub fn is_manifest(&self) -> bool {
-        self.language == "yaml" && self.text.lines().any(|line| line.starts_with("apiVersion:"))
+        self.language == "yaml"
+            && self
+                .text
+                .lines()
+                .any(|line| line.starts_with("apiVersion:"))
     }
 }
 
@@ -32,9 +36,16 @@ pub fn repository() -> PathBuf {
 pub fn examples(name: &str) -> anyhow::Result<Vec<Example>> {
     let text = fs::read_to_string(repository().join("docs").join(name))
         .with_context(|| format!("cannot read docs/{name}"))?;
-    let blocks = text.split("\n```").skip(1).step_by(2).filter_map(|block| block.split_once('\n'));
+    let blocks = text
+        .split("\n```")
+        .skip(1)
+        .step_by(2)
+        .filter_map(|block| block.split_once('\n'));
     Ok(blocks
-        .map(|(language, text)| Example { language: language.to_owned(), text: format!("{text}\n") })
+        .map(|(language, text)| Example {
+            language: language.to_owned(),
+            text: format!("{text}\n"),
+        })
         .collect())
 }
 

@@ -64,5 +64,7 @@ impl LabChoice {
 /// The command that runs the relay of a link: this program itself.
 pub(crate) fn relay_command() -> anyhow::Result<Vec<OsString>> {
     let program = env::current_exe().context("cannot find this program's own file")?;
-    Ok([program.as_os_str(), "relay".as_ref()].map(OsString::from).to_vec())
+    Ok([program.as_os_str(), "relay".as_ref()]
+        .map(OsString::from)
+        .to_vec())
 }

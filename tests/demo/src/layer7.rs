@@ -13,10 +13,17 @@ use serde_json::{Value, json};
 
 /// Returns a policy for the pods with a label `app`. `to_ports` applies to the pods of the namespace in all clusters.
 pub fn policy(app: &str, direction: &str, to_ports: &Value) -> String {
-    let peers = if direction == "ingress" { "fromEndpoints" } else { "toEndpoints" };
-    let everywhere =
-        json!([{"matchExpressions": [{"key": "io.cilium.k8s.policy.cluster", "operator": "Exists"}]}]);
-    policy_with(app, direction, &json!([{peers: everywhere, "toPorts": to_ports}]))
+    let peers = if direction == "ingress" {
+        "fromEndpoints"
+    } else {
+        "toEndpoints"
+    };
+    let everywhere = json!([{"matchExpressions": [{"key": "io.cilium.k8s.policy.cluster", "operator": "Exists"}]}]);
+    policy_with(
+        app,
+        direction,
+        &json!([{peers: everywhere, "toPorts": to_ports}]),
+    )
 }
 
 /// Likewise with any rules.
@@ -41,8 +48,9 @@ pub struct Message {
 #[expect(clippy::missing_errors_doc, reason = "all fail if the connection does")]
 impl Client {
     pub fn connect(from: &Host, to: SocketAddr) -> io::Result<Self> {
-        let stream =
-            from.inside(|| TcpStream::connect_timeout(&to, WAIT_TIMEOUT / 4)).map_err(io::Error::other)??;
+        let stream = from
+            .inside(|| TcpStream::connect_timeout(&to, WAIT_TIMEOUT / 4))
+            .map_err(io::Error::other)??;
         stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
         stream.set_nodelay(true)?;
         Ok(Self(BufReader::new(stream)))
@@ -51,8 +59,16 @@ impl Client {
     /// Sends `METHOD TARGET`, with headers after each `|`.
     pub fn ask(&mut self, request: &str) -> io::Result<Message> {
         let (line, headers) = request.split_at(request.find('|').unwrap_or(request.len()));
-        let host = if headers.contains("|Host:") { "" } else { "|Host: web" };
-        self.send(format!("{line} HTTP/1.1{host}{headers}||").replace('|', "\r\n").as_bytes())
+        let host = if headers.contains("|Host:") {
+            ""
+        } else {
+            "|Host: web"
+        };
+        self.send(
+            format!("{line} HTTP/1.1{host}{headers}||")
+                .replace('|', "\r\n")
+                .as_bytes(),
+        )
     }
 
     pub fn send(&mut self, bytes: &[u8]) -> io::Result<Message> {
@@ -67,8 +83,17 @@ impl Client {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
         }
-        let len = message.header("content-length").and_then(|len| len.parse().ok()).unwrap_or_default();
-        if self.0.by_ref().take(len).read_to_string(&mut message.body)? as u64 != len {
+        let len = message
+            .header("content-length")
+            .and_then(|len| len.parse().ok())
+            .unwrap_or_default();
+        if self
+            .0
+            .by_ref()
+            .take(len)
+            .read_to_string(&mut message.body)? as u64
+            != len
+        {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         Ok(message)
@@ -78,12 +103,18 @@ impl Client {
 impl Message {
     /// 0 for a request.
     pub fn status(&self) -> u16 {
-        self.head.split(' ').nth(1).and_then(|status| status.parse().ok()).unwrap_or_default()
+        self.head
+            .split(' ')
+            .nth(1)
+            .and_then(|status| status.parse().ok())
+            .unwrap_or_default()
     }
 
     pub fn header(&self, name: &str) -> Option<&str> {
         let mut headers = self.head.lines().filter_map(|line| line.split_once(": "));
-        headers.find(|(own, _)| own.eq_ignore_ascii_case(name)).map(|(_, value)| value)
+        headers
+            .find(|(own, _)| own.eq_ignore_ascii_case(name))
+            .map(|(_, value)| value)
     }
 }
 
@@ -98,12 +129,15 @@ pub fn mirror(stream: TcpStream) -> io::Result<()> {
         let (request, mut stream) = (connection.read()?, connection.0.get_ref().try_clone()?);
         if let Some(protocol) = request.header("upgrade") {
             stream.write_all(
-                format!("HTTP/1.1 101 OK\r\nConnection: Upgrade\r\nUpgrade: {protocol}\r\n\r\n").as_bytes(),
+                format!("HTTP/1.1 101 OK\r\nConnection: Upgrade\r\nUpgrade: {protocol}\r\n\r\n")
+                    .as_bytes(),
             )?;
             return io::copy(&mut connection.0, &mut stream).map(drop);
         }
-        let (status, body) =
-            (request.header("status").unwrap_or("200"), format!("{}{}", request.head, request.body));
+        let (status, body) = (
+            request.header("status").unwrap_or("200"),
+            format!("{}{}", request.head, request.body),
+        );
         stream.write_all(
             format!(
                 "HTTP/1.1 {status} OK\r\nClient: {client}\r\nContent-Length: {}\r\n\r\n{body}",
@@ -118,10 +152,17 @@ pub fn mirror(stream: TcpStream) -> io::Result<()> {
 ///
 /// # Errors
 /// If it cannot be started.
-pub fn start_successor(node: &Host, program: Option<&Path>, flags: &[&str]) -> anyhow::Result<Process> {
+pub fn start_successor(
+    node: &Host,
+    program: Option<&Path>,
+    flags: &[&str],
+) -> anyhow::Result<Process> {
     let own = Programs::beside_this()?.folder().join("landbridge-proxy");
     let mut command = node.command(program.unwrap_or(&own))?;
-    command.arg("--dir").arg(node.data_folder()?.join("proxy")).args(flags);
+    command
+        .arg("--dir")
+        .arg(node.data_folder()?.join("proxy"))
+        .args(flags);
     Ok(node.spawn("successor", command)?)
 }
 
@@ -136,12 +177,19 @@ fn peers() -> anyhow::Result<PathBuf> {
 pub fn script(host: &Host, file: &str) -> anyhow::Result<Command> {
     let mut command = host.command("timeout")?;
     command.arg("5m").env("PYTHONPATH", peers()?.join("python"));
-    if Path::new(file).extension().is_some_and(|extension| extension == "java") {
+    if Path::new(file)
+        .extension()
+        .is_some_and(|extension| extension == "java")
+    {
         command.args(java()?);
     } else {
         command.arg("python3");
     }
-    command.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("../layer7").join(file));
+    command.arg(
+        Path::new(env!("CARGO_MANIFEST_DIR"))
+            .join("../layer7")
+            .join(file),
+    );
     Ok(command)
 }
 
@@ -177,23 +225,42 @@ pub fn start_kafka(pod: &RunningPod, relay: IpAddr, folder: &Path) -> anyhow::Re
          log.cleaner.dedupe.buffer.size=4000000 sasl.enabled.mechanisms=PLAIN",
         data.display()
     );
-    let login = "org.apache.kafka.common.security.plain.PlainLoginModule required user_shop=\"test\";";
+    let login =
+        "org.apache.kafka.common.security.plain.PlainLoginModule required user_shop=\"test\";";
     let file = folder.join("kafka.properties");
     fs::write(
         &file,
-        format!("{}\nlistener.name.sasl.plain.sasl.jaas.config={login}\n", settings.replace(' ', "\n")),
+        format!(
+            "{}\nlistener.name.sasl.plain.sasl.jaas.config={login}\n",
+            settings.replace(' ', "\n")
+        ),
     )?;
     let run = |arguments: &[&str]| {
         let mut command = pod.host().command("env")?;
         command.args(java()?).args(arguments).arg(&file);
         anyhow::Ok(command)
     };
-    let formatted =
-        run(&["kafka.tools.StorageTool", "format", "-t", "AAAAAAAAAAAAAAAAAAAAAg", "-c"])?.output()?;
-    ensure!(formatted.status.success(), "cannot prepare Kafka's folder: {formatted:?}");
+    let formatted = run(&[
+        "kafka.tools.StorageTool",
+        "format",
+        "-t",
+        "AAAAAAAAAAAAAAAAAAAAAg",
+        "-c",
+    ])?
+    .output()?;
+    ensure!(
+        formatted.status.success(),
+        "cannot prepare Kafka's folder: {formatted:?}"
+    );
     let broker = pod.host().spawn("kafka", run(&["kafka.Kafka"])?)?;
-    let prepared = script(pod.host(), "kafka_clients.py")?.args(["prepare", "127.0.0.1"]).output()?;
-    ensure!(prepared.status.success(), "Kafka does not start: {prepared:?}\n{}", broker.log());
+    let prepared = script(pod.host(), "kafka_clients.py")?
+        .args(["prepare", "127.0.0.1"])
+        .output()?;
+    ensure!(
+        prepared.status.success(),
+        "Kafka does not start: {prepared:?}\n{}",
+        broker.log()
+    );
     Ok(broker)
 }
 
@@ -256,21 +323,35 @@ pub fn start_envoy_with(
     )?;
     let mut command = host.command(peers()?.join("python/envoy/_bin/envoy"))?;
     command
-        .args(["--concurrency", "1", "--disable-hot-restart", "--log-level", "warn", "--config-path"])
+        .args([
+            "--concurrency",
+            "1",
+            "--disable-hot-restart",
+            "--log-level",
+            "warn",
+            "--config-path",
+        ])
         .arg(file);
     Ok(host.spawn("envoy", command)?)
 }
 
 /// Cilium `pkg/envoy/policy`.
 fn envoy_matchers(rule: &Value) -> Vec<Value> {
-    let fields = [("path", ":path"), ("method", ":method"), ("host", ":authority")].into_iter();
+    let fields = [
+        ("path", ":path"),
+        ("method", ":method"),
+        ("host", ":authority"),
+    ]
+    .into_iter();
     let fields = fields.filter_map(|(field, name)| {
         Some(json!({"name": name, "string_match": {"safe_regex": {"regex": rule.get(field)?}}}))
     });
-    let headers =
-        rule["headers"].as_array().into_iter().flatten().filter_map(Value::as_str).map(|header| match header
-            .split_once(": ")
-        {
+    let headers = rule["headers"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter_map(Value::as_str)
+        .map(|header| match header.split_once(": ") {
             Some((name, value)) => json!({"name": name, "string_match": {"exact": value}}),
             None => json!({"name": header, "present_match": true}),
         });

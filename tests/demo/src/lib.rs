@@ -91,8 +91,11 @@ impl Demo {
         let command = if called_as().ends_with(PROGRAM) {
             Self::command().bin_name("cargo xtask lab")
         } else {
-            let hide = |command: clap::Command, name| command.mut_subcommand(name, |tool| tool.hide(true));
-            FOR_DEVELOPERS.into_iter().fold(Self::command().bin_name("clusterctl demo"), hide)
+            let hide =
+                |command: clap::Command, name| command.mut_subcommand(name, |tool| tool.hide(true));
+            FOR_DEVELOPERS
+                .into_iter()
+                .fold(Self::command().bin_name("clusterctl demo"), hide)
         };
         Self::from_arg_matches(&command.get_matches()).unwrap_or_else(|error| error.exit())
     }
@@ -127,16 +130,27 @@ impl Demo {
 
 /// The first argument. `clusterctl demo` passes its own.
 fn called_as() -> PathBuf {
-    env::args_os().next().map_or_else(|| "clusterctl".into(), PathBuf::from)
+    env::args_os()
+        .next()
+        .map_or_else(|| "clusterctl".into(), PathBuf::from)
 }
 
 /// The name by which the user calls `clusterctl`, for commands to copy.
 fn program_name() -> String {
     let name = called_as();
-    if name.ends_with(PROGRAM) { name.with_file_name("clusterctl") } else { name }.display().to_string()
+    if name.ends_with(PROGRAM) {
+        name.with_file_name("clusterctl")
+    } else {
+        name
+    }
+    .display()
+    .to_string()
 }
 
 /// The runtime of the client and the server. One thread is enough, because both only wait.
 fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().context("cannot start the runtime")
+    tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .context("cannot start the runtime")
 }

@@ -80,11 +80,17 @@ impl LoadArgs {
 }
 
 fn print_lines(lines: &mut Vec<String>) -> anyhow::Result<()> {
-    if lines.is_empty() { Ok(()) } else { print_line(mem::take(lines).join("\n")) }
+    if lines.is_empty() {
+        Ok(())
+    } else {
+        print_line(mem::take(lines).join("\n"))
+    }
 }
 
 async fn request(address: SocketAddr, limit: Duration) -> Request {
-    let sent = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    let sent = SystemTime::now()
+        .duration_since(SystemTime::UNIX_EPOCH)
+        .unwrap_or_default();
     let start = Instant::now();
     let answer = tokio::select! {
         biased;
@@ -96,7 +102,11 @@ async fn request(address: SocketAddr, limit: Duration) -> Request {
         Ok(answer) => RequestResult::Answer(answer),
         Err(error) => RequestResult::Error(format!("{error:#}")),
     };
-    Request { sent_micros: micros(sent), took_micros: micros(start.elapsed()), result }
+    Request {
+        sent_micros: micros(sent),
+        took_micros: micros(start.elapsed()),
+        result,
+    }
 }
 
 /// Sleeps in short steps, so that a stall of this process counts as one step. A busy disk can block it for seconds.
@@ -112,9 +122,12 @@ async fn sleep_while_running(time: Duration) {
 /// # Errors
 /// If there is no answer, or the server reports an error.
 pub(crate) async fn fetch(address: SocketAddr) -> anyhow::Result<Answer> {
-    let stream = TcpStream::connect(address).await.context("cannot connect")?;
-    let (mut sender, connection) =
-        http1::handshake::<_, Empty<Bytes>>(TokioIo::new(stream)).await.context("cannot speak HTTP")?;
+    let stream = TcpStream::connect(address)
+        .await
+        .context("cannot connect")?;
+    let (mut sender, connection) = http1::handshake::<_, Empty<Bytes>>(TokioIo::new(stream))
+        .await
+        .context("cannot speak HTTP")?;
     let request = hyper::Request::builder()
         .uri("/")
         .header(HOST, address.to_string())
@@ -123,8 +136,17 @@ pub(crate) async fn fetch(address: SocketAddr) -> anyhow::Result<Answer> {
     let exchange = async {
         let response = sender.send_request(request).await.context("no response")?;
         let status = response.status();
-        let body = response.into_body().collect().await.context("the response is incomplete")?.to_bytes();
-        ensure!(status.is_success(), "{status}: {}", String::from_utf8_lossy(&body));
+        let body = response
+            .into_body()
+            .collect()
+            .await
+            .context("the response is incomplete")?
+            .to_bytes();
+        ensure!(
+            status.is_success(),
+            "{status}: {}",
+            String::from_utf8_lossy(&body)
+        );
         serde_json::from_slice(&body).context("the server is not a web pod of the demo")
     };
     // The connection is polled here too, so that it is closed with this request, also at its timeout.
@@ -149,13 +171,19 @@ mod tests {
 
     #[tokio::test]
     async fn a_stall_of_the_client_fails_no_request() {
-        let (server, limit) = (TcpListener::bind("127.0.0.1:0").await.unwrap(), Duration::from_secs(1));
+        let (server, limit) = (
+            TcpListener::bind("127.0.0.1:0").await.unwrap(),
+            Duration::from_secs(1),
+        );
         let serve = async {
             let (mut stream, _) = server.accept().await.unwrap();
             // The client has the same thread.
             std::thread::sleep(limit * 2);
             assert!(stream.read(&mut [0; 1024]).await.unwrap() > 0);
-            stream.write_all(b"HTTP/1.0 200 OK\r\n\r\n{\"pod\":\"web\",\"cluster\":\"a\"}").await.unwrap();
+            stream
+                .write_all(b"HTTP/1.0 200 OK\r\n\r\n{\"pod\":\"web\",\"cluster\":\"a\"}")
+                .await
+                .unwrap();
         };
         let (request, ()) = tokio::join!(request(server.local_addr().unwrap(), limit), serve);
         assert_eq!(request.cluster(), Some("a"), "{request:?}");

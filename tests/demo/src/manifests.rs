@@ -59,7 +59,11 @@ mod tests {
                 for entry in fs::read_dir(source.join(&below)).unwrap() {
                     let path = entry.unwrap().path();
                     let copy = folder.path().join(&below).join(path.file_name().unwrap());
-                    assert!(path.is_dir() || copy.is_file(), "{} is not embedded", path.display());
+                    assert!(
+                        path.is_dir() || copy.is_file(),
+                        "{} is not embedded",
+                        path.display()
+                    );
                 }
             }
         }

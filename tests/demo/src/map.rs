@@ -18,13 +18,29 @@ impl Map {
     /// # Errors
     /// If it does not start. It has printed the reason.
     pub fn open(mut clusterctl: Command) -> anyhow::Result<Self> {
-        clusterctl.args(["ui", "--no-browser"]).stdin(Stdio::null()).stdout(Stdio::piped());
+        clusterctl
+            .args(["ui", "--no-browser"])
+            .stdin(Stdio::null())
+            .stdout(Stdio::piped());
         let server = clusterctl.spawn().context("cannot start `clusterctl ui`")?;
-        let mut map = Self { server, link: String::new() };
+        let mut map = Self {
+            server,
+            link: String::new(),
+        };
         let mut line = String::new();
-        let output = map.server.stdout.as_mut().context("`clusterctl ui` has no output")?;
-        BufReader::new(output).read_line(&mut line).context("cannot read the link to the map")?;
-        map.link = line.split_whitespace().last().context("`clusterctl ui` has ended")?.to_owned();
+        let output = map
+            .server
+            .stdout
+            .as_mut()
+            .context("`clusterctl ui` has no output")?;
+        BufReader::new(output)
+            .read_line(&mut line)
+            .context("cannot read the link to the map")?;
+        map.link = line
+            .split_whitespace()
+            .last()
+            .context("`clusterctl ui` has ended")?
+            .to_owned();
         Ok(map)
     }
 

@@ -20,7 +20,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
 use landbridge_lab::{
-    Condition, Deployment, Flags, Host, Lab, LabName, LabSpec, PodWiring, Process, Programs, try_wait_until,
+    Condition, Deployment, Flags, Host, Lab, LabName, LabSpec, PodWiring, Process, Programs,
+    try_wait_until,
 };
 use serde_json::{Value, json};
 
@@ -55,7 +56,13 @@ impl Mesh {
     /// # Errors
     /// If a program is missing, or does not start; with the end of its log.
     pub fn start(name: LabName, manifests: Option<&Path>) -> anyhow::Result<Self> {
-        Self::start_build(name, manifests, Programs::beside_this()?, Default::default(), |_| {})
+        Self::start_build(
+            name,
+            manifests,
+            Programs::beside_this()?,
+            Default::default(),
+            |_| {},
+        )
     }
 
     /// [`Mesh::start`] with the programs of any build, and flags for each cluster. `prepare` runs before them.
@@ -69,12 +76,17 @@ impl Mesh {
         flags: [Flags<'_>; 2],
         prepare: impl FnOnce(&Lab),
     ) -> anyhow::Result<Self> {
-        let mut spec = LabSpec::new(name).with_clusters(2, 2, PODS_PER_NODE).with_pods(PodWiring::Unwired);
+        let mut spec = LabSpec::new(name)
+            .with_clusters(2, 2, PODS_PER_NODE)
+            .with_pods(PodWiring::Unwired);
         // Its apiserver has three replicas.
         spec.clusters[0].nodes = 3;
         Self::start_with(spec, programs, flags, |lab, folder| {
             prepare(lab);
-            manifests.map_or_else(|| manifests::unpack(folder), |manifests| Ok(manifests.to_owned()))
+            manifests.map_or_else(
+                || manifests::unpack(folder),
+                |manifests| Ok(manifests.to_owned()),
+            )
         })
     }
 
@@ -91,8 +103,9 @@ impl Mesh {
         let lab = Lab::start(spec)?;
         let manifests = unpack(&lab, &lab.data().join("deploy"))?;
         let (a, b) = std::thread::scope(|scope| {
-            let a =
-                scope.spawn(|| Deployment::start_with(&lab, "a", &programs, &manifests.join("a"), flags[0]));
+            let a = scope.spawn(|| {
+                Deployment::start_with(&lab, "a", &programs, &manifests.join("a"), flags[0])
+            });
             let b = Deployment::start_with(&lab, "b", &programs, &manifests.join("b"), flags[1]);
             (a.join(), b)
         });
@@ -100,11 +113,21 @@ impl Mesh {
 
         let config = config_in(lab.data());
         write_config(&config, [&a, &b])?;
-        Ok(Self { a, b, lab, programs, config })
+        Ok(Self {
+            a,
+            b,
+            lab,
+            programs,
+            config,
+        })
     }
 
     /// Lets both clusters run until their lab is removed by name.
-    pub(crate) fn keep(self, relay_command: Vec<OsString>, keeper: Option<u32>) -> anyhow::Result<()> {
+    pub(crate) fn keep(
+        self,
+        relay_command: Vec<OsString>,
+        keeper: Option<u32>,
+    ) -> anyhow::Result<()> {
         self.lab.keep(relay_command, keeper)?;
         self.a.leave_running();
         self.b.leave_running();
@@ -115,7 +138,9 @@ impl Mesh {
     pub(crate) fn wait_until_healthy(&self) -> anyhow::Result<()> {
         // Agents have just started, and probe each other only every few hundred milliseconds.
         let is_healthy = |cluster: &Deployment| {
-            let status = self.status(cluster.cluster()).map_err(|error| format!("{error:#}"))?;
+            let status = self
+                .status(cluster.cluster())
+                .map_err(|error| format!("{error:#}"))?;
             let nodes = status["nodes"].as_array().into_iter().flatten();
             let pods: u64 = nodes.filter_map(|node| node["endpoints"].as_u64()).sum();
             match &status["problems"] {
@@ -124,9 +149,11 @@ impl Mesh {
                 _ => Ok(()),
             }
         };
-        Ok(try_wait_until("both clusters to be healthy", START_TIMEOUT, || {
-            [&self.a, &self.b].into_iter().try_for_each(is_healthy)
-        })?)
+        Ok(try_wait_until(
+            "both clusters to be healthy",
+            START_TIMEOUT,
+            || [&self.a, &self.b].into_iter().try_for_each(is_healthy),
+        )?)
     }
 
     /// Starts both clusters and connects them.
@@ -141,11 +168,23 @@ impl Mesh {
     ///
     /// # Errors
     /// As [`Mesh::start_connected`].
-    pub fn start_connected_with(name: LabName, programs: Programs, encryption: &str) -> anyhow::Result<Self> {
+    pub fn start_connected_with(
+        name: LabName,
+        programs: Programs,
+        encryption: &str,
+    ) -> anyhow::Result<Self> {
         let mesh = Self::start_build(name, None, programs, Default::default(), |_| {})?;
-        let output = mesh.clusterctl(&["connect", "a", "b", "--encryption", encryption])?.output()?;
-        let text = [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
-        ensure!(output.status.success(), "{}\n{}", text.concat(), mesh.log_tails());
+        let output = mesh
+            .clusterctl(&["connect", "a", "b", "--encryption", encryption])?
+            .output()?;
+        let text = [output.stdout, output.stderr]
+            .map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+        ensure!(
+            output.status.success(),
+            "{}\n{}",
+            text.concat(),
+            mesh.log_tails()
+        );
         Ok(mesh)
     }
 
@@ -157,7 +196,11 @@ impl Mesh {
         // On a node, so that it ends with the lab. In its own process group, so that Ctrl-C does not reach it
         // first.
         let mut command = self.lab.host("a1")?.command(self.programs.clusterctl())?;
-        command.process_group(0).args(args).arg("--config").arg(&self.config);
+        command
+            .process_group(0)
+            .args(args)
+            .arg("--config")
+            .arg(&self.config);
         command.env("CLUSTERCTL_NO_PAGER", "1");
         Ok(command)
     }
@@ -169,7 +212,9 @@ impl Mesh {
     pub fn open_map(&self) -> anyhow::Result<Map> {
         // It ends with this process, also after a signal.
         let mut clusterctl = Command::new("setpriv");
-        clusterctl.args(["--pdeathsig", "KILL"]).arg(self.programs.clusterctl());
+        clusterctl
+            .args(["--pdeathsig", "KILL"])
+            .arg(self.programs.clusterctl());
         clusterctl.env("CLUSTERCTL_CONFIG", &self.config);
         Map::open(clusterctl)
     }
@@ -179,11 +224,18 @@ impl Mesh {
     /// # Errors
     /// If the cluster does not respond.
     pub fn status(&self, cluster: &str) -> anyhow::Result<Value> {
-        let output = self.clusterctl(&["status", cluster, "-o", "json", "--timeout", "15s"])?.output()?;
+        let output = self
+            .clusterctl(&["status", cluster, "-o", "json", "--timeout", "15s"])?
+            .output()?;
         let report: Value = serde_json::from_slice(&output.stdout)
             .with_context(|| format!("no status: {}", String::from_utf8_lossy(&output.stderr)))?;
         let status = report["clusters"].get(0).cloned();
-        status.with_context(|| format!("cluster {cluster} does not respond: {}", report["unreachable"]))
+        status.with_context(|| {
+            format!(
+                "cluster {cluster} does not respond: {}",
+                report["unreachable"]
+            )
+        })
     }
 
     /// The addresses and port of the service `shop/web` in a cluster, IPv4 first.
@@ -194,15 +246,27 @@ impl Mesh {
         let status = self.status(cluster)?;
         let services = status["services"].as_array().context("no services")?;
         let is_web = |service: &&Value| service["namespace"] == "shop" && service["name"] == "web";
-        let web = services.iter().find(is_web).context("no service shop/web")?;
-        let port = web["ports"][0]["port"].as_u64().context("service shop/web has no port")?.try_into()?;
-        let addresses = web["clusterAddresses"].as_array().into_iter().flatten().filter_map(Value::as_str);
+        let web = services
+            .iter()
+            .find(is_web)
+            .context("no service shop/web")?;
+        let port = web["ports"][0]["port"]
+            .as_u64()
+            .context("service shop/web has no port")?
+            .try_into()?;
+        let addresses = web["clusterAddresses"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter_map(Value::as_str);
         let addresses: Vec<SocketAddr> = addresses
             .map(|address| Ok(SocketAddr::new(address.parse()?, port)))
             .collect::<anyhow::Result<_>>()?;
         match addresses[..] {
             [ipv4, ipv6] if ipv4.is_ipv4() && ipv6.is_ipv6() => Ok([ipv4, ipv6]),
-            _ => bail!("service shop/web should have an IPv4 and an IPv6 address, but has {addresses:?}"),
+            _ => bail!(
+                "service shop/web should have an IPv4 and an IPv6 address, but has {addresses:?}"
+            ),
         }
     }
 
@@ -214,14 +278,22 @@ impl Mesh {
         let status = self.status(cluster)?;
         let nodes = status["nodes"].as_array().into_iter().flatten();
         let drops = nodes.flat_map(|node| node["drops"].as_array().into_iter().flatten());
-        Ok(drops.filter(|drop| drop["reason"] == reason).filter_map(|drop| drop["packets"].as_u64()).sum())
+        Ok(drops
+            .filter(|drop| drop["reason"] == reason)
+            .filter_map(|drop| drop["packets"].as_u64())
+            .sum())
     }
 
     /// Sends `count` requests from a host to `target`, and waits for all results.
     ///
     /// # Errors
     /// If the client cannot be run. A request that fails is a result.
-    pub fn send_requests(&self, from: &Host, target: SocketAddr, count: u32) -> anyhow::Result<Requests> {
+    pub fn send_requests(
+        &self,
+        from: &Host,
+        target: SocketAddr,
+        count: u32,
+    ) -> anyhow::Result<Requests> {
         run_client(from.command(self.programs.clusterctl())?, target, count)
     }
 
@@ -253,10 +325,21 @@ impl Mesh {
     ///
     /// # Errors
     /// If the client cannot be started.
-    pub fn start_load_at(&self, from: &Host, target: SocketAddr, rate: u16) -> anyhow::Result<Load> {
+    pub fn start_load_at(
+        &self,
+        from: &Host,
+        target: SocketAddr,
+        rate: u16,
+    ) -> anyhow::Result<Load> {
         let mut command = from.command(self.programs.clusterctl())?;
         let interval = humantime::format_duration(Duration::from_secs(1) / u32::from(rate.max(1)));
-        command.args(["demo", "load", &target.to_string(), "--interval", &interval.to_string()]);
+        command.args([
+            "demo",
+            "load",
+            &target.to_string(),
+            "--interval",
+            &interval.to_string(),
+        ]);
         Load::start(from, command)
     }
 
@@ -288,8 +371,14 @@ impl Load {
     pub fn start(host: &Host, command: Command) -> anyhow::Result<Self> {
         // The results are in the log, and programs of one name share their log.
         static STARTED: AtomicU32 = AtomicU32::new(0);
-        let name = format!("load-{}-{}", std::process::id(), STARTED.fetch_add(1, Relaxed));
-        Ok(Self { process: host.spawn(&name, command)? })
+        let name = format!(
+            "load-{}-{}",
+            std::process::id(),
+            STARTED.fetch_add(1, Relaxed)
+        );
+        Ok(Self {
+            process: host.spawn(&name, command)?,
+        })
     }
 
     /// All requests until now that have a result, and none that was sent after one without.

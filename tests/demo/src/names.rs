@@ -53,7 +53,10 @@ impl Servers {
     /// If the host does not have the address, or the port is in use.
     pub fn serve_names(&mut self, host: &Host, address: IpAddr) -> anyhow::Result<()> {
         let (udp, tcp) = host.inside(|| {
-            io::Result::Ok((UdpSocket::bind((address, 53))?, TcpListener::bind((address, 53))?))
+            io::Result::Ok((
+                UdpSocket::bind((address, 53))?,
+                TcpListener::bind((address, 53))?,
+            ))
         })??;
         udp.set_read_timeout(Some(50 * POLL_INTERVAL))?;
         self.repeat(move || {
@@ -84,7 +87,9 @@ impl Servers {
         router.run("ip", ["address", "add", &API[1].to_string(), "dev", "lo"])?;
         for port in PORTS {
             let listener = router.inside(|| TcpListener::bind((Ipv6Addr::UNSPECIFIED, port)))??;
-            self.accept(listener, |stream| io::copy(&mut &stream, &mut &stream).map(drop))?;
+            self.accept(listener, |stream| {
+                io::copy(&mut &stream, &mut &stream).map(drop)
+            })?;
         }
         Ok(())
     }
@@ -100,8 +105,12 @@ impl Servers {
     ) -> anyhow::Result<()> {
         listener.set_nonblocking(true)?;
         self.repeat(move || {
-            let (stream, _) = listener.accept().inspect_err(|_| thread::sleep(POLL_INTERVAL))?;
-            thread::Builder::new().spawn(move || serve(stream)).map(drop)
+            let (stream, _) = listener
+                .accept()
+                .inspect_err(|_| thread::sleep(POLL_INTERVAL))?;
+            thread::Builder::new()
+                .spawn(move || serve(stream))
+                .map(drop)
         });
         Ok(())
     }
@@ -120,7 +129,9 @@ impl Servers {
 impl Drop for Servers {
     fn drop(&mut self) {
         self.is_done.store(true, Relaxed);
-        self.threads.drain(..).for_each(|thread| drop(thread.join()));
+        self.threads
+            .drain(..)
+            .for_each(|thread| drop(thread.join()));
     }
 }
 
@@ -144,12 +155,20 @@ fn answer(query: &[u8], client: IpAddr, is_tcp: bool) -> Option<Vec<u8>> {
         "cut" => Some(vec![bucket(62_000)]),
         "stray" => Some(vec![bucket(62_001)]),
         "whoami" => Some(vec![client]),
-        _ => name.strip_suffix(".s3").and_then(|number| Some(vec![bucket(number.parse().ok()?)])),
+        _ => name
+            .strip_suffix(".s3")
+            .and_then(|number| Some(vec![bucket(number.parse().ok()?)])),
     };
-    let code = if addresses.is_some() { Rcode::NOERROR } else { Rcode::NXDOMAIN };
+    let code = if addresses.is_some() {
+        Rcode::NOERROR
+    } else {
+        Rcode::NXDOMAIN
+    };
     let mut answer = MessageBuilder::new_vec().start_answer(query, code).ok()?;
     answer.header_mut().set_ra(true);
-    answer.header_mut().set_tc(matches!(name, "big" | "cut") && !is_tcp);
+    answer
+        .header_mut()
+        .set_tc(matches!(name, "big" | "cut") && !is_tcp);
     let mut owner: Name<Vec<u8>> = question.qname().to_string().parse().ok()?;
     let alias: Name<Vec<u8>> = "edge.example.net".parse().ok()?;
     if name == "api" {
@@ -158,10 +177,16 @@ fn answer(query: &[u8], client: IpAddr, is_tcp: bool) -> Option<Vec<u8>> {
     if matches!(name, "api" | "stray") {
         owner = alias;
     }
-    for address in addresses.into_iter().flatten().filter(|_| name != "big" || is_tcp) {
+    for address in addresses
+        .into_iter()
+        .flatten()
+        .filter(|_| name != "big" || is_tcp)
+    {
         match (address, question.qtype()) {
             (IpAddr::V4(address), Rtype::A) => answer.push((&owner, TTL, A::new(address))).ok()?,
-            (IpAddr::V6(address), Rtype::AAAA) => answer.push((&owner, TTL, Aaaa::new(address))).ok()?,
+            (IpAddr::V6(address), Rtype::AAAA) => {
+                answer.push((&owner, TTL, Aaaa::new(address))).ok()?
+            }
             _ => {}
         }
     }
@@ -175,7 +200,10 @@ fn answer(query: &[u8], client: IpAddr, is_tcp: bool) -> Option<Vec<u8>> {
 pub fn query(name: &str, is_ipv4: bool) -> anyhow::Result<Vec<u8>> {
     let mut query = MessageBuilder::new_vec().question();
     query.header_mut().set_id(7);
-    query.push((name.parse::<Name<Vec<u8>>>()?, if is_ipv4 { Rtype::A } else { Rtype::AAAA }))?;
+    query.push((
+        name.parse::<Name<Vec<u8>>>()?,
+        if is_ipv4 { Rtype::A } else { Rtype::AAAA },
+    ))?;
     Ok(query.finish())
 }
 
@@ -191,7 +219,11 @@ pub fn resolve(server: IpAddr, name: &str, is_tcp: bool) -> anyhow::Result<Vec<I
             stream.set_read_timeout(Some(TIMEOUT))?;
             return write(&mut stream, &query).and_then(|()| read(&mut stream));
         }
-        let socket = UdpSocket::bind(if server.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })?;
+        let socket = UdpSocket::bind(if server.is_ipv4() {
+            "0.0.0.0:0"
+        } else {
+            "[::]:0"
+        })?;
         socket.set_read_timeout(Some(TIMEOUT))?;
         socket.connect(to)?;
         socket.send(&query)?;
@@ -199,10 +231,22 @@ pub fn resolve(server: IpAddr, name: &str, is_tcp: bool) -> anyhow::Result<Vec<I
         socket.recv(&mut answer).map(|len| answer[..len].to_vec())
     };
     let answer = Message::from_octets(ask().context("no answer")?)?;
-    anyhow::ensure!(answer.is_answer(Message::from_slice(&query)?), "the answer to another query");
+    anyhow::ensure!(
+        answer.is_answer(Message::from_slice(&query)?),
+        "the answer to another query"
+    );
     anyhow::ensure!(answer.no_error(), "{}", answer.header().rcode());
-    let v4 = answer.answer()?.limit_to::<A>().map(|record| Ok(record?.data().addr().into()));
-    v4.chain(answer.answer()?.limit_to::<Aaaa>().map(|record| Ok(record?.data().addr().into()))).collect()
+    let v4 = answer
+        .answer()?
+        .limit_to::<A>()
+        .map(|record| Ok(record?.data().addr().into()));
+    v4.chain(
+        answer
+            .answer()?
+            .limit_to::<Aaaa>()
+            .map(|record| Ok(record?.data().addr().into())),
+    )
+    .collect()
 }
 
 fn read(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
@@ -214,7 +258,13 @@ fn read(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
 
 fn write(stream: &mut TcpStream, message: &[u8]) -> io::Result<()> {
     stream.write_all(
-        &[&u16::try_from(message.len()).map_err(io::Error::other)?.to_be_bytes(), message].concat(),
+        &[
+            &u16::try_from(message.len())
+                .map_err(io::Error::other)?
+                .to_be_bytes(),
+            message,
+        ]
+        .concat(),
     )
 }
 
@@ -222,10 +272,14 @@ fn write(stream: &mut TcpStream, message: &[u8]) -> io::Result<()> {
 /// 443 of `reached`.
 pub fn policy(asked: &[&str], reached: &[&str]) -> String {
     let patterns = |names: &[&str]| {
-        names.iter().map(|name| serde_json::json!({"matchPattern": name})).collect::<Vec<_>>()
+        names
+            .iter()
+            .map(|name| serde_json::json!({"matchPattern": name}))
+            .collect::<Vec<_>>()
     };
     let dns = serde_json::json!([{"ports": [{"port": "53", "protocol": "ANY"}], "rules": {"dns": patterns(asked)}}]);
-    let everywhere = serde_json::json!([{"key": "io.cilium.k8s.policy.cluster", "operator": "Exists"}]);
+    let everywhere =
+        serde_json::json!([{"key": "io.cilium.k8s.policy.cluster", "operator": "Exists"}]);
     let policy = serde_json::json!({
         "apiVersion": "cilium.io/v2",
         "kind": "CiliumNetworkPolicy",

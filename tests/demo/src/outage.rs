@@ -46,12 +46,19 @@ impl Outage {
                 mesh.lab.host("b2")?.kill()?;
             }
             Self::LossyLink => {
-                mesh.lab.link("b")?.set_both(Impairment { loss: Share::percent(30), ..Impairment::NONE })?;
+                mesh.lab.link("b")?.set_both(Impairment {
+                    loss: Share::percent(30),
+                    ..Impairment::NONE
+                })?;
             }
             Self::RefusingBackends | Self::HangingBackends => {
                 for name in BACKENDS {
                     let pod = mesh.b.pod(name)?.host();
-                    if self == Self::RefusingBackends { pod.kill()? } else { pod.pause()? }
+                    if self == Self::RefusingBackends {
+                        pod.kill()?
+                    } else {
+                        pod.pause()?
+                    }
                 }
             }
         }

@@ -18,7 +18,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, bail};
 use clap::Args;
 use landbridge_lab::requirement::Requirement;
-use landbridge_lab::{Deployment, LabError, LabName, LabSpec, PodWiring, Programs, RunningPod, data_of_kept};
+use landbridge_lab::{
+    Deployment, LabError, LabName, LabSpec, PodWiring, Programs, RunningPod, data_of_kept,
+};
 use landbridge_output::{Mark, print_line, print_table};
 use serde::{Deserialize, Serialize};
 
@@ -47,8 +49,9 @@ pub(crate) struct Up {
 
 impl Up {
     pub(crate) fn run(self) -> anyhow::Result<()> {
-        if let Some(missing) =
-            [Requirement::Namespaces, Requirement::Ebpf].into_iter().find_map(Requirement::missing)
+        if let Some(missing) = [Requirement::Namespaces, Requirement::Ebpf]
+            .into_iter()
+            .find_map(Requirement::missing)
         {
             bail!(missing);
         }
@@ -58,19 +61,32 @@ impl Up {
         }
         if let Some(config) = config_of(&name)? {
             let age = fs::metadata(config).and_then(|file| file.modified()).ok();
-            let age = age.and_then(|started| started.elapsed().ok()).unwrap_or_default();
+            let age = age
+                .and_then(|started| started.elapsed().ok())
+                .unwrap_or_default();
             let age = humantime::format_duration(Duration::from_secs(age.as_secs().max(1)));
-            print_line(format_args!("{} clusters a and b have been running for {age}", Mark::Good))?;
+            print_line(format_args!(
+                "{} clusters a and b have been running for {age}",
+                Mark::Good
+            ))?;
             return print_next_steps(&name);
         }
 
         let start = Instant::now();
-        print_line("Starting clusters a and b: every node and pod is a network namespace of this machine")?;
-        let spec =
-            LabSpec::new(name.clone()).with_clusters(2, 2, PODS_PER_NODE).with_pods(PodWiring::Unwired);
-        let mesh =
-            Mesh::start_with(spec, Programs::beside_this()?, Default::default(), |_, folder| unpack(folder))?;
-        mesh.wait_until_healthy().with_context(|| mesh.log_tails())?;
+        print_line(
+            "Starting clusters a and b: every node and pod is a network namespace of this machine",
+        )?;
+        let spec = LabSpec::new(name.clone())
+            .with_clusters(2, 2, PODS_PER_NODE)
+            .with_pods(PodWiring::Unwired);
+        let mesh = Mesh::start_with(
+            spec,
+            Programs::beside_this()?,
+            Default::default(),
+            |_, folder| unpack(folder),
+        )?;
+        mesh.wait_until_healthy()
+            .with_context(|| mesh.log_tails())?;
         let lines = [describe(&mesh.a), describe(&mesh.b)];
         write_pods(&mesh)?;
         // `clusterctl` looks for the clusters there.
@@ -129,7 +145,10 @@ pub(crate) struct PodPlace {
 fn write_pods(mesh: &Mesh) -> anyhow::Result<()> {
     let pods = [&mesh.a, &mesh.b].into_iter().flat_map(|cluster| {
         let place = move |pod: &RunningPod| {
-            let place = PodPlace { host: pod.host().name().to_owned(), addresses: pod.addresses().to_vec() };
+            let place = PodPlace {
+                host: pod.host().name().to_owned(),
+                addresses: pod.addresses().to_vec(),
+            };
             (format!("{}/{}", cluster.cluster(), pod.name()), place)
         };
         cluster.pods().iter().map(place)
@@ -143,7 +162,10 @@ fn write_pods(mesh: &Mesh) -> anyhow::Result<()> {
 /// Returns the pods of a lab with this data folder.
 pub(crate) fn pods(data: &Path) -> Pods {
     // A lab without clusters has no such file.
-    fs::read(pods_in(data)).ok().and_then(|text| serde_json::from_slice(&text).ok()).unwrap_or_default()
+    fs::read(pods_in(data))
+        .ok()
+        .and_then(|text| serde_json::from_slice(&text).ok())
+        .unwrap_or_default()
 }
 
 fn pods_in(data: &Path) -> PathBuf {
@@ -153,18 +175,34 @@ fn pods_in(data: &Path) -> PathBuf {
 fn describe(cluster: &Deployment) -> String {
     let nodes: Vec<&str> = cluster.nodes().map(landbridge_lab::Host::name).collect();
     let pods: Vec<&str> = cluster.pods().iter().map(RunningPod::name).collect();
-    format!("cluster {}: nodes {}, pods {}", cluster.cluster(), nodes.join(", "), pods.join(", "))
+    format!(
+        "cluster {}: nodes {}, pods {}",
+        cluster.cluster(),
+        nodes.join(", "),
+        pods.join(", ")
+    )
 }
 
 fn print_next_steps(lab: &LabName) -> anyhow::Result<()> {
     // Only root can use the clusters, because their programs run as root.
-    let sudo = if env::var_os("SUDO_USER").is_some() { "sudo " } else { "" };
+    let sudo = if env::var_os("SUDO_USER").is_some() {
+        "sudo "
+    } else {
+        ""
+    };
     let program = format!("{sudo}{}", program_name());
     print_line("\nTry next:")?;
     if lab.as_str() != chosen_lab() {
         print_line(format_args!("  export {LAB_VARIABLE}={lab}"))?;
     }
-    for command in ["connect a b", "status", "ui", "services", "demo requests", "drain b"] {
+    for command in [
+        "connect a b",
+        "status",
+        "ui",
+        "services",
+        "demo requests",
+        "drain b",
+    ] {
         print_line(format_args!("  {program} {command}"))?;
     }
     print_line(format_args!("Remove everything:\n  {program} demo down"))
@@ -174,7 +212,9 @@ fn print_next_steps(lab: &LabName) -> anyhow::Result<()> {
 fn unpack(folder: &Path) -> anyhow::Result<PathBuf> {
     for (cluster, number) in [("a", "1"), ("b", "2")] {
         let folder = folder.join(cluster);
-        let manifest = MANIFEST.replace("$CLUSTER", cluster).replace("$NUMBER", number);
+        let manifest = MANIFEST
+            .replace("$CLUSTER", cluster)
+            .replace("$NUMBER", number);
         fs::create_dir_all(&folder)
             .and_then(|()| fs::write(folder.join("cluster.yaml"), manifest))
             .with_context(|| format!("cannot write to {}", folder.display()))?;
@@ -189,7 +229,9 @@ fn chosen_lab() -> String {
 
 /// Returns the file that names the clusters of a running demo.
 fn config_of(name: &LabName) -> Result<Option<PathBuf>, LabError> {
-    Ok(data_of_kept(name)?.map(|data| config_in(&data)).filter(|config| config.exists()))
+    Ok(data_of_kept(name)?
+        .map(|data| config_in(&data))
+        .filter(|config| config.exists()))
 }
 
 #[cfg(test)]
@@ -201,6 +243,10 @@ mod tests {
         let services = MANIFEST
             .split("---")
             .find(|document| document.contains("kind: Service\nmetadata:\n  name: cart"));
-        assert!(services.unwrap().contains(&format!("clusterIP: {}\n", CART.ip())));
+        assert!(
+            services
+                .unwrap()
+                .contains(&format!("clusterIP: {}\n", CART.ip()))
+        );
     }
 }

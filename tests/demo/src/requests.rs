@@ -77,9 +77,14 @@ impl Requests {
     /// # Errors
     /// If it has anything else.
     pub fn parse(output: &str) -> anyhow::Result<Self> {
-        let complete = output.rsplit_once('\n').map_or("", |(complete, _)| complete);
-        let parse = |line| serde_json::from_str(line).with_context(|| format!("unexpected output: {line}"));
-        Ok(Self { list: complete.lines().map(parse).collect::<Result<_, _>>()? })
+        let complete = output
+            .rsplit_once('\n')
+            .map_or("", |(complete, _)| complete);
+        let parse =
+            |line| serde_json::from_str(line).with_context(|| format!("unexpected output: {line}"));
+        Ok(Self {
+            list: complete.lines().map(parse).collect::<Result<_, _>>()?,
+        })
     }
 
     /// Runs `clusterctl demo load` until it ends.
@@ -88,7 +93,11 @@ impl Requests {
     /// If it fails.
     pub fn of(mut client: Command) -> anyhow::Result<Self> {
         let output = client.output().context("cannot run the client")?;
-        ensure!(output.status.success(), "the client failed: {}", String::from_utf8_lossy(&output.stderr));
+        ensure!(
+            output.status.success(),
+            "the client failed: {}",
+            String::from_utf8_lossy(&output.stderr)
+        );
         Self::parse(&String::from_utf8_lossy(&output.stdout))
     }
 
@@ -103,12 +112,18 @@ impl Requests {
 
     /// The number of requests without an answer.
     pub fn failed(&self) -> usize {
-        self.list.iter().filter(|request| request.answer().is_none()).count()
+        self.list
+            .iter()
+            .filter(|request| request.answer().is_none())
+            .count()
     }
 
     /// The number of requests that this pod answered.
     pub fn answered_by(&self, pod: &str) -> usize {
-        self.list.iter().filter(|request| request.answer().is_some_and(|answer| answer.pod == pod)).count()
+        self.list
+            .iter()
+            .filter(|request| request.answer().is_some_and(|answer| answer.pod == pod))
+            .count()
     }
 
     /// The clusters that answered at least one request.
@@ -129,8 +144,13 @@ impl Requests {
     }
 
     fn filtered(&self, is_included: impl Fn(SystemTime) -> bool) -> Self {
-        let included = self.list.iter().filter(|request| is_included(request.sent_at()));
-        Self { list: included.cloned().collect() }
+        let included = self
+            .list
+            .iter()
+            .filter(|request| is_included(request.sent_at()));
+        Self {
+            list: included.cloned().collect(),
+        }
     }
 
     /// Returns how long after `start` the last bad request was sent. Zero if there was none.
@@ -144,20 +164,34 @@ impl Requests {
         min_good: usize,
     ) -> Option<Duration> {
         let is_good = |request: &&Request| {
-            request.cluster().is_some_and(|actual| cluster.is_none_or(|expected| actual == expected))
+            request
+                .cluster()
+                .is_some_and(|actual| cluster.is_none_or(|expected| actual == expected))
         };
         let since = self.since(start);
-        let last_bad = since.iter().filter(|request| !is_good(request)).map(Request::sent_at).max();
-        let good = since.iter().filter(|request| last_bad.is_none_or(|bad| request.sent_at() > bad)).count();
-        let time = last_bad.map_or(Duration::ZERO, |bad| bad.duration_since(start).unwrap_or_default());
+        let last_bad = since
+            .iter()
+            .filter(|request| !is_good(request))
+            .map(Request::sent_at)
+            .max();
+        let good = since
+            .iter()
+            .filter(|request| last_bad.is_none_or(|bad| request.sent_at() > bad))
+            .count();
+        let time = last_bad.map_or(Duration::ZERO, |bad| {
+            bad.duration_since(start).unwrap_or_default()
+        });
         (good >= min_good).then_some(time)
     }
 
     /// Returns how long after `start` the first request was sent that `cluster` answered.
     pub fn time_to_answer_of(&self, cluster: &str, start: SystemTime) -> Option<Duration> {
         let since = self.since(start);
-        let first =
-            since.iter().filter(|request| request.cluster() == Some(cluster)).map(Request::sent_at).min();
+        let first = since
+            .iter()
+            .filter(|request| request.cluster() == Some(cluster))
+            .map(Request::sent_at)
+            .min();
         first?.duration_since(start).ok()
     }
 }
@@ -173,8 +207,12 @@ impl fmt::Display for Requests {
                 RequestResult::Error(error) => *failed.entry(error).or_default() += 1,
             }
         }
-        let answered = answered.iter().map(|(cluster, count)| format!("{count} answered by {cluster}"));
-        let failed = failed.iter().map(|(error, count)| format!("{count} failed ({error})"));
+        let answered = answered
+            .iter()
+            .map(|(cluster, count)| format!("{count} answered by {cluster}"));
+        let failed = failed
+            .iter()
+            .map(|(error, count)| format!("{count} failed ({error})"));
         let parts: Vec<String> = answered.chain(failed).collect();
         f.write_str(&parts.join(", "))
     }
@@ -196,22 +234,44 @@ mod tests {
             result: match cluster {
                 Some(cluster) => {
                     let pod = format!("web-{cluster}");
-                    RequestResult::Answer(Answer { pod, cluster: cluster.to_owned(), called: None })
+                    RequestResult::Answer(Answer {
+                        pod,
+                        cluster: cluster.to_owned(),
+                        called: None,
+                    })
                 }
                 None => RequestResult::Error("timed out".to_owned()),
             },
         };
-        Requests { list: (0..).zip(clusters.iter().copied()).map(request).collect() }
+        Requests {
+            list: (0..).zip(clusters.iter().copied()).map(request).collect(),
+        }
     }
 
     #[test]
     fn traffic_settles_after_the_last_bad_request() {
         let seen = requests(&[Some("b"), Some("a"), Some("b"), None, Some("a"), Some("a")]);
-        assert_eq!(seen.time_to_settle(at(10), Some("a"), 2), Some(Duration::from_micros(20)));
-        assert_eq!(seen.time_to_settle(at(10), Some("a"), 3), None, "only two good requests follow");
-        assert_eq!(seen.time_to_settle(at(40), Some("a"), 2), Some(Duration::ZERO));
-        assert_eq!(seen.time_to_settle(at(10), None, 2), Some(Duration::from_micros(20)));
-        assert_eq!(seen.time_to_answer_of("b", at(10)), Some(Duration::from_micros(10)));
+        assert_eq!(
+            seen.time_to_settle(at(10), Some("a"), 2),
+            Some(Duration::from_micros(20))
+        );
+        assert_eq!(
+            seen.time_to_settle(at(10), Some("a"), 3),
+            None,
+            "only two good requests follow"
+        );
+        assert_eq!(
+            seen.time_to_settle(at(40), Some("a"), 2),
+            Some(Duration::ZERO)
+        );
+        assert_eq!(
+            seen.time_to_settle(at(10), None, 2),
+            Some(Duration::from_micros(20))
+        );
+        assert_eq!(
+            seen.time_to_answer_of("b", at(10)),
+            Some(Duration::from_micros(10))
+        );
         assert_eq!(seen.time_to_answer_of("b", at(30)), None);
         let part = seen.since(at(10)).until(at(30));
         assert_eq!((part.sent(), part.failed()), (3, 1));
@@ -220,8 +280,14 @@ mod tests {
     #[test]
     fn the_summary_counts_answers_and_errors() {
         let seen = requests(&[Some("a"), Some("b"), Some("a"), None]);
-        assert_eq!((seen.sent(), seen.failed(), seen.answered_by("web-a")), (4, 1, 2));
-        assert_eq!(seen.to_string(), "2 answered by a, 1 answered by b, 1 failed (timed out)");
+        assert_eq!(
+            (seen.sent(), seen.failed(), seen.answered_by("web-a")),
+            (4, 1, 2)
+        );
+        assert_eq!(
+            seen.to_string(),
+            "2 answered by a, 1 answered by b, 1 failed (timed out)"
+        );
     }
 
     #[test]
@@ -234,9 +300,14 @@ mod tests {
             r#"{"sentMicros":5,"#
         );
         let parsed = Requests::parse(lines).unwrap();
-        assert_eq!((parsed.sent(), parsed.failed(), parsed.answered_by("web-a1")), (2, 1, 1));
-        let printed: Vec<String> =
-            parsed.iter().map(|request| serde_json::to_string(request).unwrap()).collect();
+        assert_eq!(
+            (parsed.sent(), parsed.failed(), parsed.answered_by("web-a1")),
+            (2, 1, 1)
+        );
+        let printed: Vec<String> = parsed
+            .iter()
+            .map(|request| serde_json::to_string(request).unwrap())
+            .collect();
         assert!(lines.starts_with(&printed.join("\n")), "{printed:?}");
     }
 }

@@ -47,9 +47,14 @@ struct Responder {
 impl Serve {
     pub(crate) fn run(self) -> anyhow::Result<()> {
         let name = |variable: &str| {
-            env::var(variable).with_context(|| format!("the environment variable {variable} is not set"))
+            env::var(variable)
+                .with_context(|| format!("the environment variable {variable} is not set"))
         };
-        let responder = Responder { pod: name("POD_NAME")?, cluster: name("CLUSTER")?, calls: self.calls };
+        let responder = Responder {
+            pod: name("POD_NAME")?,
+            cluster: name("CLUSTER")?,
+            calls: self.calls,
+        };
         runtime()?.block_on(async {
             if let Some((address, every)) = self.calls.zip(self.every) {
                 tokio::spawn(call_regularly(address, *every));
@@ -65,12 +70,18 @@ async fn respond(responder: State<Arc<Responder>>) -> Result<Json<Answer>, (Stat
         Some(address) => Some(Box::new(call(address).await.map_err(failed)?)),
         None => None,
     };
-    Ok(Json(Answer { pod: responder.pod.clone(), cluster: responder.cluster.clone(), called }))
+    Ok(Json(Answer {
+        pod: responder.pod.clone(),
+        cluster: responder.cluster.clone(),
+        called,
+    }))
 }
 
 async fn call(address: SocketAddr) -> anyhow::Result<Answer> {
     let answer = timeout(CALL_TIMEOUT, fetch(address)).await;
-    answer.unwrap_or_else(|_| Err(anyhow!("no answer"))).with_context(|| format!("cannot call {address}"))
+    answer
+        .unwrap_or_else(|_| Err(anyhow!("no answer")))
+        .with_context(|| format!("cannot call {address}"))
 }
 
 /// Calls a server without end, and logs when it stops and starts to answer.
@@ -82,7 +93,10 @@ async fn call_regularly(address: SocketAddr, every: Duration) {
         ticks.tick().await;
         let answer = call(address).await;
         if was_good.replace(answer.is_ok()) != Some(answer.is_ok()) {
-            let line = answer.map_or_else(|error| format!("{error:#}"), |_| format!("{address} answers"));
+            let line = answer.map_or_else(
+                |error| format!("{error:#}"),
+                |_| format!("{address} answers"),
+            );
             // Without a reader of the log, the program continues.
             let _ = print_line(line);
         }
@@ -91,8 +105,15 @@ async fn call_regularly(address: SocketAddr, every: Duration) {
 
 async fn serve(port: u16, responder: Arc<Responder>) -> anyhow::Result<()> {
     // The first address serves IPv6 and IPv4. The second is for machines without IPv6.
-    let addresses = [IpAddr::V6(Ipv6Addr::UNSPECIFIED), IpAddr::V4(Ipv4Addr::UNSPECIFIED)];
+    let addresses = [
+        IpAddr::V6(Ipv6Addr::UNSPECIFIED),
+        IpAddr::V4(Ipv4Addr::UNSPECIFIED),
+    ];
     let listener = TcpListener::bind(&addresses.map(|ip| SocketAddr::new(ip, port))[..]).await;
     let listener = listener.with_context(|| format!("cannot listen on port {port}"))?;
-    Ok(axum::serve(listener, Router::new().fallback(respond).with_state(responder)).await?)
+    Ok(axum::serve(
+        listener,
+        Router::new().fallback(respond).with_state(responder),
+    )
+    .await?)
 }

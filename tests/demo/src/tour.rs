@@ -46,8 +46,9 @@ impl Run {
     pub(crate) fn run(self) -> anyhow::Result<()> {
         let start = Instant::now();
         // Report what is missing or wrong before anything changes.
-        if let Some(missing) =
-            [Requirement::Namespaces, Requirement::Ebpf].into_iter().find_map(Requirement::missing)
+        if let Some(missing) = [Requirement::Namespaces, Requirement::Ebpf]
+            .into_iter()
+            .find_map(Requirement::missing)
         {
             bail!(missing);
         }
@@ -56,7 +57,9 @@ impl Run {
         }
         if let Some(folder) = &self.manifests {
             let programs = Programs::beside_this()?;
-            ["a", "b"].iter().try_for_each(|cluster| programs.check_manifests(&folder.join(cluster)))?;
+            ["a", "b"]
+                .iter()
+                .try_for_each(|cluster| programs.check_manifests(&folder.join(cluster)))?;
         }
 
         heading("Two clusters on this machine: every node and pod is a network namespace")?;
@@ -64,9 +67,15 @@ impl Run {
         for cluster in [&mesh.a, &mesh.b] {
             let (name, nodes) = (cluster.cluster(), cluster.nodes().count());
             let pods: Vec<&str> = cluster.pods().iter().map(RunningPod::name).collect();
-            report(format_args!("cluster {name}: {nodes} nodes, pods {}", pods.join(", ")))?;
+            report(format_args!(
+                "cluster {name}: {nodes} nodes, pods {}",
+                pods.join(", ")
+            ))?;
         }
-        report(format_args!("started in {:.1} s", start.elapsed().as_secs_f64()))?;
+        report(format_args!(
+            "started in {:.1} s",
+            start.elapsed().as_secs_f64()
+        ))?;
 
         if let Err(error) = show_all(&mut mesh) {
             // After a signal the error is only that the lab is being removed.
@@ -78,7 +87,10 @@ impl Run {
 
         heading("Cleanup")?;
         mesh.remove()?;
-        report(format_args!("removed everything after {:.1} s", start.elapsed().as_secs_f64()))?;
+        report(format_args!(
+            "removed everything after {:.1} s",
+            start.elapsed().as_secs_f64()
+        ))?;
         print_line(format_args!("\nTry more:  {} demo --help", program_name()))
     }
 }
@@ -95,7 +107,9 @@ fn show_all(mesh: &mut Mesh) -> anyhow::Result<()> {
     }
     pods_reach_pods(mesh)?;
     service_has_backends_in_both_clusters(mesh)?;
-    heading("The same service works for virtual machines, where Landbridge sees packets but no sockets")?;
+    heading(
+        "The same service works for virtual machines, where Landbridge sees packets but no sockets",
+    )?;
     packet_path::show(mesh)?;
     policy_applies_across_clusters(mesh)?;
     failover::show(mesh)?;
@@ -115,14 +129,22 @@ fn run_clusterctl(mut clusterctl: Command, args: &[&str]) -> anyhow::Result<()> 
 
 fn pods_reach_pods(mesh: &Mesh) -> anyhow::Result<()> {
     heading("Pods reach pods of the other cluster, over IPv4 and IPv6")?;
-    for (from, to) in
-        [(mesh.a.pod("client-a1")?, mesh.b.pod("web-b2")?), (mesh.b.pod("client-b1")?, mesh.a.pod("web-a2")?)]
-    {
+    for (from, to) in [
+        (mesh.a.pod("client-a1")?, mesh.b.pod("web-b2")?),
+        (mesh.b.pod("client-b1")?, mesh.a.pod("web-a2")?),
+    ] {
         for address in to.addresses() {
             let target = SocketAddr::new(*address, WEB_PORT);
             let requests = mesh.send_requests(from.host(), target, 5)?;
-            report(format_args!("{} sends 5 requests to {target}: {requests}", from.name()))?;
-            ensure!(requests.answered_by(to.name()) == requests.sent(), "{} did not answer all", to.name());
+            report(format_args!(
+                "{} sends 5 requests to {target}: {requests}",
+                from.name()
+            ))?;
+            ensure!(
+                requests.answered_by(to.name()) == requests.sent(),
+                "{} did not answer all",
+                to.name()
+            );
         }
     }
     Ok(())
@@ -133,7 +155,9 @@ fn service_has_backends_in_both_clusters(mesh: &Mesh) -> anyhow::Result<()> {
     for (cluster, client) in [(&mesh.a, "client-a1"), (&mesh.b, "client-b1")] {
         for target in mesh.web_service(cluster.cluster())? {
             let requests = mesh.send_requests(cluster.pod(client)?.host(), target, 100)?;
-            report(format_args!("{client} sends 100 requests to {target}: {requests}"))?;
+            report(format_args!(
+                "{client} sends 100 requests to {target}: {requests}"
+            ))?;
             ensure!(requests.failed() == 0, "some requests failed");
             ensure!(requests.clusters().len() == 2, "only one cluster answered");
         }
@@ -149,18 +173,31 @@ fn policy_applies_across_clusters(mesh: &Mesh) -> anyhow::Result<()> {
     let dropped_before = mesh.dropped_packets("b", POLICY_DENIED)?;
     let send = |cluster: &Deployment, client: &str| {
         let requests = mesh.send_requests(cluster.pod(client)?.host(), target, 5)?;
-        report(format_args!("{client} sends 5 requests to {target}: {requests}"))?;
+        report(format_args!(
+            "{client} sends 5 requests to {target}: {requests}"
+        ))?;
         anyhow::Ok(requests)
     };
-    ensure!(send(&mesh.a, "client-a1")?.failed() == 0, "the policy should allow client-a1");
+    ensure!(
+        send(&mesh.a, "client-a1")?.failed() == 0,
+        "the policy should allow client-a1"
+    );
     let denied = send(&mesh.b, "client-b1")?;
-    ensure!(denied.failed() == denied.sent(), "the policy should deny client-b1");
+    ensure!(
+        denied.failed() == denied.sent(),
+        "the policy should deny client-b1"
+    );
 
     let dropped = try_wait_until("the drops to be counted", SETTLE_TIMEOUT, || {
-        let dropped = mesh.dropped_packets("b", POLICY_DENIED).ok()?.checked_sub(dropped_before)?;
+        let dropped = mesh
+            .dropped_packets("b", POLICY_DENIED)
+            .ok()?
+            .checked_sub(dropped_before)?;
         (dropped >= denied.sent() as u64).then_some(dropped)
     })?;
-    report(format_args!("the nodes of cluster b dropped {dropped} packets: Policy denied"))
+    report(format_args!(
+        "the nodes of cluster b dropped {dropped} packets: Policy denied"
+    ))
 }
 
 fn heading(text: &str) -> anyhow::Result<()> {

@@ -16,7 +16,12 @@ fn requests_are_printed_in_the_order_of_sending() {
         let answer = |mut stream: std::net::TcpStream| {
             let _ = stream.read(&mut [0; 1024]).unwrap();
             let body = r#"{"pod":"p","cluster":"a"}"#;
-            write!(stream, "HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}", body.len()).unwrap();
+            write!(
+                stream,
+                "HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}",
+                body.len()
+            )
+            .unwrap();
         };
         let mut connections = server.incoming().map(Result::unwrap);
         // Answers the first request last.
@@ -27,15 +32,32 @@ fn requests_are_printed_in_the_order_of_sending() {
     });
     let count = COUNT.to_string();
     let output = Command::new(env!("CARGO_BIN_EXE_landbridge-demo"))
-        .args(["load", &address, "--interval=10ms", "--timeout=20s", "--count", &count])
+        .args([
+            "load",
+            &address,
+            "--interval=10ms",
+            "--timeout=20s",
+            "--count",
+            &count,
+        ])
         .output()
         .unwrap();
     serving.join().unwrap();
     let lines = String::from_utf8(output.stdout).unwrap();
-    let outcomes: Vec<serde_json::Value> =
-        lines.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
-    let sent: Vec<u64> = outcomes.iter().map(|outcome| outcome["sentMicros"].as_u64().unwrap()).collect();
+    let outcomes: Vec<serde_json::Value> = lines
+        .lines()
+        .map(|line| serde_json::from_str(line).unwrap())
+        .collect();
+    let sent: Vec<u64> = outcomes
+        .iter()
+        .map(|outcome| outcome["sentMicros"].as_u64().unwrap())
+        .collect();
     assert_eq!(sent.len(), COUNT, "{lines}");
     assert!(sent.is_sorted(), "{sent:?}");
-    assert!(outcomes.iter().all(|outcome| outcome["answer"]["cluster"] == "a"), "{lines}");
+    assert!(
+        outcomes
+            .iter()
+            .all(|outcome| outcome["answer"]["cluster"] == "a"),
+        "{lines}"
+    );
 }

@@ -6,8 +6,8 @@ use anyhow::{Context, Result};
 use clap::Parser;
 use landbridge_lab::requirement::Requirement;
 use landbridge_lab::{
-    BUSYBOX_IMAGE, Kubernetes, KubernetesPrograms, Lab, LabName, LabSpec, PodNetwork, PodWiring, Programs,
-    is_ending, wait_for_end,
+    BUSYBOX_IMAGE, Kubernetes, KubernetesPrograms, Lab, LabName, LabSpec, PodNetwork, PodWiring,
+    Programs, is_ending, wait_for_end,
 };
 
 /// Run a real Kubernetes on this machine until Ctrl-C
@@ -47,7 +47,11 @@ fn run(args: &Args) -> Result<()> {
     let spec = LabSpec::new(LabName::unique("kubernetes")?).with_clusters(1, args.nodes + 1, 0);
     let spec = spec.with_pods(PodWiring::Unwired);
     let lab = Lab::start(spec)?;
-    let network = if args.without_landbridge { PodNetwork::None } else { PodNetwork::Landbridge };
+    let network = if args.without_landbridge {
+        PodNetwork::None
+    } else {
+        PodNetwork::Landbridge
+    };
     let cluster = Kubernetes::start(&lab, "a", &Programs::beside_this()?, &kubernetes, network)?;
     let kubeconfig = cluster.open_to_machine()?;
     println!(

@@ -57,12 +57,18 @@ pub struct ClusterAddresses {
 impl ClusterAddresses {
     /// Both numbers are 1 to 254.
     pub(crate) fn new(number: u8, pod_cidr_number: u8) -> Self {
-        Self { number, pod_cidr_number }
+        Self {
+            number,
+            pod_cidr_number,
+        }
     }
 
     /// The addresses of node `number` of this cluster.
     pub fn node(self, number: u8) -> NodeAddresses {
-        NodeAddresses { cluster: self, number }
+        NodeAddresses {
+            cluster: self,
+            number,
+        }
     }
 
     /// The pod CIDRs of the cluster, IPv4 first. A real Kubernetes assigns a part of them to each node.
@@ -79,7 +85,8 @@ impl ClusterAddresses {
 
     /// Addresses for load balancers in the network of this cluster, as the apiserver reads them.
     pub(crate) fn load_balancer_pool(self) -> String {
-        let [first, last] = [FIRST_LOAD_BALANCER, LAST_LOAD_BALANCER].map(|host| self.underlay(host));
+        let [first, last] =
+            [FIRST_LOAD_BALANCER, LAST_LOAD_BALANCER].map(|host| self.underlay(host));
         format!("{}-{},{}-{}", first[0], last[0], first[1], last[1])
     }
 
@@ -132,7 +139,16 @@ impl NodeAddresses {
     fn overlay(self, host: u8) -> [IpAddr; 2] {
         let range = self.cluster.pod_cidr_number;
         let v4 = Ipv4Addr::new(10, range, self.number, host);
-        let v6 = Ipv6Addr::new(0xfd10, range.into(), self.number.into(), 0, 0, 0, 0, host.into());
+        let v6 = Ipv6Addr::new(
+            0xfd10,
+            range.into(),
+            self.number.into(),
+            0,
+            0,
+            0,
+            0,
+            host.into(),
+        );
         [v4.into(), v6.into()]
     }
 }
@@ -144,12 +160,30 @@ mod tests {
     #[test]
     fn addresses_follow_the_table() {
         let node = ClusterAddresses::new(7, 2).node(3);
-        assert_eq!(node.underlay().map(|a| a.to_string()), ["172.30.7.3", "fd30:7::3"]);
-        assert_eq!(node.pod_cidrs().map(|p| p.to_string()), ["10.2.3.0/24", "fd10:2:3::/64"]);
-        assert_eq!(node.router().map(|a| a.to_string()), ["10.2.3.1", "fd10:2:3::1"]);
-        assert_eq!(node.health().map(|a| a.to_string()), ["10.2.3.2", "fd10:2:3::2"]);
-        assert_eq!(node.pod(1).map(|a| a.to_string()), ["10.2.3.10", "fd10:2:3::a"]);
+        assert_eq!(
+            node.underlay().map(|a| a.to_string()),
+            ["172.30.7.3", "fd30:7::3"]
+        );
+        assert_eq!(
+            node.pod_cidrs().map(|p| p.to_string()),
+            ["10.2.3.0/24", "fd10:2:3::/64"]
+        );
+        assert_eq!(
+            node.router().map(|a| a.to_string()),
+            ["10.2.3.1", "fd10:2:3::1"]
+        );
+        assert_eq!(
+            node.health().map(|a| a.to_string()),
+            ["10.2.3.2", "fd10:2:3::2"]
+        );
+        assert_eq!(
+            node.pod(1).map(|a| a.to_string()),
+            ["10.2.3.10", "fd10:2:3::a"]
+        );
         let router = ClusterAddresses::new(7, 2).router();
-        assert_eq!(router.map(|a| a.to_string()), ["172.30.7.254", "fd30:7::fe"]);
+        assert_eq!(
+            router.map(|a| a.to_string()),
+            ["172.30.7.254", "fd30:7::fe"]
+        );
     }
 }

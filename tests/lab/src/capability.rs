@@ -38,24 +38,35 @@ pub enum MissingCapability {
         /// The output of `uname -r`.
         running: String,
     },
-    #[error("labs need cgroup v2, and none is mounted: run `mount -t cgroup2 none /sys/fs/cgroup/unified`")]
+    #[error(
+        "labs need cgroup v2, and none is mounted: run `mount -t cgroup2 none /sys/fs/cgroup/unified`"
+    )]
     CgroupV2,
     /// The relays of links use TAP devices.
     #[error("labs need /dev/net/tun: run `modprobe tun`")]
     Tun,
     #[error("labs need IPv6, and this kernel has none: boot it without ipv6.disable=1")]
     Ipv6,
-    #[error("labs need the bpf filesystem, which this kernel lacks: boot one with CONFIG_BPF_SYSCALL")]
+    #[error(
+        "labs need the bpf filesystem, which this kernel lacks: boot one with CONFIG_BPF_SYSCALL"
+    )]
     BpfFilesystem,
 }
 
 pub(crate) fn require_root() -> Result<(), MissingCapability> {
-    if rustix::process::geteuid().is_root() { Ok(()) } else { Err(MissingCapability::Root) }
+    if rustix::process::geteuid().is_root() {
+        Ok(())
+    } else {
+        Err(MissingCapability::Root)
+    }
 }
 
 /// The output of `uname -r`.
 fn kernel() -> String {
-    rustix::system::uname().release().to_string_lossy().into_owned()
+    rustix::system::uname()
+        .release()
+        .to_string_lossy()
+        .into_owned()
 }
 
 /// The properties of a machine that labs depend on.
@@ -89,13 +100,19 @@ fn check(facts: &Facts) -> Result<(), MissingCapability> {
     if !facts.is_root {
         return Err(MissingCapability::Root);
     }
-    let missing = CAPABILITIES.iter().filter(|(capability, _)| !facts.capabilities.contains(*capability));
+    let missing = CAPABILITIES
+        .iter()
+        .filter(|(capability, _)| !facts.capabilities.contains(*capability));
     let missing: Vec<&str> = missing.map(|(_, name)| *name).collect();
     if !missing.is_empty() {
-        return Err(MissingCapability::Capabilities { missing: missing.join(" and ") });
+        return Err(MissingCapability::Capabilities {
+            missing: missing.join(" and "),
+        });
     }
     if version(&facts.kernel) < Some(MIN_KERNEL) {
-        return Err(MissingCapability::Kernel { running: facts.kernel.clone() });
+        return Err(MissingCapability::Kernel {
+            running: facts.kernel.clone(),
+        });
     }
     if facts.cgroup_root.is_none() {
         return Err(MissingCapability::CgroupV2);
@@ -106,7 +123,11 @@ fn check(facts: &Facts) -> Result<(), MissingCapability> {
     if !facts.has_ipv6 {
         return Err(MissingCapability::Ipv6);
     }
-    if !facts.filesystems.split_whitespace().any(|word| word == "bpf") {
+    if !facts
+        .filesystems
+        .split_whitespace()
+        .any(|word| word == "bpf")
+    {
         return Err(MissingCapability::BpfFilesystem);
     }
     Ok(())
@@ -143,8 +164,14 @@ mod tests {
         type Change = fn(&mut Facts);
         let cases: [(Change, &str); 8] = [
             (|f| f.is_root = false, "sudo"),
-            (|f| f.capabilities = CapabilitySet::NET_RAW, "need CAP_SYS_ADMIN and CAP_NET_ADMIN"),
-            (|f| f.kernel = "5.10.0-28-amd64".to_owned(), "Linux 5.14 or newer, this is 5.10.0-28-amd64"),
+            (
+                |f| f.capabilities = CapabilitySet::NET_RAW,
+                "need CAP_SYS_ADMIN and CAP_NET_ADMIN",
+            ),
+            (
+                |f| f.kernel = "5.10.0-28-amd64".to_owned(),
+                "Linux 5.14 or newer, this is 5.10.0-28-amd64",
+            ),
             (|f| f.kernel = "?".to_owned(), "this is ?"),
             (|f| f.cgroup_root = None, "cgroup v2"),
             (|f| f.has_tun = false, "/dev/net/tun"),

@@ -37,18 +37,32 @@ pub struct CaptureSummary {
 }
 
 impl Capture {
-    pub(crate) fn start(namespace: &Namespace, interface: &str, path: PathBuf) -> Result<Self, LabError> {
-        let context =
-            || format!("capture on {interface} (`ip link` inside of the host lists its interfaces)");
-        let socket =
-            namespace.run(|| PacketSocket::open(interface, View::Both)).context(context)?.context(context)?;
+    pub(crate) fn start(
+        namespace: &Namespace,
+        interface: &str,
+        path: PathBuf,
+    ) -> Result<Self, LabError> {
+        let context = || {
+            format!("capture on {interface} (`ip link` inside of the host lists its interfaces)")
+        };
+        let socket = namespace
+            .run(|| PacketSocket::open(interface, View::Both))
+            .context(context)?
+            .context(context)?;
         // After the socket, so that a mistyped interface does not empty an existing file.
         let file = File::create(&path).map_err(|error| write_error(&path, error))?;
         let stop = Arc::new(eventfd(0, EventfdFlags::CLOEXEC).context(context)?);
         let stopped = Arc::clone(&stop);
         let run = move || write_packets(&socket, &stopped, BufWriter::new(file));
-        let thread = thread::Builder::new().name("lab-capture".to_owned()).spawn(run).context(context)?;
-        Ok(Self { file: path, stop, thread: Some(thread) })
+        let thread = thread::Builder::new()
+            .name("lab-capture".to_owned())
+            .spawn(run)
+            .context(context)?;
+        Ok(Self {
+            file: path,
+            stop,
+            thread: Some(thread),
+        })
     }
 
     /// Writes all packets until now to the file, and ends the capture.
@@ -56,15 +70,20 @@ impl Capture {
     /// # Errors
     /// [`LabError::DiskFull`] or [`LabError::Io`] if the file could not be written.
     pub fn stop(mut self) -> Result<CaptureSummary, LabError> {
-        self.finish().map_err(|error| write_error(&self.file, error))
+        self.finish()
+            .map_err(|error| write_error(&self.file, error))
     }
 
     fn finish(&mut self) -> io::Result<CaptureSummary> {
         // None if the capture was stopped before the drop.
-        let Some(thread) = self.thread.take() else { return Ok(CaptureSummary::default()) };
+        let Some(thread) = self.thread.take() else {
+            return Ok(CaptureSummary::default());
+        };
         // This can only fail if the eventfd is at its maximum, which needs more than one write.
         let _ = rustix::io::write(&*self.stop, &1u64.to_ne_bytes());
-        thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        thread
+            .join()
+            .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     }
 }
 
@@ -82,9 +101,16 @@ fn write_packets(
     file.write_all(&file_header())?;
     let mut buffer = vec![0; SNAP_LEN as usize];
     let mut summary = CaptureSummary::default();
-    let start = if socket.has_no_link_layer()? { ETHERNET_LEN } else { 0 };
+    let start = if socket.has_no_link_layer()? {
+        ETHERNET_LEN
+    } else {
+        0
+    };
     loop {
-        let mut events = [PollFd::new(socket, PollFlags::IN), PollFd::new(stop, PollFlags::IN)];
+        let mut events = [
+            PollFd::new(socket, PollFlags::IN),
+            PollFd::new(stop, PollFlags::IN),
+        ];
         match poll(&mut events, None) {
             Ok(_) | Err(rustix::io::Errno::INTR) => {}
             Err(error) => return Err(error.into()),
@@ -94,7 +120,11 @@ fn write_packets(
             match socket.receive(&mut buffer[start..]).map(|len| start + len) {
                 Ok(len) => {
                     if start > 0 {
-                        let kind = if buffer[start] >> 4 == 4 { [0x08, 0x00] } else { [0x86, 0xdd] };
+                        let kind = if buffer[start] >> 4 == 4 {
+                            [0x08, 0x00]
+                        } else {
+                            [0x86, 0xdd]
+                        };
                         buffer[start - kind.len()..start].copy_from_slice(&kind);
                     }
                     file.write_all(&record_header(socket.last_timestamp()?, len))?;
@@ -128,11 +158,18 @@ fn file_header() -> [u8; 24] {
 }
 
 fn record_header(time: std::time::Duration, len: usize) -> [u8; 16] {
-    let len = u32::try_from(len).expect("no packet is longer than the buffer").to_le_bytes();
+    let len = u32::try_from(len)
+        .expect("no packet is longer than the buffer")
+        .to_le_bytes();
     // The 32-bit timestamp of the format ends in 2106.
-    let seconds = u32::try_from(time.as_secs()).unwrap_or(u32::MAX).to_le_bytes();
+    let seconds = u32::try_from(time.as_secs())
+        .unwrap_or(u32::MAX)
+        .to_le_bytes();
     let fields = [seconds, time.subsec_nanos().to_le_bytes(), len, len];
     let mut header = [0; 16];
-    header.chunks_exact_mut(4).zip(fields).for_each(|(place, field)| place.copy_from_slice(&field));
+    header
+        .chunks_exact_mut(4)
+        .zip(fields)
+        .for_each(|(place, field)| place.copy_from_slice(&field));
     header
 }

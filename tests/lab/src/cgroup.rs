@@ -24,7 +24,10 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The mount point of cgroup v2, if it is mounted.
 pub(crate) fn mount_point() -> Option<PathBuf> {
-    mounts::all().into_iter().find(|mount| mount.filesystem == "cgroup2").map(|mount| mount.point)
+    mounts::all()
+        .into_iter()
+        .find(|mount| mount.filesystem == "cgroup2")
+        .map(|mount| mount.point)
 }
 
 /// The root cgroup of a lab, or `None` without cgroup v2.
@@ -37,8 +40,15 @@ fn subtree(root: &Path) -> Vec<PathBuf> {
     let mut folders = Vec::new();
     let mut open = vec![root.to_owned()];
     while let Some(folder) = open.pop() {
-        let Ok(entries) = fs::read_dir(&folder) else { continue };
-        open.extend(entries.flatten().filter(|e| e.file_type().is_ok_and(|t| t.is_dir())).map(|e| e.path()));
+        let Ok(entries) = fs::read_dir(&folder) else {
+            continue;
+        };
+        open.extend(
+            entries
+                .flatten()
+                .filter(|e| e.file_type().is_ok_and(|t| t.is_dir()))
+                .map(|e| e.path()),
+        );
         folders.push(folder);
     }
     folders
@@ -46,22 +56,31 @@ fn subtree(root: &Path) -> Vec<PathBuf> {
 
 /// The process IDs of a cgroup and of all cgroups below it.
 pub(crate) fn processes(root: &Path) -> Vec<u32> {
-    let lists =
-        subtree(root).into_iter().filter_map(|folder| fs::read_to_string(folder.join("cgroup.procs")).ok());
-    lists.flat_map(|list| list.lines().filter_map(|line| line.parse().ok()).collect::<Vec<u32>>()).collect()
+    let lists = subtree(root)
+        .into_iter()
+        .filter_map(|folder| fs::read_to_string(folder.join("cgroup.procs")).ok());
+    lists
+        .flat_map(|list| {
+            list.lines()
+                .filter_map(|line| line.parse().ok())
+                .collect::<Vec<u32>>()
+        })
+        .collect()
 }
 
 /// Moves a process into a cgroup of a lab.
 pub(crate) fn adopt(lab: &LabName, group: &str, process: u32) -> Result<(), LabError> {
     let folder = lab_folder(lab).ok_or(crate::MissingCapability::CgroupV2)?;
     let path = folder.join(group).join("cgroup.procs");
-    fs::write(&path, process.to_string()).context(|| format!("write {process} to {}", path.display()))
+    fs::write(&path, process.to_string())
+        .context(|| format!("write {process} to {}", path.display()))
 }
 
 /// Pauses or resumes all processes of a cgroup and of those below it.
 pub(crate) fn freeze(root: &Path, frozen: bool) -> Result<(), LabError> {
     let path = root.join("cgroup.freeze");
-    fs::write(&path, if frozen { "1" } else { "0" }).context(|| format!("write {}", path.display()))?;
+    fs::write(&path, if frozen { "1" } else { "0" })
+        .context(|| format!("write {}", path.display()))?;
     wait_for(root, "frozen", u8::from(frozen))
 }
 
@@ -93,7 +112,10 @@ fn wait_for(root: &Path, key: &str, value: u8) -> Result<(), LabError> {
         let left = deadline.saturating_duration_since(Instant::now());
         if left.is_zero() {
             let what = format!("{wanted:?} in {}", path.display());
-            return Err(LabError::TimedOut { what, seconds: KILL_TIMEOUT.as_secs() });
+            return Err(LabError::TimedOut {
+                what,
+                seconds: KILL_TIMEOUT.as_secs(),
+            });
         }
         let timeout = Timespec::try_from(left).expect("ten seconds fit a timespec");
         match poll(&mut [PollFd::new(&file, PollFlags::PRI)], Some(&timeout)) {
@@ -122,7 +144,8 @@ pub(crate) fn remove(root: &Path) -> Result<(), LabError> {
         kill(root)?;
         match remove_subtree(root) {
             // A new process was started after the kill.
-            Err(error) if error.kind() == io::ErrorKind::ResourceBusy && Instant::now() < deadline => {}
+            Err(error)
+                if error.kind() == io::ErrorKind::ResourceBusy && Instant::now() < deadline => {}
             outcome => break outcome.context(|| format!("remove cgroup {}", root.display()))?,
         }
     }

@@ -101,24 +101,45 @@ impl Deployment {
         let nodes: Vec<Host> = (1..=spec.nodes)
             .map(|number| lab.host(&format!("{cluster}{number}")))
             .collect::<Result<_, _>>()?;
-        let first = nodes.first().ok_or_else(|| DeploymentError::NoSuchCluster(cluster.to_owned()))?;
+        let first = nodes
+            .first()
+            .ok_or_else(|| DeploymentError::NoSuchCluster(cluster.to_owned()))?;
 
         let manifests_copy = first.data_folder()?.join("manifests");
         let manifests = manifest::read(manifests)?;
         manifest::write_all(&manifests, &manifests_copy)?;
-        let apiservers =
-            apiserver::start_all(&nodes, lab.spec(), spec, programs, &manifests_copy, flags.apiservers)?;
+        let apiservers = apiserver::start_all(
+            &nodes,
+            lab.spec(),
+            spec,
+            programs,
+            &manifests_copy,
+            flags.apiservers,
+        )?;
 
-        let stores = apiservers.iter().map(|replica| replica.url.as_str()).collect::<Vec<_>>().join(",");
+        let stores = apiservers
+            .iter()
+            .map(|replica| replica.url.as_str())
+            .collect::<Vec<_>>()
+            .join(",");
         let data = &apiservers[0].data;
         let start = |(node, number)| {
             let certificates = agent_certificate(node, programs, data)?;
             let mut command = agent_command(node, cluster, spec.number, programs, &certificates)?;
-            command.args(["--kvstore-endpoint", &stores]).args(flags.agents);
-            let pod_cidrs = ClusterAddresses::new(spec.number, spec.pod_cidr_number).node(number).pod_cidrs();
-            let chained_subnets =
-                flags.agents.contains(&"--chained").then(|| pod_cidrs.map(|cidr| cidr.to_string()));
-            Ok::<_, DeploymentError>(Agent { chained_subnets, ..Agent::start(node, command)? })
+            command
+                .args(["--kvstore-endpoint", &stores])
+                .args(flags.agents);
+            let pod_cidrs = ClusterAddresses::new(spec.number, spec.pod_cidr_number)
+                .node(number)
+                .pod_cidrs();
+            let chained_subnets = flags
+                .agents
+                .contains(&"--chained")
+                .then(|| pod_cidrs.map(|cidr| cidr.to_string()));
+            Ok::<_, DeploymentError>(Agent {
+                chained_subnets,
+                ..Agent::start(node, command)?
+            })
         };
         let agents: Vec<Agent> = nodes.iter().zip(1..).map(start).collect::<Result<_, _>>()?;
         let mut deployment = Self {
@@ -131,8 +152,13 @@ impl Deployment {
         for agent in &mut deployment.agents {
             wait_for_socket(&mut agent.process, "landbridge-agent", &agent.socket)?;
         }
-        deployment.pods =
-            kubelet::run_pods(lab, &deployment.agents, programs, &manifests, &deployment.manifests)?;
+        deployment.pods = kubelet::run_pods(
+            lab,
+            &deployment.agents,
+            programs,
+            &manifests,
+            &deployment.manifests,
+        )?;
         Ok(deployment)
     }
 
@@ -150,7 +176,10 @@ impl Deployment {
     /// # Panics
     /// Never, because a cluster has an apiserver.
     pub fn admin_socket(&self) -> PathBuf {
-        self.apiservers.last().expect("a cluster has an apiserver").admin_socket()
+        self.apiservers
+            .last()
+            .expect("a cluster has an apiserver")
+            .admin_socket()
     }
 
     /// The data directory of the first apiserver. Certificates are in `pki`.
@@ -168,8 +197,14 @@ impl Deployment {
     /// # Errors
     /// [`DeploymentError::NoSuchPod`] if the cluster runs none with this name.
     pub fn pod(&self, name: &str) -> Result<&RunningPod, DeploymentError> {
-        let missing = || DeploymentError::NoSuchPod { cluster: self.cluster.clone(), pod: name.to_owned() };
-        self.pods.iter().find(|pod| pod.name() == name).ok_or_else(missing)
+        let missing = || DeploymentError::NoSuchPod {
+            cluster: self.cluster.clone(),
+            pod: name.to_owned(),
+        };
+        self.pods
+            .iter()
+            .find(|pod| pod.name() == name)
+            .ok_or_else(missing)
     }
 
     pub fn nodes(&self) -> impl Iterator<Item = &Host> {
@@ -198,8 +233,12 @@ impl Deployment {
     /// [`DeploymentError`] if one does not become ready.
     pub fn restart_apiserver(&mut self) -> Result<(), DeploymentError> {
         // One alone would wait for the others.
-        self.apiservers.iter_mut().try_for_each(|replica| replica.process.restart())?;
-        self.apiservers.iter_mut().try_for_each(Apiserver::wait_until_ready)
+        self.apiservers
+            .iter_mut()
+            .try_for_each(|replica| replica.process.restart())?;
+        self.apiservers
+            .iter_mut()
+            .try_for_each(Apiserver::wait_until_ready)
     }
 
     /// Kills the apiserver on a node (SIGKILL), which may then be started with [`Self::restart_replica`].
@@ -236,8 +275,14 @@ impl Deployment {
     }
 
     fn replica(&mut self, node: &str) -> Result<&mut Apiserver, DeploymentError> {
-        let missing = || DeploymentError::NoSuchNode { cluster: self.cluster.clone(), node: node.to_owned() };
-        self.apiservers.iter_mut().find(|replica| replica.node.name() == node).ok_or_else(missing)
+        let missing = || DeploymentError::NoSuchNode {
+            cluster: self.cluster.clone(),
+            node: node.to_owned(),
+        };
+        self.apiservers
+            .iter_mut()
+            .find(|replica| replica.node.name() == node)
+            .ok_or_else(missing)
     }
 
     /// Kills the only apiserver (SIGKILL), deletes all data of its store, and starts it again.
@@ -246,7 +291,10 @@ impl Deployment {
     /// [`DeploymentError`] if the data cannot be deleted, or the apiserver does not become ready.
     pub fn lose_store(&mut self) -> Result<(), DeploymentError> {
         let [apiserver] = &mut self.apiservers[..] else {
-            return Err(DeploymentError::NoSuchCluster(format!("{} with one apiserver", self.cluster)));
+            return Err(DeploymentError::NoSuchCluster(format!(
+                "{} with one apiserver",
+                self.cluster
+            )));
         };
         apiserver.process.kill()?;
         let store = apiserver.data.join("store");
@@ -259,8 +307,10 @@ impl Deployment {
     /// # Errors
     /// [`DeploymentError`] if there is no such node, or the agent does not become ready.
     pub fn restart_agent(&mut self, index: usize) -> Result<(), DeploymentError> {
-        let missing =
-            || DeploymentError::NoSuchNode { cluster: self.cluster.clone(), node: index.to_string() };
+        let missing = || DeploymentError::NoSuchNode {
+            cluster: self.cluster.clone(),
+            node: index.to_string(),
+        };
         let agent = self.agents.get_mut(index).ok_or_else(missing)?;
         agent.process.restart()?;
         wait_for_socket(&mut agent.process, "landbridge-agent", &agent.socket)
@@ -301,11 +351,19 @@ impl Deployment {
 
     /// The last lines of each program's log, to show with an error.
     pub fn log_tails(&self) -> String {
-        let agents = self.agents.iter().map(|agent| (agent.node.name(), &agent.process));
-        let apiservers = self.apiservers.iter().map(|replica| ("apiserver", &replica.process));
+        let agents = self
+            .agents
+            .iter()
+            .map(|agent| (agent.node.name(), &agent.process));
+        let apiservers = self
+            .apiservers
+            .iter()
+            .map(|replica| ("apiserver", &replica.process));
         let processes = apiservers.chain(agents);
         let tails: Vec<String> = processes
-            .map(|(name, process)| format!("{}, {name}:\n{}", self.cluster, last_lines(&process.log())))
+            .map(|(name, process)| {
+                format!("{}, {name}:\n{}", self.cluster, last_lines(&process.log()))
+            })
             .collect();
         tails.join("\n")
     }
@@ -344,12 +402,31 @@ fn agent_command(
 ) -> Result<Command, DeploymentError> {
     let data = node.data_folder()?;
     let mut command = node.command(programs.agent())?;
-    command.args(["--cluster", cluster, "--cluster-id", &cluster_id.to_string(), "--node", node.name()]);
+    command.args([
+        "--cluster",
+        cluster,
+        "--cluster-id",
+        &cluster_id.to_string(),
+        "--node",
+        node.name(),
+    ]);
     command.arg("--tls-ca").arg(certificates.join("ca.crt"));
-    command.arg("--tls-cert").arg(certificates.join("client.crt"));
-    command.arg("--tls-key").arg(certificates.join("client.key"));
-    command.arg("--socket").arg(data.join("agent.sock")).arg("--state-dir").arg(data.join("agent"));
-    command.arg("--bpf-dir").arg(node.bpf_folder()?).arg("--cgroup").arg(node.cgroup());
+    command
+        .arg("--tls-cert")
+        .arg(certificates.join("client.crt"));
+    command
+        .arg("--tls-key")
+        .arg(certificates.join("client.key"));
+    command
+        .arg("--socket")
+        .arg(data.join("agent.sock"))
+        .arg("--state-dir")
+        .arg(data.join("agent"));
+    command
+        .arg("--bpf-dir")
+        .arg(node.bpf_folder()?)
+        .arg("--cgroup")
+        .arg(node.cgroup());
     command.arg("--hubble-socket").arg(data.join("hubble.sock"));
     Ok(command)
 }
@@ -362,8 +439,14 @@ pub(crate) fn issue_certificate(
     out: &Path,
 ) -> Result<(), DeploymentError> {
     let mut issue = Command::new(programs.apiserver());
-    issue.arg("certificate").arg("--data-dir").arg(apiserver_data);
-    issue.args(["--user", &format!("agent-{node}")]).arg("--out").arg(out);
+    issue
+        .arg("certificate")
+        .arg("--data-dir")
+        .arg(apiserver_data);
+    issue
+        .args(["--user", &format!("agent-{node}")])
+        .arg("--out")
+        .arg(out);
     run_to_end("landbridge-apiserver certificate", &mut issue).map(drop)
 }
 

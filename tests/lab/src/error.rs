@@ -27,15 +27,25 @@ pub enum LabError {
     #[error("no process has the ID {0}: use the ID of a running process")]
     NoSuchProcess(u32),
     /// The data folder of the lab exists already.
-    #[error("{0} exists and belongs to no lab: move it away, or name another folder in LANDBRIDGE_LAB_DIR")]
+    #[error(
+        "{0} exists and belongs to no lab: move it away, or name another folder in LANDBRIDGE_LAB_DIR"
+    )]
     DataInTheWay(PathBuf),
     /// A signal arrived while the lab was being built.
     #[error("interrupted")]
     Interrupted,
     #[error("lab {lab} has no host {host:?}: its hosts are {known}")]
-    NoSuchHost { lab: LabName, host: String, known: String },
+    NoSuchHost {
+        lab: LabName,
+        host: String,
+        known: String,
+    },
     #[error("lab {lab} has no link {link:?}: use the name of a node or cluster, which are {known}")]
-    NoSuchLink { lab: LabName, link: String, known: String },
+    NoSuchLink {
+        lab: LabName,
+        link: String,
+        known: String,
+    },
     #[error("invalid link settings: {0}")]
     InvalidImpairment(String),
     #[error(
@@ -43,7 +53,10 @@ pub enum LabError {
     )]
     DiskFull { path: PathBuf },
     #[error("interface {interface} is up but has no carrier after {} s: see `ip -d link`", .timeout.as_secs())]
-    NoCarrier { interface: String, timeout: std::time::Duration },
+    NoCarrier {
+        interface: String,
+        timeout: std::time::Duration,
+    },
     #[error("cannot {action}")]
     Io {
         /// A verb and its object, such as "open /dev/net/tun".
@@ -57,7 +70,10 @@ pub enum LabError {
         source: rtnetlink::Error,
     },
     #[error("cannot read {path}, maybe another version wrote it: move it away to forget the lab")]
-    BadRecord { path: PathBuf, source: serde_json::Error },
+    BadRecord {
+        path: PathBuf,
+        source: serde_json::Error,
+    },
     #[error("ping on {host} sent nothing: {output}")]
     Ping { host: String, output: String },
     #[error(
@@ -87,16 +103,24 @@ pub(crate) trait IoContext<T> {
 
 impl<T, E: Into<io::Error>> IoContext<T> for Result<T, E> {
     fn context(self, action: impl FnOnce() -> String) -> Result<T, LabError> {
-        self.map_err(|error| LabError::Io { action: action(), source: error.into() })
+        self.map_err(|error| LabError::Io {
+            action: action(),
+            source: error.into(),
+        })
     }
 }
 
 /// Returns [`LabError::DiskFull`] if that is why `path` cannot be written.
 pub(crate) fn write_error(path: &std::path::Path, error: io::Error) -> LabError {
     if error.kind() == io::ErrorKind::StorageFull {
-        return LabError::DiskFull { path: path.to_owned() };
+        return LabError::DiskFull {
+            path: path.to_owned(),
+        };
     }
-    LabError::Io { action: format!("write {}", path.display()), source: error }
+    LabError::Io {
+        action: format!("write {}", path.display()),
+        source: error,
+    }
 }
 
 /// Lines of a program's log that errors show.

@@ -61,7 +61,14 @@ impl EtcdMember {
     /// A cluster of one member with these addresses.
     pub fn new(client_url: String, peer_url: String, data_dir: PathBuf) -> Self {
         let (name, initial_cluster) = ("default".to_owned(), format!("default={peer_url}"));
-        Self { name, client_url, peer_url, data_dir, initial_cluster, ports: Arc::default() }
+        Self {
+            name,
+            client_url,
+            peer_url,
+            data_dir,
+            initial_cluster,
+            ports: Arc::default(),
+        }
     }
 
     /// Plans a cluster of one member on loopback, with its data in `folder`.
@@ -71,8 +78,13 @@ impl EtcdMember {
     pub fn single(folder: &Path) -> Result<Self, LabError> {
         let member = Self::cluster(folder, 1)?.remove(0);
         // The name that etcd has without `--name`, as in `new`.
-        let (name, initial_cluster) = ("default".to_owned(), format!("default={}", member.peer_url));
-        Ok(Self { name, initial_cluster, ..member })
+        let (name, initial_cluster) =
+            ("default".to_owned(), format!("default={}", member.peer_url));
+        Ok(Self {
+            name,
+            initial_cluster,
+            ..member
+        })
     }
 
     /// Plans a cluster of `size` members on loopback, with their data in `folder`.
@@ -97,8 +109,10 @@ impl EtcdMember {
                 ports: Arc::new(ports),
             });
         }
-        let all: Vec<String> =
-            members.iter().map(|member| format!("{}={}", member.name, member.peer_url)).collect();
+        let all: Vec<String> = members
+            .iter()
+            .map(|member| format!("{}={}", member.name, member.peer_url))
+            .collect();
         for member in &mut members {
             member.initial_cluster = all.join(",");
         }
@@ -114,15 +128,27 @@ impl EtcdMember {
         let socket = folder.path().join("notify");
         let notifications =
             UnixDatagram::bind(&socket).context(|| format!("listen on {}", socket.display()))?;
-        notifications.set_read_timeout(Some(POLL_INTERVAL)).context(|| "set a timeout".to_owned())?;
+        notifications
+            .set_read_timeout(Some(POLL_INTERVAL))
+            .context(|| "set a timeout".to_owned())?;
 
         command
             .env("NOTIFY_SOCKET", &socket)
             .args(["--name", &self.name])
             .arg("--data-dir")
             .arg(&self.data_dir);
-        command.args(["--listen-client-urls", &self.client_url, "--advertise-client-urls", &self.client_url]);
-        command.args(["--listen-peer-urls", &self.peer_url, "--initial-advertise-peer-urls", &self.peer_url]);
+        command.args([
+            "--listen-client-urls",
+            &self.client_url,
+            "--advertise-client-urls",
+            &self.client_url,
+        ]);
+        command.args([
+            "--listen-peer-urls",
+            &self.peer_url,
+            "--initial-advertise-peer-urls",
+            &self.peer_url,
+        ]);
         command.args(["--initial-cluster", &self.initial_cluster]);
         let log = self.data_dir.with_extension("log");
         if let Some(folder) = log.parent() {
@@ -172,8 +198,10 @@ impl Etcd {
                 .map(|address| format!("{scheme}://{}", SocketAddr::new(address, port)))
                 .unwrap_or_default()
         };
-        let all: Vec<_> =
-            nodes.iter().map(|node| format!("{}={}", node.name(), url("http", node, 2480))).collect();
+        let all: Vec<_> = nodes
+            .iter()
+            .map(|node| format!("{}={}", node.name(), url("http", node, 2480)))
+            .collect();
         let mut members = Vec::new();
         for node in nodes {
             let member = EtcdMember::new(
@@ -184,8 +212,12 @@ impl Etcd {
             let mut command = node.command(program()?)?;
             command.args(flags);
             members.push(
-                EtcdMember { name: node.name().to_owned(), initial_cluster: all.join(","), ..member }
-                    .spawn(command)?,
+                EtcdMember {
+                    name: node.name().to_owned(),
+                    initial_cluster: all.join(","),
+                    ..member
+                }
+                .spawn(command)?,
             );
         }
         members.iter_mut().try_for_each(Self::wait_until_ready)?;
@@ -222,11 +254,17 @@ impl Etcd {
                 // An error means: nothing within POLL_INTERVAL.
                 Err(_) if self.process.wait(Duration::ZERO).is_ok() => {
                     let log = last_lines(&self.process.log());
-                    return Err(LabError::ProgramEnded { program: "etcd".to_owned(), log });
+                    return Err(LabError::ProgramEnded {
+                        program: "etcd".to_owned(),
+                        log,
+                    });
                 }
                 Err(_) if Instant::now() >= deadline => {
                     let what = format!("etcd at {}", self.endpoint);
-                    return Err(LabError::TimedOut { what, seconds: START_TIMEOUT.as_secs() });
+                    return Err(LabError::TimedOut {
+                        what,
+                        seconds: START_TIMEOUT.as_secs(),
+                    });
                 }
                 Ok(_) | Err(_) => {}
             }

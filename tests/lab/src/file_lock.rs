@@ -25,12 +25,20 @@ impl FileLock {
     pub(crate) fn acquire(path: &Path, timeout: Duration) -> Result<Self, LabError> {
         let deadline = Instant::now() + timeout;
         loop {
-            if let Some(lock) = Self::try_create(path).context(|| format!("lock {}", path.display()))? {
+            if let Some(lock) =
+                Self::try_create(path).context(|| format!("lock {}", path.display()))?
+            {
                 return Ok(lock);
             }
             if Instant::now() >= deadline {
-                let what = format!("the lock {0}; `fuser {0}` shows which process has it", path.display());
-                return Err(LabError::TimedOut { what, seconds: timeout.as_secs() });
+                let what = format!(
+                    "the lock {0}; `fuser {0}` shows which process has it",
+                    path.display()
+                );
+                return Err(LabError::TimedOut {
+                    what,
+                    seconds: timeout.as_secs(),
+                });
             }
             thread::sleep(RETRY_INTERVAL);
         }
@@ -38,7 +46,13 @@ impl FileLock {
 
     /// Locks a file, and creates it if it does not exist. Returns `None` if another process has the lock.
     pub(crate) fn try_create(path: &Path) -> io::Result<Option<Self>> {
-        Self::try_lock(OpenOptions::new().write(true).create(true).truncate(false).open(path)?)
+        Self::try_lock(
+            OpenOptions::new()
+                .write(true)
+                .create(true)
+                .truncate(false)
+                .open(path)?,
+        )
     }
 
     /// Locks an existing file. Returns `None` if another process has the lock.

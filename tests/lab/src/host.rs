@@ -78,14 +78,18 @@ impl Host {
     pub fn addresses(&self) -> Option<[std::net::IpAddr; 2]> {
         match self.plan.place {
             Place::Node(addresses) => Some(addresses.underlay()),
-            Place::Pod { addresses, number, .. } => Some(addresses.pod(number)),
+            Place::Pod {
+                addresses, number, ..
+            } => Some(addresses.pod(number)),
             Place::Elsewhere => None,
         }
     }
 
     /// The underlay address of a node: IPv4, or IPv6 in a lab without IPv4. `None` for other hosts.
     pub fn address(&self) -> Option<std::net::IpAddr> {
-        let Place::Node(_) = self.plan.place else { return None };
+        let Place::Node(_) = self.plan.place else {
+            return None;
+        };
         Some(self.plan.interfaces.first()?.addresses.first()?.address)
     }
 
@@ -116,8 +120,10 @@ impl Host {
     /// [`LabError::Io`] if the host is gone.
     pub fn command(&self, program: impl AsRef<OsStr>) -> Result<Command, LabError> {
         let procs = self.leaf_cgroup.join("cgroup.procs");
-        let procs =
-            OpenOptions::new().write(true).open(&procs).context(|| format!("open {}", procs.display()))?;
+        let procs = OpenOptions::new()
+            .write(true)
+            .open(&procs)
+            .context(|| format!("open {}", procs.display()))?;
         let mut command = Command::new(program);
         enter_before_exec(&mut command, self.namespace.fd(), procs);
         Ok(command)
@@ -132,7 +138,10 @@ impl Host {
         program: &str,
         args: impl IntoIterator<Item = A>,
     ) -> Result<Output, LabError> {
-        self.command(program)?.args(args).output().context(|| format!("run {program} in {}", self.name()))
+        self.command(program)?
+            .args(args)
+            .output()
+            .context(|| format!("run {program} in {}", self.name()))
     }
 
     /// Starts a program on the host. Its output goes to [`Process::log_path`], a file named after `name`.
@@ -154,7 +163,9 @@ impl Host {
     /// # Errors
     /// [`LabError::Io`] if the namespace cannot be entered.
     pub fn inside<T: Send>(&self, work: impl FnOnce() -> T + Send) -> Result<T, LabError> {
-        self.namespace.run(work).context(|| format!("enter the namespace of {}", self.name()))
+        self.namespace
+            .run(work)
+            .context(|| format!("enter the namespace of {}", self.name()))
     }
 
     /// Captures the packets of an interface into a pcap file.
@@ -184,10 +195,17 @@ impl Host {
         frames: &[impl AsRef<[u8]> + Sync],
     ) -> Result<Duration, LabError> {
         let send = || {
-            let (socket, start) = (PacketSocket::open(interface, View::Nothing)?, Instant::now());
-            frames.iter().try_for_each(|frame| socket.send(frame.as_ref())).map(|()| start.elapsed())
+            let (socket, start) = (
+                PacketSocket::open(interface, View::Nothing)?,
+                Instant::now(),
+            );
+            frames
+                .iter()
+                .try_for_each(|frame| socket.send(frame.as_ref()))
+                .map(|()| start.elapsed())
         };
-        self.inside(send)?.context(|| format!("send a frame through {interface} of {}", self.name()))
+        self.inside(send)?
+            .context(|| format!("send a frame through {interface} of {}", self.name()))
     }
 
     /// The process IDs of the host, and of the pods of a node.
@@ -229,7 +247,10 @@ impl Host {
     }
 }
 
-#[expect(unsafe_code, reason = "few functions may be called between fork and exec")]
+#[expect(
+    unsafe_code,
+    reason = "few functions may be called between fork and exec"
+)]
 fn enter_before_exec(command: &mut Command, namespace: Arc<OwnedFd>, mut cgroup_procs: File) {
     let enter = move || -> io::Result<()> {
         move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))?;
@@ -239,7 +260,10 @@ fn enter_before_exec(command: &mut Command, namespace: Arc<OwnedFd>, mut cgroup_
     unsafe { command.pre_exec(enter) };
 }
 
-#[expect(unsafe_code, reason = "few functions may be called between fork and exec")]
+#[expect(
+    unsafe_code,
+    reason = "few functions may be called between fork and exec"
+)]
 fn leave_terminal_before_exec(command: &mut Command) {
     // SAFETY: the closure makes one system call, and neither allocates nor takes a lock.
     unsafe { command.pre_exec(|| Ok(rustix::process::setsid().map(drop)?)) };

@@ -16,7 +16,10 @@ impl Keeper {
     /// Returns the process `id`, if it runs.
     pub(crate) fn find(id: u32) -> Option<Self> {
         let stat = fs::read_to_string(format!("/proc/{id}/stat")).ok()?;
-        Some(Self { id, start_time: parse_start_time(&stat)? })
+        Some(Self {
+            id,
+            start_time: parse_start_time(&stat)?,
+        })
     }
 
     pub(crate) fn is_alive(self) -> bool {
@@ -32,7 +35,11 @@ fn parse_start_time(stat: &str) -> Option<u64> {
     let (_, after_name) = stat.rsplit_once(") ")?;
     let mut fields = after_name.split(' ');
     let state = fields.next()?;
-    if state == "Z" { None } else { fields.nth(18)?.parse().ok() }
+    if state == "Z" {
+        None
+    } else {
+        fields.nth(18)?.parse().ok()
+    }
 }
 
 #[cfg(test)]
@@ -43,7 +50,13 @@ mod tests {
     fn a_later_process_with_the_same_id_does_not_match() {
         let own = Keeper::find(std::process::id()).unwrap();
         assert!(own.is_alive());
-        assert!(!Keeper { start_time: own.start_time + 1, ..own }.is_alive());
+        assert!(
+            !Keeper {
+                start_time: own.start_time + 1,
+                ..own
+            }
+            .is_alive()
+        );
         assert_eq!(Keeper::find(u32::MAX), None);
     }
 
@@ -51,6 +64,9 @@ mod tests {
     fn the_start_time_is_found_after_a_name_with_parentheses() {
         let fields = "S 1 5 5 0 -1 4194560 100 0 0 0 1 2 0 0 20 0 1 0 4711 1000";
         assert_eq!(parse_start_time(&format!("5 (a) b) {fields}")), Some(4711));
-        assert_eq!(parse_start_time(&format!("5 (a) {}", fields.replace('S', "Z"))), None);
+        assert_eq!(
+            parse_start_time(&format!("5 (a) {}", fields.replace('S', "Z"))),
+            None
+        );
     }
 }

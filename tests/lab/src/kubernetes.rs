@@ -31,7 +31,9 @@ use crate::{DeploymentError, Host, Lab, LabError, PodWiring, Programs};
 
 pub(crate) use self::cgroups::remove_v1 as remove_v1_cgroups;
 pub(crate) use self::image::BUSYBOX;
-pub use self::image::{BUSYBOX_IMAGE, ContainerImage, install_busybox, install_program, write_images};
+pub use self::image::{
+    BUSYBOX_IMAGE, ContainerImage, install_busybox, install_program, write_images,
+};
 pub use self::programs::KubernetesPrograms;
 
 /// Objects of a new cluster need seconds, but the machine may be busy.
@@ -56,7 +58,10 @@ pub enum PodNetwork {
 
 impl PodNetwork {
     const fn is_landbridge(self) -> bool {
-        matches!(self, Self::Landbridge | Self::DirectLandbridge | Self::EdgeLandbridge)
+        matches!(
+            self,
+            Self::Landbridge | Self::DirectLandbridge | Self::EdgeLandbridge
+        )
     }
 }
 
@@ -89,14 +94,21 @@ impl Kubernetes {
         let spec = lab.spec().clusters.iter().find(|spec| spec.name == cluster);
         let spec = spec.ok_or_else(|| DeploymentError::NoSuchCluster(cluster.to_owned()))?;
         if lab.spec().pods != PodWiring::Unwired {
-            let reason = "the routes of PodWiring::Routed do not fit the pod CIDRs that Kubernetes assigns";
+            let reason =
+                "the routes of PodWiring::Routed do not fit the pod CIDRs that Kubernetes assigns";
             return Err(LabError::InvalidSpec(reason.to_owned()).into());
         }
-        let addresses = lab.cluster(cluster).expect("a cluster with a spec has addresses");
+        let addresses = lab
+            .cluster(cluster)
+            .expect("a cluster with a spec has addresses");
         let host = |number: u8| lab.host(&format!("{cluster}{number}"));
         let control_plane =
             ControlPlane::start(host(1)?, addresses, cluster, landbridge, kubernetes.clone())?;
-        let mut this = Self { cluster: cluster.to_owned(), nodes: Vec::new(), control_plane };
+        let mut this = Self {
+            cluster: cluster.to_owned(),
+            nodes: Vec::new(),
+            control_plane,
+        };
         if network.is_landbridge() {
             this.start_landbridge(landbridge, spec.number)?;
         }
@@ -107,7 +119,10 @@ impl Kubernetes {
             lab: lab.spec().name.clone(),
             landbridge: landbridge.clone(),
             kubernetes: kubernetes.clone(),
-            kubeconfig: this.control_plane.pki.kubeconfig(cluster, &this.control_plane.url()),
+            kubeconfig: this
+                .control_plane
+                .pki
+                .kubeconfig(cluster, &this.control_plane.url()),
             ca: this.control_plane.pki.ca.clone(),
         };
         for number in 2..=spec.nodes {
@@ -115,7 +130,9 @@ impl Kubernetes {
             if network.is_landbridge() {
                 let settings: &[_] = match network {
                     PodNetwork::DirectLandbridge => &[("ROUTING", "direct")],
-                    PodNetwork::EdgeLandbridge => &[("ACCELERATION", "native"), ("FORWARDING_MODE", "dsr")],
+                    PodNetwork::EdgeLandbridge => {
+                        &[("ACCELERATION", "native"), ("FORWARDING_MODE", "dsr")]
+                    }
                     _ => &[],
                 };
                 node.install_agent(
@@ -130,7 +147,8 @@ impl Kubernetes {
         }
         // A kubelet that has to create its Node object itself can stay NotReady for minutes on a busy machine.
         let names = this.nodes.iter().map(|node| node.host.name());
-        let objects = names.map(|name| format!("apiVersion: v1\nkind: Node\nmetadata: {{name: {name}}}\n"));
+        let objects =
+            names.map(|name| format!("apiVersion: v1\nkind: Node\nmetadata: {{name: {name}}}\n"));
         this.apply(&objects.collect::<Vec<_>>().join("---\n"))?;
         this.apply(DNS_MANIFEST)?;
         if matches!(
@@ -147,7 +165,10 @@ impl Kubernetes {
             }
             if network != PodNetwork::DirectLandbridge {
                 for (node, pod_cidrs) in this.nodes.iter().zip(&pod_cidrs) {
-                    node.install_reference_plugins(pod_cidrs, network == PodNetwork::RoutedReference)?;
+                    node.install_reference_plugins(
+                        pod_cidrs,
+                        network == PodNetwork::RoutedReference,
+                    )?;
                 }
             }
         }
@@ -155,10 +176,16 @@ impl Kubernetes {
             node.power_on()?;
         }
         // The kubelet reports this after containerd has started.
-        this.wait_for("jsonpath={.status.nodeInfo.operatingSystem}=linux", &["node", "--all"])?;
+        this.wait_for(
+            "jsonpath={.status.nodeInfo.operatingSystem}=linux",
+            &["node", "--all"],
+        )?;
         if network != PodNetwork::None {
             this.wait_for("condition=Ready", &["node", "--all"])?;
-            this.wait_for("condition=Available", &["deployment/coredns", "--namespace=kube-system"])?;
+            this.wait_for(
+                "condition=Available",
+                &["deployment/coredns", "--namespace=kube-system"],
+            )?;
         }
         Ok(this)
     }
@@ -166,7 +193,11 @@ impl Kubernetes {
     /// Where nodes have cgroup v2: the value of `cgroup.hostRoot` in a chart.
     pub fn cgroup_root() -> &'static str {
         const HYBRID: &str = "/sys/fs/cgroup/unified";
-        if Path::new(HYBRID).exists() { HYBRID } else { "/sys/fs/cgroup" }
+        if Path::new(HYBRID).exists() {
+            HYBRID
+        } else {
+            "/sys/fs/cgroup"
+        }
     }
 
     pub fn cluster(&self) -> &str {
@@ -185,7 +216,12 @@ impl Kubernetes {
     pub fn open_to_machine(&self) -> Result<PathBuf, LabError> {
         let address = forward::forward(self.control_plane(), self.control_plane.api_server)?;
         let path = self.control_plane.folder().join("kubeconfig-of-machine");
-        write(&path, self.control_plane.pki.kubeconfig(&self.cluster, &format!("https://{address}")))?;
+        write(
+            &path,
+            self.control_plane
+                .pki
+                .kubeconfig(&self.cluster, &format!("https://{address}")),
+        )?;
         Ok(path)
     }
 
@@ -222,8 +258,15 @@ impl Kubernetes {
     pub fn apply(&self, manifest: &str) -> Result<(), DeploymentError> {
         let context = || "hand a manifest to kubectl".to_owned();
         let mut input = tempfile::tempfile().context(context)?;
-        input.write_all(manifest.as_bytes()).and_then(|()| input.rewind()).context(context)?;
-        run_kubectl(self.kubectl_command(&["apply", "--filename", "-"])?.stdin(input)).map(drop)
+        input
+            .write_all(manifest.as_bytes())
+            .and_then(|()| input.rewind())
+            .context(context)?;
+        run_kubectl(
+            self.kubectl_command(&["apply", "--filename", "-"])?
+                .stdin(input),
+        )
+        .map(drop)
     }
 
     /// Waits until objects have a condition, with `kubectl wait`.
@@ -235,7 +278,10 @@ impl Kubernetes {
         let args = [&["wait", &condition, WAIT_TIMEOUT], objects].concat();
         self.kubectl(&args)
             .map(drop)
-            .map_err(|error| DeploymentError::NotReady { reason: error.to_string(), logs: self.log_tails() })
+            .map_err(|error| DeploymentError::NotReady {
+                reason: error.to_string(),
+                logs: self.log_tails(),
+            })
     }
 
     /// Kills all processes of a node at once, as a power failure does.
@@ -272,7 +318,11 @@ impl Kubernetes {
     ///
     /// # Errors
     /// [`DeploymentError::NoSuchNode`], or [`LabError::Io`] if the node is off.
-    pub fn node_command(&self, node: &str, program: impl AsRef<OsStr>) -> Result<Command, DeploymentError> {
+    pub fn node_command(
+        &self,
+        node: &str,
+        program: impl AsRef<OsStr>,
+    ) -> Result<Command, DeploymentError> {
         Ok(self.nodes[self.position(node)?].command(program)?)
     }
 
@@ -284,7 +334,9 @@ impl Kubernetes {
         for node in &self.nodes {
             let input = File::open(archive).map_err(DeploymentError::file("open", archive))?;
             let mut import = node.command("/opt/kubernetes/ctr")?;
-            import.args(["--namespace", "k8s.io", "images", "import", "-"]).stdin(input);
+            import
+                .args(["--namespace", "k8s.io", "images", "import", "-"])
+                .stdin(input);
             run_to_end("ctr images import", &mut import)?;
         }
         Ok(())
@@ -293,30 +345,68 @@ impl Kubernetes {
     /// Path and end of each log, to show with an error.
     pub fn log_tails(&self) -> String {
         let nodes = self.nodes.iter().map(Node::log_tails);
-        [self.control_plane.log_tails()].into_iter().chain(nodes).collect()
+        [self.control_plane.log_tails()]
+            .into_iter()
+            .chain(nodes)
+            .collect()
     }
 
-    fn start_landbridge(&mut self, programs: &Programs, cluster_id: u8) -> Result<(), DeploymentError> {
+    fn start_landbridge(
+        &mut self,
+        programs: &Programs,
+        cluster_id: u8,
+    ) -> Result<(), DeploymentError> {
         let mut command = self.control_plane.host.command(programs.apiserver())?;
-        command.args(["serve", "--cluster", &self.cluster, "--cluster-id", &cluster_id.to_string()]);
+        command.args([
+            "serve",
+            "--cluster",
+            &self.cluster,
+            "--cluster-id",
+            &cluster_id.to_string(),
+        ]);
         command.arg("--kubeconfig").arg(self.kubeconfig());
-        command.arg("--data-dir").arg(self.landbridge_data()).arg("--admin-socket").arg(self.admin_socket());
+        command
+            .arg("--data-dir")
+            .arg(self.landbridge_data())
+            .arg("--admin-socket")
+            .arg(self.admin_socket());
         command.args(["--advertise", &self.store_url()]);
-        command.args(["--pod-cidr", &self.control_plane.pod_cidrs, "--service-cidr", SERVICE_CIDRS]);
-        command.args(["--load-balancer-pool", &self.control_plane.load_balancer_pool]);
+        command.args([
+            "--pod-cidr",
+            &self.control_plane.pod_cidrs,
+            "--service-cidr",
+            SERVICE_CIDRS,
+        ]);
+        command.args([
+            "--load-balancer-pool",
+            &self.control_plane.load_balancer_pool,
+        ]);
         // Kubernetes' own tests use them.
         command.arg("--external-ips=true");
         self.control_plane.spawn("landbridge-apiserver", command)?;
         let socket = self.admin_socket();
-        wait_for_socket(self.control_plane.last_process(), "landbridge-apiserver", &socket)
+        wait_for_socket(
+            self.control_plane.last_process(),
+            "landbridge-apiserver",
+            &socket,
+        )
     }
 
     /// Waits for the pod CIDRs of all nodes: one for IPv4, one for IPv6.
     fn pod_cidrs(&self) -> Result<Vec<Vec<String>>, DeploymentError> {
         self.wait_for("jsonpath={.spec.podCIDRs}", &["node", "--all"])?;
         let pod_cidrs = |node: &Node| {
-            let args = ["get", "node", node.host.name(), "--output=jsonpath={.spec.podCIDRs[*]}"];
-            Ok(self.kubectl(&args)?.split_whitespace().map(str::to_owned).collect())
+            let args = [
+                "get",
+                "node",
+                node.host.name(),
+                "--output=jsonpath={.spec.podCIDRs[*]}",
+            ];
+            Ok(self
+                .kubectl(&args)?
+                .split_whitespace()
+                .map(str::to_owned)
+                .collect())
         };
         self.nodes.iter().map(pod_cidrs).collect()
     }
@@ -331,9 +421,16 @@ impl Kubernetes {
 
     /// Adds routes to the pods of all other nodes on a host.
     fn add_routes(&self, host: &Host, pod_cidrs: &[Vec<String>]) -> Result<(), DeploymentError> {
-        let others = self.nodes.iter().zip(pod_cidrs).filter(|(node, _)| node.host.name() != host.name());
+        let others = self
+            .nodes
+            .iter()
+            .zip(pod_cidrs)
+            .filter(|(node, _)| node.host.name() != host.name());
         for (node, pod_cidrs) in others {
-            let addresses = node.host.addresses().expect("nodes of a lab have addresses");
+            let addresses = node
+                .host
+                .addresses()
+                .expect("nodes of a lab have addresses");
             for (pod_cidr, address) in pod_cidrs.iter().zip(addresses) {
                 let mut route = host.command("ip")?;
                 route.args(["route", "replace", pod_cidr, "via", &address.to_string()]);
@@ -345,7 +442,11 @@ impl Kubernetes {
 
     /// Where nodes and other clusters reach the store of Landbridge.
     fn store_url(&self) -> String {
-        let [address, _] = self.control_plane.host.addresses().expect("nodes of a lab have addresses");
+        let [address, _] = self
+            .control_plane
+            .host
+            .addresses()
+            .expect("nodes of a lab have addresses");
         format!("https://{address}:2379")
     }
 
@@ -373,7 +474,11 @@ fn run_kubectl(command: &mut Command) -> Result<String, DeploymentError> {
 
 fn log_tail(path: &Path) -> String {
     let log = fs::read(path).unwrap_or_default();
-    format!("{}:\n{}\n", path.display(), last_lines(&String::from_utf8_lossy(&log)))
+    format!(
+        "{}:\n{}\n",
+        path.display(),
+        last_lines(&String::from_utf8_lossy(&log))
+    )
 }
 
 fn write(path: &Path, content: impl AsRef<[u8]>) -> Result<(), LabError> {

@@ -97,9 +97,16 @@ impl SimulatedKubernetesApi {
     /// [`LabError::Io`] if no port is free.
     pub fn start() -> Result<Self, LabError> {
         let port = ReservedPort::new()?;
-        let shared = Arc::new(Shared { store: Mutex::new(Store::new()), changes: signal::Sender::new(()) });
+        let shared = Arc::new(Shared {
+            store: Mutex::new(Store::new()),
+            changes: signal::Sender::new(()),
+        });
         let server = Some(Server::start(port.number(), Arc::clone(&shared))?);
-        Ok(Self { port, shared, server })
+        Ok(Self {
+            port,
+            shared,
+            server,
+        })
     }
 
     pub fn url(&self) -> String {
@@ -156,7 +163,11 @@ impl SimulatedKubernetesApi {
     #[track_caller]
     pub fn replace(&self, resource: &str, object: &EncodedObject) {
         let replaced = self.shared.change(|store| store.replace(resource, object));
-        assert!(replaced.is_some(), "{resource} has no object {}", object.name);
+        assert!(
+            replaced.is_some(),
+            "{resource} has no object {}",
+            object.name
+        );
     }
 
     /// Deletes an object.
@@ -177,7 +188,10 @@ impl SimulatedKubernetesApi {
     /// Returns all objects of a resource, by name.
     pub fn objects(&self, resource: &str) -> Vec<Value> {
         let found = self.shared.store().objects(resource);
-        found.iter().filter_map(|object| serde_json::from_slice(object).ok()).collect()
+        found
+            .iter()
+            .filter_map(|object| serde_json::from_slice(object).ok())
+            .collect()
     }
 
     /// Answers the next request for a resource with this fault. Several faults answer one request each.
@@ -200,7 +214,9 @@ impl SimulatedKubernetesApi {
 
     #[track_caller]
     fn change_resource(&self, resource: &str, change: impl FnOnce(&mut Resource)) {
-        let found = self.shared.change(|store| store.resource_mut(resource).map(change));
+        let found = self
+            .shared
+            .change(|store| store.resource_mut(resource).map(change));
         assert!(found.is_some(), "the API has no resource {resource}");
     }
 
@@ -222,6 +238,9 @@ impl SimulatedKubernetesApi {
     /// Returns the requests that Kubernetes would refuse, or that the simulation does not know.
     pub fn invalid_requests(&self) -> Vec<String> {
         let requests = self.requests().into_iter();
-        requests.filter(|request| request.status == 400).map(|request| request.line).collect()
+        requests
+            .filter(|request| request.status == 400)
+            .map(|request| request.line)
+            .collect()
     }
 }

@@ -17,7 +17,9 @@ use crate::relay::RelayThreads;
 use crate::relay::engine::RelayPlace;
 use crate::signal::{self, Remove};
 use crate::topology::{HostPlan, Place, Topology};
-use crate::{ClusterSpec, Host, LabName, LabSpec, Lifetime, Link, capability, cgroup, removal, wiring};
+use crate::{
+    ClusterSpec, Host, LabName, LabSpec, Lifetime, Link, capability, cgroup, removal, wiring,
+};
 
 /// A running lab. If it is owned, dropping this removes it. If it is kept, it stays.
 pub struct Lab {
@@ -77,7 +79,9 @@ pub fn list() -> Result<Vec<LabSummary>, LabError> {
     let mut labs = Vec::new();
     for name in record::names()? {
         // The record is missing while a lab is being built.
-        let Some(record) = LabFolder::of(&name).read()? else { continue };
+        let Some(record) = LabFolder::of(&name).read()? else {
+            continue;
+        };
         let state = if record.is_kept_now() {
             LabState::Kept
         } else if registry.own(&name).is_ok() {
@@ -89,9 +93,15 @@ pub fn list() -> Result<Vec<LabSummary>, LabError> {
         let nodes = |cluster: &ClusterSpec| usize::from(cluster.nodes);
         labs.push(LabSummary {
             name,
-            clusters: clusters.iter().map(|cluster| cluster.name.clone()).collect(),
+            clusters: clusters
+                .iter()
+                .map(|cluster| cluster.name.clone())
+                .collect(),
             nodes: clusters.iter().map(nodes).sum(),
-            pods: clusters.iter().map(|cluster| nodes(cluster) * usize::from(cluster.pods_per_node)).sum(),
+            pods: clusters
+                .iter()
+                .map(|cluster| nodes(cluster) * usize::from(cluster.pods_per_node))
+                .sum(),
             state,
         });
     }
@@ -103,7 +113,10 @@ pub fn list() -> Result<Vec<LabSummary>, LabError> {
 /// # Errors
 /// [`LabError::BadRecord`], or [`LabError::Io`] if the caller may not read it.
 pub fn data_of_kept(name: &LabName) -> Result<Option<PathBuf>, LabError> {
-    Ok(LabFolder::of(name).read()?.filter(Record::is_kept_now).and_then(|record| record.data))
+    Ok(LabFolder::of(name)
+        .read()?
+        .filter(Record::is_kept_now)
+        .and_then(|record| record.data))
 }
 
 impl Lab {
@@ -115,8 +128,9 @@ impl Lab {
         spec.validate()?;
         capability::preflight()?;
         let cgroup = cgroup::lab_folder(&spec.name).ok_or(crate::MissingCapability::CgroupV2)?;
-        let signals_wait =
-            signal::begin().context(|| "watch for signals".to_owned())?.ok_or(LabError::Interrupted)?;
+        let signals_wait = signal::begin()
+            .context(|| "watch for signals".to_owned())?
+            .ok_or(LabError::Interrupted)?;
         let (folder, ownership) = {
             let registry = Registry::lock()?;
             namespace::prepare_folder()?;
@@ -131,14 +145,25 @@ impl Lab {
         drop(signals_wait);
         let topology = Topology::plan(&spec);
         let (namespaces, data) = {
-            let _ownership = owned.ownership.lock().unwrap_or_else(PoisonError::into_inner);
+            let _ownership = owned
+                .ownership
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner);
             let mut record = Record::new(spec.clone());
             folder.write(&record)?;
             let data = folder.create_data(&mut record)?;
             (build(&spec.name, &topology, &folder, &cgroup)?, data)
         };
         let life = Life::Owned(guard.into_owned());
-        Ok(Self { spec, topology, namespaces, cgroup, folder, data, life })
+        Ok(Self {
+            spec,
+            topology,
+            namespaces,
+            cgroup,
+            folder,
+            data,
+            life,
+        })
     }
 
     /// Builds an owned or a kept lab.
@@ -149,7 +174,10 @@ impl Lab {
         let lab = Self::start(spec)?;
         match lifetime {
             Lifetime::Owned => Ok(lab),
-            Lifetime::Kept { relay_command, keeper } => lab.keep(relay_command, keeper),
+            Lifetime::Kept {
+                relay_command,
+                keeper,
+            } => lab.keep(relay_command, keeper),
         }
     }
 
@@ -157,18 +185,36 @@ impl Lab {
     ///
     /// # Errors
     /// [`LabError::NoSuchProcess`], or [`LabError::Interrupted`] if a signal has arrived. Then the lab is removed.
-    pub fn keep(mut self, relay_command: Vec<OsString>, keeper: Option<u32>) -> Result<Self, LabError> {
-        let Life::Owned(owned) = &self.life else { return Ok(self) };
+    pub fn keep(
+        mut self,
+        relay_command: Vec<OsString>,
+        keeper: Option<u32>,
+    ) -> Result<Self, LabError> {
+        let Life::Owned(owned) = &self.life else {
+            return Ok(self);
+        };
         let owned = Arc::clone(owned);
-        let keeper = keeper.map(|id| Keeper::find(id).ok_or(LabError::NoSuchProcess(id))).transpose()?;
+        let keeper = keeper
+            .map(|id| Keeper::find(id).ok_or(LabError::NoSuchProcess(id)))
+            .transpose()?;
         {
-            let mut ownership = owned.ownership.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut ownership = owned
+                .ownership
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner);
             // Other processes read the record and then take the lock, both with the registry locked. Between these two
             // changes the lab would look stale, and `remove_stale` would remove it.
             let _registry = Registry::lock()?;
-            let record = self.folder.read()?.filter(|_| ownership.is_some() && !signal::is_ending());
+            let record = self
+                .folder
+                .read()?
+                .filter(|_| ownership.is_some() && !signal::is_ending());
             let record = record.ok_or(LabError::Interrupted)?;
-            self.folder.write(&Record { kept: true, keeper, ..record })?;
+            self.folder.write(&Record {
+                kept: true,
+                keeper,
+                ..record
+            })?;
             // From now on a signal does not remove it.
             *ownership = None;
         }
@@ -188,14 +234,30 @@ impl Lab {
         capability::require_root()?;
         let folder = LabFolder::of(name);
         let no_such_lab = || LabError::NoSuchLab(name.clone());
-        let record = folder.read()?.filter(Record::is_kept_now).ok_or_else(no_such_lab)?;
+        let record = folder
+            .read()?
+            .filter(Record::is_kept_now)
+            .ok_or_else(no_such_lab)?;
         let data = record.data.ok_or_else(no_such_lab)?;
         let topology = Topology::plan(&record.spec);
-        let paths = topology.hosts.iter().map(|host| namespace::path(name, &host.name));
-        let namespaces = paths.map(|path| Namespace::open(&path)).collect::<Result<_, _>>()?;
+        let paths = topology
+            .hosts
+            .iter()
+            .map(|host| namespace::path(name, &host.name));
+        let namespaces = paths
+            .map(|path| Namespace::open(&path))
+            .collect::<Result<_, _>>()?;
         let cgroup = cgroup::lab_folder(name).ok_or(crate::MissingCapability::CgroupV2)?;
         let life = Life::Kept { relay_command };
-        Ok(Self { spec: record.spec, topology, namespaces, cgroup, folder, data, life })
+        Ok(Self {
+            spec: record.spec,
+            topology,
+            namespaces,
+            cgroup,
+            folder,
+            data,
+            life,
+        })
     }
 
     pub fn spec(&self) -> &LabSpec {
@@ -215,14 +277,30 @@ impl Lab {
     /// [`LabError`] if there is no such cluster, or ethtool fails.
     pub fn allow_xdp(&self, cluster: &str) -> Result<(), LabError> {
         let switch = self.host(cluster)?;
-        let nodes =
-            self.spec().clusters.iter().find(|spec| spec.name == cluster).map_or(0, |spec| spec.nodes);
+        let nodes = self
+            .spec()
+            .clusters
+            .iter()
+            .find(|spec| spec.name == cluster)
+            .map_or(0, |spec| spec.nodes);
         for number in 1..=nodes {
-            let output =
-                switch.run("ethtool", ["-K", &format!("{cluster}{number}"), "tx", "off", "gro", "on"])?;
+            let output = switch.run(
+                "ethtool",
+                [
+                    "-K",
+                    &format!("{cluster}{number}"),
+                    "tx",
+                    "off",
+                    "gro",
+                    "on",
+                ],
+            )?;
             if !output.status.success() {
                 let log = String::from_utf8_lossy(&output.stderr).into_owned();
-                return Err(LabError::ProgramEnded { program: "ethtool".to_owned(), log });
+                return Err(LabError::ProgramEnded {
+                    program: "ethtool".to_owned(),
+                    log,
+                });
             }
         }
         Ok(())
@@ -235,8 +313,15 @@ impl Lab {
 
     /// The addresses of a cluster, or `None` if the lab does not have it.
     pub fn cluster(&self, name: &str) -> Option<ClusterAddresses> {
-        let cluster = self.spec.clusters.iter().find(|cluster| cluster.name == name)?;
-        Some(ClusterAddresses::new(cluster.number, cluster.pod_cidr_number))
+        let cluster = self
+            .spec
+            .clusters
+            .iter()
+            .find(|cluster| cluster.name == name)?;
+        Some(ClusterAddresses::new(
+            cluster.number,
+            cluster.pod_cidr_number,
+        ))
     }
 
     /// All hosts: first the router, then for each cluster its switch and its nodes, each followed by its
@@ -250,12 +335,24 @@ impl Lab {
     /// # Errors
     /// [`LabError::NoSuchHost`], with the names of all hosts.
     pub fn host(&self, name: &str) -> Result<Host, LabError> {
-        let position = self.topology.hosts.iter().position(|host| host.name == name);
-        position.map(|position| self.host_at(position)).ok_or_else(|| LabError::NoSuchHost {
-            lab: self.spec.name.clone(),
-            host: name.to_owned(),
-            known: self.topology.hosts.iter().map(|host| host.name.as_str()).collect::<Vec<_>>().join(" "),
-        })
+        let position = self
+            .topology
+            .hosts
+            .iter()
+            .position(|host| host.name == name);
+        position
+            .map(|position| self.host_at(position))
+            .ok_or_else(|| LabError::NoSuchHost {
+                lab: self.spec.name.clone(),
+                host: name.to_owned(),
+                known: self
+                    .topology
+                    .hosts
+                    .iter()
+                    .map(|host| host.name.as_str())
+                    .collect::<Vec<_>>()
+                    .join(" "),
+            })
     }
 
     /// Finds a link: by the name of a node its cable to the switch, by the name of a cluster its uplink to
@@ -285,8 +382,16 @@ impl Lab {
             link: link.to_owned(),
             known: LinkPlan::names(&self.topology).join(" "),
         })?;
-        let (switch, far) = (self.namespaces[plan.switch].clone(), self.namespaces[plan.far].clone());
-        Ok(RelayPlace { plan, switch, far, mtu: self.topology.mtu })
+        let (switch, far) = (
+            self.namespaces[plan.switch].clone(),
+            self.namespaces[plan.far].clone(),
+        );
+        Ok(RelayPlace {
+            plan,
+            switch,
+            far,
+            mtu: self.topology.mtu,
+        })
     }
 
     /// Removes the lab. Unlike a drop, reports what could not be removed.
@@ -317,7 +422,9 @@ impl Lab {
 
 impl fmt::Debug for Lab {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Lab").field("spec", &self.spec).finish_non_exhaustive()
+        f.debug_struct("Lab")
+            .field("spec", &self.spec)
+            .finish_non_exhaustive()
     }
 }
 
@@ -364,13 +471,18 @@ fn cgroups_of(lab: &Path, host: &HostPlan) -> (PathBuf, PathBuf) {
             let pod = lab.join(node).join(&host.name);
             (pod.clone(), pod)
         }
-        Place::Node(_) | Place::Elsewhere => (lab.join(&host.name), lab.join(&host.name).join("self")),
+        Place::Node(_) | Place::Elsewhere => {
+            (lab.join(&host.name), lab.join(&host.name).join("self"))
+        }
     }
 }
 
 impl OwnedLab {
     fn remove_once(&self) -> Result<(), LabError> {
-        let mut ownership = self.ownership.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut ownership = self
+            .ownership
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         if ownership.is_none() {
             return Ok(());
         }
@@ -403,7 +515,9 @@ struct OwnedGuard {
 
 impl OwnedGuard {
     fn new(lab: Arc<OwnedLab>) -> Self {
-        let guard = Self { lab: Some(Arc::clone(&lab)) };
+        let guard = Self {
+            lab: Some(Arc::clone(&lab)),
+        };
         signal::register(lab);
         guard
     }

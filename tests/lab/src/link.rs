@@ -49,7 +49,11 @@ impl LinkPlan {
         topology.cables.iter().filter_map(|cable| {
             let role = |end: &CableEnd| topology.hosts[end.host].role;
             let [one, other] = &cable.ends;
-            let (near, far) = if role(one) == Role::Switch { (one, other) } else { (other, one) };
+            let (near, far) = if role(one) == Role::Switch {
+                (one, other)
+            } else {
+                (other, one)
+            };
             if role(near) != Role::Switch {
                 return None;
             }
@@ -100,17 +104,25 @@ pub(crate) struct RelayProgram {
 
 impl fmt::Debug for Link {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Link").field("name", &self.name()).finish_non_exhaustive()
+        f.debug_struct("Link")
+            .field("name", &self.name())
+            .finish_non_exhaustive()
     }
 }
 
 impl Link {
     pub(crate) fn with_threads(place: RelayPlace, relays: RelayThreads) -> Self {
-        Self { place, relay: Relay::Thread(relays) }
+        Self {
+            place,
+            relay: Relay::Thread(relays),
+        }
     }
 
     pub(crate) fn with_process(place: RelayPlace, program: RelayProgram) -> Self {
-        Self { place, relay: Relay::Process(program) }
+        Self {
+            place,
+            relay: Relay::Process(program),
+        }
     }
 
     /// The name of the node or cluster.
@@ -123,7 +135,11 @@ impl Link {
     /// # Errors
     /// [`LabError::InvalidImpairment`], [`LabError::Relay`], [`LabError::TimedOut`], [`LabError::Io`] or
     /// [`LabError::Netlink`]. Then the link is unchanged.
-    pub fn set(&self, direction: Direction, impairment: Impairment) -> Result<RelayCounters, LabError> {
+    pub fn set(
+        &self,
+        direction: Direction,
+        impairment: Impairment,
+    ) -> Result<RelayCounters, LabError> {
         impairment.validate()?;
         self.change(Command::Set(direction, impairment))
     }
@@ -165,16 +181,19 @@ impl Link {
                 let engines = relays.lock();
                 engines
                     .get(self.name())
-                    .map_or(Ok(RelayCounters::default()), |engine| engine.ask(Command::Report))
+                    .map_or(Ok(RelayCounters::default()), |engine| {
+                        engine.ask(Command::Report)
+                    })
             }
             Relay::Process(program) => {
                 let _lock = program.lock(self.name())?;
                 match program.ask(self.name(), Command::Report)? {
                     Some(counters) => Ok(counters),
                     None if self.place.is_restored()? => Ok(RelayCounters::default()),
-                    None => {
-                        Err(LabError::RelayDied { lab: program.lab.clone(), link: self.name().to_owned() })
-                    }
+                    None => Err(LabError::RelayDied {
+                        lab: program.lab.clone(),
+                        link: self.name().to_owned(),
+                    }),
                 }
             }
         }
@@ -208,17 +227,25 @@ impl Link {
         if !counters.is_idle() {
             return Ok(counters);
         }
-        engines.remove(self.name()).map_or(Ok(counters), |engine| engine.stop())
+        engines
+            .remove(self.name())
+            .map_or(Ok(counters), |engine| engine.stop())
     }
 
-    fn change_process(&self, program: &RelayProgram, command: Command) -> Result<RelayCounters, LabError> {
+    fn change_process(
+        &self,
+        program: &RelayProgram,
+        command: Command,
+    ) -> Result<RelayCounters, LabError> {
         let mut answer = program.ask(self.name(), command)?;
         if answer.is_none() && !command.is_idle() {
             program.start(self.name())?;
             answer = program.ask(self.name(), command)?;
         }
         match answer {
-            Some(counters) if matches!(command, Command::Stop) || !counters.is_idle() => Ok(counters),
+            Some(counters) if matches!(command, Command::Stop) || !counters.is_idle() => {
+                Ok(counters)
+            }
             Some(_) => Ok(program.ask(self.name(), Command::Stop)?.unwrap_or_default()),
             // No relay runs. If one was killed, the link is still broken.
             None => self.place.restore().map(|()| RelayCounters::default()),
@@ -238,19 +265,28 @@ impl RelayProgram {
 
     /// Starts the relay process and waits until it is ready. It continues after this process has ended.
     fn start(&self, link: &str) -> Result<(), LabError> {
-        let failed = |reason: String| LabError::Relay { link: link.to_owned(), reason };
-        let (program, args) =
-            self.command.split_first().ok_or_else(|| failed("the relay command is empty".to_owned()))?;
+        let failed = |reason: String| LabError::Relay {
+            link: link.to_owned(),
+            reason,
+        };
+        let (program, args) = self
+            .command
+            .split_first()
+            .ok_or_else(|| failed("the relay command is empty".to_owned()))?;
         record::make_folder(&self.logs)?;
         let log_path = self.logs.join(format!("relay-{link}.log"));
         let log = fs::File::create(&log_path).map_err(|error| write_error(&log_path, error))?;
         let mut command = process::Command::new(program);
         command.args(args).arg(self.lab.as_str()).arg(link);
-        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(log);
+        command
+            .stdin(Stdio::null())
+            .stdout(Stdio::piped())
+            .stderr(log);
         // In its own process group, Ctrl-C does not reach the relay.
         command.process_group(0);
-        let mut child =
-            command.spawn().context(|| format!("start {} as relay of link {link}", program.display()))?;
+        let mut child = command
+            .spawn()
+            .context(|| format!("start {} as relay of link {link}", program.display()))?;
         let stdout = child.stdout.take().expect("standard output is piped");
         let first_line =
             cgroup::adopt(&self.lab, "relays", child.id()).and_then(|()| first_line(stdout, link));
@@ -259,7 +295,12 @@ impl RelayProgram {
             outcome => {
                 let _ = child.kill().and_then(|()| child.wait());
                 outcome?;
-                Err(failed(fs::read_to_string(&log_path).unwrap_or_default().trim().to_owned()))
+                Err(failed(
+                    fs::read_to_string(&log_path)
+                        .unwrap_or_default()
+                        .trim()
+                        .to_owned(),
+                ))
             }
         }
     }
@@ -271,10 +312,15 @@ fn first_line(mut stdout: ChildStdout, link: &str) -> Result<String, LabError> {
     let readable = poll(&mut [PollFd::new(&stdout, PollFlags::IN)], Some(&timeout));
     if readable.context(|| format!("wait for the relay of link {link}"))? == 0 {
         let what = format!("the relay of link {link} to start");
-        return Err(LabError::TimedOut { what, seconds: START_TIMEOUT.as_secs() });
+        return Err(LabError::TimedOut {
+            what,
+            seconds: START_TIMEOUT.as_secs(),
+        });
     }
     // The relay writes the whole line with one system call.
     let mut line = [0; 64];
-    let len = stdout.read(&mut line).context(|| format!("read the output of the relay of link {link}"))?;
+    let len = stdout
+        .read(&mut line)
+        .context(|| format!("read the output of the relay of link {link}"))?;
     Ok(String::from_utf8_lossy(&line[..len]).trim().to_owned())
 }

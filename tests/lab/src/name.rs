@@ -28,7 +28,12 @@ impl LabName {
     /// [`InvalidLabName`] if `stem` is invalid or too long.
     pub fn unique(stem: &str) -> Result<Self, InvalidLabName> {
         static NEXT: AtomicU32 = AtomicU32::new(0);
-        format!("{stem}-{}-{}", process::id(), NEXT.fetch_add(1, Ordering::Relaxed)).parse()
+        format!(
+            "{stem}-{}-{}",
+            process::id(),
+            NEXT.fetch_add(1, Ordering::Relaxed)
+        )
+        .parse()
     }
 
     pub fn as_str(&self) -> &str {
@@ -45,7 +50,11 @@ impl FromStr for LabName {
             && text.bytes().all(allowed)
             && !text.starts_with('-')
             && !text.ends_with('-');
-        if valid { Ok(Self(text.to_owned())) } else { Err(InvalidLabName(text.to_owned())) }
+        if valid {
+            Ok(Self(text.to_owned()))
+        } else {
+            Err(InvalidLabName(text.to_owned()))
+        }
     }
 }
 
@@ -75,7 +84,17 @@ mod tests {
 
     #[test]
     fn names_that_are_unsafe_in_paths_are_refused() {
-        for text in ["", "-a", "a-", "A", "a.b", "a/b", "..", "a b", &"x".repeat(33)] {
+        for text in [
+            "",
+            "-a",
+            "a-",
+            "A",
+            "a.b",
+            "a/b",
+            "..",
+            "a b",
+            &"x".repeat(33),
+        ] {
             assert!(text.parse::<LabName>().is_err(), "{text:?}");
         }
         for text in ["a", "demo", "two-clusters", "9", &"x".repeat(32)] {

@@ -36,7 +36,12 @@ pub(crate) fn path(lab: &LabName, host: &str) -> PathBuf {
 pub(crate) fn paths_of(lab: &LabName) -> Vec<PathBuf> {
     let prefix = format!("lb.{lab}.");
     let entries = fs::read_dir(FOLDER).into_iter().flatten().flatten();
-    let ours = entries.filter(|entry| entry.file_name().as_encoded_bytes().starts_with(prefix.as_bytes()));
+    let ours = entries.filter(|entry| {
+        entry
+            .file_name()
+            .as_encoded_bytes()
+            .starts_with(prefix.as_bytes())
+    });
     ours.map(|entry| entry.path()).collect()
 }
 
@@ -45,7 +50,12 @@ pub(crate) fn paths_of(lab: &LabName) -> Vec<PathBuf> {
 /// Otherwise a later `ip netns add` would mount the folder over itself and hide our namespaces.
 pub(crate) fn prepare_folder() -> Result<(), LabError> {
     fs::create_dir_all(FOLDER).context(|| format!("create {FOLDER}"))?;
-    let share = || mount_change(FOLDER, MountPropagationFlags::SHARED | MountPropagationFlags::REC);
+    let share = || {
+        mount_change(
+            FOLDER,
+            MountPropagationFlags::SHARED | MountPropagationFlags::REC,
+        )
+    };
     if share().is_err() {
         mount_bind_recursive(FOLDER, FOLDER).context(|| format!("bind {FOLDER} to itself"))?;
         share().context(|| format!("share {FOLDER}"))?;
@@ -68,13 +78,18 @@ impl Namespace {
     /// Creates a namespace and mounts it on `path`.
     pub(crate) fn create(path: &Path) -> Result<Self, LabError> {
         let context = || format!("create network namespace {}", path.display());
-        OpenOptions::new().write(true).create_new(true).open(path).context(context)?;
+        OpenOptions::new()
+            .write(true)
+            .create_new(true)
+            .open(path)
+            .context(context)?;
         thread::scope(|scope| {
             let made = scope.spawn(|| -> io::Result<()> {
                 new_network_namespace()?;
                 Ok(mount_bind("/proc/thread-self/ns/net", path)?)
             });
-            made.join().unwrap_or_else(|panic| panic::resume_unwind(panic))
+            made.join()
+                .unwrap_or_else(|panic| panic::resume_unwind(panic))
         })
         .context(context)?;
         Self::open(path)
@@ -82,8 +97,11 @@ impl Namespace {
 
     /// Opens the namespace that is mounted on `path`.
     pub(crate) fn open(path: &Path) -> Result<Self, LabError> {
-        let file = File::open(path).context(|| format!("open network namespace {}", path.display()))?;
-        Ok(Self { fd: Arc::new(file.into()) })
+        let file =
+            File::open(path).context(|| format!("open network namespace {}", path.display()))?;
+        Ok(Self {
+            fd: Arc::new(file.into()),
+        })
     }
 
     /// The file descriptor, to move a device or process into the namespace.
@@ -93,7 +111,10 @@ impl Namespace {
 
     /// Moves the calling thread into the namespace. It cannot leave again.
     pub(crate) fn enter(&self) -> io::Result<()> {
-        Ok(move_into_link_name_space(self.fd.as_fd(), Some(LinkNameSpaceType::Network))?)
+        Ok(move_into_link_name_space(
+            self.fd.as_fd(),
+            Some(LinkNameSpaceType::Network),
+        )?)
     }
 
     /// Runs a function on a new thread in the namespace, and returns its result. Passes on a panic.
@@ -103,12 +124,17 @@ impl Namespace {
     pub(crate) fn run<T: Send>(&self, work: impl FnOnce() -> T + Send) -> io::Result<T> {
         thread::scope(|scope| {
             let worker = scope.spawn(|| self.enter().map(|()| work()));
-            worker.join().unwrap_or_else(|panic| panic::resume_unwind(panic))
+            worker
+                .join()
+                .unwrap_or_else(|panic| panic::resume_unwind(panic))
         })
     }
 }
 
-#[expect(unsafe_code, reason = "unshare is only unsafe for memory and descriptors that threads share")]
+#[expect(
+    unsafe_code,
+    reason = "unshare is only unsafe for memory and descriptors that threads share"
+)]
 fn new_network_namespace() -> io::Result<()> {
     // SAFETY: NEWNET changes only the network of the calling thread. Memory and descriptors stay shared.
     Ok(unsafe { rustix::thread::unshare_unsafe(UnshareFlags::NEWNET) }?)

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use futures_util::TryStreamExt;
 use rtnetlink::packet_route::link::{
-    BridgePortState, InfoBridge, InfoBridgePort, InfoData, InfoPortData, InfoVeth, LinkAttribute, LinkInfo,
-    State,
+    BridgePortState, InfoBridge, InfoBridgePort, InfoData, InfoPortData, InfoVeth, LinkAttribute,
+    LinkInfo, State,
 };
 use rtnetlink::{Handle, LinkBridge, LinkUnspec, LinkVeth, RouteMessageBuilder, new_connection};
 use rustix::net::netdevice;
@@ -30,14 +30,21 @@ pub(crate) fn within<T: Send>(
     requests: impl AsyncFnOnce(Netlink) -> Result<T, LabError> + Send,
 ) -> Result<T, LabError> {
     let run = || {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        runtime.context(|| "start a netlink runtime".to_owned())?.block_on(async {
-            let (connection, handle, _) = new_connection().context(|| "open a netlink socket".to_owned())?;
-            tokio::spawn(connection);
-            requests(Netlink { handle }).await
-        })
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build();
+        runtime
+            .context(|| "start a netlink runtime".to_owned())?
+            .block_on(async {
+                let (connection, handle, _) =
+                    new_connection().context(|| "open a netlink socket".to_owned())?;
+                tokio::spawn(connection);
+                requests(Netlink { handle }).await
+            })
     };
-    namespace.run(run).context(|| "enter a network namespace".to_owned())?
+    namespace
+        .run(run)
+        .context(|| "enter a network namespace".to_owned())?
 }
 
 impl Netlink {
@@ -48,8 +55,10 @@ impl Netlink {
         peer_namespace: &OwnedFd,
         mtu: u32,
     ) -> Result<(), LabError> {
-        let peer_message =
-            LinkUnspec::new_with_name(peer).setns_by_fd(peer_namespace.as_raw_fd()).mtu(mtu).build();
+        let peer_message = LinkUnspec::new_with_name(peer)
+            .setns_by_fd(peer_namespace.as_raw_fd())
+            .mtu(mtu)
+            .build();
         let message = LinkVeth::new(name, peer)
             .set_info_data(InfoData::Veth(InfoVeth::Peer(peer_message)))
             .mtu(mtu)
@@ -71,7 +80,12 @@ impl Netlink {
 
     pub(crate) async fn set_up(&self, name: &str) -> Result<(), LabError> {
         let message = LinkUnspec::new_with_name(name).up().build();
-        self.handle.link().set(message).execute().await.map_err(failed(|| format!("set {name} up")))
+        self.handle
+            .link()
+            .set(message)
+            .execute()
+            .await
+            .map_err(failed(|| format!("set {name} up")))
     }
 
     /// Waits until an interface is operational.
@@ -88,18 +102,32 @@ impl Netlink {
             }
             Ok(())
         };
-        let no_carrier = || LabError::NoCarrier { interface: name.to_owned(), timeout: CARRIER_TIMEOUT };
-        tokio::time::timeout(CARRIER_TIMEOUT, is_operational).await.unwrap_or_else(|_| Err(no_carrier()))
+        let no_carrier = || LabError::NoCarrier {
+            interface: name.to_owned(),
+            timeout: CARRIER_TIMEOUT,
+        };
+        tokio::time::timeout(CARRIER_TIMEOUT, is_operational)
+            .await
+            .unwrap_or_else(|_| Err(no_carrier()))
     }
 
     /// Sets the length of the transmit queue.
     pub(crate) async fn set_queue_len(&self, name: &str, packets: u32) -> Result<(), LabError> {
         let message = LinkUnspec::new_with_name(name).txqueuelen(packets).build();
-        self.handle.link().set(message).execute().await.map_err(failed(|| format!("set the queue of {name}")))
+        self.handle
+            .link()
+            .set(message)
+            .execute()
+            .await
+            .map_err(failed(|| format!("set the queue of {name}")))
     }
 
     /// Adds an interface to a bridge, or removes it from its bridge.
-    pub(crate) async fn set_bridge(&self, name: &str, bridge: Option<&str>) -> Result<(), LabError> {
+    pub(crate) async fn set_bridge(
+        &self,
+        name: &str,
+        bridge: Option<&str>,
+    ) -> Result<(), LabError> {
         let message = LinkUnspec::new_with_name(name);
         let message = match bridge {
             Some(bridge) => message.controller(index_of(bridge)?),
@@ -110,16 +138,27 @@ impl Netlink {
     }
 
     /// Limits segmentation offload. With 1 segment, the interface sends only frames that fit the MTU.
-    pub(crate) async fn set_gso_max_segments(&self, name: &str, segments: u32) -> Result<(), LabError> {
+    pub(crate) async fn set_gso_max_segments(
+        &self,
+        name: &str,
+        segments: u32,
+    ) -> Result<(), LabError> {
         let message = LinkUnspec::new_with_name(name);
-        let message = message.append_extra_attribute(LinkAttribute::GsoMaxSegs(segments)).build();
+        let message = message
+            .append_extra_attribute(LinkAttribute::GsoMaxSegs(segments))
+            .build();
         let outcome = self.handle.link().set(message).execute().await;
         outcome.map_err(failed(|| format!("limit the segments of {name}")))
     }
 
     pub(crate) async fn set_mtu(&self, name: &str, mtu: u32) -> Result<(), LabError> {
         let message = LinkUnspec::new_with_name(name).mtu(mtu).build();
-        self.handle.link().set(message).execute().await.map_err(failed(|| format!("set the MTU of {name}")))
+        self.handle
+            .link()
+            .set(message)
+            .execute()
+            .await
+            .map_err(failed(|| format!("set the MTU of {name}")))
     }
 
     pub(crate) async fn has_bridge(&self, name: &str) -> Result<bool, LabError> {
@@ -140,16 +179,35 @@ impl Netlink {
     }
 
     async fn attributes_of(&self, name: &str) -> Result<Vec<LinkAttribute>, LabError> {
-        let mut replies = self.handle.link().get().match_name(name.to_owned()).execute();
-        let message = replies.try_next().await.map_err(failed(|| format!("read the state of {name}")))?;
-        Ok(message.map(|message| message.attributes).unwrap_or_default())
+        let mut replies = self
+            .handle
+            .link()
+            .get()
+            .match_name(name.to_owned())
+            .execute();
+        let message = replies
+            .try_next()
+            .await
+            .map_err(failed(|| format!("read the state of {name}")))?;
+        Ok(message
+            .map(|message| message.attributes)
+            .unwrap_or_default())
     }
 
-    pub(crate) async fn add_address(&self, interface: &str, address: Prefix) -> Result<(), LabError> {
+    pub(crate) async fn add_address(
+        &self,
+        interface: &str,
+        address: Prefix,
+    ) -> Result<(), LabError> {
         let index = index_of(interface)?;
         let addresses = self.handle.address();
-        let outcome = addresses.add(index, address.address, address.len).execute().await;
-        outcome.map_err(failed(|| format!("add the address {address} to {interface}")))
+        let outcome = addresses
+            .add(index, address.address, address.len)
+            .execute()
+            .await;
+        outcome.map_err(failed(|| {
+            format!("add the address {address} to {interface}")
+        }))
     }
 
     pub(crate) async fn add_route(
@@ -166,7 +224,9 @@ impl Netlink {
                     .output_interface(index);
                 match gateway {
                     Some(IpAddr::V4(gateway)) => route.gateway(gateway).build(),
-                    _ => route.scope(rtnetlink::packet_route::route::RouteScope::Link).build(),
+                    _ => route
+                        .scope(rtnetlink::packet_route::route::RouteScope::Link)
+                        .build(),
                 }
             }
             (IpAddr::V6(address), gateway) => {
@@ -180,7 +240,9 @@ impl Netlink {
             }
         };
         let outcome = self.handle.route().add(message).execute().await;
-        outcome.map_err(failed(|| format!("add the route to {destination} over {interface}")))
+        outcome.map_err(failed(|| {
+            format!("add the route to {destination} over {interface}")
+        }))
     }
 }
 
@@ -198,17 +260,24 @@ fn index_of(interface: &str) -> Result<u32, LabError> {
 }
 
 fn failed(action: impl FnOnce() -> String) -> impl FnOnce(rtnetlink::Error) -> LabError {
-    |source| LabError::Netlink { action: action(), source }
+    |source| LabError::Netlink {
+        action: action(),
+        source,
+    }
 }
 
 /// Whether an interface is up and, if it is a port of a bridge, forwards.
 fn is_operational(attributes: &[LinkAttribute]) -> bool {
-    let is_up = attributes.iter().any(|attribute| matches!(attribute, LinkAttribute::OperState(State::Up)));
+    let is_up = attributes
+        .iter()
+        .any(|attribute| matches!(attribute, LinkAttribute::OperState(State::Up)));
     is_up && !attributes.iter().any(is_blocked_port)
 }
 
 fn is_blocked_port(attribute: &LinkAttribute) -> bool {
-    let LinkAttribute::LinkInfo(infos) = attribute else { return false };
+    let LinkAttribute::LinkInfo(infos) = attribute else {
+        return false;
+    };
     let ports = infos.iter().filter_map(|info| match info {
         LinkInfo::PortData(InfoPortData::BridgePort(port)) => Some(port),
         _ => None,

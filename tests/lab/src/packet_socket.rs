@@ -31,22 +31,39 @@ impl PacketSocket {
     pub(crate) fn open(interface: &str, view: View) -> io::Result<Self> {
         // With protocol 0 the socket receives nothing before `bind`, so no packets of other interfaces.
         let fd = socket()?;
-        let index = c_int::try_from(netdevice::name_to_index(&fd, interface)?).map_err(io::Error::other)?;
+        let index =
+            c_int::try_from(netdevice::name_to_index(&fd, interface)?).map_err(io::Error::other)?;
         if view == View::Nothing {
             return bind(fd.as_fd(), index, 0).map(|()| Self { fd });
         }
-        set_option(fd.as_fd(), libc::SOL_SOCKET, libc::SO_RCVBUFFORCE, &RECEIVE_BUFFER_BYTES)?;
+        set_option(
+            fd.as_fd(),
+            libc::SOL_SOCKET,
+            libc::SO_RCVBUFFORCE,
+            &RECEIVE_BUFFER_BYTES,
+        )?;
         if view == View::Incoming {
             set_option(fd.as_fd(), libc::SOL_PACKET, libc::PACKET_VNET_HDR, &1)?;
-            set_option(fd.as_fd(), libc::SOL_PACKET, libc::PACKET_IGNORE_OUTGOING, &1)?;
+            set_option(
+                fd.as_fd(),
+                libc::SOL_PACKET,
+                libc::PACKET_IGNORE_OUTGOING,
+                &1,
+            )?;
         }
         let promiscuous = libc::packet_mreq {
             mr_ifindex: index,
-            mr_type: u16::try_from(libc::PACKET_MR_PROMISC).expect("the kernel's field has 16 bits"),
+            mr_type: u16::try_from(libc::PACKET_MR_PROMISC)
+                .expect("the kernel's field has 16 bits"),
             mr_alen: 0,
             mr_address: [0; 8],
         };
-        set_option(fd.as_fd(), libc::SOL_PACKET, libc::PACKET_ADD_MEMBERSHIP, &promiscuous)?;
+        set_option(
+            fd.as_fd(),
+            libc::SOL_PACKET,
+            libc::PACKET_ADD_MEMBERSHIP,
+            &promiscuous,
+        )?;
         bind(fd.as_fd(), index, libc::ETH_P_ALL)?;
         Ok(Self { fd })
     }
@@ -90,7 +107,10 @@ impl AsFd for PacketSocket {
     }
 }
 
-#[expect(unsafe_code, reason = "rustix opens no socket of AF_PACKET with protocol 0")]
+#[expect(
+    unsafe_code,
+    reason = "rustix opens no socket of AF_PACKET with protocol 0"
+)]
 fn socket() -> io::Result<OwnedFd> {
     let kind = libc::SOCK_RAW | libc::SOCK_CLOEXEC | libc::SOCK_NONBLOCK;
     // SAFETY: no pointer is passed.
@@ -106,41 +126,77 @@ fn socket() -> io::Result<OwnedFd> {
 fn set_option<T>(fd: BorrowedFd<'_>, level: c_int, name: c_int, value: &T) -> io::Result<()> {
     let len = libc::socklen_t::try_from(size_of::<T>()).expect("an option has a few bytes");
     // SAFETY: the pointer and the length describe `value`, which outlives the call.
-    let outcome = unsafe { libc::setsockopt(fd.as_raw_fd(), level, name, (&raw const *value).cast(), len) };
-    if outcome == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+    let outcome =
+        unsafe { libc::setsockopt(fd.as_raw_fd(), level, name, (&raw const *value).cast(), len) };
+    if outcome == 0 {
+        Ok(())
+    } else {
+        Err(io::Error::last_os_error())
+    }
 }
 
 #[expect(unsafe_code, reason = "rustix has no address of packet sockets")]
 fn bind(fd: BorrowedFd<'_>, index: c_int, protocol: c_int) -> io::Result<()> {
-    let protocol = u16::try_from(protocol).expect("an EtherType has 16 bits").to_be();
+    let protocol = u16::try_from(protocol)
+        .expect("an EtherType has 16 bits")
+        .to_be();
     let family = u16::try_from(libc::AF_PACKET).expect("an address family has 16 bits");
     // SAFETY: all fields of the address are numbers, for which zero is valid.
     let mut address: libc::sockaddr_ll = unsafe { mem::zeroed() };
-    (address.sll_family, address.sll_protocol, address.sll_ifindex) = (family, protocol, index);
+    (
+        address.sll_family,
+        address.sll_protocol,
+        address.sll_ifindex,
+    ) = (family, protocol, index);
     let len = libc::socklen_t::try_from(size_of_val(&address)).expect("an address has a few bytes");
     // SAFETY: the pointer and the length describe `address`, which outlives the call.
     let outcome = unsafe { libc::bind(fd.as_raw_fd(), (&raw const address).cast(), len) };
-    if outcome == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+    if outcome == 0 {
+        Ok(())
+    } else {
+        Err(io::Error::last_os_error())
+    }
 }
 
 #[expect(unsafe_code, reason = "rustix has no SIOCGSTAMPNS")]
 fn timestamp(fd: BorrowedFd<'_>) -> io::Result<libc::timespec> {
     /// `SIOCGSTAMPNS` of socket(7), not in libc.
     const SIOCGSTAMPNS: libc::c_ulong = 0x8907;
-    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
+    let mut time = libc::timespec {
+        tv_sec: 0,
+        tv_nsec: 0,
+    };
     // SAFETY: the request writes one timespec, and the pointer points to one.
     let outcome = unsafe { libc::ioctl(fd.as_raw_fd(), SIOCGSTAMPNS, &raw mut time) };
-    if outcome == 0 { Ok(time) } else { Err(io::Error::last_os_error()) }
+    if outcome == 0 {
+        Ok(time)
+    } else {
+        Err(io::Error::last_os_error())
+    }
 }
 
 #[expect(unsafe_code, reason = "rustix has no options of packet sockets")]
 fn statistics(fd: BorrowedFd<'_>) -> io::Result<libc::tpacket_stats> {
-    let mut statistics = libc::tpacket_stats { tp_packets: 0, tp_drops: 0 };
-    let mut len = libc::socklen_t::try_from(size_of_val(&statistics)).expect("an option has a few bytes");
+    let mut statistics = libc::tpacket_stats {
+        tp_packets: 0,
+        tp_drops: 0,
+    };
+    let mut len =
+        libc::socklen_t::try_from(size_of_val(&statistics)).expect("an option has a few bytes");
     // SAFETY: the pointers point to the statistics and their length, which outlive the call.
     let outcome = unsafe {
         let value = (&raw mut statistics).cast();
-        libc::getsockopt(fd.as_raw_fd(), libc::SOL_PACKET, libc::PACKET_STATISTICS, value, &raw mut len)
+        libc::getsockopt(
+            fd.as_raw_fd(),
+            libc::SOL_PACKET,
+            libc::PACKET_STATISTICS,
+            value,
+            &raw mut len,
+        )
     };
-    if outcome == 0 { Ok(statistics) } else { Err(io::Error::last_os_error()) }
+    if outcome == 0 {
+        Ok(statistics)
+    } else {
+        Err(io::Error::last_os_error())
+    }
 }

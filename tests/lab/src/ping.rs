@@ -27,10 +27,25 @@ impl Host {
     ///
     /// # Errors
     /// [`LabError::Io`] if ping cannot be run, [`LabError::Ping`] if it sends nothing.
-    pub fn ping(&self, target: IpAddr, count: u32, interval: Duration) -> Result<PingSummary, LabError> {
+    pub fn ping(
+        &self,
+        target: IpAddr,
+        count: u32,
+        interval: Duration,
+    ) -> Result<PingSummary, LabError> {
         let interval = format!("{:.3}", interval.as_secs_f64());
         let (count, target) = (count.to_string(), target.to_string());
-        let args = ["-n", "-q", "-W", LAST_REPLY_SECONDS, "-c", &count, "-i", &interval, &target];
+        let args = [
+            "-n",
+            "-q",
+            "-W",
+            LAST_REPLY_SECONDS,
+            "-c",
+            &count,
+            "-i",
+            &interval,
+            &target,
+        ];
         let output = self.run("ping", args)?;
         parse(&String::from_utf8_lossy(&output.stdout)).ok_or_else(|| LabError::Ping {
             host: self.name().to_owned(),
@@ -48,12 +63,21 @@ impl Host {
 }
 
 fn parse(text: &str) -> Option<PingSummary> {
-    let counts = text.lines().find(|line| line.contains("packets transmitted"))?;
+    let counts = text
+        .lines()
+        .find(|line| line.contains("packets transmitted"))?;
     let count = |what: &str| -> Option<u64> {
         let field = counts.split(", ").find(|field| field.contains(what))?;
-        field.trim_start_matches('+').split(' ').next()?.parse().ok()
+        field
+            .trim_start_matches('+')
+            .split(' ')
+            .next()?
+            .parse()
+            .ok()
     };
-    let times = text.lines().find_map(|line| line.strip_prefix("rtt min/avg/max/mdev = "));
+    let times = text
+        .lines()
+        .find_map(|line| line.strip_prefix("rtt min/avg/max/mdev = "));
     let shortest = times.and_then(|times| times.split('/').next()?.parse::<f64>().ok());
     Some(PingSummary {
         sent: count("transmitted")?,
@@ -73,13 +97,29 @@ mod tests {
             20 packets transmitted, 18 received, +17 duplicates, 10% packet loss, time 190ms\n\
             rtt min/avg/max/mdev = 50.073/50.080/50.093/0.008 ms\n";
         let shortest = Some(Duration::from_micros(50_073));
-        assert_eq!(parse(text), Some(PingSummary { sent: 20, received: 18, duplicates: 17, shortest }));
+        assert_eq!(
+            parse(text),
+            Some(PingSummary {
+                sent: 20,
+                received: 18,
+                duplicates: 17,
+                shortest
+            })
+        );
     }
 
     #[test]
     fn without_replies_there_is_no_round_trip_time() {
         let text = "\n--- 10.2.1.10 ping statistics ---\n3 packets transmitted, 0 received, 100% packet loss, time 2ms\n\n";
-        assert_eq!(parse(text), Some(PingSummary { sent: 3, received: 0, duplicates: 0, shortest: None }));
+        assert_eq!(
+            parse(text),
+            Some(PingSummary {
+                sent: 3,
+                received: 0,
+                duplicates: 0,
+                shortest: None
+            })
+        );
         assert_eq!(parse(""), None);
     }
 }

@@ -28,7 +28,12 @@ impl ReservedPort {
         for _ in 0..ATTEMPTS {
             let number = fastrand::u16(RANGE);
             match mark(number) {
-                Ok(mark) => return Ok(Self { number, _mark: mark }),
+                Ok(mark) => {
+                    return Ok(Self {
+                        number,
+                        _mark: mark,
+                    });
+                }
                 Err(error) => last = error,
             }
         }
@@ -70,9 +75,17 @@ mod tests {
     #[test]
     fn a_reserved_port_is_not_given_out_twice() {
         let port = ReservedPort::new().expect("a port is free");
-        assert_eq!(mark(port.number()).unwrap_err().kind(), io::ErrorKind::AddrInUse);
+        assert_eq!(
+            mark(port.number()).unwrap_err().kind(),
+            io::ErrorKind::AddrInUse
+        );
         let listener = TcpListener::bind(("127.0.0.1", port.number())).unwrap();
         drop(port);
-        assert_eq!(mark(listener.local_addr().unwrap().port()).unwrap_err().kind(), io::ErrorKind::AddrInUse);
+        assert_eq!(
+            mark(listener.local_addr().unwrap().port())
+                .unwrap_err()
+                .kind(),
+            io::ErrorKind::AddrInUse
+        );
     }
 }

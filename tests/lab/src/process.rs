@@ -27,13 +27,27 @@ struct Running {
 }
 
 impl Process {
-    pub(crate) fn start(name: String, mut command: Command, log: PathBuf) -> Result<Self, LabError> {
-        let output =
-            OpenOptions::new().create(true).append(true).open(&log).map_err(|e| write_error(&log, e))?;
-        let errors = output.try_clone().context(|| format!("open {} again", log.display()))?;
+    pub(crate) fn start(
+        name: String,
+        mut command: Command,
+        log: PathBuf,
+    ) -> Result<Self, LabError> {
+        let output = OpenOptions::new()
+            .create(true)
+            .append(true)
+            .open(&log)
+            .map_err(|e| write_error(&log, e))?;
+        let errors = output
+            .try_clone()
+            .context(|| format!("open {} again", log.display()))?;
         command.stdin(Stdio::null()).stdout(output).stderr(errors);
         let running = Running::start(&name, &mut command)?;
-        Ok(Self { name, command, log, running })
+        Ok(Self {
+            name,
+            command,
+            log,
+            running,
+        })
     }
 
     /// The process ID.
@@ -48,7 +62,9 @@ impl Process {
 
     /// The output until now. Replaces bytes that are not UTF-8.
     pub fn log(&self) -> String {
-        fs::read(&self.log).map(|bytes| String::from_utf8_lossy(&bytes).into_owned()).unwrap_or_default()
+        fs::read(&self.log)
+            .map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
+            .unwrap_or_default()
     }
 
     /// Pauses the program (SIGSTOP).
@@ -117,11 +133,17 @@ impl Process {
             let left = deadline.saturating_duration_since(Instant::now());
             if left.is_zero() {
                 let what = format!("the end of {}", self.name);
-                return Err(LabError::TimedOut { what, seconds: timeout.as_secs() });
+                return Err(LabError::TimedOut {
+                    what,
+                    seconds: timeout.as_secs(),
+                });
             }
             // A pidfd becomes readable when its process ends.
             let left = Timespec::try_from(left).ok();
-            match poll(&mut [PollFd::new(&self.running.pidfd, PollFlags::IN)], left.as_ref()) {
+            match poll(
+                &mut [PollFd::new(&self.running.pidfd, PollFlags::IN)],
+                left.as_ref(),
+            ) {
                 Ok(_) | Err(rustix::io::Errno::INTR) => {}
                 Err(error) => return Err(error).context(context),
             }
@@ -129,7 +151,8 @@ impl Process {
     }
 
     fn send(&self, signal: Signal) -> Result<(), LabError> {
-        pidfd_send_signal(&self.running.pidfd, signal).context(|| format!("send {signal:?} to {}", self.name))
+        pidfd_send_signal(&self.running.pidfd, signal)
+            .context(|| format!("send {signal:?} to {}", self.name))
     }
 }
 

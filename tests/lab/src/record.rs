@@ -55,7 +55,13 @@ pub(crate) struct Record {
 
 impl Record {
     pub(crate) fn new(spec: LabSpec) -> Self {
-        Self { spec, kept: false, keeper: None, data: None, boot_id: boot_id() }
+        Self {
+            spec,
+            kept: false,
+            keeper: None,
+            data: None,
+            boot_id: boot_id(),
+        }
     }
 
     /// Whether the lab stays although no process owns it.
@@ -65,7 +71,10 @@ impl Record {
 }
 
 fn boot_id() -> String {
-    fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim().to_owned()
+    fs::read_to_string("/proc/sys/kernel/random/boot_id")
+        .unwrap_or_default()
+        .trim()
+        .to_owned()
 }
 
 /// The folder of a lab in `/run/landbridge/lab`.
@@ -92,8 +101,10 @@ pub(crate) fn names() -> Result<Vec<LabName>, LabError> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         outcome => outcome.context(|| format!("read {RECORDS}"))?,
     };
-    let mut names: Vec<LabName> =
-        entries.flatten().filter_map(|entry| entry.file_name().into_string().ok()?.parse().ok()).collect();
+    let mut names: Vec<LabName> = entries
+        .flatten()
+        .filter_map(|entry| entry.file_name().into_string().ok()?.parse().ok())
+        .collect();
     names.sort();
     Ok(names)
 }
@@ -102,7 +113,10 @@ impl Registry {
     pub(crate) fn lock() -> Result<Self, LabError> {
         let records = Path::new(RECORDS);
         make_folder(records)?;
-        Ok(Self { records, _lock: FileLock::acquire(&records.join(".lock"), REGISTRY_TIMEOUT)? })
+        Ok(Self {
+            records,
+            _lock: FileLock::acquire(&records.join(".lock"), REGISTRY_TIMEOUT)?,
+        })
     }
 
     /// Creates the folder of a new lab. The caller owns it.
@@ -110,7 +124,9 @@ impl Registry {
     /// # Errors
     /// [`LabError::NameTaken`] if the folder or a namespace with this name exists.
     pub(crate) fn create(&self, name: &LabName) -> Result<(LabFolder, Ownership), LabError> {
-        let folder = LabFolder { path: self.records.join(name.as_str()) };
+        let folder = LabFolder {
+            path: self.records.join(name.as_str()),
+        };
         // The folder is empty if a process crashed right after creating it.
         let _ = fs::remove_dir(&folder.path);
         if folder.path.exists() || !namespace::paths_of(name).is_empty() {
@@ -140,7 +156,9 @@ impl Registry {
         match FileLock::try_existing(&path) {
             Ok(Some(lock)) => Ok(Ownership { _lock: lock }),
             Ok(None) => Err(LabError::InUse(name.clone())),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Err(LabError::NoSuchLab(name.clone())),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                Err(LabError::NoSuchLab(name.clone()))
+            }
             Err(error) => Err(error).context(|| format!("lock {}", path.display())),
         }
     }
@@ -153,7 +171,9 @@ impl Registry {
 
 impl LabFolder {
     pub(crate) fn of(name: &LabName) -> Self {
-        Self { path: Path::new(RECORDS).join(name.as_str()) }
+        Self {
+            path: Path::new(RECORDS).join(name.as_str()),
+        }
     }
 
     pub(crate) fn path(&self) -> &Path {
@@ -167,8 +187,8 @@ impl LabFolder {
     pub(crate) fn create_data(&self, record: &mut Record) -> Result<PathBuf, LabError> {
         let base = base()?;
         make_folder(&base)?;
-        let disk =
-            rustix::fs::statvfs(&base).context(|| format!("get the free space of {}", base.display()))?;
+        let disk = rustix::fs::statvfs(&base)
+            .context(|| format!("get the free space of {}", base.display()))?;
         if disk.f_bavail.saturating_mul(disk.f_frsize) < MIN_FREE_BYTES {
             return Err(LabError::DiskFull { path: base });
         }
@@ -178,10 +198,13 @@ impl LabFolder {
         if let Some(lost) = lost_data(&record.spec.name)? {
             removal::remove_data(&lost)?;
         }
-        DirBuilder::new().mode(0o700).create(&path).map_err(|error| match error.kind() {
-            io::ErrorKind::AlreadyExists => LabError::DataInTheWay(path.clone()),
-            _ => write_error(&path, error),
-        })?;
+        DirBuilder::new()
+            .mode(0o700)
+            .create(&path)
+            .map_err(|error| match error.kind() {
+                io::ErrorKind::AlreadyExists => LabError::DataInTheWay(path.clone()),
+                _ => write_error(&path, error),
+            })?;
         record.data = Some(path.clone());
         let mark = path.join(MARK);
         let written = fs::write(&mark, "").map_err(|error| write_error(&mark, error));
@@ -205,9 +228,9 @@ impl LabFolder {
     pub(crate) fn read(&self) -> Result<Option<Record>, LabError> {
         let path = self.path.join(RECORD);
         match fs::read(&path) {
-            Ok(text) => {
-                serde_json::from_slice(&text).map(Some).map_err(|source| LabError::BadRecord { path, source })
-            }
+            Ok(text) => serde_json::from_slice(&text)
+                .map(Some)
+                .map_err(|source| LabError::BadRecord { path, source }),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(error).context(|| format!("read {}", path.display())),
         }
@@ -228,7 +251,8 @@ impl LabFolder {
 
 /// The folder with the data of all new labs.
 fn base() -> Result<PathBuf, LabError> {
-    let base = std::env::var_os("LANDBRIDGE_LAB_DIR").map_or_else(|| DEFAULT_BASE.into(), PathBuf::from);
+    let base =
+        std::env::var_os("LANDBRIDGE_LAB_DIR").map_or_else(|| DEFAULT_BASE.into(), PathBuf::from);
     std::path::absolute(&base).context(|| format!("find the folder {}", base.display()))
 }
 
@@ -248,5 +272,9 @@ pub(crate) fn remove_folder(path: &Path) -> Result<(), LabError> {
 
 /// Creates a folder and its parents. Only the owner has access to them.
 pub(crate) fn make_folder(path: &Path) -> Result<(), LabError> {
-    DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(|error| write_error(path, error))
+    DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(path)
+        .map_err(|error| write_error(path, error))
 }

@@ -88,7 +88,8 @@ pub fn run_relay_process(lab: &LabName, link: &str) -> Result<(), LabError> {
         }
         _ => {}
     }
-    let listener = UnixListener::bind(&socket).context(|| format!("listen on {}", socket.display()))?;
+    let listener =
+        UnixListener::bind(&socket).context(|| format!("listen on {}", socket.display()))?;
     let (engine, _) = Engine::start(&place, Command::Report)?;
     let mut stdout = io::stdout();
     writeln!(stdout, "{READY}")

@@ -66,7 +66,10 @@ pub fn remove_if_stale(name: &LabName) -> Result<bool, LabError> {
     let ownership = {
         let registry = Registry::lock()?;
         // Checked before taking the lock, because a kept lab must never look as if it were in use.
-        if LabFolder::of(name).read()?.is_some_and(|record| record.is_kept_now()) {
+        if LabFolder::of(name)
+            .read()?
+            .is_some_and(|record| record.is_kept_now())
+        {
             return Ok(false);
         }
         match registry.own(name) {
@@ -88,7 +91,9 @@ pub(crate) fn remove_everything(name: &LabName) -> Result<(), LabError> {
     let cgroup = cgroup.and_then(|()| kubernetes::remove_v1_cgroups(name));
     let namespaces = namespace::paths_of(name);
     // For example shells of `ip netns exec`, which are not in the lab's cgroups.
-    let strays = namespaces.iter().try_for_each(|path| kill_processes_inside(path));
+    let strays = namespaces
+        .iter()
+        .try_for_each(|path| kill_processes_inside(path));
     let data = folder.read().and_then(|record| match record {
         Some(record) => Ok(record.data),
         None => record::lost_data(name),
@@ -114,7 +119,11 @@ pub(crate) fn remove_data(data: &Path) -> Result<(), LabError> {
 /// Unmounts everything in a folder, the newest mount first.
 fn unmount_below(folder: &Path) -> Result<(), LabError> {
     let mounts: Vec<PathBuf> = mounts::all().into_iter().map(|mount| mount.point).collect();
-    for point in mounts.into_iter().rev().filter(|point| point.starts_with(folder)) {
+    for point in mounts
+        .into_iter()
+        .rev()
+        .filter(|point| point.starts_with(folder))
+    {
         match unmount(&point, UnmountFlags::DETACH) {
             Ok(()) | Err(Errno::INVAL | Errno::NOENT) => {}
             Err(error) => return Err(error).context(|| format!("unmount {}", point.display())),
@@ -125,26 +134,39 @@ fn unmount_below(folder: &Path) -> Result<(), LabError> {
 
 /// Returns device and inode, which identify a network namespace.
 fn identity_of(path: impl AsRef<Path>) -> Option<(u64, u64)> {
-    fs::metadata(path).ok().map(|namespace| (namespace.dev(), namespace.ino()))
+    fs::metadata(path)
+        .ok()
+        .map(|namespace| (namespace.dev(), namespace.ino()))
 }
 
 fn refuse_from_inside(name: &LabName) -> Result<(), LabError> {
     let own = identity_of("/proc/self/ns/net");
-    let in_namespace = namespace::paths_of(name).iter().any(|path| identity_of(path) == own);
-    let in_cgroup =
-        cgroup::lab_folder(name).is_some_and(|root| cgroup::processes(&root).contains(&std::process::id()));
-    if in_namespace || in_cgroup { Err(LabError::Inside(name.clone())) } else { Ok(()) }
+    let in_namespace = namespace::paths_of(name)
+        .iter()
+        .any(|path| identity_of(path) == own);
+    let in_cgroup = cgroup::lab_folder(name)
+        .is_some_and(|root| cgroup::processes(&root).contains(&std::process::id()));
+    if in_namespace || in_cgroup {
+        Err(LabError::Inside(name.clone()))
+    } else {
+        Ok(())
+    }
 }
 
 /// Kills all processes whose main thread is in a namespace.
 fn kill_processes_inside(path: &Path) -> Result<(), LabError> {
     // After a crash this can be a regular file. Its device matches no namespace.
-    let Some(namespace) = identity_of(path) else { return Ok(()) };
+    let Some(namespace) = identity_of(path) else {
+        return Ok(());
+    };
     let processes = fs::read_dir("/proc").context(|| "read /proc".to_owned())?;
-    let numbers = processes.flatten().filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok());
+    let numbers = processes
+        .flatten()
+        .filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok());
     for number in numbers {
         // Opened before the check, so that the signal cannot reach a later process with the same ID.
-        let Some(pidfd) = Pid::from_raw(number).and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok())
+        let Some(pidfd) =
+            Pid::from_raw(number).and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok())
         else {
             continue;
         };

@@ -105,29 +105,35 @@ impl Requirement {
     /// Returns what is missing on this machine and how to get it, or `None` if nothing is missing.
     pub fn missing(self) -> Option<String> {
         match self {
-            Self::Namespaces => capability::preflight().err().map(|missing| missing.to_string()),
+            Self::Namespaces => capability::preflight()
+                .err()
+                .map(|missing| missing.to_string()),
             Self::Ebpf => missing_for_ebpf(),
-            Self::Etcd => etcd()
-                .is_none()
-                .then(|| "there is no etcd: run `cargo xtask setup`, or set LANDBRIDGE_ETCD".to_owned()),
+            Self::Etcd => etcd().is_none().then(|| {
+                "there is no etcd: run `cargo xtask setup`, or set LANDBRIDGE_ETCD".to_owned()
+            }),
             Self::Firewall => FIREWALL_TOOLS
                 .into_iter()
                 .find(|tool| !is_installed(tool))
                 .map(|tool| format!("there is no {tool}: run `cargo xtask setup`")),
-            Self::NewerEtcd => newer_etcdctl()
-                .is_none()
-                .then(|| "the newest etcd has no etcdctl in its folder: run `cargo xtask setup`".to_owned()),
-            Self::CniPlugins => (!Path::new(REFERENCE_PLUGINS).join("ptp").exists())
-                .then(|| format!("there are no CNI plugins in {REFERENCE_PLUGINS}: run `cargo xtask setup`")),
+            Self::NewerEtcd => newer_etcdctl().is_none().then(|| {
+                "the newest etcd has no etcdctl in its folder: run `cargo xtask setup`".to_owned()
+            }),
+            Self::CniPlugins => (!Path::new(REFERENCE_PLUGINS).join("ptp").exists()).then(|| {
+                format!("there are no CNI plugins in {REFERENCE_PLUGINS}: run `cargo xtask setup`")
+            }),
             Self::Kubernetes => missing_for_kubernetes(),
             Self::Hubble => hubble("hubble").is_none().then(|| not_built("Hubble")),
-            Self::Spiffe => spiffe().is_none().then(|| not_built("the client with go-spiffe")),
-            Self::Prometheus => prometheus().is_none().then(|| not_built("Prometheus")),
-            Self::Layer7 => layer7_peers()
+            Self::Spiffe => spiffe()
                 .is_none()
-                .then(|| "Kafka and Envoy are not installed: run `cargo xtask setup --full`".to_owned()),
-            Self::Dpkg => (!is_installed("dpkg-deb"))
-                .then(|| "there is no dpkg: packages are built and tested on Debian and Ubuntu".to_owned()),
+                .then(|| not_built("the client with go-spiffe")),
+            Self::Prometheus => prometheus().is_none().then(|| not_built("Prometheus")),
+            Self::Layer7 => layer7_peers().is_none().then(|| {
+                "Kafka and Envoy are not installed: run `cargo xtask setup --full`".to_owned()
+            }),
+            Self::Dpkg => (!is_installed("dpkg-deb")).then(|| {
+                "there is no dpkg: packages are built and tested on Debian and Ubuntu".to_owned()
+            }),
             Self::Helm => helm().is_none().then(|| not_built("Helm")),
             Self::Browser => ["node", "npm", "chromium"]
                 .into_iter()
@@ -136,17 +142,21 @@ impl Requirement {
             Self::Systemd => (!is_installed("systemd-analyze"))
                 .then(|| "there is no systemd-analyze: install systemd".to_owned()),
             Self::Guest(series) => missing_for_guest(series),
-            Self::Sctp => {
-                socket(AddressFamily::INET, SocketType::STREAM, Some(ipproto::SCTP)).err().map(|error| {
-                    format!("this kernel has no SCTP ({error}): use `cargo xtask test --kernel 6.1`")
-                })
-            }
+            Self::Sctp => socket(AddressFamily::INET, SocketType::STREAM, Some(ipproto::SCTP))
+                .err()
+                .map(|error| {
+                    format!(
+                        "this kernel has no SCTP ({error}): use `cargo xtask test --kernel 6.1`"
+                    )
+                }),
         }
     }
 }
 
 fn not_built(name: &str) -> String {
-    format!("{name} is not built: install Go (https://go.dev/dl), then run `cargo xtask setup --full`")
+    format!(
+        "{name} is not built: install Go (https://go.dev/dl), then run `cargo xtask setup --full`"
+    )
 }
 
 /// From Debian's packages `iptables` and `nftables`.
@@ -158,42 +168,58 @@ fn is_installed(program: &str) -> bool {
 
 pub(crate) fn in_path(program: &str) -> Option<PathBuf> {
     let path = env::var_os("PATH").unwrap_or_default();
-    env::split_paths(&path).map(|folder| folder.join(program)).find(|path| path.is_file())
+    env::split_paths(&path)
+        .map(|folder| folder.join(program))
+        .find(|path| path.is_file())
 }
 
 /// Returns the path of helm: the one in the cache, or else an installed one.
 pub fn helm() -> Option<PathBuf> {
-    let cached = cache().map(|cache| cache.join("peers/helm/bin/helm")).filter(|path| path.is_file());
+    let cached = cache()
+        .map(|cache| cache.join("peers/helm/bin/helm"))
+        .filter(|path| path.is_file());
     cached.or_else(|| in_path("helm"))
 }
 
 /// Returns the path of a program of Cilium's Hubble: `hubble` or `hubble-relay`.
 pub fn hubble(program: &str) -> Option<PathBuf> {
-    cache().map(|cache| cache.join("peers/hubble/bin").join(program)).filter(|path| path.is_file())
+    cache()
+        .map(|cache| cache.join("peers/hubble/bin").join(program))
+        .filter(|path| path.is_file())
 }
 
 /// Returns the path of the program in `tests/spiffe`.
 pub fn spiffe() -> Option<PathBuf> {
-    cache().map(|cache| cache.join("peers/spiffe/bin/spiffe")).filter(|path| path.is_file())
+    cache()
+        .map(|cache| cache.join("peers/spiffe/bin/spiffe"))
+        .filter(|path| path.is_file())
 }
 
 /// Returns the folder with Kafka's libraries in `kafka`, and the packages of Python in `python`.
 pub fn layer7_peers() -> Option<PathBuf> {
-    cache().map(|cache| cache.join("peers/layer7")).filter(|path| path.is_dir())
+    cache()
+        .map(|cache| cache.join("peers/layer7"))
+        .filter(|path| path.is_dir())
 }
 
 pub fn prometheus() -> Option<PathBuf> {
-    cache().map(|cache| cache.join("peers/prometheus/bin/prometheus")).filter(|path| path.is_file())
+    cache()
+        .map(|cache| cache.join("peers/prometheus/bin/prometheus"))
+        .filter(|path| path.is_file())
 }
 
 /// Returns the folder with the programs that are built from the Go module in `tests/<module>`.
 pub fn programs_of(module: &str) -> Option<PathBuf> {
-    cache().map(|cache| cache.join("peers").join(module).join("bin")).filter(|path| path.is_dir())
+    cache()
+        .map(|cache| cache.join("peers").join(module).join("bin"))
+        .filter(|path| path.is_dir())
 }
 
 /// Returns the path of a file that belongs to Kubernetes' own tests, such as `e2e.test`.
 pub fn kubernetes_tests(name: &str) -> Option<PathBuf> {
-    cache().map(|cache| cache.join("peers/kubernetes-tests/bin").join(name)).filter(|path| path.is_file())
+    cache()
+        .map(|cache| cache.join("peers/kubernetes-tests/bin").join(name))
+        .filter(|path| path.is_file())
 }
 
 /// Returns whether this machine meets all requirements. If not, logs that the calling test is skipped.
@@ -201,16 +227,29 @@ pub fn kubernetes_tests(name: &str) -> Option<PathBuf> {
 /// # Panics
 /// Instead of a skip, with `CI=true`.
 pub fn met(requirements: &[Requirement]) -> bool {
-    let unmet =
-        requirements.iter().find_map(|requirement| Some((requirement.group(), requirement.missing()?)));
-    let Some((group, reason)) = unmet else { return true };
+    let unmet = requirements
+        .iter()
+        .find_map(|requirement| Some((requirement.group(), requirement.missing()?)));
+    let Some((group, reason)) = unmet else {
+        return true;
+    };
     // The test harness gives each thread the name of its test.
     let thread = thread::current();
     let test = thread.name().unwrap_or("unknown");
-    assert!(env::var_os(FORBID_SKIPS).is_none_or(|value| value != "true"), "CI skips no test, but {reason}");
+    assert!(
+        env::var_os(FORBID_SKIPS).is_none_or(|value| value != "true"),
+        "CI skips no test, but {reason}"
+    );
     eprintln!("skipped: {test} ({group}): {reason}");
     if let Some(log) = env::var_os("LANDBRIDGE_SKIP_LOG") {
-        record(Path::new(&log), &Skip { group, test, reason: &reason });
+        record(
+            Path::new(&log),
+            &Skip {
+                group,
+                test,
+                reason: &reason,
+            },
+        );
     }
     false
 }
@@ -221,7 +260,8 @@ fn record(log: &Path, skip: &Skip<'_>) {
     let file = OpenOptions::new().create(true).append(true).open(log);
     // One write per line, because other test processes append to the same file. A skip that is not counted
     // would go unnoticed, so an error here fails the test.
-    file.and_then(|mut file| file.write_all(&line)).expect("the skip log can be written");
+    file.and_then(|mut file| file.write_all(&line))
+        .expect("the skip log can be written");
 }
 
 fn missing_for_ebpf() -> Option<String> {
@@ -238,7 +278,10 @@ fn missing_for_kubernetes() -> Option<String> {
     if KubernetesPrograms::find().is_none() {
         return Some(not_built("Kubernetes"));
     }
-    let missing = [("runc", is_installed("runc")), ("busybox", Path::new(BUSYBOX).is_file())];
+    let missing = [
+        ("runc", is_installed("runc")),
+        ("busybox", Path::new(BUSYBOX).is_file()),
+    ];
     let missing = missing.into_iter().find(|(_, is_installed)| !is_installed);
     missing.map(|(program, _)| format!("there is no {program}: run `cargo xtask setup --full`"))
 }
@@ -246,12 +289,19 @@ fn missing_for_kubernetes() -> Option<String> {
 fn missing_for_guest(series: &str) -> Option<String> {
     if env::consts::ARCH != "x86_64" {
         return Some(
-            "virtual machines run the programs of this machine, and are only made for x86-64".to_owned(),
+            "virtual machines run the programs of this machine, and are only made for x86-64"
+                .to_owned(),
         );
     }
-    let missing = [QEMU, BUSYBOX, MODPROBE].into_iter().find(|program| !is_installed(program));
+    let missing = [QEMU, BUSYBOX, MODPROBE]
+        .into_iter()
+        .find(|program| !is_installed(program));
     let missing = missing.map(|program| format!("there is no {program}: run `cargo xtask setup`"));
-    missing.or_else(|| GuestKernel::find(series).err().map(|error| error.to_string()))
+    missing.or_else(|| {
+        GuestKernel::find(series)
+            .err()
+            .map(|error| error.to_string())
+    })
 }
 
 /// Returns the path of etcd: `LANDBRIDGE_ETCD`, or else the newest one that `cargo xtask setup` has unpacked.
@@ -262,23 +312,34 @@ pub fn etcd() -> Option<PathBuf> {
     let trees = fs::read_dir(cache()?.join("peers")).ok()?.flatten();
     let versions = trees.filter_map(|tree| {
         let name = tree.file_name().into_string().ok()?;
-        let version: Vec<u32> =
-            name.strip_prefix("etcd-")?.split('.').map(|n| n.parse().ok()).collect::<Option<_>>()?;
+        let version: Vec<u32> = name
+            .strip_prefix("etcd-")?
+            .split('.')
+            .map(|n| n.parse().ok())
+            .collect::<Option<_>>()?;
         Some((version, tree.path().join("usr/bin/etcd")))
     });
-    versions.filter(|(_, path)| path.is_file()).max().map(|(_, path)| path)
+    versions
+        .filter(|(_, path)| path.is_file())
+        .max()
+        .map(|(_, path)| path)
 }
 
 /// The folder into which `cargo xtask setup` puts programs.
 pub(crate) fn cache() -> Option<PathBuf> {
-    env::var_os("LANDBRIDGE_CACHE").map(PathBuf::from).or_else(|| {
-        let home = env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
-        let cache = home.or_else(|| Some(PathBuf::from(env::var_os("HOME")?).join(".cache")))?;
-        Some(cache.join("landbridge"))
-    })
+    env::var_os("LANDBRIDGE_CACHE")
+        .map(PathBuf::from)
+        .or_else(|| {
+            let home = env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
+            let cache =
+                home.or_else(|| Some(PathBuf::from(env::var_os("HOME")?).join(".cache")))?;
+            Some(cache.join("landbridge"))
+        })
 }
 
 /// Returns the etcdctl in the folder of [`etcd`]. The distribution's own etcdctl is in another folder.
 pub fn newer_etcdctl() -> Option<PathBuf> {
-    etcd().map(|etcd| etcd.with_file_name("etcdctl")).filter(|path| path.is_file())
+    etcd()
+        .map(|etcd| etcd.with_file_name("etcdctl"))
+        .filter(|path| path.is_file())
 }

@@ -53,7 +53,10 @@ impl Sighting {
             destination: outer.destination.ip(),
             vni: u32::from_be_bytes([0, a, b, c]),
         };
-        Some(Self { tunnel: Some(tunnel), ..inner })
+        Some(Self {
+            tunnel: Some(tunnel),
+            ..inner
+        })
     }
 
     /// Reads the outer headers. Also returns the IP payload.
@@ -71,12 +74,24 @@ impl Sighting {
         };
         let payload = packet.get(header_len..)?;
         let ports = match (protocol, payload.first_chunk::<4>()) {
-            (TCP | UDP, Some([a, b, c, d])) => [u16::from_be_bytes([*a, *b]), u16::from_be_bytes([*c, *d])],
+            (TCP | UDP, Some([a, b, c, d])) => {
+                [u16::from_be_bytes([*a, *b]), u16::from_be_bytes([*c, *d])]
+            }
             _ => [0, 0],
         };
-        let [source, destination] =
-            [SocketAddr::new(source, ports[0]), SocketAddr::new(destination, ports[1])];
-        Some((Self { source, destination, protocol, tunnel: None }, payload))
+        let [source, destination] = [
+            SocketAddr::new(source, ports[0]),
+            SocketAddr::new(destination, ports[1]),
+        ];
+        Some((
+            Self {
+                source,
+                destination,
+                protocol,
+                tunnel: None,
+            },
+            payload,
+        ))
     }
 }
 
@@ -86,12 +101,18 @@ impl Sighting {
 /// If the file cannot be read or is truncated.
 pub fn frames(file: &Path) -> io::Result<Vec<Vec<u8>>> {
     let bytes = fs::read(file)?;
-    let truncated =
-        || io::Error::new(io::ErrorKind::UnexpectedEof, format!("{} is truncated", file.display()));
+    let truncated = || {
+        io::Error::new(
+            io::ErrorKind::UnexpectedEof,
+            format!("{} is truncated", file.display()),
+        )
+    };
     let mut rest = bytes.get(FILE_HEADER_LEN..).ok_or_else(truncated)?;
     let mut frames = Vec::new();
     while !rest.is_empty() {
-        let (header, frame) = rest.split_first_chunk::<RECORD_HEADER_LEN>().ok_or_else(truncated)?;
+        let (header, frame) = rest
+            .split_first_chunk::<RECORD_HEADER_LEN>()
+            .ok_or_else(truncated)?;
         let [_, _, _, _, _, _, _, _, len @ .., _, _, _, _] = *header;
         let len = usize::try_from(u32::from_le_bytes(len)).map_err(io::Error::other)?;
         let (frame, after) = frame.split_at_checked(len).ok_or_else(truncated)?;
@@ -106,7 +127,10 @@ pub fn frames(file: &Path) -> io::Result<Vec<Vec<u8>>> {
 /// # Errors
 /// As [`frames`].
 pub fn sightings(file: &Path) -> io::Result<Vec<Sighting>> {
-    Ok(frames(file)?.iter().filter_map(|frame| Sighting::of(frame)).collect())
+    Ok(frames(file)?
+        .iter()
+        .filter_map(|frame| Sighting::of(frame))
+        .collect())
 }
 
 #[cfg(test)]
@@ -126,7 +150,12 @@ mod tests {
     }
 
     fn ports(source: u16, destination: u16) -> Vec<u8> {
-        [&source.to_be_bytes()[..], &destination.to_be_bytes(), &[0; 4]].concat()
+        [
+            &source.to_be_bytes()[..],
+            &destination.to_be_bytes(),
+            &[0; 4],
+        ]
+        .concat()
     }
 
     #[test]
@@ -134,7 +163,12 @@ mod tests {
         let mut inner = [0; 40];
         (inner[0], inner[6], inner[23], inner[39]) = (0x60, TCP, 1, 2);
         let inner = ethernet([0x86, 0xdd], &[&inner[..], &ports(40_000, 443)].concat());
-        let vxlan = [&ports(50_000, VXLAN_PORT)[..], &[8, 0, 0, 0, 1, 2, 3, 0], &inner].concat();
+        let vxlan = [
+            &ports(50_000, VXLAN_PORT)[..],
+            &[8, 0, 0, 0, 1, 2, 3, 0],
+            &inner,
+        ]
+        .concat();
         let frame = ipv4(UDP, [[172, 30, 1, 1], [172, 30, 2, 1]], &vxlan);
         let expected = Sighting {
             source: "[::1]:40000".parse().unwrap(),
@@ -151,16 +185,23 @@ mod tests {
         let whole = frame.len() - 4;
         for len in 0..whole {
             let cut = Sighting::of(&frame[..len]);
-            assert!(cut.is_none_or(|cut| cut.tunnel.is_none() || cut.source.port() == 0), "{len}: {cut:?}");
+            assert!(
+                cut.is_none_or(|cut| cut.tunnel.is_none() || cut.source.port() == 0),
+                "{len}: {cut:?}"
+            );
         }
     }
 
     #[test]
     fn icmp_has_port_zero_and_arp_is_ignored() {
         const ICMP: u8 = 1;
-        let echo = Sighting::of(&ipv4(ICMP, [[10, 0, 0, 1], [10, 0, 0, 2]], &[8, 0, 1, 2])).unwrap();
+        let echo =
+            Sighting::of(&ipv4(ICMP, [[10, 0, 0, 1], [10, 0, 0, 2]], &[8, 0, 1, 2])).unwrap();
         let address = |text: &str| text.parse::<SocketAddr>().unwrap();
-        assert_eq!((echo.source, echo.destination), (address("10.0.0.1:0"), address("10.0.0.2:0")));
+        assert_eq!(
+            (echo.source, echo.destination),
+            (address("10.0.0.1:0"), address("10.0.0.2:0"))
+        );
         assert_eq!((echo.protocol, echo.tunnel), (ICMP, None));
         assert_eq!(Sighting::of(&ethernet([8, 6], &[0; 28])), None);
     }

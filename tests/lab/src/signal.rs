@@ -52,12 +52,18 @@ pub(crate) fn begin() -> io::Result<Option<MutexGuard<'static, ()>>> {
 
 /// Registers a lab for removal on a signal. After the removal, the signal ends the process as usual.
 pub(crate) fn register(lab: Arc<dyn Remove>) {
-    registry().lock().unwrap_or_else(PoisonError::into_inner).push(lab);
+    registry()
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner)
+        .push(lab);
 }
 
 /// Removes a lab from the registry, because it is gone or kept.
 pub(crate) fn forget(lab: &Arc<dyn Remove>) {
-    registry().lock().unwrap_or_else(PoisonError::into_inner).retain(|other| !Arc::ptr_eq(other, lab));
+    registry()
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner)
+        .retain(|other| !Arc::ptr_eq(other, lab));
 }
 
 fn watch() -> io::Result<()> {
@@ -66,7 +72,10 @@ fn watch() -> io::Result<()> {
         for signal in signals.forever() {
             ENDING.store(true, Ordering::Release);
             drop(STARTING.lock().unwrap_or_else(PoisonError::into_inner));
-            let labs = registry().lock().unwrap_or_else(PoisonError::into_inner).clone();
+            let labs = registry()
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .clone();
             for lab in labs {
                 lab.remove();
             }
@@ -74,6 +83,8 @@ fn watch() -> io::Result<()> {
             let _ = emulate_default_handler(signal);
         }
     };
-    thread::Builder::new().name("lab-signals".to_owned()).spawn(remove_all)?;
+    thread::Builder::new()
+        .name("lab-signals".to_owned())
+        .spawn(remove_all)?;
     Ok(())
 }

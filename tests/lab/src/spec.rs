@@ -72,7 +72,12 @@ pub enum Lifetime {
 impl LabSpec {
     /// Two clusters of two nodes with two connected pods each.
     pub fn new(name: LabName) -> Self {
-        let spec = Self { name, clusters: Vec::new(), mtu: 1500, pods: PodWiring::Routed };
+        let spec = Self {
+            name,
+            clusters: Vec::new(),
+            mtu: 1500,
+            pods: PodWiring::Routed,
+        };
         spec.with_clusters(2, 2, 2)
     }
 
@@ -101,7 +106,9 @@ impl LabSpec {
     /// Removes the IPv4 addresses from all clusters, except for those of loopback interfaces.
     #[must_use]
     pub fn without_ipv4(mut self) -> Self {
-        self.clusters.iter_mut().for_each(|cluster| cluster.is_ipv6_only = true);
+        self.clusters
+            .iter_mut()
+            .for_each(|cluster| cluster.is_ipv6_only = true);
         self
     }
 
@@ -119,23 +126,37 @@ impl LabSpec {
             return wrong("a lab needs at least 1 cluster".to_owned());
         }
         if !(MIN_MTU..=65_535).contains(&self.mtu) {
-            return wrong(format!("mtu {} is not between {MIN_MTU} and 65535", self.mtu));
+            return wrong(format!(
+                "mtu {} is not between {MIN_MTU} and 65535",
+                self.mtu
+            ));
         }
         for (index, cluster) in self.clusters.iter().enumerate() {
             let name = &cluster.name;
             if !(1..=3).contains(&name.len()) || !name.bytes().all(|b| b.is_ascii_lowercase()) {
-                return wrong(format!("cluster name {name:?} is not 1 to 3 lower-case letters"));
+                return wrong(format!(
+                    "cluster name {name:?} is not 1 to 3 lower-case letters"
+                ));
             }
             if RESERVED_NAMES.contains(&name.as_str()) {
                 return wrong(format!("cluster name {name:?} is reserved"));
             }
-            if self.clusters[..index].iter().any(|other| other.name == *name) {
+            if self.clusters[..index]
+                .iter()
+                .any(|other| other.name == *name)
+            {
                 return wrong(format!("two clusters are named {name:?}"));
             }
-            if self.clusters[..index].iter().any(|other| other.number == cluster.number) {
+            if self.clusters[..index]
+                .iter()
+                .any(|other| other.number == cluster.number)
+            {
                 return wrong(format!("two clusters have number {}", cluster.number));
             }
-            for (what, number) in [("number", cluster.number), ("pod range", cluster.pod_cidr_number)] {
+            for (what, number) in [
+                ("number", cluster.number),
+                ("pod range", cluster.pod_cidr_number),
+            ] {
                 if !(1..=254).contains(&number) {
                     return wrong(format!("cluster {name} has {what} {number}, not 1 to 254"));
                 }
@@ -169,8 +190,15 @@ mod tests {
     #[test]
     fn clusters_have_unique_names() {
         let spec = spec().with_clusters(254, 1, 1);
-        let names: Vec<&str> = spec.clusters.iter().map(|cluster| cluster.name.as_str()).collect();
-        assert_eq!((names.len(), names[0], names[25], names[26], names[253]), (254, "a", "z", "aa", "it"));
+        let names: Vec<&str> = spec
+            .clusters
+            .iter()
+            .map(|cluster| cluster.name.as_str())
+            .collect();
+        assert_eq!(
+            (names.len(), names[0], names[25], names[26], names[253]),
+            (254, "a", "z", "aa", "it")
+        );
         assert!(spec.validate().is_ok());
     }
 
@@ -184,7 +212,10 @@ mod tests {
         let cases: [(Change, &str); 8] = [
             (|s| s.clusters.clear(), "at least 1 cluster"),
             (|s| s.mtu = 1279, "mtu 1279"),
-            (|s| s.clusters[1].name = "a".into(), "two clusters are named \"a\""),
+            (
+                |s| s.clusters[1].name = "a".into(),
+                "two clusters are named \"a\"",
+            ),
             (|s| s.clusters[0].name = "lo".into(), "is reserved"),
             (|s| s.clusters[0].number = 2, "two clusters have number 2"),
             (|s| s.clusters[0].number = 255, "number 255"),

@@ -104,11 +104,16 @@ pub(crate) struct CableEnd {
 impl Topology {
     /// Plans a lab. The spec has to be valid.
     pub(crate) fn plan(spec: &LabSpec) -> Self {
-        let mut topology = Self { hosts: Vec::new(), cables: Vec::new(), mtu: spec.mtu };
+        let mut topology = Self {
+            hosts: Vec::new(),
+            cables: Vec::new(),
+            mtu: spec.mtu,
+        };
         let router = topology.add_host(ROUTER_NAME.to_owned(), Role::Router, Place::Elsewhere);
         for (index, cluster) in spec.clusters.iter().enumerate() {
-            let overlaps =
-                spec.clusters[..index].iter().any(|other| other.pod_cidr_number == cluster.pod_cidr_number);
+            let overlaps = spec.clusters[..index]
+                .iter()
+                .any(|other| other.pod_cidr_number == cluster.pod_cidr_number);
             let router_knows_pods = spec.pods == PodWiring::Routed && !overlaps;
             topology.add_cluster(cluster, router, spec.pods, router_knows_pods);
         }
@@ -118,9 +123,12 @@ impl Topology {
     /// Removes the IPv4 addresses of a cluster. `switch` is its first host.
     fn remove_ipv4(&mut self, switch: usize) {
         for host in &mut self.hosts[switch..] {
-            host.routes.retain(|route| route.destination.address.is_ipv6());
+            host.routes
+                .retain(|route| route.destination.address.is_ipv6());
             for interface in &mut host.interfaces {
-                interface.addresses.retain(|address| address.address.is_ipv6());
+                interface
+                    .addresses
+                    .retain(|address| address.address.is_ipv6());
             }
         }
     }
@@ -135,15 +143,28 @@ impl Topology {
         let addresses = ClusterAddresses::new(cluster.number, cluster.pod_cidr_number);
         let switch = self.add_host(cluster.name.clone(), Role::Switch, Place::Elsewhere);
         self.connect((switch, ROUTER_NAME), (router, &cluster.name));
-        self.assign(router, &cluster.name, addresses.router().map(ClusterAddresses::in_underlay));
+        self.assign(
+            router,
+            &cluster.name,
+            addresses.router().map(ClusterAddresses::in_underlay),
+        );
 
         for number in 1..=cluster.nodes {
             let name = format!("{}{number}", cluster.name);
-            let node = self.add_host(name.clone(), Role::Node, Place::Node(addresses.node(number)));
+            let node = self.add_host(
+                name.clone(),
+                Role::Node,
+                Place::Node(addresses.node(number)),
+            );
             let underlay = addresses.node(number).underlay();
             self.connect((node, UPLINK), (switch, &name));
             self.assign(node, UPLINK, underlay.map(ClusterAddresses::in_underlay));
-            self.route(node, [Prefix::DEFAULT_V4, Prefix::DEFAULT_V6], addresses.router(), UPLINK);
+            self.route(
+                node,
+                [Prefix::DEFAULT_V4, Prefix::DEFAULT_V6],
+                addresses.router(),
+                UPLINK,
+            );
             let pod_cidrs = addresses.node(number).pod_cidrs();
             if router_knows_pods {
                 self.route(router, pod_cidrs, underlay, &cluster.name);
@@ -156,7 +177,13 @@ impl Topology {
                 }
             }
             for pod in 1..=cluster.pods_per_node {
-                self.add_pod(node, &format!("{name}p{pod}"), addresses, (number, pod), pods);
+                self.add_pod(
+                    node,
+                    &format!("{name}p{pod}"),
+                    addresses,
+                    (number, pod),
+                    pods,
+                );
             }
         }
         if cluster.is_ipv6_only {
@@ -173,7 +200,11 @@ impl Topology {
         pods: PodWiring,
     ) {
         let addresses = addresses.node(node_number);
-        let place = Place::Pod { node: self.hosts[node].name.clone(), addresses, number: pod_number };
+        let place = Place::Pod {
+            node: self.hosts[node].name.clone(),
+            addresses,
+            number: pod_number,
+        };
         let pod = self.add_host(name.to_owned(), Role::Pod, place);
         if pods == PodWiring::Unwired {
             return;
@@ -185,29 +216,57 @@ impl Topology {
         self.assign(pod, UPLINK, own.map(Prefix::host));
         self.assign(node, &node_side, gateways.map(Prefix::host));
         for (address, gateway) in own.into_iter().zip(gateways) {
-            self.hosts[node].routes.push(Route::on_link(Prefix::host(address), &node_side));
-            self.hosts[pod].routes.push(Route::on_link(Prefix::host(gateway), UPLINK));
+            self.hosts[node]
+                .routes
+                .push(Route::on_link(Prefix::host(address), &node_side));
+            self.hosts[pod]
+                .routes
+                .push(Route::on_link(Prefix::host(gateway), UPLINK));
         }
-        self.route(pod, [Prefix::DEFAULT_V4, Prefix::DEFAULT_V6], gateways, UPLINK);
+        self.route(
+            pod,
+            [Prefix::DEFAULT_V4, Prefix::DEFAULT_V6],
+            gateways,
+            UPLINK,
+        );
     }
 
     fn add_host(&mut self, name: String, role: Role, place: Place) -> usize {
-        self.hosts.push(HostPlan { name, role, place, interfaces: Vec::new(), routes: Vec::new() });
+        self.hosts.push(HostPlan {
+            name,
+            role,
+            place,
+            interfaces: Vec::new(),
+            routes: Vec::new(),
+        });
         self.hosts.len() - 1
     }
 
     fn connect(&mut self, one: (usize, &str), other: (usize, &str)) {
-        let end = |(host, interface): (usize, &str)| CableEnd { host, interface: interface.to_owned() };
+        let end = |(host, interface): (usize, &str)| CableEnd {
+            host,
+            interface: interface.to_owned(),
+        };
         for (host, interface) in [one, other] {
-            self.hosts[host].interfaces.push(Interface { name: interface.to_owned(), addresses: Vec::new() });
+            self.hosts[host].interfaces.push(Interface {
+                name: interface.to_owned(),
+                addresses: Vec::new(),
+            });
         }
-        self.cables.push(Cable { ends: [end(one), end(other)] });
+        self.cables.push(Cable {
+            ends: [end(one), end(other)],
+        });
     }
 
     fn assign(&mut self, host: usize, interface: &str, addresses: [Prefix; 2]) {
         let interfaces = &mut self.hosts[host].interfaces;
-        let found = interfaces.iter_mut().find(|candidate| candidate.name == interface);
-        found.expect("connect() adds the interface first").addresses.extend(addresses);
+        let found = interfaces
+            .iter_mut()
+            .find(|candidate| candidate.name == interface);
+        found
+            .expect("connect() adds the interface first")
+            .addresses
+            .extend(addresses);
     }
 
     fn route(
@@ -219,14 +278,22 @@ impl Topology {
     ) {
         for (destination, gateway) in destinations.into_iter().zip(gateways) {
             let interface = interface.to_owned();
-            self.hosts[host].routes.push(Route { destination, gateway: Some(gateway), interface });
+            self.hosts[host].routes.push(Route {
+                destination,
+                gateway: Some(gateway),
+                interface,
+            });
         }
     }
 }
 
 impl Route {
     fn on_link(destination: Prefix, interface: &str) -> Self {
-        Self { destination, gateway: None, interface: interface.to_owned() }
+        Self {
+            destination,
+            gateway: None,
+            interface: interface.to_owned(),
+        }
     }
 }
 
@@ -239,7 +306,9 @@ mod tests {
     use super::*;
 
     fn plan(clusters: u8, nodes: u8, pods: u8, wiring: PodWiring) -> Topology {
-        let spec = LabSpec::new("t".parse().unwrap()).with_clusters(clusters, nodes, pods).with_pods(wiring);
+        let spec = LabSpec::new("t".parse().unwrap())
+            .with_clusters(clusters, nodes, pods)
+            .with_pods(wiring);
         spec.validate().unwrap();
         Topology::plan(&spec)
     }
@@ -247,8 +316,13 @@ mod tests {
     #[test]
     fn hosts_are_planned_in_order() {
         let topology = plan(2, 2, 2, PodWiring::Routed);
-        let names: Vec<&str> = topology.hosts.iter().map(|host| host.name.as_str()).collect();
-        let cluster = |c: &str| ["", "1", "1p1", "1p2", "2", "2p1", "2p2"].map(|rest| format!("{c}{rest}"));
+        let names: Vec<&str> = topology
+            .hosts
+            .iter()
+            .map(|host| host.name.as_str())
+            .collect();
+        let cluster =
+            |c: &str| ["", "1", "1p1", "1p2", "2", "2p1", "2p2"].map(|rest| format!("{c}{rest}"));
         let mut expected = vec!["wan".to_owned()];
         expected.extend(cluster("a").into_iter().chain(cluster("b")));
         assert_eq!(names, expected);
@@ -260,15 +334,23 @@ mod tests {
         let mut spec = LabSpec::new("t".parse().unwrap()).with_clusters(2, 1, 1);
         spec.clusters[1].pod_cidr_number = spec.clusters[0].pod_cidr_number;
         let topology = Topology::plan(&spec);
-        let destinations: Vec<String> =
-            topology.hosts[0].routes.iter().map(|route| route.destination.to_string()).collect();
+        let destinations: Vec<String> = topology.hosts[0]
+            .routes
+            .iter()
+            .map(|route| route.destination.to_string())
+            .collect();
         assert_eq!(destinations, ["10.1.1.0/24", "fd10:1:1::/64"]);
     }
 
     #[test]
     fn a_lab_can_do_without_ipv4() {
         let topology = Topology::plan(&LabSpec::new("t".parse().unwrap()).without_ipv4());
-        let addresses = |host: &HostPlan| host.interfaces.iter().map(|found| found.addresses.len()).collect();
+        let addresses = |host: &HostPlan| {
+            host.interfaces
+                .iter()
+                .map(|found| found.addresses.len())
+                .collect()
+        };
         let [router, node, pod] = [0, 2, 3].map(|index| &topology.hosts[index]);
         let counts: [Vec<usize>; 3] = [router, node, pod].map(addresses);
         assert_eq!(counts, [vec![2, 2], vec![1, 1, 1], vec![1]]);

@@ -27,8 +27,16 @@ const BOOT_MODULES: [&str; 4] = ["virtio_pci", "9pnet_virtio", "9p", "overlay"];
 /// Errors of the kernel appear in the output, and a panic ends the machine. The rest shortens the boot.
 const KERNEL_OPTIONS: &str = "console=ttyS0 loglevel=3 panic=-1 mitigations=off cryptomgr.notests no_timer_check nowatchdog tsc=reliable";
 /// Prefixes of the environment variables that the guest inherits.
-const INHERITED: [&str; 8] =
-    ["PATH", "HOME", "XDG_CACHE_HOME", "CARGO_", "NEXTEST", "RUST_", "LANDBRIDGE_", "PROPTEST_"];
+const INHERITED: [&str; 8] = [
+    "PATH",
+    "HOME",
+    "XDG_CACHE_HOME",
+    "CARGO_",
+    "NEXTEST",
+    "RUST_",
+    "LANDBRIDGE_",
+    "PROPTEST_",
+];
 
 /// A kernel that `cargo xtask setup` has unpacked.
 #[derive(Clone, Debug)]
@@ -45,8 +53,14 @@ impl GuestKernel {
     pub fn find(series: &str) -> Result<Self, LabError> {
         let find = || {
             let folder = requirement::cache()?.join(format!("peers/linux-{series}"));
-            let modules = fs::read_dir(folder.join("lib/modules")).ok()?.next()?.ok()?;
-            Some(Self { folder, release: modules.file_name().into_string().ok()? })
+            let modules = fs::read_dir(folder.join("lib/modules"))
+                .ok()?
+                .next()?
+                .ok()?;
+            Some(Self {
+                folder,
+                release: modules.file_name().into_string().ok()?,
+            })
         };
         find().ok_or_else(|| LabError::NoKernel(series.to_owned()))
     }
@@ -63,14 +77,20 @@ impl GuestKernel {
     ///
     /// # Errors
     /// [`LabError::GuestEnded`] if the kernel panics or QEMU fails; [`LabError::Io`] if a tool is missing.
-    pub fn run<A: AsRef<OsStr>>(&self, command: impl IntoIterator<Item = A>) -> Result<u8, LabError> {
+    pub fn run<A: AsRef<OsStr>>(
+        &self,
+        command: impl IntoIterator<Item = A>,
+    ) -> Result<u8, LabError> {
         let work = tempfile::tempdir().context(|| "create a temporary folder".to_owned())?;
         let (job, initramfs) = (work.path().join("job"), work.path().join("initramfs.cpio"));
         let folder = env::current_dir().context(|| "find the current folder".to_owned())?;
-        let variables = env::vars_os()
-            .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
-        let words: Vec<_> =
-            command.into_iter().map(|word| word.as_ref().to_string_lossy().into_owned()).collect();
+        let variables = env::vars_os().filter_map(|(name, value)| {
+            Some((name.into_string().ok()?, value.into_string().ok()?))
+        });
+        let words: Vec<_> = command
+            .into_iter()
+            .map(|word| word.as_ref().to_string_lossy().into_owned())
+            .collect();
         let script = script(variables, &folder.to_string_lossy(), &words);
         fs::create_dir(&job)
             .and_then(|()| fs::write(job.join("command"), script))
@@ -92,7 +112,16 @@ impl GuestKernel {
             "-m",
             "3G",
         ]);
-        qemu.args(["-nodefaults", "-nic", "none", "-display", "none", "-serial", "stdio", "-no-reboot"]);
+        qemu.args([
+            "-nodefaults",
+            "-nic",
+            "none",
+            "-display",
+            "none",
+            "-serial",
+            "stdio",
+            "-no-reboot",
+        ]);
         for name in ["one", "other"] {
             qemu.args(["-netdev", &format!("hubport,id={name},hubid=0")]);
             qemu.args(["-device", &format!("virtio-net-pci,netdev={name},romfile=")]);
@@ -113,9 +142,17 @@ impl GuestKernel {
             .arg("-initrd")
             .arg(initramfs)
             .args(["-append", KERNEL_OPTIONS]);
-        let ended = qemu.stdin(Stdio::null()).status().context(|| format!("start {QEMU}"))?;
-        let code = fs::read_to_string(job.join("status")).ok().and_then(|code| code.trim().parse().ok());
-        code.ok_or_else(|| LabError::GuestEnded { release: self.release.clone(), qemu: ended.to_string() })
+        let ended = qemu
+            .stdin(Stdio::null())
+            .status()
+            .context(|| format!("start {QEMU}"))?;
+        let code = fs::read_to_string(job.join("status"))
+            .ok()
+            .and_then(|code| code.trim().parse().ok());
+        code.ok_or_else(|| LabError::GuestEnded {
+            release: self.release.clone(),
+            qemu: ended.to_string(),
+        })
     }
 
     fn write_initramfs(&self, root: &Path, archive: &Path) -> Result<(), LabError> {
@@ -133,15 +170,25 @@ impl GuestKernel {
             fs::write(root.join("init"), INIT)?;
             fs::set_permissions(root.join("init"), fs::Permissions::from_mode(0o755))?;
             // The names keep the order.
-            for (number, module) in module_files(&String::from_utf8_lossy(&needed)).into_iter().enumerate() {
-                let name = Path::new(module).file_name().unwrap_or_default().to_string_lossy();
+            for (number, module) in module_files(&String::from_utf8_lossy(&needed))
+                .into_iter()
+                .enumerate()
+            {
+                let name = Path::new(module)
+                    .file_name()
+                    .unwrap_or_default()
+                    .to_string_lossy();
                 fs::copy(module, root.join(format!("modules/{number:02}-{name}")))?;
             }
             std::io::Result::Ok(())
         };
         write().context(|| format!("write {}", root.display()))?;
         let pack = format!("{BUSYBOX} find . | {BUSYBOX} cpio -o -H newc");
-        let packed = output_of(Command::new(BUSYBOX).args(["sh", "-c", &pack]).current_dir(root))?;
+        let packed = output_of(
+            Command::new(BUSYBOX)
+                .args(["sh", "-c", &pack])
+                .current_dir(root),
+        )?;
         fs::write(archive, packed).context(|| format!("write {}", archive.display()))
     }
 }
@@ -164,7 +211,11 @@ fn output_of(command: &mut Command) -> Result<Vec<u8>, LabError> {
 /// Returns each file in the output of `modprobe --show-depends` once, in the order of loading.
 fn module_files(output: &str) -> Vec<&str> {
     let mut files = Vec::new();
-    for file in output.lines().filter_map(|line| line.strip_prefix("insmod ")).map(str::trim_end) {
+    for file in output
+        .lines()
+        .filter_map(|line| line.strip_prefix("insmod "))
+        .map(str::trim_end)
+    {
         if !files.contains(&file) {
             files.push(file);
         }
@@ -173,16 +224,31 @@ fn module_files(output: &str) -> Vec<&str> {
 }
 
 /// Returns the shell script that runs a command in the guest.
-fn script(variables: impl Iterator<Item = (String, String)>, folder: &str, command: &[String]) -> String {
+fn script(
+    variables: impl Iterator<Item = (String, String)>,
+    folder: &str,
+    command: &[String],
+) -> String {
     let quoted = |word: &str| format!("'{}'", word.replace('\'', r"'\''"));
-    let mut script = format!("cd {} && exec env {}=true", quoted(folder), requirement::FORBID_SKIPS);
-    for (name, value) in variables.filter(|(name, _)| INHERITED.iter().any(|prefix| name.starts_with(prefix)))
+    let mut script = format!(
+        "cd {} && exec env {}=true",
+        quoted(folder),
+        requirement::FORBID_SKIPS
+    );
+    for (name, value) in
+        variables.filter(|(name, _)| INHERITED.iter().any(|prefix| name.starts_with(prefix)))
     {
         // The command runs as root, and the user's own folders may lack the programs for that.
-        let more = if name == "PATH" { ":/usr/sbin:/sbin" } else { "" };
+        let more = if name == "PATH" {
+            ":/usr/sbin:/sbin"
+        } else {
+            ""
+        };
         let _ = write!(script, " {}", quoted(&format!("{name}={value}{more}")));
     }
-    command.iter().fold(script, |script, word| format!("{script} {}", quoted(word)))
+    command
+        .iter()
+        .fold(script, |script, word| format!("{script} {}", quoted(word)))
 }
 
 #[cfg(test)]
@@ -191,18 +257,38 @@ mod tests {
 
     #[test]
     fn the_script_passes_words_and_selected_variables_unchanged() {
-        let variables = [("PATH", "/usr/bin:/bin"), ("LANDBRIDGE_X", "it's $a b"), ("AWS_SECRET", "secret")];
-        let variables = variables.into_iter().map(|(name, value)| (name.to_owned(), value.to_owned()));
-        let command =
-            ["sh", "-c", r#"echo "$PWD|$LANDBRIDGE_X|$AWS_SECRET|$0""#, "a 'b' *"].map(str::to_owned);
-        let output =
-            Command::new("/bin/sh").env_clear().arg("-c").arg(script(variables, "/usr", &command)).output();
-        assert_eq!(String::from_utf8(output.unwrap().stdout).unwrap(), "/usr|it's $a b||a 'b' *\n");
+        let variables = [
+            ("PATH", "/usr/bin:/bin"),
+            ("LANDBRIDGE_X", "it's $a b"),
+            ("AWS_SECRET", "secret"),
+        ];
+        let variables = variables
+            .into_iter()
+            .map(|(name, value)| (name.to_owned(), value.to_owned()));
+        let command = [
+            "sh",
+            "-c",
+            r#"echo "$PWD|$LANDBRIDGE_X|$AWS_SECRET|$0""#,
+            "a 'b' *",
+        ]
+        .map(str::to_owned);
+        let output = Command::new("/bin/sh")
+            .env_clear()
+            .arg("-c")
+            .arg(script(variables, "/usr", &command))
+            .output();
+        assert_eq!(
+            String::from_utf8(output.unwrap().stdout).unwrap(),
+            "/usr|it's $a b||a 'b' *\n"
+        );
     }
 
     #[test]
     fn each_module_is_loaded_once_and_after_its_dependencies() {
         let output = "builtin virtio_pci\ninsmod /k/9pnet.ko \ninsmod /k/9pnet_virtio.ko \ninsmod /k/9pnet.ko \ninsmod /k/9p.ko \n";
-        assert_eq!(module_files(output), ["/k/9pnet.ko", "/k/9pnet_virtio.ko", "/k/9p.ko"]);
+        assert_eq!(
+            module_files(output),
+            ["/k/9pnet.ko", "/k/9pnet_virtio.ko", "/k/9p.ko"]
+        );
     }
 }

@@ -28,7 +28,9 @@ const LONGEST_PAUSE: Duration = Duration::from_millis(200);
 /// Many checks start a program, and would take the CPU from the programs that they wait for. So a pause is at least as long
 /// as its check, and grows with the wait. A condition that holds soon is still noticed soon.
 fn pause(waited: Duration, checked: Duration) -> Duration {
-    (waited / 10).max(checked).clamp(SHORTEST_PAUSE, LONGEST_PAUSE)
+    (waited / 10)
+        .max(checked)
+        .clamp(SHORTEST_PAUSE, LONGEST_PAUSE)
 }
 
 /// The result of checking a condition: `bool`, `Option` or `Result`.
@@ -81,7 +83,10 @@ pub fn wait_until<C: Condition>(what: &str, condition: impl FnMut() -> C) -> C::
 ///
 /// # Panics
 /// If the condition does not hold within [`WAIT_TIMEOUT`]. `what` names it in the message.
-pub async fn wait_until_async<C: Condition>(what: &str, mut condition: impl AsyncFnMut() -> C) -> C::Value {
+pub async fn wait_until_async<C: Condition>(
+    what: &str,
+    mut condition: impl AsyncFnMut() -> C,
+) -> C::Value {
     let start = Instant::now();
     loop {
         let check = Instant::now();
@@ -109,14 +114,19 @@ pub fn try_wait_until<C: Condition>(
         let check = Instant::now();
         match condition().check() {
             Ok(value) => return Ok(value),
-            Err(reason) if start.elapsed() >= timeout => return Err(timed_out(what, timeout, &reason)),
+            Err(reason) if start.elapsed() >= timeout => {
+                return Err(timed_out(what, timeout, &reason));
+            }
             Err(_) => thread::sleep(pause(start.elapsed(), check.elapsed())),
         }
     }
 }
 
 fn timed_out(what: &str, timeout: Duration, reason: &str) -> LabError {
-    LabError::TimedOut { what: format!("{what}{reason}"), seconds: timeout.as_secs() }
+    LabError::TimedOut {
+        what: format!("{what}{reason}"),
+        seconds: timeout.as_secs(),
+    }
 }
 
 #[cfg(test)]
@@ -126,9 +136,16 @@ mod tests {
     #[test]
     fn pauses_grow_with_the_wait_and_with_the_cost_of_a_check() {
         let millis = |waited, checked| {
-            pause(Duration::from_millis(waited), Duration::from_millis(checked)).as_millis()
+            pause(
+                Duration::from_millis(waited),
+                Duration::from_millis(checked),
+            )
+            .as_millis()
         };
-        assert_eq!([millis(0, 0), millis(500, 0), millis(60_000, 0)], [2, 50, 200]);
+        assert_eq!(
+            [millis(0, 0), millis(500, 0), millis(60_000, 0)],
+            [2, 50, 200]
+        );
         assert_eq!([millis(80, 80), millis(1_000, 1_000)], [80, 200]);
     }
 

@@ -16,24 +16,40 @@ const COMMON_SETTINGS: [(&str, &str); 4] = [
     ("net/ipv4/conf/all/rp_filter", "0"),
 ];
 /// Settings of nodes and of the router.
-const FORWARDING_SETTINGS: [(&str, &str); 2] =
-    [("net/ipv4/ip_forward", "1"), ("net/ipv6/conf/all/forwarding", "1")];
+const FORWARDING_SETTINGS: [(&str, &str); 2] = [
+    ("net/ipv4/ip_forward", "1"),
+    ("net/ipv6/conf/all/forwarding", "1"),
+];
 /// The ports of a switch must not send packets of their own, so they have no addresses.
 const SWITCH_SETTINGS: [(&str, &str); 1] = [("net/ipv6/conf/default/disable_ipv6", "1")];
 
 /// Creates the namespaces of all hosts, in the order of `topology`.
-pub(crate) fn create_namespaces(lab: &LabName, topology: &Topology) -> Result<Vec<Namespace>, LabError> {
-    topology.hosts.iter().map(|host| Namespace::create(&namespace::path(lab, &host.name))).collect()
+pub(crate) fn create_namespaces(
+    lab: &LabName,
+    topology: &Topology,
+) -> Result<Vec<Namespace>, LabError> {
+    topology
+        .hosts
+        .iter()
+        .map(|host| Namespace::create(&namespace::path(lab, &host.name)))
+        .collect()
 }
 
 /// Connects and configures all hosts. `namespaces` has the order of `topology`.
 pub(crate) fn wire(topology: &Topology, namespaces: &[Namespace]) -> Result<(), LabError> {
     for (host, namespace) in topology.hosts.iter().zip(namespaces) {
         let settings = || apply_settings(host.role);
-        namespace.run(settings).context(|| format!("enter the namespace of {}", host.name))??;
+        namespace
+            .run(settings)
+            .context(|| format!("enter the namespace of {}", host.name))??;
     }
     for (position, (host, namespace)) in topology.hosts.iter().zip(namespaces).enumerate() {
-        let cables = || topology.cables.iter().filter(|cable| cable.ends[0].host == position);
+        let cables = || {
+            topology
+                .cables
+                .iter()
+                .filter(|cable| cable.ends[0].host == position)
+        };
         if host.role == Role::Switch || cables().next().is_some() {
             netlink::within(namespace, async |netlink| {
                 if host.role == Role::Switch {
@@ -42,7 +58,9 @@ pub(crate) fn wire(topology: &Topology, namespaces: &[Namespace]) -> Result<(), 
                 for cable in cables() {
                     let [near, far] = &cable.ends;
                     let names = (near.interface.as_str(), far.interface.as_str());
-                    netlink.add_veth(names, &namespaces[far.host].fd(), topology.mtu).await?;
+                    netlink
+                        .add_veth(names, &namespaces[far.host].fd(), topology.mtu)
+                        .await?;
                 }
                 Ok(())
             })?;
@@ -74,7 +92,9 @@ async fn configure(host: &HostPlan, netlink: &Netlink) -> Result<(), LabError> {
         netlink.set_up(&interface.name).await?;
     }
     for route in &host.routes {
-        netlink.add_route(route.destination, route.gateway, &route.interface).await?;
+        netlink
+            .add_route(route.destination, route.gateway, &route.interface)
+            .await?;
     }
     Ok(())
 }

@@ -7,7 +7,9 @@ use anyhow::{Context, Result, ensure};
 use landbridge_lab::{Impairment, Kubernetes, try_wait_until};
 
 use landbridge_soak::cilium_chart;
-use landbridge_soak::two_clusters::{TIMEOUT, TwoClusters, address_of, expect_answers, kubectl, start_load};
+use landbridge_soak::two_clusters::{
+    TIMEOUT, TwoClusters, address_of, expect_answers, kubectl, start_load,
+};
 
 const POLICY: &str = include_str!("../../../deploy/demo/kubernetes/policy.yaml");
 const EXPORT: &str =
@@ -28,13 +30,22 @@ pub(crate) struct Args {
 type Step = fn(&TwoClusters) -> Result<()>;
 
 const STEPS: [(&str, Step); 8] = [
-    ("services and policies work in both directions", services_and_policies),
+    (
+        "services and policies work in both directions",
+        services_and_policies,
+    ),
     ("commands say what they cannot know", commands),
     ("the clients of Cilium follow drains", drains),
     ("exports are imported in both directions", exports),
     ("our clients leave a dead cluster", dead_cluster),
-    ("status notices a store that has moved, and connect mends it", moved_store),
-    ("our clients stay while its agents restart, and change to endpoint slices", upgrade),
+    (
+        "status notices a store that has moved, and connect mends it",
+        moved_store,
+    ),
+    (
+        "our clients stay while its agents restart, and change to endpoint slices",
+        upgrade,
+    ),
     ("nothing remains after disconnect", disconnect),
 ];
 
@@ -52,7 +63,11 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         }
         println!("== Landbridge replaces Cilium");
         replace(clusters)?;
-        ensure!(failed.is_empty(), "these steps have failed: {}", failed.join("; "));
+        ensure!(
+            failed.is_empty(),
+            "these steps have failed: {}",
+            failed.join("; ")
+        );
         println!("all steps have passed");
         Ok(())
     })
@@ -60,9 +75,15 @@ pub(crate) fn run(args: &Args) -> Result<()> {
 
 fn set_up(clusters: &TwoClusters) -> Result<()> {
     cilium_chart::install_beside_landbridge(clusters, &[])?;
-    clusters.clusterctl("connect a b --cilium-pod-cidr 10.99.0.0/16", 1, "outside of the pod CIDRs")?;
+    clusters.clusterctl(
+        "connect a b --cilium-pod-cidr 10.99.0.0/16",
+        1,
+        "outside of the pod CIDRs",
+    )?;
     clusters.clusterctl("connect a b", 1, "will not be encrypted")?;
-    clusters.clusterctl("connect a b --encryption off", 0, "connected a and b").map(drop)
+    clusters
+        .clusterctl("connect a b --encryption off", 0, "connected a and b")
+        .map(drop)
 }
 
 fn web(cluster: &Kubernetes) -> Result<SocketAddr> {
@@ -72,17 +93,22 @@ fn web(cluster: &Kubernetes) -> Result<SocketAddr> {
 fn services_and_policies(TwoClusters { a, b, .. }: &TwoClusters) -> Result<()> {
     for (own, other) in [(a, b), (b, a)] {
         expect_answers(own, web(own)?, "ab")?;
-        let pod =
-            kubectl(own, "get pods --selector=app=web --output=jsonpath={.items[1].status.podIP}:8080")?
-                .parse()?;
+        let pod = kubectl(
+            own,
+            "get pods --selector=app=web --output=jsonpath={.items[1].status.podIP}:8080",
+        )?
+        .parse()?;
         own.apply(&POLICY.replace("cluster: a", &format!("cluster: {}", other.cluster())))?;
         expect_answers(own, pod, "")?;
         expect_answers(other, pod, own.cluster())?;
         kubectl(own, "delete ciliumnetworkpolicy web")?;
     }
     try_wait_until("Cilium to call all nodes healthy", TIMEOUT, || {
-        let status = kubectl(b, "exec daemonset/cilium --namespace=kube-system -- cilium-dbg status")
-            .map_err(|error| error.to_string())?;
+        let status = kubectl(
+            b,
+            "exec daemonset/cilium --namespace=kube-system -- cilium-dbg status",
+        )
+        .map_err(|error| error.to_string())?;
         if status.contains("4/4 reachable") && status.contains("1/1 remote clusters ready") {
             Ok(())
         } else {
@@ -94,14 +120,23 @@ fn services_and_policies(TwoClusters { a, b, .. }: &TwoClusters) -> Result<()> {
 
 fn commands(clusters: &TwoClusters) -> Result<()> {
     clusters.clusterctl("status a b", 0, "cluster b runs Cilium")?;
-    let client =
-        kubectl(&clusters.a, "get pods --selector=app=client --output=jsonpath={.items[0].metadata.name}")?;
-    clusters.clusterctl(&format!("why a/default/{client} a/default/web:80"), 5, "cluster b runs Cilium")?;
+    let client = kubectl(
+        &clusters.a,
+        "get pods --selector=app=client --output=jsonpath={.items[0].metadata.name}",
+    )?;
+    clusters.clusterctl(
+        &format!("why a/default/{client} a/default/web:80"),
+        5,
+        "cluster b runs Cilium",
+    )?;
     clusters.clusterctl("replace-ca a", 1, "cannot learn a new CA")?;
-    let drill =
-        "drill run --kill b --service default/web --http / --rate 50 --max-errors 50% --yes --reports drills";
+    let drill = "drill run --kill b --service default/web --http / --rate 50 --max-errors 50% --yes --reports drills";
     clusters
-        .clusterctl(&format!("{drill} --baseline 3s --duration 10s --recovery 5s"), 0, "it injects no fault")
+        .clusterctl(
+            &format!("{drill} --baseline 3s --duration 10s --recovery 5s"),
+            0,
+            "it injects no fault",
+        )
         .map(drop)
 }
 
@@ -109,11 +144,17 @@ fn drains(clusters: &TwoClusters) -> Result<()> {
     let (b, target) = (&clusters.b, web(&clusters.b)?);
     clusters.clusterctl("drain a --wait", 0, "Cilium no longer gets these backends")?;
     expect_answers(b, target, "b")?;
-    kubectl(b, r#"patch service web --patch={"spec":{"selector":{"app":"nothing"}}}"#)?;
+    kubectl(
+        b,
+        r#"patch service web --patch={"spec":{"selector":{"app":"nothing"}}}"#,
+    )?;
     expect_answers(b, target, "a").context("the drained backends are its last resort")?;
     clusters.clusterctl("undrain a", 0, "")?;
     clusters.clusterctl("drain a", 6, "for clients in a, b")?;
-    kubectl(b, r#"patch service web --patch={"spec":{"selector":{"app":"web"}}}"#)?;
+    kubectl(
+        b,
+        r#"patch service web --patch={"spec":{"selector":{"app":"web"}}}"#,
+    )?;
     expect_answers(b, target, "ab")?;
     clusters.clusterctl("drain b --from a --wait-idle", 0, "✓")?;
     expect_answers(&clusters.a, web(&clusters.a)?, "a")?;
@@ -122,9 +163,9 @@ fn drains(clusters: &TwoClusters) -> Result<()> {
 
 fn exports(TwoClusters { a, b, .. }: &TwoClusters) -> Result<()> {
     let expect = |clusters| {
-        [a, b]
-            .into_iter()
-            .try_for_each(|own| expect_answers(own, address_of(own, "serviceimport/web")?, clusters))
+        [a, b].into_iter().try_for_each(|own| {
+            expect_answers(own, address_of(own, "serviceimport/web")?, clusters)
+        })
     };
     a.apply(EXPORT)?;
     expect("a")?;
@@ -144,8 +185,9 @@ fn dead_cluster(clusters: &TwoClusters) -> Result<()> {
     load.wait_until("the load to start", TIMEOUT, |seen| seen.sent() >= SETTLED)?;
     let cut = SystemTime::now();
     link.set_both(Impairment::CUT)?;
-    let time = load
-        .wait_until("cluster a to answer all", TIMEOUT, |seen| seen.time_to_settle(cut, Some("a"), SETTLED));
+    let time = load.wait_until("cluster a to answer all", TIMEOUT, |seen| {
+        seen.time_to_settle(cut, Some("a"), SETTLED)
+    });
     link.set_both(Impairment::default())?;
     println!(
         "after {:.2} s, cluster a answers all requests: {}",
@@ -159,16 +201,24 @@ fn moved_store(clusters: &TwoClusters) -> Result<()> {
     const PODS: &str =
         "pods --namespace=landbridge-system --selector=app.kubernetes.io/name=landbridge-apiserver";
     let TwoClusters { a, b, .. } = clusters;
-    let node = kubectl(a, &format!("get {PODS} --output=jsonpath={{.items[0].spec.nodeName}}"))?;
+    let node = kubectl(
+        a,
+        &format!("get {PODS} --output=jsonpath={{.items[0].spec.nodeName}}"),
+    )?;
     kubectl(a, &format!("cordon {node}"))?;
     kubectl(a, &format!("delete {PODS}"))?;
-    kubectl(a, "rollout status deployment/landbridge-apiserver --namespace=landbridge-system")?;
+    kubectl(
+        a,
+        "rollout status deployment/landbridge-apiserver --namespace=landbridge-system",
+    )?;
     kubectl(a, &format!("uncordon {node}"))?;
     kubectl(a, "delete pods --selector=app=web")?;
     try_wait_until("the problem", TIMEOUT, || {
         clusters.clusterctl("status a", 3, "it knows our store only at")
     })?;
-    try_wait_until("the agents to find the store", TIMEOUT, || clusters.clusterctl("status a", 3, " 2/2 "))?;
+    try_wait_until("the agents to find the store", TIMEOUT, || {
+        clusters.clusterctl("status a", 3, " 2/2 ")
+    })?;
     clusters.clusterctl("connect a b", 0, "connected a and b")?;
     expect_answers(b, web(b)?, "ab")?;
     clusters.clusterctl("status a", 0, "").map(drop)
@@ -177,7 +227,11 @@ fn moved_store(clusters: &TwoClusters) -> Result<()> {
 fn upgrade(clusters: &TwoClusters) -> Result<()> {
     const SLICES: &str = "clustermesh-service-v2=only-endpointslice";
     let TwoClusters { a, b, .. } = clusters;
-    clusters.clusterctl("connect a b --cilium-values peers.json", 0, "connected a and b")?;
+    clusters.clusterctl(
+        "connect a b --cilium-values peers.json",
+        0,
+        "connected a and b",
+    )?;
     let load = start_load(a, web(a)?, "10s")?;
     load.wait_until("the load to start", TIMEOUT, |seen| seen.sent() >= SETTLED)?;
     let (agent, store) = (
@@ -186,21 +240,34 @@ fn upgrade(clusters: &TwoClusters) -> Result<()> {
     );
     cilium_chart::upgrade(
         clusters,
-        &["--reuse-values", "--values=peers.json", "--force-conflicts", &agent, &store],
+        &[
+            "--reuse-values",
+            "--values=peers.json",
+            "--force-conflicts",
+            &agent,
+            &store,
+        ],
     )?;
     let requests = load.requests()?;
     println!("while Cilium restarted: {requests}");
     let by_time: Vec<_> = requests.iter().collect();
-    let uses_cilium =
-        by_time.chunks_exact(SETTLED).all(|some| some.iter().any(|request| request.cluster() == Some("b")));
-    ensure!(requests.failed() == 0 && uses_cilium, "requests have failed, or have left cluster b");
+    let uses_cilium = by_time
+        .chunks_exact(SETTLED)
+        .all(|some| some.iter().any(|request| request.cluster() == Some("b")));
+    ensure!(
+        requests.failed() == 0 && uses_cilium,
+        "requests have failed, or have left cluster b"
+    );
     clusters.clusterctl("connect a b", 1, "helm manages its connection")?;
     // New pods show that we read what it writes now.
     kubectl(b, "delete pods --selector=app=web")?;
     expect_answers(a, web(a)?, "ab")?;
     // Cilium 1.20.5 only decodes and counts slices. Its clients do not use them yet, and its status always says 0.
     try_wait_until("Cilium to accept our slice", TIMEOUT, || {
-        let metrics = kubectl(b, "exec daemonset/cilium --namespace=kube-system -- cilium-dbg metrics list");
+        let metrics = kubectl(
+            b,
+            "exec daemonset/cilium --namespace=kube-system -- cilium-dbg metrics list",
+        );
         let is_count = |line: &str| {
             line.starts_with("cilium_clustermesh_remote_cluster_endpoint_slices")
                 && line.trim_end().ends_with(" 1.000000")
@@ -211,7 +278,11 @@ fn upgrade(clusters: &TwoClusters) -> Result<()> {
 }
 
 fn disconnect(clusters: &TwoClusters) -> Result<()> {
-    clusters.clusterctl("disconnect a b", 6, "last healthy backends of default/web.clusterset")?;
+    clusters.clusterctl(
+        "disconnect a b",
+        6,
+        "last healthy backends of default/web.clusterset",
+    )?;
     clusters.clusterctl("disconnect a b --force", 0, "")?;
     [&clusters.a, &clusters.b]
         .into_iter()
@@ -223,15 +294,27 @@ fn replace(clusters: &mut TwoClusters) -> Result<()> {
     const LAYER_7: &str = "{apiVersion: cilium.io/v2, kind: CiliumNetworkPolicy, metadata: {name: http}, spec: {endpointSelector: \
         {matchLabels: {app: api}}, ingress: [{toPorts: [{ports: [{port: '80'}], terminatingTLS: {secret: {name: api}}}]}]}}";
     clusters.b.apply(LAYER_7)?;
-    clusters.clusterctl("from-cilium --context b", 3, "CiliumNetworkPolicy default/http")?;
+    clusters.clusterctl(
+        "from-cilium --context b",
+        3,
+        "CiliumNetworkPolicy default/http",
+    )?;
     kubectl(&clusters.b, "delete ciliumnetworkpolicy http")?;
-    clusters.clusterctl("from-cilium --context b --write-values b.yaml", 0, "nothing is missing")?;
+    clusters.clusterctl(
+        "from-cilium --context b --write-values b.yaml",
+        0,
+        "nothing is missing",
+    )?;
     cilium_chart::run_helm(clusters, &["uninstall", "cilium", "--wait"])?;
     for node in ["b2", "b3"] {
         // The lab keeps the interfaces, routes and rules of a node that restarts.
         let reboot = "rm -f /opt/cni/net.d/05-cilium.conflist; PATH=$PATH:/usr/sbin; nft flush ruleset
             for link in $(ls /sys/class/net | grep -E '^(cilium|lxc)'); do ip link delete $link 2>/dev/null; done; ip rule del pref 9; true";
-        clusters.b.node_command(node, "sh")?.args(["-c", reboot]).status()?;
+        clusters
+            .b
+            .node_command(node, "sh")?
+            .args(["-c", reboot])
+            .status()?;
         clusters.b.kill_node(node)?;
         clusters.b.start_node(node)?;
     }
@@ -242,7 +325,9 @@ fn replace(clusters: &mut TwoClusters) -> Result<()> {
     clusters.install(&clusters.b, "--values b.yaml")?;
     clusters.clusterctl("connect a b --timeout 2m", 0, "the traffic is encrypted")?;
     let TwoClusters { a, b, .. } = &*clusters;
-    [a, b].into_iter().try_for_each(|cluster| expect_answers(cluster, web(cluster)?, "ab"))?;
+    [a, b]
+        .into_iter()
+        .try_for_each(|cluster| expect_answers(cluster, web(cluster)?, "ab"))?;
     expect_answers(b, address_of(b, "serviceimport/web")?, "b")?;
     clusters.clusterctl("status b", 0, "").map(drop)
 }

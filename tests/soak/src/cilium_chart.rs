@@ -20,9 +20,18 @@ const PROGRAMS: [(&str, &str); 9] = [
     ("operator", "usr/bin/cilium-operator-generic"),
     ("clustermesh-apiserver", "usr/bin/clustermesh-apiserver"),
     ("cilium-cni", "opt/cni/bin/cilium-cni"),
-    ("source/clustermesh-apiserver/etcd-config.yaml", "var/lib/cilium/etcd-config.yaml"),
-    ("source/images/cilium/init-container.sh", "init-container.sh"),
-    ("source/plugins/cilium-cni/install-plugin.sh", "install-plugin.sh"),
+    (
+        "source/clustermesh-apiserver/etcd-config.yaml",
+        "var/lib/cilium/etcd-config.yaml",
+    ),
+    (
+        "source/images/cilium/init-container.sh",
+        "init-container.sh",
+    ),
+    (
+        "source/plugins/cilium-cni/install-plugin.sh",
+        "install-plugin.sh",
+    ),
 ];
 const TOOLS: [(&str, &str); 10] = [
     ("bash", "bin/bash"),
@@ -53,10 +62,20 @@ fn write_image(root: &Path, archive: &Path) -> Result<()> {
     // Its store runs as another user than root.
     let script = "mkdir -p .config run && ln -s ../run var/run && cp -r \"$0/bpf\" var/lib/cilium/ &&
         cp -r --parents /usr/lib/*/xtables . && chmod -R a+rX,u+w . && chmod a+x *.sh && chmod 1777 tmp .config";
-    let status =
-        Command::new("sh").args(["-c", script]).arg(programs()?.join("source")).current_dir(root).status()?;
+    let status = Command::new("sh")
+        .args(["-c", script])
+        .arg(programs()?.join("source"))
+        .current_dir(root)
+        .status()?;
     ensure!(status.success(), "cannot complete the image");
-    write_images(root, &[ContainerImage { name: IMAGE.to_owned(), ..ContainerImage::default() }], archive)?;
+    write_images(
+        root,
+        &[ContainerImage {
+            name: IMAGE.to_owned(),
+            ..ContainerImage::default()
+        }],
+        archive,
+    )?;
     Ok(fs::remove_dir_all(root)?)
 }
 
@@ -66,8 +85,12 @@ pub fn install_beside_landbridge(clusters: &TwoClusters, flags: &[&str]) -> Resu
                   ipam.operator.clusterPoolIPv6PodCIDRList={fd10:1::/32}";
     thread::scope(|scope| {
         let cilium = scope.spawn(|| install(clusters, flags).and_then(|()| open_shop(&clusters.b)));
-        clusters.install(&clusters.a, values).and_then(|()| open_shop(&clusters.a))?;
-        cilium.join().map_err(|_| anyhow!("the installation of Cilium panicked"))?
+        clusters
+            .install(&clusters.a, values)
+            .and_then(|()| open_shop(&clusters.a))?;
+        cilium
+            .join()
+            .map_err(|_| anyhow!("the installation of Cilium panicked"))?
     })
 }
 
@@ -95,25 +118,44 @@ fn install(clusters: &TwoClusters, flags: &[&str]) -> Result<()> {
         "cgroup": {"autoMount": {"enabled": false}, "hostRoot": Kubernetes::cgroup_root()},
     });
     fs::write(clusters.file("cilium.json"), values.to_string())?;
-    upgrade(clusters, &[&["--install", "--values=cilium.json"], flags].concat())
+    upgrade(
+        clusters,
+        &[&["--install", "--values=cilium.json"], flags].concat(),
+    )
 }
 
 /// Runs `helm upgrade`, and waits until all its pods are ready.
 pub fn upgrade(clusters: &TwoClusters, flags: &[&str]) -> Result<()> {
-    let chart = programs()?.join("source/install/kubernetes/cilium").canonicalize()?;
-    run_helm(clusters, &[&["upgrade", "cilium", &chart.to_string_lossy()], flags].concat())?;
+    let chart = programs()?
+        .join("source/install/kubernetes/cilium")
+        .canonicalize()?;
+    run_helm(
+        clusters,
+        &[&["upgrade", "cilium", &chart.to_string_lossy()], flags].concat(),
+    )?;
     wait_for_pods(clusters)
 }
 
 pub fn wait_for_pods(clusters: &TwoClusters) -> Result<()> {
     let all = "daemonset/cilium deployment/cilium-operator deployment/clustermesh-apiserver";
-    kubectl(&clusters.b, &format!("rollout status {all} --namespace=kube-system --timeout=8m")).map(drop)
+    kubectl(
+        &clusters.b,
+        &format!("rollout status {all} --namespace=kube-system --timeout=8m"),
+    )
+    .map(drop)
 }
 
 pub fn run_helm(clusters: &TwoClusters, args: &[&str]) -> Result<()> {
     eprintln!("$ helm {}", args.join(" "));
     let mut command = clusters.command(&helm().context("Helm is not built")?)?;
-    let output = command.args(args).args(["--kube-context=b", "--namespace=kube-system"]).output()?;
-    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let output = command
+        .args(args)
+        .args(["--kube-context=b", "--namespace=kube-system"])
+        .output()?;
+    ensure!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     Ok(())
 }

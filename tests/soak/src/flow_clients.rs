@@ -12,8 +12,20 @@ pub(crate) fn run(_: &mut fastrand::Rng) -> Result<()> {
     build_programs()?;
     let cargo = env::var_os("CARGO").unwrap_or_else(|| OsString::from("cargo"));
     let mut test = Command::new(cargo);
-    test.args(["test", "--release", "--package", "landbridge-tests", "--test", "suite", "flow_relay::"]);
-    test.env("LANDBRIDGE_FLOW_CLIENTS", "2000").env("LANDBRIDGE_FLOWS", "5000000");
-    ensure!(test.status().context("cannot run cargo test")?.success(), "see the output above");
+    test.args([
+        "test",
+        "--release",
+        "--package",
+        "landbridge-tests",
+        "--test",
+        "suite",
+        "flow_relay::",
+    ]);
+    test.env("LANDBRIDGE_FLOW_CLIENTS", "2000")
+        .env("LANDBRIDGE_FLOWS", "5000000");
+    ensure!(
+        test.status().context("cannot run cargo test")?.success(),
+        "see the output above"
+    );
     Ok(())
 }

@@ -7,13 +7,14 @@ use std::{fs, io};
 use anyhow::{Context, Result, bail, ensure};
 use landbridge_lab::requirement::{Requirement, programs_of};
 use landbridge_lab::{
-    ContainerImage, Kubernetes, KubernetesPrograms, Lab, LabName, LabSpec, PodNetwork, PodWiring, Programs,
-    install_busybox, install_program, write_images,
+    ContainerImage, Kubernetes, KubernetesPrograms, Lab, LabName, LabSpec, PodNetwork, PodWiring,
+    Programs, install_busybox, install_program, write_images,
 };
 
 use landbridge_soak::two_clusters::kubectl;
 
-const PROFILES: &str = "GATEWAY-HTTP,GATEWAY-GRPC,GATEWAY-TLS,GATEWAY-TCP,GATEWAY-UDP,MESH-HTTP,MESH-GRPC";
+const PROFILES: &str =
+    "GATEWAY-HTTP,GATEWAY-GRPC,GATEWAY-TLS,GATEWAY-TCP,GATEWAY-UDP,MESH-HTTP,MESH-GRPC";
 /// The class has the other features in its status. The standard channel has no object for those of a mesh.
 const MESH_FEATURES: &str = "Mesh,MeshClusterIPMatching,MeshConsumerRoute,MeshHTTPRouteBackendRequestHeaderModification,\
     MeshHTTPRouteNamedRouteRule,MeshHTTPRouteQueryParamMatching,MeshHTTPRouteRedirectPath,MeshHTTPRouteRedirectPort,\
@@ -27,7 +28,11 @@ const POOL: [&str; 2] = ["172.30.1.200", "172.30.1.239"];
 #[derive(clap::Args)]
 pub(crate) struct Args {
     /// Where to write the report of the suite
-    #[arg(long, value_name = "FILE", default_value = "target/gateway-conformance.yaml")]
+    #[arg(
+        long,
+        value_name = "FILE",
+        default_value = "target/gateway-conformance.yaml"
+    )]
     report: PathBuf,
     /// After a failure, keep the cluster until you press Enter
     #[arg(long)]
@@ -38,17 +43,26 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(args: &Args) -> Result<()> {
-    for requirement in [Requirement::Namespaces, Requirement::Ebpf, Requirement::Kubernetes] {
+    for requirement in [
+        Requirement::Namespaces,
+        Requirement::Ebpf,
+        Requirement::Kubernetes,
+    ] {
         if let Some(missing) = requirement.missing() {
             bail!(missing);
         }
     }
-    let suite = programs_of("gateway").context("the suite is not built: use `cargo xtask soak gateway`")?;
-    let (programs, kubernetes) =
-        (Programs::beside_this()?, KubernetesPrograms::find().context("Kubernetes is not built")?);
+    let suite =
+        programs_of("gateway").context("the suite is not built: use `cargo xtask soak gateway`")?;
+    let (programs, kubernetes) = (
+        Programs::beside_this()?,
+        KubernetesPrograms::find().context("Kubernetes is not built")?,
+    );
     println!("starting Kubernetes, which takes about a minute");
     let lab = Lab::start(
-        LabSpec::new(LabName::unique("gateway")?).with_clusters(1, 3, 0).with_pods(PodWiring::Unwired),
+        LabSpec::new(LabName::unique("gateway")?)
+            .with_clusters(1, 3, 0)
+            .with_pods(PodWiring::Unwired),
     )?;
     let cluster = Kubernetes::start(&lab, "a", &programs, &kubernetes, PodNetwork::None)?;
     let result = write_stand_ins(&suite, &kubernetes, &lab.data().join("images"))
@@ -65,8 +79,16 @@ pub(crate) fn run(args: &Args) -> Result<()> {
 }
 
 /// Writes an archive with the images that the manifests of the suite name. They contain programs that were built on this machine.
-fn write_stand_ins(suite: &Path, kubernetes: &KubernetesPrograms, folder: &Path) -> Result<PathBuf> {
-    let (root, archive, mut images) = (folder.join("root"), folder.join("images.tar"), BTreeSet::new());
+fn write_stand_ins(
+    suite: &Path,
+    kubernetes: &KubernetesPrograms,
+    folder: &Path,
+) -> Result<PathBuf> {
+    let (root, archive, mut images) = (
+        folder.join("root"),
+        folder.join("images.tar"),
+        BTreeSet::new(),
+    );
     install_busybox(&root)?;
     for (program, to) in [
         (suite.join("echo-basic"), "echo-basic"),
@@ -83,10 +105,17 @@ fn write_stand_ins(suite: &Path, kubernetes: &KubernetesPrograms, folder: &Path)
         images.extend(line.trim_start().strip_prefix("image: ").map(str::to_owned));
     }
     let images = images.into_iter().filter_map(|name| {
-        let program =
-            [("/echo-basic:", "/echo-basic"), ("/echo-advanced:", "/bin/client"), ("/coredns:", "/coredns")];
+        let program = [
+            ("/echo-basic:", "/echo-basic"),
+            ("/echo-advanced:", "/bin/client"),
+            ("/coredns:", "/coredns"),
+        ];
         let (_, program) = program.into_iter().find(|(part, _)| name.contains(part))?;
-        Some(ContainerImage { name, entrypoint: vec![program.to_owned()], command: Vec::new() })
+        Some(ContainerImage {
+            name,
+            entrypoint: vec![program.to_owned()],
+            command: Vec::new(),
+        })
     });
     write_images(&root, &images.collect::<Vec<_>>(), &archive)?;
     Ok(archive)
@@ -95,7 +124,10 @@ fn write_stand_ins(suite: &Path, kubernetes: &KubernetesPrograms, folder: &Path)
 fn install(cluster: &Kubernetes, programs: &Programs, suite: &Path, images: &Path) -> Result<()> {
     kubectl(
         cluster,
-        &format!("apply --server-side --filename={}", suite.join("source/config/crd/standard").display()),
+        &format!(
+            "apply --server-side --filename={}",
+            suite.join("source/config/crd/standard").display()
+        ),
     )?;
     for archive in [images, &programs.folder().join("../images/landbridge.tar")] {
         cluster.import_images(archive)?;
@@ -107,10 +139,20 @@ fn install(cluster: &Kubernetes, programs: &Programs, suite: &Path, images: &Pat
     ];
     let mut command = cluster.control_plane().command(programs.clusterctl())?;
     command
-        .args(["install", "--context", "a", "--wait", "--set", &values.join(",")])
+        .args([
+            "install",
+            "--context",
+            "a",
+            "--wait",
+            "--set",
+            &values.join(","),
+        ])
         .env("KUBECONFIG", cluster.kubeconfig());
     ensure!(command.status()?.success(), "Landbridge is not installed");
-    kubectl(cluster, "rollout status deployment/coredns --namespace=kube-system --timeout=5m")?;
+    kubectl(
+        cluster,
+        "rollout status deployment/coredns --namespace=kube-system --timeout=5m",
+    )?;
     Ok(cluster.wait_for("condition=Accepted", &["gatewayclass/landbridge"])?)
 }
 

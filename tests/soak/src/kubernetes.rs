@@ -23,8 +23,7 @@ use self::results::Results;
 /// Tests of topology need three.
 const ZONES: u8 = 3;
 /// Tests with other features need more than this cluster has, for example SCTP in the kernel or the internet.
-const TESTS: &str =
-    "sig-network && !Disruptive && Feature: isSubsetOf {NetworkPolicy, IPv6DualStack, Ingress, LoadBalancer}";
+const TESTS: &str = "sig-network && !Disruptive && Feature: isSubsetOf {NetworkPolicy, IPv6DualStack, Ingress, LoadBalancer}";
 /// Tests that cannot pass here, as regular expressions.
 const LEFT_OUT: [&str; 5] = [
     // They check how kube-proxy sets up the kernel's connection tracking, which Landbridge does not use.
@@ -78,7 +77,11 @@ Examples:
   cargo xtask soak kubernetes --focus '\\] Services ' --skip '\\[Slow\\]' --reference";
 
 pub(crate) fn run(args: &Args) -> Result<()> {
-    for requirement in [Requirement::Namespaces, Requirement::Ebpf, Requirement::Kubernetes] {
+    for requirement in [
+        Requirement::Namespaces,
+        Requirement::Ebpf,
+        Requirement::Kubernetes,
+    ] {
         if let Some(missing) = requirement.missing() {
             bail!(missing);
         }
@@ -102,7 +105,11 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     drop(cluster);
     lab.remove()?;
     print!("{results}");
-    ensure!(results.failed.is_empty(), "{} of Kubernetes' tests failed", results.failed.len());
+    ensure!(
+        results.failed.is_empty(),
+        "{} of Kubernetes' tests failed",
+        results.failed.len()
+    );
     Ok(())
 }
 
@@ -112,7 +119,12 @@ fn prepare(cluster: &Kubernetes, nodes: u8) -> Result<()> {
     // The first host is the control plane.
     for number in 2..nodes + 2 {
         let zone = format!("topology.kubernetes.io/zone=zone-{}", number % ZONES);
-        cluster.kubectl(&["label", "node", &format!("{}{number}", cluster.cluster()), &zone])?;
+        cluster.kubectl(&[
+            "label",
+            "node",
+            &format!("{}{number}", cluster.cluster()),
+            &zone,
+        ])?;
     }
     Ok(())
 }
@@ -124,20 +136,39 @@ fn run_tests(
     folder: &Path,
 ) -> Result<Results> {
     let mut command = cluster.control_plane().command(program("ginkgo")?)?;
-    command.args(["run", "--timeout=24h", "--json-report=report.json", "--output-dir"]).arg(folder);
-    command.arg(format!("--procs={}", args.processes)).arg(format!("--label-filter={TESTS}"));
+    command
+        .args([
+            "run",
+            "--timeout=24h",
+            "--json-report=report.json",
+            "--output-dir",
+        ])
+        .arg(folder);
+    command
+        .arg(format!("--procs={}", args.processes))
+        .arg(format!("--label-filter={TESTS}"));
     command.args(LEFT_OUT.map(|regex| format!("--skip={regex}")));
     command.args(args.focus.iter().map(|regex| format!("--focus={regex}")));
     command.args(args.skip.iter().map(|regex| format!("--skip={regex}")));
     command.args((!io::stdout().is_terminal()).then_some("--no-color"));
     command.args(&args.ginkgo).arg(program("e2e.test")?);
-    command.args(["--", "--provider=skeleton", "--dump-logs-on-failure=false", "--disable-log-dump"]);
+    command.args([
+        "--",
+        "--provider=skeleton",
+        "--dump-logs-on-failure=false",
+        "--disable-log-dump",
+    ]);
     command.arg(format!("--num-nodes={}", args.nodes));
-    command.arg("--kubeconfig").arg(cluster.kubeconfig()).arg("--kubectl-path").arg(kubernetes.kubectl());
+    command
+        .arg("--kubeconfig")
+        .arg(cluster.kubeconfig())
+        .arg("--kubectl-path")
+        .arg(kubernetes.kubectl());
     // It also fails if a test does, which the report says in more detail.
     let status = command.status().context("cannot start ginkgo")?;
     let report = folder.join("report.json");
-    let report = fs::read(&report).with_context(|| format!("ginkgo failed ({status}) without a report"))?;
+    let report =
+        fs::read(&report).with_context(|| format!("ginkgo failed ({status}) without a report"))?;
     Results::parse(&report)
 }
 

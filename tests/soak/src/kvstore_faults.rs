@@ -33,12 +33,24 @@ pub(crate) fn garbage(random: &mut fastrand::Rng) -> Result<()> {
         GARBAGE_SEEDS,
         random,
     )?;
-    test(&["--package", "landbridge-kvstore-server", "--lib"], "garbage", "GARBAGE", GARBAGE_SEEDS, random)
+    test(
+        &["--package", "landbridge-kvstore-server", "--lib"],
+        "garbage",
+        "GARBAGE",
+        GARBAGE_SEEDS,
+        random,
+    )
 }
 
 /// Members in one process that lose connections, disks and data.
 pub(crate) fn members(random: &mut fastrand::Rng) -> Result<()> {
-    test(&["--package", "landbridge-kvstore-server", "--test", "faults"], "", "FAULT", REAL_SEEDS, random)
+    test(
+        &["--package", "landbridge-kvstore-server", "--test", "faults"],
+        "",
+        "FAULT",
+        REAL_SEEDS,
+        random,
+    )
 }
 
 /// Members as processes, on loopback and on the hosts of a lab.
@@ -53,13 +65,22 @@ pub(crate) fn processes(random: &mut fastrand::Rng) -> Result<()> {
 }
 
 /// Runs the tests whose names contain `filter`, with random seeds.
-fn test(which: &[&str], filter: &str, seeds: &str, count: u32, random: &mut fastrand::Rng) -> Result<()> {
+fn test(
+    which: &[&str],
+    filter: &str,
+    seeds: &str,
+    count: u32,
+    random: &mut fastrand::Rng,
+) -> Result<()> {
     run(command(which, filter, seeds, count, random))
 }
 
 pub(crate) fn run(mut command: Command) -> Result<()> {
     let status = command.status().context("cannot run cargo test")?;
-    ensure!(status.success(), "a fault test failed: see the output above");
+    ensure!(
+        status.success(),
+        "a fault test failed: see the output above"
+    );
     Ok(())
 }
 
@@ -73,8 +94,14 @@ pub(crate) fn command(
 ) -> Command {
     let cargo = env::var_os("CARGO").unwrap_or_else(|| OsString::from("cargo"));
     let mut command = Command::new(cargo);
-    command.args(["test", "--release"]).args(which).args([filter, "--", "--nocapture"]);
-    command.env(format!("LANDBRIDGE_{seeds}_FIRST_SEED"), random.u32(..).to_string());
+    command
+        .args(["test", "--release"])
+        .args(which)
+        .args([filter, "--", "--nocapture"]);
+    command.env(
+        format!("LANDBRIDGE_{seeds}_FIRST_SEED"),
+        random.u32(..).to_string(),
+    );
     command.env(format!("LANDBRIDGE_{seeds}_SEEDS"), count.to_string());
     command
 }

@@ -27,13 +27,24 @@ pub(crate) fn run(random: &mut fastrand::Rng) -> Result<()> {
             1 => link.clear()?,
             2 => link.set(
                 direction,
-                Impairment { delay: Duration::from_millis(random.u64(..20)), ..Impairment::NONE },
+                Impairment {
+                    delay: Duration::from_millis(random.u64(..20)),
+                    ..Impairment::NONE
+                },
             )?,
-            3 => link
-                .set(direction, Impairment { loss: Share::percent(random.u8(..=50)), ..Impairment::NONE })?,
+            3 => link.set(
+                direction,
+                Impairment {
+                    loss: Share::percent(random.u8(..=50)),
+                    ..Impairment::NONE
+                },
+            )?,
             _ => link.set(
                 direction,
-                Impairment { duplicate: Share::percent(random.u8(..=100)), ..Impairment::NONE },
+                Impairment {
+                    duplicate: Share::percent(random.u8(..=100)),
+                    ..Impairment::NONE
+                },
             )?,
         };
         near.ping(target, 2, Duration::from_millis(10))?;
@@ -44,10 +55,18 @@ pub(crate) fn run(random: &mut fastrand::Rng) -> Result<()> {
     for link in ["a", "b", "a1", "b1"] {
         lab.link(link)?.clear()?;
     }
-    ensure!(near.reaches(target)?, "{} does not reach {target} after all links were repaired", near.name());
+    ensure!(
+        near.reaches(target)?,
+        "{} does not reach {target} after all links were repaired",
+        near.name()
+    );
     lab.remove()?;
-    let left = std::fs::read_dir("/run/netns")?.flatten().map(|entry| entry.path());
-    let left: Vec<_> = left.filter(|path| path.to_string_lossy().contains(name.as_str())).collect();
+    let left = std::fs::read_dir("/run/netns")?
+        .flatten()
+        .map(|entry| entry.path());
+    let left: Vec<_> = left
+        .filter(|path| path.to_string_lossy().contains(name.as_str()))
+        .collect();
     ensure!(left.is_empty(), "the lab left {left:?}");
     Ok(())
 }

@@ -90,7 +90,9 @@ fn run(args: &Args) -> Result<()> {
     let minutes = args.minutes.context("--minutes is missing")?;
     let end = Instant::now() + Duration::from_secs(minutes * 60);
     let seed = args.seed.unwrap_or_else(|| {
-        SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| u64::from(time.subsec_nanos()))
+        SystemTime::now()
+            .duration_since(UNIX_EPOCH)
+            .map_or(0, |time| u64::from(time.subsec_nanos()))
     });
     println!("seed {seed}");
     let mut round = 0;
@@ -99,12 +101,18 @@ fn run(args: &Args) -> Result<()> {
         for (name, scenario) in SCENARIOS {
             let mut random = fastrand::Rng::with_seed(seed + round);
             scenario(&mut random).with_context(|| {
-                format!("{name} failed in round {round}: repeat with --minutes 1 --seed {}", seed + round)
+                format!(
+                    "{name} failed in round {round}: repeat with --minutes 1 --seed {}",
+                    seed + round
+                )
             })?;
         }
         // The first round is the reference, because it includes everything that a process opens once.
         let now = Resources::of_this_process()?;
-        first.get_or_insert(now).check_not_exceeded(now).with_context(|| format!("after round {round}"))?;
+        first
+            .get_or_insert(now)
+            .check_not_exceeded(now)
+            .with_context(|| format!("after round {round}"))?;
         round += 1;
     }
     println!("{round} rounds passed, 0 failed");

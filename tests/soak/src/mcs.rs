@@ -6,11 +6,14 @@ use std::fs;
 use anyhow::{Context, Result, ensure};
 use landbridge_lab::requirement::programs_of;
 use landbridge_lab::{
-    ContainerImage, Impairment, Kubernetes, install_busybox, install_program, try_wait_until, write_images,
+    ContainerImage, Impairment, Kubernetes, install_busybox, install_program, try_wait_until,
+    write_images,
 };
 use serde_json::{Value, json};
 
-use landbridge_soak::two_clusters::{TIMEOUT, TwoClusters, address_of, expect_answers, kubectl, open_shop};
+use landbridge_soak::two_clusters::{
+    TIMEOUT, TwoClusters, address_of, expect_answers, kubectl, open_shop,
+};
 
 /// The suite names these. Images with programs of this machine stand in.
 const IMAGES: [&str; 2] = ["alpine/socat:1.7.4.4", "nicolaka/netshoot:v0.15"];
@@ -43,18 +46,31 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(args: &Args) -> Result<()> {
-    let suite = programs_of("mcs").context("the suite is not built: use `cargo xtask soak mcs`")?.join("mcs");
+    let suite = programs_of("mcs")
+        .context("the suite is not built: use `cargo xtask soak mcs`")?
+        .join("mcs");
     TwoClusters::run("mcs", 1, args.hold, |clusters| {
         set_up(clusters)?;
         let mut command = clusters.command(&suite)?;
-        command.args(["-contexts=a,b", "-ginkgo.no-color", "-ginkgo.json-report=report.json"]);
-        let status =
-            command.args(args.focus.iter().map(|regex| format!("-ginkgo.focus={regex}"))).status()?;
+        command.args([
+            "-contexts=a,b",
+            "-ginkgo.no-color",
+            "-ginkgo.json-report=report.json",
+        ]);
+        let status = command
+            .args(
+                args.focus
+                    .iter()
+                    .map(|regex| format!("-ginkgo.focus={regex}")),
+            )
+            .status()?;
         let report: Value = serde_json::from_slice(
             &fs::read(clusters.file("report.json")).context("the suite has no report")?,
         )?;
         let specs = report[0]["SpecReports"].as_array().into_iter().flatten();
-        let passed = specs.filter(|spec| spec["LeafNodeType"] == "It" && spec["State"] == "passed").count();
+        let passed = specs
+            .filter(|spec| spec["LeafNodeType"] == "It" && spec["State"] == "passed")
+            .count();
         ensure!(
             status.success() && (passed == SPECS || args.focus.is_some()),
             "{passed} of {SPECS} specs have passed"
@@ -75,7 +91,10 @@ fn set_up(clusters: &TwoClusters) -> Result<()> {
     install_program(&root, "sh", "bin/sh")?;
     write_images(
         &root,
-        &IMAGES.map(|name| ContainerImage { name: name.to_owned(), ..ContainerImage::default() }),
+        &IMAGES.map(|name| ContainerImage {
+            name: name.to_owned(),
+            ..ContainerImage::default()
+        }),
         &archive,
     )?;
     for (id, cluster) in [(1, &clusters.a), (2, &clusters.b)] {
@@ -85,18 +104,31 @@ fn set_up(clusters: &TwoClusters) -> Result<()> {
             "get configmap coredns --namespace=kube-system --output=jsonpath={.data.Corefile}",
         )?;
         let patch = json!({"data": {"Corefile": corefile.replace(ZONES[0], ZONES[1])}}).to_string();
-        cluster.kubectl(&["patch", "configmap", "coredns", "--namespace=kube-system", "--patch", &patch])?;
+        cluster.kubectl(&[
+            "patch",
+            "configmap",
+            "coredns",
+            "--namespace=kube-system",
+            "--patch",
+            &patch,
+        ])?;
         let values = [
             format!("cluster.name={},cluster.id={id}", cluster.cluster()),
             format!(
                 "ipam.operator.clusterPoolIPv4PodCIDRList={{10.{id}.0.0/16}},ipam.operator.clusterPoolIPv6PodCIDRList={{fd10:{id}::/32}}"
             ),
-            "clustermesh.mcsapi.enabled=true,clustermesh.enableEndpointSliceSynchronization=true".to_owned(),
+            "clustermesh.mcsapi.enabled=true,clustermesh.enableEndpointSliceSynchronization=true"
+                .to_owned(),
         ];
         clusters.install(cluster, &format!("--set {}", values.join(",")))?;
-        kubectl(cluster, "rollout status deployment/coredns --namespace=kube-system --timeout=5m")?;
+        kubectl(
+            cluster,
+            "rollout status deployment/coredns --namespace=kube-system --timeout=5m",
+        )?;
     }
-    clusters.clusterctl("connect a b --timeout 2m", 0, "connected").map(drop)
+    clusters
+        .clusterctl("connect a b --timeout 2m", 0, "connected")
+        .map(drop)
 }
 
 /// Waits until both names of the headless service have the pods of exactly these clusters, by their IDs.
@@ -104,13 +136,20 @@ fn expect_pods(cluster: &Kubernetes, ids: &str) -> Result<()> {
     for zone in ["cluster", "clusterset"] {
         let name = format!("pods.default.svc.{zone}.local");
         try_wait_until(&format!("the pods of {ids} in {name}"), TIMEOUT, || {
-            let answer = kubectl(cluster, &format!("exec daemonset/client -- nslookup -type=a {name}"))
-                .map_err(|error| error.to_string())?;
+            let answer = kubectl(
+                cluster,
+                &format!("exec daemonset/client -- nslookup -type=a {name}"),
+            )
+            .map_err(|error| error.to_string())?;
             let found: BTreeSet<_> = answer
                 .lines()
                 .filter_map(|line| line.strip_prefix("Address: 10.")?.split('.').next())
                 .collect();
-            if String::from_iter(found) == ids { Ok(()) } else { Err(answer) }
+            if String::from_iter(found) == ids {
+                Ok(())
+            } else {
+                Err(answer)
+            }
         })?;
         println!("{name} has the pods of the clusters {ids}");
     }
@@ -131,9 +170,18 @@ fn imports_follow_drains_and_failures(clusters: &TwoClusters) -> Result<()> {
     let web = address_of(a, "serviceimport/web")?;
     expect_answers(a, web, "ab")?;
     expect_pods(a, "12")?;
-    println!("{}", kubectl(a, "get serviceexports,serviceimports,services,endpointslices")?);
+    println!(
+        "{}",
+        kubectl(
+            a,
+            "get serviceexports,serviceimports,services,endpointslices"
+        )?
+    );
     clusters.clusterctl("services a", 0, "default/web.clusterset")?;
-    let client = kubectl(a, "get pods --selector=app=client --output=jsonpath={.items[0].metadata.name}")?;
+    let client = kubectl(
+        a,
+        "get pods --selector=app=client --output=jsonpath={.items[0].metadata.name}",
+    )?;
     clusters.clusterctl(
         &format!("why a/default/{client} web.default.svc.clusterset.local:80"),
         0,
@@ -145,26 +193,44 @@ fn imports_follow_drains_and_failures(clusters: &TwoClusters) -> Result<()> {
     expect_pods(a, "1")?;
     clusters.clusterctl("undrain b", 0, "")?;
     expect_pods(a, "12")?;
-    let drill =
-        "drill run --kill b --service default/web.clusterset --http / --rate 50 --max-errors 50% --yes";
+    let drill = "drill run --kill b --service default/web.clusterset --http / --rate 50 --max-errors 50% --yes";
     clusters.clusterctl(
         &format!("{drill} --baseline 3s --duration 10s --recovery 5s --reports drills"),
         0,
         "",
     )?;
 
-    let derived =
-        kubectl(a, "get services --selector=multicluster.kubernetes.io/service-name=web --output=name")?;
+    let derived = kubectl(
+        a,
+        "get services --selector=multicluster.kubernetes.io/service-name=web --output=name",
+    )?;
     let edit = r#"{"spec":{"selector":{"app":"client"},"ports":[{"port":81}]}}"#;
-    kubectl(a, &format!("patch {} --type=merge --patch={edit}", derived.trim()))?;
-    let get = format!("get {} --output=jsonpath={{.spec.selector}}{{.spec.ports[*].port}}", derived.trim());
-    try_wait_until("the edit to be undone", TIMEOUT, || kubectl(a, &get).is_ok_and(|found| found == "80"))?;
+    kubectl(
+        a,
+        &format!("patch {} --type=merge --patch={edit}", derived.trim()),
+    )?;
+    let get = format!(
+        "get {} --output=jsonpath={{.spec.selector}}{{.spec.ports[*].port}}",
+        derived.trim()
+    );
+    try_wait_until("the edit to be undone", TIMEOUT, || {
+        kubectl(a, &get).is_ok_and(|found| found == "80")
+    })?;
 
     // Neither a deleted import nor a new apiserver changes the address.
     kubectl(a, "delete serviceimport web")?;
-    kubectl(a, "rollout restart deployment/landbridge-apiserver --namespace=landbridge-system")?;
-    kubectl(a, "rollout status deployment/landbridge-apiserver --namespace=landbridge-system --timeout=5m")?;
-    ensure!(address_of(a, "serviceimport/web")? == web, "the import has another address");
+    kubectl(
+        a,
+        "rollout restart deployment/landbridge-apiserver --namespace=landbridge-system",
+    )?;
+    kubectl(
+        a,
+        "rollout status deployment/landbridge-apiserver --namespace=landbridge-system --timeout=5m",
+    )?;
+    ensure!(
+        address_of(a, "serviceimport/web")? == web,
+        "the import has another address"
+    );
     expect_pods(a, "12")?;
 
     clusters.lab.link("b")?.set_both(Impairment::CUT)?;

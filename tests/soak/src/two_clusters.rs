@@ -10,7 +10,8 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use landbridge_demo::{Load, Requests};
 use landbridge_lab::requirement::Requirement;
 use landbridge_lab::{
-    Kubernetes, KubernetesPrograms, Lab, LabName, LabSpec, PodNetwork, PodWiring, Programs, try_wait_until,
+    Kubernetes, KubernetesPrograms, Lab, LabName, LabSpec, PodNetwork, PodWiring, Programs,
+    try_wait_until,
 };
 
 pub const TIMEOUT: Duration = Duration::from_mins(3);
@@ -33,14 +34,20 @@ impl TwoClusters {
         holds: bool,
         scenario: impl FnOnce(&mut Self) -> Result<()>,
     ) -> Result<()> {
-        for requirement in [Requirement::Namespaces, Requirement::Ebpf, Requirement::Kubernetes] {
+        for requirement in [
+            Requirement::Namespaces,
+            Requirement::Ebpf,
+            Requirement::Kubernetes,
+        ] {
             if let Some(missing) = requirement.missing() {
                 bail!(missing);
             }
         }
         eprintln!("starting two Kubernetes clusters, which takes about a minute");
-        let (programs, kubernetes) =
-            (Programs::beside_this()?, KubernetesPrograms::find().context("Kubernetes is not built")?);
+        let (programs, kubernetes) = (
+            Programs::beside_this()?,
+            KubernetesPrograms::find().context("Kubernetes is not built")?,
+        );
         let spec = LabSpec::new(LabName::unique(stem)?).with_clusters(2, nodes + 1, 0);
         let lab = Lab::start(spec.with_pods(PodWiring::Unwired))?;
         let start = |name| Kubernetes::start(&lab, name, &programs, &kubernetes, PodNetwork::None);
@@ -50,8 +57,16 @@ impl TwoClusters {
             (a.join(), b)
         });
         let (a, b) = (a.map_err(|_| anyhow!("starting cluster a panicked"))??, b?);
-        let mut this = Self { a, b, lab, programs };
-        fs::write(this.file("clusterctl.yaml"), "clusters: [{name: a, context: a}, {name: b, context: b}]")?;
+        let mut this = Self {
+            a,
+            b,
+            lab,
+            programs,
+        };
+        fs::write(
+            this.file("clusterctl.yaml"),
+            "clusters: [{name: a, context: a}, {name: b, context: b}]",
+        )?;
         let result = scenario(&mut this);
         if let Err(error) = &result {
             for cluster in [&this.a, &this.b] {
@@ -61,7 +76,8 @@ impl TwoClusters {
                 );
             }
             if holds {
-                let kubeconfigs = env::join_paths([this.a.open_to_machine()?, this.b.open_to_machine()?])?;
+                let kubeconfigs =
+                    env::join_paths([this.a.open_to_machine()?, this.b.open_to_machine()?])?;
                 eprintln!(
                     "error: {error:#}\nexport KUBECONFIG={}\nEnter removes the clusters",
                     kubeconfigs.display()
@@ -81,7 +97,10 @@ impl TwoClusters {
     pub fn command(&self, program: &Path) -> Result<Command> {
         let mut command = self.a.control_plane().command(program)?;
         command
-            .env("KUBECONFIG", env::join_paths([self.a.kubeconfig(), self.b.kubeconfig()])?)
+            .env(
+                "KUBECONFIG",
+                env::join_paths([self.a.kubeconfig(), self.b.kubeconfig()])?,
+            )
             .current_dir(self.lab.data());
         Ok(command)
     }
@@ -89,8 +108,10 @@ impl TwoClusters {
     /// Runs `clusterctl`, prints its output, and checks its exit code and a part of its output.
     pub fn clusterctl(&self, words: &str, code: i32, text: &str) -> Result<String> {
         let mut command = self.command(&self.programs.clusterctl())?;
-        let output =
-            command.args(words.split(' ')).env("CLUSTERCTL_CONFIG", self.file("clusterctl.yaml")).output()?;
+        let output = command
+            .args(words.split(' '))
+            .env("CLUSTERCTL_CONFIG", self.file("clusterctl.yaml"))
+            .output()?;
         let found = String::from_utf8([output.stdout, output.stderr].concat())?;
         eprintln!("$ clusterctl {words}\n{found}");
         ensure!(
@@ -105,8 +126,14 @@ impl TwoClusters {
     pub fn install(&self, cluster: &Kubernetes, flags: &str) -> Result<()> {
         cluster.import_images(&self.programs.folder().join("../images/landbridge.tar"))?;
         let (name, cgroup) = (cluster.cluster(), Kubernetes::cgroup_root());
-        let values = format!("cni.confPath=/opt/cni/net.d,cgroup.hostRoot={cgroup},proxy.enabled=false");
-        self.clusterctl(&format!("install --context {name} --wait {flags} --set {values}"), 0, "").map(drop)
+        let values =
+            format!("cni.confPath=/opt/cni/net.d,cgroup.hostRoot={cgroup},proxy.enabled=false");
+        self.clusterctl(
+            &format!("install --context {name} --wait {flags} --set {values}"),
+            0,
+            "",
+        )
+        .map(drop)
     }
 }
 
@@ -117,16 +144,24 @@ pub fn kubectl(cluster: &Kubernetes, words: &str) -> Result<String> {
 /// Starts a web server and a client on each node, with the global service `web`.
 pub fn open_shop(cluster: &Kubernetes) -> Result<()> {
     // Without a request, the server gets so little CPU beside Cilium's compiler that it drops connections.
-    let shop =
-        SHOP.replace("  readinessProbe:", "  resources: {requests: {cpu: 800m}}\n          readinessProbe:");
+    let shop = SHOP.replace(
+        "  readinessProbe:",
+        "  resources: {requests: {cpu: 800m}}\n          readinessProbe:",
+    );
     cluster.apply(&shop.replace("CLUSTER", cluster.cluster()))?;
-    kubectl(cluster, "rollout status daemonset/web daemonset/client --timeout=5m").map(drop)
+    kubectl(
+        cluster,
+        "rollout status daemonset/web daemonset/client --timeout=5m",
+    )
+    .map(drop)
 }
 
 /// Returns the first address of a Service or a `ServiceImport`, with port 80.
 pub fn address_of(cluster: &Kubernetes, object: &str) -> Result<SocketAddr> {
     let get = format!("get {object} --output=jsonpath={{.spec.clusterIP}}{{.spec.ips[0]}}");
-    let address = try_wait_until(object, TIMEOUT, || kubectl(cluster, &get).ok()?.parse().ok())?;
+    let address = try_wait_until(object, TIMEOUT, || {
+        kubectl(cluster, &get).ok()?.parse().ok()
+    })?;
     Ok(SocketAddr::new(address, 80))
 }
 
@@ -139,16 +174,23 @@ fn load_command(cluster: &Kubernetes, target: SocketAddr, flags: &str) -> Result
 
 /// Sends 50 requests a second from a client, until this is dropped.
 pub fn start_load(cluster: &Kubernetes, target: SocketAddr, timeout: &str) -> Result<Load> {
-    let command = load_command(cluster, target, &format!("--interval 20ms --timeout {timeout}"))?;
+    let command = load_command(
+        cluster,
+        target,
+        &format!("--interval 20ms --timeout {timeout}"),
+    )?;
     Load::start(cluster.control_plane(), command)
 }
 
 /// Waits until exactly these clusters answer all requests of a client, such as `ab`. With none, all have to fail.
 pub fn expect_answers(cluster: &Kubernetes, target: SocketAddr, clusters: &str) -> Result<()> {
-    let what = format!("answers of {clusters:?} to a client in {} at {target}", cluster.cluster());
+    let what = format!(
+        "answers of {clusters:?} to a client in {} at {target}",
+        cluster.cluster()
+    );
     let requests = try_wait_until(&what, TIMEOUT, || {
-        let requests =
-            load_command(cluster, target, "--interval 5ms --timeout 2s --count 60").and_then(Requests::of);
+        let requests = load_command(cluster, target, "--interval 5ms --timeout 2s --count 60")
+            .and_then(Requests::of);
         let requests = requests.map_err(|error| format!("{error:#}"))?;
         let answering: String = requests.clusters().into_iter().collect();
         if answering == clusters && (clusters.is_empty() || requests.failed() == 0) {
@@ -157,6 +199,9 @@ pub fn expect_answers(cluster: &Kubernetes, target: SocketAddr, clusters: &str) 
             Err(requests.to_string())
         }
     })?;
-    eprintln!("a client in {} calls {target}: {requests}", cluster.cluster());
+    eprintln!(
+        "a client in {} calls {target}: {requests}",
+        cluster.cluster()
+    );
     Ok(())
 }

@@ -51,8 +51,13 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     let installed = installed.path();
     install(&args.earlier, installed)?;
     let programs = Programs::in_folder(installed)?;
-    let mut mesh =
-        Mesh::start_build(LabName::unique("upgrade")?, None, programs, Default::default(), |_| {})?;
+    let mut mesh = Mesh::start_build(
+        LabName::unique("upgrade")?,
+        None,
+        programs,
+        Default::default(),
+        |_| {},
+    )?;
     let connected = mesh.clusterctl(&["connect", "a", "b"])?.output()?;
     ensure!(connected.status.success(), "{connected:?}");
     let mut traffic = Traffic::start(&mesh)?;
@@ -65,7 +70,11 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         ("rolled-back-a", this.folder(), "a", false),
     ] {
         install(from, installed)?;
-        let deployment = if cluster == "a" { &mut mesh.a } else { &mut mesh.b };
+        let deployment = if cluster == "a" {
+            &mut mesh.a
+        } else {
+            &mut mesh.b
+        };
         restart(deployment, has_apiserver).with_context(|| format!("step {step}"))?;
         let requests = check(&mesh, (u8::try_from(layouts.len())?, step), &mut traffic)
             .with_context(|| format!("step {step}\n{}", mesh.log_tails()))?;
@@ -92,7 +101,10 @@ fn install(from: &Path, to: &Path) -> Result<()> {
 }
 
 fn restart(deployment: &mut Deployment, has_apiserver: bool) -> Result<()> {
-    let nodes: Vec<_> = deployment.nodes().map(|node| node.name().to_owned()).collect();
+    let nodes: Vec<_> = deployment
+        .nodes()
+        .map(|node| node.name().to_owned())
+        .collect();
     let replicas = if nodes.len() < 3 { 1 } else { 3 };
     for node in nodes.iter().take(replicas).filter(|_| has_apiserver) {
         deployment.restart_replica(node)?;
@@ -103,8 +115,9 @@ fn restart(deployment: &mut Deployment, has_apiserver: bool) -> Result<()> {
 /// The names of the folders with pins.
 fn layout(mesh: &Mesh) -> Result<String> {
     let entries = fs::read_dir(mesh.lab.host("a1")?.bpf_folder()?)?;
-    let names: Result<Vec<_>> =
-        entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect();
+    let names: Result<Vec<_>> = entries
+        .map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()))
+        .collect();
     Ok(names?.join(" "))
 }
 
@@ -113,8 +126,10 @@ fn check(mesh: &Mesh, (number, step): (u8, &str), traffic: &mut Traffic) -> Resu
     let annotations = json!({"service.cilium.io/global": "true"});
     for (host, own, other) in [(1, &mesh.a, &mesh.b), (2, &mesh.b, &mesh.a)] {
         // Only the other cluster has backends.
-        let (name, address) =
-            (format!("{step}-{}", own.cluster()), SocketAddr::from(([10, 96, 200 + number, host], 80)));
+        let (name, address) = (
+            format!("{step}-{}", own.cluster()),
+            SocketAddr::from(([10, 96, 200 + number, host], 80)),
+        );
         for (deployment, selector) in [(own, "nothing"), (other, "web")] {
             let service = json!({
                 "apiVersion": "v1", "kind": "Service", "metadata": {"name": name, "namespace": "shop", "annotations": annotations},
@@ -124,17 +139,30 @@ fn check(mesh: &Mesh, (number, step): (u8, &str), traffic: &mut Traffic) -> Resu
         }
         for node in 1..=2 {
             let client = own.pod(&format!("client-{}{node}", own.cluster()))?.host();
-            try_wait_until("the other cluster to answer for a new service", TIMEOUT, || {
-                let requests = mesh.send_requests(client, address, 5).map_err(|error| error.to_string())?;
-                if requests.failed() == 0 { Ok(()) } else { Err(requests.to_string()) }
-            })?;
+            try_wait_until(
+                "the other cluster to answer for a new service",
+                TIMEOUT,
+                || {
+                    let requests = mesh
+                        .send_requests(client, address, 5)
+                        .map_err(|error| error.to_string())?;
+                    if requests.failed() == 0 {
+                        Ok(())
+                    } else {
+                        Err(requests.to_string())
+                    }
+                },
+            )?;
         }
     }
     let denied = mesh.send_requests(mesh.b.pod("client-b1")?.host(), vault(mesh)?, 2)?;
     ensure!(denied.failed() == 2, "a policy does not hold: {denied}");
     for cluster in ["a", "b"] {
         try_wait_until("no problems", TIMEOUT, || {
-            match mesh.status(cluster).map(|status| status["problems"].clone()) {
+            match mesh
+                .status(cluster)
+                .map(|status| status["problems"].clone())
+            {
                 Ok(problems) if problems == json!([]) => Ok(()),
                 problems => Err(format!("cluster {cluster}: {problems:?}")),
             }
@@ -149,16 +177,30 @@ fn vault(mesh: &Mesh) -> Result<SocketAddr> {
 
 impl Traffic {
     fn start(mesh: &Mesh) -> Result<Self> {
-        let mut traffic = Self { loads: Vec::new(), connections: Vec::new(), start: SystemTime::now() };
+        let mut traffic = Self {
+            loads: Vec::new(),
+            connections: Vec::new(),
+            start: SystemTime::now(),
+        };
         for (deployment, pod) in [(&mesh.a, "client-a1"), (&mesh.b, "client-b2")] {
-            let (client, service) = (deployment.pod(pod)?.host(), mesh.web_service(deployment.cluster())?[0]);
+            let (client, service) = (
+                deployment.pod(pod)?.host(),
+                mesh.web_service(deployment.cluster())?[0],
+            );
             traffic.loads.push(mesh.start_load(client, service)?);
             for _ in 0..20 {
-                traffic.connections.push(client.inside(|| TcpStream::connect(service))??);
+                traffic
+                    .connections
+                    .push(client.inside(|| TcpStream::connect(service))??);
             }
         }
         let vault = vault(mesh)?;
-        traffic.connections.push(mesh.a.pod("client-a1")?.host().inside(|| TcpStream::connect(vault))??);
+        traffic.connections.push(
+            mesh.a
+                .pod("client-a1")?
+                .host()
+                .inside(|| TcpStream::connect(vault))??,
+        );
         traffic.check()?;
         Ok(traffic)
     }

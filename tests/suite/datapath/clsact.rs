@@ -51,8 +51,12 @@ fn the_datapath_works_with_clsact_filters() {
 /// Counts the filters at both hooks of an interface.
 fn filters(host: &Host, interface: &str) -> usize {
     let on = |side| {
-        let output = host.run("tc", ["filter", "show", "dev", interface, side]).unwrap();
-        String::from_utf8_lossy(&output.stdout).matches("direct-action").count()
+        let output = host
+            .run("tc", ["filter", "show", "dev", interface, side])
+            .unwrap();
+        String::from_utf8_lossy(&output.stdout)
+            .matches("direct-action")
+            .count()
     };
     on("ingress") + on("egress")
 }
@@ -69,7 +73,10 @@ fn a_node_can_switch_between_tcx_and_clsact_under_traffic() {
     let (host, pod, options) = (a.host.clone(), a.pods[0].clone(), a.options.clone());
     drop(a);
     let open = |attachment: Attachment| {
-        let options = DatapathOptions { attachment: Some(attachment), ..options.clone() };
+        let options = DatapathOptions {
+            attachment: Some(attachment),
+            ..options.clone()
+        };
         host.inside(|| Datapath::open(&options)).unwrap().unwrap()
     };
     thread::scope(|scope| {
@@ -83,29 +90,56 @@ fn a_node_can_switch_between_tcx_and_clsact_under_traffic() {
         });
         for attachment in [Clsact, Clsact, Tcx, Tcx, Clsact] {
             let mut datapath = open(attachment);
-            let attached = host.inside(|| datapath.attached_endpoints()).unwrap().unwrap();
+            let attached = host
+                .inside(|| datapath.attached_endpoints())
+                .unwrap()
+                .unwrap();
             assert_eq!(attached, [pod.interface.as_str()]);
-            host.inside(|| datapath.attach_endpoint(&pod.interface)).unwrap().unwrap();
+            host.inside(|| datapath.attach_endpoint(&pod.interface))
+                .unwrap()
+                .unwrap();
             for interface in ["lb_vxlan", &pod.interface] {
                 let expected = if attachment == Clsact { 2 } else { 0 };
-                assert_eq!(filters(&host, interface), expected, "{attachment:?} {interface}");
+                assert_eq!(
+                    filters(&host, interface),
+                    expected,
+                    "{attachment:?} {interface}"
+                );
             }
             let start = rounds.load(Ordering::Relaxed);
-            wait_until("traffic continues", || rounds.load(Ordering::Relaxed) > start + 100);
+            wait_until("traffic continues", || {
+                rounds.load(Ordering::Relaxed) > start + 100
+            });
         }
         done.store(true, Ordering::Relaxed);
     });
     let mut datapath = open(Clsact);
     // Each hook has one program, so each packet is counted once.
-    let sent = |datapath: &Datapath| datapath.count(Reason::FORWARDED, Direction::Egress).unwrap().packets;
+    let sent = |datapath: &Datapath| {
+        datapath
+            .count(Reason::FORWARDED, Direction::Egress)
+            .unwrap()
+            .packets
+    };
     let before = sent(&datapath);
     stream.write_all(&[7]).unwrap();
     stream.read_exact(&mut [0]).unwrap();
-    assert!((before + 1..=before + 2).contains(&sent(&datapath)), "one byte, and at most one ACK");
-    let dropped = datapath.counts().unwrap().into_iter().find(|(reason, ..)| *reason != Reason::FORWARDED);
+    assert!(
+        (before + 1..=before + 2).contains(&sent(&datapath)),
+        "one byte, and at most one ACK"
+    );
+    let dropped = datapath
+        .counts()
+        .unwrap()
+        .into_iter()
+        .find(|(reason, ..)| *reason != Reason::FORWARDED);
     assert_eq!(dropped, None);
-    host.inside(|| datapath.detach_endpoint(&pod.interface)).unwrap().unwrap();
+    host.inside(|| datapath.detach_endpoint(&pod.interface))
+        .unwrap()
+        .unwrap();
     assert_eq!(filters(&host, &pod.interface), 0);
-    host.inside(|| Datapath::remove(&options.pins)).unwrap().unwrap();
+    host.inside(|| Datapath::remove(&options.pins))
+        .unwrap()
+        .unwrap();
     assert_eq!(filters(&host, "lb_vxlan"), 0);
 }

@@ -6,8 +6,8 @@ use landbridge_bpf_loader::maps::{Direction, PeerKind, PolicyVerdict, Reason};
 use landbridge_lab::requirement::{Requirement, met};
 
 use super::fixture::{
-    Mesh, Pod, Routing, addresses, captured, connect, echo_server, exchange, send_large, tunnelled, udp,
-    wait_until,
+    Mesh, Pod, Routing, addresses, captured, connect, echo_server, exchange, send_large, tunnelled,
+    udp, wait_until,
 };
 use super::masquerade::with_foreign_address;
 
@@ -21,11 +21,21 @@ fn pods_of_two_nodes_talk_without_a_tunnel() {
         return;
     }
     let mut mesh = Mesh::start_with("direct", 2, Routing::Direct, |_, _| ());
-    let (client, other, server) = (mesh.a.pods[0].clone(), mesh.a.pods[1].clone(), mesh.b.pods[0].clone());
+    let (client, other, server) = (
+        mesh.a.pods[0].clone(),
+        mesh.a.pods[1].clone(),
+        mesh.b.pods[0].clone(),
+    );
     let underlay = mesh.a.host.data_folder().unwrap().join("underlay.pcap");
     let capture = mesh.a.host.capture("eth0", &underlay).unwrap();
     // The identity comes from the ipcache.
-    let rule = (PeerKind::Identity, client.identity, 0, 0, PolicyVerdict::Allow);
+    let rule = (
+        PeerKind::Identity,
+        client.identity,
+        0,
+        0,
+        PolicyVerdict::Allow,
+    );
     mesh.b.enforce(0, Direction::Ingress, &[rule]);
     for (near, far) in both(&client).into_iter().zip(both(&server)) {
         let to = echo_server(&server.host, far);
@@ -40,14 +50,22 @@ fn pods_of_two_nodes_talk_without_a_tunnel() {
     capture.stop().unwrap();
     let packets = captured(&underlay);
     assert_eq!(tunnelled(&packets).len(), 0);
-    let seen: Vec<_> = packets.iter().filter_map(|packet| addresses(packet)).collect();
+    let seen: Vec<_> = packets
+        .iter()
+        .filter_map(|packet| addresses(packet))
+        .collect();
     for (near, far) in both(&client).into_iter().zip(both(&server)) {
-        assert!(seen.contains(&(near, far)) && seen.contains(&(far, near)), "{near} {far}");
+        assert!(
+            seen.contains(&(near, far)) && seen.contains(&(far, near)),
+            "{near} {far}"
+        );
     }
 
     for (near, far) in both(&other).into_iter().zip(both(&server)) {
         let before = mesh.b.packets(Reason::POLICY_DENIED, Direction::Ingress);
-        udp(&other.host, near).send_to(b"hello", udp(&server.host, far).local_addr().unwrap()).unwrap();
+        udp(&other.host, near)
+            .send_to(b"hello", udp(&server.host, far).local_addr().unwrap())
+            .unwrap();
         wait_until("the other pod is denied", || {
             mesh.b.packets(Reason::POLICY_DENIED, Direction::Ingress) == before + 1
         });
@@ -56,10 +74,25 @@ fn pods_of_two_nodes_talk_without_a_tunnel() {
     let routers = mesh.a.host.node_addresses().unwrap().router();
     let far_node = mesh.b.host.node_addresses().unwrap().health();
     for (own, far) in routers.into_iter().zip(far_node) {
-        let output = client.host.run("ping", ["-c", "1", "-W", "5", &far.to_string()]).unwrap();
-        assert!(output.status.success(), "{}", mesh.a.drops() + &mesh.b.drops());
-        let output = mesh.b.host.run("ping", ["-c", "1", "-W", "5", &own.to_string()]).unwrap();
-        assert!(output.status.success(), "{}", mesh.a.drops() + &mesh.b.drops());
+        let output = client
+            .host
+            .run("ping", ["-c", "1", "-W", "5", &far.to_string()])
+            .unwrap();
+        assert!(
+            output.status.success(),
+            "{}",
+            mesh.a.drops() + &mesh.b.drops()
+        );
+        let output = mesh
+            .b
+            .host
+            .run("ping", ["-c", "1", "-W", "5", &own.to_string()])
+            .unwrap();
+        assert!(
+            output.status.success(),
+            "{}",
+            mesh.a.drops() + &mesh.b.drops()
+        );
     }
 }
 
@@ -74,7 +107,9 @@ fn addresses_of_local_pods_are_refused_from_outside() {
     for (number, (target, source)) in (1..).zip(both(victim).into_iter().zip(both(stolen))) {
         with_foreign_address(&wan, source, || {
             let target = udp(&victim.host, target);
-            udp(&wan, source).send_to(b"hello", target.local_addr().unwrap()).unwrap();
+            udp(&wan, source)
+                .send_to(b"hello", target.local_addr().unwrap())
+                .unwrap();
             wait_until("the packet is dropped", || {
                 mesh.a.packets(Reason::INVALID_SOURCE, Direction::Ingress) == number
             });

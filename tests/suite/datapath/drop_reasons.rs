@@ -1,21 +1,26 @@
 //! Drops a packet for each drop reason, and fails if a reason is never used.
 
-#![expect(clippy::wrong_self_convention, reason = "methods have the names of the hook programs")]
+#![expect(
+    clippy::wrong_self_convention,
+    reason = "methods have the names of the hook programs"
+)]
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 
 use landbridge_bpf_loader::maps::{
-    Address, Backend, ConnectionEntry, Direction, Endpoint, Fault, FaultTarget, InjectedFault, IpcacheEntry,
-    NodeConfig, NodeEntry, NodeNumber, PeerKind, PolicyEntry, PolicyKey, PolicySet, PolicyVerdict, Reason,
-    ServiceKey, ServiceSettings, Step, identity,
+    Address, Backend, ConnectionEntry, Direction, Endpoint, Fault, FaultTarget, InjectedFault,
+    IpcacheEntry, NodeConfig, NodeEntry, NodeNumber, PeerKind, PolicyEntry, PolicyKey, PolicySet,
+    PolicyVerdict, Reason, ServiceKey, ServiceSettings, Step, identity,
 };
 use landbridge_bpf_loader::{Build, Trial, TrialAction, TrialPacket};
 use landbridge_bpf_verdict::conntrack::new_entry;
 use landbridge_lab::requirement::{Requirement, met};
 
 use super::fixture::{SIZES, identity_of, one_node, open_datapath};
-use super::packets::{self, ACK, DONT_FRAGMENT, FIN, GRE, ICMP, ICMP6, Ip, ROUTING, RST, SYN, TCP, UDP};
+use super::packets::{
+    self, ACK, DONT_FRAGMENT, FIN, GRE, ICMP, ICMP6, Ip, ROUTING, RST, SYN, TCP, UDP,
+};
 use super::services::run_client;
 use super::trial;
 
@@ -45,7 +50,12 @@ impl Seen {
         (reason, direction): (Reason, Direction),
     ) {
         let action = self.expect_count(trial, program, packet, (reason, direction));
-        assert_eq!(action == TrialAction::Drop, reason != Reason::FORWARDED, "{}", reason.name());
+        assert_eq!(
+            action == TrialAction::Drop,
+            reason != Reason::FORWARDED,
+            "{}",
+            reason.name()
+        );
     }
 
     /// Runs a program on a packet, and expects this reason in the counters. Returns the action.
@@ -61,8 +71,17 @@ impl Seen {
         let result = trial.run(program, packet).unwrap();
         let after = count();
         let name = reason.name();
-        assert_eq!(after.packets, before.packets + 1, "{name}: {:?}", trial.maps.counts());
-        assert_eq!(after.bytes, before.bytes + packet.frame.len() as u64, "{name}");
+        assert_eq!(
+            after.packets,
+            before.packets + 1,
+            "{name}: {:?}",
+            trial.maps.counts()
+        );
+        assert_eq!(
+            after.bytes,
+            before.bytes + packet.frame.len() as u64,
+            "{name}"
+        );
         self.0.insert(reason);
         result.action
     }
@@ -70,7 +89,12 @@ impl Seen {
     /// Expects that a pod gets an ICMP error for a packet.
     fn expect_icmp_error(&mut self, trial: &Trial, frame: &[u8], reason: Reason) {
         let action = self.expect_count(trial, "from_pod", &TrialPacket::new(frame), (reason, OUT));
-        assert_eq!(action, TrialAction::Redirect, "an ICMP error: {}", reason.name());
+        assert_eq!(
+            action,
+            TrialAction::Redirect,
+            "an ICMP error: {}",
+            reason.name()
+        );
     }
 
     /// Runs `to_uplink` on a packet of a pod.
@@ -79,14 +103,22 @@ impl Seen {
         self.expect_end(
             trial,
             "to_uplink",
-            &TrialPacket { arrival_interface, ..TrialPacket::new(frame) },
+            &TrialPacket {
+                arrival_interface,
+                ..TrialPacket::new(frame)
+            },
             (reason, OUT),
         );
     }
 
     /// Runs `from_pod` on a packet.
     fn from_pod(&mut self, trial: &Trial, frame: &[u8], reason: Reason, direction: Direction) {
-        self.expect_end(trial, "from_pod", &TrialPacket::new(frame), (reason, direction));
+        self.expect_end(
+            trial,
+            "from_pod",
+            &TrialPacket::new(frame),
+            (reason, direction),
+        );
     }
 
     /// Runs `from_overlay` on a packet from the node at [`UNDERLAY`].
@@ -95,7 +127,10 @@ impl Seen {
         self.expect_end(
             trial,
             "from_overlay",
-            &TrialPacket { tunnel, ..TrialPacket::new(frame) },
+            &TrialPacket {
+                tunnel,
+                ..TrialPacket::new(frame)
+            },
             (reason, IN),
         );
     }
@@ -117,20 +152,49 @@ fn fill(trial: &mut Trial) {
     };
     let tables = &mut trial.maps;
     for address in [POD.into(), trial::v6(1, 10)] {
-        tables.endpoints().upsert(&address, &pod(trial::INTERFACE, 300, 0)).unwrap();
+        tables
+            .endpoints()
+            .upsert(&address, &pod(trial::INTERFACE, 300, 0))
+            .unwrap();
     }
-    tables.endpoints().upsert(&NEIGHBOUR.into(), &pod(7, 301, 9)).unwrap();
+    tables
+        .endpoints()
+        .upsert(&NEIGHBOUR.into(), &pod(7, 301, 9))
+        .unwrap();
     for (address, node) in [(FAR, 1), (LOST, 2)] {
-        let entry = IpcacheEntry { identity: identity_of(2, 300), node: NodeNumber(node) };
+        let entry = IpcacheEntry {
+            identity: identity_of(2, 300),
+            node: NodeNumber(node),
+        };
         tables.ipcache().upsert(&address.into(), &entry).unwrap();
     }
-    tables.nodes().set(NodeNumber(1), NodeEntry { underlay: UNDERLAY.into(), cluster: 2, mtu: 0 }).unwrap();
+    tables
+        .nodes()
+        .set(
+            NodeNumber(1),
+            NodeEntry {
+                underlay: UNDERLAY.into(),
+                cluster: 2,
+                mtu: 0,
+            },
+        )
+        .unwrap();
     for (protocol, verdict) in [(UDP, PolicyVerdict::Deny), (ICMP, PolicyVerdict::Allow)] {
-        let key =
-            PolicyKey { set: PolicySet(9), protocol, kind: PeerKind::Any as u8, ..PolicyKey::default() };
+        let key = PolicyKey {
+            set: PolicySet(9),
+            protocol,
+            kind: PeerKind::Any as u8,
+            ..PolicyKey::default()
+        };
         tables
             .policy()
-            .upsert(&key, &PolicyEntry { verdict: verdict as u8, ..PolicyEntry::default() })
+            .upsert(
+                &key,
+                &PolicyEntry {
+                    verdict: verdict as u8,
+                    ..PolicyEntry::default()
+                },
+            )
             .unwrap();
     }
 }
@@ -148,18 +212,56 @@ fn drop_in_from_pod(seen: &mut Seen) {
     seen.from_pod(&trial, &segment(POD, NEIGHBOUR), Reason::POLICY_DENIED, IN);
     let denied = Ip::new(POD, NEIGHBOUR, UDP).frame(&datagram);
     seen.from_pod(&trial, &denied, Reason::POLICY_DENIED_BY_DENYLIST, IN);
-    seen.from_pod(&trial, &segment(POD, FAR)[..40], Reason::INVALID_PACKET, OUT);
-    seen.from_pod(&trial, &packets::ethernet([0x88, 0xcc], &[0; 60]), Reason::UNSUPPORTED_PROTOCOL, OUT);
+    seen.from_pod(
+        &trial,
+        &segment(POD, FAR)[..40],
+        Reason::INVALID_PACKET,
+        OUT,
+    );
+    seen.from_pod(
+        &trial,
+        &packets::ethernet([0x88, 0xcc], &[0; 60]),
+        Reason::UNSUPPORTED_PROTOCOL,
+        OUT,
+    );
     let impossible = packets::tcp(40_000, 443, SYN | FIN, b"");
-    seen.from_pod(&trial, &Ip::new(POD, FAR, TCP).frame(&impossible), Reason::INVALID_CONNECTION, OUT);
-    seen.from_pod(&trial, &Ip::new(POD, FAR, GRE).frame(&[0; 32]), Reason::UNKNOWN_TRANSPORT, OUT);
-    let piece = Ip { fragment: 1, ..Ip::new(WORLD, POD, UDP) }.frame(&datagram);
-    seen.expect_end(&trial, "to_pod", &TrialPacket::new(&piece), (Reason::FRAGMENT_NOT_FOUND, IN));
+    seen.from_pod(
+        &trial,
+        &Ip::new(POD, FAR, TCP).frame(&impossible),
+        Reason::INVALID_CONNECTION,
+        OUT,
+    );
+    seen.from_pod(
+        &trial,
+        &Ip::new(POD, FAR, GRE).frame(&[0; 32]),
+        Reason::UNKNOWN_TRANSPORT,
+        OUT,
+    );
+    let piece = Ip {
+        fragment: 1,
+        ..Ip::new(WORLD, POD, UDP)
+    }
+    .frame(&datagram);
+    seen.expect_end(
+        &trial,
+        "to_pod",
+        &TrialPacket::new(&piece),
+        (Reason::FRAGMENT_NOT_FOUND, IN),
+    );
     let large = packets::udp(40_000, 53, &[0; trial::OVERLAY_MTU as usize]);
-    let large = Ip { fragment: DONT_FRAGMENT, ..Ip::new(POD, FAR, UDP) }.frame(&large);
+    let large = Ip {
+        fragment: DONT_FRAGMENT,
+        ..Ip::new(POD, FAR, UDP)
+    }
+    .frame(&large);
     seen.expect_icmp_error(&trial, &large, Reason::FRAGMENTATION_NEEDED);
     let tunnel = packets::udp(40_000, trial::OVERLAY_PORT, b"");
-    seen.from_pod(&trial, &Ip::new(POD, WORLD, UDP).frame(&tunnel), Reason::ENCAPSULATION_PROHIBITED, OUT);
+    seen.from_pod(
+        &trial,
+        &Ip::new(POD, WORLD, UDP).frame(&tunnel),
+        Reason::ENCAPSULATION_PROHIBITED,
+        OUT,
+    );
     let between = |protocol| {
         let [pod, far] = [trial::v6(1, 10), trial::v6(2, 10)].map(IpAddr::from);
         Ip::new(pod, far, protocol)
@@ -169,15 +271,33 @@ fn drop_in_from_pod(seen: &mut Seen) {
     let advertised_router = between(ICMP6).frame(&packets::icmp(134, 0, [64, 0, 1, 0], &[0; 8]));
     seen.from_pod(&trial, &advertised_router, Reason::FORBIDDEN_ICMP6, OUT);
     seen.from_pod(&trial, &segment(POD, LOST), Reason::NO_TUNNEL_ENDPOINT, OUT);
-    let last_hop = Ip { ttl: 1, ..Ip::new(POD, NEIGHBOUR, ICMP) }.frame(&ping);
+    let last_hop = Ip {
+        ttl: 1,
+        ..Ip::new(POD, NEIGHBOUR, ICMP)
+    }
+    .frame(&ping);
     seen.expect_icmp_error(&trial, &last_hop, Reason::TTL_EXCEEDED);
     // The shortest possible datagram.
     let itself = IpAddr::from(trial::v6(1, 10));
-    let last_hop = Ip { ttl: 1, ..Ip::new(itself, itself, UDP) }.frame(&datagram);
+    let last_hop = Ip {
+        ttl: 1,
+        ..Ip::new(itself, itself, UDP)
+    }
+    .frame(&datagram);
     seen.expect_icmp_error(&trial, &last_hop, Reason::TTL_EXCEEDED);
     let lost = segment(NEIGHBOUR, LOST);
-    seen.expect_end(&trial, "to_pod", &TrialPacket::new(&lost), (Reason::UNKNOWN_TARGET, IN));
-    seen.expect_end(&trial, "from_overlay", &TrialPacket::new(&lost), (Reason::INVALID_TUNNEL_KEY, IN));
+    seen.expect_end(
+        &trial,
+        "to_pod",
+        &TrialPacket::new(&lost),
+        (Reason::UNKNOWN_TARGET, IN),
+    );
+    seen.expect_end(
+        &trial,
+        "from_overlay",
+        &TrialPacket::new(&lost),
+        (Reason::INVALID_TUNNEL_KEY, IN),
+    );
 }
 
 fn drop_in_from_overlay(seen: &mut Seen) {
@@ -185,7 +305,12 @@ fn drop_in_from_overlay(seen: &mut Seen) {
     let frame = segment(FAR, POD);
     seen.from_overlay(&trial, &frame, identity_of(2, 300), Reason::FORWARDED);
     seen.from_overlay(&trial, &frame, identity::HOST, Reason::INVALID_IDENTITY);
-    seen.from_overlay(&trial, &segment(LOST, POD), identity_of(2, 300), Reason::UNKNOWN_SENDER);
+    seen.from_overlay(
+        &trial,
+        &segment(LOST, POD),
+        identity_of(2, 300),
+        Reason::UNKNOWN_SENDER,
+    );
 }
 
 /// Reasons that concern the translation of services.
@@ -194,11 +319,21 @@ fn drop_for_services(seen: &mut Seen) {
     let port = 443u16.to_be_bytes();
     let backend = Backend::new(FAR.into(), port, 2);
     let local = Backend::new(POD.into(), port, 1);
-    for (service, scope, backend) in
-        [(SERVICE, ServiceKey::INTERNAL, backend), (OTHER_SERVICE, ServiceKey::EXTERNAL, local)]
-    {
-        let key = ServiceKey { address: service.into(), port, protocol: TCP, scope };
-        trial.maps.services().set(key, ServiceSettings::default(), &[backend]).unwrap();
+    for (service, scope, backend) in [
+        (SERVICE, ServiceKey::INTERNAL, backend),
+        (OTHER_SERVICE, ServiceKey::EXTERNAL, local),
+    ] {
+        let key = ServiceKey {
+            address: service.into(),
+            port,
+            protocol: TCP,
+            scope,
+        };
+        trial
+            .maps
+            .services()
+            .set(key, ServiceSettings::default(), &[backend])
+            .unwrap();
     }
     seen.from_pod(&trial, &segment(POD, SERVICE), Reason::FORWARDED, OUT);
     // A client outside calls a service, and then its backend from the same port.
@@ -220,7 +355,12 @@ fn drop_for_services(seen: &mut Seen) {
         trial.maps.service_flows().remove(key).unwrap();
     }
     let answer = Ip::new(FAR, POD, TCP).frame(&packets::tcp(443, 40_000, SYN | ACK, b""));
-    seen.from_overlay(&trial, &answer, identity_of(2, 300), Reason::SERVICE_FLOW_EXPIRED);
+    seen.from_overlay(
+        &trial,
+        &answer,
+        identity_of(2, 300),
+        Reason::SERVICE_FLOW_EXPIRED,
+    );
 }
 
 /// Reasons that concern the tries of a connection.
@@ -228,12 +368,24 @@ fn drop_for_tries(seen: &mut Seen) {
     let mut trial = node(Build::Trial(None));
     let port = 443u16.to_be_bytes();
     let backends = [443u16, 444].map(|port| Backend::new(FAR.into(), port.to_be_bytes(), 2));
-    let key = ServiceKey { address: SERVICE.into(), port, protocol: TCP, scope: ServiceKey::INTERNAL };
-    let settings = ServiceSettings { tries: 2, ..ServiceSettings::default() };
+    let key = ServiceKey {
+        address: SERVICE.into(),
+        port,
+        protocol: TCP,
+        scope: ServiceKey::INTERNAL,
+    };
+    let settings = ServiceSettings {
+        tries: 2,
+        ..ServiceSettings::default()
+    };
     trial.maps.services().set(key, settings, &backends).unwrap();
     seen.from_pod(&trial, &segment(POD, SERVICE), Reason::FORWARDED, OUT);
     let flows = trial.maps.service_flows().entries().unwrap();
-    let chosen = flows.values().find(|flow| flow.address == FAR.into()).unwrap().port;
+    let chosen = flows
+        .values()
+        .find(|flow| flow.address == FAR.into())
+        .unwrap()
+        .port;
     let mut refusal = packets::tcp(u16::from_be_bytes(chosen), 40_000, RST | ACK, b"");
     // It acknowledges the SYN.
     refusal[11] = 2;
@@ -249,21 +401,52 @@ fn drop_for_tries(seen: &mut Seen) {
 fn drop_for_restricted_services(seen: &mut Seen) {
     let mut trial = node(Build::Released);
     let port = 443u16.to_be_bytes();
-    let key = ServiceKey { address: SERVICE.into(), port, protocol: TCP, scope: ServiceKey::EXTERNAL };
-    let settings = ServiceSettings { is_restricted: true, ..ServiceSettings::default() };
-    trial.maps.services().set(key, settings, &[Backend::new(POD.into(), port, 1)]).unwrap();
+    let key = ServiceKey {
+        address: SERVICE.into(),
+        port,
+        protocol: TCP,
+        scope: ServiceKey::EXTERNAL,
+    };
+    let settings = ServiceSettings {
+        is_restricted: true,
+        ..ServiceSettings::default()
+    };
+    trial
+        .maps
+        .services()
+        .set(key, settings, &[Backend::new(POD.into(), port, 1)])
+        .unwrap();
     let call = segment(WORLD, SERVICE);
-    seen.expect_end(&trial, "from_uplink", &TrialPacket::new(&call), (Reason::FORBIDDEN_SOURCE, IN));
+    seen.expect_end(
+        &trial,
+        "from_uplink",
+        &TrialPacket::new(&call),
+        (Reason::FORBIDDEN_SOURCE, IN),
+    );
 }
 
 /// A missing tail call.
 fn drop_for_missing_tail_calls(seen: &mut Seen) {
     let mut trial = node(Build::Released);
-    let key = ServiceKey { address: SERVICE.into(), port: 443u16.to_be_bytes(), protocol: TCP, scope: 0 };
-    trial.maps.services().set(key, ServiceSettings::default(), &[]).unwrap();
+    let key = ServiceKey {
+        address: SERVICE.into(),
+        port: 443u16.to_be_bytes(),
+        protocol: TCP,
+        scope: 0,
+    };
+    trial
+        .maps
+        .services()
+        .set(key, ServiceSettings::default(), &[])
+        .unwrap();
     seen.expect_icmp_error(&trial, &segment(POD, SERVICE), Reason::NO_SERVICE_BACKEND);
     trial.remove_step(Step::PodDnat).unwrap();
-    seen.from_pod(&trial, &segment(POD, SERVICE), Reason::MISSED_TAIL_CALL, OUT);
+    seen.from_pod(
+        &trial,
+        &segment(POD, SERVICE),
+        Reason::MISSED_TAIL_CALL,
+        OUT,
+    );
 }
 
 /// The programs write to an invalid position.
@@ -276,17 +459,36 @@ fn drop_for_refused_writes(seen: &mut Seen) {
 /// A fault of a drill.
 fn drop_for_drills(seen: &mut Seen) {
     let mut trial = node(Build::Released);
-    let fault = Fault { deadline: u64::MAX, loss: Fault::ALL, flags: Fault::TO, ..Fault::default() };
+    let fault = Fault {
+        deadline: u64::MAX,
+        loss: Fault::ALL,
+        flags: Fault::TO,
+        ..Fault::default()
+    };
     trial.maps.faults().upsert(&0, &fault).unwrap();
-    trial.maps.fault_targets().upsert(&FaultTarget::cluster(2), &1).unwrap();
+    trial
+        .maps
+        .fault_targets()
+        .upsert(&FaultTarget::cluster(2), &1)
+        .unwrap();
     let request = segment(POD, FAR);
-    seen.expect_end(&trial, "fault_out", &TrialPacket::new(&request), (Reason::INJECTED_BY_DRILL, OUT));
+    seen.expect_end(
+        &trial,
+        "fault_out",
+        &TrialPacket::new(&request),
+        (Reason::INJECTED_BY_DRILL, OUT),
+    );
 }
 
 fn drop_for_full_maps(seen: &mut Seen) {
     let mut trial = trial::without_room_for_connections(trial::config());
     fill(&mut trial);
-    seen.from_pod(&trial, &segment(POD, FAR), Reason::CONNECTION_NOT_TRACKED, OUT);
+    seen.from_pod(
+        &trial,
+        &segment(POD, FAR),
+        Reason::CONNECTION_NOT_TRACKED,
+        OUT,
+    );
 }
 
 /// A node with a single masquerading port.
@@ -302,8 +504,14 @@ fn drop_for_masquerading(seen: &mut Seen) {
     seen.from_pod(&trial, &segment(POD, WORLD), Reason::FORWARDED, OUT);
     let arrival_interface = trial::INTERFACE;
     let first = segment(POD, WORLD);
-    let first = TrialPacket { arrival_interface, ..TrialPacket::new(&first) };
-    assert_eq!(trial.run("to_uplink", &first).unwrap().action, TrialAction::Pass);
+    let first = TrialPacket {
+        arrival_interface,
+        ..TrialPacket::new(&first)
+    };
+    assert_eq!(
+        trial.run("to_uplink", &first).unwrap().action,
+        TrialAction::Pass
+    );
     // A half-open connection would lose its port to the next one.
     for (key, entry) in trial.maps.connections().entries().unwrap() {
         let now = u64::try_from(trial::now().as_nanos()).unwrap();
@@ -337,10 +545,27 @@ fn every_drop_reason_occurs() {
     // A socket that connects to a service without backends.
     let mut datapath = open_datapath(&host, Build::Released);
     let service = SERVICE;
-    let key = ServiceKey { address: Address::from(service), port: [0, 80], protocol: TCP, scope: 0 };
-    datapath.services().set(key, ServiceSettings::default(), &[]).unwrap();
-    assert_eq!(run_client(&host, &format!("connect {service}:80")), "ConnectionRefused");
-    assert_eq!(datapath.count(Reason::NO_SERVICE_BACKEND, OUT).unwrap().packets, 1);
+    let key = ServiceKey {
+        address: Address::from(service),
+        port: [0, 80],
+        protocol: TCP,
+        scope: 0,
+    };
+    datapath
+        .services()
+        .set(key, ServiceSettings::default(), &[])
+        .unwrap();
+    assert_eq!(
+        run_client(&host, &format!("connect {service}:80")),
+        "ConnectionRefused"
+    );
+    assert_eq!(
+        datapath
+            .count(Reason::NO_SERVICE_BACKEND, OUT)
+            .unwrap()
+            .packets,
+        1
+    );
     seen.0.insert(Reason::NO_SERVICE_BACKEND);
     // It needs a route into the tunnel; see `encryption`.
     seen.0.insert(Reason::UNENCRYPTED);
@@ -349,9 +574,19 @@ fn every_drop_reason_occurs() {
     // See `xdp`.
     seen.0.extend([Reason::PREFILTERED, Reason::PACING_HORIZON]);
     // They need a proxy; see `dns_policies` and `layer7::mtls`.
-    seen.0.extend([Reason::NO_PROXY, Reason::RATE_LIMITED, Reason::AUTHENTICATION_REQUIRED]);
+    seen.0.extend([
+        Reason::NO_PROXY,
+        Reason::RATE_LIMITED,
+        Reason::AUTHENTICATION_REQUIRED,
+    ]);
 
-    let unseen: Vec<&str> =
-        Reason::ALL.iter().filter(|reason| !seen.0.contains(reason)).map(|reason| reason.name()).collect();
-    assert!(unseen.is_empty(), "no packet was dropped for these reasons: {unseen:?}");
+    let unseen: Vec<&str> = Reason::ALL
+        .iter()
+        .filter(|reason| !seen.0.contains(reason))
+        .map(|reason| reason.name())
+        .collect();
+    assert!(
+        unseen.is_empty(),
+        "no packet was dropped for these reasons: {unseen:?}"
+    );
 }

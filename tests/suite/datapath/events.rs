@@ -8,10 +8,12 @@ use std::thread;
 use std::time::Duration;
 
 use landbridge_bpf_loader::maps::{
-    Direction, Endpoint, Event, EventKind, IpcacheEntry, NodeConfig, NodeEntry, NodeNumber, PeerKind,
-    PolicyEntry, PolicyKey, PolicySet, PolicyVerdict, Reason, TracePoint, identity,
+    Direction, Endpoint, Event, EventKind, IpcacheEntry, NodeConfig, NodeEntry, NodeNumber,
+    PeerKind, PolicyEntry, PolicyKey, PolicySet, PolicyVerdict, Reason, TracePoint, identity,
 };
-use landbridge_bpf_loader::{Build, DatapathEvent, MapSizes, Subscription, Trial, TrialAction, TrialPacket};
+use landbridge_bpf_loader::{
+    Build, DatapathEvent, MapSizes, Subscription, Trial, TrialAction, TrialPacket,
+};
 use landbridge_lab::requirement::{Requirement, met};
 
 use super::fixture::{SIZES, identity_of, wait_until};
@@ -28,8 +30,12 @@ const ROUTER: Ipv4Addr = Ipv4Addr::new(10, 1, 1, 1);
 const WORLD: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
 const PLENTY: NonZeroU32 = NonZeroU32::new(1_000_000).unwrap();
 const LONG: Duration = Duration::from_mins(10);
-pub(super) const ALL_EVENTS: Subscription<'static> =
-    Subscription { kinds: &EventKind::ALL, arrivals: false, per_second: PLENTY, lease: LONG };
+pub(super) const ALL_EVENTS: Subscription<'static> = Subscription {
+    kinds: &EventKind::ALL,
+    arrivals: false,
+    per_second: PLENTY,
+    lease: LONG,
+};
 
 fn node(sizes: &MapSizes) -> Trial {
     let mut trial = Trial::load(Build::Released, trial::config(), sizes).unwrap();
@@ -46,18 +52,54 @@ fn fill(trial: &mut Trial) {
         ..Endpoint::default()
     };
     let tables = &mut trial.maps;
-    tables.endpoints().upsert(&POD.into(), &pod(trial::INTERFACE, 300, 0)).unwrap();
-    tables.endpoints().upsert(&NEIGHBOUR.into(), &pod(7, 301, 9)).unwrap();
-    let far = IpcacheEntry { identity: identity_of(2, 300), node: NodeNumber(1) };
+    tables
+        .endpoints()
+        .upsert(&POD.into(), &pod(trial::INTERFACE, 300, 0))
+        .unwrap();
+    tables
+        .endpoints()
+        .upsert(&NEIGHBOUR.into(), &pod(7, 301, 9))
+        .unwrap();
+    let far = IpcacheEntry {
+        identity: identity_of(2, 300),
+        node: NodeNumber(1),
+    };
     tables.ipcache().upsert(&FAR.into(), &far).unwrap();
-    tables.nodes().set(NodeNumber(1), NodeEntry { underlay: UNDERLAY.into(), cluster: 2, mtu: 0 }).unwrap();
-    let this_node = IpcacheEntry { identity: identity::HOST, node: NodeNumber::NONE };
+    tables
+        .nodes()
+        .set(
+            NodeNumber(1),
+            NodeEntry {
+                underlay: UNDERLAY.into(),
+                cluster: 2,
+                mtu: 0,
+            },
+        )
+        .unwrap();
+    let this_node = IpcacheEntry {
+        identity: identity::HOST,
+        node: NodeNumber::NONE,
+    };
     tables.ipcache().upsert(&NODE.into(), &this_node).unwrap();
 }
 
-fn send(trial: &Trial, source: Ipv4Addr, destination: Ipv4Addr, protocol: u8, payload: &[u8]) -> usize {
+fn send(
+    trial: &Trial,
+    source: Ipv4Addr,
+    destination: Ipv4Addr,
+    protocol: u8,
+    payload: &[u8],
+) -> usize {
     let frame = Ip::new(source, destination, protocol).frame(payload);
-    trial.run("from_pod", &TrialPacket { interface: trial::INTERFACE, ..TrialPacket::new(&frame) }).unwrap();
+    trial
+        .run(
+            "from_pod",
+            &TrialPacket {
+                interface: trial::INTERFACE,
+                ..TrialPacket::new(&frame)
+            },
+        )
+        .unwrap();
     frame.len()
 }
 
@@ -72,7 +114,10 @@ fn read_events(trial: &mut Trial) -> Vec<Event> {
 }
 
 fn kinds(events: &[Event]) -> Vec<(u8, u8)> {
-    events.iter().map(|event| (event.kind, event.sub_type)).collect()
+    events
+        .iter()
+        .map(|event| (event.kind, event.sub_type))
+        .collect()
 }
 
 const DROP: u8 = EventKind::Drop as u8;
@@ -128,11 +173,22 @@ fn opened_and_closed_connections_and_drops_are_reported() {
             (event.source_identity, event.destination_identity),
             (identity_of(1, 300), identity_of(1, 301))
         );
-        assert_eq!((event.direction, event.destination_port), (Direction::Ingress as u8, [0, 53]));
+        assert_eq!(
+            (event.direction, event.destination_port),
+            (Direction::Ingress as u8, [0, 53])
+        );
     }
     // Truncated packets are reported with the fields that can be parsed.
     let frame = Ip::new(POD, FAR, TCP).frame(&[]);
-    trial.run("from_pod", &TrialPacket { interface: trial::INTERFACE, ..TrialPacket::new(&frame) }).unwrap();
+    trial
+        .run(
+            "from_pod",
+            &TrialPacket {
+                interface: trial::INTERFACE,
+                ..TrialPacket::new(&frame)
+            },
+        )
+        .unwrap();
     let events = read_events(&mut trial);
     assert_eq!(kinds(&events), [(DROP, Reason::INVALID_PACKET.0)]);
     assert!(events[0].source == POD.into() && usize::from(events[0].len) == frame.len());
@@ -146,11 +202,26 @@ fn only_subscribed_events_are_reported_while_the_subscription_lasts() {
     }
     let mut trial = node(&SIZES);
     let denied = |trial: &Trial| send(trial, POD, NEIGHBOUR, UDP, &packets::udp(1, 53, b""));
-    trial.events.listen(&Subscription { kinds: &[EventKind::Drop], ..ALL_EVENTS }).unwrap();
+    trial
+        .events
+        .listen(&Subscription {
+            kinds: &[EventKind::Drop],
+            ..ALL_EVENTS
+        })
+        .unwrap();
     denied(&trial);
-    assert_eq!(kinds(&read_events(&mut trial)), [(DROP, Reason::POLICY_DENIED.0)]);
+    assert_eq!(
+        kinds(&read_events(&mut trial)),
+        [(DROP, Reason::POLICY_DENIED.0)]
+    );
     // A listener that does not renew its subscription.
-    trial.events.listen(&Subscription { lease: Duration::from_millis(50), ..ALL_EVENTS }).unwrap();
+    trial
+        .events
+        .listen(&Subscription {
+            lease: Duration::from_millis(50),
+            ..ALL_EVENTS
+        })
+        .unwrap();
     wait_until("no more events", || {
         denied(&trial);
         read_events(&mut trial).is_empty()
@@ -166,15 +237,31 @@ fn incoming_packets_are_reported_on_request() {
         return;
     }
     let mut trial = node(&SIZES);
-    trial.events.listen(&Subscription { arrivals: true, ..ALL_EVENTS }).unwrap();
+    trial
+        .events
+        .listen(&Subscription {
+            arrivals: true,
+            ..ALL_EVENTS
+        })
+        .unwrap();
     let arrived = (TRACE, TracePoint::FromEndpoint as u8);
     let datagram = packets::udp(40_000, 53, b"");
     send(&trial, POD, FAR, UDP, &datagram);
     let events = read_events(&mut trial);
-    assert_eq!(kinds(&events), [arrived, (TRACE, TracePoint::ToOverlay as u8)]);
-    assert_eq!((events[0].source, events[0].destination), (POD.into(), FAR.into()));
     assert_eq!(
-        (events[0].source_identity, events[0].destination_identity, events[0].flags),
+        kinds(&events),
+        [arrived, (TRACE, TracePoint::ToOverlay as u8)]
+    );
+    assert_eq!(
+        (events[0].source, events[0].destination),
+        (POD.into(), FAR.into())
+    );
+    assert_eq!(
+        (
+            events[0].source_identity,
+            events[0].destination_identity,
+            events[0].flags
+        ),
         (identity_of(1, 300), identity_of(2, 300), 0)
     );
     // Nothing changed, so the second trace point is silent.
@@ -183,7 +270,10 @@ fn incoming_packets_are_reported_on_request() {
     // Dropped packets are incoming packets, too.
     send(&trial, POD, NEIGHBOUR, UDP, &packets::udp(1, 53, b""));
     let denied = Reason::POLICY_DENIED.0;
-    assert_eq!(kinds(&read_events(&mut trial)), [arrived, (VERDICT, denied), (DROP, denied)]);
+    assert_eq!(
+        kinds(&read_events(&mut trial)),
+        [arrived, (VERDICT, denied), (DROP, denied)]
+    );
 }
 
 #[test]
@@ -192,25 +282,62 @@ fn audit_mode_lets_packets_pass_and_marks_their_verdict() {
         return;
     }
     let mut trial = node(&SIZES);
-    let audited = Endpoint { interface: 7, identity: identity_of(1, 301), ..Endpoint::default() };
-    let audited = Endpoint { ingress: PolicySet(9), flags: Endpoint::AUDIT, ..audited };
-    trial.maps.endpoints().upsert(&NEIGHBOUR.into(), &audited).unwrap();
+    let audited = Endpoint {
+        interface: 7,
+        identity: identity_of(1, 301),
+        ..Endpoint::default()
+    };
+    let audited = Endpoint {
+        ingress: PolicySet(9),
+        flags: Endpoint::AUDIT,
+        ..audited
+    };
+    trial
+        .maps
+        .endpoints()
+        .upsert(&NEIGHBOUR.into(), &audited)
+        .unwrap();
     trial.events.listen(&ALL_EVENTS).unwrap();
     send(&trial, POD, NEIGHBOUR, UDP, &packets::udp(1, 53, b""));
     let events = read_events(&mut trial);
-    assert_eq!(kinds(&events), [(VERDICT, 0), (TRACE, TracePoint::ToEndpoint as u8)]);
+    assert_eq!(
+        kinds(&events),
+        [(VERDICT, 0), (TRACE, TracePoint::ToEndpoint as u8)]
+    );
     for event in &events {
         assert_eq!(event.flags, Event::OPENS | Event::TRACKED | Event::AUDITED);
     }
-    assert_eq!(trial.maps.count(Reason::POLICY_DENIED, Direction::Ingress).unwrap().packets, 0);
+    assert_eq!(
+        trial
+            .maps
+            .count(Reason::POLICY_DENIED, Direction::Ingress)
+            .unwrap()
+            .packets,
+        0
+    );
 
-    let rule = PolicyKey { set: PolicySet(9), kind: PeerKind::Any as u8, ..PolicyKey::default() };
-    let allow = PolicyEntry { verdict: PolicyVerdict::Allow as u8, ..PolicyEntry::default() };
+    let rule = PolicyKey {
+        set: PolicySet(9),
+        kind: PeerKind::Any as u8,
+        ..PolicyKey::default()
+    };
+    let allow = PolicyEntry {
+        verdict: PolicyVerdict::Allow as u8,
+        ..PolicyEntry::default()
+    };
     trial.maps.policy().upsert(&rule, &allow).unwrap();
     send(&trial, POD, NEIGHBOUR, UDP, &packets::udp(2, 53, b""));
     let events = read_events(&mut trial);
-    assert_eq!(kinds(&events), [(VERDICT, 0), (TRACE, TracePoint::ToEndpoint as u8)]);
-    assert!(events.iter().all(|event| event.flags == Event::OPENS | Event::TRACKED), "{events:?}");
+    assert_eq!(
+        kinds(&events),
+        [(VERDICT, 0), (TRACE, TracePoint::ToEndpoint as u8)]
+    );
+    assert!(
+        events
+            .iter()
+            .all(|event| event.flags == Event::OPENS | Event::TRACKED),
+        "{events:?}"
+    );
 }
 
 #[test]
@@ -219,9 +346,15 @@ fn lost_events_are_counted() {
         return;
     }
     // One page has room for 56 records.
-    let mut trial = node(&MapSizes { events: 4096, ..SIZES });
+    let mut trial = node(&MapSizes {
+        events: 4096,
+        ..SIZES
+    });
     let denied = |trial: &Trial| send(trial, POD, NEIGHBOUR, UDP, &packets::udp(1, 53, b""));
-    let drops = Subscription { kinds: &[EventKind::Drop], ..ALL_EVENTS };
+    let drops = Subscription {
+        kinds: &[EventKind::Drop],
+        ..ALL_EVENTS
+    };
     trial.events.listen(&drops).unwrap();
     assert!(!trial.events.wait(Duration::ZERO).unwrap());
     for _ in 0..100 {
@@ -233,14 +366,20 @@ fn lost_events_are_counted() {
     assert_eq!((lost.limited, lost.overflowed + read), (0, 100));
 
     // One event per second, and one saved.
-    let rare = Subscription { per_second: NonZeroU32::MIN, ..drops };
+    let rare = Subscription {
+        per_second: NonZeroU32::MIN,
+        ..drops
+    };
     trial.events.listen(&rare).unwrap();
     for _ in 0..100 {
         denied(&trial);
     }
     let read = read_events(&mut trial).len() as u64;
     let after = trial.events.lost().unwrap();
-    assert_eq!((after.limited + read, after.overflowed), (100, lost.overflowed));
+    assert_eq!(
+        (after.limited + read, after.overflowed),
+        (100, lost.overflowed)
+    );
     assert!(read < 50, "{read}");
 }
 
@@ -250,8 +389,17 @@ fn a_listener_is_woken_up_only_when_the_ring_buffer_fills_up() {
         return;
     }
     // A quarter of the ring buffer is 227 records.
-    let mut trial = node(&MapSizes { events: 1 << 16, ..SIZES });
-    trial.events.listen(&Subscription { kinds: &[EventKind::Drop], ..ALL_EVENTS }).unwrap();
+    let mut trial = node(&MapSizes {
+        events: 1 << 16,
+        ..SIZES
+    });
+    trial
+        .events
+        .listen(&Subscription {
+            kinds: &[EventKind::Drop],
+            ..ALL_EVENTS
+        })
+        .unwrap();
     let events = std::mem::replace(&mut trial.events, node(&SIZES).events);
     let denied = |count: usize| {
         for _ in 0..count {
@@ -268,11 +416,15 @@ fn a_listener_is_woken_up_only_when_the_ring_buffer_fills_up() {
     let id = thread_id.recv().unwrap().as_raw_nonzero();
     let sleeps = || {
         let stat = std::fs::read_to_string(format!("/proc/self/task/{id}/stat")).unwrap();
-        stat.rsplit_once(") ").is_some_and(|(_, rest)| rest.starts_with('S'))
+        stat.rsplit_once(") ")
+            .is_some_and(|(_, rest)| rest.starts_with('S'))
     };
     wait_until("the listener waits", sleeps);
     denied(100);
-    assert!(sleeps() && thread_id.try_recv().is_err(), "woken up too early");
+    assert!(
+        sleeps() && thread_id.try_recv().is_err(),
+        "woken up too early"
+    );
     denied(200);
     thread_id.recv_timeout(LONG).unwrap();
     let (woken, mut events) = waiting.join().unwrap();
@@ -282,7 +434,11 @@ fn a_listener_is_woken_up_only_when_the_ring_buffer_fills_up() {
 
 /// A node that masquerades its pods.
 fn masquerading() -> NodeConfig {
-    NodeConfig { uplinks: trial::uplinks(NODE), flags: NodeConfig::MASQUERADE, ..trial::config() }
+    NodeConfig {
+        uplinks: trial::uplinks(NODE),
+        flags: NodeConfig::MASQUERADE,
+        ..trial::config()
+    }
 }
 
 #[test]
@@ -296,20 +452,81 @@ fn packets_are_reported_at_every_trace_point() {
     }
     let mut trial = Trial::load(Build::Trial(None), masquerading(), &SIZES).unwrap();
     fill(&mut trial);
-    trial.events.listen(&Subscription { kinds: &[EventKind::Trace], arrivals: true, ..ALL_EVENTS }).unwrap();
+    trial
+        .events
+        .listen(&Subscription {
+            kinds: &[EventKind::Trace],
+            arrivals: true,
+            ..ALL_EVENTS
+        })
+        .unwrap();
     let (pod, far) = (identity_of(1, 300), identity_of(2, 300));
     let mut seen = BTreeSet::new();
     for (program, source, destination, arrival_interface, expected) in [
-        ("from_pod", POD, FAR, 0, vec![(FromEndpoint, pod, far), (ToOverlay, pod, far)]),
-        ("from_pod", POD, WORLD, 0, vec![(FromEndpoint, pod, 2), (ToStack, pod, 2)]),
-        ("from_pod", POD, NODE, 0, vec![(FromEndpoint, pod, 1), (ToHost, pod, 1)]),
-        ("to_uplink", POD, WORLD, trial::INTERFACE, vec![(ToNetwork, pod, 2)]),
-        ("from_uplink", WORLD, POD, 0, vec![(FromNetwork, 2, pod), (ToEndpoint, 2, pod)]),
-        ("from_overlay", FAR, POD, 0, vec![(FromOverlay, far, pod), (ToEndpoint, far, pod)]),
-        ("from_overlay", FAR, ROUTER, 0, vec![(FromOverlay, far, 1), (ToHost, far, 1)]),
+        (
+            "from_pod",
+            POD,
+            FAR,
+            0,
+            vec![(FromEndpoint, pod, far), (ToOverlay, pod, far)],
+        ),
+        (
+            "from_pod",
+            POD,
+            WORLD,
+            0,
+            vec![(FromEndpoint, pod, 2), (ToStack, pod, 2)],
+        ),
+        (
+            "from_pod",
+            POD,
+            NODE,
+            0,
+            vec![(FromEndpoint, pod, 1), (ToHost, pod, 1)],
+        ),
+        (
+            "to_uplink",
+            POD,
+            WORLD,
+            trial::INTERFACE,
+            vec![(ToNetwork, pod, 2)],
+        ),
+        (
+            "from_uplink",
+            WORLD,
+            POD,
+            0,
+            vec![(FromNetwork, 2, pod), (ToEndpoint, 2, pod)],
+        ),
+        (
+            "from_overlay",
+            FAR,
+            POD,
+            0,
+            vec![(FromOverlay, far, pod), (ToEndpoint, far, pod)],
+        ),
+        (
+            "from_overlay",
+            FAR,
+            ROUTER,
+            0,
+            vec![(FromOverlay, far, 1), (ToHost, far, 1)],
+        ),
         ("to_overlay", ROUTER, FAR, 0, vec![(ToOverlay, 6, far)]),
-        ("to_pod", NODE, POD, 0, vec![(FromHost, 1, pod), (ToEndpoint, 1, pod)]),
-        ("to_pod", WORLD, POD, 9, vec![(FromStack, 2, pod), (ToEndpoint, 2, pod)]),
+        (
+            "to_pod",
+            NODE,
+            POD,
+            0,
+            vec![(FromHost, 1, pod), (ToEndpoint, 1, pod)],
+        ),
+        (
+            "to_pod",
+            WORLD,
+            POD,
+            9,
+            vec![(FromStack, 2, pod), (ToEndpoint, 2, pod)],
+        ),
     ] {
         let expected: Vec<_> = expected
             .into_iter()
@@ -317,20 +534,38 @@ fn packets_are_reported_at_every_trace_point() {
             .collect();
         // The second port may belong to a masqueraded connection.
         for port in [443, 10_250] {
-            let frame = Ip::new(source, destination, TCP).frame(&packets::tcp(40_000, port, SYN, b""));
+            let frame =
+                Ip::new(source, destination, TCP).frame(&packets::tcp(40_000, port, SYN, b""));
             let tunnel = (program == "from_overlay").then_some((far, UNDERLAY.into()));
-            let packet = TrialPacket { arrival_interface, tunnel, ..TrialPacket::new(&frame) };
+            let packet = TrialPacket {
+                arrival_interface,
+                tunnel,
+                ..TrialPacket::new(&frame)
+            };
             let action = trial.run(program, &packet).unwrap().action;
             assert_ne!(action, TrialAction::Drop, "{program} {destination}");
             let events = read_events(&mut trial);
             let found: Vec<_> = events
                 .iter()
-                .map(|event| (event.sub_type, event.source_identity, event.destination_identity))
+                .map(|event| {
+                    (
+                        event.sub_type,
+                        event.source_identity,
+                        event.destination_identity,
+                    )
+                })
                 .collect();
-            assert_eq!(found, expected, "{program} from {source} to port {port} of {destination}");
+            assert_eq!(
+                found, expected,
+                "{program} from {source} to port {port} of {destination}"
+            );
             seen.extend(events.iter().map(|event| event.sub_type));
             if program == "to_uplink" {
-                assert_eq!(IpAddr::from(events[0].source), IpAddr::V4(NODE), "after masquerading");
+                assert_eq!(
+                    IpAddr::from(events[0].source),
+                    IpAddr::V4(NODE),
+                    "after masquerading"
+                );
             }
         }
     }

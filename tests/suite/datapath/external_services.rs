@@ -8,14 +8,15 @@ use std::time::Duration;
 
 use landbridge_bpf_loader::Datapath;
 use landbridge_bpf_loader::maps::{
-    Algorithm, Backend, Direction, PeerKind, PolicyVerdict, Reason, ServiceKey, ServiceSettings, identity,
+    Algorithm, Backend, Direction, PeerKind, PolicyVerdict, Reason, ServiceKey, ServiceSettings,
+    identity,
 };
 use landbridge_lab::Host;
 use landbridge_lab::requirement::{Requirement, met};
 
 use super::fixture::{
-    Mesh, Node, Routing, captured, connect, echo_server, exchange, expect_refusal, ip, tunnelled, udp,
-    wait_until,
+    Mesh, Node, Routing, captured, connect, echo_server, exchange, expect_refusal, ip, tunnelled,
+    udp, wait_until,
 };
 use super::masquerade::{both, seen_address, start, whoami_server, with_foreign_address, world};
 
@@ -37,7 +38,10 @@ impl Node {
     fn set_service(&mut self, key: ServiceKey, backends: &[SocketAddr]) {
         let backend = |at: &SocketAddr| Backend::new(at.ip().into(), at.port().to_be_bytes(), 1);
         let backends: Vec<Backend> = backends.iter().map(backend).collect();
-        self.datapath.services().set(key, ServiceSettings::default(), &backends).unwrap();
+        self.datapath
+            .services()
+            .set(key, ServiceSettings::default(), &backends)
+            .unwrap();
     }
 }
 
@@ -61,7 +65,11 @@ fn servers(mesh: &Mesh, family: usize, routing: Routing) -> [Server; 4] {
         (near.host.clone(), both(near)[family], world),
         (mesh.a.host.clone(), underlay, world),
         (far.host.clone(), both(far)[family], router),
-        (mesh.b.host.clone(), b.underlay()[family], if by_underlay { underlay } else { router }),
+        (
+            mesh.b.host.clone(),
+            b.underlay()[family],
+            if by_underlay { underlay } else { router },
+        ),
     ]
 }
 
@@ -72,32 +80,48 @@ fn check_external_clients(stem: &str, routing: Routing) {
     for (family, node) in nodes.into_iter().enumerate() {
         let service = SocketAddr::from((node, PORT));
         for (server, address, client_seen) in servers(&mesh, family, routing) {
-            mesh.a.set_service(node_port(family, TCP), &[whoami_server(&server, address)]);
+            mesh.a
+                .set_service(node_port(family, TCP), &[whoami_server(&server, address)]);
             let peer = seen_address(connected(&wan, service, &mesh));
             assert_eq!(peer.ip(), client_seen, "{address}");
 
-            mesh.a.set_service(node_port(family, TCP), &[echo_server(&server, address)]);
+            mesh.a
+                .set_service(node_port(family, TCP), &[echo_server(&server, address)]);
             let mut stream = connected(&wan, service, &mesh);
             exchange(&mut stream, 300_000);
             // The connection keeps its backend.
             mesh.a.set_service(node_port(family, TCP), &[]);
             exchange(&mut stream, 1000);
 
-            exchange_datagrams(&mut mesh, &wan, service, family, (server, address, client_seen));
+            exchange_datagrams(
+                &mut mesh,
+                &wan,
+                service,
+                family,
+                (server, address, client_seen),
+            );
         }
         let client = udp(&wan, world()[family]);
         direct_packets_reach_the_node(&mut mesh.a, &client, service, family);
     }
     // IPv6 packets are not fragmented on the way: the client has learned the path MTU from two of its fragments.
-    let learnt = mesh.a.packets(Reason::FRAGMENTATION_NEEDED, Direction::Ingress);
+    let learnt = mesh
+        .a
+        .packets(Reason::FRAGMENTATION_NEEDED, Direction::Ingress);
     assert_eq!(learnt, 2 * u64::from(routing == Routing::Overlay));
-    let refused = "Fragmentation needed Ingress 2 First logical datagram fragment not found Ingress 1 ";
+    let refused =
+        "Fragmentation needed Ingress 2 First logical datagram fragment not found Ingress 1 ";
     let all = if learnt == 0 { "" } else { refused };
     assert_eq!(mesh.a.drops() + &mesh.b.drops(), all);
 }
 
 /// A UDP client that used a `NodePort` before now talks to the node directly, from the same port.
-fn direct_packets_reach_the_node(node: &mut Node, client: &UdpSocket, service: SocketAddr, family: usize) {
+fn direct_packets_reach_the_node(
+    node: &mut Node,
+    client: &UdpSocket,
+    service: SocketAddr,
+    family: usize,
+) {
     let server = udp(&node.host, service.ip());
     let itself = server.local_addr().unwrap();
     node.set_service(node_port(family, UDP), &[itself]);
@@ -105,7 +129,12 @@ fn direct_packets_reach_the_node(node: &mut Node, client: &UdpSocket, service: S
         client.send_to(b"hello", called).unwrap();
         let (len, from) = server.recv_from(&mut [0; 8]).unwrap();
         server.send_to(b"hello", from).unwrap();
-        assert_eq!(client.recv_from(&mut [0; 8]).unwrap(), (len, called), "{}", node.drops());
+        assert_eq!(
+            client.recv_from(&mut [0; 8]).unwrap(),
+            (len, called),
+            "{}",
+            node.drops()
+        );
     }
 }
 
@@ -118,27 +147,52 @@ fn exchange_datagrams(
     (server, address, client_seen): Server,
 ) {
     let server = udp(&server, address);
-    mesh.a.set_service(node_port(family, UDP), &[server.local_addr().unwrap()]);
+    mesh.a
+        .set_service(node_port(family, UDP), &[server.local_addr().unwrap()]);
     let client = udp(wan, world()[family]);
     for len in [5, 4_000] {
-        let sent: Vec<u8> = (0..len).map(|place| u8::try_from(place % 251).unwrap()).collect();
+        let sent: Vec<u8> = (0..len)
+            .map(|place| u8::try_from(place % 251).unwrap())
+            .collect();
         let mut received = vec![0; len + 1];
-        let drops = || format!("{address}, {len} bytes: {} / {}", mesh.a.drops(), mesh.b.drops());
-        let refused = || mesh.a.packets(Reason::FRAGMENTATION_NEEDED, Direction::Ingress);
+        let drops = || {
+            format!(
+                "{address}, {len} bytes: {} / {}",
+                mesh.a.drops(),
+                mesh.b.drops()
+            )
+        };
+        let refused = || {
+            mesh.a
+                .packets(Reason::FRAGMENTATION_NEEDED, Direction::Ingress)
+        };
         let before = refused();
         client.send_to(&sent, service).unwrap();
-        server.set_read_timeout(Some(Duration::from_millis(500))).unwrap();
+        server
+            .set_read_timeout(Some(Duration::from_millis(500)))
+            .unwrap();
         let mut arrived = server.recv_from(&mut received);
         if refused() > before {
             client.send_to(&sent, service).unwrap();
             arrived = server.recv_from(&mut received);
         }
         let (count, from) = arrived.unwrap_or_else(|error| panic!("{error}: {}", drops()));
-        assert_eq!((&received[..count], from.ip()), (&sent[..], client_seen), "{}", drops());
+        assert_eq!(
+            (&received[..count], from.ip()),
+            (&sent[..], client_seen),
+            "{}",
+            drops()
+        );
         server.send_to(&sent, from).unwrap();
-        let (count, answerer) =
-            client.recv_from(&mut received).unwrap_or_else(|error| panic!("{error}: {}", drops()));
-        assert_eq!((&received[..count], answerer), (&sent[..], service), "{}", drops());
+        let (count, answerer) = client
+            .recv_from(&mut received)
+            .unwrap_or_else(|error| panic!("{error}: {}", drops()));
+        assert_eq!(
+            (&received[..count], answerer),
+            (&sent[..], service),
+            "{}",
+            drops()
+        );
     }
     drop(server);
     client.connect(service).unwrap();
@@ -168,7 +222,10 @@ fn external_clients_reach_only_external_addresses() {
     let wan = mesh.lab.host("wan").unwrap();
     let nodes = mesh.a.host.node_addresses().unwrap().underlay();
     for (family, address) in ["10.96.0.7", "fd96::7"].into_iter().enumerate() {
-        ip(&wan, &format!("route add {address} via {}\n", nodes[family]));
+        ip(
+            &wan,
+            &format!("route add {address} via {}\n", nodes[family]),
+        );
         let service: SocketAddr = (address.parse::<IpAddr>().unwrap(), 80).into();
         let key = |scope| ServiceKey {
             address: service.ip().into(),
@@ -179,12 +236,18 @@ fn external_clients_reach_only_external_addresses() {
         let (near, far) = (mesh.a.pods[0].clone(), mesh.b.pods[0].clone());
         let servers = [&near, &far].map(|pod| echo_server(&pod.host, both(pod)[family]));
         mesh.a.set_service(key(ServiceKey::INTERNAL), &servers);
-        assert!(connect(&wan, service).is_err(), "a cluster IP is not reachable from outside");
+        assert!(
+            connect(&wan, service).is_err(),
+            "a cluster IP is not reachable from outside"
+        );
         for server in servers {
             mesh.a.set_service(key(ServiceKey::EXTERNAL), &[server]);
             exchange(&mut connected(&wan, service, &mesh), 1000);
         }
-        let refused = |mesh: &Mesh| mesh.a.packets(Reason::NO_SERVICE_BACKEND, Direction::Ingress);
+        let refused = |mesh: &Mesh| {
+            mesh.a
+                .packets(Reason::NO_SERVICE_BACKEND, Direction::Ingress)
+        };
         let before = refused(&mesh);
         mesh.a.set_service(key(ServiceKey::EXTERNAL), &[]);
         assert!(connect(&wan, service).is_err());
@@ -207,7 +270,13 @@ fn rules_about_the_world_apply_to_backends_on_every_node() {
         let server = echo_server(&pod.host, pod.address);
         mesh.a.set_service(node_port(0, TCP), &[server]);
         let allow = |mesh: &mut Mesh, peer| {
-            let rule = (PeerKind::Identity, peer, TCP, server.port(), PolicyVerdict::Allow);
+            let rule = (
+                PeerKind::Identity,
+                peer,
+                TCP,
+                server.port(),
+                PolicyVerdict::Allow,
+            );
             let node = if place == 0 { &mut mesh.a } else { &mut mesh.b };
             node.enforce(0, Direction::Ingress, &[rule]);
             node.packets(Reason::POLICY_DENIED, Direction::Ingress)
@@ -221,7 +290,13 @@ fn rules_about_the_world_apply_to_backends_on_every_node() {
     let router = mesh.a.host.node_addresses().unwrap().router()[0];
     let far = IpAddr::V4(pods[1].address);
     let seen: Vec<_> = tunnelled(&captured(&underlay)).into_keys().collect();
-    assert_eq!(seen, [(identity::WORLD, router, far), (pods[1].identity, far, router)]);
+    assert_eq!(
+        seen,
+        [
+            (identity::WORLD, router, far),
+            (pods[1].identity, far, router)
+        ]
+    );
 }
 
 /// An external host sends replies with the address of a backend on another node.
@@ -230,7 +305,9 @@ fn spoofed_replies_are_dropped(mesh: &mut Mesh, wan: &Host, node: IpAddr, family
     let server = udp(&far.host, both(&far)[family]);
     let backend = server.local_addr().unwrap();
     mesh.a.set_service(node_port(family, UDP), &[backend]);
-    udp(wan, world()[family]).send_to(b"hello", (node, PORT)).unwrap();
+    udp(wan, world()[family])
+        .send_to(b"hello", (node, PORT))
+        .unwrap();
     let (_, client) = server.recv_from(&mut [0; 8]).unwrap();
     ip(wan, &format!("route add {} via {node}\n", client.ip()));
     with_foreign_address(wan, backend.ip(), || {
@@ -254,7 +331,8 @@ fn external_clients_cannot_use_addresses_of_pods() {
     let (near, far) = (both(&mesh.a.pods[0]), both(&mesh.b.pods[0]));
     for (family, node) in nodes.into_iter().enumerate() {
         spoofed_replies_are_dropped(&mut mesh, &wan, node, family);
-        mesh.a.set_service(node_port(family, UDP), &[(near[family], 9).into()]);
+        mesh.a
+            .set_service(node_port(family, UDP), &[(near[family], 9).into()]);
         for source in [near[family], far[family]] {
             with_foreign_address(&wan, source, || {
                 let before = mesh.a.packets(Reason::INVALID_SOURCE, Direction::Ingress);
@@ -276,7 +354,10 @@ fn external_clients_learn_the_path_mtu_and_keep_their_backend() {
     let wan = mesh.lab.host("wan").unwrap();
     // The MTU of the underlay, which is too large for the tunnel.
     let far = mesh.b.pods[0].clone();
-    ip(&mesh.b.host, &format!("link set {} mtu 1500\n", far.interface));
+    ip(
+        &mesh.b.host,
+        &format!("link set {} mtu 1500\n", far.interface),
+    );
     ip(&far.host, "link set eth0 mtu 1500\n");
     let nodes = mesh.a.host.node_addresses().unwrap().underlay();
     let mut streams = Vec::new();
@@ -285,19 +366,29 @@ fn external_clients_learn_the_path_mtu_and_keep_their_backend() {
         mesh.a.set_service(node_port(family, TCP), &[server]);
         let mut stream = connected(&wan, (node, PORT).into(), &mesh);
         exchange(&mut stream, 300_000);
-        let route = wan.run("ip", ["route", "get", &node.to_string()]).unwrap().stdout;
+        let route = wan
+            .run("ip", ["route", "get", &node.to_string()])
+            .unwrap()
+            .stdout;
         let route = String::from_utf8(route).unwrap();
         assert!(route.contains("mtu 1450"), "{route} {}", mesh.a.drops());
         streams.push(stream);
     }
     // Also with a new owner of the programs, and without backends in the service.
-    let Mesh { lab: _lab, a, b: _b } = mesh;
+    let Mesh {
+        lab: _lab,
+        a,
+        b: _b,
+    } = mesh;
     let (host, options) = (a.host.clone(), a.options.clone());
     drop(a);
     for _ in 0..2 {
         let mut datapath = host.inside(|| Datapath::open(&options)).unwrap().unwrap();
         for family in 0..2 {
-            datapath.services().set(node_port(family, TCP), ServiceSettings::default(), &[]).unwrap();
+            datapath
+                .services()
+                .set(node_port(family, TCP), ServiceSettings::default(), &[])
+                .unwrap();
         }
         for stream in &mut streams {
             exchange(stream, 1000);
@@ -324,10 +415,15 @@ fn session_affinity_applies_to_external_clients() {
             affinity_seconds,
             ..ServiceSettings::default()
         };
-        mesh.a.datapath.services().set(node_port(0, TCP), settings, &backends).unwrap();
+        mesh.a
+            .datapath
+            .services()
+            .set(node_port(0, TCP), settings, &backends)
+            .unwrap();
         // Each backend sees another client address.
-        let names: BTreeSet<IpAddr> =
-            (0..4).map(|_| seen_address(connected(&wan, service, &mesh)).ip()).collect();
+        let names: BTreeSet<IpAddr> = (0..4)
+            .map(|_| seen_address(connected(&wan, service, &mesh)).ip())
+            .collect();
         assert_eq!(names.len(), reached, "{names:?}");
     }
 }

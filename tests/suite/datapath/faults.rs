@@ -23,15 +23,29 @@ fn inject(node: &mut Node, target: FaultTarget, flags: u32, lease: Duration) {
     for target in node.datapath.fault_targets().entries().unwrap().keys() {
         node.datapath.fault_targets().remove(target).unwrap();
     }
-    let fault = Fault { deadline: deadline(lease), loss: Fault::ALL, flags, ..Fault::default() };
+    let fault = Fault {
+        deadline: deadline(lease),
+        loss: Fault::ALL,
+        flags,
+        ..Fault::default()
+    };
     node.datapath.faults().upsert(&3, &fault).unwrap();
-    node.datapath.fault_targets().upsert(&target, &(1 << 3)).unwrap();
-    node.host.inside(|| node.datapath.attach_faults()).unwrap().unwrap();
+    node.datapath
+        .fault_targets()
+        .upsert(&target, &(1 << 3))
+        .unwrap();
+    node.host
+        .inside(|| node.datapath.attach_faults())
+        .unwrap()
+        .unwrap();
 }
 
 fn end(node: &mut Node) {
     node.datapath.faults().remove(&3).unwrap();
-    node.host.inside(|| node.datapath.detach_faults()).unwrap().unwrap();
+    node.host
+        .inside(|| node.datapath.detach_faults())
+        .unwrap()
+        .unwrap();
 }
 
 fn dropped(node: &Node) -> [u64; 2] {
@@ -40,7 +54,11 @@ fn dropped(node: &Node) -> [u64; 2] {
 }
 
 fn faults_act_on_their_target(routing: Routing, stem: &str) {
-    let Mesh { lab: _lab, mut a, b } = Mesh::start_with(stem, 1, routing, |_, _| ());
+    let Mesh {
+        lab: _lab,
+        mut a,
+        b,
+    } = Mesh::start_with(stem, 1, routing, |_, _| ());
     let minute = Duration::from_mins(1);
     let underlay = b.host.node_addresses().unwrap().underlay()[0];
     let pairs: [(IpAddr, IpAddr); 2] = [
@@ -51,7 +69,11 @@ fn faults_act_on_their_target(routing: Routing, stem: &str) {
         let (client, server) = (udp(&a.pods[0].host, near), udp(&b.pods[0].host, far));
         let port = server.local_addr().unwrap().port();
         let backend = |port: u16| FaultTarget::backend(far.into(), port.to_be_bytes(), UDP);
-        for target in [FaultTarget::cluster(2), FaultTarget::node(underlay.into()), backend(port)] {
+        for target in [
+            FaultTarget::cluster(2),
+            FaultTarget::node(underlay.into()),
+            backend(port),
+        ] {
             for flags in [Fault::TO, Fault::FROM, BOTH] {
                 inject(&mut a, target, flags, minute);
                 let before = dropped(&a);
@@ -63,7 +85,11 @@ fn faults_act_on_their_target(routing: Routing, stem: &str) {
             }
         }
         // A running connection is in the flow cache.
-        for target in [FaultTarget::cluster(3), FaultTarget::node(near.into()), backend(port ^ 1)] {
+        for target in [
+            FaultTarget::cluster(3),
+            FaultTarget::node(near.into()),
+            backend(port ^ 1),
+        ] {
             inject(&mut a, target, BOTH, minute);
             check(&client, &server, [false; 2]);
         }
@@ -105,18 +131,40 @@ fn the_kernel_ends_a_fault_without_any_process() {
     if !met(&[Requirement::Namespaces, Requirement::Ebpf]) {
         return;
     }
-    let Mesh { lab: _lab, mut a, b } = Mesh::start("lease", 1);
-    let (client, server) = (udp(&a.pods[0].host, a.pods[0].address), udp(&b.pods[0].host, b.pods[0].address));
-    inject(&mut a, FaultTarget::cluster(2), BOTH, Duration::from_secs(2));
+    let Mesh {
+        lab: _lab,
+        mut a,
+        b,
+    } = Mesh::start("lease", 1);
+    let (client, server) = (
+        udp(&a.pods[0].host, a.pods[0].address),
+        udp(&b.pods[0].host, b.pods[0].address),
+    );
+    inject(
+        &mut a,
+        FaultTarget::cluster(2),
+        BOTH,
+        Duration::from_secs(2),
+    );
     assert!(is_lost(&client, &server));
-    let Node { host, pods: _pods, options, datapath } = a;
+    let Node {
+        host,
+        pods: _pods,
+        options,
+        datapath,
+    } = a;
     drop(datapath);
-    wait_until("packets to arrive after the deadline", || !is_lost(&client, &server));
+    wait_until("packets to arrive after the deadline", || {
+        !is_lost(&client, &server)
+    });
 
     // The next process removes the programs.
     let links = version_folder(&options.pins).join("faults");
     assert_eq!(std::fs::read_dir(&links).unwrap().count(), 1);
-    let datapath = host.inside(|| landbridge_bpf_loader::Datapath::open(&options)).unwrap().unwrap();
+    let datapath = host
+        .inside(|| landbridge_bpf_loader::Datapath::open(&options))
+        .unwrap()
+        .unwrap();
     assert_eq!(std::fs::read_dir(&links).unwrap().count(), 0);
     assert!(arrives(&client, &server));
     drop(datapath);

@@ -10,16 +10,17 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use landbridge_bpf_loader::maps::{
-    Address, CidrKey, Direction, Endpoint, IPV4_PREFIX_BITS, IpcacheEntry, NodeConfig, NodeEntry, NodeNumber,
-    PeerKind, PolicyEntry, PolicyKey, PolicySet, PolicyVerdict, Reason, SCHEMA, identity,
+    Address, CidrKey, Direction, Endpoint, IPV4_PREFIX_BITS, IpcacheEntry, NodeConfig, NodeEntry,
+    NodeNumber, PeerKind, PolicyEntry, PolicyKey, PolicySet, PolicyVerdict, Reason, SCHEMA,
+    identity,
 };
 use landbridge_bpf_loader::{Attachment, Build, Datapath, DatapathOptions, MapSizes};
 pub(super) use landbridge_lab::wait_until;
 use landbridge_lab::{Host, Lab, LabName, LabSpec, PodWiring};
 
 pub(crate) use traffic::{
-    addresses, arrives, captured, connect, echo_server, exchange, expect_refusal, is_lost, send_large,
-    tunnelled, udp,
+    addresses, arrives, captured, connect, echo_server, exchange, expect_refusal, is_lost,
+    send_large, tunnelled, udp,
 };
 
 const OVERLAY: &str = "lb_vxlan";
@@ -105,11 +106,24 @@ pub(super) fn identity_of(cluster: u32, number: u32) -> u32 {
 /// Runs lines of iproute2 commands inside a host.
 pub(super) fn ip(host: &Host, lines: &str) {
     let mut command = host.command("ip").unwrap();
-    command.args(["-batch", "-"]).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
+    command
+        .args(["-batch", "-"])
+        .stdin(Stdio::piped())
+        .stdout(Stdio::null())
+        .stderr(Stdio::piped());
     let mut child = command.spawn().unwrap();
-    child.stdin.take().unwrap().write_all(lines.as_bytes()).unwrap();
+    child
+        .stdin
+        .take()
+        .unwrap()
+        .write_all(lines.as_bytes())
+        .unwrap();
     let output = child.wait_with_output().unwrap();
-    assert!(output.status.success(), "{lines}\n{}", String::from_utf8_lossy(&output.stderr));
+    assert!(
+        output.status.success(),
+        "{lines}\n{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
 }
 
 /// Disables IPv6 link-local addresses for new interfaces, so that they send no packets of their own.
@@ -119,7 +133,9 @@ fn without_link_local(host: &Host) {
 }
 
 pub(super) fn interface_index(host: &Host, interface: &str) -> u32 {
-    let output = host.run("ip", ["-o", "link", "show", "dev", interface]).unwrap();
+    let output = host
+        .run("ip", ["-o", "link", "show", "dev", interface])
+        .unwrap();
     let text = String::from_utf8(output.stdout).unwrap();
     text.split(':').next().unwrap().trim().parse().unwrap()
 }
@@ -132,7 +148,12 @@ pub(crate) fn make_overlay(host: &Host) {
         "link add {OVERLAY} mtu 1450 type vxlan external dstport 8472\nlink set {OVERLAY} arp off up\n"
     );
     for address in addresses.router().into_iter().chain(addresses.health()) {
-        let _ = writeln!(lines, "addr add {}/{} dev {OVERLAY}", address, bits(address));
+        let _ = writeln!(
+            lines,
+            "addr add {}/{} dev {OVERLAY}",
+            address,
+            bits(address)
+        );
     }
     ip(host, &lines);
 }
@@ -144,7 +165,13 @@ fn bits(address: IpAddr) -> u8 {
 pub(crate) fn options(host: &Host, cluster: u32) -> DatapathOptions {
     let addresses = host.node_addresses().unwrap();
     let pins = host.bpf_folder().unwrap().join("landbridge");
-    options_at(pins, host.cgroup().to_owned(), addresses.router(), addresses.health(), cluster)
+    options_at(
+        pins,
+        host.cgroup().to_owned(),
+        addresses.router(),
+        addresses.health(),
+        cluster,
+    )
 }
 
 /// If set, tests attach programs as clsact filters, see [`clsact`](super::clsact).
@@ -155,9 +182,17 @@ pub(super) const WITHOUT_OFFLOADS: &str = "LANDBRIDGE_TEST_WITHOUT_OFFLOADS";
 
 /// Disables the offloads of an interface: it sends packets with complete checksums, none larger than the MTU.
 fn disable_offloads(host: &Host, interface: &str) {
-    let offloads = ["tx", "tso", "gso", "gro"].iter().flat_map(|offload| [*offload, "off"]);
-    let output = host.run("ethtool", ["-K", interface].into_iter().chain(offloads)).unwrap();
-    assert!(output.status.success(), "{interface}: {}", String::from_utf8_lossy(&output.stderr));
+    let offloads = ["tx", "tso", "gso", "gro"]
+        .iter()
+        .flat_map(|offload| [*offload, "off"]);
+    let output = host
+        .run("ethtool", ["-K", interface].into_iter().chain(offloads))
+        .unwrap();
+    assert!(
+        output.status.success(),
+        "{interface}: {}",
+        String::from_utf8_lossy(&output.stderr)
+    );
 }
 
 /// How programs are attached to interfaces.
@@ -170,9 +205,17 @@ pub(super) fn run_again(tests: &[&str], variable: &str) -> usize {
     let mut command = Command::new(std::env::current_exe().unwrap());
     let output = command.args(tests).env(variable, "yes").output().unwrap();
     let text = String::from_utf8_lossy(&output.stdout);
-    assert!(output.status.success(), "{text}{}", String::from_utf8_lossy(&output.stderr));
-    let passed = text.lines().find_map(|line| line.strip_prefix("test result: ok. ")?.split(' ').next());
-    passed.and_then(|passed| passed.parse().ok()).unwrap_or_else(|| panic!("{text}"))
+    assert!(
+        output.status.success(),
+        "{text}{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+    let passed = text
+        .lines()
+        .find_map(|line| line.strip_prefix("test result: ok. ")?.split(' ').next());
+    passed
+        .and_then(|passed| passed.parse().ok())
+        .unwrap_or_else(|| panic!("{text}"))
 }
 
 /// The folder for the pins of this schema version.
@@ -217,9 +260,18 @@ fn connect_pod(node: &Host, pod: Host, cluster: u32, number: u8) -> Pod {
     let routers = node.node_addresses().unwrap().router();
     let (router, router6) = (v4(routers), v6(routers));
     let cluster_byte = u8::try_from(cluster).unwrap();
-    let (mac, host_mac) = ([2, 0, 0, cluster_byte, number, 1], [2, 0, 0, cluster_byte, number, 2]);
+    let (mac, host_mac) = (
+        [2, 0, 0, cluster_byte, number, 1],
+        [2, 0, 0, cluster_byte, number, 2],
+    );
     let text = |mac: [u8; 6]| mac.map(|byte| format!("{byte:02x}")).join(":");
-    let netns = pod.namespace_path().file_name().unwrap().to_str().unwrap().to_owned();
+    let netns = pod
+        .namespace_path()
+        .file_name()
+        .unwrap()
+        .to_str()
+        .unwrap()
+        .to_owned();
     ip(
         node,
         &format!(
@@ -246,9 +298,22 @@ fn connect_pod(node: &Host, pod: Host, cluster: u32, number: u8) -> Pod {
     );
     let identity = identity_of(cluster, 255 + u32::from(number));
     let index = interface_index(node, &interface);
-    let endpoint =
-        Endpoint { interface: index, identity, mac, host_mac, id: u16::from(number), ..Endpoint::default() };
-    Pod { host: pod, address, address6, identity, interface, endpoint }
+    let endpoint = Endpoint {
+        interface: index,
+        identity,
+        mac,
+        host_mac,
+        id: u16::from(number),
+        ..Endpoint::default()
+    };
+    Pod {
+        host: pod,
+        address,
+        address6,
+        identity,
+        interface,
+        endpoint,
+    }
 }
 
 impl Pod {
@@ -293,9 +358,15 @@ impl Mesh {
         b.add_peer(&a, routing);
         if std::env::var_os(WITHOUT_OFFLOADS).is_some() {
             for node in [&a, &b] {
-                let own = node.pods.iter().map(|pod| pod.interface.as_str()).chain(["eth0", OVERLAY]);
+                let own = node
+                    .pods
+                    .iter()
+                    .map(|pod| pod.interface.as_str())
+                    .chain(["eth0", OVERLAY]);
                 own.for_each(|interface| disable_offloads(&node.host, interface));
-                node.pods.iter().for_each(|pod| disable_offloads(&pod.host, "eth0"));
+                node.pods
+                    .iter()
+                    .for_each(|pod| disable_offloads(&pod.host, "eth0"));
             }
         }
         Self { lab, a, b }
@@ -308,7 +379,10 @@ impl Node {
         let mut datapath = host.inside(|| Datapath::open(&options)).unwrap().unwrap();
         let addresses = host.node_addresses().unwrap();
         for own in [addresses.router(), addresses.health(), addresses.underlay()].concat() {
-            let entry = IpcacheEntry { identity: identity::HOST, node: NodeNumber::NONE };
+            let entry = IpcacheEntry {
+                identity: identity::HOST,
+                node: NodeNumber::NONE,
+            };
             datapath.ipcache().upsert(&own.into(), &entry).unwrap();
         }
         let name = host.name().to_owned();
@@ -317,14 +391,24 @@ impl Node {
             .map(|number| connect_pod(&host, pod(number), options.config.cluster, number))
             .collect();
         for pod in &pods {
-            let entry = IpcacheEntry { identity: pod.identity, node: NodeNumber::NONE };
+            let entry = IpcacheEntry {
+                identity: pod.identity,
+                node: NodeNumber::NONE,
+            };
             for key in pod.keys() {
                 datapath.ipcache().upsert(&key, &entry).unwrap();
                 datapath.endpoints().upsert(&key, &pod.endpoint).unwrap();
             }
-            host.inside(|| datapath.attach_endpoint(&pod.interface)).unwrap().unwrap();
+            host.inside(|| datapath.attach_endpoint(&pod.interface))
+                .unwrap()
+                .unwrap();
         }
-        Self { host, pods, options, datapath }
+        Self {
+            host,
+            pods,
+            options,
+            datapath,
+        }
     }
 
     /// Writes the addresses of another node and its pods into the maps.
@@ -334,28 +418,52 @@ impl Node {
         let own = self.host.node_addresses().unwrap().router();
         for (cidr, own) in addresses.pod_cidrs().into_iter().zip(own) {
             if routing == Routing::Overlay {
-                ip(&self.host, &format!("route add {cidr} dev {OVERLAY} src {own}\n"));
+                ip(
+                    &self.host,
+                    &format!("route add {cidr} dev {OVERLAY} src {own}\n"),
+                );
             }
-            let before = if cidr.address.is_ipv4() { IPV4_PREFIX_BITS } else { 0 };
-            let key = CidrKey { prefix_len: before + u32::from(cidr.len), address: cidr.address.into() };
-            let entry = IpcacheEntry { identity: identity_of(cluster, 0), node: PEER };
+            let before = if cidr.address.is_ipv4() {
+                IPV4_PREFIX_BITS
+            } else {
+                0
+            };
+            let key = CidrKey {
+                prefix_len: before + u32::from(cidr.len),
+                address: cidr.address.into(),
+            };
+            let entry = IpcacheEntry {
+                identity: identity_of(cluster, 0),
+                node: PEER,
+            };
             self.datapath.cidrs().upsert(&key, &entry).unwrap();
         }
         self.set_underlay(addresses.underlay()[0], cluster);
-        let remote_node = |node| IpcacheEntry { identity: identity::REMOTE_NODE, node };
+        let remote_node = |node| IpcacheEntry {
+            identity: identity::REMOTE_NODE,
+            node,
+        };
         let mut ipcache = self.datapath.ipcache();
         // Outside of tunnels, a node uses only the underlay address of its tunnels.
         let [underlay, second] = addresses.underlay();
         let is_direct = routing == Routing::Direct;
-        ipcache.upsert(&underlay.into(), &remote_node(NodeNumber::NONE)).unwrap();
         ipcache
-            .upsert(&second.into(), &remote_node(if is_direct { NodeNumber::NONE } else { PEER }))
+            .upsert(&underlay.into(), &remote_node(NodeNumber::NONE))
+            .unwrap();
+        ipcache
+            .upsert(
+                &second.into(),
+                &remote_node(if is_direct { NodeNumber::NONE } else { PEER }),
+            )
             .unwrap();
         for address in [addresses.router(), addresses.health()].concat() {
             ipcache.upsert(&address.into(), &remote_node(PEER)).unwrap();
         }
         for pod in &other.pods {
-            let entry = IpcacheEntry { identity: pod.identity, node: PEER };
+            let entry = IpcacheEntry {
+                identity: pod.identity,
+                node: PEER,
+            };
             for key in pod.keys() {
                 ipcache.upsert(&key, &entry).unwrap();
             }
@@ -364,7 +472,17 @@ impl Node {
 
     /// Sets the underlay address of the other node.
     pub(super) fn set_underlay(&mut self, address: IpAddr, cluster: u32) {
-        self.datapath.nodes().set(PEER, NodeEntry { underlay: address.into(), cluster, mtu: 0 }).unwrap();
+        self.datapath
+            .nodes()
+            .set(
+                PEER,
+                NodeEntry {
+                    underlay: address.into(),
+                    cluster,
+                    mtu: 0,
+                },
+            )
+            .unwrap();
     }
 
     /// Enforces these rules for a pod.
@@ -387,7 +505,10 @@ impl Node {
                 port_prefix_len: if *port == 0 { 0 } else { PolicyKey::ONE_PORT },
                 reserved: [0; 3],
             };
-            let entry = PolicyEntry { verdict: *verdict as u8, ..PolicyEntry::default() };
+            let entry = PolicyEntry {
+                verdict: *verdict as u8,
+                ..PolicyEntry::default()
+            };
             self.datapath.policy().upsert(&key, &entry).unwrap();
         }
         match direction {
@@ -395,27 +516,34 @@ impl Node {
             Direction::Egress => pod.endpoint.egress = set,
         }
         for key in pod.keys() {
-            self.datapath.endpoints().upsert(&key, &pod.endpoint).unwrap();
+            self.datapath
+                .endpoints()
+                .upsert(&key, &pod.endpoint)
+                .unwrap();
         }
     }
 
     /// Returns how many packets were counted with this reason.
     pub(super) fn packets(&self, reason: Reason, direction: Direction) -> u64 {
         let counts = self.datapath.counts().unwrap();
-        let count = counts.iter().find(|(r, d, _)| (*r, *d) == (reason, direction));
+        let count = counts
+            .iter()
+            .find(|(r, d, _)| (*r, *d) == (reason, direction));
         count.map_or(0, |(_, _, count)| count.packets)
     }
 
     /// Returns all drop counters as text, for messages.
     pub(super) fn drops(&self) -> String {
-        self.datapath.counts().unwrap().iter().filter(|(reason, ..)| *reason != Reason::FORWARDED).fold(
-            String::new(),
-            |mut text, (reason, direction, count)| {
+        self.datapath
+            .counts()
+            .unwrap()
+            .iter()
+            .filter(|(reason, ..)| *reason != Reason::FORWARDED)
+            .fold(String::new(), |mut text, (reason, direction, count)| {
                 let name = reason.name();
                 let _ = write!(text, "{name} {direction:?} {} ", count.packets);
                 text
-            },
-        )
+            })
     }
 }
 
@@ -430,7 +558,9 @@ pub(super) fn one_node(stem: &str) -> (Lab, Host) {
 
 /// Opens the datapath of a node with this build of the programs.
 pub(super) fn open_datapath(host: &Host, build: Build) -> Datapath {
-    host.inside(|| Datapath::open_build(&options(host, 1), build)).unwrap().unwrap()
+    host.inside(|| Datapath::open_build(&options(host, 1), build))
+        .unwrap()
+        .unwrap()
 }
 
 pub(super) fn address(of: Ipv4Addr) -> Address {

@@ -23,8 +23,8 @@ use std::env;
 
 use fastrand::Rng;
 use landbridge_bpf_loader::maps::{
-    ConnectionEntry, ConnectionKey, Direction, FragmentKey, FragmentPorts, MasqueradeEntry, MasqueradeKey,
-    NodeConfig, Reason, ServiceFlow, ServiceFlowKey, Step, TrafficCount,
+    ConnectionEntry, ConnectionKey, Direction, FragmentKey, FragmentPorts, MasqueradeEntry,
+    MasqueradeKey, NodeConfig, Reason, ServiceFlow, ServiceFlowKey, Step, TrafficCount,
 };
 use landbridge_bpf_loader::{Build, MapSizes, Trial, TrialAction, TrialPacket};
 use landbridge_bpf_verdict::{Flow, conntrack::is_alive, packet::tcp, parse, tables::v4};
@@ -44,7 +44,11 @@ const SEED: &str = "LANDBRIDGE_FUZZ_SEED";
 const PACKETS: &str = "LANDBRIDGE_FUZZ_PACKETS";
 
 fn setting(name: &str) -> Option<u64> {
-    env::var(name).ok().map(|value| value.parse().unwrap_or_else(|_| panic!("{name}={value} is no number")))
+    env::var(name).ok().map(|value| {
+        value
+            .parse()
+            .unwrap_or_else(|_| panic!("{name}={value} is no number"))
+    })
 }
 
 /// The parameters of a run.
@@ -69,32 +73,62 @@ fn random_packets_match_the_model() {
     if !met(&[Requirement::Ebpf]) {
         return;
     }
-    let (seed, min_packets) = (setting(SEED).unwrap_or(1), by_size(MIN_PACKETS.0, MIN_PACKETS.1));
+    let (seed, min_packets) = (
+        setting(SEED).unwrap_or(1),
+        by_size(MIN_PACKETS.0, MIN_PACKETS.1),
+    );
     let packets = setting(PACKETS).unwrap_or_default().max(min_packets);
     // Only the test object supports simulated tunnel keys.
     let released = Plan {
         build: Build::Released,
-        programs: &["from_pod", "to_pod", "to_overlay", "from_overlay", "from_uplink", "to_uplink"],
+        programs: &[
+            "from_pod",
+            "to_pod",
+            "to_overlay",
+            "from_overlay",
+            "from_uplink",
+            "to_uplink",
+        ],
         is_direct: false,
         seed,
         packets: packets * 3 / 5,
     };
-    let fifth = Plan { packets: packets / 5, ..released };
-    let trial = Plan { build: Build::Trial(None), programs: &["from_overlay"], ..fifth };
-    let direct = Plan { programs: &["from_pod", "from_uplink"], is_direct: true, ..fifth };
-    let runs =
-        [released, trial, direct].map(|plan| run(&plan).unwrap_or_else(|difference| panic!("{difference}")));
+    let fifth = Plan {
+        packets: packets / 5,
+        ..released
+    };
+    let trial = Plan {
+        build: Build::Trial(None),
+        programs: &["from_overlay"],
+        ..fifth
+    };
+    let direct = Plan {
+        programs: &["from_pod", "from_uplink"],
+        is_direct: true,
+        ..fifth
+    };
+    let runs = [released, trial, direct]
+        .map(|plan| run(&plan).unwrap_or_else(|difference| panic!("{difference}")));
     let (endings, steps): (Vec<Endings>, Vec<Steps>) = runs.into_iter().unzip();
     let ran: u64 = endings.iter().flat_map(BTreeMap::values).sum();
     // Copies of fragments need a real interface, see `fragments`. So does the proxy, see `dns_policies`. Direct server
     // return needs two nodes, see `xdp` and `edge`.
-    for step in Step::ALL
-        .into_iter()
-        .filter(|step| ![Step::HeldFragment, Step::ToProxy, Step::FromProxy, Step::DsrArrival].contains(step))
-    {
+    for step in Step::ALL.into_iter().filter(|step| {
+        ![
+            Step::HeldFragment,
+            Step::ToProxy,
+            Step::FromProxy,
+            Step::DsrArrival,
+        ]
+        .contains(step)
+    }) {
         let times: u64 = steps.iter().filter_map(|steps| steps.get(&step)).sum();
         println!("{} took {times} packets", step.program());
-        assert!(times >= ran / 20_000, "{SEED}={seed}: {} took only {times} packets", step.program());
+        assert!(
+            times >= ran / 20_000,
+            "{SEED}={seed}: {} took only {times} packets",
+            step.program()
+        );
     }
     assert!(ran >= min_packets, "only {ran} packets ran");
     println!("{ran} packets ran, {SEED}={seed}");
@@ -103,9 +137,16 @@ fn random_packets_match_the_model() {
         .iter()
         .map(|often| (often, &endings[0]))
         .chain(OFTEN_FROM_TUNNELS.iter().map(|often| (often, &endings[1])))
-        .chain(OFTEN_WITHOUT_TUNNELS.iter().map(|often| (often, &endings[2])))
+        .chain(
+            OFTEN_WITHOUT_TUNNELS
+                .iter()
+                .map(|often| (often, &endings[2])),
+        )
     {
-        let times = endings.get(&(*program, Some((*reason, *direction)))).copied().unwrap_or_default();
+        let times = endings
+            .get(&(*program, Some((*reason, *direction))))
+            .copied()
+            .unwrap_or_default();
         let name = reason.name();
         println!("{program} ended as {name} {direction:?} {times} times");
         assert!(
@@ -169,7 +210,13 @@ const OFTEN_FROM_TUNNELS: [(&str, Reason, Direction); 7] = [
 
 /// Runs random packets in the kernel and in the model. Returns the first difference.
 pub(super) fn run(plan: &Plan) -> Result<(Endings, Steps), String> {
-    let Plan { build, programs, is_direct, seed, packets } = *plan;
+    let Plan {
+        build,
+        programs,
+        is_direct,
+        seed,
+        packets,
+    } = *plan;
     let mut random = Rng::with_seed(seed);
     let direct = if is_direct { NodeConfig::DIRECT } else { 0 };
     let config = NodeConfig {
@@ -179,7 +226,11 @@ pub(super) fn run(plan: &Plan) -> Result<(Endings, Steps), String> {
         ..config()
     };
     // The model never makes room for a translation.
-    let sizes = MapSizes { masquerade: 1 << 18, service_flows: 1 << 18, ..SIZES };
+    let sizes = MapSizes {
+        masquerade: 1 << 18,
+        service_flows: 1 << 18,
+        ..SIZES
+    };
     let mut trial = Trial::load(build, config, &sizes).unwrap();
     let mut endings = Endings::new();
     let mut counted = Counts::new();
@@ -187,8 +238,11 @@ pub(super) fn run(plan: &Plan) -> Result<(Endings, Steps), String> {
     let mut ran = 0;
     while ran < packets {
         let mut model = random_maps::random_model(&mut random, config, now());
-        model.tables.endpoint_tags =
-            model.endpoints.iter().map(|(address, pod)| (*address, pod.tag())).collect();
+        model.tables.endpoint_tags = model
+            .endpoints
+            .iter()
+            .map(|(address, pod)| (*address, pod.tag()))
+            .collect();
         model.accepts_simulated_tunnels = build != Build::Released;
         model.counts = std::mem::take(&mut counted);
         model.steps = std::mem::take(&mut steps);
@@ -206,8 +260,9 @@ pub(super) fn run(plan: &Plan) -> Result<(Endings, Steps), String> {
                     arrival.tunnel = model.fitting_tunnel(&arrival.frame).or(arrival.tunnel);
                 }
             }
-            let ending = compare(&trial, &mut model, program, &arrival)
-                .map_err(|difference| format!("{SEED}={seed}, packet {ran} of {build:?}: {difference}"))?;
+            let ending = compare(&trial, &mut model, program, &arrival).map_err(|difference| {
+                format!("{SEED}={seed}, packet {ran} of {build:?}: {difference}")
+            })?;
             // The flow cache may miss changed reply translations for a second (see `flow_cache`). Invalidate
             // it here.
             if translations.update(&model) || translations.is_any() && is_tcp_open(&arrival.frame) {
@@ -218,7 +273,9 @@ pub(super) fn run(plan: &Plan) -> Result<(Endings, Steps), String> {
         }
         let differ = |what, model: &dyn std::fmt::Debug, kernel: &dyn std::fmt::Debug| {
             let when = format!("{SEED}={seed}, before packet {ran} of {build:?}");
-            Err(format!("{when}: {what} differ\nmodel: {model:#?}\nkernel: {kernel:#?}"))
+            Err(format!(
+                "{when}: {what} differ\nmodel: {model:#?}\nkernel: {kernel:#?}"
+            ))
         };
         let now = u64::try_from(now().as_nanos()).expect("the clock of a machine");
         let kernel = alive(&trial.maps.connections().entries().unwrap(), now);
@@ -226,15 +283,24 @@ pub(super) fn run(plan: &Plan) -> Result<(Endings, Steps), String> {
         if known != kernel {
             return differ("connections", &known, &kernel);
         }
-        let (known, kernel) = (model.tables.fragments.borrow().clone(), datagrams(&mut trial));
+        let (known, kernel) = (
+            model.tables.fragments.borrow().clone(),
+            datagrams(&mut trial),
+        );
         if known != kernel {
             return differ("fragmented datagrams", &known, &kernel);
         }
-        let (known, kernel) = (model.tables.service_flows.borrow().clone(), service_flows(&mut trial));
+        let (known, kernel) = (
+            model.tables.service_flows.borrow().clone(),
+            service_flows(&mut trial),
+        );
         if known != kernel {
             return differ("connections to services", &known, &kernel);
         }
-        let (known, kernel) = (model.tables.masquerades.borrow().clone(), masqueraded(&mut trial));
+        let (known, kernel) = (
+            model.tables.masquerades.borrow().clone(),
+            masqueraded(&mut trial),
+        );
         if known != kernel {
             return differ("masqueraded connections", &known, &kernel);
         }
@@ -261,12 +327,24 @@ impl Translations {
 
     /// Returns whether they have changed.
     fn update(&mut self, model: &Model) -> bool {
-        let (connections, flows) = (model.tables.connections.borrow(), model.tables.service_flows.borrow());
-        let is_translated = |entry: &ConnectionEntry| entry.flags & ConnectionEntry::TRANSLATED != 0;
-        let translated = || connections.iter().filter(|(_, entry)| is_translated(entry)).map(|(key, _)| key);
+        let (connections, flows) = (
+            model.tables.connections.borrow(),
+            model.tables.service_flows.borrow(),
+        );
+        let is_translated =
+            |entry: &ConnectionEntry| entry.flags & ConnectionEntry::TRANSLATED != 0;
+        let translated = || {
+            connections
+                .iter()
+                .filter(|(_, entry)| is_translated(entry))
+                .map(|(key, _)| key)
+        };
         let is_same = translated().eq(&self.connections) && *flows == self.flows;
         if !is_same {
-            *self = Self { connections: translated().copied().collect(), flows: flows.clone() };
+            *self = Self {
+                connections: translated().copied().collect(),
+                flows: flows.clone(),
+            };
         }
         !is_same
     }
@@ -316,7 +394,9 @@ fn compare(
 
 fn counts(trial: &Trial) -> Counts {
     let counts = trial.maps.counts().unwrap().into_iter();
-    counts.map(|(reason, direction, count)| ((reason, direction), count)).collect()
+    counts
+        .map(|(reason, direction, count)| ((reason, direction), count))
+        .collect()
 }
 
 /// A connection without its expiry, because the kernel and the model read the clock at different times.
@@ -325,7 +405,9 @@ type Connection = (ConnectionKey, u32, u32);
 /// The connections that have not expired. Expired ones may be evicted at any time.
 fn alive(connections: &BTreeMap<ConnectionKey, ConnectionEntry>, now: u64) -> Vec<Connection> {
     let alive = connections.iter().filter(|(_, entry)| is_alive(entry, now));
-    alive.map(|(key, entry)| (*key, entry.peer, entry.flags)).collect()
+    alive
+        .map(|(key, entry)| (*key, entry.peer, entry.flags))
+        .collect()
 }
 
 fn datagrams(trial: &mut Trial) -> BTreeMap<FragmentKey, FragmentPorts> {

@@ -21,7 +21,13 @@ type Check = fn(Build) -> Result<(), String>;
 
 fn packets_match_the_model(build: Build) -> Result<(), String> {
     let programs = &["from_pod", "to_pod", "from_overlay"];
-    let plan = Plan { build, programs, is_direct: false, seed: 7, packets: PACKETS };
+    let plan = Plan {
+        build,
+        programs,
+        is_direct: false,
+        seed: 7,
+        packets: PACKETS,
+    };
     fuzz::run(&plan).map(drop)
 }
 
@@ -29,14 +35,29 @@ fn sockets_reach_the_current_backend_and_see_the_service(build: Build) -> Result
     let (_lab, host) = one_node("faults");
     let mut datapath = open_datapath(&host, build);
     let service = Ipv4Addr::new(10, 96, 0, 9);
-    let key = ServiceKey { address: address(service), port: [0, 80], protocol: TCP, scope: 0 };
+    let key = ServiceKey {
+        address: address(service),
+        port: [0, 80],
+        protocol: TCP,
+        scope: 0,
+    };
     let local = Ipv4Addr::LOCALHOST;
     for name in ["first", "second"] {
         let port = named_server(&host, local, name).to_be_bytes();
-        let backend = Backend { address: address(local), port, cluster: 1, ..Backend::default() };
-        datapath.services().set(key, ServiceSettings::default(), &[backend]).unwrap();
-        let (answer, right) =
-            (run_client(&host, &format!("connect {service}:80")), format!("{service}:80 says {name}"));
+        let backend = Backend {
+            address: address(local),
+            port,
+            cluster: 1,
+            ..Backend::default()
+        };
+        datapath
+            .services()
+            .set(key, ServiceSettings::default(), &[backend])
+            .unwrap();
+        let (answer, right) = (
+            run_client(&host, &format!("connect {service}:80")),
+            format!("{service}:80 says {name}"),
+        );
         if answer != right {
             return Err(format!("{answer:?} is not {right:?}"));
         }
@@ -60,13 +81,19 @@ fn the_tests_find_every_injected_bug() {
     }
     for bug in InjectedFault::BUGS {
         let checks = match bug {
-            InjectedFault::WrongReverseEntry | InjectedFault::StaleBackend => vec![sockets, services],
+            InjectedFault::WrongReverseEntry | InjectedFault::StaleBackend => {
+                vec![sockets, services]
+            }
             InjectedFault::StaleFlowCache => vec![flow_cache],
             _ => vec![packets],
         };
         for check in checks {
-            let difference = check(Build::Trial(Some(bug))).expect_err("no test found the injected bug");
-            println!("{bug:?} was found: {}", difference.lines().next().unwrap_or_default());
+            let difference =
+                check(Build::Trial(Some(bug))).expect_err("no test found the injected bug");
+            println!(
+                "{bug:?} was found: {}",
+                difference.lines().next().unwrap_or_default()
+            );
         }
     }
 }

@@ -22,7 +22,16 @@ fn address(is_ipv4: bool, number: u32) -> Address {
 /// The identity that the programs find for an address.
 fn found(trial: &Trial, address: Address) -> u32 {
     let tunnel = Some((0, address));
-    trial.run("lookup_tunnel_source", &TrialPacket { tunnel, ..TrialPacket::new(&[0; 14]) }).unwrap().mark
+    trial
+        .run(
+            "lookup_tunnel_source",
+            &TrialPacket {
+                tunnel,
+                ..TrialPacket::new(&[0; 14])
+            },
+        )
+        .unwrap()
+        .mark
 }
 
 #[test]
@@ -42,19 +51,37 @@ fn programs_find_every_address_of_a_full_map() {
             let moved: Vec<Address> = expected.keys().copied().step_by(2).collect();
             let new = (0..).map(|number| address(is_ipv4(number), round << 16 | number));
             let missing = SIZES.ipcache as usize - expected.len();
-            let changes =
-                moved.into_iter().chain(new.take(missing)).zip(identity::FIRST_ALLOCATED + (round << 16)..);
+            let changes = moved
+                .into_iter()
+                .chain(new.take(missing))
+                .zip(identity::FIRST_ALLOCATED + (round << 16)..);
             let changes: Vec<(Address, IpcacheEntry)> = changes
-                .map(|(address, identity)| (address, IpcacheEntry { identity, node: NodeNumber(1) }))
+                .map(|(address, identity)| {
+                    (
+                        address,
+                        IpcacheEntry {
+                            identity,
+                            node: NodeNumber(1),
+                        },
+                    )
+                })
                 .collect();
             trial.maps.ipcache().upsert_all(&changes).unwrap();
             expected.extend(changes);
             assert_eq!(trial.maps.ipcache().entries().unwrap(), expected);
             for (address, entry) in &expected {
-                assert_eq!(found(&trial, *address), entry.identity, "{address:?} in round {round}");
+                assert_eq!(
+                    found(&trial, *address),
+                    entry.identity,
+                    "{address:?} in round {round}"
+                );
             }
             for address in gone {
-                assert_eq!(found(&trial, address), identity::WORLD, "{address:?} in round {round}");
+                assert_eq!(
+                    found(&trial, address),
+                    identity::WORLD,
+                    "{address:?} in round {round}"
+                );
             }
         }
     }

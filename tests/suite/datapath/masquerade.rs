@@ -12,7 +12,8 @@ use landbridge_lab::Host;
 use landbridge_lab::requirement::{Requirement, met};
 
 use super::fixture::{
-    Mesh, Node, Pod, Routing, connect, echo_server, exchange, expect_refusal, ip, send_large, udp, wait_until,
+    Mesh, Node, Pod, Routing, connect, echo_server, exchange, expect_refusal, ip, send_large, udp,
+    wait_until,
 };
 
 /// Starts a mesh whose nodes masquerade their pods.
@@ -21,7 +22,11 @@ pub(super) fn start(stem: &str, pods: u8, routing: Routing) -> Mesh {
         let [v4, v6] = host.node_addresses().unwrap().underlay();
         options.uplink_interfaces = vec!["eth0".to_owned()];
         options.config.flags |= NodeConfig::MASQUERADE;
-        options.config.uplinks[0] = Uplink { masquerade: v4.into(), masquerade6: v6.into(), interface: 0 };
+        options.config.uplinks[0] = Uplink {
+            masquerade: v4.into(),
+            masquerade6: v6.into(),
+            interface: 0,
+        };
     })
 }
 
@@ -38,7 +43,10 @@ pub(super) fn both(pod: &Pod) -> [IpAddr; 2] {
 
 /// Starts a TCP server that sends each client the address that it sees. Returns the server's address.
 pub(super) fn whoami_server(host: &Host, address: IpAddr) -> SocketAddr {
-    let listener = host.inside(|| TcpListener::bind((address, 0))).unwrap().unwrap();
+    let listener = host
+        .inside(|| TcpListener::bind((address, 0)))
+        .unwrap()
+        .unwrap();
     let bound = listener.local_addr().unwrap();
     thread::spawn(move || {
         for stream in listener.incoming() {
@@ -84,14 +92,22 @@ fn masqueraded_pods_get_their_own_replies() {
         // checksums.
         let server = udp(&wan, world);
         let sockets = [one, other].map(|pod| {
-            let socket = pod.host.inside(|| UdpSocket::bind((both(pod)[family], 7_777))).unwrap().unwrap();
-            socket.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
+            let socket = pod
+                .host
+                .inside(|| UdpSocket::bind((both(pod)[family], 7_777)))
+                .unwrap()
+                .unwrap();
+            socket
+                .set_read_timeout(Some(Duration::from_secs(5)))
+                .unwrap();
             socket
         });
         for len in [5, 4_000] {
             let mut names = Vec::new();
             for socket in &sockets {
-                socket.send_to(&vec![7; len], server.local_addr().unwrap()).unwrap();
+                socket
+                    .send_to(&vec![7; len], server.local_addr().unwrap())
+                    .unwrap();
                 let mut received = vec![0; len + 1];
                 let (count, from) = server.recv_from(&mut received).unwrap();
                 assert_eq!((count, from.ip()), (len, node), "{}", mesh.a.drops());
@@ -103,14 +119,32 @@ fn masqueraded_pods_get_their_own_replies() {
                 server.send_to(&answer, name).unwrap();
                 let mut received = vec![9; len + 1];
                 let (count, from) = socket.recv_from(&mut received).unwrap();
-                assert_eq!((&received[..count], from), (&answer[..], server.local_addr().unwrap()));
+                assert_eq!(
+                    (&received[..count], from),
+                    (&answer[..], server.local_addr().unwrap())
+                );
             }
         }
 
-        let pong = one.host.run("ping", ["-c", "2", "-i", "0.01", "-W", "5", &world.to_string()]).unwrap();
-        assert!(pong.status.success(), "{} {}", String::from_utf8_lossy(&pong.stdout), mesh.a.drops());
+        let pong = one
+            .host
+            .run(
+                "ping",
+                ["-c", "2", "-i", "0.01", "-W", "5", &world.to_string()],
+            )
+            .unwrap();
+        assert!(
+            pong.status.success(),
+            "{} {}",
+            String::from_utf8_lossy(&pong.stdout),
+            mesh.a.drops()
+        );
         // A closed port.
-        let unanswered = one.host.inside(|| UdpSocket::bind((both(one)[family], 0))).unwrap().unwrap();
+        let unanswered = one
+            .host
+            .inside(|| UdpSocket::bind((both(one)[family], 0)))
+            .unwrap()
+            .unwrap();
         unanswered.connect((world, 9)).unwrap();
         expect_refusal(&unanswered);
     }
@@ -118,7 +152,11 @@ fn masqueraded_pods_get_their_own_replies() {
     // ICMP errors of a pod about closed ports reach the outside, too.
     for (family, world) in world().into_iter().enumerate() {
         let server = udp(&wan, world);
-        let pod = one.host.inside(|| UdpSocket::bind((both(one)[family], 0))).unwrap().unwrap();
+        let pod = one
+            .host
+            .inside(|| UdpSocket::bind((both(one)[family], 0)))
+            .unwrap()
+            .unwrap();
         pod.send_to(b"hello", server.local_addr().unwrap()).unwrap();
         let (_, name) = server.recv_from(&mut [0; 8]).unwrap();
         drop(pod);
@@ -136,10 +174,13 @@ fn incoming_and_mesh_connections_are_not_masqueraded() {
     let wan = mesh.lab.host("wan").unwrap();
     let (pod, far) = (&mesh.a.pods[0], &mesh.b.pods[0]);
     let nodes = mesh.a.host.node_addresses().unwrap().underlay();
-    for (((own, node), world), far_address) in both(pod).into_iter().zip(nodes).zip(world()).zip(both(far)) {
+    for (((own, node), world), far_address) in
+        both(pod).into_iter().zip(nodes).zip(world()).zip(both(far))
+    {
         ip(&wan, &format!("route add {own} via {node}\n"));
         let to = echo_server(&pod.host, own);
-        let mut stream = connect(&wan, to).unwrap_or_else(|error| panic!("{error} {}", mesh.a.drops()));
+        let mut stream =
+            connect(&wan, to).unwrap_or_else(|error| panic!("{error} {}", mesh.a.drops()));
         exchange(&mut stream, 100_000);
         let (server, client) = (udp(&pod.host, own), udp(&wan, world));
         assert!(send_large(&client, &server, 4_000), "{}", mesh.a.drops());
@@ -161,11 +202,16 @@ fn addresses_of_the_mesh_are_refused_from_outside() {
     let remote = both(&mesh.b.pods[0]);
     for (family, node) in nodes.into_iter().enumerate() {
         let target = udp(&victim.host, both(victim)[family]);
-        ip(&wan, &format!("route add {} via {node}\n", both(victim)[family]));
+        ip(
+            &wan,
+            &format!("route add {} via {node}\n", both(victim)[family]),
+        );
         for source in [both(stolen)[family], remote[family], node] {
             with_foreign_address(&wan, source, || {
                 let before = mesh.a.packets(Reason::INVALID_SOURCE, Direction::Ingress);
-                udp(&wan, source).send_to(b"hello", target.local_addr().unwrap()).unwrap();
+                udp(&wan, source)
+                    .send_to(b"hello", target.local_addr().unwrap())
+                    .unwrap();
                 wait_until(&format!("{source} is refused"), || {
                     mesh.a.packets(Reason::INVALID_SOURCE, Direction::Ingress) == before + 1
                 });
@@ -177,8 +223,15 @@ fn addresses_of_the_mesh_are_refused_from_outside() {
 /// Runs `act` while the host has an additional address, which belongs to another host.
 pub(super) fn with_foreign_address(host: &Host, address: IpAddr, act: impl FnOnce()) {
     // Duplicate address detection would delay the use of an IPv6 address.
-    let (bits, at_once) = if address.is_ipv4() { (32, "") } else { (128, " nodad") };
-    ip(host, &format!("addr add {address}/{bits} dev lo{at_once}\n"));
+    let (bits, at_once) = if address.is_ipv4() {
+        (32, "")
+    } else {
+        (128, " nodad")
+    };
+    ip(
+        host,
+        &format!("addr add {address}/{bits} dev lo{at_once}\n"),
+    );
     act();
     ip(host, &format!("addr del {address}/{bits} dev lo\n"));
 }
@@ -192,7 +245,12 @@ fn spoof_through_a(mesh: &Mesh, pod: &Pod, family: usize, ends: (&Node, Reason))
     let gateway = a.underlay()[family].to_string();
     ip(&wan, &format!("route add {target} via {gateway}\n"));
     // Find the gateway's MAC address first: it would not answer a request from its own address.
-    assert!(wan.run("ping", ["-c", "1", "-W", "5", &gateway]).unwrap().status.success());
+    assert!(
+        wan.run("ping", ["-c", "1", "-W", "5", &gateway])
+            .unwrap()
+            .status
+            .success()
+    );
     let (node, reason) = ends;
     for source in [a.router()[family], a.underlay()[family]] {
         with_foreign_address(&wan, source, || {
@@ -212,7 +270,12 @@ fn packets_with_a_spoofed_node_address_are_not_forwarded() {
     }
     let mesh = start("nodespoof", 1, Routing::Overlay);
     for family in 0..2 {
-        spoof_through_a(&mesh, &mesh.b.pods[0], family, (&mesh.a, Reason::INVALID_SOURCE));
+        spoof_through_a(
+            &mesh,
+            &mesh.b.pods[0],
+            family,
+            (&mesh.a, Reason::INVALID_SOURCE),
+        );
     }
 }
 
@@ -223,7 +286,13 @@ fn without_uplink_programs_spoofed_node_addresses_are_no_node_either() {
     }
     let mut mesh = Mesh::start("stackspoof", 1);
     // The node itself needs no rule. The pod of the other node accepts nodes.
-    let nodes = (PeerKind::Identity, identity::REMOTE_NODE, 0, 0, PolicyVerdict::Allow);
+    let nodes = (
+        PeerKind::Identity,
+        identity::REMOTE_NODE,
+        0,
+        0,
+        PolicyVerdict::Allow,
+    );
     mesh.a.enforce(0, Direction::Ingress, &[]);
     mesh.b.enforce(0, Direction::Ingress, &[nodes]);
     // For IPv4, the stack drops such packets itself.

@@ -17,12 +17,19 @@ use super::masquerade;
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Connects a socket from `port`, which other sockets may have, too.
-fn connect_from(client: &Host, kind: SocketType, port: u16, to: SocketAddr) -> rustix::io::Result<OwnedFd> {
+fn connect_from(
+    client: &Host,
+    kind: SocketType,
+    port: u16,
+    to: SocketAddr,
+) -> rustix::io::Result<OwnedFd> {
     let (family, any) = match to {
         SocketAddr::V4(_) => (AddressFamily::INET, IpAddr::from(Ipv4Addr::UNSPECIFIED)),
         SocketAddr::V6(_) => (AddressFamily::INET6, Ipv6Addr::UNSPECIFIED.into()),
     };
-    let socket = client.inside(|| rustix::net::socket(family, kind, None)).unwrap()?;
+    let socket = client
+        .inside(|| rustix::net::socket(family, kind, None))
+        .unwrap()?;
     sockopt::set_socket_reuseaddr(&socket, true)?;
     for timeout in [sockopt::Timeout::Send, sockopt::Timeout::Recv] {
         sockopt::set_socket_timeout(&socket, timeout, Some(TIMEOUT))?;
@@ -48,14 +55,26 @@ fn server(host: &Host, address: IpAddr) -> SocketAddr {
 /// Opens a connection to each of `ways` from one port, and checks that all get their own answers.
 fn check(client: &Host, port: u16, ways: [SocketAddr; 2], mesh: &Mesh) {
     let fail = |error: &dyn std::fmt::Display| -> ! {
-        panic!("{ways:?} from {}: {error}: {} / {}", client.name(), mesh.a.drops(), mesh.b.drops())
+        panic!(
+            "{ways:?} from {}: {error}: {} / {}",
+            client.name(),
+            mesh.a.drops(),
+            mesh.b.drops()
+        )
     };
-    let open =
-        |kind| ways.map(|to| connect_from(client, kind, port, to).unwrap_or_else(|error| fail(&error)));
-    let (mut streams, sockets) =
-        (open(SocketType::STREAM).map(TcpStream::from), open(SocketType::DGRAM).map(UdpSocket::from));
+    let open = |kind| {
+        ways.map(|to| connect_from(client, kind, port, to).unwrap_or_else(|error| fail(&error)))
+    };
+    let (mut streams, sockets) = (
+        open(SocketType::STREAM).map(TcpStream::from),
+        open(SocketType::DGRAM).map(UdpSocket::from),
+    );
     // The larger datagrams have fragments. A client outside would first have to learn how large those of IPv6 may be.
-    let large = if client.name() == "wan" && ways[0].is_ipv6() { 1000 } else { 3000 };
+    let large = if client.name() == "wan" && ways[0].is_ipv6() {
+        1000
+    } else {
+        3000
+    };
     for len in [1, large, 1] {
         for ((stream, socket), number) in streams.iter_mut().zip(&sockets).zip(0..) {
             stream.write_all(&vec![number; len]).unwrap();
@@ -63,8 +82,12 @@ fn check(client: &Host, port: u16, ways: [SocketAddr; 2], mesh: &Mesh) {
         }
         for ((stream, socket), number) in streams.iter_mut().zip(&sockets).zip(0..) {
             let (mut bytes, mut datagram) = (vec![9; len], vec![9; len]);
-            stream.read_exact(&mut bytes).unwrap_or_else(|error| fail(&error));
-            socket.recv(&mut datagram).unwrap_or_else(|error| fail(&format!("UDP, {len} bytes: {error}")));
+            stream
+                .read_exact(&mut bytes)
+                .unwrap_or_else(|error| fail(&error));
+            socket
+                .recv(&mut datagram)
+                .unwrap_or_else(|error| fail(&format!("UDP, {len} bytes: {error}")));
             assert_eq!((bytes, datagram), (vec![number; len], vec![number; len]));
         }
     }
@@ -97,7 +120,10 @@ fn each_pair_of_ways_to_a_server_works_at_once_in_both_orders() {
             let [one, two] = [80, 81].map(|port| SocketAddr::new(vip, port));
             let node_ports = [30_001, 30_002].map(|port| SocketAddr::new(node, port));
             let internal = [one, two].map(|at| (at, ServiceKey::INTERNAL));
-            for (at, scope) in internal.into_iter().chain(node_ports.map(|at| (at, ServiceKey::EXTERNAL))) {
+            for (at, scope) in internal
+                .into_iter()
+                .chain(node_ports.map(|at| (at, ServiceKey::EXTERNAL)))
+            {
                 for protocol in [6, 17] {
                     let key = ServiceKey {
                         address: at.ip().into(),
@@ -106,12 +132,19 @@ fn each_pair_of_ways_to_a_server_works_at_once_in_both_orders() {
                         scope,
                     };
                     let backend = Backend::new(address.into(), server.port().to_be_bytes(), 1);
-                    mesh.a.datapath.services().set(key, ServiceSettings::default(), &[backend]).unwrap();
+                    mesh.a
+                        .datapath
+                        .services()
+                        .set(key, ServiceSettings::default(), &[backend])
+                        .unwrap();
                 }
             }
             // A socket that was translated sends the same packets as a direct one.
-            let mut pairs =
-                vec![(&pod.host, [one, two]), (&pod.host, [one, server]), (&pod.host, [server, one])];
+            let mut pairs = vec![
+                (&pod.host, [one, two]),
+                (&pod.host, [one, server]),
+                (&pod.host, [server, one]),
+            ];
             pairs.extend((address != outside).then_some((&wan, node_ports)));
             for (client, ways) in pairs {
                 check(client, ports.next().unwrap(), ways, &mesh);

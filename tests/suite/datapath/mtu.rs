@@ -26,7 +26,10 @@ fn pods_learn_the_path_mtu() {
     let (client, server) = (mesh.a.pods[0].clone(), mesh.b.pods[0].clone());
     // The MTU of the underlay, which is too large for the tunnel.
     for (node, pod) in [(&mesh.a, &client), (&mesh.b, &server)] {
-        ip(&node.host, &format!("link set {} mtu 1500\n", pod.interface));
+        ip(
+            &node.host,
+            &format!("link set {} mtu 1500\n", pod.interface),
+        );
         ip(&pod.host, "link set eth0 mtu 1500\n");
     }
     let learnt = |room: u32| {
@@ -35,16 +38,33 @@ fn pods_learn_the_path_mtu() {
             let mut stream = connect(&client.host, to).unwrap();
             exchange(&mut stream, 300_000);
             let route = output(&client.host, "ip", &["route", "get", &address.to_string()]);
-            assert!(route.contains(&format!("mtu {room}")), "{address}: {route} {}", mesh.a.drops());
+            assert!(
+                route.contains(&format!("mtu {room}")),
+                "{address}: {route} {}",
+                mesh.a.drops()
+            );
         }
     };
     learnt(1450);
-    assert!(mesh.a.packets(Reason::FRAGMENTATION_NEEDED, Direction::Egress) >= 2);
-    assert!(mesh.b.packets(Reason::FRAGMENTATION_NEEDED, Direction::Egress) >= 2, "for the replies, too");
+    assert!(
+        mesh.a
+            .packets(Reason::FRAGMENTATION_NEEDED, Direction::Egress)
+            >= 2
+    );
+    assert!(
+        mesh.b
+            .packets(Reason::FRAGMENTATION_NEEDED, Direction::Egress)
+            >= 2,
+        "for the replies, too"
+    );
 
     // Packets without "do not fragment" are fragmented.
     let to = server.address.to_string();
-    let pong = output(&client.host, "ping", &["-c", "1", "-W", "5", "-M", "dont", "-s", "1472", &to]);
+    let pong = output(
+        &client.host,
+        "ping",
+        &["-c", "1", "-W", "5", "-M", "dont", "-s", "1472", &to],
+    );
     assert!(pong.contains("1 received"), "{pong}");
 
     // A tunnel over IPv6 has a smaller MTU.
@@ -55,7 +75,11 @@ fn pods_learn_the_path_mtu() {
         let large = if address.is_ipv4() { "1450" } else { "1430" };
         let pings = ["-c", "1", "-W", "5", "-M", "do", "-s"];
         let size = (large.parse::<u32>().unwrap() - 28).to_string();
-        let printed = output(&client.host, "ping", &[&pings[..], &[&size, &address.to_string()]].concat());
+        let printed = output(
+            &client.host,
+            "ping",
+            &[&pings[..], &[&size, &address.to_string()]].concat(),
+        );
         assert!(printed.contains("1430"), "{printed}");
     }
 }
@@ -67,19 +91,30 @@ fn the_node_that_drops_an_expired_packet_sends_the_error() {
     }
     let mesh = Mesh::start("hops", 2);
     let (client, near, far) = (&mesh.a.pods[0], &mesh.a.pods[1], &mesh.b.pods[0]);
-    let ends = [(&mesh.a, near, Direction::Egress), (&mesh.b, far, Direction::Ingress)];
+    let ends = [
+        (&mesh.a, near, Direction::Egress),
+        (&mesh.b, far, Direction::Ingress),
+    ];
     for (node, pod, direction) in ends {
         let routers = node.host.node_addresses().unwrap().router();
         for (number, (address, router)) in (1..).zip(both(pod).into_iter().zip(routers)) {
             let (address, router) = (address.to_string(), router.to_string());
-            let printed = output(&client.host, "ping", &["-c", "1", "-W", "5", "-t", "1", &address]);
+            let printed = output(
+                &client.host,
+                "ping",
+                &["-c", "1", "-W", "5", "-t", "1", &address],
+            );
             assert!(
                 printed.contains(&format!("From {router} icmp_seq=1 Time")),
                 "{printed} {}",
                 node.drops()
             );
             assert_eq!(node.packets(Reason::TTL_EXCEEDED, direction), number);
-            let printed = output(&client.host, "ping", &["-c", "1", "-W", "5", "-t", "2", &address]);
+            let printed = output(
+                &client.host,
+                "ping",
+                &["-c", "1", "-W", "5", "-t", "2", &address],
+            );
             assert!(printed.contains("1 received"), "{printed}");
         }
     }

@@ -17,8 +17,10 @@ use super::fixture::{Mesh, Pod, Routing, connect, echo_server, exchange, expect_
 
 const TCP: u8 = 6;
 const UDP: u8 = 17;
-const VIPS: [IpAddr; 2] =
-    [IpAddr::V4(Ipv4Addr::new(10, 96, 0, 7)), IpAddr::V6(Ipv6Addr::new(0xfd96, 0, 0, 0, 0, 0, 0, 7))];
+const VIPS: [IpAddr; 2] = [
+    IpAddr::V4(Ipv4Addr::new(10, 96, 0, 7)),
+    IpAddr::V6(Ipv6Addr::new(0xfd96, 0, 0, 0, 0, 0, 0, 7)),
+];
 const SETTINGS: ServiceSettings = ServiceSettings {
     service: 5,
     algorithm: Algorithm::RoundRobin,
@@ -37,7 +39,12 @@ fn service(family: usize) -> SocketAddr {
 }
 
 fn key(protocol: u8, service: SocketAddr) -> ServiceKey {
-    ServiceKey { address: service.ip().into(), port: service.port().to_be_bytes(), protocol, scope: 0 }
+    ServiceKey {
+        address: service.ip().into(),
+        port: service.port().to_be_bytes(),
+        protocol,
+        scope: 0,
+    }
 }
 
 fn backend(at: SocketAddr) -> Backend {
@@ -51,7 +58,10 @@ fn address_of(pod: &Pod, family: usize) -> IpAddr {
 impl super::fixture::Node {
     fn serve(&mut self, protocol: u8, service: SocketAddr, backends: &[SocketAddr]) {
         let backends: Vec<Backend> = backends.iter().copied().map(backend).collect();
-        self.datapath.services().set(key(protocol, service), SETTINGS, &backends).unwrap();
+        self.datapath
+            .services()
+            .set(key(protocol, service), SETTINGS, &backends)
+            .unwrap();
     }
 }
 
@@ -65,7 +75,11 @@ fn translated_connections_survive_a_restart_of_the_agent() {
     if !met(&[Requirement::Namespaces, Requirement::Ebpf]) {
         return;
     }
-    let Mesh { lab: _lab, mut a, b } = Mesh::start("packetowner", 1);
+    let Mesh {
+        lab: _lab,
+        mut a,
+        b,
+    } = Mesh::start("packetowner", 1);
     let client = a.pods[0].host.clone();
     let far = echo_server(&b.pods[0].host, b.pods[0].address);
     a.serve(TCP, service(0), &[far]);
@@ -105,7 +119,10 @@ fn packets_reach_backends(stem: &str, routing: Routing) {
             }
             before = Some(stream);
         }
-        let refused = || mesh.a.packets(Reason::NO_SERVICE_BACKEND, Direction::Egress);
+        let refused = || {
+            mesh.a
+                .packets(Reason::NO_SERVICE_BACKEND, Direction::Egress)
+        };
         let dropped = refused();
         assert!(connect(&client.host, service).is_err());
         assert!(refused() > dropped, "{}", mesh.a.drops());
@@ -140,14 +157,24 @@ fn policy_applies_to_the_backend_and_not_to_the_service() {
     let rule = (PeerKind::Identity, mesh.b.pods[0].identity, TCP, far.port());
     let enforce = |mesh: &mut Mesh, verdict| {
         let (kind, peer, protocol, port) = rule;
-        mesh.a.enforce(0, Direction::Egress, &[(kind, peer, protocol, port, verdict)]);
+        mesh.a.enforce(
+            0,
+            Direction::Egress,
+            &[(kind, peer, protocol, port, verdict)],
+        );
     };
     enforce(&mut mesh, PolicyVerdict::Allow);
     let mut stream = connected(&client.host, service(0), &mesh);
     exchange(&mut stream, 1000);
     enforce(&mut mesh, PolicyVerdict::Deny);
     assert!(connect(&client.host, service(0)).is_err());
-    assert!(mesh.a.packets(Reason::POLICY_DENIED_BY_DENYLIST, Direction::Egress) > 0, "{}", mesh.a.drops());
+    assert!(
+        mesh.a
+            .packets(Reason::POLICY_DENIED_BY_DENYLIST, Direction::Egress)
+            > 0,
+        "{}",
+        mesh.a.drops()
+    );
     // A pod may always reach itself, without a rule.
     mesh.a.enforce(0, Direction::Ingress, &[]);
     mesh.a.serve(TCP, service(0), &[itself]);
@@ -156,8 +183,16 @@ fn policy_applies_to_the_backend_and_not_to_the_service() {
 
 /// Sends a datagram of `len` bytes to a service, and the server's reply. Returns the client address that the
 /// server saw.
-fn asked(client: &UdpSocket, server: &UdpSocket, service: SocketAddr, len: usize, mesh: &Mesh) -> SocketAddr {
-    let sent: Vec<u8> = (0..len).map(|place| u8::try_from(place % 251).unwrap()).collect();
+fn asked(
+    client: &UdpSocket,
+    server: &UdpSocket,
+    service: SocketAddr,
+    len: usize,
+    mesh: &Mesh,
+) -> SocketAddr {
+    let sent: Vec<u8> = (0..len)
+        .map(|place| u8::try_from(place % 251).unwrap())
+        .collect();
     let mut received = vec![0; len + 1];
     client.send_to(&sent, service).unwrap();
     let (count, from) = server
@@ -182,7 +217,8 @@ fn fragmented_replies_and_icmp_errors_come_from_the_service() {
     for family in 0..2 {
         let service = service(family);
         let own = |pod: &Pod| address_of(pod, family);
-        let servers = [&mesh.a.pods[1], &mesh.b.pods[0], &client].map(|pod| udp(&pod.host, own(pod)));
+        let servers =
+            [&mesh.a.pods[1], &mesh.b.pods[0], &client].map(|pod| udp(&pod.host, own(pod)));
         for server in servers {
             let backend = server.local_addr().unwrap();
             mesh.a.serve(UDP, service, &[backend]);
@@ -190,7 +226,11 @@ fn fragmented_replies_and_icmp_errors_come_from_the_service() {
             for len in [5, 4_000] {
                 let seen = asked(&socket, &server, service, len, &mesh);
                 assert_eq!(seen.port(), socket.local_addr().unwrap().port());
-                assert_eq!(seen.ip() == own(&client), backend.ip() != own(&client), "{seen} at {backend}");
+                assert_eq!(
+                    seen.ip() == own(&client),
+                    backend.ip() != own(&client),
+                    "{seen} at {backend}"
+                );
             }
             // The client closes its socket, and the backend gets an ICMP error.
             let socket = udp(&client.host, own(&client));
@@ -215,9 +255,14 @@ fn fragmented_replies_and_icmp_errors_come_from_the_service() {
     }
     assert_eq!(mesh.a.drops() + &mesh.b.drops(), "");
     let socket = udp(&client.host, client.address);
-    socket.set_read_timeout(Some(std::time::Duration::from_millis(50))).unwrap();
+    socket
+        .set_read_timeout(Some(std::time::Duration::from_millis(50)))
+        .unwrap();
     mesh.a.serve(UDP, service(0), &[]);
     socket.send_to(b"hello", service(0)).unwrap();
     let kind = socket.recv(&mut [0; 8]).unwrap_err().kind();
-    assert!(matches!(kind, ErrorKind::WouldBlock | ErrorKind::TimedOut), "{kind}");
+    assert!(
+        matches!(kind, ErrorKind::WouldBlock | ErrorKind::TimedOut),
+        "{kind}"
+    );
 }

@@ -44,9 +44,20 @@ pub(super) const DONT_FRAGMENT: u16 = 0x4000;
 const OFFSET: u16 = 0x1fff;
 
 impl Ip {
-    pub(super) fn new(source: impl Into<IpAddr>, destination: impl Into<IpAddr>, protocol: u8) -> Self {
+    pub(super) fn new(
+        source: impl Into<IpAddr>,
+        destination: impl Into<IpAddr>,
+        protocol: u8,
+    ) -> Self {
         let (source, destination) = (source.into(), destination.into());
-        Self { source, destination, protocol, ttl: 64, options: 0, fragment: 0 }
+        Self {
+            source,
+            destination,
+            protocol,
+            ttl: 64,
+            options: 0,
+            fragment: 0,
+        }
     }
 
     /// The IP packet with this payload.
@@ -70,7 +81,11 @@ impl Ip {
             (IpAddr::V6(source), IpAddr::V6(destination)) => {
                 let (first, extensions) = self.extensions();
                 let mut header = vec![0x60, 0, 0, 0];
-                header.extend(u16::try_from(extensions.len() + payload.len()).unwrap().to_be_bytes());
+                header.extend(
+                    u16::try_from(extensions.len() + payload.len())
+                        .unwrap()
+                        .to_be_bytes(),
+                );
                 header.extend([first, self.ttl]);
                 header.extend(source.octets());
                 header.extend(destination.octets());
@@ -108,7 +123,11 @@ impl Ip {
 
     /// The frame with this payload.
     pub(super) fn frame(&self, payload: &[u8]) -> Vec<u8> {
-        let kind = if self.source.is_ipv4() { TYPE_IPV4 } else { TYPE_IPV6 };
+        let kind = if self.source.is_ipv4() {
+            TYPE_IPV4
+        } else {
+            TYPE_IPV6
+        };
         ethernet(kind, &self.packet(payload))
     }
 

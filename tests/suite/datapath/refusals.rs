@@ -5,7 +5,8 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use landbridge_bpf_loader::maps::{
-    Backend, CidrKey, Direction, IpcacheEntry, NodeNumber, Reason, ServiceKey, ServiceSettings, identity,
+    Backend, CidrKey, Direction, IpcacheEntry, NodeNumber, Reason, ServiceKey, ServiceSettings,
+    identity,
 };
 use landbridge_lab::Host;
 use landbridge_lab::requirement::{Requirement, met};
@@ -18,7 +19,9 @@ fn datagram_socket(client: &Host, to: SocketAddr) -> UdpSocket {
         .inside(|| UdpSocket::bind(if to.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }))
         .unwrap()
         .unwrap();
-    socket.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+    socket
+        .set_read_timeout(Some(Duration::from_secs(10)))
+        .unwrap();
     socket.connect(to).unwrap();
     socket
 }
@@ -29,13 +32,35 @@ fn services_without_backends_and_unused_ports_refuse_every_client() {
         return;
     }
     let mut mesh = masquerade::start("refusals", 1, Routing::Overlay);
-    let (pod, node, wan) = (mesh.a.pods[0].host.clone(), mesh.a.host.clone(), mesh.lab.host("wan").unwrap());
-    let addresses: [IpAddr; 2] = ["192.0.2.7", "2001:db8::7"].map(|address| address.parse().unwrap());
-    for (vip, of_node) in addresses.into_iter().zip(node.node_addresses().unwrap().underlay()) {
+    let (pod, node, wan) = (
+        mesh.a.pods[0].host.clone(),
+        mesh.a.host.clone(),
+        mesh.lab.host("wan").unwrap(),
+    );
+    let addresses: [IpAddr; 2] =
+        ["192.0.2.7", "2001:db8::7"].map(|address| address.parse().unwrap());
+    for (vip, of_node) in addresses
+        .into_iter()
+        .zip(node.node_addresses().unwrap().underlay())
+    {
         ip(&wan, &format!("route add {vip} via {of_node}"));
-        let unused = IpcacheEntry { identity: identity::UNKNOWN, node: NodeNumber::NONE };
-        mesh.a.datapath.cidrs().upsert(&CidrKey { prefix_len: 128, address: vip.into() }, &unused).unwrap();
-        let [empty, unused, node_port] = [(vip, 80), (vip, 81), (of_node, 30_080)].map(SocketAddr::from);
+        let unused = IpcacheEntry {
+            identity: identity::UNKNOWN,
+            node: NodeNumber::NONE,
+        };
+        mesh.a
+            .datapath
+            .cidrs()
+            .upsert(
+                &CidrKey {
+                    prefix_len: 128,
+                    address: vip.into(),
+                },
+                &unused,
+            )
+            .unwrap();
+        let [empty, unused, node_port] =
+            [(vip, 80), (vip, 81), (of_node, 30_080)].map(SocketAddr::from);
         let key = |at: SocketAddr, protocol, scope| ServiceKey {
             address: at.ip().into(),
             port: at.port().to_be_bytes(),
@@ -53,14 +78,24 @@ fn services_without_backends_and_unused_ports_refuse_every_client() {
         }
         let everything = [empty, unused, node_port];
         // The sockets of the node never send to a service.
-        let calls = [(&pod, &everything[..]), (&wan, &everything), (&node, &[unused])];
+        let calls = [
+            (&pod, &everything[..]),
+            (&wan, &everything),
+            (&node, &[unused]),
+        ];
         std::thread::scope(|scope| {
-            for (client, to) in
-                calls.into_iter().flat_map(|(client, all)| all.iter().map(move |to| (client, *to)))
+            for (client, to) in calls
+                .into_iter()
+                .flat_map(|(client, all)| all.iter().map(move |to| (client, *to)))
             {
                 scope.spawn(move || {
                     let error = connect(client, to).unwrap_err();
-                    assert_eq!(error.kind(), ErrorKind::ConnectionRefused, "{} to {to}", client.name());
+                    assert_eq!(
+                        error.kind(),
+                        ErrorKind::ConnectionRefused,
+                        "{} to {to}",
+                        client.name()
+                    );
                     let socket = datagram_socket(client, to);
                     socket.send(b"who?").unwrap();
                     expect_refusal(&socket);
@@ -71,12 +106,24 @@ fn services_without_backends_and_unused_ports_refuse_every_client() {
         // With `externalTrafficPolicy: Local` and backends on other nodes, the client has to try again.
         let elsewhere = Backend::new(vip.into(), [0, 1], 1);
         let inside = key(node_port, 17, ServiceKey::INTERNAL);
-        mesh.a.datapath.services().set(inside, ServiceSettings::default(), &[elsewhere]).unwrap();
-        let drops = || mesh.a.packets(Reason::NO_SERVICE_BACKEND, Direction::Ingress);
-        let (before, silent, refused) =
-            (drops(), datagram_socket(&wan, node_port), datagram_socket(&wan, empty));
+        mesh.a
+            .datapath
+            .services()
+            .set(inside, ServiceSettings::default(), &[elsewhere])
+            .unwrap();
+        let drops = || {
+            mesh.a
+                .packets(Reason::NO_SERVICE_BACKEND, Direction::Ingress)
+        };
+        let (before, silent, refused) = (
+            drops(),
+            datagram_socket(&wan, node_port),
+            datagram_socket(&wan, empty),
+        );
         silent.send(b"who?").unwrap();
-        wait_until("the datagram is dropped", || (drops() > before).then_some(()));
+        wait_until("the datagram is dropped", || {
+            (drops() > before).then_some(())
+        });
         refused.send(b"who?").unwrap();
         expect_refusal(&refused);
         assert!(silent.take_error().unwrap().is_none());

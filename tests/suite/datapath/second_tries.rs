@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 
 use landbridge_bpf_loader::BackendHealth;
 use landbridge_bpf_loader::maps::{
-    Algorithm, Backend, BackendKey, ConnectResult, Direction, NodeConfig, Reason, ServiceKey, ServiceSettings,
+    Algorithm, Backend, BackendKey, ConnectResult, Direction, NodeConfig, Reason, ServiceKey,
+    ServiceSettings,
 };
 use landbridge_lab::requirement::{Requirement, met};
 use landbridge_lab::{Host, Impairment, WAIT_TIMEOUT};
@@ -49,7 +50,11 @@ struct Scene {
 
 impl Scene {
     fn new(mut mesh: Mesh) -> Self {
-        Self { health: mesh.a.datapath.take_backend_health().unwrap(), mesh, family: 0 }
+        Self {
+            health: mesh.a.datapath.take_backend_health().unwrap(),
+            mesh,
+            family: 0,
+        }
     }
 
     fn service(&self) -> SocketAddr {
@@ -57,22 +62,38 @@ impl Scene {
     }
 
     fn serve(&mut self, settings: ServiceSettings, backends: &[SocketAddr]) {
-        let backends: Vec<_> =
-            backends.iter().map(|at| Backend::new(at.ip().into(), at.port().to_be_bytes(), 1)).collect();
+        let backends: Vec<_> = backends
+            .iter()
+            .map(|at| Backend::new(at.ip().into(), at.port().to_be_bytes(), 1))
+            .collect();
         let node_port = [ServiceKey::NODE_PORT, ServiceKey::NODE_PORT6][self.family];
         for (address, port, scope) in [
             (self.service().ip().into(), 80_u16, ServiceKey::INTERNAL),
             (node_port, NODE_PORT, ServiceKey::EXTERNAL),
         ] {
-            let key = ServiceKey { address, port: port.to_be_bytes(), protocol: 6, scope };
-            self.mesh.a.datapath.services().set(key, settings, &backends).unwrap();
+            let key = ServiceKey {
+                address,
+                port: port.to_be_bytes(),
+                protocol: 6,
+                scope,
+            };
+            self.mesh
+                .a
+                .datapath
+                .services()
+                .set(key, settings, &backends)
+                .unwrap();
         }
         self.health.take_stats().unwrap();
     }
 
     /// Returns the host and the address of a pod, such as `b2`.
     fn pod(&self, name: &str) -> (Host, IpAddr) {
-        let node = if name.starts_with('a') { &self.mesh.a } else { &self.mesh.b };
+        let node = if name.starts_with('a') {
+            &self.mesh.a
+        } else {
+            &self.mesh.b
+        };
         let pod = &node.pods[name[1..].parse::<usize>().unwrap() - 1];
         (pod.host.clone(), both(pod)[self.family])
     }
@@ -105,22 +126,36 @@ impl Scene {
             stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
             stream.read_to_string(&mut name).map(|_| name)
         };
-        let stream = host.inside(|| TcpStream::connect_timeout(&to, WAIT_TIMEOUT)).unwrap();
-        stream.and_then(read).unwrap_or_else(|error| format!("{:?}", error.kind()))
+        let stream = host
+            .inside(|| TcpStream::connect_timeout(&to, WAIT_TIMEOUT))
+            .unwrap();
+        stream
+            .and_then(read)
+            .unwrap_or_else(|error| format!("{:?}", error.kind()))
     }
 
     /// Returns how often a backend had a result since the last call.
     fn count(&mut self, backend: SocketAddr, result: ConnectResult) -> i64 {
         let stats = self.health.take_stats().unwrap();
-        let is_backend =
-            |key: &BackendKey| (key.address, key.port) == (backend.ip().into(), backend.port().to_be_bytes());
-        stats.iter().filter(|(key, _)| is_backend(key)).map(|(_, stats)| stats.get(result)).sum()
+        let is_backend = |key: &BackendKey| {
+            (key.address, key.port) == (backend.ip().into(), backend.port().to_be_bytes())
+        };
+        stats
+            .iter()
+            .filter(|(key, _)| is_backend(key))
+            .map(|(_, stats)| stats.get(result))
+            .sum()
     }
 
     /// Calls the service until `backend` has had a result. `server` has to answer each call.
     fn expect(&mut self, client: Client, server: &str, backend: SocketAddr, result: ConnectResult) {
         let is_seen = (0..10).any(|_| {
-            assert_eq!(self.call(client), server, "{client:?}, {backend}: {}", self.mesh.a.drops());
+            assert_eq!(
+                self.call(client),
+                server,
+                "{client:?}, {backend}: {}",
+                self.mesh.a.drops()
+            );
             self.count(backend, result) > 0
         });
         assert!(is_seen, "{client:?}: no {result:?} of {backend}");
@@ -144,7 +179,10 @@ fn connections_end_at_a_healthy_backend(stem: &str, routing: Routing, client: Cl
             scene.serve(SETTINGS, &[bad, scene.server(server)]);
             scene.expect(client, server, bad, result);
         }
-        scene.serve(SETTINGS, &[scene.closed_port("b1", 9), scene.closed_port("a2", 9)]);
+        scene.serve(
+            SETTINGS,
+            &[scene.closed_port("b1", 9), scene.closed_port("a2", 9)],
+        );
         assert_eq!(scene.call(client), "ConnectionRefused");
     }
 }
@@ -181,7 +219,13 @@ fn policies_apply_to_each_try() {
     for _ in 0..6 {
         assert_eq!(scene.call(Client::Socket), "b1");
     }
-    assert!(scene.mesh.a.packets(Reason::POLICY_DENIED, Direction::Ingress) >= 2);
+    assert!(
+        scene
+            .mesh
+            .a
+            .packets(Reason::POLICY_DENIED, Direction::Ingress)
+            >= 2
+    );
     assert_eq!(scene.count(denied, ConnectResult::Unanswered), 0);
 }
 
@@ -191,18 +235,29 @@ fn only_the_backend_that_answers_first_gets_the_connection() {
         return;
     }
     for flags in [0, NodeConfig::HOST_SOCKETS_ONLY] {
-        let mesh =
-            Mesh::start_with("tryslow", 2, Routing::Overlay, |_, options| options.config.flags |= flags);
+        let mesh = Mesh::start_with("tryslow", 2, Routing::Overlay, |_, options| {
+            options.config.flags |= flags
+        });
         let mut scene = Scene::new(mesh);
-        let delay = Impairment { delay: Duration::from_millis(150), ..Impairment::NONE };
+        let delay = Impairment {
+            delay: Duration::from_millis(150),
+            ..Impairment::NONE
+        };
         scene.mesh.lab.link("b").unwrap().set_both(delay).unwrap();
         let (host, address) = scene.pod("b1");
-        let listener = host.inside(|| TcpListener::bind((address, 0))).unwrap().unwrap();
+        let listener = host
+            .inside(|| TcpListener::bind((address, 0)))
+            .unwrap()
+            .unwrap();
         let slow = listener.local_addr().unwrap();
         scene.serve(SETTINGS, &[slow, scene.server("a2")]);
         scene.expect(Client::Socket, "a2", slow, ConnectResult::Unanswered);
         wait_until("the late answer to be dropped", || {
-            scene.mesh.a.packets(Reason::TRIED_ELSEWHERE, Direction::Ingress) > 0
+            scene
+                .mesh
+                .a
+                .packets(Reason::TRIED_ELSEWHERE, Direction::Ingress)
+                > 0
         });
         listener.set_nonblocking(true).unwrap();
         assert_eq!(listener.accept().unwrap_err().kind(), ErrorKind::WouldBlock);
@@ -210,7 +265,10 @@ fn only_the_backend_that_answers_first_gets_the_connection() {
         // The second backend is silent, so the connection returns to the first.
         listener.set_nonblocking(false).unwrap();
         thread::spawn(move || {
-            listener.incoming().flatten().try_for_each(|mut stream| stream.write_all(b"b1"))
+            listener
+                .incoming()
+                .flatten()
+                .try_for_each(|mut stream| stream.write_all(b"b1"))
         });
         scene.mesh.a.enforce(1, Direction::Ingress, &[]);
         for _ in 0..4 {
@@ -228,13 +286,26 @@ fn a_client_gives_up_no_sooner() {
     scene.mesh.b.enforce(0, Direction::Ingress, &[]);
     scene.serve(SETTINGS, &[scene.server("b1"), scene.server("b1")]);
     let set = |name: &str, value| std::fs::write(format!("/proc/sys/net/ipv4/{name}"), value);
-    scene.pod("a1").0.inside(|| set("tcp_syn_retries", "1")).unwrap().unwrap();
+    scene
+        .pod("a1")
+        .0
+        .inside(|| set("tcp_syn_retries", "1"))
+        .unwrap()
+        .unwrap();
     // Since Linux 6.5.
-    let _ = scene.pod("a1").0.inside(|| set("tcp_syn_linear_timeouts", "0")).unwrap();
+    let _ = scene
+        .pod("a1")
+        .0
+        .inside(|| set("tcp_syn_linear_timeouts", "0"))
+        .unwrap();
     let begin = Instant::now();
     assert_eq!(scene.call(Client::Socket), "TimedOut");
     // One second, and two more after the retransmission. A slow machine only makes it longer.
-    assert!(begin.elapsed() >= Duration::from_secs(3), "{:?}", begin.elapsed());
+    assert!(
+        begin.elapsed() >= Duration::from_secs(3),
+        "{:?}",
+        begin.elapsed()
+    );
 }
 
 #[test]
@@ -245,9 +316,21 @@ fn ejected_backends_and_those_at_their_limit_get_no_connection() {
     let mut scene = Scene::new(start("tryejected", 2, Routing::Overlay));
     let backends = [scene.server("a2"), scene.server("b1")];
     let [near, far] = backends.map(|at| (at.ip().into(), at.port().to_be_bytes()));
-    scene.serve(ServiceSettings { has_limit: true, ..SETTINGS }, &backends);
+    scene.serve(
+        ServiceSettings {
+            has_limit: true,
+            ..SETTINGS
+        },
+        &backends,
+    );
     let allow = |scene: &mut Scene, allowances: &[(BackendKey, u32)]| {
-        scene.health.set_allowances(&allowances.iter().copied().collect(), Duration::from_mins(5)).unwrap();
+        scene
+            .health
+            .set_allowances(
+                &allowances.iter().copied().collect(),
+                Duration::from_mins(5),
+            )
+            .unwrap();
     };
     let answers = |scene: &Scene, client| {
         let names: std::collections::BTreeSet<_> = (0..8).map(|_| scene.call(client)).collect();
@@ -256,13 +339,25 @@ fn ejected_backends_and_those_at_their_limit_get_no_connection() {
     let ejected = BackendKey::new(scene.pod("a1").1.into(), SETTINGS.service, far.0, far.1);
     allow(&mut scene, &[(ejected, 0)]);
     let clients = [Client::Socket, Client::Packet, Client::Outside];
-    assert_eq!(clients.map(|client| answers(&scene, client)), ["a2", "a2", "a2 b1"]);
+    assert_eq!(
+        clients.map(|client| answers(&scene, client)),
+        ["a2", "a2", "a2 b1"]
+    );
     let [near, far] = [near, far].map(|(address, port)| BackendKey::limit(address, port));
     allow(&mut scene, &[(near, 0), (far, 100)]);
     assert_eq!(clients.map(|client| answers(&scene, client)), ["b1"; 3]);
     allow(&mut scene, &[(near, 0), (far, 0)]);
-    assert_eq!(clients.map(|client| scene.call(client)), ["ConnectionRefused"; 3]);
-    assert_eq!(scene.mesh.a.packets(Reason::CONNECTION_LIMIT, Direction::Egress), 2);
+    assert_eq!(
+        clients.map(|client| scene.call(client)),
+        ["ConnectionRefused"; 3]
+    );
+    assert_eq!(
+        scene
+            .mesh
+            .a
+            .packets(Reason::CONNECTION_LIMIT, Direction::Egress),
+        2
+    );
 }
 
 #[test]
@@ -272,20 +367,42 @@ fn a_connection_lasts_until_its_backend_closes_it() {
     }
     let mut scene = Scene::new(start("tryhalf", 2, Routing::Overlay));
     let (host, address) = scene.pod("b1");
-    let listener = host.inside(|| TcpListener::bind((address, 0))).unwrap().unwrap();
+    let listener = host
+        .inside(|| TcpListener::bind((address, 0)))
+        .unwrap()
+        .unwrap();
     let backend = listener.local_addr().unwrap();
-    scene.serve(ServiceSettings { has_limit: true, ..SETTINGS }, &[backend]);
+    scene.serve(
+        ServiceSettings {
+            has_limit: true,
+            ..SETTINGS
+        },
+        &[backend],
+    );
     let to = (backend.ip().into(), backend.port().to_be_bytes());
     scene
         .health
-        .set_allowances(&[(BackendKey::limit(to.0, to.1), 1)].into(), Duration::from_mins(5))
+        .set_allowances(
+            &[(BackendKey::limit(to.0, to.1), 1)].into(),
+            Duration::from_mins(5),
+        )
         .unwrap();
-    let client = scene.pod("a1").0.inside(|| TcpStream::connect(scene.service())).unwrap().unwrap();
+    let client = scene
+        .pod("a1")
+        .0
+        .inside(|| TcpStream::connect(scene.service()))
+        .unwrap()
+        .unwrap();
     client.shutdown(std::net::Shutdown::Write).unwrap();
     let mut server = listener.accept().unwrap().0;
     assert_eq!(server.read(&mut [0]).unwrap(), 0);
-    assert_eq!(scene.health.open_connections(|_, _| true).get(&to), Some(&1));
+    assert_eq!(
+        scene.health.open_connections(|_, _| true).get(&to),
+        Some(&1)
+    );
     assert_eq!(scene.call(Client::Packet), "ConnectionRefused");
     drop(server);
-    wait_until("the connection to end", || !scene.health.open_connections(|_, _| true).contains_key(&to));
+    wait_until("the connection to end", || {
+        !scene.health.open_connections(|_, _| true).contains_key(&to)
+    });
 }

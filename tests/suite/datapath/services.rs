@@ -30,17 +30,24 @@ const TEST: &str = "datapath::services::sockets_reach_the_backends_of_a_service"
 const PREFIX: &str = "answer: ";
 
 fn numbered(service: u32) -> ServiceSettings {
-    ServiceSettings { service, ..ServiceSettings::default() }
+    ServiceSettings {
+        service,
+        ..ServiceSettings::default()
+    }
 }
 
 /// Runs a command in the client process, and prints the result.
 fn run_command(line: &str) {
     let words: Vec<&str> = line.split(' ').collect();
     let to: SocketAddr = words[1].parse().unwrap();
-    let any: SocketAddr = if to.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }.parse().unwrap();
+    let any: SocketAddr = if to.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }
+        .parse()
+        .unwrap();
     let udp = || {
         let socket = UdpSocket::bind(any).unwrap();
-        socket.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
+        socket
+            .set_read_timeout(Some(Duration::from_secs(5)))
+            .unwrap();
         socket
     };
     let mut buffer = [0; 64];
@@ -48,7 +55,11 @@ fn run_command(line: &str) {
         "connect" => TcpStream::connect_timeout(&to, Duration::from_secs(5))
             .and_then(|mut stream| {
                 let len = stream.read(&mut buffer)?;
-                Ok(format!("{} says {}", stream.peer_addr()?, String::from_utf8_lossy(&buffer[..len])))
+                Ok(format!(
+                    "{} says {}",
+                    stream.peer_addr()?,
+                    String::from_utf8_lossy(&buffer[..len])
+                ))
             })
             .unwrap_or_else(|error| format!("{:?}", error.kind())),
         // The address that the kernel connects to.
@@ -56,7 +67,9 @@ fn run_command(line: &str) {
             let stream = TcpStream::connect_timeout(&to, Duration::from_secs(5)).unwrap();
             let local = format!(":{:04X}", stream.local_addr().unwrap().port());
             let table = std::fs::read_to_string("/proc/self/net/tcp").unwrap();
-            let mut rows = table.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
+            let mut rows = table
+                .lines()
+                .map(|line| line.split_whitespace().collect::<Vec<_>>());
             let row = rows.find(|row| row[1].ends_with(&local)).unwrap();
             let (address, port) = row[2].split_once(':').unwrap();
             let address = Ipv4Addr::from(u32::from_str_radix(address, 16).unwrap().to_ne_bytes());
@@ -70,7 +83,11 @@ fn run_command(line: &str) {
                 stream.read_to_string(&mut name).unwrap();
                 *names.entry(name).or_default() += 1;
             }
-            names.iter().map(|(name, count)| format!("{name}={count}")).collect::<Vec<_>>().join(" ")
+            names
+                .iter()
+                .map(|(name, count)| format!("{name}={count}"))
+                .collect::<Vec<_>>()
+                .join(" ")
         }
         "send" => {
             let socket = udp();
@@ -83,7 +100,10 @@ fn run_command(line: &str) {
                     let (len_again, from_again) = socket.recv_from(&mut again)?;
                     assert_eq!((&again[..len_again], from_again), (&buffer[..len], from));
                 }
-                Ok(format!("{from} says {}", String::from_utf8_lossy(&buffer[..len])))
+                Ok(format!(
+                    "{from} says {}",
+                    String::from_utf8_lossy(&buffer[..len])
+                ))
             });
             outcome.unwrap_or_else(|error| format!("{:?}", error.kind()))
         }
@@ -101,16 +121,27 @@ fn run_command(line: &str) {
                 socket.send_to(b"who?", to).unwrap();
                 socket.recv_from(&mut buffer).unwrap().1.to_string()
             };
-            [reply_address(words[1]), reply_address(words[2]), reply_address(words[1])].join(" ")
+            [
+                reply_address(words[1]),
+                reply_address(words[2]),
+                reply_address(words[1]),
+            ]
+            .join(" ")
         }
         "share-slot" => {
             let first = udp();
             first.connect(to).unwrap();
-            let place = |socket: &UdpSocket| ConnectedSocket::index(sockopt::socket_cookie(socket).unwrap());
+            let place = |socket: &UdpSocket| {
+                ConnectedSocket::index(sockopt::socket_cookie(socket).unwrap())
+            };
             let sockets = (0..64 * CONNECTED_LEN).map(|_| {
-                UdpSocket::from(rustix::net::socket(AddressFamily::INET, SocketType::DGRAM, None).unwrap())
+                UdpSocket::from(
+                    rustix::net::socket(AddressFamily::INET, SocketType::DGRAM, None).unwrap(),
+                )
             });
-            let second = { sockets }.find(|socket| place(socket) == place(&first)).unwrap();
+            let second = { sockets }
+                .find(|socket| place(socket) == place(&first))
+                .unwrap();
             second.connect(to).unwrap();
             let mut seen = vec![first.peer_addr().unwrap(), second.peer_addr().unwrap()];
             // The slot is free now, but the second socket stays in the other map until it connects again.
@@ -120,12 +151,19 @@ fn run_command(line: &str) {
                 second.connect(next).unwrap();
                 seen.push(second.peer_addr().unwrap());
             }
-            seen.iter().map(SocketAddr::to_string).collect::<Vec<_>>().join(" ")
+            seen.iter()
+                .map(SocketAddr::to_string)
+                .collect::<Vec<_>>()
+                .join(" ")
         }
         "bind" => match (TcpListener::bind(to), UdpSocket::bind(to)) {
             (Ok(_), Ok(_)) => "both".to_owned(),
             (tcp, udp) => {
-                format!("{:?} {:?}", tcp.map_err(|e| e.kind()).err(), udp.map_err(|e| e.kind()).err())
+                format!(
+                    "{:?} {:?}",
+                    tcp.map_err(|e| e.kind()).err(),
+                    udp.map_err(|e| e.kind()).err()
+                )
             }
         },
         "reconnect" => {
@@ -142,9 +180,15 @@ fn run_command(line: &str) {
 /// Runs a command in a client process of the pod. Returns what it printed.
 pub(super) fn run_client(pod: &Host, line: &str) -> String {
     let mut command = pod.command(env::current_exe().unwrap()).unwrap();
-    let output = command.args(["--exact", TEST, "--nocapture"]).env(COMMAND, line).output().unwrap();
+    let output = command
+        .args(["--exact", TEST, "--nocapture"])
+        .env(COMMAND, line)
+        .output()
+        .unwrap();
     let text = String::from_utf8(output.stdout).unwrap();
-    let answer = text.lines().find_map(|line| line.split_once(PREFIX).map(|(_, answer)| answer.to_owned()));
+    let answer = text
+        .lines()
+        .find_map(|line| line.split_once(PREFIX).map(|(_, answer)| answer.to_owned()));
     answer.unwrap_or_else(|| panic!("{line}: {text}{}", String::from_utf8_lossy(&output.stderr)))
 }
 
@@ -181,19 +225,37 @@ fn sockets_of_pods_keep_the_address_of_a_service_if_only_packets_are_translated(
         return;
     }
     for (flag, of_pod_is_kept) in [(0, false), (NodeConfig::HOST_SOCKETS_ONLY, true)] {
-        let mut mesh =
-            Mesh::start_with("hostsockets", 2, Routing::Overlay, |_, options| options.config.flags |= flag);
+        let mut mesh = Mesh::start_with("hostsockets", 2, Routing::Overlay, |_, options| {
+            options.config.flags |= flag
+        });
         let (service, server) = (SocketAddr::from(([10, 96, 0, 5], 80)), &mesh.a.pods[1]);
         let port = named_server(&server.host, server.address, "near");
         let backend = SocketAddr::from((server.address, port));
         let to = Backend::new(address(server.address), port.to_be_bytes(), 1);
-        let key =
-            ServiceKey { address: service.ip().into(), port: 80u16.to_be_bytes(), protocol: TCP, scope: 0 };
-        mesh.a.datapath.services().set(key, numbered(7), &[to]).unwrap();
-        for (client, is_kept) in [(&mesh.a.pods[0].host, of_pod_is_kept), (&mesh.a.host, false)] {
-            assert_eq!(run_client(client, &format!("connect {service}")), format!("{service} says near"));
+        let key = ServiceKey {
+            address: service.ip().into(),
+            port: 80u16.to_be_bytes(),
+            protocol: TCP,
+            scope: 0,
+        };
+        mesh.a
+            .datapath
+            .services()
+            .set(key, numbered(7), &[to])
+            .unwrap();
+        for (client, is_kept) in [
+            (&mesh.a.pods[0].host, of_pod_is_kept),
+            (&mesh.a.host, false),
+        ] {
+            assert_eq!(
+                run_client(client, &format!("connect {service}")),
+                format!("{service} says near")
+            );
             let expected = if is_kept { service } else { backend };
-            assert_eq!(run_client(client, &format!("remote {service}")), expected.to_string());
+            assert_eq!(
+                run_client(client, &format!("remote {service}")),
+                expected.to_string()
+            );
         }
     }
 }
@@ -227,29 +289,48 @@ fn sockets_reach_the_backends_of_a_service() {
     // Both backends are used, and the application sees only the service.
     let mut answers: BTreeMap<String, u32> = BTreeMap::new();
     for _ in 0..24 {
-        *answers.entry(run_client(&client, "connect 10.96.0.5:80")).or_default() += 1;
+        *answers
+            .entry(run_client(&client, "connect 10.96.0.5:80"))
+            .or_default() += 1;
     }
     let names: Vec<&str> = answers.keys().map(String::as_str).collect();
-    assert_eq!(names, ["10.96.0.5:80 says far", "10.96.0.5:80 says near"], "{}", mesh.a.drops());
+    assert_eq!(
+        names,
+        ["10.96.0.5:80 says far", "10.96.0.5:80 says near"],
+        "{}",
+        mesh.a.drops()
+    );
     // The same from an IPv6 socket.
     let answer = run_client(&client, "connect [::ffff:10.96.0.5]:80");
-    assert!(answer.starts_with("[::ffff:10.96.0.5]:80 says "), "{answer}");
+    assert!(
+        answer.starts_with("[::ffff:10.96.0.5]:80 says "),
+        "{answer}"
+    );
 
     for line in ["send", "send-connected"] {
-        assert_eq!(run_client(&client, &format!("{line} 10.96.0.5:80")), "10.96.0.5:80 says far");
+        assert_eq!(
+            run_client(&client, &format!("{line} 10.96.0.5:80")),
+            "10.96.0.5:80 says far"
+        );
         assert_eq!(
             run_client(&client, &format!("{line} [::ffff:10.96.0.5]:80")),
             "[::ffff:10.96.0.5]:80 says far"
         );
     }
     // A service with an IPv6 address.
-    let of_ipv6 =
-        |protocol| ServiceKey { address: IpAddr::V6("fd10:96::5".parse().unwrap()).into(), ..key(protocol) };
+    let of_ipv6 = |protocol| ServiceKey {
+        address: IpAddr::V6("fd10:96::5".parse().unwrap()).into(),
+        ..key(protocol)
+    };
     let at = mesh.b.pods[0].address6;
     let port = named_server(&mesh.b.pods[0].host, at, "six").to_be_bytes();
     let six = Backend::new(IpAddr::V6(at).into(), port, 2);
     for (protocol, lines) in [(TCP, &["connect"][..]), (UDP, &["send", "send-connected"])] {
-        mesh.a.datapath.services().set(of_ipv6(protocol), numbered(9), &[six]).unwrap();
+        mesh.a
+            .datapath
+            .services()
+            .set(of_ipv6(protocol), numbered(9), &[six])
+            .unwrap();
         for line in lines {
             assert_eq!(
                 run_client(&client, &format!("{line} [fd10:96::5]:80")),
@@ -257,14 +338,24 @@ fn sockets_reach_the_backends_of_a_service() {
                 "{line}"
             );
         }
-        mesh.a.datapath.services().remove(&of_ipv6(protocol)).unwrap();
+        mesh.a
+            .datapath
+            .services()
+            .remove(&of_ipv6(protocol))
+            .unwrap();
     }
     // A direct connection shows the backend's own address.
     let direct = SocketAddr::from((mesh.b.pods[0].address, u16::from_be_bytes(far.port)));
-    assert_eq!(run_client(&client, &format!("connect {direct}")), format!("{direct} says far"));
+    assert_eq!(
+        run_client(&client, &format!("connect {direct}")),
+        format!("{direct} says far")
+    );
 
     // Also on a socket that was connected to the service before.
-    assert_eq!(run_client(&client, &format!("reconnect 10.96.0.5:80 {direct}")), direct.to_string());
+    assert_eq!(
+        run_client(&client, &format!("reconnect 10.96.0.5:80 {direct}")),
+        direct.to_string()
+    );
 
     // Two sockets with the same slot: the second one is stored in the hash map.
     let seen = run_client(&client, &format!("share-slot 10.96.0.5:80 {direct}"));
@@ -274,16 +365,44 @@ fn sockets_reach_the_backends_of_a_service() {
     assert_eq!(both, format!("10.96.0.5:80 {direct} 10.96.0.5:80"));
 
     // Fewer backends, then none.
-    mesh.a.datapath.services().set(key(TCP), numbered(7), &[near]).unwrap();
+    mesh.a
+        .datapath
+        .services()
+        .set(key(TCP), numbered(7), &[near])
+        .unwrap();
     for _ in 0..6 {
-        assert_eq!(run_client(&client, "connect 10.96.0.5:80"), "10.96.0.5:80 says near");
+        assert_eq!(
+            run_client(&client, "connect 10.96.0.5:80"),
+            "10.96.0.5:80 says near"
+        );
     }
-    mesh.a.datapath.services().set(key(TCP), numbered(7), &[]).unwrap();
-    mesh.a.datapath.services().set(key(UDP), numbered(8), &[]).unwrap();
-    assert_eq!(run_client(&client, "connect 10.96.0.5:80"), "ConnectionRefused");
-    assert_eq!(run_client(&client, "connect [::ffff:10.96.0.5]:80"), "ConnectionRefused");
-    assert_eq!(run_client(&client, "send 10.96.0.5:80"), "ConnectionRefused");
-    assert_eq!(mesh.a.packets(Reason::NO_SERVICE_BACKEND, Direction::Egress), 3);
+    mesh.a
+        .datapath
+        .services()
+        .set(key(TCP), numbered(7), &[])
+        .unwrap();
+    mesh.a
+        .datapath
+        .services()
+        .set(key(UDP), numbered(8), &[])
+        .unwrap();
+    assert_eq!(
+        run_client(&client, "connect 10.96.0.5:80"),
+        "ConnectionRefused"
+    );
+    assert_eq!(
+        run_client(&client, "connect [::ffff:10.96.0.5]:80"),
+        "ConnectionRefused"
+    );
+    assert_eq!(
+        run_client(&client, "send 10.96.0.5:80"),
+        "ConnectionRefused"
+    );
+    assert_eq!(
+        mesh.a
+            .packets(Reason::NO_SERVICE_BACKEND, Direction::Egress),
+        3
+    );
 }
 
 /// Connects many times. Returns how often each backend answered.
@@ -306,7 +425,11 @@ fn connections_are_distributed_by_the_service_settings() {
     let node = mesh.a.host.clone();
     let backend = |pod: &super::fixture::Pod, name, weight| Backend {
         weight,
-        ..Backend::new(address(pod.address), named_server(&pod.host, pod.address, name).to_be_bytes(), 1)
+        ..Backend::new(
+            address(pod.address),
+            named_server(&pod.host, pod.address, name).to_be_bytes(),
+            1,
+        )
     };
     let near = backend(&mesh.a.pods[1], "near", 3);
     let far = backend(&mesh.b.pods[0], "far", 1);
@@ -317,41 +440,74 @@ fn connections_are_distributed_by_the_service_settings() {
         scope: 0,
     };
     let to = "10.96.0.6:80";
-    let with = |algorithm| ServiceSettings { algorithm, ..numbered(9) };
+    let with = |algorithm| ServiceSettings {
+        algorithm,
+        ..numbered(9)
+    };
     let alike = [Backend { weight: 1, ..near }, far];
 
     // Round robin is exact, for all clients together, and continues after a change of the backends.
-    mesh.a.datapath.services().set(key, with(Algorithm::RoundRobin), &alike).unwrap();
+    mesh.a
+        .datapath
+        .services()
+        .set(key, with(Algorithm::RoundRobin), &alike)
+        .unwrap();
     let half = BTreeMap::from([("far".to_owned(), 10), ("near".to_owned(), 10)]);
     assert_eq!(shares(&client, to, 20), half);
     assert_eq!(shares(&node, to, 20), half, "also from the node itself");
     assert_eq!(shares(&client, to, 1).len(), 1);
     let first = shares(&client, to, 1);
-    mesh.a.datapath.services().set(key, with(Algorithm::RoundRobin), &alike).unwrap();
+    mesh.a
+        .datapath
+        .services()
+        .set(key, with(Algorithm::RoundRobin), &alike)
+        .unwrap();
     assert_ne!(shares(&client, to, 1), first);
 
     // Three of four connections: 300 of 400, plus or minus six standard deviations.
     for algorithm in [Algorithm::Random, Algorithm::Maglev] {
-        mesh.a.datapath.services().set(key, with(algorithm), &[near, far]).unwrap();
+        mesh.a
+            .datapath
+            .services()
+            .set(key, with(algorithm), &[near, far])
+            .unwrap();
         let near = shares(&client, to, 400)["near"];
         assert!((248..=352).contains(&near), "{algorithm:?}: {near} of 400");
     }
 
     // With session affinity, each pod keeps its backend while the service has it.
-    let sticky = ServiceSettings { affinity_seconds: 3600, ..with(Algorithm::RoundRobin) };
+    let sticky = ServiceSettings {
+        affinity_seconds: 3600,
+        ..with(Algorithm::RoundRobin)
+    };
     mesh.a.datapath.services().set(key, sticky, &alike).unwrap();
     let first = shares(&client, to, 10);
     let second = shares(&mesh.a.pods[1].host, to, 10);
     assert_eq!((first.len(), second.len()), (1, 1));
     assert_ne!(first, second, "the second had the next turn");
-    let kept = if first.contains_key("near") { near } else { far };
-    mesh.a.datapath.services().set(key, sticky, &[kept]).unwrap();
+    let kept = if first.contains_key("near") {
+        near
+    } else {
+        far
+    };
+    mesh.a
+        .datapath
+        .services()
+        .set(key, sticky, &[kept])
+        .unwrap();
     assert_eq!(
-        (shares(&client, to, 1).len(), shares(&mesh.a.pods[1].host, to, 1).keys().next()),
+        (
+            shares(&client, to, 1).len(),
+            shares(&mesh.a.pods[1].host, to, 1).keys().next()
+        ),
         (1, first.keys().next())
     );
     mesh.a.datapath.services().set(key, sticky, &alike).unwrap();
-    assert_eq!(shares(&mesh.a.pods[1].host, to, 10), first, "it moved to the other backend, and stays there");
+    assert_eq!(
+        shares(&mesh.a.pods[1].host, to, 10),
+        first,
+        "it moved to the other backend, and stays there"
+    );
 }
 
 #[test]
@@ -368,7 +524,11 @@ fn every_connect_gets_a_backend_while_all_of_them_change() {
     // Sets of different sizes, the larger one with a Maglev table.
     let sets = [
         vec![backend(&near, "first")],
-        vec![backend(&near, "second"), backend(&far, "third"), backend(&far, "fourth")],
+        vec![
+            backend(&near, "second"),
+            backend(&far, "third"),
+            backend(&far, "fourth"),
+        ],
     ];
     let key = ServiceKey {
         address: address(Ipv4Addr::new(10, 96, 0, 7)),
@@ -376,8 +536,15 @@ fn every_connect_gets_a_backend_while_all_of_them_change() {
         protocol: TCP,
         scope: 0,
     };
-    let settings = ServiceSettings { algorithm: Algorithm::Maglev, ..numbered(9) };
-    mesh.a.datapath.services().set(key, settings, &sets[0]).unwrap();
+    let settings = ServiceSettings {
+        algorithm: Algorithm::Maglev,
+        ..numbered(9)
+    };
+    mesh.a
+        .datapath
+        .services()
+        .set(key, settings, &sets[0])
+        .unwrap();
     let changes = AtomicUsize::new(0);
     thread::scope(|scope| {
         let asking = scope.spawn(|| {
@@ -394,6 +561,10 @@ fn every_connect_gets_a_backend_while_all_of_them_change() {
             let set = &sets[changes.fetch_add(1, Relaxed) % 2];
             mesh.a.datapath.services().set(key, settings, set).unwrap();
         }
-        println!("{} changes: {:?}", changes.load(Relaxed), asking.join().unwrap());
+        println!(
+            "{} changes: {:?}",
+            changes.load(Relaxed),
+            asking.join().unwrap()
+        );
     });
 }

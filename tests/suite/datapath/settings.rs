@@ -34,23 +34,39 @@ struct Settings {
 
 impl Settings {
     const fn new(flags: u32, families: Families, uplinks: usize, is_clsact: bool) -> Self {
-        Self { flags, families, uplinks, is_clsact }
+        Self {
+            flags,
+            families,
+            uplinks,
+            is_clsact,
+        }
     }
 
     fn options(self, node: &Host) -> DatapathOptions {
         let mut options = options(node, 1);
         let [v4, v6] = node.node_addresses().unwrap().underlay().map(Address::from);
         let (config, none) = (&mut options.config, Address::default());
-        let mut uplink = Uplink { masquerade: v4, masquerade6: v6, interface: 0 };
+        let mut uplink = Uplink {
+            masquerade: v4,
+            masquerade6: v6,
+            interface: 0,
+        };
         match self.families {
-            Families::Ipv4 => (config.router6, config.health6, uplink.masquerade6) = (none, none, none),
-            Families::Ipv6 => (config.router, config.health, uplink.masquerade) = (none, none, none),
+            Families::Ipv4 => {
+                (config.router6, config.health6, uplink.masquerade6) = (none, none, none)
+            }
+            Families::Ipv6 => {
+                (config.router, config.health, uplink.masquerade) = (none, none, none)
+            }
             Families::Both => {}
         }
         config.uplinks[..self.uplinks].fill(uplink);
         config.flags = self.flags;
-        options.uplink_interfaces =
-            ["eth0", "lo"].into_iter().take(self.uplinks).map(str::to_owned).collect();
+        options.uplink_interfaces = ["eth0", "lo"]
+            .into_iter()
+            .take(self.uplinks)
+            .map(str::to_owned)
+            .collect();
         options.attachment = self.is_clsact.then_some(Attachment::Clsact);
         options
     }
@@ -59,7 +75,12 @@ impl Settings {
 /// Each routing, with and without masquerading, for each IP family. The other settings take turns.
 const ALL: [Settings; 14] = [
     Settings::new(MASQUERADE | XDP, Families::Both, 2, false),
-    Settings::new(DIRECT | MASQUERADE | HOST_SOCKETS_ONLY | XDP, Families::Both, 2, true),
+    Settings::new(
+        DIRECT | MASQUERADE | HOST_SOCKETS_ONLY | XDP,
+        Families::Both,
+        2,
+        true,
+    ),
     Settings::new(MASQUERADE, Families::Both, 1, true),
     Settings::new(DIRECT | MASQUERADE, Families::Both, 1, false),
     Settings::new(0, Families::Both, 1, false),
@@ -68,7 +89,12 @@ const ALL: [Settings; 14] = [
     Settings::new(DIRECT | MASQUERADE, Families::Ipv4, 1, false),
     Settings::new(0, Families::Ipv4, 0, true),
     Settings::new(DIRECT | XDP, Families::Ipv4, 2, false),
-    Settings::new(MASQUERADE | XDP | NodeConfig::GENEVE, Families::Ipv6, 1, false),
+    Settings::new(
+        MASQUERADE | XDP | NodeConfig::GENEVE,
+        Families::Ipv6,
+        1,
+        false,
+    ),
     Settings::new(DIRECT | MASQUERADE, Families::Ipv6, 2, false),
     Settings::new(HOST_SOCKETS_ONLY, Families::Ipv6, 0, false),
     Settings::new(DIRECT, Families::Ipv6, 1, true),
@@ -96,15 +122,26 @@ fn assert_programs_load(all: &[Settings], budget: u32) {
             kernel.has(Feature::TcxLinks) && !settings.is_clsact
         );
         let counts = datapath.verified_instructions().unwrap();
-        assert_eq!(counts.len(), if settings.flags & XDP == 0 { 49 } else { 51 });
+        assert_eq!(
+            counts.len(),
+            if settings.flags & XDP == 0 { 49 } else { 51 }
+        );
         println!(
             "{settings:?}: the largest program is {:?}",
             counts.iter().max_by_key(|(_, count)| count).unwrap()
         );
         // XDP does in one program what tc does in five.
-        let budget = |name: &str| if name == "xdp_uplink" { 2 * budget } else { budget };
+        let budget = |name: &str| {
+            if name == "xdp_uplink" {
+                2 * budget
+            } else {
+                budget
+            }
+        };
         assert!(
-            counts.iter().all(|(name, count)| (1..budget(name)).contains(count)),
+            counts
+                .iter()
+                .all(|(name, count)| (1..budget(name)).contains(count)),
             "{settings:?}: {counts:?}"
         );
     }

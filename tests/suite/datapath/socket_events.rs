@@ -37,11 +37,23 @@ fn socket_events_have_the_service_and_the_backend() {
     let (_lab, host) = one_node("calls");
     let mut datapath = open_datapath(&host, Build::Released);
     let local = Ipv4Addr::LOCALHOST;
-    let backend = Backend::new(local.into(), named_server(&host, local, "server").to_be_bytes(), 1);
+    let backend = Backend::new(
+        local.into(),
+        named_server(&host, local, "server").to_be_bytes(),
+        1,
+    );
     let mut events = datapath.take_events().unwrap();
     let mut serve = |protocol, backends: &[Backend]| {
-        let key = ServiceKey { address: SERVICE.into(), port: PORT, protocol, scope: ServiceKey::INTERNAL };
-        datapath.services().set(key, ServiceSettings::default(), backends).unwrap();
+        let key = ServiceKey {
+            address: SERVICE.into(),
+            port: PORT,
+            protocol,
+            scope: ServiceKey::INTERNAL,
+        };
+        datapath
+            .services()
+            .set(key, ServiceSettings::default(), backends)
+            .unwrap();
     };
     serve(TCP, &[backend]);
     serve(UDP, &[backend]);
@@ -64,10 +76,20 @@ fn socket_events_have_the_service_and_the_backend() {
         ("send", UDP, false, vec![CALLED]),
         ("send", UDP, true, [vec![CALLED], vec![SHOWN; 11]].concat()),
     ] {
-        events.listen(&Subscription { kinds: &[EventKind::Socket], arrivals, ..ALL_EVENTS }).unwrap();
+        events
+            .listen(&Subscription {
+                kinds: &[EventKind::Socket],
+                arrivals,
+                ..ALL_EVENTS
+            })
+            .unwrap();
         assert_eq!(call(command), answer);
         let events = read_events(&mut events);
-        assert_eq!(events.iter().map(|event| event.point).collect::<Vec<_>>(), points, "{command}");
+        assert_eq!(
+            events.iter().map(|event| event.point).collect::<Vec<_>>(),
+            points,
+            "{command}"
+        );
         for event in &events {
             let SocketEvent { time, socket, .. } = events[0];
             assert!(event.time >= time && time > 0 && socket > 0);
@@ -87,10 +109,16 @@ fn socket_events_have_the_service_and_the_backend() {
     serve(TCP, &[]);
     assert_eq!(call("connect"), "ConnectionRefused");
     let refused = read_events(&mut events);
-    let no_backend =
-        SocketTranslation { service: SERVICE.into(), service_port: PORT, ..SocketTranslation::default() };
+    let no_backend = SocketTranslation {
+        service: SERVICE.into(),
+        service_port: PORT,
+        ..SocketTranslation::default()
+    };
     assert_eq!(
-        refused.iter().map(|event| (event.point, event.translation)).collect::<Vec<_>>(),
+        refused
+            .iter()
+            .map(|event| (event.point, event.translation))
+            .collect::<Vec<_>>(),
         [(REFUSED, no_backend)]
     );
 }

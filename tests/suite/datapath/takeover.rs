@@ -10,7 +10,8 @@ use landbridge_bpf_loader::maps::{Direction, Reason};
 use landbridge_lab::requirement::{Requirement, met};
 
 use super::fixture::{
-    Mesh, arrives, connect, echo_server, is_lost, options, options_at, udp, version_folder, wait_until,
+    Mesh, arrives, connect, echo_server, is_lost, options, options_at, udp, version_folder,
+    wait_until,
 };
 
 /// The command for a second process of this binary: pins, cgroup, addresses, and the interface of a pod.
@@ -55,10 +56,19 @@ fn another_process_takes_over_under_traffic() {
         for _ in 0..3 {
             let start = rounds.load(Ordering::Relaxed);
             let mut command = host.command(env::current_exe().unwrap()).unwrap();
-            let output =
-                command.args(["--exact", TEST, "--nocapture"]).env(COMMAND, &arguments).output().unwrap();
-            assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-            wait_until("traffic continues", || rounds.load(Ordering::Relaxed) > start + 100);
+            let output = command
+                .args(["--exact", TEST, "--nocapture"])
+                .env(COMMAND, &arguments)
+                .output()
+                .unwrap();
+            assert!(
+                output.status.success(),
+                "{}",
+                String::from_utf8_lossy(&output.stderr)
+            );
+            wait_until("traffic continues", || {
+                rounds.load(Ordering::Relaxed) > start + 100
+            });
         }
         done.store(true, Ordering::Relaxed);
     });
@@ -68,18 +78,28 @@ fn another_process_takes_over_under_traffic() {
         .counts()
         .unwrap()
         .iter()
-        .filter(|(reason, direction, _)| (*reason, *direction) == (Reason::FORWARDED, Direction::Egress))
+        .filter(|(reason, direction, _)| {
+            (*reason, *direction) == (Reason::FORWARDED, Direction::Egress)
+        })
         .map(|(_, _, count)| count.packets)
         .sum();
     let sent = rounds.load(Ordering::Relaxed);
-    assert!(after - before >= sent, "{sent} rounds and {} packets", after - before);
+    assert!(
+        after - before >= sent,
+        "{sent} rounds and {} packets",
+        after - before
+    );
     assert!(
         after - before < 4 * sent + 1000,
         "one program at each hook counts, not several: {sent} {}",
         after - before
     );
-    let drops: Vec<_> =
-        datapath.counts().unwrap().into_iter().filter(|(reason, ..)| *reason != Reason::FORWARDED).collect();
+    let drops: Vec<_> = datapath
+        .counts()
+        .unwrap()
+        .into_iter()
+        .filter(|(reason, ..)| *reason != Reason::FORWARDED)
+        .collect();
     assert_eq!(drops, []);
 }
 
@@ -104,7 +124,11 @@ fn removing_the_pins_detaches_all_programs() {
     if !met(&[Requirement::Namespaces, Requirement::Ebpf]) {
         return;
     }
-    let Mesh { lab: _lab, a, b: _b } = Mesh::start("removed", 1);
+    let Mesh {
+        lab: _lab,
+        a,
+        b: _b,
+    } = Mesh::start("removed", 1);
     let (host, pod) = (a.host.clone(), a.pods[0].clone());
     // Without programs, a pod can use any address.
     super::fixture::ip(&pod.host, "addr add 10.1.1.99/32 dev eth0\n");
@@ -115,7 +139,10 @@ fn removing_the_pins_detaches_all_programs() {
             pod.interface, pod.interface
         ),
     );
-    let router = udp(&host, super::fixture::v4(host.node_addresses().unwrap().router()));
+    let router = udp(
+        &host,
+        super::fixture::v4(host.node_addresses().unwrap().router()),
+    );
     let spoofer = udp(&pod.host, std::net::Ipv4Addr::new(10, 1, 1, 99));
     let pins = options(&host, 1).pins;
     drop(a);
@@ -133,7 +160,9 @@ fn links(pins: &std::path::Path) -> std::collections::BTreeSet<std::path::PathBu
     for place in ["overlay", "cgroup", "endpoints"] {
         for folder in std::fs::read_dir(version_folder(pins).join(place)).unwrap() {
             let files = std::fs::read_dir(folder.unwrap().path()).unwrap();
-            found.extend(files.map(|file| file.unwrap().path().strip_prefix(pins).unwrap().to_owned()));
+            found.extend(
+                files.map(|file| file.unwrap().path().strip_prefix(pins).unwrap().to_owned()),
+            );
         }
     }
     found
@@ -153,8 +182,15 @@ fn a_new_process_completes_an_interrupted_start() {
     let far = udp(&b.pods[0].host, b.pods[0].address);
     let go_on = || {
         let mut datapath = host.inside(|| Datapath::open(&own)).unwrap().unwrap();
-        host.inside(|| datapath.attach_endpoint(&pod.interface)).unwrap().unwrap();
-        assert_eq!(host.inside(|| datapath.attached_endpoints()).unwrap().unwrap(), [pod.interface.as_str()]);
+        host.inside(|| datapath.attach_endpoint(&pod.interface))
+            .unwrap()
+            .unwrap();
+        assert_eq!(
+            host.inside(|| datapath.attached_endpoints())
+                .unwrap()
+                .unwrap(),
+            [pod.interface.as_str()]
+        );
     };
     // Each link is missing once, then all of them, with and without their folders.
     for missing in &all {
@@ -181,13 +217,23 @@ fn a_new_process_completes_an_interrupted_start() {
     let index = super::fixture::interface_index(&host, "lb_vxlan");
     let cgroup = own.cgroup.join("other");
     std::fs::create_dir(&cgroup).unwrap();
-    let moved = landbridge_bpf_loader::DatapathOptions { cgroup: cgroup.clone(), ..own.clone() };
+    let moved = landbridge_bpf_loader::DatapathOptions {
+        cgroup: cgroup.clone(),
+        ..own.clone()
+    };
     drop(host.inside(|| Datapath::open(&moved)).unwrap().unwrap());
     let after = links(&own.pins);
     assert_eq!(after.len(), 16, "the old links are removed: {after:?}");
-    let of_overlay = version_folder("".as_ref()).join(format!("overlay/lb_vxlan@{index}/from_overlay"));
+    let of_overlay =
+        version_folder("".as_ref()).join(format!("overlay/lb_vxlan@{index}/from_overlay"));
     assert!(after.contains(&of_overlay), "{after:?}");
     std::fs::remove_dir(&cgroup).unwrap();
     go_on();
-    assert_eq!(links(&own.pins).iter().filter(|link| all.contains(*link)).count(), 14);
+    assert_eq!(
+        links(&own.pins)
+            .iter()
+            .filter(|link| all.contains(*link))
+            .count(),
+        14
+    );
 }

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use landbridge_bpf_loader::maps::{Address, ConnectionEntry, ConnectionKey, MAX_UPLINKS, NodeConfig, Uplink};
+use landbridge_bpf_loader::maps::{
+    Address, ConnectionEntry, ConnectionKey, MAX_UPLINKS, NodeConfig, Uplink,
+};
 use landbridge_bpf_loader::{Build, MapSizes, Trial};
 use rustix::time::{ClockId, clock_gettime};
 
@@ -42,18 +44,38 @@ pub(super) fn config() -> NodeConfig {
 
 /// The interface that programs run on as an uplink with this masquerading address.
 pub(super) fn uplinks(masquerade: impl Into<Address>) -> [Uplink; MAX_UPLINKS] {
-    Uplink { interface: INTERFACE, masquerade: masquerade.into(), ..Uplink::NONE }.alone()
+    Uplink {
+        interface: INTERFACE,
+        masquerade: masquerade.into(),
+        ..Uplink::NONE
+    }
+    .alone()
 }
 
 /// Loads the programs with a connection map without free slots: all look as if another CPU were writing them.
 pub(super) fn without_room_for_connections(config: NodeConfig) -> Trial {
-    let mut trial = Trial::load(Build::Released, config, &MapSizes { connections: 1, ..SIZES }).unwrap();
-    let taken = ConnectionEntry { expires_at: i32::MAX.cast_unsigned(), ..ConnectionEntry::default() };
+    let mut trial = Trial::load(
+        Build::Released,
+        config,
+        &MapSizes {
+            connections: 1,
+            ..SIZES
+        },
+    )
+    .unwrap();
+    let taken = ConnectionEntry {
+        expires_at: i32::MAX.cast_unsigned(),
+        ..ConnectionEntry::default()
+    };
     // There are a thousand slots, and the hash selects one at random.
     for number in 0..100_000u32 {
         let [a, b, c, d] = number.to_be_bytes();
         let (source_port, destination_port) = ([a, b], [c, d]);
-        let key = ConnectionKey { source_port, destination_port, ..ConnectionKey::default() };
+        let key = ConnectionKey {
+            source_port,
+            destination_port,
+            ..ConnectionKey::default()
+        };
         // Most insertions fail.
         let _ = trial.maps.connections().upsert(&key, &taken);
     }
@@ -63,5 +85,8 @@ pub(super) fn without_room_for_connections(config: NodeConfig) -> Trial {
 /// The monotonic clock, as the programs read it.
 pub(super) fn now() -> Duration {
     let time = clock_gettime(ClockId::Monotonic);
-    Duration::new(time.tv_sec.try_into().unwrap(), time.tv_nsec.try_into().unwrap())
+    Duration::new(
+        time.tv_sec.try_into().unwrap(),
+        time.tv_nsec.try_into().unwrap(),
+    )
 }

@@ -20,7 +20,10 @@ fn word_after(host: &Host, arguments: &str, key: &str) -> String {
     let output = host.run("ip", arguments.split(' ')).unwrap();
     let text = String::from_utf8(output.stdout).unwrap();
     let mut words = text.split_whitespace().skip_while(|word| *word != key);
-    words.nth(1).unwrap_or_else(|| panic!("no {key} in {text}")).to_owned()
+    words
+        .nth(1)
+        .unwrap_or_else(|| panic!("no {key} in {text}"))
+        .to_owned()
 }
 
 #[test]
@@ -33,10 +36,19 @@ fn pods_neither_receive_nor_send_packets_of_a_vlan() {
     let node = mesh.a.host.node_addresses().unwrap().underlay()[0];
     let interface = word_after(&wan, &format!("route get {node}"), "dev");
     let mac = word_after(&mesh.a.host, "link show eth0", "link/ether");
-    let mac: Vec<u8> = mac.split(':').map(|byte| u8::from_str_radix(byte, 16).unwrap()).collect();
+    let mac: Vec<u8> = mac
+        .split(':')
+        .map(|byte| u8::from_str_radix(byte, 16).unwrap())
+        .collect();
 
-    let server = pod.host.inside(|| UdpSocket::bind((pod.address, PORT))).unwrap().unwrap();
-    server.set_read_timeout(Some(std::time::Duration::from_secs(5))).unwrap();
+    let server = pod
+        .host
+        .inside(|| UdpSocket::bind((pod.address, PORT)))
+        .unwrap()
+        .unwrap();
+    server
+        .set_read_timeout(Some(std::time::Duration::from_secs(5)))
+        .unwrap();
     let frame = |text: &[u8]| {
         let mut frame = Ip::new(world()[0], pod.address, UDP).frame(&udp(PORT, PORT, text));
         frame[..mac.len()].copy_from_slice(&mac);
@@ -49,7 +61,9 @@ fn pods_neither_receive_nor_send_packets_of_a_vlan() {
         wan.send_frame(&interface, &tagged).unwrap();
         wan.send_frame(&interface, &frame(b"plain")).unwrap();
         let mut received = [0; 16];
-        let len = server.recv(&mut received).unwrap_or_else(|error| panic!("{error} {}", mesh.a.drops()));
+        let len = server
+            .recv(&mut received)
+            .unwrap_or_else(|error| panic!("{error} {}", mesh.a.drops()));
         assert_eq!(&received[..len], b"plain");
     }
 
@@ -57,6 +71,8 @@ fn pods_neither_receive_nor_send_packets_of_a_vlan() {
     tagged.splice(ADDRESSES_LEN..ADDRESSES_LEN, TAG);
     pod.host.send_frame("eth0", &tagged).unwrap();
     wait_until("the pod's packet is dropped", || {
-        mesh.a.packets(Reason::UNSUPPORTED_PROTOCOL, Direction::Egress) == 1
+        mesh.a
+            .packets(Reason::UNSUPPORTED_PROTOCOL, Direction::Egress)
+            == 1
     });
 }

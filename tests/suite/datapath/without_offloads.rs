@@ -26,7 +26,9 @@ const FEW_TESTS: [&str; 3] = [
 
 #[test]
 fn packets_are_valid_without_offloads() {
-    if env::var_os(WITHOUT_OFFLOADS).is_some() || !met(&[Requirement::Namespaces, Requirement::Ebpf]) {
+    if env::var_os(WITHOUT_OFFLOADS).is_some()
+        || !met(&[Requirement::Namespaces, Requirement::Ebpf])
+    {
         return;
     }
     let (tests, expected) = by_size((&FEW_TESTS[..], FEW_TESTS.len()), (&TESTS, 20));

@@ -9,7 +9,10 @@ const DOUBLING: f64 = 90.0;
 
 /// Returns an SVG picture of the first table. The scale is logarithmic, so that twice as good and half as good are equally long.
 pub(super) fn ratios(page: &str) -> String {
-    let table = page.lines().skip_while(|line| !line.starts_with("|---")).skip(1);
+    let table = page
+        .lines()
+        .skip_while(|line| !line.starts_with("|---"))
+        .skip(1);
     let rows: Vec<Vec<&str>> = table
         .take_while(|line| line.starts_with('|'))
         .map(|line| line.split('|').map(str::trim).collect())
@@ -23,9 +26,15 @@ pub(super) fn ratios(page: &str) -> String {
 "##
     );
     for (number, row) in rows.iter().enumerate() {
-        let [_, what, peer, _, _, ratio, ..] = row[..] else { panic!("{row:?}") };
+        let [_, what, peer, _, _, ratio, ..] = row[..] else {
+            panic!("{row:?}")
+        };
         let length = ratio.parse::<f64>().unwrap().log2() * DOUBLING;
-        let (y, x, width) = ((number + 2) * ROW_HEIGHT - 6, EVEN + length.min(0.0), length.abs());
+        let (y, x, width) = (
+            (number + 2) * ROW_HEIGHT - 6,
+            EVEN + length.min(0.0),
+            length.abs(),
+        );
         let colour = if length < 0.0 { "#f5a623" } else { "#3e63dd" };
         writeln!(
             svg,
@@ -36,5 +45,8 @@ pub(super) fn ratios(page: &str) -> String {
         )
         .unwrap();
     }
-    format!("{svg}<path d=\"M{EVEN} 12V{}\" stroke=\"#60646c\"/>\n</svg>\n", height - 18)
+    format!(
+        "{svg}<path d=\"M{EVEN} 12V{}\" stroke=\"#60646c\"/>\n</svg>\n",
+        height - 18
+    )
 }

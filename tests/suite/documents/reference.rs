@@ -15,15 +15,27 @@ fn name(program: &Path) -> &str {
 }
 
 fn help(program: &Path, words: &[&str], flag: &str) -> String {
-    let output = Command::new(program).args(words).arg(flag).env_clear().output().unwrap();
+    let output = Command::new(program)
+        .args(words)
+        .arg(flag)
+        .env_clear()
+        .output()
+        .unwrap();
     assert!(output.status.success(), "{words:?}: {output:?}");
     let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
-    text.lines().map(str::trim_end).collect::<Vec<_>>().join("\n")
+    text.lines()
+        .map(str::trim_end)
+        .collect::<Vec<_>>()
+        .join("\n")
 }
 
 /// The page of a program without subcommands.
 pub(super) fn flags(program: &Path) -> String {
-    format!("{}\n```text\n{}\n```\n", header(name(program), "`--help`"), help(program, &[], "--help"))
+    format!(
+        "{}\n```text\n{}\n```\n",
+        header(name(program), "`--help`"),
+        help(program, &[], "--help")
+    )
 }
 
 /// The page of a program with all its subcommands. `unlisted`: those that its help does not list as such.
@@ -39,14 +51,22 @@ pub(super) fn commands(program: &Path, unlisted: &[&str]) -> String {
 
 fn command(page: &mut String, program: &Path, words: &[&str]) {
     let (long, short) = (help(program, words, "--help"), help(program, words, "-h"));
-    let description = long.split_once("Usage:").unwrap().0.trim().replace('<', "\\<");
+    let description = long
+        .split_once("Usage:")
+        .unwrap()
+        .0
+        .trim()
+        .replace('<', "\\<");
     let usage = &short[short.find("Usage:").unwrap()..];
     if !words.is_empty() {
         writeln!(page, "\n## {} {}", name(program), words.join(" ")).unwrap();
     }
     writeln!(page, "\n{description}\n\n```text\n{usage}\n```").unwrap();
-    let listed =
-        usage.lines().skip_while(|line| *line != "Commands:").skip(1).take_while(|line| !line.is_empty());
+    let listed = usage
+        .lines()
+        .skip_while(|line| *line != "Commands:")
+        .skip(1)
+        .take_while(|line| !line.is_empty());
     for word in listed.filter_map(|line| line.split_whitespace().next()) {
         if word != "help" && word != name(program) {
             command(page, program, &[words, &[word]].concat());
@@ -71,9 +91,19 @@ pub(super) fn chart_values(values: &str) -> String {
         if let Some((key, default)) = text.split_once(':') {
             path.truncate((line.len() - text.len()) / 2);
             path.push(key);
-            let default = if default.is_empty() { String::new() } else { format!("`{}`", default.trim()) };
+            let default = if default.is_empty() {
+                String::new()
+            } else {
+                format!("`{}`", default.trim())
+            };
             if !default.is_empty() || !comment.is_empty() {
-                writeln!(page, "| `{}` | {default} | {} |", path.join("."), comment.join(" ")).unwrap();
+                writeln!(
+                    page,
+                    "| `{}` | {default} | {} |",
+                    path.join("."),
+                    comment.join(" ")
+                )
+                .unwrap();
             }
         }
         comment.clear();
@@ -97,7 +127,14 @@ pub(super) fn annotations(source: &str) -> String {
     );
     for found in constants {
         let names: Vec<_> = found[3].split('"').skip(1).step_by(2).collect();
-        writeln!(page, "| {} | `{}` | {} |", &found[1], names.join("`<br>`"), &found[2]).unwrap();
+        writeln!(
+            page,
+            "| {} | `{}` | {} |",
+            &found[1],
+            names.join("`<br>`"),
+            &found[2]
+        )
+        .unwrap();
     }
     page
 }

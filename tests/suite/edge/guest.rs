@@ -19,11 +19,22 @@ const WARM_UP: u64 = 1_000_000;
 /// Replaces the cable of node a3 by the one between the two cards of the machine.
 fn connect_by_virtio(lab: &Lab) {
     let (node, switch) = (lab.host("a3").unwrap(), lab.host("a").unwrap());
-    let ([v4, v6], [router, router6]) = (node.addresses().unwrap(), lab.cluster("a").unwrap().router());
+    let ([v4, v6], [router, router6]) = (
+        node.addresses().unwrap(),
+        lab.cluster("a").unwrap().router(),
+    );
     run(&node, "ip link delete eth0");
     let [one, other] = [&node, &switch].map(|host| host.namespace_path().display().to_string());
-    let script = format!("modprobe virtio_net; ip link set eth0 netns {one}; ip link set eth1 netns {other}");
-    assert!(Command::new("sh").args(["-ec", &script]).status().unwrap().success());
+    let script = format!(
+        "modprobe virtio_net; ip link set eth0 netns {one}; ip link set eth1 netns {other}"
+    );
+    assert!(
+        Command::new("sh")
+            .args(["-ec", &script])
+            .status()
+            .unwrap()
+            .success()
+    );
     run(&switch, "ip link set eth1 master br0 up");
     run(
         &node,
@@ -36,11 +47,19 @@ fn connect_by_virtio(lab: &Lab) {
 
 /// Returns the rate of a stream in Mbit/s, and the median round trip of another connection of the sender meanwhile.
 fn measure(sender: &Host, (receiver, address): (&Host, IpAddr)) -> (f64, Duration) {
-    let listener = receiver.inside(|| TcpListener::bind((address, 0))).unwrap().unwrap();
+    let listener = receiver
+        .inside(|| TcpListener::bind((address, 0)))
+        .unwrap()
+        .unwrap();
     let mut bulk = connect(sender, listener.local_addr().unwrap()).unwrap();
     let mut probe = connect(sender, echo_server(receiver, address)).unwrap();
     let (stream, _) = listener.accept().unwrap();
-    let receive = |len| assert_eq!(io::copy(&mut (&stream).take(len), &mut io::sink()).unwrap(), len);
+    let receive = |len| {
+        assert_eq!(
+            io::copy(&mut (&stream).take(len), &mut io::sink()).unwrap(),
+            len
+        )
+    };
     thread::scope(|scope| {
         scope.spawn(|| io::copy(&mut io::repeat(7).take(WARM_UP + MEASURED), &mut bulk).unwrap());
         receive(WARM_UP);
@@ -66,20 +85,42 @@ fn measure(sender: &Host, (receiver, address): (&Host, IpAddr)) -> (f64, Duratio
 
 #[test]
 fn virtio_net_has_xdp_and_pods_are_paced() {
-    if !met(&[Requirement::Namespaces, Requirement::Ebpf, Requirement::Sctp]) {
+    if !met(&[
+        Requirement::Namespaces,
+        Requirement::Ebpf,
+        Requirement::Sctp,
+    ]) {
         return;
     }
     let folder = tempfile::tempdir().unwrap();
     let demo = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/demo/.");
-    assert!(Command::new("cp").args(["-r", demo]).arg(folder.path()).status().unwrap().success());
-    for file in ["a/pods/client-a1.yaml", "b/pods/client-b1.yaml"].map(|name| folder.path().join(name)) {
+    assert!(
+        Command::new("cp")
+            .args(["-r", demo])
+            .arg(folder.path())
+            .status()
+            .unwrap()
+            .success()
+    );
+    for file in
+        ["a/pods/client-a1.yaml", "b/pods/client-b1.yaml"].map(|name| folder.path().join(name))
+    {
         let limited = "metadata:\n  annotations: {kubernetes.io/egress-bandwidth: 10M}\n";
-        fs::write(&file, fs::read_to_string(&file).unwrap().replace("metadata:\n", limited)).unwrap();
+        fs::write(
+            &file,
+            fs::read_to_string(&file)
+                .unwrap()
+                .replace("metadata:\n", limited),
+        )
+        .unwrap();
     }
     let flags = [&XDP_AND_DSR[..], &["--bandwidth-manager"]].concat();
     let edge = Edge::start("virtio", Some(folder.path()), [&flags, &[]], |lab| {
         connect_by_virtio(lab);
-        run(&lab.host("a2").unwrap(), "tc qdisc add dev eth0 root handle 1: pfifo");
+        run(
+            &lab.host("a2").unwrap(),
+            "tc qdisc add dev eth0 root handle 1: pfifo",
+        );
     });
     edge.expect_direct(&[("web-a1", true), ("web-a2", true)]);
     edge.wait_for_status("XDP on virtio-net", |status| {
@@ -89,13 +130,19 @@ fn virtio_net_has_xdp_and_pods_are_paced() {
     println!("{table}");
     assert!(
         table.contains("pacing")
-            && table.contains("token bucket (another program has set the queueing discipline pfifo)")
+            && table
+                .contains("token bucket (another program has set the queueing discipline pfifo)")
     );
 
     edge.connect_clusters("on");
     let (a, b) = (&edge.mesh.a, &edge.mesh.b);
-    let [paced, limited, near, far] =
-        [a.pod("client-a1"), b.pod("client-b1"), a.pod("web-a2"), b.pod("web-b2")].map(Result::unwrap);
+    let [paced, limited, near, far] = [
+        a.pod("client-a1"),
+        b.pod("client-b1"),
+        a.pod("web-a2"),
+        b.pod("web-b2"),
+    ]
+    .map(Result::unwrap);
     for (way, to) in [
         ("tunnel", (near.host(), near.address())),
         ("encrypted", (far.host(), far.address())),
@@ -107,5 +154,9 @@ fn virtio_net_has_xdp_and_pods_are_paced() {
     }
     let (rate, delay) = measure(limited.host(), (far.host(), far.address()));
     println!("token bucket, tunnel: {rate:.2} Mbit/s, round trip {delay:.1?}");
-    assert_eq!(edge.mesh.dropped_packets("a", 162).unwrap(), 0, "TCP slows down without a loss");
+    assert_eq!(
+        edge.mesh.dropped_packets("a", 162).unwrap(),
+        0,
+        "TCP slows down without a loss"
+    );
 }

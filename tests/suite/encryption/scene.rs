@@ -12,7 +12,8 @@ use std::time::Duration;
 use landbridge_demo::Mesh;
 use landbridge_lab::requirement::{Requirement, met};
 use landbridge_lab::{
-    Capture, Flags, Host, LabName, LabSpec, PodWiring, Programs, RunningPod, WAIT_TIMEOUT, frames, wait_until,
+    Capture, Flags, Host, LabName, LabSpec, PodWiring, Programs, RunningPod, WAIT_TIMEOUT, frames,
+    wait_until,
 };
 
 const PUBLIC: &[u8; 8] = b"-public-";
@@ -30,21 +31,28 @@ pub(super) struct Settings<'a> {
 
 impl Default for Settings<'_> {
     fn default() -> Self {
-        Self { flags: Default::default(), has_ipv4: true, of_node: |_, _| Default::default() }
+        Self {
+            flags: Default::default(),
+            has_ipv4: true,
+            of_node: |_, _| Default::default(),
+        }
     }
 }
 
 impl Settings<'_> {
     fn manifest(&self, cluster: u8, number: u8) -> String {
-        let (name, [annotations, more]) =
-            (format!("{}{number}", char::from(b'a' + cluster - 1)), (self.of_node)(cluster, number));
+        let (name, [annotations, more]) = (
+            format!("{}{number}", char::from(b'a' + cluster - 1)),
+            (self.of_node)(cluster, number),
+        );
         let (mut cidrs, mut addresses) = (
             format!("'fd10:{cluster}:{number}::/64'"),
             format!("{{type: InternalIP, address: 'fd30:{cluster}::{number}'}}"),
         );
         if self.has_ipv4 {
             cidrs = format!("10.{cluster}.{number}.0/24, {cidrs}");
-            addresses = format!("{{type: InternalIP, address: 172.30.{cluster}.{number}}}, {addresses}");
+            addresses =
+                format!("{{type: InternalIP, address: 172.30.{cluster}.{number}}}, {addresses}");
         }
         format!(
             "apiVersion: v1\nkind: Node\nmetadata: {{name: {name}, annotations: {{{annotations}}}}}\nspec: {{podCIDRs: [{cidrs}]}}\n\
@@ -76,18 +84,32 @@ pub(super) struct Scene {
 
 impl Scene {
     pub(super) fn start(stem: &str, settings: &Settings<'_>) -> Option<Self> {
-        met(&[Requirement::Namespaces, Requirement::Ebpf, Requirement::Firewall]).then(|| {
+        met(&[
+            Requirement::Namespaces,
+            Requirement::Ebpf,
+            Requirement::Firewall,
+        ])
+        .then(|| {
             let spec = LabSpec::new(LabName::unique(stem).unwrap())
                 .with_clusters(2, 2, 1)
                 .with_pods(PodWiring::Unwired);
-            let spec = if settings.has_ipv4 { spec } else { spec.without_ipv4() };
+            let spec = if settings.has_ipv4 {
+                spec
+            } else {
+                spec.without_ipv4()
+            };
             let unpack = |folder: &Path| Ok(settings.write_manifests(folder)?);
-            let mesh =
-                Mesh::start_with(spec, Programs::beside_this().unwrap(), settings.flags, |_, folder| {
-                    unpack(folder)
-                })
-                .unwrap();
-            Self { mesh, is_secret: Arc::default() }
+            let mesh = Mesh::start_with(
+                spec,
+                Programs::beside_this().unwrap(),
+                settings.flags,
+                |_, folder| unpack(folder),
+            )
+            .unwrap();
+            Self {
+                mesh,
+                is_secret: Arc::default(),
+            }
         })
     }
 
@@ -96,21 +118,41 @@ impl Scene {
     }
 
     pub(super) fn pod(&self, node: &str) -> &RunningPod {
-        let cluster = if node.starts_with('a') { &self.mesh.a } else { &self.mesh.b };
+        let cluster = if node.starts_with('a') {
+            &self.mesh.a
+        } else {
+            &self.mesh.b
+        };
         cluster.pod(&format!("pod-{node}")).unwrap()
     }
 
     pub(super) fn shell(&self, host: &str, script: &str) -> String {
-        let output = self.host(host).run("sh", ["-ec", &format!("PATH=$PATH:/usr/sbin; {script}")]).unwrap();
+        let output = self
+            .host(host)
+            .run("sh", ["-ec", &format!("PATH=$PATH:/usr/sbin; {script}")])
+            .unwrap();
         assert!(output.status.success(), "{script}: {output:?}");
         String::from_utf8(output.stdout).unwrap()
     }
 
     fn try_clusterctl(&self, command: &str, code: i32, text: &str) -> Result<String, String> {
-        let output = self.mesh.clusterctl(&command.split(' ').collect::<Vec<_>>()).unwrap().output().unwrap();
+        let output = self
+            .mesh
+            .clusterctl(&command.split(' ').collect::<Vec<_>>())
+            .unwrap()
+            .output()
+            .unwrap();
         let found = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
-        let found = found.split(' ').filter(|word| !word.is_empty()).collect::<Vec<_>>().join(" ");
-        if found.contains(text) && output.status.code() == Some(code) { Ok(found) } else { Err(found) }
+        let found = found
+            .split(' ')
+            .filter(|word| !word.is_empty())
+            .collect::<Vec<_>>()
+            .join(" ");
+        if found.contains(text) && output.status.code() == Some(code) {
+            Ok(found)
+        } else {
+            Err(found)
+        }
     }
 
     /// Runs a command once, and checks its exit code and a part of its output.
@@ -119,7 +161,10 @@ impl Scene {
         println!("clusterctl {command}");
         match self.try_clusterctl(command, code, text) {
             Ok(found) => found,
-            Err(found) => panic!("{command}: expected {text:?}:\n{found}\n{}", self.mesh.log_tails()),
+            Err(found) => panic!(
+                "{command}: expected {text:?}:\n{found}\n{}",
+                self.mesh.log_tails()
+            ),
         }
     }
 
@@ -133,8 +178,9 @@ impl Scene {
 
     /// How often nodes have found other nodes unreachable.
     pub(super) fn failovers(&self) -> usize {
-        let log =
-            |node| fs::read_to_string(self.mesh.lab.data().join(format!("log/{node}-agent.log"))).unwrap();
+        let log = |node| {
+            fs::read_to_string(self.mesh.lab.data().join(format!("log/{node}-agent.log"))).unwrap()
+        };
         ["a1", "a2", "b1", "b2"]
             .into_iter()
             .map(|node| log(node).matches("node does not reply to probes").count())
@@ -142,43 +188,75 @@ impl Scene {
     }
 
     pub(super) fn capture(&self, host: &str, interface: &str) -> Wire {
-        let file = self.host(host).data_folder().unwrap().join(format!("{interface}.pcap"));
-        Wire { capture: self.host(host).capture(interface, &file).unwrap(), file }
+        let file = self
+            .host(host)
+            .data_folder()
+            .unwrap()
+            .join(format!("{interface}.pcap"));
+        Wire {
+            capture: self.host(host).capture(interface, &file).unwrap(),
+            file,
+        }
     }
 
     /// Connects the pods of two nodes with each IP family.
     pub(super) fn traffic(&self, from: &str, to: &str) -> Traffic {
         let pods = [self.pod(from), self.pod(to)];
         let bind = |pod: &RunningPod, address: IpAddr| {
-            pod.host().inside(|| UdpSocket::bind((address, 0))).unwrap().unwrap()
+            pod.host()
+                .inside(|| UdpSocket::bind((address, 0)))
+                .unwrap()
+                .unwrap()
         };
         let (mut connections, mut sockets) = (Vec::new(), Vec::new());
         for (&own, &other) in pods[0].addresses().iter().zip(pods[1].addresses()) {
-            let server = pods[1].host().inside(|| TcpListener::bind((other, 0))).unwrap().unwrap();
+            let server = pods[1]
+                .host()
+                .inside(|| TcpListener::bind((other, 0)))
+                .unwrap()
+                .unwrap();
             let target = server.local_addr().unwrap();
-            let client =
-                pods[0].host().inside(|| TcpStream::connect_timeout(&target, WAIT_TIMEOUT)).unwrap().unwrap();
+            let client = pods[0]
+                .host()
+                .inside(|| TcpStream::connect_timeout(&target, WAIT_TIMEOUT))
+                .unwrap()
+                .unwrap();
             connections.push([client, server.accept().unwrap().0]);
             sockets.push([bind(pods[0], own), bind(pods[1], other)]);
         }
-        let (is_done, is_secret) = (Arc::new(AtomicBool::new(false)), Arc::clone(&self.is_secret));
+        let (is_done, is_secret) = (
+            Arc::new(AtomicBool::new(false)),
+            Arc::clone(&self.is_secret),
+        );
         let (done, secret) = (Arc::clone(&is_done), Arc::clone(&is_secret));
         // Datagrams do not wait for an answer, so that they also leave while nothing arrives.
         let send = move || {
             while !done.load(Relaxed) {
-                for (from, to) in sockets.iter().flat_map(|[one, other]| [(one, other), (other, one)]) {
+                for (from, to) in sockets
+                    .iter()
+                    .flat_map(|[one, other]| [(one, other), (other, one)])
+                {
                     let to: SocketAddr = to.local_addr().unwrap();
                     let _ = from.send_to(&word(&secret).repeat(4), to);
                 }
                 thread::sleep(PAUSE);
             }
         };
-        Traffic { connections, is_secret, is_done, datagrams: Some(thread::spawn(send)) }
+        Traffic {
+            connections,
+            is_secret,
+            is_done,
+            datagrams: Some(thread::spawn(send)),
+        }
     }
 }
 
 fn word(is_secret: &AtomicBool) -> &'static [u8; 8] {
-    if is_secret.load(Relaxed) { SECRET } else { PUBLIC }
+    if is_secret.load(Relaxed) {
+        SECRET
+    } else {
+        PUBLIC
+    }
 }
 
 /// Long-lived connections, and a steady flow of datagrams in both directions.
@@ -194,12 +272,16 @@ impl Traffic {
     #[track_caller]
     pub(super) fn assert_flows(&self) {
         let sent = word(&self.is_secret).repeat(MESSAGE_WORDS);
-        for (mut from, mut to) in
-            self.connections.iter().flat_map(|[one, other]| [(one, other), (other, one)])
+        for (mut from, mut to) in self
+            .connections
+            .iter()
+            .flat_map(|[one, other]| [(one, other), (other, one)])
         {
             let mut received = vec![0; sent.len()];
             to.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
-            from.write_all(&sent).and_then(|()| to.read_exact(&mut received)).unwrap();
+            from.write_all(&sent)
+                .and_then(|()| to.read_exact(&mut received))
+                .unwrap();
             assert!(received == sent);
         }
     }
@@ -222,7 +304,10 @@ impl Wire {
     /// Whether a packet has these bytes.
     pub(super) fn has<const N: usize>(self, bytes: [u8; N]) -> bool {
         assert!(self.capture.stop().unwrap().packets > 0);
-        frames(&self.file).unwrap().iter().any(|frame| frame.windows(N).any(|part| part == bytes))
+        frames(&self.file)
+            .unwrap()
+            .iter()
+            .any(|frame| frame.windows(N).any(|part| part == bytes))
     }
 
     /// Fails if a packet has the secret word, or a fragment of IPv4. Returns whether one has the public word.
@@ -231,10 +316,16 @@ impl Wire {
         let summary = self.capture.stop().unwrap();
         assert!(summary.packets > 100 && summary.missed == 0, "{summary:?}");
         let frames = frames(&self.file).unwrap();
-        let with = |word: &[u8; 8]| frames.iter().find(|frame| frame.windows(8).any(|part| part == word));
+        let with = |word: &[u8; 8]| {
+            frames
+                .iter()
+                .find(|frame| frame.windows(8).any(|part| part == word))
+        };
         assert_eq!(with(SECRET), None);
         assert_eq!(
-            frames.iter().find(|frame| frame[12..14] == [8, 0] && frame[20] & 0x20 != 0),
+            frames
+                .iter()
+                .find(|frame| frame[12..14] == [8, 0] && frame[20] & 0x20 != 0),
             None,
             "more fragments"
         );

@@ -24,7 +24,9 @@ fn service(cluster: u8) -> String {
 /// Sends several packets of the full size from `client` through `target` to port 80 of `server`, and back.
 fn echo(client: &Host, target: SocketAddr, server: &Host) -> io::Result<()> {
     let listener = server.inside(|| TcpListener::bind("0.0.0.0:80")).unwrap()?;
-    let near = client.inside(|| TcpStream::connect_timeout(&target, PATIENCE)).unwrap()?;
+    let near = client
+        .inside(|| TcpStream::connect_timeout(&target, PATIENCE))
+        .unwrap()?;
     listener.set_nonblocking(true)?;
     let (far, _) = wait_until("the connection to arrive", || listener.accept().ok());
     let sent = SECRET.repeat(1000);
@@ -39,22 +41,39 @@ fn echo(client: &Host, target: SocketAddr, server: &Host) -> io::Result<()> {
 fn datagram(client: &Host, target: SocketAddr, server: &Host, payload: &[u8]) -> io::Result<()> {
     let receiver = server.inside(|| UdpSocket::bind(target)).unwrap()?;
     receiver.set_read_timeout(Some(PATIENCE))?;
-    client.inside(|| UdpSocket::bind("0.0.0.0:0")).unwrap()?.send_to(payload, target)?;
+    client
+        .inside(|| UdpSocket::bind("0.0.0.0:0"))
+        .unwrap()?
+        .send_to(payload, target)?;
     receiver.recv(&mut [0]).map(drop)
 }
 
 impl Scene {
     fn assert_all_ways_work(&self, after: &str) {
-        let (near, far, pod) = (self.pod("a2").host(), self.pod("b2").host(), self.pod("b2").address());
+        let (near, far, pod) = (
+            self.pod("a2").host(),
+            self.pod("b2").host(),
+            self.pod("b2").address(),
+        );
         let at = |address: &str| address.parse().unwrap();
         let name = query("a-secret-name.example.com", true).unwrap();
         let ways: [(&str, &dyn Fn() -> io::Result<()>); 6] = [
             ("a global service", &|| echo(near, at("10.96.1.1:80"), far)),
-            ("a node port", &|| echo(&self.host("wan"), at("172.30.1.2:30080"), far)),
-            ("node to pod", &|| echo(&self.host("a2"), (pod, 80).into(), far)),
-            ("pod to node", &|| echo(near, at("172.30.2.2:80"), &self.host("b2"))),
-            ("fragments", &|| datagram(near, (pod, 7000).into(), far, &SECRET.repeat(1000))),
-            ("the DNS proxy", &|| datagram(self.pod("a1").host(), (pod, 53).into(), far, &name)),
+            ("a node port", &|| {
+                echo(&self.host("wan"), at("172.30.1.2:30080"), far)
+            }),
+            ("node to pod", &|| {
+                echo(&self.host("a2"), (pod, 80).into(), far)
+            }),
+            ("pod to node", &|| {
+                echo(near, at("172.30.2.2:80"), &self.host("b2"))
+            }),
+            ("fragments", &|| {
+                datagram(near, (pod, 7000).into(), far, &SECRET.repeat(1000))
+            }),
+            ("the DNS proxy", &|| {
+                datagram(self.pod("a1").host(), (pod, 53).into(), far, &name)
+            }),
         ];
         for (way, works) in ways {
             wait_until(&format!("{way} to work after {after}"), works);
@@ -64,27 +83,45 @@ impl Scene {
 
 #[test]
 fn every_way_is_encrypted_whatever_happens_to_a_node() {
-    let Some(mut scene) = Scene::start("ways", &Settings::default()) else { return };
+    let Some(mut scene) = Scene::start("ways", &Settings::default()) else {
+        return;
+    };
     scene.mesh.a.apply("web.yaml", &service(1)).unwrap();
     scene.mesh.b.apply("web.yaml", &service(2)).unwrap();
     scene.mesh.a.apply("names.yaml", NAMES).unwrap();
-    wait_until("the proxy", || scene.host("a1").find_process("landbridge-proxy"));
+    wait_until("the proxy", || {
+        scene.host("a1").find_process("landbridge-proxy")
+    });
     let wire = scene.capture("wan", "b");
     scene.encrypt("");
     scene.assert_all_ways_work("connecting");
     // Until the agent has noticed it, there may be fragments.
     for node in ["a2", "b2"] {
         scene.shell(node, "ip link set lb_wg mtu 1000");
-        let link = || scene.host(node).run("ip", ["link", "show", "lb_wg", "up"]).unwrap().stdout;
-        wait_until("the MTU to return", || String::from_utf8_lossy(&link()).contains(" mtu 14"));
+        let link = || {
+            scene
+                .host(node)
+                .run("ip", ["link", "show", "lb_wg", "up"])
+                .unwrap()
+                .stdout
+        };
+        wait_until("the MTU to return", || {
+            String::from_utf8_lossy(&link()).contains(" mtu 14")
+        });
     }
     scene.assert_all_ways_work("the device got another MTU");
     assert!(!wire.has(*SECRET));
     let wire = scene.capture("wan", "b");
     for (trouble, script) in [
-        ("strict reverse path filters", "for f in /proc/sys/net/ipv4/conf/*/rp_filter; do echo 1 >$f; done"),
+        (
+            "strict reverse path filters",
+            "for f in /proc/sys/net/ipv4/conf/*/rp_filter; do echo 1 >$f; done",
+        ),
         ("the device was set down", "ip link set lb_wg down"),
-        ("a network manager removed the rules", "ip rule flush; ip rule add pref 32766 lookup main"),
+        (
+            "a network manager removed the rules",
+            "ip rule flush; ip rule add pref 32766 lookup main",
+        ),
         (
             "the uplink lost its link",
             "route=$(ip route show default); ip link set eth0 down; ip link set eth0 up; ip route replace $route",
@@ -95,8 +132,15 @@ fn every_way_is_encrypted_whatever_happens_to_a_node() {
         }
         scene.assert_all_ways_work(trouble);
     }
-    let keys = scene.host("a2").data_folder().unwrap().join("agent/wireguard-keys.json");
-    for (trouble, script) in [("a new disk", "rm"), ("a damaged key", "truncate --size=20")] {
+    let keys = scene
+        .host("a2")
+        .data_folder()
+        .unwrap()
+        .join("agent/wireguard-keys.json");
+    for (trouble, script) in [
+        ("a new disk", "rm"),
+        ("a damaged key", "truncate --size=20"),
+    ] {
         scene.shell("a2", &format!("{script} {}", keys.display()));
         scene.mesh.a.restart_agent(1).unwrap();
         scene.assert_all_ways_work(trouble);

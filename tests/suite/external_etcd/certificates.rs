@@ -18,7 +18,12 @@ pub(crate) fn write_certificates(folder: &Path) -> [String; 3] {
         .unwrap()
         .signed_by(&key, &ca)
         .unwrap();
-    [("ca", ca.pem()), ("certificate", certificate.pem()), ("key", key.serialize_pem())].map(|(name, pem)| {
+    [
+        ("ca", ca.pem()),
+        ("certificate", certificate.pem()),
+        ("key", key.serialize_pem()),
+    ]
+    .map(|(name, pem)| {
         fs::write(folder.join(name), pem).unwrap();
         folder.join(name).to_str().unwrap().to_owned()
     })

@@ -22,11 +22,18 @@ const REQUESTS: u32 = 30;
 /// One test with many steps, because the start of two clusters takes minutes under emulation.
 #[test]
 fn connected_clusters_pass_packets() {
-    if !met(&[Requirement::Namespaces, Requirement::Ebpf, Requirement::Sctp]) {
+    if !met(&[
+        Requirement::Namespaces,
+        Requirement::Ebpf,
+        Requirement::Sctp,
+    ]) {
         return;
     }
     let mesh = Mesh::start_connected(LabName::unique("guest").unwrap()).unwrap();
-    println!("Linux {}: clusters a and b are connected", rustix::system::uname().release().to_string_lossy());
+    println!(
+        "Linux {}: clusters a and b are connected",
+        rustix::system::uname().release().to_string_lossy()
+    );
     pods_reach_pods(&mesh);
     a_global_service_has_backends_in_both_clusters(&mesh);
     a_policy_drops_packets(&mesh);
@@ -41,9 +48,17 @@ fn client(mesh: &Mesh) -> &Host {
 }
 
 fn pods_reach_pods(mesh: &Mesh) {
-    for pod in [mesh.a.pod("web-a1"), mesh.a.pod("web-a2"), mesh.b.pod("web-b2")].map(Result::unwrap) {
+    for pod in [
+        mesh.a.pod("web-a1"),
+        mesh.a.pod("web-a2"),
+        mesh.b.pod("web-b2"),
+    ]
+    .map(Result::unwrap)
+    {
         for &address in pod.addresses() {
-            let requests = mesh.send_requests(client(mesh), SocketAddr::new(address, WEB_PORT), 5).unwrap();
+            let requests = mesh
+                .send_requests(client(mesh), SocketAddr::new(address, WEB_PORT), 5)
+                .unwrap();
             println!("pod to pod: {} at {address}: {requests}", pod.name());
             assert_eq!(requests.answered_by(pod.name()), 5);
         }
@@ -53,7 +68,9 @@ fn pods_reach_pods(mesh: &Mesh) {
 fn a_global_service_has_backends_in_both_clusters(mesh: &Mesh) {
     for target in mesh.web_service("a").unwrap() {
         let by_socket = mesh.send_requests(client(mesh), target, REQUESTS).unwrap();
-        let by_packet = mesh.send_requests_outside_cgroup(client(mesh), target, REQUESTS).unwrap();
+        let by_packet = mesh
+            .send_requests_outside_cgroup(client(mesh), target, REQUESTS)
+            .unwrap();
         for (way, requests) in [("sockets", by_socket), ("packets", by_packet)] {
             println!("global service: {target}, translated in {way}: {requests}");
             assert!(requests.failed() == 0 && requests.clusters().len() == 2);
@@ -64,12 +81,22 @@ fn a_global_service_has_backends_in_both_clusters(mesh: &Mesh) {
 fn a_policy_drops_packets(mesh: &Mesh) {
     let vault = SocketAddr::new(mesh.b.pod("vault").unwrap().address(), WEB_PORT);
     let allowed = mesh.send_requests(client(mesh), vault, 5).unwrap();
-    let denied = mesh.send_requests(mesh.b.pod("client-b1").unwrap().host(), vault, 5).unwrap();
-    assert_eq!((allowed.failed(), denied.failed()), (0, 5), "{allowed}; {denied}");
+    let denied = mesh
+        .send_requests(mesh.b.pod("client-b1").unwrap().host(), vault, 5)
+        .unwrap();
+    assert_eq!(
+        (allowed.failed(), denied.failed()),
+        (0, 5),
+        "{allowed}; {denied}"
+    );
     let dropped = wait_until("the drops to be counted", || {
-        mesh.dropped_packets("b", POLICY_DENIED).ok().filter(|dropped| *dropped >= 5)
+        mesh.dropped_packets("b", POLICY_DENIED)
+            .ok()
+            .filter(|dropped| *dropped >= 5)
     });
-    println!("policy: allowed client: {allowed}; other client: {denied}; {dropped} packets dropped");
+    println!(
+        "policy: allowed client: {allowed}; other client: {denied}; {dropped} packets dropped"
+    );
 }
 
 fn a_node_port_reaches_both_clusters(mesh: &Mesh) {
@@ -86,7 +113,9 @@ fn a_node_port_reaches_both_clusters(mesh: &Mesh) {
     for address in mesh.lab.host("a1").unwrap().addresses().unwrap() {
         let target = SocketAddr::new(address, NODE_PORT);
         let send = || mesh.send_requests(&outside, target, REQUESTS).unwrap();
-        wait_until("both clusters to answer at the node port", || send().clusters().len() == 2);
+        wait_until("both clusters to answer at the node port", || {
+            send().clusters().len() == 2
+        });
         let requests = send();
         println!("node port: {target}: {requests}");
         assert_eq!(requests.failed(), 0);
@@ -95,13 +124,20 @@ fn a_node_port_reaches_both_clusters(mesh: &Mesh) {
 
 fn pods_are_masqueraded(mesh: &Mesh) {
     let outside = mesh.lab.host("wan").unwrap();
-    let (node, gateway) =
-        (mesh.lab.host("a1").unwrap().addresses().unwrap(), mesh.lab.cluster("a").unwrap().router());
+    let (node, gateway) = (
+        mesh.lab.host("a1").unwrap().addresses().unwrap(),
+        mesh.lab.cluster("a").unwrap().router(),
+    );
     for (node, gateway) in node.into_iter().zip(gateway) {
-        let listener = outside.inside(|| TcpListener::bind((gateway, 0))).unwrap().unwrap();
+        let listener = outside
+            .inside(|| TcpListener::bind((gateway, 0)))
+            .unwrap()
+            .unwrap();
         let target = listener.local_addr().unwrap();
-        let stream =
-            client(mesh).inside(|| TcpStream::connect_timeout(&target, WAIT_TIMEOUT)).unwrap().unwrap();
+        let stream = client(mesh)
+            .inside(|| TcpStream::connect_timeout(&target, WAIT_TIMEOUT))
+            .unwrap()
+            .unwrap();
         let seen = exchange(stream, &listener);
         println!("masquerading: a server at {gateway} sees the pod as {seen}");
         assert_eq!(seen, node);
@@ -126,15 +162,24 @@ fn exchange(mut client: TcpStream, listener: &TcpListener) -> IpAddr {
 
 /// One-to-one SCTP sockets have the calls of TCP sockets (RFC 6458, section 4), so they use the same types here.
 fn sctp_socket(host: &Host, address: IpAddr) -> OwnedFd {
-    let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
-    let socket = host.inside(|| socket(family, SocketType::STREAM, Some(ipproto::SCTP))).unwrap().unwrap();
+    let family = if address.is_ipv4() {
+        AddressFamily::INET
+    } else {
+        AddressFamily::INET6
+    };
+    let socket = host
+        .inside(|| socket(family, SocketType::STREAM, Some(ipproto::SCTP)))
+        .unwrap()
+        .unwrap();
     set_socket_timeout(&socket, Timeout::Send, Some(Duration::from_secs(2))).unwrap();
     socket
 }
 
 fn sctp_listen(host: &Host, address: IpAddr) -> TcpListener {
     let socket = sctp_socket(host, address);
-    bind(&socket, &SocketAddr::new(address, SCTP_PORT)).and_then(|()| listen(&socket, 8)).unwrap();
+    bind(&socket, &SocketAddr::new(address, SCTP_PORT))
+        .and_then(|()| listen(&socket, 8))
+        .unwrap();
     socket.into()
 }
 
@@ -145,16 +190,23 @@ fn sctp_connect(host: &Host, address: IpAddr) -> io::Result<TcpStream> {
 }
 
 fn sctp_reaches_pods_and_services(mesh: &Mesh) {
-    let (own, server) = (mesh.a.pod("client-a1").unwrap(), mesh.b.pod("web-b2").unwrap());
+    let (own, server) = (
+        mesh.a.pod("client-a1").unwrap(),
+        mesh.b.pod("web-b2").unwrap(),
+    );
     for (&own, &address) in own.addresses().iter().zip(server.addresses()) {
         let listener = sctp_listen(server.host(), address);
-        assert_eq!(exchange(sctp_connect(client(mesh), address).unwrap(), &listener), own);
+        assert_eq!(
+            exchange(sctp_connect(client(mesh), address).unwrap(), &listener),
+            own
+        );
         println!("SCTP: {own} and {address} exchange messages");
     }
 
     let vault = mesh.b.pod("vault").unwrap();
     let listener = sctp_listen(vault.host(), vault.address());
-    let denied = sctp_connect(client(mesh), vault.address()).expect_err("the policy allows only TCP");
+    let denied =
+        sctp_connect(client(mesh), vault.address()).expect_err("the policy allows only TCP");
     // A refusal would come from the pod.
     assert_ne!(denied.kind(), io::ErrorKind::ConnectionRefused);
     let service = format!(
@@ -172,7 +224,11 @@ fn sctp_reaches_pods_and_services(mesh: &Mesh) {
     mesh.b
         .apply(
             "diameter.yaml",
-            &[service.replace(&format!("clusterIP: {SCTP_SERVICE}, "), ""), policy].join("---\n"),
+            &[
+                service.replace(&format!("clusterIP: {SCTP_SERVICE}, "), ""),
+                policy,
+            ]
+            .join("---\n"),
         )
         .unwrap();
     let stream = wait_until("the SCTP service to answer", || {
@@ -183,16 +239,29 @@ fn sctp_reaches_pods_and_services(mesh: &Mesh) {
 }
 
 fn the_service_fails_over(mesh: &Mesh) {
-    let load = mesh.start_load(client(mesh), mesh.web_service("a").unwrap()[0]).unwrap();
-    load.wait_until("both clusters to answer", WAIT_TIMEOUT, |requests| requests.clusters().len() == 2)
+    let load = mesh
+        .start_load(client(mesh), mesh.web_service("a").unwrap()[0])
         .unwrap();
+    load.wait_until("both clusters to answer", WAIT_TIMEOUT, |requests| {
+        requests.clusters().len() == 2
+    })
+    .unwrap();
     let cut = SystemTime::now();
-    mesh.lab.link("b").unwrap().set_both(Impairment::CUT).unwrap();
+    mesh.lab
+        .link("b")
+        .unwrap()
+        .set_both(Impairment::CUT)
+        .unwrap();
     mesh.b.kill().unwrap();
     let settle = |requests: &Requests| requests.time_to_settle(cut, Some("a"), 50);
-    let time = load.wait_until("cluster a to answer all requests", WAIT_TIMEOUT, settle).unwrap();
+    let time = load
+        .wait_until("cluster a to answer all requests", WAIT_TIMEOUT, settle)
+        .unwrap();
     // The last request that failed was sent at this time.
-    let since = load.requests().unwrap().since(cut + time + Duration::from_millis(1));
+    let since = load
+        .requests()
+        .unwrap()
+        .since(cut + time + Duration::from_millis(1));
     println!("failover: {time:.1?} after cluster b died, a answers all requests: {since}");
     assert!(since.failed() == 0 && since.clusters().into_iter().eq(["a"]));
 }

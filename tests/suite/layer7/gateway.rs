@@ -25,9 +25,12 @@ pub(super) fn gateway(port: u16) -> [SocketAddr; 2] {
 }
 
 fn object(kind: &str, name: &str, spec: &Value) -> String {
-    let version = if kind == "Service" { "v1" } else { "gateway.networking.k8s.io/v1" };
-    let metadata =
-        json!({"name": name, "namespace": "shop", "annotations": {"service.cilium.io/global": "true"}});
+    let version = if kind == "Service" {
+        "v1"
+    } else {
+        "gateway.networking.k8s.io/v1"
+    };
+    let metadata = json!({"name": name, "namespace": "shop", "annotations": {"service.cilium.io/global": "true"}});
     json!({"apiVersion": version, "kind": kind, "metadata": metadata, "spec": spec}).to_string()
 }
 
@@ -43,17 +46,26 @@ fn route(kind: &str, listener: &str, mut rule: Value) -> String {
 impl Scene {
     /// Declares a Gateway in cluster a, with a route from port 80 to the global service `mirror`, and waits for it.
     pub(super) fn open_gateway(&self, more_listeners: &[Value]) {
-        let ports = ["TCP", "UDP"]
-            .map(|protocol| json!({"name": protocol.to_lowercase(), "port": PORT, "protocol": protocol}));
+        let ports = ["TCP", "UDP"].map(
+            |protocol| json!({"name": protocol.to_lowercase(), "port": PORT, "protocol": protocol}),
+        );
         for cluster in [&self.mesh.a, &self.mesh.b] {
             cluster
                 .apply(
                     "mirror.yaml",
-                    &object("Service", "mirror", &json!({"selector": {"app": "web"}, "ports": ports})),
+                    &object(
+                        "Service",
+                        "mirror",
+                        &json!({"selector": {"app": "web"}, "ports": ports}),
+                    ),
                 )
                 .unwrap();
         }
-        let listeners = [&[json!({"name": "http", "port": 80, "protocol": "HTTP"})], more_listeners].concat();
+        let listeners = [
+            &[json!({"name": "http", "port": 80, "protocol": "HTTP"})],
+            more_listeners,
+        ]
+        .concat();
         let spec = json!({"gatewayClassName": "landbridge", "addresses": gateway(0).map(|at| json!({"value": at.ip()})), "listeners": listeners});
         let rewrite = json!({"type": "URLRewrite", "urlRewrite": {"path": {"type": "ReplacePrefixMatch", "replacePrefixMatch": "/"}}});
         let route = route(
@@ -63,7 +75,10 @@ impl Scene {
         );
         self.mesh
             .a
-            .apply("gateway.yaml", &[object("Gateway", "door", &spec), route].join("\n---\n"))
+            .apply(
+                "gateway.yaml",
+                &[object("Gateway", "door", &spec), route].join("\n---\n"),
+            )
             .unwrap();
         for to in gateway(80) {
             self.wait_for(OUTSIDE, to, "GET /shop", 200);
@@ -76,9 +91,13 @@ impl Scene {
         let count = |metrics: String| {
             metrics.contains(&format!("destination_cluster=\"{cluster}\",destination_namespace=\"shop\",destination_workload=\"web\""))
         };
-        wait_until(&format!("requests of the Gateway to cluster {cluster}"), || {
-            self.status("client-a1", gateway(80)[0], "GET /shop") == 200 && count(self.metrics("a1"))
-        });
+        wait_until(
+            &format!("requests of the Gateway to cluster {cluster}"),
+            || {
+                self.status("client-a1", gateway(80)[0], "GET /shop") == 200
+                    && count(self.metrics("a1"))
+            },
+        );
     }
 }
 
@@ -92,13 +111,16 @@ pub(super) fn requests_reach_both_clusters(scene: &Scene) {
         );
         assert_eq!(client.ask("GET /shop/x/../a?b").unwrap().body, sent);
         assert_eq!(
-            ["GET /shop/../admin", "GET /shopping"].map(|request| client.ask(request).unwrap().status()),
+            ["GET /shop/../admin", "GET /shopping"]
+                .map(|request| client.ask(request).unwrap().status()),
             [404; 2]
         );
     }
     scene.wait_for_backends("b");
-    let answer =
-        scene.expect("why a/shop/client-a1 shop/landbridge-gateway-door:80 --http GET+/shop", "can connect");
+    let answer = scene.expect(
+        "why a/shop/client-a1 shop/landbridge-gateway-door:80 --http GET+/shop",
+        "can connect",
+    );
     let hops = [
         "shop/door.gateway.a1",
         "HTTPRoute shop/http of Gateway shop/door leads to service shop/mirror:9000",
@@ -108,28 +130,48 @@ pub(super) fn requests_reach_both_clusters(scene: &Scene) {
     scene.mesh.a.delete("gateway.yaml").unwrap();
     wait_until("the Gateway to leave its node", || {
         let names = scene.expect("bpf ipcache list a/a1", "client-a1");
-        if names.contains("door.gateway") { Err(names) } else { Ok(()) }
+        if names.contains("door.gateway") {
+            Err(names)
+        } else {
+            Ok(())
+        }
     });
 }
 
 #[test]
 fn policies_see_the_identity_of_a_gateway() {
-    let Some(scene) = Scene::start("gwpolicy", Flags::default(), "") else { return };
+    let Some(scene) = Scene::start("gwpolicy", Flags::default(), "") else {
+        return;
+    };
     scene.open_gateway(&[]);
     let [to, _] = gateway(80);
     let statuses = |from: &str, request: &str, expected: u16| {
-        wait_until(&format!("only {expected} for {request} from {from}"), || {
-            let found: BTreeSet<_> = (0..8).map(|_| scene.status(from, to, request)).collect();
-            if found == [expected].into() { Ok(()) } else { Err(format!("{found:?}")) }
-        });
+        wait_until(
+            &format!("only {expected} for {request} from {from}"),
+            || {
+                let found: BTreeSet<_> = (0..8).map(|_| scene.status(from, to, request)).collect();
+                if found == [expected].into() {
+                    Ok(())
+                } else {
+                    Err(format!("{found:?}"))
+                }
+            },
+        );
     };
-    let rule = json!([{"fromEntities": ["ingress"], "toPorts": http(&json!([{"path": "/public"}]))}]);
+    let rule =
+        json!([{"fromEntities": ["ingress"], "toPorts": http(&json!([{"path": "/public"}]))}]);
     for cluster in [&scene.mesh.a, &scene.mesh.b] {
-        cluster.apply("ingress.yaml", &policy_with("web", "ingress", &rule)).unwrap();
+        cluster
+            .apply("ingress.yaml", &policy_with("web", "ingress", &rule))
+            .unwrap();
     }
     statuses(OUTSIDE, "GET /shop/admin", 403);
     statuses(OUTSIDE, "GET /shop/public", 200);
-    assert_eq!(scene.status("client-a1", scene.at("web-b1"), "GET /public"), 0, "other pods are no Gateways");
+    assert_eq!(
+        scene.status("client-a1", scene.at("web-b1"), "GET /public"),
+        0,
+        "other pods are no Gateways"
+    );
     let answer = scene.expect(
         "why a/shop/client-a1 shop/landbridge-gateway-door:80 --http GET+/shop/admin",
         "cannot connect",
@@ -138,18 +180,28 @@ fn policies_see_the_identity_of_a_gateway() {
 
     // Its own rules, for both directions.
     let of_gateway = |direction, rules: &Value| {
-        policy_with("door", direction, rules).replace("\"app\"", "\"gateway.networking.k8s.io/gateway-name\"")
+        policy_with("door", direction, rules)
+            .replace("\"app\"", "\"gateway.networking.k8s.io/gateway-name\"")
     };
     let egress = json!([{"toEntities": ["all"], "toPorts": http(&json!([{"method": "GET"}]))}]);
-    scene.mesh.a.apply("egress.yaml", &of_gateway("egress", &egress)).unwrap();
-    statuses(OUTSIDE, "POST /shop/public", 403);
-    statuses(OUTSIDE, "GET /shop/public", 200);
-    let of_shop =
-        json!([{"ports": [{"port": "80"}], "rules": {"http": [{"method": "GET", "path": "/shop/.*"}]}}]);
     scene
         .mesh
         .a
-        .apply("door.yaml", &of_gateway("ingress", &json!([{"fromEntities": ["world"], "toPorts": of_shop}])))
+        .apply("egress.yaml", &of_gateway("egress", &egress))
+        .unwrap();
+    statuses(OUTSIDE, "POST /shop/public", 403);
+    statuses(OUTSIDE, "GET /shop/public", 200);
+    let of_shop = json!([{"ports": [{"port": "80"}], "rules": {"http": [{"method": "GET", "path": "/shop/.*"}]}}]);
+    scene
+        .mesh
+        .a
+        .apply(
+            "door.yaml",
+            &of_gateway(
+                "ingress",
+                &json!([{"fromEntities": ["world"], "toPorts": of_shop}]),
+            ),
+        )
         .unwrap();
     statuses(OUTSIDE, "GET /other", 403);
     statuses(OUTSIDE, "GET /shop/public", 200);
@@ -158,16 +210,20 @@ fn policies_see_the_identity_of_a_gateway() {
 
 /// Opens the Gateways `door` and `hatch`. Each is the backend of the other: for `/loop`, TCP port 7000 and UDP port 7001.
 fn open_loop(scene: &Scene) {
-    let routes = [("HTTP", 80, "TCP"), ("TCP", 7000, "TCP"), ("UDP", 7001, "UDP")];
-    let listeners =
-        routes.map(|(kind, port, _)| json!({"name": kind.to_lowercase(), "port": port, "protocol": kind}));
+    let routes = [
+        ("HTTP", 80, "TCP"),
+        ("TCP", 7000, "TCP"),
+        ("UDP", 7001, "UDP"),
+    ];
+    let listeners = routes.map(
+        |(kind, port, _)| json!({"name": kind.to_lowercase(), "port": port, "protocol": kind}),
+    );
     let ports = routes.map(
         |(kind, port, protocol)| json!({"name": kind.to_lowercase(), "port": port, "protocol": protocol}),
     );
     scene.open_gateway(&listeners[1..]);
     let (door, hatch) = (gateway(0)[0].ip().to_string(), "172.30.1.238");
-    let spec =
-        json!({"gatewayClassName": "landbridge", "addresses": [{"value": hatch}], "listeners": listeners});
+    let spec = json!({"gatewayClassName": "landbridge", "addresses": [{"value": hatch}], "listeners": listeners});
     let mut objects = vec![object("Gateway", "hatch", &spec)];
     for (name, parent, path, next) in [
         ("self", "door", "/self", &*door),
@@ -177,8 +233,14 @@ fn open_loop(scene: &Scene) {
         let slice = json!({"apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice", "addressType": "IPv4",
             "metadata": {"name": name, "namespace": "shop", "labels": {"kubernetes.io/service-name": name}},
             "ports": ports, "endpoints": [{"addresses": [next]}]});
-        objects.extend([object("Service", name, &json!({"ports": ports})), slice.to_string()]);
-        for (kind, port, _) in routes.into_iter().filter(|(kind, ..)| path == "/loop" || *kind == "HTTP") {
+        objects.extend([
+            object("Service", name, &json!({"ports": ports})),
+            slice.to_string(),
+        ]);
+        for (kind, port, _) in routes
+            .into_iter()
+            .filter(|(kind, ..)| path == "/loop" || *kind == "HTTP")
+        {
             let mut rule = json!({"backendRefs": [{"name": name, "port": port}]});
             if kind == "HTTP" {
                 rule["matches"] = json!([{"path": {"value": path}}]);
@@ -191,20 +253,35 @@ fn open_loop(scene: &Scene) {
             ));
         }
     }
-    scene.mesh.a.apply("loop.yaml", &objects.join("\n---\n")).unwrap();
+    scene
+        .mesh
+        .a
+        .apply("loop.yaml", &objects.join("\n---\n"))
+        .unwrap();
 }
 
 #[test]
 fn a_loop_between_gateways_ends_and_spares_the_proxy() {
-    let Some(scene) = Scene::start("gwloop", Flags::default(), "") else { return };
+    let Some(scene) = Scene::start("gwloop", Flags::default(), "") else {
+        return;
+    };
     open_loop(&scene);
     let [to, _] = gateway(80);
     scene.wait_for("client-a1", to, "GET /self", 502);
     scene.wait_for("client-a1", to, "GET /loop", 508);
 
     let proxy = scene.host("a1").find_process("landbridge-proxy").unwrap();
-    let sessions = || fs::read_to_string(format!("/proc/{proxy}/net/udp")).unwrap().lines().count();
-    let client = scene.host("client-a1").inside(|| UdpSocket::bind("0.0.0.0:0")).unwrap().unwrap();
+    let sessions = || {
+        fs::read_to_string(format!("/proc/{proxy}/net/udp"))
+            .unwrap()
+            .lines()
+            .count()
+    };
+    let client = scene
+        .host("client-a1")
+        .inside(|| UdpSocket::bind("0.0.0.0:0"))
+        .unwrap()
+        .unwrap();
     client.send_to(b"round", gateway(7001)[0]).unwrap();
     let rounds = wait_until("the datagram to stop", || {
         let before = sessions();
@@ -214,22 +291,44 @@ fn a_loop_between_gateways_ends_and_spares_the_proxy() {
     assert!(rounds < 100, "{rounds}");
 
     let limit = |files| {
-        let (pid, maximum) = (Pid::from_raw(proxy.cast_signed()), getrlimit(Resource::Nofile).maximum);
-        prlimit(pid, Resource::Nofile, Rlimit { current: Some(files), maximum }).unwrap();
+        let (pid, maximum) = (
+            Pid::from_raw(proxy.cast_signed()),
+            getrlimit(Resource::Nofile).maximum,
+        );
+        prlimit(
+            pid,
+            Resource::Nofile,
+            Rlimit {
+                current: Some(files),
+                maximum,
+            },
+        )
+        .unwrap();
     };
     let mut other = scene.connect("client-a1", to);
     assert_eq!(other.ask("GET /shop").unwrap().status(), 200);
     limit(600);
     assert_eq!(
-        scene.connect("client-a1", gateway(7000)[0]).read().unwrap_err().kind(),
+        scene
+            .connect("client-a1", gateway(7000)[0])
+            .read()
+            .unwrap_err()
+            .kind(),
         ErrorKind::ConnectionReset
     );
 
     // Without any descriptor, a new connection waits.
     limit(0);
     let mut waiting = scene.connect("client-a1", to);
-    waiting.0.get_ref().set_read_timeout(Some(Duration::from_secs(1))).unwrap();
-    assert_eq!(waiting.ask("GET /shop").unwrap_err().kind(), ErrorKind::WouldBlock);
+    waiting
+        .0
+        .get_ref()
+        .set_read_timeout(Some(Duration::from_secs(1)))
+        .unwrap();
+    assert_eq!(
+        waiting.ask("GET /shop").unwrap_err().kind(),
+        ErrorKind::WouldBlock
+    );
     limit(600);
     scene.wait_for("client-a1", to, "GET /shop", 200);
     assert_eq!(other.ask("GET /shop").unwrap().status(), 200);
@@ -237,23 +336,36 @@ fn a_loop_between_gateways_ends_and_spares_the_proxy() {
 
 #[test]
 fn tls_tcp_and_udp_follow_their_routes() {
-    let Some(scene) = Scene::start("gwtls", Flags::default(), "") else { return };
+    let Some(scene) = Scene::start("gwtls", Flags::default(), "") else {
+        return;
+    };
     let apply_secret = |key: Option<&str>, last_year| {
         let mut params = rcgen::CertificateParams::new(["shop.example".to_owned()]).unwrap();
         params.not_after = rcgen::date_time_ymd(last_year, 12, 31);
         let own_key = rcgen::KeyPair::generate().unwrap();
         let certificate = params.self_signed(&own_key).unwrap().pem();
-        let data =
-            json!({"tls.crt": certificate, "tls.key": key.map_or(own_key.serialize_pem(), str::to_owned)});
+        let data = json!({"tls.crt": certificate, "tls.key": key.map_or(own_key.serialize_pem(), str::to_owned)});
         let secret = json!({"apiVersion": "v1", "kind": "Secret", "type": "kubernetes.io/tls", "metadata": {"name": "tls", "namespace": "shop"}, "stringData": data});
-        scene.mesh.a.apply("secret.yaml", &secret.to_string()).unwrap();
+        scene
+            .mesh
+            .a
+            .apply("secret.yaml", &secret.to_string())
+            .unwrap();
         let file = scene.mesh.lab.data().join("ca.crt");
         fs::write(&file, certificate).unwrap();
         file
     };
-    let routes = [("HTTPRoute", "https"), ("TCPRoute", "tcp"), ("UDPRoute", "udp")]
-        .map(|(kind, name)| route(kind, name, json!({})));
-    scene.mesh.a.apply("routes.yaml", &routes.join("\n---\n")).unwrap();
+    let routes = [
+        ("HTTPRoute", "https"),
+        ("TCPRoute", "tcp"),
+        ("UDPRoute", "udp"),
+    ]
+    .map(|(kind, name)| route(kind, name, json!({})));
+    scene
+        .mesh
+        .a
+        .apply("routes.yaml", &routes.join("\n---\n"))
+        .unwrap();
     apply_secret(Some("not-a-key-1234"), 2999);
     scene.open_gateway(&[
         json!({"name": "https", "port": 443, "protocol": "HTTPS", "hostname": "shop.example", "tls": {"certificateRefs": [{"name": "tls"}]}}),
@@ -266,10 +378,16 @@ fn tls_tcp_and_udp_follow_their_routes() {
     );
     assert!(!status.contains("1234"), "{status}");
     apply_secret(None, 1999);
-    scene.expect("status a", "the Gateway certificate in Secret shop/tls has expired");
+    scene.expect(
+        "status a",
+        "the Gateway certificate in Secret shop/tls has expired",
+    );
     // The second one replaces the first.
     for version in ["--http1.1", "--http2"] {
-        let (ca, resolve) = (apply_secret(None, 2999), format!("shop.example:443:{}", gateway(0)[0].ip()));
+        let (ca, resolve) = (
+            apply_secret(None, 2999),
+            format!("shop.example:443:{}", gateway(0)[0].ip()),
+        );
         wait_until("a response with TLS", || {
             let mut curl = scene.host(OUTSIDE).command("curl").unwrap();
             curl.args([
@@ -294,8 +412,11 @@ fn tls_tcp_and_udp_follow_their_routes() {
         });
     }
     let servers = ["web-a1", "web-a2", "web-b1", "web-b2"].map(|pod| {
-        let server =
-            scene.host(pod).inside(|| UdpSocket::bind((Ipv6Addr::UNSPECIFIED, PORT))).unwrap().unwrap();
+        let server = scene
+            .host(pod)
+            .inside(|| UdpSocket::bind((Ipv6Addr::UNSPECIFIED, PORT)))
+            .unwrap()
+            .unwrap();
         server.set_nonblocking(true).unwrap();
         server
     });
@@ -304,13 +425,20 @@ fn tls_tcp_and_udp_follow_their_routes() {
             scene.connect(OUTSIDE, to).ask("GET /x").unwrap().body,
             "GET /x HTTP/1.1\r\nHost: web\r\n\r\n"
         );
-        let client =
-            scene.host(OUTSIDE).inside(|| UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0))).unwrap().unwrap();
-        client.connect(to).and_then(|()| client.set_read_timeout(Some(Duration::from_millis(100)))).unwrap();
+        let client = scene
+            .host(OUTSIDE)
+            .inside(|| UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)))
+            .unwrap()
+            .unwrap();
+        client
+            .connect(to)
+            .and_then(|()| client.set_read_timeout(Some(Duration::from_millis(100))))
+            .unwrap();
         wait_until("a datagram to come back", || {
             let mut buffer = [0; 8];
-            for (server, (len, from)) in
-                servers.iter().filter_map(|server| Some((server, server.recv_from(&mut [0; 8]).ok()?)))
+            for (server, (len, from)) in servers
+                .iter()
+                .filter_map(|server| Some((server, server.recv_from(&mut [0; 8]).ok()?)))
             {
                 server.send_to(&b"pong"[..len], from).unwrap();
             }
@@ -324,7 +452,9 @@ fn tls_tcp_and_udp_follow_their_routes() {
 
 #[test]
 fn a_gateway_outlives_agent_proxy_and_a_cluster() {
-    let Some(mut scene) = Scene::start("gwfaults", Flags::default(), "") else { return };
+    let Some(mut scene) = Scene::start("gwfaults", Flags::default(), "") else {
+        return;
+    };
     scene.open_gateway(&[]);
     scene.wait_for_backends("b");
     let (node, [to, _]) = (scene.host("a1"), gateway(80));
@@ -343,8 +473,9 @@ fn a_gateway_outlives_agent_proxy_and_a_cluster() {
         }
     };
     let successor = thread::scope(|scope| {
-        let clients =
-            [OUTSIDE, "client-a1"].map(|name| scene.host(name)).map(|from| scope.spawn(move || ask(from)));
+        let clients = [OUTSIDE, "client-a1"]
+            .map(|name| scene.host(name))
+            .map(|from| scope.spawn(move || ask(from)));
         let steps = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
             let goes_on = || {
                 let before = answered.load(Relaxed);
@@ -356,9 +487,13 @@ fn a_gateway_outlives_agent_proxy_and_a_cluster() {
             }
             scene.mesh.a.restart_apiserver().unwrap();
             goes_on();
-            let (first, successor) =
-                (node.find_process("landbridge-proxy").unwrap(), start_successor(&node, None, &[]).unwrap());
-            wait_until("the first proxy to end", || !node.processes().contains(&first));
+            let (first, successor) = (
+                node.find_process("landbridge-proxy").unwrap(),
+                start_successor(&node, None, &[]).unwrap(),
+            );
+            wait_until("the first proxy to end", || {
+                !node.processes().contains(&first)
+            });
             goes_on();
             Outage::DeadCluster.begin(&scene.mesh).unwrap();
             goes_on();
@@ -372,16 +507,21 @@ fn a_gateway_outlives_agent_proxy_and_a_cluster() {
     });
 
     // Both end, so that the next agent creates a new namespace.
-    for pid in [node.find_process("landbridge-agent").unwrap(), successor.id()] {
+    for pid in [
+        node.find_process("landbridge-agent").unwrap(),
+        successor.id(),
+    ] {
         kill_process(Pid::from_raw(pid.cast_signed()).unwrap(), Signal::KILL).unwrap();
     }
     scene.mesh.a.restart_agent(0).unwrap();
     wait_until("the Gateway of the node", || {
-        let response =
-            Client::connect(&scene.host("client-a1"), to).and_then(|mut client| client.ask("GET /shop"));
+        let response = Client::connect(&scene.host("client-a1"), to)
+            .and_then(|mut client| client.ask("GET /shop"));
         response.is_ok_and(|response| {
             response.status() == 200
-                && response.header("client").is_some_and(|own| own.starts_with("10.1.1."))
+                && response
+                    .header("client")
+                    .is_some_and(|own| own.starts_with("10.1.1."))
         })
     });
 }

@@ -25,14 +25,37 @@ fn every_way_to_a_pod_passes_its_rules() {
         ("l7direct", &["--routing", "direct"]),
     ];
     for (stem, agents) in modes {
-        let Some(scene) = Scene::start(stem, Flags { agents, apiservers: &[] }, "") else { return };
+        let Some(scene) = Scene::start(
+            stem,
+            Flags {
+                agents,
+                apiservers: &[],
+            },
+            "",
+        ) else {
+            return;
+        };
         scene.mesh.a.apply("mirror.yaml", SERVICE).unwrap();
         let rules = json!([{"toPorts": http(&json!([{"path": "/public"}]))}]);
-        scene.mesh.a.apply("ingress.yaml", &policy_with("web", "ingress", &rules)).unwrap();
-        scene.mesh.a.apply("egress.yaml", &policy("client", "egress", &http(&json!([{}])))).unwrap();
+        scene
+            .mesh
+            .a
+            .apply("ingress.yaml", &policy_with("web", "ingress", &rules))
+            .unwrap();
+        scene
+            .mesh
+            .a
+            .apply(
+                "egress.yaml",
+                &policy("client", "egress", &http(&json!([{}]))),
+            )
+            .unwrap();
         for node in 1..=3 {
             let (pods, node) = (format!("10.1.{node}.0/24"), format!("172.30.1.{node}"));
-            scene.host("wan").run("ip", ["route", "add", &pods, "via", &node]).unwrap();
+            scene
+                .host("wan")
+                .run("ip", ["route", "add", &pods, "via", &node])
+                .unwrap();
         }
         let [service, near, far] = ["10.96.200.1:80", "172.30.1.1:30900", "172.30.1.3:30900"]
             .map(|at| at.parse::<SocketAddr>().unwrap());
@@ -43,7 +66,11 @@ fn every_way_to_a_pod_passes_its_rules() {
             ("a3", scene.at("web-a1")),
             ("client-b1", scene.at("web-a1")),
         ];
-        ways.extend(agents.contains(&"--masquerade=false").then(|| ("wan", scene.at("web-a1"))));
+        ways.extend(
+            agents
+                .contains(&"--masquerade=false")
+                .then(|| ("wan", scene.at("web-a1"))),
+        );
         for server in ["web-a1", "web-a2"] {
             scene.wait_for("client-a1", scene.at(server), "GET /admin", 403);
         }
@@ -56,10 +83,16 @@ fn every_way_to_a_pod_passes_its_rules() {
             for _ in 0..10 {
                 let mut client = scene.connect(from, to);
                 assert!(
-                    client.send(large.as_bytes()).is_ok_and(|response| response.body == large),
+                    client
+                        .send(large.as_bytes())
+                        .is_ok_and(|response| response.body == large),
                     "{stem}: {from} to {to}"
                 );
-                assert_eq!(client.ask("GET /admin").unwrap().status(), 403, "{stem}: {from} to {to}");
+                assert_eq!(
+                    client.ask("GET /admin").unwrap().status(),
+                    403,
+                    "{stem}: {from} to {to}"
+                );
             }
         }
     }
@@ -67,9 +100,15 @@ fn every_way_to_a_pod_passes_its_rules() {
 
 #[test]
 fn no_request_fails_while_agent_and_proxy_are_replaced() {
-    let Some(mut scene) = Scene::start("l7drain", Flags::default(), " --encryption off") else { return };
+    let Some(mut scene) = Scene::start("l7drain", Flags::default(), " --encryption off") else {
+        return;
+    };
     scene.allow(&json!([{"path": "/public"}]));
-    let (client, server, node) = (scene.host("client-a1"), scene.at("web-b1"), scene.host("b1"));
+    let (client, server, node) = (
+        scene.host("client-a1"),
+        scene.at("web-b1"),
+        scene.host("b1"),
+    );
     scene.wait_for("client-a1", server, "GET /admin", 403);
     let signal = |program: &str, signal| {
         let pid = node.find_process(program).unwrap();
@@ -101,22 +140,29 @@ fn no_request_fails_while_agent_and_proxy_are_replaced() {
             signal("landbridge-agent", Signal::KILL);
             goes_on();
             let mut second = start_successor(&node, None, &["--drain-timeout", "3s"]).unwrap();
-            wait_until("the first proxy to end", || !node.processes().contains(&first));
+            wait_until("the first proxy to end", || {
+                !node.processes().contains(&first)
+            });
             scene.mesh.b.restart_agent(0).unwrap();
             // Only an agent that has read its store again starts a proxy.
             scene.allow(&json!([{"path": "/public"}, {"path": "/new"}]));
             scene.wait_for("client-a1", server, "GET /new", 200);
             goes_on();
             let mut socket = Client::connect(&client, server).unwrap();
-            socket.ask("GET /public|Connection: Upgrade|Upgrade: websocket").unwrap();
+            socket
+                .ask("GET /public|Connection: Upgrade|Upgrade: websocket")
+                .unwrap();
             let third = start_successor(&node, None, &[]).unwrap();
-            wait_until("the drain", || second.log().contains("another proxy has taken over"));
+            wait_until("the drain", || {
+                second.log().contains("another proxy has taken over")
+            });
             socket.send(b"still open\r\n\r\n").unwrap();
             assert!(second.wait(WAIT_TIMEOUT).unwrap().success() && socket.read().is_err());
             // As systemd restarts it.
             signal("landbridge-proxy", Signal::TERM);
             wait_until("the agent to start one", || {
-                node.find_process("landbridge-proxy").is_some_and(|pid| pid != third.id())
+                node.find_process("landbridge-proxy")
+                    .is_some_and(|pid| pid != third.id())
             });
             goes_on();
             third
@@ -129,53 +175,108 @@ fn no_request_fails_while_agent_and_proxy_are_replaced() {
     });
 
     let mixed = json!([{"ports": [{"port": "8080"}]}, http(&json!([{"path": "/other"}]))[0]]);
-    scene.mesh.b.apply("ingress.yaml", &policy("web", "ingress", &mixed)).unwrap();
+    scene
+        .mesh
+        .b
+        .apply("ingress.yaml", &policy("web", "ingress", &mixed))
+        .unwrap();
     scene.wait_for("client-a1", server, "GET /other", 200);
     signal("landbridge-agent", Signal::STOP);
     signal("landbridge-proxy", Signal::KILL);
-    wait_until("connections to be dropped", || Client::connect(&client, server).is_err());
-    assert_eq!(scene.status("client-a1", (server.ip(), 8080).into(), "GET /"), 200);
+    wait_until("connections to be dropped", || {
+        Client::connect(&client, server).is_err()
+    });
+    assert_eq!(
+        scene.status("client-a1", (server.ip(), 8080).into(), "GET /"),
+        200
+    );
     signal("landbridge-agent", Signal::CONT);
     scene.wait_for("client-a1", server, "GET /admin", 403);
-    wait_until("the drops to be counted", || scene.mesh.dropped_packets("b", NO_PROXY).unwrap() > 0);
+    wait_until("the drops to be counted", || {
+        scene.mesh.dropped_packets("b", NO_PROXY).unwrap() > 0
+    });
 }
 
 /// On one node, these connections have passed only the rules of the server.
 #[test]
 fn the_first_rule_of_a_client_ends_its_open_connections() {
-    let Some(scene) = Scene::start("l7first", Flags::default(), "") else { return };
+    let Some(scene) = Scene::start("l7first", Flags::default(), "") else {
+        return;
+    };
     scene.allow(&json!([{"path": "/public|/other"}]));
     let server = scene.at("web-a1");
     scene.wait_for("client-a1", server, "GET /admin", 403);
     let [mut client, mut socket] = [(); 2].map(|()| scene.connect("client-a1", server));
     assert_eq!(client.ask("GET /public").unwrap().status(), 200);
-    assert_eq!(socket.ask("GET /public|Connection: Upgrade|Upgrade: websocket").unwrap().status(), 101);
+    assert_eq!(
+        socket
+            .ask("GET /public|Connection: Upgrade|Upgrade: websocket")
+            .unwrap()
+            .status(),
+        101
+    );
     let rules = http(&json!([{"path": "/other"}]));
-    scene.mesh.a.apply("egress.yaml", &policy("client", "egress", &rules)).unwrap();
+    scene
+        .mesh
+        .a
+        .apply("egress.yaml", &policy("client", "egress", &rules))
+        .unwrap();
     scene.wait_for("client-a1", server, "GET /public", 403);
     // They end without another packet of the client.
-    assert_eq!(socket.read().unwrap_err().kind(), std::io::ErrorKind::ConnectionReset);
-    assert_eq!(client.read().unwrap_err().kind(), std::io::ErrorKind::UnexpectedEof);
+    assert_eq!(
+        socket.read().unwrap_err().kind(),
+        std::io::ErrorKind::ConnectionReset
+    );
+    assert_eq!(
+        client.read().unwrap_err().kind(),
+        std::io::ErrorKind::UnexpectedEof
+    );
 }
 
 #[test]
 fn audit_mode_and_open_ports_only_report() {
-    let Some(scene) =
-        Scene::start("l7audit", Flags { agents: &["--policy-audit-mode"], apiservers: &[] }, "")
-    else {
+    let Some(scene) = Scene::start(
+        "l7audit",
+        Flags {
+            agents: &["--policy-audit-mode"],
+            apiservers: &[],
+        },
+        "",
+    ) else {
         return;
     };
-    let open = json!([{"ports": [{"port": PORT.to_string()}]}, http(&json!([{"path": "/public"}]))[0]]);
+    let open =
+        json!([{"ports": [{"port": PORT.to_string()}]}, http(&json!([{"path": "/public"}]))[0]]);
     scene.allow(&json!([{"path": "/public"}]));
-    scene.mesh.a.apply("ingress.yaml", &policy("web", "ingress", &open)).unwrap();
+    scene
+        .mesh
+        .a
+        .apply("ingress.yaml", &policy("web", "ingress", &open))
+        .unwrap();
     for (server, cluster, verdict) in [("web-b1", "b", "AUDIT"), ("web-a1", "a", "FORWARDED")] {
         wait_until("a flow", || {
             let mut client = scene.connect("client-a1", scene.at(server));
-            assert!(client.ask("GET //admin/..%2F").unwrap().body.starts_with("GET //admin/..%2F "));
-            assert_eq!(client.ask("GET /|Connection: Upgrade|Upgrade: other").unwrap().status(), 101);
+            assert!(
+                client
+                    .ask("GET //admin/..%2F")
+                    .unwrap()
+                    .body
+                    .starts_with("GET //admin/..%2F ")
+            );
+            assert_eq!(
+                client
+                    .ask("GET /|Connection: Upgrade|Upgrade: other")
+                    .unwrap()
+                    .status(),
+                101
+            );
             client.send(b"a tunnel\r\n\r\n").unwrap();
             assert_eq!(
-                scene.connect("client-a1", scene.at(server)).send(b"\x01no HTTP\r\n\r\n").unwrap().status(),
+                scene
+                    .connect("client-a1", scene.at(server))
+                    .send(b"\x01no HTTP\r\n\r\n")
+                    .unwrap()
+                    .status(),
                 200
             );
             scene
@@ -188,7 +289,9 @@ fn audit_mode_and_open_ports_only_report() {
         let status = scene.clusterctl("status b").1;
         status
             .lines()
-            .any(|line| line.contains("b1: policies are in audit mode") && !line.contains(" 0 violations"))
+            .any(|line| {
+                line.contains("b1: policies are in audit mode") && !line.contains(" 0 violations")
+            })
             .then_some(())
             .ok_or(status)
     });
@@ -197,15 +300,29 @@ fn audit_mode_and_open_ports_only_report() {
 /// The numbers are those of issues in Cilium's repository.
 #[test]
 fn bad_clients_hurt_no_others() {
-    let Some(scene) = Scene::start("l7bad", Flags::default(), "") else { return };
+    let Some(scene) = Scene::start("l7bad", Flags::default(), "") else {
+        return;
+    };
     scene.allow(&json!([{"path": "/public"}]));
     let server = scene.at("web-a1");
     scene.wait_for("client-a1", server, "GET /admin", 403);
-    let huge = format!("GET /public HTTP/1.1|Host: web|Large: {}||", "x".repeat(100_000));
+    let huge = format!(
+        "GET /public HTTP/1.1|Host: web|Large: {}||",
+        "x".repeat(100_000)
+    );
     for (request, status) in [
-        ("POST /public HTTP/1.1|Host: web|Content-Length: 5|Transfer-Encoding: chunked||0||", 400),
-        ("POST /public HTTP/1.1|Host: web|Transfer-Encoding: chunked|Content-Length: 5||0||", 400),
-        ("POST /public HTTP/1.1|Host: web|Content-Length: 1|Content-Length: 2||ab", 400),
+        (
+            "POST /public HTTP/1.1|Host: web|Content-Length: 5|Transfer-Encoding: chunked||0||",
+            400,
+        ),
+        (
+            "POST /public HTTP/1.1|Host: web|Transfer-Encoding: chunked|Content-Length: 5||0||",
+            400,
+        ),
+        (
+            "POST /public HTTP/1.1|Host: web|Content-Length: 1|Content-Length: 2||ab",
+            400,
+        ),
         ("GET /public HTTP/1.1|Host: web|Host: other||", 400),
         ("GET /public/..%2Fadmin HTTP/1.1|Host: web||", 400),
         (&huge, 431),
@@ -213,20 +330,34 @@ fn bad_clients_hurt_no_others() {
         ("PURGE /public HTTP/1.1|Host: web||", 200),
         ("GET /public HTTP/1.0||", 200),
         // 11672: other upgrades are ignored.
-        ("GET /public HTTP/1.1|Host: web|Connection: Upgrade|Upgrade: TLS/1.2||", 200),
+        (
+            "GET /public HTTP/1.1|Host: web|Connection: Upgrade|Upgrade: TLS/1.2||",
+            200,
+        ),
         // 25032: an error of the server reaches the client at once.
         ("POST /public HTTP/1.1|Host: web|Status: 500||", 500),
     ] {
         let mut client = scene.connect("client-a1", server);
-        let _ = client.0.get_mut().write_all(request.replace('|', "\r\n").as_bytes());
+        let _ = client
+            .0
+            .get_mut()
+            .write_all(request.replace('|', "\r\n").as_bytes());
         let _ = client.0.get_ref().shutdown(Shutdown::Write);
-        assert_eq!(client.read().unwrap().status(), status, "{}", &request[..request.len().min(100)]);
+        assert_eq!(
+            client.read().unwrap().status(),
+            status,
+            "{}",
+            &request[..request.len().min(100)]
+        );
     }
     let mut pipeline = scene.connect("client-a1", server);
     let first = pipeline
         .send(b"GET /admin HTTP/1.1\r\nHost: web\r\n\r\nGET /public HTTP/1.1\r\nHost: web\r\n\r\n")
         .unwrap();
-    assert_eq!([first, pipeline.read().unwrap()].map(|response| response.status()), [403, 200]);
+    assert_eq!(
+        [first, pipeline.read().unwrap()].map(|response| response.status()),
+        [403, 200]
+    );
     assert_eq!(
         scene.status("client-a1", (server.ip(), PORT + 1).into(), "GET /public"),
         503,
@@ -235,18 +366,34 @@ fn bad_clients_hurt_no_others() {
     drop(pipeline);
 
     let maximum = getrlimit(Resource::Nofile).maximum;
-    setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).unwrap();
+    setrlimit(
+        Resource::Nofile,
+        Rlimit {
+            current: maximum,
+            maximum,
+        },
+    )
+    .unwrap();
     let slow = || {
         let mut stream = std::net::TcpStream::connect(server).unwrap();
         let _ = stream.write_all(b"GET /public HTTP/1.1\r\nHost");
         stream
     };
-    let mut slow: Vec<_> = scene.host("client-a1").inside(|| (0..4200).map(|_| slow()).collect()).unwrap();
+    let mut slow: Vec<_> = scene
+        .host("client-a1")
+        .inside(|| (0..4200).map(|_| slow()).collect())
+        .unwrap();
     slow[4199].set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     let ended = slow[4199].read(&mut [0]).map_err(|error| error.kind());
-    assert!(matches!(ended, Ok(0) | Err(std::io::ErrorKind::ConnectionReset)), "{ended:?}");
+    assert!(
+        matches!(ended, Ok(0) | Err(std::io::ErrorKind::ConnectionReset)),
+        "{ended:?}"
+    );
     assert_eq!(scene.status("client-a2", server, "GET /public"), 200);
-    for reason in ["has too many connections through the proxy", "The path is invalid or ambiguous"] {
+    for reason in [
+        "has too many connections through the proxy",
+        "The path is invalid or ambiguous",
+    ] {
         scene.expect("observe a --type l7 --verdict DROPPED --last 1000", reason);
     }
     drop(slow);

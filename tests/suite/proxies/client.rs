@@ -31,16 +31,28 @@ pub(super) struct Client {
 impl Client {
     pub(super) fn start(pod: &Host) -> Self {
         let mut command = pod.command(env::current_exe().unwrap()).unwrap();
-        command.args(["--exact", TEST, "--nocapture"]).env(VARIABLE, "1");
-        let mut process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-        Self { replies: BufReader::new(process.stdout.take().unwrap()), process }
+        command
+            .args(["--exact", TEST, "--nocapture"])
+            .env(VARIABLE, "1");
+        let mut process = command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
+        Self {
+            replies: BufReader::new(process.stdout.take().unwrap()),
+            process,
+        }
     }
 
     fn order(&mut self, order: &str) -> Option<usize> {
         writeln!(self.process.stdin.as_ref().unwrap(), "{order}").unwrap();
         let mut lines = (&mut self.replies).lines().map(Result::unwrap);
         let reply = lines.find_map(|line| Some(line.split_once(PREFIX)?.1.to_owned()));
-        reply.unwrap_or_else(|| panic!("the client ended at {order:?}")).parse().ok()
+        reply
+            .unwrap_or_else(|| panic!("the client ended at {order:?}"))
+            .parse()
+            .ok()
     }
 
     /// Returns the number of a new socket, or `None` if it cannot connect.
@@ -51,7 +63,8 @@ impl Client {
     /// Sends one request. Returns the byte of the answer.
     pub(super) fn ask(&mut self, socket: usize, is_patient: bool) -> Option<u8> {
         let verb = if is_patient { "wait" } else { "glance" };
-        self.order(&format!("{verb} {socket}")).map(|name| name.try_into().unwrap())
+        self.order(&format!("{verb} {socket}"))
+            .map(|name| name.try_into().unwrap())
     }
 
     pub(super) fn close(&mut self, socket: usize) {
@@ -68,7 +81,10 @@ impl Drop for Client {
 
 enum Socket {
     Stream(TcpStream),
-    Datagram { socket: UdpSocket, is_connected: bool },
+    Datagram {
+        socket: UdpSocket,
+        is_connected: bool,
+    },
 }
 
 impl Socket {
@@ -77,12 +93,17 @@ impl Socket {
         if kind == "Tcp" {
             return TcpStream::connect_timeout(&to, PATIENCE).map(Self::Stream);
         }
-        let (socket, is_connected) =
-            (UdpSocket::bind(format!("0.0.0.0:{}", 10_000 + number))?, kind == "ConnectedUdp");
+        let (socket, is_connected) = (
+            UdpSocket::bind(format!("0.0.0.0:{}", 10_000 + number))?,
+            kind == "ConnectedUdp",
+        );
         if is_connected {
             socket.connect(to)?;
         }
-        Ok(Self::Datagram { socket, is_connected })
+        Ok(Self::Datagram {
+            socket,
+            is_connected,
+        })
     }
 
     /// Panics if the application sees another address than `to`.
@@ -91,14 +112,23 @@ impl Socket {
         let from = match self {
             Self::Stream(stream) => {
                 stream.set_read_timeout(Some(timeout))?;
-                stream.write_all(b"?").and_then(|()| stream.read_exact(&mut name))?;
+                stream
+                    .write_all(b"?")
+                    .and_then(|()| stream.read_exact(&mut name))?;
                 stream.peer_addr()?
             }
-            Self::Datagram { socket, is_connected } => {
+            Self::Datagram {
+                socket,
+                is_connected,
+            } => {
                 // The refusal of an earlier request may have come late.
                 socket.take_error()?;
                 socket.set_read_timeout(Some(timeout))?;
-                if *is_connected { socket.send(b"?") } else { socket.send_to(b"?", to) }?;
+                if *is_connected {
+                    socket.send(b"?")
+                } else {
+                    socket.send_to(b"?", to)
+                }?;
                 socket.recv_from(&mut name)?.1
             }
         };
@@ -119,7 +149,10 @@ pub(super) fn run_if_asked() -> bool {
             ("close", Ok(number)) => sockets[number].take().map(|_| number),
             (_, Ok(number)) => {
                 let (socket, to) = sockets[number].as_mut().unwrap();
-                socket.ask(*to, if verb == "wait" { PATIENCE } else { GLANCE }).ok().map(usize::from)
+                socket
+                    .ask(*to, if verb == "wait" { PATIENCE } else { GLANCE })
+                    .ok()
+                    .map(usize::from)
             }
             (kind, Err(_)) => {
                 let to = argument.parse().unwrap();
@@ -129,7 +162,10 @@ pub(super) fn run_if_asked() -> bool {
                 })
             }
         };
-        println!("{PREFIX}{}", reply.map_or_else(String::new, |number| number.to_string()));
+        println!(
+            "{PREFIX}{}",
+            reply.map_or_else(String::new, |number| number.to_string())
+        );
     }
     true
 }

@@ -37,7 +37,13 @@ pub(super) enum Condition {
 }
 
 impl Condition {
-    const ALL: [Self; 5] = [Self::Absent, Self::Ready, Self::NotReady, Self::Terminating, Self::Ending];
+    const ALL: [Self; 5] = [
+        Self::Absent,
+        Self::Ready,
+        Self::NotReady,
+        Self::Terminating,
+        Self::Ending,
+    ];
 
     /// `ready`, `serving` and `terminating` of the endpoint.
     pub(super) const fn flags(self) -> Option<(bool, bool, bool)> {
@@ -84,10 +90,12 @@ impl State {
 
     /// The backends for new sessions: the ready ones, or else those that terminate and still serve.
     pub(super) fn accepting(&self) -> Vec<Backend> {
-        let is_drained = |backend| self.is_drained && matches!(backend, Backend::FarPod | Backend::FarNode);
+        let is_drained =
+            |backend| self.is_drained && matches!(backend, Backend::FarPod | Backend::FarNode);
         let with = |wanted| {
-            let found =
-                self.backends().filter(|(backend, condition)| *condition == wanted && !is_drained(*backend));
+            let found = self
+                .backends()
+                .filter(|(backend, condition)| *condition == wanted && !is_drained(*backend));
             found.map(|(backend, _)| backend).collect::<Vec<_>>()
         };
         Some(with(Condition::Ready))
@@ -106,10 +114,13 @@ impl State {
         let stays = |backend: &Backend| {
             // kube-proxy 1.36 leaves UDP with a backend while that serves, and while no other one does.
             let is_left = is_kube_proxy
-                && (self.conditions[*backend as usize] == Condition::Terminating || accepting.is_empty());
+                && (self.conditions[*backend as usize] == Condition::Terminating
+                    || accepting.is_empty());
             kind == Kind::Tcp || accepting.contains(backend) || is_left
         };
-        before.filter(stays).map_or_else(|| accepting.clone(), |backend| vec![backend])
+        before
+            .filter(stays)
+            .map_or_else(|| accepting.clone(), |backend| vec![backend])
     }
 }
 
@@ -128,13 +139,24 @@ pub(super) fn generate(count: usize, is_landbridge: bool) -> Vec<Step> {
         Step::SetAll(Condition::Ready),
     ];
     for number in 0..count {
-        let condition =
-            if random.u8(..4) == 0 { Condition::Ready } else { random.choice(Condition::ALL).unwrap() };
+        let condition = if random.u8(..4) == 0 {
+            Condition::Ready
+        } else {
+            random.choice(Condition::ALL).unwrap()
+        };
         let backend = random.choice(BACKENDS).unwrap();
-        steps.push(if random.u8(..8) == 0 { Step::SetAll(condition) } else { Step::Set(backend, condition) });
+        steps.push(if random.u8(..8) == 0 {
+            Step::SetAll(condition)
+        } else {
+            Step::Set(backend, condition)
+        });
         match number % 12 {
             // A drain of the last backends would be refused.
-            0 => steps.extend([Step::Set(Backend::NearPod, Condition::Ready), Step::Drain, Step::Undrain]),
+            0 => steps.extend([
+                Step::Set(Backend::NearPod, Condition::Ready),
+                Step::Drain,
+                Step::Undrain,
+            ]),
             4 => steps.push(Step::RestartAgent),
             8 => steps.push(Step::RestartApiserver),
             _ => {}

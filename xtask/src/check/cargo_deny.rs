@@ -19,23 +19,31 @@ pub(crate) fn check(report: &mut Report) {
     let program = match program() {
         Ok(program) => program,
         Err(error) => {
-            return report.record("dependencies", || Outcome::Failed(format!("no cargo-deny: {error:#}")));
+            return report.record("dependencies", || {
+                Outcome::Failed(format!("no cargo-deny: {error:#}"))
+            });
         }
     };
     let workspace = workspace::root().join("Cargo.toml");
     let bpf_programs = workspace::bpf_programs_manifest();
     let rules = ["licenses", "bans", "sources"];
-    report.record("dependencies", || stream(deny(&program, &workspace).arg("check").args(rules)));
+    report.record("dependencies", || {
+        stream(deny(&program, &workspace).arg("check").args(rules))
+    });
     report.record("dependencies, bpf/programs", || {
         if !bpf_programs.is_file() {
             return Outcome::Skipped("there is no bpf/programs/Cargo.toml".to_owned());
         }
         // The BPF programs have few dependencies, which do not use all allowed licences.
         stream(
-            deny(&program, &bpf_programs).args(["check", "--allow", "license-not-encountered"]).args(rules),
+            deny(&program, &bpf_programs)
+                .args(["check", "--allow", "license-not-encountered"])
+                .args(rules),
         )
     });
-    report.record("advisories", || check_advisories(&program, &[workspace, bpf_programs]));
+    report.record("advisories", || {
+        check_advisories(&program, &[workspace, bpf_programs])
+    });
 }
 
 /// Finds cargo-deny in the PATH or in the cache. Builds it if it is missing.
@@ -60,7 +68,9 @@ fn program() -> anyhow::Result<PathBuf> {
 fn deny(program: &Path, manifest: &Path) -> Command {
     let mut command = cargo::with_cargo_environment(program);
     command.arg("--locked").arg("--manifest-path").arg(manifest);
-    command.arg("--config").arg(workspace::root().join("deny.toml"));
+    command
+        .arg("--config")
+        .arg(workspace::root().join("deny.toml"));
     command
 }
 
@@ -76,7 +86,8 @@ fn check_advisories(program: &Path, manifests: &[PathBuf]) -> Outcome {
             let last = text.lines().last().unwrap_or_default().trim();
             return Outcome::Skipped(format!("cannot fetch the advisory database: {last}"));
         }
-        let checked = stream(deny(program, manifest).args(["check", "--disable-fetch", "advisories"]));
+        let checked =
+            stream(deny(program, manifest).args(["check", "--disable-fetch", "advisories"]));
         if checked != Outcome::Ok {
             outcome = checked;
         }

@@ -25,7 +25,8 @@ const ROOTS: [&str; 6] = [
 /// Returns a line for each import against the layers.
 pub(super) fn violations(workspace: &Path) -> anyhow::Result<Vec<String>> {
     let read = |path: &Path| {
-        fs::read_to_string(workspace.join(path)).with_context(|| format!("cannot read {}", path.display()))
+        fs::read_to_string(workspace.join(path))
+            .with_context(|| format!("cannot read {}", path.display()))
     };
     let mut lines = Vec::new();
     for root in ROOTS.map(Path::new) {
@@ -35,7 +36,9 @@ pub(super) fn violations(workspace: &Path) -> anyhow::Result<Vec<String>> {
             let file = file.strip_prefix(workspace)?;
             let module = file.strip_prefix(folder)?.with_extension("");
             let module: Vec<_> = module.iter().filter_map(|name| name.to_str()).collect();
-            let code = read(file)?.parse().map_err(|error| anyhow!("{}: {error}", file.display()))?;
+            let code = read(file)?
+                .parse()
+                .map_err(|error| anyhow!("{}: {error}", file.display()))?;
             lines.extend(layers.upward_imports(&module, code).into_iter().map(|(line, used)| {
                 let (file, root, user) = (file.display(), root.display(), module[0]);
                 format!(
@@ -49,7 +52,9 @@ pub(super) fn violations(workspace: &Path) -> anyhow::Result<Vec<String>> {
 
 fn rust_files(folder: &Path) -> anyhow::Result<Vec<PathBuf>> {
     let mut files = Vec::new();
-    for entry in fs::read_dir(folder).with_context(|| format!("cannot list {}", folder.display()))? {
+    for entry in
+        fs::read_dir(folder).with_context(|| format!("cannot list {}", folder.display()))?
+    {
         let path = entry?.path();
         if path.is_dir() {
             files.extend(rust_files(&path)?);
@@ -73,30 +78,47 @@ impl Layers {
         let mut layer_of = BTreeMap::new();
         for (layer, paragraph) in root.split("\n\n").enumerate() {
             let names = paragraph.lines().filter_map(|line| {
-                line.trim_start_matches("pub ").strip_prefix("mod ")?.split_once(';').map(|(name, _)| name)
+                line.trim_start_matches("pub ")
+                    .strip_prefix("mod ")?
+                    .split_once(';')
+                    .map(|(name, _)| name)
             });
             layer_of.extend(names.map(|name| (name.to_owned(), layer)));
         }
         let mut module_of = BTreeMap::new();
-        for export in root.split("\npub use ").skip(1).filter_map(|rest| rest.split(';').next()) {
+        for export in root
+            .split("\npub use ")
+            .skip(1)
+            .filter_map(|rest| rest.split(';').next())
+        {
             let mut words = export.split(|c: char| !c.is_alphanumeric() && c != '_');
             let module = words.next().unwrap_or_default();
             module_of.extend(words.map(|word| (word.to_owned(), module.to_owned())));
         }
-        Self { layer_of, module_of }
+        Self {
+            layer_of,
+            module_of,
+        }
     }
 
     /// Returns the line and the module of each forbidden path in `code`, the file of `module`.
     fn upward_imports(&self, module: &[&str], code: TokenStream) -> Vec<(usize, &str)> {
-        let Some(own_layer) = self.layer_of.get(module[0]).filter(|_| !module.contains(&"tests")) else {
+        let Some(own_layer) = self
+            .layer_of
+            .get(module[0])
+            .filter(|_| !module.contains(&"tests"))
+        else {
             return Vec::new();
         };
-        let upward = names_in_root(code, module.len()).into_iter().filter_map(|name| {
-            let text = name.to_string();
-            let exported = || self.layer_of.get_key_value(self.module_of.get(&text)?);
-            let (used, layer) = self.layer_of.get_key_value(&text).or_else(exported)?;
-            (used != module[0] && layer <= own_layer).then(|| (name.span().start().line, used.as_str()))
-        });
+        let upward = names_in_root(code, module.len())
+            .into_iter()
+            .filter_map(|name| {
+                let text = name.to_string();
+                let exported = || self.layer_of.get_key_value(self.module_of.get(&text)?);
+                let (used, layer) = self.layer_of.get_key_value(&text).or_else(exported)?;
+                (used != module[0] && layer <= own_layer)
+                    .then(|| (name.span().start().line, used.as_str()))
+            });
         upward.collect()
     }
 }
@@ -107,11 +129,17 @@ fn names_in_root(code: TokenStream, depth: usize) -> Vec<Ident> {
     let mut names = Vec::new();
     let mut rest = &tokens[..];
     while let Some(first) = rest.first() {
-        let supers = rest.chunks(3).take_while(|segment| is_segment(segment, "super")).count();
+        let supers = rest
+            .chunks(3)
+            .take_while(|segment| is_segment(segment, "super"))
+            .count();
         let length = match rest {
-            [TokenTree::Ident(keyword), TokenTree::Ident(name), TokenTree::Group(body), ..]
-                if keyword == "mod" =>
-            {
+            [
+                TokenTree::Ident(keyword),
+                TokenTree::Ident(name),
+                TokenTree::Group(body),
+                ..,
+            ] if keyword == "mod" => {
                 if name != "tests" {
                     names.extend(names_in_root(body.stream(), depth + 1));
                 }
@@ -146,9 +174,12 @@ fn first_names(token: &TokenTree) -> Vec<Ident> {
         TokenTree::Ident(name) => vec![name.clone()],
         TokenTree::Group(group) if group.delimiter() == Delimiter::Brace => {
             let tokens: Vec<TokenTree> = group.stream().into_iter().collect();
-            let paths =
-                tokens.split(|token| matches!(token, TokenTree::Punct(comma) if comma.as_char() == ','));
-            paths.filter_map(<[_]>::first).flat_map(first_names).collect()
+            let paths = tokens
+                .split(|token| matches!(token, TokenTree::Punct(comma) if comma.as_char() == ','));
+            paths
+                .filter_map(<[_]>::first)
+                .flat_map(first_names)
+                .collect()
         }
         _ => Vec::new(),
     }
@@ -163,12 +194,21 @@ mod tests {
     fn upward(module: &[&str], code: &str) -> Vec<String> {
         let layers = Layers::parse(ROOT);
         let found = layers.upward_imports(module, code.parse().unwrap());
-        found.into_iter().map(|(line, used)| format!("{line} {used}")).collect()
+        found
+            .into_iter()
+            .map(|(line, used)| format!("{line} {used}"))
+            .collect()
     }
 
     #[test]
     fn a_module_may_use_itself_and_lower_layers() {
-        assert_eq!(upward(&["left", "part"], "use crate::{bottom::top, left}; use super::top;"), [""; 0]);
+        assert_eq!(
+            upward(
+                &["left", "part"],
+                "use crate::{bottom::top, left}; use super::top;"
+            ),
+            [""; 0]
+        );
     }
 
     #[test]
@@ -181,7 +221,11 @@ mod tests {
             "fn f() { println!(\"{}\", crate::top::VALUE); }",
             "mod inner { use super::super::super::top; }",
         ] {
-            assert_eq!(upward(&["left", "part"], &format!("\n{code}")), ["2 top"], "{code}");
+            assert_eq!(
+                upward(&["left", "part"], &format!("\n{code}")),
+                ["2 top"],
+                "{code}"
+            );
         }
     }
 
@@ -192,7 +236,13 @@ mod tests {
 
     #[test]
     fn tests_and_comments_may_name_any_module() {
-        assert_eq!(upward(&["bottom"], "/// See [`crate::top`].\nmod tests { use crate::top; }"), [""; 0]);
+        assert_eq!(
+            upward(
+                &["bottom"],
+                "/// See [`crate::top`].\nmod tests { use crate::top; }"
+            ),
+            [""; 0]
+        );
         assert_eq!(upward(&["bottom", "tests"], "use crate::top;"), [""; 0]);
     }
 }

@@ -30,7 +30,12 @@ impl Report {
 
     /// Returns a line for each check, and one with the totals.
     pub(crate) fn lines(&self) -> Vec<String> {
-        let width = self.checks.iter().map(|(name, ..)| name.len()).max().unwrap_or(0);
+        let width = self
+            .checks
+            .iter()
+            .map(|(name, ..)| name.len())
+            .max()
+            .unwrap_or(0);
         let line = |(name, outcome, took): &(&'static str, Outcome, Duration)| {
             let outcome = match outcome {
                 Outcome::Ok => format!("ok ({:.1} s)", took.as_secs_f64()),
@@ -49,7 +54,10 @@ impl Report {
     }
 
     fn count(&self, wanted: impl Fn(&Outcome) -> bool) -> usize {
-        self.checks.iter().filter(|(_, outcome, _)| wanted(outcome)).count()
+        self.checks
+            .iter()
+            .filter(|(_, outcome, _)| wanted(outcome))
+            .count()
     }
 }
 

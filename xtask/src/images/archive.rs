@@ -18,15 +18,22 @@ pub(super) fn write(
     staging: &Path,
     archive: &Path,
 ) -> anyhow::Result<()> {
-    let layout = Layout { folder: staging.join("layout") };
+    let layout = Layout {
+        folder: staging.join("layout"),
+    };
     fs::create_dir_all(layout.folder.join("blobs/sha256"))?;
-    let platforms = images.iter().map(|(architecture, root)| layout.add_image(*architecture, root));
+    let platforms = images
+        .iter()
+        .map(|(architecture, root)| layout.add_image(*architecture, root));
     let mut platforms = platforms.collect::<anyhow::Result<Vec<_>>>()?;
     let mut entry = if platforms.len() == 1 {
         platforms.remove(0)
     } else {
         let kind = "application/vnd.oci.image.index.v1+json";
-        layout.add_json(&json!({"schemaVersion": 2, "mediaType": kind, "manifests": platforms}), kind)?
+        layout.add_json(
+            &json!({"schemaVersion": 2, "mediaType": kind, "manifests": platforms}),
+            kind,
+        )?
     };
     entry["annotations"] = json!({
         "io.containerd.image.name": format!("localhost/{NAME}:{VERSION}"),
@@ -34,7 +41,10 @@ pub(super) fn write(
     });
     let index = json!({"schemaVersion": 2, "manifests": [entry]});
     fs::write(layout.folder.join("index.json"), index.to_string())?;
-    fs::write(layout.folder.join("oci-layout"), json!({"imageLayoutVersion": "1.0.0"}).to_string())?;
+    fs::write(
+        layout.folder.join("oci-layout"),
+        json!({"imageLayoutVersion": "1.0.0"}).to_string(),
+    )?;
     pack(&layout.folder, archive)
 }
 
@@ -48,9 +58,15 @@ impl Layout {
         let layer = root.with_extension("tar");
         pack(root, &layer)?;
         let diff_id = digest(&layer)?;
-        process::run_quietly(Command::new("gzip").args(["--no-name", "--fast"]).arg(&layer))?;
-        let layer =
-            self.add(&layer.with_extension("tar.gz"), "application/vnd.oci.image.layer.v1.tar+gzip")?;
+        process::run_quietly(
+            Command::new("gzip")
+                .args(["--no-name", "--fast"])
+                .arg(&layer),
+        )?;
+        let layer = self.add(
+            &layer.with_extension("tar.gz"),
+            "application/vnd.oci.image.layer.v1.tar+gzip",
+        )?;
 
         let platform = json!({"architecture": architecture.name(), "os": "linux"});
         let mut config = platform.clone();
@@ -88,13 +104,28 @@ impl Layout {
 /// Packs the content of a folder, without times and owners of this machine.
 fn pack(folder: &Path, archive: &Path) -> anyhow::Result<()> {
     let mut tar = Command::new("tar");
-    tar.args(["--create", "--sort=name", "--mtime=@0", "--owner=0", "--group=0", "--numeric-owner"]);
-    tar.arg("--file").arg(archive).arg("--directory").arg(folder).arg(".");
+    tar.args([
+        "--create",
+        "--sort=name",
+        "--mtime=@0",
+        "--owner=0",
+        "--group=0",
+        "--numeric-owner",
+    ]);
+    tar.arg("--file")
+        .arg(archive)
+        .arg("--directory")
+        .arg(folder)
+        .arg(".");
     process::run_quietly(&mut tar)?;
     Ok(())
 }
 
 fn digest(file: &Path) -> anyhow::Result<String> {
     let output = process::run_quietly(Command::new("sha256sum").arg(file))?;
-    Ok(output.split_whitespace().next().context("sha256sum prints a digest")?.to_owned())
+    Ok(output
+        .split_whitespace()
+        .next()
+        .context("sha256sum prints a digest")?
+        .to_owned())
 }

@@ -33,7 +33,9 @@ pub(crate) fn check_lists(offered: &Offered, update_output: &str) -> anyhow::Res
     match offered {
         Offered::Known(_) => {
             if unreachable {
-                println!("setup: note: apt-get update could not reach all package sources in /etc/apt");
+                println!(
+                    "setup: note: apt-get update could not reach all package sources in /etc/apt"
+                );
             }
             Ok(())
         }
@@ -49,7 +51,15 @@ pub(crate) fn check_lists(offered: &Offered, update_output: &str) -> anyhow::Res
 /// Installs packages without questions and without recommended packages.
 pub(crate) fn install(names: &[String]) -> anyhow::Result<()> {
     let mut command = apt_get();
-    command.args(["-o", DPKG_LOCK_TIMEOUT, "install", "--yes", "--no-install-recommends"]).args(names);
+    command
+        .args([
+            "-o",
+            DPKG_LOCK_TIMEOUT,
+            "install",
+            "--yes",
+            "--no-install-recommends",
+        ])
+        .args(names);
     process::run_quietly(&mut command).map_err(|error| explain(error, "apt-get install"))?;
     Ok(())
 }
@@ -58,7 +68,9 @@ pub(crate) fn install(names: &[String]) -> anyhow::Result<()> {
 pub(crate) fn download(name: &str, folder: &Path) -> anyhow::Result<Vec<PathBuf>> {
     let mut command = apt_get();
     // By default another user runs the download, who has no access to the folder.
-    command.args(["-o", "APT::Sandbox::User=root", "download", name]).current_dir(folder);
+    command
+        .args(["-o", "APT::Sandbox::User=root", "download", name])
+        .current_dir(folder);
     process::run_quietly(&mut command).map_err(|error| explain(error, "apt-get download"))?;
     downloaded(folder)
 }
@@ -75,19 +87,27 @@ impl Release {
         for subfolder in ["lists/partial", "archives/partial", "package"] {
             fs::create_dir_all(folder.join(subfolder)).with_context(context)?;
         }
-        let options =
-            mirror.signed_by.as_ref().map(|keyring| format!("[signed-by={keyring}] ")).unwrap_or_default();
+        let options = mirror
+            .signed_by
+            .as_ref()
+            .map(|keyring| format!("[signed-by={keyring}] "))
+            .unwrap_or_default();
         let source = format!("deb {options}{} {suite} main\n", mirror.uri);
         fs::write(folder.join("sources.list"), source).with_context(context)?;
-        let release = Self { folder: folder.to_owned() };
+        let release = Self {
+            folder: folder.to_owned(),
+        };
         process::run_quietly(apt_get().args(release.options()).arg("update"))?;
         Ok(release)
     }
 
     /// Returns the names of all packages that start with `prefix`.
     pub(crate) fn package_names(&self, prefix: &str) -> anyhow::Result<Vec<String>> {
-        let names =
-            process::run_quietly(Command::new("apt-cache").args(self.options()).args(["pkgnames", prefix]))?;
+        let names = process::run_quietly(
+            Command::new("apt-cache")
+                .args(self.options())
+                .args(["pkgnames", prefix]),
+        )?;
         Ok(names.lines().map(str::to_owned).collect())
     }
 
@@ -95,13 +115,18 @@ impl Release {
     pub(crate) fn download(&self, names: &[impl AsRef<OsStr>]) -> anyhow::Result<Vec<PathBuf>> {
         let package = self.folder.join("package");
         process::run_quietly(
-            apt_get().args(self.options()).arg("download").args(names).current_dir(&package),
+            apt_get()
+                .args(self.options())
+                .arg("download")
+                .args(names)
+                .current_dir(&package),
         )?;
         downloaded(&package)
     }
 
     fn options(&self) -> impl Iterator<Item = String> {
-        let in_folder = |option: &str, file: &str| format!("{option}={}", self.folder.join(file).display());
+        let in_folder =
+            |option: &str, file: &str| format!("{option}={}", self.folder.join(file).display());
         let options = [
             in_folder("Dir::Etc::sourcelist", "sources.list"),
             in_folder("Dir::State::lists", "lists"),
@@ -120,34 +145,56 @@ impl Release {
             "APT::Update::Error-Mode=any".to_owned(),
             "APT::Sandbox::User=root".to_owned(),
         ];
-        options.into_iter().flat_map(|option| ["-o".to_owned(), option])
+        options
+            .into_iter()
+            .flat_map(|option| ["-o".to_owned(), option])
     }
 }
 
 pub(crate) fn unpack(package: &Path, folder: &Path) -> anyhow::Result<()> {
-    process::run_quietly(Command::new("dpkg-deb").arg("--extract").arg(package).arg(folder))?;
+    process::run_quietly(
+        Command::new("dpkg-deb")
+            .arg("--extract")
+            .arg(package)
+            .arg(folder),
+    )?;
     Ok(())
 }
 
 /// Reads the version of a package file.
 pub(crate) fn version_of(package: &Path) -> anyhow::Result<String> {
-    Ok(process::run_quietly(Command::new("dpkg-deb").arg("--field").arg(package).arg("Version"))?)
+    Ok(process::run_quietly(
+        Command::new("dpkg-deb")
+            .arg("--field")
+            .arg(package)
+            .arg("Version"),
+    )?)
 }
 
 fn apt_get() -> Command {
     let mut command = Command::new("apt-get");
     // The output has to be in English, because `looks_unreachable` reads it.
-    command.env("DEBIAN_FRONTEND", "noninteractive").env("LC_ALL", "C.UTF-8");
+    command
+        .env("DEBIAN_FRONTEND", "noninteractive")
+        .env("LC_ALL", "C.UTF-8");
     command.args(["--quiet", "-o", "Dpkg::Use-Pty=0"]);
     command
 }
 
 fn downloaded(folder: &Path) -> anyhow::Result<Vec<PathBuf>> {
     let context = || format!("cannot read {}", folder.display());
-    let files = fs::read_dir(folder).with_context(context)?.flatten().map(|entry| entry.path());
-    let packages: Vec<PathBuf> =
-        files.filter(|file| file.extension().is_some_and(|extension| extension == "deb")).collect();
-    ensure!(!packages.is_empty(), "apt-get download has created no package in {}", folder.display());
+    let files = fs::read_dir(folder)
+        .with_context(context)?
+        .flatten()
+        .map(|entry| entry.path());
+    let packages: Vec<PathBuf> = files
+        .filter(|file| file.extension().is_some_and(|extension| extension == "deb"))
+        .collect();
+    ensure!(
+        !packages.is_empty(),
+        "apt-get download has created no package in {}",
+        folder.display()
+    );
     Ok(packages)
 }
 

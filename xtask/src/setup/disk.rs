@@ -50,16 +50,29 @@ pub(crate) struct DiskShortage {
 pub(crate) fn check(needs: &[Need], disks: &[Disk]) -> Result<(), DiskShortage> {
     for disk in disks {
         let here = disks.iter().filter(|other| other.device == disk.device);
-        let needed =
-            |place| needs.iter().filter(|need| need.place == place).map(|need| need.megabytes).sum::<u64>();
-        let growing: Vec<(&Disk, u64)> =
-            here.map(|other| (other, needed(other.place))).filter(|(_, megabytes)| *megabytes > 0).collect();
+        let needed = |place| {
+            needs
+                .iter()
+                .filter(|need| need.place == place)
+                .map(|need| need.megabytes)
+                .sum::<u64>()
+        };
+        let growing: Vec<(&Disk, u64)> = here
+            .map(|other| (other, needed(other.place)))
+            .filter(|(_, megabytes)| *megabytes > 0)
+            .collect();
         let needed_mb = growing.iter().map(|(_, megabytes)| megabytes).sum();
         let free_mb = disk.free_bytes / 1_000_000;
         if needed_mb > free_mb {
-            let folders: Vec<String> =
-                growing.iter().map(|(disk, _)| disk.folder.display().to_string()).collect();
-            return Err(DiskShortage { folders: folders.join(" and "), needed_mb, free_mb });
+            let folders: Vec<String> = growing
+                .iter()
+                .map(|(disk, _)| disk.folder.display().to_string())
+                .collect();
+            return Err(DiskShortage {
+                folders: folders.join(" and "),
+                needed_mb,
+                free_mb,
+            });
         }
     }
     Ok(())
@@ -76,22 +89,39 @@ mod tests {
             device,
             free_bytes: free_mb * 1_000_000,
         };
-        [disk(Place::System, "/usr", system), disk(Place::Target, "/src/target", target)]
+        [
+            disk(Place::System, "/usr", system),
+            disk(Place::Target, "/src/target", target),
+        ]
     }
 
     #[test]
     fn places_on_the_same_file_system_share_its_space() {
-        let needs =
-            [Need { place: Place::System, megabytes: 1200 }, Need { place: Place::Target, megabytes: 2000 }];
+        let needs = [
+            Need {
+                place: Place::System,
+                megabytes: 1200,
+            },
+            Need {
+                place: Place::Target,
+                megabytes: 2000,
+            },
+        ];
         assert_eq!(check(&needs, &disks((1, 3000), (2, 3000))), Ok(()));
-        let text = check(&needs, &disks((1, 3000), (1, 3000))).unwrap_err().to_string();
-        let expected = "not enough disk space for /usr and /src/target: 3200 MB needed, 3000 MB free;";
+        let text = check(&needs, &disks((1, 3000), (1, 3000)))
+            .unwrap_err()
+            .to_string();
+        let expected =
+            "not enough disk space for /usr and /src/target: 3200 MB needed, 3000 MB free;";
         assert!(text.starts_with(expected), "{text}");
     }
 
     #[test]
     fn a_full_disk_is_fine_if_nothing_is_written_to_it() {
-        let needs = [Need { place: Place::System, megabytes: 1200 }];
+        let needs = [Need {
+            place: Place::System,
+            megabytes: 1200,
+        }];
         assert_eq!(check(&needs, &disks((1, 3000), (2, 0))), Ok(()));
     }
 }

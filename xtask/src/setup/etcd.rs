@@ -38,8 +38,8 @@ pub(crate) fn unpack_newer(mirror: &Mirror, locked: &LockedCache<'_>) -> anyhow:
     for suite in NEWER_SUITES {
         let staging = locked.staging(&format!("etcd-{suite}"))?;
         let names = [packages::ETCD_SERVER, packages::ETCD_CLIENT];
-        let packages =
-            apt::Release::open(mirror, suite, staging.path()).and_then(|release| release.download(&names));
+        let packages = apt::Release::open(mirror, suite, staging.path())
+            .and_then(|release| release.download(&names));
         let unpacked = packages.and_then(|packages| {
             let version = upstream_version(&packages)?;
             if version < OLDEST_WANTED {
@@ -63,7 +63,11 @@ fn reason(error: &anyhow::Error) -> String {
     }
 }
 
-fn unpack(packages: &[PathBuf], staging: &Path, locked: &LockedCache<'_>) -> anyhow::Result<PathBuf> {
+fn unpack(
+    packages: &[PathBuf],
+    staging: &Path,
+    locked: &LockedCache<'_>,
+) -> anyhow::Result<PathBuf> {
     let version = upstream_version(packages)?;
     let tree = staging.join("tree");
     fs::create_dir(&tree).with_context(|| format!("cannot create {}", tree.display()))?;
@@ -79,13 +83,20 @@ fn unpack(packages: &[PathBuf], staging: &Path, locked: &LockedCache<'_>) -> any
 fn upstream_version(packages: &[PathBuf]) -> anyhow::Result<EtcdVersion> {
     let mut versions = packages.iter().map(|package| {
         let version = apt::version_of(package)?;
-        EtcdVersion::parse(&version)
-            .ok_or_else(|| anyhow!("unexpected version of the etcd package: {:?}", version.trim()))
+        EtcdVersion::parse(&version).ok_or_else(|| {
+            anyhow!(
+                "unexpected version of the etcd package: {:?}",
+                version.trim()
+            )
+        })
     });
     let first = versions.next().context("there are no packages")??;
     for other in versions {
         let other = other?;
-        ensure!(other == first, "the packages have different versions, {first} and {other}");
+        ensure!(
+            other == first,
+            "the packages have different versions, {first} and {other}"
+        );
     }
     Ok(first)
 }

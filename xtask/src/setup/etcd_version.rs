@@ -13,7 +13,10 @@ impl EtcdVersion {
     /// Parses a Debian package version, `[epoch:]upstream[+repack][-revision]` (Debian Policy 5.6.12), or an
     /// upstream version alone.
     pub(crate) fn parse(version: &str) -> Option<Self> {
-        let without_epoch = version.trim().split_once(':').map_or(version.trim(), |(_, rest)| rest);
+        let without_epoch = version
+            .trim()
+            .split_once(':')
+            .map_or(version.trim(), |(_, rest)| rest);
         let upstream = without_epoch.split(['-', '+', '~']).next()?;
         let mut numbers = upstream.split('.').map(|number| number.parse::<u32>().ok());
         let parsed = Self(numbers.next()??, numbers.next()??, numbers.next()??);
@@ -43,8 +46,18 @@ mod tests {
 
     #[test]
     fn package_versions_are_reduced_to_the_upstream_version() {
-        for text in ["3.4.23-4+b4", "1:3.4.23-4", "3.4.23+dfsg-1", "3.4.23~rc1-1", "3.4.23\n"] {
-            assert_eq!(EtcdVersion::parse(text), Some(EtcdVersion(3, 4, 23)), "{text}");
+        for text in [
+            "3.4.23-4+b4",
+            "1:3.4.23-4",
+            "3.4.23+dfsg-1",
+            "3.4.23~rc1-1",
+            "3.4.23\n",
+        ] {
+            assert_eq!(
+                EtcdVersion::parse(text),
+                Some(EtcdVersion(3, 4, 23)),
+                "{text}"
+            );
         }
         for text in ["", "3.4", "3.4.x", "3.4.5.6"] {
             assert_eq!(EtcdVersion::parse(text), None, "{text}");

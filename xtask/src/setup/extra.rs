@@ -25,8 +25,16 @@ impl Extra {
         // Containers and virtual machines need the static binary.
         const BUSYBOX: (&str, &str) = ("busybox-static", "busybox");
         match self {
-            Self::Tests => &[("iptables", "iptables"), ("nftables", "nft"), ("systemd", "systemd-analyze")],
-            Self::Guest(_) => &[("qemu-system-x86", "qemu-system-x86_64"), BUSYBOX, ("kmod", "kmod")],
+            Self::Tests => &[
+                ("iptables", "iptables"),
+                ("nftables", "nft"),
+                ("systemd", "systemd-analyze"),
+            ],
+            Self::Guest(_) => &[
+                ("qemu-system-x86", "qemu-system-x86_64"),
+                BUSYBOX,
+                ("kmod", "kmod"),
+            ],
             Self::Browser => &[("chromium", "chromium")],
             Self::Layer7 => &[
                 ("curl", "curl"),
@@ -36,7 +44,11 @@ impl Extra {
             ],
             Self::Kubernetes => &[("runc", "runc"), BUSYBOX],
             // The images of these tests run them in pods.
-            Self::KubernetesTests => &[("bind9-dnsutils", "dig"), ("curl", "curl"), ("netcat-openbsd", "nc")],
+            Self::KubernetesTests => &[
+                ("bind9-dnsutils", "dig"),
+                ("curl", "curl"),
+                ("netcat-openbsd", "nc"),
+            ],
             Self::Programs(module) => module.tools,
         }
     }

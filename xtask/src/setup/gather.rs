@@ -28,13 +28,25 @@ pub(crate) fn gather(cache: &Cache, extras: &[Extra]) -> anyhow::Result<Facts> {
         Distro::Debian { codename } => find_mirror(Path::new("/etc/apt"), codename),
         Distro::DebianLike { .. } | Distro::Other { .. } => None,
     };
-    let present: Vec<Extra> = extras.iter().copied().filter(|extra| extra.is_present(cache)).collect();
+    let present: Vec<Extra> = extras
+        .iter()
+        .copied()
+        .filter(|extra| extra.is_present(cache))
+        .collect();
     let has_apt = !matches!(distro, Distro::Other { .. });
     Ok(Facts {
         is_root: rustix::process::geteuid().is_root(),
-        installed: if has_apt { installed_packages(extras) } else { BTreeSet::new() },
+        installed: if has_apt {
+            installed_packages(extras)
+        } else {
+            BTreeSet::new()
+        },
         offered: Offered::Unknown,
-        commands: if has_apt { BTreeSet::new() } else { commands(extras) },
+        commands: if has_apt {
+            BTreeSet::new()
+        } else {
+            commands(extras)
+        },
         rustc: kernel_rustc(),
         has_rustup: on_path("rustup").next().is_some(),
         has_bpf_linker: has_bpf_linker(cache),
@@ -55,27 +67,47 @@ pub(crate) fn go() -> Option<PathBuf> {
 
 /// Reads which packages apt can install, from the present package lists.
 pub(crate) fn offered_packages(installed: &BTreeSet<String>, extras: &[Extra]) -> Offered {
-    let output = process::query(Command::new("apt-cache").arg("policy").args(packages::all(extras)))
-        .unwrap_or_default();
+    let output = process::query(
+        Command::new("apt-cache")
+            .arg("policy")
+            .args(packages::all(extras)),
+    )
+    .unwrap_or_default();
     let offered = parse_policy(&output);
     // Installed packages are always listed. If there are no others, the package lists are empty.
-    if offered.is_subset(installed) { Offered::Unknown } else { Offered::Known(offered) }
+    if offered.is_subset(installed) {
+        Offered::Unknown
+    } else {
+        Offered::Known(offered)
+    }
 }
 
 fn installed_packages(extras: &[Extra]) -> BTreeSet<String> {
     // The exit code is 1 if a package is unknown, but the output has all others.
     let mut query = Command::new("dpkg-query");
-    query.args(["--show", "--showformat", "${Package} ${db:Status-Status}\n"]).args(packages::all(extras));
-    let output = query.output().map(|output| output.stdout).unwrap_or_default();
+    query
+        .args(["--show", "--showformat", "${Package} ${db:Status-Status}\n"])
+        .args(packages::all(extras));
+    let output = query
+        .output()
+        .map(|output| output.stdout)
+        .unwrap_or_default();
     let mut installed = parse_installed(&String::from_utf8_lossy(&output));
-    if ["node", "npm"].into_iter().all(|program| on_path(program).next().is_some()) {
+    if ["node", "npm"]
+        .into_iter()
+        .all(|program| on_path(program).next().is_some())
+    {
         installed.extend(packages::NODE.map(str::to_owned));
     }
     installed
 }
 
 fn parse_installed(output: &str) -> BTreeSet<String> {
-    output.lines().filter_map(|line| line.strip_suffix(" installed")).map(str::to_owned).collect()
+    output
+        .lines()
+        .filter_map(|line| line.strip_suffix(" installed"))
+        .map(str::to_owned)
+        .collect()
 }
 
 /// Reads the packages with a candidate from the output of `apt-cache policy`.
@@ -85,7 +117,11 @@ fn parse_policy(output: &str) -> BTreeSet<String> {
     for line in output.lines() {
         if let Some(name) = line.strip_suffix(':').filter(|_| !line.starts_with(' ')) {
             package = name;
-        } else if line.trim().strip_prefix("Candidate:").is_some_and(|version| version.trim() != "(none)") {
+        } else if line
+            .trim()
+            .strip_prefix("Candidate:")
+            .is_some_and(|version| version.trim() != "(none)")
+        {
             offered.insert(package.to_owned());
         }
     }
@@ -93,25 +129,36 @@ fn parse_policy(output: &str) -> BTreeSet<String> {
 }
 
 fn commands(extras: &[Extra]) -> BTreeSet<String> {
-    packages::commands(extras).filter(|name| on_path(name).next().is_some()).map(str::to_owned).collect()
+    packages::commands(extras)
+        .filter(|name| on_path(name).next().is_some())
+        .map(str::to_owned)
+        .collect()
 }
 
 pub(super) fn on_path(name: &str) -> impl Iterator<Item = PathBuf> {
-    let folders: Vec<PathBuf> = env::split_paths(&env::var_os("PATH").unwrap_or_default()).collect();
+    let folders: Vec<PathBuf> =
+        env::split_paths(&env::var_os("PATH").unwrap_or_default()).collect();
     let name = name.to_owned();
-    folders.into_iter().map(move |folder| folder.join(&name)).filter(|path| path.is_file())
+    folders
+        .into_iter()
+        .map(move |folder| folder.join(&name))
+        .filter(|path| path.is_file())
 }
 
 fn has_bpf_linker(cache: &Cache) -> bool {
     let in_cache = cache.tools_bin().join("bpf-linker");
-    std::iter::once(in_cache).chain(on_path("bpf-linker")).any(|program| tools::is_bpf_linker(&program))
+    std::iter::once(in_cache)
+        .chain(on_path("bpf-linker"))
+        .any(|program| tools::is_bpf_linker(&program))
 }
 
 /// Finds the versions of etcd or etcdctl in the cache.
 fn etcds(cache: &Cache, program: &str) -> BTreeSet<EtcdVersion> {
     let folders = fs::read_dir(cache.peers()).into_iter().flatten().flatten();
     let complete = folders.filter(|folder| folder.path().join("usr/bin").join(program).is_file());
-    complete.filter_map(|folder| EtcdVersion::from_folder(folder.file_name().to_str()?)).collect()
+    complete
+        .filter_map(|folder| EtcdVersion::from_folder(folder.file_name().to_str()?))
+        .collect()
 }
 
 /// Finds a rustc with the sources of the standard library.
@@ -122,12 +169,16 @@ fn kernel_rustc() -> Option<KernelRustc> {
         .find(|rustc| sysroot_of(rustc).is_some_and(|sysroot| has_library_sources(&sysroot)));
     let rustc = rustc.or_else(|| {
         let toolchains = fs::read_dir(rustup_home()?.join("toolchains")).ok()?;
-        let sysroot =
-            toolchains.flatten().map(|entry| entry.path()).find(|sysroot| has_library_sources(sysroot))?;
+        let sysroot = toolchains
+            .flatten()
+            .map(|entry| entry.path())
+            .find(|sysroot| has_library_sources(sysroot))?;
         Some(sysroot.join("bin/rustc"))
     })?;
     let version = process::query(Command::new(rustc).arg("-vV")).unwrap_or_default();
-    Some(KernelRustc { llvm_major: parse_llvm_major(&version) })
+    Some(KernelRustc {
+        llvm_major: parse_llvm_major(&version),
+    })
 }
 
 /// Whether this is the `rustc` of rustup. It starts slowly, so setup looks at the toolchains instead.
@@ -150,24 +201,35 @@ fn sysroot_of(rustc: &Path) -> Option<PathBuf> {
 }
 
 fn has_library_sources(sysroot: &Path) -> bool {
-    sysroot.join("lib/rustlib/src/rust/library/core/Cargo.toml").is_file()
+    sysroot
+        .join("lib/rustlib/src/rust/library/core/Cargo.toml")
+        .is_file()
         && sysroot.join("bin/cargo").is_file()
 }
 
 /// Reads the LLVM version from the output of `rustc -vV`.
 fn parse_llvm_major(version: &str) -> Option<u32> {
-    let llvm = version.lines().find_map(|line| line.strip_prefix("LLVM version:"))?;
+    let llvm = version
+        .lines()
+        .find_map(|line| line.strip_prefix("LLVM version:"))?;
     llvm.trim().split('.').next()?.parse().ok()
 }
 
 fn find_mirror(apt: &Path, codename: &str) -> Option<Mirror> {
-    let parts =
-        fs::read_dir(apt.join("sources.list.d")).into_iter().flatten().flatten().map(|entry| entry.path());
+    let parts = fs::read_dir(apt.join("sources.list.d"))
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(|entry| entry.path());
     let mut files: Vec<PathBuf> = parts.chain([apt.join("sources.list")]).collect();
     files.sort();
     let contents = |extension: &str| -> Vec<String> {
-        let of_kind = files.iter().filter(|file| file.extension().is_some_and(|found| found == extension));
-        of_kind.filter_map(|file| fs::read_to_string(file).ok()).collect()
+        let of_kind = files
+            .iter()
+            .filter(|file| file.extension().is_some_and(|found| found == extension));
+        of_kind
+            .filter_map(|file| fs::read_to_string(file).ok())
+            .collect()
     };
     apt_sources::find_mirror(&contents("list"), &contents("sources"), codename)
 }
@@ -179,17 +241,28 @@ fn disks(cache: &Cache) -> anyhow::Result<Vec<Disk>> {
         (Place::Target, workspace::target_dir()),
     ];
     places.extend(rustup_home().map(|folder| (Place::Rustup, folder)));
-    places.into_iter().map(|(place, folder)| disk(place, folder)).collect()
+    places
+        .into_iter()
+        .map(|(place, folder)| disk(place, folder))
+        .collect()
 }
 
 fn disk(place: Place, folder: PathBuf) -> anyhow::Result<Disk> {
     // A missing folder will be on the file system of its nearest existing parent.
-    let existing = folder.ancestors().find(|ancestor| ancestor.exists()).unwrap_or(Path::new("/"));
+    let existing = folder
+        .ancestors()
+        .find(|ancestor| ancestor.exists())
+        .unwrap_or(Path::new("/"));
     let context = || format!("cannot read the free space of {}", existing.display());
     let device = fs::metadata(existing).with_context(context)?.dev();
     let space = rustix::fs::statvfs(existing).with_context(context)?;
     let free_bytes = space.f_bavail.saturating_mul(space.f_frsize);
-    Ok(Disk { place, folder, device, free_bytes })
+    Ok(Disk {
+        place,
+        folder,
+        device,
+        free_bytes,
+    })
 }
 
 #[cfg(test)]

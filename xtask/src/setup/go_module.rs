@@ -38,8 +38,15 @@ pub(crate) struct GoModule {
     pub(super) tools: &'static [(&'static str, &'static str)],
 }
 
-const PLAIN: GoModule =
-    GoModule { folder: "", name: "", tags: "", packages: &[], minutes: 0, source: None, tools: &[] };
+const PLAIN: GoModule = GoModule {
+    folder: "",
+    name: "",
+    tags: "",
+    packages: &[],
+    minutes: 0,
+    source: None,
+    tools: &[],
+};
 
 pub(crate) const CILIUM: GoModule = GoModule {
     folder: "cilium",
@@ -48,7 +55,11 @@ pub(crate) const CILIUM: GoModule = GoModule {
     packages: &["tool"],
     minutes: 15,
     source: Some("github.com/cilium/cilium"),
-    tools: &[("clang-19", "clang-19"), ("ipset", "ipset"), ("iptables", "iptables")],
+    tools: &[
+        ("clang-19", "clang-19"),
+        ("ipset", "ipset"),
+        ("iptables", "iptables"),
+    ],
 };
 
 pub(crate) const MCS_TESTS: GoModule = GoModule {
@@ -56,7 +67,11 @@ pub(crate) const MCS_TESTS: GoModule = GoModule {
     name: "the conformance suite of the MCS API",
     packages: &["."],
     minutes: 3,
-    tools: &[("bind9-dnsutils", "nslookup"), ("netcat-openbsd", "nc"), ("socat", "socat")],
+    tools: &[
+        ("bind9-dnsutils", "nslookup"),
+        ("netcat-openbsd", "nc"),
+        ("socat", "socat"),
+    ],
     ..PLAIN
 };
 
@@ -72,7 +87,11 @@ pub(crate) const GATEWAY_TESTS: GoModule = GoModule {
 pub(crate) const ETCD: GoModule = GoModule {
     folder: "etcd",
     name: "etcd 3.7",
-    packages: &["go.etcd.io/etcd/server/v3", "go.etcd.io/etcd/etcdctl/v3", "go.etcd.io/etcd/etcdutl/v3"],
+    packages: &[
+        "go.etcd.io/etcd/server/v3",
+        "go.etcd.io/etcd/etcdctl/v3",
+        "go.etcd.io/etcd/etcdutl/v3",
+    ],
     minutes: 2,
     ..PLAIN
 };
@@ -80,7 +99,10 @@ pub(crate) const ETCD: GoModule = GoModule {
 pub(crate) const HUBBLE: GoModule = GoModule {
     folder: "hubble",
     name: "Hubble",
-    packages: &["github.com/cilium/cilium/hubble", "github.com/cilium/cilium/hubble-relay"],
+    packages: &[
+        "github.com/cilium/cilium/hubble",
+        "github.com/cilium/cilium/hubble-relay",
+    ],
     minutes: 5,
     ..PLAIN
 };
@@ -95,11 +117,21 @@ pub(crate) const PROMETHEUS: GoModule = GoModule {
     ..PLAIN
 };
 
-pub(crate) const HELM: GoModule =
-    GoModule { folder: "helm", name: "Helm", packages: &["helm.sh/helm/v4/cmd/helm"], minutes: 3, ..PLAIN };
+pub(crate) const HELM: GoModule = GoModule {
+    folder: "helm",
+    name: "Helm",
+    packages: &["helm.sh/helm/v4/cmd/helm"],
+    minutes: 3,
+    ..PLAIN
+};
 
-pub(crate) const SPIFFE: GoModule =
-    GoModule { folder: "spiffe", name: "a client with go-spiffe", packages: &["."], minutes: 1, ..PLAIN };
+pub(crate) const SPIFFE: GoModule = GoModule {
+    folder: "spiffe",
+    name: "a client with go-spiffe",
+    packages: &["."],
+    minutes: 1,
+    ..PLAIN
+};
 
 impl GoModule {
     /// Whether the cache has the programs of the module in this source tree.
@@ -112,24 +144,42 @@ impl GoModule {
     pub(crate) fn build(&self, go: &Path, locked: &LockedCache<'_>) -> anyhow::Result<PathBuf> {
         let staging = locked.staging(self.folder)?;
         let programs = staging.path().join("bin");
-        fs::create_dir(&programs).with_context(|| format!("cannot create {}", programs.display()))?;
+        fs::create_dir(&programs)
+            .with_context(|| format!("cannot create {}", programs.display()))?;
         let inputs = self.inputs()?;
         let mut command = Command::new("timeout");
-        command.arg(TIMEOUT).arg(go).args(["build", "-mod=readonly", "-tags", self.tags]);
-        command.args(["-ldflags", "-s -w", "-o"]).arg(&programs).args(self.packages);
+        command
+            .arg(TIMEOUT)
+            .arg(go)
+            .args(["build", "-mod=readonly", "-tags", self.tags]);
+        command
+            .args(["-ldflags", "-s -w", "-o"])
+            .arg(&programs)
+            .args(self.packages);
         // Go downloads it if the installed one is older.
-        command.env("GOTOOLCHAIN", format!("go{}+auto", module_version(&inputs, "go")));
+        command.env(
+            "GOTOOLCHAIN",
+            format!("go{}+auto", module_version(&inputs, "go")),
+        );
         process::run_quietly(command.current_dir(self.path())).map_err(|error| {
-            let cause = if error.looks_unreachable() { "no network: " } else { "" };
+            let cause = if error.looks_unreachable() {
+                "no network: "
+            } else {
+                ""
+            };
             anyhow::Error::new(error).context(format!("{cause}cannot build {}", self.name))
         })?;
         if let Some(module) = self.source {
             let mut list = Command::new(go);
             let output = process::run_quietly(
-                list.args(["list", "-m", "-f", "{{.Dir}}", module]).current_dir(self.path()),
+                list.args(["list", "-m", "-f", "{{.Dir}}", module])
+                    .current_dir(self.path()),
             )?;
-            symlink(output.lines().last().unwrap_or_default(), programs.join("source"))
-                .context("cannot write into the cache")?;
+            symlink(
+                output.lines().last().unwrap_or_default(),
+                programs.join("source"),
+            )
+            .context("cannot write into the cache")?;
         }
         fs::write(staging.path().join(INPUTS), inputs).context("cannot write into the cache")?;
         locked.publish(staging.path(), &Path::new(PEERS).join(self.folder))

@@ -24,11 +24,23 @@ const OLDEST_GO: (u32, u32) = (1, 21);
 /// Where Go's installation instructions put it.
 const DEFAULT_GO: &str = "/usr/local/go/bin/go";
 
-const MODULE_FILES: [&str; 6] =
-    ["go.mod", "go.sum", "kube/main.go", "coredns/main.go", "containerd/go.mod", "containerd/go.sum"];
+const MODULE_FILES: [&str; 6] = [
+    "go.mod",
+    "go.sum",
+    "kube/main.go",
+    "coredns/main.go",
+    "containerd/go.mod",
+    "containerd/go.sum",
+];
 /// The names of links to `kube`, which contains all of them.
-const KUBERNETES_PROGRAMS: [&str; 6] =
-    ["kube-apiserver", "kube-controller-manager", "kube-proxy", "kube-scheduler", "kubectl", "kubelet"];
+const KUBERNETES_PROGRAMS: [&str; 6] = [
+    "kube-apiserver",
+    "kube-controller-manager",
+    "kube-proxy",
+    "kube-scheduler",
+    "kubectl",
+    "kubelet",
+];
 /// From the module in `containerd`.
 const CONTAINERD_PACKAGES: [&str; 6] = [
     "github.com/containerd/containerd/v2/cmd/containerd",
@@ -49,7 +61,9 @@ pub(crate) fn is_built(cache: &Cache) -> bool {
 pub(crate) fn find_go(in_path: impl Iterator<Item = PathBuf>) -> Option<PathBuf> {
     let candidates = in_path.chain([PathBuf::from(DEFAULT_GO)]);
     let version = |go: &PathBuf| parse_version(&process::query(Command::new(go).arg("version"))?);
-    candidates.filter(|go| go.is_file()).find(|go| version(go) >= Some(OLDEST_GO))
+    candidates
+        .filter(|go| go.is_file())
+        .find(|go| version(go) >= Some(OLDEST_GO))
 }
 
 pub(crate) fn build(go: &Path, locked: &LockedCache<'_>) -> anyhow::Result<PathBuf> {
@@ -63,14 +77,22 @@ pub(crate) fn build(go: &Path, locked: &LockedCache<'_>) -> anyhow::Result<PathB
     for (module, flags, packages) in [
         (module(), &linker_flags, &["./kube"][..]),
         (module(), &static_flags, &["./coredns"]),
-        (module().join("containerd"), &linker_flags, &CONTAINERD_PACKAGES),
+        (
+            module().join("containerd"),
+            &linker_flags,
+            &CONTAINERD_PACKAGES,
+        ),
     ] {
         let mut command = in_module(go, &module, &inputs);
-        command.args(["build", "-mod=readonly", "-ldflags", flags, "-o"]).arg(&programs).args(packages);
+        command
+            .args(["build", "-mod=readonly", "-ldflags", flags, "-o"])
+            .arg(&programs)
+            .args(packages);
         run(&mut command)?;
     }
     for name in KUBERNETES_PROGRAMS {
-        symlink("kube", programs.join(name)).with_context(|| format!("cannot create a link for {name}"))?;
+        symlink("kube", programs.join(name))
+            .with_context(|| format!("cannot create a link for {name}"))?;
     }
     fs::write(staging.path().join(INPUTS), inputs).context("cannot write into the cache")?;
     locked.publish(staging.path(), &Path::new(PEERS).join(FOLDER))
@@ -80,14 +102,20 @@ pub(crate) fn build(go: &Path, locked: &LockedCache<'_>) -> anyhow::Result<PathB
 pub(super) fn in_module(go: &Path, module: &Path, go_mod: &str) -> Command {
     let mut command = Command::new(go);
     // Exactly the version of the module, also if a newer one is installed: Kubernetes depends on it.
-    command.current_dir(module).env("GOTOOLCHAIN", format!("go{}", module_version(go_mod, "go")));
+    command
+        .current_dir(module)
+        .env("GOTOOLCHAIN", format!("go{}", module_version(go_mod, "go")));
     command
 }
 
 /// Runs a Go command that builds a part of Kubernetes. Returns its output.
 pub(super) fn run(command: &mut Command) -> anyhow::Result<String> {
     process::run_quietly(command).map_err(|error| {
-        let cause = if error.looks_unreachable() { "no network: " } else { "" };
+        let cause = if error.looks_unreachable() {
+            "no network: "
+        } else {
+            ""
+        };
         anyhow::Error::new(error).context(format!("{cause}cannot build Kubernetes"))
     })
 }
@@ -108,25 +136,45 @@ fn inputs() -> anyhow::Result<String> {
 /// Sets the version of Kubernetes. Without it the programs report 0.0.0, which other clients refuse.
 pub(super) fn linker_flags(go_mod: &str) -> String {
     let version = module_version(go_mod, "k8s.io/kubernetes");
-    let (major, rest) = version.trim_start_matches('v').split_once('.').unwrap_or_default();
+    let (major, rest) = version
+        .trim_start_matches('v')
+        .split_once('.')
+        .unwrap_or_default();
     let minor = rest.split('.').next().unwrap_or_default();
-    let values = [("gitVersion", version), ("gitMajor", major), ("gitMinor", minor)];
-    let packages = ["k8s.io/component-base/version", "k8s.io/client-go/pkg/version"];
-    let settings = packages
-        .iter()
-        .flat_map(|package| values.map(|(variable, value)| format!("-X {package}.{variable}={value}")));
-    ["-s".to_owned(), "-w".to_owned()].into_iter().chain(settings).collect::<Vec<_>>().join(" ")
+    let values = [
+        ("gitVersion", version),
+        ("gitMajor", major),
+        ("gitMinor", minor),
+    ];
+    let packages = [
+        "k8s.io/component-base/version",
+        "k8s.io/client-go/pkg/version",
+    ];
+    let settings = packages.iter().flat_map(|package| {
+        values.map(|(variable, value)| format!("-X {package}.{variable}={value}"))
+    });
+    ["-s".to_owned(), "-w".to_owned()]
+        .into_iter()
+        .chain(settings)
+        .collect::<Vec<_>>()
+        .join(" ")
 }
 
 /// Finds the version behind `name` in a `go.mod`.
 pub(crate) fn module_version<'a>(go_mod: &'a str, name: &str) -> &'a str {
     let words = |line: &'a str| line.trim().split_once(' ');
-    go_mod.lines().filter_map(words).find(|(first, _)| *first == name).map_or("", |(_, version)| version)
+    go_mod
+        .lines()
+        .filter_map(words)
+        .find(|(first, _)| *first == name)
+        .map_or("", |(_, version)| version)
 }
 
 /// Reads major and minor version from the output of `go version`.
 fn parse_version(output: &str) -> Option<(u32, u32)> {
-    let version = output.split_whitespace().find_map(|word| word.strip_prefix("go1."))?;
+    let version = output
+        .split_whitespace()
+        .find_map(|word| word.strip_prefix("go1."))?;
     let minor = version.split(|c: char| !c.is_ascii_digit()).next()?;
     Some((1, minor.parse().ok()?))
 }
@@ -137,16 +185,30 @@ mod tests {
 
     #[test]
     fn the_version_of_go_is_read() {
-        assert_eq!(parse_version("go version go1.26.8 linux/amd64\n"), Some((1, 26)));
-        assert_eq!(parse_version("go version go1.27rc1 linux/arm64\n"), Some((1, 27)));
+        assert_eq!(
+            parse_version("go version go1.26.8 linux/amd64\n"),
+            Some((1, 26))
+        );
+        assert_eq!(
+            parse_version("go version go1.27rc1 linux/arm64\n"),
+            Some((1, 27))
+        );
         assert_eq!(parse_version("gccgo (GCC) 12\n"), None);
     }
 
     #[test]
     fn kubernetes_reports_the_version_of_the_module() {
         let flags = linker_flags(&inputs().unwrap());
-        let version = flags.split("client-go/pkg/version.gitVersion=v1.").nth(1).unwrap_or_default();
+        let version = flags
+            .split("client-go/pkg/version.gitVersion=v1.")
+            .nth(1)
+            .unwrap_or_default();
         let minor = version.split('.').next().unwrap_or_default();
-        assert!(flags.ends_with(&format!(" -X k8s.io/client-go/pkg/version.gitMinor={minor}")), "{flags}");
+        assert!(
+            flags.ends_with(&format!(
+                " -X k8s.io/client-go/pkg/version.gitMinor={minor}"
+            )),
+            "{flags}"
+        );
     }
 }

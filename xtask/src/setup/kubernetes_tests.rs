@@ -36,17 +36,36 @@ pub(crate) fn build(go: &Path, locked: &LockedCache<'_>) -> anyhow::Result<PathB
     fs::create_dir(&programs).with_context(|| format!("cannot create {}", programs.display()))?;
     let (module, inputs) = (module(), inputs()?);
     let flags = ["-mod=readonly", "-ldflags", &linker_flags(&inputs), "-o"];
-    run(in_module(go, &module, &inputs).arg("build").args(flags).arg(&programs).args(PROGRAMS))?;
+    run(in_module(go, &module, &inputs)
+        .arg("build")
+        .args(flags)
+        .arg(&programs)
+        .args(PROGRAMS))?;
     let tests = programs.join("e2e.test");
-    run(in_module(go, &module, &inputs).args(["test", "-c"]).args(flags).arg(tests).arg("./e2e"))?;
+    run(in_module(go, &module, &inputs)
+        .args(["test", "-c"])
+        .args(flags)
+        .arg(tests)
+        .arg("./e2e"))?;
 
-    let list = ["list", "-mod=readonly", "-m", "-f", "{{.Dir}}", "k8s.io/kubernetes"];
+    let list = [
+        "list",
+        "-mod=readonly",
+        "-m",
+        "-f",
+        "{{.Dir}}",
+        "k8s.io/kubernetes",
+    ];
     let output = run(in_module(go, &module, &inputs).args(list))?;
-    let source = output.lines().last().context("`go list` does not know Kubernetes")?;
+    let source = output
+        .lines()
+        .last()
+        .context("`go list` does not know Kubernetes")?;
     let source = Path::new(source).join("test/images/agnhost/porter");
     for name in CERTIFICATE {
         let content = fs::read(source.join(name));
-        let content = content.with_context(|| format!("cannot read {name} in {}", source.display()))?;
+        let content =
+            content.with_context(|| format!("cannot read {name} in {}", source.display()))?;
         fs::write(programs.join(name), content).context("cannot write into the cache")?;
     }
     fs::write(staging.path().join(INPUTS), inputs).context("cannot write into the cache")?;
@@ -58,5 +77,8 @@ fn inputs() -> anyhow::Result<String> {
         let path = module().join(file);
         fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))
     };
-    ["go.mod", "go.sum", "e2e/e2e_test.go"].into_iter().map(read).collect()
+    ["go.mod", "go.sum", "e2e/e2e_test.go"]
+        .into_iter()
+        .map(read)
+        .collect()
 }

@@ -27,14 +27,33 @@ pub(super) fn is_installed(cache: &Cache) -> bool {
 pub(super) fn install(locked: &LockedCache<'_>) -> anyhow::Result<PathBuf> {
     let staging = locked.staging(FOLDER)?;
     for file in INPUTS {
-        fs::copy(source().join(file), staging.path().join(file)).context("cannot write into the cache")?;
+        fs::copy(source().join(file), staging.path().join(file))
+            .context("cannot write into the cache")?;
     }
     let commands: [&[&str]; 2] = [
-        &["python3", "-m", "pip", "install", "--target", "python", "--requirement", INPUTS[0]],
-        &["mvn", "--batch-mode", "dependency:copy-dependencies", "-DoutputDirectory=kafka"],
+        &[
+            "python3",
+            "-m",
+            "pip",
+            "install",
+            "--target",
+            "python",
+            "--requirement",
+            INPUTS[0],
+        ],
+        &[
+            "mvn",
+            "--batch-mode",
+            "dependency:copy-dependencies",
+            "-DoutputDirectory=kafka",
+        ],
     ];
     for words in commands {
-        process::run_quietly(Command::new(words[0]).args(&words[1..]).current_dir(staging.path()))?;
+        process::run_quietly(
+            Command::new(words[0])
+                .args(&words[1..])
+                .current_dir(staging.path()),
+        )?;
     }
     locked.publish(staging.path(), &Path::new(PEERS).join(FOLDER))
 }

@@ -27,18 +27,35 @@ pub(crate) struct Linux {
 }
 
 /// Too old for the programs. Tests check the error.
-pub(crate) const LINUX_5_10: Linux = Linux { series: "5.10", suite: "bullseye" };
-pub(crate) const LINUX_6_1: Linux = Linux { series: "6.1", suite: "bookworm" };
-pub(crate) const LINUX_6_12: Linux = Linux { series: "6.12", suite: "trixie" };
-pub(crate) const LINUX_6_18: Linux = Linux { series: "6.18", suite: "trixie-backports" };
-pub(crate) const LINUX_7_3: Linux = Linux { series: "7.3", suite: "trixie-backports" };
+pub(crate) const LINUX_5_10: Linux = Linux {
+    series: "5.10",
+    suite: "bullseye",
+};
+pub(crate) const LINUX_6_1: Linux = Linux {
+    series: "6.1",
+    suite: "bookworm",
+};
+pub(crate) const LINUX_6_12: Linux = Linux {
+    series: "6.12",
+    suite: "trixie",
+};
+pub(crate) const LINUX_6_18: Linux = Linux {
+    series: "6.18",
+    suite: "trixie-backports",
+};
+pub(crate) const LINUX_7_3: Linux = Linux {
+    series: "7.3",
+    suite: "trixie-backports",
+};
 const ALL: [Linux; 5] = [LINUX_5_10, LINUX_6_1, LINUX_6_12, LINUX_6_18, LINUX_7_3];
 
 impl Linux {
     /// Parses the value of `--kernel`.
     pub(crate) fn parse(series: &str) -> Result<Self, String> {
         let known = || ALL.map(|linux| linux.series).join(", ");
-        ALL.into_iter().find(|linux| linux.series == series).ok_or_else(|| format!("use one of {}", known()))
+        ALL.into_iter()
+            .find(|linux| linux.series == series)
+            .ok_or_else(|| format!("use one of {}", known()))
     }
 
     pub(crate) fn is_unpacked(self, cache: &Cache) -> bool {
@@ -46,13 +63,25 @@ impl Linux {
     }
 
     /// Unpacks the newest kernel of the series, and returns its release.
-    pub(crate) fn unpack(self, mirror: &Mirror, locked: &LockedCache<'_>) -> anyhow::Result<String> {
+    pub(crate) fn unpack(
+        self,
+        mirror: &Mirror,
+        locked: &LockedCache<'_>,
+    ) -> anyhow::Result<String> {
         let staging = locked.staging(&self.folder())?;
         let debian = apt::Release::open(mirror, self.suite, staging.path())?;
         let (release, packages) = newest(&debian.package_names("linux-")?, self.series)
-            .with_context(|| format!("Debian's {} has no Linux {} for amd64", self.suite, self.series))?;
+            .with_context(|| {
+                format!(
+                    "Debian's {} has no Linux {} for amd64",
+                    self.suite, self.series
+                )
+            })?;
         let (unpacked, kept) = (staging.path().join("unpacked"), staging.path().join("kept"));
-        debian.download(&packages)?.iter().try_for_each(|package| apt::unpack(package, &unpacked))?;
+        debian
+            .download(&packages)?
+            .iter()
+            .try_for_each(|package| apt::unpack(package, &unpacked))?;
 
         // Newer packages have everything below `usr`, also the kernel itself.
         let find = |places: [PathBuf; 2]| {
@@ -64,12 +93,20 @@ impl Linux {
         };
         let modules = Path::new("lib/modules").join(&release);
         let in_usr = Path::new("usr").join(&modules);
-        let image = find([format!("boot/vmlinuz-{release}").into(), in_usr.join("vmlinuz")])?;
+        let image = find([
+            format!("boot/vmlinuz-{release}").into(),
+            in_usr.join("vmlinuz"),
+        ])?;
         fs::create_dir_all(kept.join("lib/modules"))?;
         fs::rename(image, kept.join("vmlinuz"))?;
         fs::rename(find([in_usr, modules.clone()])?, kept.join(&modules))?;
         remove_drivers(&kept.join(modules).join("kernel"))?;
-        process::run_quietly(Command::new("/sbin/depmod").arg("--basedir").arg(&kept).arg(&release))?;
+        process::run_quietly(
+            Command::new("/sbin/depmod")
+                .arg("--basedir")
+                .arg(&kept)
+                .arg(&release),
+        )?;
         locked.publish(&kept, &Path::new(PEERS).join(self.folder()))?;
         Ok(release)
     }
@@ -83,7 +120,11 @@ impl Linux {
 fn remove_drivers(kernel: &Path) -> anyhow::Result<()> {
     const KEPT: [&str; 4] = ["net", "virtio", "vxlan", "wireguard"];
     for folder in ["drivers", "drivers/net", "sound"] {
-        for entry in fs::read_dir(kernel.join(folder)).into_iter().flatten().flatten() {
+        for entry in fs::read_dir(kernel.join(folder))
+            .into_iter()
+            .flatten()
+            .flatten()
+        {
             if entry.path().is_dir() && !KEPT.iter().any(|kept| entry.file_name() == *kept) {
                 fs::remove_dir_all(entry.path())?;
             }
@@ -94,21 +135,35 @@ fn remove_drivers(kernel: &Path) -> anyhow::Result<()> {
 
 /// Finds the newest release of a series among the names of packages. Returns it with its packages.
 fn newest(names: &[String], series: &str) -> Option<(String, Vec<String>)> {
-    let releases = names.iter().filter_map(|name| name.strip_prefix("linux-image-"));
+    let releases = names
+        .iter()
+        .filter_map(|name| name.strip_prefix("linux-image-"));
     // Other flavours have a word before the architecture, such as `cloud` or `rt`.
     let is_generic = |release: &&str| {
-        release.strip_suffix("-amd64").is_some_and(|rest| rest.ends_with(|c: char| c.is_ascii_digit()))
+        release
+            .strip_suffix("-amd64")
+            .is_some_and(|rest| rest.ends_with(|c: char| c.is_ascii_digit()))
     };
     let numbers = |release: &&str| -> Vec<u32> {
-        release.split(['.', '-', '+']).filter_map(|part| part.parse().ok()).collect()
+        release
+            .split(['.', '-', '+'])
+            .filter_map(|part| part.parse().ok())
+            .collect()
     };
     let release = releases
         .filter(|release| release.starts_with(&format!("{series}.")))
         .filter(is_generic)
         .max_by_key(numbers)?;
     // Since 6.19, the image is split into several packages.
-    let packages = ["image", "base", "binary", "modules"].map(|part| format!("linux-{part}-{release}"));
-    Some((release.to_owned(), packages.into_iter().filter(|package| names.contains(package)).collect()))
+    let packages =
+        ["image", "base", "binary", "modules"].map(|part| format!("linux-{part}-{release}"));
+    Some((
+        release.to_owned(),
+        packages
+            .into_iter()
+            .filter(|package| names.contains(package))
+            .collect(),
+    ))
 }
 
 #[cfg(test)]
@@ -123,7 +178,10 @@ mod tests {
         let names: Vec<String> = names.split_whitespace().map(str::to_owned).collect();
         let packages = |series| newest(&names, series).map(|(_, packages)| packages.join(" "));
         assert_eq!(packages("6.1").unwrap(), "linux-image-6.1.0-50-amd64");
-        assert_eq!(packages("7.3").unwrap(), "linux-image-7.3.8+deb13-amd64 linux-modules-7.3.8+deb13-amd64");
+        assert_eq!(
+            packages("7.3").unwrap(),
+            "linux-image-7.3.8+deb13-amd64 linux-modules-7.3.8+deb13-amd64"
+        );
         assert_eq!(packages("6.18"), None);
     }
 }

@@ -14,15 +14,28 @@ pub(crate) const RUST_LLVM_MAJOR: u32 = 22;
 pub(crate) const LLVM_LIBRARIES: [&str; 2] = ["libzstd-dev", "zlib1g-dev"];
 
 /// A C linker, protoc for the crate `etcd-client`, and [`NODE`] for the page of `clusterctl ui`.
-pub(crate) const BUILD: [&str; 6] =
-    ["gcc", "libc6-dev", "protobuf-compiler", "libprotobuf-dev", NODE[0], NODE[1]];
+pub(crate) const BUILD: [&str; 6] = [
+    "gcc",
+    "libc6-dev",
+    "protobuf-compiler",
+    "libprotobuf-dev",
+    NODE[0],
+    NODE[1],
+];
 
 /// Node.js and its package manager. Those from elsewhere come as a single package.
 pub(crate) const NODE: [&str; 2] = ["nodejs", "npm"];
 
 /// Programs that tests run.
-pub(crate) const TEST: [&str; 7] =
-    ["containernetworking-plugins", "ethtool", "iproute2", "iputils-ping", "procps", "tcpdump", ETCD_CLIENT];
+pub(crate) const TEST: [&str; 7] = [
+    "containernetworking-plugins",
+    "ethtool",
+    "iproute2",
+    "iputils-ping",
+    "procps",
+    "tcpdump",
+    ETCD_CLIENT,
+];
 
 /// The package with etcdctl. The version of the distribution is installed, a newer one is unpacked into the
 /// cache.
@@ -41,24 +54,42 @@ pub(crate) fn llvm_dev(major: u32) -> String {
 
 /// All packages in this file, and those of `extras`.
 pub(crate) fn all(extras: &[Extra]) -> Vec<String> {
-    let fixed = RUST.iter().chain(&LLVM_LIBRARIES).chain(&BUILD).chain(&TEST).chain(&[ETCD_SERVER]).copied();
+    let fixed = RUST
+        .iter()
+        .chain(&LLVM_LIBRARIES)
+        .chain(&BUILD)
+        .chain(&TEST)
+        .chain(&[ETCD_SERVER])
+        .copied();
     let of_extras = of_extras(extras).map(|(package, _)| package);
-    fixed.chain(of_extras).map(str::to_owned).chain(LLVM_MAJORS.map(llvm_dev)).collect()
+    fixed
+        .chain(of_extras)
+        .map(str::to_owned)
+        .chain(LLVM_MAJORS.map(llvm_dev))
+        .collect()
 }
 
 /// The packages of `extras` with their commands, each once.
 pub(crate) fn of_extras(extras: &[Extra]) -> impl Iterator<Item = (&'static str, &'static str)> {
-    extras.iter().flat_map(|extra| extra.packages()).copied().collect::<BTreeSet<_>>().into_iter()
+    extras
+        .iter()
+        .flat_map(|extra| extra.packages())
+        .copied()
+        .collect::<BTreeSet<_>>()
+        .into_iter()
 }
 
 /// [`COMMANDS`], and those of `extras`.
 pub(crate) fn commands(extras: &[Extra]) -> impl Iterator<Item = &'static str> {
-    COMMANDS.into_iter().chain(of_extras(extras).map(|(_, command)| command))
+    COMMANDS
+        .into_iter()
+        .chain(of_extras(extras).map(|(_, command)| command))
 }
 
 /// The commands in [`BUILD`] and [`TEST`], for distributions without apt.
-pub(crate) const COMMANDS: [&str; 10] =
-    ["cc", "protoc", "node", "npm", "ethtool", "ip", "ping", "pgrep", "tcpdump", "etcdctl"];
+pub(crate) const COMMANDS: [&str; 10] = [
+    "cc", "protoc", "node", "npm", "ethtool", "ip", "ping", "pgrep", "tcpdump", "etcdctl",
+];
 
 /// Those of [`COMMANDS`] without which the build fails.
 pub(crate) const BUILD_COMMANDS: [&str; 2] = ["cc", "protoc"];

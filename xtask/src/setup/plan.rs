@@ -69,7 +69,10 @@ impl Plan {
     /// 12, rounded up.
     pub(crate) fn needs(&self) -> Vec<Need> {
         let needs = self.steps.iter().map(Step::needs);
-        let build = (!self.steps.is_empty()).then_some(Need { place: Place::Target, megabytes: 2000 });
+        let build = (!self.steps.is_empty()).then_some(Need {
+            place: Place::Target,
+            megabytes: 2000,
+        });
         needs.chain(build).collect()
     }
 }
@@ -79,8 +82,9 @@ impl Step {
         let (place, megabytes) = match self {
             Self::RefreshPackageLists => (Place::System, 100),
             Self::InstallPackages(names) => {
-                let toolchain =
-                    names.iter().any(|name| name.starts_with("llvm-") || name == packages::RUST[0]);
+                let toolchain = names
+                    .iter()
+                    .any(|name| name.starts_with("llvm-") || name == packages::RUST[0]);
                 (Place::System, if toolchain { 2000 } else { 100 })
             }
             Self::InstallRustNightly => (Place::Rustup, 1000),
@@ -104,14 +108,24 @@ impl fmt::Display for Step {
         match self {
             Self::RefreshPackageLists => f.write_str("update the package lists (apt-get update)"),
             Self::InstallPackages(names) => write!(f, "install {} (apt-get)", names.join(" ")),
-            Self::InstallRustNightly => f.write_str("install nightly Rust with library sources (rustup)"),
+            Self::InstallRustNightly => {
+                f.write_str("install nightly Rust with library sources (rustup)")
+            }
             Self::InstallBpfLinker { llvm_major } => {
-                write!(f, "build bpf-linker {BPF_LINKER_VERSION} with LLVM {llvm_major} (cargo install)")
+                write!(
+                    f,
+                    "build bpf-linker {BPF_LINKER_VERSION} with LLVM {llvm_major} (cargo install)"
+                )
             }
             Self::InstallNextest => {
-                write!(f, "install cargo-nextest {NEXTEST_VERSION} (conda-forge, or cargo install)")
+                write!(
+                    f,
+                    "install cargo-nextest {NEXTEST_VERSION} (conda-forge, or cargo install)"
+                )
             }
-            Self::UnpackLinux(linux, _) => write!(f, "unpack Debian's Linux {} into the cache", linux.series),
+            Self::UnpackLinux(linux, _) => {
+                write!(f, "unpack Debian's Linux {} into the cache", linux.series)
+            }
             Self::BuildKubernetes { .. } => {
                 f.write_str("build Kubernetes, containerd and CoreDNS (go build)")
             }
@@ -178,23 +192,37 @@ fn plan_with_apt(facts: &Facts, extras: &[Extra]) -> Plan {
     let mut plan = Plan::default();
     let kernel_build = plan_kernel_build(facts);
     let of_extras = packages::of_extras(extras).map(|(package, _)| package);
-    let fixed = packages::BUILD.into_iter().chain(packages::TEST).chain(of_extras).map(str::to_owned);
-    let missing =
-        kernel_build.packages.iter().cloned().chain(fixed).filter(|name| !facts.installed.contains(name));
+    let fixed = packages::BUILD
+        .into_iter()
+        .chain(packages::TEST)
+        .chain(of_extras)
+        .map(str::to_owned);
+    let missing = kernel_build
+        .packages
+        .iter()
+        .cloned()
+        .chain(fixed)
+        .filter(|name| !facts.installed.contains(name));
     let (missing, not_offered): (Vec<_>, Vec<_>) = missing.partition(|name| facts.offers(name));
-    let waits_for_packages =
-        !facts.is_root && kernel_build.packages.iter().any(|name| missing.contains(name));
+    let waits_for_packages = !facts.is_root
+        && kernel_build
+            .packages
+            .iter()
+            .any(|name| missing.contains(name));
 
     // Without Node.js, only the page of the map is missing.
-    let is_for_build =
-        |name: &String| packages::BUILD.contains(&name.as_str()) && !packages::NODE.contains(&name.as_str());
+    let is_for_build = |name: &String| {
+        packages::BUILD.contains(&name.as_str()) && !packages::NODE.contains(&name.as_str())
+    };
     plan.lacks_build_tools = waits_for_packages
         || kernel_build.by_hand.is_some()
         || !facts.is_root && missing.iter().any(is_for_build);
 
     if !not_offered.is_empty() {
         let names = not_offered.join(" ");
-        plan.notes.push(format!("apt has no package {names}: tests that need it will be skipped"));
+        plan.notes.push(format!(
+            "apt has no package {names}: tests that need it will be skipped"
+        ));
     }
     if !missing.is_empty() && facts.is_root {
         plan.steps.push(Step::InstallPackages(missing));
@@ -207,7 +235,10 @@ fn plan_with_apt(facts: &Facts, extras: &[Extra]) -> Plan {
     plan.by_hand.extend(kernel_build.by_hand);
     plan_etcd(facts, &mut plan);
 
-    let uses_apt = plan.steps.iter().any(|step| matches!(step, Step::InstallPackages(_) | Step::UnpackEtcd));
+    let uses_apt = plan
+        .steps
+        .iter()
+        .any(|step| matches!(step, Step::InstallPackages(_) | Step::UnpackEtcd));
     if uses_apt && facts.is_root && facts.offered == Offered::Unknown {
         plan.steps.insert(0, Step::RefreshPackageLists);
     }
@@ -215,7 +246,11 @@ fn plan_with_apt(facts: &Facts, extras: &[Extra]) -> Plan {
 }
 
 fn apt_by_hand(facts: &Facts, missing: &[String]) -> String {
-    let update = if facts.offered == Offered::Unknown { "sudo apt-get update && " } else { "" };
+    let update = if facts.offered == Offered::Unknown {
+        "sudo apt-get update && "
+    } else {
+        ""
+    };
     let names = missing.join(" ");
     format!(
         "only root can install the missing packages: run \
@@ -258,14 +293,18 @@ fn plan_kernel_build(facts: &Facts) -> KernelBuild {
     }
     if let Some(llvm_major) = choose_llvm(facts, llvm_of_rustc) {
         build.packages.push(packages::llvm_dev(llvm_major));
-        build.packages.extend(packages::LLVM_LIBRARIES.map(str::to_owned));
+        build
+            .packages
+            .extend(packages::LLVM_LIBRARIES.map(str::to_owned));
         build.steps.push(Step::InstallBpfLinker { llvm_major });
     } else {
         let oldest = llvm_of_rustc.unwrap_or(packages::LLVM_MAJORS[0]);
         build.by_hand = Some(format!(
             "cannot build bpf-linker {BPF_LINKER_VERSION}, because apt has no suitable LLVM ({}, not older than rustc's {oldest}): \
              put bpf-linker {BPF_LINKER_VERSION} into the PATH, then run `cargo xtask setup` again",
-            packages::LLVM_MAJORS.map(|major| major.to_string()).join(", ")
+            packages::LLVM_MAJORS
+                .map(|major| major.to_string())
+                .join(", ")
         ));
     }
     build
@@ -290,7 +329,10 @@ fn choose_llvm(facts: &Facts, llvm_of_rustc: Option<u32>) -> Option<u32> {
 /// Plans etcd and etcdctl: from a newer Debian release if possible, else from the distribution.
 fn plan_etcd(facts: &Facts, plan: &mut Plan) {
     let is_new = |newest: &EtcdVersion| *newest >= OLDEST_WANTED;
-    if [&facts.etcds, &facts.etcdctls].iter().all(|found| found.last().is_some_and(is_new)) {
+    if [&facts.etcds, &facts.etcdctls]
+        .iter()
+        .all(|found| found.last().is_some_and(is_new))
+    {
         return;
     }
     match (&facts.distro, &facts.mirror) {
@@ -312,8 +354,9 @@ fn plan_etcd(facts: &Facts, plan: &mut Plan) {
             plan.steps.push(Step::UnpackEtcd);
         } else {
             let name = packages::ETCD_SERVER;
-            plan.notes
-                .push(format!("apt has no package {name}: tests that need a real etcd will be skipped"));
+            plan.notes.push(format!(
+                "apt has no package {name}: tests that need a real etcd will be skipped"
+            ));
         }
     }
 }
@@ -330,16 +373,24 @@ fn plan_without_apt(facts: &Facts, name: &str, extras: &[Extra]) -> Plan {
         );
     }
     if !facts.has_bpf_linker {
-        let llvm =
-            facts.rustc.as_ref().and_then(|rustc| rustc.llvm_major).unwrap_or(packages::RUST_LLVM_MAJOR);
+        let llvm = facts
+            .rustc
+            .as_ref()
+            .and_then(|rustc| rustc.llvm_major)
+            .unwrap_or(packages::RUST_LLVM_MAJOR);
         missing.push(format!(
             "bpf-linker (LLVM {llvm} with headers, then `LLVM_PREFIX=<its folder> cargo install --locked \
              bpf-linker@{BPF_LINKER_VERSION} --no-default-features --features llvm-{llvm}`)"
         ));
     }
-    let has_commands = packages::BUILD_COMMANDS.iter().all(|command| facts.commands.contains(*command));
+    let has_commands = packages::BUILD_COMMANDS
+        .iter()
+        .all(|command| facts.commands.contains(*command));
     let lacks_build_tools = !has_commands || facts.rustc.is_none() || !facts.has_bpf_linker;
-    let mut plan = Plan { lacks_build_tools, ..Plan::default() };
+    let mut plan = Plan {
+        lacks_build_tools,
+        ..Plan::default()
+    };
     if !missing.is_empty() {
         plan.by_hand.push(format!(
             "setup cannot install packages on {name}: install {}, then run `cargo xtask setup` again",

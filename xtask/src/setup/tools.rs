@@ -24,7 +24,11 @@ pub(crate) fn bpf_linker(llvm_major: u32) -> CargoTool {
     CargoTool {
         name: "bpf-linker",
         version: BPF_LINKER_VERSION,
-        arguments: vec!["--no-default-features".into(), "--features".into(), format!("llvm-{llvm_major}")],
+        arguments: vec![
+            "--no-default-features".into(),
+            "--features".into(),
+            format!("llvm-{llvm_major}"),
+        ],
         variables: vec![("LLVM_PREFIX", prefix), ("PATH", path)],
         minutes: 1,
     }
@@ -42,20 +46,34 @@ pub(crate) fn nextest(cache: &Cache) -> Option<PathBuf> {
 }
 
 fn is_nextest(program: &Path) -> bool {
-    process::query(Command::new(program).arg("--version")).is_some_and(|output| is_new_nextest(&output))
+    process::query(Command::new(program).arg("--version"))
+        .is_some_and(|output| is_new_nextest(&output))
 }
 
 fn is_new_nextest(output: &str) -> bool {
-    let numbers =
-        |version: &str| -> Vec<u32> { version.split('.').filter_map(|number| number.parse().ok()).collect() };
-    output.split_whitespace().nth(1).is_some_and(|version| numbers(version) >= numbers(NEXTEST_VERSION))
+    let numbers = |version: &str| -> Vec<u32> {
+        version
+            .split('.')
+            .filter_map(|number| number.parse().ok())
+            .collect()
+    };
+    output
+        .split_whitespace()
+        .nth(1)
+        .is_some_and(|version| numbers(version) >= numbers(NEXTEST_VERSION))
 }
 
 /// Takes cargo-nextest from conda-forge if this machine has a client for it. Otherwise builds it.
 pub(crate) fn install_nextest(locked: &LockedCache<'_>) -> anyhow::Result<()> {
-    if let Some(conda) = ["micromamba", "mamba", "conda"].into_iter().find_map(|name| on_path(name).next()) {
+    if let Some(conda) = ["micromamba", "mamba", "conda"]
+        .into_iter()
+        .find_map(|name| on_path(name).next())
+    {
         let staging = locked.staging("conda")?;
-        let (prefix, package) = (staging.path().join("prefix"), format!("{NEXTEST}={NEXTEST_VERSION}"));
+        let (prefix, package) = (
+            staging.path().join("prefix"),
+            format!("{NEXTEST}={NEXTEST_VERSION}"),
+        );
         let mut create = Command::new(conda);
         create.args([
             "create",
@@ -71,23 +89,38 @@ pub(crate) fn install_nextest(locked: &LockedCache<'_>) -> anyhow::Result<()> {
             && let Ok(place) = locked.publish(&program, &Path::new(TOOLS_BIN).join(NEXTEST))
             && is_nextest(&place)
         {
-            println!("setup: installed {NEXTEST} {NEXTEST_VERSION} from conda-forge as {}", place.display());
+            println!(
+                "setup: installed {NEXTEST} {NEXTEST_VERSION} from conda-forge as {}",
+                place.display()
+            );
             return Ok(());
         }
     }
-    let arguments = vec!["--no-default-features".into(), "--features=default-no-update".into()];
-    let tool =
-        CargoTool { name: NEXTEST, version: NEXTEST_VERSION, arguments, variables: Vec::new(), minutes: 3 };
+    let arguments = vec![
+        "--no-default-features".into(),
+        "--features=default-no-update".into(),
+    ];
+    let tool = CargoTool {
+        name: NEXTEST,
+        version: NEXTEST_VERSION,
+        arguments,
+        variables: Vec::new(),
+        minutes: 3,
+    };
     tool.install(locked).map(drop)
 }
 
 /// Whether a program is a bpf-linker of the pinned minor version, and starts with its LLVM.
 pub(crate) fn is_bpf_linker(program: &Path) -> bool {
-    process::query(Command::new(program).arg("--version")).is_some_and(|output| has_pinned_version(&output))
+    process::query(Command::new(program).arg("--version"))
+        .is_some_and(|output| has_pinned_version(&output))
 }
 
 fn has_pinned_version(output: &str) -> bool {
-    let version = output.trim().strip_prefix("bpf-linker ").unwrap_or_default();
+    let version = output
+        .trim()
+        .strip_prefix("bpf-linker ")
+        .unwrap_or_default();
     let minor = |version: &str| version.rsplit_once('.').map(|(minor, _)| minor.to_owned());
     minor(version).is_some_and(|found| Some(found) == minor(BPF_LINKER_VERSION))
 }
@@ -112,7 +145,13 @@ mod tests {
     fn all_patch_releases_of_the_pinned_minor_version_are_accepted() {
         assert!(has_pinned_version("bpf-linker 0.13.0\n"));
         assert!(has_pinned_version("bpf-linker 0.13.7\n"));
-        for other in ["bpf-linker 0.12.0", "bpf-linker 0.130.0", "bpf-linker", "", "ld 0.13.0"] {
+        for other in [
+            "bpf-linker 0.12.0",
+            "bpf-linker 0.130.0",
+            "bpf-linker",
+            "",
+            "ld 0.13.0",
+        ] {
             assert!(!has_pinned_version(other), "{other}");
         }
     }

@@ -46,33 +46,58 @@ enum Outcome {
 }
 
 pub(super) fn run(args: &Args) -> anyhow::Result<ExitCode> {
-    ensure!(rustix::process::geteuid().is_root(), "network namespaces need root: run this as root");
+    ensure!(
+        rustix::process::geteuid().is_root(),
+        "network namespaces need root: run this as root"
+    );
     let folder = prepare(args.reference)?;
     let mut tests = Vec::new();
     for suite in SUITES {
-        let names =
-            process::run_quietly(Command::new(program(&folder, suite)).args(["-test.list", &args.focus]))?;
+        let names = process::run_quietly(
+            Command::new(program(&folder, suite)).args(["-test.list", &args.focus]),
+        )?;
         tests.extend(
-            names.lines().filter(|name| name.starts_with("Test")).map(|name| (suite, name.to_owned())),
+            names
+                .lines()
+                .filter(|name| name.starts_with("Test"))
+                .map(|name| (suite, name.to_owned())),
         );
     }
     let selected = tests.len();
     tests.retain(|(_, name)| args.all || !is_known_failure(name));
-    println!("running {} tests, without {} known failures", tests.len(), selected - tests.len());
+    println!(
+        "running {} tests, without {} known failures",
+        tests.len(),
+        selected - tests.len()
+    );
 
     let queue = Mutex::new(tests.into_iter());
     let next = || queue.lock().unwrap_or_else(PoisonError::into_inner).next();
-    let work =
-        || std::iter::from_fn(next).map(|(suite, name)| run_test(&folder, suite, &name)).collect::<Vec<_>>();
+    let work = || {
+        std::iter::from_fn(next)
+            .map(|(suite, name)| run_test(&folder, suite, &name))
+            .collect::<Vec<_>>()
+    };
     let outcomes = thread::scope(|scope| {
         let workers = [(); WORKERS].map(|()| scope.spawn(work));
-        let outcomes = workers.into_iter().flat_map(|worker| worker.join().expect("workers do not panic"));
+        let outcomes = workers
+            .into_iter()
+            .flat_map(|worker| worker.join().expect("workers do not panic"));
         outcomes.collect::<anyhow::Result<Vec<_>>>()
     })?;
-    let [passed, failed, skipped] = [Outcome::Passed, Outcome::Failed, Outcome::Skipped]
-        .map(|wanted| outcomes.iter().filter(|outcome| **outcome == wanted).count());
+    let [passed, failed, skipped] =
+        [Outcome::Passed, Outcome::Failed, Outcome::Skipped].map(|wanted| {
+            outcomes
+                .iter()
+                .filter(|outcome| **outcome == wanted)
+                .count()
+        });
     println!("{passed} passed, {failed} failed, {skipped} skipped");
-    Ok(if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if failed == 0 {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
 }
 
 /// Returns a folder with the suites, the programs that they start, and their certificates.
@@ -84,11 +109,18 @@ fn prepare(is_reference: bool) -> anyhow::Result<PathBuf> {
         command.current_dir(setup::ETCD.path());
         command
     };
-    let (programs, folder) = (setup::ETCD.programs(&cache), workspace::target_dir().join("etcd-suites"));
+    let (programs, folder) = (
+        setup::ETCD.programs(&cache),
+        workspace::target_dir().join("etcd-suites"),
+    );
     workspace::remove(&folder)?;
     fs::create_dir_all(&folder).with_context(|| format!("cannot create {}", folder.display()))?;
     let suites = SUITES.map(|suite| format!("{MODULE}/{suite}"));
-    process::run_quietly(go().args(["test", "-c", "-vet=off", "-tags=e2e", "-o"]).arg(&folder).args(suites))?;
+    process::run_quietly(
+        go().args(["test", "-c", "-vet=off", "-tags=e2e", "-o"])
+            .arg(&folder)
+            .args(suites),
+    )?;
     let source = process::run_quietly(go().args(["list", "-m", "-f", "{{.Dir}}", MODULE]))?;
     let server = if is_reference {
         programs.join("server")
@@ -98,10 +130,14 @@ fn prepare(is_reference: bool) -> anyhow::Result<PathBuf> {
     };
     let (etcdctl, etcdutl) = (programs.join("etcdctl"), programs.join("etcdutl"));
     let fixtures = Path::new(source.trim()).join("fixtures");
-    for (name, target) in
-        [("etcd", server), ("etcdctl", etcdctl), ("etcdutl", etcdutl), ("fixtures", fixtures)]
-    {
-        symlink(target, folder.join(name)).with_context(|| format!("cannot create a link for {name}"))?;
+    for (name, target) in [
+        ("etcd", server),
+        ("etcdctl", etcdctl),
+        ("etcdutl", etcdutl),
+        ("fixtures", fixtures),
+    ] {
+        symlink(target, folder.join(name))
+            .with_context(|| format!("cannot create a link for {name}"))?;
     }
     Ok(folder)
 }
@@ -127,8 +163,17 @@ fn run_test(folder: &Path, suite: &str, name: &str) -> anyhow::Result<Outcome> {
         "ip link set lo up && \"$@\"",
         "-",
     ]);
-    command.arg(program(folder, suite)).args(["-test.v", "-test.timeout=5m", &format!("-test.run=^{name}$")]);
-    command.arg("-bin-dir").arg(folder).current_dir(&own).stdout(log.try_clone()?).stderr(log);
+    command.arg(program(folder, suite)).args([
+        "-test.v",
+        "-test.timeout=5m",
+        &format!("-test.run=^{name}$"),
+    ]);
+    command
+        .arg("-bin-dir")
+        .arg(folder)
+        .current_dir(&own)
+        .stdout(log.try_clone()?)
+        .stderr(log);
     command.status().context("cannot run unshare")?;
     let outcome = outcome(&String::from_utf8_lossy(&fs::read(&path)?), name);
     if outcome == Outcome::Failed {
@@ -141,7 +186,10 @@ fn run_test(folder: &Path, suite: &str, name: &str) -> anyhow::Result<Outcome> {
 
 /// Reads the result from the log. The exit code is also 1 if the test leaves a goroutine behind.
 fn outcome(log: &str, name: &str) -> Outcome {
-    let has = |result| log.lines().any(|line| line.starts_with(&format!("--- {result}: {name} ")));
+    let has = |result| {
+        log.lines()
+            .any(|line| line.starts_with(&format!("--- {result}: {name} ")))
+    };
     if has("PASS") {
         Outcome::Passed
     } else if has("SKIP") {
@@ -152,7 +200,9 @@ fn outcome(log: &str, name: &str) -> Outcome {
 }
 
 fn is_known_failure(name: &str) -> bool {
-    KNOWN_FAILURES.lines().any(|line| line.starts_with("Test") && name.starts_with(line))
+    KNOWN_FAILURES
+        .lines()
+        .any(|line| line.starts_with("Test") && name.starts_with(line))
 }
 
 #[cfg(test)]
@@ -161,10 +211,19 @@ mod tests {
 
     #[test]
     fn only_the_result_of_the_whole_test_counts() {
-        assert_eq!(outcome("--- PASS: TestPut (0.42s)\nPASS\n", "TestPut"), Outcome::Passed);
-        assert_eq!(outcome("--- SKIP: TestPut (0.00s)\n", "TestPut"), Outcome::Skipped);
         assert_eq!(
-            outcome("    --- PASS: TestPut/TLS (0.42s)\npanic: timed out\n", "TestPut"),
+            outcome("--- PASS: TestPut (0.42s)\nPASS\n", "TestPut"),
+            Outcome::Passed
+        );
+        assert_eq!(
+            outcome("--- SKIP: TestPut (0.00s)\n", "TestPut"),
+            Outcome::Skipped
+        );
+        assert_eq!(
+            outcome(
+                "    --- PASS: TestPut/TLS (0.42s)\npanic: timed out\n",
+                "TestPut"
+            ),
             Outcome::Failed
         );
     }

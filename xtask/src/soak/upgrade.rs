@@ -19,12 +19,19 @@ const CHANGES: [(&str, &str); 2] = [
 ];
 
 pub(super) fn run() -> anyhow::Result<ExitCode> {
-    let earlier = Cache::open()?.peers().join(format!("landbridge-{}-debug", &EARLIER[..7]));
+    let earlier = Cache::open()?
+        .peers()
+        .join(format!("landbridge-{}-debug", &EARLIER[..7]));
     if !earlier.is_dir() {
         build(
             EARLIER,
             &[],
-            &["clusterctl", "landbridge-agent", "landbridge-apiserver", "landbridge-cni"],
+            &[
+                "clusterctl",
+                "landbridge-agent",
+                "landbridge-apiserver",
+                "landbridge-cni",
+            ],
             &earlier,
         )?;
     }
@@ -32,7 +39,12 @@ pub(super) fn run() -> anyhow::Result<ExitCode> {
     build("HEAD", &CHANGES, &["landbridge-agent"], &later)?;
     cargo::build_programs(&[&cargo::PROGRAMS[..], &["landbridge-soak"]].concat())?;
     let mut command = Command::new(workspace::target_dir().join("debug/landbridge-soak"));
-    command.arg("upgrade").arg("--earlier").arg(earlier).arg("--later").arg(later);
+    command
+        .arg("upgrade")
+        .arg("--earlier")
+        .arg(earlier)
+        .arg("--later")
+        .arg(later);
     process::become_command(command)
 }
 
@@ -42,7 +54,12 @@ fn folder() -> PathBuf {
 }
 
 /// Builds programs of a commit, and puts them into a new folder `to`.
-fn build(commit: &str, changes: &[(&str, &str)], programs: &[&str], to: &Path) -> anyhow::Result<()> {
+fn build(
+    commit: &str,
+    changes: &[(&str, &str)],
+    programs: &[&str],
+    to: &Path,
+) -> anyhow::Result<()> {
     // Cargo refuses a workspace within another one.
     let source = Cache::open()?.peers().join("upgrade-source");
     let (archive, unfinished) = (folder().join("source.tar"), to.with_extension("new"));
@@ -59,19 +76,37 @@ fn build(commit: &str, changes: &[(&str, &str)], programs: &[&str], to: &Path) -
     )
     .context("the test needs the history of the repository: run `git fetch --unshallow`")?;
     process::run_quietly(
-        Command::new("tar").args(["--extract", "--touch", "--file"]).arg(&archive).current_dir(&source),
+        Command::new("tar")
+            .args(["--extract", "--touch", "--file"])
+            .arg(&archive)
+            .current_dir(&source),
     )?;
     for (file, start) in changes {
         let text = fs::read_to_string(source.join(file))?;
-        ensure!(text.contains(start), "{file} no longer has `{start}`: change CHANGES in {}", file!());
-        fs::write(source.join(file), text.replace(start, &format!("{start}2 * ")))?;
+        ensure!(
+            text.contains(start),
+            "{file} no longer has `{start}`: change CHANGES in {}",
+            file!()
+        );
+        fs::write(
+            source.join(file),
+            text.replace(start, &format!("{start}2 * ")),
+        )?;
     }
     let mut build = cargo::cargo();
-    build.current_dir(&source).env("CARGO_TARGET_DIR", folder()).env("CARGO_INCREMENTAL", "0");
-    build.args(["build", "--workspace"]).args(programs.iter().flat_map(|program| ["--bin", program]));
+    build
+        .current_dir(&source)
+        .env("CARGO_TARGET_DIR", folder())
+        .env("CARGO_INCREMENTAL", "0");
+    build
+        .args(["build", "--workspace"])
+        .args(programs.iter().flat_map(|program| ["--bin", program]));
     ensure!(build.status()?.success(), "cannot build commit {commit}");
     for program in programs {
-        fs::copy(folder().join("debug").join(program), unfinished.join(program))?;
+        fs::copy(
+            folder().join("debug").join(program),
+            unfinished.join(program),
+        )?;
     }
     let _ = fs::remove_dir_all(to);
     fs::rename(unfinished, to)?;

@@ -3,8 +3,8 @@
 //! This file is pure: it decides which tests a command runs, and what has to be installed for them.
 
 use crate::setup::{
-    Extra, GATEWAY_TESTS, HELM, HUBBLE, LINUX_5_10, LINUX_6_1, LINUX_6_12, LINUX_6_18, LINUX_7_3, Linux,
-    PROMETHEUS, SPIFFE,
+    Extra, GATEWAY_TESTS, HELM, HUBBLE, LINUX_5_10, LINUX_6_1, LINUX_6_12, LINUX_6_18, LINUX_7_3,
+    Linux, PROMETHEUS, SPIFFE,
 };
 
 /// Where a test runs.
@@ -44,12 +44,21 @@ const fn part(
     needs: &'static [Need],
     tests: &'static [&'static str],
 ) -> Part {
-    Part { name, level, needs_root: false, needs, tests }
+    Part {
+        name,
+        level,
+        needs_root: false,
+        needs,
+        tests,
+    }
 }
 
 impl Part {
     const fn with_root(self) -> Self {
-        Self { needs_root: true, ..self }
+        Self {
+            needs_root: true,
+            ..self
+        }
     }
 }
 
@@ -58,8 +67,18 @@ const fn guest(linux: Linux) -> Need {
 }
 
 const PARTS: &[Part] = &[
-    part("kernels", Level::Gate, &[guest(LINUX_6_1)], &["kernels::programs_load_on_6_1"]),
-    part("kernels", Level::Gate, &[guest(LINUX_6_12)], &["kernels::programs_load_on_6_12"]),
+    part(
+        "kernels",
+        Level::Gate,
+        &[guest(LINUX_6_1)],
+        &["kernels::programs_load_on_6_1"],
+    ),
+    part(
+        "kernels",
+        Level::Gate,
+        &[guest(LINUX_6_12)],
+        &["kernels::programs_load_on_6_12"],
+    ),
     part(
         "kernels",
         Level::Full,
@@ -88,9 +107,24 @@ const PARTS: &[Part] = &[
             "kernels::xdp_and_pacing_work_on_6_12",
         ],
     ),
-    part("kernels", Level::Full, &[guest(LINUX_6_18)], &["kernels::programs_load_on_6_18"]),
-    part("kernels", Level::Full, &[guest(LINUX_7_3)], &["kernels::programs_load_on_7_3"]),
-    part("kernels", Level::Full, &[guest(LINUX_5_10)], &["kernels::the_agent_explains_a_rejection_on_5_10"]),
+    part(
+        "kernels",
+        Level::Full,
+        &[guest(LINUX_6_18)],
+        &["kernels::programs_load_on_6_18"],
+    ),
+    part(
+        "kernels",
+        Level::Full,
+        &[guest(LINUX_7_3)],
+        &["kernels::programs_load_on_7_3"],
+    ),
+    part(
+        "kernels",
+        Level::Full,
+        &[guest(LINUX_5_10)],
+        &["kernels::the_agent_explains_a_rejection_on_5_10"],
+    ),
     part(
         "guest",
         Level::Guest,
@@ -103,12 +137,20 @@ const PARTS: &[Part] = &[
             "layer7::a_request_passes_both_proxies",
         ],
     ),
-    part("package", Level::Gate, &[Need::Package], &["installation::the_units_of_the_package_start"])
-        .with_root(),
+    part(
+        "package",
+        Level::Gate,
+        &[Need::Package],
+        &["installation::the_units_of_the_package_start"],
+    )
+    .with_root(),
     part(
         "kubernetes",
         Level::Full,
-        &[Need::Setup(Extra::Kubernetes), Need::Setup(Extra::Programs(&GATEWAY_TESTS))],
+        &[
+            Need::Setup(Extra::Kubernetes),
+            Need::Setup(Extra::Programs(&GATEWAY_TESTS)),
+        ],
         &["pods_have_the_network_that_kubernetes_defines"],
     )
     .with_root(),
@@ -129,7 +171,11 @@ const PARTS: &[Part] = &[
     part(
         "kubernetes",
         Level::Full,
-        &[Need::Setup(Extra::Kubernetes), Need::Setup(Extra::Programs(&HELM)), Need::Image],
+        &[
+            Need::Setup(Extra::Kubernetes),
+            Need::Setup(Extra::Programs(&HELM)),
+            Need::Image,
+        ],
         &[
             "nodes_are_replaced_without_a_command",
             "a_running_cluster_is_migrated",
@@ -255,7 +301,10 @@ const PARTS: &[Part] = &[
         "browser",
         Level::Full,
         &[Need::Setup(Extra::Browser)],
-        &["ui::the_map_shows_the_demo_in_a_browser", "ui::the_page_works_with_made_up_data"],
+        &[
+            "ui::the_map_shows_the_demo_in_a_browser",
+            "ui::the_page_works_with_made_up_data",
+        ],
     ),
     // Each takes a minute or more. The gate has smaller tests of the same code.
     part(
@@ -308,20 +357,45 @@ impl Selection<'_> {
     /// Returns the selected tests as a filterset of nextest.
     pub(super) fn filterset(self) -> String {
         let exactly = |(_, test): (&Part, &str)| format!("test(={test})");
-        let any_of = |sets: Vec<String>| if sets.is_empty() { "none()".to_owned() } else { sets.join(" | ") };
+        let any_of = |sets: Vec<String>| {
+            if sets.is_empty() {
+                "none()".to_owned()
+            } else {
+                sets.join(" | ")
+            }
+        };
         let ordinary = match (self.filters, self.kernel) {
             ([], None) => vec!["all()".to_owned()],
-            (filters, _) => filters.iter().map(|filter| format!("test(~{})", escaped(filter))).collect(),
+            (filters, _) => filters
+                .iter()
+                .map(|filter| format!("test(~{})", escaped(filter)))
+                .collect(),
         };
-        let (listed, selected) = (listed().map(exactly).collect(), self.selected().map(exactly).collect());
-        format!("(({}) - ({})) | {}", any_of(ordinary), any_of(listed), any_of(selected))
+        let (listed, selected) = (
+            listed().map(exactly).collect(),
+            self.selected().map(exactly).collect(),
+        );
+        format!(
+            "(({}) - ({})) | {}",
+            any_of(ordinary),
+            any_of(listed),
+            any_of(selected)
+        )
     }
 
     /// Returns what the selected tests need, each thing once.
     pub(super) fn needs(self, is_root: bool) -> Vec<Need> {
-        let parts = self.selected().map(|(part, _)| part).filter(|part| is_root || !part.needs_root);
+        let parts = self
+            .selected()
+            .map(|(part, _)| part)
+            .filter(|part| is_root || !part.needs_root);
         let mut needs = vec![Need::Setup(Extra::Tests)];
-        for need in self.kernel.map(guest).iter().chain(parts.flat_map(|part| part.needs)) {
+        for need in self
+            .kernel
+            .map(guest)
+            .iter()
+            .chain(parts.flat_map(|part| part.needs))
+        {
             if !needs.contains(need) {
                 needs.push(*need);
             }
@@ -336,7 +410,8 @@ impl Selection<'_> {
 
     /// Returns a line about the tests that match the filters, and that only `--full` would run.
     pub(super) fn left_to_full(self) -> Option<String> {
-        let left = listed().filter(|&(part, test)| part.level == Level::Full && self.matches(part, test));
+        let left =
+            listed().filter(|&(part, test)| part.level == Level::Full && self.matches(part, test));
         let mut names: Vec<&str> = left.map(|(part, _)| part.name).collect();
         let count = names.len();
         names.dedup();
@@ -355,17 +430,24 @@ impl Selection<'_> {
 
     fn matches(self, part: &Part, test: &str) -> bool {
         self.filters.is_empty()
-            || self.filters.iter().any(|filter| test.contains(filter) || filter == part.name)
+            || self
+                .filters
+                .iter()
+                .any(|filter| test.contains(filter) || filter == part.name)
     }
 }
 
 fn listed() -> impl Iterator<Item = (&'static Part, &'static str)> {
-    PARTS.iter().flat_map(|part| part.tests.iter().map(move |test| (part, *test)))
+    PARTS
+        .iter()
+        .flat_map(|part| part.tests.iter().map(move |test| (part, *test)))
 }
 
 /// Escapes the characters that would end an argument in a filterset.
 fn escaped(word: &str) -> String {
-    word.replace('\\', r"\\").replace(')', r"\)").replace(',', r"\,")
+    word.replace('\\', r"\\")
+        .replace(')', r"\)")
+        .replace(',', r"\,")
 }
 
 #[cfg(test)]
@@ -376,19 +458,30 @@ mod tests {
 
     fn needs(filters: &[&str], is_full: bool, is_root: bool) -> Vec<Need> {
         let filters: Vec<String> = filters.iter().map(|&filter| filter.to_owned()).collect();
-        Selection { filters: &filters, is_full, kernel: None }.needs(is_root)
+        Selection {
+            filters: &filters,
+            is_full,
+            kernel: None,
+        }
+        .needs(is_root)
     }
 
     #[test]
     fn the_gate_needs_two_kernels_and_no_go_program() {
-        assert_eq!(needs(&[], false, true), [TESTS, guest(LINUX_6_1), guest(LINUX_6_12), Need::Package]);
+        assert_eq!(
+            needs(&[], false, true),
+            [TESTS, guest(LINUX_6_1), guest(LINUX_6_12), Need::Package]
+        );
     }
 
     #[test]
     fn a_filter_needs_only_what_its_tests_need() {
         assert_eq!(needs(&["failover"], true, true), [TESTS]);
         assert_eq!(needs(&["hubble"], false, true), [TESTS]);
-        assert_eq!(needs(&["prometheus"], true, true), [TESTS, Need::Setup(Extra::Programs(&PROMETHEUS))]);
+        assert_eq!(
+            needs(&["prometheus"], true, true),
+            [TESTS, Need::Setup(Extra::Programs(&PROMETHEUS))]
+        );
         assert_eq!(needs(&["on_7_3"], true, true), [TESTS, guest(LINUX_7_3)]);
     }
 
@@ -403,7 +496,11 @@ mod tests {
     #[test]
     fn a_virtual_machine_starts_no_other_one() {
         let filters = ["kernels".to_owned()];
-        let selection = Selection { filters: &filters, is_full: true, kernel: Some(LINUX_6_1) };
+        let selection = Selection {
+            filters: &filters,
+            is_full: true,
+            kernel: Some(LINUX_6_1),
+        };
         assert_eq!(
             selection.listed_tests().collect::<Vec<_>>(),
             ["kernels::guest::connected_clusters_pass_packets"]
@@ -414,12 +511,26 @@ mod tests {
     #[test]
     fn the_gate_names_the_matching_tests_that_it_leaves_out() {
         let filters = ["helm".to_owned(), "browser".to_owned()];
-        let gate = Selection { filters: &filters, ..Selection::default() };
-        assert_eq!(gate.left_to_full().unwrap(), "--full runs 3 more: helm, browser");
+        let gate = Selection {
+            filters: &filters,
+            ..Selection::default()
+        };
+        assert_eq!(
+            gate.left_to_full().unwrap(),
+            "--full runs 3 more: helm, browser"
+        );
         assert!(
-            gate.filterset().starts_with("((test(~helm) | test(~browser)) - (test(=")
+            gate.filterset()
+                .starts_with("((test(~helm) | test(~browser)) - (test(=")
                 && gate.filterset().ends_with("| none()")
         );
-        assert_eq!(Selection { is_full: true, ..gate }.left_to_full(), None);
+        assert_eq!(
+            Selection {
+                is_full: true,
+                ..gate
+            }
+            .left_to_full(),
+            None
+        );
     }
 }

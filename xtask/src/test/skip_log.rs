@@ -51,7 +51,9 @@ impl SkipLog {
 
     pub(crate) fn read(&self) -> anyhow::Result<Result<Vec<Skip>, UnreadableSkip>> {
         let text = fs::read_to_string(&self.path);
-        Ok(parse(&text.with_context(|| format!("cannot read the skip log {}", self.path.display()))?))
+        Ok(parse(&text.with_context(|| {
+            format!("cannot read the skip log {}", self.path.display())
+        })?))
     }
 }
 
@@ -64,9 +66,15 @@ impl Drop for SkipLog {
 
 /// Reads the log. Sorts the skips and removes duplicates.
 fn parse(text: &str) -> Result<Vec<Skip>, UnreadableSkip> {
-    let lines = text.lines().enumerate().filter(|(_, line)| !line.trim().is_empty());
+    let lines = text
+        .lines()
+        .enumerate()
+        .filter(|(_, line)| !line.trim().is_empty());
     let skips = lines.map(|(index, line)| {
-        serde_json::from_str(line).map_err(|_| UnreadableSkip { number: index + 1, line: line.to_owned() })
+        serde_json::from_str(line).map_err(|_| UnreadableSkip {
+            number: index + 1,
+            line: line.to_owned(),
+        })
     });
     let mut skips = skips.collect::<Result<Vec<Skip>, _>>()?;
     skips.sort();
@@ -80,10 +88,24 @@ mod tests {
 
     #[test]
     fn duplicate_lines_count_once() {
-        let line = |test: &str| format!(r#"{{"group":"etcd","test":"{test}","reason":"no etcd"}}"#) + "\n";
+        let line =
+            |test: &str| format!(r#"{{"group":"etcd","test":"{test}","reason":"no etcd"}}"#) + "\n";
         let skips = parse(&(line("b") + &line("a") + "\n" + &line("b"))).unwrap();
-        assert_eq!(skips.iter().map(|skip| skip.test.as_str()).collect::<Vec<_>>(), ["a", "b"]);
-        assert_eq!(skips[0], Skip { group: "etcd".into(), test: "a".into(), reason: "no etcd".into() });
+        assert_eq!(
+            skips
+                .iter()
+                .map(|skip| skip.test.as_str())
+                .collect::<Vec<_>>(),
+            ["a", "b"]
+        );
+        assert_eq!(
+            skips[0],
+            Skip {
+                group: "etcd".into(),
+                test: "a".into(),
+                reason: "no etcd".into()
+            }
+        );
     }
 
     #[test]

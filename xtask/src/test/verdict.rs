@@ -23,7 +23,11 @@ pub(crate) struct Verdict {
 
 impl Run {
     pub(crate) fn verdict(&self) -> Verdict {
-        let Counts { passed, failed, ignored } = self.counts;
+        let Counts {
+            passed,
+            failed,
+            ignored,
+        } = self.counts;
         let mut lines: Vec<String> = self
             .skips
             .iter()
@@ -39,8 +43,14 @@ impl Run {
         }
         lines.extend(errors.iter().map(|error| format!("error: {error}")));
         let ran = passed.saturating_sub(self.skips.len());
-        lines.push(format!("{ran} passed, {failed} failed, {} skipped", self.skips.len() + ignored));
-        Verdict { lines, ok: failed == 0 && errors.is_empty() }
+        lines.push(format!(
+            "{ran} passed, {failed} failed, {} skipped",
+            self.skips.len() + ignored
+        ));
+        Verdict {
+            lines,
+            ok: failed == 0 && errors.is_empty(),
+        }
     }
 }
 
@@ -49,33 +59,75 @@ mod tests {
     use super::*;
 
     fn skip(group: &str, test: &str) -> Skip {
-        Skip { group: group.into(), test: test.into(), reason: "not here".into() }
+        Skip {
+            group: group.into(),
+            test: test.into(),
+            reason: "not here".into(),
+        }
     }
 
     fn run(passed: usize, failed: usize, skips: Vec<Skip>) -> Run {
-        Run { counts: Counts { passed, failed, ignored: 0 }, skips, ..Run::default() }
+        Run {
+            counts: Counts {
+                passed,
+                failed,
+                ignored: 0,
+            },
+            skips,
+            ..Run::default()
+        }
     }
 
     #[test]
     fn skipped_tests_are_listed_and_do_not_count_as_passed() {
         let verdict = run(10, 0, vec![skip("ebpf", "loads")]).verdict();
-        assert_eq!(verdict.lines, ["skipped loads (ebpf): not here", "9 passed, 0 failed, 1 skipped"]);
+        assert_eq!(
+            verdict.lines,
+            [
+                "skipped loads (ebpf): not here",
+                "9 passed, 0 failed, 1 skipped"
+            ]
+        );
         assert!(verdict.ok);
     }
 
     #[test]
     fn ignored_tests_count_as_skipped() {
-        let counts = Counts { passed: 3, failed: 0, ignored: 2 };
-        let verdict = Run { counts, ..Run::default() }.verdict();
-        assert_eq!(verdict.lines, ["skipped 2 tests with #[ignore]", "3 passed, 0 failed, 2 skipped"]);
+        let counts = Counts {
+            passed: 3,
+            failed: 0,
+            ignored: 2,
+        };
+        let verdict = Run {
+            counts,
+            ..Run::default()
+        }
+        .verdict();
+        assert_eq!(
+            verdict.lines,
+            [
+                "skipped 2 tests with #[ignore]",
+                "3 passed, 0 failed, 2 skipped"
+            ]
+        );
     }
 
     #[test]
     fn a_failed_test_or_runner_fails_the_run() {
         assert!(!run(10, 1, vec![]).verdict().ok);
-        let verdict = Run { problems: vec!["`cargo test` failed".into()], ..run(10, 0, vec![]) }.verdict();
+        let verdict = Run {
+            problems: vec!["`cargo test` failed".into()],
+            ..run(10, 0, vec![])
+        }
+        .verdict();
         assert!(!verdict.ok);
-        assert_eq!(verdict.lines, ["error: `cargo test` failed", "10 passed, 0 failed, 0 skipped"]);
+        assert_eq!(
+            verdict.lines,
+            [
+                "error: `cargo test` failed",
+                "10 passed, 0 failed, 0 skipped"
+            ]
+        );
     }
 
     #[test]

@@ -89,15 +89,26 @@ enum State {
 impl AddressClaims {
     /// `own` are the MAC addresses of this node, `held` the addresses that it answers for already.
     pub fn new(now: Instant, own: BTreeSet<MacAddress>, held: BTreeSet<IpAddr>) -> Self {
-        let claim = Claim { state: State::Held { announcements: 0 }, next: now, other: None };
-        Self { own, claims: held.into_iter().map(|address| (address, claim)).collect() }
+        let claim = Claim {
+            state: State::Held { announcements: 0 },
+            next: now,
+            other: None,
+        };
+        Self {
+            own,
+            claims: held.into_iter().map(|address| (address, claim)).collect(),
+        }
     }
 
     /// Sets the addresses that this node should have.
     pub fn set_wanted(&mut self, now: Instant, wanted: &BTreeSet<IpAddr>) -> Vec<ClaimAction> {
-        let released = self.claims.extract_if(.., |address, _| !wanted.contains(address));
+        let released = self
+            .claims
+            .extract_if(.., |address, _| !wanted.contains(address));
         let released = released.filter(|(_, claim)| matches!(claim.state, State::Held { .. }));
-        let released = released.map(|(address, _)| ClaimAction::Release(address)).collect();
+        let released = released
+            .map(|(address, _)| ClaimAction::Release(address))
+            .collect();
         for address in wanted {
             self.claims.entry(*address).or_insert(Claim::asking(now));
         }
@@ -107,11 +118,17 @@ impl AddressClaims {
     /// Returns what is due.
     pub fn due(&mut self, now: Instant) -> Vec<ClaimAction> {
         let mut actions = Vec::new();
-        for (address, claim) in self.claims.iter_mut().filter(|(_, claim)| claim.next <= now) {
+        for (address, claim) in self
+            .claims
+            .iter_mut()
+            .filter(|(_, claim)| claim.next <= now)
+        {
             match &mut claim.state {
                 State::Asking { left: 0 } => {
                     actions.extend([ClaimAction::Take(*address), ClaimAction::Announce(*address)]);
-                    claim.state = State::Held { announcements: ANNOUNCEMENTS - 1 };
+                    claim.state = State::Held {
+                        announcements: ANNOUNCEMENTS - 1,
+                    };
                     claim.next = now + ANSWER_TIMEOUT;
                     claim.other = None;
                 }
@@ -121,13 +138,20 @@ impl AddressClaims {
                     claim.next = now + ANSWER_TIMEOUT;
                 }
                 State::Held { announcements } => {
-                    claim.other.take_if(|other| now.duration_since(other.last) > 2 * CHECK_INTERVAL);
+                    claim
+                        .other
+                        .take_if(|other| now.duration_since(other.last) > 2 * CHECK_INTERVAL);
                     if *announcements > 0 {
                         *announcements -= 1;
                         actions.push(ClaimAction::Announce(*address));
                     }
                     actions.extend([ClaimAction::Confirm(*address), ClaimAction::Ask(*address)]);
-                    claim.next = now + if *announcements > 0 { CHECK_INTERVAL / 3 } else { CHECK_INTERVAL };
+                    claim.next = now
+                        + if *announcements > 0 {
+                            CHECK_INTERVAL / 3
+                        } else {
+                            CHECK_INTERVAL
+                        };
                 }
             }
         }
@@ -135,15 +159,28 @@ impl AddressClaims {
     }
 
     /// Handles an answer: the machine with the MAC address `owner` has `address`.
-    pub fn on_answer(&mut self, now: Instant, address: IpAddr, owner: MacAddress) -> Option<ClaimAction> {
-        let claim = self.claims.get_mut(&address).filter(|_| !self.own.contains(&owner))?;
+    pub fn on_answer(
+        &mut self,
+        now: Instant,
+        address: IpAddr,
+        owner: MacAddress,
+    ) -> Option<ClaimAction> {
+        let claim = self
+            .claims
+            .get_mut(&address)
+            .filter(|_| !self.own.contains(&owner))?;
         let known = claim.other;
         let since = known.map_or(now, |known| known.since);
-        claim.other = Some(Other { mac: owner, since, last: now });
+        claim.other = Some(Other {
+            mac: owner,
+            since,
+            last: now,
+        });
         let is_held = matches!(claim.state, State::Held { .. });
         if is_held && self.own.first().is_some_and(|own| *own < owner) {
             // The other machine hears it, too, and gives up if it is a node. Others may answer each time.
-            let is_due = known.is_none_or(|known| now.duration_since(known.last) >= DEFENCE_INTERVAL);
+            let is_due =
+                known.is_none_or(|known| now.duration_since(known.last) >= DEFENCE_INTERVAL);
             return is_due.then_some(ClaimAction::Announce(address));
         }
         claim.state = State::Asking { left: QUESTIONS };
@@ -158,20 +195,33 @@ impl AddressClaims {
 
     /// Returns the addresses that this node has.
     pub fn held(&self) -> BTreeSet<IpAddr> {
-        let held = self.claims.iter().filter(|(_, claim)| matches!(claim.state, State::Held { .. }));
+        let held = self
+            .claims
+            .iter()
+            .filter(|(_, claim)| matches!(claim.state, State::Held { .. }));
         held.map(|(address, _)| *address).collect()
     }
 
     /// Returns the wanted addresses that other machines have had for some time.
     pub fn conflicts(&self, now: Instant) -> BTreeMap<IpAddr, MacAddress> {
-        let lasting = self.claims.iter().filter_map(|(address, claim)| Some((*address, claim.other?)));
-        let lasting = lasting.filter(|(_, other)| now.duration_since(other.since) >= CONFLICT_TIMEOUT);
-        lasting.map(|(address, other)| (address, other.mac)).collect()
+        let lasting = self
+            .claims
+            .iter()
+            .filter_map(|(address, claim)| Some((*address, claim.other?)));
+        let lasting =
+            lasting.filter(|(_, other)| now.duration_since(other.since) >= CONFLICT_TIMEOUT);
+        lasting
+            .map(|(address, other)| (address, other.mac))
+            .collect()
     }
 }
 
 impl Claim {
     const fn asking(now: Instant) -> Self {
-        Self { state: State::Asking { left: QUESTIONS }, next: now, other: None }
+        Self {
+            state: State::Asking { left: QUESTIONS },
+            next: now,
+            other: None,
+        }
     }
 }

@@ -32,12 +32,15 @@ impl Services<'_> {
         &self,
         services: &BTreeMap<NamespacedName, LocalService>,
     ) -> BTreeSet<IpAddr> {
-        let announced = services.iter().filter(|(_, service)| !service.external.announced.is_empty());
+        let announced = services
+            .iter()
+            .filter(|(_, service)| !service.external.announced.is_empty());
         let here = announced.flat_map(|(name, service)| {
             let nodes = self.candidates_for_addresses(name, service);
             let is_here = move |address: &IpAddr| {
-                let best =
-                    nodes.iter().min_by_key(|(node, rank)| (*rank, Reverse(preference(node, *address))));
+                let best = nodes
+                    .iter()
+                    .min_by_key(|(node, rank)| (*rank, Reverse(preference(node, *address))));
                 best.is_some_and(|(node, _)| self.local.is_this_node(node))
             };
             service.external.announced.iter().copied().filter(is_here)
@@ -54,13 +57,17 @@ impl Services<'_> {
         let backends =
             (service.external.traffic == TrafficPolicy::Local).then(|| self.backend_nodes(service));
         let cluster = &self.local.cluster;
-        let nodes = self.topology.local_nodes().map(|MeshNode { name, .. }| name);
+        let nodes = self
+            .topology
+            .local_nodes()
+            .map(|MeshNode { name, .. }| name);
         let rank = |node: &NodeRef| {
             let has_no_ready = match &backends {
                 None => false,
                 Some(backends) => !*backends.get(node)?,
             };
-            let is_unreachable = !self.local.is_this_node(node) && !self.reachability.is_reachable(node);
+            let is_unreachable =
+                !self.local.is_this_node(node) && !self.reachability.is_reachable(node);
             let is_drained = self.traffic.share(name, cluster, Some(&node.node)) == 0;
             let record = self.own.nodes().get(&node.node);
             let is_excluded = record.is_some_and(|record| record.labels.contains_key(EXCLUDED));
@@ -74,7 +81,10 @@ impl Services<'_> {
         let mut nodes = BTreeMap::new();
         for (address, backend) in service.all_backends() {
             let is_used = backend.ready || (backend.serving && backend.terminating);
-            if let Some(node) = self.node_of_backend(address.to_canonical(), backend).filter(|_| is_used) {
+            if let Some(node) = self
+                .node_of_backend(address.to_canonical(), backend)
+                .filter(|_| is_used)
+            {
                 *nodes.entry(node).or_default() |= backend.ready;
             }
         }

@@ -89,7 +89,10 @@ type DevicePeers<'a> = BTreeMap<PublicKey, &'a DevicePeer>;
 impl Peers {
     /// Starts with the [endpoints](Peers::learned) of an earlier agent.
     pub fn new(learned: BTreeMap<IpAddr, SocketAddr>) -> Self {
-        Self { learned, ..Self::default() }
+        Self {
+            learned,
+            ..Self::default()
+        }
     }
 
     pub const fn learned(&self) -> &BTreeMap<IpAddr, SocketAddr> {
@@ -99,7 +102,9 @@ impl Peers {
     /// Notes that the device has got another private key, or is new. All sessions have ended then.
     pub fn restart(&mut self, now: Instant) {
         self.key_change = Some((now, false));
-        self.nodes.values_mut().for_each(|session| session.attempt = None);
+        self.nodes
+            .values_mut()
+            .for_each(|session| session.attempt = None);
     }
 
     /// Returns the changes that the device needs now. `own` are the keys of the node `this`.
@@ -114,39 +119,64 @@ impl Peers {
         let keys = self.accepted_keys((this, own), plan, &actual);
         self.nodes.retain(|name, _| plan.nodes.contains_key(name));
         let (mut changes, mut restarts) = (Vec::new(), 0);
-        let has_new_key =
-            self.key_change.as_mut().is_some_and(|(_, is_done)| !std::mem::replace(is_done, true));
+        let has_new_key = self
+            .key_change
+            .as_mut()
+            .is_some_and(|(_, is_done)| !std::mem::replace(is_done, true));
         for (name, node) in &plan.nodes {
-            let session = Session { last_handshake: now, is_valid: false, attempt: None };
+            let session = Session {
+                last_handshake: now,
+                is_valid: false,
+                attempt: None,
+            };
             let session = self.nodes.entry(name.clone()).or_insert(session);
             let Some(&keys) = keys.get(name) else {
                 (session.is_valid, session.attempt) = (false, None);
                 continue;
             };
             let peer = actual.get(&keys.current);
-            let (age, seen) = (peer.and_then(|peer| peer.handshake_age), peer.and_then(|peer| peer.endpoint));
-            let limit = self.key_change.map_or(Duration::MAX, |(at, _)| now - at + CLOCK_TOLERANCE);
-            session.is_valid = !has_new_key && age.is_some_and(|age| age < limit.min(SESSION_LIFETIME));
-            session.last_handshake =
-                age.and_then(|age| now.checked_sub(age)).unwrap_or(session.last_handshake);
-            let has_roamed = session.attempt.is_some_and(|attempt| Some(attempt.endpoint) != seen);
-            self.learned
-                .extend(seen.filter(|_| session.is_valid || has_roamed).map(|seen| (node.underlay, seen)));
+            let (age, seen) = (
+                peer.and_then(|peer| peer.handshake_age),
+                peer.and_then(|peer| peer.endpoint),
+            );
+            let limit = self
+                .key_change
+                .map_or(Duration::MAX, |(at, _)| now - at + CLOCK_TOLERANCE);
+            session.is_valid =
+                !has_new_key && age.is_some_and(|age| age < limit.min(SESSION_LIFETIME));
+            session.last_handshake = age
+                .and_then(|age| now.checked_sub(age))
+                .unwrap_or(session.last_handshake);
+            let has_roamed = session
+                .attempt
+                .is_some_and(|attempt| Some(attempt.endpoint) != seen);
+            self.learned.extend(
+                seen.filter(|_| session.is_valid || has_roamed)
+                    .map(|seen| (node.underlay, seen)),
+            );
 
             let learned = self.learned.get(&node.underlay).copied();
             let attempt = |number: u32, endpoint| {
-                let delay =
-                    FIRST_DELAYS[usize::from(own.current > keys.current)] * (1 << number.min(FAST_ATTEMPTS));
-                Attempt { number, endpoint, deadline: now + delay.min(MAX_DELAY) }
+                let delay = FIRST_DELAYS[usize::from(own.current > keys.current)]
+                    * (1 << number.min(FAST_ATTEMPTS));
+                Attempt {
+                    number,
+                    endpoint,
+                    deadline: now + delay.min(MAX_DELAY),
+                }
             };
-            let (mut endpoint, mut starts_again) = (seen.unwrap_or(candidate(node, learned, 0)), false);
+            let (mut endpoint, mut starts_again) =
+                (seen.unwrap_or(candidate(node, learned, 0)), false);
             session.attempt = match session.attempt.filter(|_| peer.is_some()) {
                 _ if session.is_valid => None,
                 None => Some(attempt(0, endpoint)),
                 // Its handshake has arrived, and needs a moment.
                 Some(Attempt { number, .. }) if has_roamed => Some(attempt(number, endpoint)),
-                Some(Attempt { number, deadline, .. }) if deadline <= now && restarts < MAX_RESTARTS => {
-                    (endpoint, starts_again) = (candidate(node, learned, number + 1), number < FAST_ATTEMPTS);
+                Some(Attempt {
+                    number, deadline, ..
+                }) if deadline <= now && restarts < MAX_RESTARTS => {
+                    (endpoint, starts_again) =
+                        (candidate(node, learned, number + 1), number < FAST_ATTEMPTS);
                     restarts += usize::from(starts_again);
                     Some(attempt(number + 1, endpoint))
                 }
@@ -154,24 +184,36 @@ impl Peers {
             };
             for (key, address) in keys.all().zip([Some(node.underlay), None]) {
                 let peer = actual.get(&key).filter(|_| !starts_again);
-                changes
-                    .extend((starts_again && actual.contains_key(&key)).then_some(PeerChange::Remove(key)));
+                changes.extend(
+                    (starts_again && actual.contains_key(&key)).then_some(PeerChange::Remove(key)),
+                );
                 // The other key may have just been used from elsewhere, and is about to become the current one.
                 let moves = address.is_some() && seen != Some(endpoint);
                 let endpoint = (peer.is_none() || moves).then_some(endpoint);
                 if endpoint.is_some() || peer.is_some_and(|peer| peer.address != address) {
-                    changes.push(PeerChange::Set { key, address, endpoint });
+                    changes.push(PeerChange::Set {
+                        key,
+                        address,
+                        endpoint,
+                    });
                 }
-                changes.extend((peer.is_none() || has_new_key).then_some(PeerChange::Handshake(key)));
+                changes
+                    .extend((peer.is_none() || has_new_key).then_some(PeerChange::Handshake(key)));
             }
         }
-        self.owners =
-            keys.iter().flat_map(|(name, keys)| keys.all().map(|key| (key, (*name).clone()))).collect();
+        self.owners = keys
+            .iter()
+            .flat_map(|(name, keys)| keys.all().map(|key| (key, (*name).clone())))
+            .collect();
         let addresses: BTreeSet<IpAddr> = plan.nodes.values().map(|node| node.underlay).collect();
-        self.learned.retain(|address, _| addresses.contains(address));
+        self.learned
+            .retain(|address, _| addresses.contains(address));
         // Last, so that an address that moves always has a peer.
         let unwanted = actual.keys().filter(|key| !self.owners.contains_key(key));
-        changes.into_iter().chain(unwanted.copied().map(PeerChange::Remove)).collect()
+        changes
+            .into_iter()
+            .chain(unwanted.copied().map(PeerChange::Remove))
+            .collect()
     }
 
     /// Returns the keys that each node may use. `current` is the one in use, which the record may still call the next one.
@@ -188,18 +230,25 @@ impl Peers {
                 claims.entry(key).or_default().insert(name);
             }
         }
-        let by_address: BTreeMap<_, _> =
-            actual.values().filter_map(|peer| Some((peer.address?, peer.key))).collect();
+        let by_address: BTreeMap<_, _> = actual
+            .values()
+            .filter_map(|peer| Some((peer.address?, peer.key)))
+            .collect();
         let holds = |name: &NodeRef, key: PublicKey| match self.owners.get(&key) {
             Some(owner) => owner == name,
-            None => plan.nodes.get(name).is_some_and(|node| by_address.get(&node.underlay) == Some(&key)),
+            None => plan
+                .nodes
+                .get(name)
+                .is_some_and(|node| by_address.get(&node.underlay) == Some(&key)),
         };
         // A peer must not take a node away by copying its key.
         let owner = |key: PublicKey| {
             let all = claims.get(&key)?;
             let (own_cluster, others): (Vec<_>, Vec<_>) =
                 all.iter().partition(|name| name.cluster == this.cluster);
-            let holder = all.get(this).or_else(|| all.iter().find(|name| holds(name, key)));
+            let holder = all
+                .get(this)
+                .or_else(|| all.iter().find(|name| holds(name, key)));
             match (holder, &own_cluster[..], &others[..]) {
                 (Some(only), ..) | (_, [only], _) | (_, [], [only]) => Some(*only),
                 _ => None,
@@ -208,10 +257,19 @@ impl Peers {
         let (mut accepted, mut problems) = (BTreeMap::new(), BTreeSet::new());
         for (name, node) in &plan.nodes {
             // A store that was rebuilt has no keys for a moment.
-            let kept =
-                by_address.get(&node.underlay).filter(|key| holds(name, **key) && !claims.contains_key(key));
+            let kept = by_address
+                .get(&node.underlay)
+                .filter(|key| holds(name, **key) && !claims.contains_key(key));
             let Some(keys) = node.keys else {
-                accepted.extend(kept.map(|key| (name, NodeKeys { current: *key, next: None })));
+                accepted.extend(kept.map(|key| {
+                    (
+                        name,
+                        NodeKeys {
+                            current: *key,
+                            next: None,
+                        },
+                    )
+                }));
                 continue;
             };
             let mut check = |key: PublicKey| {
@@ -223,15 +281,25 @@ impl Peers {
                 }));
                 other.is_none().then_some(key)
             };
-            let (current, next) =
-                (check(keys.current), keys.next.filter(|next| *next != keys.current).and_then(check));
+            let (current, next) = (
+                check(keys.current),
+                keys.next
+                    .filter(|next| *next != keys.current)
+                    .and_then(check),
+            );
             let is_used = |key: &PublicKey| {
-                actual.get(key).is_some_and(|peer| peer.address.is_some() || peer.handshake_age.is_some())
+                actual
+                    .get(key)
+                    .is_some_and(|peer| peer.address.is_some() || peer.handshake_age.is_some())
             };
             accepted.extend(match (current, next) {
-                (_, Some(next)) if current.is_none() || is_used(&next) => {
-                    Some((name, NodeKeys { current: next, next: None }))
-                }
+                (_, Some(next)) if current.is_none() || is_used(&next) => Some((
+                    name,
+                    NodeKeys {
+                        current: next,
+                        next: None,
+                    },
+                )),
                 _ => current.map(|current| (name, NodeKeys { current, next })),
             });
         }
@@ -248,7 +316,10 @@ impl Peers {
     pub fn next_attempt(&self) -> Option<(Instant, bool)> {
         let attempts = || self.nodes.values().filter_map(|session| session.attempt);
         let deadline = attempts().map(|attempt| attempt.deadline).min()?;
-        Some((deadline, attempts().any(|attempt| attempt.number < FAST_ATTEMPTS)))
+        Some((
+            deadline,
+            attempts().any(|attempt| attempt.number < FAST_ATTEMPTS),
+        ))
     }
 
     /// The first refused keys, one sentence each.
@@ -263,16 +334,25 @@ impl Peers {
         plan: &EncryptionPlan,
         reachability: &Reachability,
     ) -> BTreeMap<ClusterName, EncryptedPaths> {
-        let empty = |mode: &_| EncryptedPaths { mode: *mode, ..EncryptedPaths::default() };
-        let mut all: BTreeMap<_, _> =
-            plan.clusters.iter().map(|(name, mode)| (name.clone(), empty(mode))).collect();
+        let empty = |mode: &_| EncryptedPaths {
+            mode: *mode,
+            ..EncryptedPaths::default()
+        };
+        let mut all: BTreeMap<_, _> = plan
+            .clusters
+            .iter()
+            .map(|(name, mode)| (name.clone(), empty(mode)))
+            .collect();
         let mut nodes: Vec<_> = plan.nodes.iter().collect();
         nodes.sort_by_key(|(name, _)| !reachability.is_reachable(name));
         for (name, node) in nodes {
-            let (Some(paths), session) = (all.get_mut(&name.cluster), self.nodes.get(name)) else { continue };
+            let (Some(paths), session) = (all.get_mut(&name.cluster), self.nodes.get(name)) else {
+                continue;
+            };
             let age = session.map_or(0, |session| (now - session.last_handshake).as_secs());
-            paths.oldest_handshake_seconds =
-                paths.oldest_handshake_seconds.max(age.try_into().unwrap_or(u32::MAX));
+            paths.oldest_handshake_seconds = paths
+                .oldest_handshake_seconds
+                .max(age.try_into().unwrap_or(u32::MAX));
             paths.nodes += 1;
             if session.is_some_and(|session| session.is_valid) {
                 paths.sessions += 1;
@@ -293,7 +373,11 @@ impl Peers {
 
 /// The endpoint for an attempt. One that has worked gets two.
 fn candidate(node: &EncryptedNode, learned: Option<SocketAddr>, attempt: u32) -> SocketAddr {
-    let others = node.endpoints.iter().copied().filter(|endpoint| Some(*endpoint) != learned);
+    let others = node
+        .endpoints
+        .iter()
+        .copied()
+        .filter(|endpoint| Some(*endpoint) != learned);
     let all: Vec<_> = [learned; 2].into_iter().flatten().chain(others).collect();
     all[attempt as usize % all.len()]
 }

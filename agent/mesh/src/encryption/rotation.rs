@@ -35,7 +35,12 @@ pub enum RotationStep {
 
 impl Rotation {
     pub const fn new(now: Instant) -> Self {
-        Self { started: now, next_question: now, answers: BTreeMap::new(), missing: BTreeSet::new() }
+        Self {
+            started: now,
+            next_question: now,
+            answers: BTreeMap::new(),
+            missing: BTreeSet::new(),
+        }
     }
 
     pub fn on_answer(&mut self, now: Instant, node: NodeRef) {
@@ -43,22 +48,34 @@ impl Rotation {
     }
 
     /// `reachable` are the nodes that would lose traffic without the key. Others learn it from their store.
-    pub fn step<'a>(&mut self, now: Instant, reachable: impl Iterator<Item = &'a NodeRef>) -> RotationStep {
+    pub fn step<'a>(
+        &mut self,
+        now: Instant,
+        reachable: impl Iterator<Item = &'a NodeRef>,
+    ) -> RotationStep {
         let reachable: Vec<_> = reachable.collect();
         if reachable.iter().all(|node| self.answers.contains_key(node)) {
             // Only now, or a node that does not answer would keep all others busy.
             self.answers.retain(|_, at| now - *at < ANSWER_LIFETIME);
             self.next_question = now;
         }
-        self.missing =
-            reachable.into_iter().filter(|node| !self.answers.contains_key(node)).cloned().collect();
+        self.missing = reachable
+            .into_iter()
+            .filter(|node| !self.answers.contains_key(node))
+            .cloned()
+            .collect();
         if self.missing.is_empty() {
             return RotationStep::Switch;
         }
         if now < self.next_question {
             return RotationStep::Ask(BTreeSet::new());
         }
-        self.next_question = now + if now - self.started < FAST_TIME { FAST_INTERVAL } else { SLOW_INTERVAL };
+        self.next_question = now
+            + if now - self.started < FAST_TIME {
+                FAST_INTERVAL
+            } else {
+                SLOW_INTERVAL
+            };
         RotationStep::Ask(self.missing.clone())
     }
 
@@ -68,6 +85,8 @@ impl Rotation {
 
     /// The nodes without an answer, once they have had two seconds for it.
     pub fn waits_for(&self, now: Instant) -> impl Iterator<Item = &NodeRef> {
-        self.missing.iter().filter(move |_| now - self.started >= ANSWER_LIFETIME)
+        self.missing
+            .iter()
+            .filter(move |_| now - self.started >= ANSWER_LIFETIME)
     }
 }

@@ -38,15 +38,33 @@ impl History {
 
     /// Handles the reply to a probe, with its number if it has one. A path is slow above `max_round_trip`, until it is a quarter
     /// below.
-    pub(super) fn on_reply(&mut self, number: Option<u32>, round_trip: Duration, max_round_trip: Duration) {
-        if let Some(bit) = number.and_then(|number| 1_u64.checked_shl(self.sent.wrapping_sub(number))) {
+    pub(super) fn on_reply(
+        &mut self,
+        number: Option<u32>,
+        round_trip: Duration,
+        max_round_trip: Duration,
+    ) {
+        if let Some(bit) =
+            number.and_then(|number| 1_u64.checked_shl(self.sent.wrapping_sub(number)))
+        {
             self.unanswered &= !bit;
         }
-        self.is_lossy = if self.is_lossy { self.gaps(CLEAN) > 0 } else { self.gaps(WINDOW) >= GAPS };
+        self.is_lossy = if self.is_lossy {
+            self.gaps(CLEAN) > 0
+        } else {
+            self.gaps(WINDOW) >= GAPS
+        };
         self.round_trips.rotate_right(1);
         self.round_trips[0] = Some(round_trip);
-        let limit = if self.is_slow { max_round_trip * 3 / 4 } else { max_round_trip };
-        self.is_slow = self.round_trips.iter().all(|sample| sample.is_some_and(|sample| sample > limit));
+        let limit = if self.is_slow {
+            max_round_trip * 3 / 4
+        } else {
+            max_round_trip
+        };
+        self.is_slow = self
+            .round_trips
+            .iter()
+            .all(|sample| sample.is_some_and(|sample| sample > limit));
     }
 
     pub(super) const fn is_lossy(&self) -> bool {
@@ -73,7 +91,10 @@ impl History {
 
     /// The lost ones of the last `count` probes. Those after the last answered one may still be on their way.
     fn lost(&self, count: u32) -> u64 {
-        self.unanswered.checked_shr(self.unanswered.trailing_ones()).unwrap_or_default() & ((1 << count) - 1)
+        self.unanswered
+            .checked_shr(self.unanswered.trailing_ones())
+            .unwrap_or_default()
+            & ((1 << count) - 1)
     }
 
     fn gaps(&self, count: u32) -> u32 {

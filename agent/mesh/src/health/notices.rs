@@ -71,8 +71,18 @@ impl NoticeQueue {
     pub(super) fn push(&mut self, now: Instant, notice: Notice, receivers: Vec<NodeRef>) {
         self.broadcasts.retain(|queued| queued.notice != notice);
         // Before second copies of other notices.
-        let place = self.broadcasts.partition_point(|queued| queued.copies_left == COPIES);
-        self.broadcasts.insert(place, Broadcast { notice, receivers, sent: 0, copies_left: COPIES });
+        let place = self
+            .broadcasts
+            .partition_point(|queued| queued.copies_left == COPIES);
+        self.broadcasts.insert(
+            place,
+            Broadcast {
+                notice,
+                receivers,
+                sent: 0,
+                copies_left: COPIES,
+            },
+        );
         self.next_batch.get_or_insert(now);
     }
 
@@ -86,9 +96,13 @@ impl NoticeQueue {
             return batch;
         }
         for _ in 0..self.broadcasts.len() {
-            let Some(mut first) = self.broadcasts.pop_front() else { break };
+            let Some(mut first) = self.broadcasts.pop_front() else {
+                break;
+            };
             let before = batch.len();
-            let receivers = first.receivers[first.sent..].iter().take(BATCH_LEN - before);
+            let receivers = first.receivers[first.sent..]
+                .iter()
+                .take(BATCH_LEN - before);
             batch.extend(receivers.map(|receiver| (receiver.clone(), first.notice.clone())));
             first.sent += batch.len() - before;
             if first.sent < first.receivers.len() {
@@ -96,7 +110,11 @@ impl NoticeQueue {
                 break;
             }
             if first.copies_left > 1 {
-                self.broadcasts.push_back(Broadcast { sent: 0, copies_left: first.copies_left - 1, ..first });
+                self.broadcasts.push_back(Broadcast {
+                    sent: 0,
+                    copies_left: first.copies_left - 1,
+                    ..first
+                });
             }
         }
         self.next_batch = (!self.broadcasts.is_empty()).then_some(now + BATCH_INTERVAL);

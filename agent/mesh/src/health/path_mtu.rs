@@ -26,7 +26,10 @@ pub struct PathMtus(BTreeMap<ClusterName, u16>);
 impl PathMtus {
     pub fn of(paths: &BTreeMap<NodeRef, NodePath>) -> Self {
         let mut limits = BTreeMap::new();
-        for (node, mtu) in paths.iter().filter_map(|(node, path)| Some((node, path.mtu?))) {
+        for (node, mtu) in paths
+            .iter()
+            .filter_map(|(node, path)| Some((node, path.mtu?)))
+        {
             let limit = limits.entry(node.cluster.clone()).or_insert(mtu);
             *limit = mtu.min(*limit);
         }
@@ -70,7 +73,10 @@ impl PathMtu {
     pub(super) const fn set_full(&mut self, full: u16) -> bool {
         let is_new = self.full != full;
         if is_new {
-            *self = Self { has_passed: self.is_known(), ..Self::new(full) };
+            *self = Self {
+                has_passed: self.is_known(),
+                ..Self::new(full)
+            };
         }
         is_new
     }
@@ -87,7 +93,10 @@ impl PathMtu {
     pub(super) fn on_reply(&mut self, len: u16) {
         self.lost = 0;
         if len == self.full {
-            *self = Self { has_passed: true, ..Self::new(self.full) };
+            *self = Self {
+                has_passed: true,
+                ..Self::new(self.full)
+            };
         } else {
             self.works = self.works.max(len);
         }
@@ -105,7 +114,11 @@ impl PathMtu {
 
     /// The largest packet that the path forwards, if it is smaller than it should be.
     pub(super) const fn limit(self) -> Option<u16> {
-        if self.is_confirmed { Some(self.works) } else { None }
+        if self.is_confirmed {
+            Some(self.works)
+        } else {
+            None
+        }
     }
 
     pub(super) const fn is_known(self) -> bool {

@@ -30,7 +30,10 @@ pub struct PathQuality {
 impl PathQuality {
     /// Before the first probe.
     pub fn unproven() -> Self {
-        Self { proven: Some(BTreeSet::new()), ..Self::default() }
+        Self {
+            proven: Some(BTreeSet::new()),
+            ..Self::default()
+        }
     }
 
     /// Returns the quality of `paths`, for a node of the cluster `own`. `self` is the last result.
@@ -38,7 +41,10 @@ impl PathQuality {
     pub fn next(&self, own: &ClusterName, paths: &BTreeMap<NodeRef, NodePath>) -> Self {
         let mut clusters: BTreeMap<&ClusterName, Vec<(&NodeRef, &NodePath)>> = BTreeMap::new();
         for (node, path) in paths {
-            clusters.entry(&node.cluster).or_default().push((node, path));
+            clusters
+                .entry(&node.cluster)
+                .or_default()
+                .push((node, path));
         }
         let mut next = Self::unproven();
         let (mut all, mut within) = (Faults::default(), Faults::default());
@@ -49,24 +55,41 @@ impl PathQuality {
             if has_passed || cluster == own || self.is_proven(cluster) {
                 next.proven.get_or_insert_default().insert(cluster.clone());
             }
-            let watched = || reachable().filter(|(_, path)| path.is_watched).map(|(_, path)| path.fault);
-            let faults = Faults { bad: watched().flatten().count(), paths: watched().count() };
-            let of_most =
-                watched().flatten().min().filter(|_| faults.bad >= 2 && faults.bad * 2 > faults.paths);
+            let watched = || {
+                reachable()
+                    .filter(|(_, path)| path.is_watched)
+                    .map(|(_, path)| path.fault)
+            };
+            let faults = Faults {
+                bad: watched().flatten().count(),
+                paths: watched().count(),
+            };
+            let of_most = watched()
+                .flatten()
+                .min()
+                .filter(|_| faults.bad >= 2 && faults.bad * 2 > faults.paths);
             let fault = |path: &NodePath| if path.is_watched { path.fault } else { of_most };
-            next.degraded
-                .extend(reachable().filter_map(|(node, path)| Some(((*node).clone(), fault(path)?))));
-            all = Faults { bad: all.bad + faults.bad, paths: all.paths + faults.paths };
+            next.degraded.extend(
+                reachable().filter_map(|(node, path)| Some(((*node).clone(), fault(path)?))),
+            );
+            all = Faults {
+                bad: all.bad + faults.bad,
+                paths: all.paths + faults.paths,
+            };
             if cluster == own {
                 within = faults;
             }
             // One slow node does not delay the second tries of all.
-            let mut delays: Vec<Duration> = reachable().filter_map(|(_, path)| path.delay).collect();
+            let mut delays: Vec<Duration> =
+                reachable().filter_map(|(_, path)| path.delay).collect();
             delays.sort_unstable();
             let before = self.timeout_shift(cluster);
-            let shift = delays.get(delays.len() / 2).map_or(before, |delay| timeout_shift(*delay, before));
-            next.timeout_shifts
-                .extend((shift < ServiceSettings::MAX_TIMEOUT_SHIFT).then(|| (cluster.clone(), shift)));
+            let shift = delays
+                .get(delays.len() / 2)
+                .map_or(before, |delay| timeout_shift(*delay, before));
+            next.timeout_shifts.extend(
+                (shift < ServiceSettings::MAX_TIMEOUT_SHIFT).then(|| (cluster.clone(), shift)),
+            );
         }
         next.is_own_fault = all.bad >= 2 && all.is_nearly_all() && within.is_nearly_all();
         if next.is_own_fault {
@@ -76,7 +99,9 @@ impl PathQuality {
     }
 
     pub fn is_proven(&self, cluster: &ClusterName) -> bool {
-        self.proven.as_ref().is_none_or(|proven| proven.contains(cluster))
+        self.proven
+            .as_ref()
+            .is_none_or(|proven| proven.contains(cluster))
     }
 
     /// Why new connections avoid a reachable node.
@@ -89,7 +114,10 @@ impl PathQuality {
     }
 
     pub(crate) fn timeout_shift(&self, cluster: &ClusterName) -> u8 {
-        self.timeout_shifts.get(cluster).copied().unwrap_or(ServiceSettings::MAX_TIMEOUT_SHIFT)
+        self.timeout_shifts
+            .get(cluster)
+            .copied()
+            .unwrap_or(ServiceSettings::MAX_TIMEOUT_SHIFT)
     }
 }
 
@@ -110,10 +138,17 @@ impl Faults {
 fn timeout_shift(delay: Duration, before: u8) -> u8 {
     let needed = delay * 2 + Duration::from_millis(25);
     let fits = |shift: &u8| {
-        let needed = if *shift > before { needed * 5 / 4 } else { needed };
+        let needed = if *shift > before {
+            needed * 5 / 4
+        } else {
+            needed
+        };
         needed <= Duration::from_secs(1) / (1 << shift)
     };
-    (1..=ServiceSettings::MAX_TIMEOUT_SHIFT).rev().find(fits).unwrap_or_default()
+    (1..=ServiceSettings::MAX_TIMEOUT_SHIFT)
+        .rev()
+        .find(fits)
+        .unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -132,35 +167,71 @@ mod tests {
         fault: None,
         is_watched: true,
     };
-    const LOSSY: NodePath = NodePath { fault: Some(PathFault::Lossy), ..GOOD };
+    const LOSSY: NodePath = NodePath {
+        fault: Some(PathFault::Lossy),
+        ..GOOD
+    };
 
     fn node(name: &str) -> NodeRef {
-        NodeRef { cluster: ClusterName::new(&name[..1]).unwrap(), node: ObjectName::new(name).unwrap() }
+        NodeRef {
+            cluster: ClusterName::new(&name[..1]).unwrap(),
+            node: ObjectName::new(name).unwrap(),
+        }
     }
 
     /// The quality for the node a1.
     fn next(before: &PathQuality, paths: &[(&str, NodePath)]) -> PathQuality {
-        before.next(&node("a1").cluster, &paths.iter().map(|(name, path)| (node(name), *path)).collect())
+        before.next(
+            &node("a1").cluster,
+            &paths
+                .iter()
+                .map(|(name, path)| (node(name), *path))
+                .collect(),
+        )
     }
 
     #[test]
     fn a_node_that_loses_packets_itself_blames_no_other() {
-        let with = |a2| next(&PathQuality::default(), &[("a2", a2), ("b1", LOSSY), ("b2", LOSSY)]);
-        assert_eq!(with(GOOD).degraded.into_keys().collect::<Vec<_>>(), [node("b1"), node("b2")]);
+        let with = |a2| {
+            next(
+                &PathQuality::default(),
+                &[("a2", a2), ("b1", LOSSY), ("b2", LOSSY)],
+            )
+        };
+        assert_eq!(
+            with(GOOD).degraded.into_keys().collect::<Vec<_>>(),
+            [node("b1"), node("b2")]
+        );
         assert!(with(LOSSY).is_own_fault && with(LOSSY).degraded.is_empty());
     }
 
     #[test]
     fn the_watched_nodes_speak_for_their_cluster() {
-        let unwatched = NodePath { is_watched: false, ..GOOD };
-        let with =
-            |b2| next(&PathQuality::default(), &[("a2", GOOD), ("b1", LOSSY), ("b2", b2), ("b3", unwatched)]);
-        assert_eq!([GOOD, LOSSY].map(|b2| with(b2).fault(&node("b3"))), [None, Some(PathFault::Lossy)]);
+        let unwatched = NodePath {
+            is_watched: false,
+            ..GOOD
+        };
+        let with = |b2| {
+            next(
+                &PathQuality::default(),
+                &[("a2", GOOD), ("b1", LOSSY), ("b2", b2), ("b3", unwatched)],
+            )
+        };
+        assert_eq!(
+            [GOOD, LOSSY].map(|b2| with(b2).fault(&node("b3"))),
+            [None, Some(PathFault::Lossy)]
+        );
     }
 
     #[test]
     fn a_new_peer_is_avoided_until_a_large_probe_has_passed() {
-        let small_only = [("b1", NodePath { has_known_mtu: false, ..GOOD })];
+        let small_only = [(
+            "b1",
+            NodePath {
+                has_known_mtu: false,
+                ..GOOD
+            },
+        )];
         let new = next(&PathQuality::unproven(), &small_only);
         assert_eq!(new.fault(&node("b1")), Some(PathFault::Unproven));
         let proven = next(&new, &[("b1", GOOD)]);
@@ -170,7 +241,10 @@ mod tests {
     #[test]
     fn a_handshake_gets_two_round_trips() {
         let shift = |millis, before| timeout_shift(Duration::from_millis(millis), before);
-        assert_eq!([1, 45, 100, 200, 300].map(|millis| shift(millis, 3)), [3, 3, 2, 1, 0]);
+        assert_eq!(
+            [1, 45, 100, 200, 300].map(|millis| shift(millis, 3)),
+            [3, 3, 2, 1, 0]
+        );
         assert_eq!(shift(45, 2), 2, "it returns only with a margin");
     }
 }

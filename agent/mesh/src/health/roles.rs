@@ -26,7 +26,14 @@ pub(super) enum Role {
 
 /// Returns the role of each target. `targets` are ordered by name, and say whether they are reachable.
 pub(super) fn assign(this_node: &NodeRef, targets: &[(&NodeRef, bool)]) -> Vec<Role> {
-    let mut roles = vec![if targets.len() <= WATCH_ALL { Role::Watched } else { Role::Swept }; targets.len()];
+    let mut roles = vec![
+        if targets.len() <= WATCH_ALL {
+            Role::Watched
+        } else {
+            Role::Swept
+        };
+        targets.len()
+    ];
     let is_reachable = |index: &&usize| targets[**index].1;
     let all: Vec<usize> = (0..targets.len()).collect();
     let clusters = all.chunk_by(|one, other| targets[*one].0.cluster == targets[*other].0.cluster);
@@ -36,7 +43,11 @@ pub(super) fn assign(this_node: &NodeRef, targets: &[(&NodeRef, bool)]) -> Vec<R
 
     let (before, after) = own.split_at(own.partition_point(|index| targets[*index].0 < this_node));
     let ring = after.iter().chain(before);
-    for index in ring.clone().take(SUCCESSORS).chain(ring.filter(is_reachable).take(SUCCESSORS)) {
+    for index in ring
+        .clone()
+        .take(SUCCESSORS)
+        .chain(ring.filter(is_reachable).take(SUCCESSORS))
+    {
         roles[*index] = Role::Reported;
     }
 
@@ -44,13 +55,25 @@ pub(super) fn assign(this_node: &NodeRef, targets: &[(&NodeRef, bool)]) -> Vec<R
         return roles;
     }
     let rank = before.iter().filter(is_reachable).count();
-    let slots = SLOTS.max(others.len().div_ceil(1 + own.iter().filter(is_reachable).count()));
+    let slots = SLOTS.max(
+        others
+            .len()
+            .div_ceil(1 + own.iter().filter(is_reachable).count()),
+    );
     for slot in rank * slots..(rank + 1) * slots {
         let (nodes, turn) = (others[slot % others.len()], slot / others.len());
         let (before, after) = nodes.split_at(turn % nodes.len());
         // A dead node cannot show that its cluster fails.
-        let index = *after.iter().chain(before).find(is_reachable).unwrap_or(&after[0]);
-        let role = if turn < nodes.len() * REPORTERS { Role::Reported } else { Role::Watched };
+        let index = *after
+            .iter()
+            .chain(before)
+            .find(is_reachable)
+            .unwrap_or(&after[0]);
+        let role = if turn < nodes.len() * REPORTERS {
+            Role::Reported
+        } else {
+            Role::Watched
+        };
         roles[index] = roles[index].max(role);
     }
     roles

@@ -113,7 +113,10 @@ impl Target {
     }
 
     pub(super) fn path(&self) -> NodePath {
-        let faults = [(self.history.is_lossy(), PathFault::Lossy), (self.history.is_slow(), PathFault::Slow)];
+        let faults = [
+            (self.history.is_lossy(), PathFault::Lossy),
+            (self.history.is_slow(), PathFault::Slow),
+        ];
         NodePath {
             reachable: self.is_reachable(),
             round_trip: self.round_trip,
@@ -121,7 +124,9 @@ impl Target {
             has_known_mtu: self.mtu.is_known(),
             delay: self.history.delay(),
             loss_percent: self.history.loss_percent(),
-            fault: faults.into_iter().find_map(|(has, fault)| has.then_some(fault)),
+            fault: faults
+                .into_iter()
+                .find_map(|(has, fault)| has.then_some(fault)),
             is_watched: self.role != Role::Swept,
         }
     }
@@ -146,7 +151,11 @@ impl Target {
     pub(super) fn set_role(&mut self, role: Role, now: Instant, options: &HealthOptions) {
         let is_in_doubt = self.state == State::Reachable && self.lost > 0;
         self.next_role = role;
-        self.role = if is_in_doubt { self.role.max(role) } else { role };
+        self.role = if is_in_doubt {
+            self.role.max(role)
+        } else {
+            role
+        };
         if self.role != Role::Swept {
             self.wake(now, options);
         }
@@ -155,7 +164,9 @@ impl Target {
     /// Plans a probe unless there is one: at `at`, but not within an interval of the last one.
     pub(super) fn wake(&mut self, at: Instant, options: &HealthOptions) {
         if self.next_probe.is_none() {
-            let at = self.last_probe.map_or(at, |last| at.max(last + options.interval));
+            let at = self
+                .last_probe
+                .map_or(at, |last| at.max(last + options.interval));
             self.next_probe = Some(at);
             if self.is_reachable() {
                 self.silent_since = at;
@@ -165,7 +176,11 @@ impl Target {
 
     /// Whether the target is not watched, and a probe could find this change.
     pub(super) fn could_show(&self, change: Change) -> bool {
-        let before = if change == Change::Failed { State::Reachable } else { State::Unreachable };
+        let before = if change == Change::Failed {
+            State::Reachable
+        } else {
+            State::Unreachable
+        };
         self.role == Role::Swept && self.state == before
     }
 
@@ -209,7 +224,8 @@ impl Target {
             self.pending.remove(0);
         }
         let is_sized = sequence.is_multiple_of(SIZED_PROBES);
-        self.pending.push((sequence, now, (!is_sized).then(|| self.history.on_probe())));
+        self.pending
+            .push((sequence, now, (!is_sized).then(|| self.history.on_probe())));
         if self.last_probe.replace(now).is_none() {
             self.silent_since = now;
         }
@@ -219,7 +235,11 @@ impl Target {
             self.limit_reached.get_or_insert(now);
         }
         let is_in_doubt = (self.lost >= 2 || self.is_suspect) && self.state != State::Unreachable;
-        let interval = if is_in_doubt { options.fast_interval() } else { options.interval };
+        let interval = if is_in_doubt {
+            options.fast_interval()
+        } else {
+            options.interval
+        };
         self.next_probe = self.needs_probes(now, options).then_some(now + interval);
         Some((sequence, is_sized.then(|| self.send_sized(now, sequence))))
     }
@@ -231,7 +251,10 @@ impl Target {
             State::Reachable => self.lost == 0,
             // After a notice, one probe is too little: it may get lost, or the node may return a moment later.
             State::Unreachable => {
-                self.is_lost && self.announced_at.is_none_or(|at| now > at + options.timeout())
+                self.is_lost
+                    && self
+                        .announced_at
+                        .is_none_or(|at| now > at + options.timeout())
             }
         };
         self.role != Role::Swept || !is_stable
@@ -260,20 +283,31 @@ impl Target {
         sequence: u16,
         options: &HealthOptions,
     ) -> Option<Change> {
-        let index = self.pending.iter().position(|(sent, ..)| *sent == sequence)?;
+        let index = self
+            .pending
+            .iter()
+            .position(|(sent, ..)| *sent == sequence)?;
         // Earlier probes stay pending, because their replies may still arrive.
         let (_, sent_at, number) = self.pending.remove(index);
-        self.history.on_reply(number, now.saturating_duration_since(sent_at), options.max_round_trip);
+        self.history.on_reply(
+            number,
+            now.saturating_duration_since(sent_at),
+            options.max_round_trip,
+        );
         if let Some((_, len, _)) = self.sized.take_if(|(sized, ..)| *sized == sequence) {
             self.mtu.on_reply(len);
         }
-        let is_announced = self.announced_at.take().is_some_and(|at| sent_at <= at + options.interval);
+        let is_announced = self
+            .announced_at
+            .take()
+            .is_some_and(|at| sent_at <= at + options.interval);
         let gap = now.saturating_duration_since(self.silent_since);
         if self.is_suspect && gap < options.timeout() {
             // The path has only become slower. A watched target would still be reachable.
             self.state = State::Reachable;
         }
-        let change = (self.state == State::Unreachable && !is_announced).then_some(Change::Returned);
+        let change =
+            (self.state == State::Unreachable && !is_announced).then_some(Change::Returned);
         self.round_trip = Some(now.saturating_duration_since(sent_at));
         self.last_reply = Some(now);
         self.role = self.next_role;
@@ -283,12 +317,17 @@ impl Target {
             State::New | State::Reachable => State::Reachable,
             State::Unreachable => State::Recovering(now),
             State::Recovering(_) if gap > options.recovery_timeout() => State::Recovering(now),
-            State::Recovering(since) if now.saturating_duration_since(since) >= options.hold_down => {
+            State::Recovering(since)
+                if now.saturating_duration_since(since) >= options.hold_down =>
+            {
                 State::Reachable
             }
             State::Recovering(since) => State::Recovering(since),
         };
-        let next_probe = self.next_probe.unwrap_or(now).max(sent_at + options.interval);
+        let next_probe = self
+            .next_probe
+            .unwrap_or(now)
+            .max(sent_at + options.interval);
         self.next_probe = self.needs_probes(now, options).then_some(next_probe);
         change
     }
@@ -309,18 +348,25 @@ impl Target {
             State::Recovering(_) => Some(self.silent_since + options.recovery_timeout()),
             State::New | State::Reachable => {
                 let timeout = if self.is_suspect {
-                    options.fast_interval() * (options.lost + 1) + self.round_trip.unwrap_or_default()
+                    options.fast_interval() * (options.lost + 1)
+                        + self.round_trip.unwrap_or_default()
                 } else {
                     options.timeout()
                 };
-                Some((self.silent_since + timeout).max(self.limit_reached? + options.reply_timeout()))
+                Some(
+                    (self.silent_since + timeout)
+                        .max(self.limit_reached? + options.reply_timeout()),
+                )
             }
         }
     }
 
     /// When the next probe or the timeout is due.
     pub(super) fn deadline(&self, options: &HealthOptions) -> Option<Instant> {
-        self.times_out_at(options).into_iter().chain(self.next_probe).min()
+        self.times_out_at(options)
+            .into_iter()
+            .chain(self.next_probe)
+            .min()
     }
 
     pub(super) fn check_timeout(&mut self, now: Instant, options: &HealthOptions) {

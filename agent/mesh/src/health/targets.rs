@@ -45,27 +45,47 @@ impl Deref for Targets {
 
 impl Targets {
     pub(super) fn new(options: HealthOptions) -> Self {
-        Self { options, by_node: BTreeMap::new(), indexes: Indexes::default() }
+        Self {
+            options,
+            by_node: BTreeMap::new(),
+            indexes: Indexes::default(),
+        }
     }
 
     pub(super) fn insert(&mut self, node: NodeRef, target: Target) {
-        let before = self.by_node.get(&node).map(|known| Indexed::of(known, &self.options));
-        self.indexes.replace(&node, before.unwrap_or_default(), Indexed::of(&target, &self.options));
+        let before = self
+            .by_node
+            .get(&node)
+            .map(|known| Indexed::of(known, &self.options));
+        self.indexes.replace(
+            &node,
+            before.unwrap_or_default(),
+            Indexed::of(&target, &self.options),
+        );
         self.by_node.insert(node, target);
     }
 
     pub(super) fn remove(&mut self, node: &NodeRef) {
         if let Some(target) = self.by_node.remove(node) {
-            self.indexes.replace(node, Indexed::of(&target, &self.options), Indexed::default());
+            self.indexes.replace(
+                node,
+                Indexed::of(&target, &self.options),
+                Indexed::default(),
+            );
         }
     }
 
     /// Changes one target. `None` for an unknown node.
-    pub(super) fn update<T>(&mut self, node: &NodeRef, change: impl FnOnce(&mut Target) -> T) -> Option<T> {
+    pub(super) fn update<T>(
+        &mut self,
+        node: &NodeRef,
+        change: impl FnOnce(&mut Target) -> T,
+    ) -> Option<T> {
         let target = self.by_node.get_mut(node)?;
         let before = Indexed::of(target, &self.options);
         let result = change(target);
-        self.indexes.replace(node, before, Indexed::of(target, &self.options));
+        self.indexes
+            .replace(node, before, Indexed::of(target, &self.options));
         Some(result)
     }
 
@@ -75,10 +95,15 @@ impl Targets {
         is_selected: impl Fn(&NodeRef, &Target) -> bool,
         mut change: impl FnMut(&mut Target),
     ) {
-        for (node, target) in self.by_node.iter_mut().filter(|(node, target)| is_selected(node, target)) {
+        for (node, target) in self
+            .by_node
+            .iter_mut()
+            .filter(|(node, target)| is_selected(node, target))
+        {
             let before = Indexed::of(target, &self.options);
             change(target);
-            self.indexes.replace(node, before, Indexed::of(target, &self.options));
+            self.indexes
+                .replace(node, before, Indexed::of(target, &self.options));
         }
     }
 
@@ -89,7 +114,11 @@ impl Targets {
 
     /// Returns the nodes for which a probe or a timeout is due at `now`.
     pub(super) fn due(&self, now: Instant) -> BTreeSet<NodeRef> {
-        let due = self.indexes.schedule.iter().take_while(|(deadline, _)| *deadline <= now);
+        let due = self
+            .indexes
+            .schedule
+            .iter()
+            .take_while(|(deadline, _)| *deadline <= now);
         due.map(|(_, node)| node.clone()).collect()
     }
 
@@ -124,14 +153,18 @@ impl Indexes {
             if let Some(deadline) = before.deadline {
                 self.schedule.remove(&(deadline, node.clone()));
             }
-            self.schedule.extend(after.deadline.map(|deadline| (deadline, node.clone())));
+            self.schedule
+                .extend(after.deadline.map(|deadline| (deadline, node.clone())));
         }
         let Reachability { unreachable, lost } = &mut self.reachability;
         let sets = [
             (unreachable, before.is_unreachable, after.is_unreachable),
             (lost, before.is_lost, after.is_lost),
         ];
-        for (nodes, _, is_member) in sets.into_iter().filter(|(_, before, after)| before != after) {
+        for (nodes, _, is_member) in sets
+            .into_iter()
+            .filter(|(_, before, after)| before != after)
+        {
             self.reachability_changes += 1;
             if is_member {
                 nodes.insert(node.clone());
@@ -155,12 +188,21 @@ mod tests {
     #[test]
     fn the_indexes_follow_a_target_until_it_is_removed() {
         let (options, start) = (HealthOptions::default(), Instant::now());
-        let node = NodeRef { cluster: ClusterName::new("b").unwrap(), node: ObjectName::new("b1").unwrap() };
+        let node = NodeRef {
+            cluster: ClusterName::new("b").unwrap(),
+            node: ObjectName::new("b1").unwrap(),
+        };
         let mut targets = Targets::new(options);
-        targets.insert(node.clone(), Target::new(Ipv4Addr::LOCALHOST.into(), start, &options));
+        targets.insert(
+            node.clone(),
+            Target::new(Ipv4Addr::LOCALHOST.into(), start, &options),
+        );
         assert!(targets.has_new() && targets.due(start).contains(&node));
 
-        while let Some(now) = targets.deadline().filter(|now| *now < start + Duration::from_secs(6)) {
+        while let Some(now) = targets
+            .deadline()
+            .filter(|now| *now < start + Duration::from_secs(6))
+        {
             targets.update(&node, |target| {
                 target.check_timeout(now, &options);
                 target.send_if_due(now, &options)
@@ -168,9 +210,16 @@ mod tests {
             assert!(targets.due(now).is_empty());
         }
         assert!(!targets.has_new() && targets.reachability().lost.contains(&node));
-        assert_eq!(targets.reachability_changes(), 2, "first unreachable, then lost");
+        assert_eq!(
+            targets.reachability_changes(),
+            2,
+            "first unreachable, then lost"
+        );
 
         targets.remove(&node);
-        assert_eq!((targets.reachability(), targets.deadline()), (&Reachability::default(), None));
+        assert_eq!(
+            (targets.reachability(), targets.deadline()),
+            (&Reachability::default(), None)
+        );
     }
 }

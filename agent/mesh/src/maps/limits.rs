@@ -44,8 +44,18 @@ impl MapLimits {
     /// The rest of `services` is for addresses of nodes. The rest of `backends` and `tables` is for changes: a
     /// service gets its new backends before it loses the old ones.
     pub(crate) const fn for_services(self) -> Self {
-        let Self { services, backends, tables, .. } = self;
-        Self { services: services / 8 * 7, backends: backends / 8 * 7, tables: tables / 8 * 7, ..self }
+        let Self {
+            services,
+            backends,
+            tables,
+            ..
+        } = self;
+        Self {
+            services: services / 8 * 7,
+            backends: backends / 8 * 7,
+            tables: tables / 8 * 7,
+            ..self
+        }
     }
 }
 

@@ -58,14 +58,20 @@ impl Mesh {
     }
 
     /// Returns the services with these `NodePorts`, each a port and an IP protocol number. Omits unused ones.
-    pub fn node_port_names(&self, wanted: &BTreeSet<(u16, u8)>) -> BTreeMap<(u16, u8), AddressName> {
+    pub fn node_port_names(
+        &self,
+        wanted: &BTreeSet<(u16, u8)>,
+    ) -> BTreeMap<(u16, u8), AddressName> {
         let mut names = BTreeMap::new();
         for (name, service) in self.services.iter().take_while(|_| !wanted.is_empty()) {
             for port in &service.ports {
                 let protocols = protocol_numbers(port.protocol).iter();
-                let keys = protocols.filter_map(|protocol| Some((port.node_port?.get(), *protocol)));
+                let keys =
+                    protocols.filter_map(|protocol| Some((port.node_port?.get(), *protocol)));
                 for key in keys.filter(|key| wanted.contains(key)) {
-                    names.entry(key).or_insert_with(|| AddressName::Service(name.clone()));
+                    names
+                        .entry(key)
+                        .or_insert_with(|| AddressName::Service(name.clone()));
                 }
             }
         }
@@ -74,14 +80,24 @@ impl Mesh {
 
     /// Returns the addresses of a service of this cluster, and of the pods with this name in all clusters.
     pub fn addresses_of(&self, name: &NamespacedName) -> BTreeSet<IpAddr> {
-        let here = self.endpoints.iter().filter(|(_, endpoint)| endpoint.pod == *name);
+        let here = self
+            .endpoints
+            .iter()
+            .filter(|(_, endpoint)| endpoint.pod == *name);
         let here = here.map(|(address, _)| *address);
         let services = self.services.get(name).into_iter();
-        let services =
-            services.flat_map(|service| service.addresses.iter().chain(&service.external.addresses).copied());
+        let services = services.flat_map(|service| {
+            service
+                .addresses
+                .iter()
+                .chain(&service.external.addresses)
+                .copied()
+        });
         let records = self.clusters().flat_map(|(_, records)| records.ips());
         let pods = records.filter(|(_, owner)| owner.pod().as_ref() == Some(name));
-        here.chain(services).chain(pods.map(|(address, _)| address.covered().network())).collect()
+        here.chain(services)
+            .chain(pods.map(|(address, _)| address.covered().network()))
+            .collect()
     }
 
     /// Explains the verdict on a packet, as of the last pass.
@@ -90,7 +106,8 @@ impl Mesh {
     pub fn explain_policy(&self, question: &PolicyLookup) -> Option<PolicyExplanation> {
         let address = IpAddr::from(question.pod);
         let is_host = || {
-            self.node_addresses.contains(&address) || self.this_node().is_some_and(|node| node.has(address))
+            self.node_addresses.contains(&address)
+                || self.this_node().is_some_and(|node| node.has(address))
         };
         let pod = match self.endpoints.get(&address) {
             Some(endpoint) => &endpoint.pod,
@@ -98,58 +115,95 @@ impl Mesh {
             None => return None,
         };
         let question = PolicyLookup {
-            peer_address: self.address_in_policies(question.peer_address.into()).into(),
+            peer_address: self
+                .address_in_policies(question.peer_address.into())
+                .into(),
             ..*question
         };
-        self.policies.explain(pod, &question, self.local.id.max_clusters().local_bits())
+        self.policies
+            .explain(pod, &question, self.local.id.max_clusters().local_bits())
     }
 
     /// Returns the address by which policies name a peer: that of the node, if it is the router of another node.
     pub(super) fn address_in_policies(&self, address: IpAddr) -> IpAddr {
-        let node = self.last_topology.as_ref().and_then(|topology| topology.node_with(address));
-        let node = node.filter(|node| !self.local.is_this_node(&node.name)).into_iter();
+        let node = self
+            .last_topology
+            .as_ref()
+            .and_then(|topology| topology.node_with(address));
+        let node = node
+            .filter(|node| !self.local.is_this_node(&node.name))
+            .into_iter();
         let mut routers = node.flat_map(MeshNode::routers_with_own_address);
-        routers.find(|(router, _)| *router == address).map_or(address, |(_, own)| own)
+        routers
+            .find(|(router, _)| *router == address)
+            .map_or(address, |(_, own)| own)
     }
 
     /// Returns the labels of a pod's identity.
     pub fn identity_labels(&self, identity: u32) -> Option<&Labels> {
-        self.clusters().find_map(|(_, records)| records.identities().get(&NumericIdentity(identity)))
+        self.clusters()
+            .find_map(|(_, records)| records.identities().get(&NumericIdentity(identity)))
     }
 
     /// Returns the labels of this node.
     pub fn node_labels(&self) -> Labels {
         let labels = self.own_node().into_iter().flat_map(|node| &node.labels);
-        labels.filter_map(|(key, value)| Label::new("k8s", key, value).ok()).collect()
+        labels
+            .filter_map(|(key, value)| Label::new("k8s", key, value).ok())
+            .collect()
     }
 
     /// Returns the nodes of this cluster, including this node.
     pub fn cluster_nodes(&self) -> Vec<MeshNode> {
         let topology = self.current_topology();
-        let others = topology.local_nodes().filter(|node| !self.local.is_this_node(&node.name));
-        self.this_node().into_iter().chain(others.cloned()).collect()
+        let others = topology
+            .local_nodes()
+            .filter(|node| !self.local.is_this_node(&node.name));
+        self.this_node()
+            .into_iter()
+            .chain(others.cloned())
+            .collect()
     }
 
     fn owner_name(&self, address: IpAddr) -> Option<AddressName> {
         if let Some(endpoint) = self.endpoints.get(&address) {
             let cluster = self.local.cluster.clone();
-            return Some(AddressName::Pod { cluster, pod: Some(endpoint.pod.clone()) });
+            return Some(AddressName::Pod {
+                cluster,
+                pod: Some(endpoint.pod.clone()),
+            });
         }
         let key = IpOrPrefix::address(address);
-        let Some(node) = self.last_topology.as_ref().and_then(|topology| topology.node_with(address)) else {
+        let Some(node) = self
+            .last_topology
+            .as_ref()
+            .and_then(|topology| topology.node_with(address))
+        else {
             // An address outside of all pod CIDRs belongs to the first cluster with a record for it, as in
             // the maps.
-            let mut owners =
-                self.clusters().filter_map(|(cluster, records)| Some((cluster, records.ips().get(&key)?)));
+            let mut owners = self
+                .clusters()
+                .filter_map(|(cluster, records)| Some((cluster, records.ips().get(&key)?)));
             let (cluster, owner) = owners.next()?;
-            return Some(AddressName::Pod { cluster: cluster.clone(), pod: owner.pod() });
+            return Some(AddressName::Pod {
+                cluster: cluster.clone(),
+                pod: owner.pod(),
+            });
         };
         if node.has(address) {
             return Some(AddressName::Node(node.name.clone()));
         }
         let cluster = &node.name.cluster;
-        let records = self.clusters().find(|(name, _)| *name == cluster).map(|(_, records)| records);
-        let pod = records.and_then(|records| records.ips().get(&key)).and_then(IpOwner::pod);
-        Some(AddressName::Pod { cluster: cluster.clone(), pod })
+        let records = self
+            .clusters()
+            .find(|(name, _)| *name == cluster)
+            .map(|(_, records)| records);
+        let pod = records
+            .and_then(|records| records.ips().get(&key))
+            .and_then(IpOwner::pod);
+        Some(AddressName::Pod {
+            cluster: cluster.clone(),
+            pod,
+        })
     }
 }

@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use landbridge_kvstore_schema::{
-    Canary, ClientTraffic, ClusterConfig, ClusterId, ClusterName, Drains, IpOrPrefix, KeyError, Keyspace,
-    Kind, LandbridgeKey, LandbridgeRecord, Layout, LocalPod, LocalService, NamespacedName, NumericIdentity,
-    RecordName, RetiredKeys, RoutingKey, ServiceCidrs, TrustBundle, cluster_of_config_key,
+    Canary, ClientTraffic, ClusterConfig, ClusterId, ClusterName, Drains, IpOrPrefix, KeyError,
+    Keyspace, Kind, LandbridgeKey, LandbridgeRecord, Layout, LocalPod, LocalService,
+    NamespacedName, NumericIdentity, RecordName, RetiredKeys, RoutingKey, ServiceCidrs,
+    TrustBundle, cluster_of_config_key,
 };
 
 use super::hosts::KUBERNETES_API;
@@ -73,7 +74,10 @@ impl Mesh {
             let is_counted_elsewhere = match error {
                 ApplyError::Record(_) => {
                     let prefix = KeyPrefix::of(key);
-                    matches!(prefix, Some(KeyPrefix::State | KeyPrefix::PrivateState | KeyPrefix::Cache))
+                    matches!(
+                        prefix,
+                        Some(KeyPrefix::State | KeyPrefix::PrivateState | KeyPrefix::Cache)
+                    )
                 }
                 ApplyError::Claim { .. } | ApplyError::ClusterId { .. } => true,
                 _ => false,
@@ -84,10 +88,23 @@ impl Mesh {
         })
     }
 
-    fn apply_own(&mut self, key: &str, value: Option<&[u8]>, layout: Layout) -> Result<(), ApplyError> {
-        let keyspace = Keyspace { layout, cluster: self.local.cluster.clone() };
-        let Some(name) = parsed(&keyspace, key)? else { return Ok(()) };
-        if !self.private_keys.update(&name, layout, value.is_some(), self.own.contains(&name)) {
+    fn apply_own(
+        &mut self,
+        key: &str,
+        value: Option<&[u8]>,
+        layout: Layout,
+    ) -> Result<(), ApplyError> {
+        let keyspace = Keyspace {
+            layout,
+            cluster: self.local.cluster.clone(),
+        };
+        let Some(name) = parsed(&keyspace, key)? else {
+            return Ok(());
+        };
+        if !self
+            .private_keys
+            .update(&name, layout, value.is_some(), self.own.contains(&name))
+        {
             return Ok(());
         }
         if name.kind() == Kind::Nodes {
@@ -104,25 +121,41 @@ impl Mesh {
 
     fn apply_cached(&mut self, key: &str, value: Option<&[u8]>) -> Result<(), ApplyError> {
         // cilium/cache/<kind>/v1/<cluster>/…
-        let Some(cluster) = key.split('/').nth(4) else { return Ok(()) };
-        let cluster = ClusterName::new(cluster)
-            .map_err(|_| ApplyError::Name { key: key.to_owned(), part: "cluster" })?;
+        let Some(cluster) = key.split('/').nth(4) else {
+            return Ok(());
+        };
+        let cluster = ClusterName::new(cluster).map_err(|_| ApplyError::Name {
+            key: key.to_owned(),
+            part: "cluster",
+        })?;
         if cluster == self.local.cluster {
-            return Err(ApplyError::OwnCluster { key: key.to_owned() });
+            return Err(ApplyError::OwnCluster {
+                key: key.to_owned(),
+            });
         }
         let keyspace = Keyspace::cache(cluster.clone());
-        let Some(name) = parsed(&keyspace, key)? else { return Ok(()) };
+        let Some(name) = parsed(&keyspace, key)? else {
+            return Ok(());
+        };
         let before = self.backend_node(&cluster, &name);
         let was_in_rules = self.is_in_rules(&cluster, &name);
         let applied = self.peer(&cluster).records.apply(name.clone(), value);
         if let RecordName::Ip(ip) = &name {
-            self.block_users.update(&cluster, &self.peers[&cluster].records, ip.covered().network());
+            self.block_users.update(
+                &cluster,
+                &self.peers[&cluster].records,
+                ip.covered().network(),
+            );
         }
         self.note_change(&cluster, &name, before);
         self.note_rules(&cluster, &name, was_in_rules);
         applied?;
         self.forget_if_empty(&cluster);
-        if value.is_some() { self.check_claim(&cluster, key, &name) } else { Ok(()) }
+        if value.is_some() {
+            self.check_claim(&cluster, key, &name)
+        } else {
+            Ok(())
+        }
     }
 
     fn apply_config(&mut self, key: &str, value: Option<&[u8]>) -> Result<(), ApplyError> {
@@ -133,7 +166,10 @@ impl Mesh {
         let config = decoded.as_ref().ok().and_then(Option::as_ref);
         // The nodes of this cluster stay without its config, and so does their mode.
         if config.is_some() || cluster != self.local.cluster {
-            self.set_encryption(&cluster, config.and_then(|config| config.capabilities.encryption.clone()));
+            self.set_encryption(
+                &cluster,
+                config.and_then(|config| config.capabilities.encryption.clone()),
+            );
         }
         if cluster == self.local.cluster {
             return Ok(());
@@ -145,9 +181,15 @@ impl Mesh {
         self.set_ids();
         self.update_synced_clusters();
         self.forget_if_empty(&cluster);
-        let Some(ClusterConfig { id, .. }) = decoded? else { return Ok(()) };
+        let Some(ClusterConfig { id, .. }) = decoded? else {
+            return Ok(());
+        };
         match self.cluster_with_id(id, &cluster) {
-            Some(holder) => Err(ApplyError::ClusterId { holder: holder.clone(), cluster, id }),
+            Some(holder) => Err(ApplyError::ClusterId {
+                holder: holder.clone(),
+                cluster,
+                id,
+            }),
             None => Ok(()),
         }
     }
@@ -185,28 +227,37 @@ impl Mesh {
         let parsed = LandbridgeKey::parse(key.as_bytes())?;
         if parsed == ServiceCidrs::key() {
             self.recompute();
-            let decoded = value.map(|value| ServiceCidrs::decode(key, value)).transpose()?;
+            let decoded = value
+                .map(|value| ServiceCidrs::decode(key, value))
+                .transpose()?;
             self.service_cidrs = decoded.unwrap_or_default().cidrs;
             return Ok(());
         }
         if parsed == RetiredKeys::key() {
             self.recompute();
-            self.encryption.retired =
-                value.map(|value| RetiredKeys::decode(key, value)).transpose()?.unwrap_or_default();
+            self.encryption.retired = value
+                .map(|value| RetiredKeys::decode(key, value))
+                .transpose()?
+                .unwrap_or_default();
             return Ok(());
         }
         if parsed == ClientTraffic::key() {
-            let applied =
-                set_record(key, value, |clients| self.traffic.set_clients(clients.unwrap_or_default()));
+            let applied = set_record(key, value, |clients| {
+                self.traffic.set_clients(clients.unwrap_or_default())
+            });
             self.note_traffic();
             return Ok(applied?);
         }
         let segments: Vec<_> = parsed.segments().collect();
-        if let [folder @ ("peer-drains" | "peer-trust-bundles" | "peer-authentication-rules"), peer] =
-            segments[..]
+        if let [
+            folder @ ("peer-drains" | "peer-trust-bundles" | "peer-authentication-rules"),
+            peer,
+        ] = segments[..]
         {
-            let peer = ClusterName::new(peer)
-                .map_err(|_| ApplyError::Name { key: key.to_owned(), part: "cluster" })?;
+            let peer = ClusterName::new(peer).map_err(|_| ApplyError::Name {
+                key: key.to_owned(),
+                part: "cluster",
+            })?;
             return match folder {
                 "peer-drains" => self.apply_drains(&peer, key, value),
                 "peer-trust-bundles" => self.apply_trust_bundle(&peer, key, value),
@@ -216,15 +267,20 @@ impl Mesh {
         if let ["prefilters", name] = segments[..] {
             return self.apply_prefilter(name, key, value);
         }
-        if let Some(name) = (segments.first() == Some(&"routing")).then(|| RoutingKey::parse(key)).flatten() {
+        if let Some(name) = (segments.first() == Some(&"routing"))
+            .then(|| RoutingKey::parse(key))
+            .flatten()
+        {
             self.route_needs.take();
             return Ok(Arc::make_mut(&mut self.routing).apply(name, key, value)?);
         }
         let [folder @ ("pods" | "services" | "policies"), namespace, name] = segments[..] else {
             return Ok(());
         };
-        let name = NamespacedName::new(namespace, name)
-            .map_err(|_| ApplyError::Name { key: key.to_owned(), part: "object" })?;
+        let name = NamespacedName::new(namespace, name).map_err(|_| ApplyError::Name {
+            key: key.to_owned(),
+            part: "object",
+        })?;
         match folder {
             "pods" => self.apply_pod(name, key, value),
             "services" => self.apply_service(&name, key, value),
@@ -252,8 +308,9 @@ impl Mesh {
         key: &str,
         value: Option<&[u8]>,
     ) -> Result<(), ApplyError> {
-        let applied =
-            set_record(key, value, |drains| self.traffic.set_drains(cluster, drains.unwrap_or_default()));
+        let applied = set_record(key, value, |drains| {
+            self.traffic.set_drains(cluster, drains.unwrap_or_default())
+        });
         self.note_traffic();
         Ok(applied?)
     }
@@ -270,8 +327,9 @@ impl Mesh {
         if addresses != before.as_ref().map(|service| &service.addresses) {
             self.own_topology = None;
         }
-        let announced =
-            |service: Option<&LocalService>| service.map(|service| service.external.announced.clone());
+        let announced = |service: Option<&LocalService>| {
+            service.map(|service| service.external.announced.clone())
+        };
         if announced(before.as_ref()).unwrap_or_default()
             != announced(self.services.get(name)).unwrap_or_default()
         {
@@ -284,14 +342,22 @@ impl Mesh {
         Ok(applied?)
     }
 
-    fn apply_pod(&mut self, name: NamespacedName, key: &str, value: Option<&[u8]>) -> Result<(), ApplyError> {
+    fn apply_pod(
+        &mut self,
+        name: NamespacedName,
+        key: &str,
+        value: Option<&[u8]>,
+    ) -> Result<(), ApplyError> {
         let is_here = self.endpoints.values().any(|endpoint| endpoint.pod == name);
         let before = self.pods.get(&name).cloned();
         let applied = own_record(&mut self.pods, name.clone(), key, value);
         let mut changed = before.iter().chain(self.pods.get(&name));
         let is_in_rules = |pod: &LocalPod| {
-            self.policies.depend_on(&self.local.cluster, NumericIdentity(pod.identity), &pod.named_ports)
-                || self.needs_address_of(pod)
+            self.policies.depend_on(
+                &self.local.cluster,
+                NumericIdentity(pod.identity),
+                &pod.named_ports,
+            ) || self.needs_address_of(pod)
         };
         if changed.any(is_in_rules) {
             self.policies.note_cluster(&self.local.cluster);
@@ -300,11 +366,17 @@ impl Mesh {
             self.note_policies();
         }
         applied?;
-        let Some(pod) = self.pods.get(&name) else { return Ok(()) };
+        let Some(pod) = self.pods.get(&name) else {
+            return Ok(());
+        };
         let identity = NumericIdentity(pod.identity);
         if !self.local.id.owns(identity) {
             self.pods.remove(&name);
-            return Err(ApplyError::PodIdentity { key: key.to_owned(), identity, cluster: self.local.id });
+            return Err(ApplyError::PodIdentity {
+                key: key.to_owned(),
+                identity,
+                cluster: self.local.id,
+            });
         }
         if is_here {
             self.last_pods.insert(name, pod.clone());
@@ -315,9 +387,18 @@ impl Mesh {
     /// Reports records that claim an address of this cluster.
     ///
     /// Such a record is kept but not used, because this cluster may release the address later.
-    fn check_claim(&mut self, cluster: &ClusterName, key: &str, name: &RecordName) -> Result<(), ApplyError> {
+    fn check_claim(
+        &mut self,
+        cluster: &ClusterName,
+        key: &str,
+        name: &RecordName,
+    ) -> Result<(), ApplyError> {
         let own = self.own_topology.take().unwrap_or_else(|| {
-            let nodes = self.own.nodes().values().map(|node| (&self.local.cluster, self.local.id, node));
+            let nodes = self
+                .own
+                .nodes()
+                .values()
+                .map(|node| (&self.local.cluster, self.local.id, node));
             Topology::new(&self.local.cluster, false, self.service_addresses(), nodes)
         });
         let claims: Vec<IpOrPrefix> = match (name, self.peers.get(cluster)) {
@@ -331,18 +412,29 @@ impl Mesh {
             (RecordName::Service(service), Some(Peer { records, .. })) => records
                 .services()
                 .get(service)
-                .map(|service| service.backends().map(|(ip, _)| IpOrPrefix::address(*ip)).collect())
+                .map(|service| {
+                    service
+                        .backends()
+                        .map(|(ip, _)| IpOrPrefix::address(*ip))
+                        .collect()
+                })
                 .unwrap_or_default(),
             _ => Vec::new(),
         };
-        let taken =
-            claims.into_iter().find_map(|claim| match own.claim(cluster, Range::prefix(claim.covered())) {
+        let taken = claims.into_iter().find_map(|claim| {
+            match own.claim(cluster, Range::prefix(claim.covered())) {
                 Claim::Foreign(owner) => Some((claim.to_string(), owner)),
                 Claim::Own(_) | Claim::Free => None,
-            });
+            }
+        });
         self.own_topology = Some(own);
-        taken
-            .map_or(Ok(()), |(address, owner)| Err(ApplyError::Claim { key: key.to_owned(), address, owner }))
+        taken.map_or(Ok(()), |(address, owner)| {
+            Err(ApplyError::Claim {
+                key: key.to_owned(),
+                address,
+                owner,
+            })
+        })
     }
 
     fn peer(&mut self, cluster: &ClusterName) -> &mut Peer {
@@ -353,20 +445,33 @@ impl Mesh {
     }
 
     fn forget_if_empty(&mut self, cluster: &ClusterName) {
-        if self.peers.get(cluster).is_some_and(|peer| peer.config.is_none() && peer.records.is_empty()) {
+        if self
+            .peers
+            .get(cluster)
+            .is_some_and(|peer| peer.config.is_none() && peer.records.is_empty())
+        {
             self.peers.remove(cluster);
         }
     }
 
     /// The cluster that has the ID which `cluster` wants: this cluster, or the first one by name. `None` if
     /// it is `cluster`.
-    pub(super) fn cluster_with_id(&self, id: ClusterId, cluster: &ClusterName) -> Option<&ClusterName> {
+    pub(super) fn cluster_with_id(
+        &self,
+        id: ClusterId,
+        cluster: &ClusterName,
+    ) -> Option<&ClusterName> {
         if id == self.local.id {
             return Some(&self.local.cluster);
         }
-        let mut wanted =
-            self.peers.iter().filter(|(_, peer)| peer.config.as_ref().is_some_and(|config| config.id == id));
-        wanted.next().map(|(name, _)| name).filter(|name| *name != cluster)
+        let mut wanted = self
+            .peers
+            .iter()
+            .filter(|(_, peer)| peer.config.as_ref().is_some_and(|config| config.id == id));
+        wanted
+            .next()
+            .map(|(name, _)| name)
+            .filter(|name| *name != cluster)
     }
 
     /// Assigns each cluster the ID from its configuration, unless another cluster has it.
@@ -383,7 +488,11 @@ impl Mesh {
             peer.records.set_id(id);
         }
         // Records are valid only with the ID of their cluster.
-        self.block_users = BlockUsers::new(self.peers.iter().map(|(cluster, peer)| (cluster, &peer.records)));
+        self.block_users = BlockUsers::new(
+            self.peers
+                .iter()
+                .map(|(cluster, peer)| (cluster, &peer.records)),
+        );
     }
 }
 

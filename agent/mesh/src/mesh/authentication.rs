@@ -23,7 +23,11 @@ impl Mesh {
     pub fn wanted_certificates(&self) -> WantedCertificates {
         let rules = &self.proxy_rules;
         let mut pods = BTreeMap::new();
-        for (address, pod) in rules.pods.iter().filter(|(_, pod)| rules.needs_certificate(pod)) {
+        for (address, pod) in rules
+            .pods
+            .iter()
+            .filter(|(_, pod)| rules.needs_certificate(pod))
+        {
             // The apiserver signs only for a pod that still has a record.
             if let Some(endpoint) = self.endpoints.get(address)
                 && (self.pods.contains_key(&endpoint.pod) || !pods.contains_key(&pod.identity))
@@ -31,8 +35,18 @@ impl Mesh {
                 pods.insert(pod.identity, endpoint.pod.clone());
             }
         }
-        let own = self.policies.authentication.trust_domain(&self.local.cluster).filter(|_| !pods.is_empty());
-        WantedCertificates { pods, ca: own.and_then(|own| own.cas.first()).cloned().unwrap_or_default() }
+        let own = self
+            .policies
+            .authentication
+            .trust_domain(&self.local.cluster)
+            .filter(|_| !pods.is_empty());
+        WantedCertificates {
+            pods,
+            ca: own
+                .and_then(|own| own.cas.first())
+                .cloned()
+                .unwrap_or_default(),
+        }
     }
 
     /// A peer has an ID only while it is connected.
@@ -52,8 +66,9 @@ impl Mesh {
         key: &str,
         value: Option<&[u8]>,
     ) -> Result<(), ApplyError> {
-        let applied =
-            set_record(key, value, |bundle| self.policies.authentication.set_bundle(cluster, bundle));
+        let applied = set_record(key, value, |bundle| {
+            self.policies.authentication.set_bundle(cluster, bundle)
+        });
         self.note_policies();
         Ok(applied?)
     }
@@ -64,7 +79,9 @@ impl Mesh {
         key: &str,
         value: Option<&[u8]>,
     ) -> Result<(), ApplyError> {
-        let applied = set_record(key, value, |rules| self.policies.authentication.set_rules(peer, rules));
+        let applied = set_record(key, value, |rules| {
+            self.policies.authentication.set_rules(peer, rules)
+        });
         self.note_policies();
         Ok(applied?)
     }

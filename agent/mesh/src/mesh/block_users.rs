@@ -44,6 +44,9 @@ impl BlockUsers {
 
     /// The peers that may have a record about an address in `range`.
     pub(super) fn within(&self, range: Range) -> BTreeSet<&ClusterName> {
-        self.0.range(range.blocks()).flat_map(|(_, users)| users).collect()
+        self.0
+            .range(range.blocks())
+            .flat_map(|(_, users)| users)
+            .collect()
     }
 }

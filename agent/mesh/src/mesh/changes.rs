@@ -19,7 +19,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use landbridge_kvstore_schema::{
-    ClusterName, IpPrefix, LocalPod, LocalService, NamespacedName, NumericIdentity, PathFault, RecordName,
+    ClusterName, IpPrefix, LocalPod, LocalService, NamespacedName, NumericIdentity, PathFault,
+    RecordName,
 };
 
 use super::Mesh;
@@ -83,7 +84,10 @@ impl Mesh {
 
     /// Marks services for the next pass if the reachability of a node has changed. See the table of this module.
     pub(super) fn note_reachability(&mut self, next: &Reachability) {
-        let nodes = self.reachability.unreachable.symmetric_difference(&next.unreachable);
+        let nodes = self
+            .reachability
+            .unreachable
+            .symmetric_difference(&next.unreachable);
         self.note_paths(&nodes.map(|node| node.cluster.clone()).collect());
     }
 
@@ -97,15 +101,28 @@ impl Mesh {
             .clusters()
             .map(|(cluster, _)| cluster)
             .filter(|cluster| state(before, cluster) != state(next, cluster));
-        self.note_paths(&nodes.map(|node| &node.cluster).chain(clusters).cloned().collect());
+        self.note_paths(
+            &nodes
+                .map(|node| &node.cluster)
+                .chain(clusters)
+                .cloned()
+                .collect(),
+        );
     }
 
     fn note_paths(&mut self, clusters: &BTreeSet<ClusterName>) {
-        let Some(changes) = &mut self.changes else { return };
+        let Some(changes) = &mut self.changes else {
+            return;
+        };
         changes.all_services |= clusters.contains(&self.local.cluster);
-        let peers = clusters.iter().filter_map(|cluster| self.peers.get(cluster));
+        let peers = clusters
+            .iter()
+            .filter_map(|cluster| self.peers.get(cluster));
         changes.services.extend(peers.flat_map(|peer| {
-            peer.records.services().keys().map(|name| local_name(&self.services, name).clone())
+            peer.records
+                .services()
+                .keys()
+                .map(|name| local_name(&self.services, name).clone())
         }));
     }
 
@@ -117,33 +134,57 @@ impl Mesh {
         before: Option<BackendNode>,
     ) {
         let after = self.backend_node(cluster, name);
-        let Some(changes) = &mut self.changes else { return };
+        let Some(changes) = &mut self.changes else {
+            return;
+        };
         match name {
             RecordName::Ip(ip) if is_single(*ip) => {
                 changes.addresses.insert(ip.covered().network());
-                changes.moved.extend((before != after).then_some(ip.covered()));
+                changes
+                    .moved
+                    .extend((before != after).then_some(ip.covered()));
             }
-            RecordName::Node(node) if (cluster, node) != (&self.local.cluster, &self.local.node) => {
-                changes.nodes.insert(NodeRef { cluster: cluster.clone(), node: node.clone() });
+            RecordName::Node(node)
+                if (cluster, node) != (&self.local.cluster, &self.local.node) =>
+            {
+                changes.nodes.insert(NodeRef {
+                    cluster: cluster.clone(),
+                    node: node.clone(),
+                });
             }
             RecordName::Service(service) => {
-                changes.services.insert(local_name(&self.services, service).clone());
+                changes
+                    .services
+                    .insert(local_name(&self.services, service).clone());
             }
             // Only policies depend on identities, see `is_in_rules`.
-            RecordName::EndpointSlice(_) | RecordName::ServiceExport(_) | RecordName::Identity(_) => {}
+            RecordName::EndpointSlice(_)
+            | RecordName::ServiceExport(_)
+            | RecordName::Identity(_) => {}
             RecordName::Ip(_) | RecordName::Node(_) => self.recompute(),
         }
     }
 
     /// Records a change of a record of `cluster` for the rules. `was_in_rules` is [`Mesh::is_in_rules`] before the change.
-    pub(super) fn note_rules(&mut self, cluster: &ClusterName, name: &RecordName, was_in_rules: bool) {
+    pub(super) fn note_rules(
+        &mut self,
+        cluster: &ClusterName,
+        name: &RecordName,
+        was_in_rules: bool,
+    ) {
         let mut is_in_rules = was_in_rules || self.is_in_rules(cluster, name);
         if let RecordName::Identity(identity) = name {
-            let records = self.peers.get(cluster).map_or(&self.own, |peer| &peer.records);
+            let records = self
+                .peers
+                .get(cluster)
+                .map_or(&self.own, |peer| &peer.records);
             // Otherwise a peer could remove the identity of another cluster from rules.
             if records.id().is_some_and(|id| id.owns(*identity)) {
-                is_in_rules |=
-                    self.policies.set_labels(cluster, *identity, records.identities().get(identity));
+                is_in_rules |= self.policies.set_labels(
+                    cluster,
+                    *identity,
+                    records.identities().get(identity),
+                );
             }
         }
         if is_in_rules {
@@ -155,23 +196,38 @@ impl Mesh {
     /// Whether policy rules depend on a record. [`Mesh::note_rules`] checks their selectors itself.
     pub(super) fn is_in_rules(&self, cluster: &ClusterName, name: &RecordName) -> bool {
         match name {
-            RecordName::Service(service) => self.policies.refer_to(local_name(&self.services, service)),
+            RecordName::Service(service) => {
+                self.policies.refer_to(local_name(&self.services, service))
+            }
             RecordName::Node(_) => *cluster == self.local.cluster && self.policies.are_for_nodes(),
             RecordName::Ip(ip) if *cluster == self.local.cluster => {
-                let pod = || self.own.ips().get(ip)?.pod().and_then(|pod| self.pods.get(&pod));
+                let pod = || {
+                    self.own
+                        .ips()
+                        .get(ip)?
+                        .pod()
+                        .and_then(|pod| self.pods.get(&pod))
+                };
                 self.policies.depend_on_addresses(cluster)
                     || pod().is_some_and(|pod| self.needs_address_of(pod))
             }
             RecordName::Ip(ip) => {
-                let Some(records) = self.peers.get(cluster).map(|peer| &peer.records) else { return false };
-                let Some(owner) = records.ips().get(ip) else { return false };
+                let Some(records) = self.peers.get(cluster).map(|peer| &peer.records) else {
+                    return false;
+                };
+                let Some(owner) = records.ips().get(ip) else {
+                    return false;
+                };
                 let labels = records.identities().get(&owner.identity);
-                self.policies.depend_on(cluster, owner.identity, owner.named_ports())
+                self.policies
+                    .depend_on(cluster, owner.identity, owner.named_ports())
                     || labels.is_some_and(|labels| self.policies.need_remote_address(labels, owner))
             }
             // During the first list, it would be checked for all identities in vain.
             RecordName::Identity(identity) if !self.needs_policies() => {
-                let labels = self.records_of(cluster).and_then(|records| records.identities().get(identity));
+                let labels = self
+                    .records_of(cluster)
+                    .and_then(|records| records.identities().get(identity));
                 labels.is_some_and(|labels| self.policies.need_labels_of(*identity, labels))
             }
             _ => false,
@@ -186,12 +242,16 @@ impl Mesh {
 
     /// Records a change of a service of this cluster.
     pub(super) fn note_service(&mut self, name: &NamespacedName, before: Option<&LocalService>) {
-        let Some(changes) = &mut self.changes else { return };
+        let Some(changes) = &mut self.changes else {
+            return;
+        };
         let both = [before, self.services.get(name)];
-        changes.policies |=
-            self.policies.refer_to(name) || self.policies.are_for_nodes() && *name == *KUBERNETES_API;
-        changes.all_services |=
-            both.into_iter().flatten().any(|service| self.services_in_maps.has_external_backend(service));
+        changes.policies |= self.policies.refer_to(name)
+            || self.policies.are_for_nodes() && *name == *KUBERNETES_API;
+        changes.all_services |= both
+            .into_iter()
+            .flatten()
+            .any(|service| self.services_in_maps.has_external_backend(service));
         changes.services.insert(name.clone());
         let without_backends = |service: &LocalService| LocalService {
             backends: BTreeMap::new(),
@@ -212,13 +272,33 @@ impl Mesh {
     }
 
     /// The node of a backend with this address. `None` for other records, and if everything is computed anyway.
-    pub(super) fn backend_node(&self, cluster: &ClusterName, name: &RecordName) -> Option<BackendNode> {
-        let (RecordName::Ip(ip), Some(_)) = (name, &self.changes) else { return None };
+    pub(super) fn backend_node(
+        &self,
+        cluster: &ClusterName,
+        name: &RecordName,
+    ) -> Option<BackendNode> {
+        let (RecordName::Ip(ip), Some(_)) = (name, &self.changes) else {
+            return None;
+        };
         let records = self.records_of(cluster)?;
-        let node = node_of(self.last_topology.as_ref()?, cluster, records, ip.covered().network()).ok()??;
-        let (is_this, is_reachable) = (self.local.is_this_node(node), self.reachability.is_reachable(node));
+        let node = node_of(
+            self.last_topology.as_ref()?,
+            cluster,
+            records,
+            ip.covered().network(),
+        )
+        .ok()??;
+        let (is_this, is_reachable) = (
+            self.local.is_this_node(node),
+            self.reachability.is_reachable(node),
+        );
         let share = self.traffic.node_share(&node.cluster, &node.node);
-        Some(BackendNode { is_this, is_reachable, fault: self.quality.fault(node), share })
+        Some(BackendNode {
+            is_this,
+            is_reachable,
+            fault: self.quality.fault(node),
+            share,
+        })
     }
 }
 

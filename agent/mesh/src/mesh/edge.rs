@@ -40,8 +40,10 @@ impl Mesh {
     /// Returns the addresses of the nodes that may forward clients for direct server return to this one.
     pub fn dsr_senders(&self) -> BTreeSet<Address> {
         let topology = self.current_topology();
-        let nodes =
-            topology.nodes().filter(|node| self.dsr().is_some_and(|dsr| dsr.includes(&self.local, node)));
+        let nodes = topology.nodes().filter(|node| {
+            self.dsr()
+                .is_some_and(|dsr| dsr.includes(&self.local, node))
+        });
         nodes
             .flat_map(MeshNode::underlay_addresses)
             .map(Address::from)
@@ -51,32 +53,53 @@ impl Mesh {
 
     /// Returns the IPv4 and the IPv6 address where other nodes expect the tunnels of this one to start, or `::`.
     pub fn tunnel_sources(&self) -> [Address; 2] {
-        let own: Vec<_> = self.this_node().iter().flat_map(MeshNode::underlay_addresses).collect();
+        let own: Vec<_> = self
+            .this_node()
+            .iter()
+            .flat_map(MeshNode::underlay_addresses)
+            .collect();
         let usable = |is_ipv4| {
-            own.iter().find(|ip| ip.is_ipv4() == is_ipv4).filter(|ip| self.node_addresses.contains(ip))
+            own.iter()
+                .find(|ip| ip.is_ipv4() == is_ipv4)
+                .filter(|ip| self.node_addresses.contains(ip))
         };
-        [true, false].map(|is_ipv4| usable(is_ipv4).copied().map(Address::from).unwrap_or_default())
+        [true, false].map(|is_ipv4| {
+            usable(is_ipv4)
+                .copied()
+                .map(Address::from)
+                .unwrap_or_default()
+        })
     }
 
     /// Returns the probes of a node with tunnels. There are none while no service has direct server return.
     pub fn return_probes(&self) -> Vec<ReturnProbe> {
         let is_used = |dsr: &DsrSettings| {
             dsr.mode != ForwardingMode::Snat
-                || self.services.values().any(|service| dsr.mode_of(service) != ForwardingMode::Snat)
+                || self
+                    .services
+                    .values()
+                    .any(|service| dsr.mode_of(service) != ForwardingMode::Snat)
         };
-        let Some(this) = self.dsr().filter(|dsr| is_used(dsr)).and_then(|_| self.this_node()) else {
+        let Some(this) = self
+            .dsr()
+            .filter(|dsr| is_used(dsr))
+            .and_then(|_| self.this_node())
+        else {
             return Vec::new();
         };
         let topology = self.current_topology();
         // Each node has other ones.
-        let (before, after): (Vec<_>, Vec<_>) =
-            topology.local_nodes().partition(|node| node.name <= this.name);
+        let (before, after): (Vec<_>, Vec<_>) = topology
+            .local_nodes()
+            .partition(|node| node.name <= this.name);
         let others = after.into_iter().chain(before).filter(|node| {
             node.name != this.name && !node.routers.iter().any(|router| self.is_encrypted(*router))
         });
         let probe = |node: &MeshNode| {
             let (foreign, own) = this.routers_with_own_address().next()?;
-            let to = node.underlay_addresses().find(|to| to.is_ipv4() == foreign.is_ipv4())?;
+            let to = node
+                .underlay_addresses()
+                .find(|to| to.is_ipv4() == foreign.is_ipv4())?;
             Some(ReturnProbe { to, own, foreign })
         };
         others.filter_map(probe).take(PROBED_NODES).collect()
@@ -88,20 +111,27 @@ impl Mesh {
         key: &str,
         value: Option<&[u8]>,
     ) -> Result<(), ApplyError> {
-        let name =
-            ObjectName::new(name).map_err(|_| ApplyError::Name { key: key.to_owned(), part: "object" })?;
+        let name = ObjectName::new(name).map_err(|_| ApplyError::Name {
+            key: key.to_owned(),
+            part: "object",
+        })?;
         // So the next pass has a larger scope than single entries.
         self.note_policies();
         self.prefilters.remove(&name);
         if let Some(value) = value {
-            self.prefilters.insert(name, PrefilterRecord::decode(key, value)?.cidrs.into());
+            self.prefilters
+                .insert(name, PrefilterRecord::decode(key, value)?.cidrs.into());
         }
         Ok(())
     }
 
     /// Follows the servers of the Kubernetes API. The last one removes itself when it stops, and has to be able to return.
     pub(super) fn note_api_servers(&mut self) {
-        let backends = self.services.get(&KUBERNETES_API).into_iter().flat_map(LocalService::all_backends);
+        let backends = self
+            .services
+            .get(&KUBERNETES_API)
+            .into_iter()
+            .flat_map(LocalService::all_backends);
         let servers: Vec<_> = backends.map(|(address, _)| *address).collect();
         if !servers.is_empty() && servers != self.api_servers {
             self.api_servers = servers;
@@ -118,17 +148,31 @@ impl Mesh {
         }
         let topology = self.current_topology();
         let nodes = topology.nodes().flat_map(|node| {
-            let endpoints = node.endpoints.iter().map(|endpoint| IpPrefix::host(endpoint.ip()));
+            let endpoints = node
+                .endpoints
+                .iter()
+                .map(|endpoint| IpPrefix::host(endpoint.ip()));
             let cidrs = node.claims().map(|claim| claim.covered()).chain(endpoints);
             cidrs.map(|cidr| (cidr, Needed::Node(node.name.clone())))
         });
-        let api = self.api_servers.iter().map(|address| (IpPrefix::host(*address), Needed::KubernetesApi));
-        let exempt = self.hosts.settings.exemptions.iter().map(|exemption| exemption.address);
+        let api = self
+            .api_servers
+            .iter()
+            .map(|address| (IpPrefix::host(*address), Needed::KubernetesApi));
+        let exempt = self
+            .hosts
+            .settings
+            .exemptions
+            .iter()
+            .map(|exemption| exemption.address);
         let servers = exempt
             .filter(|address| !address.is_none())
             .map(IpAddr::from)
             .chain(self.store.iter().map(SocketAddr::ip));
         let servers = servers.map(|address| (IpPrefix::host(address), Needed::Server));
-        Prefilter { lists: self.prefilters.clone(), needed: nodes.chain(api).chain(servers).collect() }
+        Prefilter {
+            lists: self.prefilters.clone(),
+            needed: nodes.chain(api).chain(servers).collect(),
+        }
     }
 }

@@ -36,7 +36,10 @@ pub enum UnknownPart {
     #[error("there is no node {0}")]
     Node(NodeRef),
     #[error("service {service} has no backends in cluster {cluster}")]
-    Service { service: NamespacedName, cluster: ClusterName },
+    Service {
+        service: NamespacedName,
+        cluster: ClusterName,
+    },
 }
 
 impl Mesh {
@@ -61,11 +64,16 @@ impl Mesh {
         let ClusterPart { cluster, part } = part;
         let records = self.records_of(cluster);
         let unknown = || UnknownPart::Cluster(cluster.clone());
-        let (records, id) = records.and_then(|records| Some((records, records.id()?))).ok_or_else(unknown)?;
+        let (records, id) = records
+            .and_then(|records| Some((records, records.id()?)))
+            .ok_or_else(unknown)?;
         match part {
             Part::AllNodes => Ok([FaultTarget::cluster(id.get().into())].into()),
             Part::Node(node) => {
-                let name = NodeRef { cluster: cluster.clone(), node: node.clone() };
+                let name = NodeRef {
+                    cluster: cluster.clone(),
+                    node: node.clone(),
+                };
                 if self.local.is_this_node(&name) {
                     return Ok(BTreeSet::new());
                 }
@@ -80,9 +88,14 @@ impl Mesh {
                     records.service(service).map(ports)
                 };
                 let ports = ports.filter(|ports| !ports.is_empty());
-                let unknown = || UnknownPart::Service { service: service.clone(), cluster: cluster.clone() };
+                let unknown = || UnknownPart::Service {
+                    service: service.clone(),
+                    cluster: cluster.clone(),
+                };
                 let ports = ports.ok_or_else(unknown)?.into_iter();
-                Ok(ports.flat_map(|(address, protocol, port)| backend(address, protocol, port)).collect())
+                Ok(ports
+                    .flat_map(|(address, protocol, port)| backend(address, protocol, port))
+                    .collect())
             }
         }
     }
@@ -94,7 +107,12 @@ type Port = (IpAddr, Protocol, NonZeroU16);
 fn own_ports(service: &LocalService) -> Vec<Port> {
     let backends = service.all_backends();
     backends
-        .flat_map(|(ip, backend)| backend.ports.values().map(move |port| (*ip, port.protocol, port.port)))
+        .flat_map(|(ip, backend)| {
+            backend
+                .ports
+                .values()
+                .map(move |port| (*ip, port.protocol, port.port))
+        })
         .collect()
 }
 
@@ -102,11 +120,20 @@ fn own_ports(service: &LocalService) -> Vec<Port> {
 fn ports(service: &RemoteService) -> Vec<Port> {
     let backends = service.backends();
     backends
-        .flat_map(|(ip, backend)| backend.ports.iter().map(move |(_, port)| (*ip, port.protocol, port.port)))
+        .flat_map(|(ip, backend)| {
+            backend
+                .ports
+                .iter()
+                .map(move |(_, port)| (*ip, port.protocol, port.port))
+        })
         .collect()
 }
 
-fn backend(address: IpAddr, protocol: Protocol, port: NonZeroU16) -> impl Iterator<Item = FaultTarget> {
+fn backend(
+    address: IpAddr,
+    protocol: Protocol,
+    port: NonZeroU16,
+) -> impl Iterator<Item = FaultTarget> {
     let port = port.get().to_be_bytes();
     protocol_numbers(protocol)
         .iter()

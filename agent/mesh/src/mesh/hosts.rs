@@ -38,8 +38,13 @@ pub(super) struct Hosts {
 
 impl Hosts {
     pub(super) fn new(actual: &MapContents) -> Self {
-        let (exemptions, node_addresses) = (actual.exemptions.clone(), actual.node_addresses.clone());
-        Self { settings: HostSettings::default(), exemptions, node_addresses }
+        let (exemptions, node_addresses) =
+            (actual.exemptions.clone(), actual.node_addresses.clone());
+        Self {
+            settings: HostSettings::default(),
+            exemptions,
+            node_addresses,
+        }
     }
 }
 
@@ -51,13 +56,25 @@ impl Mesh {
     }
 
     /// Returns the ports that stay open with these policies.
-    pub(super) fn exemptions(&self, policies: &Policies, topology: &Topology) -> BTreeSet<Exemption> {
+    pub(super) fn exemptions(
+        &self,
+        policies: &Policies,
+        topology: &Topology,
+    ) -> BTreeSet<Exemption> {
         let ports = policies.exempt_ports().chain(ETCD_PORTS).chain([API_PORT]);
         let mut all: BTreeSet<_> = ports.map(Exemption::between_nodes).collect();
         all.extend(&self.hosts.settings.exemptions);
-        let backends = self.services.get(&KUBERNETES_API).into_iter().flat_map(LocalService::all_backends);
-        let servers =
-            backends.flat_map(|(ip, backend)| backend.ports.values().map(move |port| (*ip, port.port.get())));
+        let backends = self
+            .services
+            .get(&KUBERNETES_API)
+            .into_iter()
+            .flat_map(LocalService::all_backends);
+        let servers = backends.flat_map(|(ip, backend)| {
+            backend
+                .ports
+                .values()
+                .map(move |port| (*ip, port.port.get()))
+        });
         let servers: Vec<(IpAddr, u16)> = servers.take(EXEMPTIONS_LEN as usize / 8).collect();
         if servers.is_empty() {
             // The last server removes itself when it stops. Nobody could report its return.
@@ -65,10 +82,16 @@ impl Mesh {
         }
         for (ip, port) in servers {
             all.insert(Exemption::to(ip.into(), port));
-            let Some(node) = topology.node_with(ip) else { continue };
+            let Some(node) = topology.node_with(ip) else {
+                continue;
+            };
             all.insert(Exemption::between_nodes(port));
             // Its etcd may be outside of the cluster.
-            all.extend(self.local.is_this_node(&node.name).then_some(Exemption::to_any(ETCD_PORTS[0])));
+            all.extend(
+                self.local
+                    .is_this_node(&node.name)
+                    .then_some(Exemption::to_any(ETCD_PORTS[0])),
+            );
         }
         all
     }
@@ -79,22 +102,41 @@ impl Mesh {
         if known.is_empty() && !self.policies.are_for_nodes() {
             return BTreeMap::new();
         }
-        let entries = self.with_numbers(topology.local_nodes()).filter_map(|(number, node)| {
-            let record = self.own.nodes().get(&node.name.node);
-            let has_policy = record.is_some_and(|record| self.policies.select_node(&record.labels));
-            // Pods call its other addresses through the tunnel in any case.
-            let (address, entry) =
-                (node.underlay.into(), NodeAddress { node: number, has_policy: has_policy.into() });
-            (has_policy || known.contains_key(&address)).then_some((address, entry))
-        });
+        let entries = self
+            .with_numbers(topology.local_nodes())
+            .filter_map(|(number, node)| {
+                let record = self.own.nodes().get(&node.name.node);
+                let has_policy =
+                    record.is_some_and(|record| self.policies.select_node(&record.labels));
+                // Pods call its other addresses through the tunnel in any case.
+                let (address, entry) = (
+                    node.underlay.into(),
+                    NodeAddress {
+                        node: number,
+                        has_policy: has_policy.into(),
+                    },
+                );
+                (has_policy || known.contains_key(&address)).then_some((address, entry))
+            });
         // Those of other clusters are there because their traffic was encrypted.
-        let remote = known.keys().filter_map(|address| topology.node_with((*address).into()));
+        let remote = known
+            .keys()
+            .filter_map(|address| topology.node_with((*address).into()));
         let remote = remote.filter(|node| {
             node.name.cluster != self.local.cluster && known.contains_key(&node.underlay.into())
         });
-        let remote = self
-            .with_numbers(remote)
-            .map(|(number, node)| (node.underlay.into(), NodeAddress { node: number, has_policy: 0 }));
-        entries.chain(remote).take(NODE_ADDRESSES_LEN as usize / 2).collect()
+        let remote = self.with_numbers(remote).map(|(number, node)| {
+            (
+                node.underlay.into(),
+                NodeAddress {
+                    node: number,
+                    has_policy: 0,
+                },
+            )
+        });
+        entries
+            .chain(remote)
+            .take(NODE_ADDRESSES_LEN as usize / 2)
+            .collect()
     }
 }

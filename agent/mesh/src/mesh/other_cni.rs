@@ -53,17 +53,27 @@ impl Mesh {
 
     /// The CIDRs in which only services that this node knows have addresses.
     pub(super) fn served_cidrs(&self) -> &[IpPrefix] {
-        if self.serves() { &self.service_cidrs } else { &[] }
+        if self.serves() {
+            &self.service_cidrs
+        } else {
+            &[]
+        }
     }
 
     /// Looks for unmanaged pods; call it every few seconds. Returns whether [`Mesh::problems`] has changed.
     pub fn check_unmanaged_pods(&mut self) -> bool {
         let mut seen = BTreeSet::new();
         if self.other_cni != OtherCni::None && self.takes_pods() {
-            let others =
-                self.own.ips().iter().filter(|(ip, _)| !self.endpoints.contains_key(&ip.covered().network()));
-            let is_here =
-                |pod: &NamespacedName| self.pods.get(pod).is_some_and(|pod| pod.node == self.local.node);
+            let others = self
+                .own
+                .ips()
+                .iter()
+                .filter(|(ip, _)| !self.endpoints.contains_key(&ip.covered().network()));
+            let is_here = |pod: &NamespacedName| {
+                self.pods
+                    .get(pod)
+                    .is_some_and(|pod| pod.node == self.local.node)
+            };
             seen.extend(others.filter_map(|(_, owner)| owner.pod()).filter(is_here));
         }
         let lasting = &seen & &self.unmanaged.seen;
@@ -74,8 +84,10 @@ impl Mesh {
 
     pub(super) fn problems_of_other_cni(&self) -> impl Iterator<Item = Problem> {
         let pods = &self.unmanaged.lasting;
-        let unmanaged =
-            pods.first().map(|pod| Problem::UnmanagedPods { pods: pods.len(), example: pod.clone() });
+        let unmanaged = pods.first().map(|pod| Problem::UnmanagedPods {
+            pods: pods.len(),
+            example: pod.clone(),
+        });
         let of_mode = match self.other_cni {
             OtherCni::Migration => Some(Problem::Migration),
             OtherCni::Chained if !self.prefilters.is_empty() => Some(Problem::ChainedPrefilter),

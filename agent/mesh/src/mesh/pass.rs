@@ -101,7 +101,10 @@ impl Mesh {
         let (cidrs, routers) = self.cidrs_and_routers(self.other_nodes(&topology));
         let (services, sources) = self.all_services(&topology);
         self.last_topology = Some(topology);
-        let (exemptions, node_addresses) = (self.hosts.exemptions.clone(), self.hosts.node_addresses.clone());
+        let (exemptions, node_addresses) = (
+            self.hosts.exemptions.clone(),
+            self.hosts.node_addresses.clone(),
+        );
         MapContents {
             ipcache,
             cidrs,
@@ -124,17 +127,31 @@ impl Mesh {
     /// [`Mesh::recompute`] before.
     pub fn pass(&mut self, actual: &MapContents) -> Pass {
         self.partial_pass(actual).unwrap_or_else(|| {
-            let writes = self.desired().writes_within(actual, self.complete, &self.limits);
-            Pass { writes, scope: PassScope::Everything, nodes: Vec::new() }
+            let writes = self
+                .desired()
+                .writes_within(actual, self.complete, &self.limits);
+            Pass {
+                writes,
+                scope: PassScope::Everything,
+                nodes: Vec::new(),
+            }
         })
     }
 
     /// What the passes had to ignore.
     pub(super) fn problems_of_maps(&self) -> impl Iterator<Item = &Problem> {
-        let LastPass { node_problems, endpoint_problems, address_problems, service_problems, .. } =
-            &self.last_pass;
+        let LastPass {
+            node_problems,
+            endpoint_problems,
+            address_problems,
+            service_problems,
+            ..
+        } = &self.last_pass;
         let of_topology = self.last_topology.iter().flat_map(Topology::problems);
-        let problems = node_problems.iter().chain(endpoint_problems).chain(of_topology);
+        let problems = node_problems
+            .iter()
+            .chain(endpoint_problems)
+            .chain(of_topology);
         problems.chain(address_problems).chain(service_problems)
     }
 
@@ -150,9 +167,12 @@ impl Mesh {
         }
         self.compute_addresses(&topology, &changes, actual, &mut difference);
         changes.all_services = changes.all_services
-            || self.compute_changed_services(&topology, &changes, actual, &mut difference).is_none();
+            || self
+                .compute_changed_services(&topology, &changes, actual, &mut difference)
+                .is_none();
         if changes.all_services {
-            (difference.desired.services, difference.desired.sources) = self.all_services(&topology);
+            (difference.desired.services, difference.desired.sources) =
+                self.all_services(&topology);
             difference.actual.services.clone_from(&actual.services);
             difference.actual.sources.clone_from(&actual.sources);
         }
@@ -162,18 +182,29 @@ impl Mesh {
         let may_be_solved = |problem: &Problem| {
             matches!(
                 problem,
-                Problem::AddressClaims { .. } | Problem::OtherPorts { .. } | Problem::NoNodeNumber { .. }
+                Problem::AddressClaims { .. }
+                    | Problem::OtherPorts { .. }
+                    | Problem::NoNodeNumber { .. }
             )
         };
         self.has_old_problems = self.has_old_problems || self.problems_of_maps().any(may_be_solved);
-        let mut services = changes.services.iter().filter_map(|name| self.services.get(name));
+        let mut services = changes
+            .services
+            .iter()
+            .filter_map(|name| self.services.get(name));
         let has_parts = !changes.nodes.is_empty()
             || changes.policies
             || changes.all_services
             || services.any(depends_on_local_backends);
         Some(Pass {
-            writes: difference.desired.writes_within(&difference.actual, true, &self.limits),
-            scope: if has_parts { PassScope::Parts } else { PassScope::Entries },
+            writes: difference
+                .desired
+                .writes_within(&difference.actual, true, &self.limits),
+            scope: if has_parts {
+                PassScope::Parts
+            } else {
+                PassScope::Entries
+            },
             nodes,
         })
     }
@@ -184,18 +215,31 @@ impl Mesh {
         topology: &Topology,
         changes: &mut Changes,
         actual: &MapContents,
-        Difference { desired, actual: part }: &mut Difference,
+        Difference {
+            desired,
+            actual: part,
+        }: &mut Difference,
     ) {
-        (desired.endpoints, (desired.policy, desired.ip_blocks)) = self.endpoints_and_policy(topology);
+        (desired.endpoints, (desired.policy, desired.ip_blocks)) =
+            self.endpoints_and_policy(topology);
         (part.endpoints, part.policy) = (actual.endpoints.clone(), actual.policy.clone());
         part.ip_blocks.clone_from(&actual.ip_blocks);
-        (desired.exemptions, part.exemptions) = (self.hosts.exemptions.clone(), actual.exemptions.clone());
-        desired.node_addresses.clone_from(&self.hosts.node_addresses);
+        (desired.exemptions, part.exemptions) =
+            (self.hosts.exemptions.clone(), actual.exemptions.clone());
+        desired
+            .node_addresses
+            .clone_from(&self.hosts.node_addresses);
         part.node_addresses.clone_from(&actual.node_addresses);
-        let endpoints = desired.endpoints.iter().filter(|(address, _)| **address != Endpoint::HOST_KEY);
-        let changed = endpoints
-            .filter(|(address, pod)| actual.ipcache.get(address) != Some(&ipcache::local_entry(pod)));
-        changes.addresses.extend(changed.map(|(address, _)| IpAddr::from(*address)));
+        let endpoints = desired
+            .endpoints
+            .iter()
+            .filter(|(address, _)| **address != Endpoint::HOST_KEY);
+        let changed = endpoints.filter(|(address, pod)| {
+            actual.ipcache.get(address) != Some(&ipcache::local_entry(pod))
+        });
+        changes
+            .addresses
+            .extend(changed.map(|(address, _)| IpAddr::from(*address)));
         changes.all_services |= self.host_ports() != self.last_pass.host_ports;
     }
 
@@ -206,16 +250,32 @@ impl Mesh {
         actual: &MapContents,
         difference: &mut Difference,
     ) {
-        let endpoints: &BTreeMap<Address, Endpoint> =
-            if changes.policies { &difference.desired.endpoints } else { &actual.endpoints };
+        let endpoints: &BTreeMap<Address, Endpoint> = if changes.policies {
+            &difference.desired.endpoints
+        } else {
+            &actual.endpoints
+        };
         for ip in &changes.addresses {
             let address = Address::from(*ip);
             let (of_records, has_claims) = self.entry_of_records(topology, *ip);
-            self.has_old_problems |= has_claims || (of_records.is_some() && endpoints.contains_key(&address));
-            let of_node = self.ipcache(topology).entry_of_node(*ip, &self.node_addresses);
-            let entry = endpoints.get(&address).map(ipcache::local_entry).or(of_node).or(of_records);
-            difference.desired.ipcache.extend(entry.map(|entry| (address, entry)));
-            difference.actual.ipcache.extend(actual.ipcache.get(&address).map(|entry| (address, *entry)));
+            self.has_old_problems |=
+                has_claims || (of_records.is_some() && endpoints.contains_key(&address));
+            let of_node = self
+                .ipcache(topology)
+                .entry_of_node(*ip, &self.node_addresses);
+            let entry = endpoints
+                .get(&address)
+                .map(ipcache::local_entry)
+                .or(of_node)
+                .or(of_records);
+            difference
+                .desired
+                .ipcache
+                .extend(entry.map(|entry| (address, entry)));
+            difference
+                .actual
+                .ipcache
+                .extend(actual.ipcache.get(&address).map(|entry| (address, *entry)));
         }
     }
 
@@ -223,13 +283,20 @@ impl Mesh {
     /// the address although it belongs to another.
     fn entry_of_records(&self, topology: &Topology, ip: IpAddr) -> (Option<IpcacheEntry>, bool) {
         let ipcache = self.ipcache(topology);
-        let keys = [IpOrPrefix::address(ip), IpOrPrefix::prefix(IpPrefix::host(ip))];
+        let keys = [
+            IpOrPrefix::address(ip),
+            IpOrPrefix::prefix(IpPrefix::host(ip)),
+        ];
         let (mut found, mut has_claims) = (None, false);
-        let peers =
-            self.block_users.of(ip).filter_map(|cluster| Some((cluster, &self.peers.get(cluster)?.records)));
+        let peers = self
+            .block_users
+            .of(ip)
+            .filter_map(|cluster| Some((cluster, &self.peers.get(cluster)?.records)));
         for (cluster, records) in std::iter::once((&self.local.cluster, &self.own)).chain(peers) {
             for key in keys {
-                let Some(owner) = records.ips().get(&key) else { continue };
+                let Some(owner) = records.ips().get(&key) else {
+                    continue;
+                };
                 match ipcache.entry(cluster, key, owner) {
                     Ok(Some(entry)) if found.is_none() => found = Some(entry),
                     Ok(entry) => has_claims |= entry.is_some(),
@@ -251,9 +318,16 @@ impl Mesh {
         if !changes.services.is_empty() && self.serves() {
             let mut in_maps = std::mem::take(&mut self.services_in_maps);
             let mut slow_start = std::mem::take(&mut self.slow_start);
-            let remote = self.peers.iter().map(|(cluster, peer)| (cluster, &peer.records)).collect();
+            let remote = self
+                .peers
+                .iter()
+                .map(|(cluster, peer)| (cluster, &peer.records))
+                .collect();
             let changed = self.service_parts(topology, &remote).changed_frontends(
-                changes.services.iter().filter_map(|name| self.services.get_key_value(name)),
+                changes
+                    .services
+                    .iter()
+                    .filter_map(|name| self.services.get_key_value(name)),
                 &changes.redefined,
                 &actual.services,
                 &mut in_maps,
@@ -263,10 +337,16 @@ impl Mesh {
                 slow_start.retain(|name| self.services.contains_key(name));
             }
             (self.slow_start, self.services_in_maps) = (slow_start, in_maps);
-            let ChangedFrontends { frontends, removed, has_problems } = changed?;
+            let ChangedFrontends {
+                frontends,
+                removed,
+                has_problems,
+            } = changed?;
             self.has_old_problems |= has_problems;
             let keys: BTreeSet<_> = frontends.keys().chain(&removed).collect();
-            let existing = keys.into_iter().filter_map(|key| Some((*key, actual.services.get(key)?.clone())));
+            let existing = keys
+                .into_iter()
+                .filter_map(|key| Some((*key, actual.services.get(key)?.clone())));
             difference.actual.services.extend(existing);
             difference.desired.services.extend(frontends);
         }

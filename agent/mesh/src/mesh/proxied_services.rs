@@ -7,7 +7,9 @@ use std::sync::Arc;
 use landbridge_kvstore_schema::{Gateway, NamespacedName};
 
 use super::Mesh;
-use crate::services::per_request::{BalancedServices, GatewayEndpoint, RouteTarget, balanced_frontends};
+use crate::services::per_request::{
+    BalancedServices, GatewayEndpoint, RouteTarget, balanced_frontends,
+};
 use crate::{MapContents, Routing};
 
 impl Mesh {
@@ -17,52 +19,100 @@ impl Mesh {
 
     /// Returns the Gateways that this node should serve, each with the name of its pod.
     pub fn gateway_pods(&self) -> impl Iterator<Item = (&NamespacedName, NamespacedName)> {
-        self.routing.gateways.keys().filter_map(|name| Some((name, Gateway::pod(name, &self.local.node)?)))
+        self.routing
+            .gateways
+            .keys()
+            .filter_map(|name| Some((name, Gateway::pod(name, &self.local.node)?)))
     }
 
     /// `actual` is the result of the last pass.
     pub fn balanced_services(&self, actual: &MapContents) -> BalancedServices {
-        let (has_pods, is_in_mesh, ids) =
-            (!self.endpoints.is_empty(), self.is_in_mesh(), self.services_in_maps.ids());
+        let (has_pods, is_in_mesh, ids) = (
+            !self.endpoints.is_empty(),
+            self.is_in_mesh(),
+            self.services_in_maps.ids(),
+        );
+        let services = self
+            .services
+            .iter()
+            .filter(|(_, service)| has_pods && service.balance.per_request.is_some());
         let services =
-            self.services.iter().filter(|(_, service)| has_pods && service.balance.per_request.is_some());
-        let services = services.filter_map(|(name, service)| Some((name, *ids.get(name)?, service)));
-        let frontends: BTreeMap<_, _> =
-            services.flat_map(|service| balanced_frontends(service, actual, &is_in_mesh)).collect();
+            services.filter_map(|(name, service)| Some((name, *ids.get(name)?, service)));
+        let frontends: BTreeMap<_, _> = services
+            .flat_map(|service| balanced_frontends(service, actual, &is_in_mesh))
+            .collect();
         let gateways = self.gateway_endpoints();
         if frontends.is_empty() && gateways.is_empty() {
             return BalancedServices::default();
         }
-        let (needs, topology) =
-            (self.route_needs.get_or_init(|| self.routing.needs()), self.current_topology());
-        let remote = self.peers.iter().map(|(cluster, peer)| (cluster, &peer.records)).collect();
+        let (needs, topology) = (
+            self.route_needs.get_or_init(|| self.routing.needs()),
+            self.current_topology(),
+        );
+        let remote = self
+            .peers
+            .iter()
+            .map(|(cluster, peer)| (cluster, &peer.records))
+            .collect();
         let parts = self.service_parts(&topology, &remote);
         let families = [true, false]
             .into_iter()
             .filter(|is_ipv4| self.endpoints.keys().any(|ip| ip.is_ipv4() == *is_ipv4));
         let targets = families.flat_map(|is_ipv4| {
-            needs.backends.iter().map(move |port| RouteTarget { port: port.clone(), is_ipv4 })
+            needs.backends.iter().map(move |port| RouteTarget {
+                port: port.clone(),
+                is_ipv4,
+            })
         });
         let backends = targets.map(|target| {
-            let service = ids.get(&target.port.service).copied().zip(self.services.get(&target.port.service));
-            let found =
-                service.and_then(|service| parts.route_backends(&target, service, actual, &is_in_mesh));
+            let service = ids
+                .get(&target.port.service)
+                .copied()
+                .zip(self.services.get(&target.port.service));
+            let found = service
+                .and_then(|service| parts.route_backends(&target, service, actual, &is_in_mesh));
             (target, found.unwrap_or_default())
         });
-        let consumers =
-            self.endpoints.iter().map(|(address, endpoint)| (*address, endpoint.pod.namespace.clone()));
-        let consumers = consumers.filter(|(_, namespace)| needs.consumers.contains(namespace)).collect();
-        let [unreachable, lost] = [&self.reachability.unreachable, &self.reachability.lost]
-            .map(|nodes| nodes.iter().filter_map(|node| Some(self.numbers.get(node)?.0)).collect());
-        BalancedServices { frontends, backends: backends.collect(), gateways, consumers, unreachable, lost }
+        let consumers = self
+            .endpoints
+            .iter()
+            .map(|(address, endpoint)| (*address, endpoint.pod.namespace.clone()));
+        let consumers = consumers
+            .filter(|(_, namespace)| needs.consumers.contains(namespace))
+            .collect();
+        let [unreachable, lost] =
+            [&self.reachability.unreachable, &self.reachability.lost].map(|nodes| {
+                nodes
+                    .iter()
+                    .filter_map(|node| Some(self.numbers.get(node)?.0))
+                    .collect()
+            });
+        BalancedServices {
+            frontends,
+            backends: backends.collect(),
+            gateways,
+            consumers,
+            unreachable,
+            lost,
+        }
     }
 
     fn gateway_endpoints(&self) -> BTreeMap<NamespacedName, GatewayEndpoint> {
         let found = self.gateway_pods().filter_map(|(name, pod)| {
-            let own = self.endpoints.iter().filter(|(_, endpoint)| endpoint.pod == pod);
-            let (addresses, ids): (Vec<IpAddr>, Vec<u16>) =
-                own.map(|(address, endpoint)| (*address, endpoint.id)).unzip();
-            Some((name.clone(), GatewayEndpoint { id: *ids.first()?, addresses }))
+            let own = self
+                .endpoints
+                .iter()
+                .filter(|(_, endpoint)| endpoint.pod == pod);
+            let (addresses, ids): (Vec<IpAddr>, Vec<u16>) = own
+                .map(|(address, endpoint)| (*address, endpoint.id))
+                .unzip();
+            Some((
+                name.clone(),
+                GatewayEndpoint {
+                    id: *ids.first()?,
+                    addresses,
+                },
+            ))
         });
         found.collect()
     }

@@ -167,12 +167,29 @@ impl StepKind {
 
 impl Step {
     const fn passed(kind: StepKind, text: String) -> Self {
-        Self { kind, text, obstacle: None }
+        Self {
+            kind,
+            text,
+            obstacle: None,
+        }
     }
 
-    fn failed(kind: StepKind, reason: Option<Reason>, text: String, advice: impl Into<String>) -> Self {
-        let obstacle = Obstacle { reason, advice: advice.into(), ..Obstacle::default() };
-        Self { kind, text, obstacle: Some(obstacle) }
+    fn failed(
+        kind: StepKind,
+        reason: Option<Reason>,
+        text: String,
+        advice: impl Into<String>,
+    ) -> Self {
+        let obstacle = Obstacle {
+            reason,
+            advice: advice.into(),
+            ..Obstacle::default()
+        };
+        Self {
+            kind,
+            text,
+            obstacle: Some(obstacle),
+        }
     }
 }
 
@@ -182,7 +199,10 @@ struct Named<'a>(Option<&'a AddressName>, Address);
 impl fmt::Display for Named<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0 {
-            Some(AddressName::Pod { cluster, pod: Some(pod) }) => write!(f, "{cluster}/{pod}"),
+            Some(AddressName::Pod {
+                cluster,
+                pod: Some(pod),
+            }) => write!(f, "{cluster}/{pod}"),
             Some(AddressName::Pod { cluster, pod: None }) => {
                 write!(f, "{} of cluster {cluster}", IpAddr::from(self.1))
             }

@@ -27,7 +27,10 @@ use crate::records::{IpOwner, Records};
 use crate::{LocalNode, Problem};
 
 /// The entry of an address of this node.
-const HOST: IpcacheEntry = IpcacheEntry { identity: identity::HOST, node: NodeNumber::NONE };
+const HOST: IpcacheEntry = IpcacheEntry {
+    identity: identity::HOST,
+    node: NodeNumber::NONE,
+};
 
 /// Builder for the `IPCACHE` map.
 pub(crate) struct Ipcache<'a> {
@@ -52,13 +55,29 @@ impl<'a> Ipcache<'a> {
         has_other_cni: bool,
     ) -> Self {
         let (addresses, cidrs, problems) = (BTreeMap::new(), BTreeMap::new(), Vec::new());
-        Self { local, topology, numbers, has_other_cni, addresses, cidrs, has_cidr_records: false, problems }
+        Self {
+            local,
+            topology,
+            numbers,
+            has_other_cni,
+            addresses,
+            cidrs,
+            has_cidr_records: false,
+            problems,
+        }
     }
 
     /// Adds the addresses of all nodes. `own` are further addresses of this node.
     pub(crate) fn add_nodes(&mut self, own: &BTreeSet<IpAddr>) {
-        let of_nodes: Vec<_> = self.topology.nodes().flat_map(|node| self.addresses_of(node)).collect();
-        for (address, entry) in of_nodes.into_iter().chain(own.iter().map(|ip| (Address::from(*ip), HOST))) {
+        let of_nodes: Vec<_> = self
+            .topology
+            .nodes()
+            .flat_map(|node| self.addresses_of(node))
+            .collect();
+        for (address, entry) in of_nodes
+            .into_iter()
+            .chain(own.iter().map(|ip| (Address::from(*ip), HOST)))
+        {
             self.addresses.entry(address).or_insert(entry);
         }
     }
@@ -66,13 +85,20 @@ impl<'a> Ipcache<'a> {
     /// The entry that [`Ipcache::add_nodes`] adds for an address.
     pub(crate) fn entry_of_node(&self, ip: IpAddr, own: &BTreeSet<IpAddr>) -> Option<IpcacheEntry> {
         let address = Address::from(ip);
-        let mut of_node = self.topology.node_with(ip).into_iter().flat_map(|node| self.addresses_of(node));
+        let mut of_node = self
+            .topology
+            .node_with(ip)
+            .into_iter()
+            .flat_map(|node| self.addresses_of(node));
         let of_node = of_node.find_map(|(other, entry)| (other == address).then_some(entry));
         of_node.or_else(|| own.contains(&ip.to_canonical()).then_some(HOST))
     }
 
     /// The addresses of a node itself. If one is there twice, the first entry counts.
-    fn addresses_of(&self, node: &'a MeshNode) -> impl Iterator<Item = (Address, IpcacheEntry)> + use<'a> {
+    fn addresses_of(
+        &self,
+        node: &'a MeshNode,
+    ) -> impl Iterator<Item = (Address, IpcacheEntry)> + use<'a> {
         let (identity, number) = if self.local.is_this_node(&node.name) {
             (identity::HOST, Some(NodeNumber::NONE))
         } else {
@@ -80,12 +106,18 @@ impl<'a> Ipcache<'a> {
         };
         // The address where tunnels end is reached without a tunnel. All other addresses of a node are
         // reached through it, because without a tunnel nothing proves who the sender is.
-        let internal = node
-            .internal
-            .iter()
-            .map(move |ip| (*ip, number.filter(|_| *ip != node.underlay).unwrap_or_default()));
-        let overlay = node.overlay_addresses().filter_map(move |ip| Some((ip, number?)));
-        internal.chain(overlay).map(move |(ip, node)| (Address::from(ip), IpcacheEntry { identity, node }))
+        let internal = node.internal.iter().map(move |ip| {
+            (
+                *ip,
+                number.filter(|_| *ip != node.underlay).unwrap_or_default(),
+            )
+        });
+        let overlay = node
+            .overlay_addresses()
+            .filter_map(move |ip| Some((ip, number?)));
+        internal
+            .chain(overlay)
+            .map(move |(ip, node)| (Address::from(ip), IpcacheEntry { identity, node }))
     }
 
     /// Adds the IP records of a cluster.
@@ -93,25 +125,36 @@ impl<'a> Ipcache<'a> {
         let mut taken = Vec::new();
         for (ip, owner) in records.ips() {
             self.has_cidr_records |= !is_single(*ip);
-            let Ok(Some(entry)) = self.entry(cluster, *ip, owner).inspect_err(|()| taken.push(ip)) else {
+            let Ok(Some(entry)) = self
+                .entry(cluster, *ip, owner)
+                .inspect_err(|()| taken.push(ip))
+            else {
                 continue;
             };
             let existing = if is_single(*ip) {
-                *self.addresses.entry(Address::from(ip.covered().network())).or_insert(entry)
+                *self
+                    .addresses
+                    .entry(Address::from(ip.covered().network()))
+                    .or_insert(entry)
             } else {
                 *self.cidrs.entry(cidr_key(ip.covered())).or_insert(entry)
             };
             let is_of_another = existing.identity >= identity::FIRST_ALLOCATED
-                && records
-                    .id()
-                    .is_some_and(|id| !id.identities().contains(&NumericIdentity(existing.identity)));
+                && records.id().is_some_and(|id| {
+                    !id.identities()
+                        .contains(&NumericIdentity(existing.identity))
+                });
             if is_of_another {
                 taken.push(ip);
             }
         }
         if let Some(example) = taken.first() {
             let (cluster, example) = (cluster.clone(), example.to_string());
-            self.problems.push(Problem::AddressClaims { cluster, addresses: taken.len(), example });
+            self.problems.push(Problem::AddressClaims {
+                cluster,
+                addresses: taken.len(),
+                example,
+            });
         }
     }
 
@@ -131,10 +174,14 @@ impl<'a> Ipcache<'a> {
             Claim::Own(node) => is_single(ip).then_some(node),
             Claim::Free => None,
         };
-        let by_host = owner.host.and_then(|host| self.topology.node_at(cluster, host));
+        let by_host = owner
+            .host
+            .and_then(|host| self.topology.node_at(cluster, host));
         let node = match (by_host.or(by_range), owner.host) {
             (Some(node), _)
-                if self.has_other_cni && by_range.is_none() && self.local.is_this_node(&node.name) =>
+                if self.has_other_cni
+                    && by_range.is_none()
+                    && self.local.is_this_node(&node.name) =>
             {
                 Some(NodeNumber::NONE)
             }
@@ -144,13 +191,19 @@ impl<'a> Ipcache<'a> {
             (None, None) => Some(NodeNumber::NONE),
             (None, Some(_)) => None,
         };
-        Ok(node.map(|node| IpcacheEntry { identity: owner.identity.0, node }))
+        Ok(node.map(|node| IpcacheEntry {
+            identity: owner.identity.0,
+            node,
+        }))
     }
 }
 
 /// The entry of a pod of this node.
 pub(crate) const fn local_entry(endpoint: &Endpoint) -> IpcacheEntry {
-    IpcacheEntry { identity: endpoint.identity, node: NodeNumber::NONE }
+    IpcacheEntry {
+        identity: endpoint.identity,
+        node: NodeNumber::NONE,
+    }
 }
 
 /// The entries for the pod CIDRs of another node.
@@ -159,19 +212,34 @@ pub(crate) fn pod_cidrs(
     node: &MeshNode,
 ) -> impl Iterator<Item = (CidrKey, IpcacheEntry)> {
     let (unknown_pod, _) = node.cluster_id.identities().into_inner();
-    let entry = IpcacheEntry { identity: unknown_pod.0, node: number };
-    node.pod_cidrs.iter().map(move |cidr| (cidr_key(*cidr), entry))
+    let entry = IpcacheEntry {
+        identity: unknown_pod.0,
+        node: number,
+    };
+    node.pod_cidrs
+        .iter()
+        .map(move |cidr| (cidr_key(*cidr), entry))
 }
 
 /// The entry of addresses that only services have.
-pub(crate) const UNUSED: IpcacheEntry = IpcacheEntry { identity: identity::UNKNOWN, node: NodeNumber::NONE };
+pub(crate) const UNUSED: IpcacheEntry = IpcacheEntry {
+    identity: identity::UNKNOWN,
+    node: NodeNumber::NONE,
+};
 
 /// Marks the service CIDRs, in which only services have addresses. They override the smaller CIDRs of policies.
-pub(crate) fn add_service_cidrs(cidrs: &mut BTreeMap<CidrKey, IpcacheEntry>, services: &[IpPrefix]) {
+pub(crate) fn add_service_cidrs(
+    cidrs: &mut BTreeMap<CidrKey, IpcacheEntry>,
+    services: &[IpPrefix],
+) {
     for service_cidr in services.iter().map(|cidr| cidr_key(*cidr)) {
         let is_of_policy = |entry: &IpcacheEntry| entry.identity >= identity::FIRST_LOCAL;
-        let within = cidrs.iter_mut().filter(|(cidr, _)| covers(service_cidr, **cidr));
-        within.filter(|(_, entry)| is_of_policy(entry)).for_each(|(_, entry)| *entry = UNUSED);
+        let within = cidrs
+            .iter_mut()
+            .filter(|(cidr, _)| covers(service_cidr, **cidr));
+        within
+            .filter(|(_, entry)| is_of_policy(entry))
+            .for_each(|(_, entry)| *entry = UNUSED);
         cidrs.insert(service_cidr, UNUSED);
     }
 }
@@ -196,7 +264,10 @@ pub(crate) fn node_of<'a>(
         Claim::Own(node) => Some(node),
         Claim::Free => None,
     };
-    let host = records.ips().get(&IpOrPrefix::address(ip)).and_then(|owner| owner.host);
+    let host = records
+        .ips()
+        .get(&IpOrPrefix::address(ip))
+        .and_then(|owner| owner.host);
     let by_host = host.and_then(|host| topology.node_at(cluster, host));
     Ok(by_host.or(by_range).map(|node| &node.name))
 }

@@ -33,9 +33,15 @@ impl NodeNumbers {
         let end = found.last_key_value().map_or(1, |(last, _)| last.0 + 1);
         Self {
             used: BTreeMap::new(),
-            gaps: (1..end).map(NodeNumber).filter(|number| !found.contains_key(number)).collect(),
+            gaps: (1..end)
+                .map(NodeNumber)
+                .filter(|number| !found.contains_key(number))
+                .collect(),
             end,
-            found: found.into_iter().map(|(number, entry)| (NodeEntry { mtu: 0, ..entry }, number)).collect(),
+            found: found
+                .into_iter()
+                .map(|(number, entry)| (NodeEntry { mtu: 0, ..entry }, number))
+                .collect(),
         }
     }
 
@@ -44,10 +50,18 @@ impl NodeNumbers {
     ///
     /// With `keep`, it releases no numbers. Use it while `nodes` may be incomplete.
     pub(crate) fn assign<'a>(&mut self, nodes: &[&'a MeshNode], keep: bool) -> Vec<&'a MeshNode> {
-        let without = nodes.iter().copied().filter(|node| self.add(node).is_none()).collect();
+        let without = nodes
+            .iter()
+            .copied()
+            .filter(|node| self.add(node).is_none())
+            .collect();
         if !keep {
             let present: BTreeSet<_> = nodes.iter().map(|node| &node.name).collect();
-            self.gaps.extend(std::mem::take(&mut self.found).into_iter().map(|(_, number)| number));
+            self.gaps.extend(
+                std::mem::take(&mut self.found)
+                    .into_iter()
+                    .map(|(_, number)| number),
+            );
             let gone = self.used.extract_if(.., |name, _| !present.contains(name));
             self.gaps.extend(gone.map(|(_, number)| number));
         }
@@ -70,8 +84,11 @@ impl NodeNumbers {
     }
 
     fn take_found(&mut self, entry: NodeEntry) -> Option<NodeNumber> {
-        let found =
-            *self.found.range((entry, NodeNumber::NONE)..).next().filter(|(found, _)| *found == entry)?;
+        let found = *self
+            .found
+            .range((entry, NodeNumber::NONE)..)
+            .next()
+            .filter(|(found, _)| *found == entry)?;
         self.found.remove(&found);
         Some(found.1)
     }
@@ -92,5 +109,9 @@ impl NodeNumbers {
 
 /// The entry of `node` in the `NODES` array.
 pub(crate) fn entry(node: &MeshNode) -> NodeEntry {
-    NodeEntry { underlay: Address::from(node.underlay), cluster: u32::from(node.cluster_id.get()), mtu: 0 }
+    NodeEntry {
+        underlay: Address::from(node.underlay),
+        cluster: u32::from(node.cluster_id.get()),
+        mtu: 0,
+    }
 }

@@ -50,26 +50,51 @@ impl MeshNode {
     /// Converts a record; `None` if the node has no usable address.
     pub(crate) fn new(cluster: &ClusterName, cluster_id: ClusterId, node: &Node) -> Option<Self> {
         let of_type = |wanted: AddressType| {
-            let wanted = node.addresses.iter().filter(move |address| address.address_type == wanted);
-            wanted.map(|address| address.ip).filter(|ip| is_unicast(*ip))
+            let wanted = node
+                .addresses
+                .iter()
+                .filter(move |address| address.address_type == wanted);
+            wanted
+                .map(|address| address.ip)
+                .filter(|ip| is_unicast(*ip))
         };
         let internal: Vec<_> = of_type(AddressType::InternalIp).collect();
-        let underlay = internal.iter().find(|ip| ip.is_ipv4()).or(internal.first()).copied();
+        let underlay = internal
+            .iter()
+            .find(|ip| ip.is_ipv4())
+            .or(internal.first())
+            .copied();
         let pod_cidrs: Vec<_> = node.pod_cidrs().collect();
         // An address from the record counts only within the node's own pod CIDRs. Otherwise the address has a
         // fixed offset there (DESIGN, node addresses).
         let in_pod_cidrs = |declared: &[IpAddr], offset| -> Vec<IpAddr> {
             let of_family = |is_v4: bool| {
-                let cidrs = || pod_cidrs.iter().filter(move |cidr| cidr.network().is_ipv4() == is_v4);
-                let declared = declared.iter().copied().find(|ip| cidrs().any(|cidr| cidr.contains(*ip)));
-                declared.or_else(|| cidrs().next().and_then(|cidr| Range::prefix(*cidr).nth(offset)))
+                let cidrs = || {
+                    pod_cidrs
+                        .iter()
+                        .filter(move |cidr| cidr.network().is_ipv4() == is_v4)
+                };
+                let declared = declared
+                    .iter()
+                    .copied()
+                    .find(|ip| cidrs().any(|cidr| cidr.contains(*ip)));
+                declared.or_else(|| {
+                    cidrs()
+                        .next()
+                        .and_then(|cidr| Range::prefix(*cidr).nth(offset))
+                })
             };
             [true, false].into_iter().filter_map(of_family).collect()
         };
-        let routers = in_pod_cidrs(&of_type(AddressType::CiliumInternalIp).collect::<Vec<_>>(), 1);
-        let health = (node.ipv4_health.map(IpAddr::V4).into_iter()).chain(node.ipv6_health.map(IpAddr::V6));
+        let routers = in_pod_cidrs(
+            &of_type(AddressType::CiliumInternalIp).collect::<Vec<_>>(),
+            1,
+        );
+        let health =
+            (node.ipv4_health.map(IpAddr::V4).into_iter()).chain(node.ipv6_health.map(IpAddr::V6));
         let mut health: Vec<_> = health.collect();
-        let is_cilium = routers != in_pod_cidrs(&[], 1) || in_pod_cidrs(&health, 2) != in_pod_cidrs(&[], 2);
+        let is_cilium =
+            routers != in_pod_cidrs(&[], 1) || in_pod_cidrs(&health, 2) != in_pod_cidrs(&[], 2);
         if pod_cidrs.is_empty() {
             // Behind another CNI.
             health.retain(|ip| internal.contains(ip));
@@ -80,7 +105,10 @@ impl MeshNode {
             health = in_pod_cidrs(&health, 2);
         }
         Some(Self {
-            name: NodeRef { cluster: cluster.clone(), node: node.name.clone() },
+            name: NodeRef {
+                cluster: cluster.clone(),
+                node: node.name.clone(),
+            },
             cluster_id,
             underlay: underlay.or_else(|| of_type(AddressType::ExternalIp).next())?,
             routers,
@@ -95,7 +123,10 @@ impl MeshNode {
 
     /// Addresses of the node in its pod CIDRs.
     pub(crate) fn overlay_addresses(&self) -> impl Iterator<Item = IpAddr> {
-        self.routers.iter().chain(self.health.iter().filter(|_| !self.is_cilium)).copied()
+        self.routers
+            .iter()
+            .chain(self.health.iter().filter(|_| !self.is_cilium))
+            .copied()
     }
 
     /// The gateway addresses of its pods, each with the node's own address of the same IP family.
@@ -103,7 +134,10 @@ impl MeshNode {
     /// In tunnels, packets of the node have the first one. Policies name the node by the second one.
     pub(crate) fn routers_with_own_address(&self) -> impl Iterator<Item = (IpAddr, IpAddr)> {
         self.routers.iter().map(|router| {
-            let own = self.internal.iter().find(|own| own.is_ipv4() == router.is_ipv4());
+            let own = self
+                .internal
+                .iter()
+                .find(|own| own.is_ipv4() == router.is_ipv4());
             (*router, own.copied().unwrap_or(self.underlay))
         })
     }
@@ -120,7 +154,9 @@ impl MeshNode {
 
     /// Whether the address belongs to the node itself, not to one of its pods.
     pub(crate) fn has(&self, ip: IpAddr) -> bool {
-        self.overlay_addresses().chain(self.underlay_addresses()).any(|own| own == ip)
+        self.overlay_addresses()
+            .chain(self.underlay_addresses())
+            .any(|own| own == ip)
     }
 
     /// Pod CIDRs and underlay addresses of the node.
@@ -188,16 +224,25 @@ impl Topology {
         };
         let mut ignored_claims = Vec::new();
         for (cluster, cluster_id, record) in nodes {
-            let name = || NodeRef { cluster: cluster.clone(), node: record.name.clone() };
+            let name = || NodeRef {
+                cluster: cluster.clone(),
+                node: record.name.clone(),
+            };
             let Some(node) = MeshNode::new(cluster, cluster_id, record) else {
                 topology.ignored.insert(name());
-                topology.problems.push(Problem::NodeWithoutAddress { node: name() });
+                topology
+                    .problems
+                    .push(Problem::NodeWithoutAddress { node: name() });
                 continue;
             };
             if let Some((address, owner)) = topology.taken_claim(&node) {
                 topology.ignored.insert(name());
                 ignored_claims.extend(node.ranges());
-                topology.problems.push(Problem::NodeClaim { node: name(), address, owner });
+                topology.problems.push(Problem::NodeClaim {
+                    node: name(),
+                    address,
+                    owner,
+                });
             } else {
                 topology.insert(node);
             }
@@ -211,18 +256,26 @@ impl Topology {
     /// Returns `None` if the precedence of nodes matters, because one of these is ignored before or after the change, or
     /// has an address that an ignored one claims. The topology has to be [built again](Self::new) then. All other nodes are
     /// as before.
-    pub(crate) fn replace_nodes(&mut self, records: &[(&NodeRef, Option<(ClusterId, &Node)>)]) -> Option<()> {
+    pub(crate) fn replace_nodes(
+        &mut self,
+        records: &[(&NodeRef, Option<(ClusterId, &Node)>)],
+    ) -> Option<()> {
         // A node may get the addresses of another one that has changed.
         for (name, _) in records {
             if self.ignored.contains(name) {
                 return None;
             }
-            if self.remove(name).is_some_and(|node| self.is_contested(&node)) {
+            if self
+                .remove(name)
+                .is_some_and(|node| self.is_contested(&node))
+            {
                 return None;
             }
         }
         for (name, record) in records {
-            let Some((cluster_id, record)) = record else { continue };
+            let Some((cluster_id, record)) = record else {
+                continue;
+            };
             let node = MeshNode::new(&name.cluster, *cluster_id, record)?;
             if self.is_contested(&node) || self.taken_claim(&node).is_some() {
                 return None;
@@ -251,7 +304,8 @@ impl Topology {
     }
 
     fn is_contested(&self, node: &MeshNode) -> bool {
-        node.ranges().any(|range| self.ignored_claims.overlaps(range))
+        node.ranges()
+            .any(|range| self.ignored_claims.overlaps(range))
     }
 
     /// The first claim of a new node that it cannot have, with the owner.
@@ -264,14 +318,22 @@ impl Topology {
 
     fn insert(&mut self, mut node: MeshNode) {
         if self.prefers_ipv6 {
-            node.underlay = node.internal.iter().copied().find(IpAddr::is_ipv6).unwrap_or(node.underlay);
+            node.underlay = node
+                .internal
+                .iter()
+                .copied()
+                .find(IpAddr::is_ipv6)
+                .unwrap_or(node.underlay);
         }
         let node = Arc::new(node);
         // A record may have an address twice, or one range within another.
         for range in largest_first(node.ranges().collect()) {
             self.ranges.insert_if_free(range, Arc::clone(&node));
         }
-        self.nodes.entry(node.name.cluster.clone()).or_default().insert(node.name.node.clone(), node);
+        self.nodes
+            .entry(node.name.cluster.clone())
+            .or_default()
+            .insert(node.name.node.clone(), node);
     }
 
     fn remove(&mut self, name: &NodeRef) -> Option<Arc<MeshNode>> {
@@ -286,7 +348,8 @@ impl Topology {
     /// The owner of an address in `range`, if a new node of `cluster` cannot have it.
     fn owner(&self, cluster: &ClusterName, range: Range) -> Option<AddressOwner> {
         let node = self.nodes_in(range).next().map(|node| node.name.clone());
-        node.map(AddressOwner::Node).or_else(|| self.owner_besides_nodes(cluster, range))
+        node.map(AddressOwner::Node)
+            .or_else(|| self.owner_besides_nodes(cluster, range))
     }
 
     /// The owner of an address in `range` that no node has, but that `cluster` cannot have either.
@@ -296,23 +359,36 @@ impl Topology {
         } else if self.services.overlaps(range) {
             Some(AddressOwner::Services(self.local.clone()))
         } else {
-            range.has_special_purpose().then_some(AddressOwner::SpecialPurpose)
+            range
+                .has_special_purpose()
+                .then_some(AddressOwner::SpecialPurpose)
         }
     }
 
     /// The accepted nodes: first those of this cluster, then all others by name.
     pub(crate) fn nodes(&self) -> impl Iterator<Item = &MeshNode> {
-        let others = self.nodes.iter().filter(|(cluster, _)| **cluster != self.local);
-        self.local_nodes().chain(others.flat_map(|(_, nodes)| nodes.values().map(Arc::as_ref)))
+        let others = self
+            .nodes
+            .iter()
+            .filter(|(cluster, _)| **cluster != self.local);
+        self.local_nodes()
+            .chain(others.flat_map(|(_, nodes)| nodes.values().map(Arc::as_ref)))
     }
 
     /// The accepted nodes of this cluster.
     pub(crate) fn local_nodes(&self) -> impl Iterator<Item = &MeshNode> {
-        self.nodes.get(&self.local).into_iter().flat_map(BTreeMap::values).map(Arc::as_ref)
+        self.nodes
+            .get(&self.local)
+            .into_iter()
+            .flat_map(BTreeMap::values)
+            .map(Arc::as_ref)
     }
 
     pub(crate) fn node(&self, name: &NodeRef) -> Option<&MeshNode> {
-        self.nodes.get(&name.cluster)?.get(&name.node).map(Arc::as_ref)
+        self.nodes
+            .get(&name.cluster)?
+            .get(&name.node)
+            .map(Arc::as_ref)
     }
 
     /// The nodes with an address or a pod CIDR in `range`, once for each.
@@ -327,8 +403,9 @@ impl Topology {
 
     /// The node of `cluster` with the underlay address `ip`.
     pub(crate) fn node_at(&self, cluster: &ClusterName, ip: IpAddr) -> Option<&MeshNode> {
-        self.node_with(ip)
-            .filter(|node| node.name.cluster == *cluster && node.underlay_addresses().any(|own| own == ip))
+        self.node_with(ip).filter(|node| {
+            node.name.cluster == *cluster && node.underlay_addresses().any(|own| own == ip)
+        })
     }
 
     /// The node that `ip` belongs to, either itself or as the address of a pod.
@@ -338,13 +415,19 @@ impl Topology {
 
     /// Whether a pod of `cluster` may have `address`.
     pub(crate) fn may_have(&self, cluster: &ClusterName, address: IpAddr) -> bool {
-        !matches!(self.claim(cluster, Range::address(address)), Claim::Foreign(_))
+        !matches!(
+            self.claim(cluster, Range::address(address)),
+            Claim::Foreign(_)
+        )
     }
 
     /// Finds the owner of `range` from the perspective of `cluster`. Owners in other clusters have
     /// precedence.
     pub(crate) fn claim(&self, cluster: &ClusterName, range: Range) -> Claim<'_> {
-        if let Some(node) = self.nodes_in(range).find(|node| node.name.cluster != *cluster) {
+        if let Some(node) = self
+            .nodes_in(range)
+            .find(|node| node.name.cluster != *cluster)
+        {
             return Claim::Foreign(AddressOwner::Node(node.name.clone()));
         }
         if let Some(owner) = self.owner_besides_nodes(cluster, range) {

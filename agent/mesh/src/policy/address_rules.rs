@@ -44,7 +44,11 @@ impl IpBlock {
     /// The positions of the CIDRs that it selects. `cidrs` are sorted, and include its own.
     fn select(&self, cidrs: &[IpPrefix]) -> Vec<Range<usize>> {
         let Range { mut start, end } = within(self.range, cidrs);
-        let mut exceptions: Vec<_> = self.except.iter().map(|except| within(*except, cidrs)).collect();
+        let mut exceptions: Vec<_> = self
+            .except
+            .iter()
+            .map(|except| within(*except, cidrs))
+            .collect();
         exceptions.sort_unstable_by_key(|except| except.start);
         let mut selected = Vec::new();
         for except in exceptions {
@@ -71,8 +75,11 @@ type Rule = (PolicyKey, PolicyVerdict, Option<RuleList>);
 
 impl Ports {
     fn rules_for(&self, peer: u32) -> impl Iterator<Item = Rule> {
-        let keys =
-            self.0.iter().map(move |ports| PolicyKey { peer, kind: PeerKind::Identity as u8, ..*ports });
+        let keys = self.0.iter().map(move |ports| PolicyKey {
+            peer,
+            kind: PeerKind::Identity as u8,
+            ..*ports
+        });
         keys.map(|key| (key, self.1, self.2.clone()))
     }
 }
@@ -98,7 +105,11 @@ impl AddressRules {
     ) {
         if !blocks.is_empty() && !ports.is_empty() {
             self.0
-                .entry(Ports(ports.iter().copied().collect(), verdict, list.cloned()))
+                .entry(Ports(
+                    ports.iter().copied().collect(),
+                    verdict,
+                    list.cloned(),
+                ))
                 .or_default()
                 .extend(blocks);
         }
@@ -106,7 +117,10 @@ impl AddressRules {
 
     pub(super) fn extend(&mut self, other: &Self) {
         for (ports, blocks) in &other.0 {
-            self.0.entry(ports.clone()).or_default().extend(blocks.iter().cloned());
+            self.0
+                .entry(ports.clone())
+                .or_default()
+                .extend(blocks.iter().cloned());
         }
     }
 
@@ -123,7 +137,10 @@ impl AddressRules {
         is_outside: bool,
     ) -> impl Iterator<Item = (PolicyKey, PolicyVerdict)> {
         let selects = move |block: &IpBlock| (is_outside || block.mesh) && block.contains(address);
-        let matching = self.0.iter().filter(move |(_, blocks)| blocks.iter().any(selects));
+        let matching = self
+            .0
+            .iter()
+            .filter(move |(_, blocks)| blocks.iter().any(selects));
         matching
             .flat_map(|(ports, _)| ports.rules_for(identity::FIRST_BLOCK))
             .map(|(key, verdict, _)| (key, verdict))
@@ -133,10 +150,14 @@ impl AddressRules {
     ///
     /// Returns `None` instead of more than `limit` rules, and if CIDRs overlap so much that it would take long to find out.
     pub(super) fn numbered(&self, limit: usize) -> Option<NumberedRules> {
-        let mut cidrs: BTreeSet<IpPrefix> = self.0.values().flatten().flat_map(IpBlock::cidrs).collect();
+        let mut cidrs: BTreeSet<IpPrefix> =
+            self.0.values().flatten().flat_map(IpBlock::cidrs).collect();
         // In the map, IPv4 addresses are within IPv6.
         let all_of_ipv4 = all_of_family(Ipv4Addr::UNSPECIFIED.into());
-        if cidrs.iter().any(|range| covers(cidr_key(*range), cidr_key(all_of_ipv4))) {
+        if cidrs
+            .iter()
+            .any(|range| covers(cidr_key(*range), cidr_key(all_of_ipv4)))
+        {
             cidrs.insert(all_of_ipv4);
         }
         let cidrs: Vec<IpPrefix> = cidrs.into_iter().collect();
@@ -156,14 +177,17 @@ impl AddressRules {
                 }
             }
         }
-        let (mut numbered, mut numbers) = (NumberedRules::default(), BTreeMap::from([(Vec::new(), 0)]));
+        let (mut numbered, mut numbers) =
+            (NumberedRules::default(), BTreeMap::from([(Vec::new(), 0)]));
         let mut next = identity::FIRST_BLOCK;
         for (cidr, applying) in cidrs.into_iter().zip(applying) {
             let [outside, mesh] = applying.map(|positions| {
                 *numbers.entry(positions).or_insert_with_key(|positions| {
-                    numbered
-                        .rules
-                        .extend(positions.iter().flat_map(|position| ports[*position].rules_for(next)));
+                    numbered.rules.extend(
+                        positions
+                            .iter()
+                            .flat_map(|position| ports[*position].rules_for(next)),
+                    );
                     next += 1;
                     next - 1
                 })
@@ -197,13 +221,20 @@ mod tests {
 
     fn any_rules() -> impl Strategy<Value = AddressRules> {
         let block = (any_cidr(), vec(any_cidr(), 0..3), any::<bool>());
-        let block = block.prop_map(|(range, except, mesh)| IpBlock { range, except, mesh });
+        let block = block.prop_map(|(range, except, mesh)| IpBlock {
+            range,
+            except,
+            mesh,
+        });
         vec((vec(block, 0..3), 0_u8..3), 0..5).prop_map(|rules| {
             let mut found = AddressRules::default();
             for (blocks, protocol) in rules {
                 found.add(
                     blocks,
-                    &[PolicyKey { protocol, ..PolicyKey::default() }],
+                    &[PolicyKey {
+                        protocol,
+                        ..PolicyKey::default()
+                    }],
                     PolicyVerdict::Allow,
                     None,
                 );

@@ -55,7 +55,9 @@ impl Authentication {
     pub(crate) fn set_rules(&mut self, peer: &ClusterName, record: Option<AuthenticationRules>) {
         let mut rules = record.unwrap_or_default().rules;
         for rule in &mut rules {
-            rule.subject.expressions.extend(Selector::of_cluster(peer).expressions);
+            rule.subject
+                .expressions
+                .extend(Selector::of_cluster(peer).expressions);
         }
         self.rules.insert(peer.clone(), rules);
         self.rules.retain(|_, rules| !rules.is_empty());
@@ -63,8 +65,12 @@ impl Authentication {
 
     pub(crate) fn set_bundle(&mut self, cluster: &ClusterName, record: Option<TrustBundle>) {
         self.bundles.remove(cluster);
-        let domain = record.map(|bundle| TrustDomain { cluster: cluster.clone(), cas: bundle.certificates });
-        self.bundles.extend(domain.map(|domain| (cluster.clone(), Arc::new(domain))));
+        let domain = record.map(|bundle| TrustDomain {
+            cluster: cluster.clone(),
+            cas: bundle.certificates,
+        });
+        self.bundles
+            .extend(domain.map(|domain| (cluster.clone(), Arc::new(domain))));
     }
 
     pub(crate) fn trust_domain(&self, cluster: &ClusterName) -> Option<&Arc<TrustDomain>> {
@@ -72,7 +78,11 @@ impl Authentication {
     }
 
     /// Follows a change of an identity. Returns whether a rule has other pods now.
-    pub(super) fn set_labels(&mut self, identity: NumericIdentity, labels: Option<&Labels>) -> bool {
+    pub(super) fn set_labels(
+        &mut self,
+        identity: NumericIdentity,
+        labels: Option<&Labels>,
+    ) -> bool {
         self.selectors.update(identity, labels)
     }
 
@@ -92,34 +102,48 @@ impl Authentication {
             .values()
             .flat_map(|policy| policy.authentication_rules(&context.local.cluster))
             .collect();
-        let of_peers = self.rules.iter().filter(|(peer, _)| context.peers.contains_key(peer));
+        let of_peers = self
+            .rules
+            .iter()
+            .filter(|(peer, _)| context.peers.contains_key(peer));
         let pods: BTreeMap<_, _> = (merged.keys().filter(|subject| !subject.is_host()))
             .filter_map(|subject| {
-                Some((subject.identity, context.records.identities().get(&subject.identity)?))
+                Some((
+                    subject.identity,
+                    context.records.identities().get(&subject.identity)?,
+                ))
             })
             .collect();
         let (mut added, mut used) = (BTreeMap::<_, [Vec<PolicyKey>; 2]>::new(), BTreeSet::new());
         self.problem = None;
         for (cluster, rules) in [(&context.local.cluster, &own)].into_iter().chain(of_peers) {
-            let rules = rules.iter().filter(|rule| pods.values().any(|labels| selects(rule, labels)));
-            let mut rules: Vec<_> =
-                rules.map(|rule| Mirrored::new(rule, &mut self.selectors, context)).collect();
+            let rules = rules
+                .iter()
+                .filter(|rule| pods.values().any(|labels| selects(rule, labels)));
+            let mut rules: Vec<_> = rules
+                .map(|rule| Mirrored::new(rule, &mut self.selectors, context))
+                .collect();
             // So that a large rule cannot displace small ones.
             rules.sort_by_key(Mirrored::len);
             used.extend(rules.iter().map(|mirrored| &mirrored.rule.subject));
             for (identity, labels) in &pods {
-                let selecting = rules.iter().filter(|mirrored| selects(mirrored.rule, labels));
+                let selecting = rules
+                    .iter()
+                    .filter(|mirrored| selects(mirrored.rule, labels));
                 if let Some(Mirrored { namespace, .. }) =
                     add_keys(selecting, added.entry(*identity).or_default())
                 {
                     let policies = namespace
                         .as_ref()
-                        .map_or("clusterwide policies".to_owned(), |name| format!("namespace {name}"));
-                    self.problem.get_or_insert(Problem::TooManyAuthenticationRules {
-                        cluster: cluster.clone(),
-                        policies,
-                        limit: MAX_KEYS[0],
-                    });
+                        .map_or("clusterwide policies".to_owned(), |name| {
+                            format!("namespace {name}")
+                        });
+                    self.problem
+                        .get_or_insert(Problem::TooManyAuthenticationRules {
+                            cluster: cluster.clone(),
+                            policies,
+                            limit: MAX_KEYS[0],
+                        });
                 }
             }
         }
@@ -128,7 +152,8 @@ impl Authentication {
         let mut counted = BTreeSet::new();
         for (subject, rule_sets) in merged.iter_mut().filter(|(subject, _)| !subject.is_host()) {
             let directions = [&mut rule_sets.ingress, &mut rule_sets.egress].into_iter();
-            for (rules, keys) in directions.zip(added.get(&subject.identity).into_iter().flatten()) {
+            for (rules, keys) in directions.zip(added.get(&subject.identity).into_iter().flatten())
+            {
                 if keys.is_empty() {
                     continue;
                 }
@@ -137,7 +162,11 @@ impl Authentication {
                     extended.authenticate(*key);
                 }
                 // Other pods may keep the set as it was.
-                let cost = if counted.contains(&extended) { 0 } else { extended.len() };
+                let cost = if counted.contains(&extended) {
+                    0
+                } else {
+                    extended.len()
+                };
                 if cost > room {
                     self.problem = Some(Problem::NoRoomForAuthentication);
                     continue;
@@ -151,11 +180,19 @@ impl Authentication {
 }
 
 impl<'a> Mirrored<'a> {
-    fn new(rule: &'a AuthenticationRule, selectors: &mut SelectorCache, context: &PolicyContext<'_>) -> Self {
+    fn new(
+        rule: &'a AuthenticationRule,
+        selectors: &mut SelectorCache,
+        context: &PolicyContext<'_>,
+    ) -> Self {
         let mut pods = Vec::new();
         context.pods(&rule.subject, false, selectors, &mut pods);
         // The apiserver appends this condition, and removes those on other namespaces.
-        let namespace = rule.subject.expressions.iter().rfind(|one| one.key.key == NAMESPACE_LABEL);
+        let namespace = rule
+            .subject
+            .expressions
+            .iter()
+            .rfind(|one| one.key.key == NAMESPACE_LABEL);
         Self {
             rule,
             namespace: namespace.and_then(|one| ObjectName::new(one.values.first()?).ok()),
@@ -180,7 +217,15 @@ fn add_keys<'a, 'r>(
 ) -> Option<&'a Mirrored<'r>> {
     let (mut of_namespaces, mut of_cluster, mut left_out) = (BTreeMap::<_, usize>::new(), 0, None);
     for mirrored in rules {
-        let (Mirrored { rule, namespace, pods, ports }, len) = (mirrored, mirrored.len());
+        let (
+            Mirrored {
+                rule,
+                namespace,
+                pods,
+                ports,
+            },
+            len,
+        ) = (mirrored, mirrored.len());
         let of_namespace = of_namespaces.entry(namespace).or_default();
         if *of_namespace + len > MAX_KEYS[0] || of_cluster + len > MAX_KEYS[1] {
             left_out = left_out.or(Some(mirrored));
@@ -188,7 +233,11 @@ fn add_keys<'a, 'r>(
         }
         (*of_namespace, of_cluster) = (*of_namespace + len, of_cluster + len);
         let keys = pods.iter().flat_map(|&(kind, peer)| {
-            ports.iter().map(move |port| PolicyKey { peer, kind: kind as u8, ..*port })
+            ports.iter().map(move |port| PolicyKey {
+                peer,
+                kind: kind as u8,
+                ..*port
+            })
         });
         added[usize::from(rule.is_ingress)].extend(keys);
     }

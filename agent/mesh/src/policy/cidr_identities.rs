@@ -50,12 +50,17 @@ impl CidrIdentities {
     ) -> BTreeMap<Address, Address> {
         let lengths: BTreeSet<u8> = self.ranges.iter().map(IpPrefix::len).collect();
         let around = |address| {
-            let around = lengths.iter().rev().filter_map(|len| IpPrefix::containing(address, *len).ok());
+            let around = lengths
+                .iter()
+                .rev()
+                .filter_map(|len| IpPrefix::containing(address, *len).ok());
             around.into_iter().find(|range| self.ranges.contains(range))
         };
         let routers = nodes.flat_map(MeshNode::routers_with_own_address);
         let routers = routers.filter(|(router, own)| around(*router) != around(*own));
-        routers.map(|(router, own)| (router.into(), own.into())).collect()
+        routers
+            .map(|(router, own)| (router.into(), own.into()))
+            .collect()
     }
 
     /// Adds the CIDRs to the `CIDRS` map, except those within a pod CIDR of the mesh: pods have the identities of
@@ -63,19 +68,35 @@ impl CidrIdentities {
     pub(crate) fn add_to(&self, cidrs: &mut BTreeMap<CidrKey, IpcacheEntry>) {
         let lengths: BTreeSet<u32> = cidrs.keys().map(|key| key.prefix_len).collect();
         let is_in_mesh = |key: &CidrKey| {
-            lengths.range(..=key.prefix_len).any(|len| cidrs.contains_key(&shortened(*key, *len)))
+            lengths
+                .range(..=key.prefix_len)
+                .any(|len| cidrs.contains_key(&shortened(*key, *len)))
         };
         let outside = self.ranges().map(cidr_key).filter(|key| !is_in_mesh(key));
         let outside: Vec<_> = outside
-            .map(|key| (key, IpcacheEntry { identity: identity_of(key), node: NodeNumber::NONE }))
+            .map(|key| {
+                (
+                    key,
+                    IpcacheEntry {
+                        identity: identity_of(key),
+                        node: NodeNumber::NONE,
+                    },
+                )
+            })
             .collect();
         cidrs.extend(outside);
     }
 }
 
 /// A hash of the CIDR, so that it is the same after a restart of the agent.
-fn identity_of(CidrKey { prefix_len, address }: CidrKey) -> u32 {
-    identity::FIRST_LOCAL + (hash(&[&prefix_len.to_be_bytes()[..], &address.0[..]].concat()) & identity::MAX)
+fn identity_of(
+    CidrKey {
+        prefix_len,
+        address,
+    }: CidrKey,
+) -> u32 {
+    identity::FIRST_LOCAL
+        + (hash(&[&prefix_len.to_be_bytes()[..], &address.0[..]].concat()) & identity::MAX)
 }
 
 /// The CIDR with all addresses of a family. `unspecified` is `0.0.0.0` or `::`.

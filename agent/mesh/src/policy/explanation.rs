@@ -7,7 +7,8 @@ use std::cell::Cell;
 use std::sync::Arc;
 
 use landbridge_bpf_maps::{
-    Address, BlockEntry, Direction, KeyForms, PeerKind, PolicyKey, PolicySet, PolicyVerdict, identity,
+    Address, BlockEntry, Direction, KeyForms, PeerKind, PolicyKey, PolicySet, PolicyVerdict,
+    identity,
 };
 use landbridge_bpf_verdict::{Decision, PolicyQuery, Rules, decide};
 use landbridge_kvstore_schema::NamespacedName;
@@ -101,7 +102,10 @@ impl Policies {
         shift: u32,
     ) -> Option<PolicyExplanation> {
         let policies = self.active.get(self.subject(pod)?)?;
-        let is_known = self.known.values().any(|known| known.contains(&lookup.peer));
+        let is_known = self
+            .known
+            .values()
+            .any(|known| known.contains(&lookup.peer));
         let evaluated = policies.iter().filter_map(|(name, policy)| {
             let rules = match lookup.direction {
                 Direction::Ingress => policy.ingress.as_ref()?,
@@ -113,18 +117,29 @@ impl Policies {
         let evaluated: Vec<_> = evaluated.collect();
         // A deny takes precedence over an allow, and an allow over no match.
         let verdict = evaluated.iter().map(|(_, verdict, _)| *verdict).max()?;
-        let decisive = evaluated.iter().filter(|(_, of_policy, _)| *of_policy == verdict);
+        let decisive = evaluated
+            .iter()
+            .filter(|(_, of_policy, _)| *of_policy == verdict);
         Some(PolicyExplanation {
             verdict,
-            precision: decisive.clone().map(|(_, _, precision)| *precision).max().unwrap_or_default(),
-            policies: decisive.map(|(name, _, _)| PolicyName::of_record(name)).collect(),
+            precision: decisive
+                .clone()
+                .map(|(_, _, precision)| *precision)
+                .max()
+                .unwrap_or_default(),
+            policies: decisive
+                .map(|(name, _, _)| PolicyName::of_record(name))
+                .collect(),
         })
     }
 
     /// Whether the policies of a pod allow what no rule matches (`enableDefaultDeny: false`).
     pub(crate) fn allow_by_default(&self, pod: &NamespacedName, direction: Direction) -> bool {
-        let mut policies =
-            self.subject(pod).and_then(|subject| self.active.get(subject)).into_iter().flatten();
+        let mut policies = self
+            .subject(pod)
+            .and_then(|subject| self.active.get(subject))
+            .into_iter()
+            .flatten();
         policies.all(|(_, policy)| match direction {
             Direction::Ingress => policy.ingress.is_none() || policy.default_allow[0],
             Direction::Egress => policy.egress.is_none() || policy.default_allow[1],
@@ -133,7 +148,11 @@ impl Policies {
 
     /// Returns the numbers of all `toFQDNs` selectors in a rule set.
     pub(crate) fn name_selectors(&self, set: PolicySet) -> Vec<u32> {
-        let selectors = self.rule_sets.find(set).into_iter().flat_map(|rules| &rules.selectors);
+        let selectors = self
+            .rule_sets
+            .find(set)
+            .into_iter()
+            .flat_map(|rules| &rules.selectors);
         selectors.map(super::proxy_rules::number_of).collect()
     }
 }
@@ -145,12 +164,23 @@ fn evaluate(
     is_known: bool,
     shift: u32,
 ) -> (Option<PolicyVerdict>, PolicyMatch) {
-    let PolicyLookup { peer, protocol, port, .. } = *lookup;
+    let PolicyLookup {
+        peer,
+        protocol,
+        port,
+        ..
+    } = *lookup;
     let mut of_address = RuleSet::default();
-    for (key, verdict) in rules.by_address.at(lookup.peer_address.into(), peer >= identity::FIRST_LOCAL) {
+    for (key, verdict) in rules
+        .by_address
+        .at(lookup.peer_address.into(), peer >= identity::FIRST_LOCAL)
+    {
         of_address.add(key, verdict);
     }
-    let block = BlockEntry { outside: identity::FIRST_BLOCK, mesh: identity::FIRST_BLOCK };
+    let block = BlockEntry {
+        outside: identity::FIRST_BLOCK,
+        mesh: identity::FIRST_BLOCK,
+    };
     let recorder = MatchRecorder {
         rules: [rules, &of_address],
         is_known,
@@ -190,7 +220,10 @@ impl Rules for MatchRecorder<'_> {
         if key.set != ANY_SET {
             return self.is_known.into();
         }
-        let key = &PolicyKey { set: PolicySet::default(), ..*key };
+        let key = &PolicyKey {
+            set: PolicySet::default(),
+            ..*key
+        };
         let Some(verdict) = self.rules.iter().find_map(|rules| rules.get(key)) else {
             return 0;
         };

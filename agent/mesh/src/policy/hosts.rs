@@ -25,18 +25,26 @@ impl Policies {
 
     /// Whether a host policy selects a node with these labels.
     pub(crate) fn select_node(&self, labels: &BTreeMap<String, String>) -> bool {
-        self.of_nodes.values().any(|subject| subject.selects_node(labels))
+        self.of_nodes
+            .values()
+            .any(|subject| subject.selects_node(labels))
     }
 
     /// The ports of the apiservers.
     pub(crate) fn exempt_ports(&self) -> impl Iterator<Item = u16> {
-        let policies = self.of_nodes.keys().filter_map(|name| self.records.get(name));
+        let policies = self
+            .of_nodes
+            .keys()
+            .filter_map(|name| self.records.get(name));
         policies.flat_map(|policy| policy.exempt_ports.iter().copied())
     }
 
     pub(super) fn note_host_policy(&mut self, name: &NamespacedName) {
-        let subject =
-            self.records.get(name).map(|policy| &policy.subject).or_else(|| self.unreadable.get(name));
+        let subject = self
+            .records
+            .get(name)
+            .map(|policy| &policy.subject)
+            .or_else(|| self.unreadable.get(name));
         match subject.filter(|subject| subject.on_nodes().is_some()) {
             Some(subject) => self.of_nodes.insert(name.clone(), subject.clone()),
             None => self.of_nodes.remove(name),
@@ -45,7 +53,10 @@ impl Policies {
 
     /// Returns this node as a subject, if a policy selects it.
     pub(super) fn host_subject(&self, context: &PolicyContext<'_>) -> Option<Subject> {
-        let (node, none) = (context.records.nodes().get(&context.local.node), BTreeMap::new());
+        let (node, none) = (
+            context.records.nodes().get(&context.local.node),
+            BTreeMap::new(),
+        );
         let labels = node.map_or(&none, |node| &node.labels);
         self.select_node(labels).then(|| Subject {
             identity: NumericIdentity::HOST,

@@ -31,7 +31,9 @@ impl PolicyName {
             Some((namespace, suffix)) => (namespace, suffix),
             None => (record.namespace.as_str(), ""),
         };
-        let number = suffix.rsplit_once('-').and_then(|(_, number)| number.parse().ok());
+        let number = suffix
+            .rsplit_once('-')
+            .and_then(|(_, number)| number.parse().ok());
         let kind = match (namespace, suffix) {
             (CLUSTERWIDE, suffix) if !suffix.is_empty() => "CiliumClusterwideNetworkPolicy",
             (_, "kubernetes") => "NetworkPolicy",
@@ -49,13 +51,22 @@ impl PolicyName {
 
 impl fmt::Display for PolicyName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { kind, namespace, name, rule } = self;
+        let Self {
+            kind,
+            namespace,
+            name,
+            rule,
+        } = self;
         write!(f, "{kind} ")?;
         if let Some(namespace) = namespace {
             write!(f, "{namespace}/")?;
         }
         write!(f, "{name}")?;
-        if *rule > 1 { write!(f, " (rule {rule})") } else { Ok(()) }
+        if *rule > 1 {
+            write!(f, " (rule {rule})")
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -70,7 +81,10 @@ mod tests {
             ("shop.rule-2", "CiliumNetworkPolicy shop/web (rule 2)"),
             ("shop.kubernetes", "NetworkPolicy shop/web"),
             ("clusterwide.spec-1", "CiliumClusterwideNetworkPolicy web"),
-            ("clusterwide.spec-3", "CiliumClusterwideNetworkPolicy web (rule 3)"),
+            (
+                "clusterwide.spec-3",
+                "CiliumClusterwideNetworkPolicy web (rule 3)",
+            ),
             ("clusterwide", "CiliumNetworkPolicy clusterwide/web"),
         ] {
             let record = NamespacedName::new(namespace, "web").unwrap();

@@ -16,8 +16,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use landbridge_kvstore_schema::{
-    ClusterName, IpOrPrefix, LocalPod, NamedPort, NamespacedName, NumericIdentity, Policy, PolicyPeer,
-    PortName, Protocol, Selector,
+    ClusterName, IpOrPrefix, LocalPod, NamedPort, NamespacedName, NumericIdentity, Policy,
+    PolicyPeer, PortName, Protocol, Selector,
 };
 
 use super::PolicyContext;
@@ -73,16 +73,26 @@ impl Receivers {
     ) -> bool {
         let mut names: BTreeMap<&str, bool> = BTreeMap::new();
         for rule in policies.flat_map(|policy| policy.egress.iter().flatten()) {
-            let by_address =
-                rule.peers.iter().flatten().any(|peer| matches!(peer, PolicyPeer::Addresses { .. }));
+            let by_address = rule
+                .peers
+                .iter()
+                .flatten()
+                .any(|peer| matches!(peer, PolicyPeer::Addresses { .. }));
             for port in &rule.port_names {
                 *names.entry(&port.name).or_default() |= by_address;
             }
         }
-        let has_new_name = names.iter().any(|(name, by_address)| self.names.get(*name) != Some(by_address));
-        self.names = names.into_iter().map(|(name, by_address)| (name.to_owned(), by_address)).collect();
+        let has_new_name = names
+            .iter()
+            .any(|(name, by_address)| self.names.get(*name) != Some(by_address));
+        self.names = names
+            .into_iter()
+            .map(|(name, by_address)| (name.to_owned(), by_address))
+            .collect();
         for ports in self.clusters.values_mut() {
-            ports.by_name.retain(|name, _| self.names.contains_key(name));
+            ports
+                .by_name
+                .retain(|name, _| self.names.contains_key(name));
         }
         let changed = std::mem::take(&mut self.changed);
         let mut has_changed = false;
@@ -91,7 +101,8 @@ impl Receivers {
             if has_new_name || changed.contains(cluster) || self.has_addresses(cluster) {
                 let ports = context.ports_in(cluster, records, &self.names);
                 has_changed |= self.clusters.remove(cluster) != ports;
-                self.clusters.extend(ports.map(|ports| (cluster.clone(), ports)));
+                self.clusters
+                    .extend(ports.map(|ports| (cluster.clone(), ports)));
             }
         }
         has_changed
@@ -108,7 +119,11 @@ impl Receivers {
         cluster: &ClusterName,
         name: &str,
     ) -> impl Iterator<Item = (&NumericIdentity, &Ports)> + use<'_> {
-        self.clusters.get(cluster).and_then(|ports| ports.by_name.get(name)).into_iter().flatten()
+        self.clusters
+            .get(cluster)
+            .and_then(|ports| ports.by_name.get(name))
+            .into_iter()
+            .flatten()
     }
 
     /// Whether a pod changes nothing, because its identity is known to have these ports.
@@ -131,7 +146,11 @@ impl Receivers {
 
     /// Whether pods with this identity have one of the ports.
     pub(super) fn contains(&self, cluster: &ClusterName, identity: NumericIdentity) -> bool {
-        let mut by_identity = self.clusters.get(cluster).into_iter().flat_map(|ports| ports.by_name.values());
+        let mut by_identity = self
+            .clusters
+            .get(cluster)
+            .into_iter()
+            .flat_map(|ports| ports.by_name.values());
         by_identity.any(|identities| identities.contains_key(&identity))
     }
 
@@ -142,7 +161,9 @@ impl Receivers {
 
     /// Whether rules depend on the addresses of the pods in a cluster.
     pub(super) fn has_addresses(&self, cluster: &ClusterName) -> bool {
-        self.clusters.get(cluster).is_some_and(|ports| ports.has_addresses)
+        self.clusters
+            .get(cluster)
+            .is_some_and(|ports| ports.has_addresses)
     }
 }
 
@@ -158,22 +179,47 @@ impl PolicyContext<'_> {
             return None;
         }
         let pods: Vec<(NumericIdentity, &[NamedPort])> = if *cluster == self.local.cluster {
-            self.pods.values().map(|pod| (NumericIdentity(pod.identity), &pod.named_ports[..])).collect()
+            self.pods
+                .values()
+                .map(|pod| (NumericIdentity(pod.identity), &pod.named_ports[..]))
+                .collect()
         } else {
-            records.ips().values().map(|owner| (owner.identity, owner.named_ports())).collect()
+            records
+                .ips()
+                .values()
+                .map(|owner| (owner.identity, owner.named_ports()))
+                .collect()
         };
         // A policy can have more names than all pods together.
-        let used: BTreeSet<&str> =
-            pods.iter().flat_map(|(_, ports)| *ports).map(|port| port.name.as_str()).collect();
-        let mut found = ClusterPorts { by_name: BTreeMap::new(), has_addresses: false, count: 0 };
-        for (name, by_address) in used.into_iter().filter_map(|name| names.get_key_value(name)) {
+        let used: BTreeSet<&str> = pods
+            .iter()
+            .flat_map(|(_, ports)| *ports)
+            .map(|port| port.name.as_str())
+            .collect();
+        let mut found = ClusterPorts {
+            by_name: BTreeMap::new(),
+            has_addresses: false,
+            count: 0,
+        };
+        for (name, by_address) in used
+            .into_iter()
+            .filter_map(|name| names.get_key_value(name))
+        {
             let mut ports = ports_by_identity(name, *by_address, &pods);
-            if ports.values().any(|ports| matches!(ports, Ports::ByAddress(_))) {
+            if ports
+                .values()
+                .any(|ports| matches!(ports, Ports::ByAddress(_)))
+            {
                 self.add_addresses(cluster, records, name, &mut ports);
                 found.has_addresses = true;
             }
-            let same =
-                ports.values().map(|ports| if let Ports::Same(ports) = ports { ports.len() } else { 0 });
+            let same = ports.values().map(|ports| {
+                if let Ports::Same(ports) = ports {
+                    ports.len()
+                } else {
+                    0
+                }
+            });
             found.count += same.sum::<usize>();
             found.by_name.insert(name.clone(), ports);
         }
@@ -196,7 +242,9 @@ impl PolicyContext<'_> {
             is_own.then(|| with_name(owner.named_ports(), name))
         };
         for (ip, owner) in records.ips() {
-            let Some(Ports::ByAddress(addresses)) = found.get_mut(&owner.identity) else { continue };
+            let Some(Ports::ByAddress(addresses)) = found.get_mut(&owner.identity) else {
+                continue;
+            };
             if let Some(ports) = ports_of(*ip, owner).filter(|ports| !ports.is_empty()) {
                 addresses.insert(ip.covered().network(), ports);
             }
@@ -214,7 +262,9 @@ fn ports_by_identity(
     for (identity, ports) in pods {
         let ports = with_name(ports, name);
         let is_different = by_address && !ports.is_empty();
-        let known = found.entry(*identity).or_insert_with(|| Ports::Same(ports.clone()));
+        let known = found
+            .entry(*identity)
+            .or_insert_with(|| Ports::Same(ports.clone()));
         if is_different || matches!(known, Ports::Same(same) if *same != ports) {
             *known = Ports::ByAddress(BTreeMap::new());
         }
@@ -224,7 +274,11 @@ fn ports_by_identity(
 }
 
 fn with_name(ports: &[NamedPort], name: &str) -> BTreeSet<NamedPort> {
-    ports.iter().filter(|port| port.name == name).cloned().collect()
+    ports
+        .iter()
+        .filter(|port| port.name == name)
+        .cloned()
+        .collect()
 }
 
 /// Returns what the rules of each pod depend on.
@@ -235,25 +289,42 @@ pub(super) fn subjects<'a>(
 ) -> BTreeMap<NamespacedName, Subject> {
     let names = ingress_names(policies);
     let known: BTreeSet<&String> = pods.values().flat_map(|pod| pod.labels.keys()).collect();
-    let expressions = selectors.filter(|_| !known.is_empty()).flat_map(|selector| &selector.expressions);
-    let selected: BTreeSet<&String> =
-        expressions.map(|expression| &expression.key.key).filter(|key| known.contains(key)).collect();
+    let expressions = selectors
+        .filter(|_| !known.is_empty())
+        .flat_map(|selector| &selector.expressions);
+    let selected: BTreeSet<&String> = expressions
+        .map(|expression| &expression.key.key)
+        .filter(|key| known.contains(key))
+        .collect();
     let subject = |record: &LocalPod| {
-        let ports = record.named_ports.iter().filter(|port| names.contains(port.name.as_str()));
-        let labels = record.labels.iter().filter(|(key, _)| selected.contains(key));
+        let ports = record
+            .named_ports
+            .iter()
+            .filter(|port| names.contains(port.name.as_str()));
+        let labels = record
+            .labels
+            .iter()
+            .filter(|(key, _)| selected.contains(key));
         Subject {
             identity: NumericIdentity(record.identity),
             ports: ports.cloned().collect(),
-            labels: labels.map(|(key, value)| (key.clone(), value.clone())).collect(),
+            labels: labels
+                .map(|(key, value)| (key.clone(), value.clone()))
+                .collect(),
         }
     };
-    pods.iter().map(|(name, pod)| (name.clone(), subject(pod))).collect()
+    pods.iter()
+        .map(|(name, pod)| (name.clone(), subject(pod)))
+        .collect()
 }
 
 /// The names in ingress rules.
 pub(super) fn ingress_names<'a>(policies: impl Iterator<Item = &'a Policy>) -> BTreeSet<&'a str> {
     let rules = policies.flat_map(|policy| policy.ingress.iter().flatten());
-    rules.flat_map(|rule| &rule.port_names).map(|port| port.name.as_str()).collect()
+    rules
+        .flat_map(|rule| &rule.port_names)
+        .map(|port| port.name.as_str())
+        .collect()
 }
 
 /// The ports among `ports` that a rule refers to by name.
@@ -262,7 +333,10 @@ pub(super) fn named<'a>(
     ports: &'a BTreeSet<NamedPort>,
 ) -> impl Iterator<Item = &'a NamedPort> {
     let is_wanted = |port: &NamedPort, wanted: &PortName| {
-        port.name == wanted.name && (wanted.protocol == Protocol::Any || port.protocol == wanted.protocol)
+        port.name == wanted.name
+            && (wanted.protocol == Protocol::Any || port.protocol == wanted.protocol)
     };
-    ports.iter().filter(move |port| wanted.iter().any(|wanted| is_wanted(port, wanted)))
+    ports
+        .iter()
+        .filter(move |port| wanted.iter().any(|wanted| is_wanted(port, wanted)))
 }

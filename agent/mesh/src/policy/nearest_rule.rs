@@ -5,8 +5,8 @@ use std::num::NonZeroU16;
 
 use landbridge_bpf_maps::{Direction, identity};
 use landbridge_kvstore_schema::{
-    CLUSTER_LABEL, ClusterName, Entity, LabelExpression, LabelOperator, Labels, NamespacedName, PolicyPeer,
-    PolicyPort, PolicyRule, Selector,
+    CLUSTER_LABEL, ClusterName, Entity, LabelExpression, LabelOperator, Labels, NamespacedName,
+    PolicyPeer, PolicyPort, PolicyRule, Selector,
 };
 
 use super::name::PolicyName;
@@ -58,7 +58,11 @@ impl Policies {
         cluster: &ClusterName,
     ) -> Option<NearestRule> {
         let policies = self.active.get(self.subject(pod)?)?;
-        let peer = Peer { lookup, labels, cluster };
+        let peer = Peer {
+            lookup,
+            labels,
+            cluster,
+        };
         let rules = policies.iter().filter_map(|(name, _)| {
             let policy = self.records.get(name)?;
             let rules = match lookup.direction {
@@ -66,17 +70,31 @@ impl Policies {
                 Direction::Egress => policy.egress.as_ref()?,
             };
             let has_ports = |rule: &&PolicyRule| {
-                rule.own_ports() != Some(&[]) || !rule.port_names.is_empty() || !rule.icmp_types.is_empty()
+                rule.own_ports() != Some(&[])
+                    || !rule.port_names.is_empty()
+                    || !rule.icmp_types.is_empty()
             };
-            Some(rules.iter().filter(|rule| !rule.deny).filter(has_ports).map(move |rule| (name, rule)))
+            Some(
+                rules
+                    .iter()
+                    .filter(|rule| !rule.deny)
+                    .filter(has_ports)
+                    .map(move |rule| (name, rule)),
+            )
         });
-        let differences = rules.flatten().filter_map(|(name, rule)| Some((name, rule, peer.compare(rule)?)));
-        let weight = |differences: &[Difference]| differences.iter().map(|one| one.weight).sum::<u32>();
+        let differences = rules
+            .flatten()
+            .filter_map(|(name, rule)| Some((name, rule, peer.compare(rule)?)));
+        let weight =
+            |differences: &[Difference]| differences.iter().map(|one| one.weight).sum::<u32>();
         let (name, rule, differences) = differences.min_by_key(|(_, _, found)| weight(found))?;
         Some(NearestRule {
             policy: PolicyName::of_record(name),
             allows: describe(rule, lookup.direction),
-            differences: differences.into_iter().map(|difference| difference.text).collect(),
+            differences: differences
+                .into_iter()
+                .map(|difference| difference.text)
+                .collect(),
         })
     }
 
@@ -101,10 +119,20 @@ impl Policies {
         };
         let policy = policies.iter().find_map(|(name, _)| restricts(name))?;
         let is_implied = |expression: &LabelExpression| {
-            matches!(expression.operator, LabelOperator::In | LabelOperator::Exists)
-                && !subject.labels.contains_key(&expression.key.key)
+            matches!(
+                expression.operator,
+                LabelOperator::In | LabelOperator::Exists
+            ) && !subject.labels.contains_key(&expression.key.key)
         };
-        Some(policy.subject.expressions.iter().filter(|one| !is_implied(one)).cloned().collect())
+        Some(
+            policy
+                .subject
+                .expressions
+                .iter()
+                .filter(|one| !is_implied(one))
+                .cloned()
+                .collect(),
+        )
     }
 
     /// Returns whether a policy blocks its pods because it cannot be evaluated.
@@ -114,9 +142,15 @@ impl Policies {
 
     /// Returns the unusable policies among those that select a pod.
     pub(crate) fn unusable(&self, pod: &NamespacedName) -> Vec<PolicyName> {
-        let policies = self.subject(pod).and_then(|subject| self.active.get(subject)).into_iter().flatten();
+        let policies = self
+            .subject(pod)
+            .and_then(|subject| self.active.get(subject))
+            .into_iter()
+            .flatten();
         let unusable = policies.filter(|(name, _)| self.is_unusable(name));
-        unusable.map(|(name, _)| PolicyName::of_record(name)).collect()
+        unusable
+            .map(|(name, _)| PolicyName::of_record(name))
+            .collect()
     }
 }
 
@@ -148,25 +182,49 @@ impl Peer<'_> {
         let other = |text: String| vec![Difference { weight: KIND, text }];
         match (peer, self.labels) {
             (PolicyPeer::Pods(selector), Some(labels)) => {
-                let failed = selector.expressions.iter().filter(|expression| !expression.holds(labels));
-                failed.map(|expression| difference(expression, labels, it)).collect()
+                let failed = selector
+                    .expressions
+                    .iter()
+                    .filter(|expression| !expression.holds(labels));
+                failed
+                    .map(|expression| difference(expression, labels, it))
+                    .collect()
             }
             (PolicyPeer::Entity(entity), _) if self.is_of(*entity) => Vec::new(),
             (PolicyPeer::Entity(Entity::Cluster), Some(labels)) => {
-                let cluster = labels.get(CLUSTER_LABEL).map(|label| label.value()).unwrap_or_default();
-                vec![Difference { weight: CLUSTER, text: format!("{it} is in cluster {cluster}") }]
+                let cluster = labels
+                    .get(CLUSTER_LABEL)
+                    .map(|label| label.value())
+                    .unwrap_or_default();
+                vec![Difference {
+                    weight: CLUSTER,
+                    text: format!("{it} is in cluster {cluster}"),
+                }]
             }
             (PolicyPeer::Pods(_), None) | (PolicyPeer::Entity(_), _) => {
                 other(format!("{it} is {}", self.kind()))
             }
-            (PolicyPeer::Addresses { range, except, mesh }, _) => {
+            (
+                PolicyPeer::Addresses {
+                    range,
+                    except,
+                    mesh,
+                },
+                _,
+            ) => {
                 let address = IpAddr::from(self.lookup.peer_address);
-                let is_outside = self.lookup.peer == identity::WORLD || self.lookup.peer > identity::MAX;
+                let is_outside =
+                    self.lookup.peer == identity::WORLD || self.lookup.peer > identity::MAX;
                 if !*mesh && !is_outside {
                     other(format!("{it} is {}", self.kind()))
-                } else if !range.contains(address) || except.iter().any(|except| except.contains(address)) {
+                } else if !range.contains(address)
+                    || except.iter().any(|except| except.contains(address))
+                {
                     let weight = if is_outside { LABEL } else { KIND };
-                    vec![Difference { weight, text: format!("{it} has the address {address}") }]
+                    vec![Difference {
+                        weight,
+                        text: format!("{it} has the address {address}"),
+                    }]
                 } else {
                     Vec::new()
                 }
@@ -183,7 +241,8 @@ impl Peer<'_> {
                 (None, _) => u16::MAX,
                 (Some(first), last) => last.unwrap_or(first).get(),
             };
-            protocol_numbers(wanted.protocol).contains(&protocol) && (first..=last).contains(&number)
+            protocol_numbers(wanted.protocol).contains(&protocol)
+                && (first..=last).contains(&number)
         };
         let ports = rule.own_ports()?;
         let text = format!("the connection is to {}", port_text(protocol, number));
@@ -210,7 +269,9 @@ impl Peer<'_> {
         let is_pod = (identity::FIRST_ALLOCATED..=identity::MAX).contains(&self.lookup.peer);
         match entity {
             Entity::All => true,
-            Entity::World => self.lookup.peer == identity::WORLD || self.lookup.peer > identity::MAX,
+            Entity::World => {
+                self.lookup.peer == identity::WORLD || self.lookup.peer > identity::MAX
+            }
             Entity::Cluster if is_pod => {
                 let cluster = self.labels.and_then(|labels| labels.get(CLUSTER_LABEL));
                 cluster.is_some_and(|cluster| cluster.value() == self.cluster.as_str())
@@ -231,7 +292,9 @@ fn difference(expression: &LabelExpression, labels: &Labels, it: &str) -> Differ
     let value = labels.get(key).map(|label| label.value().to_owned());
     let (weight, text) = match (key, value) {
         (CLUSTER_LABEL, Some(cluster)) => (CLUSTER, format!("{it} is in cluster {cluster}")),
-        (NAMESPACE_LABEL, Some(namespace)) => (NAMESPACE, format!("{it} is in namespace {namespace}")),
+        (NAMESPACE_LABEL, Some(namespace)) => {
+            (NAMESPACE, format!("{it} is in namespace {namespace}"))
+        }
         (key, value) => {
             let (of, key, weight) = match key.strip_prefix(NAMESPACE_LABELS_PREFIX) {
                 Some(key) => ("the namespace of ", key, NAMESPACE),
@@ -252,12 +315,23 @@ fn describe(rule: &PolicyRule, direction: Direction) -> String {
     let peers = match rule.own_peers() {
         None => "all peers".to_owned(),
         Some(peers) => {
-            let services = rule.services.iter().map(|service| format!("the backends of {}", service.name));
+            let services = rule
+                .services
+                .iter()
+                .map(|service| format!("the backends of {}", service.name));
             let names = rule.names.iter().map(ToString::to_string);
-            peers.iter().map(describe_peer).chain(services).chain(names).collect::<Vec<_>>().join(" or ")
+            peers
+                .iter()
+                .map(describe_peer)
+                .chain(services)
+                .chain(names)
+                .collect::<Vec<_>>()
+                .join(" or ")
         }
     };
-    let Some(ports) = rule.own_ports() else { return peers };
+    let Some(ports) = rule.own_ports() else {
+        return peers;
+    };
     let ports = ports.iter().map(|port| {
         let protocol = port.protocol;
         match (port.port, port.end_port) {
@@ -266,10 +340,20 @@ fn describe(rule: &PolicyRule, direction: Direction) -> String {
             (Some(port), _) => format!("port {port}/{protocol}"),
         }
     });
-    let names = rule.port_names.iter().map(|port| format!("the port named {}", port.name));
-    let icmp = rule.icmp_types.iter().map(|icmp| format!("ICMP type {}", icmp.number));
+    let names = rule
+        .port_names
+        .iter()
+        .map(|port| format!("the port named {}", port.name));
+    let icmp = rule
+        .icmp_types
+        .iter()
+        .map(|icmp| format!("ICMP type {}", icmp.number));
     let ports: Vec<_> = ports.chain(names).chain(icmp).collect();
-    let verb = if direction == Direction::Ingress { "to connect to" } else { "at" };
+    let verb = if direction == Direction::Ingress {
+        "to connect to"
+    } else {
+        "at"
+    };
     format!("{peers} {verb} {}", ports.join(" or "))
 }
 
@@ -295,12 +379,19 @@ fn describe_peer(peer: &PolicyPeer) -> String {
 
 fn describe_pods(selector: &Selector) -> String {
     let (mut labels, mut namespaces, mut clusters) = (Vec::new(), Vec::new(), Vec::new());
-    for LabelExpression { key, operator, values } in &selector.expressions {
+    for LabelExpression {
+        key,
+        operator,
+        values,
+    } in &selector.expressions
+    {
         let key = key.key.as_str();
         let values = values.join(" or ");
         match (key, operator) {
             (CLUSTER_LABEL, LabelOperator::In) => clusters.push(format!("cluster {values}")),
-            (CLUSTER_LABEL, LabelOperator::NotIn) => clusters.push(format!("clusters other than {values}")),
+            (CLUSTER_LABEL, LabelOperator::NotIn) => {
+                clusters.push(format!("clusters other than {values}"))
+            }
             (NAMESPACE_LABEL, LabelOperator::In) => namespaces.push(format!("namespace {values}")),
             (NAMESPACE_LABEL, LabelOperator::NotIn) => {
                 namespaces.push(format!("namespaces other than {values}"));
@@ -329,7 +420,12 @@ fn describe_pods(selector: &Selector) -> String {
         conditions => format!(" {word} {}", conditions.join(" and ")),
     };
     let of = if namespaces.is_empty() { "in" } else { "of" };
-    format!("pods{}{}{}", part("with", &labels), part("in", &namespaces), part(of, &clusters))
+    format!(
+        "pods{}{}{}",
+        part("with", &labels),
+        part("in", &namespaces),
+        part(of, &clusters)
+    )
 }
 
 /// A port with its protocol, such as `port 80/TCP`.

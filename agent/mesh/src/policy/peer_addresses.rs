@@ -10,8 +10,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use landbridge_kvstore_schema::{
-    CLUSTER_LABEL, ClusterName, IpPrefix, LabelExpression, LabelKey, LabelOperator, Labels, LocalPod,
-    NamespacedName, NumericIdentity, Policy, PolicyPeer, PolicyRule, Selector, ServiceName,
+    CLUSTER_LABEL, ClusterName, IpPrefix, LabelExpression, LabelKey, LabelOperator, Labels,
+    LocalPod, NamespacedName, NumericIdentity, Policy, PolicyPeer, PolicyRule, Selector,
+    ServiceName,
 };
 
 use super::selector_cache::SelectorCache;
@@ -34,13 +35,16 @@ pub(super) fn may_include(policy: &Policy, labels: &Labels) -> bool {
 pub(super) fn depend_on(policy: &Policy, labels: &Labels, owner: &IpOwner) -> bool {
     // Rules that deny also depend on whether the cluster has any such address.
     selectors(policy).any(|(rule, selector)| {
-        selector.may_select(labels) && (rule.deny || selector.selects_remote(labels, owner) != Some(false))
+        selector.may_select(labels)
+            && (rule.deny || selector.selects_remote(labels, owner) != Some(false))
     })
 }
 
 /// Whether a rule is about the backends of a service.
 pub(super) fn refer_to(policy: &Policy, service: &NamespacedName) -> bool {
-    rules(policy).flat_map(|rule| &rule.services).any(|name| is_named(service, name))
+    rules(policy)
+        .flat_map(|rule| &rule.services)
+        .any(|name| is_named(service, name))
 }
 
 /// Whether a rule selects the pod by a label that identities leave out. `labels` are those of its identity.
@@ -58,11 +62,22 @@ pub(super) fn with_addresses(
 ) -> (Policy, Option<Problem>) {
     let (mut policy, mut problem) = (policy.clone(), None);
     let pod_labels = &policy.pod_labels;
-    for rule in policy.ingress.iter_mut().chain(&mut policy.egress).flatten() {
-        let is_in_rule = |service: &NamespacedName| rule.services.iter().any(|name| is_named(service, name));
-        let services = context.backends.iter().filter(|(service, _)| is_in_rule(service));
-        let mut addresses: BTreeSet<IpAddr> =
-            services.flat_map(|(_, addresses)| addresses).copied().collect();
+    for rule in policy
+        .ingress
+        .iter_mut()
+        .chain(&mut policy.egress)
+        .flatten()
+    {
+        let is_in_rule =
+            |service: &NamespacedName| rule.services.iter().any(|name| is_named(service, name));
+        let services = context
+            .backends
+            .iter()
+            .filter(|(service, _)| is_in_rule(service));
+        let mut addresses: BTreeSet<IpAddr> = services
+            .flat_map(|(_, addresses)| addresses)
+            .copied()
+            .collect();
         let peers = rule.own_peers().map(|peers| {
             let mut others = Vec::new();
             for peer in peers {
@@ -71,8 +86,9 @@ pub(super) fn with_addresses(
                     continue;
                 };
                 addresses.extend(context.addresses_of(selector.selector));
-                let on_identity =
-                    Selector { expressions: selector.conditions_on_identity().cloned().collect() };
+                let on_identity = Selector {
+                    expressions: selector.conditions_on_identity().cloned().collect(),
+                };
                 let identities = selectors.select(&on_identity, context);
                 let mut uncertain = Vec::new();
                 for cluster in context.peers.keys() {
@@ -85,9 +101,16 @@ pub(super) fn with_addresses(
                     others.push(PolicyPeer::Pods(selector.by_identity_in(uncertain)));
                 }
             }
-            others.into_iter().chain(addresses.into_iter().map(peer_at)).collect()
+            others
+                .into_iter()
+                .chain(addresses.into_iter().map(peer_at))
+                .collect()
         });
-        *rule = PolicyRule { peers, services: Vec::new(), ..rule.clone() };
+        *rule = PolicyRule {
+            peers,
+            services: Vec::new(),
+            ..rule.clone()
+        };
     }
     (policy, problem)
 }
@@ -102,7 +125,9 @@ struct ByAddress<'a> {
 
 impl<'a> ByAddress<'a> {
     fn of(peer: &'a PolicyPeer, left_out: &'a BTreeSet<String>) -> Option<Self> {
-        let PolicyPeer::Pods(selector) = peer else { return None };
+        let PolicyPeer::Pods(selector) = peer else {
+            return None;
+        };
         selector
             .expressions
             .iter()
@@ -111,18 +136,35 @@ impl<'a> ByAddress<'a> {
     }
 
     fn conditions_on_identity(self) -> impl Iterator<Item = &'a LabelExpression> {
-        self.selector.expressions.iter().filter(move |one| !self.left_out.contains(&one.key.key))
+        self.selector
+            .expressions
+            .iter()
+            .filter(move |one| !self.left_out.contains(&one.key.key))
     }
 
     fn may_select(self, identity: &Labels) -> bool {
-        self.conditions_on_identity().all(|condition| condition.holds(identity))
+        self.conditions_on_identity()
+            .all(|condition| condition.holds(identity))
     }
 
     /// Selects all pods in these clusters that may match.
     fn by_identity_in(self, clusters: Vec<String>) -> Selector {
-        let key = LabelKey { source: Some("k8s".to_owned()), key: CLUSTER_LABEL.to_owned() };
-        let in_clusters = LabelExpression { key, operator: LabelOperator::In, values: clusters };
-        Selector { expressions: self.conditions_on_identity().cloned().chain([in_clusters]).collect() }
+        let key = LabelKey {
+            source: Some("k8s".to_owned()),
+            key: CLUSTER_LABEL.to_owned(),
+        };
+        let in_clusters = LabelExpression {
+            key,
+            operator: LabelOperator::In,
+            values: clusters,
+        };
+        Selector {
+            expressions: self
+                .conditions_on_identity()
+                .cloned()
+                .chain([in_clusters])
+                .collect(),
+        }
     }
 
     /// Whether it selects a pod of another cluster. `None` if the pod's record does not tell.
@@ -131,7 +173,13 @@ impl<'a> ByAddress<'a> {
         for key in self.selector.expressions.iter().map(|one| &one.key.key) {
             // The other cluster may have the label in its identities.
             if self.left_out.contains(key) && identity.get(key).is_none() {
-                others.extend(owner.pod_labels()?.get(key)?.clone().map(|value| (key.clone(), value)));
+                others.extend(
+                    owner
+                        .pod_labels()?
+                        .get(key)?
+                        .clone()
+                        .map(|value| (key.clone(), value)),
+                );
             }
         }
         Some(selector::selects_pod(self.selector, identity, &others))
@@ -157,16 +205,25 @@ impl PolicyContext<'_> {
         cluster: &ClusterName,
     ) -> RemotePods {
         let records = self.peers[cluster];
-        let identities = records.id().into_iter().flat_map(|id| identities.range(id.identities()));
-        let identities: BTreeMap<_, _> =
-            identities.filter_map(|identity| records.identities().get_key_value(identity)).collect();
+        let identities = records
+            .id()
+            .into_iter()
+            .flat_map(|id| identities.range(id.identities()));
+        let identities: BTreeMap<_, _> = identities
+            .filter_map(|identity| records.identities().get_key_value(identity))
+            .collect();
         if identities.is_empty() {
             return RemotePods::default();
         }
         let (mut addresses, mut has_known, mut has_unknown) = (Vec::new(), false, false);
         for (ip, owner) in records.ips() {
-            let Some(labels) = identities.get(&owner.identity) else { continue };
-            let (address, is_selected) = (ip.covered().network(), selector.selects_remote(labels, owner));
+            let Some(labels) = identities.get(&owner.identity) else {
+                continue;
+            };
+            let (address, is_selected) = (
+                ip.covered().network(),
+                selector.selects_remote(labels, owner),
+            );
             has_known |= is_selected.is_some();
             match is_selected {
                 Some(false) => {}
@@ -180,11 +237,19 @@ impl PolicyContext<'_> {
         let (policy, cluster) = (policy.clone(), cluster.clone());
         let problem = if addresses.len() > MAX_ADDRESSES {
             addresses.clear();
-            Some(Problem::TooManyPeers { policy, cluster, limit: MAX_ADDRESSES })
+            Some(Problem::TooManyPeers {
+                policy,
+                cluster,
+                limit: MAX_ADDRESSES,
+            })
         } else {
             has_unknown.then_some(Problem::UnpublishedLabels { policy, cluster })
         };
-        RemotePods { addresses, is_uncertain: problem.is_some() || !has_known, problem }
+        RemotePods {
+            addresses,
+            is_uncertain: problem.is_some() || !has_known,
+            problem,
+        }
     }
 
     /// The addresses of the pods of this cluster that a selector matches.
@@ -212,10 +277,17 @@ fn selectors(policy: &Policy) -> impl Iterator<Item = (&PolicyRule, ByAddress<'_
 }
 
 fn peer_at(address: IpAddr) -> PolicyPeer {
-    PolicyPeer::Addresses { range: IpPrefix::host(address), except: Vec::new(), mesh: true }
+    PolicyPeer::Addresses {
+        range: IpPrefix::host(address),
+        except: Vec::new(),
+        mesh: true,
+    }
 }
 
 fn is_named(service: &NamespacedName, name: &ServiceName) -> bool {
     service.name == name.name
-        && name.namespace.as_ref().is_none_or(|namespace| service.namespace == *namespace)
+        && name
+            .namespace
+            .as_ref()
+            .is_none_or(|namespace| service.namespace == *namespace)
 }

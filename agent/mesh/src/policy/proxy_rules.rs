@@ -47,7 +47,9 @@ pub struct TrustDomain {
 impl ProxyRules {
     /// Returns the trust domain of a pod's identity.
     pub fn trust_domain(&self, identity: u32) -> Option<&Arc<TrustDomain>> {
-        self.trust_domains.get(&cluster_of(identity, self.identity_bits)).filter(|_| is_allocated(identity))
+        self.trust_domains
+            .get(&cluster_of(identity, self.identity_bits))
+            .filter(|_| is_allocated(identity))
     }
 
     /// Whether a pod has connections with mTLS.
@@ -127,15 +129,32 @@ impl ProxyRuleSet {
     /// Returns what a connection may carry. `selectors` are the numbers that match the names of the peer's address.
     ///
     /// `None` if no peer has rules for layer 7 or mTLS at the port.
-    pub fn find(&self, lookup: &PolicyLookup, selectors: &[u32], identity_bits: u32) -> Option<Allowed> {
-        let PolicyLookup { protocol, port, direction, .. } = *lookup;
+    pub fn find(
+        &self,
+        lookup: &PolicyLookup,
+        selectors: &[u32],
+        identity_bits: u32,
+    ) -> Option<Allowed> {
+        let PolicyLookup {
+            protocol,
+            port,
+            direction,
+            ..
+        } = *lookup;
         self.ports
             .iter()
             .find(|(own, ports)| *own == protocol && ports.contains(&u16::from_be_bytes(port)))?;
         // The address may be in a CIDR of a rule that is newer than the connection.
         let is_outside = lookup.peer == identity::WORLD && direction == Direction::Egress;
-        let peer = if is_outside { identity::FIRST_LOCAL } else { lookup.peer };
-        let finder = Finder { set: self, lists: RefCell::default() };
+        let peer = if is_outside {
+            identity::FIRST_LOCAL
+        } else {
+            lookup.peer
+        };
+        let finder = Finder {
+            set: self,
+            lists: RefCell::default(),
+        };
         // The programs check unknown pods for each packet.
         let unused_forms = KeyForms(self.unused_forms | KeyForms::UNKNOWN_PODS.0);
         let verdicts = [peer].iter().chain(selectors).fold(0, |verdicts, peer| {
@@ -149,22 +168,36 @@ impl ProxyRuleSet {
                 port_prefixes,
                 unused_forms,
             };
-            verdicts | matching(&finder, &mut query, |_| self.block_around(lookup.peer_address.into()))
+            verdicts
+                | matching(&finder, &mut query, |_| {
+                    self.block_around(lookup.peer_address.into())
+                })
         });
         let everything = verdicts & PolicyVerdict::Allow as u8 != 0;
-        let denied =
-            Allowed { is_authenticated: verdicts & PolicyEntry::AUTHENTICATION != 0, ..Allowed::default() };
+        let denied = Allowed {
+            is_authenticated: verdicts & PolicyEntry::AUTHENTICATION != 0,
+            ..Allowed::default()
+        };
         let is_allowed = Decision::of(verdicts) == Decision::Allow;
         Some(if is_allowed {
-            Allowed { everything, lists: finder.lists.into_inner(), ..denied }
+            Allowed {
+                everything,
+                lists: finder.lists.into_inner(),
+                ..denied
+            }
         } else {
             denied
         })
     }
 
     fn block_around(&self, address: IpAddr) -> BlockEntry {
-        let mut around = (0..=128).rev().filter_map(|len| IpPrefix::containing(address, len).ok());
-        let [outside, mesh] = around.find_map(|cidr| self.blocks.get(&cidr)).copied().unwrap_or_default();
+        let mut around = (0..=128)
+            .rev()
+            .filter_map(|len| IpPrefix::containing(address, len).ok());
+        let [outside, mesh] = around
+            .find_map(|cidr| self.blocks.get(&cidr))
+            .copied()
+            .unwrap_or_default();
         BlockEntry { outside, mesh }
     }
 }
@@ -177,7 +210,13 @@ struct Finder<'a> {
 
 impl Rules for Finder<'_> {
     fn verdict(&self, key: &PolicyKey) -> u8 {
-        let Ok(at) = self.set.entries.binary_search_by_key(&key_of(key), |(key, ..)| *key) else { return 0 };
+        let Ok(at) = self
+            .set
+            .entries
+            .binary_search_by_key(&key_of(key), |(key, ..)| *key)
+        else {
+            return 0;
+        };
         let (_, verdict, lists) = &self.set.entries[at];
         if verdict & PolicyEntry::PROXY != 0 {
             self.lists.borrow_mut().extend(lists);
@@ -212,13 +251,23 @@ impl PartialOrd for RuleList {
 }
 
 pub(super) const fn key_of(key: &PolicyKey) -> Key {
-    (key.peer, key.port, key.protocol, key.kind, key.port_prefix_len)
+    (
+        key.peer,
+        key.port,
+        key.protocol,
+        key.kind,
+        key.port_prefix_len,
+    )
 }
 
 /// Returns the ports of a key.
 pub(super) fn ports_of(key: &PolicyKey) -> RangeInclusive<u16> {
     let first = u16::from_be_bytes(key.port);
-    first..=first | u16::MAX.checked_shr(key.port_prefix_len.into()).unwrap_or_default()
+    first
+        ..=first
+            | u16::MAX
+                .checked_shr(key.port_prefix_len.into())
+                .unwrap_or_default()
 }
 
 /// Returns [`NameSelector::number`]. It is a hash, so that learned addresses keep their meaning when rules change.

@@ -5,8 +5,8 @@ use std::net::IpAddr;
 
 use landbridge_bpf_maps::{PeerKind, PolicyKey, PolicyVerdict};
 use landbridge_kvstore_schema::{
-    ClusterName, Entity, IpPrefix, Labels, NamedPort, NamespacedName, NumericIdentity, Policy, PolicyPeer,
-    PolicyRule,
+    ClusterName, Entity, IpPrefix, Labels, NamedPort, NamespacedName, NumericIdentity, Policy,
+    PolicyPeer, PolicyRule,
 };
 
 use super::address_rules::IpBlock;
@@ -40,17 +40,38 @@ impl PolicyContext<'_> {
         if rule.port_names.is_empty() {
             return;
         }
-        let verdict = if rule.deny { PolicyVerdict::Deny } else { PolicyVerdict::Allow };
-        let to = |peer: u32, ports: PolicyKey| PolicyKey { peer, kind: PeerKind::Identity as u8, ..ports };
+        let verdict = if rule.deny {
+            PolicyVerdict::Deny
+        } else {
+            PolicyVerdict::Allow
+        };
+        let to = |peer: u32, ports: PolicyKey| PolicyKey {
+            peer,
+            kind: PeerKind::Identity as u8,
+            ..ports
+        };
         for (cluster, records) in self.all_records() {
             let selected = self.selected(rule, cluster, records, receivers);
             if self.allows_so_many(cluster, &selected) {
-                for Receiver { address, identity, ports } in selected {
+                for Receiver {
+                    address,
+                    identity,
+                    ports,
+                } in selected
+                {
                     let keys = named_ports::named(&rule.port_names, ports).flat_map(named_port);
                     if let Some(address) = address {
-                        let block =
-                            IpBlock { range: IpPrefix::host(address), except: Vec::new(), mesh: true };
-                        rule_set.by_address.add(vec![block], &keys.collect::<Vec<_>>(), verdict, list);
+                        let block = IpBlock {
+                            range: IpPrefix::host(address),
+                            except: Vec::new(),
+                            mesh: true,
+                        };
+                        rule_set.by_address.add(
+                            vec![block],
+                            &keys.collect::<Vec<_>>(),
+                            verdict,
+                            list,
+                        );
                     } else {
                         keys.for_each(|key| rule_set.add_with(to(identity.0, key), verdict, list));
                     }
@@ -70,15 +91,27 @@ impl PolicyContext<'_> {
         policy: &Policy,
         receivers: &Receivers,
     ) -> Option<Problem> {
-        let mut rules = policy.egress.iter().flatten().filter(|rule| !rule.port_names.is_empty());
-        let may_matter = |cluster| receivers.has_addresses(cluster) || receivers.count(cluster) > MAX_PORTS;
+        let mut rules = policy
+            .egress
+            .iter()
+            .flatten()
+            .filter(|rule| !rule.port_names.is_empty());
+        let may_matter =
+            |cluster| receivers.has_addresses(cluster) || receivers.count(cluster) > MAX_PORTS;
         let (cluster, _) = rules.find_map(|rule| {
-            self.all_records().filter(|(cluster, _)| may_matter(cluster)).find(|(cluster, records)| {
-                !self.allows_so_many(cluster, &self.selected(rule, cluster, records, receivers))
-            })
+            self.all_records()
+                .filter(|(cluster, _)| may_matter(cluster))
+                .find(|(cluster, records)| {
+                    !self.allows_so_many(cluster, &self.selected(rule, cluster, records, receivers))
+                })
         })?;
         let (policy, cluster) = (name.clone(), cluster.clone());
-        Some(Problem::TooManyReceivers { policy, cluster, addresses: MAX_ADDRESSES, ports: MAX_PORTS })
+        Some(Problem::TooManyReceivers {
+            policy,
+            cluster,
+            addresses: MAX_ADDRESSES,
+            ports: MAX_PORTS,
+        })
     }
 
     /// The pods of a cluster that a rule applies to.
@@ -92,13 +125,21 @@ impl PolicyContext<'_> {
         let mut found = Vec::new();
         for (identity, labels, ports) in with_names_of(rule, cluster, records, receivers) {
             let receiver = |(address, ports)| {
-                self.is_peer(rule, identity, labels, address).then_some(Receiver { address, identity, ports })
+                self.is_peer(rule, identity, labels, address)
+                    .then_some(Receiver {
+                        address,
+                        identity,
+                        ports,
+                    })
             };
             match ports {
                 Ports::Same(ports) => found.extend(receiver((None, ports))),
                 Ports::ByAddress(addresses) => {
                     found.extend(
-                        addresses.iter().map(|(address, ports)| (Some(*address), ports)).filter_map(receiver),
+                        addresses
+                            .iter()
+                            .map(|(address, ports)| (Some(*address), ports))
+                            .filter_map(receiver),
                     );
                 }
             }
@@ -107,7 +148,10 @@ impl PolicyContext<'_> {
     }
 
     fn allows_so_many(&self, cluster: &ClusterName, receivers: &[Receiver<'_>]) -> bool {
-        let addresses = receivers.iter().filter(|receiver| receiver.address.is_some()).count();
+        let addresses = receivers
+            .iter()
+            .filter(|receiver| receiver.address.is_some())
+            .count();
         let ports: usize = receivers.iter().map(|receiver| receiver.ports.len()).sum();
         *cluster == self.local.cluster || (addresses <= MAX_ADDRESSES && ports <= MAX_PORTS)
     }
@@ -120,13 +164,19 @@ impl PolicyContext<'_> {
         labels: &Labels,
         address: Option<IpAddr>,
     ) -> bool {
-        let Some(peers) = rule.own_peers() else { return true };
+        let Some(peers) = rule.own_peers() else {
+            return true;
+        };
         peers.iter().any(|peer| match peer {
             PolicyPeer::Pods(selector) => selector.selects(labels),
             PolicyPeer::Entity(Entity::All | Entity::ClusterMesh) => true,
             PolicyPeer::Entity(Entity::Cluster) => self.local.id.owns(identity),
             PolicyPeer::Entity(Entity::World | Entity::Host | Entity::RemoteNode) => false,
-            PolicyPeer::Addresses { range, except, mesh } => {
+            PolicyPeer::Addresses {
+                range,
+                except,
+                mesh,
+            } => {
                 let is_within = |address| {
                     range.contains(address) && !except.iter().any(|except| except.contains(address))
                 };
@@ -143,7 +193,15 @@ fn with_names_of<'r>(
     records: &'r Records,
     receivers: &'r Receivers,
 ) -> impl Iterator<Item = (NumericIdentity, &'r Labels, &'r Ports)> {
-    let names: BTreeSet<&str> = rule.port_names.iter().map(|port| port.name.as_str()).collect();
-    let ports = names.into_iter().flat_map(move |name| receivers.with_name(cluster, name));
-    ports.filter_map(|(identity, ports)| Some((*identity, records.identities().get(identity)?, ports)))
+    let names: BTreeSet<&str> = rule
+        .port_names
+        .iter()
+        .map(|port| port.name.as_str())
+        .collect();
+    let ports = names
+        .into_iter()
+        .flat_map(move |name| receivers.with_name(cluster, name));
+    ports.filter_map(|(identity, ports)| {
+        Some((*identity, records.identities().get(identity)?, ports))
+    })
 }

@@ -53,13 +53,24 @@ impl HttpMatcher {
         });
         let rules = rules.collect();
         match expressions.map(HttpRule::compile) {
-            [Ok(methods), Ok(hosts), Ok(paths)] => Self { fields: [methods, hosts, paths], rules },
-            _ => Self { fields: Default::default(), rules: Vec::new() },
+            [Ok(methods), Ok(hosts), Ok(paths)] => Self {
+                fields: [methods, hosts, paths],
+                rules,
+            },
+            _ => Self {
+                fields: Default::default(),
+                rules: Vec::new(),
+            },
         }
     }
 
     /// Returns the positions of the rules that match, whatever their headers. Without a host, every one matches.
-    pub fn matching(&self, method: &str, host: Option<&[u8]>, target: &str) -> impl Iterator<Item = usize> {
+    pub fn matching(
+        &self,
+        method: &str,
+        host: Option<&[u8]>,
+        target: &str,
+    ) -> impl Iterator<Item = usize> {
         let values = [Some(method.as_bytes()), host, Some(target.as_bytes())];
         let found: [Option<SetMatches>; 3] = std::array::from_fn(|field| {
             values[field]
@@ -69,7 +80,9 @@ impl HttpMatcher {
         (0..self.rules.len()).filter(move |at| {
             let mut conditions = self.rules[*at].iter().zip(&found).rev();
             conditions.all(|(position, found)| {
-                position.zip(found.as_ref()).is_none_or(|(position, found)| found.matched(position))
+                position
+                    .zip(found.as_ref())
+                    .is_none_or(|(position, found)| found.matched(position))
             })
         })
     }
@@ -79,10 +92,20 @@ impl Request {
     /// Describes the first rule of a list that allows it. Conditions on what it lacks, such as headers, count as met.
     pub(crate) fn allowed_by(&self, rules: &Layer7Rules) -> Option<String> {
         match (self, rules) {
-            (Self::Http { method, host, target }, Layer7Rules::Http(rules)) => {
+            (
+                Self::Http {
+                    method,
+                    host,
+                    target,
+                },
+                Layer7Rules::Http(rules),
+            ) => {
                 let (matcher, target) = (HttpMatcher::new(rules), RequestTarget::new(target)?);
-                let first =
-                    |target| matcher.matching(method, host.as_deref().map(str::as_bytes), target).next();
+                let first = |target| {
+                    matcher
+                        .matching(method, host.as_deref().map(str::as_bytes), target)
+                        .next()
+                };
                 target.decoded.as_deref().map_or(Some(0), first)?;
                 first(&target.normal).map(|at| rules[at].to_string())
             }
@@ -91,18 +114,23 @@ impl Request {
             }
             (Self::Kafka { api, topic }, Layer7Rules::Kafka(rules)) => {
                 let allowing = rules.iter().find(|rule| {
-                    let (version, client) =
-                        (rule.version.unwrap_or_default(), rule.client_id.as_deref().unwrap_or_default());
+                    let (version, client) = (
+                        rule.version.unwrap_or_default(),
+                        rule.client_id.as_deref().unwrap_or_default(),
+                    );
                     match topic {
-                        Some(topic) => rule.allows(*api, version, client.as_bytes(), Some(topic.as_bytes())),
+                        Some(topic) => {
+                            rule.allows(*api, version, client.as_bytes(), Some(topic.as_bytes()))
+                        }
                         None => rule.covers(*api, version, client.as_bytes()),
                     }
                 });
                 allowing.map(ToString::to_string)
             }
-            (Self::Tls { server_name }, Layer7Rules::ServerNames(names)) => {
-                names.iter().find(|name| name.matches(server_name)).map(ToString::to_string)
-            }
+            (Self::Tls { server_name }, Layer7Rules::ServerNames(names)) => names
+                .iter()
+                .find(|name| name.matches(server_name))
+                .map(ToString::to_string),
             _ => None,
         }
     }
@@ -113,14 +141,23 @@ impl FromStr for Request {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let invalid = || format!("invalid request {text:?}, use a method and a path, such as 'GET /admin'");
-        let [method, url] = text.split_whitespace().collect::<Vec<_>>()[..] else { return Err(invalid()) };
+        let invalid =
+            || format!("invalid request {text:?}, use a method and a path, such as 'GET /admin'");
+        let [method, url] = text.split_whitespace().collect::<Vec<_>>()[..] else {
+            return Err(invalid());
+        };
         let (host, target) = match url.strip_prefix("http://") {
-            Some(rest) => rest.find('/').map_or((Some(rest), "/"), |at| (Some(&rest[..at]), &rest[at..])),
+            Some(rest) => rest
+                .find('/')
+                .map_or((Some(rest), "/"), |at| (Some(&rest[..at]), &rest[at..])),
             None if url.starts_with('/') => (None, url),
             None => return Err(invalid()),
         };
-        Ok(Self::Http { method: method.to_owned(), host: host.map(str::to_owned), target: target.to_owned() })
+        Ok(Self::Http {
+            method: method.to_owned(),
+            host: host.map(str::to_owned),
+            target: target.to_owned(),
+        })
     }
 }
 
@@ -128,7 +165,10 @@ impl fmt::Display for Request {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Http { method, target, .. } => write!(f, "{method} {target}"),
-            Self::Kafka { api, topic: Some(topic) } => write!(f, "Kafka {api} for topic {topic}"),
+            Self::Kafka {
+                api,
+                topic: Some(topic),
+            } => write!(f, "Kafka {api} for topic {topic}"),
             Self::Kafka { api, topic: None } => write!(f, "Kafka {api}"),
             Self::Tls { server_name } => write!(f, "TLS for {server_name}"),
         }

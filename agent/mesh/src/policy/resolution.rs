@@ -6,8 +6,8 @@ use std::sync::Arc;
 use landbridge_bpf_maps::{PeerKind, PolicyKey, PolicyVerdict, identity};
 use landbridge_bpf_verdict::packet::protocol::{TCP, UDP};
 use landbridge_kvstore_schema::{
-    DnsRule, Entity, IcmpType, Layer7Rules, NamedPort, NamespacedName, Policy, PolicyPeer, PolicyPort,
-    PolicyRule, Protocol, Selector,
+    DnsRule, Entity, IcmpType, Layer7Rules, NamedPort, NamespacedName, Policy, PolicyPeer,
+    PolicyPort, PolicyRule, Protocol, Selector,
 };
 
 use super::address_rules::IpBlock;
@@ -31,16 +31,26 @@ impl PolicyContext<'_> {
     ) -> Option<ResolvedPolicy> {
         let mut peers = |rule: &PolicyRule| self.peers(rule, selectors);
         let default_allow = [policy.ingress_default_allow, policy.egress_default_allow];
-        let mut resolved = ResolvedPolicy { default_allow, ..ResolvedPolicy::default() };
+        let mut resolved = ResolvedPolicy {
+            default_allow,
+            ..ResolvedPolicy::default()
+        };
         if let Some(rules) = &policy.ingress {
             let named = |rule: &PolicyRule| {
-                named_ports::named(&rule.port_names, own_ports).flat_map(named_port).collect()
+                named_ports::named(&rule.port_names, own_ports)
+                    .flat_map(named_port)
+                    .collect()
             };
-            resolved.ingress = Some(self.resolve_rules((record, rules), &mut peers, named, None)?);
+            resolved.ingress =
+                Some(self.resolve_rules((record, rules), &mut peers, named, None)?);
         }
         if let Some(rules) = &policy.egress {
-            resolved.egress =
-                Some(self.resolve_rules((record, rules), &mut peers, |_| Vec::new(), Some(receivers))?);
+            resolved.egress = Some(self.resolve_rules(
+                (record, rules),
+                &mut peers,
+                |_| Vec::new(),
+                Some(receivers),
+            )?);
         }
         Some(resolved)
     }
@@ -55,43 +65,76 @@ impl PolicyContext<'_> {
     ) -> Option<RuleSet> {
         let mut rule_set = RuleSet::default();
         for rule in rules {
-            let verdict = if rule.deny { PolicyVerdict::Deny } else { PolicyVerdict::Allow };
-            let list = rule.layer7.clone().map(|rules| RuleList { record: Some(record.clone()), rules });
+            let verdict = if rule.deny {
+                PolicyVerdict::Deny
+            } else {
+                PolicyVerdict::Allow
+            };
+            let list = rule.layer7.clone().map(|rules| RuleList {
+                record: Some(record.clone()),
+                rules,
+            });
             let dns = rule.dns.as_ref().map(|dns| {
                 (
                     dns_ports(dns),
-                    RuleList { record: None, rules: Arc::new(Layer7Rules::Dns(dns.names.clone())) },
+                    RuleList {
+                        record: None,
+                        rules: Arc::new(Layer7Rules::Dns(dns.names.clone())),
+                    },
                 )
             });
             let authenticated = ports(Some(&rule.authenticated_ports()));
             let mut ports = ports(rule.own_ports());
             ports.extend(named(rule));
             ports.extend(rule.icmp_types.iter().copied().map(icmp));
-            let selectors = rule.names.iter().map(|name| (PeerKind::Identity, number_of(name)));
+            let selectors = rule
+                .names
+                .iter()
+                .map(|name| (PeerKind::Identity, number_of(name)));
             for (kind, peer) in peers(rule).into_iter().chain(selectors) {
                 if let Some((ports, names)) = &dns {
                     for ports in ports {
                         rule_set.add_with(
-                            PolicyKey { peer, kind: kind as u8, ..*ports },
+                            PolicyKey {
+                                peer,
+                                kind: kind as u8,
+                                ..*ports
+                            },
                             verdict,
                             Some(names),
                         );
                     }
                 }
                 for ports in &ports {
-                    rule_set.add_with(PolicyKey { peer, kind: kind as u8, ..*ports }, verdict, list.as_ref());
+                    rule_set.add_with(
+                        PolicyKey {
+                            peer,
+                            kind: kind as u8,
+                            ..*ports
+                        },
+                        verdict,
+                        list.as_ref(),
+                    );
                 }
                 for ports in &authenticated {
-                    rule_set.authenticate(PolicyKey { peer, kind: kind as u8, ..*ports });
+                    rule_set.authenticate(PolicyKey {
+                        peer,
+                        kind: kind as u8,
+                        ..*ports
+                    });
                 }
                 if rule_set.len() > self.limits.policy {
                     return None;
                 }
             }
             rule_set.selectors.extend(rule.names.iter().cloned());
-            rule_set.by_address.add(blocks(rule), &ports, verdict, list.as_ref());
+            rule_set
+                .by_address
+                .add(blocks(rule), &ports, verdict, list.as_ref());
             if let Some((ports, names)) = dns {
-                rule_set.by_address.add(blocks(rule), &ports, verdict, Some(&names));
+                rule_set
+                    .by_address
+                    .add(blocks(rule), &ports, verdict, Some(&names));
             }
             if let Some(receivers) = receivers {
                 self.add_receiver_rules((rule, list.as_ref()), receivers, &mut rule_set);
@@ -104,7 +147,9 @@ impl PolicyContext<'_> {
     }
 
     fn peers(&self, rule: &PolicyRule, selectors: &mut SelectorCache) -> Vec<(PeerKind, u32)> {
-        let Some(peers) = rule.own_peers() else { return vec![(PeerKind::Any, 0)] };
+        let Some(peers) = rule.own_peers() else {
+            return vec![(PeerKind::Any, 0)];
+        };
         let mut found = Vec::new();
         if self.is_world(peers, rule.deny) {
             found.push((PeerKind::Identity, identity::WORLD));
@@ -125,14 +170,20 @@ impl PolicyContext<'_> {
         let covers = |is_ipv4: bool| {
             peers.iter().any(|peer| match peer {
                 PolicyPeer::Addresses { range, except, .. } => {
-                    range.len() == 0 && range.network().is_ipv4() == is_ipv4 && (deny || except.is_empty())
+                    range.len() == 0
+                        && range.network().is_ipv4() == is_ipv4
+                        && (deny || except.is_empty())
                 }
                 PolicyPeer::Pods(_) | PolicyPeer::Entity(_) => false,
             })
         };
         let [ipv4, ipv6] = self.pod_families;
         let is_covered = [ipv4 && covers(true), ipv6 && covers(false)];
-        if deny { is_covered != [false; 2] } else { (ipv4 || ipv6) && is_covered == self.pod_families }
+        if deny {
+            is_covered != [false; 2]
+        } else {
+            (ipv4 || ipv6) && is_covered == self.pod_families
+        }
     }
 
     pub(super) fn pods(
@@ -147,18 +198,23 @@ impl PolicyContext<'_> {
             // cluster is enough.
             Some(selector::Clusters::All) => found.push((PeerKind::Mesh, 0)),
             Some(selector::Clusters::Named(names)) => {
-                let named =
-                    self.all_records().filter(|(name, _)| names.iter().any(|wanted| wanted == name.as_str()));
+                let named = self
+                    .all_records()
+                    .filter(|(name, _)| names.iter().any(|wanted| wanted == name.as_str()));
                 let ids = named.filter_map(|(_, records)| records.id());
                 found.extend(ids.map(|id| (PeerKind::Cluster, u32::from(id.get()))));
             }
             None => {
                 found.extend(
-                    selectors.select(selector, self).iter().map(|identity| (PeerKind::Identity, identity.0)),
+                    selectors
+                        .select(selector, self)
+                        .iter()
+                        .map(|identity| (PeerKind::Identity, identity.0)),
                 );
                 // A pod whose labels have not arrived may be among the denied ones.
-                let clusters =
-                    self.all_records().filter(|(name, _)| deny && selector::may_select_in(selector, name));
+                let clusters = self
+                    .all_records()
+                    .filter(|(name, _)| deny && selector::may_select_in(selector, name));
                 let ids = clusters.filter_map(|(_, records)| records.id());
                 found.extend(ids.map(|id| (PeerKind::Identity, unknown_pods_of(id))));
             }
@@ -169,7 +225,10 @@ impl PolicyContext<'_> {
         match entity {
             Entity::All => vec![(PeerKind::Any, 0)],
             Entity::World => {
-                vec![(PeerKind::Identity, identity::WORLD), (PeerKind::Identity, identity::FIRST_LOCAL)]
+                vec![
+                    (PeerKind::Identity, identity::WORLD),
+                    (PeerKind::Identity, identity::FIRST_LOCAL),
+                ]
             }
             // As in Cilium, nodes of all clusters have the same identity, so that this includes nodes of
             // other clusters.
@@ -193,19 +252,31 @@ impl PolicyContext<'_> {
 
 /// The peers of a rule that are CIDRs.
 fn blocks(rule: &PolicyRule) -> Vec<IpBlock> {
-    let blocks = rule.own_peers().into_iter().flatten().filter_map(|peer| match peer {
-        PolicyPeer::Addresses { range, except, mesh } => {
-            Some(IpBlock { range: *range, except: except.clone(), mesh: *mesh })
-        }
-        PolicyPeer::Pods(_) | PolicyPeer::Entity(_) => None,
-    });
+    let blocks = rule
+        .own_peers()
+        .into_iter()
+        .flatten()
+        .filter_map(|peer| match peer {
+            PolicyPeer::Addresses {
+                range,
+                except,
+                mesh,
+            } => Some(IpBlock {
+                range: *range,
+                except: except.clone(),
+                mesh: *mesh,
+            }),
+            PolicyPeer::Pods(_) | PolicyPeer::Entity(_) => None,
+        });
     blocks.collect()
 }
 
 /// Returns the rule keys for the ports of DNS servers, without a peer. The proxy speaks UDP and TCP.
 fn dns_ports(rule: &DnsRule) -> Vec<PolicyKey> {
     let mut keys = ports(Some(&rule.ports));
-    keys.retain(|key| matches!(key.protocol, TCP | UDP) && key.port_prefix_len == PolicyKey::ONE_PORT);
+    keys.retain(|key| {
+        matches!(key.protocol, TCP | UDP) && key.port_prefix_len == PolicyKey::ONE_PORT
+    });
     keys
 }
 
@@ -213,19 +284,35 @@ fn dns_ports(rule: &DnsRule) -> Vec<PolicyKey> {
 fn icmp(icmp: IcmpType) -> PolicyKey {
     const ICMP: [u8; 2] = [1, 58];
     let (protocol, port) = (ICMP[usize::from(icmp.v6)], [0, icmp.number]);
-    PolicyKey { protocol, port, port_prefix_len: PolicyKey::ONE_PORT, ..PolicyKey::default() }
+    PolicyKey {
+        protocol,
+        port,
+        port_prefix_len: PolicyKey::ONE_PORT,
+        ..PolicyKey::default()
+    }
 }
 
 /// Returns the rule keys of a single port, likewise without a peer.
 pub(super) fn named_port(port: &NamedPort) -> Vec<PolicyKey> {
-    ports(Some(&[PolicyPort { protocol: port.protocol, port: Some(port.port), end_port: None }]))
+    ports(Some(&[PolicyPort {
+        protocol: port.protocol,
+        port: Some(port.port),
+        end_port: None,
+    }]))
 }
 
 /// Returns a rule key for each protocol and port prefix. The peer is still missing.
 pub(super) fn ports(ports: Option<&[PolicyPort]>) -> Vec<PolicyKey> {
-    let Some(ports) = ports else { return vec![PolicyKey::default()] };
+    let Some(ports) = ports else {
+        return vec![PolicyKey::default()];
+    };
     let mut found = Vec::new();
-    for PolicyPort { protocol, port, end_port } in ports {
+    for PolicyPort {
+        protocol,
+        port,
+        end_port,
+    } in ports
+    {
         let of_protocols = |(port, port_prefix_len): (u16, u8)| {
             let port = port.to_be_bytes();
             let protocols = protocol_numbers(*protocol).iter();

@@ -19,7 +19,10 @@ use super::proxy_rules::{NameSelector, ProxyRuleSet, RuleList, key_of, number_of
 use crate::address_ranges::cidr_key;
 
 /// Contents of the `POLICY` and `IP_BLOCKS` maps.
-pub(crate) type RuleMaps = (BTreeMap<PolicyKey, PolicyEntry>, BTreeMap<BlockKey, BlockEntry>);
+pub(crate) type RuleMaps = (
+    BTreeMap<PolicyKey, PolicyEntry>,
+    BTreeMap<BlockKey, BlockEntry>,
+);
 
 /// The rules for layer 7 of a key.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -65,7 +68,13 @@ impl RuleSet {
     /// Returns the rules of a pod that no policy restricts.
     pub(super) fn allowing_all() -> Self {
         let mut rules = Self::default();
-        rules.add(PolicyKey { kind: PeerKind::Any as u8, ..PolicyKey::default() }, PolicyVerdict::Allow);
+        rules.add(
+            PolicyKey {
+                kind: PeerKind::Any as u8,
+                ..PolicyKey::default()
+            },
+            PolicyVerdict::Allow,
+        );
         rules
     }
 
@@ -94,10 +103,20 @@ impl RuleSet {
     }
 
     /// Adds a rule. With a list, it allows only these requests.
-    pub(super) fn add_with(&mut self, key: PolicyKey, verdict: PolicyVerdict, list: Option<&RuleList>) {
-        let Some(list) = list else { return self.add(key, verdict) };
+    pub(super) fn add_with(
+        &mut self,
+        key: PolicyKey,
+        verdict: PolicyVerdict,
+        list: Option<&RuleList>,
+    ) {
+        let Some(list) = list else {
+            return self.add(key, verdict);
+        };
         let allows_all = self.rules.contains_key(&key);
-        let mut proxied = self.proxied.remove(&key).unwrap_or(Proxied { allows_all, lists: BTreeSet::new() });
+        let mut proxied = self.proxied.remove(&key).unwrap_or(Proxied {
+            allows_all,
+            lists: BTreeSet::new(),
+        });
         proxied.lists.insert(list.clone());
         self.add(key, verdict);
         self.proxied.insert(key, proxied);
@@ -106,29 +125,37 @@ impl RuleSet {
 
     /// The different lists of requests, sorted.
     fn lists(&self) -> Vec<&RuleList> {
-        Vec::from_iter(self.proxied.values().flat_map(|proxied| &proxied.lists).collect::<BTreeSet<_>>())
+        Vec::from_iter(
+            self.proxied
+                .values()
+                .flat_map(|proxied| &proxied.lists)
+                .collect::<BTreeSet<_>>(),
+        )
     }
 
     /// Whether a rule for DNS allows a name at any server. `None` without such rules.
     pub(super) fn allows_query(&self, name: &str) -> Option<bool> {
         let of_dns = || {
-            let lists = self
-                .proxied
-                .iter()
-                .flat_map(|(key, proxied)| proxied.lists.iter().map(move |list| (key, proxied, list)));
+            let lists = self.proxied.iter().flat_map(|(key, proxied)| {
+                proxied.lists.iter().map(move |list| (key, proxied, list))
+            });
             lists.filter_map(|(key, proxied, list)| match &*list.rules {
-                Layer7Rules::Dns(names) => {
-                    Some((key, proxied.allows_all || names.iter().any(|one| one.matches(name))))
-                }
+                Layer7Rules::Dns(names) => Some((
+                    key,
+                    proxied.allows_all || names.iter().any(|one| one.matches(name)),
+                )),
                 _ => None,
             })
         };
         let is_wider = |(key, verdict): (&PolicyKey, &PolicyVerdict)| {
-            let is_for_servers =
-                |(dns, _): (&PolicyKey, _)| key.kind != PeerKind::Identity as u8 || key.peer == dns.peer;
+            let is_for_servers = |(dns, _): (&PolicyKey, _)| {
+                key.kind != PeerKind::Identity as u8 || key.peer == dns.peer
+            };
             *verdict == PolicyVerdict::Allow && key.protocol == 0 && of_dns().any(is_for_servers)
         };
-        of_dns().next().map(|_| of_dns().any(|(_, is_allowed)| is_allowed) || self.rules.iter().any(is_wider))
+        of_dns()
+            .next()
+            .map(|_| of_dns().any(|(_, is_allowed)| is_allowed) || self.rules.iter().any(is_wider))
     }
 
     /// Returns the rules for the proxy; `None` if it gets no packets.
@@ -138,8 +165,13 @@ impl RuleSet {
         }
         let lists = self.lists();
         let positions = |key: &PolicyKey| -> Vec<usize> {
-            let own = self.proxied.get(key).into_iter().flat_map(|proxied| &proxied.lists);
-            own.filter_map(|list| lists.binary_search(&list).ok()).collect()
+            let own = self
+                .proxied
+                .get(key)
+                .into_iter()
+                .flat_map(|proxied| &proxied.lists);
+            own.filter_map(|list| lists.binary_search(&list).ok())
+                .collect()
         };
         let ports: BTreeSet<_> = self
             .proxied
@@ -155,31 +187,61 @@ impl RuleSet {
                 let rest = u16::MAX >> len;
                 ports.contains(&(key.protocol, (first & !rest, first | rest)))
             };
-            key.protocol == 0 || ports.range(within).next().is_some() || (0..key.port_prefix_len).any(around)
+            key.protocol == 0
+                || ports.range(within).next().is_some()
+                || (0..key.port_prefix_len).any(around)
         };
-        let entries =
-            self.verdicts().filter(is_needed).map(|(key, verdict)| (key_of(key), verdict, positions(key)));
+        let entries = self
+            .verdicts()
+            .filter(is_needed)
+            .map(|(key, verdict)| (key_of(key), verdict, positions(key)));
         let mut entries: Vec<_> = entries.collect();
         entries.sort_by_key(|(key, ..)| *key);
         let selectors = self.selectors.iter().map(|selector| {
             let number = number_of(selector);
-            let keys =
-                self.rules.range(PolicyKey { peer: number, ..PolicyKey::default() }..).map(|(key, _)| key);
+            let keys = self
+                .rules
+                .range(
+                    PolicyKey {
+                        peer: number,
+                        ..PolicyKey::default()
+                    }..,
+                )
+                .map(|(key, _)| key);
             let ports = keys.take_while(|key| key.peer == number).flat_map(|key| {
                 let requests = positions(key).into_iter().flat_map(usize::to_be_bytes);
-                [key.port[0], key.port[1], key.protocol, key.port_prefix_len, self.verdict_of(key)]
-                    .into_iter()
-                    .chain(requests)
+                [
+                    key.port[0],
+                    key.port[1],
+                    key.protocol,
+                    key.port_prefix_len,
+                    self.verdict_of(key),
+                ]
+                .into_iter()
+                .chain(requests)
             });
-            (selector.clone(), NameSelector { number, ports: hash(&ports.collect::<Vec<_>>()) })
+            (
+                selector.clone(),
+                NameSelector {
+                    number,
+                    ports: hash(&ports.collect::<Vec<_>>()),
+                },
+            )
         });
         Some(ProxyRuleSet {
             entries,
             needs_certificate: !self.authenticated.is_empty(),
             selectors: selectors.collect(),
             lists: lists.iter().copied().cloned().collect(),
-            ports: ports.iter().map(|(protocol, (first, last))| (*protocol, *first..=*last)).collect(),
-            blocks: self.blocks.iter().map(|(cidr, entry)| (*cidr, [entry.outside, entry.mesh])).collect(),
+            ports: ports
+                .iter()
+                .map(|(protocol, (first, last))| (*protocol, *first..=*last))
+                .collect(),
+            blocks: self
+                .blocks
+                .iter()
+                .map(|(cidr, entry)| (*cidr, [entry.outside, entry.mesh]))
+                .collect(),
             port_prefixes: self.port_prefixes,
             unused_forms: self.unused_forms.0,
         })
@@ -187,21 +249,38 @@ impl RuleSet {
 
     /// The values of the `POLICY` map.
     fn verdicts(&self) -> impl Iterator<Item = (&PolicyKey, u8)> {
-        let of_mtls = |key| if self.authenticated.contains(key) { PolicyEntry::AUTHENTICATION } else { 0 };
-        let others = self.authenticated.iter().filter(|key| !self.rules.contains_key(key));
-        let rules =
-            self.rules.iter().map(move |(key, verdict)| (key, self.with_proxy(key, *verdict) | of_mtls(key)));
+        let of_mtls = |key| {
+            if self.authenticated.contains(key) {
+                PolicyEntry::AUTHENTICATION
+            } else {
+                0
+            }
+        };
+        let others = self
+            .authenticated
+            .iter()
+            .filter(|key| !self.rules.contains_key(key));
+        let rules = self
+            .rules
+            .iter()
+            .map(move |(key, verdict)| (key, self.with_proxy(key, *verdict) | of_mtls(key)));
         rules.chain(others.map(|key| (key, PolicyEntry::AUTHENTICATION)))
     }
 
     fn verdict_of(&self, key: &PolicyKey) -> u8 {
-        self.get(key).map_or(0, |verdict| self.with_proxy(key, verdict))
+        self.get(key)
+            .map_or(0, |verdict| self.with_proxy(key, verdict))
     }
 
     fn with_proxy(&self, key: &PolicyKey, verdict: PolicyVerdict) -> u8 {
         match (verdict, self.proxied.get(key)) {
             (PolicyVerdict::Deny, _) | (_, None) => verdict as u8,
-            (_, Some(Proxied { allows_all: true, .. })) => PolicyEntry::PROXY | verdict as u8,
+            (
+                _,
+                Some(Proxied {
+                    allows_all: true, ..
+                }),
+            ) => PolicyEntry::PROXY | verdict as u8,
             (_, Some(_)) => PolicyEntry::PROXY,
         }
     }
@@ -239,7 +318,8 @@ impl RuleSet {
 
     /// Makes the set ready for the maps. Returns `None` if its CIDRs need more than `limit` rules.
     pub(super) fn number_cidrs(&mut self, limit: usize) -> Option<()> {
-        let NumberedRules { blocks, rules } = std::mem::take(&mut self.by_address).numbered(limit)?;
+        let NumberedRules { blocks, rules } =
+            std::mem::take(&mut self.by_address).numbered(limit)?;
         if !rules.is_empty() {
             self.blocks = blocks;
         }
@@ -265,15 +345,38 @@ impl RuleSet {
 
     fn hash(&self) -> u32 {
         let bytes = self.verdicts().flat_map(|(key, verdict)| {
-            let PolicyKey { set: _, peer, port, protocol, kind, port_prefix_len, reserved: _ } = *key;
+            let PolicyKey {
+                set: _,
+                peer,
+                port,
+                protocol,
+                kind,
+                port_prefix_len,
+                reserved: _,
+            } = *key;
             let [a, b, c, d] = peer.to_be_bytes();
-            [a, b, c, d, port[0], port[1], protocol, kind, port_prefix_len, verdict]
+            [
+                a,
+                b,
+                c,
+                d,
+                port[0],
+                port[1],
+                protocol,
+                kind,
+                port_prefix_len,
+                verdict,
+            ]
         });
         let mut bytes: Vec<u8> = bytes.collect();
         for (cidr, entry) in &self.blocks {
             let key = cidr_key(*cidr);
             bytes.extend(key.address.0);
-            bytes.extend([key.prefix_len, entry.outside, entry.mesh].into_iter().flat_map(u32::to_be_bytes));
+            bytes.extend(
+                [key.prefix_len, entry.outside, entry.mesh]
+                    .into_iter()
+                    .flat_map(u32::to_be_bytes),
+            );
         }
         for list in self.lists() {
             bytes.extend(format!("{list:?}").bytes());
@@ -294,11 +397,22 @@ impl RuleSets {
         self.assign_by(rule_sets, RuleSet::hash);
     }
 
-    fn assign_by(&mut self, rule_sets: impl Iterator<Item = RuleSet>, hash: impl Fn(&RuleSet) -> u32) {
+    fn assign_by(
+        &mut self,
+        rule_sets: impl Iterator<Item = RuleSet>,
+        hash: impl Fn(&RuleSet) -> u32,
+    ) {
         let before = std::mem::take(&mut self.ids);
-        let mut taken: BTreeSet<_> = before.values().copied().chain([PolicySet::DENY_ALL]).collect();
+        let mut taken: BTreeSet<_> = before
+            .values()
+            .copied()
+            .chain([PolicySet::DENY_ALL])
+            .collect();
         // Sorted, so that IDs do not depend on the order of endpoints if hashes collide.
-        for rule_set in rule_sets.filter(|rule_set| rule_set.len() > 0).collect::<BTreeSet<_>>() {
+        for rule_set in rule_sets
+            .filter(|rule_set| rule_set.len() > 0)
+            .collect::<BTreeSet<_>>()
+        {
             let number = before.get(&rule_set).copied().unwrap_or_else(|| {
                 let mut number = PolicySet(hash(&rule_set).max(1));
                 while taken.contains(&number) {
@@ -316,29 +430,43 @@ impl RuleSets {
         if rule_set.len() == 0 {
             return PolicySet::DENY_ALL;
         }
-        *self.ids.get(rule_set).expect("`assign` was called with all rule sets")
+        *self
+            .ids
+            .get(rule_set)
+            .expect("`assign` was called with all rule sets")
     }
 
     /// Returns the rules of the sets that need the proxy.
     pub(super) fn for_proxy(&self) -> BTreeMap<u32, ProxyRuleSet> {
-        self.ids.iter().filter_map(|(rule_set, set)| Some((set.0, rule_set.for_proxy()?))).collect()
+        self.ids
+            .iter()
+            .filter_map(|(rule_set, set)| Some((set.0, rule_set.for_proxy()?)))
+            .collect()
     }
 
     /// Finds a rule set in use.
     pub(super) fn find(&self, set: PolicySet) -> Option<&RuleSet> {
-        self.ids.iter().find_map(|(rule_set, id)| (*id == set).then_some(rule_set))
+        self.ids
+            .iter()
+            .find_map(|(rule_set, id)| (*id == set).then_some(rule_set))
     }
 
     /// Returns the rules of all sets in use.
     pub(super) fn entries(&self) -> RuleMaps {
         let entries = self.ids.iter().flat_map(|(rule_set, set)| {
             rule_set.verdicts().map(|(key, verdict)| {
-                let entry = PolicyEntry { verdict, reserved: [0; 3] };
+                let entry = PolicyEntry {
+                    verdict,
+                    reserved: [0; 3],
+                };
                 (PolicyKey { set: *set, ..*key }, entry)
             })
         });
         let blocks = self.ids.iter().flat_map(|(rule_set, set)| {
-            rule_set.blocks.iter().map(|(cidr, entry)| (BlockKey::new(*set, cidr_key(*cidr)), *entry))
+            rule_set
+                .blocks
+                .iter()
+                .map(|(cidr, entry)| (BlockKey::new(*set, cidr_key(*cidr)), *entry))
         });
         (entries.collect(), blocks.collect())
     }
@@ -353,12 +481,20 @@ pub(super) fn without_room<'a>(
     size: impl Fn(&RuleSet) -> usize,
     limit: usize,
 ) -> BTreeSet<&'a RuleSet> {
-    if rule_sets.iter().map(|(_, rule_set)| size(rule_set)).sum::<usize>() <= limit {
+    if rule_sets
+        .iter()
+        .map(|(_, rule_set)| size(rule_set))
+        .sum::<usize>()
+        <= limit
+    {
         return BTreeSet::new();
     }
     let mut by_namespace = BTreeMap::<_, BTreeSet<_>>::new();
     for (namespace, rule_set) in rule_sets {
-        by_namespace.entry(*namespace).or_default().insert((size(rule_set), *rule_set));
+        by_namespace
+            .entry(*namespace)
+            .or_default()
+            .insert((size(rule_set), *rule_set));
     }
     let mut by_need: Vec<_> = by_namespace.into_values().collect();
     by_need.sort_by_cached_key(|rule_sets| rule_sets.iter().map(|(size, _)| size).sum::<usize>());
@@ -378,8 +514,8 @@ pub(crate) fn hash(bytes: &[u8]) -> u32 {
     let long = bytes.iter().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
         (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)
     });
-    let [high, low] =
-        [long >> 32, long & u64::from(u32::MAX)].map(|half| u32::try_from(half).expect("a half has 32 bits"));
+    let [high, low] = [long >> 32, long & u64::from(u32::MAX)]
+        .map(|half| u32::try_from(half).expect("a half has 32 bits"));
     high ^ low
 }
 
@@ -389,7 +525,13 @@ mod tests {
 
     fn rule_set(peer: u32) -> RuleSet {
         let mut rule_set = RuleSet::default();
-        rule_set.add(PolicyKey { peer, ..PolicyKey::default() }, PolicyVerdict::Allow);
+        rule_set.add(
+            PolicyKey {
+                peer,
+                ..PolicyKey::default()
+            },
+            PolicyVerdict::Allow,
+        );
         rule_set
     }
 
@@ -399,7 +541,9 @@ mod tests {
             let mut sets = RuleSets::default();
             sets.assign_by([rule_set(5)].into_iter(), |_| same);
             let first = sets.get(&rule_set(5));
-            sets.assign_by([rule_set(9), rule_set(5), rule_set(1)].into_iter(), |_| same);
+            sets.assign_by([rule_set(9), rule_set(5), rule_set(1)].into_iter(), |_| {
+                same
+            });
             assert_eq!(sets.get(&rule_set(5)), first);
             let numbers = [1, 5, 9].map(|peer| sets.get(&rule_set(peer)));
             assert_eq!(numbers.iter().collect::<BTreeSet<_>>().len(), 3);
@@ -420,9 +564,10 @@ mod tests {
     #[test]
     fn deny_takes_precedence_over_allow() {
         let key = PolicyKey::default();
-        for verdicts in
-            [[PolicyVerdict::Allow, PolicyVerdict::Deny], [PolicyVerdict::Deny, PolicyVerdict::Allow]]
-        {
+        for verdicts in [
+            [PolicyVerdict::Allow, PolicyVerdict::Deny],
+            [PolicyVerdict::Deny, PolicyVerdict::Allow],
+        ] {
             let mut rule_set = RuleSet::default();
             for verdict in verdicts {
                 rule_set.add(key, verdict);

@@ -7,14 +7,26 @@ use landbridge_kvstore_schema::{
 };
 
 /// Whether the selector matches a pod. `labels` are those of its identity, and `others` those that identities leave out.
-pub(super) fn selects_pod(selector: &Selector, labels: &Labels, others: &BTreeMap<String, String>) -> bool {
-    selector.expressions.iter().all(|expression| expression.holds_for_pod(labels, others))
+pub(super) fn selects_pod(
+    selector: &Selector,
+    labels: &Labels,
+    others: &BTreeMap<String, String>,
+) -> bool {
+    selector
+        .expressions
+        .iter()
+        .all(|expression| expression.holds_for_pod(labels, others))
 }
 
 /// Whether the selector may match a pod of which only the cluster is known.
 pub(super) fn may_select_in(selector: &Selector, cluster: &ClusterName) -> bool {
-    let labels: Labels = Label::new("k8s", CLUSTER_LABEL, cluster.as_str()).into_iter().collect();
-    let mut on_cluster = selector.expressions.iter().filter(|expression| expression.key.key == CLUSTER_LABEL);
+    let labels: Labels = Label::new("k8s", CLUSTER_LABEL, cluster.as_str())
+        .into_iter()
+        .collect();
+    let mut on_cluster = selector
+        .expressions
+        .iter()
+        .filter(|expression| expression.key.key == CLUSTER_LABEL);
     on_cluster.all(|expression| expression.holds(&labels))
 }
 

@@ -17,8 +17,13 @@ impl SelectorCache {
         context: &PolicyContext<'_>,
     ) -> &BTreeSet<NumericIdentity> {
         self.0.entry(selector.clone()).or_insert_with(|| {
-            let identities = context.all_records().flat_map(|(_, records)| records.identities());
-            identities.filter(|(_, labels)| selector.selects(labels)).map(|(identity, _)| *identity).collect()
+            let identities = context
+                .all_records()
+                .flat_map(|(_, records)| records.identities());
+            identities
+                .filter(|(_, labels)| selector.selects(labels))
+                .map(|(identity, _)| *identity)
+                .collect()
         })
     }
 
@@ -28,7 +33,11 @@ impl SelectorCache {
         let mut has_changed = false;
         for (selector, selected) in &mut self.0 {
             let is_selected = labels.is_some_and(|labels| selector.selects(labels));
-            has_changed |= if is_selected { selected.insert(identity) } else { selected.remove(&identity) };
+            has_changed |= if is_selected {
+                selected.insert(identity)
+            } else {
+                selected.remove(&identity)
+            };
         }
         has_changed
     }

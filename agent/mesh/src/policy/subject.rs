@@ -34,7 +34,16 @@ pub(super) fn of_unreadable(name: &NamespacedName, key: &str, value: &[u8]) -> S
         Some((namespace, _)) => namespace,
         None => name.namespace.as_str(),
     };
-    let key = LabelKey { source: Some("k8s".to_owned()), key: NAMESPACE_LABEL.to_owned() };
+    let key = LabelKey {
+        source: Some("k8s".to_owned()),
+        key: NAMESPACE_LABEL.to_owned(),
+    };
     let values = vec![namespace.to_owned()];
-    Selector { expressions: vec![LabelExpression { key, operator: LabelOperator::In, values }] }
+    Selector {
+        expressions: vec![LabelExpression {
+            key,
+            operator: LabelOperator::In,
+            values,
+        }],
+    }
 }

@@ -34,7 +34,13 @@ impl From<ClusterService> for RemoteService {
         let mut groups: BTreeMap<BackendSettings, Vec<IpAddr>> = BTreeMap::new();
         for (address, Backend { ports, zone, .. }) in service.backends {
             let for_zones = zone.unwrap_or_default().for_zones.into();
-            groups.entry(BackendSettings { ports: list(ports), for_zones }).or_default().push(address);
+            groups
+                .entry(BackendSettings {
+                    ports: list(ports),
+                    for_zones,
+                })
+                .or_default()
+                .push(address);
         }
         let frontend = service.frontends.into_iter().next();
         Self {
@@ -57,11 +63,16 @@ fn list(ports: Ports) -> PortList {
 impl RemoteService {
     pub(crate) fn backends(&self) -> impl Iterator<Item = (&IpAddr, &BackendSettings)> {
         let groups = self.groups.iter();
-        groups.flat_map(|(settings, addresses)| addresses.iter().map(move |address| (address, settings)))
+        groups.flat_map(|(settings, addresses)| {
+            addresses.iter().map(move |address| (address, settings))
+        })
     }
 
     pub(crate) fn backend_count(&self) -> usize {
-        self.groups.iter().map(|(_, addresses)| addresses.len()).sum()
+        self.groups
+            .iter()
+            .map(|(_, addresses)| addresses.len())
+            .sum()
     }
 
     /// Returns the names of the ports in `there` that send connections to a port of this service.
@@ -74,9 +85,14 @@ impl RemoteService {
         there: &'a [LocalPort],
     ) -> impl Iterator<Item = &'a str> + use<'a> {
         let name = self.port_name(name, there);
-        let is_loose = self.frontend.as_deref().is_none_or(|(_, ports)| ports.len() == 1 && there.len() == 1);
+        let is_loose = self
+            .frontend
+            .as_deref()
+            .is_none_or(|(_, ports)| ports.len() == 1 && there.len() == 1);
         let names = there.iter().map(|port| port.name.as_str());
-        names.filter(move |other| *other == name || is_loose && (other.is_empty() || name.is_empty()))
+        names.filter(move |other| {
+            *other == name || is_loose && (other.is_empty() || name.is_empty())
+        })
     }
 
     /// Returns the name that a port of this service has in another cluster.
@@ -84,13 +100,22 @@ impl RemoteService {
     /// That is its own name. If the other cluster has no port with this name, it is the name of the port with the same number
     /// there.
     fn port_name<'a>(&self, name: &'a str, there: &'a [LocalPort]) -> &'a str {
-        let Some((_, ports)) = self.frontend.as_deref() else { return name };
-        let find = |name: &str| ports.iter().find(|(own, _)| own == name).map(|(_, port)| *port);
-        let Some(port) = find(name).filter(|_| !there.iter().any(|other| other.name == name)) else {
+        let Some((_, ports)) = self.frontend.as_deref() else {
+            return name;
+        };
+        let find = |name: &str| {
+            ports
+                .iter()
+                .find(|(own, _)| own == name)
+                .map(|(_, port)| *port)
+        };
+        let Some(port) = find(name).filter(|_| !there.iter().any(|other| other.name == name))
+        else {
             return name;
         };
         let is_same = |other: &&LocalPort| {
-            (other.protocol, other.port) == (port.protocol, port.port) && find(&other.name).is_none()
+            (other.protocol, other.port) == (port.protocol, port.port)
+                && find(&other.name).is_none()
         };
         there.iter().find(is_same).map_or(name, |other| &other.name)
     }
@@ -99,7 +124,10 @@ impl RemoteService {
         let backend = |BackendSettings { ports, for_zones }: &BackendSettings| Backend {
             ports: ports.iter().cloned().collect(),
             hostname: None,
-            zone: (!for_zones.is_empty()).then(|| Zone { for_zones: for_zones.to_vec(), ..Zone::default() }),
+            zone: (!for_zones.is_empty()).then(|| Zone {
+                for_zones: for_zones.to_vec(),
+                ..Zone::default()
+            }),
         };
         let frontends = self.frontend.as_deref().into_iter();
         ClusterService {
@@ -107,7 +135,10 @@ impl RemoteService {
             frontends: frontends
                 .map(|(address, ports)| (*address, ports.iter().cloned().collect()))
                 .collect(),
-            backends: self.backends().map(|(address, settings)| (*address, backend(settings))).collect(),
+            backends: self
+                .backends()
+                .map(|(address, settings)| (*address, backend(settings)))
+                .collect(),
             labels: BTreeMap::new(),
             selector: BTreeMap::new(),
             not_ready: self.not_ready,

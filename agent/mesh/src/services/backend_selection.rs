@@ -111,7 +111,11 @@ enum State {
 }
 
 impl Condition {
-    const HEALTHY: Self = Self { is_unreachable: false, state: State::Ready, is_degraded: false };
+    const HEALTHY: Self = Self {
+        is_unreachable: false,
+        state: State::Ready,
+        is_degraded: false,
+    };
 }
 
 impl Candidate<'_> {
@@ -122,12 +126,19 @@ impl Candidate<'_> {
 
     const fn condition(&self) -> Condition {
         let state = match self {
-            Self { is_draining: true, .. } => State::Draining,
+            Self {
+                is_draining: true, ..
+            } => State::Draining,
             Self { share: 0, .. } => State::OutOfService,
             _ => State::Ready,
         };
-        let is_unreachable = self.is_unreachable || matches!(self.path_fault, Some(PathFault::Unproven));
-        Condition { is_unreachable, state, is_degraded: self.path_fault.is_some() }
+        let is_unreachable =
+            self.is_unreachable || matches!(self.path_fault, Some(PathFault::Unproven));
+        Condition {
+            is_unreachable,
+            state,
+            is_degraded: self.path_fault.is_some(),
+        }
     }
 }
 
@@ -140,7 +151,12 @@ impl Candidates<'_> {
     /// Reduces the shares of backends that have just become healthy.
     pub(crate) fn start_slowly(&mut self, shares: &BTreeMap<IpAddr, u32>) {
         for backend in &mut self.backends {
-            let Some(share) = shares.get(&backend.address).filter(|_| backend.is_healthy()) else { continue };
+            let Some(share) = shares
+                .get(&backend.address)
+                .filter(|_| backend.is_healthy())
+            else {
+                continue;
+            };
             let reduced = backend.share * share / Ramp::ALL;
             backend.share = reduced.max(backend.share.min(1));
             if let Some(cluster) = self.clusters.get_mut(&backend.cluster) {
@@ -152,7 +168,9 @@ impl Candidates<'_> {
     /// Adds the backends to the health of their clusters.
     pub(crate) fn count(&mut self) {
         for backend in self.backends.iter().filter(|backend| !backend.is_draining) {
-            let Some(cluster) = self.clusters.get_mut(&backend.cluster) else { continue };
+            let Some(cluster) = self.clusters.get_mut(&backend.cluster) else {
+                continue;
+            };
             let is_healthy = backend.is_healthy();
             let share = if is_healthy { backend.share } else { 0 };
             cluster.health[family(backend.address.is_ipv4())].add(Health {
@@ -170,7 +188,10 @@ impl Candidates<'_> {
     /// A peer can claim any number of unhealthy backends. So that it cannot move connections away from the other clusters of
     /// its level, this number counts only up to that of the level's healthy backends.
     fn health(&self, level: usize, is_ipv4: bool) -> Health {
-        let members = self.clusters.values().filter(|cluster| cluster.level == level);
+        let members = self
+            .clusters
+            .values()
+            .filter(|cluster| cluster.level == level);
         let members = members.map(|cluster| (cluster.is_peer, cluster.health[family(is_ipv4)]));
         let healthy: u64 = members.clone().map(|(_, health)| health.healthy).sum();
         let mut sum = Health::default();
@@ -193,19 +214,50 @@ impl Candidates<'_> {
         let conditions = self.by_condition(frontend);
         let backends = self.best(service, frontend, &conditions);
         if frontend.key.protocol != TCP {
-            return self.dsr.mark(&frontend.key, ServiceSpec { settings, backends, standby: Vec::new() });
+            return self.dsr.mark(
+                &frontend.key,
+                ServiceSpec {
+                    settings,
+                    backends,
+                    standby: Vec::new(),
+                },
+            );
         }
-        let PassiveHealth { connect_tries, eject_after, .. } = service.balance.failover.passive_health;
+        let PassiveHealth {
+            connect_tries,
+            eject_after,
+            ..
+        } = service.balance.failover.passive_health;
         let tries = connect_tries.clamp(1, PassiveHealth::MAX_TRIES);
-        let shifts =
-            backends.iter().filter_map(|backend| Some(self.clusters.get(&backend.cluster)?.timeout_shift));
+        let shifts = backends
+            .iter()
+            .filter_map(|backend| Some(self.clusters.get(&backend.cluster)?.timeout_shift));
         // A single lost packet must not end a session so easily.
-        let timeout_shift = shifts.min().filter(|_| settings.affinity_seconds == 0).unwrap_or_default();
-        let standby =
-            if tries > 1 || eject_after > 0 { self.standby(&conditions, &backends) } else { Vec::new() };
-        let is_per_request = !settings.is_restricted && frontend.request_balancing(service).is_some();
-        let settings = ServiceSettings { tries, timeout_shift, is_per_request, ..settings };
-        self.dsr.mark(&frontend.key, ServiceSpec { settings, backends, standby })
+        let timeout_shift = shifts
+            .min()
+            .filter(|_| settings.affinity_seconds == 0)
+            .unwrap_or_default();
+        let standby = if tries > 1 || eject_after > 0 {
+            self.standby(&conditions, &backends)
+        } else {
+            Vec::new()
+        };
+        let is_per_request =
+            !settings.is_restricted && frontend.request_balancing(service).is_some();
+        let settings = ServiceSettings {
+            tries,
+            timeout_shift,
+            is_per_request,
+            ..settings
+        };
+        self.dsr.mark(
+            &frontend.key,
+            ServiceSpec {
+                settings,
+                backends,
+                standby,
+            },
+        )
     }
 
     /// Returns some ready backends that are not `in_use`: the best ones of each cluster in turn.
@@ -217,29 +269,45 @@ impl Candidates<'_> {
         for level in usable.flat_map(|(_, levels)| levels.values()) {
             let mut clusters: BTreeMap<u16, Vec<Destination>> = BTreeMap::new();
             for (to, candidate) in level {
-                if in_use.binary_search_by_key(to, |backend| (backend.address, backend.port)).is_err() {
+                if in_use
+                    .binary_search_by_key(to, |backend| (backend.address, backend.port))
+                    .is_err()
+                {
                     clusters.entry(candidate.cluster).or_default().push(*to);
                 }
             }
             for (cluster, mut all) in clusters {
                 let first = self.seed % all.len();
                 all.rotate_left(first);
-                let backends =
-                    all.into_iter().map(|(address, port)| Backend::standby(address, port, cluster));
+                let backends = all
+                    .into_iter()
+                    .map(|(address, port)| Backend::standby(address, port, cluster));
                 found.extend(backends.take(Backend::MAX_STANDBY).enumerate());
             }
         }
         found.sort_by_key(|(turn, _)| *turn);
-        let mut standby: Vec<_> =
-            found.into_iter().take(Backend::MAX_STANDBY).map(|(_, backend)| backend).collect();
+        let mut standby: Vec<_> = found
+            .into_iter()
+            .take(Backend::MAX_STANDBY)
+            .map(|(_, backend)| backend)
+            .collect();
         standby.sort_unstable();
         standby
     }
 
     /// Returns the candidates that have the port of a frontend.
     fn by_condition(&self, frontend: &Frontend<'_>) -> Conditions<'_> {
-        let Frontend { key: ServiceKey { address, protocol, port: called, .. }, port, backends: scope } =
-            frontend;
+        let Frontend {
+            key:
+                ServiceKey {
+                    address,
+                    protocol,
+                    port: called,
+                    ..
+                },
+            port,
+            backends: scope,
+        } = frontend;
         let is_ipv4 = address.is_ipv4();
         let is_in_scope = |candidate: &&Candidate<'_>| match scope {
             BackendScope::All => true,
@@ -247,12 +315,22 @@ impl Candidates<'_> {
         };
         let mut conditions = Conditions::new();
         let is_forced = self.backends.iter().any(|candidate| candidate.is_removed);
-        let candidates =
-            self.backends.iter().filter(is_in_scope).filter(|candidate| !is_forced || candidate.share > 0);
+        let candidates = self
+            .backends
+            .iter()
+            .filter(is_in_scope)
+            .filter(|candidate| !is_forced || candidate.share > 0);
         for candidate in candidates.filter(|candidate| candidate.address.is_ipv4() == is_ipv4) {
             let condition = candidate.condition();
-            let level = self.clusters.get(&candidate.cluster).map_or(0, |cluster| cluster.level);
-            let level = if condition.state == State::Ready { level } else { 0 };
+            let level = self
+                .clusters
+                .get(&candidate.cluster)
+                .map_or(0, |cluster| cluster.level);
+            let level = if condition.state == State::Ready {
+                level
+            } else {
+                0
+            };
             for (name, backend_protocol, number) in &candidate.ports {
                 let to = (Address::from(candidate.address), number.get().to_be_bytes());
                 if port.name == *name
@@ -261,7 +339,11 @@ impl Candidates<'_> {
                 {
                     let levels = conditions.entry(condition).or_default();
                     // A port with several names is one backend (cilium#45109).
-                    levels.entry(level).or_default().entry(to).or_insert(candidate);
+                    levels
+                        .entry(level)
+                        .or_default()
+                        .entry(to)
+                        .or_insert(candidate);
                 }
             }
         }
@@ -275,23 +357,39 @@ impl Candidates<'_> {
         frontend: &Frontend<'_>,
         conditions: &Conditions<'_>,
     ) -> Vec<Backend> {
-        let Some((condition, levels)) = conditions.first_key_value() else { return Vec::new() };
+        let Some((condition, levels)) = conditions.first_key_value() else {
+            return Vec::new();
+        };
         let (scope, is_ipv4) = (&frontend.backends, frontend.key.address.is_ipv4());
         let is_healthy = *condition == Condition::HEALTHY;
-        let min_healthy = if is_healthy { service.balance.failover.min_healthy_percent } else { 0 };
+        let min_healthy = if is_healthy {
+            service.balance.failover.min_healthy_percent
+        } else {
+            0
+        };
         let mut groups = Vec::new();
         let mut kept = Vec::new();
         for (level, backends) in levels {
-            let largest = backends.values().map(|backend| backend.share).max().unwrap_or_default();
-            let capacity =
-                if is_healthy { self.health(*level, is_ipv4).capacity(min_healthy) } else { largest };
+            let largest = backends
+                .values()
+                .map(|backend| backend.share)
+                .max()
+                .unwrap_or_default();
+            let capacity = if is_healthy {
+                self.health(*level, is_ipv4).capacity(min_healthy)
+            } else {
+                largest
+            };
             if is_healthy {
                 kept.extend(backends.iter().map(|(to, backend)| (*to, backend.cluster)));
             }
             groups.extend(self.by_distance(backends, *scope, capacity.min(largest), min_healthy));
         }
         let capacities: Vec<u32> = groups.iter().map(|group| group.load).collect();
-        groups.iter_mut().zip(loads(&capacities)).for_each(|(group, load)| group.load = load);
+        groups
+            .iter_mut()
+            .zip(loads(&capacities))
+            .for_each(|(group, load)| group.load = load);
         groups.retain(|group| group.load > 0);
         let mut backends = with_weights(&groups);
         if service.balance.session_affinity_seconds > 0 && service.global {
@@ -319,15 +417,32 @@ impl Candidates<'_> {
                 weight: weight(backend),
                 share: backend.share,
             };
-            let backends = backends.into_iter().map(|(to, backend)| (to, share(backend)));
-            Group { load, backends: backends.collect() }
+            let backends = backends
+                .into_iter()
+                .map(|(to, backend)| (to, share(backend)));
+            Group {
+                load,
+                backends: backends.collect(),
+            }
         };
-        let mut near: Vec<_> = backends.iter().map(|(to, backend)| (*to, *backend)).collect();
+        let mut near: Vec<_> = backends
+            .iter()
+            .map(|(to, backend)| (*to, *backend))
+            .collect();
         let use_hints = scope == BackendScope::All
-            && near.iter().all(|(_, backend)| weight(backend).is_none() && !backend.is_draining);
-        let far =
-            if use_hints { retain_nearest(&mut near, |(_, backend)| backend.nearness) } else { Vec::new() };
-        let largest = near.iter().map(|(_, backend)| backend.share).max().unwrap_or_default();
+            && near
+                .iter()
+                .all(|(_, backend)| weight(backend).is_none() && !backend.is_draining);
+        let far = if use_hints {
+            retain_nearest(&mut near, |(_, backend)| backend.nearness)
+        } else {
+            Vec::new()
+        };
+        let largest = near
+            .iter()
+            .map(|(_, backend)| backend.share)
+            .max()
+            .unwrap_or_default();
         let of_near = capacity.min(largest);
         let far = (!far.is_empty()).then(|| group(capacity - of_near, far));
         std::iter::once(group(of_near, near)).chain(far).collect()
@@ -335,12 +450,22 @@ impl Candidates<'_> {
 
     /// Adds the backends that get no new clients, except those of clusters whose weight is 0.
     fn keep_clients(&self, backends: &mut Vec<Backend>, healthy: Vec<(Destination, u16)>) {
-        let has_weight =
-            |cluster: &u16| self.clusters.get(cluster).is_some_and(|cluster| cluster.weight != Some(0));
-        let used: BTreeSet<_> = backends.iter().map(|backend| (backend.address, backend.port)).collect();
-        let others = healthy.into_iter().filter(|(to, cluster)| !used.contains(to) && has_weight(cluster));
-        let others = others
-            .map(|((address, port), cluster)| Backend { weight: 0, ..Backend::new(address, port, cluster) });
+        let has_weight = |cluster: &u16| {
+            self.clusters
+                .get(cluster)
+                .is_some_and(|cluster| cluster.weight != Some(0))
+        };
+        let used: BTreeSet<_> = backends
+            .iter()
+            .map(|backend| (backend.address, backend.port))
+            .collect();
+        let others = healthy
+            .into_iter()
+            .filter(|(to, cluster)| !used.contains(to) && has_weight(cluster));
+        let others = others.map(|((address, port), cluster)| Backend {
+            weight: 0,
+            ..Backend::new(address, port, cluster)
+        });
         backends.extend(others);
         backends.sort_unstable();
     }
@@ -354,28 +479,49 @@ impl Candidates<'_> {
         backends: &[Backend],
     ) -> Option<FailoverReport> {
         let has_backends = |cluster: &&Member<'_>| cluster.health[family(is_ipv4)].known > 0;
-        let level = self.clusters.values().filter(has_backends).map(|cluster| cluster.level).min()?;
+        let level = self
+            .clusters
+            .values()
+            .filter(has_backends)
+            .map(|cluster| cluster.level)
+            .min()?;
         let mut weights: BTreeMap<u16, u64> = BTreeMap::new();
         for backend in backends {
             *weights.entry(backend.cluster).or_default() += u64::from(backend.weight);
         }
         let sum: u64 = weights.values().sum();
-        let is_preferred = |id: &u16| self.clusters.get(id).is_some_and(|cluster| cluster.level == level);
-        let stays = weights.iter().all(|(id, weight)| *weight == 0 || is_preferred(id));
+        let is_preferred = |id: &u16| {
+            self.clusters
+                .get(id)
+                .is_some_and(|cluster| cluster.level == level)
+        };
+        let stays = weights
+            .iter()
+            .all(|(id, weight)| *weight == 0 || is_preferred(id));
         let bad_paths = self.bad_paths(level, is_ipv4);
         if sum == 0 || stays && bad_paths.is_none() {
             return None;
         }
-        let share =
-            |weight: u64| u32::try_from((weight * u64::from(Ramp::ALL) + sum / 2) / sum).unwrap_or(Ramp::ALL);
+        let share = |weight: u64| {
+            u32::try_from((weight * u64::from(Ramp::ALL) + sum / 2) / sum).unwrap_or(Ramp::ALL)
+        };
         let shares = weights.iter().filter(|(_, weight)| **weight > 0);
-        let shares =
-            shares.filter_map(|(id, weight)| Some((self.clusters.get(id)?.name.clone(), share(*weight))));
-        let preferred = self.clusters.values().filter(has_backends).filter(|cluster| cluster.level == level);
+        let shares = shares
+            .filter_map(|(id, weight)| Some((self.clusters.get(id)?.name.clone(), share(*weight))));
+        let preferred = self
+            .clusters
+            .values()
+            .filter(has_backends)
+            .filter(|cluster| cluster.level == level);
         let names: Vec<&str> = preferred.map(|cluster| cluster.name.as_str()).collect();
         let min_healthy = service.balance.failover.min_healthy_percent;
-        let reason = self.health(level, is_ipv4).reason(&names.join(", "), min_healthy);
-        Some(FailoverReport { shares: shares.collect(), reason: bad_paths.unwrap_or(reason) })
+        let reason = self
+            .health(level, is_ipv4)
+            .reason(&names.join(", "), min_healthy);
+        Some(FailoverReport {
+            shares: shares.collect(),
+            reason: bad_paths.unwrap_or(reason),
+        })
     }
 
     /// Describes the ready backends of a level that are behind a bad path, such as "2 backends in b are unreachable".
@@ -393,16 +539,21 @@ impl Candidates<'_> {
                 Some(PathFault::Slow) => "behind a slow path",
                 Some(PathFault::Unproven) | None => continue,
             };
-            if let Some(cluster) =
-                self.clusters.get(&backend.cluster).filter(|cluster| cluster.level == level)
+            if let Some(cluster) = self
+                .clusters
+                .get(&backend.cluster)
+                .filter(|cluster| cluster.level == level)
             {
                 *counts.entry((cluster.name, state)).or_default() += 1;
             }
         }
-        let clauses = counts.into_iter().take(MAX_CLAUSES).map(|((cluster, state), count)| match count {
-            1 => format!("1 backend in {cluster} is {state}"),
-            _ => format!("{count} backends in {cluster} are {state}"),
-        });
+        let clauses = counts
+            .into_iter()
+            .take(MAX_CLAUSES)
+            .map(|((cluster, state), count)| match count {
+                1 => format!("1 backend in {cluster} is {state}"),
+                _ => format!("{count} backends in {cluster} are {state}"),
+            });
         clauses.reduce(|all, clause| format!("{all}, {clause}"))
     }
 }

@@ -35,19 +35,26 @@ pub(crate) struct Group {
 ///
 /// The results are the smallest integers with the right proportions. They are rounded if these are too large.
 pub(crate) fn with_weights(groups: &[Group]) -> Vec<Backend> {
-    let weights: Vec<Vec<u64>> = groups.iter().map(|group| reduced(scaled(&group.backends))).collect();
+    let weights: Vec<Vec<u64>> = groups
+        .iter()
+        .map(|group| reduced(scaled(&group.backends)))
+        .collect();
     let sums = || weights.iter().map(|weights| weights.iter().sum::<u64>());
     let multiple = common_multiple(sums());
     let of_groups = groups.iter().zip(&weights).zip(sums());
     let weights = of_groups.flat_map(|((group, weights), sum)| {
-        weights.iter().map(move |weight| weight * u64::from(group.load) * multiple / sum)
+        weights
+            .iter()
+            .map(move |weight| weight * u64::from(group.load) * multiple / sum)
     });
     let backends = groups.iter().flat_map(|group| &group.backends);
     let backends =
-        backends.zip(reduced(weights.collect())).map(|(((address, port), backend), weight)| Backend {
-            weight: u16::try_from(weight).unwrap_or(u16::MAX),
-            ..Backend::new(*address, *port, backend.cluster)
-        });
+        backends
+            .zip(reduced(weights.collect()))
+            .map(|(((address, port), backend), weight)| Backend {
+                weight: u16::try_from(weight).unwrap_or(u16::MAX),
+                ..Backend::new(*address, *port, backend.cluster)
+            });
     let mut backends: Vec<Backend> = backends.collect();
     backends.sort_unstable();
     backends
@@ -61,9 +68,12 @@ fn scaled(backends: &BTreeMap<Destination, BackendShare>) -> Vec<u64> {
     }
     // Every weight can be divided by the number of backends.
     let multiple = common_multiple(counts.values().copied());
-    let has_weights = backends.values().any(|backend| backend.weight.is_some_and(|weight| weight > 0));
+    let has_weights = backends
+        .values()
+        .any(|backend| backend.weight.is_some_and(|weight| weight > 0));
     let scaled = |backend: &BackendShare| {
-        let weight = u64::from(backend.weight.unwrap_or_default()) * multiple / counts[&backend.cluster];
+        let weight =
+            u64::from(backend.weight.unwrap_or_default()) * multiple / counts[&backend.cluster];
         (if has_weights { weight } else { 1 }) * u64::from(backend.share)
     };
     backends.values().map(scaled).collect()
@@ -91,7 +101,9 @@ fn reduced(weights: Vec<u64>) -> Vec<u64> {
 /// Returns the smallest common multiple, or 2³² if it is larger.
 fn common_multiple(numbers: impl Iterator<Item = u64>) -> u64 {
     const MAX: u64 = 1 << 32;
-    numbers.fold(1, |all, number| (all / gcd(all, number)).saturating_mul(number).min(MAX))
+    numbers.fold(1, |all, number| {
+        (all / gcd(all, number)).saturating_mul(number).min(MAX)
+    })
 }
 
 fn gcd(mut a: u64, mut b: u64) -> u64 {
@@ -112,15 +124,30 @@ mod tests {
 
     /// Cluster ID and weight of each backend, for clusters with these numbers of backends and weights.
     fn weights(clusters: &[(u8, Option<u32>)]) -> Vec<(u16, u16)> {
-        let all = (1u8..).zip(clusters).flat_map(|(cluster, (count, weight))| {
-            (0..*count).map(move |number| {
-                let address = Address::from(Ipv4Addr::new(10, cluster, 0, number));
-                let cluster = u16::from(cluster);
-                ((address, [0, 80]), BackendShare { cluster, weight: *weight, share: Ramp::ALL })
-            })
-        });
-        let backends = with_weights(&[Group { load: Ramp::ALL, backends: all.collect() }]);
-        backends.into_iter().map(|backend| (backend.cluster, backend.weight)).collect()
+        let all = (1u8..)
+            .zip(clusters)
+            .flat_map(|(cluster, (count, weight))| {
+                (0..*count).map(move |number| {
+                    let address = Address::from(Ipv4Addr::new(10, cluster, 0, number));
+                    let cluster = u16::from(cluster);
+                    (
+                        (address, [0, 80]),
+                        BackendShare {
+                            cluster,
+                            weight: *weight,
+                            share: Ramp::ALL,
+                        },
+                    )
+                })
+            });
+        let backends = with_weights(&[Group {
+            load: Ramp::ALL,
+            backends: all.collect(),
+        }]);
+        backends
+            .into_iter()
+            .map(|backend| (backend.cluster, backend.weight))
+            .collect()
     }
 
     #[test]
@@ -128,9 +155,19 @@ mod tests {
         assert_eq!(weights(&[]), []);
         assert_eq!(weights(&[(2, None), (1, None)]), [(1, 1), (1, 1), (2, 1)]);
         assert_eq!(weights(&[(1, Some(90)), (1, Some(10))]), [(1, 9), (2, 1)]);
-        assert_eq!(weights(&[(3, Some(90)), (1, Some(10))]), [(1, 3), (1, 3), (1, 3), (2, 1)]);
-        assert_eq!(weights(&[(2, Some(50)), (1, Some(50))]), [(1, 1), (1, 1), (2, 2)]);
-        assert_eq!(weights(&[(1, Some(0)), (1, Some(0))]), [(1, 1), (2, 1)], "all weights are 0");
+        assert_eq!(
+            weights(&[(3, Some(90)), (1, Some(10))]),
+            [(1, 3), (1, 3), (1, 3), (2, 1)]
+        );
+        assert_eq!(
+            weights(&[(2, Some(50)), (1, Some(50))]),
+            [(1, 1), (1, 1), (2, 2)]
+        );
+        assert_eq!(
+            weights(&[(1, Some(0)), (1, Some(0))]),
+            [(1, 1), (2, 1)],
+            "all weights are 0"
+        );
     }
 
     proptest! {

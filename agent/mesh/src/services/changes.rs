@@ -6,7 +6,9 @@ use std::net::IpAddr;
 use landbridge_bpf_maps::{Address, ServiceKey};
 use landbridge_kvstore_schema::{ExternalAccess, FailoverReport, LocalService, NamespacedName};
 
-use super::{Services, failover, first_id, has_no_backends, next_id, room_of, settings_of, take_room};
+use super::{
+    Services, failover, first_id, has_no_backends, next_id, room_of, settings_of, take_room,
+};
 use crate::services::frontends::{self, frontends_of};
 use crate::services::reserved_ports::ReservedPorts;
 use crate::services::slow_start::SlowStart;
@@ -49,9 +51,17 @@ impl ServicesInMaps {
         ids: BTreeMap<NamespacedName, u32>,
         room: Option<MapLimits>,
     ) -> Self {
-        let external = || services.values().flat_map(|service| &service.external.addresses);
+        let external = || {
+            services
+                .values()
+                .flat_map(|service| &service.external.addresses)
+        };
         let mut declared = BTreeMap::new();
-        for address in services.values().flat_map(|service| &service.addresses).chain(external()) {
+        for address in services
+            .values()
+            .flat_map(|service| &service.addresses)
+            .chain(external())
+        {
             *declared.entry(address.to_canonical()).or_default() += 1;
         }
         let holders = frontends::holders(services, reserved).into_iter();
@@ -60,7 +70,9 @@ impl ServicesInMaps {
             ids,
             declared,
             external: external().copied().collect(),
-            holders: holders.map(|(address, name)| (address, name.clone())).collect(),
+            holders: holders
+                .map(|(address, name)| (address, name.clone()))
+                .collect(),
             room,
             ..Self::default()
         }
@@ -79,19 +91,34 @@ impl ServicesInMaps {
     /// Whether a backend has the external address of a service. It then takes ports from that service, see
     /// [`frontends::owners`].
     pub(crate) fn has_external_backend(&self, service: &LocalService) -> bool {
-        service.all_backends().any(|(address, _)| self.external.contains(address))
+        service
+            .all_backends()
+            .any(|(address, _)| self.external.contains(address))
     }
 
     /// Forgets a service. Returns `None` if another one may get its address or ID.
-    fn remove(&mut self, name: &NamespacedName, service: &LocalService, actual: &Frontends) -> Option<()> {
-        let id = self.ids.remove(name).filter(|id| !self.used_ids.contains(&next_id(*id)))?;
+    fn remove(
+        &mut self,
+        name: &NamespacedName,
+        service: &LocalService,
+        actual: &Frontends,
+    ) -> Option<()> {
+        let id = self
+            .ids
+            .remove(name)
+            .filter(|id| !self.used_ids.contains(&next_id(*id)))?;
         self.used_ids.remove(&id);
         for address in &service.addresses {
-            self.declared.remove(&address.to_canonical()).filter(|count| *count == 1)?;
+            self.declared
+                .remove(&address.to_canonical())
+                .filter(|count| *count == 1)?;
         }
         let room = self.room.as_mut()?;
         room.services += frontends_of(service).count();
-        for key in frontends_of(service).map(|frontend| frontend.key).collect::<BTreeSet<_>>() {
+        for key in frontends_of(service)
+            .map(|frontend| frontend.key)
+            .collect::<BTreeSet<_>>()
+        {
             give_back_room(actual.get(&key)?, room);
         }
         self.failovers.remove(name);
@@ -103,13 +130,24 @@ impl ServicesInMaps {
     fn add(&mut self, name: &NamespacedName, service: &LocalService) -> Option<Frontends> {
         let id = Some(first_id(name)).filter(|id| self.used_ids.insert(*id))?;
         self.ids.insert(name.clone(), id);
-        if service.addresses.iter().any(|address| self.declared.insert(address.to_canonical(), 1).is_some()) {
+        if service
+            .addresses
+            .iter()
+            .any(|address| self.declared.insert(address.to_canonical(), 1).is_some())
+        {
             return None;
         }
         let room = self.room.as_mut()?;
         room.services = room.services.checked_sub(frontends_of(service).count())?;
-        let empty = ServiceSpec { settings: settings_of(service, id), ..ServiceSpec::default() };
-        Some(frontends_of(service).map(|frontend| (frontend.key, empty.clone())).collect())
+        let empty = ServiceSpec {
+            settings: settings_of(service, id),
+            ..ServiceSpec::default()
+        };
+        Some(
+            frontends_of(service)
+                .map(|frontend| (frontend.key, empty.clone()))
+                .collect(),
+        )
     }
 }
 
@@ -131,7 +169,9 @@ impl Services<'_> {
         for (name, before) in redefined {
             let Some(before) = before else { continue };
             in_maps.remove(name, self.with_cluster_ips_only(before)?, actual)?;
-            found.removed.extend(frontends_of(before).map(|frontend| frontend.key));
+            found
+                .removed
+                .extend(frontends_of(before).map(|frontend| frontend.key));
         }
         for (name, service) in changed {
             let added = if redefined.contains_key(name) {
@@ -149,7 +189,10 @@ impl Services<'_> {
     fn with_cluster_ips_only<'s>(&self, service: &'s LocalService) -> Option<&'s LocalService> {
         let has_others = service.external != ExternalAccess::default()
             || service.ports.iter().any(|port| port.node_port.is_some())
-            || service.addresses.iter().any(|address| self.reserved.is_node(address.to_canonical()));
+            || service
+                .addresses
+                .iter()
+                .any(|address| self.reserved.is_node(address.to_canonical()));
         (!has_others).then_some(service)
     }
 
@@ -164,13 +207,15 @@ impl Services<'_> {
         found: &mut ChangedFrontends,
     ) -> Option<()> {
         let (id, room) = (*in_maps.ids.get(name)?, in_maps.room.as_mut()?);
-        let candidates = self.current_candidates(name, service, slow_start, |_, _| found.has_problems = true);
+        let candidates =
+            self.current_candidates(name, service, slow_start, |_, _| found.has_problems = true);
         found.has_problems |= self.other_ports(name, service).next().is_some();
         let mut changed = Frontends::new();
         for frontend in frontends_of(service) {
             let Some(before) = existing.get(&frontend.key) else {
                 let holder = in_maps.holders.get(&frontend.key.address);
-                if self.reserved.keeps(service, &frontend.key) || holder.is_some_and(|holder| holder != name)
+                if self.reserved.keeps(service, &frontend.key)
+                    || holder.is_some_and(|holder| holder != name)
                 {
                     continue;
                 }
@@ -187,9 +232,13 @@ impl Services<'_> {
             }
         }
         in_maps.failovers.remove(name);
-        in_maps.failovers.extend(failover(name, service, &candidates, &changed));
+        in_maps
+            .failovers
+            .extend(failover(name, service, &candidates, &changed));
         in_maps.without_backends.remove(name);
-        in_maps.without_backends.extend(has_no_backends(service, &changed).then(|| name.clone()));
+        in_maps
+            .without_backends
+            .extend(has_no_backends(service, &changed).then(|| name.clone()));
         found.frontends.extend(changed);
         Some(())
     }

@@ -56,13 +56,17 @@ impl Services<'_> {
         }
         let mut found = BTreeSet::new();
         for (name, service) in services {
-            let specs = frontends_of(service).filter(|frontend| frontend.key.scope == ServiceKey::INTERNAL);
+            let specs =
+                frontends_of(service).filter(|frontend| frontend.key.scope == ServiceKey::INTERNAL);
             for spec in specs.filter_map(|frontend| actual.get(&frontend.key)) {
-                let places = spec.backends.iter().filter_map(|backend| self.place_of(service, backend));
+                let places = spec
+                    .backends
+                    .iter()
+                    .filter_map(|backend| self.place_of(service, backend));
                 // All backends of a frontend have the same condition, so the first one is enough for most.
-                for (cluster, node) in
-                    places.take_while(|(cluster, node)| self.traffic.share(name, cluster, node.as_ref()) == 0)
-                {
+                for (cluster, node) in places.take_while(|(cluster, node)| {
+                    self.traffic.share(name, cluster, node.as_ref()) == 0
+                }) {
                     let parts = records.drains_of(cluster).flat_map(Drains::parts);
                     let parts = parts.filter(|(part, ramp)| {
                         ramp.at(now) == 0 && concerns(part, name, service, node.as_ref())
@@ -72,7 +76,12 @@ impl Services<'_> {
             }
         }
         for (cluster, part, name) in found {
-            let services = applied.entry(cluster.clone()).or_default().last_resort.entry(part).or_default();
+            let services = applied
+                .entry(cluster.clone())
+                .or_default()
+                .last_resort
+                .entry(part)
+                .or_default();
             if services.len() < MAX_LAST_RESORTS {
                 services.insert(name.clone());
             }
@@ -88,8 +97,13 @@ impl Services<'_> {
     ) -> Option<(&ClusterName, Option<ObjectName>)> {
         let address = backend.address.into();
         if backend.cluster == self.local.id.get() {
-            let (_, local) = service.all_backends().find(|(known, _)| known.to_canonical() == address)?;
-            return Some((&self.local.cluster, self.node_of_backend(address, local).map(|node| node.node)));
+            let (_, local) = service
+                .all_backends()
+                .find(|(known, _)| known.to_canonical() == address)?;
+            return Some((
+                &self.local.cluster,
+                self.node_of_backend(address, local).map(|node| node.node),
+            ));
         }
         let (cluster, records) = self
             .remote
@@ -113,14 +127,21 @@ impl Services<'_> {
         let mut found = Vec::new();
         for (name, service) in services {
             let notes = || {
-                drains.notes.iter().filter(|(part, _)| concerns(part, name, service, Some(&self.local.node)))
+                drains
+                    .notes
+                    .iter()
+                    .filter(|(part, _)| concerns(part, name, service, Some(&self.local.node)))
             };
             if notes().next().is_none() {
                 continue;
             }
-            let close = notes().filter_map(|(_, note)| note.close).min_by_key(|ramp| ramp.end);
+            let close = notes()
+                .filter_map(|(_, note)| note.close)
+                .min_by_key(|ramp| ramp.end);
             for (address, backend) in service.all_backends() {
-                if self.node_of_backend(*address, backend).is_some_and(|node| self.local.is_this_node(&node))
+                if self
+                    .node_of_backend(*address, backend)
+                    .is_some_and(|node| self.local.is_this_node(&node))
                 {
                     let ports = backend
                         .ports

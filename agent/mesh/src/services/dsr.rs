@@ -25,12 +25,17 @@ pub struct DsrSettings {
 impl DsrSettings {
     pub(crate) fn mode_of(&self, service: &LocalService) -> ForwardingMode {
         let has_limit = service.balance.failover.passive_health.max_connections > 0;
-        if has_limit { ForwardingMode::Snat } else { service.balance.forwarding_mode.unwrap_or(self.mode) }
+        if has_limit {
+            ForwardingMode::Snat
+        } else {
+            service.balance.forwarding_mode.unwrap_or(self.mode)
+        }
     }
 
     /// Whether `local` exchanges such clients with a node.
     pub(crate) fn includes(&self, local: &LocalNode, node: &MeshNode) -> bool {
-        let is_allowed = node.name.cluster == local.cluster || self.clusters.contains(&node.name.cluster);
+        let is_allowed =
+            node.name.cluster == local.cluster || self.clusters.contains(&node.name.cluster);
         is_allowed && !node.is_cilium && !local.is_this_node(&node.name)
     }
 }
@@ -48,7 +53,9 @@ impl Services<'_> {
         service: &LocalService,
         all: impl Iterator<Item = IpAddr>,
     ) -> DsrBackends {
-        let Some(settings) = self.dsr.filter(|settings| settings.mode_of(service) != ForwardingMode::Snat)
+        let Some(settings) = self
+            .dsr
+            .filter(|settings| settings.mode_of(service) != ForwardingMode::Snat)
         else {
             return DsrBackends::default();
         };
@@ -58,7 +65,10 @@ impl Services<'_> {
             self.topology.node_with(*address).is_some_and(|node| {
                 settings.includes(self.local, node)
                     && !node.has(*address)
-                    && node.routers.iter().any(|router| first_half(*router) == first_half(*address))
+                    && node
+                        .routers
+                        .iter()
+                        .any(|router| first_half(*router) == first_half(*address))
             })
         };
         DsrBackends {

@@ -62,7 +62,9 @@ impl Health {
     /// It is 0 only if there is no healthy backend in service.
     pub(crate) fn capacity(&self, min_healthy_percent: u8) -> u32 {
         let needed = self.known * u64::from(min_healthy_percent);
-        let by_number = (self.shares * 100).checked_div(needed).unwrap_or(u64::from(Ramp::ALL));
+        let by_number = (self.shares * 100)
+            .checked_div(needed)
+            .unwrap_or(u64::from(Ramp::ALL));
         let by_number = u32::try_from(by_number).unwrap_or(u32::MAX);
         by_number.max(1).min(self.largest_share)
     }
@@ -71,7 +73,9 @@ impl Health {
     /// backends.
     pub(crate) fn relative_capacity(&self, min_healthy_percent: u8) -> u32 {
         let capacity = self.capacity(min_healthy_percent) * Ramp::ALL;
-        capacity.checked_div(self.largest_share).unwrap_or(Ramp::ALL)
+        capacity
+            .checked_div(self.largest_share)
+            .unwrap_or(Ramp::ALL)
     }
 
     /// Describes why the backends in `clusters` do not get all connections.
@@ -120,15 +124,31 @@ mod tests {
 
     fn health(healthy: u64, known: u64) -> Health {
         let largest_share = if healthy > 0 { Ramp::ALL } else { 0 };
-        Health { known, healthy, shares: healthy * u64::from(Ramp::ALL), largest_share, is_starting: false }
+        Health {
+            known,
+            healthy,
+            shares: healthy * u64::from(Ramp::ALL),
+            largest_share,
+            is_starting: false,
+        }
     }
 
     #[test]
     fn a_level_below_the_minimum_gets_less_in_proportion() {
         let capacity = |healthy| health(healthy, 10).capacity(70);
-        assert_eq!([10, 7, 6, 3, 1, 0].map(capacity), [1000, 1000, 857, 428, 142, 0]);
-        assert_eq!([10, 1, 0].map(|healthy| health(healthy, 10).capacity(0)), [1000, 1000, 0]);
-        assert_eq!(health(1, 100_000).capacity(100), 1, "a healthy backend always gets connections");
+        assert_eq!(
+            [10, 7, 6, 3, 1, 0].map(capacity),
+            [1000, 1000, 857, 428, 142, 0]
+        );
+        assert_eq!(
+            [10, 1, 0].map(|healthy| health(healthy, 10).capacity(0)),
+            [1000, 1000, 0]
+        );
+        assert_eq!(
+            health(1, 100_000).capacity(100),
+            1,
+            "a healthy backend always gets connections"
+        );
     }
 
     #[test]

@@ -18,7 +18,8 @@ use std::num::NonZeroU16;
 
 use landbridge_bpf_maps::{Address, ServiceKey};
 use landbridge_kvstore_schema::{
-    ExternalAccess, LocalPort, LocalService, NamespacedName, Protocol, RequestBalancing, TrafficPolicy,
+    ExternalAccess, LocalPort, LocalService, NamespacedName, Protocol, RequestBalancing,
+    TrafficPolicy,
 };
 
 use crate::maps::protocol_numbers;
@@ -33,10 +34,15 @@ pub(crate) struct Frontend<'a> {
 
 impl Frontend<'_> {
     /// The settings of the proxy, if the service wants it to balance the requests of pods to this frontend.
-    pub(crate) fn request_balancing<'a>(&self, service: &'a LocalService) -> Option<&'a RequestBalancing> {
+    pub(crate) fn request_balancing<'a>(
+        &self,
+        service: &'a LocalService,
+    ) -> Option<&'a RequestBalancing> {
         let is_for_pods = self.key.scope == ServiceKey::INTERNAL && !self.key.is_node_port();
         let settings = service.balance.per_request.as_deref();
-        settings.filter(|settings| is_for_pods && !settings.opaque_ports.contains(&self.port.port.get()))
+        settings.filter(|settings| {
+            is_for_pods && !settings.opaque_ports.contains(&self.port.port.get())
+        })
     }
 
     /// Whether `loadBalancerSourceRanges` restrict the clients of this frontend.
@@ -55,7 +61,10 @@ impl Frontend<'_> {
     /// The key of the same address and port for internal clients. Its owner has the address and port for all
     /// clients.
     pub(crate) fn internal_key(&self) -> ServiceKey {
-        ServiceKey { scope: ServiceKey::INTERNAL, ..self.key }
+        ServiceKey {
+            scope: ServiceKey::INTERNAL,
+            ..self.key
+        }
     }
 
     /// Address, port and protocol as text.
@@ -93,29 +102,54 @@ pub(crate) fn frontends_of(service: &LocalService) -> impl Iterator<Item = Front
 
 fn at_cluster_ips(service: &LocalService) -> impl Iterator<Item = Frontend<'_>> {
     combinations(&service.addresses, &service.ports).flat_map(|(address, port)| {
-        at(address, port.port, port, ServiceKey::INTERNAL, service.traffic.into())
+        at(
+            address,
+            port.port,
+            port,
+            ServiceKey::INTERNAL,
+            service.traffic.into(),
+        )
     })
 }
 
 fn at_other_addresses(service: &LocalService) -> impl Iterator<Item = Frontend<'_>> {
-    let LocalService { addresses, ports, external, .. } = service;
+    let LocalService {
+        addresses,
+        ports,
+        external,
+        ..
+    } = service;
     // A service has NodePorts for the IP families of its cluster IPs, or for IPv4 if it has no cluster IP
     // yet.
     let is_ipv4 = addresses.is_empty() || addresses.iter().any(IpAddr::is_ipv4);
     let nodes = [
         is_ipv4.then_some(ServiceKey::NODE_PORT),
-        addresses.iter().any(IpAddr::is_ipv6).then_some(ServiceKey::NODE_PORT6),
+        addresses
+            .iter()
+            .any(IpAddr::is_ipv6)
+            .then_some(ServiceKey::NODE_PORT6),
     ];
     let addresses =
         combinations(&external.addresses, ports).map(|(address, port)| (address, port.port, port));
     let nodes = nodes.into_iter().flatten().flat_map(|every_node| {
-        ports.iter().filter_map(move |port| Some((every_node, port.node_port?, port)))
+        ports
+            .iter()
+            .filter_map(move |port| Some((every_node, port.node_port?, port)))
     });
     addresses.chain(nodes).flat_map(|(address, number, port)| {
-        let inside = at(address, number, port, ServiceKey::INTERNAL, BackendScope::All);
+        let inside = at(
+            address,
+            number,
+            port,
+            ServiceKey::INTERNAL,
+            BackendScope::All,
+        );
         // Backends on other nodes need masquerading, which cannot change the ports of SCTP.
-        let backends =
-            if port.protocol == Protocol::Sctp { BackendScope::ThisNode } else { external.traffic.into() };
+        let backends = if port.protocol == Protocol::Sctp {
+            BackendScope::ThisNode
+        } else {
+            external.traffic.into()
+        };
         inside.chain(at(address, number, port, ServiceKey::EXTERNAL, backends))
     })
 }
@@ -125,7 +159,9 @@ fn combinations<'a>(
     addresses: impl IntoIterator<Item = &'a IpAddr>,
     ports: &'a [LocalPort],
 ) -> impl Iterator<Item = (Address, &'a LocalPort)> {
-    let addresses = addresses.into_iter().map(|ip| Address::from(ip.to_canonical()));
+    let addresses = addresses
+        .into_iter()
+        .map(|ip| Address::from(ip.to_canonical()));
     addresses.flat_map(|address| ports.iter().map(move |port| (address, port)))
 }
 
@@ -137,7 +173,11 @@ pub(super) fn at(
     scope: u8,
     backends: BackendScope,
 ) -> impl Iterator<Item = Frontend<'_>> {
-    keys(address, number, port.protocol, scope).map(move |key| Frontend { key, port, backends })
+    keys(address, number, port.protocol, scope).map(move |key| Frontend {
+        key,
+        port,
+        backends,
+    })
 }
 
 /// Returns a key for each IP protocol.
@@ -148,17 +188,24 @@ fn keys(
     scope: u8,
 ) -> impl Iterator<Item = ServiceKey> {
     let port = number.get().to_be_bytes();
-    protocol_numbers(protocol).iter().map(move |protocol| ServiceKey {
-        address,
-        port,
-        protocol: *protocol,
-        scope,
-    })
+    protocol_numbers(protocol)
+        .iter()
+        .map(move |protocol| ServiceKey {
+            address,
+            port,
+            protocol: *protocol,
+            scope,
+        })
 }
 
 /// Returns the addresses and ports of the backends at these addresses, as keys for internal clients.
-fn backend_keys(service: &LocalService, addresses: &BTreeSet<IpAddr>) -> impl Iterator<Item = ServiceKey> {
-    let backends = service.all_backends().filter(|(address, _)| addresses.contains(*address));
+fn backend_keys(
+    service: &LocalService,
+    addresses: &BTreeSet<IpAddr>,
+) -> impl Iterator<Item = ServiceKey> {
+    let backends = service
+        .all_backends()
+        .filter(|(address, _)| addresses.contains(*address));
     backends.flat_map(|(address, backend)| {
         let address = Address::from(address.to_canonical());
         let ports = backend.ports.values();
@@ -176,9 +223,15 @@ pub(crate) fn holders<'a>(
 ) -> BTreeMap<Address, &'a NamespacedName> {
     let mut holders = BTreeMap::new();
     for (name, service) in services {
-        let assigned = service.external.assigned.iter().filter(|address| !reserved.is_node(**address));
+        let assigned = service
+            .external
+            .assigned
+            .iter()
+            .filter(|address| !reserved.is_node(**address));
         for address in service.external.announced.iter().chain(assigned) {
-            holders.entry(Address::from(address.to_canonical())).or_insert(name);
+            holders
+                .entry(Address::from(address.to_canonical()))
+                .or_insert(name);
         }
     }
     holders
@@ -212,8 +265,13 @@ pub(crate) fn owners<'a>(
     let holders = holders(services, reserved);
     let mut declared = Vec::new();
     for (name, service) in services.iter().filter(|(name, _)| is_served(name)) {
-        let ExternalAccess { assigned, announced, .. } = &service.external;
-        for frontend in at_other_addresses(service).filter(|frontend| !reserved.keeps(service, &frontend.key))
+        let ExternalAccess {
+            assigned,
+            announced,
+            ..
+        } = &service.external;
+        for frontend in
+            at_other_addresses(service).filter(|frontend| !reserved.keeps(service, &frontend.key))
         {
             let (key, address) = (frontend.internal_key(), IpAddr::from(frontend.key.address));
             let holder = holders.get(&key.address).copied();

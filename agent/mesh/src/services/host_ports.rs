@@ -30,21 +30,37 @@ pub(crate) fn add_to(
     pods: &BTreeMap<NamespacedName, LocalPod>,
     mut node: ThisNode<'_>,
 ) -> BTreeSet<Problem> {
-    node.addresses.extend([IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)]);
+    node.addresses.extend([
+        IpAddr::V4(Ipv4Addr::LOCALHOST),
+        IpAddr::V6(Ipv6Addr::LOCALHOST),
+    ]);
     let mut problems = BTreeSet::new();
     for (pod_address, endpoint) in endpoints {
-        for port in pods.get(&endpoint.pod).into_iter().flat_map(|pod| &pod.host_ports) {
+        for port in pods
+            .get(&endpoint.pod)
+            .into_iter()
+            .flat_map(|pod| &pod.host_ports)
+        {
             let (pod, number) = (&endpoint.pod, port.host_port);
-            let backend =
-                Backend::new((*pod_address).into(), port.container_port.get().to_be_bytes(), node.cluster);
+            let backend = Backend::new(
+                (*pod_address).into(),
+                port.container_port.get().to_be_bytes(),
+                node.cluster,
+            );
             // Other addresses would belong to somebody else.
             let is_wanted = |ip: &&IpAddr| {
-                ip.is_ipv4() == pod_address.is_ipv4() && port.address.is_none_or(|wanted| wanted == **ip)
+                ip.is_ipv4() == pod_address.is_ipv4()
+                    && port.address.is_none_or(|wanted| wanted == **ip)
             };
             for address in node.addresses.iter().filter(is_wanted) {
-                let [protocol] = *protocol_numbers(port.protocol) else { continue };
+                let [protocol] = *protocol_numbers(port.protocol) else {
+                    continue;
+                };
                 if !can_translate(protocol, number.get().to_be_bytes(), backend.port) {
-                    problems.insert(Problem::SctpHostPort { pod: pod.clone(), port: number });
+                    problems.insert(Problem::SctpHostPort {
+                        pod: pod.clone(),
+                        port: number,
+                    });
                     continue;
                 }
                 let key = |scope| ServiceKey {
@@ -54,20 +70,40 @@ pub(crate) fn add_to(
                     scope,
                 };
                 if node.reserved.has(&key(ServiceKey::INTERNAL)) {
-                    problems.insert(Problem::ReservedHostPort { pod: pod.clone(), port: number });
+                    problems.insert(Problem::ReservedHostPort {
+                        pod: pod.clone(),
+                        port: number,
+                    });
                     continue;
                 }
                 let scopes = [ServiceKey::INTERNAL, ServiceKey::EXTERNAL];
-                for key in scopes.into_iter().take(if address.is_loopback() { 1 } else { 2 }).map(key) {
+                for key in scopes
+                    .into_iter()
+                    .take(if address.is_loopback() { 1 } else { 2 })
+                    .map(key)
+                {
                     if services.contains_key(&key) || services.contains_key(&key.as_node_port()) {
                         continue;
                     }
                     if services.len() >= node.limit {
-                        let map = FullMap { name: "services", size: node.limit };
-                        problems.insert(Problem::HostPortWithoutRoom { pod: pod.clone(), port: number, map });
+                        let map = FullMap {
+                            name: "services",
+                            size: node.limit,
+                        };
+                        problems.insert(Problem::HostPortWithoutRoom {
+                            pod: pod.clone(),
+                            port: number,
+                            map,
+                        });
                         continue;
                     }
-                    services.insert(key, ServiceSpec { backends: vec![backend], ..ServiceSpec::default() });
+                    services.insert(
+                        key,
+                        ServiceSpec {
+                            backends: vec![backend],
+                            ..ServiceSpec::default()
+                        },
+                    );
                 }
             }
         }

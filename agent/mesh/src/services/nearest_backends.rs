@@ -19,7 +19,9 @@ pub(crate) struct Place<'a> {
 impl Place<'_> {
     /// For a backend of this cluster.
     pub(crate) fn nearness(self, hints: Option<&TopologyHints>) -> Nearness {
-        let Some(TopologyHints { nodes, zones }) = hints else { return Nearness::default() };
+        let Some(TopologyHints { nodes, zones }) = hints else {
+            return Nearness::default();
+        };
         Nearness {
             node: (!nodes.is_empty()).then(|| nodes.contains(self.node)),
             zone: (!zones.is_empty()).then(|| self.is_in(zones)),
@@ -28,11 +30,15 @@ impl Place<'_> {
 
     /// For a backend of another cluster, which prefers clients in `zones`. Without zones it is far away.
     pub(crate) fn nearness_from_elsewhere(self, zones: &[String]) -> Nearness {
-        Nearness { node: Some(false), zone: Some(self.is_in(zones)) }
+        Nearness {
+            node: Some(false),
+            zone: Some(self.is_in(zones)),
+        }
     }
 
     fn is_in(self, zones: &[String]) -> bool {
-        self.zone.is_some_and(|own| zones.iter().any(|zone| zone == own))
+        self.zone
+            .is_some_and(|own| zones.iter().any(|zone| zone == own))
     }
 }
 
@@ -40,14 +46,21 @@ impl Place<'_> {
 ///
 /// These are the ones with hints for this node, otherwise for this zone. If there are none, or if a backend has no hints,
 /// all of them stay. Returns the others.
-pub(crate) fn retain_nearest<T>(backends: &mut Vec<T>, nearness: impl Fn(&T) -> Nearness) -> Vec<T> {
+pub(crate) fn retain_nearest<T>(
+    backends: &mut Vec<T>,
+    nearness: impl Fn(&T) -> Nearness,
+) -> Vec<T> {
     let levels: [fn(Nearness) -> Option<bool>; 2] = [|near| near.node, |near| near.zone];
     for level in levels {
         let is_near = |backend: &T| level(nearness(backend));
         if backends.iter().all(|backend| is_near(backend).is_some())
-            && backends.iter().any(|backend| is_near(backend) == Some(true))
+            && backends
+                .iter()
+                .any(|backend| is_near(backend) == Some(true))
         {
-            return backends.extract_if(.., |backend| level(nearness(backend)) != Some(true)).collect();
+            return backends
+                .extract_if(.., |backend| level(nearness(backend)) != Some(true))
+                .collect();
         }
     }
     Vec::new()

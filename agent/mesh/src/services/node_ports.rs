@@ -11,7 +11,10 @@ use landbridge_kvstore_schema::ClusterName;
 use crate::ServiceSpec;
 use crate::nodes::topology::MeshNode;
 
-pub(crate) const LOCALHOSTS: [IpAddr; 2] = [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)];
+pub(crate) const LOCALHOSTS: [IpAddr; 2] = [
+    IpAddr::V4(Ipv4Addr::LOCALHOST),
+    IpAddr::V6(Ipv6Addr::LOCALHOST),
+];
 
 /// Returns the marks for the addresses of `nodes` that belong to `cluster`, and for `localhosts`; none if no service has a
 /// `NodePort`.
@@ -24,12 +27,28 @@ pub(crate) fn node_marks<'a>(
     if !services.keys().any(|key| *key == key.as_node_port()) {
         return BTreeMap::new();
     }
-    let addresses = nodes.filter(|node| node.name.cluster == *cluster).flat_map(|node| &node.internal);
-    let others = addresses.map(|ip| (ServiceKey::node_address((*ip).into()), ServiceSpec::default()));
-    let settings = ServiceSettings { is_for_this_node: true, ..ServiceSettings::default() };
+    let addresses = nodes
+        .filter(|node| node.name.cluster == *cluster)
+        .flat_map(|node| &node.internal);
+    let others = addresses.map(|ip| {
+        (
+            ServiceKey::node_address((*ip).into()),
+            ServiceSpec::default(),
+        )
+    });
+    let settings = ServiceSettings {
+        is_for_this_node: true,
+        ..ServiceSettings::default()
+    };
     let own = localhosts.iter();
     let own = own.map(|ip| {
-        (ServiceKey::node_address((*ip).into()), ServiceSpec { settings, ..ServiceSpec::default() })
+        (
+            ServiceKey::node_address((*ip).into()),
+            ServiceSpec {
+                settings,
+                ..ServiceSpec::default()
+            },
+        )
     });
     others.chain(own).collect()
 }
@@ -46,7 +65,10 @@ mod tests {
         MeshNode {
             keys: None,
             endpoints: Vec::new(),
-            name: NodeRef { cluster: cluster.parse().unwrap(), node: ObjectName::new("one").unwrap() },
+            name: NodeRef {
+                cluster: cluster.parse().unwrap(),
+                node: ObjectName::new("one").unwrap(),
+            },
             cluster_id: ClusterId::new(1, MaxClusters::default()).unwrap(),
             underlay,
             internal: vec![underlay, IpAddr::V6("fd30:1::1".parse().unwrap())],
@@ -68,11 +90,20 @@ mod tests {
             scope: ServiceKey::INTERNAL,
         };
         let mut services = BTreeMap::from([(cluster_ip, ServiceSpec::default())]);
-        assert_eq!(node_marks(cluster, nodes.iter(), &LOCALHOSTS, &services), BTreeMap::new());
+        assert_eq!(
+            node_marks(cluster, nodes.iter(), &LOCALHOSTS, &services),
+            BTreeMap::new()
+        );
         services.insert(cluster_ip.as_node_port(), ServiceSpec::default());
-        let expected = nodes[0].internal.iter().map(|ip| ServiceKey::node_address((*ip).into()));
+        let expected = nodes[0]
+            .internal
+            .iter()
+            .map(|ip| ServiceKey::node_address((*ip).into()));
         let found = node_marks(cluster, nodes.iter(), &[], &services);
         assert!(found.keys().copied().eq(expected), "{found:?}");
-        assert_eq!(node_marks(cluster, nodes.iter(), &LOCALHOSTS, &services).len(), found.len() + 2);
+        assert_eq!(
+            node_marks(cluster, nodes.iter(), &LOCALHOSTS, &services).len(),
+            found.len() + 2
+        );
     }
 }

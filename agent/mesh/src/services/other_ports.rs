@@ -15,18 +15,24 @@ impl Services<'_> {
         name: &NamespacedName,
         service: &LocalService,
     ) -> impl Iterator<Item = Problem> {
-        let remote = self.remote.iter().filter(|_| service.global && !service.ports.is_empty());
+        let remote = self
+            .remote
+            .iter()
+            .filter(|_| service.global && !service.ports.is_empty());
         remote.filter_map(move |(cluster, records)| {
             let there = records.service(name)?;
             let ports = there.backends().flat_map(|(_, backend)| &backend.ports);
-            let ports: BTreeMap<_, _> =
-                ports.map(|(name, port)| ((name, protocol_numbers(port.protocol)), port)).collect();
+            let ports: BTreeMap<_, _> = ports
+                .map(|(name, port)| ((name, protocol_numbers(port.protocol)), port))
+                .collect();
             let (mut served, mut unused) = (BTreeSet::new(), None);
             for ((name, numbers), port) in ports {
                 let names: BTreeSet<&str> = there.port_names(name, &service.ports).collect();
                 let fits = |own: &&LocalPort| {
                     names.contains(own.name.as_str())
-                        && protocol_numbers(own.protocol).iter().any(|number| numbers.contains(number))
+                        && protocol_numbers(own.protocol)
+                            .iter()
+                            .any(|number| numbers.contains(number))
                 };
                 let mut own = service.ports.iter().filter(fits).peekable();
                 if own.peek().is_none() {
@@ -36,7 +42,10 @@ impl Services<'_> {
             }
             // It is no mistake if only one of the two has more ports.
             let (example, number) = unused?;
-            let missing = service.ports.iter().find(|own| !served.contains(&own.name))?;
+            let missing = service
+                .ports
+                .iter()
+                .find(|own| !served.contains(&own.name))?;
             Some(Problem::OtherPorts {
                 port: missing.port.get(),
                 service: name.clone(),

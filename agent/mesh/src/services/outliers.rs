@@ -22,7 +22,8 @@ use std::time::{Duration, Instant};
 
 use landbridge_bpf_maps::{Address, BACKEND_KEYS_LEN, BackendKey, ConnectResult, ConnectStats};
 use landbridge_kvstore_schema::{
-    ClusterName, ConnectErrors, Ejection, EjectionCause, NamespacedName, PassiveHealth, ServiceReport,
+    ClusterName, ConnectErrors, Ejection, EjectionCause, NamespacedName, PassiveHealth,
+    ServiceReport,
 };
 
 use crate::services::backend_weights::Destination;
@@ -71,7 +72,11 @@ impl BackendResults {
 
 impl std::ops::AddAssign for BackendResults {
     fn add_assign(&mut self, other: Self) {
-        self.connects.0.iter_mut().zip(other.connects.0).for_each(|(sum, count)| *sum += count);
+        self.connects
+            .0
+            .iter_mut()
+            .zip(other.connects.0)
+            .for_each(|(sum, count)| *sum += count);
         self.server_errors += other.server_errors;
     }
 }
@@ -150,7 +155,11 @@ impl Outliers {
     pub fn has_unknown(&self, stats: &BTreeMap<BackendKey, BackendResults>) -> bool {
         !stats.keys().all(|key| {
             let has = |service: &Service| {
-                key.address.is_none() || service.called.backends.contains_key(&(key.address, key.port))
+                key.address.is_none()
+                    || service
+                        .called
+                        .backends
+                        .contains_key(&(key.address, key.port))
             };
             self.services.get(&key.service).is_some_and(has)
         })
@@ -158,18 +167,27 @@ impl Outliers {
 
     /// Whether a service has a limit, so that open connections have to be counted in each interval.
     pub fn has_limits(&self) -> bool {
-        self.services.values().any(|service| service.called.health.max_connections > 0)
+        self.services
+            .values()
+            .any(|service| service.called.health.max_connections > 0)
     }
 
     /// Replaces the known services.
     pub fn set_services(&mut self, now: Instant, services: BTreeMap<u32, CalledService>) {
         let mut before = std::mem::take(&mut self.services);
         for (id, called) in services {
-            let service = match before.remove(&id).filter(|known| known.called.name == called.name) {
+            let service = match before
+                .remove(&id)
+                .filter(|known| known.called.name == called.name)
+            {
                 Some(mut known) => {
-                    known.suspects.retain(|(_, to), _| to.0.is_none() || called.backends.contains_key(to));
-                    for (_, suspect) in
-                        known.suspects.iter_mut().filter(|((_, to), _)| called.avoided.contains(to))
+                    known
+                        .suspects
+                        .retain(|(_, to), _| to.0.is_none() || called.backends.contains_key(to));
+                    for (_, suspect) in known
+                        .suspects
+                        .iter_mut()
+                        .filter(|((_, to), _)| called.avoided.contains(to))
                     {
                         (suspect.failures, suspect.ejections, suspect.returns_at) = (0, 0, None);
                     }
@@ -185,7 +203,11 @@ impl Outliers {
     pub fn set_open(&mut self, now: Instant, open: BTreeMap<Destination, u32>) {
         self.services.retain(|_, service| {
             if service.called.health.max_connections > 0
-                || service.called.backends.keys().any(|to| open.contains_key(to))
+                || service
+                    .called
+                    .backends
+                    .keys()
+                    .any(|to| open.contains_key(to))
             {
                 service.last_used = now;
                 return true;
@@ -197,13 +219,16 @@ impl Outliers {
 
     /// Returns all backends to service.
     pub fn forget_failures(&mut self) {
-        self.services.values_mut().for_each(|service| service.suspects.clear());
+        self.services
+            .values_mut()
+            .for_each(|service| service.suspects.clear());
     }
 
     /// Forgets pods that are gone, whose addresses others may get.
     pub fn retain_clients(&mut self, exists: impl Fn(&Address) -> bool) {
-        let stays =
-            |client: &Address| [BackendKey::NODE, BackendKey::OUTSIDE].contains(client) || exists(client);
+        let stays = |client: &Address| {
+            [BackendKey::NODE, BackendKey::OUTSIDE].contains(client) || exists(client)
+        };
         for service in self.services.values_mut() {
             service.suspects.retain(|(client, _), _| stays(client));
             service.responses.retain(|client, _| stays(client));
@@ -214,7 +239,10 @@ impl Outliers {
     pub fn observe(&mut self, now: Instant, stats: &BTreeMap<BackendKey, BackendResults>) {
         let mut by_service: BTreeMap<u32, BTreeMap<_, _>> = BTreeMap::new();
         for (key, stats) in stats {
-            by_service.entry(key.service).or_default().insert((key.client, (key.address, key.port)), *stats);
+            by_service
+                .entry(key.service)
+                .or_default()
+                .insert((key.client, (key.address, key.port)), *stats);
         }
         for (id, service) in &mut self.services {
             service.observe(now, &by_service.remove(id).unwrap_or_default());
@@ -224,7 +252,13 @@ impl Outliers {
     /// Returns how many new connections backends may get in the next interval. Others have no limit.
     pub fn allowances(&self, now: Instant) -> BTreeMap<BackendKey, u32> {
         let mut all = BTreeMap::new();
-        for (id, Service { called, suspects, .. }) in &self.services {
+        for (
+            id,
+            Service {
+                called, suspects, ..
+            },
+        ) in &self.services
+        {
             for ((client, (address, port)), suspect) in suspects {
                 all.extend(
                     suspect
@@ -232,7 +266,11 @@ impl Outliers {
                         .map(|allowed| (BackendKey::new(*client, *id, *address, *port), allowed)),
                 );
             }
-            for to in called.backends.keys().filter(|_| called.health.max_connections > 0) {
+            for to in called
+                .backends
+                .keys()
+                .filter(|_| called.health.max_connections > 0)
+            {
                 let left = called
                     .health
                     .max_connections
@@ -252,20 +290,29 @@ impl Outliers {
             .services
             .values()
             .map(|service| (service.called.name.clone(), service.report(now, &self.open)));
-        reports.filter(|(_, report)| *report != ServiceReport::default()).collect()
+        reports
+            .filter(|(_, report)| *report != ServiceReport::default())
+            .collect()
     }
 
     /// Returns the accepted connections and the errors of each service since it is known.
     pub fn totals(&self) -> BTreeMap<NamespacedName, (u64, ConnectErrors)> {
-        self.services.values().map(|service| (service.called.name.clone(), service.totals)).collect()
+        self.services
+            .values()
+            .map(|service| (service.called.name.clone(), service.totals))
+            .collect()
     }
 
     /// Returns the ejected backends by client and backend, with their services.
-    pub fn ejected(&self, now: Instant) -> BTreeMap<(IpAddr, SocketAddr), (NamespacedName, EjectionCause)> {
+    pub fn ejected(
+        &self,
+        now: Instant,
+    ) -> BTreeMap<(IpAddr, SocketAddr), (NamespacedName, EjectionCause)> {
         let mut all = BTreeMap::new();
         for service in self.services.values() {
-            let ejected =
-                service.ejected(now).map(|(client, to, cause)| ((client.into(), socket_address(to)), cause));
+            let ejected = service
+                .ejected(now)
+                .map(|(client, to, cause)| ((client.into(), socket_address(to)), cause));
             all.extend(ejected.map(|(key, cause)| (key, (service.called.name.clone(), cause))));
         }
         all
@@ -279,7 +326,14 @@ fn socket_address((address, port): Destination) -> SocketAddr {
 impl Service {
     fn new(called: CalledService, now: Instant) -> Self {
         let (recent, totals, responses, suspects) = Default::default();
-        Self { called, last_used: now, recent, totals, responses, suspects }
+        Self {
+            called,
+            last_used: now,
+            recent,
+            totals,
+            responses,
+            suspects,
+        }
     }
 
     fn observe(&mut self, now: Instant, stats: &BTreeMap<(Address, Destination), BackendResults>) {
@@ -290,13 +344,23 @@ impl Service {
             if stats.get(Responded) > 0 {
                 self.responses.insert(*client, now);
             }
-            if let Some(cluster) = self.called.backends.get(to).filter(|_| stats.get(Accepted) > 0) {
-                *counts.accepted.entry(cluster.clone()).or_default() += stats.get(Accepted).unsigned_abs();
+            if let Some(cluster) = self
+                .called
+                .backends
+                .get(to)
+                .filter(|_| stats.get(Accepted) > 0)
+            {
+                *counts.accepted.entry(cluster.clone()).or_default() +=
+                    stats.get(Accepted).unsigned_abs();
             }
             if stats.server_errors > 0
-                || [Refused, Unanswered, Stalled, Failed].into_iter().any(|result| stats.get(result) > 0)
+                || [Refused, Unanswered, Stalled, Failed]
+                    .into_iter()
+                    .any(|result| stats.get(result) > 0)
             {
-                self.suspects.entry(*key).or_insert_with(|| Suspect::new(now));
+                self.suspects
+                    .entry(*key)
+                    .or_insert_with(|| Suspect::new(now));
             }
         }
         self.responses.retain(|_, at| now < *at + MEMORY);
@@ -306,7 +370,10 @@ impl Service {
             let errors = suspect.settle(&stats, self.responses.contains_key(client));
             counts.errors += errors;
             let evidence = if *client == BackendKey::OUTSIDE {
-                ConnectErrors { unanswered: 0, ..errors }
+                ConnectErrors {
+                    unanswered: 0,
+                    ..errors
+                }
             } else {
                 errors
             };
@@ -332,32 +399,48 @@ impl Service {
         if !counts.accepted.is_empty() || counts.errors != ConnectErrors::default() {
             self.recent.push_back((now, counts));
         }
-        while self.recent.pop_front_if(|(at, _)| *at + WINDOW <= now).is_some() {}
+        while self
+            .recent
+            .pop_front_if(|(at, _)| *at + WINDOW <= now)
+            .is_some()
+        {}
     }
 
     /// Ejects a backend for a client, unless too many are.
     fn eject(&mut self, now: Instant, key @ (client, (address, _)): (Address, Destination)) {
-        let PassiveHealth { ejection_seconds, max_ejected_percent, .. } = self.called.health;
+        let PassiveHealth {
+            ejection_seconds,
+            max_ejected_percent,
+            ..
+        } = self.called.health;
         let of_client = self
             .suspects
             .range((client, Default::default())..)
             .take_while(|((other, _), _)| *other == client);
         let ejected = of_client.filter(|(_, suspect)| suspect.allowance(now).is_some());
-        let ejected: BTreeSet<Address> =
-            ejected.map(|((_, (address, _)), _)| *address).chain([address]).collect();
+        let ejected: BTreeSet<Address> = ejected
+            .map(|((_, (address, _)), _)| *address)
+            .chain([address])
+            .collect();
         if ejected.len() * 100 <= self.called.in_service * usize::from(max_ejected_percent)
             && let Some(suspect) = self.suspects.get_mut(&key)
         {
             let first = Duration::from_secs(ejection_seconds.into());
             suspect.ejections = suspect.ejections.saturating_add(1);
-            suspect.returns_at =
-                Some(now + first.saturating_mul(suspect.ejections).min(MAX_EJECTION.max(first)));
+            suspect.returns_at = Some(
+                now + first
+                    .saturating_mul(suspect.ejections)
+                    .min(MAX_EJECTION.max(first)),
+            );
             (suspect.failures, suspect.successes) = (0, 0);
         }
     }
 
     fn ejected(&self, now: Instant) -> impl Iterator<Item = (Address, Destination, EjectionCause)> {
-        let ejected = self.suspects.iter().filter(move |(_, suspect)| suspect.allowance(now).is_some());
+        let ejected = self
+            .suspects
+            .iter()
+            .filter(move |(_, suspect)| suspect.allowance(now).is_some());
         ejected.map(|((client, to), suspect)| (*client, *to, suspect.cause))
     }
 
@@ -369,23 +452,37 @@ impl Service {
                 *report.accepted.entry(cluster.clone()).or_default() += count;
             }
         }
-        for (cluster, count) in
-            self.called.backends.iter().filter_map(|(to, cluster)| Some((cluster, open.get(to)?)))
+        for (cluster, count) in self
+            .called
+            .backends
+            .iter()
+            .filter_map(|(to, cluster)| Some((cluster, open.get(to)?)))
         {
             *report.open.entry(cluster.clone()).or_default() += u64::from(*count);
         }
         for (_, to, cause) in self.ejected(now) {
-            if let Some(cluster) =
-                self.called.backends.get(&to).filter(|_| report.ejected.len() < MAX_REPORTED)
+            if let Some(cluster) = self
+                .called
+                .backends
+                .get(&to)
+                .filter(|_| report.ejected.len() < MAX_REPORTED)
             {
-                report.ejected.insert(socket_address(to), Ejection { cluster: cluster.clone(), cause });
+                report.ejected.insert(
+                    socket_address(to),
+                    Ejection {
+                        cluster: cluster.clone(),
+                        cause,
+                    },
+                );
             }
         }
         // A service without backends has failures without tries.
         let errors = (report.errors.refused + report.errors.unanswered).max(report.errors.failed);
         let accepted: u64 = report.accepted.values().sum();
-        report.has_too_many_errors = (errors >= MIN_ERRORS || accepted == 0 && report.errors.failed > 0)
-            && errors * 100 > (errors + accepted) * u64::from(self.called.health.max_errors_percent);
+        report.has_too_many_errors = (errors >= MIN_ERRORS
+            || accepted == 0 && report.errors.failed > 0)
+            && errors * 100
+                > (errors + accepted) * u64::from(self.called.health.max_errors_percent);
         report
     }
 }
@@ -415,21 +512,38 @@ impl Suspect {
                 .unanswered
                 .advance(count(ConnectResult::Unanswered), count(ConnectResult::Late))
                 .unsigned_abs(),
-            stalled: if expects_responses { count(ConnectResult::Stalled).unsigned_abs() } else { 0 },
-            failed: self.failed.advance(count(ConnectResult::Failed), taken_back).unsigned_abs(),
+            stalled: if expects_responses {
+                count(ConnectResult::Stalled).unsigned_abs()
+            } else {
+                0
+            },
+            failed: self
+                .failed
+                .advance(count(ConnectResult::Failed), taken_back)
+                .unsigned_abs(),
             server_errors: stats.server_errors,
         }
     }
 
     /// Adds the results of an interval. Returns whether the backend should be ejected now.
-    fn is_outlier(&mut self, now: Instant, errors: ConnectErrors, accepted: i64, eject_after: u32) -> bool {
+    fn is_outlier(
+        &mut self,
+        now: Instant,
+        errors: ConnectErrors,
+        accepted: i64,
+        eject_after: u32,
+    ) -> bool {
         let causes = [
             (errors.refused, EjectionCause::Refused),
             (errors.unanswered, EjectionCause::Unanswered),
             (errors.stalled, EjectionCause::Stalled),
             (errors.server_errors, EjectionCause::ServerErrors),
         ];
-        let failures = causes.iter().map(|(count, _)| count).sum::<u64>().cast_signed();
+        let failures = causes
+            .iter()
+            .map(|(count, _)| count)
+            .sum::<u64>()
+            .cast_signed();
         if self.allowance(now) == Some(0) {
             return false;
         }
@@ -447,7 +561,9 @@ impl Suspect {
         if self.successes >= self.failures && !(is_on_trial && errors.stalled > 0) {
             self.failures = 0;
         }
-        eject_after > 0 && failures > 0 && self.failures >= if is_on_trial { 1 } else { eject_after.into() }
+        eject_after > 0
+            && failures > 0
+            && self.failures >= if is_on_trial { 1 } else { eject_after.into() }
     }
 
     /// How many connections it may get in an interval; `None` if it is in service.

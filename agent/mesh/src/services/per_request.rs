@@ -88,15 +88,32 @@ impl BalancedFrontend {
         let backend = |backend: &Backend| {
             let address = SocketAddr::new(backend.address.into(), u16::from_be_bytes(backend.port));
             // Until the identity of a pod arrives, no rule allows requests to it.
-            let unknown = if is_in_mesh(address.ip()) { identity::UNKNOWN } else { identity::WORLD };
+            let unknown = if is_in_mesh(address.ip()) {
+                identity::UNKNOWN
+            } else {
+                identity::WORLD
+            };
             let known = maps.ipcache.get(&backend.address);
-            let (identity, node) =
-                known.map_or((unknown, 0), |IpcacheEntry { identity, node }| (*identity, node.0));
-            BalancedBackend { cluster: backend.cluster, address, weight: backend.weight, identity, node }
+            let (identity, node) = known.map_or((unknown, 0), |IpcacheEntry { identity, node }| {
+                (*identity, node.0)
+            });
+            BalancedBackend {
+                cluster: backend.cluster,
+                address,
+                weight: backend.weight,
+                identity,
+                node,
+            }
         };
         let mut backends: Vec<_> = spec.all_backends().iter().map(backend).collect();
         backends.sort_unstable();
-        Self { service: spec.settings.service, port: None, settings, tries: spec.settings.tries, backends }
+        Self {
+            service: spec.settings.service,
+            port: None,
+            settings,
+            tries: spec.settings.tries,
+            backends,
+        }
     }
 }
 
@@ -113,8 +130,18 @@ pub(crate) fn balanced_frontends<'a>(
             .get(&key)
             .filter(|spec| spec.settings.is_per_request && spec.settings.service == id)?;
         let address = SocketAddr::new(key.address.into(), u16::from_be_bytes(key.port));
-        let port = Some(BackendPort { service: name.clone(), port: address.port(), is_udp: false });
-        Some((address, BalancedFrontend { port, ..BalancedFrontend::new(spec, settings, maps, is_in_mesh) }))
+        let port = Some(BackendPort {
+            service: name.clone(),
+            port: address.port(),
+            is_udp: false,
+        });
+        Some((
+            address,
+            BalancedFrontend {
+                port,
+                ..BalancedFrontend::new(spec, settings, maps, is_in_mesh)
+            },
+        ))
     })
 }
 
@@ -127,24 +154,51 @@ impl Services<'_> {
         maps: &MapContents,
         is_in_mesh: impl Fn(IpAddr) -> bool,
     ) -> Option<BalancedFrontend> {
-        let protocol = if target.port.is_udp { Protocol::Udp } else { Protocol::Tcp };
+        let protocol = if target.port.is_udp {
+            Protocol::Udp
+        } else {
+            Protocol::Tcp
+        };
         let port = service
             .ports
             .iter()
             .find(|port| (port.protocol, port.port.get()) == (protocol, target.port.port))?;
         let frontend = |address: Address| {
-            at(address, port.port, port, ServiceKey::INTERNAL, service.traffic.into()).next()
+            at(
+                address,
+                port.port,
+                port,
+                ServiceKey::INTERNAL,
+                service.traffic.into(),
+            )
+            .next()
         };
-        let settings = service.balance.per_request.as_deref().cloned().unwrap_or_default();
+        let settings = service
+            .balance
+            .per_request
+            .as_deref()
+            .cloned()
+            .unwrap_or_default();
         if service.addresses.is_empty() {
             // The maps have nothing of a headless service.
-            let any = if target.is_ipv4 { IpAddr::from([0_u8; 4]) } else { IpAddr::from([0_u8; 16]) };
-            let candidates =
-                self.current_candidates(&target.port.service, service, &mut SlowStart::default(), |_, _| ());
+            let any = if target.is_ipv4 {
+                IpAddr::from([0_u8; 4])
+            } else {
+                IpAddr::from([0_u8; 16])
+            };
+            let candidates = self.current_candidates(
+                &target.port.service,
+                service,
+                &mut SlowStart::default(),
+                |_, _| (),
+            );
             let spec = candidates.select(service, &frontend(any.into())?, settings_of(service, id));
             return Some(BalancedFrontend::new(&spec, settings, maps, is_in_mesh));
         }
-        let address = service.addresses.iter().find(|address| address.is_ipv4() == target.is_ipv4)?;
+        let address = service
+            .addresses
+            .iter()
+            .find(|address| address.is_ipv4() == target.is_ipv4)?;
         let spec = maps
             .services
             .get(&frontend((*address).into())?.key)

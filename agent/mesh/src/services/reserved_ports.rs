@@ -24,14 +24,19 @@ pub struct PortSettings {
 impl Default for PortSettings {
     fn default() -> Self {
         let tunnel_protocol = TunnelProtocol::default();
-        Self { tunnel: tunnel_protocol.default_port(), tunnel_protocol, node_ports: NodePortRange::default() }
+        Self {
+            tunnel: tunnel_protocol.default_port(),
+            tunnel_protocol,
+            node_ports: NodePortRange::default(),
+        }
     }
 }
 
 /// The store (2379, 2380, and 2479, 2480 beside the etcd of kubeadm), the admin API and the health checks of Landbridge, the
 /// Kubernetes API server, the kubelet, and the health checks of etcd and of the control plane.
 const TCP_PORTS: [u16; 16] = [
-    2379, 2380, 2381, 2390, 2391, 2392, 2479, 2480, 6443, 9879, 9880, 10_248, 10_250, 10_256, 10_257, 10_259,
+    2379, 2380, 2381, 2390, 2391, 2392, 2479, 2480, 6443, 9879, 9880, 10_248, 10_250, 10_256,
+    10_257, 10_259,
 ];
 
 const SSH_PORT: u16 = 22;
@@ -57,19 +62,28 @@ impl ReservedPorts<'_> {
         // A load balancer may assign the addresses of nodes, and then its administrator knows of it.
         let is_declared = !service.external.assigned.contains(&address) && !frontend.is_node_port();
         let is_ssh = (frontend.protocol, u16::from_be_bytes(frontend.port)) == (TCP, SSH_PORT);
-        let is_of_node =
-            is_declared && (is_ssh || self.ports.node_ports.contains(u16::from_be_bytes(frontend.port)));
+        let is_of_node = is_declared
+            && (is_ssh
+                || self
+                    .ports
+                    .node_ports
+                    .contains(u16::from_be_bytes(frontend.port)));
         self.has(frontend) || self.is_pod(address) || is_of_node && self.is_node(address)
     }
 
     /// Whether an address is in the pod CIDR of a node of the mesh.
     pub(crate) fn is_pod(self, address: IpAddr) -> bool {
-        self.topology.node_with(address).is_some_and(|node| !node.has(address))
+        self.topology
+            .node_with(address)
+            .is_some_and(|node| !node.has(address))
     }
 
     /// Whether no service can have this address and port.
     pub(crate) fn has(self, frontend: &ServiceKey) -> bool {
-        let (address, port) = (IpAddr::from(frontend.address), u16::from_be_bytes(frontend.port));
+        let (address, port) = (
+            IpAddr::from(frontend.address),
+            u16::from_be_bytes(frontend.port),
+        );
         let is_needed = match frontend.protocol {
             TCP => TCP_PORTS.contains(&port),
             UDP => [self.ports.tunnel, WIREGUARD_PORT, KEY_CHECK_PORT].contains(&port),
@@ -86,7 +100,11 @@ impl ReservedPorts<'_> {
     }
 
     pub(crate) fn is_node(self, address: IpAddr) -> bool {
-        let is_known = || self.topology.node_with(address).is_some_and(|node| node.has(address));
+        let is_known = || {
+            self.topology
+                .node_with(address)
+                .is_some_and(|node| node.has(address))
+        };
         address.is_loopback() || self.own.contains(&address) || is_known()
     }
 }

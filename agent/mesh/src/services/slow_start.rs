@@ -46,14 +46,23 @@ struct HealthyBackends {
 impl SlowStart {
     /// Continues the slow starts of the last agent.
     pub(crate) fn restore(restored: SlowStarts) -> Self {
-        Self { services: BTreeMap::new(), restored }
+        Self {
+            services: BTreeMap::new(),
+            restored,
+        }
     }
 
     /// Returns the backends in their slow start.
     pub(crate) fn current(&self) -> SlowStarts {
-        let starting = self.services.iter().filter(|(_, backends)| backends.next_step.is_some());
+        let starting = self
+            .services
+            .iter()
+            .filter(|(_, backends)| backends.next_step.is_some());
         let starting = starting.map(|(service, backends)| {
-            let since = backends.since.iter().filter_map(|(address, start)| Some((*address, (*start)?)));
+            let since = backends
+                .since
+                .iter()
+                .filter_map(|(address, start)| Some((*address, (*start)?)));
             (service.clone(), since.collect())
         });
         starting.collect()
@@ -77,7 +86,12 @@ impl SlowStart {
         // Backends that start within one step share their further steps, and each step costs one write.
         let step = duration / i64::from(seconds.min(MAX_STEPS));
         let this_step = now - now.rem_euclid(step);
-        let ramp = |start: i64| Ramp { start, end: start + duration, from: FIRST_SHARE, to: Ramp::ALL };
+        let ramp = |start: i64| Ramp {
+            start,
+            end: start + duration,
+            from: FIRST_SHARE,
+            to: Ramp::ALL,
+        };
         let start = |address: &IpAddr| {
             let known = match before {
                 Some(before) => before.get(address).copied(),
@@ -88,10 +102,19 @@ impl SlowStart {
             (ramp(start).end > now).then_some(start)
         };
         let since: BTreeMap<_, _> = healthy.map(|address| (address, start(&address))).collect();
-        let starting = || since.iter().filter_map(|(address, start)| Some((*address, ramp((*start)?))));
-        let shares = starting().map(|(address, ramp)| (address, ramp.at(now))).collect();
-        let next_step = starting().filter_map(|(_, ramp)| ramp.next_change(now)).min();
-        self.services.insert(service.clone(), HealthyBackends { since, next_step });
+        let starting = || {
+            since
+                .iter()
+                .filter_map(|(address, start)| Some((*address, ramp((*start)?))))
+        };
+        let shares = starting()
+            .map(|(address, ramp)| (address, ramp.at(now)))
+            .collect();
+        let next_step = starting()
+            .filter_map(|(_, ramp)| ramp.next_change(now))
+            .min();
+        self.services
+            .insert(service.clone(), HealthyBackends { since, next_step });
         shares
     }
 
@@ -102,13 +125,23 @@ impl SlowStart {
 
     /// When a share changes next, in milliseconds since 1970.
     pub(crate) fn next_change(&self) -> Option<i64> {
-        self.services.values().filter_map(|backends| backends.next_step).min()
+        self.services
+            .values()
+            .filter_map(|backends| backends.next_step)
+            .min()
     }
 
     /// Returns the services with other shares at `now`, which may be before the last [`update`](Self::update).
-    pub(crate) fn due(&self, now: i64, was_set_back: bool) -> impl Iterator<Item = &NamespacedName> {
+    pub(crate) fn due(
+        &self,
+        now: i64,
+        was_set_back: bool,
+    ) -> impl Iterator<Item = &NamespacedName> {
         let is_due = move |next: i64| next <= now || was_set_back;
-        let due = self.services.iter().filter(move |(_, backends)| backends.next_step.is_some_and(is_due));
+        let due = self
+            .services
+            .iter()
+            .filter(move |(_, backends)| backends.next_step.is_some_and(is_due));
         due.map(|(service, _)| service)
     }
 }
@@ -131,7 +164,12 @@ mod tests {
 
     /// The share of each backend, in percent.
     fn shares(state: &mut SlowStart, now: i64, healthy: &[u8]) -> Vec<u32> {
-        let shares = state.update(&service(), SECONDS, now, healthy.iter().copied().map(backend));
+        let shares = state.update(
+            &service(),
+            SECONDS,
+            now,
+            healthy.iter().copied().map(backend),
+        );
         let share = |number: &u8| shares.get(&backend(*number)).copied().unwrap_or(Ramp::ALL) / 10;
         healthy.iter().map(share).collect()
     }
@@ -146,7 +184,11 @@ mod tests {
         assert_eq!(state.due(3999, false).count(), 0);
         assert_eq!(state.due(4000, false).collect::<Vec<_>>(), [&service()]);
         assert_eq!(shares(&mut state, 22_000, &[1, 3]), [100, 55]);
-        assert_eq!(shares(&mut state, 22_500, &[1, 2, 3]), [100, 10, 55], "backend 2 has returned");
+        assert_eq!(
+            shares(&mut state, 22_500, &[1, 2, 3]),
+            [100, 10, 55],
+            "backend 2 has returned"
+        );
         assert_eq!(shares(&mut state, 42_000, &[1, 2, 3]), [100, 55, 100]);
         assert_eq!(shares(&mut state, 62_000, &[1, 2, 3]), [100, 100, 100]);
         assert_eq!(state.next_change(), None);
@@ -170,8 +212,15 @@ mod tests {
         let mut after = SlowStart::restore(before.current());
         assert_eq!(after.next_change(), None);
         assert_eq!(shares(&mut after, 22_000, &[1, 2, 4]), [100, 55, 100]);
-        assert_eq!(shares(&mut after, 22_000, &[1, 2, 3, 4]), [100, 55, 10, 100], "backend 3 has returned");
-        assert_eq!(shares(&mut after, 70_000, &[1, 2, 3, 4]), [100, 100, 100, 100]);
+        assert_eq!(
+            shares(&mut after, 22_000, &[1, 2, 3, 4]),
+            [100, 55, 10, 100],
+            "backend 3 has returned"
+        );
+        assert_eq!(
+            shares(&mut after, 70_000, &[1, 2, 3, 4]),
+            [100, 100, 100, 100]
+        );
         assert_eq!(after.current(), SlowStarts::new());
         // The node was off for longer, or its clock was set.
         let mut after = SlowStart::restore(before.current());

@@ -29,9 +29,13 @@ impl MapContents {
         lost: &BTreeSet<NodeNumber>,
         is_in_mesh: impl FnOnce(Address) -> bool,
     ) -> bool {
-        let Some(spec) = self.frontend(service) else { return false };
-        let is_in_use =
-            spec.backends.iter().any(|backend| (backend.address, backend.port) == (address, port));
+        let Some(spec) = self.frontend(service) else {
+            return false;
+        };
+        let is_in_use = spec
+            .backends
+            .iter()
+            .any(|backend| (backend.address, backend.port) == (address, port));
         if spec.backends.is_empty() || is_in_use {
             return false;
         }
@@ -53,7 +57,8 @@ impl MapContents {
             MapWrite::SetService(key, new) => self.services.get(key).is_none_or(|old| {
                 let place = |backend: &Backend| (backend.address, backend.port);
                 let places: BTreeSet<_> = new.backends.iter().map(place).collect();
-                old.backends.is_empty() || !old.backends.iter().all(|old| places.contains(&place(old)))
+                old.backends.is_empty()
+                    || !old.backends.iter().all(|old| places.contains(&place(old)))
             }),
             _ => false,
         }
@@ -62,11 +67,21 @@ impl MapContents {
     /// Looks up the frontend that a socket has called, like the BPF programs: a `NodePort` works at every
     /// node of this cluster.
     fn frontend(&self, called: &ServiceKey) -> Option<&ServiceSpec> {
-        let is_this_node =
-            || self.ipcache.get(&called.address).is_some_and(|entry| entry.identity == identity::HOST);
-        let is_node =
-            || self.services.contains_key(&ServiceKey::node_address(called.address)) || is_this_node();
-        let node_port = || self.services.get(&called.as_node_port()).filter(|_| is_node());
+        let is_this_node = || {
+            self.ipcache
+                .get(&called.address)
+                .is_some_and(|entry| entry.identity == identity::HOST)
+        };
+        let is_node = || {
+            self.services
+                .contains_key(&ServiceKey::node_address(called.address))
+                || is_this_node()
+        };
+        let node_port = || {
+            self.services
+                .get(&called.as_node_port())
+                .filter(|_| is_node())
+        };
         self.services.get(called).or_else(node_port)
     }
 }
@@ -90,15 +105,29 @@ mod tests {
     }
 
     fn service(protocol: u8) -> ServiceKey {
-        ServiceKey { address: Ipv4Addr::new(10, 96, 0, 1).into(), port: [0, 80], protocol, scope: 0 }
+        ServiceKey {
+            address: Ipv4Addr::new(10, 96, 0, 1).into(),
+            port: [0, 80],
+            protocol,
+            scope: 0,
+        }
     }
 
     /// A service with these backends. Pods 1 and 2 are on node 1, pod 3 is on node 2, pod 4 does not exist.
     /// The fifth address is outside of the mesh.
     fn maps(backends: &[u8]) -> MapContents {
-        let on = |node| IpcacheEntry { identity: 300, node: NodeNumber(node) };
-        let backends: Vec<Backend> = backends.iter().map(|last| Backend::new(pod(*last), PORT, 1)).collect();
-        let spec = ServiceSpec { backends, ..ServiceSpec::default() };
+        let on = |node| IpcacheEntry {
+            identity: 300,
+            node: NodeNumber(node),
+        };
+        let backends: Vec<Backend> = backends
+            .iter()
+            .map(|last| Backend::new(pod(*last), PORT, 1))
+            .collect();
+        let spec = ServiceSpec {
+            backends,
+            ..ServiceSpec::default()
+        };
         MapContents {
             ipcache: [(pod(1), on(1)), (pod(2), on(1)), (pod(3), on(2))].into(),
             services: [(service(6), spec.clone()), (service(17), spec)].into(),
@@ -117,8 +146,9 @@ mod tests {
             ("is deleted", 4, &none, true, true),
             ("is outside", 5, &none, false, true),
         ] {
-            let is_stale =
-                |protocol| maps(&[1]).is_stale(&service(protocol), pod(backend), PORT, lost, is_in_mesh);
+            let is_stale = |protocol| {
+                maps(&[1]).is_stale(&service(protocol), pod(backend), PORT, lost, is_in_mesh)
+            };
             assert_eq!((is_stale(6), is_stale(17)), (tcp, udp), "{what}");
         }
         assert!(
@@ -129,19 +159,39 @@ mod tests {
 
     #[test]
     fn node_ports_work_at_all_nodes_of_this_cluster() {
-        let [node, other, foreign] = [1, 2, 3].map(|last| Address::from(Ipv4Addr::new(172, 30, 1, last)));
-        let called = |address| ServiceKey { address, ..service(17) };
+        let [node, other, foreign] =
+            [1, 2, 3].map(|last| Address::from(Ipv4Addr::new(172, 30, 1, last)));
+        let called = |address| ServiceKey {
+            address,
+            ..service(17)
+        };
         let mut maps = maps(&[1]);
-        maps.ipcache.insert(node, IpcacheEntry { identity: identity::HOST, node: NodeNumber::NONE });
+        maps.ipcache.insert(
+            node,
+            IpcacheEntry {
+                identity: identity::HOST,
+                node: NodeNumber::NONE,
+            },
+        );
         let spec = maps.services.remove(&service(17)).unwrap();
         maps.services.insert(called(ServiceKey::NODE_PORT), spec);
-        maps.services.insert(ServiceKey::node_address(other), ServiceSpec::default());
+        maps.services
+            .insert(ServiceKey::node_address(other), ServiceSpec::default());
         let is_stale = |address, backend| {
-            maps.is_stale(&called(address), pod(backend), PORT, &BTreeSet::new(), is_in_mesh)
+            maps.is_stale(
+                &called(address),
+                pod(backend),
+                PORT,
+                &BTreeSet::new(),
+                is_in_mesh,
+            )
         };
         assert!(is_stale(node, 2) && !is_stale(node, 1));
         assert!(is_stale(other, 2) && !is_stale(foreign, 2));
-        assert!(!is_stale(service(17).address, 2), "not the address of a node");
+        assert!(
+            !is_stale(service(17).address, 2),
+            "not the address of a node"
+        );
     }
 
     #[test]
@@ -165,7 +215,10 @@ mod tests {
                 "no other backend"
             );
             let empty = MapContents::default();
-            assert!(!empty.is_stale(&service(protocol), pod(1), PORT, &lost, is_in_mesh), "no service");
+            assert!(
+                !empty.is_stale(&service(protocol), pod(1), PORT, &lost, is_in_mesh),
+                "no service"
+            );
         }
     }
 }

@@ -41,12 +41,17 @@ impl Traffic {
     }
 
     /// Returns whether they have changed.
-    pub(crate) fn set_withdrawn(&mut self, withdrawn: BTreeSet<(NamespacedName, ClusterName)>) -> bool {
+    pub(crate) fn set_withdrawn(
+        &mut self,
+        withdrawn: BTreeSet<(NamespacedName, ClusterName)>,
+    ) -> bool {
         std::mem::replace(&mut self.withdrawn, withdrawn) != self.withdrawn
     }
 
     pub(crate) fn is_withdrawn(&self, service: &NamespacedName, cluster: &ClusterName) -> bool {
-        self.withdrawn.iter().any(|withdrawn| (&withdrawn.0, &withdrawn.1) == (service, cluster))
+        self.withdrawn
+            .iter()
+            .any(|withdrawn| (&withdrawn.0, &withdrawn.1) == (service, cluster))
     }
 
     /// Sets the time in milliseconds since 1970. Returns whether shares may have changed.
@@ -101,28 +106,51 @@ impl Traffic {
             let mut nodes = drains.forced_on_nodes.keys().map(Some).chain([None]);
             nodes.any(|node| drains.removes(service, node, self.now))
         };
-        let mut all = self.records.drains.iter().chain(&self.records.clients.peers);
-        all.find(|(_, drains)| removes(drains)).map(|(cluster, _)| cluster)
+        let mut all = self
+            .records
+            .drains
+            .iter()
+            .chain(&self.records.clients.peers);
+        all.find(|(_, drains)| removes(drains))
+            .map(|(cluster, _)| cluster)
     }
 
     /// Returns the share of new connections for a node, regardless of the service.
     pub(crate) fn node_share(&self, cluster: &ClusterName, node: &ObjectName) -> u32 {
-        let ramps = self.records.drains_of(cluster).filter_map(|drains| drains.nodes.get(node));
-        ramps.map(|ramp| ramp.at(self.now)).min().unwrap_or(Ramp::ALL)
+        let ramps = self
+            .records
+            .drains_of(cluster)
+            .filter_map(|drains| drains.nodes.get(node));
+        ramps
+            .map(|ramp| ramp.at(self.now))
+            .min()
+            .unwrap_or(Ramp::ALL)
     }
 
     /// Returns the weights of clusters that replace those of the service.
     pub(crate) fn weights(&self, service: &NamespacedName) -> Option<BTreeMap<ClusterName, u32>> {
         let weights = self.records.clients.weights.get(service)?.iter();
-        Some(weights.map(|(cluster, ramp)| (cluster.clone(), ramp.at(self.now))).collect())
+        Some(
+            weights
+                .map(|(cluster, ramp)| (cluster.clone(), ramp.at(self.now)))
+                .collect(),
+        )
     }
 
     fn ramps(&self) -> impl Iterator<Item = &Ramp> {
-        self.records.drains.values().flat_map(Drains::ramps).chain(self.records.clients.ramps())
+        self.records
+            .drains
+            .values()
+            .flat_map(Drains::ramps)
+            .chain(self.records.clients.ramps())
     }
 
     fn find_next_change(&mut self) {
-        let next = self.ramps().filter_map(|ramp| ramp.next_change(self.now)).min();
-        self.next_change = next.map(|next| next.saturating_add(STEP_MILLIS - 1) / STEP_MILLIS * STEP_MILLIS);
+        let next = self
+            .ramps()
+            .filter_map(|ramp| ramp.next_change(self.now))
+            .min();
+        self.next_change =
+            next.map(|next| next.saturating_add(STEP_MILLIS - 1) / STEP_MILLIS * STEP_MILLIS);
     }
 }

@@ -5,33 +5,63 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use landbridge_kvstore_schema::{
-    Drains, ExternalAccess, LandbridgeRecord, LocalBackend, LocalService, Node, Protocol, Ramp, TrafficPolicy,
+    Drains, ExternalAccess, LandbridgeRecord, LocalBackend, LocalService, Node, Protocol, Ramp,
+    TrafficPolicy,
 };
 use proptest::prelude::*;
 
 use super::fixture::*;
-use crate::{AddressClaims, ClaimAction, LocalNode, MacAddress, MapContents, Mesh, Problem, Reachability};
+use crate::{
+    AddressClaims, ClaimAction, LocalNode, MacAddress, MapContents, Mesh, Problem, Reachability,
+};
 
 const NODES: [&str; 3] = ["a1", "a2", "a3"];
 const HTTP: (&str, Protocol, u16) = ("http", Protocol::Tcp, 80);
 
 fn labelled_node(name: &str, labels: &[(&str, &str)]) -> Record {
     let number = &name[1..];
-    let labels = labels.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned()));
-    let (_, value) = node("a", name, &format!("172.30.1.{number}"), &format!("10.1.{number}.0/24"));
+    let labels = labels
+        .iter()
+        .map(|(key, value)| ((*key).to_owned(), (*value).to_owned()));
+    let (_, value) = node(
+        "a",
+        name,
+        &format!("172.30.1.{number}"),
+        &format!("10.1.{number}.0/24"),
+    );
     let node = Node::decode(&origin("a"), &object(name), &value).unwrap();
-    node_record("a", &Node { labels: labels.collect(), ..node })
+    node_record(
+        "a",
+        &Node {
+            labels: labels.collect(),
+            ..node
+        },
+    )
 }
 
-fn service(addresses: BTreeSet<IpAddr>, traffic: TrafficPolicy, backends: &[(&str, LocalBackend)]) -> Record {
+fn service(
+    addresses: BTreeSet<IpAddr>,
+    traffic: TrafficPolicy,
+    backends: &[(&str, LocalBackend)],
+) -> Record {
     let external = ExternalAccess {
         addresses: addresses.clone(),
         announced: addresses,
         traffic,
         ..ExternalAccess::default()
     };
-    let backends = backends.iter().map(|(address, backend)| (ip(address), backend.clone())).collect();
-    local_service("shop/web", &LocalService { external, backends, ..LocalService::default() })
+    let backends = backends
+        .iter()
+        .map(|(address, backend)| (ip(address), backend.clone()))
+        .collect();
+    local_service(
+        "shop/web",
+        &LocalService {
+            external,
+            backends,
+            ..LocalService::default()
+        },
+    )
 }
 
 /// The addresses that each node announces, by its own view.
@@ -40,7 +70,13 @@ fn announced(
     views: impl Fn(&str) -> Reachability,
 ) -> BTreeMap<&'static str, BTreeSet<IpAddr>> {
     let of_node = |name: &'static str| {
-        let mut mesh = Mesh::new(LocalNode { node: object(name), ..local() }, &MapContents::default());
+        let mut mesh = Mesh::new(
+            LocalNode {
+                node: object(name),
+                ..local()
+            },
+            &MapContents::default(),
+        );
         for (key, value) in nodes().iter().chain(records) {
             mesh.apply(key, Some(value)).unwrap();
         }
@@ -65,25 +101,47 @@ fn announcers(records: &[Record], lost: &[(&str, &str)]) -> Vec<&'static str> {
 
 #[test]
 fn all_nodes_choose_the_same_one_for_each_address() {
-    let addresses: BTreeSet<IpAddr> = (1..=90).map(|last| IpAddr::from([192, 0, 2, last])).collect();
-    let records = [labelled_node("a3", &[]), service(addresses.clone(), TrafficPolicy::Cluster, &[])];
+    let addresses: BTreeSet<IpAddr> = (1..=90)
+        .map(|last| IpAddr::from([192, 0, 2, last]))
+        .collect();
+    let records = [
+        labelled_node("a3", &[]),
+        service(addresses.clone(), TrafficPolicy::Cluster, &[]),
+    ];
     let before = announced(&records, |_| Reachability::default());
-    assert_eq!(before.values().flatten().count(), addresses.len(), "no address has two nodes");
-    assert!(before.values().all(|of_node| of_node.len() > 15), "{before:?}");
+    assert_eq!(
+        before.values().flatten().count(),
+        addresses.len(),
+        "no address has two nodes"
+    );
+    assert!(
+        before.values().all(|of_node| of_node.len() > 15),
+        "{before:?}"
+    );
     // Without a2, the others keep theirs and share the rest.
-    let after =
-        announced(
-            &records,
-            |node| if node == "a2" { Reachability::default() } else { unreachable(&[("a", "a2")]) },
-        );
+    let after = announced(&records, |node| {
+        if node == "a2" {
+            Reachability::default()
+        } else {
+            unreachable(&[("a", "a2")])
+        }
+    });
     assert!(before["a1"].is_subset(&after["a1"]) && before["a3"].is_subset(&after["a3"]));
     assert_eq!(after["a1"].len() + after["a3"].len(), addresses.len());
 }
 
 #[test]
 fn with_local_policy_only_nodes_with_backends_announce() {
-    let draining = LocalBackend { ready: false, terminating: true, ..ready_backend(&[HTTP]) };
-    let gone = LocalBackend { ready: false, serving: false, ..ready_backend(&[HTTP]) };
+    let draining = LocalBackend {
+        ready: false,
+        terminating: true,
+        ..ready_backend(&[HTTP])
+    };
+    let gone = LocalBackend {
+        ready: false,
+        serving: false,
+        ..ready_backend(&[HTTP])
+    };
     let announcers = |backends: &[(&str, LocalBackend)]| {
         let service = service([ip("192.0.2.7")].into(), TrafficPolicy::Local, backends);
         announcers(&[labelled_node("a3", &[]), service], &[])
@@ -95,7 +153,10 @@ fn with_local_policy_only_nodes_with_backends_announce() {
         assert_eq!(announcers(&[(&address, draining.clone())]), [name]);
         assert_eq!(announcers(&[(&address, gone.clone())]), [""; 0]);
     }
-    assert_eq!(announcers(&[("10.1.1.7", draining), ("10.1.2.7", ready)]), ["a2"]);
+    assert_eq!(
+        announcers(&[("10.1.1.7", draining), ("10.1.2.7", ready)]),
+        ["a2"]
+    );
     assert_eq!(announcers(&[]), [""; 0]);
 }
 
@@ -103,15 +164,41 @@ fn with_local_policy_only_nodes_with_backends_announce() {
 fn drained_and_excluded_nodes_come_last() {
     let service = service([ip("192.0.2.7")].into(), TrafficPolicy::Cluster, &[]);
     let drained = |names: &[&str]| {
-        let nodes = names.iter().map(|name| (object(name), Ramp::constant(0))).collect();
-        (Drains::key().to_string(), Drains { nodes, ..Drains::default() }.encode())
+        let nodes = names
+            .iter()
+            .map(|name| (object(name), Ramp::constant(0)))
+            .collect();
+        (
+            Drains::key().to_string(),
+            Drains {
+                nodes,
+                ..Drains::default()
+            }
+            .encode(),
+        )
     };
-    let excluded =
-        |name| labelled_node(name, &[("node.kubernetes.io/exclude-from-external-load-balancers", "")]);
+    let excluded = |name| {
+        labelled_node(
+            name,
+            &[(
+                "node.kubernetes.io/exclude-from-external-load-balancers",
+                "",
+            )],
+        )
+    };
     let a3 = labelled_node("a3", &[]);
     for (one, other, left) in [("a1", "a2", "a3"), ("a1", "a3", "a2"), ("a2", "a3", "a1")] {
-        assert_eq!(announcers(&[a3.clone(), service.clone(), drained(&[one, other])], &[]), [left]);
-        assert_eq!(announcers(&[a3.clone(), excluded(one), excluded(other), service.clone()], &[]), [left]);
+        assert_eq!(
+            announcers(&[a3.clone(), service.clone(), drained(&[one, other])], &[]),
+            [left]
+        );
+        assert_eq!(
+            announcers(
+                &[a3.clone(), excluded(one), excluded(other), service.clone()],
+                &[]
+            ),
+            [left]
+        );
     }
     // As in a cluster of a single node, which belongs to the control plane.
     let all = [excluded("a1"), excluded("a2"), excluded("a3"), service];
@@ -150,11 +237,20 @@ impl Network {
             let mac = [2, 0, 0, 0, 0, number];
             (mac, AddressClaims::new(now, [mac].into(), BTreeSet::new()))
         };
-        Self { now, hosts: (0..hosts).map(host).collect(), holders: BTreeSet::new(), shared_since: None }
+        Self {
+            now,
+            hosts: (0..hosts).map(host).collect(),
+            holders: BTreeSet::new(),
+            shared_since: None,
+        }
     }
 
     fn set_wanted(&mut self, host: usize, is_wanted: bool) {
-        let wanted = if is_wanted { [ip("192.0.2.7")].into() } else { BTreeSet::new() };
+        let wanted = if is_wanted {
+            [ip("192.0.2.7")].into()
+        } else {
+            BTreeSet::new()
+        };
         let actions = self.hosts[host].1.set_wanted(self.now, &wanted);
         self.execute(host, actions);
     }
@@ -165,8 +261,12 @@ impl Network {
                 ClaimAction::Take(_) | ClaimAction::Confirm(_) => drop(self.holders.insert(host)),
                 ClaimAction::Release(_) => drop(self.holders.remove(&host)),
                 ClaimAction::Ask(_) => {
-                    let others: Vec<usize> =
-                        self.holders.iter().copied().filter(|other| *other != host).collect();
+                    let others: Vec<usize> = self
+                        .holders
+                        .iter()
+                        .copied()
+                        .filter(|other| *other != host)
+                        .collect();
                     for other in others {
                         self.tell(host, other);
                     }
@@ -202,7 +302,8 @@ impl Network {
                 self.shared_since = None;
             }
             let since = *self.shared_since.get_or_insert(self.now);
-            let is_brief = self.holders.len() < 2 || self.now - since <= Duration::from_millis(3_100);
+            let is_brief =
+                self.holders.len() < 2 || self.now - since <= Duration::from_millis(3_100);
             assert!(is_brief, "{:?} have the address for too long", self.holders);
         }
     }

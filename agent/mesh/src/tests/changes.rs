@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 use landbridge_kvstore_schema::{
-    AddressType, Drains, ExternalAccess, HostPort, LabelExpression, LabelOperator, LandbridgeRecord,
-    LocalPod, LocalPort, LocalService, Node, NodeAddress, Policy, PolicyPeer, PolicyRule, Protocol, Ramp,
-    Selector, ServiceName,
+    AddressType, Drains, ExternalAccess, HostPort, LabelExpression, LabelOperator,
+    LandbridgeRecord, LocalPod, LocalPort, LocalService, Node, NodeAddress, Policy, PolicyPeer,
+    PolicyRule, Protocol, Ramp, Selector, ServiceName,
 };
 use proptest::prelude::*;
 use proptest::sample::Index;
@@ -24,32 +24,60 @@ fn service(address: &str, backends: &[&str]) -> LocalService {
         addresses: vec![ip(address)],
         ports: vec![local_port(HTTP)],
         global: true,
-        backends: backends.iter().map(|backend| (ip(backend), ready_backend(&[HTTP]))).collect(),
+        backends: backends
+            .iter()
+            .map(|backend| (ip(backend), ready_backend(&[HTTP])))
+            .collect(),
         ..LocalService::default()
     }
 }
 
 fn with_node_port(service: LocalService) -> LocalService {
-    let port = LocalPort { node_port: Some(port_number(30_080)), ..local_port(HTTP) };
-    LocalService { ports: vec![port], ..service }
+    let port = LocalPort {
+        node_port: Some(port_number(30_080)),
+        ..local_port(HTTP)
+    };
+    LocalService {
+        ports: vec![port],
+        ..service
+    }
 }
 
 fn with_external(address: &str, port: u16, service: LocalService) -> LocalService {
-    let external = ExternalAccess { addresses: [ip(address)].into(), ..ExternalAccess::default() };
-    LocalService { external, ports: vec![local_port(("http", Protocol::Tcp, port))], ..service }
+    let external = ExternalAccess {
+        addresses: [ip(address)].into(),
+        ..ExternalAccess::default()
+    };
+    LocalService {
+        external,
+        ports: vec![local_port(("http", Protocol::Tcp, port))],
+        ..service
+    }
 }
 
 fn with_health_check(service: LocalService) -> LocalService {
-    let external =
-        ExternalAccess { health_check_port: Some(port_number(30_999)), ..ExternalAccess::default() };
-    LocalService { external, ..service }
+    let external = ExternalAccess {
+        health_check_port: Some(port_number(30_999)),
+        ..ExternalAccess::default()
+    };
+    LocalService {
+        external,
+        ..service
+    }
 }
 
 /// A pod with the label [`INDEX`], and the identity with this index.
 fn indexed_pod(index: u32) -> Record {
     let (key, value) = pod("shop/db", identity("a", index));
     let labels = [(INDEX.to_owned(), "0".to_owned())].into();
-    (key.clone(), LocalPod { labels, ..LocalPod::decode(&key, &value).unwrap() }.encode())
+    (
+        key.clone(),
+        LocalPod {
+            labels,
+            ..LocalPod::decode(&key, &value).unwrap()
+        }
+        .encode(),
+    )
 }
 
 /// Allows pods that have all these labels.
@@ -59,45 +87,118 @@ fn allow_pods(keys: &[&str]) -> Record {
         operator: LabelOperator::Exists,
         values: Vec::new(),
     };
-    let pods = PolicyPeer::Pods(Selector { expressions: keys.iter().map(exists).collect() });
-    let rule = PolicyRule { peers: Some(vec![pods]), ..PolicyRule::default() };
-    let pod_labels = keys.iter().filter(|key| **key == INDEX).map(ToString::to_string).collect();
-    policy("shop/peers", &Policy { egress: Some(vec![rule]), pod_labels, ..Policy::default() })
+    let pods = PolicyPeer::Pods(Selector {
+        expressions: keys.iter().map(exists).collect(),
+    });
+    let rule = PolicyRule {
+        peers: Some(vec![pods]),
+        ..PolicyRule::default()
+    };
+    let pod_labels = keys
+        .iter()
+        .filter(|key| **key == INDEX)
+        .map(ToString::to_string)
+        .collect();
+    policy(
+        "shop/peers",
+        &Policy {
+            egress: Some(vec![rule]),
+            pod_labels,
+            ..Policy::default()
+        },
+    )
 }
 
 fn allow_service(name: &str) -> Record {
-    let services = vec![ServiceName { namespace: None, name: object(name) }];
-    let rule = PolicyRule { peers: Some(Vec::new()), services, ..PolicyRule::default() };
-    policy("shop/peers", &Policy { egress: Some(vec![rule]), ..Policy::default() })
+    let services = vec![ServiceName {
+        namespace: None,
+        name: object(name),
+    }];
+    let rule = PolicyRule {
+        peers: Some(Vec::new()),
+        services,
+        ..PolicyRule::default()
+    };
+    policy(
+        "shop/peers",
+        &Policy {
+            egress: Some(vec![rule]),
+            ..Policy::default()
+        },
+    )
 }
 
 fn pod_with_host_port(name: &str) -> Record {
     let (key, value) = pod(name, identity("a", 1));
     let port = port_number(80);
-    let host_port =
-        HostPort { address: None, host_port: port, container_port: port, protocol: Protocol::Tcp };
-    let record = LocalPod { host_ports: vec![host_port], ..LocalPod::decode(&key, &value).unwrap() };
+    let host_port = HostPort {
+        address: None,
+        host_port: port,
+        container_port: port,
+        protocol: Protocol::Tcp,
+    };
+    let record = LocalPod {
+        host_ports: vec![host_port],
+        ..LocalPod::decode(&key, &value).unwrap()
+    };
     (key, record.encode())
 }
 
 fn allow_cidr(range: &str) -> Record {
-    let peer = PolicyPeer::Addresses { range: range.parse().unwrap(), except: Vec::new(), mesh: true };
-    let rule = PolicyRule { peers: Some(vec![peer]), ..PolicyRule::default() };
-    policy("shop/cidr", &Policy { egress: Some(vec![rule]), ..Policy::default() })
+    let peer = PolicyPeer::Addresses {
+        range: range.parse().unwrap(),
+        except: Vec::new(),
+        mesh: true,
+    };
+    let rule = PolicyRule {
+        peers: Some(vec![peer]),
+        ..PolicyRule::default()
+    };
+    policy(
+        "shop/cidr",
+        &Policy {
+            egress: Some(vec![rule]),
+            ..Policy::default()
+        },
+    )
 }
 
 /// Its second pod CIDR includes the first one, and that of node c5.
 fn nested_node() -> Record {
-    let internal = NodeAddress { address_type: AddressType::InternalIp, ip: ip("172.30.3.4") };
-    let ipv4_pod_cidrs = ["10.3.4.0/24", "10.3.4.0/23"].map(|cidr| cidr.parse().unwrap()).into();
-    node_record("c", &Node { addresses: vec![internal], ipv4_pod_cidrs, ..bare_node("c4") })
+    let internal = NodeAddress {
+        address_type: AddressType::InternalIp,
+        ip: ip("172.30.3.4"),
+    };
+    let ipv4_pod_cidrs = ["10.3.4.0/24", "10.3.4.0/23"]
+        .map(|cidr| cidr.parse().unwrap())
+        .into();
+    node_record(
+        "c",
+        &Node {
+            addresses: vec![internal],
+            ipv4_pod_cidrs,
+            ..bare_node("c4")
+        },
+    )
 }
 
 fn dual_stack_node(cluster: &str, name: &str, number: u8) -> Record {
-    let internal = |text: String| NodeAddress { address_type: AddressType::InternalIp, ip: ip(&text) };
-    let addresses = [format!("172.30.9.{number}"), format!("fd30::{number}")].map(internal).into();
+    let internal = |text: String| NodeAddress {
+        address_type: AddressType::InternalIp,
+        ip: ip(&text),
+    };
+    let addresses = [format!("172.30.9.{number}"), format!("fd30::{number}")]
+        .map(internal)
+        .into();
     let ipv6_pod_cidrs = vec![format!("fd10:{number}::/48").parse().unwrap()];
-    node_record(cluster, &Node { addresses, ipv6_pod_cidrs, ..bare_node(name) })
+    node_record(
+        cluster,
+        &Node {
+            addresses,
+            ipv6_pod_cidrs,
+            ..bare_node(name)
+        },
+    )
 }
 
 /// Records that depend on each other. Each list has the possible values of one key.
@@ -116,15 +217,27 @@ static RELATED: LazyLock<Vec<Vec<Record>>> = LazyLock::new(|| {
             with_external("192.0.2.1", 80, service("10.96.0.23", &[])),
             with_external("172.30.1.3", 10_250, service("10.96.0.24", &[])),
         ];
-        all.iter().map(|service| local_service(name, service)).collect()
+        all.iter()
+            .map(|service| local_service(name, service))
+            .collect()
     };
     vec![
         services("shop/one"),
         services("shop/two"),
-        vec![service_record("b", "shop/one", &[("10.2.4.9", vec![HTTP]), ("10.80.0.2", vec![HTTP])])],
+        vec![service_record(
+            "b",
+            "shop/one",
+            &[("10.2.4.9", vec![HTTP]), ("10.80.0.2", vec![HTTP])],
+        )],
         vec![service_record("c", "shop/two", &[("10.2.4.9", vec![HTTP])])],
-        vec![node("a", "a3", "172.30.1.3", "10.1.3.0/24"), node("a", "a3", "172.30.1.4", "10.2.4.0/24")],
-        vec![node("b", "b4", "172.30.2.4", "10.2.4.0/24"), node("b", "b4", "172.30.2.5", "10.2.5.0/24")],
+        vec![
+            node("a", "a3", "172.30.1.3", "10.1.3.0/24"),
+            node("a", "a3", "172.30.1.4", "10.2.4.0/24"),
+        ],
+        vec![
+            node("b", "b4", "172.30.2.4", "10.2.4.0/24"),
+            node("b", "b4", "172.30.2.5", "10.2.5.0/24"),
+        ],
         vec![
             ip_record("b", "10.2.4.9", "", identity("b", 1)),
             ip_record("b", "10.2.4.9", "172.30.2.4", identity("b", 1)),
@@ -133,27 +246,58 @@ static RELATED: LazyLock<Vec<Vec<Record>>> = LazyLock::new(|| {
         vec![ip_record("b", "10.80.0.1", "", identity("b", 1))],
         vec![ip_record("c", "10.96.0.21/32", "", identity("c", 1))],
         // Addresses outside of pod CIDRs.
-        ["172.30.2.4", "172.30.2.1"].map(|host| ip_record("b", "10.80.0.2", host, identity("b", 1))).into(),
-        ["172.30.1.3", "172.30.1.1"].map(|host| ip_record("a", "10.80.0.1", host, identity("a", 1))).into(),
-        vec![pod("shop/web", identity("a", 2)), pod_with_host_port("shop/web")],
-        // Around nodes, around their pods, within those, and a router address.
-        ["172.30.2.0/24", "10.2.0.0/16", "10.2.4.0/25", "10.2.4.1/32", "10.2.1.1/32", "fd30::/64", "::/0"]
-            .map(allow_cidr)
+        ["172.30.2.4", "172.30.2.1"]
+            .map(|host| ip_record("b", "10.80.0.2", host, identity("b", 1)))
             .into(),
+        ["172.30.1.3", "172.30.1.1"]
+            .map(|host| ip_record("a", "10.80.0.1", host, identity("a", 1)))
+            .into(),
+        vec![
+            pod("shop/web", identity("a", 2)),
+            pod_with_host_port("shop/web"),
+        ],
+        // Around nodes, around their pods, within those, and a router address.
+        [
+            "172.30.2.0/24",
+            "10.2.0.0/16",
+            "10.2.4.0/25",
+            "10.2.4.1/32",
+            "10.2.1.1/32",
+            "fd30::/64",
+            "::/0",
+        ]
+        .map(allow_cidr)
+        .into(),
         vec![
             node("c", "c4", "172.30.3.4", "10.2.5.0/24"),
             node("c", "c4", "172.30.2.4", "10.3.4.0/24"),
             nested_node(),
         ],
-        vec![node("c", "c5", "172.30.3.5", "10.3.5.0/24"), node_record("c", &bare_node("c5"))],
+        vec![
+            node("c", "c5", "172.30.3.5", "10.3.5.0/24"),
+            node_record("c", &bare_node("c5")),
+        ],
         vec![dual_stack_node("b", "b6", 6), dual_stack_node("b", "b6", 7)],
         vec![dual_stack_node("c", "c7", 7)],
         vec![ip_record("b", "fd10:6::9", "fd30::6", identity("b", 1))],
-        vec![identity_record("c", 1, &[("app", "db")]), identity_record("c", 1, &[])],
+        vec![
+            identity_record("c", 1, &[("app", "db")]),
+            identity_record("c", 1, &[]),
+        ],
         // Rules that depend on identities, pods and backends.
-        vec![allow_pods(&["app"]), allow_pods(&["app", INDEX]), allow_service("one")],
-        vec![indexed_pod(1), indexed_pod(2), pod("shop/db", identity("a", 1))],
-        [1, 2].map(|index| named_ip_record("a", "10.1.2.8", "", identity("a", index), "shop/db")).into(),
+        vec![
+            allow_pods(&["app"]),
+            allow_pods(&["app", INDEX]),
+            allow_service("one"),
+        ],
+        vec![
+            indexed_pod(1),
+            indexed_pod(2),
+            pod("shop/db", identity("a", 1)),
+        ],
+        [1, 2]
+            .map(|index| named_ip_record("a", "10.1.2.8", "", identity("a", index), "shop/db"))
+            .into(),
     ]
 });
 
@@ -175,10 +319,19 @@ enum Change {
 
 fn any_change() -> impl Strategy<Value = Change> {
     let of = |keys: &'static [Vec<Record>]| {
-        (any::<Index>(), any::<Index>(), proptest::bool::weighted(0.7)).prop_map(|(key, value, is_put)| {
-            let record = value.get(key.get(keys).as_slice()).clone();
-            if is_put { Change::Put(record) } else { Change::Delete(record.0) }
-        })
+        (
+            any::<Index>(),
+            any::<Index>(),
+            proptest::bool::weighted(0.7),
+        )
+            .prop_map(|(key, value, is_put)| {
+                let record = value.get(key.get(keys).as_slice()).clone();
+                if is_put {
+                    Change::Put(record)
+                } else {
+                    Change::Delete(record.0)
+                }
+            })
     };
     // This record is rare, because most passes compute everything while it exists.
     let cidr = ip_record("b", "10.2.4.0/28", "172.30.2.4", identity("b", 1));
@@ -197,7 +350,10 @@ fn apply(mesh: &mut Mesh, change: &Change) {
         Change::Put(record) => drop(put(mesh, record)),
         Change::Delete(key) => mesh.apply(key, None).unwrap(),
         Change::Pods(pods) => {
-            let pods = pods.iter().zip(1..).map(|((address, name), id)| (ip(address), endpoint(name, id)));
+            let pods = pods
+                .iter()
+                .zip(1..)
+                .map(|((address, name), id)| (ip(address), endpoint(name, id)));
             mesh.set_endpoints(pods.collect());
         }
         Change::Unreachable(nodes) => mesh.set_reachability(&unreachable(nodes)),
@@ -219,7 +375,10 @@ fn pass_within(mesh: &mut Mesh, actual: &mut MapContents, limits: &MapLimits) ->
     pass.writes.iter().for_each(|write| actual.apply(write));
     assert_eq!(mesh.remote_nodes(), new.remote_nodes());
     assert_eq!(mesh.failovers(), new.failovers());
-    assert_eq!(mesh.services_without_backends(), new.services_without_backends());
+    assert_eq!(
+        mesh.services_without_backends(),
+        new.services_without_backends()
+    );
     assert_eq!(mesh.slow_starts(), new.slow_starts());
     if !mesh.has_old_problems() {
         assert_eq!(mesh.problems(), new.problems());
@@ -229,8 +388,15 @@ fn pass_within(mesh: &mut Mesh, actual: &mut MapContents, limits: &MapLimits) ->
 
 /// Returns a mesh with `records` and a pod on this node, and its maps.
 fn with_cart(records: impl IntoIterator<Item = Record>) -> (Mesh, MapContents) {
-    let identities = [identity_record("a", 1, &[("app", "cart")]), identity_record("a", 2, &[])];
-    let mut mesh = mesh_with_nodes(identities.into_iter().chain([pod("shop/cart", identity("a", 1))]));
+    let identities = [
+        identity_record("a", 1, &[("app", "cart")]),
+        identity_record("a", 2, &[]),
+    ];
+    let mut mesh = mesh_with_nodes(
+        identities
+            .into_iter()
+            .chain([pod("shop/cart", identity("a", 1))]),
+    );
     for record in records {
         let _ = put(&mut mesh, &record);
     }
@@ -242,22 +408,47 @@ fn with_cart(records: impl IntoIterator<Item = Record>) -> (Mesh, MapContents) {
 #[test]
 fn usual_changes_do_not_compute_everything() {
     use PassScope::{Entries, Parts};
-    let mut mesh = mesh_with_nodes([identity_record("a", 1, &[]), pod("shop/cart", identity("a", 1))]);
+    let mut mesh = mesh_with_nodes([
+        identity_record("a", 1, &[]),
+        pod("shop/cart", identity("a", 1)),
+    ]);
     let mut actual = MapContents::default();
     assert_eq!(pass(&mut mesh, &mut actual), PassScope::Everything);
     let cart = |address, backends| local_service("shop/cart", &service(address, backends));
     let b3 = node("b", "b3", "172.30.2.3", "10.2.3.0/24");
     for (change, scope) in [
-        (Change::Put(ip_record("b", "10.2.1.9", "172.30.2.1", identity("b", 1))), Entries),
-        (Change::Put(ip_record("b", "10.80.0.1", "172.30.2.1", identity("b", 1))), Entries),
+        (
+            Change::Put(ip_record("b", "10.2.1.9", "172.30.2.1", identity("b", 1))),
+            Entries,
+        ),
+        (
+            Change::Put(ip_record("b", "10.80.0.1", "172.30.2.1", identity("b", 1))),
+            Entries,
+        ),
         (Change::Put(cart("10.96.0.10", &[])), Entries),
         (Change::Put(cart("10.96.0.10", &["10.1.2.9"])), Entries),
-        (Change::Put(cart("10.96.0.11", &["10.1.1.8", "10.1.2.9"])), Entries),
+        (
+            Change::Put(cart("10.96.0.11", &["10.1.1.8", "10.1.2.9"])),
+            Entries,
+        ),
         (Change::Unreachable(vec![("a", "a2")]), Parts),
-        (Change::Put(service_record("b", "shop/cart", &[("10.2.1.9", vec![HTTP])])), Entries),
+        (
+            Change::Put(service_record(
+                "b",
+                "shop/cart",
+                &[("10.2.1.9", vec![HTTP])],
+            )),
+            Entries,
+        ),
         (Change::Unreachable(vec![("a", "a2"), ("b", "b1")]), Entries),
         (Change::Delete(cart("10.96.0.11", &[]).0), Entries),
-        (Change::Put(local_service("shop/web", &with_node_port(service("10.96.0.12", &[])))), Parts),
+        (
+            Change::Put(local_service(
+                "shop/web",
+                &with_node_port(service("10.96.0.12", &[])),
+            )),
+            Parts,
+        ),
         (Change::Pods(vec![("10.1.1.9", "shop/cart")]), Parts),
         (Change::Put(allow_cidr("192.0.2.0/24")), Parts),
         (Change::Put(b3.clone()), Parts),
@@ -277,10 +468,27 @@ fn nodes_that_arrive_with_many_pods_do_not_compute_everything() {
     put(&mut mesh, &config("b")).unwrap();
     for number in 3..7 {
         let underlay = format!("172.30.2.{number}");
-        put(&mut mesh, &node("b", &format!("b{number}"), &underlay, &format!("10.2.{number}.0/24"))).unwrap();
+        put(
+            &mut mesh,
+            &node(
+                "b",
+                &format!("b{number}"),
+                &underlay,
+                &format!("10.2.{number}.0/24"),
+            ),
+        )
+        .unwrap();
         for pod in 10..210 {
-            put(&mut mesh, &ip_record("b", &format!("10.2.{number}.{pod}"), &underlay, identity("b", 1)))
-                .unwrap();
+            put(
+                &mut mesh,
+                &ip_record(
+                    "b",
+                    &format!("10.2.{number}.{pod}"),
+                    &underlay,
+                    identity("b", 1),
+                ),
+            )
+            .unwrap();
         }
     }
     assert_eq!(pass(&mut mesh, &mut actual), PassScope::Parts);
@@ -288,10 +496,21 @@ fn nodes_that_arrive_with_many_pods_do_not_compute_everything() {
 
 #[test]
 fn the_end_of_a_drain_is_a_change_of_health_checks() {
-    let ramp = Ramp { start: 0, end: 60_000, from: Ramp::ALL, to: 0 };
-    let drains = Drains { nodes: [(object("a1"), ramp)].into(), ..Drains::default() };
+    let ramp = Ramp {
+        start: 0,
+        end: 60_000,
+        from: Ramp::ALL,
+        to: 0,
+    };
+    let drains = Drains {
+        nodes: [(object("a1"), ramp)].into(),
+        ..Drains::default()
+    };
     let mut mesh = mesh_with_nodes([
-        local_service("shop/cart", &with_health_check(service("10.96.0.10", &["10.1.1.9"]))),
+        local_service(
+            "shop/cart",
+            &with_health_check(service("10.96.0.10", &["10.1.1.9"])),
+        ),
         (Drains::key().to_string(), drains.encode()),
     ]);
     let mut actual = MapContents::default();
@@ -303,7 +522,8 @@ fn the_end_of_a_drain_is_a_change_of_health_checks() {
 #[test]
 fn a_pod_with_other_labels_leaves_the_rules_that_name_its_address() {
     let address = |index| named_ip_record("a", "10.1.2.8", "", identity("a", index), "shop/db");
-    let (mut mesh, mut actual) = with_cart([allow_pods(&["app", INDEX]), indexed_pod(1), address(1)]);
+    let (mut mesh, mut actual) =
+        with_cart([allow_pods(&["app", INDEX]), indexed_pod(1), address(1)]);
     assert_eq!(actual.ip_blocks.len(), 1);
     for record in [indexed_pod(2), address(2)] {
         put(&mut mesh, &record).unwrap();
@@ -314,16 +534,27 @@ fn a_pod_with_other_labels_leaves_the_rules_that_name_its_address() {
 
 #[test]
 fn a_rule_for_a_service_ignores_backends_that_belong_to_others() {
-    let backends =
-        ["10.2.1.9", "10.1.2.9", "169.254.169.254", "10.96.0.30"].map(|backend| (backend, vec![HTTP]));
+    let backends = ["10.2.1.9", "10.1.2.9", "169.254.169.254", "10.96.0.30"]
+        .map(|backend| (backend, vec![HTTP]));
     let (mut mesh, mut actual) = with_cart([
         allow_service("one"),
         local_service("shop/one", &service("10.96.0.20", &[])),
         service_record("b", "shop/one", &backends),
     ]);
-    put(&mut mesh, &local_service("shop/two", &service("10.96.0.30", &[]))).unwrap();
+    put(
+        &mut mesh,
+        &local_service("shop/two", &service("10.96.0.30", &[])),
+    )
+    .unwrap();
     pass(&mut mesh, &mut actual);
-    assert_eq!(actual.ip_blocks.keys().map(|cidr| cidr.address).collect::<Vec<_>>(), [address("10.2.1.9")]);
+    assert_eq!(
+        actual
+            .ip_blocks
+            .keys()
+            .map(|cidr| cidr.address)
+            .collect::<Vec<_>>(),
+        [address("10.2.1.9")]
+    );
 }
 
 #[test]
@@ -339,16 +570,21 @@ fn a_peer_cannot_remove_the_identity_of_another_cluster_from_rules() {
 #[test]
 fn no_node_gets_a_part_of_the_second_pod_cidr_of_another() {
     let mesh = mesh_with_nodes([nested_node(), node("c", "c5", "172.30.3.5", "10.3.5.0/24")]);
-    assert!(mesh.remote_nodes().iter().all(|node| node.name != node_ref("c", "c5")));
+    assert!(
+        mesh.remote_nodes()
+            .iter()
+            .all(|node| node.name != node_ref("c", "c5"))
+    );
 }
 
 fn any_limits() -> impl Strategy<Value = MapLimits> {
-    let small = (8..32_usize, 8..24_usize, 6..24_usize).prop_map(|(services, backends, cidrs)| MapLimits {
-        cidrs,
-        services,
-        backends,
-        ..MapLimits::NONE
-    });
+    let small =
+        (8..32_usize, 8..24_usize, 6..24_usize).prop_map(|(services, backends, cidrs)| MapLimits {
+            cidrs,
+            services,
+            backends,
+            ..MapLimits::NONE
+        });
     prop_oneof![Just(MapLimits::NONE), small]
 }
 

@@ -6,10 +6,15 @@ use std::time::{Duration, Instant};
 
 use landbridge_kvstore_schema::{ClusterName, EncryptionMode, NodeKeys, ObjectName, PublicKey};
 
-use crate::{DevicePeer, EncryptedNode, EncryptionPlan, NodeRef, PeerChange, Peers, Rotation, RotationStep};
+use crate::{
+    DevicePeer, EncryptedNode, EncryptionPlan, NodeRef, PeerChange, Peers, Rotation, RotationStep,
+};
 
 fn name(node: &str) -> NodeRef {
-    NodeRef { cluster: ClusterName::new(&node[..1]).unwrap(), node: ObjectName::new(node).unwrap() }
+    NodeRef {
+        cluster: ClusterName::new(&node[..1]).unwrap(),
+        node: ObjectName::new(node).unwrap(),
+    }
 }
 
 const fn key(number: u8) -> PublicKey {
@@ -41,33 +46,60 @@ impl Node {
 
     /// Sets the current and the next key of a node.
     fn publish(&mut self, node: &str, keys: &[u8]) {
-        let keys = keys
-            .first()
-            .map(|current| NodeKeys { current: key(*current), next: keys.get(1).copied().map(key) });
-        let endpoints = vec![SocketAddr::new(address(node), 1), SocketAddr::new(address(node), 2)];
-        self.plan.clusters.insert(name(node).cluster, EncryptionMode::On);
+        let keys = keys.first().map(|current| NodeKeys {
+            current: key(*current),
+            next: keys.get(1).copied().map(key),
+        });
+        let endpoints = vec![
+            SocketAddr::new(address(node), 1),
+            SocketAddr::new(address(node), 2),
+        ];
+        self.plan
+            .clusters
+            .insert(name(node).cluster, EncryptionMode::On);
         self.plan.nodes.insert(
             name(node),
-            EncryptedNode { underlay: address(node), source: None, router: None, keys, endpoints },
+            EncryptedNode {
+                underlay: address(node),
+                source: None,
+                router: None,
+                keys,
+                endpoints,
+            },
         );
     }
 
     fn step(&mut self, millis: u64) -> Vec<PeerChange> {
         self.now += Duration::from_millis(millis);
-        let own = (&name("a1"), NodeKeys { current: key(1), next: None });
+        let own = (
+            &name("a1"),
+            NodeKeys {
+                current: key(1),
+                next: None,
+            },
+        );
         let changes = self.peers.step(self.now, own, &self.plan, &self.device);
         for change in &changes {
             match *change {
-                PeerChange::Set { key, address, endpoint } => {
+                PeerChange::Set {
+                    key,
+                    address,
+                    endpoint,
+                } => {
                     let old = self.device.extract_if(.., |peer| peer.key == key).next();
-                    self.device
-                        .iter_mut()
-                        .for_each(|peer| peer.address = peer.address.filter(|own| Some(*own) != address));
+                    self.device.iter_mut().for_each(|peer| {
+                        peer.address = peer.address.filter(|own| Some(*own) != address)
+                    });
                     let (endpoint, handshake_age) = (
                         endpoint.or(old.and_then(|old| old.endpoint)),
                         old.and_then(|old| old.handshake_age),
                     );
-                    self.device.push(DevicePeer { key, address, endpoint, handshake_age });
+                    self.device.push(DevicePeer {
+                        key,
+                        address,
+                        endpoint,
+                        handshake_age,
+                    });
                 }
                 PeerChange::Remove(key) => self.device.retain(|peer| peer.key != key),
                 PeerChange::Handshake(_) => {}
@@ -77,7 +109,10 @@ impl Node {
     }
 
     fn peer(&mut self, number: u8) -> &mut DevicePeer {
-        self.device.iter_mut().find(|peer| peer.key == key(number)).unwrap()
+        self.device
+            .iter_mut()
+            .find(|peer| peer.key == key(number))
+            .unwrap()
     }
 
     fn shake_hands(&mut self, number: u8) {
@@ -86,7 +121,10 @@ impl Node {
 
     /// The key that may use the address of a node.
     fn key_of(&self, node: &str) -> Option<u8> {
-        self.device.iter().find(|peer| peer.address == Some(address(node))).map(|peer| peer.key.0[0])
+        self.device
+            .iter()
+            .find(|peer| peer.address == Some(address(node)))
+            .map(|peer| peer.key.0[0])
     }
 }
 
@@ -106,7 +144,11 @@ fn a_peer_with_a_session_is_left_alone_wherever_it_has_moved() {
     node.publish("b1", &[2]);
     node.device.clear();
     node.step(0);
-    assert_eq!(node.peer(2).endpoint, Some(([203, 0, 113, 1], 4000).into()), "a new device starts there");
+    assert_eq!(
+        node.peer(2).endpoint,
+        Some(([203, 0, 113, 1], 4000).into()),
+        "a new device starts there"
+    );
     node.plan.nodes.clear();
     assert_eq!(node.step(0), [PeerChange::Remove(key(2))]);
 }
@@ -133,7 +175,11 @@ fn the_next_key_gets_the_address_with_its_first_handshake() {
     assert!(node.peers.knows(&name("b1"), key(3)) && node.key_of("b1") == Some(2));
     node.shake_hands(3);
     node.step(0);
-    assert_eq!((node.key_of("b1"), node.device.len()), (Some(3), 1), "before the record says so");
+    assert_eq!(
+        (node.key_of("b1"), node.device.len()),
+        (Some(3), 1),
+        "before the record says so"
+    );
     node.publish("b1", &[3]);
     assert_eq!(node.step(0), []);
 }
@@ -156,7 +202,10 @@ fn a_key_that_two_nodes_claim_is_refused() {
     }
     node.step(0);
     let keys = ["c1", "b1", "b2", "b3", "c3", "a4", "b4", "b5"].map(|other| node.key_of(other));
-    assert_eq!(keys, [Some(2), None, None, None, None, Some(5), None, Some(6)]);
+    assert_eq!(
+        keys,
+        [Some(2), None, None, None, None, Some(5), None, Some(6)]
+    );
     assert!(
         node.peers
             .problems()
@@ -177,6 +226,14 @@ fn a_key_changes_when_all_reachable_nodes_have_just_confirmed_it() {
     assert_eq!(rotation.step(at(60), nodes.iter()), ask(&nodes[1..]));
     assert!(rotation.waits_for(at(60)).eq(&nodes[1..]));
     rotation.on_answer(at(60), name("b2"));
-    assert_eq!(rotation.step(at(60), nodes.iter()), ask(&nodes[..1]), "its agent may have stopped since");
-    assert_eq!(rotation.step(at(60), nodes[1..].iter()), RotationStep::Switch, "b1 is unreachable");
+    assert_eq!(
+        rotation.step(at(60), nodes.iter()),
+        ask(&nodes[..1]),
+        "its agent may have stopped since"
+    );
+    assert_eq!(
+        rotation.step(at(60), nodes[1..].iter()),
+        RotationStep::Switch,
+        "b1 is unreachable"
+    );
 }

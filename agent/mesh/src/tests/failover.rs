@@ -19,22 +19,36 @@ const SECOND: i64 = 1000;
 
 fn failover(order: &[&str], min_healthy_percent: u8) -> Failover {
     let order = order.iter().copied().map(cluster).collect();
-    Failover { order, min_healthy_percent, ..Failover::default() }
+    Failover {
+        order,
+        min_healthy_percent,
+        ..Failover::default()
+    }
 }
 
 /// The service `shop/cart` in cluster a, with `ready` of four pods on each of its two nodes.
 fn service(failover: Failover, ready: u8) -> LocalService {
     let backend = |number: u8| {
         let is_ready = number / 2 < ready;
-        let backend = LocalBackend { ready: is_ready, serving: is_ready, ..ready_backend(&[HTTP]) };
-        (ip(&format!("10.1.{}.{}", 1 + number % 2, 10 + number / 2)), backend)
+        let backend = LocalBackend {
+            ready: is_ready,
+            serving: is_ready,
+            ..ready_backend(&[HTTP])
+        };
+        (
+            ip(&format!("10.1.{}.{}", 1 + number % 2, 10 + number / 2)),
+            backend,
+        )
     };
     LocalService {
         addresses: vec![ip(VIP)],
         ports: vec![local_port(HTTP)],
         global: true,
         shared: true,
-        balance: LoadBalancing { failover, ..LoadBalancing::default() },
+        balance: LoadBalancing {
+            failover,
+            ..LoadBalancing::default()
+        },
         backends: (0..8).map(backend).collect(),
         ..LocalService::default()
     }
@@ -43,28 +57,56 @@ fn service(failover: Failover, ready: u8) -> LocalService {
 /// The service in cluster b or c, with one backend on each node in `hosts`.
 fn remote(name: &str, hosts: &[u8], not_ready: u32) -> Record {
     let number = id(name).get();
-    let backends: Vec<String> = hosts.iter().map(|host| format!("10.{number}.{host}.9")).collect();
-    let backends: Vec<_> = backends.iter().map(|address| (address.as_str(), vec![HTTP])).collect();
+    let backends: Vec<String> = hosts
+        .iter()
+        .map(|host| format!("10.{number}.{host}.9"))
+        .collect();
+    let backends: Vec<_> = backends
+        .iter()
+        .map(|address| (address.as_str(), vec![HTTP]))
+        .collect();
     let (key, value) = service_record(name, "shop/cart", &backends);
     let origin = origin(name);
     let service = ClusterService::decode(&origin, &named("shop/cart"), &value).unwrap();
-    (key, ClusterService { not_ready, ..service }.encode(&origin))
+    (
+        key,
+        ClusterService {
+            not_ready,
+            ..service
+        }
+        .encode(&origin),
+    )
 }
 
 fn mesh_with(service: &LocalService) -> Mesh {
-    mesh_with_nodes([local_service("shop/cart", service), remote("b", &[1, 2], 0), remote("c", &[1], 0)])
+    mesh_with_nodes([
+        local_service("shop/cart", service),
+        remote("b", &[1, 2], 0),
+        remote("c", &[1], 0),
+    ])
 }
 
 fn backends(contents: &MapContents) -> &[Backend] {
-    let key = ServiceKey { address: address(VIP), port: [0, 80], protocol: 6, scope: 0 };
+    let key = ServiceKey {
+        address: address(VIP),
+        port: [0, 80],
+        protocol: 6,
+        scope: 0,
+    };
     &contents.services[&key].backends
 }
 
 /// The share of each cluster in new connections, in percent.
 fn shares(contents: &MapContents) -> BTreeMap<u16, f64> {
-    let sum: f64 = backends(contents).iter().map(|backend| f64::from(backend.weight)).sum();
+    let sum: f64 = backends(contents)
+        .iter()
+        .map(|backend| f64::from(backend.weight))
+        .sum();
     let mut shares: BTreeMap<u16, f64> = BTreeMap::new();
-    for backend in backends(contents).iter().filter(|backend| backend.weight > 0) {
+    for backend in backends(contents)
+        .iter()
+        .filter(|backend| backend.weight > 0)
+    {
         *shares.entry(backend.cluster).or_default() += f64::from(backend.weight) / sum * 100.0;
     }
     shares
@@ -73,7 +115,11 @@ fn shares(contents: &MapContents) -> BTreeMap<u16, f64> {
 /// Rounded shares as text, such as `1:71 2:29`.
 fn split(mesh: &mut Mesh) -> String {
     let shares = shares(&mesh.desired());
-    shares.iter().map(|(id, share)| format!("{id}:{share:.0}")).collect::<Vec<_>>().join(" ")
+    shares
+        .iter()
+        .map(|(id, share)| format!("{id}:{share:.0}"))
+        .collect::<Vec<_>>()
+        .join(" ")
 }
 
 #[test]
@@ -82,18 +128,36 @@ fn clusters_take_over_in_order() {
     assert_eq!(split(&mut mesh), "3:100");
     mesh.set_reachability(&unreachable(&[("c", "c1")]));
     assert_eq!(split(&mut mesh), "1:100");
-    put(&mut mesh, &local_service("shop/cart", &service(failover(&["c", "local"], 0), 0))).unwrap();
-    assert_eq!(split(&mut mesh), "2:100", "clusters that are not listed come last");
+    put(
+        &mut mesh,
+        &local_service("shop/cart", &service(failover(&["c", "local"], 0), 0)),
+    )
+    .unwrap();
+    assert_eq!(
+        split(&mut mesh),
+        "2:100",
+        "clusters that are not listed come last"
+    );
     mesh.set_reachability(&unreachable(&[("c", "c1"), ("b", "b1"), ("b", "b2")]));
-    assert_eq!(split(&mut mesh), "3:100", "the order applies to unreachable nodes, too");
-    let not_global = LocalService { global: false, ..service(failover(&["c", "local"], 90), 1) };
+    assert_eq!(
+        split(&mut mesh),
+        "3:100",
+        "the order applies to unreachable nodes, too"
+    );
+    let not_global = LocalService {
+        global: false,
+        ..service(failover(&["c", "local"], 90), 1)
+    };
     assert_eq!(split(&mut mesh_with(&not_global)), "1:100");
 }
 
 #[test]
 fn the_next_cluster_gets_what_an_unhealthy_one_cannot_take() {
     let of = |ready| split(&mut mesh_with(&service(failover(&["a", "b"], 70), ready)));
-    assert_eq!([4, 3, 2, 1, 0].map(of), ["1:100", "1:100", "1:71 2:29", "1:36 2:64", "2:100"]);
+    assert_eq!(
+        [4, 3, 2, 1, 0].map(of),
+        ["1:100", "1:100", "1:71 2:29", "1:36 2:64", "2:100"]
+    );
     // A dead node has half of the backends.
     let mut mesh = mesh_with(&service(failover(&["a", "b"], 70), 4));
     mesh.set_reachability(&unreachable(&[("a", "a2")]));
@@ -126,7 +190,10 @@ fn a_global_service_without_backends_is_reported() {
             put(&mut mesh, &remote(name, hosts, 0)).unwrap();
         }
         mesh.desired();
-        assert_eq!(mesh.services_without_backends().len(), usize::from(hosts.is_empty()));
+        assert_eq!(
+            mesh.services_without_backends().len(),
+            usize::from(hosts.is_empty())
+        );
     }
 }
 
@@ -145,20 +212,37 @@ fn weighted_clusters_share_connections_and_the_order_says_who_is_next() {
 fn a_report_says_why_connections_go_elsewhere() {
     let reason = |mesh: &mut Mesh| {
         mesh.desired();
-        mesh.failovers().get(&named("shop/cart")).map(|report| report.reason.clone()).unwrap_or_default()
+        mesh.failovers()
+            .get(&named("shop/cart"))
+            .map(|report| report.reason.clone())
+            .unwrap_or_default()
     };
-    let of = |min_healthy, ready| reason(&mut mesh_with(&service(failover(&["a"], min_healthy), ready)));
+    let of = |min_healthy, ready| {
+        reason(&mut mesh_with(&service(
+            failover(&["a"], min_healthy),
+            ready,
+        )))
+    };
     assert_eq!(of(70, 4), "");
     assert_eq!(of(70, 2), "4 of 8 backends in a are healthy, below 70 %");
     assert_eq!(of(0, 0), "no backend in a is healthy");
     let mut mesh = mesh_with(&service(failover(&["b", "a"], 0), 4));
     assert_eq!(reason(&mut mesh), "");
-    let drains = |share| Drains { cluster: Some(Ramp::constant(share)), ..Drains::default() }.encode();
+    let drains = |share| {
+        Drains {
+            cluster: Some(Ramp::constant(share)),
+            ..Drains::default()
+        }
+        .encode()
+    };
     let key = Drains::copy_key(&cluster("b")).to_string();
     put(&mut mesh, &(key.clone(), drains(250))).unwrap();
     assert_eq!(reason(&mut mesh), "backends in b are being drained");
     let shares = [(cluster("a"), 750), (cluster("b"), 250)].into();
-    let report = FailoverReport { shares, reason: reason(&mut mesh) };
+    let report = FailoverReport {
+        shares,
+        reason: reason(&mut mesh),
+    };
     assert_eq!(mesh.failovers()[&named("shop/cart")], report);
     put(&mut mesh, &(key, drains(0))).unwrap();
     assert_eq!(reason(&mut mesh), "b is out of service");
@@ -172,22 +256,36 @@ fn pass(mesh: &mut Mesh, actual: &mut MapContents, now: i64) -> Vec<u16> {
     for write in mesh.pass(actual).writes {
         actual.apply(&write);
     }
-    backends(actual).iter().map(|backend| backend.weight).collect()
+    backends(actual)
+        .iter()
+        .map(|backend| backend.weight)
+        .collect()
 }
 
 #[test]
 fn backends_of_a_node_that_returns_start_slowly() {
-    let slow = Failover { slow_start_seconds: 20, ..Failover::default() };
+    let slow = Failover {
+        slow_start_seconds: 20,
+        ..Failover::default()
+    };
     let mut mesh = mesh_with_nodes([local_service("shop/cart", &service(slow, 1))]);
     let mut actual = MapContents::default();
-    assert_eq!(pass(&mut mesh, &mut actual, 0), [1, 1], "those that exist at the start have their share");
+    assert_eq!(
+        pass(&mut mesh, &mut actual, 0),
+        [1, 1],
+        "those that exist at the start have their share"
+    );
     mesh.set_reachability(&unreachable(&[("a", "a2")]));
     assert_eq!(pass(&mut mesh, &mut actual, SECOND), [1]);
     mesh.set_reachability(&unreachable(&[]));
     assert_eq!(pass(&mut mesh, &mut actual, 100 * SECOND), [10, 1]);
     assert_eq!(mesh.next_traffic_change(), Some(101 * SECOND));
     mesh.set_time(110 * SECOND);
-    assert_eq!(mesh.clone().pass(&actual).scope, PassScope::Entries, "only this service is computed again");
+    assert_eq!(
+        mesh.clone().pass(&actual).scope,
+        PassScope::Entries,
+        "only this service is computed again"
+    );
     assert_eq!(pass(&mut mesh, &mut actual, 110 * SECOND), [20, 11]);
     assert_eq!(pass(&mut mesh, &mut actual, 120 * SECOND), [1, 1]);
     assert_eq!(mesh.next_traffic_change(), None);
@@ -195,7 +293,10 @@ fn backends_of_a_node_that_returns_start_slowly() {
 
 #[test]
 fn the_next_cluster_helps_while_all_backends_start() {
-    let slow = Failover { slow_start_seconds: 20, ..failover(&["a"], 0) };
+    let slow = Failover {
+        slow_start_seconds: 20,
+        ..failover(&["a"], 0)
+    };
     let mut mesh = mesh_with(&service(slow.clone(), 0));
     let mut actual = MapContents::default();
     pass(&mut mesh, &mut actual, 0);
@@ -214,24 +315,44 @@ fn clients_keep_healthy_backends_in_clusters_without_new_connections() {
     let weights = |mesh: &mut Mesh| {
         let desired = mesh.desired();
         let weights = backends(&desired).iter();
-        let weights = weights.map(|backend| format!("{}*{}", IpAddr::from(backend.address), backend.weight));
+        let weights =
+            weights.map(|backend| format!("{}*{}", IpAddr::from(backend.address), backend.weight));
         weights.collect::<Vec<_>>().join(" ")
     };
     let mut mesh = mesh_with(&service);
-    assert_eq!(weights(&mut mesh), "10.1.1.10*1 10.1.2.10*1 10.2.1.9*0 10.2.2.9*0 10.3.1.9*0");
+    assert_eq!(
+        weights(&mut mesh),
+        "10.1.1.10*1 10.1.2.10*1 10.2.1.9*0 10.2.2.9*0 10.3.1.9*0"
+    );
     mesh.set_reachability(&unreachable(&[("b", "b1")]));
-    assert_eq!(weights(&mut mesh), "10.1.1.10*1 10.1.2.10*1 10.2.2.9*0 10.3.1.9*0");
+    assert_eq!(
+        weights(&mut mesh),
+        "10.1.1.10*1 10.1.2.10*1 10.2.2.9*0 10.3.1.9*0"
+    );
     // Each backend may need four positions.
-    let limits = MapLimits { backends: 16, ..MapLimits::NONE };
+    let limits = MapLimits {
+        backends: 16,
+        ..MapLimits::NONE
+    };
     let mut mesh = mesh_with(&service).with_limits(limits);
     assert_eq!(weights(&mut mesh), "10.1.1.10*1 10.1.2.10*1");
-    assert!(matches!(mesh.problems()[..], [Problem::SessionsWithoutRoom { .. }]), "{:?}", mesh.problems());
+    assert!(
+        matches!(mesh.problems()[..], [Problem::SessionsWithoutRoom { .. }]),
+        "{:?}",
+        mesh.problems()
+    );
     service.balance.weights = [(cluster("a"), 1), (cluster("b"), 0)].into();
-    assert_eq!(weights(&mut mesh_with(&service)), "10.1.1.10*1 10.1.2.10*1", "an operator wants none there");
+    assert_eq!(
+        weights(&mut mesh_with(&service)),
+        "10.1.1.10*1 10.1.2.10*1",
+        "an operator wants none there"
+    );
 }
 
 fn any_failover() -> impl Strategy<Value = Failover> {
-    let order = Just(vec!["a", "b", "c"]).prop_shuffle().prop_flat_map(|all| (0..=3_usize, Just(all)));
+    let order = Just(vec!["a", "b", "c"])
+        .prop_shuffle()
+        .prop_flat_map(|all| (0..=3_usize, Just(all)));
     (order, 0_u8..=100).prop_map(|((len, all), minimum)| failover(&all[..len], minimum))
 }
 
@@ -299,19 +420,41 @@ proptest! {
 #[test]
 fn a_lossy_path_is_used_only_if_there_is_no_better_one() {
     let mut mesh = mesh_with(&service(failover(&["b", "local"], 0), 4));
-    let node = |name: &str| NodeRef { cluster: cluster(&name[..1]), node: object(name) };
-    let degraded = ["b1", "b2"].map(|name| (node(name), PathFault::Lossy)).into();
-    mesh.set_path_quality(&PathQuality { degraded, ..PathQuality::default() });
+    let node = |name: &str| NodeRef {
+        cluster: cluster(&name[..1]),
+        node: object(name),
+    };
+    let degraded = ["b1", "b2"]
+        .map(|name| (node(name), PathFault::Lossy))
+        .into();
+    mesh.set_path_quality(&PathQuality {
+        degraded,
+        ..PathQuality::default()
+    });
     assert_eq!(split(&mut mesh), "1:100");
     mesh.set_reachability(&unreachable(&[("a", "a2"), ("c", "c1")]));
-    put(&mut mesh, &local_service("shop/cart", &service(failover(&["b", "local"], 0), 0))).unwrap();
+    put(
+        &mut mesh,
+        &local_service("shop/cart", &service(failover(&["b", "local"], 0), 0)),
+    )
+    .unwrap();
     assert_eq!(split(&mut mesh), "2:100");
 }
 
 #[test]
 fn second_tries_can_reach_the_next_cluster() {
     let contents = mesh_with(&service(failover(&["local", "b"], 0), 4)).desired();
-    let key = ServiceKey { address: address(VIP), port: [0, 80], protocol: 6, scope: 0 };
-    assert!(contents.services[&key].standby.iter().any(|backend| backend.cluster == 2));
+    let key = ServiceKey {
+        address: address(VIP),
+        port: [0, 80],
+        protocol: 6,
+        scope: 0,
+    };
+    assert!(
+        contents.services[&key]
+            .standby
+            .iter()
+            .any(|backend| backend.cluster == 2)
+    );
     assert_eq!(shares(&contents).into_keys().collect::<Vec<_>>(), [1]);
 }

@@ -9,7 +9,10 @@ use super::fixture::*;
 use crate::{ClusterPart, Part, UnknownPart};
 
 fn part(name: &str, part: Part) -> ClusterPart {
-    ClusterPart { cluster: cluster(name), part }
+    ClusterPart {
+        cluster: cluster(name),
+        part,
+    }
 }
 
 fn backend(ip: &str, port: u16, protocol: u8) -> FaultTarget {
@@ -20,22 +23,39 @@ fn backend(ip: &str, port: u16, protocol: u8) -> FaultTarget {
 fn targets_are_clusters_nodes_and_ports_of_backends() {
     let ports = vec![("http", Protocol::Tcp, 80), ("dns", Protocol::Udp, 53)];
     let local = LocalService {
-        backends: [(ip("10.1.2.7"), ready_backend(&[("http", Protocol::Tcp, 80)]))].into(),
+        backends: [(
+            ip("10.1.2.7"),
+            ready_backend(&[("http", Protocol::Tcp, 80)]),
+        )]
+        .into(),
         ..LocalService::default()
     };
     let mesh = mesh_with_nodes([
-        service_record("b", "shop/cart", &[("10.2.1.7", ports.clone()), ("10.2.2.7", ports)]),
+        service_record(
+            "b",
+            "shop/cart",
+            &[("10.2.1.7", ports.clone()), ("10.2.2.7", ports)],
+        ),
         local_service("shop/cart", &local),
     ]);
     let node = |text: &str| FaultTarget::node(Address::from(ip(text)));
     for (part, expected) in [
         (part("b", Part::AllNodes), vec![FaultTarget::cluster(2)]),
         (part("a", Part::AllNodes), vec![FaultTarget::cluster(1)]),
-        (part("b", Part::Node(object("b2"))), vec![node("172.30.2.2")]),
-        (part("a", Part::Node(object("a2"))), vec![node("172.30.1.2")]),
+        (
+            part("b", Part::Node(object("b2"))),
+            vec![node("172.30.2.2")],
+        ),
+        (
+            part("a", Part::Node(object("a2"))),
+            vec![node("172.30.1.2")],
+        ),
         // Packets to this node itself do not leave it.
         (part("a", Part::Node(object("a1"))), vec![]),
-        (part("a", Part::Service(named("shop/cart"))), vec![backend("10.1.2.7", 80, 6)]),
+        (
+            part("a", Part::Service(named("shop/cart"))),
+            vec![backend("10.1.2.7", 80, 6)],
+        ),
         (
             part("b", Part::Service(named("shop/cart"))),
             vec![
@@ -55,11 +75,20 @@ fn targets_are_clusters_nodes_and_ports_of_backends() {
 fn unknown_parts_are_named() {
     let mesh = mesh_with_nodes([]);
     for (part, expected) in [
-        (part("x", Part::AllNodes), UnknownPart::Cluster(cluster("x"))),
-        (part("b", Part::Node(object("a2"))), UnknownPart::Node(node_ref("b", "a2"))),
+        (
+            part("x", Part::AllNodes),
+            UnknownPart::Cluster(cluster("x")),
+        ),
+        (
+            part("b", Part::Node(object("a2"))),
+            UnknownPart::Node(node_ref("b", "a2")),
+        ),
         (
             part("b", Part::Service(named("shop/cart"))),
-            UnknownPart::Service { service: named("shop/cart"), cluster: cluster("b") },
+            UnknownPart::Service {
+                service: named("shop/cart"),
+                cluster: cluster("b"),
+            },
         ),
     ] {
         assert_eq!(mesh.fault_targets(&part), Err(expected));

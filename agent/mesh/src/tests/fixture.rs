@@ -14,10 +14,11 @@ use std::sync::LazyLock;
 
 use landbridge_bpf_maps::Address;
 use landbridge_kvstore_schema::{
-    AddressType, Backend, Capabilities, ClusterConfig, ClusterId, ClusterName, ClusterService, Identity,
-    IpIdentityPair, IpOrPrefix, Keyspace, Kind, Label, Labels, LandbridgeRecord, LocalBackend,
-    LocalBackendPort, LocalPod, LocalPort, LocalService, MaxClusters, NamespacedName, Node, NodeAddress,
-    NumericIdentity, ObjectName, Origin, Policy, Protocol, RateLimits, ServicePort, cluster_config_key,
+    AddressType, Backend, Capabilities, ClusterConfig, ClusterId, ClusterName, ClusterService,
+    Identity, IpIdentityPair, IpOrPrefix, Keyspace, Kind, Label, Labels, LandbridgeRecord,
+    LocalBackend, LocalBackendPort, LocalPod, LocalPort, LocalService, MaxClusters, NamespacedName,
+    Node, NodeAddress, NumericIdentity, ObjectName, Origin, Policy, Protocol, RateLimits,
+    ServicePort, cluster_config_key,
 };
 
 use crate::{LocalEndpoint, LocalNode, MapContents, Mesh, NodeRef, Reachability};
@@ -53,8 +54,15 @@ pub(crate) fn unknown_pod(cluster: &str) -> u32 {
 }
 
 pub(crate) fn origin(name: &str) -> Origin {
-    let keyspace = if name == "a" { Keyspace::state(cluster(name)) } else { Keyspace::cache(cluster(name)) };
-    Origin { keyspace, cluster_id: id(name) }
+    let keyspace = if name == "a" {
+        Keyspace::state(cluster(name))
+    } else {
+        Keyspace::cache(cluster(name))
+    };
+    Origin {
+        keyspace,
+        cluster_id: id(name),
+    }
 }
 
 pub(crate) fn ip(text: &str) -> IpAddr {
@@ -75,7 +83,10 @@ pub(crate) fn named(name: &str) -> NamespacedName {
 }
 
 pub(crate) fn node_ref(cluster_name: &str, node: &str) -> NodeRef {
-    NodeRef { cluster: cluster(cluster_name), node: object(node) }
+    NodeRef {
+        cluster: cluster(cluster_name),
+        node: object(node),
+    }
 }
 
 pub(crate) fn bare_node(name: &str) -> Node {
@@ -83,18 +94,34 @@ pub(crate) fn bare_node(name: &str) -> Node {
 }
 
 pub(crate) fn node(cluster: &str, name: &str, underlay: &str, pod_cidr: &str) -> Record {
-    let internal = NodeAddress { address_type: AddressType::InternalIp, ip: ip(underlay) };
+    let internal = NodeAddress {
+        address_type: AddressType::InternalIp,
+        ip: ip(underlay),
+    };
     let pod_cidrs = vec![pod_cidr.parse().unwrap()];
-    node_record(cluster, &Node { addresses: vec![internal], ipv4_pod_cidrs: pod_cidrs, ..bare_node(name) })
+    node_record(
+        cluster,
+        &Node {
+            addresses: vec![internal],
+            ipv4_pod_cidrs: pod_cidrs,
+            ..bare_node(name)
+        },
+    )
 }
 
 pub(crate) fn node_record(cluster: &str, node: &Node) -> Record {
     let origin = origin(cluster);
-    (origin.keyspace.key(&node.record_name()), node.encode(&origin))
+    (
+        origin.keyspace.key(&node.record_name()),
+        node.encode(&origin),
+    )
 }
 
 pub(crate) fn labels(pairs: &[(&str, &str)]) -> Labels {
-    pairs.iter().map(|(key, value)| Label::new("k8s", key, value).unwrap()).collect()
+    pairs
+        .iter()
+        .map(|(key, value)| Label::new("k8s", key, value).unwrap())
+        .collect()
 }
 
 pub(crate) fn identity_record(cluster: &str, index: u32, pairs: &[(&str, &str)]) -> Record {
@@ -110,7 +137,13 @@ pub(crate) fn ip_record(cluster: &str, ip: &str, host: &str, identity: u32) -> R
 }
 
 /// The record of the address of a pod.
-pub(crate) fn named_ip_record(cluster: &str, ip: &str, host: &str, identity: u32, pod: &str) -> Record {
+pub(crate) fn named_ip_record(
+    cluster: &str,
+    ip: &str,
+    host: &str,
+    identity: u32,
+    pod: &str,
+) -> Record {
     ip_record_of(cluster, ip, host, identity, pod.split_once('/').unwrap())
 }
 
@@ -134,7 +167,10 @@ fn ip_record_of(
         named_ports: Vec::new(),
         pod_labels: [].into(),
     };
-    (origin(cluster).keyspace.key(&pair.record_name()), pair.encode())
+    (
+        origin(cluster).keyspace.key(&pair.record_name()),
+        pair.encode(),
+    )
 }
 
 pub(crate) fn config(name: &str) -> Record {
@@ -142,12 +178,22 @@ pub(crate) fn config(name: &str) -> Record {
 }
 
 pub(crate) fn config_with_id(name: &str, id: ClusterId) -> Record {
-    let capabilities = Capabilities { synced_canaries: true, cached: true, ..Capabilities::default() };
-    (cluster_config_key(&cluster(name)), ClusterConfig { id, capabilities }.encode())
+    let capabilities = Capabilities {
+        synced_canaries: true,
+        cached: true,
+        ..Capabilities::default()
+    };
+    (
+        cluster_config_key(&cluster(name)),
+        ClusterConfig { id, capabilities }.encode(),
+    )
 }
 
 pub(crate) fn canary(cluster: &str, kind: Kind) -> Record {
-    (origin(cluster).keyspace.canary(kind), b"2026-10-01T08:00:00Z".to_vec())
+    (
+        origin(cluster).keyspace.canary(kind),
+        b"2026-10-01T08:00:00Z".to_vec(),
+    )
 }
 
 /// Name, protocol and number of a port.
@@ -162,13 +208,28 @@ pub(crate) fn service_record(cluster: &str, name: &str, backends: &[(&str, Vec<P
         ports: ports
             .iter()
             .map(|(name, protocol, port)| {
-                ((*name).to_owned(), ServicePort { protocol: *protocol, port: port_number(*port) })
+                (
+                    (*name).to_owned(),
+                    ServicePort {
+                        protocol: *protocol,
+                        port: port_number(*port),
+                    },
+                )
             })
             .collect(),
         ..Backend::default()
     };
-    let backends = backends.iter().map(|(address, ports)| (ip(address), backend(ports))).collect();
-    cluster_service(cluster, &ClusterService { backends, ..empty(name) })
+    let backends = backends
+        .iter()
+        .map(|(address, ports)| (ip(address), backend(ports)))
+        .collect();
+    cluster_service(
+        cluster,
+        &ClusterService {
+            backends,
+            ..empty(name)
+        },
+    )
 }
 
 /// A service without frontends and backends.
@@ -186,23 +247,47 @@ pub(crate) fn empty(name: &str) -> ClusterService {
 
 pub(crate) fn cluster_service(cluster: &str, service: &ClusterService) -> Record {
     let origin = origin(cluster);
-    (origin.keyspace.key(&service.record_name()), service.encode(&origin))
+    (
+        origin.keyspace.key(&service.record_name()),
+        service.encode(&origin),
+    )
 }
 
 pub(crate) fn local_service(name: &str, service: &LocalService) -> Record {
-    (LocalService::key(&named(name)).to_string(), service.encode())
+    (
+        LocalService::key(&named(name)).to_string(),
+        service.encode(),
+    )
 }
 
 pub(crate) fn local_port((name, protocol, port): Port) -> LocalPort {
-    LocalPort { name: name.to_owned(), protocol, port: port_number(port), node_port: None }
+    LocalPort {
+        name: name.to_owned(),
+        protocol,
+        port: port_number(port),
+        node_port: None,
+    }
 }
 
 pub(crate) fn ready_backend(ports: &[Port]) -> LocalBackend {
     let ports = ports.iter().map(|(name, protocol, port)| {
-        ((*name).to_owned(), LocalBackendPort { protocol: *protocol, port: port_number(*port) })
+        (
+            (*name).to_owned(),
+            LocalBackendPort {
+                protocol: *protocol,
+                port: port_number(*port),
+            },
+        )
     });
     let ports = ports.collect();
-    LocalBackend { node: None, ports, ready: true, serving: true, terminating: false, hints: None }
+    LocalBackend {
+        node: None,
+        ports,
+        ready: true,
+        serving: true,
+        terminating: false,
+        hints: None,
+    }
 }
 
 pub(crate) fn pod(name: &str, identity: u32) -> Record {
@@ -237,13 +322,18 @@ pub(crate) fn endpoint(name: &str, number: u16) -> LocalEndpoint {
 
 /// Records of all nodes, and the configurations of clusters b and c.
 pub(crate) fn nodes() -> Vec<Record> {
-    let nodes =
-        NODES.iter().map(|(cluster, name, underlay, pod_cidr)| node(cluster, name, underlay, pod_cidr));
+    let nodes = NODES
+        .iter()
+        .map(|(cluster, name, underlay, pod_cidr)| node(cluster, name, underlay, pod_cidr));
     nodes.chain([config("b"), config("c")]).collect()
 }
 
 pub(crate) fn local() -> LocalNode {
-    LocalNode { cluster: cluster("a"), id: id("a"), node: object("a1") }
+    LocalNode {
+        cluster: cluster("a"),
+        id: id("a"),
+        node: object("a1"),
+    }
 }
 
 /// A complete mesh with `records`. All of them must be valid.
@@ -275,8 +365,14 @@ pub(crate) fn delete(mesh: &mut Mesh, (key, _): &Record) {
 }
 
 pub(crate) fn unreachable(nodes: &[(&str, &str)]) -> Reachability {
-    let unreachable = nodes.iter().map(|(cluster, node)| node_ref(cluster, node)).collect();
-    Reachability { unreachable, ..Reachability::default() }
+    let unreachable = nodes
+        .iter()
+        .map(|(cluster, node)| node_ref(cluster, node))
+        .collect();
+    Reachability {
+        unreachable,
+        ..Reachability::default()
+    }
 }
 
 /// The underlay address of the node in an ipcache entry.

@@ -20,14 +20,19 @@ const NODE_PORT: u16 = 30_080;
 
 /// A global service with backends on this node, on another of this cluster and in cluster b.
 fn service() -> LocalService {
-    let port =
-        LocalPort { node_port: Some(port_number(NODE_PORT)), ..local_port(("http", Protocol::Tcp, 80)) };
+    let port = LocalPort {
+        node_port: Some(port_number(NODE_PORT)),
+        ..local_port(("http", Protocol::Tcp, 80))
+    };
     let backends = ["10.1.1.9", "10.1.2.9"].map(|address| (ip(address), ready_backend(&[HTTP])));
     LocalService {
         addresses: vec![ip(VIP)],
         ports: vec![port],
         global: true,
-        external: ExternalAccess { addresses: [ip(EXTERNAL)].into(), ..ExternalAccess::default() },
+        external: ExternalAccess {
+            addresses: [ip(EXTERNAL)].into(),
+            ..ExternalAccess::default()
+        },
         backends: backends.into(),
         ..LocalService::default()
     }
@@ -40,9 +45,16 @@ fn with(service: &LocalService) -> Mesh {
 
 /// The backends of a frontend as text; `None` if there is no such frontend.
 fn answers(desired: &MapContents, address: Address, port: u16, scope: u8) -> Option<String> {
-    let key = ServiceKey { address, port: port.to_be_bytes(), protocol: 6, scope };
+    let key = ServiceKey {
+        address,
+        port: port.to_be_bytes(),
+        protocol: 6,
+        scope,
+    };
     let backends = desired.services.get(&key)?.backends.iter();
-    let addresses: Vec<_> = backends.map(|backend| IpAddr::from(backend.address).to_string()).collect();
+    let addresses: Vec<_> = backends
+        .map(|backend| IpAddr::from(backend.address).to_string())
+        .collect();
     Some(addresses.join(" "))
 }
 
@@ -57,14 +69,27 @@ fn traffic_policies_select_the_backends() {
         (Cluster, Local, ALL, "10.1.1.9"),
         (Local, Local, "10.1.1.9", "10.1.1.9"),
     ] {
-        let mut service = LocalService { traffic: inside, ..service() };
+        let mut service = LocalService {
+            traffic: inside,
+            ..service()
+        };
         service.external.traffic = outside;
         let desired = with(&service).desired();
-        assert_eq!(answers(&desired, address(VIP), 80, ServiceKey::INTERNAL).as_deref(), Some(at_vip));
-        assert_eq!(answers(&desired, address(VIP), 80, ServiceKey::EXTERNAL), None);
+        assert_eq!(
+            answers(&desired, address(VIP), 80, ServiceKey::INTERNAL).as_deref(),
+            Some(at_vip)
+        );
+        assert_eq!(
+            answers(&desired, address(VIP), 80, ServiceKey::EXTERNAL),
+            None
+        );
         for (address, port) in [(address(EXTERNAL), 80), (ServiceKey::NODE_PORT, NODE_PORT)] {
             let answers = |scope| answers(&desired, address, port, scope);
-            assert_eq!(answers(ServiceKey::INTERNAL).as_deref(), Some(ALL), "{inside:?} {outside:?}");
+            assert_eq!(
+                answers(ServiceKey::INTERNAL).as_deref(),
+                Some(ALL),
+                "{inside:?} {outside:?}"
+            );
             assert_eq!(
                 answers(ServiceKey::EXTERNAL).as_deref(),
                 Some(from_outside),
@@ -76,14 +101,25 @@ fn traffic_policies_select_the_backends() {
 
 #[test]
 fn local_traffic_policy_uses_draining_backends_last_and_never_other_nodes() {
-    let draining = LocalBackend { ready: false, terminating: true, ..ready_backend(&[HTTP]) };
+    let draining = LocalBackend {
+        ready: false,
+        terminating: true,
+        ..ready_backend(&[HTTP])
+    };
     for (here, expected) in [(Some(draining), "10.1.1.9"), (None, "")] {
         let mut service = service();
         service.external.traffic = TrafficPolicy::Local;
         service.backends.remove(&ip("10.1.1.9"));
-        service.backends.extend(here.map(|backend| (ip("10.1.1.9"), backend)));
+        service
+            .backends
+            .extend(here.map(|backend| (ip("10.1.1.9"), backend)));
         let desired = with(&service).desired();
-        let found = answers(&desired, ServiceKey::NODE_PORT, NODE_PORT, ServiceKey::EXTERNAL);
+        let found = answers(
+            &desired,
+            ServiceKey::NODE_PORT,
+            NODE_PORT,
+            ServiceKey::EXTERNAL,
+        );
         assert_eq!(found.as_deref(), Some(expected));
     }
 }
@@ -96,15 +132,32 @@ fn health_checks(service: &LocalService) -> BTreeMap<NonZeroU16, HealthCheck> {
 
 #[test]
 fn health_checks_return_the_ready_backends_of_this_node() {
-    let draining = LocalBackend { ready: false, terminating: true, ..ready_backend(&[HTTP]) };
-    for (here, expected) in [(Some(ready_backend(&[HTTP])), 1), (Some(draining), 0), (None, 0)] {
+    let draining = LocalBackend {
+        ready: false,
+        terminating: true,
+        ..ready_backend(&[HTTP])
+    };
+    for (here, expected) in [
+        (Some(ready_backend(&[HTTP])), 1),
+        (Some(draining), 0),
+        (None, 0),
+    ] {
         let mut service = service();
         service.external.health_check_port = Some(port_number(30_999));
         service.backends.remove(&ip("10.1.1.9"));
         let both_families = ["10.1.1.9", "fd10:1:1::9"].map(ip);
-        service.backends.extend(here.into_iter().flat_map(|here| both_families.map(|ip| (ip, here.clone()))));
-        let check = HealthCheck { service: named("shop/cart"), ready: expected };
-        assert_eq!(health_checks(&service), [(port_number(30_999), check)].into());
+        service.backends.extend(
+            here.into_iter()
+                .flat_map(|here| both_families.map(|ip| (ip, here.clone()))),
+        );
+        let check = HealthCheck {
+            service: named("shop/cart"),
+            ready: expected,
+        };
+        assert_eq!(
+            health_checks(&service),
+            [(port_number(30_999), check)].into()
+        );
     }
     assert_eq!(health_checks(&service()), BTreeMap::new());
 }
@@ -115,29 +168,52 @@ fn source_ranges_restrict_external_addresses_of_the_same_family() {
     service.external.addresses.insert(ip("2001:db8::9"));
     service.external.source_ranges = ["198.51.100.0/24".parse().unwrap()].into();
     let desired = with(&service).desired();
-    let restricted = desired.services.iter().filter(|(_, spec)| spec.settings.is_restricted);
-    let restricted: Vec<_> = restricted.map(|(key, spec)| (*key, spec.settings.service)).collect();
+    let restricted = desired
+        .services
+        .iter()
+        .filter(|(_, spec)| spec.settings.is_restricted);
+    let restricted: Vec<_> = restricted
+        .map(|(key, spec)| (*key, spec.settings.service))
+        .collect();
     let at_external = ServiceKey {
         address: address(EXTERNAL),
         port: 80_u16.to_be_bytes(),
         protocol: 6,
         scope: ServiceKey::EXTERNAL,
     };
-    let [(for_pods, number), (for_others, _)] = restricted[..] else { panic!("{restricted:?}") };
+    let [(for_pods, number), (for_others, _)] = restricted[..] else {
+        panic!("{restricted:?}")
+    };
     assert_eq!(
         [for_pods, for_others],
-        [ServiceKey { scope: ServiceKey::INTERNAL, ..at_external }, at_external]
+        [
+            ServiceKey {
+                scope: ServiceKey::INTERNAL,
+                ..at_external
+            },
+            at_external
+        ]
     );
-    let range = CidrKey { prefix_len: 96 + 24, address: address("198.51.100.0") };
+    let range = CidrKey {
+        prefix_len: 96 + 24,
+        address: address("198.51.100.0"),
+    };
     assert_eq!(desired.sources, [SourceKey::new(number, range)].into());
 }
 
 #[test]
 fn node_ports_have_the_ip_families_of_the_service() {
     let mut service = service();
-    service.backends.insert(ip("fd10:1:1::9"), ready_backend(&[HTTP]));
+    service
+        .backends
+        .insert(ip("fd10:1:1::9"), ready_backend(&[HTTP]));
     let answer = |service: &LocalService| {
-        answers(&with(service).desired(), ServiceKey::NODE_PORT6, NODE_PORT, ServiceKey::EXTERNAL)
+        answers(
+            &with(service).desired(),
+            ServiceKey::NODE_PORT6,
+            NODE_PORT,
+            ServiceKey::EXTERNAL,
+        )
     };
     assert_eq!(answer(&service), None);
     service.addresses.push(ip("fd10:96::10"));
@@ -145,8 +221,12 @@ fn node_ports_have_the_ip_families_of_the_service() {
     // A service without a cluster IP has IPv4 node ports.
     service.addresses.clear();
     assert_eq!(answer(&service), None);
-    let over_ipv4 =
-        answers(&with(&service).desired(), ServiceKey::NODE_PORT, NODE_PORT, ServiceKey::EXTERNAL);
+    let over_ipv4 = answers(
+        &with(&service).desired(),
+        ServiceKey::NODE_PORT,
+        NODE_PORT,
+        ServiceKey::EXTERNAL,
+    );
     assert_eq!(over_ipv4.as_deref(), Some(ALL));
 }
 
@@ -159,8 +239,14 @@ fn an_external_ip_cannot_take_the_cluster_ip_of_another_service() {
     let mut mesh = with(&service());
     put(&mut mesh, &local_service("shop/a", &greedy)).unwrap();
     let desired = mesh.desired();
-    assert_eq!(answers(&desired, address(VIP), 80, ServiceKey::INTERNAL).as_deref(), Some(ALL));
-    assert_eq!(answers(&desired, address(VIP), 80, ServiceKey::EXTERNAL), None);
+    assert_eq!(
+        answers(&desired, address(VIP), 80, ServiceKey::INTERNAL).as_deref(),
+        Some(ALL)
+    );
+    assert_eq!(
+        answers(&desired, address(VIP), 80, ServiceKey::EXTERNAL),
+        None
+    );
     let taken = |service: &str, holder: &str, address: &str| Problem::FrontendTaken {
         service: named(service),
         address: address.to_owned(),
@@ -178,10 +264,14 @@ fn an_external_ip_cannot_take_the_cluster_ip_of_another_service() {
 fn the_owner_of_an_address_does_not_depend_on_the_size_of_services() {
     let mut mesh = mesh_with_nodes([]);
     for (name, backends) in [("shop/a", 9), ("shop/z", 1)] {
-        let backends = (1..=backends).map(|last| (ip(&format!("10.1.1.{last}")), ready_backend(&[HTTP])));
+        let backends =
+            (1..=backends).map(|last| (ip(&format!("10.1.1.{last}")), ready_backend(&[HTTP])));
         let other = LocalService {
             addresses: vec![ip("10.96.0.12")],
-            external: ExternalAccess { addresses: [ip("192.0.2.8")].into(), ..ExternalAccess::default() },
+            external: ExternalAccess {
+                addresses: [ip("192.0.2.8")].into(),
+                ..ExternalAccess::default()
+            },
             ports: vec![local_port(("http", Protocol::Tcp, 80))],
             backends: backends.collect(),
             ..LocalService::default()
@@ -199,9 +289,17 @@ fn the_owner_of_an_address_does_not_depend_on_the_size_of_services() {
 fn an_external_ip_cannot_take_an_address_of_the_pool() {
     let claim = |name: &str, port: u16, backend: &str, is_announced: bool| {
         let addresses = [ip("192.0.2.8")].into();
-        let announced = if is_announced { [ip("192.0.2.8")].into() } else { BTreeSet::new() };
+        let announced = if is_announced {
+            [ip("192.0.2.8")].into()
+        } else {
+            BTreeSet::new()
+        };
         let service = LocalService {
-            external: ExternalAccess { addresses, announced, ..ExternalAccess::default() },
+            external: ExternalAccess {
+                addresses,
+                announced,
+                ..ExternalAccess::default()
+            },
             ports: vec![local_port(("http", Protocol::Tcp, port))],
             backends: [(ip(backend), ready_backend(&[HTTP]))].into(),
             ..LocalService::default()
@@ -210,10 +308,14 @@ fn an_external_ip_cannot_take_an_address_of_the_pool() {
     };
     for port in [80, 443] {
         let thief = |backend| claim("a/thief", port, backend, false);
-        let mut mesh = mesh_with_nodes([thief("10.1.1.8"), claim("shop/web", 80, "10.1.1.9", true)]);
+        let mut mesh =
+            mesh_with_nodes([thief("10.1.1.8"), claim("shop/web", 80, "10.1.1.9", true)]);
         let desired = mesh.desired();
         let answers = |port| answers(&desired, address("192.0.2.8"), port, ServiceKey::INTERNAL);
-        assert_eq!((answers(80).as_deref(), answers(443)), (Some("10.1.1.9"), None));
+        assert_eq!(
+            (answers(80).as_deref(), answers(443)),
+            (Some("10.1.1.9"), None)
+        );
         let taken = Problem::FrontendTaken {
             service: named("a/thief"),
             address: format!("192.0.2.8 port {port} TCP"),
@@ -224,7 +326,11 @@ fn an_external_ip_cannot_take_an_address_of_the_pool() {
         put(&mut mesh, &thief("10.1.1.7")).unwrap();
         assert_eq!(
             mesh.pass(&desired),
-            Pass { writes: Vec::new(), scope: PassScope::Entries, nodes: Vec::new() }
+            Pass {
+                writes: Vec::new(),
+                scope: PassScope::Entries,
+                nodes: Vec::new()
+            }
         );
         assert!(!mesh.has_old_problems());
     }
@@ -238,19 +344,48 @@ fn an_endpoint_cannot_take_an_address_of_the_pool() {
         backends: [(ip(address), ready_backend(&[("http", Protocol::Tcp, port)]))].into(),
         ..LocalService::default()
     };
-    let external = ExternalAccess { announced: addresses.clone(), addresses, ..ExternalAccess::default() };
-    let web = local_service("shop/web", &LocalService { external, ..with_backend("10.1.1.9", 8080) });
-    let mut mesh = mesh_with_nodes([web, local_service("a/alias", &with_backend("192.0.2.8", 80))]);
-    let found = answers(&mesh.desired(), address("192.0.2.8"), 80, ServiceKey::EXTERNAL);
-    assert_eq!((found.as_deref(), mesh.problems()), (Some("10.1.1.9"), Vec::new()));
+    let external = ExternalAccess {
+        announced: addresses.clone(),
+        addresses,
+        ..ExternalAccess::default()
+    };
+    let web = local_service(
+        "shop/web",
+        &LocalService {
+            external,
+            ..with_backend("10.1.1.9", 8080)
+        },
+    );
+    let mut mesh = mesh_with_nodes([
+        web,
+        local_service("a/alias", &with_backend("192.0.2.8", 80)),
+    ]);
+    let found = answers(
+        &mesh.desired(),
+        address("192.0.2.8"),
+        80,
+        ServiceKey::EXTERNAL,
+    );
+    assert_eq!(
+        (found.as_deref(), mesh.problems()),
+        (Some("10.1.1.9"), Vec::new())
+    );
 }
 
 /// A service at one address and port, with one backend there. `is_assigned`: a load balancer has assigned the address.
 fn at(name: &str, (address, port): (&str, u16), backend: &str, is_assigned: bool) -> Record {
     let addresses = BTreeSet::from([ip(address)]);
-    let assigned = if is_assigned { addresses.clone() } else { BTreeSet::new() };
+    let assigned = if is_assigned {
+        addresses.clone()
+    } else {
+        BTreeSet::new()
+    };
     let service = LocalService {
-        external: ExternalAccess { addresses, assigned, ..ExternalAccess::default() },
+        external: ExternalAccess {
+            addresses,
+            assigned,
+            ..ExternalAccess::default()
+        },
         ports: vec![local_port(("http", Protocol::Tcp, port))],
         backends: [(ip(backend), ready_backend(&[("http", Protocol::Tcp, port)]))].into(),
         ..LocalService::default()
@@ -261,8 +396,10 @@ fn at(name: &str, (address, port): (&str, u16), backend: &str, is_assigned: bool
 #[test]
 fn a_tenant_cannot_take_or_block_the_address_that_a_load_balancer_has_assigned() {
     const ASSIGNED: &str = "192.0.2.8";
-    let balanced =
-        [at("shop/web", (ASSIGNED, 80), "10.1.1.9", true), at("shop/mail", (ASSIGNED, 25), "10.1.1.7", true)];
+    let balanced = [
+        at("shop/web", (ASSIGNED, 80), "10.1.1.9", true),
+        at("shop/mail", (ASSIGNED, 25), "10.1.1.7", true),
+    ];
     for thief in [
         at("aaa/thief", (ASSIGNED, 80), "10.1.1.66", false),
         at("aaa/thief", (ASSIGNED, 443), "10.1.1.66", false),
@@ -271,7 +408,10 @@ fn a_tenant_cannot_take_or_block_the_address_that_a_load_balancer_has_assigned()
         let desired = mesh_with_nodes(balanced.iter().cloned().chain([thief])).desired();
         for scope in [ServiceKey::INTERNAL, ServiceKey::EXTERNAL] {
             let found = [80, 25, 443].map(|port| answers(&desired, address(ASSIGNED), port, scope));
-            assert_eq!(found.each_ref().map(Option::as_deref), [Some("10.1.1.9"), Some("10.1.1.7"), None]);
+            assert_eq!(
+                found.each_ref().map(Option::as_deref),
+                [Some("10.1.1.9"), Some("10.1.1.7"), None]
+            );
         }
     }
 }
@@ -290,7 +430,12 @@ fn an_external_ip_takes_neither_a_pod_of_any_cluster_nor_ssh_or_a_node_port() {
         (("192.0.2.8", 22), false, None),
     ] {
         let mut mesh = mesh_with_nodes([at("aaa/thief", wanted, "10.1.1.66", is_assigned)]);
-        let found = answers(&mesh.desired(), address(wanted.0), wanted.1, ServiceKey::INTERNAL);
+        let found = answers(
+            &mesh.desired(),
+            address(wanted.0),
+            wanted.1,
+            ServiceKey::INTERNAL,
+        );
         let problems: String = mesh.problems().iter().map(ToString::to_string).collect();
         assert_eq!(
             (found.is_some(), problems.is_empty()),
@@ -307,10 +452,16 @@ fn an_external_ip_takes_neither_a_pod_of_any_cluster_nor_ssh_or_a_node_port() {
 fn an_external_ip_cannot_take_the_backend_of_another_service() {
     const STORE: &str = "192.0.2.7";
     let backend = (ip(STORE), ready_backend(&[("store", Protocol::Tcp, 2479)]));
-    let mut mesh = with(&LocalService { backends: [backend].into(), ..LocalService::default() });
+    let mut mesh = with(&LocalService {
+        backends: [backend].into(),
+        ..LocalService::default()
+    });
     let greedy = |port| LocalService {
         ports: vec![local_port(("http", Protocol::Tcp, port))],
-        external: ExternalAccess { addresses: [ip(STORE)].into(), ..ExternalAccess::default() },
+        external: ExternalAccess {
+            addresses: [ip(STORE)].into(),
+            ..ExternalAccess::default()
+        },
         ..service()
     };
     put(&mut mesh, &local_service("shop/a", &greedy(2479))).unwrap();
@@ -334,14 +485,19 @@ fn no_service_gets_a_port_that_nodes_need() {
     let mut service = service();
     let store = "192.0.2.7:4001";
     service.external.addresses = ["172.30.1.1", "172.30.1.2", "192.0.2.7"].map(ip).into();
-    let ports = [80, 2379, 4001, 6443, 8472, 10_250].map(|port| local_port(("http", Protocol::Any, port)));
+    let ports =
+        [80, 2379, 4001, 6443, 8472, 10_250].map(|port| local_port(("http", Protocol::Any, port)));
     service.ports = ports.into();
     let mut mesh = mesh_with_nodes([local_service("shop/cart", &service)]);
     mesh = mesh.with_store([store.parse().unwrap()].into());
     let desired = mesh.desired();
     let has = |address_: &str, port: u16, protocol| {
-        let key =
-            |scope| ServiceKey { address: address(address_), port: port.to_be_bytes(), protocol, scope };
+        let key = |scope| ServiceKey {
+            address: address(address_),
+            port: port.to_be_bytes(),
+            protocol,
+            scope,
+        };
         let found = [ServiceKey::INTERNAL, ServiceKey::EXTERNAL]
             .map(|scope| desired.services.contains_key(&key(scope)));
         assert_eq!(found[0], found[1], "{address_} {port}");
@@ -349,29 +505,57 @@ fn no_service_gets_a_port_that_nodes_need() {
     };
     let (tcp, udp) = (6, 17);
     for node in ["172.30.1.1", "172.30.1.2"] {
-        assert!(has(node, 80, tcp) && has(node, 4001, tcp) && has(node, 8472, tcp) && has(node, 2379, udp));
+        assert!(
+            has(node, 80, tcp)
+                && has(node, 4001, tcp)
+                && has(node, 8472, tcp)
+                && has(node, 2379, udp)
+        );
         for (port, protocol) in [(2379, tcp), (6443, tcp), (10_250, tcp), (8472, udp)] {
             assert!(!has(node, port, protocol), "{node} {port}");
         }
     }
-    assert!(has("192.0.2.7", 2379, tcp) && !has("192.0.2.7", 4001, tcp), "only the agent's own store");
+    assert!(
+        has("192.0.2.7", 2379, tcp) && !has("192.0.2.7", 4001, tcp),
+        "only the agent's own store"
+    );
     let reserved = |problem: &Problem| matches!(problem, Problem::ReservedPort { .. });
-    assert_eq!(mesh.problems().iter().filter(|problem| reserved(problem)).count(), 9);
+    assert_eq!(
+        mesh.problems()
+            .iter()
+            .filter(|problem| reserved(problem))
+            .count(),
+        9
+    );
 }
 
 /// From outside, anyone could send tunnel packets with any identity through such a backend.
 #[test]
 fn no_service_leads_to_the_end_of_a_tunnel() {
-    let ports = [("vxlan", Protocol::Udp, 8472), ("http", Protocol::Tcp, 8472)];
+    let ports = [
+        ("vxlan", Protocol::Udp, 8472),
+        ("http", Protocol::Tcp, 8472),
+    ];
     let mut service = service();
-    service.ports = ports.map(|(name, protocol, _)| local_port((name, protocol, 80))).into();
+    service.ports = ports
+        .map(|(name, protocol, _)| local_port((name, protocol, 80)))
+        .into();
     let backends = ["172.30.1.1", "172.30.1.2", "10.1.1.9"];
-    service.backends = backends.map(|address| (ip(address), ready_backend(&ports))).into();
+    service.backends = backends
+        .map(|address| (ip(address), ready_backend(&ports)))
+        .into();
     let desired = mesh_with_nodes([local_service("shop/cart", &service)]).desired();
     let backends = |protocol| {
-        let key = ServiceKey { address: address(VIP), port: [0, 80], protocol, scope: ServiceKey::INTERNAL };
+        let key = ServiceKey {
+            address: address(VIP),
+            port: [0, 80],
+            protocol,
+            scope: ServiceKey::INTERNAL,
+        };
         let backends = desired.services[&key].backends.iter();
-        backends.map(|backend| IpAddr::from(backend.address).to_string()).collect::<Vec<_>>()
+        backends
+            .map(|backend| IpAddr::from(backend.address).to_string())
+            .collect::<Vec<_>>()
     };
     assert_eq!(backends(17), ["10.1.1.9"]);
     assert_eq!(backends(6), ["10.1.1.9", "172.30.1.1", "172.30.1.2"]);
@@ -410,29 +594,73 @@ fn host_ports_lead_to_the_pod_at_addresses_of_this_node() {
     let found = |mesh: &mut Mesh, own: &str, port: u16| {
         let desired = mesh.desired();
         let backend = |scope| {
-            let key = ServiceKey { address: address(own), port: port.to_be_bytes(), protocol: 6, scope };
+            let key = ServiceKey {
+                address: address(own),
+                port: port.to_be_bytes(),
+                protocol: 6,
+                scope,
+            };
             let backends = &desired.services.get(&key)?.backends;
-            Some(backends.iter().map(|backend| u16::from_be_bytes(backend.port)).collect::<Vec<_>>())
+            Some(
+                backends
+                    .iter()
+                    .map(|backend| u16::from_be_bytes(backend.port))
+                    .collect::<Vec<_>>(),
+            )
         };
         [ServiceKey::INTERNAL, ServiceKey::EXTERNAL].map(backend)
     };
     let at = |number: u16| Some(vec![number]);
     assert_eq!(found(&mut mesh, "172.30.1.1", 8080), [at(1), at(1)]);
-    assert_eq!(found(&mut mesh, "127.0.0.1", 8080), [at(1), None], "not from outside");
+    assert_eq!(
+        found(&mut mesh, "127.0.0.1", 8080),
+        [at(1), None],
+        "not from outside"
+    );
     assert_eq!(found(&mut mesh, "127.0.0.1", 8081), [at(2), None]);
-    assert_eq!(found(&mut mesh, "172.30.1.1", 8081), [None, None], "another address");
-    assert_eq!(found(&mut mesh, "172.30.1.2", 8082), [None, None], "the address of another node");
-    assert_eq!(found(&mut mesh, "172.30.1.1", 6443), [None, None], "the API server");
+    assert_eq!(
+        found(&mut mesh, "172.30.1.1", 8081),
+        [None, None],
+        "another address"
+    );
+    assert_eq!(
+        found(&mut mesh, "172.30.1.2", 8082),
+        [None, None],
+        "the address of another node"
+    );
+    assert_eq!(
+        found(&mut mesh, "172.30.1.1", 6443),
+        [None, None],
+        "the API server"
+    );
     assert_eq!(found(&mut mesh, "127.0.0.1", 6443), [None, None]);
-    assert_ne!(found(&mut mesh, "172.30.1.1", 80), [at(5), at(5)], "the service has precedence");
-    assert_eq!(found(&mut mesh, "172.30.1.1", NODE_PORT), [None, None], "a NodePort has precedence");
-    let reserved = Problem::ReservedHostPort { pod: named("shop/web"), port: port_number(6443) };
+    assert_ne!(
+        found(&mut mesh, "172.30.1.1", 80),
+        [at(5), at(5)],
+        "the service has precedence"
+    );
+    assert_eq!(
+        found(&mut mesh, "172.30.1.1", NODE_PORT),
+        [None, None],
+        "a NodePort has precedence"
+    );
+    let reserved = Problem::ReservedHostPort {
+        pod: named("shop/web"),
+        port: port_number(6443),
+    };
     assert!(mesh.problems().contains(&reserved), "{:?}", mesh.problems());
     let services = mesh.desired().services.len();
-    let mut full = mesh.with_limits(MapLimits { services: services - 1, ..MapLimits::NONE });
+    let mut full = mesh.with_limits(MapLimits {
+        services: services - 1,
+        ..MapLimits::NONE
+    });
     full.desired();
     let has_no_room = |problem: &Problem| matches!(problem, Problem::HostPortWithoutRoom { .. });
-    assert!(full.problems().iter().any(has_no_room), "{:?}", full.problems());
+    assert!(
+        full.problems().iter().any(has_no_room),
+        "{:?}",
+        full.problems()
+    );
 }
 
 #[test]
@@ -441,10 +669,14 @@ fn only_pods_of_other_nodes_reply_directly_and_those_of_peers_only_with_consent(
     let direct = |mode, annotation, clusters: &[&str], change: fn(&mut LocalService)| {
         let mut service = service();
         service.balance.forwarding_mode = annotation;
-        service.backends.insert(ip("172.30.1.2"), ready_backend(&[HTTP]));
+        service
+            .backends
+            .insert(ip("172.30.1.2"), ready_backend(&[HTTP]));
         change(&mut service);
-        let mut mesh = with(&service)
-            .with_dsr(DsrSettings { mode, clusters: clusters.iter().map(|name| cluster(name)).collect() });
+        let mut mesh = with(&service).with_dsr(DsrSettings {
+            mode,
+            clusters: clusters.iter().map(|name| cluster(name)).collect(),
+        });
         let mut found = BTreeSet::new();
         for (key, spec) in mesh.desired().services {
             let marked = spec.backends.iter().filter(|backend| backend.has_dsr == 1);
@@ -454,7 +686,10 @@ fn only_pods_of_other_nodes_reply_directly_and_those_of_peers_only_with_consent(
                     .map(|backend| IpAddr::from(backend.address).to_string()),
             );
         }
-        assert_eq!(mesh.dsr_senders().contains(&address("172.30.2.1")), !clusters.is_empty());
+        assert_eq!(
+            mesh.dsr_senders().contains(&address("172.30.2.1")),
+            !clusters.is_empty()
+        );
         Vec::from_iter(found).join(" ")
     };
     assert_eq!(direct(Snat, None, &[], |_| {}), "");
@@ -462,7 +697,11 @@ fn only_pods_of_other_nodes_reply_directly_and_those_of_peers_only_with_consent(
     assert_eq!(direct(Dsr, Some(Snat), &["b"], |_| {}), "");
     assert_eq!(direct(Hybrid, None, &["b"], |_| {}), "10.1.2.9 10.2.1.9");
     assert_eq!(
-        direct(Dsr, None, &[], |service| service.balance.failover.passive_health.max_connections = 9),
+        direct(Dsr, None, &[], |service| service
+            .balance
+            .failover
+            .passive_health
+            .max_connections = 9),
         ""
     );
     let by_udp = |service: &mut LocalService| {
@@ -472,5 +711,8 @@ fn only_pods_of_other_nodes_reply_directly_and_those_of_peers_only_with_consent(
             .values_mut()
             .for_each(|backend| *backend = ready_backend(&[("http", Protocol::Udp, 53)]));
     };
-    assert_eq!([Dsr, Hybrid].map(|mode| direct(mode, None, &[], by_udp)), ["10.1.2.9", ""]);
+    assert_eq!(
+        [Dsr, Hybrid].map(|mode| direct(mode, None, &[], by_udp)),
+        ["10.1.2.9", ""]
+    );
 }

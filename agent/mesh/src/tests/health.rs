@@ -60,8 +60,11 @@ impl Network {
     fn set_targets(&mut self, targets: &[(&str, &str)]) {
         self.has_b1 = targets.iter().any(|(node, _)| *node == "b1");
         let gone = self.prober.paths().into_keys().map(|node| (node, None));
-        let targets = targets.iter().map(|(node, address)| (node_ref("b", node), Some(ip(address))));
-        self.prober.change_targets(self.now, gone.chain(targets).collect());
+        let targets = targets
+            .iter()
+            .map(|(node, address)| (node_ref("b", node), Some(ip(address))));
+        self.prober
+            .change_targets(self.now, gone.chain(targets).collect());
     }
 
     fn elapsed(&self) -> Duration {
@@ -69,17 +72,28 @@ impl Network {
     }
 
     fn is_reachable(&self, node: &str) -> bool {
-        self.prober.reachability().is_reachable(&node_ref("b", node))
+        self.prober
+            .reachability()
+            .is_reachable(&node_ref("b", node))
     }
 
     /// Runs the simulation. `path` returns the delay of a reply by target and time of the probe; `None` if it
     /// is lost.
-    fn run(&mut self, duration: Duration, mut path: impl FnMut(&str, Duration) -> Option<Duration>) {
+    fn run(
+        &mut self,
+        duration: Duration,
+        mut path: impl FnMut(&str, Duration) -> Option<Duration>,
+    ) {
         let end = self.now + duration;
         loop {
             let reply = self.replies.keys().next().map(|(at, _)| *at);
             let deadline = self.prober.next_deadline();
-            let Some(next) = reply.into_iter().chain(deadline).min().filter(|next| *next <= end) else {
+            let Some(next) = reply
+                .into_iter()
+                .chain(deadline)
+                .min()
+                .filter(|next| *next <= end)
+            else {
                 break;
             };
             self.now = self.now.max(next);
@@ -87,11 +101,18 @@ impl Network {
             for probe in self.prober.due(self.now) {
                 self.sent += 1;
                 if let Some(delay) = path(probe.target.node.as_str(), self.now - self.start) {
-                    self.replies.insert((self.now + delay, self.sent), (probe.target, probe.sequence));
+                    self.replies.insert(
+                        (self.now + delay, self.sent),
+                        (probe.target, probe.sequence),
+                    );
                 }
             }
             self.prober.due_notices(self.now);
-            while let Some(entry) = self.replies.first_entry().filter(|entry| entry.key().0 <= self.now) {
+            while let Some(entry) = self
+                .replies
+                .first_entry()
+                .filter(|entry| entry.key().0 <= self.now)
+            {
                 let (node, sequence) = entry.remove();
                 self.prober.on_reply(self.now, &node, sequence);
             }
@@ -117,7 +138,9 @@ fn a_dead_node_is_unreachable_after_one_to_one_and_a_half_seconds() {
         network.run(millis(10_000), |node, at| {
             (node == "b2" || at < death).then(|| millis(1 + random.below(40)))
         });
-        let [(out, false)] = network.changes[..] else { panic!("seed {seed}: {:?}", network.changes) };
+        let [(out, false)] = network.changes[..] else {
+            panic!("seed {seed}: {:?}", network.changes)
+        };
         assert!(
             out >= death + millis(1_000) && out <= death + millis(1_500),
             "seed {seed}: dead at {death:?}, unreachable at {out:?}"
@@ -151,10 +174,20 @@ fn a_link_that_breaks_for_two_and_a_half_seconds_loses_no_node() {
     for begin in (3_000..4_000).step_by(50).map(millis) {
         let mut network = Network::new(&[B1]);
         for _ in 0..100 {
-            network.run(millis(100), |_, at| (at < begin || at >= begin + millis(2_500)).then(|| millis(10)));
-            assert!(network.prober.reachability().lost.is_empty(), "{begin:?}: {:?}", network.elapsed());
+            network.run(millis(100), |_, at| {
+                (at < begin || at >= begin + millis(2_500)).then(|| millis(10))
+            });
+            assert!(
+                network.prober.reachability().lost.is_empty(),
+                "{begin:?}: {:?}",
+                network.elapsed()
+            );
         }
-        assert!(matches!(network.changes[..], [(_, false), (_, true)]), "{:?}", network.changes);
+        assert!(
+            matches!(network.changes[..], [(_, false), (_, true)]),
+            "{:?}",
+            network.changes
+        );
     }
 }
 
@@ -163,7 +196,9 @@ fn an_unstable_node_stays_unreachable() {
     let mut network = Network::new(&[B1]);
     // Replies for a second, then none for a second.
     network.run(millis(3_000), |_, _| None);
-    network.run(MINUTE * 5, |_, at| (at.as_millis() / 1_000 % 2 == 0).then(|| millis(5)));
+    network.run(MINUTE * 5, |_, at| {
+        (at.as_millis() / 1_000 % 2 == 0).then(|| millis(5))
+    });
     assert_eq!(network.changes.len(), 1, "{:?}", network.changes);
 }
 
@@ -172,7 +207,9 @@ fn packet_loss_does_not_make_nodes_unreachable() {
     for (percent, seed) in [(5, 1), (10, 2), (20, 3), (25, 4)] {
         let mut random = Random(seed);
         let mut network = Network::new(&[B1]);
-        network.run(MINUTE * 10, |_, _| (random.below(100) >= percent).then(|| millis(1 + random.below(20))));
+        network.run(MINUTE * 10, |_, _| {
+            (random.below(100) >= percent).then(|| millis(1 + random.below(20)))
+        });
         assert_eq!(network.changes, [], "{percent} % lost, seed {seed}");
     }
 }
@@ -183,7 +220,9 @@ fn nodes_recover_despite_packet_loss() {
         let mut random = Random(seed);
         let mut network = Network::new(&[B1]);
         network.run(millis(5_000), |_, _| None);
-        network.run(millis(10_000), |_, _| (random.below(100) >= 10).then(|| millis(5)));
+        network.run(millis(10_000), |_, _| {
+            (random.below(100) >= 10).then(|| millis(5))
+        });
         assert!(network.is_reachable("b1"), "seed {seed}");
     }
 }
@@ -240,7 +279,9 @@ fn suspending_the_agent_does_not_count_as_recovery() {
         }
     };
     network.now += millis(5_000);
-    network.prober.on_reply(network.now, &probe.target, probe.sequence);
+    network
+        .prober
+        .on_reply(network.now, &probe.target, probe.sequence);
     assert!(!network.is_reachable("b1"));
     network.run(millis(2_700), |_, _| Some(millis(5)));
     assert!(network.is_reachable("b1"));
@@ -253,7 +294,9 @@ fn a_new_node_that_never_replies_becomes_unreachable() {
     network.run(millis(1_300), |node, _| (node == "b2").then(|| millis(5)));
     assert!(network.is_reachable("b1") && !network.prober.is_settled());
     network.run(millis(350), |node, _| (node == "b2").then(|| millis(5)));
-    assert!(!network.is_reachable("b1") && network.is_reachable("b2") && network.prober.is_settled());
+    assert!(
+        !network.is_reachable("b1") && network.is_reachable("b2") && network.prober.is_settled()
+    );
 }
 
 #[test]
@@ -303,7 +346,12 @@ fn duplicate_and_unexpected_replies_are_ignored() {
 /// Returns the times of all probes to `count` targets, of which one is dead.
 fn probe_times(count: usize, duration: Duration) -> Vec<(Duration, String)> {
     let names: Vec<String> = (0..count).map(|index| format!("n{index}")).collect();
-    let mut network = Network::new(&names.iter().map(|node| (node.as_str(), "10.2.1.2")).collect::<Vec<_>>());
+    let mut network = Network::new(
+        &names
+            .iter()
+            .map(|node| (node.as_str(), "10.2.1.2"))
+            .collect::<Vec<_>>(),
+    );
     let mut times = Vec::new();
     network.run(duration, |node, at| {
         times.push((at, node.to_owned()));
@@ -315,10 +363,18 @@ fn probe_times(count: usize, duration: Duration) -> Vec<(Duration, String)> {
 #[test]
 fn probes_are_spread_over_the_interval() {
     let times = probe_times(25, MINUTE);
-    assert!(times.chunk_by(|one, other| one.0 == other.0).all(|at_once| at_once.len() <= 2));
+    assert!(
+        times
+            .chunk_by(|one, other| one.0 == other.0)
+            .all(|at_once| at_once.len() <= 2)
+    );
     // A dead node gets no more probes than others, once it is unreachable.
     let expected = 25 * 60_000 / 300;
-    assert!((expected..expected + 40).contains(&times.len()), "{} probes", times.len());
+    assert!(
+        (expected..expected + 40).contains(&times.len()),
+        "{} probes",
+        times.len()
+    );
 }
 
 #[test]
@@ -326,14 +382,30 @@ fn a_thousand_nodes_get_fewer_than_a_hundred_probes_a_second_and_each_gets_some(
     let mut times = probe_times(1_000, millis(36_000));
     // At the start, all are probed.
     times.retain(|(at, _)| *at >= millis(2_000));
-    assert!(times.windows(100).all(|hundred| hundred[99].0 > hundred[0].0 + millis(1_000)));
-    assert_eq!(times.iter().map(|(_, node)| node).collect::<BTreeSet<_>>().len(), 1_000);
+    assert!(
+        times
+            .windows(100)
+            .all(|hundred| hundred[99].0 > hundred[0].0 + millis(1_000))
+    );
+    assert_eq!(
+        times
+            .iter()
+            .map(|(_, node)| node)
+            .collect::<BTreeSet<_>>()
+            .len(),
+        1_000
+    );
 }
 
 #[test]
 fn a_large_cluster_that_becomes_slow_stays_in_use_and_gets_no_flood_of_probes() {
     let names: Vec<String> = (0..100).map(|index| format!("n{index}")).collect();
-    let mut network = Network::new(&names.iter().map(|node| (node.as_str(), "10.2.1.2")).collect::<Vec<_>>());
+    let mut network = Network::new(
+        &names
+            .iter()
+            .map(|node| (node.as_str(), "10.2.1.2"))
+            .collect::<Vec<_>>(),
+    );
     network.run(millis(2_000), |_, _| Some(millis(5)));
     let slow = |_: &str, _| Some(millis(700));
     network.run(millis(2_000), slow);
@@ -341,6 +413,10 @@ fn a_large_cluster_that_becomes_slow_stays_in_use_and_gets_no_flood_of_probes() 
     let before = network.sent;
     network.run(millis(10_000), slow);
     // The sweep repeats its probes until the first reply arrives.
-    assert!(network.sent - before < 2_500, "{} probes", network.sent - before);
+    assert!(
+        network.sent - before < 2_500,
+        "{} probes",
+        network.sent - before
+    );
     assert_eq!(network.prober.reachability().unreachable, BTreeSet::new());
 }

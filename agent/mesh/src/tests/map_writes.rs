@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use landbridge_bpf_maps::{
-    Address, Backend, CidrKey, Endpoint, IpcacheEntry, NodeEntry, NodeNumber, PolicyEntry, PolicyKey,
-    PolicySet, PolicyVerdict, ServiceKey, ServiceSettings, SourceKey,
+    Address, Backend, CidrKey, Endpoint, IpcacheEntry, NodeEntry, NodeNumber, PolicyEntry,
+    PolicyKey, PolicySet, PolicyVerdict, ServiceKey, ServiceSettings, SourceKey,
 };
 use proptest::collection::{btree_map, btree_set, vec};
 use proptest::prelude::*;
@@ -25,8 +25,18 @@ fn any_sets() -> impl Strategy<Value = Sets> {
 
 fn rules(sets: &Sets, set: u32) -> BTreeMap<PolicyKey, PolicyEntry> {
     let rules = sets[&set].iter().map(|(peer, verdict)| {
-        let key = PolicyKey { set: PolicySet(set), peer: *peer, ..PolicyKey::default() };
-        (key, PolicyEntry { verdict: *verdict, ..PolicyEntry::default() })
+        let key = PolicyKey {
+            set: PolicySet(set),
+            peer: *peer,
+            ..PolicyKey::default()
+        };
+        (
+            key,
+            PolicyEntry {
+                verdict: *verdict,
+                ..PolicyEntry::default()
+            },
+        )
     });
     rules.collect()
 }
@@ -46,11 +56,22 @@ fn any_desired(sets: Sets) -> impl Strategy<Value = MapContents> {
                 let numbers: Vec<_> = std::iter::once(0).chain(nodes.keys().copied()).collect();
                 NodeNumber(*index.get(&numbers))
             };
-            let entry = |identity, index| IpcacheEntry { identity, node: node(index) };
-            let in_use: BTreeSet<u32> =
-                in_use.iter().map(|index| *index.get(&sets.keys().copied().collect::<Vec<_>>())).collect();
+            let entry = |identity, index| IpcacheEntry {
+                identity,
+                node: node(index),
+            };
+            let in_use: BTreeSet<u32> = in_use
+                .iter()
+                .map(|index| *index.get(&sets.keys().copied().collect::<Vec<_>>()))
+                .collect();
             let set = |index: Index| {
-                PolicySet(*index.get(&std::iter::once(0).chain(in_use.iter().copied()).collect::<Vec<_>>()))
+                PolicySet(
+                    *index.get(
+                        &std::iter::once(0)
+                            .chain(in_use.iter().copied())
+                            .collect::<Vec<_>>(),
+                    ),
+                )
             };
             MapContents {
                 encrypted: [].into(),
@@ -63,8 +84,15 @@ fn any_desired(sets: Sets) -> impl Strategy<Value = MapContents> {
                 cidrs: cidrs
                     .into_iter()
                     .map(|((block, len), (identity, index))| {
-                        let address = pod((block << 2) & !((1_u16 << (32 - len)) - 1).to_be_bytes()[1]);
-                        (CidrKey { prefix_len: 96 + len, address }, entry(identity, index))
+                        let address =
+                            pod((block << 2) & !((1_u16 << (32 - len)) - 1).to_be_bytes()[1]);
+                        (
+                            CidrKey {
+                                prefix_len: 96 + len,
+                                address,
+                            },
+                            entry(identity, index),
+                        )
                     })
                     .collect(),
                 ip_blocks: BTreeMap::new(),
@@ -74,33 +102,63 @@ fn any_desired(sets: Sets) -> impl Strategy<Value = MapContents> {
                     .map(|(number, moved)| {
                         let last = u8::try_from(*number).unwrap() + if *moved { 100 } else { 0 };
                         let underlay = Address::from_ipv4([172, 30, 0, last]);
-                        (NodeNumber(*number), NodeEntry { underlay, cluster: 1, mtu: 0 })
+                        (
+                            NodeNumber(*number),
+                            NodeEntry {
+                                underlay,
+                                cluster: 1,
+                                mtu: 0,
+                            },
+                        )
                     })
                     .collect(),
                 endpoints: endpoints
                     .into_iter()
                     .map(|(ip, (ingress, egress, identity))| {
                         let (ingress, egress) = (set(ingress), set(egress));
-                        (pod(ip), Endpoint { ingress, egress, identity, ..Endpoint::default() })
+                        (
+                            pod(ip),
+                            Endpoint {
+                                ingress,
+                                egress,
+                                identity,
+                                ..Endpoint::default()
+                            },
+                        )
                     })
                     .collect(),
                 policy: in_use.iter().flat_map(|set| rules(&sets, *set)).collect(),
                 sources: sources
                     .into_iter()
                     .map(|(service, ip)| {
-                        SourceKey::new(service, CidrKey { prefix_len: 128, address: pod(ip) })
+                        SourceKey::new(
+                            service,
+                            CidrKey {
+                                prefix_len: 128,
+                                address: pod(ip),
+                            },
+                        )
                     })
                     .collect(),
                 services: services
                     .into_iter()
                     .map(|(ip, (service, backends, is_restricted))| {
-                        let backends =
-                            backends.into_iter().map(|ip| Backend { address: pod(ip), ..Backend::default() });
-                        let key = ServiceKey { address: pod(ip), ..ServiceKey::default() };
+                        let backends = backends.into_iter().map(|ip| Backend {
+                            address: pod(ip),
+                            ..Backend::default()
+                        });
+                        let key = ServiceKey {
+                            address: pod(ip),
+                            ..ServiceKey::default()
+                        };
                         (
                             key,
                             ServiceSpec {
-                                settings: ServiceSettings { service, is_restricted, ..Default::default() },
+                                settings: ServiceSettings {
+                                    service,
+                                    is_restricted,
+                                    ..Default::default()
+                                },
                                 backends: backends.collect(),
                                 standby: Vec::new(),
                             },
@@ -116,8 +174,11 @@ fn any_desired(sets: Sets) -> impl Strategy<Value = MapContents> {
 fn any_actual(sets: Sets) -> impl Strategy<Value = MapContents> {
     let left = vec((any::<Index>(), any::<Index>()), 0..4);
     (any_desired(sets.clone()), left).prop_map(move |(mut actual, left)| {
-        let used: BTreeSet<_> =
-            actual.endpoints.values().flat_map(|endpoint| [endpoint.ingress, endpoint.egress]).collect();
+        let used: BTreeSet<_> = actual
+            .endpoints
+            .values()
+            .flat_map(|endpoint| [endpoint.ingress, endpoint.egress])
+            .collect();
         for (set, entry) in left {
             let set = *set.get(&sets.keys().copied().collect::<Vec<_>>());
             let rules: Vec<_> = rules(&sets, set).into_iter().collect();
@@ -134,22 +195,43 @@ fn any_actual(sets: Sets) -> impl Strategy<Value = MapContents> {
 }
 
 fn any_pair() -> impl Strategy<Value = (Sets, MapContents, MapContents)> {
-    any_sets().prop_flat_map(|sets| (Just(sets.clone()), any_desired(sets.clone()), any_actual(sets)))
+    any_sets().prop_flat_map(|sets| {
+        (
+            Just(sets.clone()),
+            any_desired(sets.clone()),
+            any_actual(sets),
+        )
+    })
 }
 
 /// The entry that the BPF programs find for an address.
 fn lookup(content: &MapContents, address: Address) -> Option<IpcacheEntry> {
     let covers = |key: &CidrKey| {
         let host_bits = 128 - key.prefix_len;
-        u128::from_be_bytes(key.address.0) >> host_bits == u128::from_be_bytes(address.0) >> host_bits
+        u128::from_be_bytes(key.address.0) >> host_bits
+            == u128::from_be_bytes(address.0) >> host_bits
     };
-    let longest =
-        || content.cidrs.iter().filter(|(key, _)| covers(key)).max_by_key(|(key, _)| key.prefix_len);
-    content.ipcache.get(&address).or_else(|| longest().map(|(_, entry)| entry)).copied()
+    let longest = || {
+        content
+            .cidrs
+            .iter()
+            .filter(|(key, _)| covers(key))
+            .max_by_key(|(key, _)| key.prefix_len)
+    };
+    content
+        .ipcache
+        .get(&address)
+        .or_else(|| longest().map(|(_, entry)| entry))
+        .copied()
 }
 
 fn set_of(content: &MapContents, set: PolicySet) -> BTreeMap<PolicyKey, PolicyEntry> {
-    content.policy.iter().filter(|(key, _)| key.set == set).map(|(key, entry)| (*key, *entry)).collect()
+    content
+        .policy
+        .iter()
+        .filter(|(key, _)| key.set == set)
+        .map(|(key, entry)| (*key, *entry))
+        .collect()
 }
 
 proptest! {
@@ -263,15 +345,28 @@ proptest! {
 
 #[test]
 fn wrong_rules_are_deleted_before_an_endpoint_uses_the_set() {
-    let key = |peer| PolicyKey { set: PolicySet(5), peer, ..PolicyKey::default() };
-    let allow = PolicyEntry { verdict: PolicyVerdict::Allow as u8, ..PolicyEntry::default() };
-    let endpoint = Endpoint { ingress: PolicySet(5), ..Endpoint::default() };
+    let key = |peer| PolicyKey {
+        set: PolicySet(5),
+        peer,
+        ..PolicyKey::default()
+    };
+    let allow = PolicyEntry {
+        verdict: PolicyVerdict::Allow as u8,
+        ..PolicyEntry::default()
+    };
+    let endpoint = Endpoint {
+        ingress: PolicySet(5),
+        ..Endpoint::default()
+    };
     let desired = MapContents {
         policy: BTreeMap::from([(key(1), allow)]),
         endpoints: BTreeMap::from([(pod(1), endpoint)]),
         ..MapContents::default()
     };
-    let actual = MapContents { policy: BTreeMap::from([(key(2), allow)]), ..MapContents::default() };
+    let actual = MapContents {
+        policy: BTreeMap::from([(key(2), allow)]),
+        ..MapContents::default()
+    };
     let expected = [
         MapWrite::UpsertPolicy(key(1), allow),
         MapWrite::DeletePolicy(key(2)),

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use landbridge_kvstore_schema::{
     Entity, IpIdentityPair, IpOrPrefix, LabelExpression, LabelOperator, LandbridgeRecord, LocalPod,
-    NamedPort, NumericIdentity, Policy, PolicyPeer, PolicyRule, PortName, Protocol, RateLimits, Selector,
+    NamedPort, NumericIdentity, Policy, PolicyPeer, PolicyRule, PortName, Protocol, RateLimits,
+    Selector,
 };
 use proptest::collection::vec;
 use proptest::option;
@@ -33,8 +34,16 @@ type Pod = (u32, Option<u16>);
 fn records(index: usize, (identity_index, http): Pod) -> Vec<Record> {
     let (address, node, cluster) = PODS[index];
     let name = format!("shop/p{index}");
-    let port = |port| NamedPort { name: "http".to_owned(), port: port_number(port), protocol: Protocol::Tcp };
-    let other = NamedPort { name: "dns".to_owned(), port: port_number(53), protocol: Protocol::Udp };
+    let port = |port| NamedPort {
+        name: "http".to_owned(),
+        port: port_number(port),
+        protocol: Protocol::Tcp,
+    };
+    let other = NamedPort {
+        name: "dns".to_owned(),
+        port: port_number(53),
+        protocol: Protocol::Udp,
+    };
     let pod = LocalPod {
         node: object(if node == "172.30.1.1" { "a1" } else { "a2" }),
         identity: identity(cluster, identity_index),
@@ -56,9 +65,16 @@ fn records(index: usize, (identity_index, http): Pod) -> Vec<Record> {
         named_ports: pod.named_ports.clone(),
         pod_labels: [].into(),
     };
-    let of_address = (origin(cluster).keyspace.key(&pair.record_name()), pair.encode());
+    let of_address = (
+        origin(cluster).keyspace.key(&pair.record_name()),
+        pair.encode(),
+    );
     let of_pod = (LocalPod::key(&named(&name)).to_string(), pod.encode());
-    if cluster == "a" { vec![of_pod, of_address] } else { vec![of_address] }
+    if cluster == "a" {
+        vec![of_pod, of_address]
+    } else {
+        vec![of_address]
+    }
 }
 
 fn any_pod() -> impl Strategy<Value = Pod> {
@@ -69,19 +85,43 @@ fn any_pod() -> impl Strategy<Value = Pod> {
 fn any_rule() -> impl Strategy<Value = PolicyRule> {
     let app = select(APPS.to_vec()).prop_map(|app| {
         let values = vec![app.to_owned()];
-        let expression = LabelExpression { key: "app".parse().unwrap(), operator: LabelOperator::In, values };
-        PolicyPeer::Pods(Selector { expressions: vec![expression] })
+        let expression = LabelExpression {
+            key: "app".parse().unwrap(),
+            operator: LabelOperator::In,
+            values,
+        };
+        PolicyPeer::Pods(Selector {
+            expressions: vec![expression],
+        })
     });
-    let range =
-        select(vec!["10.0.0.0/14", "10.1.0.0/16", "10.1.1.10/31", "10.2.1.11/32"]).prop_map(|range| {
-            let (range, except) = (range.parse().unwrap(), vec!["10.1.2.10/32".parse().unwrap()]);
-            PolicyPeer::Addresses { range, except, mesh: true }
-        });
-    let name = (select(vec!["http", "nosuch"]), select(vec![Protocol::Tcp, Protocol::Udp, Protocol::Any]));
+    let range = select(vec![
+        "10.0.0.0/14",
+        "10.1.0.0/16",
+        "10.1.1.10/31",
+        "10.2.1.11/32",
+    ])
+    .prop_map(|range| {
+        let (range, except) = (
+            range.parse().unwrap(),
+            vec!["10.1.2.10/32".parse().unwrap()],
+        );
+        PolicyPeer::Addresses {
+            range,
+            except,
+            mesh: true,
+        }
+    });
+    let name = (
+        select(vec!["http", "nosuch"]),
+        select(vec![Protocol::Tcp, Protocol::Udp, Protocol::Any]),
+    );
     (option::of(prop_oneof![app, range]), name).prop_map(|(peer, (name, protocol))| PolicyRule {
         peers: peer.map(|peer| vec![peer]),
         ports: Some(Vec::new()),
-        port_names: vec![PortName { protocol, name: name.to_owned() }],
+        port_names: vec![PortName {
+            protocol,
+            name: name.to_owned(),
+        }],
         ..PolicyRule::default()
     })
 }
@@ -99,7 +139,9 @@ fn allows(rules: &[PolicyRule], other: usize, pods: &[Pod], destination: usize, 
     };
     rules.iter().any(|rule| {
         let PortName { protocol, name } = &rule.port_names[0];
-        rule.peers.as_ref().is_none_or(|peers| peers.iter().any(is_peer))
+        rule.peers
+            .as_ref()
+            .is_none_or(|peers| peers.iter().any(is_peer))
             && name == "http"
             && *protocol != Protocol::Udp
             && pods[destination].1 == Some(port)
@@ -107,10 +149,22 @@ fn allows(rules: &[PolicyRule], other: usize, pods: &[Pod], destination: usize, 
 }
 
 fn mesh_of(pods: &[Pod], policies: &[Policy]) -> Mesh {
-    let identities = [("a", 0, "cart"), ("a", 1, "web"), ("b", 0, "cart"), ("b", 1, "web")];
-    let identities = identities.map(|(cluster, index, app)| identity_record(cluster, index, &[("app", app)]));
-    let policies = policies.iter().enumerate().map(|(index, one)| policy(&format!("shop/p{index}"), one));
-    let pods = pods.iter().enumerate().flat_map(|(index, pod)| records(index, *pod));
+    let identities = [
+        ("a", 0, "cart"),
+        ("a", 1, "web"),
+        ("b", 0, "cart"),
+        ("b", 1, "web"),
+    ];
+    let identities =
+        identities.map(|(cluster, index, app)| identity_record(cluster, index, &[("app", app)]));
+    let policies = policies
+        .iter()
+        .enumerate()
+        .map(|(index, one)| policy(&format!("shop/p{index}"), one));
+    let pods = pods
+        .iter()
+        .enumerate()
+        .flat_map(|(index, pod)| records(index, *pod));
     let mut mesh = mesh_with_nodes(identities.into_iter().chain(policies).chain(pods));
     mesh.set_endpoints(BTreeMap::from([
         (ip(PODS[0].0), endpoint("shop/p0", 0)),
@@ -124,11 +178,20 @@ fn mesh_of(pods: &[Pod], policies: &[Policy]) -> Mesh {
 fn a_peer_has_named_ports_at_its_own_addresses_only() {
     let to_http = PolicyRule {
         ports: Some(Vec::new()),
-        port_names: vec![PortName { protocol: Protocol::Tcp, name: "http".to_owned() }],
+        port_names: vec![PortName {
+            protocol: Protocol::Tcp,
+            name: "http".to_owned(),
+        }],
         ..PolicyRule::default()
     };
-    let policies = [Policy { egress: Some(vec![to_http]), ..Policy::default() }];
-    let mut mesh = mesh_of(&[(0, None), (0, None), (0, None), (0, None), (0, Some(80))], &policies);
+    let policies = [Policy {
+        egress: Some(vec![to_http]),
+        ..Policy::default()
+    }];
+    let mut mesh = mesh_of(
+        &[(0, None), (0, None), (0, None), (0, None), (0, Some(80))],
+        &policies,
+    );
     let (key, value) = records(5, (0, Some(22))).remove(0);
     let replace = |text: &str| text.replace("10.2.1.11", "10.1.2.10");
     let (key, value) = (replace(&key), replace(&String::from_utf8(value).unwrap()));
@@ -149,62 +212,137 @@ fn a_peer_with_many_ports_by_address_affects_only_rules_for_its_pods() {
         peers,
         deny,
         ports: Some(Vec::new()),
-        port_names: vec![PortName { protocol: Protocol::Tcp, name: "http".to_owned() }],
+        port_names: vec![PortName {
+            protocol: Protocol::Tcp,
+            name: "http".to_owned(),
+        }],
         ..PolicyRule::default()
     };
-    let pods = [(0, None), (0, None), (1, Some(80)), (1, Some(80)), (0, Some(8080))];
-    let mut mesh = mesh_of(&pods, &[]).with_limits(MapLimits { cidrs: 4096, ..MapLimits::NONE });
+    let pods = [
+        (0, None),
+        (0, None),
+        (1, Some(80)),
+        (1, Some(80)),
+        (0, Some(8080)),
+    ];
+    let mut mesh = mesh_of(&pods, &[]).with_limits(MapLimits {
+        cidrs: 4096,
+        ..MapLimits::NONE
+    });
     let (key, value) = records(5, (0, Some(80))).remove(0);
     let value = String::from_utf8(value).unwrap();
     for number in 0..4096 {
-        let replace =
-            |text: &str| text.replace("10.2.1.11", &format!("10.2.{}.{}", 16 + number / 256, number % 256));
+        let replace = |text: &str| {
+            text.replace(
+                "10.2.1.11",
+                &format!("10.2.{}.{}", 16 + number / 256, number % 256),
+            )
+        };
         put(&mut mesh, &(replace(&key), replace(&value).into_bytes())).unwrap();
     }
     // Whether port 80 is open in this cluster and in the other one, and whether there is a problem.
     let mut result_of = |rules| {
-        put(&mut mesh, &policy("shop/p", &Policy { egress: Some(rules), ..Policy::default() })).unwrap();
+        put(
+            &mut mesh,
+            &policy(
+                "shop/p",
+                &Policy {
+                    egress: Some(rules),
+                    ..Policy::default()
+                },
+            ),
+        )
+        .unwrap();
         let content = mesh.desired();
         let set = content.endpoints[&address("10.1.1.10")].egress;
-        let peers = [(identity("a", 1), ip("10.1.2.10")), (identity("b", 0), ip("10.2.16.1"))];
+        let peers = [
+            (identity("a", 1), ip("10.1.2.10")),
+            (identity("b", 0), ip("10.2.16.1")),
+        ];
         let has_problem = matches!(mesh.problems()[..], [Problem::TooManyReceivers { .. }]);
-        (peers.map(|peer| map_allows_at(&content, set, peer, 6, 80)), has_problem)
+        (
+            peers.map(|peer| map_allows_at(&content, set, peer, 6, 80)),
+            has_problem,
+        )
     };
     assert_eq!(
-        result_of(vec![to_http(Some(vec![PolicyPeer::Entity(Entity::Cluster)]), false)]),
+        result_of(vec![to_http(
+            Some(vec![PolicyPeer::Entity(Entity::Cluster)]),
+            false
+        )]),
         ([true, false], false)
     );
     assert_eq!(result_of(vec![to_http(None, false)]), ([true, false], true));
-    assert_eq!(result_of(vec![PolicyRule::default(), to_http(None, true)]), ([false, false], true));
+    assert_eq!(
+        result_of(vec![PolicyRule::default(), to_http(None, true)]),
+        ([false, false], true)
+    );
 }
 
 #[test]
 fn a_peer_with_many_ports_under_one_name_affects_only_rules_for_its_pods() {
     let to_http = PolicyRule {
         ports: Some(Vec::new()),
-        port_names: vec![PortName { protocol: Protocol::Tcp, name: "http".to_owned() }],
+        port_names: vec![PortName {
+            protocol: Protocol::Tcp,
+            name: "http".to_owned(),
+        }],
         ..PolicyRule::default()
     };
     let mut mesh = mesh_of(&[(0, None), (0, None), (1, Some(80)), (1, Some(80))], &[]);
-    put(&mut mesh, &policy("shop/p", &Policy { egress: Some(vec![to_http]), ..Policy::default() })).unwrap();
+    put(
+        &mut mesh,
+        &policy(
+            "shop/p",
+            &Policy {
+                egress: Some(vec![to_http]),
+                ..Policy::default()
+            },
+        ),
+    )
+    .unwrap();
     for number in 0..20 {
-        let port =
-            |port| NamedPort { name: "http".to_owned(), port: port_number(port), protocol: Protocol::Tcp };
+        let port = |port| NamedPort {
+            name: "http".to_owned(),
+            port: port_number(port),
+            protocol: Protocol::Tcp,
+        };
         let (key, value) = records(4, (0, None)).remove(0);
         let mut pair =
-            IpIdentityPair::decode(&origin("b"), IpOrPrefix::address(ip(PODS[4].0)), &value).unwrap();
+            IpIdentityPair::decode(&origin("b"), IpOrPrefix::address(ip(PODS[4].0)), &value)
+                .unwrap();
         let address = format!("10.2.1.{}", 100 + number);
-        (pair.ip, pair.identity) =
-            (IpOrPrefix::address(ip(&address)), NumericIdentity(identity("b", number)));
+        (pair.ip, pair.identity) = (
+            IpOrPrefix::address(ip(&address)),
+            NumericIdentity(identity("b", number)),
+        );
         pair.named_ports = (1..=1_000).map(port).collect();
-        put(&mut mesh, &identity_record("b", number, &[("app", &format!("app{number}"))])).unwrap();
-        put(&mut mesh, &(key.replace(PODS[4].0, &address), pair.encode())).unwrap();
+        put(
+            &mut mesh,
+            &identity_record("b", number, &[("app", &format!("app{number}"))]),
+        )
+        .unwrap();
+        put(
+            &mut mesh,
+            &(key.replace(PODS[4].0, &address), pair.encode()),
+        )
+        .unwrap();
     }
     let content = mesh.desired();
     let set = content.endpoints[&address("10.1.1.10")].egress;
-    let peers = [(identity("a", 1), ip("10.1.2.10")), (identity("b", 0), ip("10.2.1.100"))];
-    assert_eq!(peers.map(|peer| map_allows_at(&content, set, peer, 6, 80)), [true, false]);
-    assert!(matches!(mesh.problems()[..], [Problem::TooManyReceivers { .. }]), "{:?}", mesh.problems());
+    let peers = [
+        (identity("a", 1), ip("10.1.2.10")),
+        (identity("b", 0), ip("10.2.1.100")),
+    ];
+    assert_eq!(
+        peers.map(|peer| map_allows_at(&content, set, peer, 6, 80)),
+        [true, false]
+    );
+    assert!(
+        matches!(mesh.problems()[..], [Problem::TooManyReceivers { .. }]),
+        "{:?}",
+        mesh.problems()
+    );
 }
 
 proptest! {

@@ -18,7 +18,11 @@ fn entry(desired: &MapContents, ip: &str) -> Option<IpcacheEntry> {
 }
 
 fn number_of(desired: &MapContents, underlay: &str) -> Option<NodeNumber> {
-    desired.nodes.iter().find(|(_, entry)| entry.underlay == address(underlay)).map(|(number, _)| *number)
+    desired
+        .nodes
+        .iter()
+        .find(|(_, entry)| entry.underlay == address(underlay))
+        .map(|(number, _)| *number)
 }
 
 #[test]
@@ -40,14 +44,32 @@ fn desired_contents_are_empty_until_the_store_was_complete() {
 fn nodes_have_entries_for_their_addresses_and_pod_cidrs() {
     let desired = mesh_with_nodes([]).desired();
     let none = NodeNumber::NONE;
-    let expected_nodes =
-        [(1, "172.30.1.2", 1), (2, "172.30.2.1", 2), (3, "172.30.2.2", 2), (4, "172.30.3.1", 3)];
+    let expected_nodes = [
+        (1, "172.30.1.2", 1),
+        (2, "172.30.2.1", 2),
+        (3, "172.30.2.2", 2),
+        (4, "172.30.3.1", 3),
+    ];
     let expected_nodes = expected_nodes.map(|(number, underlay, cluster)| {
-        (NodeNumber(number), NodeEntry { underlay: address(underlay), cluster, mtu: 0 })
+        (
+            NodeNumber(number),
+            NodeEntry {
+                underlay: address(underlay),
+                cluster,
+                mtu: 0,
+            },
+        )
     });
     assert_eq!(desired.nodes, BTreeMap::from(expected_nodes));
     for ip in ["172.30.1.1", "10.1.1.1", "10.1.1.2"] {
-        assert_eq!(entry(&desired, ip), Some(IpcacheEntry { identity: reserved::HOST, node: none }), "{ip}");
+        assert_eq!(
+            entry(&desired, ip),
+            Some(IpcacheEntry {
+                identity: reserved::HOST,
+                node: none
+            }),
+            "{ip}"
+        );
     }
     for (ip, node) in [
         ("172.30.1.2", none),
@@ -57,12 +79,29 @@ fn nodes_have_entries_for_their_addresses_and_pod_cidrs() {
         ("10.2.1.1", NodeNumber(2)),
         ("10.2.1.2", NodeNumber(2)),
     ] {
-        assert_eq!(entry(&desired, ip), Some(IpcacheEntry { identity: reserved::REMOTE_NODE, node }), "{ip}");
+        assert_eq!(
+            entry(&desired, ip),
+            Some(IpcacheEntry {
+                identity: reserved::REMOTE_NODE,
+                node
+            }),
+            "{ip}"
+        );
     }
-    let cidrs: Vec<_> =
-        desired.cidrs.iter().map(|(key, entry)| (key.address, key.prefix_len, *entry)).collect();
+    let cidrs: Vec<_> = desired
+        .cidrs
+        .iter()
+        .map(|(key, entry)| (key.address, key.prefix_len, *entry))
+        .collect();
     let cidr = |network: &str, cluster: &str, node| {
-        (address(network), 120, IpcacheEntry { identity: unknown_pod(cluster), node: NodeNumber(node) })
+        (
+            address(network),
+            120,
+            IpcacheEntry {
+                identity: unknown_pod(cluster),
+                node: NodeNumber(node),
+            },
+        )
     };
     let expected = [
         cidr("10.1.2.0", "a", 1),
@@ -75,7 +114,10 @@ fn nodes_have_entries_for_their_addresses_and_pod_cidrs() {
 
 #[test]
 fn only_the_tunnel_endpoint_of_a_dual_stack_node_is_reached_without_the_tunnel() {
-    let of_type = |address_type, text: &str| NodeAddress { address_type, ip: ip(text) };
+    let of_type = |address_type, text: &str| NodeAddress {
+        address_type,
+        ip: ip(text),
+    };
     let node = Node {
         addresses: vec![
             of_type(AddressType::InternalIp, "fd30:2::9"),
@@ -96,32 +138,59 @@ fn only_the_tunnel_endpoint_of_a_dual_stack_node_is_reached_without_the_tunnel()
         ("fd10:2:9::1", number),
         ("fd10:2:9::2", number),
     ] {
-        assert_eq!(entry(&desired, ip), Some(IpcacheEntry { identity: reserved::REMOTE_NODE, node }), "{ip}");
+        assert_eq!(
+            entry(&desired, ip),
+            Some(IpcacheEntry {
+                identity: reserved::REMOTE_NODE,
+                node
+            }),
+            "{ip}"
+        );
     }
 }
 
 #[test]
 fn tunnels_end_at_an_address_of_a_family_that_this_node_has() {
     let node = |name: &str, addresses: &[&str]| {
-        let address = |text: &&str| NodeAddress { address_type: AddressType::InternalIp, ip: ip(text) };
-        Node { addresses: addresses.iter().map(address).collect(), ..bare_node(name) }
+        let address = |text: &&str| NodeAddress {
+            address_type: AddressType::InternalIp,
+            ip: ip(text),
+        };
+        Node {
+            addresses: addresses.iter().map(address).collect(),
+            ..bare_node(name)
+        }
     };
-    let (dual, alone) = (node("b1", &["172.30.2.1", "fd30:2::1"]), node("b2", &["fd30:2::2"]));
+    let (dual, alone) = (
+        node("b1", &["172.30.2.1", "fd30:2::1"]),
+        node("b2", &["fd30:2::2"]),
+    );
     for (own, expected) in [
         (&["172.30.1.1"][..], ["172.30.2.1", "fd30:2::2"]),
         (&["fd30:1::1", "172.30.1.1"], ["172.30.2.1", "fd30:2::2"]),
         (&["fd30:1::1"], ["fd30:2::1", "fd30:2::2"]),
     ] {
-        let records = [node_record("a", &node("a1", own)), node_record("b", &dual), node_record("b", &alone)];
+        let records = [
+            node_record("a", &node("a1", own)),
+            node_record("b", &dual),
+            node_record("b", &alone),
+        ];
         let mesh = mesh(records.into_iter().chain([config("b")]));
-        let underlays: Vec<_> = mesh.remote_nodes().iter().map(|node| node.underlay).collect();
+        let underlays: Vec<_> = mesh
+            .remote_nodes()
+            .iter()
+            .map(|node| node.underlay)
+            .collect();
         assert_eq!(underlays, expected.map(ip), "{own:?}");
     }
 }
 
 #[test]
 fn router_and_health_addresses_must_be_in_the_pod_cidr() {
-    let of_type = |address_type, text: &str| NodeAddress { address_type, ip: ip(text) };
+    let of_type = |address_type, text: &str| NodeAddress {
+        address_type,
+        ip: ip(text),
+    };
     let node = |router: &str, health: &str| Node {
         addresses: vec![
             of_type(AddressType::ExternalIp, "192.0.2.1"),
@@ -142,10 +211,21 @@ fn router_and_health_addresses_must_be_in_the_pod_cidr() {
     ] {
         let mesh = mesh_with_nodes([node_record("b", &node(router, health))]);
         let nodes = mesh.remote_nodes();
-        let found = nodes.iter().find(|found| found.name == node_ref("b", "b9")).unwrap();
-        let MeshNode { underlay, routers, health, .. } = found;
+        let found = nodes
+            .iter()
+            .find(|found| found.name == node_ref("b", "b9"))
+            .unwrap();
+        let MeshNode {
+            underlay,
+            routers,
+            health,
+            ..
+        } = found;
         assert_eq!(*underlay, ip("172.30.2.9"));
-        assert_eq!((&routers[..], &health[..]), (&[ip(expected.0)][..], &[ip(expected.1)][..]));
+        assert_eq!(
+            (&routers[..], &health[..]),
+            (&[ip(expected.0)][..], &[ip(expected.1)][..])
+        );
     }
 }
 
@@ -167,7 +247,11 @@ fn pods_belong_to_the_node_in_their_record() {
         ip_record("b", "10.2.77.11", "172.30.3.1", identity("b", 1)),
     ];
     let desired = mesh_with_nodes(records).desired();
-    assert_eq!(entry(&desired, "10.1.1.9"), None, "pods of this node need an interface");
+    assert_eq!(
+        entry(&desired, "10.1.1.9"),
+        None,
+        "pods of this node need an interface"
+    );
     for (pod, node) in [
         ("10.1.2.9", "172.30.1.2"),
         ("10.2.1.9", "172.30.2.1"),
@@ -178,9 +262,15 @@ fn pods_belong_to_the_node_in_their_record() {
         assert_eq!(node_of(&desired, pod), Some(ip(node)), "{pod}");
     }
     assert_eq!(entry(&desired, "10.2.77.9"), None);
-    assert_eq!(entry(&desired, "10.2.77.10").unwrap().node, NodeNumber::NONE);
+    assert_eq!(
+        entry(&desired, "10.2.77.10").unwrap().node,
+        NodeNumber::NONE
+    );
     assert_eq!(entry(&desired, "10.2.77.11"), None);
-    assert_eq!(entry(&desired, "10.2.1.9").unwrap().identity, identity("b", 1));
+    assert_eq!(
+        entry(&desired, "10.2.1.9").unwrap().identity,
+        identity("b", 1)
+    );
 }
 
 #[test]
@@ -190,21 +280,41 @@ fn records_can_have_cidrs() {
         ip_record("b", "10.2.1.44/32", "172.30.2.1", identity("b", 6)),
     ];
     let desired = mesh_with_nodes(records).desired();
-    let (key, entry) = desired.cidrs.iter().find(|(key, _)| key.address == address("10.2.64.0")).unwrap();
-    assert_eq!((key.prefix_len, entry.identity), (96 + 20, identity("b", 5)));
-    assert_eq!(desired.ipcache[&address("10.2.1.44")].identity, identity("b", 6));
+    let (key, entry) = desired
+        .cidrs
+        .iter()
+        .find(|(key, _)| key.address == address("10.2.64.0"))
+        .unwrap();
+    assert_eq!(
+        (key.prefix_len, entry.identity),
+        (96 + 20, identity("b", 5))
+    );
+    assert_eq!(
+        desired.ipcache[&address("10.2.1.44")].identity,
+        identity("b", 6)
+    );
 }
 
 #[test]
 fn nodes_keep_their_numbers() {
     // After a restart, nodes keep the numbers from the map. New nodes fill the gaps.
-    let entry = |underlay: &str, cluster| NodeEntry { underlay: address(underlay), cluster, mtu: 0 };
+    let entry = |underlay: &str, cluster| NodeEntry {
+        underlay: address(underlay),
+        cluster,
+        mtu: 0,
+    };
     let found = BTreeMap::from([
         (NodeNumber(2), entry("172.30.3.1", 3)),
         (NodeNumber(7), entry("172.30.2.1", 2)),
         (NodeNumber(9), entry("172.30.99.99", 2)),
     ]);
-    let mut mesh = Mesh::new(local(), &MapContents { nodes: found, ..MapContents::default() });
+    let mut mesh = Mesh::new(
+        local(),
+        &MapContents {
+            nodes: found,
+            ..MapContents::default()
+        },
+    );
     for record in &nodes() {
         put(&mut mesh, record).unwrap();
     }
@@ -224,12 +334,18 @@ fn nodes_keep_their_numbers() {
     assert_eq!(numbers(&second), [None, None, Some(3), Some(2)]);
     assert_eq!(number_of(&second, "172.30.2.3"), Some(NodeNumber(4)));
     put(&mut mesh, &node("b", "b4", "172.30.2.4", "10.2.4.0/24")).unwrap();
-    assert_eq!(number_of(&mesh.desired(), "172.30.2.4"), Some(NodeNumber(1)));
+    assert_eq!(
+        number_of(&mesh.desired(), "172.30.2.4"),
+        Some(NodeNumber(1))
+    );
 
     // A node keeps its number with a new address, and while its record is missing because keys are read
     // again.
     put(&mut mesh, &node("b", "b4", "172.30.2.44", "10.2.4.0/24")).unwrap();
-    assert_eq!(number_of(&mesh.desired(), "172.30.2.44"), Some(NodeNumber(1)));
+    assert_eq!(
+        number_of(&mesh.desired(), "172.30.2.44"),
+        Some(NodeNumber(1))
+    );
     mesh.set_complete(false);
     delete(&mut mesh, &node("b", "b4", "172.30.2.44", "10.2.4.0/24"));
     assert_eq!(number_of(&mesh.desired(), "172.30.2.44"), None);
@@ -243,7 +359,11 @@ fn nodes_keep_their_numbers() {
 #[test]
 fn a_restart_does_not_change_the_maps() {
     let subject = Selector::default();
-    let everything = Policy { subject, ingress: Some(Vec::new()), ..Policy::default() };
+    let everything = Policy {
+        subject,
+        ingress: Some(Vec::new()),
+        ..Policy::default()
+    };
     let records = nodes().into_iter().chain([
         identity_record("a", 1, &[("app", "cart")]),
         pod("shop/cart", identity("a", 1)),
@@ -260,7 +380,11 @@ fn a_restart_does_not_change_the_maps() {
     let mut after = Mesh::new(local(), &actual);
     after.set_endpoints(endpoints);
     for (index, record) in records.iter().enumerate() {
-        assert_eq!(after.desired().writes(&actual, false), [], "after {index} records");
+        assert_eq!(
+            after.desired().writes(&actual, false),
+            [],
+            "after {index} records"
+        );
         put(&mut after, record).unwrap();
     }
     after.set_complete(true);
@@ -274,10 +398,18 @@ fn pods_of_this_node_become_endpoints_when_their_record_arrives() {
     mesh.set_endpoints(BTreeMap::from([(ip("10.1.1.9"), endpoint("shop/cart", 7))]));
     assert_eq!(mesh.pod(&named("shop/cart")), None);
     assert!(mesh.desired().endpoints.is_empty());
-    assert_eq!(mesh.problems(), [Problem::UnknownPod { pod: named("shop/cart") }]);
+    assert_eq!(
+        mesh.problems(),
+        [Problem::UnknownPod {
+            pod: named("shop/cart")
+        }]
+    );
 
     put(&mut mesh, &pod("shop/cart", cart)).unwrap();
-    assert_eq!(mesh.pod(&named("shop/cart")).map(|pod| pod.identity), Some(cart));
+    assert_eq!(
+        mesh.pod(&named("shop/cart")).map(|pod| pod.identity),
+        Some(cart)
+    );
     let desired = mesh.desired();
     let expected = Endpoint {
         interface: 107,
@@ -292,14 +424,29 @@ fn pods_of_this_node_become_endpoints_when_their_record_arrives() {
         egress_unused_forms: KeyForms::ALL,
         flags: 0,
     };
-    assert_eq!(desired.endpoints, BTreeMap::from([(address("10.1.1.9"), expected)]));
+    assert_eq!(
+        desired.endpoints,
+        BTreeMap::from([(address("10.1.1.9"), expected)])
+    );
     // The address has no IP record yet.
-    assert_eq!(entry(&desired, "10.1.1.9"), Some(IpcacheEntry { identity: cart, node: NodeNumber::NONE }));
+    assert_eq!(
+        entry(&desired, "10.1.1.9"),
+        Some(IpcacheEntry {
+            identity: cart,
+            node: NodeNumber::NONE
+        })
+    );
     assert_eq!(mesh.problems(), []);
 
-    let audited = LocalEndpoint { is_audited: true, ..endpoint("shop/cart", 7) };
+    let audited = LocalEndpoint {
+        is_audited: true,
+        ..endpoint("shop/cart", 7)
+    };
     mesh.set_endpoints(BTreeMap::from([(ip("10.1.1.9"), audited)]));
-    assert_eq!(mesh.desired().endpoints[&address("10.1.1.9")].flags, Endpoint::AUDIT);
+    assert_eq!(
+        mesh.desired().endpoints[&address("10.1.1.9")].flags,
+        Endpoint::AUDIT
+    );
 }
 
 #[test]
@@ -328,7 +475,10 @@ fn pods_with_unknown_labels_are_blocked() {
     let sets = desired.endpoints.values().next().unwrap();
     assert!(sets.ingress != PolicySet::NOT_ENFORCED && sets.egress != PolicySet::NOT_ENFORCED);
     assert!(desired.policy.is_empty());
-    let expected = Problem::UnknownLabels { pod: named("shop/cart"), identity: identity("a", 1) };
+    let expected = Problem::UnknownLabels {
+        pod: named("shop/cart"),
+        identity: identity("a", 1),
+    };
     assert_eq!(mesh.problems(), [expected]);
 }
 
@@ -336,7 +486,10 @@ fn pods_with_unknown_labels_are_blocked() {
 #[test]
 fn a_pod_keeps_its_record_while_its_namespace_becomes_global_or_private() {
     let public = ip_record("a", "10.1.2.9", "172.30.1.2", identity("a", 1));
-    let private = (public.0.replace("cilium/", "landbridge/local/"), public.1.clone());
+    let private = (
+        public.0.replace("cilium/", "landbridge/local/"),
+        public.1.clone(),
+    );
     let expected = entry(&mesh_with_nodes([public.clone()]).desired(), "10.1.2.9");
     assert!(expected.is_some());
     for (old, new) in [(&public, &private), (&private, &public)] {
@@ -350,7 +503,13 @@ fn a_pod_keeps_its_record_while_its_namespace_becomes_global_or_private() {
             if !is_new_first {
                 put(&mut mesh, new).unwrap();
             }
-            assert_eq!(entry(&mesh.desired(), "10.1.2.9"), expected, "{} to {}", old.0, new.0);
+            assert_eq!(
+                entry(&mesh.desired(), "10.1.2.9"),
+                expected,
+                "{} to {}",
+                old.0,
+                new.0
+            );
             delete(&mut mesh, new);
             assert_ne!(entry(&mesh.desired(), "10.1.2.9"), expected);
         }
@@ -400,11 +559,19 @@ fn other_keys_are_ignored() {
 
 #[test]
 fn service_cidrs_belong_to_nobody_else() {
-    let cidrs = ServiceCidrs { cidrs: vec!["10.96.0.0/16".parse().unwrap()] };
+    let cidrs = ServiceCidrs {
+        cidrs: vec!["10.96.0.0/16".parse().unwrap()],
+    };
     let record = (ServiceCidrs::key().to_string(), cidrs.encode());
     let mut mesh = mesh_with_nodes([record.clone()]);
-    let key = CidrKey { prefix_len: IPV4_PREFIX_BITS + 16, address: address("10.96.0.0") };
-    let unused = IpcacheEntry { identity: reserved::UNKNOWN, node: NodeNumber::NONE };
+    let key = CidrKey {
+        prefix_len: IPV4_PREFIX_BITS + 16,
+        address: address("10.96.0.0"),
+    };
+    let unused = IpcacheEntry {
+        identity: reserved::UNKNOWN,
+        node: NodeNumber::NONE,
+    };
     assert_eq!(mesh.desired().cidrs.get(&key), Some(&unused));
     delete(&mut mesh, &record);
     assert_eq!(mesh.desired().cidrs.get(&key), None);
@@ -414,7 +581,10 @@ fn service_cidrs_belong_to_nobody_else() {
 fn virtual_addresses_belong_to_this_node_while_it_has_them() {
     let mut mesh = mesh_with_nodes([]);
     let virtual_address = address("172.30.1.100");
-    let host = IpcacheEntry { identity: reserved::HOST, node: NodeNumber::NONE };
+    let host = IpcacheEntry {
+        identity: reserved::HOST,
+        node: NodeNumber::NONE,
+    };
     mesh.set_node_addresses(["172.30.1.1", "172.30.1.100"].map(ip).into());
     assert_eq!(mesh.desired().ipcache.get(&virtual_address), Some(&host));
     mesh.set_node_addresses(["172.30.1.1"].map(ip).into());

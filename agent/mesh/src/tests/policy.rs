@@ -5,12 +5,13 @@ use std::net::IpAddr;
 use std::num::NonZeroU16;
 
 use landbridge_bpf_maps::{
-    Address, BlockEntry, CidrKey, Endpoint, KeyForms, PeerKind, PolicyKey, PolicySet, PolicyVerdict,
-    identity as reserved,
+    Address, BlockEntry, CidrKey, Endpoint, KeyForms, PeerKind, PolicyKey, PolicySet,
+    PolicyVerdict, identity as reserved,
 };
 use landbridge_kvstore_schema::{
-    CLUSTER_LABEL, Entity, IcmpType, IpPrefix, LabelExpression, LabelOperator, LandbridgeRecord, LocalPod,
-    LocalService, Policy, PolicyPeer, PolicyPort, PolicyRule, Protocol, Selector, ServiceName,
+    CLUSTER_LABEL, Entity, IcmpType, IpPrefix, LabelExpression, LabelOperator, LandbridgeRecord,
+    LocalPod, LocalService, Policy, PolicyPeer, PolicyPort, PolicyRule, Protocol, Selector,
+    ServiceName,
 };
 use proptest::collection::vec;
 use proptest::option;
@@ -31,12 +32,18 @@ const PORTS: [u16; 3] = [80, 443, 53];
 
 pub(crate) fn pairs((app, tier): PodLabels) -> Vec<(&'static str, &'static str)> {
     let app = app.map(|app| ("app", APP[usize::from(app)]));
-    app.into_iter().chain(tier.map(|tier| ("tier", TIER[usize::from(tier)]))).collect()
+    app.into_iter()
+        .chain(tier.map(|tier| ("tier", TIER[usize::from(tier)])))
+        .collect()
 }
 
 fn expression(key: &str, operator: LabelOperator, values: &[&str]) -> LabelExpression {
     let values = values.iter().map(|value| (*value).to_owned()).collect();
-    LabelExpression { key: key.parse().unwrap(), operator, values }
+    LabelExpression {
+        key: key.parse().unwrap(),
+        operator,
+        values,
+    }
 }
 
 fn selector(expressions: Vec<LabelExpression>) -> Selector {
@@ -44,16 +51,28 @@ fn selector(expressions: Vec<LabelExpression>) -> Selector {
 }
 
 fn any_operator() -> impl Strategy<Value = LabelOperator> {
-    select(vec![LabelOperator::In, LabelOperator::NotIn, LabelOperator::Exists, LabelOperator::DoesNotExist])
+    select(vec![
+        LabelOperator::In,
+        LabelOperator::NotIn,
+        LabelOperator::Exists,
+        LabelOperator::DoesNotExist,
+    ])
 }
 
 fn any_expression() -> impl Strategy<Value = LabelExpression> {
     let source = select(vec!["", "any:", "k8s:", "k8s:", "container:"]);
-    let key =
-        select(vec![("app", APP.to_vec()), ("tier", TIER.to_vec()), (CLUSTER_LABEL, vec!["a", "b", "z"])]);
+    let key = select(vec![
+        ("app", APP.to_vec()),
+        ("tier", TIER.to_vec()),
+        (CLUSTER_LABEL, vec!["a", "b", "z"]),
+    ]);
     (source, key, any_operator(), 0_usize..3).prop_map(|(source, (key, values), operator, skip)| {
         let has_values = matches!(operator, LabelOperator::In | LabelOperator::NotIn);
-        let values = if has_values { values.into_iter().skip(skip).collect() } else { Vec::new() };
+        let values = if has_values {
+            values.into_iter().skip(skip).collect()
+        } else {
+            Vec::new()
+        };
         expression(&format!("{source}{key}"), operator, &values)
     })
 }
@@ -96,8 +115,14 @@ fn any_range() -> impl Strategy<Value = IpPrefix> {
 }
 
 fn any_peer() -> impl Strategy<Value = PolicyPeer> {
-    let entities =
-        [Entity::All, Entity::World, Entity::Cluster, Entity::ClusterMesh, Entity::Host, Entity::RemoteNode];
+    let entities = [
+        Entity::All,
+        Entity::World,
+        Entity::Cluster,
+        Entity::ClusterMesh,
+        Entity::Host,
+        Entity::RemoteNode,
+    ];
     prop_oneof![
         4 => any_selector().prop_map(PolicyPeer::Pods),
         2 => select(entities.to_vec()).prop_map(PolicyPeer::Entity),
@@ -108,18 +133,34 @@ fn any_peer() -> impl Strategy<Value = PolicyPeer> {
 
 fn any_port() -> impl Strategy<Value = PolicyPort> {
     let protocol = select(vec![Protocol::Tcp, Protocol::Udp, Protocol::Any]);
-    (protocol, option::of(select(PORTS.to_vec())), option::of(0u16..1000)).prop_map(
-        |(protocol, port, more)| {
-            let end_port = port.zip(more).map(|(port, more)| port_number(port + more));
-            PolicyPort { protocol, port: port.map(port_number), end_port }
-        },
+    (
+        protocol,
+        option::of(select(PORTS.to_vec())),
+        option::of(0u16..1000),
     )
+        .prop_map(|(protocol, port, more)| {
+            let end_port = port.zip(more).map(|(port, more)| port_number(port + more));
+            PolicyPort {
+                protocol,
+                port: port.map(port_number),
+                end_port,
+            }
+        })
 }
 
 fn any_rule() -> impl Strategy<Value = PolicyRule> {
     let deny = prop::bool::weighted(0.3);
-    (deny, option::of(vec(any_peer(), 0..3)), option::of(vec(any_port(), 0..3)))
-        .prop_map(|(deny, peers, ports)| PolicyRule { deny, peers, ports, ..PolicyRule::default() })
+    (
+        deny,
+        option::of(vec(any_peer(), 0..3)),
+        option::of(vec(any_port(), 0..3)),
+    )
+        .prop_map(|(deny, peers, ports)| PolicyRule {
+            deny,
+            peers,
+            ports,
+            ..PolicyRule::default()
+        })
 }
 
 pub(crate) fn any_policy() -> impl Strategy<Value = Policy> {
@@ -177,31 +218,52 @@ fn identity_at(desired: &MapContents, address: IpAddr) -> u32 {
 pub(crate) fn longest_match<V: Copy>(cidrs: &BTreeMap<CidrKey, V>, address: &Address) -> Option<V> {
     let bits = |address: &Address| u128::from_be_bytes(address.0);
     let covers = |key: &CidrKey| {
-        (bits(address) ^ bits(&key.address)).checked_shr(128 - key.prefix_len).unwrap_or_default() == 0
+        (bits(address) ^ bits(&key.address))
+            .checked_shr(128 - key.prefix_len)
+            .unwrap_or_default()
+            == 0
     };
-    cidrs.iter().filter(|(key, _)| covers(key)).max_by_key(|(key, _)| key.prefix_len).map(|(_, entry)| *entry)
+    cidrs
+        .iter()
+        .filter(|(key, _)| covers(key))
+        .max_by_key(|(key, _)| key.prefix_len)
+        .map(|(_, entry)| *entry)
 }
 
 /// All labels of a pod. Their source is `k8s`.
-pub(crate) fn full_labels(cluster: &'static str, labels: PodLabels) -> BTreeMap<&'static str, &'static str> {
-    pairs(labels).into_iter().chain([(CLUSTER_LABEL, cluster)]).collect()
+pub(crate) fn full_labels(
+    cluster: &'static str,
+    labels: PodLabels,
+) -> BTreeMap<&'static str, &'static str> {
+    pairs(labels)
+        .into_iter()
+        .chain([(CLUSTER_LABEL, cluster)])
+        .collect()
 }
 
 pub(crate) fn naive_selects(selector: &Selector, labels: &BTreeMap<&str, &str>) -> bool {
-    selector.expressions.iter().all(|LabelExpression { key, operator, values }| {
-        let is_of_source = key.source.as_deref().is_none_or(|source| source == "k8s");
-        let value = if is_of_source { labels.get(key.key.as_str()) } else { None };
-        match (operator, value) {
-            (LabelOperator::In, Some(value)) => values.iter().any(|wanted| wanted == value),
-            (LabelOperator::NotIn, Some(value)) => values.iter().all(|wanted| wanted != value),
-            (LabelOperator::In | LabelOperator::Exists, None) | (LabelOperator::DoesNotExist, Some(_)) => {
-                false
+    selector.expressions.iter().all(
+        |LabelExpression {
+             key,
+             operator,
+             values,
+         }| {
+            let is_of_source = key.source.as_deref().is_none_or(|source| source == "k8s");
+            let value = if is_of_source {
+                labels.get(key.key.as_str())
+            } else {
+                None
+            };
+            match (operator, value) {
+                (LabelOperator::In, Some(value)) => values.iter().any(|wanted| wanted == value),
+                (LabelOperator::NotIn, Some(value)) => values.iter().all(|wanted| wanted != value),
+                (LabelOperator::In | LabelOperator::Exists, None)
+                | (LabelOperator::DoesNotExist, Some(_)) => false,
+                (LabelOperator::NotIn | LabelOperator::DoesNotExist, None)
+                | (LabelOperator::Exists, Some(_)) => true,
             }
-            (LabelOperator::NotIn | LabelOperator::DoesNotExist, None) | (LabelOperator::Exists, Some(_)) => {
-                true
-            }
-        }
-    })
+        },
+    )
 }
 
 pub(crate) fn naive_is_peer(wanted: &PolicyPeer, peer: Peer) -> bool {
@@ -212,24 +274,35 @@ pub(crate) fn naive_is_peer(wanted: &PolicyPeer, peer: Peer) -> bool {
             naive_selects(selector, &full_labels(cluster, labels))
         }
         // Only the cluster is known, so that only selectors without other labels match.
-        (PolicyPeer::Pods(selector), Peer::UnknownPod(cluster)) => match &selector.expressions[..] {
-            [] => true,
-            [only] => {
-                only.key.key == CLUSTER_LABEL
-                    && matches!(only.operator, LabelOperator::In | LabelOperator::Exists)
-                    && naive_selects(selector, &full_labels(cluster, (None, None)))
+        (PolicyPeer::Pods(selector), Peer::UnknownPod(cluster)) => {
+            match &selector.expressions[..] {
+                [] => true,
+                [only] => {
+                    only.key.key == CLUSTER_LABEL
+                        && matches!(only.operator, LabelOperator::In | LabelOperator::Exists)
+                        && naive_selects(selector, &full_labels(cluster, (None, None)))
+                }
+                _ => false,
             }
-            _ => false,
-        },
+        }
         (PolicyPeer::Entity(Entity::All), _) => true,
         (PolicyPeer::Entity(Entity::World), _) => matches!(peer, Peer::Outside(_)),
-        (PolicyPeer::Entity(Entity::Cluster), _) => is_of_a || matches!(peer, Peer::Host | Peer::RemoteNode),
+        (PolicyPeer::Entity(Entity::Cluster), _) => {
+            is_of_a || matches!(peer, Peer::Host | Peer::RemoteNode)
+        }
         (PolicyPeer::Entity(Entity::ClusterMesh), _) => {
             is_pod || matches!(peer, Peer::Host | Peer::RemoteNode)
         }
         (PolicyPeer::Entity(Entity::Host), _) => matches!(peer, Peer::Host),
         (PolicyPeer::Entity(Entity::RemoteNode), _) => matches!(peer, Peer::RemoteNode),
-        (PolicyPeer::Addresses { range, except, mesh }, _) => {
+        (
+            PolicyPeer::Addresses {
+                range,
+                except,
+                mesh,
+            },
+            _,
+        ) => {
             let address = peer.address();
             (*mesh || matches!(peer, Peer::Outside(_)))
                 && range.contains(address)
@@ -241,9 +314,17 @@ pub(crate) fn naive_is_peer(wanted: &PolicyPeer, peer: Peer) -> bool {
 
 /// Whether a selector matches an unknown pod if its labels are the right ones.
 pub(crate) fn naive_may_be_peer(wanted: &PolicyPeer, peer: Peer) -> bool {
-    let (PolicyPeer::Pods(wanted), Peer::UnknownPod(cluster)) = (wanted, peer) else { return false };
-    let on_cluster = wanted.expressions.iter().filter(|expression| expression.key.key == CLUSTER_LABEL);
-    naive_selects(&selector(on_cluster.cloned().collect()), &full_labels(cluster, (None, None)))
+    let (PolicyPeer::Pods(wanted), Peer::UnknownPod(cluster)) = (wanted, peer) else {
+        return false;
+    };
+    let on_cluster = wanted
+        .expressions
+        .iter()
+        .filter(|expression| expression.key.key == CLUSTER_LABEL);
+    naive_selects(
+        &selector(on_cluster.cloned().collect()),
+        &full_labels(cluster, (None, None)),
+    )
 }
 
 pub(crate) fn naive_is_port(ports: Option<&[PolicyPort]>, protocol: u8, port: u16) -> bool {
@@ -270,11 +351,12 @@ pub(crate) fn naive_allows(rules: &[&[PolicyRule]], peer: Peer, protocol: u8, po
     }
     let matching = rules.iter().flat_map(|rules| rules.iter()).filter(|rule| {
         let is_peer = |peers: &Vec<PolicyPeer>| {
-            peers
-                .iter()
-                .any(|wanted| naive_is_peer(wanted, peer) || rule.deny && naive_may_be_peer(wanted, peer))
+            peers.iter().any(|wanted| {
+                naive_is_peer(wanted, peer) || rule.deny && naive_may_be_peer(wanted, peer)
+            })
         };
-        rule.peers.as_ref().is_none_or(is_peer) && naive_is_port(rule.ports.as_deref(), protocol, port)
+        rule.peers.as_ref().is_none_or(is_peer)
+            && naive_is_port(rule.ports.as_deref(), protocol, port)
     });
     let denies: Vec<bool> = matching.map(|rule| rule.deny).collect();
     !denies.is_empty() && !denies.contains(&true)
@@ -323,20 +405,33 @@ pub(crate) fn map_allows_at(
             _ => true,
         };
         let first = u32::from(u16::from_be_bytes(key.port));
-        let is_port =
-            (first..first + (1 << (PolicyKey::ONE_PORT - key.port_prefix_len))).contains(&port.into());
+        let is_port = (first..first + (1 << (PolicyKey::ONE_PORT - key.port_prefix_len)))
+            .contains(&port.into());
         key.set == set && is_peer && (key.protocol == 0 || key.protocol == protocol && is_port)
     });
     let verdicts: Vec<u8> = matching.map(|(_, entry)| entry.verdict).collect();
-    !verdicts.is_empty() && verdicts.iter().all(|verdict| *verdict == PolicyVerdict::Allow as u8)
+    !verdicts.is_empty()
+        && verdicts
+            .iter()
+            .all(|verdict| *verdict == PolicyVerdict::Allow as u8)
 }
 
 /// A mesh with two pods on this node, which have identities 0 and 1 of cluster a.
-pub(crate) fn mesh_with(identities: &[(&'static str, u32, PodLabels)], policies: &[Policy]) -> Mesh {
-    let identities =
-        identities.iter().map(|(cluster, index, labels)| identity_record(cluster, *index, &pairs(*labels)));
-    let policies = policies.iter().enumerate().map(|(index, one)| policy(&format!("shop/p{index}"), one));
-    let pods = [pod("shop/p0", identity("a", 0)), pod("shop/p1", identity("a", 1))];
+pub(crate) fn mesh_with(
+    identities: &[(&'static str, u32, PodLabels)],
+    policies: &[Policy],
+) -> Mesh {
+    let identities = identities
+        .iter()
+        .map(|(cluster, index, labels)| identity_record(cluster, *index, &pairs(*labels)));
+    let policies = policies
+        .iter()
+        .enumerate()
+        .map(|(index, one)| policy(&format!("shop/p{index}"), one));
+    let pods = [
+        pod("shop/p0", identity("a", 0)),
+        pod("shop/p1", identity("a", 1)),
+    ];
     let mut mesh = mesh_with_nodes(identities.chain(policies).chain(pods));
     mesh.set_endpoints(BTreeMap::from([
         (ip("10.1.1.10"), endpoint("shop/p0", 0)),
@@ -349,7 +444,8 @@ pub(crate) fn any_labels() -> impl Strategy<Value = PodLabels> {
     (option::of(0_u8..2), option::of(0_u8..2))
 }
 
-pub(crate) const IDENTITIES: [(&str, u32); 6] = [("a", 0), ("a", 1), ("a", 2), ("b", 0), ("b", 1), ("c", 0)];
+pub(crate) const IDENTITIES: [(&str, u32); 6] =
+    [("a", 0), ("a", 1), ("a", 2), ("b", 0), ("b", 1), ("c", 0)];
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(100))]
@@ -439,19 +535,39 @@ proptest! {
 
 #[test]
 fn a_denied_identity_never_passes_while_its_labels_arrive_or_go() {
-    let carts = PolicyPeer::Pods(selector(vec![expression("app", LabelOperator::In, &["cart"])]));
-    let deny = PolicyRule { deny: true, peers: Some(vec![carts]), ..PolicyRule::default() };
-    let policy = Policy { ingress: Some(vec![PolicyRule::default(), deny]), ..Policy::default() };
+    let carts = PolicyPeer::Pods(selector(vec![expression(
+        "app",
+        LabelOperator::In,
+        &["cart"],
+    )]));
+    let deny = PolicyRule {
+        deny: true,
+        peers: Some(vec![carts]),
+        ..PolicyRule::default()
+    };
+    let policy = Policy {
+        ingress: Some(vec![PolicyRule::default(), deny]),
+        ..Policy::default()
+    };
     let mut mesh = mesh_with(&[("a", 0, (None, None)), ("a", 1, (None, None))], &[policy]);
     let mut actual = mesh.desired();
     let allows = |maps: &MapContents, index| {
-        map_allows(maps, maps.endpoints[&address("10.1.1.10")].ingress, identity("b", index), 6, 80)
+        map_allows(
+            maps,
+            maps.endpoints[&address("10.1.1.10")].ingress,
+            identity("b", index),
+            6,
+            80,
+        )
     };
     let [cart, web] =
         [(0, "cart"), (1, "web")].map(|(index, app)| identity_record("b", index, &[("app", app)]));
-    for ((key, value), exists, is_web_allowed) in
-        [(&web, true, true), (&cart, true, true), (&cart, false, true), (&web, false, false)]
-    {
+    for ((key, value), exists, is_web_allowed) in [
+        (&web, true, true),
+        (&cart, true, true),
+        (&cart, false, true),
+        (&web, false, false),
+    ] {
         mesh.apply(key, exists.then_some(value)).unwrap();
         for write in mesh.pass(&actual).writes {
             actual.apply(&write);
@@ -478,7 +594,12 @@ fn any_policy_about_addresses() -> impl Strategy<Value = Policy> {
     });
     let operator = select(vec![LabelOperator::Exists, LabelOperator::DoesNotExist]);
     (option::of(operator), vec(rule, 1..3)).prop_map(|(operator, rules)| Policy {
-        subject: selector(operator.iter().map(|operator| expression("app", *operator, &[])).collect()),
+        subject: selector(
+            operator
+                .iter()
+                .map(|operator| expression("app", *operator, &[]))
+                .collect(),
+        ),
         ingress: None,
         egress: Some(rules),
         ..Policy::default()

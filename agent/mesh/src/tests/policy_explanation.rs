@@ -7,22 +7,36 @@ use proptest::prelude::*;
 
 use super::fixture::*;
 use super::policy::{
-    IDENTITIES, OUTSIDE, Peer, any_labels, any_policy, full_labels, mesh_with, naive_is_peer, naive_is_port,
-    naive_may_be_peer, naive_selects,
+    IDENTITIES, OUTSIDE, Peer, any_labels, any_policy, full_labels, mesh_with, naive_is_peer,
+    naive_is_port, naive_may_be_peer, naive_selects,
 };
 use crate::{Mesh, PolicyExplanation, PolicyLookup, PolicyMatch};
 
 /// The verdict of a single policy.
-fn naive_verdict(rules: &[PolicyRule], peer: Peer, protocol: u8, port: u16) -> Option<PolicyVerdict> {
+fn naive_verdict(
+    rules: &[PolicyRule],
+    peer: Peer,
+    protocol: u8,
+    port: u16,
+) -> Option<PolicyVerdict> {
     let matching = rules.iter().filter(|rule| {
         let is_peer = |peers: &Vec<PolicyPeer>| {
-            peers
-                .iter()
-                .any(|wanted| naive_is_peer(wanted, peer) || rule.deny && naive_may_be_peer(wanted, peer))
+            peers.iter().any(|wanted| {
+                naive_is_peer(wanted, peer) || rule.deny && naive_may_be_peer(wanted, peer)
+            })
         };
-        rule.peers.as_ref().is_none_or(is_peer) && naive_is_port(rule.ports.as_deref(), protocol, port)
+        rule.peers.as_ref().is_none_or(is_peer)
+            && naive_is_port(rule.ports.as_deref(), protocol, port)
     });
-    matching.map(|rule| if rule.deny { PolicyVerdict::Deny } else { PolicyVerdict::Allow }).max()
+    matching
+        .map(|rule| {
+            if rule.deny {
+                PolicyVerdict::Deny
+            } else {
+                PolicyVerdict::Allow
+            }
+        })
+        .max()
 }
 
 proptest! {
@@ -72,16 +86,32 @@ proptest! {
 }
 
 fn about(peers: Option<PolicyPeer>, ports: Option<(Protocol, Option<u16>)>, deny: bool) -> Policy {
-    let ports = ports
-        .map(|(protocol, port)| vec![PolicyPort { protocol, port: port.map(port_number), end_port: None }]);
-    let rule = PolicyRule { deny, peers: peers.map(|peer| vec![peer]), ports, ..PolicyRule::default() };
-    Policy { ingress: Some(vec![rule]), ..Policy::default() }
+    let ports = ports.map(|(protocol, port)| {
+        vec![PolicyPort {
+            protocol,
+            port: port.map(port_number),
+            end_port: None,
+        }]
+    });
+    let rule = PolicyRule {
+        deny,
+        peers: peers.map(|peer| vec![peer]),
+        ports,
+        ..PolicyRule::default()
+    };
+    Policy {
+        ingress: Some(vec![rule]),
+        ..Policy::default()
+    }
 }
 
 #[test]
 fn matches_have_the_names_of_ciliums_monitor() {
     let world = || Some(PolicyPeer::Entity(Entity::World));
-    let (tcp, https) = (Some((Protocol::Tcp, None)), Some((Protocol::Tcp, Some(443))));
+    let (tcp, https) = (
+        Some((Protocol::Tcp, None)),
+        Some((Protocol::Tcp, Some(443))),
+    );
     let answer = |mesh: &Mesh| {
         let question = PolicyLookup {
             pod: address("10.1.1.10"),
@@ -107,18 +137,35 @@ fn matches_have_the_names_of_ciliums_monitor() {
         (about(world(), https, false), "L3-L4"),
     ];
     for (policy, expected) in &rules {
-        assert_eq!(answer(&with(std::slice::from_ref(policy))).precision.name(), *expected);
+        assert_eq!(
+            answer(&with(std::slice::from_ref(policy))).precision.name(),
+            *expected
+        );
     }
     // The most specific match counts, but only among the policies that decide.
     let mut policies: Vec<Policy> = rules.iter().map(|(policy, _)| policy.clone()).collect();
     assert_eq!(answer(&with(&policies)).precision, PolicyMatch::PeerAndPort);
     policies.push(about(None, None, true));
     let denied = answer(&with(&policies));
-    assert_eq!((denied.verdict, denied.precision), (Some(PolicyVerdict::Deny), PolicyMatch::All));
     assert_eq!(
-        denied.policies.iter().map(ToString::to_string).collect::<Vec<_>>(),
+        (denied.verdict, denied.precision),
+        (Some(PolicyVerdict::Deny), PolicyMatch::All)
+    );
+    assert_eq!(
+        denied
+            .policies
+            .iter()
+            .map(ToString::to_string)
+            .collect::<Vec<_>>(),
         ["CiliumNetworkPolicy shop/p6"]
     );
     let silent = answer(&with(&[about(None, Some((Protocol::Udp, None)), false)]));
-    assert_eq!((silent.verdict, silent.precision.name(), silent.policies.len()), (None, "none", 1));
+    assert_eq!(
+        (
+            silent.verdict,
+            silent.precision.name(),
+            silent.policies.len()
+        ),
+        (None, "none", 1)
+    );
 }

@@ -5,16 +5,25 @@ use landbridge_kvstore_schema::{LandbridgeRecord, LocalService, PrefilterRecord,
 use super::fixture::*;
 
 fn prefilter(cidrs: &[&str]) -> Record {
-    let record = PrefilterRecord { cidrs: cidrs.iter().map(|cidr| cidr.parse().unwrap()).collect() };
-    (PrefilterRecord::key(&object("abuse")).to_string(), record.encode())
+    let record = PrefilterRecord {
+        cidrs: cidrs.iter().map(|cidr| cidr.parse().unwrap()).collect(),
+    };
+    (
+        PrefilterRecord::key(&object("abuse")).to_string(),
+        record.encode(),
+    )
 }
 
 fn api(servers: &[&str]) -> Record {
-    let backends =
-        servers.iter().map(|server| (ip(server), ready_backend(&[("https", Protocol::Tcp, 6443)])));
+    let backends = servers
+        .iter()
+        .map(|server| (ip(server), ready_backend(&[("https", Protocol::Tcp, 6443)])));
     local_service(
         "default/kubernetes",
-        &LocalService { backends: backends.collect(), ..LocalService::default() },
+        &LocalService {
+            backends: backends.collect(),
+            ..LocalService::default()
+        },
     )
 }
 
@@ -30,7 +39,8 @@ fn cidrs_that_would_cut_off_the_node_are_refused() {
         ("203.0.113.0/24", Some("a server")),
     ] {
         let store = ["203.0.113.5:2379".parse().unwrap()];
-        let mut mesh = mesh_with_nodes([api(&["198.51.100.1"]), prefilter(&[cidr])]).with_store(store.into());
+        let mut mesh =
+            mesh_with_nodes([api(&["198.51.100.1"]), prefilter(&[cidr])]).with_store(store.into());
         // The last server has stopped, and has to return.
         put(&mut mesh, &api(&[])).unwrap();
         let (keys, problems) = mesh.prefilter().keys();
@@ -39,7 +49,10 @@ fn cidrs_that_would_cut_off_the_node_are_refused() {
             (cut_off.is_none().into(), cut_off.is_some().into()),
             "{cidr}"
         );
-        assert!(cut_off.is_none_or(|name| problems[0].contains(name)), "{problems:?}");
+        assert!(
+            cut_off.is_none_or(|name| problems[0].contains(name)),
+            "{problems:?}"
+        );
     }
 }
 

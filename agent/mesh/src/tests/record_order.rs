@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 use landbridge_kvstore_schema::{
-    Affinity, Drains, Entity, ExternalAccess, Failover, Kind, LandbridgeRecord, LoadBalancing, LocalService,
-    Policy, PolicyPeer, PolicyRule, Protocol, Ramp, Selector,
+    Affinity, Drains, Entity, ExternalAccess, Failover, Kind, LandbridgeRecord, LoadBalancing,
+    LocalService, Policy, PolicyPeer, PolicyRule, Protocol, Ramp, Selector,
 };
 use proptest::prelude::*;
 use proptest::sample::Index;
@@ -15,10 +15,22 @@ use crate::{MapContents, Mesh, Problem};
 
 /// Values of each key, the final one first. Some are in conflict with others, some are invalid.
 pub(super) static KEYS: LazyLock<Vec<Vec<Record>>> = LazyLock::new(|| {
-    let rule = |peer| PolicyRule { peers: Some(vec![peer]), ..PolicyRule::default() };
-    let rules = vec![rule(PolicyPeer::Pods(Selector::default())), rule(PolicyPeer::Entity(Entity::Cluster))];
-    let open = Policy { ingress: Some(rules), ..Policy::default() };
-    let closed = Policy { egress: Some(Vec::new()), ..Policy::default() };
+    let rule = |peer| PolicyRule {
+        peers: Some(vec![peer]),
+        ..PolicyRule::default()
+    };
+    let rules = vec![
+        rule(PolicyPeer::Pods(Selector::default())),
+        rule(PolicyPeer::Entity(Entity::Cluster)),
+    ];
+    let open = Policy {
+        ingress: Some(rules),
+        ..Policy::default()
+    };
+    let closed = Policy {
+        egress: Some(Vec::new()),
+        ..Policy::default()
+    };
     let http = vec![("http", Protocol::Tcp, 80)];
     let service = |affinity| LocalService {
         addresses: vec![ip("10.96.0.10")],
@@ -30,32 +42,69 @@ pub(super) static KEYS: LazyLock<Vec<Vec<Record>>> = LazyLock::new(|| {
     };
     let on_node = |has_backend: bool| LocalService {
         addresses: vec![ip("10.96.0.11")],
-        backends: has_backend.then(|| (ip("172.30.1.2"), ready_backend(&http))).into_iter().collect(),
+        backends: has_backend
+            .then(|| (ip("172.30.1.2"), ready_backend(&http)))
+            .into_iter()
+            .collect(),
         ..service(Affinity::None)
     };
     let with_failover = |slow_start_seconds| {
         let order = vec![cluster("b"), cluster("local")];
-        let failover = Failover { order, min_healthy_percent: 70, slow_start_seconds, ..Failover::default() };
-        let balance = LoadBalancing { session_affinity_seconds: 60, failover, ..LoadBalancing::default() };
-        LocalService { balance, ..service(Affinity::None) }
+        let failover = Failover {
+            order,
+            min_healthy_percent: 70,
+            slow_start_seconds,
+            ..Failover::default()
+        };
+        let balance = LoadBalancing {
+            session_affinity_seconds: 60,
+            failover,
+            ..LoadBalancing::default()
+        };
+        LocalService {
+            balance,
+            ..service(Affinity::None)
+        }
     };
     let mut keys: Vec<Vec<Record>> = nodes().into_iter().map(|record| vec![record]).collect();
-    let out = Drains { cluster: Some(Ramp::constant(0)), ..Drains::default() };
-    let gradual = Ramp { start: 0, end: 60_000, from: Ramp::ALL, to: 0 };
-    let nodes_out =
-        Drains { nodes: ["b1", "a2"].map(|node| (object(node), gradual)).into(), ..Drains::default() };
+    let out = Drains {
+        cluster: Some(Ramp::constant(0)),
+        ..Drains::default()
+    };
+    let gradual = Ramp {
+        start: 0,
+        end: 60_000,
+        from: Ramp::ALL,
+        to: 0,
+    };
+    let nodes_out = Drains {
+        nodes: ["b1", "a2"].map(|node| (object(node), gradual)).into(),
+        ..Drains::default()
+    };
     let drains_of_b = Drains::copy_key(&cluster("b")).to_string();
     keys.extend([
         // Traffic that operators have shifted.
-        vec![(drains_of_b.clone(), nodes_out.encode()), (drains_of_b, out.encode())],
-        vec![(Drains::key().to_string(), nodes_out.encode()), (Drains::key().to_string(), out.encode())],
+        vec![
+            (drains_of_b.clone(), nodes_out.encode()),
+            (drains_of_b, out.encode()),
+        ],
+        vec![
+            (Drains::key().to_string(), nodes_out.encode()),
+            (Drains::key().to_string(), out.encode()),
+        ],
         // Two clusters with the same ID, and one whose ID changes.
         vec![config_with_id("d", id("b")), config("d")],
         vec![config("e"), config_with_id("e", id("c"))],
-        vec![node("d", "d1", "172.30.4.1", "10.4.1.0/24"), node("d", "d1", "172.30.1.1", "10.1.1.0/24")],
+        vec![
+            node("d", "d1", "172.30.4.1", "10.4.1.0/24"),
+            node("d", "d1", "172.30.1.1", "10.1.1.0/24"),
+        ],
         vec![node("e", "e1", "172.30.5.1", "10.5.1.0/24")],
         // Claims on addresses of other clusters and of this one.
-        vec![node("b", "b3", "172.30.2.3", "10.3.1.128/25"), node("b", "b3", "172.30.2.3", "10.2.3.0/24")],
+        vec![
+            node("b", "b3", "172.30.2.3", "10.3.1.128/25"),
+            node("b", "b3", "172.30.2.3", "10.2.3.0/24"),
+        ],
         vec![node("c", "c2", "172.30.1.2", "10.3.2.0/24")],
         vec![ip_record("b", "10.1.2.9", "172.30.2.1", identity("b", 1))],
         vec![ip_record("c", "10.2.1.9", "172.30.3.1", identity("c", 1))],
@@ -68,15 +117,26 @@ pub(super) static KEYS: LazyLock<Vec<Vec<Record>>> = LazyLock::new(|| {
         vec![ip_record("e", "10.5.1.9", "172.30.5.1", identity("e", 1))],
         vec![ip_record("a", "10.1.2.9", "172.30.1.2", identity("a", 2))],
         vec![identity_record("a", 1, &[("app", "cart")])],
-        vec![identity_record("a", 2, &[("app", "web")]), identity_record("a", 2, &[])],
+        vec![
+            identity_record("a", 2, &[("app", "web")]),
+            identity_record("a", 2, &[]),
+        ],
         vec![identity_record("b", 1, &[("app", "cart")])],
         vec![identity_record("e", 1, &[("app", "web")])],
-        vec![service_record("b", "shop/cart", &[("10.2.1.9", http.clone()), ("10.1.1.7", http.clone())])],
+        vec![service_record(
+            "b",
+            "shop/cart",
+            &[("10.2.1.9", http.clone()), ("10.1.1.7", http.clone())],
+        )],
         vec![
             service_record("c", "shop/cart", &[("10.3.1.9", http.clone())]),
             service_record("c", "shop/cart", &[]),
         ],
-        vec![service_record("d", "shop/cart", &[("10.4.1.9", http.clone())])],
+        vec![service_record(
+            "d",
+            "shop/cart",
+            &[("10.4.1.9", http.clone())],
+        )],
         vec![
             local_service("shop/cart", &with_failover(0)),
             // Slow start depends on what was there before, so that it is no final value.
@@ -94,7 +154,10 @@ pub(super) static KEYS: LazyLock<Vec<Vec<Record>>> = LazyLock::new(|| {
                 ..service(Affinity::None)
             },
         )],
-        vec![local_service("shop/node", &on_node(true)), local_service("shop/node", &on_node(false))],
+        vec![
+            local_service("shop/node", &on_node(true)),
+            local_service("shop/node", &on_node(false)),
+        ],
         // The same address as another service.
         vec![local_service("shop/z", &service(Affinity::None))],
         vec![
@@ -136,8 +199,14 @@ fn the_records_of_these_tests_conflict() {
     let mut mesh = empty();
     in_order(&mut mesh, &(0..KEYS.len()).collect::<Vec<_>>());
     let (desired, problems) = observed(&mut mesh);
-    assert!(!desired.policy.is_empty() && desired.endpoints.len() == 1 && !desired.services.is_empty());
-    let text = problems.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n");
+    assert!(
+        !desired.policy.is_empty() && desired.endpoints.len() == 1 && !desired.services.is_empty()
+    );
+    let text = problems
+        .iter()
+        .map(ToString::to_string)
+        .collect::<Vec<_>>()
+        .join("\n");
     for part in [
         "cluster d is ignored",
         "node c/c2 is ignored",

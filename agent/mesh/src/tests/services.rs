@@ -22,19 +22,30 @@ const HTTP: Port = ("http", Protocol::Tcp, 80);
 const VIP: &str = "10.96.0.10";
 
 fn key(address_text: &str, port: u16, protocol: u8) -> ServiceKey {
-    ServiceKey { address: address(address_text), port: port.to_be_bytes(), protocol, scope: 0 }
+    ServiceKey {
+        address: address(address_text),
+        port: port.to_be_bytes(),
+        protocol,
+        scope: 0,
+    }
 }
 
 /// Address and port of each backend of a frontend.
 fn backends_of(desired: &MapContents, key: &ServiceKey) -> BTreeSet<(IpAddr, u16)> {
     let backends = desired.services[key].backends.iter();
-    backends.map(|backend| (backend.address.into(), u16::from_be_bytes(backend.port))).collect()
+    backends
+        .map(|backend| (backend.address.into(), u16::from_be_bytes(backend.port)))
+        .collect()
 }
 
 /// The backends for port 80 of the service as text.
 fn served_by(mesh: &mut Mesh) -> String {
     let addresses = backends_of(&mesh.desired(), &key(VIP, 80, 6));
-    addresses.iter().map(|(ip, _)| ip.to_string()).collect::<Vec<_>>().join(" ")
+    addresses
+        .iter()
+        .map(|(ip, _)| ip.to_string())
+        .collect::<Vec<_>>()
+        .join(" ")
 }
 
 fn global(affinity: Affinity, backends: &[(&str, LocalBackend)]) -> LocalService {
@@ -44,7 +55,10 @@ fn global(affinity: Affinity, backends: &[(&str, LocalBackend)]) -> LocalService
         global: true,
         shared: true,
         affinity,
-        backends: backends.iter().map(|(address, backend)| (ip(address), backend.clone())).collect(),
+        backends: backends
+            .iter()
+            .map(|(address, backend)| (ip(address), backend.clone()))
+            .collect(),
         ..LocalService::default()
     }
 }
@@ -54,11 +68,19 @@ fn up() -> LocalBackend {
 }
 
 fn draining() -> LocalBackend {
-    LocalBackend { ready: false, terminating: true, ..up() }
+    LocalBackend {
+        ready: false,
+        terminating: true,
+        ..up()
+    }
 }
 
 fn starting() -> LocalBackend {
-    LocalBackend { ready: false, serving: false, ..up() }
+    LocalBackend {
+        ready: false,
+        serving: false,
+        ..up()
+    }
 }
 
 /// The services of clusters b and c, with one backend each.
@@ -68,39 +90,68 @@ fn remote() -> [Record; 2] {
 }
 
 fn with(service: &LocalService, remote: impl IntoIterator<Item = Record>) -> Mesh {
-    mesh_with_nodes([local_service("shop/cart", service)].into_iter().chain(remote))
+    mesh_with_nodes(
+        [local_service("shop/cart", service)]
+            .into_iter()
+            .chain(remote),
+    )
 }
 
 /// The backends for port 80 of the service with their weights, as text.
 fn weights(mesh: &mut Mesh) -> String {
     let desired = mesh.desired();
     let backends = desired.services[&key(VIP, 80, 6)].backends.iter();
-    let texts = backends.map(|backend| format!("{}*{}", IpAddr::from(backend.address), backend.weight));
+    let texts =
+        backends.map(|backend| format!("{}*{}", IpAddr::from(backend.address), backend.weight));
     texts.collect::<Vec<_>>().join(" ")
 }
 
 fn weighted(weights: &[(&str, u32)], backends: &[(&str, LocalBackend)]) -> LocalService {
-    let weights = weights.iter().map(|(cluster, weight)| (ClusterName::new(cluster).unwrap(), *weight));
-    let balance = LoadBalancing { weights: weights.collect(), ..LoadBalancing::default() };
-    LocalService { balance, ..global(Affinity::None, backends) }
+    let weights = weights
+        .iter()
+        .map(|(cluster, weight)| (ClusterName::new(cluster).unwrap(), *weight));
+    let balance = LoadBalancing {
+        weights: weights.collect(),
+        ..LoadBalancing::default()
+    };
+    LocalService {
+        balance,
+        ..global(Affinity::None, backends)
+    }
 }
 
 #[test]
 fn clusters_get_connections_by_weight() {
     let two_here = [("10.1.1.9", up()), ("10.1.1.8", up())];
     let split = weighted(&[("a", 50), ("b", 40), ("c", 10)], &two_here);
-    assert_eq!(weights(&mut with(&split, remote())), "10.1.1.8*5 10.1.1.9*5 10.2.1.9*8 10.3.1.9*2");
+    assert_eq!(
+        weights(&mut with(&split, remote())),
+        "10.1.1.8*5 10.1.1.9*5 10.2.1.9*8 10.3.1.9*2"
+    );
     let [b, _] = remote();
-    assert_eq!(weights(&mut with(&split, [b])), "10.1.1.8*5 10.1.1.9*5 10.2.1.9*8", "without cluster c");
-    let only_here = LocalService { global: false, ..split };
-    assert_eq!(weights(&mut with(&only_here, remote())), "10.1.1.8*1 10.1.1.9*1");
+    assert_eq!(
+        weights(&mut with(&split, [b])),
+        "10.1.1.8*5 10.1.1.9*5 10.2.1.9*8",
+        "without cluster c"
+    );
+    let only_here = LocalService {
+        global: false,
+        ..split
+    };
+    assert_eq!(
+        weights(&mut with(&only_here, remote())),
+        "10.1.1.8*1 10.1.1.9*1"
+    );
 }
 
 #[test]
 fn clusters_without_weight_are_used_last() {
     for shares in [&[("a", 1), ("b", 1), ("c", 0)][..], &[("a", 1), ("b", 1)]] {
         let service = weighted(shares, &[("10.1.1.9", up())]);
-        assert_eq!(weights(&mut with(&service, remote())), "10.1.1.9*1 10.2.1.9*1");
+        assert_eq!(
+            weights(&mut with(&service, remote())),
+            "10.1.1.9*1 10.2.1.9*1"
+        );
         let [_, c] = remote();
         let service = weighted(shares, &[("10.1.1.9", starting())]);
         assert_eq!(weights(&mut with(&service, [c])), "10.3.1.9*1");
@@ -114,11 +165,21 @@ fn services_have_an_algorithm_and_session_affinity() {
         (BalanceAlgorithm::RoundRobin, Algorithm::RoundRobin),
         (BalanceAlgorithm::Maglev, Algorithm::Maglev),
     ] {
-        let balance =
-            LoadBalancing { algorithm: declared, session_affinity_seconds: 600, ..LoadBalancing::default() };
-        let service = LocalService { balance, ..global(Affinity::None, &[("10.1.1.9", up())]) };
+        let balance = LoadBalancing {
+            algorithm: declared,
+            session_affinity_seconds: 600,
+            ..LoadBalancing::default()
+        };
+        let service = LocalService {
+            balance,
+            ..global(Affinity::None, &[("10.1.1.9", up())])
+        };
         let settings = with(&service, []).desired().services[&key(VIP, 80, 6)].settings;
-        let expected = ServiceSettings { algorithm: expected, affinity_seconds: 600, ..settings };
+        let expected = ServiceSettings {
+            algorithm: expected,
+            affinity_seconds: 600,
+            ..settings
+        };
         assert_eq!(settings, expected);
     }
 }
@@ -135,7 +196,10 @@ fn global_services_use_backends_of_services_with_the_same_name() {
         served_by(&mut with(&service, remote().into_iter().chain(others))),
         "10.1.1.9 10.2.1.9 10.3.1.9"
     );
-    let only_here = LocalService { global: false, ..service };
+    let only_here = LocalService {
+        global: false,
+        ..service
+    };
     assert_eq!(served_by(&mut with(&only_here, remote())), "10.1.1.9");
     // "A Service object must exist in the importing cluster".
     assert!(mesh_with_nodes(remote()).desired().services.is_empty());
@@ -146,7 +210,11 @@ fn global_services_use_backends_of_services_with_the_same_name() {
 fn backends_follow_changes_of_other_clusters() {
     let service = global(Affinity::None, &[("10.1.1.9", up())]);
     let mut mesh = with(&service, remote());
-    put(&mut mesh, &service_record("b", "shop/cart", &[("10.2.1.10", vec![HTTP])])).unwrap();
+    put(
+        &mut mesh,
+        &service_record("b", "shop/cart", &[("10.2.1.10", vec![HTTP])]),
+    )
+    .unwrap();
     assert_eq!(served_by(&mut mesh), "10.1.1.9 10.2.1.10 10.3.1.9");
     for record in &remote() {
         delete(&mut mesh, record);
@@ -173,24 +241,47 @@ fn ports_are_matched_by_name_and_protocol() {
             vec![(80, vec![8080]), (81, vec![9090])],
         ),
         // A frontend without a port name matches all ports.
-        (vec![tcp("", 80)], vec![tcp("http", 8080), tcp("admin", 9090)], vec![(80, vec![8080, 9090])]),
+        (
+            vec![tcp("", 80)],
+            vec![tcp("http", 8080), tcp("admin", 9090)],
+            vec![(80, vec![8080, 9090])],
+        ),
         // A backend port without a name matches all frontends.
         (
             vec![tcp("http", 80), tcp("admin", 81)],
             vec![tcp("", 8080)],
             vec![(80, vec![8080]), (81, vec![8080])],
         ),
-        (vec![tcp("http", 80)], vec![tcp("web", 8080)], vec![(80, vec![])]),
-        (vec![tcp("http", 80)], vec![("http", Protocol::Udp, 8080)], vec![(80, vec![])]),
-        (vec![tcp("http", 80)], vec![("http", Protocol::Any, 8080)], vec![(80, vec![8080])]),
+        (
+            vec![tcp("http", 80)],
+            vec![tcp("web", 8080)],
+            vec![(80, vec![])],
+        ),
+        (
+            vec![tcp("http", 80)],
+            vec![("http", Protocol::Udp, 8080)],
+            vec![(80, vec![])],
+        ),
+        (
+            vec![tcp("http", 80)],
+            vec![("http", Protocol::Any, 8080)],
+            vec![(80, vec![8080])],
+        ),
         // Two names of one port are one backend (cilium#45109).
-        (vec![tcp("", 80)], vec![tcp("http", 8080), tcp("web", 8080)], vec![(80, vec![8080])]),
+        (
+            vec![tcp("", 80)],
+            vec![tcp("http", 8080), tcp("web", 8080)],
+            vec![(80, vec![8080])],
+        ),
     ] {
         let desired = with(&service(&front), backend(back.clone())).desired();
         assert_eq!(desired.services.len(), expected.len());
         for (port, backends) in expected {
             let found = &desired.services[&key(VIP, port, 6)].backends;
-            let found: Vec<_> = found.iter().map(|backend| u16::from_be_bytes(backend.port)).collect();
+            let found: Vec<_> = found
+                .iter()
+                .map(|backend| u16::from_be_bytes(backend.port))
+                .collect();
             assert_eq!(found, backends, "{front:?} {back:?}");
         }
     }
@@ -202,17 +293,27 @@ fn backends_have_the_ip_family_of_the_frontend() {
         addresses: vec![ip(VIP), ip("fd00:96::10")],
         ..global(Affinity::None, &[("10.1.1.9", up())])
     };
-    let six = service_record("b", "shop/cart", &[("fd00:2::9", vec![HTTP]), ("10.2.1.9", vec![HTTP])]);
+    let six = service_record(
+        "b",
+        "shop/cart",
+        &[("fd00:2::9", vec![HTTP]), ("10.2.1.9", vec![HTTP])],
+    );
     let desired = with(&service, [six]).desired();
     let four = BTreeSet::from([(ip("10.1.1.9"), 80), (ip("10.2.1.9"), 80)]);
     assert_eq!(backends_of(&desired, &key(VIP, 80, 6)), four);
-    assert_eq!(backends_of(&desired, &key("fd00:96::10", 80, 6)), BTreeSet::from([(ip("fd00:2::9"), 80)]));
+    assert_eq!(
+        backends_of(&desired, &key("fd00:96::10", 80, 6)),
+        BTreeSet::from([(ip("fd00:2::9"), 80)])
+    );
 }
 
 /// clustermesh-schema §3.4.
 #[test]
 fn a_headless_service_has_no_frontends() {
-    let headless = LocalService { addresses: Vec::new(), ..global(Affinity::None, &[("10.1.1.9", up())]) };
+    let headless = LocalService {
+        addresses: Vec::new(),
+        ..global(Affinity::None, &[("10.1.1.9", up())])
+    };
     let mut mesh = with(&headless, remote());
     assert!(mesh.desired().services.is_empty());
     assert_eq!(mesh.services()[0].backends.len(), 3);
@@ -224,21 +325,45 @@ fn affinity_selects_the_preferred_clusters() {
     let dead = |nodes: &[(&str, &str)]| unreachable(nodes);
     let local_backends = [("10.1.1.9", up()), ("10.1.2.9", up())];
     for (affinity, unreachable, expected) in [
-        (Affinity::None, dead(&[]), "10.1.1.9 10.1.2.9 10.2.1.9 10.3.1.9"),
-        (Affinity::None, dead(&[("b", "b1")]), "10.1.1.9 10.1.2.9 10.3.1.9"),
-        (Affinity::None, dead(&[("b", "b2")]), "10.1.1.9 10.1.2.9 10.2.1.9 10.3.1.9"),
+        (
+            Affinity::None,
+            dead(&[]),
+            "10.1.1.9 10.1.2.9 10.2.1.9 10.3.1.9",
+        ),
+        (
+            Affinity::None,
+            dead(&[("b", "b1")]),
+            "10.1.1.9 10.1.2.9 10.3.1.9",
+        ),
+        (
+            Affinity::None,
+            dead(&[("b", "b2")]),
+            "10.1.1.9 10.1.2.9 10.2.1.9 10.3.1.9",
+        ),
         (Affinity::Local, dead(&[]), "10.1.1.9 10.1.2.9"),
         (Affinity::Local, dead(&[("a", "a2")]), "10.1.1.9"),
         (Affinity::Remote, dead(&[]), "10.2.1.9 10.3.1.9"),
         (Affinity::Remote, dead(&[("b", "b1")]), "10.3.1.9"),
-        (Affinity::Remote, dead(&[("b", "b1"), ("c", "c1")]), "10.1.1.9 10.1.2.9"),
+        (
+            Affinity::Remote,
+            dead(&[("b", "b1"), ("c", "c1")]),
+            "10.1.1.9 10.1.2.9",
+        ),
     ] {
         let mut mesh = with(&global(affinity, &local_backends), remote());
         mesh.set_reachability(&unreachable);
-        assert_eq!(served_by(&mut mesh), expected, "{affinity:?} {unreachable:?}");
+        assert_eq!(
+            served_by(&mut mesh),
+            expected,
+            "{affinity:?} {unreachable:?}"
+        );
     }
     // No local backend, or only one that is terminating or starting.
-    for backends in [vec![], vec![("10.1.1.9", draining())], vec![("10.1.1.9", starting())]] {
+    for backends in [
+        vec![],
+        vec![("10.1.1.9", draining())],
+        vec![("10.1.1.9", starting())],
+    ] {
         for affinity in [Affinity::None, Affinity::Local, Affinity::Remote] {
             assert_eq!(
                 served_by(&mut with(&global(affinity, &backends), remote())),
@@ -262,11 +387,23 @@ fn backends_on_unreachable_nodes_are_the_last_resort() {
         mesh.set_reachability(&all_dead);
         assert_eq!(served_by(&mut mesh), expected, "{affinity:?}");
         // This node always reaches itself.
-        mesh.set_reachability(&unreachable(&[("a", "a1"), ("a", "a2"), ("b", "b1"), ("c", "c1")]));
-        put(&mut mesh, &local_service("shop/cart", &global(affinity, &[("10.1.1.9", up())]))).unwrap();
+        mesh.set_reachability(&unreachable(&[
+            ("a", "a1"),
+            ("a", "a2"),
+            ("b", "b1"),
+            ("c", "c1"),
+        ]));
+        put(
+            &mut mesh,
+            &local_service("shop/cart", &global(affinity, &[("10.1.1.9", up())])),
+        )
+        .unwrap();
         assert_eq!(served_by(&mut mesh), "10.1.1.9", "{affinity:?}");
     }
-    let only_here = LocalService { global: false, ..global(Affinity::Remote, &on_a2) };
+    let only_here = LocalService {
+        global: false,
+        ..global(Affinity::Remote, &on_a2)
+    };
     let mut mesh = with(&only_here, []);
     mesh.set_reachability(&all_dead);
     assert_eq!(served_by(&mut mesh), "10.1.2.9");
@@ -274,15 +411,27 @@ fn backends_on_unreachable_nodes_are_the_last_resort() {
 
 #[test]
 fn draining_backends_are_used_if_there_is_no_other() {
-    let mut mesh = with(&global(Affinity::None, &[("10.1.1.9", draining()), ("10.1.1.10", starting())]), []);
+    let mut mesh = with(
+        &global(
+            Affinity::None,
+            &[("10.1.1.9", draining()), ("10.1.1.10", starting())],
+        ),
+        [],
+    );
     assert_eq!(served_by(&mut mesh), "10.1.1.9");
     // A draining backend still responds, so that it comes before one on an unreachable node.
     let lost = service_record("b", "shop/cart", &[("10.2.1.9", vec![HTTP])]);
     put(&mut mesh, &lost).unwrap();
     mesh.set_reachability(&unreachable(&[("b", "b1")]));
     assert_eq!(served_by(&mut mesh), "10.1.1.9");
-    put(&mut mesh, &local_service("shop/cart", &global(Affinity::None, &[("10.1.1.10", starting())])))
-        .unwrap();
+    put(
+        &mut mesh,
+        &local_service(
+            "shop/cart",
+            &global(Affinity::None, &[("10.1.1.10", starting())]),
+        ),
+    )
+    .unwrap();
     assert_eq!(served_by(&mut mesh), "10.2.1.9");
     delete(&mut mesh, &lost);
     assert_eq!(served_by(&mut mesh), "");
@@ -290,7 +439,10 @@ fn draining_backends_are_used_if_there_is_no_other() {
 
 #[test]
 fn the_node_of_a_backend_comes_from_records() {
-    let named = LocalBackend { node: Some(object("a2")), ..up() };
+    let named = LocalBackend {
+        node: Some(object("a2")),
+        ..up()
+    };
     let service = global(Affinity::None, &[("10.99.0.1", named), ("10.1.1.9", up())]);
     let remote = service_record(
         "b",
@@ -313,7 +465,13 @@ fn the_node_of_a_backend_comes_from_records() {
 #[test]
 fn two_services_cannot_share_a_frontend() {
     let service = global(Affinity::None, &[("10.1.1.9", up())]);
-    let mut mesh = with(&service, [local_service("shop/z", &global(Affinity::None, &[("10.1.1.10", up())]))]);
+    let mut mesh = with(
+        &service,
+        [local_service(
+            "shop/z",
+            &global(Affinity::None, &[("10.1.1.10", up())]),
+        )],
+    );
     assert_eq!(served_by(&mut mesh), "10.1.1.9");
     let problem = Problem::FrontendTaken {
         service: named("shop/z"),
@@ -325,14 +483,27 @@ fn two_services_cannot_share_a_frontend() {
 
 #[test]
 fn summaries_count_the_backends_of_each_cluster() {
-    let service =
-        global(Affinity::Local, &[("10.1.1.9", up()), ("10.1.1.10", draining()), ("10.1.2.9", up())]);
+    let service = global(
+        Affinity::Local,
+        &[
+            ("10.1.1.9", up()),
+            ("10.1.1.10", draining()),
+            ("10.1.2.9", up()),
+        ],
+    );
     let mut mesh = with(&service, remote());
     mesh.set_reachability(&unreachable(&[("c", "c1"), ("a", "a2")]));
     let summary = mesh.services().pop().unwrap();
-    assert_eq!((summary.name, summary.global, summary.affinity), (named("shop/cart"), true, Affinity::Local));
+    assert_eq!(
+        (summary.name, summary.global, summary.affinity),
+        (named("shop/cart"), true, Affinity::Local)
+    );
     let count = |known, healthy| BackendCount { known, healthy };
-    let expected = [(cluster("a"), count(3, 1)), (cluster("b"), count(1, 1)), (cluster("c"), count(1, 0))];
+    let expected = [
+        (cluster("a"), count(3, 1)),
+        (cluster("b"), count(1, 1)),
+        (cluster("c"), count(1, 0)),
+    ];
     assert_eq!(summary.backends, BTreeMap::from(expected));
 }
 
@@ -342,17 +513,38 @@ fn ports_with_other_names_in_another_cluster_are_matched_by_number() {
     let backends = |there: &[Port]| {
         let ports = |ports: &[Port]| {
             let port = |(name, protocol, port): &Port| {
-                ((*name).to_owned(), ServicePort { protocol: *protocol, port: port_number(*port) })
+                (
+                    (*name).to_owned(),
+                    ServicePort {
+                        protocol: *protocol,
+                        port: port_number(*port),
+                    },
+                )
             };
             ports.iter().map(port).collect::<Ports>()
         };
-        let backend = Backend { ports: ports(&[("web", Protocol::Tcp, 8080)]), ..Backend::default() };
+        let backend = Backend {
+            ports: ports(&[("web", Protocol::Tcp, 8080)]),
+            ..Backend::default()
+        };
         let frontends = [(ip("10.97.0.1"), ports(there))].into();
         let backends = [(ip("10.2.1.9"), backend)].into();
-        let service = ClusterService { frontends, backends, ..empty("shop/cart") };
-        let mut mesh = with(&global(Affinity::None, &[]), [cluster_service("b", &service)]);
+        let service = ClusterService {
+            frontends,
+            backends,
+            ..empty("shop/cart")
+        };
+        let mut mesh = with(
+            &global(Affinity::None, &[]),
+            [cluster_service("b", &service)],
+        );
         let served = served_by(&mut mesh);
-        let problems = mesh.problems().iter().map(ToString::to_string).collect::<Vec<_>>().concat();
+        let problems = mesh
+            .problems()
+            .iter()
+            .map(ToString::to_string)
+            .collect::<Vec<_>>()
+            .concat();
         assert_eq!(
             problems.contains("no port has the same name or number there; it has \"web\" TCP 8080"),
             served.is_empty()
@@ -374,7 +566,11 @@ fn ports_with_other_names_in_another_cluster_are_matched_by_number() {
 fn backends_with_the_same_address_and_different_ports_are_all_used() {
     let at = |port| ready_backend(&[("http", Protocol::Tcp, port)]);
     let address = ip("172.30.1.1");
-    let stopped = LocalBackend { ready: false, serving: false, ..at(8082) };
+    let stopped = LocalBackend {
+        ready: false,
+        serving: false,
+        ..at(8082)
+    };
     let service = LocalService {
         more_backends: [(address, vec![at(8081), stopped])].into(),
         ..global(Affinity::None, &[("172.30.1.1", at(8080))])
@@ -396,7 +592,11 @@ const PLACES: [(&str, &str, &str); 6] = [
 
 fn any_port() -> impl Strategy<Value = Port> {
     let protocol = select(vec![Protocol::Tcp, Protocol::Udp, Protocol::Any]);
-    (select(vec!["", "http", "dns"]), protocol, select(vec![80_u16, 81]))
+    (
+        select(vec!["", "http", "dns"]),
+        protocol,
+        select(vec![80_u16, 81]),
+    )
 }
 
 /// Ports with distinct names.
@@ -435,7 +635,8 @@ fn naive(
                 continue;
             }
             for (name, of, number) in ports {
-                let is_name = *name == front.0 || !is_local && (front.0.is_empty() || name.is_empty());
+                let is_name =
+                    *name == front.0 || !is_local && (front.0.is_empty() || name.is_empty());
                 if is_name && is_protocol(*of) && (protocol != 132 || *number == front.2) {
                     found.insert((ip(address), *number));
                 }
@@ -443,7 +644,11 @@ fn naive(
         }
         found
     };
-    let affinity = if service.global { service.affinity } else { Affinity::None };
+    let affinity = if service.global {
+        service.affinity
+    } else {
+        Affinity::None
+    };
     for is_dead in [false, true] {
         let first = of(&|is_local, is_up, dead| {
             let is_first = match affinity {
@@ -531,7 +736,8 @@ fn clients_find_the_address_of_a_service() {
         local_service("shop/dns", &service(&[VIP], &[dns])),
     ]);
     let find = |name: &str, port| {
-        mesh.service_address(&named(&format!("shop/{name}")), port).map_err(|error| error.to_string())
+        mesh.service_address(&named(&format!("shop/{name}")), port)
+            .map_err(|error| error.to_string())
     };
     assert_eq!(find("web", 0), Ok((ip(VIP), 80).into()));
     assert_eq!(find("two", 81), Ok((ip(VIP), 81).into()));

@@ -3,25 +3,25 @@
 use std::collections::BTreeMap;
 
 use landbridge_bpf_maps::{
-    Address, BlockEntry, Direction, Endpoint, IpcacheEntry, NodeEntry, NodeNumber, PolicyKey, PolicySet,
-    Reason, ServiceKey,
+    Address, BlockEntry, Direction, Endpoint, IpcacheEntry, NodeEntry, NodeNumber, PolicyKey,
+    PolicySet, Reason, ServiceKey,
 };
 use landbridge_bpf_verdict::{Flow, Ipcache, Rules};
 use landbridge_kvstore_schema::{
-    CLUSTER_LABEL, LabelExpression, LabelKey, LabelOperator, LocalService, Policy, PolicyPeer, PolicyPort,
-    PolicyRule, Protocol, Selector,
+    CLUSTER_LABEL, LabelExpression, LabelKey, LabelOperator, LocalService, Policy, PolicyPeer,
+    PolicyPort, PolicyRule, Protocol, Selector,
 };
 use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::fixture::*;
 use super::policy::{
-    IDENTITIES, OUTSIDE, Peer, PodLabels, any_labels, any_policy, block_around, full_labels, longest_match,
-    mesh_with, naive_allows, naive_selects, pairs,
+    IDENTITIES, OUTSIDE, Peer, PodLabels, any_labels, any_policy, block_around, full_labels,
+    longest_match, mesh_with, naive_allows, naive_selects, pairs,
 };
 use crate::{
-    Arrival, Departure, Destination, FirstPacket, LiveMaps, MapContents, Mesh, MissingPeer, MissingRule,
-    Question, Sender, ServiceSpec, Step, StepKind,
+    Arrival, Departure, Destination, FirstPacket, LiveMaps, MapContents, Mesh, MissingPeer,
+    MissingRule, Question, Sender, ServiceSpec, Step, StepKind,
 };
 
 const NAMESPACE: &str = "io.kubernetes.pod.namespace";
@@ -65,11 +65,20 @@ impl LiveMaps for MapContents {
 }
 
 fn question(pod: &str, destination: Destination, port: u16) -> Question {
-    Question { sender: Sender::Pod(named(pod)), destination, protocol: 6, port, request: None }
+    Question {
+        sender: Sender::Pod(named(pod)),
+        destination,
+        protocol: 6,
+        port,
+        request: None,
+    }
 }
 
 fn step(steps: &[Step], kind: StepKind) -> &Step {
-    steps.iter().find(|step| step.kind == kind).unwrap_or_else(|| panic!("no {kind:?} in {steps:#?}"))
+    steps
+        .iter()
+        .find(|step| step.kind == kind)
+        .unwrap_or_else(|| panic!("no {kind:?} in {steps:#?}"))
 }
 
 /// How packets of a peer reach node `a1`.
@@ -81,51 +90,93 @@ fn arrival(peer: Peer, desired: &MapContents) -> Arrival {
         Peer::UnknownPod(cluster) | Peer::Pod(cluster, ..) => &format!("172.30.{}.1", id(cluster)),
         Peer::RemoteNode => "172.30.2.1",
     };
-    Arrival::Tunnel { source: address(node), identity: peer.identity(desired) }
+    Arrival::Tunnel {
+        source: address(node),
+        identity: peer.identity(desired),
+    }
 }
 
 fn identities(labels: &[PodLabels]) -> Vec<(&'static str, u32, PodLabels)> {
-    IDENTITIES.iter().zip(labels).map(|((cluster, index), labels)| (*cluster, *index, *labels)).collect()
+    IDENTITIES
+        .iter()
+        .zip(labels)
+        .map(|((cluster, index), labels)| (*cluster, *index, *labels))
+        .collect()
 }
 
 fn peers(identities: &[(&'static str, u32, PodLabels)]) -> Vec<Peer> {
-    let pods = identities.iter().skip(1).map(|(cluster, index, labels)| Peer::Pod(cluster, *index, *labels));
+    let pods = identities
+        .iter()
+        .skip(1)
+        .map(|(cluster, index, labels)| Peer::Pod(cluster, *index, *labels));
     let outside = OUTSIDE.iter().filter(|address| !address.contains(':'));
     let others = [Peer::UnknownPod("b"), Peer::RemoteNode].into_iter();
-    pods.chain(others).chain(outside.map(|address| Peer::Outside(ip(address)))).collect()
+    pods.chain(others)
+        .chain(outside.map(|address| Peer::Outside(ip(address))))
+        .collect()
 }
 
 /// The policy of a missing rule, as the apiserver publishes it.
 fn published(rule: &MissingRule) -> Policy {
     let is = |key: &str, value: &str| LabelExpression {
-        key: LabelKey { source: Some("k8s".to_owned()), key: key.to_owned() },
+        key: LabelKey {
+            source: Some("k8s".to_owned()),
+            key: key.to_owned(),
+        },
         operator: LabelOperator::In,
         values: vec![value.to_owned()],
     };
     let all = |labels: &BTreeMap<String, String>, namespace: &str, cluster: &str| {
         let labels = labels.iter().map(|(key, value)| is(key, value));
-        labels.chain([is(NAMESPACE, namespace), is(CLUSTER_LABEL, cluster)]).collect::<Vec<_>>()
+        labels
+            .chain([is(NAMESPACE, namespace), is(CLUSTER_LABEL, cluster)])
+            .collect::<Vec<_>>()
     };
     let mut subject = all(&rule.labels, &rule.namespace, "a");
     subject.extend(rule.expressions.iter().cloned());
     let peer = match &rule.peer {
-        MissingPeer::Pods { cluster, namespace, labels } => {
-            PolicyPeer::Pods(Selector { expressions: all(labels, namespace, cluster) })
-        }
+        MissingPeer::Pods {
+            cluster,
+            namespace,
+            labels,
+        } => PolicyPeer::Pods(Selector {
+            expressions: all(labels, namespace, cluster),
+        }),
         MissingPeer::Address(address) => PolicyPeer::Addresses {
             range: format!("{address}/32").parse().unwrap(),
             except: vec![],
             mesh: true,
         },
     };
-    let protocol = if rule.protocol == 6 { Protocol::Tcp } else { Protocol::Udp };
-    let port = PolicyPort { protocol, port: Some(port_number(rule.port)), end_port: None };
-    let rules =
-        Some(vec![PolicyRule { peers: Some(vec![peer]), ports: Some(vec![port]), ..PolicyRule::default() }]);
-    let subject = Selector { expressions: subject };
+    let protocol = if rule.protocol == 6 {
+        Protocol::Tcp
+    } else {
+        Protocol::Udp
+    };
+    let port = PolicyPort {
+        protocol,
+        port: Some(port_number(rule.port)),
+        end_port: None,
+    };
+    let rules = Some(vec![PolicyRule {
+        peers: Some(vec![peer]),
+        ports: Some(vec![port]),
+        ..PolicyRule::default()
+    }]);
+    let subject = Selector {
+        expressions: subject,
+    };
     match rule.direction {
-        Direction::Ingress => Policy { subject, ingress: rules, ..Policy::default() },
-        Direction::Egress => Policy { subject, egress: rules, ..Policy::default() },
+        Direction::Ingress => Policy {
+            subject,
+            ingress: rules,
+            ..Policy::default()
+        },
+        Direction::Egress => Policy {
+            subject,
+            egress: rules,
+            ..Policy::default()
+        },
     }
 }
 
@@ -133,21 +184,39 @@ fn published(rule: &MissingRule) -> Policy {
 fn mesh_of(identities: &[(&'static str, u32, PodLabels)], policies: &[Policy]) -> Mesh {
     let mut mesh = mesh_with(identities, policies);
     for (cluster, index, labels) in &identities[2..] {
-        let node = if *cluster == "a" { "172.30.1.2" } else { &format!("172.30.{}.1", id(cluster)) };
+        let node = if *cluster == "a" {
+            "172.30.1.2"
+        } else {
+            &format!("172.30.{}.1", id(cluster))
+        };
         let address = Peer::Pod(cluster, *index, *labels).address().to_string();
-        put(&mut mesh, &ip_record(cluster, &address, node, identity(cluster, *index))).unwrap();
+        put(
+            &mut mesh,
+            &ip_record(cluster, &address, node, identity(cluster, *index)),
+        )
+        .unwrap();
     }
     mesh
 }
 
 /// Both directions between the pod `shop/p0` and a peer.
 fn follow(mesh: &Mesh, desired: &MapContents, peer: Peer, protocol: u8, port: u16) -> [Step; 2] {
-    let to = Question { protocol, ..question("shop/p0", Destination::Address(peer.address()), port) };
+    let to = Question {
+        protocol,
+        ..question("shop/p0", Destination::Address(peer.address()), port)
+    };
     let Departure { ways, .. } = mesh.depart(desired, false, &to);
-    let packet =
-        FirstPacket { source: peer.address().into(), destination: address("10.1.1.10"), protocol, port };
+    let packet = FirstPacket {
+        source: peer.address().into(),
+        destination: address("10.1.1.10"),
+        protocol,
+        port,
+    };
     let received = mesh.arrive(desired, &packet, arrival(peer, desired), None);
-    [step(&ways[0].steps, StepKind::Egress).clone(), step(&received, StepKind::Ingress).clone()]
+    [
+        step(&ways[0].steps, StepKind::Egress).clone(),
+        step(&received, StepKind::Ingress).clone(),
+    ]
 }
 
 proptest! {
@@ -216,8 +285,12 @@ proptest! {
 fn shop(policies: &[Policy]) -> (Mesh, MapContents) {
     let web = identity_record("a", 0, &[("app", "web"), (NAMESPACE, "shop")]);
     let db = identity_record("b", 0, &[("app", "db"), (NAMESPACE, "shop")]);
-    let address_of_db = named_ip_record("b", "10.2.1.10", "172.30.2.1", identity("b", 0), "shop/db");
-    let policies = policies.iter().enumerate().map(|(index, one)| policy(&format!("shop/p{index}"), one));
+    let address_of_db =
+        named_ip_record("b", "10.2.1.10", "172.30.2.1", identity("b", 0), "shop/db");
+    let policies = policies
+        .iter()
+        .enumerate()
+        .map(|(index, one)| policy(&format!("shop/p{index}"), one));
     let records = [web, db, address_of_db, pod("shop/web", identity("a", 0))];
     let mut mesh = mesh_with_nodes(records.into_iter().chain(policies));
     mesh.set_endpoints([(ip("10.1.1.10"), endpoint("shop/web", 1))].into());
@@ -226,21 +299,35 @@ fn shop(policies: &[Policy]) -> (Mesh, MapContents) {
 }
 
 fn pod_of_b(name: &str) -> Destination {
-    Destination::Pod { cluster: cluster("b"), pod: named(name) }
+    Destination::Pod {
+        cluster: cluster("b"),
+        pod: named(name),
+    }
 }
 
 fn first_obstacle(departure: &Departure) -> (StepKind, String, String) {
-    let steps = departure.steps.iter().chain(departure.ways.iter().flat_map(|way| &way.steps));
+    let steps = departure
+        .steps
+        .iter()
+        .chain(departure.ways.iter().flat_map(|way| &way.steps));
     let mut failed = steps.filter_map(|step| Some((step, step.obstacle.as_ref()?)));
-    let (step, obstacle) = failed.next().unwrap_or_else(|| panic!("no obstacle in {departure:#?}"));
+    let (step, obstacle) = failed
+        .next()
+        .unwrap_or_else(|| panic!("no obstacle in {departure:#?}"));
     (step.kind, step.text.clone(), obstacle.advice.clone())
 }
 
 #[test]
 fn a_connection_is_followed_to_the_tunnel() {
     let (mesh, maps) = shop(&[]);
-    let departure = mesh.depart(&maps, false, &question("shop/web", pod_of_b("shop/db"), 5432));
-    let [way] = &departure.ways[..] else { panic!("{departure:?}") };
+    let departure = mesh.depart(
+        &maps,
+        false,
+        &question("shop/web", pod_of_b("shop/db"), 5432),
+    );
+    let [way] = &departure.ways[..] else {
+        panic!("{departure:?}")
+    };
     assert_eq!(way.node, Some(node_ref("b", "b1")));
     let texts: Vec<_> = way.steps.iter().map(|step| step.text.as_str()).collect();
     assert_eq!(
@@ -250,7 +337,10 @@ fn a_connection_is_followed_to_the_tunnel() {
             "tunnel to node b/b1 at 172.30.2.1 for b/shop/db, not encrypted"
         ]
     );
-    let tunnel = Arrival::Tunnel { source: address("172.30.1.1"), identity: identity("a", 0) };
+    let tunnel = Arrival::Tunnel {
+        source: address("172.30.1.1"),
+        identity: identity("a", 0),
+    };
     assert_eq!(way.arrival, Some(tunnel));
 }
 
@@ -263,23 +353,36 @@ fn the_nearest_rule_is_named_with_the_difference() {
             values: vec![value.to_owned()],
         };
         PolicyPeer::Pods(Selector {
-            expressions: vec![is("k8s:app", app), is(&format!("k8s:{CLUSTER_LABEL}"), cluster)],
+            expressions: vec![
+                is("k8s:app", app),
+                is(&format!("k8s:{CLUSTER_LABEL}"), cluster),
+            ],
         })
     };
     let rule = |peer, port: Option<u16>| PolicyRule {
         peers: Some(vec![peer]),
         ports: port.map(|port| {
-            vec![PolicyPort { protocol: Protocol::Tcp, port: Some(port_number(port)), end_port: None }]
+            vec![PolicyPort {
+                protocol: Protocol::Tcp,
+                port: Some(port_number(port)),
+                end_port: None,
+            }]
         }),
         ..PolicyRule::default()
     };
     for (rules, expected) in [
         (
             vec![rule(clients("a", "db"), None)],
-            ("pods with app=db in cluster a", vec!["the client is in cluster b"]),
+            (
+                "pods with app=db in cluster a",
+                vec!["the client is in cluster b"],
+            ),
         ),
         (
-            vec![rule(clients("a", "x"), None), rule(clients("b", "db"), Some(80))],
+            vec![
+                rule(clients("a", "x"), None),
+                rule(clients("b", "db"), Some(80)),
+            ],
             (
                 "pods with app=db in cluster b to connect to port 80/TCP",
                 vec!["the connection is to port 5432/TCP"],
@@ -287,17 +390,26 @@ fn the_nearest_rule_is_named_with_the_difference() {
         ),
         (
             vec![rule(clients("b", "x"), None)],
-            ("pods with app=x in cluster b", vec!["the client has app=db"]),
+            (
+                "pods with app=x in cluster b",
+                vec!["the client has app=db"],
+            ),
         ),
     ] {
-        let (mesh, maps) = shop(&[Policy { ingress: Some(rules), ..Policy::default() }]);
+        let (mesh, maps) = shop(&[Policy {
+            ingress: Some(rules),
+            ..Policy::default()
+        }]);
         let packet = FirstPacket {
             source: address("10.2.1.10"),
             destination: address("10.1.1.10"),
             protocol: 6,
             port: 5432,
         };
-        let tunnel = Arrival::Tunnel { source: address("172.30.2.1"), identity: identity("b", 0) };
+        let tunnel = Arrival::Tunnel {
+            source: address("172.30.2.1"),
+            identity: identity("b", 0),
+        };
         let steps = mesh.arrive(&maps, &packet, tunnel, None);
         let denied = step(&steps, StepKind::Ingress);
         let text = "no rule allows it: CiliumNetworkPolicy shop/p0 restricts ingress of shop/web";
@@ -307,9 +419,15 @@ fn the_nearest_rule_is_named_with_the_difference() {
         assert_eq!((nearest.allows.as_str(), differences), expected);
 
         // From another node than that of the pod, the packet is spoofed.
-        let elsewhere = Arrival::Tunnel { source: address("172.30.2.2"), identity: identity("b", 0) };
+        let elsewhere = Arrival::Tunnel {
+            source: address("172.30.2.2"),
+            identity: identity("b", 0),
+        };
         let steps = mesh.arrive(&maps, &packet, elsewhere, None);
-        assert_eq!(steps[0].obstacle.as_ref().unwrap().reason, Some(Reason::UNKNOWN_SENDER));
+        assert_eq!(
+            steps[0].obstacle.as_ref().unwrap().reason,
+            Some(Reason::UNKNOWN_SENDER)
+        );
     }
 }
 
@@ -323,9 +441,20 @@ fn obstacles_before_the_first_packet_are_named() {
         global,
         ..LocalService::default()
     };
-    put(&mut mesh, &local_service("shop/db", &service("10.96.0.1", false))).unwrap();
-    put(&mut mesh, &local_service("shop/cart", &service("10.96.0.2", true))).unwrap();
-    let headless = LocalService { addresses: Vec::new(), ..service("10.96.0.3", true) };
+    put(
+        &mut mesh,
+        &local_service("shop/db", &service("10.96.0.1", false)),
+    )
+    .unwrap();
+    put(
+        &mut mesh,
+        &local_service("shop/cart", &service("10.96.0.2", true)),
+    )
+    .unwrap();
+    let headless = LocalService {
+        addresses: Vec::new(),
+        ..service("10.96.0.3", true)
+    };
     put(&mut mesh, &local_service("shop/queue", &headless)).unwrap();
     let backends = [("10.2.1.10", vec![("http", Protocol::Tcp, 8080)])];
     put(&mut mesh, &service_record("b", "shop/db", &backends)).unwrap();
@@ -343,7 +472,10 @@ fn obstacles_before_the_first_packet_are_named() {
             "clusterctl status a",
         ),
         (
-            Destination::Pod { cluster: cluster("z"), pod: named("shop/x") },
+            Destination::Pod {
+                cluster: cluster("z"),
+                pod: named("shop/x"),
+            },
             80,
             StepKind::Destination,
             "cluster a is not connected to cluster z",
@@ -363,8 +495,20 @@ fn obstacles_before_the_first_packet_are_named() {
             "no port 81/TCP, only 80/TCP (http)",
             "add port 81/TCP",
         ),
-        (of("shop/db", Some("b")), 80, StepKind::Destination, "it is not global", "service.cilium.io/global"),
-        (of("shop/queue", Some("b")), 80, StepKind::Destination, "it is headless", "clusterIP: None"),
+        (
+            of("shop/db", Some("b")),
+            80,
+            StepKind::Destination,
+            "it is not global",
+            "service.cilium.io/global",
+        ),
+        (
+            of("shop/queue", Some("b")),
+            80,
+            StepKind::Destination,
+            "it is headless",
+            "clusterIP: None",
+        ),
         (
             of("shop/db", None),
             0,
@@ -380,7 +524,11 @@ fn obstacles_before_the_first_packet_are_named() {
             "Service shop/cart",
         ),
     ] {
-        let departure = mesh.depart(&maps, false, &question("shop/web", destination.clone(), port));
+        let departure = mesh.depart(
+            &maps,
+            false,
+            &question("shop/web", destination.clone(), port),
+        );
         let found = first_obstacle(&departure);
         assert!(
             found.0 == kind && found.1.contains(text) && found.2.contains(advice),
@@ -390,11 +538,18 @@ fn obstacles_before_the_first_packet_are_named() {
 
     mesh.set_reachability(&unreachable(&[("b", "b1")]));
     let maps = mesh.desired();
-    let departure = mesh.depart(&maps, false, &question("shop/web", pod_of_b("shop/db"), 5432));
+    let departure = mesh.depart(
+        &maps,
+        false,
+        &question("shop/web", pod_of_b("shop/db"), 5432),
+    );
     let (kind, text, _) = first_obstacle(&departure);
     assert_eq!(
         (kind, text.as_str()),
-        (StepKind::Route, "node b/b1 does not answer the health probes of this node")
+        (
+            StepKind::Route,
+            "node b/b1 does not answer the health probes of this node"
+        )
     );
     assert_eq!(departure.ways[0].arrival, None);
 

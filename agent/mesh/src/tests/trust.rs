@@ -7,18 +7,26 @@ use super::fixture::*;
 use crate::{AddressOwner, ApplyError, MapContents, Mesh, Problem};
 
 fn reasons(mesh: &Mesh) -> Vec<&'static str> {
-    let reasons = mesh.problems().into_iter().filter_map(|problem| match problem {
-        Problem::RejectedRecords { reason, .. } => Some(reason),
-        _ => None,
-    });
+    let reasons = mesh
+        .problems()
+        .into_iter()
+        .filter_map(|problem| match problem {
+            Problem::RejectedRecords { reason, .. } => Some(reason),
+            _ => None,
+        });
     reasons.collect()
 }
 
 #[test]
 fn other_clusters_cannot_claim_addresses_of_this_cluster() {
     let ours = ip_record("a", "10.1.2.9", "172.30.1.2", identity("a", 1));
-    let service = LocalService { addresses: vec![ip("10.96.0.10")], ..LocalService::default() };
-    let ours = nodes().into_iter().chain([ours, local_service("shop/cart", &service)]);
+    let service = LocalService {
+        addresses: vec![ip("10.96.0.10")],
+        ..LocalService::default()
+    };
+    let ours = nodes()
+        .into_iter()
+        .chain([ours, local_service("shop/cart", &service)]);
     let mut mesh = mesh(ours);
     let before = mesh.desired();
     for claim in [
@@ -34,7 +42,10 @@ fn other_clusters_cannot_claim_addresses_of_this_cluster() {
         let record = ip_record("b", claim, "172.30.2.1", identity("b", 1));
         let refused = put(&mut mesh, &record).unwrap_err();
         assert_eq!(refused.reason(), "address_taken", "{claim}");
-        assert!(matches!(&refused, ApplyError::Claim { address, .. } if address == claim), "{refused}");
+        assert!(
+            matches!(&refused, ApplyError::Claim { address, .. } if address == claim),
+            "{refused}"
+        );
         assert_eq!(mesh.desired(), before, "{claim}");
         let counted = |problem: &Problem| matches!(problem, Problem::AddressClaims { addresses: 1, example, .. } if example == claim);
         assert!(mesh.problems().iter().any(counted), "{claim}");
@@ -54,15 +65,30 @@ fn other_clusters_cannot_claim_special_purpose_addresses() {
     };
     let mut mesh = mesh_with_nodes([local_service("shop/cart", &service)]);
     let before = mesh.desired();
-    for special in ["127.0.0.1", "169.254.169.254", "224.0.0.5", "255.255.255.255", "0.0.0.0"] {
-        let serves = service_record("b", "shop/cart", &[(special, vec![("http", Protocol::Tcp, 80)])]);
+    for special in [
+        "127.0.0.1",
+        "169.254.169.254",
+        "224.0.0.5",
+        "255.255.255.255",
+        "0.0.0.0",
+    ] {
+        let serves = service_record(
+            "b",
+            "shop/cart",
+            &[(special, vec![("http", Protocol::Tcp, 80)])],
+        );
         let claims = [
             ip_record("b", special, "172.30.2.1", identity("b", 1)),
             node("b", "b9", "172.30.2.9", &format!("{special}/32")),
             serves,
         ];
         for claim in claims {
-            assert_eq!(put(&mut mesh, &claim).unwrap_err().reason(), "address_taken", "{}", claim.0);
+            assert_eq!(
+                put(&mut mesh, &claim).unwrap_err().reason(),
+                "address_taken",
+                "{}",
+                claim.0
+            );
             assert_eq!(mesh.desired(), before, "{}", claim.0);
             delete(&mut mesh, &claim);
         }
@@ -71,7 +97,10 @@ fn other_clusters_cannot_claim_special_purpose_addresses() {
 
 #[test]
 fn other_clusters_cannot_publish_nodes_with_addresses_of_this_cluster() {
-    let service = LocalService { addresses: vec![ip("10.96.0.10")], ..LocalService::default() };
+    let service = LocalService {
+        addresses: vec![ip("10.96.0.10")],
+        ..LocalService::default()
+    };
     let mut mesh = mesh_with_nodes([local_service("shop/cart", &service)]);
     let before = mesh.desired();
     let a2 = AddressOwner::Node(node_ref("a", "a2"));
@@ -88,16 +117,32 @@ fn other_clusters_cannot_publish_nodes_with_addresses_of_this_cluster() {
         let refused = put(&mut mesh, &record).unwrap_err();
         assert_eq!(
             refused,
-            ApplyError::Claim { key: record.0.clone(), address: address.clone(), owner: owner.clone() }
+            ApplyError::Claim {
+                key: record.0.clone(),
+                address: address.clone(),
+                owner: owner.clone()
+            }
         );
         assert_eq!(mesh.desired(), before);
         assert_eq!(mesh.remote_nodes().len(), 4);
-        assert_eq!(mesh.problems(), [Problem::NodeClaim { node: node_ref("b", "b9"), address, owner }]);
+        assert_eq!(
+            mesh.problems(),
+            [Problem::NodeClaim {
+                node: node_ref("b", "b9"),
+                address,
+                owner
+            }]
+        );
     }
     for underlay in ["127.0.0.1", "169.254.1.1", "224.0.0.1", "0.0.0.0"] {
         put(&mut mesh, &node("b", "b9", underlay, "10.2.9.0/24")).unwrap();
         assert_eq!(mesh.desired(), before);
-        assert_eq!(mesh.problems(), [Problem::NodeWithoutAddress { node: node_ref("b", "b9") }]);
+        assert_eq!(
+            mesh.problems(),
+            [Problem::NodeWithoutAddress {
+                node: node_ref("b", "b9")
+            }]
+        );
     }
 }
 
@@ -107,7 +152,10 @@ fn claims_are_checked_again_when_nodes_change() {
     let a2 = node("a", "a2", "172.30.1.2", "10.1.2.0/24");
     let others = nodes().into_iter().filter(|record| *record != a2);
     let mut mesh = mesh(others.chain([claim]));
-    assert_eq!(mesh.desired().ipcache[&address("10.1.2.77")].identity, identity("b", 1));
+    assert_eq!(
+        mesh.desired().ipcache[&address("10.1.2.77")].identity,
+        identity("b", 1)
+    );
     put(&mut mesh, &a2).unwrap();
     assert!(!mesh.desired().ipcache.contains_key(&address("10.1.2.77")));
     delete(&mut mesh, &a2);
@@ -129,10 +177,19 @@ fn other_clusters_cannot_claim_addresses_of_each_other() {
     ];
     let mut mesh = mesh_with_nodes(records);
     let desired = mesh.desired();
-    assert_eq!(desired.ipcache[&address("10.2.1.9")].identity, identity("b", 1));
+    assert_eq!(
+        desired.ipcache[&address("10.2.1.9")].identity,
+        identity("b", 1)
+    );
     assert!(!desired.ipcache.contains_key(&address("10.2.1.10")));
-    assert_eq!(desired.ipcache[&address("172.30.2.2")].identity, reserved::REMOTE_NODE);
-    assert_eq!(desired.ipcache[&address("10.77.0.1")].identity, identity("b", 1));
+    assert_eq!(
+        desired.ipcache[&address("172.30.2.2")].identity,
+        reserved::REMOTE_NODE
+    );
+    assert_eq!(
+        desired.ipcache[&address("10.77.0.1")].identity,
+        identity("b", 1)
+    );
     assert_eq!(mesh.remote_nodes().len(), 4);
     let problems: Vec<_> = mesh.problems().iter().map(ToString::to_string).collect();
     assert_eq!(
@@ -166,7 +223,11 @@ fn backends_of_other_clusters_cannot_have_addresses_of_this_cluster() {
     assert_eq!(refused.reason(), "address_taken");
     let desired = mesh.desired();
     let service = desired.services.values().next().unwrap();
-    let addresses: Vec<_> = service.backends.iter().map(|backend| backend.address).collect();
+    let addresses: Vec<_> = service
+        .backends
+        .iter()
+        .map(|backend| backend.address)
+        .collect();
     assert_eq!(addresses, [address("10.2.1.9")]);
     let problem = mesh.problems().pop().unwrap().to_string();
     assert_eq!(
@@ -182,8 +243,19 @@ fn clusters_with_a_duplicate_id_are_ignored() {
     let before = mesh.desired();
     for (name, id, holder) in [("d", id("a"), "a"), ("d", id("b"), "b")] {
         let refused = put(&mut mesh, &config_with_id(name, id)).unwrap_err();
-        assert_eq!(refused, ApplyError::ClusterId { cluster: cluster(name), id, holder: cluster(holder) });
-        let problem = Problem::ClusterId { cluster: cluster(name), id: id.get(), holder: cluster(holder) };
+        assert_eq!(
+            refused,
+            ApplyError::ClusterId {
+                cluster: cluster(name),
+                id,
+                holder: cluster(holder)
+            }
+        );
+        let problem = Problem::ClusterId {
+            cluster: cluster(name),
+            id: id.get(),
+            holder: cluster(holder),
+        };
         assert_eq!(mesh.problems(), [problem]);
         assert_eq!(mesh.desired(), before);
     }
@@ -191,7 +263,10 @@ fn clusters_with_a_duplicate_id_are_ignored() {
     put(&mut mesh, &ip_record("d", "10.4.0.9", "", identity("d", 1))).unwrap();
     assert_eq!(mesh.desired(), before);
     put(&mut mesh, &config("d")).unwrap();
-    assert_eq!(mesh.desired().ipcache[&address("10.4.0.9")].identity, identity("d", 1));
+    assert_eq!(
+        mesh.desired().ipcache[&address("10.4.0.9")].identity,
+        identity("d", 1)
+    );
     assert_eq!(mesh.problems(), []);
 }
 
@@ -202,31 +277,87 @@ fn invalid_records_are_ignored_and_counted() {
     let before = mesh.desired();
     let renamed = |(_, value): Record, key: &str| (key.to_owned(), value);
     for (record, reason) in [
-        (ip_record("b", "10.2.1.9", "", reserved::HOST), "reserved_identity"),
-        (ip_record("b", "10.2.1.9", "", identity("c", 1)), "foreign_identity"),
-        (ip_record("b", "10.2.1.9", "", identity("a", 1)), "foreign_identity"),
         (
-            renamed(ip_record("b", "10.2.1.9", "", identity("b", 1)), "cilium/cache/ip/v1/b/10.2.1.8"),
+            ip_record("b", "10.2.1.9", "", reserved::HOST),
+            "reserved_identity",
+        ),
+        (
+            ip_record("b", "10.2.1.9", "", identity("c", 1)),
+            "foreign_identity",
+        ),
+        (
+            ip_record("b", "10.2.1.9", "", identity("a", 1)),
+            "foreign_identity",
+        ),
+        (
+            renamed(
+                ip_record("b", "10.2.1.9", "", identity("b", 1)),
+                "cilium/cache/ip/v1/b/10.2.1.8",
+            ),
             "key_mismatch",
         ),
-        (renamed(node("b", "b9", "172.30.2.9", "10.2.9.0/24"), "cilium/cache/nodes/v1/b/b8"), "key_mismatch"),
         (
-            renamed(node("c", "b9", "172.30.2.9", "10.2.9.0/24"), "cilium/cache/nodes/v1/b/b9"),
+            renamed(
+                node("b", "b9", "172.30.2.9", "10.2.9.0/24"),
+                "cilium/cache/nodes/v1/b/b8",
+            ),
+            "key_mismatch",
+        ),
+        (
+            renamed(
+                node("c", "b9", "172.30.2.9", "10.2.9.0/24"),
+                "cilium/cache/nodes/v1/b/b9",
+            ),
             "cluster_mismatch",
         ),
-        (renamed(service_record("c", "x/y", &[]), "cilium/cache/services/v1/b/x/y"), "cluster_mismatch"),
-        (renamed(identity_record("b", 1, &[]), "cilium/cache/identities/v1/b/id/7"), "reserved_identity"),
         (
-            ("cilium/cache/identities/v1/b/id/131400".to_owned(), b"k8s:app=x;".to_vec()),
+            renamed(
+                service_record("c", "x/y", &[]),
+                "cilium/cache/services/v1/b/x/y",
+            ),
+            "cluster_mismatch",
+        ),
+        (
+            renamed(
+                identity_record("b", 1, &[]),
+                "cilium/cache/identities/v1/b/id/7",
+            ),
+            "reserved_identity",
+        ),
+        (
+            (
+                "cilium/cache/identities/v1/b/id/131400".to_owned(),
+                b"k8s:app=x;".to_vec(),
+            ),
             "missing_cluster_label",
         ),
-        (("cilium/cluster-config/d".to_owned(), b"{}".to_vec()), "invalid_cluster_id"),
-        (("cilium/cache/nodes/v1/b/B1".to_owned(), Vec::new()), "invalid_key"),
-        (renamed(node("a", "a3", "172.30.1.3", "10.1.3.0/24"), "cilium/cache/nodes/v1/a/a3"), "own_cluster"),
+        (
+            ("cilium/cluster-config/d".to_owned(), b"{}".to_vec()),
+            "invalid_cluster_id",
+        ),
+        (
+            ("cilium/cache/nodes/v1/b/B1".to_owned(), Vec::new()),
+            "invalid_key",
+        ),
+        (
+            renamed(
+                node("a", "a3", "172.30.1.3", "10.1.3.0/24"),
+                "cilium/cache/nodes/v1/a/a3",
+            ),
+            "own_cluster",
+        ),
         (pod("shop/cart", identity("b", 1)), "foreign_identity"),
-        (("landbridge/local/policies/shop/x".to_owned(), b"{".to_vec()), "malformed"),
+        (
+            ("landbridge/local/policies/shop/x".to_owned(), b"{".to_vec()),
+            "malformed",
+        ),
     ] {
-        assert_eq!(put(&mut mesh, &record).unwrap_err().reason(), reason, "{}", record.0);
+        assert_eq!(
+            put(&mut mesh, &record).unwrap_err().reason(),
+            reason,
+            "{}",
+            record.0
+        );
         assert_eq!(mesh.desired(), before, "{}", record.0);
         assert_eq!(reasons(&mesh), [reason], "{}", record.0);
         delete(&mut mesh, &record);
@@ -255,9 +386,13 @@ fn a_removed_cluster_leaves_no_entries() {
     let all: Vec<_> = nodes().into_iter().chain(of_b).collect();
     let mut mesh = mesh(all.clone());
     let is_of_b = |(key, _): &&Record| key.contains("/b/") || key.ends_with("/b");
-    all.iter().filter(is_of_b).for_each(|record| delete(&mut mesh, record));
+    all.iter()
+        .filter(is_of_b)
+        .for_each(|record| delete(&mut mesh, record));
     let mut never = Mesh::new(local(), &MapContents::default());
-    all.iter().filter(|record| !is_of_b(record)).for_each(|record| put(&mut never, record).unwrap());
+    all.iter()
+        .filter(|record| !is_of_b(record))
+        .for_each(|record| put(&mut never, record).unwrap());
     never.set_complete(true);
     assert_eq!(mesh.desired(), never.desired());
     assert_eq!(mesh.problems(), never.problems());

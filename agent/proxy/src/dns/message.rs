@@ -61,22 +61,33 @@ impl Question {
 
     /// `None` if the message is no query with one question.
     pub(super) fn of_query(message: &[u8]) -> Option<Self> {
-        let message = Message::from_slice(message).ok().filter(|message| !message.header().qr())?;
+        let message = Message::from_slice(message)
+            .ok()
+            .filter(|message| !message.header().qr())?;
         Self::of(message)
     }
 
     fn of(message: &Message<[u8]>) -> Option<Self> {
         let question = message.sole_question().ok()?;
         let is_lookup = message.header().opcode() == Opcode::QUERY;
-        Some(Self { name: text(question.qname()), record_type: question.qtype().to_int(), is_lookup })
+        Some(Self {
+            name: text(question.qname()),
+            record_type: question.qtype().to_int(),
+            is_lookup,
+        })
     }
 }
 
 impl Answer {
     /// `None` if the message is no answer to `question`. One with malformed records has no addresses.
     pub(super) fn of(message: &[u8], question: &Question) -> Option<Self> {
-        let message = Message::from_slice(message).ok().filter(|message| message.header().qr())?;
-        let empty = Self { code: message.header().rcode().to_int(), ..Self::default() };
+        let message = Message::from_slice(message)
+            .ok()
+            .filter(|message| message.header().qr())?;
+        let empty = Self {
+            code: message.header().rcode().to_int(),
+            ..Self::default()
+        };
         // Some servers do not repeat a question that they refuse.
         if message.is_error() && message.header_counts().qdcount() == 0 {
             return Some(empty);
@@ -85,16 +96,26 @@ impl Answer {
             return None;
         }
         let has_records = message.no_error() && question.is_lookup;
-        Some(has_records.then(|| Self::of_records(message)).flatten().unwrap_or(empty))
+        Some(
+            has_records
+                .then(|| Self::of_records(message))
+                .flatten()
+                .unwrap_or(empty),
+        )
     }
 
     fn of_records(message: &Message<[u8]>) -> Option<Self> {
-        let mut answer = Self { ttl: MAX_TTL, ..Self::default() };
+        let mut answer = Self {
+            ttl: MAX_TTL,
+            ..Self::default()
+        };
         let (mut aliases, mut addresses) = (Vec::new(), Vec::new());
         for record in message.answer().ok()? {
             let record = record.ok()?;
             let kind = record.rtype();
-            if !answer.record_types.contains(&kind.to_int()) && answer.record_types.len() < MAX_TYPES {
+            if !answer.record_types.contains(&kind.to_int())
+                && answer.record_types.len() < MAX_TYPES
+            {
                 answer.record_types.push(kind.to_int());
             }
             let (owner, ttl) = (record.owner(), record.ttl());
@@ -103,7 +124,11 @@ impl Answer {
                 Rtype::CNAME => aliases.push((
                     owner,
                     ttl,
-                    record.into_record::<Cname<Name<'_>>>().ok()??.into_data().into_cname(),
+                    record
+                        .into_record::<Cname<Name<'_>>>()
+                        .ok()??
+                        .into_data()
+                        .into_cname(),
                 )),
                 Rtype::A => {
                     addresses.push((
@@ -113,7 +138,11 @@ impl Answer {
                     ));
                 }
                 Rtype::AAAA => {
-                    addresses.push((owner, ttl, record.into_record::<Aaaa>().ok()??.data().addr().into()));
+                    addresses.push((
+                        owner,
+                        ttl,
+                        record.into_record::<Aaaa>().ok()??.data().addr().into(),
+                    ));
                 }
                 _ => {}
             }
@@ -148,13 +177,18 @@ impl Failure {
             Self::Denied(DnsDenial::Refused) => Rcode::REFUSED,
             Self::Server => Rcode::SERVFAIL,
         };
-        let mut reply = MessageBuilder::new_vec().start_answer(message, code).ok()?.additional();
+        let mut reply = MessageBuilder::new_vec()
+            .start_answer(message, code)
+            .ok()?
+            .additional();
         reply.header_mut().set_ra(true);
         if message.opt().is_some() && matches!(self, Self::Denied(_)) {
             // RFC 8914. `dig` prints it.
             let blocked = reply.opt(|options| {
                 options.set_udp_payload_size(1232);
-                options.extended_error::<&[u8]>(ExtendedErrorCode::BLOCKED, None).or(Ok(()))
+                options
+                    .extended_error::<&[u8]>(ExtendedErrorCode::BLOCKED, None)
+                    .or(Ok(()))
             });
             blocked.ok()?;
         }
@@ -213,7 +247,9 @@ mod tests {
         for (owner, ttl, data) in records {
             match data.parse() {
                 Ok(address) => answer.push((name(owner), *ttl, A::new(address))).unwrap(),
-                Err(_) => answer.push((name(owner), *ttl, Cname::new(name(data)))).unwrap(),
+                Err(_) => answer
+                    .push((name(owner), *ttl, Cname::new(name(data))))
+                    .unwrap(),
             }
         }
         answer.finish()
@@ -239,23 +275,41 @@ mod tests {
         );
         assert_eq!(read(&answer("other.io", &CHAIN)), None);
         assert_eq!(read(&query("x.io")), None);
-        let circle = answer("x.io", &[("x.io", 1, "b.net"), ("b.net", 1, "x.io"), ("b.net", 1, "192.0.2.1")]);
+        let circle = answer(
+            "x.io",
+            &[
+                ("x.io", 1, "b.net"),
+                ("b.net", 1, "x.io"),
+                ("b.net", 1, "192.0.2.1"),
+            ],
+        );
         assert_eq!(read(&circle), Some(Answer::default()));
-        let whole = answer("x.io", &[("x.io", 1, "192.0.2.1"), ("x.io", 1, "192.0.2.2")]);
+        let whole = answer(
+            "x.io",
+            &[("x.io", 1, "192.0.2.1"), ("x.io", 1, "192.0.2.2")],
+        );
         assert_eq!(read(&whole[..whole.len() - 1]), Some(Answer::default()));
     }
 
     #[test]
     fn a_dot_within_a_label_separates_nothing() {
-        assert_eq!(Question::of_query(&query("a\\.x.IO")).unwrap().name, "a\\046x.io");
+        assert_eq!(
+            Question::of_query(&query("a\\.x.IO")).unwrap().name,
+            "a\\046x.io"
+        );
     }
 
     #[test]
     fn a_denial_says_why() {
-        let denial = Failure::Denied(DnsDenial::Nxdomain).reply_to(&query("x.io")).unwrap();
+        let denial = Failure::Denied(DnsDenial::Nxdomain)
+            .reply_to(&query("x.io"))
+            .unwrap();
         assert_eq!(read(&denial).unwrap().code, 3);
         let options = Message::from_slice(&denial).unwrap().opt().unwrap();
-        assert_eq!(options.opt().extended_error().unwrap().code(), ExtendedErrorCode::BLOCKED);
+        assert_eq!(
+            options.opt().extended_error().unwrap().code(),
+            ExtendedErrorCode::BLOCKED
+        );
     }
 
     proptest! {

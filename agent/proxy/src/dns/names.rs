@@ -55,7 +55,10 @@ struct PodNames {
 
 impl LearnedAddress {
     pub fn key(&self) -> NameKey {
-        NameKey { address: self.address.into(), endpoint_tag: self.tag.into() }
+        NameKey {
+            address: self.address.into(),
+            endpoint_tag: self.tag.into(),
+        }
     }
 
     fn bytes(&self) -> usize {
@@ -65,7 +68,10 @@ impl LearnedAddress {
 
 impl PodNames {
     fn push(&mut self, learned: LearnedAddress) {
-        let position = self.addresses.last_key_value().map_or(0, |(last, _)| last + 1);
+        let position = self
+            .addresses
+            .last_key_value()
+            .map_or(0, |(last, _)| last + 1);
         self.bytes += learned.bytes();
         self.positions.insert(learned.address, position);
         self.addresses.insert(position, learned);
@@ -96,7 +102,10 @@ impl Names {
     }
 
     pub(super) fn list(&self) -> Vec<LearnedAddress> {
-        self.pods.values().flat_map(|pod| pod.addresses.values().cloned()).collect()
+        self.pods
+            .values()
+            .flat_map(|pod| pod.addresses.values().cloned())
+            .collect()
     }
 
     /// Notes the addresses of a name. Returns false if the map has refused one that the pod may connect to.
@@ -111,8 +120,12 @@ impl Names {
         let selectors: Vec<_> = rules.selectors(name).collect();
         addresses.iter().map(IpAddr::to_canonical).all(|address| {
             let pod = self.pods.entry(tag).or_default();
-            let mut learned =
-                pod.take(address).unwrap_or(LearnedAddress { tag, address, names: Vec::new(), expires_at });
+            let mut learned = pod.take(address).unwrap_or(LearnedAddress {
+                tag,
+                address,
+                names: Vec::new(),
+                expires_at,
+            });
             if learned.names.first().is_none_or(|latest| latest != name) {
                 learned.names.retain(|other| other != name);
                 learned.names.truncate(MAX_NAMES - 1);
@@ -130,8 +143,11 @@ impl Names {
 
     /// Removes an entry of the pod with the most addresses from the full map.
     fn make_room(&mut self, map: &mut impl AddressMap) -> bool {
-        while let Some(was_in_map) =
-            self.pods.values_mut().max_by_key(|pod| pod.positions.len()).and_then(|pod| pod.evict(map))
+        while let Some(was_in_map) = self
+            .pods
+            .values_mut()
+            .max_by_key(|pod| pod.positions.len())
+            .and_then(|pod| pod.evict(map))
         {
             if was_in_map {
                 return true;
@@ -141,12 +157,29 @@ impl Names {
     }
 
     /// Lets a pod connect to the addresses that it knows already, if its new rules allow their names.
-    pub(super) fn apply_rules(&self, map: &mut impl AddressMap, tag: u16, rules: &RuleSet, now: u32) {
-        for learned in self.pods.get(&tag).into_iter().flat_map(|pod| pod.addresses.values()) {
-            let expires_at =
-                map.get(&learned.key()).map_or(0, |entry| entry.expires_at).max(learned.expires_at);
+    pub(super) fn apply_rules(
+        &self,
+        map: &mut impl AddressMap,
+        tag: u16,
+        rules: &RuleSet,
+        now: u32,
+    ) {
+        for learned in self
+            .pods
+            .get(&tag)
+            .into_iter()
+            .flat_map(|pod| pod.addresses.values())
+        {
+            let expires_at = map
+                .get(&learned.key())
+                .map_or(0, |entry| entry.expires_at)
+                .max(learned.expires_at);
             if now <= expires_at {
-                let selectors: Vec<_> = learned.names.iter().flat_map(|name| rules.selectors(name)).collect();
+                let selectors: Vec<_> = learned
+                    .names
+                    .iter()
+                    .flat_map(|name| rules.selectors(name))
+                    .collect();
                 // If the map is full, the next answer makes room.
                 allow(map, &learned.key(), rules, &selectors, expires_at);
             }
@@ -193,11 +226,21 @@ fn allow(
         return true;
     }
     let before = map.get(key).unwrap_or_default();
-    let mut entry = NameEntry { expires_at: expires_at.max(before.expires_at), ..before };
+    let mut entry = NameEntry {
+        expires_at: expires_at.max(before.expires_at),
+        ..before
+    };
     for selector in selectors {
-        if !entry.selectors.iter().any(|number| rules.ports_of(*number) == Some(selector.ports)) {
+        if !entry
+            .selectors
+            .iter()
+            .any(|number| rules.ports_of(*number) == Some(selector.ports))
+        {
             // Selectors of earlier rules stay while there is room, because the maps may still have those rules.
-            let place = entry.selectors.iter().rposition(|number| rules.ports_of(*number).is_none());
+            let place = entry
+                .selectors
+                .iter()
+                .rposition(|number| rules.ports_of(*number).is_none());
             entry.selectors[..=place.unwrap_or(NameEntry::SELECTORS - 1)].rotate_right(1);
             entry.selectors[0] = selector.number;
         }
@@ -220,7 +263,9 @@ mod tests {
         }
 
         fn set(&mut self, key: &NameKey, entry: &NameEntry) -> bool {
-            (self.0.len() < self.1 || self.0.contains_key(key)).then(|| self.0.insert(*key, *entry)).is_some()
+            (self.0.len() < self.1 || self.0.contains_key(key))
+                .then(|| self.0.insert(*key, *entry))
+                .is_some()
         }
 
         fn remove(&mut self, key: &NameKey) -> bool {
@@ -230,9 +275,17 @@ mod tests {
 
     impl Map {
         fn selectors(&self, tag: u32, number: u32) -> Vec<u32> {
-            let entry =
-                self.get(&NameKey { address: address(number).into(), endpoint_tag: tag }).unwrap_or_default();
-            entry.selectors.into_iter().take_while(|selector| *selector != 0).collect()
+            let entry = self
+                .get(&NameKey {
+                    address: address(number).into(),
+                    endpoint_tag: tag,
+                })
+                .unwrap_or_default();
+            entry
+                .selectors
+                .into_iter()
+                .take_while(|selector| *selector != 0)
+                .collect()
         }
     }
 
@@ -243,7 +296,10 @@ mod tests {
     /// Each selector is a pattern, its number, and its ports.
     fn rules(selectors: &[(&str, u32, u32)]) -> RuleSet {
         let selector = |&(text, number, ports): &(&str, _, _)| {
-            (text.to_owned().try_into().unwrap(), NameSelector { number, ports })
+            (
+                text.to_owned().try_into().unwrap(),
+                NameSelector { number, ports },
+            )
         };
         RuleSet::new(selectors.iter().map(selector).collect())
     }
@@ -256,7 +312,11 @@ mod tests {
             assert!(names.learn(&mut map, (7, &first), name, &[address(number)], 100));
         }
         assert_eq!(
-            [map.selectors(7, 1), map.selectors(7, 2), map.selectors(8, 1)],
+            [
+                map.selectors(7, 1),
+                map.selectors(7, 2),
+                map.selectors(8, 1)
+            ],
             [vec![3, 1], vec![], vec![]]
         );
         let second = rules(&[("*", 4, 443)]);
@@ -264,7 +324,10 @@ mod tests {
         names.apply_rules(&mut map, 7, &second, 101);
         assert_eq!(map.selectors(7, 2), [0; 0], "it has expired");
         names.apply_rules(&mut map, 7, &second, 100);
-        assert_eq!([map.selectors(7, 1), map.selectors(7, 2)], [vec![4, 3, 1], vec![4]]);
+        assert_eq!(
+            [map.selectors(7, 1), map.selectors(7, 2)],
+            [vec![4, 3, 1], vec![4]]
+        );
 
         // Packets have extended one.
         map.0.values_mut().next().unwrap().expires_at = 200;
@@ -273,14 +336,20 @@ mod tests {
             names.clean_up(&mut map, entries, &tags.iter().copied().collect(), 150);
             (map.0.len(), names.list().len())
         };
-        assert_eq!([clean_up(&[7]), clean_up(&[]), clean_up(&[])], [(1, 1), (1, 1), (0, 0)]);
+        assert_eq!(
+            [clean_up(&[7]), clean_up(&[]), clean_up(&[])],
+            [(1, 1), (1, 1), (0, 0)]
+        );
     }
 
     #[test]
     fn a_name_with_endless_addresses_costs_only_its_own_pod() {
         for size in [100, usize::MAX] {
-            let (mut names, mut map, rules) =
-                (Names::default(), Map(BTreeMap::new(), size), rules(&[("*", 1, 0)]));
+            let (mut names, mut map, rules) = (
+                Names::default(),
+                Map(BTreeMap::new(), size),
+                rules(&[("*", 1, 0)]),
+            );
             assert!(names.learn(&mut map, (1, &rules), "x.io", &[address(1)], 100));
             for number in 1..10_000 {
                 assert!(names.learn(&mut map, (2, &rules), "s3.io", &[address(number)], 100));

@@ -17,8 +17,14 @@ pub(super) struct RuleSet {
 
 impl RuleSet {
     pub(super) fn new(selectors: BTreeMap<DnsPattern, NameSelector>) -> Self {
-        let ports = selectors.values().map(|selector| (selector.number, selector.ports)).collect();
-        Self { ports, selectors: Patterns::new(selectors) }
+        let ports = selectors
+            .values()
+            .map(|selector| (selector.number, selector.ports))
+            .collect();
+        Self {
+            ports,
+            selectors: Patterns::new(selectors),
+        }
     }
 
     pub(super) fn selectors<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a NameSelector> {

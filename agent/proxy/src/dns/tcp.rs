@@ -51,16 +51,22 @@ async fn converse<S: AsyncRead + AsyncWrite + Unpin>(
             () = last_call => return Ok(()),
         };
         // Its rules are gone. The client connects again.
-        if proxy.rules().for_open(&packet, &[]).is_some_and(|access| access.lists.is_empty()) {
+        if proxy
+            .rules()
+            .for_open(&packet, &[])
+            .is_some_and(|access| access.lists.is_empty())
+        {
             return Ok(());
         }
         let answer = match proxy.check_query(&packet, &query) {
             Action::Ignore => return Err(io::ErrorKind::InvalidData.into()),
             Action::Reply(reply) => reply,
             Action::Forward(question) => {
-                let asked =
-                    timeout(SERVER_TIMEOUT, ask(proxy, (&mut server, connect), &packet, &question, &query))
-                        .await;
+                let asked = timeout(
+                    SERVER_TIMEOUT,
+                    ask(proxy, (&mut server, connect), &packet, &question, &query),
+                )
+                .await;
                 asked
                     .ok()
                     .and_then(Result::ok)
@@ -112,6 +118,8 @@ async fn read(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
 
 async fn write(stream: &mut (impl AsyncWrite + Unpin), message: &[u8]) -> io::Result<()> {
     let len = u16::try_from(message.len()).map_err(io::Error::other)?;
-    stream.write_all(&[&len.to_be_bytes(), message].concat()).await?;
+    stream
+        .write_all(&[&len.to_be_bytes(), message].concat())
+        .await?;
     stream.flush().await
 }

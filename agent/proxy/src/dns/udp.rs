@@ -56,8 +56,16 @@ struct Shared {
 }
 
 /// Forwards queries until `stop`, and then waits for their answers.
-pub(crate) async fn serve(proxy: Rc<DnsProxy>, listener: DatagramListener, stop: CancellationToken) {
-    let shared = Rc::new(Shared { proxy, listener, buffer: RefCell::new(vec![0; MAX_DATAGRAM]) });
+pub(crate) async fn serve(
+    proxy: Rc<DnsProxy>,
+    listener: DatagramListener,
+    stop: CancellationToken,
+) {
+    let shared = Rc::new(Shared {
+        proxy,
+        listener,
+        buffer: RefCell::new(vec![0; MAX_DATAGRAM]),
+    });
     let (mut upstreams, mut tasks) = (HashMap::<IpAddr, Rc<Upstream>>::new(), JoinSet::new());
     // SipHash with a secret key, over a counter.
     let (secret, mut counter) = (RandomState::new(), 0_u64);
@@ -73,14 +81,19 @@ pub(crate) async fn serve(proxy: Rc<DnsProxy>, listener: DatagramListener, stop:
             }
             received = shared.listener.receive(&mut buffer) => received,
         };
-        let Ok((len, packet)) = received else { continue };
+        let Ok((len, packet)) = received else {
+            continue;
+        };
         let query = &mut buffer[..len];
         let sent = match shared.proxy.check_query(&packet, query) {
             Action::Ignore => continue,
             Action::Reply(reply) => shared.listener.reply(&packet, &reply),
             Action::Forward(question) => {
                 let (pod, now) = (packet.client.ip(), Instant::now());
-                let known = upstreams.get(&pod).filter(|upstream| now < upstream.retires_at).cloned();
+                let known = upstreams
+                    .get(&pod)
+                    .filter(|upstream| now < upstream.retires_at)
+                    .cloned();
                 let upstream = known.map_or_else(
                     || {
                         let upstream = Rc::new(Upstream::open(pod, now)?);
@@ -95,7 +108,12 @@ pub(crate) async fn serve(proxy: Rc<DnsProxy>, listener: DatagramListener, stop:
                     let [first, second, ..] = secret.hash_one(counter).to_le_bytes();
                     [first, second]
                 };
-                let pending = Pending { packet, question, id: [0; 2], sent_at: now };
+                let pending = Pending {
+                    packet,
+                    question,
+                    id: [0; 2],
+                    sent_at: now,
+                };
                 upstream.and_then(|upstream| upstream.send(&shared.proxy, pending, query, random))
             }
         };
@@ -109,7 +127,11 @@ pub(crate) async fn serve(proxy: Rc<DnsProxy>, listener: DatagramListener, stop:
 impl Upstream {
     fn open(pod: IpAddr, now: Instant) -> io::Result<Self> {
         let socket = UdpSocket::from_std(bind((pod, 0).into(), Type::DGRAM)?.into())?;
-        Ok(Self { socket, retires_at: now + SOCKET_LIFETIME, pending: RefCell::default() })
+        Ok(Self {
+            socket,
+            retires_at: now + SOCKET_LIFETIME,
+            pending: RefCell::default(),
+        })
     }
 
     fn send(
@@ -149,15 +171,26 @@ impl Upstream {
             }
         };
         let _ = timeout_at(self.retires_at + SERVER_TIMEOUT, answers).await;
-        shared.proxy.count_open(-self.pending.take().len().cast_signed());
+        shared
+            .proxy
+            .count_open(-self.pending.take().len().cast_signed());
     }
 
-    fn pass_answer(&self, Shared { proxy, listener, buffer }: &Shared) -> Option<()> {
+    fn pass_answer(
+        &self,
+        Shared {
+            proxy,
+            listener,
+            buffer,
+        }: &Shared,
+    ) -> Option<()> {
         let (mut buffer, mut pending) = (buffer.borrow_mut(), self.pending.borrow_mut());
         let (len, server) = self.socket.try_recv_from(&mut buffer).ok()?;
         let answer = &mut buffer[..len];
         let key = *id(answer)?;
-        let query = pending.get(&key).filter(|query| query.packet.server == server)?;
+        let query = pending
+            .get(&key)
+            .filter(|query| query.packet.server == server)?;
         *id(answer)? = query.id;
         let sent = match proxy.check_answer(&query.packet, &query.question, answer) {
             Action::Forward(()) => listener.reply(&query.packet, answer),
@@ -166,6 +199,7 @@ impl Upstream {
         };
         pending.remove(&key);
         proxy.count_open(-1);
-        sent.inspect_err(|error| debug!(%error, "answer dropped")).ok()
+        sent.inspect_err(|error| debug!(%error, "answer dropped"))
+            .ok()
     }
 }

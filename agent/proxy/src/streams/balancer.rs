@@ -100,17 +100,35 @@ pub(super) enum Target {
 impl ResultCounts {
     pub fn parts(&self) -> (BackendKey, BackendResults) {
         let (client, service) = (self.client.into(), self.service);
-        let key = self.backend.map_or(BackendKey::without_backend(client, service), |backend| {
-            BackendKey::new(client, service, backend.ip().into(), backend.port().to_be_bytes())
-        });
-        (key, BackendResults { connects: ConnectStats(self.counts), server_errors: self.server_errors })
+        let key = self
+            .backend
+            .map_or(BackendKey::without_backend(client, service), |backend| {
+                BackendKey::new(
+                    client,
+                    service,
+                    backend.ip().into(),
+                    backend.port().to_be_bytes(),
+                )
+            });
+        (
+            key,
+            BackendResults {
+                connects: ConnectStats(self.counts),
+                server_errors: self.server_errors,
+            },
+        )
     }
 }
 
 impl Allowance {
     pub fn new(key: &BackendKey, requests: u32) -> Self {
         let backend = SocketAddr::new(key.address.into(), u16::from_be_bytes(key.port));
-        Self { client: key.client.into(), service: key.service, backend, requests }
+        Self {
+            client: key.client.into(),
+            service: key.service,
+            backend,
+            requests,
+        }
     }
 }
 
@@ -134,16 +152,23 @@ impl Directory {
         tag: u64,
         port: &BackendPort,
     ) -> Option<(IpAddr, Arc<Caller>)> {
-        let target =
-            |address: &IpAddr| Target::Route(RouteTarget { port: port.clone(), is_ipv4: address.is_ipv4() });
+        let target = |address: &IpAddr| {
+            Target::Route(RouteTarget {
+                port: port.clone(),
+                is_ipv4: address.is_ipv4(),
+            })
+        };
         let has_backends = |address: &&IpAddr| {
             lock(&self.frontends)
                 .all
                 .get(&target(address))
                 .is_some_and(|found| !found.source.backends.is_empty())
         };
-        let address =
-            addresses.iter().filter(|_| addresses.len() > 1).find(has_backends).or(addresses.first())?;
+        let address = addresses
+            .iter()
+            .filter(|_| addresses.len() > 1)
+            .find(has_backends)
+            .or(addresses.first())?;
         Some((*address, self.caller((*address, tag), target(address))))
     }
 }
@@ -151,7 +176,12 @@ impl Directory {
 impl Balancer {
     pub(crate) fn new(folder: Folder) -> Self {
         let (files, directory) = Default::default();
-        Self { folder, files, directory, next_cleanup: Instant::now() }
+        Self {
+            folder,
+            files,
+            directory,
+            next_cleanup: Instant::now(),
+        }
     }
 
     /// Returns the directory, with the latest files.
@@ -161,13 +191,20 @@ impl Balancer {
         let routing = self.files[1].changed::<Routing>(|| self.folder.routing());
         let advice = "use the same version for agent and proxy";
         let services = services.and_then(|read| {
-            read.inspect_err(|error| warn!(%error, "services stay as they are: {advice}")).ok()
+            read.inspect_err(|error| warn!(%error, "services stay as they are: {advice}"))
+                .ok()
         });
         // The error may quote a key.
-        let routing =
-            routing.and_then(|read| read.inspect_err(|_| warn!("routes stay as they are: {advice}")).ok());
+        let routing = routing.and_then(|read| {
+            read.inspect_err(|_| warn!("routes stay as they are: {advice}"))
+                .ok()
+        });
         if services.is_some() || routing.is_some() {
-            let routes = Arc::new(self.directory.routes().followed_by(routing, services.as_ref()));
+            let routes = Arc::new(
+                self.directory
+                    .routes()
+                    .followed_by(routing, services.as_ref()),
+            );
             // The old ones are dropped without the lock.
             let _old = std::mem::replace(&mut *lock(&self.directory.routes), routes);
         }
@@ -194,7 +231,13 @@ impl Balancer {
         for (((client, _), _), caller) in &lock(&self.directory.frontends).callers {
             let (client, service) = (*client, caller.frontend().source.service);
             all.extend(caller.take_results().into_iter().map(
-                |(backend, BackendResults { connects, server_errors })| ResultCounts {
+                |(
+                    backend,
+                    BackendResults {
+                        connects,
+                        server_errors,
+                    },
+                )| ResultCounts {
                     client,
                     service,
                     backend,
@@ -209,24 +252,47 @@ impl Balancer {
     /// Replaces all allowances.
     pub(crate) fn set_allowances(&self, allowances: Vec<Allowance>) {
         let mut all = HashMap::<_, HashMap<_, _>>::new();
-        for Allowance { client, service, backend, requests } in allowances {
-            all.entry((client, service)).or_default().insert(backend, requests);
+        for Allowance {
+            client,
+            service,
+            backend,
+            requests,
+        } in allowances
+        {
+            all.entry((client, service))
+                .or_default()
+                .insert(backend, requests);
         }
         for (((client, _), _), caller) in &lock(&self.directory.frontends).callers {
             caller.set_allowances(
-                all.get(&(*client, caller.frontend().source.service)).cloned().unwrap_or_default(),
+                all.get(&(*client, caller.frontend().source.service))
+                    .cloned()
+                    .unwrap_or_default(),
             );
         }
     }
 
     fn set_services(
         &self,
-        BalancedServices { frontends, backends, unreachable, lost, .. }: BalancedServices,
+        BalancedServices {
+            frontends,
+            backends,
+            unreachable,
+            lost,
+            ..
+        }: BalancedServices,
     ) {
-        let frontends = frontends.into_iter().map(|(address, source)| (Target::Frontend(address), source));
-        let sources =
-            frontends.chain(backends.into_iter().map(|(target, source)| (Target::Route(target), source)));
-        let new = sources.map(|(target, source)| (target, Arc::new(Frontend::new(source)))).collect();
+        let frontends = frontends
+            .into_iter()
+            .map(|(address, source)| (Target::Frontend(address), source));
+        let sources = frontends.chain(
+            backends
+                .into_iter()
+                .map(|(target, source)| (Target::Route(target), source)),
+        );
+        let new = sources
+            .map(|(target, source)| (target, Arc::new(Frontend::new(source))))
+            .collect();
         let Frontends { all, callers } = &mut *lock(&self.directory.frontends);
         *all = new;
         for ((_, target), caller) in callers {

@@ -155,9 +155,11 @@ impl Outcome {
     /// Whether the server has failed. Errors of the client do not count, as in OpenTelemetry.
     pub const fn is_failure(&self) -> bool {
         match self {
-            Self::Http { status, grpc_status, .. } => {
-                *status >= 500 || matches!(grpc_status, Some(2 | 4 | 12..=15))
-            }
+            Self::Http {
+                status,
+                grpc_status,
+                ..
+            } => *status >= 500 || matches!(grpc_status, Some(2 | 4 | 12..=15)),
             Self::Kafka { error_code, .. } => *error_code != 0,
         }
     }
@@ -171,7 +173,12 @@ impl Connection {
         allowing: Option<(&RuleList, &dyn Display)>,
         details: impl FnOnce() -> Details,
     ) -> Pending {
-        self.begin_with(access.verdict(allowing.is_some()), access, allowing, details)
+        self.begin_with(
+            access.verdict(allowing.is_some()),
+            access,
+            allowing,
+            details,
+        )
     }
 
     pub(super) fn begin_with(
@@ -195,14 +202,26 @@ impl Connection {
     ) -> Pending {
         let since = Instant::now();
         if !lock(&self.recorder).take_room(packet.pod(), verdict, since) {
-            return Pending { verdict, packet, since, event: None };
+            return Pending {
+                verdict,
+                packet,
+                since,
+                event: None,
+            };
         }
         let policies = match allowing {
             Some((list, _)) => Vec::from_iter(list.record.clone()),
             None if verdict == Verdict::Allowed => Vec::new(),
-            None => access.lists.iter().filter_map(|list| list.source.record.clone()).collect(),
+            None => access
+                .lists
+                .iter()
+                .filter_map(|list| list.source.record.clone())
+                .collect(),
         };
-        let (time, rule) = (SystemTime::now(), allowing.map(|(_, rule)| rule.to_string()));
+        let (time, rule) = (
+            SystemTime::now(),
+            allowing.map(|(_, rule)| rule.to_string()),
+        );
         let event = RequestEvent {
             time,
             connection: packet,
@@ -213,11 +232,25 @@ impl Connection {
             response: None,
         };
         lock(&self.recorder).push(event.clone());
-        Pending { verdict, packet, since, event: Some(Box::new(event)) }
+        Pending {
+            verdict,
+            packet,
+            since,
+            event: Some(Box::new(event)),
+        }
     }
 
     /// Notes the end of a request.
-    pub(super) fn end(&self, Pending { verdict, packet, since, event }: Pending, outcome: Outcome) {
+    pub(super) fn end(
+        &self,
+        Pending {
+            verdict,
+            packet,
+            since,
+            event,
+        }: Pending,
+        outcome: Outcome,
+    ) {
         let (duration, mut recorder) = (since.elapsed(), lock(&self.recorder));
         if let Some(event) = event {
             recorder.push(RequestEvent {
@@ -233,18 +266,26 @@ impl Connection {
 impl Recorder {
     pub(super) fn take(&mut self) -> StreamEvents {
         let now = Instant::now();
-        let counted =
-            self.taken.map(|(_, counted)| counted).filter(|counted| now < *counted + COUNT_INTERVAL);
+        let counted = self
+            .taken
+            .map(|(_, counted)| counted)
+            .filter(|counted| now < *counted + COUNT_INTERVAL);
         (self.taken, self.requests) = (Some((now, counted.unwrap_or(now))), 0);
         self.pods.values_mut().for_each(|pod| pod.requests = 0);
-        let pods = if counted.is_none() { std::mem::take(&mut self.pods) } else { HashMap::new() };
+        let pods = if counted.is_none() {
+            std::mem::take(&mut self.pods)
+        } else {
+            HashMap::new()
+        };
         let counts = pods.into_values().flat_map(|pod| pod.counts);
-        let counts = counts.map(|((connection, is_denied, outcome), durations)| RequestCount {
-            connection,
-            is_denied,
-            outcome,
-            durations,
-        });
+        let counts = counts.map(
+            |((connection, is_denied, outcome), durations)| RequestCount {
+                connection,
+                is_denied,
+                outcome,
+                durations,
+            },
+        );
         StreamEvents {
             events: std::mem::take(&mut self.events),
             lost: std::mem::take(&mut self.lost),
@@ -259,8 +300,14 @@ impl Recorder {
         is_allowed: bool,
         details: impl FnOnce() -> Details,
     ) {
-        let (time, verdict) =
-            (SystemTime::now(), if is_allowed { Verdict::Allowed } else { Verdict::Denied });
+        let (time, verdict) = (
+            SystemTime::now(),
+            if is_allowed {
+                Verdict::Allowed
+            } else {
+                Verdict::Denied
+            },
+        );
         if self.take_room(connection.pod(), verdict, Instant::now()) {
             self.push(RequestEvent {
                 time,
@@ -279,9 +326,12 @@ impl Recorder {
         if self.taken.is_some_and(|(taken, _)| now > taken + LEASE) {
             return false;
         }
-        let (pod, factor) =
-            (self.pods.entry(pod).or_default(), if verdict == Verdict::Allowed { 1 } else { 2 });
-        let has_room = pod.requests < factor * MAX_EVENTS_OF_POD && self.requests < factor * MAX_EVENTS;
+        let (pod, factor) = (
+            self.pods.entry(pod).or_default(),
+            if verdict == Verdict::Allowed { 1 } else { 2 },
+        );
+        let has_room =
+            pod.requests < factor * MAX_EVENTS_OF_POD && self.requests < factor * MAX_EVENTS;
         pod.requests += usize::from(has_room);
         self.requests += usize::from(has_room);
         self.lost += 2 * u64::from(!has_room);
@@ -296,12 +346,27 @@ impl Recorder {
         }
     }
 
-    fn count(&mut self, mut connection: Intercepted, is_denied: bool, outcome: Outcome, duration: Duration) {
+    fn count(
+        &mut self,
+        mut connection: Intercepted,
+        is_denied: bool,
+        outcome: Outcome,
+        duration: Duration,
+    ) {
         let counts = &mut self.pods.entry(connection.pod()).or_default().counts;
         connection.client.set_port(0);
         let mut key = (connection, is_denied, outcome);
         if counts.len() >= MAX_COUNTS && !counts.contains_key(&key) {
-            let (Intercepted { client, server, is_ingress, .. }, _, outcome) = &mut key;
+            let (
+                Intercepted {
+                    client,
+                    server,
+                    is_ingress,
+                    ..
+                },
+                _,
+                outcome,
+            ) = &mut key;
             let other: &mut SocketAddr = if *is_ingress { client } else { server };
             other.set_ip(Ipv4Addr::UNSPECIFIED.into());
             if let Outcome::Kafka { topic, .. } = outcome {
@@ -337,10 +402,24 @@ mod tests {
         for number in 0..5000_u16 {
             recorder.take_room(busy.ip(), Verdict::Allowed, now);
             let client = (Ipv4Addr::from_bits(number.into()), number).into();
-            let connection = Intercepted { client, server: busy, is_tcp: true, is_ingress: true, peer: 2 };
-            let outcome =
-                Outcome::Kafka { api: KafkaApi::PRODUCE, topic: Some(number.to_string()), error_code: 0 };
-            recorder.count(connection, false, outcome, Duration::from_micros(number.into()));
+            let connection = Intercepted {
+                client,
+                server: busy,
+                is_tcp: true,
+                is_ingress: true,
+                peer: 2,
+            };
+            let outcome = Outcome::Kafka {
+                api: KafkaApi::PRODUCE,
+                topic: Some(number.to_string()),
+                error_code: 0,
+            };
+            recorder.count(
+                connection,
+                false,
+                outcome,
+                Duration::from_micros(number.into()),
+            );
         }
         assert!(!recorder.take_room(busy.ip(), Verdict::Allowed, now));
         assert!(
@@ -350,7 +429,11 @@ mod tests {
         let counts = recorder.take().counts;
         assert_eq!(counts.len(), MAX_COUNTS + 1);
         assert_eq!(
-            counts.iter().flat_map(|count| &count.durations).map(|(_, count)| count).sum::<u64>(),
+            counts
+                .iter()
+                .flat_map(|count| &count.durations)
+                .map(|(_, count)| count)
+                .sum::<u64>(),
             5000
         );
     }

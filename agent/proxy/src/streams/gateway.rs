@@ -48,11 +48,21 @@ pub(super) struct Way {
 
 impl GatewayPort {
     pub(super) const fn new(gateway: Arc<LocalGateway>, port: u16) -> Self {
-        Self { gateway, port, secured_by: None }
+        Self {
+            gateway,
+            port,
+            secured_by: None,
+        }
     }
 
-    pub(super) fn listener<'a>(&self, routes: &'a Routes, host: &str) -> Option<&'a RoutedListener> {
-        routes.tables().listener(&self.gateway.name, (self.port, false), host)
+    pub(super) fn listener<'a>(
+        &self,
+        routes: &'a Routes,
+        host: &str,
+    ) -> Option<&'a RoutedListener> {
+        routes
+            .tables()
+            .listener(&self.gateway.name, (self.port, false), host)
     }
 }
 
@@ -65,19 +75,31 @@ impl LocalGateway {
         may_encrypt: bool,
     ) -> Option<Way> {
         let tls = match backend.tls.as_ref().filter(|_| may_encrypt) {
-            Some(policy) => Some(directory.routes().backend_tls(&self.name, policy, backend.is_http2)?),
+            Some(policy) => Some(directory.routes().backend_tls(
+                &self.name,
+                policy,
+                backend.is_http2,
+            )?),
             None => None,
         };
         let tag = tls.as_ref().map_or(0, |tls| tls.id);
         let (source, caller) =
             directory.route_caller(&self.endpoint.addresses, tag, backend.port.as_ref()?)?;
-        Some(Way { source, caller, dial: Dial::AsGateway(tls) })
+        Some(Way {
+            source,
+            caller,
+            dial: Dial::AsGateway(tls),
+        })
     }
 }
 
 /// Selects a backend by the weights.
 pub(super) fn draw(rule: &RouteRule) -> Option<&RouteBackend> {
-    let sum: u64 = rule.backends.iter().map(|backend| u64::from(backend.weight)).sum();
+    let sum: u64 = rule
+        .backends
+        .iter()
+        .map(|backend| u64::from(backend.weight))
+        .sum();
     let (position, mut end) = (fastrand::u64(..).checked_rem(sum)?, 0);
     rule.backends.iter().find(|backend| {
         end += u64::from(backend.weight);
@@ -86,9 +108,16 @@ pub(super) fn draw(rule: &RouteRule) -> Option<&RouteBackend> {
 }
 
 pub(super) async fn serve(mut connection: Connection, mut client: TcpStream) -> io::Result<()> {
-    let Some((directory, Parent::Gateway(at))) = &mut connection.routes else { return Ok(()) };
+    let Some((directory, Parent::Gateway(at))) = &mut connection.routes else {
+        return Ok(());
+    };
     // A backend with its own address: one request would go round until all connections are taken.
-    if at.gateway.endpoint.addresses.contains(&connection.packet.client.ip()) {
+    if at
+        .gateway
+        .endpoint
+        .addresses
+        .contains(&connection.packet.client.ip())
+    {
         reset(&client);
         return Ok(());
     }
@@ -100,37 +129,57 @@ pub(super) async fn serve(mut connection: Connection, mut client: TcpStream) -> 
         .map(|any| any.listener.protocol);
     let (mut first, mut host) = (BytesMut::new(), String::new());
     if any.is_some_and(ListenerProtocol::has_tls) {
-        host =
-            timeout(HELLO_TIMEOUT, Box::pin(read_name(&mut client, &mut first))).await??.unwrap_or_default();
+        host = timeout(HELLO_TIMEOUT, Box::pin(read_name(&mut client, &mut first)))
+            .await??
+            .unwrap_or_default();
     }
     // A long connection must not keep a version of all routes.
     let (protocol, tls, backend) = {
         let routes = directory.routes();
-        let found = if any == Some(ListenerProtocol::Http) { None } else { at.listener(&routes, &host) };
+        let found = if any == Some(ListenerProtocol::Http) {
+            None
+        } else {
+            at.listener(&routes, &host)
+        };
         let tls = found.filter(|found| {
-            matches!(found.listener.protocol, ListenerProtocol::Https | ListenerProtocol::Tls)
+            matches!(
+                found.listener.protocol,
+                ListenerProtocol::Https | ListenerProtocol::Tls
+            )
         });
         at.secured_by = tls.map(|found| found.listener.name.clone());
         (
-            found.map(|found| found.listener.protocol).or(any.filter(|any| !any.has_tls())),
+            found
+                .map(|found| found.listener.protocol)
+                .or(any.filter(|any| !any.has_tls())),
             tls.and_then(|found| routes.server_tls(&at.gateway.name, &found.listener)),
-            found.and_then(|found| draw(found.routes.for_connection(&host)?.rule())).cloned(),
+            found
+                .and_then(|found| draw(found.routes.for_connection(&host)?.rule()))
+                .cloned(),
         )
     };
     let mut client = match (protocol, tls) {
         (Some(ListenerProtocol::Https | ListenerProtocol::Tls), Some(tls)) => {
-            timeout(HELLO_TIMEOUT, Box::pin(accept(tls, client, &std::mem::take(&mut first)))).await??
+            timeout(
+                HELLO_TIMEOUT,
+                Box::pin(accept(tls, client, &std::mem::take(&mut first))),
+            )
+            .await??
         }
-        (Some(ListenerProtocol::Http | ListenerProtocol::TlsPassthrough | ListenerProtocol::Tcp), _) => {
-            plain(client)
-        }
+        (
+            Some(ListenerProtocol::Http | ListenerProtocol::TlsPassthrough | ListenerProtocol::Tcp),
+            _,
+        ) => plain(client),
         // Without an alert of TLS, as the conformance suite demands.
         _ => {
             reset(&client);
             return Ok(());
         }
     };
-    if matches!(protocol, Some(ListenerProtocol::Http | ListenerProtocol::Https)) {
+    if matches!(
+        protocol,
+        Some(ListenerProtocol::Http | ListenerProtocol::Https)
+    ) {
         let read = async {
             while first.len() < FIRST_BYTES && client.read_buf(&mut first).await? > 0 {}
             io::Result::Ok(())
@@ -139,10 +188,18 @@ pub(super) async fn serve(mut connection: Connection, mut client: TcpStream) -> 
         return http::serve(connection, client, first.freeze()).await;
     }
     let way = backend.and_then(|backend| {
-        at.gateway.way(directory, &backend, protocol != Some(ListenerProtocol::TlsPassthrough))
+        at.gateway.way(
+            directory,
+            &backend,
+            protocol != Some(ListenerProtocol::TlsPassthrough),
+        )
     });
     let connected = async {
-        let Way { source, caller, dial } = way?;
+        let Way {
+            source,
+            caller,
+            dial,
+        } = way?;
         caller.wait_for_service().await.ok()?;
         Box::pin(caller.connect(source, &dial)).await
     };
@@ -150,11 +207,17 @@ pub(super) async fn serve(mut connection: Connection, mut client: TcpStream) -> 
         reset(socket(&client));
         return Ok(());
     };
-    connection.tunnel([(client, first.freeze()), (server, Bytes::new())], |_| true).await
+    connection
+        .tunnel([(client, first.freeze()), (server, Bytes::new())], |_| true)
+        .await
 }
 
 /// Completes the TLS handshake. `hello` has the bytes that were already read from the client.
-async fn accept(tls: Arc<ServerConfig>, client: TcpStream, mut hello: &[u8]) -> io::Result<Transport> {
+async fn accept(
+    tls: Arc<ServerConfig>,
+    client: TcpStream,
+    mut hello: &[u8],
+) -> io::Result<Transport> {
     // After an error, the handshake sends the alert.
     let give = |session: &mut ServerConnection| {
         while !hello.is_empty()
@@ -162,5 +225,8 @@ async fn accept(tls: Arc<ServerConfig>, client: TcpStream, mut hello: &[u8]) -> 
             && session.process_new_packets().is_ok()
         {}
     };
-    TlsAcceptor::from(tls).accept_with(client, give).await.map(encrypted)
+    TlsAcceptor::from(tls)
+        .accept_with(client, give)
+        .await
+        .map(encrypted)
 }

@@ -25,7 +25,11 @@ pub(super) enum Link {
 impl Guard {
     pub(super) fn new(rules: watch::Receiver<Arc<Rules>>, packet: Intercepted) -> Self {
         let is_unchecked = packet.is_ingress && !rules.borrow().has_client_rules(&packet);
-        Self { rules, unchecked_client: is_unchecked.then_some(packet), link: Mutex::default() }
+        Self {
+            rules,
+            unchecked_client: is_unchecked.then_some(packet),
+            link: Mutex::default(),
+        }
     }
 
     /// Returns whether the link may be used. The rules may have changed while it was opened.
@@ -52,12 +56,15 @@ impl Guard {
 
     fn allows(&self, rules: &Rules) -> bool {
         let is_secure = match &mut *lock(&self.link) {
-            Some(Link::Plain(packet)) => {
-                !rules.for_open(packet, &[]).is_some_and(|access| access.is_authenticated)
-            }
+            Some(Link::Plain(packet)) => !rules
+                .for_open(packet, &[])
+                .is_some_and(|access| access.is_authenticated),
             Some(Link::Authenticated(peer)) => peer.is_trusted(rules),
             None => true,
         };
-        is_secure && !self.unchecked_client.is_some_and(|packet| rules.has_client_rules(&packet))
+        is_secure
+            && !self
+                .unchecked_client
+                .is_some_and(|packet| rules.has_client_rules(&packet))
     }
 }

@@ -62,8 +62,9 @@ const CLIENT_LEFT: u16 = 499;
 /// How long a connection of HTTP/1 stays open once its service is no longer balanced. A response ends it sooner.
 const LAST_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// How the requests begin that a service gets one by one, with the preface of HTTP/2.
-const BEGINNINGS: [&[u8]; 9] =
-    [b"GET ", b"POST", b"PUT ", b"DELE", b"HEAD", b"PATC", b"OPTI", b"TRAC", b"PRI "];
+const BEGINNINGS: [&[u8]; 9] = [
+    b"GET ", b"POST", b"PUT ", b"DELE", b"HEAD", b"PATC", b"OPTI", b"TRAC", b"PRI ",
+];
 
 type Error = Box<dyn std::error::Error + Send + Sync>;
 
@@ -101,23 +102,37 @@ struct Reply {
 
 /// Whether the first bytes of a connection, as many as there are, fit a request with a common method.
 pub(super) fn may_begin_request(first: &[u8]) -> bool {
-    BEGINNINGS.iter().any(|known| known.iter().zip(first).all(|(one, other)| one == other))
+    BEGINNINGS
+        .iter()
+        .any(|known| known.iter().zip(first).all(|(one, other)| one == other))
 }
 
 /// `first` are the bytes that were read from the client.
-pub(super) async fn serve(connection: Connection, client: Transport, first: Bytes) -> io::Result<()> {
+pub(super) async fn serve(
+    connection: Connection,
+    client: Transport,
+    first: Bytes,
+) -> io::Result<()> {
     let is_http2 = first.starts_with(b"PRI ");
     let (client, has_two_lengths) = ClientStream::new(client, first, !is_http2);
-    let permit = is_http2.then(|| connection.share.try_take(Resource::LargeWindows)).flatten();
-    let windows = if permit.is_some() { LARGE_WINDOWS } else { SMALL_WINDOWS };
+    let permit = is_http2
+        .then(|| connection.share.try_take(Resource::LargeWindows))
+        .flatten();
+    let windows = if permit.is_some() {
+        LARGE_WINDOWS
+    } else {
+        SMALL_WINDOWS
+    };
     let session = Arc::new(Session {
         connection,
         upstream: Upstream::new(windows),
         has_two_lengths,
         has_requests: false.into(),
     });
-    let (client, service) =
-        (TokioIo::new(client), service_fn(|request| Arc::clone(&session).respond(request)));
+    let (client, service) = (
+        TokioIo::new(client),
+        service_fn(|request| Arc::clone(&session).respond(request)),
+    );
     if is_http2 {
         let mut builder = http2::Builder::new(TokioExecutor::new());
         builder
@@ -125,7 +140,9 @@ pub(super) async fn serve(connection: Connection, client: Transport, first: Byte
             .max_header_list_size(MAX_HEAD_BYTES)
             .max_send_buf_size(SEND_BUFFER_BYTES)
             .auto_date_header(false);
-        builder.initial_stream_window_size(windows[0]).initial_connection_window_size(windows[1]);
+        builder
+            .initial_stream_window_size(windows[0])
+            .initial_connection_window_size(windows[1]);
         Box::pin(session.run(
             builder.serve_connection(client, service),
             true,
@@ -142,7 +159,12 @@ pub(super) async fn serve(connection: Connection, client: Transport, first: Byte
             .auto_date_header(false)
             .max_buf_size(MAX_HEAD_BYTES as usize);
         let served = builder.serve_connection(client, service).with_upgrades();
-        Box::pin(session.run(served, false, http1::UpgradeableConnection::graceful_shutdown)).await
+        Box::pin(session.run(
+            served,
+            false,
+            http1::UpgradeableConnection::graceful_shutdown,
+        ))
+        .await
     }
 }
 
@@ -158,8 +180,10 @@ impl Session {
     ) -> io::Result<()> {
         let mut served = pin!(served);
         let idle = async {
-            let mut ticks =
-                interval_at(tokio::time::Instant::now() + FIRST_REQUEST_TIMEOUT, FIRST_REQUEST_TIMEOUT);
+            let mut ticks = interval_at(
+                tokio::time::Instant::now() + FIRST_REQUEST_TIMEOUT,
+                FIRST_REQUEST_TIMEOUT,
+            );
             while !self.upstream.is_connected() {
                 ticks.tick().await;
                 // Each open request holds the session.
@@ -172,7 +196,12 @@ impl Session {
         };
         let unbalanced = async {
             self.connection.caller.as_ref()?.service_removed().await;
-            sleep(if has_goaway { Duration::ZERO } else { LAST_REQUEST_TIMEOUT }).await;
+            sleep(if has_goaway {
+                Duration::ZERO
+            } else {
+                LAST_REQUEST_TIMEOUT
+            })
+            .await;
             Some(())
         };
         let is_idle = tokio::select! {
@@ -185,8 +214,12 @@ impl Session {
         };
         close(served.as_mut());
         // A request that never completes must not keep it.
-        if is_idle { timeout(FIRST_REQUEST_TIMEOUT, served).await? } else { served.await }
-            .map_err(io::Error::other)
+        if is_idle {
+            timeout(FIRST_REQUEST_TIMEOUT, served).await?
+        } else {
+            served.await
+        }
+        .map_err(io::Error::other)
     }
 
     /// The future is boxed, because hyper and tokio move it several times for each stream of HTTP/2.
@@ -234,12 +267,19 @@ impl Session {
         let checked = request::check(access, parts, has_two_lengths);
         let details = || {
             let options = &self.connection.rules().settings.options;
-            Details::Http(checked.head.details(parts, (&checked.mismatches, checked.refusal), options))
+            Details::Http(checked.head.details(
+                parts,
+                (&checked.mismatches, checked.refusal),
+                options,
+            ))
         };
-        let (verdict, rule) =
-            (access.verdict(checked.rule.is_some()), checked.rule.map(|(list, rule)| (list, rule as _)));
+        let (verdict, rule) = (
+            access.verdict(checked.rule.is_some()),
+            checked.rule.map(|(list, rule)| (list, rule as _)),
+        );
         let pending = Some((
-            self.connection.begin_at(packet, verdict, access, rule, details),
+            self.connection
+                .begin_at(packet, verdict, access, rule, details),
             checked.head.outcome(CLIENT_LEFT),
         ));
         let permit = self.connection.share.try_take(Resource::Requests);
@@ -249,7 +289,12 @@ impl Session {
             permit.is_none().then_some(Refusal::Overloaded)
         };
         (
-            Exchange { session: Arc::clone(self), pending, _permit: permit, balanced: None },
+            Exchange {
+                session: Arc::clone(self),
+                pending,
+                _permit: permit,
+                balanced: None,
+            },
             checked.head,
             refusal,
         )
@@ -260,13 +305,22 @@ impl Session {
         mut request: Request<Incoming>,
         head: Head,
     ) -> Result<Response<Incoming>, Failure> {
-        let upgrade =
-            request.extensions_mut().remove::<OnUpgrade>().filter(|_| request::wants_tunnel(&request));
+        let upgrade = request
+            .extensions_mut()
+            .remove::<OnUpgrade>()
+            .filter(|_| request::wants_tunnel(&request));
         let upgrade = upgrade.map(|upgrade| (upgrade, head, request.headers().clone()));
         let is_connect = request.method() == hyper::Method::CONNECT;
-        let mut response = self.upstream.send(&self.connection, request, upgrade.is_some()).await?;
+        let mut response = self
+            .upstream
+            .send(&self.connection, request, upgrade.is_some())
+            .await?;
         if opens_tunnel(response.status(), is_connect) {
-            self.open_tunnel(upgrade.ok_or(Failure::Refuse(Refusal::BadResponse))?, &mut response, None);
+            self.open_tunnel(
+                upgrade.ok_or(Failure::Refuse(Refusal::BadResponse))?,
+                &mut response,
+                None,
+            );
         } else {
             self.upstream.stay();
         }
@@ -282,20 +336,30 @@ impl Session {
     ) {
         let (session, server) = (Arc::clone(self), upgrade::on(response));
         tokio::spawn(async move {
-            let client = client.await.ok()?.downcast::<TokioIo<ClientStream>>().ok()?;
-            let server = server.await.ok()?.downcast::<TokioIo<ServerStream>>().ok()?;
+            let client = client
+                .await
+                .ok()?
+                .downcast::<TokioIo<ClientStream>>()
+                .ok()?;
+            let server = server
+                .await
+                .ok()?
+                .downcast::<TokioIo<ServerStream>>()
+                .ok()?;
             let sides = [
                 client.io.into_inner().into_parts(client.read_buf),
                 (server.io.into_inner().into_inner(), server.read_buf),
             ];
             let is_plain = matches!(sides[1].0, Transport::Left(_));
             let is_allowed = |access: &Access| {
-                let of_backend = backend.map(|backend| session.connection.rules().for_backend(&backend));
+                let of_backend =
+                    backend.map(|backend| session.connection.rules().for_backend(&backend));
                 let access = of_backend.as_ref().unwrap_or(access);
                 let is_of_gateway = backend.is_none() && session.connection.routes.is_some();
                 let lacks_mtls = backend.is_some() && access.is_authenticated && is_plain;
                 is_of_gateway
-                    || !lacks_mtls && (!access.is_enforced() || head.allows_tunnel(access, &headers))
+                    || !lacks_mtls
+                        && (!access.is_enforced() || head.allows_tunnel(access, &headers))
             };
             session.connection.tunnel(sides, is_allowed).await.ok()
         });
@@ -308,7 +372,9 @@ fn opens_tunnel(status: StatusCode, is_connect: bool) -> bool {
 
 impl Kind {
     fn of(request: &Parts) -> Self {
-        let Parts { headers, version, .. } = request;
+        let Parts {
+            headers, version, ..
+        } = request;
         Self {
             is_grpc: request::is_grpc(headers),
             is_http1: *version < Version::HTTP_2,
@@ -331,17 +397,28 @@ impl Kind {
 /// Returns the proxy's own response. A client of gRPC gets a status of gRPC, as from Envoy.
 fn refuse(refusal: Refusal, is_grpc: bool) -> Response<Either<Incoming, Full<Bytes>>> {
     let (status, grpc_status, text) = refusal.parts();
-    let mut response =
-        Response::new(Either::Right(if is_grpc { Full::default() } else { format!("{text}\r\n").into() }));
+    let mut response = Response::new(Either::Right(if is_grpc {
+        Full::default()
+    } else {
+        format!("{text}\r\n").into()
+    }));
     if is_grpc {
-        response.headers_mut().insert("grpc-status", u16::from(grpc_status).into());
-        response.headers_mut().insert("grpc-message", HeaderValue::from_static(text));
+        response
+            .headers_mut()
+            .insert("grpc-status", u16::from(grpc_status).into());
+        response
+            .headers_mut()
+            .insert("grpc-message", HeaderValue::from_static(text));
     } else {
         *response.status_mut() = status;
     }
     response.headers_mut().insert(
         CONTENT_TYPE,
-        HeaderValue::from_static(if is_grpc { "application/grpc" } else { "text/plain" }),
+        HeaderValue::from_static(if is_grpc {
+            "application/grpc"
+        } else {
+            "text/plain"
+        }),
     );
     response
 }
@@ -353,7 +430,9 @@ impl Exchange {
             Failure::Refuse(refusal) => {
                 let mut response = refuse(refusal, kind.is_grpc);
                 if kind.is_http1 && refusal == Refusal::AmbiguousLength {
-                    response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+                    response
+                        .headers_mut()
+                        .insert(CONNECTION, HeaderValue::from_static("close"));
                 }
                 Ok(self.reply(response, kind))
             }
@@ -364,23 +443,39 @@ impl Exchange {
         }
     }
 
-    fn reply(mut self, mut response: Response<Either<Incoming, Full<Bytes>>>, kind: Kind) -> Response<Reply> {
-        let Session { connection, upstream, .. } = &*self.session;
+    fn reply(
+        mut self,
+        mut response: Response<Either<Incoming, Full<Bytes>>>,
+        kind: Kind,
+    ) -> Response<Reply> {
+        let Session {
+            connection,
+            upstream,
+            ..
+        } = &*self.session;
         let is_last = connection.draining.is_cancelled()
-            || connection.caller.as_ref().is_some_and(|caller| caller.is_removed());
+            || connection
+                .caller
+                .as_ref()
+                .is_some_and(|caller| caller.is_removed());
         if kind.is_http1
             && is_last
             && !upstream.is_upgraded()
             && response.status() != StatusCode::SWITCHING_PROTOCOLS
         {
-            response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+            response
+                .headers_mut()
+                .insert(CONNECTION, HeaderValue::from_static("close"));
         }
         self.set_status(response.status());
         // The status of gRPC is in the trailers, unless there is no body.
         if self.set_grpc_status(response.headers()) || !kind.is_grpc {
             self.report();
         }
-        response.map(|body| Reply { body, exchange: self })
+        response.map(|body| Reply {
+            body,
+            exchange: self,
+        })
     }
 
     fn set_status(&mut self, new: StatusCode) {
@@ -392,15 +487,22 @@ impl Exchange {
     /// Returns whether the headers have one.
     fn set_grpc_status(&mut self, headers: &HeaderMap) -> bool {
         const UNKNOWN: u8 = 2;
-        let Some((_, Outcome::Http { grpc_status, .. })) = &mut self.pending else { return false };
-        let code = |value: &HeaderValue| value.to_str().ok()?.parse().ok().filter(|code| *code <= 16);
-        *grpc_status = headers.get("grpc-status").map(|value| code(value).unwrap_or(UNKNOWN));
+        let Some((_, Outcome::Http { grpc_status, .. })) = &mut self.pending else {
+            return false;
+        };
+        let code =
+            |value: &HeaderValue| value.to_str().ok()?.parse().ok().filter(|code| *code <= 16);
+        *grpc_status = headers
+            .get("grpc-status")
+            .map(|value| code(value).unwrap_or(UNKNOWN));
         grpc_status.is_some()
     }
 
     /// Whether the response so far says that the server has failed.
     fn has_failed(&self) -> bool {
-        self.pending.as_ref().is_some_and(|(_, outcome)| outcome.is_failure())
+        self.pending
+            .as_ref()
+            .is_some_and(|(_, outcome)| outcome.is_failure())
     }
 
     fn report(&mut self) {
@@ -425,7 +527,10 @@ impl Body for Reply {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Error>>> {
         let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
-        if let Some(trailers) = frame.as_ref().and_then(|frame| frame.as_ref().ok()?.trailers_ref()) {
+        if let Some(trailers) = frame
+            .as_ref()
+            .and_then(|frame| frame.as_ref().ok()?.trailers_ref())
+        {
             self.exchange.set_grpc_status(trailers);
         }
         Poll::Ready(frame)

@@ -60,14 +60,36 @@ struct Frames<R> {
 }
 
 /// `first` are the bytes that were read from the client.
-pub(super) async fn serve(connection: &Connection, client: Transport, first: BytesMut) -> io::Result<()> {
-    let broker = connection.connect().await.inspect_err(|_| reset(socket(&client)))?;
+pub(super) async fn serve(
+    connection: &Connection,
+    client: Transport,
+    first: BytesMut,
+) -> io::Result<()> {
+    let broker = connection
+        .connect()
+        .await
+        .inspect_err(|_| reset(socket(&client)))?;
     let ((from_client, to_client), (from_broker, to_broker)) =
         (tokio::io::split(client), tokio::io::split(broker));
     let (queue, open) = mpsc::channel(MAX_OPEN);
-    let requests = requests(connection, Frames { reader: from_client, buffer: first }, to_broker, queue);
-    let responses =
-        responses(connection, Frames { reader: from_broker, buffer: BytesMut::new() }, to_client, open);
+    let requests = requests(
+        connection,
+        Frames {
+            reader: from_client,
+            buffer: first,
+        },
+        to_broker,
+        queue,
+    );
+    let responses = responses(
+        connection,
+        Frames {
+            reader: from_broker,
+            buffer: BytesMut::new(),
+        },
+        to_client,
+        open,
+    );
     let mut responses = std::pin::pin!(responses);
     tokio::select! {
         ended = &mut responses => ended,
@@ -88,17 +110,37 @@ async fn requests(
         let (message, permit) = frames.read(connection, Resource::RequestBytes, len).await?;
         let access = connection.access();
         let Some(checked) = request::check(&access, &message) else {
-            connection.begin_with(Verdict::Denied, &access, None, || Details::Unknown { is_tls: false });
+            connection.begin_with(Verdict::Denied, &access, None, || Details::Unknown {
+                is_tls: false,
+            });
             return Err(io::ErrorKind::InvalidData.into());
         };
         let topics = begin(connection, &access, &checked);
-        let Checked { header, forwarded, reply, .. } = checked;
+        let Checked {
+            header,
+            forwarded,
+            reply,
+            ..
+        } = checked;
         // The queue keeps the denied topics, so their memory stays counted.
-        let is_kept =
-            matches!(&reply, Reply::Corrected(denied, _) if denied.iter().any(|topics| !topics.is_empty()));
-        let (kept, _sent) = if is_kept { (Some(permit), None) } else { (None, Some(permit)) };
+        let is_kept = matches!(&reply, Reply::Corrected(denied, _) if denied.iter().any(|topics| !topics.is_empty()));
+        let (kept, _sent) = if is_kept {
+            (Some(permit), None)
+        } else {
+            (None, Some(permit))
+        };
         let is_last = matches!(reply, Reply::Close);
-        if queue.send(Open { header, access, reply, topics, _permit: kept }).await.is_err() {
+        if queue
+            .send(Open {
+                header,
+                access,
+                reply,
+                topics,
+                _permit: kept,
+            })
+            .await
+            .is_err()
+        {
             break;
         }
         if !forwarded.is_empty() {
@@ -124,7 +166,16 @@ async fn responses(
             // A request is in the queue before the broker gets it. So this is the end of the connection.
             ended = frames.fill(1) => return ended.map(drop),
         };
-        let Some(Open { header, access, reply, topics, _permit }) = open else { return Ok(()) };
+        let Some(Open {
+            header,
+            access,
+            reply,
+            topics,
+            _permit,
+        }) = open
+        else {
+            return Ok(());
+        };
         let (mut answered, mut error_code) = (Vec::new(), 0);
         match reply {
             Reply::None | Reply::Close => {}
@@ -138,10 +189,13 @@ async fn responses(
             }
             Reply::Corrected(denied, delay) => {
                 let len = frames.response_len(&header).await?;
-                let (response, _permit) = frames.read(connection, Resource::ResponseBytes, len).await?;
+                let (response, _permit) = frames
+                    .read(connection, Resource::ResponseBytes, len)
+                    .await?;
                 let pieces;
-                (pieces, answered) =
-                    header.correct(&access, &denied, &response).ok_or(io::ErrorKind::InvalidData)?;
+                (pieces, answered) = header
+                    .correct(&access, &denied, &response)
+                    .ok_or(io::ErrorKind::InvalidData)?;
                 if !delay.is_zero() {
                     sleep(delay).await;
                 }
@@ -149,43 +203,83 @@ async fn responses(
             }
         }
         for (topic, pending) in topics {
-            let is_same = |other: &&Topic| other.name.as_deref() == topic.as_deref().map(str::as_bytes);
+            let is_same =
+                |other: &&Topic| other.name.as_deref() == topic.as_deref().map(str::as_bytes);
             let error_code = match answered.iter().find(is_same) {
-                _ if pending.verdict == Verdict::Denied && error_code == 0 => TOPIC_AUTHORIZATION_FAILED,
+                _ if pending.verdict == Verdict::Denied && error_code == 0 => {
+                    TOPIC_AUTHORIZATION_FAILED
+                }
                 found => found.map_or(error_code, |topic| topic.error_code),
             };
-            connection.end(pending, Outcome::Kafka { api: header.api, topic, error_code });
+            connection.end(
+                pending,
+                Outcome::Kafka {
+                    api: header.api,
+                    topic,
+                    error_code,
+                },
+            );
         }
     }
 }
 
 /// Reports a request, once for each of its topics.
-fn begin(connection: &Connection, access: &Access, checked: &Checked<'_>) -> Vec<(Option<String>, Pending)> {
-    let Header { api, version, correlation_id, .. } = checked.header;
+fn begin(
+    connection: &Connection,
+    access: &Access,
+    checked: &Checked<'_>,
+) -> Vec<(Option<String>, Pending)> {
+    let Header {
+        api,
+        version,
+        correlation_id,
+        ..
+    } = checked.header;
     let is_refused = checked.forwarded.is_empty() && matches!(checked.reply, Reply::Close);
-    let of = |is_allowed| checked.verdicts.iter().filter(move |(_, rule)| rule.is_some() == is_allowed);
-    let reported = of(false).chain(of(true)).take(MAX_REPORTED).map(|(topic, rule)| {
-        let topic = topic
-            .as_ref()
-            .map(|name| String::from_utf8_lossy(&name[..name.len().min(MAX_NAME_BYTES)]).into_owned());
-        let verdict = if is_refused {
-            Verdict::Denied
-        } else {
-            access.verdict(rule.is_some() || api.is_always_allowed())
-        };
-        let details = || Details::Kafka(KafkaDetails { api, version, correlation_id, topic: topic.clone() });
-        let rule = rule.filter(|_| !is_refused).map(|(list, rule)| (list, rule as _));
-        let pending = connection.begin_with(verdict, access, rule, details);
-        (topic, pending)
-    });
+    let of = |is_allowed| {
+        checked
+            .verdicts
+            .iter()
+            .filter(move |(_, rule)| rule.is_some() == is_allowed)
+    };
+    let reported = of(false)
+        .chain(of(true))
+        .take(MAX_REPORTED)
+        .map(|(topic, rule)| {
+            let topic = topic.as_ref().map(|name| {
+                String::from_utf8_lossy(&name[..name.len().min(MAX_NAME_BYTES)]).into_owned()
+            });
+            let verdict = if is_refused {
+                Verdict::Denied
+            } else {
+                access.verdict(rule.is_some() || api.is_always_allowed())
+            };
+            let details = || {
+                Details::Kafka(KafkaDetails {
+                    api,
+                    version,
+                    correlation_id,
+                    topic: topic.clone(),
+                })
+            };
+            let rule = rule
+                .filter(|_| !is_refused)
+                .map(|(list, rule)| (list, rule as _));
+            let pending = connection.begin_with(verdict, access, rule, details);
+            (topic, pending)
+        });
     reported.collect()
 }
 
 async fn write_frame(writer: &mut (impl AsyncWrite + Unpin), pieces: &[Bytes]) -> io::Result<()> {
-    let len =
-        u32::try_from(pieces.iter().map(Bytes::len).sum::<usize>()).map_err(io::Error::other)?.to_be_bytes();
-    let mut parts: Vec<_> =
-        [&len[..]].into_iter().chain(pieces.iter().map(|piece| &piece[..])).map(IoSlice::new).collect();
+    let len = u32::try_from(pieces.iter().map(Bytes::len).sum::<usize>())
+        .map_err(io::Error::other)?
+        .to_be_bytes();
+    let mut parts: Vec<_> = [&len[..]]
+        .into_iter()
+        .chain(pieces.iter().map(|piece| &piece[..]))
+        .map(IoSlice::new)
+        .collect();
     let mut rest = &mut parts[..];
     while !rest.is_empty() {
         let written = writer.write_vectored(rest).await?;
@@ -243,7 +337,12 @@ impl<R: AsyncRead + Unpin> Frames<R> {
         frame.put(self.buffer.split_to(len.min(self.buffer.len())));
         let rest = async {
             while let missing @ 1.. = len - frame.len() {
-                if self.reader.read_buf(&mut (&mut frame).limit(missing)).await? == 0 {
+                if self
+                    .reader
+                    .read_buf(&mut (&mut frame).limit(missing))
+                    .await?
+                    == 0
+                {
                     return Err(io::Error::from(io::ErrorKind::UnexpectedEof));
                 }
             }

@@ -76,27 +76,42 @@ struct Parties {
 impl Authenticator {
     pub(super) fn new(rules: watch::Receiver<Arc<Rules>>, recorder: Arc<Mutex<Recorder>>) -> Self {
         // The fastest one where the CPU has instructions for AES, and as strong as the keys.
-        let cipher_suites =
-            vec![cipher_suite::TLS13_AES_128_GCM_SHA256, cipher_suite::TLS13_CHACHA20_POLY1305_SHA256];
-        let provider = Arc::new(CryptoProvider { cipher_suites, ..default_provider() });
-        Self { rules, keys: watch::Sender::default(), provider, recorder }
+        let cipher_suites = vec![
+            cipher_suite::TLS13_AES_128_GCM_SHA256,
+            cipher_suite::TLS13_CHACHA20_POLY1305_SHA256,
+        ];
+        let provider = Arc::new(CryptoProvider {
+            cipher_suites,
+            ..default_provider()
+        });
+        Self {
+            rules,
+            keys: watch::Sender::default(),
+            provider,
+            recorder,
+        }
     }
 
     pub(super) fn set_certificates(&self, svids: &Svids) {
-        let keys = svids.iter().filter_map(|(identity, Svid { certificate, key })| {
-            let chain = vec![CertificateDer::from_pem_slice(certificate.as_bytes()).ok()?];
-            let key = CertifiedKey::from_der(
-                chain,
-                PrivateKeyDer::from_pem_slice(key.as_bytes()).ok()?,
-                &self.provider,
-            );
-            Some((
-                *identity,
-                Arc::new(
-                    key.inspect_err(|error| warn!(identity, %error, "invalid certificate for mTLS")).ok()?,
-                ),
-            ))
-        });
+        let keys = svids
+            .iter()
+            .filter_map(|(identity, Svid { certificate, key })| {
+                let chain = vec![CertificateDer::from_pem_slice(certificate.as_bytes()).ok()?];
+                let key = CertifiedKey::from_der(
+                    chain,
+                    PrivateKeyDer::from_pem_slice(key.as_bytes()).ok()?,
+                    &self.provider,
+                );
+                Some((
+                    *identity,
+                    Arc::new(
+                        key.inspect_err(
+                            |error| warn!(identity, %error, "invalid certificate for mTLS"),
+                        )
+                        .ok()?,
+                    ),
+                ))
+            });
         self.keys.send_replace(keys.collect());
     }
 
@@ -106,16 +121,23 @@ impl Authenticator {
     /// Those of the connection, or [`io::ErrorKind::PermissionDenied`] with a flow that says why.
     pub(super) async fn connect(&self, packet: &Intercepted) -> io::Result<(Transport, Peer)> {
         // A server without a proxy must not get the beginning of a handshake.
-        let parties = self.parties(packet).await.map_err(|error| self.refuse(packet, &error))?;
+        let parties = self
+            .parties(packet)
+            .await
+            .map_err(|error| self.refuse(packet, &error))?;
         let stream = packet.connect().await?;
         let handshake = async {
             let builder = ClientConfig::builder_with_provider(Arc::clone(&self.provider));
-            let builder =
-                builder.with_protocol_versions(&[&TLS13])?.with_root_certificates(roots(&parties.domain));
+            let builder = builder
+                .with_protocol_versions(&[&TLS13])?
+                .with_root_certificates(roots(&parties.domain));
             let mut config = builder.with_client_cert_resolver(parties.resolver());
             (config.resumption, config.enable_sni) = (Resumption::disabled(), false);
             config.alpn_protocols = vec![PROTOCOL.to_vec()];
-            Ok(TlsConnector::from(Arc::new(config)).connect(parties.peer_name()?, stream).await?.into())
+            Ok(TlsConnector::from(Arc::new(config))
+                .connect(parties.peer_name()?, stream)
+                .await?
+                .into())
         };
         self.complete(packet, &parties, handshake).await
     }
@@ -131,16 +153,24 @@ impl Authenticator {
     ) -> io::Result<(Transport, Peer)> {
         // A refusal must not look like the regular end of a connection.
         reset(&stream);
-        let parties = self.parties(packet).await.map_err(|error| self.refuse(packet, &error))?;
+        let parties = self
+            .parties(packet)
+            .await
+            .map_err(|error| self.refuse(packet, &error))?;
         let handshake = async {
             let (roots, provider) = (Arc::new(roots(&parties.domain)), Arc::clone(&self.provider));
-            let clients =
-                WebPkiClientVerifier::builder_with_provider(roots, Arc::clone(&provider)).build()?;
-            let builder = ServerConfig::builder_with_provider(provider).with_protocol_versions(&[&TLS13])?;
-            let mut config =
-                builder.with_client_cert_verifier(clients).with_cert_resolver(parties.resolver());
+            let clients = WebPkiClientVerifier::builder_with_provider(roots, Arc::clone(&provider))
+                .build()?;
+            let builder =
+                ServerConfig::builder_with_provider(provider).with_protocol_versions(&[&TLS13])?;
+            let mut config = builder
+                .with_client_cert_verifier(clients)
+                .with_cert_resolver(parties.resolver());
             (config.send_tls13_tickets, config.alpn_protocols) = (0, vec![PROTOCOL.to_vec()]);
-            Ok(TlsAcceptor::from(Arc::new(config)).accept(stream).await?.into())
+            Ok(TlsAcceptor::from(Arc::new(config))
+                .accept(stream)
+                .await?
+                .into())
         };
         let accepted = self.complete(packet, &parties, handshake).await?;
         SockRef::from(socket(&accepted.0)).set_linger(None)?;
@@ -153,14 +183,31 @@ impl Authenticator {
         let domain = rules
             .trust_domain(packet.peer)
             .context("the cluster of the peer publishes no CA for its pods")?;
-        let identity = rules.pods.get(&packet.pod()).context("the rule is gone")?.identity;
+        let identity = rules
+            .pods
+            .get(&packet.pod())
+            .context("the rule is gone")?
+            .identity;
         let mut keys = self.keys.subscribe();
-        let found = timeout(CERTIFICATE_TIMEOUT, keys.wait_for(|keys| keys.contains_key(&identity))).await;
-        let own = found.ok().and_then(|keys| keys.ok()?.get(&identity).cloned());
+        let found = timeout(
+            CERTIFICATE_TIMEOUT,
+            keys.wait_for(|keys| keys.contains_key(&identity)),
+        )
+        .await;
+        let own = found
+            .ok()
+            .and_then(|keys| keys.ok()?.get(&identity).cloned());
         let own = own.context("the node has no certificate for its pod; see clusterctl status")?;
-        let own_id = rules.trust_domain(identity).and_then(|domain| spiffe_id(own.cert.first()?, domain));
+        let own_id = rules
+            .trust_domain(identity)
+            .and_then(|domain| spiffe_id(own.cert.first()?, domain));
         let own_id = own_id.context("this cluster publishes no CA for its pods")?;
-        Ok(Parties { own, own_id, peer: packet.peer, domain: Arc::clone(domain) })
+        Ok(Parties {
+            own,
+            own_id,
+            peer: packet.peer,
+            domain: Arc::clone(domain),
+        })
     }
 
     /// Runs a handshake, checks the names of the peer, and reports the result.
@@ -171,22 +218,34 @@ impl Authenticator {
         handshake: impl Future<Output = anyhow::Result<TlsStream<TcpStream>>>,
     ) -> io::Result<(Transport, Peer)> {
         let stream = timeout(HELLO_TIMEOUT, Box::pin(handshake)).await;
-        let stream =
-            stream.unwrap_or_else(|_| Err(anyhow!("the peer is silent"))).context("the handshake has failed");
+        let stream = stream
+            .unwrap_or_else(|_| Err(anyhow!("the peer is silent")))
+            .context("the handshake has failed");
         let checked = stream.and_then(|stream| Ok((parties.check(stream.get_ref().1)?, stream)));
         let ((peer, id), stream) = checked.map_err(|error| self.refuse(packet, &error))?;
-        let [client, server] =
-            if packet.is_ingress { [&id, &parties.own_id] } else { [&parties.own_id, &id] };
-        let details = || Details::Authenticated { client: client.to_string(), server: server.to_string() };
+        let [client, server] = if packet.is_ingress {
+            [&id, &parties.own_id]
+        } else {
+            [&parties.own_id, &id]
+        };
+        let details = || Details::Authenticated {
+            client: client.to_string(),
+            server: server.to_string(),
+        };
         lock(&self.recorder).note(*packet, true, details);
         Ok((encrypted(stream), peer))
     }
 
     fn refuse(&self, packet: &Intercepted, error: &anyhow::Error) -> io::Error {
         // The error may quote the names in a certificate of the peer.
-        let reason: String =
-            format!("{error:#}").chars().filter(|char| !char.is_control()).take(300).collect();
-        lock(&self.recorder).note(*packet, false, || Details::Unauthenticated { reason: reason.clone() });
+        let reason: String = format!("{error:#}")
+            .chars()
+            .filter(|char| !char.is_control())
+            .take(300)
+            .collect();
+        lock(&self.recorder).note(*packet, false, || Details::Unauthenticated {
+            reason: reason.clone(),
+        });
         io::Error::new(io::ErrorKind::PermissionDenied, reason)
     }
 }
@@ -202,12 +261,19 @@ impl Parties {
 
     /// The handshake has verified the chain. This checks the names in the certificate.
     fn check(&self, session: &CommonState) -> anyhow::Result<(Peer, SpiffeId)> {
-        ensure!(session.alpn_protocol() == Some(PROTOCOL), "the peer is no proxy of Landbridge");
+        ensure!(
+            session.alpn_protocol() == Some(PROTOCOL),
+            "the peer is no proxy of Landbridge"
+        );
         let Some([certificate]) = session.peer_certificates() else {
             anyhow::bail!("the peer needs exactly one certificate")
         };
         let is_named = verify_server_name(&certificate.try_into()?, &self.peer_name()?).is_ok();
-        ensure!(is_named, "the certificate of the peer is not for its identity {}", self.peer);
+        ensure!(
+            is_named,
+            "the certificate of the peer is not for its identity {}",
+            self.peer
+        );
         let id = spiffe_id(certificate, &self.domain).with_context(|| {
             format!(
                 "the certificate of the peer has no SPIFFE ID in {}",
@@ -215,21 +281,40 @@ impl Parties {
             )
         })?;
         let (certificate, domain) = (certificate.clone(), Arc::clone(&self.domain));
-        Ok((Peer { identity: self.peer, certificate, domain, verified_at: UnixTime::now() }, id))
+        Ok((
+            Peer {
+                identity: self.peer,
+                certificate,
+                domain,
+                verified_at: UnixTime::now(),
+            },
+            id,
+        ))
     }
 }
 
 impl Peer {
     /// Whether its cluster is still connected, and still has the CA that has signed its certificate.
     pub(super) fn is_trusted(&mut self, rules: &Rules) -> bool {
-        let Some(domain) = rules.settings.rules.trust_domain(self.identity) else { return false };
+        let Some(domain) = rules.settings.rules.trust_domain(self.identity) else {
+            return false;
+        };
         if *domain == self.domain {
             return true;
         }
-        let (roots, algorithms) = (roots(domain), default_provider().signature_verification_algorithms.all);
+        let (roots, algorithms) = (
+            roots(domain),
+            default_provider().signature_verification_algorithms.all,
+        );
         let is_signed = (&self.certificate).try_into().is_ok_and(|certificate| {
-            verify_server_cert_signed_by_trust_anchor(&certificate, &roots, &[], self.verified_at, algorithms)
-                .is_ok()
+            verify_server_cert_signed_by_trust_anchor(
+                &certificate,
+                &roots,
+                &[],
+                self.verified_at,
+                algorithms,
+            )
+            .is_ok()
         });
         let is_trusted = is_signed && domain.cluster == self.domain.cluster;
         if is_trusted {
@@ -242,7 +327,10 @@ impl Peer {
 fn roots(domain: &TrustDomain) -> RootCertStore {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(
-        domain.cas.iter().filter_map(|ca| CertificateDer::from_pem_slice(ca.as_bytes()).ok()),
+        domain
+            .cas
+            .iter()
+            .filter_map(|ca| CertificateDer::from_pem_slice(ca.as_bytes()).ok()),
     );
     roots
 }

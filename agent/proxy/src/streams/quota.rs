@@ -69,24 +69,44 @@ impl Quotas {
     /// Returns the share of a new connection. `None` if there are too many. `room` is the number of free descriptors.
     pub(super) fn share(&mut self, packet: &Intercepted, room: usize) -> Option<Share> {
         let mut quota = |owner, factor: usize| {
-            let new = || Arc::new(Quota(LIMITS.map(|limit| Arc::new(Semaphore::new(limit * factor)))));
+            let new = || {
+                Arc::new(Quota(
+                    LIMITS.map(|limit| Arc::new(Semaphore::new(limit * factor))),
+                ))
+            };
             Some(Arc::clone(self.owners.entry(owner).or_insert_with(new)))
         };
         let (client, server) = (packet.client.ip(), packet.server.ip());
         let quotas = if packet.is_ingress {
-            [quota(Owner::Client(client), 1), quota(Owner::Server(server), CLIENTS_PER_SERVER)]
+            [
+                quota(Owner::Client(client), 1),
+                quota(Owner::Server(server), CLIENTS_PER_SERVER),
+            ]
         } else {
             [quota(Owner::Sender(client), 1), None]
         };
         // The table holds a reference, and so does each connection.
-        let has_room = quotas.iter().flatten().all(|quota| Arc::strong_count(quota) <= room);
-        let unused = Share { quotas, _connection: Permit::default() };
+        let has_room = quotas
+            .iter()
+            .flatten()
+            .all(|quota| Arc::strong_count(quota) <= room);
+        let unused = Share {
+            quotas,
+            _connection: Permit::default(),
+        };
         let permit = unused.try_take(Resource::Connections).filter(|_| has_room);
-        if permit.is_none() && self.last_warning.is_none_or(|last| last.elapsed() > WARNING_INTERVAL) {
+        if permit.is_none()
+            && self
+                .last_warning
+                .is_none_or(|last| last.elapsed() > WARNING_INTERVAL)
+        {
             warn!(%client, %server, "too many connections of a client or to a pod, closing new ones");
             self.last_warning = Some(Instant::now());
         }
-        Some(Share { _connection: permit?, quotas: unused.quotas })
+        Some(Share {
+            _connection: permit?,
+            quotas: unused.quotas,
+        })
     }
 
     pub(super) fn forget_idle(&mut self) {
@@ -99,7 +119,11 @@ impl Share {
     pub(super) fn try_take(&self, resource: Resource) -> Option<Permit> {
         let mut permit = Permit::default();
         for (part, quota) in permit.0.iter_mut().zip(self.quotas.iter().flatten()) {
-            *part = Some(Arc::clone(&quota.0[resource as usize]).try_acquire_owned().ok()?);
+            *part = Some(
+                Arc::clone(&quota.0[resource as usize])
+                    .try_acquire_owned()
+                    .ok()?,
+            );
         }
         Some(permit)
     }
@@ -128,7 +152,16 @@ mod tests {
         let mut quotas = Quotas::default();
         let mut connect = |client: u8, server: u8| {
             let [client, server] = [client, server].map(|last| ([10, 0, 0, last], 80).into());
-            quotas.share(&Intercepted { client, server, is_tcp: true, is_ingress: true, peer: 2 }, usize::MAX)
+            quotas.share(
+                &Intercepted {
+                    client,
+                    server,
+                    is_tcp: true,
+                    is_ingress: true,
+                    peer: 2,
+                },
+                usize::MAX,
+            )
         };
         let mut open: Vec<_> = std::iter::from_fn(|| connect(1, 100)).collect();
         assert_eq!(open.len(), 4096);
@@ -148,10 +181,19 @@ mod tests {
         let (mut quotas, mut open) = (Quotas::default(), Vec::new());
         let mut connect = |pod: u8| {
             let [client, server] = [pod, 100].map(|last| ([10, 0, 0, last], 80).into());
-            let packet = Intercepted { client, server, is_tcp: true, is_ingress: false, peer: 2 };
+            let packet = Intercepted {
+                client,
+                server,
+                is_tcp: true,
+                is_ingress: false,
+                peer: 2,
+            };
             // A connection has two sockets.
             let room = 3000_usize.saturating_sub(2 * open.len());
-            quotas.share(&packet, room).map(|share| open.push(share)).is_some()
+            quotas
+                .share(&packet, room)
+                .map(|share| open.push(share))
+                .is_some()
         };
         let taken = [1, 2, 3].map(|pod| (0..3000).take_while(|_| connect(pod)).count());
         assert_eq!(taken, [1000, 333, 111]);

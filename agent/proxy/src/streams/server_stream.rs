@@ -19,7 +19,10 @@ pub(super) struct ServerStream {
 
 impl ServerStream {
     pub(super) const fn new(stream: Transport) -> Self {
-        Self { stream, error: None }
+        Self {
+            stream,
+            error: None,
+        }
     }
 
     pub(super) fn into_inner(self) -> Transport {
@@ -35,9 +38,9 @@ impl AsyncRead for ServerStream {
     ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
         ready!(Pin::new(&mut self.stream).poll_read(context, buffer))?;
-        let error = self
-            .error
-            .filter(|error| *error == ErrorKind::ConnectionReset && buffer.filled().len() == before);
+        let error = self.error.filter(|error| {
+            *error == ErrorKind::ConnectionReset && buffer.filled().len() == before
+        });
         Poll::Ready(error.map_or(Ok(()), |error| Err(error.into())))
     }
 }
@@ -48,13 +51,20 @@ impl AsyncWrite for ServerStream {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        Poll::Ready(match ready!(Pin::new(&mut self.stream).poll_write(context, bytes)) {
-            Err(error) if matches!(error.kind(), ErrorKind::ConnectionReset | ErrorKind::BrokenPipe) => {
-                self.error.get_or_insert(error.kind());
-                Ok(bytes.len())
-            }
-            written => written,
-        })
+        Poll::Ready(
+            match ready!(Pin::new(&mut self.stream).poll_write(context, bytes)) {
+                Err(error)
+                    if matches!(
+                        error.kind(),
+                        ErrorKind::ConnectionReset | ErrorKind::BrokenPipe
+                    ) =>
+                {
+                    self.error.get_or_insert(error.kind());
+                    Ok(bytes.len())
+                }
+                written => written,
+            },
+        )
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {

@@ -29,19 +29,36 @@ pub(super) async fn serve(
     let name = timeout(HELLO_TIMEOUT, Box::pin(read_name(&mut client, &mut hello))).await??;
     let access = connection.access();
     let rule = allowing(&access, name.as_deref());
-    let details = || Details::Tls { server_name: name.clone() };
-    if connection.begin(&access, rule.map(|(list, pattern)| (list, pattern as _)), details).verdict
+    let details = || Details::Tls {
+        server_name: name.clone(),
+    };
+    if connection
+        .begin(
+            &access,
+            rule.map(|(list, pattern)| (list, pattern as _)),
+            details,
+        )
+        .verdict
         == Verdict::Denied
     {
         client.write_all(&ACCESS_DENIED).await?;
         return client.shutdown().await;
     }
-    let is_allowed = |access: &Access| !access.is_enforced() || allowing(access, name.as_deref()).is_some();
-    connection.connect_tunnel(client, hello.freeze(), is_allowed).await
+    let is_allowed =
+        |access: &Access| !access.is_enforced() || allowing(access, name.as_deref()).is_some();
+    connection
+        .connect_tunnel(client, hello.freeze(), is_allowed)
+        .await
 }
 
-fn allowing<'a>(access: &'a Access, name: Option<&'a str>) -> Option<(&'a RuleList, &'a DnsPattern)> {
-    access.lists.iter().find_map(|list| Some((&list.source, list.server_pattern(name?)?)))
+fn allowing<'a>(
+    access: &'a Access,
+    name: Option<&'a str>,
+) -> Option<(&'a RuleList, &'a DnsPattern)> {
+    access
+        .lists
+        .iter()
+        .find_map(|list| Some((&list.source, list.server_pattern(name?)?)))
 }
 
 /// Reads until the `ClientHello` is complete. Returns its name in lower case; `None` if it has none, or is invalid.
@@ -54,7 +71,9 @@ pub(super) async fn read_name(
         if given == hello.len() && client.read_buf(hello).await? == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        let Ok(len @ 1..) = acceptor.read_tls(&mut &hello[given..]) else { break };
+        let Ok(len @ 1..) = acceptor.read_tls(&mut &hello[given..]) else {
+            break;
+        };
         given += len;
         match acceptor.accept() {
             Ok(Some(accepted)) => {

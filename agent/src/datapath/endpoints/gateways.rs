@@ -26,16 +26,29 @@ impl EndpointRecord {
     fn gateway_interface<'a>(&'a self, addresses: &'a [IpAddr]) -> GatewayInterface<'a> {
         let (endpoint, host_interface, host_mac) =
             (self.id, &self.host_interface, self.attachment.host_mac());
-        GatewayInterface { endpoint, addresses, host_interface, host_mac }
+        GatewayInterface {
+            endpoint,
+            addresses,
+            host_interface,
+            host_mac,
+        }
     }
 }
 
 impl Endpoints {
     /// Returns the addresses of the Gateways that are in the maps.
-    pub(crate) fn gateways(&self, datapath: &DatapathWriter) -> BTreeMap<NamespacedName, Vec<IpAddr>> {
-        let all = self.iter().filter_map(|record| Some((record.gateway()?, record)));
-        let working = all.filter(|(_, record)| self.is_in_maps(&record.attachment, datapath) == Some(true));
-        working.map(|(name, record)| (name, record.addresses(self.network()))).collect()
+    pub(crate) fn gateways(
+        &self,
+        datapath: &DatapathWriter,
+    ) -> BTreeMap<NamespacedName, Vec<IpAddr>> {
+        let all = self
+            .iter()
+            .filter_map(|record| Some((record.gateway()?, record)));
+        let working =
+            all.filter(|(_, record)| self.is_in_maps(&record.attachment, datapath) == Some(true));
+        working
+            .map(|(name, record)| (name, record.addresses(self.network())))
+            .collect()
     }
 
     /// Deletes the endpoints of all Gateways that `is_kept` refuses.
@@ -48,11 +61,15 @@ impl Endpoints {
         namespace: Option<&OwnedFd>,
         datapath: &mut DatapathWriter,
     ) -> anyhow::Result<()> {
-        let unwanted = self.iter().filter(|record| record.gateway().is_some_and(|name| !is_kept(&name)));
+        let unwanted = self
+            .iter()
+            .filter(|record| record.gateway().is_some_and(|name| !is_kept(&name)));
         for record in unwanted.cloned().collect::<Vec<_>>() {
             if let Some(namespace) = namespace {
                 block_in_place(|| {
-                    record.gateway_interface(&record.addresses(self.network())).remove_from(namespace)
+                    record
+                        .gateway_interface(&record.addresses(self.network()))
+                        .remove_from(namespace)
                 })?;
             }
             self.delete(&record.attachment, datapath).await?;
@@ -79,16 +96,31 @@ impl Endpoints {
         )
         .await?;
         for (name, pod) in mesh.gateway_pods().filter(|_| can_serve) {
-            let attachment = Attachment { container_id: name.to_string(), interface: MARK.to_owned() };
-            let Some(published) = mesh.pod(&pod).filter(|_| !self.interfaces.contains_key(&attachment))
+            let attachment = Attachment {
+                container_id: name.to_string(),
+                interface: MARK.to_owned(),
+            };
+            let Some(published) = mesh
+                .pod(&pod)
+                .filter(|_| !self.interfaces.contains_key(&attachment))
             else {
                 continue;
             };
             let failed = || format!("Gateway {name} has no endpoint on this node");
-            let new = NewEndpoint { attachment: attachment.clone(), pod, uid: String::new(), chained: None };
-            let allocation = self.allocate(new, published, datapath).with_context(failed)?;
-            let interface =
-                self.table.get(&attachment).with_context(failed)?.gateway_interface(&allocation.addresses);
+            let new = NewEndpoint {
+                attachment: attachment.clone(),
+                pod,
+                uid: String::new(),
+                chained: None,
+            };
+            let allocation = self
+                .allocate(new, published, datapath)
+                .with_context(failed)?;
+            let interface = self
+                .table
+                .get(&attachment)
+                .with_context(failed)?
+                .gateway_interface(&allocation.addresses);
             let activation = Activation {
                 pod_mac: interface
                     .create(&self.netlink, namespace, allocation.mtu)
@@ -99,7 +131,9 @@ impl Endpoints {
                 is_rate_limited: false,
                 network: MARK.to_owned(),
             };
-            self.activate(&attachment, activation, datapath).await.with_context(failed)?;
+            self.activate(&attachment, activation, datapath)
+                .await
+                .with_context(failed)?;
         }
         Ok(())
     }

@@ -18,14 +18,22 @@ pub(super) struct PublishedAddresses {
 impl PublishedAddresses {
     /// Creates an empty set for the addresses of `cidr`; `keyspace` is the one of this cluster.
     pub(super) const fn new(keyspace: Keyspace, cidr: Option<PodCidr>) -> Self {
-        Self { keyspace, cidr, addresses: BTreeSet::new() }
+        Self {
+            keyspace,
+            cidr,
+            addresses: BTreeSet::new(),
+        }
     }
 
     /// Records that a key of the store exists or was deleted. Ignores keys that are not about a pod address.
     pub(super) fn update(&mut self, key: &str, exists: bool) {
-        let Ok(RecordName::Ip(ip)) = self.keyspace.parse(key.as_bytes()) else { return };
+        let Ok(RecordName::Ip(ip)) = self.keyspace.parse(key.as_bytes()) else {
+            return;
+        };
         let address = ip.covered().network();
-        if ip != IpOrPrefix::address(address) || !self.cidr.is_some_and(|cidr| cidr.is_for_pods(address)) {
+        if ip != IpOrPrefix::address(address)
+            || !self.cidr.is_some_and(|cidr| cidr.is_for_pods(address))
+        {
             return;
         }
         if exists {
@@ -51,8 +59,11 @@ mod tests {
         let keyspace = Keyspace::state(ClusterName::new("a").unwrap());
         let cidr = crate::host::pod_cidr::tests::cidr("10.1.2.0/24");
         let mut published = PublishedAddresses::new(keyspace.clone(), Some(cidr));
-        let key =
-            |address: &str| keyspace.key(&RecordName::Ip(IpOrPrefix::address(address.parse().unwrap())));
+        let key = |address: &str| {
+            keyspace.key(&RecordName::Ip(IpOrPrefix::address(
+                address.parse().unwrap(),
+            )))
+        };
         for address in ["10.1.2.3", "10.1.3.3", "10.1.2.1", "fd00::3"] {
             published.update(&key(address), true);
         }

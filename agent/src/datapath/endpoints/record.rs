@@ -81,7 +81,10 @@ impl Attachment {
     /// It has at most 15 bytes, the kernel's limit. It never changes, so that interfaces are found again
     /// after a crash.
     pub(crate) fn host_interface(&self) -> String {
-        let number = self.hash().into_iter().fold(0, |number, byte| number << 8 | u64::from(byte));
+        let number = self
+            .hash()
+            .into_iter()
+            .fold(0, |number, byte| number << 8 | u64::from(byte));
         format!("{HOST_INTERFACE_PREFIX}{number:012x}")
     }
 
@@ -102,21 +105,27 @@ impl Attachment {
         hash.update(self.container_id.as_bytes());
         hash.update([0]);
         hash.update(self.interface.as_bytes());
-        *<[u8; 32]>::from(hash.finalize()).first_chunk().expect("32 bytes are more than 6")
+        *<[u8; 32]>::from(hash.finalize())
+            .first_chunk()
+            .expect("32 bytes are more than 6")
     }
 }
 
 impl EndpointRecord {
     /// Returns its addresses, one for each IP family.
     pub(crate) fn addresses(&self, network: PodNetwork) -> Vec<IpAddr> {
-        network
-            .cidr()
-            .map_or_else(|| self.chained.clone(), |cidr| cidr.of_each_family(self.address).collect())
+        network.cidr().map_or_else(
+            || self.chained.clone(),
+            |cidr| cidr.of_each_family(self.address).collect(),
+        )
     }
 
     /// Returns the name of the pod with its namespace.
     pub(crate) fn pod(&self) -> NamespacedName {
-        NamespacedName { namespace: self.namespace.clone(), name: self.pod.clone() }
+        NamespacedName {
+            namespace: self.namespace.clone(),
+            name: self.pod.clone(),
+        }
     }
 }
 
@@ -131,7 +140,10 @@ mod tests {
             interface: interface.to_owned(),
         };
         let name = attachment("a", "eth0").host_interface();
-        assert_eq!(name, "lb263a9a147be0", "a newer agent has to find the interfaces of an older one");
+        assert_eq!(
+            name, "lb263a9a147be0",
+            "a newer agent has to find the interfaces of an older one"
+        );
         assert!(name.len() <= 15);
         assert_ne!(name, attachment("ae", "th0").host_interface());
         assert_ne!(name, attachment("a", "eth1").host_interface());

@@ -33,8 +33,14 @@ pub(crate) enum EndpointError {
         "the PodCIDR of the node is {0} now, and no pod can start before those with an address of the old one are gone"
     )]
     OldPodCidr(IpPrefix),
-    #[error("endpoint {id} of pod {pod} {defect}: delete the pod, then its controller creates a new one")]
-    Broken { id: u16, pod: NamespacedName, defect: &'static str },
+    #[error(
+        "endpoint {id} of pod {pod} {defect}: delete the pod, then its controller creates a new one"
+    )]
+    Broken {
+        id: u16,
+        pod: NamespacedName,
+        defect: &'static str,
+    },
 }
 
 /// Network settings of a pod's interface.
@@ -68,9 +74,19 @@ pub(super) type Reply<T> = oneshot::Sender<Result<T, EndpointError>>;
 /// One request with the channel for its reply. If the caller has gone, the reply is dropped.
 pub(crate) enum EndpointRequest {
     Allocate(NewEndpoint, Reply<Allocation>),
-    Activate { attachment: Attachment, activation: Activation, reply: Reply<()> },
-    Check { attachment: Attachment, reply: Reply<()> },
-    Delete { attachment: Attachment, reply: Reply<()> },
+    Activate {
+        attachment: Attachment,
+        activation: Activation,
+        reply: Reply<()>,
+    },
+    Check {
+        attachment: Attachment,
+        reply: Reply<()>,
+    },
+    Delete {
+        attachment: Attachment,
+        reply: Reply<()>,
+    },
 }
 
 /// Sends requests about endpoints. Cheap to clone.
@@ -87,8 +103,12 @@ impl EndpointClient {
     }
 
     /// Allocates an address. Waits until the pod's identity is known: the caller sets the deadline.
-    pub(crate) async fn allocate(&self, endpoint: NewEndpoint) -> Result<Allocation, EndpointError> {
-        self.send(|reply| EndpointRequest::Allocate(endpoint, reply)).await
+    pub(crate) async fn allocate(
+        &self,
+        endpoint: NewEndpoint,
+    ) -> Result<Allocation, EndpointError> {
+        self.send(|reply| EndpointRequest::Allocate(endpoint, reply))
+            .await
     }
 
     /// Activates an interface. Waits until the maps contain the endpoint: the caller sets the deadline.
@@ -97,7 +117,12 @@ impl EndpointClient {
         attachment: Attachment,
         activation: Activation,
     ) -> Result<(), EndpointError> {
-        self.send(|reply| EndpointRequest::Activate { attachment, activation, reply }).await
+        self.send(|reply| EndpointRequest::Activate {
+            attachment,
+            activation,
+            reply,
+        })
+        .await
     }
 
     /// Checks that an endpoint still works.
@@ -105,17 +130,25 @@ impl EndpointClient {
     /// # Errors
     /// [`EndpointError::Unknown`] or [`EndpointError::Broken`] if it does not.
     pub(crate) async fn check(&self, attachment: Attachment) -> Result<(), EndpointError> {
-        self.send(|reply| EndpointRequest::Check { attachment, reply }).await
+        self.send(|reply| EndpointRequest::Check { attachment, reply })
+            .await
     }
 
     /// Deletes an endpoint, if it exists.
     pub(crate) async fn delete(&self, attachment: Attachment) -> Result<(), EndpointError> {
-        self.send(|reply| EndpointRequest::Delete { attachment, reply }).await
+        self.send(|reply| EndpointRequest::Delete { attachment, reply })
+            .await
     }
 
-    async fn send<T>(&self, request: impl FnOnce(Reply<T>) -> EndpointRequest) -> Result<T, EndpointError> {
+    async fn send<T>(
+        &self,
+        request: impl FnOnce(Reply<T>) -> EndpointRequest,
+    ) -> Result<T, EndpointError> {
         let (reply, response) = oneshot::channel();
-        self.requests.send(request(reply)).await.map_err(|_| EndpointError::Stopping)?;
+        self.requests
+            .send(request(reply))
+            .await
+            .map_err(|_| EndpointError::Stopping)?;
         response.await.unwrap_or(Err(EndpointError::Stopping))
     }
 }

@@ -5,7 +5,9 @@ use std::net::IpAddr;
 
 use landbridge_kvstore_schema::NamespacedName;
 
-use crate::datapath::endpoints::record::{Activation, Attachment, ChainedInterface, EndpointRecord};
+use crate::datapath::endpoints::record::{
+    Activation, Attachment, ChainedInterface, EndpointRecord,
+};
 use crate::datapath::state_dir::{StateDir, StateError};
 use crate::host::pod_cidr::PodCidr;
 use crate::host::pod_network::PodNetwork;
@@ -22,9 +24,14 @@ pub(crate) enum AllocateError {
         "interface {} of container {} belongs to pod {pod}: call DEL for it first",
         attachment.interface, attachment.container_id
     )]
-    OtherPod { attachment: Attachment, pod: NamespacedName },
+    OtherPod {
+        attachment: Attachment,
+        pod: NamespacedName,
+    },
     /// Two attachments have the same hash.
-    #[error("another container has the host interface {0}: call ADD again with another container id")]
+    #[error(
+        "another container has the host interface {0}: call ADD again with another container id"
+    )]
     NameTaken(String),
     #[error(
         "the CNI configuration and the agent differ in chaining: use the configuration that the agent writes"
@@ -54,8 +61,16 @@ impl EndpointTable {
     pub(crate) fn load(network: PodNetwork, state: StateDir) -> Result<Self, StateError> {
         let mut records = state.endpoints()?;
         records.sort_by_key(|record| record.id);
-        let records = records.into_iter().map(|record| (record.attachment.clone(), record)).collect();
-        Ok(Self { network, state, records, last: None })
+        let records = records
+            .into_iter()
+            .map(|record| (record.attachment.clone(), record))
+            .collect();
+        Ok(Self {
+            network,
+            state,
+            records,
+            last: None,
+        })
     }
 
     pub(crate) const fn network(&self) -> PodNetwork {
@@ -91,26 +106,38 @@ impl EndpointTable {
     ) -> Result<&EndpointRecord, AllocateError> {
         if let Some(record) = self.records.get(attachment) {
             if record.pod() != *pod {
-                return Err(AllocateError::OtherPod { attachment: attachment.clone(), pod: record.pod() });
+                return Err(AllocateError::OtherPod {
+                    attachment: attachment.clone(),
+                    pod: record.pod(),
+                });
             }
             return Ok(&self.records[attachment]);
         }
-        let ChainedInterface { host_interface, addresses: chained } = chained.unwrap_or_else(|| {
-            ChainedInterface { host_interface: attachment.host_interface(), addresses: Vec::new() }
+        let ChainedInterface {
+            host_interface,
+            addresses: chained,
+        } = chained.unwrap_or_else(|| ChainedInterface {
+            host_interface: attachment.host_interface(),
+            addresses: Vec::new(),
         });
-        if self.iter().any(|record| record.host_interface == host_interface) {
+        if self
+            .iter()
+            .any(|record| record.host_interface == host_interface)
+        {
             return Err(AllocateError::NameTaken(host_interface));
         }
         let addresses: BTreeSet<_> = self.iter().map(|record| record.address).collect();
         let ids: BTreeSet<_> = self.iter().map(|record| record.id).collect();
         let address = match (self.network.cidr(), chained.first()) {
-            (Some(cidr), None) => {
-                cidr.free_address(&addresses, self.last, is_reserved).ok_or(AllocateError::Exhausted(cidr))?
-            }
+            (Some(cidr), None) => cidr
+                .free_address(&addresses, self.last, is_reserved)
+                .ok_or(AllocateError::Exhausted(cidr))?,
             (None, Some(address)) => *address,
             _ => return Err(AllocateError::Chaining),
         };
-        let id = (1..=u16::MAX).find(|id| !ids.contains(id)).ok_or(AllocateError::NoFreeId)?;
+        let id = (1..=u16::MAX)
+            .find(|id| !ids.contains(id))
+            .ok_or(AllocateError::NoFreeId)?;
         let record = EndpointRecord {
             id,
             attachment: attachment.clone(),
@@ -128,7 +155,11 @@ impl EndpointTable {
 
     /// Sets [`EndpointRecord::paced_rate`], before the endpoint is activated.
     pub(crate) fn pace(&mut self, attachment: &Attachment, bits_per_second: u64) {
-        if let Some(record) = self.records.get_mut(attachment).filter(|record| record.activation.is_none()) {
+        if let Some(record) = self
+            .records
+            .get_mut(attachment)
+            .filter(|record| record.activation.is_none())
+        {
             record.paced_rate = bits_per_second;
         }
     }
@@ -142,11 +173,16 @@ impl EndpointTable {
         attachment: &Attachment,
         activation: Activation,
     ) -> Result<(), StateError> {
-        let Some(record) = self.records.get_mut(attachment) else { return Ok(()) };
+        let Some(record) = self.records.get_mut(attachment) else {
+            return Ok(());
+        };
         if record.activation.as_ref() == Some(&activation) {
             return Ok(());
         }
-        let activated = EndpointRecord { activation: Some(activation), ..record.clone() };
+        let activated = EndpointRecord {
+            activation: Some(activation),
+            ..record.clone()
+        };
         self.state.save_endpoint(&activated)?;
         *record = activated;
         Ok(())
@@ -156,8 +192,13 @@ impl EndpointTable {
     ///
     /// # Errors
     /// [`StateError`]; the endpoint still exists then.
-    pub(crate) fn release(&mut self, attachment: &Attachment) -> Result<Option<EndpointRecord>, StateError> {
-        let Some(record) = self.records.get(attachment) else { return Ok(None) };
+    pub(crate) fn release(
+        &mut self,
+        attachment: &Attachment,
+    ) -> Result<Option<EndpointRecord>, StateError> {
+        let Some(record) = self.records.get(attachment) else {
+            return Ok(None);
+        };
         self.state.delete_endpoint(record.id)?;
         Ok(self.records.remove(attachment))
     }
@@ -178,7 +219,10 @@ mod tests {
     }
 
     fn attachment(number: u8) -> Attachment {
-        Attachment { container_id: format!("container-{number}"), interface: "eth0".to_owned() }
+        Attachment {
+            container_id: format!("container-{number}"),
+            interface: "eth0".to_owned(),
+        }
     }
 
     fn pod(number: u8) -> NamespacedName {
@@ -199,31 +243,56 @@ mod tests {
     fn endpoints_survive_a_restart() {
         let folder = tempfile::tempdir().unwrap();
         let mut first = table(folder.path(), "10.1.2.0/24");
-        let before = first.allocate(&attachment(1), (&pod(1), None), |_| false).unwrap().clone();
-        assert_eq!((before.id, before.address.to_string().as_str()), (1, "10.1.2.3"));
+        let before = first
+            .allocate(&attachment(1), (&pod(1), None), |_| false)
+            .unwrap()
+            .clone();
         assert_eq!(
-            *first.allocate(&attachment(1), (&pod(1), None), |_| false).unwrap(),
+            (before.id, before.address.to_string().as_str()),
+            (1, "10.1.2.3")
+        );
+        assert_eq!(
+            *first
+                .allocate(&attachment(1), (&pod(1), None), |_| false)
+                .unwrap(),
             before,
             "a second call returns the same endpoint"
         );
         first.activate(&attachment(1), activation()).unwrap();
-        first.allocate(&attachment(2), (&pod(2), None), |_| false).unwrap();
+        first
+            .allocate(&attachment(2), (&pod(2), None), |_| false)
+            .unwrap();
         first.release(&attachment(2)).unwrap().unwrap();
-        first.allocate(&attachment(3), (&pod(3), None), |_| false).unwrap();
+        first
+            .allocate(&attachment(3), (&pod(3), None), |_| false)
+            .unwrap();
         drop(first);
 
         let second = table(folder.path(), "10.1.2.0/24");
         let restored: Vec<_> = second.iter().cloned().collect();
-        assert_eq!(restored, [EndpointRecord { activation: Some(activation()), ..before }]);
+        assert_eq!(
+            restored,
+            [EndpointRecord {
+                activation: Some(activation()),
+                ..before
+            }]
+        );
     }
 
     #[test]
     fn an_attachment_belongs_to_one_pod() {
         let folder = tempfile::tempdir().unwrap();
         let mut table = table(folder.path(), "10.1.2.0/24");
-        table.allocate(&attachment(1), (&pod(1), None), |_| false).unwrap();
-        let error = table.allocate(&attachment(1), (&pod(2), None), |_| false).unwrap_err();
-        assert!(error.to_string().contains("belongs to pod shop/cart-1"), "{error}");
+        table
+            .allocate(&attachment(1), (&pod(1), None), |_| false)
+            .unwrap();
+        let error = table
+            .allocate(&attachment(1), (&pod(2), None), |_| false)
+            .unwrap_err();
+        assert!(
+            error.to_string().contains("belongs to pod shop/cart-1"),
+            "{error}"
+        );
     }
 
     #[test]
@@ -231,12 +300,18 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let mut table = table(folder.path(), "10.1.2.0/29");
         for number in 0..4 {
-            table.allocate(&attachment(number), (&pod(number), None), |_| false).unwrap();
+            table
+                .allocate(&attachment(number), (&pod(number), None), |_| false)
+                .unwrap();
         }
-        let error = table.allocate(&attachment(9), (&pod(9), None), |_| false).unwrap_err();
+        let error = table
+            .allocate(&attachment(9), (&pod(9), None), |_| false)
+            .unwrap_err();
         assert!(error.to_string().contains("10.1.2.0/29"), "{error}");
         table.release(&attachment(2)).unwrap();
-        table.allocate(&attachment(9), (&pod(9), None), |_| false).unwrap();
+        table
+            .allocate(&attachment(9), (&pod(9), None), |_| false)
+            .unwrap();
     }
 
     proptest! {

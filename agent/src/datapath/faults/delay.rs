@@ -53,7 +53,10 @@ impl DelayLine {
                 warn!(%error, "packets are no longer delayed");
             }
         });
-        Ok(Self { task, stop: Some(stop) })
+        Ok(Self {
+            task,
+            stop: Some(stop),
+        })
     }
 
     /// Sends the held packets at once, and removes the interface. No fault may use it any more.
@@ -109,7 +112,9 @@ async fn run(tap: &AsyncFd<File>, mut stopped: oneshot::Receiver<()>) -> io::Res
         }
     }
     for _ in 0..INTERFACE_QUEUE_LEN {
-        let Ok(len) = rustix::io::read(tap.get_ref(), &mut buffer[..]) else { break };
+        let Ok(len) = rustix::io::read(tap.get_ref(), &mut buffer[..]) else {
+            break;
+        };
         queue.push(&buffer[..len], Instant::now());
     }
     for frame in queue.frames.values() {
@@ -129,12 +134,19 @@ struct DelayQueue {
 
 impl DelayQueue {
     const fn new(max_bytes: usize) -> Self {
-        Self { frames: BTreeMap::new(), count: 0, bytes: 0, max_bytes }
+        Self {
+            frames: BTreeMap::new(),
+            count: 0,
+            bytes: 0,
+            max_bytes,
+        }
     }
 
     /// Adds a frame, unless it is not from the BPF program, or there is no room.
     fn push(&mut self, frame: &[u8], now: Instant) {
-        let Some(held) = HeldPacket::of(frame) else { return };
+        let Some(held) = HeldPacket::of(frame) else {
+            return;
+        };
         if self.bytes + frame.len() > self.max_bytes {
             return;
         }
@@ -150,7 +162,10 @@ impl DelayQueue {
     }
 
     fn pop(&mut self, now: Instant) -> Option<Vec<u8>> {
-        let next = self.frames.first_entry().filter(|next| next.key().0 <= now)?;
+        let next = self
+            .frames
+            .first_entry()
+            .filter(|next| next.key().0 <= now)?;
         let frame = next.remove();
         self.bytes -= frame.len();
         Some(frame)
@@ -180,8 +195,13 @@ mod tests {
         queue.push(&[0; 60], start);
         assert_eq!(queue.next(), Some(at(10)));
         assert_eq!(queue.pop(at(9)), None);
-        let lengths: Vec<_> = std::iter::from_fn(|| queue.pop(at(20))).map(|frame| frame.len()).collect();
-        assert_eq!((lengths, queue.bytes, queue.next()), (vec![61, 62, 60], 0, None));
+        let lengths: Vec<_> = std::iter::from_fn(|| queue.pop(at(20)))
+            .map(|frame| frame.len())
+            .collect();
+        assert_eq!(
+            (lengths, queue.bytes, queue.next()),
+            (vec![61, 62, 60], 0, None)
+        );
     }
 
     #[test]
@@ -191,7 +211,9 @@ mod tests {
         queue.push(&frame(0, 60), now);
         queue.push(&frame(0, 61), now);
         queue.push(&frame(0, 40), now);
-        let lengths: Vec<_> = std::iter::from_fn(|| queue.pop(now)).map(|frame| frame.len()).collect();
+        let lengths: Vec<_> = std::iter::from_fn(|| queue.pop(now))
+            .map(|frame| frame.len())
+            .collect();
         assert_eq!(lengths, [60, 40]);
     }
 }

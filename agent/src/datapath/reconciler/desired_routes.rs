@@ -37,19 +37,43 @@ pub(super) fn desired_routes(
         });
         kept.map(|(prefix, route)| (*prefix, *route))
     };
-    let mut routes =
-        remote_nodes.map_or_else(|| kept(true).collect(), |nodes| through_overlay(network, cidr, nodes));
+    let mut routes = remote_nodes.map_or_else(
+        || kept(true).collect(),
+        |nodes| through_overlay(network, cidr, nodes),
+    );
     if let Some(announced) = announced {
-        let route = Route { interface: Some(network.overlay), source: None, mtu: None };
-        let announced = announced.iter().filter(|address| cidr.has_family_of(**address));
+        let route = Route {
+            interface: Some(network.overlay),
+            source: None,
+            mtu: None,
+        };
+        let announced = announced
+            .iter()
+            .filter(|address| cidr.has_family_of(**address));
         routes.extend(announced.map(|address| (IpPrefix::host(*address), route)));
     } else {
         routes.extend(kept(false));
     }
-    routes.extend(cidr.prefixes().map(|prefix| (prefix, Route { interface: None, source: None, mtu: None })));
+    routes.extend(cidr.prefixes().map(|prefix| {
+        (
+            prefix,
+            Route {
+                interface: None,
+                source: None,
+                mtu: None,
+            },
+        )
+    }));
     for (address, interface) in pods {
-        let route = Route { interface: Some(interface), source: None, mtu: None };
-        routes.extend(cidr.of_each_family(address).map(|address| (IpPrefix::host(address), route)));
+        let route = Route {
+            interface: Some(interface),
+            source: None,
+            mtu: None,
+        };
+        routes.extend(
+            cidr.of_each_family(address)
+                .map(|address| (IpPrefix::host(address), route)),
+        );
     }
     routes
 }
@@ -64,11 +88,14 @@ fn through_overlay(
         routers.find(|router| router.is_ipv4() == prefix.network().is_ipv4())
     };
     // With direct routing, the network has the routes to the others.
-    let nodes = nodes
-        .iter()
-        .filter(|node| network.routing == Routing::Overlay || encryption.is_required(&node.name.cluster));
+    let nodes = nodes.iter().filter(|node| {
+        network.routing == Routing::Overlay || encryption.is_required(&node.name.cluster)
+    });
     let prefixes = nodes.flat_map(|node| {
-        let mtu = [mtus.get(&node.name.cluster), encryption.mtu(node)].into_iter().flatten().min();
+        let mtu = [mtus.get(&node.name.cluster), encryption.mtu(node)]
+            .into_iter()
+            .flatten()
+            .min();
         node.pod_cidrs.iter().map(move |prefix| (prefix, mtu))
     });
     let routes = prefixes.filter_map(|(prefix, path_mtu)| {
@@ -76,8 +103,18 @@ fn through_overlay(
         let source = Some(router(prefix)?);
         // IPv6 needs 1,280 bytes (RFC 8200, section 5).
         let smallest = if prefix.network().is_ipv4() { 0 } else { 1280 };
-        let mtu = path_mtu.map_or(u32::MAX, u32::from).max(smallest).min(network.overlay_mtu);
-        Some((*prefix, Route { interface: Some(network.overlay), source, mtu: Some(mtu) }))
+        let mtu = path_mtu
+            .map_or(u32::MAX, u32::from)
+            .max(smallest)
+            .min(network.overlay_mtu);
+        Some((
+            *prefix,
+            Route {
+                interface: Some(network.overlay),
+                source,
+                mtu: Some(mtu),
+            },
+        ))
     });
     routes.collect()
 }
@@ -95,18 +132,30 @@ mod tests {
     const OVERLAY: u32 = 7;
 
     fn network(routing: Routing) -> NodeNetwork {
-        NodeNetwork { overlay: OVERLAY, routing, pod_mtu: 1450, overlay_mtu: 1450, overlay_mtu4: 1450 }
+        NodeNetwork {
+            overlay: OVERLAY,
+            routing,
+            pod_mtu: 1450,
+            overlay_mtu: 1450,
+            overlay_mtu4: 1450,
+        }
     }
 
     fn remote_node() -> MeshNode {
         MeshNode {
             keys: None,
             endpoints: Vec::new(),
-            name: NodeRef { cluster: ClusterName::new("a").unwrap(), node: ObjectName::new("a2").unwrap() },
+            name: NodeRef {
+                cluster: ClusterName::new("a").unwrap(),
+                node: ObjectName::new("a2").unwrap(),
+            },
             cluster_id: ClusterId::new(1, MaxClusters::Of255).unwrap(),
             underlay: [172, 30, 1, 2].into(),
             internal: Vec::new(),
-            pod_cidrs: vec!["10.1.2.0/24".parse().unwrap(), "fd10:1:2::/64".parse().unwrap()],
+            pod_cidrs: vec![
+                "10.1.2.0/24".parse().unwrap(),
+                "fd10:1:2::/64".parse().unwrap(),
+            ],
             routers: Vec::new(),
             health: Vec::new(),
             is_cilium: false,
@@ -124,38 +173,70 @@ mod tests {
     #[test]
     fn routes_lead_to_local_pods_and_through_the_overlay_to_other_nodes() {
         let (nodes, mtus) = ([remote_node()], PathMtus::default());
-        let [v4, v6, both] = ["10.1.1.0/24", "fd10:1:1::/64", "10.1.1.0/24,fd10:1:1::/64"].map(cidr);
+        let [v4, v6, both] =
+            ["10.1.1.0/24", "fd10:1:1::/64", "10.1.1.0/24,fd10:1:1::/64"].map(cidr);
         let announced = BTreeSet::from(["192.0.2.7", "2001:db8::7"].map(|ip| ip.parse().unwrap()));
         let none = BTreeSet::new();
         let routes_with = |routing, cidr: PodCidr, nodes, announced| {
-            let route = |interface, source| Route { interface: Some(interface), source, mtu: None };
+            let route = |interface, source| Route {
+                interface: Some(interface),
+                source,
+                mtu: None,
+            };
             let current = [
                 ("10.9.9.0/24", route(OVERLAY, Some([10, 1, 1, 1].into()))),
                 ("192.0.2.9/32", route(OVERLAY, None)),
                 ("10.1.1.9/32", route(9, None)),
             ];
-            let current = current.map(|(prefix, route)| (prefix.parse().unwrap(), route)).into();
-            let pod = cidr.free_address(&BTreeSet::new(), None, |_| false).unwrap();
+            let current = current
+                .map(|(prefix, route)| (prefix.parse().unwrap(), route))
+                .into();
+            let pod = cidr
+                .free_address(&BTreeSet::new(), None, |_| false)
+                .unwrap();
             let pods = [(pod, 3)].into_iter();
-            shown(&desired_routes(network(routing), cidr, pods, nodes, announced, &current))
+            shown(&desired_routes(
+                network(routing),
+                cidr,
+                pods,
+                nodes,
+                announced,
+                &current,
+            ))
         };
         let routes = |routing, cidr, nodes| routes_with(routing, cidr, nodes, Some(&none));
-        let plain = Encryption::new(nodes[0].name.cluster.clone(), &std::collections::BTreeMap::new());
+        let plain = Encryption::new(
+            nodes[0].name.cluster.clone(),
+            &std::collections::BTreeMap::new(),
+        );
         let of_node = Some((&nodes[..], &mtus, &plain));
         let [own, pod] = ["unreachable 10.1.1.0/24", "10.1.1.3/32 dev 3"];
         assert_eq!(routes(Routing::Direct, v4, of_node), [own, pod]);
-        assert_eq!(routes(Routing::Overlay, v4, of_node), [own, pod, "10.1.2.0/24 dev 7"]);
+        assert_eq!(
+            routes(Routing::Overlay, v4, of_node),
+            [own, pod, "10.1.2.0/24 dev 7"]
+        );
         let kept = [own, pod, "10.9.9.0/24 dev 7"];
-        assert_eq!(routes(Routing::Overlay, v4, None), kept, "unknown nodes keep their routes");
-        let [own6, pod6, there6] =
-            ["unreachable fd10:1:1::/64", "fd10:1:1::3/128 dev 3", "fd10:1:2::/64 dev 7"];
+        assert_eq!(
+            routes(Routing::Overlay, v4, None),
+            kept,
+            "unknown nodes keep their routes"
+        );
+        let [own6, pod6, there6] = [
+            "unreachable fd10:1:1::/64",
+            "fd10:1:1::3/128 dev 3",
+            "fd10:1:2::/64 dev 7",
+        ];
         assert_eq!(routes(Routing::Overlay, v6, of_node), [own6, pod6, there6]);
         assert_eq!(
             routes(Routing::Overlay, both, of_node),
             [own, pod, "10.1.2.0/24 dev 7", own6, pod6, there6]
         );
         let of_load_balancers = |announced| routes_with(Routing::Direct, v4, of_node, announced);
-        assert_eq!(of_load_balancers(Some(&announced)), [own, pod, "192.0.2.7/32 dev 7"]);
+        assert_eq!(
+            of_load_balancers(Some(&announced)),
+            [own, pod, "192.0.2.7/32 dev 7"]
+        );
         assert_eq!(of_load_balancers(None), [own, pod, "192.0.2.9/32 dev 7"]);
     }
 }

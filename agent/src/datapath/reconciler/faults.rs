@@ -13,7 +13,11 @@ impl Reconciler {
     pub(super) async fn handle_fault_request(&mut self, request: FaultRequest) {
         // A reply is dropped if the caller has gone.
         match request {
-            FaultRequest::Inject { fault, lease, reply } => {
+            FaultRequest::Inject {
+                fault,
+                lease,
+                reply,
+            } => {
                 let injected = self.inject(*fault, lease).await;
                 drop(reply.send(injected));
             }
@@ -29,7 +33,11 @@ impl Reconciler {
         }
     }
 
-    async fn inject(&mut self, fault: WantedFault, lease: Option<Duration>) -> Result<(), FaultError> {
+    async fn inject(
+        &mut self,
+        fault: WantedFault,
+        lease: Option<Duration>,
+    ) -> Result<(), FaultError> {
         if !self.progress.is_running() {
             return Err(FaultError::NotRunning);
         }
@@ -45,7 +53,10 @@ impl Reconciler {
             return Err(error);
         }
         if is_new {
-            warn!(id, "a drill injects a fault into the packets to or from other nodes");
+            warn!(
+                id,
+                "a drill injects a fault into the packets to or from other nodes"
+            );
         }
         Ok(())
     }

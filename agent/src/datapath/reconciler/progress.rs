@@ -48,7 +48,11 @@ enum Phase {
 impl StoreProgress {
     pub(super) const fn new(took_over: bool) -> Self {
         let phase = Phase::Reading { took_over };
-        Self { feeds: [None; PREFIXES.len()], disconnected: BTreeSet::new(), phase }
+        Self {
+            feeds: [None; PREFIXES.len()],
+            disconnected: BTreeSet::new(),
+            phase,
+        }
     }
 
     /// Records a lost connection. Returns true if all feeds had one before.
@@ -66,7 +70,10 @@ impl StoreProgress {
     /// Moves a feed forward to `revision`. Before its first complete list, a feed has no position.
     pub(super) fn advance(&mut self, feed: usize, revision: i64, now: Instant) {
         if let Some(position) = &mut self.feeds[feed] {
-            *position = Position { revision: revision.max(position.revision), at: now };
+            *position = Position {
+                revision: revision.max(position.revision),
+                at: now,
+            };
         }
     }
 
@@ -74,12 +81,16 @@ impl StoreProgress {
     pub(super) fn synced(&mut self, feed: usize, revision: i64, now: Instant) -> bool {
         // Not the maximum: a store that was restored from a backup continues at an earlier revision.
         self.feeds[feed] = Some(Position { revision, at: now });
-        let Phase::Reading { took_over } = self.phase else { return false };
+        let Phase::Reading { took_over } = self.phase else {
+            return false;
+        };
         if self.feeds.iter().any(Option::is_none) {
             return false;
         }
         self.phase = if took_over {
-            Phase::Probing { deadline: now + PROBING_TIMEOUT }
+            Phase::Probing {
+                deadline: now + PROBING_TIMEOUT,
+            }
         } else {
             // Probes travel through the datapath, so they start after the first pass.
             Phase::Running
@@ -136,7 +147,11 @@ impl StoreProgress {
     }
 
     fn oldest<T: Ord>(&self, value: impl Fn(&Position) -> T) -> Option<T> {
-        let all: Option<Vec<T>> = self.feeds.iter().map(|feed| feed.as_ref().map(&value)).collect();
+        let all: Option<Vec<T>> = self
+            .feeds
+            .iter()
+            .map(|feed| feed.as_ref().map(&value))
+            .collect();
         all?.into_iter().min()
     }
 }
@@ -161,19 +176,32 @@ mod tests {
         let now = Instant::now();
         let mut progress = nearly_synced(false, now);
         assert_eq!(
-            (progress.is_running(), progress.revision(), progress.synced_feeds()),
+            (
+                progress.is_running(),
+                progress.revision(),
+                progress.synced_feeds()
+            ),
             (false, None, LAST)
         );
         assert!(progress.synced(LAST, 12, now));
-        assert_eq!((progress.is_running(), progress.revision()), (true, Some(10)));
-        assert!(!progress.synced(LAST, 13, now), "only the first read starts the passes");
+        assert_eq!(
+            (progress.is_running(), progress.revision()),
+            (true, Some(10))
+        );
+        assert!(
+            !progress.synced(LAST, 13, now),
+            "only the first read starts the passes"
+        );
     }
 
     #[test]
     fn where_maps_were_taken_over_the_first_pass_waits_for_probes_but_not_for_ever() {
         let now = Instant::now();
         let mut progress = nearly_synced(true, now);
-        assert!(!progress.probes_settled(), "probes do not replace the store");
+        assert!(
+            !progress.probes_settled(),
+            "probes do not replace the store"
+        );
         assert!(progress.synced(LAST, 12, now));
         assert!(!progress.is_running() && progress.needs_probes());
         progress.check_deadline(now + PROBING_TIMEOUT / 2);
@@ -191,7 +219,11 @@ mod tests {
         let now = Instant::now();
         let mut progress = nearly_synced(false, now);
         progress.advance(LAST, 5, now);
-        assert_eq!(progress.revision(), None, "a feed has no position before its first list");
+        assert_eq!(
+            progress.revision(),
+            None,
+            "a feed has no position before its first list"
+        );
         progress.synced(LAST, 12, now);
         (0..=LAST).for_each(|feed| progress.advance(feed, 20, now));
         (0..=LAST).for_each(|feed| progress.advance(feed, 15, now));

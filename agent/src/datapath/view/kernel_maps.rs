@@ -5,8 +5,8 @@ use std::cell::Cell;
 use landbridge_agent_mesh::{LiveMaps, ServiceSpec};
 use landbridge_bpf_loader::{DatapathError, DatapathMaps, MapError};
 use landbridge_bpf_maps::{
-    Address, BlockEntry, Direction, Endpoint, IpcacheEntry, NodeAddress, NodeEntry, NodeNumber, PolicyKey,
-    PolicySet, ServiceKey,
+    Address, BlockEntry, Direction, Endpoint, IpcacheEntry, NodeAddress, NodeEntry, NodeNumber,
+    PolicyKey, PolicySet, ServiceKey,
 };
 use landbridge_bpf_verdict::{Flow, Ipcache, Rules};
 
@@ -18,13 +18,18 @@ pub(super) struct KernelMaps<'a> {
 
 impl<'a> KernelMaps<'a> {
     pub(super) const fn new(maps: &'a DatapathMaps) -> Self {
-        Self { maps, error: Cell::new(None) }
+        Self {
+            maps,
+            error: Cell::new(None),
+        }
     }
 
     /// # Errors
     /// If a map could not be read. What was decided with it has no meaning.
     pub(super) fn finish(self) -> Result<(), DatapathError> {
-        self.error.into_inner().map_or(Ok(()), |error| Err(error.into()))
+        self.error
+            .into_inner()
+            .map_or(Ok(()), |error| Err(error.into()))
     }
 
     fn read<T>(&self, found: Result<Option<T>, MapError>) -> Option<T> {
@@ -37,7 +42,8 @@ impl<'a> KernelMaps<'a> {
 
 impl Rules for KernelMaps<'_> {
     fn verdict(&self, key: &PolicyKey) -> u8 {
-        self.read(self.maps.find_rule(key)).map_or(0, |entry| entry.verdict)
+        self.read(self.maps.find_rule(key))
+            .map_or(0, |entry| entry.verdict)
     }
 }
 
@@ -59,7 +65,8 @@ impl Ipcache for KernelMaps<'_> {
     }
 
     fn block_around_peer(&self, set: PolicySet, flow: &Flow, direction: Direction) -> BlockEntry {
-        self.read(self.maps.find_ip_block(set, flow.peer_address(direction))).unwrap_or_default()
+        self.read(self.maps.find_ip_block(set, flow.peer_address(direction)))
+            .unwrap_or_default()
     }
 }
 

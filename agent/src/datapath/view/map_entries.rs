@@ -10,12 +10,13 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use landbridge_api::maps::{
-    Address as AddressEntry, Backend, Connection, ListResponse, Map, NamedAddress, PodPolicy, Rule, Service,
+    Address as AddressEntry, Backend, Connection, ListResponse, Map, NamedAddress, PodPolicy, Rule,
+    Service,
 };
 use landbridge_bpf_loader::{MapError, ProxyMaps};
 use landbridge_bpf_maps::{
-    Address, Algorithm, ConnectionEntry, ConnectionKey, Direction, Endpoint, IpcacheEntry, PolicyKey,
-    PolicySet, PolicyVerdict, ServiceKey, ServiceSettings, identity,
+    Address, Algorithm, ConnectionEntry, ConnectionKey, Direction, Endpoint, IpcacheEntry,
+    PolicyKey, PolicySet, PolicyVerdict, ServiceKey, ServiceSettings, identity,
 };
 use landbridge_bpf_verdict::conntrack::to_nanoseconds;
 use landbridge_kvstore_schema::{IpPrefix, NamespacedName};
@@ -52,7 +53,9 @@ struct Wanted(Option<Vec<IpPrefix>>);
 impl Wanted {
     fn has(&self, address: Address) -> bool {
         let address = IpAddr::from(address);
-        self.0.as_ref().is_none_or(|wanted| wanted.iter().any(|range| range.contains(address)))
+        self.0
+            .as_ref()
+            .is_none_or(|wanted| wanted.iter().any(|range| range.contains(address)))
     }
 }
 
@@ -65,7 +68,11 @@ struct Limited<T> {
 
 impl<T> Limited<T> {
     const fn new(limit: usize) -> Self {
-        Self { entries: Vec::new(), limit, omitted: 0 }
+        Self {
+            entries: Vec::new(),
+            limit,
+            omitted: 0,
+        }
     }
 
     fn add(&mut self, entry: impl FnOnce() -> T) {
@@ -80,11 +87,21 @@ impl<T> Limited<T> {
 impl NodeState<'_> {
     /// Returns entries of a map as the programs see them now.
     pub(crate) fn map_entries(self, query: &MapQuery) -> Result<ListResponse, QueryError> {
-        let MapQuery { map, about, limit, learned } = query;
-        let wanted = Wanted(about.as_ref().map(|about| match about {
-            About::Addresses(range) => vec![*range],
-            About::Pod(name) | About::Name(name) => {
-                self.mesh.addresses_of(name).into_iter().map(IpPrefix::host).collect()
+        let MapQuery {
+            map,
+            about,
+            limit,
+            learned,
+        } = query;
+        let wanted = Wanted(about.as_ref().map(|about| {
+            match about {
+                About::Addresses(range) => vec![*range],
+                About::Pod(name) | About::Name(name) => self
+                    .mesh
+                    .addresses_of(name)
+                    .into_iter()
+                    .map(IpPrefix::host)
+                    .collect(),
             }
         }));
         let listed = match map {
@@ -103,24 +120,39 @@ impl NodeState<'_> {
     fn service_entries(self, wanted: &Wanted, limit: usize) -> Result<ListResponse, MapError> {
         let known = &self.datapath.maps().services;
         let mut found = Limited::new(limit);
-        for (key, spec) in known.iter().filter(|(key, _)| key.scope != ServiceKey::NODE_ADDRESS) {
-            if wanted.has(key.address) || spec.backends.iter().any(|backend| wanted.has(backend.address)) {
+        for (key, spec) in known
+            .iter()
+            .filter(|(key, _)| key.scope != ServiceKey::NODE_ADDRESS)
+        {
+            if wanted.has(key.address)
+                || spec
+                    .backends
+                    .iter()
+                    .any(|backend| wanted.has(backend.address))
+            {
                 found.add(|| *key);
             }
         }
         // A NodePort has no address of its own, but the ID of its service.
         let names = Names::of(self.mesh, known.keys().map(|key| key.address));
-        let names =
-            known.iter().filter_map(|(key, spec)| Some((spec.settings.service, names.get(key.address)?)));
+        let names = known
+            .iter()
+            .filter_map(|(key, spec)| Some((spec.settings.service, names.get(key.address)?)));
         let names: BTreeMap<u32, String> = names.collect();
         let mut services = Vec::new();
         for key in found.entries {
             // It may be gone by now.
-            let Some((settings, backends)) = self.datapath.live_maps().find_service(&key)? else { continue };
+            let Some((settings, backends)) = self.datapath.live_maps().find_service(&key)? else {
+                continue;
+            };
             let name = names.get(&settings.service).cloned().unwrap_or_default();
             services.push(self.service(&key, name, settings, &backends));
         }
-        Ok(ListResponse { services, omitted: found.omitted, ..ListResponse::default() })
+        Ok(ListResponse {
+            services,
+            omitted: found.omitted,
+            ..ListResponse::default()
+        })
     }
 
     fn service(
@@ -147,7 +179,11 @@ impl NodeState<'_> {
         };
         Service {
             name,
-            address: if key.is_node_port() { String::new() } else { IpAddr::from(key.address).to_string() },
+            address: if key.is_node_port() {
+                String::new()
+            } else {
+                IpAddr::from(key.address).to_string()
+            },
             port: u16::from_be_bytes(key.port).into(),
             protocol: protocol_name(key.protocol),
             external: key.scope == ServiceKey::EXTERNAL,
@@ -161,19 +197,31 @@ impl NodeState<'_> {
         let (maps, live) = (self.datapath.maps(), self.datapath.live_maps());
         let ranges = CidrNames::of(maps);
         let (mut policies, mut left, mut omitted) = (Vec::new(), limit, 0);
-        let pods = self.endpoints.iter().map(|record| (record.address.into(), record.pod().to_string()));
-        let subjects = [(Endpoint::HOST_KEY, "(node)".to_owned())].into_iter().chain(pods);
+        let pods = self
+            .endpoints
+            .iter()
+            .map(|record| (record.address.into(), record.pod().to_string()));
+        let subjects = [(Endpoint::HOST_KEY, "(node)".to_owned())]
+            .into_iter()
+            .chain(pods);
         for (address, name) in subjects.filter(|(address, _)| wanted.has(*address)) {
-            let Some(endpoint) = live.find_endpoint(&address)? else { continue };
+            let Some(endpoint) = live.find_endpoint(&address)? else {
+                continue;
+            };
             for (direction, set) in [("ingress", endpoint.ingress), ("egress", endpoint.egress)] {
                 let mut rules = Limited::new(left);
-                let first = PolicyKey { set, ..PolicyKey::default() };
+                let first = PolicyKey {
+                    set,
+                    ..PolicyKey::default()
+                };
                 for (key, _) in maps
                     .policy
                     .range(first..)
                     .take_while(|(key, _)| key.set == set && set != PolicySet::NOT_ENFORCED)
                 {
-                    let Some(rule) = live.find_rule(key)? else { continue };
+                    let Some(rule) = live.find_rule(key)? else {
+                        continue;
+                    };
                     let verdict = match rule.verdict {
                         verdict if verdict == PolicyVerdict::Deny as u8 => "deny",
                         verdict if verdict == PolicyVerdict::Allow as u8 => "allow",
@@ -199,7 +247,11 @@ impl NodeState<'_> {
                 });
             }
         }
-        Ok(ListResponse { policies, omitted, ..ListResponse::default() })
+        Ok(ListResponse {
+            policies,
+            omitted,
+            ..ListResponse::default()
+        })
     }
 
     fn address_entries(self, wanted: &Wanted, limit: usize) -> Result<ListResponse, MapError> {
@@ -212,20 +264,29 @@ impl NodeState<'_> {
         let names = Names::of(self.mesh, found.entries.iter().copied());
         let mut ranges = Limited::new(limit - found.entries.len());
         // Those of policies belong to their rules.
-        let of_mesh = maps.cidrs.iter().filter(|(_, entry)| entry.identity < identity::FIRST_LOCAL);
+        let of_mesh = maps
+            .cidrs
+            .iter()
+            .filter(|(_, entry)| entry.identity < identity::FIRST_LOCAL);
         for (range, entry) in of_mesh.filter(|(range, _)| wanted.has(range.address)) {
             ranges.add(|| (*range, *entry));
         }
         let mut addresses = Vec::new();
         for address in found.entries {
-            let Some(entry) = live.find_address(&address)? else { continue };
+            let Some(entry) = live.find_address(&address)? else {
+                continue;
+            };
             let name = names.get(address).unwrap_or_default();
             addresses.push(self.address_entry(IpAddr::from(address).to_string(), name, entry)?);
         }
         for (range, entry) in ranges.entries {
             addresses.push(self.address_entry(names::range(&range), String::new(), entry)?);
         }
-        Ok(ListResponse { addresses, omitted: found.omitted + ranges.omitted, ..ListResponse::default() })
+        Ok(ListResponse {
+            addresses,
+            omitted: found.omitted + ranges.omitted,
+            ..ListResponse::default()
+        })
     }
 
     fn address_entry(
@@ -235,7 +296,9 @@ impl NodeState<'_> {
         IpcacheEntry { identity, node }: IpcacheEntry,
     ) -> Result<AddressEntry, MapError> {
         let node = self.datapath.live_maps().find_node(node)?;
-        let tunnel_endpoint = node.map(|node| node.underlay).filter(|underlay| !underlay.is_none());
+        let tunnel_endpoint = node
+            .map(|node| node.underlay)
+            .filter(|underlay| !underlay.is_none());
         Ok(AddressEntry {
             address,
             identity,
@@ -248,25 +311,38 @@ impl NodeState<'_> {
     }
 
     /// The latest ones first.
-    fn name_entries(self, wanted: &Wanted, learned: &[LearnedAddress], limit: usize) -> ListResponse {
+    fn name_entries(
+        self,
+        wanted: &Wanted,
+        learned: &[LearnedAddress],
+        limit: usize,
+    ) -> ListResponse {
         let (mut found, now) = (Limited::new(limit), ProxyMaps::now());
         let endpoints = &self.datapath.maps().endpoints;
         let names = Names::of(self.mesh, endpoints.keys().copied());
         // A pod has an entry for each of its addresses.
         let mut pods = BTreeMap::new();
         for (address, endpoint) in endpoints {
-            pods.entry(endpoint.tag()).or_insert((false, *address, endpoint.egress)).0 |=
-                wanted.has(*address);
+            pods.entry(endpoint.tag())
+                .or_insert((false, *address, endpoint.egress))
+                .0 |= wanted.has(*address);
         }
         for learned in learned.iter().rev() {
-            let Some(&(is_wanted, pod, rules)) = pods.get(&learned.tag) else { continue };
+            let Some(&(is_wanted, pod, rules)) = pods.get(&learned.tag) else {
+                continue;
+            };
             if !is_wanted && !wanted.has(learned.address.into()) {
                 continue;
             }
             found.add(|| {
-                let entry = self.proxy.and_then(|proxy| proxy.address(&learned.key())).unwrap_or_default();
-                let selectors =
-                    entry.selectors.iter().filter_map(|number| self.mesh.name_selector(rules, *number));
+                let entry = self
+                    .proxy
+                    .and_then(|proxy| proxy.address(&learned.key()))
+                    .unwrap_or_default();
+                let selectors = entry
+                    .selectors
+                    .iter()
+                    .filter_map(|number| self.mesh.name_selector(rules, *number));
                 let left = entry.expires_at.max(learned.expires_at).saturating_sub(now);
                 NamedAddress {
                     pod: names.get(pod).unwrap_or_default(),
@@ -277,7 +353,11 @@ impl NodeState<'_> {
                 }
             });
         }
-        ListResponse { names: found.entries, omitted: found.omitted, ..ListResponse::default() }
+        ListResponse {
+            names: found.entries,
+            omitted: found.omitted,
+            ..ListResponse::default()
+        }
     }
 
     /// A connection between two pods of this node has an entry for each. `is_of_pod`: only those of the wanted pod.
@@ -285,27 +365,48 @@ impl NodeState<'_> {
         if let Some(ranges) = wanted.0.as_mut().filter(|_| !is_of_pod) {
             // Sockets replace the address of a service by that of a backend.
             let services = self.datapath.maps().services.iter();
-            let services = services.filter(|(key, _)| ranges.contains(&IpPrefix::host(key.address.into())));
-            let backends = services.flat_map(|(_, spec)| &spec.backends).map(|backend| backend.address);
-            let backends: Vec<_> = backends.map(|address| IpPrefix::host(address.into())).collect();
+            let services =
+                services.filter(|(key, _)| ranges.contains(&IpPrefix::host(key.address.into())));
+            let backends = services
+                .flat_map(|(_, spec)| &spec.backends)
+                .map(|backend| backend.address);
+            let backends: Vec<_> = backends
+                .map(|address| IpPrefix::host(address.into()))
+                .collect();
             ranges.extend(backends);
         }
         let mut found = Limited::new(limit);
-        self.datapath.live_maps().each_connection(|key, entry, seconds_left| {
-            let is_ingress = key.direction == Direction::Ingress as u8;
-            let (pod, peer) =
-                if is_ingress { (key.destination, key.source) } else { (key.source, key.destination) };
-            if wanted.has(pod) || (!is_of_pod && wanted.has(peer)) {
-                found.add(|| (key, entry, seconds_left));
-            }
-        });
+        self.datapath
+            .live_maps()
+            .each_connection(|key, entry, seconds_left| {
+                let is_ingress = key.direction == Direction::Ingress as u8;
+                let (pod, peer) = if is_ingress {
+                    (key.destination, key.source)
+                } else {
+                    (key.source, key.destination)
+                };
+                if wanted.has(pod) || (!is_of_pod && wanted.has(peer)) {
+                    found.add(|| (key, entry, seconds_left));
+                }
+            });
         // Open ones first.
-        found.entries.sort_unstable_by_key(|(key, entry, _)| (entry.flags & ConnectionEntry::CLOSED, *key));
-        let sides = found.entries.iter().flat_map(|(key, ..)| [key.source, key.destination]);
+        found
+            .entries
+            .sort_unstable_by_key(|(key, entry, _)| (entry.flags & ConnectionEntry::CLOSED, *key));
+        let sides = found
+            .entries
+            .iter()
+            .flat_map(|(key, ..)| [key.source, key.destination]);
         let names = Names::of(self.mesh, sides);
-        let connections =
-            found.entries.iter().map(|(key, entry, seconds)| connection(&names, key, entry, *seconds));
-        ListResponse { connections: connections.collect(), omitted: found.omitted, ..ListResponse::default() }
+        let connections = found
+            .entries
+            .iter()
+            .map(|(key, entry, seconds)| connection(&names, key, entry, *seconds));
+        ListResponse {
+            connections: connections.collect(),
+            omitted: found.omitted,
+            ..ListResponse::default()
+        }
     }
 }
 
@@ -318,7 +419,10 @@ fn connection(
     let side = |address: Address, port| {
         std::net::SocketAddr::new(address.into(), u16::from_be_bytes(port)).to_string()
     };
-    let state = match (entry.flags & ConnectionEntry::CLOSED, entry.flags & ConnectionEntry::REPLIED) {
+    let state = match (
+        entry.flags & ConnectionEntry::CLOSED,
+        entry.flags & ConnectionEntry::REPLIED,
+    ) {
         (0, 0) => "unanswered",
         (0, _) => "open",
         _ => "closed",

@@ -40,7 +40,11 @@ impl NodeState<'_> {
         let maps = KernelMaps::new(self.datapath.live_maps());
         let steps = self.mesh.arrive(&maps, packet, arrival, request);
         maps.finish()?;
-        let receiver = self.mesh.address_names(&[packet.destination.into()].into()).into_values().next();
+        let receiver = self
+            .mesh
+            .address_names(&[packet.destination.into()].into())
+            .into_values()
+            .next();
         let pod = match receiver {
             Some(AddressName::Pod { pod: Some(pod), .. }) => {
                 let record = self.endpoints.iter().find(|record| record.pod() == pod);
@@ -62,6 +66,10 @@ impl NodeState<'_> {
         } else {
             0
         };
-        Ok(Reception { steps, pod, blocked_connections })
+        Ok(Reception {
+            steps,
+            pod,
+            blocked_connections,
+        })
     }
 }

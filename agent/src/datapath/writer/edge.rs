@@ -23,7 +23,10 @@ pub(super) struct Queues {
 
 impl Queues {
     pub(super) const fn new(is_enabled: bool) -> Self {
-        Self { is_enabled, interfaces: None }
+        Self {
+            is_enabled,
+            interfaces: None,
+        }
     }
 }
 
@@ -41,8 +44,12 @@ impl DatapathWriter {
                 Some(known) => known,
                 None => map.entries()?.into_keys().collect(),
             };
-            actual.difference(senders).try_for_each(|sender| map.remove(sender).map(drop))?;
-            senders.difference(&actual).try_for_each(|sender| map.upsert(sender, &0))?;
+            actual
+                .difference(senders)
+                .try_for_each(|sender| map.remove(sender).map(drop))?;
+            senders
+                .difference(&actual)
+                .try_for_each(|sender| map.upsert(sender, &0))?;
             self.dsr_senders = Some(senders.clone());
             Ok(())
         })
@@ -51,7 +58,11 @@ impl DatapathWriter {
     /// Whether the egress of a new pod is paced. Otherwise the CNI plugin limits it.
     pub(crate) fn can_pace(&self) -> bool {
         self.queues.is_enabled
-            && self.queues.interfaces.as_ref().is_some_and(|all| all.values().all(Result::is_ok))
+            && self
+                .queues
+                .interfaces
+                .as_ref()
+                .is_some_and(|all| all.values().all(Result::is_ok))
     }
 
     /// Gives the uplinks and WireGuard `fq` while pacing is on, or pods from that time remain. Otherwise takes it back.
@@ -62,17 +73,32 @@ impl DatapathWriter {
             if before.is_none_or(|before| !before.is_empty())
                 && let Err(error) = self.netlink.remove_fair_queues().await
             {
-                warn!(error = chain(&error), "queueing disciplines for pacing not removed");
+                warn!(
+                    error = chain(&error),
+                    "queueing disciplines for pacing not removed"
+                );
             }
             return;
         }
         let before = before.unwrap_or_default();
         // Each further try would empty the queues.
-        let is_unsupported = before.values().any(|state| matches!(state, Err(FairQueueError::Unsupported)));
+        let is_unsupported = before
+            .values()
+            .any(|state| matches!(state, Err(FairQueueError::Unsupported)));
         // WireGuard clears the departure time of a packet.
-        let wireguard = self.netlink.interface(WIREGUARD_INTERFACE).await.ok().flatten();
-        let uplinks = self.uplinks.iter().map(|uplink| (uplink.name.as_str(), uplink.index));
-        for (interface, index) in uplinks.chain(wireguard.map(|link| (WIREGUARD_INTERFACE, link.index))) {
+        let wireguard = self
+            .netlink
+            .interface(WIREGUARD_INTERFACE)
+            .await
+            .ok()
+            .flatten();
+        let uplinks = self
+            .uplinks
+            .iter()
+            .map(|uplink| (uplink.name.as_str(), uplink.index));
+        for (interface, index) in
+            uplinks.chain(wireguard.map(|link| (WIREGUARD_INTERFACE, link.index)))
+        {
             let state = if is_unsupported {
                 Err(FairQueueError::Unsupported)
             } else {
@@ -81,11 +107,18 @@ impl DatapathWriter {
             match (&state, before.get(interface)) {
                 (Ok(()), None | Some(Err(_))) => info!(interface, "interface has fq for pacing"),
                 (Err(error), None | Some(Ok(()))) => {
-                    warn!(interface, reason = chain(error), "no pacing, new pods get a token bucket");
+                    warn!(
+                        interface,
+                        reason = chain(error),
+                        "no pacing, new pods get a token bucket"
+                    );
                 }
                 _ => {}
             }
-            self.queues.interfaces.get_or_insert_default().insert(interface.to_owned(), state);
+            self.queues
+                .interfaces
+                .get_or_insert_default()
+                .insert(interface.to_owned(), state);
         }
     }
 
@@ -95,8 +128,12 @@ impl DatapathWriter {
             reports.entry(name.clone()).or_default().xdp =
                 Some(state.clone().map_err(|refusal| refusal.to_string()));
         }
-        for (name, state) in
-            self.queues.interfaces.iter().flatten().filter(|(name, _)| *name != WIREGUARD_INTERFACE)
+        for (name, state) in self
+            .queues
+            .interfaces
+            .iter()
+            .flatten()
+            .filter(|(name, _)| *name != WIREGUARD_INTERFACE)
         {
             reports.entry(name.clone()).or_default().pacing =
                 Some(state.as_ref().copied().map_err(|error| chain(error)));

@@ -6,7 +6,10 @@ use crate::datapath::faults::FaultMaps;
 
 /// Reads the faults that the previous agent left.
 pub(super) fn read(datapath: &mut Datapath) -> Result<FaultMaps, MapError> {
-    Ok(FaultMaps { faults: datapath.faults().entries()?, targets: datapath.fault_targets().entries()? })
+    Ok(FaultMaps {
+        faults: datapath.faults().entries()?,
+        targets: datapath.fault_targets().entries()?,
+    })
 }
 
 /// Changes the maps from `actual` to `desired`. After an error, `actual` has what was written.
@@ -27,14 +30,22 @@ pub(super) fn write(
             actual.targets.insert(*target, *numbers);
         }
     }
-    let stale: Vec<_> =
-        actual.targets.keys().filter(|key| !desired.targets.contains_key(key)).copied().collect();
+    let stale: Vec<_> = actual
+        .targets
+        .keys()
+        .filter(|key| !desired.targets.contains_key(key))
+        .copied()
+        .collect();
     for target in stale {
         datapath.fault_targets().remove(&target)?;
         actual.targets.remove(&target);
     }
-    let stale: Vec<_> =
-        actual.faults.keys().filter(|key| !desired.faults.contains_key(key)).copied().collect();
+    let stale: Vec<_> = actual
+        .faults
+        .keys()
+        .filter(|key| !desired.faults.contains_key(key))
+        .copied()
+        .collect();
     for number in stale {
         datapath.faults().remove(&number)?;
         actual.faults.remove(&number);

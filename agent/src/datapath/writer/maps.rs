@@ -10,7 +10,9 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use landbridge_agent_mesh::{MapContents, MapWrite, ServiceSpec};
-use landbridge_bpf_loader::{Datapath, DatapathError, DatapathMaps, LargerMaps, MapError, MapSizes};
+use landbridge_bpf_loader::{
+    Datapath, DatapathError, DatapathMaps, LargerMaps, MapError, MapSizes,
+};
 use landbridge_bpf_maps::identity;
 use landbridge_bpf_verdict::packet::protocol::UDP;
 use landbridge_daemon::chain;
@@ -63,7 +65,11 @@ pub(super) struct Outcome {
 
 impl Outcome {
     pub(super) fn of_error(failed: usize, error: &dyn std::error::Error) -> Self {
-        Self { failed, error: Some(chain(error)), ..Self::default() }
+        Self {
+            failed,
+            error: Some(chain(error)),
+            ..Self::default()
+        }
     }
 }
 
@@ -87,8 +93,17 @@ impl Maps {
                 .map(|(key, (settings, backends))| (key, ServiceSpec::new(settings, backends)))
                 .collect(),
         };
-        let has_affinity = actual.services.values().any(|spec| spec.settings.affinity_seconds > 0);
-        Ok(Self { datapath, actual, has_affinity, failed_growth: None, growth: None })
+        let has_affinity = actual
+            .services
+            .values()
+            .any(|spec| spec.settings.affinity_seconds > 0);
+        Ok(Self {
+            datapath,
+            actual,
+            has_affinity,
+            failed_growth: None,
+            growth: None,
+        })
     }
 
     pub(super) fn actual(&self) -> &MapContents {
@@ -97,11 +112,18 @@ impl Maps {
 
     /// Makes sure that the nodes in `writes` that need encryption get no plain packets, before any other write.
     pub(super) fn guard(&mut self, writes: &[MapWrite]) -> Result<(), DatapathError> {
-        for write in writes.iter().filter(|write| matches!(write, MapWrite::UpsertEncrypted(..))) {
+        for write in writes
+            .iter()
+            .filter(|write| matches!(write, MapWrite::UpsertEncrypted(..)))
+        {
             execute(&mut self.datapath, write)?;
             self.actual.apply(write);
         }
-        if self.actual.encrypted.is_empty() { Ok(()) } else { self.datapath.set_guards(true) }
+        if self.actual.encrypted.is_empty() {
+            Ok(())
+        } else {
+            self.datapath.set_guards(true)
+        }
     }
 
     /// Executes writes in their order.
@@ -112,9 +134,15 @@ impl Maps {
     pub(super) fn write(&mut self, writes: &[MapWrite]) -> Outcome {
         if !self.make_room(writes) && self.is_growing() {
             let is_failover = |write: &&MapWrite| {
-                let MapWrite::SetService(key, new) = write else { return false };
-                let owner = |spec: &ServiceSpec| (spec.settings.service, spec.settings.is_restricted);
-                self.actual.services.get(key).is_some_and(|old| owner(old) == owner(new))
+                let MapWrite::SetService(key, new) = write else {
+                    return false;
+                };
+                let owner =
+                    |spec: &ServiceSpec| (spec.settings.service, spec.settings.is_restricted);
+                self.actual
+                    .services
+                    .get(key)
+                    .is_some_and(|old| owner(old) == owner(new))
             };
             let urgent: Vec<_> = writes.iter().filter(is_failover).cloned().collect();
             let failed = self.write_as_one_change(&urgent).failed + writes.len() - urgent.len();
@@ -128,15 +156,27 @@ impl Maps {
         if outcome.is_service_without_room {
             // The free entries between services may be scattered.
             let reserved = *self.datapath.reserved();
-            let (backends, tables) = (reserved.backends.saturating_add(1), reserved.tables.saturating_add(1));
-            self.grow(&MapSizes { backends, tables, ..reserved });
+            let (backends, tables) = (
+                reserved.backends.saturating_add(1),
+                reserved.tables.saturating_add(1),
+            );
+            self.grow(&MapSizes {
+                backends,
+                tables,
+                ..reserved
+            });
         }
         outcome
     }
 
     /// Lets maps grow, so that all writes fit. Returns whether they do so now.
     fn make_room(&mut self, writes: &[MapWrite]) -> bool {
-        let MapContents { ipcache, policy, services, .. } = &self.actual;
+        let MapContents {
+            ipcache,
+            policy,
+            services,
+            ..
+        } = &self.actual;
         let (mut ipcache, mut policy, mut services) = (ipcache.len(), policy.len(), services.len());
         let (mut backends, mut tables) = (0, 0);
         for write in writes {
@@ -145,7 +185,8 @@ impl Maps {
                 MapWrite::UpsertPolicy(..) => policy += 1,
                 MapWrite::SetService(_, spec) => {
                     let room = spec.room();
-                    (services, backends, tables) = (services + 1, backends + room.0, tables + room.1);
+                    (services, backends, tables) =
+                        (services + 1, backends + room.0, tables + room.1);
                     self.has_affinity |= spec.settings.affinity_seconds > 0;
                 }
                 _ => {}
@@ -181,22 +222,35 @@ impl Maps {
         if reserved.sockets < self.datapath.sizes().sockets {
             // If they cannot be counted, the map gets its full size.
             let used = self.datapath.used_by_sockets().unwrap_or(u32::MAX);
-            self.grow(&MapSizes { sockets: used.saturating_mul(ROOM_FOR_SOCKETS), ..reserved });
+            self.grow(&MapSizes {
+                sockets: used.saturating_mul(ROOM_FOR_SOCKETS),
+                ..reserved
+            });
         }
     }
 
     /// Starts to prepare larger maps, if any are needed.
     fn grow(&mut self, needed: &MapSizes) {
         if self.is_growing()
-            || self.failed_growth.is_some_and(|failed| failed.elapsed() < GROWTH_RETRY_INTERVAL)
+            || self
+                .failed_growth
+                .is_some_and(|failed| failed.elapsed() < GROWTH_RETRY_INTERVAL)
         {
             return;
         }
         match self.datapath.plan_growth(needed) {
             Ok(None) => self.failed_growth = None,
             Ok(Some(planned)) => {
-                match thread::Builder::new().name("map growth".to_owned()).spawn(|| planned.prepare()) {
-                    Ok(thread) => self.growth = Some(Growth { thread, start: Instant::now() }),
+                match thread::Builder::new()
+                    .name("map growth".to_owned())
+                    .spawn(|| planned.prepare())
+                {
+                    Ok(thread) => {
+                        self.growth = Some(Growth {
+                            thread,
+                            start: Instant::now(),
+                        })
+                    }
                     Err(error) => self.on_failed_growth(&chain(&error)),
                 }
             }
@@ -210,18 +264,25 @@ impl Maps {
 
     /// Whether [`Maps::complete_growth`] has work, and would not wait.
     pub(super) fn has_larger_maps(&self) -> bool {
-        self.growth.as_ref().is_some_and(|growth| growth.thread.is_finished())
+        self.growth
+            .as_ref()
+            .is_some_and(|growth| growth.thread.is_finished())
     }
 
     /// Waits for larger maps that are being prepared, and continues with them.
     pub(super) fn complete_growth(&mut self) {
-        let Some(Growth { thread, start }) = self.growth.take() else { return };
-        let prepared = thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+        let Some(Growth { thread, start }) = self.growth.take() else {
+            return;
+        };
+        let prepared = thread
+            .join()
+            .unwrap_or_else(|panic| std::panic::resume_unwind(panic));
         let copying = Instant::now();
         match prepared.and_then(|larger| self.datapath.complete_growth(larger)) {
             Ok(()) => {
                 let now_mib = self.datapath.reserved().memory().empty >> 20;
-                let [took_ms, writes_waited_ms] = [start, copying].map(|since| since.elapsed().as_millis());
+                let [took_ms, writes_waited_ms] =
+                    [start, copying].map(|since| since.elapsed().as_millis());
                 info!(now_mib, took_ms, writes_waited_ms, "BPF maps have grown");
                 self.failed_growth = None;
             }
@@ -236,13 +297,18 @@ impl Maps {
     }
 
     fn write_as_one_change(&mut self, writes: &[MapWrite]) -> Outcome {
-        let Self { datapath, actual, .. } = self;
+        let Self {
+            datapath, actual, ..
+        } = self;
         // Services are not in the flow cache, but the packets of a UDP socket to a backend that it loses now are.
         let moves_sockets = |write: &MapWrite| {
             matches!(write, MapWrite::SetService(key, _) if key.protocol == UDP)
                 && actual.can_make_stale(write)
         };
-        if writes.iter().all(|write| is_service_write(write) && !moves_sockets(write)) {
+        if writes
+            .iter()
+            .all(|write| is_service_write(write) && !moves_sockets(write))
+        {
             return write_all(datapath, actual, writes);
         }
         let written = datapath.change(|tables| write_all(tables, actual, writes));
@@ -251,10 +317,21 @@ impl Maps {
 
     /// Returns the usage of the maps that reject new entries when they are full.
     pub(super) fn usage(&self) -> Vec<MapUsage> {
-        let sizes =
-            if self.failed_growth.is_some() { self.datapath.reserved() } else { self.datapath.sizes() };
-        let MapContents { ipcache, cidrs, ip_blocks, endpoints, policy, sources, services, .. } =
-            &self.actual;
+        let sizes = if self.failed_growth.is_some() {
+            self.datapath.reserved()
+        } else {
+            self.datapath.sizes()
+        };
+        let MapContents {
+            ipcache,
+            cidrs,
+            ip_blocks,
+            endpoints,
+            policy,
+            sources,
+            services,
+            ..
+        } = &self.actual;
         let (backends, tables) = self.datapath.used_by_services();
         let usage = [
             ("ipcache", len(ipcache.len()), sizes.ipcache),
@@ -268,7 +345,12 @@ impl Maps {
         ];
         let usage = usage.into_iter();
         usage
-            .map(|(name, entries, size)| MapUsage { name: name.to_owned(), entries, size, evicts: false })
+            .map(|(name, entries, size)| MapUsage {
+                name: name.to_owned(),
+                entries,
+                size,
+                evicts: false,
+            })
             .collect()
     }
 }
@@ -306,13 +388,21 @@ fn write_all(tables: &mut DatapathMaps, actual: &mut MapContents, writes: &[MapW
             continue;
         }
         // If a batch fails, its remaining writes are tried one by one.
-        let batched = if writes.len() > 1 { write_batch(tables, writes) } else { 0 };
-        writes[..batched].iter().for_each(|write| actual.apply(write));
+        let batched = if writes.len() > 1 {
+            write_batch(tables, writes)
+        } else {
+            0
+        };
+        writes[..batched]
+            .iter()
+            .for_each(|write| actual.apply(write));
         for write in &writes[batched..] {
             match execute(tables, write) {
                 Ok(()) => actual.apply(write),
                 Err(error) => {
-                    outcome.error.get_or_insert_with(|| format!("{write:?}: {}", chain(&error)));
+                    outcome
+                        .error
+                        .get_or_insert_with(|| format!("{write:?}: {}", chain(&error)));
                     outcome.failed += 1;
                     outcome.is_service_without_room |=
                         is_service_write(write) && matches!(error, MapError::Full { .. });
@@ -329,8 +419,8 @@ fn write_batch(tables: &mut DatapathMaps, writes: &[MapWrite]) -> usize {
     use MapWrite::{
         ClearNode, DeleteCidr, DeleteEndpoint, DeleteExemption, DeleteIpBlock, DeleteIpcache,
         DeleteNodeAddress, DeletePolicy, DeleteRouter, DeleteSource, InsertExemption, InsertSource,
-        RemoveService, SetNode, SetService, UpsertCidr, UpsertEndpoint, UpsertIpBlock, UpsertIpcache,
-        UpsertNodeAddress, UpsertPolicy, UpsertRouter,
+        RemoveService, SetNode, SetService, UpsertCidr, UpsertEndpoint, UpsertIpBlock,
+        UpsertIpcache, UpsertNodeAddress, UpsertPolicy, UpsertRouter,
     };
     /// The fields of all writes of one kind.
     macro_rules! all {
@@ -342,33 +432,56 @@ fn write_batch(tables: &mut DatapathMaps, writes: &[MapWrite]) -> usize {
         };
     }
     let outcome = match writes[0] {
-        UpsertCidr(..) => tables.cidrs().upsert_all(&all!(UpsertCidr(key, entry)).collect::<Vec<_>>()),
-        UpsertIpBlock(..) => {
-            tables.ip_blocks().upsert_all(&all!(UpsertIpBlock(key, entry)).collect::<Vec<_>>())
-        }
-        UpsertIpcache(..) => {
-            tables.ipcache().upsert_all(&all!(UpsertIpcache(key, entry)).collect::<Vec<_>>())
-        }
-        UpsertPolicy(..) => tables.policy().upsert_all(&all!(UpsertPolicy(key, entry)).collect::<Vec<_>>()),
-        UpsertEndpoint(..) => {
-            tables.endpoints().upsert_all(&all!(UpsertEndpoint(key, entry)).collect::<Vec<_>>())
-        }
-        UpsertRouter(..) => tables.routers().upsert_all(&all!(UpsertRouter(key, entry)).collect::<Vec<_>>()),
-        DeleteRouter(_) => tables.routers().remove_all(&all!(DeleteRouter(key)).collect::<Vec<_>>()),
-        DeleteCidr(_) => tables.cidrs().remove_all(&all!(DeleteCidr(key)).collect::<Vec<_>>()),
-        DeleteIpBlock(_) => tables.ip_blocks().remove_all(&all!(DeleteIpBlock(key)).collect::<Vec<_>>()),
-        DeleteIpcache(_) => tables.ipcache().remove_all(&all!(DeleteIpcache(key)).collect::<Vec<_>>()),
-        DeletePolicy(_) => tables.policy().remove_all(&all!(DeletePolicy(key)).collect::<Vec<_>>()),
-        DeleteEndpoint(_) => tables.endpoints().remove_all(&all!(DeleteEndpoint(key)).collect::<Vec<_>>()),
+        UpsertCidr(..) => tables
+            .cidrs()
+            .upsert_all(&all!(UpsertCidr(key, entry)).collect::<Vec<_>>()),
+        UpsertIpBlock(..) => tables
+            .ip_blocks()
+            .upsert_all(&all!(UpsertIpBlock(key, entry)).collect::<Vec<_>>()),
+        UpsertIpcache(..) => tables
+            .ipcache()
+            .upsert_all(&all!(UpsertIpcache(key, entry)).collect::<Vec<_>>()),
+        UpsertPolicy(..) => tables
+            .policy()
+            .upsert_all(&all!(UpsertPolicy(key, entry)).collect::<Vec<_>>()),
+        UpsertEndpoint(..) => tables
+            .endpoints()
+            .upsert_all(&all!(UpsertEndpoint(key, entry)).collect::<Vec<_>>()),
+        UpsertRouter(..) => tables
+            .routers()
+            .upsert_all(&all!(UpsertRouter(key, entry)).collect::<Vec<_>>()),
+        DeleteRouter(_) => tables
+            .routers()
+            .remove_all(&all!(DeleteRouter(key)).collect::<Vec<_>>()),
+        DeleteCidr(_) => tables
+            .cidrs()
+            .remove_all(&all!(DeleteCidr(key)).collect::<Vec<_>>()),
+        DeleteIpBlock(_) => tables
+            .ip_blocks()
+            .remove_all(&all!(DeleteIpBlock(key)).collect::<Vec<_>>()),
+        DeleteIpcache(_) => tables
+            .ipcache()
+            .remove_all(&all!(DeleteIpcache(key)).collect::<Vec<_>>()),
+        DeletePolicy(_) => tables
+            .policy()
+            .remove_all(&all!(DeletePolicy(key)).collect::<Vec<_>>()),
+        DeleteEndpoint(_) => tables
+            .endpoints()
+            .remove_all(&all!(DeleteEndpoint(key)).collect::<Vec<_>>()),
         SetService(..) => {
             let services = writes.iter().filter_map(|write| match write {
                 SetService(key, spec) => Some((*key, spec.settings, spec.all_backends())),
                 _ => None,
             });
             let services: Vec<_> = services.collect();
-            let services = services.iter().map(|(key, settings, backends)| (*key, (*settings, &**backends)));
+            let services = services
+                .iter()
+                .map(|(key, settings, backends)| (*key, (*settings, &**backends)));
             // An error does not say how many were written. Each can be written again.
-            tables.services().load(&services.collect()).map_err(|error| (0, error))
+            tables
+                .services()
+                .load(&services.collect())
+                .map_err(|error| (0, error))
         }
         // Passes have only a few of these.
         InsertExemption(_)
@@ -411,7 +524,11 @@ fn execute(tables: &mut DatapathMaps, write: &MapWrite) -> Result<(), MapError> 
         MapWrite::DeleteNodeAddress(address) => tables.node_addresses().remove(address).map(drop),
         MapWrite::InsertSource(key) => tables.sources().upsert(key, &1),
         MapWrite::DeleteSource(key) => tables.sources().remove(key).map(drop),
-        MapWrite::SetService(key, spec) => tables.services().set(*key, spec.settings, &spec.all_backends()),
+        MapWrite::SetService(key, spec) => {
+            tables
+                .services()
+                .set(*key, spec.settings, &spec.all_backends())
+        }
         MapWrite::RemoveService(key) => tables.services().remove(key).map(drop),
     }
 }

@@ -28,12 +28,20 @@ impl HostNames {
         event: &DnsEvent,
         addresses_of: impl Fn(IpAddr) -> I,
     ) {
-        let Some(answer) = event.answer.as_ref().filter(|answer| !answer.addresses.is_empty()) else {
+        let Some(answer) = event
+            .answer
+            .as_ref()
+            .filter(|answer| !answer.addresses.is_empty())
+        else {
             return;
         };
         let name = Arc::new(AddressName::Host(event.question.name.clone()));
         for pod in addresses_of(event.client.ip()) {
-            for address in answer.addresses.iter().filter(|address| address.is_ipv4() == pod.is_ipv4()) {
+            for address in answer
+                .addresses
+                .iter()
+                .filter(|address| address.is_ipv4() == pod.is_ipv4())
+            {
                 self.insert((pod, *address), Arc::clone(&name));
             }
         }
@@ -53,7 +61,11 @@ impl HostNames {
 
     /// Names an address outside as a pod knows it.
     pub(super) fn name(&mut self, pod: IpAddr, end: &mut FlowEndpoint) {
-        if end.name.as_deref().is_some_and(|name| !matches!(name, AddressName::Range(_))) {
+        if end
+            .name
+            .as_deref()
+            .is_some_and(|name| !matches!(name, AddressName::Range(_)))
+        {
             return;
         }
         let key = (pod, end.address);

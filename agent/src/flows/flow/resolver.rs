@@ -14,7 +14,9 @@ use landbridge_proxy::dns::DnsEvents;
 use super::host_names::HostNames;
 use super::shared::Shared;
 use super::socket_owners::{SocketOwner, SocketOwners};
-use super::{EventClock, Flow, FlowEndpoint, FlowNames, RequestCounts, is_refused_call, policy_lookup};
+use super::{
+    EventClock, Flow, FlowEndpoint, FlowNames, RequestCounts, is_refused_call, policy_lookup,
+};
 use crate::datapath::view::{NameQuery, Names, NodeView};
 
 /// Longest wait for the events of the proxy. Those of the programs wait meanwhile.
@@ -49,28 +51,42 @@ impl FlowResolver {
     pub(crate) async fn resolve(&mut self, events: &[DatapathEvent]) -> Vec<Flow> {
         let owners = self.socket_owners(events).await;
         let node_port = |port: [u8; 2], protocol: u8| {
-            Some((u16::from_be_bytes(port), protocol)).filter(|(port, _)| self.node_ports.contains(*port))
+            Some((u16::from_be_bytes(port), protocol))
+                .filter(|(port, _)| self.node_ports.contains(*port))
         };
         let mut query = NameQuery::default();
-        query.addresses.extend(owners.values().map(|owner| owner.address));
-        query.identities.extend(owners.values().map(|owner| owner.identity));
+        query
+            .addresses
+            .extend(owners.values().map(|owner| owner.address));
+        query
+            .identities
+            .extend(owners.values().map(|owner| owner.identity));
         for event in events {
             let addresses = match event {
                 DatapathEvent::Packet(event) => {
                     query.policies.extend(policy_lookup(event));
-                    query.identities.extend([event.source_identity, event.destination_identity]);
+                    query
+                        .identities
+                        .extend([event.source_identity, event.destination_identity]);
                     if is_refused_call(event) {
-                        query.node_ports.extend(node_port(event.destination_port, event.protocol));
+                        query
+                            .node_ports
+                            .extend(node_port(event.destination_port, event.protocol));
                     }
                     [event.source, event.destination]
                 }
                 DatapathEvent::Socket(event) => {
                     let client = (!event.client.is_none()).then_some(event.client);
-                    query
-                        .unidentified
-                        .extend(client.into_iter().chain([event.translation.backend]).map(IpAddr::from));
+                    query.unidentified.extend(
+                        client
+                            .into_iter()
+                            .chain([event.translation.backend])
+                            .map(IpAddr::from),
+                    );
                     query.addresses.extend(client.map(IpAddr::from));
-                    query.node_ports.extend(node_port(event.translation.service_port, event.protocol));
+                    query
+                        .node_ports
+                        .extend(node_port(event.translation.service_port, event.protocol));
                     [event.translation.service, event.translation.backend]
                 }
             };
@@ -98,8 +114,14 @@ impl FlowResolver {
     /// the names of their addresses.
     pub(crate) async fn flows_of_proxy(&mut self) -> (Vec<Flow>, u64, Option<RequestCounts>) {
         // The status says if it does not run.
-        let Events { dns: DnsEvents { events, lost }, streams } =
-            self.view.ask_proxy(Request::Events, PROXY_TIMEOUT).await.unwrap_or_default();
+        let Events {
+            dns: DnsEvents { events, lost },
+            streams,
+        } = self
+            .view
+            .ask_proxy(Request::Events, PROXY_TIMEOUT)
+            .await
+            .unwrap_or_default();
         let lost = lost + streams.lost;
         let connections = streams
             .events
@@ -115,22 +137,43 @@ impl FlowResolver {
             return (Vec::new(), lost, None);
         }
         let identities = connections.map(|connection| connection.peer).collect();
-        let query =
-            NameQuery { unidentified: addresses.clone(), addresses, identities, ..NameQuery::default() };
+        let query = NameQuery {
+            unidentified: addresses.clone(),
+            addresses,
+            identities,
+            ..NameQuery::default()
+        };
         let names = self.view.names(query).await.unwrap_or_default();
-        let (names, endpoints) = (self.share(names), self.view.endpoints().await.unwrap_or_default());
+        let (names, endpoints) = (
+            self.share(names),
+            self.view.endpoints().await.unwrap_or_default(),
+        );
         let mut of_pod = BTreeMap::<&str, Vec<IpAddr>>::new();
         for endpoint in &endpoints {
-            of_pod.entry(&endpoint.record.host_interface).or_default().push(endpoint.record.address);
+            of_pod
+                .entry(&endpoint.record.host_interface)
+                .or_default()
+                .push(endpoint.record.address);
         }
-        let of_address: BTreeMap<_, _> =
-            of_pod.values().flat_map(|all| all.iter().map(move |address| (*address, all))).collect();
+        let of_address: BTreeMap<_, _> = of_pod
+            .values()
+            .flat_map(|all| all.iter().map(move |address| (*address, all)))
+            .collect();
         for event in &events {
-            self.hosts
-                .learn(event, |address| of_address.get(&address).copied().into_iter().flatten().copied());
+            self.hosts.learn(event, |address| {
+                of_address
+                    .get(&address)
+                    .copied()
+                    .into_iter()
+                    .flatten()
+                    .copied()
+            });
         }
-        let mut requests: Vec<_> =
-            streams.events.into_iter().map(|event| Flow::of_request(event, &names)).collect();
+        let mut requests: Vec<_> = streams
+            .events
+            .into_iter()
+            .map(|event| Flow::of_request(event, &names))
+            .collect();
         for flow in &mut requests {
             self.hosts.apply(flow);
         }
@@ -139,16 +182,41 @@ impl FlowResolver {
             self.hosts.name(client.address, &mut server);
             ([client, server], count)
         });
-        let counts = Some(RequestCounts { time: SystemTime::now(), counts: counts.collect() })
-            .filter(|all| !all.counts.is_empty());
-        (events.into_iter().map(|event| Flow::of_dns(event, &names)).chain(requests).collect(), lost, counts)
+        let counts = Some(RequestCounts {
+            time: SystemTime::now(),
+            counts: counts.collect(),
+        })
+        .filter(|all| !all.counts.is_empty());
+        (
+            events
+                .into_iter()
+                .map(|event| Flow::of_dns(event, &names))
+                .chain(requests)
+                .collect(),
+            lost,
+            counts,
+        )
     }
 
     fn share(&mut self, names: Names) -> FlowNames {
-        let Names { addresses, node_ports, identities, labels, policies, encrypted } = names;
-        let node_ports = node_ports.into_iter().map(|(port, name)| (port, self.names.share(name))).collect();
-        let addresses = addresses.into_iter().map(|(address, name)| (address, self.names.share(name)));
-        let policies = policies.into_iter().map(|(lookup, answer)| (lookup, self.policies.share(answer)));
+        let Names {
+            addresses,
+            node_ports,
+            identities,
+            labels,
+            policies,
+            encrypted,
+        } = names;
+        let node_ports = node_ports
+            .into_iter()
+            .map(|(port, name)| (port, self.names.share(name)))
+            .collect();
+        let addresses = addresses
+            .into_iter()
+            .map(|(address, name)| (address, self.names.share(name)));
+        let policies = policies
+            .into_iter()
+            .map(|(lookup, answer)| (lookup, self.policies.share(answer)));
         FlowNames {
             addresses: addresses.collect(),
             node_ports,

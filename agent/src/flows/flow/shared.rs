@@ -15,7 +15,10 @@ pub(super) struct Shared<T> {
 
 impl<T: Eq + Hash> Shared<T> {
     pub(super) fn new() -> Self {
-        Self { values: HashSet::new(), prune_at: MIN_PRUNED }
+        Self {
+            values: HashSet::new(),
+            prune_at: MIN_PRUNED,
+        }
     }
 
     /// Returns the existing value that is equal, or keeps this one.

@@ -36,27 +36,46 @@ impl SocketOwners {
         router: IpAddr,
     ) -> BTreeMap<u64, SocketOwner> {
         self.update(endpoints);
-        let node = SocketOwner { address: router, identity: identity::HOST };
+        let node = SocketOwner {
+            address: router,
+            identity: identity::HOST,
+        };
         let node = self.node.map(|cookie| (cookie, node));
         let pods = endpoints.iter().filter_map(|endpoint| {
             let cookie = (*self.pods.get(&endpoint.record.attachment)?)?;
             let address = endpoint.record.address;
-            Some((cookie, SocketOwner { address, identity: endpoint.identity? }))
+            Some((
+                cookie,
+                SocketOwner {
+                    address,
+                    identity: endpoint.identity?,
+                },
+            ))
         });
-        node.into_iter().chain(pods).filter(|(cookie, _)| cookies.contains(cookie)).collect()
+        node.into_iter()
+            .chain(pods)
+            .filter(|(cookie, _)| cookies.contains(cookie))
+            .collect()
     }
 
     /// Enters the namespaces of new endpoints and forgets deleted endpoints.
     fn update(&mut self, endpoints: &[EndpointStatus]) {
         let activated = endpoints.iter().filter_map(|endpoint| {
             let activation = endpoint.record.activation.as_ref()?;
-            Some((&endpoint.record.attachment, activation.network_namespace.as_str()))
+            Some((
+                &endpoint.record.attachment,
+                activation.network_namespace.as_str(),
+            ))
         });
         let activated: BTreeMap<_, _> = activated.collect();
-        self.pods.retain(|attachment, _| activated.contains_key(attachment));
-        let new = activated.into_iter().filter(|(attachment, _)| !self.pods.contains_key(attachment));
-        let (attachments, paths): (Vec<_>, Vec<_>) =
-            new.map(|(attachment, path)| (attachment.clone(), path.into())).unzip();
+        self.pods
+            .retain(|attachment, _| activated.contains_key(attachment));
+        let new = activated
+            .into_iter()
+            .filter(|(attachment, _)| !self.pods.contains_key(attachment));
+        let (attachments, paths): (Vec<_>, Vec<_>) = new
+            .map(|(attachment, path)| (attachment.clone(), path.into()))
+            .unzip();
         if self.node.is_none() || !paths.is_empty() {
             let (node, pods) = block_in_place(|| network_namespace::cookies(&paths));
             self.node = node;

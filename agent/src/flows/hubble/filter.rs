@@ -27,7 +27,8 @@ use self::expression::Expression;
 use self::label_selector::LabelSelector;
 use super::interfaces::interface_index;
 use super::message::{
-    self, LAYER_7, direction, dns, event_type, ip_version, layer7_name, packet, tcp_flags, uuid, verdict,
+    self, LAYER_7, direction, dns, event_type, ip_version, layer7_name, packet, tcp_flags, uuid,
+    verdict,
 };
 use crate::flows::flow::{ARRIVALS, Flow, ICMP, ICMP6, SCTP, TCP, UDP, Verdict};
 
@@ -57,7 +58,11 @@ pub(super) enum InvalidFilter {
     #[error("flows of this agent have no {0}: remove this filter")]
     Unsupported(&'static str),
     #[error("invalid {what} {value:?} in a filter: {reason}")]
-    Value { what: &'static str, value: String, reason: String },
+    Value {
+        what: &'static str,
+        value: String,
+        reason: String,
+    },
     #[error("a filter is not a valid message")]
     Malformed,
     #[error(
@@ -69,7 +74,11 @@ pub(super) enum InvalidFilter {
 
 impl InvalidFilter {
     fn value(what: &'static str, value: &str, reason: impl Display) -> Self {
-        Self::Value { what, value: value.to_owned(), reason: reason.to_string() }
+        Self::Value {
+            what,
+            value: value.to_owned(),
+            reason: reason.to_string(),
+        }
     }
 }
 
@@ -85,8 +94,13 @@ impl Filters {
         node_labels: &Labels,
         has_arrivals: bool,
     ) -> Result<Self, InvalidFilter> {
-        let values = whitelist.iter().chain(blacklist).map(|encoded| fields::check(encoded));
-        if values.sum::<Result<usize, _>>()? > MAX_VALUES || whitelist.len() + blacklist.len() > MAX_FILTERS {
+        let values = whitelist
+            .iter()
+            .chain(blacklist)
+            .map(|encoded| fields::check(encoded));
+        if values.sum::<Result<usize, _>>()? > MAX_VALUES
+            || whitelist.len() + blacklist.len() > MAX_FILTERS
+        {
             return Err(InvalidFilter::TooMany);
         }
         let parse = |encoded: &Vec<u8>, is_wanted: bool| {
@@ -103,8 +117,14 @@ impl Filters {
             conditions(filter, node, node_labels)
         };
         Ok(Self {
-            whitelist: whitelist.iter().map(|filter| parse(filter, true)).collect::<Result<_, _>>()?,
-            blacklist: blacklist.iter().map(|filter| parse(filter, false)).collect::<Result<_, _>>()?,
+            whitelist: whitelist
+                .iter()
+                .map(|filter| parse(filter, true))
+                .collect::<Result<_, _>>()?,
+            blacklist: blacklist
+                .iter()
+                .map(|filter| parse(filter, false))
+                .collect::<Result<_, _>>()?,
         })
     }
 
@@ -139,22 +159,41 @@ fn conditions(
             conditions.push(condition);
         }
     };
-    let FlowFilter { event_type: types, tcp_flags: flags, node_name, protocol, .. } = filter;
-    let is_here =
-        node_name.iter().map(|pattern| matches_node(pattern, node)).collect::<Result<Vec<_>, _>>()?;
+    let FlowFilter {
+        event_type: types,
+        tcp_flags: flags,
+        node_name,
+        protocol,
+        ..
+    } = filter;
+    let is_here = node_name
+        .iter()
+        .map(|pattern| matches_node(pattern, node))
+        .collect::<Result<Vec<_>, _>>()?;
     let is_here = is_here.contains(&true);
     add(!node_name.is_empty(), Box::new(move |_| is_here));
-    let selectors =
-        filter.node_labels.iter().map(|text| LabelSelector::parse(text)).collect::<Result<Vec<_>, _>>()?;
-    let is_selected = selectors.iter().any(|selector| selector.matches(|| node_labels.iter()));
+    let selectors = filter
+        .node_labels
+        .iter()
+        .map(|text| LabelSelector::parse(text))
+        .collect::<Result<Vec<_>, _>>()?;
+    let is_selected = selectors
+        .iter()
+        .any(|selector| selector.matches(|| node_labels.iter()));
     add(!selectors.is_empty(), Box::new(move |_| is_selected));
-    let protocols =
-        protocol.iter().map(|name| protocol_numbers(name)).collect::<Result<Vec<_>, _>>()?.concat();
+    let protocols = protocol
+        .iter()
+        .map(|name| protocol_numbers(name))
+        .collect::<Result<Vec<_>, _>>()?
+        .concat();
     let names = protocol.clone();
     let has_name = move |flow: &Flow| {
         layer7_name(flow).is_some_and(|own| names.iter().any(|name| own.eq_ignore_ascii_case(name)))
     };
-    add(!protocol.is_empty(), Box::new(move |flow| protocols.contains(&flow.protocol) || has_name(flow)));
+    add(
+        !protocol.is_empty(),
+        Box::new(move |flow| protocols.contains(&flow.protocol) || has_name(flow)),
+    );
     let queries = regexes(&filter.dns_query)?;
     add(
         !queries.is_empty(),
@@ -166,27 +205,59 @@ fn conditions(
     let interfaces: Vec<Option<u32>> = filter.interface.iter().map(interface_index).collect();
     add(
         !interfaces.is_empty(),
-        Box::new(move |flow| packet(flow).is_some_and(|packet| interfaces.contains(&Some(packet.interface)))),
+        Box::new(move |flow| {
+            packet(flow).is_some_and(|packet| interfaces.contains(&Some(packet.interface)))
+        }),
     );
-    add(!types.is_empty(), Box::new(move |flow| types.iter().any(|wanted| has_type(flow, *wanted))));
-    add(!flags.is_empty(), Box::new(move |flow| flags.iter().any(|wanted| has_flags(flow, *wanted))));
+    add(
+        !types.is_empty(),
+        Box::new(move |flow| types.iter().any(|wanted| has_type(flow, *wanted))),
+    );
+    add(
+        !flags.is_empty(),
+        Box::new(move |flow| flags.iter().any(|wanted| has_flags(flow, *wanted))),
+    );
     let (verdicts, directions) = (filter.verdict, filter.traffic_direction);
-    add(!verdicts.is_empty(), Box::new(move |flow| verdicts.contains(&verdict(flow).into())));
-    add(!directions.is_empty(), Box::new(move |flow| directions.contains(&direction(flow).into())));
+    add(
+        !verdicts.is_empty(),
+        Box::new(move |flow| verdicts.contains(&verdict(flow).into())),
+    );
+    add(
+        !directions.is_empty(),
+        Box::new(move |flow| directions.contains(&direction(flow).into())),
+    );
     let (versions, replies) = (filter.ip_version, filter.reply);
-    add(!versions.is_empty(), Box::new(move |flow| versions.contains(&ip_version(flow).into())));
-    add(!replies.is_empty(), Box::new(move |flow| is_reply(flow).is_some_and(|is| replies.contains(&is))));
+    add(
+        !versions.is_empty(),
+        Box::new(move |flow| versions.contains(&ip_version(flow).into())),
+    );
+    add(
+        !replies.is_empty(),
+        Box::new(move |flow| is_reply(flow).is_some_and(|is| replies.contains(&is))),
+    );
     let (reasons, uuids) = (filter.drop_reason_desc, filter.uuid);
     add(
         !reasons.is_empty(),
-        Box::new(move |flow| flow.denial().is_some_and(|reason| reasons.contains(&reason.0.into()))),
+        Box::new(move |flow| {
+            flow.denial()
+                .is_some_and(|reason| reasons.contains(&reason.0.into()))
+        }),
     );
-    add(!uuids.is_empty(), Box::new(move |flow| uuids.contains(&uuid(flow))));
+    add(
+        !uuids.is_empty(),
+        Box::new(move |flow| uuids.contains(&uuid(flow))),
+    );
     let encrypted = filter.encrypted;
-    add(!encrypted.is_empty(), Box::new(move |flow| encrypted.contains(&flow.is_encrypted())));
+    add(
+        !encrypted.is_empty(),
+        Box::new(move |flow| encrypted.contains(&flow.is_encrypted())),
+    );
     // The most expensive condition is the last.
     let texts = filter.experimental.unwrap_or_default().cel_expression;
-    let expressions = texts.iter().map(|text| Expression::parse(text)).collect::<Result<Vec<_>, _>>()?;
+    let expressions = texts
+        .iter()
+        .map(|text| Expression::parse(text))
+        .collect::<Result<Vec<_>, _>>()?;
     let node = node.clone();
     add(
         !expressions.is_empty(),
@@ -215,7 +286,10 @@ fn is_reply(flow: &Flow) -> Option<bool> {
 /// Describes a type of events that the ring never has. `None` for all others.
 fn missing_type(wanted: EventTypeFilter, has_arrivals: bool) -> Option<&'static str> {
     let is_arrival = |point: TracePoint| wanted.match_sub_type && point as i32 == wanted.sub_type;
-    match EventKind::ALL.into_iter().find(|kind| *kind as i32 == wanted.r#type) {
+    match EventKind::ALL
+        .into_iter()
+        .find(|kind| *kind as i32 == wanted.r#type)
+    {
         Some(EventKind::Trace) if !has_arrivals && ARRIVALS.into_iter().any(is_arrival) => {
             Some("traces of arriving packets (`landbridge-agent monitor --arrivals` shows them)")
         }
@@ -234,7 +308,9 @@ fn has_type(flow: &Flow, wanted: EventTypeFilter) -> bool {
 
 /// Whether a packet has all flags of the filter.
 fn has_flags(flow: &Flow, wanted: TcpFlags) -> bool {
-    let Some(packet) = packet(flow).filter(|_| flow.protocol == TCP) else { return false };
+    let Some(packet) = packet(flow).filter(|_| flow.protocol == TCP) else {
+        return false;
+    };
     let found = tcp_flags(packet.tcp_flags);
     let pairs = [
         (wanted.fin, found.fin),
@@ -272,7 +348,11 @@ fn protocol_numbers(name: &str) -> Result<Vec<u8>, InvalidFilter> {
 fn matches_node(pattern: &str, node: &NodeRef) -> Result<bool, InvalidFilter> {
     let is_name = |byte: u8| byte.is_ascii_alphanumeric() || b"-._*/".contains(&byte);
     if pattern.is_empty() || !pattern.bytes().all(is_name) || pattern.matches('/').count() > 1 {
-        return Err(InvalidFilter::value("node name", pattern, "use CLUSTER/NODE, with * for any text"));
+        return Err(InvalidFilter::value(
+            "node name",
+            pattern,
+            "use CLUSTER/NODE, with * for any text",
+        ));
     }
     let pattern = pattern.to_lowercase();
     let (cluster, name) = pattern.split_once('/').unwrap_or(("", &pattern));
@@ -281,11 +361,17 @@ fn matches_node(pattern: &str, node: &NodeRef) -> Result<bool, InvalidFilter> {
 }
 
 fn matches_glob(pattern: &str, text: &str) -> bool {
-    let Some((begin, rest)) = pattern.split_once('*') else { return pattern == text };
-    let Some(text) = text.strip_prefix(begin) else { return false };
+    let Some((begin, rest)) = pattern.split_once('*') else {
+        return pattern == text;
+    };
+    let Some(text) = text.strip_prefix(begin) else {
+        return false;
+    };
     // The first place of each part leaves the most text for the others.
     let (middle, end) = rest.rsplit_once('*').unwrap_or(("", rest));
-    let found = middle.split('*').try_fold(text, |text, part| text.split_once(part).map(|(_, rest)| rest));
+    let found = middle.split('*').try_fold(text, |text, part| {
+        text.split_once(part).map(|(_, rest)| rest)
+    });
     found.is_some_and(|rest| rest.ends_with(end))
 }
 

@@ -20,7 +20,10 @@ impl InterfaceNames {
             self.0.clear();
         }
         let find = || netdevice::index_to_name(socket()?, index).ok();
-        self.0.entry(index).or_insert_with(|| find().unwrap_or_default()).clone()
+        self.0
+            .entry(index)
+            .or_insert_with(|| find().unwrap_or_default())
+            .clone()
     }
 }
 

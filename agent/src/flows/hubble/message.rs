@@ -15,8 +15,8 @@ use landbridge_kvstore_schema::NamespacedName;
 use landbridge_proxy::dns::{Answer, DnsEvent, Question};
 
 use crate::flows::flow::{
-    Flow, FlowDetails, FlowEndpoint, ICMP, ICMP6, PacketDetails, SCTP, SocketDetails, TCP, UDP, Verdict,
-    is_by_policy,
+    Flow, FlowDetails, FlowEndpoint, ICMP, ICMP6, PacketDetails, SCTP, SocketDetails, TCP, UDP,
+    Verdict, is_by_policy,
 };
 use crate::flows::workload::Owner;
 
@@ -43,9 +43,10 @@ impl Side {
     pub(crate) fn of(self, flow: &Flow) -> Option<&FlowEndpoint> {
         match (self, &flow.details) {
             (Self::Source, _) => flow.source.as_ref(),
-            (Self::Destination, FlowDetails::Packet(_) | FlowDetails::Dns(_) | FlowDetails::Request(_)) => {
-                flow.destination.as_ref()
-            }
+            (
+                Self::Destination,
+                FlowDetails::Packet(_) | FlowDetails::Dns(_) | FlowDetails::Request(_),
+            ) => flow.destination.as_ref(),
             (Self::Destination, FlowDetails::Socket(socket)) => {
                 flow.destination.as_ref().or(Some(&socket.service))
             }
@@ -79,8 +80,18 @@ pub(crate) fn message(flow: &Flow, node: &NodeRef) -> flow::Flow {
         destination_service: service(flow, Side::Destination).map(service_message),
         traffic_direction: direction(flow).into(),
         summary: summary(flow),
-        source_names: flow.source.iter().filter_map(host).map(str::to_owned).collect(),
-        destination_names: flow.destination.iter().filter_map(host).map(str::to_owned).collect(),
+        source_names: flow
+            .source
+            .iter()
+            .filter_map(host)
+            .map(str::to_owned)
+            .collect(),
+        destination_names: flow
+            .destination
+            .iter()
+            .filter_map(host)
+            .map(str::to_owned)
+            .collect(),
         ..flow::Flow::default()
     };
     match &flow.details {
@@ -91,9 +102,24 @@ pub(crate) fn message(flow: &Flow, node: &NodeRef) -> flow::Flow {
     }
 }
 
-fn with_dns(mut message: flow::Flow, DnsEvent { question, answer, .. }: &DnsEvent) -> flow::Flow {
-    let kind = if answer.is_some() { flow::L7FlowType::Response } else { flow::L7FlowType::Request };
-    let Answer { code, addresses, aliases, ttl, record_types } = answer.clone().unwrap_or_default();
+fn with_dns(
+    mut message: flow::Flow,
+    DnsEvent {
+        question, answer, ..
+    }: &DnsEvent,
+) -> flow::Flow {
+    let kind = if answer.is_some() {
+        flow::L7FlowType::Response
+    } else {
+        flow::L7FlowType::Request
+    };
+    let Answer {
+        code,
+        addresses,
+        aliases,
+        ttl,
+        record_types,
+    } = answer.clone().unwrap_or_default();
     let dns = flow::Dns {
         query: format!("{}.", question.name),
         ips: addresses.iter().map(ToString::to_string).collect(),
@@ -108,11 +134,21 @@ fn with_dns(mut message: flow::Flow, DnsEvent { question, answer, .. }: &DnsEven
     message.summary = match (answer, code) {
         (None, _) => format!("DNS Query {asked}"),
         (_, 0) if addresses.is_empty() => format!("DNS Answer TTL: {ttl} (Proxy {asked})"),
-        (_, 0) => format!("DNS Answer \"{}\" TTL: {ttl} (Proxy {asked})", dns.ips.join(",")),
-        _ => format!("DNS Answer RCode: {} (Proxy {asked})", response_code_name(code)),
+        (_, 0) => format!(
+            "DNS Answer \"{}\" TTL: {ttl} (Proxy {asked})",
+            dns.ips.join(",")
+        ),
+        _ => format!(
+            "DNS Answer RCode: {} (Proxy {asked})",
+            response_code_name(code)
+        ),
     };
     message.set_type(FlowType::L7);
-    message.l7 = Some(flow::Layer7 { r#type: kind.into(), dns: Some(dns), ..flow::Layer7::default() });
+    message.l7 = Some(flow::Layer7 {
+        r#type: kind.into(),
+        dns: Some(dns),
+        ..flow::Layer7::default()
+    });
     message
 }
 
@@ -131,26 +167,41 @@ pub(crate) const fn response_code_name(code: u8) -> &'static str {
 
 /// Returns the query or the answer that a flow is.
 pub(crate) fn dns(flow: &Flow) -> Option<&DnsEvent> {
-    if let FlowDetails::Dns(event) = &flow.details { Some(event) } else { None }
+    if let FlowDetails::Dns(event) = &flow.details {
+        Some(event)
+    } else {
+        None
+    }
 }
 
 /// Returns the protocol of a flow of the proxy, as in Hubble's metrics.
 pub(crate) fn layer7_name(flow: &Flow) -> Option<&'static str> {
-    dns(flow).map(|_| "DNS").or_else(|| request::of(flow).map(request::protocol_name))
+    dns(flow)
+        .map(|_| "DNS")
+        .or_else(|| request::of(flow).map(request::protocol_name))
 }
 
 /// Returns the DNS name of an address outside.
 pub(crate) fn host(endpoint: &FlowEndpoint) -> Option<&str> {
-    if let AddressName::Host(name) = endpoint.name.as_deref()? { Some(name) } else { None }
+    if let AddressName::Host(name) = endpoint.name.as_deref()? {
+        Some(name)
+    } else {
+        None
+    }
 }
 
 fn with_packet(mut message: flow::Flow, packet: &PacketDetails) -> flow::Flow {
     message.set_type(FlowType::L3L4);
-    message.interface = Some(NetworkInterface { index: packet.interface, name: String::new() });
+    message.interface = Some(NetworkInterface {
+        index: packet.interface,
+        name: String::new(),
+    });
     if let Some(point) = packet.trace_point {
         message.set_trace_observation_point(observation_point(point));
     }
-    let Some(answer) = &packet.policy else { return message };
+    let Some(answer) = &packet.policy else {
+        return message;
+    };
     message.policy_match_type = match answer.precision {
         PolicyMatch::None => 0,
         PolicyMatch::Peer => 1,
@@ -245,7 +296,10 @@ pub(crate) fn event_type(flow: &Flow) -> EventType {
         FlowDetails::Socket(socket) => socket.point as u8,
         FlowDetails::Dns(_) | FlowDetails::Request(_) => 0,
     };
-    EventType { r#type: flow.kind().map_or(LAYER_7, |kind| kind as i32), sub_type: sub_type.into() }
+    EventType {
+        r#type: flow.kind().map_or(LAYER_7, |kind| kind as i32),
+        sub_type: sub_type.into(),
+    }
 }
 
 /// Whether the packet belongs to the reply direction of its connection. `None` if that is not known.
@@ -295,7 +349,11 @@ pub(crate) fn service(flow: &Flow, side: Side) -> Option<&NamespacedName> {
 }
 
 pub(crate) fn ip_version(flow: &Flow) -> IpVersion {
-    let address = flow.source.as_ref().or(Side::Destination.of(flow)).map(|endpoint| endpoint.address);
+    let address = flow
+        .source
+        .as_ref()
+        .or(Side::Destination.of(flow))
+        .map(|endpoint| endpoint.address);
     match address {
         Some(address) if address.is_ipv4() => IpVersion::IPv4,
         Some(_) => IpVersion::IPv6,
@@ -319,7 +377,9 @@ pub(crate) const fn tcp_flags(flags: u8) -> TcpFlags {
 
 fn ip(flow: &Flow) -> Ip {
     let address = |endpoint: Option<&FlowEndpoint>| {
-        endpoint.map(|endpoint| endpoint.address.to_string()).unwrap_or_default()
+        endpoint
+            .map(|endpoint| endpoint.address.to_string())
+            .unwrap_or_default()
     };
     Ip {
         source: address(flow.source.as_ref()),
@@ -330,17 +390,30 @@ fn ip(flow: &Flow) -> Ip {
 }
 
 fn layer4(flow: &Flow) -> Option<Layer4> {
-    let port = |endpoint: Option<&FlowEndpoint>| endpoint.map_or(0, |endpoint| endpoint.port.into());
+    let port =
+        |endpoint: Option<&FlowEndpoint>| endpoint.map_or(0, |endpoint| endpoint.port.into());
     let source_port = port(flow.source.as_ref());
     let destination_port = port(Side::Destination.of(flow));
     let packet = packet(flow);
-    let ports = Ports { source_port, destination_port };
-    let icmp =
-        Icmp { r#type: packet.and_then(|packet| packet.icmp_type).unwrap_or_default().into(), code: 0 };
+    let ports = Ports {
+        source_port,
+        destination_port,
+    };
+    let icmp = Icmp {
+        r#type: packet
+            .and_then(|packet| packet.icmp_type)
+            .unwrap_or_default()
+            .into(),
+        code: 0,
+    };
     let protocol = match flow.protocol {
         TCP => {
             let flags = packet.map(|packet| tcp_flags(packet.tcp_flags));
-            Protocol::Tcp(Tcp { source_port, destination_port, flags })
+            Protocol::Tcp(Tcp {
+                source_port,
+                destination_port,
+                flags,
+            })
         }
         UDP => Protocol::Udp(ports),
         SCTP => Protocol::Sctp(ports),
@@ -348,7 +421,9 @@ fn layer4(flow: &Flow) -> Option<Layer4> {
         ICMP6 => Protocol::IcmPv6(icmp),
         _ => return None,
     };
-    Some(Layer4 { protocol: Some(protocol) })
+    Some(Layer4 {
+        protocol: Some(protocol),
+    })
 }
 
 fn endpoint(endpoint: &FlowEndpoint) -> flow::Endpoint {
@@ -357,10 +432,12 @@ fn endpoint(endpoint: &FlowEndpoint) -> flow::Endpoint {
         "" => format!("{}:{}", label.source(), label.key()),
         _ => label.to_string(),
     });
-    let workloads = pod.map(|pod| Owner::of(pod, endpoint)).map(|Owner { name, kind }| flow::Workload {
-        name: name.to_owned(),
-        kind: kind.unwrap_or_default().to_owned(),
-    });
+    let workloads = pod
+        .map(|pod| Owner::of(pod, endpoint))
+        .map(|Owner { name, kind }| flow::Workload {
+            name: name.to_owned(),
+            kind: kind.unwrap_or_default().to_owned(),
+        });
     flow::Endpoint {
         id: 0,
         workloads: workloads.into_iter().collect(),
@@ -373,7 +450,10 @@ fn endpoint(endpoint: &FlowEndpoint) -> flow::Endpoint {
 }
 
 fn service_message(service: &NamespacedName) -> flow::Service {
-    flow::Service { name: service.name.to_string(), namespace: service.namespace.to_string() }
+    flow::Service {
+        name: service.name.to_string(),
+        namespace: service.namespace.to_string(),
+    }
 }
 
 pub(crate) const fn protocol_name(protocol: u8) -> &'static str {
@@ -390,7 +470,9 @@ pub(crate) const fn protocol_name(protocol: u8) -> &'static str {
 /// Returns the text that clients print in parentheses.
 fn summary(flow: &Flow) -> String {
     let packet = packet(flow);
-    let icmp_type = packet.and_then(|packet| packet.icmp_type).unwrap_or_default();
+    let icmp_type = packet
+        .and_then(|packet| packet.icmp_type)
+        .unwrap_or_default();
     match (flow.protocol, packet) {
         (TCP, Some(packet)) => format!("TCP Flags: {}", flag_names(packet.tcp_flags)),
         (TCP | UDP | SCTP, _) => protocol_name(flow.protocol).to_owned(),
@@ -411,7 +493,10 @@ fn flag_names(flags: u8) -> String {
         (ECE, "ECE"),
         (CWR, "CWR"),
     ];
-    let set = names.into_iter().filter(|(flag, _)| flags & flag != 0).map(|(_, name)| name);
+    let set = names
+        .into_iter()
+        .filter(|(flag, _)| flags & flag != 0)
+        .map(|(_, name)| name);
     set.collect::<Vec<_>>().join(", ")
 }
 

@@ -49,7 +49,14 @@ impl Observer for ObserverService {
         request: Request<GetFlowsRequest>,
     ) -> Result<Response<Self::GetFlowsStream>, Status> {
         let client = self.clients.admit()?;
-        let flows = flows(&self.node, &self.view, self.ring.clone(), request.into_inner(), false).await?;
+        let flows = flows(
+            &self.node,
+            &self.view,
+            self.ring.clone(),
+            request.into_inner(),
+            false,
+        )
+        .await?;
         // The client counts until its stream is dropped.
         Ok(Response::new(Box::pin(flows.inspect(move |_| {
             let _client = &client;
@@ -60,7 +67,9 @@ impl Observer for ObserverService {
         &self,
         _: Request<GetEventsRequest>,
     ) -> Result<Response<Self::GetAgentEventsStream>, Status> {
-        Err(Status::unimplemented("this agent reports no agent events, see its log"))
+        Err(Status::unimplemented(
+            "this agent reports no agent events, see its log",
+        ))
     }
 
     async fn get_debug_events(
@@ -70,8 +79,13 @@ impl Observer for ObserverService {
         Err(Status::unimplemented("this agent reports no debug events"))
     }
 
-    async fn get_nodes(&self, _: Request<GetNodesRequest>) -> Result<Response<GetNodesResponse>, Status> {
-        Err(Status::unimplemented("only Hubble Relay lists nodes: use --server with its address"))
+    async fn get_nodes(
+        &self,
+        _: Request<GetNodesRequest>,
+    ) -> Result<Response<GetNodesResponse>, Status> {
+        Err(Status::unimplemented(
+            "only Hubble Relay lists nodes: use --server with its address",
+        ))
     }
 
     async fn get_namespaces(
@@ -79,11 +93,15 @@ impl Observer for ObserverService {
         _: Request<GetNamespacesRequest>,
     ) -> Result<Response<GetNamespacesResponse>, Status> {
         let ring = self.ring.borrow();
-        let namespaces = ring.namespaces(SystemTime::now()).map(|(cluster, namespace)| Namespace {
-            cluster: cluster.to_string(),
-            namespace: namespace.to_string(),
-        });
-        Ok(Response::new(GetNamespacesResponse { namespaces: namespaces.collect() }))
+        let namespaces = ring
+            .namespaces(SystemTime::now())
+            .map(|(cluster, namespace)| Namespace {
+                cluster: cluster.to_string(),
+                namespace: namespace.to_string(),
+            });
+        Ok(Response::new(GetNamespacesResponse {
+            namespaces: namespaces.collect(),
+        }))
     }
 
     async fn server_status(
@@ -95,7 +113,12 @@ impl Observer for ObserverService {
             num_flows: ring.len(),
             max_flows: ring.capacity(),
             seen_flows: ring.seen(),
-            uptime_ns: self.started_at.elapsed().as_nanos().try_into().unwrap_or(u64::MAX),
+            uptime_ns: self
+                .started_at
+                .elapsed()
+                .as_nanos()
+                .try_into()
+                .unwrap_or(u64::MAX),
             version: concat!("landbridge-agent ", env!("CARGO_PKG_VERSION")).to_owned(),
             flows_rate: ring.rate(SystemTime::now()),
             ..ServerStatusResponse::default()
@@ -114,29 +137,57 @@ pub(crate) async fn flows(
     request: GetFlowsRequest,
     has_arrivals: bool,
 ) -> Result<Responses<GetFlowsResponse>, Status> {
-    let GetFlowsRequest { whitelist, blacklist, .. } = &request;
+    let GetFlowsRequest {
+        whitelist,
+        blacklist,
+        ..
+    } = &request;
     // Other requests do not wait for the reconciler.
-    let node_labels = if whitelist.iter().chain(blacklist).any(|filter| needs_node_labels(filter)) {
-        view.node_labels().await.map_err(|error| Status::unavailable(error.to_string()))?
+    let node_labels = if whitelist
+        .iter()
+        .chain(blacklist)
+        .any(|filter| needs_node_labels(filter))
+    {
+        view.node_labels()
+            .await
+            .map_err(|error| Status::unavailable(error.to_string()))?
     } else {
         Labels::default()
     };
     let filters = Filters::parse(whitelist, blacklist, node, &node_labels, has_arrivals);
     let filters = filters.map_err(|error| Status::invalid_argument(error.to_string()))?;
     let reader = FlowReader::new(ring, selection(&request, filters)?).await;
-    let (mask, node) = (FieldMask::new(&request.field_mask.unwrap_or_default().paths), Arc::clone(node));
+    let (mask, node) = (
+        FieldMask::new(&request.field_mask.unwrap_or_default().paths),
+        Arc::clone(node),
+    );
     let mut interfaces = InterfaceNames::default();
-    let items = stream::unfold(reader, |mut reader| async { Some((reader.next().await?, reader)) });
-    Ok(Box::pin(items.map(move |item| Ok(response(item, &mask, &node, &mut interfaces)))))
+    let items = stream::unfold(reader, |mut reader| async {
+        Some((reader.next().await?, reader))
+    });
+    Ok(Box::pin(items.map(move |item| {
+        Ok(response(item, &mask, &node, &mut interfaces))
+    })))
 }
 
 fn selection(request: &GetFlowsRequest, filters: Filters) -> Result<Selection, Status> {
-    let GetFlowsRequest { number, follow, first, since, until, .. } = request;
+    let GetFlowsRequest {
+        number,
+        follow,
+        first,
+        since,
+        until,
+        ..
+    } = request;
     if *follow && *first {
-        return Err(Status::invalid_argument("first and follow exclude each other: remove one"));
+        return Err(Status::invalid_argument(
+            "first and follow exclude each other: remove one",
+        ));
     }
     if *follow && until.is_some() {
-        return Err(Status::invalid_argument("until and follow exclude each other: remove one"));
+        return Err(Status::invalid_argument(
+            "until and follow exclude each other: remove one",
+        ));
     }
     let time = |time: &Option<prost_types::Timestamp>| {
         let time = time.map(SystemTime::try_from).transpose();
@@ -163,7 +214,13 @@ fn response(
     interfaces: &mut InterfaceNames,
 ) -> GetFlowsResponse {
     let lost = |source: LostEventSource, num_events_lost| {
-        ResponseTypes::LostEvents(LostEvent { source: source.into(), num_events_lost }.encode_to_vec())
+        ResponseTypes::LostEvents(
+            LostEvent {
+                source: source.into(),
+                num_events_lost,
+            }
+            .encode_to_vec(),
+        )
     };
     let (time, response) = match item {
         Item::Flow(flow) => {
@@ -174,10 +231,20 @@ fn response(
             }
             (flow.time, ResponseTypes::Flow(message.encode_to_vec()))
         }
-        Item::Lost(events) => (events.time, lost(LostEventSource::PerfEventRingBuffer, events.count)),
-        Item::Missed(count) => (SystemTime::now(), lost(LostEventSource::HubbleRingBuffer, count)),
+        Item::Lost(events) => (
+            events.time,
+            lost(LostEventSource::PerfEventRingBuffer, events.count),
+        ),
+        Item::Missed(count) => (
+            SystemTime::now(),
+            lost(LostEventSource::HubbleRingBuffer, count),
+        ),
     };
-    GetFlowsResponse { node_name: node.to_string(), time: Some(time.into()), response_types: Some(response) }
+    GetFlowsResponse {
+        node_name: node.to_string(),
+        time: Some(time.into()),
+        response_types: Some(response),
+    }
 }
 
 #[cfg(test)]
@@ -191,14 +258,28 @@ mod tests {
     #[tokio::test]
     async fn the_number_of_followers_is_limited() {
         let (_ring, flows) = watch::channel(FlowRing::new(1 << 20));
-        let node = NodeRef { cluster: ClusterName::new("a").unwrap(), node: ObjectName::new("a1").unwrap() };
+        let node = NodeRef {
+            cluster: ClusterName::new("a").unwrap(),
+            node: ObjectName::new("a1").unwrap(),
+        };
         let (started_at, clients) = (Instant::now(), ClientLimit::new());
         let (view, _) = NodeView::new(
             watch::channel(crate::datapath::view::SyncStatus::default()).1,
             watch::channel(Arc::default()).1,
         );
-        let service = ObserverService { node: Arc::new(node), ring: flows, view, started_at, clients };
-        let follow = || Request::new(GetFlowsRequest { follow: true, ..GetFlowsRequest::default() });
+        let service = ObserverService {
+            node: Arc::new(node),
+            ring: flows,
+            view,
+            started_at,
+            clients,
+        };
+        let follow = || {
+            Request::new(GetFlowsRequest {
+                follow: true,
+                ..GetFlowsRequest::default()
+            })
+        };
         let mut followers = Vec::new();
         for _ in 0..MAX_CLIENTS {
             followers.push(service.get_flows(follow()).await.unwrap());
@@ -211,8 +292,17 @@ mod tests {
 
         let until = Some(SystemTime::now().into());
         for (first, until) in [(true, None), (false, until)] {
-            let request = GetFlowsRequest { follow: true, first, until, ..GetFlowsRequest::default() };
-            let refused = service.get_flows(Request::new(request)).await.err().unwrap();
+            let request = GetFlowsRequest {
+                follow: true,
+                first,
+                until,
+                ..GetFlowsRequest::default()
+            };
+            let refused = service
+                .get_flows(Request::new(request))
+                .await
+                .err()
+                .unwrap();
             assert_eq!(refused.code(), Code::InvalidArgument);
         }
     }

@@ -9,7 +9,9 @@ use futures_util::stream::{self, Stream, StreamExt};
 use landbridge_agent_mesh::MeshNode;
 use landbridge_api::certificates::hubble_names;
 use landbridge_api::hubble::peer::peer_server::Peer;
-use landbridge_api::hubble::peer::{ChangeNotification, ChangeNotificationType, NotifyRequest, Tls};
+use landbridge_api::hubble::peer::{
+    ChangeNotification, ChangeNotificationType, NotifyRequest, Tls,
+};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
@@ -45,7 +47,10 @@ struct Subscription {
 impl Peer for PeerService {
     type NotifyStream = Pin<Box<dyn Stream<Item = Result<ChangeNotification, Status>> + Send>>;
 
-    async fn notify(&self, _: Request<NotifyRequest>) -> Result<Response<Self::NotifyStream>, Status> {
+    async fn notify(
+        &self,
+        _: Request<NotifyRequest>,
+    ) -> Result<Response<Self::NotifyStream>, Status> {
         let client = self.clients.admit()?;
         let subscription = Subscription {
             view: self.view.clone(),
@@ -54,11 +59,16 @@ impl Peer for PeerService {
             known: Peers::new(),
             changes: VecDeque::new(),
         };
-        let changes = stream::unfold((subscription, client), |(mut subscription, client)| async move {
-            let change = subscription.next().await?;
-            Some((Ok(change), (subscription, client)))
-        });
-        Ok(Response::new(Box::pin(changes.take_until(self.stop.clone().cancelled_owned()))))
+        let changes = stream::unfold(
+            (subscription, client),
+            |(mut subscription, client)| async move {
+                let change = subscription.next().await?;
+                Some((Ok(change), (subscription, client)))
+            },
+        );
+        Ok(Response::new(Box::pin(
+            changes.take_until(self.stop.clone().cancelled_owned()),
+        )))
     }
 }
 
@@ -70,8 +80,10 @@ impl Subscription {
                 return Some(change);
             }
             let nodes = self.view.cluster_nodes().await.ok()?;
-            let nodes: Peers =
-                nodes.iter().map(|node| (node.name.to_string(), self.notification(node))).collect();
+            let nodes: Peers = nodes
+                .iter()
+                .map(|node| (node.name.to_string(), self.notification(node)))
+                .collect();
             self.changes = changes(&self.known, &nodes).into();
             self.known = nodes;
             if self.changes.is_empty() {
@@ -100,11 +112,15 @@ fn changes(known: &Peers, nodes: &Peers) -> Vec<ChangeNotification> {
     };
     let deleted = known.iter().filter(|(name, _)| !nodes.contains_key(*name));
     let deleted = deleted.map(|(_, peer)| of_type(ChangeNotificationType::PeerDeleted, peer));
-    let changed = nodes.iter().filter_map(|(name, peer)| match known.get(name) {
-        None => Some(of_type(ChangeNotificationType::PeerAdded, peer)),
-        Some(before) if before != peer => Some(of_type(ChangeNotificationType::PeerUpdated, peer)),
-        Some(_) => None,
-    });
+    let changed = nodes
+        .iter()
+        .filter_map(|(name, peer)| match known.get(name) {
+            None => Some(of_type(ChangeNotificationType::PeerAdded, peer)),
+            Some(before) if before != peer => {
+                Some(of_type(ChangeNotificationType::PeerUpdated, peer))
+            }
+            Some(_) => None,
+        });
     deleted.chain(changed).collect()
 }
 
@@ -117,16 +133,33 @@ mod tests {
         let peers = |nodes: &[(&str, &str)]| {
             let peer = |(name, address): &(&str, &str)| {
                 let (name, address) = ((*name).to_owned(), (*address).to_owned());
-                (name.clone(), ChangeNotification { name, address, r#type: 1, tls: None })
+                (
+                    name.clone(),
+                    ChangeNotification {
+                        name,
+                        address,
+                        r#type: 1,
+                        tls: None,
+                    },
+                )
             };
             nodes.iter().map(peer).collect::<Peers>()
         };
-        let before =
-            peers(&[("a/a1", "10.0.0.1:4244"), ("a/a2", "10.0.0.2:4244"), ("a/a3", "10.0.0.3:4244")]);
-        let after = peers(&[("a/a1", "10.0.0.1:4244"), ("a/a2", "10.0.0.9:4244"), ("a/a4", "10.0.0.4:4244")]);
+        let before = peers(&[
+            ("a/a1", "10.0.0.1:4244"),
+            ("a/a2", "10.0.0.2:4244"),
+            ("a/a3", "10.0.0.3:4244"),
+        ]);
+        let after = peers(&[
+            ("a/a1", "10.0.0.1:4244"),
+            ("a/a2", "10.0.0.9:4244"),
+            ("a/a4", "10.0.0.4:4244"),
+        ]);
         let found = |known: &Peers, nodes: &Peers| {
             let changes = changes(known, nodes).into_iter();
-            changes.map(|change| (change.name.clone(), change.r#type())).collect::<Vec<_>>()
+            changes
+                .map(|change| (change.name.clone(), change.r#type()))
+                .collect::<Vec<_>>()
         };
         let change = |name: &str, kind| (name.to_owned(), kind);
         let [added, deleted, updated] = [
@@ -134,8 +167,15 @@ mod tests {
             ChangeNotificationType::PeerDeleted,
             ChangeNotificationType::PeerUpdated,
         ];
-        assert_eq!(found(&Peers::new(), &before), ["a/a1", "a/a2", "a/a3"].map(|name| change(name, added)));
-        let expected = [change("a/a3", deleted), change("a/a2", updated), change("a/a4", added)];
+        assert_eq!(
+            found(&Peers::new(), &before),
+            ["a/a1", "a/a2", "a/a3"].map(|name| change(name, added))
+        );
+        let expected = [
+            change("a/a3", deleted),
+            change("a/a2", updated),
+            change("a/a4", added),
+        ];
         assert_eq!(found(&before, &after), expected);
         assert!(found(&after, &after).is_empty());
     }

@@ -60,10 +60,20 @@ pub(super) struct FlowReader {
 
 impl FlowReader {
     pub(super) async fn new(ring: watch::Receiver<FlowRing>, selection: Selection) -> Self {
-        let Selection { filters, since, until, amount, follow } = selection;
+        let Selection {
+            filters,
+            since,
+            until,
+            amount,
+            follow,
+        } = selection;
         let (first, end, overwritten) = {
             let ring = ring.borrow();
-            (ring.first(), ring.end(), since.map_or(0, |since| ring.overwritten_since(since)))
+            (
+                ring.first(),
+                ring.end(),
+                since.map_or(0, |since| ring.overwritten_since(since)),
+            )
         };
         let mut reader = Self {
             ring,
@@ -99,7 +109,9 @@ impl FlowReader {
                         self.remaining -= 1;
                         return Some(Item::Flow(flow));
                     }
-                    Entry::Lost(lost) if self.includes(lost.time) => return Some(Item::Lost(*lost)),
+                    Entry::Lost(lost) if self.includes(lost.time) => {
+                        return Some(Item::Lost(*lost));
+                    }
                     Entry::Flow(_) | Entry::Lost(_) | Entry::Requests(_) => {}
                 }
             }

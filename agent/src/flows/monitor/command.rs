@@ -73,13 +73,27 @@ impl MonitorArgs {
             anyhow!("cannot connect to the agent at {socket}: {error}; check that it runs, that you are root, and --socket")
         })?;
         let (whitelist, blacklist) = self.filters.encode();
-        let request = MonitorRequest { whitelist, blacklist, arrivals: self.arrivals };
-        let refused = |status: tonic::Status| anyhow!("the agent refused the request: {}", status.message());
+        let request = MonitorRequest {
+            whitelist,
+            blacklist,
+            arrivals: self.arrivals,
+        };
+        let refused =
+            |status: tonic::Status| anyhow!("the agent refused the request: {}", status.message());
         let stopped = || anyhow!("the agent has stopped: run this command again when it is back");
-        let mut flows = NodeClient::new(channel).monitor(request).await.map_err(refused)?.into_inner();
+        let mut flows = NodeClient::new(channel)
+            .monitor(request)
+            .await
+            .map_err(refused)?
+            .into_inner();
         // A status with a source is a broken connection. One without comes from the agent.
-        let failed =
-            |status: tonic::Status| if status.source().is_some() { stopped() } else { refused(status) };
+        let failed = |status: tonic::Status| {
+            if status.source().is_some() {
+                stopped()
+            } else {
+                refused(status)
+            }
+        };
         let json = FlowJson::default();
         while let Some(response) = flows.message().await.map_err(failed)? {
             // The agent has validated all names, so they contain no control characters.
@@ -87,12 +101,17 @@ impl MonitorArgs {
                 (Some(ResponseTypes::Flow(flow)), Format::Text) => {
                     FlowText::new(&Flow::decode(&flow[..])?).line(&response, false)
                 }
-                (Some(ResponseTypes::Flow(flow)), Format::Json) => {
-                    json.encode(&response, flow).context("the agent has sent a malformed flow")?.to_string()
-                }
+                (Some(ResponseTypes::Flow(flow)), Format::Json) => json
+                    .encode(&response, flow)
+                    .context("the agent has sent a malformed flow")?
+                    .to_string(),
                 (Some(ResponseTypes::LostEvents(lost)), _) => {
                     let lost = LostEvent::decode(&lost[..])?;
-                    eprintln!("{} flows are lost: {}", lost.num_events_lost, loss_reason(&lost));
+                    eprintln!(
+                        "{} flows are lost: {}",
+                        lost.num_events_lost,
+                        loss_reason(&lost)
+                    );
                     continue;
                 }
                 (Some(ResponseTypes::NodeStatus(_)) | None, _) => continue,

@@ -13,7 +13,9 @@ use crate::flows::flow::RequestCounts;
 use crate::flows::workload::workload_in;
 
 /// The default buckets of Prometheus, in seconds, and two smaller ones.
-const BUCKETS: [f64; 13] = [0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
+const BUCKETS: [f64; 13] = [
+    0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0,
+];
 /// Counters for the pods of a namespace. Further requests are counted with `other` in the labels that have many values.
 const MAX_SERIES: usize = 1000;
 
@@ -44,7 +46,11 @@ impl Metrics {
             metrics.requests.clone(),
         );
         let help = format!("Time from a {protocol} request to its response");
-        registry.register(format!("{name}_duration_seconds"), help, metrics.durations.clone());
+        registry.register(
+            format!("{name}_duration_seconds"),
+            help,
+            metrics.durations.clone(),
+        );
         metrics
     }
 }
@@ -60,42 +66,79 @@ impl RequestMetrics {
 
     pub(super) fn count(&mut self, RequestCounts { counts, .. }: &RequestCounts) {
         for (ends, count) in counts {
-            let (ends, is_ingress) =
-                (ends.each_ref().map(|end| workload_in(end, "")), count.connection.is_ingress);
+            let (ends, is_ingress) = (
+                ends.each_ref().map(|end| workload_in(end, "")),
+                count.connection.is_ingress,
+            );
             let (metrics, mut labels, mut results) = match &count.outcome {
-                Outcome::Http { method, protocol, status, grpc_status } => {
-                    let grpc_status =
-                        ("grpc_status", grpc_status.map(|code| code.to_string()).unwrap_or_default());
+                Outcome::Http {
+                    method,
+                    protocol,
+                    status,
+                    grpc_status,
+                } => {
+                    let grpc_status = (
+                        "grpc_status",
+                        grpc_status.map(|code| code.to_string()).unwrap_or_default(),
+                    );
                     (
                         &self.http,
                         vec![("method", method.to_string())],
-                        vec![("protocol", protocol.to_string()), ("status", status.to_string()), grpc_status],
+                        vec![
+                            ("protocol", protocol.to_string()),
+                            ("status", status.to_string()),
+                            grpc_status,
+                        ],
                     )
                 }
-                Outcome::Kafka { api, topic, error_code } => {
-                    let labels =
-                        vec![("topic", topic.clone().unwrap_or_default()), ("api_key", api.to_string())];
-                    (&self.kafka, labels, vec![("error_code", error_code.to_string())])
+                Outcome::Kafka {
+                    api,
+                    topic,
+                    error_code,
+                } => {
+                    let labels = vec![
+                        ("topic", topic.clone().unwrap_or_default()),
+                        ("api_key", api.to_string()),
+                    ];
+                    (
+                        &self.kafka,
+                        labels,
+                        vec![("error_code", error_code.to_string())],
+                    )
                 }
             };
-            labels.push(("reporter", if is_ingress { "server" } else { "client" }.to_owned()));
+            labels.push((
+                "reporter",
+                if is_ingress { "server" } else { "client" }.to_owned(),
+            ));
             labels.extend(context(&ends));
             // A client chooses the name of a topic. The encoder does not escape it.
             for (_, value) in &mut labels {
                 value.retain(|char| !char.is_control() && !['"', '\\'].contains(&char));
             }
-            let series = self.series.entry(ends[usize::from(is_ingress)].namespace.clone()).or_default();
+            let series = self
+                .series
+                .entry(ends[usize::from(is_ingress)].namespace.clone())
+                .or_default();
             let all = [&labels[..], &results[..]].concat();
             if series.len() < MAX_SERIES {
                 series.insert(all);
             } else if !series.contains(&all) {
-                let is_kept = |name: &str| ["method", "api_key", "reporter", "protocol"].contains(&name);
-                for (_, value) in labels.iter_mut().chain(&mut results).filter(|(name, _)| !is_kept(name)) {
+                let is_kept =
+                    |name: &str| ["method", "api_key", "reporter", "protocol"].contains(&name);
+                for (_, value) in labels
+                    .iter_mut()
+                    .chain(&mut results)
+                    .filter(|(name, _)| !is_kept(name))
+                {
                     "other".clone_into(value);
                 }
             }
             let requests = count.durations.iter().map(|(_, requests)| requests).sum();
-            metrics.requests.get_or_create(&[&labels[..], &results[..]].concat()).inc_by(requests);
+            metrics
+                .requests
+                .get_or_create(&[&labels[..], &results[..]].concat())
+                .inc_by(requests);
             let histogram = metrics.durations.get_or_create(&labels);
             for (micros, requests) in &count.durations {
                 (0..*requests).for_each(|_| histogram.observe(f64::from(*micros) / 1e6));

@@ -144,7 +144,8 @@ impl TrafficCounter {
             ring::Entry::Lost(events) => self.record_lost(events.count),
             ring::Entry::Requests(all) => {
                 all.counts.iter().for_each(|(ends, count)| {
-                    self.requests.add_edge(request_edge(ends, count, &self.cluster));
+                    self.requests
+                        .add_edge(request_edge(ends, count, &self.cluster));
                 });
             }
         }
@@ -167,7 +168,8 @@ impl TrafficCounter {
             totals.add_edge(pair.into_edge(&key, &self.cluster));
         }
         let now = self.now;
-        self.opening.retain(|_, opening| age(&opening.flow, now) < REPLY_TIMEOUT);
+        self.opening
+            .retain(|_, opening| age(&opening.flow, now) < REPLY_TIMEOUT);
         let mut response = totals.finish(MAX_EDGES);
         response.reporting_clusters = vec![self.cluster.to_string()];
         response
@@ -188,9 +190,12 @@ impl TrafficCounter {
     }
 
     fn record_connection(&mut self, flow: &Arc<Flow>, packet: &PacketDetails) {
-        let (Some(source), Some(destination)) = (&flow.source, &flow.destination) else { return };
+        let (Some(source), Some(destination)) = (&flow.source, &flow.destination) else {
+            return;
+        };
         let is_of_pod = is_pod(source);
-        let is_of_this_node = is_of_pod && self.pods.iter().any(|range| range.contains(source.address));
+        let is_of_this_node =
+            is_of_pod && self.pods.iter().any(|range| range.contains(source.address));
         // Packets of other sources pass several trace points. Only the last one counts.
         if !is_of_this_node && packet.trace_point != Some(TracePoint::ToEndpoint) {
             return;
@@ -202,19 +207,32 @@ impl TrafficCounter {
         };
         let mut key = PairKey::new(source, destination, flow.protocol);
         key.by_destination = is_of_pod && !is_of_this_node;
-        key.service = call.as_deref().and_then(called).map(|service| service.address);
+        key.service = call
+            .as_deref()
+            .and_then(called)
+            .map(|service| service.address);
         let pair = self.pair(key, flow, false);
         pair.connections += connections;
         pair.call = pair.call.take().or_else(|| call.clone());
         if self.opening.len() < MAX_OPENING {
-            self.opening
-                .insert(client, Opening { key, first, flow: Arc::clone(flow), call, is_retried: false });
+            self.opening.insert(
+                client,
+                Opening {
+                    key,
+                    first,
+                    flow: Arc::clone(flow),
+                    call,
+                    is_retried: false,
+                },
+            );
         }
     }
 
     /// Removes a connection from a pair. Returns 0 if an earlier interval has reported it, and otherwise 1.
     fn take_back(&mut self, key: PairKey) -> u64 {
-        let Entry::Occupied(mut pair) = self.pairs.entry(key) else { return 0 };
+        let Entry::Occupied(mut pair) = self.pairs.entry(key) else {
+            return 0;
+        };
         let taken = pair.get().connections.min(1);
         pair.get_mut().connections -= taken;
         if pair.get().events() == 0 && pair.get().latencies.is_empty() {
@@ -224,7 +242,12 @@ impl TrafficCounter {
     }
 
     /// Returns the call of a service that has led to a connection.
-    fn call(&self, flow: &Flow, source: &FlowEndpoint, destination: &FlowEndpoint) -> Option<Arc<Flow>> {
+    fn call(
+        &self,
+        flow: &Flow,
+        source: &FlowEndpoint,
+        destination: &FlowEndpoint,
+    ) -> Option<Arc<Flow>> {
         let call = Call::new(source, destination, flow.protocol);
         let call = self.calls.get(&call)?;
         // Each TCP connection has a call of its own. Datagrams of a socket share one.
@@ -233,9 +256,13 @@ impl TrafficCounter {
     }
 
     fn record_reply(&mut self, flow: &Arc<Flow>) {
-        let (Some(server), Some(client)) = (&flow.source, &flow.destination) else { return };
+        let (Some(server), Some(client)) = (&flow.source, &flow.destination) else {
+            return;
+        };
         let client = Client::new(client, flow.protocol);
-        let Some(opening) = self.opening.remove(&client) else { return };
+        let Some(opening) = self.opening.remove(&client) else {
+            return;
+        };
         // The reply can have the address of the service that the client called.
         let is_service = matches!(server.name.as_deref(), Some(AddressName::Service(_)));
         if !opening.has_tried(server) && !is_service {
@@ -247,10 +274,16 @@ impl TrafficCounter {
             key.service = Some(server.address);
             self.assign_to_service(&opening, key, flow);
         }
-        let latency = flow.time.duration_since(opening.first.time).unwrap_or_default();
+        let latency = flow
+            .time
+            .duration_since(opening.first.time)
+            .unwrap_or_default();
         let bound = latency_bound(latency.as_micros().try_into().unwrap_or(u32::MAX));
         let pair = self.pair(key, &opening.flow, false);
-        match pair.latencies.binary_search_by_key(&bound, |(bound, _)| *bound) {
+        match pair
+            .latencies
+            .binary_search_by_key(&bound, |(bound, _)| *bound)
+        {
             Ok(index) => pair.latencies[index].1 += 1,
             Err(index) => pair.latencies.insert(index, (bound, 1)),
         }
@@ -308,13 +341,22 @@ impl TrafficCounter {
     }
 
     fn record_drop(&mut self, flow: &Arc<Flow>, packet: &PacketDetails) {
-        let (Some(source), Some(destination)) = (&flow.source, &flow.destination) else { return };
+        let (Some(source), Some(destination)) = (&flow.source, &flow.destination) else {
+            return;
+        };
         let by_ports = || source.port < destination.port && destination.port >= FIRST_CLIENT_PORT;
         let is_backwards = is_reply(flow).unwrap_or_else(by_ports);
-        let (source, destination) = if is_backwards { (destination, source) } else { (source, destination) };
+        let (source, destination) = if is_backwards {
+            (destination, source)
+        } else {
+            (source, destination)
+        };
         let call = self.call(flow, source, destination);
         let mut key = PairKey::new(source, destination, flow.protocol);
-        key.service = call.as_deref().and_then(called).map(|service| service.address);
+        key.service = call
+            .as_deref()
+            .and_then(called)
+            .map(|service| service.address);
         let pair = self.pair(key, flow, is_backwards);
         pair.call = pair.call.take().or(call);
         pair.add_drop(flow, packet.policy.as_ref());
@@ -358,7 +400,8 @@ impl PairKey {
             Some(AddressName::Range(range)) => range.network(),
             // One for each name, in the range for discarded packets (RFC 6666).
             Some(AddressName::Host(name)) => Ipv6Addr::from_bits(
-                0x100 << 112 | u128::from(BuildHasherDefault::<DefaultHasher>::new().hash_one(name)),
+                0x100 << 112
+                    | u128::from(BuildHasherDefault::<DefaultHasher>::new().hash_one(name)),
             )
             .into(),
             _ if is_outside(endpoint) => Ipv4Addr::UNSPECIFIED.into(),
@@ -377,21 +420,33 @@ impl PairKey {
 
 impl Client {
     const fn new(client: &FlowEndpoint, protocol: u8) -> Self {
-        Self { address: client.address, port: client.port, protocol }
+        Self {
+            address: client.address,
+            port: client.port,
+            protocol,
+        }
     }
 }
 
 impl Opening {
     /// Whether the connection has gone to this service or backend.
     fn has_tried(&self, server: &FlowEndpoint) -> bool {
-        let mut backends = [&self.first, &self.flow].into_iter().flat_map(|flow| &flow.destination);
-        self.key.service == Some(server.address) || backends.any(|backend| backend.address == server.address)
+        let mut backends = [&self.first, &self.flow]
+            .into_iter()
+            .flat_map(|flow| &flow.destination);
+        self.key.service == Some(server.address)
+            || backends.any(|backend| backend.address == server.address)
     }
 }
 
 impl Call {
     const fn new(source: &FlowEndpoint, backend: &FlowEndpoint, protocol: u8) -> Self {
-        Self { source: source.address, backend: backend.address, port: backend.port, protocol }
+        Self {
+            source: source.address,
+            backend: backend.address,
+            port: backend.port,
+            protocol,
+        }
     }
 }
 
@@ -402,11 +457,16 @@ impl Pair {
 
     fn add_drop(&mut self, flow: &Flow, policy: Option<&Arc<PolicyExplanation>>) {
         let reason = flow.drop_reason.unwrap_or(Reason::FORWARDED);
-        let is_same = |drops: &&mut Drops| drops.reason == reason && drops.policy.as_ref() == policy;
+        let is_same =
+            |drops: &&mut Drops| drops.reason == reason && drops.policy.as_ref() == policy;
         if let Some(drops) = self.drops.iter_mut().find(is_same) {
             drops.packets += 1;
         } else {
-            self.drops.push(Drops { reason, packets: 1, policy: policy.cloned() });
+            self.drops.push(Drops {
+                reason,
+                packets: 1,
+                policy: policy.cloned(),
+            });
         }
     }
 
@@ -442,27 +502,50 @@ impl Pair {
             protocol: protocol_name(key.protocol).to_owned(),
             connections: self.connections,
             drops: drops.collect(),
-            latencies: latencies.map(|(up_to_micros, count)| LatencyBucket { up_to_micros, count }).collect(),
+            latencies: latencies
+                .map(|(up_to_micros, count)| LatencyBucket {
+                    up_to_micros,
+                    count,
+                })
+                .collect(),
             counted_by_destination: key.by_destination,
             ..Edge::default()
         }
     }
 }
 
-fn request_edge([client, server]: &[FlowEndpoint; 2], found: &RequestCount, cluster: &ClusterName) -> Edge {
+fn request_edge(
+    [client, server]: &[FlowEndpoint; 2],
+    found: &RequestCount,
+    cluster: &ClusterName,
+) -> Edge {
     let count = found.durations.iter().map(|(_, count)| count).sum();
     let durations = found.durations.iter().filter(|_| !found.is_denied);
     let requests = Requests {
         count,
-        failed: if found.outcome.is_failure() && !found.is_denied { count } else { 0 },
+        failed: if found.outcome.is_failure() && !found.is_denied {
+            count
+        } else {
+            0
+        },
         denied: if found.is_denied { count } else { 0 },
-        durations: durations.map(|&(up_to_micros, count)| LatencyBucket { up_to_micros, count }).collect(),
+        durations: durations
+            .map(|&(up_to_micros, count)| LatencyBucket {
+                up_to_micros,
+                count,
+            })
+            .collect(),
         ..Requests::default()
     };
-    let (sent, received) =
-        if found.connection.is_ingress { (None, Some(requests)) } else { (Some(requests), None) };
+    let (sent, received) = if found.connection.is_ingress {
+        (None, Some(requests))
+    } else {
+        (Some(requests), None)
+    };
     let protocol = match found.outcome {
-        Outcome::Http { grpc_status: None, .. } => "HTTP",
+        Outcome::Http {
+            grpc_status: None, ..
+        } => "HTTP",
         Outcome::Http { .. } => "gRPC",
         Outcome::Kafka { .. } => "Kafka",
     };
@@ -483,8 +566,9 @@ fn called(flow: &Flow) -> Option<&FlowEndpoint> {
     match &flow.details {
         FlowDetails::Socket(socket) => Some(&socket.service),
         FlowDetails::Packet(_) | FlowDetails::Dns(_) | FlowDetails::Request(_) => {
-            let is_service =
-                |source: &&FlowEndpoint| matches!(source.name.as_deref(), Some(AddressName::Service(_)));
+            let is_service = |source: &&FlowEndpoint| {
+                matches!(source.name.as_deref(), Some(AddressName::Service(_)))
+            };
             flow.source.as_ref().filter(is_service)
         }
     }

@@ -10,7 +10,10 @@ use rtnetlink::packet_route::tc::{TcAttribute, TcHandle, TcMessage};
 use super::{Netlink, NetlinkError, failed};
 
 /// Marks the root as that of this program: "LB".
-const HANDLE: TcHandle = TcHandle { major: 0x4c42, minor: 0 };
+const HANDLE: TcHandle = TcHandle {
+    major: 0x4c42,
+    minor: 0,
+};
 
 /// Why an interface has no `fq`.
 #[derive(Debug, thiserror::Error)]
@@ -50,7 +53,10 @@ impl Netlink {
                 break;
             }
             for qdisc in changes {
-                let action = format!("set the queueing discipline {} of interface {index}", qdisc.kind);
+                let action = format!(
+                    "set the queueing discipline {} of interface {index}",
+                    qdisc.kind
+                );
                 match self
                     .change_qdisc(
                         NewQueueDiscipline(message(index, qdisc)),
@@ -75,7 +81,8 @@ impl Netlink {
         for (index, qdisc) in self.qdiscs().await? {
             if (qdisc.parent, qdisc.handle) == (TcHandle::ROOT, HANDLE) {
                 let action = format!("remove the queueing discipline of interface {index}");
-                self.change_qdisc(DelQueueDiscipline(message(index, qdisc)), 0, action).await?;
+                self.change_qdisc(DelQueueDiscipline(message(index, qdisc)), 0, action)
+                    .await?;
             }
         }
         Ok(())
@@ -83,21 +90,40 @@ impl Netlink {
 
     /// Returns those of all interfaces, with the index of each.
     async fn qdiscs(&self) -> Result<Vec<(u32, Qdisc)>, NetlinkError> {
-        let all = self.handle.qdisc().get().execute().map_ok(|TcMessage { header, attributes, .. }| {
-            let kind = attributes.into_iter().find_map(|attribute| match attribute {
-                TcAttribute::Kind(kind) => Some(kind),
-                _ => None,
-            });
-            (
-                header.index.unsigned_abs(),
-                Qdisc { parent: header.parent, handle: header.handle, kind: kind.unwrap_or_default() },
-            )
-        });
-        all.try_collect().await.map_err(failed("list the queueing disciplines"))
+        let all = self.handle.qdisc().get().execute().map_ok(
+            |TcMessage {
+                 header, attributes, ..
+             }| {
+                let kind = attributes
+                    .into_iter()
+                    .find_map(|attribute| match attribute {
+                        TcAttribute::Kind(kind) => Some(kind),
+                        _ => None,
+                    });
+                (
+                    header.index.unsigned_abs(),
+                    Qdisc {
+                        parent: header.parent,
+                        handle: header.handle,
+                        kind: kind.unwrap_or_default(),
+                    },
+                )
+            },
+        );
+        all.try_collect()
+            .await
+            .map_err(failed("list the queueing disciplines"))
     }
 }
 
-fn message(index: u32, Qdisc { parent, handle, kind }: Qdisc) -> TcMessage {
+fn message(
+    index: u32,
+    Qdisc {
+        parent,
+        handle,
+        kind,
+    }: Qdisc,
+) -> TcMessage {
     let mut message = TcMessage::with_index(i32::try_from(index).unwrap_or(i32::MAX));
     (message.header.parent, message.header.handle) = (parent, handle);
     message.attributes = vec![TcAttribute::Kind(kind)];
@@ -106,21 +132,41 @@ fn message(index: u32, Qdisc { parent, handle, kind }: Qdisc) -> TcMessage {
 
 /// Returns what an interface with these queueing disciplines needs next.
 fn missing(present: &[Qdisc]) -> Result<Vec<Qdisc>, FairQueueError> {
-    let new = |parent, handle, kind: &str| Qdisc { parent, handle, kind: kind.to_owned() };
+    let new = |parent, handle, kind: &str| Qdisc {
+        parent,
+        handle,
+        kind: kind.to_owned(),
+    };
     let Some(root) = present.iter().find(|qdisc| qdisc.parent == TcHandle::ROOT) else {
         return Ok(vec![new(TcHandle::ROOT, HANDLE, "fq")]);
     };
     let is_multiqueue = root.kind == "mq";
-    let is_leaf =
-        |qdisc: &&Qdisc| if is_multiqueue { qdisc.parent.major == root.handle.major } else { *qdisc == root };
-    let others: Vec<_> = present.iter().filter(is_leaf).filter(|qdisc| qdisc.kind != "fq").collect();
+    let is_leaf = |qdisc: &&Qdisc| {
+        if is_multiqueue {
+            qdisc.parent.major == root.handle.major
+        } else {
+            *qdisc == root
+        }
+    };
+    let others: Vec<_> = present
+        .iter()
+        .filter(is_leaf)
+        .filter(|qdisc| qdisc.kind != "fq")
+        .collect();
     if let Some(foreign) = others.iter().find(|qdisc| qdisc.handle != TcHandle::UNSPEC) {
         return Err(FairQueueError::Taken(foreign.kind.clone()));
     }
     Ok(match root.handle {
         _ if others.is_empty() => Vec::new(),
-        TcHandle::UNSPEC => vec![new(TcHandle::ROOT, HANDLE, if is_multiqueue { "mq" } else { "fq" })],
-        HANDLE => others.iter().map(|leaf| new(leaf.parent, TcHandle::UNSPEC, "fq")).collect(),
+        TcHandle::UNSPEC => vec![new(
+            TcHandle::ROOT,
+            HANDLE,
+            if is_multiqueue { "mq" } else { "fq" },
+        )],
+        HANDLE => others
+            .iter()
+            .map(|leaf| new(leaf.parent, TcHandle::UNSPEC, "fq"))
+            .collect(),
         _ => return Err(FairQueueError::Taken(root.kind.clone())),
     })
 }
@@ -132,8 +178,11 @@ mod tests {
     #[test]
     fn only_defaults_of_the_kernel_are_replaced() {
         let handle = |major, minor| TcHandle { major, minor };
-        let qdisc =
-            |parent, major, kind: &str| Qdisc { parent, handle: handle(major, 0), kind: kind.to_owned() };
+        let qdisc = |parent, major, kind: &str| Qdisc {
+            parent,
+            handle: handle(major, 0),
+            kind: kind.to_owned(),
+        };
         let root = |major, kind| qdisc(TcHandle::ROOT, major, kind);
         let next = |present: &[Qdisc]| {
             missing(&[present, &[qdisc(TcHandle::INGRESS, 0xffff, "clsact")]].concat())
@@ -142,12 +191,25 @@ mod tests {
         let own = HANDLE.major;
         assert_eq!(next(&[root(0, "fq_codel")]), Ok(vec![root(own, "fq")]));
         assert_eq!(next(&[root(0x8001, "fq")]), Ok(vec![]));
-        assert_eq!(next(&[root(0, "mq"), qdisc(handle(0, 1), 0, "fq")]), Ok(vec![]));
-        assert_eq!(next(&[root(0, "mq"), qdisc(handle(0, 1), 0, "fq_codel")]), Ok(vec![root(own, "mq")]));
-        let half =
-            [root(own, "mq"), qdisc(handle(own, 1), 0x8002, "fq"), qdisc(handle(own, 2), 0, "fq_codel")];
+        assert_eq!(
+            next(&[root(0, "mq"), qdisc(handle(0, 1), 0, "fq")]),
+            Ok(vec![])
+        );
+        assert_eq!(
+            next(&[root(0, "mq"), qdisc(handle(0, 1), 0, "fq_codel")]),
+            Ok(vec![root(own, "mq")])
+        );
+        let half = [
+            root(own, "mq"),
+            qdisc(handle(own, 1), 0x8002, "fq"),
+            qdisc(handle(own, 2), 0, "fq_codel"),
+        ];
         assert_eq!(next(&half), Ok(vec![qdisc(handle(own, 2), 0, "fq")]));
         assert!(next(&[root(1, "htb")]).unwrap_err().ends_with("htb"));
-        assert!(next(&[root(1, "mq"), qdisc(handle(1, 1), 0, "fq_codel")]).unwrap_err().ends_with("mq"));
+        assert!(
+            next(&[root(1, "mq"), qdisc(handle(1, 1), 0, "fq_codel")])
+                .unwrap_err()
+                .ends_with("mq")
+        );
     }
 }

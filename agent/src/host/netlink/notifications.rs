@@ -23,7 +23,11 @@ impl Notifications {
 
     /// Notices changed interfaces and routing rules instead.
     pub(crate) fn of_links_and_rules() -> Result<Self, NetlinkError> {
-        Self::of(&[MulticastGroup::Link, MulticastGroup::Ipv4Rule, MulticastGroup::Ipv6Rule])
+        Self::of(&[
+            MulticastGroup::Link,
+            MulticastGroup::Ipv4Rule,
+            MulticastGroup::Ipv6Rule,
+        ])
     }
 
     fn of(groups: &[MulticastGroup]) -> Result<Self, NetlinkError> {

@@ -19,25 +19,48 @@ impl Netlink {
     /// Returns the interface and the address of each entry of this agent.
     pub(crate) async fn proxy_neighbours(&self) -> Result<Vec<(u32, IpAddr)>, NetlinkError> {
         let request = self.handle.neighbours().get().proxies().execute();
-        let messages: Vec<_> = request.try_collect().await.map_err(failed("list proxy neighbours"))?;
+        let messages: Vec<_> = request
+            .try_collect()
+            .await
+            .map_err(failed("list proxy neighbours"))?;
         let own = messages.into_iter().filter(|found| {
             found.header.flags.contains(NeighbourFlags::Proxy)
-                && found.attributes.contains(&NeighbourAttribute::Protocol(PROTOCOL))
+                && found
+                    .attributes
+                    .contains(&NeighbourAttribute::Protocol(PROTOCOL))
         });
         let address = |attributes: &[NeighbourAttribute]| {
             attributes.iter().find_map(|attribute| match attribute {
-                NeighbourAttribute::Destination(NeighbourAddress::Inet(address)) => Some((*address).into()),
-                NeighbourAttribute::Destination(NeighbourAddress::Inet6(address)) => Some((*address).into()),
+                NeighbourAttribute::Destination(NeighbourAddress::Inet(address)) => {
+                    Some((*address).into())
+                }
+                NeighbourAttribute::Destination(NeighbourAddress::Inet6(address)) => {
+                    Some((*address).into())
+                }
                 _ => None,
             })
         };
-        Ok(own.filter_map(|found| Some((found.header.ifindex, address(&found.attributes)?))).collect())
+        Ok(own
+            .filter_map(|found| Some((found.header.ifindex, address(&found.attributes)?)))
+            .collect())
     }
 
     /// Adds an entry, if it is missing. It stays until the interface is set down.
-    pub(crate) async fn add_proxy_neighbour(&self, index: u32, address: IpAddr) -> Result<(), NetlinkError> {
-        let mut request = self.handle.neighbours().add(index, address).flags(NeighbourFlags::Proxy).replace();
-        request.message_mut().attributes.push(NeighbourAttribute::Protocol(PROTOCOL));
+    pub(crate) async fn add_proxy_neighbour(
+        &self,
+        index: u32,
+        address: IpAddr,
+    ) -> Result<(), NetlinkError> {
+        let mut request = self
+            .handle
+            .neighbours()
+            .add(index, address)
+            .flags(NeighbourFlags::Proxy)
+            .replace();
+        request
+            .message_mut()
+            .attributes
+            .push(NeighbourAttribute::Protocol(PROTOCOL));
         let outcome = request.execute().await;
         outcome.map_err(failed(format!("answer for {address} at interface {index}")))
     }
@@ -57,11 +80,13 @@ impl Netlink {
         message.header.ifindex = index;
         message.header.state = NeighbourState::Permanent;
         message.header.flags = NeighbourFlags::Proxy;
-        message.attributes.push(NeighbourAttribute::Destination(destination));
+        message
+            .attributes
+            .push(NeighbourAttribute::Destination(destination));
         match self.handle.neighbours().del(message).execute().await {
-            Err(error) if !matches!(errno(&error), Some(Errno::NOENT | Errno::NODEV)) => {
-                Err(failed(format!("stop answering for {address} at interface {index}"))(error))
-            }
+            Err(error) if !matches!(errno(&error), Some(Errno::NOENT | Errno::NODEV)) => Err(
+                failed(format!("stop answering for {address} at interface {index}"))(error),
+            ),
             _ => Ok(()),
         }
     }

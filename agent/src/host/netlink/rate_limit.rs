@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use rtnetlink::packet_core::{
-    DefaultNla, NLM_F_ACK, NLM_F_CREATE, NLM_F_REPLACE, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload,
+    DefaultNla, NLM_F_ACK, NLM_F_CREATE, NLM_F_REPLACE, NLM_F_REQUEST, NetlinkMessage,
+    NetlinkPayload,
 };
 use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::packet_route::tc::{TcAttribute, TcHandle, TcMessage, TcOption};
@@ -34,8 +35,10 @@ impl Netlink {
         }
         let mut message = TcMessage::with_index(i32::try_from(index).unwrap_or(i32::MAX));
         message.header.parent = TcHandle::ROOT;
-        message.attributes =
-            vec![TcAttribute::Kind("tbf".to_owned()), TcAttribute::Options(token_bucket(rate / 8))];
+        message.attributes = vec![
+            TcAttribute::Kind("tbf".to_owned()),
+            TcAttribute::Options(token_bucket(rate / 8)),
+        ];
         let action = format!("limit the rate of interface {index} to {rate} bit/s");
         self.change_qdisc(
             RouteNetlinkMessage::NewQueueDiscipline(message),
@@ -67,8 +70,9 @@ impl Netlink {
 
 /// The options of `tbf` for a rate in bytes per second.
 fn token_bucket(rate: u64) -> Vec<TcOption> {
-    let within =
-        |time: Duration| u32::try_from(u128::from(rate) * time.as_millis() / 1000).unwrap_or(u32::MAX);
+    let within = |time: Duration| {
+        u32::try_from(u128::from(rate) * time.as_millis() / 1000).unwrap_or(u32::MAX)
+    };
     let burst = within(BURST).max(u32::try_from(MIN_BURST).unwrap_or(u32::MAX));
     let limit = burst.saturating_add(within(LATENCY));
     // `struct tc_tbf_qopt`: rate and peak rate of 12 bytes each, limit, buffer (see `TCA_TBF_BURST`) and MTU.

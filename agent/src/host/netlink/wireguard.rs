@@ -17,7 +17,9 @@ use netlink_packet_wireguard::{
     WireguardPeerAttribute as PeerAttribute, WireguardPeerFlags as Flags,
 };
 use rtnetlink::LinkWireguard;
-use rtnetlink::packet_core::{NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload};
+use rtnetlink::packet_core::{
+    NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload,
+};
 use rtnetlink::packet_route::address::AddressScope;
 use rtnetlink::packet_route::route::RouteProtocol;
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleMessage, RulePortRange};
@@ -34,21 +36,32 @@ impl Netlink {
     /// Creates a WireGuard interface. Returns false if the kernel has none.
     pub(crate) async fn add_wireguard(&self, name: &str) -> Result<bool, NetlinkError> {
         match self
-            .add_link(LinkWireguard::new(name).build(), format!("create the WireGuard interface {name}"))
+            .add_link(
+                LinkWireguard::new(name).build(),
+                format!("create the WireGuard interface {name}"),
+            )
             .await
         {
-            Err(error) if Errno::from_io_error(&error.source) == Some(Errno::OPNOTSUPP) => Ok(false),
+            Err(error) if Errno::from_io_error(&error.source) == Some(Errno::OPNOTSUPP) => {
+                Ok(false)
+            }
             added => added.map(|()| true),
         }
     }
 
     /// Adds an address that nothing uses, unless the interface has it.
-    pub(crate) async fn add_unused_address(&self, index: u32, address: Ipv4Addr) -> Result<(), NetlinkError> {
+    pub(crate) async fn add_unused_address(
+        &self,
+        index: u32,
+        address: Ipv4Addr,
+    ) -> Result<(), NetlinkError> {
         let mut request = self.handle.address().add(index, address.into(), 32);
         request.message_mut().header.scope = AddressScope::Link;
         match request.execute().await {
             Err(error) if errno(&error) == Some(Errno::EXIST) => Ok(()),
-            added => added.map_err(failed(format!("add address {address} to interface {index}"))),
+            added => added.map_err(failed(format!(
+                "add address {address} to interface {index}"
+            ))),
         }
     }
 
@@ -60,7 +73,11 @@ impl Netlink {
         is_wanted: bool,
     ) -> Result<(), NetlinkError> {
         let mut rule = RuleMessage::default();
-        rule.header.family = if is_ipv4 { AddressFamily::Inet } else { AddressFamily::Inet6 };
+        rule.header.family = if is_ipv4 {
+            AddressFamily::Inet
+        } else {
+            AddressFamily::Inet6
+        };
         rule.header.action = RuleAction::ToTable;
         rule.attributes = vec![
             RuleAttribute::Priority(priority),
@@ -71,7 +88,10 @@ impl Netlink {
         ];
         let outcome = if is_wanted {
             rule.attributes
-                .push(RuleAttribute::DestinationPortRange(RulePortRange { start: port, end: port }));
+                .push(RuleAttribute::DestinationPortRange(RulePortRange {
+                    start: port,
+                    end: port,
+                }));
             let mut request = self.handle.rule().add();
             *request.message_mut() = rule;
             request.execute().await
@@ -95,7 +115,9 @@ impl Netlink {
             {
                 Ok(())
             }
-            outcome => outcome.map_err(failed(format!("change the routing rule for UDP port {port}"))),
+            outcome => outcome.map_err(failed(format!(
+                "change the routing rule for UDP port {port}"
+            ))),
         }
     }
 }
@@ -110,7 +132,11 @@ pub(crate) struct KernelWireGuard {
 impl KernelWireGuard {
     pub(crate) fn connect(index: u32) -> io::Result<Self> {
         let (connection, handle, _) = genetlink::new_connection()?;
-        Ok(Self { index, handle, _connection: AbortOnDropHandle::new(tokio::spawn(connection)) })
+        Ok(Self {
+            index,
+            handle,
+            _connection: AbortOnDropHandle::new(tokio::spawn(connection)),
+        })
     }
 
     /// Sessions go on if it has this key already.
@@ -120,13 +146,21 @@ impl KernelWireGuard {
             Attribute::ListenPort(WIREGUARD_PORT),
             Attribute::Fwmark(WIREGUARD_MARK),
         ];
-        self.request(WireguardCmd::SetDevice, settings.into()).await.map(drop)
+        self.request(WireguardCmd::SetDevice, settings.into())
+            .await
+            .map(drop)
     }
 
     pub(crate) async fn change(&mut self, changes: &[PeerChange]) -> io::Result<()> {
         for changes in changes.chunks(CHANGES_PER_MESSAGE) {
-            let peers = changes.iter().copied().flat_map(attributes_of).map(WireguardPeer).collect();
-            self.request(WireguardCmd::SetDevice, vec![Attribute::Peers(peers)]).await?;
+            let peers = changes
+                .iter()
+                .copied()
+                .flat_map(attributes_of)
+                .map(WireguardPeer)
+                .collect();
+            self.request(WireguardCmd::SetDevice, vec![Attribute::Peers(peers)])
+                .await?;
         }
         Ok(())
     }
@@ -134,7 +168,9 @@ impl KernelWireGuard {
     pub(crate) async fn peers(&mut self) -> io::Result<Vec<DevicePeer>> {
         let mut all: Vec<DevicePeer> = Vec::new();
         for attribute in self.request(WireguardCmd::GetDevice, Vec::new()).await? {
-            let Attribute::Peers(peers) = attribute else { continue };
+            let Attribute::Peers(peers) = attribute else {
+                continue;
+            };
             for attribute in peers.into_iter().flat_map(|peer| peer.0) {
                 match (attribute, all.last_mut()) {
                     // A peer may continue in the next message.
@@ -148,14 +184,19 @@ impl KernelWireGuard {
                             handshake_age: None,
                         });
                     }
-                    (PeerAttribute::Endpoint(endpoint), Some(peer)) => peer.endpoint = Some(endpoint),
+                    (PeerAttribute::Endpoint(endpoint), Some(peer)) => {
+                        peer.endpoint = Some(endpoint)
+                    }
                     (PeerAttribute::LastHandshake(time), Some(peer)) if time.seconds > 0 => {
                         let time = Duration::new(
                             time.seconds.unsigned_abs(),
                             time.nano_seconds.try_into().unwrap_or(0),
                         );
-                        peer.handshake_age =
-                            Some((SystemTime::UNIX_EPOCH + time).elapsed().unwrap_or_default());
+                        peer.handshake_age = Some(
+                            (SystemTime::UNIX_EPOCH + time)
+                                .elapsed()
+                                .unwrap_or_default(),
+                        );
                     }
                     (PeerAttribute::AllowedIps(allowed), Some(peer)) => {
                         peer.address = peer.address.or_else(|| first_address(allowed));
@@ -173,16 +214,30 @@ impl KernelWireGuard {
         cmd: WireguardCmd,
         mut attributes: Vec<Attribute>,
     ) -> io::Result<Vec<Attribute>> {
-        let flags = if cmd == WireguardCmd::GetDevice { NLM_F_DUMP } else { NLM_F_ACK };
+        let flags = if cmd == WireguardCmd::GetDevice {
+            NLM_F_DUMP
+        } else {
+            NLM_F_ACK
+        };
         attributes.insert(0, Attribute::IfIndex(self.index));
-        let mut message =
-            NetlinkMessage::from(GenlMessage::from_payload(WireguardMessage { cmd, attributes }));
+        let mut message = NetlinkMessage::from(GenlMessage::from_payload(WireguardMessage {
+            cmd,
+            attributes,
+        }));
         message.header.flags = NLM_F_REQUEST | flags;
-        let (mut replies, mut found) =
-            (self.handle.request(message).await.map_err(io::Error::other)?, Vec::new());
+        let (mut replies, mut found) = (
+            self.handle
+                .request(message)
+                .await
+                .map_err(io::Error::other)?,
+            Vec::new(),
+        );
         while let Some(reply) = replies.next().await {
             // A reply has the private key, which the error of its parser could quote.
-            match reply.map_err(|_| io::Error::other("the reply of the kernel is unreadable"))?.payload {
+            match reply
+                .map_err(|_| io::Error::other("the reply of the kernel is unreadable"))?
+                .payload
+            {
                 NetlinkPayload::InnerMessage(reply) => found.extend(reply.payload.attributes),
                 NetlinkPayload::Error(error) if error.code.is_some() => return Err(error.to_io()),
                 _ => {}
@@ -194,14 +249,29 @@ impl KernelWireGuard {
 
 fn attributes_of(change: PeerChange) -> Vec<Vec<PeerAttribute>> {
     let peer = |key: PublicKey, flags, rest: Vec<_>| {
-        [vec![PeerAttribute::PublicKey(key.0), PeerAttribute::Flags(flags)], rest].concat()
+        [
+            vec![PeerAttribute::PublicKey(key.0), PeerAttribute::Flags(flags)],
+            rest,
+        ]
+        .concat()
     };
     match change {
-        PeerChange::Set { key, address, endpoint } => {
+        PeerChange::Set {
+            key,
+            address,
+            endpoint,
+        } => {
             let allowed = address.map(|address| {
-                let (family, len) = if address.is_ipv4() { (Family::Ipv4, 32) } else { (Family::Ipv6, 128) };
-                let allowed =
-                    vec![AllowedIp::Family(family), AllowedIp::IpAddr(address), AllowedIp::Cidr(len)];
+                let (family, len) = if address.is_ipv4() {
+                    (Family::Ipv4, 32)
+                } else {
+                    (Family::Ipv6, 128)
+                };
+                let allowed = vec![
+                    AllowedIp::Family(family),
+                    AllowedIp::IpAddr(address),
+                    AllowedIp::Cidr(len),
+                ];
                 PeerAttribute::AllowedIps(vec![WireguardAllowedIp(allowed)])
             });
             let settings = [
@@ -209,19 +279,32 @@ fn attributes_of(change: PeerChange) -> Vec<Vec<PeerAttribute>> {
                 endpoint.map(PeerAttribute::Endpoint),
                 Some(PeerAttribute::PersistentKeepalive(KEEPALIVE_SECONDS)),
             ];
-            vec![peer(key, Flags::ReplaceAllowedIps, settings.into_iter().flatten().collect())]
+            vec![peer(
+                key,
+                Flags::ReplaceAllowedIps,
+                settings.into_iter().flatten().collect(),
+            )]
         }
         // The kernel sends a keepalive when they are switched on.
         PeerChange::Handshake(key) => [0, KEEPALIVE_SECONDS]
-            .map(|seconds| peer(key, Flags::UpdateOnly, vec![PeerAttribute::PersistentKeepalive(seconds)]))
+            .map(|seconds| {
+                peer(
+                    key,
+                    Flags::UpdateOnly,
+                    vec![PeerAttribute::PersistentKeepalive(seconds)],
+                )
+            })
             .into(),
         PeerChange::Remove(key) => vec![peer(key, Flags::RemoveMe, Vec::new())],
     }
 }
 
 fn first_address(allowed: Vec<WireguardAllowedIp>) -> Option<IpAddr> {
-    allowed.into_iter().flat_map(|allowed| allowed.0).find_map(|attribute| match attribute {
-        AllowedIp::IpAddr(address) => Some(address),
-        _ => None,
-    })
+    allowed
+        .into_iter()
+        .flat_map(|allowed| allowed.0)
+        .find_map(|attribute| match attribute {
+            AllowedIp::IpAddr(address) => Some(address),
+            _ => None,
+        })
 }

@@ -18,15 +18,25 @@ pub(super) fn egress_interfaces(
     routes: &[RouteMessage],
 ) -> BTreeMap<String, BTreeSet<IpPrefix>> {
     let mut found: BTreeMap<String, BTreeSet<IpPrefix>> = BTreeMap::new();
-    for route in routes.iter().filter(|route| route.header.kind == RouteType::Unicast) {
-        let destination = foreign_destination(route).filter(|prefix| !is_link_local(prefix.network()));
-        let Some(destination) = destination else { continue };
+    for route in routes
+        .iter()
+        .filter(|route| route.header.kind == RouteType::Unicast)
+    {
+        let destination =
+            foreign_destination(route).filter(|prefix| !is_link_local(prefix.network()));
+        let Some(destination) = destination else {
+            continue;
+        };
         let (interfaces, has_gateway) = next_hops(route);
         let is_egress = |link: &&LinkMessage| {
-            interfaces.contains(&link.header.index) && (has_gateway || !has_kind(link, InfoKind::Bridge))
+            interfaces.contains(&link.header.index)
+                && (has_gateway || !has_kind(link, InfoKind::Bridge))
         };
         for name in links.iter().filter(is_egress).map(name) {
-            found.entry(name.to_owned()).or_default().insert(destination);
+            found
+                .entry(name.to_owned())
+                .or_default()
+                .insert(destination);
         }
     }
     found

@@ -15,7 +15,9 @@ use std::net::IpAddr;
 
 use landbridge_bpf_loader::maps::MAX_UPLINKS;
 use landbridge_kvstore_schema::IpPrefix;
-use rtnetlink::packet_route::link::{InfoKind, LinkAttribute, LinkInfo, LinkLayerType, LinkMessage};
+use rtnetlink::packet_route::link::{
+    InfoKind, LinkAttribute, LinkInfo, LinkLayerType, LinkMessage,
+};
 use rtnetlink::packet_route::route::{RouteAttribute, RouteHeader, RouteMessage, RouteType};
 
 use super::egress_interfaces::{egress_interfaces, next_hops};
@@ -46,7 +48,9 @@ pub(crate) enum UplinkError {
     Missing(String),
     #[error("no default route: set --uplink to the interface that leads to other nodes")]
     NoDefaultRoute,
-    #[error("interface {0} has packets without an Ethernet header: set --uplink to an Ethernet interface")]
+    #[error(
+        "interface {0} has packets without an Ethernet header: set --uplink to an Ethernet interface"
+    )]
     NoEthernet(String),
     #[error("{0} uplinks: set --uplink to at most {MAX_UPLINKS} interfaces")]
     TooMany(usize),
@@ -72,18 +76,26 @@ impl Uplinks {
 
     /// Returns the networks of the addresses that the uplinks use. `addresses` are those of all interfaces.
     pub(crate) fn subnets(&self, addresses: &[HostAddress]) -> Vec<IpPrefix> {
-        let is_used =
-            |host: &&HostAddress| self.iter().any(|uplink| uplink.addresses.contains(&Some(host.address)));
+        let is_used = |host: &&HostAddress| {
+            self.iter()
+                .any(|uplink| uplink.addresses.contains(&Some(host.address)))
+        };
         let subnet = |host: &HostAddress| IpPrefix::containing(host.address, host.prefix_len).ok();
-        addresses.iter().filter(is_used).filter_map(subnet).collect()
+        addresses
+            .iter()
+            .filter(is_used)
+            .filter_map(subnet)
+            .collect()
     }
 
     /// Returns the names and addresses of `--uplink` that no interface has.
     pub(crate) fn missing(&self) -> impl Iterator<Item = &String> {
         let is_found = |wanted: &String| {
             let address: Option<IpAddr> = wanted.parse().ok();
-            let has_address = |uplink: &Uplink| address.is_some() && uplink.addresses.contains(&address);
-            self.iter().any(|uplink| has_name(&uplink.name, wanted) || has_address(uplink))
+            let has_address =
+                |uplink: &Uplink| address.is_some() && uplink.addresses.contains(&address);
+            self.iter()
+                .any(|uplink| has_name(&uplink.name, wanted) || has_address(uplink))
         };
         self.wanted.iter().filter(move |wanted| !is_found(wanted))
     }
@@ -103,7 +115,11 @@ impl fmt::Display for Uplinks {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (place, uplink) in self.iter().enumerate() {
             write!(f, "{}{}", if place > 0 { ", " } else { "" }, uplink.name)?;
-            uplink.addresses.iter().flatten().try_for_each(|address| write!(f, " {address}"))?;
+            uplink
+                .addresses
+                .iter()
+                .flatten()
+                .try_for_each(|address| write!(f, " {address}"))?;
             write!(f, " mtu {}", uplink.mtu)?;
         }
         Ok(())
@@ -115,7 +131,10 @@ impl Uplink {
     fn replaces(&self, before: &Self, has_ipv6: bool) -> bool {
         let families = if has_ipv6 { 2 } else { 1 };
         let (now, before_it) = (&self.addresses[..families], &before.addresses[..families]);
-        let has_all = now.iter().zip(before_it).all(|(now, before)| now.is_some() || before.is_none());
+        let has_all = now
+            .iter()
+            .zip(before_it)
+            .all(|(now, before)| now.is_some() || before.is_none());
         has_all && (self.index, self.mtu, now) != (before.index, before.mtu, before_it)
     }
 }
@@ -129,10 +148,14 @@ fn choose(
     // Each interface with the addresses that it shall use.
     let mut chosen: Vec<(&LinkMessage, Vec<IpAddr>)> = Vec::new();
     let (mut of_node, mut missing) = (Vec::new(), Ok(()));
-    for wanted in wanted.iter().flat_map(|wanted| expanded(wanted, links, addresses)) {
+    for wanted in wanted
+        .iter()
+        .flat_map(|wanted| expanded(wanted, links, addresses))
+    {
         match find_wanted(wanted, links, addresses, routes) {
             Ok((link, address)) => {
-                let is_same = |(known, _): &(&LinkMessage, _)| known.header.index == link.header.index;
+                let is_same =
+                    |(known, _): &(&LinkMessage, _)| known.header.index == link.header.index;
                 let place = chosen.iter().position(is_same).unwrap_or_else(|| {
                     chosen.push((link, Vec::new()));
                     chosen.len() - 1
@@ -158,8 +181,13 @@ fn choose(
         chosen.extend(others.into_iter().map(|link| (link, of_node.clone())));
         chosen.truncate(MAX_UPLINKS);
     }
-    let found = chosen.into_iter().map(|(link, wanted)| uplink(link, &wanted, addresses));
-    Ok(Uplinks { wanted: wanted.to_owned(), found: found.collect::<Result<_, _>>()? })
+    let found = chosen
+        .into_iter()
+        .map(|(link, wanted)| uplink(link, &wanted, addresses));
+    Ok(Uplinks {
+        wanted: wanted.to_owned(),
+        found: found.collect::<Result<_, _>>()?,
+    })
 }
 
 /// Returns further uplinks, in addition to those in `chosen`.
@@ -173,9 +201,16 @@ fn others<'a>(
 ) -> Vec<&'a LinkMessage> {
     let egress = egress_interfaces(links, routes);
     let is_chosen = |index: u32| chosen.iter().any(|(known, _)| known.header.index == index);
-    let smallest_mtu = chosen.iter().map(|(link, _)| mtu(link)).min().unwrap_or_default();
-    let has_default_route =
-        |index: u32| routes.iter().any(|route| is_default(route) && next_hops(route).0.contains(&index));
+    let smallest_mtu = chosen
+        .iter()
+        .map(|(link, _)| mtu(link))
+        .min()
+        .unwrap_or_default();
+    let has_default_route = |index: u32| {
+        routes
+            .iter()
+            .any(|route| is_default(route) && next_hops(route).0.contains(&index))
+    };
     let is_other = |link: &&LinkMessage| {
         let index = link.header.index;
         let has_network = |found: &HostAddress| found.interface == index && is_in_network(found);
@@ -198,23 +233,43 @@ fn with_default_route<'a>(
     // IPv4 comes first.
     defaults.sort_by_key(|route| (u8::from(route.header.address_family), metric(route)));
     let interfaces = defaults.into_iter().flat_map(|route| next_hops(route).0);
-    interfaces.into_iter().find_map(|index| with_index(links, index)).ok_or(UplinkError::NoDefaultRoute)
+    interfaces
+        .into_iter()
+        .find_map(|index| with_index(links, index))
+        .ok_or(UplinkError::NoDefaultRoute)
 }
 
 /// Returns the interface for a value of `--uplink`, and the address if it is one of the node. An address of the loopback
 /// is that of another interface.
 /// Whether an interface has a name. One with `+` at its end stands for all that begin like it, as in iptables and Cilium.
 fn has_name(name: &str, wanted: &str) -> bool {
-    wanted.strip_suffix('+').map_or(name == wanted, |start| name.starts_with(start))
+    wanted
+        .strip_suffix('+')
+        .map_or(name == wanted, |start| name.starts_with(start))
 }
 
 /// Returns the interfaces with an address that a pattern stands for, or else `wanted` itself.
-fn expanded<'a>(wanted: &'a str, links: &'a [LinkMessage], addresses: &[HostAddress]) -> Vec<&'a str> {
-    let has_address =
-        |link: &&LinkMessage| addresses.iter().any(|found| found.interface == link.header.index);
-    let names: Vec<_> =
-        links.iter().filter(has_address).map(name).filter(|name| has_name(name, wanted)).collect();
-    if names.is_empty() { vec![wanted] } else { names }
+fn expanded<'a>(
+    wanted: &'a str,
+    links: &'a [LinkMessage],
+    addresses: &[HostAddress],
+) -> Vec<&'a str> {
+    let has_address = |link: &&LinkMessage| {
+        addresses
+            .iter()
+            .any(|found| found.interface == link.header.index)
+    };
+    let names: Vec<_> = links
+        .iter()
+        .filter(has_address)
+        .map(name)
+        .filter(|name| has_name(name, wanted))
+        .collect();
+    if names.is_empty() {
+        vec![wanted]
+    } else {
+        names
+    }
 }
 
 fn find_wanted<'a>(
@@ -225,7 +280,10 @@ fn find_wanted<'a>(
 ) -> Result<(&'a LinkMessage, Option<HostAddress>), UplinkError> {
     let Ok(address) = wanted.parse::<IpAddr>() else {
         let named = links.iter().find(|link| name(link) == wanted);
-        return Ok((named.ok_or_else(|| UplinkError::Missing(wanted.to_owned()))?, None));
+        return Ok((
+            named.ok_or_else(|| UplinkError::Missing(wanted.to_owned()))?,
+            None,
+        ));
     };
     let found = addresses.iter().find(|found| found.address == address);
     let link = match found.and_then(|found| with_index(links, found.interface)) {
@@ -236,23 +294,35 @@ fn find_wanted<'a>(
 }
 
 /// `wanted` has the preferred addresses of masqueraded packets.
-fn uplink(link: &LinkMessage, wanted: &[IpAddr], addresses: &[HostAddress]) -> Result<Uplink, UplinkError> {
+fn uplink(
+    link: &LinkMessage,
+    wanted: &[IpAddr],
+    addresses: &[HostAddress],
+) -> Result<Uplink, UplinkError> {
     if link.header.link_layer_type != LinkLayerType::Ether {
         return Err(UplinkError::NoEthernet(name(link).to_owned()));
     }
     let first = |is_v4: bool| {
-        let is_own =
-            |found: &&HostAddress| found.interface == link.header.index && found.address.is_ipv4() == is_v4;
+        let is_own = |found: &&HostAddress| {
+            found.interface == link.header.index && found.address.is_ipv4() == is_v4
+        };
         let mut own: Vec<_> = addresses.iter().filter(is_own).collect();
         if !is_v4 {
             // The kernel lists the newest IPv6 address first.
             own.reverse();
         }
         // Virtual addresses, which may move to another node, come later and mostly have no network.
-        let best = own
-            .into_iter()
-            .min_by_key(|found| (found.is_secondary, !is_in_network(found), is_unique_local(found.address)));
-        let wanted = wanted.iter().copied().find(|address| address.is_ipv4() == is_v4);
+        let best = own.into_iter().min_by_key(|found| {
+            (
+                found.is_secondary,
+                !is_in_network(found),
+                is_unique_local(found.address),
+            )
+        });
+        let wanted = wanted
+            .iter()
+            .copied()
+            .find(|address| address.is_ipv4() == is_v4);
         wanted.or(best.map(|found| found.address))
     };
     Ok(Uplink {
@@ -284,16 +354,24 @@ fn is_default(route: &RouteMessage) -> bool {
 }
 
 fn metric(route: &RouteMessage) -> u32 {
-    let metric = route.attributes.iter().find_map(|attribute| match attribute {
-        RouteAttribute::Priority(metric) => Some(*metric),
-        _ => None,
-    });
+    let metric = route
+        .attributes
+        .iter()
+        .find_map(|attribute| match attribute {
+            RouteAttribute::Priority(metric) => Some(*metric),
+            _ => None,
+        });
     metric.unwrap_or_default()
 }
 
 /// Whether the interface mostly leads to containers, virtual machines or a VPN. Those come and go.
 fn is_virtual(link: &LinkMessage) -> bool {
-    const KINDS: [InfoKind; 4] = [InfoKind::Tun, InfoKind::MacVlan, InfoKind::MacVtap, InfoKind::IpVlan];
+    const KINDS: [InfoKind; 4] = [
+        InfoKind::Tun,
+        InfoKind::MacVlan,
+        InfoKind::MacVtap,
+        InfoKind::IpVlan,
+    ];
     is_local(link) || KINDS.into_iter().any(|kind| has_kind(link, kind))
 }
 
@@ -311,18 +389,24 @@ pub(super) fn has_kind(link: &LinkMessage, kind: InfoKind) -> bool {
 }
 
 pub(super) fn name(link: &LinkMessage) -> &str {
-    let name = link.attributes.iter().find_map(|attribute| match attribute {
-        LinkAttribute::IfName(name) => Some(name.as_str()),
-        _ => None,
-    });
+    let name = link
+        .attributes
+        .iter()
+        .find_map(|attribute| match attribute {
+            LinkAttribute::IfName(name) => Some(name.as_str()),
+            _ => None,
+        });
     name.unwrap_or_default()
 }
 
 fn mtu(link: &LinkMessage) -> u32 {
-    let mtu = link.attributes.iter().find_map(|attribute| match attribute {
-        LinkAttribute::Mtu(mtu) => Some(*mtu),
-        _ => None,
-    });
+    let mtu = link
+        .attributes
+        .iter()
+        .find_map(|attribute| match attribute {
+            LinkAttribute::Mtu(mtu) => Some(*mtu),
+            _ => None,
+        });
     mtu.unwrap_or_default()
 }
 
@@ -335,14 +419,21 @@ mod tests {
     fn link(index: u32, name: &str, kind: LinkLayerType) -> LinkMessage {
         let mut link = LinkMessage::default();
         (link.header.index, link.header.link_layer_type) = (index, kind);
-        link.attributes = vec![LinkAttribute::IfName(name.to_owned()), LinkAttribute::Mtu(1500)];
+        link.attributes = vec![
+            LinkAttribute::IfName(name.to_owned()),
+            LinkAttribute::Mtu(1500),
+        ];
         link
     }
 
     #[test]
     fn pods_get_the_oldest_global_ipv6_address_that_is_not_deprecated() {
-        let newest_first =
-            [("2001:db8::100", false), ("2001:db8::2", false), ("fd00::2", false), ("2001:db8:1::2", true)];
+        let newest_first = [
+            ("2001:db8::100", false),
+            ("2001:db8::2", false),
+            ("fd00::2", false),
+            ("2001:db8:1::2", true),
+        ];
         let addresses = newest_first.map(|(address, is_secondary)| HostAddress {
             interface: 2,
             address: address.parse().unwrap(),
@@ -356,7 +447,11 @@ mod tests {
     #[test]
     fn the_uplink_is_found_as_the_module_comment_says() {
         let mut dummy = link(5, "dummy0", LinkLayerType::Ether);
-        dummy.attributes.push(LinkAttribute::LinkInfo(vec![LinkInfo::Kind(InfoKind::Dummy)]));
+        dummy
+            .attributes
+            .push(LinkAttribute::LinkInfo(vec![LinkInfo::Kind(
+                InfoKind::Dummy,
+            )]));
         let links = [
             link(1, "lo", LinkLayerType::Loopback),
             link(2, "eth0", LinkLayerType::Ether),
@@ -381,23 +476,34 @@ mod tests {
             at(6, "169.254.1.1", 32),
         ];
         let default = |interface: u32, metric: u32| {
-            let route = RouteMessageBuilder::<std::net::Ipv4Addr>::new().output_interface(interface);
+            let route =
+                RouteMessageBuilder::<std::net::Ipv4Addr>::new().output_interface(interface);
             route.priority(metric).build()
         };
-        let routes = [default(3, 200), default(2, 100), default(4, 300), default(5, 300), default(6, 300)];
+        let routes = [
+            default(3, 200),
+            default(2, 100),
+            default(4, 300),
+            default(5, 300),
+            default(6, 300),
+        ];
         let found = |wanted: &[&str]| {
             let wanted: Vec<_> = wanted.iter().map(ToString::to_string).collect();
             choose(&wanted, &links, &addresses, &routes).map_err(|error| error.to_string())
         };
         let find = |wanted: &[&str]| {
             let found = found(wanted)?;
-            let show = |uplink: &Uplink| format!("{} {}", uplink.name, uplink.addresses[0].unwrap());
+            let show =
+                |uplink: &Uplink| format!("{} {}", uplink.name, uplink.addresses[0].unwrap());
             Ok::<_, String>(found.iter().map(show).collect::<Vec<_>>().join(", "))
         };
         for (wanted, expected) in [
             (&[][..], "eth0 10.0.0.2, eth1 10.9.0.3"),
             (&["eth1"], "eth1 10.9.0.3"),
-            (&["eth1", "eth0", "10.9.0.3"], "eth1 10.9.0.3, eth0 10.0.0.2"),
+            (
+                &["eth1", "eth0", "10.9.0.3"],
+                "eth1 10.9.0.3, eth0 10.0.0.2",
+            ),
             (&["eth7", "eth1"], "eth1 10.9.0.3"),
             (&["ens+", "eth+"], "eth0 10.0.0.2, eth1 10.9.0.3"),
             (&["10.9.0.3"], "eth1 10.9.0.3, eth0 10.0.0.2"),
@@ -410,8 +516,17 @@ mod tests {
             assert_eq!(find(wanted), Ok(expected.to_owned()), "{wanted:?}");
         }
         assert!(find(&["eth7"]).unwrap_err().contains("no interface eth7"));
-        assert!(find(&["wg0"]).unwrap_err().contains("wg0 has packets without an Ethernet header"));
-        assert!(choose(&[], &links, &addresses, &[]).unwrap_err().to_string().contains("no default route"));
+        assert!(
+            find(&["wg0"])
+                .unwrap_err()
+                .contains("wg0 has packets without an Ethernet header")
+        );
+        assert!(
+            choose(&[], &links, &addresses, &[])
+                .unwrap_err()
+                .to_string()
+                .contains("no default route")
+        );
 
         let before = found(&[]).unwrap();
         let with = |change: fn(&mut Uplink)| {
@@ -420,15 +535,33 @@ mod tests {
             changed
         };
         let without_ipv4 = with(|uplink| uplink.addresses[0] = None);
-        assert!(!before.replace(&before, true) && !without_ipv4.replace(&before, true), "for a moment");
+        assert!(
+            !before.replace(&before, true) && !without_ipv4.replace(&before, true),
+            "for a moment"
+        );
         assert!(before.replace(&without_ipv4, true));
         assert!(with(|uplink| uplink.index = 9).replace(&before, true));
         assert!(with(|uplink| uplink.mtu = 1400).replace(&before, true));
         let without_ipv6 = with(|uplink| uplink.addresses[1] = None);
         assert!(before.replace(&without_ipv6, true) && !before.replace(&without_ipv6, false));
         let one = found(&["eth1"]).unwrap();
-        assert_eq!(found(&["10.0.0.77", "eth7", "eth1"]).unwrap().missing().count(), 2);
-        assert_eq!(found(&["192.0.2.1", "10.9.0.3", "eth1"]).unwrap().missing().count(), 0);
-        assert!(before.replace(&one, true) && !one.replace(&before, true), "one came or went");
+        assert_eq!(
+            found(&["10.0.0.77", "eth7", "eth1"])
+                .unwrap()
+                .missing()
+                .count(),
+            2
+        );
+        assert_eq!(
+            found(&["192.0.2.1", "10.9.0.3", "eth1"])
+                .unwrap()
+                .missing()
+                .count(),
+            0
+        );
+        assert!(
+            before.replace(&one, true) && !one.replace(&before, true),
+            "one came or went"
+        );
     }
 }

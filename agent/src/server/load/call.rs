@@ -67,7 +67,13 @@ impl Target {
             Ok(Ok(status)) if status >= 500 => (Outcome::HttpError, status),
             Ok(Ok(status)) => (Outcome::Success, status),
         };
-        Ended { start, duration: start.elapsed(), outcome, status, backend }
+        Ended {
+            start,
+            duration: start.elapsed(),
+            outcome,
+            status,
+            backend,
+        }
     }
 
     /// Waits for the connection and the whole response. Returns the status of the response.
@@ -113,7 +119,10 @@ impl Target {
         loop {
             let (connecting, backend) = open(self.address, connected);
             if let Ok(stream) = connecting
-                && matches!(timeout(self.timeout, established(&stream)).await, Ok(Ok(())))
+                && matches!(
+                    timeout(self.timeout, established(&stream)).await,
+                    Ok(Ok(()))
+                )
             {
                 let mut alive = Instant::now();
                 let held = match &self.path {
@@ -171,8 +180,14 @@ async fn established(stream: &TcpStream) -> Result<(), AnyError> {
 
 async fn handshake(
     stream: TcpStream,
-) -> hyper::Result<(SendRequest<Empty<Bytes>>, Connection<TokioIo<TcpStream>, Empty<Bytes>>)> {
-    http1::Builder::new().max_buf_size(MAX_BUFFER_BYTES).handshake(TokioIo::new(stream)).await
+) -> hyper::Result<(
+    SendRequest<Empty<Bytes>>,
+    Connection<TokioIo<TcpStream>, Empty<Bytes>>,
+)> {
+    http1::Builder::new()
+        .max_buf_size(MAX_BUFFER_BYTES)
+        .handshake(TokioIo::new(stream))
+        .await
 }
 
 /// Waits until the server closes a connection, or does not answer the keep-alive probes of the kernel. It sends no data, because
@@ -187,7 +202,9 @@ async fn keep_idle(stream: &TcpStream, alive: &mut Instant) -> Result<(), AnyErr
     loop {
         // An error alone does not make a socket readable.
         stream.ready(Interest::READABLE | Interest::ERROR).await?;
-        let read = stream.take_error()?.map_or_else(|| stream.try_read(&mut [0; 1024]), Err);
+        let read = stream
+            .take_error()?
+            .map_or_else(|| stream.try_read(&mut [0; 1024]), Err);
         match read {
             Ok(0) => return Ok(()),
             Err(error) if error.kind() != io::ErrorKind::WouldBlock => {
@@ -206,8 +223,15 @@ async fn keep_idle(stream: &TcpStream, alive: &mut Instant) -> Result<(), AnyErr
 }
 
 /// Starts to connect to a service, and returns the backend that the kernel has selected.
-fn open(address: SocketAddr, connected: &ConnectedSockets) -> (io::Result<TcpStream>, Option<SocketAddr>) {
-    let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
+fn open(
+    address: SocketAddr,
+    connected: &ConnectedSockets,
+) -> (io::Result<TcpStream>, Option<SocketAddr>) {
+    let family = if address.is_ipv4() {
+        AddressFamily::INET
+    } else {
+        AddressFamily::INET6
+    };
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let socket = match socket_with(family, SocketType::STREAM, flags, None) {
         Ok(socket) => socket,
@@ -221,8 +245,8 @@ fn open(address: SocketAddr, connected: &ConnectedSockets) -> (io::Result<TcpStr
             .inspect_err(|error| debug!(error = chain(error), "backend of a call not found"))
             .ok()?
     });
-    let backend =
-        found.map(|found| SocketAddr::new(found.backend.into(), u16::from_be_bytes(found.backend_port)));
+    let backend = found
+        .map(|found| SocketAddr::new(found.backend.into(), u16::from_be_bytes(found.backend_port)));
     let stream = match connecting {
         Ok(()) | Err(Errno::INPROGRESS) => TcpStream::from_std(StdStream::from(socket)),
         Err(error) => Err(error.into()),
@@ -234,18 +258,25 @@ fn open(address: SocketAddr, connected: &ConnectedSockets) -> (io::Result<TcpStr
 fn outcome(error: &(dyn Error + 'static)) -> Outcome {
     let mut causes = std::iter::successors(Some(error), |&error| error.source());
     let found = causes.find_map(|error| {
-        if error.downcast_ref().is_some_and(hyper::Error::is_incomplete_message) {
+        if error
+            .downcast_ref()
+            .is_some_and(hyper::Error::is_incomplete_message)
+        {
             return Some(Outcome::Reset);
         }
         match error.downcast_ref::<io::Error>()?.kind() {
             // Without a backend, old kernels let the call fail with EPERM.
-            io::ErrorKind::ConnectionRefused | io::ErrorKind::PermissionDenied => Some(Outcome::Refused),
+            io::ErrorKind::ConnectionRefused | io::ErrorKind::PermissionDenied => {
+                Some(Outcome::Refused)
+            }
             io::ErrorKind::ConnectionReset
             | io::ErrorKind::ConnectionAborted
             | io::ErrorKind::BrokenPipe
             | io::ErrorKind::UnexpectedEof => Some(Outcome::Reset),
             io::ErrorKind::TimedOut => Some(Outcome::Timeout),
-            io::ErrorKind::HostUnreachable | io::ErrorKind::NetworkUnreachable => Some(Outcome::Unreachable),
+            io::ErrorKind::HostUnreachable | io::ErrorKind::NetworkUnreachable => {
+                Some(Outcome::Unreachable)
+            }
             _ => None,
         }
     });
@@ -267,8 +298,13 @@ mod tests {
             path: path.map(PathAndQuery::from_static),
             timeout: Duration::from_secs(5),
         };
-        let stream = TcpStream::connect(address).await.map_err(|error| outcome(&error))?;
-        target.exchange(stream).await.map_err(|error| outcome(&*error))
+        let stream = TcpStream::connect(address)
+            .await
+            .map_err(|error| outcome(&error))?;
+        target
+            .exchange(stream)
+            .await
+            .map_err(|error| outcome(&*error))
     }
 
     #[tokio::test]
@@ -289,8 +325,16 @@ mod tests {
             }
         });
         assert_eq!(exchange(address, Some("/")).await, Ok(503));
-        assert_eq!(exchange(address, Some("/")).await, Err(Outcome::Reset), "no response");
-        assert_eq!(exchange(address, Some("/")).await, Err(Outcome::Reset), "half a response");
+        assert_eq!(
+            exchange(address, Some("/")).await,
+            Err(Outcome::Reset),
+            "no response"
+        );
+        assert_eq!(
+            exchange(address, Some("/")).await,
+            Err(Outcome::Reset),
+            "half a response"
+        );
         serving.join().unwrap();
         assert_eq!(exchange(address, None).await, Err(Outcome::Refused));
     }

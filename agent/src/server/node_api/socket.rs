@@ -37,7 +37,10 @@ impl NodeSocket {
     /// # Errors
     /// [`SocketError::Lock`] if another agent serves the socket, [`SocketError::Io`].
     pub(crate) fn bind(path: &Path) -> Result<Self, SocketError> {
-        let failed = |source| SocketError::Io { path: path.to_owned(), source };
+        let failed = |source| SocketError::Io {
+            path: path.to_owned(),
+            source,
+        };
         if let Some(folder) = path.parent() {
             fs::create_dir_all(folder).map_err(failed)?;
         }
@@ -51,7 +54,13 @@ impl NodeSocket {
         // The socket gets its final name only after its mode, so that other users can never connect there.
         fs::set_permissions(&unfinished, Permissions::from_mode(0o600)).map_err(failed)?;
         fs::rename(&unfinished, path).map_err(failed)?;
-        Ok(Self { listener, file: SocketFile { path: path.to_owned(), _lock: lock } })
+        Ok(Self {
+            listener,
+            file: SocketFile {
+                path: path.to_owned(),
+                _lock: lock,
+            },
+        })
     }
 
     /// Returns the listener and its file, which has to live as long.
@@ -91,7 +100,10 @@ mod tests {
         assert_eq!(metadata.permissions().mode() & 0o777, 0o600);
         UnixStream::connect(&path).unwrap();
         let error = NodeSocket::bind(&path).unwrap_err();
-        assert!(error.to_string().contains("locked by another agent"), "{error}");
+        assert!(
+            error.to_string().contains("locked by another agent"),
+            "{error}"
+        );
         UnixStream::connect(&path).unwrap();
 
         drop(first);

@@ -11,7 +11,16 @@ use crate::flows::flow::{SCTP, UDP};
 
 /// Returns the manifest for the cluster of the rule's pods.
 pub(super) fn manifest(rule: &MissingRule) -> Value {
-    let MissingRule { direction, cluster, namespace, labels, expressions, peer, protocol, port } = rule;
+    let MissingRule {
+        direction,
+        cluster,
+        namespace,
+        labels,
+        expressions,
+        peer,
+        protocol,
+        port,
+    } = rule;
     let protocol = match *protocol {
         UDP => "UDP",
         SCTP => "SCTP",
@@ -20,9 +29,16 @@ pub(super) fn manifest(rule: &MissingRule) -> Value {
     let (peer, peer_name) = match peer {
         MissingPeer::Address(address) => {
             let bits = if address.is_ipv4() { 32 } else { 128 };
-            (json!({ "ipBlock": { "cidr": format!("{address}/{bits}") } }), address.to_string())
+            (
+                json!({ "ipBlock": { "cidr": format!("{address}/{bits}") } }),
+                address.to_string(),
+            )
         }
-        MissingPeer::Pods { cluster: of, namespace: from, labels } => {
+        MissingPeer::Pods {
+            cluster: of,
+            namespace: from,
+            labels,
+        } => {
             let mut labels = labels.clone();
             let name = name_of(&labels, from);
             if of != cluster {
@@ -30,9 +46,17 @@ pub(super) fn manifest(rule: &MissingRule) -> Value {
             }
             let mut peer = json!({ "podSelector": { "matchLabels": labels } });
             if from != namespace {
-                peer["namespaceSelector"] = json!({ "matchLabels": { "kubernetes.io/metadata.name": from } });
+                peer["namespaceSelector"] =
+                    json!({ "matchLabels": { "kubernetes.io/metadata.name": from } });
             }
-            (peer, if of == cluster { name } else { format!("{name}-of-{of}") })
+            (
+                peer,
+                if of == cluster {
+                    name
+                } else {
+                    format!("{name}-of-{of}")
+                },
+            )
         }
     };
     let own_name = name_of(labels, namespace);
@@ -47,9 +71,11 @@ pub(super) fn manifest(rule: &MissingRule) -> Value {
             "Ingress",
             json!({ "from": [peer], "ports": ports }),
         ),
-        Direction::Egress => {
-            (format!("{own_name}-to-{peer_name}-{port}"), "Egress", json!({ "to": [peer], "ports": ports }))
-        }
+        Direction::Egress => (
+            format!("{own_name}-to-{peer_name}-{port}"),
+            "Egress",
+            json!({ "to": [peer], "ports": ports }),
+        ),
     };
     let mut spec = json!({ "podSelector": selector, "policyTypes": [kind] });
     spec[kind.to_lowercase()] = json!([rules]);
@@ -61,7 +87,13 @@ pub(super) fn manifest(rule: &MissingRule) -> Value {
     })
 }
 
-fn expression(LabelExpression { key, operator, values }: &LabelExpression) -> Value {
+fn expression(
+    LabelExpression {
+        key,
+        operator,
+        values,
+    }: &LabelExpression,
+) -> Value {
     let operator = match operator {
         LabelOperator::In => "In",
         LabelOperator::NotIn => "NotIn",
@@ -77,14 +109,24 @@ fn expression(LabelExpression { key, operator, values }: &LabelExpression) -> Va
 
 /// A word for pods with these labels.
 fn name_of(labels: &BTreeMap<String, String>, namespace: &str) -> String {
-    let app = ["app", "app.kubernetes.io/name", "k8s-app"].iter().find_map(|key| labels.get(*key));
-    app.or_else(|| labels.values().next()).cloned().unwrap_or_else(|| format!("pods-in-{namespace}"))
+    let app = ["app", "app.kubernetes.io/name", "k8s-app"]
+        .iter()
+        .find_map(|key| labels.get(*key));
+    app.or_else(|| labels.values().next())
+        .cloned()
+        .unwrap_or_else(|| format!("pods-in-{namespace}"))
 }
 
 /// Turns a text into a valid name of a Kubernetes object.
 fn object_name(text: &str) -> String {
     const MAX_LEN: usize = 63;
-    let valid = |char: char| if char.is_ascii_alphanumeric() { char.to_ascii_lowercase() } else { '-' };
+    let valid = |char: char| {
+        if char.is_ascii_alphanumeric() {
+            char.to_ascii_lowercase()
+        } else {
+            '-'
+        }
+    };
     let name: String = text.chars().map(valid).take(MAX_LEN).collect();
     name.trim_matches('-').to_owned()
 }
@@ -135,9 +177,16 @@ mod tests {
         });
         assert_eq!(manifest(&rule), expected);
         let address = MissingPeer::Address("2001:db8::1".parse().unwrap());
-        let rule = MissingRule { direction: Direction::Egress, peer: address, ..rule };
+        let rule = MissingRule {
+            direction: Direction::Egress,
+            peer: address,
+            ..rule
+        };
         let manifest = manifest(&rule);
         assert_eq!(manifest["metadata"]["name"], "db-to-2001-db8--1-5432");
-        assert_eq!(manifest["spec"]["egress"][0]["to"][0]["ipBlock"]["cidr"], "2001:db8::1/128");
+        assert_eq!(
+            manifest["spec"]["egress"][0]["to"][0]["ipBlock"]["cidr"],
+            "2001:db8::1/128"
+        );
     }
 }

@@ -3,8 +3,8 @@
 use std::net::IpAddr;
 
 use landbridge_agent_mesh::{
-    AddressName, Arrival, Departure, Destination, FirstPacket, NearestRule, NextHop, NodeRef, Question,
-    Sender, Step, Way,
+    AddressName, Arrival, Departure, Destination, FirstPacket, NearestRule, NextHop, NodeRef,
+    Question, Sender, Step, Way,
 };
 use landbridge_api::trace::destination::Kind;
 use landbridge_api::trace::{self as api, Carrier, DepartRequest, DepartResponse, Packet};
@@ -20,25 +20,48 @@ fn invalid(error: impl std::fmt::Display) -> Status {
 
 /// Parses a request to this cluster.
 pub(super) fn question(request: DepartRequest, own: &ClusterName) -> Result<Question, Status> {
-    let DepartRequest { node: _, pod, destination, protocol, port, http } = request;
-    let api::Destination { cluster, kind, host } =
-        destination.ok_or_else(|| invalid("the request has no destination"))?;
+    let DepartRequest {
+        node: _,
+        pod,
+        destination,
+        protocol,
+        port,
+        http,
+    } = request;
+    let api::Destination {
+        cluster,
+        kind,
+        host,
+    } = destination.ok_or_else(|| invalid("the request has no destination"))?;
     let named = |name: &str| name.parse::<NamespacedName>().map_err(invalid);
-    let cluster = (!cluster.is_empty()).then(|| ClusterName::new(&cluster).map_err(invalid)).transpose()?;
+    let cluster = (!cluster.is_empty())
+        .then(|| ClusterName::new(&cluster).map_err(invalid))
+        .transpose()?;
     let of_cluster = || cluster.clone().unwrap_or_else(|| own.clone());
     let destination = match kind.ok_or_else(|| invalid("the destination has no name"))? {
         Kind::Address(address) if host.is_empty() => Destination::Address(parse_address(&address)?),
-        Kind::Address(address) => {
-            Destination::Host(DnsPattern::try_from(host).map_err(invalid)?.into(), parse_address(&address)?)
-        }
-        Kind::Pod(pod) => Destination::Pod { cluster: of_cluster(), pod: named(&pod)? },
+        Kind::Address(address) => Destination::Host(
+            DnsPattern::try_from(host).map_err(invalid)?.into(),
+            parse_address(&address)?,
+        ),
+        Kind::Pod(pod) => Destination::Pod {
+            cluster: of_cluster(),
+            pod: named(&pod)?,
+        },
         Kind::Node(node) => Destination::Node(NodeRef {
             cluster: of_cluster(),
             node: ObjectName::new(&node).map_err(invalid)?,
         }),
-        Kind::Service(service) => Destination::Service { service: named(&service)?, cluster },
+        Kind::Service(service) => Destination::Service {
+            service: named(&service)?,
+            cluster,
+        },
     };
-    let sender = if pod.is_empty() { Sender::Node } else { Sender::Pod(named(&pod)?) };
+    let sender = if pod.is_empty() {
+        Sender::Node
+    } else {
+        Sender::Pod(named(&pod)?)
+    };
     Ok(Question {
         sender,
         destination,
@@ -49,11 +72,14 @@ pub(super) fn question(request: DepartRequest, own: &ClusterName) -> Result<Ques
 }
 
 pub(super) fn parse_request(http: &str) -> Result<Option<landbridge_agent_mesh::Request>, Status> {
-    (!http.is_empty()).then(|| http.parse().map_err(invalid)).transpose()
+    (!http.is_empty())
+        .then(|| http.parse().map_err(invalid))
+        .transpose()
 }
 
 fn parse_address(text: &str) -> Result<IpAddr, Status> {
-    text.parse().map_err(|_| invalid(format!("{text:?} is not an IP address")))
+    text.parse()
+        .map_err(|_| invalid(format!("{text:?} is not an IP address")))
 }
 
 fn parse_protocol(number: u32) -> Result<u8, Status> {
@@ -95,9 +121,16 @@ pub(super) fn departure(departure: &Departure, node: &ObjectName) -> DepartRespo
 }
 
 fn next_hop(hop: &NextHop) -> api::NextHop {
-    let (service, port) =
-        hop.backend.as_ref().map(|to| (to.service.to_string(), to.port.into())).unwrap_or_default();
-    let gateway = hop.gateway.as_ref().map(ToString::to_string).unwrap_or_default();
+    let (service, port) = hop
+        .backend
+        .as_ref()
+        .map(|to| (to.service.to_string(), to.port.into()))
+        .unwrap_or_default();
+    let gateway = hop
+        .gateway
+        .as_ref()
+        .map(ToString::to_string)
+        .unwrap_or_default();
     api::NextHop {
         step: Some(step(&hop.step)),
         gateway,
@@ -109,9 +142,17 @@ fn next_hop(hop: &NextHop) -> api::NextHop {
 
 fn way(way: &Way) -> api::Way {
     let text = |address: Address| IpAddr::from(address).to_string();
-    let FirstPacket { source, destination, protocol, port } = way.packet;
+    let FirstPacket {
+        source,
+        destination,
+        protocol,
+        port,
+    } = way.packet;
     let receiver = match &way.receiver {
-        Some(AddressName::Pod { cluster, pod: Some(pod) }) => format!("{cluster}/{pod}"),
+        Some(AddressName::Pod {
+            cluster,
+            pod: Some(pod),
+        }) => format!("{cluster}/{pod}"),
         Some(AddressName::Node(node)) => node.to_string(),
         _ => text(destination),
     };
@@ -135,7 +176,9 @@ fn way(way: &Way) -> api::Way {
     });
     api::Way {
         receiver,
-        cluster: node.map(|node| node.cluster.to_string()).unwrap_or_default(),
+        cluster: node
+            .map(|node| node.cluster.to_string())
+            .unwrap_or_default(),
         node: node.map(|node| node.node.to_string()).unwrap_or_default(),
         address: text(destination),
         port: port.into(),
@@ -148,19 +191,36 @@ fn way(way: &Way) -> api::Way {
 pub(super) fn step(step: &Step) -> api::Step {
     let obstacle = step.obstacle.as_ref().map(|obstacle| api::Obstacle {
         drop_reason: obstacle.reason.map_or(0, |reason| reason.0.into()),
-        drop_reason_name: obstacle.reason.map(|reason| reason.name().to_owned()).unwrap_or_default(),
+        drop_reason_name: obstacle
+            .reason
+            .map(|reason| reason.name().to_owned())
+            .unwrap_or_default(),
         policies: obstacle.policies.iter().map(ToString::to_string).collect(),
-        nearest: obstacle.nearest.as_ref().map(|NearestRule { policy, allows, differences }| {
-            api::NearestRule {
-                policy: policy.to_string(),
-                allows: allows.clone(),
-                differences: differences.clone(),
-            }
-        }),
+        nearest: obstacle.nearest.as_ref().map(
+            |NearestRule {
+                 policy,
+                 allows,
+                 differences,
+             }| {
+                api::NearestRule {
+                    policy: policy.to_string(),
+                    allows: allows.clone(),
+                    differences: differences.clone(),
+                }
+            },
+        ),
         advice: obstacle.advice.clone(),
-        policy: obstacle.missing_rule.as_ref().map(|rule| manifest(rule).to_string()).unwrap_or_default(),
+        policy: obstacle
+            .missing_rule
+            .as_ref()
+            .map(|rule| manifest(rule).to_string())
+            .unwrap_or_default(),
     });
-    api::Step { name: step.kind.name().to_owned(), text: step.text.clone(), obstacle }
+    api::Step {
+        name: step.kind.name().to_owned(),
+        text: step.text.clone(),
+        obstacle,
+    }
 }
 
 #[cfg(test)]
@@ -170,19 +230,49 @@ mod tests {
     #[test]
     fn invalid_requests_name_the_value() {
         let own = ClusterName::new("a").unwrap();
-        let to =
-            |kind| Some(api::Destination { cluster: String::new(), kind: Some(kind), host: String::new() });
-        let request =
-            |destination| DepartRequest { destination, protocol: 6, port: 80, ..DepartRequest::default() };
+        let to = |kind| {
+            Some(api::Destination {
+                cluster: String::new(),
+                kind: Some(kind),
+                host: String::new(),
+            })
+        };
+        let request = |destination| DepartRequest {
+            destination,
+            protocol: 6,
+            port: 80,
+            ..DepartRequest::default()
+        };
         let valid = request(to(Kind::Pod("shop/db".to_owned())));
         assert!(question(valid.clone(), &own).is_ok());
         for (request, expected) in [
             (request(None), "no destination"),
-            (request(to(Kind::Address("10.1".to_owned()))), "\"10.1\" is not an IP address"),
+            (
+                request(to(Kind::Address("10.1".to_owned()))),
+                "\"10.1\" is not an IP address",
+            ),
             (request(to(Kind::Service("db".to_owned()))), "db"),
-            (DepartRequest { protocol: 300, ..valid.clone() }, "no IP protocol 300"),
-            (DepartRequest { port: 70_000, ..valid.clone() }, "no port 70000"),
-            (DepartRequest { pod: "Shop/web".to_owned(), ..valid }, "Shop"),
+            (
+                DepartRequest {
+                    protocol: 300,
+                    ..valid.clone()
+                },
+                "no IP protocol 300",
+            ),
+            (
+                DepartRequest {
+                    port: 70_000,
+                    ..valid.clone()
+                },
+                "no port 70000",
+            ),
+            (
+                DepartRequest {
+                    pod: "Shop/web".to_owned(),
+                    ..valid
+                },
+                "Shop",
+            ),
         ] {
             let error = question(request, &own).unwrap_err();
             assert!(error.message().contains(expected), "{error}");
@@ -198,10 +288,18 @@ mod tests {
             protocol: 6,
             port: 80,
         };
-        let tunnel = Arrival::Tunnel { source: Address::from_ipv4([172, 30, 1, 1]), identity: 65_800 };
+        let tunnel = Arrival::Tunnel {
+            source: Address::from_ipv4([172, 30, 1, 1]),
+            identity: 65_800,
+        };
         for arrival in [Arrival::SameNode, Arrival::Underlay, tunnel] {
-            let sent =
-                Way { packet: first, receiver: None, node: None, steps: vec![], arrival: Some(arrival) };
+            let sent = Way {
+                packet: first,
+                receiver: None,
+                node: None,
+                steps: vec![],
+                arrival: Some(arrival),
+            };
             assert_eq!(packet(way(&sent).packet).unwrap(), (first, arrival));
         }
     }

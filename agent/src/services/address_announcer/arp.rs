@@ -36,7 +36,11 @@ impl ArpSocket {
         // Without a protocol, it receives nothing before it is bound: pods could send what they like.
         let socket = socket_with(AddressFamily::PACKET, SocketType::RAW, flags, None)?;
         bind(&socket, &PacketAddress::new(interface)?)?;
-        Ok(Self { socket: UdpSocket::from_std(socket.into())?, mac, source })
+        Ok(Self {
+            socket: UdpSocket::from_std(socket.into())?,
+            mac,
+            source,
+        })
     }
 
     /// Asks who has an address.
@@ -68,7 +72,11 @@ impl ArpSocket {
     pub(super) fn receive(&self) -> io::Result<Option<(Ipv4Addr, MacAddress)>> {
         let mut frame = [0; FRAME_LEN];
         let len = self.socket.try_recv(&mut frame)?;
-        Ok(if len == FRAME_LEN { sender(&frame) } else { None })
+        Ok(if len == FRAME_LEN {
+            sender(&frame)
+        } else {
+            None
+        })
     }
 
     pub(super) fn poll_readable(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -79,7 +87,16 @@ impl ArpSocket {
 fn frame(operation: u8, source: (MacAddress, Ipv4Addr), target: (MacAddress, Ipv4Addr)) -> Vec<u8> {
     let [high, low] = ETHERTYPE.to_be_bytes();
     let end = |(mac, address): (MacAddress, Ipv4Addr)| [&mac[..], &address.octets()].concat();
-    [&BROADCAST[..], &source.0, &[high, low], &FORMAT, &[0, operation], &end(source), &end(target)].concat()
+    [
+        &BROADCAST[..],
+        &source.0,
+        &[high, low],
+        &FORMAT,
+        &[0, operation],
+        &end(source),
+        &end(target),
+    ]
+    .concat()
 }
 
 /// Returns the sender of an ARP packet, whether it asks or answers.
@@ -88,7 +105,9 @@ fn sender(frame: &[u8; FRAME_LEN]) -> Option<(Ipv4Addr, MacAddress)> {
         return None;
     }
     let mac = frame[22..28].try_into().expect("a MAC address has 6 bytes");
-    let address: [u8; 4] = frame[28..32].try_into().expect("an IPv4 address has 4 bytes");
+    let address: [u8; 4] = frame[28..32]
+        .try_into()
+        .expect("an IPv4 address has 4 bytes");
     Some((address.into(), mac))
 }
 
@@ -122,7 +141,10 @@ impl PacketAddress {
 #[expect(unsafe_code, reason = "rustix has no address of packet sockets")]
 // SAFETY: the struct has the layout of `sockaddr_ll` without padding, and the length is that of the struct.
 unsafe impl SocketAddrArg for PacketAddress {
-    unsafe fn with_sockaddr<R>(&self, f: impl FnOnce(*const SocketAddrOpaque, SocketAddrLen) -> R) -> R {
+    unsafe fn with_sockaddr<R>(
+        &self,
+        f: impl FnOnce(*const SocketAddrOpaque, SocketAddrLen) -> R,
+    ) -> R {
         let len = SocketAddrLen::try_from(size_of::<Self>()).expect("an address has a few bytes");
         f((&raw const *self).cast(), len)
     }
@@ -135,7 +157,11 @@ mod tests {
     #[test]
     fn the_sender_of_a_frame_is_read_back() {
         let (own, address) = ([2, 0, 0, 0, 0, 7], Ipv4Addr::new(192, 0, 2, 7));
-        let sent = frame(REPLY, (own, address), (UNKNOWN, Ipv4Addr::new(192, 0, 2, 1)));
+        let sent = frame(
+            REPLY,
+            (own, address),
+            (UNKNOWN, Ipv4Addr::new(192, 0, 2, 1)),
+        );
         let mut sent: [u8; FRAME_LEN] = sent.try_into().unwrap();
         assert_eq!(sender(&sent), Some((address, own)));
         sent[15] = 6; // another kind of link

@@ -34,24 +34,48 @@ impl NdpSocket {
     /// Without `CAP_NET_RAW`, or if the interface is gone.
     pub(super) fn open(name: &str, interface: u32, mac: MacAddress) -> io::Result<Self> {
         let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
-        let socket = socket_with(AddressFamily::INET6, SocketType::RAW, flags, Some(ipproto::ICMPV6))?;
+        let socket = socket_with(
+            AddressFamily::INET6,
+            SocketType::RAW,
+            flags,
+            Some(ipproto::ICMPV6),
+        )?;
         sockopt::set_ipv6_multicast_hops(&socket, HOP_LIMIT)?;
         let socket = UdpSocket::from_std(socket.into())?;
         // Pods could send what they like.
         socket.bind_device(Some(name.as_bytes()))?;
-        Ok(Self { socket, interface, mac })
+        Ok(Self {
+            socket,
+            interface,
+            mac,
+        })
     }
 
     /// Asks who has an address.
     pub(super) fn ask(&self, address: Ipv6Addr) -> io::Result<()> {
         let [.., a, b, c] = address.octets();
-        let group = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 1, 0xff00 | u16::from(a), u16::from_be_bytes([b, c]));
-        self.send(group, message(SOLICITATION, 0, address, (SOURCE_MAC, self.mac)))
+        let group = Ipv6Addr::new(
+            0xff02,
+            0,
+            0,
+            0,
+            0,
+            1,
+            0xff00 | u16::from(a),
+            u16::from_be_bytes([b, c]),
+        );
+        self.send(
+            group,
+            message(SOLICITATION, 0, address, (SOURCE_MAC, self.mac)),
+        )
     }
 
     /// Tells all hosts that this one has the address.
     pub(super) fn announce(&self, address: Ipv6Addr) -> io::Result<()> {
-        self.send(ALL_NODES, message(ADVERTISEMENT, OVERRIDE, address, (TARGET_MAC, self.mac)))
+        self.send(
+            ALL_NODES,
+            message(ADVERTISEMENT, OVERRIDE, address, (TARGET_MAC, self.mac)),
+        )
     }
 
     /// The kernel adds the checksum.
@@ -67,7 +91,11 @@ impl NdpSocket {
     pub(super) fn receive(&self) -> io::Result<Option<(Ipv6Addr, MacAddress)>> {
         let mut message = [0; MESSAGE_LEN];
         let len = self.socket.try_recv(&mut message)?;
-        Ok(if len == MESSAGE_LEN { advertised(&message) } else { None })
+        Ok(if len == MESSAGE_LEN {
+            advertised(&message)
+        } else {
+            None
+        })
     }
 
     pub(super) fn poll_readable(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -75,7 +103,12 @@ impl NdpSocket {
     }
 }
 
-fn message(kind: u8, flags: u8, target: Ipv6Addr, (option, mac): (u8, MacAddress)) -> [u8; MESSAGE_LEN] {
+fn message(
+    kind: u8,
+    flags: u8,
+    target: Ipv6Addr,
+    (option, mac): (u8, MacAddress),
+) -> [u8; MESSAGE_LEN] {
     let mut message = [0; MESSAGE_LEN];
     (message[0], message[4]) = (kind, flags);
     message[8..24].copy_from_slice(&target.octets());
@@ -86,9 +119,16 @@ fn message(kind: u8, flags: u8, target: Ipv6Addr, (option, mac): (u8, MacAddress
 }
 
 fn advertised(message: &[u8; MESSAGE_LEN]) -> Option<(Ipv6Addr, MacAddress)> {
-    let target: [u8; 16] = message[8..24].try_into().expect("an IPv6 address has 16 bytes");
+    let target: [u8; 16] = message[8..24]
+        .try_into()
+        .expect("an IPv6 address has 16 bytes");
     let is_advertisement = message[..2] == [ADVERTISEMENT, 0] && message[24..26] == [TARGET_MAC, 1];
-    is_advertisement.then(|| (target.into(), message[26..].try_into().expect("a MAC address has 6 bytes")))
+    is_advertisement.then(|| {
+        (
+            target.into(),
+            message[26..].try_into().expect("a MAC address has 6 bytes"),
+        )
+    })
 }
 
 #[cfg(test)]
@@ -100,6 +140,9 @@ mod tests {
         let (mac, address) = ([2, 0, 0, 0, 0, 7], "2001:db8::7".parse().unwrap());
         let advertisement = message(ADVERTISEMENT, OVERRIDE, address, (TARGET_MAC, mac));
         assert_eq!(advertised(&advertisement), Some((address, mac)));
-        assert_eq!(advertised(&message(SOLICITATION, 0, address, (SOURCE_MAC, mac))), None);
+        assert_eq!(
+            advertised(&message(SOLICITATION, 0, address, (SOURCE_MAC, mac))),
+            None
+        );
     }
 }

@@ -8,7 +8,8 @@ use std::time::Duration;
 use netlink_packet_sock_diag::inet::{ExtensionFlags, InetRequest, SocketId, StateFlags};
 use netlink_packet_sock_diag::{AF_INET, AF_INET6, SockDiagDestroy, SockDiagMessage};
 use rtnetlink::packet_core::{
-    NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkHeader, NetlinkMessage, NetlinkPayload, NetlinkSerializable,
+    NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkHeader, NetlinkMessage, NetlinkPayload,
+    NetlinkSerializable,
 };
 use rustix::net::netlink::{SOCK_DIAG, SocketAddrNetlink};
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
@@ -36,14 +37,29 @@ impl Socket {
     /// Returns the socket cookie, by which BPF programs identify the socket. Its lower half comes first.
     pub(super) fn cookie(&self) -> u64 {
         let halves = self.id.cookie.as_chunks().0;
-        halves.iter().rev().fold(0, |cookie, half| cookie << 32 | u64::from(u32::from_ne_bytes(*half)))
+        halves.iter().rev().fold(0, |cookie, half| {
+            cookie << 32 | u64::from(u32::from_ne_bytes(*half))
+        })
     }
 
     fn message(&self, states: StateFlags) -> SockDiagMessage {
-        let Self { protocol, id: socket_id } = self.clone();
-        let family = if socket_id.source_address.is_ipv4() { AF_INET } else { AF_INET6 };
+        let Self {
+            protocol,
+            id: socket_id,
+        } = self.clone();
+        let family = if socket_id.source_address.is_ipv4() {
+            AF_INET
+        } else {
+            AF_INET6
+        };
         let extensions = ExtensionFlags::empty();
-        SockDiagMessage::InetRequest(InetRequest { family, protocol, extensions, states, socket_id })
+        SockDiagMessage::InetRequest(InetRequest {
+            family,
+            protocol,
+            extensions,
+            states,
+            socket_id,
+        })
     }
 }
 
@@ -56,11 +72,23 @@ impl Diagnosis {
 
     /// Lists all sockets of these protocols, TCP or UDP, that have a peer.
     pub(super) fn connected_sockets(&self, protocols: &[u8]) -> io::Result<Vec<Socket>> {
-        let tcp = StateFlags::all() - StateFlags::TIME_WAIT - StateFlags::CLOSE - StateFlags::LISTEN;
+        let tcp =
+            StateFlags::all() - StateFlags::TIME_WAIT - StateFlags::CLOSE - StateFlags::LISTEN;
         let list = |protocol: &u8| {
-            self.list(*protocol, if *protocol == TCP { &tcp } else { &StateFlags::ESTABLISHED })
+            self.list(
+                *protocol,
+                if *protocol == TCP {
+                    &tcp
+                } else {
+                    &StateFlags::ESTABLISHED
+                },
+            )
         };
-        Ok(protocols.iter().map(list).collect::<io::Result<Vec<_>>>()?.concat())
+        Ok(protocols
+            .iter()
+            .map(list)
+            .collect::<io::Result<Vec<_>>>()?
+            .concat())
     }
 
     /// Lists the TCP connections on which this side may still send, also if the other one has closed its half.
@@ -77,15 +105,24 @@ impl Diagnosis {
     /// Lists the local addresses and ports of all sockets that accept connections or datagrams of any sender.
     pub(super) fn listening_sockets(&self, protocol: u8) -> io::Result<Vec<(IpAddr, u16)>> {
         // A UDP socket without a peer has the state closed.
-        let state = if protocol == TCP { StateFlags::LISTEN } else { StateFlags::CLOSE };
+        let state = if protocol == TCP {
+            StateFlags::LISTEN
+        } else {
+            StateFlags::CLOSE
+        };
         let sockets = self.list(protocol, &state)?.into_iter();
-        Ok(sockets.map(|Socket { id, .. }| (id.source_address.to_canonical(), id.source_port)).collect())
+        Ok(sockets
+            .map(|Socket { id, .. }| (id.source_address.to_canonical(), id.source_port))
+            .collect())
     }
 
     /// Destroys a socket. Its process gets the error `ECONNABORTED`. Returns false if the socket no longer
     /// exists.
     pub(super) fn destroy(&self, socket: &Socket) -> io::Result<bool> {
-        match self.request(SockDiagDestroy::new(socket.message(StateFlags::all())), NLM_F_ACK) {
+        match self.request(
+            SockDiagDestroy::new(socket.message(StateFlags::all())),
+            NLM_F_ACK,
+        ) {
             Ok(_) => Ok(true),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
             Err(error) => Err(error),
@@ -95,33 +132,50 @@ impl Diagnosis {
     fn list(&self, protocol: u8, states: &StateFlags) -> io::Result<Vec<Socket>> {
         let mut found = Vec::new();
         for id in [SocketId::new_v4(), SocketId::new_v6()] {
-            let request = Socket { protocol, id }.message(StateFlags::from_bits_retain(states.bits()));
-            found.extend(self.request(request, NLM_F_DUMP)?.into_iter().map(|id| Socket { protocol, id }));
+            let request =
+                Socket { protocol, id }.message(StateFlags::from_bits_retain(states.bits()));
+            found.extend(
+                self.request(request, NLM_F_DUMP)?
+                    .into_iter()
+                    .map(|id| Socket { protocol, id }),
+            );
         }
         Ok(found)
     }
 
     /// Sends a request, and returns the sockets in its replies.
     fn request(&self, request: impl NetlinkSerializable, flags: u16) -> io::Result<Vec<SocketId>> {
-        let mut request =
-            NetlinkMessage::new(NetlinkHeader::default(), NetlinkPayload::InnerMessage(request));
+        let mut request = NetlinkMessage::new(
+            NetlinkHeader::default(),
+            NetlinkPayload::InnerMessage(request),
+        );
         request.header.flags = NLM_F_REQUEST | flags;
         request.finalize();
         let mut buffer = vec![0; BUFFER_LEN];
         request.serialize(&mut buffer);
-        sendto(&self.0, &buffer[..request.buffer_len()], SendFlags::empty(), &SocketAddrNetlink::new(0, 0))?;
+        sendto(
+            &self.0,
+            &buffer[..request.buffer_len()],
+            SendFlags::empty(),
+            &SocketAddrNetlink::new(0, 0),
+        )?;
         let mut found = Vec::new();
         loop {
             let (_, len) = recv(&self.0, &mut buffer[..], RecvFlags::empty())?;
             let mut rest = buffer.get(..len).unwrap_or_default();
             while !rest.is_empty() {
-                let reply = NetlinkMessage::<SockDiagMessage>::deserialize(rest).map_err(io::Error::other)?;
-                rest = rest.get((reply.header.length as usize).next_multiple_of(4)..).unwrap_or_default();
+                let reply = NetlinkMessage::<SockDiagMessage>::deserialize(rest)
+                    .map_err(io::Error::other)?;
+                rest = rest
+                    .get((reply.header.length as usize).next_multiple_of(4)..)
+                    .unwrap_or_default();
                 match reply.payload {
                     NetlinkPayload::InnerMessage(SockDiagMessage::InetResponse(socket)) => {
                         found.push(socket.header.socket_id);
                     }
-                    NetlinkPayload::Error(error) if error.code.is_some() => return Err(error.to_io()),
+                    NetlinkPayload::Error(error) if error.code.is_some() => {
+                        return Err(error.to_io());
+                    }
                     // Without a code, an error is the acknowledgement.
                     NetlinkPayload::Error(_) | NetlinkPayload::Done(_) => return Ok(found),
                     _ => {}

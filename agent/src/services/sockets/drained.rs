@@ -37,7 +37,14 @@ pub(crate) struct DrainedSockets {
 impl DrainedSockets {
     pub(crate) fn new(view: NodeView) -> (Self, watch::Receiver<Option<DrainedConnections>>) {
         let (connections, counted) = watch::channel(None);
-        (Self { view, connections, closed: BTreeSet::new() }, counted)
+        (
+            Self {
+                view,
+                connections,
+                closed: BTreeSet::new(),
+            },
+            counted,
+        )
     }
 
     /// Runs until the future is dropped.
@@ -45,18 +52,25 @@ impl DrainedSockets {
         loop {
             let begin = Instant::now();
             // The reconciler has ended otherwise. Its error has to be the first that the agent sees.
-            let Ok(counted) = self.count().await else { pending().await };
+            let Ok(counted) = self.count().await else {
+                pending().await
+            };
             self.connections.send_replace(counted);
             sleep((begin.elapsed() * PAUSE_RATIO).clamp(INTERVAL, 10 * INTERVAL)).await;
         }
     }
 
     async fn count(&mut self) -> Result<Option<DrainedConnections>, QueryError> {
-        let Some((generation, backends)) = self.view.drained_backends().await? else { return Ok(None) };
+        let Some((generation, backends)) = self.view.drained_backends().await? else {
+            return Ok(None);
+        };
         let endpoints = self.view.endpoints().await?.into_iter();
         let paths: BTreeMap<IpAddr, PathBuf> = endpoints
             .filter_map(|endpoint| {
-                Some((endpoint.record.address, endpoint.record.activation?.network_namespace.into()))
+                Some((
+                    endpoint.record.address,
+                    endpoint.record.activation?.network_namespace.into(),
+                ))
             })
             .collect();
         let now = unix_millis();
@@ -67,17 +81,30 @@ impl DrainedSockets {
             .collect();
         let mut namespaces: BTreeMap<Option<PathBuf>, Vec<DrainedBackend>> = BTreeMap::new();
         for mut backend in backends {
-            backend.close.take_if(|ramp| self.closed.contains(&ramp.end));
+            backend
+                .close
+                .take_if(|ramp| self.closed.contains(&ramp.end));
             // Without an endpoint, it is in the network of the node.
-            namespaces.entry(paths.get(&backend.address.ip()).cloned()).or_default().push(backend);
+            namespaces
+                .entry(paths.get(&backend.address.ip()).cloned())
+                .or_default()
+                .push(backend);
         }
         // A separate thread, because it cannot return to the node's namespace. That one comes first.
-        let visit = move || thread::spawn(move || visit_all(&namespaces, now)).join().ok().flatten();
+        let visit = move || {
+            thread::spawn(move || visit_all(&namespaces, now))
+                .join()
+                .ok()
+                .flatten()
+        };
         let by_service = spawn_blocking(visit).await.ok().flatten();
         if by_service.is_some() {
             self.closed = ended;
         }
-        Ok(by_service.map(|by_service| DrainedConnections { generation, by_service }))
+        Ok(by_service.map(|by_service| DrainedConnections {
+            generation,
+            by_service,
+        }))
     }
 }
 
@@ -89,17 +116,33 @@ fn visit_all(
     let (mut open, mut closed) = (BTreeMap::new(), 0_u64);
     for (path, backends) in namespaces {
         // The namespace of a pod that was just deleted cannot be entered.
-        if path.as_ref().is_some_and(|path| network_namespace::enter(path).is_err()) {
+        if path
+            .as_ref()
+            .is_some_and(|path| network_namespace::enter(path).is_err())
+        {
             continue;
         }
-        let listed = Diagnosis::open().and_then(|diagnosis| Ok((diagnosis.sending_sockets()?, diagnosis)));
+        let listed =
+            Diagnosis::open().and_then(|diagnosis| Ok((diagnosis.sending_sockets()?, diagnosis)));
         let (sockets, diagnosis) = listed
-            .inspect_err(|error| warn!(error = chain(error), "connections of drained backends not counted"))
+            .inspect_err(|error| {
+                warn!(
+                    error = chain(error),
+                    "connections of drained backends not counted"
+                )
+            })
             .ok()?;
         for socket in sockets {
-            let local = SocketAddr::new(socket.id.source_address.to_canonical(), socket.id.source_port);
-            let Some(backend) = backends.iter().find(|backend| backend.address == local) else { continue };
-            if backend.close.is_some_and(|ramp| is_due(socket.cookie(), &ramp, now))
+            let local = SocketAddr::new(
+                socket.id.source_address.to_canonical(),
+                socket.id.source_port,
+            );
+            let Some(backend) = backends.iter().find(|backend| backend.address == local) else {
+                continue;
+            };
+            if backend
+                .close
+                .is_some_and(|ramp| is_due(socket.cookie(), &ramp, now))
                 && diagnosis.destroy(&socket).is_ok()
             {
                 closed += 1;
@@ -109,7 +152,10 @@ fn visit_all(
         }
     }
     if closed > 0 {
-        info!(connections = closed, "closed connections of drained backends");
+        info!(
+            connections = closed,
+            "closed connections of drained backends"
+        );
     }
     Some(open)
 }

@@ -40,14 +40,20 @@ pub(crate) fn listening(path: &Path, protocol: u8, port: u16) -> Option<Listenin
     // A separate thread, because it cannot return to the node's namespace.
     let found = thread::scope(|scope| scope.spawn(list).join());
     let found = found.unwrap_or_else(|_| Err(io::ErrorKind::Other.into()));
-    let sockets =
-        found.inspect_err(|error| debug!(?path, error = chain(error), "sockets not listed")).ok()?;
+    let sockets = found
+        .inspect_err(|error| debug!(?path, error = chain(error), "sockets not listed"))
+        .ok()?;
     Some(evaluate(&sockets, port))
 }
 
 fn evaluate(sockets: &[(IpAddr, u16)], port: u16) -> Listening {
     let is_open = |address: &IpAddr| !address.to_canonical().is_loopback();
-    let at_port = || sockets.iter().filter(|(_, found)| *found == port).map(|(address, _)| address);
+    let at_port = || {
+        sockets
+            .iter()
+            .filter(|(_, found)| *found == port)
+            .map(|(address, _)| address)
+    };
     if at_port().any(is_open) {
         Listening::Yes
     } else if at_port().next().is_some() {
@@ -55,8 +61,13 @@ fn evaluate(sockets: &[(IpAddr, u16)], port: u16) -> Listening {
     } else if sockets.iter().any(|(_, port)| SIDECAR_PORTS.contains(port)) {
         Listening::Sidecar
     } else {
-        let others = sockets.iter().filter(|(address, _)| is_open(address)).map(|(_, port)| *port);
-        Listening::No { others: others.collect() }
+        let others = sockets
+            .iter()
+            .filter(|(address, _)| is_open(address))
+            .map(|(_, port)| *port);
+        Listening::No {
+            others: others.collect(),
+        }
     }
 }
 
@@ -73,11 +84,22 @@ mod tests {
         let loopback = TcpListener::bind("127.0.0.1:0").unwrap();
         let datagrams = UdpSocket::bind("0.0.0.0:0").unwrap();
         let port = |address: io::Result<std::net::SocketAddr>| address.unwrap().port();
-        let sockets = |protocol| Diagnosis::open().unwrap().listening_sockets(protocol).unwrap();
+        let sockets = |protocol| {
+            Diagnosis::open()
+                .unwrap()
+                .listening_sockets(protocol)
+                .unwrap()
+        };
         let open = port(everywhere.local_addr());
         assert_eq!(evaluate(&sockets(TCP), open), Listening::Yes);
-        assert_eq!(evaluate(&sockets(TCP), port(loopback.local_addr())), Listening::OnlyAtLoopback);
-        assert_eq!(evaluate(&sockets(UDP), port(datagrams.local_addr())), Listening::Yes);
+        assert_eq!(
+            evaluate(&sockets(TCP), port(loopback.local_addr())),
+            Listening::OnlyAtLoopback
+        );
+        assert_eq!(
+            evaluate(&sockets(UDP), port(datagrams.local_addr())),
+            Listening::Yes
+        );
         let Listening::No { others } = evaluate(&sockets(TCP), 1) else {
             panic!("nothing listens at port 1")
         };

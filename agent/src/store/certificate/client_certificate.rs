@@ -54,7 +54,9 @@ impl ClientCertificate {
 }
 
 fn certificates(text: &str) -> impl Iterator<Item = Pem> {
-    Pem::iter_from_buffer(text.as_bytes()).flatten().filter(|block| block.label == "CERTIFICATE")
+    Pem::iter_from_buffer(text.as_bytes())
+        .flatten()
+        .filter(|block| block.label == "CERTIFICATE")
 }
 
 /// What the node reports of its certificate.
@@ -66,15 +68,26 @@ pub(crate) struct CertificateState {
 
 impl CertificateState {
     pub(crate) const fn new(files: TlsFiles) -> Self {
-        Self { files, latest: None }
+        Self {
+            files,
+            latest: None,
+        }
     }
 
     /// Returns the validity and [`ClientCertificate::used_ca`], at most some seconds old. `None` if there is no valid file.
     pub(crate) fn get(&mut self) -> Option<(Validity, String)> {
-        if self.latest.as_ref().is_none_or(|(read_at, _)| read_at.elapsed() >= READ_INTERVAL) {
+        if self
+            .latest
+            .as_ref()
+            .is_none_or(|(read_at, _)| read_at.elapsed() >= READ_INTERVAL)
+        {
             let certificate = ClientCertificate::read(&self.files).ok();
-            let state = certificate
-                .map(|certificate| (certificate.validity, certificate.used_ca.unwrap_or_default()));
+            let state = certificate.map(|certificate| {
+                (
+                    certificate.validity,
+                    certificate.used_ca.unwrap_or_default(),
+                )
+            });
             self.latest = Some((Instant::now(), state));
         }
         self.latest.as_ref().and_then(|(_, state)| state.clone())
@@ -82,7 +95,10 @@ impl CertificateState {
 }
 
 pub(super) fn seconds(now: SystemTime) -> i64 {
-    let now = now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
+    let now = now
+        .duration_since(SystemTime::UNIX_EPOCH)
+        .unwrap_or_default()
+        .as_secs();
     i64::try_from(now).unwrap_or(i64::MAX)
 }
 
@@ -95,22 +111,38 @@ mod tests {
     #[test]
     fn the_state_is_that_of_the_files() {
         let dir = tempfile::tempdir().unwrap();
-        let [ca, certificate, key] = ["ca.crt", "client.crt", "client.key"].map(|name| dir.path().join(name));
-        let files = TlsFiles { ca, certificate, key, server_name: None };
+        let [ca, certificate, key] =
+            ["ca.crt", "client.crt", "client.key"].map(|name| dir.path().join(name));
+        let files = TlsFiles {
+            ca,
+            certificate,
+            key,
+            server_name: None,
+        };
         assert_eq!(CertificateState::new(files.clone()).get(), None);
         let now = SystemTime::UNIX_EPOCH + Duration::from_secs(1_790_000_000);
         let mut params = CertificateParams::default();
-        (params.not_before, params.not_after) = (now.into(), (now + Duration::from_hours(1)).into());
+        (params.not_before, params.not_after) =
+            (now.into(), (now + Duration::from_hours(1)).into());
         let cas = [1, 2].map(|number| {
             let (mut params, key) = (CertificateParams::default(), KeyPair::generate().unwrap());
             params.serial_number = Some(SerialNumber::from(number));
             params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-            (params.self_signed(&key).unwrap().pem(), Issuer::new(params, key))
+            (
+                params.self_signed(&key).unwrap().pem(),
+                Issuer::new(params, key),
+            )
         });
-        let certificate = params.signed_by(&KeyPair::generate().unwrap(), &cas[0].1).unwrap().pem();
+        let certificate = params
+            .signed_by(&KeyPair::generate().unwrap(), &cas[0].1)
+            .unwrap()
+            .pem();
         std::fs::write(&files.certificate, certificate).unwrap();
 
-        let validity = Validity { from: 1_790_000_000, until: 1_790_003_600 };
+        let validity = Validity {
+            from: 1_790_000_000,
+            until: 1_790_003_600,
+        };
         let (first, second) = (&cas[0].0, &cas[1].0);
         for (trusted, used) in [
             (first.clone(), "01"),
@@ -120,8 +152,14 @@ mod tests {
             (second.clone(), ""),
         ] {
             std::fs::write(&files.ca, trusted).unwrap();
-            assert_eq!(CertificateState::new(files.clone()).get(), Some((validity, used.to_owned())));
-            assert_eq!(ClientCertificate::read(&files).unwrap().is_due(now), used.is_empty());
+            assert_eq!(
+                CertificateState::new(files.clone()).get(),
+                Some((validity, used.to_owned()))
+            );
+            assert_eq!(
+                ClientCertificate::read(&files).unwrap().is_due(now),
+                used.is_empty()
+            );
         }
         assert!(ClientCertificate::parse("no certificate", first).is_err());
     }

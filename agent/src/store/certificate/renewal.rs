@@ -8,7 +8,9 @@
 use std::time::{Duration, SystemTime};
 
 use landbridge_kvstore_client::{KvClient, TlsFiles};
-use landbridge_kvstore_schema::{LandbridgeRecord, ObjectName, StoreEndpoints, agent_certificate_key};
+use landbridge_kvstore_schema::{
+    LandbridgeRecord, ObjectName, StoreEndpoints, agent_certificate_key,
+};
 use rcgen::KeyPair;
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -41,14 +43,25 @@ impl CertificateRenewal {
     ) -> (Self, watch::Receiver<String>) {
         let (request, requested) = watch::channel(String::new());
         let answer_key = agent_certificate_key(node).to_string();
-        (Self { client, answer_key, files, request }, requested)
+        (
+            Self {
+                client,
+                answer_key,
+                files,
+                request,
+            },
+            requested,
+        )
     }
 
     pub(crate) async fn run(self) -> ! {
         let mut unanswered = 0_u32;
         loop {
             let is_requested = self.renew(SystemTime::now()).await.unwrap_or_else(|error| {
-                warn!(error = format!("{error:#}"), "cannot renew the certificate for the store, will retry");
+                warn!(
+                    error = format!("{error:#}"),
+                    "cannot renew the certificate for the store, will retry"
+                );
                 false
             });
             unanswered = if is_requested { unanswered + 1 } else { 0 };
@@ -58,7 +71,12 @@ impl CertificateRenewal {
                      new one with `landbridge-apiserver certificate`"
                 );
             }
-            sleep(if is_requested { ANSWER_INTERVAL } else { CHECK_INTERVAL }).await;
+            sleep(if is_requested {
+                ANSWER_INTERVAL
+            } else {
+                CHECK_INTERVAL
+            })
+            .await;
         }
     }
 
@@ -71,12 +89,16 @@ impl CertificateRenewal {
             return Ok(false);
         }
         if self.request.borrow().is_empty() {
-            self.request.send_replace(request_for(&KeyPair::from_pem(&read(&self.files.key)?)?)?);
+            self.request
+                .send_replace(request_for(&KeyPair::from_pem(&read(&self.files.key)?)?)?);
         }
-        let Some(answer) = self.client.get(&self.answer_key).await? else { return Ok(true) };
+        let Some(answer) = self.client.get(&self.answer_key).await? else {
+            return Ok(true);
+        };
         let (renewed, now) = (std::str::from_utf8(&answer.value)?, seconds(now));
         let new = ClientCertificate::parse(renewed, &read(&self.files.ca)?)?;
-        let is_later = new.validity.until > current.validity.until || !current.validity.contains(now);
+        let is_later =
+            new.validity.until > current.validity.until || !current.validity.contains(now);
         let is_usable = new.public_key == current.public_key && new.validity.contains(now);
         if !is_usable || new.used_ca.is_none() || !(is_later || current.used_ca.is_none()) {
             return Ok(true);
@@ -90,7 +112,9 @@ impl CertificateRenewal {
     /// Trusts the CAs that the cluster uses now.
     async fn update_cas(&self) -> anyhow::Result<()> {
         let key = StoreEndpoints::key().to_string();
-        let Some(published) = self.client.get(&key).await? else { return Ok(()) };
+        let Some(published) = self.client.get(&key).await? else {
+            return Ok(());
+        };
         let cas = StoreEndpoints::decode(&key, &published.value)?.ca_certificates;
         // Older apiservers publish none.
         if cas.is_empty() || cas == read(&self.files.ca)? {

@@ -16,8 +16,8 @@ use anyhow::{Context as _, anyhow};
 use landbridge_agent_mesh::WantedCertificates;
 use landbridge_kvstore_client::{FeedEvent, KvClient};
 use landbridge_kvstore_schema::{
-    LandbridgeRecord as _, NamespacedName, ObjectName, Validity, WorkloadCertificates, WorkloadRequest,
-    WorkloadRequests,
+    LandbridgeRecord as _, NamespacedName, ObjectName, Validity, WorkloadCertificates,
+    WorkloadRequest, WorkloadRequests,
 };
 use landbridge_proxy::control::{Svid, Svids};
 use rcgen::KeyPair;
@@ -59,26 +59,56 @@ impl WorkloadCertificateKeeper {
     pub(crate) fn new(
         (store, node): (KvClient, ObjectName),
         file: PathBuf,
-    ) -> (Self, watch::Sender<Option<WantedCertificates>>, watch::Receiver<WorkloadState>) {
-        let ((sender, wanted), (state, reported)) =
-            (watch::channel(None), watch::channel(WorkloadState::default()));
-        let held =
-            fs::read(&file).ok().and_then(|text| serde_json::from_slice(&text).ok()).unwrap_or_default();
-        (Self { store, node, file, wanted, state, held }, sender, reported)
+    ) -> (
+        Self,
+        watch::Sender<Option<WantedCertificates>>,
+        watch::Receiver<WorkloadState>,
+    ) {
+        let ((sender, wanted), (state, reported)) = (
+            watch::channel(None),
+            watch::channel(WorkloadState::default()),
+        );
+        let held = fs::read(&file)
+            .ok()
+            .and_then(|text| serde_json::from_slice(&text).ok())
+            .unwrap_or_default();
+        (
+            Self {
+                store,
+                node,
+                file,
+                wanted,
+                state,
+                held,
+            },
+            sender,
+            reported,
+        )
     }
 
     pub(crate) async fn run(mut self) -> ! {
         let mut pause = FIRST_PAUSE;
         loop {
             let wanted = self.wanted.borrow_and_update().clone();
-            let updated = if let Some(wanted) = &wanted { self.update(wanted).await } else { Ok(()) };
+            let updated = if let Some(wanted) = &wanted {
+                self.update(wanted).await
+            } else {
+                Ok(())
+            };
             let problem = updated.err().map(|error| format!("{error:#}"));
             let is_failing = problem.is_some();
             // A change of labels can make one request fail, so only a second failure is reported.
             self.report(problem.filter(|_| pause > FIRST_PAUSE));
-            pause = if is_failing { (2 * pause).min(CHECK_INTERVAL) } else { FIRST_PAUSE };
-            if let Ok(Err(_)) =
-                timeout(if is_failing { pause } else { CHECK_INTERVAL }, self.wanted.changed()).await
+            pause = if is_failing {
+                (2 * pause).min(CHECK_INTERVAL)
+            } else {
+                FIRST_PAUSE
+            };
+            if let Ok(Err(_)) = timeout(
+                if is_failing { pause } else { CHECK_INTERVAL },
+                self.wanted.changed(),
+            )
+            .await
             {
                 // The reconciler has ended, and its error is the one to report.
                 std::future::pending::<()>().await;
@@ -87,11 +117,22 @@ impl WorkloadCertificateKeeper {
     }
 
     fn report(&self, problem: Option<String>) {
-        let all = self.held.values().filter_map(|svid| ClientCertificate::parse(&svid.certificate, "").ok());
-        let validity = all.map(|parsed| parsed.validity).min_by_key(|validity| validity.until);
-        let before = self.state.send_replace(WorkloadState { validity, problem: problem.clone() });
+        let all = self
+            .held
+            .values()
+            .filter_map(|svid| ClientCertificate::parse(&svid.certificate, "").ok());
+        let validity = all
+            .map(|parsed| parsed.validity)
+            .min_by_key(|validity| validity.until);
+        let before = self.state.send_replace(WorkloadState {
+            validity,
+            problem: problem.clone(),
+        });
         if let Some(problem) = problem.filter(|_| before.problem.is_none()) {
-            warn!(problem, "certificates for mTLS are not up to date, retrying");
+            warn!(
+                problem,
+                "certificates for mTLS are not up to date, retrying"
+            );
         }
     }
 
@@ -100,15 +141,25 @@ impl WorkloadCertificateKeeper {
         let mut svids = self.held.clone();
         svids.retain(|identity, _| wanted.pods.contains_key(identity));
         let asked = due(&svids, wanted, SystemTime::now());
-        let mut answers = if asked.is_empty() { Ok(BTreeMap::new()) } else { self.request(&asked).await };
+        let mut answers = if asked.is_empty() {
+            Ok(BTreeMap::new())
+        } else {
+            self.request(&asked).await
+        };
         for (identity, svid) in answers.iter().flatten() {
             svids.extend(svid.as_ref().ok().map(|svid| (*identity, svid.clone())));
         }
         if svids != self.held {
             files::replace(&self.file, &serde_json::to_vec(&svids)?, 0o600).with_context(|| {
-                format!("cannot write the certificates for mTLS to {}", self.file.display())
+                format!(
+                    "cannot write the certificates for mTLS to {}",
+                    self.file.display()
+                )
             })?;
-            info!(certificates = svids.len(), "updated the certificates for mTLS");
+            info!(
+                certificates = svids.len(),
+                "updated the certificates for mTLS"
+            );
             self.held = svids;
         }
         let Some((identity, pod)) = due(&self.held, wanted, SystemTime::now()).pop_first() else {
@@ -122,7 +173,11 @@ impl WorkloadCertificateKeeper {
             }
             Ok(None) => "it waits for its turn".to_owned(),
         };
-        let effect = if self.held.contains_key(&identity) { "cannot renew its" } else { "has no" };
+        let effect = if self.held.contains_key(&identity) {
+            "cannot renew its"
+        } else {
+            "has no"
+        };
         Err(anyhow!("pod {pod} {effect} certificate for mTLS: {reason}"))
     }
 
@@ -134,16 +189,26 @@ impl WorkloadCertificateKeeper {
         let (mut keys, mut record) = (BTreeMap::new(), WorkloadRequests::default());
         for (&identity, &pod) in pods.iter().take(WorkloadRequests::MAX_REQUESTS) {
             let key = KeyPair::generate()?;
-            record
-                .requests
-                .insert(identity, WorkloadRequest { pod: pod.clone(), request: request_for(&key)? });
+            record.requests.insert(
+                identity,
+                WorkloadRequest {
+                    pod: pod.clone(),
+                    request: request_for(&key)?,
+                },
+            );
             keys.insert(identity, key.serialize_pem());
         }
-        let mut feed = self.store.feed(&WorkloadCertificates::key(&self.node).to_string());
+        let mut feed = self
+            .store
+            .feed(&WorkloadCertificates::key(&self.node).to_string());
         let lease = self.store.keep_lease(REQUEST_TTL).await?;
         let revision = self
             .store
-            .put(&WorkloadRequests::key(&self.node).to_string(), record.encode(), Some(lease.id()))
+            .put(
+                &WorkloadRequests::key(&self.node).to_string(),
+                record.encode(),
+                Some(lease.id()),
+            )
             .await?;
         let answered = async {
             loop {
@@ -162,7 +227,10 @@ impl WorkloadCertificateKeeper {
             .context("no apiserver answers; see its log")?;
         let svids = answers.into_iter().filter_map(|(identity, answer)| {
             let key = keys.remove(&identity)?;
-            Some((identity, answer.map(|certificate| Svid { certificate, key })))
+            Some((
+                identity,
+                answer.map(|certificate| Svid { certificate, key }),
+            ))
         });
         Ok(svids.collect())
     }
@@ -180,7 +248,10 @@ fn due<'a>(
                 && (parsed.used_ca.is_some() || wanted.ca.is_empty())
         })
     };
-    let pods = wanted.pods.iter().filter(|(identity, _)| !held.get(identity).is_some_and(is_current));
+    let pods = wanted
+        .pods
+        .iter()
+        .filter(|(identity, _)| !held.get(identity).is_some_and(is_current));
     pods.map(|(identity, pod)| (*identity, pod)).collect()
 }
 
@@ -196,16 +267,36 @@ mod tests {
         let [(ca, issuer), (other_ca, _)] = [(); 2].map(|()| {
             let (mut params, key) = (CertificateParams::default(), KeyPair::generate().unwrap());
             params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-            (params.self_signed(&key).unwrap().pem(), Issuer::new(params, key))
+            (
+                params.self_signed(&key).unwrap().pem(),
+                Issuer::new(params, key),
+            )
         });
         let mut params = CertificateParams::default();
-        (params.not_before, params.not_after) = (start.into(), (start + Duration::from_hours(24)).into());
-        let certificate = params.signed_by(&KeyPair::generate().unwrap(), &issuer).unwrap().pem();
-        let held = Svids::from([(1, Svid { certificate, key: String::new() })]);
+        (params.not_before, params.not_after) =
+            (start.into(), (start + Duration::from_hours(24)).into());
+        let certificate = params
+            .signed_by(&KeyPair::generate().unwrap(), &issuer)
+            .unwrap()
+            .pem();
+        let held = Svids::from([(
+            1,
+            Svid {
+                certificate,
+                key: String::new(),
+            },
+        )]);
         let due_at = |hours, ca: &str| {
-            let pods = [1, 2].map(|identity| (identity, NamespacedName::new("shop", "web").unwrap())).into();
-            let wanted = WantedCertificates { pods, ca: ca.to_owned() };
-            due(&held, &wanted, start + Duration::from_hours(hours)).into_keys().collect::<Vec<_>>()
+            let pods = [1, 2]
+                .map(|identity| (identity, NamespacedName::new("shop", "web").unwrap()))
+                .into();
+            let wanted = WantedCertificates {
+                pods,
+                ca: ca.to_owned(),
+            };
+            due(&held, &wanted, start + Duration::from_hours(hours))
+                .into_keys()
+                .collect::<Vec<_>>()
         };
         assert_eq!(due_at(15, &ca), [2]);
         assert_eq!(due_at(16, &ca), [1, 2]);

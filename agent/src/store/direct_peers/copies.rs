@@ -45,16 +45,25 @@ struct PeerCopy {
 impl Copies {
     /// The clusters with a config, including this one.
     pub(super) fn peers(&self) -> BTreeSet<ClusterName> {
-        self.0.iter().filter(|(_, copy)| copy.is_peer).map(|(name, _)| name.clone()).collect()
+        self.0
+            .iter()
+            .filter(|(_, copy)| copy.is_peer)
+            .map(|(name, _)| name.clone())
+            .collect()
     }
 
     /// Returns the events to apply instead of one of the local store.
     pub(super) fn filter(&mut self, event: StoreEvent) -> Vec<StoreEvent> {
         let (feed, key, value, revision) = match &event {
-            StoreEvent::Feed(feed, FeedEvent::Upsert(record)) => {
-                (*feed, &record.key, Some(&record.value[..]), record.mod_revision)
+            StoreEvent::Feed(feed, FeedEvent::Upsert(record)) => (
+                *feed,
+                &record.key,
+                Some(&record.value[..]),
+                record.mod_revision,
+            ),
+            StoreEvent::Feed(feed, FeedEvent::Delete { key, revision }) => {
+                (*feed, key, None, *revision)
             }
-            StoreEvent::Feed(feed, FeedEvent::Delete { key, revision }) => (*feed, key, None, *revision),
             _ => return vec![event],
         };
         if let Ok(cluster) = cluster_of_config_key(key.as_bytes()) {
@@ -63,7 +72,11 @@ impl Copies {
                 return vec![event];
             }
             // The copy may not have all records that the node has read.
-            let keys = self.0.remove(&cluster).into_iter().flat_map(|copy| copy.applied.into_keys().rev());
+            let keys = self
+                .0
+                .remove(&cluster)
+                .into_iter()
+                .flat_map(|copy| copy.applied.into_keys().rev());
             let keys = keys.chain([Drains::copy_key(&cluster).to_string()]);
             return [event]
                 .into_iter()
@@ -71,9 +84,12 @@ impl Copies {
                 .collect();
         }
         // cilium/cache/<kind>/v1/<cluster>/…
-        let cluster =
-            key.strip_prefix(CACHE_PREFIX).and_then(|path| ClusterName::new(path.split('/').nth(2)?).ok());
-        let Some(cluster) = cluster.filter(|cluster| value.is_some() || self.0.contains_key(cluster)) else {
+        let cluster = key
+            .strip_prefix(CACHE_PREFIX)
+            .and_then(|path| ClusterName::new(path.split('/').nth(2)?).ok());
+        let Some(cluster) =
+            cluster.filter(|cluster| value.is_some() || self.0.contains_key(cluster))
+        else {
             return vec![event];
         };
         let copy = self.0.entry(cluster).or_default();
@@ -91,10 +107,15 @@ impl Copies {
 
     /// Returns the events for what the node has read itself.
     pub(super) fn update(&mut self, peer: &ClusterName, update: Update) -> Vec<StoreEvent> {
-        let Some(copy) = self.0.get_mut(peer).filter(|copy| copy.is_peer) else { return Vec::new() };
+        let Some(copy) = self.0.get_mut(peer).filter(|copy| copy.is_peer) else {
+            return Vec::new();
+        };
         match update {
             Update::Drains(value) => {
-                vec![StoreEvent::Direct(write(Drains::copy_key(peer).to_string(), value))]
+                vec![StoreEvent::Direct(write(
+                    Drains::copy_key(peer).to_string(),
+                    value,
+                ))]
             }
             Update::Changes(writes) if copy.is_direct => copy.apply(writes),
             // A list follows.
@@ -103,8 +124,16 @@ impl Copies {
                 copy.is_direct = true;
                 let listed: BTreeSet<_> = writes.iter().map(|write| parts(write).0).collect();
                 // An address is deleted before its identity.
-                let stale = copy.applied.keys().rev().filter(|key| !listed.contains(key.as_str()));
-                writes.extend(stale.map(|key| Write::Delete { key: key.clone() }).collect::<Vec<_>>());
+                let stale = copy
+                    .applied
+                    .keys()
+                    .rev()
+                    .filter(|key| !listed.contains(key.as_str()));
+                writes.extend(
+                    stale
+                        .map(|key| Write::Delete { key: key.clone() })
+                        .collect::<Vec<_>>(),
+                );
                 copy.held.clear();
                 copy.apply(writes)
             }
@@ -113,10 +142,16 @@ impl Copies {
 
     /// Follows the copy of `peer` again, and returns its changes that have waited.
     pub(super) fn fall_back(&mut self, peer: &ClusterName) -> Vec<StoreEvent> {
-        let Some(copy) = self.0.get_mut(peer) else { return Vec::new() };
+        let Some(copy) = self.0.get_mut(peer) else {
+            return Vec::new();
+        };
         copy.is_direct = false;
         let held = std::mem::take(&mut copy.held);
-        copy.apply(held.into_iter().map(|(key, value)| write(key, value)).collect())
+        copy.apply(
+            held.into_iter()
+                .map(|(key, value)| write(key, value))
+                .collect(),
+        )
     }
 }
 
@@ -169,12 +204,15 @@ mod tests {
     struct Agent(Copies, BTreeMap<String, String>);
 
     impl Agent {
-        fn after(&mut self, step: impl FnOnce(&mut Copies, &ClusterName) -> Vec<StoreEvent>) -> String {
+        fn after(
+            &mut self,
+            step: impl FnOnce(&mut Copies, &ClusterName) -> Vec<StoreEvent>,
+        ) -> String {
             for event in step(&mut self.0, &"lyon".parse().unwrap()) {
                 match event {
-                    StoreEvent::Feed(_, FeedEvent::Upsert(record)) => {
-                        self.1.insert(record.key, String::from_utf8(record.value.into()).unwrap())
-                    }
+                    StoreEvent::Feed(_, FeedEvent::Upsert(record)) => self
+                        .1
+                        .insert(record.key, String::from_utf8(record.value.into()).unwrap()),
                     StoreEvent::Direct(Write::Put { key, value }) => {
                         self.1.insert(key, String::from_utf8(value).unwrap())
                     }
@@ -191,7 +229,11 @@ mod tests {
         }
 
         fn copied(&mut self, key: &str, value: Option<&'static str>) -> String {
-            let key = if key == CONFIG { key.to_owned() } else { format!("{NODES}{key}") };
+            let key = if key == CONFIG {
+                key.to_owned()
+            } else {
+                format!("{NODES}{key}")
+            };
             let event = match value {
                 Some(value) => FeedEvent::Upsert(KeyValue {
                     key,
@@ -207,8 +249,9 @@ mod tests {
         }
 
         fn read(&mut self, update: fn(Vec<Write>) -> Update, nodes: &[(&str, &str)]) -> String {
-            let writes =
-                nodes.iter().map(|(node, value)| write(format!("{NODES}{node}"), Some((*value).into())));
+            let writes = nodes
+                .iter()
+                .map(|(node, value)| write(format!("{NODES}{node}"), Some((*value).into())));
             self.after(|copies, lyon| copies.update(lyon, update(writes.collect())))
         }
     }
@@ -222,11 +265,18 @@ mod tests {
         assert_eq!(agent.copied("n1", Some("1")), "n1=2");
         agent.copied("n1", Some("2"));
         // The apiserver is down, and then the peer.
-        assert_eq!(agent.read(Update::Changes, &[("n1", "3"), ("n2", "1")]), "n1=3 n2=1");
+        assert_eq!(
+            agent.read(Update::Changes, &[("n1", "3"), ("n2", "1")]),
+            "n1=3 n2=1"
+        );
         assert_eq!(agent.after(Copies::fall_back), "n1=3 n2=1");
 
         assert_eq!(agent.copied(CONFIG, None), "", "the copy never had n2");
-        assert_eq!(agent.read(Update::List, &[("n1", "4")]), "", "it is disconnected");
+        assert_eq!(
+            agent.read(Update::List, &[("n1", "4")]),
+            "",
+            "it is disconnected"
+        );
     }
 
     #[test]

@@ -28,7 +28,10 @@ impl KeptRecords {
                 if let Some(cluster) = cluster_of_lost_cache_key(key) {
                     let deleted = self.0.remove(cluster).into_iter().flatten();
                     // An address is deleted before its identity.
-                    released.extend(deleted.rev().map(|key| FeedEvent::Delete { key, revision: *revision }));
+                    released.extend(deleted.rev().map(|key| FeedEvent::Delete {
+                        key,
+                        revision: *revision,
+                    }));
                 } else if let Some(deleted) = self.held_deletions(key) {
                     deleted.insert(key.clone());
                     is_kept = true;
@@ -42,7 +45,8 @@ impl KeptRecords {
     /// Returns the deletions that are held back for the cluster of `key`. `None` unless the store has lost its records.
     fn held_deletions(&mut self, key: &str) -> Option<&mut BTreeSet<String>> {
         // cilium/cache/<kind>/v1/<cluster>/…
-        self.0.get_mut(key.strip_prefix("cilium/cache/")?.split('/').nth(2)?)
+        self.0
+            .get_mut(key.strip_prefix("cilium/cache/")?.split('/').nth(2)?)
     }
 }
 
@@ -71,7 +75,13 @@ mod tests {
             } else {
                 FeedEvent::Delete { key, revision: 7 }
             };
-            let deleted = |event| if let FeedEvent::Delete { key, .. } = event { Some(key) } else { None };
+            let deleted = |event| {
+                if let FeedEvent::Delete { key, .. } = event {
+                    Some(key)
+                } else {
+                    None
+                }
+            };
             kept.filter(event).filter_map(deleted).collect::<Vec<_>>()
         };
         let lost = lost_cache_key(&ClusterName::new("lyon").unwrap());

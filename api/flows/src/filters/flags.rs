@@ -3,8 +3,8 @@
 use std::str::FromStr;
 
 use landbridge_api::hubble::flow::{
-    DropReason, EventTypeFilter, FlowFilter, IpVersion, NetworkInterface, TcpFlags, TrafficDirection,
-    Verdict, Workload,
+    DropReason, EventTypeFilter, FlowFilter, IpVersion, NetworkInterface, TcpFlags,
+    TrafficDirection, Verdict, Workload,
 };
 
 use crate::text::{RESERVED_IDENTITIES, TRACE_POINTS};
@@ -92,7 +92,9 @@ fn side_flags() -> Vec<Flag> {
             "the pods of a workload, such as a Deployment",
             Condition::Side {
                 source: |filter, value| push(&mut filter.source_workload, Ok(workload(value))),
-                destination: |filter, value| push(&mut filter.destination_workload, Ok(workload(value))),
+                destination: |filter, value| {
+                    push(&mut filter.destination_workload, Ok(workload(value)))
+                },
             },
         ),
         side(
@@ -142,7 +144,9 @@ fn side_flags() -> Vec<Flag> {
             "a security identity, or a reserved one such as world",
             Condition::Side {
                 source: |filter, value| push(&mut filter.source_identity, identity(value)),
-                destination: |filter, value| push(&mut filter.destination_identity, identity(value)),
+                destination: |filter, value| {
+                    push(&mut filter.destination_identity, identity(value))
+                },
             },
         ),
     ]
@@ -157,13 +161,23 @@ fn flow_flags() -> Vec<Flag> {
             "Show flows of a protocol: tcp, udp, icmp, icmpv6, sctp, dns, http, kafka",
             |filter, value| text(&mut filter.protocol, value),
         ),
-        flow("verdict", "VERDICT", "Show FORWARDED, DROPPED, AUDIT or TRANSLATED flows", |filter, value| {
-            let verdict = Verdict::from_str_name(&value.to_uppercase()).map(i32::from);
-            push(&mut filter.verdict, verdict.ok_or("use FORWARDED, DROPPED, AUDIT or TRANSLATED".to_owned()))
-        }),
+        flow(
+            "verdict",
+            "VERDICT",
+            "Show FORWARDED, DROPPED, AUDIT or TRANSLATED flows",
+            |filter, value| {
+                let verdict = Verdict::from_str_name(&value.to_uppercase()).map(i32::from);
+                push(
+                    &mut filter.verdict,
+                    verdict.ok_or("use FORWARDED, DROPPED, AUDIT or TRANSLATED".to_owned()),
+                )
+            },
+        ),
         Flag {
             short: Some('t'),
-            ..flow("type", "TYPE", TYPE_HELP, |filter, value| push(&mut filter.event_type, event_type(value)))
+            ..flow("type", "TYPE", TYPE_HELP, |filter, value| {
+                push(&mut filter.event_type, event_type(value))
+            })
         },
         flow(
             "drop-reason-desc",
@@ -171,20 +185,28 @@ fn flow_flags() -> Vec<Flag> {
             "Show drops for a reason, such as POLICY_DENIED",
             |filter, value| {
                 let reason = DropReason::from_str_name(&value.to_uppercase()).map(i32::from);
-                let unknown = || "use a name as in `clusterctl observe --type drop -o json`".to_owned();
+                let unknown =
+                    || "use a name as in `clusterctl observe --type drop -o json`".to_owned();
                 push(&mut filter.drop_reason_desc, reason.ok_or_else(unknown))
             },
         ),
-        flow("node-name", "PATTERN", "Show flows of nodes, such as a1 or b/*", |filter, value| {
-            text(&mut filter.node_name, value)
-        }),
+        flow(
+            "node-name",
+            "PATTERN",
+            "Show flows of nodes, such as a1 or b/*",
+            |filter, value| text(&mut filter.node_name, value),
+        ),
         flow(
             "traffic-direction",
             "DIRECTION",
             "Show ingress or egress, as seen from the pod",
             |filter, value| {
-                let direction = TrafficDirection::from_str_name(&value.to_uppercase()).map(i32::from);
-                push(&mut filter.traffic_direction, direction.ok_or("use ingress or egress".to_owned()))
+                let direction =
+                    TrafficDirection::from_str_name(&value.to_uppercase()).map(i32::from);
+                push(
+                    &mut filter.traffic_direction,
+                    direction.ok_or("use ingress or egress".to_owned()),
+                )
             },
         ),
         flow(
@@ -199,60 +221,130 @@ fn flow_flags() -> Vec<Flag> {
             "Show flows of nodes with labels, such as zone=west",
             |filter, value| text(&mut filter.node_labels, value),
         ),
-        flow("interface", "NAME", "Show packets at a network interface of the node", |filter, value| {
-            push(&mut filter.interface, Ok(NetworkInterface { index: 0, name: value.to_owned() }))
-        }),
+        flow(
+            "interface",
+            "NAME",
+            "Show packets at a network interface of the node",
+            |filter, value| {
+                push(
+                    &mut filter.interface,
+                    Ok(NetworkInterface {
+                        index: 0,
+                        name: value.to_owned(),
+                    }),
+                )
+            },
+        ),
         flow(
             "http-status",
             "CODE",
             "Show responses of HTTP with a status, such as 403 or 5+",
             |filter, value| text(&mut filter.http_status_code, value),
         ),
-        flow("http-method", "METHOD", "Show flows of HTTP with a method, such as POST", |filter, value| {
-            text(&mut filter.http_method, value)
-        }),
+        flow(
+            "http-method",
+            "METHOD",
+            "Show flows of HTTP with a method, such as POST",
+            |filter, value| text(&mut filter.http_method, value),
+        ),
         flow(
             "http-path",
             "REGEX",
             "Show HTTP flows with a matching path, such as '^/api/'",
             |filter, value| text(&mut filter.http_path, value),
         ),
-        flow("http-url", "REGEX", "Show HTTP flows with a matching URL", |filter, value| {
-            text(&mut filter.http_url, value)
-        }),
-        flow("ip-version", "VERSION", "Show flows of IPv4 or IPv6", ip_version),
-        flow("uuid", "UUID", "Show one flow, by its identifier in the JSON output", |filter, value| {
-            text(&mut filter.uuid, value)
-        }),
+        flow(
+            "http-url",
+            "REGEX",
+            "Show HTTP flows with a matching URL",
+            |filter, value| text(&mut filter.http_url, value),
+        ),
+        flow(
+            "ip-version",
+            "VERSION",
+            "Show flows of IPv4 or IPv6",
+            ip_version,
+        ),
+        flow(
+            "uuid",
+            "UUID",
+            "Show one flow, by its identifier in the JSON output",
+            |filter, value| text(&mut filter.uuid, value),
+        ),
         flow(
             "cel-expression",
             "EXPRESSION",
             "Show flows that match a CEL expression, such as '_flow.l4.TCP.destination_port < 1024'",
-            |filter, value| text(&mut filter.experimental.get_or_insert_default().cel_expression, value),
+            |filter, value| {
+                text(
+                    &mut filter.experimental.get_or_insert_default().cel_expression,
+                    value,
+                )
+            },
         ),
     ]
 }
 
 /// Flags that need no value.
 fn switches() -> Vec<Flag> {
-    let switch = |short, implied, flag| Flag { short, implied: Some(implied), ..flag };
+    let switch = |short, implied, flag| Flag {
+        short,
+        implied: Some(implied),
+        ..flag
+    };
     let all_namespaces = ["all-namespaces", "from-all-namespaces", "to-all-namespaces"];
-    let reply = flow("reply", "BOOL", "Show only replies, or with =false no replies", |filter, value| {
-        push(&mut filter.reply, parse(value, "use true or false"))
-    });
-    let encrypted =
-        |filter: &mut FlowFilter, value: &str| push(&mut filter.encrypted, parse(value, "use no value"));
+    let reply = flow(
+        "reply",
+        "BOOL",
+        "Show only replies, or with =false no replies",
+        |filter, value| push(&mut filter.reply, parse(value, "use true or false")),
+    );
+    let encrypted = |filter: &mut FlowFilter, value: &str| {
+        push(&mut filter.encrypted, parse(value, "use no value"))
+    };
     vec![
         switch(
             Some('A'),
             "",
-            side(all_namespaces, None, "", "pods and services in any namespace", Condition::Namespace),
+            side(
+                all_namespaces,
+                None,
+                "",
+                "pods and services in any namespace",
+                Condition::Namespace,
+            ),
         ),
         switch(None, "true", reply),
-        switch(None, "true", flow("encrypted", "", "Show only packets that WireGuard carries", encrypted)),
-        switch(None, "false", flow("unencrypted", "", "Show only flows that are not encrypted", encrypted)),
-        switch(Some('4'), "4", flow("ipv4", "", "Show flows of IPv4", ip_version)),
-        switch(Some('6'), "6", flow("ipv6", "", "Show flows of IPv6", ip_version)),
+        switch(
+            None,
+            "true",
+            flow(
+                "encrypted",
+                "",
+                "Show only packets that WireGuard carries",
+                encrypted,
+            ),
+        ),
+        switch(
+            None,
+            "false",
+            flow(
+                "unencrypted",
+                "",
+                "Show only flows that are not encrypted",
+                encrypted,
+            ),
+        ),
+        switch(
+            Some('4'),
+            "4",
+            flow("ipv4", "", "Show flows of IPv4", ip_version),
+        ),
+        switch(
+            Some('6'),
+            "6",
+            flow("ipv6", "", "Show flows of IPv6", ip_version),
+        ),
     ]
 }
 
@@ -266,7 +358,14 @@ const fn side(
     help: &'static str,
     condition: Condition,
 ) -> Flag {
-    Flag { names, short, value, implied: None, help, condition }
+    Flag {
+        names,
+        short,
+        value,
+        implied: None,
+        help,
+        condition,
+    }
 }
 
 const fn flow(
@@ -295,7 +394,10 @@ pub(super) enum Use {
 
 impl Flag {
     pub(super) fn names(&self) -> impl Iterator<Item = (&'static str, Use)> + use<> {
-        let names = self.names.into_iter().zip([Use::Either, Use::Source, Use::Destination]);
+        let names = self
+            .names
+            .into_iter()
+            .zip([Use::Either, Use::Source, Use::Destination]);
         names.filter(|(name, _)| !name.is_empty())
     }
 
@@ -325,13 +427,18 @@ fn parse<T: FromStr>(value: &str, advice: &str) -> Result<T, String> {
 
 fn identity(value: &str) -> Result<u32, String> {
     let reserved = RESERVED_IDENTITIES.iter().find(|(_, name)| *name == value);
-    reserved
-        .map_or_else(|| parse(value, "use a number, or host, world, health, remote-node"), |(id, _)| Ok(*id))
+    reserved.map_or_else(
+        || parse(value, "use a number, or host, world, health, remote-node"),
+        |(id, _)| Ok(*id),
+    )
 }
 
 fn workload(value: &str) -> Workload {
     let (kind, name) = value.split_once('/').unwrap_or(("", value));
-    Workload { name: name.to_owned(), kind: kind.to_owned() }
+    Workload {
+        name: name.to_owned(),
+        kind: kind.to_owned(),
+    }
 }
 
 fn ip_version(filter: &mut FlowFilter, value: &str) -> Outcome {
@@ -344,7 +451,9 @@ fn ip_version(filter: &mut FlowFilter, value: &str) -> Outcome {
 }
 
 fn event_type(value: &str) -> Result<EventTypeFilter, String> {
-    let (kind, sub_type) = value.split_once(':').map_or((value, None), |(kind, rest)| (kind, Some(rest)));
+    let (kind, sub_type) = value
+        .split_once(':')
+        .map_or((value, None), |(kind, rest)| (kind, Some(rest)));
     let r#type = match kind {
         "drop" => 1,
         "trace" => 4,
@@ -354,12 +463,20 @@ fn event_type(value: &str) -> Result<EventTypeFilter, String> {
         _ => return Err("use drop, trace, policy-verdict, trace-sock or l7".to_owned()),
     };
     let sub_type = sub_type.map(|sub_type| {
-        let point = TRACE_POINTS.iter().find(|(_, name)| r#type == 4 && *name == sub_type);
-        point
-            .map_or_else(|| parse(sub_type, "use a point such as trace:to-endpoint"), |(point, _)| Ok(*point))
+        let point = TRACE_POINTS
+            .iter()
+            .find(|(_, name)| r#type == 4 && *name == sub_type);
+        point.map_or_else(
+            || parse(sub_type, "use a point such as trace:to-endpoint"),
+            |(point, _)| Ok(*point),
+        )
     });
     let sub_type = sub_type.transpose()?;
-    Ok(EventTypeFilter { r#type, match_sub_type: sub_type.is_some(), sub_type: sub_type.unwrap_or_default() })
+    Ok(EventTypeFilter {
+        r#type,
+        match_sub_type: sub_type.is_some(),
+        sub_type: sub_type.unwrap_or_default(),
+    })
 }
 
 fn tcp_flags(value: &str) -> Result<TcpFlags, String> {

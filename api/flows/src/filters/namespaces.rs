@@ -37,7 +37,11 @@ impl Namespaces {
 
     fn qualify_all(&self, lists: [&mut Vec<String>; 2]) -> Outcome {
         for names in lists {
-            *names = names.iter().map(|name| self.qualify(name)).collect::<Result<Vec<_>, _>>()?.concat();
+            *names = names
+                .iter()
+                .map(|name| self.qualify(name))
+                .collect::<Result<Vec<_>, _>>()?
+                .concat();
         }
         Ok(())
     }
@@ -46,8 +50,17 @@ impl Namespaces {
     fn qualify(&self, name: &str) -> Result<Vec<String>, String> {
         let name = name.strip_prefix('/').unwrap_or(name);
         match name.rsplit('/').nth(1) {
-            None => Ok(self.0.iter().map(|namespace| format!("{namespace}/{name}")).collect()),
-            Some(own) if self.0.iter().any(|namespace| namespace.is_empty() || namespace == own) => {
+            None => Ok(self
+                .0
+                .iter()
+                .map(|namespace| format!("{namespace}/{name}"))
+                .collect()),
+            Some(own)
+                if self
+                    .0
+                    .iter()
+                    .any(|namespace| namespace.is_empty() || namespace == own) =>
+            {
                 Ok(vec![name.to_owned()])
             }
             Some(_) => Err(format!(

@@ -26,12 +26,22 @@ pub(super) struct PeerLimits {
 
 impl PeerLimits {
     pub(super) fn new(request: &GetFlowsRequest, now: SystemTime) -> Self {
-        let GetFlowsRequest { number, follow, first, since, .. } = *request;
+        let GetFlowsRequest {
+            number,
+            follow,
+            first,
+            since,
+            ..
+        } = *request;
         let has_history = !follow || number > 0 || since.is_some();
         Self {
             history_until: if has_history { now + PATIENCE } else { now },
             deadline: (!follow && (1..=MAX_NEWEST).contains(&number)).then(|| now + PEER_TIMEOUT),
-            first_places: if first && number > 0 { number.div_ceil(2) } else { u64::MAX },
+            first_places: if first && number > 0 {
+                number.div_ceil(2)
+            } else {
+                u64::MAX
+            },
         }
     }
 
@@ -46,7 +56,11 @@ impl PeerLimits {
             return time.max(now);
         }
         self.first_places -= 1;
-        if now < self.history_until { time } else { time.max(now.checked_sub(MAX_LAG).unwrap_or(now)) }
+        if now < self.history_until {
+            time
+        } else {
+            time.max(now.checked_sub(MAX_LAG).unwrap_or(now))
+        }
     }
 }
 
@@ -60,7 +74,11 @@ pub(super) struct Newest<T> {
 
 impl<T> Newest<T> {
     pub(super) const fn new(number: u64) -> Self {
-        Self { flows: VecDeque::new(), number, own: 0 }
+        Self {
+            flows: VecDeque::new(),
+            number,
+            own: 0,
+        }
     }
 
     pub(super) fn push(&mut self, flow: T, is_of_peer: bool) {
@@ -68,7 +86,10 @@ impl<T> Newest<T> {
         self.own += u64::from(!is_of_peer);
         if self.flows.len() as u64 > self.number {
             let may_lose_own = self.own > self.number / 2;
-            let oldest = self.flows.iter().position(|(_, is_of_peer)| *is_of_peer || may_lose_own);
+            let oldest = self
+                .flows
+                .iter()
+                .position(|(_, is_of_peer)| *is_of_peer || may_lose_own);
             if let Some((_, false)) = oldest.and_then(|oldest| self.flows.remove(oldest)) {
                 self.own -= 1;
             }
@@ -87,10 +108,26 @@ mod tests {
     #[test]
     fn a_peer_has_limited_time_for_old_flows() {
         let at = |seconds| SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
-        let limits =
-            |number| PeerLimits::new(&GetFlowsRequest { number, ..GetFlowsRequest::default() }, at(100));
-        assert_eq!([101, 120].map(|now| limits(0).place(at(1), at(now))), [at(1), at(118)]);
-        assert_eq!([101, 120].map(|now| limits(20).is_overdue(at(now))), [false, true]);
-        assert!(!limits(u64::MAX).is_overdue(at(1000)), "all flows may take long");
+        let limits = |number| {
+            PeerLimits::new(
+                &GetFlowsRequest {
+                    number,
+                    ..GetFlowsRequest::default()
+                },
+                at(100),
+            )
+        };
+        assert_eq!(
+            [101, 120].map(|now| limits(0).place(at(1), at(now))),
+            [at(1), at(118)]
+        );
+        assert_eq!(
+            [101, 120].map(|now| limits(20).is_overdue(at(now))),
+            [false, true]
+        );
+        assert!(
+            !limits(u64::MAX).is_overdue(at(1000)),
+            "all flows may take long"
+        );
     }
 }

@@ -12,8 +12,8 @@ use tonic::transport::{Endpoint, Server as GrpcServer};
 use super::*;
 use landbridge_api::hubble::observer::observer_server::{Observer, ObserverServer};
 use landbridge_api::hubble::observer::{
-    GetEventsRequest, GetEventsResponse, GetNamespacesRequest, GetNamespacesResponse, GetNodesRequest,
-    GetNodesResponse, ServerStatusRequest, ServerStatusResponse,
+    GetEventsRequest, GetEventsResponse, GetNamespacesRequest, GetNamespacesResponse,
+    GetNodesRequest, GetNodesResponse, ServerStatusRequest, ServerStatusResponse,
 };
 
 type Responses<T> = std::pin::Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
@@ -53,7 +53,10 @@ impl Observer for Flows {
         Err(Status::unimplemented(""))
     }
 
-    async fn get_nodes(&self, _: Request<GetNodesRequest>) -> Result<Response<GetNodesResponse>, Status> {
+    async fn get_nodes(
+        &self,
+        _: Request<GetNodesRequest>,
+    ) -> Result<Response<GetNodesResponse>, Status> {
         Err(Status::unimplemented(""))
     }
 
@@ -74,7 +77,11 @@ impl Observer for Flows {
 
 fn flow(time: SystemTime) -> GetFlowsResponse {
     let response_types = Some(ResponseTypes::Flow(vec![]));
-    GetFlowsResponse { time: Some(time.into()), response_types, node_name: String::new() }
+    GetFlowsResponse {
+        time: Some(time.into()),
+        response_types,
+        node_name: String::new(),
+    }
 }
 
 fn at(seconds: u64) -> SystemTime {
@@ -82,30 +89,52 @@ fn at(seconds: u64) -> SystemTime {
 }
 
 /// Sends flows at these seconds. If the client follows, the stream stays open. `first` fails the first request.
-async fn start(name: &str, seconds: impl IntoIterator<Item = u64>, first: Option<Status>) -> FlowServer {
-    let (flows, first): (Vec<_>, _) = (seconds.into_iter().map(at).map(flow).collect(), Mutex::new(first));
+async fn start(
+    name: &str,
+    seconds: impl IntoIterator<Item = u64>,
+    first: Option<Status>,
+) -> FlowServer {
+    let (flows, first): (Vec<_>, _) = (
+        seconds.into_iter().map(at).map(flow).collect(),
+        Mutex::new(first),
+    );
     serve(name, move |request| {
         if let Some(status) = first.lock().unwrap().take() {
             return Err(status);
         }
         let flows = stream::iter(flows.clone()).map(Ok);
-        Ok(if request.follow { flows.chain(stream::pending()).boxed() } else { flows.boxed() })
+        Ok(if request.follow {
+            flows.chain(stream::pending()).boxed()
+        } else {
+            flows.boxed()
+        })
     })
     .await
 }
 
-async fn serve(name: &str, answer: impl Fn(GetFlowsRequest) -> Answer + Send + Sync + 'static) -> FlowServer {
+async fn serve(
+    name: &str,
+    answer: impl Fn(GetFlowsRequest) -> Answer + Send + Sync + 'static,
+) -> FlowServer {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     let flows = Flows(Box::new(answer));
     let server = GrpcServer::builder().add_service(ObserverServer::new(flows));
     tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
     let channel = Endpoint::from_shared(url).unwrap().connect_lazy();
-    FlowServer { name: name.to_owned(), is_relay: false, channel: Ok(channel), check: None }
+    FlowServer {
+        name: name.to_owned(),
+        is_relay: false,
+        channel: Ok(channel),
+        check: None,
+    }
 }
 
 fn peer(server: FlowServer) -> FlowServer {
-    FlowServer { check: Some(Arc::new(|_| Ok(()))), ..server }
+    FlowServer {
+        check: Some(Arc::new(|_| Ok(()))),
+        ..server
+    }
 }
 
 fn merge(
@@ -113,7 +142,11 @@ fn merge(
     request: GetFlowsRequest,
 ) -> std::pin::Pin<Box<impl Stream<Item = Result<GetFlowsResponse, Status>> + use<>>> {
     let servers = servers.to_vec();
-    Box::pin(merged_flows(Arc::new(move || servers.clone()), request, MetadataMap::new()))
+    Box::pin(merged_flows(
+        Arc::new(move || servers.clone()),
+        request,
+        MetadataMap::new(),
+    ))
 }
 
 /// Returns the seconds of flows, and the names of nodes that failed.
@@ -123,7 +156,12 @@ fn read(responses: Vec<Result<GetFlowsResponse, Status>>) -> (Vec<u64>, BTreeSet
         let response = response.unwrap();
         match &response.response_types {
             Some(ResponseTypes::Flow(_)) => {
-                seconds.push(time(&response).duration_since(SystemTime::UNIX_EPOCH).unwrap().as_secs());
+                seconds.push(
+                    time(&response)
+                        .duration_since(SystemTime::UNIX_EPOCH)
+                        .unwrap()
+                        .as_secs(),
+                );
             }
             Some(ResponseTypes::NodeStatus(event)) => {
                 let event = NodeStatusEvent::decode(&event[..]).unwrap();
@@ -145,50 +183,100 @@ async fn flows_are_in_order_and_their_number_is_that_of_the_request() {
         channel: Err("no address".to_owned()),
         check: None,
     };
-    let servers =
-        [start("a/1", (1..10_000).step_by(2), None).await, start("a/2", 5000..5010, None).await, down];
+    let servers = [
+        start("a/1", (1..10_000).step_by(2), None).await,
+        start("a/2", 5000..5010, None).await,
+        down,
+    ];
     let all = |request| merge(&servers, request).collect::<Vec<_>>();
     let (seconds, failed) = read(all(GetFlowsRequest::default()).await);
     assert!(seconds.len() == 5010 && seconds.is_sorted());
     assert_eq!(failed, BTreeSet::from(["a/3".to_owned()]));
-    let (last, _) = read(all(GetFlowsRequest { number: 3, ..GetFlowsRequest::default() }).await);
+    let (last, _) = read(
+        all(GetFlowsRequest {
+            number: 3,
+            ..GetFlowsRequest::default()
+        })
+        .await,
+    );
     assert_eq!(last, [9995, 9997, 9999]);
-    let first = GetFlowsRequest { number: 3, first: true, ..GetFlowsRequest::default() };
+    let first = GetFlowsRequest {
+        number: 3,
+        first: true,
+        ..GetFlowsRequest::default()
+    };
     assert_eq!(read(all(first).await).0, [1, 3, 5]);
 }
 
 #[tokio::test]
 async fn a_client_that_follows_gets_the_flows_of_servers_that_return() {
     let stopped = Some(Status::unavailable("stopped"));
-    let servers = [start("a/1", [1, 3], None).await, start("a/2", [2], stopped).await];
-    let request = GetFlowsRequest { follow: true, number: 10, ..GetFlowsRequest::default() };
+    let servers = [
+        start("a/1", [1, 3], None).await,
+        start("a/2", [2], stopped).await,
+    ];
+    let request = GetFlowsRequest {
+        follow: true,
+        number: 10,
+        ..GetFlowsRequest::default()
+    };
     // A failure, two connections, and three flows.
-    let responses = timeout(Duration::from_secs(20), merge(&servers, request).take(6).collect::<Vec<_>>());
+    let responses = timeout(
+        Duration::from_secs(20),
+        merge(&servers, request).take(6).collect::<Vec<_>>(),
+    );
     let (seconds, failed) = read(responses.await.expect("all flows arrive"));
-    assert_eq!((seconds, failed), (vec![1, 3, 2], BTreeSet::from(["a/2".to_owned()])));
+    assert_eq!(
+        (seconds, failed),
+        (vec![1, 3, 2], BTreeSet::from(["a/2".to_owned()]))
+    );
 }
 
 #[tokio::test]
 async fn a_request_that_a_server_refuses_fails() {
     let refused = Some(Status::invalid_argument("unknown filter"));
-    let servers = [start("a/1", 0..10, None).await, start("a/2", [2], refused).await];
-    let responses = merge(&servers, GetFlowsRequest::default()).collect::<Vec<_>>().await;
+    let servers = [
+        start("a/1", 0..10, None).await,
+        start("a/2", [2], refused).await,
+    ];
+    let responses = merge(&servers, GetFlowsRequest::default())
+        .collect::<Vec<_>>()
+        .await;
     let status = responses.last().unwrap().as_ref().unwrap_err();
-    assert_eq!((status.code(), status.message()), (Code::InvalidArgument, "unknown filter"));
+    assert_eq!(
+        (status.code(), status.message()),
+        (Code::InvalidArgument, "unknown filter")
+    );
 
     // A server that is not trusted cannot end the stream.
     let refused = Some(Status::invalid_argument("unknown filter"));
     let peer = peer(start("b", [2], refused).await);
-    let responses =
-        merge(&[start("a/1", [7], None).await, peer], GetFlowsRequest::default()).collect::<Vec<_>>();
-    assert_eq!(read(responses.await), (vec![7], BTreeSet::from(["b".to_owned()])));
+    let responses = merge(
+        &[start("a/1", [7], None).await, peer],
+        GetFlowsRequest::default(),
+    )
+    .collect::<Vec<_>>();
+    assert_eq!(
+        read(responses.await),
+        (vec![7], BTreeSet::from(["b".to_owned()]))
+    );
 }
 
 /// Follows the servers until they have sent `count` flows after 1970.
 async fn follow(servers: &[FlowServer], count: usize) {
-    let flows = merge(servers, GetFlowsRequest { follow: true, ..GetFlowsRequest::default() });
-    let flows = flows.filter(|response| ready(time(response.as_ref().unwrap()) > SystemTime::UNIX_EPOCH));
-    assert_eq!(timeout(DEADLINE, flows.take(count).count()).await, Ok(count));
+    let flows = merge(
+        servers,
+        GetFlowsRequest {
+            follow: true,
+            ..GetFlowsRequest::default()
+        },
+    );
+    let flows =
+        flows.filter(|response| ready(time(response.as_ref().unwrap()) > SystemTime::UNIX_EPOCH));
+    assert_eq!(
+        timeout(DEADLINE, flows.take(count).count()).await,
+        Ok(count)
+    );
 }
 
 #[tokio::test]
@@ -199,8 +287,12 @@ async fn the_waits_for_quiet_servers_do_not_add_up() {
     });
     let server = server.await;
     // One wait after another would take longer than the deadline.
-    let servers: Vec<_> =
-        (0..150).map(|number| FlowServer { name: format!("a/{number}"), ..server.clone() }).collect();
+    let servers: Vec<_> = (0..150)
+        .map(|number| FlowServer {
+            name: format!("a/{number}"),
+            ..server.clone()
+        })
+        .collect();
     follow(&servers, 3 * servers.len()).await;
 }
 
@@ -213,8 +305,12 @@ async fn a_follower_gets_the_flows_from_the_time_without_a_connection() {
             *happened_at = Some(SystemTime::now());
             return Ok(stream::empty().boxed());
         };
-        let is_wanted = request.since.is_some_and(|since| SystemTime::try_from(since).unwrap() <= time);
-        Ok(stream::iter(is_wanted.then(|| Ok(flow(time)))).chain(stream::pending()).boxed())
+        let is_wanted = request
+            .since
+            .is_some_and(|since| SystemTime::try_from(since).unwrap() <= time);
+        Ok(stream::iter(is_wanted.then(|| Ok(flow(time))))
+            .chain(stream::pending())
+            .boxed())
     });
     follow(&[server.await], 1).await;
 }
@@ -228,19 +324,28 @@ async fn old_flows_of_a_peer_do_not_stop_a_follower() {
         });
         Ok(slowly.boxed())
     });
-    let own =
-        serve("a/1", |_| Ok(stream::iter([Ok(flow(SystemTime::now()))]).chain(stream::pending()).boxed()));
+    let own = serve("a/1", |_| {
+        Ok(stream::iter([Ok(flow(SystemTime::now()))])
+            .chain(stream::pending())
+            .boxed())
+    });
     follow(&[own.await, peer(old.await)], 1).await;
 }
 
 #[tokio::test]
 async fn a_peer_gets_half_of_the_places_if_both_have_enough_flows() {
     let own = start("a/1", 10..20, None).await;
-    for (seconds, first, expected) in
-        [(100..104, false, [18, 19, 102, 103]), (1..5, true, [1, 2, 10, 11]), (1..5, false, [16, 17, 18, 19])]
-    {
+    for (seconds, first, expected) in [
+        (100..104, false, [18, 19, 102, 103]),
+        (1..5, true, [1, 2, 10, 11]),
+        (1..5, false, [16, 17, 18, 19]),
+    ] {
         let servers = [own.clone(), peer(start("b", seconds, None).await)];
-        let request = GetFlowsRequest { number: 4, first, ..GetFlowsRequest::default() };
+        let request = GetFlowsRequest {
+            number: 4,
+            first,
+            ..GetFlowsRequest::default()
+        };
         assert_eq!(read(merge(&servers, request).collect().await).0, expected);
     }
 }
@@ -248,7 +353,12 @@ async fn a_peer_gets_half_of_the_places_if_both_have_enough_flows() {
 #[tokio::test]
 async fn a_silent_peer_cannot_keep_the_stream_open() {
     let silent = peer(serve("b", |_| Ok(stream::pending().boxed())).await);
-    let responses = merge(&[start("a/1", [7], None).await, silent], GetFlowsRequest::default());
-    let responses = timeout(DEADLINE, responses.collect()).await.expect("the stream ends");
+    let responses = merge(
+        &[start("a/1", [7], None).await, silent],
+        GetFlowsRequest::default(),
+    );
+    let responses = timeout(DEADLINE, responses.collect())
+        .await
+        .expect("the stream ends");
     assert_eq!(read(responses), (vec![7], BTreeSet::from(["b".to_owned()])));
 }

@@ -36,7 +36,10 @@ pub(super) enum Next<T> {
 
 impl<T> TimeOrder<T> {
     pub(super) const fn new() -> Self {
-        Self { heads: BTreeMap::new(), expected: BTreeSet::new() }
+        Self {
+            heads: BTreeMap::new(),
+            expected: BTreeSet::new(),
+        }
     }
 
     /// Lets the items of other servers wait for the next one of `server`.
@@ -46,7 +49,8 @@ impl<T> TimeOrder<T> {
     }
 
     pub(super) fn arrived(&mut self, expected: Expected, time: SystemTime, item: T) {
-        self.heads.insert((time, Arc::clone(&expected.server)), item);
+        self.heads
+            .insert((time, Arc::clone(&expected.server)), item);
         self.ended(expected);
     }
 
@@ -56,13 +60,19 @@ impl<T> TimeOrder<T> {
     }
 
     pub(super) fn next(&mut self, now: Instant) -> Next<T> {
-        while self.expected.first().is_some_and(|(until, _)| *until <= now) {
+        while self
+            .expected
+            .first()
+            .is_some_and(|(until, _)| *until <= now)
+        {
             self.expected.pop_first();
         }
         if let Some((until, _)) = self.expected.last() {
             return Next::Wait(*until);
         }
-        self.heads.pop_first().map_or(Next::Idle, |((_, server), item)| Next::Item(server, item))
+        self.heads
+            .pop_first()
+            .map_or(Next::Idle, |((_, server), item)| Next::Item(server, item))
     }
 }
 

@@ -11,13 +11,23 @@ const MAX_INTERVAL_MILLIS: u32 = 60_000;
 ///
 /// Keeps the first `max_edges` edges, which have the most traffic.
 pub(super) fn restrict(peer: &str, response: &mut WatchResponse, max_edges: usize) {
-    response.edges.retain(|edge| is_own(peer, edge) && texts(edge).all(|text| is_text(text)));
+    response
+        .edges
+        .retain(|edge| is_own(peer, edge) && texts(edge).all(|text| is_text(text)));
     let omitted = u32::try_from(response.edges.len().saturating_sub(max_edges)).unwrap_or(u32::MAX);
     response.omitted_edges = response.omitted_edges.saturating_add(omitted);
     response.edges.truncate(max_edges);
-    let is_own = |name: &String| name.split_once('/').map_or(name.as_str(), |(cluster, _)| cluster) == peer;
-    response.missing_nodes.retain(|name| is_own(name) && is_text(name));
-    response.reporting_clusters.retain(|cluster| cluster == peer);
+    let is_own = |name: &String| {
+        name.split_once('/')
+            .map_or(name.as_str(), |(cluster, _)| cluster)
+            == peer
+    };
+    response
+        .missing_nodes
+        .retain(|name| is_own(name) && is_text(name));
+    response
+        .reporting_clusters
+        .retain(|cluster| cluster == peer);
     response.interval_millis = response.interval_millis.min(MAX_INTERVAL_MILLIS);
     for edge in &mut response.edges {
         let source = edge.source.as_ref().map_or("", |source| &source.cluster);
@@ -26,17 +36,33 @@ pub(super) fn restrict(peer: &str, response: &mut WatchResponse, max_edges: usiz
             edge.latencies.clear();
         }
         edge.sent = edge.sent.take().filter(|_| source == peer);
-        edge.received = edge
-            .received
-            .take()
-            .filter(|_| edge.destination.as_ref().is_some_and(|side| side.cluster == peer));
-        let requests = edge.sent.iter_mut().chain(&mut edge.received).flat_map(|requests| {
-            let durations = requests.durations.iter_mut().map(|bucket| &mut bucket.count);
-            durations.chain([&mut requests.count, &mut requests.failed, &mut requests.denied])
+        edge.received = edge.received.take().filter(|_| {
+            edge.destination
+                .as_ref()
+                .is_some_and(|side| side.cluster == peer)
         });
+        let requests = edge
+            .sent
+            .iter_mut()
+            .chain(&mut edge.received)
+            .flat_map(|requests| {
+                let durations = requests
+                    .durations
+                    .iter_mut()
+                    .map(|bucket| &mut bucket.count);
+                durations.chain([
+                    &mut requests.count,
+                    &mut requests.failed,
+                    &mut requests.denied,
+                ])
+            });
         let packets = edge.drops.iter_mut().map(|drops| &mut drops.packets);
         let latencies = edge.latencies.iter_mut().map(|bucket| &mut bucket.count);
-        for count in packets.chain(latencies).chain(requests).chain([&mut edge.connections]) {
+        for count in packets
+            .chain(latencies)
+            .chain(requests)
+            .chain([&mut edge.connections])
+        {
             *count = MAX_COUNT.min(*count);
         }
     }
@@ -44,8 +70,12 @@ pub(super) fn restrict(peer: &str, response: &mut WatchResponse, max_edges: usiz
 
 /// Whether a node of `peer` can have reported the edge.
 fn is_own(peer: &str, edge: &Edge) -> bool {
-    let is_in_peer = |side: &Option<Workload>| side.as_ref().is_some_and(|side| side.cluster == peer);
-    let is_from_outside = edge.source.as_ref().is_some_and(|source| source.cluster.is_empty());
+    let is_in_peer =
+        |side: &Option<Workload>| side.as_ref().is_some_and(|side| side.cluster == peer);
+    let is_from_outside = edge
+        .source
+        .as_ref()
+        .is_some_and(|source| source.cluster.is_empty());
     let is_by_destination = edge.counted_by_destination || edge.connections == 0 || is_from_outside;
     is_in_peer(&edge.source) || is_in_peer(&edge.destination) && is_by_destination
 }
@@ -53,7 +83,10 @@ fn is_own(peer: &str, edge: &Edge) -> bool {
 fn texts(edge: &Edge) -> impl Iterator<Item = &String> {
     let sides = [&edge.source, &edge.destination].into_iter().flatten();
     let sides = sides.flat_map(|side| [&side.cluster, &side.namespace, &side.name]);
-    let drops = edge.drops.iter().flat_map(|drops| drops.policies.iter().chain([&drops.name]));
+    let drops = edge
+        .drops
+        .iter()
+        .flat_map(|drops| drops.policies.iter().chain([&drops.name]));
     sides.chain([&edge.service, &edge.protocol]).chain(drops)
 }
 
@@ -68,9 +101,20 @@ mod tests {
     #[test]
     fn a_peer_reports_its_own_part_only() {
         let edge = |source: &str, destination: &str, connections, counted_by_destination| {
-            let side = |cluster: &str| Some(Workload { cluster: cluster.to_owned(), ..Workload::default() });
+            let side = |cluster: &str| {
+                Some(Workload {
+                    cluster: cluster.to_owned(),
+                    ..Workload::default()
+                })
+            };
             let (source, destination) = (side(source), side(destination));
-            Edge { source, destination, connections, counted_by_destination, ..Edge::default() }
+            Edge {
+                source,
+                destination,
+                connections,
+                counted_by_destination,
+                ..Edge::default()
+            }
         };
         let valid = vec![
             edge("lyon", "paris", 1, false),
@@ -81,17 +125,25 @@ mod tests {
         let invalid = [
             edge("paris", "lyon", 1, false),
             edge("paris", "rome", 1, true),
-            Edge { service: "shop/\u{1b}[2J".to_owned(), ..valid[0].clone() },
+            Edge {
+                service: "shop/\u{1b}[2J".to_owned(),
+                ..valid[0].clone()
+            },
         ];
         let mut response = WatchResponse {
             edges: valid.iter().cloned().chain(invalid).collect(),
-            missing_nodes: ["lyon/n1", "lyon", "paris/n1", "lyon/\n"].map(str::to_owned).to_vec(),
+            missing_nodes: ["lyon/n1", "lyon", "paris/n1", "lyon/\n"]
+                .map(str::to_owned)
+                .to_vec(),
             reporting_clusters: ["lyon", "paris"].map(str::to_owned).to_vec(),
             ..WatchResponse::default()
         };
         response.edges[2]
             .latencies
-            .push(landbridge_api::traffic::LatencyBucket { up_to_micros: 1, count: 1 });
+            .push(landbridge_api::traffic::LatencyBucket {
+                up_to_micros: 1,
+                count: 1,
+            });
         restrict("lyon", &mut response, 10);
         assert_eq!(response.edges, valid);
         assert_eq!(

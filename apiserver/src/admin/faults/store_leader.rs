@@ -28,33 +28,59 @@ impl AdminContext {
         if self.members.engine().is_none() {
             return Err(AdminError::ExternalStore);
         }
-        let members = self.members.list().iter().filter(|member| !member.is_learner).count();
+        let members = self
+            .members
+            .list()
+            .iter()
+            .filter(|member| !member.is_learner)
+            .count();
         if members < MIN_MEMBERS {
             return Err(AdminError::FewMembers { members });
         }
         let present = self.isolation(now);
         if let Some(other) = present.as_ref().filter(|present| present.fault != fault) {
-            return Err(AdminError::Isolated { fault: other.fault.clone() });
+            return Err(AdminError::Isolated {
+                fault: other.fault.clone(),
+            });
         }
-        let member = present.map(|present| present.member).or_else(|| self.members.leader());
+        let member = present
+            .map(|present| present.member)
+            .or_else(|| self.members.leader());
         let member = member.ok_or(AdminError::NoLeader)?;
-        let Some(lease_millis) = lease else { return Ok(()) };
+        let Some(lease_millis) = lease else {
+            return Ok(());
+        };
         let end = unix_millis(now) + i64::from(lease_millis);
-        let isolation = Isolation { fault: fault.to_owned(), member, lease_millis, end };
+        let isolation = Isolation {
+            fault: fault.to_owned(),
+            member,
+            lease_millis,
+            end,
+        };
         let store = self.connected_members(&isolation, now)?;
         // When the keeper is dropped, the lease of the record runs out.
-        let keeper = store.keep_lease(Duration::from_millis(lease_millis.into())).await?;
-        let record = serde_json::to_vec(&isolation).expect("an isolation has only text and numbers");
+        let keeper = store
+            .keep_lease(Duration::from_millis(lease_millis.into()))
+            .await?;
+        let record =
+            serde_json::to_vec(&isolation).expect("an isolation has only text and numbers");
         store.put(ISOLATION, record, Some(keeper.id())).await?;
         Ok(())
     }
 
     /// Ends the isolation. Returns whether there was one with this ID.
-    pub(super) async fn end_isolation(&self, fault: &str, now: SystemTime) -> Result<bool, AdminError> {
+    pub(super) async fn end_isolation(
+        &self,
+        fault: &str,
+        now: SystemTime,
+    ) -> Result<bool, AdminError> {
         let Some(present) = self.isolation(now).filter(|present| present.fault == fault) else {
             return Ok(false);
         };
-        Ok(self.connected_members(&present, now)?.delete(ISOLATION).await?)
+        Ok(self
+            .connected_members(&present, now)?
+            .delete(ISOLATION)
+            .await?)
     }
 
     /// Returns the isolation as a fault.
@@ -72,15 +98,28 @@ impl AdminContext {
 
     /// Returns the present isolation. The isolated member itself knows it, too.
     fn isolation(&self, now: SystemTime) -> Option<Isolation> {
-        self.members.isolation().filter(|present| present.end > unix_millis(now))
+        self.members
+            .isolation()
+            .filter(|present| present.end > unix_millis(now))
     }
 
     /// Returns a client of the members that are not isolated.
-    fn connected_members(&self, isolation: &Isolation, now: SystemTime) -> Result<KvClient, AdminError> {
-        let members = self.members.list().into_iter().filter(|member| member.id != isolation.member);
+    fn connected_members(
+        &self,
+        isolation: &Isolation,
+        now: SystemTime,
+    ) -> Result<KvClient, AdminError> {
+        let members = self
+            .members
+            .list()
+            .into_iter()
+            .filter(|member| member.id != isolation.member);
         let options = ClientOptions {
             endpoints: members.flat_map(|member| member.client_urls).collect(),
-            tls: Some(client_files(self.pki.admin(now)?, Some(store_name(self.config.cluster())))),
+            tls: Some(client_files(
+                self.pki.admin(now)?,
+                Some(store_name(self.config.cluster())),
+            )),
             request_timeout: REQUEST_TIMEOUT,
         };
         KvClient::new(options).map_err(|_| AdminError::Starting)

@@ -4,9 +4,10 @@ use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use landbridge_api::admin::{
-    AddPeerRequest, AddPeerResponse, ConfirmPeerRequest, ConfirmPeerResponse, DescribeClusterRequest,
-    DescribeClusterResponse, GetStatusRequest, GetStatusResponse, RemovePeerRequest, RemovePeerResponse,
-    RequestCertificateRequest, RequestCertificateResponse, SignCertificateRequest, SignCertificateResponse,
+    AddPeerRequest, AddPeerResponse, ConfirmPeerRequest, ConfirmPeerResponse,
+    DescribeClusterRequest, DescribeClusterResponse, GetStatusRequest, GetStatusResponse,
+    RemovePeerRequest, RemovePeerResponse, RequestCertificateRequest, RequestCertificateResponse,
+    SignCertificateRequest, SignCertificateResponse,
 };
 use landbridge_api::invites::join_client::JoinClient;
 use landbridge_api::invites::join_server::Join;
@@ -28,10 +29,15 @@ impl ForwardedJoin {
     /// Connects to the cluster that has created the token. Only its own CA is trusted.
     fn client(&self, metadata: &MetadataMap) -> Result<(JoinClient<Channel>, Token), Status> {
         let token = Token::parse(header(metadata, TOKEN)).ok_or_else(|| {
-            Status::invalid_argument("this is no invite; use the text that `clusterctl invite` has printed")
+            Status::invalid_argument(
+                "this is no invite; use the text that `clusterctl invite` has printed",
+            )
         })?;
         let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let known = last.as_ref().filter(|(known, _)| *known == token).map(|(_, channel)| channel.clone());
+        let known = last
+            .as_ref()
+            .filter(|(known, _)| *known == token)
+            .map(|(_, channel)| channel.clone());
         let channel = known.unwrap_or_else(|| open(&token));
         *last = Some((token.clone(), channel.clone()));
         Ok((JoinClient::new(channel), token))
@@ -85,8 +91,16 @@ impl Join for ForwardedJoin {
         request: Request<DescribeClusterRequest>,
     ) -> Result<Response<DescribeClusterResponse>, Status> {
         let token = Token::parse(header(request.metadata(), TOKEN));
-        let described = self.forward(request, async |mut join, request| join.describe(request).await).await?;
-        let DescribeClusterResponse { name, ca_certificate, .. } = described.get_ref();
+        let described = self
+            .forward(request, async |mut join, request| {
+                join.describe(request).await
+            })
+            .await?;
+        let DescribeClusterResponse {
+            name,
+            ca_certificate,
+            ..
+        } = described.get_ref();
         // The handshake has proved that the server has a certificate of the token's CA, but of no other one.
         if token.is_none_or(|token| token.cluster.as_str() != name || token.ca != *ca_certificate) {
             return Err(Status::permission_denied(
@@ -100,38 +114,59 @@ impl Join for ForwardedJoin {
         &self,
         request: Request<GetStatusRequest>,
     ) -> Result<Response<GetStatusResponse>, Status> {
-        self.forward(request, async |mut join, request| join.get_status(request).await).await
+        self.forward(request, async |mut join, request| {
+            join.get_status(request).await
+        })
+        .await
     }
 
     async fn request_certificate(
         &self,
         request: Request<RequestCertificateRequest>,
     ) -> Result<Response<RequestCertificateResponse>, Status> {
-        self.forward(request, async |mut join, request| join.request_certificate(request).await).await
+        self.forward(request, async |mut join, request| {
+            join.request_certificate(request).await
+        })
+        .await
     }
 
     async fn sign_certificate(
         &self,
         request: Request<SignCertificateRequest>,
     ) -> Result<Response<SignCertificateResponse>, Status> {
-        self.forward(request, async |mut join, request| join.sign_certificate(request).await).await
+        self.forward(request, async |mut join, request| {
+            join.sign_certificate(request).await
+        })
+        .await
     }
 
-    async fn add_peer(&self, request: Request<AddPeerRequest>) -> Result<Response<AddPeerResponse>, Status> {
-        self.forward(request, async |mut join, request| join.add_peer(request).await).await
+    async fn add_peer(
+        &self,
+        request: Request<AddPeerRequest>,
+    ) -> Result<Response<AddPeerResponse>, Status> {
+        self.forward(request, async |mut join, request| {
+            join.add_peer(request).await
+        })
+        .await
     }
 
     async fn confirm_peer(
         &self,
         request: Request<ConfirmPeerRequest>,
     ) -> Result<Response<ConfirmPeerResponse>, Status> {
-        self.forward(request, async |mut join, request| join.confirm_peer(request).await).await
+        self.forward(request, async |mut join, request| {
+            join.confirm_peer(request).await
+        })
+        .await
     }
 
     async fn remove_peer(
         &self,
         request: Request<RemovePeerRequest>,
     ) -> Result<Response<RemovePeerResponse>, Status> {
-        self.forward(request, async |mut join, request| join.remove_peer(request).await).await
+        self.forward(request, async |mut join, request| {
+            join.remove_peer(request).await
+        })
+        .await
     }
 }

@@ -33,7 +33,10 @@ pub async fn serve_invited(context: Arc<AdminContext>) {
             () = wait_for_invites(&context, false) => Ok(()),
         };
         if let Err(error) = served {
-            warn!(error = format!("{error:#}"), "cannot serve invited clusters");
+            warn!(
+                error = format!("{error:#}"),
+                "cannot serve invited clusters"
+            );
             sleep(backoff.failed()).await;
         }
     }
@@ -58,10 +61,17 @@ async fn wait_for_invites(context: &AdminContext, exist: bool) {
 async fn serve(context: &Arc<AdminContext>) -> anyhow::Result<()> {
     let address = context.config.join_listen;
     let listener = TcpListener::bind(address).await;
-    let listener = listener.with_context(|| format!("--join-listen: cannot listen at {address}"))?;
-    let files = context.pki.server(&context.config.hosts(), SystemTime::now())?;
+    let listener =
+        listener.with_context(|| format!("--join-listen: cannot listen at {address}"))?;
+    let files = context
+        .pki
+        .server(&context.config.hosts(), SystemTime::now())?;
     info!(%address, "invited clusters can connect");
-    let files = ServerFiles { ca: None, certificate: files.certificate, key: files.key };
+    let files = ServerFiles {
+        ca: None,
+        certificate: files.certificate,
+        key: files.key,
+    };
     let service = JoinServer::new(InvitedJoin(Arc::clone(context)));
     let routes = Routes::new(service.max_decoding_message_size(MAX_REQUEST_BYTES));
     Ok(serve_anonymous(listener, files, MAX_CONNECTIONS, routes).await?)

@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::stream::{self, StreamExt as _};
 use landbridge_api::policies::node_policies_client::NodePoliciesClient;
-use landbridge_api::policies::{Change, NodePreviewRequest, PolicyRecord, PreviewRequest, PreviewResponse};
+use landbridge_api::policies::{
+    Change, NodePreviewRequest, PolicyRecord, PreviewRequest, PreviewResponse,
+};
 use landbridge_kvstore_schema::LandbridgeRecord as _;
 use tokio::task::spawn_blocking;
 use tonic::Status;
@@ -23,21 +25,34 @@ const MAX_CHANGES: usize = 1000;
 impl AdminContext {
     pub(super) async fn preview(&self, request: PreviewRequest) -> Result<PreviewResponse, Status> {
         let objects = self.objects.borrow().clone().ok_or(AdminError::Starting)?;
-        let (facts, nodes): (_, Vec<_>) =
-            (self.config.facts(), objects.nodes.keys().map(ToString::to_string).collect());
+        let (facts, nodes): (_, Vec<_>) = (
+            self.config.facts(),
+            objects.nodes.keys().map(ToString::to_string).collect(),
+        );
         let changed = spawn_blocking(move || changed_records(&request, &objects, &facts)).await;
         let (request, warnings) = changed
             .map_err(|error| Status::internal(error.to_string()))?
             .map_err(Status::invalid_argument)?;
         let request = &request;
         let ask = |node: String| async move {
-            let call = |agent| async move { NodePoliciesClient::new(agent).preview(request.clone()).await };
+            let call = |agent| async move {
+                NodePoliciesClient::new(agent)
+                    .preview(request.clone())
+                    .await
+            };
             let response = self.call_agent(&node, call).await;
             response
                 .map(tonic::Response::into_inner)
                 .map_err(|status| format!("{node}: {}", status.message()))
         };
-        Ok(merged(stream::iter(nodes).map(ask).buffer_unordered(PARALLEL_CALLS).collect().await, warnings))
+        Ok(merged(
+            stream::iter(nodes)
+                .map(ask)
+                .buffer_unordered(PARALLEL_CALLS)
+                .collect()
+                .await,
+            warnings,
+        ))
     }
 }
 
@@ -54,16 +69,26 @@ fn changed_records(
     if manifests.policies.is_empty() {
         return Err("the files have no network policy".to_owned());
     }
-    let (cluster, mut records, mut warnings) = (&facts.origin.keyspace.cluster, BTreeMap::new(), Vec::new());
+    let (cluster, mut records, mut warnings) =
+        (&facts.origin.keyspace.cluster, BTreeMap::new(), Vec::new());
     for manifest in &manifests.policies {
         let (id, mut gaps) = (&manifest.id, Warnings::new());
-        let policy = manifest.read(&manifest.object, &mut gaps).map_err(|error| format!("{id}: {error}"))?;
+        let policy = manifest
+            .read(&manifest.object, &mut gaps)
+            .map_err(|error| format!("{id}: {error}"))?;
         let existing = objects.policies.get(&policy.name);
         records.extend(
-            existing.into_iter().flat_map(|old| policy_records(old, cluster)).map(|(name, _)| (name, None)),
+            existing
+                .into_iter()
+                .flat_map(|old| policy_records(old, cluster))
+                .map(|(name, _)| (name, None)),
         );
         if request.delete {
-            warnings.extend(existing.is_none().then(|| format!("cluster {cluster} has no {id}")));
+            warnings.extend(
+                existing
+                    .is_none()
+                    .then(|| format!("cluster {cluster} has no {id}")),
+            );
             continue;
         }
         warnings.extend(gaps.iter().map(|gap| format!("{id}: {gap}")));
@@ -74,16 +99,29 @@ fn changed_records(
             records.insert(name, Some(record.encode()));
         }
     }
-    let records = records.into_iter().map(|(name, value)| PolicyRecord { name: name.to_string(), value });
-    Ok((NodePreviewRequest { records: records.collect() }, warnings))
+    let records = records.into_iter().map(|(name, value)| PolicyRecord {
+        name: name.to_string(),
+        value,
+    });
+    Ok((
+        NodePreviewRequest {
+            records: records.collect(),
+        },
+        warnings,
+    ))
 }
 
 /// Adds up the responses of all nodes. Drops come first.
-fn merged(responses: Vec<Result<PreviewResponse, String>>, warnings: Vec<String>) -> PreviewResponse {
+fn merged(
+    responses: Vec<Result<PreviewResponse, String>>,
+    warnings: Vec<String>,
+) -> PreviewResponse {
     let (mut all, mut changes) = (PreviewResponse::default(), BTreeMap::<_, Change>::new());
     let mut warnings = BTreeSet::from_iter(warnings);
     for response in responses {
-        let Ok(response) = response.map_err(|reason| all.missing_nodes.push(reason)) else { continue };
+        let Ok(response) = response.map_err(|reason| all.missing_nodes.push(reason)) else {
+            continue;
+        };
         all.connections += response.connections;
         all.is_incomplete |= response.is_incomplete;
         // A node without flows says nothing about the time.
@@ -94,16 +132,44 @@ fn merged(responses: Vec<Result<PreviewResponse, String>>, warnings: Vec<String>
             .unwrap_or(0);
         warnings.extend(response.warnings);
         for change in response.changes {
-            let Change { effect, direction, client, server, port, query, request, policies, connections } =
-                change.clone();
-            let key =
-                (effect != "dropped", effect, client, server, port, query, request, direction, policies);
-            changes.entry(key).and_modify(|known| known.connections += connections).or_insert(change);
+            let Change {
+                effect,
+                direction,
+                client,
+                server,
+                port,
+                query,
+                request,
+                policies,
+                connections,
+            } = change.clone();
+            let key = (
+                effect != "dropped",
+                effect,
+                client,
+                server,
+                port,
+                query,
+                request,
+                direction,
+                policies,
+            );
+            changes
+                .entry(key)
+                .and_modify(|known| known.connections += connections)
+                .or_insert(change);
         }
     }
     all.missing_nodes.sort();
     let omitted = count(changes.len().saturating_sub(MAX_CHANGES));
-    let (changes, warnings) =
-        (changes.into_values().take(MAX_CHANGES).collect(), warnings.into_iter().collect());
-    PreviewResponse { changes, omitted, warnings, ..all }
+    let (changes, warnings) = (
+        changes.into_values().take(MAX_CHANGES).collect(),
+        warnings.into_iter().collect(),
+    );
+    PreviewResponse {
+        changes,
+        omitted,
+        warnings,
+        ..all
+    }
 }

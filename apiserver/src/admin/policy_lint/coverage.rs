@@ -37,15 +37,28 @@ struct Candidate {
 impl Coverage {
     pub(super) fn add(&mut self, id: &ObjectId, policy: Option<usize>, specs: Vec<WrittenSpec>) {
         for WrittenSpec { subject, rules, .. } in specs {
-            let namespace =
-                subject.expressions.iter().find(|expression| expression.key.key == NAMESPACE_LABEL);
+            let namespace = subject
+                .expressions
+                .iter()
+                .find(|expression| expression.key.key == NAMESPACE_LABEL);
             let namespace = namespace.filter(|_| !id.is_cluster_scoped());
-            let namespace = namespace.and_then(|expression| expression.values.first()).cloned();
+            let namespace = namespace
+                .and_then(|expression| expression.values.first())
+                .cloned();
             for rule in rules {
                 self.len += 1;
-                let group = self.rules.entry((namespace.clone(), rule.direction)).or_default();
+                let group = self
+                    .rules
+                    .entry((namespace.clone(), rule.direction))
+                    .or_default();
                 let (id, subject) = (id.clone(), subject.clone());
-                group.push(Candidate { at: self.len, id, policy, subject, rule });
+                group.push(Candidate {
+                    at: self.len,
+                    id,
+                    policy,
+                    subject,
+                    rule,
+                });
             }
         }
     }
@@ -53,7 +66,9 @@ impl Coverage {
     pub(super) fn findings(&self) -> Vec<Finding> {
         let mut findings = Vec::new();
         for ((namespace, direction), rules) in &self.rules {
-            let for_all = namespace.as_ref().and_then(|_| self.rules.get(&(None, *direction)));
+            let for_all = namespace
+                .as_ref()
+                .and_then(|_| self.rules.get(&(None, *direction)));
             for one in rules {
                 let Some(policy) = one.policy else { continue };
                 let own = one.at;
@@ -61,14 +76,18 @@ impl Coverage {
                     .iter()
                     .chain(for_all.into_iter().flatten())
                     .filter(|other| other.may_share_pods(one));
-                let dns = dns.flat_map(|other| &other.rule.rules).filter_map(|rule| rule.dns.as_ref());
+                let dns = dns
+                    .flat_map(|other| &other.rule.rules)
+                    .filter_map(|rule| rule.dns.as_ref());
                 let of_namespaces = self
                     .rules
                     .iter()
                     .filter(|(key, _)| namespace.is_none() && key.0.is_some())
                     .flat_map(|(_, rules)| rules);
                 let dns = dns.chain(
-                    of_namespaces.flat_map(|other| &other.rule.rules).filter_map(|rule| rule.dns.as_ref()),
+                    of_namespaces
+                        .flat_map(|other| &other.rule.rules)
+                        .filter_map(|rule| rule.dns.as_ref()),
                 );
                 if let Some(message) = one.lacks_dns(&dns.collect::<Vec<_>>()) {
                     findings.push(Finding {
@@ -78,8 +97,12 @@ impl Coverage {
                         message,
                     });
                 }
-                let others =
-                    || rules.iter().chain(for_all.into_iter().flatten()).filter(move |other| other.at != own);
+                let others = || {
+                    rules
+                        .iter()
+                        .chain(for_all.into_iter().flatten())
+                        .filter(move |other| other.at != own)
+                };
                 if let Some(message) = one.superfluous_because_of(others) {
                     findings.push(Finding {
                         policy,
@@ -102,11 +125,13 @@ impl Candidate {
                 && [one.operator, other.operator] == [LabelOperator::In; 2]
                 && !one.values.iter().any(|value| other.values.contains(value))
         };
-        !self
-            .subject
-            .expressions
-            .iter()
-            .any(|one| other.subject.expressions.iter().any(|other| excludes(one, other)))
+        !self.subject.expressions.iter().any(|one| {
+            other
+                .subject
+                .expressions
+                .iter()
+                .any(|other| excludes(one, other))
+        })
     }
 
     /// Says why the pods cannot learn the addresses of a name in `toFQDNs`. `dns` are their rules for that.
@@ -119,7 +144,8 @@ impl Candidate {
             (false, _) => allowed.matches(wanted.as_str()),
             (true, false) => wanted.matches(allowed.as_str()),
             (true, true) => {
-                wanted.suffix().ends_with(allowed.suffix()) || allowed.suffix().ends_with(wanted.suffix())
+                wanted.suffix().ends_with(allowed.suffix())
+                    || allowed.suffix().ends_with(wanted.suffix())
             }
         };
         self.rule.rules.iter().flat_map(|rule| &rule.names).find_map(|name| {
@@ -151,7 +177,13 @@ impl Candidate {
                     || !rule.icmp_types.is_empty()
                     || !rule.port_names.is_empty()
             };
-            let parts = self.rule.rules.iter().filter(has_ports).flat_map(single_peers).collect::<Vec<_>>();
+            let parts = self
+                .rule
+                .rules
+                .iter()
+                .filter(has_ports)
+                .flat_map(single_peers)
+                .collect::<Vec<_>>();
             let is_covered = parts.iter().all(|part| {
                 let found = others().find(|other| other.covers(part, self));
                 first = first.or(found);
@@ -161,7 +193,11 @@ impl Candidate {
         };
         let place = |other: &Self| {
             let path = &other.rule.path;
-            if other.id == self.id { format!("{path}") } else { format!("{path} of {}", other.id) }
+            if other.id == self.id {
+                format!("{path}")
+            } else {
+                format!("{path} of {}", other.id)
+            }
         };
         if let Some(other) = covered_by(true) {
             let what = if denies {
@@ -178,9 +214,11 @@ impl Candidate {
     /// Whether all traffic of a part of `other` matches this rule.
     fn covers(&self, part: &PolicyRule, other: &Self) -> bool {
         // Without the part, its traffic would lose mTLS.
-        let keeps_mtls = |rule: &PolicyRule| rule.deny || rule.is_authenticated || !part.is_authenticated;
-        let has_part =
-            |rule: &PolicyRule| ports_cover(rule, part) && peers_cover(rule, part) && keeps_mtls(rule);
+        let keeps_mtls =
+            |rule: &PolicyRule| rule.deny || rule.is_authenticated || !part.is_authenticated;
+        let has_part = |rule: &PolicyRule| {
+            ports_cover(rule, part) && peers_cover(rule, part) && keeps_mtls(rule)
+        };
         let covers = implies(&other.subject, &self.subject) && self.rule.rules.iter().any(has_part);
         // Two rules can cover each other. Then one of them has to stay.
         let is_equal = || {
@@ -189,7 +227,11 @@ impl Candidate {
                 && self.rule.denies() == other.rule.denies()
                 && self.rule.rules.iter().any(|rule| rule.is_authenticated) == part.is_authenticated
                 && parts.all(|part| {
-                    other.rule.rules.iter().any(|rule| ports_cover(rule, &part) && peers_cover(rule, &part))
+                    other
+                        .rule
+                        .rules
+                        .iter()
+                        .any(|rule| ports_cover(rule, &part) && peers_cover(rule, &part))
                 })
         };
         covers && (self.at < other.at || !is_equal())
@@ -199,8 +241,16 @@ impl Candidate {
 /// Returns a rule for each of its peers.
 fn single_peers(rule: &PolicyRule) -> Vec<PolicyRule> {
     match rule.own_peers() {
-        Some(peers) if rule.services.is_empty() && rule.names.is_empty() && rule.references.is_empty() => {
-            peers.iter().map(|peer| PolicyRule { peers: Some(vec![peer.clone()]), ..rule.clone() }).collect()
+        Some(peers)
+            if rule.services.is_empty() && rule.names.is_empty() && rule.references.is_empty() =>
+        {
+            peers
+                .iter()
+                .map(|peer| PolicyRule {
+                    peers: Some(vec![peer.clone()]),
+                    ..rule.clone()
+                })
+                .collect()
         }
         _ => vec![rule.clone()],
     }
@@ -208,27 +258,33 @@ fn single_peers(rule: &PolicyRule) -> Vec<PolicyRule> {
 
 /// Whether all pods of `narrow` are also pods of `wide`.
 fn implies(narrow: &Selector, wide: &Selector) -> bool {
-    wide.expressions
-        .iter()
-        .all(|wide| narrow.expressions.iter().any(|narrow| condition_implies(narrow, wide)))
+    wide.expressions.iter().all(|wide| {
+        narrow
+            .expressions
+            .iter()
+            .any(|narrow| condition_implies(narrow, wide))
+    })
 }
 
 fn condition_implies(narrow: &LabelExpression, wide: &LabelExpression) -> bool {
     if narrow == wide {
         return true;
     }
-    let has_same_key =
-        narrow.key.key == wide.key.key && (wide.key.source.is_none() || wide.key.source == narrow.key.source);
+    let has_same_key = narrow.key.key == wide.key.key
+        && (wide.key.source.is_none() || wide.key.source == narrow.key.source);
     let is_in_wide = |value: &String| wide.values.contains(value);
     has_same_key
         && match (narrow.operator, wide.operator) {
             (LabelOperator::In, LabelOperator::In) => narrow.values.iter().all(is_in_wide),
             (LabelOperator::In, LabelOperator::NotIn) => !narrow.values.iter().any(is_in_wide),
-            (LabelOperator::NotIn, LabelOperator::NotIn) => {
-                wide.values.iter().all(|value| narrow.values.contains(value))
-            }
+            (LabelOperator::NotIn, LabelOperator::NotIn) => wide
+                .values
+                .iter()
+                .all(|value| narrow.values.contains(value)),
             (LabelOperator::In | LabelOperator::Exists, LabelOperator::Exists)
-            | (LabelOperator::DoesNotExist, LabelOperator::DoesNotExist | LabelOperator::NotIn) => true,
+            | (LabelOperator::DoesNotExist, LabelOperator::DoesNotExist | LabelOperator::NotIn) => {
+                true
+            }
             _ => false,
         }
 }
@@ -239,17 +295,28 @@ fn peers_cover(wide: &PolicyRule, narrow: &PolicyRule) -> bool {
     }
     if !narrow.references.is_empty() {
         return narrow.peers == wide.peers
-            && narrow.references.iter().all(|reference| wide.references.contains(reference));
+            && narrow
+                .references
+                .iter()
+                .all(|reference| wide.references.contains(reference));
     }
     if !narrow.names.is_empty() {
         return narrow.names.iter().all(|name| wide.names.contains(name));
     }
     if !narrow.services.is_empty() {
-        return narrow.services.iter().all(|service| wide.services.contains(service));
+        return narrow
+            .services
+            .iter()
+            .all(|service| wide.services.contains(service));
     }
-    let Some(peers) = narrow.own_peers() else { return false };
+    let Some(peers) = narrow.own_peers() else {
+        return false;
+    };
     let wide = wide.own_peers().unwrap_or_default();
-    !peers.is_empty() && peers.iter().all(|peer| wide.iter().any(|wide| peer_covers(wide, peer)))
+    !peers.is_empty()
+        && peers
+            .iter()
+            .all(|peer| wide.iter().any(|wide| peer_covers(wide, peer)))
 }
 
 fn peer_covers(wide: &PolicyPeer, narrow: &PolicyPeer) -> bool {
@@ -260,8 +327,16 @@ fn peer_covers(wide: &PolicyPeer, narrow: &PolicyPeer) -> bool {
         | (PolicyPeer::Entity(Entity::World), PolicyPeer::Addresses { mesh: false, .. }) => true,
         (PolicyPeer::Pods(wide), PolicyPeer::Pods(narrow)) => implies(narrow, wide),
         (
-            PolicyPeer::Addresses { range, except, mesh },
-            PolicyPeer::Addresses { range: inner, mesh: of_inner, .. },
+            PolicyPeer::Addresses {
+                range,
+                except,
+                mesh,
+            },
+            PolicyPeer::Addresses {
+                range: inner,
+                mesh: of_inner,
+                ..
+            },
         ) => except.is_empty() && (*mesh || !of_inner) && contains(range, inner),
         _ => false,
     }
@@ -287,11 +362,21 @@ fn ports_cover(wide: &PolicyRule, narrow: &PolicyRule) -> bool {
     if wide.ports.is_none() && wide.port_names.is_empty() && wide.icmp_types.is_empty() {
         return true;
     }
-    let Some(ports) = narrow.own_ports() else { return false };
+    let Some(ports) = narrow.own_ports() else {
+        return false;
+    };
     let wide_ports = wide.own_ports().unwrap_or_default();
-    ports.iter().all(|port| wide_ports.iter().any(|wide| port_covers(*wide, *port)))
-        && narrow.port_names.iter().all(|name| wide.port_names.contains(name))
-        && narrow.icmp_types.iter().all(|icmp| wide.icmp_types.contains(icmp))
+    ports
+        .iter()
+        .all(|port| wide_ports.iter().any(|wide| port_covers(*wide, *port)))
+        && narrow
+            .port_names
+            .iter()
+            .all(|name| wide.port_names.contains(name))
+        && narrow
+            .icmp_types
+            .iter()
+            .all(|icmp| wide.icmp_types.contains(icmp))
 }
 
 fn port_covers(wide: PolicyPort, narrow: PolicyPort) -> bool {

@@ -16,7 +16,10 @@ pub(super) fn all_gaps(policy: &PolicyManifest, first: Warnings) -> Warnings {
     let (mut object, mut gaps, mut checked) = (policy.object.clone(), first, 0);
     for _ in 0..MAX_ROUNDS {
         let mut has_changed = false;
-        for gap in gaps[checked..].iter().filter(|gap| Effect::of(gap).is_some()) {
+        for gap in gaps[checked..]
+            .iter()
+            .filter(|gap| Effect::of(gap).is_some())
+        {
             has_changed |= remove(&mut object, &gap.path).is_some();
         }
         checked = gaps.len();
@@ -35,10 +38,12 @@ pub(super) fn all_gaps(policy: &PolicyManifest, first: Warnings) -> Warnings {
 fn remove(object: &mut Value, path: &FieldPath) -> Option<Value> {
     let segments: Vec<_> = path.segments().collect();
     let (field, parents) = segments.split_last()?;
-    let parent = parents.iter().try_fold(object, |value, segment| match value {
-        Value::Array(list) => list.get_mut(segment.parse::<usize>().ok()?),
-        other => other.get_mut(*segment),
-    })?;
+    let parent = parents
+        .iter()
+        .try_fold(object, |value, segment| match value {
+            Value::Array(list) => list.get_mut(segment.parse::<usize>().ok()?),
+            other => other.get_mut(*segment),
+        })?;
     parent.as_object_mut()?.remove(*field)
 }
 
@@ -50,13 +55,18 @@ pub(super) fn loss(policy: &PolicyManifest, gap: &FieldError) -> Option<String> 
         ["specs", at, ref rest @ ..] => (&policy.object["specs"][at.parse::<usize>().ok()?], rest),
         _ => return None,
     };
-    let namespace = policy.object["metadata"]["namespace"].as_str().unwrap_or("default");
+    let namespace = policy.object["metadata"]["namespace"]
+        .as_str()
+        .unwrap_or("default");
     let namespace = (!policy.id.is_cluster_scoped()).then_some(namespace);
-    let subject =
-        match (spec.get("endpointSelector").or_else(|| spec.get("podSelector")), spec.get("nodeSelector")) {
-            (None, Some(nodes)) => selected("nodes", nodes, None),
-            (pods, _) => selected("pods", pods.unwrap_or(&Value::Null), namespace),
-        };
+    let subject = match (
+        spec.get("endpointSelector")
+            .or_else(|| spec.get("podSelector")),
+        spec.get("nodeSelector"),
+    ) {
+        (None, Some(nodes)) => selected("nodes", nodes, None),
+        (pods, _) => selected("pods", pods.unwrap_or(&Value::Null), namespace),
+    };
     let field = rest.first().copied().unwrap_or_default();
     let direction = field.trim_end_matches("Deny");
     match Effect::of(gap)? {
@@ -69,15 +79,25 @@ pub(super) fn loss(policy: &PolicyManifest, gap: &FieldError) -> Option<String> 
         {
             let rule = &spec[field][rest.get(1)?.parse::<usize>().ok()?];
             let (peers, ports) = (peers(rule, &rest[2..], namespace), ports(rule, &rest[2..]));
-            let (clients, servers) = if direction == "ingress" { (peers, subject) } else { (subject, peers) };
-            Some(format!("{clients} can no longer reach {servers}{ports}, unless another rule allows it"))
+            let (clients, servers) = if direction == "ingress" {
+                (peers, subject)
+            } else {
+                (subject, peers)
+            };
+            Some(format!(
+                "{clients} can no longer reach {servers}{ports}, unless another rule allows it"
+            ))
         }
         _ => None,
     }
 }
 
 /// Returns the elements of a list, or the one that `gap` is in, with the path of the gap in them.
-fn concerned<'a>(parent: &'a Value, field: &str, gap: &'a [&'a str]) -> Vec<(&'a Value, &'a [&'a str])> {
+fn concerned<'a>(
+    parent: &'a Value,
+    field: &str,
+    gap: &'a [&'a str],
+) -> Vec<(&'a Value, &'a [&'a str])> {
     let list = parent[field].as_array().map_or(&[][..], Vec::as_slice);
     match gap {
         [first, at, rest @ ..] if *first == field => at
@@ -93,38 +113,72 @@ fn concerned<'a>(parent: &'a Value, field: &str, gap: &'a [&'a str]) -> Vec<(&'a
 
 fn peers(rule: &Value, gap: &[&str], namespace: Option<&str>) -> String {
     let fields = rule.as_object().into_iter().flat_map(serde_json::Map::keys);
-    let fields = fields
-        .filter_map(|field| Some((field, field.strip_prefix("from").or_else(|| field.strip_prefix("to"))?)));
-    let peers = fields.filter(|(_, kind)| !kind.starts_with("Port")).flat_map(|(field, kind)| {
-        concerned(rule, field, gap).into_iter().map(move |(peer, _)| match kind {
-            "Endpoints" => selected("pods", peer, namespace),
-            "Nodes" => selected("nodes", peer, None),
-            "" if peer.get("ipBlock").is_none() => selected(
-                "pods",
-                &peer["podSelector"],
-                namespace.filter(|_| peer.get("namespaceSelector").is_none()),
-            ),
-            "Entities" => format!("the entity {}", text(peer)),
-            _ => ["/cidr", "/ipBlock/cidr", "/matchName", "/matchPattern", "/k8sService/serviceName"]
-                .into_iter()
-                .find_map(|pointer| peer.pointer(pointer))
-                .or(peer.is_string().then_some(peer))
-                .map_or_else(|| format!("the peers in {field}"), text),
-        })
+    let fields = fields.filter_map(|field| {
+        Some((
+            field,
+            field
+                .strip_prefix("from")
+                .or_else(|| field.strip_prefix("to"))?,
+        ))
     });
+    let peers = fields
+        .filter(|(_, kind)| !kind.starts_with("Port"))
+        .flat_map(|(field, kind)| {
+            concerned(rule, field, gap)
+                .into_iter()
+                .map(move |(peer, _)| match kind {
+                    "Endpoints" => selected("pods", peer, namespace),
+                    "Nodes" => selected("nodes", peer, None),
+                    "" if peer.get("ipBlock").is_none() => selected(
+                        "pods",
+                        &peer["podSelector"],
+                        namespace.filter(|_| peer.get("namespaceSelector").is_none()),
+                    ),
+                    "Entities" => format!("the entity {}", text(peer)),
+                    _ => [
+                        "/cidr",
+                        "/ipBlock/cidr",
+                        "/matchName",
+                        "/matchPattern",
+                        "/k8sService/serviceName",
+                    ]
+                    .into_iter()
+                    .find_map(|pointer| peer.pointer(pointer))
+                    .or(peer.is_string().then_some(peer))
+                    .map_or_else(|| format!("the peers in {field}"), text),
+                })
+        });
     let peers = listed(peers.collect());
-    if peers.is_empty() { "all peers".to_owned() } else { peers }
+    if peers.is_empty() {
+        "all peers".to_owned()
+    } else {
+        peers
+    }
 }
 
 fn ports(rule: &Value, gap: &[&str]) -> String {
-    let lists = concerned(rule, "toPorts", gap).into_iter().chain([(rule, gap)]);
-    let ports = lists.flat_map(|(list, gap)| concerned(list, "ports", gap)).map(|(port, _)| {
-        let protocol = port["protocol"].as_str().map(|protocol| format!("/{protocol}")).unwrap_or_default();
-        let number = text(&port["port"]);
-        format!("{number}{protocol}{}", if number == "53" { " (DNS)" } else { "" })
-    });
+    let lists = concerned(rule, "toPorts", gap)
+        .into_iter()
+        .chain([(rule, gap)]);
+    let ports = lists
+        .flat_map(|(list, gap)| concerned(list, "ports", gap))
+        .map(|(port, _)| {
+            let protocol = port["protocol"]
+                .as_str()
+                .map(|protocol| format!("/{protocol}"))
+                .unwrap_or_default();
+            let number = text(&port["port"]);
+            format!(
+                "{number}{protocol}{}",
+                if number == "53" { " (DNS)" } else { "" }
+            )
+        });
     let ports = listed(ports.collect());
-    if ports.is_empty() { ports } else { format!(" at port {ports}") }
+    if ports.is_empty() {
+        ports
+    } else {
+        format!(" at port {ports}")
+    }
 }
 
 /// Such as `pods with app=web in namespace shop`.
@@ -136,15 +190,27 @@ fn selected(noun: &str, selector: &Value, mut namespace: Option<&str>) -> String
             key => conditions.push(format!("{key}={}", text(value))),
         }
     }
-    for expression in selector["matchExpressions"].as_array().into_iter().flatten() {
-        let (key, values) = (text(&expression["key"]), expression["values"].as_array().into_iter().flatten());
+    for expression in selector["matchExpressions"]
+        .as_array()
+        .into_iter()
+        .flatten()
+    {
+        let (key, values) = (
+            text(&expression["key"]),
+            expression["values"].as_array().into_iter().flatten(),
+        );
         namespace = namespace.filter(|_| !key.ends_with(NAMESPACE_LABEL));
-        let words: Vec<_> =
-            [key, text(&expression["operator"])].into_iter().chain(values.map(text)).collect();
+        let words: Vec<_> = [key, text(&expression["operator"])]
+            .into_iter()
+            .chain(values.map(text))
+            .collect();
         conditions.push(words.join(" "));
     }
-    let place =
-        named.as_deref().or(namespace).map(|name| format!(" in namespace {name}")).unwrap_or_default();
+    let place = named
+        .as_deref()
+        .or(namespace)
+        .map(|name| format!(" in namespace {name}"))
+        .unwrap_or_default();
     if conditions.is_empty() {
         format!("all {noun}{place}")
     } else {
@@ -164,5 +230,7 @@ fn listed(mut all: Vec<String>) -> String {
 }
 
 fn text(value: &Value) -> String {
-    value.as_str().map_or_else(|| value.to_string(), str::to_owned)
+    value
+        .as_str()
+        .map_or_else(|| value.to_string(), str::to_owned)
 }

@@ -32,18 +32,32 @@ fn findings(policies: &str, others: &str) -> Vec<String> {
     std::fs::write(folder.path().join("objects.yaml"), OBJECTS).unwrap();
     let Validated { objects, problems } = validate(folder.path()).unwrap();
     assert!(problems.is_empty(), "{problems:?}");
-    let (a, b) = (ClusterName::new("a").unwrap(), ClusterName::new("b").unwrap());
+    let (a, b) = (
+        ClusterName::new("a").unwrap(),
+        ClusterName::new("b").unwrap(),
+    );
     let filter = LabelFilter::default();
     let mut workloads = Workloads::default();
     workloads.add_own(&objects, &a, &filter);
     for app in REMOTE {
-        let labels = format!("k8s:app={app};k8s:{CLUSTER_LABEL}=b;k8s:io.kubernetes.pod.namespace=shop;");
+        let labels =
+            format!("k8s:app={app};k8s:{CLUSTER_LABEL}=b;k8s:io.kubernetes.pod.namespace=shop;");
         let labels: Labels = labels.parse().unwrap();
-        let workload = Workload { cluster: b.clone(), labels, host_network: false, global_service: None };
+        let workload = Workload {
+            cluster: b.clone(),
+            labels,
+            host_network: false,
+            global_service: None,
+        };
         workloads.add(workload, None);
     }
     let pod_cidrs = vec!["10.1.0.0/16".parse().unwrap()];
-    let facts = Facts { cluster: &a, identity_labels: &filter, workloads, pod_cidrs };
+    let facts = Facts {
+        cluster: &a,
+        identity_labels: &filter,
+        workloads,
+        pod_cidrs,
+    };
     let read = |text: &str| {
         let mut manifests = PolicyManifests::default();
         manifests.add_file("p.yaml", text);
@@ -51,7 +65,10 @@ fn findings(policies: &str, others: &str) -> Vec<String> {
         manifests.policies
     };
     let found = lint(&read(policies), &read(others), &facts);
-    found.iter().map(|found| format!("{} {}: {}", found.check.code, found.path, found.message)).collect()
+    found
+        .iter()
+        .map(|found| format!("{} {}: {}", found.check.code, found.path, found.message))
+        .collect()
 }
 
 fn cilium(name: &str, spec: &str) -> String {
@@ -73,8 +90,13 @@ fn selecting(app: &str) -> String {
 #[track_caller]
 fn only(policy: &str, expected: &str, words: &str) {
     let found = findings(policy, "");
-    let [finding] = &found[..] else { panic!("{expected}: {found:?}") };
-    assert!(finding.starts_with(expected) && finding.contains(words), "{expected} … {words}: {finding}");
+    let [finding] = &found[..] else {
+        panic!("{expected}: {found:?}")
+    };
+    assert!(
+        finding.starts_with(expected) && finding.contains(words),
+        "{expected} … {words}: {finding}"
+    );
 }
 
 #[test]
@@ -85,15 +107,27 @@ fn a_good_policy_has_no_findings() {
     );
     assert_eq!(findings(&cilium("p", &ingress), ""), [""; 0]);
     // The usual way to deny everything.
-    assert_eq!(findings(&cilium("p", &format!("{{endpointSelector: {db}, ingress: [{{}}]}}")), ""), [""; 0]);
-    let policy =
-        network_policy(&format!("{{podSelector: {db}, ingress: [{{from: [{{podSelector: {cart}}}]}}]}}"));
+    assert_eq!(
+        findings(
+            &cilium("p", &format!("{{endpointSelector: {db}, ingress: [{{}}]}}")),
+            ""
+        ),
+        [""; 0]
+    );
+    let policy = network_policy(&format!(
+        "{{podSelector: {db}, ingress: [{{from: [{{podSelector: {cart}}}]}}]}}"
+    ));
     assert_eq!(findings(&policy, ""), [""; 0]);
 }
 
 #[test]
 fn a_policy_without_pods_is_reported_with_the_reason() {
-    let policy = |selector: &str| cilium("p", &format!("{{endpointSelector: {selector}, ingress: [{{}}]}}"));
+    let policy = |selector: &str| {
+        cilium(
+            "p",
+            &format!("{{endpointSelector: {selector}, ingress: [{{}}]}}"),
+        )
+    };
     only(
         &policy(&selecting("dbx")),
         "M0603 spec.endpointSelector:",
@@ -110,10 +144,17 @@ fn a_policy_without_pods_is_reported_with_the_reason() {
 #[test]
 fn a_gateway_counts_as_a_pod() {
     let of = |name: &str| {
-        let peer =
-            format!("{{gateway.networking.k8s.io/gateway-name: {name}, io.kubernetes.pod.namespace: edge}}");
+        let peer = format!(
+            "{{gateway.networking.k8s.io/gateway-name: {name}, io.kubernetes.pod.namespace: edge}}"
+        );
         let rules = format!("[{{fromEndpoints: [{{matchLabels: {peer}}}]}}]");
-        cilium("p", &format!("{{endpointSelector: {}, ingress: {rules}}}", selecting("db")))
+        cilium(
+            "p",
+            &format!(
+                "{{endpointSelector: {}, ingress: {rules}}}",
+                selecting("db")
+            ),
+        )
     };
     assert_eq!(findings(&of("door"), ""), [""; 0]);
     only(&of("window"), "M0604", "selects no pod");
@@ -121,42 +162,81 @@ fn a_gateway_counts_as_a_pod() {
 
 #[test]
 fn a_rule_that_matches_nothing_is_reported() {
-    let rule =
-        |rule: &str| cilium("p", &format!("{{endpointSelector: {}, ingress: [{rule}]}}", selecting("db")));
+    let rule = |rule: &str| {
+        cilium(
+            "p",
+            &format!(
+                "{{endpointSelector: {}, ingress: [{rule}]}}",
+                selecting("db")
+            ),
+        )
+    };
     let of_peer = "M0604 spec.ingress[0].fromEndpoints[0]:";
     only(
         &rule(&format!("{{fromEndpoints: [{}]}}", selecting("x"))),
         of_peer,
         "no pod in namespace shop of cluster a has the label app=x",
     );
-    only(&rule("{fromEndpoints: []}"), "M0604 spec.ingress[0]:", "allows nothing");
-    only(&rule("{fromCIDR: [10.1.3.0/24]}"), "M0604 spec.ingress[0]:", "10.1.3.0/24 has addresses of pods");
+    only(
+        &rule("{fromEndpoints: []}"),
+        "M0604 spec.ingress[0]:",
+        "allows nothing",
+    );
+    only(
+        &rule("{fromCIDR: [10.1.3.0/24]}"),
+        "M0604 spec.ingress[0]:",
+        "10.1.3.0/24 has addresses of pods",
+    );
     only(
         &rule("{fromEndpoints: [{}], toPorts: [{ports: [{port: '80'}], listener: {}}]}"),
         "M0602",
         "allows nothing",
     );
-    let http =
-        |entry: &str| format!("{{toPorts: [{{ports: [{{port: '80'}}], rules: {{http: [{entry}]}}}}]}}");
-    for (entry, words) in
-        [("{method: get}", "write GET"), ("{path: a}", "begin with /"), ("{path: /a/*}", "write /a/.*")]
-    {
+    let http = |entry: &str| {
+        format!("{{toPorts: [{{ports: [{{port: '80'}}], rules: {{http: [{entry}]}}}}]}}")
+    };
+    for (entry, words) in [
+        ("{method: get}", "write GET"),
+        ("{path: a}", "begin with /"),
+        ("{path: /a/*}", "write /a/.*"),
+    ] {
         only(&rule(&http(entry)), "M0604 spec.ingress[0]:", words);
     }
     let unread = "{toPorts: [{ports: [{port: '81'}], listener: {}}]}";
-    only(&rule(&format!("{{toPorts: [{{ports: [{{port: '82'}}]}}]}}, {unread}")), "M0602", "allows nothing");
+    only(
+        &rule(&format!(
+            "{{toPorts: [{{ports: [{{port: '82'}}]}}]}}, {unread}"
+        )),
+        "M0602",
+        "allows nothing",
+    );
 }
 
 #[test]
 fn a_selector_that_leaves_out_other_clusters_by_mistake_is_reported() {
     let [cart, db, web, batch] = ["cart", "db", "web", "batch"].map(selecting);
     let policy = |subject: &str, peer: &str| {
-        cilium("p", &format!("{{endpointSelector: {subject}, ingress: [{{fromEndpoints: [{peer}]}}]}}"))
+        cilium(
+            "p",
+            &format!("{{endpointSelector: {subject}, ingress: [{{fromEndpoints: [{peer}]}}]}}"),
+        )
     };
     // Cluster b has web, too, and its connections reach the global service.
-    only(&policy(&cart, &web), "M0606 spec.ingress[0].fromEndpoints[0]:", "service shop/cart is global");
-    assert_eq!(findings(&policy(&db, &web), ""), [""; 0], "db is not global");
-    only(&policy(&db, &batch), "M0606", "cluster a has none, but b has");
+    only(
+        &policy(&cart, &web),
+        "M0606 spec.ingress[0].fromEndpoints[0]:",
+        "service shop/cart is global",
+    );
+    assert_eq!(
+        findings(&policy(&db, &web), ""),
+        [""; 0],
+        "db is not global"
+    );
+    only(
+        &policy(&db, &batch),
+        "M0606",
+        "cluster a has none, but b has",
+    );
     let all = format!(
         "{{matchLabels: {{app: web}}, matchExpressions: [{{key: {CLUSTER_LABEL}, operator: Exists}}]}}"
     );
@@ -168,28 +248,56 @@ fn a_rule_that_another_one_covers_is_reported_once() {
     let rules = |rules: &str| format!("{{endpointSelector: {}, {rules}}}", selecting("db"));
     let [cart, web] = ["cart", "web"].map(selecting);
     let port = "toPorts: [{ports: [{port: '80', protocol: TCP}]}]";
-    let both = format!("ingress: [{{fromEndpoints: [{cart}], {port}}}, {{fromEndpoints: [{cart}, {web}]}}]");
-    only(&cilium("p", &rules(&both)), "M0605 spec.ingress[0]:", "allowed by spec.ingress[1]");
+    let both = format!(
+        "ingress: [{{fromEndpoints: [{cart}], {port}}}, {{fromEndpoints: [{cart}, {web}]}}]"
+    );
+    only(
+        &cilium("p", &rules(&both)),
+        "M0605 spec.ingress[0]:",
+        "allowed by spec.ingress[1]",
+    );
     let with_mtls = both.replace(port, &format!("{port}, authentication: {{mode: required}}"));
     assert_eq!(findings(&cilium("p", &rules(&with_mtls)), ""), [""; 0]);
     let equal = format!("ingress: [{{fromEndpoints: [{cart}]}}, {{fromEndpoints: [{cart}]}}]");
-    only(&cilium("p", &rules(&equal)), "M0605 spec.ingress[1]:", "allowed by spec.ingress[0]");
-    let denied = format!("ingress: [{{fromEndpoints: [{cart}]}}], ingressDeny: [{{fromEntities: [all]}}]");
-    only(&cilium("p", &rules(&denied)), "M0605 spec.ingress[0]:", "denied by spec.ingressDeny[0]");
-    let narrow = format!("ingress: [{{fromEndpoints: [{cart}], {port}}}, {{fromEndpoints: [{web}]}}]");
+    only(
+        &cilium("p", &rules(&equal)),
+        "M0605 spec.ingress[1]:",
+        "allowed by spec.ingress[0]",
+    );
+    let denied =
+        format!("ingress: [{{fromEndpoints: [{cart}]}}], ingressDeny: [{{fromEntities: [all]}}]");
+    only(
+        &cilium("p", &rules(&denied)),
+        "M0605 spec.ingress[0]:",
+        "denied by spec.ingressDeny[0]",
+    );
+    let narrow =
+        format!("ingress: [{{fromEndpoints: [{cart}], {port}}}, {{fromEndpoints: [{web}]}}]");
     assert_eq!(findings(&cilium("p", &rules(&narrow)), ""), [""; 0]);
 
-    let wide = cilium("wide", "{endpointSelector: {}, ingress: [{fromEntities: [all]}]}");
-    let one = cilium("p", &rules(&format!("ingress: [{{fromEndpoints: [{cart}]}}]")));
+    let wide = cilium(
+        "wide",
+        "{endpointSelector: {}, ingress: [{fromEntities: [all]}]}",
+    );
+    let one = cilium(
+        "p",
+        &rules(&format!("ingress: [{{fromEndpoints: [{cart}]}}]")),
+    );
     let found = findings(&one, &wide);
-    assert!(found.len() == 1 && found[0].contains("of CiliumNetworkPolicy shop/wide"), "{found:?}");
+    assert!(
+        found.len() == 1 && found[0].contains("of CiliumNetworkPolicy shop/wide"),
+        "{found:?}"
+    );
 }
 
 #[test]
 fn an_unreadable_policy_is_reported() {
     let policy = cilium("p", "{endpointSelector: {matchLabel: {app: db}}}");
     let found = findings(&policy, "");
-    assert!(found.len() == 1 && found[0].starts_with("M0601"), "{found:?}");
+    assert!(
+        found.len() == 1 && found[0].starts_with("M0601"),
+        "{found:?}"
+    );
 }
 
 #[test]
@@ -205,12 +313,30 @@ fn names_need_a_rule_for_dns_that_allows_them() {
         let ports = format!(
             "[{{ports: [{{port: '53', protocol: {protocol}}}], rules: {{dns: [{{matchPattern: '{pattern}'}}]}}}}]"
         );
-        cilium("dns", &format!("{{endpointSelector: {}, egress: [{{toPorts: {ports}}}]}}", selecting(app)))
+        cilium(
+            "dns",
+            &format!(
+                "{{endpointSelector: {}, egress: [{{toPorts: {ports}}}]}}",
+                selecting(app)
+            ),
+        )
     };
-    for other in [String::new(), dns("db", "ANY", "*"), dns("web", "ANY", "*.y.io")] {
-        only(&format!("{names}{other}"), "M0607", "allows nothing for a.x.io");
+    for other in [
+        String::new(),
+        dns("db", "ANY", "*"),
+        dns("web", "ANY", "*.y.io"),
+    ] {
+        only(
+            &format!("{names}{other}"),
+            "M0607",
+            "allows nothing for a.x.io",
+        );
     }
-    only(&format!("{names}{}", dns("web", "UDP", "*")), "M0607", "only over UDP");
+    only(
+        &format!("{names}{}", dns("web", "UDP", "*")),
+        "M0607",
+        "only over UDP",
+    );
     assert_eq!(findings(&names, &dns("web", "ANY", "*.x.io")), [""; 0]);
 }
 
@@ -221,15 +347,35 @@ fn each_gap_is_listed_with_who_loses_what() {
           {ports: [{port: '53', protocol: UDP}], listener: {}, originatingTLS: {}}, {ports: [{port: '80'}]}]}],
         ingress: [{fromEntities: [world], toPorts: [{ports: [{port: '9092'}], terminatingTLS: {}}]}],
         ingressDeny: [{fromGroups: [{}]}]}"), "");
-    let (web, db) = ("pods with app=web in namespace shop", "pods with app=db in namespace shop");
+    let (web, db) = (
+        "pods with app=web in namespace shop",
+        "pods with app=db in namespace shop",
+    );
     for (field, loss) in [
-        ("authentication", format!("{web} can no longer reach {db} at port 53/UDP (DNS) and 80, unless")),
-        ("listener", format!("{web} can no longer reach {db} at port 53/UDP (DNS), unless")),
-        ("originatingTLS", format!("{web} can no longer reach {db} at port 53/UDP (DNS), unless")),
-        ("terminatingTLS", format!("the entity world can no longer reach {web} at port 9092, unless")),
+        (
+            "authentication",
+            format!("{web} can no longer reach {db} at port 53/UDP (DNS) and 80, unless"),
+        ),
+        (
+            "listener",
+            format!("{web} can no longer reach {db} at port 53/UDP (DNS), unless"),
+        ),
+        (
+            "originatingTLS",
+            format!("{web} can no longer reach {db} at port 53/UDP (DNS), unless"),
+        ),
+        (
+            "terminatingTLS",
+            format!("the entity world can no longer reach {web} at port 9092, unless"),
+        ),
         ("fromGroups", format!("{web} lose all ingress traffic")),
     ] {
-        assert!(found.iter().any(|one| one.contains(field) && one.contains(&loss)), "{field}: {found:#?}");
+        assert!(
+            found
+                .iter()
+                .any(|one| one.contains(field) && one.contains(&loss)),
+            "{field}: {found:#?}"
+        );
     }
 }
 
@@ -239,6 +385,12 @@ fn a_host_policy_is_compared_with_nodes_and_has_no_names() {
         {nodeSelector: {matchLabels: {role: web}}, egress: [{toFQDNs: [{matchName: example.com}]}]}}";
     let found = findings(policy, "");
     assert_eq!(found.len(), 2, "{found:#?}");
-    assert!(found[0].contains("nodes with role=web can no longer reach example.com"), "{found:#?}");
-    assert!(found[1].starts_with("M0603 spec.nodeSelector: the policy applies to no node"), "{found:#?}");
+    assert!(
+        found[0].contains("nodes with role=web can no longer reach example.com"),
+        "{found:#?}"
+    );
+    assert!(
+        found[1].starts_with("M0603 spec.nodeSelector: the policy applies to no node"),
+        "{found:#?}"
+    );
 }

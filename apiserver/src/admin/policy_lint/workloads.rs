@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use landbridge_kvstore_schema::{
-    CLUSTER_LABEL, ClusterName, LabelExpression, LabelOperator, Labels, NamespacedName, ObjectName, Selector,
+    CLUSTER_LABEL, ClusterName, LabelExpression, LabelOperator, Labels, NamespacedName, ObjectName,
+    Selector,
 };
 
 use crate::identities::{LabelFilter, identity_labels};
@@ -36,47 +37,82 @@ pub struct Workloads {
 impl Workloads {
     /// For files without a cluster, whose selectors cannot be checked.
     pub fn unknown() -> Self {
-        Self { are_unknown: true, ..Self::default() }
+        Self {
+            are_unknown: true,
+            ..Self::default()
+        }
     }
 
     /// Adds the pods and Gateways of the policies' own cluster.
     pub fn add_own(&mut self, objects: &Objects, cluster: &ClusterName, filter: &LabelFilter) {
-        self.nodes.extend(objects.nodes.values().map(|node| node.labels.clone()));
+        self.nodes
+            .extend(objects.nodes.values().map(|node| node.labels.clone()));
         let mut labels_of_namespaces = BTreeMap::new();
         // A Gateway has the same labels on each node.
         let (plan, node) = (Plan::new(objects, true), ObjectName::new("any").ok());
-        let gateways = plan.gateways.values().filter_map(|gateway| gateway.pod(node.as_ref()?, &[], true));
+        let gateways = plan
+            .gateways
+            .values()
+            .filter_map(|gateway| gateway.pod(node.as_ref()?, &[], true));
         let gateways: Vec<_> = gateways.collect();
-        for pod in objects.pods.values().map(|pod| &**pod).filter(|pod| !pod.readiness.ended).chain(&gateways)
+        for pod in objects
+            .pods
+            .values()
+            .map(|pod| &**pod)
+            .filter(|pod| !pod.readiness.ended)
+            .chain(&gateways)
         {
             let namespace = &pod.name.namespace;
             let of_namespace = labels_of_namespaces
                 .entry(namespace.clone())
                 .or_insert_with(|| objects.namespace_labels(namespace));
-            let Ok(labels) = identity_labels(pod, of_namespace, cluster, filter) else { continue };
+            let Ok(labels) = identity_labels(pod, of_namespace, cluster, filter) else {
+                continue;
+            };
             let workload = Workload {
                 cluster: cluster.clone(),
                 labels,
                 host_network: pod.host_network,
                 global_service: global_service(objects, pod),
             };
-            let others = pod.labels.iter().filter(|(key, _)| !filter.is_relevant(key));
-            self.add(workload, Some(others.map(|(key, value)| (key.to_owned(), value.to_owned())).collect()));
+            let others = pod
+                .labels
+                .iter()
+                .filter(|(key, _)| !filter.is_relevant(key));
+            self.add(
+                workload,
+                Some(
+                    others
+                        .map(|(key, value)| (key.to_owned(), value.to_owned()))
+                        .collect(),
+                ),
+            );
         }
     }
 
     /// Adds a pod. Of those in connected clusters, only the labels of identities are known.
     pub fn add(&mut self, workload: Workload, others: Option<OtherLabels>) {
-        let namespace = workload.labels.get(NAMESPACE_LABEL).map(|label| label.value().to_owned());
-        let of_namespace = self.by_namespace.entry(namespace.unwrap_or_default()).or_default();
+        let namespace = workload
+            .labels
+            .get(NAMESPACE_LABEL)
+            .map(|label| label.value().to_owned());
+        let of_namespace = self
+            .by_namespace
+            .entry(namespace.unwrap_or_default())
+            .or_default();
         of_namespace.entry(workload).or_default().extend(others);
     }
 
     /// Returns the workloads with pods that a selector selects.
-    pub(super) fn selected_by<'a>(&'a self, selector: &Selector) -> impl Iterator<Item = &'a Workload> {
+    pub(super) fn selected_by<'a>(
+        &'a self,
+        selector: &Selector,
+    ) -> impl Iterator<Item = &'a Workload> {
         self.candidates(selector).filter_map(|(workload, pods)| {
             let mut expressions = selector.expressions.iter();
-            expressions.all(|expression| holds(expression, workload, pods)).then_some(workload)
+            expressions
+                .all(|expression| holds(expression, workload, pods))
+                .then_some(workload)
         })
     }
 
@@ -87,8 +123,8 @@ impl Workloads {
     ) -> impl Iterator<Item = (&'a Workload, &'a BTreeSet<OtherLabels>)> {
         let named = values(selector, NAMESPACE_LABEL);
         let namespaces = self.by_namespace.iter();
-        let namespaces =
-            namespaces.filter(move |(namespace, _)| named.is_none_or(|named| named.contains(namespace)));
+        let namespaces = namespaces
+            .filter(move |(namespace, _)| named.is_none_or(|named| named.contains(namespace)));
         namespaces.flat_map(|(_, workloads)| workloads)
     }
 
@@ -107,7 +143,12 @@ impl Workloads {
             matches!(expression.key.key.as_str(), NAMESPACE_LABEL | CLUSTER_LABEL)
         };
         let in_place = Selector {
-            expressions: selector.expressions.iter().filter(|one| is_place(one)).cloned().collect(),
+            expressions: selector
+                .expressions
+                .iter()
+                .filter(|one| is_place(one))
+                .cloned()
+                .collect(),
         };
         if self.selected_by(&in_place).next().is_none() {
             return format!("there are no pods in {place}");
@@ -120,13 +161,17 @@ impl Workloads {
                 .cloned()
                 .collect(),
         };
-        let elsewhere =
-            self.selected_by(&elsewhere).find_map(|workload| workload.labels.get(NAMESPACE_LABEL));
+        let elsewhere = self
+            .selected_by(&elsewhere)
+            .find_map(|workload| workload.labels.get(NAMESPACE_LABEL));
         if let Some(namespace) = elsewhere {
             let namespace = namespace.value();
             return format!("such pods are not in {place}, but in namespace {namespace}");
         }
-        let mut conditions = selector.expressions.iter().filter(|expression| !is_place(expression));
+        let mut conditions = selector
+            .expressions
+            .iter()
+            .filter(|expression| !is_place(expression));
         let unmet = conditions.find(|condition| {
             let mut expressions = in_place.expressions.clone();
             expressions.push((*condition).clone());
@@ -155,11 +200,20 @@ fn values<'a>(selector: &'a Selector, key: &str) -> Option<&'a [String]> {
 }
 
 /// Returns a condition as kubectl writes it.
-fn describe(LabelExpression { key, operator, values }: &LabelExpression) -> String {
+fn describe(
+    LabelExpression {
+        key,
+        operator,
+        values,
+    }: &LabelExpression,
+) -> String {
     let key = &key.key;
     match (operator, &values[..]) {
         (LabelOperator::In, [value]) => format!("the label {key}={value}"),
-        (LabelOperator::In, _) => format!("the label {key} with one of the values {}", values.join(", ")),
+        (LabelOperator::In, _) => format!(
+            "the label {key} with one of the values {}",
+            values.join(", ")
+        ),
         (LabelOperator::NotIn, _) => format!("another value of {key} than {}", values.join(", ")),
         (LabelOperator::Exists, _) => format!("the label {key}"),
         (LabelOperator::DoesNotExist, _) => format!("no label {key}"),
@@ -176,5 +230,7 @@ fn global_service(objects: &Objects, pod: &Pod) -> Option<NamespacedName> {
             && selector.all(|(key, value)| pod.labels.get(key) == Some(value))
     };
     let mut services = in_namespace(&objects.services, &pod.name.namespace);
-    services.find(|service| selects(service)).map(|service| service.name.clone())
+    services
+        .find(|service| selects(service))
+        .map(|service| service.name.clone())
 }

@@ -2,7 +2,9 @@
 //!
 //! The source merges and splits rules. So that each keeps its place, it reads them here one by one.
 
-use landbridge_kvstore_schema::{CLUSTER_LABEL, ObjectName, Policy, PolicyPeer, PolicyRule, Selector};
+use landbridge_kvstore_schema::{
+    CLUSTER_LABEL, ObjectName, Policy, PolicyPeer, PolicyRule, Selector,
+};
 use serde_json::{Map, Value, json};
 
 use super::Facts;
@@ -66,7 +68,11 @@ impl WrittenRule {
                 && rule.icmp_types.is_empty()
                 && rule.dns.is_none()
         };
-        !self.rules.is_empty() && self.rules.iter().all(|rule| has_no_peer(rule) || has_no_port(rule))
+        !self.rules.is_empty()
+            && self
+                .rules
+                .iter()
+                .all(|rule| has_no_peer(rule) || has_no_port(rule))
     }
 }
 
@@ -83,16 +89,32 @@ const PEERS: [&str; 4] = ["fromEndpoints", "toEndpoints", "from", "to"];
 /// Returns the specifications that apply to pods.
 pub(super) fn written_specs(policy: &PolicyManifest, facts: &Facts<'_>) -> Vec<WrittenSpec> {
     let object = &policy.object;
-    let single = object.get("spec").map(|spec| (FieldPath::of(&["spec"]), spec));
-    let list = object.get("specs").and_then(Value::as_array).into_iter().flatten().enumerate();
+    let single = object
+        .get("spec")
+        .map(|spec| (FieldPath::of(&["spec"]), spec));
+    let list = object
+        .get("specs")
+        .and_then(Value::as_array)
+        .into_iter()
+        .flatten()
+        .enumerate();
     let list = list.map(|(at, spec)| (FieldPath::of(&["specs"]).index(at), spec));
     let specs = single.into_iter().chain(list);
     specs
         .filter_map(|(path, spec)| {
             let fields = spec.as_object()?;
             let others = fields.iter().filter(|(name, _)| !is_direction(name));
-            let others = others.map(|(name, value)| (name.clone(), value.clone())).collect();
-            Reader { policy, facts, path, fields, others }.read()
+            let others = others
+                .map(|(name, value)| (name.clone(), value.clone()))
+                .collect();
+            Reader {
+                policy,
+                facts,
+                path,
+                fields,
+                others,
+            }
+            .read()
         })
         .collect()
 }
@@ -115,7 +137,12 @@ impl Reader<'_> {
         let policy = self.policy_with(None)?;
         let mut rules = Vec::new();
         for (field, direction) in DIRECTIONS {
-            let written = self.fields.get(field).and_then(Value::as_array).into_iter().flatten();
+            let written = self
+                .fields
+                .get(field)
+                .and_then(Value::as_array)
+                .into_iter()
+                .flatten();
             for (at, rule) in written.enumerate() {
                 let path = self.path.field(field).index(at);
                 rules.extend(self.rule(path, (field, direction), rule));
@@ -126,7 +153,11 @@ impl Reader<'_> {
             None if self.policy.is_cilium() => "endpointSelector",
             None => "podSelector",
         };
-        Some(WrittenSpec { subject_path: self.path.field(selector), subject: policy.subject, rules })
+        Some(WrittenSpec {
+            subject_path: self.path.field(selector),
+            subject: policy.subject,
+            rules,
+        })
     }
 
     fn rule(
@@ -148,21 +179,40 @@ impl Reader<'_> {
             Some((rules.unwrap_or_default(), has_unknown_labels))
         };
         let (rules, has_unknown_labels) = read(rule)?;
-        let lists = PEERS.iter().filter_map(|field| Some((*field, rule.get(field)?.as_array()?)));
+        let lists = PEERS
+            .iter()
+            .filter_map(|field| Some((*field, rule.get(field)?.as_array()?)));
         let selectors = lists.flat_map(|(field, list)| {
             let path = path.field(field);
-            list.iter().enumerate().map(move |(at, peer)| (field, path.index(at), peer))
+            list.iter()
+                .enumerate()
+                .map(move |(at, peer)| (field, path.index(at), peer))
         });
         let peers = selectors.filter_map(|(field, path, peer)| {
             let mut alone = rule.clone();
             alone[field] = json!([peer]);
             let (rules, _) = read(&alone)?;
-            let peer_of_rule = rules.into_iter().flat_map(|rule| rule.peers.unwrap_or_default()).next()?;
-            let PolicyPeer::Pods(selector) = peer_of_rule else { return None };
-            Some(WrittenPeer { path, selector, names_clusters: peer.to_string().contains(CLUSTER_LABEL) })
+            let peer_of_rule = rules
+                .into_iter()
+                .flat_map(|rule| rule.peers.unwrap_or_default())
+                .next()?;
+            let PolicyPeer::Pods(selector) = peer_of_rule else {
+                return None;
+            };
+            Some(WrittenPeer {
+                path,
+                selector,
+                names_clusters: peer.to_string().contains(CLUSTER_LABEL),
+            })
         });
         let peers = peers.collect();
-        Some(WrittenRule { path, direction, rules, peers, has_unknown_labels })
+        Some(WrittenRule {
+            path,
+            direction,
+            rules,
+            peers,
+            has_unknown_labels,
+        })
     }
 
     /// Reads the policy with a single rule, or with none.
@@ -172,6 +222,10 @@ impl Reader<'_> {
         let object = json!({ "metadata": self.policy.object["metadata"], "spec": spec });
         let read = self.policy.read(&object, &mut Warnings::new()).ok()?;
         let namespace: Option<&ObjectName> = read.name.namespace.as_ref();
-        Some(normalise(read.rules.first()?, namespace, self.facts.cluster))
+        Some(normalise(
+            read.rules.first()?,
+            namespace,
+            self.facts.cluster,
+        ))
     }
 }

@@ -8,8 +8,8 @@ use landbridge_api::checks::{self, Check};
 use landbridge_daemon::chain;
 use landbridge_kvstore_client::KvClient;
 use landbridge_kvstore_schema::{
-    Area, ClusterName, LandbridgeKey, LandbridgeRecord, LocalService, NamespacedName, NodeReport, ObjectName,
-    Peer, TrafficRecords,
+    Area, ClusterName, LandbridgeKey, LandbridgeRecord, LocalService, NamespacedName, NodeReport,
+    ObjectName, Peer, TrafficRecords,
 };
 
 use super::super::AdminContext;
@@ -26,20 +26,58 @@ impl AdminContext {
         now: Instant,
         request: GetStatusRequest,
     ) -> Result<GetStatusResponse, AdminError> {
-        let nodes = self.records.nodes.borrow().clone().ok_or(AdminError::Starting)?;
-        let peers = self.records.peers.borrow().clone().ok_or(AdminError::Starting)?;
-        let readers = self.records.readers.borrow().clone().ok_or(AdminError::Starting)?;
-        let unreadable = nodes.unreadable.iter().chain(&peers.unreadable).chain(&readers.unreadable);
-        let mut unreadable: Vec<String> =
-            unreadable.map(|(key, error)| format!("cannot read the record {key}: {error}")).collect();
+        let nodes = self
+            .records
+            .nodes
+            .borrow()
+            .clone()
+            .ok_or(AdminError::Starting)?;
+        let peers = self
+            .records
+            .peers
+            .borrow()
+            .clone()
+            .ok_or(AdminError::Starting)?;
+        let readers = self
+            .records
+            .readers
+            .borrow()
+            .clone()
+            .ok_or(AdminError::Starting)?;
+        let unreadable = nodes
+            .unreadable
+            .iter()
+            .chain(&peers.unreadable)
+            .chain(&readers.unreadable);
+        let mut unreadable: Vec<String> = unreadable
+            .map(|(key, error)| format!("cannot read the record {key}: {error}"))
+            .collect();
         let reports = reports(&self.store, &mut unreadable).await?;
         let services = services(&self.store, &mut unreadable).await?;
         let states = self.peer_states.borrow().clone();
         let peer_snapshot = |(name, record): (&ClusterName, &Peer)| {
-            let state = states.get(name).map(|state| state.borrow().clone()).unwrap_or_default();
-            let certificate = self.keys.files.certificate(name).map(|certificate| certificate.validity());
-            let reads_flows = readers.records.get(name).is_some_and(|reader| reader.reads_flows);
-            (name.clone(), PeerSnapshot { record: record.clone(), state, reads_flows, certificate })
+            let state = states
+                .get(name)
+                .map(|state| state.borrow().clone())
+                .unwrap_or_default();
+            let certificate = self
+                .keys
+                .files
+                .certificate(name)
+                .map(|certificate| certificate.validity());
+            let reads_flows = readers
+                .records
+                .get(name)
+                .is_some_and(|reader| reader.reads_flows);
+            (
+                name.clone(),
+                PeerSnapshot {
+                    record: record.clone(),
+                    state,
+                    reads_flows,
+                    certificate,
+                },
+            )
         };
         let replicas = self.replicas(clock).await?;
         let traffic = match self.traffic().await {
@@ -49,21 +87,30 @@ impl AdminContext {
             }
             read => read?,
         };
-        let backends = self.backends(&peers.records, &services, &reports, &traffic).await?;
+        let backends = self
+            .backends(&peers.records, &services, &reports, &traffic)
+            .await?;
         let certificates = self.pki.certificates().into_iter();
         let mut other_problems = self.other_problems();
         if !*self.is_publisher.borrow()
             && let Some(found) = self.store.get(&problems_key()).await?
         {
             other_problems.extend(
-                String::from_utf8_lossy(&found.value).lines().map(|text| (&checks::OBJECTS, text.to_owned())),
+                String::from_utf8_lossy(&found.value)
+                    .lines()
+                    .map(|text| (&checks::OBJECTS, text.to_owned())),
             );
         }
         other_problems.extend(unreadable.into_iter().map(|text| (&checks::RECORDS, text)));
         let snapshot = StatusSnapshot {
             cluster: self.config.cluster().clone(),
             id: self.config.origin.cluster_id,
-            revision: self.store.probe().await.map(|probe| probe.revision).map_err(|error| chain(&error)),
+            revision: self
+                .store
+                .probe()
+                .await
+                .map(|probe| probe.revision)
+                .map_err(|error| chain(&error)),
             is_publisher: *self.is_publisher.borrow(),
             encryption: self.config.encryption,
             replicas,
@@ -74,7 +121,9 @@ impl AdminContext {
             services,
             backends,
             traffic,
-            certificates: certificates.map(|(name, certificate)| (name, certificate.validity())).collect(),
+            certificates: certificates
+                .map(|(name, certificate)| (name, certificate.validity()))
+                .collect(),
             other_problems,
             now_seconds: unix_seconds(clock),
             now,
@@ -85,9 +134,24 @@ impl AdminContext {
     /// Returns the problems that other parts of the apiserver have found.
     fn other_problems(&self) -> Vec<(&'static Check, String)> {
         let mut problems: Vec<(&Check, String)> = Vec::new();
-        problems.extend(self.backup.problems().into_iter().map(|text| (&checks::BACKUP, text)));
-        problems.extend(self.store_space.borrow().problem().map(|text| (&checks::STORE_SPACE, text)));
-        problems.extend(self.source_problems.borrow().iter().map(|text| (&checks::OBJECTS, text.clone())));
+        problems.extend(
+            self.backup
+                .problems()
+                .into_iter()
+                .map(|text| (&checks::BACKUP, text)),
+        );
+        problems.extend(
+            self.store_space
+                .borrow()
+                .problem()
+                .map(|text| (&checks::STORE_SPACE, text)),
+        );
+        problems.extend(
+            self.source_problems
+                .borrow()
+                .iter()
+                .map(|text| (&checks::OBJECTS, text.clone())),
+        );
         if self.pki.is_being_replaced() {
             let text = format!(
                 "the replacement of the CA is not complete; clusterctl replace-ca {} continues it",
@@ -106,10 +170,15 @@ pub(in super::super) async fn reports(
     let mut reports = BTreeMap::new();
     for record in own.list(Area::Health.prefix().as_str()).await?.key_values {
         let key = LandbridgeKey::parse(record.key.as_bytes()).ok();
-        let Some(node) = key.and_then(|key| NodeReport::node_of(&key)) else { continue };
+        let Some(node) = key.and_then(|key| NodeReport::node_of(&key)) else {
+            continue;
+        };
         match NodeReport::decode(&record.key, &record.value) {
             Ok(report) => drop(reports.insert(node, report)),
-            Err(error) => problems.push(format!("node {node}: cannot read its report: {}", chain(&error))),
+            Err(error) => problems.push(format!(
+                "node {node}: cannot read its report: {}",
+                chain(&error)
+            )),
         }
     }
     Ok(reports)
@@ -122,13 +191,19 @@ pub(in super::super) async fn services(
     let prefix = LocalService::prefix();
     let mut services = BTreeMap::new();
     for record in own.list(prefix.as_str()).await?.key_values {
-        let name = record.key.strip_prefix(prefix.as_str()).and_then(|name| name.split_once('/'));
+        let name = record
+            .key
+            .strip_prefix(prefix.as_str())
+            .and_then(|name| name.split_once('/'));
         let name = name.and_then(|(namespace, name)| NamespacedName::new(namespace, name).ok());
         match (name, LocalService::decode(&record.key, &record.value)) {
             (Some(name), Ok(service)) => drop(services.insert(name, service)),
             (_, decoded) => {
-                let error =
-                    decoded.err().map_or("its key has no valid name".to_owned(), |error| chain(&error));
+                let error = decoded
+                    .err()
+                    .map_or("its key has no valid name".to_owned(), |error| {
+                        chain(&error)
+                    });
                 problems.push(format!("cannot read the record {}: {error}", record.key));
             }
         }

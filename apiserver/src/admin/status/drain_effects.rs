@@ -5,7 +5,9 @@ use std::sync::Arc;
 
 use landbridge_api::admin::{DrainEffect, DrainStatus, ServiceUser};
 use landbridge_api::checks;
-use landbridge_kvstore_schema::{ClientView, ClusterName, DrainNote, DrainedPart, Drains, NamespacedName};
+use landbridge_kvstore_schema::{
+    ClientView, ClusterName, DrainNote, DrainedPart, Drains, NamespacedName,
+};
 
 use super::StatusSnapshot;
 use super::problems::Problems;
@@ -29,86 +31,157 @@ impl<'a> ClientViews<'a> {
         drains: &'a Drains,
         only_here: bool,
     ) -> Self {
-        let own =
-            confirmations(cluster, drains.generation, snapshot.nodes.keys(), &snapshot.reports, |applied| {
-                if only_here { applied.own_generation } else { applied.generation }
-            });
+        let own = confirmations(
+            cluster,
+            drains.generation,
+            snapshot.nodes.keys(),
+            &snapshot.reports,
+            |applied| {
+                if only_here {
+                    applied.own_generation
+                } else {
+                    applied.generation
+                }
+            },
+        );
         let peers = snapshot
             .peers
             .iter()
             .filter(|_| !only_here)
             .map(|(name, peer)| (name, peer.state.clients.clone()));
-        let views = std::iter::once((&snapshot.cluster, Some(Arc::new(own)))).chain(peers).collect();
-        Self { snapshot, cluster, drains, views }
+        let views = std::iter::once((&snapshot.cluster, Some(Arc::new(own))))
+            .chain(peers)
+            .collect();
+        Self {
+            snapshot,
+            cluster,
+            drains,
+            views,
+        }
     }
 
     pub(super) fn effect(&self, part: &DrainedPart) -> DrainEffect {
-        let DrainNote { complete_in, close, .. } = self.drains.notes.get(part).cloned().unwrap_or_default();
-        let mut effect =
-            DrainEffect { closed_millis: close.map_or(0, |ramp| ramp.end), ..DrainEffect::default() };
+        let DrainNote {
+            complete_in, close, ..
+        } = self.drains.notes.get(part).cloned().unwrap_or_default();
+        let mut effect = DrainEffect {
+            closed_millis: close.map_or(0, |ramp| ramp.end),
+            ..DrainEffect::default()
+        };
         for (name, view) in self.views.iter().filter(|_| complete_in > 0) {
-            if self.snapshot.peers.get(*name).is_some_and(|peer| peer.record.is_cilium) {
+            if self
+                .snapshot
+                .peers
+                .get(*name)
+                .is_some_and(|peer| peer.record.is_cilium)
+            {
                 self.add_cilium(name, part, &mut effect);
                 continue;
             }
             let Some(view) = view.as_ref().filter(|view| view.generation >= complete_in) else {
-                let is_down = self.snapshot.peers.get(*name).is_some_and(|peer| peer.state.outage.is_some());
+                let is_down = self
+                    .snapshot
+                    .peers
+                    .get(*name)
+                    .is_some_and(|peer| peer.state.outage.is_some());
                 effect.waiting_for.push(format!(
                     "cluster {name}{}",
-                    if is_down { " (its store does not respond)" } else { "" }
+                    if is_down {
+                        " (its store does not respond)"
+                    } else {
+                        ""
+                    }
                 ));
                 continue;
             };
-            for (node, reached) in view.behind.iter().filter(|(_, reached)| **reached < Some(complete_in)) {
-                let state = if reached.is_none() { " (its agent does not report)" } else { "" };
-                effect.waiting_for.push(format!("node {name}/{node}{state}"));
+            for (node, reached) in view
+                .behind
+                .iter()
+                .filter(|(_, reached)| **reached < Some(complete_in))
+            {
+                let state = if reached.is_none() {
+                    " (its agent does not report)"
+                } else {
+                    ""
+                };
+                effect
+                    .waiting_for
+                    .push(format!("node {name}/{node}{state}"));
             }
-            let users = view.last_resort.get(part).into_iter().flatten().take(ClientView::MAX_NODES);
-            effect.last_resort.extend(
-                users.map(|service| ServiceUser { service: service.to_string(), cluster: name.to_string() }),
-            );
+            let users = view
+                .last_resort
+                .get(part)
+                .into_iter()
+                .flatten()
+                .take(ClientView::MAX_NODES);
+            effect.last_resort.extend(users.map(|service| ServiceUser {
+                service: service.to_string(),
+                cluster: name.to_string(),
+            }));
         }
-        effect.confirmed = complete_in > 0 && effect.waiting_for.is_empty() && effect.last_resort.is_empty();
+        effect.confirmed =
+            complete_in > 0 && effect.waiting_for.is_empty() && effect.last_resort.is_empty();
         self.count_connections(part, complete_in, &mut effect);
         effect
     }
 
     fn add_cilium(&self, peer: &ClusterName, part: &DrainedPart, effect: &mut DrainEffect) {
-        let StatusSnapshot { services, backends, traffic, .. } = self.snapshot;
-        let node = if let DrainedPart::Node(node) = part { Some(node) } else { None };
-        let needed = needed_by_cilium((services, backends, traffic), (self.cluster, part), peer).into_iter();
+        let StatusSnapshot {
+            services,
+            backends,
+            traffic,
+            ..
+        } = self.snapshot;
+        let node = if let DrainedPart::Node(node) = part {
+            Some(node)
+        } else {
+            None
+        };
+        let needed =
+            needed_by_cilium((services, backends, traffic), (self.cluster, part), peer).into_iter();
         let kept = needed
             .filter(|service| !self.drains.removes(service, node, i64::MAX))
             .take(ClientView::MAX_NODES);
-        effect.last_resort.extend(
-            kept.map(|service| ServiceUser { service: service.to_string(), cluster: peer.to_string() }),
-        );
+        effect.last_resort.extend(kept.map(|service| ServiceUser {
+            service: service.to_string(),
+            cluster: peer.to_string(),
+        }));
         effect.cilium_clusters.push(peer.to_string());
     }
 
     /// Adds the connections at the drained backends. For a peer, these are the connections of this cluster's clients.
     fn count_connections(&self, part: &DrainedPart, complete_in: i64, effect: &mut DrainEffect) {
-        let StatusSnapshot { cluster: own, nodes, reports, services, .. } = self.snapshot;
-        let nodes =
-            nodes.keys().filter(|node| !matches!(part, DrainedPart::Node(drained) if drained != *node));
+        let StatusSnapshot {
+            cluster: own,
+            nodes,
+            reports,
+            services,
+            ..
+        } = self.snapshot;
+        let nodes = nodes
+            .keys()
+            .filter(|node| !matches!(part, DrainedPart::Node(drained) if drained != *node));
         let mut open: HashMap<String, u64> = HashMap::new();
         for node in nodes {
-            let counted: Option<Vec<(&NamespacedName, &u64)>> = reports.get(node).and_then(|report| {
-                if self.cluster == own {
-                    let counted = report
-                        .drained_connections
-                        .as_ref()
-                        .filter(|counted| counted.generation >= complete_in)?;
-                    return Some(counted.by_service.iter().collect());
-                }
-                Some(
-                    report
-                        .services
-                        .iter()
-                        .filter_map(|(name, service)| Some((name, service.open.get(self.cluster)?)))
-                        .collect(),
-                )
-            });
+            let counted: Option<Vec<(&NamespacedName, &u64)>> =
+                reports.get(node).and_then(|report| {
+                    if self.cluster == own {
+                        let counted = report
+                            .drained_connections
+                            .as_ref()
+                            .filter(|counted| counted.generation >= complete_in)?;
+                        return Some(counted.by_service.iter().collect());
+                    }
+                    Some(
+                        report
+                            .services
+                            .iter()
+                            .filter_map(|(name, service)| {
+                                Some((name, service.open.get(self.cluster)?))
+                            })
+                            .collect(),
+                    )
+                });
             let Some(counted) = counted else {
                 effect.uncounted_nodes.push(node.to_string());
                 continue;
@@ -137,15 +210,27 @@ pub(super) fn problems(snapshot: &StatusSnapshot, drains: &[DrainStatus], proble
     for (cluster, applied) in snapshot.reports.values().flat_map(|report| &report.drains) {
         for (part, services) in &applied.last_resort {
             used.extend(services.iter().map(|service| {
-                (describe(cluster.as_str(), part), service.to_string(), snapshot.cluster.to_string())
+                (
+                    describe(cluster.as_str(), part),
+                    service.to_string(),
+                    snapshot.cluster.to_string(),
+                )
             }));
         }
     }
-    for (drain, effect) in drains.iter().filter_map(|drain| Some((drain, drain.effect.as_ref()?))) {
-        let Some((part, note)) = note_of(snapshot, drain) else { continue };
+    for (drain, effect) in drains
+        .iter()
+        .filter_map(|drain| Some((drain, drain.effect.as_ref()?)))
+    {
+        let Some((part, note)) = note_of(snapshot, drain) else {
+            continue;
+        };
         let name = describe(&drain.cluster, part);
         used.extend(
-            effect.last_resort.iter().map(|user| (name.clone(), user.service.clone(), user.cluster.clone())),
+            effect
+                .last_resort
+                .iter()
+                .map(|user| (name.clone(), user.service.clone(), user.cluster.clone())),
         );
         if !effect.waiting_for.is_empty()
             && snapshot.now_seconds * 1000 > note.complete_in.saturating_add(CONFIRMATION_MILLIS)
@@ -167,11 +252,18 @@ fn note_of<'a>(
     snapshot: &'a StatusSnapshot,
     drain: &DrainStatus,
 ) -> Option<(&'a DrainedPart, &'a DrainNote)> {
-    let records = if drain.only_here { &snapshot.traffic.clients.peers } else { &snapshot.traffic.drains };
+    let records = if drain.only_here {
+        &snapshot.traffic.clients.peers
+    } else {
+        &snapshot.traffic.drains
+    };
     let part = match (drain.node.parse(), drain.service.parse()) {
         (Ok(node), _) => DrainedPart::Node(node),
         (_, Ok(service)) => DrainedPart::Service(service),
         _ => DrainedPart::Cluster,
     };
-    records.get(&drain.cluster.parse().ok()?)?.notes.get_key_value(&part)
+    records
+        .get(&drain.cluster.parse().ok()?)?
+        .notes
+        .get_key_value(&part)
 }

@@ -32,7 +32,9 @@ pub(super) fn problems(reports: &BTreeMap<ObjectName, NodeReport>, problems: &mu
             if let Some(Err(refusal)) = &uplink.xdp {
                 problems.push(
                     &checks::XDP,
-                    format!("node {node}: {name} has no XDP, so tc forwards its packets: {refusal}"),
+                    format!(
+                        "node {node}: {name} has no XDP, so tc forwards its packets: {refusal}"
+                    ),
                 );
             }
         }

@@ -17,15 +17,19 @@ const HANDSHAKE_SECONDS: u32 = 5;
 const FEW: usize = 3;
 
 pub(super) fn paths(report: &NodeReport) -> Vec<EncryptedPaths> {
-    let paths = report.encryption.clusters.iter().map(|(cluster, paths)| EncryptedPaths {
-        cluster: cluster.to_string(),
-        mode: paths.mode.name().to_owned(),
-        nodes: paths.nodes,
-        sessions: paths.sessions,
-        unready: paths.unready,
-        missing: paths.missing.clone(),
-        oldest_handshake_seconds: paths.oldest_handshake_seconds,
-    });
+    let paths = report
+        .encryption
+        .clusters
+        .iter()
+        .map(|(cluster, paths)| EncryptedPaths {
+            cluster: cluster.to_string(),
+            mode: paths.mode.name().to_owned(),
+            nodes: paths.nodes,
+            sessions: paths.sessions,
+            unready: paths.unready,
+            missing: paths.missing.clone(),
+            oldest_handshake_seconds: paths.oldest_handshake_seconds,
+        });
     paths.collect()
 }
 
@@ -35,22 +39,38 @@ pub(super) fn of_link(
     cluster: &ClusterName,
 ) -> (&'static str, Vec<String>) {
     let is_on = |report: &&NodeReport| {
-        report.encryption.clusters.get(cluster).is_some_and(|paths| paths.mode == EncryptionMode::On)
+        report
+            .encryption
+            .clusters
+            .get(cluster)
+            .is_some_and(|paths| paths.mode == EncryptionMode::On)
     };
-    let (on, off): (Vec<_>, Vec<_>) =
-        reports.values().filter(|report| report.paths.contains_key(cluster)).partition(is_on);
-    let kinds: BTreeSet<_> = on.iter().filter_map(|report| report.encryption.device).collect();
+    let (on, off): (Vec<_>, Vec<_>) = reports
+        .values()
+        .filter(|report| report.paths.contains_key(cluster))
+        .partition(is_on);
+    let kinds: BTreeSet<_> = on
+        .iter()
+        .filter_map(|report| report.encryption.device)
+        .collect();
     let state = match (on.len(), off.len()) {
         (0, _) => "off",
         (_, 0) => "on",
         _ => "partly",
     };
-    (state, kinds.into_iter().map(|kind| kind.name().to_owned()).collect())
+    (
+        state,
+        kinds
+            .into_iter()
+            .map(|kind| kind.name().to_owned())
+            .collect(),
+    )
 }
 
 pub(super) fn problems(snapshot: &StatusSnapshot, problems: &mut Problems) {
     let mut by_text: BTreeMap<String, BTreeSet<&ObjectName>> = BTreeMap::new();
-    let mut missing: BTreeMap<&ClusterName, (BTreeSet<&ObjectName>, BTreeSet<&String>)> = BTreeMap::new();
+    let mut missing: BTreeMap<&ClusterName, (BTreeSet<&ObjectName>, BTreeSet<&String>)> =
+        BTreeMap::new();
     for (node, NodeReport { encryption, .. }) in &snapshot.reports {
         let waits_for = (!encryption.key_waits_for.is_empty()).then(|| {
             format!(
@@ -72,7 +92,9 @@ pub(super) fn problems(snapshot: &StatusSnapshot, problems: &mut Problems) {
             }
         }
     }
-    let failures = by_text.into_iter().filter_map(|(text, from)| Some(format!("{}: {text}", nodes(&from)?)));
+    let failures = by_text
+        .into_iter()
+        .filter_map(|(text, from)| Some(format!("{}: {text}", nodes(&from)?)));
     let sessions = missing.into_iter().filter_map(|(cluster, (from, to))| {
         Some(format!(
             "{}: no WireGuard session with cluster {cluster}: {}",
@@ -87,5 +109,8 @@ pub(super) fn problems(snapshot: &StatusSnapshot, problems: &mut Problems) {
             snapshot.cluster
         )
     });
-    problems.extend(&checks::ENCRYPTION, failures.chain(sessions).chain(switches));
+    problems.extend(
+        &checks::ENCRYPTION,
+        failures.chain(sessions).chain(switches),
+    );
 }

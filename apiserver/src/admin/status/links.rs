@@ -31,13 +31,24 @@ fn by_cluster(reports: &BTreeMap<ObjectName, NodeReport>) -> BTreeMap<&ClusterNa
     for (from, report) in reports {
         for (cluster, paths) in &report.paths {
             let link = links.entry(cluster).or_default();
-            link.paths.extend(paths.iter().map(|(to, path)| (from, to, path)));
-            let omitted = report.omitted_paths.get(cluster).copied().unwrap_or_default();
+            link.paths
+                .extend(paths.iter().map(|(to, path)| (from, to, path)));
+            let omitted = report
+                .omitted_paths
+                .get(cluster)
+                .copied()
+                .unwrap_or_default();
             // New nodes are silent, too. Reports list unreachable ones first.
-            let unreachable = if paths.values().all(|path| path.reachable) { 0 } else { omitted.silent };
+            let unreachable = if paths.values().all(|path| path.reachable) {
+                0
+            } else {
+                omitted.silent
+            };
             link.unreachable = link.unreachable.saturating_add(unreachable);
-            link.replying =
-                link.replying.saturating_add(omitted.replying).saturating_add(omitted.silent - unreachable);
+            link.replying = link
+                .replying
+                .saturating_add(omitted.replying)
+                .saturating_add(omitted.silent - unreachable);
         }
     }
     links
@@ -47,23 +58,37 @@ pub(super) fn links(reports: &BTreeMap<ObjectName, NodeReport>) -> Vec<LinkStatu
     let status = |(cluster, link): (&ClusterName, Link<'_>)| {
         let paths = || link.paths.iter().map(|(.., path)| *path);
         let with = |fault| count(paths().filter(|path| path.fault == Some(fault)).count());
-        let mut round_trips: Vec<u32> =
-            paths().filter(|path| path.is_replying()).map(|path| path.round_trip_micros).collect();
+        let mut round_trips: Vec<u32> = paths()
+            .filter(|path| path.is_replying())
+            .map(|path| path.round_trip_micros)
+            .collect();
         round_trips.sort_unstable();
         let (encryption, wireguard) = encryption::of_link(reports, cluster);
         LinkStatus {
             encryption: encryption.to_owned(),
             wireguard,
             cluster: cluster.to_string(),
-            paths: count(link.paths.len()).saturating_add(link.replying).saturating_add(link.unreachable),
+            paths: count(link.paths.len())
+                .saturating_add(link.replying)
+                .saturating_add(link.unreachable),
             unreachable: count(paths().filter(|path| !path.reachable).count())
                 .saturating_add(link.unreachable),
             lossy: with(PathFault::Lossy),
             slow: with(PathFault::Slow),
             unproven: with(PathFault::Unproven),
-            loss_percent: paths().map(|path| path.loss_percent.into()).max().unwrap_or_default(),
-            round_trip_micros: round_trips.get(round_trips.len() / 2).copied().unwrap_or_default(),
-            mtu: paths().map(|path| path.mtu).filter(|mtu| *mtu > 0).min().unwrap_or_default(),
+            loss_percent: paths()
+                .map(|path| path.loss_percent.into())
+                .max()
+                .unwrap_or_default(),
+            round_trip_micros: round_trips
+                .get(round_trips.len() / 2)
+                .copied()
+                .unwrap_or_default(),
+            mtu: paths()
+                .map(|path| path.mtu)
+                .filter(|mtu| *mtu > 0)
+                .min()
+                .unwrap_or_default(),
         }
     };
     by_cluster(reports).into_iter().map(status).collect()
@@ -72,10 +97,18 @@ pub(super) fn links(reports: &BTreeMap<ObjectName, NodeReport>) -> Vec<LinkStatu
 pub(super) fn problems(reports: &BTreeMap<ObjectName, NodeReport>, problems: &mut Problems) {
     for (cluster, link) in by_cluster(reports) {
         let with = |is_bad: fn(&PathReport) -> bool| {
-            let bad: Vec<_> = link.paths.iter().filter(|(.., path)| is_bad(path)).collect();
+            let bad: Vec<_> = link
+                .paths
+                .iter()
+                .filter(|(.., path)| is_bad(path))
+                .collect();
             let from = nodes(&bad.iter().map(|(from, ..)| *from).collect())?;
             let to = nodes(&bad.iter().map(|(_, to, _)| *to).collect())?;
-            Some((from, format!("{to} of cluster {cluster}"), bad.into_iter().map(|(.., path)| *path)))
+            Some((
+                from,
+                format!("{to} of cluster {cluster}"),
+                bad.into_iter().map(|(.., path)| *path),
+            ))
         };
         if let Some((from, to, _)) = with(|path| !path.reachable) {
             let more = if link.unreachable > 0 {
@@ -90,10 +123,16 @@ pub(super) fn problems(reports: &BTreeMap<ObjectName, NodeReport>, problems: &mu
                 None | Some(0) => "have lost probes a moment ago".to_owned(),
                 Some(percent) => format!("lose up to {percent} % of the probes"),
             };
-            problems.push(&checks::PATH_QUALITY, format!("paths from {from} to {to} {loss}"));
+            problems.push(
+                &checks::PATH_QUALITY,
+                format!("paths from {from} to {to} {loss}"),
+            );
         }
         if let Some((from, to, paths)) = with(|path| path.fault == Some(PathFault::Slow)) {
-            let millis = paths.map(|path| path.round_trip_micros / 1000).max().unwrap_or_default();
+            let millis = paths
+                .map(|path| path.round_trip_micros / 1000)
+                .max()
+                .unwrap_or_default();
             problems.push(
                 &checks::PATH_QUALITY,
                 format!("round trips from {from} to {to} take up to {millis} ms"),
@@ -102,16 +141,25 @@ pub(super) fn problems(reports: &BTreeMap<ObjectName, NodeReport>, problems: &mu
         if let Some((from, to, paths)) = with(|path| path.mtu > 0) {
             let mtu = paths.map(|path| path.mtu).min().unwrap_or_default();
             let advice = if encryption::of_link(reports, cluster).0 == "off" {
-                format!("{} for all agents, or {mtu} with direct routing", mtu.saturating_add(TUNNEL_BYTES))
+                format!(
+                    "{} for all agents, or {mtu} with direct routing",
+                    mtu.saturating_add(TUNNEL_BYTES)
+                )
             } else {
-                format!("{} for all agents", mtu.saturating_add(TUNNEL_BYTES + WIREGUARD_BYTES))
+                format!(
+                    "{} for all agents",
+                    mtu.saturating_add(TUNNEL_BYTES + WIREGUARD_BYTES)
+                )
             };
             problems.push(&checks::MTU, format!(
                 "packets from {from} to {to} do not fit into the path if they have more than {mtu} bytes; set --mtu {advice}"
             ));
         }
     }
-    let at_fault = reports.iter().filter(|(_, report)| report.has_own_path_fault).map(|(node, _)| node);
+    let at_fault = reports
+        .iter()
+        .filter(|(_, report)| report.has_own_path_fault)
+        .map(|(node, _)| node);
     let text = |nodes| {
         format!(
             "nearly all paths of {nodes} are lossy or slow, also within the cluster; check load and interfaces there"
@@ -123,7 +171,12 @@ pub(super) fn problems(reports: &BTreeMap<ObjectName, NodeReport>, problems: &mu
 /// Such as "node a1", "nodes a1, a2", or "nodes a1, a2, a3 and 9 more". `None` without any.
 pub(super) fn nodes(names: &BTreeSet<&ObjectName>) -> Option<String> {
     const MAX_NAMES: usize = 3;
-    let first = names.iter().take(MAX_NAMES).map(|name| name.as_str()).collect::<Vec<_>>().join(", ");
+    let first = names
+        .iter()
+        .take(MAX_NAMES)
+        .map(|name| name.as_str())
+        .collect::<Vec<_>>()
+        .join(", ");
     match names.len() {
         0 => None,
         1 => Some(format!("node {first}")),

@@ -33,7 +33,10 @@ const CA_WARNING_SECONDS: i64 = 180 * 24 * 3600;
 pub(super) fn problems(snapshot: &StatusSnapshot, drains: &[DrainStatus]) -> Problems {
     let mut problems = Problems::default();
     if let Err(error) = &snapshot.revision {
-        problems.push(&checks::STORE, format!("the local store does not respond: {error}"));
+        problems.push(
+            &checks::STORE,
+            format!("the local store does not respond: {error}"),
+        );
     }
     let replicas = &snapshot.replicas;
     if !snapshot.is_publisher && !replicas.iter().any(|replica| replica.publisher) {
@@ -43,13 +46,21 @@ pub(super) fn problems(snapshot: &StatusSnapshot, drains: &[DrainStatus]) -> Pro
         );
     }
     for replica in replicas.iter().filter(|replica| !replica.ready) {
-        let name = if replica.name.is_empty() { "that was added" } else { &replica.name };
-        problems
-            .push(&checks::REPLICAS, format!("the apiserver {name} does not respond; check that it runs"));
+        let name = if replica.name.is_empty() {
+            "that was added"
+        } else {
+            &replica.name
+        };
+        problems.push(
+            &checks::REPLICAS,
+            format!("the apiserver {name} does not respond; check that it runs"),
+        );
     }
     for (name, validity) in &snapshot.certificates {
         let now = snapshot.now_seconds;
-        let Some(when) = expiry(*validity, now) else { continue };
+        let Some(when) = expiry(*validity, now) else {
+            continue;
+        };
         if let Some(user) = name.strip_prefix("user ") {
             problems.push(&checks::APISERVER_CERTIFICATES, format!(
                 "the certificate of {user} {when}; issue a new one with landbridge-apiserver certificate --user {user}, or revoke \
@@ -73,10 +84,18 @@ pub(super) fn problems(snapshot: &StatusSnapshot, drains: &[DrainStatus]) -> Pro
         problems.push(check, text.clone());
     }
     if snapshot.nodes.is_empty() {
-        problems.push(&checks::NO_NODE, "the cluster has no node; add a Node to its manifests");
+        problems.push(
+            &checks::NO_NODE,
+            "the cluster has no node; add a Node to its manifests",
+        );
     }
-    let faults: BTreeSet<_> = snapshot.reports.values().flat_map(|report| &report.faults).collect();
-    let describe = |id| format!("a drill is running: nodes lose or delay packets on purpose (fault {id})");
+    let faults: BTreeSet<_> = snapshot
+        .reports
+        .values()
+        .flat_map(|report| &report.faults)
+        .collect();
+    let describe =
+        |id| format!("a drill is running: nodes lose or delay packets on purpose (fault {id})");
     problems.extend(&checks::DRILL, faults.into_iter().map(describe));
     node_problems(snapshot, &mut problems);
     encryption::problems(snapshot, &mut problems);
@@ -99,7 +118,10 @@ fn node_problems(snapshot: &StatusSnapshot, problems: &mut Problems) {
             );
             continue;
         };
-        if let Some(when) = report.certificate.and_then(|validity| expiry(validity, snapshot.now_seconds)) {
+        if let Some(when) = report
+            .certificate
+            .and_then(|validity| expiry(validity, snapshot.now_seconds))
+        {
             problems.push(&checks::AGENT_CERTIFICATES, format!(
                 "node {node}: the agent's certificate for the store {when}, because it could not be renewed; see the \
                  agent's log"
@@ -123,9 +145,18 @@ fn node_problems(snapshot: &StatusSnapshot, problems: &mut Problems) {
                 report.audited
             ));
         }
-        for MapUsage { name, entries, size, evicts } in report.maps.iter().filter(|map| map.is_nearly_full())
+        for MapUsage {
+            name,
+            entries,
+            size,
+            evicts,
+        } in report.maps.iter().filter(|map| map.is_nearly_full())
         {
-            let effect = if *evicts { "evicts entries in use" } else { "rejects new entries" };
+            let effect = if *evicts {
+                "evicts entries in use"
+            } else {
+                "rejects new entries"
+            };
             problems.push(&checks::MAPS, format!(
                 "node {node}: BPF map {name} has {entries} of {size} entries, and {effect} when it is full; \
                  raise --map-size {name}=… of its agent"
@@ -143,7 +174,11 @@ fn node_problems(snapshot: &StatusSnapshot, problems: &mut Problems) {
         let is_missing = |name: &ClusterName, peer: &PeerSnapshot| {
             peer.state.summary(snapshot.now).0 == "synced" && !report.synced.contains(name)
         };
-        for (cluster, _) in snapshot.peers.iter().filter(|(name, peer)| is_missing(name, peer)) {
+        for (cluster, _) in snapshot
+            .peers
+            .iter()
+            .filter(|(name, peer)| is_missing(name, peer))
+        {
             problems.push(
                 &checks::NODE_SYNC,
                 format!("node {node} does not have all records of cluster {cluster} yet"),
@@ -153,14 +188,23 @@ fn node_problems(snapshot: &StatusSnapshot, problems: &mut Problems) {
     // An object that one agent cannot use is often a problem for all of them.
     let mut by_text: BTreeMap<&str, Vec<&ObjectName>> = BTreeMap::new();
     for (node, report) in &snapshot.reports {
-        report.problems.iter().for_each(|problem| by_text.entry(problem).or_default().push(node));
+        report
+            .problems
+            .iter()
+            .for_each(|problem| by_text.entry(problem).or_default().push(node));
     }
-    let texts = by_text.into_iter().map(|(problem, nodes)| match &nodes[..] {
-        [node] => format!("node {node}: {problem}"),
-        nodes => format!("{} nodes, such as {}: {problem}", nodes.len(), nodes[0]),
-    });
+    let texts = by_text
+        .into_iter()
+        .map(|(problem, nodes)| match &nodes[..] {
+            [node] => format!("node {node}: {problem}"),
+            nodes => format!("{} nodes, such as {}: {problem}", nodes.len(), nodes[0]),
+        });
     problems.extend(&checks::NODE_OBJECTS, texts);
-    for node in snapshot.reports.keys().filter(|node| !snapshot.nodes.contains_key(*node)) {
+    for node in snapshot
+        .reports
+        .keys()
+        .filter(|node| !snapshot.nodes.contains_key(*node))
+    {
         problems.push(
             &checks::UNKNOWN_NODE,
             format!("an agent reports for node {node}, which the cluster does not have"),
@@ -182,7 +226,10 @@ fn peer_problems(
         } else {
             ""
         };
-        problems.push(&checks::PEER_SYNC, format!("cluster {name} is {state}: {message}{hint}"));
+        problems.push(
+            &checks::PEER_SYNC,
+            format!("cluster {name} is {state}: {message}{hint}"),
+        );
     }
     let given = &peer.record.given_urls;
     if !given.is_empty() && !given.iter().any(|url| snapshot.store_urls.contains(url)) {
@@ -199,7 +246,12 @@ fn peer_problems(
     }
     let refused: u64 = peer.state.counts.refused.values().sum();
     if refused > 0 {
-        let example = peer.state.counts.refusals.first().map(|refusal| format!(", such as {refusal}"));
+        let example = peer
+            .state
+            .counts
+            .refusals
+            .first()
+            .map(|refusal| format!(", such as {refusal}"));
         let example = example.unwrap_or_default();
         problems.push(
             &checks::PEER_RECORDS,
@@ -222,7 +274,9 @@ fn peer_problems(
         None => {
             problems.push(
                 &checks::PEER_CERTIFICATE,
-                format!("cluster {name}: there is no client certificate for its store; connect it again"),
+                format!(
+                    "cluster {name}: there is no client certificate for its store; connect it again"
+                ),
             );
         }
         Some(validity) => {

@@ -29,7 +29,9 @@ impl AdminContext {
         let status = async |member: ClusterMember| ReplicaStatus {
             ready: self.responds(&member, files.clone()).await,
             leader: leader == Some(member.id),
-            publisher: publisher.as_ref().is_some_and(|holder| *holder.value == *member.name.as_bytes()),
+            publisher: publisher
+                .as_ref()
+                .is_some_and(|holder| *holder.value == *member.name.as_bytes()),
             url: member.client_urls.first().cloned().unwrap_or_default(),
             name: member.name,
         };

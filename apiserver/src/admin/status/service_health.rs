@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use landbridge_api::admin::{EjectedBackend, ServiceHealth};
 use landbridge_api::checks;
 use landbridge_kvstore_schema::{
-    ClusterName, ConnectErrors, Ejection, EjectionCause, Failover, NamespacedName, NodeReport, ObjectName,
-    ServiceReport,
+    ClusterName, ConnectErrors, Ejection, EjectionCause, Failover, NamespacedName, NodeReport,
+    ObjectName, ServiceReport,
 };
 
 use super::StatusSnapshot;
@@ -33,15 +33,27 @@ fn sums(reports: &BTreeMap<ObjectName, NodeReport>) -> BTreeMap<&NamespacedName,
 
 pub(super) fn service_health(reports: &BTreeMap<ObjectName, NodeReport>) -> Vec<ServiceHealth> {
     let by_name = |counts: BTreeMap<ClusterName, u64>| -> HashMap<_, _> {
-        counts.into_iter().map(|(cluster, count)| (cluster.to_string(), count)).collect()
+        counts
+            .into_iter()
+            .map(|(cluster, count)| (cluster.to_string(), count))
+            .collect()
     };
     let health = sums(reports).into_iter().map(|(name, sum)| {
-        let ConnectErrors { refused, unanswered, stalled, failed, server_errors } = sum.errors;
-        let ejected = sum.ejected.into_iter().map(|(address, Ejection { cluster, cause })| EjectedBackend {
-            address: address.to_string(),
-            cluster: cluster.to_string(),
-            cause: cause.text().to_owned(),
-        });
+        let ConnectErrors {
+            refused,
+            unanswered,
+            stalled,
+            failed,
+            server_errors,
+        } = sum.errors;
+        let ejected = sum
+            .ejected
+            .into_iter()
+            .map(|(address, Ejection { cluster, cause })| EjectedBackend {
+                address: address.to_string(),
+                cluster: cluster.to_string(),
+                cause: cause.text().to_owned(),
+            });
         ServiceHealth {
             service: name.to_string(),
             accepted: by_name(sum.accepted),
@@ -60,9 +72,18 @@ pub(super) fn service_health(reports: &BTreeMap<ObjectName, NodeReport>) -> Vec<
 
 pub(super) fn problems(reports: &BTreeMap<ObjectName, NodeReport>, problems: &mut Problems) {
     for (name, sum) in sums(reports) {
-        let ConnectErrors { refused, unanswered, stalled, failed, server_errors } = sum.errors;
+        let ConnectErrors {
+            refused,
+            unanswered,
+            stalled,
+            failed,
+            server_errors,
+        } = sum.errors;
         if sum.has_too_many_errors {
-            let all = sum.accepted.values().fold(failed, |all, count| all.saturating_add(*count));
+            let all = sum
+                .accepted
+                .values()
+                .fold(failed, |all, count| all.saturating_add(*count));
             let effect = match failed.saturating_add(stalled) {
                 0 => "second tries saved all connections".to_owned(),
                 failed => format!("{failed} of {all} connections failed"),
@@ -71,18 +92,26 @@ pub(super) fn problems(reports: &BTreeMap<ObjectName, NodeReport>, problems: &mu
                 (0, 0) if server_errors > 0 => {
                     "backends closed connections or answered with errors".to_owned()
                 }
-                (0, 0) => "it had no backend, or was at its max-connections or max-requests".to_owned(),
+                (0, 0) => {
+                    "it had no backend, or was at its max-connections or max-requests".to_owned()
+                }
                 _ => format!("{refused} tries were refused and {unanswered} not answered"),
             };
-            problems.push(&checks::SERVICE_ERRORS, format!("service {name}: {effect} within 10 s; {cause}"));
+            problems.push(
+                &checks::SERVICE_ERRORS,
+                format!("service {name}: {effect} within 10 s; {cause}"),
+            );
         }
         if let Some((address, Ejection { cluster, cause })) = sum.ejected.first_key_value() {
             let more = match sum.ejected.len() - 1 {
                 0 => String::new(),
                 more => format!(", like {more} more"),
             };
-            let doubt =
-                if *cause == EjectionCause::Unanswered { ", or a policy denies a client" } else { "" };
+            let doubt = if *cause == EjectionCause::Unanswered {
+                ", or a policy denies a client"
+            } else {
+                ""
+            };
             let text = format!(
                 "service {name}: backend {address} in cluster {cluster} {} and is ejected{more}{doubt}",
                 cause.text()
@@ -95,9 +124,12 @@ pub(super) fn problems(reports: &BTreeMap<ObjectName, NodeReport>, problems: &mu
 /// Returns the names in orders and weights that are no known cluster. They may be those of future peers.
 pub(super) fn unknown_clusters(snapshot: &StatusSnapshot) -> Vec<String> {
     const MAX_WARNINGS: usize = 20;
-    let is_known = |name: &ClusterName| *name == snapshot.cluster || snapshot.peers.contains_key(name);
-    let warnings =
-        snapshot.services.iter().filter(|(_, service)| service.global && !snapshot.peers.is_empty());
+    let is_known =
+        |name: &ClusterName| *name == snapshot.cluster || snapshot.peers.contains_key(name);
+    let warnings = snapshot
+        .services
+        .iter()
+        .filter(|(_, service)| service.global && !snapshot.peers.is_empty());
     let warnings = warnings.filter_map(|(name, service)| {
         let order =
             service.balance.failover.order.iter().filter(|cluster| cluster.as_str() != Failover::LOCAL);

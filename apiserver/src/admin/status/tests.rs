@@ -9,7 +9,10 @@ use crate::store::backends::UnreachableNodes;
 use landbridge_kvstore_peers::state::{Outage, Phase};
 
 const NOW: i64 = 1_790_000_000;
-const FULL: GetStatusRequest = GetStatusRequest { without_paths: false, without_services: false };
+const FULL: GetStatusRequest = GetStatusRequest {
+    without_paths: false,
+    without_services: false,
+};
 
 fn cluster(name: &str) -> ClusterName {
     ClusterName::new(name).unwrap()
@@ -22,18 +25,30 @@ fn name(name: &str) -> ObjectName {
 /// A certificate that is valid for a year in all, and has `days` left.
 fn valid_for(days: i64) -> Validity {
     let until = NOW + days * 86_400;
-    Validity { from: until - 365 * 86_400, until }
+    Validity {
+        from: until - 365 * 86_400,
+        until,
+    }
 }
 
 fn policy_map(entries: u32) -> MapUsage {
-    MapUsage { name: "policy".to_owned(), entries, size: 1000, evicts: false }
+    MapUsage {
+        name: "policy".to_owned(),
+        entries,
+        size: 1000,
+        evicts: false,
+    }
 }
 
 /// The cluster paris with the node n1, connected to lyon, without problems.
 fn snapshot() -> StatusSnapshot {
     let now = Instant::now();
     let node = node("n1", "172.30.1.1", "10.1.1.0/24");
-    let path = PathReport { reachable: true, round_trip_micros: 200, ..PathReport::default() };
+    let path = PathReport {
+        reachable: true,
+        round_trip_micros: 200,
+        ..PathReport::default()
+    };
     let report = NodeReport {
         synced: vec![cluster("lyon")],
         paths: [(cluster("lyon"), [(name("n9"), path)].into())].into(),
@@ -53,7 +68,10 @@ fn snapshot() -> StatusSnapshot {
         unconfirmed_until: None,
         flow_relays: Vec::new(),
         is_cilium: false,
-        given_urls: vec!["https://gone:2379".to_owned(), "https://paris:2379".to_owned()],
+        given_urls: vec![
+            "https://gone:2379".to_owned(),
+            "https://paris:2379".to_owned(),
+        ],
     };
     let mut state = PeerState::new();
     state.phase = Phase::Synced;
@@ -71,13 +89,20 @@ fn snapshot() -> StatusSnapshot {
         reports: [(name("n1"), report)].into(),
         peers: [(
             cluster("lyon"),
-            PeerSnapshot { reads_flows: false, record, state, certificate: Some(valid_for(300)) },
+            PeerSnapshot {
+                reads_flows: false,
+                record,
+                state,
+                certificate: Some(valid_for(300)),
+            },
         )]
         .into(),
         services: [].into(),
         backends: Backends::default(),
         traffic: TrafficRecords::default(),
-        certificates: ["ca", "server"].map(|name| (name.to_owned(), valid_for(300))).into(),
+        certificates: ["ca", "server"]
+            .map(|name| (name.to_owned(), valid_for(300)))
+            .into(),
         other_problems: vec![],
         now_seconds: NOW,
         now: now + Duration::from_millis(300),
@@ -90,11 +115,18 @@ fn a_healthy_mesh_has_no_problems() {
     assert_eq!(status.problems, Vec::<String>::new());
     let (node, peer) = (&status.nodes[0], &status.peers[0]);
     assert_eq!(
-        (node.address.as_str(), node.pod_cidr.as_str(), node.endpoints),
+        (
+            node.address.as_str(),
+            node.pod_cidr.as_str(),
+            node.endpoints
+        ),
         ("172.30.1.1", "10.1.1.0/24", 3)
     );
     assert!(node.reporting && node.paths[0].reachable && node.paths[0].round_trip_micros == 200);
-    assert_eq!((peer.state.as_str(), peer.message.as_str(), peer.addresses), ("synced", "", 7));
+    assert_eq!(
+        (peer.state.as_str(), peer.message.as_str(), peer.addresses),
+        ("synced", "", 7)
+    );
     assert!(peer.confirmed && (300..1000).contains(&peer.heard_millis_ago));
 }
 
@@ -103,8 +135,17 @@ fn each_problem_is_reported() {
     let only = |change: fn(&mut StatusSnapshot), expected: &str| {
         let mut snapshot = snapshot();
         change(&mut snapshot);
-        let GetStatusResponse { problems, problem_codes, .. } = response(&snapshot, FULL);
-        assert!(problem_codes.iter().all(|code| checks::find(code).is_some()), "{problem_codes:?}");
+        let GetStatusResponse {
+            problems,
+            problem_codes,
+            ..
+        } = response(&snapshot, FULL);
+        assert!(
+            problem_codes
+                .iter()
+                .all(|code| checks::find(code).is_some()),
+            "{problem_codes:?}"
+        );
         assert_eq!(problem_codes.len(), problems.len());
         assert!(
             problems.len() == 1 && problems[0].contains(expected),
@@ -117,17 +158,30 @@ fn each_problem_is_reported() {
     fn report(snapshot: &mut StatusSnapshot) -> &mut NodeReport {
         snapshot.reports.first_entry().unwrap().into_mut()
     }
-    only(|snapshot| snapshot.revision = Err("gone".to_owned()), "local store does not respond: gone");
-    only(|snapshot| snapshot.is_publisher = false, "no apiserver has the publisher lock");
+    only(
+        |snapshot| snapshot.revision = Err("gone".to_owned()),
+        "local store does not respond: gone",
+    );
+    only(
+        |snapshot| snapshot.is_publisher = false,
+        "no apiserver has the publisher lock",
+    );
     only(
         |snapshot| snapshot.other_problems = vec![(&checks::OBJECTS, "shop.yaml:3".to_owned())],
         "shop.yaml:3",
     );
     only(
-        |snapshot| snapshot.certificates.push(("user local-paris".to_owned(), valid_for(1))),
+        |snapshot| {
+            snapshot
+                .certificates
+                .push(("user local-paris".to_owned(), valid_for(1)))
+        },
         "landbridge-apiserver certificate --user local-paris",
     );
-    only(|snapshot| snapshot.certificates[0].1 = valid_for(1), "CA certificate expires in 24 hours");
+    only(
+        |snapshot| snapshot.certificates[0].1 = valid_for(1),
+        "CA certificate expires in 24 hours",
+    );
     only(
         |snapshot| snapshot.certificates[1].1 = valid_for(100),
         "server certificate of the apiserver expires",
@@ -136,23 +190,52 @@ fn each_problem_is_reported() {
         |snapshot| report(snapshot).certificate = Some(valid_for(100)),
         "agent's certificate for the store expires in 100",
     );
-    only(|snapshot| snapshot.reports.clear(), "node n1: its agent does not report");
-    only(|snapshot| report(snapshot).faults = vec!["drill-1".to_owned()], "a drill is running");
-    only(|snapshot| report(snapshot).policy_audit_mode = true, "node n1: policies are in audit mode");
-    let rejects = "BPF map policy has 901 of 1000 entries, and rejects new entries when it is full";
-    only(|snapshot| report(snapshot).maps = vec![policy_map(901)], rejects);
     only(
-        |snapshot| report(snapshot).maps = vec![MapUsage { evicts: true, ..policy_map(901) }],
+        |snapshot| snapshot.reports.clear(),
+        "node n1: its agent does not report",
+    );
+    only(
+        |snapshot| report(snapshot).faults = vec!["drill-1".to_owned()],
+        "a drill is running",
+    );
+    only(
+        |snapshot| report(snapshot).policy_audit_mode = true,
+        "node n1: policies are in audit mode",
+    );
+    let rejects = "BPF map policy has 901 of 1000 entries, and rejects new entries when it is full";
+    only(
+        |snapshot| report(snapshot).maps = vec![policy_map(901)],
+        rejects,
+    );
+    only(
+        |snapshot| {
+            report(snapshot).maps = vec![MapUsage {
+                evicts: true,
+                ..policy_map(901)
+            }]
+        },
         "and evicts entries in use when it is full",
     );
     only(
         |snapshot| report(snapshot).unwritten = [("sockets".to_owned(), 3)].into(),
         "node n1: 3 entries did not fit into BPF map sockets",
     );
-    only(|snapshot| report(snapshot).problems = vec!["no room".to_owned()], "node n1: no room");
-    only(|snapshot| report(snapshot).synced.clear(), "node n1 does not have all records of cluster lyon");
     only(
-        |snapshot| report(snapshot).paths.values_mut().flatten().for_each(|(_, path)| path.reachable = false),
+        |snapshot| report(snapshot).problems = vec!["no room".to_owned()],
+        "node n1: no room",
+    );
+    only(
+        |snapshot| report(snapshot).synced.clear(),
+        "node n1 does not have all records of cluster lyon",
+    );
+    only(
+        |snapshot| {
+            report(snapshot)
+                .paths
+                .values_mut()
+                .flatten()
+                .for_each(|(_, path)| path.reachable = false)
+        },
         "node n1 cannot reach node n9 of cluster lyon",
     );
     only(
@@ -164,12 +247,21 @@ fn each_problem_is_reported() {
     );
     only(
         |snapshot| {
-            let since = snapshot.now.checked_sub(Duration::from_secs(9)).unwrap_or(snapshot.now);
-            lyon(snapshot).state.outage = Some(Outage { since, message: "refused".to_owned() });
+            let since = snapshot
+                .now
+                .checked_sub(Duration::from_secs(9))
+                .unwrap_or(snapshot.now);
+            lyon(snapshot).state.outage = Some(Outage {
+                since,
+                message: "refused".to_owned(),
+            });
         },
         "cluster lyon is unreachable: no response from its store for",
     );
-    only(|snapshot| lyon(snapshot).record.unconfirmed_until = Some(NOW + 60), "will be removed in 60 s");
+    only(
+        |snapshot| lyon(snapshot).record.unconfirmed_until = Some(NOW + 60),
+        "will be removed in 60 s",
+    );
     only(
         |snapshot| {
             let counts = &mut lyon(snapshot).state.counts;
@@ -184,56 +276,119 @@ fn each_problem_is_reported() {
     );
     only(
         |snapshot| {
-            let since = snapshot.now.checked_sub(Duration::from_secs(9)).unwrap_or(snapshot.now);
-            lyon(snapshot).state.outage = Some(Outage { since, message: "permission denied".to_owned() });
+            let since = snapshot
+                .now
+                .checked_sub(Duration::from_secs(9))
+                .unwrap_or(snapshot.now);
+            lyon(snapshot).state.outage = Some(Outage {
+                since,
+                message: "permission denied".to_owned(),
+            });
             lyon(snapshot).record.is_cilium = true;
         },
         "an upgrade of Cilium's chart",
     );
-    only(|snapshot| lyon(snapshot).certificate = None, "no client certificate");
-    only(|snapshot| lyon(snapshot).certificate = Some(valid_for(-1)), "has expired");
-    only(|snapshot| lyon(snapshot).certificate = Some(valid_for(13)), "expires in 13 days");
+    only(
+        |snapshot| lyon(snapshot).certificate = None,
+        "no client certificate",
+    );
+    only(
+        |snapshot| lyon(snapshot).certificate = Some(valid_for(-1)),
+        "has expired",
+    );
+    only(
+        |snapshot| lyon(snapshot).certificate = Some(valid_for(13)),
+        "expires in 13 days",
+    );
 }
 
 /// Gives `shop/cart` a backend on each of the nodes n7, n8 and n9 of lyon.
 fn add_backends(snapshot: &mut StatusSnapshot) {
     let unreachable = UnreachableNodes::new(&snapshot.reports);
-    let nodes =
-        [7, 8, 9].map(|n| node(&format!("n{n}"), &format!("172.30.2.{n}"), &format!("10.2.{n}.0/24")));
+    let nodes = [7, 8, 9].map(|n| {
+        node(
+            &format!("n{n}"),
+            &format!("172.30.2.{n}"),
+            &format!("10.2.{n}.0/24"),
+        )
+    });
     let addresses = ["10.2.7.1", "172.30.2.8", "10.2.9.1"].map(|address| address.parse().unwrap());
-    let cart = (NamespacedName::new("shop", "cart").unwrap(), addresses.into());
+    let cart = (
+        NamespacedName::new("shop", "cart").unwrap(),
+        addresses.into(),
+    );
     snapshot.backends = Backends::own(&snapshot.cluster, &snapshot.services, &unreachable);
-    snapshot.backends.add_peer(&cluster("lyon"), vec![cart], &nodes, &unreachable);
+    snapshot
+        .backends
+        .add_peer(&cluster("lyon"), vec![cart], &nodes, &unreachable);
 }
 
 #[test]
 fn global_services_show_the_healthy_backends_of_every_cluster() {
     let mut snapshot = snapshot();
     let service = NamespacedName::new("shop", "cart").unwrap();
-    snapshot.services = [(service, LocalService { global: true, ..LocalService::default() })].into();
+    snapshot.services = [(
+        service,
+        LocalService {
+            global: true,
+            ..LocalService::default()
+        },
+    )]
+    .into();
     add_backends(&mut snapshot);
     let backends = response(&snapshot, FULL).services[0].backends.clone();
-    assert_eq!(backends, [("paris".to_owned(), 0), ("lyon".to_owned(), 3)].into());
+    assert_eq!(
+        backends,
+        [("paris".to_owned(), 0), ("lyon".to_owned(), 3)].into()
+    );
 
-    let paths = snapshot.reports.values_mut().flat_map(|report| report.paths.values_mut().flatten());
+    let paths = snapshot
+        .reports
+        .values_mut()
+        .flat_map(|report| report.paths.values_mut().flatten());
     paths.for_each(|(_, path)| path.reachable = false);
-    let drains = Drains { nodes: [(name("n8"), Ramp::constant(0))].into(), ..Drains::default() };
+    let drains = Drains {
+        nodes: [(name("n8"), Ramp::constant(0))].into(),
+        ..Drains::default()
+    };
     snapshot.traffic.drains.insert(cluster("lyon"), drains);
     add_backends(&mut snapshot);
     let status = &response(&snapshot, FULL).services[0];
-    assert_eq!((status.backends["lyon"], status.on_drained_nodes["lyon"]), (2, 1));
+    assert_eq!(
+        (status.backends["lyon"], status.on_drained_nodes["lyon"]),
+        (2, 1)
+    );
 }
 
 #[test]
 fn a_large_mesh_can_leave_out_most_of_the_response() {
     let mut snapshot = snapshot();
     let service = |name| {
-        (NamespacedName::new("shop", name).unwrap(), LocalService { global: true, ..LocalService::default() })
+        (
+            NamespacedName::new("shop", name).unwrap(),
+            LocalService {
+                global: true,
+                ..LocalService::default()
+            },
+        )
     };
     snapshot.services = ["cart", "vault"].map(service).into();
     add_backends(&mut snapshot);
-    let status = response(&snapshot, GetStatusRequest { without_paths: true, without_services: true });
+    let status = response(
+        &snapshot,
+        GetStatusRequest {
+            without_paths: true,
+            without_services: true,
+        },
+    );
     assert!(status.nodes[0].paths.is_empty() && status.nodes[0].endpoints == 3);
-    assert_eq!(status.services.iter().map(|service| service.name.as_str()).collect::<Vec<_>>(), ["vault"]);
+    assert_eq!(
+        status
+            .services
+            .iter()
+            .map(|service| service.name.as_str())
+            .collect::<Vec<_>>(),
+        ["vault"]
+    );
     assert_eq!(status.global_services, 2);
 }

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use landbridge_api::admin::{DrainStatus, WeightStatus};
 use landbridge_kvstore_schema::{
-    ClientTraffic, ClusterName, DrainNote, DrainedPart, Drains, LandbridgeRecord, NamespacedName, Ramp,
-    TrafficRecords,
+    ClientTraffic, ClusterName, DrainNote, DrainedPart, Drains, LandbridgeRecord, NamespacedName,
+    Ramp, TrafficRecords,
 };
 
 use super::super::AdminContext;
@@ -15,7 +15,10 @@ use super::drain_effects::ClientViews;
 
 /// Returns all drains that the clients of this cluster follow. Those that it has decided have their effect.
 pub(super) fn drain_statuses(snapshot: &StatusSnapshot) -> Vec<DrainStatus> {
-    let TrafficRecords { drains: published, clients } = &snapshot.traffic;
+    let TrafficRecords {
+        drains: published,
+        clients,
+    } = &snapshot.traffic;
     let all = published
         .iter()
         .map(|drains| (drains, false))
@@ -25,7 +28,10 @@ pub(super) fn drain_statuses(snapshot: &StatusSnapshot) -> Vec<DrainStatus> {
         let views = (only_here || *cluster == snapshot.cluster)
             .then(|| ClientViews::new(snapshot, cluster, drains, only_here));
         for (part, mut status) in parts(cluster, drains, only_here, snapshot.now_seconds * 1000) {
-            status.effect = views.as_ref().filter(|_| status.target == 0).map(|views| views.effect(&part));
+            status.effect = views
+                .as_ref()
+                .filter(|_| status.target == 0)
+                .map(|views| views.effect(&part));
             statuses.push(status);
         }
     }
@@ -33,27 +39,47 @@ pub(super) fn drain_statuses(snapshot: &StatusSnapshot) -> Vec<DrainStatus> {
 }
 
 pub(super) fn weight_statuses(traffic: &TrafficRecords, now: i64) -> Vec<WeightStatus> {
-    let status = |(service, weights): (&NamespacedName, &BTreeMap<ClusterName, Ramp>)| WeightStatus {
-        service: service.to_string(),
-        shares: weights.iter().map(|(name, ramp)| (name.to_string(), ramp.at(now))).collect(),
-        targets: weights.iter().map(|(name, ramp)| (name.to_string(), ramp.to)).collect(),
-        complete_millis: weights.values().map(|ramp| complete_millis(ramp, now)).max().unwrap_or_default(),
-    };
+    let status =
+        |(service, weights): (&NamespacedName, &BTreeMap<ClusterName, Ramp>)| WeightStatus {
+            service: service.to_string(),
+            shares: weights
+                .iter()
+                .map(|(name, ramp)| (name.to_string(), ramp.at(now)))
+                .collect(),
+            targets: weights
+                .iter()
+                .map(|(name, ramp)| (name.to_string(), ramp.to))
+                .collect(),
+            complete_millis: weights
+                .values()
+                .map(|ramp| complete_millis(ramp, now))
+                .max()
+                .unwrap_or_default(),
+        };
     traffic.clients.weights.iter().map(status).collect()
 }
 
 impl AdminContext {
     /// Reads the records that say where operators have shifted traffic.
     pub(in super::super) async fn traffic(&self) -> Result<TrafficRecords, AdminError> {
-        let mut drains: BTreeMap<ClusterName, Drains> = self.list_records(&Drains::copies()).await?;
+        let mut drains: BTreeMap<ClusterName, Drains> =
+            self.list_records(&Drains::copies()).await?;
         let key = Drains::key().to_string();
         if let Some(record) = self.store.get(&key).await? {
-            drains.insert(self.config.cluster().clone(), Drains::decode(&key, &record.value)?);
+            drains.insert(
+                self.config.cluster().clone(),
+                Drains::decode(&key, &record.value)?,
+            );
         }
         let key = ClientTraffic::key().to_string();
         let clients = self.store.get(&key).await?;
-        let clients = clients.map(|record| ClientTraffic::decode(&key, &record.value)).transpose()?;
-        Ok(TrafficRecords { drains, clients: clients.unwrap_or_default() })
+        let clients = clients
+            .map(|record| ClientTraffic::decode(&key, &record.value))
+            .transpose()?;
+        Ok(TrafficRecords {
+            drains,
+            clients: clients.unwrap_or_default(),
+        })
     }
 }
 
@@ -73,9 +99,16 @@ fn parts(
     only_here: bool,
     now: i64,
 ) -> impl Iterator<Item = (DrainedPart, DrainStatus)> {
-    let all = drains.parts().filter(move |(_, ramp)| (ramp.at(now), ramp.to) != (Ramp::ALL, Ramp::ALL));
+    let all = drains
+        .parts()
+        .filter(move |(_, ramp)| (ramp.at(now), ramp.to) != (Ramp::ALL, Ramp::ALL));
     all.map(move |(part, ramp)| {
-        let DrainNote { author, reason, since, .. } = drains.notes.get(&part).cloned().unwrap_or_default();
+        let DrainNote {
+            author,
+            reason,
+            since,
+            ..
+        } = drains.notes.get(&part).cloned().unwrap_or_default();
         let (node, service) = match &part {
             DrainedPart::Cluster => Default::default(),
             DrainedPart::Node(node) => (node.to_string(), String::new()),

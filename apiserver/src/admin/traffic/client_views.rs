@@ -45,7 +45,9 @@ pub async fn publish_client_views(context: Arc<AdminContext>) {
         } else if may_have_views || has_record(&copies, |drains| !drains.is_empty()) {
             let updated = context.update_client_views().await;
             may_have_views = updated
-                .inspect_err(|error| warn!(error = chain(error), "cannot answer the drains of peers"))
+                .inspect_err(|error| {
+                    warn!(error = chain(error), "cannot answer the drains of peers")
+                })
                 .unwrap_or(true);
         }
         sleep((begin.elapsed() * PAUSE_RATIO).min(MAX_PAUSE)).await;
@@ -59,21 +61,37 @@ pub async fn publish_client_views(context: Arc<AdminContext>) {
 impl AdminContext {
     /// Writes the views that have changed, and deletes those about peers without drains. Returns whether any are left.
     async fn update_client_views(&self) -> Result<bool, AdminError> {
-        let mut stored: BTreeMap<ClusterName, ClientView> = self.list_records(&ClientView::prefix()).await?;
-        let mut drains: BTreeMap<ClusterName, Drains> = self.list_records(&Drains::copies()).await?;
+        let mut stored: BTreeMap<ClusterName, ClientView> =
+            self.list_records(&ClientView::prefix()).await?;
+        let mut drains: BTreeMap<ClusterName, Drains> =
+            self.list_records(&Drains::copies()).await?;
         drains.retain(|_, drains| !drains.is_empty());
-        let nodes = self.records.nodes.borrow().clone().ok_or(AdminError::Starting)?;
+        let nodes = self
+            .records
+            .nodes
+            .borrow()
+            .clone()
+            .ok_or(AdminError::Starting)?;
         // The status has unreadable reports.
-        let reports =
-            if drains.is_empty() { BTreeMap::new() } else { reports(&self.store, &mut Vec::new()).await? };
+        let reports = if drains.is_empty() {
+            BTreeMap::new()
+        } else {
+            reports(&self.store, &mut Vec::new()).await?
+        };
         let mut state = None;
         for (peer, drains) in &drains {
             let before = stored.remove(peer);
-            let mut view =
-                confirmations(peer, drains.generation, nodes.records.keys(), &reports, |applied| {
-                    applied.generation
-                });
-            if let Some(before) = before.as_ref().filter(|before| before.generation == drains.generation) {
+            let mut view = confirmations(
+                peer,
+                drains.generation,
+                nodes.records.keys(),
+                &reports,
+                |applied| applied.generation,
+            );
+            if let Some(before) = before
+                .as_ref()
+                .filter(|before| before.generation == drains.generation)
+            {
                 view.last_backends.clone_from(&before.last_backends);
             } else if !drains.proposals.is_empty() {
                 let state = match &mut state {
@@ -82,16 +100,23 @@ impl AdminContext {
                 };
                 let answers = drains.proposals.keys().take(MAX_PROPOSALS).map(|part| {
                     let services = last_backends(state, &Part::new(peer.clone(), part.clone()));
-                    (part.clone(), services.into_iter().take(MAX_SERVICES).collect())
+                    (
+                        part.clone(),
+                        services.into_iter().take(MAX_SERVICES).collect(),
+                    )
                 });
                 view.last_backends = answers.collect();
             }
             if before.as_ref() != Some(&view) {
-                self.publishers_store.put(&ClientView::key(peer).to_string(), view.encode(), None).await?;
+                self.publishers_store
+                    .put(&ClientView::key(peer).to_string(), view.encode(), None)
+                    .await?;
             }
         }
         for peer in stored.keys() {
-            self.publishers_store.delete(&ClientView::key(peer).to_string()).await?;
+            self.publishers_store
+                .delete(&ClientView::key(peer).to_string())
+                .await?;
         }
         Ok(!drains.is_empty())
     }
@@ -105,15 +130,27 @@ pub(in crate::admin) fn confirmations<'a>(
     reports: &BTreeMap<ObjectName, NodeReport>,
     applied: impl Fn(&AppliedDrains) -> i64,
 ) -> ClientView {
-    let mut view = ClientView { generation, ..ClientView::default() };
+    let mut view = ClientView {
+        generation,
+        ..ClientView::default()
+    };
     let mut behind = BTreeSet::new();
     for node in nodes {
         let drains = reports.get(node).map(|report| report.drains.get(cluster));
         let reached = drains.map(|drains| drains.map_or(0, &applied));
         behind.extend((reached < Some(generation)).then_some((reached, node)));
-        for (part, services) in drains.flatten().into_iter().flat_map(|drains| &drains.last_resort) {
+        for (part, services) in drains
+            .flatten()
+            .into_iter()
+            .flat_map(|drains| &drains.last_resort)
+        {
             let known = view.last_resort.entry(part.clone()).or_default();
-            known.extend(services.iter().take(ClientView::MAX_NODES.saturating_sub(known.len())).cloned());
+            known.extend(
+                services
+                    .iter()
+                    .take(ClientView::MAX_NODES.saturating_sub(known.len()))
+                    .cloned(),
+            );
         }
     }
     view.behind = behind

@@ -38,13 +38,22 @@ pub(super) struct Guard {
 }
 
 impl From<Guard> for DrainResponse {
-    fn from(Guard { needed_by, unchecked }: Guard) -> Self {
+    fn from(
+        Guard {
+            needed_by,
+            unchecked,
+        }: Guard,
+    ) -> Self {
         let user = |(service, cluster): (NamespacedName, ClusterName)| ServiceUser {
             service: service.to_string(),
             cluster: cluster.to_string(),
         };
         let unchecked = unchecked.iter().map(ToString::to_string).collect();
-        Self { needed_by: needed_by.into_iter().map(user).collect(), unchecked, ..Self::default() }
+        Self {
+            needed_by: needed_by.into_iter().map(user).collect(),
+            unchecked,
+            ..Self::default()
+        }
     }
 }
 
@@ -53,23 +62,40 @@ impl AdminContext {
     pub(super) async fn guard(&self, part: &Part, is_dry_run: bool) -> Result<Guard, AdminError> {
         let own = self.config.cluster();
         let mut state = self.service_state().await?;
-        if let Some(name) = part
-            .service
-            .clone()
-            .filter(|name| !state.services.get(name).is_some_and(|service| service.global))
-        {
-            return Err(AdminError::NoService { name, cluster: own.clone() });
+        if let Some(name) = part.service.clone().filter(|name| {
+            !state
+                .services
+                .get(name)
+                .is_some_and(|service| service.global)
+        }) {
+            return Err(AdminError::NoService {
+                name,
+                cluster: own.clone(),
+            });
         }
         self.propose(part, is_dry_run).await?;
         state.traffic = self.traffic().await?;
         let mut guard = Guard::default();
-        guard.needed_by.extend(last_backends(&state, part).into_iter().map(|service| (service, own.clone())));
+        guard.needed_by.extend(
+            last_backends(&state, part)
+                .into_iter()
+                .map(|service| (service, own.clone())),
+        );
         if part.cluster != *own {
             return Ok(guard);
         }
-        let generation = state.traffic.drains.get(own).map_or(0, |drains| drains.generation);
+        let generation = state
+            .traffic
+            .drains
+            .get(own)
+            .map_or(0, |drains| drains.generation);
         let (mut peers, deadline) = (self.peer_states.borrow().clone(), Instant::now() + TIMEOUT);
-        let records = self.records.peers.borrow().clone().ok_or(AdminError::Starting)?;
+        let records = self
+            .records
+            .peers
+            .borrow()
+            .clone()
+            .ok_or(AdminError::Starting)?;
         for (peer, _) in records.records.iter().filter(|(_, peer)| peer.is_cilium) {
             peers.remove(peer);
             let needed = needed_by_cilium(
@@ -77,16 +103,26 @@ impl AdminContext {
                 (own, &part.key()),
                 peer,
             );
-            guard.needed_by.extend(needed.into_iter().map(|service| (service.clone(), peer.clone())));
+            guard.needed_by.extend(
+                needed
+                    .into_iter()
+                    .map(|service| (service.clone(), peer.clone())),
+            );
         }
         let mut answers = BTreeMap::new();
         loop {
             let mut is_waiting = false;
             for (name, peer) in &peers {
                 let peer = peer.borrow();
-                let view = peer.clients.as_ref().filter(|view| view.generation >= generation);
-                answers
-                    .extend(view.and_then(|view| Some((name, view.last_backends.get(&part.key())?.clone()))));
+                let view = peer
+                    .clients
+                    .as_ref()
+                    .filter(|view| view.generation >= generation);
+                answers.extend(
+                    view.and_then(|view| {
+                        Some((name, view.last_backends.get(&part.key())?.clone()))
+                    }),
+                );
                 is_waiting |= !answers.contains_key(name) && peer.outage.is_none();
             }
             if !is_waiting || Instant::now() >= deadline {
@@ -94,13 +130,22 @@ impl AdminContext {
             }
             sleep(POLL_INTERVAL).await;
         }
-        guard.unchecked = peers.keys().filter(|name| !answers.contains_key(name)).cloned().collect();
+        guard.unchecked = peers
+            .keys()
+            .filter(|name| !answers.contains_key(name))
+            .cloned()
+            .collect();
         for (peer, services) in answers {
             // A peer can need only what this cluster offers.
-            let offered = services
-                .into_iter()
-                .filter(|name| state.services.get(name).is_some_and(|service| service.global));
-            guard.needed_by.extend(offered.map(|service| (service, peer.clone())));
+            let offered = services.into_iter().filter(|name| {
+                state
+                    .services
+                    .get(name)
+                    .is_some_and(|service| service.global)
+            });
+            guard
+                .needed_by
+                .extend(offered.map(|service| (service, peer.clone())));
         }
         Ok(guard)
     }
@@ -109,11 +154,22 @@ impl AdminContext {
     async fn propose(&self, part: &Part, is_dry_run: bool) -> Result<(), AdminError> {
         let deadline = Instant::now() + PROPOSAL_LIFETIME;
         while Instant::now() < deadline {
-            let [now, expires] =
-                [Duration::ZERO, PROPOSAL_LIFETIME].map(|later| unix_millis(SystemTime::now() + later));
+            let [now, expires] = [Duration::ZERO, PROPOSAL_LIFETIME]
+                .map(|later| unix_millis(SystemTime::now() + later));
             let propose = |drains: &mut Drains| {
-                let is_free = drains.proposals.get(&part.key()).is_none_or(|other| other.expires <= now);
-                drains.proposals.extend(is_free.then(|| (part.key(), Proposal { expires, is_dry_run })));
+                let is_free = drains
+                    .proposals
+                    .get(&part.key())
+                    .is_none_or(|other| other.expires <= now);
+                drains.proposals.extend(is_free.then(|| {
+                    (
+                        part.key(),
+                        Proposal {
+                            expires,
+                            is_dry_run,
+                        },
+                    )
+                }));
                 is_free
             };
             if self.change_drains(&part.cluster, now, propose).await? {
@@ -121,6 +177,8 @@ impl AdminContext {
             }
             sleep(10 * POLL_INTERVAL).await;
         }
-        Err(AdminError::Contended { key: format!("the drain of {part}") })
+        Err(AdminError::Contended {
+            key: format!("the drain of {part}"),
+        })
     }
 }

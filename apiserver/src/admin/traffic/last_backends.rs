@@ -5,8 +5,8 @@ use std::fmt;
 use std::net::IpAddr;
 
 use landbridge_kvstore_schema::{
-    ClusterName, DrainedPart, Drains, EjectionCause, LocalService, NamespacedName, NodeReport, ObjectName,
-    Ramp, TrafficRecords,
+    ClusterName, DrainedPart, Drains, EjectionCause, LocalService, NamespacedName, NodeReport,
+    ObjectName, Ramp, TrafficRecords,
 };
 
 use crate::store::backends::{Backend, Backends};
@@ -39,13 +39,17 @@ pub(super) fn failing_backends(
     let accepting: BTreeSet<_> = services()
         .flat_map(|(name, report)| report.accepted.keys().map(move |cluster| (name, cluster)))
         .collect();
-    let ejected =
-        services().flat_map(|(name, report)| report.ejected.iter().map(move |ejected| (name, ejected)));
+    let ejected = services()
+        .flat_map(|(name, report)| report.ejected.iter().map(move |ejected| (name, ejected)));
     let failing = ejected.filter(|(name, (_, ejection))| {
-        !matches!(ejection.cause, EjectionCause::Unanswered | EjectionCause::ServerErrors)
-            || !accepting.contains(&(*name, &ejection.cluster))
+        !matches!(
+            ejection.cause,
+            EjectionCause::Unanswered | EjectionCause::ServerErrors
+        ) || !accepting.contains(&(*name, &ejection.cluster))
     });
-    failing.map(|(name, (address, _))| (name.clone(), address.ip())).collect()
+    failing
+        .map(|(name, (address, _))| (name.clone(), address.ip()))
+        .collect()
 }
 
 impl fmt::Display for Part {
@@ -61,9 +65,21 @@ impl fmt::Display for Part {
 impl Part {
     pub(super) fn new(cluster: ClusterName, part: DrainedPart) -> Self {
         match part {
-            DrainedPart::Cluster => Self { cluster, node: None, service: None },
-            DrainedPart::Node(node) => Self { cluster, node: Some(node), service: None },
-            DrainedPart::Service(service) => Self { cluster, node: None, service: Some(service) },
+            DrainedPart::Cluster => Self {
+                cluster,
+                node: None,
+                service: None,
+            },
+            DrainedPart::Node(node) => Self {
+                cluster,
+                node: Some(node),
+                service: None,
+            },
+            DrainedPart::Service(service) => Self {
+                cluster,
+                node: None,
+                service: Some(service),
+            },
         }
     }
 
@@ -78,18 +94,25 @@ impl Part {
 
     /// Changes the share of this part in the record of its cluster, and returns how.
     pub(super) fn shift(&self, drains: &mut Drains, share: u32, now: i64, duration: i64) -> Ramp {
-        let shift =
-            |before: Option<Ramp>| before.unwrap_or(Ramp::constant(Ramp::ALL)).towards(share, now, duration);
+        let shift = |before: Option<Ramp>| {
+            before
+                .unwrap_or(Ramp::constant(Ramp::ALL))
+                .towards(share, now, duration)
+        };
         let is_needed = |ramp: &Ramp| *ramp != Ramp::constant(Ramp::ALL);
         let ramp = match (&self.node, &self.service) {
             (Some(node), _) => {
                 let ramp = shift(drains.nodes.remove(node));
-                drains.nodes.extend(is_needed(&ramp).then(|| (node.clone(), ramp)));
+                drains
+                    .nodes
+                    .extend(is_needed(&ramp).then(|| (node.clone(), ramp)));
                 ramp
             }
             (None, Some(service)) => {
                 let ramp = shift(drains.services.remove(service));
-                drains.services.extend(is_needed(&ramp).then(|| (service.clone(), ramp)));
+                drains
+                    .services
+                    .extend(is_needed(&ramp).then(|| (service.clone(), ramp)));
                 ramp
             }
             (None, None) => {
@@ -99,7 +122,14 @@ impl Part {
             }
         };
         // A later drain has to be forced again.
-        let Drains { cluster, nodes, services, forced, forced_on_nodes, .. } = drains;
+        let Drains {
+            cluster,
+            nodes,
+            services,
+            forced,
+            forced_on_nodes,
+            ..
+        } = drains;
         let is_out = |ramp: Option<&Ramp>| ramp.is_some_and(|ramp| ramp.to == 0);
         forced.retain(|service| is_out(cluster.as_ref()) || is_out(services.get(service)));
         forced_on_nodes.retain(|node, _| is_out(nodes.get(node)));
@@ -110,7 +140,11 @@ impl Part {
     pub(super) fn force(&self, drains: &mut Drains, services: &[NamespacedName]) {
         for service in services.iter().cloned() {
             match &self.node {
-                Some(node) => drains.forced_on_nodes.entry(node.clone()).or_default().insert(service),
+                Some(node) => drains
+                    .forced_on_nodes
+                    .entry(node.clone())
+                    .or_default()
+                    .insert(service),
                 None => drains.forced.insert(service),
             };
         }
@@ -125,13 +159,25 @@ impl Part {
 ///
 /// Cilium cannot be asked. It publishes the global services that it has, also without backends, unless they are not shared.
 pub(in crate::admin) fn needed_by_cilium<'a>(
-    (services, backends, traffic): (&'a BTreeMap<NamespacedName, LocalService>, &Backends, &TrafficRecords),
+    (services, backends, traffic): (
+        &'a BTreeMap<NamespacedName, LocalService>,
+        &Backends,
+        &TrafficRecords,
+    ),
     (own, part): (&ClusterName, &DrainedPart),
     peer: &ClusterName,
 ) -> Vec<&'a NamespacedName> {
     let is_needed = |name: &NamespacedName| {
-        let Some(clusters) = backends.0.get(name) else { return false };
-        let nodes = || clusters.get(own).into_iter().flatten().map(|backend| backend.node.as_ref());
+        let Some(clusters) = backends.0.get(name) else {
+            return false;
+        };
+        let nodes = || {
+            clusters
+                .get(own)
+                .into_iter()
+                .flatten()
+                .map(|backend| backend.node.as_ref())
+        };
         clusters.get(peer).is_some_and(Vec::is_empty)
             && nodes().any(|node| part.contains(name, node))
             && nodes().all(|node| part.contains(name, node) || traffic.is_leaving(name, own, node))
@@ -154,19 +200,30 @@ pub(super) fn last_backends(state: &ServiceState, part: &Part) -> Vec<Namespaced
             .partition(|(cluster, backend)| part.contains(cluster, backend.node.as_ref()));
         let fails = |backend: &Backend| state.failing.contains(&(service.clone(), backend.address));
         // A backend has an address in each family, and clients may use only one.
-        let (failing, others): (Vec<_>, Vec<_>) = others.into_iter().partition(|(_, backend)| fails(backend));
+        let (failing, others): (Vec<_>, Vec<_>) =
+            others.into_iter().partition(|(_, backend)| fails(backend));
         let is_used = |backend: &Backend| {
             failing.is_empty()
-                || failing.iter().any(|(_, other)| other.address.is_ipv4() == backend.address.is_ipv4())
+                || failing
+                    .iter()
+                    .any(|(_, other)| other.address.is_ipv4() == backend.address.is_ipv4())
         };
         // Backends that leave service soon do not count.
         let stays = |(cluster, backend): &(&ClusterName, &Backend)| {
-            is_used(backend) && !state.traffic.is_leaving(service, cluster, backend.node.as_ref())
+            is_used(backend)
+                && !state
+                    .traffic
+                    .is_leaving(service, cluster, backend.node.as_ref())
         };
         concerned.iter().any(|(_, backend)| !fails(backend)) && !others.iter().any(stays)
     };
     let concerned = state.services.iter().filter(|(name, service)| {
-        (service.global || part.node.is_some()) && part.service.as_ref().is_none_or(|part| part == *name)
+        (service.global || part.node.is_some())
+            && part.service.as_ref().is_none_or(|part| part == *name)
     });
-    concerned.map(|(name, _)| name).filter(|name| is_last(name)).cloned().collect()
+    concerned
+        .map(|(name, _)| name)
+        .filter(|name| is_last(name))
+        .cloned()
+        .collect()
 }

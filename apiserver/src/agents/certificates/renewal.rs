@@ -33,7 +33,11 @@ pub(crate) async fn renew_agent_certificates(
     let mut failing = BTreeSet::new();
     loop {
         ticks.tick().await;
-        let nodes = records.nodes.borrow().clone().filter(|_| *is_publisher.borrow());
+        let nodes = records
+            .nodes
+            .borrow()
+            .clone()
+            .filter(|_| *is_publisher.borrow());
         for node in nodes.iter().flat_map(|nodes| nodes.records.keys()) {
             match answer(&pki, &store, node, SystemTime::now()).await {
                 Ok(()) => drop(failing.remove(node)),
@@ -47,8 +51,15 @@ pub(crate) async fn renew_agent_certificates(
 }
 
 /// Answers the request in the report of `node`, if there is one.
-async fn answer(pki: &Pki, store: &KvClient, node: &ObjectName, now: SystemTime) -> anyhow::Result<()> {
-    let Some(report) = store.get(&NodeReport::key(node).to_string()).await? else { return Ok(()) };
+async fn answer(
+    pki: &Pki,
+    store: &KvClient,
+    node: &ObjectName,
+    now: SystemTime,
+) -> anyhow::Result<()> {
+    let Some(report) = store.get(&NodeReport::key(node).to_string()).await? else {
+        return Ok(());
+    };
     let request = NodeReport::decode(&report.key, &report.value)?.certificate_request;
     if request.is_empty() {
         return Ok(());

@@ -12,8 +12,9 @@ use std::time::{Duration, SystemTime};
 use landbridge_daemon::chain;
 use landbridge_kvstore_client::{Backoff, ClientError, FeedEvent, KeyValue, KvClient};
 use landbridge_kvstore_schema::{
-    Area, Identity, Keyspace, Labels, LandbridgeRecord as _, LocalPod, NumericIdentity, ObjectName, Origin,
-    RecordName, SpiffeId, TrustBundle, WorkloadCertificates, WorkloadRequest, WorkloadRequests,
+    Area, Identity, Keyspace, Labels, LandbridgeRecord as _, LocalPod, NumericIdentity, ObjectName,
+    Origin, RecordName, SpiffeId, TrustBundle, WorkloadCertificates, WorkloadRequest,
+    WorkloadRequests,
 };
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -37,7 +38,11 @@ pub(crate) struct WorkloadIssuer {
 impl WorkloadIssuer {
     /// Works while this replica publishes. Runs until the future is dropped, or the publisher has ended.
     pub(crate) async fn run(self, mut is_publisher: watch::Receiver<bool>) {
-        while is_publisher.wait_for(|is_publisher| *is_publisher).await.is_ok() {
+        while is_publisher
+            .wait_for(|is_publisher| *is_publisher)
+            .await
+            .is_ok()
+        {
             tokio::select! {
                 () = self.publish_cas() => return,
                 () = self.answer_requests() => return,
@@ -51,7 +56,10 @@ impl WorkloadIssuer {
         let mut retired_at = Instant::now() + RETIREMENT;
         loop {
             if let Err(error) = self.write_bundle(Instant::now() < retired_at).await {
-                warn!(error = chain(&error), "cannot publish the CA of workloads, retrying");
+                warn!(
+                    error = chain(&error),
+                    "cannot publish the CA of workloads, retrying"
+                );
                 sleep(backoff.failed()).await;
                 continue;
             }
@@ -65,15 +73,26 @@ impl WorkloadIssuer {
 
     async fn write_bundle(&self, keeps_former: bool) -> Result<(), ClientError> {
         let key = TrustBundle::key().to_string();
-        let stored =
-            self.store.get(&key).await?.and_then(|found| TrustBundle::decode(&key, &found.value).ok());
-        let (stored, mut certificates) = (stored.unwrap_or_default().certificates, self.pki.workload_cas());
-        let former: Vec<_> =
-            stored.iter().filter(|ca| keeps_former && !certificates.contains(ca)).cloned().collect();
+        let stored = self
+            .store
+            .get(&key)
+            .await?
+            .and_then(|found| TrustBundle::decode(&key, &found.value).ok());
+        let (stored, mut certificates) = (
+            stored.unwrap_or_default().certificates,
+            self.pki.workload_cas(),
+        );
+        let former: Vec<_> = stored
+            .iter()
+            .filter(|ca| keeps_former && !certificates.contains(ca))
+            .cloned()
+            .collect();
         certificates.extend(former);
         certificates.truncate(TrustBundle::MAX_CERTIFICATES);
         if certificates != stored {
-            self.store.put(&key, TrustBundle { certificates }.encode(), None).await?;
+            self.store
+                .put(&key, TrustBundle { certificates }.encode(), None)
+                .await?;
         }
         Ok(())
     }
@@ -92,9 +111,13 @@ impl WorkloadIssuer {
     }
 
     async fn answer(&self, node: &ObjectName, record: &KeyValue) -> Result<(), ClientError> {
-        let requests = WorkloadRequests::decode(&record.key, &record.value).unwrap_or_default().requests;
-        let mut answer =
-            WorkloadCertificates { revision: record.mod_revision, ..WorkloadCertificates::default() };
+        let requests = WorkloadRequests::decode(&record.key, &record.value)
+            .unwrap_or_default()
+            .requests;
+        let mut answer = WorkloadCertificates {
+            revision: record.mod_revision,
+            ..WorkloadCertificates::default()
+        };
         for (identity, WorkloadRequest { pod, request }) in
             requests.iter().take(WorkloadRequests::MAX_REQUESTS)
         {
@@ -113,16 +136,34 @@ impl WorkloadIssuer {
         }
         let lease = self.store.keep_lease(ANSWER_TTL).await?;
         self.store
-            .put(&WorkloadCertificates::key(node).to_string(), answer.encode(), Some(lease.id()))
+            .put(
+                &WorkloadCertificates::key(node).to_string(),
+                answer.encode(),
+                Some(lease.id()),
+            )
             .await
             .map(drop)
     }
 
     async fn labels(&self, identity: NumericIdentity) -> Result<Option<Labels>, ClientError> {
-        let Origin { keyspace, cluster_id } = self.origin.clone();
+        let Origin {
+            keyspace,
+            cluster_id,
+        } = self.origin.clone();
         for keyspace in [keyspace.clone(), Keyspace::private(keyspace.cluster)] {
-            if let Some(found) = self.store.get(&keyspace.key(&RecordName::Identity(identity))).await? {
-                let decoded = Identity::decode(&Origin { keyspace, cluster_id }, identity, &found.value);
+            if let Some(found) = self
+                .store
+                .get(&keyspace.key(&RecordName::Identity(identity)))
+                .await?
+            {
+                let decoded = Identity::decode(
+                    &Origin {
+                        keyspace,
+                        cluster_id,
+                    },
+                    identity,
+                    &found.value,
+                );
                 return Ok(decoded.ok().map(|identity| identity.labels().clone()));
             }
         }
@@ -137,8 +178,12 @@ fn entitlement(
     pod: Option<&LocalPod>,
     labels: Option<&Labels>,
 ) -> Result<SpiffeId, &'static str> {
-    let pod = pod.filter(|pod| pod.node == *node).ok_or("the node has no such pod")?;
-    let labels = labels.filter(|_| pod.identity == identity).ok_or("the pod has another identity")?;
+    let pod = pod
+        .filter(|pod| pod.node == *node)
+        .ok_or("the node has no such pod")?;
+    let labels = labels
+        .filter(|_| pod.identity == identity)
+        .ok_or("the pod has another identity")?;
     SpiffeId::of(labels).ok_or(
         "identities leave out the service account: let --identity-labels include io.cilium.k8s.policy.serviceaccount",
     )

@@ -33,8 +33,13 @@ impl Access {
     /// # Errors
     /// If it may not read flows.
     pub(super) fn client(&self, request: &Extensions) -> Result<Client, Status> {
-        let Self::ByCertificate { cluster, readers } = self else { return Ok(Client::Own) };
-        let name = request.get().map(mutual_tls::User::name).unwrap_or_default();
+        let Self::ByCertificate { cluster, readers } = self else {
+            return Ok(Client::Own);
+        };
+        let name = request
+            .get()
+            .map(mutual_tls::User::name)
+            .unwrap_or_default();
         match User::parse(cluster, name) {
             Ok(User::Hubble | User::Admin) => Ok(Client::Own),
             Ok(User::Remote(peer)) if reads_flows(readers, &peer) => Ok(Client::Peer(peer)),
@@ -71,5 +76,8 @@ impl Access {
 
 fn reads_flows(readers: &RecordView<ClusterName, Grantee>, peer: &ClusterName) -> bool {
     let readers = readers.borrow();
-    readers.as_ref().and_then(|readers| readers.records.get(peer)).is_some_and(|reader| reader.reads_flows)
+    readers
+        .as_ref()
+        .and_then(|readers| readers.records.get(peer))
+        .is_some_and(|reader| reader.reads_flows)
 }

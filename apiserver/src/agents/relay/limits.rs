@@ -47,13 +47,22 @@ impl Limits {
         let streams = |limit| take(limit, servers, "clients read from too many nodes already");
         let mut permits = match client {
             Client::Own => {
-                vec![take(&self.clients, 1, &format!("{MAX_CLIENTS} clients read flows already"))?]
+                vec![take(
+                    &self.clients,
+                    1,
+                    &format!("{MAX_CLIENTS} clients read flows already"),
+                )?]
             }
             Client::Peer(peer) => {
-                let reason = format!("{MAX_CALLS_OF_PEER} clients of cluster {peer} read flows already");
+                let reason =
+                    format!("{MAX_CALLS_OF_PEER} clients of cluster {peer} read flows already");
                 vec![
                     take(&self.of_peer(peer), 1, &reason)?,
-                    take(&self.peers, 1, "too many clients of connected clusters read flows already")?,
+                    take(
+                        &self.peers,
+                        1,
+                        "too many clients of connected clusters read flows already",
+                    )?,
                     streams(&self.streams_of_peers)?,
                 ]
             }
@@ -64,14 +73,25 @@ impl Limits {
 
     /// Admits a call with one response. Those of this cluster always pass, so that `hubble status` works on a full relay.
     pub(super) fn admit_short(&self, client: &Client) -> Result<Permits, Status> {
-        if *client == Client::Own { Ok(Permits::new()) } else { self.admit(client, 0) }
+        if *client == Client::Own {
+            Ok(Permits::new())
+        } else {
+            self.admit(client, 0)
+        }
     }
 
     fn of_peer(&self, peer: &ClusterName) -> Arc<Semaphore> {
-        let mut limits = self.each_peer.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut limits = self
+            .each_peer
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         // Each permit has a reference to its limit.
         limits.retain(|_, limit| Arc::strong_count(limit) > 1);
-        Arc::clone(limits.entry(peer.clone()).or_insert_with(|| limit(MAX_CALLS_OF_PEER)))
+        Arc::clone(
+            limits
+                .entry(peer.clone())
+                .or_insert_with(|| limit(MAX_CALLS_OF_PEER)),
+        )
     }
 }
 
@@ -79,9 +99,16 @@ fn limit(permits: usize) -> Arc<Semaphore> {
     Arc::new(Semaphore::new(permits))
 }
 
-fn take(limit: &Arc<Semaphore>, permits: usize, reason: &str) -> Result<OwnedSemaphorePermit, Status> {
-    let taken = Arc::clone(limit).try_acquire_many_owned(u32::try_from(permits).unwrap_or(u32::MAX));
-    taken.map_err(|_| Status::resource_exhausted(format!("{reason}: close some, or try again later")))
+fn take(
+    limit: &Arc<Semaphore>,
+    permits: usize,
+    reason: &str,
+) -> Result<OwnedSemaphorePermit, Status> {
+    let taken =
+        Arc::clone(limit).try_acquire_many_owned(u32::try_from(permits).unwrap_or(u32::MAX));
+    taken.map_err(|_| {
+        Status::resource_exhausted(format!("{reason}: close some, or try again later"))
+    })
 }
 
 #[cfg(test)]
@@ -91,12 +118,20 @@ mod tests {
     #[test]
     fn a_peer_cannot_take_the_places_of_others() {
         let limits = Limits::new();
-        let [lyon, rome] = ["lyon", "rome"].map(|name| Client::Peer(ClusterName::new(name).unwrap()));
-        let fill =
-            |client, servers| std::iter::from_fn(|| limits.admit(client, servers).ok()).collect::<Vec<_>>();
+        let [lyon, rome] =
+            ["lyon", "rome"].map(|name| Client::Peer(ClusterName::new(name).unwrap()));
+        let fill = |client, servers| {
+            std::iter::from_fn(|| limits.admit(client, servers).ok()).collect::<Vec<_>>()
+        };
         let calls = fill(&lyon, 3);
         assert_eq!(calls.len(), MAX_CALLS_OF_PEER);
-        assert!(limits.admit_short(&lyon).unwrap_err().message().contains("8 clients of cluster lyon"));
+        assert!(
+            limits
+                .admit_short(&lyon)
+                .unwrap_err()
+                .message()
+                .contains("8 clients of cluster lyon")
+        );
         assert!(limits.admit(&rome, 3).is_ok());
         drop(calls);
 

@@ -40,7 +40,16 @@ impl RelayService {
         let client = self.access.client(request.extensions())?;
         let servers = Arc::clone(&self.servers);
         let own_only = client != Client::Own || request.metadata().contains_key(OWN_NODES_ONLY);
-        Ok((client, Arc::new(move || if own_only { servers.agents() } else { servers.all() })))
+        Ok((
+            client,
+            Arc::new(move || {
+                if own_only {
+                    servers.agents()
+                } else {
+                    servers.all()
+                }
+            }),
+        ))
     }
 }
 
@@ -62,14 +71,18 @@ impl Observer for RelayService {
             response
         });
         let flows = flows.take_until(Access::revoked(self.access.readers(), client));
-        Ok(Response::new(Box::pin(flows.take_until(self.stop.clone().cancelled_owned()))))
+        Ok(Response::new(Box::pin(
+            flows.take_until(self.stop.clone().cancelled_owned()),
+        )))
     }
 
     async fn get_agent_events(
         &self,
         _: Request<GetEventsRequest>,
     ) -> Result<Response<Self::GetAgentEventsStream>, Status> {
-        Err(Status::unimplemented("agents report no agent events, see their logs"))
+        Err(Status::unimplemented(
+            "agents report no agent events, see their logs",
+        ))
     }
 
     async fn get_debug_events(
@@ -85,16 +98,25 @@ impl Observer for RelayService {
     ) -> Result<Response<GetNodesResponse>, Status> {
         let (client, servers) = self.servers(&request)?;
         let _permits = self.limits.admit_short(&client)?;
-        let (peers, agents) = servers().into_iter().partition(|server| server.check.is_some());
+        let (peers, agents) = servers()
+            .into_iter()
+            .partition(|server| server.check.is_some());
         let agents = call_all(agents, async |mut server: ObserverClient| {
             server.server_status(ServerStatusRequest {}).await
         });
-        let peers =
-            call_all(peers, async |mut server: ObserverClient| server.get_nodes(GetNodesRequest {}).await);
+        let peers = call_all(peers, async |mut server: ObserverClient| {
+            server.get_nodes(GetNodesRequest {}).await
+        });
         let (agents, peers) = tokio::join!(agents, peers);
-        let agents = agents.into_iter().map(|(server, status)| self.node(server.name, status));
-        let peers = peers.into_iter().flat_map(|(server, response)| nodes_of_peer(&server, response));
-        Ok(Response::new(GetNodesResponse { nodes: agents.chain(peers).collect() }))
+        let agents = agents
+            .into_iter()
+            .map(|(server, status)| self.node(server.name, status));
+        let peers = peers
+            .into_iter()
+            .flat_map(|(server, response)| nodes_of_peer(&server, response));
+        Ok(Response::new(GetNodesResponse {
+            nodes: agents.chain(peers).collect(),
+        }))
     }
 
     async fn get_namespaces(
@@ -103,17 +125,27 @@ impl Observer for RelayService {
     ) -> Result<Response<GetNamespacesResponse>, Status> {
         let (client, servers) = self.servers(&request)?;
         let _permits = self.limits.admit_short(&client)?;
-        let call = async |mut server: ObserverClient| server.get_namespaces(GetNamespacesRequest {}).await;
+        let call =
+            async |mut server: ObserverClient| server.get_namespaces(GetNamespacesRequest {}).await;
         let responses = call_all(servers(), call).await;
-        let all = responses.into_iter().filter_map(|(_, response)| response.ok());
+        let all = responses
+            .into_iter()
+            .filter_map(|(_, response)| response.ok());
         let all = all.flat_map(|response| response.namespaces);
         let is_valid = |(cluster, namespace): &(String, String)| {
-            (cluster.is_empty() || ClusterName::new(cluster).is_ok()) && ObjectName::new(namespace).is_ok()
+            (cluster.is_empty() || ClusterName::new(cluster).is_ok())
+                && ObjectName::new(namespace).is_ok()
         };
-        let sorted: BTreeSet<_> =
-            all.map(|found| (found.cluster, found.namespace)).filter(is_valid).collect();
-        let namespaces = sorted.into_iter().map(|(cluster, namespace)| Namespace { cluster, namespace });
-        Ok(Response::new(GetNamespacesResponse { namespaces: namespaces.collect() }))
+        let sorted: BTreeSet<_> = all
+            .map(|found| (found.cluster, found.namespace))
+            .filter(is_valid)
+            .collect();
+        let namespaces = sorted
+            .into_iter()
+            .map(|(cluster, namespace)| Namespace { cluster, namespace });
+        Ok(Response::new(GetNamespacesResponse {
+            namespaces: namespaces.collect(),
+        }))
     }
 
     async fn server_status(
@@ -122,7 +154,8 @@ impl Observer for RelayService {
     ) -> Result<Response<ServerStatusResponse>, Status> {
         let (client, servers) = self.servers(&request)?;
         let _permits = self.limits.admit_short(&client)?;
-        let call = async |mut server: ObserverClient| server.server_status(ServerStatusRequest {}).await;
+        let call =
+            async |mut server: ObserverClient| server.server_status(ServerStatusRequest {}).await;
         Ok(Response::new(total(call_all(servers(), call).await)))
     }
 }
@@ -131,18 +164,31 @@ impl RelayService {
     /// Describes a node of this cluster.
     fn node(&self, name: String, status: Result<ServerStatusResponse, Status>) -> Node {
         let cluster = &self.servers.cluster;
-        let node = name.split_once('/').and_then(|(_, node)| ObjectName::new(node).ok());
-        let address = node.as_ref().and_then(|node| self.servers.agents.address(node));
+        let node = name
+            .split_once('/')
+            .and_then(|(_, node)| ObjectName::new(node).ok());
+        let address = node
+            .as_ref()
+            .and_then(|node| self.servers.agents.address(node));
         let tls = node.map(|node| {
             let [_, server_name] = hubble_names(node.as_str(), cluster.as_str());
-            Tls { enabled: true, server_name }
+            Tls {
+                enabled: true,
+                server_name,
+            }
         });
-        let state = if status.is_ok() { NodeState::NodeConnected } else { NodeState::NodeUnavailable };
+        let state = if status.is_ok() {
+            NodeState::NodeConnected
+        } else {
+            NodeState::NodeUnavailable
+        };
         let status = status.unwrap_or_default();
         Node {
             name,
             version: status.version,
-            address: address.map(|address| address.to_string()).unwrap_or_default(),
+            address: address
+                .map(|address| address.to_string())
+                .unwrap_or_default(),
             state: state.into(),
             tls,
             uptime_ns: status.uptime_ns,
@@ -157,12 +203,19 @@ impl RelayService {
 fn nodes_of_peer(server: &FlowServer, response: Result<GetNodesResponse, Status>) -> Vec<Node> {
     let Ok(GetNodesResponse { nodes }) = response else {
         let state = NodeState::NodeUnavailable.into();
-        return vec![Node { name: server.name.clone(), state, ..Node::default() }];
+        return vec![Node {
+            name: server.name.clone(),
+            state,
+            ..Node::default()
+        }];
     };
     let is_text = |text: &str| !text.contains(char::is_control);
     let is_valid = |node: &Node| {
         let server_name = node.tls.as_ref().map_or("", |tls| &tls.server_name);
-        speaks_for(server, &node.name) && [&node.version, &node.address, server_name].into_iter().all(is_text)
+        speaks_for(server, &node.name)
+            && [&node.version, &node.address, server_name]
+                .into_iter()
+                .all(is_text)
     };
     nodes.into_iter().filter(is_valid).collect()
 }

@@ -13,7 +13,10 @@ use prost::Message;
 /// The reason to refuse the response.
 pub(super) fn check(peer: &ClusterName, response: &mut GetFlowsResponse) -> Result<(), String> {
     let malformed = |_| format!("cluster {peer} has sent a malformed response");
-    let is_own = |name: &str| name.split_once('/').is_some_and(|(cluster, _)| cluster == peer.as_str());
+    let is_own = |name: &str| {
+        name.split_once('/')
+            .is_some_and(|(cluster, _)| cluster == peer.as_str())
+    };
     let foreign = |name: &str| format!("cluster {peer} has sent a flow of the node {name:?}");
     escape(&mut response.node_name);
     match &mut response.response_types {
@@ -40,7 +43,9 @@ pub(super) fn check(peer: &ClusterName, response: &mut GetFlowsResponse) -> Resu
             if !is_own(&response.node_name) {
                 return Err(foreign(&response.node_name));
             }
-            *encoded = LostEvent::decode(&encoded[..]).map_err(malformed)?.encode_to_vec();
+            *encoded = LostEvent::decode(&encoded[..])
+                .map_err(malformed)?
+                .encode_to_vec();
         }
         None => {}
     }
@@ -50,7 +55,11 @@ pub(super) fn check(peer: &ClusterName, response: &mut GetFlowsResponse) -> Resu
 fn escape(text: &mut String) {
     if text.contains(char::is_control) {
         let escaped = |char: char| {
-            if char.is_control() { char.escape_default().to_string() } else { char.to_string() }
+            if char.is_control() {
+                char.escape_default().to_string()
+            } else {
+                char.to_string()
+            }
         };
         *text = text.chars().map(escaped).collect();
     }
@@ -62,15 +71,28 @@ fn texts(flow: &mut Flow) -> Vec<&mut String> {
     if let Some(ip) = &mut flow.ip {
         texts.extend([&mut ip.source, &mut ip.destination]);
     }
-    for Endpoint { namespace, labels, pod_name, cluster_name, workloads, .. } in
-        [&mut flow.source, &mut flow.destination].into_iter().flatten()
+    for Endpoint {
+        namespace,
+        labels,
+        pod_name,
+        cluster_name,
+        workloads,
+        ..
+    } in [&mut flow.source, &mut flow.destination]
+        .into_iter()
+        .flatten()
     {
         texts.extend([namespace, pod_name, cluster_name]);
         texts.extend(labels);
-        texts.extend(workloads.iter_mut().flat_map(|workload| [&mut workload.name, &mut workload.kind]));
+        texts.extend(
+            workloads
+                .iter_mut()
+                .flat_map(|workload| [&mut workload.name, &mut workload.kind]),
+        );
     }
-    for Service { name, namespace } in
-        [&mut flow.source_service, &mut flow.destination_service].into_iter().flatten()
+    for Service { name, namespace } in [&mut flow.source_service, &mut flow.destination_service]
+        .into_iter()
+        .flatten()
     {
         texts.extend([name, namespace]);
     }
@@ -84,7 +106,12 @@ fn texts(flow: &mut Flow) -> Vec<&mut String> {
         &mut flow.egress_denied_by,
         &mut flow.ingress_denied_by,
     ];
-    for Policy { name, namespace, kind } in policies.into_iter().flatten() {
+    for Policy {
+        name,
+        namespace,
+        kind,
+    } in policies.into_iter().flatten()
+    {
         texts.extend([name, namespace, kind]);
     }
     texts
@@ -105,23 +132,41 @@ mod tests {
     #[test]
     fn a_peer_speaks_for_its_own_nodes_only() {
         let lyon = ClusterName::new("lyon").unwrap();
-        let flow = |node: &str| Flow { node_name: node.to_owned(), ..Flow::default() };
-        assert_eq!(check(&lyon, &mut response("lyon/n1", &flow("lyon/n1"))), Ok(()));
+        let flow = |node: &str| Flow {
+            node_name: node.to_owned(),
+            ..Flow::default()
+        };
+        assert_eq!(
+            check(&lyon, &mut response("lyon/n1", &flow("lyon/n1"))),
+            Ok(())
+        );
         assert_eq!(check(&lyon, &mut response("lyon/n1", &flow(""))), Ok(()));
-        for (outer, inner) in
-            [("paris/n1", "lyon/n1"), ("lyon/n1", "paris/n1"), ("lyon", "lyon/n1"), ("", "")]
-        {
+        for (outer, inner) in [
+            ("paris/n1", "lyon/n1"),
+            ("lyon/n1", "paris/n1"),
+            ("lyon", "lyon/n1"),
+            ("", ""),
+        ] {
             let refused = check(&lyon, &mut response(outer, &flow(inner))).unwrap_err();
-            assert!(refused.contains("cluster lyon has sent a flow of the node"), "{refused}");
+            assert!(
+                refused.contains("cluster lyon has sent a flow of the node"),
+                "{refused}"
+            );
         }
         let names = ["paris/n1", "lyon/n2"].map(str::to_owned).to_vec();
-        let event = NodeStatusEvent { node_names: names, message: "\u{1b}[2J".to_owned(), state_change: 2 };
+        let event = NodeStatusEvent {
+            node_names: names,
+            message: "\u{1b}[2J".to_owned(),
+            state_change: 2,
+        };
         let mut status = GetFlowsResponse {
             response_types: Some(ResponseTypes::NodeStatus(event.encode_to_vec())),
             ..GetFlowsResponse::default()
         };
         assert_eq!(check(&lyon, &mut status), Ok(()));
-        let Some(ResponseTypes::NodeStatus(checked)) = status.response_types else { panic!() };
+        let Some(ResponseTypes::NodeStatus(checked)) = status.response_types else {
+            panic!()
+        };
         let checked = NodeStatusEvent::decode(&checked[..]).unwrap();
         assert_eq!(
             (checked.node_names, checked.message),
@@ -133,13 +178,25 @@ mod tests {
     fn texts_cannot_control_a_terminal() {
         let lyon = ClusterName::new("lyon").unwrap();
         let labels = vec!["k8s:app=\u{1b}]0;x\u{7}".to_owned()];
-        let source = Endpoint { labels, ..Endpoint::default() };
-        let flow = Flow { summary: "a\nb".to_owned(), source: Some(source), ..Flow::default() };
+        let source = Endpoint {
+            labels,
+            ..Endpoint::default()
+        };
+        let flow = Flow {
+            summary: "a\nb".to_owned(),
+            source: Some(source),
+            ..Flow::default()
+        };
         let mut response = response("lyon/n1", &flow);
         check(&lyon, &mut response).unwrap();
-        let Some(ResponseTypes::Flow(encoded)) = response.response_types else { panic!() };
+        let Some(ResponseTypes::Flow(encoded)) = response.response_types else {
+            panic!()
+        };
         let checked = Flow::decode(&encoded[..]).unwrap();
         assert_eq!(checked.summary, "a\\nb");
-        assert_eq!(checked.source.unwrap().labels, ["k8s:app=\\u{1b}]0;x\\u{7}"]);
+        assert_eq!(
+            checked.source.unwrap().labels,
+            ["k8s:app=\\u{1b}]0;x\\u{7}"]
+        );
     }
 }

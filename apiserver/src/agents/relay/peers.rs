@@ -26,26 +26,38 @@ pub(super) struct PeerRelays {
 
 impl PeerRelays {
     pub(super) fn new(peers: RecordView<ClusterName, Peer>, keys: KeyFiles) -> Self {
-        Self { peers, keys, channels: Mutex::default() }
+        Self {
+            peers,
+            keys,
+            channels: Mutex::default(),
+        }
     }
 
     /// Returns the relays of all peers whose flows this cluster may read.
     pub(super) fn servers(&self) -> Vec<FlowServer> {
-        let Some(peers) = self.peers.borrow().clone() else { return Vec::new() };
+        let Some(peers) = self.peers.borrow().clone() else {
+            return Vec::new();
+        };
         let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
         let current = |name: &ClusterName| peers.records.get(name).map(|peer| &peer.flow_relays);
         channels.retain(|name, (urls, _)| current(name) == Some(urls));
-        let readable = peers.records.iter().filter(|(_, peer)| !peer.flow_relays.is_empty());
+        let readable = peers
+            .records
+            .iter()
+            .filter(|(_, peer)| !peer.flow_relays.is_empty());
         let server = |(name, peer): (&ClusterName, &Peer)| {
             let urls = &peer.flow_relays;
-            let (_, channel) =
-                channels.entry(name.clone()).or_insert_with(|| (urls.clone(), self.open(name, urls)));
+            let (_, channel) = channels
+                .entry(name.clone())
+                .or_insert_with(|| (urls.clone(), self.open(name, urls)));
             let cluster = name.clone();
             FlowServer {
                 name: name.to_string(),
                 is_relay: true,
                 channel: Ok(channel.clone()),
-                check: Some(Arc::new(move |response| peer_response::check(&cluster, response))),
+                check: Some(Arc::new(move |response| {
+                    peer_response::check(&cluster, response)
+                })),
             }
         };
         readable.map(server).collect()
@@ -67,7 +79,11 @@ impl PeerRelays {
 
 fn credentials(keys: &KeyFiles, peer: &ClusterName) -> io::Result<Credentials> {
     let files = keys.of(peer);
-    let [ca, certificate, key] =
-        [files.ca, files.certificate, files.key].map(|path| read_text(&path).map_err(io::Error::other));
-    Ok(Credentials { ca: ca?, certificate: certificate?, key: key? })
+    let [ca, certificate, key] = [files.ca, files.certificate, files.key]
+        .map(|path| read_text(&path).map_err(io::Error::other));
+    Ok(Credentials {
+        ca: ca?,
+        certificate: certificate?,
+        key: key?,
+    })
 }

@@ -38,7 +38,12 @@ impl Servers {
 
     fn agent(&self, node: &ObjectName) -> FlowServer {
         let channel = self.agents.channel(node).map_err(|error| error.to_string());
-        FlowServer { name: format!("{}/{node}", self.cluster), is_relay: false, channel, check: None }
+        FlowServer {
+            name: format!("{}/{node}", self.cluster),
+            is_relay: false,
+            channel,
+            check: None,
+        }
     }
 
     /// Returns the agents of this cluster and the relays of peers.
@@ -62,11 +67,19 @@ where
         let call = Arc::clone(&call);
         async move {
             let response = match &server.channel {
-                Ok(channel) => timeout(CALL_TIMEOUT, call(ObserverClient::new(channel.clone()))).await,
+                Ok(channel) => {
+                    timeout(CALL_TIMEOUT, call(ObserverClient::new(channel.clone()))).await
+                }
                 Err(reason) => Ok(Err(Status::unavailable(reason))),
             };
-            let late = || Err(Status::deadline_exceeded(format!("no response within {CALL_TIMEOUT:?}")));
-            let response = response.unwrap_or_else(|_| late()).map(Response::into_inner);
+            let late = || {
+                Err(Status::deadline_exceeded(format!(
+                    "no response within {CALL_TIMEOUT:?}"
+                )))
+            };
+            let response = response
+                .unwrap_or_else(|_| late())
+                .map(Response::into_inner);
             (server, response)
         }
     });

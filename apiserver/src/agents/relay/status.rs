@@ -23,7 +23,10 @@ pub(super) fn total(
     let (mut connected, mut unavailable) = (0, 0);
     for (server, response) in responses {
         let is_trusted = server.check.is_none();
-        let Some(status) = response.ok().filter(|status| is_trusted || is_possible(status)) else {
+        let Some(status) = response
+            .ok()
+            .filter(|status| is_trusted || is_possible(status))
+        else {
             unavailable += 1;
             total.unavailable_nodes.push(server.name);
             continue;
@@ -32,7 +35,9 @@ pub(super) fn total(
         connected += status.num_connected_nodes.unwrap_or(1);
         unavailable += status.num_unavailable_nodes.unwrap_or(0);
         let names = status.unavailable_nodes.into_iter();
-        total.unavailable_nodes.extend(names.filter(|name| speaks_for(&server, name)));
+        total
+            .unavailable_nodes
+            .extend(names.filter(|name| speaks_for(&server, name)));
         total.num_flows = total.num_flows.saturating_add(status.num_flows);
         total.max_flows = total.max_flows.saturating_add(status.max_flows);
         total.seen_flows = total.seen_flows.saturating_add(status.seen_flows);
@@ -51,13 +56,17 @@ fn is_possible(status: &ServerStatusResponse) -> bool {
         .iter()
         .flatten()
         .all(|nodes| *nodes <= MAX_NODES)
-        && [status.num_flows, status.max_flows, status.seen_flows].iter().all(|flows| *flows <= MAX_FLOWS)
+        && [status.num_flows, status.max_flows, status.seen_flows]
+            .iter()
+            .all(|flows| *flows <= MAX_FLOWS)
         && (0.0..=MAX_RATE).contains(&status.flows_rate)
 }
 
 /// Whether the node `name` can belong to a server that is not trusted.
 pub(super) fn speaks_for(server: &FlowServer, name: &str) -> bool {
-    let Some((cluster, node)) = name.split_once('/') else { return server.name == name };
+    let Some((cluster, node)) = name.split_once('/') else {
+        return server.name == name;
+    };
     server.check.is_none() || (cluster == server.name && ObjectName::new(node).is_ok())
 }
 
@@ -75,16 +84,44 @@ mod tests {
             channel: Err(String::new()),
             check: None,
         };
-        let peer = FlowServer { name: "lyon".to_owned(), check: Some(Arc::new(|_| Ok(()))), ..own.clone() };
-        let valid = ServerStatusResponse { flows_rate: 2.0, num_flows: 5, ..ServerStatusResponse::default() };
-        let with = |status| total(vec![(own.clone(), Ok(valid.clone())), (peer.clone(), Ok(status))]);
-        let both = with(ServerStatusResponse { num_connected_nodes: Some(3), ..valid.clone() });
+        let peer = FlowServer {
+            name: "lyon".to_owned(),
+            check: Some(Arc::new(|_| Ok(()))),
+            ..own.clone()
+        };
+        let valid = ServerStatusResponse {
+            flows_rate: 2.0,
+            num_flows: 5,
+            ..ServerStatusResponse::default()
+        };
+        let with = |status| {
+            total(vec![
+                (own.clone(), Ok(valid.clone())),
+                (peer.clone(), Ok(status)),
+            ])
+        };
+        let both = with(ServerStatusResponse {
+            num_connected_nodes: Some(3),
+            ..valid.clone()
+        });
         assert_eq!((both.num_connected_nodes, both.num_flows), (Some(4), 10));
         for status in [
-            ServerStatusResponse { num_connected_nodes: Some(u32::MAX), ..valid.clone() },
-            ServerStatusResponse { num_flows: u64::MAX, ..valid.clone() },
-            ServerStatusResponse { flows_rate: f64::NAN, ..valid.clone() },
-            ServerStatusResponse { flows_rate: -2.0, ..valid.clone() },
+            ServerStatusResponse {
+                num_connected_nodes: Some(u32::MAX),
+                ..valid.clone()
+            },
+            ServerStatusResponse {
+                num_flows: u64::MAX,
+                ..valid.clone()
+            },
+            ServerStatusResponse {
+                flows_rate: f64::NAN,
+                ..valid.clone()
+            },
+            ServerStatusResponse {
+                flows_rate: -2.0,
+                ..valid.clone()
+            },
         ] {
             let total = with(status);
             assert_eq!((total.num_connected_nodes, total.num_flows), (Some(1), 5));

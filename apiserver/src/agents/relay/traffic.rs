@@ -14,7 +14,10 @@ use super::observer::{RelayService, Responses};
 impl Traffic for RelayService {
     type WatchStream = Responses<WatchResponse>;
 
-    async fn watch(&self, request: Request<WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
+    async fn watch(
+        &self,
+        request: Request<WatchRequest>,
+    ) -> Result<Response<Self::WatchStream>, Status> {
         let (client, servers) = self.servers(&request)?;
         let permits = self.limits.admit(&client, servers().len())?;
         let traffic = merged_traffic(servers, request.into_inner(), MetadataMap::new());
@@ -23,6 +26,8 @@ impl Traffic for RelayService {
             response
         });
         let traffic = traffic.take_until(Access::revoked(self.access.readers(), client));
-        Ok(Response::new(Box::pin(traffic.take_until(self.stop.clone().cancelled_owned()))))
+        Ok(Response::new(Box::pin(
+            traffic.take_until(self.stop.clone().cancelled_owned()),
+        )))
     }
 }

@@ -12,7 +12,9 @@ use crate::backup::documents::Document;
 /// A cluster that is connected to this one.
 ///
 /// The apiserver writes these objects. To change them, use `clusterctl connect` and `clusterctl disconnect`.
-#[derive(Clone, Debug, Default, PartialEq, Eq, CustomResource, Serialize, Deserialize, JsonSchema)]
+#[derive(
+    Clone, Debug, Default, PartialEq, Eq, CustomResource, Serialize, Deserialize, JsonSchema,
+)]
 #[kube(
     group = "landbridge.io",
     version = "v1alpha1",
@@ -20,7 +22,11 @@ use crate::backup::documents::Document;
     status = "MeshPeerStatus",
     doc = "A cluster that is connected to this one. The apiserver writes these objects. To change them, use \
            `clusterctl connect` and `clusterctl disconnect`.",
-    printcolumn(name = "ID", type_ = "integer", json_path = ".spec.connection.clusterID"),
+    printcolumn(
+        name = "ID",
+        type_ = "integer",
+        json_path = ".spec.connection.clusterID"
+    ),
     printcolumn(
         name = "Ready",
         type_ = "string",
@@ -36,7 +42,11 @@ use crate::backup::documents::Document;
         type_ = "date",
         json_path = ".status.conditions[?(@.type=='Ready')].lastTransitionTime"
     ),
-    printcolumn(name = "Behind", type_ = "integer", json_path = ".status.revisionsBehind"),
+    printcolumn(
+        name = "Behind",
+        type_ = "integer",
+        json_path = ".status.revisionsBehind"
+    ),
     printcolumn(
         name = "Message",
         type_ = "string",
@@ -49,10 +59,17 @@ use crate::backup::documents::Document;
         json_path = ".spec.connection.endpoints",
         priority = 1
     ),
-    printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp")
+    printcolumn(
+        name = "Age",
+        type_ = "date",
+        json_path = ".metadata.creationTimestamp"
+    )
 )]
 #[serde(rename_all = "camelCase")]
-#[expect(clippy::duplicated_attributes, reason = "several columns have the same type")]
+#[expect(
+    clippy::duplicated_attributes,
+    reason = "several columns have the same type"
+)]
 pub struct MeshPeerSpec {
     /// How this cluster reads the peer. Missing if it does not.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -163,8 +180,14 @@ pub(super) fn specs(records: &Document) -> anyhow::Result<BTreeMap<ClusterName, 
                 endpoints: peer.endpoints,
                 ca_certificate: peer.ca_certificate,
                 pod_cidrs: peer.pod_cidrs.iter().map(ToString::to_string).collect(),
-                node_cidrs: peer.node_cidrs.map(|cidrs| cidrs.iter().map(ToString::to_string).collect()),
-                node_addresses: peer.node_addresses.iter().map(ToString::to_string).collect(),
+                node_cidrs: peer
+                    .node_cidrs
+                    .map(|cidrs| cidrs.iter().map(ToString::to_string).collect()),
+                node_addresses: peer
+                    .node_addresses
+                    .iter()
+                    .map(ToString::to_string)
+                    .collect(),
                 unconfirmed_until: peer.unconfirmed_until,
                 flow_relays: peer.flow_relays,
                 cilium: peer.is_cilium,
@@ -173,8 +196,14 @@ pub(super) fn specs(records: &Document) -> anyhow::Result<BTreeMap<ClusterName, 
                     .then(|| peer.encryption.name().to_owned()),
             });
         } else {
-            let Grantee { unconfirmed_until, reads_flows } = Grantee::decode(key, value.as_bytes())?;
-            spec.access = Some(PeerAccess { unconfirmed_until, flows: reads_flows });
+            let Grantee {
+                unconfirmed_until,
+                reads_flows,
+            } = Grantee::decode(key, value.as_bytes())?;
+            spec.access = Some(PeerAccess {
+                unconfirmed_until,
+                flows: reads_flows,
+            });
         }
     }
     Ok(specs)
@@ -193,7 +222,11 @@ pub(super) fn records(name: &str, spec: MeshPeerSpec) -> anyhow::Result<Document
             id: connection.cluster_id,
             endpoints: connection.endpoints,
             ca_certificate: connection.ca_certificate,
-            pod_cidrs: connection.pod_cidrs.iter().map(|cidr| cidr.parse()).collect::<Result<_, _>>()?,
+            pod_cidrs: connection
+                .pod_cidrs
+                .iter()
+                .map(|cidr| cidr.parse())
+                .collect::<Result<_, _>>()?,
             node_cidrs: connection
                 .node_cidrs
                 .map(|cidrs| cidrs.iter().map(|cidr| cidr.parse()).collect())
@@ -213,8 +246,15 @@ pub(super) fn records(name: &str, spec: MeshPeerSpec) -> anyhow::Result<Document
         };
         records.insert(Peer::key(&name).to_string(), text(peer.encode()));
     }
-    if let Some(PeerAccess { unconfirmed_until, flows }) = spec.access {
-        let reader = Grantee { unconfirmed_until, reads_flows: flows };
+    if let Some(PeerAccess {
+        unconfirmed_until,
+        flows,
+    }) = spec.access
+    {
+        let reader = Grantee {
+            unconfirmed_until,
+            reads_flows: flows,
+        };
         records.insert(Grantee::key(&name).to_string(), text(reader.encode()));
     }
     Ok(records)
@@ -235,13 +275,19 @@ mod tests {
         let generated = serde_json::to_value(MeshPeer::crd()).unwrap();
         let installed: serde_json::Value = serde_saphyr::from_str(CRD).unwrap();
         let yaml = serde_saphyr::to_string(&generated).unwrap();
-        assert_eq!(installed, generated, "write this to deploy/crds/landbridge.io_meshpeers.yaml:\n{yaml}");
+        assert_eq!(
+            installed, generated,
+            "write this to deploy/crds/landbridge.io_meshpeers.yaml:\n{yaml}"
+        );
     }
 
     #[test]
     fn records_survive_the_conversion() {
         let cidr: IpPrefix = "10.2.0.0/16".parse().unwrap();
-        let (lyon, nice) = (ClusterName::new("lyon").unwrap(), ClusterName::new("nice").unwrap());
+        let (lyon, nice) = (
+            ClusterName::new("lyon").unwrap(),
+            ClusterName::new("nice").unwrap(),
+        );
         let peer = Peer {
             id: 2,
             endpoints: vec!["https://192.0.2.2:2379".to_owned()],
@@ -258,16 +304,27 @@ mod tests {
         let text = |value| String::from_utf8(value).unwrap();
         let before = Document::from([
             (Peer::key(&lyon).to_string(), text(peer.encode())),
-            (Grantee::key(&lyon).to_string(), text(Grantee::default().encode())),
+            (
+                Grantee::key(&lyon).to_string(),
+                text(Grantee::default().encode()),
+            ),
             (
                 Grantee::key(&nice).to_string(),
-                text(Grantee { unconfirmed_until: Some(7), reads_flows: true }.encode()),
+                text(
+                    Grantee {
+                        unconfirmed_until: Some(7),
+                        reads_flows: true,
+                    }
+                    .encode(),
+                ),
             ),
         ]);
         let specs = specs(&before).unwrap();
         assert_eq!(specs.len(), 2);
-        let after: Document =
-            specs.into_iter().flat_map(|(name, spec)| records(name.as_str(), spec).unwrap()).collect();
+        let after: Document = specs
+            .into_iter()
+            .flat_map(|(name, spec)| records(name.as_str(), spec).unwrap())
+            .collect();
         assert_eq!(after, before);
     }
 }

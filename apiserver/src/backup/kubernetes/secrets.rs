@@ -52,7 +52,12 @@ impl KubernetesObjects {
         origin: &Origin,
         has_replicas: bool,
     ) -> anyhow::Result<bool> {
-        let secrets = async { anyhow::Ok((self.secret(CA_SECRET).await?, self.secret(KEYS_SECRET).await?)) };
+        let secrets = async {
+            anyhow::Ok((
+                self.secret(CA_SECRET).await?,
+                self.secret(KEYS_SECRET).await?,
+            ))
+        };
         let (ca, keys) = match secrets.await {
             Ok(secrets) => secrets,
             Err(error) if data_dir.join("pki/ca.crt").exists() => {
@@ -67,7 +72,11 @@ impl KubernetesObjects {
         };
         if let Some(ca) = &ca {
             let cluster = ca.get(CLUSTER).map(Vec::as_slice).unwrap_or_default();
-            check_copy(&format!("Secret {}/{CA_SECRET}", self.namespace), cluster, origin)?;
+            check_copy(
+                &format!("Secret {}/{CA_SECRET}", self.namespace),
+                cluster,
+                origin,
+            )?;
             let (copied, pki) = (authority_of(ca), data_dir.join("pki"));
             if let (Ok(copied), Ok(local)) = (&copied, AuthorityFiles::read(&pki))
                 && copied.succeeds(&local)
@@ -78,7 +87,10 @@ impl KubernetesObjects {
             put_outdated_aside(data_dir, ca, copied.as_ref().ok(), has_replicas)?;
             if !pki.join("ca.crt").exists() {
                 let copied = copied.with_context(|| {
-                    format!("Secret {}/{CA_SECRET} is damaged; restore it from a backup", self.namespace)
+                    format!(
+                        "Secret {}/{CA_SECRET} is damaged; restore it from a backup",
+                        self.namespace
+                    )
                 })?;
                 create_private_dir(&pki)?;
                 write_private(&data_dir.join(CLUSTER), cluster)?;
@@ -86,7 +98,10 @@ impl KubernetesObjects {
                 info!(secret = CA_SECRET, "restored the CA of the cluster");
             }
             // A replica without a store gets the current data from the others.
-            if let Some(id) = ca.get(DIRECTORY).filter(|_| has_replicas && !data_dir.join("store").exists()) {
+            if let Some(id) = ca
+                .get(DIRECTORY)
+                .filter(|_| has_replicas && !data_dir.join("store").exists())
+            {
                 write_private(&data_dir.join(ID), id)?;
             }
         }
@@ -102,7 +117,10 @@ impl KubernetesObjects {
                 write_private(&new.join(file), content)?;
             }
             fs::rename(&new, &dir).with_context(|| format!("cannot create {}", dir.display()))?;
-            info!(cluster = peer, "restored the client key for a connected cluster");
+            info!(
+                cluster = peer,
+                "restored the client key for a connected cluster"
+            );
         }
         Ok(ca.is_some())
     }
@@ -118,8 +136,13 @@ impl KubernetesObjects {
                 let mut new = entries_of(&ca);
                 new.insert(CLUSTER.to_owned(), read(&data_dir.join(CLUSTER))?);
                 new.insert(DIRECTORY.to_owned(), directory_id(data_dir)?);
-                let created = self.secrets().create(&PostParams::default(), &secret(CA_SECRET, new)).await;
-                created.with_context(|| format!("cannot create Secret {}/{CA_SECRET}", self.namespace))?;
+                let created = self
+                    .secrets()
+                    .create(&PostParams::default(), &secret(CA_SECRET, new))
+                    .await;
+                created.with_context(|| {
+                    format!("cannot create Secret {}/{CA_SECRET}", self.namespace)
+                })?;
             }
             Some(copy) if authority_of(&copy).is_ok_and(|copied| ca.succeeds(&copied)) => {
                 self.patch_ca(entries_of(&ca)).await?;
@@ -134,7 +157,8 @@ impl KubernetesObjects {
             Some(copy) => {
                 let id = directory_id(data_dir)?;
                 if copy.get(DIRECTORY) != Some(&id) {
-                    self.patch_ca(Entries::from([(DIRECTORY.to_owned(), id)])).await?;
+                    self.patch_ca(Entries::from([(DIRECTORY.to_owned(), id)]))
+                        .await?;
                 }
             }
         }
@@ -149,15 +173,25 @@ impl KubernetesObjects {
     /// Replaces some entries of the Secret with the CA.
     async fn patch_ca(&self, entries: Entries) -> anyhow::Result<()> {
         let patch = Patch::Merge(secret(CA_SECRET, entries));
-        let patched = self.secrets().patch(CA_SECRET, &PatchParams::default(), &patch).await;
-        patched.with_context(|| format!("cannot write Secret {}/{CA_SECRET}", self.namespace)).map(drop)
+        let patched = self
+            .secrets()
+            .patch(CA_SECRET, &PatchParams::default(), &patch)
+            .await;
+        patched
+            .with_context(|| format!("cannot write Secret {}/{CA_SECRET}", self.namespace))
+            .map(drop)
     }
 
     async fn secret(&self, name: &str) -> anyhow::Result<Option<Entries>> {
         let found = self.secrets().get_opt(name).await;
-        let found = found.with_context(|| format!("cannot read Secret {}/{name}", self.namespace))?;
+        let found =
+            found.with_context(|| format!("cannot read Secret {}/{name}", self.namespace))?;
         let entries = |secret: Secret| secret.data.unwrap_or_default().into_iter();
-        Ok(found.map(|secret| entries(secret).map(|(entry, ByteString(content))| (entry, content)).collect()))
+        Ok(found.map(|secret| {
+            entries(secret)
+                .map(|(entry, ByteString(content))| (entry, content))
+                .collect()
+        }))
     }
 }
 
@@ -172,8 +206,9 @@ fn put_outdated_aside(
     let is_old = |current: &Vec<u8>| !ids.split(|byte| *byte == b'\n').any(|id| id == current);
     let has_old_store = data_dir.join("store").exists() && ca.get(DIRECTORY).is_some_and(is_old);
     let local = AuthorityFiles::read(&data_dir.join("pki")).ok();
-    let is_other =
-        |local: &AuthorityFiles| copied.is_none_or(|copied| copied != local && !local.succeeds(copied));
+    let is_other = |local: &AuthorityFiles| {
+        copied.is_none_or(|copied| copied != local && !local.succeeds(copied))
+    };
     let has_other_ca = has_replicas && local.as_ref().is_some_and(is_other);
     let outdated: &[&str] = match (has_other_ca, has_old_store) {
         (true, _) => &["pki", "store", "peers"],
@@ -193,17 +228,34 @@ fn put_outdated_aside(
 /// If an entry is missing or no text.
 fn authority_of(secret: &Entries) -> anyhow::Result<AuthorityFiles> {
     let text = |entry: &str| {
-        let content = secret.get(entry).with_context(|| format!("it has no entry {entry}"))?;
+        let content = secret
+            .get(entry)
+            .with_context(|| format!("it has no entry {entry}"))?;
         String::from_utf8(content.clone()).with_context(|| format!("its entry {entry} is no text"))
     };
     let replaced = text("ca.replaced").unwrap_or_default();
-    Ok(AuthorityFiles { certificates: text("ca.crt")?, keys: text("ca.key")?, replaced })
+    Ok(AuthorityFiles {
+        certificates: text("ca.crt")?,
+        keys: text("ca.key")?,
+        replaced,
+    })
 }
 
 fn entries_of(ca: &AuthorityFiles) -> Entries {
-    let AuthorityFiles { certificates, keys, replaced } = ca.clone();
-    let entries = [("ca.crt", certificates), ("ca.key", keys), ("ca.replaced", replaced)];
-    entries.into_iter().map(|(entry, text)| (entry.to_owned(), text.into_bytes())).collect()
+    let AuthorityFiles {
+        certificates,
+        keys,
+        replaced,
+    } = ca.clone();
+    let entries = [
+        ("ca.crt", certificates),
+        ("ca.key", keys),
+        ("ca.replaced", replaced),
+    ];
+    entries
+        .into_iter()
+        .map(|(entry, text)| (entry.to_owned(), text.into_bytes()))
+        .collect()
 }
 
 /// Returns the ID of the store's data in a directory.
@@ -213,13 +265,22 @@ fn directory_id(data_dir: &Path) -> anyhow::Result<Vec<u8>> {
         renew_id(data_dir)?;
     }
     let ids = read(&path)?;
-    Ok(ids.split(|byte| *byte == b'\n').next().unwrap_or_default().to_vec())
+    Ok(ids
+        .split(|byte| *byte == b'\n')
+        .next()
+        .unwrap_or_default()
+        .to_vec())
 }
 
 fn secret(name: &str, entries: Entries) -> Secret {
     let mut secret = Secret::default();
     secret.metadata.name = Some(name.to_owned());
-    secret.data = Some(entries.into_iter().map(|(entry, content)| (entry, ByteString(content))).collect());
+    secret.data = Some(
+        entries
+            .into_iter()
+            .map(|(entry, content)| (entry, ByteString(content)))
+            .collect(),
+    );
     secret
 }
 
@@ -231,7 +292,9 @@ fn read(path: &Path) -> anyhow::Result<Vec<u8>> {
 fn by_peer(entries: &Entries) -> BTreeMap<&str, BTreeMap<&str, &[u8]>> {
     let mut peers: BTreeMap<&str, BTreeMap<&str, &[u8]>> = BTreeMap::new();
     for (entry, content) in entries {
-        let Some((peer, file)) = entry.split_once('.') else { continue };
+        let Some((peer, file)) = entry.split_once('.') else {
+            continue;
+        };
         if ClusterName::new(peer).is_ok() && KEY_FILES.contains(&file) {
             peers.entry(peer).or_default().insert(file, content);
         }

@@ -36,13 +36,22 @@ impl KubernetesObjects {
         let (mut existing, mut checked) = (BTreeSet::new(), Instant::now());
         loop {
             ticks.tick().await;
-            let mut states = if *is_publisher.borrow() { states.borrow().clone() } else { BTreeMap::new() };
+            let mut states = if *is_publisher.borrow() {
+                states.borrow().clone()
+            } else {
+                BTreeMap::new()
+            };
             written.retain(|name, _| states.contains_key(name));
             let is_due = checked.elapsed() >= interval_for(states.len(), CHECK_INTERVAL);
-            if states.keys().any(|name| is_due || !existing.contains(name.as_str())) {
+            if states
+                .keys()
+                .any(|name| is_due || !existing.contains(name.as_str()))
+            {
                 checked = Instant::now();
                 // The copy of the records reports why there are no objects.
-                let Ok(Some(objects)) = self.list_peers().await else { continue };
+                let Ok(Some(objects)) = self.list_peers().await else {
+                    continue;
+                };
                 existing = objects.iter().map(ResourceExt::name_any).collect();
                 let current = objects.iter().filter(|object| has_current_status(object));
                 let current: BTreeSet<_> = current.map(ResourceExt::name_any).collect();
@@ -53,7 +62,8 @@ impl KubernetesObjects {
                 let now = Instant::now();
                 let summary = PeerSummary::new(&state.borrow(), now);
                 let is_current = written.get(&name).is_some_and(|(known, at)| {
-                    known.reason == summary.reason && (*known == summary || now - *at < DETAILS_INTERVAL)
+                    known.reason == summary.reason
+                        && (*known == summary || now - *at < DETAILS_INTERVAL)
                 });
                 if is_current {
                     continue;
@@ -72,26 +82,44 @@ impl KubernetesObjects {
         summary: &PeerSummary,
         recorder: &Recorder,
     ) -> anyhow::Result<()> {
-        let object = self.mesh_peers().get(peer.as_str()).await.context("cannot read a MeshPeer")?;
+        let object = self
+            .mesh_peers()
+            .get(peer.as_str())
+            .await
+            .context("cannot read a MeshPeer")?;
         let known = ready_condition(&object);
         let now = Timestamp::from_second(Timestamp::now().as_second())?;
-        let condition = summary.condition(known, object.metadata.generation.unwrap_or_default(), now);
+        let condition =
+            summary.condition(known, object.metadata.generation.unwrap_or_default(), now);
         let is_new_reason = known.is_none_or(|known| known.reason != condition.reason);
         let event = summary.event();
-        let status =
-            MeshPeerStatus { conditions: vec![condition], revisions_behind: summary.revisions_behind };
+        let status = MeshPeerStatus {
+            conditions: vec![condition],
+            revisions_behind: summary.revisions_behind,
+        };
         let patch = Patch::Merge(json!({ "status": status }));
-        let written = self.mesh_peers().patch_status(peer.as_str(), &PatchParams::default(), &patch).await;
+        let written = self
+            .mesh_peers()
+            .patch_status(peer.as_str(), &PatchParams::default(), &patch)
+            .await;
         written.context("cannot write the status of a MeshPeer")?;
         if is_new_reason {
-            recorder.publish(&event, &object.object_ref(&())).await.context("cannot create an Event")?;
+            recorder
+                .publish(&event, &object.object_ref(&()))
+                .await
+                .context("cannot create an Event")?;
         }
         Ok(())
     }
 }
 
 fn ready_condition(object: &MeshPeer) -> Option<&PeerCondition> {
-    object.status.as_ref()?.conditions.iter().find(|condition| condition.condition_type == READY)
+    object
+        .status
+        .as_ref()?
+        .conditions
+        .iter()
+        .find(|condition| condition.condition_type == READY)
 }
 
 /// Whether the status describes the latest spec. `kubectl wait` and Flux ignore a condition of an earlier one.
@@ -115,7 +143,10 @@ impl PeerSummary {
         Self {
             reason: first.to_uppercase() + rest,
             message,
-            revisions_behind: state.revision.saturating_sub(state.mirrored_revision).max(0),
+            revisions_behind: state
+                .revision
+                .saturating_sub(state.mirrored_revision)
+                .max(0),
         }
     }
 
@@ -126,7 +157,11 @@ impl PeerSummary {
     /// Returns the Event for a new reason. Steps of a connection that works are no warnings.
     fn event(&self) -> Event {
         Event {
-            type_: if self.reason == "Unreachable" { EventType::Warning } else { EventType::Normal },
+            type_: if self.reason == "Unreachable" {
+                EventType::Warning
+            } else {
+                EventType::Normal
+            },
             reason: self.reason.clone(),
             note: Some(event_note(&self.message)).filter(|note| !note.is_empty()),
             action: "Connect".to_owned(),
@@ -135,7 +170,12 @@ impl PeerSummary {
     }
 
     /// Returns the new condition. Without a change of `status`, it keeps the time of the known one.
-    fn condition(&self, known: Option<&PeerCondition>, generation: i64, now: Timestamp) -> PeerCondition {
+    fn condition(
+        &self,
+        known: Option<&PeerCondition>,
+        generation: i64,
+        now: Timestamp,
+    ) -> PeerCondition {
         let status = if self.is_ready() { "True" } else { "False" };
         let same = known.filter(|known| known.status == status);
         PeerCondition {
@@ -143,8 +183,10 @@ impl PeerSummary {
             status: status.to_owned(),
             reason: self.reason.clone(),
             message: self.message.clone(),
-            last_transition_time: same
-                .map_or_else(|| now.to_string(), |known| known.last_transition_time.clone()),
+            last_transition_time: same.map_or_else(
+                || now.to_string(),
+                |known| known.last_transition_time.clone(),
+            ),
             observed_generation: generation,
         }
     }
@@ -156,8 +198,11 @@ mod tests {
 
     #[test]
     fn a_status_is_outdated_after_a_change_of_the_spec() {
-        let ready =
-            PeerSummary::new(&PeerState::new(), Instant::now()).condition(None, 1, Timestamp::UNIX_EPOCH);
+        let ready = PeerSummary::new(&PeerState::new(), Instant::now()).condition(
+            None,
+            1,
+            Timestamp::UNIX_EPOCH,
+        );
         let is_current = |generation: i64, conditions: &[&PeerCondition]| {
             let object = json!({"metadata": {"generation": generation}, "spec": {}, "status": {"conditions": conditions}});
             has_current_status(&serde_json::from_value(object).unwrap())
@@ -169,11 +214,20 @@ mod tests {
     #[test]
     fn only_an_outage_is_a_warning() {
         let event = |reason: &str| {
-            PeerSummary { reason: reason.to_owned(), message: "ä".repeat(2000), revisions_behind: 0 }.event()
+            PeerSummary {
+                reason: reason.to_owned(),
+                message: "ä".repeat(2000),
+                revisions_behind: 0,
+            }
+            .event()
         };
         assert_eq!(event("Syncing").type_, EventType::Normal);
         assert_eq!(event("Unreachable").type_, EventType::Warning);
-        assert_eq!(event("Unreachable").note.unwrap().len(), 1024, "Kubernetes refuses more bytes");
+        assert_eq!(
+            event("Unreachable").note.unwrap().len(),
+            1024,
+            "Kubernetes refuses more bytes"
+        );
     }
 
     #[test]

@@ -4,12 +4,14 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use landbridge_kvstore_schema::{
-    ClusterEndpointSlice, ClusterName, ExportedService, IpFamily, NamespacedName, SERVICE_NAME_LABEL,
-    SliceEndpoint,
+    ClusterEndpointSlice, ClusterName, ExportedService, IpFamily, NamespacedName,
+    SERVICE_NAME_LABEL, SliceEndpoint,
 };
 use serde_json::{Value, json};
 
-use crate::objects::label_keys::{HEADLESS_LABEL, IMPORT_LABEL, SLICE_MANAGER, SLICE_MANAGER_LABEL};
+use crate::objects::label_keys::{
+    HEADLESS_LABEL, IMPORT_LABEL, SLICE_MANAGER, SLICE_MANAGER_LABEL,
+};
 use crate::objects::{InvalidExport, Objects, ServiceImport};
 use crate::publish::ClusterFacts;
 
@@ -61,31 +63,59 @@ pub(super) fn of_imports(
 ) -> Desired {
     let mut desired = Desired::new();
     for (name, import) in imports {
-        let Some(derived) = name.import_name().map(|name| name.shared_name().into_owned()) else { continue };
-        desired.insert((Written::ServiceImport, name.clone()), service_import(objects, import, &derived));
+        let Some(derived) = name
+            .import_name()
+            .map(|name| name.shared_name().into_owned())
+        else {
+            continue;
+        };
+        desired.insert(
+            (Written::ServiceImport, name.clone()),
+            service_import(objects, import, &derived),
+        );
         // A Service needs a port.
-        if import.blocked_by.is_none() && !import.is_headless() && !import.merged.properties.ports.is_empty()
+        if import.blocked_by.is_none()
+            && !import.is_headless()
+            && !import.merged.properties.ports.is_empty()
         {
             let labels = json!({MANAGED_BY.0: MANAGED_BY.1, IMPORT_LABEL: name.name});
             let spec = json!({"type": "ClusterIP", "ipFamilyPolicy": "PreferDualStack", "ports": import.named_ports()});
             desired.insert(
                 (Written::Service, derived),
-                Content { object: json!({"metadata": {"labels": labels}, "spec": spec}), status: None },
+                Content {
+                    object: json!({"metadata": {"labels": labels}, "spec": spec}),
+                    status: None,
+                },
             );
         }
     }
-    for export in objects.service_exports.values().filter(|_| facts.has_mcs_api) {
-        let invalid = export.record(objects, &facts.origin.keyspace, &facts.cidrs).err();
-        let status =
-            Some(json!({"conditions": export_conditions(invalid.as_ref(), imports.get(&export.name))}));
+    for export in objects
+        .service_exports
+        .values()
+        .filter(|_| facts.has_mcs_api)
+    {
+        let invalid = export
+            .record(objects, &facts.origin.keyspace, &facts.cidrs)
+            .err();
+        let status = Some(
+            json!({"conditions": export_conditions(invalid.as_ref(), imports.get(&export.name))}),
+        );
         let object = json!([export.uid, export.generation, export.has_status]);
-        desired.insert((Written::ServiceExport, export.name.clone()), Content { object, status });
+        desired.insert(
+            (Written::ServiceExport, export.name.clone()),
+            Content { object, status },
+        );
     }
     desired
 }
 
 fn service_import(objects: &Objects, import: &ServiceImport, derived: &NamespacedName) -> Content {
-    let ExportedService { mut labels, mut annotations, mut properties, .. } = import.merged.clone();
+    let ExportedService {
+        mut labels,
+        mut annotations,
+        mut properties,
+        ..
+    } = import.merged.clone();
     labels.insert(MANAGED_BY.0.to_owned(), MANAGED_BY.1.to_owned());
     annotations.remove(DERIVED_ANNOTATION);
     let mut ips: Vec<IpAddr> = Vec::new();
@@ -106,7 +136,12 @@ fn service_import(objects: &Objects, import: &ServiceImport, derived: &Namespace
                 .flat_map(|service| service.cluster_ips.given())
                 .filter(|ip| import.has_family(IpFamily::of(*ip))),
         );
-        ips.sort_by_key(|ip| properties.ip_families.iter().position(|family| *family == IpFamily::of(*ip)));
+        ips.sort_by_key(|ip| {
+            properties
+                .ip_families
+                .iter()
+                .position(|family| *family == IpFamily::of(*ip))
+        });
         properties.ip_families = ips.iter().copied().map(IpFamily::of).collect();
         if service.is_none() {
             ready = condition(
@@ -128,14 +163,22 @@ fn service_import(objects: &Objects, import: &ServiceImport, derived: &Namespace
     spec["ips"] = json!(ips);
     let mut clusters: Vec<_> = import.exports.iter().map(|(cluster, _)| cluster).collect();
     clusters.sort_unstable();
-    let clusters: Vec<_> = clusters.iter().map(|cluster| json!({"cluster": cluster})).collect();
+    let clusters: Vec<_> = clusters
+        .iter()
+        .map(|cluster| json!({"cluster": cluster}))
+        .collect();
     Content {
         object: json!({"metadata": {"labels": labels, "annotations": annotations}, "spec": spec}),
-        status: Some(json!({"clusters": clusters, "endpointSliceObjects": "Present", "conditions": [ready]})),
+        status: Some(
+            json!({"clusters": clusters, "endpointSliceObjects": "Present", "conditions": [ready]}),
+        ),
     }
 }
 
-fn export_conditions(invalid: Option<&InvalidExport>, import: Option<&ServiceImport>) -> Vec<Value> {
+fn export_conditions(
+    invalid: Option<&InvalidExport>,
+    import: Option<&ServiceImport>,
+) -> Vec<Value> {
     if let Some(invalid) = invalid {
         return vec![
             condition("Valid", false, invalid.reason(), &invalid.to_string()),
@@ -143,11 +186,18 @@ fn export_conditions(invalid: Option<&InvalidExport>, import: Option<&ServiceImp
         ];
     }
     let conflicts = import.map(ServiceImport::conflicts).unwrap_or_default();
-    let (reasons, messages): (Vec<_>, Vec<_>) =
-        conflicts.into_iter().map(|conflict| (conflict.reason, conflict.message)).unzip();
+    let (reasons, messages): (Vec<_>, Vec<_>) = conflicts
+        .into_iter()
+        .map(|conflict| (conflict.reason, conflict.message))
+        .unzip();
     vec![
         condition("Valid", true, "Valid", "its Service can be exported"),
-        condition("Ready", true, "Exported", "connected clusters can import it"),
+        condition(
+            "Ready",
+            true,
+            "Exported",
+            "connected clusters can import it",
+        ),
         if reasons.is_empty() {
             condition("Conflict", false, "NoConflicts", "all exports agree")
         } else {
@@ -161,15 +211,20 @@ pub(super) fn slice_users<'a>(
     syncs_slices: bool,
     imports: &'a BTreeMap<NamespacedName, ServiceImport>,
 ) -> Vec<SliceUser<'a>> {
-    let imports =
-        imports.iter().filter(|(_, import)| import.blocked_by.is_none()).filter_map(|(name, import)| {
+    let imports = imports
+        .iter()
+        .filter(|(_, import)| import.blocked_by.is_none())
+        .filter_map(|(name, import)| {
             Some(SliceUser {
                 name: name.import_name()?,
                 is_headless: import.is_headless(),
                 import: Some(import),
             })
         });
-    let services = objects.services.values().filter(|service| syncs_slices && service.syncs_slices);
+    let services = objects
+        .services
+        .values()
+        .filter(|service| syncs_slices && service.syncs_slices);
     let services = services.map(|service| SliceUser {
         name: service.name.clone(),
         is_headless: service.cluster_ips.is_headless(),
@@ -214,6 +269,9 @@ impl SliceUser<'_> {
         });
         let (endpoints, ports): (Value, Value) = (endpoints.collect(), ports.collect());
         let object = json!({"metadata": {"labels": labels}, "addressType": slice.family, "endpoints": endpoints, "ports": ports});
-        Content { object, status: None }
+        Content {
+            object,
+            status: None,
+        }
     }
 }

@@ -8,9 +8,9 @@ use std::time::SystemTime;
 use bytes::Bytes;
 use landbridge_kvstore_client::{KeyValue, KvClient};
 use landbridge_kvstore_schema::{
-    Area, ClientTraffic, ClusterEndpointSlice, ClusterId, ClusterName, ClusterService, Drains, IpFamily,
-    Keyspace, Kind, LandbridgeKey, LandbridgeRecord, Layout, NamespacedName, Node, NodeReport, ObjectName,
-    Origin, PathCounts, PathReport, RecordName, TrafficRecords,
+    Area, ClientTraffic, ClusterEndpointSlice, ClusterId, ClusterName, ClusterService, Drains,
+    IpFamily, Keyspace, Kind, LandbridgeKey, LandbridgeRecord, Layout, NamespacedName, Node,
+    NodeReport, ObjectName, Origin, PathCounts, PathReport, RecordName, TrafficRecords,
 };
 
 use super::desired::{Desired, SliceUser, Written};
@@ -27,8 +27,16 @@ pub(super) struct EndpointRecords {
 }
 
 impl EndpointRecords {
-    pub(super) fn slices(mut self, own: &ClusterName, users: &[SliceUser<'_>], now: SystemTime) -> Desired {
-        let now = now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_millis();
+    pub(super) fn slices(
+        mut self,
+        own: &ClusterName,
+        users: &[SliceUser<'_>],
+        now: SystemTime,
+    ) -> Desired {
+        let now = now
+            .duration_since(SystemTime::UNIX_EPOCH)
+            .unwrap_or_default()
+            .as_millis();
         let now = i64::try_from(now).unwrap_or(i64::MAX);
         let mut desired = Desired::new();
         for user in users {
@@ -40,20 +48,32 @@ impl EndpointRecords {
                             && import.export_of(cluster).is_some()
                     })
             });
-            let (in_service, drained): (Vec<_>, Vec<_>) = healthy
-                .partition(|(cluster, backend)| traffic.share(name, cluster, backend.node.as_ref(), now) > 0);
-            let used = if in_service.is_empty() { drained } else { in_service };
-            let used: BTreeSet<_> =
-                used.into_iter().map(|(cluster, backend)| (cluster, backend.address)).collect();
+            let (in_service, drained): (Vec<_>, Vec<_>) =
+                healthy.partition(|(cluster, backend)| {
+                    traffic.share(name, cluster, backend.node.as_ref(), now) > 0
+                });
+            let used = if in_service.is_empty() {
+                drained
+            } else {
+                in_service
+            };
+            let used: BTreeSet<_> = used
+                .into_iter()
+                .map(|(cluster, backend)| (cluster, backend.address))
+                .collect();
             let records = self.services.remove(name).unwrap_or_default().into_iter();
             for (cluster, mut service) in
                 records.filter(|(cluster, _)| user.import.is_some() || cluster != own)
             {
-                service.backends.retain(|address, _| used.contains(&(&cluster, *address)));
+                service
+                    .backends
+                    .retain(|address, _| used.contains(&(&cluster, *address)));
                 service.withheld.clear();
                 for slice in ClusterEndpointSlice::split(&service, &cluster) {
-                    desired
-                        .insert((Written::EndpointSlice, slice.name.clone()), user.slice(&cluster, &slice));
+                    desired.insert(
+                        (Written::EndpointSlice, slice.name.clone()),
+                        user.slice(&cluster, &slice),
+                    );
                 }
             }
         }
@@ -78,14 +98,28 @@ fn decoded<T: LandbridgeRecord>(found: &KeyValue) -> Option<T> {
 /// Keeps only which paths work, so that a report is rarely different.
 fn paths(found: &KeyValue) -> Option<(ObjectName, NodeReport)> {
     let node = NodeReport::node_of(&LandbridgeKey::parse(found.key.as_bytes()).ok()?)?;
-    let NodeReport { mut paths, mut omitted_paths, .. } = decoded(found)?;
+    let NodeReport {
+        mut paths,
+        mut omitted_paths,
+        ..
+    } = decoded(found)?;
     for path in paths.values_mut().flat_map(BTreeMap::values_mut) {
-        *path = PathReport { reachable: path.reachable, ..PathReport::default() };
+        *path = PathReport {
+            reachable: path.reachable,
+            ..PathReport::default()
+        };
     }
     for counts in omitted_paths.values_mut() {
         *counts = PathCounts::default();
     }
-    Some((node, NodeReport { paths, omitted_paths, ..NodeReport::default() }))
+    Some((
+        node,
+        NodeReport {
+            paths,
+            omitted_paths,
+            ..NodeReport::default()
+        },
+    ))
 }
 
 impl EndpointFeeds {
@@ -138,46 +172,82 @@ impl EndpointFeeds {
     ) -> EndpointRecords {
         self.catch_up();
         let [own_drains, of_peers] = self.drains.each_ref().map(RecordFeed::records);
-        let of_peers = of_peers
-            .iter()
-            .filter_map(|(key, drains)| Some((key.rsplit('/').next()?.parse().ok()?, drains.clone())));
+        let of_peers = of_peers.iter().filter_map(|(key, drains)| {
+            Some((key.rsplit('/').next()?.parse().ok()?, drains.clone()))
+        });
         let traffic = TrafficRecords {
             drains: of_peers
-                .chain(own_drains.values().map(|drains| (own.keyspace.cluster.clone(), drains.clone())))
+                .chain(
+                    own_drains
+                        .values()
+                        .map(|drains| (own.keyspace.cluster.clone(), drains.clone())),
+                )
                 .collect(),
-            clients: self.clients.records().values().next().cloned().unwrap_or_default(),
+            clients: self
+                .clients
+                .records()
+                .values()
+                .next()
+                .cloned()
+                .unwrap_or_default(),
         };
-        let mut records = EndpointRecords { traffic, ..EndpointRecords::default() };
+        let mut records = EndpointRecords {
+            traffic,
+            ..EndpointRecords::default()
+        };
         let reports = self.reports.records().values().cloned().collect();
         let unreachable = UnreachableNodes::new(&reports);
         let peers = mesh.peers().filter_map(|(name, peer)| {
             let cluster_id = ClusterId::new(peer.id.into(), own.cluster_id.max_clusters()).ok()?;
-            Some(Origin { keyspace: Keyspace::cache(name.clone()), cluster_id })
+            Some(Origin {
+                keyspace: Keyspace::cache(name.clone()),
+                cluster_id,
+            })
         });
         let shared_names: Vec<_> = users.iter().map(|user| user.name.shared_name()).collect();
         for origin in peers.chain([own.clone()]) {
-            let (cluster, feed) =
-                (&origin.keyspace.cluster, usize::from(origin.keyspace.layout == Layout::Cache));
+            let (cluster, feed) = (
+                &origin.keyspace.cluster,
+                usize::from(origin.keyspace.layout == Layout::Cache),
+            );
             let mut addresses = Vec::new();
             for (user, name) in users.iter().zip(&shared_names) {
-                let value = self.services[feed]
-                    .records()
-                    .get(&origin.keyspace.key(&RecordName::Service(name.as_ref().clone())));
+                let value = self.services[feed].records().get(
+                    &origin
+                        .keyspace
+                        .key(&RecordName::Service(name.as_ref().clone())),
+                );
                 if let Some(service) =
                     value.and_then(|value| ClusterService::decode(&origin, name, value).ok())
                 {
-                    addresses.push((user.name.clone(), service.backends.keys().copied().collect()));
-                    records.services.entry(user.name.clone()).or_default().insert(cluster.clone(), service);
+                    addresses.push((
+                        user.name.clone(),
+                        service.backends.keys().copied().collect(),
+                    ));
+                    records
+                        .services
+                        .entry(user.name.clone())
+                        .or_default()
+                        .insert(cluster.clone(), service);
                 }
             }
             let needs_nodes = unreachable.has_any_of(cluster)
-                || records.traffic.drains_of(cluster).any(|drains| !drains.nodes.is_empty());
-            let nodes = self.nodes[feed].records().iter().take_while(|_| needs_nodes);
-            let nodes = nodes.filter_map(|(key, value)| match origin.keyspace.parse(key.as_bytes()) {
-                Ok(RecordName::Node(name)) => Node::decode(&origin, &name, value).ok(),
-                _ => None,
-            });
-            records.backends.add_peer(cluster, addresses, &nodes.collect::<Vec<_>>(), &unreachable);
+                || records
+                    .traffic
+                    .drains_of(cluster)
+                    .any(|drains| !drains.nodes.is_empty());
+            let nodes = self.nodes[feed]
+                .records()
+                .iter()
+                .take_while(|_| needs_nodes);
+            let nodes =
+                nodes.filter_map(|(key, value)| match origin.keyspace.parse(key.as_bytes()) {
+                    Ok(RecordName::Node(name)) => Node::decode(&origin, &name, value).ok(),
+                    _ => None,
+                });
+            records
+                .backends
+                .add_peer(cluster, addresses, &nodes.collect::<Vec<_>>(), &unreachable);
         }
         records
     }

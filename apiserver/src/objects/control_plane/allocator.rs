@@ -64,15 +64,22 @@ pub(super) struct Allocator<T, Owner> {
 
 impl<T: Item, Owner: Clone> Allocator<T, Owner> {
     pub(super) fn new() -> Self {
-        Self { assigned: BTreeMap::new() }
+        Self {
+            assigned: BTreeMap::new(),
+        }
     }
 
     /// Returns the lowest assigned item that overlaps `item`, and its owner.
     pub(super) fn conflict(&self, item: T) -> Option<(T, &Owner)> {
         let (first, last) = item.span();
         // Assigned items do not overlap. So at most one of those that start before `item` reaches into it.
-        let before = self.assigned.range(..first).next_back().filter(|(_, (end, ..))| *end >= first);
-        let (_, (_, conflicting, owner)) = before.or_else(|| self.assigned.range(first..=last).next())?;
+        let before = self
+            .assigned
+            .range(..first)
+            .next_back()
+            .filter(|(_, (end, ..))| *end >= first);
+        let (_, (_, conflicting, owner)) =
+            before.or_else(|| self.assigned.range(first..=last).next())?;
         Some((*conflicting, owner))
     }
 
@@ -95,16 +102,20 @@ impl<T: Item, Owner: Clone> Allocator<T, Owner> {
         owner: impl Fn(&Key) -> &Owner,
         may_keep: impl Fn(&Key, T) -> bool,
     ) -> BTreeMap<Key, T> {
-        let kept = earlier
-            .iter()
-            .filter(|(key, item)| may_keep(key, **item) && self.reserve(**item, owner(key)).is_ok());
+        let kept = earlier.iter().filter(|(key, item)| {
+            may_keep(key, **item) && self.reserve(**item, owner(key)).is_ok()
+        });
         kept.map(|(key, item)| (key.clone(), *item)).collect()
     }
 
     /// Step 3: assigns the next free item of `pool`. `None` if the pool is exhausted.
     ///
     /// Pass the same iterator for all owners, so that each item is checked once.
-    pub(super) fn assign(&mut self, pool: &mut impl Iterator<Item = T>, owner: &Owner) -> Option<T> {
+    pub(super) fn assign(
+        &mut self,
+        pool: &mut impl Iterator<Item = T>,
+        owner: &Owner,
+    ) -> Option<T> {
         pool.find(|item| self.reserve(*item, owner).is_ok())
     }
 }

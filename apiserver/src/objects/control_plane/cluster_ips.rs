@@ -19,8 +19,11 @@ pub(super) fn assign<A: Family + Item>(
     problems: &mut Vec<String>,
 ) -> BTreeMap<NamespacedName, A> {
     let request = |service: &Service| *field(&mut service.cluster_ips.clone());
-    let requests: BTreeMap<NamespacedName, RequestedAddress<A>> =
-        objects.services.iter().map(|(name, service)| (name.clone(), request(service))).collect();
+    let requests: BTreeMap<NamespacedName, RequestedAddress<A>> = objects
+        .services
+        .iter()
+        .map(|(name, service)| (name.clone(), request(service)))
+        .collect();
     let needs_any = |request: &RequestedAddress<A>| match request {
         RequestedAddress::Any => true,
         RequestedAddress::AnyIfPossible => cidr.is_some(),
@@ -33,18 +36,23 @@ pub(super) fn assign<A: Family + Item>(
         |name| name,
         |name, address| {
             // A service that is missing from incomplete objects may still exist.
-            let may_exist =
-                !objects.is_complete || (!objects.has_all_imports && name.exported_name().is_some());
-            requests.get(name).map_or(may_exist, needs_any) && cidr.is_some_and(|cidr| cidr.contains(address))
+            let may_exist = !objects.is_complete
+                || (!objects.has_all_imports && name.exported_name().is_some());
+            requests.get(name).map_or(may_exist, needs_any)
+                && cidr.is_some_and(|cidr| cidr.contains(address))
         },
     );
     let mut requested = BTreeMap::new();
     for (name, request) in &requests {
-        let RequestedAddress::Given(address) = *request else { continue };
+        let RequestedAddress::Given(address) = *request else {
+            continue;
+        };
         match reserve(&mut allocator, name, address, cidr) {
             Ok(()) => drop(requested.insert(name, address)),
             Err(reason) => {
-                problems.push(format!("service {name} requests clusterIP {address}, {reason}"));
+                problems.push(format!(
+                    "service {name} requests clusterIP {address}, {reason}"
+                ));
             }
         }
     }
@@ -103,7 +111,9 @@ fn reserve<A: Family + Item>(
         ));
     }
     let reserved = allocator.reserve(address, service);
-    reserved.map_err(|(_, owner)| format!("which service {owner} has; use another one, or omit clusterIP"))
+    reserved.map_err(|(_, owner)| {
+        format!("which service {owner} has; use another one, or omit clusterIP")
+    })
 }
 
 /// Returns the usable addresses of `cidr` in the order of assignment.
@@ -116,7 +126,9 @@ fn usable_addresses<A: Family>(cidr: Prefix<A>) -> impl Iterator<Item = A> {
     let static_size = (size / 16).clamp(16, 256).min(size);
     let address = move |host: u128| A::from_number(first.checked_add(host)?);
     let hosts = (static_size..size).chain(0..static_size);
-    hosts.filter_map(address).filter(move |address| is_usable(cidr, *address))
+    hosts
+        .filter_map(address)
+        .filter(move |address| is_usable(cidr, *address))
 }
 
 /// Excludes the network address, and the broadcast address of IPv4. A CIDR of one or two addresses has

@@ -20,8 +20,11 @@ const MAX_SLICES: u32 = 10_000;
 /// Returns the slices of all services that need some. Their names differ from those of declared slices.
 pub(super) fn of_services(objects: &Objects) -> Vec<EndpointSlice> {
     let pods = PodsByLabel::new(objects);
-    let with_slices: BTreeSet<_> =
-        objects.endpoint_slices.values().map(|slice| slice.service_name()).collect();
+    let with_slices: BTreeSet<_> = objects
+        .endpoint_slices
+        .values()
+        .map(|slice| slice.service_name())
+        .collect();
     let services = objects.services.values();
     let services = services.filter(|service| service.cluster_ips != ClusterIps::EXTERNAL_NAME);
     let slices = services.flat_map(|service| {
@@ -30,7 +33,11 @@ pub(super) fn of_services(objects: &Objects) -> Vec<EndpointSlice> {
         } else if with_slices.contains(&service.name) {
             Vec::new()
         } else {
-            objects.endpoints.get(&service.name).map(|found| found.subsets.clone()).unwrap_or_default()
+            objects
+                .endpoints
+                .get(&service.name)
+                .map(|found| found.subsets.clone())
+                .unwrap_or_default()
         };
         let slice = |(name, EndpointSubset { ports, endpoints })| EndpointSlice {
             name,
@@ -39,7 +46,10 @@ pub(super) fn of_services(objects: &Objects) -> Vec<EndpointSlice> {
             ports,
             endpoints: endpoints.into(),
         };
-        free_names(objects, &service.name).zip(subsets).map(slice).collect::<Vec<_>>()
+        free_names(objects, &service.name)
+            .zip(subsets)
+            .map(slice)
+            .collect::<Vec<_>>()
     });
     slices.collect()
 }
@@ -50,9 +60,15 @@ fn selected(objects: &Objects, service: &Service, pods: &PodsByLabel<'_>) -> Vec
     let mut by_ports: BTreeMap<SlicePorts, Vec<Endpoint>> = BTreeMap::new();
     let has_address = |pod: &&Pod| addresses(service, pod).next().is_some() && !pod.readiness.ended;
     for pod in pods.selected_by(service).into_iter().filter(has_address) {
-        by_ports.entry(resolve(service, pod)).or_default().push(endpoint(objects, service, pod));
+        by_ports
+            .entry(resolve(service, pod))
+            .or_default()
+            .push(endpoint(objects, service, pod));
     }
-    by_ports.into_iter().map(|(ports, endpoints)| EndpointSubset { ports, endpoints }).collect()
+    by_ports
+        .into_iter()
+        .map(|(ports, endpoints)| EndpointSubset { ports, endpoints })
+        .collect()
 }
 
 /// Pods by namespace and label, so that a service is not compared with all pods.
@@ -63,7 +79,9 @@ impl<'a> PodsByLabel<'a> {
         let mut pods: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for pod in objects.pods.values() {
             for (key, value) in pod.labels.iter() {
-                pods.entry((&pod.name.namespace, key, value)).or_default().push(&**pod);
+                pods.entry((&pod.name.namespace, key, value))
+                    .or_default()
+                    .push(&**pod);
             }
         }
         Self(pods)
@@ -73,27 +91,45 @@ impl<'a> PodsByLabel<'a> {
     fn selected_by(&self, service: &Service) -> Vec<&'a Pod> {
         let mut fewest: Option<&[&'a Pod]> = None;
         for (key, value) in &service.selector {
-            let pods = self.0.get(&(&service.name.namespace, key.as_str(), value.as_str()));
+            let pods = self
+                .0
+                .get(&(&service.name.namespace, key.as_str(), value.as_str()));
             let pods = pods.map(Vec::as_slice).unwrap_or_default();
             if fewest.is_none_or(|fewest| pods.len() < fewest.len()) {
                 fewest = Some(pods);
             }
         }
         let has_label = |pod: &Pod, key: &str, value: &str| pod.labels.get(key) == Some(value);
-        let is_selected = |pod: &&Pod| service.selector.iter().all(|(key, value)| has_label(pod, key, value));
-        fewest.unwrap_or_default().iter().copied().filter(is_selected).collect()
+        let is_selected = |pod: &&Pod| {
+            service
+                .selector
+                .iter()
+                .all(|(key, value)| has_label(pod, key, value))
+        };
+        fewest
+            .unwrap_or_default()
+            .iter()
+            .copied()
+            .filter(is_selected)
+            .collect()
     }
 }
 
 /// Returns the pod's addresses of the families that the service uses.
 fn addresses(service: &Service, pod: &Pod) -> impl Iterator<Item = IpAddr> {
-    pod.addresses.iter().copied().filter(|address| service.cluster_ips.has_family_of(address))
+    pod.addresses
+        .iter()
+        .copied()
+        .filter(|address| service.cluster_ips.has_family_of(address))
 }
 
 /// Resolves the service's ports for this pod. Omits named ports that the pod does not have.
 fn resolve(service: &Service, pod: &Pod) -> SlicePorts {
     let number = |name: &str, protocol: Protocol| {
-        let port = pod.named_ports.iter().find(|port| port.name == name && port.protocol == protocol);
+        let port = pod
+            .named_ports
+            .iter()
+            .find(|port| port.name == name && port.protocol == protocol);
         port.map(|port| port.port)
     };
     let ports = service.ports.iter().filter_map(|port| {
@@ -109,11 +145,17 @@ fn resolve(service: &Service, pod: &Pod) -> SlicePorts {
 fn endpoint(objects: &Objects, service: &Service, pod: &Pod) -> Endpoint {
     let readiness = pod.readiness;
     let node = pod.node.as_ref().and_then(|node| objects.nodes.get(node));
-    let hostname = pod.hostname.as_ref().filter(|hostname| hostname.0 == service.name.name.as_str());
+    let hostname = pod
+        .hostname
+        .as_ref()
+        .filter(|hostname| hostname.0 == service.name.name.as_str());
     let zone = node.and_then(|node| node.zone());
     let hints = |prefers_node: bool| {
         let nodes = pod.node.iter().filter(|_| prefers_node).cloned().collect();
-        Box::new(TopologyHints { nodes, zones: zone.iter().map(ToString::to_string).collect() })
+        Box::new(TopologyHints {
+            nodes,
+            zones: zone.iter().map(ToString::to_string).collect(),
+        })
     };
     Endpoint {
         addresses: addresses(service, pod).collect(),
@@ -136,8 +178,11 @@ fn free_names<'a>(
     objects: &'a Objects,
     service: &'a NamespacedName,
 ) -> impl Iterator<Item = NamespacedName> + 'a {
-    let names =
-        (0_u32..MAX_SLICES).filter_map(|index| ObjectName::new(&format!("{}-{index}", service.name)).ok());
-    let names = names.map(|name| NamespacedName { namespace: service.namespace.clone(), name });
+    let names = (0_u32..MAX_SLICES)
+        .filter_map(|index| ObjectName::new(&format!("{}-{index}", service.name)).ok());
+    let names = names.map(|name| NamespacedName {
+        namespace: service.namespace.clone(),
+        name,
+    });
     names.filter(|name| !objects.endpoint_slices.contains_key(name))
 }

@@ -32,22 +32,35 @@ struct Client<'a> {
 
 impl Client<'_> {
     fn request(&self, is_ipv4: bool) -> Option<IpAddr> {
-        self.load_balancer.requested.iter().copied().find(|address| address.is_ipv4() == is_ipv4)
+        self.load_balancer
+            .requested
+            .iter()
+            .copied()
+            .find(|address| address.is_ipv4() == is_ipv4)
     }
 
     /// Whether the service wants an address that it had before.
     fn may_keep(&self, address: IpAddr) -> bool {
         self.has_family(address.is_ipv4())
-            && self.request(address.is_ipv4()).is_none_or(|requested| requested == address)
+            && self
+                .request(address.is_ipv4())
+                .is_none_or(|requested| requested == address)
     }
 
     fn has_family(&self, is_ipv4: bool) -> bool {
-        self.service.cluster_ips.given().any(|address| address.is_ipv4() == is_ipv4)
+        self.service
+            .cluster_ips
+            .given()
+            .any(|address| address.is_ipv4() == is_ipv4)
     }
 }
 
 /// Assigns addresses to all services that `pool` serves. `earlier` are those that they had.
-pub fn assign(objects: &Objects, earlier: &LoadBalancerIps, pool: &LoadBalancerPool) -> AssignedIps {
+pub fn assign(
+    objects: &Objects,
+    earlier: &LoadBalancerIps,
+    pool: &LoadBalancerPool,
+) -> AssignedIps {
     let mut assigned = AssignedIps::default();
     if pool.ranges.is_empty() {
         return assigned;
@@ -56,15 +69,28 @@ pub fn assign(objects: &Objects, earlier: &LoadBalancerIps, pool: &LoadBalancerP
         .services
         .iter()
         .filter_map(|(name, service)| {
-            let load_balancer = service.load_balancer.as_deref().filter(|found| pool.serves(found))?;
-            Some((name, Client { service, load_balancer }))
+            let load_balancer = service
+                .load_balancer
+                .as_deref()
+                .filter(|found| pool.serves(found))?;
+            Some((
+                name,
+                Client {
+                    service,
+                    load_balancer,
+                },
+            ))
         })
         .collect();
     let mut allocator: Allocator<IpAddr, String> = Allocator::new();
     let mut reserve = |address: IpAddr, owner: &String| allocator.reserve(address, owner);
     for node in objects.nodes.values() {
         let owner = format!("node {}", node.name);
-        for address in node.addresses.iter().filter(|address| pool.contains(address.ip)) {
+        for address in node
+            .addresses
+            .iter()
+            .filter(|address| pool.contains(address.ip))
+        {
             // Two nodes with the same address are reported elsewhere.
             reserve(address.ip, &owner).ok();
         }
@@ -76,19 +102,29 @@ pub fn assign(objects: &Objects, earlier: &LoadBalancerIps, pool: &LoadBalancerP
             None => !objects.is_complete && !objects.services.contains_key(name),
         };
         let owner = owner(name);
-        for address in addresses.iter().filter(|address| pool.contains(**address) && may_keep(address)) {
+        for address in addresses
+            .iter()
+            .filter(|address| pool.contains(**address) && may_keep(address))
+        {
             if reserve(*address, &owner).is_ok() {
-                assigned.ips.entry(name.clone()).or_default().insert(*address);
+                assigned
+                    .ips
+                    .entry(name.clone())
+                    .or_default()
+                    .insert(*address);
             }
         }
     }
     for (name, service) in &objects.services {
         // Addresses that the pool has assigned are among the external ones of a service, too.
         let own = service.load_balancer.as_ref().map(|found| &found.assigned);
-        let others =
-            service.external.addresses.iter().filter(|address| !own.is_some_and(|own| own.contains(address)));
-        for address in
-            others.filter(|address| pool.contains(**address) && !service.external_ips.contains(address))
+        let others = service
+            .external
+            .addresses
+            .iter()
+            .filter(|address| !own.is_some_and(|own| own.contains(address)));
+        for address in others
+            .filter(|address| pool.contains(**address) && !service.external_ips.contains(address))
         {
             reserve(*address, &owner(name)).ok();
         }
@@ -115,14 +151,17 @@ fn assign_requested(
                 continue;
             }
             let problem = if !pool.contains(*address) {
-                format!("which is not in the pool {pool}; use one of these addresses, or omit the request")
+                format!(
+                    "which is not in the pool {pool}; use one of these addresses, or omit the request"
+                )
             } else if let Err((_, other)) = allocator.reserve(*address, &owner(name)) {
                 format!("which {other} has; use another one, or omit the request")
             } else {
                 own.insert(*address);
                 continue;
             };
-            let problem = format!("service {name} requests the load balancer address {address}, {problem}");
+            let problem =
+                format!("service {name} requests the load balancer address {address}, {problem}");
             assigned.problems.entry((*name).clone()).or_insert(problem);
         }
     }
@@ -136,18 +175,26 @@ fn assign_free(
     assigned: &mut AssignedIps,
 ) {
     for is_ipv4 in [true, false] {
-        let (family, mut free) = (if is_ipv4 { "IPv4" } else { "IPv6" }, pool.addresses(is_ipv4).peekable());
+        let (family, mut free) = (
+            if is_ipv4 { "IPv4" } else { "IPv6" },
+            pool.addresses(is_ipv4).peekable(),
+        );
         let has_family = free.peek().is_some();
         for (name, client) in clients {
             let own = assigned.ips.get(*name);
-            let has_one = own.is_some_and(|own| own.iter().any(|address| address.is_ipv4() == is_ipv4));
+            let has_one =
+                own.is_some_and(|own| own.iter().any(|address| address.is_ipv4() == is_ipv4));
             if has_one || !client.has_family(is_ipv4) || client.request(is_ipv4).is_some() {
                 continue;
             }
             // A dual-stack service may have an address of one family only, if the pool has no other.
             let needs_family = has_family || !client.has_family(!is_ipv4);
             if let Some(address) = allocator.assign(&mut free, &owner(name)) {
-                assigned.ips.entry((*name).clone()).or_default().insert(address);
+                assigned
+                    .ips
+                    .entry((*name).clone())
+                    .or_default()
+                    .insert(address);
             } else if needs_family {
                 let problem = format!(
                     "service {name} has no {family} load balancer address, because the pool {pool} has no free one; add a \

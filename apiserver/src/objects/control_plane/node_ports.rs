@@ -21,10 +21,13 @@ pub(super) fn assign(
     range: NodePortRange,
     problems: &mut Vec<String>,
 ) -> BTreeMap<ServicePortKey, NonZeroU16> {
-    update_all(&mut objects.services, |_, service| share_between_protocols(service));
+    update_all(&mut objects.services, |_, service| {
+        share_between_protocols(service)
+    });
     let services = objects.services.values();
-    let needed: BTreeSet<ServicePortKey> =
-        services.flat_map(|service| ports_that_need_one(service)).collect();
+    let needed: BTreeSet<ServicePortKey> = services
+        .flat_map(|service| ports_that_need_one(service))
+        .collect();
 
     let mut allocator = Allocator::new();
     let mut chosen = allocator.keep(
@@ -62,7 +65,11 @@ pub(super) fn assign(
     }
 
     update_all(&mut objects.services, |name, service| {
-        for port in service.ports.iter_mut().filter(|port| port.node_port == RequestedNodePort::Any) {
+        for port in service
+            .ports
+            .iter_mut()
+            .filter(|port| port.node_port == RequestedNodePort::Any)
+        {
             if let Some(number) = chosen.get(&(name.clone(), port.port)) {
                 port.node_port = RequestedNodePort::Given(*number);
             }
@@ -75,15 +82,25 @@ pub(super) fn assign(
 ///
 /// This applies to protocols that request no node port themselves, if the number is free there.
 fn share_between_protocols(service: &mut Service) {
-    let requested =
-        service.ports.iter().filter_map(|port| Some((port.port, port.protocol, port.node_port.given()?)));
+    let requested = service
+        .ports
+        .iter()
+        .filter_map(|port| Some((port.port, port.protocol, port.node_port.given()?)));
     let requested: Vec<_> = requested.collect();
-    for port in service.ports.iter_mut().filter(|port| port.node_port == RequestedNodePort::Any) {
+    for port in service
+        .ports
+        .iter_mut()
+        .filter(|port| port.node_port == RequestedNodePort::Any)
+    {
         let is_free = |number| {
-            !requested.iter().any(|(_, protocol, used)| (*protocol, *used) == (port.protocol, number))
+            !requested
+                .iter()
+                .any(|(_, protocol, used)| (*protocol, *used) == (port.protocol, number))
         };
-        let same_port =
-            requested.iter().filter(|(number, ..)| *number == port.port).map(|(.., node_port)| *node_port);
+        let same_port = requested
+            .iter()
+            .filter(|(number, ..)| *number == port.port)
+            .map(|(.., node_port)| *node_port);
         if let Some(number) = same_port.into_iter().find(|number| is_free(*number)) {
             port.node_port = RequestedNodePort::Given(number);
         }
@@ -91,11 +108,17 @@ fn share_between_protocols(service: &mut Service) {
 }
 
 fn requests(service: &Service, number: NonZeroU16) -> bool {
-    service.ports.iter().any(|port| port.node_port == RequestedNodePort::Given(number))
+    service
+        .ports
+        .iter()
+        .any(|port| port.node_port == RequestedNodePort::Given(number))
 }
 
 fn ports_that_need_one(service: &Service) -> impl Iterator<Item = ServicePortKey> {
-    let ports = service.ports.iter().filter(|port| port.node_port == RequestedNodePort::Any);
+    let ports = service
+        .ports
+        .iter()
+        .filter(|port| port.node_port == RequestedNodePort::Any);
     ports.map(|port| (service.name.clone(), port.port))
 }
 
@@ -106,11 +129,21 @@ fn reserve_requested(
     allocator: &mut Allocator<NonZeroU16, NamespacedName>,
     problems: &mut Vec<String>,
 ) {
-    let Service { name, ports, external, .. } = service;
+    let Service {
+        name,
+        ports,
+        external,
+        ..
+    } = service;
     for port in ports {
-        let RequestedNodePort::Given(number) = port.node_port else { continue };
+        let RequestedNodePort::Given(number) = port.node_port else {
+            continue;
+        };
         // Several protocols of the same service share the port.
-        if allocator.conflict(number).is_some_and(|(_, owner)| owner == name) {
+        if allocator
+            .conflict(number)
+            .is_some_and(|(_, owner)| owner == name)
+        {
             continue;
         }
         if let Err(reason) = reserve(allocator, (number, range), name) {
@@ -152,5 +185,7 @@ fn ports_in_order(range: NodePortRange) -> impl Iterator<Item = NonZeroU16> {
     let (first, last) = range.ports().into_inner();
     // The size of the lower part, from which users choose static ports (KEP-3668).
     let dynamic = first + ((last - first) / 32).clamp(16, 128).min(last - first);
-    (dynamic..=last).chain(first..dynamic).filter_map(NonZeroU16::new)
+    (dynamic..=last)
+        .chain(first..dynamic)
+        .filter_map(NonZeroU16::new)
 }

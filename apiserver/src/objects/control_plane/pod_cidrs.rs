@@ -22,21 +22,53 @@ pub(super) fn assign(
     pods: &[IpPrefix],
     problems: &mut Vec<String>,
 ) -> BTreeMap<ObjectName, IpPrefix> {
-    let is_v4 = |cidr: &IpPrefix| if let IpPrefix::V4(cidr) = cidr { Some(*cidr) } else { None };
-    let is_v6 = |cidr: &IpPrefix| if let IpPrefix::V6(cidr) = cidr { Some(*cidr) } else { None };
+    let is_v4 = |cidr: &IpPrefix| {
+        if let IpPrefix::V4(cidr) = cidr {
+            Some(*cidr)
+        } else {
+            None
+        }
+    };
+    let is_v6 = |cidr: &IpPrefix| {
+        if let IpPrefix::V6(cidr) = cidr {
+            Some(*cidr)
+        } else {
+            None
+        }
+    };
     let pods4: Vec<Ipv4Prefix> = pods.iter().filter_map(is_v4).collect();
     let pods6: Vec<Ipv6Prefix> = pods.iter().filter_map(is_v6).collect();
-    let v4 = Field { get: |node| node.pod_cidr, set: |node| &mut node.pod_cidr, pods: &pods4 };
-    let v6 = Field { get: |node| node.pod_cidr6, set: |node| &mut node.pod_cidr6, pods: &pods6 };
+    let v4 = Field {
+        get: |node| node.pod_cidr,
+        set: |node| &mut node.pod_cidr,
+        pods: &pods4,
+    };
+    let v6 = Field {
+        get: |node| node.pod_cidr6,
+        set: |node| &mut node.pod_cidr6,
+        pods: &pods6,
+    };
 
     if pods4.is_empty() {
         reserve_declared(&mut objects.nodes, &v4, &mut Allocator::new(), problems);
-        let chosen = assign_family(objects, &v6, &only(earlier, is_v6), NODE_CIDR6_LEN, problems);
-        chosen.into_iter().map(|(name, cidr)| (name, IpPrefix::V6(cidr))).collect()
+        let chosen = assign_family(
+            objects,
+            &v6,
+            &only(earlier, is_v6),
+            NODE_CIDR6_LEN,
+            problems,
+        );
+        chosen
+            .into_iter()
+            .map(|(name, cidr)| (name, IpPrefix::V6(cidr)))
+            .collect()
     } else {
         reserve_declared(&mut objects.nodes, &v6, &mut Allocator::new(), problems);
         let chosen = assign_family(objects, &v4, &only(earlier, is_v4), NODE_CIDR_LEN, problems);
-        chosen.into_iter().map(|(name, cidr)| (name, IpPrefix::V4(cidr))).collect()
+        chosen
+            .into_iter()
+            .map(|(name, cidr)| (name, IpPrefix::V4(cidr)))
+            .collect()
     }
 }
 
@@ -45,7 +77,10 @@ fn only<A>(
     cidrs: &BTreeMap<ObjectName, IpPrefix>,
     of_family: impl Fn(&IpPrefix) -> Option<Prefix<A>>,
 ) -> BTreeMap<ObjectName, Prefix<A>> {
-    cidrs.iter().filter_map(|(name, cidr)| Some((name.clone(), of_family(cidr)?))).collect()
+    cidrs
+        .iter()
+        .filter_map(|(name, cidr)| Some((name.clone(), of_family(cidr)?)))
+        .collect()
 }
 
 /// The pod CIDRs of one address family.
@@ -63,7 +98,10 @@ fn assign_family<A: Family>(
     len: u8,
     problems: &mut Vec<String>,
 ) -> BTreeMap<ObjectName, Prefix<A>> {
-    let undeclared = objects.nodes.values().filter(|node| (field.get)(node).is_none());
+    let undeclared = objects
+        .nodes
+        .values()
+        .filter(|node| (field.get)(node).is_none());
     let undeclared: Vec<ObjectName> = undeclared.map(|node| node.name.clone()).collect();
 
     let mut allocator = Allocator::new();
@@ -72,15 +110,21 @@ fn assign_family<A: Family>(
         |name| name,
         |name, cidr| {
             // A node that is missing from incomplete objects may still exist.
-            let may_keep =
-                objects.nodes.get(name).map_or(!objects.is_complete, |node| (field.get)(node).is_none());
+            let may_keep = objects
+                .nodes
+                .get(name)
+                .map_or(!objects.is_complete, |node| (field.get)(node).is_none());
             may_keep && field.pods.iter().any(|pods| contains(*pods, cidr))
         },
     );
     let nodes = &mut objects.nodes;
     reserve_declared(nodes, field, &mut allocator, problems);
 
-    let mut pool = field.pods.first().into_iter().flat_map(|pods| node_cidrs(*pods, len));
+    let mut pool = field
+        .pods
+        .first()
+        .into_iter()
+        .flat_map(|pods| node_cidrs(*pods, len));
     for name in &undeclared {
         if chosen.contains_key(name) {
             continue;

@@ -7,7 +7,9 @@ use std::num::NonZeroU16;
 use landbridge_kvstore_schema::{ObjectName, Protocol, SERVICE_NAME_LABEL, TopologyHints};
 
 use super::types;
-use crate::objects::fields::{FieldError, FieldPath, Warnings, ip, namespaced_name, port, protocol};
+use crate::objects::fields::{
+    FieldError, FieldPath, Warnings, ip, namespaced_name, port, protocol,
+};
 use crate::objects::label_keys::{HEADLESS_LABEL, SLICE_MANAGER, SLICE_MANAGER_LABEL};
 use crate::objects::{Endpoint, EndpointSlice, EndpointSubset, Endpoints};
 
@@ -23,13 +25,23 @@ impl EndpointSlice {
         object: types::EndpointSlice,
         warnings: &mut Warnings,
     ) -> Result<Option<Self>, FieldError> {
-        let label = |name| object.metadata.labels.as_ref().and_then(|labels| labels.get(name));
-        if label(SLICE_MANAGER_LABEL).is_some_and(|manager| COPYING_MANAGERS.contains(&manager.as_str())) {
+        let label = |name| {
+            object
+                .metadata
+                .labels
+                .as_ref()
+                .and_then(|labels| labels.get(name))
+        };
+        if label(SLICE_MANAGER_LABEL)
+            .is_some_and(|manager| COPYING_MANAGERS.contains(&manager.as_str()))
+        {
             return Ok(None);
         }
         let is_headless = label(HEADLESS_LABEL).is_some();
         let service = label(SERVICE_NAME_LABEL);
-        let Some(service) = service.filter(|service| !service.is_empty()) else { return Ok(None) };
+        let Some(service) = service.filter(|service| !service.is_empty()) else {
+            return Ok(None);
+        };
         let service = ObjectName::new(service).map_err(|error| {
             FieldPath::of(&["metadata", "labels", SERVICE_NAME_LABEL]).error(format!("{error}"))
         })?;
@@ -42,7 +54,9 @@ impl EndpointSlice {
                 return Ok(None);
             }
             other => {
-                return Err(type_path.error(format!("invalid address type {other:?}, use IPv4 or IPv6")));
+                return Err(
+                    type_path.error(format!("invalid address type {other:?}, use IPv4 or IPv6"))
+                );
             }
         }
         let endpoints_path = FieldPath::of(&["endpoints"]);
@@ -51,7 +65,11 @@ impl EndpointSlice {
             name: namespaced_name(&object.metadata)?,
             service,
             is_headless,
-            ports: ports(&FieldPath::of(&["ports"]), object.ports.unwrap_or_default(), warnings)?,
+            ports: ports(
+                &FieldPath::of(&["ports"]),
+                object.ports.unwrap_or_default(),
+                warnings,
+            )?,
             endpoints: endpoints
                 .map(|(at, declared)| endpoint(&endpoints_path.index(at), declared, warnings))
                 .collect::<Result<_, _>>()?,
@@ -73,16 +91,26 @@ impl Endpoints {
         warnings: &mut Warnings,
     ) -> Result<Option<Self>, FieldError> {
         let types::Endpoints { metadata, subsets } = object;
-        let is_skipped =
-            metadata.labels.iter().flatten().any(|(key, value)| key == SKIP_MIRROR_LABEL && value == "true");
-        let is_lock = metadata.annotations.iter().flatten().any(|(key, _)| key == LEADER_ANNOTATION);
+        let is_skipped = metadata
+            .labels
+            .iter()
+            .flatten()
+            .any(|(key, value)| key == SKIP_MIRROR_LABEL && value == "true");
+        let is_lock = metadata
+            .annotations
+            .iter()
+            .flatten()
+            .any(|(key, _)| key == LEADER_ANNOTATION);
         if is_skipped || is_lock {
             return Ok(None);
         }
         let path = FieldPath::of(&["subsets"]);
         let subsets = subsets.into_iter().flatten().enumerate();
         let subsets = subsets.map(|(at, declared)| subset(&path.index(at), declared, warnings));
-        Ok(Some(Self { name: namespaced_name(&metadata)?, subsets: subsets.collect::<Result<_, _>>()? }))
+        Ok(Some(Self {
+            name: namespaced_name(&metadata)?,
+            subsets: subsets.collect::<Result<_, _>>()?,
+        }))
     }
 }
 
@@ -92,22 +120,34 @@ fn subset(
     warnings: &mut Warnings,
 ) -> Result<EndpointSubset, FieldError> {
     let mut endpoints = Vec::new();
-    let lists =
-        [("addresses", declared.addresses, true), ("notReadyAddresses", declared.not_ready_addresses, false)];
+    let lists = [
+        ("addresses", declared.addresses, true),
+        ("notReadyAddresses", declared.not_ready_addresses, false),
+    ];
     for (field, addresses, ready) in lists {
         for (at, address) in addresses.into_iter().flatten().enumerate() {
             let path = path.field(field).index(at);
             let declared = types::Endpoint {
-                conditions: Some(types::EndpointConditions { ready: Some(ready), ..Default::default() }),
+                conditions: Some(types::EndpointConditions {
+                    ready: Some(ready),
+                    ..Default::default()
+                }),
                 hostname: address.hostname,
                 node_name: address.node_name,
                 ..Default::default()
             };
             let ip = ip(&path.field("ip"), address.ip.as_deref().unwrap_or_default())?;
-            endpoints.push(Endpoint { addresses: [ip].into(), ..endpoint(&path, declared, warnings)? });
+            endpoints.push(Endpoint {
+                addresses: [ip].into(),
+                ..endpoint(&path, declared, warnings)?
+            });
         }
     }
-    let ports = ports(&path.field("ports"), declared.ports.unwrap_or_default(), warnings)?;
+    let ports = ports(
+        &path.field("ports"),
+        declared.ports.unwrap_or_default(),
+        warnings,
+    )?;
     Ok(EndpointSubset { ports, endpoints })
 }
 
@@ -140,11 +180,19 @@ fn endpoint(
     let conditions = declared.conditions.unwrap_or_default();
     let addresses = declared.addresses.as_deref().unwrap_or_default();
     if addresses.len() > 1 {
-        let message = "only the first address of an endpoint is used, add an endpoint for each backend";
+        let message =
+            "only the first address of an endpoint is used, add an endpoint for each backend";
         warnings.push(path.field("addresses").index(1).error(message));
     }
-    let addresses = addresses.iter().take(1).map(|text| ip(&path.field("addresses").index(0), text));
-    let node = declared.node_name.as_deref().map(ObjectName::new).transpose();
+    let addresses = addresses
+        .iter()
+        .take(1)
+        .map(|text| ip(&path.field("addresses").index(0), text));
+    let node = declared
+        .node_name
+        .as_deref()
+        .map(ObjectName::new)
+        .transpose();
     Ok(Endpoint {
         addresses: addresses.collect::<Result<_, _>>()?,
         ready: conditions.ready.unwrap_or(true),
@@ -161,11 +209,24 @@ fn endpoint(
 }
 
 /// Returns `None` without any hint.
-fn hints(path: &FieldPath, declared: types::EndpointHints) -> Result<Option<Box<TopologyHints>>, FieldError> {
-    let nodes = declared.for_nodes.into_iter().flatten().map(|hint| ObjectName::new(&hint.name));
-    let nodes: Vec<_> =
-        nodes.collect::<Result<_, _>>().map_err(|error| path.field("forNodes").error(format!("{error}")))?;
-    let zones: Vec<_> = declared.for_zones.into_iter().flatten().map(|hint| hint.name).collect();
+fn hints(
+    path: &FieldPath,
+    declared: types::EndpointHints,
+) -> Result<Option<Box<TopologyHints>>, FieldError> {
+    let nodes = declared
+        .for_nodes
+        .into_iter()
+        .flatten()
+        .map(|hint| ObjectName::new(&hint.name));
+    let nodes: Vec<_> = nodes
+        .collect::<Result<_, _>>()
+        .map_err(|error| path.field("forNodes").error(format!("{error}")))?;
+    let zones: Vec<_> = declared
+        .for_zones
+        .into_iter()
+        .flatten()
+        .map(|hint| hint.name)
+        .collect();
     let is_empty = nodes.is_empty() && zones.is_empty();
     Ok((!is_empty).then(|| Box::new(TopologyHints { nodes, zones })))
 }

@@ -37,18 +37,27 @@ impl BackendPolicies {
     ) -> Option<BackendTls> {
         let all = in_namespace(&references.objects.backend_tls_policies, &service.namespace)
             .filter(|_| !gateways.is_empty());
-        let targets =
-            all.flat_map(|policy| policy.spec.target_refs.iter().map(move |target| (target, policy)));
+        let targets = all.flat_map(|policy| {
+            policy
+                .spec
+                .target_refs
+                .iter()
+                .map(move |target| (target, policy))
+        });
         let fitting = targets.filter(|(target, _)| {
-            (target.kind(("", "Service")), &*target.name) == (("", "Service"), service.name.as_str())
+            (target.kind(("", "Service")), &*target.name)
+                == (("", "Service"), service.name.as_str())
                 && target.section_name.as_ref().is_none_or(|name| name == port)
         });
-        let mut fitting: Vec<_> =
-            fitting.map(|(target, policy)| (target.section_name.is_none(), policy)).collect();
+        let mut fitting: Vec<_> = fitting
+            .map(|(target, policy)| (target.section_name.is_none(), policy))
+            .collect();
         fitting.sort_by_key(|(is_general, policy)| (*is_general, policy.age()));
         for (is_general, policy) in &fitting {
-            let resolved =
-                self.0.entry(policy.name.clone()).or_insert_with(|| Resolved::new(policy, references));
+            let resolved = self
+                .0
+                .entry(policy.name.clone())
+                .or_insert_with(|| Resolved::new(policy, references));
             resolved.gateways.extend(gateways.iter().cloned());
             if let Some((_, first)) = fitting
                 .iter()
@@ -64,7 +73,10 @@ impl BackendPolicies {
         Some(self.0.get(&fitting.first()?.1.name)?.tls.clone())
     }
 
-    pub(super) fn statuses<'a>(&'a self, references: &'a References<'_>) -> impl Iterator<Item = Status> {
+    pub(super) fn statuses<'a>(
+        &'a self,
+        references: &'a References<'_>,
+    ) -> impl Iterator<Item = Status> {
         references.objects.backend_tls_policies.values().map(|policy| {
             let ancestors = self.0.get(&policy.name).into_iter().flat_map(|resolved| {
                 let conditions = [
@@ -84,7 +96,10 @@ impl BackendPolicies {
 
 impl Resolved {
     fn new(policy: &BackendTlsPolicy, references: &mut References<'_>) -> Self {
-        let (validation, from) = (&policy.spec.validation, (Kind::BackendTlsPolicy, &policy.name.namespace));
+        let (validation, from) = (
+            &policy.spec.validation,
+            (Kind::BackendTlsPolicy, &policy.name.namespace),
+        );
         let (mut cas, mut resolved) = (Vec::new(), Ok(()));
         for reference in &validation.ca_certificate_refs {
             match references.certificates(
@@ -102,18 +117,35 @@ impl Resolved {
                 "wellKnownCACertificates is not supported; put the CAs into a ConfigMap",
             ))
         } else if !is_hostname(&validation.hostname) || validation.hostname.starts_with('*') {
-            Err(Fault::new("Invalid", format!("invalid hostname {:?}", validation.hostname)))
+            Err(Fault::new(
+                "Invalid",
+                format!("invalid hostname {:?}", validation.hostname),
+            ))
         } else if cas.is_empty() {
-            Err(Fault::new("NoValidCACertificate", "it has no valid CA, so its backends get no traffic"))
+            Err(Fault::new(
+                "NoValidCACertificate",
+                "it has no valid CA, so its backends get no traffic",
+            ))
         } else {
             Ok(())
         };
         cas.retain(|_| accepted.is_ok());
-        let names = validation
-            .subject_alt_names
-            .iter()
-            .map(|name| name.hostname.clone().or_else(|| name.uri.clone()).unwrap_or_default());
-        let tls = BackendTls { hostname: validation.hostname.clone(), cas, names: names.collect() };
-        Self { tls, accepted, references: resolved, gateways: BTreeSet::new() }
+        let names = validation.subject_alt_names.iter().map(|name| {
+            name.hostname
+                .clone()
+                .or_else(|| name.uri.clone())
+                .unwrap_or_default()
+        });
+        let tls = BackendTls {
+            hostname: validation.hostname.clone(),
+            cas,
+            names: names.collect(),
+        };
+        Self {
+            tls,
+            accepted,
+            references: resolved,
+            gateways: BTreeSet::new(),
+        }
     }
 }

@@ -36,13 +36,21 @@ impl CertificateSource {
     /// [`FieldError`] if its name is invalid.
     pub fn from_secret(object: &Value, _: &mut Warnings) -> Result<Self, FieldError> {
         let content = key_pair(object);
-        Ok(Self { name: name(object)?, validity: content.as_ref().ok().and_then(validity), content })
+        Ok(Self {
+            name: name(object)?,
+            validity: content.as_ref().ok().and_then(validity),
+            content,
+        })
     }
 
     /// # Errors
     /// Likewise.
     pub fn from_config_map(object: &Value, _: &mut Warnings) -> Result<Self, FieldError> {
-        Ok(Self { name: name(object)?, content: authorities(object), validity: None })
+        Ok(Self {
+            name: name(object)?,
+            content: authorities(object),
+            validity: None,
+        })
     }
 }
 
@@ -51,7 +59,9 @@ pub(super) fn validity_warning(validity: Validity, now: i64) -> Option<&'static 
     if now > validity.until {
         Some("has expired, so clients reject it; renew it")
     } else if now + CLOCK_SKEW_SECONDS < validity.from {
-        Some("is not valid yet, so clients reject it; check the clocks of its issuer and of the apiserver")
+        Some(
+            "is not valid yet, so clients reject it; check the clocks of its issuer and of the apiserver",
+        )
     } else {
         (validity.until - now < WARNING_SECONDS && validity.is_overdue(now))
             .then_some("expires within a week; renew it")
@@ -62,15 +72,23 @@ fn validity(pair: &Certificates) -> Option<Validity> {
     let first = CertificateDer::from_pem_slice(pair.chain.as_bytes()).ok()?;
     let (_, parsed) = parse_x509_certificate(&first).ok()?;
     let validity = parsed.validity();
-    Some(Validity { from: validity.not_before.timestamp(), until: validity.not_after.timestamp() })
+    Some(Validity {
+        from: validity.not_before.timestamp(),
+        until: validity.not_after.timestamp(),
+    })
 }
 
 fn name(object: &Value) -> Result<NamespacedName, FieldError> {
-    namespaced_name(&parse::<ObjectMeta>(&FieldPath::of(&["metadata"]), &object["metadata"])?)
+    namespaced_name(&parse::<ObjectMeta>(
+        &FieldPath::of(&["metadata"]),
+        &object["metadata"],
+    )?)
 }
 
 fn chain(text: &str) -> Option<Vec<CertificateDer<'static>>> {
-    let all = CertificateDer::pem_slice_iter(text.as_bytes()).collect::<Result<Vec<_>, _>>().ok();
+    let all = CertificateDer::pem_slice_iter(text.as_bytes())
+        .collect::<Result<Vec<_>, _>>()
+        .ok();
     all.filter(|all| !all.is_empty() && text.len() <= MAX_BYTES)
 }
 
@@ -80,15 +98,27 @@ fn key_pair(secret: &Value) -> Result<Certificates, &'static str> {
         return Err("needs the type kubernetes.io/tls");
     }
     let text = |key: &str| {
-        let encoded = || secret["data"][key].as_str().map(|text| text.replace(['\n', '\r'], ""));
+        let encoded = || {
+            secret["data"][key]
+                .as_str()
+                .map(|text| text.replace(['\n', '\r'], ""))
+        };
         let decoded = || String::from_utf8(BASE64_STANDARD.decode(encoded()?).ok()?).ok();
-        secret["stringData"][key].as_str().map(str::to_owned).or_else(decoded).unwrap_or_default()
+        secret["stringData"][key]
+            .as_str()
+            .map(str::to_owned)
+            .or_else(decoded)
+            .unwrap_or_default()
     };
-    let found = Certificates { chain: text("tls.crt"), key: text("tls.key") };
-    let chain =
-        chain(&found.chain).ok_or("has no certificate as PEM in tls.crt, or more than 512 KiB of them")?;
-    let key =
-        PrivateKeyDer::from_pem_slice(found.key.as_bytes()).ok().filter(|_| found.key.len() <= MAX_BYTES / 8);
+    let found = Certificates {
+        chain: text("tls.crt"),
+        key: text("tls.key"),
+    };
+    let chain = chain(&found.chain)
+        .ok_or("has no certificate as PEM in tls.crt, or more than 512 KiB of them")?;
+    let key = PrivateKeyDer::from_pem_slice(found.key.as_bytes())
+        .ok()
+        .filter(|_| found.key.len() <= MAX_BYTES / 8);
     let key = key.ok_or("has no unencrypted private key as PEM in tls.key")?;
     match CertifiedKey::from_der(chain, key, &rustls::crypto::ring::default_provider()) {
         Ok(_) => Ok(found),
@@ -98,13 +128,21 @@ fn key_pair(secret: &Value) -> Result<Certificates, &'static str> {
         Err(Error::InvalidCertificate(_)) => {
             Err("has an invalid certificate in tls.crt; use X.509 version 3")
         }
-        Err(_) => Err("has an unsupported tls.key; use RSA with 2048 to 4096 bits, P-256, P-384 or Ed25519"),
+        Err(_) => Err(
+            "has an unsupported tls.key; use RSA with 2048 to 4096 bits, P-256, P-384 or Ed25519",
+        ),
     }
 }
 
 fn authorities(config_map: &Value) -> Result<Certificates, &'static str> {
     let text = config_map["data"]["ca.crt"].as_str().unwrap_or_default();
-    let (usable, _) = RootCertStore::empty().add_parsable_certificates(chain(text).unwrap_or_default());
-    let found = || Certificates { chain: text.to_owned(), key: String::new() };
-    (usable > 0).then(found).ok_or("has no certificate as PEM in ca.crt, or more than 512 KiB of them")
+    let (usable, _) =
+        RootCertStore::empty().add_parsable_certificates(chain(text).unwrap_or_default());
+    let found = || Certificates {
+        chain: text.to_owned(),
+        key: String::new(),
+    };
+    (usable > 0)
+        .then(found)
+        .ok_or("has no certificate as PEM in ca.crt, or more than 512 KiB of them")
 }

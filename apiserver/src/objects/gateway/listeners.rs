@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use landbridge_kvstore_schema::{self as schema, ListenerProtocol, NamespacedName, Protocol, RoutingKey};
+use landbridge_kvstore_schema::{
+    self as schema, ListenerProtocol, NamespacedName, Protocol, RoutingKey,
+};
 use serde_json::{Value, json};
 
 use super::references::{References, Referrer};
@@ -43,9 +45,17 @@ pub(super) struct ResolvedListener<'a> {
 /// Whether a name is lower case, and a wildcard at most in its first label.
 pub(super) fn is_hostname(name: &str) -> bool {
     let is_label = |label: &str| {
-        !label.is_empty() && label.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-'))
+        !label.is_empty()
+            && label
+                .bytes()
+                .all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-'))
     };
-    name.len() <= 253 && name.strip_prefix("*.").unwrap_or(name).split('.').all(is_label)
+    name.len() <= 253
+        && name
+            .strip_prefix("*.")
+            .unwrap_or(name)
+            .split('.')
+            .all(is_label)
 }
 
 impl<'a> ResolvedGateway<'a> {
@@ -69,7 +79,12 @@ impl<'a> ResolvedGateway<'a> {
             parent.kind((GROUP, "Gateway")) == (GROUP, "Gateway")
                 && parent.target(&set.name.namespace).as_ref() == Some(&source.name)
         };
-        let mut children: Vec<_> = references.objects.listener_sets.values().filter(is_child).collect();
+        let mut children: Vec<_> = references
+            .objects
+            .listener_sets
+            .values()
+            .filter(is_child)
+            .collect();
         children.sort_by_key(|set| set.age());
         let mut sets = Vec::new();
         for set in children {
@@ -78,7 +93,10 @@ impl<'a> ResolvedGateway<'a> {
                 FromNamespaces::None,
                 [own.1, &set.name.namespace],
             );
-            let (owner, prefix) = ((Kind::ListenerSet, &set.name.namespace), format!("{}/", set.name));
+            let (owner, prefix) = (
+                (Kind::ListenerSet, &set.name.namespace),
+                format!("{}/", set.name),
+            );
             let resolve = |one| ResolvedListener::new(one, (owner, &prefix), source, references);
             let mut listeners: Option<Vec<_>> =
                 is_allowed.then(|| set.spec.listeners.iter().map(resolve).collect());
@@ -87,10 +105,26 @@ impl<'a> ResolvedGateway<'a> {
         }
         let client_certificate = spec.tls.backend.client_certificate_ref.as_ref();
         let client_certificate = client_certificate
-            .map(|one| references.certificates(own, (one, Kind::Secret), ["InvalidClientCertificateRef"; 2]))
+            .map(|one| {
+                references.certificates(
+                    own,
+                    (one, Kind::Secret),
+                    ["InvalidClientCertificateRef"; 2],
+                )
+            })
             .transpose();
-        let accepted = obstacle.clone().map_or(class, Err).and_then(|()| check_spec(spec));
-        Self { source, obstacle, accepted, client_certificate, listeners, sets }
+        let accepted = obstacle
+            .clone()
+            .map_or(class, Err)
+            .and_then(|()| check_spec(spec));
+        Self {
+            source,
+            obstacle,
+            accepted,
+            client_certificate,
+            listeners,
+            sets,
+        }
     }
 
     /// Adds its record, and the status of its `ListenerSets`.
@@ -102,14 +136,26 @@ impl<'a> ResolvedGateway<'a> {
                     "NotAllowed",
                     format!("Gateway {name} does not allow it; set allowedListeners there"),
                 )),
-                (Err(_), _) => {
-                    Err(Fault::new("ParentNotAccepted", format!("Gateway {name} is not accepted")))
+                (Err(_), _) => Err(Fault::new(
+                    "ParentNotAccepted",
+                    format!("Gateway {name} is not accepted"),
+                )),
+                (Ok(()), Some(listeners))
+                    if listeners.iter().any(|one| one.programmed().is_ok()) =>
+                {
+                    Ok(())
                 }
-                (Ok(()), Some(listeners)) if listeners.iter().any(|one| one.programmed().is_ok()) => Ok(()),
-                (Ok(()), Some(_)) => Err(Fault::new("ListenersNotValid", "none of its listeners is valid")),
+                (Ok(()), Some(_)) => Err(Fault::new(
+                    "ListenersNotValid",
+                    "none of its listeners is valid",
+                )),
             };
             attached_sets += u32::from(accepted.is_ok());
-            let listeners: Vec<_> = listeners.iter().flatten().map(ResolvedListener::status).collect();
+            let listeners: Vec<_> = listeners
+                .iter()
+                .flatten()
+                .map(ResolvedListener::status)
+                .collect();
             let conditions = ["Accepted", "Programmed"].map(|name| condition(name, &accepted));
             plan.statuses.push(Status::new(
                 Kind::ListenerSet,
@@ -118,17 +164,29 @@ impl<'a> ResolvedGateway<'a> {
             ));
         }
         let all = || {
-            self.listeners
-                .iter()
-                .chain(self.sets.iter().flat_map(|(_, listeners)| listeners.iter().flatten()))
+            self.listeners.iter().chain(
+                self.sets
+                    .iter()
+                    .flat_map(|(_, listeners)| listeners.iter().flatten()),
+            )
         };
         // Also those that do not work now, so that the Gateway keeps its address.
-        let ports = all().filter_map(|one| one.record.as_ref()).filter(|_| self.obstacle.is_none());
+        let ports = all()
+            .filter_map(|one| one.record.as_ref())
+            .filter(|_| self.obstacle.is_none());
         let ports = ports.map(|one| {
-            (if one.protocol == ListenerProtocol::Udp { Protocol::Udp } else { Protocol::Tcp }, one.port)
+            (
+                if one.protocol == ListenerProtocol::Udp {
+                    Protocol::Udp
+                } else {
+                    Protocol::Tcp
+                },
+                one.port,
+            )
         });
-        let ports: BTreeSet<_> =
-            ports.filter_map(|(protocol, port)| Some((port.try_into().ok()?, protocol))).collect();
+        let ports: BTreeSet<_> = ports
+            .filter_map(|(protocol, port)| Some((port.try_into().ok()?, protocol)))
+            .collect();
         if !ports.is_empty() {
             let working = all().filter(|one| self.accepted.is_ok() && one.programmed().is_ok());
             let record = schema::Gateway {
@@ -138,11 +196,19 @@ impl<'a> ResolvedGateway<'a> {
             };
             plan.add_record(&RoutingKey::Gateway(name.clone()), &record);
         }
-        let listeners: Vec<_> = self.listeners.iter().map(ResolvedListener::status).collect();
+        let listeners: Vec<_> = self
+            .listeners
+            .iter()
+            .map(ResolvedListener::status)
+            .collect();
         let (accepted, conditions) = self.conditions();
-        let status =
-            json!({"conditions": conditions, "listeners": listeners, "attachedListenerSets": attached_sets});
-        PlannedGateway { source: Arc::clone(self.source), ports, accepted, status }
+        let status = json!({"conditions": conditions, "listeners": listeners, "attachedListenerSets": attached_sets});
+        PlannedGateway {
+            source: Arc::clone(self.source),
+            ports,
+            accepted,
+            status,
+        }
     }
 
     /// Returns whether it is accepted, and all conditions except `Programmed`.
@@ -153,13 +219,18 @@ impl<'a> ResolvedGateway<'a> {
             .filter(|one| one.accepted.is_err())
             .map(|one| one.source.name.as_str())
             .collect();
-        let of_listeners =
-            Fault::new("ListenersNotValid", format!("these listeners are not valid: {}", invalid.join(", ")));
-        let accepted = self.accepted.clone().and(if invalid.len() < self.listeners.len() {
-            Ok(())
-        } else {
-            Err(of_listeners.clone())
-        });
+        let of_listeners = Fault::new(
+            "ListenersNotValid",
+            format!("these listeners are not valid: {}", invalid.join(", ")),
+        );
+        let accepted = self
+            .accepted
+            .clone()
+            .and(if invalid.len() < self.listeners.len() {
+                Ok(())
+            } else {
+                Err(of_listeners.clone())
+            });
         let first = if accepted.is_ok() && !invalid.is_empty() {
             with_reason("Accepted", true, &of_listeners)
         } else {
@@ -172,15 +243,29 @@ impl<'a> ResolvedGateway<'a> {
                 format!("listener {} has an invalid reference", one.source.name),
             )
         });
-        let references = self.client_certificate.clone().and(unresolved.map_or(Ok(()), Err));
+        let references = self
+            .client_certificate
+            .clone()
+            .and(unresolved.map_or(Ok(()), Err));
         let frontend = &self.source.spec.tls.frontend;
-        let validations = frontend.per_port.iter().map(|one| &one.tls).chain([&frontend.default]);
+        let validations = frontend
+            .per_port
+            .iter()
+            .map(|one| &one.tls)
+            .chain([&frontend.default]);
         let is_insecure = validations
             .flat_map(|tls| &tls.validation)
             .any(|one| one.mode.as_deref() == Some(INSECURE_FALLBACK));
         let insecure = Fault::new("ConfigurationChanged", "clients need no valid certificate");
-        let insecure = is_insecure.then(|| with_reason("InsecureFrontendValidationMode", true, &insecure));
-        (accepted, [first, condition("ResolvedRefs", &references)].into_iter().chain(insecure).collect())
+        let insecure =
+            is_insecure.then(|| with_reason("InsecureFrontendValidationMode", true, &insecure));
+        (
+            accepted,
+            [first, condition("ResolvedRefs", &references)]
+                .into_iter()
+                .chain(insecure)
+                .collect(),
+        )
     }
 
     pub(super) fn name(&self) -> &'a NamespacedName {
@@ -197,10 +282,18 @@ fn check_spec(spec: &GatewaySpec) -> Result<(), Fault> {
     }
     for address in &spec.addresses {
         let is_ip = address.value.is_empty() || address.value.parse::<IpAddr>().is_ok();
-        if !is_ip || address.kind.as_deref().is_some_and(|kind| kind != "IPAddress") {
+        if !is_ip
+            || address
+                .kind
+                .as_deref()
+                .is_some_and(|kind| kind != "IPAddress")
+        {
             return Err(Fault::new(
                 "UnsupportedAddress",
-                format!("the address {:?} is not supported; use the type IPAddress", address.value),
+                format!(
+                    "the address {:?} is not supported; use the type IPAddress",
+                    address.value
+                ),
             ));
         }
     }
@@ -210,24 +303,38 @@ fn check_spec(spec: &GatewaySpec) -> Result<(), Fault> {
 /// Those of earlier owners in `taken` win. Among those of one owner, none does.
 fn mark_conflicts(listeners: &mut [ResolvedListener<'_>], taken: &mut Vec<schema::Listener>) {
     let conflict = |one: &schema::Listener, other: &schema::Listener| {
-        let [is_udp, has_tls] =
-            [|of: ListenerProtocol| of == ListenerProtocol::Udp, ListenerProtocol::has_tls];
+        let [is_udp, has_tls] = [
+            |of: ListenerProtocol| of == ListenerProtocol::Udp,
+            ListenerProtocol::has_tls,
+        ];
         let port = one.port;
-        if one.name == other.name || port != other.port || is_udp(one.protocol) != is_udp(other.protocol) {
+        if one.name == other.name
+            || port != other.port
+            || is_udp(one.protocol) != is_udp(other.protocol)
+        {
             None
-        } else if one.protocol != other.protocol && !(has_tls(one.protocol) && has_tls(other.protocol)) {
+        } else if one.protocol != other.protocol
+            && !(has_tls(one.protocol) && has_tls(other.protocol))
+        {
             Some(Fault::new(
                 "ProtocolConflict",
-                format!("listener {} has port {port} with another protocol", other.name),
+                format!(
+                    "listener {} has port {port} with another protocol",
+                    other.name
+                ),
             ))
         } else {
-            let message = format!("listener {} has port {port} with the same hostname", other.name);
+            let message = format!(
+                "listener {} has port {port} with the same hostname",
+                other.name
+            );
             (one.hostname == other.hostname).then(|| Fault::new("HostnameConflict", message))
         }
     };
     let mut mark = |rivals: &[schema::Listener]| {
-        for ResolvedListener { record, accepted, .. } in
-            listeners.iter_mut().filter(|one| one.accepted.is_ok())
+        for ResolvedListener {
+            record, accepted, ..
+        } in listeners.iter_mut().filter(|one| one.accepted.is_ok())
         {
             *accepted = record
                 .as_ref()
@@ -261,36 +368,48 @@ impl<'a> ResolvedListener<'a> {
             keys: Ok(()),
             other_references: Ok(()),
         };
-        let (protocol, kinds): (_, &[Kind]) =
-            match (source.protocol.as_str(), source.tls.mode.as_deref().unwrap_or("Terminate")) {
-                ("HTTP", _) => (ListenerProtocol::Http, &[Kind::HttpRoute, Kind::GrpcRoute]),
-                ("HTTPS", "Terminate") => (ListenerProtocol::Https, &[Kind::HttpRoute, Kind::GrpcRoute]),
-                ("TLS", "Terminate") => (ListenerProtocol::Tls, &[Kind::TlsRoute]),
-                ("TLS", "Passthrough") => (ListenerProtocol::TlsPassthrough, &[Kind::TlsRoute]),
-                ("TCP", _) => (ListenerProtocol::Tcp, &[Kind::TcpRoute]),
-                ("UDP", _) => (ListenerProtocol::Udp, &[Kind::UdpRoute]),
-                (other, _) => {
-                    let message = format!(
-                        "the protocol {other:?} is not supported like this; use HTTP, HTTPS, TLS, TCP or UDP"
-                    );
-                    this.accepted = Err(Fault::new("UnsupportedProtocol", message));
-                    return this;
-                }
-            };
+        let (protocol, kinds): (_, &[Kind]) = match (
+            source.protocol.as_str(),
+            source.tls.mode.as_deref().unwrap_or("Terminate"),
+        ) {
+            ("HTTP", _) => (ListenerProtocol::Http, &[Kind::HttpRoute, Kind::GrpcRoute]),
+            ("HTTPS", "Terminate") => {
+                (ListenerProtocol::Https, &[Kind::HttpRoute, Kind::GrpcRoute])
+            }
+            ("TLS", "Terminate") => (ListenerProtocol::Tls, &[Kind::TlsRoute]),
+            ("TLS", "Passthrough") => (ListenerProtocol::TlsPassthrough, &[Kind::TlsRoute]),
+            ("TCP", _) => (ListenerProtocol::Tcp, &[Kind::TcpRoute]),
+            ("UDP", _) => (ListenerProtocol::Udp, &[Kind::UdpRoute]),
+            (other, _) => {
+                let message = format!(
+                    "the protocol {other:?} is not supported like this; use HTTP, HTTPS, TLS, TCP or UDP"
+                );
+                this.accepted = Err(Fault::new("UnsupportedProtocol", message));
+                return this;
+            }
+        };
         let wanted = source.allowed_routes.kinds.iter().map(|one| {
-            let found = kinds
-                .iter()
-                .find(|kind| (one.group.as_deref().unwrap_or(GROUP), &*one.kind) == (GROUP, kind.name()));
+            let found = kinds.iter().find(|kind| {
+                (one.group.as_deref().unwrap_or(GROUP), &*one.kind) == (GROUP, kind.name())
+            });
             found.copied().ok_or_else(|| {
                 Fault::new(
                     "InvalidRouteKinds",
-                    format!("{} takes no {}; use {}", source.protocol, one.kind, kinds[0].name()),
+                    format!(
+                        "{} takes no {}; use {}",
+                        source.protocol,
+                        one.kind,
+                        kinds[0].name()
+                    ),
                 )
             })
         });
         let wanted: Vec<_> = wanted.collect();
-        this.kinds =
-            if wanted.is_empty() { kinds.to_vec() } else { wanted.iter().flatten().copied().collect() };
+        this.kinds = if wanted.is_empty() {
+            kinds.to_vec()
+        } else {
+            wanted.iter().flatten().copied().collect()
+        };
         this.other_references = wanted.into_iter().try_for_each(|kind| kind.map(drop));
         this.accepted = check_listener(source);
         let has_hostname = !matches!(protocol, ListenerProtocol::Tcp | ListenerProtocol::Udp);
@@ -298,7 +417,11 @@ impl<'a> ResolvedListener<'a> {
             name: [prefix, &source.name].concat(),
             port: source.port,
             protocol,
-            hostname: if has_hostname { source.hostname.clone() } else { String::new() },
+            hostname: if has_hostname {
+                source.hostname.clone()
+            } else {
+                String::new()
+            },
             certificates: Vec::new(),
             client_cas: Vec::new(),
             accepts_any_client: false,
@@ -329,8 +452,11 @@ impl<'a> ResolvedListener<'a> {
                 .map_or(&frontend.default, |one| &one.tls);
             if let Some(validation) = &of_port.validation {
                 record.accepts_any_client = validation.mode.as_deref() == Some(INSECURE_FALLBACK);
-                record.client_cas =
-                    this.client_cas(validation, (Kind::Gateway, &gateway.name.namespace), references);
+                record.client_cas = this.client_cas(
+                    validation,
+                    (Kind::Gateway, &gateway.name.namespace),
+                    references,
+                );
             }
         }
         this.record = Some(record);
@@ -344,7 +470,10 @@ impl<'a> ResolvedListener<'a> {
         owner: Referrer<'_>,
         references: &mut References<'_>,
     ) -> Vec<String> {
-        let (reasons, mut names) = (["InvalidCACertificateKind", "InvalidCACertificateRef"], Vec::new());
+        let (reasons, mut names) = (
+            ["InvalidCACertificateKind", "InvalidCACertificateRef"],
+            Vec::new(),
+        );
         for reference in &validation.ca_certificate_refs {
             match references.certificates(owner, (reference, Kind::ConfigMap), reasons) {
                 Ok(name) => names.push(name),
@@ -352,8 +481,10 @@ impl<'a> ResolvedListener<'a> {
             }
         }
         if names.is_empty() {
-            self.accepted =
-                Err(Fault::new("NoValidCACertificate", "no CA for the certificates of clients is valid"));
+            self.accepted = Err(Fault::new(
+                "NoValidCACertificate",
+                "no CA for the certificates of clients is valid",
+            ));
         }
         names
     }
@@ -364,14 +495,26 @@ impl<'a> ResolvedListener<'a> {
 
     fn programmed(&self) -> Result<(), Fault> {
         let invalid = |fault: Fault| {
-            if fault.reason.ends_with("Conflict") { fault } else { Fault { reason: "Invalid", ..fault } }
+            if fault.reason.ends_with("Conflict") {
+                fault
+            } else {
+                Fault {
+                    reason: "Invalid",
+                    ..fault
+                }
+            }
         };
-        self.accepted.clone().and(self.keys.clone()).map_err(invalid)
+        self.accepted
+            .clone()
+            .and(self.keys.clone())
+            .map_err(invalid)
     }
 
     fn status(&self) -> Value {
         let conflicted = match &self.accepted {
-            Err(fault) if fault.reason.ends_with("Conflict") => with_reason("Conflicted", true, fault),
+            Err(fault) if fault.reason.ends_with("Conflict") => {
+                with_reason("Conflicted", true, fault)
+            }
             _ => with_reason("Conflicted", false, &Fault::new("NoConflicts", "")),
         };
         let results = [
@@ -379,10 +522,16 @@ impl<'a> ResolvedListener<'a> {
             ("Programmed", self.programmed()),
             ("ResolvedRefs", self.references()),
         ];
-        let conditions: Vec<_> =
-            results.iter().map(|(name, result)| condition(name, result)).chain([conflicted]).collect();
-        let kinds: Vec<_> =
-            self.kinds.iter().map(|kind| json!({"group": GROUP, "kind": kind.name()})).collect();
+        let conditions: Vec<_> = results
+            .iter()
+            .map(|(name, result)| condition(name, result))
+            .chain([conflicted])
+            .collect();
+        let kinds: Vec<_> = self
+            .kinds
+            .iter()
+            .map(|kind| json!({"group": GROUP, "kind": kind.name()}))
+            .collect();
         json!({"name": self.source.name, "supportedKinds": kinds, "attachedRoutes": self.attached_routes, "conditions": conditions})
     }
 }
@@ -394,7 +543,10 @@ fn check_listener(listener: &Listener) -> Result<(), Fault> {
     if !listener.hostname.is_empty() && !is_hostname(&listener.hostname) {
         return Err(Fault::new(
             "UnsupportedValue",
-            format!("invalid hostname {:?}; use lower case, and no port", listener.hostname),
+            format!(
+                "invalid hostname {:?}; use lower case, and no port",
+                listener.hostname
+            ),
         ));
     }
     Fault::check_fields("UnsupportedValue", "listener", &listener.unknown)?;

@@ -24,18 +24,29 @@ pub(super) struct References<'a> {
 impl Reference {
     /// Returns its group and kind.
     pub(super) fn kind<'a>(&'a self, (group, kind): (&'a str, &'a str)) -> (&'a str, &'a str) {
-        (self.group.as_deref().unwrap_or(group), self.kind.as_deref().unwrap_or(kind))
+        (
+            self.group.as_deref().unwrap_or(group),
+            self.kind.as_deref().unwrap_or(kind),
+        )
     }
 
     /// `None` if no object can have this name.
     pub(super) fn target(&self, namespace: &ObjectName) -> Option<NamespacedName> {
-        NamespacedName::new(self.namespace.as_deref().unwrap_or(namespace.as_str()), &self.name).ok()
+        NamespacedName::new(
+            self.namespace.as_deref().unwrap_or(namespace.as_str()),
+            &self.name,
+        )
+        .ok()
     }
 }
 
 impl<'a> References<'a> {
     pub(super) const fn new(objects: &'a Objects) -> Self {
-        Self { objects, used: BTreeMap::new(), validities: BTreeMap::new() }
+        Self {
+            objects,
+            used: BTreeMap::new(),
+            validities: BTreeMap::new(),
+        }
     }
 
     /// # Errors
@@ -47,13 +58,14 @@ impl<'a> References<'a> {
         to: &NamespacedName,
     ) -> Result<(), Fault> {
         let is_granted = in_namespace(&self.objects.reference_grants, &to.namespace).any(|grant| {
-            let mut targets = grant
-                .spec
-                .to
-                .iter()
-                .filter(|one| one.name.as_ref().is_none_or(|name| name == to.name.as_str()));
+            let mut targets = grant.spec.to.iter().filter(|one| {
+                one.name
+                    .as_ref()
+                    .is_none_or(|name| name == to.name.as_str())
+            });
             grant.spec.from.iter().any(|one| {
-                (&*one.group, &*one.kind, &*one.namespace) == (GROUP, from.name(), namespace.as_str())
+                (&*one.group, &*one.kind, &*one.namespace)
+                    == (GROUP, from.name(), namespace.as_str())
             }) && targets.any(|one| (&*one.group, &*one.kind) == (group, kind))
         });
         if is_granted || *namespace == to.namespace {
@@ -80,23 +92,31 @@ impl<'a> References<'a> {
         if found != ("", kind) {
             return Err(Fault::new(
                 reasons[0],
-                format!("the kind {} of group {:?} is not supported; use a {kind}", found.1, found.0),
+                format!(
+                    "the kind {} of group {:?} is not supported; use a {kind}",
+                    found.1, found.0
+                ),
             ));
         }
         let (all, missing) = match wanted {
-            Kind::Secret => (&self.objects.secrets, "does not exist, or its type is not kubernetes.io/tls"),
+            Kind::Secret => (
+                &self.objects.secrets,
+                "does not exist, or its type is not kubernetes.io/tls",
+            ),
             _ => (&self.objects.config_maps, "does not exist"),
         };
-        let name = reference
-            .target(from.1)
-            .ok_or_else(|| Fault::new(reasons[1], format!("{kind} {:?} {missing}", reference.name)))?;
+        let name = reference.target(from.1).ok_or_else(|| {
+            Fault::new(reasons[1], format!("{kind} {:?} {missing}", reference.name))
+        })?;
         self.check_grant(from, found, &name)?;
         let source = all.get(&name);
         let content = source.map_or(Err(&missing), |source| source.content.as_ref());
-        let content = content.map_err(|defect| Fault::new(reasons[1], format!("{kind} {name} {defect}")))?;
+        let content =
+            content.map_err(|defect| Fault::new(reasons[1], format!("{kind} {name} {defect}")))?;
         let record = format!("{kind}/{name}");
         self.used.insert(record.clone(), content);
-        self.validities.extend(source.and_then(|source| Some((name, source.validity?))));
+        self.validities
+            .extend(source.and_then(|source| Some((name, source.validity?))));
         Ok(record)
     }
 
@@ -110,10 +130,9 @@ impl<'a> References<'a> {
         match allowed.from.unwrap_or(default) {
             FromNamespaces::All => true,
             FromNamespaces::Same => owner == other,
-            FromNamespaces::Selector => allowed
-                .selector
-                .as_ref()
-                .is_some_and(|selector| selects_labels(selector, &self.objects.namespace_labels(other))),
+            FromNamespaces::Selector => allowed.selector.as_ref().is_some_and(|selector| {
+                selects_labels(selector, &self.objects.namespace_labels(other))
+            }),
             FromNamespaces::None => false,
         }
     }

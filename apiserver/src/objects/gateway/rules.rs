@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use http::uri::PathAndQuery;
 use http::{HeaderName, HeaderValue};
 use landbridge_kvstore_schema::{
-    BackendPort, Filters, HeaderChanges, MatchKind, Mirror, NamespacedName, PathChange, PathMatch, Protocol,
-    Redirect, RouteBackend, RouteMatch, RouteParent, RouteRule, ValueMatch,
+    BackendPort, Filters, HeaderChanges, MatchKind, Mirror, NamespacedName, PathChange, PathMatch,
+    Protocol, Redirect, RouteBackend, RouteMatch, RouteParent, RouteRule, ValueMatch,
 };
 
 use super::backend_tls::BackendPolicies;
@@ -21,7 +21,12 @@ const IMPORT: (&str, &str) = ("multicluster.x-k8s.io", "ServiceImport");
 /// Fields of the experimental channel. A rule works without them.
 const IGNORED: [&str; 2] = ["retry", "sessionPersistence"];
 /// A change of these would let a backend find other requests in a body.
-const FRAMING_HEADERS: [&str; 4] = ["connection", "content-length", "transfer-encoding", "upgrade"];
+const FRAMING_HEADERS: [&str; 4] = [
+    "connection",
+    "content-length",
+    "transfer-encoding",
+    "upgrade",
+];
 const HTTP2_PROTOCOLS: [&str; 4] = ["kubernetes.io/h2c", "h2c", "http2", "grpc"];
 /// Limits of the CRD, for manifests.
 const MAX_RULES: usize = 16;
@@ -57,7 +62,15 @@ impl<'a, 'o> Translation<'a, 'o> {
         });
         let gateways: BTreeSet<_> = gateways.collect();
         let is_of_consumer = !parents.is_empty()
-            && parents.iter().all(|parent| matches!(parent, RouteParent::Service { clients: Some(_), .. }));
+            && parents.iter().all(|parent| {
+                matches!(
+                    parent,
+                    RouteParent::Service {
+                        clients: Some(_),
+                        ..
+                    }
+                )
+            });
         Self {
             kind,
             route,
@@ -77,7 +90,12 @@ impl<'a, 'o> Translation<'a, 'o> {
         let (spec, default) = (&self.route.spec, [Rule::default()]);
         Fault::check_fields(UNSUPPORTED, "spec", &spec.unknown)?;
         if spec.rules.len() > MAX_RULES
-            || spec.rules.iter().map(|rule| rule.matches.len()).sum::<usize>() > MAX_MATCHES
+            || spec
+                .rules
+                .iter()
+                .map(|rule| rule.matches.len())
+                .sum::<usize>()
+                > MAX_MATCHES
         {
             return Err(Fault::new(
                 UNSUPPORTED,
@@ -85,7 +103,14 @@ impl<'a, 'o> Translation<'a, 'o> {
             ));
         }
         let mut rules = Vec::new();
-        for (at, rule) in if spec.rules.is_empty() { &default[..] } else { &spec.rules }.iter().enumerate() {
+        for (at, rule) in if spec.rules.is_empty() {
+            &default[..]
+        } else {
+            &spec.rules
+        }
+        .iter()
+        .enumerate()
+        {
             let defect = match self.matches(rule) {
                 Ok(matches) => {
                     let translated = self.rule(rule, &matches);
@@ -93,14 +118,23 @@ impl<'a, 'o> Translation<'a, 'o> {
                         .as_ref()
                         .err()
                         .map(|defect| format!("Dropped Rule {at}, whose requests fail: {defect}"));
-                    rules.push(RouteRule { matches, ..translated.unwrap_or_default() });
+                    rules.push(RouteRule {
+                        matches,
+                        ..translated.unwrap_or_default()
+                    });
                     defect
                 }
                 Err(defect) => Some(format!("Dropped Rule {at}: {defect}")),
             };
-            self.invalid = self.invalid.take().or(defect.map(|defect| Fault::new(UNSUPPORTED, defect)));
+            self.invalid = self
+                .invalid
+                .take()
+                .or(defect.map(|defect| Fault::new(UNSUPPORTED, defect)));
         }
-        self.invalid.clone().filter(|_| rules.is_empty()).map_or(Ok(rules), Err)
+        self.invalid
+            .clone()
+            .filter(|_| rules.is_empty())
+            .map_or(Ok(rules), Err)
     }
 
     fn matches(&mut self, rule: &Rule) -> Result<Vec<RouteMatch>, String> {
@@ -124,12 +158,24 @@ impl<'a, 'o> Translation<'a, 'o> {
 
     /// Returns it without its matches.
     fn rule(&mut self, rule: &Rule, matches: &[RouteMatch]) -> Result<RouteRule, String> {
-        let has_prefixes = matches.iter().all(|one| one.path.kind == MatchKind::PathPrefix);
+        let has_prefixes = matches
+            .iter()
+            .all(|one| one.path.kind == MatchKind::PathPrefix);
         let mut backends = Vec::new();
-        for declared in rule.backend_refs.iter().filter(|backend| backend.weight != Some(0)) {
-            let (weight, filters) =
-                (declared.weight.unwrap_or(1), self.filters(&declared.filters, has_prefixes)?);
-            backends.push(RouteBackend { weight, filters, ..self.backend(&declared.reference) });
+        for declared in rule
+            .backend_refs
+            .iter()
+            .filter(|backend| backend.weight != Some(0))
+        {
+            let (weight, filters) = (
+                declared.weight.unwrap_or(1),
+                self.filters(&declared.filters, has_prefixes)?,
+            );
+            backends.push(RouteBackend {
+                weight,
+                filters,
+                ..self.backend(&declared.reference)
+            });
         }
         let millis = |text: &String| match humantime::parse_duration(text) {
             Ok(duration) => Ok(u32::try_from(duration.as_millis()).unwrap_or(u32::MAX)),
@@ -142,7 +188,9 @@ impl<'a, 'o> Translation<'a, 'o> {
             .chain(&rule.timeouts.backend_request)
             .map(millis)
             .collect::<Result<Vec<_>, _>>()?;
-        let timeout_millis = timeouts.into_iter().min_by_key(|millis| (*millis == 0, *millis));
+        let timeout_millis = timeouts
+            .into_iter()
+            .min_by_key(|millis| (*millis == 0, *millis));
         Ok(RouteRule {
             matches: Vec::new(),
             filters: self.filters(&rule.filters, has_prefixes)?,
@@ -151,23 +199,32 @@ impl<'a, 'o> Translation<'a, 'o> {
         })
     }
 
-    fn filters(&mut self, declared: &[Filter], has_prefixes: bool) -> Result<Option<Box<Filters>>, String> {
+    fn filters(
+        &mut self,
+        declared: &[Filter],
+        has_prefixes: bool,
+    ) -> Result<Option<Box<Filters>>, String> {
         let mut all = Filters::default();
         for (at, filter) in declared.iter().enumerate() {
             let kind = filter.kind.as_str();
             let missing = || format!("the filter {kind} lacks its settings");
             match kind {
                 "RequestMirror" => {
-                    all.mirrors.extend(self.mirror(filter.request_mirror.as_ref().ok_or_else(missing)?));
+                    all.mirrors
+                        .extend(self.mirror(filter.request_mirror.as_ref().ok_or_else(missing)?));
                 }
                 _ if declared[..at].iter().any(|other| other.kind == kind) => {
                     return Err(format!("it has the filter {kind} twice"));
                 }
                 "RequestHeaderModifier" => {
-                    all.request_headers = filter.request_header_modifier.clone().ok_or_else(missing)?;
+                    all.request_headers =
+                        filter.request_header_modifier.clone().ok_or_else(missing)?;
                 }
                 "ResponseHeaderModifier" => {
-                    all.response_headers = filter.response_header_modifier.clone().ok_or_else(missing)?;
+                    all.response_headers = filter
+                        .response_header_modifier
+                        .clone()
+                        .ok_or_else(missing)?;
                 }
                 "RequestRedirect" => {
                     all.redirect = Some(filter.request_redirect.clone().ok_or_else(missing)?);
@@ -177,13 +234,29 @@ impl<'a, 'o> Translation<'a, 'o> {
                 _ => return Err(format!("the filter {kind} is not supported")),
             }
         }
-        [&all.request_headers, &all.response_headers].into_iter().try_for_each(check_headers)?;
-        check_target(all.rewrite.hostname.as_deref(), all.rewrite.path.as_ref(), has_prefixes)?;
-        if let Some(Redirect { scheme, hostname, path, status_code, .. }) = &all.redirect {
+        [&all.request_headers, &all.response_headers]
+            .into_iter()
+            .try_for_each(check_headers)?;
+        check_target(
+            all.rewrite.hostname.as_deref(),
+            all.rewrite.path.as_ref(),
+            has_prefixes,
+        )?;
+        if let Some(Redirect {
+            scheme,
+            hostname,
+            path,
+            status_code,
+            ..
+        }) = &all.redirect
+        {
             check_target(hostname.as_deref(), path.as_ref(), has_prefixes)?;
             if !matches!(
                 (scheme.as_deref(), status_code),
-                (None | Some("http" | "https"), None | Some(301..=303 | 307 | 308))
+                (
+                    None | Some("http" | "https"),
+                    None | Some(301..=303 | 307 | 308)
+                )
             ) {
                 return Err(
                     "a redirect needs the scheme http or https, and the status 301, 302, 303, 307 or 308"
@@ -195,12 +268,24 @@ impl<'a, 'o> Translation<'a, 'o> {
     }
 
     /// One with an invalid backend is left out.
-    fn mirror(&mut self, RequestMirror { backend_ref, percent, fraction }: &RequestMirror) -> Option<Mirror> {
+    fn mirror(
+        &mut self,
+        RequestMirror {
+            backend_ref,
+            percent,
+            fraction,
+        }: &RequestMirror,
+    ) -> Option<Mirror> {
         let fraction = fraction
             .as_ref()
-            .map_or([percent.unwrap_or(100), 100], |one| [one.numerator, one.denominator.unwrap_or(100)]);
-        Some(Mirror { backend: self.backend(backend_ref), fraction })
-            .filter(|mirror| mirror.backend.port.is_some())
+            .map_or([percent.unwrap_or(100), 100], |one| {
+                [one.numerator, one.denominator.unwrap_or(100)]
+            });
+        Some(Mirror {
+            backend: self.backend(backend_ref),
+            fraction,
+        })
+        .filter(|mirror| mirror.backend.port.is_some())
     }
 
     fn backend(&mut self, reference: &Reference) -> RouteBackend {
@@ -221,16 +306,25 @@ impl<'a, 'o> Translation<'a, 'o> {
                 ),
             ));
         }
-        let missing =
-            |defect: &str| Fault::new("BackendNotFound", format!("{} {} {defect}", kind.1, reference.name));
+        let missing = |defect: &str| {
+            Fault::new(
+                "BackendNotFound",
+                format!("{} {} {defect}", kind.1, reference.name),
+            )
+        };
         let declared = reference
             .target(namespace)
             .filter(|name| name.exported_name().is_none())
             .ok_or_else(|| missing("does not exist"))?;
         if !self.is_of_consumer {
-            self.references.check_grant((self.kind, namespace), kind, &declared)?;
+            self.references
+                .check_grant((self.kind, namespace), kind, &declared)?;
         }
-        let name = if kind == IMPORT { declared.import_name() } else { Some(declared) };
+        let name = if kind == IMPORT {
+            declared.import_name()
+        } else {
+            Some(declared)
+        };
         let service = name
             .and_then(|name| self.references.objects.services.get(&name))
             .ok_or_else(|| missing("does not exist"))?;
@@ -238,7 +332,11 @@ impl<'a, 'o> Translation<'a, 'o> {
             return Err(missing("has the type ExternalName, which is not supported"));
         }
         let (protocol, number) = (
-            if self.kind == Kind::UdpRoute { Protocol::Udp } else { Protocol::Tcp },
+            if self.kind == Kind::UdpRoute {
+                Protocol::Udp
+            } else {
+                Protocol::Tcp
+            },
             reference.port.unwrap_or_default(),
         );
         let port = service
@@ -247,8 +345,10 @@ impl<'a, 'o> Translation<'a, 'o> {
             .iter()
             .find(|port| (port.protocol, port.port.get()) == (protocol, number));
         let port = port.ok_or_else(|| missing(&format!("has no {protocol} port {number}")))?;
-        let tls = (protocol == Protocol::Tcp)
-            .then(|| self.policies.find((&service.name, &port.name), &self.gateways, self.references));
+        let tls = (protocol == Protocol::Tcp).then(|| {
+            self.policies
+                .find((&service.name, &port.name), &self.gateways, self.references)
+        });
         let has_http2 = port
             .app_protocol
             .as_ref()
@@ -268,67 +368,122 @@ impl<'a, 'o> Translation<'a, 'o> {
 }
 
 fn translate_match(
-    Match { path, method, headers, query_params, unknown }: &Match,
+    Match {
+        path,
+        method,
+        headers,
+        query_params,
+        unknown,
+    }: &Match,
 ) -> Result<RouteMatch, String> {
     Fault::check_fields(UNSUPPORTED, "matches", unknown).map_err(|fault| fault.message)?;
     let (path, method) = match method {
-        Some(Method::Grpc { kind, service, method }) => {
-            (grpc_path(kind.as_deref(), service.as_deref(), method.as_deref()), None)
-        }
+        Some(Method::Grpc {
+            kind,
+            service,
+            method,
+        }) => (
+            grpc_path(kind.as_deref(), service.as_deref(), method.as_deref()),
+            None,
+        ),
         Some(Method::Http(method)) => (path.clone(), Some(method.clone())),
         None => (path.clone(), None),
     };
     // Of several conditions for a name, only the first counts.
     let first_ones = |all: &[ValueMatch], name: fn(&str) -> String| {
         let mut seen = BTreeSet::new();
-        let all = all.iter().map(|one| ValueMatch { name: name(&one.name), ..one.clone() });
-        all.filter(|one| seen.insert(one.name.clone())).collect::<Vec<_>>()
+        let all = all.iter().map(|one| ValueMatch {
+            name: name(&one.name),
+            ..one.clone()
+        });
+        all.filter(|one| seen.insert(one.name.clone()))
+            .collect::<Vec<_>>()
     };
-    let (headers, query_params) =
-        (first_ones(headers, str::to_ascii_lowercase), first_ones(query_params, str::to_owned));
+    let (headers, query_params) = (
+        first_ones(headers, str::to_ascii_lowercase),
+        first_ones(query_params, str::to_owned),
+    );
     if path.kind != MatchKind::RegularExpression && !path.value.starts_with('/') {
         return Err(format!("the path {:?} does not begin with /", path.value));
     }
-    let values = headers.iter().chain(&query_params).map(|one| (one.kind, &one.value));
-    for (_, text) in
-        values.chain([(path.kind, &path.value)]).filter(|(kind, _)| *kind == MatchKind::RegularExpression)
+    let values = headers
+        .iter()
+        .chain(&query_params)
+        .map(|one| (one.kind, &one.value));
+    for (_, text) in values
+        .chain([(path.kind, &path.value)])
+        .filter(|(kind, _)| *kind == MatchKind::RegularExpression)
     {
         RouteMatch::pattern(text).map_err(|_| {
-            format!("the regular expression {text:?} is invalid or too large; use the syntax of RE2")
+            format!(
+                "the regular expression {text:?} is invalid or too large; use the syntax of RE2"
+            )
         })?;
     }
-    Ok(RouteMatch { path, method, headers, query_params })
+    Ok(RouteMatch {
+        path,
+        method,
+        headers,
+        query_params,
+    })
 }
 
 fn grpc_path(kind: Option<&str>, service: Option<&str>, method: Option<&str>) -> PathMatch {
     let (kind, value) = match (kind == Some("RegularExpression"), service, method) {
         (true, ..) => (
             MatchKind::RegularExpression,
-            format!("/(?:{})/(?:{})", service.unwrap_or("[^/]+"), method.unwrap_or("[^/]+")),
+            format!(
+                "/(?:{})/(?:{})",
+                service.unwrap_or("[^/]+"),
+                method.unwrap_or("[^/]+")
+            ),
         ),
         (false, Some(service), Some(method)) => (MatchKind::Exact, format!("/{service}/{method}")),
-        (false, None, Some(method)) => {
-            (MatchKind::RegularExpression, format!("/[^/]+/{}", regex::escape(method)))
-        }
-        (false, service, None) => (MatchKind::PathPrefix, format!("/{}", service.unwrap_or_default())),
+        (false, None, Some(method)) => (
+            MatchKind::RegularExpression,
+            format!("/[^/]+/{}", regex::escape(method)),
+        ),
+        (false, service, None) => (
+            MatchKind::PathPrefix,
+            format!("/{}", service.unwrap_or_default()),
+        ),
     };
     PathMatch { kind, value }
 }
 
 fn check_headers(HeaderChanges { set, add, remove }: &HeaderChanges) -> Result<(), String> {
-    let values = set.iter().chain(add).map(|header| (&header.name, header.value.as_str()));
+    let values = set
+        .iter()
+        .chain(add)
+        .map(|header| (&header.name, header.value.as_str()));
     for (name, value) in values.chain(remove.iter().map(|name| (name, ""))) {
-        let parsed = HeaderName::try_from(name).ok().filter(|_| HeaderValue::try_from(value).is_ok());
+        let parsed = HeaderName::try_from(name)
+            .ok()
+            .filter(|_| HeaderValue::try_from(value).is_ok());
         if parsed.is_none_or(|name| FRAMING_HEADERS.contains(&name.as_str())) {
-            return Err(format!("the header {name:?} is invalid, or cannot be changed"));
+            return Err(format!(
+                "the header {name:?} is invalid, or cannot be changed"
+            ));
         }
     }
     let is_host = |name: &String| name.eq_ignore_ascii_case("host");
-    let breaks_host = add.iter().map(|header| &header.name).chain(remove).any(is_host);
-    if breaks_host { Err("a request has one Host; change it with URLRewrite".to_owned()) } else { Ok(()) }
+    let breaks_host = add
+        .iter()
+        .map(|header| &header.name)
+        .chain(remove)
+        .any(is_host);
+    if breaks_host {
+        Err("a request has one Host; change it with URLRewrite".to_owned())
+    } else {
+        Ok(())
+    }
 }
 
-fn check_target(hostname: Option<&str>, path: Option<&PathChange>, has_prefixes: bool) -> Result<(), String> {
+fn check_target(
+    hostname: Option<&str>,
+    path: Option<&PathChange>,
+    has_prefixes: bool,
+) -> Result<(), String> {
     if let Some(invalid) = hostname.filter(|name| !is_hostname(name) || name.starts_with('*')) {
         return Err(format!("invalid hostname {invalid:?}"));
     }
@@ -338,15 +493,22 @@ fn check_target(hostname: Option<&str>, path: Option<&PathChange>, has_prefixes:
             return Err("ReplacePrefixMatch needs a PathPrefix".to_owned());
         }
         Some(
-            PathChange::ReplacePrefixMatch { replace_prefix_match: path }
-            | PathChange::ReplaceFullPath { replace_full_path: path },
+            PathChange::ReplacePrefixMatch {
+                replace_prefix_match: path,
+            }
+            | PathChange::ReplaceFullPath {
+                replace_full_path: path,
+            },
         ) => path,
     };
     let is_valid = path.is_empty()
-        || path.starts_with('/') && PathAndQuery::try_from(path).is_ok_and(|parsed| parsed.path() == path);
+        || path.starts_with('/')
+            && PathAndQuery::try_from(path).is_ok_and(|parsed| parsed.path() == path);
     if is_valid {
         Ok(())
     } else {
-        Err(format!("invalid path {path:?}; begin with /, and leave out the query"))
+        Err(format!(
+            "invalid path {path:?}; begin with /, and leave out the query"
+        ))
     }
 }

@@ -38,7 +38,10 @@ pub struct PlannedGateway {
 pub(super) fn service_name(gateway: &NamespacedName) -> NamespacedName {
     let mut name = format!("{SERVICE_PREFIX}{}", gateway.name);
     if name.len() > 63 || name.contains('.') {
-        let hash = Sha256::digest(&name).iter().take(4).fold(0, |hash, byte| hash << 8 | u32::from(*byte));
+        let hash = Sha256::digest(&name)
+            .iter()
+            .take(4)
+            .fold(0, |hash, byte| hash << 8 | u32::from(*byte));
         name = format!("{:.54}-{hash:08x}", name.replace('.', "-"));
     }
     NamespacedName {
@@ -59,18 +62,32 @@ impl PlannedGateway {
 
     /// Whether Landbridge has created a Service for this Gateway.
     pub fn owns(&self, service: &Service) -> bool {
-        service.labels.get(SERVICE_LABEL).is_some_and(|name| name == self.source.name.name.as_str())
+        service
+            .labels
+            .get(SERVICE_LABEL)
+            .is_some_and(|name| name == self.source.name.name.as_str())
     }
 
     /// Returns the manifest of its Service. The node where a packet arrives serves it, so that it sees the address of the client.
     pub fn service(&self) -> Value {
-        let (Gateway { name, revision, spec }, own) = (&*self.source, service_name(&self.source.name));
-        let (mut labels, mut annotations) =
-            (spec.infrastructure.labels.clone(), spec.infrastructure.annotations.clone());
-        labels.extend([NAME_LABEL, SERVICE_LABEL].map(|key| (key.to_owned(), name.name.to_string())));
+        let (
+            Gateway {
+                name,
+                revision,
+                spec,
+            },
+            own,
+        ) = (&*self.source, service_name(&self.source.name));
+        let (mut labels, mut annotations) = (
+            spec.infrastructure.labels.clone(),
+            spec.infrastructure.annotations.clone(),
+        );
+        labels
+            .extend([NAME_LABEL, SERVICE_LABEL].map(|key| (key.to_owned(), name.name.to_string())));
         let requested: Vec<_> = self.requested().iter().map(IpAddr::to_string).collect();
         annotations.extend(
-            (!requested.is_empty()).then(|| (REQUESTED_ADDRESSES[0].to_owned(), requested.join(","))),
+            (!requested.is_empty())
+                .then(|| (REQUESTED_ADDRESSES[0].to_owned(), requested.join(","))),
         );
         let ports = self
             .ports
@@ -94,7 +111,10 @@ impl PlannedGateway {
         let name = &self.source.name;
         let labels = [
             (NAME_LABEL, name.name.to_string()),
-            ("app.kubernetes.io/name", format!("{:.55}-gateway", name.name)),
+            (
+                "app.kubernetes.io/name",
+                format!("{:.55}-gateway", name.name),
+            ),
         ];
         Some(Pod {
             name: schema::Gateway::pod(name, node)?,
@@ -105,7 +125,10 @@ impl PlannedGateway {
             service_account: SERVICE_ACCOUNT.into(),
             host_network: false,
             addresses: addresses.into(),
-            readiness: Readiness { ready: ready && !addresses.is_empty(), ..Readiness::default() },
+            readiness: Readiness {
+                ready: ready && !addresses.is_empty(),
+                ..Readiness::default()
+            },
             named_ports: Arc::default(),
             host_ports: Box::default(),
             rate_limits: RateLimits::default(),
@@ -116,20 +139,27 @@ impl PlannedGateway {
     /// Returns the backends of its Service. Pods prefer the one on their node.
     pub fn slice(&self, pods: &[Arc<Pod>]) -> EndpointSlice {
         let (service, ready) = (service_name(&self.source.name), true);
-        let endpoints = pods.iter().filter(|pod| pod.readiness.ready).map(|pod| Endpoint {
-            addresses: pod.addresses.clone(),
-            ready,
-            serving: ready,
-            terminating: false,
-            node: pod.node.clone(),
-            hostname: None,
-            zone: None,
-            hints: Some(Box::new(TopologyHints {
-                nodes: pod.node.iter().cloned().collect(),
-                zones: Vec::new(),
-            })),
-        });
-        let ports = self.ports.iter().map(|port| (port_name(*port), (port.1, port.0))).collect();
+        let endpoints = pods
+            .iter()
+            .filter(|pod| pod.readiness.ready)
+            .map(|pod| Endpoint {
+                addresses: pod.addresses.clone(),
+                ready,
+                serving: ready,
+                terminating: false,
+                node: pod.node.clone(),
+                hostname: None,
+                zone: None,
+                hints: Some(Box::new(TopologyHints {
+                    nodes: pod.node.iter().cloned().collect(),
+                    zones: Vec::new(),
+                })),
+            });
+        let ports = self
+            .ports
+            .iter()
+            .map(|port| (port_name(*port), (port.1, port.0)))
+            .collect();
         EndpointSlice {
             service: service.name.clone(),
             name: service,
@@ -148,19 +178,31 @@ impl PlannedGateway {
             .flat_map(|own| &own.load_balancers)
             .map(|text| (text.parse::<IpAddr>().ok(), text))
             .collect();
-        addresses.retain(|(ip, _)| requested.is_empty() || ip.is_some_and(|ip| requested.contains(&ip)));
+        addresses
+            .retain(|(ip, _)| requested.is_empty() || ip.is_some_and(|ip| requested.contains(&ip)));
         addresses.sort();
         addresses.dedup();
-        let missing =
-            requested.iter().find(|ip| !addresses.iter().any(|(found, _)| found.as_ref() == Some(ip)));
+        let missing = requested.iter().find(|ip| {
+            !addresses
+                .iter()
+                .any(|(found, _)| found.as_ref() == Some(ip))
+        });
         let programmed = if let Err(fault) = &self.accepted {
-            Err(Fault { reason: "Invalid", ..fault.clone() })
+            Err(Fault {
+                reason: "Invalid",
+                ..fault.clone()
+            })
         } else if service.is_some() && own.is_none() {
-            Err(Fault::new("NoResources", format!("it needs the name of Service {name}; rename that")))
+            Err(Fault::new(
+                "NoResources",
+                format!("it needs the name of Service {name}; rename that"),
+            ))
         } else if let Some(missing) = missing {
             Err(Fault::new(
                 "AddressNotUsable",
-                format!("Service {name} has not got {missing}; use a free address of the load balancer"),
+                format!(
+                    "Service {name} has not got {missing}; use a free address of the load balancer"
+                ),
             ))
         } else if addresses.is_empty() {
             let message = format!(
@@ -169,7 +211,10 @@ impl PlannedGateway {
             Err(Fault::new("AddressNotAssigned", message))
         } else {
             is_ready.then_some(()).ok_or_else(|| {
-                Fault::new("Pending", "no node serves it yet; look at the agents and their proxies")
+                Fault::new(
+                    "Pending",
+                    "no node serves it yet; look at the agents and their proxies",
+                )
             })
         };
         let mut wanted = self.status.clone();
@@ -183,6 +228,11 @@ impl PlannedGateway {
     }
 
     fn requested(&self) -> BTreeSet<IpAddr> {
-        self.source.spec.addresses.iter().filter_map(|address| address.value.parse().ok()).collect()
+        self.source
+            .spec
+            .addresses
+            .iter()
+            .filter_map(|address| address.value.parse().ok())
+            .collect()
     }
 }

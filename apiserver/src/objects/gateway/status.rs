@@ -37,14 +37,24 @@ pub(super) struct Fault {
 
 impl Fault {
     pub(super) fn new(reason: &'static str, message: impl AsRef<str>) -> Self {
-        Self { reason, message: message.as_ref().chars().take(MAX_MESSAGE_CHARS).collect() }
+        Self {
+            reason,
+            message: message.as_ref().chars().take(MAX_MESSAGE_CHARS).collect(),
+        }
     }
 
     /// # Errors
     /// If there is such a field. `place` is the path of its parent.
-    pub(super) fn check_fields(reason: &'static str, place: &str, unknown: &Unknown) -> Result<(), Self> {
+    pub(super) fn check_fields(
+        reason: &'static str,
+        place: &str,
+        unknown: &Unknown,
+    ) -> Result<(), Self> {
         unknown.keys().next().map_or(Ok(()), |field| {
-            Err(Self::new(reason, format!("{place}.{field} is not supported; remove it")))
+            Err(Self::new(
+                reason,
+                format!("{place}.{field} is not supported; remove it"),
+            ))
         })
     }
 }
@@ -65,7 +75,11 @@ fn items(list: &Value) -> impl Iterator<Item = &Value> {
 }
 
 impl Status {
-    pub(super) fn new<S>(kind: Kind, Declared { name, revision, .. }: &Declared<S>, wanted: Value) -> Self {
+    pub(super) fn new<S>(
+        kind: Kind,
+        Declared { name, revision, .. }: &Declared<S>,
+        wanted: Value,
+    ) -> Self {
         Self {
             kind,
             namespace: Some(name.namespace.clone()),
@@ -76,7 +90,11 @@ impl Status {
     }
 
     pub fn id(&self) -> ObjectId {
-        ObjectId::new(self.kind.name(), self.namespace.as_ref().map(ObjectName::as_str), self.name.as_str())
+        ObjectId::new(
+            self.kind.name(),
+            self.namespace.as_ref().map(ObjectName::as_str),
+            self.name.as_str(),
+        )
     }
 
     /// Returns what is wrong, one sentence each.
@@ -87,17 +105,22 @@ impl Status {
             .flat_map(|list| items(&self.wanted[list]))
             .chain([&self.wanted]);
         let mut problems = Vec::new();
-        for (part, condition) in
-            parts.flat_map(|part| items(&part["conditions"]).map(move |condition| (part, condition)))
+        for (part, condition) in parts
+            .flat_map(|part| items(&part["conditions"]).map(move |condition| (part, condition)))
         {
-            let is_wrong =
-                (condition["status"] == "True") == NEGATIVE.iter().any(|name| condition["type"] == *name);
+            let is_wrong = (condition["status"] == "True")
+                == NEGATIVE.iter().any(|name| condition["type"] == *name);
             // The listeners have said it.
             if is_wrong && condition["reason"] != "ListenersNotValid" {
-                let listener =
-                    part["name"].as_str().map(|name| format!(", listener {name}")).unwrap_or_default();
-                let problem =
-                    format!("{}{listener}: {}", self.id(), condition["message"].as_str().unwrap_or_default());
+                let listener = part["name"]
+                    .as_str()
+                    .map(|name| format!(", listener {name}"))
+                    .unwrap_or_default();
+                let problem = format!(
+                    "{}{listener}: {}",
+                    self.id(),
+                    condition["message"].as_str().unwrap_or_default()
+                );
                 problems.extend(Some(problem).filter(|problem| !problems.contains(problem)));
             }
         }
@@ -109,11 +132,13 @@ impl Status {
         let (current, mut next) = (&self.revision.status, self.wanted.clone());
         self.complete(&mut next, current, now);
         for list in ["listeners"].into_iter().chain(SHARED_LISTS) {
-            let Some(entries) = next.get_mut(list).and_then(Value::as_array_mut) else { continue };
+            let Some(entries) = next.get_mut(list).and_then(Value::as_array_mut) else {
+                continue;
+            };
             for entry in entries.iter_mut() {
                 let keys = ["name", "parentRef", "ancestorRef", "controllerName"];
-                let known =
-                    items(&current[list]).find(|known| keys.iter().all(|key| known[key] == entry[key]));
+                let known = items(&current[list])
+                    .find(|known| keys.iter().all(|key| known[key] == entry[key]));
                 self.complete(entry, known.unwrap_or(&Value::Null), now);
             }
             entries.extend(
@@ -135,9 +160,17 @@ impl Status {
 
     /// A condition keeps its time while it keeps its value.
     fn complete(&self, part: &mut Value, current: &Value, now: &str) {
-        for condition in part.get_mut("conditions").and_then(Value::as_array_mut).into_iter().flatten() {
-            let known = items(&current["conditions"])
-                .find(|known| ["type", "status"].iter().all(|key| known[key] == condition[key]));
+        for condition in part
+            .get_mut("conditions")
+            .and_then(Value::as_array_mut)
+            .into_iter()
+            .flatten()
+        {
+            let known = items(&current["conditions"]).find(|known| {
+                ["type", "status"]
+                    .iter()
+                    .all(|key| known[key] == condition[key])
+            });
             condition["lastTransitionTime"] =
                 known.map_or_else(|| now.into(), |known| known["lastTransitionTime"].clone());
             condition["observedGeneration"] = self.revision.generation.into();

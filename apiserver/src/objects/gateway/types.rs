@@ -44,17 +44,30 @@ pub struct Revision {
 }
 
 impl<S: DeserializeOwned, N> Declared<S, N> {
-    fn read(object: &Value, name: fn(&ObjectMeta) -> Result<N, FieldError>) -> Result<Self, FieldError> {
+    fn read(
+        object: &Value,
+        name: fn(&ObjectMeta) -> Result<N, FieldError>,
+    ) -> Result<Self, FieldError> {
         let metadata: ObjectMeta = parse(&FieldPath::of(&["metadata"]), &object["metadata"])?;
-        let (name, spec) = (name(&metadata)?, parse(&FieldPath::of(&["spec"]), &object["spec"])?);
+        let (name, spec) = (
+            name(&metadata)?,
+            parse(&FieldPath::of(&["spec"]), &object["spec"])?,
+        );
         let revision = Revision {
             uid: metadata.uid.unwrap_or_default(),
             resource_version: metadata.resource_version.unwrap_or_default(),
             generation: metadata.generation.unwrap_or_default(),
-            created: metadata.creation_timestamp.map(|time| time.0.to_string()).unwrap_or_default(),
+            created: metadata
+                .creation_timestamp
+                .map(|time| time.0.to_string())
+                .unwrap_or_default(),
             status: object["status"].clone(),
         };
-        Ok(Self { name, revision: Arc::new(revision), spec })
+        Ok(Self {
+            name,
+            revision: Arc::new(revision),
+            spec,
+        })
     }
 }
 
@@ -76,7 +89,10 @@ pub(in crate::objects) fn namespaced<S: DeserializeOwned>(
 
 /// # Errors
 /// Likewise.
-pub(in crate::objects) fn class(object: &Value, _: &mut Warnings) -> Result<GatewayClass, FieldError> {
+pub(in crate::objects) fn class(
+    object: &Value,
+    _: &mut Warnings,
+) -> Result<GatewayClass, FieldError> {
     Declared::read(object, object_name)
 }
 
@@ -276,7 +292,11 @@ pub(super) struct Match {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-#[serde(untagged, deny_unknown_fields, expecting = "a method of HTTP, or the service and method of gRPC")]
+#[serde(
+    untagged,
+    deny_unknown_fields,
+    expecting = "a method of HTTP, or the service and method of gRPC"
+)]
 pub(super) enum Method {
     Http(String),
     Grpc {

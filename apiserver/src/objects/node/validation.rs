@@ -14,13 +14,23 @@ use crate::objects::fields::{FieldError, FieldPath, Warnings, ip, labels, object
 impl Node {
     /// # Errors
     /// [`FieldError`] with the first invalid field.
-    pub fn from_kubernetes(object: types::Node, warnings: &mut Warnings) -> Result<Option<Self>, FieldError> {
-        let assigned = object.metadata.annotations.as_ref().and_then(|all| all.get(annotations::POD_CIDRS));
+    pub fn from_kubernetes(
+        object: types::Node,
+        warnings: &mut Warnings,
+    ) -> Result<Option<Self>, FieldError> {
+        let assigned = object
+            .metadata
+            .annotations
+            .as_ref()
+            .and_then(|all| all.get(annotations::POD_CIDRS));
         let assigned = assigned.map(|cidrs| cidrs.split(',').map(str::to_owned).collect());
-        let assigned = types::NodeSpec { pod_cidr: None, pod_cidrs: assigned };
-        let declared = object
-            .spec
-            .filter(|spec| spec.pod_cidr.is_some() || spec.pod_cidrs.iter().flatten().next().is_some());
+        let assigned = types::NodeSpec {
+            pod_cidr: None,
+            pod_cidrs: assigned,
+        };
+        let declared = object.spec.filter(|spec| {
+            spec.pod_cidr.is_some() || spec.pod_cidrs.iter().flatten().next().is_some()
+        });
         let (pod_cidr, pod_cidr6) = pod_cidrs(declared.as_ref().unwrap_or(&assigned))?;
         let status = object.status.unwrap_or_default();
         let path = FieldPath::of(&["status", "addresses"]);
@@ -32,16 +42,25 @@ impl Node {
                 _ => continue, // a host name or DNS name
             };
             // Kubernetes does not validate them.
-            match ip(&path.index(at).field("address"), address.address.as_deref().unwrap_or_default()) {
+            match ip(
+                &path.index(at).field("address"),
+                address.address.as_deref().unwrap_or_default(),
+            ) {
                 Ok(ip) => addresses.push(NodeAddress { address_type, ip }),
                 Err(error) => warnings.push(error),
             }
         }
-        let public =
-            object.metadata.annotations.as_ref().and_then(|all| all.get(annotations::PUBLIC_ADDRESS));
+        let public = object
+            .metadata
+            .annotations
+            .as_ref()
+            .and_then(|all| all.get(annotations::PUBLIC_ADDRESS));
         // A typo must not take the node away.
-        let public_address =
-            public.and_then(|text| public_address(text).map_err(|error| warnings.push(error)).ok());
+        let public_address = public.and_then(|text| {
+            public_address(text)
+                .map_err(|error| warnings.push(error))
+                .ok()
+        });
         Ok(Some(Self {
             public_address,
             name: object_name(&object.metadata)?,
@@ -52,16 +71,24 @@ impl Node {
             assigned_cidrs: pod_cidrs(&assigned).unwrap_or_default(),
             ignored_cidrs: Vec::new(),
             is_network_unavailable: status.conditions.iter().flatten().any(|condition| {
-                (condition.condition_type.as_deref(), condition.status.as_deref())
-                    == (Some("NetworkUnavailable"), Some("True"))
+                (
+                    condition.condition_type.as_deref(),
+                    condition.status.as_deref(),
+                ) == (Some("NetworkUnavailable"), Some("True"))
             }),
-            boot_id: status.node_info.and_then(|info| info.boot_id).unwrap_or_default(),
+            boot_id: status
+                .node_info
+                .and_then(|info| info.boot_id)
+                .unwrap_or_default(),
         }))
     }
 }
 
 fn public_address(text: &str) -> Result<SocketAddr, FieldError> {
-    let address = text.parse().or_else(|_| text.parse().map(|ip| SocketAddr::new(ip, WIREGUARD_PORT))).ok();
+    let address = text
+        .parse()
+        .or_else(|_| text.parse().map(|ip| SocketAddr::new(ip, WIREGUARD_PORT)))
+        .ok();
     address.filter(|address| address.port() != 0 && is_host_range(&IpPrefix::host(address.ip()))).ok_or_else(
         || {
             let path = FieldPath::of(&["metadata", "annotations", annotations::PUBLIC_ADDRESS]);
@@ -72,9 +99,14 @@ fn public_address(text: &str) -> Result<SocketAddr, FieldError> {
     )
 }
 
-fn pod_cidrs(spec: &types::NodeSpec) -> Result<(Option<Ipv4Prefix>, Option<Ipv6Prefix>), FieldError> {
+fn pod_cidrs(
+    spec: &types::NodeSpec,
+) -> Result<(Option<Ipv4Prefix>, Option<Ipv6Prefix>), FieldError> {
     let v4 = pod_cidr(spec, |text| !text.contains(':'), Node::MAX_POD_CIDR_LEN)?;
-    Ok((v4, pod_cidr(spec, |text| text.contains(':'), Node::MAX_POD_CIDR6_LEN)?))
+    Ok((
+        v4,
+        pod_cidr(spec, |text| text.contains(':'), Node::MAX_POD_CIDR6_LEN)?,
+    ))
 }
 
 /// Returns the pod CIDR of one family, from `spec.podCIDRs` or `spec.podCIDR`.
@@ -85,11 +117,25 @@ fn pod_cidr<A: Family>(
 ) -> Result<Option<Prefix<A>>, FieldError> {
     let path = FieldPath::of(&["spec"]);
     let list = path.field("podCIDRs");
-    let from_list = spec.pod_cidrs.iter().flatten().enumerate().map(|(at, text)| (list.index(at), text));
-    let single = spec.pod_cidr.iter().map(|text| (path.field("podCIDR"), text));
-    let declared = from_list.chain(single).find(|(_, text)| !text.is_empty() && is_of_family(text));
-    let Some((path, text)) = declared else { return Ok(None) };
-    let cidr: Prefix<A> = text.parse().map_err(|error| path.error(format!("{error}")))?;
+    let from_list = spec
+        .pod_cidrs
+        .iter()
+        .flatten()
+        .enumerate()
+        .map(|(at, text)| (list.index(at), text));
+    let single = spec
+        .pod_cidr
+        .iter()
+        .map(|text| (path.field("podCIDR"), text));
+    let declared = from_list
+        .chain(single)
+        .find(|(_, text)| !text.is_empty() && is_of_family(text));
+    let Some((path, text)) = declared else {
+        return Ok(None);
+    };
+    let cidr: Prefix<A> = text
+        .parse()
+        .map_err(|error| path.error(format!("{error}")))?;
     if cidr.len() > max_len {
         return Err(path.error(format!("{cidr} is too small, use /{max_len} or larger")));
     }

@@ -8,7 +8,9 @@ use landbridge_kvstore_schema::{HostPort, NamedPort, ObjectName, RateLimits};
 
 use super::types;
 use crate::objects::annotations::{EGRESS_BANDWIDTH, INGRESS_BANDWIDTH};
-use crate::objects::fields::{FieldError, FieldPath, Warnings, ip, labels, namespaced_name, port, protocol};
+use crate::objects::fields::{
+    FieldError, FieldPath, Warnings, ip, labels, namespaced_name, port, protocol,
+};
 use crate::objects::{Pod, Readiness};
 
 /// Kubernetes sets this service account if a pod has none.
@@ -19,15 +21,21 @@ const MIRROR_ANNOTATION: &str = "kubernetes.io/config.mirror";
 impl Pod {
     /// # Errors
     /// [`FieldError`] with the first invalid field.
-    pub fn from_kubernetes(object: types::Pod, warnings: &mut Warnings) -> Result<Option<Self>, FieldError> {
+    pub fn from_kubernetes(
+        object: types::Pod,
+        warnings: &mut Warnings,
+    ) -> Result<Option<Self>, FieldError> {
         let path = FieldPath::of(&["spec"]);
-        let spec = object.spec.ok_or_else(|| path.error("the pod has no spec"))?;
+        let spec = object
+            .spec
+            .ok_or_else(|| path.error("the pod has no spec"))?;
         let status = object.status.unwrap_or_default();
         let phase = status.phase.as_deref().unwrap_or_default();
         let node = spec.node_name.as_deref().filter(|node| !node.is_empty());
         let node = node.map(ObjectName::new).transpose();
         let mut conditions = status.conditions.iter().flatten();
-        let ready = conditions.find(|condition| condition.condition_type.as_deref() == Some("Ready"));
+        let ready =
+            conditions.find(|condition| condition.condition_type.as_deref() == Some("Ready"));
         let ready = ready.is_some_and(|condition| condition.status.as_deref() == Some("True"));
         let (named_ports, host_ports) = ports(&spec)?;
         let rate_limits = RateLimits {
@@ -36,12 +44,21 @@ impl Pod {
         };
         let account = [&spec.service_account_name, &spec.service_account];
         let account = account.into_iter().flatten().find(|name| !name.is_empty());
-        let static_uid = object.metadata.annotations.as_ref().and_then(|all| all.get(MIRROR_ANNOTATION));
+        let static_uid = object
+            .metadata
+            .annotations
+            .as_ref()
+            .and_then(|all| all.get(MIRROR_ANNOTATION));
         Ok(Some(Self {
             name: namespaced_name(&object.metadata)?,
-            uid: static_uid.or(object.metadata.uid.as_ref()).map_or("", String::as_str).into(),
+            uid: static_uid
+                .or(object.metadata.uid.as_ref())
+                .map_or("", String::as_str)
+                .into(),
             node: node.map_err(|error| path.field("nodeName").error(format!("{error}")))?,
-            service_account: account.map_or(DEFAULT_SERVICE_ACCOUNT, String::as_str).into(),
+            service_account: account
+                .map_or(DEFAULT_SERVICE_ACCOUNT, String::as_str)
+                .into(),
             host_network: spec.host_network.unwrap_or(false),
             addresses: addresses(status.pod_ip.as_deref(), status.pod_ips.as_deref())?.into(),
             readiness: Readiness {
@@ -60,14 +77,22 @@ impl Pod {
 
 /// Reads a limit in bits per second from an annotation. An invalid one is ignored with a warning.
 fn rate_limit(annotation: &str, metadata: &ObjectMeta, warnings: &mut Warnings) -> u64 {
-    let Some(text) = metadata.annotations.as_ref().and_then(|all| all.get(annotation)) else { return 0 };
-    quantity(text).filter(|rate| RATES.contains(rate)).unwrap_or_else(|| {
-        let path = FieldPath::of(&["metadata", "annotations", annotation]);
-        warnings.push(
-            path.error(format!("invalid rate {text:?}, use bits per second from 1k to 1P, such as 10M")),
-        );
-        0
-    })
+    let Some(text) = metadata
+        .annotations
+        .as_ref()
+        .and_then(|all| all.get(annotation))
+    else {
+        return 0;
+    };
+    quantity(text)
+        .filter(|rate| RATES.contains(rate))
+        .unwrap_or_else(|| {
+            let path = FieldPath::of(&["metadata", "annotations", annotation]);
+            warnings.push(path.error(format!(
+                "invalid rate {text:?}, use bits per second from 1k to 1P, such as 10M"
+            )));
+            0
+        })
 }
 
 /// The limits that Kubernetes accepts (`pkg/util/bandwidth`).
@@ -95,10 +120,14 @@ fn quantity(text: &str) -> Option<u64> {
         ("E", 1e18),
         ("", 1.0),
     ];
-    let (number, unit) =
-        UNITS.into_iter().find_map(|(unit, factor)| Some((text.strip_suffix(unit)?, factor)))?;
+    let (number, unit) = UNITS
+        .into_iter()
+        .find_map(|(unit, factor)| Some((text.strip_suffix(unit)?, factor)))?;
     // Rust also parses words, such as "inf".
-    let number: f64 = number.parse().ok().filter(|_| number.ends_with(|last: char| last.is_ascii_digit()))?;
+    let number: f64 = number
+        .parse()
+        .ok()
+        .filter(|_| number.ends_with(|last: char| last.is_ascii_digit()))?;
     Some((number * unit).round() as u64)
 }
 
@@ -107,8 +136,12 @@ fn addresses(one: Option<&str>, all: Option<&[types::PodIp]>) -> Result<Vec<IpAd
     let status = FieldPath::of(&["status"]);
     let list = status.field("podIPs");
     let many = all.unwrap_or_default().iter().enumerate();
-    let many =
-        many.map(|(at, entry)| ip(&list.index(at).field("ip"), entry.ip.as_deref().unwrap_or_default()));
+    let many = many.map(|(at, entry)| {
+        ip(
+            &list.index(at).field("ip"),
+            entry.ip.as_deref().unwrap_or_default(),
+        )
+    });
     let addresses: Vec<_> = many.collect::<Result<_, _>>()?;
     match one.filter(|address| !address.is_empty() && addresses.is_empty()) {
         Some(address) => Ok(vec![ip(&status.field("podIP"), address)?]),
@@ -120,12 +153,17 @@ fn addresses(one: Option<&str>, all: Option<&[types::PodIp]>) -> Result<Vec<IpAd
 /// Kubernetes' search for a `targetPort` (`pkg/api/v1/pod.FindPort`).
 fn ports(spec: &types::PodSpec) -> Result<(Vec<NamedPort>, Vec<HostPort>), FieldError> {
     let containers = spec.containers.iter().flatten().enumerate();
-    let containers =
-        containers.map(|(at, container)| (FieldPath::of(&["spec", "containers"]).index(at), container));
+    let containers = containers
+        .map(|(at, container)| (FieldPath::of(&["spec", "containers"]).index(at), container));
     let sidecars = spec.init_containers.iter().flatten().enumerate();
-    let sidecars = sidecars.filter(|(_, container)| container.restart_policy.as_deref() == Some("Always"));
     let sidecars =
-        sidecars.map(|(at, container)| (FieldPath::of(&["spec", "initContainers"]).index(at), container));
+        sidecars.filter(|(_, container)| container.restart_policy.as_deref() == Some("Always"));
+    let sidecars = sidecars.map(|(at, container)| {
+        (
+            FieldPath::of(&["spec", "initContainers"]).index(at),
+            container,
+        )
+    });
     let (mut named, mut on_host) = (Vec::new(), Vec::new());
     for (path, container) in containers.chain(sidecars) {
         for (at, declared) in container.ports.iter().flatten().enumerate() {
@@ -133,11 +171,19 @@ fn ports(spec: &types::PodSpec) -> Result<(Vec<NamedPort>, Vec<HostPort>), Field
             let port = NamedPort {
                 name: declared.name.clone().unwrap_or_default(),
                 protocol: protocol(&path.field("protocol"), declared.protocol.as_deref())?,
-                port: port(&path.field("containerPort"), declared.container_port.unwrap_or_default())?,
+                port: port(
+                    &path.field("containerPort"),
+                    declared.container_port.unwrap_or_default(),
+                )?,
             };
             if let Some(number) = declared.host_port.filter(|number| *number != 0) {
-                let address = declared.host_ip.as_deref().filter(|address| !address.is_empty());
-                let address = address.map(|address| ip(&path.field("hostIP"), address)).transpose()?;
+                let address = declared
+                    .host_ip
+                    .as_deref()
+                    .filter(|address| !address.is_empty());
+                let address = address
+                    .map(|address| ip(&path.field("hostIP"), address))
+                    .transpose()?;
                 on_host.push(HostPort {
                     // The unspecified address stands for all addresses of the node.
                     address: address.filter(|address| !address.is_unspecified()),

@@ -21,7 +21,8 @@ use std::cell::RefCell;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use landbridge_kvstore_schema::{
-    CLUSTER_LABEL, LabelKey, ObjectName, PeerReference, Policy, PolicyPeer, PolicyRule, Selector, ServiceName,
+    CLUSTER_LABEL, LabelKey, ObjectName, PeerReference, Policy, PolicyPeer, PolicyRule, Selector,
+    ServiceName,
 };
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -237,16 +238,33 @@ impl NamedPolicy {
         clusterwide: bool,
         warnings: &mut Warnings,
     ) -> Result<Self, FieldError> {
-        let CiliumPolicy { metadata, spec, specs, .. } = parse(&FieldPath::default(), object)?;
+        let CiliumPolicy {
+            metadata,
+            spec,
+            specs,
+            ..
+        } = parse(&FieldPath::default(), object)?;
         let name = if clusterwide {
-            PolicyName { kind: PolicyKind::CiliumClusterwide, namespace: None, name: object_name(&metadata)? }
+            PolicyName {
+                kind: PolicyKind::CiliumClusterwide,
+                namespace: None,
+                name: object_name(&metadata)?,
+            }
         } else {
             let name = namespaced_name(&metadata)?;
-            PolicyName { kind: PolicyKind::Cilium, namespace: Some(name.namespace), name: name.name }
+            PolicyName {
+                kind: PolicyKind::Cilium,
+                namespace: Some(name.namespace),
+                name: name.name,
+            }
         };
         let spec = spec.map(|rule| (FieldPath::of(&["spec"]), rule));
         let path = FieldPath::of(&["specs"]);
-        let specs = specs.into_iter().flatten().enumerate().map(|(at, rule)| (path.index(at), rule));
+        let specs = specs
+            .into_iter()
+            .flatten()
+            .enumerate()
+            .map(|(at, rule)| (path.index(at), rule));
         let specs: Vec<_> = spec.into_iter().chain(specs).collect();
         if specs.is_empty() {
             return Err(FieldPath::of(&["spec"]).error("the policy has neither spec nor specs"));
@@ -270,21 +288,35 @@ fn read_rule(
         if rule["endpointSelector"].is_null() {
             return Ok(hosts::read_rule(path, rule, namespace, warnings));
         }
-        let error =
-            path.field("nodeSelector").error("a rule selects either pods or nodes, use a rule for each");
+        let error = path
+            .field("nodeSelector")
+            .error("a rule selects either pods or nodes, use a rule for each");
         warnings.push(with_effect(error, Effect::RuleIsForPods));
     }
     let error = match parse::<Rule>(path, rule) {
         Ok(mut rule) => {
-            if rule.endpoint_selector.as_mut().is_some_and(|selector| !selector.drop_reserved()) {
-                let error = path.field("endpointSelector").error("no pod has a reserved label");
+            if rule
+                .endpoint_selector
+                .as_mut()
+                .is_some_and(|selector| !selector.drop_reserved())
+            {
+                let error = path
+                    .field("endpointSelector")
+                    .error("no pod has a reserved label");
                 warnings.push(with_effect(error, Effect::RuleIsIgnored));
                 return Ok(None);
             }
             let selector = rule.endpoint_selector.take().ok_or_else(|| {
-                path.error("the rule has no endpointSelector, use endpointSelector: {} to select all pods")
+                path.error(
+                    "the rule has no endpointSelector, use endpointSelector: {} to select all pods",
+                )
             })?;
-            let subject = read_subject(&path.field("endpointSelector"), &selector, namespace, warnings)?;
+            let subject = read_subject(
+                &path.field("endpointSelector"),
+                &selector,
+                namespace,
+                warnings,
+            )?;
             return Ok(Some(rule.read(path, subject, warnings)));
         }
         Err(error) => error,
@@ -293,8 +325,18 @@ fn read_rule(
     let Subject { endpoint_selector } = parse(path, rule).map_err(|_| error.clone())?;
     let selector = endpoint_selector.ok_or_else(|| error.clone())?;
     warnings.push(with_effect(error, Effect::PodsAreClosed));
-    let subject = read_subject(&path.field("endpointSelector"), &selector, namespace, warnings)?;
-    Ok(Some(Policy { subject, ingress: Some(Vec::new()), egress: Some(Vec::new()), ..Policy::default() }))
+    let subject = read_subject(
+        &path.field("endpointSelector"),
+        &selector,
+        namespace,
+        warnings,
+    )?;
+    Ok(Some(Policy {
+        subject,
+        ingress: Some(Vec::new()),
+        egress: Some(Vec::new()),
+        ..Policy::default()
+    }))
 }
 
 impl Rule {
@@ -304,7 +346,10 @@ impl Rule {
             subject,
             ingress: direction::<IngressRule>(
                 path,
-                [("ingress", self.ingress), ("ingressDeny", self.ingress_deny)],
+                [
+                    ("ingress", self.ingress),
+                    ("ingressDeny", self.ingress_deny),
+                ],
                 default_deny.ingress,
                 warnings,
             ),
@@ -319,7 +364,9 @@ impl Rule {
             ..Policy::default()
         };
         if policy.ingress.is_none() && policy.egress.is_none() {
-            warnings.push(path.error("the rule has neither ingress nor egress, so that it has no effect"));
+            warnings.push(
+                path.error("the rule has neither ingress nor egress, so that it has no effect"),
+            );
         }
         policy
     }
@@ -370,7 +417,10 @@ fn direction<R: DeserializeOwned + Into<DirectionRule>>(
                 Ok(read) => rules.extend(read),
                 Err(error) if deny || restricts_other_rules(rule) => {
                     warnings.push(with_effect(error, Effect::RuleDeniesAll));
-                    rules.push(PolicyRule { deny: true, ..PolicyRule::default() });
+                    rules.push(PolicyRule {
+                        deny: true,
+                        ..PolicyRule::default()
+                    });
                 }
                 Err(error) => warnings.push(with_effect(error, Effect::RuleAllowsNothing)),
             }
@@ -403,7 +453,9 @@ impl DirectionRule {
             &self.services,
             &self.names,
         ];
-        let mut used = lists.iter().filter(|(_, list)| list.as_ref().is_some_and(|list| !list.is_empty()));
+        let mut used = lists
+            .iter()
+            .filter(|(_, list)| list.as_ref().is_some_and(|list| !list.is_empty()));
         if let (Some((one, _)), Some((other, _))) = (used.next(), used.next()) {
             // As in Cilium (`IngressCommonRule.sanitize`): it is unclear if the author means both, or either.
             let message = format!("{other} cannot be combined with {one}, use a rule for each");
@@ -411,7 +463,14 @@ impl DirectionRule {
         }
         let names_peers = lists.iter().any(|(_, list)| list.is_some());
         let (mut peers, mut services, mut references) = (Vec::new(), Vec::new(), Vec::new());
-        let readers = [read_pods, read_entity, read_nodes, read_cidr, read_cidr_set, read_service];
+        let readers = [
+            read_pods,
+            read_entity,
+            read_nodes,
+            read_cidr,
+            read_cidr_set,
+            read_service,
+        ];
         for (list, read) in lists.into_iter().zip(readers) {
             let (field, list) = (list.0, list.1.as_deref().unwrap_or_default());
             for peer in read_list(&path.field(field), list, deny, warnings, read)? {
@@ -426,11 +485,14 @@ impl DirectionRule {
         let is_egress = self.services.0 == "toServices";
         let of_names = path.field(self.names.0);
         if deny && self.names.1.is_some() {
-            return Err(
-                of_names.error("names cannot be denied, use rules.dns to limit what pods may ask for")
-            );
+            return Err(of_names
+                .error("names cannot be denied, use rules.dns to limit what pods may ask for"));
         }
-        let names = names(&of_names, self.names.1.as_deref().unwrap_or_default(), warnings);
+        let names = names(
+            &of_names,
+            self.names.1.as_deref().unwrap_or_default(),
+            warnings,
+        );
         let [to_ports, icmps] = [self.to_ports, self.icmps].map(Option::unwrap_or_default);
         if !to_ports.is_empty() && !icmps.is_empty() {
             return Err(path
@@ -443,13 +505,27 @@ impl DirectionRule {
         };
         let mut found = read_list(&path.field("toPorts"), &to_ports, deny, warnings, ports)?;
         warnings.extend(of_requests.into_inner());
-        if !names.is_empty() && found.iter().flatten().any(|port| matches!(port, RulePort::Dns(_))) {
-            return Err(
-                of_names.error("toFQDNs cannot be combined with rules.dns, use a rule for the DNS server")
-            );
+        if !names.is_empty()
+            && found
+                .iter()
+                .flatten()
+                .any(|port| matches!(port, RulePort::Dns(_)))
+        {
+            return Err(of_names.error(
+                "toFQDNs cannot be combined with rules.dns, use a rule for the DNS server",
+            ));
         }
-        found.extend(read_list(&path.field("icmps"), &icmps, deny, warnings, icmp_types)?);
-        let has_names = found.iter().flatten().any(|port| matches!(port, RulePort::Name(_)));
+        found.extend(read_list(
+            &path.field("icmps"),
+            &icmps,
+            deny,
+            warnings,
+            icmp_types,
+        )?);
+        let has_names = found
+            .iter()
+            .flatten()
+            .any(|port| matches!(port, RulePort::Name(_)));
         if deny && is_egress && has_names {
             // The rule would miss new pods, and those of clusters that publish no names.
             return Err(path
@@ -466,18 +542,35 @@ impl DirectionRule {
             }
             return Ok(Vec::new());
         }
-        let rule = PolicyRule { deny, ..PolicyRule::default() };
+        let rule = PolicyRule {
+            deny,
+            ..PolicyRule::default()
+        };
         let mut rules = Vec::new();
         if !services.is_empty() {
             // As [`PolicyRule`] asks for.
-            rules.push(PolicyRule { peers: (!deny).then(Vec::new), services, ..rule.clone() });
+            rules.push(PolicyRule {
+                peers: (!deny).then(Vec::new),
+                services,
+                ..rule.clone()
+            });
         }
         if rules.is_empty() || !peers.is_empty() || !references.is_empty() {
-            rules.push(PolicyRule { peers: names_peers.then_some(peers), names, references, ..rule });
+            rules.push(PolicyRule {
+                peers: names_peers.then_some(peers),
+                names,
+                references,
+                ..rule
+            });
         }
-        let rules = rules.into_iter().flat_map(|rule| with_ports(rule, ports.clone())).collect();
+        let rules = rules
+            .into_iter()
+            .flat_map(|rule| with_ports(rule, ports.clone()))
+            .collect();
         match self.authentication {
-            Some(authentication) => authentication.apply(&path.field("authentication"), rules, warnings),
+            Some(authentication) => {
+                authentication.apply(&path.field("authentication"), rules, warnings)
+            }
             None => Ok(rules),
         }
     }
@@ -494,7 +587,8 @@ fn read_entity(path: &FieldPath, entity: &Value) -> Result<RulePeer, FieldError>
         Some("world-ipv4") => read_cidr(path, &"0.0.0.0/0".into()),
         Some("world-ipv6") => read_cidr(path, &"::/0".into()),
         Some("ingress") => {
-            let any = [NAMESPACE_LABEL, CLUSTER_LABEL].map(|key| json!({"key": key, "operator": "Exists"}));
+            let any = [NAMESPACE_LABEL, CLUSTER_LABEL]
+                .map(|key| json!({"key": key, "operator": "Exists"}));
             read_pods(
                 path,
                 &json!({"matchLabels": {SERVICE_ACCOUNT_LABEL: SERVICE_ACCOUNT}, "matchExpressions": any}),
@@ -502,23 +596,33 @@ fn read_entity(path: &FieldPath, entity: &Value) -> Result<RulePeer, FieldError>
         }
         // Each pod has its identity before it has a network, and probes end at nodes.
         Some("none" | "init" | "unmanaged" | "health") => Ok(RulePeer::Nothing),
-        _ => parse(path, entity).map(PolicyPeer::Entity).map(RulePeer::Peer),
+        _ => parse(path, entity)
+            .map(PolicyPeer::Entity)
+            .map(RulePeer::Peer),
     }
 }
 
 fn read_nodes(path: &FieldPath, selector: &Value) -> Result<RulePeer, FieldError> {
     let selector = read_selector(path, &parse(path, selector)?)?;
-    if selector.expressions.iter().any(|expression| expression.key.key == CLUSTER_LABEL) {
-        return Err(
-            path.error("nodes of other clusters cannot be selected by labels, use the entity remote-node")
-        );
+    if selector
+        .expressions
+        .iter()
+        .any(|expression| expression.key.key == CLUSTER_LABEL)
+    {
+        return Err(path.error(
+            "nodes of other clusters cannot be selected by labels, use the entity remote-node",
+        ));
     }
     Ok(RulePeer::Reference(PeerReference::Nodes(selector)))
 }
 
 fn read_cidr(path: &FieldPath, cidr: &Value) -> Result<RulePeer, FieldError> {
     let range = addresses(path, &parse::<String>(path, cidr)?)?;
-    Ok(RulePeer::Peer(PolicyPeer::Addresses { range, except: Vec::new(), mesh: false }))
+    Ok(RulePeer::Peer(PolicyPeer::Addresses {
+        range,
+        except: Vec::new(),
+        mesh: false,
+    }))
 }
 
 fn read_cidr_set(path: &FieldPath, rule: &Value) -> Result<RulePeer, FieldError> {
@@ -528,15 +632,25 @@ fn read_cidr_set(path: &FieldPath, rule: &Value) -> Result<RulePeer, FieldError>
 fn read_service(path: &FieldPath, rule: &Value) -> Result<RulePeer, FieldError> {
     match parse(path, rule)? {
         ServiceRule {
-            k8s_service: Some(K8sService { service_name, namespace }),
+            k8s_service:
+                Some(K8sService {
+                    service_name,
+                    namespace,
+                }),
             k8s_service_selector: None,
         } => service(&path.field("k8sService"), &namespace, &service_name),
         ServiceRule {
             k8s_service: None,
-            k8s_service_selector: Some(K8sServiceSelector { selector, namespace }),
+            k8s_service_selector:
+                Some(K8sServiceSelector {
+                    selector,
+                    namespace,
+                }),
         } => {
             let path = path.field("k8sServiceSelector");
-            let namespace = (!namespace.is_empty()).then(|| ObjectName::new(&namespace)).transpose();
+            let namespace = (!namespace.is_empty())
+                .then(|| ObjectName::new(&namespace))
+                .transpose();
             let namespace = namespace.map_err(|error| path.error(error.to_string()))?;
             Ok(RulePeer::Reference(PeerReference::Services(
                 read_selector(&path.field("selector"), &selector)?,
@@ -550,10 +664,18 @@ fn read_service(path: &FieldPath, rule: &Value) -> Result<RulePeer, FieldError> 
 /// Without a namespace, it stands for the services with this name in all namespaces (Cilium `serviceRefMatches`).
 fn service(path: &FieldPath, namespace: &str, service: &str) -> Result<RulePeer, FieldError> {
     let name = |text| ObjectName::new(text).map_err(|error| path.error(error.to_string()));
-    let namespace = (!namespace.is_empty()).then(|| name(namespace)).transpose()?;
-    Ok(RulePeer::Service(ServiceName { namespace, name: name(service)? }))
+    let namespace = (!namespace.is_empty())
+        .then(|| name(namespace))
+        .transpose()?;
+    Ok(RulePeer::Service(ServiceName {
+        namespace,
+        name: name(service)?,
+    }))
 }
 
 fn read_selector(path: &FieldPath, selector: &LabelSelector) -> Result<Selector, FieldError> {
-    selector.read(path, |key| key.parse::<LabelKey>().unwrap_or_else(|never| match never {}))
+    selector.read(path, |key| {
+        key.parse::<LabelKey>()
+            .unwrap_or_else(|never| match never {})
+    })
 }

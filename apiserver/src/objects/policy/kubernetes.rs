@@ -5,8 +5,8 @@ use std::num::NonZeroU16;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use landbridge_kvstore_schema::{
-    LabelExpression, LabelKey, LabelOperator, ObjectName, Policy, PolicyPeer, PolicyPort, PolicyRule,
-    Selector,
+    LabelExpression, LabelKey, LabelOperator, ObjectName, Policy, PolicyPeer, PolicyPort,
+    PolicyRule, Selector,
 };
 use serde::Deserialize;
 use serde::de::IgnoredAny;
@@ -91,17 +91,30 @@ impl NamedPolicy {
     ///
     /// # Errors
     /// [`FieldError`] if it is unknown which pods and directions the policy applies to.
-    pub fn from_network_policy(object: &Value, warnings: &mut Warnings) -> Result<Self, FieldError> {
+    pub fn from_network_policy(
+        object: &Value,
+        warnings: &mut Warnings,
+    ) -> Result<Self, FieldError> {
         let NetworkPolicy { metadata, spec, .. } = parse(&FieldPath::default(), object)?;
         let name = namespaced_name(&metadata)?;
         let path = FieldPath::of(&["spec"]);
         let spec = parse::<Spec>(&path, &spec).or_else(|error| {
-            let Subject { pod_selector, policy_types } = parse(&path, &spec)?;
+            let Subject {
+                pod_selector,
+                policy_types,
+            } = parse(&path, &spec)?;
             warnings.push(with_effect(error, Effect::PolicyAllowsNothing));
             // A later version of Kubernetes may have more fields. Without `policyTypes`, egress may be meant, too.
             let both = || ["Ingress", "Egress"].map(str::to_owned).to_vec();
-            let types = policy_types.filter(|types| !types.is_empty()).unwrap_or_else(both);
-            Ok(Spec { pod_selector, policy_types: Some(types), ingress: None, egress: None })
+            let types = policy_types
+                .filter(|types| !types.is_empty())
+                .unwrap_or_else(both);
+            Ok(Spec {
+                pod_selector,
+                policy_types: Some(types),
+                ingress: None,
+                egress: None,
+            })
         })?;
         // An empty list has the same meaning as a missing one (Kubernetes, defaults of `networking/v1`).
         let types = spec.policy_types.unwrap_or_default();
@@ -112,10 +125,20 @@ impl NamedPolicy {
             }
         }
         let applies_to = |direction: &str, by_default: bool| {
-            if types.is_empty() { by_default } else { types.iter().any(|named| named == direction) }
+            if types.is_empty() {
+                by_default
+            } else {
+                types.iter().any(|named| named == direction)
+            }
         };
-        let (ingress, egress) = (spec.ingress.unwrap_or_default(), spec.egress.unwrap_or_default());
-        for (field, direction, rules) in [("ingress", "Ingress", &ingress), ("egress", "Egress", &egress)] {
+        let (ingress, egress) = (
+            spec.ingress.unwrap_or_default(),
+            spec.egress.unwrap_or_default(),
+        );
+        for (field, direction, rules) in [
+            ("ingress", "Ingress", &ingress),
+            ("egress", "Egress", &egress),
+        ] {
             if !rules.is_empty() && !applies_to(direction, true) {
                 let message = format!("the rules have no effect, add {direction} to policyTypes");
                 warnings.push(path.field(field).error(message));
@@ -123,18 +146,31 @@ impl NamedPolicy {
         }
         let namespace = &name.namespace;
         let rule = Policy {
-            subject: spec.pod_selector.unwrap_or_default().read(&path.field("podSelector"), pod_label)?,
+            subject: spec
+                .pod_selector
+                .unwrap_or_default()
+                .read(&path.field("podSelector"), pod_label)?,
             ingress: applies_to("Ingress", true).then(|| {
-                read_rules(&path.field("ingress"), &ingress, warnings, |path, rule, warnings| {
-                    let Ingress { from, ports } = parse(path, rule)?;
-                    read_rule(path, namespace, ("from", from), ports, warnings)
-                })
+                read_rules(
+                    &path.field("ingress"),
+                    &ingress,
+                    warnings,
+                    |path, rule, warnings| {
+                        let Ingress { from, ports } = parse(path, rule)?;
+                        read_rule(path, namespace, ("from", from), ports, warnings)
+                    },
+                )
             }),
             egress: applies_to("Egress", !egress.is_empty()).then(|| {
-                read_rules(&path.field("egress"), &egress, warnings, |path, rule, warnings| {
-                    let Egress { to, ports } = parse(path, rule)?;
-                    read_rule(path, namespace, ("to", to), ports, warnings)
-                })
+                read_rules(
+                    &path.field("egress"),
+                    &egress,
+                    warnings,
+                    |path, rule, warnings| {
+                        let Egress { to, ports } = parse(path, rule)?;
+                        read_rule(path, namespace, ("to", to), ports, warnings)
+                    },
+                )
             }),
             ..Policy::default()
         };
@@ -175,7 +211,8 @@ fn read_rule(
     warnings: &mut Warnings,
 ) -> Result<Vec<PolicyRule>, FieldError> {
     let peers = peers.filter(|peers| !peers.is_empty()).map(|peers| {
-        let read = |path: &FieldPath, peer: &Value| parse::<Peer>(path, peer)?.read(path, namespace);
+        let read =
+            |path: &FieldPath, peer: &Value| parse::<Peer>(path, peer)?.read(path, namespace);
         read_list(&path.field(peers_field), &peers, false, warnings, read)
     });
     let peers = peers.transpose()?;
@@ -183,7 +220,13 @@ fn read_rule(
         let read = |path: &FieldPath, port: &Value| parse::<Ports>(path, port)?.read(path);
         read_list(&path.field("ports"), &ports, false, warnings, read)
     });
-    Ok(with_ports(PolicyRule { peers, ..PolicyRule::default() }, ports.transpose()?))
+    Ok(with_ports(
+        PolicyRule {
+            peers,
+            ..PolicyRule::default()
+        },
+        ports.transpose()?,
+    ))
 }
 
 impl Peer {
@@ -199,12 +242,16 @@ impl Peer {
                 Err(path.error("the peer is empty, use podSelector, namespaceSelector or ipBlock"))
             }
             (None, namespaces, pods) => {
-                let pods = pods.unwrap_or_default().read(&path.field("podSelector"), pod_label)?;
+                let pods = pods
+                    .unwrap_or_default()
+                    .read(&path.field("podSelector"), pod_label)?;
                 let mut expressions = pods.expressions;
                 // Without a namespace selector, the peer is in the policy's namespace, whatever labels the
                 // pod selector has.
                 expressions.extend(match namespaces {
-                    Some(namespaces) => read_namespaces(&path.field("namespaceSelector"), &namespaces)?,
+                    Some(namespaces) => {
+                        read_namespaces(&path.field("namespaceSelector"), &namespaces)?
+                    }
                     None => vec![LabelExpression {
                         key: pod_label(NAMESPACE_LABEL),
                         operator: LabelOperator::In,
@@ -213,15 +260,22 @@ impl Peer {
                 });
                 Ok(PolicyPeer::Pods(Selector { expressions }))
             }
-            (Some(_), ..) => Err(path.error("ipBlock cannot be combined with a selector, use two peers")),
+            (Some(_), ..) => {
+                Err(path.error("ipBlock cannot be combined with a selector, use two peers"))
+            }
         }
     }
 }
 
 /// Converts a namespace selector to pod labels: pods have the labels of their namespace. An empty one selects
 /// all namespaces.
-fn read_namespaces(path: &FieldPath, selector: &LabelSelector) -> Result<Vec<LabelExpression>, FieldError> {
-    let namespaces = selector.read(path, |key| pod_label(&format!("{NAMESPACE_LABELS_PREFIX}{key}")))?;
+fn read_namespaces(
+    path: &FieldPath,
+    selector: &LabelSelector,
+) -> Result<Vec<LabelExpression>, FieldError> {
+    let namespaces = selector.read(path, |key| {
+        pod_label(&format!("{NAMESPACE_LABELS_PREFIX}{key}"))
+    })?;
     if !namespaces.expressions.is_empty() {
         return Ok(namespaces.expressions);
     }
@@ -243,13 +297,22 @@ impl Ports {
             }
             None | Some(IntOrString::String(_)) => None,
         };
-        let end_port =
-            self.end_port.map(|last| end_port(&path.field("endPort"), number, last)).transpose()?;
-        Ok(RulePort::Numbers(PolicyPort { protocol, port: number, end_port }))
+        let end_port = self
+            .end_port
+            .map(|last| end_port(&path.field("endPort"), number, last))
+            .transpose()?;
+        Ok(RulePort::Numbers(PolicyPort {
+            protocol,
+            port: number,
+            end_port,
+        }))
     }
 }
 
 /// Keys in Kubernetes selectors have no source prefix, so this adds `k8s`.
 fn pod_label(key: &str) -> LabelKey {
-    LabelKey { source: Some("k8s".to_owned()), key: key.to_owned() }
+    LabelKey {
+        source: Some("k8s".to_owned()),
+        key: key.to_owned(),
+    }
 }

@@ -33,21 +33,34 @@ impl LabelSelector {
     ) -> Result<Selector, FieldError> {
         let labels_path = path.field("matchLabels");
         let labels = self.match_labels.iter().flatten().map(|(text, value)| {
-            let expression =
-                LabelExpression { key: key(text), operator: LabelOperator::In, values: vec![value.clone()] };
+            let expression = LabelExpression {
+                key: key(text),
+                operator: LabelOperator::In,
+                values: vec![value.clone()],
+            };
             not_reserved(&labels_path.field(text), expression)
         });
         let expressions_path = path.field("matchExpressions");
-        let expressions = self.match_expressions.iter().flatten().enumerate().map(|(at, requirement)| {
-            let path = expressions_path.index(at);
-            not_reserved(&path.field("key"), requirement.read(&path, &key)?)
-        });
-        Ok(Selector { expressions: labels.chain(expressions).collect::<Result<_, _>>()? })
+        let expressions =
+            self.match_expressions
+                .iter()
+                .flatten()
+                .enumerate()
+                .map(|(at, requirement)| {
+                    let path = expressions_path.index(at);
+                    not_reserved(&path.field("key"), requirement.read(&path, &key)?)
+                });
+        Ok(Selector {
+            expressions: labels.chain(expressions).collect::<Result<_, _>>()?,
+        })
     }
 
     /// Removes the conditions on reserved labels, which no pod has. Returns whether a pod can meet them.
     pub(super) fn drop_reserved(&mut self) -> bool {
-        let is_reserved = |key: &str| key.split_once(':').is_some_and(|(source, _)| source == RESERVED);
+        let is_reserved = |key: &str| {
+            key.split_once(':')
+                .is_some_and(|(source, _)| source == RESERVED)
+        };
         let mut can_match = true;
         if let Some(labels) = &mut self.match_labels {
             can_match = !labels.keys().any(|key| is_reserved(key));
@@ -73,7 +86,10 @@ pub(in crate::objects) fn selects_labels(
     selector: &serde_json::Value,
     labels: &BTreeMap<String, String>,
 ) -> bool {
-    let key = |key: &str| LabelKey { source: None, key: key.to_owned() };
+    let key = |key: &str| LabelKey {
+        source: None,
+        key: key.to_owned(),
+    };
     let read = LabelSelector::deserialize(selector)
         .ok()
         .and_then(|selector| selector.read(&FieldPath::default(), key).ok());
@@ -98,31 +114,50 @@ pub(crate) fn selects(selector: &Selector, labels: &BTreeMap<String, String>) ->
 const RESERVED: &str = "reserved";
 
 impl Requirement {
-    fn read(&self, path: &FieldPath, key: impl Fn(&str) -> LabelKey) -> Result<LabelExpression, FieldError> {
+    fn read(
+        &self,
+        path: &FieldPath,
+        key: impl Fn(&str) -> LabelKey,
+    ) -> Result<LabelExpression, FieldError> {
         let operator = match self.operator.as_str() {
             "In" => LabelOperator::In,
             "NotIn" => LabelOperator::NotIn,
             "Exists" => LabelOperator::Exists,
             "DoesNotExist" => LabelOperator::DoesNotExist,
             other => {
-                let message = format!("invalid operator {other:?}, use In, NotIn, Exists or DoesNotExist");
+                let message =
+                    format!("invalid operator {other:?}, use In, NotIn, Exists or DoesNotExist");
                 return Err(path.field("operator").error(message));
             }
         };
         let values = self.values.clone().unwrap_or_default();
         let takes_values = matches!(operator, LabelOperator::In | LabelOperator::NotIn);
         if takes_values == values.is_empty() {
-            let rule = if takes_values { "needs values" } else { "takes no values" };
+            let rule = if takes_values {
+                "needs values"
+            } else {
+                "takes no values"
+            };
             return Err(path.error(format!("operator {} {rule}", self.operator)));
         }
-        Ok(LabelExpression { key: key(&self.key), operator, values })
+        Ok(LabelExpression {
+            key: key(&self.key),
+            operator,
+            values,
+        })
     }
 }
 
 /// Refuses reserved labels, which belong to hosts and the world. Rules select these by entity.
-fn not_reserved(path: &FieldPath, expression: LabelExpression) -> Result<LabelExpression, FieldError> {
+fn not_reserved(
+    path: &FieldPath,
+    expression: LabelExpression,
+) -> Result<LabelExpression, FieldError> {
     if expression.key.source.as_deref() == Some(RESERVED) {
-        let message = format!("{} is a reserved label, use fromEntities or toEntities", expression.key);
+        let message = format!(
+            "{} is a reserved label, use fromEntities or toEntities",
+            expression.key
+        );
         return Err(path.error(message));
     }
     Ok(expression)

@@ -33,15 +33,19 @@ pub(in crate::objects) fn parse<T: DeserializeOwned>(
     value: &Value,
 ) -> Result<T, FieldError> {
     serde_path_to_error::deserialize(value).map_err(|error| {
-        let path = error.path().iter().fold(path.clone(), |path, segment| match segment {
-            Segment::Map { key } => path.field(key),
-            Segment::Seq { index } => path.index(*index),
-            Segment::Enum { variant } => path.field(variant),
-            Segment::Unknown => path,
-        });
+        let path = error
+            .path()
+            .iter()
+            .fold(path.clone(), |path, segment| match segment {
+                Segment::Map { key } => path.field(key),
+                Segment::Seq { index } => path.index(*index),
+                Segment::Enum { variant } => path.field(variant),
+                Segment::Unknown => path,
+            });
         let message = error.inner().to_string();
-        let missing =
-            NOT_SUPPORTED.iter().find(|field| message.starts_with(&format!("unknown field `{field}`")));
+        let missing = NOT_SUPPORTED
+            .iter()
+            .find(|field| message.starts_with(&format!("unknown field `{field}`")));
         path.error(missing.map_or(message, |field| format!("{field} is not supported yet")))
     })
 }
@@ -85,35 +89,59 @@ impl RulePort {
     ///
     /// # Errors
     /// If no container port can have the name (Kubernetes, `IsValidPortName`).
-    pub(super) fn named(path: &FieldPath, protocol: Protocol, name: &str) -> Result<Self, FieldError> {
-        let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
+    pub(super) fn named(
+        path: &FieldPath,
+        protocol: Protocol,
+        name: &str,
+    ) -> Result<Self, FieldError> {
+        let is_allowed =
+            |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
         let is_valid = (1..=15).contains(&name.len())
             && name.bytes().all(is_allowed)
             && name.bytes().any(|byte| byte.is_ascii_lowercase())
             && !(name.starts_with('-') || name.ends_with('-') || name.contains("--"));
         if is_valid {
-            Ok(Self::Name(PortName { protocol, name: name.to_owned() }))
+            Ok(Self::Name(PortName {
+                protocol,
+                name: name.to_owned(),
+            }))
         } else {
-            Err(path.error(format!("invalid port {name:?}, use a number or the name of a container port")))
+            Err(path.error(format!(
+                "invalid port {name:?}, use a number or the name of a container port"
+            )))
         }
     }
 }
 
 /// Returns the rule for each kind of ports that it has, as [`PolicyRule`] asks for.
 pub(super) fn with_ports(rule: PolicyRule, ports: Option<Vec<RulePort>>) -> Vec<PolicyRule> {
-    let Some(ports) = ports else { return vec![rule] };
+    let Some(ports) = ports else {
+        return vec![rule];
+    };
     let (mut numbers, mut port_names, mut icmp_types) = (Vec::new(), Vec::new(), Vec::new());
     let mut proxied = Vec::new();
     for port in ports {
         match port {
             RulePort::Dns(dns) => {
-                let ports =
-                    if dns.names.iter().any(DnsPattern::is_all) { dns.ports.clone() } else { Vec::new() };
-                proxied.push(PolicyRule { ports: Some(ports), dns: Some(dns), ..rule.clone() });
+                let ports = if dns.names.iter().any(DnsPattern::is_all) {
+                    dns.ports.clone()
+                } else {
+                    Vec::new()
+                };
+                proxied.push(PolicyRule {
+                    ports: Some(ports),
+                    dns: Some(dns),
+                    ..rule.clone()
+                });
             }
             RulePort::Requests(ports, requests) => {
-                proxied
-                    .extend(with_ports(PolicyRule { layer7: Some(requests), ..rule.clone() }, Some(ports)));
+                proxied.extend(with_ports(
+                    PolicyRule {
+                        layer7: Some(requests),
+                        ..rule.clone()
+                    },
+                    Some(ports),
+                ));
             }
             RulePort::Numbers(port) => numbers.push(port),
             RulePort::Name(name) => port_names.push(name),
@@ -121,10 +149,18 @@ pub(super) fn with_ports(rule: PolicyRule, ports: Option<Vec<RulePort>>) -> Vec<
         }
     }
     let has_others = !port_names.is_empty() || !icmp_types.is_empty();
-    let by_number = (!numbers.is_empty() || !has_others && proxied.is_empty())
-        .then(|| PolicyRule { ports: Some(numbers), ..rule.clone() });
+    let by_number =
+        (!numbers.is_empty() || !has_others && proxied.is_empty()).then(|| PolicyRule {
+            ports: Some(numbers),
+            ..rule.clone()
+        });
     let ports = (!rule.deny).then(Vec::new);
-    let others = has_others.then_some(PolicyRule { ports, port_names, icmp_types, ..rule });
+    let others = has_others.then_some(PolicyRule {
+        ports,
+        port_names,
+        icmp_types,
+        ..rule
+    });
     by_number.into_iter().chain(others).chain(proxied).collect()
 }
 
@@ -151,17 +187,28 @@ impl Effect {
         (Self::RuleIsIgnored, "the rule has no effect"),
         (Self::RuleIsForPods, "the rule applies only to pods"),
         (Self::PolicyAllowsNothing, "the policy allows nothing"),
-        (Self::PodsAreClosed, "the policy denies all traffic of its pods"),
-        (Self::NodesAreClosed, "the policy denies all traffic of the nodes that it may select"),
+        (
+            Self::PodsAreClosed,
+            "the policy denies all traffic of its pods",
+        ),
+        (
+            Self::NodesAreClosed,
+            "the policy denies all traffic of the nodes that it may select",
+        ),
     ];
 
     /// Returns the effect that a warning about a policy ends with.
     pub fn of(warning: &FieldError) -> Option<Self> {
-        Self::TEXTS.into_iter().find_map(|(effect, text)| warning.message.ends_with(text).then_some(effect))
+        Self::TEXTS
+            .into_iter()
+            .find_map(|(effect, text)| warning.message.ends_with(text).then_some(effect))
     }
 }
 
 /// Adds to an error what the policy does instead.
 pub(super) fn with_effect(error: FieldError, effect: Effect) -> FieldError {
-    FieldError { message: format!("{}; {}", error.message, Effect::TEXTS[effect as usize].1), ..error }
+    FieldError {
+        message: format!("{}; {}", error.message, Effect::TEXTS[effect as usize].1),
+        ..error
+    }
 }

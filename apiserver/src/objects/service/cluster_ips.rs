@@ -45,8 +45,10 @@ pub(super) fn cluster_ips(
         }
     };
     let has_default_family = !families.ipv4 && !families.ipv6;
-    let is_needed =
-        PerFamily { ipv4: needs_both || families.ipv4 || !families.ipv6, ipv6: needs_both || families.ipv6 };
+    let is_needed = PerFamily {
+        ipv4: needs_both || families.ipv4 || !families.ipv6,
+        ipv6: needs_both || families.ipv6,
+    };
     Ok(ClusterIps {
         ipv4: of_family(requested.ipv4, is_needed.ipv4, prefers_both, is_headless),
         ipv6: of_family(requested.ipv6, is_needed.ipv6, prefers_both, is_headless),
@@ -76,14 +78,27 @@ fn requested_addresses(
 ) -> Result<(Addresses, bool), FieldError> {
     let path = FieldPath::of(&["spec"]);
     let list = path.field("clusterIPs");
-    let single = spec.cluster_ip.as_deref().map(|text| (path.field("clusterIP"), text));
-    let from_list =
-        spec.cluster_ips.iter().flatten().enumerate().map(|(at, text)| (list.index(at), text.as_str()));
+    let single = spec
+        .cluster_ip
+        .as_deref()
+        .map(|text| (path.field("clusterIP"), text));
+    let from_list = spec
+        .cluster_ips
+        .iter()
+        .flatten()
+        .enumerate()
+        .map(|(at, text)| (list.index(at), text.as_str()));
     let mut requested = Addresses::default();
-    for (path, text) in single.into_iter().chain(from_list).filter(|(_, text)| !text.is_empty()) {
+    for (path, text) in single
+        .into_iter()
+        .chain(from_list)
+        .filter(|(_, text)| !text.is_empty())
+    {
         if text == "None" {
             return if service_type.has_node_ports() {
-                Err(path.error("a service of type NodePort or LoadBalancer cannot be headless, omit None"))
+                Err(path.error(
+                    "a service of type NodePort or LoadBalancer cannot be headless, omit None",
+                ))
             } else {
                 Ok((PerFamily::default(), true))
             };
@@ -94,7 +109,9 @@ fn requested_addresses(
             IpAddr::V6(address) => *requested.ipv6.get_or_insert(address) == address,
         };
         if !is_same {
-            return Err(path.error(format!("{text} is the second address of its family, omit one of them")));
+            return Err(path.error(format!(
+                "{text} is the second address of its family, omit one of them"
+            )));
         }
     }
     Ok((requested, false))
@@ -108,7 +125,11 @@ fn requested_families(spec: &types::ServiceSpec) -> Result<PerFamily<bool, bool>
         match family.as_str() {
             "IPv4" => families.ipv4 = true,
             "IPv6" => families.ipv6 = true,
-            other => return Err(path.index(at).error(format!("invalid family {other:?}, use IPv4 or IPv6"))),
+            other => {
+                return Err(path
+                    .index(at)
+                    .error(format!("invalid family {other:?}, use IPv4 or IPv6")));
+            }
         }
     }
     Ok(families)

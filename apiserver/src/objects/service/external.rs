@@ -57,8 +57,12 @@ pub(super) fn node_port(
     match declared.node_port {
         None | Some(0) if needs_any => Ok(RequestedNodePort::Any),
         None | Some(0) => Ok(RequestedNodePort::None),
-        Some(number) if service_type.has_node_ports() => port(path, number).map(RequestedNodePort::Given),
-        Some(_) => Err(path.error("only services of type NodePort or LoadBalancer have node ports")),
+        Some(number) if service_type.has_node_ports() => {
+            port(path, number).map(RequestedNodePort::Given)
+        }
+        Some(_) => {
+            Err(path.error("only services of type NodePort or LoadBalancer have node ports"))
+        }
     }
 }
 
@@ -73,8 +77,13 @@ pub(super) fn external(
     let path = FieldPath::of(&["spec"]);
     let list = path.field("externalIPs");
     let declared = spec.external_ips.iter().flatten().enumerate();
-    let declared: Vec<_> = declared.map(|(at, text)| (list.index(at), text.as_str())).collect();
-    let has_policy = spec.external_traffic_policy.as_deref().is_some_and(|policy| !policy.is_empty());
+    let declared: Vec<_> = declared
+        .map(|(at, text)| (list.index(at), text.as_str()))
+        .collect();
+    let has_policy = spec
+        .external_traffic_policy
+        .as_deref()
+        .is_some_and(|policy| !policy.is_empty());
     if has_policy && !service_type.has_node_ports() && declared.is_empty() {
         return Err(path.field("externalTrafficPolicy").error(
             "the service is not accessible from outside, omit the policy, or use externalIPs or type \
@@ -83,9 +92,15 @@ pub(super) fn external(
     }
     // Kubernetes ignores the load balancer's addresses if the service has another type.
     let has_load_balancer = service_type == ServiceType::LoadBalancer;
-    let balancer_addresses = if has_load_balancer { load_balancer_addresses(object)? } else { Vec::new() };
-    let traffic =
-        traffic_policy(&path.field("externalTrafficPolicy"), spec.external_traffic_policy.as_deref())?;
+    let balancer_addresses = if has_load_balancer {
+        load_balancer_addresses(object)?
+    } else {
+        Vec::new()
+    };
+    let traffic = traffic_policy(
+        &path.field("externalTrafficPolicy"),
+        spec.external_traffic_policy.as_deref(),
+    )?;
     let mut external = ExternalAccess {
         addresses: BTreeSet::new(),
         assigned: BTreeSet::new(),
@@ -101,7 +116,8 @@ pub(super) fn external(
     for (path, text) in declared.into_iter().chain(balancer_addresses) {
         let address = ip(&path, text)?;
         if !is_reachable(address) {
-            let message = format!("{address} is not reachable from outside, use a routable address");
+            let message =
+                format!("{address} is not reachable from outside, use a routable address");
             warnings.push(path.error(message));
         } else if cluster_ips.has_family_of(&address) {
             external.addresses.insert(address);
@@ -124,11 +140,18 @@ pub(super) fn external_ips(
     service_type: ServiceType,
 ) -> Result<BTreeSet<IpAddr>, FieldError> {
     let has_load_balancer = service_type == ServiceType::LoadBalancer;
-    let confirmed = if has_load_balancer { load_balancer_addresses(object)? } else { Vec::new() };
+    let confirmed = if has_load_balancer {
+        load_balancer_addresses(object)?
+    } else {
+        Vec::new()
+    };
     let declared = spec.external_ips.iter().flatten();
-    let declared = declared.filter(|text| !confirmed.iter().any(|(_, confirmed)| confirmed == text));
+    let declared =
+        declared.filter(|text| !confirmed.iter().any(|(_, confirmed)| confirmed == text));
     // An address that is missing here counts as assigned by a load balancer. So both read it in the same way.
-    declared.map(|text| ip(&FieldPath::of(&["spec", "externalIPs"]), text)).collect()
+    declared
+        .map(|text| ip(&FieldPath::of(&["spec", "externalIPs"]), text))
+        .collect()
 }
 
 /// `is_needed`: the load balancer must know which nodes have backends.
@@ -150,7 +173,9 @@ fn health_check_port(
             Ok(None)
         }
         Some(number) if is_needed => port(&path, number).map(Some),
-        Some(_) => Err(path.error("the port needs type LoadBalancer and externalTrafficPolicy Local")),
+        Some(_) => {
+            Err(path.error("the port needs type LoadBalancer and externalTrafficPolicy Local"))
+        }
     }
 }
 
@@ -158,18 +183,29 @@ fn health_check_port(
 ///
 /// With `ipMode: Proxy` packets have a node address instead (KEP-1860).
 fn load_balancer_addresses(object: &types::Service) -> Result<Vec<(FieldPath, &str)>, FieldError> {
-    let status = object.status.as_ref().and_then(|status| status.load_balancer.as_ref());
-    let ingress = status.and_then(|status| status.ingress.as_ref()).into_iter().flatten().enumerate();
+    let status = object
+        .status
+        .as_ref()
+        .and_then(|status| status.load_balancer.as_ref());
+    let ingress = status
+        .and_then(|status| status.ingress.as_ref())
+        .into_iter()
+        .flatten()
+        .enumerate();
     let list = FieldPath::of(&["status", "loadBalancer", "ingress"]);
     let mut found = Vec::new();
     for (at, ingress) in ingress {
         let path = list.index(at);
-        let Some(address) = ingress.ip.as_deref().filter(|ip| !ip.is_empty()) else { continue };
+        let Some(address) = ingress.ip.as_deref().filter(|ip| !ip.is_empty()) else {
+            continue;
+        };
         match ingress.ip_mode.as_deref() {
             None | Some("VIP") => found.push((path.field("ip"), address)),
             Some("Proxy") => {}
             Some(other) => {
-                return Err(path.field("ipMode").error(format!("invalid mode {other:?}, use VIP or Proxy")));
+                return Err(path
+                    .field("ipMode")
+                    .error(format!("invalid mode {other:?}, use VIP or Proxy")));
             }
         }
     }
@@ -178,10 +214,20 @@ fn load_balancer_addresses(object: &types::Service) -> Result<Vec<(FieldPath, &s
 
 /// Returns the addresses and names of the load balancers of a service.
 pub(super) fn load_balancers(object: &types::Service, service_type: ServiceType) -> Vec<String> {
-    let status = object.status.as_ref().and_then(|status| status.load_balancer.as_ref());
-    let ingress = status.and_then(|status| status.ingress.as_ref()).into_iter().flatten();
+    let status = object
+        .status
+        .as_ref()
+        .and_then(|status| status.load_balancer.as_ref());
+    let ingress = status
+        .and_then(|status| status.ingress.as_ref())
+        .into_iter()
+        .flatten();
     let hosts = ingress.filter_map(|ingress| ingress.ip.clone().or(ingress.hostname.clone()));
-    if service_type == ServiceType::LoadBalancer { hosts.collect() } else { Vec::new() }
+    if service_type == ServiceType::LoadBalancer {
+        hosts.collect()
+    } else {
+        Vec::new()
+    }
 }
 
 /// Whether other hosts can reach the address.
@@ -193,11 +239,16 @@ fn is_reachable(address: IpAddr) -> bool {
     !(address.is_unspecified() || address.is_loopback() || address.is_multicast() || is_link_local)
 }
 
-pub(super) fn traffic_policy(path: &FieldPath, declared: Option<&str>) -> Result<TrafficPolicy, FieldError> {
+pub(super) fn traffic_policy(
+    path: &FieldPath,
+    declared: Option<&str>,
+) -> Result<TrafficPolicy, FieldError> {
     match declared {
         None | Some("" | "Cluster") => Ok(TrafficPolicy::Cluster),
         Some("Local") => Ok(TrafficPolicy::Local),
-        Some(other) => Err(path.error(format!("invalid traffic policy {other:?}, use Cluster or Local"))),
+        Some(other) => Err(path.error(format!(
+            "invalid traffic policy {other:?}, use Cluster or Local"
+        ))),
     }
 }
 
@@ -208,21 +259,44 @@ fn source_ranges(
     service_type: ServiceType,
 ) -> Result<BTreeSet<IpPrefix>, FieldError> {
     let path = FieldPath::of(&["spec", "loadBalancerSourceRanges"]);
-    let declared = spec.load_balancer_source_ranges.iter().flatten().enumerate();
-    let mut declared: Vec<_> = declared.map(|(at, text)| (path.index(at), text.as_str())).collect();
+    let declared = spec
+        .load_balancer_source_ranges
+        .iter()
+        .flatten()
+        .enumerate();
+    let mut declared: Vec<_> = declared
+        .map(|(at, text)| (path.index(at), text.as_str()))
+        .collect();
     if declared.is_empty() {
         let path = FieldPath::of(&["metadata", "annotations", SOURCE_RANGES]);
-        let annotation = object.metadata.annotations.as_ref().and_then(|all| all.get(SOURCE_RANGES));
+        let annotation = object
+            .metadata
+            .annotations
+            .as_ref()
+            .and_then(|all| all.get(SOURCE_RANGES));
         let texts = annotation.into_iter().flat_map(|text| text.split(','));
-        declared.extend(texts.filter(|text| !text.trim().is_empty()).map(|text| (path.clone(), text)));
+        declared.extend(
+            texts
+                .filter(|text| !text.trim().is_empty())
+                .map(|text| (path.clone(), text)),
+        );
     }
-    if let Some((path, _)) = declared.first().filter(|_| service_type != ServiceType::LoadBalancer) {
+    if let Some((path, _)) = declared
+        .first()
+        .filter(|_| service_type != ServiceType::LoadBalancer)
+    {
         return Err(path.error("source ranges need type LoadBalancer"));
     }
-    let ranges = declared.into_iter().map(|(path, text)| addresses(&path, text.trim()));
+    let ranges = declared
+        .into_iter()
+        .map(|(path, text)| addresses(&path, text.trim()));
     let mut ranges = ranges.collect::<Result<BTreeSet<_>, _>>()?;
     // If a range contains all addresses of a family, other ranges of this family have no effect.
-    let unrestricted: Vec<bool> = ranges.iter().filter(|range| range.len() == 0).map(is_ipv4).collect();
+    let unrestricted: Vec<bool> = ranges
+        .iter()
+        .filter(|range| range.len() == 0)
+        .map(is_ipv4)
+        .collect();
     ranges.retain(|range| !unrestricted.contains(&is_ipv4(range)));
     Ok(ranges)
 }

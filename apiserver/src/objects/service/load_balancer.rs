@@ -37,6 +37,9 @@ impl AddressCondition {
     /// The condition of a service with addresses. It names them: if another load balancer replaces them, they do not match
     /// any more.
     pub fn assigned(addresses: &BTreeSet<IpAddr>) -> Self {
-        Self { is_assigned: true, message: format!("assigned {}", comma_separated(addresses)) }
+        Self {
+            is_assigned: true,
+            message: format!("assigned {}", comma_separated(addresses)),
+        }
     }
 }

@@ -9,9 +9,9 @@ use landbridge_kvstore_schema::{
 
 use super::types;
 use crate::objects::annotations::{
-    ALGORITHM, CONNECT_TRIES, EJECT_AFTER, EJECTION_TIME, FORWARDING_MODE, MAX_CONNECTIONS, MAX_EJECTED,
-    MAX_ERRORS, MAX_REQUESTS, MIN_HEALTHY, ORDER, PER_REQUEST, REQUEST_ALGORITHM, REQUEST_TIMEOUT,
-    RETRY_CODES, SLOW_START, TRY_TIMEOUT, WEIGHTS,
+    ALGORITHM, CONNECT_TRIES, EJECT_AFTER, EJECTION_TIME, FORWARDING_MODE, MAX_CONNECTIONS,
+    MAX_EJECTED, MAX_ERRORS, MAX_REQUESTS, MIN_HEALTHY, ORDER, PER_REQUEST, REQUEST_ALGORITHM,
+    REQUEST_TIMEOUT, RETRY_CODES, SLOW_START, TRY_TIMEOUT, WEIGHTS,
 };
 use crate::objects::fields::{FieldError, FieldPath, Warnings};
 use crate::objects::service_policy::{self, FailoverSettings};
@@ -20,10 +20,22 @@ use crate::objects::service_policy::{self, FailoverSettings};
 const DEFAULT_TIMEOUT_SECONDS: i32 = 10_800;
 const MAX_TIMEOUT_SECONDS: i32 = 86_400;
 /// The values of `appProtocol` for HTTP without TLS: those of Kubernetes (KEP-3726), and those that Istio has made common.
-const HTTP_PROTOCOLS: [&str; 6] = ["http", "http2", "h2c", "grpc", "kubernetes.io/h2c", "kubernetes.io/ws"];
+const HTTP_PROTOCOLS: [&str; 6] = [
+    "http",
+    "http2",
+    "h2c",
+    "grpc",
+    "kubernetes.io/h2c",
+    "kubernetes.io/ws",
+];
 /// The annotations that only apply with [`PER_REQUEST`].
-pub(super) const REQUEST_SETTINGS: [&str; 5] =
-    [REQUEST_ALGORITHM, REQUEST_TIMEOUT, TRY_TIMEOUT, RETRY_CODES, MAX_REQUESTS];
+pub(super) const REQUEST_SETTINGS: [&str; 5] = [
+    REQUEST_ALGORITHM,
+    REQUEST_TIMEOUT,
+    TRY_TIMEOUT,
+    RETRY_CODES,
+    MAX_REQUESTS,
+];
 
 /// Reads annotations and `spec.sessionAffinity`. Invalid annotations are ignored with a warning.
 ///
@@ -35,15 +47,24 @@ pub(super) fn load_balancing(
     warnings: &mut Warnings,
 ) -> Result<LoadBalancing, FieldError> {
     let mut warn = |name: &str, message: String| {
-        warnings.push(FieldPath::of(&["metadata", "annotations"]).field(name).error(message));
+        warnings.push(
+            FieldPath::of(&["metadata", "annotations"])
+                .field(name)
+                .error(message),
+        );
     };
-    let declared = annotations.get(ALGORITHM).map(|value| value.to_ascii_lowercase());
+    let declared = annotations
+        .get(ALGORITHM)
+        .map(|value| value.to_ascii_lowercase());
     let algorithm = match declared.as_deref() {
         None | Some("random" | "") => BalanceAlgorithm::Random,
         Some("maglev") => BalanceAlgorithm::Maglev,
         Some("round-robin") => BalanceAlgorithm::RoundRobin,
         Some(other) => {
-            warn(ALGORITHM, format!("invalid algorithm {other:?}, use random, round-robin or maglev"));
+            warn(
+                ALGORITHM,
+                format!("invalid algorithm {other:?}, use random, round-robin or maglev"),
+            );
             BalanceAlgorithm::Random
         }
     };
@@ -67,30 +88,43 @@ fn request_balancing(
     annotations: &BTreeMap<String, String>,
     warnings: &mut Warnings,
 ) -> Option<RequestBalancing> {
-    let is_enabled =
-        annotation(annotations, warnings, PER_REQUEST, |text| match &*text.to_ascii_lowercase() {
-            "enabled" if has_affinity => {
-                Err("with sessionAffinity, a client keeps its backend; remove one of them".to_owned())
-            }
-            "enabled" if spec.cluster_ip.as_deref() == Some("None") => {
-                Err("clients of a headless service connect to its pods; give it a cluster IP".to_owned())
-            }
+    let is_enabled = annotation(annotations, warnings, PER_REQUEST, |text| {
+        match &*text.to_ascii_lowercase() {
+            "enabled" if has_affinity => Err(
+                "with sessionAffinity, a client keeps its backend; remove one of them".to_owned(),
+            ),
+            "enabled" if spec.cluster_ip.as_deref() == Some("None") => Err(
+                "clients of a headless service connect to its pods; give it a cluster IP"
+                    .to_owned(),
+            ),
             "enabled" => Ok(true),
             "disabled" => Ok(false),
             _ => Err(format!("invalid value {text:?}, use enabled or disabled")),
+        }
+    });
+    for name in REQUEST_SETTINGS
+        .into_iter()
+        .filter(|_| !annotations.contains_key(PER_REQUEST))
+    {
+        annotation::<()>(annotations, warnings, name, |_| {
+            Err(format!("it needs {PER_REQUEST}: enabled"))
         });
-    for name in REQUEST_SETTINGS.into_iter().filter(|_| !annotations.contains_key(PER_REQUEST)) {
-        annotation::<()>(annotations, warnings, name, |_| Err(format!("it needs {PER_REQUEST}: enabled")));
     }
     is_enabled.filter(|is_enabled| *is_enabled)?;
     let algorithm = |text: &str| match &*text.to_ascii_lowercase().replace('-', "_") {
         "round_robin" => Ok(RequestAlgorithm::RoundRobin),
         "least_request" => Ok(RequestAlgorithm::LeastRequest),
         "random" => Ok(RequestAlgorithm::Random),
-        _ => Err(format!("invalid algorithm {text:?}, use round_robin, least_request or random")),
+        _ => Err(format!(
+            "invalid algorithm {text:?}, use round_robin, least_request or random"
+        )),
     };
     let limit = |text: &str| {
-        let limit = text.trim().parse().ok().filter(|limit| (1..=4096).contains(limit));
+        let limit = text
+            .trim()
+            .parse()
+            .ok()
+            .filter(|limit| (1..=4096).contains(limit));
         limit.ok_or_else(|| format!("invalid value {text:?}, use 1 to 4096"))
     };
     let is_opaque = |port: &&types::ServicePort| {
@@ -99,10 +133,15 @@ fn request_balancing(
     };
     let opaque_ports = spec.ports.iter().flatten().filter(is_opaque);
     Some(RequestBalancing {
-        algorithm: annotation(annotations, warnings, REQUEST_ALGORITHM, algorithm).unwrap_or_default(),
-        opaque_ports: opaque_ports.filter_map(|port| port.port?.try_into().ok()).collect(),
-        timeout_millis: annotation(annotations, warnings, REQUEST_TIMEOUT, millis).unwrap_or_default(),
-        try_timeout_millis: annotation(annotations, warnings, TRY_TIMEOUT, millis).unwrap_or_default(),
+        algorithm: annotation(annotations, warnings, REQUEST_ALGORITHM, algorithm)
+            .unwrap_or_default(),
+        opaque_ports: opaque_ports
+            .filter_map(|port| port.port?.try_into().ok())
+            .collect(),
+        timeout_millis: annotation(annotations, warnings, REQUEST_TIMEOUT, millis)
+            .unwrap_or_default(),
+        try_timeout_millis: annotation(annotations, warnings, TRY_TIMEOUT, millis)
+            .unwrap_or_default(),
         retry_codes: annotation(annotations, warnings, RETRY_CODES, statuses).unwrap_or_default(),
         max_requests: annotation(annotations, warnings, MAX_REQUESTS, limit)
             .unwrap_or(RequestBalancing::default().max_requests),
@@ -124,12 +163,19 @@ fn millis(text: &str) -> Result<u32, String> {
 
 fn statuses(text: &str) -> Result<BTreeSet<u16>, String> {
     let status = |text: &str| {
-        let status = text.parse().ok().filter(|status| (400..600).contains(status));
+        let status = text
+            .parse()
+            .ok()
+            .filter(|status| (400..600).contains(status));
         status.ok_or_else(|| {
             format!("invalid status {text:?}, use numbers from 400 to 599, separated by commas")
         })
     };
-    text.split(',').map(str::trim).filter(|text| !text.is_empty()).map(status).collect()
+    text.split(',')
+        .map(str::trim)
+        .filter(|text| !text.is_empty())
+        .map(status)
+        .collect()
 }
 
 /// Reads the annotations for failover between clusters. Invalid ones are ignored with a warning.
@@ -139,17 +185,44 @@ pub(super) fn failover_settings(
 ) -> FailoverSettings {
     FailoverSettings {
         weights: annotation(annotations, warnings, WEIGHTS, weights),
-        order: annotation(annotations, warnings, ORDER, |text| service_policy::order(text.split(','))),
-        min_healthy_percent: annotation(annotations, warnings, MIN_HEALTHY, service_policy::percentage),
+        order: annotation(annotations, warnings, ORDER, |text| {
+            service_policy::order(text.split(','))
+        }),
+        min_healthy_percent: annotation(
+            annotations,
+            warnings,
+            MIN_HEALTHY,
+            service_policy::percentage,
+        ),
         slow_start_seconds: annotation(annotations, warnings, SLOW_START, service_policy::duration),
         connect_tries: annotation(annotations, warnings, CONNECT_TRIES, |text| {
             service_policy::tries(service_policy::count(text)?)
         }),
         eject_after: annotation(annotations, warnings, EJECT_AFTER, service_policy::count),
-        ejection_seconds: annotation(annotations, warnings, EJECTION_TIME, service_policy::duration),
-        max_ejected_percent: annotation(annotations, warnings, MAX_EJECTED, service_policy::percentage),
-        max_connections: annotation(annotations, warnings, MAX_CONNECTIONS, service_policy::count),
-        max_errors_percent: annotation(annotations, warnings, MAX_ERRORS, service_policy::percentage),
+        ejection_seconds: annotation(
+            annotations,
+            warnings,
+            EJECTION_TIME,
+            service_policy::duration,
+        ),
+        max_ejected_percent: annotation(
+            annotations,
+            warnings,
+            MAX_EJECTED,
+            service_policy::percentage,
+        ),
+        max_connections: annotation(
+            annotations,
+            warnings,
+            MAX_CONNECTIONS,
+            service_policy::count,
+        ),
+        max_errors_percent: annotation(
+            annotations,
+            warnings,
+            MAX_ERRORS,
+            service_policy::percentage,
+        ),
     }
 }
 
@@ -160,14 +233,23 @@ fn annotation<T>(
     read: impl Fn(&str) -> Result<T, String>,
 ) -> Option<T> {
     let read = read(annotations.get(name)?);
-    let warn =
-        |message| warnings.push(FieldPath::of(&["metadata", "annotations"]).field(name).error(message));
+    let warn = |message| {
+        warnings.push(
+            FieldPath::of(&["metadata", "annotations"])
+                .field(name)
+                .error(message),
+        )
+    };
     read.map_err(warn).ok()
 }
 
 fn weights(text: &str) -> Result<BTreeMap<ClusterName, u32>, String> {
     let mut weights = BTreeMap::new();
-    for pair in text.split(',').map(str::trim).filter(|pair| !pair.is_empty()) {
+    for pair in text
+        .split(',')
+        .map(str::trim)
+        .filter(|pair| !pair.is_empty())
+    {
         let invalid = || {
             let max = LoadBalancing::MAX_WEIGHT;
             format!(
@@ -176,9 +258,15 @@ fn weights(text: &str) -> Result<BTreeMap<ClusterName, u32>, String> {
             )
         };
         let (cluster, weight) = pair.split_once('=').ok_or_else(invalid)?;
-        let cluster: ClusterName =
-            cluster.trim().parse().map_err(|error| format!("{}: {error}", invalid()))?;
-        let weight = weight.trim().parse().ok().filter(|weight| *weight <= LoadBalancing::MAX_WEIGHT);
+        let cluster: ClusterName = cluster
+            .trim()
+            .parse()
+            .map_err(|error| format!("{}: {error}", invalid()))?;
+        let weight = weight
+            .trim()
+            .parse()
+            .ok()
+            .filter(|weight| *weight <= LoadBalancing::MAX_WEIGHT);
         let weight = weight.ok_or_else(invalid)?;
         if weights.insert(cluster, weight).is_some() {
             return Err(format!("{pair:?} is a duplicate, use each cluster once"));
@@ -197,19 +285,32 @@ fn session_affinity_seconds(spec: &types::ServiceSpec) -> Result<u32, FieldError
             return Err(path.field("sessionAffinity").error(message));
         }
     }
-    let client_ip = spec.session_affinity_config.as_ref().and_then(|config| config.client_ip.as_ref());
-    let seconds =
-        client_ip.and_then(|client_ip| client_ip.timeout_seconds).unwrap_or(DEFAULT_TIMEOUT_SECONDS);
-    let valid = u32::try_from(seconds).ok().filter(|_| (1..=MAX_TIMEOUT_SECONDS).contains(&seconds));
+    let client_ip = spec
+        .session_affinity_config
+        .as_ref()
+        .and_then(|config| config.client_ip.as_ref());
+    let seconds = client_ip
+        .and_then(|client_ip| client_ip.timeout_seconds)
+        .unwrap_or(DEFAULT_TIMEOUT_SECONDS);
+    let valid = u32::try_from(seconds)
+        .ok()
+        .filter(|_| (1..=MAX_TIMEOUT_SECONDS).contains(&seconds));
     valid.ok_or_else(|| {
-        let path = path.field("sessionAffinityConfig").field("clientIP").field("timeoutSeconds");
-        path.error(format!("invalid timeout {seconds}, use 1 to {MAX_TIMEOUT_SECONDS} seconds"))
+        let path = path
+            .field("sessionAffinityConfig")
+            .field("clientIP")
+            .field("timeoutSeconds");
+        path.error(format!(
+            "invalid timeout {seconds}, use 1 to {MAX_TIMEOUT_SECONDS} seconds"
+        ))
     })
 }
 
 /// Whether an `appProtocol` stands for HTTP without TLS.
 pub(in crate::objects) fn is_http(name: &str) -> bool {
-    HTTP_PROTOCOLS.iter().any(|known| name.eq_ignore_ascii_case(known))
+    HTTP_PROTOCOLS
+        .iter()
+        .any(|known| name.eq_ignore_ascii_case(known))
 }
 
 #[cfg(test)]
@@ -219,11 +320,21 @@ mod tests {
     use super::*;
 
     fn read(spec: Value, annotations: Value) -> (Option<RequestBalancing>, Vec<String>) {
-        let (spec, annotations) =
-            (serde_json::from_value(spec).unwrap(), serde_json::from_value(annotations).unwrap());
+        let (spec, annotations) = (
+            serde_json::from_value(spec).unwrap(),
+            serde_json::from_value(annotations).unwrap(),
+        );
         let mut warnings = Warnings::new();
-        let found = load_balancing(&spec, &annotations, &mut warnings).unwrap().per_request;
-        (found.map(|found| *found), warnings.into_iter().map(|warning| warning.message).collect())
+        let found = load_balancing(&spec, &annotations, &mut warnings)
+            .unwrap()
+            .per_request;
+        (
+            found.map(|found| *found),
+            warnings
+                .into_iter()
+                .map(|warning| warning.message)
+                .collect(),
+        )
     }
 
     #[test]
@@ -250,10 +361,22 @@ mod tests {
     #[test]
     fn settings_for_requests_without_an_effect_are_named() {
         for (spec, annotations, advice) in [
-            (json!({}), json!({TRY_TIMEOUT: "1s"}), "needs service.cilium.io/lb-l7"),
+            (
+                json!({}),
+                json!({TRY_TIMEOUT: "1s"}),
+                "needs service.cilium.io/lb-l7",
+            ),
             (json!({}), json!({PER_REQUEST: "true"}), "use enabled"),
-            (json!({"sessionAffinity": "ClientIP"}), json!({PER_REQUEST: "enabled"}), "remove one"),
-            (json!({"clusterIP": "None"}), json!({PER_REQUEST: "enabled"}), "give it a cluster IP"),
+            (
+                json!({"sessionAffinity": "ClientIP"}),
+                json!({PER_REQUEST: "enabled"}),
+                "remove one",
+            ),
+            (
+                json!({"clusterIP": "None"}),
+                json!({PER_REQUEST: "enabled"}),
+                "give it a cluster IP",
+            ),
         ] {
             let (found, warnings) = read(spec, annotations);
             assert!(

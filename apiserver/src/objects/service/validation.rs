@@ -4,18 +4,21 @@ use std::collections::BTreeSet;
 
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use landbridge_kvstore_schema::{
-    Affinity, ExportedPort, ExternalAccess, ImportType, IpFamily, ServiceProperties, SessionAffinity,
-    SessionAffinityConfig,
+    Affinity, ExportedPort, ExternalAccess, ImportType, IpFamily, ServiceProperties,
+    SessionAffinity, SessionAffinityConfig,
 };
 
 use super::cluster_ips::cluster_ips;
-use super::external::{ServiceType, external, external_ips, load_balancers, node_port, traffic_policy};
+use super::external::{
+    ServiceType, external, external_ips, load_balancers, node_port, traffic_policy,
+};
 use super::load_balancer::validation::load_balancer;
 use super::load_balancing::{REQUEST_SETTINGS, failover_settings, load_balancing};
 use super::types;
 use crate::objects::annotations::{
-    AFFINITY, ALGORITHM, CONNECT_TRIES, EJECT_AFTER, EJECTION_TIME, GLOBAL, MAX_CONNECTIONS, MAX_EJECTED,
-    MAX_ERRORS, MIN_HEALTHY, ORDER, PER_REQUEST, SHARED, SLOW_START, SYNC_SLICES, WEIGHTS,
+    AFFINITY, ALGORITHM, CONNECT_TRIES, EJECT_AFTER, EJECTION_TIME, GLOBAL, MAX_CONNECTIONS,
+    MAX_EJECTED, MAX_ERRORS, MIN_HEALTHY, ORDER, PER_REQUEST, SHARED, SLOW_START, SYNC_SLICES,
+    WEIGHTS,
 };
 use crate::objects::fields::{
     FieldError, FieldPath, Warnings, check_annotations, labels, namespaced_name, port, protocol,
@@ -35,11 +38,19 @@ impl Service {
         object: types::Service,
         warnings: &mut Warnings,
     ) -> Result<Option<Self>, FieldError> {
-        if object.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(PROXY_NAME_LABEL)) {
+        if object
+            .metadata
+            .labels
+            .as_ref()
+            .is_some_and(|labels| labels.contains_key(PROXY_NAME_LABEL))
+        {
             return Ok(None);
         }
         let path = FieldPath::of(&["spec"]);
-        let spec = object.spec.as_ref().ok_or_else(|| path.error("the service has no spec"))?;
+        let spec = object
+            .spec
+            .as_ref()
+            .ok_or_else(|| path.error("the service has no spec"))?;
         let service_type = ServiceType::of(spec)?;
         let cluster_ips = cluster_ips(spec, service_type)?;
         let external = external(&object, spec, service_type, &cluster_ips, warnings)?;
@@ -67,21 +78,31 @@ impl Service {
             warnings,
         );
         let found = |names: [&'static str; 2]| {
-            names.into_iter().find_map(|name| Some((name, annotations.get(name)?.to_ascii_lowercase())))
+            names
+                .into_iter()
+                .find_map(|name| Some((name, annotations.get(name)?.to_ascii_lowercase())))
         };
         let global = found(GLOBAL).is_some_and(|(_, value)| value == "true");
-        let affinity = match found(AFFINITY).as_ref().map(|(name, value)| (*name, value.as_str())) {
+        let affinity = match found(AFFINITY)
+            .as_ref()
+            .map(|(name, value)| (*name, value.as_str()))
+        {
             None | Some((_, "none" | "")) => Affinity::None,
             Some((_, "local")) => Affinity::Local,
             Some((_, "remote")) => Affinity::Remote,
             Some((name, other)) => {
                 let field = FieldPath::of(&["metadata", "annotations"]).field(name);
-                warnings.push(field.error(format!("invalid affinity {other:?}, use local, remote or none")));
+                warnings.push(field.error(format!(
+                    "invalid affinity {other:?}, use local, remote or none"
+                )));
                 Affinity::None
             }
         };
         let balance = load_balancing(spec, &annotations, warnings)?;
-        let (name, ports) = (namespaced_name(&object.metadata)?, ports(spec, service_type)?);
+        let (name, ports) = (
+            namespaced_name(&object.metadata)?,
+            ports(spec, service_type)?,
+        );
         if name.exported_name().is_some() {
             return Err(FieldPath::of(&["metadata", "name"])
                 .error("only imports end in .clusterset, use a name without dots"));
@@ -89,9 +110,16 @@ impl Service {
         Ok(Some(Self {
             name,
             syncs_slices: global
-                && annotations.get(SYNC_SLICES).is_some_and(|value| value.eq_ignore_ascii_case("true")),
-            properties: properties(spec, &ports, cluster_ips.is_headless(), balance.session_affinity_seconds)
-                .into(),
+                && annotations
+                    .get(SYNC_SLICES)
+                    .is_some_and(|value| value.eq_ignore_ascii_case("true")),
+            properties: properties(
+                spec,
+                &ports,
+                cluster_ips.is_headless(),
+                balance.session_affinity_seconds,
+            )
+            .into(),
             export: None,
             balance,
             failover: failover_settings(&annotations, warnings),
@@ -110,14 +138,19 @@ impl Service {
                 Some("PreferClose" | "PreferSameZone") => TrafficDistribution::SameZone,
                 Some("PreferSameNode") => TrafficDistribution::SameNode,
                 Some(other) => {
-                    let message = format!("unknown value {other:?}, use PreferSameZone or PreferSameNode");
+                    let message =
+                        format!("unknown value {other:?}, use PreferSameZone or PreferSameNode");
                     warnings.push(path.field("trafficDistribution").error(message));
                     TrafficDistribution::Any
                 }
             },
             external_ips: external_ips(&object, spec, service_type)?,
             // As in kube-proxy: a headless service has no external addresses.
-            external: if cluster_ips.is_headless() { ExternalAccess::default() } else { external },
+            external: if cluster_ips.is_headless() {
+                ExternalAccess::default()
+            } else {
+                external
+            },
             cluster_ips,
             load_balancers: load_balancers(&object, service_type),
             load_balancer: load_balancer(&object, spec, service_type, warnings),
@@ -138,24 +171,52 @@ fn properties(
         app_protocol: declared.app_protocol.clone(),
         port: port.port,
     };
-    let family =
-        |name: &String| [IpFamily::V4, IpFamily::V6].into_iter().find(|family| family.as_str() == name);
+    let family = |name: &String| {
+        [IpFamily::V4, IpFamily::V6]
+            .into_iter()
+            .find(|family| family.as_str() == name)
+    };
     let has_affinity = timeout_seconds > 0;
-    let policy = spec.internal_traffic_policy.clone().filter(|policy| !policy.is_empty());
+    let policy = spec
+        .internal_traffic_policy
+        .clone()
+        .filter(|policy| !policy.is_empty());
     ServiceProperties {
-        ports: ports.iter().zip(spec.ports.iter().flatten()).map(port).collect(),
-        import_type: if is_headless { ImportType::Headless } else { ImportType::ClusterSetIp },
-        session_affinity: if has_affinity { SessionAffinity::ClientIp } else { SessionAffinity::None },
-        session_affinity_config: has_affinity.then_some(SessionAffinityConfig::ClientIp { timeout_seconds }),
-        ip_families: spec.ip_families.iter().flatten().filter_map(family).collect(),
+        ports: ports
+            .iter()
+            .zip(spec.ports.iter().flatten())
+            .map(port)
+            .collect(),
+        import_type: if is_headless {
+            ImportType::Headless
+        } else {
+            ImportType::ClusterSetIp
+        },
+        session_affinity: if has_affinity {
+            SessionAffinity::ClientIp
+        } else {
+            SessionAffinity::None
+        },
+        session_affinity_config: has_affinity
+            .then_some(SessionAffinityConfig::ClientIp { timeout_seconds }),
+        ip_families: spec
+            .ip_families
+            .iter()
+            .flatten()
+            .filter_map(family)
+            .collect(),
         internal_traffic_policy: policy.or_else(|| Some("Cluster".to_owned())),
         // Cilium refuses an export with another value.
-        traffic_distribution: (spec.traffic_distribution.clone())
-            .filter(|value| ["PreferClose", "PreferSameZone", "PreferSameNode"].contains(&value.as_str())),
+        traffic_distribution: (spec.traffic_distribution.clone()).filter(|value| {
+            ["PreferClose", "PreferSameZone", "PreferSameNode"].contains(&value.as_str())
+        }),
     }
 }
 
-fn ports(spec: &types::ServiceSpec, service_type: ServiceType) -> Result<Vec<ServicePort>, FieldError> {
+fn ports(
+    spec: &types::ServiceSpec,
+    service_type: ServiceType,
+) -> Result<Vec<ServicePort>, FieldError> {
     let declared = spec.ports.as_deref().unwrap_or_default();
     let path = FieldPath::of(&["spec", "ports"]);
     let mut names = BTreeSet::new();
@@ -168,12 +229,16 @@ fn ports(spec: &types::ServiceSpec, service_type: ServiceType) -> Result<Vec<Ser
             return Err(path.error("each port needs a name if the service has several"));
         }
         if !names.insert(name.clone()) {
-            return Err(path.field("name").error(format!("duplicate port name {name:?}")));
+            return Err(path
+                .field("name")
+                .error(format!("duplicate port name {name:?}")));
         }
         let number = port(&path.field("port"), declared.port.unwrap_or_default())?;
         let target = match &declared.target_port {
             None | Some(IntOrString::Int(0)) => TargetPort::Number(number),
-            Some(IntOrString::Int(target)) => TargetPort::Number(port(&path.field("targetPort"), *target)?),
+            Some(IntOrString::Int(target)) => {
+                TargetPort::Number(port(&path.field("targetPort"), *target)?)
+            }
             Some(IntOrString::String(name)) => TargetPort::Name(name.clone()),
         };
         let protocol = protocol(&path.field("protocol"), declared.protocol.as_deref())?;
@@ -184,7 +249,13 @@ fn ports(spec: &types::ServiceSpec, service_type: ServiceType) -> Result<Vec<Ser
         {
             return Err(node_path.error(format!("duplicate node port {number} for {protocol}")));
         }
-        Ok(ServicePort { name, protocol, port: number, target, node_port })
+        Ok(ServicePort {
+            name,
+            protocol,
+            port: number,
+            target,
+            node_port,
+        })
     };
     declared.iter().enumerate().map(read).collect()
 }

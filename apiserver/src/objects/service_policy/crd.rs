@@ -17,7 +17,9 @@ use crate::objects::service_policy::{self, FailoverSettings};
 /// Failover between clusters for the global services of a namespace.
 ///
 /// It wins over the annotations of services.
-#[derive(Clone, Debug, Default, PartialEq, Eq, CustomResource, Serialize, Deserialize, JsonSchema)]
+#[derive(
+    Clone, Debug, Default, PartialEq, Eq, CustomResource, Serialize, Deserialize, JsonSchema,
+)]
 #[kube(
     group = "landbridge.io",
     version = "v1alpha1",
@@ -39,9 +41,16 @@ use crate::objects::service_policy::{self, FailoverSettings};
         json_path = ".status.conditions[?(@.type=='Accepted')].message",
         priority = 1
     ),
-    printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp")
+    printcolumn(
+        name = "Age",
+        type_ = "date",
+        json_path = ".metadata.creationTimestamp"
+    )
 )]
-#[expect(clippy::duplicated_attributes, reason = "several columns have the same type")]
+#[expect(
+    clippy::duplicated_attributes,
+    reason = "several columns have the same type"
+)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct GlobalServicePolicySpec {
     /// Names of the selected services.
@@ -167,20 +176,33 @@ impl ServicePolicy {
             move |message: String| path.error(message)
         };
         let service = |(at, name): (usize, &String)| {
-            ObjectName::new(name).map_err(|error| path.field("services").index(at).error(error.to_string()))
+            ObjectName::new(name)
+                .map_err(|error| path.field("services").index(at).error(error.to_string()))
         };
         let order = order.map(|order| service_policy::order(order.iter().map(String::as_str)));
-        let weights = weights.map(|weights| weights.into_iter().map(weight).collect::<Result<_, _>>());
+        let weights =
+            weights.map(|weights| weights.into_iter().map(weight).collect::<Result<_, _>>());
         let percentage = |text: Option<String>, field| {
-            text.map(|text| service_policy::percentage(&text)).transpose().map_err(invalid(field))
+            text.map(|text| service_policy::percentage(&text))
+                .transpose()
+                .map_err(invalid(field))
         };
         let duration = |text: Option<String>, field| {
-            text.map(|text| service_policy::duration(&text)).transpose().map_err(invalid(field))
+            text.map(|text| service_policy::duration(&text))
+                .transpose()
+                .map_err(invalid(field))
         };
         Ok(Self {
             name: namespaced_name(&object.metadata)?,
-            services: services.iter().enumerate().map(service).collect::<Result<_, _>>()?,
-            selector: selector.map(selector_of).transpose().map_err(invalid("selector"))?,
+            services: services
+                .iter()
+                .enumerate()
+                .map(service)
+                .collect::<Result<_, _>>()?,
+            selector: selector
+                .map(selector_of)
+                .transpose()
+                .map_err(invalid("selector"))?,
             failover: FailoverSettings {
                 weights: weights.transpose().map_err(invalid("weights"))?,
                 order: order.transpose().map_err(invalid("order"))?,
@@ -201,22 +223,40 @@ impl ServicePolicy {
 }
 
 fn weight((cluster, weight): (String, u32)) -> Result<(ClusterName, u32), String> {
-    let name: ClusterName =
-        cluster.parse().map_err(|error| format!("invalid cluster {cluster:?}: {error}"))?;
+    let name: ClusterName = cluster
+        .parse()
+        .map_err(|error| format!("invalid cluster {cluster:?}: {error}"))?;
     if weight > LoadBalancing::MAX_WEIGHT {
-        return Err(format!("invalid weight {weight} of {cluster}, use 0 to {}", LoadBalancing::MAX_WEIGHT));
+        return Err(format!(
+            "invalid weight {weight} of {cluster}, use 0 to {}",
+            LoadBalancing::MAX_WEIGHT
+        ));
     }
     Ok((name, weight))
 }
 
 fn selector_of(selector: ServiceSelector) -> Result<Selector, String> {
-    let expression = |ServiceLabel { key, operator, values }| {
+    let expression = |ServiceLabel {
+                          key,
+                          operator,
+                          values,
+                      }| {
         let values = (!values.is_empty()).then_some(values);
-        LabelSelectorRequirement { key, operator, values }
+        LabelSelectorRequirement {
+            key,
+            operator,
+            values,
+        }
     };
     let selector = LabelSelector {
         match_labels: Some(selector.match_labels),
-        match_expressions: Some(selector.match_expressions.into_iter().map(expression).collect()),
+        match_expressions: Some(
+            selector
+                .match_expressions
+                .into_iter()
+                .map(expression)
+                .collect(),
+        ),
     };
     selector.try_into().map_err(|_| {
         "invalid operator in matchExpressions, use In or NotIn with values, Exists or DoesNotExist".to_owned()
@@ -230,7 +270,8 @@ mod tests {
     use super::*;
 
     /// The CRD that users install.
-    const CRD: &str = include_str!("../../../../deploy/crds/landbridge.io_globalservicepolicies.yaml");
+    const CRD: &str =
+        include_str!("../../../../deploy/crds/landbridge.io_globalservicepolicies.yaml");
 
     #[test]
     fn the_definition_in_deploy_is_current() {

@@ -37,20 +37,33 @@ impl ClusterDescription {
     ///
     /// # Errors
     /// [`InvalidDescription`] with the first invalid field.
-    pub fn parse(response: &DescribeClusterResponse, now: SystemTime) -> Result<Self, InvalidDescription> {
+    pub fn parse(
+        response: &DescribeClusterResponse,
+        now: SystemTime,
+    ) -> Result<Self, InvalidDescription> {
         let invalid = |field: &'static str, value: &str| InvalidDescription::Field {
             field,
             value: value.chars().take(100).collect(),
         };
         let name = ClusterName::new(&response.name).map_err(|_| invalid("name", &response.name))?;
         if response.store_endpoints.is_empty() {
-            return Err(InvalidDescription::Missing { field: "store_endpoints", cluster: name });
+            return Err(InvalidDescription::Missing {
+                field: "store_endpoints",
+                cluster: name,
+            });
         }
         if response.pod_cidrs.is_empty() {
-            return Err(InvalidDescription::Missing { field: "pod_cidrs", cluster: name });
+            return Err(InvalidDescription::Missing {
+                field: "pod_cidrs",
+                cluster: name,
+            });
         }
-        let lists =
-            [&response.store_endpoints, &response.pod_cidrs, &response.node_addresses, &response.node_cidrs];
+        let lists = [
+            &response.store_endpoints,
+            &response.pod_cidrs,
+            &response.node_addresses,
+            &response.node_cidrs,
+        ];
         if lists.iter().any(|list| list.len() > MAX_ITEMS) {
             return Err(invalid("pod_cidrs", "too many"));
         }
@@ -60,36 +73,66 @@ impl ClusterDescription {
             }
         }
         let cidr = |text: &String| {
-            text.parse::<IpPrefix>().ok().filter(is_host_range).ok_or_else(|| invalid("pod_cidrs", text))
+            text.parse::<IpPrefix>()
+                .ok()
+                .filter(is_host_range)
+                .ok_or_else(|| invalid("pod_cidrs", text))
         };
         let node = |text: &String| {
-            let address = text.parse::<IpAddr>().ok().map(|address| address.to_canonical());
+            let address = text
+                .parse::<IpAddr>()
+                .ok()
+                .map(|address| address.to_canonical());
             address
                 .filter(|address| is_host_range(&IpPrefix::host(*address)))
                 .ok_or_else(|| invalid("node_addresses", text))
         };
         let addresses = Addresses {
-            pod_cidrs: response.pod_cidrs.iter().map(cidr).collect::<Result<_, _>>()?,
+            pod_cidrs: response
+                .pod_cidrs
+                .iter()
+                .map(cidr)
+                .collect::<Result<_, _>>()?,
             service_cidrs: Vec::new(),
-            nodes: response.node_addresses.iter().map(node).collect::<Result<BTreeSet<_>, _>>()?,
+            nodes: response
+                .node_addresses
+                .iter()
+                .map(node)
+                .collect::<Result<BTreeSet<_>, _>>()?,
         };
         let subnet = |text: &String| {
             let cidr = text.parse::<IpPrefix>().ok();
             cidr.filter(|cidr| cidr.len() >= min_len(cidr.network()))
                 .ok_or_else(|| invalid("node_cidrs", text))
         };
-        let mut node_cidrs: Vec<_> = response.node_cidrs.iter().map(subnet).collect::<Result<_, _>>()?;
+        let mut node_cidrs: Vec<_> = response
+            .node_cidrs
+            .iter()
+            .map(subnet)
+            .collect::<Result<_, _>>()?;
         // An older version describes none.
         if node_cidrs.is_empty() {
-            node_cidrs.extend(addresses.nodes.iter().map(|address| default_cidr(*address, &[])));
+            node_cidrs.extend(
+                addresses
+                    .nodes
+                    .iter()
+                    .map(|address| default_cidr(*address, &[])),
+            );
         }
-        let unusable = |source| InvalidDescription::Ca { cluster: name.clone(), source };
+        let unusable = |source| InvalidDescription::Ca {
+            cluster: name.clone(),
+            source,
+        };
         let ca = Certificate::from_pem(&response.ca_certificate).map_err(unusable)?;
         ca.check_ca(now).map_err(unusable)?;
         let fingerprint = ca.fingerprint();
         if fingerprint != response.ca_fingerprint {
             let expected = response.ca_fingerprint.chars().take(100).collect();
-            return Err(InvalidDescription::Fingerprint { cluster: name, fingerprint, expected });
+            return Err(InvalidDescription::Fingerprint {
+                cluster: name,
+                fingerprint,
+                expected,
+            });
         }
         Ok(Self {
             name,
@@ -110,12 +153,22 @@ pub enum InvalidDescription {
     #[error("the peer's {field} is invalid: {value:?}")]
     Field { field: &'static str, value: String },
     #[error("cluster {cluster} has no {field}; start its apiserver with them")]
-    Missing { field: &'static str, cluster: ClusterName },
+    Missing {
+        field: &'static str,
+        cluster: ClusterName,
+    },
     #[error("the CA certificate of cluster {cluster} cannot be used: {source}")]
-    Ca { cluster: ClusterName, source: CertificateError },
+    Ca {
+        cluster: ClusterName,
+        source: CertificateError,
+    },
     #[error(
         "the CA certificate of cluster {cluster} has the fingerprint {fingerprint}, not {expected}; one of \
          them was changed on the way"
     )]
-    Fingerprint { cluster: ClusterName, fingerprint: String, expected: String },
+    Fingerprint {
+        cluster: ClusterName,
+        fingerprint: String,
+        expected: String,
+    },
 }

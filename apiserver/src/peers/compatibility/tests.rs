@@ -19,7 +19,10 @@ fn cluster(name: &str) -> ClusterName {
 
 fn ca(name: &str) -> Certificate {
     let dir = tempfile::tempdir().unwrap();
-    Pki::open(dir.path(), &cluster(name), now()).unwrap().ca().clone()
+    Pki::open(dir.path(), &cluster(name), now())
+        .unwrap()
+        .ca()
+        .clone()
 }
 
 fn description(
@@ -82,13 +85,31 @@ fn nice(ca: &Certificate) -> (ClusterName, Peer) {
 fn clusters_that_share_nothing_go_together() {
     let (own, nices, lyons) = (ca("paris"), ca("nice"), ca("lyon"));
     let peers = BTreeMap::from([nice(&nices)]);
-    let lyon = description("lyon", 2, &lyons, &["10.2.0.0/16", "fd00:2::/48"], &["172.30.2.1", "172.30.2.2"]);
+    let lyon = description(
+        "lyon",
+        2,
+        &lyons,
+        &["10.2.0.0/16", "fd00:2::/48"],
+        &["172.30.2.1", "172.30.2.2"],
+    );
     let lyon = ClusterDescription::parse(&lyon, now()).unwrap();
     assert_eq!(conflicts(&paris(&own), &peers, &lyon), []);
     // A connected peer may return with other addresses.
-    let again =
-        description("nice", 3, &nices, &["10.3.0.0/16", "10.33.0.0/16"], &["172.30.3.1", "172.30.3.2"]);
-    assert_eq!(conflicts(&paris(&own), &peers, &ClusterDescription::parse(&again, now()).unwrap()), []);
+    let again = description(
+        "nice",
+        3,
+        &nices,
+        &["10.3.0.0/16", "10.33.0.0/16"],
+        &["172.30.3.1", "172.30.3.2"],
+    );
+    assert_eq!(
+        conflicts(
+            &paris(&own),
+            &peers,
+            &ClusterDescription::parse(&again, now()).unwrap()
+        ),
+        []
+    );
 }
 
 #[test]
@@ -96,50 +117,127 @@ fn each_conflict_is_reported() {
     let (own, nices, lyons) = (ca("paris"), ca("nice"), ca("lyon"));
     let peers = BTreeMap::from([nice(&nices)]);
     let found = |description: DescribeClusterResponse| {
-        let found = conflicts(&paris(&own), &peers, &ClusterDescription::parse(&description, now()).unwrap());
+        let found = conflicts(
+            &paris(&own),
+            &peers,
+            &ClusterDescription::parse(&description, now()).unwrap(),
+        );
         found.iter().map(ToString::to_string).collect::<Vec<_>>()
     };
     let only = |description: DescribeClusterResponse, expected: &str| {
         let found = found(description);
-        assert!(found.len() == 1 && found[0].contains(expected), "{found:?} should say {expected:?}");
+        assert!(
+            found.len() == 1 && found[0].contains(expected),
+            "{found:?} should say {expected:?}"
+        );
     };
     let lyon = |ranges: &[&str], nodes: &[&str]| description("lyon", 2, &lyons, ranges, nodes);
-    only(description("paris", 2, &lyons, &["10.2.0.0/16"], &[]), "both clusters are named paris");
-    only(description("lyon", 1, &lyons, &["10.2.0.0/16"], &[]), "lyon and paris both have ID 1");
-    only(description("lyon", 3, &lyons, &["10.2.0.0/16"], &[]), "lyon and nice both have ID 3");
-    only(description("lyon", 256, &lyons, &["10.2.0.0/16"], &[]), "ID 256, which is not in 1..=255");
+    only(
+        description("paris", 2, &lyons, &["10.2.0.0/16"], &[]),
+        "both clusters are named paris",
+    );
+    only(
+        description("lyon", 1, &lyons, &["10.2.0.0/16"], &[]),
+        "lyon and paris both have ID 1",
+    );
+    only(
+        description("lyon", 3, &lyons, &["10.2.0.0/16"], &[]),
+        "lyon and nice both have ID 3",
+    );
+    only(
+        description("lyon", 256, &lyons, &["10.2.0.0/16"], &[]),
+        "ID 256, which is not in 1..=255",
+    );
     only(
         description("nice", 4, &nices, &["10.3.0.0/16"], &[]),
         "nice is connected with ID 3, but now has ID 4",
     );
-    only(description("lyon", 2, &own, &["10.2.0.0/16"], &[]), "lyon and paris have the same CA");
-    only(description("nice", 3, &lyons, &["10.3.0.0/16"], &[]), "another CA certificate");
     only(
-        DescribeClusterResponse { max_clusters: 511, ..lyon(&["10.2.0.0/16"], &[]) },
+        description("lyon", 2, &own, &["10.2.0.0/16"], &[]),
+        "lyon and paris have the same CA",
+    );
+    only(
+        description("nice", 3, &lyons, &["10.3.0.0/16"], &[]),
+        "another CA certificate",
+    );
+    only(
+        DescribeClusterResponse {
+            max_clusters: 511,
+            ..lyon(&["10.2.0.0/16"], &[])
+        },
         "lyon has --max-clusters 511, but paris has 255",
     );
-    only(lyon(&["10.1.128.0/17"], &[]), "10.1.128.0/17 of cluster lyon overlaps 10.1.0.0/16 of paris");
-    only(lyon(&["10.96.0.0/12"], &[]), "10.96.0.0/12 of cluster lyon overlaps 10.96.0.0/16 of paris");
-    only(lyon(&["172.30.1.0/24"], &[]), "172.30.1.0/24 of cluster lyon overlaps 172.30.1.1/32 of paris");
-    only(lyon(&["10.3.7.0/24"], &[]), "10.3.7.0/24 of cluster lyon overlaps 10.3.0.0/16 of nice");
-    only(lyon(&["10.2.0.0/16"], &["172.30.1.1"]), "172.30.1.1 of cluster lyon is in 172.30.1.1/32 of paris");
-    only(lyon(&["10.2.0.0/16"], &["10.1.0.9"]), "10.1.0.9 of cluster lyon is in 10.1.0.0/16 of paris");
-    only(lyon(&["10.2.0.0/16"], &["172.30.3.1"]), "172.30.3.1 of cluster lyon is in 172.30.3.1/32 of nice");
-    only(lyon(&["10.2.0.0/16"], &["10.2.0.9"]), "overlap each other or its node addresses");
-    only(lyon(&["10.2.0.0/16", "10.2.3.0/24"], &[]), "overlap each other or its node addresses");
-    only(lyon(&["fd00:2::/48"], &[]), "pods of cluster lyon have IPv6 addresses only");
+    only(
+        lyon(&["10.1.128.0/17"], &[]),
+        "10.1.128.0/17 of cluster lyon overlaps 10.1.0.0/16 of paris",
+    );
+    only(
+        lyon(&["10.96.0.0/12"], &[]),
+        "10.96.0.0/12 of cluster lyon overlaps 10.96.0.0/16 of paris",
+    );
+    only(
+        lyon(&["172.30.1.0/24"], &[]),
+        "172.30.1.0/24 of cluster lyon overlaps 172.30.1.1/32 of paris",
+    );
+    only(
+        lyon(&["10.3.7.0/24"], &[]),
+        "10.3.7.0/24 of cluster lyon overlaps 10.3.0.0/16 of nice",
+    );
+    only(
+        lyon(&["10.2.0.0/16"], &["172.30.1.1"]),
+        "172.30.1.1 of cluster lyon is in 172.30.1.1/32 of paris",
+    );
+    only(
+        lyon(&["10.2.0.0/16"], &["10.1.0.9"]),
+        "10.1.0.9 of cluster lyon is in 10.1.0.0/16 of paris",
+    );
+    only(
+        lyon(&["10.2.0.0/16"], &["172.30.3.1"]),
+        "172.30.3.1 of cluster lyon is in 172.30.3.1/32 of nice",
+    );
+    only(
+        lyon(&["10.2.0.0/16"], &["10.2.0.9"]),
+        "overlap each other or its node addresses",
+    );
+    only(
+        lyon(&["10.2.0.0/16", "10.2.3.0/24"], &[]),
+        "overlap each other or its node addresses",
+    );
+    only(
+        lyon(&["fd00:2::/48"], &[]),
+        "pods of cluster lyon have IPv6 addresses only",
+    );
     only(
         lyon(&["10.2.0.0/16", "fd00:2::/48"], &["fd30::2"]),
         "nodes of cluster lyon have IPv6 addresses only",
     );
     let store_endpoints = vec!["https://[fd30::2]:2379".to_owned()];
     only(
-        DescribeClusterResponse { store_endpoints, ..lyon(&["10.2.0.0/16"], &[]) },
+        DescribeClusterResponse {
+            store_endpoints,
+            ..lyon(&["10.2.0.0/16"], &[])
+        },
         "the store of cluster lyon has IPv6 addresses only",
     );
-    assert!(found(lyon(&["fd00:2::/48", "10.2.0.0/16"], &["fd30::2", "172.30.2.1"])).is_empty());
+    assert!(
+        found(lyon(
+            &["fd00:2::/48", "10.2.0.0/16"],
+            &["fd30::2", "172.30.2.1"]
+        ))
+        .is_empty()
+    );
     // All conflicts are reported at once.
-    assert_eq!(found(description("lyon", 1, &own, &["10.1.0.0/16"], &["172.30.1.1"])).len(), 4);
+    assert_eq!(
+        found(description(
+            "lyon",
+            1,
+            &own,
+            &["10.1.0.0/16"],
+            &["172.30.1.1"]
+        ))
+        .len(),
+        4
+    );
 }
 
 #[test]
@@ -148,19 +246,41 @@ fn invalid_descriptions_are_refused() {
     let refused = |change: fn(&mut DescribeClusterResponse), expected: &str| {
         let mut description = description("lyon", 2, &ca, &["10.2.0.0/16"], &["172.30.2.1"]);
         change(&mut description);
-        let error = ClusterDescription::parse(&description, now()).unwrap_err().to_string();
+        let error = ClusterDescription::parse(&description, now())
+            .unwrap_err()
+            .to_string();
         assert!(error.contains(expected), "{error} should say {expected:?}");
     };
-    refused(|description| description.name = "Lyon".to_owned(), "name is invalid: \"Lyon\"");
-    refused(|description| description.store_endpoints.clear(), "has no store_endpoints");
+    refused(
+        |description| description.name = "Lyon".to_owned(),
+        "name is invalid: \"Lyon\"",
+    );
+    refused(
+        |description| description.store_endpoints.clear(),
+        "has no store_endpoints",
+    );
     refused(
         |description| description.store_endpoints = vec!["http://192.0.2.1:2379".to_owned()],
         "store_endpoints is invalid: \"http://",
     );
-    refused(|description| description.pod_cidrs.clear(), "has no pod_cidrs");
-    for range in ["10.2.0.0", "10.2.0.1/16", "127.0.0.0/8", "0.0.0.0/0", "224.0.0.0/8", "::/0", "x"] {
+    refused(
+        |description| description.pod_cidrs.clear(),
+        "has no pod_cidrs",
+    );
+    for range in [
+        "10.2.0.0",
+        "10.2.0.1/16",
+        "127.0.0.0/8",
+        "0.0.0.0/0",
+        "224.0.0.0/8",
+        "::/0",
+        "x",
+    ] {
         let mut description = description("lyon", 2, &ca, &[range], &[]);
-        assert!(ClusterDescription::parse(&description, now()).is_err(), "{range}");
+        assert!(
+            ClusterDescription::parse(&description, now()).is_err(),
+            "{range}"
+        );
         description.pod_cidrs = vec!["10.2.0.0/16".to_owned(); MAX_ITEMS + 1];
         assert!(ClusterDescription::parse(&description, now()).is_err());
     }
@@ -168,16 +288,30 @@ fn invalid_descriptions_are_refused() {
         |description| description.node_addresses = vec!["127.0.0.1".to_owned()],
         "node_addresses is invalid: \"127.0.0.1\"",
     );
-    refused(|description| description.node_cidrs = vec!["10.0.0.0/8".to_owned()], "node_cidrs");
-    refused(|description| description.node_addresses = vec!["::ffff:127.0.0.1".to_owned()], "node_addresses");
+    refused(
+        |description| description.node_cidrs = vec!["10.0.0.0/8".to_owned()],
+        "node_cidrs",
+    );
+    refused(
+        |description| description.node_addresses = vec!["::ffff:127.0.0.1".to_owned()],
+        "node_addresses",
+    );
     refused(
         |description| description.ca_certificate = "none".to_owned(),
         "CA certificate of cluster lyon cannot be used",
     );
-    refused(|description| description.ca_fingerprint = "00".to_owned(), "not 00; one of them was changed");
+    refused(
+        |description| description.ca_fingerprint = "00".to_owned(),
+        "not 00; one of them was changed",
+    );
     let late = now() + Duration::from_hours(20 * 365 * 24);
     let description = description("lyon", 2, &ca, &["10.2.0.0/16"], &[]);
-    assert!(ClusterDescription::parse(&description, late).unwrap_err().to_string().contains("expired"));
+    assert!(
+        ClusterDescription::parse(&description, late)
+            .unwrap_err()
+            .to_string()
+            .contains("expired")
+    );
 }
 
 proptest! {
@@ -202,13 +336,32 @@ fn clusters_need_the_same_kind_of_path() {
         is_chained,
         ..DescribeClusterResponse::default()
     };
-    let [usual, other, direct, chained] =
-        &[cluster(8472, false), cluster(8473, false), cluster(0, false), cluster(0, true)];
-    assert!(matches!(network_conflict([usual, other]), Some(Conflict::TunnelPort { .. })));
-    let geneve = &DescribeClusterResponse { uses_geneve: true, ..usual.clone() };
-    assert!(matches!(network_conflict([usual, geneve]), Some(Conflict::TunnelProtocol { .. })));
-    assert_eq!([[geneve, geneve], [geneve, direct]].map(network_conflict), [None, None]);
-    assert!(matches!(network_conflict([usual, chained]), Some(Conflict::Chained { .. })));
+    let [usual, other, direct, chained] = &[
+        cluster(8472, false),
+        cluster(8473, false),
+        cluster(0, false),
+        cluster(0, true),
+    ];
+    assert!(matches!(
+        network_conflict([usual, other]),
+        Some(Conflict::TunnelPort { .. })
+    ));
+    let geneve = &DescribeClusterResponse {
+        uses_geneve: true,
+        ..usual.clone()
+    };
+    assert!(matches!(
+        network_conflict([usual, geneve]),
+        Some(Conflict::TunnelProtocol { .. })
+    ));
+    assert_eq!(
+        [[geneve, geneve], [geneve, direct]].map(network_conflict),
+        [None, None]
+    );
+    assert!(matches!(
+        network_conflict([usual, chained]),
+        Some(Conflict::Chained { .. })
+    ));
     assert_eq!(
         [[usual, usual], [chained, direct], [chained, chained]].map(network_conflict),
         [None, None, None]

@@ -39,6 +39,9 @@ impl AddressOwners {
     }
 
     pub(super) fn get(&self, address: &IpAddr) -> impl Iterator<Item = &Arc<Pod>> {
-        self.pods.get(address).into_iter().chain(self.others.get(address).into_iter().flatten())
+        self.pods
+            .get(address)
+            .into_iter()
+            .chain(self.others.get(address).into_iter().flatten())
     }
 }

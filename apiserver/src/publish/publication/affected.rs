@@ -16,7 +16,10 @@ pub(super) fn sides<'a, K, T>(
 ) -> (Option<&'a Arc<T>>, Option<&'a Arc<T>>) {
     match *change {
         DiffItem::Add(_, new) => (None, Some(new)),
-        DiffItem::Update { old: (_, old), new: (_, new) } => (Some(old), Some(new)),
+        DiffItem::Update {
+            old: (_, old),
+            new: (_, new),
+        } => (Some(old), Some(new)),
         DiffItem::Remove(_, old) => (Some(old), None),
     }
 }
@@ -24,13 +27,20 @@ pub(super) fn sides<'a, K, T>(
 /// Returns the subjects of changed objects, and of objects whose records depend on them.
 pub(super) fn affected(before: &Objects, after: &Objects) -> BTreeSet<Subject> {
     let mut affected = BTreeSet::new();
-    for (old, new) in before.namespaces.diff(&after.namespaces).map(|change| sides(&change)) {
+    for (old, new) in before
+        .namespaces
+        .diff(&after.namespaces)
+        .map(|change| sides(&change))
+    {
         // Identities contain the labels of the namespace, and its annotations decide what other clusters see.
         if let Some(namespace) = old.or(new).map(|namespace| &namespace.name) {
             for objects in [before, after] {
-                let pods = in_namespace(&objects.pods, namespace).map(|pod| Subject::Pod(pod.name.clone()));
+                let pods = in_namespace(&objects.pods, namespace)
+                    .map(|pod| Subject::Pod(pod.name.clone()));
                 let services = in_namespace(&objects.services, namespace);
-                affected.extend(pods.chain(services.map(|service| Subject::Service(service.name.clone()))));
+                affected.extend(
+                    pods.chain(services.map(|service| Subject::Service(service.name.clone()))),
+                );
             }
         }
     }
@@ -52,34 +62,69 @@ pub(super) fn affected(before: &Objects, after: &Objects) -> BTreeSet<Subject> {
     for (old, new) in before.pods.diff(&after.pods).map(|change| sides(&change)) {
         affected.extend(old.or(new).map(|pod| Subject::Pod(pod.name.clone())));
     }
-    for (old, new) in before.services.diff(&after.services).map(|change| sides(&change)) {
-        affected.extend(old.or(new).map(|service| Subject::Service(service.name.clone())));
+    for (old, new) in before
+        .services
+        .diff(&after.services)
+        .map(|change| sides(&change))
+    {
+        affected.extend(
+            old.or(new)
+                .map(|service| Subject::Service(service.name.clone())),
+        );
     }
-    for (old, new) in before.service_policies.diff(&after.service_policies).map(|change| sides(&change)) {
+    for (old, new) in before
+        .service_policies
+        .diff(&after.service_policies)
+        .map(|change| sides(&change))
+    {
         if let Some(policy) = old.or(new) {
             let services = in_namespace(&after.services, &policy.name.namespace);
             affected.extend(services.map(|service| Subject::Service(service.name.clone())));
         }
     }
-    for (old, new) in before.endpoint_slices.diff(&after.endpoint_slices).map(|change| sides(&change)) {
+    for (old, new) in before
+        .endpoint_slices
+        .diff(&after.endpoint_slices)
+        .map(|change| sides(&change))
+    {
         for service in old.into_iter().chain(new).map(|slice| slice.service_name()) {
-            let import =
-                after.service_exports.contains_key(&service).then(|| service.import_name()).flatten();
+            let import = after
+                .service_exports
+                .contains_key(&service)
+                .then(|| service.import_name())
+                .flatten();
             affected.extend(import.into_iter().chain([service]).map(Subject::Service));
         }
     }
-    for (old, new) in before.policies.diff(&after.policies).map(|change| sides(&change)) {
-        affected.extend(old.or(new).map(|policy| Subject::Policy(policy.name.clone())));
+    for (old, new) in before
+        .policies
+        .diff(&after.policies)
+        .map(|change| sides(&change))
+    {
+        affected.extend(
+            old.or(new)
+                .map(|policy| Subject::Policy(policy.name.clone())),
+        );
     }
-    for (old, new) in before.prefilters.diff(&after.prefilters).map(|change| sides(&change)) {
-        affected.extend(old.or(new).map(|prefilter| Subject::Prefilter(prefilter.name.clone())));
+    for (old, new) in before
+        .prefilters
+        .diff(&after.prefilters)
+        .map(|change| sides(&change))
+    {
+        affected.extend(
+            old.or(new)
+                .map(|prefilter| Subject::Prefilter(prefilter.name.clone())),
+        );
     }
     affected.extend(referring_policies(before, after));
     affected
 }
 
 /// Returns the policies whose references may select something else now.
-fn referring_policies<'a>(before: &Objects, after: &'a Objects) -> impl Iterator<Item = Subject> + use<'a> {
+fn referring_policies<'a>(
+    before: &Objects,
+    after: &'a Objects,
+) -> impl Iterator<Item = Subject> + use<'a> {
     let of_services = before
         .services
         .diff(&after.services)
@@ -94,7 +139,11 @@ fn referring_policies<'a>(before: &Objects, after: &'a Objects) -> impl Iterator
         PeerReference::CidrGroup(..) | PeerReference::CidrGroups(..) => of_groups,
         PeerReference::Nodes(_) => of_nodes,
     };
-    let policies = after.policies.values().take_while(move |_| of_services || of_nodes || of_groups);
-    let policies = policies.filter(move |policy| policy.rules.iter().flat_map(references).any(has_changed));
+    let policies = after
+        .policies
+        .values()
+        .take_while(move |_| of_services || of_nodes || of_groups);
+    let policies =
+        policies.filter(move |policy| policy.rules.iter().flat_map(references).any(has_changed));
     policies.map(|policy| Subject::Policy(policy.name.clone()))
 }

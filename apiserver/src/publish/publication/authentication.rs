@@ -18,7 +18,8 @@ impl Publication {
         let mut is_changed = false;
         for change in before.policies.diff(&self.objects.policies) {
             let (old, new) = affected::sides(&change);
-            is_changed |= old.is_some_and(|old| self.authentication_rules.remove(&old.name).is_some());
+            is_changed |=
+                old.is_some_and(|old| self.authentication_rules.remove(&old.name).is_some());
             let Some(new) = new else { continue };
             let rules = self.rules_for_peers(new);
             if !rules.is_empty() {
@@ -27,22 +28,30 @@ impl Publication {
             }
         }
         if is_changed {
-            self.earlier_keys.insert(AuthenticationRules::key().to_string());
+            self.earlier_keys
+                .insert(AuthenticationRules::key().to_string());
             self.affected.insert(Subject::AuthenticationRules);
         }
     }
 
     fn rules_for_peers(&self, policy: &NamedPolicy) -> Vec<AuthenticationRule> {
         let cluster = &self.facts.origin.keyspace.cluster;
-        if policy.rules.iter().all(|spec| spec.authentication_rules(cluster).next().is_none()) {
+        if policy
+            .rules
+            .iter()
+            .all(|spec| spec.authentication_rules(cluster).next().is_none())
+        {
             return Vec::new();
         }
         let records = published_records(policy, &self.objects, &self.facts, &mut Vec::new());
-        let mut rules: Vec<_> =
-            records.iter().flat_map(|(_, spec)| spec.authentication_rules(cluster)).collect();
+        let mut rules: Vec<_> = records
+            .iter()
+            .flat_map(|(_, spec)| spec.authentication_rules(cluster))
+            .collect();
         let own = Selector::of_cluster(cluster);
         rules.retain_mut(|rule| {
-            rule.peers.retain(|peer| !peer.expressions.contains(&own.expressions[0]));
+            rule.peers
+                .retain(|peer| !peer.expressions.contains(&own.expressions[0]));
             !rule.peers.is_empty()
         });
         rules
@@ -60,9 +69,14 @@ impl Publication {
             }
         }
         all.sort_by_key(|(used, ..)| *used);
-        let (mut record, mut room) = (AuthenticationRules::default(), MAX_RECORD_BYTES - MAX_RULE_BYTES);
+        let (mut record, mut room) = (
+            AuthenticationRules::default(),
+            MAX_RECORD_BYTES - MAX_RULE_BYTES,
+        );
         for (_, bytes, policy, rule) in all {
-            if bytes <= room.min(MAX_RULE_BYTES) && record.rules.len() < AuthenticationRules::MAX_RULES {
+            if bytes <= room.min(MAX_RULE_BYTES)
+                && record.rules.len() < AuthenticationRules::MAX_RULES
+            {
                 room -= bytes;
                 record.rules.push(rule.clone());
             } else {

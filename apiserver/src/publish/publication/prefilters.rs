@@ -12,25 +12,54 @@ impl Publication {
     /// Sets the connected clusters. Stores with a DNS name are not protected.
     pub fn set_peers<'a>(&mut self, peers: impl Iterator<Item = &'a (ClusterName, Peer)>) {
         let address = |url: &String| {
-            Some(url.split_once("://")?.1.trim_end_matches('/').parse::<SocketAddr>().ok()?.ip())
+            Some(
+                url.split_once("://")?
+                    .1
+                    .trim_end_matches('/')
+                    .parse::<SocketAddr>()
+                    .ok()?
+                    .ip(),
+            )
         };
-        let stores = peers
-            .flat_map(|(name, peer)| peer.endpoints.iter().filter_map(address).map(|ip| (ip, name.clone())));
+        let stores = peers.flat_map(|(name, peer)| {
+            peer.endpoints
+                .iter()
+                .filter_map(address)
+                .map(|ip| (ip, name.clone()))
+        });
         let stores: BTreeMap<IpAddr, ClusterName> = stores.collect();
         if stores != self.peer_stores {
-            self.affected.extend(self.objects.prefilters.keys().cloned().map(Subject::Prefilter));
+            self.affected.extend(
+                self.objects
+                    .prefilters
+                    .keys()
+                    .cloned()
+                    .map(Subject::Prefilter),
+            );
             self.peer_stores = stores;
         }
     }
 
     pub(super) fn prefilter_record(&self, name: &ObjectName, records: &mut Records) {
-        let Some(prefilter) = self.objects.prefilters.get(name) else { return };
-        let store_in = |cidr: &IpPrefix| {
-            self.peer_stores.range(cidr.network()..).next().filter(|(ip, _)| cidr.contains(**ip))
+        let Some(prefilter) = self.objects.prefilters.get(name) else {
+            return;
         };
-        let cidrs: Vec<_> = prefilter.cidrs.iter().copied().filter(|cidr| store_in(cidr).is_none()).collect();
-        if let Some((cidr, (address, cluster))) =
-            prefilter.cidrs.iter().find_map(|cidr| Some((cidr, store_in(cidr)?)))
+        let store_in = |cidr: &IpPrefix| {
+            self.peer_stores
+                .range(cidr.network()..)
+                .next()
+                .filter(|(ip, _)| cidr.contains(**ip))
+        };
+        let cidrs: Vec<_> = prefilter
+            .cidrs
+            .iter()
+            .copied()
+            .filter(|cidr| store_in(cidr).is_none())
+            .collect();
+        if let Some((cidr, (address, cluster))) = prefilter
+            .cidrs
+            .iter()
+            .find_map(|cidr| Some((cidr, store_in(cidr)?)))
         {
             records.problems.push(format!(
                 "Prefilter {name}: refused {} of its CIDRs, such as {cidr}, which would cut off the store of cluster {cluster} at \

@@ -14,7 +14,11 @@ pub(super) struct StoredRecords {
 
 impl StoredRecords {
     pub(super) fn new(hashes: RandomState) -> Self {
-        Self { values: BTreeMap::new(), confirmed: HashSet::new(), hashes }
+        Self {
+            values: BTreeMap::new(),
+            confirmed: HashSet::new(),
+            hashes,
+        }
     }
 
     /// Starts a pass, in which no record is confirmed yet.
@@ -23,7 +27,8 @@ impl StoredRecords {
     }
 
     pub(super) fn insert(&mut self, key: &str, value: &[u8]) {
-        self.values.insert(self.hashes.hash_one(key), self.hashes.hash_one(value));
+        self.values
+            .insert(self.hashes.hash_one(key), self.hashes.hash_one(value));
     }
 
     /// Replaces all records. Returns whether any of them was different, and the keys that were not known.

@@ -12,12 +12,17 @@ use landbridge_kvstore_schema::{LandbridgeRecord, WantedLabels};
 
 use super::{Publication, Subject, affected};
 use crate::objects::{Objects, Pod};
-use crate::publish::policies::{labels_besides_identities, labels_of_other_clusters, policy_records};
+use crate::publish::policies::{
+    labels_besides_identities, labels_of_other_clusters, policy_records,
+};
 use crate::publish::records::Records;
 
 impl Publication {
     /// Sets the labels that peers ask for, from the copies of their records. Returns whether they have changed.
-    pub fn set_labels_for_peers<'a>(&mut self, copies: impl Iterator<Item = (&'a str, &'a [u8])>) -> bool {
+    pub fn set_labels_for_peers<'a>(
+        &mut self,
+        copies: impl Iterator<Item = (&'a str, &'a [u8])>,
+    ) -> bool {
         let wanted = copies.filter_map(|(key, value)| WantedLabels::decode(key, value).ok());
         let wanted = wanted.flat_map(|wanted| wanted.keys);
         let WantedLabels { keys } = WantedLabels::limited(wanted, WantedLabels::MAX_PUBLISHED_KEYS);
@@ -30,21 +35,34 @@ impl Publication {
     /// Returns the value of each label that peers ask for.
     pub(super) fn answer_to_peers(&self, pod: &Pod) -> BTreeMap<String, Option<String>> {
         let mut labels = self.labels_with(pod, &self.labels_for_peers);
-        self.labels_for_peers.iter().map(|key| (key.clone(), labels.remove(key))).collect()
+        self.labels_for_peers
+            .iter()
+            .map(|key| (key.clone(), labels.remove(key)))
+            .collect()
     }
 
     /// Finds the labels of other clusters that changed policies need.
     pub(super) fn update_wanted_labels(&mut self, before: &Objects) {
-        let (filter, own) = (&self.facts.identity_labels, &self.facts.origin.keyspace.cluster);
+        let (filter, own) = (
+            &self.facts.identity_labels,
+            &self.facts.origin.keyspace.cluster,
+        );
         let mut is_changed = false;
         for change in before.policies.diff(&self.objects.policies) {
             let (old, new) = affected::sides(&change);
             is_changed |= old.is_some_and(|old| self.wanted_labels.remove(&old.name).is_some());
             let Some(new) = new else { continue };
-            if new.rules.iter().any(|rule| labels_besides_identities(rule, filter).next().is_some()) {
+            if new
+                .rules
+                .iter()
+                .any(|rule| labels_besides_identities(rule, filter).next().is_some())
+            {
                 let records = policy_records(new, own);
-                let keys = records.iter().flat_map(|(_, rule)| labels_of_other_clusters(rule, filter, own));
-                self.wanted_labels.insert(new.name.clone(), keys.map(str::to_owned).collect());
+                let keys = records
+                    .iter()
+                    .flat_map(|(_, rule)| labels_of_other_clusters(rule, filter, own));
+                self.wanted_labels
+                    .insert(new.name.clone(), keys.map(str::to_owned).collect());
                 is_changed = true;
             }
         }

@@ -14,7 +14,10 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 ///
 /// # Errors
 /// If the request cannot be created, which does not happen.
-pub async fn check_availability(client: Client, is_available: watch::Sender<bool>) -> anyhow::Result<()> {
+pub async fn check_availability(
+    client: Client,
+    is_available: watch::Sender<bool>,
+) -> anyhow::Result<()> {
     loop {
         let request = Request::get("/readyz").body(Vec::new())?;
         let response = timeout(REQUEST_TIMEOUT, client.request_text(request)).await;

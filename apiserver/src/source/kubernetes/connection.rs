@@ -20,7 +20,8 @@ const READ_TIMEOUT: Duration = Duration::from_secs(295);
 /// # Errors
 /// If the settings are missing or invalid. It does not connect yet.
 pub async fn connect(kubeconfig: Option<&Path>) -> anyhow::Result<Client> {
-    Client::try_from(config(kubeconfig).await?).context("cannot create a client of the Kubernetes API")
+    Client::try_from(config(kubeconfig).await?)
+        .context("cannot create a client of the Kubernetes API")
 }
 
 /// Returns the addresses that [`connect`] uses. Empty if the name of the API cannot be resolved in time.
@@ -30,7 +31,11 @@ pub async fn addresses(kubeconfig: Option<&Path>) -> BTreeSet<SocketAddr> {
         let host = format!("{}:{}", url.host()?, url.port_u16().unwrap_or(443));
         Some(lookup_host(host).await.ok()?.collect())
     };
-    timeout(CONNECT_TIMEOUT, resolve).await.ok().flatten().unwrap_or_default()
+    timeout(CONNECT_TIMEOUT, resolve)
+        .await
+        .ok()
+        .flatten()
+        .unwrap_or_default()
 }
 
 async fn config(kubeconfig: Option<&Path>) -> anyhow::Result<Config> {

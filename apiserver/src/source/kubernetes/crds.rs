@@ -21,16 +21,32 @@ pub(super) fn watch_crds(client: Client) -> impl Stream<Item = Vec<Problem>> {
         "v1",
         "CustomResourceDefinition",
     ));
-    stream::unfold((Api::<DynamicObject>::all_with(client, &kind), Duration::ZERO), async |(api, pause)| {
-        sleep(pause).await;
-        let mut problems = Vec::new();
-        for ours in POLICY_CRDS.into_iter().filter_map(|text| serde_saphyr::from_str::<Value>(text).ok()) {
-            let found = api.get(ours["metadata"]["name"].as_str().unwrap_or_default()).await;
-            let lacking = found.ok().and_then(|found| lacking_fields(&ours, &found.data));
-            problems.extend(lacking.map(|message| {
-                Problem::of_source(message, "apply the one in deploy/crds, or that of a newer Cilium")
-            }));
-        }
-        Some((problems, (api, INTERVAL)))
-    })
+    stream::unfold(
+        (
+            Api::<DynamicObject>::all_with(client, &kind),
+            Duration::ZERO,
+        ),
+        async |(api, pause)| {
+            sleep(pause).await;
+            let mut problems = Vec::new();
+            for ours in POLICY_CRDS
+                .into_iter()
+                .filter_map(|text| serde_saphyr::from_str::<Value>(text).ok())
+            {
+                let found = api
+                    .get(ours["metadata"]["name"].as_str().unwrap_or_default())
+                    .await;
+                let lacking = found
+                    .ok()
+                    .and_then(|found| lacking_fields(&ours, &found.data));
+                problems.extend(lacking.map(|message| {
+                    Problem::of_source(
+                        message,
+                        "apply the one in deploy/crds, or that of a newer Cilium",
+                    )
+                }));
+            }
+            Some((problems, (api, INTERVAL)))
+        },
+    )
 }

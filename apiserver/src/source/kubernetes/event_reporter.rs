@@ -38,7 +38,10 @@ impl EventReporter {
                     secondary: None,
                 };
                 if let Err(error) = recorder.publish(&event, &problem.reference).await {
-                    warn!(error = chain(&error), "cannot create an Event about an object");
+                    warn!(
+                        error = chain(&error),
+                        "cannot create an Event about an object"
+                    );
                 }
             }
         });

@@ -66,14 +66,25 @@ pub(in super::super) async fn list_policy_objects(
         };
         for mut object in listed {
             object.managed_fields_mut().clear();
-            objects.push((kind, serde_json::to_value(object).map_err(kube::Error::SerdeError)?));
+            objects.push((
+                kind,
+                serde_json::to_value(object).map_err(kube::Error::SerdeError)?,
+            ));
         }
     }
     Ok(objects)
 }
 
-pub(super) fn watch_all(client: &Client, kinds: Vec<Kind>) -> SelectAll<BoxStream<'static, KindEvent>> {
-    select_all(kinds.into_iter().map(|kind| kind.read_with(Watch { client: client.clone(), kind })))
+pub(super) fn watch_all(
+    client: &Client,
+    kinds: Vec<Kind>,
+) -> SelectAll<BoxStream<'static, KindEvent>> {
+    select_all(kinds.into_iter().map(|kind| {
+        kind.read_with(Watch {
+            client: client.clone(),
+            kind,
+        })
+    }))
 }
 
 struct Watch {
@@ -92,9 +103,12 @@ impl Reader for Watch {
     where
         K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + 'static,
     {
-        watch(Api::all(self.client), self.kind, (), move |object, warnings| {
-            Ok(validate(object, warnings)?.map(Arc::new).map(wrap))
-        })
+        watch(
+            Api::all(self.client),
+            self.kind,
+            (),
+            move |object, warnings| Ok(validate(object, warnings)?.map(Arc::new).map(wrap)),
+        )
     }
 
     fn untyped<T: 'static>(
@@ -104,12 +118,18 @@ impl Reader for Watch {
     ) -> Self::Output {
         let resource = self.kind.resource();
         let api = Api::all_with(self.client, &resource);
-        watch(api, self.kind, resource, move |mut object: DynamicObject, warnings| {
-            object.managed_fields_mut().clear();
-            let invalid = |error: serde_json::Error| FieldPath::default().error(error.to_string());
-            let object = serde_json::to_value(object).map_err(invalid)?;
-            Ok(Some(wrap(Arc::new(validate(&object, warnings)?))))
-        })
+        watch(
+            api,
+            self.kind,
+            resource,
+            move |mut object: DynamicObject, warnings| {
+                object.managed_fields_mut().clear();
+                let invalid =
+                    |error: serde_json::Error| FieldPath::default().error(error.to_string());
+                let object = serde_json::to_value(object).map_err(invalid)?;
+                Ok(Some(wrap(Arc::new(validate(&object, warnings)?))))
+            },
+        )
     }
 }
 
@@ -130,13 +150,23 @@ where
             let (id, reference) = (id_of(&object, &resource), object.object_ref(&resource));
             let mut warnings = Warnings::new();
             let object = convert(object, &mut warnings);
-            Change::Applied(Box::new(Applied { id, object, warnings, reference }))
+            Change::Applied(Box::new(Applied {
+                id,
+                object,
+                warnings,
+                reference,
+            }))
         }
         Ok(Event::Delete(object)) => Change::Deleted(id_of(&object, &resource)),
         Err(error) if kind.is_optional() && status_code(&error) == Some(404) => Change::Missing,
         Err(error) => Change::Failed(failure(kind, &error)),
     };
-    events(api, kind).map(move |event| KindEvent { kind, change: change(event) }).boxed()
+    events(api, kind)
+        .map(move |event| KindEvent {
+            kind,
+            change: change(event),
+        })
+        .boxed()
 }
 
 fn id_of<K: Resource>(object: &K, resource: &K::DynamicType) -> ObjectId {
@@ -164,8 +194,16 @@ where
 {
     let start = move |streams_lists: bool| {
         let config = Config::default();
-        let config = if kind == Kind::Secret { config.fields("type=kubernetes.io/tls") } else { config };
-        let config = if streams_lists { config.streaming_lists() } else { config };
+        let config = if kind == Kind::Secret {
+            config.fields("type=kubernetes.io/tls")
+        } else {
+            config
+        };
+        let config = if streams_lists {
+            config.streaming_lists()
+        } else {
+            config
+        };
         StreamBackoff::new(watcher(api.clone(), config), DefaultBackoff::default()).boxed()
     };
     let relist_after = || Instant::now() + RELIST_INTERVAL.mul_f64(1.0 + fastrand::f64());
@@ -182,7 +220,9 @@ where
                     }
                 };
                 if streams_lists
-                    && event.as_ref().is_err_and(|error| matches!(status_code(error), Some(400 | 422)))
+                    && event
+                        .as_ref()
+                        .is_err_and(|error| matches!(status_code(error), Some(400 | 422)))
                 {
                     streams_lists = false;
                     stream = start(streams_lists);
@@ -209,12 +249,21 @@ fn status_code(error: &watcher::Error) -> Option<u16> {
 /// Describes an error, with the next step if there is one.
 fn failure(kind: Kind, error: &watcher::Error) -> String {
     let ApiResource { plural, group, .. } = kind.resource();
-    let resource = if group.is_empty() { plural } else { format!("{plural}.{group}") };
+    let resource = if group.is_empty() {
+        plural
+    } else {
+        format!("{plural}.{group}")
+    };
     match status_code(error) {
-        Some(401) => format!("the Kubernetes API refuses the credentials for {resource}; check --kubeconfig"),
+        Some(401) => {
+            format!("the Kubernetes API refuses the credentials for {resource}; check --kubeconfig")
+        }
         Some(403) => format!(
             "the Kubernetes API does not allow to read {resource}; grant list and watch in a ClusterRole"
         ),
-        _ => format!("cannot read {resource} from the Kubernetes API: {}", chain(error)),
+        _ => format!(
+            "cannot read {resource} from the Kubernetes API: {}",
+            chain(error)
+        ),
     }
 }

@@ -52,8 +52,13 @@ struct KindState {
 impl ObservedObjects {
     pub(super) fn new(has_gateway_api: bool) -> Self {
         Self {
-            objects: Objects { has_control_plane: true, ..Objects::default() },
-            kinds: Kind::watched(has_gateway_api).map(|kind| (kind, KindState::default())).collect(),
+            objects: Objects {
+                has_control_plane: true,
+                ..Objects::default()
+            },
+            kinds: Kind::watched(has_gateway_api)
+                .map(|kind| (kind, KindState::default()))
+                .collect(),
             problems: BTreeMap::new(),
         }
     }
@@ -108,14 +113,26 @@ impl ObservedObjects {
     fn remove_missing(&mut self, kind: Kind, now: Instant) {
         let known = self.ids(kind).len();
         let state = self.kind(kind);
-        let removal = Removal { missing: state.held.len(), known, are_nodes: kind == Kind::Node };
+        let removal = Removal {
+            missing: state.held.len(),
+            known,
+            are_nodes: kind == Kind::Node,
+        };
         if !state.brake.holds([removal], now) {
             for id in std::mem::take(&mut state.held) {
                 self.remove(&id);
             }
         } else if kind == Kind::Pod {
-            let held: BTreeSet<_> = state.held.iter().filter_map(ObjectId::namespaced_name).collect();
-            let pods = self.objects.pods.values().filter(|pod| !held.contains(&pod.name));
+            let held: BTreeSet<_> = state
+                .held
+                .iter()
+                .filter_map(ObjectId::namespaced_name)
+                .collect();
+            let pods = self
+                .objects
+                .pods
+                .values()
+                .filter(|pod| !held.contains(&pod.name));
             let taken = addresses(pods.map(Arc::as_ref));
             self.release_addresses(&taken);
         }
@@ -129,7 +146,12 @@ impl ObservedObjects {
             pod.is_some_and(|pod| pod.addresses.iter().any(|address| taken.contains(address)))
         };
         let held = self.kinds.get(&Kind::Pod).map(|state| &state.held);
-        let released: Vec<_> = held.into_iter().flatten().filter(has_taken).cloned().collect();
+        let released: Vec<_> = held
+            .into_iter()
+            .flatten()
+            .filter(has_taken)
+            .cloned()
+            .collect();
         for id in released {
             self.kind(Kind::Pod).held.remove(&id);
             self.remove(&id);
@@ -141,7 +163,12 @@ impl ObservedObjects {
     }
 
     fn insert(&mut self, applied: Applied) -> Option<ObjectProblem> {
-        let Applied { id, object, warnings, reference } = applied;
+        let Applied {
+            id,
+            object,
+            warnings,
+            reference,
+        } = applied;
         let policy = id.policy_name();
         let problem = |message: String, hint: &str| Problem {
             file: PathBuf::new(),
@@ -157,7 +184,10 @@ impl ObservedObjects {
             .map(|warning| problem(warning.to_string(), "the rest of the object is used"))
             .collect();
         if more > 0 {
-            problems.push(problem(format!("{more} more warnings"), "correct the others first"));
+            problems.push(problem(
+                format!("{more} more warnings"),
+                "correct the others first",
+            ));
         }
         match object {
             Ok(object) => {
@@ -185,9 +215,10 @@ impl ObservedObjects {
                 problems.push(problem(error.to_string(), hint));
             }
         }
-        let reported = problems
-            .last()
-            .map(|last| ObjectProblem { reference, message: format!("{} ({})", last.message, last.hint) });
+        let reported = problems.last().map(|last| ObjectProblem {
+            reference,
+            message: format!("{} ({})", last.message, last.hint),
+        });
         if problems.is_empty() {
             self.problems.remove(&id);
         } else {
@@ -213,7 +244,9 @@ impl ObservedObjects {
 
     /// Removes all missing objects at once.
     pub(super) fn prune(&mut self, now: Instant) {
-        self.kinds.values_mut().for_each(|kind| kind.brake.release());
+        self.kinds
+            .values_mut()
+            .for_each(|kind| kind.brake.release());
         self.expire(now);
     }
 
@@ -227,13 +260,18 @@ impl ObservedObjects {
             }
         }
         for state in self.kinds.values_mut() {
-            state.error.take_if(|(since, _)| now.duration_since(*since) >= ERROR_LIFETIME);
+            state
+                .error
+                .take_if(|(since, _)| now.duration_since(*since) >= ERROR_LIFETIME);
         }
     }
 
     /// Returns the objects. `None` until each kind was listed once.
     pub(super) fn objects(&self) -> Option<&Objects> {
-        self.kinds.values().all(|kind| kind.is_synced).then_some(&self.objects)
+        self.kinds
+            .values()
+            .all(|kind| kind.is_synced)
+            .then_some(&self.objects)
     }
 
     pub(super) fn problems(&self) -> Vec<Problem> {
@@ -244,12 +282,19 @@ impl ObservedObjects {
         };
         let errors = self.kinds.values().filter_map(|kind| kind.error.as_ref());
         let errors = errors.map(|(_, error)| Problem::of_source(error.clone(), hint));
-        let held = self.kinds.iter().filter(|(_, state)| !state.held.is_empty()).map(|(kind, state)| {
-            let (missing, kind) = (state.held.len(), kind.name());
-            let message = format!("{missing} objects of kind {kind} are missing all at once");
-            Problem::of_source(message, HELD)
-        });
-        errors.chain(held).chain(self.problems.values().flatten().cloned()).collect()
+        let held = self
+            .kinds
+            .iter()
+            .filter(|(_, state)| !state.held.is_empty())
+            .map(|(kind, state)| {
+                let (missing, kind) = (state.held.len(), kind.name());
+                let message = format!("{missing} objects of kind {kind} are missing all at once");
+                Problem::of_source(message, HELD)
+            });
+        errors
+            .chain(held)
+            .chain(self.problems.values().flatten().cloned())
+            .collect()
     }
 }
 
@@ -262,7 +307,11 @@ mod tests {
 
     fn applied(number: usize) -> Change {
         let name = ObjectName::new(&format!("team-{number}")).unwrap();
-        let object = Namespace { name, labels: BTreeMap::new(), global: true };
+        let object = Namespace {
+            name,
+            labels: BTreeMap::new(),
+            global: true,
+        };
         Change::Applied(Box::new(Applied {
             id: ObjectId::new("Namespace", None, object.name.as_str()),
             object: Ok(Some(Object::Namespace(Arc::new(object)))),
@@ -278,22 +327,39 @@ mod tests {
         let start = Instant::now();
         let list = |observed: &mut ObservedObjects, numbers: std::ops::Range<usize>| {
             let objects = numbers.map(applied);
-            for change in [Change::ListStarted].into_iter().chain(objects).chain([Change::ListEnded]) {
+            for change in [Change::ListStarted]
+                .into_iter()
+                .chain(objects)
+                .chain([Change::ListEnded])
+            {
                 observed.apply(KindEvent { kind, change }, start);
             }
         };
         list(&mut observed, 0..40);
         list(&mut observed, 0..20);
         assert_eq!(observed.objects.namespaces.len(), 40);
-        assert!(observed.problems()[0].to_string().contains("20 objects of kind Namespace"));
+        assert!(
+            observed.problems()[0]
+                .to_string()
+                .contains("20 objects of kind Namespace")
+        );
         // A watch reports only what was deleted.
         let deleted = Change::Deleted(ObjectId::new("Namespace", None, "team-39"));
-        observed.apply(KindEvent { kind, change: deleted }, start);
+        observed.apply(
+            KindEvent {
+                kind,
+                change: deleted,
+            },
+            start,
+        );
         assert_eq!(observed.objects.namespaces.len(), 39);
 
         observed.expire(start + Duration::from_secs(29));
         assert_eq!(observed.objects.namespaces.len(), 39);
         observed.expire(start + Duration::from_secs(30));
-        assert_eq!((observed.objects.namespaces.len(), observed.problems().len()), (20, 0));
+        assert_eq!(
+            (observed.objects.namespaces.len(), observed.problems().len()),
+            (20, 0)
+        );
     }
 }

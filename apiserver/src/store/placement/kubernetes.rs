@@ -63,7 +63,14 @@ impl Placement {
         own: Replica,
         advertise: Vec<String>,
     ) -> Self {
-        Self { client, namespace, data_dir, raft_port: own.port(), own, advertise }
+        Self {
+            client,
+            namespace,
+            data_dir,
+            raft_port: own.port(),
+            own,
+            advertise,
+        }
     }
 
     /// Waits until this replica knows how to start, and prepares its data directory. Returns the replicas to start with.
@@ -73,11 +80,19 @@ impl Placement {
     pub(crate) async fn prepare(&self) -> anyhow::Result<Replicas> {
         let (mut last, mut since) = (None, Instant::now());
         loop {
-            let data = self.data_dir.join("store").exists().then(|| self.generation()).transpose()?;
+            let data = self
+                .data_dir
+                .join("store")
+                .exists()
+                .then(|| self.generation())
+                .transpose()?;
             let (situation, version) = match self.read().await {
                 Ok(seen) => seen,
                 Err(error) => {
-                    warn!(error = format!("{error:#}"), "cannot find the other replicas");
+                    warn!(
+                        error = format!("{error:#}"),
+                        "cannot find the other replicas"
+                    );
                     if data.is_some() {
                         // The store knows its members.
                         return Ok(Replicas::after_others(self.own.clone(), Vec::new()));
@@ -97,19 +112,32 @@ impl Placement {
             match step {
                 // Alone in the list, a replica that has never finished joining would create a cluster.
                 Step::Run => {
-                    return Ok(Replicas::after_others(self.own.clone(), self.other_members(&situation)));
+                    return Ok(Replicas::after_others(
+                        self.own.clone(),
+                        self.other_members(&situation),
+                    ));
                 }
                 Step::Join if !self.others(&situation).is_empty() => {
                     self.start_without_data(&record.generation)?;
-                    return Ok(Replicas::after_others(self.own.clone(), self.others(&situation)));
+                    return Ok(Replicas::after_others(
+                        self.own.clone(),
+                        self.others(&situation),
+                    ));
                 }
                 Step::ReportLoss => {
-                    record.members.entry(self.own.name.clone()).or_default().has_lost_data = true;
+                    record
+                        .members
+                        .entry(self.own.name.clone())
+                        .or_default()
+                        .has_lost_data = true;
                     self.write(&record, version).await;
                 }
                 Step::Found(gone) if gone.is_empty() || since.elapsed() >= CONFIRMATION_TIME => {
                     let generation = format!("{:016x}", fastrand::u64(..));
-                    let record = Members { generation, members: [self.own_member()].into() };
+                    let record = Members {
+                        generation,
+                        members: [self.own_member()].into(),
+                    };
                     if self.write(&record, version).await {
                         if !gone.is_empty() {
                             warn!(
@@ -139,13 +167,19 @@ impl Placement {
         let generation = self.generation()?;
         loop {
             if let Ok((situation, version)) = self.read().await {
-                let is_current =
-                    situation.record.as_ref().is_none_or(|record| record.generation == generation);
+                let is_current = situation
+                    .record
+                    .as_ref()
+                    .is_none_or(|record| record.generation == generation);
                 ensure!(
                     is_current,
                     "another replica has rebuilt the store; this one joins it at its next start"
                 );
-                let engine = store.borrow().as_ref().and_then(StoreMembers::engine).cloned();
+                let engine = store
+                    .borrow()
+                    .as_ref()
+                    .and_then(StoreMembers::engine)
+                    .cloned();
                 if let Some(gone) = situation
                     .lost_majority(&self.own.name)
                     .filter(|_| !engine.as_ref().is_some_and(Engine::has_leader))
@@ -154,7 +188,12 @@ impl Placement {
                         "the members on the nodes {gone:?} are gone; this replica rebuilds the store at its next start"
                     );
                 }
-                placed.send_replace(self.others(&situation).into_iter().chain([self.own.clone()]).collect());
+                placed.send_replace(
+                    self.others(&situation)
+                        .into_iter()
+                        .chain([self.own.clone()])
+                        .collect(),
+                );
                 if let Some(engine) = engine.filter(|engine| engine.status().is_leader) {
                     let record = Members {
                         generation: generation.clone(),
@@ -178,12 +217,18 @@ impl Placement {
                     others.retain(|other| {
                         situation.record.is_some() && situation.nodes.contains_key(&other.name)
                     });
-                    let alone = Members { members: [self.own_member()].into(), ..Members::default() };
+                    let alone = Members {
+                        members: [self.own_member()].into(),
+                        ..Members::default()
+                    };
                     if !others.is_empty() || self.write(&alone, version).await {
                         return Replicas::after_others(self.own.clone(), others);
                     }
                 }
-                Err(error) => warn!(error = format!("{error:#}"), "cannot find the other replicas"),
+                Err(error) => warn!(
+                    error = format!("{error:#}"),
+                    "cannot find the other replicas"
+                ),
             }
             sleep(START_INTERVAL).await;
         }
@@ -198,16 +243,35 @@ impl Placement {
         loop {
             // A replica that is being deleted would add itself again and again.
             if let Ok((situation, version)) = self.read().await
-                && situation.pods.get(&self.own.name).is_some_and(|pod| pod.url.is_some())
+                && situation
+                    .pods
+                    .get(&self.own.name)
+                    .is_some_and(|pod| pod.url.is_some())
             {
-                placed.send_replace(self.others(&situation).into_iter().chain([self.own.clone()]).collect());
+                placed.send_replace(
+                    self.others(&situation)
+                        .into_iter()
+                        .chain([self.own.clone()])
+                        .collect(),
+                );
                 let members = store
                     .borrow()
                     .iter()
                     .flat_map(StoreMembers::list)
-                    .map(|member| (member.name, Member { urls: member.client_urls, has_lost_data: false }))
+                    .map(|member| {
+                        (
+                            member.name,
+                            Member {
+                                urls: member.client_urls,
+                                has_lost_data: false,
+                            },
+                        )
+                    })
                     .collect();
-                let record = Members { members, ..Members::default() };
+                let record = Members {
+                    members,
+                    ..Members::default()
+                };
                 let is_known = situation.record.is_some_and(|known| {
                     known.members.keys().eq(record.members.keys())
                         && known.members.get(&self.own.name) == record.members.get(&self.own.name)
@@ -221,20 +285,41 @@ impl Placement {
     }
 
     fn own_member(&self) -> (String, Member) {
-        (self.own.name.clone(), Member { urls: self.advertise.clone(), has_lost_data: false })
+        (
+            self.own.name.clone(),
+            Member {
+                urls: self.advertise.clone(),
+                has_lost_data: false,
+            },
+        )
     }
 
     fn others(&self, situation: &Situation) -> Vec<Replica> {
         let others = situation.pods().filter(|(node, _)| **node != self.own.name);
-        others.filter_map(|(node, pod)| Some(Replica { name: node.clone(), url: pod.url.clone()? })).collect()
+        others
+            .filter_map(|(node, pod)| {
+                Some(Replica {
+                    name: node.clone(),
+                    url: pod.url.clone()?,
+                })
+            })
+            .collect()
     }
 
     fn other_members(&self, situation: &Situation) -> Vec<Replica> {
-        let Some(record) = &situation.record else { return self.others(situation) };
-        let others = record.members.iter().filter(|(name, _)| **name != self.own.name);
+        let Some(record) = &situation.record else {
+            return self.others(situation);
+        };
+        let others = record
+            .members
+            .iter()
+            .filter(|(name, _)| **name != self.own.name);
         let replica = |(name, member): (&String, &Member)| {
             let (host, _) = member.urls.first()?.rsplit_once(':')?;
-            Some(Replica { name: name.clone(), url: format!("{host}:{}", self.raft_port) })
+            Some(Replica {
+                name: name.clone(),
+                url: format!("{host}:{}", self.raft_port),
+            })
         };
         others.filter_map(replica).collect()
     }
@@ -250,36 +335,53 @@ impl Placement {
     fn start_without_data(&self, generation: &str) -> anyhow::Result<()> {
         create_private_dir(&self.data_dir)?;
         // The keys for peers may be outdated, too. They are restored from their Secret.
-        ["store", "peers"].into_iter().try_for_each(|part| put_aside(&self.data_dir, part))?;
-        Ok(write_private(&self.data_dir.join(GENERATION), generation.as_bytes())?)
+        ["store", "peers"]
+            .into_iter()
+            .try_for_each(|part| put_aside(&self.data_dir, part))?;
+        Ok(write_private(
+            &self.data_dir.join(GENERATION),
+            generation.as_bytes(),
+        )?)
     }
 
     async fn read(&self) -> anyhow::Result<Seen> {
-        timeout(REQUEST_TIMEOUT, self.read_objects()).await.context("the Kubernetes API does not respond")?
+        timeout(REQUEST_TIMEOUT, self.read_objects())
+            .await
+            .context("the Kubernetes API does not respond")?
     }
 
     async fn read_objects(&self) -> anyhow::Result<Seen> {
         let found = self.config_maps().get_opt(CONFIG_MAP).await?;
         // A damaged record is replaced like a missing one.
-        let record = found
-            .as_ref()
-            .and_then(|found| serde_json::from_str::<Members>(found.data.as_ref()?.get(RECORD)?).ok());
-        let mut situation = Situation { record, ..Situation::default() };
+        let record = found.as_ref().and_then(|found| {
+            serde_json::from_str::<Members>(found.data.as_ref()?.get(RECORD)?).ok()
+        });
+        let mut situation = Situation {
+            record,
+            ..Situation::default()
+        };
         for pod in Api::<core::Pod>::namespaced(self.client.clone(), &self.namespace)
             .list(&ListParams::default().labels(PODS))
             .await?
         {
             let status = pod.status.unwrap_or_default();
             let has_ended = matches!(status.phase.as_deref(), Some("Failed" | "Succeeded"));
-            let Some(node) = pod.spec.and_then(|spec| spec.node_name).filter(|_| !has_ended) else {
+            let Some(node) = pod
+                .spec
+                .and_then(|spec| spec.node_name)
+                .filter(|_| !has_ended)
+            else {
                 continue;
             };
             let known = situation.pods.entry(node).or_default();
             if pod.metadata.deletion_timestamp.is_none() {
-                let address = status.host_ip.and_then(|address| address.parse::<IpAddr>().ok());
+                let address = status
+                    .host_ip
+                    .and_then(|address| address.parse::<IpAddr>().ok());
                 *known = Pod {
-                    url: address
-                        .map(|address| format!("https://{}", SocketAddr::new(address, self.raft_port))),
+                    url: address.map(|address| {
+                        format!("https://{}", SocketAddr::new(address, self.raft_port))
+                    }),
                     is_ready: status
                         .conditions
                         .iter()
@@ -288,33 +390,65 @@ impl Placement {
                 };
             }
         }
-        let members = situation.record.iter().flat_map(|record| record.members.keys());
-        let names: BTreeSet<String> =
-            members.chain(situation.pods.keys()).chain([&self.own.name]).cloned().collect();
+        let members = situation
+            .record
+            .iter()
+            .flat_map(|record| record.members.keys());
+        let names: BTreeSet<String> = members
+            .chain(situation.pods.keys())
+            .chain([&self.own.name])
+            .cloned()
+            .collect();
         for name in names {
-            if let Some(node) = Api::<core::Node>::all(self.client.clone()).get_opt(&name).await? {
+            if let Some(node) = Api::<core::Node>::all(self.client.clone())
+                .get_opt(&name)
+                .await?
+            {
                 // A node without an agent responds, although it is not Ready.
-                let mut conditions = node.status.into_iter().filter_map(|status| status.conditions).flatten();
+                let mut conditions = node
+                    .status
+                    .into_iter()
+                    .filter_map(|status| status.conditions)
+                    .flatten();
                 situation.nodes.insert(
                     name,
                     conditions.any(|found| found.type_ == "Ready" && found.status != "Unknown"),
                 );
             }
         }
-        Ok((situation, found.and_then(|found| found.metadata.resource_version)))
+        Ok((
+            situation,
+            found.and_then(|found| found.metadata.resource_version),
+        ))
     }
 
     /// Writes the record, unless another replica has written it since this version. Returns whether it is written.
     async fn write(&self, record: &Members, version: Option<String>) -> bool {
-        let urls: Vec<_> = record.members.values().flat_map(|member| member.urls.clone()).collect();
+        let urls: Vec<_> = record
+            .members
+            .values()
+            .flat_map(|member| member.urls.clone())
+            .collect();
         let mut object = core::ConfigMap::default();
-        (object.metadata.name, object.metadata.resource_version) = (Some(CONFIG_MAP.to_owned()), version);
-        object.data =
-            Some([(RECORD.to_owned(), json!(record).to_string()), (URLS.to_owned(), urls.join("\n"))].into());
+        (object.metadata.name, object.metadata.resource_version) =
+            (Some(CONFIG_MAP.to_owned()), version);
+        object.data = Some(
+            [
+                (RECORD.to_owned(), json!(record).to_string()),
+                (URLS.to_owned(), urls.join("\n")),
+            ]
+            .into(),
+        );
         let written = match object.metadata.resource_version {
-            None => self.config_maps().create(&PostParams::default(), &object).await,
+            None => {
+                self.config_maps()
+                    .create(&PostParams::default(), &object)
+                    .await
+            }
             Some(_) => {
-                self.config_maps().patch(CONFIG_MAP, &PatchParams::default(), &Patch::Merge(&object)).await
+                self.config_maps()
+                    .patch(CONFIG_MAP, &PatchParams::default(), &Patch::Merge(&object))
+                    .await
             }
         };
         match &written {
@@ -332,15 +466,23 @@ impl Placement {
 
 /// The members that count for a majority. A loss of data stays noted until the member responds.
 fn voters(engine: &Engine, before: Option<&Members>) -> BTreeMap<String, Member> {
-    let voters =
-        engine.members().into_iter().filter(|member| !member.is_learner && !member.client_urls.is_empty());
+    let voters = engine
+        .members()
+        .into_iter()
+        .filter(|member| !member.is_learner && !member.client_urls.is_empty());
     let own = engine.status().member_id;
     let entries = voters.map(|member| {
         let was_lost = before
             .and_then(|record| record.members.get(&member.name))
             .is_some_and(|known| known.has_lost_data);
         let has_lost_data = was_lost && member.id != own && !engine.has_contact(member.id);
-        (member.name, Member { urls: member.client_urls, has_lost_data })
+        (
+            member.name,
+            Member {
+                urls: member.client_urls,
+                has_lost_data,
+            },
+        )
     });
     entries.collect()
 }

@@ -34,12 +34,17 @@ fn permissions_after(admission: Admission, user: &str) -> Option<Permissions> {
     let names = |names: [&str; 2]| names.map(|name| ObjectName::new(name).unwrap());
     let own = ClusterName::new(OWN).unwrap();
     let readers = [ClusterName::new("lyon").unwrap()];
-    access_rules(&own, admission, &names(["n1", "n11"]), &readers, []).of(Some(user)).ok()
+    access_rules(&own, admission, &names(["n1", "n11"]), &readers, [])
+        .of(Some(user))
+        .ok()
 }
 
 fn allowed(check: impl Fn(&KeyRange) -> bool) -> Vec<&'static str> {
     let may = |key: &str| check(&KeyRange::Single(key.to_owned().into()));
-    KEYS.iter().filter(|(_, key)| may(key)).map(|(what, _)| *what).collect()
+    KEYS.iter()
+        .filter(|(_, key)| may(key))
+        .map(|(what, _)| *what)
+        .collect()
 }
 
 fn readable(user: &str) -> Vec<&'static str> {
@@ -82,23 +87,41 @@ fn an_agent_can_read_the_records_for_agents_and_write_its_own_reports() {
 
 #[test]
 fn cilium_agents_can_read_mirrored_clusters() {
-    let expected =
-        ["heartbeat", "cache", "own config", "longer config", "peer config", "own canary", "peer canary"];
+    let expected = [
+        "heartbeat",
+        "cache",
+        "own config",
+        "longer config",
+        "peer config",
+        "own canary",
+        "peer canary",
+    ];
     assert_eq!(readable("local-paris"), expected);
     assert!(writable("local-paris").is_empty());
 }
 
 #[test]
 fn a_peer_can_read_the_records_that_this_cluster_publishes() {
-    assert_eq!(readable("remote-lyon"), ["heartbeat", "state", "own config", "own canary", "shared"]);
+    assert_eq!(
+        readable("remote-lyon"),
+        ["heartbeat", "state", "own config", "own canary", "shared"]
+    );
     assert!(writable("remote-lyon").is_empty());
 }
 
 #[test]
 fn unknown_users_have_no_permissions() {
-    for user in
-        ["", "root", "remote-nice", "agent-n2", "admin-lyon", "local-lyon", "remote-lyon2", "agent-", "paris"]
-    {
+    for user in [
+        "",
+        "root",
+        "remote-nice",
+        "agent-n2",
+        "admin-lyon",
+        "local-lyon",
+        "remote-lyon2",
+        "agent-",
+        "paris",
+    ] {
         assert_eq!(permissions(user), None, "{user}");
     }
 }
@@ -135,26 +158,48 @@ fn a_range_is_readable_only_if_all_its_keys_are() {
         for prefix in prefixes {
             let closed = KeyRange::prefix(prefix.as_bytes());
             let open = KeyRange::From(prefix.as_bytes().to_vec().into());
-            assert!(permissions.read(&open).is_err(), "{user} can read from {prefix:?} to the end");
-            assert!(permissions.write(&open).is_err(), "{user} can write from {prefix:?} to the end");
+            assert!(
+                permissions.read(&open).is_err(),
+                "{user} can read from {prefix:?} to the end"
+            );
+            assert!(
+                permissions.write(&open).is_err(),
+                "{user} can write from {prefix:?} to the end"
+            );
             // If a range is readable, all keys in it must be readable.
             if permissions.read(&closed).is_ok() {
                 for (what, key) in KEYS.iter().filter(|(_, key)| key.starts_with(prefix)) {
                     let key = KeyRange::Single((*key).to_owned().into());
-                    assert!(permissions.read(&key).is_ok(), "{user} can read {prefix:?}, but not {what}");
+                    assert!(
+                        permissions.read(&key).is_ok(),
+                        "{user} can read {prefix:?}, but not {what}"
+                    );
                 }
             }
         }
-        let reads = |prefix: &str| permissions.read(&KeyRange::prefix(prefix.as_bytes())).is_ok();
-        assert!(!reads("") && !reads("cilium/") && !reads("landbridge/"), "{user}");
-        assert!(!reads("landbridge/config/") && !reads("landbridge/lock/"), "{user}");
+        let reads = |prefix: &str| {
+            permissions
+                .read(&KeyRange::prefix(prefix.as_bytes()))
+                .is_ok()
+        };
+        assert!(
+            !reads("") && !reads("cilium/") && !reads("landbridge/"),
+            "{user}"
+        );
+        assert!(
+            !reads("landbridge/config/") && !reads("landbridge/lock/"),
+            "{user}"
+        );
     }
 }
 
 #[test]
 fn prefixes_that_cilium_watches_are_readable() {
     let reads = |user: &str, prefix: &str| {
-        permissions(user).unwrap().read(&KeyRange::prefix(prefix.as_bytes())).is_ok()
+        permissions(user)
+            .unwrap()
+            .read(&KeyRange::prefix(prefix.as_bytes()))
+            .is_ok()
     };
     // Cilium watches these two without a trailing slash.
     assert!(reads("remote-lyon", "cilium/.heartbeat"));
@@ -170,12 +215,27 @@ fn prefixes_that_cilium_watches_are_readable() {
 #[test]
 fn common_names_are_parsed_back() {
     let own = ClusterName::new(OWN).unwrap();
-    for name in ["admin-paris", "local-paris", "hubble-paris", "agent-n1", "agent-n-1.eu", "remote-lyon"] {
+    for name in [
+        "admin-paris",
+        "local-paris",
+        "hubble-paris",
+        "agent-n1",
+        "agent-n-1.eu",
+        "remote-lyon",
+    ] {
         assert_eq!(User::parse(&own, name).unwrap().common_name(&own), name);
     }
-    for name in
-        ["", "paris", "admin", "admin-lyon", "local-", "agent-", "agent-N", "remote-default", "root-paris"]
-    {
+    for name in [
+        "",
+        "paris",
+        "admin",
+        "admin-lyon",
+        "local-",
+        "agent-",
+        "agent-N",
+        "remote-default",
+        "root-paris",
+    ] {
         assert!(User::parse(&own, name).is_err(), "{name}");
     }
 }
@@ -189,7 +249,9 @@ fn readers_of_flows_have_no_access_to_the_store() {
 fn a_rebuilt_store_admits_administrators_then_peers_then_agents() {
     let admitted = |admission| {
         let users = ["admin-paris", "remote-lyon", "agent-n1", "local-paris"].into_iter();
-        users.filter(|user| permissions_after(admission, user).is_some()).collect::<Vec<_>>()
+        users
+            .filter(|user| permissions_after(admission, user).is_some())
+            .collect::<Vec<_>>()
     };
     assert_eq!(admitted(Admission::Administrators), ["admin-paris"]);
     assert_eq!(admitted(Admission::Peers), ["admin-paris", "remote-lyon"]);

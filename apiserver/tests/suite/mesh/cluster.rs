@@ -6,8 +6,8 @@ use std::time::{Duration, SystemTime};
 
 use landbridge_api::admin::admin_client::AdminClient;
 use landbridge_api::admin::{
-    AddPeerRequest, ConfirmPeerRequest, DescribeClusterRequest, DescribeClusterResponse, GetStatusRequest,
-    GetStatusResponse, RequestCertificateRequest, SignCertificateRequest,
+    AddPeerRequest, ConfirmPeerRequest, DescribeClusterRequest, DescribeClusterResponse,
+    GetStatusRequest, GetStatusResponse, RequestCertificateRequest, SignCertificateRequest,
 };
 use landbridge_apiserver::config::{Config, ServeArgs};
 use landbridge_apiserver::pki::Pki;
@@ -91,7 +91,14 @@ impl Cluster {
         let socket = format!("unix:{}", args.admin_socket.display());
         let admin = AdminClient::connect(socket).await.unwrap();
         let store = store(&dir, &args, name, &format!("admin-{name}"));
-        Self { name, args, admin, store, dir, running: Some(running) }
+        Self {
+            name,
+            args,
+            admin,
+            store,
+            dir,
+            running: Some(running),
+        }
     }
 
     pub(crate) async fn stop(&mut self) {
@@ -123,38 +130,72 @@ impl Cluster {
         // The description includes the node, which may not be published yet.
         let mut admin = self.admin.clone();
         wait_until_async("the description contains the node", async || {
-            let description = admin.describe_cluster(DescribeClusterRequest {}).await.ok()?.into_inner();
+            let description = admin
+                .describe_cluster(DescribeClusterRequest {})
+                .await
+                .ok()?
+                .into_inner();
             (!description.nodes.is_empty()).then_some(description)
         })
         .await
     }
 
     pub(crate) async fn status(&mut self) -> GetStatusResponse {
-        self.admin.get_status(GetStatusRequest::default()).await.unwrap().into_inner()
+        self.admin
+            .get_status(GetStatusRequest::default())
+            .await
+            .unwrap()
+            .into_inner()
     }
 
     /// Returns all records under `prefix`.
     pub(crate) async fn list(&self, prefix: &str) -> Vec<(String, Vec<u8>)> {
         let records = self.store.list(prefix).await.unwrap().key_values;
-        records.into_iter().map(|record| (record.key, record.value.to_vec())).collect()
+        records
+            .into_iter()
+            .map(|record| (record.key, record.value.to_vec()))
+            .collect()
     }
 
     pub(crate) async fn keys(&self, prefix: &str) -> Vec<String> {
-        self.list(prefix).await.into_iter().map(|(key, _)| key).collect()
+        self.list(prefix)
+            .await
+            .into_iter()
+            .map(|(key, _)| key)
+            .collect()
     }
 
     /// Requests a client certificate for the store of `peer`, and has `peer` sign it.
     pub(crate) async fn certificate_from(&mut self, peer: &mut Cluster) -> String {
-        let request = RequestCertificateRequest { peer: peer.name.to_owned() };
-        let certificate_request =
-            self.admin.request_certificate(request).await.unwrap().into_inner().certificate_request;
-        let request =
-            SignCertificateRequest { is_lasting: false, peer: self.name.to_owned(), certificate_request };
-        peer.admin.sign_certificate(request).await.unwrap().into_inner().certificate
+        let request = RequestCertificateRequest {
+            peer: peer.name.to_owned(),
+        };
+        let certificate_request = self
+            .admin
+            .request_certificate(request)
+            .await
+            .unwrap()
+            .into_inner()
+            .certificate_request;
+        let request = SignCertificateRequest {
+            is_lasting: false,
+            peer: self.name.to_owned(),
+            certificate_request,
+        };
+        peer.admin
+            .sign_certificate(request)
+            .await
+            .unwrap()
+            .into_inner()
+            .certificate
     }
 
     /// Adds `peer`, which expires after `timeout_seconds` unless it is confirmed.
-    pub(crate) async fn add(&mut self, peer: &mut Cluster, timeout_seconds: u32) -> Result<i64, Status> {
+    pub(crate) async fn add(
+        &mut self,
+        peer: &mut Cluster,
+        timeout_seconds: u32,
+    ) -> Result<i64, Status> {
         let request = AddPeerRequest {
             encrypt: false,
             certificate: self.certificate_from(peer).await,
@@ -166,16 +207,32 @@ impl Cluster {
     }
 
     pub(crate) async fn confirm(&mut self, peer: &str) -> Result<(), Code> {
-        let request = ConfirmPeerRequest { peer: peer.to_owned(), allow_flows: None };
-        self.admin.confirm_peer(request).await.map(|_| ()).map_err(|status| status.code())
+        let request = ConfirmPeerRequest {
+            peer: peer.to_owned(),
+            allow_flows: None,
+        };
+        self.admin
+            .confirm_peer(request)
+            .await
+            .map(|_| ())
+            .map_err(|status| status.code())
     }
 
     /// Waits until all records of `peer` are copied.
     pub(crate) async fn wait_until_synced(&mut self, peer: &str) {
         let admin = self.admin.clone();
         wait_until_async("the peer is synced", async || {
-            let status = admin.clone().get_status(GetStatusRequest::default()).await.ok()?.into_inner();
-            status.peers.iter().find(|known| known.name == peer && known.state == "synced").map(|_| ())
+            let status = admin
+                .clone()
+                .get_status(GetStatusRequest::default())
+                .await
+                .ok()?
+                .into_inner();
+            status
+                .peers
+                .iter()
+                .find(|known| known.name == peer && known.state == "synced")
+                .map(|_| ())
         })
         .await;
     }
@@ -204,15 +261,26 @@ async fn run(args: &ServeArgs) -> (oneshot::Sender<()>, JoinHandle<anyhow::Resul
 fn store(dir: &TempDir, args: &ServeArgs, name: &str, user: &str) -> KvClient {
     let cluster = ClusterName::new(name).unwrap();
     let pki = Pki::load(&args.data_dir.join("pki"), &cluster, SystemTime::now()).unwrap();
-    let issued = pki.issue_client(&User::parse(&cluster, user).unwrap(), SystemTime::now()).unwrap();
+    let issued = pki
+        .issue_client(&User::parse(&cluster, user).unwrap(), SystemTime::now())
+        .unwrap();
     let out = dir.path().join(user);
     fs::create_dir_all(&out).unwrap();
     issued.write_to(&out).unwrap();
     let [ca, certificate, key] = ["ca.crt", "client.crt", "client.key"].map(|name| out.join(name));
-    let tls = TlsFiles { ca, certificate, key, server_name: None };
+    let tls = TlsFiles {
+        ca,
+        certificate,
+        key,
+        server_name: None,
+    };
     let endpoints = args.advertise.clone();
-    KvClient::new(ClientOptions { endpoints, tls: Some(tls), request_timeout: Duration::from_secs(5) })
-        .unwrap()
+    KvClient::new(ClientOptions {
+        endpoints,
+        tls: Some(tls),
+        request_timeout: Duration::from_secs(5),
+    })
+    .unwrap()
 }
 
 /// Manifests of a global service with one pod.

@@ -11,28 +11,54 @@ use super::cluster::{Cluster, connect};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn records_of_a_stopped_peer_stay_and_are_updated_when_it_is_back() {
-    let (mut paris, mut lyon) = (Cluster::start("paris", 1).await, Cluster::start("lyon", 2).await);
+    let (mut paris, mut lyon) = (
+        Cluster::start("paris", 1).await,
+        Cluster::start("lyon", 2).await,
+    );
     connect(&mut paris, &mut lyon).await;
     let before = paris.list("cilium/cache/").await;
     lyon.stop().await;
     let peer = wait_until_async("the status shows the outage", async || {
-        paris.status().await.peers.into_iter().find(|peer| peer.state == "unreachable")
+        paris
+            .status()
+            .await
+            .peers
+            .into_iter()
+            .find(|peer| peer.state == "unreachable")
     })
     .await;
-    assert!(peer.message.contains("no response from its store for"), "{}", peer.message);
+    assert!(
+        peer.message.contains("no response from its store for"),
+        "{}",
+        peer.message
+    );
     assert_eq!(paris.list("cilium/cache/").await, before);
 
     // They also survive a restart of this apiserver, and so does their age.
     let last_response = "landbridge/lock/last-response/lyon";
-    wait_until_async("the outage is in the store", async || paris.store.get(last_response).await.unwrap())
-        .await;
+    wait_until_async("the outage is in the store", async || {
+        paris.store.get(last_response).await.unwrap()
+    })
+    .await;
     let a_week = Duration::from_hours(7 * 24);
-    paris.store.put(last_response, rfc3339(SystemTime::now() - a_week), None).await.unwrap();
+    paris
+        .store
+        .put(last_response, rfc3339(SystemTime::now() - a_week), None)
+        .await
+        .unwrap();
     paris.stop().await;
     paris.restart().await;
-    wait_until_async("the status shows the whole outage after the restart", async || {
-        paris.status().await.peers.into_iter().find(|peer| peer.message.contains("from its store for 604"))
-    })
+    wait_until_async(
+        "the status shows the whole outage after the restart",
+        async || {
+            paris
+                .status()
+                .await
+                .peers
+                .into_iter()
+                .find(|peer| peer.message.contains("from its store for 604"))
+        },
+    )
     .await;
     assert_eq!(paris.list("cilium/cache/").await, before);
     assert_eq!(paris.keys("cilium/synced/lyon/").await.len(), 4);
@@ -40,9 +66,17 @@ async fn records_of_a_stopped_peer_stay_and_are_updated_when_it_is_back() {
     fs::remove_file(lyon.manifest("shop.yaml")).unwrap();
     lyon.restart().await;
     paris.wait_until_synced("lyon").await;
-    wait_until_async("the pod that was deleted meanwhile is deleted here, too", async || {
-        (!paris.keys("cilium/cache/").await.iter().any(|key| key.contains("/ip/"))).then_some(())
-    })
+    wait_until_async(
+        "the pod that was deleted meanwhile is deleted here, too",
+        async || {
+            (!paris
+                .keys("cilium/cache/")
+                .await
+                .iter()
+                .any(|key| key.contains("/ip/")))
+            .then_some(())
+        },
+    )
     .await;
     assert_eq!(paris.keys("cilium/cache/nodes/").await.len(), 1);
     wait_until_async("the outage is forgotten", async || {
@@ -53,15 +87,38 @@ async fn records_of_a_stopped_peer_stay_and_are_updated_when_it_is_back() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_full_sync_repairs_a_copy_that_was_changed() {
-    let (mut paris, mut lyon) = (Cluster::start("paris", 1).await, Cluster::start("lyon", 2).await);
+    let (mut paris, mut lyon) = (
+        Cluster::start("paris", 1).await,
+        Cluster::start("lyon", 2).await,
+    );
     connect(&mut paris, &mut lyon).await;
     let complete = paris.list("cilium/cache/").await;
-    paris.store.put("cilium/cache/ip/v1/lyon/10.2.9.9", "stale", None).await.unwrap();
-    paris.store.delete("cilium/cache/nodes/v1/lyon/lyon1").await.unwrap();
-    paris.store.put("cilium/cache/ip/v1/lyon/10.2.1.7", "torn", None).await.unwrap();
+    paris
+        .store
+        .put("cilium/cache/ip/v1/lyon/10.2.9.9", "stale", None)
+        .await
+        .unwrap();
+    paris
+        .store
+        .delete("cilium/cache/nodes/v1/lyon/lyon1")
+        .await
+        .unwrap();
+    paris
+        .store
+        .put("cilium/cache/ip/v1/lyon/10.2.1.7", "torn", None)
+        .await
+        .unwrap();
     // An interrupted purge leaves such records.
-    paris.store.put("cilium/cluster-config/nice", "{}", None).await.unwrap();
-    paris.store.put("cilium/cache/ip/v1/nice/10.3.0.1", "x", None).await.unwrap();
+    paris
+        .store
+        .put("cilium/cluster-config/nice", "{}", None)
+        .await
+        .unwrap();
+    paris
+        .store
+        .put("cilium/cache/ip/v1/nice/10.3.0.1", "x", None)
+        .await
+        .unwrap();
     paris.stop().await;
     paris.restart().await;
     paris.wait_until_synced("lyon").await;
@@ -74,7 +131,10 @@ async fn a_full_sync_repairs_a_copy_that_was_changed() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn records_of_a_wiped_peer_stay_until_it_has_published_again() {
-    let (mut paris, mut lyon) = (Cluster::start("paris", 1).await, Cluster::start("lyon", 2).await);
+    let (mut paris, mut lyon) = (
+        Cluster::start("paris", 1).await,
+        Cluster::start("lyon", 2).await,
+    );
     connect(&mut paris, &mut lyon).await;
     let before = paris.list("cilium/cache/").await;
     let copy = lyon.args.data_dir.join("backup/peers.json");
@@ -84,21 +144,30 @@ async fn records_of_a_wiped_peer_stay_until_it_has_published_again() {
     .await;
     lyon.stop().await;
     fs::remove_dir_all(lyon.args.data_dir.join("store")).unwrap();
-    let manifests =
-        ["node1.yaml", "shop.yaml"].map(|name| (lyon.manifest(name), lyon.args.data_dir.join(name)));
+    let manifests = ["node1.yaml", "shop.yaml"]
+        .map(|name| (lyon.manifest(name), lyon.args.data_dir.join(name)));
     for (manifest, aside) in &manifests {
         fs::rename(manifest, aside).unwrap();
     }
     lyon.restart().await;
     // Until all objects are published, only administrators may read the new store.
     wait_until_async("the status of lyon shows the rebuild", async || {
-        lyon.status().await.problems.into_iter().find(|problem| problem.contains("is being rebuilt"))
+        lyon.status()
+            .await
+            .problems
+            .into_iter()
+            .find(|problem| problem.contains("is being rebuilt"))
     })
     .await;
-    wait_until_async("the status of paris shows that lyon does not admit it", async || {
-        let peers = paris.status().await.peers;
-        peers.into_iter().find(|peer| peer.message.contains("permission denied"))
-    })
+    wait_until_async(
+        "the status of paris shows that lyon does not admit it",
+        async || {
+            let peers = paris.status().await.peers;
+            peers
+                .into_iter()
+                .find(|peer| peer.message.contains("permission denied"))
+        },
+    )
     .await;
     assert_eq!(paris.list("cilium/cache/").await, before);
 
@@ -107,10 +176,19 @@ async fn records_of_a_wiped_peer_stay_until_it_has_published_again() {
     }
     paris.wait_until_synced("lyon").await;
     // A rebuilt store has one more identity, which keeps new numbers away from lost ones.
-    let is_mark =
-        |(_, value): &(String, Vec<u8>)| String::from_utf8_lossy(value).contains("landbridge:restored=");
-    let (marks, records): (Vec<_>, Vec<_>) = paris.list("cilium/cache/").await.into_iter().partition(is_mark);
-    assert_eq!(marks.len(), 1, "the peer is synced before its rebuilt store was read");
+    let is_mark = |(_, value): &(String, Vec<u8>)| {
+        String::from_utf8_lossy(value).contains("landbridge:restored=")
+    };
+    let (marks, records): (Vec<_>, Vec<_>) = paris
+        .list("cilium/cache/")
+        .await
+        .into_iter()
+        .partition(is_mark);
+    assert_eq!(
+        marks.len(),
+        1,
+        "the peer is synced before its rebuilt store was read"
+    );
     assert_eq!(records, before);
 }
 
@@ -139,7 +217,8 @@ async fn a_half_copied_directory_at_a_start_removes_nothing_until_it_is_confirme
     wait_until_async("the status says what to do", async || {
         let problems = paris.status().await.problems;
         let is_held = |problem: &String| {
-            problem.contains("12 published objects are missing") && problem.contains("clusterctl prune")
+            problem.contains("12 published objects are missing")
+                && problem.contains("clusterctl prune")
         };
         problems.iter().any(is_held).then_some(())
     })

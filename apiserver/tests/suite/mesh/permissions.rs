@@ -34,7 +34,11 @@ const PREFIXES: [&str; 16] = [
 async fn each_user_has_exactly_its_permissions() {
     let mut paris = Cluster::start("paris", 1).await;
     paris.describe().await;
-    paris.store.put("landbridge/config/readers/lyon", "{}", None).await.unwrap();
+    paris
+        .store
+        .put("landbridge/config/readers/lyon", "{}", None)
+        .await
+        .unwrap();
     let roles: [(&str, &[&str], &[&str]); 4] = [
         ("admin-paris", &PREFIXES, &PREFIXES[1..]),
         (
@@ -79,7 +83,10 @@ async fn each_user_has_exactly_its_permissions() {
     ];
     for (user, readable, writable) in roles {
         let client = paris.store_as(user);
-        wait_until_async("the user has access", async || client.get("cilium/.heartbeat").await.ok()).await;
+        wait_until_async("the user has access", async || {
+            client.get("cilium/.heartbeat").await.ok()
+        })
+        .await;
         for prefix in PREFIXES {
             assert_eq!(
                 client.list(prefix).await.is_ok(),
@@ -87,7 +94,11 @@ async fn each_user_has_exactly_its_permissions() {
                 "{user} reads {prefix:?}"
             );
             if !prefix.is_empty() {
-                let name = if prefix.ends_with("/report") { "" } else { "test-of-permissions" };
+                let name = if prefix.ends_with("/report") {
+                    ""
+                } else {
+                    "test-of-permissions"
+                };
                 let key = format!("{prefix}{name}");
                 let written = client.put(&key, "x", None).await.is_ok();
                 assert_eq!(written, writable.contains(&prefix), "{user} writes {key:?}");
@@ -98,11 +109,28 @@ async fn each_user_has_exactly_its_permissions() {
         }
     }
     let reader = paris.store_as("remote-lyon");
-    assert!(reader.get("cilium/cluster-config/paris").await.unwrap().is_some());
-    assert!(reader.get("cilium/cluster-config/lyon").await.is_err());
-    assert!(paris.store_as("remote-nice").get("cilium/.heartbeat").await.is_err(), "nice is not a reader");
     assert!(
-        paris.store_as("agent-paris2").get("cilium/.heartbeat").await.is_err(),
+        reader
+            .get("cilium/cluster-config/paris")
+            .await
+            .unwrap()
+            .is_some()
+    );
+    assert!(reader.get("cilium/cluster-config/lyon").await.is_err());
+    assert!(
+        paris
+            .store_as("remote-nice")
+            .get("cilium/.heartbeat")
+            .await
+            .is_err(),
+        "nice is not a reader"
+    );
+    assert!(
+        paris
+            .store_as("agent-paris2")
+            .get("cilium/.heartbeat")
+            .await
+            .is_err(),
         "the node does not exist"
     );
 }
@@ -114,7 +142,11 @@ async fn certificates_of_another_ca_with_the_same_name_are_refused() {
     let dir = tempfile::tempdir().unwrap();
     let name = ClusterName::new("paris").unwrap();
     let forged = Pki::open(&dir.path().join("pki"), &name, SystemTime::now()).unwrap();
-    forged.issue_client(&User::Admin, SystemTime::now()).unwrap().write_to(dir.path()).unwrap();
+    forged
+        .issue_client(&User::Admin, SystemTime::now())
+        .unwrap()
+        .write_to(dir.path())
+        .unwrap();
     let tls = TlsFiles {
         ca: paris.args.data_dir.join("pki/ca.crt"),
         certificate: dir.path().join("client.crt"),
@@ -123,6 +155,11 @@ async fn certificates_of_another_ca_with_the_same_name_are_refused() {
     };
     let endpoints = paris.args.advertise.clone();
     let request_timeout = std::time::Duration::from_secs(2);
-    let client = KvClient::new(ClientOptions { endpoints, tls: Some(tls), request_timeout }).unwrap();
+    let client = KvClient::new(ClientOptions {
+        endpoints,
+        tls: Some(tls),
+        request_timeout,
+    })
+    .unwrap();
     assert!(client.get("cilium/.heartbeat").await.is_err());
 }

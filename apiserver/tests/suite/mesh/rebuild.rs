@@ -46,7 +46,10 @@ async fn durable_records(cluster: &Cluster) -> BTreeMap<String, Vec<u8>> {
 
 /// Connects both clusters, and waits until lyon has copies of its identities and peers.
 async fn connected() -> (Cluster, Cluster) {
-    let (mut paris, mut lyon) = (Cluster::start("paris", 1).await, Cluster::start("lyon", 2).await);
+    let (mut paris, mut lyon) = (
+        Cluster::start("paris", 1).await,
+        Cluster::start("lyon", 2).await,
+    );
     connect(&mut paris, &mut lyon).await;
     fs::write(lyon.manifest("basket.yaml"), EARLIER_POD).unwrap();
     wait_until_async("both pods have an identity", async || {
@@ -56,8 +59,9 @@ async fn connected() -> (Cluster, Cluster) {
     let records = durable_records(&lyon).await;
     wait_until_async("all records are copied", async || {
         let files = fs::read_dir(lyon.args.data_dir.join("backup")).ok()?;
-        let copies: String =
-            files.map(|file| fs::read_to_string(file.unwrap().path()).unwrap_or_default()).collect();
+        let copies: String = files
+            .map(|file| fs::read_to_string(file.unwrap().path()).unwrap_or_default())
+            .collect();
         let is_copied = |key: &String| copies.contains(&format!("\"{key}\""));
         (records.keys().all(is_copied) && !copies.contains("unconfirmedUntil\\\":1")).then_some(())
     })
@@ -82,14 +86,21 @@ fn agent_events(store: &KvClient) -> mpsc::UnboundedReceiver<(&'static str, Feed
 }
 
 /// Waits until every prefix was listed, and returns the deleted keys.
-async fn wait_until_listed(events: &mut mpsc::UnboundedReceiver<(&'static str, FeedEvent)>) -> Vec<String> {
+async fn wait_until_listed(
+    events: &mut mpsc::UnboundedReceiver<(&'static str, FeedEvent)>,
+) -> Vec<String> {
     /// Only connected clusters use these records. They have no copy, and the leader writes them again.
-    const FOR_PEERS: [&str; 2] = ["landbridge/shared/used-cas/", "landbridge/shared/store-endpoints"];
+    const FOR_PEERS: [&str; 2] = [
+        "landbridge/shared/used-cas/",
+        "landbridge/shared/store-endpoints",
+    ];
     let (mut missing, mut deleted) = (Vec::from(AGENT_PREFIXES), Vec::new());
     while !missing.is_empty() {
         match events.recv().await.unwrap() {
             (prefix, FeedEvent::Synced { .. }) => missing.retain(|missing| *missing != prefix),
-            (_, FeedEvent::Delete { key, .. }) if !FOR_PEERS.iter().any(|start| key.starts_with(start)) => {
+            (_, FeedEvent::Delete { key, .. })
+                if !FOR_PEERS.iter().any(|start| key.starts_with(start)) =>
+            {
                 deleted.push(key);
             }
             _ => {}
@@ -110,7 +121,11 @@ async fn a_cluster_that_lost_its_store_keeps_identities_allocations_and_peers() 
     lyon.stop().await;
     fs::remove_dir_all(lyon.args.data_dir.join("store")).unwrap();
     lyon.restart().await;
-    assert_eq!(wait_until_listed(&mut agent).await, [""; 0], "no agent may see an incomplete store");
+    assert_eq!(
+        wait_until_listed(&mut agent).await,
+        [""; 0],
+        "no agent may see an incomplete store"
+    );
     let after = durable_records(&lyon).await;
     for (key, value) in &before {
         assert_eq!(after.get(key), Some(value), "{key}");
@@ -119,13 +134,22 @@ async fn a_cluster_that_lost_its_store_keeps_identities_allocations_and_peers() 
     lyon.wait_until_synced("paris").await;
     // The copy may have one more identity, which the rebuild reserved.
     let copied = paris.list("cilium/cache/").await;
-    assert!(copy.iter().all(|record| copied.contains(record)), "{copied:?}");
+    assert!(
+        copy.iter().all(|record| copied.contains(record)),
+        "{copied:?}"
+    );
     assert_eq!(wait_until_listed(&mut reader).await, [""; 0]);
     while let Ok((_, event)) = reader.try_recv() {
         assert!(!matches!(event, FeedEvent::Delete { .. }), "{event:?}");
     }
     wait_until_async("the rebuild is complete", async || {
-        (!lyon.status().await.problems.iter().any(|problem| problem.contains("rebuilt"))).then_some(())
+        (!lyon
+            .status()
+            .await
+            .problems
+            .iter()
+            .any(|problem| problem.contains("rebuilt")))
+        .then_some(())
     })
     .await;
 }
@@ -144,9 +168,17 @@ async fn put_while_stopped(cluster: &Cluster, records: &[(&str, &str)]) {
         replica: None,
     };
     let store = LocalStore::start(options).await.unwrap();
-    let lease = store.client().keep_lease(Duration::from_secs(5)).await.unwrap();
+    let lease = store
+        .client()
+        .keep_lease(Duration::from_secs(5))
+        .await
+        .unwrap();
     for (key, value) in records {
-        store.client().put(key, *value, Some(lease.id())).await.unwrap();
+        store
+            .client()
+            .put(key, *value, Some(lease.id()))
+            .await
+            .unwrap();
     }
     store.shutdown().await.unwrap();
 }
@@ -164,7 +196,11 @@ async fn agents_keep_what_an_old_copy_of_the_store_lacks() {
     let (mut paris, mut lyon) = Box::pin(connected()).await;
     lyon.stop().await;
     let [store, old] = ["store", "old"].map(|name| lyon.args.data_dir.join(name));
-    let copied = Command::new("cp").arg("-a").args([&store, &old]).status().unwrap();
+    let copied = Command::new("cp")
+        .arg("-a")
+        .args([&store, &old])
+        .status()
+        .unwrap();
     assert!(copied.success());
 
     lyon.restart().await;
@@ -172,7 +208,11 @@ async fn agents_keep_what_an_old_copy_of_the_store_lacks() {
         fs::write(cluster.manifest("later.yaml"), later_pod(cluster)).unwrap();
     }
     wait_until_async("lyon has both pods", async || {
-        let addresses = lyon.keys("cilium/").await.into_iter().filter(|key| key.ends_with(".1.9"));
+        let addresses = lyon
+            .keys("cilium/")
+            .await
+            .into_iter()
+            .filter(|key| key.ends_with(".1.9"));
         (addresses.count() == 2).then_some(())
     })
     .await;
@@ -187,12 +227,25 @@ async fn agents_keep_what_an_old_copy_of_the_store_lacks() {
     fs::remove_dir_all(&store).unwrap();
     fs::rename(&old, &store).unwrap();
     // Until the lock expires, the records are old.
-    let records = [("cilium/.heartbeat", "2026-01-01T00:00:00Z"), (PUBLISHER_LOCK, "lost")];
+    let records = [
+        ("cilium/.heartbeat", "2026-01-01T00:00:00Z"),
+        (PUBLISHER_LOCK, "lost"),
+    ];
     put_while_stopped(&lyon, &records).await;
     lyon.restart().await;
     assert_eq!(wait_until_listed(&mut agent).await, [""; 0]);
-    assert!(lyon.store.probe().await.unwrap().revision > revision + 1_000_000, "no revision is used twice");
-    assert_eq!(lyon.keys("cilium/").await.iter().filter(|key| key.ends_with(".1.9")).count(), 2);
+    assert!(
+        lyon.store.probe().await.unwrap().revision > revision + 1_000_000,
+        "no revision is used twice"
+    );
+    assert_eq!(
+        lyon.keys("cilium/")
+            .await
+            .iter()
+            .filter(|key| key.ends_with(".1.9"))
+            .count(),
+        2
+    );
     paris.wait_until_synced("lyon").await;
     while let Ok((_, event)) = reader.try_recv() {
         assert!(!matches!(event, FeedEvent::Delete { .. }), "{event:?}");
@@ -210,9 +263,15 @@ async fn damaged_copies_and_interrupted_rebuilds_lose_nothing() {
     let peers = lyon.args.data_dir.join("backup/peers.json");
     let intact = fs::read(&peers).unwrap();
     fs::write(&peers, &intact[..intact.len() / 2]).unwrap();
-    let refused = Box::pin(Apiserver::start(Config::try_from(lyon.args.clone()).unwrap())).await;
+    let refused = Box::pin(Apiserver::start(
+        Config::try_from(lyon.args.clone()).unwrap(),
+    ))
+    .await;
     let error = format!("{:#}", refused.err().unwrap());
-    assert!(error.contains("cannot rebuild the store") && error.contains("peers.json"), "{error}");
+    assert!(
+        error.contains("cannot rebuild the store") && error.contains("peers.json"),
+        "{error}"
+    );
     fs::write(&peers, &intact).unwrap();
 
     // As if the apiserver was killed after the first write.
@@ -225,7 +284,11 @@ async fn damaged_copies_and_interrupted_rebuilds_lose_nothing() {
     }
     lyon.wait_until_synced("paris").await;
     wait_until_async("agents are admitted", async || {
-        lyon.store_as("agent-lyon1").list("cilium/state/").await.ok().map(drop)
+        lyon.store_as("agent-lyon1")
+            .list("cilium/state/")
+            .await
+            .ok()
+            .map(drop)
     })
     .await;
 }

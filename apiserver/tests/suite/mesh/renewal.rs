@@ -19,7 +19,10 @@ use super::cluster::{Cluster, connect};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_certificate_for_a_peer_is_renewed_before_it_expires() {
-    let (mut paris, mut lyon) = (Cluster::start("paris", 1).await, Cluster::start("lyon", 2).await);
+    let (mut paris, mut lyon) = (
+        Cluster::start("paris", 1).await,
+        Cluster::start("lyon", 2).await,
+    );
     connect(&mut paris, &mut lyon).await;
     let [paris_name, lyon_name] = ["paris", "lyon"].map(|name| ClusterName::new(name).unwrap());
 
@@ -34,11 +37,14 @@ async fn a_certificate_for_a_peer_is_renewed_before_it_expires() {
 
     let old = Certificate::from_pem(&old).unwrap();
     let renewed = wait_until_async("the certificate is renewed", async || {
-        keys.certificate(&lyon_name).filter(|current| current.expires() > old.expires())
+        keys.certificate(&lyon_name)
+            .filter(|current| current.expires() > old.expires())
     })
     .await;
     assert!(!renewed.is_due_for_renewal(now));
-    renewed.check_client("remote-paris", &pki.ca(), now).unwrap();
+    renewed
+        .check_client("remote-paris", &pki.ca(), now)
+        .unwrap();
 
     // It is in use after a restart, and the records of the renewal are gone.
     paris.stop().await;
@@ -62,41 +68,83 @@ async fn a_node_gets_certificates_only_for_its_own_pods() {
             "{{apiVersion: v1, kind: Pod, metadata: {{name: {name}, namespace: shop, labels: {{app: {name}}}}}, spec: {{nodeName: {node}}}}}"
         )
     };
-    fs::write(paris.manifest("pods.yaml"), [pod("here", "paris1"), pod("far", "paris2")].join("\n---\n"))
-        .unwrap();
+    fs::write(
+        paris.manifest("pods.yaml"),
+        [pod("here", "paris1"), pod("far", "paris2")].join("\n---\n"),
+    )
+    .unwrap();
     let agent = paris.store_as("agent-paris1");
     let identity = async |name: &str| {
         let key = format!("landbridge/local/pods/shop/{name}");
         let found = wait_until_async("the pod", async || agent.get(&key).await.ok()?).await;
         LocalPod::decode(&key, &found.value).unwrap().identity
     };
-    let (here, far, request) =
-        (identity("here").await, identity("far").await, KeyRequest::new().unwrap().request);
+    let (here, far, request) = (
+        identity("here").await,
+        identity("far").await,
+        KeyRequest::new().unwrap().request,
+    );
     let [own, other] = ["paris1", "paris2"].map(|node| ObjectName::new(node).unwrap());
     let ask = async |identity, name| {
-        let request =
-            WorkloadRequest { pod: NamespacedName::new("shop", name).unwrap(), request: request.clone() };
-        let record = WorkloadRequests { requests: [(identity, request)].into() }.encode();
-        agent.put(&WorkloadRequests::key(&other).to_string(), record.clone(), None).await.unwrap_err();
-        let revision = agent.put(&WorkloadRequests::key(&own).to_string(), record, None).await.unwrap();
+        let request = WorkloadRequest {
+            pod: NamespacedName::new("shop", name).unwrap(),
+            request: request.clone(),
+        };
+        let record = WorkloadRequests {
+            requests: [(identity, request)].into(),
+        }
+        .encode();
+        agent
+            .put(
+                &WorkloadRequests::key(&other).to_string(),
+                record.clone(),
+                None,
+            )
+            .await
+            .unwrap_err();
+        let revision = agent
+            .put(&WorkloadRequests::key(&own).to_string(), record, None)
+            .await
+            .unwrap();
         wait_until_async("the answer", async || {
-            let found = agent.get(&WorkloadCertificates::key(&own).to_string()).await.unwrap()?;
+            let found = agent
+                .get(&WorkloadCertificates::key(&own).to_string())
+                .await
+                .unwrap()?;
             let mut answer = WorkloadCertificates::decode("", &found.value).unwrap();
-            answer.certificates.remove(&identity).filter(|_| answer.revision == revision)
+            answer
+                .certificates
+                .remove(&identity)
+                .filter(|_| answer.revision == revision)
         })
         .await
     };
-    assert_eq!(ask(far, "far").await.unwrap_err(), "the node has no such pod");
-    assert_eq!(ask(far, "here").await.unwrap_err(), "the pod has another identity");
+    assert_eq!(
+        ask(far, "far").await.unwrap_err(),
+        "the node has no such pod"
+    );
+    assert_eq!(
+        ask(far, "here").await.unwrap_err(),
+        "the pod has another identity"
+    );
     let signed = Certificate::from_pem(&ask(here, "here").await.unwrap()).unwrap();
     let (key, now) = (TrustBundle::key().to_string(), SystemTime::now());
     let bundle = wait_until_async("the CA", async || agent.get(&key).await.unwrap()).await;
-    let cas = TrustBundle::decode(&key, &bundle.value).unwrap().certificates;
-    signed.check_signed_by(&Certificate::from_pem(&cas[0]).unwrap(), now).unwrap();
+    let cas = TrustBundle::decode(&key, &bundle.value)
+        .unwrap()
+        .certificates;
+    signed
+        .check_signed_by(&Certificate::from_pem(&cas[0]).unwrap(), now)
+        .unwrap();
     assert!(signed.answers(&request).unwrap());
 
     // Another replica has the same CA, and it is not that of the store.
-    let pki = Pki::load(&paris.args.data_dir.join("pki"), &ClusterName::new("paris").unwrap(), now).unwrap();
+    let pki = Pki::load(
+        &paris.args.data_dir.join("pki"),
+        &ClusterName::new("paris").unwrap(),
+        now,
+    )
+    .unwrap();
     assert_eq!(pki.workload_cas(), cas);
     signed.check_signed_by(&pki.ca(), now).unwrap_err();
 }
@@ -106,42 +154,89 @@ async fn an_agent_gets_the_certificate_that_its_report_requests() {
     let mut paris = Cluster::start("paris", 1).await;
     let ca = Certificate::from_pem(&paris.describe().await.ca_certificate).unwrap();
     let agent = paris.store_as("agent-paris1");
-    wait_until_async("the agent has access", async || agent.get("cilium/.heartbeat").await.ok()).await;
+    wait_until_async("the agent has access", async || {
+        agent.get("cilium/.heartbeat").await.ok()
+    })
+    .await;
     let request = KeyRequest::new().unwrap().request;
-    let report = NodeReport { certificate_request: request.clone(), ..NodeReport::default() };
-    agent.put("landbridge/health/paris1/report", report.encode(), None).await.unwrap();
+    let report = NodeReport {
+        certificate_request: request.clone(),
+        ..NodeReport::default()
+    };
+    agent
+        .put("landbridge/health/paris1/report", report.encode(), None)
+        .await
+        .unwrap();
 
     let signed = wait_until_async("the certificate is signed", async || {
-        agent.get("landbridge/health/paris1/certificate").await.ok()?
+        agent
+            .get("landbridge/health/paris1/certificate")
+            .await
+            .ok()?
     })
     .await;
     let signed = Certificate::from_pem(std::str::from_utf8(&signed.value).unwrap()).unwrap();
-    signed.check_client("agent-paris1", &ca, SystemTime::now()).unwrap();
+    signed
+        .check_client("agent-paris1", &ca, SystemTime::now())
+        .unwrap();
     assert!(signed.answers(&request).unwrap());
 
     // The request was for another key, as a thief would send it.
     let user = User::Agent(ObjectName::new("paris1").unwrap());
-    revoke(&paris.store, &user, &ClientKey { fingerprint: [7; 32], ..signed.client_key() }).await.unwrap();
-    assert!(paris.keys("landbridge/local/").await.contains(&signed.client_key().key(&ClientKey::revoked())));
+    revoke(
+        &paris.store,
+        &user,
+        &ClientKey {
+            fingerprint: [7; 32],
+            ..signed.client_key()
+        },
+    )
+    .await
+    .unwrap();
+    assert!(
+        paris
+            .keys("landbridge/local/")
+            .await
+            .contains(&signed.client_key().key(&ClientKey::revoked()))
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_peer_and_an_agent_follow_a_new_ca() {
-    let (mut paris, mut lyon) = (Cluster::start("paris", 1).await, Cluster::start("lyon", 2).await);
+    let (mut paris, mut lyon) = (
+        Cluster::start("paris", 1).await,
+        Cluster::start("lyon", 2).await,
+    );
     connect(&mut paris, &mut lyon).await;
     let former = paris.store_as("agent-paris1");
-    wait_until_async("the agent has access", async || former.get("cilium/.heartbeat").await.ok()).await;
+    wait_until_async("the agent has access", async || {
+        former.get("cilium/.heartbeat").await.ok()
+    })
+    .await;
 
     let mut start = async || {
-        let started = paris.admin.start_ca_replacement(StartCaReplacementRequest {}).await;
+        let started = paris
+            .admin
+            .start_ca_replacement(StartCaReplacementRequest {})
+            .await;
         started.unwrap().into_inner().ca_fingerprint
     };
     let ca_fingerprint = start().await;
     assert_eq!(start().await, ca_fingerprint, "the replacement goes on");
-    let finish = FinishCaReplacementRequest { ca_fingerprint, force: false, dry_run: false };
+    let finish = FinishCaReplacementRequest {
+        ca_fingerprint,
+        force: false,
+        dry_run: false,
+    };
     let mut admin = paris.admin.clone();
-    let mut finish =
-        async || admin.finish_ca_replacement(finish.clone()).await.unwrap().into_inner().waiting_for;
+    let mut finish = async || {
+        admin
+            .finish_ca_replacement(finish.clone())
+            .await
+            .unwrap()
+            .into_inner()
+            .waiting_for
+    };
     assert_eq!(finish().await, ["the agent of node paris1", "cluster lyon"]);
     wait_until_async("lyon uses the new CA", async || {
         (finish().await == ["the agent of node paris1"]).then_some(())
@@ -150,12 +245,27 @@ async fn a_peer_and_an_agent_follow_a_new_ca() {
 
     // The certificate is of the new CA.
     let agent = paris.store_as("agent-paris1");
-    let published = agent.get(&StoreEndpoints::key().to_string()).await.unwrap().unwrap();
-    let cas = StoreEndpoints::decode(&published.key, &published.value).unwrap().ca_certificates;
+    let published = agent
+        .get(&StoreEndpoints::key().to_string())
+        .await
+        .unwrap()
+        .unwrap();
+    let cas = StoreEndpoints::decode(&published.key, &published.value)
+        .unwrap()
+        .ca_certificates;
     let ca = Certificate::from_pem(&cas[..cas.rfind("-----BEGIN").unwrap()]).unwrap();
-    let report = NodeReport { used_ca: ca.serial_number(), ..NodeReport::default() };
-    agent.put("landbridge/health/paris1/report", report.encode(), None).await.unwrap();
-    wait_until_async("the replacement is complete", async || finish().await.is_empty().then_some(())).await;
+    let report = NodeReport {
+        used_ca: ca.serial_number(),
+        ..NodeReport::default()
+    };
+    agent
+        .put("landbridge/health/paris1/report", report.encode(), None)
+        .await
+        .unwrap();
+    wait_until_async("the replacement is complete", async || {
+        finish().await.is_empty().then_some(())
+    })
+    .await;
 
     assert_eq!(lyon.status().await.peers[0].state, "synced");
     let paris_name = ClusterName::new("paris").unwrap();
@@ -164,9 +274,23 @@ async fn a_peer_and_an_agent_follow_a_new_ca() {
         (fs::read_to_string(keys.of(&paris_name).ca).unwrap() == ca.pem()).then_some(())
     })
     .await;
-    let CertificateFiles { ca, certificate, key } = keys.of(&paris_name);
-    let tls = Some(TlsFiles { ca, certificate, key, server_name: None });
+    let CertificateFiles {
+        ca,
+        certificate,
+        key,
+    } = keys.of(&paris_name);
+    let tls = Some(TlsFiles {
+        ca,
+        certificate,
+        key,
+        server_name: None,
+    });
     let (endpoints, request_timeout) = (paris.args.advertise.clone(), Duration::from_secs(5));
-    let client = KvClient::new(ClientOptions { endpoints, tls, request_timeout }).unwrap();
+    let client = KvClient::new(ClientOptions {
+        endpoints,
+        tls,
+        request_timeout,
+    })
+    .unwrap();
     client.get("cilium/.heartbeat").await.unwrap();
 }

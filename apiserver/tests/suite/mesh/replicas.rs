@@ -7,8 +7,9 @@ use std::time::{Duration, Instant, SystemTime};
 
 use landbridge_api::admin::admin_client::AdminClient;
 use landbridge_api::admin::{
-    AddPeerRequest, ConfirmPeerRequest, DescribeClusterRequest, FinishCaReplacementRequest, GetStatusRequest,
-    GetStatusResponse, RequestCertificateRequest, SignCertificateRequest, StartCaReplacementRequest,
+    AddPeerRequest, ConfirmPeerRequest, DescribeClusterRequest, FinishCaReplacementRequest,
+    GetStatusRequest, GetStatusResponse, RequestCertificateRequest, SignCertificateRequest,
+    StartCaReplacementRequest,
 };
 use landbridge_api::faults::faults_client::FaultsClient;
 use landbridge_api::faults::{Fault, InjectRequest, RemoveRequest, StoreLeader, fault::Target};
@@ -34,7 +35,10 @@ impl Drop for Replicas {
     fn drop(&mut self) {
         if std::thread::panicking() {
             for (number, name) in NAMES.iter().enumerate() {
-                eprintln!("{name}:\n{}", fs::read_to_string(self.log(number)).unwrap_or_default());
+                eprintln!(
+                    "{name}:\n{}",
+                    fs::read_to_string(self.log(number)).unwrap_or_default()
+                );
             }
         }
         for number in 0..self.running.len() {
@@ -51,12 +55,19 @@ impl Replicas {
         let service = "apiVersion: v1\nkind: Service\nmetadata: {name: web, namespace: shop}\nspec: {ports: [{port: 80}]}\n";
         fs::write(dir.path().join("manifests/web.yaml"), service).unwrap();
         let ports = (0..3).map(|_| [unused_port(), unused_port()]).collect();
-        let mut replicas = Self { dir, running: vec![None, None, None], ports };
+        let mut replicas = Self {
+            dir,
+            running: vec![None, None, None],
+            ports,
+        };
 
         // The others need the CA that the first one creates.
         replicas.run(0);
         let ca = |number: usize| replicas.data(number).join("pki");
-        wait_until_async("the first replica has a CA", async || ca(0).join("ca.crt").exists()).await;
+        wait_until_async("the first replica has a CA", async || {
+            ca(0).join("ca.crt").exists()
+        })
+        .await;
         for number in [1, 2] {
             fs::create_dir_all(ca(number)).unwrap();
             for file in ["ca.crt", "ca.key"] {
@@ -74,16 +85,38 @@ impl Replicas {
     }
 
     fn run_with(&mut self, number: usize, flags: &[&str]) {
-        let url = |number: usize, kind: usize| format!("https://127.0.0.1:{}", self.ports[number][kind]);
+        let url =
+            |number: usize, kind: usize| format!("https://127.0.0.1:{}", self.ports[number][kind]);
         let replicas = (0..3).map(|number| format!("{}={}", NAMES[number], url(number, 1)));
         let mut command = Command::new(env!("CARGO_BIN_EXE_landbridge-apiserver"));
         command.args(["serve", "--cluster", "paris", "--cluster-id", "1"]);
-        command.arg("--data-dir").arg(self.data(number)).arg("--admin-socket").arg(self.socket(number));
-        command.arg("--manifests").arg(self.dir.path().join("manifests"));
+        command
+            .arg("--data-dir")
+            .arg(self.data(number))
+            .arg("--admin-socket")
+            .arg(self.socket(number));
+        command
+            .arg("--manifests")
+            .arg(self.dir.path().join("manifests"));
         command.args(["--listen", &format!("127.0.0.1:{}", self.ports[number][0])]);
-        command.args(["--advertise", &url(number, 0), "--status-address", "127.0.0.1:0"]);
-        command.args(["--pod-cidr", "10.1.0.0/16", "--service-cidr", "10.96.0.0/16"]);
-        command.args(["--name", NAMES[number], "--replicas", &replicas.collect::<Vec<_>>().join(",")]);
+        command.args([
+            "--advertise",
+            &url(number, 0),
+            "--status-address",
+            "127.0.0.1:0",
+        ]);
+        command.args([
+            "--pod-cidr",
+            "10.1.0.0/16",
+            "--service-cidr",
+            "10.96.0.0/16",
+        ]);
+        command.args([
+            "--name",
+            NAMES[number],
+            "--replicas",
+            &replicas.collect::<Vec<_>>().join(","),
+        ]);
         command.args(flags);
         let log = fs::File::create(self.log(number)).unwrap();
         self.running[number] = Some(command.stdin(Stdio::null()).stderr(log).spawn().unwrap());
@@ -91,7 +124,14 @@ impl Replicas {
 
     /// Waits until a replica ends by itself, and returns what it printed.
     fn error_of(&mut self, number: usize) -> String {
-        assert!(!self.running[number].take().unwrap().wait().unwrap().success());
+        assert!(
+            !self.running[number]
+                .take()
+                .unwrap()
+                .wait()
+                .unwrap()
+                .success()
+        );
         fs::read_to_string(self.log(number)).unwrap()
     }
 
@@ -116,11 +156,19 @@ impl Replicas {
 
     async fn admin(&self, number: usize) -> AdminClient<Channel> {
         let socket = format!("unix:{}", self.socket(number).display());
-        wait_until_async("the admin API", async || AdminClient::connect(socket.clone()).await).await
+        wait_until_async("the admin API", async || {
+            AdminClient::connect(socket.clone()).await
+        })
+        .await
     }
 
     async fn status(&self, by: usize) -> GetStatusResponse {
-        self.admin(by).await.get_status(GetStatusRequest::default()).await.unwrap().into_inner()
+        self.admin(by)
+            .await
+            .get_status(GetStatusRequest::default())
+            .await
+            .unwrap()
+            .into_inner()
     }
 
     /// Waits until all replicas respond and one publishes.
@@ -136,7 +184,11 @@ impl Replicas {
             let is_ready = replicas.len() == 3
                 && replicas.iter().all(|replica| replica.ready)
                 && replicas.iter().any(|replica| replica.publisher);
-            if is_ready { Ok(()) } else { Err(format!("{replicas:?}")) }
+            if is_ready {
+                Ok(())
+            } else {
+                Err(format!("{replicas:?}"))
+            }
         })
         .await;
     }
@@ -144,7 +196,11 @@ impl Replicas {
     /// Replaces the CA. There are no agents.
     async fn replace_ca(&self, by: usize) {
         let mut admin = self.admin(by).await;
-        let started = admin.start_ca_replacement(StartCaReplacementRequest {}).await.unwrap().into_inner();
+        let started = admin
+            .start_ca_replacement(StartCaReplacementRequest {})
+            .await
+            .unwrap()
+            .into_inner();
         let mut request = FinishCaReplacementRequest {
             ca_fingerprint: started.ca_fingerprint,
             force: false,
@@ -152,10 +208,17 @@ impl Replicas {
         };
         let until = async |expected: &[&str], request: &FinishCaReplacementRequest| {
             wait_until_async("the replicas have the new CA", async || {
-                let finished =
-                    admin.clone().finish_ca_replacement(request.clone()).await.map_err(|e| e.to_string())?;
+                let finished = admin
+                    .clone()
+                    .finish_ca_replacement(request.clone())
+                    .await
+                    .map_err(|e| e.to_string())?;
                 let waiting_for = finished.into_inner().waiting_for;
-                if waiting_for == expected { Ok(()) } else { Err(format!("{waiting_for:?}")) }
+                if waiting_for == expected {
+                    Ok(())
+                } else {
+                    Err(format!("{waiting_for:?}"))
+                }
             })
             .await;
         };
@@ -172,7 +235,9 @@ impl Replicas {
     /// The number of the replica that publishes.
     async fn publisher(&self, by: usize) -> Option<usize> {
         let replicas = self.status(by).await.replicas;
-        replicas.iter().position(|replica| replica.publisher && replica.ready)
+        replicas
+            .iter()
+            .position(|replica| replica.publisher && replica.ready)
     }
 }
 
@@ -184,7 +249,10 @@ fn node(name: &str, number: u8) -> String {
 }
 
 fn has_key(data: &Path, peer: &str) -> bool {
-    data.join("peers").join(peer).join("certificate.pem").exists()
+    data.join("peers")
+        .join(peer)
+        .join("certificate.pem")
+        .exists()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -193,14 +261,27 @@ async fn another_replica_takes_over_and_a_lost_disk_is_replaced() {
     let mut paris = Replicas::start().await;
 
     // Each step of a connection may reach another replica.
-    let request = RequestCertificateRequest { peer: "lyon".to_owned() };
-    let requested = paris.admin(1).await.request_certificate(request).await.unwrap().into_inner();
+    let request = RequestCertificateRequest {
+        peer: "lyon".to_owned(),
+    };
+    let requested = paris
+        .admin(1)
+        .await
+        .request_certificate(request)
+        .await
+        .unwrap()
+        .into_inner();
     let request = SignCertificateRequest {
         is_lasting: false,
         peer: "paris".to_owned(),
         certificate_request: requested.certificate_request,
     };
-    let signed = lyon.admin.sign_certificate(request).await.unwrap().into_inner();
+    let signed = lyon
+        .admin
+        .sign_certificate(request)
+        .await
+        .unwrap()
+        .into_inner();
     let request = AddPeerRequest {
         encrypt: false,
         certificate: signed.certificate,
@@ -209,7 +290,10 @@ async fn another_replica_takes_over_and_a_lost_disk_is_replaced() {
         dry_run: false,
     };
     paris.admin(2).await.add_peer(request).await.unwrap();
-    let confirm = ConfirmPeerRequest { peer: "lyon".to_owned(), allow_flows: None };
+    let confirm = ConfirmPeerRequest {
+        peer: "lyon".to_owned(),
+        allow_flows: None,
+    };
     paris.admin(0).await.confirm_peer(confirm).await.unwrap();
     lyon.confirm("paris").await.unwrap();
     wait_until_async("all replicas have the key", async || {
@@ -222,15 +306,24 @@ async fn another_replica_takes_over_and_a_lost_disk_is_replaced() {
     paris.kill(killed);
     let start = Instant::now();
     wait_until_async("another replica publishes", async || {
-        paris.publisher(other).await.is_some_and(|publisher| publisher != killed)
+        paris
+            .publisher(other)
+            .await
+            .is_some_and(|publisher| publisher != killed)
     })
     .await;
     eprintln!("another replica published after {:.1?}", start.elapsed());
     fs::write(paris.dir.path().join("manifests/a2.yaml"), node("a2", 2)).unwrap();
     wait_until_async("it publishes changes, and reads lyon", async || {
         let status = paris.status(other).await;
-        let is_synced = status.peers.iter().any(|peer| peer.name == "lyon" && peer.state == "synced");
-        let is_reported = status.problems.iter().any(|problem| problem.contains("does not respond"));
+        let is_synced = status
+            .peers
+            .iter()
+            .any(|peer| peer.name == "lyon" && peer.state == "synced");
+        let is_reported = status
+            .problems
+            .iter()
+            .any(|problem| problem.contains("does not respond"));
         status.nodes.len() == 2 && is_synced && is_reported
     })
     .await;
@@ -245,7 +338,10 @@ async fn another_replica_takes_over_and_a_lost_disk_is_replaced() {
     fs::remove_dir_all(paris.data(0)).unwrap();
     paris.run(0);
     let error = paris.error_of(0);
-    assert!(error.contains("replica a1 needs the CA of the cluster"), "{error}");
+    assert!(
+        error.contains("replica a1 needs the CA of the cluster"),
+        "{error}"
+    );
     assert!(!paris.data(0).exists());
 }
 
@@ -254,15 +350,32 @@ async fn another_replica_completes_the_renewal_of_a_killed_publisher() {
     let mut lyon = Cluster::start("lyon", 2).await;
     let mut paris = Replicas::start().await;
     let mut admin = paris.admin(0).await;
-    let request = RequestCertificateRequest { peer: "lyon".to_owned() };
-    let certificate_request =
-        admin.request_certificate(request).await.unwrap().into_inner().certificate_request;
+    let request = RequestCertificateRequest {
+        peer: "lyon".to_owned(),
+    };
+    let certificate_request = admin
+        .request_certificate(request)
+        .await
+        .unwrap()
+        .into_inner()
+        .certificate_request;
     // Lyon signed it 80 days ago. It expires in 10 days.
     let [paris_name, lyon_name] = ["paris", "lyon"].map(|name| ClusterName::new(name).unwrap());
-    let pki = Pki::load(&lyon.args.data_dir.join("pki"), &lyon_name, SystemTime::now()).unwrap();
+    let pki = Pki::load(
+        &lyon.args.data_dir.join("pki"),
+        &lyon_name,
+        SystemTime::now(),
+    )
+    .unwrap();
     let signed = SystemTime::now() - Duration::from_hours(80 * 24);
-    let old = pki.sign_request(&paris_name, &certificate_request, signed).unwrap();
-    let request = SignCertificateRequest { is_lasting: false, peer: "paris".to_owned(), certificate_request };
+    let old = pki
+        .sign_request(&paris_name, &certificate_request, signed)
+        .unwrap();
+    let request = SignCertificateRequest {
+        is_lasting: false,
+        peer: "paris".to_owned(),
+        certificate_request,
+    };
     lyon.admin.sign_certificate(request).await.unwrap();
     let add = |certificate, peer| AddPeerRequest {
         encrypt: false,
@@ -271,7 +384,10 @@ async fn another_replica_completes_the_renewal_of_a_killed_publisher() {
         confirm_within_seconds: 600,
         dry_run: false,
     };
-    admin.add_peer(add(old.clone(), Some(lyon.describe().await))).await.unwrap();
+    admin
+        .add_peer(add(old.clone(), Some(lyon.describe().await)))
+        .await
+        .unwrap();
 
     // Lyon does not read the store of Paris yet, so the request stays open.
     let killed = wait_until_async("the publisher has requested a certificate", async || {
@@ -279,23 +395,55 @@ async fn another_replica_completes_the_renewal_of_a_killed_publisher() {
         (0..3).find(|number| log(*number).contains("requested a new client certificate"))
     })
     .await;
-    let request = RequestCertificateRequest { peer: "paris".to_owned() };
-    let requested = lyon.admin.request_certificate(request).await.unwrap().into_inner();
+    let request = RequestCertificateRequest {
+        peer: "paris".to_owned(),
+    };
+    let requested = lyon
+        .admin
+        .request_certificate(request)
+        .await
+        .unwrap()
+        .into_inner();
     let request = SignCertificateRequest {
         is_lasting: false,
         peer: "lyon".to_owned(),
         certificate_request: requested.certificate_request,
     };
-    let certificate = admin.sign_certificate(request).await.unwrap().into_inner().certificate;
-    let description = admin.describe_cluster(DescribeClusterRequest {}).await.unwrap().into_inner();
-    admin.confirm_peer(ConfirmPeerRequest { peer: "lyon".to_owned(), allow_flows: None }).await.unwrap();
+    let certificate = admin
+        .sign_certificate(request)
+        .await
+        .unwrap()
+        .into_inner()
+        .certificate;
+    let description = admin
+        .describe_cluster(DescribeClusterRequest {})
+        .await
+        .unwrap()
+        .into_inner();
+    admin
+        .confirm_peer(ConfirmPeerRequest {
+            peer: "lyon".to_owned(),
+            allow_flows: None,
+        })
+        .await
+        .unwrap();
     paris.kill(killed);
-    lyon.admin.add_peer(add(certificate, Some(description))).await.unwrap();
+    lyon.admin
+        .add_peer(add(certificate, Some(description)))
+        .await
+        .unwrap();
     lyon.confirm("paris").await.unwrap();
 
     let files = [0, 1, 2].map(|number| paris.data(number).join("peers/lyon/certificate.pem"));
-    let renewed = |number: usize| fs::read_to_string(&files[number]).ok().filter(|current| *current != old);
-    let new = wait_until_async("the certificate is renewed", async || renewed((killed + 1) % 3)).await;
+    let renewed = |number: usize| {
+        fs::read_to_string(&files[number])
+            .ok()
+            .filter(|current| *current != old)
+    };
+    let new = wait_until_async("the certificate is renewed", async || {
+        renewed((killed + 1) % 3)
+    })
+    .await;
     paris.run(killed);
     wait_until_async("all replicas have it", async || {
         (0..3).all(|number| renewed(number).as_ref() == Some(&new))
@@ -307,7 +455,11 @@ async fn another_replica_completes_the_renewal_of_a_killed_publisher() {
 async fn one_replica_can_go_on_alone_and_the_others_follow_it_to_a_new_ca() {
     let mut paris = Replicas::start().await;
     let has_copies = |number: usize| {
-        paris.data(number).join("backup").read_dir().is_ok_and(|mut dir| dir.next().is_some())
+        paris
+            .data(number)
+            .join("backup")
+            .read_dir()
+            .is_ok_and(|mut dir| dir.next().is_some())
     };
     wait_until_async("there are copies", async || (0..3).all(has_copies)).await;
     let services = paris.status(0).await.services;
@@ -318,7 +470,11 @@ async fn one_replica_can_go_on_alone_and_the_others_follow_it_to_a_new_ca() {
     // Not the first one, which creates a new cluster.
     paris.run_with(1, &["--force-new-cluster"]);
     wait_until_async("the service has its address again", async || {
-        let status = paris.admin(1).await.get_status(GetStatusRequest::default()).await;
+        let status = paris
+            .admin(1)
+            .await
+            .get_status(GetStatusRequest::default())
+            .await;
         status.is_ok_and(|status| status.into_inner().services == services)
     })
     .await;
@@ -330,7 +486,10 @@ async fn one_replica_can_go_on_alone_and_the_others_follow_it_to_a_new_ca() {
     paris.kill(2);
     paris.run_with(2, &["--force-new-cluster"]);
     let error = paris.error_of(2);
-    assert!(error.contains("--force-new-cluster: the other replicas run without this one"), "{error}");
+    assert!(
+        error.contains("--force-new-cluster: the other replicas run without this one"),
+        "{error}"
+    );
     paris.run(2);
     paris.until_ready(1).await;
 
@@ -353,11 +512,21 @@ async fn a_drill_isolates_the_leader_of_the_store() {
     let leader = replicas.iter().position(|replica| replica.leader).unwrap();
     let other = (leader + 1) % 3;
     let faults = async |number: usize| {
-        FaultsClient::connect(format!("unix:{}", paris.socket(number).display())).await.unwrap()
+        FaultsClient::connect(format!("unix:{}", paris.socket(number).display()))
+            .await
+            .unwrap()
     };
     let target = Some(Target::StoreLeader(StoreLeader {}));
-    let fault = Some(Fault { id: "drill".to_owned(), target, effect: None });
-    let request = InjectRequest { fault, lease_millis: 20_000, dry_run: false };
+    let fault = Some(Fault {
+        id: "drill".to_owned(),
+        target,
+        effect: None,
+    });
+    let request = InjectRequest {
+        fault,
+        lease_millis: 20_000,
+        dry_run: false,
+    };
     faults(leader).await.inject(request.clone()).await.unwrap();
     wait_until_async("another replica leads", async || {
         let replicas = paris.status(other).await.replicas;
@@ -374,8 +543,14 @@ async fn a_drill_isolates_the_leader_of_the_store() {
         faults(number).await.inject(request.clone()).await.unwrap();
     }
     assert!(!paris.status(other).await.replicas[leader].ready);
-    let removed =
-        faults(other).await.remove(RemoveRequest { id: "drill".to_owned(), stop: false }).await.unwrap();
+    let removed = faults(other)
+        .await
+        .remove(RemoveRequest {
+            id: "drill".to_owned(),
+            stop: false,
+        })
+        .await
+        .unwrap();
     assert!(removed.into_inner().removed);
     paris.until_ready(leader).await;
 }

@@ -13,14 +13,28 @@ use super::cluster::{Cluster, connect};
 
 fn client(of: &Cluster, dir: &Path, files: [&str; 3]) -> KvClient {
     let [ca, certificate, key] = files.map(|name| dir.join(name));
-    let tls = Some(TlsFiles { ca, certificate, key, server_name: None });
+    let tls = Some(TlsFiles {
+        ca,
+        certificate,
+        key,
+        server_name: None,
+    });
     let endpoints = of.args.advertise.clone();
-    KvClient::new(ClientOptions { endpoints, tls, request_timeout: Duration::from_secs(5) }).unwrap()
+    KvClient::new(ClientOptions {
+        endpoints,
+        tls,
+        request_timeout: Duration::from_secs(5),
+    })
+    .unwrap()
 }
 
 async fn wait_until_denied(client: &KvClient) {
     wait_until_async("the store denies the client", async || {
-        matches!(client.list("cilium/state/").await, Err(ClientError::PermissionDenied { .. })).then_some(())
+        matches!(
+            client.list("cilium/state/").await,
+            Err(ClientError::PermissionDenied { .. })
+        )
+        .then_some(())
     })
     .await;
 }
@@ -28,34 +42,74 @@ async fn wait_until_denied(client: &KvClient) {
 /// Runs a command of the program with the data directory of a cluster. The last flag gets `path`.
 async fn run(cluster: &Cluster, args: &[&str], path: &Path) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_landbridge-apiserver"));
-    command.args(args).arg(path).arg("--data-dir").arg(&cluster.args.data_dir);
-    tokio::task::spawn_blocking(move || command.output().unwrap()).await.unwrap()
+    command
+        .args(args)
+        .arg(path)
+        .arg("--data-dir")
+        .arg(&cluster.args.data_dir);
+    tokio::task::spawn_blocking(move || command.output().unwrap())
+        .await
+        .unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stolen_key_of_a_peer_stays_useless_when_it_is_connected_again() {
-    let (mut paris, mut lyon) = (Cluster::start("paris", 1).await, Cluster::start("lyon", 2).await);
+    let (mut paris, mut lyon) = (
+        Cluster::start("paris", 1).await,
+        Cluster::start("lyon", 2).await,
+    );
     connect(&mut paris, &mut lyon).await;
-    let (stolen, files) = (tempfile::tempdir().unwrap(), ["ca.pem", "certificate.pem", "key.pem"]);
+    let (stolen, files) = (
+        tempfile::tempdir().unwrap(),
+        ["ca.pem", "certificate.pem", "key.pem"],
+    );
     for file in files {
-        fs::copy(lyon.key_file("paris").with_file_name(file), stolen.path().join(file)).unwrap();
+        fs::copy(
+            lyon.key_file("paris").with_file_name(file),
+            stolen.path().join(file),
+        )
+        .unwrap();
     }
     let thief = client(&paris, stolen.path(), files);
     thief.list("cilium/state/").await.unwrap();
 
-    paris.admin.remove_peer(RemovePeerRequest { peer: "lyon".to_owned() }).await.unwrap();
-    lyon.admin.remove_peer(RemovePeerRequest { peer: "paris".to_owned() }).await.unwrap();
+    paris
+        .admin
+        .remove_peer(RemovePeerRequest {
+            peer: "lyon".to_owned(),
+        })
+        .await
+        .unwrap();
+    lyon.admin
+        .remove_peer(RemovePeerRequest {
+            peer: "paris".to_owned(),
+        })
+        .await
+        .unwrap();
     connect(&mut paris, &mut lyon).await;
     wait_until_denied(&thief).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_revoked_administrator_loses_its_watches_and_stays_out() {
-    let (mut paris, dir) = (Cluster::start("paris", 1).await, tempfile::tempdir().unwrap());
-    let issued = run(&paris, &["certificate", "--user", "admin-paris", "--out"], dir.path()).await;
+    let (mut paris, dir) = (
+        Cluster::start("paris", 1).await,
+        tempfile::tempdir().unwrap(),
+    );
+    let issued = run(
+        &paris,
+        &["certificate", "--user", "admin-paris", "--out"],
+        dir.path(),
+    )
+    .await;
     assert!(issued.status.success(), "{issued:?}");
     let is_listed = async |paris: &mut Cluster| {
-        paris.status().await.certificates.iter().any(|certificate| certificate.name == "user admin-paris")
+        paris
+            .status()
+            .await
+            .certificates
+            .iter()
+            .any(|certificate| certificate.name == "user admin-paris")
     };
     assert!(is_listed(&mut paris).await);
     let admin = client(&paris, dir.path(), ["ca.crt", "client.crt", "client.key"]);
@@ -64,22 +118,35 @@ async fn a_revoked_administrator_loses_its_watches_and_stays_out() {
 
     let store = paris.args.advertise[0].clone();
     let revoke = ["revoke", "--store", &store, "--certificate"];
-    for (file, error) in
-        [("admin.crt", "of this apiserver"), ("admin.key", "X.509"), ("server.crt", "not a user")]
-    {
+    for (file, error) in [
+        ("admin.crt", "of this apiserver"),
+        ("admin.key", "X.509"),
+        ("server.crt", "not a user"),
+    ] {
         let refused = run(&paris, &revoke, &paris.args.data_dir.join("pki").join(file)).await;
-        assert!(String::from_utf8_lossy(&refused.stderr).contains(error), "{refused:?}");
+        assert!(
+            String::from_utf8_lossy(&refused.stderr).contains(error),
+            "{refused:?}"
+        );
     }
     let revoked = run(&paris, &revoke, &dir.path().join("client.crt")).await;
     assert!(revoked.status.success(), "{revoked:?}");
-    let interrupted = async { while !matches!(feed.next().await.unwrap(), FeedEvent::Interrupted { .. }) {} };
-    tokio::time::timeout(Duration::from_mins(1), interrupted).await.expect("the watch ends");
+    let interrupted =
+        async { while !matches!(feed.next().await.unwrap(), FeedEvent::Interrupted { .. }) {} };
+    tokio::time::timeout(Duration::from_mins(1), interrupted)
+        .await
+        .expect("the watch ends");
     wait_until_denied(&admin).await;
     assert!(!is_listed(&mut paris).await);
 
     // Neither a new store nor its publisher forgets it. Other administrators keep their access.
     wait_until_async("the revocation has a copy", async || {
-        paris.args.data_dir.join("backup/revoked-keys.json").exists().then_some(())
+        paris
+            .args
+            .data_dir
+            .join("backup/revoked-keys.json")
+            .exists()
+            .then_some(())
     })
     .await;
     paris.stop().await;
@@ -90,6 +157,14 @@ async fn a_revoked_administrator_loses_its_watches_and_stays_out() {
     assert_eq!(paris.keys("landbridge/local/revoked-keys/").await.len(), 1);
 
     // The owner needs new files, but no restart.
-    run(&paris, &["certificate", "--user", "admin-paris", "--out"], dir.path()).await;
-    wait_until_async("the new certificate is in use", async || admin.list("cilium/state/").await.ok()).await;
+    run(
+        &paris,
+        &["certificate", "--user", "admin-paris", "--out"],
+        dir.path(),
+    )
+    .await;
+    wait_until_async("the new certificate is in use", async || {
+        admin.list("cilium/state/").await.ok()
+    })
+    .await;
 }

@@ -27,7 +27,10 @@ async fn only_the_publisher_writes() {
     let mut lyon = Cluster::start("lyon", 2).await;
     let description = lyon.describe().await;
     let (dir, now) = (tempfile::tempdir().unwrap(), SystemTime::now());
-    let (nice, name) = (ClusterName::new("nice").unwrap(), ClusterName::new("lyon").unwrap());
+    let (nice, name) = (
+        ClusterName::new("nice").unwrap(),
+        ClusterName::new("lyon").unwrap(),
+    );
     let origin = Origin {
         keyspace: Keyspace::state(nice.clone()),
         cluster_id: ClusterId::new(3, MaxClusters::Of255).unwrap(),
@@ -46,12 +49,28 @@ async fn only_the_publisher_writes() {
     let store_client = store.client().clone();
 
     let files = KeyFiles::open(dir.path().join("peers")).unwrap();
-    let keys = SharedKeys { files, store: store_client.clone(), pki: Arc::new(pki) };
+    let keys = SharedKeys {
+        files,
+        store: store_client.clone(),
+        pki: Arc::new(pki),
+    };
     let certificate_request = keys.request(&name).await.unwrap();
-    let request = SignCertificateRequest { is_lasting: false, peer: "nice".to_owned(), certificate_request };
-    let certificate = lyon.admin.sign_certificate(request).await.unwrap().into_inner().certificate;
+    let request = SignCertificateRequest {
+        is_lasting: false,
+        peer: "nice".to_owned(),
+        certificate_request,
+    };
+    let certificate = lyon
+        .admin
+        .sign_certificate(request)
+        .await
+        .unwrap()
+        .into_inner()
+        .certificate;
     let ca = Certificate::from_pem(&description.ca_certificate).unwrap();
-    keys.install(&name, "remote-nice", &certificate, &ca, now).await.unwrap();
+    keys.install(&name, "remote-nice", &certificate, &ca, now)
+        .await
+        .unwrap();
     let peer = Peer {
         encryption: EncryptionMode::Off,
         id: 2,
@@ -65,14 +84,26 @@ async fn only_the_publisher_writes() {
         is_cilium: false,
         given_urls: Vec::new(),
     };
-    store_client.put(&Peer::key(&name).to_string(), peer.encode(), None).await.unwrap();
+    store_client
+        .put(&Peer::key(&name).to_string(), peer.encode(), None)
+        .await
+        .unwrap();
     // The publisher has to purge this former peer.
-    store_client.put("cilium/cluster-config/paris", "{}", None).await.unwrap();
+    store_client
+        .put("cilium/cluster-config/paris", "{}", None)
+        .await
+        .unwrap();
     let before = store_client.list("").await.unwrap().key_values;
 
     let mut record_tasks = Tasks::new();
     let admission = watch::Sender::new(Admission::Everyone).subscribe();
-    let records = LocalRecords::watch(&store_client, &origin, admission, store.access(), &mut record_tasks);
+    let records = LocalRecords::watch(
+        &store_client,
+        &origin,
+        admission,
+        store.access(),
+        &mut record_tasks,
+    );
     let (is_publisher, is_publisher_receiver) = watch::channel(false);
     let (states_sender, states) = watch::channel(BTreeMap::new());
     let cidrs = ClusterCidrs::default();
@@ -99,13 +130,25 @@ async fn only_the_publisher_writes() {
 
     is_publisher.send_replace(true);
     wait_until_async("all records are copied", async || {
-        let canaries = store_client.list("cilium/synced/lyon/").await.unwrap().key_values.len();
-        let is_purged = store_client.get("cilium/cluster-config/paris").await.unwrap().is_none();
+        let canaries = store_client
+            .list("cilium/synced/lyon/")
+            .await
+            .unwrap()
+            .key_values
+            .len();
+        let is_purged = store_client
+            .get("cilium/cluster-config/paris")
+            .await
+            .unwrap()
+            .is_none();
         (canaries == 4 && is_purged).then_some(())
     })
     .await;
     let copy = store_client.list("cilium/cache/").await.unwrap().key_values;
-    assert!(copy.iter().any(|record| record.key == "cilium/cache/ip/v1/lyon/10.2.1.7"));
+    assert!(
+        copy.iter()
+            .any(|record| record.key == "cilium/cache/ip/v1/lyon/10.2.1.7")
+    );
     peer_tasks.shutdown().await.unwrap();
     record_tasks.shutdown().await.unwrap();
     store.shutdown().await.unwrap();

@@ -9,17 +9,23 @@ use std::sync::Arc;
 use landbridge_apiserver::objects::addresses::ClusterCidrs;
 use landbridge_apiserver::objects::control_plane::{Allocations, Completed, complete};
 use landbridge_apiserver::objects::{
-    ClusterIps, FailoverSettings, Node, Object, Objects, RequestedAddress, RequestedNodePort, Service,
-    ServicePort, TargetPort, TrafficDistribution,
+    ClusterIps, FailoverSettings, Node, Object, Objects, RequestedAddress, RequestedNodePort,
+    Service, ServicePort, TargetPort, TrafficDistribution,
 };
 use landbridge_kvstore_schema::{
-    Affinity, ExternalAccess, IpPrefix, Ipv4Prefix, LoadBalancing, NamespacedName, ObjectName, Protocol,
-    TrafficPolicy,
+    Affinity, ExternalAccess, IpPrefix, Ipv4Prefix, LoadBalancing, NamespacedName, ObjectName,
+    Protocol, TrafficPolicy,
 };
 use proptest::prelude::*;
 
 fn service(name: &str, ipv4: RequestedAddress<Ipv4Addr>) -> Service {
-    with_address(name, ClusterIps { ipv4, ..ClusterIps::EXTERNAL_NAME })
+    with_address(
+        name,
+        ClusterIps {
+            ipv4,
+            ..ClusterIps::EXTERNAL_NAME
+        },
+    )
 }
 
 pub(super) fn with_address(name: &str, cluster_ips: ClusterIps) -> Service {
@@ -69,11 +75,24 @@ fn a_migration_assigns_only_ranges_that_the_former_cni_does_not_use() {
     node.ignore_declared_cidrs();
     objects.nodes.insert(node.name.clone(), node.into());
     let assign = |pods: &str| {
-        let pods = pods.split(',').map(|range| range.parse().unwrap()).collect();
-        let cidrs = ClusterCidrs { pods, ipam: Ipam::Migration, ..cidrs() };
+        let pods = pods
+            .split(',')
+            .map(|range| range.parse().unwrap())
+            .collect();
+        let cidrs = ClusterCidrs {
+            pods,
+            ipam: Ipam::Migration,
+            ..cidrs()
+        };
         let (assigned, problems) =
             landbridge_apiserver::objects::control_plane::assign_pod_cidrs(&objects, &cidrs);
-        assigned.values().flatten().map(ToString::to_string).chain(problems).collect::<Vec<_>>().join(" ")
+        assigned
+            .values()
+            .flatten()
+            .map(ToString::to_string)
+            .chain(problems)
+            .collect::<Vec<_>>()
+            .join(" ")
     };
     assert_eq!(assign("10.1.0.0/16,fd10:1::/32"), "10.1.0.0/24 fd10:1::/64");
     assert!(
@@ -93,13 +112,19 @@ fn cidrs() -> ClusterCidrs {
 }
 
 pub(super) fn services(declared: impl IntoIterator<Item = Service>) -> Objects {
-    declared.into_iter().map(Arc::new).map(Object::Service).collect()
+    declared
+        .into_iter()
+        .map(Arc::new)
+        .map(Object::Service)
+        .collect()
 }
 
 fn addresses(objects: &Objects) -> BTreeMap<String, Ipv4Addr> {
     let services = objects.services.iter();
     services
-        .filter_map(|(name, service)| Some((name.name.to_string(), service.cluster_ips.ipv4.given()?)))
+        .filter_map(|(name, service)| {
+            Some((name.name.to_string(), service.cluster_ips.ipv4.given()?))
+        })
         .collect()
 }
 
@@ -107,8 +132,12 @@ fn addresses(objects: &Objects) -> BTreeMap<String, Ipv4Addr> {
 fn a_requested_address_is_not_assigned_to_another_service() {
     // The first address in the order of assignment.
     let first = addresses(
-        &complete(&services([service("x", RequestedAddress::Any)]), &Allocations::default(), &cidrs())
-            .objects,
+        &complete(
+            &services([service("x", RequestedAddress::Any)]),
+            &Allocations::default(),
+            &cidrs(),
+        )
+        .objects,
     );
     let requesting = service("z", RequestedAddress::Given(first["x"]));
     let completed = complete(
@@ -124,13 +153,22 @@ fn a_requested_address_is_not_assigned_to_another_service() {
 
 #[test]
 fn a_service_keeps_its_address_if_another_one_requests_it() {
-    let before =
-        complete(&services([service("a", RequestedAddress::Any)]), &Allocations::default(), &cidrs());
+    let before = complete(
+        &services([service("a", RequestedAddress::Any)]),
+        &Allocations::default(),
+        &cidrs(),
+    );
     let address = addresses(&before.objects)["a"];
     let late = service("b", RequestedAddress::Given(address));
-    let after =
-        complete(&services([service("a", RequestedAddress::Any), late]), &before.allocations, &cidrs());
-    assert_eq!(addresses(&after.objects), BTreeMap::from([("a".to_owned(), address)]));
+    let after = complete(
+        &services([service("a", RequestedAddress::Any), late]),
+        &before.allocations,
+        &cidrs(),
+    );
+    assert_eq!(
+        addresses(&after.objects),
+        BTreeMap::from([("a".to_owned(), address)])
+    );
     assert_eq!(
         after.problems,
         [format!(
@@ -144,13 +182,32 @@ fn a_service_keeps_its_address_if_another_one_requests_it() {
 fn addresses_outside_of_the_cidr_and_exhausted_cidrs_are_problems() {
     let outside = service("out", RequestedAddress::Given("10.97.0.1".parse().unwrap()));
     let many = (0..15).map(|at| service(&format!("s{at:02}"), RequestedAddress::Any));
-    let completed = complete(&services(many.chain([outside])), &Allocations::default(), &cidrs());
+    let completed = complete(
+        &services(many.chain([outside])),
+        &Allocations::default(),
+        &cidrs(),
+    );
     assert_eq!(addresses(&completed.objects).len(), 14); // a /28 without its first and last address
-    let count = |text: &str| completed.problems.iter().filter(|problem| problem.contains(text)).count();
-    assert_eq!((count("not an address of the service CIDR"), count("larger --service-cidr")), (1, 1));
+    let count = |text: &str| {
+        completed
+            .problems
+            .iter()
+            .filter(|problem| problem.contains(text))
+            .count()
+    };
+    assert_eq!(
+        (
+            count("not an address of the service CIDR"),
+            count("larger --service-cidr")
+        ),
+        (1, 1)
+    );
     let none = ClusterCidrs::default();
-    let completed =
-        complete(&services([service("a", RequestedAddress::Any)]), &Allocations::default(), &none);
+    let completed = complete(
+        &services([service("a", RequestedAddress::Any)]),
+        &Allocations::default(),
+        &none,
+    );
     assert!(
         completed.problems[0].contains("the cluster has no IPv4 service CIDR"),
         "{:?}",
@@ -160,24 +217,45 @@ fn addresses_outside_of_the_cidr_and_exhausted_cidrs_are_problems() {
 
 #[test]
 fn a_service_gets_an_ipv6_address_if_the_cluster_has_an_ipv6_cidr() {
-    let both =
-        |ipv6| with_address("a", ClusterIps { ipv4: RequestedAddress::Any, ipv6, has_default_family: false });
+    let both = |ipv6| {
+        with_address(
+            "a",
+            ClusterIps {
+                ipv4: RequestedAddress::Any,
+                ipv6,
+                has_default_family: false,
+            },
+        )
+    };
     let given = |ipv6, services6| {
-        let cidrs = ClusterCidrs { services6, ..cidrs() };
-        let Completed { objects, problems, .. } =
-            complete(&services([both(ipv6)]), &Allocations::default(), &cidrs);
+        let cidrs = ClusterCidrs {
+            services6,
+            ..cidrs()
+        };
+        let Completed {
+            objects, problems, ..
+        } = complete(&services([both(ipv6)]), &Allocations::default(), &cidrs);
         let address = objects.services.values().next().unwrap().cluster_ips.ipv6;
         (address, problems.into_iter().next().unwrap_or_default())
     };
     let range = cidrs().services6;
     // The network address is the anycast address of all routers (RFC 4291).
     let first = RequestedAddress::Given("fd10:96::1".parse().unwrap());
-    assert_eq!(given(RequestedAddress::AnyIfPossible, range), (first, String::new()));
+    assert_eq!(
+        given(RequestedAddress::AnyIfPossible, range),
+        (first, String::new())
+    );
     assert_eq!(given(RequestedAddress::Any, range), (first, String::new()));
-    assert_eq!(given(RequestedAddress::AnyIfPossible, None), (RequestedAddress::None, String::new()));
+    assert_eq!(
+        given(RequestedAddress::AnyIfPossible, None),
+        (RequestedAddress::None, String::new())
+    );
     let (address, problem) = given(RequestedAddress::Any, None);
     assert_eq!(address, RequestedAddress::Any);
-    assert!(problem.contains("the cluster has no IPv6 service CIDR"), "{problem}");
+    assert!(
+        problem.contains("the cluster has no IPv6 service CIDR"),
+        "{problem}"
+    );
 }
 
 #[test]
@@ -187,30 +265,70 @@ fn addresses_of_a_family_without_a_cidr_are_ignored() {
         ipv6: RequestedAddress::Given("fd10:2:2::5".parse().unwrap()),
         has_default_family: false,
     };
-    let mut called = with_address("b", ClusterIps { ipv6: RequestedAddress::AnyIfPossible, ..cluster_ips });
-    called.external.addresses =
-        ["198.51.100.7", "2001:db8::7"].map(|address| address.parse().unwrap()).into();
-    let cidrs = ClusterCidrs { services6: None, ..cidrs() };
-    let completed =
-        complete(&services([with_address("a", cluster_ips), called]), &Allocations::default(), &cidrs);
-    assert!(completed.objects.services.values().all(|service| service.cluster_ips.ipv6.given().is_none()));
-    let external = completed.objects.services.values().flat_map(|service| &service.external.addresses);
-    assert_eq!(external.map(ToString::to_string).collect::<Vec<_>>(), ["198.51.100.7"]);
-    let [given, external] = &completed.problems[..] else { panic!("{:?}", completed.problems) };
+    let mut called = with_address(
+        "b",
+        ClusterIps {
+            ipv6: RequestedAddress::AnyIfPossible,
+            ..cluster_ips
+        },
+    );
+    called.external.addresses = ["198.51.100.7", "2001:db8::7"]
+        .map(|address| address.parse().unwrap())
+        .into();
+    let cidrs = ClusterCidrs {
+        services6: None,
+        ..cidrs()
+    };
+    let completed = complete(
+        &services([with_address("a", cluster_ips), called]),
+        &Allocations::default(),
+        &cidrs,
+    );
+    assert!(
+        completed.objects.services.values().all(|service| service
+            .cluster_ips
+            .ipv6
+            .given()
+            .is_none())
+    );
+    let external = completed
+        .objects
+        .services
+        .values()
+        .flat_map(|service| &service.external.addresses);
+    assert_eq!(
+        external.map(ToString::to_string).collect::<Vec<_>>(),
+        ["198.51.100.7"]
+    );
+    let [given, external] = &completed.problems[..] else {
+        panic!("{:?}", completed.problems)
+    };
     assert!(
         given.contains("requests clusterIP fd10:2:2::5, but the cluster has no IPv6 service CIDR"),
         "{given}"
     );
-    assert!(external.starts_with("service shop/b does not use its address 2001:db8::7"), "{external}");
+    assert!(
+        external.starts_with("service shop/b does not use its address 2001:db8::7"),
+        "{external}"
+    );
 }
 
 #[test]
 fn a_service_that_is_missing_from_incomplete_objects_keeps_its_address() {
-    let before =
-        complete(&services([service("b", RequestedAddress::Any)]), &Allocations::default(), &cidrs());
-    let part = Objects { is_complete: false, ..services([service("a", RequestedAddress::Any)]) };
+    let before = complete(
+        &services([service("b", RequestedAddress::Any)]),
+        &Allocations::default(),
+        &cidrs(),
+    );
+    let part = Objects {
+        is_complete: false,
+        ..services([service("a", RequestedAddress::Any)])
+    };
     let after = complete(&part, &before.allocations, &cidrs());
-    assert_ne!(addresses(&after.objects)["a"], addresses(&before.objects)["b"]);
+    assert_ne!(
+        addresses(&after.objects)["a"],
+        addresses(&before.objects)["b"]
+    );
     assert_eq!(after.allocations.cluster_ips.len(), 2);
 }
 
@@ -223,20 +341,34 @@ fn nodes_without_a_pod_cidr_get_a_free_one() {
         node("a4", Some("10.9.0.0/24")),
     ];
     let completed = complete(
-        &declared.map(Arc::new).map(Object::Node).into_iter().collect(),
+        &declared
+            .map(Arc::new)
+            .map(Object::Node)
+            .into_iter()
+            .collect(),
         &Allocations::default(),
         &cidrs(),
     );
     let pod_cidr = |name: &str| {
-        completed.objects.nodes[&ObjectName::new(name).unwrap()].pod_cidr.map(|range| range.to_string())
+        completed.objects.nodes[&ObjectName::new(name).unwrap()]
+            .pod_cidr
+            .map(|range| range.to_string())
     };
     assert_eq!(pod_cidr("a1").as_deref(), Some("10.1.0.0/24"));
     assert_eq!(pod_cidr("a2").as_deref(), Some("10.1.1.0/24"));
     assert_eq!(pod_cidr("a3"), None);
     assert_eq!(pod_cidr("a4").as_deref(), Some("10.9.0.0/24"));
     assert_eq!(completed.problems.len(), 2);
-    assert!(completed.problems[0].contains("overlaps 10.1.0.0/24 of node a1"), "{:?}", completed.problems);
-    assert!(completed.problems[1].contains("outside of --pod-cidr"), "{:?}", completed.problems);
+    assert!(
+        completed.problems[0].contains("overlaps 10.1.0.0/24 of node a1"),
+        "{:?}",
+        completed.problems
+    );
+    assert!(
+        completed.problems[1].contains("outside of --pod-cidr"),
+        "{:?}",
+        completed.problems
+    );
 }
 
 #[test]
@@ -247,49 +379,97 @@ fn a_cluster_without_ipv4_assigns_ipv6_addresses() {
         services6: Some("fd10:96::/124".parse().unwrap()),
         ..ClusterCidrs::default()
     };
-    let of = |ipv4, ipv6| ClusterIps { ipv4, ipv6, has_default_family: true };
+    let of = |ipv4, ipv6| ClusterIps {
+        ipv4,
+        ipv6,
+        has_default_family: true,
+    };
     use RequestedAddress::{Any, AnyIfPossible, Given, Headless, None as Unused};
     let services = [
         with_address("any", of(Any, Unused)),
         with_address("both", of(Any, AnyIfPossible)),
         with_address("headless", of(Headless, Unused)),
     ];
-    let nodes = [node("a1", None), Node { pod_cidr6: "fd10:1::/64".parse().ok(), ..node("a2", None) }];
+    let nodes = [
+        node("a1", None),
+        Node {
+            pod_cidr6: "fd10:1::/64".parse().ok(),
+            ..node("a2", None)
+        },
+    ];
     let nodes = nodes.map(Arc::new).map(Object::Node).into_iter();
-    let declared: Objects = nodes.chain(services.map(Arc::new).map(Object::Service)).collect();
+    let declared: Objects = nodes
+        .chain(services.map(Arc::new).map(Object::Service))
+        .collect();
     let completed = complete(&declared, &Allocations::default(), &cidrs);
     assert_eq!(completed.problems, Vec::<String>::new());
-    let requests: Vec<_> = completed.objects.services.values().map(|service| service.cluster_ips).collect();
-    let [first, second] = ["fd10:96::1", "fd10:96::2"].map(|address| Given(address.parse().unwrap()));
-    assert_eq!(requests, [of(Unused, first), of(Unused, second), of(Unused, Headless)]);
+    let requests: Vec<_> = completed
+        .objects
+        .services
+        .values()
+        .map(|service| service.cluster_ips)
+        .collect();
+    let [first, second] =
+        ["fd10:96::1", "fd10:96::2"].map(|address| Given(address.parse().unwrap()));
+    assert_eq!(
+        requests,
+        [of(Unused, first), of(Unused, second), of(Unused, Headless)]
+    );
     let given = |objects: &Objects| {
-        objects.nodes.values().map(|node| node.pod_cidr6.unwrap().to_string()).collect::<Vec<_>>()
+        objects
+            .nodes
+            .values()
+            .map(|node| node.pod_cidr6.unwrap().to_string())
+            .collect::<Vec<_>>()
     };
-    assert_eq!(given(&completed.objects), ["fd10:1:0:1::/64", "fd10:1::/64"]);
+    assert_eq!(
+        given(&completed.objects),
+        ["fd10:1:0:1::/64", "fd10:1::/64"]
+    );
     let again = complete(&declared, &completed.allocations, &cidrs);
-    assert_eq!((&again.objects, &again.allocations), (&completed.objects, &completed.allocations));
+    assert_eq!(
+        (&again.objects, &again.allocations),
+        (&completed.objects, &completed.allocations)
+    );
 }
 
 #[test]
 fn the_first_node_keeps_an_ipv6_cidr_that_two_nodes_declare() {
-    let declares =
-        |name: &str, range: &str| Node { pod_cidr6: Some(range.parse().unwrap()), ..node(name, None) };
+    let declares = |name: &str, range: &str| Node {
+        pod_cidr6: Some(range.parse().unwrap()),
+        ..node(name, None)
+    };
     let declared = [
         declares("a1", "fd10:1:1::/64"),
         declares("a2", "fd10:1:1:0:8000::/65"),
         declares("a3", "fd99::/64"),
     ];
-    let cidrs =
-        ClusterCidrs { pods: [cidrs().pods, vec!["fd10:1::/32".parse().unwrap()]].concat(), ..cidrs() };
+    let cidrs = ClusterCidrs {
+        pods: [cidrs().pods, vec!["fd10:1::/32".parse().unwrap()]].concat(),
+        ..cidrs()
+    };
     let completed = complete(
-        &declared.map(Arc::new).map(Object::Node).into_iter().collect(),
+        &declared
+            .map(Arc::new)
+            .map(Object::Node)
+            .into_iter()
+            .collect(),
         &Allocations::default(),
         &cidrs,
     );
-    let given: Vec<bool> = completed.objects.nodes.values().map(|node| node.pod_cidr6.is_some()).collect();
+    let given: Vec<bool> = completed
+        .objects
+        .nodes
+        .values()
+        .map(|node| node.pod_cidr6.is_some())
+        .collect();
     assert_eq!(given, [true, false, true]);
     assert_eq!(completed.problems.len(), 2);
-    assert!(completed.problems[0].contains("overlaps fd10:1:1::/64 of node a1"), "{:?}", completed.problems);
+    assert!(
+        completed.problems[0].contains("overlaps fd10:1:1::/64 of node a1"),
+        "{:?}",
+        completed.problems
+    );
     assert!(
         completed.problems[1].contains("fd99::/64, which is outside of --pod-cidr"),
         "{:?}",
@@ -305,16 +485,24 @@ fn with_ports(name: &str, ports: &[(u16, Protocol, Option<u16>)]) -> Service {
         protocol: *protocol,
         port: number(*port),
         target: TargetPort::Number(number(*port)),
-        node_port: node_port.map_or(RequestedNodePort::Any, |port| RequestedNodePort::Given(number(port))),
+        node_port: node_port.map_or(RequestedNodePort::Any, |port| {
+            RequestedNodePort::Given(number(port))
+        }),
     });
-    Service { ports: ports.collect(), ..service(name, RequestedAddress::Headless) }
+    Service {
+        ports: ports.collect(),
+        ..service(name, RequestedAddress::Headless)
+    }
 }
 
 /// Returns node ports by service and port. 0 means none.
 fn node_ports(objects: &Objects) -> BTreeMap<String, u16> {
     let ports = objects.services.iter().flat_map(|(name, service)| {
         service.ports.iter().map(|port| {
-            (format!("{}:{}", name.name, port.name), port.node_port.given().map_or(0, NonZeroU16::get))
+            (
+                format!("{}:{}", name.name, port.name),
+                port.node_port.given().map_or(0, NonZeroU16::get),
+            )
         })
     });
     ports.collect()
@@ -326,7 +514,14 @@ fn a_requested_node_port_is_not_assigned_to_another_service() {
     let mut declared = [
         with_ports("a", &[(53, Tcp, None), (53, Udp, None), (80, Tcp, None)]),
         with_ports("b", &[(53, Tcp, None), (53, Udp, Some(30_086))]),
-        with_ports("c", &[(80, Tcp, Some(30_086)), (81, Tcp, Some(8080)), (82, Tcp, None)]),
+        with_ports(
+            "c",
+            &[
+                (80, Tcp, Some(30_086)),
+                (81, Tcp, Some(8080)),
+                (82, Tcp, None),
+            ],
+        ),
         with_ports("d", &[(80, Tcp, None), (81, Tcp, Some(30_000))]),
     ];
     declared[3].ports[0].node_port = RequestedNodePort::None;
@@ -345,7 +540,9 @@ fn a_requested_node_port_is_not_assigned_to_another_service() {
     ];
     assert_eq!(
         node_ports(&completed.objects),
-        expected.map(|(port, number)| (port.to_owned(), number)).into()
+        expected
+            .map(|(port, number)| (port.to_owned(), number))
+            .into()
     );
     assert_eq!(
         completed.problems,
@@ -362,39 +559,73 @@ fn a_requested_node_port_is_not_assigned_to_another_service() {
 fn a_health_check_port_must_be_a_free_node_port() {
     let checked = |name: &str, port: u16| {
         let health_check_port = NonZeroU16::new(port);
-        let external = ExternalAccess { health_check_port, ..ExternalAccess::default() };
-        Service { external, ..with_ports(name, &[(80, Protocol::Tcp, Some(30_080))]) }
+        let external = ExternalAccess {
+            health_check_port,
+            ..ExternalAccess::default()
+        };
+        Service {
+            external,
+            ..with_ports(name, &[(80, Protocol::Tcp, Some(30_080))])
+        }
     };
-    let declared = [checked("a", 30_080), checked("b", 30_100), checked("c", 30_100), checked("d", 80)];
+    let declared = [
+        checked("a", 30_080),
+        checked("b", 30_100),
+        checked("c", 30_100),
+        checked("d", 80),
+    ];
     let completed = complete(&services(declared), &Allocations::default(), &cidrs());
-    let ports = completed.objects.services.values().map(|service| service.external.health_check_port);
-    assert_eq!(ports.collect::<Vec<_>>(), [None, NonZeroU16::new(30_100), None, None]);
-    let problems: Vec<_> =
-        completed.problems.iter().filter(|problem| problem.contains("healthCheckNodePort")).collect();
-    assert_eq!(problems.len(), 3, "{problems:?}");
-    assert!(
-        problems[0]
-            .starts_with("service shop/a requests healthCheckNodePort 30080, which service shop/a uses")
+    let ports = completed
+        .objects
+        .services
+        .values()
+        .map(|service| service.external.health_check_port);
+    assert_eq!(
+        ports.collect::<Vec<_>>(),
+        [None, NonZeroU16::new(30_100), None, None]
     );
+    let problems: Vec<_> = completed
+        .problems
+        .iter()
+        .filter(|problem| problem.contains("healthCheckNodePort"))
+        .collect();
+    assert_eq!(problems.len(), 3, "{problems:?}");
+    assert!(problems[0].starts_with(
+        "service shop/a requests healthCheckNodePort 30080, which service shop/a uses"
+    ));
 }
 
 #[test]
 fn a_service_without_a_free_node_port_is_a_problem() {
     // One port more than there are node ports.
     let many: Vec<_> = (1..=2769).map(|port| (port, Protocol::Tcp, None)).collect();
-    let completed = complete(&services([with_ports("a", &many)]), &Allocations::default(), &cidrs());
-    let given: BTreeSet<u16> =
-        node_ports(&completed.objects).into_values().filter(|number| *number > 0).collect();
-    assert_eq!((given.len(), given.first(), given.last()), (2768, Some(&30_000), Some(&32_767)));
+    let completed = complete(
+        &services([with_ports("a", &many)]),
+        &Allocations::default(),
+        &cidrs(),
+    );
+    let given: BTreeSet<u16> = node_ports(&completed.objects)
+        .into_values()
+        .filter(|number| *number > 0)
+        .collect();
+    assert_eq!(
+        (given.len(), given.first(), given.last()),
+        (2768, Some(&30_000), Some(&32_767))
+    );
     assert_eq!(completed.problems.len(), 1);
-    assert!(completed.problems[0].contains("no nodePort for its port 2769"), "{:?}", completed.problems);
+    assert!(
+        completed.problems[0].contains("no nodePort for its port 2769"),
+        "{:?}",
+        completed.problems
+    );
 }
 
 fn any_services_with_ports() -> impl Strategy<Value = Objects> {
     let protocol = prop::sample::select(vec![Protocol::Tcp, Protocol::Udp]);
     let node_port = prop_oneof![3 => Just(None), 1 => (30_084_u16..30_092).prop_map(Some)];
     let port = (1_u16..4, protocol, node_port);
-    let ports = proptest::collection::btree_map("[a-e]", proptest::collection::vec(port, 0..4), 0..6);
+    let ports =
+        proptest::collection::btree_map("[a-e]", proptest::collection::vec(port, 0..4), 0..6);
     (any::<bool>(), ports).prop_map(|(is_complete, declared)| {
         let declared = declared.into_iter().map(|(name, mut ports)| {
             ports.sort();
@@ -406,7 +637,10 @@ fn any_services_with_ports() -> impl Strategy<Value = Objects> {
             });
             with_ports(&name, &ports)
         });
-        Objects { is_complete, ..services(declared) }
+        Objects {
+            is_complete,
+            ..services(declared)
+        }
     })
 }
 
@@ -424,23 +658,36 @@ fn any_address<A: Copy + Debug + 'static>(
 fn any_services() -> impl Strategy<Value = Objects> {
     let ipv4 = any_address(|last| Ipv4Addr::new(10, 96, 0, last));
     let ipv6 = any_address(|last| Ipv6Addr::new(0xfd10, 0x96, 0, 0, 0, 0, 0, last.into()));
-    let cluster_ips =
-        (ipv4, ipv6).prop_map(|(ipv4, ipv6)| ClusterIps { ipv4, ipv6, has_default_family: false });
+    let cluster_ips = (ipv4, ipv6).prop_map(|(ipv4, ipv6)| ClusterIps {
+        ipv4,
+        ipv6,
+        has_default_family: false,
+    });
     let declared = proptest::collection::btree_map("[a-h][a-b]", cluster_ips, 0..16);
     declared.prop_map(|declared| {
-        services(declared.into_iter().map(|(name, cluster_ips)| with_address(&name, cluster_ips)))
+        services(
+            declared
+                .into_iter()
+                .map(|(name, cluster_ips)| with_address(&name, cluster_ips)),
+        )
     })
 }
 
 fn is_any<A>(request: &RequestedAddress<A>) -> bool {
-    matches!(request, RequestedAddress::Any | RequestedAddress::AnyIfPossible)
+    matches!(
+        request,
+        RequestedAddress::Any | RequestedAddress::AnyIfPossible
+    )
 }
 
 /// Returns the cluster IPs of all services.
 fn cluster_ips(objects: &Objects) -> BTreeMap<(&NamespacedName, bool), IpAddr> {
     let services = objects.services.iter();
     let given = services.flat_map(|(name, service)| {
-        service.cluster_ips.given().map(move |address| ((name, address.is_ipv4()), address))
+        service
+            .cluster_ips
+            .given()
+            .map(move |address| ((name, address.is_ipv4()), address))
     });
     given.collect()
 }
@@ -454,7 +701,10 @@ fn any_nodes() -> impl Strategy<Value = Objects> {
     ];
     let declared = proptest::collection::btree_map("[a-e][a-b]", range, 0..8);
     declared.prop_map(|declared| {
-        let nodes = declared.into_iter().map(|(name, range)| Node { pod_cidr: range, ..node(&name, None) });
+        let nodes = declared.into_iter().map(|(name, range)| Node {
+            pod_cidr: range,
+            ..node(&name, None)
+        });
         nodes.map(Arc::new).map(Object::Node).collect()
     })
 }

@@ -19,7 +19,10 @@ fn assert_published(found: &BTreeMap<String, String>, golden: &str) {
     for (key, value) in &golden {
         assert_eq!(found.get(key), Some(value), "{key}");
     }
-    let more: Vec<_> = found.keys().filter(|key| !golden.contains_key(*key)).collect();
+    let more: Vec<_> = found
+        .keys()
+        .filter(|key| !golden.contains_key(*key))
+        .collect();
     assert!(more.is_empty(), "{more:?}");
 }
 
@@ -85,11 +88,16 @@ fn objects_that_cannot_be_published_are_problems() {
             "pod shop/p2 has address 10.1.1.9, which pod shop/p1 uses",
         ]
     );
-    let ips: Vec<_> =
-        found.keys().filter_map(|key| key.strip_prefix("cilium/state/ip/v1/default/")).collect();
+    let ips: Vec<_> = found
+        .keys()
+        .filter_map(|key| key.strip_prefix("cilium/state/ip/v1/default/"))
+        .collect();
     assert_eq!(ips, ["10.1.1.9"]);
     assert!(found["cilium/state/ip/v1/default/10.1.1.9"].contains(r#""K8sPodName":"p1""#));
-    let pods: Vec<_> = found.keys().filter_map(|key| key.strip_prefix("landbridge/local/pods/")).collect();
+    let pods: Vec<_> = found
+        .keys()
+        .filter_map(|key| key.strip_prefix("landbridge/local/pods/"))
+        .collect();
     assert_eq!(pods, ["shop/lost", "shop/p1", "shop/p2"]);
     assert_eq!(found["landbridge/config/pod-ranges/a2"], "10.1.0.0/24");
 }

@@ -12,7 +12,9 @@ fn cluster() -> ClusterId {
 }
 
 fn labels(app: &str) -> Labels {
-    [Label::new("k8s", "app", app).unwrap()].into_iter().collect()
+    [Label::new("k8s", "app", app).unwrap()]
+        .into_iter()
+        .collect()
 }
 
 /// Identities, and the labels that pods have at the moment.
@@ -23,17 +25,24 @@ struct Cluster {
 
 impl Cluster {
     fn new() -> Self {
-        Self { allocation: IdentityAllocator::new(cluster()), used: BTreeSet::new() }
+        Self {
+            allocation: IdentityAllocator::new(cluster()),
+            used: BTreeSet::new(),
+        }
     }
 
     /// Sets the labels of all pods, and allocates identities as the publisher does.
     fn set_used(&mut self, used: BTreeSet<Labels>) {
-        used.difference(&self.used).for_each(|labels| self.allocation.add_user(labels.clone()));
-        self.used.difference(&used).for_each(|labels| self.allocation.remove_user(labels));
+        used.difference(&self.used)
+            .for_each(|labels| self.allocation.add_user(labels.clone()));
+        self.used
+            .difference(&used)
+            .for_each(|labels| self.allocation.remove_user(labels));
         self.used = used;
         let missing: Vec<_> = self.allocation.missing().cloned().collect();
         for labels in missing {
-            self.allocation.insert(self.allocation.next_free().unwrap(), labels);
+            self.allocation
+                .insert(self.allocation.next_free().unwrap(), labels);
         }
     }
 }
@@ -42,11 +51,19 @@ impl Cluster {
 fn numbers_start_after_the_reserved_ones_and_are_not_reused_soon() {
     let mut cluster = Cluster::new();
     cluster.set_used(["a", "b", "c"].map(labels).into());
-    assert_eq!(cluster.allocation.number(&labels("a")), Some(NumericIdentity(65_536 + 256)));
-    assert_eq!(cluster.allocation.number(&labels("c")), Some(NumericIdentity(65_536 + 258)));
+    assert_eq!(
+        cluster.allocation.number(&labels("a")),
+        Some(NumericIdentity(65_536 + 256))
+    );
+    assert_eq!(
+        cluster.allocation.number(&labels("c")),
+        Some(NumericIdentity(65_536 + 258))
+    );
     cluster.set_used(["a", "c"].map(labels).into());
     assert_eq!(cluster.allocation.release_unused(UNIX_EPOCH), []);
-    let released = cluster.allocation.release_unused(UNIX_EPOCH + RELEASE_AFTER);
+    let released = cluster
+        .allocation
+        .release_unused(UNIX_EPOCH + RELEASE_AFTER);
     assert_eq!(released, [NumericIdentity(65_536 + 257)]);
     assert_eq!(cluster.allocation.number(&labels("b")), None);
     cluster.set_used(["a", "c", "d"].map(labels).into());
@@ -56,8 +73,13 @@ fn numbers_start_after_the_reserved_ones_and_are_not_reused_soon() {
         "the number of b is not reused"
     );
     // Released numbers are reused after all others are allocated.
-    cluster.allocation.insert(NumericIdentity(2 * 65_536 - 1), labels("last"));
-    assert_eq!(cluster.allocation.next_free(), Ok(NumericIdentity(65_536 + 257)));
+    cluster
+        .allocation
+        .insert(NumericIdentity(2 * 65_536 - 1), labels("last"));
+    assert_eq!(
+        cluster.allocation.next_free(),
+        Ok(NumericIdentity(65_536 + 257))
+    );
 }
 
 #[test]
@@ -86,14 +108,21 @@ fn an_identity_is_released_after_ten_minutes_without_use() {
 #[test]
 fn exhausted_identities_are_an_error() {
     let mut cluster = Cluster::new();
-    cluster.set_used((0..65_536 - 256).map(|at| labels(&format!("app-{at}"))).collect());
+    cluster.set_used(
+        (0..65_536 - 256)
+            .map(|at| labels(&format!("app-{at}")))
+            .collect(),
+    );
     assert_eq!(
         cluster.allocation.next_free().unwrap_err().to_string(),
         "all 65280 identities of cluster 1 are allocated; use fewer different sets of labels on pods and \
          namespaces"
     );
     cluster.allocation.add_user(labels("more"));
-    assert_eq!(cluster.allocation.missing().collect::<Vec<_>>(), [&labels("more")]);
+    assert_eq!(
+        cluster.allocation.missing().collect::<Vec<_>>(),
+        [&labels("more")]
+    );
 }
 
 #[test]
@@ -102,11 +131,20 @@ fn of_several_numbers_for_the_same_labels_the_lowest_is_used() {
     for number in [70_000, 66_000] {
         allocation.insert(NumericIdentity(number), labels("a"));
     }
-    assert_eq!(allocation.number(&labels("a")), Some(NumericIdentity(66_000)));
+    assert_eq!(
+        allocation.number(&labels("a")),
+        Some(NumericIdentity(66_000))
+    );
     allocation.add_user(labels("a"));
     allocation.release_unused(UNIX_EPOCH);
     allocation.release_unused(UNIX_EPOCH + RELEASE_AFTER);
-    assert_eq!(allocation.iter().map(|(number, _)| number.0).collect::<Vec<_>>(), [66_000]);
+    assert_eq!(
+        allocation
+            .iter()
+            .map(|(number, _)| number.0)
+            .collect::<Vec<_>>(),
+        [66_000]
+    );
     // The record of a number may change to other labels.
     allocation.insert(NumericIdentity(66_000), labels("b"));
     assert_eq!(allocation.number(&labels("a")), None);

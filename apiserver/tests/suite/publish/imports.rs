@@ -10,7 +10,9 @@ use landbridge_apiserver::objects::control_plane::{Allocations, complete};
 use landbridge_apiserver::objects::service_import::Exports;
 use landbridge_apiserver::publish::{CiliumPeers, ClusterFacts, ImportedServices, Publication};
 use landbridge_kvstore_client::Write;
-use landbridge_kvstore_schema::{ClusterService, Drains, ExportedService, Keyspace, NamespacedName, Ramp};
+use landbridge_kvstore_schema::{
+    ClusterService, Drains, ExportedService, Keyspace, NamespacedName, Ramp,
+};
 use serde_json::{Value, json};
 
 use super::support::{facts, objects};
@@ -48,10 +50,13 @@ impl Cluster {
     }
 
     fn publish(&mut self, declared: &Objects, of_peers: Exports) {
-        let objects = self.imports.add_to(declared, &self.facts, Arc::new(of_peers));
+        let objects = self
+            .imports
+            .add_to(declared, &self.facts, Arc::new(of_peers));
         let completed = complete(&objects, &self.allocations, &self.facts.cidrs);
         self.allocations = completed.allocations.clone();
-        self.publication.set_objects(completed.objects, completed.allocations);
+        self.publication
+            .set_objects(completed.objects, completed.allocations);
         for write in self.publication.writes(UNIX_EPOCH).flatten() {
             match write {
                 Write::Put { key, value } => self.store.insert(key, value),
@@ -61,12 +66,17 @@ impl Cluster {
     }
 
     fn record(&self, key: &str) -> Value {
-        self.store.get(key).map_or(Value::Null, |value| serde_json::from_slice(value).unwrap())
+        self.store
+            .get(key)
+            .map_or(Value::Null, |value| serde_json::from_slice(value).unwrap())
     }
 
     /// The kinds of the records that peers read.
     fn shared(&self) -> Vec<&str> {
-        self.store.keys().filter_map(|key| key.strip_prefix("cilium/state/")?.split('/').next()).collect()
+        self.store
+            .keys()
+            .filter_map(|key| key.strip_prefix("cilium/state/")?.split('/').next())
+            .collect()
     }
 }
 
@@ -77,7 +87,10 @@ fn of_b(ports: &Value) -> Exports {
         "type": "ClusterSetIP", "sessionAffinity": "None", "ipFamilies": ["IPv6", "IPv4"],
         "labels": {"trusted": "yes"}, "annotations": {"landbridge.io/order": "b"},
     });
-    let (b, name) = (Keyspace::cache("b".parse().unwrap()), "shop/web".parse().unwrap());
+    let (b, name) = (
+        Keyspace::cache("b".parse().unwrap()),
+        "shop/web".parse().unwrap(),
+    );
     let export = ExportedService::decode(&b, &name, record.to_string().as_bytes()).unwrap();
     [(name, [(b.cluster, Arc::new(export))].into())].into()
 }
@@ -89,7 +102,10 @@ fn port(name: &str, number: u16) -> Value {
 #[test]
 fn a_client_cluster_needs_only_a_global_namespace() {
     let (mut a, exports) = (Cluster::new(), || of_b(&json!([port("", 80)])));
-    let private = NAMESPACE.replace("shop}", "shop, annotations: {clustermesh.cilium.io/global: 'false'}}");
+    let private = NAMESPACE.replace(
+        "shop}",
+        "shop, annotations: {clustermesh.cilium.io/global: 'false'}}",
+    );
     for manifest in [&NAMESPACE.replace("shop", "other"), &private] {
         a.publish(&objects(manifest), exports());
         assert_eq!(a.record(IMPORT), Value::Null);
@@ -97,32 +113,67 @@ fn a_client_cluster_needs_only_a_global_namespace() {
     a.publish(&objects(NAMESPACE), exports());
     let import = a.record(IMPORT);
     assert_eq!(
-        json!([import["global"], import["shared"], import["balance"]["failover"]["order"]]),
+        json!([
+            import["global"],
+            import["shared"],
+            import["balance"]["failover"]["order"]
+        ]),
         json!([true, false, ["b"]])
     );
-    assert_eq!((import["addresses"].as_array().unwrap().len(), a.shared()), (2, vec![]));
-    let with_import = a.imports.add_to(&objects(NAMESPACE), &a.facts, Arc::new(exports()));
+    assert_eq!(
+        (import["addresses"].as_array().unwrap().len(), a.shared()),
+        (2, vec![])
+    );
+    let with_import = a
+        .imports
+        .add_to(&objects(NAMESPACE), &a.facts, Arc::new(exports()));
     assert!(
-        with_import.services.values().all(|service| service.labels.is_empty()),
+        with_import
+            .services
+            .values()
+            .all(|service| service.labels.is_empty()),
         "no policy selects it by the labels of a peer"
     );
 
-    a.publish(&Objects { has_all_imports: false, ..objects(NAMESPACE) }, Exports::new());
-    assert_eq!(a.allocations.cluster_ips.len(), 1, "the exports of b may only be unknown");
+    a.publish(
+        &Objects {
+            has_all_imports: false,
+            ..objects(NAMESPACE)
+        },
+        Exports::new(),
+    );
+    assert_eq!(
+        a.allocations.cluster_ips.len(),
+        1,
+        "the exports of b may only be unknown"
+    );
     a.publish(&objects(NAMESPACE), Exports::new());
-    assert_eq!((a.record(IMPORT), a.allocations.cluster_ips.len()), (Value::Null, 0));
+    assert_eq!(
+        (a.record(IMPORT), a.allocations.cluster_ips.len()),
+        (Value::Null, 0)
+    );
 }
 
 #[test]
 fn a_port_leads_only_to_the_clusters_that_export_it() {
     let (mut a, declared) = (Cluster::new(), objects(&[NAMESPACE, WEB].concat()));
     a.publish(&declared, Exports::new());
-    assert_eq!((a.shared(), a.imports.problems.len()), (vec!["serviceexports", "services"], 0));
+    assert_eq!(
+        (a.shared(), a.imports.problems.len()),
+        (vec!["serviceexports", "services"], 0)
+    );
     a.publish(&declared, of_b(&json!([port("web", 80), port("admin", 9)])));
     let import = a.record(IMPORT);
     assert_eq!(import["ports"], json!([port("web", 80), port("admin", 9)]));
-    assert_eq!(import["backends"]["10.1.1.3"]["ports"], json!({"web": {"protocol": "TCP", "port": 8080}}));
-    assert_eq!(import["addresses"].as_array().unwrap().len(), 1, "cluster a exports only IPv4");
+    assert_eq!(
+        import["backends"]["10.1.1.3"]["ports"],
+        json!({"web": {"protocol": "TCP", "port": 8080}})
+    );
+    assert_eq!(
+        import["addresses"].as_array().unwrap().len(),
+        1,
+        "cluster a exports only IPv4"
+    );
     assert_eq!(
         a.imports.problems,
         [
@@ -135,22 +186,42 @@ fn a_port_leads_only_to_the_clusters_that_export_it() {
         Exports::new(),
     );
     assert_eq!((a.shared(), a.record(IMPORT)), (vec![], Value::Null));
-    assert!(a.imports.problems[0].contains("there is no Service"), "{:?}", a.imports.problems);
+    assert!(
+        a.imports.problems[0].contains("there is no Service"),
+        "{:?}",
+        a.imports.problems
+    );
 }
 
 #[test]
 fn a_service_with_the_name_of_a_derived_one_stays() {
-    let name = "shop/web.clusterset".parse::<NamespacedName>().unwrap().shared_name().into_owned();
-    for (labels, is_blocked) in [("{}", true), ("{multicluster.kubernetes.io/service-name: web}", false)] {
+    let name = "shop/web.clusterset"
+        .parse::<NamespacedName>()
+        .unwrap()
+        .shared_name()
+        .into_owned();
+    for (labels, is_blocked) in [
+        ("{}", true),
+        ("{multicluster.kubernetes.io/service-name: web}", false),
+    ] {
         let metadata = format!("{{name: {}, namespace: shop, labels: {labels}}}", name.name);
         let own = format!(
             "{{apiVersion: v1, kind: Service, metadata: {metadata}, spec: {{ports: [{{port: 81}}]}}}}"
         );
         let mut a = Cluster::new();
-        a.publish(&objects(&[NAMESPACE, &own].concat()), of_b(&json!([port("", 80)])));
-        let stays = a.record(&format!("landbridge/local/services/{name}")).is_object();
+        a.publish(
+            &objects(&[NAMESPACE, &own].concat()),
+            of_b(&json!([port("", 80)])),
+        );
+        let stays = a
+            .record(&format!("landbridge/local/services/{name}"))
+            .is_object();
         assert_eq!(
-            [stays, a.record(IMPORT).is_null(), a.imports.problems.concat().contains("rename")],
+            [
+                stays,
+                a.record(IMPORT).is_null(),
+                a.imports.problems.concat().contains("rename")
+            ],
             [is_blocked; 3]
         );
     }
@@ -162,12 +233,23 @@ fn invalid_labels_and_annotations_are_reported_where_they_are_exported() {
         ("exportedLabels: {'a key': x}", "a key=x", false),
         ("exportedLabels: {key: 'a value'}", "key=a value", false),
         ("exportedAnnotations: {a/b/c: x}", "a/b/c", false),
-        ("exportedAnnotations: {landbridge.io/weights: 'a=-1'}", "landbridge.io/weights", true),
+        (
+            "exportedAnnotations: {landbridge.io/weights: 'a=-1'}",
+            "landbridge.io/weights",
+            true,
+        ),
     ] {
-        let export = format!("{}, spec: {{{spec}}}}}", WEB.trim_end().strip_suffix('}').unwrap());
+        let export = format!(
+            "{}, spec: {{{spec}}}}}",
+            WEB.trim_end().strip_suffix('}').unwrap()
+        );
         let mut a = Cluster::new();
         a.publish(&objects(&[NAMESPACE, &export].concat()), Exports::new());
-        assert!(a.imports.problems.concat().contains(problem), "{spec}: {:?}", a.imports.problems);
+        assert!(
+            a.imports.problems.concat().contains(problem),
+            "{spec}: {:?}",
+            a.imports.problems
+        );
         assert_eq!(a.record(IMPORT).is_object(), is_imported, "{spec}");
     }
 }
@@ -175,26 +257,42 @@ fn invalid_labels_and_annotations_are_reported_where_they_are_exported() {
 #[test]
 fn cilium_gets_slices_but_no_drained_backends() {
     let (mut a, declared) = (Cluster::new(), objects(&[NAMESPACE, WEB].concat()));
-    let name = "shop/web.clusterset".parse::<NamespacedName>().unwrap().shared_name().into_owned();
+    let name = "shop/web.clusterset"
+        .parse::<NamespacedName>()
+        .unwrap()
+        .shared_name()
+        .into_owned();
     let key = format!("cilium/state/services/v1/a/{name}");
-    let drained = Drains { cluster: Some(Ramp::constant(0)), ..Drains::default() };
+    let drained = Drains {
+        cluster: Some(Ramp::constant(0)),
+        ..Drains::default()
+    };
     for (exist, drains, slices, offered) in [
         (true, Drains::default(), 1, 1),
         (true, drained, 0, 0),
         (true, Drains::default(), 1, 1),
         (false, Drains::default(), 0, 1),
     ] {
-        a.publication.set_cilium_peers(CiliumPeers { exist, drains, ..CiliumPeers::default() });
+        a.publication.set_cilium_peers(CiliumPeers {
+            exist,
+            drains,
+            ..CiliumPeers::default()
+        });
         a.publish(&declared, Exports::new());
         assert_eq!(
-            (a.shared().len() - 2, a.record(&key)["backends"].as_object().unwrap().len()),
+            (
+                a.shared().len() - 2,
+                a.record(&key)["backends"].as_object().unwrap().len()
+            ),
             (slices, offered)
         );
         assert_eq!(
-            a.record("cilium/cluster-config/a")["capabilities"]["endpointSlicesExportMode"].is_string(),
+            a.record("cilium/cluster-config/a")["capabilities"]["endpointSlicesExportMode"]
+                .is_string(),
             exist
         );
-        let for_landbridge = ClusterService::decode(&a.facts.origin, &name, &a.store[&key]).unwrap();
+        let for_landbridge =
+            ClusterService::decode(&a.facts.origin, &name, &a.store[&key]).unwrap();
         assert_eq!(for_landbridge.backends.len(), 1);
     }
 }

@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use landbridge_apiserver::objects::control_plane::{AssignedIps, LoadBalancerIps, assign_load_balancer_ips};
+use landbridge_apiserver::objects::control_plane::{
+    AssignedIps, LoadBalancerIps, assign_load_balancer_ips,
+};
 use landbridge_apiserver::objects::load_balancer_pool::LoadBalancerPool;
 use landbridge_apiserver::objects::{ClusterIps, LoadBalancer, Objects, RequestedAddress, Service};
 use proptest::prelude::*;
@@ -11,8 +13,12 @@ use proptest::prelude::*;
 use super::control_plane::{services, with_address};
 
 fn pool() -> LoadBalancerPool {
-    let ranges = ["192.0.2.1-192.0.2.4", "2001:db8::1-2001:db8::3"].map(|range| range.parse().unwrap());
-    LoadBalancerPool { ranges: ranges.into(), is_default: true }
+    let ranges =
+        ["192.0.2.1-192.0.2.4", "2001:db8::1-2001:db8::3"].map(|range| range.parse().unwrap());
+    LoadBalancerPool {
+        ranges: ranges.into(),
+        is_default: true,
+    }
 }
 
 fn service(name: &str, families: [bool; 2], requested: Option<u8>) -> Service {
@@ -22,12 +28,26 @@ fn service(name: &str, families: [bool; 2], requested: Option<u8>) -> Service {
         } else {
             RequestedAddress::None
         },
-        ipv6: if families[1] { RequestedAddress::Given(Ipv6Addr::LOCALHOST) } else { RequestedAddress::None },
+        ipv6: if families[1] {
+            RequestedAddress::Given(Ipv6Addr::LOCALHOST)
+        } else {
+            RequestedAddress::None
+        },
         has_default_family: false,
     };
-    let requested = requested.map(|last| IpAddr::from([192, 0, 2, last])).into_iter().collect();
-    let load_balancer = LoadBalancer { is_needed: true, requested, ..LoadBalancer::default() };
-    Service { load_balancer: Some(Box::new(load_balancer)), ..with_address(name, cluster_ips) }
+    let requested = requested
+        .map(|last| IpAddr::from([192, 0, 2, last]))
+        .into_iter()
+        .collect();
+    let load_balancer = LoadBalancer {
+        is_needed: true,
+        requested,
+        ..LoadBalancer::default()
+    };
+    Service {
+        load_balancer: Some(Box::new(load_balancer)),
+        ..with_address(name, cluster_ips)
+    }
 }
 
 fn assign(objects: &Objects, earlier: &LoadBalancerIps) -> AssignedIps {
@@ -36,8 +56,11 @@ fn assign(objects: &Objects, earlier: &LoadBalancerIps) -> AssignedIps {
 
 fn any_services() -> impl Strategy<Value = Objects> {
     let families = prop::sample::select(vec![[true, false], [false, true], [true, true]]);
-    let declared =
-        prop::collection::btree_map(0_u8..8, (families, prop::option::weighted(0.3, 0_u8..6)), 0..8);
+    let declared = prop::collection::btree_map(
+        0_u8..8,
+        (families, prop::option::weighted(0.3, 0_u8..6)),
+        0..8,
+    );
     declared.prop_map(|declared| {
         services(
             declared
@@ -86,18 +109,35 @@ fn services_of_other_load_balancers_get_nothing() {
     let declared = || {
         services([
             with("foreign", |found| found.is_foreign = true),
-            with("metallb", |found| found.class = Some("metallb.io/metallb".to_owned())),
-            with("ours", |found| found.class = Some("landbridge.io/l2-announcer".to_owned())),
+            with("metallb", |found| {
+                found.class = Some("metallb.io/metallb".to_owned())
+            }),
+            with("ours", |found| {
+                found.class = Some("landbridge.io/l2-announcer".to_owned())
+            }),
             with("without-class", |_| ()),
         ])
     };
     let names = |is_default| {
-        let pool = LoadBalancerPool { is_default, ..pool() };
+        let pool = LoadBalancerPool {
+            is_default,
+            ..pool()
+        };
         let assigned = assign_load_balancer_ips(&declared(), &BTreeMap::new(), &pool);
-        assigned.ips.keys().map(|name| name.name.to_string()).collect::<Vec<_>>()
+        assigned
+            .ips
+            .keys()
+            .map(|name| name.name.to_string())
+            .collect::<Vec<_>>()
     };
     assert_eq!(names(true), ["ours", "without-class"]);
     assert_eq!(names(false), ["ours"]);
-    let none = LoadBalancerPool { ranges: Vec::new(), is_default: true };
-    assert_eq!(assign_load_balancer_ips(&declared(), &BTreeMap::new(), &none), AssignedIps::default());
+    let none = LoadBalancerPool {
+        ranges: Vec::new(),
+        is_default: true,
+    };
+    assert_eq!(
+        assign_load_balancer_ips(&declared(), &BTreeMap::new(), &none),
+        AssignedIps::default()
+    );
 }

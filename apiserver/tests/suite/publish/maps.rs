@@ -50,20 +50,43 @@ fn frontends(node: &str) -> Vec<String> {
     let facts = facts("a", 1);
     let (records, problems) = publish(&objects(MANIFESTS), &facts);
     assert_eq!(problems, Vec::<String>::new());
-    let (cluster, id) = (facts.origin.keyspace.cluster.clone(), facts.origin.cluster_id);
-    let mut mesh =
-        Mesh::new(LocalNode { cluster, id, node: ObjectName::new(node).unwrap() }, &MapContents::default());
+    let (cluster, id) = (
+        facts.origin.keyspace.cluster.clone(),
+        facts.origin.cluster_id,
+    );
+    let mut mesh = Mesh::new(
+        LocalNode {
+            cluster,
+            id,
+            node: ObjectName::new(node).unwrap(),
+        },
+        &MapContents::default(),
+    );
     for (key, value) in records {
         mesh.apply(&key, Some(value.as_bytes())).unwrap();
     }
     mesh.set_complete(true);
-    let services =
-        mesh.desired().services.into_iter().filter(|(key, _)| key.scope != ServiceKey::NODE_ADDRESS);
+    let services = mesh
+        .desired()
+        .services
+        .into_iter()
+        .filter(|(key, _)| key.scope != ServiceKey::NODE_ADDRESS);
     let line = |(key, spec): (ServiceKey, ServiceSpec)| {
-        let scope = if key.scope == ServiceKey::INTERNAL { "inside" } else { "outside" };
-        let backends = spec.backends.iter().map(|backend| format!(" {}", IpAddr::from(backend.address)));
+        let scope = if key.scope == ServiceKey::INTERNAL {
+            "inside"
+        } else {
+            "outside"
+        };
+        let backends = spec
+            .backends
+            .iter()
+            .map(|backend| format!(" {}", IpAddr::from(backend.address)));
         let backends: String = backends.collect();
-        format!("{}:{} {scope}:{backends}", IpAddr::from(key.address), u16::from_be_bytes(key.port))
+        format!(
+            "{}:{} {scope}:{backends}",
+            IpAddr::from(key.address),
+            u16::from_be_bytes(key.port)
+        )
     };
     services.map(line).collect()
 }

@@ -11,8 +11,18 @@ const POD_NS: &str = "io.kubernetes.pod.namespace";
 fn records(text: &str) -> Vec<(String, String)> {
     let found = objects(text);
     let cluster = ClusterName::new("b").unwrap();
-    let records = found.policies.values().flat_map(|policy| policy_records(policy, &cluster));
-    records.map(|(name, policy)| (name.to_string(), String::from_utf8(policy.encode()).unwrap())).collect()
+    let records = found
+        .policies
+        .values()
+        .flat_map(|policy| policy_records(policy, &cluster));
+    records
+        .map(|(name, policy)| {
+            (
+                name.to_string(),
+                String::from_utf8(policy.encode()).unwrap(),
+            )
+        })
+        .collect()
 }
 
 /// Returns the selector of the first peer of the first ingress rule, as `key operator values`.
@@ -22,13 +32,29 @@ fn peer(kind: &str, selector: &str) -> Vec<String> {
          \x20 endpointSelector: {{}}\n  ingress:\n  - fromEndpoints:\n    - {selector}\n"
     );
     let record: serde_json::Value = serde_json::from_str(&records(&text)[0].1).unwrap();
-    let expressions = record["ingress"][0]["peers"][0]["pods"].as_array().unwrap().clone();
+    let expressions = record["ingress"][0]["peers"][0]["pods"]
+        .as_array()
+        .unwrap()
+        .clone();
     let text = |value: &serde_json::Value| value.as_str().unwrap().to_owned();
     let line = |expression: &serde_json::Value| {
-        let values: Vec<_> = expression["values"].as_array().unwrap().iter().map(text).collect();
-        format!("{} {} {}", text(&expression["key"]), text(&expression["operator"]), values.join(","))
+        let values: Vec<_> = expression["values"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .map(text)
+            .collect();
+        format!(
+            "{} {} {}",
+            text(&expression["key"]),
+            text(&expression["operator"]),
+            values.join(",")
+        )
     };
-    expressions.iter().map(|expression| line(expression).trim_end().to_owned()).collect()
+    expressions
+        .iter()
+        .map(|expression| line(expression).trim_end().to_owned())
+        .collect()
 }
 
 #[test]
@@ -39,21 +65,50 @@ fn peers_are_in_the_policys_namespace_and_in_this_cluster() {
     let here = "k8s:io.cilium.k8s.policy.cluster In b".to_owned();
     assert_eq!(peer(kind, "{}"), [shop.clone(), here.clone()]);
     assert_eq!(
-        peer(kind, "matchLabels: {app: web, io.kubernetes.pod.namespace: bank}"),
-        ["any:app In web".to_owned(), format!("any:{POD_NS} In bank"), here.clone()]
+        peer(
+            kind,
+            "matchLabels: {app: web, io.kubernetes.pod.namespace: bank}"
+        ),
+        [
+            "any:app In web".to_owned(),
+            format!("any:{POD_NS} In bank"),
+            here.clone()
+        ]
     );
     assert_eq!(
-        peer(kind, "matchExpressions: [{key: k8s:io.kubernetes.pod.namespace, operator: Exists}]"),
+        peer(
+            kind,
+            "matchExpressions: [{key: k8s:io.kubernetes.pod.namespace, operator: Exists}]"
+        ),
         [format!("k8s:{POD_NS} Exists"), here.clone()]
     );
     assert_eq!(
-        peer(kind, "matchLabels: {k8s:io.cilium.k8s.namespace.labels.team: ops}"),
-        ["k8s:io.cilium.k8s.namespace.labels.team In ops".to_owned(), here]
+        peer(
+            kind,
+            "matchLabels: {k8s:io.cilium.k8s.namespace.labels.team: ops}"
+        ),
+        [
+            "k8s:io.cilium.k8s.namespace.labels.team In ops".to_owned(),
+            here
+        ]
     );
     let everywhere = "matchExpressions: [{key: io.cilium.k8s.policy.cluster, operator: Exists}]";
-    assert_eq!(peer(kind, everywhere), ["any:io.cilium.k8s.policy.cluster Exists".to_owned(), shop.clone()]);
+    assert_eq!(
+        peer(kind, everywhere),
+        [
+            "any:io.cilium.k8s.policy.cluster Exists".to_owned(),
+            shop.clone()
+        ]
+    );
     // A label with another source prefix does not set the namespace.
-    assert_eq!(peer(kind, "matchLabels: {container:io.kubernetes.pod.namespace: x}").len(), 3);
+    assert_eq!(
+        peer(
+            kind,
+            "matchLabels: {container:io.kubernetes.pod.namespace: x}"
+        )
+        .len(),
+        3
+    );
 }
 
 #[test]
@@ -89,7 +144,12 @@ fn a_peer_without_a_namespace_selector_is_in_the_policys_namespace() {
          {{{POD_NS}: bank}}}}\n"
     ));
     let shop = format!(r#"{{"key":"k8s:{POD_NS}","operator":"In","values":["shop"]}}"#);
-    assert!(found[0].1.contains(&format!(r#""values":["bank"]}},{shop}"#)), "{found:?}");
+    assert!(
+        found[0]
+            .1
+            .contains(&format!(r#""values":["bank"]}},{shop}"#)),
+        "{found:?}"
+    );
 }
 
 #[test]

@@ -28,7 +28,9 @@ fn apply(content: &mut Content, writes: Vec<Write>) {
     for write in writes {
         match write {
             Write::Put { key, value } => drop(content.insert(key, value)),
-            Write::Delete { key } => assert!(content.remove(&key).is_some(), "{key} is not in the store"),
+            Write::Delete { key } => {
+                assert!(content.remove(&key).is_some(), "{key} is not in the store")
+            }
         }
     }
 }
@@ -39,13 +41,19 @@ fn restarted(content: &Content) -> Publication {
     let mut publication = Publication::new(facts.clone(), RandomState::new());
     for (key, value) in content {
         let private = Keyspace::private(facts.origin.keyspace.cluster.clone());
-        let name = [&facts.origin.keyspace, &private].iter().find_map(|all| all.parse(key.as_bytes()).ok());
+        let name = [&facts.origin.keyspace, &private]
+            .iter()
+            .find_map(|all| all.parse(key.as_bytes()).ok());
         if let Some(RecordName::Identity(number)) = name {
             let identity = Identity::decode(&facts.origin, number, value).unwrap();
             publication.insert_identity(number, identity.labels().clone());
         }
     }
-    publication.replace_stored(content.iter().map(|(key, value)| (key.as_str(), &value[..])));
+    publication.replace_stored(
+        content
+            .iter()
+            .map(|(key, value)| (key.as_str(), &value[..])),
+    );
     publication
 }
 
@@ -53,17 +61,31 @@ fn parse<K: serde::de::DeserializeOwned, T>(
     object: Value,
     convert: fn(K, &mut Warnings) -> Result<Option<T>, landbridge_apiserver::objects::FieldError>,
 ) -> Arc<T> {
-    Arc::new(convert(serde_json::from_value(object).unwrap(), &mut Warnings::new()).unwrap().unwrap())
+    Arc::new(
+        convert(
+            serde_json::from_value(object).unwrap(),
+            &mut Warnings::new(),
+        )
+        .unwrap()
+        .unwrap(),
+    )
 }
 
 fn any_namespace() -> impl Strategy<Value = Object> {
-    (select(vec!["shop", "bank"]), select(vec!["x", "y"]), select(vec!["true", "false"])).prop_map(
-        |(name, team, global)| {
-            let annotations = json!({"clustermesh.cilium.io/global": global});
-            let metadata = json!({"name": name, "labels": {"team": team}, "annotations": annotations});
-            Object::Namespace(parse(json!({"metadata": metadata}), Namespace::from_kubernetes))
-        },
+    (
+        select(vec!["shop", "bank"]),
+        select(vec!["x", "y"]),
+        select(vec!["true", "false"]),
     )
+        .prop_map(|(name, team, global)| {
+            let annotations = json!({"clustermesh.cilium.io/global": global});
+            let metadata =
+                json!({"name": name, "labels": {"team": team}, "annotations": annotations});
+            Object::Namespace(parse(
+                json!({"metadata": metadata}),
+                Namespace::from_kubernetes,
+            ))
+        })
 }
 
 fn any_node() -> impl Strategy<Value = Object> {
@@ -77,9 +99,17 @@ fn any_node() -> impl Strategy<Value = Object> {
 }
 
 fn any_pod() -> impl Strategy<Value = Object> {
-    let place = (select(vec!["shop", "bank"]), 1..5, 1..4, select(vec!["web", "api"]));
-    let state =
-        (1..4, select(vec![Value::Null, json!("2026-10-01T08:00:00Z")]), select(vec!["Running", "Failed"]));
+    let place = (
+        select(vec!["shop", "bank"]),
+        1..5,
+        1..4,
+        select(vec!["web", "api"]),
+    );
+    let state = (
+        1..4,
+        select(vec![Value::Null, json!("2026-10-01T08:00:00Z")]),
+        select(vec!["Running", "Failed"]),
+    );
     (place, state, any::<bool>()).prop_map(|((namespace, pod, node, app), (address, deleted, phase), host)| {
         let metadata = json!({
             "name": format!("p{pod}"), "namespace": namespace, "labels": {"app": app}, "deletionTimestamp": deleted,
@@ -92,14 +122,20 @@ fn any_pod() -> impl Strategy<Value = Object> {
 
 fn any_service() -> impl Strategy<Value = Object> {
     let service_type = select(vec!["ClusterIP", "ExternalName"]);
-    (select(vec!["web", "api"]), select(vec!["true", "false"]), service_type).prop_map(
-        |(name, global, kind)| {
+    (
+        select(vec!["web", "api"]),
+        select(vec!["true", "false"]),
+        service_type,
+    )
+        .prop_map(|(name, global, kind)| {
             let annotations = json!({"service.cilium.io/global": global});
             let metadata = json!({"name": name, "namespace": "shop", "annotations": annotations});
             let spec = json!({"type": kind, "ports": [{"port": 80}]});
-            Object::Service(parse(json!({"metadata": metadata, "spec": spec}), Service::from_kubernetes))
-        },
-    )
+            Object::Service(parse(
+                json!({"metadata": metadata, "spec": spec}),
+                Service::from_kubernetes,
+            ))
+        })
 }
 
 fn any_slice() -> impl Strategy<Value = Object> {
@@ -122,7 +158,14 @@ enum Change {
 }
 
 fn any_change() -> impl Strategy<Value = Change> {
-    let object = prop_oneof![any_namespace(), any_node(), any_pod(), any_pod(), any_service(), any_slice()];
+    let object = prop_oneof![
+        any_namespace(),
+        any_node(),
+        any_pod(),
+        any_pod(),
+        any_service(),
+        any_slice()
+    ];
     prop_oneof![
         6 => object.clone().prop_map(Change::Insert),
         3 => object.prop_map(Change::Remove),
@@ -143,7 +186,8 @@ fn all_writes(publication: &mut Publication) -> Vec<Write> {
 }
 
 fn is_in_order(writes: &[Write]) -> bool {
-    let position = |fits: &dyn Fn(&Write) -> bool| writes.iter().position(fits).unwrap_or(usize::MAX);
+    let position =
+        |fits: &dyn Fn(&Write) -> bool| writes.iter().position(fits).unwrap_or(usize::MAX);
     let last = |fits: &dyn Fn(&Write) -> bool| writes.iter().rposition(fits).map_or(0, |at| at + 1);
     let put = |prefix: &'static str| move |write: &Write| matches!(write, Write::Put { key, .. } if key.starts_with(prefix));
     let delete = |prefix: &'static str| move |write: &Write| matches!(write, Write::Delete { key } if key.starts_with(prefix));
@@ -209,7 +253,10 @@ fn a_change_of_one_pod_writes_only_its_records() {
         "metadata": {"name": "n1"},
         "status": {"addresses": [{"type": "InternalIP", "address": "172.30.1.1"}]},
     });
-    let mut objects = Objects { has_control_plane: true, ..Objects::default() };
+    let mut objects = Objects {
+        has_control_plane: true,
+        ..Objects::default()
+    };
     objects.insert(Object::Node(parse(node, Node::from_kubernetes)));
     objects.insert(Object::Pod(parse(pod("10.1.1.3"), Pod::from_kubernetes)));
     let mut publication = restarted(&Content::new());
@@ -229,7 +276,10 @@ fn a_change_of_one_pod_writes_only_its_records() {
         .collect();
     assert_eq!(
         keys,
-        ["put cilium/state/ip/v1/default/10.1.1.4", "delete cilium/state/ip/v1/default/10.1.1.3"]
+        [
+            "put cilium/state/ip/v1/default/10.1.1.4",
+            "delete cilium/state/ip/v1/default/10.1.1.3"
+        ]
     );
 }
 
@@ -243,7 +293,10 @@ fn batches_are_in_order() {
     };
     let policy = "apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata: {name: p, namespace: shop}\n\
                   spec: {podSelector: {}}\n";
-    let all = objects(&format!("{policy}{}", (0..3000).map(pod).collect::<String>()));
+    let all = objects(&format!(
+        "{policy}{}",
+        (0..3000).map(pod).collect::<String>()
+    ));
     for is_first_pass in [true, false] {
         let mut publication = restarted(&Content::new());
         if !is_first_pass {
@@ -268,7 +321,9 @@ fn a_record_that_is_too_large_affects_no_other() {
     );
     let (records, problems) = publish(&objects(&text), &facts("a", 1));
     assert!(records.contains_key("landbridge/local/services/shop/web"));
-    assert!(records["landbridge/local/policies/shop/p"].ends_with(r#""ingress":[],"egress":null}"#));
+    assert!(
+        records["landbridge/local/policies/shop/p"].ends_with(r#""ingress":[],"egress":null}"#)
+    );
     assert!(
         problems[0].contains("CiliumNetworkPolicy shop/p is too large and denies all traffic"),
         "{problems:?}"
@@ -290,12 +345,19 @@ fn a_node_that_becomes_too_large_keeps_its_record_and_delays_no_deletion() {
     expected.remove("cilium/state/nodes/v1/a/a2").unwrap();
 
     let mut large = Node::clone(declared.nodes.values().next().unwrap());
-    large.labels = (0..20_000).map(|number| (format!("label-{number}"), "v".repeat(63))).collect();
+    large.labels = (0..20_000)
+        .map(|number| (format!("label-{number}"), "v".repeat(63)))
+        .collect();
     declared.nodes.clear();
     declared.insert(Object::Node(Arc::new(large)));
     let problems = publish(&declared, &mut content);
     assert!(content == expected, "{:?}", content.keys());
-    assert!(problems.concat().contains("cilium/state/nodes/v1/a/a1 is not updated"), "{problems:?}");
+    assert!(
+        problems
+            .concat()
+            .contains("cilium/state/nodes/v1/a/a1 is not updated"),
+        "{problems:?}"
+    );
 }
 
 /// Agents know the other labels of pods only if a policy needs them.
@@ -307,8 +369,9 @@ fn pods_have_the_labels_that_policies_use_besides_identities() {
                   \x20 podSelector: {matchLabels: {app: db, controller-revision-hash: x}}\n";
     let key = "landbridge/local/pods/shop/db-0";
     let (mut content, mut publication) = (Content::new(), restarted(&Content::new()));
-    let labels =
-        |content: &Content| serde_json::from_slice::<Value>(&content[key]).unwrap()["labels"].clone();
+    let labels = |content: &Content| {
+        serde_json::from_slice::<Value>(&content[key]).unwrap()["labels"].clone()
+    };
     let mut update = |text: &str| {
         publication.set_objects(objects(text), Allocations::default());
         allocate(&mut publication);
@@ -320,23 +383,42 @@ fn pods_have_the_labels_that_policies_use_besides_identities() {
     let both = format!("{pod}{policy}");
     assert_eq!(update(&both), json!({"controller-revision-hash": "x"}));
     // While a policy changes, pods need the labels for both versions.
-    let other = both.replace("controller-revision-hash: x}}\n", "pod-template-hash: z}}\n");
-    assert_eq!(update(&other), json!({"controller-revision-hash": "x", "pod-template-hash": "z"}));
+    let other = both.replace(
+        "controller-revision-hash: x}}\n",
+        "pod-template-hash: z}}\n",
+    );
+    assert_eq!(
+        update(&other),
+        json!({"controller-revision-hash": "x", "pod-template-hash": "z"})
+    );
 
     let (records, problems) = publish(&objects(&both), &facts("a", 1));
-    assert_eq!(problems.iter().filter(|problem| problem.contains("Policy")).count(), 0, "{problems:?}");
+    assert_eq!(
+        problems
+            .iter()
+            .filter(|problem| problem.contains("Policy"))
+            .count(),
+        0,
+        "{problems:?}"
+    );
     let record = &records["landbridge/local/policies/shop.kubernetes/p"];
     assert!(
         record.contains(r#"{"key":"k8s:controller-revision-hash","operator":"In","values":["x"]}"#),
         "{record}"
     );
-    assert!(record.ends_with(r#""podLabels":["controller-revision-hash"]}"#), "{record}");
+    assert!(
+        record.ends_with(r#""podLabels":["controller-revision-hash"]}"#),
+        "{record}"
+    );
 }
 
 #[test]
 fn a_cluster_asks_for_labels_of_other_clusters_while_policies_need_them() {
     let policy = |keys: &[&str], clusters: &str| {
-        let conditions: Vec<_> = keys.iter().map(|key| format!("{{key: {key}, operator: Exists}}")).collect();
+        let conditions: Vec<_> = keys
+            .iter()
+            .map(|key| format!("{{key: {key}, operator: Exists}}"))
+            .collect();
         format!(
             "apiVersion: cilium.io/v2\nkind: CiliumNetworkPolicy\nmetadata: {{name: p, namespace: shop}}\nspec:\n\
              \x20 endpointSelector: {{}}\n  ingress:\n  - fromEndpoints:\n    - matchExpressions: [{}{clusters}]\n",
@@ -349,14 +431,21 @@ fn a_cluster_asks_for_labels_of_other_clusters_while_policies_need_them() {
         publication.set_objects(objects(text), Allocations::default());
         apply(&mut content, all_writes(&mut publication));
         let record = content.get("landbridge/shared/wanted-labels");
-        let keys = record.map(|record| serde_json::from_slice::<Value>(record).unwrap()["keys"].clone());
+        let keys =
+            record.map(|record| serde_json::from_slice::<Value>(record).unwrap()["keys"].clone());
         (keys, publication.problems().count())
     };
     assert_eq!(wanted(&policy(&["app"], everywhere)), (None, 0));
-    assert_eq!(wanted(&policy(&["app", "controller-uid"], everywhere)), (Some(json!(["controller-uid"])), 0));
+    assert_eq!(
+        wanted(&policy(&["app", "controller-uid"], everywhere)),
+        (Some(json!(["controller-uid"])), 0)
+    );
     let nine: Vec<_> = (0..9).map(|at| format!("controller-uid{at}")).collect();
     let nine: Vec<_> = nine.iter().map(String::as_str).collect();
-    assert_eq!(wanted(&policy(&nine, everywhere)), (Some(json!(nine[..8])), 1));
+    assert_eq!(
+        wanted(&policy(&nine, everywhere)),
+        (Some(json!(nine[..8])), 1)
+    );
     assert_eq!(wanted(&policy(&["controller-uid"], "")), (None, 0));
 }
 
@@ -373,20 +462,36 @@ fn peers_learn_only_the_rules_with_mtls_that_concern_them() {
         publication.set_objects(objects(&policy(rule)), Allocations::default());
         apply(&mut content, all_writes(&mut publication));
         let record = content.get("landbridge/shared/authentication-rules");
-        let ports = record
-            .map(|record| serde_json::from_slice::<Value>(record).unwrap()["rules"][0]["ports"].clone());
-        let own: Policy = serde_json::from_slice(&content["landbridge/local/policies/shop/p"]).unwrap();
-        (ports, own.ingress.unwrap().len(), publication.problems().count())
+        let ports = record.map(|record| {
+            serde_json::from_slice::<Value>(record).unwrap()["rules"][0]["ports"].clone()
+        });
+        let own: Policy =
+            serde_json::from_slice(&content["landbridge/local/policies/shop/p"]).unwrap();
+        (
+            ports,
+            own.ingress.unwrap().len(),
+            publication.problems().count(),
+        )
     };
     let in_lyon = "fromEndpoints: [{matchLabels: {io.cilium.k8s.policy.cluster: lyon}}]";
     let tcp = |port: Value| Some(json!([{"protocol": "TCP", "port": port}]));
-    assert_eq!(shared(&format!("{in_lyon}, toPorts: [{{ports: [{{port: '80'}}]}}]")), (tcp(80.into()), 1, 0));
+    assert_eq!(
+        shared(&format!(
+            "{in_lyon}, toPorts: [{{ports: [{{port: '80'}}]}}]"
+        )),
+        (tcp(80.into()), 1, 0)
+    );
     assert_eq!(shared("fromEndpoints: [{}]"), (None, 1, 0));
     assert_eq!(
-        shared(&format!("{in_lyon}, toPorts: [{{ports: [{{port: http}}]}}]")),
+        shared(&format!(
+            "{in_lyon}, toPorts: [{{ports: [{{port: http}}]}}]"
+        )),
         (tcp(Value::Null), 1, 0)
     );
-    assert_eq!(shared(&in_lyon.replace("lyon", "lyon, pod-template-hash: x")), (None, 0, 1));
+    assert_eq!(
+        shared(&in_lyon.replace("lyon", "lyon, pod-template-hash: x")),
+        (None, 0, 1)
+    );
 }
 
 #[test]
@@ -399,7 +504,10 @@ fn an_unreadable_policy_isolates_pods_until_it_is_readable() {
     let key = format!("{}shop.kubernetes/p", Policy::prefix());
     let mut content = Content::new();
     let mut publication = restarted(&content);
-    let unreadable = Objects { unreadable_policies: [name].into(), ..Objects::default() };
+    let unreadable = Objects {
+        unreadable_policies: [name].into(),
+        ..Objects::default()
+    };
     publication.set_objects(unreadable.clone(), Allocations::default());
     apply(&mut content, all_writes(&mut publication));
     let record = String::from_utf8(content[&key].clone()).unwrap();
@@ -409,7 +517,11 @@ fn an_unreadable_policy_isolates_pods_until_it_is_readable() {
     // After a restart, too.
     let mut publication = restarted(&content);
     publication.set_objects(unreadable, Allocations::default());
-    assert!(!all_writes(&mut publication).iter().any(|write| format!("{write:?}").contains(&key)));
+    assert!(
+        !all_writes(&mut publication)
+            .iter()
+            .any(|write| format!("{write:?}").contains(&key))
+    );
     publication.set_objects(Objects::default(), Allocations::default());
     apply(&mut content, all_writes(&mut publication));
     assert!(!content.contains_key(&key), "the policy is gone");
@@ -425,17 +537,20 @@ fn pods_get_an_identity_when_one_is_free_again() {
     publication.insert_identity(NumericIdentity(65_900), missing);
     publication.compare_all();
     let writes = all_writes(&mut publication);
-    assert!(
-        writes
-            .iter()
-            .any(|write| matches!(write, Write::Put { key, .. } if key == "landbridge/local/pods/shop/p"))
-    );
+    assert!(writes.iter().any(
+        |write| matches!(write, Write::Put { key, .. } if key == "landbridge/local/pods/shop/p")
+    ));
 }
 
 #[test]
 fn records_of_an_unreadable_policy_stay_and_others_are_deleted() {
-    let keys =
-        ["shop/kept", "shop.rule-2/kept", "shop.kubernetes/kept", "shop/gone", "clusterwide.spec-1/kept"];
+    let keys = [
+        "shop/kept",
+        "shop.rule-2/kept",
+        "shop.kubernetes/kept",
+        "shop/gone",
+        "clusterwide.spec-1/kept",
+    ];
     let key = |name: &str| format!("{}{name}", Policy::prefix());
     let mut content: Content = keys.iter().map(|name| (key(name), Vec::new())).collect();
     let kept = PolicyName {
@@ -444,15 +559,25 @@ fn records_of_an_unreadable_policy_stay_and_others_are_deleted() {
         name: ObjectName::new("kept").unwrap(),
     };
     let mut publication = restarted(&content);
-    let objects = Objects { unreadable_policies: [kept].into(), ..Objects::default() };
+    let objects = Objects {
+        unreadable_policies: [kept].into(),
+        ..Objects::default()
+    };
     publication.set_objects(objects, Allocations::default());
     apply(&mut content, all_writes(&mut publication));
     content.retain(|key, _| key.starts_with(Policy::prefix().as_str()));
-    assert_eq!(content.into_keys().collect::<Vec<_>>(), [key("shop.rule-2/kept"), key("shop/kept")]);
+    assert_eq!(
+        content.into_keys().collect::<Vec<_>>(),
+        [key("shop.rule-2/kept"), key("shop/kept")]
+    );
 
     publication.set_objects(Objects::default(), Allocations::default());
     let writes = all_writes(&mut publication);
-    assert_eq!(writes.len(), 2, "both are deleted when the policy is gone: {writes:?}");
+    assert_eq!(
+        writes.len(),
+        2,
+        "both are deleted when the policy is gone: {writes:?}"
+    );
 }
 
 #[test]
@@ -460,7 +585,10 @@ fn the_publisher_owns_only_its_keys() {
     let own = publisher_keys(&Keyspace::state(ClusterName::new("a").unwrap()));
     let is_own = |key: &str| {
         own.keys.iter().any(|own| own == key)
-            || own.prefixes.iter().any(|prefix| key.starts_with(prefix.as_str()))
+            || own
+                .prefixes
+                .iter()
+                .any(|prefix| key.starts_with(prefix.as_str()))
     };
     let ours = BTreeMap::from([
         ("cilium/cluster-config/a", true),
@@ -504,7 +632,10 @@ fn policies_follow_the_groups_services_and_nodes_that_they_select() {
             .clone()
     };
     let rules = egress(text("x", "192.0.2.0/24"));
-    assert_eq!(rules[0]["services"], json!([{"namespace": "other", "name": "web"}]));
+    assert_eq!(
+        rules[0]["services"],
+        json!([{"namespace": "other", "name": "web"}])
+    );
     assert_eq!(
         rules[1]["peers"][0],
         json!({"addresses": {"range": "172.30.1.1/32", "except": [], "mesh": true}})
@@ -520,5 +651,8 @@ fn policies_follow_the_groups_services_and_nodes_that_they_select() {
             .all(|rule| *rule == json!({"deny": false, "peers": [], "ports": null})),
         "{rules}"
     );
-    assert_eq!(rules[3]["peers"][0]["addresses"]["range"], "198.51.100.0/24");
+    assert_eq!(
+        rules[3]["peers"][0]["addresses"]["range"],
+        "198.51.100.0/24"
+    );
 }

@@ -30,18 +30,34 @@ fn slice(name: &str, spec: &str) -> String {
 
 /// The record of the service for agents, and the backends in its record for other clusters.
 fn published(documents: &[String]) -> (Value, Value) {
-    let (found, problems) = publish(&objects(&format!("{NODE}{}", documents.concat())), &facts("a", 1));
+    let (found, problems) = publish(
+        &objects(&format!("{NODE}{}", documents.concat())),
+        &facts("a", 1),
+    );
     assert_eq!(problems, Vec::<String>::new());
-    let record = |key: &str| found.get(key).map_or(Value::Null, |text| serde_json::from_str(text).unwrap());
+    let record = |key: &str| {
+        found
+            .get(key)
+            .map_or(Value::Null, |text| serde_json::from_str(text).unwrap())
+    };
     let exported = record("cilium/state/services/v1/a/default/web")["backends"].clone();
     (record("landbridge/local/services/default/web"), exported)
 }
 
 /// Ports and readiness of all backends at an address.
 fn backends(record: &Value, address: &str) -> Vec<(Value, bool)> {
-    let more = record["moreBackends"][address].as_array().into_iter().flatten();
+    let more = record["moreBackends"][address]
+        .as_array()
+        .into_iter()
+        .flatten();
     let all = record["backends"].get(address).into_iter().chain(more);
-    all.map(|backend| (backend["ports"].clone(), backend["ready"].as_bool().unwrap())).collect()
+    all.map(|backend| {
+        (
+            backend["ports"].clone(),
+            backend["ready"].as_bool().unwrap(),
+        )
+    })
+    .collect()
 }
 
 fn port(name: &str, number: u16) -> Value {
@@ -50,10 +66,18 @@ fn port(name: &str, number: u16) -> Value {
 
 #[test]
 fn endpoints_with_another_port_name_are_reported() {
-    let slice = slice("s", "endpoints: [{addresses: [192.0.2.1]}]\nports: [{name: db, port: 5432}]");
-    let (_, problems) = publish(&objects(&(service("ports: [{port: 5432}]") + &slice)), &facts("a", 1));
+    let slice = slice(
+        "s",
+        "endpoints: [{addresses: [192.0.2.1]}]\nports: [{name: db, port: 5432}]",
+    );
+    let (_, problems) = publish(
+        &objects(&(service("ports: [{port: 5432}]") + &slice)),
+        &facts("a", 1),
+    );
     assert!(
-        problems.concat().contains(r#"port "", because its endpoints have the port "db""#),
+        problems
+            .concat()
+            .contains(r#"port "", because its endpoints have the port "db""#),
         "{problems:?}"
     );
 }
@@ -62,19 +86,29 @@ fn endpoints_with_another_port_name_are_reported() {
 #[test]
 fn host_network_pods_of_a_node_are_separate_backends() {
     let of_host = |name: &str, port: u16| {
-        let ports =
-            format!("hostNetwork: true, containers: [{{ports: [{{name: http, containerPort: {port}}}]}}]");
+        let ports = format!(
+            "hostNetwork: true, containers: [{{ports: [{{name: http, containerPort: {port}}}]}}]"
+        );
         pod(name, &ports, "podIPs: [{ip: 172.30.1.1}]")
     };
-    let selector = service("selector: {app: web}, ports: [{name: http, port: 80, targetPort: http}]");
+    let selector =
+        service("selector: {app: web}, ports: [{name: http, port: 80, targetPort: http}]");
     let not_ready = of_host("c", 8082).replace("True", "False");
-    let (local, exported) = published(&[of_host("a", 8080), of_host("b", 8081), not_ready, selector]);
+    let (local, exported) =
+        published(&[of_host("a", 8080), of_host("b", 8081), not_ready, selector]);
     assert_eq!(
         backends(&local, "172.30.1.1"),
-        [(port("http", 8080), true), (port("http", 8081), true), (port("http", 8082), false)]
+        [
+            (port("http", 8080), true),
+            (port("http", 8081), true),
+            (port("http", 8082), false)
+        ]
     );
     // Cilium's record has room for one.
-    assert_eq!(exported, json!({"172.30.1.1": {"http": {"Protocol": "TCP", "Port": 8080}}}));
+    assert_eq!(
+        exported,
+        json!({"172.30.1.1": {"http": {"Protocol": "TCP", "Port": 8080}}})
+    );
 }
 
 /// cilium#22446
@@ -83,8 +117,14 @@ fn slices_with_the_same_address_and_different_ports_are_one_backend() {
     let endpoints = "endpoints: [{addresses: [10.1.1.9]}]";
     let (local, exported) = published(&[
         service("ports: [{name: a, port: 80}, {name: b, port: 81}]"),
-        slice("s1", &format!("{endpoints}\nports: [{{name: a, port: 8080}}]")),
-        slice("s2", &format!("{endpoints}\nports: [{{name: b, port: 9090}}]")),
+        slice(
+            "s1",
+            &format!("{endpoints}\nports: [{{name: a, port: 8080}}]"),
+        ),
+        slice(
+            "s2",
+            &format!("{endpoints}\nports: [{{name: b, port: 9090}}]"),
+        ),
     ]);
     assert_eq!(backends(&local, "10.1.1.9").len(), 1);
     assert_eq!(exported["10.1.1.9"].as_object().unwrap().len(), 2);
@@ -104,19 +144,31 @@ fn a_running_pod_wins_against_a_terminating_one_with_its_address() {
         let endpoints = order.map(|(node, ready)| endpoint(node, ready)).join(", ");
         let (local, _) = published(&[
             service("ports: [{port: 80}]"),
-            slice("s", &format!("endpoints: [{endpoints}]\nports: [{{port: 80}}]")),
+            slice(
+                "s",
+                &format!("endpoints: [{endpoints}]\nports: [{{port: 80}}]"),
+            ),
         ]);
         assert_eq!(backends(&local, "10.1.1.9"), [(port("", 80), true)]);
         let backend = &local["backends"]["10.1.1.9"];
-        assert_eq!((&backend["node"], &backend["terminating"]), (&json!("a1"), &json!(false)));
+        assert_eq!(
+            (&backend["node"], &backend["terminating"]),
+            (&json!("a1"), &json!(false))
+        );
     }
 }
 
 /// The end-to-end test "should implement service.kubernetes.io/headless".
 #[test]
 fn slices_for_headless_services_are_not_served_at_a_cluster_ip() {
-    let slice = slice("s", "endpoints: [{addresses: [10.1.1.9]}]\nports: [{port: 80}]")
-        .replace("labels: {", "labels: {service.kubernetes.io/headless: \"\", ");
+    let slice = slice(
+        "s",
+        "endpoints: [{addresses: [10.1.1.9]}]\nports: [{port: 80}]",
+    )
+    .replace(
+        "labels: {",
+        "labels: {service.kubernetes.io/headless: \"\", ",
+    );
     let (local, _) = published(&[service("ports: [{port: 80}]"), slice.clone()]);
     assert_eq!(backends(&local, "10.1.1.9"), []);
     let (_, exported) = published(&[service("clusterIP: None, ports: [{port: 80}]"), slice]);
@@ -148,18 +200,30 @@ fn endpoints_without_slices_are_used() {
     assert_eq!(ready("192.0.2.2"), (vec![(port("", 5432), true)], true));
     assert_eq!(ready("192.0.2.3"), (vec![(port("", 5432), false)], false));
 
-    let copied = slice("web-x", "endpoints: [{addresses: [192.0.2.9]}]\nports: [{port: 5432}]");
+    let copied = slice(
+        "web-x",
+        "endpoints: [{addresses: [192.0.2.9]}]\nports: [{port: 5432}]",
+    );
     let (local, _) = published(&[without_selector, endpoints.to_owned(), copied]);
-    assert_eq!(local["backends"].as_object().unwrap().len(), 1, "slices replace endpoints");
-    let (local, _) =
-        published(&[service("selector: {app: db}, ports: [{port: 5432}]"), endpoints.to_owned()]);
+    assert_eq!(
+        local["backends"].as_object().unwrap().len(),
+        1,
+        "slices replace endpoints"
+    );
+    let (local, _) = published(&[
+        service("selector: {app: db}, ports: [{port: 5432}]"),
+        endpoints.to_owned(),
+    ]);
     assert_eq!(local["backends"], json!({}), "the selector decides");
 }
 
 /// kubernetes#103576: no controller deletes them.
 #[test]
 fn slices_of_a_service_that_became_an_external_name_are_ignored() {
-    let slice = slice("s", "endpoints: [{addresses: [10.1.1.9]}]\nports: [{port: 80}]");
+    let slice = slice(
+        "s",
+        "endpoints: [{addresses: [10.1.1.9]}]\nports: [{port: 80}]",
+    );
     let external = service("type: ExternalName, externalName: db.example, ports: [{port: 80}]");
     assert_eq!(published(&[external, slice]), (Value::Null, Value::Null));
 }
@@ -178,10 +242,15 @@ fn services_of_another_proxy_are_ignored() {
 #[test]
 fn a_pod_that_is_not_ready_can_be_published() {
     let selector = "selector: {app: web}, ports: [{port: 80}], publishNotReadyAddresses: true";
-    let (local, exported) =
-        published(&[pod("p", "", "podIP: 10.1.1.9").replace("True", "False"), service(selector)]);
+    let (local, exported) = published(&[
+        pod("p", "", "podIP: 10.1.1.9").replace("True", "False"),
+        service(selector),
+    ]);
     let backend = &local["backends"]["10.1.1.9"];
-    assert_eq!((&backend["ready"], &backend["serving"]), (&json!(true), &json!(false)));
+    assert_eq!(
+        (&backend["ready"], &backend["serving"]),
+        (&json!(true), &json!(false))
+    );
     assert!(exported.get("10.1.1.9").is_some());
 }
 
@@ -197,20 +266,31 @@ fn zones_and_runs_of_a_job_share_an_identity() {
     };
     let text = format!("{NODE}{}{}", pod("p", "eu-1", "a7"), pod("q", "eu-2", "b8"));
     let (found, _) = publish(&objects(&text), &facts("a", 1));
-    let identities: Vec<_> =
-        found.iter().filter(|(key, _)| key.starts_with("cilium/state/identities/")).collect();
+    let identities: Vec<_> = found
+        .iter()
+        .filter(|(key, _)| key.starts_with("cilium/state/identities/"))
+        .collect();
     assert_eq!(identities.len(), 1, "{identities:?}");
-    assert!(identities[0].1.starts_with("k8s:app=web;k8s:io.cilium"), "{identities:?}");
+    assert!(
+        identities[0].1.starts_with("k8s:app=web;k8s:io.cilium"),
+        "{identities:?}"
+    );
 }
 
 /// CVE-2020-8554
 #[test]
 fn external_ips_can_be_disabled() {
-    let objects = objects(&format!("{NODE}{}", service("ports: [{port: 80}], externalIPs: [192.0.2.7]")));
+    let objects = objects(&format!(
+        "{NODE}{}",
+        service("ports: [{port: 80}], externalIPs: [192.0.2.7]")
+    ));
     for is_allowed in [true, false] {
         let mut facts = facts("a", 1);
         facts.external_ips.is_enabled = is_allowed;
         let (found, _) = publish(&objects, &facts);
-        assert_eq!(found["landbridge/local/services/default/web"].contains("192.0.2.7"), is_allowed);
+        assert_eq!(
+            found["landbridge/local/services/default/web"].contains("192.0.2.7"),
+            is_allowed
+        );
     }
 }

@@ -41,7 +41,10 @@ pub(crate) fn facts(cluster: &str, id: u32) -> ClusterFacts {
             ..ClusterCidrs::default()
         },
         identity_labels: LabelFilter::default(),
-        external_ips: ExternalIps { is_enabled: true, ..ExternalIps::default() },
+        external_ips: ExternalIps {
+            is_enabled: true,
+            ..ExternalIps::default()
+        },
     }
 }
 
@@ -51,17 +54,29 @@ pub(crate) fn objects(text: &str) -> Objects {
     fs::write(dir.path().join("all.yaml"), text).unwrap();
     let checked = validate(dir.path()).unwrap();
     let is_harmless = |message: &str| message.contains("counts as false");
-    assert!(checked.problems.iter().all(|problem| is_harmless(&problem.message)), "{:?}", checked.problems);
+    assert!(
+        checked
+            .problems
+            .iter()
+            .all(|problem| is_harmless(&problem.message)),
+        "{:?}",
+        checked.problems
+    );
     checked.objects
 }
 
 pub(crate) fn demo(cluster: &str) -> Objects {
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/demo").join(cluster);
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("../deploy/demo")
+        .join(cluster);
     validate(&dir).unwrap().objects
 }
 
 /// Returns the records and problems of a cluster without earlier allocations.
-pub(crate) fn publish(declared: &Objects, facts: &ClusterFacts) -> (BTreeMap<String, String>, Vec<String>) {
+pub(crate) fn publish(
+    declared: &Objects,
+    facts: &ClusterFacts,
+) -> (BTreeMap<String, String>, Vec<String>) {
     let completed = complete(declared, &Allocations::default(), &facts.cidrs);
     let mut publication = Publication::new(facts.clone(), RandomState::new());
     publication.set_objects(completed.objects, completed.allocations);
@@ -70,9 +85,20 @@ pub(crate) fn publish(declared: &Objects, facts: &ClusterFacts) -> (BTreeMap<Str
         Write::Put { key, value } => (key, String::from_utf8(value).unwrap()),
         Write::Delete { key } => panic!("{key} is deleted, although the store is empty"),
     };
-    let mut records: BTreeMap<_, _> = publication.writes(UNIX_EPOCH).flatten().map(record).collect();
+    let mut records: BTreeMap<_, _> = publication
+        .writes(UNIX_EPOCH)
+        .flatten()
+        .map(record)
+        .collect();
     records.retain(|key, _| !key.starts_with("cilium/synced/"));
-    (records, completed.problems.into_iter().chain(publication.problems().cloned()).collect())
+    (
+        records,
+        completed
+            .problems
+            .into_iter()
+            .chain(publication.problems().cloned())
+            .collect(),
+    )
 }
 
 /// Allocates all missing identities.

@@ -23,8 +23,12 @@ const DEADLINE: Duration = Duration::from_secs(20);
 
 fn client(etcd: &Etcd) -> KvClient {
     let request_timeout = Duration::from_secs(5);
-    KvClient::new(ClientOptions { endpoints: vec![etcd.endpoint.clone()], tls: None, request_timeout })
-        .unwrap()
+    KvClient::new(ClientOptions {
+        endpoints: vec![etcd.endpoint.clone()],
+        tls: None,
+        request_timeout,
+    })
+    .unwrap()
 }
 
 /// A publisher of the demo's cluster b.
@@ -48,8 +52,22 @@ impl Replica {
         };
         let (source, available) = watch::channel(true);
         let (client, prune) = (client(etcd), watch::channel(0).1);
-        let handle = Publisher::spawn(client, seen, available, facts("b", 2), prune, timing, stop.clone());
-        Self { objects, source, state: handle.state(), handle, stop }
+        let handle = Publisher::spawn(
+            client,
+            seen,
+            available,
+            facts("b", 2),
+            prune,
+            timing,
+            stop.clone(),
+        );
+        Self {
+            objects,
+            source,
+            state: handle.state(),
+            handle,
+            stop,
+        }
     }
 
     async fn until(&mut self, fits: impl FnMut(&PublisherState) -> bool) -> PublisherState {
@@ -63,7 +81,9 @@ impl Replica {
 
     async fn stop(self) {
         self.stop.cancel();
-        timeout(DEADLINE, self.handle.ended()).await.expect("the publisher ends");
+        timeout(DEADLINE, self.handle.ended())
+            .await
+            .expect("the publisher ends");
     }
 }
 
@@ -72,13 +92,22 @@ async fn content(client: &KvClient) -> StoreContent {
     let mut found = StoreContent::new();
     for prefix in ["cilium/", "landbridge/"] {
         let listing = client.list(prefix).await.unwrap();
-        found.extend(listing.key_values.into_iter().map(|found| (found.key, found.value.to_vec())));
+        found.extend(
+            listing
+                .key_values
+                .into_iter()
+                .map(|found| (found.key, found.value.to_vec())),
+        );
     }
     found.retain(|key, _| key != HEARTBEAT && !key.starts_with("landbridge/lock/"));
     found
 }
 
-async fn wait_until_content(client: &KvClient, what: &str, matches: impl Fn(&StoreContent) -> bool) {
+async fn wait_until_content(
+    client: &KvClient,
+    what: &str,
+    matches: impl Fn(&StoreContent) -> bool,
+) {
     wait_until_async(what, async || matches(&content(client).await)).await;
 }
 
@@ -96,13 +125,20 @@ async fn a_restart_writes_nothing_and_a_change_writes_only_its_records() {
     assert!(published.contains_key("cilium/synced/b/cilium/state/services/v1"));
     assert!(client.get(HEARTBEAT).await.unwrap().unwrap().lease != 0);
     first.stop().await;
-    assert_eq!(client.get(PUBLISHER_LOCK).await.unwrap(), None, "a stopped publisher releases the lock");
+    assert_eq!(
+        client.get(PUBLISHER_LOCK).await.unwrap(),
+        None,
+        "a stopped publisher releases the lock"
+    );
 
     let mut second = Replica::start(&etcd, demo("b"));
     second.until_synced().await;
     assert_eq!(content(&client).await, published);
     let versions = client.list("cilium/state/").await.unwrap().key_values;
-    assert!(versions.iter().all(|found| found.version == 1), "{versions:?}");
+    assert!(
+        versions.iter().all(|found| found.version == 1),
+        "{versions:?}"
+    );
 
     // As the kubelet does, assign an address to one pod.
     let web = objects(
@@ -201,7 +237,10 @@ async fn a_publisher_without_current_objects_gives_the_lock_to_one_that_has_them
     let mut second = Replica::start(&etcd, demo("b"));
     second.source.send_replace(false);
     sleep(Duration::from_millis(1500)).await;
-    assert!(first.state.borrow().publishing, "the other replica cannot read the objects either");
+    assert!(
+        first.state.borrow().publishing,
+        "the other replica cannot read the objects either"
+    );
     second.source.send_replace(true);
     second.until_synced().await;
     assert!(!first.state.borrow().publishing);
@@ -228,7 +267,12 @@ async fn a_publisher_that_loses_its_lock_stops_and_takes_it_again() {
     assert!(lock.lease != 0);
     assert!(client.delete(PUBLISHER_LOCK).await.unwrap());
     let until = Instant::now() + DEADLINE;
-    while client.get(PUBLISHER_LOCK).await.unwrap().is_none_or(|found| found.lease == lock.lease) {
+    while client
+        .get(PUBLISHER_LOCK)
+        .await
+        .unwrap()
+        .is_none_or(|found| found.lease == lock.lease)
+    {
         assert!(Instant::now() < until, "the lock is taken again");
         sleep(Duration::from_millis(20)).await;
     }
@@ -261,9 +305,18 @@ async fn changed_records_are_repaired_and_foreign_records_stay() {
     }
 
     client.delete("cilium/state/nodes/v1/b/b1").await.unwrap();
-    client.put("cilium/state/identities/v1/id/131328", "k8s:stolen=;", None).await.unwrap();
-    client.put("cilium/state/ip/v1/default/10.2.1.99", "{}", None).await.unwrap();
-    client.delete("cilium/synced/b/cilium/state/ip/v1").await.unwrap();
+    client
+        .put("cilium/state/identities/v1/id/131328", "k8s:stolen=;", None)
+        .await
+        .unwrap();
+    client
+        .put("cilium/state/ip/v1/default/10.2.1.99", "{}", None)
+        .await
+        .unwrap();
+    client
+        .delete("cilium/synced/b/cilium/state/ip/v1")
+        .await
+        .unwrap();
     wait_until_content(&client, "the full pass repairs", |content| {
         content.keys().eq(published.keys())
             && content
@@ -289,14 +342,24 @@ async fn identities_in_the_store_are_used_again() {
              k8s:io.cilium.k8s.policy.serviceaccount=default;k8s:io.kubernetes.pod.namespace=shop;"
         )
     };
-    client.put(&key(140_000), labels("web"), None).await.unwrap();
-    client.put(&key(131_328), labels("other"), None).await.unwrap();
+    client
+        .put(&key(140_000), labels("web"), None)
+        .await
+        .unwrap();
+    client
+        .put(&key(131_328), labels("other"), None)
+        .await
+        .unwrap();
     let mut replica = Replica::start(&etcd, demo("b"));
     replica.until_synced().await;
     let found = content(&client).await;
     let pod = |name: &str| {
-        let record = String::from_utf8(found[&format!("landbridge/local/pods/shop/{name}")].clone()).unwrap();
-        serde_json::from_str::<serde_json::Value>(&record).unwrap()["identity"].as_u64().unwrap()
+        let record =
+            String::from_utf8(found[&format!("landbridge/local/pods/shop/{name}")].clone())
+                .unwrap();
+        serde_json::from_str::<serde_json::Value>(&record).unwrap()["identity"]
+            .as_u64()
+            .unwrap()
     };
     assert_eq!((pod("web-b1"), pod("web-b2")), (140_000, 140_000));
     // All others get new numbers.
@@ -318,16 +381,31 @@ async fn incomplete_objects_delete_nothing() {
     let published = content(&client).await;
     first.stop().await;
 
-    let mut second = Replica::start(&etcd, Objects { is_complete: false, ..Objects::default() });
+    let mut second = Replica::start(
+        &etcd,
+        Objects {
+            is_complete: false,
+            ..Objects::default()
+        },
+    );
     let state = second.until_synced().await;
-    assert!(state.problems[0].contains("nothing is deleted"), "{:?}", state.problems);
+    assert!(
+        state.problems[0].contains("nothing is deleted"),
+        "{:?}",
+        state.problems
+    );
     assert_eq!(content(&client).await, published);
     // Missing nodes would stay for a while.
-    let only_nodes = Objects { nodes: demo("b").nodes, ..Objects::default() };
+    let only_nodes = Objects {
+        nodes: demo("b").nodes,
+        ..Objects::default()
+    };
     second.objects.send(Some(Arc::new(only_nodes))).unwrap();
     let of_objects = ["landbridge/local/pods/", "landbridge/local/services/"];
     wait_until_content(&client, "complete objects delete the records", |content| {
-        !content.keys().any(|key| of_objects.iter().any(|prefix| key.starts_with(prefix)))
+        !content
+            .keys()
+            .any(|key| of_objects.iter().any(|prefix| key.starts_with(prefix)))
     })
     .await;
     second.stop().await;

@@ -4,8 +4,8 @@ use std::net::IpAddr;
 
 use landbridge_apiserver::objects::{ClusterIps, RequestedAddress, RequestedNodePort, TargetPort};
 use landbridge_kvstore_schema::{
-    AddressType, Affinity, BalanceAlgorithm, LoadBalancing, NamespacedName, ObjectName, Protocol, RateLimits,
-    TrafficPolicy,
+    AddressType, Affinity, BalanceAlgorithm, LoadBalancing, NamespacedName, ObjectName, Protocol,
+    RateLimits, TrafficPolicy,
 };
 
 use super::support::{check, demo, objects, pod_names, problems};
@@ -21,9 +21,20 @@ fn the_manifests_of_the_demo_are_valid() {
         assert!(checked.problems.is_empty(), "{:?}", problems(&checked));
         let found = checked.objects;
         assert!(found.is_complete);
-        assert_eq!((found.nodes.len(), found.pods.len(), found.services.len()), (nodes, pods, 2));
-        assert_eq!((found.policies.len(), found.namespaces.len()), (policies, 1));
-        assert!(found.pods.values().all(|pod| pod.addresses.is_empty() && !pod.readiness.ready));
+        assert_eq!(
+            (found.nodes.len(), found.pods.len(), found.services.len()),
+            (nodes, pods, 2)
+        );
+        assert_eq!(
+            (found.policies.len(), found.namespaces.len()),
+            (policies, 1)
+        );
+        assert!(
+            found
+                .pods
+                .values()
+                .all(|pod| pod.addresses.is_empty() && !pod.readiness.ready)
+        );
     }
 }
 
@@ -64,31 +75,70 @@ status:
     let pod = &found.pods[&shop("web")];
     assert_eq!(pod.node, Some(ObjectName::new("a1").unwrap()));
     assert_eq!((&*pod.uid, &*pod.service_account), ("9f6c", "seller"));
-    assert_eq!(*pod.addresses, ["10.1.1.7", "fd00::7"].map(|text| text.parse::<IpAddr>().unwrap()));
-    assert!(pod.readiness.ready && !pod.readiness.terminating && !pod.readiness.ended && !pod.host_network);
-    let ports: Vec<_> =
-        pod.named_ports.iter().map(|port| (port.name.as_str(), port.protocol, port.port.get())).collect();
-    assert_eq!(ports, [("http", Protocol::Tcp, 8080), ("dns", Protocol::Udp, 53)]);
-    let ports = pod
-        .host_ports
+    assert_eq!(
+        *pod.addresses,
+        ["10.1.1.7", "fd00::7"].map(|text| text.parse::<IpAddr>().unwrap())
+    );
+    assert!(
+        pod.readiness.ready
+            && !pod.readiness.terminating
+            && !pod.readiness.ended
+            && !pod.host_network
+    );
+    let ports: Vec<_> = pod
+        .named_ports
         .iter()
-        .map(|port| (port.address, port.host_port.get(), port.container_port.get(), port.protocol));
-    assert_eq!(pod.rate_limits, RateLimits { ingress: 10_000_000, egress: 1_500 });
+        .map(|port| (port.name.as_str(), port.protocol, port.port.get()))
+        .collect();
+    assert_eq!(
+        ports,
+        [("http", Protocol::Tcp, 8080), ("dns", Protocol::Udp, 53)]
+    );
+    let ports = pod.host_ports.iter().map(|port| {
+        (
+            port.address,
+            port.host_port.get(),
+            port.container_port.get(),
+            port.protocol,
+        )
+    });
+    assert_eq!(
+        pod.rate_limits,
+        RateLimits {
+            ingress: 10_000_000,
+            egress: 1_500
+        }
+    );
     let one_address = "192.0.2.7".parse().ok();
     assert_eq!(
         ports.collect::<Vec<_>>(),
-        [(None, 90, 9090, Protocol::Tcp), (one_address, 5353, 53, Protocol::Udp)]
+        [
+            (None, 90, 9090, Protocol::Tcp),
+            (one_address, 5353, 53, Protocol::Udp)
+        ]
     );
-    assert_eq!(pod.hostname.as_deref(), Some(&("web".to_owned(), "web-0".to_owned())));
-    assert_eq!(pod.labels.iter().collect::<Vec<_>>(), [("app", "web"), ("canary", "")]);
-    assert_eq!((pod.labels.get("canary"), pod.labels.get("can")), (Some(""), None));
+    assert_eq!(
+        pod.hostname.as_deref(),
+        Some(&("web".to_owned(), "web-0".to_owned()))
+    );
+    assert_eq!(
+        pod.labels.iter().collect::<Vec<_>>(),
+        [("app", "web"), ("canary", "")]
+    );
+    assert_eq!(
+        (pod.labels.get("canary"), pod.labels.get("can")),
+        (Some(""), None)
+    );
 }
 
 #[test]
 fn a_pod_has_a_default_namespace_and_service_account() {
     let found = objects("apiVersion: v1\nkind: Pod\nmetadata: {name: p}\nspec: {containers: []}\n");
     let (name, pod) = found.pods.iter().next().unwrap();
-    assert_eq!((name.to_string(), &*pod.service_account), ("default/p".to_owned(), "default"));
+    assert_eq!(
+        (name.to_string(), &*pod.service_account),
+        ("default/p".to_owned(), "default")
+    );
 }
 
 #[test]
@@ -102,14 +152,26 @@ fn service_annotations_have_older_names_and_ignore_case() {
         (service.global, service.shared, service.affinity)
     };
     assert_eq!(service("{}"), (false, false, Affinity::None));
-    assert_eq!(service(r#"{service.cilium.io/global: "TRUE"}"#), (true, true, Affinity::None));
-    assert_eq!(service(r#"{io.cilium/global-service: "true"}"#), (true, true, Affinity::None));
-    assert_eq!(service(r#"{service.cilium.io/shared: "true"}"#), (false, false, Affinity::None));
+    assert_eq!(
+        service(r#"{service.cilium.io/global: "TRUE"}"#),
+        (true, true, Affinity::None)
+    );
+    assert_eq!(
+        service(r#"{io.cilium/global-service: "true"}"#),
+        (true, true, Affinity::None)
+    );
+    assert_eq!(
+        service(r#"{service.cilium.io/shared: "true"}"#),
+        (false, false, Affinity::None)
+    );
     let unshared = r#"{io.cilium/global-service: "true", io.cilium/shared-service: "False"}"#;
     assert_eq!(service(unshared), (true, false, Affinity::None));
     let local = r#"{service.cilium.io/global: "true", service.cilium.io/affinity: Local}"#;
     assert_eq!(service(local), (true, true, Affinity::Local));
-    assert_eq!(service("{service.cilium.io/affinity: remote}"), (false, false, Affinity::None));
+    assert_eq!(
+        service("{service.cilium.io/affinity: remote}"),
+        (false, false, Affinity::None)
+    );
 }
 
 #[test]
@@ -125,9 +187,16 @@ fn services_have_load_balancing_settings() {
         balance
     };
     assert_eq!(service("{}", ""), LoadBalancing::default());
-    assert_eq!(service("{}", ", sessionAffinity: None").session_affinity_seconds, 0);
-    assert_eq!(service("{}", ", sessionAffinity: ClientIP").session_affinity_seconds, 10_800);
-    let timeout = ", sessionAffinity: ClientIP, sessionAffinityConfig: {clientIP: {timeoutSeconds: 60}}";
+    assert_eq!(
+        service("{}", ", sessionAffinity: None").session_affinity_seconds,
+        0
+    );
+    assert_eq!(
+        service("{}", ", sessionAffinity: ClientIP").session_affinity_seconds,
+        10_800
+    );
+    let timeout =
+        ", sessionAffinity: ClientIP, sessionAffinityConfig: {clientIP: {timeoutSeconds: 60}}";
     assert_eq!(service("{}", timeout).session_affinity_seconds, 60);
     for (text, algorithm) in [
         ("random", BalanceAlgorithm::Random),
@@ -138,7 +207,10 @@ fn services_have_load_balancing_settings() {
         assert_eq!(service(&annotation, "").algorithm, algorithm);
     }
     let weights = service(r#"{landbridge.io/weights: "a=90, b=10"}"#, "").weights;
-    let weights: Vec<_> = weights.iter().map(|(cluster, weight)| format!("{cluster} {weight}")).collect();
+    let weights: Vec<_> = weights
+        .iter()
+        .map(|(cluster, weight)| format!("{cluster} {weight}"))
+        .collect();
     assert_eq!(weights, ["a 90", "b 10"]);
 }
 
@@ -153,20 +225,41 @@ fn services_request_cluster_ips() {
         (ipv4, ipv6)
     };
     use RequestedAddress::{Any, AnyIfPossible, Given, Headless, None};
-    let (ipv4, ipv6) = (Given("10.96.0.9".parse().unwrap()), Given("fd10:96::9".parse().unwrap()));
+    let (ipv4, ipv6) = (
+        Given("10.96.0.9".parse().unwrap()),
+        Given("fd10:96::9".parse().unwrap()),
+    );
     for (spec, expected) in [
         ("", (Any, None)),
         (", clusterIP: \"\"", (Any, None)),
         (", clusterIP: None", (Headless, None)),
-        (", clusterIP: None, ipFamilyPolicy: RequireDualStack", (Headless, Headless)),
-        (", clusterIP: 10.96.0.9, clusterIPs: [10.96.0.9]", (ipv4, None)),
+        (
+            ", clusterIP: None, ipFamilyPolicy: RequireDualStack",
+            (Headless, Headless),
+        ),
+        (
+            ", clusterIP: 10.96.0.9, clusterIPs: [10.96.0.9]",
+            (ipv4, None),
+        ),
         (", clusterIP: \"fd10:96::9\"", (None, ipv6)),
-        (", clusterIPs: [\"fd10:96::9\", 10.96.0.9], ipFamilyPolicy: RequireDualStack", (ipv4, ipv6)),
-        (", clusterIP: 10.96.0.9, ipFamilyPolicy: PreferDualStack", (ipv4, AnyIfPossible)),
+        (
+            ", clusterIPs: [\"fd10:96::9\", 10.96.0.9], ipFamilyPolicy: RequireDualStack",
+            (ipv4, ipv6),
+        ),
+        (
+            ", clusterIP: 10.96.0.9, ipFamilyPolicy: PreferDualStack",
+            (ipv4, AnyIfPossible),
+        ),
         (", ipFamilyPolicy: RequireDualStack", (Any, Any)),
         (", ipFamilies: [IPv6]", (None, Any)),
-        (", ipFamilies: [IPv6], ipFamilyPolicy: PreferDualStack", (AnyIfPossible, Any)),
-        (", type: ExternalName, externalName: x.example", (None, None)),
+        (
+            ", ipFamilies: [IPv6], ipFamilyPolicy: PreferDualStack",
+            (AnyIfPossible, Any),
+        ),
+        (
+            ", type: ExternalName, externalName: x.example",
+            (None, None),
+        ),
     ] {
         assert_eq!(address(spec), expected, "{spec}");
     }
@@ -195,30 +288,68 @@ fn services_have_settings_for_external_access() {
                   \x20   - {ip: 203.0.113.2, ipMode: Proxy}\n    - {ip: 203.0.113.3, ipMode: VIP}\n";
     let addresses = |spec: &str| {
         let external = &service(spec, status).external.addresses;
-        external.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ")
+        external
+            .iter()
+            .map(ToString::to_string)
+            .collect::<Vec<_>>()
+            .join(" ")
     };
-    assert_eq!(addresses(", type: NodePort"), "", "the status is from a former load balancer");
+    assert_eq!(
+        addresses(", type: NodePort"),
+        "",
+        "the status is from a former load balancer"
+    );
     assert_eq!(addresses(", type: LoadBalancer"), "203.0.113.1 203.0.113.3");
     assert_eq!(addresses(", externalIPs: [198.51.100.7]"), "198.51.100.7");
-    assert_eq!(addresses(", clusterIP: None, externalIPs: [198.51.100.7]"), "");
-    assert_eq!(addresses(", ipFamilyPolicy: PreferDualStack, externalIPs: [\"2001:db8::7\"]"), "2001:db8::7");
-    assert_eq!(addresses(", externalIPs: [\"2001:db8::7\"]"), "", "IPv4 is the default family");
+    assert_eq!(
+        addresses(", clusterIP: None, externalIPs: [198.51.100.7]"),
+        ""
+    );
+    assert_eq!(
+        addresses(", ipFamilyPolicy: PreferDualStack, externalIPs: [\"2001:db8::7\"]"),
+        "2001:db8::7"
+    );
+    assert_eq!(
+        addresses(", externalIPs: [\"2001:db8::7\"]"),
+        "",
+        "IPv4 is the default family"
+    );
 
     let policies = |spec: &str| {
         let service = service(&format!(", type: NodePort{spec}"), "");
         (service.traffic, service.external.traffic)
     };
-    assert_eq!(policies(""), (TrafficPolicy::Cluster, TrafficPolicy::Cluster));
-    assert_eq!(policies(", internalTrafficPolicy: Local"), (TrafficPolicy::Local, TrafficPolicy::Cluster));
-    assert_eq!(policies(", externalTrafficPolicy: Local"), (TrafficPolicy::Cluster, TrafficPolicy::Local));
+    assert_eq!(
+        policies(""),
+        (TrafficPolicy::Cluster, TrafficPolicy::Cluster)
+    );
+    assert_eq!(
+        policies(", internalTrafficPolicy: Local"),
+        (TrafficPolicy::Local, TrafficPolicy::Cluster)
+    );
+    assert_eq!(
+        policies(", externalTrafficPolicy: Local"),
+        (TrafficPolicy::Cluster, TrafficPolicy::Local)
+    );
 
     let source_ranges = |list: &str| {
         let spec = format!(", type: LoadBalancer, loadBalancerSourceRanges: [{list}]");
         let ranges = &service(&spec, "").external.source_ranges;
-        ranges.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ")
+        ranges
+            .iter()
+            .map(ToString::to_string)
+            .collect::<Vec<_>>()
+            .join(" ")
     };
-    assert_eq!(source_ranges("10.0.0.0/8, \"fd00::/8\""), "10.0.0.0/8 fd00::/8");
-    assert_eq!(source_ranges("10.0.0.0/8, 0.0.0.0/0"), "", "all IPv4 clients have access");
+    assert_eq!(
+        source_ranges("10.0.0.0/8, \"fd00::/8\""),
+        "10.0.0.0/8 fd00::/8"
+    );
+    assert_eq!(
+        source_ranges("10.0.0.0/8, 0.0.0.0/0"),
+        "",
+        "all IPv4 clients have access"
+    );
     assert_eq!(source_ranges("0.0.0.0/0, \"fd00::/8\""), "fd00::/8");
 }
 
@@ -229,9 +360,20 @@ fn target_ports_are_numbers_or_names() {
          \x20 - {name: a, port: 80}\n  - {name: b, port: 81, targetPort: 8081}\n  - {name: c, port: 82, \
          targetPort: http}\n",
     );
-    let targets: Vec<_> = found.services[&shop("web")].ports.iter().map(|port| port.target.clone()).collect();
+    let targets: Vec<_> = found.services[&shop("web")]
+        .ports
+        .iter()
+        .map(|port| port.target.clone())
+        .collect();
     let number = |port: u16| TargetPort::Number(port.try_into().unwrap());
-    assert_eq!(targets, [number(80), number(8081), TargetPort::Name("http".to_owned())]);
+    assert_eq!(
+        targets,
+        [
+            number(80),
+            number(8081),
+            TargetPort::Name("http".to_owned())
+        ]
+    );
 }
 
 #[test]
@@ -281,8 +423,15 @@ fn only_the_first_address_of_an_endpoint_is_used() {
          addressType: IPv4\nendpoints: [{addresses: [192.0.2.1, 198.51.100.1]}]\n",
     );
     let slice = checked.objects.endpoint_slices.values().next().unwrap();
-    assert_eq!(slice.endpoints[0].addresses[..], [IpAddr::from([192, 0, 2, 1])]);
-    assert!(checked.problems[0].to_string().contains("only the first address"));
+    assert_eq!(
+        slice.endpoints[0].addresses[..],
+        [IpAddr::from([192, 0, 2, 1])]
+    );
+    assert!(
+        checked.problems[0]
+            .to_string()
+            .contains("only the first address")
+    );
 }
 
 #[test]
@@ -292,11 +441,23 @@ fn other_clusters_reach_wireguard_at_the_annotation_or_at_the_addresses_of_a_nod
             "{{apiVersion: v1, kind: Node, metadata: {{name: a1, annotations: {{{annotations}}}}}, \
              status: {{addresses: [{external} {{type: InternalIP, address: 172.30.1.1}}]}}}}"
         ));
-        format!("{:?}", found.nodes[&ObjectName::new("a1").unwrap()].wireguard_endpoints())
+        format!(
+            "{:?}",
+            found.nodes[&ObjectName::new("a1").unwrap()].wireguard_endpoints()
+        )
     };
     let external = "{type: ExternalIP, address: 203.0.113.1},";
     assert_eq!(endpoints("", ""), "[]");
-    assert_eq!(endpoints("", external), "[172.30.1.1:51871, 203.0.113.1:51871]");
-    assert_eq!(endpoints("landbridge.io/public-address: '2001:db8::1'", external), "[[2001:db8::1]:51871]");
-    assert_eq!(endpoints("landbridge.io/public-address: '203.0.113.7:40001'", ""), "[203.0.113.7:40001]");
+    assert_eq!(
+        endpoints("", external),
+        "[172.30.1.1:51871, 203.0.113.1:51871]"
+    );
+    assert_eq!(
+        endpoints("landbridge.io/public-address: '2001:db8::1'", external),
+        "[[2001:db8::1]:51871]"
+    );
+    assert_eq!(
+        endpoints("landbridge.io/public-address: '203.0.113.7:40001'", ""),
+        "[203.0.113.7:40001]"
+    );
 }

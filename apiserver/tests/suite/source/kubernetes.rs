@@ -40,13 +40,26 @@ impl WatchedApi {
             false,
             stop.clone(),
         );
-        Self { api, objects: source.objects(), problems: source.problems(), source, stop }
+        Self {
+            api,
+            objects: source.objects(),
+            problems: source.problems(),
+            source,
+            stop,
+        }
     }
 
     /// Waits for the first objects, and returns the names of the pods in them.
     async fn first_pods(&mut self) -> Vec<String> {
         let first = timeout(WAIT_TIMEOUT, self.objects.wait_for(Option::is_some));
-        pod_names(first.await.expect("all kinds are listed").unwrap().as_ref().unwrap())
+        pod_names(
+            first
+                .await
+                .expect("all kinds are listed")
+                .unwrap()
+                .as_ref()
+                .unwrap(),
+        )
     }
 
     async fn until(&mut self, fits: impl Fn(&Objects) -> bool) {
@@ -62,28 +75,43 @@ impl WatchedApi {
     }
 
     async fn until_problem(&mut self, text: &str) -> String {
-        let describes = |problems: &Problems| problems.iter().any(|found| found.to_string().contains(text));
+        let describes = |problems: &Problems| {
+            problems
+                .iter()
+                .any(|found| found.to_string().contains(text))
+        };
         let problems = timeout(WAIT_TIMEOUT, self.problems.wait_for(describes));
         let problems = problems.await.expect("the problem is reported").unwrap();
-        problems.iter().map(ToString::to_string).find(|found| found.contains(text)).unwrap()
+        problems
+            .iter()
+            .map(ToString::to_string)
+            .find(|found| found.contains(text))
+            .unwrap()
     }
 
     /// Waits until the client has sent this number of requests for pods.
     async fn until_pod_requests(&self, number: usize) {
         let requests = || self.pod_requests().len();
-        wait_until_async("the client asks for pods again", async || requests() >= number).await;
+        wait_until_async("the client asks for pods again", async || {
+            requests() >= number
+        })
+        .await;
     }
 
     /// Returns time and status of all requests for pods.
     fn pod_requests(&self) -> Vec<(std::time::Instant, u16)> {
         let requests = self.api.requests().into_iter();
         let of_pods = requests.filter(|request| request.line.starts_with("GET /api/v1/pods?"));
-        of_pods.map(|request| (request.time, request.status)).collect()
+        of_pods
+            .map(|request| (request.time, request.status))
+            .collect()
     }
 
     async fn stop(self) {
         self.stop.cancel();
-        timeout(WAIT_TIMEOUT, self.source.ended()).await.expect("the source stops");
+        timeout(WAIT_TIMEOUT, self.source.ended())
+            .await
+            .expect("the source stops");
         assert_eq!(self.api.invalid_requests(), [""; 0]);
     }
 }
@@ -163,8 +191,11 @@ async fn an_expired_watch_lists_again_without_a_gap() {
 
     recorder.abort();
     let seen = seen.lock().unwrap().clone();
-    let has_gap =
-        |names: &&Vec<String>| !["p", "r"].iter().all(|name| names.iter().any(|found| found == name));
+    let has_gap = |names: &&Vec<String>| {
+        !["p", "r"]
+            .iter()
+            .all(|name| names.iter().any(|found| found == name))
+    };
     assert_eq!(seen.iter().find(has_gap), None, "{seen:?}");
     watched.stop().await;
 }
@@ -174,13 +205,17 @@ async fn an_unavailable_api_keeps_the_last_objects() {
     let mut api = api_with_pods(&["p", "q"]);
     api.stop();
     let mut watched = WatchedApi::start(api).await;
-    watched.until_problem("cannot read pods from the Kubernetes API").await;
+    watched
+        .until_problem("cannot read pods from the Kubernetes API")
+        .await;
     assert!(watched.objects.borrow().is_none());
     watched.api.restart().unwrap();
     assert_eq!(watched.first_pods().await, ["p", "q"]);
 
     watched.api.stop();
-    watched.until_problem("the last known objects stay in use").await;
+    watched
+        .until_problem("the last known objects stay in use")
+        .await;
     assert_eq!(watched.first_pods().await, ["p", "q"]);
     watched.api.delete(PODS, "shop/p");
     // The watch cannot resume: its version is too old.
@@ -222,7 +257,9 @@ async fn cilium_policies_are_used_while_their_definition_exists() {
     let mut watched = WatchedApi::start(api_with_pods(&["p"])).await;
     assert_eq!(watched.first_pods().await, ["p"]);
     watched.api.apply(cilium_definition());
-    watched.api.apply(cilium_policy("allow", &json!({"endpointSelector": {}})));
+    watched
+        .api
+        .apply(cilium_policy("allow", &json!({"endpointSelector": {}})));
     watched.until(|objects| objects.policies.len() == 1).await;
     watched.api.delete(CRDS, CILIUM_POLICIES);
     watched.until(|objects| objects.policies.is_empty()).await;
@@ -234,23 +271,46 @@ async fn cilium_policies_are_used_while_their_definition_exists() {
 async fn an_invalid_object_is_reported_and_affects_no_other() {
     let api = api_with_pods(&["p"]);
     api.apply(cilium_definition());
-    api.apply(cilium_policy("good", &json!({"endpointSelector": {}, "ingress": [{}]})));
-    api.apply(cilium_policy("bad", &json!({"endpointSelector": {"matchLabels": 7}})));
+    api.apply(cilium_policy(
+        "good",
+        &json!({"endpointSelector": {}, "ingress": [{}]}),
+    ));
+    api.apply(cilium_policy(
+        "bad",
+        &json!({"endpointSelector": {"matchLabels": 7}}),
+    ));
     let mut watched = WatchedApi::start(api).await;
     assert_eq!(watched.first_pods().await, ["p"]);
-    watched.until(|objects| objects.policies.len() == 1 && objects.is_complete).await;
+    watched
+        .until(|objects| objects.policies.len() == 1 && objects.is_complete)
+        .await;
     let problem = watched.until_problem("matchLabels").await;
-    assert!(problem.contains("CiliumNetworkPolicy shop/bad"), "{problem}");
+    assert!(
+        problem.contains("CiliumNetworkPolicy shop/bad"),
+        "{problem}"
+    );
     let events = || watched.api.objects("events.events.k8s.io");
     wait_until_async("the object has an Event", async || !events().is_empty()).await;
     let event = events().remove(0);
     assert_eq!(event["regarding"]["name"], "bad");
     assert_eq!(event["type"], "Warning");
-    assert!(event["note"].as_str().unwrap().contains("matchLabels"), "{event}");
+    assert!(
+        event["note"].as_str().unwrap().contains("matchLabels"),
+        "{event}"
+    );
 
-    watched.api.apply(cilium_policy("bad", &json!({"endpointSelector": {}, "ingress": [{}]})));
+    watched.api.apply(cilium_policy(
+        "bad",
+        &json!({"endpointSelector": {}, "ingress": [{}]}),
+    ));
     watched.until(|objects| objects.policies.len() == 2).await;
-    assert!(!watched.problems.borrow().iter().any(|problem| problem.to_string().contains("matchLabels")));
+    assert!(
+        !watched
+            .problems
+            .borrow()
+            .iter()
+            .any(|problem| problem.to_string().contains("matchLabels"))
+    );
     watched.stop().await;
 }
 
@@ -272,19 +332,33 @@ async fn service_policies_have_a_condition() {
     }));
     let mut watched = WatchedApi::start(api).await;
     watched.first_pods().await;
-    watched.api.apply(serde_json::to_value(GlobalServicePolicy::crd()).unwrap());
-    watched.api.apply(policy("all", &json!({"selector": {}, "slowStart": "30s"})));
+    watched
+        .api
+        .apply(serde_json::to_value(GlobalServicePolicy::crd()).unwrap());
+    watched
+        .api
+        .apply(policy("all", &json!({"selector": {}, "slowStart": "30s"})));
     watched.api.apply(policy("broken", &json!({"order": 7})));
-    watched.until(|objects| objects.service_policies.len() == 1).await;
-    watched.until_problem("GlobalServicePolicy shop/broken").await;
+    watched
+        .until(|objects| objects.service_policies.len() == 1)
+        .await;
+    watched
+        .until_problem("GlobalServicePolicy shop/broken")
+        .await;
 
-    let client = kube::Config::new(watched.api.url().parse().unwrap()).try_into().unwrap();
+    let client = kube::Config::new(watched.api.url().parse().unwrap())
+        .try_into()
+        .unwrap();
     let is_publisher = watch::Sender::new(true);
     let report = report_service_policies(client, watched.objects.clone(), is_publisher.subscribe());
     let written = wait_until_async("all policies have a condition", async || {
         let condition = |name: &str| {
             let condition = watched.api.object(POLICIES, name)?["status"]["conditions"][0].clone();
-            Some(format!("{} {}", condition["status"].as_str()?, condition["message"].as_str()?))
+            Some(format!(
+                "{} {}",
+                condition["status"].as_str()?,
+                condition["message"].as_str()?
+            ))
         };
         condition("shop/all").zip(condition("shop/broken"))
     });
@@ -293,7 +367,10 @@ async fn service_policies_have_a_condition() {
         ended = report => panic!("{ended:?}"),
     };
     assert_eq!(all, "True 1 service uses the policy");
-    assert!(broken.starts_with("False ") && broken.contains("invalid type"), "{broken}");
+    assert!(
+        broken.starts_with("False ") && broken.contains("invalid type"),
+        "{broken}"
+    );
     watched.stop().await;
 }
 
@@ -306,11 +383,22 @@ async fn policies_are_read_as_their_authors_wrote_them() {
         "metadata": {"name": "db", "namespace": "shop"},
         "spec": {"podSelector": {}, "ingress": [{"from": [{"podSelector": {"matchLabels": {"app": "web"}}}]}]},
     }));
-    let client = kube::Config::new(api.url().parse().unwrap()).try_into().unwrap();
-    let found = PolicyManifests::of_kubernetes(&client).await.unwrap().policies;
+    let client = kube::Config::new(api.url().parse().unwrap())
+        .try_into()
+        .unwrap();
+    let found = PolicyManifests::of_kubernetes(&client)
+        .await
+        .unwrap()
+        .policies;
     let names: Vec<_> = found.iter().map(|policy| policy.id.to_string()).collect();
     assert_eq!(names, ["NetworkPolicy shop/db"]);
-    assert_eq!(found[0].object["spec"]["ingress"][0]["from"][0]["podSelector"]["matchLabels"]["app"], "web");
+    assert_eq!(
+        found[0].object["spec"]["ingress"][0]["from"][0]["podSelector"]["matchLabels"]["app"],
+        "web"
+    );
     let mut warnings = Vec::new();
-    assert!(found[0].read(&found[0].object, &mut warnings).is_ok() && warnings.is_empty(), "{warnings:?}");
+    assert!(
+        found[0].read(&found[0].object, &mut warnings).is_ok() && warnings.is_empty(),
+        "{warnings:?}"
+    );
 }

@@ -29,7 +29,10 @@ fn service(name: &str, spec: &Value) -> Value {
         "apiVersion": "v1", "kind": "Service", "metadata": {"name": name, "namespace": "shop"},
         "spec": {"type": "LoadBalancer", "clusterIP": "10.96.0.7", "ports": [{"port": 80}]},
     });
-    service["spec"].as_object_mut().unwrap().extend(spec.as_object().unwrap().clone());
+    service["spec"]
+        .as_object_mut()
+        .unwrap()
+        .extend(spec.as_object().unwrap().clone());
     service
 }
 
@@ -55,7 +58,10 @@ impl Cluster {
             client,
             objects: source.objects(),
             is_publisher: receiver,
-            pool: LoadBalancerPool { ranges: vec!["192.0.2.1-192.0.2.2".parse().unwrap()], is_default: true },
+            pool: LoadBalancerPool {
+                ranges: vec!["192.0.2.1-192.0.2.2".parse().unwrap()],
+                is_default: true,
+            },
             problems: sender,
         };
         let stopped = stop.clone();
@@ -63,7 +69,12 @@ impl Cluster {
             stopped.run_until_cancelled(assigner.run()).await;
             source.ended().await;
         });
-        Self { api, problems, is_publisher, stop }
+        Self {
+            api,
+            problems,
+            is_publisher,
+            stop,
+        }
     }
 
     fn status(&self, name: &str) -> Value {
@@ -71,12 +82,17 @@ impl Cluster {
     }
 
     fn address(&self, name: &str) -> String {
-        self.status(name)["loadBalancer"]["ingress"][0]["ip"].as_str().unwrap_or_default().to_owned()
+        self.status(name)["loadBalancer"]["ingress"][0]["ip"]
+            .as_str()
+            .unwrap_or_default()
+            .to_owned()
     }
 
     async fn until_address(&self, name: &str, address: &str) {
-        wait_until_async(&format!("{name} has address {address:?}"), async || self.address(name) == address)
-            .await;
+        wait_until_async(&format!("{name} has address {address:?}"), async || {
+            self.address(name) == address
+        })
+        .await;
     }
 }
 
@@ -87,7 +103,10 @@ async fn services_get_addresses_and_keep_them() {
     of_metallb["status"] = foreign.clone();
     let cluster = Cluster::start([
         of_metallb,
-        service("b-kube-vip", &json!({"loadBalancerClass": "kube-vip.io/kube-vip-class"})),
+        service(
+            "b-kube-vip",
+            &json!({"loadBalancerClass": "kube-vip.io/kube-vip-class"}),
+        ),
         service("c-internal", &json!({"type": "ClusterIP"})),
         service("web", &json!({})),
     ])
@@ -95,12 +114,18 @@ async fn services_get_addresses_and_keep_them() {
     cluster.until_address("web", "192.0.2.1").await;
     // A service that sorts before it does not take its address, also with another publisher.
     cluster.is_publisher.send_replace(false);
-    cluster.api.apply(service("cart", &json!({"loadBalancerClass": "io.cilium/l2-announcer"})));
+    cluster.api.apply(service(
+        "cart",
+        &json!({"loadBalancerClass": "io.cilium/l2-announcer"}),
+    ));
     cluster.is_publisher.send_replace(true);
     cluster.until_address("cart", "192.0.2.2").await;
     assert_eq!(cluster.address("web"), "192.0.2.1");
     assert_eq!(cluster.status("a-metallb"), foreign);
-    assert_eq!([cluster.status("b-kube-vip"), cluster.status("c-internal")], [Value::Null, Value::Null]);
+    assert_eq!(
+        [cluster.status("b-kube-vip"), cluster.status("c-internal")],
+        [Value::Null, Value::Null]
+    );
     assert_eq!(cluster.api.invalid_requests(), [""; 0]);
 }
 
@@ -109,23 +134,43 @@ async fn a_service_without_an_address_says_why_and_gets_a_released_one() {
     let cluster = Cluster::start(["one", "two"].map(|name| service(name, &json!({})))).await;
     cluster.until_address("two", "192.0.2.2").await;
     cluster.api.apply(service("zoo", &json!({})));
-    cluster.api.apply(service("fixed", &json!({"loadBalancerIP": "192.0.2.9"})));
+    cluster
+        .api
+        .apply(service("fixed", &json!({"loadBalancerIP": "192.0.2.9"})));
     let condition = |name: &str| {
         let conditions = cluster.status(name)["conditions"].clone();
-        assert!(conditions.is_null() || conditions[0]["type"] == CONDITION, "{conditions}");
+        assert!(
+            conditions.is_null() || conditions[0]["type"] == CONDITION,
+            "{conditions}"
+        );
         format!("{} {}", conditions[0]["status"], conditions[0]["message"])
     };
     let until = async |name: &str, text: &str| {
-        wait_until_async(&format!("{name}: {text}"), async || condition(name).contains(text)).await;
-    };
-    until("zoo", "has no IPv4 load balancer address, because the pool 192.0.2.1-192.0.2.2 has no free one")
+        wait_until_async(&format!("{name}: {text}"), async || {
+            condition(name).contains(text)
+        })
         .await;
-    until("fixed", "requests the load balancer address 192.0.2.9, which is not in the pool").await;
+    };
+    until(
+        "zoo",
+        "has no IPv4 load balancer address, because the pool 192.0.2.1-192.0.2.2 has no free one",
+    )
+    .await;
+    until(
+        "fixed",
+        "requests the load balancer address 192.0.2.9, which is not in the pool",
+    )
+    .await;
     wait_until_async("both are reported", async || {
         let events = cluster.api.objects("events.events.k8s.io");
-        let names = events.iter().map(|event| event["regarding"]["name"].clone());
+        let names = events
+            .iter()
+            .map(|event| event["regarding"]["name"].clone());
         cluster.problems.borrow().len() == 2
-            && names.filter(|name| name == "zoo" || name == "fixed").count() == 2
+            && names
+                .filter(|name| name == "zoo" || name == "fixed")
+                .count()
+                == 2
     })
     .await;
 
@@ -136,9 +181,14 @@ async fn a_service_without_an_address_says_why_and_gets_a_released_one() {
     cluster.until_address("one", "").await;
     assert_eq!(condition("zoo"), r#""True" "assigned 192.0.2.1""#);
     cluster.api.delete(SERVICES, "shop/two");
-    cluster.api.apply(service("fixed", &json!({"loadBalancerIP": "192.0.2.2"})));
+    cluster
+        .api
+        .apply(service("fixed", &json!({"loadBalancerIP": "192.0.2.2"})));
     cluster.until_address("fixed", "192.0.2.2").await;
-    wait_until_async("no problem is left", async || cluster.problems.borrow().is_empty()).await;
+    wait_until_async("no problem is left", async || {
+        cluster.problems.borrow().is_empty()
+    })
+    .await;
 }
 
 #[tokio::test]

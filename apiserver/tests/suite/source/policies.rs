@@ -22,12 +22,23 @@ fn rule(text: &str) -> String {
 #[test]
 fn a_direction_without_rules_allows_all_traffic() {
     let open = r#"{"subject":[],"ingress":null,"egress":null}"#;
-    for spec in ["endpointSelector: {}", "endpointSelector: {}\ningress: []\negressDeny: []"] {
+    for spec in [
+        "endpointSelector: {}",
+        "endpointSelector: {}\ningress: []\negressDeny: []",
+    ] {
         assert_eq!(rule_with_problem(&cilium(spec), "6:1", "no effect"), open);
     }
     let closed = r#"{"subject":[],"ingress":[],"egress":null}"#;
-    assert_eq!(rule(&cilium("endpointSelector: {}\ningress:\n- {}")), closed);
-    assert_eq!(rule(&cilium("endpointSelector: {}\nenableDefaultDeny: {ingress: true}")), closed);
+    assert_eq!(
+        rule(&cilium("endpointSelector: {}\ningress:\n- {}")),
+        closed
+    );
+    assert_eq!(
+        rule(&cilium(
+            "endpointSelector: {}\nenableDefaultDeny: {ingress: true}"
+        )),
+        closed
+    );
 }
 
 #[test]
@@ -60,10 +71,23 @@ fn all_kinds_of_peers_are_parsed() {
 fn rule_with_problem(text: &str, place: &str, words: &str) -> String {
     let checked = check(text);
     let problems: Vec<_> = checked.problems.iter().map(ToString::to_string).collect();
-    let [problem] = &problems[..] else { panic!("{problems:?}") };
-    assert!(problem.starts_with(&format!("all.yaml:{place}: ")), "{place}: {problem}");
-    assert!(problem.contains("NetworkPolicy shop/p") && problem.contains(words), "{words}: {problem}");
-    let policy = checked.objects.policies.values().next().expect("the policy is in use");
+    let [problem] = &problems[..] else {
+        panic!("{problems:?}")
+    };
+    assert!(
+        problem.starts_with(&format!("all.yaml:{place}: ")),
+        "{place}: {problem}"
+    );
+    assert!(
+        problem.contains("NetworkPolicy shop/p") && problem.contains(words),
+        "{words}: {problem}"
+    );
+    let policy = checked
+        .objects
+        .policies
+        .values()
+        .next()
+        .expect("the policy is in use");
     String::from_utf8(policy.rules[0].encode()).unwrap()
 }
 
@@ -71,14 +95,31 @@ fn rule_with_problem(text: &str, place: &str, words: &str) -> String {
 #[test]
 fn policies_for_reserved_labels_apply_to_no_pods() {
     let checked = |selector: &str| {
-        let text = cilium(&format!("endpointSelector: {selector}\ningress:\n- fromEntities: [remote-node]"));
+        let text = cilium(&format!(
+            "endpointSelector: {selector}\ningress:\n- fromEntities: [remote-node]"
+        ));
         let checked = check(&text);
-        let rules = checked.objects.policies.values().next().unwrap().rules.clone();
-        (rules.iter().map(|rule| rule.subject.expressions.len()).collect::<Vec<_>>(), checked.problems.len())
+        let rules = checked
+            .objects
+            .policies
+            .values()
+            .next()
+            .unwrap()
+            .rules
+            .clone();
+        (
+            rules
+                .iter()
+                .map(|rule| rule.subject.expressions.len())
+                .collect::<Vec<_>>(),
+            checked.problems.len(),
+        )
     };
-    assert_eq!(checked("{matchLabels: {\"reserved:health\": \"\"}}"), (vec![], 1));
-    let negative =
-        "{matchLabels: {app: x}, matchExpressions: [{key: \"reserved:host\", operator: DoesNotExist}]}";
+    assert_eq!(
+        checked("{matchLabels: {\"reserved:health\": \"\"}}"),
+        (vec![], 1)
+    );
+    let negative = "{matchLabels: {app: x}, matchExpressions: [{key: \"reserved:host\", operator: DoesNotExist}]}";
     assert_eq!(checked(negative), (vec![1], 0));
 }
 
@@ -92,7 +133,8 @@ fn rules_for_dns_and_for_names_are_parsed() {
         ))
     };
     assert!(rule(&dns("*")).contains(r#""ports":[{"protocol":"ANY","port":53}],"dns":"#));
-    let restricted = r#""ports":[],"dns":{"ports":[{"protocol":"ANY","port":53}],"names":["*.example"]}"#;
+    let restricted =
+        r#""ports":[],"dns":{"ports":[{"protocol":"ANY","port":53}],"names":["*.example"]}"#;
     assert!(rule(&dns("*.Example.")).contains(restricted));
     assert!(rule_with_problem(&dns("a b"), "11:36", "invalid DNS name").contains(r#""names":[]"#));
     let names = cilium("endpointSelector: {}\negress:\n- toFQDNs:\n  - matchNames: [a.io, b.io]");
@@ -108,10 +150,9 @@ fn long_comments_empty_icmp_rules_and_entities_without_members_are_valid() {
     let spec = format!(
         "endpointSelector: {{}}\ningress:\n{comments}- icmps: [{{}}]\n{comments}- fromEntities: [init, unmanaged, health, none]"
     );
-    assert!(
-        rule(&cilium(&spec))
-            .contains(r#"[{"deny":false,"peers":null,"ports":[]},{"deny":false,"peers":[],"ports":null}]"#)
-    );
+    assert!(rule(&cilium(&spec)).contains(
+        r#"[{"deny":false,"peers":null,"ports":[]},{"deny":false,"peers":[],"ports":null}]"#
+    ));
 }
 
 /// As Kubernetes and Cilium, Landbridge isolates the pods that a policy selects. What it cannot evaluate is
@@ -215,16 +256,21 @@ fn icmp_types_services_and_default_allow_are_parsed() {
     ];
     for (spec, expected) in cases {
         let found = rule(&cilium(&format!("endpointSelector: {{}}\n{spec}")));
-        assert!(found.contains(&format!("gress\":[{expected}")), "{spec}: {found}");
+        assert!(
+            found.contains(&format!("gress\":[{expected}")),
+            "{spec}: {found}"
+        );
     }
 }
 
 #[test]
 fn a_policy_applies_to_its_own_namespace() {
     let spec = "endpointSelector:\n  matchLabels: {a: b, k8s:io.kubernetes.pod.namespace: bank}\nlog: {value: x}\ningress: [{}]";
-    let expected =
-        r#"{"subject":[{"key":"any:a","operator":"In","values":["b"]}],"ingress":[],"egress":null}"#;
-    assert_eq!(rule_with_problem(&cilium(spec), "7:3", "namespace bank is ignored"), expected);
+    let expected = r#"{"subject":[{"key":"any:a","operator":"In","values":["b"]}],"ingress":[],"egress":null}"#;
+    assert_eq!(
+        rule_with_problem(&cilium(spec), "7:3", "namespace bank is ignored"),
+        expected
+    );
 }
 
 /// Cilium, "Host Policies".
@@ -232,8 +278,17 @@ fn a_policy_applies_to_its_own_namespace() {
 fn only_a_clusterwide_policy_selects_nodes() {
     let found = check(&cilium("nodeSelector: {}\ningress: [{}]"));
     let problems: Vec<_> = found.problems.iter().map(ToString::to_string).collect();
-    assert!(matches!(&problems[..], [one] if one.contains("no effect")), "{problems:?}");
-    assert!(found.objects.policies.values().all(|policy| policy.rules.is_empty()));
+    assert!(
+        matches!(&problems[..], [one] if one.contains("no effect")),
+        "{problems:?}"
+    );
+    assert!(
+        found
+            .objects
+            .policies
+            .values()
+            .all(|policy| policy.rules.is_empty())
+    );
     assert!(found.objects.unreadable_policies.is_empty());
 }
 
@@ -241,31 +296,53 @@ fn only_a_clusterwide_policy_selects_nodes() {
 fn a_host_policy_that_cannot_be_read_closes_its_nodes_and_no_pod() {
     let labels = [("role".to_owned(), "web".to_owned())].into();
     for (spec, is_selected) in [
-        ("{nodeSelector: {matchLabels: {node:role: web}}, ingres: []}", true),
-        ("{nodeSelector: {matchLabels: {role: db}}, ingres: []}", false),
-        ("{nodeSelector: {matchLabel: {role: db}}, ingress: [{}]}", true),
+        (
+            "{nodeSelector: {matchLabels: {node:role: web}}, ingres: []}",
+            true,
+        ),
+        (
+            "{nodeSelector: {matchLabels: {role: db}}, ingres: []}",
+            false,
+        ),
+        (
+            "{nodeSelector: {matchLabel: {role: db}}, ingress: [{}]}",
+            true,
+        ),
     ] {
         let found = check(&format!(
             "{{apiVersion: cilium.io/v2, kind: CiliumClusterwideNetworkPolicy, metadata: {{name: x}}, spec: {spec}}}"
         ));
-        assert!(found.objects.unreadable_policies.is_empty() && found.problems.len() == 1, "{spec}");
+        assert!(
+            found.objects.unreadable_policies.is_empty() && found.problems.len() == 1,
+            "{spec}"
+        );
         let rule = &found.objects.policies.values().next().unwrap().rules[0];
         assert_eq!(
             (rule.subject.selects_node(&labels), rule.egress.as_deref()),
             (is_selected, Some(&[][..])),
             "{spec}"
         );
-        assert!(!rule.subject.selects(&"k8s:role=web;k8s:host=;".parse().unwrap()));
+        assert!(
+            !rule
+                .subject
+                .selects(&"k8s:role=web;k8s:host=;".parse().unwrap())
+        );
     }
 }
 
 #[test]
 fn policies_of_other_apis_are_reported() {
-    for (version, kind) in
-        [("extensions/v1beta1", "NetworkPolicy"), ("projectcalico.org/v3", "GlobalNetworkPolicy")]
-    {
-        let found = problem(&format!("apiVersion: {version}\nkind: {kind}\nmetadata: {{name: p}}\n"));
-        assert!(found.starts_with("all.yaml:1:") && found.contains("has no effect"), "{found}");
+    for (version, kind) in [
+        ("extensions/v1beta1", "NetworkPolicy"),
+        ("projectcalico.org/v3", "GlobalNetworkPolicy"),
+    ] {
+        let found = problem(&format!(
+            "apiVersion: {version}\nkind: {kind}\nmetadata: {{name: p}}\n"
+        ));
+        assert!(
+            found.starts_with("all.yaml:1:") && found.contains("has no effect"),
+            "{found}"
+        );
     }
 }
 
@@ -273,21 +350,39 @@ fn policies_of_other_apis_are_reported() {
 #[test]
 fn a_rule_with_an_unknown_field_denies_all_traffic_of_its_pods() {
     let expected = r#"{"subject":[],"ingress":[],"egress":[]}"#;
-    let found = rule_with_problem(&cilium("endpointSelector: {}\nlater: 1"), "8:10", "denies all traffic");
+    let found = rule_with_problem(
+        &cilium("endpointSelector: {}\nlater: 1"),
+        "8:10",
+        "denies all traffic",
+    );
     assert_eq!(found, expected);
 }
 
 #[test]
 fn a_policy_that_selects_unknown_pods_is_refused() {
     let cases = [
-        ("endpointSelector:\n  matchLabel: {a: b}", "8:5", "matchLabel"),
+        (
+            "endpointSelector:\n  matchLabel: {a: b}",
+            "8:5",
+            "matchLabel",
+        ),
         ("ingress: []", "6:1", "endpointSelector"),
-        ("endpointSelector:\n  matchExpressions:\n  - {key: a, operator: In}", "9:7", "needs values"),
+        (
+            "endpointSelector:\n  matchExpressions:\n  - {key: a, operator: In}",
+            "9:7",
+            "needs values",
+        ),
     ];
     for (spec, place, words) in cases {
         let found = problem(&cilium(spec));
-        assert!(found.starts_with(&format!("all.yaml:{place}: ")), "{place}: {found}");
-        assert!(found.contains("CiliumNetworkPolicy shop/p") && found.contains(words), "{words}: {found}");
+        assert!(
+            found.starts_with(&format!("all.yaml:{place}: ")),
+            "{place}: {found}"
+        );
+        assert!(
+            found.contains("CiliumNetworkPolicy shop/p") && found.contains(words),
+            "{words}: {found}"
+        );
         let checked = check(&cilium(spec));
         // All other objects are valid.
         assert!(checked.objects.is_complete);
@@ -303,7 +398,10 @@ fn each_spec_is_a_rule() {
          \x20 ingress: [{}]\n",
     );
     let policy = found.policies.values().next().unwrap();
-    assert_eq!((policy.rules.len(), policy.name.namespace.as_ref()), (2, None));
+    assert_eq!(
+        (policy.rules.len(), policy.name.namespace.as_ref()),
+        (2, None)
+    );
 }
 
 #[test]
@@ -315,7 +413,10 @@ fn kubernetes_network_policies_are_parsed() {
         )
     };
     // Kubernetes, "Network Policies": by default, ingress is denied and egress is allowed.
-    assert_eq!(rule(&kubernetes("  podSelector: {}\n")), r#"{"subject":[],"ingress":[],"egress":null}"#);
+    assert_eq!(
+        rule(&kubernetes("  podSelector: {}\n")),
+        r#"{"subject":[],"ingress":[],"egress":null}"#
+    );
     // An empty list of types has the same meaning, and a misspelt type is an error.
     assert_eq!(
         rule(&kubernetes("  podSelector: {}\n  policyTypes: []\n")),
@@ -326,12 +427,19 @@ fn kubernetes_network_policies_are_parsed() {
         rule(&kubernetes("  podSelector:\n  egress: []\n")),
         r#"{"subject":[],"ingress":[],"egress":null}"#
     );
-    let found = problem(&kubernetes("  podSelector: {}\n  policyTypes: [Ingress]\n  egress: [{}]\n"));
-    assert!(found.contains("spec.egress: the rules have no effect, add Egress"), "{found}");
+    let found = problem(&kubernetes(
+        "  podSelector: {}\n  policyTypes: [Ingress]\n  egress: [{}]\n",
+    ));
+    assert!(
+        found.contains("spec.egress: the rules have no effect, add Egress"),
+        "{found}"
+    );
     let found = problem(&kubernetes("  podSelector: {}\n  policyTypes: [ingress]\n"));
     assert!(found.contains("invalid policy type \"ingress\""), "{found}");
     assert_eq!(
-        rule(&kubernetes("  podSelector: {}\n  policyTypes: [Egress]\n  egress: [{}]\n")),
+        rule(&kubernetes(
+            "  podSelector: {}\n  policyTypes: [Egress]\n  egress: [{}]\n"
+        )),
         r#"{"subject":[],"ingress":null,"egress":[{"deny":false,"peers":null,"ports":null}]}"#
     );
     let text = kubernetes(
@@ -350,14 +458,32 @@ fn kubernetes_network_policies_are_parsed() {
         r#""ports":[{"protocol":"TCP","port":5432},{"protocol":"UDP","port":null}]}],"egress":null}"#,
     );
     assert_eq!(rule(&text), expected);
-    let ranges =
-        |port: &str| kubernetes(&format!("  podSelector: {{}}\n  ingress:\n  - ports:\n    - {{{port}}}\n"));
-    assert!(rule(&ranges("port: 80, endPort: 90")).contains(r#"{"protocol":"TCP","port":80,"endPort":90}"#));
+    let ranges = |port: &str| {
+        kubernetes(&format!(
+            "  podSelector: {{}}\n  ingress:\n  - ports:\n    - {{{port}}}\n"
+        ))
+    };
+    assert!(
+        rule(&ranges("port: 80, endPort: 90"))
+            .contains(r#"{"protocol":"TCP","port":80,"endPort":90}"#)
+    );
     for (port, why) in [
-        ("port: 80, endPort: 79", "79 is lower than port 80, the start of the range"),
-        ("port: 80, endPort: 70000", "invalid port 70000, use 1 to 65535"),
-        ("endPort: 90", "endPort needs a number as port, the start of the range"),
-        ("port: http, endPort: 90", "endPort needs a number as port, the start of the range"),
+        (
+            "port: 80, endPort: 79",
+            "79 is lower than port 80, the start of the range",
+        ),
+        (
+            "port: 80, endPort: 70000",
+            "invalid port 70000, use 1 to 65535",
+        ),
+        (
+            "endPort: 90",
+            "endPort needs a number as port, the start of the range",
+        ),
+        (
+            "port: http, endPort: 90",
+            "endPort needs a number as port, the start of the range",
+        ),
     ] {
         let found = problem(&ranges(port));
         assert!(
@@ -369,11 +495,19 @@ fn kubernetes_network_policies_are_parsed() {
         rule(&ranges("port: http")),
         r#"{"subject":[],"ingress":[{"deny":false,"peers":null,"ports":[],"portNames":[{"protocol":"TCP","name":"http"}]}],"egress":null}"#
     );
-    let closed = rule_with_problem(&ranges("port: \"8080\""), "8:14", "use a number or the name");
-    assert_eq!(closed, r#"{"subject":[],"ingress":[{"deny":false,"peers":null,"ports":[]}],"egress":null}"#);
+    let closed = rule_with_problem(
+        &ranges("port: \"8080\""),
+        "8:14",
+        "use a number or the name",
+    );
+    assert_eq!(
+        closed,
+        r#"{"subject":[],"ingress":[{"deny":false,"peers":null,"ports":[]}],"egress":null}"#
+    );
 
     // A later version may have more fields.
-    let later = kubernetes("  podSelector: {}\n  policyTypes: [Egress]\n  egress: [{}]\n  later: 1\n");
+    let later =
+        kubernetes("  podSelector: {}\n  policyTypes: [Egress]\n  egress: [{}]\n  later: 1\n");
     assert_eq!(
         rule_with_problem(&later, "8:10", "allows nothing"),
         r#"{"subject":[],"ingress":null,"egress":[]}"#
@@ -386,13 +520,17 @@ fn kubernetes_network_policies_are_parsed() {
 }
 
 fn with_requests(direction: &str, to_ports: &str) -> String {
-    cilium(&format!("endpointSelector: {{}}\n{direction}:\n- toPorts:\n  - {to_ports}"))
+    cilium(&format!(
+        "endpointSelector: {{}}\n{direction}:\n- toPorts:\n  - {to_ports}"
+    ))
 }
 
 #[test]
 fn an_agent_that_does_not_know_rules_for_requests_allows_none() {
-    let text =
-        with_requests("ingress", "{ports: [{port: '80'}], rules: {http: [{path: /a, headers: ['X-A: b']}]}}");
+    let text = with_requests(
+        "ingress",
+        "{ports: [{port: '80'}], rules: {http: [{path: /a, headers: ['X-A: b']}]}}",
+    );
     let record = rule(&text);
     let found: serde_json::Value = serde_json::from_str(&record).unwrap();
     for rule in found["ingress"].as_array().unwrap() {
@@ -410,10 +548,20 @@ fn an_agent_that_does_not_know_rules_for_requests_allows_none() {
 
 #[test]
 fn a_wrong_rule_for_requests_is_named_and_allows_nothing() {
-    let list = |kind: &str, entry: &str| format!("{{ports: [{{port: '80'}}], rules: {{{kind}: [{entry}]}}}}");
+    let list = |kind: &str, entry: &str| {
+        format!("{{ports: [{{port: '80'}}], rules: {{{kind}: [{entry}]}}}}")
+    };
     for (direction, to_ports, words) in [
-        ("ingress", list("http", "{path: '/x)|(.*'}"), "invalid regular expression"),
-        ("ingress", list("http", "{paht: /x}"), "unknown field `paht`"),
+        (
+            "ingress",
+            list("http", "{path: '/x)|(.*'}"),
+            "invalid regular expression",
+        ),
+        (
+            "ingress",
+            list("http", "{paht: /x}"),
+            "unknown field `paht`",
+        ),
         (
             "ingress",
             list("http", "{headerMatches: [{name: x, secret: {name: x}}]}"),
@@ -421,14 +569,33 @@ fn a_wrong_rule_for_requests_is_named_and_allows_nothing() {
         ),
         (
             "ingress",
-            list("http", "{headerMatches: [{name: Host, value: x, mismatch: REPLACE}]}"),
+            list(
+                "http",
+                "{headerMatches: [{name: Host, value: x, mismatch: REPLACE}]}",
+            ),
             "cannot be changed",
         ),
-        ("egress", list("kafka", "{role: produce, apiKey: fetch}"), "either role or apiKey"),
-        ("egress", list("kafka", "{topic: 'x.*'}"), "without wildcards"),
+        (
+            "egress",
+            list("kafka", "{role: produce, apiKey: fetch}"),
+            "either role or apiKey",
+        ),
+        (
+            "egress",
+            list("kafka", "{topic: 'x.*'}"),
+            "without wildcards",
+        ),
         ("egress", list("kafka", "{apiKey: read}"), "unknown API"),
-        ("egress", list("kafka", "{apiVersion: '-1'}"), "invalid version"),
-        ("egress", "{ports: [{port: '0'}], rules: {http: [{}]}}".to_owned(), "need ports"),
+        (
+            "egress",
+            list("kafka", "{apiVersion: '-1'}"),
+            "invalid version",
+        ),
+        (
+            "egress",
+            "{ports: [{port: '0'}], rules: {http: [{}]}}".to_owned(),
+            "need ports",
+        ),
         (
             "egress",
             "{ports: [{port: '80', protocol: UDP}], rules: {http: [{}]}}".to_owned(),
@@ -439,16 +606,35 @@ fn a_wrong_rule_for_requests_is_named_and_allows_nothing() {
             "{ports: [{port: '80'}], rules: {http: [{}]}, serverNames: [x]}".to_owned(),
             "only one of",
         ),
-        ("egressDeny", list("http", "{}"), "requests cannot be denied"),
+        (
+            "egressDeny",
+            list("http", "{}"),
+            "requests cannot be denied",
+        ),
     ] {
         let checked = check(&with_requests(direction, &to_ports));
         let problems: Vec<_> = checked.problems.iter().map(ToString::to_string).collect();
-        assert!(matches!(&problems[..], [problem] if problem.contains(words)), "{to_ports}: {problems:?}");
+        assert!(
+            matches!(&problems[..], [problem] if problem.contains(words)),
+            "{to_ports}: {problems:?}"
+        );
         let policy = &checked.objects.policies.values().next().unwrap().rules[0];
-        for rule in policy.ingress.iter().chain(&policy.egress).flatten().filter(|rule| !rule.deny) {
-            let requests = rule.layer7.as_ref().map(|list| serde_json::to_string(list).unwrap());
+        for rule in policy
+            .ingress
+            .iter()
+            .chain(&policy.egress)
+            .flatten()
+            .filter(|rule| !rule.deny)
+        {
+            let requests = rule
+                .layer7
+                .as_ref()
+                .map(|list| serde_json::to_string(list).unwrap());
             let is_closed = rule.ports.as_ref().is_some_and(Vec::is_empty);
-            assert!(is_closed || requests.is_some_and(|list| list.ends_with(":[]}")), "{to_ports}: {rule:?}");
+            assert!(
+                is_closed || requests.is_some_and(|list| list.ends_with(":[]}")),
+                "{to_ports}: {rule:?}"
+            );
         }
     }
 }

@@ -65,10 +65,14 @@ fn an_invalid_field_is_reported_with_its_position() {
 /// The Kubernetes API refuses these, too.
 #[test]
 fn invalid_settings_for_external_access_are_reported() {
-    let service =
-        |spec: &str| format!("apiVersion: v1\nkind: Service\nmetadata: {{name: web}}\nspec:\n  {spec}\n");
+    let service = |spec: &str| {
+        format!("apiVersion: v1\nkind: Service\nmetadata: {{name: web}}\nspec:\n  {spec}\n")
+    };
     for (spec, expected) in [
-        ("type: Nodeport", "5:9: Service default/web: spec.type: invalid service type \"Nodeport\""),
+        (
+            "type: Nodeport",
+            "5:9: Service default/web: spec.type: invalid service type \"Nodeport\"",
+        ),
         (
             "ports:\n  - port: 80\n    nodePort: 30080",
             "7:15: Service default/web: spec.ports[0].nodePort: only",
@@ -91,9 +95,18 @@ fn invalid_settings_for_external_access_are_reported() {
             "externalTrafficPolicy: Local",
             "spec.externalTrafficPolicy: the service is not accessible from outside",
         ),
-        ("internalTrafficPolicy: local", "invalid traffic policy \"local\", use Cluster or Local"),
-        ("ipFamilies: [ipv6]", "spec.ipFamilies[0]: invalid family \"ipv6\""),
-        ("ipFamilyPolicy: Dual", "spec.ipFamilyPolicy: invalid policy \"Dual\""),
+        (
+            "internalTrafficPolicy: local",
+            "invalid traffic policy \"local\", use Cluster or Local",
+        ),
+        (
+            "ipFamilies: [ipv6]",
+            "spec.ipFamilies[0]: invalid family \"ipv6\"",
+        ),
+        (
+            "ipFamilyPolicy: Dual",
+            "spec.ipFamilyPolicy: invalid policy \"Dual\"",
+        ),
         (
             "clusterIP: 10.96.0.9\n  ipFamilies: [IPv6]",
             "spec.ipFamilyPolicy: the service requests both families",
@@ -102,7 +115,10 @@ fn invalid_settings_for_external_access_are_reported() {
             "clusterIP: 10.96.0.9\n  clusterIPs: [10.96.0.8]",
             "spec.clusterIPs[0]: 10.96.0.8 is the second address of its family",
         ),
-        ("type: NodePort\n  loadBalancerSourceRanges: [10.0.0.0/8]", "source ranges need type LoadBalancer"),
+        (
+            "type: NodePort\n  loadBalancerSourceRanges: [10.0.0.0/8]",
+            "source ranges need type LoadBalancer",
+        ),
         (
             "type: LoadBalancer\n  loadBalancerSourceRanges: [ten]",
             "spec.loadBalancerSourceRanges[0]: invalid address range \"ten\"",
@@ -120,7 +136,10 @@ fn invalid_settings_for_external_access_are_reported() {
         assert!(found.contains(expected), "{found}");
     }
     for (spec, expected) in [
-        ("externalIPs: [\"2001:db8::7\"]", "IPv6 is not among the service's ipFamilies"),
+        (
+            "externalIPs: [\"2001:db8::7\"]",
+            "IPv6 is not among the service's ipFamilies",
+        ),
         (
             "type: ExternalName\n  externalName: x.example\n  externalIPs: [198.51.100.7]",
             "198.51.100.7 is ignored: a service of type ExternalName has no addresses",
@@ -132,7 +151,11 @@ fn invalid_settings_for_external_access_are_reported() {
     ] {
         let warned = check(&service(spec));
         assert!(warned.objects.is_complete, "the service is used without it");
-        assert!(problems(&warned)[0].contains(expected), "{:?}", problems(&warned));
+        assert!(
+            problems(&warned)[0].contains(expected),
+            "{:?}",
+            problems(&warned)
+        );
     }
 }
 
@@ -141,8 +164,14 @@ fn a_field_of_the_wrong_type_is_reported_with_its_position() {
     let found = problem(
         "apiVersion: v1\nkind: Service\nmetadata: {name: web}\nspec:\n  ports:\n    - port: eighty\n",
     );
-    assert!(found.starts_with("all.yaml:6:13: Service default/web: "), "{found}");
-    assert!(found.contains("eighty") || found.contains("i32") || found.contains("integer"), "{found}");
+    assert!(
+        found.starts_with("all.yaml:6:13: Service default/web: "),
+        "{found}"
+    );
+    assert!(
+        found.contains("eighty") || found.contains("i32") || found.contains("integer"),
+        "{found}"
+    );
 }
 
 #[test]
@@ -157,24 +186,38 @@ fn invalid_yaml_is_reported_with_its_position() {
 #[test]
 fn objects_in_a_list_are_reported_with_their_position() {
     let pod = "- apiVersion: v1\n  kind: Pod\n  metadata: {name: p}\n  spec: {}\n";
-    let service =
-        "- apiVersion: v1\n  kind: Service\n  metadata: {name: web}\n  spec:\n    ports:\n    - port: ";
-    for (port, expected) in
-        [("0", "spec.ports[0].port: invalid port 0, use 1 to 65535 (it is not used)"), ("eighty", "")]
-    {
-        let text =
-            format!("apiVersion: v1\nitems:\n{pod}{service}{port}\n{}kind: List\n", pod.replace("p}", "q}"));
+    let service = "- apiVersion: v1\n  kind: Service\n  metadata: {name: web}\n  spec:\n    ports:\n    - port: ";
+    for (port, expected) in [
+        (
+            "0",
+            "spec.ports[0].port: invalid port 0, use 1 to 65535 (it is not used)",
+        ),
+        ("eighty", ""),
+    ] {
+        let text = format!(
+            "apiVersion: v1\nitems:\n{pod}{service}{port}\n{}kind: List\n",
+            pod.replace("p}", "q}")
+        );
         let checked = check(&text);
         let found = problems(&checked);
         assert!(
             found[0].starts_with(&format!("all.yaml:12:13: Service default/web: {expected}")),
             "{found:?}"
         );
-        assert_eq!((found.len(), pod_names(&checked.objects)), (1, vec!["p".to_owned(), "q".to_owned()]));
-        assert!(checked.objects.is_complete, "one object is known to be invalid");
+        assert_eq!(
+            (found.len(), pod_names(&checked.objects)),
+            (1, vec!["p".to_owned(), "q".to_owned()])
+        );
+        assert!(
+            checked.objects.is_complete,
+            "one object is known to be invalid"
+        );
     }
     let found = problem("apiVersion: v1\nkind: List\nitems:\n- metadata: {name: p}\n");
-    assert!(found.starts_with("all.yaml:4:3: the object has no apiVersion and kind"), "{found}");
+    assert!(
+        found.starts_with("all.yaml:4:3: the object has no apiVersion and kind"),
+        "{found}"
+    );
 }
 
 #[test]
@@ -189,27 +232,66 @@ fn an_invalid_annotation_is_reported_and_the_service_is_used() {
     let found = problems(&checked);
     assert_eq!(
         found,
-        ["all.yaml:7:33: Service default/web: metadata.annotations[\"service.cilium.io/affinity\"]: \
-             invalid affinity \"nearest\", use local, remote or none (the rest of the object is used)"]
+        [
+            "all.yaml:7:33: Service default/web: metadata.annotations[\"service.cilium.io/affinity\"]: \
+             invalid affinity \"nearest\", use local, remote or none (the rest of the object is used)"
+        ]
     );
 }
 
 #[test]
 fn misspelled_annotations_are_reported() {
     for (kind, annotation, expected) in [
-        ("Service", "service.cilium.io/shard: 'false'", Some("use service.cilium.io/shared")),
-        ("Service", "service.cillium.io/global: 'true'", Some("use service.cilium.io/global")),
-        ("Service", "landbridge.io/weight: a=1", Some("use landbridge.io/weights")),
-        ("Service", "service.cilium.io/global: 'yes'", Some("counts as false")),
+        (
+            "Service",
+            "service.cilium.io/shard: 'false'",
+            Some("use service.cilium.io/shared"),
+        ),
+        (
+            "Service",
+            "service.cillium.io/global: 'true'",
+            Some("use service.cilium.io/global"),
+        ),
+        (
+            "Service",
+            "landbridge.io/weight: a=1",
+            Some("use landbridge.io/weights"),
+        ),
+        (
+            "Service",
+            "service.cilium.io/global: 'yes'",
+            Some("counts as false"),
+        ),
         ("Service", "service.cilium.io/global: 'True'", None),
-        ("Service", "service.cilium.io/global-sync-endpoint-slices: 'true'", None),
-        ("Namespace", "clustermesh.cilium.io/globl: 'false'", Some("use clustermesh.cilium.io/global")),
+        (
+            "Service",
+            "service.cilium.io/global-sync-endpoint-slices: 'true'",
+            None,
+        ),
+        (
+            "Namespace",
+            "clustermesh.cilium.io/globl: 'false'",
+            Some("use clustermesh.cilium.io/global"),
+        ),
     ] {
         let metadata = format!("{{name: web, annotations: {{{annotation}}}}}");
-        let spec = if kind == "Service" { "spec: {ports: [{port: 80}]}" } else { "" };
-        let found = problems(&check(&format!("apiVersion: v1\nkind: {kind}\nmetadata: {metadata}\n{spec}")));
-        assert_eq!(found.len(), usize::from(expected.is_some()), "{annotation}: {found:?}");
-        assert!(found.concat().contains(expected.unwrap_or_default()), "{found:?}");
+        let spec = if kind == "Service" {
+            "spec: {ports: [{port: 80}]}"
+        } else {
+            ""
+        };
+        let found = problems(&check(&format!(
+            "apiVersion: v1\nkind: {kind}\nmetadata: {metadata}\n{spec}"
+        )));
+        assert_eq!(
+            found.len(),
+            usize::from(expected.is_some()),
+            "{annotation}: {found:?}"
+        );
+        assert!(
+            found.concat().contains(expected.unwrap_or_default()),
+            "{found:?}"
+        );
     }
 }
 
@@ -222,7 +304,13 @@ fn invalid_load_balancing_settings_are_reported() {
         );
         problems(&check(&text)).join("\n")
     };
-    assert_eq!(found("landbridge.io/weights: a=1", "  sessionAffinity: ClientIP\n"), "");
+    assert_eq!(
+        found(
+            "landbridge.io/weights: a=1",
+            "  sessionAffinity: ClientIP\n"
+        ),
+        ""
+    );
     let problem = found("service.cilium.io/lb-algorithm: fastest", "");
     assert!(
         problem.contains("invalid algorithm \"fastest\", use random, round-robin or maglev"),
@@ -241,20 +329,31 @@ fn invalid_load_balancing_settings_are_reported() {
     for (annotation, message) in [
         ("order: a,B", "invalid cluster \"B\""),
         ("order: a,a", "\"a\" is a duplicate"),
-        ("min-healthy: \"70\"", "invalid value \"70\", use a percentage from 0% to 100%"),
+        (
+            "min-healthy: \"70\"",
+            "invalid value \"70\", use a percentage from 0% to 100%",
+        ),
         ("min-healthy: 101%", "invalid value \"101%\""),
-        ("slow-start: 2h", "invalid value \"2h\", use whole seconds up to an hour"),
+        (
+            "slow-start: 2h",
+            "invalid value \"2h\", use whole seconds up to an hour",
+        ),
         ("slow-start: 1500ms", "invalid value \"1500ms\""),
     ] {
         let problem = found(&format!("landbridge.io/{annotation}"), "");
         assert!(problem.contains(message), "{annotation}: {problem}");
     }
     let problem = found("x: y", "  sessionAffinity: Cookie\n");
-    assert!(problem.contains("invalid session affinity \"Cookie\", use ClientIP or None"), "{problem}");
-    let timeout =
-        "  sessionAffinity: ClientIP\n  sessionAffinityConfig: {clientIP: {timeoutSeconds: 86401}}\n";
+    assert!(
+        problem.contains("invalid session affinity \"Cookie\", use ClientIP or None"),
+        "{problem}"
+    );
+    let timeout = "  sessionAffinity: ClientIP\n  sessionAffinityConfig: {clientIP: {timeoutSeconds: 86401}}\n";
     let problem = found("x: y", timeout);
-    assert!(problem.contains("invalid timeout 86401, use 1 to 86400 seconds"), "{problem}");
+    assert!(
+        problem.contains("invalid timeout 86401, use 1 to 86400 seconds"),
+        "{problem}"
+    );
 }
 
 #[test]
@@ -265,15 +364,27 @@ fn invalid_policies_for_services_are_reported() {
         );
         problems(&check(&text)).join("\n")
     };
-    assert_eq!(found("order: [local, b], minHealthy: 70%, slowStart: 30s, weights: {a: 1}"), "");
+    assert_eq!(
+        found("order: [local, b], minHealthy: 70%, slowStart: 30s, weights: {a: 1}"),
+        ""
+    );
     for (spec, message) in [
         ("minHealty: 70%", "unknown field `minHealty`"),
-        ("minHealthy: all", "spec.minHealthy: invalid value \"all\", use a percentage"),
+        (
+            "minHealthy: all",
+            "spec.minHealthy: invalid value \"all\", use a percentage",
+        ),
         ("slowStart: 1d", "spec.slowStart: invalid value \"1d\""),
         ("order: [A]", "spec.order: invalid cluster \"A\""),
-        ("weights: {a: 1001}", "spec.weights: invalid weight 1001 of a, use 0 to 1000"),
+        (
+            "weights: {a: 1001}",
+            "spec.weights: invalid weight 1001 of a, use 0 to 1000",
+        ),
         ("services: [web, A_b]", "spec.services[1]: "),
-        ("selector: {matchExpressions: [{key: x, operator: In}]}", "spec.selector: invalid operator"),
+        (
+            "selector: {matchExpressions: [{key: x, operator: In}]}",
+            "spec.selector: invalid operator",
+        ),
     ] {
         let problem = found(spec);
         assert!(problem.contains(message), "{spec}: {problem}");
@@ -284,7 +395,11 @@ fn invalid_policies_for_services_are_reported() {
 fn the_first_of_two_files_with_the_same_object_is_used() {
     let dir = tempfile::tempdir().unwrap();
     write(&dir, "a.yaml", &pod("p"));
-    write(&dir, "sub/b.yml", &pod("p").replace("nodeName: a1", "nodeName: a2"));
+    write(
+        &dir,
+        "sub/b.yml",
+        &pod("p").replace("nodeName: a1", "nodeName: a2"),
+    );
     write(&dir, "c.json", r#"{"metadata": {}}"#);
     write(&dir, ".hidden.yaml", "kind: [");
     write(&dir, "notes.txt", "kind: [");
@@ -303,13 +418,20 @@ fn the_first_of_two_files_with_the_same_object_is_used() {
 fn the_first_of_two_equal_objects_in_a_file_is_used() {
     let checked = check(&format!("{}---\n{}", pod("p"), pod("p")));
     assert_eq!(pod_names(&checked.objects), ["p"]);
-    assert!(problems(&checked)[0].contains("duplicate in this file"), "{:?}", checked.problems);
+    assert!(
+        problems(&checked)[0].contains("duplicate in this file"),
+        "{:?}",
+        checked.problems
+    );
 }
 
 #[test]
 fn a_missing_directory_is_an_error() {
     let error = validate(std::path::Path::new("/nowhere/manifests")).unwrap_err();
-    assert_eq!(error.to_string(), "cannot read directory /nowhere/manifests, check --manifests");
+    assert_eq!(
+        error.to_string(),
+        "cannot read directory /nowhere/manifests, check --manifests"
+    );
     assert!(demo("a").objects.is_complete);
 }
 
@@ -323,9 +445,16 @@ fn files_of_helm_and_kustomize_are_ignored() {
         "kind: Kustomization\nmetadata: {name: shop}\n",
     ] {
         let checked = check(text);
-        assert!(checked.problems.is_empty() && checked.objects.is_complete, "{checked:?}");
+        assert!(
+            checked.problems.is_empty() && checked.objects.is_complete,
+            "{checked:?}"
+        );
     }
-    for half_copied in ["apiVersion: v1\n", "kind: Pod\n", "metadata: {name: cart}\n"] {
+    for half_copied in [
+        "apiVersion: v1\n",
+        "kind: Pod\n",
+        "metadata: {name: cart}\n",
+    ] {
         assert!(!check(half_copied).objects.is_complete, "{half_copied}");
     }
 }

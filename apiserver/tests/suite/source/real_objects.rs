@@ -1,6 +1,8 @@
 //! Objects as a Kubernetes control plane and its users make them. None of them affects another object.
 
-use landbridge_apiserver::objects::{EndpointSlice, Namespace, Node, Pod, Service, ServiceCidr, Warnings};
+use landbridge_apiserver::objects::{
+    EndpointSlice, Namespace, Node, Pod, Service, ServiceCidr, Warnings,
+};
 use serde_json::json;
 
 use super::support::{check, objects, pod, pod_names, problems};
@@ -10,7 +12,10 @@ fn beside_a_pod(text: &str) -> (usize, String) {
     let checked = check(&format!("{}---\n{text}", pod("p")));
     assert!(checked.objects.is_complete, "{:?}", problems(&checked));
     assert_eq!(pod_names(&checked.objects), ["p"]);
-    (checked.objects.endpoint_slices.len(), problems(&checked).join("\n"))
+    (
+        checked.objects.endpoint_slices.len(),
+        problems(&checked).join("\n"),
+    )
 }
 
 fn slice(labels: &str, spec: &str) -> String {
@@ -29,25 +34,35 @@ fn slices_that_kube_proxy_ignores_are_ignored() {
     }
     let (slices, problem) = beside_a_pod(&slice(OF_WEB, "addressType: FQDN\nendpoints: []"));
     assert_eq!(slices, 0);
-    assert!(problem.contains("addressType: endpoints with DNS names are ignored"), "{problem}");
+    assert!(
+        problem.contains("addressType: endpoints with DNS names are ignored"),
+        "{problem}"
+    );
     let (slices, problem) = beside_a_pod(&slice(OF_WEB, &format!("{addresses}ports: [{{}}]")));
     assert_eq!(slices, 1);
-    assert!(problem.contains("ports[0]: a port without a number is ignored"), "{problem}");
+    assert!(
+        problem.contains("ports[0]: a port without a number is ignored"),
+        "{problem}"
+    );
 }
 
 /// A mirrored slice has the condition `ready` only.
 #[test]
 fn missing_conditions_of_an_endpoint_are_those_of_kube_proxy() {
     let conditions = |declared: &str| {
-        let text =
-            format!("addressType: IPv4\nendpoints: [{{addresses: [10.1.1.9], conditions: {declared}}}]");
+        let text = format!(
+            "addressType: IPv4\nendpoints: [{{addresses: [10.1.1.9], conditions: {declared}}}]"
+        );
         let found = objects(&slice(OF_WEB, &text));
         let endpoint = &found.endpoint_slices.values().next().unwrap().endpoints[0];
         (endpoint.ready, endpoint.serving, endpoint.terminating)
     };
     assert_eq!(conditions("null"), (true, true, false));
     assert_eq!(conditions("{ready: false}"), (false, true, false));
-    assert_eq!(conditions("{ready: true, serving: false, terminating: null}"), (true, false, false));
+    assert_eq!(
+        conditions("{ready: true, serving: false, terminating: null}"),
+        (true, false, false)
+    );
 }
 
 /// `lastTransitionTime` is a required time in the API's definition. Nobody reads it here.
@@ -61,7 +76,8 @@ fn odd_values_of_fields_that_are_not_read_are_ignored() {
         format!(
             "apiVersion: v1\nkind: Pod\nmetadata: {{name: p}}\nspec: {{volumes: 1}}\nstatus: {{{condition}}}\n"
         ),
-        "apiVersion: v1\nkind: Node\nmetadata: {name: n, managedFields: 1}\nstatus: {images: 1}\n".to_owned(),
+        "apiVersion: v1\nkind: Node\nmetadata: {name: n, managedFields: 1}\nstatus: {images: 1}\n"
+            .to_owned(),
     ] {
         objects(&text);
     }
@@ -91,7 +107,9 @@ fn null_is_accepted_for_every_optional_field() {
     macro_rules! read {
         ($kind:ident) => {{
             let slim = serde_json::from_value(object.clone()).unwrap();
-            $kind::from_kubernetes(slim, &mut warnings).unwrap().is_some()
+            $kind::from_kubernetes(slim, &mut warnings)
+                .unwrap()
+                .is_some()
         }};
     }
     assert!(read!(Namespace) && read!(Node) && read!(Pod) && read!(Service));
@@ -112,29 +130,56 @@ fn lists_are_read() {
         item(kind, "q")
     );
     assert_eq!(pod_names(&objects(&list)), ["p", "q"]);
-    let list = format!("apiVersion: v1\nkind: PodList\nitems:\n{}---\n{}", item("", "p"), pod("q"));
+    let list = format!(
+        "apiVersion: v1\nkind: PodList\nitems:\n{}---\n{}",
+        item("", "p"),
+        pod("q")
+    );
     assert_eq!(pod_names(&objects(&list)), ["p", "q"]);
     let json = json!({"kind": "List", "apiVersion": "v1", "items": [
         {"kind": "Pod", "apiVersion": "v1", "metadata": {"name": "p", "annotations": {"a": "]}\""}}, "spec": {}},
         {"kind": "Pod", "apiVersion": "v1", "metadata": {"name": "q"}, "spec": {}},
     ]});
-    assert_eq!(pod_names(&objects(&serde_json::to_string_pretty(&json).unwrap())), ["p", "q"]);
+    assert_eq!(
+        pod_names(&objects(&serde_json::to_string_pretty(&json).unwrap())),
+        ["p", "q"]
+    );
     assert!(objects("apiVersion: v1\nkind: ServiceList\nitems: []\n").is_complete);
 }
 
 /// Kubernetes accepted such addresses for years (KEP-4858).
 #[test]
 fn addresses_with_leading_zeros_are_decimal() {
-    let found = objects(&slice(OF_WEB, "addressType: IPv4\nendpoints: [{addresses: [010.001.00.09]}]"));
+    let found = objects(&slice(
+        OF_WEB,
+        "addressType: IPv4\nendpoints: [{addresses: [010.001.00.09]}]",
+    ));
     let endpoint = &found.endpoint_slices.values().next().unwrap().endpoints[0];
-    assert_eq!(*endpoint.addresses, ["10.1.0.9".parse::<std::net::IpAddr>().unwrap()]);
-    let (_, problem) = beside_a_pod(&slice(OF_WEB, "addressType: IPv4\nendpoints: [{addresses: [10.1..9]}]"));
-    assert!(problem.contains("endpoints[0].addresses[0]: \"10.1..9\" is not an IP address"), "{problem}");
+    assert_eq!(
+        *endpoint.addresses,
+        ["10.1.0.9".parse::<std::net::IpAddr>().unwrap()]
+    );
+    let (_, problem) = beside_a_pod(&slice(
+        OF_WEB,
+        "addressType: IPv4\nendpoints: [{addresses: [10.1..9]}]",
+    ));
+    assert!(
+        problem.contains("endpoints[0].addresses[0]: \"10.1..9\" is not an IP address"),
+        "{problem}"
+    );
 }
 
 #[test]
 fn replicas_share_their_labels() {
-    let found = objects(&format!("{}---\n{}", pod("p-1"), pod("p-2").replace("app: p-2", "app: p-1")));
-    let labels: Vec<_> = found.pods.values().map(|pod| format!("{:?}", pod.labels)).collect();
+    let found = objects(&format!(
+        "{}---\n{}",
+        pod("p-1"),
+        pod("p-2").replace("app: p-2", "app: p-1")
+    ));
+    let labels: Vec<_> = found
+        .pods
+        .values()
+        .map(|pod| format!("{:?}", pod.labels))
+        .collect();
     assert_eq!(labels, [r#"{"app": "p-1"}"#; 2]);
 }

@@ -45,10 +45,16 @@ pub(crate) fn pod(name: &str) -> String {
 }
 
 pub(crate) fn pod_names(objects: &Objects) -> Vec<String> {
-    objects.pods.keys().map(|name| name.name.to_string()).collect()
+    objects
+        .pods
+        .keys()
+        .map(|name| name.name.to_string())
+        .collect()
 }
 
 pub(crate) fn demo(cluster: &str) -> Validated {
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/demo").join(cluster);
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("../deploy/demo")
+        .join(cluster);
     validate(&dir).unwrap()
 }

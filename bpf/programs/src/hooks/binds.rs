@@ -30,7 +30,12 @@ fn check_bind(ctx: &SockAddrContext, family: Family) -> i32 {
     let SocketAddress { address, port } = SocketAddress::read(ctx.sock_addr, family);
     // SAFETY: the kernel passes a valid context.
     let protocol = unsafe { (*ctx.sock_addr).protocol } as u8;
-    let mut key = ServiceKey { address, port, protocol, scope: ServiceKey::INTERNAL };
+    let mut key = ServiceKey {
+        address,
+        port,
+        protocol,
+        scope: ServiceKey::INTERNAL,
+    };
     // SAFETY: the helper takes the context.
     if !is_in_node_port_range(key.port)
         || unsafe { bpf_get_netns_cookie(ctx.sock_addr.cast()) } != namespace()
@@ -38,7 +43,10 @@ fn check_bind(ctx: &SockAddrContext, family: Family) -> i32 {
         return PROCEED;
     }
     // `0.0.0.0` and `::` cover all addresses of the node, and `::` covers IPv4, too.
-    let mut other = ServiceKey { address: ServiceKey::NODE_PORT, ..key };
+    let mut other = ServiceKey {
+        address: ServiceKey::NODE_PORT,
+        ..key
+    };
     let is_any = address == ServiceKey::NODE_PORT6;
     if is_service(&mut key) == 0 && !(is_any && is_service(&mut other) != 0) {
         return PROCEED;

@@ -7,7 +7,9 @@
 //!
 //! The second node keeps the same entries as if the client had called it. So a router may move a connection to that node, too.
 
-use aya_ebpf::{bindings::__sk_buff, helpers::bpf_redirect, macros::classifier, programs::TcContext};
+use aya_ebpf::{
+    bindings::__sk_buff, helpers::bpf_redirect, macros::classifier, programs::TcContext,
+};
 use landbridge_bpf_maps::{
     Direction, Reason, ServiceFlow, ServiceFlowKey, Step, TracePoint, TriedBackend, identity,
 };
@@ -22,7 +24,9 @@ use crate::config::{overlay_interface, overlay_mtu, router_of};
 use crate::packet::events::{trace, trace_arrival};
 use crate::packet::frame::{Dropped, OrDrop, Outcome, apply_hop, finish, read_packet};
 use crate::packet::tail_calls::{TailCallArgs, tail_call};
-use crate::packet::tunnel::{TUNNEL_KEY_SET, TunnelKey, node_underlay, read_tunnel_key, set_tunnel_key};
+use crate::packet::tunnel::{
+    TUNNEL_KEY_SET, TunnelKey, node_underlay, read_tunnel_key, set_tunnel_key,
+};
 use crate::services::nat::{accept_backend, dnat_to, track_request};
 use crate::state::edge::is_dsr_sender;
 use crate::state::metrics::count;
@@ -64,7 +68,12 @@ pub extern "C" fn forward_dsr_global(
 }
 
 #[inline(always)]
-fn prepare(ctx: &TcContext, flow: &mut Flow, backend: &ServiceFlow, peer: u32) -> Result<(), Reason> {
+fn prepare(
+    ctx: &TcContext,
+    flow: &mut Flow,
+    backend: &ServiceFlow,
+    peer: u32,
+) -> Result<(), Reason> {
     Maps.remember_ports(flow);
     set_backend(flow, backend);
     let receiver = ipcache_entry(&backend.address);
@@ -72,13 +81,25 @@ fn prepare(ctx: &TcContext, flow: &mut Flow, backend: &ServiceFlow, peer: u32) -
     set_tunnel_key(ctx, &node_underlay(receiver.node)?, identity::DSR)?;
     apply_hop(ctx, flow.version, &dsr::encode(backend))?;
     count(Reason::FORWARDED, OUT, ctx.len());
-    trace(ctx, flow, TracePoint::ToOverlay, OUT, (peer, receiver.identity), status);
+    trace(
+        ctx,
+        flow,
+        TracePoint::ToOverlay,
+        OUT,
+        (peer, receiver.identity),
+        status,
+    );
     Ok(())
 }
 
 #[inline(always)]
 fn arrive(ctx: &TcContext) -> Outcome {
-    let dropped = |reason| Err(Dropped { reason, direction: IN });
+    let dropped = |reason| {
+        Err(Dropped {
+            reason,
+            direction: IN,
+        })
+    };
     {
         let mut tunnel = TunnelKey::default();
         read_tunnel_key(ctx, &mut tunnel).or_drop(IN)?;
@@ -95,17 +116,35 @@ fn arrive(ctx: &TcContext) -> Outcome {
     if !is_outsider(client) {
         return dropped(Reason::INVALID_SOURCE);
     }
-    trace_arrival(ctx, &flow, TracePoint::FromOverlay, IN, (client.identity, identity::HOST));
+    trace_arrival(
+        ctx,
+        &flow,
+        TracePoint::FromOverlay,
+        IN,
+        (client.identity, identity::HOST),
+    );
     Maps.fill_in_ports(&mut flow).or_drop(IN)?;
-    let Ok(macs) = ctx.load(0) else { return dropped(Reason::INVALID_PACKET) };
+    let Ok(macs) = ctx.load(0) else {
+        return dropped(Reason::INVALID_PACKET);
+    };
     let (address, port) = dsr::decode(macs, &router_of(flow.version));
-    let backend = TriedBackend { address, port, ..TriedBackend::default() };
+    let backend = TriedBackend {
+        address,
+        port,
+        ..TriedBackend::default()
+    };
     let mut receiver = ServiceFlow::default();
-    if endpoint(&backend.address).is_none() || !accept_backend(&flow, &backend, &mut receiver).or_drop(IN)? {
+    if endpoint(&backend.address).is_none()
+        || !accept_backend(&flow, &backend, &mut receiver).or_drop(IN)?
+    {
         return dropped(Reason::UNKNOWN_TARGET);
     }
     dnat_to(ctx, &mut flow, &mut receiver).or_drop(IN)?;
-    TailCallArgs { peer: client.identity, status: ConntrackStatus::default() }.write(ctx);
+    TailCallArgs {
+        peer: client.identity,
+        status: ConntrackStatus::default(),
+    }
+    .write(ctx);
     tail_call(ctx, Step::ExternalPolicy, IN)
 }
 
@@ -117,19 +156,30 @@ pub extern "C" fn clamp_segment_size(skb: *mut __sk_buff, flow: *const Flow) -> 
     /// A tunnel over IPv6 needs this many bytes more.
     const LONGER_HEADER: u32 = 20;
     // SAFETY: null or valid, see `tables`.
-    let Some(flow) = unsafe { flow.as_ref() }.filter(|flow| flow.tcp_flags & tcp::SYN != 0) else { return 0 };
-    let request =
-        ServiceFlowKey { direction: ServiceFlowKey::TO_SERVICE, ..reply_key(flow, flow.destination, 0) };
-    if Maps.service_flow(&request).is_none_or(|entry| entry.position != ServiceFlow::REDIRECTED) {
+    let Some(flow) = unsafe { flow.as_ref() }.filter(|flow| flow.tcp_flags & tcp::SYN != 0) else {
+        return 0;
+    };
+    let request = ServiceFlowKey {
+        direction: ServiceFlowKey::TO_SERVICE,
+        ..reply_key(flow, flow.destination, 0)
+    };
+    if Maps
+        .service_flow(&request)
+        .is_none_or(|entry| entry.position != ServiceFlow::REDIRECTED)
+    {
         return 0;
     }
     // Linux and gVisor put this option first.
     let (ctx, header) = (TcContext::new(skb), usize::from(flow.transport));
-    let Ok([offset, _, old]) = ctx.load::<[u32; 3]>(header + 12) else { return 0 };
+    let Ok([offset, _, old]) = ctx.load::<[u32; 3]>(header + 12) else {
+        return 0;
+    };
     let mtu = overlay_mtu().saturating_sub(LONGER_HEADER);
     if offset.to_ne_bytes()[0] >> 4 > 5
         && let Some(new) = dsr::clamp_segment_size(old, mtu, flow.version)
-        && ctx.l4_csum_replace(header + 16, old.into(), new.into(), 4).is_ok()
+        && ctx
+            .l4_csum_replace(header + 16, old.into(), new.into(), 4)
+            .is_ok()
     {
         let _ = ctx.store(header + 20, &new, 0);
     }

@@ -10,7 +10,8 @@
 use core::mem::MaybeUninit;
 
 use aya_ebpf::{
-    bindings::__sk_buff, helpers::bpf_skb_load_bytes_relative, macros::classifier, programs::TcContext,
+    bindings::__sk_buff, helpers::bpf_skb_load_bytes_relative, macros::classifier,
+    programs::TcContext,
 };
 use landbridge_bpf_maps::{Address, Direction, NodeNumber, Reason, WIREGUARD_MARK, identity};
 use landbridge_bpf_verdict::encryption::{may_be_tunnel_packet, reveals_tunnel};
@@ -52,7 +53,11 @@ pub fn require_decrypted(ctx: TcContext) -> i32 {
     let is_plain = mark(&ctx) >> 16 != DECRYPTED >> 16
         && read_tunnel_key(&ctx, &mut tunnel).is_ok()
         && encrypted(&tunnel.source).is_some();
-    if is_plain { finish(&ctx, Err(Reason::UNENCRYPTED).or_drop(Direction::Ingress)) } else { PASS }
+    if is_plain {
+        finish(&ctx, Err(Reason::UNENCRYPTED).or_drop(Direction::Ingress))
+    } else {
+        PASS
+    }
 }
 
 /// Hook: packets to the underlay, before `to_uplink`.
@@ -63,9 +68,14 @@ pub fn refuse_plain(ctx: TcContext) -> i32 {
         return PASS;
     }
     let is_plain = encrypted(&to).is_some_and(|node| {
-        node == NodeNumber::NONE || reveals_tunnel(&|offset| load(ctx.skb.skb, offset), overlay_port())
+        node == NodeNumber::NONE
+            || reveals_tunnel(&|offset| load(ctx.skb.skb, offset), overlay_port())
     });
-    if is_plain { finish(&ctx, Err(Reason::UNENCRYPTED).or_drop(Direction::Egress)) } else { PASS }
+    if is_plain {
+        finish(&ctx, Err(Reason::UNENCRYPTED).or_drop(Direction::Egress))
+    } else {
+        PASS
+    }
 }
 
 /// Hook: packets from the underlay, before `from_uplink`. Pods of encrypted nodes send only through the tunnel, and so do these
@@ -80,7 +90,11 @@ pub fn require_tunnel(ctx: TcContext) -> i32 {
     }
     let is_for_pod = || endpoint(&to).is_some() || ipcache_entry(&to).node != NodeNumber::NONE;
     let is_plain = encrypted(&from).is_some_and(|node| node == NodeNumber::NONE || is_for_pod());
-    if is_plain { finish(&ctx, Err(Reason::UNENCRYPTED).or_drop(Direction::Ingress)) } else { PASS }
+    if is_plain {
+        finish(&ctx, Err(Reason::UNENCRYPTED).or_drop(Direction::Ingress))
+    } else {
+        PASS
+    }
 }
 
 /// Hook: packets into the tunnel or into WireGuard. WireGuard follows a node to any address and port, even to one that leads back.
@@ -89,7 +103,11 @@ pub fn stop_loop(ctx: TcContext) -> i32 {
     if mark(&ctx) != WIREGUARD_MARK {
         return PASS;
     }
-    count(Reason::ENCAPSULATION_PROHIBITED, Direction::Egress, ctx.len());
+    count(
+        Reason::ENCAPSULATION_PROHIBITED,
+        Direction::Egress,
+        ctx.len(),
+    );
     DROP
 }
 
@@ -101,7 +119,9 @@ pub const DESTINATION: u32 = 1;
 #[inline(never)]
 pub extern "C" fn address_global(skb: *mut __sk_buff, which: u32, result: *mut Address) -> u64 {
     // SAFETY: null or valid (see `tables`), and not aliased. The kernel passes a valid context.
-    let (Some(result), kind) = (unsafe { (result.as_mut(), (*skb).protocol) }) else { return 0 };
+    let (Some(result), kind) = (unsafe { (result.as_mut(), (*skb).protocol) }) else {
+        return 0;
+    };
     let found = match u16::from_be(kind as u16) {
         0x0800 => load(skb, 12 + which * 4).map(|word: u32| Address::from_ipv4(word.to_ne_bytes())),
         0x86dd => load(skb, 8 + which * 16).map(Address::from_words),

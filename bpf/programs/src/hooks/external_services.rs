@@ -30,15 +30,17 @@ use aya_ebpf::{helpers::bpf_redirect, macros::classifier, programs::TcContext};
 use landbridge_bpf_maps::{
     Address, Direction, IpcacheEntry, NodeNumber, Reason, ServiceFlow, Step, TracePoint, identity,
 };
-use landbridge_bpf_verdict::{ConntrackStatus, Flow, Fragments, Scope, Translated, icmp_error::IcmpError};
+use landbridge_bpf_verdict::{
+    ConntrackStatus, Flow, Fragments, Scope, Translated, icmp_error::IcmpError,
+};
 
 use crate::config::{is_direct, is_of_this_node, overlay_interface, to_underlay};
 use crate::hooks::dsr;
 use crate::hooks::overlay::pass_to_node;
 use crate::packet::events::{trace, trace_arrival};
 use crate::packet::frame::{
-    DROP, Dropped, OrDrop, Outcome, PASS, apply_hop, deliver, finish, interface, is_ttl_expired, read_packet,
-    set_host_packet,
+    DROP, Dropped, OrDrop, Outcome, PASS, apply_hop, deliver, finish, interface, is_ttl_expired,
+    read_packet, set_host_packet,
 };
 use crate::packet::icmp_error::{ErrorSource, reply_with_error_from, tunnel_mtu_error};
 use crate::packet::policy::check_endpoint;
@@ -50,7 +52,9 @@ use crate::packet::tunnel::{node_underlay, set_tunnel_key};
 use crate::services::nat::{
     dnat_to, find_external_backend, has_backends_elsewhere, reverse_dnat_external, track_request,
 };
-use crate::state::masquerade::{MasqueradeClient, Translation, masquerade_source, reverse_masquerade};
+use crate::state::masquerade::{
+    MasqueradeClient, Translation, masquerade_source, reverse_masquerade,
+};
 use crate::state::metrics::count;
 use crate::state::tables::{Maps, endpoint, has_tunnel, ipcache_entry, sender_entry};
 
@@ -119,11 +123,23 @@ fn dnat(ctx: &TcContext) -> Outcome {
         return Ok(PASS);
     }
     // Packets from a tunnel have a checked identity.
-    let TailCallArgs { peer: known_peer, .. } = TailCallArgs::read(ctx);
+    let TailCallArgs {
+        peer: known_peer, ..
+    } = TailCallArgs::read(ctx);
     let is_tunnelled = known_peer != identity::UNKNOWN;
-    let peer = if is_tunnelled { known_peer } else { identity_of_client(&flow.source).or_drop(IN)? };
+    let peer = if is_tunnelled {
+        known_peer
+    } else {
+        identity_of_client(&flow.source).or_drop(IN)?
+    };
     if !is_tunnelled {
-        trace_arrival(ctx, &flow, TracePoint::FromNetwork, IN, (peer, identity::HOST));
+        trace_arrival(
+            ctx,
+            &flow,
+            TracePoint::FromNetwork,
+            IN,
+            (peer, identity::HOST),
+        );
     }
     let mut backend = ServiceFlow::default();
     let (reason, mtu) = match find_external_backend(ctx, &mut flow, &mut backend) {
@@ -152,18 +168,30 @@ fn dnat(ctx: &TcContext) -> Outcome {
             (Reason::FRAGMENTATION_NEEDED, mtu)
         }
     };
-    TailCallArgs { peer: u32::from(mtu) << 8 | u32::from(reason.0), status: ConntrackStatus::default() }
-        .write(ctx);
+    TailCallArgs {
+        peer: u32::from(mtu) << 8 | u32::from(reason.0),
+        status: ConntrackStatus::default(),
+    }
+    .write(ctx);
     tail_call(ctx, Step::ExternalError, IN)
 }
 
 #[inline(always)]
-fn send_to_backend(ctx: &TcContext, flow: &mut Flow, backend: &mut ServiceFlow, peer: u32) -> Outcome {
+fn send_to_backend(
+    ctx: &TcContext,
+    flow: &mut Flow,
+    backend: &mut ServiceFlow,
+    peer: u32,
+) -> Outcome {
     if backend.has_dsr() {
         return dsr::forward(ctx, flow, backend, peer);
     }
     dnat_to(ctx, flow, backend).or_drop(IN)?;
-    TailCallArgs { peer, status: ConntrackStatus::default() }.write(ctx);
+    TailCallArgs {
+        peer,
+        status: ConntrackStatus::default(),
+    }
+    .write(ctx);
     tail_call(ctx, Step::ExternalPolicy, IN)
 }
 
@@ -198,14 +226,22 @@ fn entry_for_reply(client: &Address, called: &Address) -> IpcacheEntry {
         && !is_of_this_node(called)
         && ipcache_entry(called).identity != identity::HOST
     {
-        return IpcacheEntry { node: NodeNumber::NONE, ..entry };
+        return IpcacheEntry {
+            node: NodeNumber::NONE,
+            ..entry
+        };
     }
     entry
 }
 
 /// Sends a packet towards a node: through the tunnel with this identity, or through an uplink.
 #[inline(always)]
-fn send_towards(ctx: &TcContext, node: NodeNumber, identity: u32, uplink: impl FnOnce() -> u32) -> Outcome {
+fn send_towards(
+    ctx: &TcContext,
+    node: NodeNumber,
+    identity: u32,
+    uplink: impl FnOnce() -> u32,
+) -> Outcome {
     if !has_tunnel(node) {
         return Ok(to_underlay(uplink()));
     }
@@ -218,7 +254,11 @@ fn send_towards(ctx: &TcContext, node: NodeNumber, identity: u32, uplink: impl F
 /// The trace point for a packet of [`send_towards`].
 #[inline(always)]
 fn trace_point_to(node: NodeNumber) -> TracePoint {
-    if has_tunnel(node) { TracePoint::ToOverlay } else { TracePoint::ToNetwork }
+    if has_tunnel(node) {
+        TracePoint::ToOverlay
+    } else {
+        TracePoint::ToNetwork
+    }
 }
 
 /// Decrements the TTL of a packet that leaves the node. The link-layer addresses are set on the way out.
@@ -261,7 +301,14 @@ fn check_policy(ctx: &TcContext) -> Outcome {
     }
     let action = deliver(ctx, &flow, receiver).or_drop(IN)?;
     count(Reason::FORWARDED, IN, len);
-    trace(ctx, &flow, TracePoint::ToEndpoint, IN, (peer, backend), status);
+    trace(
+        ctx,
+        &flow,
+        TracePoint::ToEndpoint,
+        IN,
+        (peer, backend),
+        status,
+    );
     Ok(action)
 }
 
@@ -280,23 +327,42 @@ fn snat(ctx: &TcContext) -> Outcome {
         MasqueradeClient::EXTERNAL_TO_POD
     };
     let Translation::To(source) = masquerade_source(&mut flow, client).or_drop(OUT)? else {
-        return Err(Dropped { reason: Reason::NO_MASQUERADE_PORT, direction: OUT });
+        return Err(Dropped {
+            reason: Reason::NO_MASQUERADE_PORT,
+            direction: OUT,
+        });
     };
     rewrite_sender(ctx, &mut flow, &source.address, source.port).or_drop(OUT)?;
     decrement_ttl(ctx, &flow)?;
     // Identities of address ranges are local to a node. Everything else comes from the mesh, but with this
     // node's address.
     let is_world = peer == identity::WORLD || peer >= identity::FIRST_LOCAL;
-    let claimed = if is_world { identity::WORLD } else { identity::REMOTE_NODE };
+    let claimed = if is_world {
+        identity::WORLD
+    } else {
+        identity::REMOTE_NODE
+    };
     let action = send_towards(ctx, backend.node, claimed, || uplink_towards(ctx, &flow))?;
     count(Reason::FORWARDED, OUT, ctx.len());
-    trace(ctx, &flow, trace_point_to(backend.node), OUT, (peer, backend.identity), status);
+    trace(
+        ctx,
+        &flow,
+        trace_point_to(backend.node),
+        OUT,
+        (peer, backend.identity),
+        status,
+    );
     Ok(action)
 }
 
 #[inline(always)]
 fn reply(ctx: &TcContext) -> Outcome {
-    let dropped = |reason| Err(Dropped { reason, direction: OUT });
+    let dropped = |reason| {
+        Err(Dropped {
+            reason,
+            direction: OUT,
+        })
+    };
     let TailCallArgs { peer, status } = TailCallArgs::read(ctx);
     let mut flow = Flow::default();
     if read_packet(ctx, &mut flow).or_drop(OUT)? == Scope::Link {
@@ -304,7 +370,14 @@ fn reply(ctx: &TcContext) -> Outcome {
     }
     // A reply of a backend elsewhere, which saw this node as the client.
     if let Translation::To(client) = reverse_masquerade(&mut flow) {
-        rewrite(ctx, &mut flow, End::Destination, &client.address, client.port).or_drop(OUT)?;
+        rewrite(
+            ctx,
+            &mut flow,
+            End::Destination,
+            &client.address,
+            client.port,
+        )
+        .or_drop(OUT)?;
     } else if !status.contains(ConntrackStatus::TRANSLATED) {
         // From a tunnel, and not a reply.
         return tail_call(ctx, Step::ExternalDnat, IN);
@@ -320,8 +393,17 @@ fn reply(ctx: &TcContext) -> Outcome {
     }
     decrement_ttl(ctx, &flow)?;
     let client = entry_for_reply(&flow.destination, &flow.source);
-    let action = send_towards(ctx, client.node, identity::REMOTE_NODE, || uplink_towards(ctx, &flow))?;
+    let action = send_towards(ctx, client.node, identity::REMOTE_NODE, || {
+        uplink_towards(ctx, &flow)
+    })?;
     count(Reason::FORWARDED, OUT, ctx.len());
-    trace(ctx, &flow, trace_point_to(client.node), OUT, (peer, client.identity), status);
+    trace(
+        ctx,
+        &flow,
+        trace_point_to(client.node),
+        OUT,
+        (peer, client.identity),
+        status,
+    );
     Ok(action)
 }

@@ -17,8 +17,8 @@ use aya_ebpf::{
     programs::TcContext,
 };
 use landbridge_bpf_maps::{
-    Direction, Endpoint, FAULT_TARGETS_LEN, FAULTS_LEN, Fault, FaultTarget, HeldPacket, NodeNumber, Reason,
-    identity,
+    Direction, Endpoint, FAULT_TARGETS_LEN, FAULTS_LEN, Fault, FaultTarget, HeldPacket, NodeNumber,
+    Reason, identity,
 };
 use landbridge_bpf_verdict::{
     Flow, Ipcache as _, Scope,
@@ -30,8 +30,8 @@ use crate::config::{is_direct, overlay_interface, to_underlay};
 use crate::hooks::tcp::count_refusal;
 use crate::packet::answers::is_tried_again;
 use crate::packet::frame::{
-    DROP, Dropped, OrDrop, Outcome, PASS, apply_hop, arrival_interface, finish, interface, mac_addresses_of,
-    mark, read_packet, redirect_to_endpoint,
+    DROP, Dropped, OrDrop, Outcome, PASS, apply_hop, arrival_interface, finish, interface,
+    mac_addresses_of, mark, read_packet, redirect_to_endpoint,
 };
 use crate::packet::icmp_error::{ErrorSource, reply_with_error_from};
 use crate::packet::tunnel::TUNNEL_KEY_SET;
@@ -98,7 +98,10 @@ fn effect_on(flow: &Flow, direction: Direction) -> Effect {
         0 => Effect::None,
         LOST => Effect::Lost,
         REFUSED => Effect::Refused,
-        _ => Effect::Delayed { millis: (number >> 32) as u32 & MAX_MILLIS, through: number as u32 },
+        _ => Effect::Delayed {
+            millis: (number >> 32) as u32 & MAX_MILLIS,
+            through: number as u32,
+        },
     }
 }
 
@@ -114,9 +117,13 @@ const DELAYED: u64 = 3;
 #[inline(never)]
 pub extern "C" fn effect_global(flow: *const Flow, ingress: u32) -> u64 {
     // SAFETY: null or valid, see `tables`.
-    let Some(flow) = (unsafe { flow.as_ref() }) else { return 0 };
+    let Some(flow) = (unsafe { flow.as_ref() }) else {
+        return 0;
+    };
     let direction = if ingress != 0 { IN } else { OUT };
-    let node = Maps.node(ipcache_entry(flow.peer_address(direction)).node).unwrap_or_default();
+    let node = Maps
+        .node(ipcache_entry(flow.peer_address(direction)).node)
+        .unwrap_or_default();
     // SAFETY: the helpers only return numbers.
     let (now, random) = unsafe { (bpf_ktime_get_boot_ns(), bpf_get_prandom_u32()) };
     match effect(&KernelFaults, flow, &node, direction, now, random) {
@@ -133,9 +140,14 @@ pub extern "C" fn effect_global(flow: *const Flow, ingress: u32) -> u64 {
 fn receive(ctx: &TcContext) -> Outcome {
     let mut flow = Flow::default();
     // The next program decides about all other packets.
-    let Ok(Scope::Network) = read_packet(ctx, &mut flow) else { return Ok(PASS) };
+    let Ok(Scope::Network) = read_packet(ctx, &mut flow) else {
+        return Ok(PASS);
+    };
     match effect_on(&flow, IN) {
-        Effect::Lost => Err(Dropped { reason: Reason::INJECTED_BY_DRILL, direction: IN }),
+        Effect::Lost => Err(Dropped {
+            reason: Reason::INJECTED_BY_DRILL,
+            direction: IN,
+        }),
         _ => Ok(PASS),
     }
 }
@@ -153,10 +165,15 @@ fn send(ctx: &TcContext) -> Outcome {
         return Ok(TC_ACT_OK as i32);
     }
     let mut flow = Flow::default();
-    let Ok(Scope::Network) = read_packet(ctx, &mut flow) else { return Ok(PASS) };
+    let Ok(Scope::Network) = read_packet(ctx, &mut flow) else {
+        return Ok(PASS);
+    };
     match effect_on(&flow, OUT) {
         Effect::None => Ok(PASS),
-        Effect::Lost => Err(Dropped { reason: Reason::INJECTED_BY_DRILL, direction: OUT }),
+        Effect::Lost => Err(Dropped {
+            reason: Reason::INJECTED_BY_DRILL,
+            direction: OUT,
+        }),
         Effect::Refused => refuse(ctx, &flow),
         Effect::Delayed { millis, through } => hold(ctx, &flow, millis, through),
     }
@@ -168,16 +185,28 @@ fn send(ctx: &TcContext) -> Outcome {
 #[inline(always)]
 fn refuse(ctx: &TcContext, flow: &Flow) -> Outcome {
     if is_tried_again(ctx, flow) {
-        return Err(Dropped { reason: Reason::INJECTED_BY_DRILL, direction: OUT });
+        return Err(Dropped {
+            reason: Reason::INJECTED_BY_DRILL,
+            direction: OUT,
+        });
     }
     let error = IcmpError::PortUnreachable;
-    if !reply_with_error_from(ctx, flow, ErrorSource::Called, error, Reason::INJECTED_BY_DRILL, OUT) {
+    if !reply_with_error_from(
+        ctx,
+        flow,
+        ErrorSource::Called,
+        error,
+        Reason::INJECTED_BY_DRILL,
+        OUT,
+    ) {
         return Ok(DROP);
     }
     let Some(sender) = endpoint(&flow.source) else {
         count_refusal(ctx.skb.skb, flow);
         // The node itself. Its loopback interface accepts frames to this address.
-        ctx.store(0, &[0u32; 3], 0).map_err(|_| Reason::WRITE_FAILED).or_drop(IN)?;
+        ctx.store(0, &[0u32; 3], 0)
+            .map_err(|_| Reason::WRITE_FAILED)
+            .or_drop(IN)?;
         // SAFETY: the helper takes two numbers.
         return Ok(unsafe { bpf_redirect(LOOPBACK, BPF_F_INGRESS) as i32 });
     };
@@ -210,7 +239,9 @@ fn hold(ctx: &TcContext, flow: &Flow, millis: u32, through: u32) -> Outcome {
         };
         HeldPacket::new(identity, ipcache_entry(&flow.destination).node.0, millis)
     };
-    ctx.store(0, &held, 0).map_err(|_| Reason::WRITE_FAILED).or_drop(OUT)?;
+    ctx.store(0, &held, 0)
+        .map_err(|_| Reason::WRITE_FAILED)
+        .or_drop(OUT)?;
     ctx.set_mark(0);
     // SAFETY: the helper takes two numbers.
     Ok(unsafe { bpf_redirect(through, 0) as i32 })
@@ -218,7 +249,9 @@ fn hold(ctx: &TcContext, flow: &Flow, millis: u32, through: u32) -> Outcome {
 
 #[inline(always)]
 fn release(ctx: &TcContext) -> Outcome {
-    let Ok(held) = ctx.load::<HeldPacket>(0) else { return Ok(DROP) };
+    let Ok(held) = ctx.load::<HeldPacket>(0) else {
+        return Ok(DROP);
+    };
     if !held.is_valid() {
         return Ok(DROP);
     }
@@ -226,7 +259,12 @@ fn release(ctx: &TcContext) -> Outcome {
         ctx.set_mark(RELEASED);
         return Ok(to_underlay(held.way));
     }
-    set_tunnel_key(ctx, &node_underlay(NodeNumber(held.way)).or_drop(OUT)?, held.identity()).or_drop(OUT)?;
+    set_tunnel_key(
+        ctx,
+        &node_underlay(NodeNumber(held.way)).or_drop(OUT)?,
+        held.identity(),
+    )
+    .or_drop(OUT)?;
     ctx.set_mark(RELEASED);
     // SAFETY: the helper takes two numbers.
     Ok(unsafe { bpf_redirect(overlay_interface(), 0) as i32 })

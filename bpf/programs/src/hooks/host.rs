@@ -17,8 +17,8 @@ use aya_ebpf::{
     programs::TcContext,
 };
 use landbridge_bpf_maps::{
-    Direction, EXEMPTIONS_LEN, Endpoint, Exemption, IpcacheEntry, NodeAddress, NodeNumber, PolicySet, Reason,
-    identity,
+    Direction, EXEMPTIONS_LEN, Endpoint, Exemption, IpcacheEntry, NodeAddress, NodeNumber,
+    PolicySet, Reason, identity,
 };
 use landbridge_bpf_verdict::{
     Connections as _, ConntrackStatus, Flow, Fragments as _, Ipcache as _, Scope,
@@ -41,8 +41,12 @@ const OUT: Direction = Direction::Egress;
 const TAG: u16 = Endpoint::HOST_INTERFACE as u16;
 
 #[btf_map]
-static EXEMPTIONS: HashMap<Exemption, u8, { EXEMPTIONS_LEN as usize }, { BPF_F_NO_PREALLOC as usize }> =
-    HashMap::new();
+static EXEMPTIONS: HashMap<
+    Exemption,
+    u8,
+    { EXEMPTIONS_LEN as usize },
+    { BPF_F_NO_PREALLOC as usize },
+> = HashMap::new();
 
 /// Hook: packets to the network stack.
 #[classifier]
@@ -58,9 +62,15 @@ pub fn from_host(ctx: TcContext) -> i32 {
 
 #[inline(always)]
 fn enforce(ctx: &TcContext, direction: Direction) -> i32 {
-    let Some(host) = endpoint(&black_box(Endpoint::HOST_KEY)) else { return PASS };
+    let Some(host) = endpoint(&black_box(Endpoint::HOST_KEY)) else {
+        return PASS;
+    };
     let checked = check(ctx, host, direction);
-    let rules = if direction == IN { host.ingress } else { host.egress };
+    let rules = if direction == IN {
+        host.ingress
+    } else {
+        host.egress
+    };
     let is_forwarded = direction == OUT && arrival_interface(ctx) != 0;
     if rules == PolicySet::NOT_ENFORCED || host.flags & Endpoint::AUDIT != 0 || is_forwarded {
         return PASS;
@@ -80,8 +90,11 @@ fn check(ctx: &TcContext, host: &Endpoint, direction: Direction) -> Result<(), R
         Ok(Scope::Network) | Err(Reason::UNKNOWN_TRANSPORT) => {}
         Err(reason) => return Err(reason),
     }
-    let peer =
-        if direction == IN { sender_global(ctx.skb.skb, &flow) } else { receiver_global(ctx.skb.skb, &flow) };
+    let peer = if direction == IN {
+        sender_global(ctx.skb.skb, &flow)
+    } else {
+        receiver_global(ctx.skb.skb, &flow)
+    };
     if peer == 0 {
         return Ok(());
     }
@@ -95,7 +108,10 @@ fn check(ctx: &TcContext, host: &Endpoint, direction: Direction) -> Result<(), R
     }
     if has_no_rules || exemption == EXEMPT {
         // If the table is full, replies count as those of an older connection.
-        let open = black_box(Endpoint { interface: Endpoint::HOST_INTERFACE, ..Endpoint::default() });
+        let open = black_box(Endpoint {
+            interface: Endpoint::HOST_INTERFACE,
+            ..Endpoint::default()
+        });
         let _ = check_host(ctx, &open, direction, &mut flow, peer);
         return Ok(());
     }
@@ -116,10 +132,15 @@ fn is_ip(ctx: &TcContext) -> bool {
 #[inline(never)]
 pub extern "C" fn sender_global(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
     // SAFETY: null or valid, see `tables`.
-    let (ctx, Some(flow)) = (&TcContext::new(skb), unsafe { flow.as_ref() }) else { return 0 };
+    let (ctx, Some(flow)) = (&TcContext::new(skb), unsafe { flow.as_ref() }) else {
+        return 0;
+    };
     // Only the kernel knows all addresses that it accepts, such as broadcast and link-local ones. For those of all networks, a
     // lookup finds the default route, which packets do not take.
-    let is_for_all = flow.destination.ipv4().is_some_and(|[first, ..]| first == 0 || first >= 224);
+    let is_for_all = flow
+        .destination
+        .ipv4()
+        .is_some_and(|[first, ..]| first == 0 || first >= 224);
     let receiver = identity_of(&black_box(flow.destination));
     if receiver != identity::HOST && !is_for_all && is_forwarded(ctx, flow) {
         return 0;
@@ -129,9 +150,14 @@ pub extern "C" fn sender_global(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
         tunnel_identity(ctx).unwrap_or(identity::WORLD)
     } else {
         match sender_entry(&flow.source) {
-            IpcacheEntry { identity: identity::HOST, .. } => identity::WORLD,
+            IpcacheEntry {
+                identity: identity::HOST,
+                ..
+            } => identity::WORLD,
             // Pods of other nodes have to use the tunnel.
-            IpcacheEntry { identity, node } if is_allocated(identity) && has_tunnel(node) => identity::WORLD,
+            IpcacheEntry { identity, node } if is_allocated(identity) && has_tunnel(node) => {
+                identity::WORLD
+            }
             IpcacheEntry { identity, .. } => identity,
         }
     };
@@ -146,17 +172,21 @@ const UNRESTRICTED: u64 = 1 << 32;
 #[inline(never)]
 pub extern "C" fn receiver_global(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
     // SAFETY: null or valid, see `tables`.
-    let (ctx, Some(flow)) = (&TcContext::new(skb), unsafe { flow.as_ref() }) else { return 0 };
+    let (ctx, Some(flow)) = (&TcContext::new(skb), unsafe { flow.as_ref() }) else {
+        return 0;
+    };
     // Firewall rules may masquerade the containers of other networks, such as Docker's.
     let is_forwarded = arrival_interface(ctx) != 0;
     if is_forwarded
-        && (is_in_node_port_range(flow.source_port) || sender_entry(&flow.source).identity != identity::HOST)
+        && (is_in_node_port_range(flow.source_port)
+            || sender_entry(&flow.source).identity != identity::HOST)
     {
         return 0;
     }
     // The node may always reach its own pods, because kubelet probes come from there.
     let is_unrestricted = is_forwarded || endpoint(&black_box(flow.destination)).is_some();
-    u64::from(sender_entry(&flow.destination).identity) | if is_unrestricted { UNRESTRICTED } else { 0 }
+    u64::from(sender_entry(&flow.destination).identity)
+        | if is_unrestricted { UNRESTRICTED } else { 0 }
 }
 
 // Results of `exemption_global`.
@@ -168,13 +198,18 @@ const ALWAYS: u64 = 2;
 #[inline(never)]
 pub extern "C" fn exemption_global(flow: *const Flow, is_ingress: u32, peer: u32) -> u64 {
     // SAFETY: null or valid, see `tables`.
-    let Some(flow) = (unsafe { flow.as_ref() }) else { return 0 };
+    let Some(flow) = (unsafe { flow.as_ref() }) else {
+        return 0;
+    };
     let direction = if is_ingress != 0 { IN } else { OUT };
     if always_passes(flow, direction, peer, overlay_port()) {
         return ALWAYS;
     }
     // SAFETY: the value is not read.
-    is_exempt(flow, direction, peer, |key| unsafe { EXEMPTIONS.get(key) }.is_some()).into()
+    is_exempt(flow, direction, peer, |key| {
+        unsafe { EXEMPTIONS.get(key) }.is_some()
+    })
+    .into()
 }
 
 /// Whether a packet is the reply of a TCP connection that is older than the first host policy, and therefore not tracked.
@@ -197,8 +232,13 @@ fn is_older_reply(ctx: &TcContext, flow: &Flow, is_ingress: u32) -> bool {
 #[inline(never)]
 pub extern "C" fn is_tracked_global(flow: *const Flow, is_ingress: u32) -> u64 {
     // SAFETY: null or valid, see `tables`.
-    let Some(flow) = (unsafe { flow.as_ref() }) else { return 0 };
-    let (direction, now) = (if is_ingress != 0 { IN } else { OUT }, to_nanoseconds(flow.time));
+    let Some(flow) = (unsafe { flow.as_ref() }) else {
+        return 0;
+    };
+    let (direction, now) = (
+        if is_ingress != 0 { IN } else { OUT },
+        to_nanoseconds(flow.time),
+    );
     u64::from(
         Maps.has_connection(&flow.connection(direction, TAG), now)
             || Maps.has_connection(&flow.replied_connection(direction, TAG), now),
@@ -216,12 +256,22 @@ pub extern "C" fn has_socket_global(
 ) -> u64 {
     const CURRENT_NAMESPACE: u64 = u64::MAX;
     // SAFETY: null or valid, see `tables`.
-    let Some(flow) = (unsafe { flow.as_ref() }) else { return 0 };
-    let (source, destination) =
-        ((&flow.source, flow.source_port), (&flow.destination, flow.destination_port));
-    let ((peer, peer_port), (own, port)) =
-        if is_ingress != 0 { (source, destination) } else { (destination, source) };
-    let (peer_port, port) = (u16::from_ne_bytes(peer_port) & mask as u16, u16::from_ne_bytes(port));
+    let Some(flow) = (unsafe { flow.as_ref() }) else {
+        return 0;
+    };
+    let (source, destination) = (
+        (&flow.source, flow.source_port),
+        (&flow.destination, flow.destination_port),
+    );
+    let ((peer, peer_port), (own, port)) = if is_ingress != 0 {
+        (source, destination)
+    } else {
+        (destination, source)
+    };
+    let (peer_port, port) = (
+        u16::from_ne_bytes(peer_port) & mask as u16,
+        u16::from_ne_bytes(port),
+    );
     // SAFETY: the tuple has only integers, and is valid for both sizes. A socket that is found has to be released.
     unsafe {
         let mut tuple: bpf_sock_tuple = core::mem::zeroed();
@@ -233,7 +283,8 @@ pub extern "C" fn has_socket_global(
             size_of_val(ipv4)
         } else {
             let ipv6 = &mut both.ipv6;
-            (ipv6.saddr, ipv6.sport, ipv6.daddr, ipv6.dport) = (peer.words(), peer_port, own.words(), port);
+            (ipv6.saddr, ipv6.sport, ipv6.daddr, ipv6.dport) =
+                (peer.words(), peer_port, own.words(), port);
             size_of_val(ipv6)
         };
         let socket = bpf_skc_lookup_tcp(skb.cast(), &mut tuple, size as u32, CURRENT_NAMESPACE, 0);
@@ -255,16 +306,25 @@ pub fn protected_node(flow: &Flow, sender: &Endpoint, status: ConntrackStatus) -
 /// See [`protected_node`].
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub extern "C" fn protected_node_global(flow: *const Flow, sender: *const Endpoint, status: u32) -> u64 {
+pub extern "C" fn protected_node_global(
+    flow: *const Flow,
+    sender: *const Endpoint,
+    status: u32,
+) -> u64 {
     // SAFETY: null or valid, see `tables`.
-    let (Some(flow), Some(sender)) = (unsafe { flow.as_ref() }, unsafe { sender.as_ref() }) else { return 0 };
+    let (Some(flow), Some(sender)) = (unsafe { flow.as_ref() }, unsafe { sender.as_ref() }) else {
+        return 0;
+    };
     let encrypted = encrypted(&flow.destination);
     if ConntrackStatus(status as u8).contains(ConntrackStatus::REPLY) {
         // A reply keeps the address of the pod anyway.
         return encrypted.unwrap_or_default().0.into();
     }
     let node = match encrypted {
-        Some(node) => Some(NodeAddress { node, has_policy: 1 }),
+        Some(node) => Some(NodeAddress {
+            node,
+            has_policy: 1,
+        }),
         None if is_direct() => None,
         None => Maps.node_address(&flow.destination),
     };

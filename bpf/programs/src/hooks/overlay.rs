@@ -19,7 +19,9 @@ use crate::packet::icmp_error::reply_with_error;
 use crate::packet::policy::check_endpoint;
 use crate::packet::probes::{is_probe, reply_to_probe};
 use crate::packet::tail_calls::{TailCallArgs, tail_call};
-use crate::packet::tunnel::{TUNNEL_KEY_SET, TunnelKey, node_underlay, set_tunnel_key, set_tunnel_key_with};
+use crate::packet::tunnel::{
+    TUNNEL_KEY_SET, TunnelKey, node_underlay, set_tunnel_key, set_tunnel_key_with,
+};
 use crate::services::nat::{forget_external_flow, reverse_dnat_external};
 use crate::state::masquerade::may_be_external;
 use crate::state::metrics::count;
@@ -28,7 +30,12 @@ use crate::state::tables::{check_sender, endpoint, ipcache_entry, unmanaged_pod}
 /// Hook: packets from other nodes. Known flows take the fast path.
 #[classifier]
 pub fn from_overlay(ctx: TcContext) -> i32 {
-    fast_path(&ctx, Hook::FromOverlay, Step::OverlaySlow, Direction::Ingress)
+    fast_path(
+        &ctx,
+        Hook::FromOverlay,
+        Step::OverlaySlow,
+        Direction::Ingress,
+    )
 }
 
 /// Slow path of [`from_overlay`].
@@ -48,7 +55,12 @@ pub fn to_overlay(ctx: TcContext) -> i32 {
 #[inline(always)]
 fn ingress(ctx: &TcContext) -> Outcome {
     const IN: Direction = Direction::Ingress;
-    let dropped = |reason| Err(Dropped { reason, direction: IN });
+    let dropped = |reason| {
+        Err(Dropped {
+            reason,
+            direction: IN,
+        })
+    };
     if is_copy(ctx, Hook::FromOverlay) {
         return tail_call(ctx, Step::HeldFragment, IN);
     }
@@ -83,16 +95,32 @@ fn ingress(ctx: &TcContext) -> Outcome {
             set_host_packet(ctx).or_drop(IN)?;
             return Ok(PASS);
         }
-        trace_arrival(ctx, &flow, TracePoint::FromOverlay, IN, (claimed, receiver.identity));
+        trace_arrival(
+            ctx,
+            &flow,
+            TracePoint::FromOverlay,
+            IN,
+            (claimed, receiver.identity),
+        );
         let status = check_endpoint(ctx, receiver, IN, &mut flow, claimed).or_drop(IN)?;
         if is_ttl_expired(&flow) {
-            if !reply_with_error(ctx, &flow, IcmpError::TimeExceeded, Reason::TTL_EXCEEDED, IN) {
+            if !reply_with_error(
+                ctx,
+                &flow,
+                IcmpError::TimeExceeded,
+                Reason::TTL_EXCEEDED,
+                IN,
+            ) {
                 return Ok(DROP);
             }
             return send_back(ctx, tunnel_source);
         }
         if status.needs_reply_step() {
-            TailCallArgs { peer: claimed, status }.write(ctx);
+            TailCallArgs {
+                peer: claimed,
+                status,
+            }
+            .write(ctx);
             return tail_call(ctx, Step::PodReply, IN);
         }
         let action = deliver(ctx, &flow, receiver).or_drop(IN)?;
@@ -102,13 +130,26 @@ fn ingress(ctx: &TcContext) -> Outcome {
             &flow,
             status,
             generation,
-            (Hook::FromOverlay, ForwardTo::Pod, Some(receiver), Some((tunnel_source, 0)), claimed),
+            (
+                Hook::FromOverlay,
+                ForwardTo::Pod,
+                Some(receiver),
+                Some((tunnel_source, 0)),
+                claimed,
+            ),
         );
-        trace(ctx, &flow, TracePoint::ToEndpoint, IN, (claimed, receiver.identity), status);
+        trace(
+            ctx,
+            &flow,
+            TracePoint::ToEndpoint,
+            IN,
+            (claimed, receiver.identity),
+            status,
+        );
         return Ok(action);
     }
-    let is_for_node =
-        is_of_this_node(&flow.destination) || ipcache_entry(&flow.destination).identity == identity::HOST;
+    let is_for_node = is_of_this_node(&flow.destination)
+        || ipcache_entry(&flow.destination).identity == identity::HOST;
     if !is_for_node {
         if unmanaged_pod(&flow.destination).is_none() {
             return dropped(Reason::UNKNOWN_TARGET);
@@ -116,15 +157,27 @@ fn ingress(ctx: &TcContext) -> Outcome {
         set_host_packet(ctx).or_drop(IN)?;
         return Ok(PASS);
     }
-    trace_arrival(ctx, &flow, TracePoint::FromOverlay, IN, (claimed, identity::HOST));
+    trace_arrival(
+        ctx,
+        &flow,
+        TracePoint::FromOverlay,
+        IN,
+        (claimed, identity::HOST),
+    );
     if claimed == identity::REMOTE_NODE && is_probe(&flow) {
         count(Reason::FORWARDED, IN, len);
-        reply_to_probe(ctx, &flow).and_then(|()| set_host_packet(ctx)).or_drop(IN)?;
+        reply_to_probe(ctx, &flow)
+            .and_then(|()| set_host_packet(ctx))
+            .or_drop(IN)?;
         return send_back(ctx, tunnel_source);
     }
     // Host ports are at the underlay addresses.
     if may_be_external(&flow) || !is_of_this_node(&flow.destination) {
-        TailCallArgs { peer: claimed, status: ConntrackStatus::default() }.write(ctx);
+        TailCallArgs {
+            peer: claimed,
+            status: ConntrackStatus::default(),
+        }
+        .write(ctx);
         return tail_call(ctx, Step::ExternalReply, IN);
     }
     pass_to_node(ctx, &flow, claimed)
@@ -145,14 +198,25 @@ pub fn pass_to_node(ctx: &TcContext, flow: &Flow, peer: u32) -> Outcome {
     forget_external_flow(flow);
     set_host_packet(ctx).or_drop(Direction::Ingress)?;
     count(Reason::FORWARDED, Direction::Ingress, ctx.len());
-    trace_untracked(ctx, flow, TracePoint::ToHost, Direction::Ingress, (peer, identity::HOST));
+    trace_untracked(
+        ctx,
+        flow,
+        TracePoint::ToHost,
+        Direction::Ingress,
+        (peer, identity::HOST),
+    );
     Ok(PASS)
 }
 
 #[inline(always)]
 fn egress(ctx: &TcContext) -> Outcome {
     const OUT: Direction = Direction::Egress;
-    let dropped = |reason| Err(Dropped { reason, direction: OUT });
+    let dropped = |reason| {
+        Err(Dropped {
+            reason,
+            direction: OUT,
+        })
+    };
     if mark(ctx) == TUNNEL_KEY_SET {
         // The mark is for this program only.
         ctx.set_mark(0);
@@ -170,10 +234,13 @@ fn egress(ctx: &TcContext) -> Outcome {
             return dropped(Reason::INVALID_SOURCE);
         }
         sender.identity
-    } else if let Some(identity) = unmanaged_pod(&flow.source).filter(|_| !is_uplink(arrival_interface(ctx)))
+    } else if let Some(identity) =
+        unmanaged_pod(&flow.source).filter(|_| !is_uplink(arrival_interface(ctx)))
     {
         identity
-    } else if !is_of_this_node(&flow.source) && ipcache_entry(&flow.source).identity != identity::HOST {
+    } else if !is_of_this_node(&flow.source)
+        && ipcache_entry(&flow.source).identity != identity::HOST
+    {
         return dropped(Reason::INVALID_SOURCE);
     } else if arrival_interface(ctx) != 0 {
         // From an external client: masqueraded by the stack, or spoofed.
@@ -189,9 +256,20 @@ fn egress(ctx: &TcContext) -> Outcome {
     }
     // Probes measure which packets fit into the path.
     let may_fragment = !(flow.may_be_probe() && receiver.identity == identity::REMOTE_NODE);
-    set_tunnel_key_with(ctx, &node_underlay(receiver.node).or_drop(OUT)?, sender, may_fragment)
-        .or_drop(OUT)?;
+    set_tunnel_key_with(
+        ctx,
+        &node_underlay(receiver.node).or_drop(OUT)?,
+        sender,
+        may_fragment,
+    )
+    .or_drop(OUT)?;
     count(Reason::FORWARDED, OUT, ctx.len());
-    trace_untracked(ctx, &flow, TracePoint::ToOverlay, OUT, (sender, receiver.identity));
+    trace_untracked(
+        ctx,
+        &flow,
+        TracePoint::ToOverlay,
+        OUT,
+        (sender, receiver.identity),
+    );
     Ok(PASS)
 }

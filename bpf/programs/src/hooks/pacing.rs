@@ -22,12 +22,15 @@ const MONOTONIC: u8 = 1;
 const ATTEMPTS: u32 = 8;
 
 #[btf_map]
-static PACING: HashMap<u32, Pacing, { PACING_LEN as usize }, { BPF_F_NO_PREALLOC as usize }> = HashMap::new();
+static PACING: HashMap<u32, Pacing, { PACING_LEN as usize }, { BPF_F_NO_PREALLOC as usize }> =
+    HashMap::new();
 
 /// Hook: packets from a pod with a rate. Those that stay on the node do not count.
 #[classifier]
 pub fn pace(ctx: TcContext) -> i32 {
-    let Some(pacing) = PACING.get_ptr_mut(interface(&ctx)) else { return PASS };
+    let Some(pacing) = PACING.get_ptr_mut(interface(&ctx)) else {
+        return PASS;
+    };
     let (skb, mut to) = (ctx.skb.skb, Address::default());
     if address_global(skb, DESTINATION, &mut to) == 0
         || endpoint(&to).is_some()
@@ -37,11 +40,16 @@ pub fn pace(ctx: TcContext) -> i32 {
     }
     // SAFETY: the kernel passes a valid context, and keeps the entry while the program runs.
     unsafe {
-        let wanted = if (*skb).tstamp_type == MONOTONIC { (*skb).tstamp } else { 0 };
+        let wanted = if (*skb).tstamp_type == MONOTONIC {
+            (*skb).tstamp
+        } else {
+            0
+        };
         let (now, state) = (bpf_ktime_get_ns(), &raw mut (*pacing).next_departure);
         for _ in 0..ATTEMPTS {
             let next = state.read_volatile();
-            let Some(departure) = schedule((*pacing).bits_per_second, next, ctx.len(), wanted, now) else {
+            let Some(departure) = schedule((*pacing).bits_per_second, next, ctx.len(), wanted, now)
+            else {
                 break;
             };
             if compare_exchange(state, next, departure.next) {

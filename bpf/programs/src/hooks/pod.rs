@@ -1,12 +1,16 @@
 //! Programs at the node's side of a pod's interface: what pods send, and what they get from the node's
 //! network stack.
 
-use aya_ebpf::{bindings::BPF_F_INGRESS, helpers::bpf_redirect, macros::classifier, programs::TcContext};
+use aya_ebpf::{
+    bindings::BPF_F_INGRESS, helpers::bpf_redirect, macros::classifier, programs::TcContext,
+};
 use landbridge_bpf_maps::{
-    Address, Direction, ForwardTo, Hook, IpcacheEntry, NodeNumber, Proxy, Reason, Step, TracePoint, identity,
+    Address, Direction, ForwardTo, Hook, IpcacheEntry, NodeNumber, Proxy, Reason, Step, TracePoint,
+    identity,
 };
 use landbridge_bpf_verdict::{
-    ConntrackStatus, Flow, Scope, Translated, icmp_error::IcmpError, identity::is_allocated, packet::protocol,
+    ConntrackStatus, Flow, Scope, Translated, icmp_error::IcmpError, identity::is_allocated,
+    packet::protocol,
 };
 
 use crate::config::{is_chained, is_direct, overlay_interface, overlay_port, to_underlay};
@@ -80,7 +84,11 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
     if read_packet(ctx, &mut flow).or_drop(OUT)? == Scope::Link {
         return tail_call(ctx, Step::PodNdp, OUT);
     }
-    flow.translated = if is_translated { Translated::FOR_POD } else { Translated::NOT };
+    flow.translated = if is_translated {
+        Translated::FOR_POD
+    } else {
+        Translated::NOT
+    };
     // An odd generation is never cached: the packet that arrives next still has the service's address.
     let generation = generation() | u32::from(is_translated);
     let sender = match endpoint(&flow.source) {
@@ -88,14 +96,22 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
         _ if !is_translated && interface(ctx) == proxy_interface() => {
             return tail_call(ctx, Step::FromProxy, OUT);
         }
-        _ => return Err(Dropped { reason: Reason::INVALID_SOURCE, direction: OUT }),
+        _ => {
+            return Err(Dropped {
+                reason: Reason::INVALID_SOURCE,
+                direction: OUT,
+            });
+        }
     };
     if !is_translated && is_held(ctx, &flow, Hook::FromPod, None) {
         return Ok(DROP);
     }
     let receiver = endpoint(&flow.destination);
     let destination = match receiver {
-        Some(receiver) => IpcacheEntry { identity: receiver.identity, node: NodeNumber(opaque_zero()) },
+        Some(receiver) => IpcacheEntry {
+            identity: receiver.identity,
+            node: NodeNumber(opaque_zero()),
+        },
         None => ipcache_entry(&flow.destination),
     };
     // Pod addresses are never service addresses.
@@ -103,12 +119,17 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
     // An unknown identity: the address is in a service CIDR, but maybe no service has it.
     let may_be_service = !is_translated && !is_pod;
     if may_be_service
-        && (destination.identity == identity::UNKNOWN || is_for_service(&mut flow, Client::pod(sender)))
+        && (destination.identity == identity::UNKNOWN
+            || is_for_service(&mut flow, Client::pod(sender)))
         || !is_translated && has_lost_backend(ctx, &mut flow, sender)
     {
         if is_for_balancer(ctx.skb.skb, &raw mut flow, sender.tag().into()) != 0 {
             let mark = Proxy::EGRESS | Proxy::BALANCED | u32::from(sender.tag());
-            TailCallArgs { peer: mark, status: ConntrackStatus::default() }.write(ctx);
+            TailCallArgs {
+                peer: mark,
+                status: ConntrackStatus::default(),
+            }
+            .write(ctx);
             return tail_call(ctx, Step::ToProxy, OUT);
         }
         return tail_call(ctx, Step::PodDnat, OUT);
@@ -120,25 +141,40 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
     let peer = named_peer(sender, &raw mut flow, destination.identity) as u32;
     let status = match check_endpoint(ctx, sender, OUT, &mut flow, peer) {
         // The connection needs an alias.
-        Err(Reason::CONNECTION_CONFLICT) if !is_translated => return tail_call(ctx, Step::PodDnat, OUT),
+        Err(Reason::CONNECTION_CONFLICT) if !is_translated => {
+            return tail_call(ctx, Step::PodDnat, OUT);
+        }
         status => status.or_drop(OUT)?,
     };
     let routed = route_from_pod(ctx.skb.skb, sender, &raw const flow, peer, status.0.into());
     let status = ConntrackStatus(routed as u8);
     if routed & NEEDS_PROXY != 0 {
         let is_reply = status.contains(ConntrackStatus::REPLY);
-        let mark = if is_reply { Proxy::INGRESS } else { Proxy::mark(OUT, destination.identity) };
-        TailCallArgs { peer: mark, status: ConntrackStatus::default() }.write(ctx);
+        let mark = if is_reply {
+            Proxy::INGRESS
+        } else {
+            Proxy::mark(OUT, destination.identity)
+        };
+        TailCallArgs {
+            peer: mark,
+            status: ConntrackStatus::default(),
+        }
+        .write(ctx);
         return tail_call(ctx, Step::ToProxy, OUT);
     }
     if status.contains(ConntrackStatus::TRANSLATED) {
         // The pod is the backend of an external client, which expects the service's address.
-        TailCallArgs { peer: sender.identity, status }.write(ctx);
+        TailCallArgs {
+            peer: sender.identity,
+            status,
+        }
+        .write(ctx);
         return tail_call(ctx, Step::ExternalReply, OUT);
     }
     if let Some(receiver) = receiver {
         count(Reason::FORWARDED, OUT, ctx.len());
-        let ingress_status = check_endpoint(ctx, receiver, IN, &mut flow, sender.identity).or_drop(IN)?;
+        let ingress_status =
+            check_endpoint(ctx, receiver, IN, &mut flow, sender.identity).or_drop(IN)?;
         if !is_translated && is_ttl_expired(&flow) {
             return Ok(drop_with_error(
                 ctx,
@@ -150,8 +186,20 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
         }
         let is_service_reply = ingress_status.needs_reply_step();
         if is_service_reply || flow.is_hairpin() {
-            TailCallArgs { peer: sender.identity, status: ingress_status }.write(ctx);
-            return tail_call(ctx, if is_service_reply { Step::PodReply } else { Step::PodHairpin }, IN);
+            TailCallArgs {
+                peer: sender.identity,
+                status: ingress_status,
+            }
+            .write(ctx);
+            return tail_call(
+                ctx,
+                if is_service_reply {
+                    Step::PodReply
+                } else {
+                    Step::PodHairpin
+                },
+                IN,
+            );
         }
         let action = deliver(ctx, &flow, receiver).or_drop(IN)?;
         count(Reason::FORWARDED, IN, ctx.len());
@@ -162,14 +210,29 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
             generation,
             (Hook::FromPod, ForwardTo::Pod, Some(receiver), None, 0),
         );
-        trace(ctx, &flow, TracePoint::ToEndpoint, IN, identities, ingress_status);
+        trace(
+            ctx,
+            &flow,
+            TracePoint::ToEndpoint,
+            IN,
+            identities,
+            ingress_status,
+        );
         return Ok(action);
     }
     if is_tunnel_packet(&flow) && !is_allocated(destination.identity) {
-        return Err(Dropped { reason: Reason::ENCAPSULATION_PROHIBITED, direction: OUT });
+        return Err(Dropped {
+            reason: Reason::ENCAPSULATION_PROHIBITED,
+            direction: OUT,
+        });
     }
-    let is_for_node = destination.identity == identity::REMOTE_NODE && destination.node == NodeNumber::NONE;
-    let node = if is_for_node { protected_node(&flow, sender, status) } else { destination.node };
+    let is_for_node =
+        destination.identity == identity::REMOTE_NODE && destination.node == NodeNumber::NONE;
+    let node = if is_for_node {
+        protected_node(&flow, sender, status)
+    } else {
+        destination.node
+    };
     let is_outside = node == NodeNumber::NONE;
     let mut underlay = Address::default();
     let (mut target, mut mtu) = (sender.identity, 0);
@@ -179,9 +242,18 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
         mtu = tunnel_mtu(node, &flow);
         if !is_translated && mtu != 0 && is_too_big(ctx, &flow, mtu) {
             let error = IcmpError::PacketTooBig(mtu as u16);
-            let origin =
-                if status.contains(ConntrackStatus::PROXIED) { proxy_interface() } else { sender.interface };
-            return Ok(drop_with_error(ctx, &flow, origin, error, Reason::FRAGMENTATION_NEEDED));
+            let origin = if status.contains(ConntrackStatus::PROXIED) {
+                proxy_interface()
+            } else {
+                sender.interface
+            };
+            return Ok(drop_with_error(
+                ctx,
+                &flow,
+                origin,
+                error,
+                Reason::FRAGMENTATION_NEEDED,
+            ));
         }
         set_tunnel_key(ctx, &underlay, sender.identity).or_drop(OUT)?;
         ctx.set_mark(TUNNEL_KEY_SET);
@@ -197,7 +269,14 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
             uplink_to_outside(ctx, &flow)
         };
         if target == 0 {
-            (ForwardTo::Stack, if is_for_host { TracePoint::ToHost } else { TracePoint::ToStack })
+            (
+                ForwardTo::Stack,
+                if is_for_host {
+                    TracePoint::ToHost
+                } else {
+                    TracePoint::ToStack
+                },
+            )
         } else {
             if !is_direct() {
                 decrement_ttl(ctx, &flow)?;
@@ -206,7 +285,13 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
         }
     };
     count(Reason::FORWARDED, OUT, ctx.len());
-    let cached = (Hook::FromPod, forward_to, None, Some((&underlay, mtu as u16)), target);
+    let cached = (
+        Hook::FromPod,
+        forward_to,
+        None,
+        Some((&underlay, mtu as u16)),
+        target,
+    );
     cache_flow(ctx, &flow, status, generation, cached);
     trace(ctx, &flow, point, OUT, identities, status);
     Ok(match forward_to {
@@ -243,7 +328,12 @@ fn is_tunnel_packet(flow: &Flow) -> bool {
 #[inline(always)]
 fn ingress(ctx: &TcContext) -> Outcome {
     const IN: Direction = Direction::Ingress;
-    let dropped = |reason| Err(Dropped { reason, direction: IN });
+    let dropped = |reason| {
+        Err(Dropped {
+            reason,
+            direction: IN,
+        })
+    };
     if mark(ctx) == DELIVERED {
         // Another program has checked the packet. The mark is for this program only.
         ctx.set_mark(0);
@@ -267,7 +357,8 @@ fn ingress(ctx: &TcContext) -> Outcome {
         let source = sender_entry(&flow.source);
         let is_from_node = arrival_interface(ctx) == 0;
         // Packets from behind a tunnel do not arrive through the stack.
-        if !is_chained() && (source.node != NodeNumber::NONE || !is_from_node && is_error_of_tunnelled(&flow))
+        if !is_chained()
+            && (source.node != NodeNumber::NONE || !is_from_node && is_error_of_tunnelled(&flow))
         {
             return dropped(Reason::INVALID_SOURCE);
         }
@@ -279,7 +370,11 @@ fn ingress(ctx: &TcContext) -> Outcome {
             identity => identity,
         }
     };
-    let point = if peer == identity::HOST { TracePoint::FromHost } else { TracePoint::FromStack };
+    let point = if peer == identity::HOST {
+        TracePoint::FromHost
+    } else {
+        TracePoint::FromStack
+    };
     trace_arrival(ctx, &flow, point, IN, (peer, receiver.identity));
     let status = check_endpoint(ctx, receiver, IN, &mut flow, peer).or_drop(IN)?;
     if status.contains(ConntrackStatus::PROXIED) {
@@ -292,6 +387,13 @@ fn ingress(ctx: &TcContext) -> Outcome {
         reverse_dnat(ctx, &mut flow, receiver).or_drop(IN)?;
     }
     count(Reason::FORWARDED, IN, ctx.len());
-    trace(ctx, &flow, TracePoint::ToEndpoint, IN, (peer, receiver.identity), status);
+    trace(
+        ctx,
+        &flow,
+        TracePoint::ToEndpoint,
+        IN,
+        (peer, receiver.identity),
+        status,
+    );
     Ok(PASS)
 }

@@ -15,7 +15,9 @@ use landbridge_bpf_verdict::{ConntrackStatus, Flow, Fragments, Scope, icmp_error
 
 use crate::hooks::pod::drop_with_error;
 use crate::packet::events::{trace, trace_arrival};
-use crate::packet::frame::{Dropped, OrDrop, Outcome, PASS, deliver, finish, is_ttl_expired, read_packet};
+use crate::packet::frame::{
+    Dropped, OrDrop, Outcome, PASS, deliver, finish, is_ttl_expired, read_packet,
+};
 use crate::packet::icmp_error::tunnel_mtu_error;
 use crate::packet::tail_calls::{TailCallArgs, tail_call};
 use crate::services::nat::{self, dnat_to, find_backend, reverse_dnat};
@@ -36,9 +38,14 @@ pub fn pod_dnat(ctx: TcContext) -> i32 {
 /// Delivers a reply to a pod: its source becomes the service again.
 #[classifier]
 pub fn pod_reply(ctx: TcContext) -> i32 {
-    let is_for_proxy = TailCallArgs::read(&ctx).status.contains(ConntrackStatus::PROXIED);
-    let outcome =
-        if is_for_proxy { tail_call(&ctx, Step::ToProxy, IN) } else { deliver_changed(&ctx, reverse_dnat) };
+    let is_for_proxy = TailCallArgs::read(&ctx)
+        .status
+        .contains(ConntrackStatus::PROXIED);
+    let outcome = if is_for_proxy {
+        tail_call(&ctx, Step::ToProxy, IN)
+    } else {
+        deliver_changed(&ctx, reverse_dnat)
+    };
     finish(&ctx, outcome)
 }
 
@@ -56,9 +63,18 @@ fn dnat(ctx: &TcContext) -> Outcome {
         return Ok(PASS);
     }
     let Some(sender) = endpoint(&flow.source) else {
-        return Err(Dropped { reason: Reason::INVALID_SOURCE, direction: OUT });
+        return Err(Dropped {
+            reason: Reason::INVALID_SOURCE,
+            direction: OUT,
+        });
     };
-    trace_arrival(ctx, &flow, TracePoint::FromEndpoint, OUT, (sender.identity, identity::UNKNOWN));
+    trace_arrival(
+        ctx,
+        &flow,
+        TracePoint::FromEndpoint,
+        OUT,
+        (sender.identity, identity::UNKNOWN),
+    );
     // ICMP errors quote the packet as the pod sent it, so they must be sent before the translation.
     if is_ttl_expired(&flow) {
         return Ok(drop_with_error(
@@ -82,7 +98,13 @@ fn dnat(ctx: &TcContext) -> Outcome {
     let has_receiver = match has_receiver {
         Ok(has_receiver) => has_receiver,
         Err(reason) => {
-            return Ok(drop_with_error(ctx, &flow, sender.interface, IcmpError::PortUnreachable, reason));
+            return Ok(drop_with_error(
+                ctx,
+                &flow,
+                sender.interface,
+                IcmpError::PortUnreachable,
+                reason,
+            ));
         }
     };
     if has_receiver {
@@ -90,7 +112,13 @@ fn dnat(ctx: &TcContext) -> Outcome {
         if has_tunnel(node)
             && let Some(error) = tunnel_mtu_error(ctx, &flow, node).or_drop(OUT)?
         {
-            return Ok(drop_with_error(ctx, &flow, sender.interface, error, Reason::FRAGMENTATION_NEEDED));
+            return Ok(drop_with_error(
+                ctx,
+                &flow,
+                sender.interface,
+                error,
+                Reason::FRAGMENTATION_NEEDED,
+            ));
         }
         dnat_to(ctx, &mut flow, &mut receiver).or_drop(OUT)?;
     }
@@ -110,12 +138,22 @@ fn deliver_changed(
     }
     Maps.fill_in_ports(&mut flow).or_drop(IN)?;
     let Some(receiver) = endpoint(&flow.destination) else {
-        return Err(Dropped { reason: Reason::UNKNOWN_TARGET, direction: IN });
+        return Err(Dropped {
+            reason: Reason::UNKNOWN_TARGET,
+            direction: IN,
+        });
     };
     let len = ctx.len();
     change(ctx, &mut flow, receiver).or_drop(IN)?;
     let action = deliver(ctx, &flow, receiver).or_drop(IN)?;
     count(Reason::FORWARDED, IN, len);
-    trace(ctx, &flow, TracePoint::ToEndpoint, IN, (peer, receiver.identity), status);
+    trace(
+        ctx,
+        &flow,
+        TracePoint::ToEndpoint,
+        IN,
+        (peer, receiver.identity),
+        status,
+    );
     Ok(action)
 }

@@ -23,7 +23,9 @@ use aya_ebpf::{
     macros::{btf_map, classifier, sk_lookup},
     programs::{SkLookupContext, TcContext},
 };
-use landbridge_bpf_maps::{Direction, Endpoint, Proxy, Reason, ServiceKey, Step, TracePoint, identity};
+use landbridge_bpf_maps::{
+    Direction, Endpoint, Proxy, Reason, ServiceKey, Step, TracePoint, identity,
+};
 use landbridge_bpf_verdict::{
     Connections, ConntrackStatus, Flow, Fragments, Scope, balancing,
     conntrack::{is_syn, to_nanoseconds},
@@ -33,7 +35,8 @@ use landbridge_bpf_verdict::{
 
 use crate::packet::events::trace;
 use crate::packet::frame::{
-    DROP, Dropped, OrDrop, Outcome, deliver, finish, mark, read_packet, redirect_to_pod, set_host_packet,
+    DROP, Dropped, OrDrop, Outcome, deliver, finish, mark, read_packet, redirect_to_pod,
+    set_host_packet,
 };
 use crate::packet::policy::{check_endpoint, check_endpoint_global, to_status};
 use crate::packet::tail_calls::{TailCallArgs, tail_call};
@@ -92,7 +95,11 @@ pub fn from_proxy(ctx: TcContext) -> i32 {
 /// Returns the mark of a packet that the proxy gets instead of a pod.
 #[inline(always)]
 pub fn mark_towards_pod(peer: u32, status: ConntrackStatus) -> u32 {
-    if status.contains(ConntrackStatus::REPLY) { Proxy::EGRESS } else { Proxy::mark(IN, peer) }
+    if status.contains(ConntrackStatus::REPLY) {
+        Proxy::EGRESS
+    } else {
+        Proxy::mark(IN, peer)
+    }
 }
 
 /// Returns the status of an allowed packet at a pod's interface, with [`NEEDS_PROXY`] if it has to go there now. Clears the mark of
@@ -110,7 +117,9 @@ pub extern "C" fn route_from_pod(
     const REPLY: u64 = ConntrackStatus::REPLY.0 as u64;
     let (ctx, mut status) = (TcContext::new(skb), u64::from(status));
     // SAFETY: null or valid, see `tables`.
-    let (Some(sender), Some(flow)) = (unsafe { (sender.as_ref(), flow.as_ref()) }) else { return status };
+    let (Some(sender), Some(flow)) = (unsafe { (sender.as_ref(), flow.as_ref()) }) else {
+        return status;
+    };
     if mark(&ctx) == FROM_PROXY {
         ctx.set_mark(0);
         if status & (REPLY | PROXIED) == 0 {
@@ -132,12 +141,20 @@ pub extern "C" fn route_from_pod(
 #[inline(never)]
 pub extern "C" fn is_for_balancer(skb: *mut __sk_buff, flow: *mut Flow, tag: u32) -> u64 {
     // SAFETY: null or valid (see `tables`), and not aliased.
-    let Some(flow) = (unsafe { flow.as_mut() }) else { return 0 };
+    let Some(flow) = (unsafe { flow.as_mut() }) else {
+        return 0;
+    };
     let is_of_pod = mark(&TcContext::new(skb)) != FROM_PROXY;
-    if !is_of_pod || flow.protocol != protocol::TCP || flow.is_error() || Maps.fill_in_ports(flow).is_err() {
+    if !is_of_pod
+        || flow.protocol != protocol::TCP
+        || flow.is_error()
+        || Maps.fill_in_ports(flow).is_err()
+    {
         return 0;
     }
-    u64::from(is_with_proxy_global(flow, tag) != 0 || is_syn(flow) && is_per_request_global(flow) != 0)
+    u64::from(
+        is_with_proxy_global(flow, tag) != 0 || is_syn(flow) && is_per_request_global(flow) != 0,
+    )
 }
 
 /// See [`balancing::is_with_proxy`].
@@ -145,7 +162,9 @@ pub extern "C" fn is_for_balancer(skb: *mut __sk_buff, flow: *mut Flow, tag: u32
 #[inline(never)]
 pub extern "C" fn is_with_proxy_global(flow: *const Flow, tag: u32) -> u64 {
     // SAFETY: null or valid, see `tables`.
-    unsafe { flow.as_ref() }.is_some_and(|flow| balancing::is_with_proxy(&Maps, flow, tag as u16)).into()
+    unsafe { flow.as_ref() }
+        .is_some_and(|flow| balancing::is_with_proxy(&Maps, flow, tag as u16))
+        .into()
 }
 
 /// Whether a packet goes to a service that is balanced per request, and the proxy runs.
@@ -153,7 +172,9 @@ pub extern "C" fn is_with_proxy_global(flow: *const Flow, tag: u32) -> u64 {
 #[inline(never)]
 pub extern "C" fn is_per_request_global(flow: *const Flow) -> u64 {
     // SAFETY: null or valid, see `tables`.
-    let Some(flow) = (unsafe { flow.as_ref() }) else { return 0 };
+    let Some(flow) = (unsafe { flow.as_ref() }) else {
+        return 0;
+    };
     let found = service(&ServiceKey {
         address: flow.destination,
         port: flow.destination_port,
@@ -161,7 +182,10 @@ pub extern "C" fn is_per_request_global(flow: *const Flow) -> u64 {
         scope: ServiceKey::INTERNAL,
     });
     // SAFETY: the kernel keeps the entry while the program runs.
-    u64::from(found.is_some_and(|service| unsafe { (*service).is_per_request } != 0) && is_proxy_alive(flow))
+    u64::from(
+        found.is_some_and(|service| unsafe { (*service).is_per_request } != 0)
+            && is_proxy_alive(flow),
+    )
 }
 
 /// See [`balancing::track`].
@@ -169,7 +193,9 @@ pub extern "C" fn is_per_request_global(flow: *const Flow) -> u64 {
 #[inline(never)]
 pub extern "C" fn track_balanced_global(flow: *const Flow, tag: u32) -> u64 {
     // SAFETY: null or valid, see `tables`.
-    unsafe { flow.as_ref() }.is_some_and(|flow| balancing::track(&Maps, flow, tag as u16)).into()
+    unsafe { flow.as_ref() }
+        .is_some_and(|flow| balancing::track(&Maps, flow, tag as u16))
+        .into()
 }
 
 #[inline(always)]
@@ -183,7 +209,10 @@ fn enter(ctx: &TcContext, mark: u32, direction: Direction) -> Outcome {
     match enter_global(ctx.skb.skb, mark, direction as u32) {
         0 => Ok(redirect_to_pod(proxy_interface())),
         NOT_BALANCED => tail_call(ctx, Step::PodDnat, OUT),
-        reason => Err(Dropped { reason: Reason(reason as u8), direction }),
+        reason => Err(Dropped {
+            reason: Reason(reason as u8),
+            direction,
+        }),
     }
 }
 
@@ -208,7 +237,9 @@ pub extern "C" fn enter_global(skb: *mut __sk_buff, mark: u32, direction: u32) -
     }
     if mark & Proxy::BALANCED != 0 {
         let tag = u32::from(mark as u16);
-        if Maps.fill_in_ports(&mut flow).is_err() || track_balanced_global(&raw const flow, tag) == 0 {
+        if Maps.fill_in_ports(&mut flow).is_err()
+            || track_balanced_global(&raw const flow, tag) == 0
+        {
             return Reason::CONNECTION_NOT_TRACKED.0.into();
         }
         if is_syn(&flow) {
@@ -229,7 +260,9 @@ fn leave(ctx: &TcContext) -> Outcome {
     let has_ports = Maps.fill_in_ports(&mut flow).is_ok();
     let (sender, receiver) = (endpoint(&flow.source), endpoint(&flow.destination));
     if ctx.load::<u8>(5) == Ok(Proxy::INGRESS_MAC[5]) {
-        if !sender.is_some_and(|server| is_reply_at(&raw const flow, server.tag().into(), OUT as u32) != 0) {
+        if !sender.is_some_and(|server| {
+            is_reply_at(&raw const flow, server.tag().into(), OUT as u32) != 0
+        }) {
             return to_server(ctx, &mut flow, receiver);
         }
     } else if let Some(client) = receiver
@@ -239,13 +272,22 @@ fn leave(ctx: &TcContext) -> Outcome {
         let peer = identity_of(&flow.source);
         let status = check_endpoint(ctx, client, IN, &mut flow, peer).or_drop(IN)?;
         if status.contains(ConntrackStatus::TRANSLATED) {
-            TailCallArgs { peer, status: ConntrackStatus(status.0 & !ConntrackStatus::PROXIED.0) }.write(ctx);
+            TailCallArgs {
+                peer,
+                status: ConntrackStatus(status.0 & !ConntrackStatus::PROXIED.0),
+            }
+            .write(ctx);
             return tail_call(ctx, Step::PodReply, IN);
         }
         count(Reason::FORWARDED, IN, ctx.len());
         return deliver(ctx, &flow, client).or_drop(IN);
     }
-    let Some(sender) = sender else { return Err(Dropped { reason: Reason::INVALID_SOURCE, direction: OUT }) };
+    let Some(sender) = sender else {
+        return Err(Dropped {
+            reason: Reason::INVALID_SOURCE,
+            direction: OUT,
+        });
+    };
     set_destination(ctx, sender.host_mac).or_drop(OUT)?;
     ctx.set_mark(FROM_PROXY);
     // SAFETY: the helper takes two numbers.
@@ -257,28 +299,47 @@ fn leave(ctx: &TcContext) -> Outcome {
 #[inline(never)]
 pub extern "C" fn is_reply_at(flow: *const Flow, tag: u32, direction: u32) -> u64 {
     // SAFETY: null or valid, see `tables`.
-    let Some(flow) = (unsafe { flow.as_ref() }) else { return 0 };
+    let Some(flow) = (unsafe { flow.as_ref() }) else {
+        return 0;
+    };
     let direction = if direction == IN as u32 { IN } else { OUT };
-    Maps.has_connection(&flow.replied_connection(direction, tag as u16), to_nanoseconds(flow.time)).into()
+    Maps.has_connection(
+        &flow.replied_connection(direction, tag as u16),
+        to_nanoseconds(flow.time),
+    )
+    .into()
 }
 
 /// Delivers a packet of the proxy's own connection to a pod. The policies have checked those of the client.
 #[inline(always)]
 fn to_server(ctx: &TcContext, flow: &mut Flow, server: Option<&Endpoint>) -> Outcome {
     let Some(server) = server.filter(|_| flow.protocol == protocol::TCP) else {
-        return Err(Dropped { reason: Reason::UNKNOWN_TARGET, direction: IN });
+        return Err(Dropped {
+            reason: Reason::UNKNOWN_TARGET,
+            direction: IN,
+        });
     };
     let client = identity_of(&flow.source);
     // Only the tunnel header had the identity that they have allowed. The node is always allowed, and so is the pod itself.
     let is_own = flow.source == hairpin_address(&flow.source);
-    let peer =
-        if has_proxy_rules(server, IN as u32) || !is_syn(flow) || is_own { identity::HOST } else { client };
+    let peer = if has_proxy_rules(server, IN as u32) || !is_syn(flow) || is_own {
+        identity::HOST
+    } else {
+        client
+    };
     let status = to_status(check_endpoint_global(server, 1, flow, peer)).or_drop(IN)?;
     if !status.contains(ConntrackStatus::PROXIED) {
         set_proxied(flow, server.tag().into(), IN as u32);
     }
     let action = deliver(ctx, flow, server).or_drop(IN)?;
     count(Reason::FORWARDED, IN, ctx.len());
-    trace(ctx, flow, TracePoint::ToEndpoint, IN, (client, server.identity), status);
+    trace(
+        ctx,
+        flow,
+        TracePoint::ToEndpoint,
+        IN,
+        (client, server.identity),
+        status,
+    );
     Ok(action)
 }

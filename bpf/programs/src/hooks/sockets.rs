@@ -26,8 +26,8 @@ use landbridge_bpf_verdict::packet::protocol;
 use crate::config::{has_socket_errors, is_for_host_sockets_only, namespace};
 use crate::packet::events::{trace_socket, wants_arrivals};
 use crate::services::sockets::{
-    connect_translation, find_session, forget_connect, forget_sessions, forget_udp_peer, may_be_own,
-    store_connect, store_udp_peer, udp_peer,
+    connect_translation, find_session, forget_connect, forget_sessions, forget_udp_peer,
+    may_be_own, store_connect, store_udp_peer, udp_peer,
 };
 use crate::services::tries::{count_failure, for_node};
 use crate::services::{find_service, has_backend_of, select_backend};
@@ -105,11 +105,19 @@ fn translate(ctx: &SockAddrContext, family: Family, connects: bool) -> i32 {
     let called = SocketAddress::read(ctx.sock_addr, family);
     // SAFETY: the kernel passes a valid context.
     let protocol = unsafe { (*ctx.sock_addr).protocol } as u8;
-    let mut key =
-        ServiceKey { address: called.address, port: called.port, protocol, scope: ServiceKey::INTERNAL };
+    let mut key = ServiceKey {
+        address: called.address,
+        port: called.port,
+        protocol,
+        scope: ServiceKey::INTERNAL,
+    };
     // SAFETY: the helper takes the context.
     let is_of_pod = || unsafe { bpf_get_netns_cookie(ctx.sock_addr.cast()) } != namespace();
-    let found = if is_for_host_sockets_only() && is_of_pod() { None } else { find_service(&mut key) };
+    let found = if is_for_host_sockets_only() && is_of_pod() {
+        None
+    } else {
+        find_service(&mut key)
+    };
     // The socket has no source address yet, so allowed sources are checked in the packets of the pod. Those also find the proxy.
     // SAFETY: the kernel keeps the service's entry while the program runs.
     let found = found.filter(
@@ -124,10 +132,19 @@ fn translate(ctx: &SockAddrContext, family: Family, connects: bool) -> i32 {
         return PROCEED;
     }
     // SAFETY: the helpers take the context, or no arguments.
-    let (cookie, random) = unsafe { (bpf_get_socket_cookie(ctx.sock_addr.cast()), bpf_get_prandom_u32()) };
+    let (cookie, random) = unsafe {
+        (
+            bpf_get_socket_cookie(ctx.sock_addr.cast()),
+            bpf_get_prandom_u32(),
+        )
+    };
     // SAFETY: as above. The kernel keeps the service's entry while the program runs.
     let namespace = unsafe {
-        if (*service).affinity_seconds > 0 { bpf_get_netns_cookie(ctx.sock_addr.cast()) } else { 0 }
+        if (*service).affinity_seconds > 0 {
+            bpf_get_netns_cookie(ctx.sock_addr.cast())
+        } else {
+            0
+        }
     };
     let mut translation = SocketTranslation {
         service: called.address,
@@ -135,21 +152,30 @@ fn translate(ctx: &SockAddrContext, family: Family, connects: bool) -> i32 {
         ..SocketTranslation::default()
     };
     let is_message = !connects && protocol == protocol::UDP;
-    let session = if is_message { find_session(cookie, &mut translation) as u16 } else { 0 };
+    let session = if is_message {
+        find_session(cookie, &mut translation) as u16
+    } else {
+        0
+    };
     // Session affinity has its own rules. Each message has to renew it.
     // SAFETY: the kernel keeps the service's entry while the program runs.
     let may_stay =
         is_message && unsafe { (*service).affinity_seconds } == 0 && !translation.backend.is_none();
     if !may_stay || has_backend_of(service, &translation) == 0 {
         // Messages without a session go to the same backend while the backends stay the same.
-        let number = if connects { random } else { (cookie.wrapping_mul(SPREAD) >> 32) as u32 };
+        let number = if connects {
+            random
+        } else {
+            (cookie.wrapping_mul(SPREAD) >> 32) as u32
+        };
         let mut chosen = select_backend(&key, service, namespace, number, !connects);
         // The packets of pods leave an ejected backend, see `tries`.
         if connects && protocol == protocol::TCP && !is_of_pod() {
             chosen = chosen.and_then(|first| for_node(service, first));
         }
         // An IPv4 socket cannot connect to an IPv6 address.
-        let Some(chosen) = chosen.filter(|chosen| family == Family::V6 || chosen.address.ipv4().is_some())
+        let Some(chosen) =
+            chosen.filter(|chosen| family == Family::V6 || chosen.address.ipv4().is_some())
         else {
             if connects && protocol == protocol::UDP && is_of_pod() {
                 // Senders connect once. Its packets are refused until the service has a backend.
@@ -162,7 +188,11 @@ fn translate(ctx: &SockAddrContext, family: Family, connects: bool) -> i32 {
         };
         (translation.backend, translation.backend_port) = (chosen.address, chosen.port);
         // Packets of a pod to itself pass no program, which could move them to another backend later.
-        if connects && protocol == protocol::UDP && may_be_own(ctx.sock_addr, &translation) && is_of_pod() {
+        if connects
+            && protocol == protocol::UDP
+            && may_be_own(ctx.sock_addr, &translation)
+            && is_of_pod()
+        {
             forget_connect(cookie);
             return PROCEED;
         }
@@ -182,10 +212,19 @@ fn translate(ctx: &SockAddrContext, family: Family, connects: bool) -> i32 {
         }
     }
     if is_changed {
-        trace_socket(ctx.sock_addr, cookie, SocketPoint::AfterForward, protocol, &translation);
+        trace_socket(
+            ctx.sock_addr,
+            cookie,
+            SocketPoint::AfterForward,
+            protocol,
+            &translation,
+        );
     }
-    SocketAddress { address: translation.backend, port: translation.backend_port }
-        .write(ctx.sock_addr, family);
+    SocketAddress {
+        address: translation.backend,
+        port: translation.backend_port,
+    }
+    .write(ctx.sock_addr, family);
     PROCEED
 }
 
@@ -193,7 +232,13 @@ fn translate(ctx: &SockAddrContext, family: Family, connects: bool) -> i32 {
 #[inline(always)]
 fn refuse(ctx: &SockAddrContext, cookie: u64, protocol: u8, called: &SocketTranslation) -> i32 {
     count(Reason::NO_SERVICE_BACKEND, Direction::Egress, 0);
-    trace_socket(ctx.sock_addr, cookie, SocketPoint::BeforeForward, protocol, called);
+    trace_socket(
+        ctx.sock_addr,
+        cookie,
+        SocketPoint::BeforeForward,
+        protocol,
+        called,
+    );
     if has_socket_errors() {
         // SAFETY: the helper takes a number.
         unsafe { bpf_set_retval(-ECONNREFUSED) };
@@ -221,13 +266,16 @@ fn reverse_translate(ctx: &SockAddrContext, family: Family, is_message: bool) ->
     // SAFETY: the helper takes the context.
     let socket = unsafe { bpf_get_socket_cookie(ctx.sock_addr.cast()) };
     if is_message {
-        if let Some(translation) = udp_peer(&UdpPeerKey::backend(socket, shown.address, shown.port)).copied()
+        if let Some(translation) =
+            udp_peer(&UdpPeerKey::backend(socket, shown.address, shown.port)).copied()
         {
             show_service(ctx, family, socket, &translation, is_message);
             return PROCEED;
         }
     }
-    let Some(translation) = connect_translation(socket) else { return PROCEED };
+    let Some(translation) = connect_translation(socket) else {
+        return PROCEED;
+    };
     if translation.backend == shown.address && translation.backend_port == shown.port {
         show_service(ctx, family, socket, &translation, is_message);
     }
@@ -247,10 +295,19 @@ fn show_service(
     if !is_message || wants_arrivals() {
         // SAFETY: the kernel passes a valid context.
         let protocol = unsafe { (*ctx.sock_addr).protocol } as u8;
-        trace_socket(ctx.sock_addr, socket, SocketPoint::AfterReverse, protocol, translation);
+        trace_socket(
+            ctx.sock_addr,
+            socket,
+            SocketPoint::AfterReverse,
+            protocol,
+            translation,
+        );
     }
-    SocketAddress { address: translation.service, port: translation.service_port }
-        .write(ctx.sock_addr, family);
+    SocketAddress {
+        address: translation.service,
+        port: translation.service_port,
+    }
+    .write(ctx.sock_addr, family);
 }
 
 /// Address and port of a socket call.
@@ -270,7 +327,10 @@ impl SocketAddress {
             };
             // The field has 32 bits; its first two bytes are the port.
             let [a, b, _, _] = (*socket).user_port.to_ne_bytes();
-            Self { address, port: [a, b] }
+            Self {
+                address,
+                port: [a, b],
+            }
         }
     }
 

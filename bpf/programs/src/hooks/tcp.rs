@@ -92,7 +92,10 @@ fn cookie_and_call(ctx: &SockOpsContext) -> Option<(u64, &'static mut Call)> {
     // SAFETY: the helper takes the context. If two sockets share an entry at once, one of them is not counted.
     unsafe {
         let cookie = bpf_get_socket_cookie(ctx.ops.cast());
-        Some((cookie, &mut *CALLS.get_ptr_mut(cookie as u32 & (CALLS_LEN - 1))?))
+        Some((
+            cookie,
+            &mut *CALLS.get_ptr_mut(cookie as u32 & (CALLS_LEN - 1))?,
+        ))
     }
 }
 
@@ -104,7 +107,9 @@ fn is_of_pod(ctx: &SockOpsContext) -> bool {
 
 #[inline(always)]
 fn on_connect(ctx: &SockOpsContext) {
-    let Some((cookie, call)) = cookie_and_call(ctx) else { return };
+    let Some((cookie, call)) = cookie_and_call(ctx) else {
+        return;
+    };
     // A socket may connect again after a failure, and has its options then.
     let is_again = call.socket_cookie == cookie;
     let Some(service) = called(ctx, cookie).filter(|service| service.tries > 0) else {
@@ -113,10 +118,16 @@ fn on_connect(ctx: &SockOpsContext) {
         }
         return;
     };
-    *call = Call { socket_cookie: cookie, service: service.service, started_at: now() };
+    *call = Call {
+        socket_cookie: cookie,
+        service: service.service,
+        started_at: now(),
+    };
     // Without the flag, the end of the connection is not counted.
     let _ = ctx.set_cb_flags((ctx.cb_flags() | BPF_SOCK_OPS_STATE_CB_FLAG) as i32);
-    let shift = service.timeout_shift.min(ServiceSettings::MAX_TIMEOUT_SHIFT);
+    let shift = service
+        .timeout_shift
+        .min(ServiceSettings::MAX_TIMEOUT_SHIFT);
     let has_second_try = service.tries > 1 && service.all_backends() > 1 && is_of_pod(ctx);
     if has_second_try && shift > 0 && (is_again || add_retransmissions(ctx, shift)) {
         // SAFETY: the kernel passes a valid context.
@@ -130,8 +141,17 @@ fn called(ctx: &SockOpsContext, cookie: u64) -> Option<&'static ServiceEntry> {
     let mut key = match connect_translation(cookie) {
         Some(translation) => called_service(&translation, TCP),
         None if is_for_host_sockets_only() => {
-            let Ends { remote: address, remote_port: port, .. } = Ends::of(ctx.ops);
-            ServiceKey { address, port, protocol: TCP, scope: ServiceKey::INTERNAL }
+            let Ends {
+                remote: address,
+                remote_port: port,
+                ..
+            } = Ends::of(ctx.ops);
+            ServiceKey {
+                address,
+                port,
+                protocol: TCP,
+                scope: ServiceKey::INTERNAL,
+            }
         }
         None => return None,
     };
@@ -145,21 +165,38 @@ fn add_retransmissions(ctx: &SockOpsContext, more: u8) -> bool {
     let (mut count, len) = (0i32, size_of::<i32>() as i32);
     // SAFETY: the helpers take the context, and a number with its size.
     unsafe {
-        if bpf_getsockopt(ctx.ops.cast(), SOL_TCP, TCP_SYNCNT, (&raw mut count).cast(), len) != 0 {
+        if bpf_getsockopt(
+            ctx.ops.cast(),
+            SOL_TCP,
+            TCP_SYNCNT,
+            (&raw mut count).cast(),
+            len,
+        ) != 0
+        {
             return false;
         }
         count += i32::from(more);
-        bpf_setsockopt(ctx.ops.cast(), SOL_TCP, TCP_SYNCNT, (&raw mut count).cast(), len) == 0
+        bpf_setsockopt(
+            ctx.ops.cast(),
+            SOL_TCP,
+            TCP_SYNCNT,
+            (&raw mut count).cast(),
+            len,
+        ) == 0
     }
 }
 
 #[inline(always)]
 fn on_state(ctx: &SockOpsContext) {
-    let (old, new) = (field!(ctx.ops, __bindgen_anon_1.args[0]), field!(ctx.ops, __bindgen_anon_1.args[1]));
+    let (old, new) = (
+        field!(ctx.ops, __bindgen_anon_1.args[0]),
+        field!(ctx.ops, __bindgen_anon_1.args[1]),
+    );
     if new != BPF_TCP_CLOSE && new != BPF_TCP_ESTABLISHED {
         return;
     }
-    let Some((cookie, call)) = cookie_and_call(ctx).filter(|(cookie, call)| call.socket_cookie == *cookie)
+    let Some((cookie, call)) =
+        cookie_and_call(ctx).filter(|(cookie, call)| call.socket_cookie == *cookie)
     else {
         return;
     };
@@ -170,7 +207,11 @@ fn on_state(ctx: &SockOpsContext) {
         return;
     }
     let has_waited = now().wrapping_sub(call.started_at) >= MIN_PATIENCE;
-    let client = if is_of_pod { ends.local } else { BackendKey::NODE };
+    let client = if is_of_pod {
+        ends.local
+    } else {
+        BackendKey::NODE
+    };
     let mut key = BackendKey::new(client, call.service, ends.remote, ends.remote_port);
     if new == BPF_TCP_ESTABLISHED {
         count_result(&key, ConnectResult::Accepted, 1);
@@ -185,8 +226,15 @@ fn on_state(ctx: &SockOpsContext) {
         }
         count_result(&key, ConnectResult::Failed, 1);
     } else if field!(ctx.ops, data_segs_in) > 0 {
-        count_result(&BackendKey::without_backend(client, call.service), ConnectResult::Responded, 1);
-    } else if has_waited && field!(ctx.ops, data_segs_out) > 0 && field!(ctx.ops, bytes_received) <= FIN_LEN {
+        count_result(
+            &BackendKey::without_backend(client, call.service),
+            ConnectResult::Responded,
+            1,
+        );
+    } else if has_waited
+        && field!(ctx.ops, data_segs_out) > 0
+        && field!(ctx.ops, bytes_received) <= FIN_LEN
+    {
         follow_translation(&ends, &mut key);
         count_result(&key, ConnectResult::Stalled, 1);
     }
@@ -199,10 +247,19 @@ pub extern "C" fn count_refusal(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
     // SAFETY: the helper takes the context. Others are null or valid, see `tables`.
     let (cookie, flow) = unsafe { (bpf_get_socket_cookie(skb.cast()), flow.as_ref()) };
     // SAFETY: as in `cookie_and_call`.
-    let call = CALLS.get_ptr_mut(cookie as u32 & (CALLS_LEN - 1)).map(|call| unsafe { &mut *call });
-    if let (Some(flow), Some(call)) = (flow, call.filter(|call| cookie != 0 && call.socket_cookie == cookie))
-    {
-        let key = BackendKey::new(BackendKey::NODE, call.service, flow.destination, flow.destination_port);
+    let call = CALLS
+        .get_ptr_mut(cookie as u32 & (CALLS_LEN - 1))
+        .map(|call| unsafe { &mut *call });
+    if let (Some(flow), Some(call)) = (
+        flow,
+        call.filter(|call| cookie != 0 && call.socket_cookie == cookie),
+    ) {
+        let key = BackendKey::new(
+            BackendKey::NODE,
+            call.service,
+            flow.destination,
+            flow.destination_port,
+        );
         count_result(&key, ConnectResult::Refused, 1);
         count_result(&key, ConnectResult::Failed, 1);
         call.socket_cookie = 0;
@@ -213,7 +270,9 @@ pub extern "C" fn count_refusal(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
 /// Replaces the backend in `key` if the packets of a pod's socket are translated.
 #[inline(always)]
 fn follow_translation(ends: &Ends, key: &mut BackendKey) {
-    let Some(pod) = endpoint(&ends.local) else { return };
+    let Some(pod) = endpoint(&ends.local) else {
+        return;
+    };
     let flow_key = ServiceFlowKey {
         client: ends.local,
         server: ends.remote,

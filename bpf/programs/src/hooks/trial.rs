@@ -28,7 +28,12 @@ pub fn xdp_bounce(_: aya_ebpf::programs::XdpContext) -> u32 {
 /// Benchmark: a program that only sends the packet into a tunnel.
 #[classifier]
 pub fn encapsulate(ctx: TcContext) -> i32 {
-    if !write_key(ctx.skb.skb, &Address::from_ipv4([172, 30, 2, 1]), identity::FIRST_ALLOCATED, 0) {
+    if !write_key(
+        ctx.skb.skb,
+        &Address::from_ipv4([172, 30, 2, 1]),
+        identity::FIRST_ALLOCATED,
+        0,
+    ) {
         return DROP;
     }
     // SAFETY: the helper takes two numbers.

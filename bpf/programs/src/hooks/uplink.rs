@@ -2,8 +2,12 @@
 //!
 //! Traffic of the node itself passes unchanged, unless it calls an unused address of a service CIDR.
 
-use aya_ebpf::{bindings::BPF_F_INGRESS, helpers::bpf_redirect, macros::classifier, programs::TcContext};
-use landbridge_bpf_maps::{Direction, ForwardTo, Hook, NodeNumber, Reason, Step, TracePoint, identity};
+use aya_ebpf::{
+    bindings::BPF_F_INGRESS, helpers::bpf_redirect, macros::classifier, programs::TcContext,
+};
+use landbridge_bpf_maps::{
+    Direction, ForwardTo, Hook, NodeNumber, Reason, Step, TracePoint, identity,
+};
 use landbridge_bpf_verdict::{
     ConntrackStatus, Flow, Scope, conntrack::may_open_connection, icmp_error::IcmpError,
     identity::is_allocated,
@@ -14,8 +18,8 @@ use crate::packet::events::{trace, trace_arrival, trace_untracked};
 use crate::packet::flow_cache::{cache_flow, fast_path, generation};
 use crate::packet::fragments::{is_copy, is_held};
 use crate::packet::frame::{
-    DROP, Dropped, OrDrop, Outcome, PASS, arrival_interface, deliver, finish, interface, is_ttl_expired,
-    read_packet,
+    DROP, Dropped, OrDrop, Outcome, PASS, arrival_interface, deliver, finish, interface,
+    is_ttl_expired, read_packet,
 };
 use crate::packet::icmp_error::{ErrorSource, reply_with_error, reply_with_error_from};
 use crate::packet::policy::check_endpoint;
@@ -37,7 +41,12 @@ const IN: Direction = Direction::Ingress;
 /// flows take the fast path.
 #[classifier]
 pub fn from_uplink(ctx: TcContext) -> i32 {
-    fast_path(&ctx, Hook::FromUplink, Step::UplinkInSlow, Direction::Ingress)
+    fast_path(
+        &ctx,
+        Hook::FromUplink,
+        Step::UplinkInSlow,
+        Direction::Ingress,
+    )
 }
 
 /// Slow path of [`from_uplink`].
@@ -89,7 +98,12 @@ fn is_behind_tunnel(flow: &Flow, node: NodeNumber) -> bool {
 
 #[inline(always)]
 fn ingress(ctx: &TcContext) -> Outcome {
-    let dropped = |reason| Err(Dropped { reason, direction: IN });
+    let dropped = |reason| {
+        Err(Dropped {
+            reason,
+            direction: IN,
+        })
+    };
     if is_copy(ctx, Hook::FromUplink) {
         return tail_call(ctx, Step::HeldFragment, IN);
     }
@@ -99,13 +113,17 @@ fn ingress(ctx: &TcContext) -> Outcome {
     if parsed != Ok(Scope::Link) && is_prefiltered(&flow) != 0 {
         return dropped(Reason::PREFILTERED);
     }
-    let Ok(Scope::Network) = parsed else { return Ok(PASS) };
+    let Ok(Scope::Network) = parsed else {
+        return Ok(PASS);
+    };
     let generation = generation();
     if endpoint(&flow.source).is_some() {
         // Pods of this node are not outside.
         return dropped(Reason::INVALID_SOURCE);
     }
-    let Some(receiver) = endpoint(&flow.destination) else { return tail_call(ctx, Step::UplinkToNode, IN) };
+    let Some(receiver) = endpoint(&flow.destination) else {
+        return tail_call(ctx, Step::UplinkToNode, IN);
+    };
     let sender = sender_entry(&flow.source);
     // Nodes behind tunnels must use them, and this node's own packets do not come from outside.
     if sender.identity == identity::HOST || is_behind_tunnel(&flow, sender.node) {
@@ -118,15 +136,35 @@ fn ingress(ctx: &TcContext) -> Outcome {
         // `to_pod` checks the policy.
         return Ok(PASS);
     }
-    trace_arrival(ctx, &flow, TracePoint::FromNetwork, IN, (sender.identity, receiver.identity));
+    trace_arrival(
+        ctx,
+        &flow,
+        TracePoint::FromNetwork,
+        IN,
+        (sender.identity, receiver.identity),
+    );
     let status = check_endpoint(ctx, receiver, IN, &mut flow, sender.identity).or_drop(IN)?;
     if is_ttl_expired(&flow) {
-        let is_sent = reply_with_error(ctx, &flow, IcmpError::TimeExceeded, Reason::TTL_EXCEEDED, IN);
-        return if is_sent { Ok(to_underlay(interface(ctx))) } else { Ok(DROP) };
+        let is_sent = reply_with_error(
+            ctx,
+            &flow,
+            IcmpError::TimeExceeded,
+            Reason::TTL_EXCEEDED,
+            IN,
+        );
+        return if is_sent {
+            Ok(to_underlay(interface(ctx)))
+        } else {
+            Ok(DROP)
+        };
     }
     let len = ctx.len();
     if status.needs_reply_step() {
-        TailCallArgs { peer: sender.identity, status }.write(ctx);
+        TailCallArgs {
+            peer: sender.identity,
+            status,
+        }
+        .write(ctx);
         return tail_call(ctx, Step::PodReply, IN);
     }
     let action = deliver(ctx, &flow, receiver).or_drop(IN)?;
@@ -134,8 +172,21 @@ fn ingress(ctx: &TcContext) -> Outcome {
     // Replies to masqueraded connections arrive with the node's address, so the next packet has other
     // addresses.
     let generation = generation | u32::from(is_masquerading() && !is_allocated(sender.identity));
-    cache_flow(ctx, &flow, status, generation, (Hook::FromUplink, ForwardTo::Pod, Some(receiver), None, 0));
-    trace(ctx, &flow, TracePoint::ToEndpoint, IN, (sender.identity, receiver.identity), status);
+    cache_flow(
+        ctx,
+        &flow,
+        status,
+        generation,
+        (Hook::FromUplink, ForwardTo::Pod, Some(receiver), None, 0),
+    );
+    trace(
+        ctx,
+        &flow,
+        TracePoint::ToEndpoint,
+        IN,
+        (sender.identity, receiver.identity),
+        status,
+    );
     Ok(action)
 }
 
@@ -150,9 +201,14 @@ fn refuse(ctx: &TcContext, flow: &Flow, direction: Direction) -> bool {
 #[inline(always)]
 fn to_node(ctx: &TcContext) -> Outcome {
     let mut flow = Flow::default();
-    let Ok(Scope::Network) = read_packet(ctx, &mut flow) else { return Ok(PASS) };
+    let Ok(Scope::Network) = read_packet(ctx, &mut flow) else {
+        return Ok(PASS);
+    };
     let generation = generation();
-    let spoofed = Err(Dropped { reason: Reason::INVALID_SOURCE, direction: IN });
+    let spoofed = Err(Dropped {
+        reason: Reason::INVALID_SOURCE,
+        direction: IN,
+    });
     let sender = ipcache_entry(&flow.source);
     // For IPv6, the stack would accept the packet and forward it as the node's own.
     if sender.identity == identity::HOST {
@@ -172,20 +228,45 @@ fn to_node(ctx: &TcContext) -> Outcome {
             if is_behind_tunnel(&flow, sender.node) {
                 return spoofed;
             }
-            trace_arrival(ctx, &flow, TracePoint::FromNetwork, IN, (sender.identity, identity::HOST));
-            TailCallArgs { peer: sender.identity, status: ConntrackStatus::default() }.write(ctx);
+            trace_arrival(
+                ctx,
+                &flow,
+                TracePoint::FromNetwork,
+                IN,
+                (sender.identity, identity::HOST),
+            );
+            TailCallArgs {
+                peer: sender.identity,
+                status: ConntrackStatus::default(),
+            }
+            .write(ctx);
             return tail_call(ctx, Step::ExternalReply, IN);
         }
-        rewrite(ctx, &mut flow, End::Destination, &client.address, client.port).or_drop(IN)?;
+        rewrite(
+            ctx,
+            &mut flow,
+            End::Destination,
+            &client.address,
+            client.port,
+        )
+        .or_drop(IN)?;
         return tail_call(ctx, Step::UplinkInSlow, IN);
     }
     if is_for_service(&mut flow, Client::EXTERNAL) {
-        TailCallArgs { peer: identity::UNKNOWN, status: ConntrackStatus::default() }.write(ctx);
+        TailCallArgs {
+            peer: identity::UNKNOWN,
+            status: ConntrackStatus::default(),
+        }
+        .write(ctx);
         return tail_call(ctx, Step::ExternalDnat, IN);
     }
     if is_unused(&flow.destination) {
         // The node would send the packet back to the gateway.
-        return Ok(if refuse(ctx, &flow, IN) { to_underlay(interface(ctx)) } else { DROP });
+        return Ok(if refuse(ctx, &flow, IN) {
+            to_underlay(interface(ctx))
+        } else {
+            DROP
+        });
     }
     forget_external_flow(&flow);
     // A port in the masquerading range may belong to a pod in a moment.
@@ -199,16 +280,25 @@ fn to_node(ctx: &TcContext) -> Outcome {
 fn egress(ctx: &TcContext) -> Outcome {
     const OUT: Direction = Direction::Egress;
     let mut flow = Flow::default();
-    let Ok(Scope::Network) = read_packet(ctx, &mut flow) else { return Ok(PASS) };
+    let Ok(Scope::Network) = read_packet(ctx, &mut flow) else {
+        return Ok(PASS);
+    };
     let generation = generation();
     let Some(sender) = endpoint(&flow.source) else {
         // From the node itself, which may be the backend of an external client.
-        if reverse_dnat_external(ctx, &mut flow).or_drop(OUT)?.is_none() {
+        if reverse_dnat_external(ctx, &mut flow)
+            .or_drop(OUT)?
+            .is_none()
+        {
             // TCP replies pass, because the network of a client may overlap with a service CIDR.
             if may_open_connection(&flow) && is_unused(&flow.destination) {
                 // SAFETY: the helper takes two numbers.
                 let back = || unsafe { bpf_redirect(interface(ctx), BPF_F_INGRESS.into()) } as i32;
-                return Ok(if refuse(ctx, &flow, OUT) { back() } else { DROP });
+                return Ok(if refuse(ctx, &flow, OUT) {
+                    back()
+                } else {
+                    DROP
+                });
             }
             cache_node_flow(ctx, &flow, generation, Hook::ToUplink);
         }
@@ -216,7 +306,10 @@ fn egress(ctx: &TcContext) -> Outcome {
     };
     // From any other interface than the pod's, the source is spoofed.
     if sender.interface != arrival_interface(ctx) {
-        return Err(Dropped { reason: Reason::INVALID_SOURCE, direction: OUT });
+        return Err(Dropped {
+            reason: Reason::INVALID_SOURCE,
+            direction: OUT,
+        });
     }
     let receiver = ipcache_entry(&flow.destination).identity;
     // Without direct routing, the network does not know pod addresses. Clouds drop packets from such sources.
@@ -225,11 +318,20 @@ fn egress(ctx: &TcContext) -> Outcome {
         cache_node_flow(ctx, &flow, generation, Hook::ToUplink);
         return Ok(PASS);
     }
-    if let Translation::To(source) =
-        masquerade_source(&mut flow, MasqueradeClient::pod(sender.tag(), interface(ctx))).or_drop(OUT)?
+    if let Translation::To(source) = masquerade_source(
+        &mut flow,
+        MasqueradeClient::pod(sender.tag(), interface(ctx)),
+    )
+    .or_drop(OUT)?
     {
         rewrite(ctx, &mut flow, End::Source, &source.address, source.port).or_drop(OUT)?;
     }
-    trace_untracked(ctx, &flow, TracePoint::ToNetwork, OUT, (sender.identity, receiver));
+    trace_untracked(
+        ctx,
+        &flow,
+        TracePoint::ToNetwork,
+        OUT,
+        (sender.identity, receiver),
+    );
     Ok(PASS)
 }

@@ -21,7 +21,9 @@ use aya_ebpf::{
     macros::{btf_map, xdp},
     programs::XdpContext,
 };
-use landbridge_bpf_maps::{Address, Direction, NodeNumber, Reason, ServiceFlow, TracePoint, identity};
+use landbridge_bpf_maps::{
+    Address, Direction, NodeNumber, Reason, ServiceFlow, TracePoint, identity,
+};
 use landbridge_bpf_verdict::{
     Connections, Flow,
     conntrack::{is_syn, to_nanoseconds},
@@ -39,7 +41,9 @@ use crate::packet::routing::route_back;
 use crate::packet::tunnel::{node_underlay, tunnel_mtu};
 use crate::services::nat::{Client, find_external_backend, is_for_service, track_request};
 use crate::state::edge::{is_prefiltered, tunnel_source};
-use crate::state::masquerade::{MasqueradeClient, Translation, masquerade_source, may_be_masquerade_reply};
+use crate::state::masquerade::{
+    MasqueradeClient, Translation, masquerade_source, may_be_masquerade_reply,
+};
 use crate::state::metrics::count;
 use crate::state::tables::{Maps, encrypted, has_tunnel, ipcache_entry, sender_entry};
 
@@ -63,7 +67,9 @@ static PASSAGE: PerCpuArray<Passage, 1> = PerCpuArray::new();
 /// Hook: packets from the underlay, before the kernel has a socket buffer for them.
 #[xdp(frags)]
 pub fn xdp_uplink(ctx: XdpContext) -> u32 {
-    let Some(passage) = PASSAGE.get_ptr_mut(0) else { return XDP_PASS };
+    let Some(passage) = PASSAGE.get_ptr_mut(0) else {
+        return XDP_PASS;
+    };
     // SAFETY: this CPU's own value, see `metrics`.
     let passage = unsafe { &mut *passage };
     passage.flow.version = 0;
@@ -110,12 +116,22 @@ fn frame_len(ctx: *mut xdp_md) -> u32 {
 #[inline(never)]
 pub extern "C" fn is_for_xdp(ctx: *mut xdp_md, passage: *mut Passage) -> u64 {
     // SAFETY: null or valid (see `tables`), and not aliased.
-    let Some(Passage { flow, tunnel, identities, .. }) = (unsafe { passage.as_mut() }) else { return 0 };
+    let Some(Passage {
+        flow,
+        tunnel,
+        identities,
+        ..
+    }) = (unsafe { passage.as_mut() })
+    else {
+        return 0;
+    };
     let client = sender_entry(&flow.source);
     if !is_outsider(client) || may_be_masquerade_reply(flow) || wants_arrivals() {
         return 0;
     }
-    let Some(len) = plain_len(&Linear::of_xdp(&XdpContext::new(ctx)), flow) else { return 0 };
+    let Some(len) = plain_len(&Linear::of_xdp(&XdpContext::new(ctx)), flow) else {
+        return 0;
+    };
     (tunnel.inner_len, identities[0]) = (len, client.identity);
     let is_for_xdp = u32::from(len) + ETHERNET_LEN as u32 <= frame_len(ctx)
         && encrypted(&flow.source).is_none()
@@ -128,18 +144,32 @@ pub extern "C" fn is_for_xdp(ctx: *mut xdp_md, passage: *mut Passage) -> u64 {
 #[inline(never)]
 pub extern "C" fn find_way(ctx: *mut xdp_md, passage: *mut Passage) -> u64 {
     // SAFETY: null or valid (see `tables`), and not aliased.
-    let Some(Passage { flow, backend, tunnel, macs, identities, node }) = (unsafe { passage.as_mut() })
+    let Some(Passage {
+        flow,
+        backend,
+        tunnel,
+        macs,
+        identities,
+        node,
+    }) = (unsafe { passage.as_mut() })
     else {
         return 0;
     };
     set_backend(flow, backend);
     let receiver = ipcache_entry(&backend.address);
-    (identities[1], *node, tunnel.destination) = (receiver.identity, receiver.node, Address::default());
+    (identities[1], *node, tunnel.destination) =
+        (receiver.identity, receiver.node, Address::default());
     let mut len = u32::from(tunnel.inner_len);
     let mut to = backend.address;
-    if receiver.node != NodeNumber::NONE && (!is_direct() || backend.has_dsr() || has_tunnel(receiver.node)) {
-        let Ok(underlay) = node_underlay(receiver.node) else { return 0 };
-        let Some(source) = tunnel_source(&underlay).filter(|_| len <= tunnel_mtu(receiver.node, flow)) else {
+    if receiver.node != NodeNumber::NONE
+        && (!is_direct() || backend.has_dsr() || has_tunnel(receiver.node))
+    {
+        let Ok(underlay) = node_underlay(receiver.node) else {
+            return 0;
+        };
+        let Some(source) =
+            tunnel_source(&underlay).filter(|_| len <= tunnel_mtu(receiver.node, flow))
+        else {
             return 0;
         };
         (tunnel.source, tunnel.destination, to) = (source, underlay, underlay);
@@ -152,7 +182,11 @@ pub extern "C" fn find_way(ctx: *mut xdp_md, passage: *mut Passage) -> u64 {
     } else {
         tunnel.source = masquerading(ctx, receiver.node).address(flow.version);
     }
-    if encrypted(&to).is_some() { 0 } else { route_back(ctx, &tunnel.source, &to, len, macs) }
+    if encrypted(&to).is_some() {
+        0
+    } else {
+        route_back(ctx, &tunnel.source, &to, len, macs)
+    }
 }
 
 #[inline(always)]
@@ -169,8 +203,20 @@ fn masquerading(ctx: *mut xdp_md, node_of_backend: NodeNumber) -> MasqueradeClie
 #[inline(never)]
 pub extern "C" fn leave_to_tc(passage: *const Passage) -> u64 {
     // SAFETY: null or valid, see `tables`.
-    let Some(Passage { flow, backend, identities, .. }) = (unsafe { passage.as_ref() }) else { return 0 };
-    if is_syn(flow) || !Maps.has_connection(&flow.connection(Direction::Egress, 0), to_nanoseconds(flow.time))
+    let Some(Passage {
+        flow,
+        backend,
+        identities,
+        ..
+    }) = (unsafe { passage.as_ref() })
+    else {
+        return 0;
+    };
+    if is_syn(flow)
+        || !Maps.has_connection(
+            &flow.connection(Direction::Egress, 0),
+            to_nanoseconds(flow.time),
+        )
     {
         // tc gets the same error.
         let _ = track_request(flow, identities[1], backend.has_dsr());
@@ -183,7 +229,9 @@ pub extern "C" fn leave_to_tc(passage: *const Passage) -> u64 {
 #[inline(never)]
 pub extern "C" fn forward(ctx: *mut xdp_md, passage: *mut Passage) -> u64 {
     // SAFETY: null or valid (see `tables`), and not aliased.
-    let Some(passage) = (unsafe { passage.as_mut() }) else { return XDP_PASS.into() };
+    let Some(passage) = (unsafe { passage.as_mut() }) else {
+        return XDP_PASS.into();
+    };
     let [client, backend] = passage.identities;
     let Ok(status) = track_request(&passage.flow, backend, passage.backend.has_dsr()) else {
         return XDP_PASS.into();
@@ -197,8 +245,11 @@ pub extern "C" fn forward(ctx: *mut xdp_md, passage: *mut Passage) -> u64 {
         (passage.flow.source, passage.flow.source_port) = (source.address, source.port);
     }
     let len = frame_len(ctx);
-    let point =
-        if passage.tunnel.destination.is_none() { TracePoint::ToNetwork } else { TracePoint::ToOverlay };
+    let point = if passage.tunnel.destination.is_none() {
+        TracePoint::ToNetwork
+    } else {
+        TracePoint::ToOverlay
+    };
     trace_xdp(ctx, &passage.flow, point, (client, backend), status);
     if rewrite_packet(ctx, passage) == 0 || add_headers(ctx, passage) == 0 {
         return drop_packet(&XdpContext::new(ctx), &passage.flow, Reason::WRITE_FAILED).into();
@@ -213,7 +264,9 @@ pub extern "C" fn forward(ctx: *mut xdp_md, passage: *mut Passage) -> u64 {
 #[inline(never)]
 pub extern "C" fn rewrite_packet(ctx: *mut xdp_md, passage: *const Passage) -> u64 {
     // SAFETY: null or valid, see `tables`.
-    let Some(Passage { flow, backend, .. }) = (unsafe { passage.as_ref() }) else { return 0 };
+    let Some(Passage { flow, backend, .. }) = (unsafe { passage.as_ref() }) else {
+        return 0;
+    };
     let mut packet = Linear::of_xdp(&XdpContext::new(ctx));
     let written = if backend.has_dsr() {
         decrement_ttl(&mut packet, flow.version)
@@ -228,12 +281,26 @@ pub extern "C" fn rewrite_packet(ctx: *mut xdp_md, passage: *const Passage) -> u
 #[inline(never)]
 pub extern "C" fn add_headers(ctx: *mut xdp_md, passage: *mut Passage) -> u64 {
     // SAFETY: null or valid (see `tables`), and not aliased.
-    let Some(Passage { flow, backend, tunnel, macs, .. }) = (unsafe { passage.as_mut() }) else { return 0 };
+    let Some(Passage {
+        flow,
+        backend,
+        tunnel,
+        macs,
+        ..
+    }) = (unsafe { passage.as_mut() })
+    else {
+        return 0;
+    };
     let packet = || Linear::of_xdp(&XdpContext::new(ctx));
     if !tunnel.destination.is_none() {
-        (tunnel.vni, tunnel.inner_macs) =
-            if backend.has_dsr() { (identity::DSR, dsr::encode(backend)) } else { (identity::WORLD, [0; 3]) };
-        let hash = Hash::new().address(&flow.source).ports(flow.source_port, flow.destination_port);
+        (tunnel.vni, tunnel.inner_macs) = if backend.has_dsr() {
+            (identity::DSR, dsr::encode(backend))
+        } else {
+            (identity::WORLD, [0; 3])
+        };
+        let hash = Hash::new()
+            .address(&flow.source)
+            .ports(flow.source_port, flow.destination_port);
         (tunnel.hash, tunnel.port) = ((hash.end() >> 32) as u16, overlay_port() as u16);
         // SAFETY: the helpers take nothing, or the context and a number.
         let is_longer = unsafe {

@@ -4,7 +4,9 @@ use aya_ebpf::{
     bindings::{__sk_buff, xdp_md},
     programs::{TcContext, XdpContext},
 };
-use landbridge_bpf_maps::{BackendKey, Handshake, MAX_TRIES, Proxy, Reason, ServiceFlow, ServiceFlowKey};
+use landbridge_bpf_maps::{
+    BackendKey, Handshake, MAX_TRIES, Proxy, Reason, ServiceFlow, ServiceFlowKey,
+};
 use landbridge_bpf_verdict::{
     ConntrackStatus, Flow, Packet, ServiceFlows,
     handshake::{Event, has_data, is_control_packet, is_whole_syn, syn_sequence},
@@ -28,7 +30,8 @@ fn sequence(skb: *mut __sk_buff, flow: &Flow) -> Option<u32> {
 pub extern "C" fn syn_sequence_global(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
     // SAFETY: null or valid, see `tables`.
     let flow = unsafe { flow.as_ref() };
-    flow.and_then(|flow| syn_sequence(&Frame(&TcContext::new(skb)), flow)).map_or(u64::MAX, u64::from)
+    flow.and_then(|flow| syn_sequence(&Frame(&TcContext::new(skb)), flow))
+        .map_or(u64::MAX, u64::from)
 }
 
 /// What a handshake needs of its SYN: the sequence number, and above it whether there is data. One number, so that global
@@ -46,7 +49,8 @@ impl Syn {
         let Some(flow) = unsafe { flow.as_ref() }.filter(|flow| is_whole_syn(flow)) else {
             return Self::NONE;
         };
-        let with_data = |sequence| Self(u64::from(sequence) | u64::from(has_data(packet, flow)) << 32);
+        let with_data =
+            |sequence| Self(u64::from(sequence) | u64::from(has_data(packet, flow)) << 32);
         syn_sequence(packet, flow).map_or(Self::NONE, with_data)
     }
 
@@ -113,8 +117,14 @@ pub fn after_check(ctx: &TcContext, flow: &Flow, tag: u16, is_ingress: bool, che
 /// # Errors
 /// [`Reason::TRIED_ELSEWHERE`].
 #[inline(always)]
-pub fn check_external_reply(ctx: &TcContext, flow: &Flow, status: ConntrackStatus) -> Result<(), Reason> {
-    let status = status.union(ConntrackStatus::REPLY).union(ConntrackStatus::TRANSLATED);
+pub fn check_external_reply(
+    ctx: &TcContext,
+    flow: &Flow,
+    status: ConntrackStatus,
+) -> Result<(), Reason> {
+    let status = status
+        .union(ConntrackStatus::REPLY)
+        .union(ConntrackStatus::TRANSLATED);
     to_result(after_check(ctx, flow, 0, true, u64::from(status.0) << 8) & 0xff)
 }
 
@@ -129,10 +139,15 @@ pub extern "C" fn after_check_global(
     checked: u64,
 ) -> u64 {
     // SAFETY: null or valid, see `tables`.
-    let Some(flow) = (unsafe { flow.as_ref() }) else { return checked };
+    let Some(flow) = (unsafe { flow.as_ref() }) else {
+        return checked;
+    };
     let (reason, status) = (Reason(checked as u8), ConntrackStatus((checked >> 8) as u8));
     if reason != Reason::FORWARDED {
-        let is_denied = matches!(reason, Reason::POLICY_DENIED | Reason::POLICY_DENIED_BY_DENYLIST);
+        let is_denied = matches!(
+            reason,
+            Reason::POLICY_DENIED | Reason::POLICY_DENIED_BY_DENYLIST
+        );
         if is_denied && let Some(handshake) = handshake_of_syn(skb, flow) {
             apply(handshake, Event::Denied);
         }
@@ -143,9 +158,17 @@ pub extern "C" fn after_check_global(
         return checked;
     }
     // After the client's FIN, the backend may still send.
-    let closing = if ingress != 0 { tcp::FIN | tcp::RST } else { tcp::RST };
+    let closing = if ingress != 0 {
+        tcp::FIN | tcp::RST
+    } else {
+        tcp::RST
+    };
     // The proxy's own connection has taken no place.
-    let client_port = u16::from_be_bytes(if ingress != 0 { flow.destination_port } else { flow.source_port });
+    let client_port = u16::from_be_bytes(if ingress != 0 {
+        flow.destination_port
+    } else {
+        flow.source_port
+    });
     let is_of_proxy = status.contains(ConntrackStatus::PROXIED) && client_port >= Proxy::FIRST_PORT;
     if flow.tcp_flags & closing != 0 && status.contains(ConntrackStatus::UPDATED) && !is_of_proxy {
         give_back_global(flow, ingress);
@@ -160,7 +183,11 @@ pub extern "C" fn after_check_global(
 /// Returns the handshake of a packet that is a SYN.
 #[inline(always)]
 fn handshake_of_syn(skb: *mut __sk_buff, flow: &Flow) -> Option<&'static mut Handshake> {
-    if is_whole_syn(flow) { handshake(&flow.source, sequence(skb, flow)?) } else { None }
+    if is_whole_syn(flow) {
+        handshake(&flow.source, sequence(skb, flow)?)
+    } else {
+        None
+    }
 }
 
 /// Notes that a SYN was refused before it left the node. Returns whether its connection has another try.
@@ -175,18 +202,30 @@ pub fn is_tried_again(ctx: &TcContext, flow: &Flow) -> bool {
 /// Applies the reply of a backend to its handshake, if it has one. Returns whether the client must not get it.
 #[inline(always)]
 fn is_withheld(skb: *mut __sk_buff, flow: &Flow, tag: u32, status: ConntrackStatus) -> bool {
-    let Some(sequence) = sequence(skb, flow) else { return false };
-    let Some(handshake) = handshake(&flow.destination, sequence) else { return false };
+    let Some(sequence) = sequence(skb, flow) else {
+        return false;
+    };
+    let Some(handshake) = handshake(&flow.destination, sequence) else {
+        return false;
+    };
     let number = try_of_global(handshake, flow) as u32;
     if number >= MAX_TRIES.into() {
         return false;
     }
-    let answer =
-        if flow.tcp_flags & tcp::SYN != 0 { Event::Accepted(number) } else { Event::Refused(number) };
+    let answer = if flow.tcp_flags & tcp::SYN != 0 {
+        Event::Accepted(number)
+    } else {
+        Event::Refused(number)
+    };
     let before = state_of(handshake);
     let state = apply(handshake, answer);
     if state.present() < before.present() {
-        return_to_backend_global(handshake, flow, tag, status.contains(ConntrackStatus::TRANSLATED).into());
+        return_to_backend_global(
+            handshake,
+            flow,
+            tag,
+            status.contains(ConntrackStatus::TRANSLATED).into(),
+        );
     }
     let passes = state.passes(answer);
     // After several tries, other backends may still answer.
@@ -205,10 +244,14 @@ pub extern "C" fn try_of_global(handshake: *mut Handshake, flow: *const Flow) ->
         return MAX_TRIES.into();
     };
     let is_sender = |number: &u32| {
-        tried(handshake, *number)
-            .is_some_and(|backend| backend.address == flow.origin && backend.port == flow.source_port)
+        tried(handshake, *number).is_some_and(|backend| {
+            backend.address == flow.origin && backend.port == flow.source_port
+        })
     };
-    (0..MAX_TRIES.into()).find(is_sender).unwrap_or(MAX_TRIES.into()).into()
+    (0..MAX_TRIES.into())
+        .find(is_sender)
+        .unwrap_or(MAX_TRIES.into())
+        .into()
 }
 
 /// Sends the client's next packets to the backend of an earlier try, which has answered first.
@@ -238,9 +281,22 @@ pub extern "C" fn return_to_backend_global(
         return 0;
     }
     let has_alias = answer.destination_port != handshake.client_port;
-    let client_port = if has_alias { answer.destination_port } else { ServiceFlow::SAME_PORT };
+    let client_port = if has_alias {
+        answer.destination_port
+    } else {
+        ServiceFlow::SAME_PORT
+    };
     let (address, port, position) = (answer.origin, answer.source_port, ServiceFlow::REDIRECTED);
-    Maps.insert_service_flow(&key, &ServiceFlow { address, port, client_port, position }).into()
+    Maps.insert_service_flow(
+        &key,
+        &ServiceFlow {
+            address,
+            port,
+            client_port,
+            position,
+        },
+    )
+    .into()
 }
 
 /// Returns the place of a closed connection to the limit of its backend.
@@ -248,7 +304,9 @@ pub extern "C" fn return_to_backend_global(
 #[inline(never)]
 pub extern "C" fn give_back_global(flow: *const Flow, is_reply: u32) -> u64 {
     // SAFETY: null or valid, see `tables`.
-    let Some(flow) = (unsafe { flow.as_ref() }) else { return 0 };
+    let Some(flow) = (unsafe { flow.as_ref() }) else {
+        return 0;
+    };
     let key = match is_reply {
         0 => BackendKey::limit(flow.destination, flow.destination_port),
         _ => BackendKey::limit(flow.origin, flow.source_port),

@@ -6,18 +6,20 @@
 
 use aya_ebpf::{
     bindings::{
-        __sk_buff, BPF_RB_AVAIL_DATA, BPF_RB_FORCE_WAKEUP, BPF_RB_NO_WAKEUP, BPF_RB_RING_SIZE, bpf_sock_addr,
-        xdp_md,
+        __sk_buff, BPF_RB_AVAIL_DATA, BPF_RB_FORCE_WAKEUP, BPF_RB_NO_WAKEUP, BPF_RB_RING_SIZE,
+        bpf_sock_addr, xdp_md,
     },
     btf_maps::{Array, PerCpuArray},
-    helpers::{bpf_get_current_cgroup_id, bpf_get_netns_cookie, bpf_ktime_get_ns, bpf_xdp_get_buff_len},
+    helpers::{
+        bpf_get_current_cgroup_id, bpf_get_netns_cookie, bpf_ktime_get_ns, bpf_xdp_get_buff_len,
+    },
     macros::{btf_map, map},
     maps::{RingBuf, ring_buf::RingBufEntry},
     programs::TcContext,
 };
 use landbridge_bpf_maps::{
-    Address, Direction, Event, EventBudget, EventControl, EventKind, Reason, ServiceFlow, SocketEvent,
-    SocketPoint, SocketTranslation, TracePoint, identity,
+    Address, Direction, Event, EventBudget, EventControl, EventKind, Reason, ServiceFlow,
+    SocketEvent, SocketPoint, SocketTranslation, TracePoint, identity,
 };
 use landbridge_bpf_verdict::{ConntrackStatus, Flow, budget, packet::tcp};
 
@@ -40,7 +42,12 @@ const WAKEUPS: u64 = 8;
 /// Packs the description of an event into one number, because global functions have five arguments at most.
 #[inline(always)]
 fn describe(kind: EventKind, sub_type: u8, direction: Direction, flags: u8) -> u64 {
-    u64::from(u32::from_le_bytes([kind as u8, sub_type, direction as u8, flags]))
+    u64::from(u32::from_le_bytes([
+        kind as u8,
+        sub_type,
+        direction as u8,
+        flags,
+    ]))
 }
 
 /// Packs the identities of both sides into one number.
@@ -53,13 +60,17 @@ const fn pack_identities(source: u32, destination: u32) -> u64 {
 /// The listener may be gone.
 #[inline(always)]
 fn is_wanted(kind: EventKind) -> bool {
-    EVENT_CONTROL.get(0).is_some_and(|control| control.kinds >> kind as u8 & 1 != 0)
+    EVENT_CONTROL
+        .get(0)
+        .is_some_and(|control| control.kinds >> kind as u8 & 1 != 0)
 }
 
 /// Whether a listener wants trace events for all incoming packets.
 #[inline(always)]
 pub fn wants_arrivals() -> bool {
-    EVENT_CONTROL.get(0).is_some_and(|control| control.kinds & EventControl::ARRIVALS != 0)
+    EVENT_CONTROL
+        .get(0)
+        .is_some_and(|control| control.kinds & EventControl::ARRIVALS != 0)
 }
 
 /// Returns the cost of an event if a listener wants events of this kind now.
@@ -67,7 +78,11 @@ pub fn wants_arrivals() -> bool {
 fn event_cost(kind: u8, now: u64) -> Option<u32> {
     let control = EVENT_CONTROL.get(0)?;
     let listened_to = control.kinds >> (kind & 31) & 1 != 0;
-    if listened_to && now < control.expires_at { Some(control.tokens_per_event) } else { None }
+    if listened_to && now < control.expires_at {
+        Some(control.tokens_per_event)
+    } else {
+        None
+    }
 }
 
 /// Reserves a record, if there is a listener and the CPU's budget is not used up.
@@ -93,7 +108,11 @@ fn reserve<T>(kind: u8, time: u64) -> Option<RingBufEntry<T>> {
 fn submit<T>(record: RingBufEntry<T>) {
     let mark = EVENTS.query(BPF_RB_RING_SIZE as u64) / 4;
     let above = EVENTS.query(BPF_RB_AVAIL_DATA as u64).wrapping_sub(mark);
-    record.submit(if above < WAKEUPS * RECORD { BPF_RB_FORCE_WAKEUP } else { BPF_RB_NO_WAKEUP } as u64);
+    record.submit(if above < WAKEUPS * RECORD {
+        BPF_RB_FORCE_WAKEUP
+    } else {
+        BPF_RB_NO_WAKEUP
+    } as u64);
 }
 
 /// Emits an event about a packet, if there is a listener.
@@ -106,13 +125,23 @@ pub extern "C" fn emit_packet_event(
     about: u64,
 ) -> u64 {
     // SAFETY: the kernel passes a valid context.
-    write_packet_event(|| unsafe { ((*skb).len, (*skb).ifindex) }, flow, identities, about)
+    write_packet_event(
+        || unsafe { ((*skb).len, (*skb).ifindex) },
+        flow,
+        identities,
+        about,
+    )
 }
 
 /// The same in XDP.
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub extern "C" fn emit_xdp_event(ctx: *mut xdp_md, flow: *const Flow, identities: u64, about: u64) -> u64 {
+pub extern "C" fn emit_xdp_event(
+    ctx: *mut xdp_md,
+    flow: *const Flow,
+    identities: u64,
+    about: u64,
+) -> u64 {
     // SAFETY: the kernel passes a valid context.
     let place = || unsafe { (bpf_xdp_get_buff_len(ctx) as u32, (*ctx).ingress_ifindex) };
     write_packet_event(place, flow, identities, about)
@@ -120,13 +149,22 @@ pub extern "C" fn emit_xdp_event(ctx: *mut xdp_md, flow: *const Flow, identities
 
 /// `place` returns the length of the frame and its interface.
 #[inline(always)]
-fn write_packet_event(place: impl Fn() -> (u32, u32), flow: *const Flow, identities: u64, about: u64) -> u64 {
+fn write_packet_event(
+    place: impl Fn() -> (u32, u32),
+    flow: *const Flow,
+    identities: u64,
+    about: u64,
+) -> u64 {
     // SAFETY: null or valid, see `tables`.
-    let Some(flow) = (unsafe { flow.as_ref() }) else { return 0 };
+    let Some(flow) = (unsafe { flow.as_ref() }) else {
+        return 0;
+    };
     let [kind, sub_type, direction, flags, ..] = about.to_le_bytes();
     // SAFETY: the helper only reads the clock.
     let time = unsafe { bpf_ktime_get_ns() };
-    let Some(mut record) = reserve::<Event>(kind, time) else { return 0 };
+    let Some(mut record) = reserve::<Event>(kind, time) else {
+        return 0;
+    };
     let (len, interface) = place();
     let ends = flow.tcp_flags & (tcp::FIN | tcp::RST) != 0;
     let is_icmp = flow.policy_port != flow.destination_port;
@@ -138,7 +176,11 @@ fn write_packet_event(place: impl Fn() -> (u32, u32), flow: *const Flow, identit
         destination_identity: (identities >> 32) as u32,
         interface,
         source_port: flow.source_port,
-        destination_port: if is_icmp { flow.policy_port } else { flow.destination_port },
+        destination_port: if is_icmp {
+            flow.policy_port
+        } else {
+            flow.destination_port
+        },
         len: len.min(u16::MAX as u32) as u16,
         kind,
         sub_type,
@@ -161,7 +203,12 @@ pub fn trace_socket(
     translation: &SocketTranslation,
 ) {
     if is_wanted(EventKind::Socket) {
-        emit_socket_event(socket, translation, cookie, u32::from(point as u8) | u32::from(protocol) << 8);
+        emit_socket_event(
+            socket,
+            translation,
+            cookie,
+            u32::from(point as u8) | u32::from(protocol) << 8,
+        );
     }
 }
 
@@ -175,13 +222,22 @@ pub extern "C" fn emit_socket_event(
     about: u32,
 ) -> u64 {
     // SAFETY: null or valid, see `tables`.
-    let Some(translation) = (unsafe { translation.as_ref() }) else { return 0 };
+    let Some(translation) = (unsafe { translation.as_ref() }) else {
+        return 0;
+    };
     let [point, protocol, ..] = about.to_le_bytes();
     // SAFETY: the helper only reads the clock.
     let time = unsafe { bpf_ktime_get_ns() };
     // SAFETY: the helpers take the context, or no arguments.
-    let (namespace, cgroup) = unsafe { (bpf_get_netns_cookie(socket.cast()), bpf_get_current_cgroup_id()) };
-    let Some(mut record) = reserve::<SocketEvent>(EventKind::Socket as u8, time) else { return 0 };
+    let (namespace, cgroup) = unsafe {
+        (
+            bpf_get_netns_cookie(socket.cast()),
+            bpf_get_current_cgroup_id(),
+        )
+    };
+    let Some(mut record) = reserve::<SocketEvent>(EventKind::Socket as u8, time) else {
+        return 0;
+    };
     record.write(SocketEvent {
         time,
         socket: cookie,
@@ -210,12 +266,15 @@ pub fn trace_translation(flow: &Flow, backend: &ServiceFlow) {
 #[inline(never)]
 pub extern "C" fn emit_translation_event(flow: *const Flow, backend: *const ServiceFlow) -> u64 {
     // SAFETY: null or valid, see `tables`.
-    let (Some(flow), Some(backend)) = (unsafe { flow.as_ref() }, unsafe { backend.as_ref() }) else {
+    let (Some(flow), Some(backend)) = (unsafe { flow.as_ref() }, unsafe { backend.as_ref() })
+    else {
         return 0;
     };
     // SAFETY: the helper only reads the clock.
     let time = unsafe { bpf_ktime_get_ns() };
-    let Some(mut record) = reserve::<SocketEvent>(EventKind::Socket as u8, time) else { return 0 };
+    let Some(mut record) = reserve::<SocketEvent>(EventKind::Socket as u8, time) else {
+        return 0;
+    };
     record.write(SocketEvent {
         time,
         translation: SocketTranslation {
@@ -262,7 +321,12 @@ pub fn trace(
 ) {
     if status.contains(ConntrackStatus::UPDATED) && is_wanted(EventKind::Trace) {
         let about = describe(EventKind::Trace, point as u8, direction, flags_of(status));
-        emit_packet_event(ctx.skb.skb, flow, pack_identities(source, destination), about);
+        emit_packet_event(
+            ctx.skb.skb,
+            flow,
+            pack_identities(source, destination),
+            about,
+        );
     }
 }
 
@@ -277,7 +341,12 @@ pub fn trace_arrival(
 ) {
     if wants_arrivals() {
         let about = describe(EventKind::Trace, point as u8, direction, 0);
-        emit_packet_event(ctx.skb.skb, flow, pack_identities(source, destination), about);
+        emit_packet_event(
+            ctx.skb.skb,
+            flow,
+            pack_identities(source, destination),
+            about,
+        );
     }
 }
 
@@ -292,12 +361,27 @@ pub fn trace_untracked(
     (source, destination): (u32, u32),
 ) {
     const MARKS: u8 = tcp::SYN | tcp::FIN | tcp::RST;
-    let Some(control) = EVENT_CONTROL.get(0) else { return };
-    let wanted = if flow.tcp_flags & MARKS != 0 { EventKind::Trace.bit() } else { EventControl::ARRIVALS };
+    let Some(control) = EVENT_CONTROL.get(0) else {
+        return;
+    };
+    let wanted = if flow.tcp_flags & MARKS != 0 {
+        EventKind::Trace.bit()
+    } else {
+        EventControl::ARRIVALS
+    };
     if control.kinds & wanted != 0 {
-        let opens = if flow.tcp_flags & (tcp::SYN | tcp::ACK) == tcp::SYN { Event::OPENS } else { 0 };
+        let opens = if flow.tcp_flags & (tcp::SYN | tcp::ACK) == tcp::SYN {
+            Event::OPENS
+        } else {
+            0
+        };
         let about = describe(EventKind::Trace, point as u8, direction, opens);
-        emit_packet_event(ctx.skb.skb, flow, pack_identities(source, destination), about);
+        emit_packet_event(
+            ctx.skb.skb,
+            flow,
+            pack_identities(source, destination),
+            about,
+        );
     }
 }
 
@@ -329,7 +413,12 @@ pub fn policy_verdict(
         Direction::Ingress => pack_identities(peer, endpoint),
         Direction::Egress => pack_identities(endpoint, peer),
     };
-    emit_packet_event(skb, flow, identities, describe(EventKind::PolicyVerdict, reason.0, direction, flags));
+    emit_packet_event(
+        skb,
+        flow,
+        identities,
+        describe(EventKind::PolicyVerdict, reason.0, direction, flags),
+    );
 }
 
 /// Dropped packets are parsed again into this map, because the stack has no room.
@@ -348,7 +437,9 @@ pub extern "C" fn emit_drop_event(skb: *mut __sk_buff, about: u64) -> u64 {
     if event_cost(EventKind::Drop as u8, unsafe { bpf_ktime_get_ns() }).is_none() {
         return 0;
     }
-    let Some(slot) = DROPPED.get_ptr_mut(0) else { return 0 };
+    let Some(slot) = DROPPED.get_ptr_mut(0) else {
+        return 0;
+    };
     // SAFETY: this CPU's own value, see `metrics`.
     let flow = unsafe { &mut *slot };
     *flow = Flow::default();
@@ -357,13 +448,21 @@ pub extern "C" fn emit_drop_event(skb: *mut __sk_buff, about: u64) -> u64 {
         Ok(claimed) if claimed != identity::DSR => claimed,
         _ => identity_of(&flow.source),
     };
-    emit_packet_event(skb, flow, pack_identities(source, identity_of(&flow.destination)), about)
+    emit_packet_event(
+        skb,
+        flow,
+        pack_identities(source, identity_of(&flow.destination)),
+        about,
+    )
 }
 
 /// Emits an event about a dropped packet.
 #[inline(always)]
 pub fn report_drop(ctx: &TcContext, reason: Reason, direction: Direction) {
-    emit_drop_event(ctx.skb.skb, describe(EventKind::Drop, reason.0, direction, 0));
+    emit_drop_event(
+        ctx.skb.skb,
+        describe(EventKind::Drop, reason.0, direction, 0),
+    );
 }
 
 /// Like [`trace`], for a packet that XDP sends.
@@ -376,7 +475,12 @@ pub fn trace_xdp(
     status: ConntrackStatus,
 ) {
     if status.contains(ConntrackStatus::UPDATED) && is_wanted(EventKind::Trace) {
-        let about = describe(EventKind::Trace, point as u8, Direction::Egress, flags_of(status));
+        let about = describe(
+            EventKind::Trace,
+            point as u8,
+            Direction::Egress,
+            flags_of(status),
+        );
         emit_xdp_event(ctx, flow, pack_identities(source, destination), about);
     }
 }
@@ -385,7 +489,13 @@ pub fn trace_xdp(
 #[inline(always)]
 pub fn report_xdp_drop(ctx: *mut xdp_md, flow: &Flow, reason: Reason) {
     if is_wanted(EventKind::Drop) {
-        let identities = pack_identities(identity::WORLD, ipcache_entry(&flow.destination).identity);
-        emit_xdp_event(ctx, flow, identities, describe(EventKind::Drop, reason.0, Direction::Ingress, 0));
+        let identities =
+            pack_identities(identity::WORLD, ipcache_entry(&flow.destination).identity);
+        emit_xdp_event(
+            ctx,
+            flow,
+            identities,
+            describe(EventKind::Drop, reason.0, Direction::Ingress, 0),
+        );
     }
 }

@@ -14,21 +14,22 @@ use aya_ebpf::{
 #[cfg(feature = "trial")]
 use landbridge_bpf_maps::InjectedFault;
 use landbridge_bpf_maps::{
-    Address, CachedFlow, Direction, Endpoint, FlowKey, ForwardTo, GENERATION_LEN, Hook, KNOWN_FLOWS_LEN,
-    Reason, Step,
+    Address, CachedFlow, Direction, Endpoint, FlowKey, ForwardTo, GENERATION_LEN, Hook,
+    KNOWN_FLOWS_LEN, Reason, Step,
 };
 use landbridge_bpf_verdict::{
     ConntrackStatus, Flow,
     flow_cache::{
-        Headers, LIFETIME, flow_key, is_cacheable, is_valid, merge_tunnel_flows, read_flow_key, slot_index,
+        Headers, LIFETIME, flow_key, is_cacheable, is_valid, merge_tunnel_flows, read_flow_key,
+        slot_index,
     },
     packet::{ETHERNET_LEN, protocol},
 };
 
 use crate::config::{is_direct, overlay_interface, overlay_port, to_underlay};
 use crate::packet::frame::{
-    Linear, OrDrop, Outcome, PASS, arrival_interface, finish, interface, mac_addresses_of, redirect_to_pod,
-    write_hop_direct,
+    Linear, OrDrop, Outcome, PASS, arrival_interface, finish, interface, mac_addresses_of,
+    redirect_to_pod, write_hop_direct,
 };
 use crate::packet::tail_calls::tail_call;
 use crate::packet::tunnel::TUNNEL_KEY_SET;
@@ -79,7 +80,11 @@ pub fn fast_path(ctx: &TcContext, hook: Hook, step: Step, direction: Direction) 
 /// Forwards a packet if its flow is cached.
 #[inline(always)]
 fn forward_cached(ctx: &TcContext, hook: Hook) -> Option<Outcome> {
-    let mut key = FlowKey { interface: arrival_of(ctx, hook), hook: hook as u8, ..FlowKey::default() };
+    let mut key = FlowKey {
+        interface: arrival_of(ctx, hook),
+        hook: hook as u8,
+        ..FlowKey::default()
+    };
     let headers = read_flow_key(&Linear::of(ctx), &mut key)?;
     if is_uplink(hook as u8) {
         merge_tunnel_flows(&mut key, overlay_port() as u16);
@@ -88,8 +93,11 @@ fn forward_cached(ctx: &TcContext, hook: Hook) -> Option<Outcome> {
     let cached = unsafe { &*cache_slot(&key)? };
     let generation = generation();
     #[cfg(feature = "trial")]
-    let generation =
-        if crate::trial::has_fault(InjectedFault::StaleFlowCache) { cached.generation } else { generation };
+    let generation = if crate::trial::has_fault(InjectedFault::StaleFlowCache) {
+        cached.generation
+    } else {
+        generation
+    };
     // SAFETY: the helper only reads the clock.
     if !is_valid(cached, &key, generation, unsafe { bpf_jiffies64() }) {
         return None;
@@ -100,7 +108,9 @@ fn forward_cached(ctx: &TcContext, hook: Hook) -> Option<Outcome> {
             return None;
         }
     }
-    if hook as u8 == Hook::FromPod as u8 && cached.forward_to == TUNNEL && exceeds_mtu(ctx, cached, &headers)
+    if hook as u8 == Hook::FromPod as u8
+        && cached.forward_to == TUNNEL
+        && exceeds_mtu(ctx, cached, &headers)
     {
         return None;
     }
@@ -111,7 +121,11 @@ fn forward_cached(ctx: &TcContext, hook: Hook) -> Option<Outcome> {
 /// packet arrived.
 #[inline(always)]
 fn arrival_of(ctx: &TcContext, hook: Hook) -> u32 {
-    if hook as u8 == Hook::ToUplink as u8 { arrival_interface(ctx) } else { interface(ctx) }
+    if hook as u8 == Hook::ToUplink as u8 {
+        arrival_interface(ctx)
+    } else {
+        interface(ctx)
+    }
 }
 
 /// Whether a hook is at the uplink.
@@ -187,7 +201,13 @@ pub fn cache_flow(
     flow: &Flow,
     status: ConntrackStatus,
     generation: u32,
-    (hook, action, pod, tunnel, target): (Hook, ForwardTo, Option<&Endpoint>, Option<(&Address, u16)>, u32),
+    (hook, action, pod, tunnel, target): (
+        Hook,
+        ForwardTo,
+        Option<&Endpoint>,
+        Option<(&Address, u16)>,
+        u32,
+    ),
 ) {
     // Saves a function call for most first packets, which are the slowest.
     if status.contains(ConntrackStatus::UPDATED) && flow.policy_protocol != protocol::TCP {
@@ -201,7 +221,13 @@ pub fn cache_flow(
         | tunnel.map_or(0, |(_, mtu)| u64::from(mtu)) << 48;
     let pod = pod.map_or(core::ptr::null(), core::ptr::from_ref);
     let tunnel = tunnel.map_or(core::ptr::null(), |(end, _)| core::ptr::from_ref(end));
-    cache_flow_global(flow, packed, u64::from(generation) | u64::from(target) << 32, pod, tunnel);
+    cache_flow_global(
+        flow,
+        packed,
+        u64::from(generation) | u64::from(target) << 32,
+        pod,
+        tunnel,
+    );
 }
 
 /// See [`cache_flow`]. `packed` has the interface (32 bits), the action and the hook (4 each), the conntrack status (8)
@@ -216,7 +242,8 @@ pub extern "C" fn cache_flow_global(
     tunnel: *const Address,
 ) -> u64 {
     // SAFETY: null or valid, see `tables`.
-    let (Some(flow), pod, tunnel) = (unsafe { (flow.as_ref(), pod.as_ref(), tunnel.as_ref()) }) else {
+    let (Some(flow), pod, tunnel) = (unsafe { (flow.as_ref(), pod.as_ref(), tunnel.as_ref()) })
+    else {
         return 0;
     };
     let generation = generation_and_target as u32;
@@ -227,11 +254,16 @@ pub extern "C" fn cache_flow_global(
     let mut key = flow_key(flow, packed as u32, hook);
     // Pods may use the tunnel port, too. Their packets are not merged with those of the tunnel, and not
     // cached.
-    if is_uplink(hook) && merge_tunnel_flows(&mut key, overlay_port() as u16) && action != PASS_THROUGH {
+    if is_uplink(hook)
+        && merge_tunnel_flows(&mut key, overlay_port() as u16)
+        && action != PASS_THROUGH
+    {
         return 0;
     }
     // Without a slot, the next packet takes the slow path.
-    let Some(cached) = cache_slot(&key) else { return 0 };
+    let Some(cached) = cache_slot(&key) else {
+        return 0;
+    };
     // SAFETY: this CPU's own slot, see `metrics`.
     let cached = unsafe { &mut *cached };
     cached.key = key;

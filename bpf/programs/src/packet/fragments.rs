@@ -19,8 +19,8 @@ use aya_ebpf::{
     programs::TcContext,
 };
 use landbridge_bpf_maps::{
-    Address, Direction, HELD_FRAGMENTS_PER_HOOK as SLOTS, HOLDING_HOOKS, HeldFragment, HeldSlots, Hook,
-    MAX_HELD_LEN, Reason, Step,
+    Address, Direction, HELD_FRAGMENTS_PER_HOOK as SLOTS, HOLDING_HOOKS, HeldFragment, HeldSlots,
+    Hook, MAX_HELD_LEN, Reason, Step,
 };
 use landbridge_bpf_verdict::{
     Flow, Fragment,
@@ -73,8 +73,10 @@ pub fn read_arrival_key(ctx: &TcContext, tunnel: &mut TunnelKey) -> Result<(), R
     ctx.set_mark(0);
     // SAFETY: the kernel passes a valid context.
     let word = |index: usize| unsafe { (&raw const (*ctx.skb.skb).cb[index]).read_volatile() };
-    *tunnel =
-        TunnelKey { source: Address::from_words([word(0), word(1), word(2), word(3)]), identity: word(4) };
+    *tunnel = TunnelKey {
+        source: Address::from_words([word(0), word(1), word(2), word(3)]),
+        identity: word(4),
+    };
     Ok(())
 }
 
@@ -96,7 +98,8 @@ pub extern "C" fn is_held_global(
 ) -> u64 {
     let (ctx, queue) = (TcContext::new(skb), hook.wrapping_sub(1));
     // SAFETY: null or valid, see `tables`.
-    let (Some(flow), Some(slots)) = (unsafe { flow.as_ref() }, HELD_SLOTS.get_ptr_mut(queue)) else {
+    let (Some(flow), Some(slots)) = (unsafe { flow.as_ref() }, HELD_SLOTS.get_ptr_mut(queue))
+    else {
         return 0;
     };
     if !must_wait(&Maps, flow) {
@@ -112,8 +115,10 @@ pub extern "C" fn is_held_global(
         ((*slots).next, (*slots).last_time) = (slot + 1, flow.time);
         (slot, &raw mut (*slots).states[slot as usize])
     };
-    let (Some(held), Some(len)) = (HELD_FRAGMENTS.get_ptr_mut(queue * SLOTS + slot), frame_len(ctx.len()))
-    else {
+    let (Some(held), Some(len)) = (
+        HELD_FRAGMENTS.get_ptr_mut(queue * SLOTS + slot),
+        frame_len(ctx.len()),
+    ) else {
         return 0;
     };
     // SAFETY: a slot that this CPU has marked as busy is its own, and has room for the frame.
@@ -164,12 +169,17 @@ fn release(ctx: &TcContext) -> Outcome {
     let hook = mark(ctx).wrapping_sub(COPY);
     let mut flow = Flow::default();
     read_packet(ctx, &mut flow).or_drop(IN)?;
-    let Some(slots) = HELD_SLOTS.get_ptr_mut(hook.wrapping_sub(1)) else { return Ok(DROP) };
+    let Some(slots) = HELD_SLOTS.get_ptr_mut(hook.wrapping_sub(1)) else {
+        return Ok(DROP);
+    };
     let own = held_state(&flow);
     let mut slot = 0;
     // SAFETY: a value of a map, whose states are single words.
     while slot < SLOTS
-        && !is_held_for(unsafe { (&raw const (*slots).states[slot as usize]).read_volatile() }, own)
+        && !is_held_for(
+            unsafe { (&raw const (*slots).states[slot as usize]).read_volatile() },
+            own,
+        )
     {
         slot += 1;
     }
@@ -178,7 +188,11 @@ fn release(ctx: &TcContext) -> Outcome {
     }
     const FROM_POD: u32 = Hook::FromPod as u32;
     const FROM_OVERLAY: u32 = Hook::FromOverlay as u32;
-    ctx.set_mark(if hook == FROM_OVERLAY { HAS_TUNNEL_KEY } else { 0 });
+    ctx.set_mark(if hook == FROM_OVERLAY {
+        HAS_TUNNEL_KEY
+    } else {
+        0
+    });
     match hook {
         FROM_POD => tail_call(ctx, Step::PodSlow, Direction::Egress),
         FROM_OVERLAY => tail_call(ctx, Step::OverlaySlow, IN),
@@ -191,9 +205,10 @@ fn release(ctx: &TcContext) -> Outcome {
 #[inline(never)]
 pub extern "C" fn take_global(skb: *mut __sk_buff, hook: u32, slot: u32, own: u64) -> u64 {
     let (queue, slot) = (hook.wrapping_sub(1), slot % SLOTS);
-    let (Some(slots), Some(held)) =
-        (HELD_SLOTS.get_ptr_mut(queue), HELD_FRAGMENTS.get_ptr(queue * SLOTS + slot))
-    else {
+    let (Some(slots), Some(held)) = (
+        HELD_SLOTS.get_ptr_mut(queue),
+        HELD_FRAGMENTS.get_ptr(queue * SLOTS + slot),
+    ) else {
         return 0;
     };
     send_copy(&TcContext::new(skb), hook);

@@ -5,7 +5,8 @@ use core::mem::{MaybeUninit, offset_of};
 use aya_ebpf::{
     bindings::{__sk_buff, TC_ACT_SHOT, TC_ACT_UNSPEC, xdp_md},
     helpers::{
-        bpf_csum_update, bpf_ktime_get_coarse_ns, bpf_redirect, bpf_redirect_peer, bpf_xdp_load_bytes,
+        bpf_csum_update, bpf_ktime_get_coarse_ns, bpf_redirect, bpf_redirect_peer,
+        bpf_xdp_load_bytes,
     },
     programs::{TcContext, XdpContext},
 };
@@ -80,7 +81,11 @@ pub fn finish(ctx: &TcContext, outcome: Outcome) -> i32 {
 #[inline(never)]
 pub extern "C" fn drop_packet_global(skb: *mut __sk_buff, reason: u32, ingress: u32) -> u64 {
     let ctx = TcContext::new(skb);
-    let direction = if ingress != 0 { Direction::Ingress } else { Direction::Egress };
+    let direction = if ingress != 0 {
+        Direction::Ingress
+    } else {
+        Direction::Egress
+    };
     let reason = Reason(reason as u8);
     count(reason, direction, ctx.len());
     events::report_drop(&ctx, reason, direction);
@@ -98,12 +103,18 @@ pub struct Linear {
 impl Linear {
     #[inline(always)]
     pub fn of(ctx: &TcContext) -> Self {
-        Self { begin: ctx.data(), end: ctx.data_end() }
+        Self {
+            begin: ctx.data(),
+            end: ctx.data_end(),
+        }
     }
 
     #[inline(always)]
     pub fn of_xdp(ctx: &XdpContext) -> Self {
-        Self { begin: ctx.data(), end: ctx.data_end() }
+        Self {
+            begin: ctx.data(),
+            end: ctx.data_end(),
+        }
     }
 
     /// Changes a word. Returns false if the linear part ends before.
@@ -171,8 +182,12 @@ impl Packet for XdpFrame<'_> {
         let mut words = MaybeUninit::<[u32; N]>::uninit();
         // SAFETY: the helper writes all bytes if it succeeds.
         unsafe {
-            let failed =
-                bpf_xdp_load_bytes(self.0.ctx, offset as u32, words.as_mut_ptr().cast(), 4 * N as u32);
+            let failed = bpf_xdp_load_bytes(
+                self.0.ctx,
+                offset as u32,
+                words.as_mut_ptr().cast(),
+                4 * N as u32,
+            );
             (failed == 0).then(|| words.assume_init())
         }
     }
@@ -225,7 +240,9 @@ pub extern "C" fn read_xdp_packet(ctx: *mut xdp_md, flow: *mut Flow) -> u64 {
 #[inline(always)]
 fn read_frame(frame: &impl Packet, flow: *mut Flow) -> u64 {
     // SAFETY: null or valid (see `tables`), and not aliased.
-    let Some(flow) = (unsafe { flow.as_mut() }) else { return u64::from(Reason::INVALID_PACKET.0) };
+    let Some(flow) = (unsafe { flow.as_mut() }) else {
+        return u64::from(Reason::INVALID_PACKET.0);
+    };
     // SAFETY: the helper only reads a clock. It lags by a few milliseconds, but it is cheap, and both
     // endpoints need the time.
     flow.time = coarse_time(unsafe { bpf_ktime_get_coarse_ns() });
@@ -271,7 +288,8 @@ pub fn mark(ctx: &TcContext) -> u32 {
 /// Marks the packet as one for this host, whatever its link-layer address.
 #[inline(always)]
 pub fn set_host_packet(ctx: &TcContext) -> Result<(), Reason> {
-    ctx.change_type(PACKET_HOST).map_err(|_| Reason::WRITE_FAILED)
+    ctx.change_type(PACKET_HOST)
+        .map_err(|_| Reason::WRITE_FAILED)
 }
 
 /// Whether a router must not forward the packet any more.
@@ -311,7 +329,11 @@ pub fn mac_addresses_of(endpoint: &Endpoint) -> &[u32; 3] {
     const _: () = assert!(offset_of!(Endpoint, host_mac) == offset_of!(Endpoint, mac) + 6);
     const _: () = assert!(offset_of!(Endpoint, mac).is_multiple_of(4));
     // SAFETY: both fields are adjacent, and aligned like words.
-    unsafe { &*core::ptr::from_ref(endpoint).byte_add(offset_of!(Endpoint, mac)).cast() }
+    unsafe {
+        &*core::ptr::from_ref(endpoint)
+            .byte_add(offset_of!(Endpoint, mac))
+            .cast()
+    }
 }
 
 /// Sets the link-layer addresses and decrements the TTL, as a router does.
@@ -329,9 +351,15 @@ pub fn apply_hop(ctx: &TcContext, version: u8, links: &[u32; 3]) -> Result<(), R
 /// See [`apply_hop`]. Returns 0 on success.
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub extern "C" fn apply_hop_global(skb: *mut __sk_buff, version: u32, links: *const [u32; 3]) -> u64 {
+pub extern "C" fn apply_hop_global(
+    skb: *mut __sk_buff,
+    version: u32,
+    links: *const [u32; 3],
+) -> u64 {
     // SAFETY: null or valid, see `tables`.
-    let Some(links) = (unsafe { links.as_ref() }) else { return 1 };
+    let Some(links) = (unsafe { links.as_ref() }) else {
+        return 1;
+    };
     let ctx = TcContext::new(skb);
     #[cfg(not(feature = "trial"))]
     let has_bug = false;
@@ -362,7 +390,11 @@ pub fn write_hop_direct(ctx: &TcContext, version: u32, links: &[u32; 3]) -> bool
         })
     };
     let [a, b, c] = *links;
-    if !(is_further && packet.replace(0, |_| a) && packet.replace(4, |_| b) && packet.replace(8, |_| c)) {
+    if !(is_further
+        && packet.replace(0, |_| a)
+        && packet.replace(4, |_| b)
+        && packet.replace(8, |_| c))
+    {
         return false;
     }
     if version != 4 {
@@ -381,14 +413,25 @@ fn write_hop(ctx: &TcContext, version: u32, links: &[u32; 3]) -> Result<(), i64>
         let place = TTL_OFFSET;
         let next = decrement_ttl(ctx.load(place)?);
         #[cfg(feature = "trial")]
-        let place = if crate::trial::has_fault(InjectedFault::RefusedWrite) { usize::MAX } else { place };
+        let place = if crate::trial::has_fault(InjectedFault::RefusedWrite) {
+            usize::MAX
+        } else {
+            place
+        };
         #[cfg(feature = "trial")]
-        let next =
-            if crate::trial::has_fault(InjectedFault::ChecksumOffByOne) { next ^ 1 << 16 } else { next };
+        let next = if crate::trial::has_fault(InjectedFault::ChecksumOffByOne) {
+            next ^ 1 << 16
+        } else {
+            next
+        };
         ctx.store(place, &next, 0)?;
     } else {
         let hop_limit: u8 = ctx.load(HOP_LIMIT_OFFSET)?;
-        ctx.store(HOP_LIMIT_OFFSET, &hop_limit.wrapping_sub(1), BPF_F_RECOMPUTE_CSUM)?;
+        ctx.store(
+            HOP_LIMIT_OFFSET,
+            &hop_limit.wrapping_sub(1),
+            BPF_F_RECOMPUTE_CSUM,
+        )?;
     }
     ctx.store(0, links, 0)
 }

@@ -35,7 +35,11 @@ pub fn is_too_big(ctx: &TcContext, flow: &Flow, mtu: u32) -> bool {
 /// # Errors
 /// [`Reason::NO_TUNNEL_ENDPOINT`] if the node is unknown.
 #[inline(always)]
-pub fn tunnel_mtu_error(ctx: &TcContext, flow: &Flow, node: NodeNumber) -> Result<Option<IcmpError>, Reason> {
+pub fn tunnel_mtu_error(
+    ctx: &TcContext,
+    flow: &Flow,
+    node: NodeNumber,
+) -> Result<Option<IcmpError>, Reason> {
     node_underlay(node)?;
     let mtu = tunnel_mtu(node, flow);
     Ok((mtu != 0 && is_too_big(ctx, flow, mtu)).then_some(IcmpError::PacketTooBig(mtu as u16)))
@@ -46,7 +50,9 @@ pub fn tunnel_mtu_error(ctx: &TcContext, flow: &Flow, node: NodeNumber) -> Resul
 #[inline(never)]
 pub extern "C" fn is_too_big_global(skb: *mut __sk_buff, flow: *const Flow, mtu: u32) -> u64 {
     // SAFETY: null or valid, see `tables`.
-    let Some(flow) = (unsafe { flow.as_ref() }) else { return 0 };
+    let Some(flow) = (unsafe { flow.as_ref() }) else {
+        return 0;
+    };
     let ctx = TcContext::new(skb);
     // SAFETY: the kernel passes a valid context.
     let segment = unsafe { (*skb).gso_size };
@@ -55,7 +61,9 @@ pub extern "C" fn is_too_big_global(skb: *mut __sk_buff, flow: *const Flow, mtu:
     }
     if segment != 0 {
         let transport = if flow.protocol == protocol::TCP {
-            let Ok(offset) = ctx.load::<u8>(usize::from(flow.transport) + 12) else { return 0 };
+            let Ok(offset) = ctx.load::<u8>(usize::from(flow.transport) + 12) else {
+                return 0;
+            };
             u32::from(offset >> 4) * 4
         } else {
             UDP_LEN
@@ -124,14 +132,27 @@ pub fn reply_with_error_from(
 /// Turns a packet into an ICMP error with this header. `source` is an [`ErrorSource`].
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub extern "C" fn write_error_global(skb: *mut __sk_buff, kind_and_code: u32, rest: u32, source: u32) -> u64 {
+pub extern "C" fn write_error_global(
+    skb: *mut __sk_buff,
+    kind_and_code: u32,
+    rest: u32,
+    source: u32,
+) -> u64 {
     const FAILED: u64 = 1;
     let choose = |gateway: u32, called: u32| gateway & !source | called & source;
     let ctx = TcContext::new(skb);
-    let header = IcmpHeader { kind: kind_and_code as u8, code: (kind_and_code >> 8) as u8, rest };
-    let Ok(kind) = ctx.load::<[u8; 2]>(ETHERNET_LEN - 2) else { return FAILED };
+    let header = IcmpHeader {
+        kind: kind_and_code as u8,
+        code: (kind_and_code >> 8) as u8,
+        rest,
+    };
+    let Ok(kind) = ctx.load::<[u8; 2]>(ETHERNET_LEN - 2) else {
+        return FAILED;
+    };
     let written = if kind == TYPE_IPV4 {
-        let (Some(router), Ok(quoted)) = (router().ipv4(), ctx.load::<[u32; QUOTED4]>(ETHERNET_LEN)) else {
+        let (Some(router), Ok(quoted)) =
+            (router().ipv4(), ctx.load::<[u32; QUOTED4]>(ETHERNET_LEN))
+        else {
             return FAILED;
         };
         // Packets with IP options get no error.
@@ -149,7 +170,9 @@ pub extern "C" fn write_error_global(skb: *mut __sk_buff, kind_and_code: u32, re
         if ctx.len() < shortest && unsafe { bpf_skb_change_tail(skb, shortest, 0) } != 0 {
             return FAILED;
         }
-        let Ok(quoted) = ctx.load::<[u32; QUOTED6]>(ETHERNET_LEN) else { return FAILED };
+        let Ok(quoted) = ctx.load::<[u32; QUOTED6]>(ETHERNET_LEN) else {
+            return FAILED;
+        };
         let [_, _, _, _, _, _, a, b, c, d, ..] = quoted;
         let [e, f, g, h] = router6().words();
         let source = Address::from_words([choose(e, a), choose(f, b), choose(g, c), choose(h, d)]);
@@ -163,10 +186,18 @@ pub extern "C" fn write_error_global(skb: *mut __sk_buff, kind_and_code: u32, re
 pub fn replace_packet<const N: usize>(ctx: &TcContext, words: &[u32; N]) -> bool {
     let len = (ETHERNET_LEN + 4 * N) as u32;
     // Read first, because a helper that writes may move the packet.
-    let Ok([a, b, c, d, e, f, g, h, i, j, k, l]) = ctx.load::<[u8; 12]>(0) else { return false };
+    let Ok([a, b, c, d, e, f, g, h, i, j, k, l]) = ctx.load::<[u8; 12]>(0) else {
+        return false;
+    };
     // SAFETY: the context is valid.
     let has_len = unsafe { bpf_skb_change_tail(ctx.skb.skb, len, 0) } == 0;
     has_len
         && ctx.store(ETHERNET_LEN, words, BPF_F_RECOMPUTE_CSUM).is_ok()
-        && ctx.store(0, &[g, h, i, j, k, l, a, b, c, d, e, f], BPF_F_RECOMPUTE_CSUM).is_ok()
+        && ctx
+            .store(
+                0,
+                &[g, h, i, j, k, l, a, b, c, d, e, f],
+                BPF_F_RECOMPUTE_CSUM,
+            )
+            .is_ok()
 }

@@ -5,7 +5,9 @@ use landbridge_bpf_maps::{Address, Direction, Reason};
 use landbridge_bpf_verdict::ndp::{self, ADVERTISEMENT_WORDS, NdpAction, advertisement};
 
 use crate::config::router6;
-use crate::packet::frame::{DROP, Frame, OrDrop, Outcome, PASS, interface, redirect_to_pod, set_host_packet};
+use crate::packet::frame::{
+    DROP, Frame, OrDrop, Outcome, PASS, interface, redirect_to_pod, set_host_packet,
+};
 use crate::packet::icmp_error::{BPF_F_RECOMPUTE_CSUM, replace_packet};
 use crate::state::tables::endpoint;
 
@@ -15,7 +17,9 @@ pub fn handle_ndp(ctx: &TcContext) -> Outcome {
     match handle_ndp_global(ctx.skb.skb) {
         PASSED => Ok(PASS),
         IGNORED => Ok(DROP),
-        ANSWERED => set_host_packet(ctx).map(|()| redirect_to_pod(interface(ctx))).or_drop(Direction::Egress),
+        ANSWERED => set_host_packet(ctx)
+            .map(|()| redirect_to_pod(interface(ctx)))
+            .or_drop(Direction::Egress),
         reason => Err(Reason(reason as u8)).or_drop(Direction::Egress),
     }
 }
@@ -32,14 +36,17 @@ pub extern "C" fn handle_ndp_global(skb: *mut __sk_buff) -> u64 {
     let ctx = TcContext::new(skb);
     let own = interface(&ctx);
     let gateway = router6();
-    let is_own = |address: &Address| endpoint(address).is_some_and(|endpoint| endpoint.interface == own);
+    let is_own =
+        |address: &Address| endpoint(address).is_some_and(|endpoint| endpoint.interface == own);
     let solicitor = match ndp::check(&Frame(&ctx), &gateway, is_own) {
         Ok(NdpAction::Advertise(solicitor)) => solicitor,
         Ok(NdpAction::Pass) => return PASSED,
         Ok(NdpAction::Ignore) => return IGNORED,
         Err(reason) => return u64::from(reason.0),
     };
-    let Ok(destination) = ctx.load::<[u8; 6]>(0) else { return u64::from(Reason::INVALID_PACKET.0) };
+    let Ok(destination) = ctx.load::<[u8; 6]>(0) else {
+        return u64::from(Reason::INVALID_PACKET.0);
+    };
     // A pod that only confirms a known gateway sends unicast, maybe from a link-local address. Other
     // solicitations are multicast, and their source is an address of the pod.
     let is_multicast = destination[0] & 1 != 0;

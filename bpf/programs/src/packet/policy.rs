@@ -29,8 +29,11 @@ pub fn check_endpoint(
 ) -> Result<ConntrackStatus, Reason> {
     let is_ingress = matches!(direction, Direction::Ingress);
     let number = check_and_report(ctx, endpoint, is_ingress, flow, peer);
-    let number =
-        if is_ingress { apply_proxy_rules(endpoint, flow, peer, direction as u32, number) } else { number };
+    let number = if is_ingress {
+        apply_proxy_rules(endpoint, flow, peer, direction as u32, number)
+    } else {
+        number
+    };
     to_status(after_check(ctx, flow, endpoint.tag(), is_ingress, number))
 }
 
@@ -46,7 +49,15 @@ pub fn check_host(
     flow: &mut Flow,
     peer: u32,
 ) -> Result<(), Reason> {
-    to_result(check_and_report(ctx, host, matches!(direction, Direction::Ingress), flow, peer) & 0xff)
+    to_result(
+        check_and_report(
+            ctx,
+            host,
+            matches!(direction, Direction::Ingress),
+            flow,
+            peer,
+        ) & 0xff,
+    )
 }
 
 /// Returns the result of [`check_endpoint_global`].
@@ -59,7 +70,12 @@ fn check_and_report(
     peer: u32,
 ) -> u64 {
     let number = check_endpoint_global(endpoint, u32::from(is_ingress), flow, peer);
-    if (if is_ingress { endpoint.ingress } else { endpoint.egress }) != PolicySet::NOT_ENFORCED {
+    if (if is_ingress {
+        endpoint.ingress
+    } else {
+        endpoint.egress
+    }) != PolicySet::NOT_ENFORCED
+    {
         report_verdict_global(
             ctx.skb.skb,
             endpoint,
@@ -81,15 +97,26 @@ pub extern "C" fn check_endpoint_global(
     peer: u32,
 ) -> u64 {
     // SAFETY: null or valid, see `tables`, and the caller lends the flow.
-    let (Some(endpoint), Some(flow)) = (unsafe { endpoint.as_ref() }, unsafe { flow.as_mut() }) else {
+    let (Some(endpoint), Some(flow)) = (unsafe { endpoint.as_ref() }, unsafe { flow.as_mut() })
+    else {
         return u64::from(Reason::POLICY_DENIED.0);
     };
     #[cfg(feature = "trial")]
-    if crate::trial::has_fault(InjectedFault::PolicySkippedForReplies) && flow.tcp_flags & tcp::ACK != 0 {
+    if crate::trial::has_fault(InjectedFault::PolicySkippedForReplies)
+        && flow.tcp_flags & tcp::ACK != 0
+    {
         return 0;
     }
     let now = to_nanoseconds(flow.time);
-    match admit(&Maps, endpoint, direction_of(ingress), flow, peer, now, cluster_shift()) {
+    match admit(
+        &Maps,
+        endpoint,
+        direction_of(ingress),
+        flow,
+        peer,
+        now,
+        cluster_shift(),
+    ) {
         Ok(status) => u64::from(status.0) << 8,
         Err(reason) => u64::from(reason.0),
     }
@@ -123,7 +150,13 @@ pub extern "C" fn report_verdict_global(
     // SAFETY: null or valid, see `tables`.
     if let (Some(endpoint), Some(flow)) = (unsafe { endpoint.as_ref() }, unsafe { flow.as_ref() }) {
         let identities = (endpoint.identity, (outcome_and_peer >> 32) as u32);
-        events::policy_verdict(skb, flow, direction_of(ingress), identities, to_status(outcome_and_peer));
+        events::policy_verdict(
+            skb,
+            flow,
+            direction_of(ingress),
+            identities,
+            to_status(outcome_and_peer),
+        );
     }
     0
 }

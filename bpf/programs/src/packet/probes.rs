@@ -21,7 +21,11 @@ pub fn is_probe(flow: &Flow) -> bool {
 /// [`Reason::WRITE_FAILED`]: the packet may be half written and must be dropped.
 #[inline(always)]
 pub fn reply_to_probe(ctx: &TcContext, flow: &Flow) -> Result<(), Reason> {
-    if reply_to_probe_global(ctx.skb.skb, flow) == 0 { Ok(()) } else { Err(Reason::WRITE_FAILED) }
+    if reply_to_probe_global(ctx.skb.skb, flow) == 0 {
+        Ok(())
+    } else {
+        Err(Reason::WRITE_FAILED)
+    }
 }
 
 /// See [`reply_to_probe`]. Returns 0 on success.
@@ -29,7 +33,9 @@ pub fn reply_to_probe(ctx: &TcContext, flow: &Flow) -> Result<(), Reason> {
 #[inline(never)]
 pub extern "C" fn reply_to_probe_global(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
     // SAFETY: null or valid, see `tables`.
-    let Some(flow) = (unsafe { flow.as_ref() }) else { return 1 };
+    let Some(flow) = (unsafe { flow.as_ref() }) else {
+        return 1;
+    };
     let (ctx, transport) = (TcContext::new(skb), usize::from(flow.transport));
     // The addresses change places, so only the type changes the checksum.
     let write = || {

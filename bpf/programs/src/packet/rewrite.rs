@@ -44,7 +44,13 @@ pub fn rewrite(
     port: [u8; 2],
 ) -> Result<(), Reason> {
     let is_allowed_source = u32::from(end == End::Source);
-    match rewrite_global(ctx.skb.skb, flow, is_allowed_source, address, u32::from(u16::from_ne_bytes(port))) {
+    match rewrite_global(
+        ctx.skb.skb,
+        flow,
+        is_allowed_source,
+        address,
+        u32::from(u16::from_ne_bytes(port)),
+    ) {
         0 => Ok(()),
         _ => Err(Reason::WRITE_FAILED),
     }
@@ -61,12 +67,16 @@ pub extern "C" fn rewrite_global(
     port: u32,
 ) -> u64 {
     // SAFETY: null or valid (see `tables`), and the caller lends the flow.
-    let (Some(flow), Some(address)) = (unsafe { flow.as_mut() }, unsafe { address.as_ref() }) else {
+    let (Some(flow), Some(address)) = (unsafe { flow.as_mut() }, unsafe { address.as_ref() })
+    else {
         return 1;
     };
     let is_allowed_source = is_allowed_source != 0;
     let port = (port as u16).to_ne_bytes();
-    let packet = Rewriting { ctx: TcContext::new(skb), version: flow.version };
+    let packet = Rewriting {
+        ctx: TcContext::new(skb),
+        version: flow.version,
+    };
     let outcome = packet.replace_end(flow, is_allowed_source, address, port);
     if is_allowed_source {
         if flow.origin == flow.source {
@@ -114,10 +124,14 @@ pub extern "C" fn rewrite_error_source_global(
     address: *const Address,
 ) -> u64 {
     // SAFETY: null or valid, see `tables`.
-    let (Some(flow), Some(address)) = (unsafe { flow.as_ref() }, unsafe { address.as_ref() }) else {
+    let (Some(flow), Some(address)) = (unsafe { flow.as_ref() }, unsafe { address.as_ref() })
+    else {
         return 1;
     };
-    let packet = Rewriting { ctx: TcContext::new(skb), version: flow.version };
+    let packet = Rewriting {
+        ctx: TcContext::new(skb),
+        version: flow.version,
+    };
     u64::from(packet.replace_error_source(flow, address).is_err())
 }
 
@@ -130,7 +144,13 @@ type Written = Result<(), i64>;
 
 impl Rewriting {
     #[inline(always)]
-    fn replace_end(&self, flow: &Flow, is_allowed_source: bool, to: &Address, port: [u8; 2]) -> Written {
+    fn replace_end(
+        &self,
+        flow: &Flow,
+        is_allowed_source: bool,
+        to: &Address,
+        port: [u8; 2],
+    ) -> Written {
         let transport = usize::from(flow.transport);
         let (from, old_port, is_own) = if is_allowed_source {
             (flow.origin, flow.source_port, flow.origin == flow.source)
@@ -144,7 +164,8 @@ impl Rewriting {
         let is_begin = flow.fragment != Fragment::LATER;
         if is_own {
             if self.version == 4 {
-                self.ctx.l3_csum_replace(CHECKSUM_OFFSET, last(&from), last(to), 4)?;
+                self.ctx
+                    .l3_csum_replace(CHECKSUM_OFFSET, last(&from), last(to), 4)?;
             }
             // Only SCTP and ICMP over IPv4 have no addresses in their checksums.
             if is_begin && !matches!(flow.policy_protocol, protocol::ICMP | protocol::SCTP) {
@@ -156,7 +177,14 @@ impl Rewriting {
             return Ok(());
         }
         if flow.is_error() {
-            return self.replace_quoted(flow, transport + 8, is_allowed_source, &from, to, [old_port, port]);
+            return self.replace_quoted(
+                flow,
+                transport + 8,
+                is_allowed_source,
+                &from,
+                to,
+                [old_port, port],
+            );
         }
         let at = transport + port_offset(flow.protocol, is_allowed_source);
         self.replace_port(checksum, at, [old_port, port], mangled(flow))
@@ -165,7 +193,8 @@ impl Rewriting {
     #[inline(always)]
     fn replace_error_source(&self, flow: &Flow, to: &Address) -> Written {
         if self.version == 4 {
-            self.ctx.l3_csum_replace(CHECKSUM_OFFSET, last(&flow.source), last(to), 4)?;
+            self.ctx
+                .l3_csum_replace(CHECKSUM_OFFSET, last(&flow.source), last(to), 4)?;
         } else {
             let checksum = checksum(flow.policy_protocol, usize::from(flow.transport));
             self.address_in_checksum(checksum, &flow.source, to, BPF_F_PSEUDO_HDR)?;
@@ -189,7 +218,8 @@ impl Rewriting {
             let [first]: [u8; 1] = self.ctx.load(begin)?;
             // The quoted header's own checksum balances the new address, so the checksum of the error stays
             // the same.
-            self.ctx.l3_csum_replace(begin + 10, last(from), last(to), 4)?;
+            self.ctx
+                .l3_csum_replace(begin + 10, last(from), last(to), 4)?;
             begin + usize::from(first & 0xf) * 4
         } else {
             self.address_in_checksum(checksum, from, to, 0)?;
@@ -207,21 +237,39 @@ impl Rewriting {
             return Ok(());
         }
         let word = |port: [u8; 2]| u64::from(u16::from_ne_bytes(port));
-        self.ctx.l4_csum_replace(checksum, word(from), word(to), flags | 2)?;
+        self.ctx
+            .l4_csum_replace(checksum, word(from), word(to), flags | 2)?;
         self.ctx.store(at, &to, 0)
     }
 
     /// Updates a checksum for a changed address.
     #[inline(always)]
-    fn address_in_checksum(&self, checksum: usize, from: &Address, to: &Address, flags: u64) -> Written {
+    fn address_in_checksum(
+        &self,
+        checksum: usize,
+        from: &Address,
+        to: &Address,
+        flags: u64,
+    ) -> Written {
         if self.version == 4 {
-            return self.ctx.l4_csum_replace(checksum, last(from), last(to), flags | 4);
+            return self
+                .ctx
+                .l4_csum_replace(checksum, last(from), last(to), flags | 4);
         }
         // SAFETY: both addresses have 16 bytes, which the helper only reads.
         let difference = unsafe {
-            bpf_csum_diff(from.0.as_ptr().cast_mut().cast(), 16, to.0.as_ptr().cast_mut().cast(), 16, 0)
+            bpf_csum_diff(
+                from.0.as_ptr().cast_mut().cast(),
+                16,
+                to.0.as_ptr().cast_mut().cast(),
+                16,
+                0,
+            )
         } as u64;
-        match self.ctx.l4_csum_replace(checksum, 0, difference, flags | BPF_F_IPV6) {
+        match self
+            .ctx
+            .l4_csum_replace(checksum, 0, difference, flags | BPF_F_IPV6)
+        {
             Ok(()) => Ok(()),
             // Older kernels do not know the flag.
             Err(_) => self.ctx.l4_csum_replace(checksum, 0, difference, flags),
@@ -233,9 +281,11 @@ impl Rewriting {
     fn store_address(&self, header: usize, is_allowed_source: bool, to: &Address) -> Written {
         if self.version == 4 {
             let [.., last] = to.words();
-            self.ctx.store(header + if is_allowed_source { 12 } else { 16 }, &last, 0)
+            self.ctx
+                .store(header + if is_allowed_source { 12 } else { 16 }, &last, 0)
         } else {
-            self.ctx.store(header + if is_allowed_source { 8 } else { 24 }, &to.0, 0)
+            self.ctx
+                .store(header + if is_allowed_source { 8 } else { 24 }, &to.0, 0)
         }
     }
 }
@@ -269,5 +319,9 @@ fn checksum(protocol: u8, transport: usize) -> usize {
 
 #[inline(always)]
 fn mangled(flow: &Flow) -> u64 {
-    if flow.policy_protocol == protocol::UDP { BPF_F_MARK_MANGLED_0 } else { 0 }
+    if flow.policy_protocol == protocol::UDP {
+        BPF_F_MARK_MANGLED_0
+    } else {
+        0
+    }
 }

@@ -28,7 +28,11 @@ const BPF_FIB_LKUP_RET_FRAG_NEEDED: i64 = 8;
 /// left to the network stack.
 #[inline(always)]
 pub fn uplink_to_outside(ctx: &TcContext, flow: &Flow) -> u32 {
-    if is_left_to_stack(&flow.destination) { 0 } else { routed_uplink(ctx, flow) }
+    if is_left_to_stack(&flow.destination) {
+        0
+    } else {
+        routed_uplink(ctx, flow)
+    }
 }
 
 /// Whether the network stack forwards packets between pods and this address outside, in both directions.
@@ -38,15 +42,26 @@ pub fn uplink_to_outside(ctx: &TcContext, flow: &Flow) -> u32 {
 #[inline(always)]
 pub fn is_left_to_stack(outside: &Address) -> bool {
     const LINK_LOCAL: [u8; 2] = [169, 254];
-    !is_masquerading() || outside.ipv4().is_some_and(|[a, b, ..]| [a, b] == LINK_LOCAL)
+    !is_masquerading()
+        || outside
+            .ipv4()
+            .is_some_and(|[a, b, ..]| [a, b] == LINK_LOCAL)
 }
 
 /// Returns the uplink for a packet that leaves the node in any case.
 #[inline(always)]
 pub fn uplink_towards(ctx: &TcContext, flow: &Flow) -> u32 {
     let has_several = uplink_interface(1) != 0;
-    let routed = if has_several { routed_uplink(ctx, flow) } else { 0 };
-    if routed == 0 { uplink_interface(0) } else { routed }
+    let routed = if has_several {
+        routed_uplink(ctx, flow)
+    } else {
+        0
+    };
+    if routed == 0 {
+        uplink_interface(0)
+    } else {
+        routed
+    }
 }
 
 /// Whether the network stack would forward a packet. Otherwise it is for the node, if for anybody.
@@ -66,15 +81,27 @@ fn routed_uplink(ctx: &TcContext, flow: &Flow) -> u32 {
 #[inline(never)]
 pub extern "C" fn route_global(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
     // SAFETY: null or valid, see `tables`.
-    let Some(flow) = (unsafe { flow.as_ref() }) else { return 0 };
+    let Some(flow) = (unsafe { flow.as_ref() }) else {
+        return 0;
+    };
     // SAFETY: the kernel passes a valid context.
-    let mut route =
-        route_query(unsafe { (*skb).ifindex }, &flow.source, &flow.destination, flow.version == 4);
+    let mut route = route_query(
+        unsafe { (*skb).ifindex },
+        &flow.source,
+        &flow.destination,
+        flow.version == 4,
+    );
     // SAFETY: the helper gets the size of the struct, and accesses nothing behind it.
-    let outcome = unsafe { bpf_fib_lookup(skb.cast(), &raw mut route, size_of::<FibLookup>() as i32, 0) };
+    let outcome =
+        unsafe { bpf_fib_lookup(skb.cast(), &raw mut route, size_of::<FibLookup>() as i32, 0) };
     let has_route = outcome == 0 || outcome == BPF_FIB_LKUP_RET_NO_NEIGH;
     let forwarded = u64::from(has_route || outcome == BPF_FIB_LKUP_RET_FRAG_NEEDED) << 32;
-    forwarded | if has_route && is_uplink(route.ifindex) { u64::from(route.ifindex) } else { 0 }
+    forwarded
+        | if has_route && is_uplink(route.ifindex) {
+            u64::from(route.ifindex)
+        } else {
+            0
+        }
 }
 
 /// Finds the next hop for an IP packet of `len` bytes, and writes the first 12 bytes of its frame to `macs`. Returns 0 unless
@@ -89,15 +116,21 @@ pub extern "C" fn route_back(
     macs: *mut [u32; 3],
 ) -> u64 {
     // SAFETY: null or valid (see `tables`), and the caller lends the result. The kernel passes a valid context.
-    let (Some(source), Some(destination), Some(macs), interface) =
-        (unsafe { (source.as_ref(), destination.as_ref(), macs.as_mut(), (*ctx).ingress_ifindex) })
-    else {
+    let (Some(source), Some(destination), Some(macs), interface) = (unsafe {
+        (
+            source.as_ref(),
+            destination.as_ref(),
+            macs.as_mut(),
+            (*ctx).ingress_ifindex,
+        )
+    }) else {
         return 0;
     };
     let mut route = route_query(interface, source, destination, destination.is_ipv4());
     route.__bindgen_anon_1.tot_len = len as u16;
     // SAFETY: as in `route_global`.
-    let outcome = unsafe { bpf_fib_lookup(ctx.cast(), &raw mut route, size_of::<FibLookup>() as i32, 0) };
+    let outcome =
+        unsafe { bpf_fib_lookup(ctx.cast(), &raw mut route, size_of::<FibLookup>() as i32, 0) };
     let ([a, b, c, d, e, f], [g, h, i, j, k, l]) = (route.dmac, route.smac);
     *macs = [[a, b, c, d], [e, f, g, h], [i, j, k, l]].map(u32::from_ne_bytes);
     u64::from(outcome == 0 && route.ifindex == interface)
@@ -105,7 +138,12 @@ pub extern "C" fn route_back(
 
 /// The question for the route of a packet that has arrived at an interface.
 #[inline(always)]
-fn route_query(interface: u32, source: &Address, destination: &Address, is_ipv4: bool) -> FibLookup {
+fn route_query(
+    interface: u32,
+    source: &Address,
+    destination: &Address,
+    is_ipv4: bool,
+) -> FibLookup {
     // SAFETY: the struct consists of numbers.
     let mut route: FibLookup = unsafe { zeroed() };
     route.ifindex = interface;

@@ -16,7 +16,10 @@ static STEPS: ProgramArray = ProgramArray::with_max_entries(Step::ALL.len() as u
 pub fn tail_call(ctx: &TcContext, step: Step, direction: Direction) -> Outcome {
     // SAFETY: the map has only programs of this type. The call returns only if the slot is empty.
     let _ = unsafe { STEPS.tail_call(ctx, step as u32) };
-    Err(Dropped { reason: Reason::MISSED_TAIL_CALL, direction })
+    Err(Dropped {
+        reason: Reason::MISSED_TAIL_CALL,
+        direction,
+    })
 }
 
 /// Arguments for the next program, in the control block of the packet.
@@ -42,6 +45,9 @@ impl TailCallArgs {
     pub fn read(ctx: &TcContext) -> Self {
         // SAFETY: as above.
         let [peer, status, ..] = unsafe { (*ctx.skb.skb).cb };
-        Self { peer, status: ConntrackStatus(status as u8) }
+        Self {
+            peer,
+            status: ConntrackStatus(status as u8),
+        }
     }
 }

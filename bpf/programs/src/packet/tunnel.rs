@@ -50,8 +50,9 @@ pub fn tunnel_mtu(node: NodeNumber, flow: &Flow) -> u32 {
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn tunnel_mtu_global(node: u32, version: u32) -> u64 {
-    Maps.node(NodeNumber(node))
-        .map_or(0, |node| icmp_error::tunnel_mtu(&node, overlay_mtu(), version as u8).into())
+    Maps.node(NodeNumber(node)).map_or(0, |node| {
+        icmp_error::tunnel_mtu(&node, overlay_mtu(), version as u8).into()
+    })
 }
 
 /// Sets the remote node and the identity for a packet to the tunnel interface.
@@ -85,7 +86,9 @@ pub extern "C" fn set_tunnel_key_global(
     flags: u64,
 ) -> u64 {
     // SAFETY: null or valid, see `tables`.
-    let Some(underlay) = (unsafe { underlay.as_ref() }) else { return 1 };
+    let Some(underlay) = (unsafe { underlay.as_ref() }) else {
+        return 1;
+    };
     u64::from(!write_key(skb, underlay, identity, flags))
 }
 
@@ -146,7 +149,9 @@ pub fn tunnel_identity(ctx: &TcContext) -> Result<u32, Reason> {
 #[inline(never)]
 pub extern "C" fn read_tunnel_key_global(skb: *mut __sk_buff, result: *mut TunnelKey) -> u64 {
     // SAFETY: null or valid (see `tables`), and not aliased.
-    let Some(result) = (unsafe { result.as_mut() }) else { return 1 };
+    let Some(result) = (unsafe { result.as_mut() }) else {
+        return 1;
+    };
     match read_key(skb) {
         Some(tunnel) => {
             *result = tunnel;
@@ -164,7 +169,10 @@ pub fn read_key(skb: *mut __sk_buff) -> Option<TunnelKey> {
     if unsafe { bpf_skb_get_tunnel_key(skb, &mut key, KEY_SIZE, 0) } == 0 {
         // SAFETY: the union was zeroed, and the kernel wrote an IPv4 address.
         let remote = unsafe { key.__bindgen_anon_1.remote_ipv4 };
-        return Some(TunnelKey { source: Address::from_ipv4(remote.to_be_bytes()), identity: key.tunnel_id });
+        return Some(TunnelKey {
+            source: Address::from_ipv4(remote.to_be_bytes()),
+            identity: key.tunnel_id,
+        });
     }
     // The kernel returns the key of a tunnel over IPv6 only with this flag.
     // SAFETY: as above.
@@ -177,7 +185,10 @@ pub fn read_key(skb: *mut __sk_buff) -> Option<TunnelKey> {
     }
     // SAFETY: as above, with an IPv6 address.
     let remote = unsafe { key.__bindgen_anon_1.remote_ipv6 };
-    Some(TunnelKey { source: Address::from_words(remote), identity: key.tunnel_id })
+    Some(TunnelKey {
+        source: Address::from_words(remote),
+        identity: key.tunnel_id,
+    })
 }
 
 #[inline(always)]

@@ -7,8 +7,8 @@ use aya_ebpf::{
     programs::TcContext,
 };
 use landbridge_bpf_maps::{
-    Algorithm, Direction, Endpoint, LruMap, Reason, ServiceEntry, ServiceFlow, ServiceFlowKey, ServiceKey,
-    TriedBackend,
+    Algorithm, Direction, Endpoint, LruMap, Reason, ServiceEntry, ServiceFlow, ServiceFlowKey,
+    ServiceKey, TriedBackend,
 };
 use landbridge_bpf_verdict::{
     Candidates, Connections, ConntrackStatus, Flow, Fragment, Fragments, ServiceFlows,
@@ -85,7 +85,9 @@ pub fn is_for_service(flow: &mut Flow, client: Client) -> bool {
 #[inline(always)]
 pub fn has_lost_backend(ctx: &TcContext, flow: &mut Flow, sender: &Endpoint) -> bool {
     match flow.protocol {
-        protocol::TCP => Maps.fill_in_ports(flow).is_ok() && tries::has_other_backend(ctx, flow, sender),
+        protocol::TCP => {
+            Maps.fill_in_ports(flow).is_ok() && tries::has_other_backend(ctx, flow, sender)
+        }
         _ => {
             flow.policy_protocol == protocol::UDP
                 && has_lost_backend_global(ctx.skb.skb, flow, sender.tag().into()) != 0
@@ -106,10 +108,12 @@ pub fn find_backend(
     receiver: &mut ServiceFlow,
 ) -> Result<bool, Reason> {
     let (skb, client) = (ctx.skb.skb, Client::pod(sender));
-    let existing =
-        |flow: &mut Flow, receiver: &mut ServiceFlow| find_backend_global(skb, flow, client.0, receiver);
-    let assign =
-        |flow: &Flow, receiver: &mut ServiceFlow| assign_backend_global(skb, flow, client.0, receiver);
+    let existing = |flow: &mut Flow, receiver: &mut ServiceFlow| {
+        find_backend_global(skb, flow, client.0, receiver)
+    };
+    let assign = |flow: &Flow, receiver: &mut ServiceFlow| {
+        assign_backend_global(skb, flow, client.0, receiver)
+    };
     find_receiver(ctx, flow, client, receiver, (existing, assign))
 }
 
@@ -123,7 +127,8 @@ pub fn find_external_backend(
     flow: &mut Flow,
     receiver: &mut ServiceFlow,
 ) -> Result<bool, Reason> {
-    let existing = |flow: &mut Flow, receiver: &mut ServiceFlow| find_external_global(flow, receiver);
+    let existing =
+        |flow: &mut Flow, receiver: &mut ServiceFlow| find_external_global(flow, receiver);
     let assign = |flow: &Flow, receiver: &mut ServiceFlow| {
         let number = assign_external_global(flow, receiver);
         check_dsr_global(flow, receiver, number)
@@ -193,7 +198,11 @@ fn store_if_new(
     if number == NEW {
         let is_stored = own_service_flow_global(flow, client.0, receiver) != 0
             && store_service_flow_global(flow, client.0, receiver) != 0;
-        number = if is_stored { EXISTING } else { u64::from(Reason::CONNECTION_NOT_TRACKED.0) };
+        number = if is_stored {
+            EXISTING
+        } else {
+            u64::from(Reason::CONNECTION_NOT_TRACKED.0)
+        };
     }
     match number {
         EXISTING => Ok(true),
@@ -229,7 +238,13 @@ pub fn has_backends_elsewhere(flow: &Flow) -> bool {
 pub fn dnat_to(ctx: &TcContext, flow: &mut Flow, receiver: &mut ServiceFlow) -> Result<(), Reason> {
     // Later fragments arrive with the same addresses as this one, before translation.
     Maps.remember_ports(flow);
-    rewrite(ctx, flow, End::Destination, &receiver.address, receiver.port)?;
+    rewrite(
+        ctx,
+        flow,
+        End::Destination,
+        &receiver.address,
+        receiver.port,
+    )?;
     rewrite_client_port(ctx, flow, End::Source, receiver)
 }
 
@@ -245,7 +260,11 @@ fn rewrite_client_port(
     if entry.client_port == ServiceFlow::SAME_PORT {
         return Ok(());
     }
-    entry.address = if client == End::Source { flow.origin } else { flow.destination };
+    entry.address = if client == End::Source {
+        flow.origin
+    } else {
+        flow.destination
+    };
     rewrite(ctx, flow, client, &entry.address, entry.client_port)
 }
 
@@ -256,7 +275,11 @@ fn rewrite_client_port(
 #[inline(always)]
 pub fn reverse_dnat(ctx: &TcContext, flow: &mut Flow, receiver: &Endpoint) -> Result<(), Reason> {
     let mut service = ServiceFlow::default();
-    to_result(reverse_dnat_global(flow, Client::pod(receiver).0, &mut service))?;
+    to_result(reverse_dnat_global(
+        flow,
+        Client::pod(receiver).0,
+        &mut service,
+    ))?;
     rewrite(ctx, flow, End::Source, &service.address, service.port)?;
     rewrite_client_port(ctx, flow, End::Destination, &mut service)
 }
@@ -267,9 +290,14 @@ pub fn reverse_dnat(ctx: &TcContext, flow: &mut Flow, receiver: &Endpoint) -> Re
 /// # Errors
 /// [`Reason::WRITE_FAILED`] if the packet cannot be changed; [`Reason::TRIED_ELSEWHERE`].
 #[inline(always)]
-pub fn reverse_dnat_external(ctx: &TcContext, flow: &mut Flow) -> Result<Option<ConntrackStatus>, Reason> {
+pub fn reverse_dnat_external(
+    ctx: &TcContext,
+    flow: &mut Flow,
+) -> Result<Option<ConntrackStatus>, Reason> {
     let mut service = ServiceFlow::default();
-    if Maps.fill_in_ports(flow).is_err() || reverse_dnat_global(flow, Client::EXTERNAL.0, &mut service) != 0 {
+    if Maps.fill_in_ports(flow).is_err()
+        || reverse_dnat_global(flow, Client::EXTERNAL.0, &mut service) != 0
+    {
         return Ok(None);
     }
     // Later fragments arrive with the same addresses as this one, before translation.
@@ -316,13 +344,18 @@ pub fn hairpin_snat(ctx: &TcContext, flow: &mut Flow) -> Result<(), Reason> {
 pub extern "C" fn is_for_service_global(flow: *mut Flow, client: u32) -> u64 {
     let client = Client(client);
     // SAFETY: null or valid (see `tables`), and not aliased.
-    let Some(flow) = (unsafe { flow.as_mut() }) else { return 0 };
+    let Some(flow) = (unsafe { flow.as_mut() }) else {
+        return 0;
+    };
     // Without its first fragment, the destination of a later one is unknown.
     if Maps.fill_in_ports(flow).is_err() {
         return 0;
     }
     if client.is_pod() && is_hairpin_reply(flow) {
-        return u64::from(Maps.service_flow(&reply_key(flow, flow.source, client.tag())).is_some());
+        return u64::from(
+            Maps.service_flow(&reply_key(flow, flow.source, client.tag()))
+                .is_some(),
+        );
     }
     let key = request_key(flow, client.tag());
     if !may_be_of_kube_proxy(flow, client) {
@@ -350,21 +383,35 @@ fn may_be_of_kube_proxy(flow: &Flow, client: Client) -> bool {
 #[inline(never)]
 pub extern "C" fn has_lost_backend_global(skb: *mut __sk_buff, flow: *mut Flow, tag: u32) -> u64 {
     // SAFETY: null or valid (see `tables`), and not aliased.
-    let Some(flow) = (unsafe { flow.as_mut() }) else { return 0 };
+    let Some(flow) = (unsafe { flow.as_mut() }) else {
+        return 0;
+    };
     if Maps.fill_in_ports(flow).is_err() {
         return 0;
     }
-    let Some(socket) = translation_of_sender(skb, flow) else { return 0 };
-    let Some(service) = find_service(&mut called_service(socket, protocol::UDP)) else { return 0 };
-    let has_moved = || Maps.service_flow(&request_key(reloaded(flow), tag as u16)).is_some();
+    let Some(socket) = translation_of_sender(skb, flow) else {
+        return 0;
+    };
+    let Some(service) = find_service(&mut called_service(socket, protocol::UDP)) else {
+        return 0;
+    };
+    let has_moved = || {
+        Maps.service_flow(&request_key(reloaded(flow), tag as u16))
+            .is_some()
+    };
     u64::from(has_backend_of(service, socket) == 0 || has_moved())
 }
 
 /// Returns the service with a key, see [`find_service`], or else the one that the socket of a pod's packet has called.
 #[inline(always)]
-fn find_called(skb: Option<*mut __sk_buff>, flow: &Flow, key: &mut ServiceKey) -> Option<*mut ServiceEntry> {
+fn find_called(
+    skb: Option<*mut __sk_buff>,
+    flow: &Flow,
+    key: &mut ServiceKey,
+) -> Option<*mut ServiceEntry> {
     find_service(key).or_else(|| {
-        let has_socket = flow.policy_protocol == protocol::UDP && key_of_socket_global(skb?, flow, key) != 0;
+        let has_socket =
+            flow.policy_protocol == protocol::UDP && key_of_socket_global(skb?, flow, key) != 0;
         if has_socket { find_service(key) } else { None }
     })
 }
@@ -372,10 +419,18 @@ fn find_called(skb: Option<*mut __sk_buff>, flow: &Flow, key: &mut ServiceKey) -
 /// Replaces `key` by that of the service that the socket of a packet has called. Returns 0 if there is none.
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub extern "C" fn key_of_socket_global(skb: *mut __sk_buff, flow: *const Flow, key: *mut ServiceKey) -> u64 {
+pub extern "C" fn key_of_socket_global(
+    skb: *mut __sk_buff,
+    flow: *const Flow,
+    key: *mut ServiceKey,
+) -> u64 {
     // SAFETY: null or valid (see `tables`), and the caller lends the key.
-    let (Some(flow), Some(key)) = (unsafe { flow.as_ref() }, unsafe { key.as_mut() }) else { return 0 };
-    let Some(socket) = translation_of_sender(skb, flow) else { return 0 };
+    let (Some(flow), Some(key)) = (unsafe { flow.as_ref() }, unsafe { key.as_mut() }) else {
+        return 0;
+    };
+    let Some(socket) = translation_of_sender(skb, flow) else {
+        return 0;
+    };
     *key = called_service(socket, protocol::UDP);
     1
 }
@@ -416,7 +471,11 @@ fn find_existing(
         return 0;
     }
     if client.is_pod() && is_hairpin_reply(flow) {
-        *found = ServiceFlow { address: flow.source, port: flow.destination_port, ..ServiceFlow::default() };
+        *found = ServiceFlow {
+            address: flow.source,
+            port: flow.destination_port,
+            ..ServiceFlow::default()
+        };
         return EXISTING;
     }
     let flow_key = request_key(flow, client.tag());
@@ -439,7 +498,11 @@ fn find_existing(
     }
     // SAFETY: the helper only reads the clock.
     let now = unsafe { bpf_ktime_get_ns() };
-    let backends = ServiceBackends { service, key: &key, flow_key };
+    let backends = ServiceBackends {
+        service,
+        key: &key,
+        flow_key,
+    };
     if service_nat::existing_backend(&Maps, &backends, flow, flow_key, now, found) {
         EXISTING
     } else if flow.is_error() && client.is_pod() {
@@ -469,7 +532,12 @@ pub extern "C" fn assign_external_global(flow: *const Flow, receiver: *mut Servi
 }
 
 #[inline(always)]
-fn assign(skb: Option<*mut __sk_buff>, flow: *const Flow, client: Client, receiver: *mut ServiceFlow) -> u64 {
+fn assign(
+    skb: Option<*mut __sk_buff>,
+    flow: *const Flow,
+    client: Client,
+    receiver: *mut ServiceFlow,
+) -> u64 {
     // SAFETY: null or valid (see `tables`), and the caller lends the receiver.
     let (Some(flow), Some(found)) = (unsafe { flow.as_ref() }, unsafe { receiver.as_mut() }) else {
         return 0;
@@ -477,15 +545,24 @@ fn assign(skb: Option<*mut __sk_buff>, flow: *const Flow, client: Client, receiv
     let flow_key = request_key(flow, client.tag());
     let flow_key = reloaded(&flow_key);
     let mut key = client.service_key(flow_key);
-    let Some(service) = find_called(skb, flow, &mut key) else { return 0 };
+    let Some(service) = find_called(skb, flow, &mut key) else {
+        return 0;
+    };
     // A router hashes an ICMP error by its own addresses. So it reaches any node, and that has to select as the first one did.
     // SAFETY: the kernel keeps the entry while the program runs.
-    if !client.is_pod() && flow.is_error() && unsafe { (*service).algorithm } < Algorithm::Maglev as u8 {
+    if !client.is_pod()
+        && flow.is_error()
+        && unsafe { (*service).algorithm } < Algorithm::Maglev as u8
+    {
         return 0;
     }
     // SAFETY: the helper only reads the clock.
     let now = unsafe { bpf_ktime_get_ns() };
-    let backends = ServiceBackends { service, key: &key, flow_key };
+    let backends = ServiceBackends {
+        service,
+        key: &key,
+        flow_key,
+    };
     match service_nat::assign_backend(&Maps, &backends, flow_key, now, found) {
         Ok(is_new) => {
             // SAFETY: the kernel keeps the entry while the program runs.
@@ -507,7 +584,11 @@ fn assign(skb: Option<*mut __sk_buff>, flow: *const Flow, client: Client, receiv
 /// [`assign_external_global`], and so is that of this function.
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub extern "C" fn check_dsr_global(flow: *const Flow, receiver: *mut ServiceFlow, number: u64) -> u64 {
+pub extern "C" fn check_dsr_global(
+    flow: *const Flow,
+    receiver: *mut ServiceFlow,
+    number: u64,
+) -> u64 {
     // SAFETY: null or valid (see `tables`), and the caller lends the receiver.
     let (Some(flow), Some(found)) = (unsafe { flow.as_ref() }, unsafe { receiver.as_mut() }) else {
         return 0;
@@ -527,8 +608,13 @@ pub extern "C" fn check_dsr_global(flow: *const Flow, receiver: *mut ServiceFlow
 #[inline(never)]
 pub extern "C" fn has_backends_elsewhere_global(flow: *const Flow) -> u64 {
     // SAFETY: null or valid, see `tables`.
-    let Some(flow) = (unsafe { flow.as_ref() }) else { return 0 };
-    let service = find_service(&mut service_key(&request_key(flow, 0), ServiceKey::INTERNAL));
+    let Some(flow) = (unsafe { flow.as_ref() }) else {
+        return 0;
+    };
+    let service = find_service(&mut service_key(
+        &request_key(flow, 0),
+        ServiceKey::INTERNAL,
+    ));
     // SAFETY: the kernel keeps the entry while the program runs.
     u64::from(service.is_some_and(|service| unsafe { (*service).backend_count } > 0))
 }
@@ -536,7 +622,11 @@ pub extern "C" fn has_backends_elsewhere_global(flow: *const Flow) -> u64 {
 /// See [`find_backend`]: for direct connections of pods.
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub extern "C" fn find_alias_global(flow: *const Flow, client: u32, receiver: *mut ServiceFlow) -> u64 {
+pub extern "C" fn find_alias_global(
+    flow: *const Flow,
+    client: u32,
+    receiver: *mut ServiceFlow,
+) -> u64 {
     // SAFETY: null or valid (see `tables`), and the caller lends the receiver.
     let (Some(flow), Some(found)) = (unsafe { flow.as_ref() }, unsafe { receiver.as_mut() }) else {
         return 0;
@@ -570,8 +660,15 @@ impl Candidates for ServiceBackends<'_> {
         }
         let index = number as u32;
         // SAFETY: the kernel keeps the entry while the program runs, and user space replaces entries whole.
-        let entry = entry_of(unsafe { &*self.service }, index, ServiceMaps.backend(index)?);
-        Some(Candidate { entry, is_new: number & NEWLY_SELECTED != 0 })
+        let entry = entry_of(
+            unsafe { &*self.service },
+            index,
+            ServiceMaps.backend(index)?,
+        );
+        Some(Candidate {
+            entry,
+            is_new: number & NEWLY_SELECTED != 0,
+        })
     }
 
     #[inline(always)]
@@ -602,7 +699,11 @@ pub extern "C" fn candidate_global(
     };
     // SAFETY: the helpers take nothing.
     let (number, now) = unsafe { (bpf_get_prandom_u32(), bpf_ktime_get_ns()) };
-    let request = Request { number, turn: service.round_robin, now };
+    let request = Request {
+        number,
+        turn: service.round_robin,
+        now,
+    };
     match service_nat::select_candidate(&ServiceMaps, service, key, flow_key, &request, attempt) {
         Some(selected) if selected.is_new => u64::from(selected.index) | NEWLY_SELECTED,
         Some(selected) => u64::from(selected.index),
@@ -613,9 +714,13 @@ pub extern "C" fn candidate_global(
 /// See [`Candidates::has`]. Returns 0 if the backend was removed.
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub extern "C" fn has_backend_global(service: *const ServiceEntry, entry: *const ServiceFlow) -> u64 {
+pub extern "C" fn has_backend_global(
+    service: *const ServiceEntry,
+    entry: *const ServiceFlow,
+) -> u64 {
     // SAFETY: null or valid, see `tables`.
-    let (Some(service), Some(entry)) = (unsafe { service.as_ref() }, unsafe { entry.as_ref() }) else {
+    let (Some(service), Some(entry)) = (unsafe { service.as_ref() }, unsafe { entry.as_ref() })
+    else {
         return 0;
     };
     u64::from(service_nat::has_backend(&ServiceMaps, service, entry))
@@ -624,15 +729,28 @@ pub extern "C" fn has_backend_global(service: *const ServiceEntry, entry: *const
 /// Makes room for the entries of a new connection. Returns 0 if there is none.
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub extern "C" fn own_service_flow_global(flow: *const Flow, client: u32, entry: *const ServiceFlow) -> u64 {
+pub extern "C" fn own_service_flow_global(
+    flow: *const Flow,
+    client: u32,
+    entry: *const ServiceFlow,
+) -> u64 {
     // SAFETY: null or valid, see `tables`.
-    let (Some(flow), Some(entry)) = (unsafe { flow.as_ref() }, unsafe { entry.as_ref() }) else { return 0 };
-    let connection = || connection_key(&request_key(reloaded(flow), Client(client).tag()), reloaded(entry));
+    let (Some(flow), Some(entry)) = (unsafe { flow.as_ref() }, unsafe { entry.as_ref() }) else {
+        return 0;
+    };
+    let connection = || {
+        connection_key(
+            &request_key(reloaded(flow), Client(client).tag()),
+            reloaded(entry),
+        )
+    };
     if forget_service_flow_global(&connection()) != 0 {
         // An earlier connection had the same ports, and has left its slot.
         return 1;
     }
-    let Some(slot) = Slot::find(LruMap::ServiceFlows, flow.time) else { return 0 };
+    let Some(slot) = Slot::find(LruMap::ServiceFlows, flow.time) else {
+        return 0;
+    };
     forget_service_flow_global(slot.connection());
     slot.take(connection(), flow.time);
     1
@@ -647,15 +765,25 @@ pub extern "C" fn store_service_flow_global(
     entry: *const ServiceFlow,
 ) -> u64 {
     // SAFETY: null or valid, see `tables`.
-    let (Some(flow), Some(entry)) = (unsafe { flow.as_ref() }, unsafe { entry.as_ref() }) else { return 0 };
+    let (Some(flow), Some(entry)) = (unsafe { flow.as_ref() }, unsafe { entry.as_ref() }) else {
+        return 0;
+    };
     let flow_key = request_key(flow, Client(client).tag());
-    u64::from(service_nat::store_service_flow(&Maps, reloaded(&flow_key), entry))
+    u64::from(service_nat::store_service_flow(
+        &Maps,
+        reloaded(&flow_key),
+        entry,
+    ))
 }
 
 /// See [`reverse_dnat`].
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub extern "C" fn reverse_dnat_global(flow: *const Flow, client: u32, service: *mut ServiceFlow) -> u64 {
+pub extern "C" fn reverse_dnat_global(
+    flow: *const Flow,
+    client: u32,
+    service: *mut ServiceFlow,
+) -> u64 {
     let forgotten = u64::from(Reason::SERVICE_FLOW_EXPIRED.0);
     // SAFETY: null or valid (see `tables`), and the caller lends the service.
     let (Some(flow), Some(found)) = (unsafe { flow.as_ref() }, unsafe { service.as_mut() }) else {

@@ -34,7 +34,10 @@ static UDP_PEERS: LruHashMap<UdpPeerKey, SocketTranslation, { 1 << 16 }> = LruHa
 #[inline(always)]
 pub fn store_connect(socket: u64, translation: &SocketTranslation) {
     if !store_in_slot(socket, translation) {
-        is_written(LruMap::Sockets, SOCKET_SERVICE.insert(socket, translation, 0));
+        is_written(
+            LruMap::Sockets,
+            SOCKET_SERVICE.insert(socket, translation, 0),
+        );
     }
 }
 
@@ -43,7 +46,9 @@ pub fn store_connect(socket: u64, translation: &SocketTranslation) {
 /// If two sockets take a slot at once, one loses its translation: getpeername then shows the backend.
 #[inline(always)]
 fn store_in_slot(socket: u64, service: &SocketTranslation) -> bool {
-    let Some(slot) = CONNECTED.get_ptr_mut(ConnectedSocket::index(socket)) else { return false };
+    let Some(slot) = CONNECTED.get_ptr_mut(ConnectedSocket::index(socket)) else {
+        return false;
+    };
     // SAFETY: the kernel keeps the memory. Readers compare the cookie, which is written last.
     unsafe {
         let holder = &raw mut (*slot).socket_cookie;
@@ -62,7 +67,9 @@ fn store_in_slot(socket: u64, service: &SocketTranslation) -> bool {
 /// Removes the translation of a connect. For most sockets there is none, and one array lookup is enough.
 #[inline(always)]
 pub fn forget_connect(socket: u64) {
-    let Some(slot) = CONNECTED.get_ptr_mut(ConnectedSocket::index(socket)) else { return };
+    let Some(slot) = CONNECTED.get_ptr_mut(ConnectedSocket::index(socket)) else {
+        return;
+    };
     // SAFETY: as above. If two CPUs change the counter at once, an entry may stay in the hash map until it is
     // evicted; its cookie is never used again.
     unsafe {
@@ -88,17 +95,23 @@ pub fn connect_translation(socket: u64) -> Option<SocketTranslation> {
 
 /// Returns the translation of the connected socket that has sent a packet to its backend.
 #[inline(always)]
-pub fn translation_of_sender(skb: *mut __sk_buff, flow: &Flow) -> Option<&'static SocketTranslation> {
+pub fn translation_of_sender(
+    skb: *mut __sk_buff,
+    flow: &Flow,
+) -> Option<&'static SocketTranslation> {
     // SAFETY: the helper takes the context. A packet keeps its socket on the way through a veth pair.
     let socket = unsafe { bpf_get_socket_cookie(skb.cast()) };
-    let slot = CONNECTED.get(ConnectedSocket::index(socket)).filter(|_| socket != 0)?;
+    let slot = CONNECTED
+        .get(ConnectedSocket::index(socket))
+        .filter(|_| socket != 0)?;
     let found = match slot.socket_cookie == socket {
         true => &slot.translation,
         // SAFETY: the kernel keeps the entry while the program runs.
         false if slot.overflow > 0 => unsafe { &*SOCKET_SERVICE.get_ptr(socket)? },
         false => return None,
     };
-    (found.backend == flow.destination && found.backend_port == flow.destination_port).then_some(found)
+    (found.backend == flow.destination && found.backend_port == flow.destination_port)
+        .then_some(found)
 }
 
 /// Whether the backend may be the calling pod itself: it is on this node, and the caller has a UDP socket at its port.
@@ -108,8 +121,10 @@ pub fn may_be_own(caller: *mut bpf_sock_addr, translation: &SocketTranslation) -
     if endpoint(&translation.backend).is_none() {
         return false;
     }
-    let (words @ [.., last], port) =
-        (translation.backend.words(), u16::from_ne_bytes(translation.backend_port));
+    let (words @ [.., last], port) = (
+        translation.backend.words(),
+        u16::from_ne_bytes(translation.backend_port),
+    );
     // SAFETY: the tuple has only integers, and is valid for both sizes. A socket that is found has to be released.
     unsafe {
         let mut tuple: bpf_sock_tuple = core::mem::zeroed();
@@ -121,7 +136,8 @@ pub fn may_be_own(caller: *mut bpf_sock_addr, translation: &SocketTranslation) -
             (both.ipv6.daddr, both.ipv6.dport) = (words, port);
             size_of_val(&both.ipv6)
         };
-        let socket = bpf_sk_lookup_udp(caller.cast(), &mut tuple, size as u32, CURRENT_NAMESPACE, 0);
+        let socket =
+            bpf_sk_lookup_udp(caller.cast(), &mut tuple, size as u32, CURRENT_NAMESPACE, 0);
         if socket.is_null() {
             return false;
         }
@@ -133,8 +149,17 @@ pub fn may_be_own(caller: *mut bpf_sock_addr, translation: &SocketTranslation) -
 /// The key of the service that a socket has called.
 #[inline(always)]
 pub const fn called_service(translation: &SocketTranslation, protocol: u8) -> ServiceKey {
-    let SocketTranslation { service: address, service_port: port, .. } = *translation;
-    ServiceKey { address, port, protocol, scope: ServiceKey::INTERNAL }
+    let SocketTranslation {
+        service: address,
+        service_port: port,
+        ..
+    } = *translation;
+    ServiceKey {
+        address,
+        port,
+        protocol,
+        scope: ServiceKey::INTERNAL,
+    }
 }
 
 #[inline(always)]
@@ -168,10 +193,14 @@ pub fn forget_udp_peer(key: &UdpPeerKey) {
 #[inline(never)]
 pub extern "C" fn find_session(socket: u64, translation: *mut SocketTranslation) -> u64 {
     // SAFETY: null or valid (see `tables`), and the caller lends the translation.
-    let Some(wanted) = (unsafe { translation.as_mut() }) else { return 0 };
+    let Some(wanted) = (unsafe { translation.as_mut() }) else {
+        return 0;
+    };
     let mut number = 1;
     while number <= UdpPeerKey::SESSIONS {
-        let Some(found) = udp_peer(&UdpPeerKey::session(socket, number)) else { return number.into() };
+        let Some(found) = udp_peer(&UdpPeerKey::session(socket, number)) else {
+            return number.into();
+        };
         if found.service == reloaded(wanted).service && found.service_port == wanted.service_port {
             *wanted = *found;
             return number.into();
@@ -187,8 +216,14 @@ pub fn forget_sessions(socket: u64) {
     let mut number = 1;
     while number <= UdpPeerKey::SESSIONS {
         let key = UdpPeerKey::session(socket, number);
-        let Some(session) = udp_peer(&key) else { return };
-        let _ = UDP_PEERS.remove(UdpPeerKey::backend(socket, session.backend, session.backend_port));
+        let Some(session) = udp_peer(&key) else {
+            return;
+        };
+        let _ = UDP_PEERS.remove(UdpPeerKey::backend(
+            socket,
+            session.backend,
+            session.backend_port,
+        ));
         let _ = UDP_PEERS.remove(key);
         number += 1;
     }

@@ -3,8 +3,8 @@
 
 use aya_ebpf::{bindings::__sk_buff, helpers::bpf_get_prandom_u32, programs::TcContext};
 use landbridge_bpf_maps::{
-    Address, Backend, BackendKey, ConnectResult, Endpoint, Handshake, MAX_TRIES, Reason, ServiceEntry,
-    ServiceFlow, ServiceKey, TriedBackend,
+    Address, Backend, BackendKey, ConnectResult, Endpoint, Handshake, MAX_TRIES, Reason,
+    ServiceEntry, ServiceFlow, ServiceKey, TriedBackend,
 };
 use landbridge_bpf_verdict::{
     Flow, ServiceFlows,
@@ -74,7 +74,9 @@ pub fn redirect(ctx: &impl ReadSyn, flow: &Flow, tag: u16, receiver: &mut Servic
         return Reason::CONNECTION_LIMIT.0.into();
     }
     let number = state_of(handshake).present();
-    let Some(backend) = tried(handshake, number) else { return Reason::CONNECTION_NOT_TRACKED.0.into() };
+    let Some(backend) = tried(handshake, number) else {
+        return Reason::CONNECTION_NOT_TRACKED.0.into();
+    };
     redirect_global(flow, tag.into(), backend, receiver)
 }
 
@@ -107,7 +109,9 @@ pub extern "C" fn count_failure(service: *const ServiceEntry) -> u64 {
 /// Returns the state of a handshake after its SYN has come again. `None` for a first SYN, and for other packets.
 #[inline(always)]
 fn repeated(ctx: &impl ReadSyn, flow: &Flow) -> Option<State> {
-    Some(repeated_global(ctx.syn(flow).0, flow)).filter(|state| *state != u64::MAX).map(State)
+    Some(repeated_global(ctx.syn(flow).0, flow))
+        .filter(|state| *state != u64::MAX)
+        .map(State)
 }
 
 // Global functions, see `tables`.
@@ -117,8 +121,12 @@ fn repeated(ctx: &impl ReadSyn, flow: &Flow) -> Option<State> {
 #[inline(never)]
 pub extern "C" fn repeated_global(syn: u64, flow: *const Flow) -> u64 {
     // SAFETY: null or valid, see `tables`.
-    let Some(flow) = (unsafe { flow.as_ref() }) else { return u64::MAX };
-    let Some(handshake) = Syn(syn).handshake(flow) else { return u64::MAX };
+    let Some(flow) = (unsafe { flow.as_ref() }) else {
+        return u64::MAX;
+    };
+    let Some(handshake) = Syn(syn).handshake(flow) else {
+        return u64::MAX;
+    };
     // Some scanners use one sequence number for all connections.
     let ports = (handshake.client_port, handshake.called_port);
     if ports != (flow.source_port, flow.destination_port) || handshake.called != flow.destination {
@@ -126,7 +134,11 @@ pub extern "C" fn repeated_global(syn: u64, flow: *const Flow) -> u64 {
     }
     let state = state_of(handshake);
     let is_duplicate = now().wrapping_sub(handshake.sent_at) < MIN_TIMEOUT || state.is_skipped();
-    if is_duplicate { state.0 } else { apply(handshake, Event::Repeated).0 }
+    if is_duplicate {
+        state.0
+    } else {
+        apply(handshake, Event::Repeated).0
+    }
 }
 
 /// Whether a connection has left the backend that its socket is connected to. With `forget`, it deletes the entry.
@@ -134,10 +146,13 @@ pub extern "C" fn repeated_global(syn: u64, flow: *const Flow) -> u64 {
 #[inline(never)]
 pub extern "C" fn is_redirected_global(flow: *const Flow, tag: u32, forget: u32) -> u64 {
     // SAFETY: null or valid, see `tables`.
-    let Some(flow) = (unsafe { flow.as_ref() }) else { return 0 };
+    let Some(flow) = (unsafe { flow.as_ref() }) else {
+        return 0;
+    };
     let key = request_key(flow, tag as u16);
-    let is_redirected =
-        Maps.service_flow(&key).is_some_and(|entry| entry.position == ServiceFlow::REDIRECTED);
+    let is_redirected = Maps
+        .service_flow(&key)
+        .is_some_and(|entry| entry.position == ServiceFlow::REDIRECTED);
     if is_redirected && forget != 0 {
         Maps.remove_service_flow(&key);
     }
@@ -150,8 +165,12 @@ pub extern "C" fn is_redirected_global(flow: *const Flow, tag: u32, forget: u32)
 #[inline(never)]
 pub extern "C" fn prepare_for_socket_global(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
     // SAFETY: null or valid, see `tables`.
-    let Some(flow) = (unsafe { flow.as_ref() }) else { return 0 };
-    let Some(socket) = translation_of_sender(skb, flow) else { return 0 };
+    let Some(flow) = (unsafe { flow.as_ref() }) else {
+        return 0;
+    };
+    let Some(socket) = translation_of_sender(skb, flow) else {
+        return 0;
+    };
     let Some(new) = new_handshake() else { return 0 };
     (new.frontend, new.client) = (called_service(socket, protocol::TCP), flow.source);
     (new.tried[0].address, new.tried[0].port) = (flow.destination, flow.destination_port);
@@ -167,10 +186,16 @@ pub extern "C" fn prepare_for_packet_global(
     backend: *const ServiceFlow,
 ) -> u64 {
     // SAFETY: null or valid, see `tables`.
-    let (Some(flow), Some(backend)) = (unsafe { (flow.as_ref(), backend.as_ref()) }) else { return 0 };
+    let (Some(flow), Some(backend)) = (unsafe { (flow.as_ref(), backend.as_ref()) }) else {
+        return 0;
+    };
     let Some(new) = new_handshake() else { return 0 };
     new.frontend = service_key(&request_key(flow, 0), scope as u8);
-    new.client = if scope as u8 == ServiceKey::INTERNAL { flow.source } else { BackendKey::OUTSIDE };
+    new.client = if scope as u8 == ServiceKey::INTERNAL {
+        flow.source
+    } else {
+        BackendKey::OUTSIDE
+    };
     (new.tried[0].address, new.tried[0].port) = (backend.address, backend.port);
     1
 }
@@ -180,10 +205,14 @@ pub extern "C" fn prepare_for_packet_global(
 #[inline(never)]
 pub extern "C" fn begin_global(syn: u64, flow: *const Flow) -> u64 {
     // SAFETY: null or valid, see `tables`.
-    let Some(flow) = (unsafe { flow.as_ref() }) else { return 0 };
+    let Some(flow) = (unsafe { flow.as_ref() }) else {
+        return 0;
+    };
     let Some(new) = new_handshake() else { return 0 };
     // SAFETY: the kernel keeps the entry while the program runs.
-    let Some(service) = find_service(&mut new.frontend).map(|service| unsafe { &*service }) else { return 0 };
+    let Some(service) = find_service(&mut new.frontend).map(|service| unsafe { &*service }) else {
+        return 0;
+    };
     if service.tries == 0 {
         return 0;
     }
@@ -199,7 +228,9 @@ pub extern "C" fn begin_global(syn: u64, flow: *const Flow) -> u64 {
         (flow.destination, flow.destination_port, flow.source_port);
     (new.tried[1], new.tried[2]) = Default::default();
     new.sent_at = now();
-    let is_stored = Syn(syn).sequence().is_some_and(|sequence| insert_handshake(&flow.source, sequence, new));
+    let is_stored = Syn(syn)
+        .sequence()
+        .is_some_and(|sequence| insert_handshake(&flow.source, sequence, new));
     u64::from(is_stored && State(new.state).is_skipped())
 }
 
@@ -207,7 +238,9 @@ pub extern "C" fn begin_global(syn: u64, flow: *const Flow) -> u64 {
 #[inline(never)]
 pub extern "C" fn remove_handshake_global(syn: u64, flow: *const Flow) -> u64 {
     // SAFETY: null or valid, see `tables`.
-    let Some(flow) = (unsafe { flow.as_ref() }) else { return 0 };
+    let Some(flow) = (unsafe { flow.as_ref() }) else {
+        return 0;
+    };
     if let Some(sequence) = Syn(syn).sequence() {
         remove_handshake(&flow.source, sequence);
     }
@@ -239,10 +272,20 @@ pub extern "C" fn take_allowance_global(
 /// The same for a socket of the node, whose connections no limit counts.
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub extern "C" fn take_for_node_global(service: *const ServiceEntry, backend: *const Backend) -> u64 {
+pub extern "C" fn take_for_node_global(
+    service: *const ServiceEntry,
+    backend: *const Backend,
+) -> u64 {
     // SAFETY: null or valid, see `tables`.
-    let (Some(service), Some(backend)) = (unsafe { (service.as_ref(), backend.as_ref()) }) else { return 1 };
-    let key = BackendKey::new(BackendKey::NODE, service.service, backend.address, backend.port);
+    let (Some(service), Some(backend)) = (unsafe { (service.as_ref(), backend.as_ref()) }) else {
+        return 1;
+    };
+    let key = BackendKey::new(
+        BackendKey::NODE,
+        service.service,
+        backend.address,
+        backend.port,
+    );
     u64::from(service.tries == 0 || allowance(&key, -1))
 }
 
@@ -251,7 +294,9 @@ pub extern "C" fn take_for_node_global(service: *const ServiceEntry, backend: *c
 #[inline(never)]
 pub extern "C" fn leave_backend_global(handshake: *mut Handshake) -> u64 {
     // SAFETY: null or valid, see `tables`.
-    let Some(handshake) = (unsafe { handshake.as_mut() }) else { return 0 };
+    let Some(handshake) = (unsafe { handshake.as_mut() }) else {
+        return 0;
+    };
     let state = state_of(handshake);
     if let Some(failed) = tried(handshake, state.present()) {
         locate(failed);
@@ -268,7 +313,9 @@ pub extern "C" fn leave_backend_global(handshake: *mut Handshake) -> u64 {
         return 1;
     };
     let client = &raw const handshake.client;
-    let Some(next) = tried(handshake, state.present() + u32::from(!state.is_skipped())) else { return 1 };
+    let Some(next) = tried(handshake, state.present() + u32::from(!state.is_skipped())) else {
+        return 1;
+    };
     (next.address, next.port) = (backend.address, backend.port);
     take_allowance_global(client, service, next);
     handshake.sent_at = now();
@@ -293,7 +340,10 @@ fn find_substitute(service: *const ServiceEntry, handshake: *mut Handshake) -> O
 /// See [`find_substitute`]. Returns the [`Rank`] in the upper half, and the index.
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub extern "C" fn find_substitute_global(service: *const ServiceEntry, handshake: *mut Handshake) -> u64 {
+pub extern "C" fn find_substitute_global(
+    service: *const ServiceEntry,
+    handshake: *mut Handshake,
+) -> u64 {
     let seed = seed_global(service, handshake) as u32;
     let mut best = 0;
     for step in 0..SUBSTITUTE_STEPS {
@@ -308,10 +358,13 @@ pub extern "C" fn find_substitute_global(service: *const ServiceEntry, handshake
 pub extern "C" fn seed_global(service: *const ServiceEntry, handshake: *const Handshake) -> u64 {
     // SAFETY: null or valid, see `tables`. The helper takes no arguments.
     unsafe {
-        match service.as_ref().is_some_and(|service| service.affinity_seconds > 0) {
-            true => {
-                handshake.as_ref().map_or(0, |handshake| Hash::new().address(&handshake.client).end() >> 32)
-            }
+        match service
+            .as_ref()
+            .is_some_and(|service| service.affinity_seconds > 0)
+        {
+            true => handshake.as_ref().map_or(0, |handshake| {
+                Hash::new().address(&handshake.client).end() >> 32
+            }),
             false => bpf_get_prandom_u32().into(),
         }
     }
@@ -332,25 +385,42 @@ pub extern "C" fn better_global(
     let Some(service) = unsafe { service.as_ref() }.filter(|_| rank_of_best < Rank::BEST) else {
         return best;
     };
-    let Some(index) = substitute(&ServiceMaps, service, seed, step) else { return best };
+    let Some(index) = substitute(&ServiceMaps, service, seed, step) else {
+        return best;
+    };
     let rank = rank_global(service, handshake, index);
-    if Rank(rank as u32) > rank_of_best { rank << 32 | u64::from(index) } else { best }
+    if Rank(rank as u32) > rank_of_best {
+        rank << 32 | u64::from(index)
+    } else {
+        best
+    }
 }
 
 /// Returns the [`Rank`] of the backend with an index.
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub extern "C" fn rank_global(service: *const ServiceEntry, handshake: *mut Handshake, index: u32) -> u64 {
-    let Some(backend) = ServiceMaps.backend(index).filter(|backend| !backend.address.is_none()) else {
+pub extern "C" fn rank_global(
+    service: *const ServiceEntry,
+    handshake: *mut Handshake,
+    index: u32,
+) -> u64 {
+    let Some(backend) = ServiceMaps
+        .backend(index)
+        .filter(|backend| !backend.address.is_none())
+    else {
         return 0;
     };
     // SAFETY: null or valid, see `tables`.
-    let Some(service) = (unsafe { service.as_ref() }) else { return 0 };
+    let Some(service) = (unsafe { service.as_ref() }) else {
+        return 0;
+    };
     let mut key = BackendKey::limit(backend.address, backend.port);
     // SAFETY: null or valid, see `tables`.
     let Some(handshake) = (unsafe { handshake.as_mut() }) else {
         (key.client, key.service) = (BackendKey::NODE, service.service);
-        return Rank::new(!allowance(&key, 0), backend.weight == 0, false).0.into();
+        return Rank::new(!allowance(&key, 0), backend.weight == 0, false)
+            .0
+            .into();
     };
     if service.has_limit != 0 && !allowance(&key, 0) {
         return 0;
@@ -358,30 +428,52 @@ pub extern "C" fn rank_global(service: *const ServiceEntry, handshake: *mut Hand
     (key.client, key.service) = (handshake.client, service.service);
     let is_ejected = !allowance(&key, 0);
     let state = state_of(handshake);
-    let rank = Rank::new(is_ejected, backend.weight == 0, !state.is_skipped() && state.is_before_last());
+    let rank = Rank::new(
+        is_ejected,
+        backend.weight == 0,
+        !state.is_skipped() && state.is_before_last(),
+    );
     if state.is_skipped() {
         return rank.0.into();
     }
     let lowered = after_tries_global(handshake, backend, rank.0);
     // A session has the same substitute before and after the ejection of its backend.
-    if service.affinity_seconds > 0 && lowered != 0 { rank.0.into() } else { lowered }
+    if service.affinity_seconds > 0 && lowered != 0 {
+        rank.0.into()
+    } else {
+        lowered
+    }
 }
 
 /// Lowers a rank by the tries of a handshake, see [`Rank::after`].
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub extern "C" fn after_tries_global(handshake: *const Handshake, backend: *const Backend, rank: u32) -> u64 {
+pub extern "C" fn after_tries_global(
+    handshake: *const Handshake,
+    backend: *const Backend,
+    rank: u32,
+) -> u64 {
     // SAFETY: null or valid, see `tables`.
-    let (Some(handshake), Some(backend)) = (unsafe { (handshake.as_ref(), backend.as_ref()) }) else {
+    let (Some(handshake), Some(backend)) = (unsafe { (handshake.as_ref(), backend.as_ref()) })
+    else {
         return 0;
     };
     const _: () = assert!(MAX_TRIES == 3);
-    let mut candidate =
-        TriedBackend { address: backend.address, port: backend.port, ..TriedBackend::default() };
+    let mut candidate = TriedBackend {
+        address: backend.address,
+        port: backend.port,
+        ..TriedBackend::default()
+    };
     locate(&mut candidate);
     let rank = Rank(rank).after(&handshake.tried[0], reloaded(&candidate));
     let has_second = state_of(handshake).present() > 0;
-    (if has_second { rank.after(&handshake.tried[1], reloaded(&candidate)) } else { rank }).0.into()
+    (if has_second {
+        rank.after(&handshake.tried[1], reloaded(&candidate))
+    } else {
+        rank
+    })
+    .0
+    .into()
 }
 
 /// See [`redirect`].

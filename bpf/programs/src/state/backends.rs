@@ -10,7 +10,8 @@ use aya_ebpf::{
 };
 use landbridge_bpf_maps::{Allowance, BACKEND_KEYS_LEN, BackendKey, ConnectResult, ConnectStats};
 
-type ByBackend<V> = HashMap<BackendKey, V, { BACKEND_KEYS_LEN as usize }, { BPF_F_NO_PREALLOC as usize }>;
+type ByBackend<V> =
+    HashMap<BackendKey, V, { BACKEND_KEYS_LEN as usize }, { BPF_F_NO_PREALLOC as usize }>;
 
 #[btf_map]
 static CONNECT_STATS: ByBackend<ConnectStats> = HashMap::new();
@@ -53,11 +54,14 @@ pub fn count_result(key: &BackendKey, result: ConnectResult, amount: i64) {
 /// If two CPUs take the last one at once, both get it.
 #[inline(always)]
 pub fn allowance(key: &BackendKey, change: i64) -> bool {
-    let Some(entry) = ALLOWANCES.get_ptr_mut(key) else { return true };
+    let Some(entry) = ALLOWANCES.get_ptr_mut(key) else {
+        return true;
+    };
     // SAFETY: the kernel keeps the entry while the program runs. The helper only reads a clock.
     unsafe {
         let connections = &raw mut (*entry).connections;
-        let is_allowed = connections.read_volatile() > 0 || (*entry).expires_at < bpf_ktime_get_coarse_ns();
+        let is_allowed =
+            connections.read_volatile() > 0 || (*entry).expires_at < bpf_ktime_get_coarse_ns();
         if change > 0 || change < 0 && is_allowed {
             add(connections, change);
         }

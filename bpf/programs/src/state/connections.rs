@@ -9,13 +9,15 @@ use aya_ebpf::{
     macros::btf_map,
 };
 use landbridge_bpf_maps::{
-    Address, CONNECTIONS_PER_GROUP, Connection, ConnectionEntry, ConnectionGroup, ConnectionKey, Direction,
-    Endpoint, FragmentKey, FragmentPorts, LruMap, Reason,
+    Address, CONNECTIONS_PER_GROUP, Connection, ConnectionEntry, ConnectionGroup, ConnectionKey,
+    Direction, Endpoint, FragmentKey, FragmentPorts, LruMap, Reason,
 };
 use landbridge_bpf_verdict::{
     Connections, ConntrackStatus, Flow, Fragment, Fragments,
     connection_table::{self, FINGERPRINT, Group, Location, locate, side_hash},
-    conntrack::{Lifetimes, coarse_time, is_alive, new_entry, reply_flags, to_nanoseconds, visible_flags},
+    conntrack::{
+        Lifetimes, coarse_time, is_alive, new_entry, reply_flags, to_nanoseconds, visible_flags,
+    },
     fragment, service_nat,
 };
 
@@ -46,7 +48,10 @@ impl Slots {
     #[inline(always)]
     fn of(group: u32) -> Option<Self> {
         let states = CONNECTION_STATES.get_ptr_mut(group)?.cast();
-        Some(Self { states, first: u64::from(group) * CONNECTIONS_PER_GROUP as u64 })
+        Some(Self {
+            states,
+            first: u64::from(group) * CONNECTIONS_PER_GROUP as u64,
+        })
     }
 
     #[inline(always)]
@@ -96,7 +101,10 @@ impl Found {
             Some(slot) => slot,
             None => CONNECTIONS_PER_GROUP,
         };
-        self.fingerprint as u64 | (slot as u64) << 28 | (self.is_it as u64) << 33 | (self.group as u64) << 34
+        self.fingerprint as u64
+            | (slot as u64) << 28
+            | (self.is_it as u64) << 33
+            | (self.group as u64) << 34
     }
 
     /// The reverse of [`Found::number`].
@@ -108,16 +116,28 @@ impl Found {
         let found = Self {
             group: (number >> 34) as u32,
             fingerprint: number as u32 & FINGERPRINT,
-            slot: if slot < CONNECTIONS_PER_GROUP { Some(bounded) } else { None },
+            slot: if slot < CONNECTIONS_PER_GROUP {
+                Some(bounded)
+            } else {
+                None
+            },
             is_it: number >> 33 & 1 != 0,
         };
-        if number == Self::NOWHERE { None } else { Some(found) }
+        if number == Self::NOWHERE {
+            None
+        } else {
+            Some(found)
+        }
     }
 
     /// The slot of the connection within its group.
     #[inline(always)]
     fn slot(&self) -> Option<(Slots, usize)> {
-        if self.is_it { Some((Slots::of(self.group)?, self.slot?)) } else { None }
+        if self.is_it {
+            Some((Slots::of(self.group)?, self.slot?))
+        } else {
+            None
+        }
     }
 }
 
@@ -126,8 +146,12 @@ impl Found {
 #[inline(never)]
 pub extern "C" fn hash_side(address: *const Address, port: u32) -> u64 {
     // SAFETY: null or valid, see `tables`.
-    let Some(address) = (unsafe { address.as_ref() }) else { return 0 };
-    let Some(secret) = CONNECTION_STATES.get_ptr(CONNECTION_GROUPS.load()) else { return 0 };
+    let Some(address) = (unsafe { address.as_ref() }) else {
+        return 0;
+    };
+    let Some(secret) = CONNECTION_STATES.get_ptr(CONNECTION_GROUPS.load()) else {
+        return 0;
+    };
     let secret: *const u64 = secret.cast();
     // SAFETY: the secret has as many words, and does not change.
     side_hash(address, port, |word| unsafe { *secret.add(word) })
@@ -140,13 +164,24 @@ pub extern "C" fn hash_side(address: *const Address, port: u32) -> u64 {
 #[inline(never)]
 pub extern "C" fn locate_connection(key: *const ConnectionKey) -> u64 {
     // SAFETY: null or valid, see `tables`.
-    let Some(key) = (unsafe { key.as_ref() }) else { return Found::NOWHERE };
+    let Some(key) = (unsafe { key.as_ref() }) else {
+        return Found::NOWHERE;
+    };
     let groups = CONNECTION_GROUPS.load();
-    let Location { group, fingerprint } = locate(key, groups, |address, port| hash_side(address, port));
-    let Some(slots) = Slots::of(group) else { return Found::NOWHERE };
+    let Location { group, fingerprint } =
+        locate(key, groups, |address, port| hash_side(address, port));
+    let Some(slots) = Slots::of(group) else {
+        return Found::NOWHERE;
+    };
     let slot = connection_table::find_fingerprint(&slots, fingerprint);
     let is_it = slot.is_some_and(|slot| slots.has_key(slot, key));
-    Found { group, fingerprint, slot, is_it }.number()
+    Found {
+        group,
+        fingerprint,
+        slot,
+        is_it,
+    }
+    .number()
 }
 
 /// Length of a key in words of 8 bytes.
@@ -183,7 +218,9 @@ impl Group for Slots {
 
     #[inline(always)]
     fn has_key(&self, slot: usize, key: &ConnectionKey) -> bool {
-        let Some(connection) = CONNECTIONS.get_ptr((self.first + slot as u64) as u32) else { return false };
+        let Some(connection) = CONNECTIONS.get_ptr((self.first + slot as u64) as u32) else {
+            return false;
+        };
         let (theirs, ours): (*const u64, *const u64) = (connection.cast(), words_of(key));
         let mut word = 0;
         while word < KEY {
@@ -199,7 +236,9 @@ impl Group for Slots {
 
     #[inline(always)]
     fn write_key(&self, slot: usize, key: &ConnectionKey, peer: u32) {
-        let Some(connection) = CONNECTIONS.get_ptr_mut((self.first + slot as u64) as u32) else { return };
+        let Some(connection) = CONNECTIONS.get_ptr_mut((self.first + slot as u64) as u32) else {
+            return;
+        };
         let (theirs, ours): (*mut u64, *const u64) = (connection.cast(), words_of(key));
         let mut word = 0;
         while word < KEY {
@@ -242,7 +281,9 @@ impl Group for Slots {
 
     #[inline(always)]
     fn slot_to_reuse(&self, now: u64) -> usize {
-        of_group(slot_to_reuse_global((self.first / CONNECTIONS_PER_GROUP as u64) as u32, now) as usize)
+        of_group(
+            slot_to_reuse_global((self.first / CONNECTIONS_PER_GROUP as u64) as u32, now) as usize,
+        )
     }
 }
 
@@ -258,13 +299,16 @@ fn one_more(mut number: usize) -> usize {
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn slot_to_reuse_global(group: u32, now: u64) -> u64 {
-    Slots::of(group).map_or(0, |slots| connection_table::slot_to_reuse(&slots, now) as u64)
+    Slots::of(group).map_or(0, |slots| {
+        connection_table::slot_to_reuse(&slots, now) as u64
+    })
 }
 
 impl Connections for Maps {
     #[inline(always)]
     fn create_connection(&self, key: &ConnectionKey, peer: u32, flags: u32, now: u64) -> bool {
-        let create = || create_connection_global(key, locate_connection(key), peer, flags, now) != 0;
+        let create =
+            || create_connection_global(key, locate_connection(key), peer, flags, now) != 0;
         // The first attempt fails if another CPU writes the slot at the same time.
         let is_kept = create() || create();
         is_written(LruMap::Connections, if is_kept { Ok(()) } else { Err(0) })
@@ -333,7 +377,11 @@ impl Fragments for Maps {
 
     #[inline(always)]
     fn fill_in_ports(&self, flow: &mut Flow) -> Result<(), Reason> {
-        if flow.fragment == Fragment::LATER { to_result(fill_in_ports_global(flow)) } else { Ok(()) }
+        if flow.fragment == Fragment::LATER {
+            to_result(fill_in_ports_global(flow))
+        } else {
+            Ok(())
+        }
     }
 
     #[inline(always)]
@@ -373,10 +421,16 @@ pub extern "C" fn remember_ports_global(flow: *const Flow) -> u64 {
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn connection_flags_global(found: u64, now: u64) -> u64 {
-    let Some(found) = Found::of(found) else { return UNKNOWN };
-    let Some((slots, slot)) = found.slot() else { return UNKNOWN };
+    let Some(found) = Found::of(found) else {
+        return UNKNOWN;
+    };
+    let Some((slots, slot)) = found.slot() else {
+        return UNKNOWN;
+    };
     match connection_table::read_slot(&slots, slot, found.fingerprint) {
-        Some(entry) if is_alive(&entry, now) => u64::from(visible_flags(&entry, now) | slots.flags(slot)),
+        Some(entry) if is_alive(&entry, now) => {
+            u64::from(visible_flags(&entry, now) | slots.flags(slot))
+        }
         _ => UNKNOWN,
     }
 }
@@ -392,9 +446,21 @@ pub extern "C" fn create_connection_global(
     now: u64,
 ) -> u64 {
     // SAFETY: null or valid, see `tables`.
-    let Some(key) = (unsafe { key.as_ref() }) else { return 0 };
-    let Some(Found { group, fingerprint, slot, .. }) = Found::of(found) else { return 0 };
-    let Some(slots) = Slots::of(group) else { return 0 };
+    let Some(key) = (unsafe { key.as_ref() }) else {
+        return 0;
+    };
+    let Some(Found {
+        group,
+        fingerprint,
+        slot,
+        ..
+    }) = Found::of(found)
+    else {
+        return 0;
+    };
+    let Some(slots) = Slots::of(group) else {
+        return 0;
+    };
     let entry = new_entry(key.protocol, peer, flags, now);
     let Some(before) = connection_table::insert(&slots, slot, key, fingerprint, &entry, now) else {
         return 0;
@@ -415,9 +481,14 @@ pub fn remaining_lifetime(key: &ConnectionKey, now: u64) -> u32 {
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn expiry_global(found: u64) -> u64 {
-    let Some(found) = Found::of(found) else { return 0 };
-    let Some((slots, slot)) = found.slot() else { return 0 };
-    connection_table::read_slot(&slots, slot, found.fingerprint).map_or(0, |entry| entry.expires_at.into())
+    let Some(found) = Found::of(found) else {
+        return 0;
+    };
+    let Some((slots, slot)) = found.slot() else {
+        return 0;
+    };
+    connection_table::read_slot(&slots, slot, found.fingerprint)
+        .map_or(0, |entry| entry.expires_at.into())
 }
 
 /// See [`Connections::update_connection`].
@@ -425,8 +496,12 @@ pub extern "C" fn expiry_global(found: u64) -> u64 {
 #[inline(never)]
 pub extern "C" fn update_connection_global(found: u64, protocol: u32, flags: u32, now: u64) -> u64 {
     let lifetimes = Lifetimes::of(protocol as u8);
-    let Some(found) = Found::of(found) else { return UNKNOWN };
-    let Some((slots, slot)) = found.slot() else { return UNKNOWN };
+    let Some(found) = Found::of(found) else {
+        return UNKNOWN;
+    };
+    let Some((slots, slot)) = found.slot() else {
+        return UNKNOWN;
+    };
     match connection_table::update(&slots, slot, found.fingerprint, lifetimes, flags, now) {
         Some(updated) => u64::from(u32::from(updated.status().0) | slots.flags(slot)),
         None => UNKNOWN,
@@ -438,8 +513,16 @@ pub extern "C" fn update_connection_global(found: u64, protocol: u32, flags: u32
 #[inline(never)]
 pub extern "C" fn track_request_global(flow: *const Flow, backend: u32, has_dsr: u32) -> u64 {
     // SAFETY: null or valid, see `tables`.
-    let Some(flow) = (unsafe { flow.as_ref() }) else { return Reason::INVALID_PACKET.0.into() };
-    match service_nat::track_request(&Maps, flow, backend, has_dsr != 0, to_nanoseconds(flow.time)) {
+    let Some(flow) = (unsafe { flow.as_ref() }) else {
+        return Reason::INVALID_PACKET.0.into();
+    };
+    match service_nat::track_request(
+        &Maps,
+        flow,
+        backend,
+        has_dsr != 0,
+        to_nanoseconds(flow.time),
+    ) {
         Ok(status) => u64::from(status.0) << 8,
         Err(reason) => reason.0.into(),
     }
@@ -453,7 +536,8 @@ pub fn track_reply(flow: &Flow) -> ConntrackStatus {
         return ConntrackStatus::default();
     }
     let connection = flow.replied_connection(Direction::Ingress, 0);
-    Maps.update_connection(&connection, reply_flags(flow), to_nanoseconds(flow.time)).unwrap_or_default()
+    Maps.update_connection(&connection, reply_flags(flow), to_nanoseconds(flow.time))
+        .unwrap_or_default()
 }
 
 /// Whether a packet of a pod is a reply.
@@ -468,13 +552,19 @@ pub fn is_reply(flow: &Flow, sender: &Endpoint) -> bool {
 #[inline(never)]
 pub extern "C" fn peer_of_connection(flow: *const Flow, tag: u32) -> u64 {
     // SAFETY: null or valid, see `tables`.
-    let Some(flow) = (unsafe { flow.as_ref() }) else { return 0 };
+    let Some(flow) = (unsafe { flow.as_ref() }) else {
+        return 0;
+    };
     let located = locate_connection(&flow.connection(Direction::Egress, tag as u16));
     if connection_flags_global(located, to_nanoseconds(flow.time)) == UNKNOWN {
         return 0;
     }
-    let Some((slots, slot)) = Found::of(located).and_then(|found| found.slot()) else { return 0 };
-    CONNECTIONS.get((slots.first + slot as u64) as u32).map_or(0, |connection| connection.peer.into())
+    let Some((slots, slot)) = Found::of(located).and_then(|found| found.slot()) else {
+        return 0;
+    };
+    CONNECTIONS
+        .get((slots.first + slot as u64) as u32)
+        .map_or(0, |connection| connection.peer.into())
 }
 
 /// Sets [`ConnectionEntry::PROXIED`] for the connection that a packet has opened at an endpoint.
@@ -494,9 +584,15 @@ pub extern "C" fn clear_proxied(flow: *const Flow, tag: u32) -> u64 {
 #[inline(always)]
 fn set_flags(flow: *const Flow, tag: u32, direction: u32, flags: u32) -> u64 {
     // SAFETY: null or valid, see `tables`.
-    let Some(flow) = (unsafe { flow.as_ref() }) else { return 0 };
-    let key = ConnectionKey { direction: direction as u8, ..flow.connection(Direction::Egress, tag as u16) };
-    let Some((slots, slot)) = Found::of(locate_connection(&key)).and_then(|found| found.slot()) else {
+    let Some(flow) = (unsafe { flow.as_ref() }) else {
+        return 0;
+    };
+    let key = ConnectionKey {
+        direction: direction as u8,
+        ..flow.connection(Direction::Egress, tag as u16)
+    };
+    let Some((slots, slot)) = Found::of(locate_connection(&key)).and_then(|found| found.slot())
+    else {
         return 0;
     };
     if let Some(connection) = CONNECTIONS.get_ptr_mut((slots.first + slot as u64) as u32) {

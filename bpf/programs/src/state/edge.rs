@@ -13,8 +13,12 @@ use landbridge_bpf_verdict::Flow;
 #[btf_map]
 static PREFILTER: LpmTrie<VersionedAddress, u8, { PREFILTER_LEN as usize }> = LpmTrie::new();
 #[btf_map]
-static DSR_SENDERS: HashMap<Address, u8, { DSR_SENDERS_LEN as usize }, { BPF_F_NO_PREALLOC as usize }> =
-    HashMap::new();
+static DSR_SENDERS: HashMap<
+    Address,
+    u8,
+    { DSR_SENDERS_LEN as usize },
+    { BPF_F_NO_PREALLOC as usize },
+> = HashMap::new();
 #[btf_map]
 static TUNNEL_SOURCES: Array<Address, { TUNNEL_SOURCES_LEN as usize }> = Array::new();
 
@@ -23,9 +27,17 @@ static TUNNEL_SOURCES: Array<Address, { TUNNEL_SOURCES_LEN as usize }> = Array::
 #[inline(never)]
 pub extern "C" fn is_prefiltered(flow: *const Flow) -> u64 {
     // SAFETY: null or valid, see `tables`.
-    let Some(flow) = (unsafe { flow.as_ref() }) else { return 0 };
-    let source = VersionedAddress { version: flow.version.into(), address: flow.source };
-    PREFILTER.get(&Key::new(PrefilterKey::VERSION_BITS + 128, source)).is_some().into()
+    let Some(flow) = (unsafe { flow.as_ref() }) else {
+        return 0;
+    };
+    let source = VersionedAddress {
+        version: flow.version.into(),
+        address: flow.source,
+    };
+    PREFILTER
+        .get(&Key::new(PrefilterKey::VERSION_BITS + 128, source))
+        .is_some()
+        .into()
 }
 
 /// Whether the node at this underlay address may forward clients for direct server return.
@@ -37,5 +49,8 @@ pub fn is_dsr_sender(node: &Address) -> bool {
 /// Returns the address of this node for a tunnel to `destination`.
 #[inline(always)]
 pub fn tunnel_source(destination: &Address) -> Option<Address> {
-    TUNNEL_SOURCES.get(u32::from(!destination.is_ipv4())).copied().filter(|source| !source.is_none())
+    TUNNEL_SOURCES
+        .get(u32::from(!destination.is_ipv4()))
+        .copied()
+        .filter(|source| !source.is_none())
 }

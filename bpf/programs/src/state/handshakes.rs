@@ -7,7 +7,8 @@ use aya_ebpf::{
     macros::btf_map,
 };
 use landbridge_bpf_maps::{
-    Address, BackendKey, ConnectResult, HANDSHAKES_LEN, Handshake, HandshakeKey, MAX_TRIES, TriedBackend,
+    Address, BackendKey, ConnectResult, HANDSHAKES_LEN, Handshake, HandshakeKey, MAX_TRIES,
+    TriedBackend,
 };
 use landbridge_bpf_verdict::handshake::{Event, State, millis};
 
@@ -15,7 +16,8 @@ use crate::state::backends::count_result;
 use crate::state::connections::compare_exchange;
 
 #[btf_map]
-static HANDSHAKES: LruHashMap<HandshakeKey, Handshake, { HANDSHAKES_LEN as usize }> = LruHashMap::new();
+static HANDSHAKES: LruHashMap<HandshakeKey, Handshake, { HANDSHAKES_LEN as usize }> =
+    LruHashMap::new();
 /// Where a new handshake is prepared, because the stack has no room for it.
 #[btf_map]
 static NEW_HANDSHAKE: PerCpuArray<Handshake, 1> = PerCpuArray::new();
@@ -31,25 +33,44 @@ pub fn now() -> u32 {
 pub fn handshake(client: &Address, sequence: u32) -> Option<&'static mut Handshake> {
     // SAFETY: the kernel keeps the entry while the program runs. Other CPUs change only its state, atomically, and a try
     // that the state does not have yet.
-    HANDSHAKES.get_ptr_mut(HandshakeKey { client: *client, sequence }).map(|entry| unsafe { &mut *entry })
+    HANDSHAKES
+        .get_ptr_mut(HandshakeKey {
+            client: *client,
+            sequence,
+        })
+        .map(|entry| unsafe { &mut *entry })
 }
 
 /// Returns memory for a new handshake. It has the values of an earlier one.
 #[inline(always)]
 pub fn new_handshake() -> Option<&'static mut Handshake> {
     // SAFETY: this CPU's own entry, see `metrics`.
-    NEW_HANDSHAKE.get_ptr_mut(0).map(|entry| unsafe { &mut *entry })
+    NEW_HANDSHAKE
+        .get_ptr_mut(0)
+        .map(|entry| unsafe { &mut *entry })
 }
 
 /// Stores a handshake. If that fails, the connection has a single try.
 #[inline(always)]
 pub fn insert_handshake(client: &Address, sequence: u32, handshake: &Handshake) -> bool {
-    HANDSHAKES.insert(HandshakeKey { client: *client, sequence }, handshake, 0).is_ok()
+    HANDSHAKES
+        .insert(
+            HandshakeKey {
+                client: *client,
+                sequence,
+            },
+            handshake,
+            0,
+        )
+        .is_ok()
 }
 
 #[inline(always)]
 pub fn remove_handshake(client: &Address, sequence: u32) {
-    let _ = HANDSHAKES.remove(HandshakeKey { client: *client, sequence });
+    let _ = HANDSHAKES.remove(HandshakeKey {
+        client: *client,
+        sequence,
+    });
 }
 
 #[inline(always)]
@@ -61,7 +82,9 @@ pub fn state_of(handshake: &Handshake) -> State {
 #[inline(always)]
 pub fn tried(handshake: &mut Handshake, number: u32) -> Option<&mut TriedBackend> {
     // The black box keeps the bounds check, which the compiler would remove and the verifier needs.
-    handshake.tried.get_mut(core::hint::black_box(number as usize))
+    handshake
+        .tried
+        .get_mut(core::hint::black_box(number as usize))
 }
 
 /// Applies an event to a handshake, and counts what changes. Returns the new state.
@@ -75,7 +98,9 @@ pub fn apply(handshake: &mut Handshake, event: Event) -> State {
 #[inline(never)]
 pub extern "C" fn apply_global(handshake: *mut Handshake, event: u32) -> u64 {
     // SAFETY: null or valid, see `tables`.
-    let Some(handshake) = (unsafe { handshake.as_mut() }) else { return 0 };
+    let Some(handshake) = (unsafe { handshake.as_mut() }) else {
+        return 0;
+    };
     // A handshake has few events, so that at most one other gets in between.
     for _ in 0..2 {
         let before = state_of(handshake).0;
@@ -109,12 +134,16 @@ pub extern "C" fn count_changes_global(
 ) -> u64 {
     use ConnectResult::{Accepted, Failed, Late, Refused, Unanswered};
     // SAFETY: null or valid, see `tables`.
-    let Some(handshake) = (unsafe { handshake.as_mut() }) else { return 0 };
+    let Some(handshake) = (unsafe { handshake.as_mut() }) else {
+        return 0;
+    };
     if !State(after).differs(State(before), number) {
         return 0;
     }
     let (client, service) = (handshake.client, handshake.service);
-    let Some(backend) = tried(handshake, number) else { return 0 };
+    let Some(backend) = tried(handshake, number) else {
+        return 0;
+    };
     let key = BackendKey::new(client, service, backend.address, backend.port);
     let change = |result| State(after).change(State(before), result, number);
     for result in [Accepted, Refused, Failed] {

@@ -105,7 +105,11 @@ impl MasqueradeClient {
     #[inline(always)]
     pub fn address(self, version: u8) -> Address {
         let is_to_pod = self.0 == Self::EXTERNAL_TO_POD.0;
-        if is_to_pod { router_of(version) } else { masquerade_address(self.0 >> 16, version) }
+        if is_to_pod {
+            router_of(version)
+        } else {
+            masquerade_address(self.0 >> 16, version)
+        }
     }
 }
 
@@ -174,10 +178,16 @@ pub fn reverse_masquerade(flow: &mut Flow) -> Translation {
 /// See [`masquerade_source`]: for known connections, and those that keep their source.
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub extern "C" fn find_mapping_global(flow: *mut Flow, client: u32, result: *mut MasqueradeEntry) -> u64 {
+pub extern "C" fn find_mapping_global(
+    flow: *mut Flow,
+    client: u32,
+    result: *mut MasqueradeEntry,
+) -> u64 {
     let client = MasqueradeClient(client);
     // SAFETY: null or valid (see `tables`), and not aliased.
-    let (Some(flow), Some(result)) = (unsafe { flow.as_mut() }, unsafe { result.as_mut() }) else { return 0 };
+    let (Some(flow), Some(result)) = (unsafe { flow.as_mut() }, unsafe { result.as_mut() }) else {
+        return 0;
+    };
     let node = client.address(flow.version);
     if node.is_none() {
         return 0;
@@ -200,12 +210,17 @@ pub extern "C" fn find_mapping_global(flow: *mut Flow, client: u32, result: *mut
 #[inline(never)]
 pub extern "C" fn own_mapping_global(flow: *const Flow, client: u32) -> u64 {
     // SAFETY: null or valid, see `tables`.
-    let Some(flow) = (unsafe { flow.as_ref() }) else { return 0 };
+    let Some(flow) = (unsafe { flow.as_ref() }) else {
+        return 0;
+    };
     let Some(slot) = Slot::find(LruMap::Masquerade, flow.time) else {
         return u64::from(Reason::CONNECTION_NOT_TRACKED.0);
     };
     forget_mapping_global(slot.connection());
-    slot.take(flow.connection(Direction::Egress, MasqueradeClient(client).tag()), flow.time);
+    slot.take(
+        flow.connection(Direction::Egress, MasqueradeClient(client).tag()),
+        flow.time,
+    );
     0
 }
 
@@ -223,14 +238,23 @@ pub extern "C" fn forget_mapping_global(connection: *const ConnectionKey) -> u64
 /// See [`masquerade_source`]: for new connections.
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub extern "C" fn create_mapping_global(flow: *const Flow, client: u32, result: *mut MasqueradeEntry) -> u64 {
+pub extern "C" fn create_mapping_global(
+    flow: *const Flow,
+    client: u32,
+    result: *mut MasqueradeEntry,
+) -> u64 {
     let client = MasqueradeClient(client);
     // SAFETY: null or valid (see `tables`), and the caller lends the result.
-    let (Some(flow), Some(result)) = (unsafe { flow.as_ref() }, unsafe { result.as_mut() }) else { return 0 };
+    let (Some(flow), Some(result)) = (unsafe { flow.as_ref() }, unsafe { result.as_mut() }) else {
+        return 0;
+    };
     (result.address, result.endpoint_tag) = (client.address(flow.version), client.tag());
     // SAFETY: the helpers take no arguments.
     let (choice, now) = unsafe { (bpf_get_prandom_u32(), bpf_ktime_get_ns()) };
-    let search = PortSearch { ports: masquerade_ports(), choice };
+    let search = PortSearch {
+        ports: masquerade_ports(),
+        choice,
+    };
     match masquerade::create_mapping(&Maps, flow, result, search, now) {
         Ok(()) => TRANSLATED,
         Err(reason) => u64::from(reason.0),
@@ -247,8 +271,16 @@ pub extern "C" fn take_port_global(
     replaces: u32,
 ) -> u64 {
     // SAFETY: null or valid, see `tables`.
-    let (Some(flow), Some(source)) = (unsafe { flow.as_ref() }, unsafe { source.as_ref() }) else { return 0 };
-    u64::from(masquerade::take_port(&Maps, flow, source, now, replaces != 0))
+    let (Some(flow), Some(source)) = (unsafe { flow.as_ref() }, unsafe { source.as_ref() }) else {
+        return 0;
+    };
+    u64::from(masquerade::take_port(
+        &Maps,
+        flow,
+        source,
+        now,
+        replaces != 0,
+    ))
 }
 
 /// See [`MasqueradeMappings::store_mapping`]. Returns 0 if the map is full.
@@ -267,7 +299,9 @@ pub extern "C" fn store_mapping_global(flow: *const Flow, source: *const Masquer
 #[inline(never)]
 pub extern "C" fn reverse_masquerade_global(flow: *mut Flow, result: *mut MasqueradeEntry) -> u64 {
     // SAFETY: as in `find_mapping_global`.
-    let (Some(flow), Some(result)) = (unsafe { flow.as_mut() }, unsafe { result.as_mut() }) else { return 0 };
+    let (Some(flow), Some(result)) = (unsafe { flow.as_mut() }, unsafe { result.as_mut() }) else {
+        return 0;
+    };
     if !is_masquerade_address(flow) {
         return 0;
     }
@@ -275,7 +309,9 @@ pub extern "C" fn reverse_masquerade_global(flow: *mut Flow, result: *mut Masque
     if Maps.fill_in_ports(flow).is_err() {
         return 0;
     }
-    let Some(owner) = masquerade::reverse_mapping(&Maps, flow, to_nanoseconds(flow.time)) else { return 0 };
+    let Some(owner) = masquerade::reverse_mapping(&Maps, flow, to_nanoseconds(flow.time)) else {
+        return 0;
+    };
     // Later fragments arrive with the same addresses as this one, before translation.
     Maps.remember_ports(flow);
     *result = owner;

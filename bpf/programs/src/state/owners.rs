@@ -52,22 +52,38 @@ impl Slot {
     #[inline(always)]
     pub fn take(self, connection: ConnectionKey, time: u32) {
         // SAFETY: as above.
-        unsafe { *self.0 = Owner { connection, created_at: time, reserved: 0 } };
+        unsafe {
+            *self.0 = Owner {
+                connection,
+                created_at: time,
+                reserved: 0,
+            }
+        };
     }
 }
 
 #[inline(always)]
 fn owner(map: u32, slot: u32) -> Option<*mut Owner> {
-    if map == MASQUERADE { MASQUERADE_OWNERS.get_ptr_mut(slot) } else { FLOW_OWNERS.get_ptr_mut(slot) }
+    if map == MASQUERADE {
+        MASQUERADE_OWNERS.get_ptr_mut(slot)
+    } else {
+        FLOW_OWNERS.get_ptr_mut(slot)
+    }
 }
 
 /// See [`owners::slot_to_reuse`]. Returns the slot, or [`NONE`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn owner_slot_global(map: u32, time: u32) -> u64 {
-    let slots = if map == MASQUERADE { MASQUERADE_SLOTS.load() } else { FLOW_SLOTS.load() };
+    let slots = if map == MASQUERADE {
+        MASQUERADE_SLOTS.load()
+    } else {
+        FLOW_SLOTS.load()
+    };
     // SAFETY: the helper takes no arguments.
-    let (turn, random) = (next_turn_global(map, slots) as u32, unsafe { bpf_get_prandom_u32() });
+    let (turn, random) = (next_turn_global(map, slots) as u32, unsafe {
+        bpf_get_prandom_u32()
+    });
     let remaining = |slot| owner_lifetime_global(map, slot, time) as u32;
     owners::slot_to_reuse(slots, turn, random, remaining).map_or(NONE, u64::from)
 }
@@ -76,7 +92,9 @@ pub extern "C" fn owner_slot_global(map: u32, time: u32) -> u64 {
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn next_turn_global(map: u32, slots: u32) -> u64 {
-    let Some(counter) = owner(map, slots) else { return 0 };
+    let Some(counter) = owner(map, slots) else {
+        return 0;
+    };
     let mut turn: u64 = 1;
     // SAFETY: the element begins with an aligned word. Assembly, because the compiler has no atomic operations for this
     // target.
@@ -95,7 +113,9 @@ pub extern "C" fn next_turn_global(map: u32, slots: u32) -> u64 {
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn owner_lifetime_global(map: u32, slot: u32, time: u32) -> u64 {
-    let Some(owner) = owner(map, slot) else { return u32::MAX.into() };
+    let Some(owner) = owner(map, slot) else {
+        return u32::MAX.into();
+    };
     // SAFETY: the kernel keeps the memory. A slot that another CPU is writing names no connection.
     let (owner, now) = (unsafe { &*owner }, to_nanoseconds(time));
     owners::remaining_lifetime(owner, now, || remaining_lifetime(&owner.connection, now)).into()

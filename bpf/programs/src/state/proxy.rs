@@ -9,8 +9,8 @@ use aya_ebpf::{
     macros::btf_map,
 };
 use landbridge_bpf_maps::{
-    Direction, Endpoint, KeyForms, NAMED_ADDRESSES_LEN, NameEntry, NameKey, PROXY_BUDGETS_LEN, PolicyEntry,
-    PolicySet, Proxy, ProxyBudget, identity,
+    Direction, Endpoint, KeyForms, NAMED_ADDRESSES_LEN, NameEntry, NameKey, PROXY_BUDGETS_LEN,
+    PolicyEntry, PolicySet, Proxy, ProxyBudget, identity,
 };
 use landbridge_bpf_verdict::{
     ConntrackStatus, Decision, Flow, Fragments, PolicyQuery,
@@ -45,19 +45,25 @@ pub fn proxy_interface() -> u32 {
 
 #[inline(always)]
 pub fn is_proxy_alive(flow: &Flow) -> bool {
-    PROXY.get(0).is_some_and(|proxy| flow.time < proxy.alive_until)
+    PROXY
+        .get(0)
+        .is_some_and(|proxy| flow.time < proxy.alive_until)
 }
 
 /// Counts a datagram of a pod for the proxy. Returns false if it is one too many. Two CPUs at once may count only one.
 #[inline(always)]
 pub fn take_from_budget(sender: &Endpoint, flow: &Flow) -> bool {
-    let Some(budget) = PROXY_BUDGETS.get_ptr_mut(u32::from(sender.id) & (PROXY_BUDGETS_LEN - 1)) else {
+    let Some(budget) = PROXY_BUDGETS.get_ptr_mut(u32::from(sender.id) & (PROXY_BUDGETS_LEN - 1))
+    else {
         return true;
     };
     // SAFETY: the kernel keeps the entry while the program runs.
     let budget = unsafe { &mut *budget };
     if budget.time < flow.time {
-        *budget = ProxyBudget { time: flow.time, datagrams: 0 };
+        *budget = ProxyBudget {
+            time: flow.time,
+            datagrams: 0,
+        };
     }
     budget.datagrams += 1;
     budget.datagrams <= ProxyBudget::DATAGRAMS
@@ -72,8 +78,8 @@ pub extern "C" fn named_peer(sender: *const Endpoint, flow: *mut Flow, peer: u32
     let (Some(sender), Some(flow)) = (unsafe { (sender.as_ref(), flow.as_mut()) }) else {
         return peer.into();
     };
-    let has_names =
-        sender.egress != PolicySet::NOT_ENFORCED && !sender.egress_unused_forms.has(KeyForms::NAMES);
+    let has_names = sender.egress != PolicySet::NOT_ENFORCED
+        && !sender.egress_unused_forms.has(KeyForms::NAMES);
     let is_outside = peer == identity::WORLD || peer >= identity::FIRST_LOCAL;
     if !has_names
         || !is_outside
@@ -91,9 +97,16 @@ pub extern "C" fn named_peer(sender: *const Endpoint, flow: *mut Flow, peer: u32
 /// Returns the verdicts of a pod's rules for a packet. `direction` is a [`Direction`].
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub extern "C" fn verdicts_of(pod: *const Endpoint, flow: *const Flow, peer: u32, direction: u32) -> u64 {
+pub extern "C" fn verdicts_of(
+    pod: *const Endpoint,
+    flow: *const Flow,
+    peer: u32,
+    direction: u32,
+) -> u64 {
     // SAFETY: null or valid, see `tables`.
-    let (Some(pod), Some(flow)) = (unsafe { (pod.as_ref(), flow.as_ref()) }) else { return 0 };
+    let (Some(pod), Some(flow)) = (unsafe { (pod.as_ref(), flow.as_ref()) }) else {
+        return 0;
+    };
     let (set, unused_forms) = rules_of(pod, direction);
     let mut query = PolicyQuery {
         set,
@@ -135,10 +148,17 @@ fn allows(sender: &Endpoint, flow: &Flow, selector: u32) -> bool {
 #[inline(never)]
 pub extern "C" fn allowing_selector(sender: *const Endpoint, flow: *const Flow) -> u64 {
     // SAFETY: null or valid, see `tables`.
-    let (Some(sender), Some(flow)) = (unsafe { (sender.as_ref(), flow.as_ref()) }) else { return 0 };
-    let key = NameKey { address: flow.destination, endpoint_tag: sender.tag().into() };
+    let (Some(sender), Some(flow)) = (unsafe { (sender.as_ref(), flow.as_ref()) }) else {
+        return 0;
+    };
+    let key = NameKey {
+        address: flow.destination,
+        endpoint_tag: sender.tag().into(),
+    };
     // SAFETY: the kernel keeps the entry while the program runs. Other CPUs only extend its time.
-    let entry = NAMED_ADDRESSES.get_ptr_mut(key).map(|entry| unsafe { &mut *entry });
+    let entry = NAMED_ADDRESSES
+        .get_ptr_mut(key)
+        .map(|entry| unsafe { &mut *entry });
     if let Some(entry) = entry.filter(|entry| flow.time <= entry.expires_at) {
         for selector in &entry.selectors {
             if allows(sender, flow, *selector) {
@@ -147,8 +167,16 @@ pub extern "C" fn allowing_selector(sender: *const Endpoint, flow: *const Flow) 
             }
         }
     }
-    let selector = if is_syn(flow) { 0 } else { peer_of_connection(flow, sender.tag().into()) };
-    if allows(sender, flow, selector as u32) { selector } else { 0 }
+    let selector = if is_syn(flow) {
+        0
+    } else {
+        peer_of_connection(flow, sender.tag().into())
+    };
+    if allows(sender, flow, selector as u32) {
+        selector
+    } else {
+        0
+    }
 }
 
 /// Adds [`ConntrackStatus::PROXIED`] to the result of the check of a packet at a pod, if its rules need the proxy. `checked` is a
@@ -164,10 +192,17 @@ pub extern "C" fn apply_proxy_rules(
     direction: u32,
     checked: u64,
 ) -> u64 {
-    const DECIDED: u64 = 0xff | (ConntrackStatus::REPLY.union(ConntrackStatus::PROXIED).0 as u64) << 8;
+    const DECIDED: u64 =
+        0xff | (ConntrackStatus::REPLY.union(ConntrackStatus::PROXIED).0 as u64) << 8;
     // SAFETY: null or valid, see `tables`.
-    let (Some(pod), Some(flow)) = (unsafe { (pod.as_ref(), flow.as_ref()) }) else { return checked };
-    if !has_proxy_rules(pod, direction) || checked & DECIDED != 0 || flow.is_error() || flow.is_hairpin() {
+    let (Some(pod), Some(flow)) = (unsafe { (pod.as_ref(), flow.as_ref()) }) else {
+        return checked;
+    };
+    if !has_proxy_rules(pod, direction)
+        || checked & DECIDED != 0
+        || flow.is_error()
+        || flow.is_hairpin()
+    {
         return checked;
     }
     if direction != OUT && peer == identity::HOST {
@@ -178,7 +213,11 @@ pub extern "C" fn apply_proxy_rules(
     if lacks_authentication(
         verdicts,
         flow,
-        if direction == OUT { Direction::Egress } else { Direction::Ingress },
+        if direction == OUT {
+            Direction::Egress
+        } else {
+            Direction::Ingress
+        },
         peer,
     ) {
         verdicts &= !PolicyEntry::AUTHENTICATION;

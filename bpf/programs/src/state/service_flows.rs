@@ -66,7 +66,9 @@ impl ServiceFlows for Maps {
 #[inline(never)]
 pub extern "C" fn has_alias_global(connection: *const ConnectionKey) -> u64 {
     // SAFETY: null or valid, see `tables`.
-    let Some(connection) = (unsafe { connection.as_ref() }) else { return 0 };
+    let Some(connection) = (unsafe { connection.as_ref() }) else {
+        return 0;
+    };
     u64::from(service_nat::has_alias(&Maps, connection))
 }
 
@@ -75,7 +77,9 @@ pub extern "C" fn has_alias_global(connection: *const ConnectionKey) -> u64 {
 #[inline(never)]
 pub extern "C" fn alias_global(flow_key: *const ServiceFlowKey, attempt: u32) -> u64 {
     // SAFETY: null or valid, see `tables`.
-    let Some(flow_key) = (unsafe { flow_key.as_ref() }) else { return 0 };
+    let Some(flow_key) = (unsafe { flow_key.as_ref() }) else {
+        return 0;
+    };
     u16::from_ne_bytes(service_nat::alias(flow_key, attempt)).into()
 }
 
@@ -87,7 +91,8 @@ pub extern "C" fn is_reply_entry_free_global(
     entry: *const ServiceFlow,
 ) -> u64 {
     // SAFETY: null or valid, see `tables`.
-    let (Some(flow_key), Some(entry)) = (unsafe { flow_key.as_ref() }, unsafe { entry.as_ref() }) else {
+    let (Some(flow_key), Some(entry)) = (unsafe { flow_key.as_ref() }, unsafe { entry.as_ref() })
+    else {
         return 0;
     };
     u64::from(service_nat::is_reply_entry_free(&Maps, flow_key, entry))
@@ -102,7 +107,8 @@ pub extern "C" fn is_backend_free_global(
     now: u64,
 ) -> u64 {
     // SAFETY: null or valid, see `tables`.
-    let (Some(flow_key), Some(entry)) = (unsafe { flow_key.as_ref() }, unsafe { entry.as_ref() }) else {
+    let (Some(flow_key), Some(entry)) = (unsafe { flow_key.as_ref() }, unsafe { entry.as_ref() })
+    else {
         return 0;
     };
     u64::from(service_nat::is_backend_free(&Maps, flow_key, entry, now))
@@ -111,9 +117,13 @@ pub extern "C" fn is_backend_free_global(
 /// See [`ServiceFlows::has_reply_entry`].
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub extern "C" fn has_reply_entry_global(flow_key: *const ServiceFlowKey, known: *const ServiceFlow) -> u64 {
+pub extern "C" fn has_reply_entry_global(
+    flow_key: *const ServiceFlowKey,
+    known: *const ServiceFlow,
+) -> u64 {
     // SAFETY: null or valid, see `tables`.
-    let (Some(flow_key), Some(known)) = (unsafe { flow_key.as_ref() }, unsafe { known.as_ref() }) else {
+    let (Some(flow_key), Some(known)) = (unsafe { flow_key.as_ref() }, unsafe { known.as_ref() })
+    else {
         return 0;
     };
     u64::from(service_nat::has_reply_entry(&Maps, flow_key, known))
@@ -124,6 +134,8 @@ pub extern "C" fn has_reply_entry_global(flow_key: *const ServiceFlowKey, known:
 #[inline(never)]
 pub extern "C" fn forget_service_flow_global(connection: *const ConnectionKey) -> u64 {
     // SAFETY: null or valid, see `tables`.
-    let Some(connection) = (unsafe { connection.as_ref() }) else { return 0 };
+    let Some(connection) = (unsafe { connection.as_ref() }) else {
+        return 0;
+    };
     u64::from(service_nat::forget_service_flow(&Maps, connection))
 }

@@ -10,8 +10,8 @@ use aya_ebpf::{
 };
 use landbridge_bpf_maps::{
     Address, BlockEntry, BlockKey, Direction, ENCRYPTED_LEN, Endpoint, IpcacheEntry, IpcacheLine,
-    NODE_ADDRESSES_LEN, NODES_LEN, NodeAddress, NodeEntry, NodeNumber, PolicyEntry, PolicyKey, PolicySet,
-    Reason, identity,
+    NODE_ADDRESSES_LEN, NODES_LEN, NodeAddress, NodeEntry, NodeNumber, PolicyEntry, PolicyKey,
+    PolicySet, Reason, identity,
 };
 use landbridge_bpf_verdict::{
     Flow, Ipcache, PolicyQuery, Rules, identity as addresses,
@@ -54,9 +54,11 @@ static ENCRYPTED: LpmTrie<Address, u32, { ENCRYPTED_LEN as usize }> = LpmTrie::n
 #[btf_map]
 static NODES: Array<NodeEntry, { NODES_LEN as usize }> = Array::new();
 #[btf_map]
-static ENDPOINTS: HashMap<Address, Endpoint, { 1 << 12 }, { BPF_F_NO_PREALLOC as usize }> = HashMap::new();
+static ENDPOINTS: HashMap<Address, Endpoint, { 1 << 12 }, { BPF_F_NO_PREALLOC as usize }> =
+    HashMap::new();
 #[btf_map]
-static POLICY: HashMap<PolicyKey, PolicyEntry, { 1 << 18 }, { BPF_F_NO_PREALLOC as usize }> = HashMap::new();
+static POLICY: HashMap<PolicyKey, PolicyEntry, { 1 << 18 }, { BPF_F_NO_PREALLOC as usize }> =
+    HashMap::new();
 
 /// How many lines `IPCACHE` has.
 #[unsafe(no_mangle)]
@@ -68,7 +70,9 @@ pub struct Maps;
 impl Ipcache for Maps {
     #[inline(always)]
     fn exact_entry(&self, address: &Address) -> Option<IpcacheEntry> {
-        let line: *const u64 = IPCACHE.get_ptr(ipcache::index_of(address, IPCACHE_LEN.load()))?.cast();
+        let line: *const u64 = IPCACHE
+            .get_ptr(ipcache::index_of(address, IPCACHE_LEN.load()))?
+            .cast();
         // SAFETY: a line has eight words, and user space writes them one by one.
         match ipcache::find(address, |word| unsafe { line.add(word).read_volatile() }) {
             Lookup::Found(entry) => Some(entry),
@@ -161,14 +165,25 @@ pub fn endpoint(address: &Address) -> Option<&'static Endpoint> {
 /// See [`matching`].
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub extern "C" fn matching_global(query: *mut PolicyQuery, flow: *const Flow, direction: u32) -> u64 {
+pub extern "C" fn matching_global(
+    query: *mut PolicyQuery,
+    flow: *const Flow,
+    direction: u32,
+) -> u64 {
     // SAFETY: null or valid, and the caller lends the query.
     let (Some(query), Some(flow)) = (unsafe { query.as_mut() }, unsafe { flow.as_ref() }) else {
         return 0;
     };
     let is_ingress = direction == Direction::Ingress as u32;
-    let direction = if is_ingress { Direction::Ingress } else { Direction::Egress };
-    matching(&Maps, query, |set| Maps.block_around_peer(set, flow, direction)).into()
+    let direction = if is_ingress {
+        Direction::Ingress
+    } else {
+        Direction::Egress
+    };
+    matching(&Maps, query, |set| {
+        Maps.block_around_peer(set, flow, direction)
+    })
+    .into()
 }
 
 /// See [`Rules::verdicts`].
@@ -184,7 +199,9 @@ pub extern "C" fn verdicts_global(query: *const PolicyQuery) -> u64 {
 #[inline(never)]
 pub extern "C" fn range_verdicts_global(query: *const PolicyQuery, kind: u32) -> u64 {
     // SAFETY: as in `verdicts_global`.
-    unsafe { query.as_ref() }.map_or(0, |query| u64::from(range_verdicts(&Maps, query, kind as u8)))
+    unsafe { query.as_ref() }.map_or(0, |query| {
+        u64::from(range_verdicts(&Maps, query, kind as u8))
+    })
 }
 
 /// See [`Rules::range_verdict`]. The loop over ranges has up to 15 of these calls, and the verifier checks this once.
@@ -204,8 +221,9 @@ pub extern "C" fn check_sender_global(
     claimed: u32,
 ) -> u64 {
     // SAFETY: as in `verdicts_global`.
-    let (Some(source), Some(tunnel_source)) = (unsafe { source.as_ref() }, unsafe { tunnel_source.as_ref() })
-    else {
+    let (Some(source), Some(tunnel_source)) = (unsafe { source.as_ref() }, unsafe {
+        tunnel_source.as_ref()
+    }) else {
         return u64::from(Reason::UNKNOWN_SENDER.0);
     };
     match sender::check(&Maps, source, tunnel_source, claimed, cluster_shift()) {
@@ -219,8 +237,12 @@ pub extern "C" fn check_sender_global(
 #[inline(never)]
 pub extern "C" fn ipcache_entry_global(address: *const Address) -> u64 {
     // SAFETY: as in `verdicts_global`.
-    let entry = unsafe { address.as_ref() }.and_then(|address| addresses::ipcache_entry(&Maps, address));
-    let entry = entry.unwrap_or(IpcacheEntry { identity: identity::WORLD, node: NodeNumber::NONE });
+    let entry =
+        unsafe { address.as_ref() }.and_then(|address| addresses::ipcache_entry(&Maps, address));
+    let entry = entry.unwrap_or(IpcacheEntry {
+        identity: identity::WORLD,
+        node: NodeNumber::NONE,
+    });
     u64::from(entry.node.0) << 32 | u64::from(entry.identity)
 }
 
@@ -228,14 +250,21 @@ pub extern "C" fn ipcache_entry_global(address: *const Address) -> u64 {
 #[inline(always)]
 pub fn ipcache_entry(address: &Address) -> IpcacheEntry {
     let number = ipcache_entry_global(address);
-    IpcacheEntry { identity: number as u32, node: NodeNumber((number >> 32) as u32) }
+    IpcacheEntry {
+        identity: number as u32,
+        node: NodeNumber((number >> 32) as u32),
+    }
 }
 
 /// Returns identity and node of a sender. A host with an address of a service CIDR belongs to the world.
 #[inline(always)]
 pub fn sender_entry(address: &Address) -> IpcacheEntry {
     let entry = ipcache_entry(address);
-    let identity = if entry.identity == identity::UNKNOWN { identity::WORLD } else { entry.identity };
+    let identity = if entry.identity == identity::UNKNOWN {
+        identity::WORLD
+    } else {
+        entry.identity
+    };
     IpcacheEntry { identity, ..entry }
 }
 
@@ -246,8 +275,8 @@ pub fn unmanaged_pod(address: &Address) -> Option<u32> {
         return None;
     }
     let IpcacheEntry { identity, node } = ipcache_entry(address);
-    let is_of_cluster =
-        landbridge_bpf_verdict::identity::cluster_of(identity, cluster_shift()) == crate::config::cluster();
+    let is_of_cluster = landbridge_bpf_verdict::identity::cluster_of(identity, cluster_shift())
+        == crate::config::cluster();
     (node == NodeNumber::NONE && identity <= identity::MAX && is_of_cluster).then_some(identity)
 }
 
@@ -262,19 +291,30 @@ pub fn is_error_of_tunnelled(flow: &Flow) -> bool {
 /// pod CIDRs of their clusters.
 #[inline(always)]
 pub fn encrypted(address: &Address) -> Option<NodeNumber> {
-    ENCRYPTED.get(&Key::new(128, *address)).map(|node| NodeNumber(*node))
+    ENCRYPTED
+        .get(&Key::new(128, *address))
+        .map(|node| NodeNumber(*node))
 }
 
 /// Whether packets to and from a node take the tunnel. With direct routing, those are the encrypted ones.
 #[inline(always)]
 pub fn has_tunnel(node: NodeNumber) -> bool {
-    if is_direct() { is_encrypted_global(node.0) != 0 } else { node != NodeNumber::NONE }
+    if is_direct() {
+        is_encrypted_global(node.0) != 0
+    } else {
+        node != NodeNumber::NONE
+    }
 }
 
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn is_encrypted_global(node: u32) -> u64 {
-    u64::from(node != 0 && NODES.get(node).is_some_and(|node| encrypted(&node.underlay).is_some()))
+    u64::from(
+        node != 0
+            && NODES
+                .get(node)
+                .is_some_and(|node| encrypted(&node.underlay).is_some()),
+    )
 }
 
 #[inline(always)]

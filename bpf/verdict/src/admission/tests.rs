@@ -20,7 +20,12 @@ const SECOND: u64 = 1_000_000_000;
 const INGRESS: PolicySet = PolicySet(1);
 const EGRESS: PolicySet = PolicySet(2);
 
-fn packet(source: (Address, u16), destination: (Address, u16), protocol: u8, tcp_flags: u8) -> Flow {
+fn packet(
+    source: (Address, u16),
+    destination: (Address, u16),
+    protocol: u8,
+    tcp_flags: u8,
+) -> Flow {
     Flow {
         source: source.0,
         destination: destination.0,
@@ -56,13 +61,28 @@ fn admit(
 }
 
 fn allow(tables: &mut Tables, set: PolicySet, peer: u32) -> PolicyKey {
-    let key = PolicyKey { set, peer, kind: PeerKind::Identity as u8, ..PolicyKey::default() };
-    tables.rules.insert(key, PolicyEntry { verdict: PolicyVerdict::Allow as u8, ..PolicyEntry::default() });
+    let key = PolicyKey {
+        set,
+        peer,
+        kind: PeerKind::Identity as u8,
+        ..PolicyKey::default()
+    };
+    tables.rules.insert(
+        key,
+        PolicyEntry {
+            verdict: PolicyVerdict::Allow as u8,
+            ..PolicyEntry::default()
+        },
+    );
     key
 }
 
 fn endpoint(ingress: PolicySet, egress: PolicySet) -> Endpoint {
-    Endpoint { ingress, egress, ..Endpoint::default() }
+    Endpoint {
+        ingress,
+        egress,
+        ..Endpoint::default()
+    }
 }
 
 const ENFORCED: fn() -> Endpoint = || endpoint(INGRESS, EGRESS);
@@ -70,13 +90,33 @@ const CLIENT: (Address, u16) = (PEERS[0].0, 40_000);
 const SERVER: (Address, u16) = (POD, 80);
 
 /// Sends a packet from the first peer to the pod, or back.
-fn step(tables: &Tables, endpoint: &Endpoint, from_peer: bool, flags: u8, now: u64) -> Result<(), Reason> {
+fn step(
+    tables: &Tables,
+    endpoint: &Endpoint,
+    from_peer: bool,
+    flags: u8,
+    now: u64,
+) -> Result<(), Reason> {
     let (flow, direction) = if from_peer {
-        (packet(CLIENT, SERVER, protocol::TCP, flags), Direction::Ingress)
+        (
+            packet(CLIENT, SERVER, protocol::TCP, flags),
+            Direction::Ingress,
+        )
     } else {
-        (packet(SERVER, CLIENT, protocol::TCP, flags), Direction::Egress)
+        (
+            packet(SERVER, CLIENT, protocol::TCP, flags),
+            Direction::Egress,
+        )
     };
-    admit(tables, endpoint, direction, &mut { flow }, PEERS[0].1, now, SHIFT)
+    admit(
+        tables,
+        endpoint,
+        direction,
+        &mut { flow },
+        PEERS[0].1,
+        now,
+        SHIFT,
+    )
 }
 
 #[test]
@@ -84,12 +124,19 @@ fn replies_pass_and_removing_a_rule_ends_the_connection() {
     let mut tables = Tables::default();
     let rule = allow(&mut tables, INGRESS, PEERS[0].1);
     let pod = ENFORCED();
-    assert_eq!(step(&tables, &pod, false, tcp::ACK, 0), Err(Reason::POLICY_DENIED), "no connection");
+    assert_eq!(
+        step(&tables, &pod, false, tcp::ACK, 0),
+        Err(Reason::POLICY_DENIED),
+        "no connection"
+    );
     assert_eq!(step(&tables, &pod, true, tcp::SYN, 0), Ok(()));
     assert_eq!(step(&tables, &pod, false, tcp::SYN | tcp::ACK, 1), Ok(()));
     assert_eq!(step(&tables, &pod, true, tcp::ACK, 2), Ok(()));
     tables.rules.remove(&rule);
-    assert_eq!(step(&tables, &pod, true, tcp::ACK, 3), Err(Reason::POLICY_DENIED));
+    assert_eq!(
+        step(&tables, &pod, true, tcp::ACK, 3),
+        Err(Reason::POLICY_DENIED)
+    );
 }
 
 #[test]
@@ -99,43 +146,104 @@ fn the_status_tells_what_a_packet_is_to_its_connection() {
     let pod = ENFORCED();
     let status = |from_peer: bool, flags: u8, now: u64| {
         let (flow, direction) = if from_peer {
-            (packet(CLIENT, SERVER, protocol::TCP, flags), Direction::Ingress)
+            (
+                packet(CLIENT, SERVER, protocol::TCP, flags),
+                Direction::Ingress,
+            )
         } else {
-            (packet(SERVER, CLIENT, protocol::TCP, flags), Direction::Egress)
+            (
+                packet(SERVER, CLIENT, protocol::TCP, flags),
+                Direction::Egress,
+            )
         };
-        super::admit(&tables, &pod, direction, &mut { flow }, PEERS[0].1, now, SHIFT)
+        super::admit(
+            &tables,
+            &pod,
+            direction,
+            &mut { flow },
+            PEERS[0].1,
+            now,
+            SHIFT,
+        )
     };
     let (new, updated_reply) = (
         ConntrackStatus::NEW.union(ConntrackStatus::UPDATED),
         ConntrackStatus::REPLY.union(ConntrackStatus::UPDATED),
     );
     assert_eq!(status(true, tcp::SYN, 0), Ok(new));
-    assert_eq!(status(false, tcp::SYN | tcp::ACK, 1), Ok(updated_reply), "the first reply");
-    assert_eq!(status(true, tcp::ACK, 2), Ok(ConntrackStatus::UPDATED), "established");
+    assert_eq!(
+        status(false, tcp::SYN | tcp::ACK, 1),
+        Ok(updated_reply),
+        "the first reply"
+    );
+    assert_eq!(
+        status(true, tcp::ACK, 2),
+        Ok(ConntrackStatus::UPDATED),
+        "established"
+    );
     assert_eq!(status(true, tcp::ACK, 3), Ok(ConntrackStatus::default()));
     assert_eq!(status(false, tcp::ACK, 3), Ok(ConntrackStatus::REPLY));
-    assert_eq!(status(false, tcp::ACK, 2 * SECOND), Ok(updated_reply), "refreshed after a second");
-    assert_eq!(status(true, tcp::FIN | tcp::ACK, 2 * SECOND), Ok(ConntrackStatus::UPDATED), "half closed");
+    assert_eq!(
+        status(false, tcp::ACK, 2 * SECOND),
+        Ok(updated_reply),
+        "refreshed after a second"
+    );
+    assert_eq!(
+        status(true, tcp::FIN | tcp::ACK, 2 * SECOND),
+        Ok(ConntrackStatus::UPDATED),
+        "half closed"
+    );
 }
 
 #[test]
 fn a_migration_opens_a_pod_only_for_connections_from_the_world() {
-    let pod = Endpoint { flags: Endpoint::AUDIT_WORLD, ..ENFORCED() };
+    let pod = Endpoint {
+        flags: Endpoint::AUDIT_WORLD,
+        ..ENFORCED()
+    };
     let passes = |(from, to), direction, peer| {
         let mut syn = packet(from, to, protocol::TCP, tcp::SYN);
-        super::admit(&Tables::default(), &pod, direction, &mut syn, peer, 0, SHIFT).is_ok()
+        super::admit(
+            &Tables::default(),
+            &pod,
+            direction,
+            &mut syn,
+            peer,
+            0,
+            SHIFT,
+        )
+        .is_ok()
     };
-    assert!(passes((CLIENT, SERVER), Direction::Ingress, identity::WORLD));
+    assert!(passes(
+        (CLIENT, SERVER),
+        Direction::Ingress,
+        identity::WORLD
+    ));
     assert!(!passes((CLIENT, SERVER), Direction::Ingress, PEERS[0].1));
-    assert!(!passes((SERVER, CLIENT), Direction::Egress, identity::WORLD));
+    assert!(!passes(
+        (SERVER, CLIENT),
+        Direction::Egress,
+        identity::WORLD
+    ));
 }
 
 #[test]
 fn audit_mode_reports_denied_packets_and_lets_them_and_their_replies_pass() {
     let mut tables = Tables::default();
-    let audited = Endpoint { flags: Endpoint::AUDIT, ..ENFORCED() };
+    let audited = Endpoint {
+        flags: Endpoint::AUDIT,
+        ..ENFORCED()
+    };
     let status = |tables: &Tables, flow: Flow, direction: Direction, now: u64| {
-        super::admit(tables, &audited, direction, &mut { flow }, PEERS[0].1, now, SHIFT)
+        super::admit(
+            tables,
+            &audited,
+            direction,
+            &mut { flow },
+            PEERS[0].1,
+            now,
+            SHIFT,
+        )
     };
     let call = |flags: u8| packet(CLIENT, SERVER, protocol::TCP, flags);
     let reply = |flags: u8| packet(SERVER, CLIENT, protocol::TCP, flags);
@@ -145,20 +253,43 @@ fn audit_mode_reports_denied_packets_and_lets_them_and_their_replies_pass() {
     );
     let first = status(&tables, call(tcp::SYN), Direction::Ingress, 0);
     assert_eq!(first, Ok(new.union(ConntrackStatus::AUDITED)));
-    assert_eq!(status(&tables, reply(tcp::SYN | tcp::ACK), Direction::Egress, 1), Ok(old));
+    assert_eq!(
+        status(&tables, reply(tcp::SYN | tcp::ACK), Direction::Egress, 1),
+        Ok(old)
+    );
     let established = status(&tables, call(tcp::ACK), Direction::Ingress, 2);
-    assert_eq!(established, Ok(ConntrackStatus::UPDATED.union(ConntrackStatus::AUDITED)));
-    assert_eq!(status(&tables, call(tcp::ACK), Direction::Ingress, 2), Ok(ConntrackStatus::AUDITED));
+    assert_eq!(
+        established,
+        Ok(ConntrackStatus::UPDATED.union(ConntrackStatus::AUDITED))
+    );
+    assert_eq!(
+        status(&tables, call(tcp::ACK), Direction::Ingress, 2),
+        Ok(ConntrackStatus::AUDITED)
+    );
     // An allowed packet is not reported; one that a rule denies is.
     let rule = allow(&mut tables, INGRESS, PEERS[0].1);
-    assert_eq!(status(&tables, call(tcp::SYN), Direction::Ingress, 3), Ok(new));
-    tables.rules.insert(rule, PolicyEntry { verdict: PolicyVerdict::Deny as u8, ..PolicyEntry::default() });
+    assert_eq!(
+        status(&tables, call(tcp::SYN), Direction::Ingress, 3),
+        Ok(new)
+    );
+    tables.rules.insert(
+        rule,
+        PolicyEntry {
+            verdict: PolicyVerdict::Deny as u8,
+            ..PolicyEntry::default()
+        },
+    );
     assert_eq!(
         status(&tables, call(tcp::SYN), Direction::Ingress, 4),
         Ok(new.union(ConntrackStatus::AUDITED))
     );
     // Invalid packets are dropped in audit mode, too.
-    let granted = status(&Tables::default(), call(tcp::SYN | tcp::ACK), Direction::Ingress, 5);
+    let granted = status(
+        &Tables::default(),
+        call(tcp::SYN | tcp::ACK),
+        Direction::Ingress,
+        5,
+    );
     assert_eq!(granted, Err(Reason::INVALID_CONNECTION));
 }
 
@@ -168,7 +299,16 @@ fn the_first_policy_does_not_cut_running_connections() {
     let open = Endpoint::default();
     assert_eq!(step(&tables, &open, false, tcp::SYN, 0), Ok(()));
     assert_eq!(step(&tables, &open, true, tcp::SYN | tcp::ACK, 1), Ok(()));
-    assert_eq!(step(&tables, &endpoint(INGRESS, PolicySet::NOT_ENFORCED), true, tcp::ACK, 2), Ok(()));
+    assert_eq!(
+        step(
+            &tables,
+            &endpoint(INGRESS, PolicySet::NOT_ENFORCED),
+            true,
+            tcp::ACK,
+            2
+        ),
+        Ok(())
+    );
 }
 
 #[test]
@@ -197,24 +337,68 @@ fn connections_expire_after_their_lifetime() {
     };
     let denied = Err(Reason::POLICY_DENIED);
     assert_eq!(step(&tables, &pod, true, tcp::SYN, after(0)), Ok(()));
-    assert_eq!(step(&tables, &pod, false, tcp::ACK, after(61)), denied, "unanswered");
+    assert_eq!(
+        step(&tables, &pod, false, tcp::ACK, after(61)),
+        denied,
+        "unanswered"
+    );
     assert_eq!(step(&tables, &pod, true, tcp::SYN, after(0)), Ok(()));
-    assert_eq!(step(&tables, &pod, false, tcp::SYN | tcp::ACK, after(1)), Ok(()));
-    assert_eq!(step(&tables, &pod, false, tcp::ACK, after(61)), denied, "half-open");
+    assert_eq!(
+        step(&tables, &pod, false, tcp::SYN | tcp::ACK, after(1)),
+        Ok(())
+    );
+    assert_eq!(
+        step(&tables, &pod, false, tcp::ACK, after(61)),
+        denied,
+        "half-open"
+    );
     assert_eq!(step(&tables, &pod, true, tcp::SYN, after(0)), Ok(()));
-    assert_eq!(step(&tables, &pod, false, tcp::SYN | tcp::ACK, after(1)), Ok(()));
+    assert_eq!(
+        step(&tables, &pod, false, tcp::SYN | tcp::ACK, after(1)),
+        Ok(())
+    );
     assert_eq!(step(&tables, &pod, true, tcp::ACK, after(1)), Ok(()));
-    assert_eq!(step(&tables, &pod, false, tcp::SYN | tcp::ACK, after(0)), Ok(()), "repeated");
-    assert_eq!(step(&tables, &pod, false, tcp::ACK, after(7_000)), Ok(()), "idle");
-    assert_eq!(step(&tables, &pod, false, tcp::FIN | tcp::ACK, after(7_000)), Ok(()));
-    assert_eq!(step(&tables, &pod, true, tcp::ACK, after(100)), Ok(()), "half closed");
+    assert_eq!(
+        step(&tables, &pod, false, tcp::SYN | tcp::ACK, after(0)),
+        Ok(()),
+        "repeated"
+    );
+    assert_eq!(
+        step(&tables, &pod, false, tcp::ACK, after(7_000)),
+        Ok(()),
+        "idle"
+    );
+    assert_eq!(
+        step(&tables, &pod, false, tcp::FIN | tcp::ACK, after(7_000)),
+        Ok(())
+    );
+    assert_eq!(
+        step(&tables, &pod, true, tcp::ACK, after(100)),
+        Ok(()),
+        "half closed"
+    );
     assert_eq!(step(&tables, &pod, false, tcp::ACK, after(100)), Ok(()));
-    assert_eq!(step(&tables, &pod, true, tcp::FIN | tcp::ACK, after(0)), Ok(()));
-    assert_eq!(step(&tables, &pod, false, tcp::ACK, after(5)), Ok(()), "the last ACK");
-    assert_eq!(step(&tables, &pod, false, tcp::ACK, after(11)), denied, "closed");
+    assert_eq!(
+        step(&tables, &pod, true, tcp::FIN | tcp::ACK, after(0)),
+        Ok(())
+    );
+    assert_eq!(
+        step(&tables, &pod, false, tcp::ACK, after(5)),
+        Ok(()),
+        "the last ACK"
+    );
+    assert_eq!(
+        step(&tables, &pod, false, tcp::ACK, after(11)),
+        denied,
+        "closed"
+    );
     assert_eq!(step(&tables, &pod, true, tcp::SYN, after(0)), Ok(()));
     assert_eq!(step(&tables, &pod, false, tcp::RST, after(0)), Ok(()));
-    assert_eq!(step(&tables, &pod, false, tcp::ACK, after(11)), denied, "reset");
+    assert_eq!(
+        step(&tables, &pod, false, tcp::ACK, after(11)),
+        denied,
+        "reset"
+    );
 }
 
 #[test]
@@ -226,16 +410,26 @@ fn a_syn_on_used_ports_starts_a_new_connection() {
     assert_eq!(step(&tables, &pod, false, tcp::RST, 1), Ok(()));
     assert_eq!(step(&tables, &pod, true, tcp::SYN, 2), Ok(()));
     assert_eq!(step(&tables, &pod, false, tcp::SYN | tcp::ACK, 3), Ok(()));
-    assert_eq!(step(&tables, &pod, false, tcp::ACK, 20 * SECOND), Ok(()), "the new connection is not closed");
+    assert_eq!(
+        step(&tables, &pod, false, tcp::ACK, 20 * SECOND),
+        Ok(()),
+        "the new connection is not closed"
+    );
 }
 
 #[test]
 fn a_reply_without_a_connection_creates_no_entry() {
     let tables = Tables::default();
     let open = Endpoint::default();
-    assert_eq!(step(&tables, &open, false, tcp::SYN | tcp::ACK, 0), Err(Reason::INVALID_CONNECTION));
+    assert_eq!(
+        step(&tables, &open, false, tcp::SYN | tcp::ACK, 0),
+        Err(Reason::INVALID_CONNECTION)
+    );
     assert_eq!(step(&tables, &open, false, tcp::RST, 0), Ok(()));
-    assert!(tables.connections.borrow().is_empty(), "a RST creates no entry");
+    assert!(
+        tables.connections.borrow().is_empty(),
+        "a RST creates no entry"
+    );
     // A connection that is older than the map continues, from both sides.
     assert_eq!(step(&tables, &open, false, tcp::ACK, 0), Ok(()));
     assert_eq!(step(&tables, &open, true, tcp::ACK, 1), Ok(()));
@@ -255,7 +449,13 @@ fn later_fragments_share_the_verdict_of_the_first() {
         kind: PeerKind::Identity as u8,
         ..PolicyKey::default()
     };
-    tables.rules.insert(key, PolicyEntry { verdict: PolicyVerdict::Allow as u8, ..PolicyEntry::default() });
+    tables.rules.insert(
+        key,
+        PolicyEntry {
+            verdict: PolicyVerdict::Allow as u8,
+            ..PolicyEntry::default()
+        },
+    );
     let send = |port: u16, number: u8, fragment: Fragment| {
         let mut flow = packet(CLIENT, (POD, port), protocol::UDP, 0);
         flow.identification = [number, 0, 0, 0];
@@ -263,16 +463,32 @@ fn later_fragments_share_the_verdict_of_the_first() {
         if fragment == Fragment::LATER {
             (flow.source_port, flow.destination_port, flow.policy_port) = ([0; 2], [0; 2], [0; 2]);
         }
-        admit(&tables, &pod, Direction::Ingress, &mut flow, PEERS[0].1, 0, SHIFT)
-            .map(|()| flow.destination_port)
+        admit(
+            &tables,
+            &pod,
+            Direction::Ingress,
+            &mut flow,
+            PEERS[0].1,
+            0,
+            SHIFT,
+        )
+        .map(|()| flow.destination_port)
     };
     let (not_found, denied) = (Err(Reason::FRAGMENT_NOT_FOUND), Err(Reason::POLICY_DENIED));
-    assert_eq!(send(80, 1, Fragment::LATER), not_found, "before the first fragment");
+    assert_eq!(
+        send(80, 1, Fragment::LATER),
+        not_found,
+        "before the first fragment"
+    );
     assert_eq!(send(80, 1, Fragment::FIRST), Ok([0, 80]));
     assert_eq!(send(80, 1, Fragment::LATER), Ok([0, 80]));
     assert_eq!(send(80, 2, Fragment::LATER), not_found, "another datagram");
     assert_eq!(send(81, 3, Fragment::FIRST), denied);
-    assert_eq!(send(81, 3, Fragment::LATER), not_found, "ports of a denied fragment are not stored");
+    assert_eq!(
+        send(81, 3, Fragment::LATER),
+        not_found,
+        "ports of a denied fragment are not stored"
+    );
 }
 
 #[test]
@@ -280,7 +496,10 @@ fn a_connection_that_cannot_be_tracked_is_refused() {
     let mut tables = Tables::default();
     allow(&mut tables, INGRESS, PEERS[0].1);
     tables.full.set(true);
-    assert_eq!(step(&tables, &ENFORCED(), true, tcp::SYN, 0), Err(Reason::CONNECTION_NOT_TRACKED));
+    assert_eq!(
+        step(&tables, &ENFORCED(), true, tcp::SYN, 0),
+        Err(Reason::CONNECTION_NOT_TRACKED)
+    );
 }
 
 #[test]
@@ -293,8 +512,17 @@ fn icmp_errors_reach_the_sender_and_create_no_entry() {
     let mut error = packet(CLIENT, SERVER, protocol::TCP, 0);
     (error.source, error.policy_protocol, error.policy_port) = (router, 1, [0, 3]);
     error.icmp_kind = IcmpKind::ERROR;
-    let status =
-        |tables: &Tables| admit(tables, &pod, Direction::Ingress, &mut { error }, identity::WORLD, 1, SHIFT);
+    let status = |tables: &Tables| {
+        admit(
+            tables,
+            &pod,
+            Direction::Ingress,
+            &mut { error },
+            identity::WORLD,
+            1,
+            SHIFT,
+        )
+    };
     assert_eq!(status(&tables), Err(Reason::POLICY_DENIED), "no connection");
     assert_eq!(step(&tables, &pod, false, tcp::SYN, 0), Ok(()));
     assert_eq!(status(&tables), Ok(()));
@@ -310,15 +538,31 @@ fn icmp_errors_reach_the_sender_and_create_no_entry() {
 #[test]
 fn a_pod_with_a_reused_address_inherits_no_connections() {
     let mut tables = Tables::default();
-    let (ingress, egress) = (allow(&mut tables, INGRESS, PEERS[0].1), allow(&mut tables, EGRESS, PEERS[0].1));
-    let before = Endpoint { interface: 7, ..ENFORCED() };
+    let (ingress, egress) = (
+        allow(&mut tables, INGRESS, PEERS[0].1),
+        allow(&mut tables, EGRESS, PEERS[0].1),
+    );
+    let before = Endpoint {
+        interface: 7,
+        ..ENFORCED()
+    };
     assert_eq!(step(&tables, &before, true, tcp::SYN, 0), Ok(()));
     assert_eq!(step(&tables, &before, false, tcp::ACK, 1), Ok(()));
     tables.rules.remove(&ingress);
     tables.rules.remove(&egress);
-    let after = Endpoint { interface: 8, ..ENFORCED() };
-    assert_eq!(step(&tables, &after, false, tcp::ACK, 2), Err(Reason::POLICY_DENIED));
-    assert_eq!(step(&tables, &before, false, tcp::ACK, 2), Ok(()), "the old pod");
+    let after = Endpoint {
+        interface: 8,
+        ..ENFORCED()
+    };
+    assert_eq!(
+        step(&tables, &after, false, tcp::ACK, 2),
+        Err(Reason::POLICY_DENIED)
+    );
+    assert_eq!(
+        step(&tables, &before, false, tcp::ACK, 2),
+        Ok(()),
+        "the old pod"
+    );
 }
 
 #[test]
@@ -327,16 +571,40 @@ fn an_echo_request_is_never_a_reply() {
     allow(&mut tables, EGRESS, PEERS[0].1);
     let pod = ENFORCED();
     let echo = |from_pod: bool, kind: u8| {
-        let (source, destination) = if from_pod { (POD, CLIENT.0) } else { (CLIENT.0, POD) };
+        let (source, destination) = if from_pod {
+            (POD, CLIENT.0)
+        } else {
+            (CLIENT.0, POD)
+        };
         let mut flow = packet((source, 7), (destination, 7), protocol::ICMP, 0);
         flow.policy_port = [0, kind];
         flow.icmp_kind = IcmpKind::of(protocol::ICMP, kind);
-        let direction = if from_pod { Direction::Egress } else { Direction::Ingress };
-        admit(&tables, &pod, direction, &mut { flow }, PEERS[0].1, 0, SHIFT)
+        let direction = if from_pod {
+            Direction::Egress
+        } else {
+            Direction::Ingress
+        };
+        admit(
+            &tables,
+            &pod,
+            direction,
+            &mut { flow },
+            PEERS[0].1,
+            0,
+            SHIFT,
+        )
     };
     assert_eq!(echo(true, 8), Ok(()));
-    assert_eq!(echo(false, 8), Err(Reason::POLICY_DENIED), "the same identifier in the other direction");
-    assert_eq!(echo(false, 13), Err(Reason::POLICY_DENIED), "a timestamp request");
+    assert_eq!(
+        echo(false, 8),
+        Err(Reason::POLICY_DENIED),
+        "the same identifier in the other direction"
+    );
+    assert_eq!(
+        echo(false, 13),
+        Err(Reason::POLICY_DENIED),
+        "a timestamp request"
+    );
     assert_eq!(echo(false, 0), Ok(()), "the reply");
 }
 
@@ -347,7 +615,18 @@ fn a_pod_may_only_send_icmp_errors_about_packets_it_received() {
     let other = (v4([10, 1, 1, 11]), 80);
     let begin = packet(CLIENT, other, protocol::TCP, tcp::SYN);
     let open = Endpoint::default();
-    assert_eq!(admit(&tables, &open, Direction::Ingress, &mut { begin }, PEERS[0].1, 0, SHIFT), Ok(()));
+    assert_eq!(
+        admit(
+            &tables,
+            &open,
+            Direction::Ingress,
+            &mut { begin },
+            PEERS[0].1,
+            0,
+            SHIFT
+        ),
+        Ok(())
+    );
     // The pod claims that the other pod is unreachable.
     let mut error = packet(other, CLIENT, protocol::TCP, 0);
     (error.source, error.policy_protocol, error.policy_port) = (POD, protocol::ICMP, [0, 3]);
@@ -357,13 +636,34 @@ fn a_pod_may_only_send_icmp_errors_about_packets_it_received() {
     };
     let refused = Err(Reason::INVALID_PACKET);
     assert_eq!(status(&ENFORCED(), Direction::Egress, PEERS[0].1), refused);
-    assert_eq!(status(&open, Direction::Egress, PEERS[0].1), refused, "without policy, too");
+    assert_eq!(
+        status(&open, Direction::Egress, PEERS[0].1),
+        refused,
+        "without policy, too"
+    );
     // The receiver's node checks it as well. Routers may send such errors.
     let begin = packet(CLIENT, other, protocol::TCP, tcp::SYN);
-    assert_eq!(admit(&tables, &open, Direction::Egress, &mut { begin }, PEERS[1].1, 0, SHIFT), Ok(()));
+    assert_eq!(
+        admit(
+            &tables,
+            &open,
+            Direction::Egress,
+            &mut { begin },
+            PEERS[1].1,
+            0,
+            SHIFT
+        ),
+        Ok(())
+    );
     assert_eq!(status(&ENFORCED(), Direction::Ingress, PEERS[1].1), refused);
-    assert_eq!(status(&ENFORCED(), Direction::Ingress, identity::REMOTE_NODE), Ok(()));
-    assert_eq!(status(&ENFORCED(), Direction::Ingress, identity::WORLD), Ok(()));
+    assert_eq!(
+        status(&ENFORCED(), Direction::Ingress, identity::REMOTE_NODE),
+        Ok(())
+    );
+    assert_eq!(
+        status(&ENFORCED(), Direction::Ingress, identity::WORLD),
+        Ok(())
+    );
 }
 
 /// A packet between the pod and a peer.
@@ -382,17 +682,26 @@ fn events() -> impl Strategy<Value = Vec<Event>> {
     let flags = prop_oneof![Just(tcp::SYN), Just(tcp::SYN | tcp::ACK), Just(tcp::ACK)];
     // An entry is not refreshed within a second.
     let seconds = prop_oneof![5 => Just(0), 4 => Just(2), 1 => Just(61), 1 => Just(8_001)];
-    let event = (0usize..3, any::<bool>(), 80u16..82, 80u16..82, any::<bool>(), flags, seconds).prop_map(
-        |(peer, from_pod, pod_port, peer_port, udp, flags, seconds)| Event {
-            peer,
-            from_pod,
-            pod_port,
-            peer_port,
-            udp,
-            flags: if udp { 0 } else { flags },
-            seconds,
-        },
-    );
+    let event = (
+        0usize..3,
+        any::<bool>(),
+        80u16..82,
+        80u16..82,
+        any::<bool>(),
+        flags,
+        seconds,
+    )
+        .prop_map(
+            |(peer, from_pod, pod_port, peer_port, udp, flags, seconds)| Event {
+                peer,
+                from_pod,
+                pod_port,
+                peer_port,
+                udp,
+                flags: if udp { 0 } else { flags },
+                seconds,
+            },
+        );
     proptest::collection::vec(event, 0..60)
 }
 
@@ -437,7 +746,10 @@ impl Model {
     fn admits(&mut self, event: Event, allowed: bool, now: u64) -> bool {
         let is_syn = event.flags == tcp::SYN;
         if !is_syn && let Some(connection) = self.find(event, !event.from_pod, now) {
-            connection.extend(now, connection.replied && event.flags != tcp::SYN | tcp::ACK);
+            connection.extend(
+                now,
+                connection.replied && event.flags != tcp::SYN | tcp::ACK,
+            );
             connection.replied = true;
             return true;
         }
@@ -451,13 +763,29 @@ impl Model {
         if event.flags == tcp::SYN | tcp::ACK {
             return false;
         }
-        let Event { peer, from_pod: by_pod, udp, .. } = event;
+        let Event {
+            peer,
+            from_pod: by_pod,
+            udp,
+            ..
+        } = event;
         let ports = (event.pod_port, event.peer_port);
         self.connections.retain(|connection| {
-            (connection.peer, connection.by_pod, connection.ports, connection.udp)
-                != (peer, by_pod, ports, udp)
+            (
+                connection.peer,
+                connection.by_pod,
+                connection.ports,
+                connection.udp,
+            ) != (peer, by_pod, ports, udp)
         });
-        let mut connection = Connection { peer, by_pod, ports, udp, replied: false, expires_at: 0 };
+        let mut connection = Connection {
+            peer,
+            by_pod,
+            ports,
+            udp,
+            replied: false,
+            expires_at: 0,
+        };
         connection.extend(now, false);
         self.connections.push(connection);
         true

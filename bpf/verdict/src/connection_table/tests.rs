@@ -14,7 +14,11 @@ use crate::packet::protocol;
 use crate::tables::v4;
 
 const SECOND: u64 = 1_000_000_000;
-const SECRETS: [u64; SECRET_WORDS] = [0x1b87_3593_cc9e_2d51, 0x85eb_ca6b_c2b2_ae35, 0x27d4_eb2f_1656_67b1];
+const SECRETS: [u64; SECRET_WORDS] = [
+    0x1b87_3593_cc9e_2d51,
+    0x85eb_ca6b_c2b2_ae35,
+    0x27d4_eb2f_1656_67b1,
+];
 
 fn hash(address: &Address, port: u32) -> u64 {
     side_hash(address, port, |word| SECRETS[word])
@@ -34,7 +38,9 @@ impl Table {
         let len = groups as usize * CONNECTIONS_PER_GROUP;
         Self {
             groups,
-            states: std::iter::repeat_with(AtomicU64::default).take(len).collect(),
+            states: std::iter::repeat_with(AtomicU64::default)
+                .take(len)
+                .collect(),
             slots: std::iter::repeat_with(Default::default).take(len).collect(),
         }
     }
@@ -43,22 +49,41 @@ impl Table {
         // Fewer groups than `locate` allows, so that they fill up quickly.
         let Location { group, fingerprint } = locate(key, self.groups.max(ADJACENT_GROUPS), hash);
         let group = group % self.groups;
-        (Slots(self, group as usize * CONNECTIONS_PER_GROUP), fingerprint)
+        (
+            Slots(self, group as usize * CONNECTIONS_PER_GROUP),
+            fingerprint,
+        )
     }
 
     fn insert(&self, key: &ConnectionKey, entry: &ConnectionEntry, now: u64) -> bool {
         let (group, fingerprint) = self.of(key);
-        insert(&group, find_fingerprint(&group, fingerprint), key, fingerprint, entry, now).is_some()
+        insert(
+            &group,
+            find_fingerprint(&group, fingerprint),
+            key,
+            fingerprint,
+            entry,
+            now,
+        )
+        .is_some()
     }
 
     fn update(&self, key: &ConnectionKey, flags: u32, now: u64) -> Option<UpdatedEntry> {
         let (group, fingerprint) = self.of(key);
-        update(&group, find(&group, key, fingerprint)?, fingerprint, Lifetimes::of(key.protocol), flags, now)
+        update(
+            &group,
+            find(&group, key, fingerprint)?,
+            fingerprint,
+            Lifetimes::of(key.protocol),
+            flags,
+            now,
+        )
     }
 
     fn get(&self, key: &ConnectionKey, now: u64) -> Option<ConnectionEntry> {
         let (group, fingerprint) = self.of(key);
-        read_slot(&group, find(&group, key, fingerprint)?, fingerprint).filter(|entry| is_alive(entry, now))
+        read_slot(&group, find(&group, key, fingerprint)?, fingerprint)
+            .filter(|entry| is_alive(entry, now))
     }
 }
 
@@ -71,7 +96,9 @@ impl Group for Slots<'_> {
     }
     fn compare_exchange(&self, slot: usize, old: u64, new: u64) -> bool {
         let place = &self.0.states[self.1 + slot];
-        place.compare_exchange(old, new, Ordering::AcqRel, Ordering::Acquire).is_ok()
+        place
+            .compare_exchange(old, new, Ordering::AcqRel, Ordering::Acquire)
+            .is_ok()
     }
     fn has_key(&self, slot: usize, key: &ConnectionKey) -> bool {
         let words = &self.0.slots[self.1 + slot];
@@ -79,7 +106,11 @@ impl Group for Slots<'_> {
         words.all(|(word, of_key)| word.load(Ordering::Acquire) == of_key)
     }
     fn write_key(&self, slot: usize, key: &ConnectionKey, peer: u32) {
-        let connection = Connection { key: *key, peer, ..Connection::default() };
+        let connection = Connection {
+            key: *key,
+            peer,
+            ..Connection::default()
+        };
         for (word, value) in self.0.slots[self.1 + slot].iter().zip(connection.words()) {
             word.store(value, Ordering::Release);
         }
@@ -111,20 +142,32 @@ fn a_full_group_evicts_closed_connections_first_and_then_unanswered_ones() {
     };
     let add = |number: u32, now: u64| {
         assert!(
-            table.insert(&key(number), &new_entry(protocol::TCP, 1, flags(number), now), now),
+            table.insert(
+                &key(number),
+                &new_entry(protocol::TCP, 1, flags(number), now),
+                now
+            ),
             "{number}"
         );
     };
     (0..16).for_each(|number| add(number, 0));
-    let known =
-        |now: u64| -> Vec<u32> { (0..40).filter(|number| table.get(&key(*number), now).is_some()).collect() };
+    let known = |now: u64| -> Vec<u32> {
+        (0..40)
+            .filter(|number| table.get(&key(*number), now).is_some())
+            .collect()
+    };
     assert_eq!(known(0), (0..16).collect::<Vec<_>>());
     // These continue, so the others are evicted.
     for number in 16..28 {
         let entry = new_entry(protocol::TCP, 1, ConnectionEntry::REPLIED, SECOND);
         assert!(table.insert(&key(number), &entry, SECOND));
         let expected = if number < 24 { 0..8 } else { 0..4 };
-        assert!(expected.clone().all(|old| table.get(&key(old), SECOND).is_some()), "{number}: {expected:?}");
+        assert!(
+            expected
+                .clone()
+                .all(|old| table.get(&key(old), SECOND).is_some()),
+            "{number}: {expected:?}"
+        );
     }
     assert_eq!(known(SECOND), (0..4).chain(16..28).collect::<Vec<_>>());
 }
@@ -136,13 +179,22 @@ fn a_half_full_table_evicts_almost_nothing() {
     for number in 0..half {
         assert!(table.insert(&key(number), &new_entry(protocol::TCP, 1, 0, 0), 0));
     }
-    let evicted = (0..half).filter(|number| table.get(&key(*number), 0).is_none()).count();
+    let evicted = (0..half)
+        .filter(|number| table.get(&key(*number), 0).is_none())
+        .count();
     assert!(evicted * 200 < half as usize, "{evicted} of {half}");
 }
 
 #[test]
 fn the_entries_of_both_pods_of_a_connection_are_in_one_group() {
-    let (one, other) = (key(1), ConnectionKey { direction: 2, endpoint_tag: 8, ..key(1) });
+    let (one, other) = (
+        key(1),
+        ConnectionKey {
+            direction: 2,
+            endpoint_tag: 8,
+            ..key(1)
+        },
+    );
     let place = |key: &ConnectionKey| locate(key, 1 << 14, hash);
     assert_eq!(place(&one).group, place(&other).group);
     assert_ne!(place(&one).fingerprint, place(&other).fingerprint);
@@ -167,12 +219,27 @@ fn similar_connections_have_different_fingerprints() {
     let flipped = |key: ConnectionKey| {
         let flip = |[high, low]: [u8; 2]| [high, low ^ 0x12];
         let (source_port, destination_port) = (flip(key.source_port), flip(key.destination_port));
-        ConnectionKey { source_port, destination_port, ..key }
+        ConnectionKey {
+            source_port,
+            destination_port,
+            ..key
+        }
     };
-    let other_side = |key: ConnectionKey| ConnectionKey { direction: 2, ..key };
-    let other_pod = |key: ConnectionKey| ConnectionKey { endpoint_tag: 8, ..key };
+    let other_side = |key: ConnectionKey| ConnectionKey {
+        direction: 2,
+        ..key
+    };
+    let other_pod = |key: ConnectionKey| ConnectionKey {
+        endpoint_tag: 8,
+        ..key
+    };
     let mut alike = std::vec![one];
-    for change in [&turned as &dyn Fn(ConnectionKey) -> ConnectionKey, &flipped, &other_side, &other_pod] {
+    for change in [
+        &turned as &dyn Fn(ConnectionKey) -> ConnectionKey,
+        &flipped,
+        &other_side,
+        &other_pod,
+    ] {
         let changed: Vec<ConnectionKey> = alike.iter().map(|key| change(*key)).collect();
         alike.extend(changed);
     }
@@ -185,11 +252,17 @@ fn similar_connections_have_different_fingerprints() {
 #[test]
 fn consecutive_ports_of_a_client_lead_to_adjacent_groups() {
     let group = |port: u16| {
-        let key = ConnectionKey { source_port: port.to_be_bytes(), ..key(1) };
+        let key = ConnectionKey {
+            source_port: port.to_be_bytes(),
+            ..key(1)
+        };
         locate(&key, 1 << 14, hash).group
     };
     // Within blocks of 64 groups; the other port changes their order.
-    let near = (32_768..40_960).step_by(2).filter(|port| group(port + 2).abs_diff(group(*port)) < 64).count();
+    let near = (32_768..40_960)
+        .step_by(2)
+        .filter(|port| group(port + 2).abs_diff(group(*port)) < 64)
+        .count();
     assert!(near >= 4_096 - 66, "{near}");
 }
 
@@ -198,11 +271,18 @@ fn consecutive_ports_of_a_client_lead_to_adjacent_groups() {
 fn concurrent_updates_are_never_lost() {
     const ROUNDS: u32 = 20_000;
     let table = Table::new(2);
-    let flags = [ConnectionEntry::CLOSED_BY_SOURCE, ConnectionEntry::CLOSED_BY_DESTINATION];
+    let flags = [
+        ConnectionEntry::CLOSED_BY_SOURCE,
+        ConnectionEntry::CLOSED_BY_DESTINATION,
+    ];
     for round in 0..ROUNDS {
         let now = u64::from(round) * 10_000 * SECOND;
         let connection = key(round);
-        assert!(table.insert(&connection, &new_entry(protocol::TCP, 1, ConnectionEntry::REPLIED, now), now));
+        assert!(table.insert(
+            &connection,
+            &new_entry(protocol::TCP, 1, ConnectionEntry::REPLIED, now),
+            now
+        ));
         if round % 100 != 0 {
             continue;
         }
@@ -210,7 +290,11 @@ fn concurrent_updates_are_never_lost() {
             for flag in flags {
                 let (table, connection) = (&table, &connection);
                 scope.spawn(move || {
-                    assert!(table.update(connection, flag | ConnectionEntry::REPLIED, now).is_some());
+                    assert!(
+                        table
+                            .update(connection, flag | ConnectionEntry::REPLIED, now)
+                            .is_some()
+                    );
                 });
             }
             scope.spawn(|| {
@@ -221,8 +305,14 @@ fn concurrent_updates_are_never_lost() {
                 }
             });
         });
-        let entry = table.get(&connection, now).expect("it was inserted just now");
-        assert_eq!(entry.flags, ConnectionEntry::REPLIED | flags[0] | flags[1], "{round}");
+        let entry = table
+            .get(&connection, now)
+            .expect("it was inserted just now");
+        assert_eq!(
+            entry.flags,
+            ConnectionEntry::REPLIED | flags[0] | flags[1],
+            "{round}"
+        );
     }
 }
 

@@ -15,11 +15,21 @@ const HOOK: u8 = Hook::FromPod as u8;
 fn frames() -> impl Strategy<Value = Vec<u8>> {
     let mostly = |right: u8| prop_oneof![9 => Just(right), 1 => any::<u8>()];
     let kind = prop_oneof![4 => Just(TYPE_IPV4), 4 => Just(TYPE_IPV6), 1 => any::<[u8; 2]>()];
-    let protocol = prop_oneof![4 => Just(protocol::TCP), 4 => Just(protocol::UDP), 1 => any::<u8>()];
+    let protocol =
+        prop_oneof![4 => Just(protocol::TCP), 4 => Just(protocol::UDP), 1 => any::<u8>()];
     let flags = prop_oneof![4 => Just(tcp::ACK), 1 => any::<u8>()];
     let ttl = prop_oneof![4 => 2u8.., 1 => 0u8..2];
     let noise = proptest::collection::vec(any::<u8>(), 0..120);
-    let fields = (kind, mostly(0x45), mostly(0), mostly(0x40), protocol, flags, ttl, mostly(0x50));
+    let fields = (
+        kind,
+        mostly(0x45),
+        mostly(0),
+        mostly(0x40),
+        protocol,
+        flags,
+        ttl,
+        mostly(0x50),
+    );
     // Whether source and destination are IPv4-mapped addresses.
     let mapped = prop_oneof![4 => Just([false; 2]), 1 => any::<[bool; 2]>()];
     (fields, mapped, noise).prop_map(|(fields, mapped, noise)| {
@@ -29,17 +39,29 @@ fn frames() -> impl Strategy<Value = Vec<u8>> {
         frame.extend(noise);
         let is_ipv4 = kind == TYPE_IPV4;
         let transport = ETHERNET_LEN + if is_ipv4 { IPV4_LEN } else { IPV6_LEN };
-        let ipv4 = [(0, version), (6, pieces), (7, offset), (8, ttl), (9, protocol)];
+        let ipv4 = [
+            (0, version),
+            (6, pieces),
+            (7, offset),
+            (8, ttl),
+            (9, protocol),
+        ];
         let ipv6 = [(0, version & 0xf | 0x60), (6, protocol), (7, ttl)];
         let header = if is_ipv4 { &ipv4[..] } else { &ipv6[..] };
-        let header = header.iter().map(|(place, byte)| (ETHERNET_LEN + place, *byte));
+        let header = header
+            .iter()
+            .map(|(place, byte)| (ETHERNET_LEN + place, *byte));
         for (place, byte) in header.chain([(transport + 12, data), (transport + 13, flags)]) {
             if let Some(at) = frame.get_mut(place) {
                 *at = byte;
             }
         }
         let addresses = [ETHERNET_LEN + 8, ETHERNET_LEN + 24];
-        for (begin, _) in addresses.into_iter().zip(mapped).filter(|(_, is_mapped)| *is_mapped && !is_ipv4) {
+        for (begin, _) in addresses
+            .into_iter()
+            .zip(mapped)
+            .filter(|(_, is_mapped)| *is_mapped && !is_ipv4)
+        {
             if let Some(prefix) = frame.get_mut(begin..begin + 12) {
                 prefix.copy_from_slice(&Address::from_ipv4([0; 4]).0[..12]);
             }
@@ -88,21 +110,47 @@ proptest! {
 
 #[test]
 fn an_entry_is_valid_until_it_expires_or_the_maps_change() {
-    let key = FlowKey { interface: 7, version: 4, ..FlowKey::default() };
-    let known = CachedFlow { key, expires_at: 100, generation: 4, ..CachedFlow::default() };
-    for (generation, now, expected) in [(4, 99, true), (4, 100, false), (5, 99, false), (6, 99, false)] {
-        assert_eq!(is_valid(&known, &key, generation, now), expected, "{generation} {now}");
+    let key = FlowKey {
+        interface: 7,
+        version: 4,
+        ..FlowKey::default()
+    };
+    let known = CachedFlow {
+        key,
+        expires_at: 100,
+        generation: 4,
+        ..CachedFlow::default()
+    };
+    for (generation, now, expected) in [
+        (4, 99, true),
+        (4, 100, false),
+        (5, 99, false),
+        (6, 99, false),
+    ] {
+        assert_eq!(
+            is_valid(&known, &key, generation, now),
+            expected,
+            "{generation} {now}"
+        );
     }
 }
 
 #[test]
 fn an_entry_is_valid_for_its_own_flow_only() {
     let key = |change: fn(&mut FlowKey)| {
-        let mut key = FlowKey { interface: 7, version: 4, ..FlowKey::default() };
+        let mut key = FlowKey {
+            interface: 7,
+            version: 4,
+            ..FlowKey::default()
+        };
         change(&mut key);
         key
     };
-    let known = CachedFlow { key: key(|_| ()), expires_at: 1, ..CachedFlow::default() };
+    let known = CachedFlow {
+        key: key(|_| ()),
+        expires_at: 1,
+        ..CachedFlow::default()
+    };
     assert!(is_valid(&known, &known.key, 0, 0));
     let changes: [fn(&mut FlowKey); 8] = [
         |key| key.source.0[0] = 1,
@@ -121,7 +169,12 @@ fn an_entry_is_valid_for_its_own_flow_only() {
 
 #[test]
 fn hooks_that_see_the_same_packet_use_different_slots() {
-    let place = |hook| slot_index(&FlowKey { hook, ..FlowKey::default() });
+    let place = |hook| {
+        slot_index(&FlowKey {
+            hook,
+            ..FlowKey::default()
+        })
+    };
     let places: std::collections::BTreeSet<u32> = (1..=4).map(place).collect();
     assert_eq!(places.len(), 4);
 }
@@ -143,7 +196,11 @@ fn flows_are_spread_over_all_slots() {
     taken.extend(flows.map(|key| slot_index(&key)));
     assert!(taken.iter().all(|place| *place < KNOWN_FLOWS_LEN));
     // Random flows would take 1 - 1/e of the slots.
-    assert!(taken.len() > KNOWN_FLOWS_LEN as usize * 6 / 10, "{}", taken.len());
+    assert!(
+        taken.len() > KNOWN_FLOWS_LEN as usize * 6 / 10,
+        "{}",
+        taken.len()
+    );
 }
 
 #[test]
@@ -154,24 +211,101 @@ fn flows_are_cached_if_more_packets_are_expected() {
         tcp_flags: tcp::ACK,
         ..Flow::default()
     };
-    let begin = Flow { tcp_flags: tcp::SYN, ..segment };
-    let grant = Flow { tcp_flags: tcp::SYN | tcp::ACK, ..segment };
-    let question = Flow { protocol: protocol::UDP, policy_protocol: protocol::UDP, tcp_flags: 0, ..segment };
-    let refusal = Flow { tcp_flags: tcp::RST | tcp::ACK, ..segment };
-    let icmp = Flow { protocol: protocol::ICMP, policy_protocol: protocol::ICMP, ..Flow::default() };
-    let error = Flow { icmp_kind: IcmpKind::ERROR, policy_protocol: protocol::ICMP, tcp_flags: 0, ..segment };
-    let piece = Flow { fragment: Fragment::FIRST, ..segment };
-    let to_itself = Flow { destination: hairpin_address(&Address([0; 16])), ..segment };
+    let begin = Flow {
+        tcp_flags: tcp::SYN,
+        ..segment
+    };
+    let grant = Flow {
+        tcp_flags: tcp::SYN | tcp::ACK,
+        ..segment
+    };
+    let question = Flow {
+        protocol: protocol::UDP,
+        policy_protocol: protocol::UDP,
+        tcp_flags: 0,
+        ..segment
+    };
+    let refusal = Flow {
+        tcp_flags: tcp::RST | tcp::ACK,
+        ..segment
+    };
+    let icmp = Flow {
+        protocol: protocol::ICMP,
+        policy_protocol: protocol::ICMP,
+        ..Flow::default()
+    };
+    let error = Flow {
+        icmp_kind: IcmpKind::ERROR,
+        policy_protocol: protocol::ICMP,
+        tcp_flags: 0,
+        ..segment
+    };
+    let piece = Flow {
+        fragment: Fragment::FIRST,
+        ..segment
+    };
+    let to_itself = Flow {
+        destination: hairpin_address(&Address([0; 16])),
+        ..segment
+    };
     let (settled, even) = (ConntrackStatus::default(), 2);
     for (name, flow, status, generation, expected) in [
-        ("a segment of a running connection", segment, settled, even, true),
-        ("a reply of a running connection", segment, ConntrackStatus::REPLY, even, true),
-        ("a SYN", begin, ConntrackStatus::NEW.union(ConntrackStatus::UPDATED), even, false),
-        ("a SYN-ACK", grant, ConntrackStatus::REPLY.union(ConntrackStatus::UPDATED), even, true),
-        ("the first datagram", question, ConntrackStatus::NEW.union(ConntrackStatus::UPDATED), even, false),
-        ("its reply", question, ConntrackStatus::REPLY.union(ConntrackStatus::UPDATED), even, false),
-        ("the first segment after a pause", segment, ConntrackStatus::UPDATED, even, true),
-        ("during a change of the maps", segment, settled, even + 1, false),
+        (
+            "a segment of a running connection",
+            segment,
+            settled,
+            even,
+            true,
+        ),
+        (
+            "a reply of a running connection",
+            segment,
+            ConntrackStatus::REPLY,
+            even,
+            true,
+        ),
+        (
+            "a SYN",
+            begin,
+            ConntrackStatus::NEW.union(ConntrackStatus::UPDATED),
+            even,
+            false,
+        ),
+        (
+            "a SYN-ACK",
+            grant,
+            ConntrackStatus::REPLY.union(ConntrackStatus::UPDATED),
+            even,
+            true,
+        ),
+        (
+            "the first datagram",
+            question,
+            ConntrackStatus::NEW.union(ConntrackStatus::UPDATED),
+            even,
+            false,
+        ),
+        (
+            "its reply",
+            question,
+            ConntrackStatus::REPLY.union(ConntrackStatus::UPDATED),
+            even,
+            false,
+        ),
+        (
+            "the first segment after a pause",
+            segment,
+            ConntrackStatus::UPDATED,
+            even,
+            true,
+        ),
+        (
+            "during a change of the maps",
+            segment,
+            settled,
+            even + 1,
+            false,
+        ),
         ("a RST", refusal, settled, even, false),
         ("an ICMP echo", icmp, settled, even, false),
         ("an ICMP error", error, settled, even, false),

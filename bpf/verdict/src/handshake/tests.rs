@@ -7,7 +7,9 @@ use super::*;
 
 /// The state of a connection with three tries after these events.
 fn after(events: &[Event]) -> State {
-    events.iter().fold(State::new(3), |state, event| state.after(Event::unpack(event.pack())))
+    events.iter().fold(State::new(3), |state, event| {
+        state.after(Event::unpack(event.pack()))
+    })
 }
 
 /// How often a result is counted for each try.
@@ -22,7 +24,11 @@ fn only_the_last_refusal_reaches_the_client() {
     let mut events = Vec::new();
     for (number, passes) in [(0, false), (1, false), (2, true)] {
         events.push(Event::Refused(number));
-        assert_eq!(after(&events).passes(Event::Refused(number)), passes, "try {number}");
+        assert_eq!(
+            after(&events).passes(Event::Refused(number)),
+            passes,
+            "try {number}"
+        );
         events.extend(NEXT.iter().filter(|_| !passes));
     }
     let state = after(&events);
@@ -35,7 +41,10 @@ fn only_the_last_refusal_reaches_the_client() {
 #[test]
 fn a_late_answer_wins_and_is_no_failure() {
     let late = after(&[&NEXT[..], &NEXT, &[Event::Repeated]].concat());
-    assert_eq!([Unanswered, Failed].map(|result| counts(late, result)), [[1; 3], [0, 0, 1]]);
+    assert_eq!(
+        [Unanswered, Failed].map(|result| counts(late, result)),
+        [[1; 3], [0, 0, 1]]
+    );
     let accepted = late.after(Event::Accepted(0));
     assert!(accepted.passes(Event::Accepted(0)) && accepted.present() == 0);
     let results = [Accepted, Unanswered, Failed].map(|result| counts(accepted, result));
@@ -57,7 +66,12 @@ fn an_ejected_backend_uses_no_try() {
 
 #[test]
 fn without_another_backend_the_next_refusal_passes() {
-    let state = after(&[Event::Refused(0), Event::Repeated, Event::Stayed, Event::Refused(0)]);
+    let state = after(&[
+        Event::Refused(0),
+        Event::Repeated,
+        Event::Stayed,
+        Event::Refused(0),
+    ]);
     assert!(state.passes(Event::Refused(0)) && !state.wants_other_backend());
 }
 
@@ -95,8 +109,9 @@ fn a_second_try_prefers_another_cluster_and_then_another_node() {
         node,
     };
     let failed = backend(1, 1, 1);
-    let rank =
-        |is_ejected, is_standby, backend| Rank::new(is_ejected, is_standby, false).after(&failed, &backend);
+    let rank = |is_ejected, is_standby, backend| {
+        Rank::new(is_ejected, is_standby, false).after(&failed, &backend)
+    };
     let best_first = [
         rank(false, false, backend(2, 2, 2)),
         rank(false, false, backend(2, 1, 2)),
@@ -106,5 +121,8 @@ fn a_second_try_prefers_another_cluster_and_then_another_node() {
         Rank::USABLE,
         rank(false, false, failed),
     ];
-    assert!(best_first.is_sorted_by(|better, worse| better > worse), "{best_first:?}");
+    assert!(
+        best_first.is_sorted_by(|better, worse| better > worse),
+        "{best_first:?}"
+    );
 }

@@ -100,7 +100,10 @@ fn write(is_ipv4: bool, changes: &[(u8, bool)]) -> (History, BTreeMap<Address, I
     for (number, (changed, is_there)) in (1..).zip(changes) {
         let changed = &address(*changed);
         let (begin, before) = (history.0.len(), expected.clone());
-        let entry = IpcacheEntry { identity: number, node: NodeNumber(number) };
+        let entry = IpcacheEntry {
+            identity: number,
+            node: NodeNumber(number),
+        };
         if !is_there {
             let was_there = remove(&mut history, changed).unwrap();
             assert_eq!(was_there, expected.remove(changed).is_some());
@@ -170,7 +173,8 @@ fn addresses_are_spread_over_the_lines() {
     const LEN: u32 = 1 << 12;
     let ipv4 = |number: u32| Address::from_ipv4((10 << 24 | number).to_be_bytes());
     // 16 addresses in each of many networks.
-    let ipv6 = |number: u32| Address::from_words([0xfd, (number >> 4).to_be(), 0, (number & 0xf).to_be()]);
+    let ipv6 =
+        |number: u32| Address::from_words([0xfd, (number >> 4).to_be(), 0, (number & 0xf).to_be()]);
     for address in [&ipv4 as &dyn Fn(u32) -> Address, &ipv6] {
         let mut lines = [0u32; LEN as usize];
         for number in 0..LEN / 2 {

@@ -25,8 +25,16 @@ fn packet(source: (Address, u16), destination: (Address, u16), protocol: u8, fla
         origin: source.0,
         source_port: source.1.to_be_bytes(),
         destination_port: destination.1.to_be_bytes(),
-        policy_port: if has_ports(protocol) { destination.1.to_be_bytes() } else { [0, 8] },
-        icmp_kind: if has_ports(protocol) { IcmpKind::OTHER } else { IcmpKind::REQUEST },
+        policy_port: if has_ports(protocol) {
+            destination.1.to_be_bytes()
+        } else {
+            [0, 8]
+        },
+        icmp_kind: if has_ports(protocol) {
+            IcmpKind::OTHER
+        } else {
+            IcmpKind::REQUEST
+        },
         protocol,
         policy_protocol: protocol,
         tcp_flags: flags,
@@ -41,9 +49,26 @@ fn packet(source: (Address, u16), destination: (Address, u16), protocol: u8, fla
 }
 
 /// Sends a packet from a pod to the outside.
-fn send(tables: &Tables, flow: &Flow, choice: u32, now: u64) -> Result<Option<MasqueradeEntry>, Reason> {
-    let endpoint = Endpoint { interface: u32::from(flow.source.0[15]), ..Endpoint::default() };
-    admit(tables, &endpoint, Direction::Egress, &mut { *flow }, 2, now, 16).unwrap();
+fn send(
+    tables: &Tables,
+    flow: &Flow,
+    choice: u32,
+    now: u64,
+) -> Result<Option<MasqueradeEntry>, Reason> {
+    let endpoint = Endpoint {
+        interface: u32::from(flow.source.0[15]),
+        ..Endpoint::default()
+    };
+    admit(
+        tables,
+        &endpoint,
+        Direction::Egress,
+        &mut { *flow },
+        2,
+        now,
+        16,
+    )
+    .unwrap();
     outgoing(tables, flow, endpoint.tag(), choice, now)
 }
 
@@ -58,8 +83,21 @@ fn outgoing(
         Some(entry) => Ok(Some(entry)),
         None if keeps_source(tables, flow, endpoint, now) => Ok(None),
         None => {
-            let mut entry = MasqueradeEntry { address: NODE, port: [0; 2], endpoint_tag: endpoint };
-            create_mapping(tables, flow, &mut entry, PortSearch { ports: PORTS, choice }, now)?;
+            let mut entry = MasqueradeEntry {
+                address: NODE,
+                port: [0; 2],
+                endpoint_tag: endpoint,
+            };
+            create_mapping(
+                tables,
+                flow,
+                &mut entry,
+                PortSearch {
+                    ports: PORTS,
+                    choice,
+                },
+                now,
+            )?;
             Ok(Some(entry))
         }
     }
@@ -70,7 +108,8 @@ fn reply(tables: &Tables, entry: &MasqueradeEntry, flow: &Flow) -> Option<Masque
     let far = u16::from_be_bytes(flow.destination_port);
     let mut reply = packet((flow.destination, far), (NODE, port), flow.protocol, 0);
     if !has_ports(flow.protocol) {
-        (reply.source_port, reply.policy_port, reply.icmp_kind) = (entry.port, [0, 0], IcmpKind::OTHER);
+        (reply.source_port, reply.policy_port, reply.icmp_kind) =
+            (entry.port, [0, 0], IcmpKind::OTHER);
     }
     reverse_mapping(tables, &reply, 0)
 }
@@ -82,9 +121,14 @@ fn replies_are_mapped_back_to_the_pod() {
         let port = if protocol == protocol::ICMP { 7 } else { 53 };
         let one = packet((pod(10), 7), (SERVER, port), protocol, tcp::SYN);
         let other = packet((pod(11), 7), (SERVER, port), protocol, tcp::SYN);
-        let [first, second] = [&one, &other].map(|flow| send(&tables, flow, 0, 0).unwrap().unwrap());
+        let [first, second] =
+            [&one, &other].map(|flow| send(&tables, flow, 0, 0).unwrap().unwrap());
         assert_ne!(first.port, second.port, "{protocol}");
-        assert_eq!(send(&tables, &one, 99, 1).unwrap(), Some(first), "the port stays the same");
+        assert_eq!(
+            send(&tables, &one, 99, 1).unwrap(),
+            Some(first),
+            "the port stays the same"
+        );
         let owner = reply(&tables, &second, &other).unwrap();
         assert_eq!((owner.address, owner.port), (pod(11), other.source_port));
         // Another host sends to the same port.
@@ -92,32 +136,67 @@ fn replies_are_mapped_back_to_the_pod() {
         assert_eq!(reverse_mapping(&tables, &stranger, 0), None);
     }
     let echo = packet((SERVER, 61_000), (NODE, 61_000), protocol::ICMP, 0);
-    assert_eq!(reverse_mapping(&tables, &echo, 0), None, "the node answers itself");
+    assert_eq!(
+        reverse_mapping(&tables, &echo, 0),
+        None,
+        "the node answers itself"
+    );
 }
 
 #[test]
 fn the_stack_may_use_the_port_of_an_ended_connection() {
     let tables = Tables::default();
-    let entry =
-        send(&tables, &packet((pod(10), 7), (SERVER, 80), protocol::TCP, tcp::SYN), 0, 0).unwrap().unwrap();
+    let entry = send(
+        &tables,
+        &packet((pod(10), 7), (SERVER, 80), protocol::TCP, tcp::SYN),
+        0,
+        0,
+    )
+    .unwrap()
+    .unwrap();
     let owner = |flags, now| {
         reverse_mapping(
             &tables,
-            &packet((SERVER, 80), (NODE, u16::from_be_bytes(entry.port)), protocol::TCP, flags),
+            &packet(
+                (SERVER, 80),
+                (NODE, u16::from_be_bytes(entry.port)),
+                protocol::TCP,
+                flags,
+            ),
             now,
         )
     };
     assert!(owner(tcp::SYN | tcp::ACK, SECOND).is_some());
-    assert_eq!([tcp::SYN | tcp::ACK, tcp::ACK].map(|flags| owner(flags, 3600 * SECOND)), [None; 2]);
+    assert_eq!(
+        [tcp::SYN | tcp::ACK, tcp::ACK].map(|flags| owner(flags, 3600 * SECOND)),
+        [None; 2]
+    );
 }
 
 #[test]
 fn replies_to_incoming_connections_keep_the_pods_address() {
     let tables = Tables::default();
-    let endpoint = Endpoint { interface: 10, ..Endpoint::default() };
+    let endpoint = Endpoint {
+        interface: 10,
+        ..Endpoint::default()
+    };
     let mut request = packet((SERVER, 5_000), (pod(10), 80), protocol::TCP, tcp::SYN);
-    admit(&tables, &endpoint, Direction::Ingress, &mut request, 2, 0, 16).unwrap();
-    let reply = packet((pod(10), 80), (SERVER, 5_000), protocol::TCP, tcp::SYN | tcp::ACK);
+    admit(
+        &tables,
+        &endpoint,
+        Direction::Ingress,
+        &mut request,
+        2,
+        0,
+        16,
+    )
+    .unwrap();
+    let reply = packet(
+        (pod(10), 80),
+        (SERVER, 5_000),
+        protocol::TCP,
+        tcp::SYN | tcp::ACK,
+    );
     assert_eq!(send(&tables, &reply, 0, 1), Ok(None));
 }
 
@@ -127,9 +206,26 @@ fn a_port_can_be_reused_after_its_connection_has_ended() {
     let flow = |number: u16, flags| packet((pod(10), number), (SERVER, 80), protocol::TCP, flags);
     let begin = |number, now| send(&tables, &flow(number, tcp::SYN), 0, now);
     let establish = |number: u16, now| {
-        let endpoint = Endpoint { interface: 10, ..Endpoint::default() };
-        let mut reply = packet((SERVER, 80), (pod(10), number), protocol::TCP, tcp::SYN | tcp::ACK);
-        admit(&tables, &endpoint, Direction::Ingress, &mut reply, 2, now, 16).unwrap();
+        let endpoint = Endpoint {
+            interface: 10,
+            ..Endpoint::default()
+        };
+        let mut reply = packet(
+            (SERVER, 80),
+            (pod(10), number),
+            protocol::TCP,
+            tcp::SYN | tcp::ACK,
+        );
+        admit(
+            &tables,
+            &endpoint,
+            Direction::Ingress,
+            &mut reply,
+            2,
+            now,
+            16,
+        )
+        .unwrap();
         send(&tables, &flow(number, tcp::ACK), 0, now).unwrap();
     };
     let most = u16::try_from(TRIES).unwrap();
@@ -146,10 +242,22 @@ fn a_port_can_be_reused_after_its_connection_has_ended() {
     }
     // Only the second half of the tries accepts the port of a closed connection.
     assert_eq!(begin(101, 3).unwrap().unwrap().port, taken[20]);
-    assert_eq!(begin(102, SECOND), Err(Reason::NO_MASQUERADE_PORT), "a reply may still come");
-    assert_eq!(begin(102, 3 * SECOND).unwrap().unwrap().port, taken[20], "half-open");
+    assert_eq!(
+        begin(102, SECOND),
+        Err(Reason::NO_MASQUERADE_PORT),
+        "a reply may still come"
+    );
+    assert_eq!(
+        begin(102, 3 * SECOND).unwrap().unwrap().port,
+        taken[20],
+        "half-open"
+    );
     establish(102, 3 * SECOND);
-    assert_eq!(begin(103, 4 * SECOND), Err(Reason::NO_MASQUERADE_PORT), "closed, but in the first half");
+    assert_eq!(
+        begin(103, 4 * SECOND),
+        Err(Reason::NO_MASQUERADE_PORT),
+        "closed, but in the first half"
+    );
     assert_eq!(begin(103, 11 * SECOND).unwrap().unwrap().port, taken[3]);
     // The former owner gets another port.
     let again = begin(3, 12 * SECOND);
@@ -163,10 +271,21 @@ fn single_packets_do_not_use_up_all_ports() {
         let tables = Tables::default();
         for number in 0..5_000u32 {
             let [a, b, ..] = number.to_le_bytes();
-            let flow = packet((v4([9, 9, 9, b]), u16::from(a)), (SERVER, 80), protocol, tcp::SYN);
-            let choice = number.wrapping_mul(0x85eb_ca6b).rotate_left(13).wrapping_mul(0xc2b2_ae35);
+            let flow = packet(
+                (v4([9, 9, 9, b]), u16::from(a)),
+                (SERVER, 80),
+                protocol,
+                tcp::SYN,
+            );
+            let choice = number
+                .wrapping_mul(0x85eb_ca6b)
+                .rotate_left(13)
+                .wrapping_mul(0xc2b2_ae35);
             let now = u64::from(number) * SECOND / 100;
-            assert!(send(&tables, &flow, choice, now).unwrap().is_some(), "{number} {protocol}");
+            assert!(
+                send(&tables, &flow, choice, now).unwrap().is_some(),
+                "{number} {protocol}"
+            );
         }
     }
 }
@@ -177,9 +296,19 @@ fn short_connections_never_run_out_of_ports() {
     let tables = Tables::default();
     for number in 0..3_000u32 {
         let [a, b, ..] = number.to_le_bytes();
-        let flow = |flags| packet((pod(10 + b), u16::from(a)), (SERVER, 80), protocol::TCP, flags);
+        let flow = |flags| {
+            packet(
+                (pod(10 + b), u16::from(a)),
+                (SERVER, 80),
+                protocol::TCP,
+                flags,
+            )
+        };
         let now = u64::from(number) * SECOND / 3_000;
-        let choice = number.wrapping_mul(0x85eb_ca6b).rotate_left(13).wrapping_mul(0xc2b2_ae35);
+        let choice = number
+            .wrapping_mul(0x85eb_ca6b)
+            .rotate_left(13)
+            .wrapping_mul(0xc2b2_ae35);
         let name = send(&tables, &flow(tcp::SYN), choice, now).unwrap();
         assert_eq!(send(&tables, &flow(tcp::RST), choice, now).unwrap(), name);
     }
@@ -192,9 +321,15 @@ fn most_ports_can_be_in_use() {
     for number in 0..800u32 {
         let [a, b, ..] = number.to_le_bytes();
         let flow = packet((pod(10 + b), u16::from(a)), (SERVER, 53), protocol::UDP, 0);
-        let choice = number.wrapping_mul(0x85eb_ca6b).rotate_left(13).wrapping_mul(0xc2b2_ae35);
+        let choice = number
+            .wrapping_mul(0x85eb_ca6b)
+            .rotate_left(13)
+            .wrapping_mul(0xc2b2_ae35);
         let port = u16::from_be_bytes(send(&tables, &flow, choice, 0).unwrap().unwrap().port);
-        assert!(taken.insert(port) && (PORTS[0]..=PORTS[1]).contains(&port), "{port}");
+        assert!(
+            taken.insert(port) && (PORTS[0]..=PORTS[1]).contains(&port),
+            "{port}"
+        );
     }
 }
 
@@ -204,17 +339,30 @@ fn icmp_errors_are_mapped_like_the_quoted_connection() {
     let request = packet((pod(10), 5_000), (SERVER, 53), protocol::UDP, 0);
     let entry = send(&tables, &request, 7, 0).unwrap().unwrap();
     // A router reports that the server is unreachable.
-    let mut error = packet((SERVER, 53), (NODE, u16::from_be_bytes(entry.port)), protocol::UDP, 0);
-    (error.source, error.policy_protocol, error.policy_port) = (v4([9, 9, 9, 9]), protocol::ICMP, [0, 3]);
+    let mut error = packet(
+        (SERVER, 53),
+        (NODE, u16::from_be_bytes(entry.port)),
+        protocol::UDP,
+        0,
+    );
+    (error.source, error.policy_protocol, error.policy_port) =
+        (v4([9, 9, 9, 9]), protocol::ICMP, [0, 3]);
     error.icmp_kind = IcmpKind::ERROR;
-    assert_eq!(reverse_mapping(&tables, &error, 0).map(|entry| entry.address), Some(pod(10)));
+    assert_eq!(
+        reverse_mapping(&tables, &error, 0).map(|entry| entry.address),
+        Some(pod(10))
+    );
     // The pod reports that its port is closed.
     let mut error = request;
     (error.policy_protocol, error.policy_port) = (protocol::ICMP, [0, 3]);
     error.icmp_kind = IcmpKind::ERROR;
     assert_eq!(outgoing(&tables, &error, 10, 0, 1), Ok(Some(entry)));
     error.source_port = [1, 1];
-    assert_eq!(outgoing(&tables, &error, 10, 0, 1), Ok(None), "no connection");
+    assert_eq!(
+        outgoing(&tables, &error, 10, 0, 1),
+        Ok(None),
+        "no connection"
+    );
 }
 
 proptest! {

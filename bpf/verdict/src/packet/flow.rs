@@ -123,7 +123,10 @@ impl Flow {
     #[inline(always)]
     pub fn may_be_probe(&self) -> bool {
         let is_echo = matches!(self.policy_port, [0, 8 | 128]);
-        self.is_request() && is_echo && self.fragment == Fragment::WHOLE && self.source_port != [0; 2]
+        self.is_request()
+            && is_echo
+            && self.fragment == Fragment::WHOLE
+            && self.source_port != [0; 2]
     }
 
     /// Whether the destination port is in the range of [`NodeConfig::node_ports`].

@@ -7,7 +7,11 @@ use super::{Flow, IcmpKind, Packet, Scope, first, has_ports, ipv4, ipv6, protoco
 /// The ICMP protocol of an IP version.
 #[inline(always)]
 pub(crate) const fn icmp_protocol(version: u8) -> u8 {
-    if version == 4 { protocol::ICMP } else { protocol::ICMP6 }
+    if version == 4 {
+        protocol::ICMP
+    } else {
+        protocol::ICMP6
+    }
 }
 
 /// Echo, timestamp, and their replies.
@@ -46,7 +50,11 @@ const fn is_link_message(protocol: u8, kind: u8) -> bool {
 }
 
 #[inline(always)]
-pub(super) fn read<P: Packet + ?Sized>(packet: &P, at: usize, flow: &mut Flow) -> Result<Scope, Reason> {
+pub(super) fn read<P: Packet + ?Sized>(
+    packet: &P,
+    at: usize,
+    flow: &mut Flow,
+) -> Result<Scope, Reason> {
     let [kind, rest] = packet.words(at).ok_or(Reason::INVALID_PACKET)?;
     let [kind, _] = first(kind);
     if is_link_message(flow.protocol, kind) {
@@ -79,7 +87,11 @@ fn read_quoted<P: Packet + ?Sized>(packet: &P, offset: usize, flow: &mut Flow) -
 }
 
 #[inline(always)]
-fn try_read_quoted<P: Packet + ?Sized>(packet: &P, offset: usize, flow: &mut Flow) -> Result<(), Reason> {
+fn try_read_quoted<P: Packet + ?Sized>(
+    packet: &P,
+    offset: usize,
+    flow: &mut Flow,
+) -> Result<(), Reason> {
     let transport = if flow.version == 4 {
         ipv4::read_quoted(packet, offset, flow)?
     } else {
@@ -90,7 +102,9 @@ fn try_read_quoted<P: Packet + ?Sized>(packet: &P, offset: usize, flow: &mut Flo
     if has_ports(flow.protocol) {
         flow.destination_port = first(begin);
         flow.source_port = super::second(begin);
-    } else if flow.protocol == icmp_protocol(flow.version) && has_identifier(flow.protocol, first(begin)[0]) {
+    } else if flow.protocol == icmp_protocol(flow.version)
+        && has_identifier(flow.protocol, first(begin)[0])
+    {
         flow.source_port = first(rest);
         flow.destination_port = first(rest);
     }

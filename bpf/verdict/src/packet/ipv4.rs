@@ -9,7 +9,10 @@ pub(super) const WORDS: usize = 5;
 
 /// Parses an IPv4 header. For `zero` see [`Packet::zero`].
 #[inline(always)]
-#[expect(clippy::cast_possible_truncation, reason = "a header has 60 bytes at most")]
+#[expect(
+    clippy::cast_possible_truncation,
+    reason = "a header has 60 bytes at most"
+)]
 pub(super) fn read(header: &[u32; WORDS], zero: u32, flow: &mut Flow) -> Result<(), Reason> {
     let len = header_len(header).ok_or(Reason::INVALID_PACKET)?;
     (flow.source, flow.destination) = addresses(header, zero);
@@ -20,7 +23,10 @@ pub(super) fn read(header: &[u32; WORDS], zero: u32, flow: &mut Flow) -> Result<
     flow.transport = (ETHERNET_LEN + len) as u16;
     let [a, b] = first(header[1]);
     flow.identification = [a, b, none, none];
-    if flow.fragment == Fragment::LATER && flow.protocol == protocol::TCP && second(header[1])[1] == 1 {
+    if flow.fragment == Fragment::LATER
+        && flow.protocol == protocol::TCP
+        && second(header[1])[1] == 1
+    {
         // The first fragment ends before the TCP flags, or this one would overwrite them (RFC 1858, RFC
         // 3128).
         return Err(Reason::INVALID_PACKET);
@@ -35,7 +41,9 @@ pub const fn decrement_ttl(word: u32) -> u32 {
     let [ttl, protocol, a, b] = word.to_ne_bytes();
     // The time to live is the high byte of its 16-bit word of the checksum.
     let (sum, carry) = u16::from_ne_bytes([a, b]).overflowing_add(u16::from_ne_bytes([1, 0]));
-    let [a, b] = sum.wrapping_add((carry || sum == u16::MAX) as u16).to_ne_bytes();
+    let [a, b] = sum
+        .wrapping_add((carry || sum == u16::MAX) as u16)
+        .to_ne_bytes();
     u32::from_ne_bytes([ttl.wrapping_sub(1), protocol, a, b])
 }
 
@@ -56,7 +64,11 @@ pub(super) fn read_quoted<P: Packet + ?Sized>(
     }
     flow.origin = destination;
     // A later fragment has neither ports nor identifier, so it belongs to no connection.
-    [_, flow.protocol] = if fragment(&header) == Fragment::LATER { [0; 2] } else { first(header[2]) };
+    [_, flow.protocol] = if fragment(&header) == Fragment::LATER {
+        [0; 2]
+    } else {
+        first(header[2])
+    };
     Ok(offset + len)
 }
 

@@ -95,14 +95,24 @@ fn extensions<P: Packet + ?Sized>(packet: &P, flow: &mut Flow) -> u8 {
         flow.protocol = next;
     }
     let is_done = flow.fragment == Fragment::LATER || !is_extension(flow.protocol);
-    if is_done { Reason::FORWARDED.0 } else { Reason::INVALID_EXTENSION_HEADER.0 }
+    if is_done {
+        Reason::FORWARDED.0
+    } else {
+        Reason::INVALID_EXTENSION_HEADER.0
+    }
 }
 
 #[inline(always)]
 fn addresses(header: &[u32; WORDS]) -> Result<(Address, Address), Reason> {
     let [begin, _, s0, s1, s2, s3, d0, d1, d2, d3] = *header;
-    let (source, destination) =
-        (Address::from_words([s0, s1, s2, s3]), Address::from_words([d0, d1, d2, d3]));
+    let (source, destination) = (
+        Address::from_words([s0, s1, s2, s3]),
+        Address::from_words([d0, d1, d2, d3]),
+    );
     let is_valid = first(begin)[0] >> 4 == 6 && !source.is_ipv4() && !destination.is_ipv4();
-    if is_valid { Ok((source, destination)) } else { Err(Reason::INVALID_PACKET) }
+    if is_valid {
+        Ok((source, destination))
+    } else {
+        Err(Reason::INVALID_PACKET)
+    }
 }

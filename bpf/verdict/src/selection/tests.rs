@@ -31,15 +31,25 @@ impl Services for Maps {
     }
 
     fn store_affinity(&self, key: &AffinityKey, entry: &AffinityEntry) {
-        self.affinity.borrow_mut().insert(*key, Box::leak(Box::new(*entry)));
+        self.affinity
+            .borrow_mut()
+            .insert(*key, Box::leak(Box::new(*entry)));
     }
 }
 
-const KEY: ServiceKey = ServiceKey { address: v4([10, 96, 0, 1]), port: [0, 80], protocol: 6, scope: 0 };
+const KEY: ServiceKey = ServiceKey {
+    address: v4([10, 96, 0, 1]),
+    port: [0, 80],
+    protocol: 6,
+    scope: 0,
+};
 const HOUR: u32 = 3600;
 
 fn backend(number: u8, weight: u16) -> Backend {
-    Backend { weight, ..Backend::new(v4([10, 1, 1, number]), [31, 144], 1) }
+    Backend {
+        weight,
+        ..Backend::new(v4([10, 1, 1, number]), [31, 144], 1)
+    }
 }
 
 impl Maps {
@@ -85,7 +95,9 @@ impl Maps {
     fn share(&self, entry: &ServiceEntry, numbers: impl Iterator<Item = u32>) -> BTreeMap<u8, u32> {
         let mut seen = BTreeMap::new();
         for number in numbers {
-            *seen.entry(self.last(choose(self, entry, number, number))).or_default() += 1;
+            *seen
+                .entry(self.last(choose(self, entry, number, number)))
+                .or_default() += 1;
         }
         seen
     }
@@ -97,7 +109,11 @@ fn spread(count: u32) -> impl Iterator<Item = u32> {
 }
 
 fn request(number: u32, now: u64) -> Request {
-    Request { number, turn: number, now }
+    Request {
+        number,
+        turn: number,
+        now,
+    }
 }
 
 #[test]
@@ -105,7 +121,10 @@ fn without_a_table_all_backends_get_the_same_share() {
     let mut maps = Maps::default();
     let entry = maps.serve(3, &[backend(1, 1), backend(2, 1), backend(3, 1)], false);
     let shares = maps.share(&entry, spread(3000));
-    assert!(shares.len() == 3 && shares.values().all(|share| (999..=1001).contains(share)), "{shares:?}");
+    assert!(
+        shares.len() == 3 && shares.values().all(|share| (999..=1001).contains(share)),
+        "{shares:?}"
+    );
     assert_eq!(choose(&maps, &ServiceEntry::default(), 5, 5), None);
 }
 
@@ -114,7 +133,9 @@ fn round_robin_uses_each_backend_in_turn() {
     let mut maps = Maps::default();
     let mut entry = maps.serve(1, &[backend(1, 1), backend(2, 1), backend(3, 1)], false);
     entry.algorithm = Algorithm::RoundRobin as u8;
-    let order: Vec<u8> = (0..6).map(|turn| maps.last(choose(&maps, &entry, 999, turn))).collect();
+    let order: Vec<u8> = (0..6)
+        .map(|turn| maps.last(choose(&maps, &entry, 999, turn)))
+        .collect();
     assert_eq!(order, [1, 2, 3, 1, 2, 3]);
 }
 
@@ -139,7 +160,11 @@ fn a_slot_without_a_valid_backend_selects_none() {
     let mut maps = Maps::default();
     let mut entry = maps.serve(0, &[backend(1, 1)], true);
     maps.groups[0] = SlotGroup([1; 32]);
-    assert_eq!(choose(&maps, &entry, 0, 0), None, "a backend of the next service");
+    assert_eq!(
+        choose(&maps, &entry, 0, 0),
+        None,
+        "a backend of the next service"
+    );
     entry.maglev_group = 1_000;
     assert_eq!(choose(&maps, &entry, 0, 0), None, "no such group");
 }
@@ -153,11 +178,25 @@ fn session_affinity_lasts_for_its_timeout() {
     let hour = u64::from(HOUR) * SECOND;
     let at = |maps: &Maps, entry: &ServiceEntry, number: u32, now: u64| {
         let client = client_key(v4([10, 9, 9, 1]), &KEY, entry);
-        *maps.backend(select(maps, entry, &client, &request(number, now)).unwrap().index).unwrap()
+        *maps
+            .backend(
+                select(maps, entry, &client, &request(number, now))
+                    .unwrap()
+                    .index,
+            )
+            .unwrap()
     };
     let had = at(&maps, &entry, 0, 5);
-    for (now, number) in [(10, u32::MAX), (hour, u32::MAX / 2), (2 * hour - 1, u32::MAX / 3)] {
-        assert_eq!(at(&maps, &entry, number, now), had, "each connection restarts the timeout");
+    for (now, number) in [
+        (10, u32::MAX),
+        (hour, u32::MAX / 2),
+        (2 * hour - 1, u32::MAX / 3),
+    ] {
+        assert_eq!(
+            at(&maps, &entry, number, now),
+            had,
+            "each connection restarts the timeout"
+        );
     }
     // Other backends are added and removed.
     let place = backends.iter().position(|backend| *backend == had).unwrap();
@@ -172,7 +211,11 @@ fn session_affinity_lasts_for_its_timeout() {
     without.affinity_seconds = HOUR;
     let next = at(&maps, &without, u32::MAX, 2 * hour + 1);
     assert_ne!(next, had);
-    assert_ne!(at(&maps, &without, 0, 3 * hour + 1), next, "the timeout is over");
+    assert_ne!(
+        at(&maps, &without, 0, 3 * hour + 1),
+        next,
+        "the timeout is over"
+    );
 }
 
 #[test]
@@ -183,15 +226,30 @@ fn each_client_port_and_service_has_its_own_affinity() {
     let (one, two) = (v4([10, 9, 9, 1]), v4([10, 9, 9, 2]));
     let ask = |client, key: &ServiceKey, entry: &ServiceEntry, number| {
         maps.last(
-            select(&maps, entry, &client_key(client, key, entry), &request(number, 1))
-                .map(|selected| selected.index),
+            select(
+                &maps,
+                entry,
+                &client_key(client, key, entry),
+                &request(number, 1),
+            )
+            .map(|selected| selected.index),
         )
     };
     let first = ask(one, &KEY, &entry, 0);
     assert_eq!(ask(one, &KEY, &entry, u32::MAX), first);
-    let other_port = ServiceKey { port: [0, 81], ..KEY };
-    let other_service = ServiceEntry { service: 8, ..entry };
-    for (client, key, entry) in [(one, other_port, entry), (one, KEY, other_service), (two, KEY, entry)] {
+    let other_port = ServiceKey {
+        port: [0, 81],
+        ..KEY
+    };
+    let other_service = ServiceEntry {
+        service: 8,
+        ..entry
+    };
+    for (client, key, entry) in [
+        (one, other_port, entry),
+        (one, KEY, other_service),
+        (two, KEY, entry),
+    ] {
         assert_ne!(ask(client, &key, &entry, u32::MAX), first);
     }
 }
@@ -214,7 +272,10 @@ fn hashes_spread_clients_over_backends() {
     let backends: Vec<Backend> = (1..=4).map(|number| backend(number, 1)).collect();
     let entry = maps.serve(0, &backends, true);
     let ports = (1024u16..1024 + 8000).map(u16::to_be_bytes);
-    let seen = maps.share(&entry, ports.map(|port| tuple_hash(&KEY, &entry, &v4([10, 9, 9, 9]), port)));
+    let seen = maps.share(
+        &entry,
+        ports.map(|port| tuple_hash(&KEY, &entry, &v4([10, 9, 9, 9]), port)),
+    );
     for (backend, share) in seen {
         assert!((1800..2200).contains(&share), "{backend}: {share} of 8000");
     }

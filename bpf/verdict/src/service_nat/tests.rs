@@ -33,10 +33,20 @@ const POD: Endpoint = Endpoint {
 };
 
 const fn key(last: u8) -> ServiceKey {
-    ServiceKey { address: v4([10, 96, 0, last]), port: [0, 80], protocol: protocol::TCP, scope: 0 }
+    ServiceKey {
+        address: v4([10, 96, 0, last]),
+        port: [0, 80],
+        protocol: protocol::TCP,
+        scope: 0,
+    }
 }
 
-fn flow(source: (Address, [u8; 2]), destination: (Address, [u8; 2]), protocol: u8, tcp_flags: u8) -> Flow {
+fn flow(
+    source: (Address, [u8; 2]),
+    destination: (Address, [u8; 2]),
+    protocol: u8,
+    tcp_flags: u8,
+) -> Flow {
     Flow {
         source: source.0,
         destination: destination.0,
@@ -72,12 +82,27 @@ struct Service {
 
 impl Service {
     fn new(key: ServiceKey, backends: &[Address]) -> Self {
-        let backends: Vec<Backend> = backends.iter().map(|address| Backend::new(*address, PORT, 1)).collect();
+        let backends: Vec<Backend> = backends
+            .iter()
+            .map(|address| Backend::new(*address, PORT, 1))
+            .collect();
         let count = u32::try_from(backends.len()).unwrap();
         let algorithm = Algorithm::RoundRobin as u8;
-        let entry = ServiceEntry { backend_count: count, service: 7, algorithm, ..ServiceEntry::default() };
+        let entry = ServiceEntry {
+            backend_count: count,
+            service: 7,
+            algorithm,
+            ..ServiceEntry::default()
+        };
         let (affinity, flow_key) = (RefCell::default(), Cell::default());
-        Self { key, entry, backends, number: 0, affinity, flow_key }
+        Self {
+            key,
+            entry,
+            backends,
+            number: 0,
+            affinity,
+            flow_key,
+        }
     }
 }
 
@@ -95,17 +120,32 @@ impl Services for Service {
     }
 
     fn store_affinity(&self, key: &AffinityKey, entry: &AffinityEntry) {
-        self.affinity.borrow_mut().insert(*key, Box::leak(Box::new(*entry)));
+        self.affinity
+            .borrow_mut()
+            .insert(*key, Box::leak(Box::new(*entry)));
     }
 }
 
 impl Candidates for Service {
     fn candidate(&self, attempt: u32) -> Option<Candidate> {
-        let request = Request { number: self.number, turn: self.entry.round_robin, now: 0 };
-        let selected =
-            select_candidate(self, &self.entry, &self.key, &self.flow_key.get(), &request, attempt)?;
+        let request = Request {
+            number: self.number,
+            turn: self.entry.round_robin,
+            now: 0,
+        };
+        let selected = select_candidate(
+            self,
+            &self.entry,
+            &self.key,
+            &self.flow_key.get(),
+            &request,
+            attempt,
+        )?;
         let entry = entry_of(&self.entry, selected.index, self.backend(selected.index)?);
-        Some(Candidate { entry, is_new: selected.is_new })
+        Some(Candidate {
+            entry,
+            is_new: selected.is_new,
+        })
     }
 
     fn has(&self, entry: &ServiceFlow) -> bool {
@@ -125,7 +165,8 @@ fn translate(
 ) -> Result<([u8; 2], Address), Reason> {
     let candidate = backend_for(tables, to, &packet, &request_key(&packet, POD.tag()), now)?;
     let served = candidate.expect("not an ICMP error").entry;
-    (packet.destination, packet.source_port) = (served.address, served.client_port_or(packet.source_port));
+    (packet.destination, packet.source_port) =
+        (served.address, served.client_port_or(packet.source_port));
     (packet.destination_port, packet.policy_port) = (served.port, served.port);
     packet.translated = Translated::FOR_POD;
     admit(tables, &POD, Direction::Egress, &mut packet, 2, now, 16)?;
@@ -140,7 +181,12 @@ fn call(
     flags: u8,
     seconds: u64,
 ) -> Result<([u8; 2], Address), Reason> {
-    let packet = flow((CLIENT, port), (service.key.address, service.key.port), service.key.protocol, flags);
+    let packet = flow(
+        (CLIENT, port),
+        (service.key.address, service.key.port),
+        service.key.protocol,
+        flags,
+    );
     service.flow_key.set(request_key(&packet, POD.tag()));
     translate(tables, service, packet, seconds * SECOND)
 }
@@ -165,11 +211,17 @@ fn call_directly(
     flags: u8,
     seconds: u64,
 ) -> Result<([u8; 2], Address), Reason> {
-    let (mut packet, now) = (flow((CLIENT, port), (to, PORT), protocol, flags), seconds * SECOND);
+    let (mut packet, now) = (
+        flow((CLIENT, port), (to, PORT), protocol, flags),
+        seconds * SECOND,
+    );
     match admit(tables, &POD, Direction::Egress, &mut packet, 2, now, 16) {
-        Err(Reason::CONNECTION_CONFLICT) => {
-            translate(tables, &Direct(&request_key(&packet, POD.tag())), packet, now)
-        }
+        Err(Reason::CONNECTION_CONFLICT) => translate(
+            tables,
+            &Direct(&request_key(&packet, POD.tag())),
+            packet,
+            now,
+        ),
         status => status.map(|_| (port, to)),
     }
 }
@@ -177,16 +229,36 @@ fn call_directly(
 /// Sends a reply of a backend to a port. Returns the source address and the destination port that the client sees.
 fn answer(tables: &Tables, (from, port): End, protocol: u8, flags: u8, seconds: u64) -> End {
     let mut packet = flow((from, PORT), (CLIENT, port), protocol, flags);
-    let status = admit(tables, &POD, Direction::Ingress, &mut packet, 2, seconds * SECOND, 16);
-    if !status.unwrap().contains(ConntrackStatus::REPLY.union(ConntrackStatus::TRANSLATED)) {
+    let status = admit(
+        tables,
+        &POD,
+        Direction::Ingress,
+        &mut packet,
+        2,
+        seconds * SECOND,
+        16,
+    );
+    if !status
+        .unwrap()
+        .contains(ConntrackStatus::REPLY.union(ConntrackStatus::TRANSLATED))
+    {
         return (from, port);
     }
     let found = tables.service_flow(&reply_key(&packet, packet.destination, POD.tag()));
-    found.map_or((from, port), |found| (found.address, found.client_port_or(port)))
+    found.map_or((from, port), |found| {
+        (found.address, found.client_port_or(port))
+    })
 }
 
 /// Like [`answer`], but returns only the address.
-fn reply(tables: &Tables, from: Address, port: [u8; 2], protocol: u8, flags: u8, seconds: u64) -> Address {
+fn reply(
+    tables: &Tables,
+    from: Address,
+    port: [u8; 2],
+    protocol: u8,
+    flags: u8,
+    seconds: u64,
+) -> Address {
     answer(tables, (from, port), protocol, flags, seconds).0
 }
 
@@ -195,21 +267,40 @@ fn a_connection_keeps_its_backend_and_replies_come_from_the_service() {
     let tables = Tables::default();
     let service = Service::new(SERVICE, &[ONE, TWO]);
     assert_eq!(send(&tables, &service, [1, 1], tcp::SYN, 1), Ok(ONE));
-    assert_eq!(reply(&tables, ONE, [1, 1], 6, tcp::SYN | tcp::ACK, 1), SERVICE.address);
+    assert_eq!(
+        reply(&tables, ONE, [1, 1], 6, tcp::SYN | tcp::ACK, 1),
+        SERVICE.address
+    );
     let other = Service::new(SERVICE, &[TWO]);
     for now in [2, 1_000, 8_999] {
         assert_eq!(send(&tables, &other, [1, 1], tcp::ACK, now), Ok(ONE));
-        assert_eq!(reply(&tables, ONE, [1, 1], 6, tcp::ACK, now), SERVICE.address);
+        assert_eq!(
+            reply(&tables, ONE, [1, 1], 6, tcp::ACK, now),
+            SERVICE.address
+        );
     }
-    assert_eq!(send(&tables, &other, [1, 2], tcp::SYN, 9_000), Ok(TWO), "another connection");
+    assert_eq!(
+        send(&tables, &other, [1, 2], tcp::SYN, 9_000),
+        Ok(TWO),
+        "another connection"
+    );
     // The old connection has expired, so this is a new one.
     assert_eq!(send(&tables, &other, [1, 1], tcp::ACK, 20_000), Ok(TWO));
     let none = Service::new(SERVICE, &[]);
-    assert_eq!(send(&tables, &none, [1, 3], tcp::SYN, 1), Err(Reason::NO_SERVICE_BACKEND));
+    assert_eq!(
+        send(&tables, &none, [1, 3], tcp::SYN, 1),
+        Err(Reason::NO_SERVICE_BACKEND)
+    );
     let of_other_family = Service::new(SERVICE, &[Address([9; 16])]);
-    assert_eq!(send(&tables, &of_other_family, [1, 3], tcp::SYN, 1), Err(Reason::NO_SERVICE_BACKEND));
+    assert_eq!(
+        send(&tables, &of_other_family, [1, 3], tcp::SYN, 1),
+        Err(Reason::NO_SERVICE_BACKEND)
+    );
     tables.full.set(true);
-    assert_eq!(send(&tables, &service, [1, 4], tcp::SYN, 1), Err(Reason::CONNECTION_NOT_TRACKED));
+    assert_eq!(
+        send(&tables, &service, [1, 4], tcp::SYN, 1),
+        Err(Reason::CONNECTION_NOT_TRACKED)
+    );
 }
 
 #[test]
@@ -221,12 +312,33 @@ fn a_new_connection_on_a_used_port_gets_a_backend_that_exists() {
     for now in [1, 2] {
         assert_eq!(send(&tables, &service, [1, 1], tcp::SYN, now), Ok(ONE));
     }
-    assert_eq!(send(&tables, &moved, [1, 1], tcp::SYN, 3), Ok(TWO), "no reply yet");
-    assert_eq!(reply(&tables, TWO, [1, 1], 6, tcp::SYN | tcp::ACK, 3), SERVICE.address);
-    assert_eq!(send(&tables, &moved, [1, 1], tcp::FIN | tcp::ACK, 4), Ok(TWO));
-    assert_eq!(reply(&tables, TWO, [1, 1], 6, tcp::ACK, 3_000), SERVICE.address, "half closed");
-    assert_eq!(reply(&tables, TWO, [1, 1], 6, tcp::FIN | tcp::ACK, 3_001), SERVICE.address);
-    assert_eq!(send(&tables, &service, [1, 1], tcp::ACK, 3_002), Ok(TWO), "the last ACK");
+    assert_eq!(
+        send(&tables, &moved, [1, 1], tcp::SYN, 3),
+        Ok(TWO),
+        "no reply yet"
+    );
+    assert_eq!(
+        reply(&tables, TWO, [1, 1], 6, tcp::SYN | tcp::ACK, 3),
+        SERVICE.address
+    );
+    assert_eq!(
+        send(&tables, &moved, [1, 1], tcp::FIN | tcp::ACK, 4),
+        Ok(TWO)
+    );
+    assert_eq!(
+        reply(&tables, TWO, [1, 1], 6, tcp::ACK, 3_000),
+        SERVICE.address,
+        "half closed"
+    );
+    assert_eq!(
+        reply(&tables, TWO, [1, 1], 6, tcp::FIN | tcp::ACK, 3_001),
+        SERVICE.address
+    );
+    assert_eq!(
+        send(&tables, &service, [1, 1], tcp::ACK, 3_002),
+        Ok(TWO),
+        "the last ACK"
+    );
     assert_eq!(send(&tables, &service, [1, 1], tcp::SYN, 3_003), Ok(ONE));
 }
 
@@ -239,9 +351,19 @@ fn connections_that_would_look_the_same_get_different_ports() {
             let tables = Tables::default();
             let send = |to, flags, now| match to {
                 0 => call_directly(&tables, ONE, OWN, protocol, flags, now),
-                _ => {
-                    call(&tables, &Service::new(ServiceKey { protocol, ..key(to) }, &[ONE]), OWN, flags, now)
-                }
+                _ => call(
+                    &tables,
+                    &Service::new(
+                        ServiceKey {
+                            protocol,
+                            ..key(to)
+                        },
+                        &[ONE],
+                    ),
+                    OWN,
+                    flags,
+                    now,
+                ),
             };
             let [a, b, c] = order.map(|to| send(to, first, 1).unwrap().0);
             assert!(a == OWN && a != b && b != c && a != c, "{order:?}");
@@ -259,7 +381,16 @@ fn connections_that_would_look_the_same_get_different_ports() {
             let connections = [(order[0], a), (order[1], b), (order[2], c)];
             check(&connections, 2);
             // An alias outlives the connection that was in the way.
-            send(order[0], if protocol == protocol::TCP { tcp::RST } else { 0 }, 2).unwrap();
+            send(
+                order[0],
+                if protocol == protocol::TCP {
+                    tcp::RST
+                } else {
+                    0
+                },
+                2,
+            )
+            .unwrap();
             for now in [50, 100] {
                 check(&connections[1..], now);
             }
@@ -272,8 +403,14 @@ fn a_closed_connection_is_not_in_the_way_and_leaves_no_entry() {
     let tables = Tables::default();
     for last in 1..10 {
         let service = Service::new(key(last), &[ONE]);
-        assert_eq!(call(&tables, &service, [1, 1], tcp::SYN, 1), Ok(([1, 1], ONE)));
-        assert_eq!(reply(&tables, ONE, [1, 1], 6, tcp::RST, 1), key(last).address);
+        assert_eq!(
+            call(&tables, &service, [1, 1], tcp::SYN, 1),
+            Ok(([1, 1], ONE))
+        );
+        assert_eq!(
+            reply(&tables, ONE, [1, 1], 6, tcp::RST, 1),
+            key(last).address
+        );
         assert_eq!(tables.service_flows.borrow().len(), 2);
     }
 }
@@ -281,17 +418,40 @@ fn a_closed_connection_is_not_in_the_way_and_leaves_no_entry() {
 #[test]
 fn sctp_associations_that_would_look_the_same_get_different_backends() {
     let tables = Tables::default();
-    let of = |last| Service::new(ServiceKey { protocol: protocol::SCTP, ..key(last) }, &[ONE, TWO]);
-    assert_eq!(call(&tables, &of(1), [1, 1], SCTP_INIT, 1), Ok(([1, 1], ONE)));
-    assert_eq!(call(&tables, &of(2), [1, 1], SCTP_INIT, 1), Ok(([1, 1], TWO)));
+    let of = |last| {
+        Service::new(
+            ServiceKey {
+                protocol: protocol::SCTP,
+                ..key(last)
+            },
+            &[ONE, TWO],
+        )
+    };
+    assert_eq!(
+        call(&tables, &of(1), [1, 1], SCTP_INIT, 1),
+        Ok(([1, 1], ONE))
+    );
+    assert_eq!(
+        call(&tables, &of(2), [1, 1], SCTP_INIT, 1),
+        Ok(([1, 1], TWO))
+    );
 }
 
 #[test]
 fn a_connection_that_is_forgotten_takes_only_its_own_entries() {
     let tables = Tables::default();
-    let of = |backend| Service::new(ServiceKey { protocol: protocol::UDP, ..SERVICE }, &[backend]);
+    let of = |backend| {
+        Service::new(
+            ServiceKey {
+                protocol: protocol::UDP,
+                ..SERVICE
+            },
+            &[backend],
+        )
+    };
     let connection = |backend| {
-        flow((CLIENT, [1, 1]), (backend, PORT), protocol::UDP, 0).connection(Direction::Egress, POD.tag())
+        flow((CLIENT, [1, 1]), (backend, PORT), protocol::UDP, 0)
+            .connection(Direction::Egress, POD.tag())
     };
     for backend in [ONE, TWO] {
         assert_eq!(send(&tables, &of(backend), [1, 1], 0, 1), Ok(backend));
@@ -305,7 +465,10 @@ fn a_connection_that_is_forgotten_takes_only_its_own_entries() {
 #[test]
 fn udp_clients_leave_a_removed_backend() {
     let tables = Tables::default();
-    let key = ServiceKey { protocol: protocol::UDP, ..SERVICE };
+    let key = ServiceKey {
+        protocol: protocol::UDP,
+        ..SERVICE
+    };
     let backends: Vec<Address> = (1..=40).map(|last| v4([10, 1, 2, last])).collect();
     let mut all = Service::new(key, &backends);
     all.entry.round_robin = 20;
@@ -313,12 +476,26 @@ fn udp_clients_leave_a_removed_backend() {
     assert_eq!(send(&tables, &all, [1, 1], 0, 1), Ok(mine));
     // The index of the backend changes when others are added and removed.
     for there in [&backends[..21], &backends[20..], &backends[10..30], &[mine]] {
-        assert_eq!(send(&tables, &Service::new(key, there), [1, 1], 0, 2), Ok(mine), "{there:?}");
+        assert_eq!(
+            send(&tables, &Service::new(key, there), [1, 1], 0, 2),
+            Ok(mine),
+            "{there:?}"
+        );
     }
-    assert_eq!(send(&tables, &Service::new(key, &backends[21..]), [1, 1], 0, 3), Ok(backends[21]));
+    assert_eq!(
+        send(&tables, &Service::new(key, &backends[21..]), [1, 1], 0, 3),
+        Ok(backends[21])
+    );
     assert_eq!(reply(&tables, backends[21], [1, 1], 17, 0, 3), key.address);
-    assert_eq!(send(&tables, &all, [1, 1], 0, 4), Ok(backends[21]), "it does not move back");
-    assert_eq!(send(&tables, &Service::new(key, &[]), [1, 1], 0, 5), Err(Reason::NO_SERVICE_BACKEND));
+    assert_eq!(
+        send(&tables, &all, [1, 1], 0, 4),
+        Ok(backends[21]),
+        "it does not move back"
+    );
+    assert_eq!(
+        send(&tables, &Service::new(key, &[]), [1, 1], 0, 5),
+        Err(Reason::NO_SERVICE_BACKEND)
+    );
 }
 
 #[test]
@@ -329,7 +506,11 @@ fn a_backend_is_found_without_its_position() {
         let mut service = Service::new(SERVICE, backends);
         service.entry.affinity_seconds = affinity_seconds;
         for last in 0..=255 {
-            let wanted = ServiceFlow { address: v4([10, 1, 2, last]), port: PORT, ..ServiceFlow::default() };
+            let wanted = ServiceFlow {
+                address: v4([10, 1, 2, last]),
+                port: PORT,
+                ..ServiceFlow::default()
+            };
             assert_eq!(
                 has_backend_anywhere(&service, &service.entry, &wanted),
                 backends.contains(&wanted.address)
@@ -341,7 +522,15 @@ fn a_backend_is_found_without_its_position() {
 #[test]
 fn an_sctp_association_stays_with_a_removed_backend_until_the_next_init() {
     let tables = Tables::default();
-    let of = |backend| Service::new(ServiceKey { protocol: protocol::SCTP, ..SERVICE }, &[backend]);
+    let of = |backend| {
+        Service::new(
+            ServiceKey {
+                protocol: protocol::SCTP,
+                ..SERVICE
+            },
+            &[backend],
+        )
+    };
     assert_eq!(send(&tables, &of(ONE), [1, 1], SCTP_INIT, 1), Ok(ONE));
     assert_eq!(send(&tables, &of(TWO), [1, 1], 0, 2), Ok(ONE));
     assert_eq!(send(&tables, &of(TWO), [1, 1], SCTP_INIT, 3), Ok(TWO));
@@ -352,8 +541,17 @@ fn a_missing_reply_entry_is_restored() {
     let tables = Tables::default();
     let service = Service::new(SERVICE, &[ONE, TWO]);
     send(&tables, &service, [1, 1], tcp::SYN, 1).unwrap();
-    tables.service_flows.borrow_mut().retain(|key, _| key.direction == ServiceFlowKey::TO_SERVICE);
-    let later = Service { entry: ServiceEntry { round_robin: 1, ..service.entry }, ..service };
+    tables
+        .service_flows
+        .borrow_mut()
+        .retain(|key, _| key.direction == ServiceFlowKey::TO_SERVICE);
+    let later = Service {
+        entry: ServiceEntry {
+            round_robin: 1,
+            ..service.entry
+        },
+        ..service
+    };
     assert_eq!(send(&tables, &later, [1, 1], tcp::ACK, 2), Ok(ONE));
     assert_eq!(reply(&tables, ONE, [1, 1], 6, tcp::ACK, 2), SERVICE.address);
 }
@@ -366,10 +564,21 @@ fn icmp_errors_go_to_the_backend_of_the_quoted_connection() {
         policy_protocol: protocol::ICMP,
         policy_port: [0, 3],
         icmp_kind: IcmpKind::ERROR,
-        ..flow((CLIENT, [1, 1]), (SERVICE.address, SERVICE.port), protocol::TCP, 0)
+        ..flow(
+            (CLIENT, [1, 1]),
+            (SERVICE.address, SERVICE.port),
+            protocol::TCP,
+            0,
+        )
     };
     let backend_of = |endpoint| {
-        let candidate = backend_for(&tables, &service, &error, &request_key(&error, endpoint), SECOND);
+        let candidate = backend_for(
+            &tables,
+            &service,
+            &error,
+            &request_key(&error, endpoint),
+            SECOND,
+        );
         candidate.unwrap().map(|candidate| candidate.entry.address)
     };
     assert_eq!(backend_of(POD.tag()), None);
@@ -387,16 +596,47 @@ fn a_pod_that_is_its_own_backend_needs_no_rule_and_sees_the_hairpin_address() {
         ..POD
     };
     let mut packet = flow((CLIENT, [1, 1]), (CLIENT, PORT), protocol::TCP, tcp::SYN);
-    let mut pass = |direction| admit(&tables, &closed, direction, &mut packet, POD.identity, 1, 16);
-    assert_eq!(pass(Direction::Egress), Err(Reason::POLICY_DENIED), "directly");
+    let mut pass = |direction| {
+        admit(
+            &tables,
+            &closed,
+            direction,
+            &mut packet,
+            POD.identity,
+            1,
+            16,
+        )
+    };
+    assert_eq!(
+        pass(Direction::Egress),
+        Err(Reason::POLICY_DENIED),
+        "directly"
+    );
     packet.translated = Translated::FOR_POD;
     for direction in [Direction::Egress, Direction::Ingress] {
-        admit(&tables, &closed, direction, &mut packet, POD.identity, 1, 16).unwrap();
+        admit(
+            &tables,
+            &closed,
+            direction,
+            &mut packet,
+            POD.identity,
+            1,
+            16,
+        )
+        .unwrap();
     }
-    for (client, hairpin) in [(CLIENT, "169.254.42.1"), (Address([9; 16]), "64:ff9b:1::a9fe:2a01")] {
+    for (client, hairpin) in [
+        (CLIENT, "169.254.42.1"),
+        (Address([9; 16]), "64:ff9b:1::a9fe:2a01"),
+    ] {
         let hairpin: core::net::IpAddr = hairpin.parse().unwrap();
         assert_eq!(hairpin_address(&client), hairpin.into());
-        assert!(is_hairpin_reply(&flow((client, PORT), (hairpin.into(), [1, 1]), protocol::TCP, tcp::ACK)));
+        assert!(is_hairpin_reply(&flow(
+            (client, PORT),
+            (hairpin.into(), [1, 1]),
+            protocol::TCP,
+            tcp::ACK
+        )));
     }
     assert!(!is_hairpin_reply(&packet));
 }
@@ -406,27 +646,44 @@ fn connections_are_distributed_like_those_of_sockets() {
     let backends: Vec<Address> = (1..=4).map(|last| v4([10, 1, 2, last])).collect();
     let with = |algorithm, affinity_seconds| {
         let mut service = Service::new(SERVICE, &backends);
-        (service.entry.algorithm, service.entry.affinity_seconds) = (algorithm as u8, affinity_seconds);
+        (service.entry.algorithm, service.entry.affinity_seconds) =
+            (algorithm as u8, affinity_seconds);
         service
     };
     // The same client and port on another node: the same backend.
     let served: Vec<Address> = (0..64)
         .map(|port| {
             let [here, there] = [5, 99].map(|number| {
-                let service = Service { number, ..with(Algorithm::Maglev, 0) };
+                let service = Service {
+                    number,
+                    ..with(Algorithm::Maglev, 0)
+                };
                 send(&Tables::default(), &service, [9, port], tcp::SYN, 1).unwrap()
             });
             assert_eq!(here, there);
             here
         })
         .collect();
-    assert!(backends.iter().all(|backend| served.contains(backend)), "{served:?}");
-    let by_chance = Service { number: 3 << 30, ..with(Algorithm::Random, 0) };
-    assert_eq!(send(&Tables::default(), &by_chance, [9, 9], tcp::SYN, 1), Ok(backends[3]));
+    assert!(
+        backends.iter().all(|backend| served.contains(backend)),
+        "{served:?}"
+    );
+    let by_chance = Service {
+        number: 3 << 30,
+        ..with(Algorithm::Random, 0)
+    };
+    assert_eq!(
+        send(&Tables::default(), &by_chance, [9, 9], tcp::SYN, 1),
+        Ok(backends[3])
+    );
     let mut kept = with(Algorithm::RoundRobin, 60);
     let tables = Tables::default();
     for (port, turn) in (0..4).zip(1..) {
-        assert_eq!(send(&tables, &kept, [9, port], tcp::SYN, 1), Ok(backends[0]), "one client");
+        assert_eq!(
+            send(&tables, &kept, [9, port], tcp::SYN, 1),
+            Ok(backends[0]),
+            "one client"
+        );
         kept.entry.round_robin = turn;
     }
 }
@@ -478,18 +735,33 @@ fn replies_to_external_clients_are_marked_at_the_backend() {
     let reply_status = |translated, flags| {
         let mut packet = flow(client, (CLIENT, PORT), protocol::TCP, tcp::SYN);
         packet.translated = translated;
-        admit(&tables, &POD, Direction::Ingress, &mut packet, 2, SECOND, 16).unwrap();
+        admit(
+            &tables,
+            &POD,
+            Direction::Ingress,
+            &mut packet,
+            2,
+            SECOND,
+            16,
+        )
+        .unwrap();
         let mut reply = flow((CLIENT, PORT), client, protocol::TCP, flags);
         admit(&tables, &POD, Direction::Egress, &mut reply, 2, SECOND, 16).unwrap()
     };
     // From one port: directly to the backend, then through a service, then directly again.
-    for (translated, is_service) in
-        [(Translated::NOT, false), (Translated::FOR_EXTERNAL, true), (Translated::FOR_POD, false)]
-    {
+    for (translated, is_service) in [
+        (Translated::NOT, false),
+        (Translated::FOR_EXTERNAL, true),
+        (Translated::FOR_POD, false),
+    ] {
         for flags in [tcp::SYN | tcp::ACK, tcp::ACK] {
             let status = reply_status(translated, flags);
             assert!(status.contains(ConntrackStatus::REPLY));
-            assert_eq!(status.contains(ConntrackStatus::TRANSLATED), is_service, "{translated:?}");
+            assert_eq!(
+                status.contains(ConntrackStatus::TRANSLATED),
+                is_service,
+                "{translated:?}"
+            );
         }
     }
 }

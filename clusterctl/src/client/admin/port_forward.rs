@@ -13,7 +13,9 @@ use landbridge_output::escaped;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
-use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader, DuplexStream};
+use tokio::io::{
+    AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader, DuplexStream,
+};
 use tokio_rustls::TlsConnector;
 
 use super::Connection;
@@ -37,34 +39,56 @@ impl ApiserverPod {
     pub(super) async fn find(client: Client) -> anyhow::Result<Self> {
         let Some(namespace) = namespace_of(&client, BINDING).await? else {
             // A user may have the right to read only our binding.
-            return Err(
-                NotInstalled { cilium: namespace_of(&client, "cilium").await.unwrap_or_default() }.into()
-            );
+            return Err(NotInstalled {
+                cilium: namespace_of(&client, "cilium").await.unwrap_or_default(),
+            }
+            .into());
         };
         let running = ListParams::default()
             .labels("app.kubernetes.io/name=landbridge-apiserver")
             .fields("status.phase=Running");
-        let pods =
-            Api::<Pod>::namespaced(client.clone(), &namespace).list(&running).await.map_err(api_error)?;
+        let pods = Api::<Pod>::namespaced(client.clone(), &namespace)
+            .list(&running)
+            .await
+            .map_err(api_error)?;
         // A replica that is not ready may wait for the others.
-        let running = pods.into_iter().filter(|pod| pod.metadata.deletion_timestamp.is_none());
+        let running = pods
+            .into_iter()
+            .filter(|pod| pod.metadata.deletion_timestamp.is_none());
         let pod = running.max_by_key(is_pod_ready).context(
             "it has no running pod of landbridge-apiserver: use `clusterctl install --wait`, or look at its deployment",
         )?;
-        Ok(Self { client, namespace, name: pod.name_any() })
+        Ok(Self {
+            client,
+            namespace,
+            name: pod.name_any(),
+        })
     }
 
     pub(super) async fn connect(&self) -> anyhow::Result<Box<dyn Connection>> {
         let (stream, tls, token) = tokio::try_join!(self.forward(), self.tls(), self.token())?;
-        let stream = tls.connect(ServerName::try_from("localhost")?, stream).await.map_err(|error| {
-            anyhow!("pod {} does not serve the admin API ({error}); look at its log", self.name)
-        })?;
+        let stream = tls
+            .connect(ServerName::try_from("localhost")?, stream)
+            .await
+            .map_err(|error| {
+                anyhow!(
+                    "pod {} does not serve the admin API ({error}); look at its log",
+                    self.name
+                )
+            })?;
         let (mut stream, mut answer) = (BufReader::new(stream), String::new());
         stream.write_all(format!("{token}\n").as_bytes()).await?;
         stream.flush().await?;
-        (&mut stream).take(login::MAX_LINE_BYTES).read_line(&mut answer).await?;
+        (&mut stream)
+            .take(login::MAX_LINE_BYTES)
+            .read_line(&mut answer)
+            .await?;
         let answer = answer.trim_end();
-        ensure!(answer == login::ACCEPTED, "the apiserver refuses the login: {}", escaped(answer));
+        ensure!(
+            answer == login::ACCEPTED,
+            "the apiserver refuses the login: {}",
+            escaped(answer)
+        );
         Ok(Box::new(stream))
     }
 
@@ -78,18 +102,32 @@ impl ApiserverPod {
                 self.namespace
             )
         })?;
-        forward.take_stream(login::PORT).context("the port-forward has no stream")
+        forward
+            .take_stream(login::PORT)
+            .context("the port-forward has no stream")
     }
 
     async fn tls(&self) -> anyhow::Result<TlsConnector> {
         let config_maps = Api::<ConfigMap>::namespaced(self.client.clone(), &self.namespace);
-        let data = config_maps.get(CA_CONFIG_MAP).await.map_err(api_error)?.data.unwrap_or_default();
+        let data = config_maps
+            .get(CA_CONFIG_MAP)
+            .await
+            .map_err(api_error)?
+            .data
+            .unwrap_or_default();
         let mut roots = RootCertStore::empty();
         let certificates = data.get("ca.crt").map(String::as_bytes).unwrap_or_default();
         roots.add_parsable_certificates(CertificateDer::pem_slice_iter(certificates).flatten());
-        ensure!(!roots.is_empty(), "ConfigMap {CA_CONFIG_MAP} has no certificate; restart pod {}", self.name);
-        let config = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
-        let config = config.with_safe_default_protocol_versions()?.with_root_certificates(roots);
+        ensure!(
+            !roots.is_empty(),
+            "ConfigMap {CA_CONFIG_MAP} has no certificate; restart pod {}",
+            self.name
+        );
+        let config =
+            ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+        let config = config
+            .with_safe_default_protocol_versions()?
+            .with_root_certificates(roots);
         Ok(Arc::new(config.with_no_client_auth()).into())
     }
 
@@ -100,11 +138,19 @@ impl ApiserverPod {
             expiration_seconds: Some(TOKEN_SECONDS),
             bound_object_ref: None,
         };
-        let request = TokenRequest { spec, ..TokenRequest::default() };
-        let create =
-            async |account| accounts.create_token_request(account, &PostParams::default(), &request).await;
+        let request = TokenRequest {
+            spec,
+            ..TokenRequest::default()
+        };
+        let create = async |account| {
+            accounts
+                .create_token_request(account, &PostParams::default(), &request)
+                .await
+        };
         let created = match create(login::ADMIN_ACCOUNT).await {
-            Err(kube::Error::Api(status)) if status.code == 403 => create(login::READER_ACCOUNT).await,
+            Err(kube::Error::Api(status)) if status.code == 403 => {
+                create(login::READER_ACCOUNT).await
+            }
             created => created,
         };
         let created = created.map_err(|error| match error {
@@ -114,6 +160,8 @@ impl ApiserverPod {
             error => api_error(error),
         });
         let status = created?.status;
-        status.map(|status| status.token).context("Kubernetes has returned no token")
+        status
+            .map(|status| status.token)
+            .context("Kubernetes has returned no token")
     }
 }

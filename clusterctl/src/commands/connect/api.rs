@@ -4,10 +4,10 @@ use std::rc::Rc;
 
 use anyhow::{Context as _, anyhow};
 use landbridge_api::admin::{
-    AddPeerRequest, AddPeerResponse, ConfirmPeerRequest, ConfirmPeerResponse, DescribeClusterRequest,
-    DescribeClusterResponse, GetStatusRequest, GetStatusResponse, RemovePeerRequest, RemovePeerResponse,
-    RequestCertificateRequest, RequestCertificateResponse, SetEncryptionRequest, SignCertificateRequest,
-    SignCertificateResponse,
+    AddPeerRequest, AddPeerResponse, ConfirmPeerRequest, ConfirmPeerResponse,
+    DescribeClusterRequest, DescribeClusterResponse, GetStatusRequest, GetStatusResponse,
+    RemovePeerRequest, RemovePeerResponse, RequestCertificateRequest, RequestCertificateResponse,
+    SetEncryptionRequest, SignCertificateRequest, SignCertificateResponse,
 };
 use landbridge_api::invites::join_client::JoinClient;
 use landbridge_output::escaped_lines;
@@ -37,16 +37,28 @@ pub(super) struct Invited {
 impl Invited {
     /// `through`: the apiserver of the invited cluster. `name`: the name that it calls itself.
     pub(super) fn new(through: &Cluster, name: &str, token: &str) -> anyhow::Result<Self> {
-        let token =
-            token.trim().parse().context("this is no invite; use what `clusterctl invite` has printed")?;
-        let cluster = name.parse().context("the name of a cluster has letters, digits and '-'")?;
-        Ok(Self { join: JoinClient::new(through.channel.clone()), token, cluster })
+        let token = token
+            .trim()
+            .parse()
+            .context("this is no invite; use what `clusterctl invite` has printed")?;
+        let cluster = name
+            .parse()
+            .context("the name of a cluster has letters, digits and '-'")?;
+        Ok(Self {
+            join: JoinClient::new(through.channel.clone()),
+            token,
+            cluster,
+        })
     }
 
     fn request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
-        request.metadata_mut().insert("landbridge-invite", self.token.clone());
-        request.metadata_mut().insert("landbridge-cluster", self.cluster.clone());
+        request
+            .metadata_mut()
+            .insert("landbridge-invite", self.token.clone());
+        request
+            .metadata_mut()
+            .insert("landbridge-cluster", self.cluster.clone());
         request
     }
 }
@@ -90,18 +102,28 @@ calls! {
 
 impl Api {
     pub(super) fn cilium(&self) -> Option<&Cilium> {
-        if let Self::Cilium(cilium) = self { Some(cilium) } else { None }
+        if let Self::Cilium(cilium) = self {
+            Some(cilium)
+        } else {
+            None
+        }
     }
 
     /// `None` with an invite, and for Cilium.
     pub(super) const fn cluster(&self) -> Option<&Cluster> {
-        if let Self::Admin(cluster) = self { Some(cluster) } else { None }
+        if let Self::Admin(cluster) = self {
+            Some(cluster)
+        } else {
+            None
+        }
     }
 
     /// Only administrators can do that.
     pub(super) async fn set_encryption(&self, request: SetEncryptionRequest) -> Result<(), Status> {
         let Some(cluster) = self.cluster() else {
-            return Err(Status::permission_denied("an invite cannot change a connection"));
+            return Err(Status::permission_denied(
+                "an invite cannot change a connection",
+            ));
         };
         cluster.api.clone().set_encryption(request).await.map(drop)
     }
@@ -111,7 +133,11 @@ impl Api {
         match self {
             Self::Admin(cluster) => cluster.error(status),
             Self::Cilium(cilium) => {
-                anyhow!("cluster {}: {}", escaped_lines(cilium.name()), escaped_lines(status.message()))
+                anyhow!(
+                    "cluster {}: {}",
+                    escaped_lines(cilium.name()),
+                    escaped_lines(status.message())
+                )
             }
             Self::Invited(_) if status.code() == Code::Unimplemented => {
                 anyhow!("one of the apiservers does not know invites yet; upgrade both")

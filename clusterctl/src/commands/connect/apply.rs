@@ -74,21 +74,29 @@ impl Apply {
         let mesh = mesh.with_context(|| format!("cannot read the mesh {}", self.file.display()))?;
         let contexts = self.contexts.find_all(&mesh.clusters)?;
         runtime()?.block_on(async {
-            let sides =
-                try_join_all(contexts.into_iter().map(Side::open)).await.context("nothing was changed")?;
+            let sides = try_join_all(contexts.into_iter().map(Side::open))
+                .await
+                .context("nothing was changed")?;
             check_names(&mesh, &sides)?;
             let statuses = try_join_all(sides.iter().map(Side::status)).await?;
-            let differences = mesh.differences(&statuses.iter().map(|status| &**status).collect::<Vec<_>>());
+            let differences =
+                mesh.differences(&statuses.iter().map(|status| &**status).collect::<Vec<_>>());
             let document = self.output.document(
                 &json!({"apiVersion": API_VERSION, "kind": "MeshDifference", "items": differences}),
             )?;
-            let progress = if document.is_some() { Progress::Nothing } else { Progress::Result };
+            let progress = if document.is_some() {
+                Progress::Nothing
+            } else {
+                Progress::Result
+            };
             document.map(print_line).transpose()?;
             for difference in &differences {
                 progress.result(format_args!("{}", escaped(&difference.to_string())))?;
             }
             if !self.change(&mesh, sides, &differences, progress).await? {
-                eprintln!("these clusters stay connected; start backends elsewhere, or use --force");
+                eprintln!(
+                    "these clusters stay connected; start backends elsewhere, or use --force"
+                );
                 return Ok(ExitCode::from(REFUSED));
             }
             if self.dry_run && !differences.is_empty() {
@@ -122,16 +130,25 @@ impl Apply {
             if !self.dry_run {
                 disconnect(&sides[one], &sides[other]).await?;
             }
-            for (own, peer) in
-                [(one, other), (other, one)].map(|(own, peer)| (own, sides[peer].description.name.clone()))
+            for (own, peer) in [(one, other), (other, one)]
+                .map(|(own, peer)| (own, sides[peer].description.name.clone()))
             {
                 sides[own].description.peers.retain(|known| *known != peer);
             }
         }
-        let pairs =
-            [Action::Connect, Action::Repair, Action::Change].into_iter().flat_map(with).map(|pair| {
-                let Settings { encryption, share_flows } = mesh.connections[&pair];
-                let progress = if self.dry_run { Progress::Nothing } else { progress };
+        let pairs = [Action::Connect, Action::Repair, Action::Change]
+            .into_iter()
+            .flat_map(with)
+            .map(|pair| {
+                let Settings {
+                    encryption,
+                    share_flows,
+                } = mesh.connections[&pair];
+                let progress = if self.dry_run {
+                    Progress::Nothing
+                } else {
+                    progress
+                };
                 (
                     &sides[pair[0]],
                     &sides[pair[1]],
@@ -144,16 +161,19 @@ impl Apply {
                     },
                 )
             });
-        connect_all(pairs.collect()).await.map_err(|error| match with(Action::Disconnect).count() {
-            0 => error,
-            count => anyhow!("{error:#}; so {count} pairs were not disconnected"),
+        connect_all(pairs.collect()).await.map_err(|error| {
+            match with(Action::Disconnect).count() {
+                0 => error,
+                count => anyhow!("{error:#}; so {count} pairs were not disconnected"),
+            }
         })?;
 
         let mut is_complete = true;
         // One after the other, because each takes backends away that the next one may count on.
         for [near, far] in with(Action::Disconnect).map(|pair| pair.map(|at| &sides[at])) {
-            let needs =
-                async |own: &Side, peer: &Side| needs_peer(own.api.cluster(), &peer.description.name).await;
+            let needs = async |own: &Side, peer: &Side| {
+                needs_peer(own.api.cluster(), &peer.description.name).await
+            };
             if !self.force && (needs(near, far).await? | needs(far, near).await?) {
                 // A dry run has not made the connections that may bring other backends.
                 is_complete = self.dry_run;
@@ -171,7 +191,9 @@ fn check_names(mesh: &Mesh, sides: &[Side]) -> anyhow::Result<()> {
     let mut names = BTreeMap::new();
     for (listed, side) in mesh.clusters.iter().zip(sides) {
         if let Some(other) = names.insert(&side.description.name, listed) {
-            bail!("{other} and {listed} both lead to a cluster with the name {side}: list each cluster once");
+            bail!(
+                "{other} and {listed} both lead to a cluster with the name {side}: list each cluster once"
+            );
         }
     }
     Ok(())
@@ -179,7 +201,12 @@ fn check_names(mesh: &Mesh, sides: &[Side]) -> anyhow::Result<()> {
 
 async fn disconnect(near: &Side, far: &Side) -> anyhow::Result<()> {
     for (own, peer) in [(near, far), (far, near)] {
-        let removed = own.api.remove_peer(RemovePeerRequest { peer: peer.description.name.clone() }).await;
+        let removed = own
+            .api
+            .remove_peer(RemovePeerRequest {
+                peer: peer.description.name.clone(),
+            })
+            .await;
         removed
             .map_err(|status| own.api.error(&status))
             .with_context(|| format!("cannot disconnect {near} and {far}"))?;

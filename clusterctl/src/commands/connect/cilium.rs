@@ -70,9 +70,16 @@ impl Cilium {
         options: &CiliumOptions,
         error: anyhow::Error,
     ) -> anyhow::Result<Self> {
-        let namespace = error.downcast_ref::<NotInstalled>().and_then(|found| found.cilium.clone());
-        let (contexts::Access::Kubernetes { kubeconfig, context }, Some(namespace)) =
-            (context.access, namespace)
+        let namespace = error
+            .downcast_ref::<NotInstalled>()
+            .and_then(|found| found.cilium.clone());
+        let (
+            contexts::Access::Kubernetes {
+                kubeconfig,
+                context,
+            },
+            Some(namespace),
+        ) = (context.access, namespace)
         else {
             return Err(error);
         };
@@ -80,7 +87,13 @@ impl Cilium {
         let installation = read(&client, &namespace)
             .await
             .with_context(|| format!("cannot read Cilium in cluster {context}"))?;
-        Ok(Self { client, namespace, installation, options: options.clone(), keys: Mutex::default() })
+        Ok(Self {
+            client,
+            namespace,
+            installation,
+            options: options.clone(),
+            keys: Mutex::default(),
+        })
     }
 
     pub(crate) fn name(&self) -> &str {
@@ -88,7 +101,8 @@ impl Cilium {
     }
 
     pub(super) fn describe(&self) -> anyhow::Result<DescribeClusterResponse> {
-        self.installation.describe(&self.options.cilium_pod_cidr, SystemTime::now())
+        self.installation
+            .describe(&self.options.cilium_pod_cidr, SystemTime::now())
     }
 
     /// Has only the nodes. Those that are ready count as reporting.
@@ -104,15 +118,28 @@ impl Cilium {
     /// Says what [`Cilium::add_peer`] would change.
     pub(super) fn changes(&self, peer: &str) -> Vec<String> {
         if let Some(file) = &self.options.cilium_values {
-            return vec![format!("nothing changes; the values for its chart go to {}", file.display())];
+            return vec![format!(
+                "nothing changes; the values for its chart go to {}",
+                file.display()
+            )];
         }
         let namespace = &self.namespace;
-        let mut changes =
-            vec![format!("ConfigMap {namespace}/{USERS} gets the user remote-{peer}, who can only read")];
-        let secrets = self.installation.has_kvstoremesh.then_some(KVSTOREMESH).into_iter().chain([AGENTS]);
-        changes.extend(secrets.map(|secret| format!("Secret {namespace}/{secret} gets the cluster {peer}")));
-        changes
-            .push("an upgrade of its chart then fails or undoes that; --cilium-values avoids it".to_owned());
+        let mut changes = vec![format!(
+            "ConfigMap {namespace}/{USERS} gets the user remote-{peer}, who can only read"
+        )];
+        let secrets = self
+            .installation
+            .has_kvstoremesh
+            .then_some(KVSTOREMESH)
+            .into_iter()
+            .chain([AGENTS]);
+        changes.extend(
+            secrets.map(|secret| format!("Secret {namespace}/{secret} gets the cluster {peer}")),
+        );
+        changes.push(
+            "an upgrade of its chart then fails or undoes that; --cilium-values avoids it"
+                .to_owned(),
+        );
         changes
     }
 
@@ -144,15 +171,26 @@ impl Cilium {
         };
         let access = Access::new(peer, &request.certificate, &key)?;
         let Some(path) = &self.options.cilium_values else {
-            if let Some(manager) =
-                self.installation.managers_of(&peer.name).find(|name| *name != FIELD_MANAGER)
+            if let Some(manager) = self
+                .installation
+                .managers_of(&peer.name)
+                .find(|name| *name != FIELD_MANAGER)
             {
-                bail!("{manager} manages its connection to {}: use --cilium-values", peer.name);
+                bail!(
+                    "{manager} manages its connection to {}: use --cilium-values",
+                    peer.name
+                );
             }
-            return self.change(&peer.name, Some(&access), request.dry_run).await;
+            return self
+                .change(&peer.name, Some(&access), request.dry_run)
+                .await;
         };
         if !request.dry_run {
-            let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
+            let file = OpenOptions::new()
+                .write(true)
+                .create_new(true)
+                .mode(0o600)
+                .open(path);
             let written = file.and_then(|mut file| writeln!(file, "{:#}", access.values()));
             written.with_context(|| format!("cannot create {}", path.display()))?;
             landbridge_output::eprintln!(
@@ -161,7 +199,10 @@ impl Cilium {
                 self.name()
             );
         } else if path.exists() {
-            bail!("{} exists: remove it, or choose another file", path.display());
+            bail!(
+                "{} exists: remove it, or choose another file",
+                path.display()
+            );
         }
         Ok(())
     }
@@ -186,29 +227,54 @@ impl Cilium {
     }
 
     /// Adds a peer, or removes it without `access`.
-    async fn change(&self, peer: &str, access: Option<&Access<'_>>, dry_run: bool) -> anyhow::Result<()> {
+    async fn change(
+        &self,
+        peer: &str,
+        access: Option<&Access<'_>>,
+        dry_run: bool,
+    ) -> anyhow::Result<()> {
         let users = get::<ConfigMap>(&self.client, &self.namespace, USERS).await?;
         if let Some(users) = users {
-            let text = users.data.unwrap_or_default().remove(USERS_FILE).unwrap_or_default();
+            let text = users
+                .data
+                .unwrap_or_default()
+                .remove(USERS_FILE)
+                .unwrap_or_default();
             let text = peer_files::with_user(&text, peer, access.is_some())?;
             let patch = json!({"metadata": {"resourceVersion": users.metadata.resource_version}, "data": {USERS_FILE: text}});
             self.patch::<ConfigMap>(USERS, &patch, dry_run).await?;
         }
-        for (secret, data) in
-            peer_files::secrets(peer, access, self.installation.has_kvstoremesh, &self.namespace)
-        {
-            self.patch::<Secret>(secret, &json!({"data": data}), dry_run).await?;
+        for (secret, data) in peer_files::secrets(
+            peer,
+            access,
+            self.installation.has_kvstoremesh,
+            &self.namespace,
+        ) {
+            self.patch::<Secret>(secret, &json!({"data": data}), dry_run)
+                .await?;
         }
         Ok(())
     }
 
-    async fn patch<K: Namespaced>(&self, name: &str, patch: &Value, dry_run: bool) -> anyhow::Result<()> {
+    async fn patch<K: Namespaced>(
+        &self,
+        name: &str,
+        patch: &Value,
+        dry_run: bool,
+    ) -> anyhow::Result<()> {
         let (api, params) = (
             Api::<K>::namespaced(self.client.clone(), &self.namespace),
-            PatchParams { dry_run, field_manager: Some(FIELD_MANAGER.to_owned()), ..PatchParams::default() },
+            PatchParams {
+                dry_run,
+                field_manager: Some(FIELD_MANAGER.to_owned()),
+                ..PatchParams::default()
+            },
         );
         let patched = api.patch(name, &params, &Patch::Merge(patch)).await;
-        patched.map(drop).map_err(api_error).with_context(|| format!("cannot change {} {name}", K::kind(&())))
+        patched
+            .map(drop)
+            .map_err(api_error)
+            .with_context(|| format!("cannot change {} {name}", K::kind(&())))
     }
 }
 
@@ -217,25 +283,38 @@ trait Namespaced:
 {
 }
 
-impl<K: Resource<Scope = NamespaceResourceScope, DynamicType = ()> + Clone + Debug + DeserializeOwned>
-    Namespaced for K
+impl<
+    K: Resource<Scope = NamespaceResourceScope, DynamicType = ()> + Clone + Debug + DeserializeOwned,
+> Namespaced for K
 {
 }
 
-async fn get<K: Namespaced>(client: &Client, namespace: &str, name: &str) -> anyhow::Result<Option<K>> {
-    Api::namespaced(client.clone(), namespace).get_opt(name).await.map_err(api_error)
+async fn get<K: Namespaced>(
+    client: &Client,
+    namespace: &str,
+    name: &str,
+) -> anyhow::Result<Option<K>> {
+    Api::namespaced(client.clone(), namespace)
+        .get_opt(name)
+        .await
+        .map_err(api_error)
 }
 
 async fn read(client: &Client, namespace: &str) -> anyhow::Result<Installation> {
     let config_map = async |namespace, name| {
         anyhow::Ok(
-            get::<ConfigMap>(client, namespace, name).await?.map(|found| found.data.unwrap_or_default()),
+            get::<ConfigMap>(client, namespace, name)
+                .await?
+                .map(|found| found.data.unwrap_or_default()),
         )
     };
     let secret = async |name| {
-        let data = get::<Secret>(client, namespace, name).await?.map(|found| found.data.unwrap_or_default());
+        let data = get::<Secret>(client, namespace, name)
+            .await?
+            .map(|found| found.data.unwrap_or_default());
         let texts = data.map(|data| {
-            data.into_iter().map(|(key, value)| (key, String::from_utf8_lossy(&value.0).into_owned()))
+            data.into_iter()
+                .map(|(key, value)| (key, String::from_utf8_lossy(&value.0).into_owned()))
         });
         anyhow::Ok(texts.map(BTreeMap::from_iter))
     };
@@ -244,23 +323,42 @@ async fn read(client: &Client, namespace: &str) -> anyhow::Result<Installation> 
             .await?
             .context("there is no ConfigMap cilium-config")?,
         // Only a guess depends on it.
-        kubeadm: config_map("kube-system", "kubeadm-config").await.ok().flatten().unwrap_or_default(),
+        kubeadm: config_map("kube-system", "kubeadm-config")
+            .await
+            .ok()
+            .flatten()
+            .unwrap_or_default(),
         ca: secret("cilium-ca").await?.unwrap_or_default(),
-        store_certificate: secret(STORE_CERTIFICATE).await?.and_then(|mut files| files.remove("tls.crt")),
+        store_certificate: secret(STORE_CERTIFICATE)
+            .await?
+            .and_then(|mut files| files.remove("tls.crt")),
         peer_files: get(client, namespace, AGENTS).await?,
         has_kvstoremesh: secret(KVSTOREMESH).await?.is_some(),
         has_users: config_map(namespace, USERS).await?.is_some(),
         service: get::<Service>(client, namespace, "clustermesh-apiserver").await?,
         routers: routers(client).await?,
-        nodes: Api::<Node>::all(client.clone()).list(&ListParams::default()).await.map_err(api_error)?.items,
+        nodes: Api::<Node>::all(client.clone())
+            .list(&ListParams::default())
+            .await
+            .map_err(api_error)?
+            .items,
     })
 }
 
 async fn routers(client: &Client) -> anyhow::Result<Vec<IpAddr>> {
     let kind = ApiResource::from_gvk(&GroupVersionKind::gvk("cilium.io", "v2", "CiliumNode"));
-    let nodes = Api::<DynamicObject>::all_with(client.clone(), &kind).list(&ListParams::default()).await;
-    let nodes = nodes.map_err(api_error).context("cannot list CiliumNodes")?;
-    let addresses = nodes.iter().filter_map(|node| node.data["spec"]["addresses"].as_array()).flatten();
+    let nodes = Api::<DynamicObject>::all_with(client.clone(), &kind)
+        .list(&ListParams::default())
+        .await;
+    let nodes = nodes
+        .map_err(api_error)
+        .context("cannot list CiliumNodes")?;
+    let addresses = nodes
+        .iter()
+        .filter_map(|node| node.data["spec"]["addresses"].as_array())
+        .flatten();
     let routers = addresses.filter(|address| address["type"] == "CiliumInternalIP");
-    Ok(routers.filter_map(|address| address["ip"].as_str()?.parse().ok()).collect())
+    Ok(routers
+        .filter_map(|address| address["ip"].as_str()?.parse().ok())
+        .collect())
 }

@@ -41,7 +41,9 @@ pub(super) async fn switch(sides: [&Side; 2], options: Options) -> anyhow::Resul
     let (near, far) = tokio::try_join!(sides[0].status(), sides[1].status())?;
     let before = verify::modes([&near, &far]);
     let target = match (options.encryption, before) {
-        (Some(Encryption::On), _) | (None, [EncryptionMode::On, EncryptionMode::On]) => EncryptionMode::On,
+        (Some(Encryption::On), _) | (None, [EncryptionMode::On, EncryptionMode::On]) => {
+            EncryptionMode::On
+        }
         (Some(Encryption::Off), _) | (None, [EncryptionMode::Off, EncryptionMode::Off]) => {
             EncryptionMode::Off
         }
@@ -63,8 +65,13 @@ pub(super) async fn switch(sides: [&Side; 2], options: Options) -> anyhow::Resul
     };
     let Err(error) = outcome else { return Ok(()) };
     match set(sides, before).await {
-        Ok(()) => eprintln!("the encryption between {} and {} is as before", sides[0], sides[1]),
-        Err(error) => eprintln!("the traffic may be interrupted until you run this command again: {error:#}"),
+        Ok(()) => eprintln!(
+            "the encryption between {} and {} is as before",
+            sides[0], sides[1]
+        ),
+        Err(error) => {
+            eprintln!("the traffic may be interrupted until you run this command again: {error:#}")
+        }
     }
     Err(error)
 }
@@ -73,7 +80,9 @@ async fn take_steps(
     sides: [&Side; 2],
     before: [EncryptionMode; 2],
     target: EncryptionMode,
-    Options { timeout, progress, .. }: Options,
+    Options {
+        timeout, progress, ..
+    }: Options,
 ) -> anyhow::Result<()> {
     let step = async |mode: EncryptionMode, timeout: Duration| {
         set(sides, [mode; 2]).await?;
@@ -83,21 +92,36 @@ async fn take_steps(
         };
         let taken = wait_for(sides, Instant::now() + timeout, check).await;
         taken.map_err(|missing| {
-            anyhow!("cannot switch the encryption {}: {}", target.name(), verify::with_advice(&missing))
+            anyhow!(
+                "cannot switch the encryption {}: {}",
+                target.name(),
+                verify::with_advice(&missing)
+            )
         })
     };
     let statuses = async || tokio::try_join!(sides[0].status(), sides[1].status());
     if target == EncryptionMode::Off {
-        let works = statuses().await.map(|(near, far)| verify::silent_paths([&near, &far]).is_empty())?;
+        let works = statuses()
+            .await
+            .map(|(near, far)| verify::silent_paths([&near, &far]).is_empty())?;
         step(EncryptionMode::Prepared, timeout.min(STEP_TIMEOUT)).await?;
         let pass = |clusters: [&GetStatusResponse; 2]| {
-            Some(verify::silent_paths(clusters)).filter(|silent| !silent.is_empty()).map_or(Ok(()), Err)
+            Some(verify::silent_paths(clusters))
+                .filter(|silent| !silent.is_empty())
+                .map_or(Ok(()), Err)
         };
         // Paths that were down need a moment to come back. Others have to stay.
-        let breaks =
-            |clusters: [&GetStatusResponse; 2]| pass(clusters).err().filter(|_| works).ok_or_else(Vec::new);
-        let has_broken = wait_for(sides, Instant::now() + PROBE_TIME, breaks).await.is_ok();
-        let patience = if has_broken { Duration::ZERO } else { timeout.min(STEP_TIMEOUT) };
+        let breaks = |clusters: [&GetStatusResponse; 2]| {
+            pass(clusters).err().filter(|_| works).ok_or_else(Vec::new)
+        };
+        let has_broken = wait_for(sides, Instant::now() + PROBE_TIME, breaks)
+            .await
+            .is_ok();
+        let patience = if has_broken {
+            Duration::ZERO
+        } else {
+            timeout.min(STEP_TIMEOUT)
+        };
         let silent = wait_for(sides, Instant::now() + patience, pass).await;
         if let Err(silent) = silent {
             bail!(
@@ -112,17 +136,27 @@ async fn take_steps(
     if !before.contains(&EncryptionMode::On) {
         step(EncryptionMode::Prepared, timeout).await?;
         // An agent that had just died still had a report.
-        statuses().await.and_then(|(near, far)| check_ready([&near, &far]))?;
-        progress.success(format_args!("all nodes have WireGuard sessions with each other"))?;
+        statuses()
+            .await
+            .and_then(|(near, far)| check_ready([&near, &far]))?;
+        progress.success(format_args!(
+            "all nodes have WireGuard sessions with each other"
+        ))?;
     }
     step(target, timeout.min(STEP_TIMEOUT)).await?;
-    progress.success(format_args!("all nodes send and accept only encrypted packets"))
+    progress.success(format_args!(
+        "all nodes send and accept only encrypted packets"
+    ))
 }
 
 /// Refuses a switch that some nodes could not follow.
 fn check_ready([near, far]: [&GetStatusResponse; 2]) -> anyhow::Result<()> {
     for (own, other) in [(near, far), (far, near)] {
-        if own.peers.iter().any(|peer| peer.name == other.cluster && peer.state != "synced") {
+        if own
+            .peers
+            .iter()
+            .any(|peer| peer.name == other.cluster && peer.state != "synced")
+        {
             bail!(
                 "cannot switch the encryption while cluster {} does not read {}: see `clusterctl peers`",
                 own.cluster,
@@ -133,7 +167,11 @@ fn check_ready([near, far]: [&GetStatusResponse; 2]) -> anyhow::Result<()> {
         let is_alive = |name: &str| {
             paths().any(|path| path.cluster == own.cluster && path.node == name && path.reachable)
         };
-        if let Some(node) = own.nodes.iter().find(|node| !node.reporting && is_alive(&node.name)) {
+        if let Some(node) = own
+            .nodes
+            .iter()
+            .find(|node| !node.reporting && is_alive(&node.name))
+        {
             bail!(
                 "cannot switch the encryption: node {} has traffic with cluster {}, but its agent does not report and would not \
                  follow; start it",
@@ -147,9 +185,14 @@ fn check_ready([near, far]: [&GetStatusResponse; 2]) -> anyhow::Result<()> {
 
 async fn set([near, far]: [&Side; 2], modes: [EncryptionMode; 2]) -> anyhow::Result<()> {
     let set = async |side: &Side, peer: &Side, mode: EncryptionMode| {
-        let request =
-            SetEncryptionRequest { peer: peer.description.name.clone(), mode: mode.name().to_owned() };
-        side.api.set_encryption(request).await.map_err(|status| side.api.error(&status))
+        let request = SetEncryptionRequest {
+            peer: peer.description.name.clone(),
+            mode: mode.name().to_owned(),
+        };
+        side.api
+            .set_encryption(request)
+            .await
+            .map_err(|status| side.api.error(&status))
     };
     let (at_near, at_far) = tokio::join!(set(near, far, modes[0]), set(far, near, modes[1]));
     at_near.and(at_far)

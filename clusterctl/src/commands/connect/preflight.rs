@@ -14,7 +14,10 @@ use super::Encryption;
 ///
 /// # Errors
 /// The first reason why the clusters cannot be connected, and what to change.
-pub(super) fn check(near: &DescribeClusterResponse, far: &DescribeClusterResponse) -> anyhow::Result<bool> {
+pub(super) fn check(
+    near: &DescribeClusterResponse,
+    far: &DescribeClusterResponse,
+) -> anyhow::Result<bool> {
     if near.ca_fingerprint == far.ca_fingerprint {
         bail!(
             "both arguments lead to cluster {}: name two clusters, or correct the addresses in the configuration",
@@ -35,11 +38,18 @@ pub(super) fn check(near: &DescribeClusterResponse, far: &DescribeClusterRespons
             near.id
         );
     }
-    match (near.peers.contains(&far.name), far.peers.contains(&near.name)) {
+    match (
+        near.peers.contains(&far.name),
+        far.peers.contains(&near.name),
+    ) {
         (false, false) => Ok(false),
         (true, true) => Ok(true),
         (near_has_peer, _) => {
-            let (one, other) = if near_has_peer { (near, far) } else { (far, near) };
+            let (one, other) = if near_has_peer {
+                (near, far)
+            } else {
+                (far, near)
+            };
             bail!(
                 "cluster {} has the peer {}, but not the other way round: run `clusterctl disconnect {} {}` first",
                 one.name,
@@ -56,7 +66,9 @@ pub(super) fn check_encryption(
     clusters: [&DescribeClusterResponse; 2],
     wanted: Option<Encryption>,
 ) -> anyhow::Result<()> {
-    if let Some(old) = clusters.iter().find(|cluster| wanted == Some(Encryption::On) && !cluster.can_encrypt)
+    if let Some(old) = clusters
+        .iter()
+        .find(|cluster| wanted == Some(Encryption::On) && !cluster.can_encrypt)
     {
         ensure!(
             !old.is_chained,
@@ -77,7 +89,10 @@ pub(super) fn check_flows(
     clusters: [&DescribeClusterResponse; 2],
     wanted: Option<bool>,
 ) -> anyhow::Result<()> {
-    if let Some(cluster) = clusters.iter().find(|cluster| wanted == Some(true) && cluster.lacks_flow_relay) {
+    if let Some(cluster) = clusters
+        .iter()
+        .find(|cluster| wanted == Some(true) && cluster.lacks_flow_relay)
+    {
         bail!(
             "cluster {} has no flow relay, so it cannot share flows: set the chart value hubble.relay.enabled=true, or \
              --hubble-relay-listen of its apiservers",
@@ -93,12 +108,18 @@ pub(super) fn check_cilium(
     encryption: Option<Encryption>,
     share_flows: Option<bool>,
 ) -> anyhow::Result<()> {
-    ensure!(!are_both, "both clusters run Cilium: use `cilium clustermesh connect`");
+    ensure!(
+        !are_both,
+        "both clusters run Cilium: use `cilium clustermesh connect`"
+    );
     ensure!(
         encryption != Some(Encryption::On),
         "traffic with Cilium cannot be encrypted: use --encryption off in a private network"
     );
-    ensure!(share_flows != Some(true), "flows cannot be shared with Cilium: leave out --share-flows");
+    ensure!(
+        share_flows != Some(true),
+        "flows cannot be shared with Cilium: leave out --share-flows"
+    );
     Ok(())
 }
 
@@ -108,19 +129,28 @@ pub(super) fn check_neighbours<'a>(
 ) -> anyhow::Result<()> {
     let mut peers: BTreeMap<&str, Vec<&DescribeClusterResponse>> = BTreeMap::new();
     let cidrs = |cluster: &'a DescribeClusterResponse| {
-        cluster.pod_cidrs.iter().filter_map(|cidr| cidr.parse::<IpPrefix>().ok())
+        cluster
+            .pod_cidrs
+            .iter()
+            .filter_map(|cidr| cidr.parse::<IpPrefix>().ok())
     };
     for (own, new) in pairs.flat_map(|[near, far]| [(near, far), (far, near)]) {
         let known = peers.entry(&own.name).or_default();
-        for other in known.iter().filter(|other| other.ca_fingerprint != new.ca_fingerprint) {
+        for other in known
+            .iter()
+            .filter(|other| other.ca_fingerprint != new.ca_fingerprint)
+        {
             let overlaps = |one: &IpPrefix| {
                 cidrs(other).any(|two| one.contains(two.network()) || two.contains(one.network()))
             };
             let shared = (new.id == other.id).then(|| format!("the ID {}", new.id));
-            let shared = shared.or_else(|| (new.name == other.name).then(|| "their name".to_owned()));
-            if let Some(shared) =
-                shared.or_else(|| cidrs(new).find(overlaps).map(|cidr| format!("addresses in {cidr}")))
-            {
+            let shared =
+                shared.or_else(|| (new.name == other.name).then(|| "their name".to_owned()));
+            if let Some(shared) = shared.or_else(|| {
+                cidrs(new)
+                    .find(overlaps)
+                    .map(|cidr| format!("addresses in {cidr}"))
+            }) {
                 bail!(
                     "clusters {} and {} share {shared}, so cluster {} cannot have both as peers: leave one of them out",
                     other.name,
@@ -164,16 +194,28 @@ mod tests {
         };
         let (hub, first) = (cluster("hub", 1), spoke("a", 2, "10.2.0.0/16"));
         let with = |second| {
-            check_neighbours([[&hub, &first], [&second, &hub]].into_iter()).map_err(|error| error.to_string())
+            check_neighbours([[&hub, &first], [&second, &hub]].into_iter())
+                .map_err(|error| error.to_string())
         };
         assert_eq!(with(spoke("b", 3, "10.3.0.0/16")), Ok(()));
-        assert!(with(spoke("b", 2, "10.3.0.0/16")).unwrap_err().contains("a and b share the ID 2"));
-        assert!(with(spoke("b", 3, "10.2.8.0/24")).unwrap_err().contains("share addresses in 10.2.8.0/24"));
+        assert!(
+            with(spoke("b", 2, "10.3.0.0/16"))
+                .unwrap_err()
+                .contains("a and b share the ID 2")
+        );
+        assert!(
+            with(spoke("b", 3, "10.2.8.0/24"))
+                .unwrap_err()
+                .contains("share addresses in 10.2.8.0/24")
+        );
     }
 
     #[test]
     fn a_cluster_is_not_connected_to_itself() {
-        assert!(refusal(&cluster("a", 1), &cluster("a", 1)).contains("both arguments lead to cluster a"));
+        assert!(
+            refusal(&cluster("a", 1), &cluster("a", 1))
+                .contains("both arguments lead to cluster a")
+        );
     }
 
     #[test]
@@ -188,8 +230,14 @@ mod tests {
     fn clusters_that_are_connected_on_one_side_are_refused_with_the_next_command() {
         let (mut a, mut b) = (cluster("a", 1), cluster("b", 2));
         a.peers.push("b".to_owned());
-        assert!(refusal(&a, &b).contains("clusterctl disconnect a b"), "only one side is connected");
-        assert!(refusal(&b, &a).contains("cluster a has the peer b"), "in any order");
+        assert!(
+            refusal(&a, &b).contains("clusterctl disconnect a b"),
+            "only one side is connected"
+        );
+        assert!(
+            refusal(&b, &a).contains("cluster a has the peer b"),
+            "in any order"
+        );
         b.peers.push("a".to_owned());
         assert!(check(&a, &b).unwrap(), "the connection is renewed");
     }

@@ -41,12 +41,18 @@ pub(super) fn verify(clusters: [&GetStatusResponse; 2]) -> Result<Proof, Vec<Str
 /// Like [`verify`], if only the first cluster measures. A reply shows that the other node has the records, too.
 pub(super) fn verify_from_first(clusters: [&GetStatusResponse; 2]) -> Result<Proof, Vec<String>> {
     if reporting(clusters[1]).next().is_none() {
-        return Err(vec![format!("no node of cluster {} is ready", clusters[1].cluster)]);
+        return Err(vec![format!(
+            "no node of cluster {} is ready",
+            clusters[1].cluster
+        )]);
     }
     verify_views(clusters, &views(clusters)[..1])
 }
 
-fn verify_views(clusters: [&GetStatusResponse; 2], views: &[View<'_>]) -> Result<Proof, Vec<String>> {
+fn verify_views(
+    clusters: [&GetStatusResponse; 2],
+    views: &[View<'_>],
+) -> Result<Proof, Vec<String>> {
     let mut missing = Vec::new();
     let [mode, other_mode] = modes(clusters);
     if mode != other_mode {
@@ -59,7 +65,10 @@ fn verify_views(clusters: [&GetStatusResponse; 2], views: &[View<'_>]) -> Result
     }
     let mut round_trips = Vec::new();
     let mut records = Vec::new();
-    let missing_nodes = clusters.iter().flat_map(|status| &status.nodes).filter(|node| !node.reporting);
+    let missing_nodes = clusters
+        .iter()
+        .flat_map(|status| &status.nodes)
+        .filter(|node| !node.reporting);
     for view in views {
         match view.records() {
             Ok(found) => records.push(found),
@@ -72,7 +81,10 @@ fn verify_views(clusters: [&GetStatusResponse; 2], views: &[View<'_>]) -> Result
             }
         }
         if reporting(view.status).next().is_none() {
-            missing.push(format!("no agent of cluster {} reports", view.status.cluster));
+            missing.push(format!(
+                "no agent of cluster {} reports",
+                view.status.cluster
+            ));
         }
     }
     // Without a session, no path works.
@@ -85,14 +97,24 @@ fn verify_views(clusters: [&GetStatusResponse; 2], views: &[View<'_>]) -> Result
     if !missing.is_empty() {
         return Err(missing);
     }
-    let devices = clusters.into_iter().flat_map(reporting).map(|node| node.wireguard.clone());
+    let devices = clusters
+        .into_iter()
+        .flat_map(reporting)
+        .map(|node| node.wireguard.clone());
     let devices: BTreeSet<_> = devices.filter(|_| mode == EncryptionMode::On).collect();
     let (shortest, longest) = (round_trips.iter().min(), round_trips.iter().max());
     let millis = |micros: Option<&u32>| f64::from(*micros.unwrap_or(&0)) / 1_000.0;
     Ok(Proof {
         records: records.join(", "),
-        paths: 2 * clusters.map(|status| reporting(status).count()).iter().product::<usize>(),
-        round_trips: format!("round-trip time {:.2} to {:.2} ms", millis(shortest), millis(longest)),
+        paths: 2 * clusters
+            .map(|status| reporting(status).count())
+            .iter()
+            .product::<usize>(),
+        round_trips: format!(
+            "round-trip time {:.2} to {:.2} ms",
+            millis(shortest),
+            millis(longest)
+        ),
         wireguard: devices.into_iter().collect(),
         missing_nodes: missing_nodes.map(|node| node.name.clone()).collect(),
     })
@@ -100,17 +122,22 @@ fn verify_views(clusters: [&GetStatusResponse; 2], views: &[View<'_>]) -> Result
 
 /// Returns the errors of [`verify`] for paths without a response.
 pub(super) fn silent_paths(clusters: [&GetStatusResponse; 2]) -> Vec<String> {
-    let silent = views(clusters)
-        .into_iter()
-        .flat_map(|view| reporting(view.status).filter_map(move |node| view.round_trips(node).err()));
+    let silent = views(clusters).into_iter().flat_map(|view| {
+        reporting(view.status).filter_map(move |node| view.round_trips(node).err())
+    });
     silent.filter(|text| text.contains(NO_RESPONSE)).collect()
 }
 
 /// Returns the mode of encryption that each cluster has for the other.
 pub(super) fn modes(clusters: [&GetStatusResponse; 2]) -> [EncryptionMode; 2] {
     views(clusters).map(|view| {
-        let peer = view.status.peers.iter().find(|peer| peer.name == view.other.cluster);
-        peer.and_then(|peer| EncryptionMode::from_name(&peer.encryption)).unwrap_or_default()
+        let peer = view
+            .status
+            .peers
+            .iter()
+            .find(|peer| peer.name == view.other.cluster);
+        peer.and_then(|peer| EncryptionMode::from_name(&peer.encryption))
+            .unwrap_or_default()
     })
 }
 
@@ -122,9 +149,15 @@ pub(super) fn sessions(
 ) -> Result<(), Vec<String>> {
     let check = |view: View<'_>, node: &NodeStatus| {
         let (name, other) = (&node.name, &view.other.cluster);
-        let paths = node.encrypted_paths.iter().find(|paths| paths.cluster == *other);
+        let paths = node
+            .encrypted_paths
+            .iter()
+            .find(|paths| paths.cluster == *other);
         if paths.map_or("off", |paths| &paths.mode) != mode.name() {
-            return Some(format!("node {name} {NOT_FOLLOWED} {} for cluster {other}", mode.name()));
+            return Some(format!(
+                "node {name} {NOT_FOLLOWED} {} for cluster {other}",
+                mode.name()
+            ));
         }
         let paths = paths.filter(|_| are_needed)?;
         if node.wireguard.is_empty() {
@@ -140,7 +173,11 @@ pub(super) fn sessions(
         .into_iter()
         .flat_map(|view| reporting(view.status).filter_map(move |node| check(view, node)));
     let missing: Vec<_> = missing.collect();
-    if missing.is_empty() { Ok(()) } else { Err(missing) }
+    if missing.is_empty() {
+        Ok(())
+    } else {
+        Err(missing)
+    }
 }
 
 /// Returns the nodes whose last report still mentions the other cluster from an earlier connection.
@@ -149,14 +186,23 @@ pub(super) fn nodes_with_old_reports(clusters: [&GetStatusResponse; 2]) -> Vec<&
         let has_path = node.paths.iter().any(|path| path.cluster == other);
         has_path || node.synced_peers.iter().any(|peer| peer == other)
     };
-    let nodes = views(clusters)
-        .into_iter()
-        .flat_map(|view| reporting(view.status).filter(move |node| mentions(node, &view.other.cluster)));
+    let nodes = views(clusters).into_iter().flat_map(|view| {
+        reporting(view.status).filter(move |node| mentions(node, &view.other.cluster))
+    });
     nodes.map(|node| node.name.as_str()).collect()
 }
 
 fn views([near, far]: [&GetStatusResponse; 2]) -> [View<'_>; 2] {
-    [View { status: near, other: far }, View { status: far, other: near }]
+    [
+        View {
+            status: near,
+            other: far,
+        },
+        View {
+            status: far,
+            other: near,
+        },
+    ]
 }
 
 /// Returns the nodes with an agent that reports.
@@ -169,15 +215,26 @@ impl View<'_> {
     fn records(&self) -> Result<String, String> {
         let (cluster, other) = (&self.status.cluster, &self.other.cluster);
         let Some(peer) = self.status.peers.iter().find(|peer| peer.name == *other) else {
-            return Err(format!("cluster {cluster} does not read the records of {other} yet"));
+            return Err(format!(
+                "cluster {cluster} does not read the records of {other} yet"
+            ));
         };
         if peer.state != "synced" {
-            let reason = if peer.message.is_empty() { String::new() } else { format!(" ({})", peer.message) };
-            return Err(format!("peer {other} of cluster {cluster} is {}, not synced{reason}", peer.state));
+            let reason = if peer.message.is_empty() {
+                String::new()
+            } else {
+                format!(" ({})", peer.message)
+            };
+            return Err(format!(
+                "peer {other} of cluster {cluster} is {}, not synced{reason}",
+                peer.state
+            ));
         }
         // Without the record of a node, no other node can reach it.
         if let (0, Some(refusal)) = (peer.nodes, peer.refusals.first()) {
-            return Err(format!("cluster {cluster} refuses the nodes of {other}: {refusal}"));
+            return Err(format!(
+                "cluster {cluster} refuses the nodes of {other}: {refusal}"
+            ));
         }
         Ok(format!(
             "{cluster} has {} nodes, {} identities, {} addresses and {} services of {other}",
@@ -190,7 +247,9 @@ impl View<'_> {
     fn round_trips(&self, node: &NodeStatus) -> Result<Vec<u32>, String> {
         let (name, other) = (&node.name, &self.other.cluster);
         if !node.synced_peers.contains(other) {
-            return Err(format!("node {name} does not have all records of cluster {other} yet"));
+            return Err(format!(
+                "node {name} does not have all records of cluster {other} yet"
+            ));
         }
         let listed: BTreeMap<&str, &Path> = node
             .paths
@@ -202,7 +261,9 @@ impl View<'_> {
         let mut unproven = Vec::new();
         for target in reporting(self.other).map(|node| node.name.as_str()) {
             match listed.get(target) {
-                Some(path) if path.reachable && path.round_trip_micros > 0 && path.fault == "unproven" => {
+                Some(path)
+                    if path.reachable && path.round_trip_micros > 0 && path.fault == "unproven" =>
+                {
                     unproven.push(target);
                 }
                 Some(path) if path.reachable && path.round_trip_micros > 0 => {
@@ -212,24 +273,35 @@ impl View<'_> {
                 None => unlisted.push(target),
             }
         }
-        match node.omitted_paths.iter().find(|omitted| omitted.cluster == *other) {
+        match node
+            .omitted_paths
+            .iter()
+            .find(|omitted| omitted.cluster == *other)
+        {
             None => silent.append(&mut unlisted),
             Some(omitted) if silent.is_empty() && unlisted.len() > omitted.replying as usize => {
                 let count = unlisted.len() - omitted.replying as usize;
-                return Err(format!("node {name} {NO_RESPONSE} {count} nodes of cluster {other}"));
+                return Err(format!(
+                    "node {name} {NO_RESPONSE} {count} nodes of cluster {other}"
+                ));
             }
             Some(omitted) => round_trips.push(omitted.longest_round_trip_micros),
         }
         if !silent.is_empty() {
-            let is_encrypted =
-                node.encrypted_paths.iter().any(|paths| paths.cluster == *other && paths.mode == "on");
+            let is_encrypted = node
+                .encrypted_paths
+                .iter()
+                .any(|paths| paths.cluster == *other && paths.mode == "on");
             Err(format!(
                 "node {name} {NO_RESPONSE} {}{}",
                 silent.join(", "),
                 if is_encrypted { IN_WIREGUARD } else { "" }
             ))
         } else if !unproven.is_empty() {
-            Err(format!("{LARGE_PACKETS} between node {name} and {}", unproven.join(", ")))
+            Err(format!(
+                "{LARGE_PACKETS} between node {name} and {}",
+                unproven.join(", ")
+            ))
         } else {
             Ok(round_trips)
         }
@@ -246,9 +318,17 @@ const OTHER_MODES: &str = "the clusters disagree about encryption";
 /// Joins the first errors of [`verify`], and adds the next step.
 pub(super) fn with_advice(missing: &[String]) -> String {
     const SHOWN: usize = 10;
-    let more = missing.len().checked_sub(SHOWN + 1).map(|more| format!("{} more", more + 1));
-    let all: Vec<_> =
-        missing.iter().take(SHOWN).cloned().chain(more).chain([advice(missing).to_owned()]).collect();
+    let more = missing
+        .len()
+        .checked_sub(SHOWN + 1)
+        .map(|more| format!("{} more", more + 1));
+    let all: Vec<_> = missing
+        .iter()
+        .take(SHOWN)
+        .cloned()
+        .chain(more)
+        .chain([advice(missing).to_owned()])
+        .collect();
     all.join("; ")
 }
 
@@ -297,7 +377,11 @@ mod tests {
             synced_peers: vec![other.to_owned()],
             ..NodeStatus::default()
         };
-        let peer = PeerStatus { name: other.to_owned(), state: "synced".to_owned(), ..PeerStatus::default() };
+        let peer = PeerStatus {
+            name: other.to_owned(),
+            state: "synced".to_owned(),
+            ..PeerStatus::default()
+        };
         GetStatusResponse {
             cluster: name.to_owned(),
             nodes: vec![node(1), node(2)],
@@ -316,7 +400,10 @@ mod tests {
     #[test]
     fn clusters_with_all_records_and_paths_are_connected() {
         let proof = verify([&status("a", "b"), &status("b", "a")]).unwrap();
-        assert_eq!((proof.paths, proof.round_trips.as_str()), (8, "round-trip time 0.10 to 0.20 ms"));
+        assert_eq!(
+            (proof.paths, proof.round_trips.as_str()),
+            (8, "round-trip time 0.10 to 0.20 ms")
+        );
         assert_eq!(proof.missing_nodes, [""; 0]);
     }
 
@@ -326,7 +413,10 @@ mod tests {
         a.nodes[1].reporting = false;
         a.nodes[1].synced_peers.clear();
         let proof = verify([&a, &b]).unwrap();
-        assert_eq!((proof.paths, proof.missing_nodes), (4, vec!["a2".to_owned()]));
+        assert_eq!(
+            (proof.paths, proof.missing_nodes),
+            (4, vec!["a2".to_owned()])
+        );
     }
 
     #[test]
@@ -343,13 +433,17 @@ mod tests {
         let mut a = status("a", "b");
         omit(&mut a, 1, 0);
         assert_eq!(verify([&a, &status("b", "a")]).unwrap().paths, 8);
-        assert_eq!(missing(|a| omit(a, 0, 1)), "node a1 gets no response from 1 nodes of cluster b");
+        assert_eq!(
+            missing(|a| omit(a, 0, 1)),
+            "node a1 gets no response from 1 nodes of cluster b"
+        );
     }
 
     #[test]
     fn reports_of_an_earlier_connection_are_found() {
         let (mut a, mut b) = (status("a", "b"), status("b", "x"));
-        let stale = |a: &GetStatusResponse, b: &GetStatusResponse| nodes_with_old_reports([a, b]).join(" ");
+        let stale =
+            |a: &GetStatusResponse, b: &GetStatusResponse| nodes_with_old_reports([a, b]).join(" ");
         assert_eq!(stale(&a, &b), "a1 a2");
         a.nodes[0].synced_peers.clear();
         a.nodes[1].reporting = false;
@@ -361,7 +455,10 @@ mod tests {
 
     #[test]
     fn everything_that_is_missing_is_named() {
-        assert_eq!(missing(|a| a.peers.clear()), "cluster a does not read the records of b yet");
+        assert_eq!(
+            missing(|a| a.peers.clear()),
+            "cluster a does not read the records of b yet"
+        );
         assert_eq!(
             missing(|a| {
                 a.peers[0].state = "connecting".to_owned();
@@ -378,9 +475,15 @@ mod tests {
             "node a1 does not have all records of cluster b yet"
         );
         let small_only = missing(|a| a.nodes[0].paths[1].fault = "unproven".to_owned());
-        assert_eq!(small_only, "full-size packets do not pass between node a1 and b2");
+        assert_eq!(
+            small_only,
+            "full-size packets do not pass between node a1 and b2"
+        );
         assert!(advice(&[small_only]).contains("--mtu"));
-        assert_eq!(missing(|a| a.nodes[0].paths[1].reachable = false), "node a1 gets no response from b2");
+        assert_eq!(
+            missing(|a| a.nodes[0].paths[1].reachable = false),
+            "node a1 gets no response from b2"
+        );
         assert_eq!(
             missing(|a| a.nodes[0].paths[0].round_trip_micros = 0),
             "node a1 gets no response from b1"
@@ -389,6 +492,9 @@ mod tests {
             missing(|a| a.peers[0].refusals.push("node b1 is outside".to_owned())),
             "cluster a refuses the nodes of b: node b1 is outside"
         );
-        assert_eq!(missing(|a| a.nodes.clear()), "no agent of cluster a reports");
+        assert_eq!(
+            missing(|a| a.nodes.clear()),
+            "no agent of cluster a reports"
+        );
     }
 }

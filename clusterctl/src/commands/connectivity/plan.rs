@@ -67,7 +67,9 @@ impl Kind {
             Self::Pod => {
                 "`clusterctl nodes` shows paths that do not work; also look for cluster-wide policies"
             }
-            Self::Service | Self::NodePort => "`clusterctl status` shows drained clusters and avoided paths",
+            Self::Service | Self::NodePort => {
+                "`clusterctl status` shows drained clusters and avoided paths"
+            }
             Self::Dns => "check the pods of the service kube-dns, and their policies",
             Self::PolicyAllows | Self::PolicyDenies => {
                 "look for audit mode and cluster-wide policies: `clusterctl policy lint`"
@@ -96,8 +98,15 @@ pub(super) struct Check {
 
 /// Returns the checks of one pod of the cluster `own`.
 pub(super) fn checks(all: &[TestCluster], own: &TestCluster, pod: &TestPod) -> Vec<Check> {
-    let reached = || all.iter().filter(|other| other.name == own.name || own.peers.contains(&other.name));
-    let is_usable = |address: &&IpAddr| pod.addresses.iter().any(|own| own.is_ipv4() == address.is_ipv4());
+    let reached = || {
+        all.iter()
+            .filter(|other| other.name == own.name || own.peers.contains(&other.name))
+    };
+    let is_usable = |address: &&IpAddr| {
+        pod.addresses
+            .iter()
+            .any(|own| own.is_ipv4() == address.is_ipv4())
+    };
     let mut checks = Vec::new();
     let mut add = |kind, between_clusters, to: String, probe| {
         checks.push(Check {
@@ -108,24 +117,38 @@ pub(super) fn checks(all: &[TestCluster], own: &TestCluster, pod: &TestPod) -> V
             probe: Some(probe),
         });
     };
-    let answer =
-        |address: &IpAddr, port, clusters| Probe::Answer { to: SocketAddr::new(*address, port), clusters };
+    let answer = |address: &IpAddr, port, clusters| Probe::Answer {
+        to: SocketAddr::new(*address, port),
+        clusters,
+    };
     let only = |cluster: &TestCluster| BTreeSet::from([cluster.name.clone()]);
     for cluster in reached() {
         let is_between = cluster.name != own.name;
-        for other in
-            cluster.pods.iter().filter(|other| !other.is_stranger && (is_between || other.name != pod.name))
+        for other in cluster
+            .pods
+            .iter()
+            .filter(|other| !other.is_stranger && (is_between || other.name != pod.name))
         {
             for address in other.addresses.iter().filter(is_usable) {
-                let mut add =
-                    |kind, probe| add(kind, is_between, format!("{}/{}", cluster.name, other.node), probe);
-                let [open, guarded] = [OPEN_PORT, GUARDED_PORT].map(|port| SocketAddr::new(*address, port));
+                let mut add = |kind, probe| {
+                    add(
+                        kind,
+                        is_between,
+                        format!("{}/{}", cluster.name, other.node),
+                        probe,
+                    )
+                };
+                let [open, guarded] =
+                    [OPEN_PORT, GUARDED_PORT].map(|port| SocketAddr::new(*address, port));
                 if pod.is_stranger {
                     add(Kind::PolicyDenies, Probe::Denied { to: guarded, open });
                     continue;
                 }
                 add(Kind::Pod, answer(address, OPEN_PORT, only(cluster)));
-                add(Kind::PolicyAllows, answer(address, GUARDED_PORT, only(cluster)));
+                add(
+                    Kind::PolicyAllows,
+                    answer(address, GUARDED_PORT, only(cluster)),
+                );
                 add(Kind::LargeSegments, Probe::Stream { to: open });
                 add(Kind::Fragments, Probe::Datagram { to: open });
             }
@@ -136,10 +159,18 @@ pub(super) fn checks(all: &[TestCluster], own: &TestCluster, pod: &TestPod) -> V
         Kind::Dns,
         false,
         "the DNS service".to_owned(),
-        Probe::Resolve { name: name.clone(), addresses: addresses.clone() },
+        Probe::Resolve {
+            name: name.clone(),
+            addresses: addresses.clone(),
+        },
     );
     for address in addresses.iter().filter(is_usable) {
-        add(Kind::Service, false, "a service".to_owned(), answer(address, OPEN_PORT, only(own)));
+        add(
+            Kind::Service,
+            false,
+            "a service".to_owned(),
+            answer(address, OPEN_PORT, only(own)),
+        );
     }
     let backends: BTreeSet<String> = reached().map(|cluster| cluster.name.clone()).collect();
     let is_between = backends.len() > 1;
@@ -151,9 +182,18 @@ pub(super) fn checks(all: &[TestCluster], own: &TestCluster, pod: &TestPod) -> V
             answer(address, OPEN_PORT, backends.clone()),
         );
     }
-    for other in own.pods.iter().filter(|other| !other.is_stranger && is_usable(&&other.node_address)) {
+    for other in own
+        .pods
+        .iter()
+        .filter(|other| !other.is_stranger && is_usable(&&other.node_address))
+    {
         let probe = answer(&other.node_address, own.node_port, backends.clone());
-        add(Kind::NodePort, is_between, format!("{}/{}", own.name, other.node), probe);
+        add(
+            Kind::NodePort,
+            is_between,
+            format!("{}/{}", own.name, other.node),
+            probe,
+        );
     }
     checks
 }
@@ -174,11 +214,16 @@ pub(super) fn encryption(status: &GetStatusResponse) -> Vec<(Check, Option<Strin
                 .find(|paths| paths.cluster == *cluster && paths.mode == "on")
             {
                 None => Some("the node sends plain packets".to_owned()),
-                Some(_) if node.wireguard.is_empty() => Some("the node has no WireGuard device".to_owned()),
+                Some(_) if node.wireguard.is_empty() => {
+                    Some("the node has no WireGuard device".to_owned())
+                }
                 Some(paths) => (paths.sessions < paths.nodes)
                     .then(|| format!("no session with {}", paths.missing.join(", "))),
             };
-            let (from, to) = (format!("{}/{}", status.cluster, node.name), format!("cluster {cluster}"));
+            let (from, to) = (
+                format!("{}/{}", status.cluster, node.name),
+                format!("cluster {cluster}"),
+            );
             checks.push((
                 Check {
                     kind: Kind::Encryption,
@@ -195,12 +240,26 @@ pub(super) fn encryption(status: &GetStatusResponse) -> Vec<(Check, Option<Strin
 }
 
 /// Checks that the network forwards the replies of direct server return, at the nodes that probe it.
-pub(super) fn direct_return(status: &GetStatusResponse) -> impl Iterator<Item = (Check, Option<String>)> {
+pub(super) fn direct_return(
+    status: &GetStatusResponse,
+) -> impl Iterator<Item = (Check, Option<String>)> {
     status.nodes.iter().filter_map(|node| {
         let error = (!node.edge.as_ref()?.has_return_path?)
             .then(|| "packets with a foreign source do not arrive".to_owned());
-        let (from, to) = (format!("{}/{}", status.cluster, node.name), "other nodes".to_owned());
-        Some((Check { kind: Kind::DirectReturn, between_clusters: false, from, to, probe: None }, error))
+        let (from, to) = (
+            format!("{}/{}", status.cluster, node.name),
+            "other nodes".to_owned(),
+        );
+        Some((
+            Check {
+                kind: Kind::DirectReturn,
+                between_clusters: false,
+                from,
+                to,
+                probe: None,
+            },
+            error,
+        ))
     })
 }
 
@@ -212,12 +271,17 @@ mod tests {
         let pod = |(pod, is_stranger): (&str, bool)| TestPod {
             name: pod.to_owned(),
             node: "n".to_owned(),
-            addresses: addresses.iter().map(|address| address.parse().unwrap()).collect(),
+            addresses: addresses
+                .iter()
+                .map(|address| address.parse().unwrap())
+                .collect(),
             node_address: [192, 0, 2, 1].into(),
             is_stranger,
         };
-        let (peers, pods) =
-            (peers.iter().map(|peer| (*peer).to_owned()), [("echo", false), ("stranger", true)].map(pod));
+        let (peers, pods) = (
+            peers.iter().map(|peer| (*peer).to_owned()),
+            [("echo", false), ("stranger", true)].map(pod),
+        );
         TestCluster {
             name: name.to_owned(),
             peers: peers.collect(),
@@ -244,6 +308,9 @@ mod tests {
         };
         assert_eq!(targets(0, Kind::Pod), ["10.2.0.1:8080"]);
         assert_eq!(targets(0, Kind::PolicyDenies), [""; 0]);
-        assert_eq!(targets(1, Kind::PolicyDenies), ["10.1.0.1:8081", "10.2.0.1:8081"]);
+        assert_eq!(
+            targets(1, Kind::PolicyDenies),
+            ["10.1.0.1:8081", "10.2.0.1:8081"]
+        );
     }
 }

@@ -42,7 +42,10 @@ const MAX_CLIENTS: usize = 1000;
 #[serde(rename_all = "camelCase", tag = "type")]
 pub(super) enum Probe {
     /// Each of these clusters answers connections to an address, and no other.
-    Answer { to: SocketAddr, clusters: BTreeSet<String> },
+    Answer {
+        to: SocketAddr,
+        clusters: BTreeSet<String>,
+    },
     /// A port is silent, while another one of the same pod answers.
     Denied { to: SocketAddr, open: SocketAddr },
     /// A large TCP stream comes back unchanged.
@@ -50,18 +53,33 @@ pub(super) enum Probe {
     /// A large UDP datagram comes back unchanged.
     Datagram { to: SocketAddr },
     /// A name has some of these addresses, and no others.
-    Resolve { name: String, addresses: Vec<IpAddr> },
+    Resolve {
+        name: String,
+        addresses: Vec<IpAddr>,
+    },
 }
 
 /// Runs the probes of the standard input, and prints an error or `null` for each.
 pub(super) async fn run_input() -> anyhow::Result<()> {
     let mut line = String::new();
-    io::stdin().read_line(&mut line).context("cannot read the probes")?;
-    let probes: Vec<Probe> =
-        serde_json::from_str(&line).context("unknown probes: use the clusterctl of this release")?;
+    io::stdin()
+        .read_line(&mut line)
+        .context("cannot read the probes")?;
+    let probes: Vec<Probe> = serde_json::from_str(&line)
+        .context("unknown probes: use the clusterctl of this release")?;
     let deadline = Instant::now() + PATIENCE;
-    let run = async |probe: &Probe| probe.run(deadline).await.err().map(|error| format!("{error:#}"));
-    let errors: Vec<_> = stream::iter(&probes).map(run).buffered(AT_ONCE).collect().await;
+    let run = async |probe: &Probe| {
+        probe
+            .run(deadline)
+            .await
+            .err()
+            .map(|error| format!("{error:#}"))
+    };
+    let errors: Vec<_> = stream::iter(&probes)
+        .map(run)
+        .buffered(AT_ONCE)
+        .collect()
+        .await;
     print_line(serde_json::to_string(&errors)?)
 }
 
@@ -112,22 +130,39 @@ impl Probe {
                         return Ok(());
                     }
                 }
-                bail!("no answer from cluster {}", Vec::from_iter(missing).join(", "))
+                bail!(
+                    "no answer from cluster {}",
+                    Vec::from_iter(missing).join(", ")
+                )
             }
             Self::Denied { to, open } => {
-                in_time(greet(*open)).await.context("cannot tell, because the open port fails, too")?;
-                ensure!(in_time(greet(*to)).await.is_err(), "the connection was accepted");
+                in_time(greet(*open))
+                    .await
+                    .context("cannot tell, because the open port fails, too")?;
+                ensure!(
+                    in_time(greet(*to)).await.is_err(),
+                    "the connection was accepted"
+                );
                 Ok(())
             }
-            Self::Stream { to } => timeout(STREAM_TIMEOUT, echo_stream(*to)).await.with_context(|| {
-                format!("{STREAM_LEN} bytes take more than {} s", STREAM_TIMEOUT.as_secs())
-            })?,
+            Self::Stream { to } => timeout(STREAM_TIMEOUT, echo_stream(*to))
+                .await
+                .with_context(|| {
+                    format!(
+                        "{STREAM_LEN} bytes take more than {} s",
+                        STREAM_TIMEOUT.as_secs()
+                    )
+                })?,
             Self::Datagram { to } => in_time(echo_datagram(*to)).await,
             Self::Resolve { name, addresses } => {
                 let found = in_time(async { Ok(lookup_host((name.as_str(), 0)).await?) }).await?;
                 let found: Vec<IpAddr> = found.map(|address| address.ip()).collect();
-                let is_right = !found.is_empty() && found.iter().all(|address| addresses.contains(address));
-                ensure!(is_right, "it has the addresses {found:?} instead of {addresses:?}");
+                let is_right =
+                    !found.is_empty() && found.iter().all(|address| addresses.contains(address));
+                ensure!(
+                    is_right,
+                    "it has the addresses {found:?} instead of {addresses:?}"
+                );
                 Ok(())
             }
         }
@@ -135,7 +170,9 @@ impl Probe {
 }
 
 async fn in_time<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
-    timeout(TIMEOUT, work).await.unwrap_or_else(|_| Err(anyhow!("no answer within {} s", TIMEOUT.as_secs())))
+    timeout(TIMEOUT, work)
+        .await
+        .unwrap_or_else(|_| Err(anyhow!("no answer within {} s", TIMEOUT.as_secs())))
 }
 
 /// Connects to a server, and returns the name of its cluster.
@@ -167,9 +204,16 @@ async fn echo_stream(to: SocketAddr) -> anyhow::Result<()> {
 }
 
 async fn echo_datagram(to: SocketAddr) -> anyhow::Result<()> {
-    let any: IpAddr = if to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    let (socket, sent, mut received) =
-        (UdpSocket::bind((any, 0)).await?, payload(DATAGRAM_LEN), vec![0; DATAGRAM_LEN]);
+    let any: IpAddr = if to.is_ipv4() {
+        Ipv4Addr::UNSPECIFIED.into()
+    } else {
+        Ipv6Addr::UNSPECIFIED.into()
+    };
+    let (socket, sent, mut received) = (
+        UdpSocket::bind((any, 0)).await?,
+        payload(DATAGRAM_LEN),
+        vec![0; DATAGRAM_LEN],
+    );
     socket.connect(to).await?;
     socket.send(&sent).await?;
     socket.recv(&mut received).await?;
@@ -181,13 +225,17 @@ async fn echo_datagram(to: SocketAddr) -> anyhow::Result<()> {
 pub(super) async fn serve(cluster: String) -> anyhow::Result<ExitCode> {
     // The first address serves IPv6 and IPv4. The second is for nodes without IPv6.
     let any = |port| {
-        [IpAddr::from(Ipv6Addr::UNSPECIFIED), Ipv4Addr::UNSPECIFIED.into()]
-            .map(|ip| SocketAddr::new(ip, port))
+        [
+            IpAddr::from(Ipv6Addr::UNSPECIFIED),
+            Ipv4Addr::UNSPECIFIED.into(),
+        ]
+        .map(|ip| SocketAddr::new(ip, port))
     };
     let datagrams = UdpSocket::bind(&any(OPEN_PORT)[..]).await?;
     let guarded = TcpListener::bind(&any(GUARDED_PORT)[..]).await?;
     let open = TcpListener::bind(&any(OPEN_PORT)[..]).await?;
-    let (mut signals, mut clients, mut buffer) = (Signals::new()?, JoinSet::new(), vec![0; DATAGRAM_LEN]);
+    let (mut signals, mut clients, mut buffer) =
+        (Signals::new()?, JoinSet::new(), vec![0; DATAGRAM_LEN]);
     loop {
         let accepted = tokio::select! {
             () = signals.next() => return Ok(ExitCode::SUCCESS),
@@ -202,7 +250,9 @@ pub(super) async fn serve(cluster: String) -> anyhow::Result<ExitCode> {
                 continue;
             }
         };
-        let (Ok((mut stream, _)), greeting) = (accepted, format!("{cluster}\n")) else { continue };
+        let (Ok((mut stream, _)), greeting) = (accepted, format!("{cluster}\n")) else {
+            continue;
+        };
         clients.spawn(timeout(STREAM_TIMEOUT, async move {
             let (mut reader, mut writer) = stream.split();
             writer.write_all(greeting.as_bytes()).await?;
@@ -218,7 +268,9 @@ mod tests {
     /// Probes a server that echoes in three parts, and pauses before each.
     async fn echo_with_pauses(pause: Duration) -> anyhow::Result<()> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
-        let probe = Probe::Stream { to: listener.local_addr()? };
+        let probe = Probe::Stream {
+            to: listener.local_addr()?,
+        };
         let server = async {
             let (mut stream, mut part) = (listener.accept().await?.0, vec![0; STREAM_LEN / 3]);
             stream.write_all(b"a\n").await?;
@@ -234,8 +286,10 @@ mod tests {
 
     #[tokio::test]
     async fn a_slow_link_passes_and_one_that_stalls_does_not() {
-        let (slow, stalled) =
-            tokio::join!(echo_with_pauses(TIMEOUT * 2 / 5), echo_with_pauses(STREAM_TIMEOUT));
+        let (slow, stalled) = tokio::join!(
+            echo_with_pauses(TIMEOUT * 2 / 5),
+            echo_with_pauses(STREAM_TIMEOUT)
+        );
         slow.unwrap();
         assert_eq!(stalled.unwrap_err().to_string(), "no answer within 3 s");
     }

@@ -42,7 +42,11 @@ pub(super) struct Workload {
 impl Workload {
     /// Creates nothing yet.
     pub(super) async fn new(member: &Member, namespace: &str) -> anyhow::Result<Self> {
-        let Access::Kubernetes { kubeconfig, context } = &member.cluster.context.access else {
+        let Access::Kubernetes {
+            kubeconfig,
+            context,
+        } = &member.cluster.context.access
+        else {
             bail!(
                 "cluster {} has no context of the kubeconfig, and the test needs Kubernetes to start pods: use `clusterctl \
                  check`, or `clusterctl demo requests` in the demo",
@@ -65,10 +69,14 @@ impl Workload {
         selector: Option<&str>,
         deadline: Instant,
     ) -> anyhow::Result<TestCluster> {
-        let started =
-            tokio::time::timeout_at(deadline + DELETE_TIMEOUT, self.try_start(count, selector, deadline))
-                .await;
-        let started = started.context("the Kubernetes API does not respond").flatten();
+        let started = tokio::time::timeout_at(
+            deadline + DELETE_TIMEOUT,
+            self.try_start(count, selector, deadline),
+        )
+        .await;
+        let started = started
+            .context("the Kubernetes API does not respond")
+            .flatten();
         started.with_context(|| format!("cannot start the test in cluster {}", self.cluster))
     }
 
@@ -90,9 +98,23 @@ impl Workload {
             .await
             .map_err(api_error)?;
         self.create::<NetworkPolicy>(policy()).await?;
-        let local = self.create::<Service>(service("local", false)).await?.spec.unwrap_or_default();
-        let global = self.create::<Service>(service("global", true)).await?.spec.unwrap_or_default();
-        while self.api::<ServiceAccount>().get_opt("default").await.map_err(api_error)?.is_none() {
+        let local = self
+            .create::<Service>(service("local", false))
+            .await?
+            .spec
+            .unwrap_or_default();
+        let global = self
+            .create::<Service>(service("global", true))
+            .await?
+            .spec
+            .unwrap_or_default();
+        while self
+            .api::<ServiceAccount>()
+            .get_opt("default")
+            .await
+            .map_err(api_error)?
+            .is_none()
+        {
             ensure!(
                 Instant::now() < deadline,
                 "the namespace gets no service account: check that kube-controller-manager runs"
@@ -100,40 +122,80 @@ impl Workload {
             sleep(POLL_INTERVAL).await;
         }
         for (number, node) in nodes.iter().enumerate() {
-            self.create::<Pod>(self.pod(&format!("echo-{number}"), "echo", node)).await?;
+            self.create::<Pod>(self.pod(&format!("echo-{number}"), "echo", node))
+                .await?;
         }
-        self.create::<Pod>(self.pod("stranger", "stranger", &nodes[0])).await?;
+        self.create::<Pod>(self.pod("stranger", "stranger", &nodes[0]))
+            .await?;
         let addresses = |texts: Option<Vec<String>>| {
-            texts.iter().flatten().filter_map(|text| text.parse().ok()).collect()
+            texts
+                .iter()
+                .flatten()
+                .filter_map(|text| text.parse().ok())
+                .collect()
         };
-        let node_port = global.ports.iter().flatten().find_map(|port| u16::try_from(port.node_port?).ok());
+        let node_port = global
+            .ports
+            .iter()
+            .flatten()
+            .find_map(|port| u16::try_from(port.node_port?).ok());
         Ok(TestCluster {
             name: self.cluster.clone(),
             peers: self.peers.clone(),
             pods: self.ready_pods(deadline).await?,
-            local_service: (format!("local.{}.svc", self.namespace), addresses(local.cluster_ips)),
+            local_service: (
+                format!("local.{}.svc", self.namespace),
+                addresses(local.cluster_ips),
+            ),
             global_service: addresses(global.cluster_ips),
             node_port: node_port.context("the service has no node port")?,
         })
     }
 
     /// Returns at least one ready node, and the image of its agent.
-    async fn nodes(&self, count: usize, selector: Option<&str>) -> anyhow::Result<Vec<(String, String)>> {
+    async fn nodes(
+        &self,
+        count: usize,
+        selector: Option<&str>,
+    ) -> anyhow::Result<Vec<(String, String)>> {
         let selected = ListParams::default().labels(selector.unwrap_or_default());
-        let nodes = Api::<k8s_openapi::api::core::v1::Node>::all(self.client.clone()).list(&selected).await;
+        let nodes = Api::<k8s_openapi::api::core::v1::Node>::all(self.client.clone())
+            .list(&selected)
+            .await;
         let agents = ListParams::default().labels(&format!("{NAME_LABEL}=landbridge-agent"));
-        let agents = Api::<Pod>::all(self.client.clone()).list(&agents).await.map_err(api_error)?.items;
+        let agents = Api::<Pod>::all(self.client.clone())
+            .list(&agents)
+            .await
+            .map_err(api_error)?
+            .items;
         let image = |node: &str| {
-            let mut specs =
-                agents.iter().filter(|agent| is_pod_ready(agent)).filter_map(|agent| agent.spec.as_ref());
-            specs.find(|spec| spec.node_name.as_deref() == Some(node))?.containers.first()?.image.clone()
+            let mut specs = agents
+                .iter()
+                .filter(|agent| is_pod_ready(agent))
+                .filter_map(|agent| agent.spec.as_ref());
+            specs
+                .find(|spec| spec.node_name.as_deref() == Some(node))?
+                .containers
+                .first()?
+                .image
+                .clone()
         };
         let mut nodes = nodes.map_err(api_error)?.items;
-        nodes.retain(|node| node.spec.as_ref().is_none_or(|spec| spec.unschedulable != Some(true)));
+        nodes.retain(|node| {
+            node.spec
+                .as_ref()
+                .is_none_or(|spec| spec.unschedulable != Some(true))
+        });
         // Workers first.
-        nodes
-            .sort_by_key(|node| node.spec.as_ref().and_then(|spec| spec.taints.as_ref()).map_or(0, Vec::len));
-        let usable = nodes.iter().filter_map(|node| Some((node.name_any(), image(&node.name_any())?)));
+        nodes.sort_by_key(|node| {
+            node.spec
+                .as_ref()
+                .and_then(|spec| spec.taints.as_ref())
+                .map_or(0, Vec::len)
+        });
+        let usable = nodes
+            .iter()
+            .filter_map(|node| Some((node.name_any(), image(&node.name_any())?)));
         let usable: Vec<_> = usable.take(count).collect();
         ensure!(
             !usable.is_empty(),
@@ -167,19 +229,33 @@ impl Workload {
 
     async fn ready_pods(&self, deadline: Instant) -> anyhow::Result<Vec<TestPod>> {
         loop {
-            let pods = self.api::<Pod>().list(&ListParams::default()).await.map_err(api_error)?.items;
+            let pods = self
+                .api::<Pod>()
+                .list(&ListParams::default())
+                .await
+                .map_err(api_error)?
+                .items;
             let Some(late) = pods.iter().find(|pod| test_pod(pod).is_none()) else {
                 return Ok(pods.iter().filter_map(test_pod).collect());
             };
             let status = late.status.clone().unwrap_or_default();
             if Instant::now() >= deadline || status.phase.as_deref() == Some("Failed") {
-                let state =
-                    status.container_statuses.into_iter().flatten().find_map(|container| container.state);
+                let state = status
+                    .container_statuses
+                    .into_iter()
+                    .flatten()
+                    .find_map(|container| container.state);
                 let state = state.unwrap_or_default();
                 let reason = (state.terminated.and_then(|ended| ended.message))
-                    .or(state.waiting.and_then(|waiting| waiting.message.or(waiting.reason)))
+                    .or(state
+                        .waiting
+                        .and_then(|waiting| waiting.message.or(waiting.reason)))
                     .or(status.message);
-                let node = late.spec.as_ref().and_then(|spec| spec.node_name.as_deref()).unwrap_or_default();
+                let node = late
+                    .spec
+                    .as_ref()
+                    .and_then(|spec| spec.node_name.as_deref())
+                    .unwrap_or_default();
                 let reason = reason.unwrap_or_else(|| "its readiness probe fails".to_owned());
                 bail!("the pod on node {node} is not ready: {}", reason.trim_end());
             }
@@ -188,29 +264,63 @@ impl Workload {
     }
 
     /// Runs probes in a pod. Returns the error of each.
-    pub(super) async fn probe(&self, pod: &str, probes: Vec<&Probe>) -> anyhow::Result<Vec<Option<String>>> {
+    pub(super) async fn probe(
+        &self,
+        pod: &str,
+        probes: Vec<&Probe>,
+    ) -> anyhow::Result<Vec<Option<String>>> {
         let run = async {
-            let (command, streams) =
-                (["clusterctl", "connectivity", "probe"], AttachParams::default().stdin(true).stderr(false));
-            let mut process = self.api::<Pod>().exec(pod, command, &streams).await.map_err(api_error)?;
-            let (mut input, mut output) = process.stdin().zip(process.stdout()).context("no streams")?;
-            input.write_all(format!("{}\n", serde_json::to_string(&probes)?).as_bytes()).await?;
+            let (command, streams) = (
+                ["clusterctl", "connectivity", "probe"],
+                AttachParams::default().stdin(true).stderr(false),
+            );
+            let mut process = self
+                .api::<Pod>()
+                .exec(pod, command, &streams)
+                .await
+                .map_err(api_error)?;
+            let (mut input, mut output) = process
+                .stdin()
+                .zip(process.stdout())
+                .context("no streams")?;
+            input
+                .write_all(format!("{}\n", serde_json::to_string(&probes)?).as_bytes())
+                .await?;
             let mut text = String::new();
             output.read_to_string(&mut text).await?;
-            let errors =
-                serde_json::from_str::<Vec<_>>(&text).ok().filter(|errors| errors.len() == probes.len());
-            errors.context("it has ended without results: use the clusterctl of the cluster's release")
+            let errors = serde_json::from_str::<Vec<_>>(&text)
+                .ok()
+                .filter(|errors| errors.len() == probes.len());
+            errors.context(
+                "it has ended without results: use the clusterctl of the cluster's release",
+            )
         };
-        let errors = timeout(PROBE_TIMEOUT, run).await.context("no results in time").flatten();
-        errors.with_context(|| format!("cannot run the checks in pod {pod} of cluster {}", self.cluster))
+        let errors = timeout(PROBE_TIMEOUT, run)
+            .await
+            .context("no results in time")
+            .flatten();
+        errors.with_context(|| {
+            format!(
+                "cannot run the checks in pod {pod} of cluster {}",
+                self.cluster
+            )
+        })
     }
 
     /// Deletes the namespace, and waits until its pods are gone.
     pub(super) async fn delete(&self) -> anyhow::Result<()> {
         let delete = async {
             let namespaces = Api::<Namespace>::all(self.client.clone());
-            if namespaces.get_opt(&self.namespace).await.map_err(api_error)?.is_some() {
-                namespaces.delete(&self.namespace, &DeleteParams::default()).await.map_err(api_error)?;
+            if namespaces
+                .get_opt(&self.namespace)
+                .await
+                .map_err(api_error)?
+                .is_some()
+            {
+                namespaces
+                    .delete(&self.namespace, &DeleteParams::default())
+                    .await
+                    .map_err(api_error)?;
             }
             while !self
                 .api::<Pod>()
@@ -224,19 +334,30 @@ impl Workload {
             }
             anyhow::Ok(())
         };
-        let deleted = timeout(DELETE_TIMEOUT, delete).await.context("its pods do not end").flatten();
-        deleted
-            .with_context(|| format!("cluster {} still has the namespace {}", self.cluster, self.namespace))
+        let deleted = timeout(DELETE_TIMEOUT, delete)
+            .await
+            .context("its pods do not end")
+            .flatten();
+        deleted.with_context(|| {
+            format!(
+                "cluster {} still has the namespace {}",
+                self.cluster, self.namespace
+            )
+        })
     }
 
     /// Deletes the namespaces of all tests. Returns their number.
     pub(super) async fn delete_all(&self) -> anyhow::Result<usize> {
         let namespaces = Api::<Namespace>::all(self.client.clone());
-        let found =
-            namespaces.list_metadata(&ListParams::default().labels(&format!("{NAME_LABEL}={NAME}"))).await;
+        let found = namespaces
+            .list_metadata(&ListParams::default().labels(&format!("{NAME_LABEL}={NAME}")))
+            .await;
         let found = found.map_err(api_error)?.items;
         for namespace in &found {
-            namespaces.delete(&namespace.name_any(), &DeleteParams::default()).await.map_err(api_error)?;
+            namespaces
+                .delete(&namespace.name_any(), &DeleteParams::default())
+                .await
+                .map_err(api_error)?;
         }
         Ok(found.len())
     }
@@ -254,7 +375,10 @@ impl Workload {
             + DeserializeOwned,
     {
         self.api()
-            .create(&PostParams::default(), &serde_json::from_value::<K>(object)?)
+            .create(
+                &PostParams::default(),
+                &serde_json::from_value::<K>(object)?,
+            )
             .await
             .map_err(api_error)
     }
@@ -271,8 +395,7 @@ fn service(name: &str, is_global: bool) -> Value {
 
 fn policy() -> Value {
     let any_cluster = json!({"key": "io.cilium.k8s.policy.cluster", "operator": "Exists"});
-    let friends =
-        json!({"podSelector": {"matchLabels": {"role": "echo"}, "matchExpressions": [any_cluster]}});
+    let friends = json!({"podSelector": {"matchLabels": {"role": "echo"}, "matchExpressions": [any_cluster]}});
     json!({"metadata": {"name": "echo"}, "spec": {
         "podSelector": {"matchLabels": {"role": "echo"}},
         "ingress": [

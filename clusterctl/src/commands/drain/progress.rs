@@ -61,8 +61,17 @@ impl Wait {
         watched: &Watched<'_>,
         mut member: Member,
     ) -> anyhow::Result<(u8, Option<DrainStatus>)> {
-        let Watched { part, from, response, output, .. } = watched;
-        let (waits, again) = (self.confirmed || self.idle, if response.changed { "" } else { ", as before" });
+        let Watched {
+            part,
+            from,
+            response,
+            output,
+            ..
+        } = watched;
+        let (waits, again) = (
+            self.confirmed || self.idle,
+            if response.changed { "" } else { ", as before" },
+        );
         let ramp = time_until(response.complete_millis);
         if let Some(left) = ramp.map(humantime::format_duration) {
             say(
@@ -76,7 +85,9 @@ impl Wait {
         let patience = match (waits, ramp) {
             (false, Some(_)) => Duration::ZERO,
             (false, None) => SHORT_WAIT,
-            (true, _) => ramp.unwrap_or_default() + self.timeout.map_or(CONFIRMATION_TIMEOUT, Into::into),
+            (true, _) => {
+                ramp.unwrap_or_default() + self.timeout.map_or(CONFIRMATION_TIMEOUT, Into::into)
+            }
         };
         let (mut printed, progress) = (10, Progress::start("draining"));
         let seen = watched.look_until(&mut member, patience, |drain| {
@@ -85,18 +96,30 @@ impl Wait {
             let tenths = drain.share.div_ceil(100);
             if waits && (1..printed).contains(&tenths) {
                 printed = tenths;
-                eprintln!("  {part} gets {} % of its usual new connections", tenths * 10);
+                eprintln!(
+                    "  {part} gets {} % of its usual new connections",
+                    tenths * 10
+                );
             }
-            let has_answers =
-                |effect: &DrainEffect| effect.waiting_for.is_empty() && !effect.last_resort.is_empty();
-            drain.effect.as_ref().is_none_or(|effect| effect.confirmed || has_answers(effect))
+            let has_answers = |effect: &DrainEffect| {
+                effect.waiting_for.is_empty() && !effect.last_resort.is_empty()
+            };
+            drain
+                .effect
+                .as_ref()
+                .is_none_or(|effect| effect.confirmed || has_answers(effect))
         });
         let seen = seen.await;
         drop(progress);
-        let Some(drain) = watched.found(seen) else { return Ok((1, None)) };
+        let Some(drain) = watched.found(seen) else {
+            return Ok((1, None));
+        };
         let effect = drain.effect.clone().unwrap_or_default();
         if let Some(resets) = resets(&effect) {
-            eprintln!("{} open connections to {part} are {resets}, unless you undrain it", Mark::Warning);
+            eprintln!(
+                "{} open connections to {part} are {resets}, unless you undrain it",
+                Mark::Warning
+            );
         }
         if !effect.confirmed {
             if waits || ramp.is_none() {
@@ -124,7 +147,10 @@ impl Wait {
             return self.wait_until_idle(watched, member, &effect).await;
         }
         if !effect.open.is_empty() {
-            say(output, format_args!("  open connections: {}", open_connections(&effect)))?;
+            say(
+                output,
+                format_args!("  open connections: {}", open_connections(&effect)),
+            )?;
         }
         Ok((0, Some(drain)))
     }
@@ -135,16 +161,24 @@ impl Wait {
         mut member: Member,
         first: &DrainEffect,
     ) -> anyhow::Result<(u8, Option<DrainStatus>)> {
-        let Watched { part, from, output, .. } = watched;
-        let usual = if first.closed_millis == 0 { IDLE_TIMEOUT } else { CONFIRMATION_TIMEOUT };
-        let patience =
-            time_until(first.closed_millis).unwrap_or_default() + self.timeout.map_or(usual, Into::into);
+        let Watched {
+            part, from, output, ..
+        } = watched;
+        let usual = if first.closed_millis == 0 {
+            IDLE_TIMEOUT
+        } else {
+            CONFIRMATION_TIMEOUT
+        };
+        let patience = time_until(first.closed_millis).unwrap_or_default()
+            + self.timeout.map_or(usual, Into::into);
         let is_idle = |effect: &DrainEffect| {
             effect.confirmed && effect.open.is_empty() && effect.uncounted_nodes.is_empty()
         };
         let mut printed = String::new();
         let seen = watched.look_until(&mut member, patience, |drain| {
-            let Some(effect) = &drain.effect else { return true };
+            let Some(effect) = &drain.effect else {
+                return true;
+            };
             let open = open_connections(effect);
             if !effect.open.is_empty() && open != printed {
                 eprintln!("  open connections: {open}");
@@ -152,10 +186,15 @@ impl Wait {
             }
             is_idle(effect)
         });
-        let Some(drain) = watched.found(seen.await) else { return Ok((1, None)) };
+        let Some(drain) = watched.found(seen.await) else {
+            return Ok((1, None));
+        };
         let effect = drain.effect.clone().unwrap_or_default();
         let code = if is_idle(&effect) {
-            say(output, format_args!("{} {part} has no open connections{from}", Mark::Good))?;
+            say(
+                output,
+                format_args!("{} {part} has no open connections{from}", Mark::Good),
+            )?;
             0
         } else if effect.confirmed {
             let open = open_connections(&effect);
@@ -165,7 +204,11 @@ impl Wait {
             );
             TIMED_OUT
         } else {
-            eprintln!("{} {part} is drained{from}, but {}", Mark::Bad, doubts(&drain));
+            eprintln!(
+                "{} {part} is drained{from}, but {}",
+                Mark::Bad,
+                doubts(&drain)
+            );
             PARTIAL
         };
         Ok((code, Some(drain)))
@@ -193,7 +236,8 @@ impl Watched<'_> {
             }
             sleep(INTERVAL).await;
             if matches!(seen, Seen::Nothing(_))
-                && let Ok(opened) = Member::open_within(member.cluster.context.clone(), CALL_TIMEOUT).await
+                && let Ok(opened) =
+                    Member::open_within(member.cluster.context.clone(), CALL_TIMEOUT).await
             {
                 *member = opened;
             }
@@ -232,7 +276,11 @@ impl Watched<'_> {
     fn found(&self, seen: Seen) -> Option<DrainStatus> {
         match seen {
             Seen::Drain(drain) => return Some(*drain),
-            Seen::Undone => eprintln!("{} somebody has undone the drain of {}", Mark::Bad, self.part),
+            Seen::Undone => eprintln!(
+                "{} somebody has undone the drain of {}",
+                Mark::Bad,
+                self.part
+            ),
             Seen::Nothing(error) => eprintln!(
                 "{} the drain of {} goes on, but its state is unknown: {error:#}",
                 Mark::Bad,
@@ -248,30 +296,49 @@ pub(crate) fn doubts(drain: &DrainStatus) -> String {
     let Some(effect) = &drain.effect else {
         return "this version of the apiserver cannot confirm it".to_owned();
     };
-    let users = effect.last_resort.iter().map(|user| format!("{} in cluster {}", user.service, user.cluster));
+    let users = effect
+        .last_resort
+        .iter()
+        .map(|user| format!("{} in cluster {}", user.service, user.cluster));
     let clauses = [
-        (!effect.last_resort.is_empty())
-            .then(|| format!("still used as the last resort by clients of {}", list(users))),
+        (!effect.last_resort.is_empty()).then(|| {
+            format!(
+                "still used as the last resort by clients of {}",
+                list(users)
+            )
+        }),
         (!effect.waiting_for.is_empty())
             .then(|| format!("not confirmed by {}", effect.waiting_for.join(", "))),
     ];
-    let text = clauses.into_iter().flatten().reduce(|all, clause| format!("{all}, and {clause}"));
+    let text = clauses
+        .into_iter()
+        .flatten()
+        .reduce(|all, clause| format!("{all}, and {clause}"));
     escaped(&text.unwrap_or_else(|| "not confirmed yet".to_owned()))
 }
 
 /// Such as `reset within 10m`, if connections are going to be closed.
 pub(crate) fn resets(effect: &DrainEffect) -> Option<String> {
-    Some(format!("reset within {}", humantime::format_duration(time_until(effect.closed_millis)?)))
+    Some(format!(
+        "reset within {}",
+        humantime::format_duration(time_until(effect.closed_millis)?)
+    ))
 }
 
 /// Such as `shop/cart 8, shop/web 2`.
 pub(crate) fn open_connections(effect: &DrainEffect) -> String {
     const MAX_SERVICES: usize = 5;
     let sorted: BTreeMap<_, _> = effect.open.iter().collect();
-    let mut parts: Vec<_> =
-        sorted.iter().take(MAX_SERVICES).map(|(service, open)| format!("{service} {open}")).collect();
+    let mut parts: Vec<_> = sorted
+        .iter()
+        .take(MAX_SERVICES)
+        .map(|(service, open)| format!("{service} {open}"))
+        .collect();
     if sorted.len() > MAX_SERVICES {
-        parts.push(format!("{} more", sorted.values().skip(MAX_SERVICES).copied().sum::<u64>()));
+        parts.push(format!(
+            "{} more",
+            sorted.values().skip(MAX_SERVICES).copied().sum::<u64>()
+        ));
     }
     match &effect.uncounted_nodes[..] {
         [] if parts.is_empty() => parts.push("none".to_owned()),
@@ -285,6 +352,7 @@ pub(crate) fn open_connections(effect: &DrainEffect) -> String {
 impl Part {
     pub(super) fn is_drained_by(&self, cluster: &str, drain: &DrainStatus) -> bool {
         let drained = Self::of(drain);
-        drained.cluster == cluster && (&drained.node, &drained.service) == (&self.node, &self.service)
+        drained.cluster == cluster
+            && (&drained.node, &drained.service) == (&self.node, &self.service)
     }
 }

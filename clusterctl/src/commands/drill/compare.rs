@@ -44,7 +44,10 @@ enum Unit {
 
 impl Compare {
     pub(super) fn run(&self) -> anyhow::Result<()> {
-        let (before, after) = (self.folder.find(&self.before)?, self.folder.find(&self.after)?);
+        let (before, after) = (
+            self.folder.find(&self.before)?,
+            self.folder.find(&self.after)?,
+        );
         let differences = differences(&before, &after);
         if let Some(document) = self.output.document(&serde_json::json!({
             "apiVersion": landbridge_output::API_VERSION,
@@ -55,20 +58,33 @@ impl Compare {
         }))? {
             return print_line(document);
         }
-        if before.fault != after.fault || before.service != after.service || before.rate != after.rate {
+        if before.fault != after.fault
+            || before.service != after.service
+            || before.rate != after.rate
+        {
             print_line("These drills differ in more than their results:")?;
             for report in [&before, &after] {
-                print_line(format_args!("  {}  {}", escaped(&report.id), escaped(&report.command)))?;
+                print_line(format_args!(
+                    "  {}  {}",
+                    escaped(&report.id),
+                    escaped(&report.command)
+                ))?;
             }
             print_line("")?;
         }
         let rows: Vec<_> = differences.iter().map(Difference::cells).collect();
-        print_line(table(&["", &escaped(&before.id), &escaped(&after.id), "CHANGE"], &rows))
+        print_line(table(
+            &["", &escaped(&before.id), &escaped(&after.id), "CHANGE"],
+            &rows,
+        ))
     }
 }
 
 fn differences(before: &Report, after: &Report) -> Vec<Difference> {
-    #[expect(clippy::cast_precision_loss, reason = "times of a drill are far below 2^52")]
+    #[expect(
+        clippy::cast_precision_loss,
+        reason = "times of a drill are far below 2^52"
+    )]
     let number = |value: u64| value as f64;
     let value = |name, unit, of: &dyn Fn(&Report) -> Option<f64>| Difference {
         name,
@@ -82,25 +98,52 @@ fn differences(before: &Report, after: &Report) -> Vec<Difference> {
         }
     };
     vec![
-        value("errors", Unit::Percent, &|report| Some(percent(report.budget.errors, report.budget.calls))),
-        value("time to detect", Unit::Millis, &|report| report.measurement.times.detect_millis.map(number)),
-        value("time to recover", Unit::Millis, &|report| report.measurement.times.recover_millis.map(number)),
-        value("time to return", Unit::Millis, &|report| report.measurement.times.return_millis.map(number)),
-        value("p99 before the fault", Unit::Micros, &p99(PhaseName::Baseline)),
+        value("errors", Unit::Percent, &|report| {
+            Some(percent(report.budget.errors, report.budget.calls))
+        }),
+        value("time to detect", Unit::Millis, &|report| {
+            report.measurement.times.detect_millis.map(number)
+        }),
+        value("time to recover", Unit::Millis, &|report| {
+            report.measurement.times.recover_millis.map(number)
+        }),
+        value("time to return", Unit::Millis, &|report| {
+            report.measurement.times.return_millis.map(number)
+        }),
+        value(
+            "p99 before the fault",
+            Unit::Micros,
+            &p99(PhaseName::Baseline),
+        ),
         value("p99 during the fault", Unit::Micros, &p99(PhaseName::Fault)),
-        value("p99 after the fault", Unit::Micros, &p99(PhaseName::Recovery)),
+        value(
+            "p99 after the fault",
+            Unit::Micros,
+            &p99(PhaseName::Recovery),
+        ),
     ]
 }
 
 impl Difference {
     fn cells(&self) -> Vec<String> {
-        let text = |value: Option<f64>| value.map_or_else(|| "-".to_owned(), |value| self.unit.text(value));
+        let text = |value: Option<f64>| {
+            value.map_or_else(|| "-".to_owned(), |value| self.unit.text(value))
+        };
         let change = match (self.before, self.after) {
-            (Some(before), Some(after)) if after < before => format!("-{}", self.unit.text(before - after)),
-            (Some(before), Some(after)) if after > before => format!("+{}", self.unit.text(after - before)),
+            (Some(before), Some(after)) if after < before => {
+                format!("-{}", self.unit.text(before - after))
+            }
+            (Some(before), Some(after)) if after > before => {
+                format!("+{}", self.unit.text(after - before))
+            }
             _ => "-".to_owned(),
         };
-        vec![self.name.to_owned(), text(self.before), text(self.after), change]
+        vec![
+            self.name.to_owned(),
+            text(self.before),
+            text(self.after),
+            change,
+        ]
     }
 }
 
@@ -132,7 +175,10 @@ mod tests {
         after.budget.errors = 5;
         after.measurement.times.recover_millis = Some(2690);
         after.measurement.times.return_millis = None;
-        let cells: Vec<_> = differences(&before, &after).iter().map(Difference::cells).collect();
+        let cells: Vec<_> = differences(&before, &after)
+            .iter()
+            .map(Difference::cells)
+            .collect();
         assert_eq!(cells[0], ["errors", "1.75 %", "0.25 %", "-1.50 %"]);
         assert_eq!(cells[2], ["time to recover", "1.7 s", "2.7 s", "+1.0 s"]);
         assert_eq!(cells[3], ["time to return", "3.0 s", "-", "-"]);

@@ -66,12 +66,16 @@ impl FromStr for Place {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let (cluster, node) =
-            text.split_once('/').map_or((text, None), |(cluster, node)| (cluster, Some(node)));
+        let (cluster, node) = text
+            .split_once('/')
+            .map_or((text, None), |(cluster, node)| (cluster, Some(node)));
         if cluster.is_empty() || node.is_some_and(str::is_empty) || text.contains(':') {
             return Err(format!("use CLUSTER or CLUSTER/NODE{NAME_OF_CONTEXT}"));
         }
-        Ok(Self { cluster: cluster.to_owned(), node: node.map(str::to_owned) })
+        Ok(Self {
+            cluster: cluster.to_owned(),
+            node: node.map(str::to_owned),
+        })
     }
 }
 
@@ -98,7 +102,10 @@ impl FromStr for Link {
         match text.split_once(':') {
             Some((from, to)) if from == to => Err(format!("{from:?} is there twice")),
             Some((from, to)) if !from.is_empty() && !to.is_empty() && !text.contains('/') => {
-                Ok(Self { from: from.to_owned(), to: to.to_owned() })
+                Ok(Self {
+                    from: from.to_owned(),
+                    to: to.to_owned(),
+                })
             }
             _ => Err(format!("use two clusters, such as a:b{NAME_OF_CONTEXT}")),
         }
@@ -124,10 +131,18 @@ impl<T: FromStr<Err = String>> FromStr for At<T> {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let (place, value) = text.split_once('=').ok_or("use WHERE=VALUE, such as b=10% or b=100ms")?;
-        let place =
-            if place.contains(':') { Where::Link(place.parse()?) } else { Where::Place(place.parse()?) };
-        Ok(Self { place, value: value.parse()? })
+        let (place, value) = text
+            .split_once('=')
+            .ok_or("use WHERE=VALUE, such as b=10% or b=100ms")?;
+        let place = if place.contains(':') {
+            Where::Link(place.parse()?)
+        } else {
+            Where::Place(place.parse()?)
+        };
+        Ok(Self {
+            place,
+            value: value.parse()?,
+        })
     }
 }
 
@@ -139,7 +154,9 @@ impl FromStr for Percent {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let number = text.strip_suffix('%').and_then(|number| number.trim().parse::<f64>().ok());
+        let number = text
+            .strip_suffix('%')
+            .and_then(|number| number.trim().parse::<f64>().ok());
         match number.filter(|number| (0.0..=100.0).contains(number)) {
             Some(number) => Ok(Self(number)),
             None => Err("use a percentage from 0% to 100%, such as 0.1%".to_owned()),
@@ -160,7 +177,9 @@ impl FromStr for Delay {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let delay = text.parse::<humantime::Duration>().map_err(|error| error.to_string())?;
+        let delay = text
+            .parse::<humantime::Duration>()
+            .map_err(|error| error.to_string())?;
         if delay.as_millis() == 0 || *delay > MAX_DELAY {
             return Err("use a delay from 1ms to 10s".to_owned());
         }
@@ -200,9 +219,17 @@ pub(crate) enum DrillFault {
 impl FaultArgs {
     /// `one_way`: a link has the fault in one direction only.
     pub(crate) fn fault(&self, one_way: bool) -> anyhow::Result<DrillFault> {
-        let packets = |place, disturbance| DrillFault::Packets { place, one_way, disturbance };
+        let packets = |place, disturbance| DrillFault::Packets {
+            place,
+            one_way,
+            disturbance,
+        };
         let loss = |percent: Percent| {
-            #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "it is at most 1000")]
+            #[expect(
+                clippy::cast_possible_truncation,
+                clippy::cast_sign_loss,
+                reason = "it is at most 1000"
+            )]
             let thousandths = (percent.0 * 10.0).round() as u32;
             Disturbance::Loss(thousandths)
         };
@@ -215,25 +242,47 @@ impl FaultArgs {
         } else if let Some(At { place, value }) = &self.delay {
             packets(place.clone(), Disturbance::Delay(value.0))
         } else if let Some(At { place, value }) = &self.slow_backends {
-            let Where::Place(Place { cluster, node: None }) = place else {
+            let Where::Place(Place {
+                cluster,
+                node: None,
+            }) = place
+            else {
                 bail!("--slow-backends needs a cluster, such as b=200ms");
             };
-            DrillFault::Backends { cluster: cluster.clone(), delay: Some(value.0) }
+            DrillFault::Backends {
+                cluster: cluster.clone(),
+                delay: Some(value.0),
+            }
         } else if let Some(cluster) = &self.refuse_backends {
-            DrillFault::Backends { cluster: cluster.clone(), delay: None }
+            DrillFault::Backends {
+                cluster: cluster.clone(),
+                delay: None,
+            }
         } else if let Some(cluster) = &self.remove_backends {
-            DrillFault::RemovedBackends { cluster: cluster.clone() }
+            DrillFault::RemovedBackends {
+                cluster: cluster.clone(),
+            }
         } else if let Some(cluster) = &self.store_leader {
-            DrillFault::StoreLeader { cluster: cluster.clone() }
+            DrillFault::StoreLeader {
+                cluster: cluster.clone(),
+            }
         } else {
             bail!("name a fault, such as --kill b");
         };
         match &fault {
-            DrillFault::Packets { disturbance: Disturbance::Loss(0), .. } => {
+            DrillFault::Packets {
+                disturbance: Disturbance::Loss(0),
+                ..
+            } => {
                 bail!("--loss needs at least 0.1%")
             }
-            DrillFault::Packets { place: Where::Link(_), .. } => {}
-            _ if one_way => bail!("--one-way needs the path between two clusters, such as --cut a:b"),
+            DrillFault::Packets {
+                place: Where::Link(_),
+                ..
+            } => {}
+            _ if one_way => {
+                bail!("--one-way needs the path between two clusters, such as --cut a:b")
+            }
             _ => {}
         }
         Ok(fault)
@@ -251,8 +300,14 @@ impl DrillFault {
     /// Replaces the names that the user knows by those of the mesh.
     pub(crate) fn rename(&mut self, own_name: impl Fn(&str) -> String) {
         let names: Vec<&mut String> = match self {
-            Self::Packets { place: Where::Place(place), .. } => vec![&mut place.cluster],
-            Self::Packets { place: Where::Link(link), .. } => vec![&mut link.from, &mut link.to],
+            Self::Packets {
+                place: Where::Place(place),
+                ..
+            } => vec![&mut place.cluster],
+            Self::Packets {
+                place: Where::Link(link),
+                ..
+            } => vec![&mut link.from, &mut link.to],
             Self::Backends { cluster, .. }
             | Self::RemovedBackends { cluster }
             | Self::StoreLeader { cluster } => vec![cluster],
@@ -265,9 +320,18 @@ impl DrillFault {
     /// The cluster that has the fault, as seen from `client`.
     pub(crate) fn cluster(&self, client: &str) -> &str {
         match self {
-            Self::Packets { place: Where::Place(place), .. } => &place.cluster,
-            Self::Packets { place: Where::Link(link), .. } if link.to == client => &link.from,
-            Self::Packets { place: Where::Link(link), .. } => &link.to,
+            Self::Packets {
+                place: Where::Place(place),
+                ..
+            } => &place.cluster,
+            Self::Packets {
+                place: Where::Link(link),
+                ..
+            } if link.to == client => &link.from,
+            Self::Packets {
+                place: Where::Link(link),
+                ..
+            } => &link.to,
             Self::Backends { cluster, .. }
             | Self::RemovedBackends { cluster }
             | Self::StoreLeader { cluster } => cluster,
@@ -278,9 +342,14 @@ impl DrillFault {
     /// fault is not about backends, or cuts these clients off from all other clusters.
     pub(crate) fn avoided(&self, client: &str) -> Option<String> {
         match self {
-            Self::Packets { place: Where::Place(Place { cluster, node: Some(node) }), .. } => {
-                Some(format!("{cluster}/{node}"))
-            }
+            Self::Packets {
+                place:
+                    Where::Place(Place {
+                        cluster,
+                        node: Some(node),
+                    }),
+                ..
+            } => Some(format!("{cluster}/{node}")),
             Self::StoreLeader { .. } => None,
             _ if self.isolates(client) => None,
             _ => Some(self.cluster(client).to_owned()),
@@ -295,9 +364,17 @@ impl DrillFault {
     /// Whether clients lose the backends: only then others have to take over.
     pub(crate) fn is_outage(&self) -> bool {
         match self {
-            Self::Packets { disturbance: Disturbance::Loss(loss), .. } => *loss >= OUTAGE_LOSS,
-            Self::Packets { disturbance: Disturbance::Delay(delay), .. }
-            | Self::Backends { delay: Some(delay), .. } => *delay >= OUTAGE_DELAY,
+            Self::Packets {
+                disturbance: Disturbance::Loss(loss),
+                ..
+            } => *loss >= OUTAGE_LOSS,
+            Self::Packets {
+                disturbance: Disturbance::Delay(delay),
+                ..
+            }
+            | Self::Backends {
+                delay: Some(delay), ..
+            } => *delay >= OUTAGE_DELAY,
             Self::Backends { delay: None, .. } | Self::RemovedBackends { .. } => true,
             Self::StoreLeader { .. } => false,
         }
@@ -306,7 +383,10 @@ impl DrillFault {
     /// Clusters that the fault names.
     pub(crate) fn clusters(&self) -> Vec<&str> {
         match self {
-            Self::Packets { place: Where::Link(link), .. } => vec![&link.from, &link.to],
+            Self::Packets {
+                place: Where::Link(link),
+                ..
+            } => vec![&link.from, &link.to],
             _ => vec![self.cluster("")],
         }
     }
@@ -321,42 +401,81 @@ impl DrillFault {
         service: &str,
         clusters: &[Known],
     ) -> anyhow::Result<BTreeMap<String, Fault>> {
-        let fault = |target, effect| Fault { id: id.to_owned(), target: Some(target), effect: Some(effect) };
+        let fault = |target, effect| Fault {
+            id: id.to_owned(),
+            target: Some(target),
+            effect: Some(effect),
+        };
         let remote = |cluster: &str, node: Option<&String>, service: &str| {
             let node = node.cloned().unwrap_or_default();
-            Target::Remote(Remote { cluster: cluster.to_owned(), node, service: service.to_owned() })
+            Target::Remote(Remote {
+                cluster: cluster.to_owned(),
+                node,
+                service: service.to_owned(),
+            })
         };
         let peers_of = |cluster: &str| {
-            let peers = clusters.iter().filter(|known| known.peers.iter().any(|peer| peer == cluster));
+            let peers = clusters
+                .iter()
+                .filter(|known| known.peers.iter().any(|peer| peer == cluster));
             peers.map(|known| known.name.clone()).collect::<Vec<_>>()
         };
         let (injecting, fault) = match self {
-            Self::Packets { place: Where::Place(place), disturbance, .. } => {
+            Self::Packets {
+                place: Where::Place(place),
+                disturbance,
+                ..
+            } => {
                 let mut injecting = peers_of(&place.cluster);
                 // The other nodes of the cluster lose the node, too.
                 injecting.extend(place.node.is_some().then(|| place.cluster.clone()));
                 let target = remote(&place.cluster, place.node.as_ref(), "");
                 (injecting, fault(target, disturbance.effect(false)))
             }
-            Self::Packets { place: Where::Link(link), one_way, disturbance } => {
+            Self::Packets {
+                place: Where::Link(link),
+                one_way,
+                disturbance,
+            } => {
                 let is_connected = peers_of(&link.to).contains(&link.from);
-                let injecting = is_connected.then(|| link.from.clone()).into_iter().collect();
-                (injecting, fault(remote(&link.to, None, ""), disturbance.effect(*one_way)))
+                let injecting = is_connected
+                    .then(|| link.from.clone())
+                    .into_iter()
+                    .collect();
+                (
+                    injecting,
+                    fault(remote(&link.to, None, ""), disturbance.effect(*one_way)),
+                )
             }
             Self::Backends { cluster, .. } | Self::RemovedBackends { cluster } => {
                 let mut injecting = peers_of(cluster);
-                injecting
-                    .extend(clusters.iter().any(|known| known.name == *cluster).then(|| cluster.clone()));
+                injecting.extend(
+                    clusters
+                        .iter()
+                        .any(|known| known.name == *cluster)
+                        .then(|| cluster.clone()),
+                );
                 let effect = match self {
-                    Self::Backends { delay: Some(delay), .. } => Disturbance::Delay(*delay).effect(false),
-                    Self::Backends { .. } => Effect { refuse: true, ..Effect::default() },
-                    _ => Effect { withdraw: true, ..Effect::default() },
+                    Self::Backends {
+                        delay: Some(delay), ..
+                    } => Disturbance::Delay(*delay).effect(false),
+                    Self::Backends { .. } => Effect {
+                        refuse: true,
+                        ..Effect::default()
+                    },
+                    _ => Effect {
+                        withdraw: true,
+                        ..Effect::default()
+                    },
                 };
                 (injecting, fault(remote(cluster, None, service), effect))
             }
             Self::StoreLeader { cluster } => {
                 let effect = Disturbance::Loss(ALL).effect(false);
-                (vec![cluster.clone()], fault(Target::StoreLeader(StoreLeader {}), effect))
+                (
+                    vec![cluster.clone()],
+                    fault(Target::StoreLeader(StoreLeader {}), effect),
+                )
             }
         };
         if injecting.is_empty() {
@@ -368,7 +487,10 @@ impl DrillFault {
                 "{self}: the clusters are not connected; connect them with `clusterctl connect {one} {other}`"
             );
         }
-        Ok(injecting.into_iter().map(|cluster| (cluster, fault.clone())).collect())
+        Ok(injecting
+            .into_iter()
+            .map(|cluster| (cluster, fault.clone()))
+            .collect())
     }
 }
 
@@ -376,8 +498,16 @@ impl Disturbance {
     fn effect(self, one_way: bool) -> Effect {
         match self {
             Self::Loss(loss) => {
-                let direction = if one_way { Direction::To } else { Direction::Both };
-                Effect { direction: direction.into(), loss, ..Effect::default() }
+                let direction = if one_way {
+                    Direction::To
+                } else {
+                    Direction::Both
+                };
+                Effect {
+                    direction: direction.into(),
+                    loss,
+                    ..Effect::default()
+                }
             }
             // A delay in one direction makes each round trip longer by this time.
             Self::Delay(delay) => Effect {
@@ -392,16 +522,32 @@ impl Disturbance {
 impl fmt::Display for DrillFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Packets { place: Where::Place(place), disturbance, .. } => match disturbance {
+            Self::Packets {
+                place: Where::Place(place),
+                disturbance,
+                ..
+            } => match disturbance {
                 Disturbance::Loss(ALL) => write!(f, "{place} is unreachable for all others"),
                 Disturbance::Loss(loss) => {
-                    write!(f, "{place} loses {} % of its packets", f64::from(*loss) / 10.0)
+                    write!(
+                        f,
+                        "{place} loses {} % of its packets",
+                        f64::from(*loss) / 10.0
+                    )
                 }
                 Disturbance::Delay(delay) => {
-                    write!(f, "packets to {place} take {} longer", humantime::format_duration(*delay))
+                    write!(
+                        f,
+                        "packets to {place} take {} longer",
+                        humantime::format_duration(*delay)
+                    )
                 }
             },
-            Self::Packets { place: Where::Link(Link { from, to }), one_way, disturbance } => {
+            Self::Packets {
+                place: Where::Link(Link { from, to }),
+                one_way,
+                disturbance,
+            } => {
                 let (from, to) = (escaped(from), escaped(to));
                 let path = match (one_way, disturbance) {
                     (false, Disturbance::Loss(_)) => format!("between clusters {from} and {to}"),
@@ -410,25 +556,51 @@ impl fmt::Display for DrillFault {
                 match disturbance {
                     Disturbance::Loss(ALL) => write!(f, "all packets {path} get lost"),
                     Disturbance::Loss(loss) => {
-                        write!(f, "{} % of the packets {path} get lost", f64::from(*loss) / 10.0)
+                        write!(
+                            f,
+                            "{} % of the packets {path} get lost",
+                            f64::from(*loss) / 10.0
+                        )
                     }
                     Disturbance::Delay(delay) => {
-                        write!(f, "packets {path} take {} longer", humantime::format_duration(*delay))
+                        write!(
+                            f,
+                            "packets {path} take {} longer",
+                            humantime::format_duration(*delay)
+                        )
                     }
                 }
             }
-            Self::Backends { cluster, delay: None } => {
-                write!(f, "the backends in cluster {} refuse connections", escaped(cluster))
+            Self::Backends {
+                cluster,
+                delay: None,
+            } => {
+                write!(
+                    f,
+                    "the backends in cluster {} refuse connections",
+                    escaped(cluster)
+                )
             }
-            Self::Backends { cluster, delay: Some(delay) } => {
+            Self::Backends {
+                cluster,
+                delay: Some(delay),
+            } => {
                 let delay = humantime::format_duration(*delay);
-                write!(f, "each packet to the backends in cluster {} takes {delay} longer", escaped(cluster))
+                write!(
+                    f,
+                    "each packet to the backends in cluster {} takes {delay} longer",
+                    escaped(cluster)
+                )
             }
             Self::RemovedBackends { cluster } => {
                 write!(f, "the backends in cluster {} are gone", escaped(cluster))
             }
             Self::StoreLeader { cluster } => {
-                write!(f, "the leader of the store of cluster {} is isolated", escaped(cluster))
+                write!(
+                    f,
+                    "the leader of the store of cluster {} is isolated",
+                    escaped(cluster)
+                )
             }
         }
     }
@@ -451,33 +623,52 @@ mod tests {
     fn parse(args: &str) -> Result<DrillFault, String> {
         let args = std::iter::once("program").chain(args.split(' '));
         let program = Program::try_parse_from(args).map_err(|error| error.to_string())?;
-        program.fault.fault(program.one_way).map_err(|error| error.to_string())
+        program
+            .fault
+            .fault(program.one_way)
+            .map_err(|error| error.to_string())
     }
 
     /// What each cluster injects, in a mesh of a, b and c.
     fn injected(args: &str) -> Vec<(String, Remote, Effect)> {
         let known = |name: &str| Known {
             name: name.to_owned(),
-            peers: ["a", "b", "c"].into_iter().filter(|peer| *peer != name).map(str::to_owned).collect(),
+            peers: ["a", "b", "c"]
+                .into_iter()
+                .filter(|peer| *peer != name)
+                .map(str::to_owned)
+                .collect(),
         };
         let clusters = ["a", "b", "c"].map(known);
-        let injections = parse(args).unwrap().injections("drill-1", "shop/cart", &clusters).unwrap();
+        let injections = parse(args)
+            .unwrap()
+            .injections("drill-1", "shop/cart", &clusters)
+            .unwrap();
         let injections = injections.into_iter().map(|(cluster, fault)| {
-            let Some(Target::Remote(remote)) = fault.target else { panic!("{fault:?}") };
+            let Some(Target::Remote(remote)) = fault.target else {
+                panic!("{fault:?}")
+            };
             (cluster, remote, fault.effect.unwrap())
         });
         injections.collect()
     }
 
     fn clusters(injected: &[(String, Remote, Effect)]) -> Vec<&str> {
-        injected.iter().map(|(cluster, ..)| cluster.as_str()).collect()
+        injected
+            .iter()
+            .map(|(cluster, ..)| cluster.as_str())
+            .collect()
     }
 
     #[test]
     fn the_others_inject_the_loss_of_a_cluster() {
         let killed = injected("--kill b");
         assert_eq!(clusters(&killed), ["a", "c"]);
-        assert!(killed.iter().all(|(_, remote, effect)| remote.cluster == "b" && effect.loss == 1000));
+        assert!(
+            killed
+                .iter()
+                .all(|(_, remote, effect)| remote.cluster == "b" && effect.loss == 1000)
+        );
         // The other nodes of its cluster lose a node, too.
         assert_eq!(clusters(&injected("--kill b/b2")), ["a", "b", "c"]);
         let cut = injected("--cut a:b --one-way");
@@ -486,7 +677,10 @@ mod tests {
         assert_eq!(injected("--cut a:b")[0].2.direction(), Direction::Both);
         let slow = injected("--slow-backends b=250ms");
         assert_eq!(clusters(&slow), ["a", "b", "c"]);
-        assert_eq!((slow[0].1.service.as_str(), slow[0].2.delay_millis), ("shop/cart", 250));
+        assert_eq!(
+            (slow[0].1.service.as_str(), slow[0].2.delay_millis),
+            ("shop/cart", 250)
+        );
         assert!(injected("--refuse-backends b")[0].2.refuse);
         assert_eq!(injected("--loss a:b=2.5%")[0].2.loss, 25);
     }
@@ -494,10 +688,19 @@ mod tests {
     #[test]
     fn heavy_loss_and_long_delays_are_outages() {
         let is_outage = |args| parse(args).unwrap().is_outage();
-        let heavy =
-            ["--kill b", "--loss b=99.9%", "--delay b=10s", "--slow-backends b=1s", "--refuse-backends b"];
+        let heavy = [
+            "--kill b",
+            "--loss b=99.9%",
+            "--delay b=10s",
+            "--slow-backends b=1s",
+            "--refuse-backends b",
+        ];
         assert!(heavy.into_iter().all(is_outage));
-        assert!(!["--loss b=5%", "--delay a:b=100ms", "--store-leader a"].into_iter().any(is_outage));
+        assert!(
+            !["--loss b=5%", "--delay a:b=100ms", "--store-leader a"]
+                .into_iter()
+                .any(is_outage)
+        );
     }
 
     #[test]
@@ -517,8 +720,17 @@ mod tests {
             let error = parse(args).unwrap_err();
             assert!(error.contains(expected), "{args}: {error}");
         }
-        let alone = [Known { name: "a".to_owned(), peers: Vec::new() }];
-        let error = parse("--cut a:b").unwrap().injections("x", "shop/cart", &alone).unwrap_err();
-        assert!(error.to_string().contains("clusterctl connect a b"), "{error}");
+        let alone = [Known {
+            name: "a".to_owned(),
+            peers: Vec::new(),
+        }];
+        let error = parse("--cut a:b")
+            .unwrap()
+            .injections("x", "shop/cart", &alone)
+            .unwrap_err();
+        assert!(
+            error.to_string().contains("clusterctl connect a b"),
+            "{error}"
+        );
     }
 }

@@ -27,11 +27,14 @@ impl Folder {
         if let Some(path) = &self.reports {
             return Ok(path.clone());
         }
-        let data =
-            env::var_os("XDG_DATA_HOME").filter(|path| Path::new(path).is_absolute()).map(PathBuf::from);
-        let data = data.or_else(|| env::var_os("HOME").map(|home| PathBuf::from(home).join(".local/share")));
-        let data =
-            data.context("cannot find the folder for reports, because HOME is not set: use --reports")?;
+        let data = env::var_os("XDG_DATA_HOME")
+            .filter(|path| Path::new(path).is_absolute())
+            .map(PathBuf::from);
+        let data = data
+            .or_else(|| env::var_os("HOME").map(|home| PathBuf::from(home).join(".local/share")));
+        let data = data.context(
+            "cannot find the folder for reports, because HOME is not set: use --reports",
+        )?;
         Ok(data.join("landbridge/drills"))
     }
 
@@ -61,11 +64,16 @@ impl Folder {
     pub(super) fn all(&self) -> anyhow::Result<(Vec<Report>, Vec<String>)> {
         let folder = self.path()?;
         let files = match fs::read_dir(&folder) {
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok((Vec::new(), Vec::new())),
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                return Ok((Vec::new(), Vec::new()));
+            }
             files => files.with_context(|| format!("cannot read {}", folder.display()))?,
         };
         let paths = files.filter_map(|file| Some(file.ok()?.path()));
-        let paths = paths.filter(|path| path.extension().is_some_and(|extension| extension == "json"));
+        let paths = paths.filter(|path| {
+            path.extension()
+                .is_some_and(|extension| extension == "json")
+        });
         let (mut reports, mut unreadable) = (Vec::new(), Vec::new());
         for path in paths {
             match read(&path) {
@@ -81,8 +89,10 @@ impl Folder {
     /// Returns the report with this ID, or with `latest` the newest one.
     pub(super) fn find(&self, id: &str) -> anyhow::Result<Report> {
         if id != "latest" {
-            let is_plain =
-                !id.is_empty() && id.chars().all(|char| char.is_ascii_alphanumeric() || char == '-');
+            let is_plain = !id.is_empty()
+                && id
+                    .chars()
+                    .all(|char| char.is_ascii_alphanumeric() || char == '-');
             let path = self.path()?.join(id).with_extension("json");
             if is_plain && path.exists() {
                 return read(&path);
@@ -108,10 +118,15 @@ fn reserve_id(folder: &Path, day: &str) -> anyhow::Result<String> {
         match File::create_new(&json) {
             Ok(_) => return Ok(id),
             Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
-            Err(error) => return Err(error).with_context(|| format!("cannot create {}", json.display())),
+            Err(error) => {
+                return Err(error).with_context(|| format!("cannot create {}", json.display()));
+            }
         }
     }
-    bail!("{} has {MAX_PER_DAY} reports of {day}; remove some", folder.display())
+    bail!(
+        "{} has {MAX_PER_DAY} reports of {day}; remove some",
+        folder.display()
+    )
 }
 
 fn read(path: &Path) -> anyhow::Result<Report> {
@@ -119,7 +134,11 @@ fn read(path: &Path) -> anyhow::Result<Report> {
     let report: Report = serde_json::from_slice(&text)
         .with_context(|| format!("{} is no report of this version", path.display()))?;
     if report.kind != KIND {
-        bail!("{} is a {}, and no {KIND}", path.display(), escaped(&report.kind));
+        bail!(
+            "{} is a {}, and no {KIND}",
+            path.display(),
+            escaped(&report.kind)
+        );
     }
     Ok(report)
 }
@@ -132,11 +151,22 @@ mod tests {
     #[test]
     fn reports_are_numbered_and_found() {
         let folder = tempfile::tempdir().unwrap();
-        let history = Folder { reports: Some(folder.path().join("drills")) };
-        assert!(history.find("latest").unwrap_err().to_string().contains("no report yet"));
+        let history = Folder {
+            reports: Some(folder.path().join("drills")),
+        };
+        assert!(
+            history
+                .find("latest")
+                .unwrap_err()
+                .to_string()
+                .contains("no report yet")
+        );
         let ids: Vec<_> = (0..3)
             .map(|minute| {
-                let mut report = Report { id: String::new(), ..report() };
+                let mut report = Report {
+                    id: String::new(),
+                    ..report()
+                };
                 report.started = format!("2026-11-20T15:0{minute}:00Z");
                 history.save(&mut report).unwrap();
                 report.id
@@ -146,7 +176,13 @@ mod tests {
         assert_eq!(history.find("latest").unwrap().id, "2026-11-20-3");
         assert_eq!(history.find("2026-11-20-1").unwrap().id, "2026-11-20-1");
         for id in ["2026-11-20-9", "../drills/2026-11-20-1", ""] {
-            assert!(history.find(id).unwrap_err().to_string().contains("the latest is 2026-11-20-3"));
+            assert!(
+                history
+                    .find(id)
+                    .unwrap_err()
+                    .to_string()
+                    .contains("the latest is 2026-11-20-3")
+            );
         }
         fs::write(folder.path().join("drills/other.json"), "{}").unwrap();
         let (reports, unreadable) = history.all().unwrap();

@@ -8,7 +8,9 @@ use std::time::{Duration, Instant, SystemTime};
 use anyhow::{Context as _, anyhow, bail};
 use futures_util::future::{join_all, try_join_all};
 use landbridge_api::faults::faults_client::FaultsClient;
-use landbridge_api::faults::{Fault, InjectRequest, InjectResponse, ListRequest, MissingNode, RemoveRequest};
+use landbridge_api::faults::{
+    Fault, InjectRequest, InjectResponse, ListRequest, MissingNode, RemoveRequest,
+};
 use landbridge_output::escaped;
 use tokio::time::{sleep, timeout};
 use tonic::Code;
@@ -54,26 +56,42 @@ impl Injection {
 
     async fn inject(&self, dry_run: bool) -> anyhow::Result<InjectResponse> {
         let lease_millis = u32::try_from(LEASE.as_millis()).unwrap_or(u32::MAX);
-        let request = InjectRequest { fault: Some(self.fault.clone()), lease_millis, dry_run };
+        let request = InjectRequest {
+            fault: Some(self.fault.clone()),
+            lease_millis,
+            dry_run,
+        };
         let response = timeout(CALL_TIMEOUT, self.client().inject(request)).await;
-        let response = response.map_err(|_| anyhow!("cluster {} does not respond", self.cluster))?;
+        let response =
+            response.map_err(|_| anyhow!("cluster {} does not respond", self.cluster))?;
         match response {
             Err(status) if status.code() == Code::Aborted => Err(Stopped.into()),
-            response => Ok(response.map_err(|status| self.cluster.error(&status))?.into_inner()),
+            response => Ok(response
+                .map_err(|status| self.cluster.error(&status))?
+                .into_inner()),
         }
     }
 
     /// Extends the lease. Fails if a node does not, unless it is one of `missing`.
     async fn renew(&self, missing: &[MissingNode]) -> anyhow::Result<()> {
         let mut response = self.inject(false).await?;
-        response.missing_nodes.retain(|node| missing.iter().all(|known| known.node != node.node));
-        self.missing(&response).first().map_or(Ok(()), |node| Err(anyhow!("{node}")))
+        response
+            .missing_nodes
+            .retain(|node| missing.iter().all(|known| known.node != node.node));
+        self.missing(&response)
+            .first()
+            .map_or(Ok(()), |node| Err(anyhow!("{node}")))
     }
 
     /// Names the nodes that do not inject the fault, with the reason.
     fn missing(&self, response: &InjectResponse) -> Vec<String> {
         let name = |node: &MissingNode| {
-            format!("{}/{}: {}", self.cluster, escaped(&node.node), escaped(&node.reason))
+            format!(
+                "{}/{}: {}",
+                self.cluster,
+                escaped(&node.node),
+                escaped(&node.reason)
+            )
         };
         response.missing_nodes.iter().map(name).collect()
     }
@@ -100,8 +118,19 @@ impl Lease {
         clusters: Vec<Cluster>,
         cluster: impl Fn(&str) -> anyhow::Result<Cluster>,
     ) -> anyhow::Result<Self> {
-        let injection = |(name, fault): (String, Fault)| Ok(Injection { cluster: cluster(&name)?, fault });
-        Ok(Self { injections: faults.into_iter().map(injection).collect::<anyhow::Result<_>>()?, clusters })
+        let injection = |(name, fault): (String, Fault)| {
+            Ok(Injection {
+                cluster: cluster(&name)?,
+                fault,
+            })
+        };
+        Ok(Self {
+            injections: faults
+                .into_iter()
+                .map(injection)
+                .collect::<anyhow::Result<_>>()?,
+            clusters,
+        })
     }
 
     /// Checks that there is no other fault, and that all nodes can inject this one. Returns the nodes that cannot.
@@ -121,15 +150,33 @@ impl Lease {
 
     async fn look_for_other_drills(&self, must_respond: bool) -> anyhow::Result<()> {
         let check = async |cluster: &Cluster| -> anyhow::Result<()> {
-            let active = match FaultsClient::new(cluster.channel.clone()).list(ListRequest {}).await {
+            let active = match FaultsClient::new(cluster.channel.clone())
+                .list(ListRequest {})
+                .await
+            {
                 // An older version has no faults.
-                Err(status) if status.code() == Code::Unimplemented || !must_respond => return Ok(()),
-                active => active.map_err(|status| cluster.error(&status))?.into_inner().faults,
+                Err(status) if status.code() == Code::Unimplemented || !must_respond => {
+                    return Ok(());
+                }
+                active => {
+                    active
+                        .map_err(|status| cluster.error(&status))?
+                        .into_inner()
+                        .faults
+                }
             };
             let is_own = |fault: &Fault| self.injections.iter().any(|own| own.fault.id == fault.id);
-            let mut others = active.iter().filter(|active| !active.fault.as_ref().is_some_and(is_own));
-            let Some(active) = others.next() else { return Ok(()) };
-            let id = active.fault.as_ref().map(|fault| escaped(&fault.id)).unwrap_or_default();
+            let mut others = active
+                .iter()
+                .filter(|active| !active.fault.as_ref().is_some_and(is_own));
+            let Some(active) = others.next() else {
+                return Ok(());
+            };
+            let id = active
+                .fault
+                .as_ref()
+                .map(|fault| escaped(&fault.id))
+                .unwrap_or_default();
             let left = humantime::format_duration(Duration::from_secs(
                 u64::from(active.remaining_millis).div_ceil(1000),
             ));
@@ -137,7 +184,9 @@ impl Lease {
                 "cluster {cluster} has the fault {id} of another drill; it ends within {left}, unless that drill goes on"
             );
         };
-        try_join_all(self.clusters.iter().map(check)).await.map(drop)
+        try_join_all(self.clusters.iter().map(check))
+            .await
+            .map(drop)
     }
 
     /// Injects the fault in all clusters. If one fails, removes it from the others.
@@ -152,8 +201,10 @@ impl Lease {
                 _ => Ok(response.missing_nodes),
             }
         };
-        let injected: anyhow::Result<_> =
-            join_all(self.injections.iter().map(inject)).await.into_iter().collect();
+        let injected: anyhow::Result<_> = join_all(self.injections.iter().map(inject))
+            .await
+            .into_iter()
+            .collect();
         if injected.is_err() {
             // What remains ends with the lease.
             drop(self.remove().await);
@@ -197,15 +248,23 @@ impl Lease {
 
     /// Returns how many connections of real clients the agent of each node has closed so far. Silent clusters are missing.
     pub(super) async fn aborted_connections(&self) -> BTreeMap<(String, String), u64> {
-        let statuses = self
-            .clusters
-            .iter()
-            .map(async |cluster| timeout(CALL_TIMEOUT, cluster.api.clone().get_status(SUMMARY)).await);
-        let statuses =
-            join_all(statuses).await.into_iter().flatten().flatten().map(tonic::Response::into_inner);
+        let statuses = self.clusters.iter().map(async |cluster| {
+            timeout(CALL_TIMEOUT, cluster.api.clone().get_status(SUMMARY)).await
+        });
+        let statuses = join_all(statuses)
+            .await
+            .into_iter()
+            .flatten()
+            .flatten()
+            .map(tonic::Response::into_inner);
         let nodes = statuses.flat_map(|status| {
             let reporting = status.nodes.into_iter().filter(|node| node.reporting);
-            reporting.map(move |node| ((status.cluster.clone(), node.name), node.aborted_connections))
+            reporting.map(move |node| {
+                (
+                    (status.cluster.clone(), node.name),
+                    node.aborted_connections,
+                )
+            })
         });
         nodes.collect()
     }
@@ -213,11 +272,16 @@ impl Lease {
     /// Ends the fault in all clusters.
     pub(super) async fn remove(&self) -> anyhow::Result<()> {
         let remove = async |injection: &Injection| {
-            let request = RemoveRequest { id: injection.fault.id.clone(), stop: false };
+            let request = RemoveRequest {
+                id: injection.fault.id.clone(),
+                stop: false,
+            };
             let removed = timeout(CALL_TIMEOUT, injection.client().remove(request)).await;
             match removed {
                 Err(_) => Err(anyhow!("cluster {} does not respond", injection.cluster)),
-                Ok(Err(status)) if status.code() != Code::NotFound => Err(injection.cluster.error(&status)),
+                Ok(Err(status)) if status.code() != Code::NotFound => {
+                    Err(injection.cluster.error(&status))
+                }
                 Ok(_) => Ok(()),
             }
         };

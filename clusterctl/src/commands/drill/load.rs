@@ -48,7 +48,10 @@ impl Load {
         target_node: Option<(String, Vec<IpPrefix>)>,
     ) -> anyhow::Result<Self> {
         let mut client = LoadClient::new(cluster.channel.clone());
-        let responses = client.run(request).await.map_err(|status| cluster.error(&status))?;
+        let responses = client
+            .run(request)
+            .await
+            .map_err(|status| cluster.error(&status))?;
         let start = Instant::now();
         let mut stream = responses.into_inner();
         let (sender, responses) = mpsc::channel(QUEUE_LEN);
@@ -84,9 +87,14 @@ impl Load {
     pub(super) async fn read(&mut self) -> anyhow::Result<usize> {
         let response = match timeout(SILENCE, self.responses.recv()).await {
             Ok(Some(Ok(response))) => response,
-            Ok(Some(Err(status))) => return Err(self.cluster.error(&status).context("the load has ended")),
+            Ok(Some(Err(status))) => {
+                return Err(self.cluster.error(&status).context("the load has ended"));
+            }
             Ok(None) => anyhow::bail!("the load has ended before the drill"),
-            Err(_) => anyhow::bail!("the connection to the load in cluster {} is lost", self.cluster),
+            Err(_) => anyhow::bail!(
+                "the connection to the load in cluster {} is lost",
+                self.cluster
+            ),
         };
         let count = response.calls.len();
         self.skipped += response.skipped;
@@ -116,7 +124,11 @@ impl Load {
         let has = |ranges: &[IpPrefix]| {
             backend.is_some_and(|backend| ranges.iter().any(|range| range.contains(backend.ip())))
         };
-        let node = self.target_node.as_ref().filter(|(_, ranges)| has(ranges)).map(|(node, _)| node.clone());
+        let node = self
+            .target_node
+            .as_ref()
+            .filter(|(_, ranges)| has(ranges))
+            .map(|(node, _)| node.clone());
         Call {
             start: Duration::from_micros(call.start_micros),
             duration: Duration::from_micros(call.duration_micros.into()),

@@ -72,7 +72,10 @@ impl Call {
     /// The time that decides about the phase of the call: its start. But a call that is open when the fault begins may be
     /// hit by it, and counts from then.
     pub(crate) fn counts_at(&self, phases: Phases) -> Duration {
-        phases.fault_on.filter(|on| (self.start..self.end()).contains(on)).unwrap_or(self.start)
+        phases
+            .fault_on
+            .filter(|on| (self.start..self.end()).contains(on))
+            .unwrap_or(self.start)
     }
 }
 
@@ -178,10 +181,15 @@ impl Summary {
                     summary.errors += 1;
                     *summary.causes.entry(cause).or_default() += 1;
                 }
-                None => durations.push(u64::try_from(call.duration.as_micros()).unwrap_or(u64::MAX)),
+                None => {
+                    durations.push(u64::try_from(call.duration.as_micros()).unwrap_or(u64::MAX))
+                }
             }
             if call.error.is_none() && !call.cluster.is_empty() {
-                *summary.clusters.entry(call.cluster.to_string()).or_default() += 1;
+                *summary
+                    .clusters
+                    .entry(call.cluster.to_string())
+                    .or_default() += 1;
             }
         }
         summary.latency = Latency::of(durations);
@@ -201,7 +209,11 @@ impl Summary {
 }
 
 pub(crate) fn percent(part: u32, all: u32) -> f64 {
-    if all == 0 { 0.0 } else { f64::from(part) * 100.0 / f64::from(all) }
+    if all == 0 {
+        0.0
+    } else {
+        f64::from(part) * 100.0 / f64::from(all)
+    }
 }
 
 impl Latency {
@@ -212,7 +224,12 @@ impl Latency {
             let rank = (micros.len() * percent).div_ceil(100).max(1);
             micros.get(rank - 1).copied().unwrap_or_default()
         };
-        Self { p50_micros: at(50), p90_micros: at(90), p99_micros: at(99), max_micros: at(100) }
+        Self {
+            p50_micros: at(50),
+            p90_micros: at(90),
+            p99_micros: at(99),
+            max_micros: at(100),
+        }
     }
 }
 
@@ -234,7 +251,11 @@ pub(crate) fn measure(calls: &[Call], phases: Phases, target: Option<&str>) -> M
         summary: Summary::of(counted_in(calls, phases, start, end)),
     };
     Measurement {
-        phases: spans.into_iter().filter(|(_, start, end)| start < end).map(phase).collect(),
+        phases: spans
+            .into_iter()
+            .filter(|(_, start, end)| start < end)
+            .map(phase)
+            .collect(),
         times: times(calls, phases, target),
         curve: curve(calls, phases.end),
     }
@@ -242,11 +263,15 @@ pub(crate) fn measure(calls: &[Call], phases: Phases, target: Option<&str>) -> M
 
 /// Computes how long the failover took.
 pub(crate) fn times(calls: &[Call], phases: Phases, target: Option<&str>) -> Times {
-    let Some(on) = phases.fault_on else { return Times::default() };
+    let Some(on) = phases.fault_on else {
+        return Times::default();
+    };
     let off = phases.fault_off.unwrap_or(phases.end);
     let is_affected = |call: &&Call| target.is_some_and(|target| call.is_to(target));
     let trials = first_trial(
-        counted_in(calls, phases, on, off).map(|call| (call.start, is_affected(&call))).collect(),
+        counted_in(calls, phases, on, off)
+            .map(|call| (call.start, is_affected(&call)))
+            .collect(),
     );
     let during = || {
         counted_in(calls, phases, on, off)
@@ -258,16 +283,26 @@ pub(crate) fn times(calls: &[Call], phases: Phases, target: Option<&str>) -> Tim
         Some(last) => (off.saturating_sub(last) >= MOVED).then(|| last.saturating_sub(on)),
         None => (had_traffic && off.saturating_sub(on) >= MOVED).then_some(Duration::ZERO),
     };
-    let last_error = during().filter(|call| call.error.is_some()).max_by_key(|call| call.start);
+    let last_error = during()
+        .filter(|call| call.error.is_some())
+        .max_by_key(|call| call.start);
     // Calls that start shortly before the end of the fault may succeed because of that.
     let recover = match last_error {
-        Some(last) => (off.saturating_sub(last.end()) >= MOVED).then(|| last.end().saturating_sub(on)),
+        Some(last) => {
+            (off.saturating_sub(last.end()) >= MOVED).then(|| last.end().saturating_sub(on))
+        }
         None => Some(Duration::ZERO),
     };
-    let after = phases.fault_off.filter(|_| detect.is_some()).and_then(|off| {
-        let again = counted_in(calls, phases, off, Duration::MAX).filter(is_affected);
-        again.filter(|call| call.error.is_none()).map(|call| call.start.saturating_sub(off)).min()
-    });
+    let after = phases
+        .fault_off
+        .filter(|_| detect.is_some())
+        .and_then(|off| {
+            let again = counted_in(calls, phases, off, Duration::MAX).filter(is_affected);
+            again
+                .filter(|call| call.error.is_none())
+                .map(|call| call.start.saturating_sub(off))
+                .min()
+        });
     Times {
         detect_millis: detect.map(millis),
         recover_millis: recover.map(millis),
@@ -281,28 +316,47 @@ fn first_trial(mut calls: Vec<(Duration, bool)>) -> Option<Duration> {
     const MIN_PAUSE: Duration = Duration::from_secs(5);
     const MAX_PERCENT: usize = 2;
     calls.sort_unstable();
-    let affected: Vec<Duration> =
-        calls.iter().filter(|(_, is_affected)| *is_affected).map(|(start, _)| *start).collect();
-    let last = affected.windows(2).position(|pair| pair[0] + MIN_PAUSE <= pair[1])?;
-    let later = calls.iter().filter(|(start, _)| *start > affected[last]).count();
+    let affected: Vec<Duration> = calls
+        .iter()
+        .filter(|(_, is_affected)| *is_affected)
+        .map(|(start, _)| *start)
+        .collect();
+    let last = affected
+        .windows(2)
+        .position(|pair| pair[0] + MIN_PAUSE <= pair[1])?;
+    let later = calls
+        .iter()
+        .filter(|(start, _)| *start > affected[last])
+        .count();
     ((affected.len() - last - 1) * 100 <= later * MAX_PERCENT).then(|| affected[last + 1])
 }
 
-fn counted_in(calls: &[Call], phases: Phases, start: Duration, end: Duration) -> impl Iterator<Item = &Call> {
-    calls.iter().filter(move |call| (start..end).contains(&call.counts_at(phases)))
+fn counted_in(
+    calls: &[Call],
+    phases: Phases,
+    start: Duration,
+    end: Duration,
+) -> impl Iterator<Item = &Call> {
+    calls
+        .iter()
+        .filter(move |call| (start..end).contains(&call.counts_at(phases)))
 }
 
 fn curve(calls: &[Call], end: Duration) -> Vec<Point> {
     let step = millis((end / MAX_POINTS).max(SHORTEST_STEP));
-    let mut parts: BTreeMap<u64, Vec<&Call>> =
-        (0..millis(end).div_ceil(step)).map(|at| (at, Vec::new())).collect();
+    let mut parts: BTreeMap<u64, Vec<&Call>> = (0..millis(end).div_ceil(step))
+        .map(|at| (at, Vec::new()))
+        .collect();
     for call in calls {
         // Calls after the end are in no phase.
         if let Some(part) = parts.get_mut(&(millis(call.start) / step)) {
             part.push(call);
         }
     }
-    let point = |(at, calls)| Point { start_millis: at * step, summary: Summary::of(calls) };
+    let point = |(at, calls)| Point {
+        start_millis: at * step,
+        summary: Summary::of(calls),
+    };
     parts.into_iter().map(point).collect()
 }
 
@@ -318,7 +372,11 @@ impl Budget {
     /// The share `max_percent` of the calls that are planned from the start of the fault to the end of the drill.
     pub(crate) fn new(max_percent: f64, rate: u32, time: Duration) -> Self {
         let errors = f64::from(rate) * time.as_secs_f64() * max_percent / 100.0;
-        #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the cast saturates")]
+        #[expect(
+            clippy::cast_possible_truncation,
+            clippy::cast_sign_loss,
+            reason = "the cast saturates"
+        )]
         let errors = (errors + 1e-6).floor() as u32;
         Self(errors)
     }
@@ -338,7 +396,11 @@ impl Budget {
 pub(crate) fn achieved_rate(planned: u32, phases: [(u32, Duration); 2]) -> u32 {
     let rates = phases.map(|(calls, time)| u64::from(calls) * 1000 / millis(time).max(1000));
     let best = rates.into_iter().max().unwrap_or_default();
-    if best * 5 < u64::from(planned) * 4 { u32::try_from(best).unwrap_or(planned) } else { planned }
+    if best * 5 < u64::from(planned) * 4 {
+        u32::try_from(best).unwrap_or(planned)
+    } else {
+        planned
+    }
 }
 
 #[cfg(test)]
@@ -349,12 +411,22 @@ pub(crate) mod tests {
 
     fn call(start: u64, duration: u64, error: Option<Cause>, cluster: &str) -> Call {
         let [start, duration] = [start, duration].map(Duration::from_millis);
-        Call { start, duration, error, cluster: cluster.into(), node: "".into() }
+        Call {
+            start,
+            duration,
+            error,
+            cluster: cluster.into(),
+            node: "".into(),
+        }
     }
 
     pub(crate) fn phases(on: u64, off: u64, end: u64) -> Phases {
         let [on, off, end] = [on, off, end].map(Duration::from_millis);
-        Phases { fault_on: Some(on), fault_off: Some(off), end }
+        Phases {
+            fault_on: Some(on),
+            fault_off: Some(off),
+            end,
+        }
     }
 
     /// 100 calls a second to a and b. Cluster b fails from 10 s to 20 s; connections avoid it from 10.7 s to 23 s.
@@ -364,7 +436,12 @@ pub(crate) mod tests {
             let is_b = at % 2 == 1 && !(10_700..23_000).contains(&start);
             let fails = is_b && (10_000..20_000).contains(&start);
             let duration = if fails { 1000 } else { 2 + at % 5 };
-            call(start, duration, fails.then_some(Cause::Timeout), if is_b { "b" } else { "a" })
+            call(
+                start,
+                duration,
+                fails.then_some(Cause::Timeout),
+                if is_b { "b" } else { "a" },
+            )
         };
         (0..3000).map(call).collect()
     }
@@ -374,16 +451,30 @@ pub(crate) mod tests {
         let measured = measure(&killed(), phases(10_000, 20_000, 30_000), Some("b"));
         assert_eq!(
             measured.times,
-            Times { detect_millis: Some(690), recover_millis: Some(1690), return_millis: Some(3010) }
+            Times {
+                detect_millis: Some(690),
+                recover_millis: Some(1690),
+                return_millis: Some(3010)
+            }
         );
-        let [before, during, after] = &measured.phases[..] else { panic!("{:?}", measured.phases) };
+        let [before, during, after] = &measured.phases[..] else {
+            panic!("{:?}", measured.phases)
+        };
         assert_eq!((before.summary.calls, before.summary.errors), (1000, 0));
-        assert_eq!(during.summary.causes, BTreeMap::from([(Cause::Timeout, 35)]));
+        assert_eq!(
+            during.summary.causes,
+            BTreeMap::from([(Cause::Timeout, 35)])
+        );
         assert!((during.summary.error_percent() - 3.5).abs() < 1e-9);
         assert!((before.summary.share("b") - 50.0).abs() < 1e-9 && during.summary.share("b") < 4.0);
         assert_eq!(
             before.summary.latency,
-            Latency { p50_micros: 4000, p90_micros: 6000, p99_micros: 6000, max_micros: 6000 }
+            Latency {
+                p50_micros: 4000,
+                p90_micros: 6000,
+                p99_micros: 6000,
+                max_micros: 6000
+            }
         );
         assert_eq!((after.start_millis, after.end_millis), (20_000, 30_000));
         assert_eq!(measured.curve.len(), 60);
@@ -396,27 +487,50 @@ pub(crate) mod tests {
             call.node = "b/b2".into();
         }
         calls.push(call(10_100, 5, Some(Cause::Reset), "a"));
-        assert_eq!(times(&calls, phases(10_000, 20_000, 30_000), Some("b/b2")).detect_millis, Some(690));
+        assert_eq!(
+            times(&calls, phases(10_000, 20_000, 30_000), Some("b/b2")).detect_millis,
+            Some(690)
+        );
     }
 
     #[test]
     fn a_call_that_is_open_when_the_fault_begins_belongs_to_it() {
         let calls = [400, 990].map(|start| call(start, 500, Some(Cause::Timeout), "b"));
         let measured = measure(&calls, phases(1000, 5000, 6000), Some("b"));
-        assert_eq!(measured.phases.iter().map(|phase| phase.summary.errors).collect::<Vec<_>>(), [1, 1, 0]);
+        assert_eq!(
+            measured
+                .phases
+                .iter()
+                .map(|phase| phase.summary.errors)
+                .collect::<Vec<_>>(),
+            [1, 1, 0]
+        );
         assert_eq!(measured.times.recover_millis, Some(490));
     }
 
     #[test]
     fn a_failover_that_never_ends_has_no_times() {
         let calls: Vec<_> = (0..3000)
-            .map(|at| call(at * 10, 5, (1000..2000).contains(&at).then_some(Cause::Refused), "b"))
+            .map(|at| {
+                call(
+                    at * 10,
+                    5,
+                    (1000..2000).contains(&at).then_some(Cause::Refused),
+                    "b",
+                )
+            })
             .collect();
         let measured = times(&calls, phases(10_000, 20_000, 30_000), Some("b"));
         assert_eq!(measured, Times::default());
         // Traffic that did not use the target did not move.
         let other = times(&calls, phases(21_000, 25_000, 30_000), Some("c"));
-        assert_eq!(other, Times { recover_millis: Some(0), ..Times::default() });
+        assert_eq!(
+            other,
+            Times {
+                recover_millis: Some(0),
+                ..Times::default()
+            }
+        );
     }
 
     #[test]
@@ -430,7 +544,10 @@ pub(crate) mod tests {
     #[test]
     fn a_busy_node_lowers_the_rate_but_a_stall_does_not() {
         let rate = |phases: [(u32, u64); 2]| {
-            achieved_rate(200, phases.map(|(calls, time)| (calls, Duration::from_millis(time))))
+            achieved_rate(
+                200,
+                phases.map(|(calls, time)| (calls, Duration::from_millis(time))),
+            )
         };
         assert_eq!(rate([(1900, 10_000), (0, 0)]), 200);
         assert_eq!(rate([(500, 10_000), (80, 2000)]), 50);
@@ -468,10 +585,20 @@ pub(crate) mod tests {
     fn trials_of_ejected_backends_are_no_slow_recovery_but_a_relapse_is() {
         let recovery = |later: u64| {
             let fails = |at| at < 50 || (1000..1000 + later).contains(&at);
-            let one =
-                |at| call(at * 10, 0, fails(at).then_some(Cause::Refused), if fails(at) { "b" } else { "a" });
+            let one = |at| {
+                call(
+                    at * 10,
+                    0,
+                    fails(at).then_some(Cause::Refused),
+                    if fails(at) { "b" } else { "a" },
+                )
+            };
             let end = Duration::from_secs(30);
-            let phases = Phases { fault_on: Some(Duration::ZERO), fault_off: Some(end), end };
+            let phases = Phases {
+                fault_on: Some(Duration::ZERO),
+                fault_off: Some(end),
+                end,
+            };
             times(&(0..3000).map(one).collect::<Vec<_>>(), phases, Some("b")).recover_millis
         };
         assert_eq!([recovery(4), recovery(100)], [Some(490), Some(10_990)]);

@@ -32,7 +32,11 @@ impl Narrator {
             told: 0,
             last_line: Duration::ZERO,
             last_look: Duration::ZERO,
-            known: Times { detect_millis: None, recover_millis: None, return_millis: None },
+            known: Times {
+                detect_millis: None,
+                recover_millis: None,
+                return_millis: None,
+            },
             has_told_error: false,
         }
     }
@@ -56,7 +60,10 @@ impl Narrator {
         } else {
             let errors = if new.errors == 1 { "error" } else { "errors" };
             let (p99, shares) = (latency(new.latency.p99_micros), shares(&new.clusters));
-            format!("{at:>8}  {event:<38}  {:>4} {errors:<6}  p99 {p99:<8}  {shares}", new.errors)
+            format!(
+                "{at:>8}  {event:<38}  {:>4} {errors:<6}  p99 {p99:<8}  {shares}",
+                new.errors
+            )
         };
         // The drill has to end its fault even if standard output is closed.
         drop(self.say(format_args!("{}", line.trim_end())));
@@ -77,17 +84,34 @@ impl Narrator {
         self.last_look = now;
         if phases.fault_on.is_some() {
             let since = phases.fault_on.unwrap_or_default();
-            let first = calls.iter().filter(|call| call.start >= since).find_map(|call| call.error);
+            let first = calls
+                .iter()
+                .filter(|call| call.start >= since)
+                .find_map(|call| call.error);
             if let Some(cause) = first.filter(|_| !self.has_told_error) {
                 self.has_told_error = true;
                 self.event(now, &format!("first error: {}", cause.text()), calls);
             }
-            let found = times(calls, Phases { end: now.saturating_sub(timeout), ..phases }, target);
+            let found = times(
+                calls,
+                Phases {
+                    end: now.saturating_sub(timeout),
+                    ..phases
+                },
+                target,
+            );
             if phases.fault_off.is_none()
                 && let (None, Some(_)) = (self.known.detect_millis, found.detect_millis)
             {
                 let name = escaped(target.unwrap_or_default());
-                let place = format!("{} {name}", if name.contains('/') { "node" } else { "cluster" });
+                let place = format!(
+                    "{} {name}",
+                    if name.contains('/') {
+                        "node"
+                    } else {
+                        "cluster"
+                    }
+                );
                 self.event(now, &format!("new connections avoid {place}"), calls);
                 self.known.detect_millis = found.detect_millis;
             }

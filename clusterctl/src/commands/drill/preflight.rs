@@ -47,10 +47,23 @@ impl Plan {
     /// # Errors
     /// If a cluster does not respond, or the drill makes no sense.
     pub(super) async fn new(contexts: &Contexts, wish: Wish<'_>) -> anyhow::Result<Self> {
-        let Wish { mut fault, service, from, fault_id, force } = wish;
-        let names = fault.clusters().into_iter().chain(from.map(|from| from.cluster.as_str()));
-        let mesh =
-            Mesh::open(contexts, &names.map(str::to_owned).collect::<Vec<_>>(), 2 * CALL_TIMEOUT).await;
+        let Wish {
+            mut fault,
+            service,
+            from,
+            fault_id,
+            force,
+        } = wish;
+        let names = fault
+            .clusters()
+            .into_iter()
+            .chain(from.map(|from| from.cluster.as_str()));
+        let mesh = Mesh::open(
+            contexts,
+            &names.map(str::to_owned).collect::<Vec<_>>(),
+            2 * CALL_TIMEOUT,
+        )
+        .await;
         if let Some(error) = mesh.unreachable.first() {
             bail!("{error:#}; a drill needs all clusters, because each of them injects the fault");
         }
@@ -67,11 +80,21 @@ impl Plan {
         let injecting = faults.keys().cloned().collect();
         let from_cluster = from.map(|from| mesh.own_name(&from.cluster));
         let source = source(&fault, from_cluster.as_deref(), &known)?;
-        let is_demo = mesh.members.iter().all(|member| contexts.is_demo(&member.cluster.context));
-        let clusters = mesh.members.iter().map(|member| member.cluster.clone()).collect();
+        let is_demo = mesh
+            .members
+            .iter()
+            .all(|member| contexts.is_demo(&member.cluster.context));
+        let clusters = mesh
+            .members
+            .iter()
+            .map(|member| member.cluster.clone())
+            .collect();
         let lease = Lease::new(faults, clusters, |name| {
             let found = mesh.members.iter().find(|member| member.name == name);
-            Ok(found.with_context(|| format!("cluster {name} does not respond"))?.cluster.clone())
+            Ok(found
+                .with_context(|| format!("cluster {name} does not respond"))?
+                .cluster
+                .clone())
         })?;
         let target_node = target_node(&mesh, &fault).await?;
         let status = status(&mesh, &source).await?;
@@ -84,7 +107,10 @@ impl Plan {
         if dangers.is_empty() || force {
             dangers.extend(lease.check().await?);
         }
-        let source = mesh.members.into_iter().find(|member| member.name == source);
+        let source = mesh
+            .members
+            .into_iter()
+            .find(|member| member.name == source);
         Ok(Self {
             fault,
             lease,
@@ -99,25 +125,46 @@ impl Plan {
 }
 
 fn known(member: &Member) -> Known {
-    Known { name: member.name.clone(), peers: member.peers.clone() }
+    Known {
+        name: member.name.clone(),
+        peers: member.peers.clone(),
+    }
 }
 
 /// Refuses unknown clusters, and those with a peer that should inject the fault, but is not configured.
-fn check_names(fault: &DrillFault, known: &[Known], with_cilium: &BTreeSet<&str>) -> anyhow::Result<()> {
-    let names: BTreeSet<&str> =
-        known.iter().map(|known| known.name.as_str()).chain(with_cilium.iter().copied()).collect();
+fn check_names(
+    fault: &DrillFault,
+    known: &[Known],
+    with_cilium: &BTreeSet<&str>,
+) -> anyhow::Result<()> {
+    let names: BTreeSet<&str> = known
+        .iter()
+        .map(|known| known.name.as_str())
+        .chain(with_cilium.iter().copied())
+        .collect();
     for cluster in fault.clusters() {
         if !names.contains(cluster) {
             let names: Vec<_> = names.into_iter().map(escaped).collect();
-            bail!("there is no cluster {:?}; known are {}", escaped(cluster), names.join(", "));
+            bail!(
+                "there is no cluster {:?}; known are {}",
+                escaped(cluster),
+                names.join(", ")
+            );
         }
-        let peers = known.iter().filter(|known| known.name == cluster).flat_map(|known| &known.peers);
+        let peers = known
+            .iter()
+            .filter(|known| known.name == cluster)
+            .flat_map(|known| &known.peers);
         if matches!(
             fault,
-            DrillFault::Packets { place: Where::Place(_), .. }
-                | DrillFault::Backends { .. }
+            DrillFault::Packets {
+                place: Where::Place(_),
+                ..
+            } | DrillFault::Backends { .. }
                 | DrillFault::RemovedBackends { .. }
-        ) && let Some(peer) = peers.into_iter().find(|peer| !names.contains(peer.as_str()))
+        ) && let Some(peer) = peers
+            .into_iter()
+            .find(|peer| !names.contains(peer.as_str()))
         {
             bail!(
                 "cluster {} is connected to {}, which also has to inject the fault; add it to the configuration of clusterctl",
@@ -132,7 +179,14 @@ fn check_names(fault: &DrillFault, known: &[Known], with_cilium: &BTreeSet<&str>
 /// Returns the cluster that calls the service: by default the first that does not have the fault.
 fn source(fault: &DrillFault, from: Option<&str>, known: &[Known]) -> anyhow::Result<String> {
     let avoided = match fault {
-        DrillFault::Packets { place: Where::Place(Place { cluster, node: None }), .. }
+        DrillFault::Packets {
+            place:
+                Where::Place(Place {
+                    cluster,
+                    node: None,
+                }),
+            ..
+        }
         | DrillFault::Backends { cluster, .. } => Some(cluster.as_str()),
         _ => None,
     };
@@ -142,7 +196,11 @@ fn source(fault: &DrillFault, from: Option<&str>, known: &[Known]) -> anyhow::Re
         }
         return Ok(from.to_owned());
     }
-    if let DrillFault::Packets { place: Where::Link(link), .. } = fault {
+    if let DrillFault::Packets {
+        place: Where::Link(link),
+        ..
+    } = fault
+    {
         return Ok(link.from.clone());
     }
     // Its own clients lose the most.
@@ -154,30 +212,64 @@ fn source(fault: &DrillFault, from: Option<&str>, known: &[Known]) -> anyhow::Re
         None => known.name == fault.cluster(""),
     };
     let found = known.iter().find(is_candidate);
-    Ok(found.context("no other cluster can call the service")?.name.clone())
+    Ok(found
+        .context("no other cluster can call the service")?
+        .name
+        .clone())
 }
 
 async fn status(mesh: &Mesh, cluster: &str) -> anyhow::Result<GetStatusResponse> {
     let member = mesh.members.iter().find(|member| member.name == cluster);
     let member = member.with_context(|| format!("cluster {cluster} does not respond"))?;
-    let request = GetStatusRequest { without_paths: true, without_services: false };
+    let request = GetStatusRequest {
+        without_paths: true,
+        without_services: false,
+    };
     let status = member.cluster.api.clone().get_status(request).await;
-    Ok(status.map_err(|status| member.cluster.error(&status))?.into_inner())
+    Ok(status
+        .map_err(|status| member.cluster.error(&status))?
+        .into_inner())
 }
 
-async fn target_node(mesh: &Mesh, fault: &DrillFault) -> anyhow::Result<Option<(String, Vec<IpPrefix>)>> {
-    let DrillFault::Packets { place: Where::Place(Place { cluster, node: Some(name) }), .. } = fault else {
+async fn target_node(
+    mesh: &Mesh,
+    fault: &DrillFault,
+) -> anyhow::Result<Option<(String, Vec<IpPrefix>)>> {
+    let DrillFault::Packets {
+        place: Where::Place(Place {
+            cluster,
+            node: Some(name),
+        }),
+        ..
+    } = fault
+    else {
         return Ok(None);
     };
-    let node =
-        status(mesh, cluster).await?.nodes.into_iter().find(|node| node.name == *name).unwrap_or_default();
-    let ranges = node.pod_cidr.parse().ok().into_iter().chain(node.address.parse().ok().map(IpPrefix::host));
+    let node = status(mesh, cluster)
+        .await?
+        .nodes
+        .into_iter()
+        .find(|node| node.name == *name)
+        .unwrap_or_default();
+    let ranges = node
+        .pod_cidr
+        .parse()
+        .ok()
+        .into_iter()
+        .chain(node.address.parse().ok().map(IpPrefix::host));
     Ok(Some((format!("{cluster}/{name}"), ranges.collect())))
 }
 
-fn find_service<'a>(status: &'a GetStatusResponse, name: &str) -> anyhow::Result<&'a ServiceStatus> {
+fn find_service<'a>(
+    status: &'a GetStatusResponse,
+    name: &str,
+) -> anyhow::Result<&'a ServiceStatus> {
     let full_name = |service: &ServiceStatus| format!("{}/{}", service.namespace, service.name);
-    if let Some(found) = status.services.iter().find(|service| full_name(service) == name) {
+    if let Some(found) = status
+        .services
+        .iter()
+        .find(|service| full_name(service) == name)
+    {
         return Ok(found);
     }
     let global = status.services.iter().filter(|service| service.global);
@@ -186,17 +278,29 @@ fn find_service<'a>(status: &'a GetStatusResponse, name: &str) -> anyhow::Result
         "cluster {} has no service {:?}; its global services are {}",
         escaped(&status.cluster),
         escaped(name),
-        if global.is_empty() { "none".to_owned() } else { global.join(", ") }
+        if global.is_empty() {
+            "none".to_owned()
+        } else {
+            global.join(", ")
+        }
     );
 }
 
 /// Returns a node that can call the service while another one of its cluster has the fault. Empty if any can.
 fn other_node(fault: &DrillFault, status: &GetStatusResponse) -> anyhow::Result<String> {
     match fault {
-        DrillFault::Packets { place: Where::Place(Place { cluster, node: Some(failed) }), .. }
-            if *cluster == status.cluster =>
-        {
-            let found = status.nodes.iter().find(|node| node.reporting && node.name != *failed);
+        DrillFault::Packets {
+            place:
+                Where::Place(Place {
+                    cluster,
+                    node: Some(failed),
+                }),
+            ..
+        } if *cluster == status.cluster => {
+            let found = status
+                .nodes
+                .iter()
+                .find(|node| node.reporting && node.name != *failed);
             let found = found.with_context(|| {
                 format!(
                     "cluster {} has no other node that can call the service; use --from with another cluster",
@@ -219,7 +323,10 @@ async fn outages(
 ) -> anyhow::Result<Vec<String>> {
     let healthy: u32 = service.backends.values().sum();
     if healthy == 0 {
-        bail!("service {} has no healthy backend; a drill needs a service that works", escaped(name));
+        bail!(
+            "service {} has no healthy backend; a drill needs a service that works",
+            escaped(name)
+        );
     }
     if let DrillFault::StoreLeader { cluster } = fault {
         let replicas = status(mesh, cluster).await?.replicas;
@@ -265,29 +372,63 @@ async fn lost_services(
     let is_failed = member.name == failed;
     let of_peer = |peer: &str| {
         let is_peer = member.peers.iter().any(|known| known == peer);
-        is_peer.then(|| DrainRequest { peer: peer.to_owned(), ..DrainRequest::default() })
+        is_peer.then(|| DrainRequest {
+            peer: peer.to_owned(),
+            ..DrainRequest::default()
+        })
     };
     // The same question as before a drain: does a service lose its last healthy backends?
     let request = match fault {
-        DrillFault::Packets { place: Where::Place(Place { node: Some(node), .. }), .. } => {
-            is_failed.then(|| DrainRequest { node: node.clone(), ..DrainRequest::default() })
-        }
-        DrillFault::Packets { place: Where::Place(_), .. } if is_failed => {
+        DrillFault::Packets {
+            place: Where::Place(Place {
+                node: Some(node), ..
+            }),
+            ..
+        } => is_failed.then(|| DrainRequest {
+            node: node.clone(),
+            ..DrainRequest::default()
+        }),
+        DrillFault::Packets {
+            place: Where::Place(_),
+            ..
+        } if is_failed => {
             return Ok(only_in_peers(&status(mesh, failed).await?));
         }
-        DrillFault::Packets { place: Where::Link(link), .. } if link.from == member.name => of_peer(&link.to),
-        DrillFault::Packets { place: Where::Link(link), .. } => {
-            of_peer(&link.from).filter(|_| link.to == member.name)
-        }
+        DrillFault::Packets {
+            place: Where::Link(link),
+            ..
+        } if link.from == member.name => of_peer(&link.to),
+        DrillFault::Packets {
+            place: Where::Link(link),
+            ..
+        } => of_peer(&link.from).filter(|_| link.to == member.name),
         DrillFault::Backends { .. } | DrillFault::RemovedBackends { .. } => {
-            let request = if is_failed { Some(DrainRequest::default()) } else { of_peer(failed) };
-            request.map(|request| DrainRequest { service: measured.to_owned(), ..request })
+            let request = if is_failed {
+                Some(DrainRequest::default())
+            } else {
+                of_peer(failed)
+            };
+            request.map(|request| DrainRequest {
+                service: measured.to_owned(),
+                ..request
+            })
         }
         _ => of_peer(failed),
     };
-    let Some(request) = request else { return Ok(Vec::new()) };
+    let Some(request) = request else {
+        return Ok(Vec::new());
+    };
     let is_of_service = !request.service.is_empty();
-    match member.cluster.api.clone().drain(DrainRequest { dry_run: true, ..request }).await {
+    match member
+        .cluster
+        .api
+        .clone()
+        .drain(DrainRequest {
+            dry_run: true,
+            ..request
+        })
+        .await
+    {
         Ok(response) => Ok(response.into_inner().last_backends),
         // This cluster does not use the service.
         Err(status) if is_of_service && status.code() == Code::FailedPrecondition => Ok(Vec::new()),
@@ -298,10 +439,16 @@ async fn lost_services(
 /// Returns the services of a cluster that have healthy backends only in other clusters.
 fn only_in_peers(status: &GetStatusResponse) -> Vec<String> {
     let services = status.services.iter().filter(|service| {
-        let mut healthy = service.backends.iter().filter(|(_, healthy)| **healthy > 0).peekable();
+        let mut healthy = service
+            .backends
+            .iter()
+            .filter(|(_, healthy)| **healthy > 0)
+            .peekable();
         healthy.peek().is_some() && healthy.all(|(cluster, _)| *cluster != status.cluster)
     });
-    services.map(|service| format!("{}/{}", service.namespace, service.name)).collect()
+    services
+        .map(|service| format!("{}/{}", service.namespace, service.name))
+        .collect()
 }
 
 #[cfg(test)]
@@ -316,15 +463,26 @@ mod tests {
             name: name.to_owned(),
             peers: peers.iter().map(|&peer| peer.to_owned()).collect(),
         };
-        vec![known("a", &["b", "c"]), known("b", &["a", "c"]), known("c", &["a", "b", "d"])]
+        vec![
+            known("a", &["b", "c"]),
+            known("b", &["a", "c"]),
+            known("c", &["a", "b", "d"]),
+        ]
     }
 
     fn fault(place: Where) -> DrillFault {
-        DrillFault::Packets { place, one_way: false, disturbance: Disturbance::Loss(1000) }
+        DrillFault::Packets {
+            place,
+            one_way: false,
+            disturbance: Disturbance::Loss(1000),
+        }
     }
 
     fn cluster(name: &str, node: Option<&str>) -> Where {
-        Where::Place(Place { cluster: name.to_owned(), node: node.map(str::to_owned) })
+        Where::Place(Place {
+            cluster: name.to_owned(),
+            node: node.map(str::to_owned),
+        })
     }
 
     #[test]
@@ -333,16 +491,25 @@ mod tests {
         assert_eq!(from(&fault(cluster("a", None))), "b");
         assert_eq!(from(&fault(cluster("b", None))), "a");
         assert_eq!(from(&fault(cluster("b", Some("b1")))), "b");
-        let link = Link { from: "b".to_owned(), to: "a".to_owned() };
+        let link = Link {
+            from: "b".to_owned(),
+            to: "a".to_owned(),
+        };
         assert_eq!(from(&fault(Where::Link(link))), "b");
-        assert_eq!(source(&fault(cluster("a", None)), Some("c"), &mesh()).unwrap(), "c");
+        assert_eq!(
+            source(&fault(cluster("a", None)), Some("c"), &mesh()).unwrap(),
+            "c"
+        );
         assert!(source(&fault(cluster("a", None)), Some("x"), &mesh()).is_err());
     }
 
     #[test]
     fn the_failed_node_does_not_call_the_service() {
-        let node =
-            |name: &str| NodeStatus { name: name.to_owned(), reporting: true, ..NodeStatus::default() };
+        let node = |name: &str| NodeStatus {
+            name: name.to_owned(),
+            reporting: true,
+            ..NodeStatus::default()
+        };
         let status = |names: &[&str]| GetStatusResponse {
             cluster: "b".to_owned(),
             nodes: names.iter().map(|name| node(name)).collect(),
@@ -351,7 +518,10 @@ mod tests {
         let failed = fault(cluster("b", Some("b1")));
         assert_eq!(other_node(&failed, &status(&["b1", "b2"])).unwrap(), "b2");
         assert!(other_node(&failed, &status(&["b1"])).is_err());
-        assert_eq!(other_node(&fault(cluster("a", Some("b1"))), &status(&["b1"])).unwrap(), "");
+        assert_eq!(
+            other_node(&fault(cluster("a", Some("b1"))), &status(&["b1"])).unwrap(),
+            ""
+        );
     }
 
     #[test]
@@ -362,19 +532,29 @@ mod tests {
             backends: [("a".to_owned(), a), ("b".to_owned(), b)].into(),
             ..ServiceStatus::default()
         };
-        let services = vec![service("cart", 1, 1), service("vault", 1, 0), service("idle", 0, 0)];
-        let status = GetStatusResponse { cluster: "b".to_owned(), services, ..GetStatusResponse::default() };
+        let services = vec![
+            service("cart", 1, 1),
+            service("vault", 1, 0),
+            service("idle", 0, 0),
+        ];
+        let status = GetStatusResponse {
+            cluster: "b".to_owned(),
+            services,
+            ..GetStatusResponse::default()
+        };
         assert_eq!(only_in_peers(&status), ["shop/vault"]);
     }
 
     #[test]
     fn all_peers_have_to_inject_the_fault() {
         check_names(&fault(cluster("b", None)), &mesh(), &BTreeSet::new()).unwrap();
-        let unknown =
-            check_names(&fault(cluster("x", None)), &mesh(), &BTreeSet::new()).unwrap_err().to_string();
+        let unknown = check_names(&fault(cluster("x", None)), &mesh(), &BTreeSet::new())
+            .unwrap_err()
+            .to_string();
         assert!(unknown.contains("known are a, b, c"), "{unknown}");
-        let peer =
-            check_names(&fault(cluster("c", None)), &mesh(), &BTreeSet::new()).unwrap_err().to_string();
+        let peer = check_names(&fault(cluster("c", None)), &mesh(), &BTreeSet::new())
+            .unwrap_err()
+            .to_string();
         assert!(peer.contains("connected to d"), "{peer}");
     }
 }

@@ -101,7 +101,11 @@ impl Report {
     /// Errors since the start of the fault by cause, the most frequent first.
     pub(super) fn causes(&self) -> Vec<(Cause, u32)> {
         let mut causes: BTreeMap<Cause, u32> = BTreeMap::new();
-        let phases = self.measurement.phases.iter().filter(|phase| phase.name != PhaseName::Baseline);
+        let phases = self
+            .measurement
+            .phases
+            .iter()
+            .filter(|phase| phase.name != PhaseName::Baseline);
         for (cause, count) in phases.flat_map(|phase| &phase.summary.causes) {
             *causes.entry(*cause).or_default() += count;
         }
@@ -112,9 +116,20 @@ impl Report {
 
     /// Calls per second that were made. A busy node makes fewer than it was asked for.
     pub(super) fn measured_rate(&self) -> u64 {
-        let calls: u64 = self.measurement.phases.iter().map(|phase| u64::from(phase.summary.calls)).sum();
-        let millis = self.measurement.phases.last().map_or(0, |phase| phase.end_millis);
-        (calls * 1000 + millis / 2).checked_div(millis).unwrap_or_default()
+        let calls: u64 = self
+            .measurement
+            .phases
+            .iter()
+            .map(|phase| u64::from(phase.summary.calls))
+            .sum();
+        let millis = self
+            .measurement
+            .phases
+            .last()
+            .map_or(0, |phase| phase.end_millis);
+        (calls * 1000 + millis / 2)
+            .checked_div(millis)
+            .unwrap_or_default()
     }
 
     /// Whether the traffic could move: it used the cluster with the fault before.
@@ -125,7 +140,12 @@ impl Report {
 
     /// The result in a few lines.
     pub(super) fn text(&self) -> String {
-        let BudgetUse { max_percent, errors, calls, .. } = self.budget;
+        let BudgetUse {
+            max_percent,
+            errors,
+            calls,
+            ..
+        } = self.budget;
         let mark = match self.result {
             DrillResult::Passed => Mark::Good,
             DrillResult::Interrupted | DrillResult::Unfinished => Mark::Warning,
@@ -147,18 +167,28 @@ impl Report {
         }
         let causes = self.causes();
         if !causes.is_empty() {
-            let causes: Vec<_> =
-                causes.iter().map(|(cause, count)| format!("{count} x {}", cause.text())).collect();
+            let causes: Vec<_> = causes
+                .iter()
+                .map(|(cause, count)| format!("{count} x {}", cause.text()))
+                .collect();
             let _ = write!(text, "\n  errors: {}", causes.join(", "));
         }
         for note in &self.notes {
             let _ = write!(text, "\n  {}", escaped(note));
         }
         if self.skipped > 0 {
-            let _ = write!(text, "\n  {} calls were left out, because too many were open", self.skipped);
+            let _ = write!(
+                text,
+                "\n  {} calls were left out, because too many were open",
+                self.skipped
+            );
         }
-        let rows: Vec<_> =
-            self.measurement.phases.iter().map(|phase| row(phase.name, &phase.summary)).collect();
+        let rows: Vec<_> = self
+            .measurement
+            .phases
+            .iter()
+            .map(|phase| row(phase.name, &phase.summary))
+            .collect();
         let header = ["FAULT", "CALLS", "ERRORS", "P50", "P99", "ANSWERED BY"];
         let _ = write!(text, "\n\n{}", table(&header, &rows));
         text
@@ -188,16 +218,27 @@ impl Report {
             )),
         }
         match times.recover_millis {
-            Some(0) => lines.push("time to recover: none needed, because no call failed".to_owned()),
+            Some(0) => {
+                lines.push("time to recover: none needed, because no call failed".to_owned())
+            }
             Some(millis) => {
-                lines.push(format!("time to recover: {}, until no call failed any more", seconds(millis)));
+                lines.push(format!(
+                    "time to recover: {}, until no call failed any more",
+                    seconds(millis)
+                ));
             }
             None => {
-                lines.push("time to recover: unknown, because calls failed until the fault ended".to_owned());
+                lines.push(
+                    "time to recover: unknown, because calls failed until the fault ended"
+                        .to_owned(),
+                );
             }
         }
         lines.extend(times.return_millis.map(|millis| {
-            format!("new connections returned {} after the end of the fault", seconds(millis))
+            format!(
+                "new connections returned {} after the end of the fault",
+                seconds(millis)
+            )
         }));
         lines
     }
@@ -230,12 +271,20 @@ pub(super) fn seconds(millis: u64) -> String {
 
 /// A percentage with as many places as it needs.
 pub(super) fn percent_text(percent: f64) -> String {
-    if percent == 0.0 || percent >= 10.0 { format!("{percent:.0} %") } else { format!("{percent:.2} %") }
+    if percent == 0.0 || percent >= 10.0 {
+        format!("{percent:.0} %")
+    } else {
+        format!("{percent:.2} %")
+    }
 }
 
 /// Returns the latencies of a phase. They are 0 without it.
 pub(super) fn latency_of(report: &Report, name: PhaseName) -> Latency {
-    let phase = report.measurement.phases.iter().find(|phase| phase.name == name);
+    let phase = report
+        .measurement
+        .phases
+        .iter()
+        .find(|phase| phase.name == name);
     phase.map(|phase| phase.summary.latency).unwrap_or_default()
 }
 
@@ -263,7 +312,12 @@ pub(super) mod tests {
             notes: Vec::new(),
             result: DrillResult::BudgetExceeded,
             message: String::new(),
-            budget: BudgetUse { max_percent: 1.0, max_errors: 20, errors: 35, calls: 2000 },
+            budget: BudgetUse {
+                max_percent: 1.0,
+                max_errors: 20,
+                errors: 35,
+                calls: 2000,
+            },
             measurement: measure(&killed(), phases(10_000, 20_000, 30_000), Some("b")),
         }
     }
@@ -280,7 +334,10 @@ pub(super) mod tests {
             "35 x timeout",
             "before  1000   0       4.0 ms  6.0 ms  a 50 %, b 50 %",
         ] {
-            assert!(text.contains(expected), "{expected:?} is missing in\n{text}");
+            assert!(
+                text.contains(expected),
+                "{expected:?} is missing in\n{text}"
+            );
         }
         let json = serde_json::to_string(&report).unwrap();
         assert_eq!(serde_json::from_str::<Report>(&json).unwrap(), report);

@@ -150,8 +150,16 @@ impl LoadArgs {
     }
 
     fn check(&self) -> anyhow::Result<()> {
-        ensure!(*self.duration >= Duration::from_secs(1), "--duration {}: use at least 1s", self.duration);
-        ensure!(*self.baseline >= Duration::from_secs(1), "--baseline {}: use at least 1s", self.baseline);
+        ensure!(
+            *self.duration >= Duration::from_secs(1),
+            "--duration {}: use at least 1s",
+            self.duration
+        );
+        ensure!(
+            *self.baseline >= Duration::from_secs(1),
+            "--baseline {}: use at least 1s",
+            self.baseline
+        );
         let calls = u64::from(self.rate).saturating_mul(self.total().as_secs());
         ensure!(
             calls <= MAX_CALLS,
@@ -161,7 +169,8 @@ impl LoadArgs {
     }
 
     fn request(&self, node: String) -> anyhow::Result<RunRequest> {
-        let timeout_millis = u32::try_from(self.timeout.as_millis()).context("--timeout is too long")?;
+        let timeout_millis =
+            u32::try_from(self.timeout.as_millis()).context("--timeout is too long")?;
         let duration_seconds = (self.total() + MARGIN).as_secs();
         Ok(RunRequest {
             node,
@@ -193,20 +202,39 @@ impl Run {
 
     /// The fault and the service, as text.
     pub(super) fn subject(&self) -> anyhow::Result<String> {
-        Ok(format!("{}, {}", self.fault.fault(self.one_way)?, self.load.service))
+        Ok(format!(
+            "{}, {}",
+            self.fault.fault(self.one_way)?,
+            self.load.service
+        ))
     }
 
     pub(crate) fn run(&self) -> anyhow::Result<ExitCode> {
         self.check()?;
         let fault = self.fault.fault(self.one_way)?;
-        let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        let now = SystemTime::now()
+            .duration_since(SystemTime::UNIX_EPOCH)
+            .unwrap_or_default();
         let fault_id = format!("drill-{}-{}", now.as_millis(), std::process::id());
         runtime()?.block_on(async {
             let (service, from) = (self.load.service.as_str(), self.load.from.as_ref());
-            let wish = Wish { fault, service, from, fault_id: &fault_id, force: self.consent.force };
+            let wish = Wish {
+                fault,
+                service,
+                from,
+                fault_id: &fault_id,
+                force: self.consent.force,
+            };
             let plan = Plan::new(&self.contexts, wish).await?;
             for danger in &plan.dangers {
-                eprintln!("{} {danger}", if self.consent.force { Mark::Warning } else { Mark::Bad });
+                eprintln!(
+                    "{} {danger}",
+                    if self.consent.force {
+                        Mark::Warning
+                    } else {
+                        Mark::Bad
+                    }
+                );
             }
             if !self.consent.force && !plan.dangers.is_empty() {
                 eprintln!("nothing has changed; use --force to start the drill nevertheless");
@@ -228,9 +256,19 @@ impl Run {
 
     /// Prints what the drill does.
     fn describe(&self, plan: &Plan, narrator: &Narrator) -> anyhow::Result<()> {
-        let LoadArgs { service, rate, duration, baseline, recovery, .. } = &self.load;
-        let node =
-            if plan.node.is_empty() { "a node of" } else { &format!("node {} of", escaped(&plan.node)) };
+        let LoadArgs {
+            service,
+            rate,
+            duration,
+            baseline,
+            recovery,
+            ..
+        } = &self.load;
+        let node = if plan.node.is_empty() {
+            "a node of"
+        } else {
+            &format!("node {} of", escaped(&plan.node))
+        };
         narrator.say(format_args!("Fault: {}", plan.fault))?;
         narrator.say(format_args!(
             "  injected by {}, for {duration} after {baseline} without",
@@ -242,7 +280,11 @@ impl Run {
             escaped(&plan.source.name)
         ))?;
         let budget = self.limit().budget(*rate);
-        let end = if self.keep_going { "are too many" } else { "end the fault" };
+        let end = if self.keep_going {
+            "are too many"
+        } else {
+            "end the fault"
+        };
         narrator.say(format_args!(
             "Limit: more than {} errors ({}) {end}; Ctrl-C ends it, too",
             budget.errors(),
@@ -251,8 +293,17 @@ impl Run {
     }
 
     fn limit(&self) -> Limit {
-        let LoadArgs { rate, duration, recovery, .. } = self.load;
-        Limit { max_percent: self.max_errors.0, rate, time: *duration + *recovery }
+        let LoadArgs {
+            rate,
+            duration,
+            recovery,
+            ..
+        } = self.load;
+        Limit {
+            max_percent: self.max_errors.0,
+            rate,
+            time: *duration + *recovery,
+        }
     }
 
     async fn drill(&self, plan: &Plan, narrator: Narrator) -> anyhow::Result<ExitCode> {
@@ -290,7 +341,10 @@ impl Run {
         self.folder.save(&mut unfinished)?;
         let stop = drill.phases(plan, self).await;
         drill.progress = None;
-        let mut report = Report { id: unfinished.id, ..self.report(plan, &drill, started, stop.as_ref()) };
+        let mut report = Report {
+            id: unfinished.id,
+            ..self.report(plan, &drill, started, stop.as_ref())
+        };
         let saved = self.folder.save(&mut report);
         match self.output {
             Format::Table | Format::Wide => print_line(format_args!("\n{}", report.text()))?,
@@ -302,7 +356,10 @@ impl Run {
             }
         }
         let path = saved?;
-        drill.narrator.say(format_args!("\nReport: {}", path.with_extension("html").display()))?;
+        drill.narrator.say(format_args!(
+            "\nReport: {}",
+            path.with_extension("html").display()
+        ))?;
         match (report.result, stop) {
             (_, Some(Stop::Failed(error))) => Err(error),
             (DrillResult::Interrupted, _) => Ok(ExitCode::from(INTERRUPTED)),
@@ -312,11 +369,22 @@ impl Run {
         }
     }
 
-    fn report(&self, plan: &Plan, drill: &Running, started: Timestamp, stop: Option<&Stop>) -> Report {
+    fn report(
+        &self,
+        plan: &Plan,
+        drill: &Running,
+        started: Timestamp,
+        stop: Option<&Stop>,
+    ) -> Report {
         let measurement = measure(&drill.load.calls, drill.phases, drill.avoided.as_deref());
-        let since_fault = measurement.phases.iter().skip(1).map(|phase| &phase.summary);
-        let (calls, errors) = since_fault
-            .fold((0, 0), |(calls, errors), summary| (calls + summary.calls, errors + summary.errors));
+        let since_fault = measurement
+            .phases
+            .iter()
+            .skip(1)
+            .map(|phase| &phase.summary);
+        let (calls, errors) = since_fault.fold((0, 0), |(calls, errors), summary| {
+            (calls + summary.calls, errors + summary.errors)
+        });
         let (result, message) = match stop {
             Some(Stop::Failed(error)) => (DrillResult::Failed, format!("{error:#}")),
             Some(Stop::Interrupted) => (DrillResult::Interrupted, String::new()),
@@ -328,17 +396,25 @@ impl Run {
                 let message = "the fault ended early; --keep-going shows how long the errors last";
                 (DrillResult::BudgetExceeded, message.to_owned())
             }
-            None if calls == 0 => {
-                (DrillResult::Failed, "no call was measured since the start of the fault".to_owned())
-            }
+            None if calls == 0 => (
+                DrillResult::Failed,
+                "no call was measured since the start of the fault".to_owned(),
+            ),
             // There can be fewer calls than planned.
-            None if drill.budget().allows(errors) && percent(errors, calls) <= self.max_errors.0 => {
-                let during =
-                    measurement.phases.get(1).map_or(0, |fault| fault.end_millis - fault.start_millis);
+            None if drill.budget().allows(errors)
+                && percent(errors, calls) <= self.max_errors.0 =>
+            {
+                let during = measurement
+                    .phases
+                    .get(1)
+                    .map_or(0, |fault| fault.end_millis - fault.start_millis);
                 if measurement.times.recover_millis.unwrap_or(during) > millis(*self.max_recovery) {
                     (
                         DrillResult::TooSlow,
-                        format!("calls failed for more than {} (--max-recovery)", self.max_recovery),
+                        format!(
+                            "calls failed for more than {} (--max-recovery)",
+                            self.max_recovery
+                        ),
                     )
                 } else {
                     (DrillResult::Passed, String::new())
@@ -376,11 +452,28 @@ impl Run {
 
     /// Describes what the drill has seen beside its calls, and what it could not see.
     fn notes(&self, drill: &Running, measured_rate: u64) -> Vec<String> {
-        let Some(on) = drill.phases.fault_on else { return Vec::new() };
-        let LoadArgs { rate, long_lived, http, .. } = &self.load;
-        let broken: Vec<_> =
-            drill.load.broken.iter().filter(|broken| broken.start + broken.duration >= on).collect();
-        let hung = seconds(broken.iter().map(|broken| millis(broken.duration)).max().unwrap_or_default());
+        let Some(on) = drill.phases.fault_on else {
+            return Vec::new();
+        };
+        let LoadArgs {
+            rate,
+            long_lived,
+            http,
+            ..
+        } = &self.load;
+        let broken: Vec<_> = drill
+            .load
+            .broken
+            .iter()
+            .filter(|broken| broken.start + broken.duration >= on)
+            .collect();
+        let hung = seconds(
+            broken
+                .iter()
+                .map(|broken| millis(broken.duration))
+                .max()
+                .unwrap_or_default(),
+        );
         let notes = [
             (*long_lived > 0).then(|| match broken.len() {
                 0 => format!("long-lived connections: none of {long_lived} broke"),
@@ -443,7 +536,12 @@ impl Running {
         let mut stop = self.baseline(plan, times).await;
         if stop.is_none() {
             // Another drill may have started since the first check.
-            stop = plan.lease.check_other_drills().await.err().map(Stop::Failed);
+            stop = plan
+                .lease
+                .check_other_drills()
+                .await
+                .err()
+                .map(Stop::Failed);
         }
         if stop.is_none() {
             self.errors = 0;
@@ -471,10 +569,15 @@ impl Running {
         self.phases.end = self.load.start.elapsed();
         if !matches!(stop, Some(Stop::Interrupted | Stop::Failed(_))) {
             // Calls that are still open count, too.
-            let _ = timeout(*times.timeout, async { while self.load.read().await.is_ok() {} }).await;
+            let _ = timeout(*times.timeout, async {
+                while self.load.read().await.is_ok() {}
+            })
+            .await;
             let now = plan.lease.aborted_connections().await;
-            self.aborted =
-                aborted_before.iter().filter_map(|(node, before)| now.get(node)?.checked_sub(*before)).sum();
+            self.aborted = aborted_before
+                .iter()
+                .filter_map(|(node, before)| now.get(node)?.checked_sub(*before))
+                .sum();
         }
         stop
     }
@@ -489,8 +592,9 @@ impl Running {
         while end <= latest {
             let stop = self.watch(end).await;
             // The calls within a cluster do not notice that it is cut off.
-            let is_affected =
-                |call: &Call| !call.cluster.is_empty() && (*call.cluster == *cluster) != is_isolated;
+            let is_affected = |call: &Call| {
+                !call.cluster.is_empty() && (*call.cluster == *cluster) != is_isolated
+            };
             if stop.is_some() || !needs_calls || self.load.calls.iter().any(is_affected) {
                 return stop;
             }
@@ -540,8 +644,13 @@ impl Running {
                 },
             };
             let from = self.phases.fault_on.unwrap_or_default();
-            let new =
-                self.load.calls.iter().rev().take(count).filter(|call| call.counts_at(self.phases) >= from);
+            let new = self
+                .load
+                .calls
+                .iter()
+                .rev()
+                .take(count)
+                .filter(|call| call.counts_at(self.phases) >= from);
             for call in new {
                 self.calls = self.calls.saturating_add(1);
                 self.errors = self.errors.saturating_add(call.error.is_some().into());
@@ -554,32 +663,60 @@ impl Running {
             if let Some((progress, total)) = &self.progress {
                 progress.set(now.as_secs(), total.as_secs());
             }
-            let phases = Phases { end: now, ..self.phases };
-            self.narrator.observe(&self.load.calls, phases, self.avoided.as_deref(), self.timeout);
+            let phases = Phases {
+                end: now,
+                ..self.phases
+            };
+            self.narrator.observe(
+                &self.load.calls,
+                phases,
+                self.avoided.as_deref(),
+                self.timeout,
+            );
         }
     }
 
     /// A busy node makes fewer calls than planned, so fewer may fail.
     fn budget(&self) -> Budget {
-        let now = if self.phases.end.is_zero() { self.load.start.elapsed() } else { self.phases.end };
+        let now = if self.phases.end.is_zero() {
+            self.load.start.elapsed()
+        } else {
+            self.phases.end
+        };
         let rate = self.phases.fault_on.map_or(self.limit.rate, |on| {
-            achieved_rate(self.limit.rate, [(self.baseline_calls, on), (self.calls, now.saturating_sub(on))])
+            achieved_rate(
+                self.limit.rate,
+                [
+                    (self.baseline_calls, on),
+                    (self.calls, now.saturating_sub(on)),
+                ],
+            )
         });
         self.limit.budget(rate)
     }
 
     fn tell(&mut self, event: &str) {
-        self.narrator.event(self.load.start.elapsed(), event, &self.load.calls);
+        self.narrator
+            .event(self.load.start.elapsed(), event, &self.load.calls);
     }
 }
 
 fn clusters(names: &[String]) -> String {
     let names: Vec<_> = names.iter().map(|name| escaped(name)).collect();
-    format!("{} {}", if names.len() == 1 { "cluster" } else { "clusters" }, names.join(", "))
+    format!(
+        "{} {}",
+        if names.len() == 1 {
+            "cluster"
+        } else {
+            "clusters"
+        },
+        names.join(", ")
+    )
 }
 
 /// Asks the user. Without a terminal, the answer is no.
 fn is_confirmed() -> anyhow::Result<bool> {
-    Ok(crate::terminal::confirmation::ask("These are not the clusters of `demo up`. Start the drill?")?
-        == Some(true))
+    Ok(crate::terminal::confirmation::ask(
+        "These are not the clusters of `demo up`. Start the drill?",
+    )? == Some(true))
 }

@@ -8,8 +8,8 @@ use clap::{Args, FromArgMatches};
 use flate2::Crc;
 use k8s_openapi::api::batch::v1::{CronJob, CronJobSpec, JobSpec, JobTemplateSpec};
 use k8s_openapi::api::core::v1::{
-    Container, EmptyDirVolumeSource, EnvVar, PersistentVolumeClaimVolumeSource, PodSpec, PodTemplateSpec,
-    SecretVolumeSource, Volume, VolumeMount,
+    Container, EmptyDirVolumeSource, EnvVar, PersistentVolumeClaimVolumeSource, PodSpec,
+    PodTemplateSpec, SecretVolumeSource, Volume, VolumeMount,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use landbridge_output::{Mark, print_line};
@@ -34,7 +34,12 @@ const CONFIG_HOME: &str = "/etc/drill";
 #[command(after_help = EXAMPLES)]
 pub(super) struct Schedule {
     /// Print a Kubernetes CronJob with this schedule
-    #[arg(long, value_name = "SCHEDULE", required_unless_present = "calendar", conflicts_with = "calendar")]
+    #[arg(
+        long,
+        value_name = "SCHEDULE",
+        required_unless_present = "calendar",
+        conflicts_with = "calendar"
+    )]
     cron: Option<String>,
     /// Print a systemd timer with this calendar event (systemd.time(7))
     #[arg(long, value_name = "EVENT")]
@@ -80,9 +85,9 @@ impl Schedule {
             // A single file can be piped to kubectl.
             return match &files[..] {
                 [(_, text)] => print_line(text.trim_end()),
-                files => {
-                    files.iter().try_for_each(|(name, text)| print_line(format_args!("# {name}\n{text}")))
-                }
+                files => files
+                    .iter()
+                    .try_for_each(|(name, text)| print_line(format_args!("# {name}\n{text}"))),
             };
         };
         for (name, text) in files {
@@ -97,10 +102,16 @@ impl Schedule {
     fn name(&self) -> anyhow::Result<String> {
         let mut checksum = Crc::new();
         checksum.update(self.check_drill()?.subject()?.as_bytes());
-        let name = self.name.clone().unwrap_or_else(|| format!("landbridge-drill-{:08x}", checksum.sum()));
-        let is_valid = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
+        let name = self
+            .name
+            .clone()
+            .unwrap_or_else(|| format!("landbridge-drill-{:08x}", checksum.sum()));
+        let is_valid =
+            |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
         if !(1..=MAX_NAME_LEN).contains(&name.len()) || !name.bytes().all(is_valid) {
-            bail!("--name {name:?}: use at most {MAX_NAME_LEN} lower-case letters, digits and \"-\"");
+            bail!(
+                "--name {name:?}: use at most {MAX_NAME_LEN} lower-case letters, digits and \"-\""
+            );
         }
         Ok(name)
     }
@@ -110,7 +121,8 @@ impl Schedule {
         let command = Run::augment_args(clap::Command::new("clusterctl drill run"));
         // With the flags of this program, which must not be there twice.
         let args = self.command();
-        let args = std::iter::once("clusterctl drill run").chain(args.iter().skip(3).map(String::as_str));
+        let args =
+            std::iter::once("clusterctl drill run").chain(args.iter().skip(3).map(String::as_str));
         let matches = command.try_get_matches_from(args);
         let matches = matches.map_err(|error| anyhow::anyhow!("the flags after `--`: {error}"))?;
         let run = Run::from_arg_matches(&matches)?;
@@ -124,8 +136,18 @@ impl Schedule {
         } else {
             &["--reports", "/var/lib/landbridge/drills"]
         };
-        let command = ["clusterctl", "drill", "run", "--yes"].iter().chain(more).map(|&arg| arg.to_owned());
-        command.chain(self.drill.iter().filter(|arg| *arg != "--yes" && *arg != "-y").cloned()).collect()
+        let command = ["clusterctl", "drill", "run", "--yes"]
+            .iter()
+            .chain(more)
+            .map(|&arg| arg.to_owned());
+        command
+            .chain(
+                self.drill
+                    .iter()
+                    .filter(|arg| *arg != "--yes" && *arg != "-y")
+                    .cloned(),
+            )
+            .collect()
     }
 
     fn cron_job(&self, schedule: &str) -> anyhow::Result<NamedFile> {
@@ -148,7 +170,10 @@ impl Schedule {
                 variable("XDG_CONFIG_HOME", CONFIG_HOME.to_owned()),
                 variable("HOME", "/tmp".to_owned()),
             ]),
-            volume_mounts: Some(vec![mount("config", &folder, true), mount("reports", REPORTS, false)]),
+            volume_mounts: Some(vec![
+                mount("config", &folder, true),
+                mount("reports", REPORTS, false),
+            ]),
             ..Container::default()
         };
         let volumes = vec![
@@ -162,11 +187,16 @@ impl Schedule {
             },
             Volume {
                 name: "reports".to_owned(),
-                empty_dir: self.volume_claim.is_none().then(EmptyDirVolumeSource::default),
-                persistent_volume_claim: self
+                empty_dir: self
                     .volume_claim
-                    .clone()
-                    .map(|claim_name| PersistentVolumeClaimVolumeSource { claim_name, read_only: None }),
+                    .is_none()
+                    .then(EmptyDirVolumeSource::default),
+                persistent_volume_claim: self.volume_claim.clone().map(|claim_name| {
+                    PersistentVolumeClaimVolumeSource {
+                        claim_name,
+                        read_only: None,
+                    }
+                }),
                 ..Volume::default()
             },
         ];
@@ -179,21 +209,31 @@ impl Schedule {
         let job = JobSpec {
             // A failed drill is a result, and no reason to repeat it.
             backoff_limit: Some(0),
-            template: PodTemplateSpec { metadata: None, spec: Some(pod) },
+            template: PodTemplateSpec {
+                metadata: None,
+                spec: Some(pod),
+            },
             ..JobSpec::default()
         };
         let cron_job = CronJob {
-            metadata: ObjectMeta { name: Some(name.clone()), ..ObjectMeta::default() },
+            metadata: ObjectMeta {
+                name: Some(name.clone()),
+                ..ObjectMeta::default()
+            },
             spec: Some(CronJobSpec {
                 schedule: schedule.to_owned(),
                 concurrency_policy: Some("Forbid".to_owned()),
                 starting_deadline_seconds: Some(STARTING_DEADLINE_SECONDS),
-                job_template: JobTemplateSpec { metadata: None, spec: Some(job) },
+                job_template: JobTemplateSpec {
+                    metadata: None,
+                    spec: Some(job),
+                },
                 ..CronJobSpec::default()
             }),
             status: None,
         };
-        let text = serde_saphyr::to_string(&cron_job).context("cannot write the CronJob as YAML")?;
+        let text =
+            serde_saphyr::to_string(&cron_job).context("cannot write the CronJob as YAML")?;
         Ok((format!("{name}.yaml"), text))
     }
 
@@ -202,7 +242,10 @@ impl Schedule {
             bail!("--calendar {event:?}: use an event such as 'Mon 03:00'");
         }
         let command = self.command();
-        let command: Vec<_> = command.iter().map(|arg| unit_argument(arg)).collect::<anyhow::Result<_>>()?;
+        let command: Vec<_> = command
+            .iter()
+            .map(|arg| unit_argument(arg))
+            .collect::<anyhow::Result<_>>()?;
         let service = format!(
             "[Unit]\nDescription=Landbridge drill\nWants=network-online.target\nAfter=network-online.target\n\n\
              [Service]\nType=oneshot\n# For ~/.config/landbridge and ~/.kube/config\nEnvironment=HOME=/root\n\
@@ -214,7 +257,10 @@ impl Schedule {
              [Install]\nWantedBy=timers.target\n"
         );
         let name = self.name()?;
-        Ok([(format!("{name}.service"), service), (format!("{name}.timer"), timer)])
+        Ok([
+            (format!("{name}.service"), service),
+            (format!("{name}.timer"), timer),
+        ])
     }
 }
 
@@ -232,10 +278,18 @@ fn unit_argument(arg: &str) -> anyhow::Result<String> {
     if arg.contains(char::is_control) {
         bail!("{arg:?} has control characters, which a unit cannot contain");
     }
-    let escaped = arg.replace('\\', r"\\").replace('"', "\\\"").replace('%', "%%").replace('$', "$$");
-    let is_plain =
-        !arg.is_empty() && !arg.contains(|char: char| char.is_whitespace() || "'\";".contains(char));
-    Ok(if is_plain { escaped } else { format!("\"{escaped}\"") })
+    let escaped = arg
+        .replace('\\', r"\\")
+        .replace('"', "\\\"")
+        .replace('%', "%%")
+        .replace('$', "$$");
+    let is_plain = !arg.is_empty()
+        && !arg.contains(|char: char| char.is_whitespace() || "'\";".contains(char));
+    Ok(if is_plain {
+        escaped
+    } else {
+        format!("\"{escaped}\"")
+    })
 }
 
 #[cfg(test)]
@@ -254,8 +308,19 @@ mod tests {
     }
 
     fn schedule(args: &[&str]) -> Schedule {
-        let drill = ["--", "--kill", "b", "--service", "shop/cart", "--max-errors", "0.1%", "--yes"];
-        Program::try_parse_from([&["program"], args, &drill[..]].concat()).unwrap().schedule
+        let drill = [
+            "--",
+            "--kill",
+            "b",
+            "--service",
+            "shop/cart",
+            "--max-errors",
+            "0.1%",
+            "--yes",
+        ];
+        Program::try_parse_from([&["program"], args, &drill[..]].concat())
+            .unwrap()
+            .schedule
     }
 
     #[test]
@@ -267,11 +332,34 @@ mod tests {
         let spec = cron_job.spec.unwrap();
         assert_eq!(spec.schedule, "0 3 * * 1");
         let pod = spec.job_template.spec.unwrap().template.spec.unwrap();
-        assert_eq!(pod.volumes.unwrap()[1].persistent_volume_claim.as_ref().unwrap().claim_name, "drills");
+        assert_eq!(
+            pod.volumes.unwrap()[1]
+                .persistent_volume_claim
+                .as_ref()
+                .unwrap()
+                .claim_name,
+            "drills"
+        );
         let command = pod.containers[0].command.clone().unwrap();
         assert_eq!(command[..4], ["clusterctl", "drill", "run", "--yes"]);
-        assert_eq!(command[8..], ["--kill", "b", "--service", "shop/cart", "--max-errors", "0.1%"]);
-        assert!(schedule.cron_job("Monday").unwrap_err().to_string().contains("five fields"));
+        assert_eq!(
+            command[8..],
+            [
+                "--kill",
+                "b",
+                "--service",
+                "shop/cart",
+                "--max-errors",
+                "0.1%"
+            ]
+        );
+        assert!(
+            schedule
+                .cron_job("Monday")
+                .unwrap_err()
+                .to_string()
+                .contains("five fields")
+        );
     }
 
     #[test]
@@ -281,14 +369,24 @@ mod tests {
         assert_eq!(schedule(&["--cron", "@weekly"]).name().unwrap(), name);
         other.drill[1] = "c".to_owned();
         assert_ne!(other.name().unwrap(), name);
-        assert!(schedule(&["--cron", "@daily", "--name", "../x"]).name().is_err());
+        assert!(
+            schedule(&["--cron", "@daily", "--name", "../x"])
+                .name()
+                .is_err()
+        );
     }
 
     #[test]
     fn wrong_flags_of_the_drill_are_found() {
         let mut schedule = schedule(&["--cron", "@weekly"]);
         schedule.drill = ["--kill", "b"].map(str::to_owned).to_vec();
-        assert!(schedule.check_drill().unwrap_err().to_string().contains("--service"));
+        assert!(
+            schedule
+                .check_drill()
+                .unwrap_err()
+                .to_string()
+                .contains("--service")
+        );
     }
 
     #[test]
@@ -298,17 +396,34 @@ mod tests {
         }
         let folder = tempfile::tempdir().unwrap();
         let mut schedule = schedule(&["--calendar", "Mon 03:00", "--name", "landbridge-drill"]);
-        schedule.drill.extend(["--http", "/a b$c"].map(str::to_owned));
+        schedule
+            .drill
+            .extend(["--http", "/a b$c"].map(str::to_owned));
         for (name, text) in schedule.units("Mon 03:00").unwrap() {
             // The program need not be installed.
-            fs::write(folder.path().join(name), text.replace("/usr/bin/clusterctl", "/bin/true")).unwrap();
+            fs::write(
+                folder.path().join(name),
+                text.replace("/usr/bin/clusterctl", "/bin/true"),
+            )
+            .unwrap();
         }
         let mut verify = Command::new("systemd-analyze");
-        verify.args(["verify", "--man=no"]).arg(folder.path().join("landbridge-drill.timer"));
-        let output = verify.arg(folder.path().join("landbridge-drill.service")).output().unwrap();
+        verify
+            .args(["verify", "--man=no"])
+            .arg(folder.path().join("landbridge-drill.timer"));
+        let output = verify
+            .arg(folder.path().join("landbridge-drill.service"))
+            .output()
+            .unwrap();
         let text = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success() && !text.contains("landbridge-drill"), "{text}");
+        assert!(
+            output.status.success() && !text.contains("landbridge-drill"),
+            "{text}"
+        );
         let (_, service) = &schedule.units("daily").unwrap()[0];
-        assert!(service.contains("--max-errors 0.1%% --http \"/a b$$c\""), "{service}");
+        assert!(
+            service.contains("--max-errors 0.1%% --http \"/a b$$c\""),
+            "{service}"
+        );
     }
 }

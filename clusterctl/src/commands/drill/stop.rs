@@ -26,7 +26,11 @@ pub(super) struct Stop {
 impl Stop {
     pub(super) fn run(&self) -> anyhow::Result<ExitCode> {
         runtime()?.block_on(async {
-            let mut mesh = Mesh::of(self.asking.contexts()?, self.asking.timeout().max(CALL_TIMEOUT)).await;
+            let mut mesh = Mesh::of(
+                self.asking.contexts()?,
+                self.asking.timeout().max(CALL_TIMEOUT),
+            )
+            .await;
             let mut stopped = BTreeSet::new();
             for member in &mesh.members {
                 match stop(&member.cluster).await {
@@ -35,7 +39,11 @@ impl Stop {
                 }
             }
             for id in &stopped {
-                print_line(format_args!("{} stopped the fault {}", Mark::Good, escaped(id)))?;
+                print_line(format_args!(
+                    "{} stopped the fault {}",
+                    Mark::Good,
+                    escaped(id)
+                ))?;
             }
             for error in &mesh.unreachable {
                 eprintln!("{} {error:#}", Mark::Bad);
@@ -43,7 +51,11 @@ impl Stop {
             if stopped.is_empty() && mesh.unreachable.is_empty() {
                 print_line("no drill has a fault at the moment")?;
             }
-            Ok(if mesh.unreachable.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(PARTIAL) })
+            Ok(if mesh.unreachable.is_empty() {
+                ExitCode::SUCCESS
+            } else {
+                ExitCode::from(PARTIAL)
+            })
         })
     }
 }
@@ -52,9 +64,17 @@ impl Stop {
 async fn stop(cluster: &Cluster) -> Result<Vec<String>, tonic::Status> {
     let mut client = FaultsClient::new(cluster.channel.clone());
     let faults = client.list(ListRequest {}).await?.into_inner().faults;
-    let ids: Vec<String> = faults.into_iter().filter_map(|active| Some(active.fault?.id)).collect();
+    let ids: Vec<String> = faults
+        .into_iter()
+        .filter_map(|active| Some(active.fault?.id))
+        .collect();
     for id in &ids {
-        client.remove(RemoveRequest { id: id.clone(), stop: true }).await?;
+        client
+            .remove(RemoveRequest {
+                id: id.clone(),
+                stop: true,
+            })
+            .await?;
     }
     Ok(ids)
 }

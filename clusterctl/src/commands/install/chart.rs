@@ -8,17 +8,38 @@ use super::template::Chart;
 use super::values::Values;
 
 const TEMPLATES: [(&str, &str); 4] = [
-    ("apiserver.yaml", include_str!("../../../../deploy/chart/templates/apiserver.yaml")),
-    ("agent.yaml", include_str!("../../../../deploy/chart/templates/agent.yaml")),
-    ("proxy.yaml", include_str!("../../../../deploy/chart/templates/proxy.yaml")),
-    ("monitoring.yaml", include_str!("../../../../deploy/chart/templates/monitoring.yaml")),
+    (
+        "apiserver.yaml",
+        include_str!("../../../../deploy/chart/templates/apiserver.yaml"),
+    ),
+    (
+        "agent.yaml",
+        include_str!("../../../../deploy/chart/templates/agent.yaml"),
+    ),
+    (
+        "proxy.yaml",
+        include_str!("../../../../deploy/chart/templates/proxy.yaml"),
+    ),
+    (
+        "monitoring.yaml",
+        include_str!("../../../../deploy/chart/templates/monitoring.yaml"),
+    ),
 ];
 const HELPERS: &str = include_str!("../../../../deploy/chart/templates/_helpers.tpl");
 /// Files that the templates insert, by their path in the chart.
 const FILES: [(&str, &str); 3] = [
-    ("monitoring/alerts.yaml", include_str!("../../../../deploy/chart/monitoring/alerts.yaml")),
-    ("monitoring/mesh.json", include_str!("../../../../deploy/chart/monitoring/mesh.json")),
-    ("monitoring/flows.json", include_str!("../../../../deploy/chart/monitoring/flows.json")),
+    (
+        "monitoring/alerts.yaml",
+        include_str!("../../../../deploy/chart/monitoring/alerts.yaml"),
+    ),
+    (
+        "monitoring/mesh.json",
+        include_str!("../../../../deploy/chart/monitoring/mesh.json"),
+    ),
+    (
+        "monitoring/flows.json",
+        include_str!("../../../../deploy/chart/monitoring/flows.json"),
+    ),
 ];
 /// Those of the MCS API. A cluster may have those of its authors instead.
 pub(super) const MCS_CRDS: [&str; 2] = [
@@ -41,12 +62,19 @@ pub(super) fn objects(values: &Values, namespace: &str) -> anyhow::Result<Vec<Dy
         "Release": {"Namespace": namespace},
         "Chart": {"AppVersion": env!("CARGO_PKG_VERSION")},
     });
-    let chart = Chart { helpers: HELPERS, files: &FILES };
+    let chart = Chart {
+        helpers: HELPERS,
+        files: &FILES,
+    };
     let mut objects = Vec::new();
     for (name, template) in TEMPLATES {
-        let text =
-            chart.render(template, &context).with_context(|| format!("template {name} of the chart"))?;
-        for document in text.split("\n---\n").filter(|document| !document.trim().is_empty()) {
+        let text = chart
+            .render(template, &context)
+            .with_context(|| format!("template {name} of the chart"))?;
+        for document in text
+            .split("\n---\n")
+            .filter(|document| !document.trim().is_empty())
+        {
             objects.push(parse(document).with_context(|| format!("template {name} of the chart"))?);
         }
     }
@@ -75,7 +103,10 @@ pub(super) fn prerequisites(namespace: &str) -> anyhow::Result<Vec<DynamicObject
         },
     });
     let crds = CRDS.iter().map(|crd| parse(crd));
-    [Ok(serde_json::from_value(namespace)?)].into_iter().chain(crds).collect()
+    [Ok(serde_json::from_value(namespace)?)]
+        .into_iter()
+        .chain(crds)
+        .collect()
 }
 
 pub(super) fn parse(text: &str) -> anyhow::Result<DynamicObject> {
@@ -103,8 +134,9 @@ mod tests {
 
     /// Returns the environment variables of the agent's container.
     fn agent_variables(objects: &[DynamicObject]) -> BTreeSet<String> {
-        let agent =
-            objects.iter().find(|object| super::super::objects::describe(object).starts_with("DaemonSet"));
+        let agent = objects
+            .iter()
+            .find(|object| super::super::objects::describe(object).starts_with("DaemonSet"));
         let variables = &agent.unwrap().data["spec"]["template"]["spec"]["containers"][0]["env"];
         variables
             .as_array()
@@ -117,7 +149,12 @@ mod tests {
     #[test]
     fn the_chart_has_the_same_objects_for_cleanup() {
         let (normal, cleanup) = (rendered("devices=eth0"), rendered("cleanup=true"));
-        let names = |objects: &[DynamicObject]| objects.iter().map(ResourceExt::name_any).collect::<Vec<_>>();
+        let names = |objects: &[DynamicObject]| {
+            objects
+                .iter()
+                .map(ResourceExt::name_any)
+                .collect::<Vec<_>>()
+        };
         assert_eq!(names(&normal), names(&cleanup));
         assert!(agent_variables(&normal).contains("LANDBRIDGE_AGENT_NODE"));
         assert_eq!(agent_variables(&cleanup).len(), 2);
@@ -125,29 +162,45 @@ mod tests {
 
     #[test]
     fn each_alert_has_a_next_step_and_a_section_in_the_documents() {
-        let objects =
-            rendered("prometheus.prometheusRule.enabled=true,prometheus.prometheusRule.labels.release=x");
+        let objects = rendered(
+            "prometheus.prometheusRule.enabled=true,prometheus.prometheusRule.labels.release=x",
+        );
         let rule = objects.last().unwrap();
         assert_eq!(rule.labels()["release"], "x");
         let groups = rule.data["spec"]["groups"].as_array().unwrap();
-        let alerts: Vec<_> = groups.iter().flat_map(|group| group["rules"].as_array().unwrap()).collect();
+        let alerts: Vec<_> = groups
+            .iter()
+            .flat_map(|group| group["rules"].as_array().unwrap())
+            .collect();
         assert!(alerts.len() > 10, "{alerts:?}");
         let documents = include_str!("../../../../docs/alerts.md");
         for alert in alerts {
             let name = alert["alert"].as_str().unwrap();
-            assert!(documents.contains(&format!("\n### {name}\n")), "docs/alerts.md has no section {name}");
+            assert!(
+                documents.contains(&format!("\n### {name}\n")),
+                "docs/alerts.md has no section {name}"
+            );
             let notes = &alert["annotations"];
-            assert_eq!(notes["runbook"], format!("docs/alerts.md#{}", name.to_lowercase()));
+            assert_eq!(
+                notes["runbook"],
+                format!("docs/alerts.md#{}", name.to_lowercase())
+            );
             assert!(notes["summary"].is_string(), "{name}");
             let severity = alert["labels"]["severity"].as_str().unwrap();
-            assert!(["critical", "warning", "info"].contains(&severity), "{name}: {severity}");
+            assert!(
+                ["critical", "warning", "info"].contains(&severity),
+                "{name}: {severity}"
+            );
             let command: Vec<_> = notes["command"].as_str().unwrap().split(' ').collect();
             match command[..] {
                 ["clusterctl", "explain", code] if code.starts_with('M') => {
                     assert!(checks::find(code).is_some(), "{name}: {code}");
                 }
                 ["clusterctl", name, ..] => {
-                    assert!(crate::Args::command().find_subcommand(name).is_some(), "{name}");
+                    assert!(
+                        crate::Args::command().find_subcommand(name).is_some(),
+                        "{name}"
+                    );
                 }
                 _ => panic!("{name}: {command:?}"),
             }
@@ -169,7 +222,10 @@ mod tests {
     fn the_chart_has_the_version_of_this_program() {
         let chart = include_str!("../../../../deploy/chart/Chart.yaml");
         for field in ["version", "appVersion"] {
-            assert!(chart.contains(&format!("\n{field}: {}\n", env!("CARGO_PKG_VERSION"))), "{field}");
+            assert!(
+                chart.contains(&format!("\n{field}: {}\n", env!("CARGO_PKG_VERSION"))),
+                "{field}"
+            );
         }
     }
 }

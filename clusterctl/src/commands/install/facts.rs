@@ -33,7 +33,12 @@ const MAX_OLD_PODS: usize = 25_000;
 
 /// Domains of the API servers of EKS and AKS, which change their addresses. Any other name in a kubeconfig may be that
 /// of a proxy, which accepts no token of a pod.
-const MANAGED_DOMAINS: [&str; 4] = [".eks.amazonaws.com", ".eks.amazonaws.com.cn", ".api.aws", ".azmk8s.io"];
+const MANAGED_DOMAINS: [&str; 4] = [
+    ".eks.amazonaws.com",
+    ".eks.amazonaws.com.cn",
+    ".api.aws",
+    ".azmk8s.io",
+];
 
 /// A pod that was created before this installation, and needs a restart to get a network.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -91,18 +96,33 @@ impl Facts {
         let number = |text: &str| text.trim_end_matches('+').parse().unwrap_or_default();
         let all = ListParams::default();
         let nodes = linux_nodes(client).await?;
-        let daemon_sets = Api::<DaemonSet>::all(client.clone()).list(&all).await.map_err(api_error)?;
+        let daemon_sets = Api::<DaemonSet>::all(client.clone())
+            .list(&all)
+            .await
+            .map_err(api_error)?;
         // A tenant can use the same name in another namespace.
-        let agents = daemon_sets
-            .iter()
-            .find(|found| found.name_any() == AGENTS && found.namespace().as_deref() == Some(namespace));
-        let installed_image = agents.and_then(|agents| {
-            agents.spec.as_ref()?.template.spec.as_ref()?.containers.first()?.image.clone()
+        let agents = daemon_sets.iter().find(|found| {
+            found.name_any() == AGENTS && found.namespace().as_deref() == Some(namespace)
         });
-        let daemon_sets =
-            daemon_sets.iter().map(|found| (found.name_any(), found.namespace().unwrap_or_default()));
+        let installed_image = agents.and_then(|agents| {
+            agents
+                .spec
+                .as_ref()?
+                .template
+                .spec
+                .as_ref()?
+                .containers
+                .first()?
+                .image
+                .clone()
+        });
+        let daemon_sets = daemon_sets
+            .iter()
+            .map(|found| (found.name_any(), found.namespace().unwrap_or_default()));
         let slices = Api::<EndpointSlice>::namespaced(client.clone(), "default");
-        let slices = slices.list(&all.clone().labels("kubernetes.io/service-name=kubernetes")).await;
+        let slices = slices
+            .list(&all.clone().labels("kubernetes.io/service-name=kubernetes"))
+            .await;
         let installation = installation(client, namespace).await?;
         let mut old_pods = old_pods(client, installation.as_ref()).await?;
         if installation.is_none() {
@@ -113,9 +133,15 @@ impl Facts {
             nodes,
             daemon_sets: daemon_sets.collect(),
             pod_cidrs: pod_cidrs(client).await?,
-            api_servers: slices.map_err(api_error)?.iter().flat_map(api_servers).collect(),
+            api_servers: slices
+                .map_err(api_error)?
+                .iter()
+                .flat_map(api_servers)
+                .collect(),
             server,
-            installed_version: installation.as_ref().and_then(|installation| installation.version.clone()),
+            installed_version: installation
+                .as_ref()
+                .and_then(|installation| installation.version.clone()),
             installed_image,
             installed: installation.map(|installation| installation.values),
             old_pods,
@@ -126,8 +152,9 @@ impl Facts {
     /// Returns the values of the existing installation.
     pub(super) fn installed_layer(&self) -> Value {
         let mut installed = self.installed.clone().unwrap_or(json!({}));
-        if let Some(values) =
-            installed.as_object_mut().filter(|values| values.get("k8sServiceHost") == Some(&json!("")))
+        if let Some(values) = installed
+            .as_object_mut()
+            .filter(|values| values.get("k8sServiceHost") == Some(&json!("")))
         {
             values.remove("k8sServiceHost");
             values.remove("k8sServicePort");
@@ -137,15 +164,22 @@ impl Facts {
 
     /// Returns the values that follow from the cluster.
     pub(super) fn values(&self) -> Value {
-        let (v4, v6): (Vec<_>, Vec<_>) = self.pod_cidrs.iter().partition(|cidr| !cidr.contains(':'));
+        let (v4, v6): (Vec<_>, Vec<_>) =
+            self.pod_cidrs.iter().partition(|cidr| !cidr.contains(':'));
         let mut values = json!({
             "ipam": {"operator": {"clusterPoolIPv4PodCIDRList": v4, "clusterPoolIPv6PodCIDRList": v6}},
         });
         // The service address of the API server works only after Landbridge has started.
         let (name, port) = &self.server;
-        let control_plane: Vec<_> = self.nodes.iter().filter(|node| is_control_plane(node)).collect();
+        let control_plane: Vec<_> = self
+            .nodes
+            .iter()
+            .filter(|node| is_control_plane(node))
+            .collect();
         let is_api_server = |node: &&Node| {
-            self.api_servers.iter().any(|(server, _)| addresses(node).any(|own| own == server))
+            self.api_servers
+                .iter()
+                .any(|(server, _)| addresses(node).any(|own| own == server))
         };
         if MANAGED_DOMAINS.iter().any(|domain| name.ends_with(domain)) {
             values["k8sServiceHost"] = name.clone().into();
@@ -162,7 +196,11 @@ impl Facts {
     /// Returns the number of nodes that may run an apiserver.
     pub(super) fn nodes_for_apiservers(&self, values: &Values) -> usize {
         let is_selected = |node: &&Node| {
-            values.apiserver.node_selector.iter().all(|(name, value)| node.labels().get(name) == Some(value))
+            values
+                .apiserver
+                .node_selector
+                .iter()
+                .all(|(name, value)| node.labels().get(name) == Some(value))
         };
         self.nodes
             .iter()
@@ -174,7 +212,11 @@ impl Facts {
     /// Returns the values for the chart, which cannot count the nodes itself.
     pub(super) fn with_replicas(&self, mut values: Values) -> Values {
         if values.apiserver.replicas == 0 {
-            values.apiserver.replicas = if self.nodes_for_apiservers(&values) >= 3 { 3 } else { 1 };
+            values.apiserver.replicas = if self.nodes_for_apiservers(&values) >= 3 {
+                3
+            } else {
+                1
+            };
         }
         values
     }
@@ -184,18 +226,24 @@ impl Facts {
 const HOST_IP: &str = "hostIP";
 
 fn is_control_plane(node: &Node) -> bool {
-    node.labels().contains_key("node-role.kubernetes.io/control-plane")
+    node.labels()
+        .contains_key("node-role.kubernetes.io/control-plane")
 }
 
 /// Returns the address of a node in the cluster's network. Prefers IPv4, because the apiserver of a dual-stack cluster listens there.
 pub(super) fn address(node: &Node) -> Option<&str> {
     let addresses = node.status.as_ref()?.addresses.iter().flatten();
-    let internal = addresses.filter(|address| address.type_ == "InternalIP").map(|address| &*address.address);
+    let internal = addresses
+        .filter(|address| address.type_ == "InternalIP")
+        .map(|address| &*address.address);
     internal.min_by_key(|address| address.contains(':'))
 }
 
 fn addresses(node: &Node) -> impl Iterator<Item = &String> {
-    let addresses = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
+    let addresses = node
+        .status
+        .iter()
+        .flat_map(|status| status.addresses.iter().flatten());
     addresses.map(|address| &address.address)
 }
 
@@ -203,31 +251,62 @@ fn addresses(node: &Node) -> impl Iterator<Item = &String> {
 ///
 /// # Errors
 /// If the Kubernetes API does not respond, or refuses the request.
-pub(super) async fn helm_release(client: &Client, namespace: &str) -> anyhow::Result<Option<String>> {
+pub(super) async fn helm_release(
+    client: &Client,
+    namespace: &str,
+) -> anyhow::Result<Option<String>> {
     let deployments = Api::<Deployment>::namespaced(client.clone(), namespace);
-    let deployment = deployments.get_opt("landbridge-apiserver").await.map_err(api_error)?;
-    Ok(deployment.and_then(|found| found.annotations().get("meta.helm.sh/release-name").cloned()))
+    let deployment = deployments
+        .get_opt("landbridge-apiserver")
+        .await
+        .map_err(api_error)?;
+    Ok(deployment.and_then(|found| {
+        found
+            .annotations()
+            .get("meta.helm.sh/release-name")
+            .cloned()
+    }))
 }
 
 /// Reads what `clusterctl` has stored about the installation in a namespace.
 ///
 /// # Errors
 /// If it cannot be read.
-pub(super) async fn installation(client: &Client, namespace: &str) -> anyhow::Result<Option<Installation>> {
-    let config_map = Api::<ConfigMap>::namespaced(client.clone(), namespace).get_opt(VALUES).await;
-    let Some(data) = config_map.map_err(api_error)?.and_then(|found| found.data) else { return Ok(None) };
-    let values = data.get(VALUES_ENTRY).map(String::as_str).unwrap_or_default();
-    let context =
-        || format!("ConfigMap {namespace}/{VALUES} is damaged: delete it, and install with all values");
+pub(super) async fn installation(
+    client: &Client,
+    namespace: &str,
+) -> anyhow::Result<Option<Installation>> {
+    let config_map = Api::<ConfigMap>::namespaced(client.clone(), namespace)
+        .get_opt(VALUES)
+        .await;
+    let Some(data) = config_map.map_err(api_error)?.and_then(|found| found.data) else {
+        return Ok(None);
+    };
+    let values = data
+        .get(VALUES_ENTRY)
+        .map(String::as_str)
+        .unwrap_or_default();
+    let context = || {
+        format!("ConfigMap {namespace}/{VALUES} is damaged: delete it, and install with all values")
+    };
     let values = with_new_names(serde_json::from_str(values).with_context(context)?);
-    let old_pods = data.get(OLD_PODS_ENTRY).into_iter().flat_map(|uids| uids.lines());
+    let old_pods = data
+        .get(OLD_PODS_ENTRY)
+        .into_iter()
+        .flat_map(|uids| uids.lines());
     let version = data.get(VERSION_ENTRY).cloned();
-    Ok(Some(Installation { values, version, old_pods: old_pods.map(str::to_owned).collect() }))
+    Ok(Some(Installation {
+        values,
+        version,
+        old_pods: old_pods.map(str::to_owned).collect(),
+    }))
 }
 
 /// Renames the values that had another name in an earlier version.
 fn with_new_names(mut values: Value) -> Value {
-    let old = values.as_object_mut().and_then(|values| values.remove("device"));
+    let old = values
+        .as_object_mut()
+        .and_then(|values| values.remove("device"));
     if let Some(old) = old {
         values["devices"] = old;
     }
@@ -241,8 +320,10 @@ fn with_new_names(mut values: Value) -> Value {
         values.entry("etcd").or_insert(json!({"enabled": false}));
     }
     // These versions chose nodes and their number at the first installation.
-    if let Some(apiserver) =
-        values.get_mut("apiserver").and_then(Value::as_object_mut).filter(|old| old.contains_key("node"))
+    if let Some(apiserver) = values
+        .get_mut("apiserver")
+        .and_then(Value::as_object_mut)
+        .filter(|old| old.contains_key("node"))
     {
         apiserver.retain(|name, value| name == "resources" || name == "replicas" && *value != 1);
     }
@@ -251,7 +332,11 @@ fn with_new_names(mut values: Value) -> Value {
 
 /// Returns the content of the `ConfigMap` for [`installation`].
 pub(super) fn installation_data(values: &Values, old_pods: &[OldPod]) -> anyhow::Result<Value> {
-    let uids: Vec<_> = old_pods.iter().take(MAX_OLD_PODS).map(|pod| pod.uid.as_str()).collect();
+    let uids: Vec<_> = old_pods
+        .iter()
+        .take(MAX_OLD_PODS)
+        .map(|pod| pod.uid.as_str())
+        .collect();
     Ok(json!({
         VALUES_ENTRY: serde_json::to_string_pretty(values)?,
         VERSION_ENTRY: env!("CARGO_PKG_VERSION"),
@@ -271,8 +356,13 @@ pub(super) async fn old_pods(
         return Ok(Vec::new());
     }
     let running = ListParams::default().fields("status.phase=Running,spec.hostNetwork=false");
-    let pods = Api::<Pod>::all(client.clone()).list(&running).await.map_err(api_error)?;
-    let pods = pods.iter().filter(|pod| pod.metadata.deletion_timestamp.is_none());
+    let pods = Api::<Pod>::all(client.clone())
+        .list(&running)
+        .await
+        .map_err(api_error)?;
+    let pods = pods
+        .iter()
+        .filter(|pod| pod.metadata.deletion_timestamp.is_none());
     let pods = pods.map(|pod| OldPod {
         namespace: pod.namespace().unwrap_or_default(),
         name: pod.name_any(),
@@ -280,11 +370,16 @@ pub(super) async fn old_pods(
         node: pod.spec.as_ref().and_then(|spec| spec.node_name.clone()),
         network_since: network_since(pod),
     });
-    Ok(pods.filter(|pod| installation.is_none_or(|known| known.old_pods.contains(&pod.uid))).collect())
+    Ok(pods
+        .filter(|pod| installation.is_none_or(|known| known.old_pods.contains(&pod.uid)))
+        .collect())
 }
 
 fn network_since(pod: &Pod) -> Option<Time> {
-    let mut conditions = pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    let mut conditions = pod
+        .status
+        .iter()
+        .flat_map(|status| status.conditions.iter().flatten());
     let has_network = conditions.find(|condition| condition.type_ == "PodReadyToStartContainers");
     has_network.and_then(|condition| condition.last_transition_time.clone())
 }
@@ -293,35 +388,59 @@ fn network_since(pod: &Pod) -> Option<Time> {
 /// deleted the namespace of Landbridge: the nodes keep their annotations.
 fn has_landbridge(pod: &OldPod, nodes: &[Node]) -> bool {
     let node = nodes.iter().find(|node| node.metadata.name == pod.node);
-    let annotated = node.into_iter().flat_map(ResourceExt::managed_fields).filter(|managed| {
-        let fields = managed.fields_v1.as_ref();
-        let annotations = fields.and_then(|fields| fields.0.get("f:metadata")?.get("f:annotations"));
-        annotations.is_some_and(|names| names.get(format!("f:{POD_CIDRS_ANNOTATION}")).is_some())
-    });
+    let annotated = node
+        .into_iter()
+        .flat_map(ResourceExt::managed_fields)
+        .filter(|managed| {
+            let fields = managed.fields_v1.as_ref();
+            let annotations =
+                fields.and_then(|fields| fields.0.get("f:metadata")?.get("f:annotations"));
+            annotations
+                .is_some_and(|names| names.get(format!("f:{POD_CIDRS_ANNOTATION}")).is_some())
+        });
     let since = annotated.filter_map(|managed| managed.time.as_ref()).max();
-    since.zip(pod.network_since.as_ref()).is_some_and(|(landbridge, pod)| landbridge <= pod)
+    since
+        .zip(pod.network_since.as_ref())
+        .is_some_and(|(landbridge, pod)| landbridge <= pod)
 }
 
 fn api_servers(slice: &EndpointSlice) -> Vec<(String, i32)> {
     let port = slice.ports.iter().flatten().find_map(|port| port.port);
-    let addresses = slice.endpoints.iter().flat_map(|endpoint| endpoint.addresses.clone());
-    addresses.filter_map(|address| Some((address, port?))).collect()
+    let addresses = slice
+        .endpoints
+        .iter()
+        .flat_map(|endpoint| endpoint.addresses.clone());
+    addresses
+        .filter_map(|address| Some((address, port?)))
+        .collect()
 }
 
 /// Finds the ranges of pod addresses in the configuration of kubeadm, or in the flags of the controller
 /// manager.
 async fn pod_cidrs(client: &Client) -> anyhow::Result<Vec<String>> {
     let list = |text: &str| text.split(',').map(|cidr| cidr.trim().to_owned()).collect();
-    let config_map =
-        Api::<ConfigMap>::namespaced(client.clone(), "kube-system").get_opt("kubeadm-config").await;
-    let data = config_map.map_err(api_error)?.and_then(|found| found.data).unwrap_or_default();
-    if let Some(subnet) = data.get("ClusterConfiguration").and_then(|text| pod_subnet(text)) {
+    let config_map = Api::<ConfigMap>::namespaced(client.clone(), "kube-system")
+        .get_opt("kubeadm-config")
+        .await;
+    let data = config_map
+        .map_err(api_error)?
+        .and_then(|found| found.data)
+        .unwrap_or_default();
+    if let Some(subnet) = data
+        .get("ClusterConfiguration")
+        .and_then(|text| pod_subnet(text))
+    {
         return Ok(list(&subnet));
     }
     let pods = Api::<Pod>::namespaced(client.clone(), "kube-system");
-    let managers = pods.list(&ListParams::default().labels("component=kube-controller-manager")).await;
+    let managers = pods
+        .list(&ListParams::default().labels("component=kube-controller-manager"))
+        .await;
     let managers = managers.map_err(api_error)?;
-    let containers = managers.iter().filter_map(|pod| pod.spec.as_ref()).flat_map(|spec| &spec.containers);
+    let containers = managers
+        .iter()
+        .filter_map(|pod| pod.spec.as_ref())
+        .flat_map(|spec| &spec.containers);
     let mut flags =
         containers.flat_map(|container| container.command.iter().chain(&container.args).flatten());
     let cidrs = flags.find_map(|flag| flag.strip_prefix("--cluster-cidr="));
@@ -339,7 +458,10 @@ fn pod_subnet(cluster_configuration: &str) -> Option<String> {
         pod_subnet: Option<String>,
     }
     let parsed: ClusterConfiguration = serde_saphyr::from_str(cluster_configuration).ok()?;
-    parsed.networking.pod_subnet.filter(|subnet| !subnet.is_empty())
+    parsed
+        .networking
+        .pod_subnet
+        .filter(|subnet| !subnet.is_empty())
 }
 
 #[cfg(test)]
@@ -348,8 +470,10 @@ mod tests {
 
     fn node(name: &str, address: &str, labels: &Value) -> Node {
         let status = json!({"addresses": [{"type": "InternalIP", "address": address}]});
-        serde_json::from_value(json!({"metadata": {"name": name, "labels": labels}, "status": status}))
-            .unwrap()
+        serde_json::from_value(
+            json!({"metadata": {"name": name, "labels": labels}, "status": status}),
+        )
+        .unwrap()
     }
 
     #[test]
@@ -357,7 +481,9 @@ mod tests {
         let labels = json!({"node-role.kubernetes.io/control-plane": ""});
         let address = |number: u8| format!("192.0.2.{number}");
         let mut facts = Facts {
-            nodes: (1..=3).map(|number| node(&format!("a{number}"), &address(number), &labels)).collect(),
+            nodes: (1..=3)
+                .map(|number| node(&format!("a{number}"), &address(number), &labels))
+                .collect(),
             pod_cidrs: vec!["10.1.0.0/16".to_owned(), "fd10:1::/32".to_owned()],
             api_servers: (1..=3).map(|number| (address(number), 6443)).collect(),
             server: ("rancher.example".to_owned(), 443),
@@ -370,18 +496,25 @@ mod tests {
                 values.apiserver.replicas, values.k8s_service_host, values.k8s_service_port
             )
         };
-        assert_eq!(facts.values()["ipam"]["operator"]["clusterPoolIPv6PodCIDRList"], json!(["fd10:1::/32"]));
+        assert_eq!(
+            facts.values()["ipam"]["operator"]["clusterPoolIPv6PodCIDRList"],
+            json!(["fd10:1::/32"])
+        );
         assert_eq!(chosen(&facts), "3 at hostIP:6443");
         facts.nodes[2].labels_mut().clear();
         assert_eq!(chosen(&facts), "3 at 192.0.2.1:6443");
         facts.nodes.pop();
         facts.server = ("ab12.gr7.eu-west-3.eks.amazonaws.com".to_owned(), 443);
-        assert_eq!(chosen(&facts), "1 at ab12.gr7.eu-west-3.eks.amazonaws.com:443");
+        assert_eq!(
+            chosen(&facts),
+            "1 at ab12.gr7.eu-west-3.eks.amazonaws.com:443"
+        );
     }
 
     #[test]
     fn values_of_earlier_versions_are_renamed_or_dropped() {
-        let old = json!({"device": "eth0", "apiserver": {"node": "a1", "otherNodes": [], "replicas": 1}});
+        let old =
+            json!({"device": "eth0", "apiserver": {"node": "a1", "otherNodes": [], "replicas": 1}});
         assert_eq!(
             with_new_names(old),
             json!({"devices": "eth0", "apiserver": {}, "etcd": {"enabled": false}})
@@ -390,13 +523,19 @@ mod tests {
 
     #[test]
     fn pods_keep_their_network_without_the_namespace() {
-        let annotation = json!({"f:metadata": {"f:annotations": {"f:landbridge.io/pod-cidrs": {}}}});
+        let annotation =
+            json!({"f:metadata": {"f:annotations": {"f:landbridge.io/pod-cidrs": {}}}});
         let other = json!({"f:metadata": {"f:labels": {}}});
         let managed = |time: &str, fields: &Value| json!({"time": time, "fieldsV1": fields});
         let node = |managed: &[Value]| -> Node {
-            serde_json::from_value(json!({"metadata": {"name": "a1", "managedFields": managed}})).unwrap()
+            serde_json::from_value(json!({"metadata": {"name": "a1", "managedFields": managed}}))
+                .unwrap()
         };
-        let [before, then, after] = ["2026-01-01T10:00:00Z", "2026-01-01T10:00:05Z", "2026-01-01T10:00:09Z"];
+        let [before, then, after] = [
+            "2026-01-01T10:00:00Z",
+            "2026-01-01T10:00:05Z",
+            "2026-01-01T10:00:09Z",
+        ];
         let with_landbridge = [node(&[managed(before, &other), managed(then, &annotation)])];
         let without = [node(&[managed(before, &other)])];
         let pod = |node: &str, since: &str| OldPod {
@@ -407,15 +546,25 @@ mod tests {
             network_since: serde_json::from_value(json!(since)).unwrap(),
         };
         assert!(has_landbridge(&pod("a1", after), &with_landbridge));
-        assert!(!has_landbridge(&pod("a1", before), &with_landbridge), "from an earlier network");
-        assert!(!has_landbridge(&pod("a2", after), &with_landbridge), "of another node");
+        assert!(
+            !has_landbridge(&pod("a1", before), &with_landbridge),
+            "from an earlier network"
+        );
+        assert!(
+            !has_landbridge(&pod("a2", after), &with_landbridge),
+            "of another node"
+        );
         assert!(!has_landbridge(&pod("a1", after), &without));
     }
 
     #[test]
     fn the_pod_subnet_of_kubeadm_is_found() {
-        let configuration = "apiVersion: kubeadm.k8s.io/v1beta4\nnetworking:\n  podSubnet: 10.1.0.0/16\n";
+        let configuration =
+            "apiVersion: kubeadm.k8s.io/v1beta4\nnetworking:\n  podSubnet: 10.1.0.0/16\n";
         assert_eq!(pod_subnet(configuration).as_deref(), Some("10.1.0.0/16"));
-        assert_eq!(pod_subnet("networking:\n  dnsDomain: cluster.local\n"), None);
+        assert_eq!(
+            pod_subnet("networking:\n  dnsDomain: cluster.local\n"),
+            None
+        );
     }
 }

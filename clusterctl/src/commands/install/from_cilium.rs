@@ -63,13 +63,17 @@ impl FromCilium {
                 .with_context(|| format!("cannot read Cilium in cluster {}", connection.context))
         })?;
         let Assessment { findings, values } = cluster.assess();
-        Values::new(std::slice::from_ref(&values)).context("Cilium's settings have no counterpart")?;
+        Values::new(std::slice::from_ref(&values))
+            .context("Cilium's settings have no counterpart")?;
         let yaml = serde_saphyr::to_string(&values)?;
         if let Some(path) = &self.write_values {
             fs::write(path, &yaml)
                 .with_context(|| format!("--write-values: cannot write {}", path.display()))?;
         }
-        let missing = findings.iter().filter(|finding| finding.outcome == Outcome::Missing).count();
+        let missing = findings
+            .iter()
+            .filter(|finding| finding.outcome == Outcome::Missing)
+            .count();
         let code = ExitCode::from(if missing == 0 { 0 } else { PROBLEMS });
         let document = json!({"apiVersion": "landbridge.io/v1alpha1", "kind": "CiliumAssessment", "findings": findings, "values": values});
         if let Some(text) = self.output.document(&document)? {
@@ -80,7 +84,10 @@ impl FromCilium {
             (Outcome::Differs, "Differs", Mark::Warning),
             (Outcome::Missing, "Missing", Mark::Bad),
         ] {
-            for (number, finding) in findings.iter().filter(|finding| finding.outcome == outcome).enumerate()
+            for (number, finding) in findings
+                .iter()
+                .filter(|finding| finding.outcome == outcome)
+                .enumerate()
             {
                 if number == 0 {
                     print_line(heading)?;
@@ -89,7 +96,10 @@ impl FromCilium {
             }
         }
         match &self.write_values {
-            Some(path) => print_line(format_args!("\nThe values for the chart are in {}", path.display()))?,
+            Some(path) => print_line(format_args!(
+                "\nThe values for the chart are in {}",
+                path.display()
+            ))?,
             None => print_line(format_args!(
                 "\nValues for the chart\n  {}",
                 yaml.lines().map(escaped).collect::<Vec<_>>().join("\n  ")
@@ -110,7 +120,9 @@ impl FromCilium {
 }
 
 async fn read(client: &Client) -> anyhow::Result<CiliumCluster> {
-    let namespace = namespace_of(client, "cilium").await?.context("it has no Cilium")?;
+    let namespace = namespace_of(client, "cilium")
+        .await?
+        .context("it has no Cilium")?;
     let config = Api::<ConfigMap>::namespaced(client.clone(), &namespace)
         .get("cilium-config")
         .await
@@ -128,13 +140,20 @@ async fn read(client: &Client) -> anyhow::Result<CiliumCluster> {
         cluster.policies.extend(list(client, kind, false).await?);
     }
     for (version, kind, _) in UNREAD_KINDS {
-        cluster.others.extend(list(client, (version, kind), true).await?);
+        cluster
+            .others
+            .extend(list(client, (version, kind), true).await?);
     }
     for kind in ["Namespace", "Node", "Pod", "Service"] {
-        let objects = list(client, ("v1", kind), kind != "Service").await?.into_iter();
+        let objects = list(client, ("v1", kind), kind != "Service")
+            .await?
+            .into_iter();
         // Cilium's own pods and services end with it.
         cluster.annotated.extend(objects.filter(|object| {
-            object.labels().get("app.kubernetes.io/part-of").is_none_or(|app| app != "cilium")
+            object
+                .labels()
+                .get("app.kubernetes.io/part-of")
+                .is_none_or(|app| app != "cilium")
         }));
     }
     Ok(cluster)
@@ -148,18 +167,30 @@ async fn list(
 ) -> anyhow::Result<Vec<DynamicObject>> {
     let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
     let resource = ApiResource::from_gvk(&GroupVersionKind::gvk(group, version, kind));
-    let (api, mut params) =
-        (Api::<DynamicObject>::all_with(client.clone(), &resource), ListParams::default().limit(PAGE_LEN));
+    let (api, mut params) = (
+        Api::<DynamicObject>::all_with(client.clone(), &resource),
+        ListParams::default().limit(PAGE_LEN),
+    );
     let mut objects = Vec::new();
     loop {
         let page = match api.list(&params).await {
             Err(Error::Api(status)) if status.code == 404 => return Ok(objects),
-            page => page.map_err(api_error).with_context(|| format!("cannot list {}", resource.plural))?,
+            page => page
+                .map_err(api_error)
+                .with_context(|| format!("cannot list {}", resource.plural))?,
         };
         objects.extend(page.items.into_iter().map(|mut object| {
             object.managed_fields_mut().clear();
-            let data = if only_metadata { json!({}) } else { object.data };
-            DynamicObject { metadata: object.metadata, data, ..DynamicObject::new("", &resource) }
+            let data = if only_metadata {
+                json!({})
+            } else {
+                object.data
+            };
+            DynamicObject {
+                metadata: object.metadata,
+                data,
+                ..DynamicObject::new("", &resource)
+            }
         }));
         params.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
         if params.continue_token.is_none() {

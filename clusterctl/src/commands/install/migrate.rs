@@ -93,10 +93,13 @@ struct Move {
 impl Migrate {
     pub(crate) fn run(self) -> anyhow::Result<()> {
         runtime()?.block_on(async {
-            let cluster = Cluster::find(self.target.connect().await?.client, &self.target.namespace).await?;
+            let cluster =
+                Cluster::find(self.target.connect().await?.client, &self.target.namespace).await?;
             match &self.command {
                 None => cluster.show().await,
-                Some(Command::Node(options)) => cluster.move_nodes(options, Network::Landbridge).await,
+                Some(Command::Node(options)) => {
+                    cluster.move_nodes(options, Network::Landbridge).await
+                }
                 Some(Command::Back(options)) => cluster.move_nodes(options, Network::Former).await,
                 Some(Command::Finish) => cluster.finish(&self.target).await,
             }
@@ -123,34 +126,59 @@ impl Cluster {
             format!("namespace {namespace} has no Landbridge: install it with migration.enabled=true, or add --namespace")
         })?;
         ensure!(
-            agents.spec.as_ref().and_then(|spec| variable(&spec.template, "LANDBRIDGE_AGENT_MIGRATION"))
+            agents
+                .spec
+                .as_ref()
+                .and_then(|spec| variable(&spec.template, "LANDBRIDGE_AGENT_MIGRATION"))
                 == Some("true"),
             "the cluster is in no migration: migration.enabled is false"
         );
-        let apiservers =
-            Api::<Deployment>::namespaced(client.clone(), namespace).get("landbridge-apiserver").await;
+        let apiservers = Api::<Deployment>::namespaced(client.clone(), namespace)
+            .get("landbridge-apiserver")
+            .await;
         let apiservers = apiservers.map_err(api_error)?.spec.unwrap_or_default();
-        let ranges =
-            variable(&apiservers.template, "LANDBRIDGE_APISERVER_POD_CIDR").unwrap_or_default().split(',');
-        let ranges = ranges.map(str::parse).collect::<Result<_, _>>().context("invalid range for pods")?;
-        Ok(Self { client, namespace: namespace.to_owned(), ranges, agents })
+        let ranges = variable(&apiservers.template, "LANDBRIDGE_APISERVER_POD_CIDR")
+            .unwrap_or_default()
+            .split(',');
+        let ranges = ranges
+            .map(str::parse)
+            .collect::<Result<_, _>>()
+            .context("invalid range for pods")?;
+        Ok(Self {
+            client,
+            namespace: namespace.to_owned(),
+            ranges,
+            agents,
+        })
     }
 
     /// Returns the pods of a node, or of all, except for those of the checks.
     async fn pods(&self, node: Option<&str>) -> anyhow::Result<Vec<Pod>> {
         let listed = ListParams::default().labels(&format!("!{}", check::LABEL));
-        let listed = listed.fields(&node.map(|node| format!("spec.nodeName={node}")).unwrap_or_default());
-        Ok(Api::all(self.client.clone()).list(&listed).await.map_err(api_error)?.items)
+        let listed = listed.fields(
+            &node
+                .map(|node| format!("spec.nodeName={node}"))
+                .unwrap_or_default(),
+        );
+        Ok(Api::all(self.client.clone())
+            .list(&listed)
+            .await
+            .map_err(api_error)?
+            .items)
     }
 
     /// Returns the pods that have an address of another network than `to`.
     fn to_move<'a>(&self, pods: &'a [Pod], to: Network) -> impl Iterator<Item = &'a Pod> {
-        pods.iter().filter(move |pod| Network::of_pod(pod, &self.ranges).is_some_and(|network| network != to))
+        pods.iter().filter(move |pod| {
+            Network::of_pod(pod, &self.ranges).is_some_and(|network| network != to)
+        })
     }
 
     /// Whether no step is left for a node.
     fn is_done(&self, node: &Node, pods: &[Pod], to: Network) -> bool {
-        let has_pod = self.to_move(pods, to).any(|pod| node_of(pod) == node.metadata.name.as_deref());
+        let has_pod = self
+            .to_move(pods, to)
+            .any(|pod| node_of(pod) == node.metadata.name.as_deref());
         Network::of_node(node) == to && !has_pod && !node.annotations().contains_key(CORDONED)
     }
 
@@ -164,7 +192,11 @@ impl Cluster {
                     .to_string()
             };
             let network = Network::of_node(node);
-            let state = if self.is_done(node, &pods, network) { "" } else { "half moved" };
+            let state = if self.is_done(node, &pods, network) {
+                ""
+            } else {
+                "half moved"
+            };
             [
                 node.name_any(),
                 network.to_string(),
@@ -173,30 +205,47 @@ impl Cluster {
                 state.to_owned(),
             ]
         });
-        print_table(["NODE", "NETWORK", "FORMER PODS", "LANDBRIDGE PODS", "STATE"], rows)?;
-        let next = nodes.iter().find(|node| !self.is_done(node, &pods, Network::Landbridge));
-        let next = match (nodes.iter().find(|node| node.annotations().contains_key(CORDONED)), next) {
+        print_table(
+            ["NODE", "NETWORK", "FORMER PODS", "LANDBRIDGE PODS", "STATE"],
+            rows,
+        )?;
+        let next = nodes
+            .iter()
+            .find(|node| !self.is_done(node, &pods, Network::Landbridge));
+        let next = match (
+            nodes
+                .iter()
+                .find(|node| node.annotations().contains_key(CORDONED)),
+            next,
+        ) {
             (Some(half), _) => format!("node {0}, or clusterctl migrate back {0}", half.name_any()),
             (None, Some(next)) => format!("node {}", next.name_any()),
             (None, None) => "finish".to_owned(),
         };
-        print_line(format_args!("\n{POLICIES}\n\nNext: clusterctl migrate {next}"))
+        print_line(format_args!(
+            "\n{POLICIES}\n\nNext: clusterctl migrate {next}"
+        ))
     }
 
     async fn move_nodes(&self, options: &Move, to: Network) -> anyhow::Result<()> {
         let mut nodes = linux_nodes(&self.client).await?;
-        if let Some(unknown) =
-            options.nodes.iter().find(|name| !nodes.iter().any(|node| node.name_any() == **name))
+        if let Some(unknown) = options
+            .nodes
+            .iter()
+            .find(|name| !nodes.iter().any(|node| node.name_any() == **name))
         {
             bail!("the cluster has no node {unknown}: `clusterctl migrate` lists all");
         }
         let pods = self.pods(None).await?;
-        let mut cordoned =
-            nodes.iter().filter(|node| node.annotations().contains_key(CORDONED)).map(Node::name_any);
+        let mut cordoned = nodes
+            .iter()
+            .filter(|node| node.annotations().contains_key(CORDONED))
+            .map(Node::name_any);
         let stuck = cordoned.find(|name| !options.all && !options.nodes.contains(name));
         nodes.sort_by_key(|node| !node.annotations().contains_key(CORDONED));
         nodes.retain(|node| {
-            (options.all || options.nodes.contains(&node.name_any())) && !self.is_done(node, &pods, to)
+            (options.all || options.nodes.contains(&node.name_any()))
+                && !self.is_done(node, &pods, to)
         });
         ensure!(
             nodes.is_empty() || to == Network::Former || stuck.is_none(),
@@ -214,10 +263,17 @@ impl Cluster {
             status.desired_number_scheduled
         );
         for node in &nodes {
-            ensure!(is_ready(node), "node {} is not ready: repair or delete it", node.name_any());
-            let on_node = self.to_move(&pods, to).filter(|pod| node_of(pod) == node.metadata.name.as_deref());
-            let losses: Vec<_> =
-                on_node.filter_map(|pod| Some(format!("{} {}", name(pod), pods::loss(pod)?))).collect();
+            ensure!(
+                is_ready(node),
+                "node {} is not ready: repair or delete it",
+                node.name_any()
+            );
+            let on_node = self
+                .to_move(&pods, to)
+                .filter(|pod| node_of(pod) == node.metadata.name.as_deref());
+            let losses: Vec<_> = on_node
+                .filter_map(|pod| Some(format!("{} {}", name(pod), pods::loss(pod)?)))
+                .collect();
             ensure!(
                 options.force || losses.is_empty(),
                 "nothing was changed, because on node {}, {}: move these pods yourself, or add --force",
@@ -236,13 +292,23 @@ impl Cluster {
     }
 
     async fn move_node(&self, node: &str, options: &Move, to: Network) -> anyhow::Result<()> {
-        let (nodes, deadline) = (Api::<Node>::all(self.client.clone()), Instant::now() + *options.timeout);
+        let (nodes, deadline) = (
+            Api::<Node>::all(self.client.clone()),
+            Instant::now() + *options.timeout,
+        );
         let patch = async |patch: Value| {
-            nodes.patch(node, &PatchParams::default(), &Patch::Merge(patch)).await.map_err(api_error)
+            nodes
+                .patch(node, &PatchParams::default(), &Patch::Merge(patch))
+                .await
+                .map_err(api_error)
         };
         let say = |step: &str| print_line(format_args!("{} {node}: {step}", Mark::Good));
         let mut current = nodes.get(node).await.map_err(api_error)?;
-        if current.spec.as_ref().is_none_or(|spec| spec.unschedulable != Some(true)) {
+        if current
+            .spec
+            .as_ref()
+            .is_none_or(|spec| spec.unschedulable != Some(true))
+        {
             current = patch(
                 json!({"metadata": {"annotations": {CORDONED: "true"}}, "spec": {"unschedulable": true}}),
             )
@@ -250,7 +316,9 @@ impl Cluster {
             say("cordoned")?;
         }
         let healthy = pods::healthy_owners(&self.pods(None).await?);
-        let mut owners = self.evict(node, to, |pod| !is_of_daemon_set(pod), deadline).await?;
+        let mut owners = self
+            .evict(node, to, |pod| !is_of_daemon_set(pod), deadline)
+            .await?;
         say("drained")?;
         let label = (to == Network::Landbridge).then_some("true");
         patch(json!({"metadata": {"labels": {MIGRATED_LABEL: label}}})).await?;
@@ -265,7 +333,11 @@ impl Cluster {
         // Otherwise the next node could take the last ready pod of a service.
         let owners = &owners & &healthy;
         while let Some(late) = pods::first_unready(&self.pods(None).await?, &owners) {
-            ensure!(Instant::now() < deadline, "the new pod {} is not ready in time", name(late));
+            ensure!(
+                Instant::now() < deadline,
+                "the new pod {} is not ready in time",
+                name(late)
+            );
             sleep(2 * POLL_INTERVAL).await;
         }
         say("the new pods are ready")
@@ -287,18 +359,34 @@ impl Cluster {
                 if pod.metadata.deletion_timestamp.is_some() {
                     continue;
                 }
-                let api = Api::<Pod>::namespaced(self.client.clone(), &pod.namespace().unwrap_or_default());
-                match timeout(EVICTION_TIMEOUT, api.evict(&pod.name_any(), &EvictParams::default())).await {
+                let api = Api::<Pod>::namespaced(
+                    self.client.clone(),
+                    &pod.namespace().unwrap_or_default(),
+                );
+                match timeout(
+                    EVICTION_TIMEOUT,
+                    api.evict(&pod.name_any(), &EvictParams::default()),
+                )
+                .await
+                {
                     Ok(Ok(_)) => {}
                     Ok(Err(kube::Error::Api(status))) if status.code == 404 => continue,
-                    Ok(Err(error)) if !matches!(&error, kube::Error::Api(status) if status.code == 429) => {
-                        return Err(api_error(error).context(format!("cannot evict pod {}", name(pod))));
+                    Ok(Err(error)) if !matches!(&error, kube::Error::Api(status) if status.code == 429) =>
+                    {
+                        return Err(
+                            api_error(error).context(format!("cannot evict pod {}", name(pod)))
+                        );
                     }
                     _ => {
-                        let reason =
-                            format!("pod {} is not evicted; see its budget with kubectl get pdb", name(pod));
+                        let reason = format!(
+                            "pod {} is not evicted; see its budget with kubectl get pdb",
+                            name(pod)
+                        );
                         if refused.insert(name(pod)) {
-                            print_line(format_args!("{} {node}: waiting, because {reason}", Mark::Warning))?;
+                            print_line(format_args!(
+                                "{} {node}: waiting, because {reason}",
+                                Mark::Warning
+                            ))?;
                         }
                         waiting = Some(reason);
                     }
@@ -306,7 +394,9 @@ impl Cluster {
                 // Also without a response, it may be gone.
                 owners.extend(owner(pod).map(|owner| owner.uid.clone()));
             }
-            let Some(waiting) = waiting else { return Ok(owners) };
+            let Some(waiting) = waiting else {
+                return Ok(owners);
+            };
             ensure!(Instant::now() < deadline, waiting);
             sleep(2 * POLL_INTERVAL).await;
         }
@@ -314,13 +404,21 @@ impl Cluster {
 
     async fn finish(&self, target: &Target) -> anyhow::Result<()> {
         let (nodes, pods) = (linux_nodes(&self.client).await?, self.pods(None).await?);
-        let left = nodes.iter().filter(|node| !self.is_done(node, &pods, Network::Landbridge));
+        let left = nodes
+            .iter()
+            .filter(|node| !self.is_done(node, &pods, Network::Landbridge));
         if let [first, others @ ..] = &left.map(Node::name_any).collect::<Vec<_>>()[..] {
-            let more =
-                if others.is_empty() { String::new() } else { format!(", like {} more", others.len()) };
+            let more = if others.is_empty() {
+                String::new()
+            } else {
+                format!(", like {} more", others.len())
+            };
             bail!("node {first} is not moved{more}: run clusterctl migrate node --all");
         }
-        print_line(format_args!("{} all pods of all nodes use Landbridge", Mark::Good))?;
+        print_line(format_args!(
+            "{} all pods of all nodes use Landbridge",
+            Mark::Good
+        ))?;
         if installation(&self.client, &self.namespace).await?.is_some() {
             let set = vec!["migration.enabled=false".to_owned()];
             let timeout = Duration::from_mins(30).into();
@@ -333,7 +431,10 @@ impl Cluster {
                 timeout,
             };
             deploy(target, &settings, Mode::Upgrade).await?;
-            print_line(format_args!("{} the migration is finished, and all policies hold", Mark::Good))?;
+            print_line(format_args!(
+                "{} the migration is finished, and all policies hold",
+                Mark::Good
+            ))?;
         } else {
             print_line(
                 "Set migration.enabled=false in the values of the chart, and upgrade it. Then all policies hold.",
@@ -347,5 +448,9 @@ impl Cluster {
 
 fn variable<'a>(pod: &'a PodTemplateSpec, name: &str) -> Option<&'a str> {
     let variables = pod.spec.as_ref()?.containers.first()?.env.as_ref()?;
-    variables.iter().find(|variable| variable.name == name)?.value.as_deref()
+    variables
+        .iter()
+        .find(|variable| variable.name == name)?
+        .value
+        .as_deref()
 }

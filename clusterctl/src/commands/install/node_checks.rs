@@ -8,7 +8,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 use k8s_openapi::api::apps::v1::DaemonSet;
-use k8s_openapi::api::core::v1::{Container, Node, Pod, PodSpec, ServiceAccount, Taint, Toleration};
+use k8s_openapi::api::core::v1::{
+    Container, Node, Pod, PodSpec, ServiceAccount, Taint, Toleration,
+};
 use kube::api::{DeleteParams, DynamicObject, ListParams, ObjectMeta, PostParams};
 use kube::{Api, Client, ResourceExt};
 use landbridge_output::print_line;
@@ -46,21 +48,41 @@ pub(super) async fn problems(
     }
     // Before the first installation, no node is Ready. Later, one that is not may be unable to start a pod.
     let is_first = facts.installed_image.is_none();
-    let nodes = facts.nodes.iter().filter(|node| if is_first { !is_lost(node) } else { is_ready(node) });
+    let nodes = facts.nodes.iter().filter(|node| {
+        if is_first {
+            !is_lost(node)
+        } else {
+            is_ready(node)
+        }
+    });
     let is_selected = |node: &Node| {
-        spec.node_selector.iter().flatten().all(|(name, value)| node.labels().get(name) == Some(value))
+        spec.node_selector
+            .iter()
+            .flatten()
+            .all(|(name, value)| node.labels().get(name) == Some(value))
     };
     let nodes = nodes.filter(|node| is_selected(node) && tolerates(&spec, node));
     let nodes: Vec<_> = nodes.map(ResourceExt::name_any).collect();
-    print_line(format_args!("checking the nodes with the image {}", image.unwrap_or_default()))?;
+    print_line(format_args!(
+        "checking the nodes with the image {}",
+        image.unwrap_or_default()
+    ))?;
     let namespace = objects[0].name_any();
     let is_new = apply(client, &objects[0], false).await? == Change::Created;
     let found = run(client, &namespace, &spec, nodes, deadline).await;
     delete_pods(client, &namespace).await?;
     if is_new && !found.as_ref().is_ok_and(BTreeMap::is_empty) {
-        delete(client, &objects[0], deadline.max(Instant::now() + CLEANUP_TIMEOUT)).await?;
+        delete(
+            client,
+            &objects[0],
+            deadline.max(Instant::now() + CLEANUP_TIMEOUT),
+        )
+        .await?;
     }
-    Ok(found?.into_iter().map(|(problem, nodes)| format!("{}: {problem}", list(&nodes))).collect())
+    Ok(found?
+        .into_iter()
+        .map(|(problem, nodes)| format!("{}: {problem}", list(&nodes)))
+        .collect())
 }
 
 /// Deletes the pods, also those of an interrupted command.
@@ -68,9 +90,14 @@ pub(super) async fn problems(
 /// # Errors
 /// If the Kubernetes API does not respond, or refuses the request.
 pub(super) async fn delete_pods(client: &Client, namespace: &str) -> anyhow::Result<()> {
-    let (pods, at_once) =
-        (Api::<Pod>::namespaced(client.clone(), namespace), DeleteParams::default().grace_period(0));
-    pods.delete_collection(&at_once, &selector()).await.map(drop).map_err(api_error)
+    let (pods, at_once) = (
+        Api::<Pod>::namespaced(client.clone(), namespace),
+        DeleteParams::default().grace_period(0),
+    );
+    pods.delete_collection(&at_once, &selector())
+        .await
+        .map(drop)
+        .map_err(api_error)
 }
 
 fn selector() -> ListParams {
@@ -86,7 +113,12 @@ async fn run(
     deadline: Instant,
 ) -> anyhow::Result<BTreeMap<String, Vec<String>>> {
     let accounts = Api::<ServiceAccount>::namespaced(client.clone(), namespace);
-    while accounts.get_opt("default").await.map_err(api_error)?.is_none() {
+    while accounts
+        .get_opt("default")
+        .await
+        .map_err(api_error)?
+        .is_none()
+    {
         ensure!(
             Instant::now() < deadline,
             "namespace {namespace} gets no service account: check that kube-controller-manager runs"
@@ -102,20 +134,43 @@ async fn run(
     // The node of each pod.
     let mut running = BTreeMap::new();
     for node in nodes {
-        let spec = Some(PodSpec { node_name: Some(node.clone()), ..spec.clone() });
-        let pod = Pod { metadata: metadata.clone(), spec, status: None };
-        let created = pods.create(&PostParams::default(), &pod).await.map_err(api_error);
-        running.insert(created.context("cannot create a pod for the checks")?.name_any(), node);
+        let spec = Some(PodSpec {
+            node_name: Some(node.clone()),
+            ..spec.clone()
+        });
+        let pod = Pod {
+            metadata: metadata.clone(),
+            spec,
+            status: None,
+        };
+        let created = pods
+            .create(&PostParams::default(), &pod)
+            .await
+            .map_err(api_error);
+        running.insert(
+            created
+                .context("cannot create a pod for the checks")?
+                .name_any(),
+            node,
+        );
     }
     let mut found: BTreeMap<String, Vec<String>> = BTreeMap::new();
     while !running.is_empty() && Instant::now() < deadline {
         sleep(POLL_INTERVAL).await;
         let listed = pods.list(&selector()).await.map_err(api_error)?.items;
         // A pod disappears with its node.
-        running.retain(|name, _| listed.iter().any(|pod| pod.metadata.name.as_ref() == Some(name)));
+        running.retain(|name, _| {
+            listed
+                .iter()
+                .any(|pod| pod.metadata.name.as_ref() == Some(name))
+        });
         for pod in listed {
-            let Some(problems) = outcome(&pod) else { continue };
-            let Some(node) = running.remove(&pod.name_any()) else { continue };
+            let Some(problems) = outcome(&pod) else {
+                continue;
+            };
+            let Some(node) = running.remove(&pod.name_any()) else {
+                continue;
+            };
             for problem in problems {
                 found.entry(problem).or_default().push(node.clone());
             }
@@ -130,14 +185,27 @@ async fn run(
 
 /// Returns a pod with the image, the settings and the permissions of the agents.
 fn pod_spec(objects: &[DynamicObject]) -> anyhow::Result<PodSpec> {
-    let agents =
-        objects.iter().find(|object| is_kind(object, "DaemonSet")).context("the chart has no agents")?;
-    let agents: DaemonSet =
-        serde_json::from_value(serde_json::to_value(agents)?).context("invalid value for the agents")?;
-    let mut spec = agents.spec.and_then(|spec| spec.template.spec).context("the agents have no pod")?;
-    let mut agent = spec.containers.pop().context("the agents have no container")?;
-    agent.volume_mounts.get_or_insert_default().retain(|mount| VOLUMES.contains(&mount.name.as_str()));
-    spec.volumes.get_or_insert_default().retain(|volume| VOLUMES.contains(&volume.name.as_str()));
+    let agents = objects
+        .iter()
+        .find(|object| is_kind(object, "DaemonSet"))
+        .context("the chart has no agents")?;
+    let agents: DaemonSet = serde_json::from_value(serde_json::to_value(agents)?)
+        .context("invalid value for the agents")?;
+    let mut spec = agents
+        .spec
+        .and_then(|spec| spec.template.spec)
+        .context("the agents have no pod")?;
+    let mut agent = spec
+        .containers
+        .pop()
+        .context("the agents have no container")?;
+    agent
+        .volume_mounts
+        .get_or_insert_default()
+        .retain(|mount| VOLUMES.contains(&mount.name.as_str()));
+    spec.volumes
+        .get_or_insert_default()
+        .retain(|volume| VOLUMES.contains(&volume.name.as_str()));
     let container = Container {
         args: Some(vec!["--check".to_owned()]),
         resources: None,
@@ -160,11 +228,20 @@ fn pod_spec(objects: &[DynamicObject]) -> anyhow::Result<PodSpec> {
 /// Whether a `DaemonSet` with this pod may use a node.
 fn tolerates(spec: &PodSpec, node: &Node) -> bool {
     let is_tolerated = |taint: &Taint| {
-        let matches = |Toleration { key, operator, value, effect, .. }: &Toleration| {
+        let matches = |Toleration {
+                           key,
+                           operator,
+                           value,
+                           effect,
+                           ..
+                       }: &Toleration| {
             let is_any_or = |field: &Option<String>, other: &str| {
-                field.as_deref().is_none_or(|field| field.is_empty() || field == other)
+                field
+                    .as_deref()
+                    .is_none_or(|field| field.is_empty() || field == other)
             };
-            let [value, of_taint] = [value, &taint.value].map(|value| value.as_deref().unwrap_or_default());
+            let [value, of_taint] =
+                [value, &taint.value].map(|value| value.as_deref().unwrap_or_default());
             is_any_or(key, &taint.key)
                 && is_any_or(effect, &taint.effect)
                 && (operator.as_deref() == Some("Exists") || value == of_taint)
@@ -174,7 +251,11 @@ fn tolerates(spec: &PodSpec, node: &Node) -> bool {
             || taint.effect == "PreferNoSchedule"
             || spec.tolerations.iter().flatten().any(matches)
     };
-    node.spec.iter().filter_map(|spec| spec.taints.as_ref()).flatten().all(is_tolerated)
+    node.spec
+        .iter()
+        .filter_map(|spec| spec.taints.as_ref())
+        .flatten()
+        .all(is_tolerated)
 }
 
 /// Returns the problems that a pod has found, or `None` if it has not ended.
@@ -186,7 +267,11 @@ fn outcome(pod: &Pod) -> Option<Vec<String>> {
     }
     let container = status.container_statuses.as_ref()?.first()?;
     let state = container.state.as_ref()?;
-    if let Some(reason) = state.waiting.as_ref().and_then(|waiting| waiting.reason.as_ref()) {
+    if let Some(reason) = state
+        .waiting
+        .as_ref()
+        .and_then(|waiting| waiting.reason.as_ref())
+    {
         let problem = format!(
             "the image {} cannot be pulled: load it on the nodes, or set image.repository and imagePullSecrets",
             container.image
@@ -201,9 +286,16 @@ fn outcome(pod: &Pod) -> Option<Vec<String>> {
         .message
         .clone()
         .unwrap_or_else(|| format!("the checks ended with exit code {}", ended.exit_code));
-    let items: Vec<_> =
-        output.lines().filter_map(|line| line.strip_prefix("  - ")).map(str::to_owned).collect();
-    Some(if items.is_empty() { vec![output.trim().replace('\n', " ")] } else { items })
+    let items: Vec<_> = output
+        .lines()
+        .filter_map(|line| line.strip_prefix("  - "))
+        .map(str::to_owned)
+        .collect();
+    Some(if items.is_empty() {
+        vec![output.trim().replace('\n', " ")]
+    } else {
+        items
+    })
 }
 
 /// Returns a text such as `nodes a1, a2`.
@@ -235,11 +327,15 @@ mod tests {
             (json!({"operator": "Exists"}), true),
             (json!({"key": "gpu", "value": "big"}), true),
             (json!({"key": "gpu", "value": "small"}), false),
-            (json!({"key": "gpu", "operator": "Exists", "effect": "NoExecute"}), false),
+            (
+                json!({"key": "gpu", "operator": "Exists", "effect": "NoExecute"}),
+                false,
+            ),
             (json!({"key": "spot", "operator": "Exists"}), false),
         ] {
             let spec =
-                serde_json::from_value(json!({"containers": [], "tolerations": [toleration]})).unwrap();
+                serde_json::from_value(json!({"containers": [], "tolerations": [toleration]}))
+                    .unwrap();
             assert_eq!(tolerates(&spec, &node), expected, "{toleration}");
         }
     }
@@ -248,14 +344,27 @@ mod tests {
     fn the_state_of_a_pod_becomes_problems() {
         let problems = |state: Value| {
             let container = json!({"name": "agent", "image": "lb:1", "imageID": "", "ready": false, "restartCount": 0, "state": state});
-            outcome(&serde_json::from_value(json!({"status": {"containerStatuses": [container]}})).unwrap())
+            outcome(
+                &serde_json::from_value(json!({"status": {"containerStatuses": [container]}}))
+                    .unwrap(),
+            )
         };
-        assert_eq!(problems(json!({"waiting": {"reason": "ContainerCreating"}})), None);
+        assert_eq!(
+            problems(json!({"waiting": {"reason": "ContainerCreating"}})),
+            None
+        );
         assert_eq!(problems(json!({"running": {}})), None);
-        assert_eq!(problems(json!({"terminated": {"exitCode": 0}})), Some(Vec::new()));
-        assert!(problems(json!({"waiting": {"reason": "ErrImagePull"}})).unwrap()[0].contains("image lb:1"));
-        let failed =
-            |message: &str| problems(json!({"terminated": {"exitCode": 1, "message": message}})).unwrap();
+        assert_eq!(
+            problems(json!({"terminated": {"exitCode": 0}})),
+            Some(Vec::new())
+        );
+        assert!(
+            problems(json!({"waiting": {"reason": "ErrImagePull"}})).unwrap()[0]
+                .contains("image lb:1")
+        );
+        let failed = |message: &str| {
+            problems(json!({"terminated": {"exitCode": 1, "message": message}})).unwrap()
+        };
         assert_eq!(failed("requirements:\n  - one\n  - two\n"), ["one", "two"]);
         assert_eq!(failed("exec format error\n"), ["exec format error"]);
     }

@@ -39,13 +39,23 @@ impl fmt::Display for Change {
 
 /// Returns the kind and name of an object, for people.
 pub(super) fn describe(object: &DynamicObject) -> String {
-    let kind = object.types.as_ref().map(|types| types.kind.as_str()).unwrap_or_default();
-    let namespace = object.namespace().map(|namespace| namespace + "/").unwrap_or_default();
+    let kind = object
+        .types
+        .as_ref()
+        .map(|types| types.kind.as_str())
+        .unwrap_or_default();
+    let namespace = object
+        .namespace()
+        .map(|namespace| namespace + "/")
+        .unwrap_or_default();
     format!("{kind} {namespace}{}", object.name_any())
 }
 
 pub(super) fn is_kind(object: &DynamicObject, kind: &str) -> bool {
-    object.types.as_ref().is_some_and(|types| types.kind == kind)
+    object
+        .types
+        .as_ref()
+        .is_some_and(|types| types.kind == kind)
 }
 
 fn api(client: &Client, object: &DynamicObject) -> anyhow::Result<Api<DynamicObject>> {
@@ -64,9 +74,14 @@ fn api(client: &Client, object: &DynamicObject) -> anyhow::Result<Api<DynamicObj
 pub(super) async fn check_kinds(client: &Client, objects: &[DynamicObject]) -> anyhow::Result<()> {
     const OPERATOR: &str = "monitoring.coreos.com";
     let is_of_operator = |object: &&DynamicObject| {
-        object.types.as_ref().is_some_and(|types| types.api_version.starts_with(OPERATOR))
+        object
+            .types
+            .as_ref()
+            .is_some_and(|types| types.api_version.starts_with(OPERATOR))
     };
-    let Some(object) = objects.iter().find(is_of_operator) else { return Ok(()) };
+    let Some(object) = objects.iter().find(is_of_operator) else {
+        return Ok(());
+    };
     let groups = client.list_api_groups().await.map_err(api_error)?;
     if !groups.groups.iter().any(|group| group.name == OPERATOR) {
         bail!(
@@ -82,7 +97,11 @@ pub(super) async fn check_kinds(client: &Client, objects: &[DynamicObject]) -> a
 ///
 /// # Errors
 /// If Kubernetes refuses it.
-pub(super) async fn apply(client: &Client, object: &DynamicObject, dry_run: bool) -> anyhow::Result<Change> {
+pub(super) async fn apply(
+    client: &Client,
+    object: &DynamicObject,
+    dry_run: bool,
+) -> anyhow::Result<Change> {
     let api = api(client, object)?;
     let name = object.name_any();
     let failed = |error| api_error(error).context(format!("cannot apply {}", describe(object)));
@@ -98,7 +117,11 @@ pub(super) async fn apply(client: &Client, object: &DynamicObject, dry_run: bool
     let is_same = current.data == new.data
         && current.metadata.labels == new.metadata.labels
         && current.metadata.annotations == new.metadata.annotations;
-    Ok(if is_same { Change::Unchanged } else { Change::Changed })
+    Ok(if is_same {
+        Change::Unchanged
+    } else {
+        Change::Changed
+    })
 }
 
 async fn patch(
@@ -106,22 +129,36 @@ async fn patch(
     object: &DynamicObject,
     dry_run: bool,
 ) -> Result<DynamicObject, Error> {
-    let params = PatchParams { dry_run, ..PatchParams::apply(FIELD_MANAGER).force() };
-    api.patch(&object.name_any(), &params, &Patch::Apply(object)).await
+    let params = PatchParams {
+        dry_run,
+        ..PatchParams::apply(FIELD_MANAGER).force()
+    };
+    api.patch(&object.name_any(), &params, &Patch::Apply(object))
+        .await
 }
 
 /// # Errors
 /// If Kubernetes refuses the request.
 pub(super) async fn exists(client: &Client, object: &DynamicObject) -> anyhow::Result<bool> {
-    Ok(api(client, object)?.get_metadata_opt(&object.name_any()).await.map_err(api_error)?.is_some())
+    Ok(api(client, object)?
+        .get_metadata_opt(&object.name_any())
+        .await
+        .map_err(api_error)?
+        .is_some())
 }
 
 /// Returns the cluster's object with the same kind and name.
 ///
 /// # Errors
 /// If Kubernetes refuses the request.
-pub(super) async fn get(client: &Client, object: &DynamicObject) -> anyhow::Result<Option<DynamicObject>> {
-    api(client, object)?.get_opt(&object.name_any()).await.map_err(api_error)
+pub(super) async fn get(
+    client: &Client,
+    object: &DynamicObject,
+) -> anyhow::Result<Option<DynamicObject>> {
+    api(client, object)?
+        .get_opt(&object.name_any())
+        .await
+        .map_err(api_error)
 }
 
 /// Deletes an object and what belongs to it, and waits until it is gone. Returns whether it existed.
@@ -136,9 +173,16 @@ pub(super) async fn delete(
     let api = api(client, object)?;
     let name = object.name_any();
     let failed = |error| api_error(error).context(format!("cannot delete {}", describe(object)));
-    let params =
-        DeleteParams { propagation_policy: Some(PropagationPolicy::Foreground), ..DeleteParams::default() };
-    if api.delete_opt(&name, &params).await.map_err(failed)?.is_none() {
+    let params = DeleteParams {
+        propagation_policy: Some(PropagationPolicy::Foreground),
+        ..DeleteParams::default()
+    };
+    if api
+        .delete_opt(&name, &params)
+        .await
+        .map_err(failed)?
+        .is_none()
+    {
         return Ok(false);
     }
     while api.get_metadata_opt(&name).await.map_err(failed)?.is_some() {
@@ -166,10 +210,19 @@ pub(super) async fn delete(
 async fn release_namespace(client: &Client, name: &str) -> anyhow::Result<()> {
     let namespaces = Api::<Namespace>::all(client.clone());
     let found = namespaces.get_opt(name).await.map_err(api_error)?;
-    let Some(mut namespace) = found.filter(waits_for_discovery_only) else { return Ok(()) };
-    let finalizers = namespace.spec.get_or_insert_default().finalizers.get_or_insert_default();
+    let Some(mut namespace) = found.filter(waits_for_discovery_only) else {
+        return Ok(());
+    };
+    let finalizers = namespace
+        .spec
+        .get_or_insert_default()
+        .finalizers
+        .get_or_insert_default();
     finalizers.retain(|finalizer| finalizer != "kubernetes");
-    match namespaces.replace_subresource("finalize", name, &PostParams::default(), &namespace).await {
+    match namespaces
+        .replace_subresource("finalize", name, &PostParams::default(), &namespace)
+        .await
+    {
         // It is gone, or has changed meanwhile.
         Err(Error::Api(status)) if [404, 409].contains(&status.code) => Ok(()),
         outcome => outcome.map(drop).map_err(api_error),
@@ -177,9 +230,14 @@ async fn release_namespace(client: &Client, name: &str) -> anyhow::Result<()> {
 }
 
 fn waits_for_discovery_only(namespace: &Namespace) -> bool {
-    let conditions = namespace.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    let conditions = namespace
+        .status
+        .iter()
+        .flat_map(|status| status.conditions.iter().flatten());
     let reasons = conditions.filter(|condition| condition.status != "False");
-    reasons.map(|condition| condition.type_.as_str()).eq(["NamespaceDeletionDiscoveryFailure"])
+    reasons
+        .map(|condition| condition.type_.as_str())
+        .eq(["NamespaceDeletionDiscoveryFailure"])
 }
 
 #[cfg(test)]

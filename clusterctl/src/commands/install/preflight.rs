@@ -27,7 +27,11 @@ const OTHERS: [(&str, &str, &str); 15] = [
         "Azure CNI",
         "a cluster cannot change this network: create another one with: az aks create --network-plugin none",
     ),
-    ("aws-node", "the CNI plugin of EKS", "run: kubectl delete daemonset --namespace kube-system aws-node"),
+    (
+        "aws-node",
+        "the CNI plugin of EKS",
+        "run: kubectl delete daemonset --namespace kube-system aws-node",
+    ),
     (
         "calico-node",
         "Calico",
@@ -38,7 +42,11 @@ const OTHERS: [(&str, &str, &str); 15] = [
         "Cilium",
         "uninstall it, as docs/from-cilium.md says; then delete /etc/cni/net.d/05-cilium.conflist on all nodes, and restart them",
     ),
-    ("canal", "Canal", "uninstall it as you installed it, then delete the interface flannel.1 on all nodes"),
+    (
+        "canal",
+        "Canal",
+        "uninstall it as you installed it, then delete the interface flannel.1 on all nodes",
+    ),
     (
         "kube-flannel",
         "Flannel",
@@ -49,7 +57,11 @@ const OTHERS: [(&str, &str, &str); 15] = [
         "Canal",
         "start the servers of RKE2 with cni: none, then delete the interface flannel.1 on all nodes",
     ),
-    ("kindnet", "the network of kind", "run: kubectl delete daemonset --namespace kube-system kindnet"),
+    (
+        "kindnet",
+        "the network of kind",
+        "run: kubectl delete daemonset --namespace kube-system kindnet",
+    ),
     (
         "kube-flannel-ds",
         "Flannel",
@@ -62,8 +74,16 @@ const OTHERS: [(&str, &str, &str); 15] = [
         "run: kubectl delete daemonset --namespace kube-system kube-proxy; then run kube-proxy --cleanup on all nodes, or \
          restart them",
     ),
-    ("kube-router", "kube-router", "uninstall it as you installed it"),
-    ("ovnkube-node", "OVN-Kubernetes", "a cluster cannot change this network: create another cluster"),
+    (
+        "kube-router",
+        "kube-router",
+        "uninstall it as you installed it",
+    ),
+    (
+        "ovnkube-node",
+        "OVN-Kubernetes",
+        "a cluster cannot change this network: create another cluster",
+    ),
     ("weave-net", "Weave Net", "uninstall it as you installed it"),
 ];
 
@@ -85,19 +105,31 @@ const REMOVABLE: [&str; 3] = ["aws-node", "kindnet", "kube-proxy"];
 
 /// Returns namespace and name of the `DaemonSet`s that `install` can delete itself.
 pub(super) fn removable(facts: &Facts) -> Vec<(String, String)> {
-    let found = facts.daemon_sets.iter().filter(|(name, _)| REMOVABLE.contains(&name.as_str()));
-    found.map(|(name, namespace)| (namespace.clone(), name.clone())).collect()
+    let found = facts
+        .daemon_sets
+        .iter()
+        .filter(|(name, _)| REMOVABLE.contains(&name.as_str()));
+    found
+        .map(|(name, namespace)| (namespace.clone(), name.clone()))
+        .collect()
 }
 
 /// Checks that this program may change an existing installation.
 ///
 /// # Errors
 /// If Helm has made it, it is in another namespace, or it is newer.
-pub(super) fn check_installed(facts: &Facts, namespace: &str, allows_downgrade: bool) -> anyhow::Result<()> {
+pub(super) fn check_installed(
+    facts: &Facts,
+    namespace: &str,
+    allows_downgrade: bool,
+) -> anyhow::Result<()> {
     if let Some(release) = &facts.helm_release {
         bail!("Helm has installed Landbridge as release {release}: use helm upgrade");
     }
-    if let Some(other) = facts.daemon_sets.get(AGENTS).filter(|other| *other != namespace)
+    if let Some(other) = facts
+        .daemon_sets
+        .get(AGENTS)
+        .filter(|other| *other != namespace)
         && facts.installed.is_none()
     {
         bail!(
@@ -105,8 +137,10 @@ pub(super) fn check_installed(facts: &Facts, namespace: &str, allows_downgrade: 
              otherwise delete it"
         );
     }
-    let (own, installed) =
-        (env!("CARGO_PKG_VERSION"), facts.installed_version.as_deref().unwrap_or_default());
+    let (own, installed) = (
+        env!("CARGO_PKG_VERSION"),
+        facts.installed_version.as_deref().unwrap_or_default(),
+    );
     ensure!(
         allows_downgrade || version_numbers(installed) <= version_numbers(own),
         "the cluster has Landbridge {installed}, and this clusterctl would downgrade it to {own}: use a newer clusterctl, \
@@ -119,9 +153,11 @@ pub(super) fn check_installed(facts: &Facts, namespace: &str, allows_downgrade: 
 pub(super) fn new_problems(facts: &Facts, values: &Values) -> Vec<String> {
     // The former CNI is removed after the migration has ended.
     let ended = serde_json::json!({"migration": {"enabled": false}});
-    let known = Values::new(&[facts.installed_layer(), ended]).map(|installed| problems(facts, &installed));
+    let known =
+        Values::new(&[facts.installed_layer(), ended]).map(|installed| problems(facts, &installed));
     let known = known.unwrap_or_default();
-    let is_ending = !values.migration.enabled && facts.installed_layer()["migration"]["enabled"] == true;
+    let is_ending =
+        !values.migration.enabled && facts.installed_layer()["migration"]["enabled"] == true;
     let left = facts.nodes.iter().find(|node| is_ending && !is_moved(node));
     let left = left.map(|node| {
         format!(
@@ -129,11 +165,17 @@ pub(super) fn new_problems(facts: &Facts, values: &Values) -> Vec<String> {
             node.name_any()
         )
     });
-    problems(facts, values).into_iter().filter(|problem| !known.contains(problem)).chain(left).collect()
+    problems(facts, values)
+        .into_iter()
+        .filter(|problem| !known.contains(problem))
+        .chain(left)
+        .collect()
 }
 
 pub(super) fn is_moved(node: &Node) -> bool {
-    node.labels().get(MIGRATED_LABEL).is_some_and(|value| value == "true")
+    node.labels()
+        .get(MIGRATED_LABEL)
+        .is_some_and(|value| value == "true")
 }
 
 /// Returns all problems, each with its next step.
@@ -141,34 +183,56 @@ pub(super) fn problems(facts: &Facts, values: &Values) -> Vec<String> {
     let mut problems = Vec::new();
     let (major, minor) = facts.version;
     if facts.version < OLDEST_KUBERNETES {
-        problems.push(format!("the cluster has Kubernetes {major}.{minor}: upgrade it to 1.30 or newer"));
+        problems.push(format!(
+            "the cluster has Kubernetes {major}.{minor}: upgrade it to 1.30 or newer"
+        ));
     }
     if facts.nodes.is_empty() {
         problems.push("the cluster has no nodes: add one".to_owned());
     }
-    let (replicas, nodes) = (values.apiserver.replicas.max(1), facts.nodes_for_apiservers(values));
+    let (replicas, nodes) = (
+        values.apiserver.replicas.max(1),
+        facts.nodes_for_apiservers(values),
+    );
     if !facts.nodes.is_empty() && nodes < replicas.into() {
         problems.push(format!(
             "{replicas} apiservers need as many nodes, and {nodes} fit: change apiserver.replicas or apiserver.nodeSelector"
         ));
     }
     for (daemon_set, name, remove) in OTHERS {
-        if let Some(namespace) = facts.daemon_sets.get(daemon_set).filter(|_| !may_stay(daemon_set, values)) {
-            let or = if EXCLUSIVE.contains(&daemon_set) { "" } else { "; or keep it, see docs/migration.md" };
-            problems.push(format!("{name} runs as DaemonSet {namespace}/{daemon_set}: {remove}{or}"));
+        if let Some(namespace) = facts
+            .daemon_sets
+            .get(daemon_set)
+            .filter(|_| !may_stay(daemon_set, values))
+        {
+            let or = if EXCLUSIVE.contains(&daemon_set) {
+                ""
+            } else {
+                "; or keep it, see docs/migration.md"
+            };
+            problems.push(format!(
+                "{name} runs as DaemonSet {namespace}/{daemon_set}: {remove}{or}"
+            ));
         }
     }
     let has_version = |node: &Node, distribution: &str| {
-        let info = node.status.as_ref().and_then(|status| status.node_info.as_ref());
+        let info = node
+            .status
+            .as_ref()
+            .and_then(|status| status.node_info.as_ref());
         info.is_some_and(|info| info.kubelet_version.contains(distribution))
     };
     if values.replaces_kube_proxy() && facts.nodes.iter().any(|node| has_version(node, "-gke.")) {
         problems.push(
-            "GKE runs kube-proxy as static pods, which cannot be removed: see docs/migration.md".to_owned(),
+            "GKE runs kube-proxy as static pods, which cannot be removed: see docs/migration.md"
+                .to_owned(),
         );
     }
     let has_flannel = |node: &Node| {
-        has_version(node, "+k3s") && node.annotations().contains_key("flannel.alpha.coreos.com/backend-type")
+        has_version(node, "+k3s")
+            && node
+                .annotations()
+                .contains_key("flannel.alpha.coreos.com/backend-type")
     };
     if !values.migration.enabled && facts.nodes.iter().any(has_flannel) {
         problems.push(
@@ -180,7 +244,9 @@ pub(super) fn problems(facts: &Facts, values: &Values) -> Vec<String> {
     // It is a part of the program k3s, and no pod.
     let has_kube_proxy = |node: &Node| {
         let args = node.annotations().get("k3s.io/node-args");
-        args.is_some_and(|args| args.starts_with("[\"server\"") && !args.contains("--disable-kube-proxy"))
+        args.is_some_and(|args| {
+            args.starts_with("[\"server\"") && !args.contains("--disable-kube-proxy")
+        })
     };
     if values.replaces_kube_proxy() && facts.nodes.iter().any(has_kube_proxy) {
         problems.push(
@@ -190,7 +256,9 @@ pub(super) fn problems(facts: &Facts, values: &Values) -> Vec<String> {
     }
     let mut by_address: BTreeMap<&str, String> = BTreeMap::new();
     for node in &facts.nodes {
-        let Some(address) = address(node) else { continue };
+        let Some(address) = address(node) else {
+            continue;
+        };
         if let Some(other) = by_address.insert(address, node.name_any()) {
             problems.push(format!(
                 "nodes {other} and {} have the same address {address}: start the kubelet of each with --node-ip and an \
@@ -206,11 +274,17 @@ pub(super) fn problems(facts: &Facts, values: &Values) -> Vec<String> {
 /// Compares the ranges for pods with the nodes.
 fn range_problems(facts: &Facts, values: &Values) -> Vec<String> {
     let (mut problems, operator) = (Vec::new(), &values.ipam.operator);
-    let pods: Vec<IpPrefix> =
-        operator.ipv4.iter().chain(&operator.ipv6).filter_map(|cidr| cidr.parse().ok()).collect();
+    let pods: Vec<IpPrefix> = operator
+        .ipv4
+        .iter()
+        .chain(&operator.ipv6)
+        .filter_map(|cidr| cidr.parse().ok())
+        .collect();
     for node in facts.nodes.iter().filter(|_| !values.is_chained()) {
         let address = address(node).and_then(|address| address.parse::<IpAddr>().ok());
-        let range = pods.iter().find(|range| address.is_some_and(|address| range.contains(address)));
+        let range = pods
+            .iter()
+            .find(|range| address.is_some_and(|address| range.contains(address)));
         if let (Some(range), Some(address)) = (range, address) {
             problems.push(format!(
                 "node {} has the address {address}, which is in the range {range} for pods: use another range",
@@ -219,24 +293,44 @@ fn range_problems(facts: &Facts, values: &Values) -> Vec<String> {
         }
     }
     let is_outside = |cidr: &&String| {
-        cidr.parse::<IpPrefix>().is_ok_and(|cidr| !pods.iter().any(|range| range.contains(cidr.network())))
+        cidr.parse::<IpPrefix>()
+            .is_ok_and(|cidr| !pods.iter().any(|range| range.contains(cidr.network())))
     };
     let outside = facts.nodes.iter().find_map(|node| {
         let cidrs = node.spec.as_ref()?.pod_cidrs.as_ref()?;
         Some((node.name_any(), cidrs.iter().find(is_outside)?))
     });
-    let declared = facts.nodes.iter().filter_map(|node| node.spec.as_ref()?.pod_cidrs.as_ref()).flatten();
-    let is_lost =
-        |cidr: &&String| (if cidr.contains(':') { &operator.ipv6 } else { &operator.ipv4 }).is_empty();
-    if let Some(cidr) =
-        facts.pod_cidrs.iter().chain(declared.clone()).filter(|_| values.migration.enabled).find(is_lost)
+    let declared = facts
+        .nodes
+        .iter()
+        .filter_map(|node| node.spec.as_ref()?.pod_cidrs.as_ref())
+        .flatten();
+    let is_lost = |cidr: &&String| {
+        (if cidr.contains(':') {
+            &operator.ipv6
+        } else {
+            &operator.ipv4
+        })
+        .is_empty()
+    };
+    if let Some(cidr) = facts
+        .pod_cidrs
+        .iter()
+        .chain(declared.clone())
+        .filter(|_| values.migration.enabled)
+        .find(is_lost)
     {
         problems.push(format!("pods have addresses in {cidr}, and moved ones would get none of this IP family: add a range to ipam.operator"));
     }
-    if let Some(cidr) =
-        facts.pod_cidrs.iter().chain(declared).find(|cidr| values.migration.enabled && !is_outside(cidr))
+    if let Some(cidr) = facts
+        .pod_cidrs
+        .iter()
+        .chain(declared)
+        .find(|cidr| values.migration.enabled && !is_outside(cidr))
     {
-        problems.push(format!("the former CNI uses {cidr}: set a second range for pods in ipam.operator"));
+        problems.push(format!(
+            "the former CNI uses {cidr}: set a second range for pods in ipam.operator"
+        ));
     }
     if let Some((node, cidr)) = outside.filter(|_| values.ipam.mode == IpamMode::Kubernetes) {
         problems.push(format!(
@@ -249,7 +343,11 @@ fn range_problems(facts: &Facts, values: &Values) -> Vec<String> {
 
 /// Returns the numbers of a version such as `1.2.3-rc.1`, without its suffix.
 fn version_numbers(version: &str) -> Vec<u32> {
-    version.split(['.', '-', '+']).take(3).filter_map(|number| number.parse().ok()).collect()
+    version
+        .split(['.', '-', '+'])
+        .take(3)
+        .filter_map(|number| number.parse().ok())
+        .collect()
 }
 
 #[cfg(test)]
@@ -260,7 +358,8 @@ mod tests {
     use super::*;
 
     fn values() -> Values {
-        let complete = "cluster.name=a,cluster.id=1,ipam.operator.clusterPoolIPv4PodCIDRList={10.1.0.0/16}";
+        let complete =
+            "cluster.name=a,cluster.id=1,ipam.operator.clusterPoolIPv4PodCIDRList={10.1.0.0/16}";
         Values::new(&[values::read(&[], &[complete.to_owned()]).unwrap()]).unwrap()
     }
 
@@ -274,20 +373,34 @@ mod tests {
             },
         });
         let node = json!({"metadata": {"name": "a1"}, "status": status});
-        Facts { version: (1, 33), nodes: vec![serde_json::from_value(node).unwrap()], ..Facts::default() }
+        Facts {
+            version: (1, 33),
+            nodes: vec![serde_json::from_value(node).unwrap()],
+            ..Facts::default()
+        }
     }
 
     #[test]
     fn an_installation_is_neither_duplicated_nor_downgraded() {
         let mut facts = facts("6.8.0", "192.0.2.1");
-        facts.daemon_sets.insert(AGENTS.to_owned(), "kube-system".to_owned());
-        let error = check_installed(&facts, "landbridge-system", true).unwrap_err().to_string();
+        facts
+            .daemon_sets
+            .insert(AGENTS.to_owned(), "kube-system".to_owned());
+        let error = check_installed(&facts, "landbridge-system", true)
+            .unwrap_err()
+            .to_string();
         assert!(error.contains("add --namespace kube-system"), "{error}");
-        for (version, is_accepted) in
-            [("0.0.12", true), (env!("CARGO_PKG_VERSION"), true), ("100.0.0-rc.1", false)]
-        {
+        for (version, is_accepted) in [
+            ("0.0.12", true),
+            (env!("CARGO_PKG_VERSION"), true),
+            ("100.0.0-rc.1", false),
+        ] {
             facts.installed_version = Some(version.to_owned());
-            assert_eq!(check_installed(&facts, "kube-system", false).is_ok(), is_accepted, "{version}");
+            assert_eq!(
+                check_installed(&facts, "kube-system", false).is_ok(),
+                is_accepted,
+                "{version}"
+            );
             check_installed(&facts, "kube-system", true).unwrap();
         }
     }
@@ -309,12 +422,17 @@ mod tests {
     fn a_migration_keeps_the_former_network_and_needs_a_second_range() {
         let mut facts = facts("6.8.0", "192.0.2.1");
         facts.daemon_sets.extend(
-            ["kube-flannel-ds", "kube-proxy"].map(|name| (name.to_owned(), "kube-system".to_owned())),
+            ["kube-flannel-ds", "kube-proxy"]
+                .map(|name| (name.to_owned(), "kube-system".to_owned())),
         );
         let mut values = values();
-        (values.migration.enabled, values.kube_proxy_replacement, values.ipam.mode) =
-            (true, false, IpamMode::ClusterPool);
-        facts.nodes[0].spec.get_or_insert_default().pod_cidrs = Some(vec!["10.1.3.0/24".to_owned()]);
+        (
+            values.migration.enabled,
+            values.kube_proxy_replacement,
+            values.ipam.mode,
+        ) = (true, false, IpamMode::ClusterPool);
+        facts.nodes[0].spec.get_or_insert_default().pod_cidrs =
+            Some(vec!["10.1.3.0/24".to_owned()]);
         assert_eq!(
             problems(&facts, &values),
             ["the former CNI uses 10.1.3.0/24: set a second range for pods in ipam.operator"]
@@ -323,15 +441,28 @@ mod tests {
         assert_eq!(problems(&facts, &values), [""; 0]);
         facts.installed = Some(serde_json::to_value(&values).unwrap());
         facts.pod_cidrs.push("fd00::/48".to_owned());
-        assert!(problems(&facts, &values).concat().contains("would get none of this IP family"));
+        assert!(
+            problems(&facts, &values)
+                .concat()
+                .contains("would get none of this IP family")
+        );
         values.migration.enabled = false;
-        assert!(new_problems(&facts, &values).concat().contains("is not moved"));
+        assert!(
+            new_problems(&facts, &values)
+                .concat()
+                .contains("is not moved")
+        );
         for node in &mut facts.nodes {
-            node.labels_mut().insert(MIGRATED_LABEL.to_owned(), "true".to_owned());
+            node.labels_mut()
+                .insert(MIGRATED_LABEL.to_owned(), "true".to_owned());
         }
         assert_eq!(new_problems(&facts, &values), [""; 0]);
         values.kube_proxy_replacement = true;
-        assert!(new_problems(&facts, &values).concat().starts_with("kube-proxy runs"));
+        assert!(
+            new_problems(&facts, &values)
+                .concat()
+                .starts_with("kube-proxy runs")
+        );
     }
 
     #[test]
@@ -339,13 +470,19 @@ mod tests {
         let fine = facts("6.8.0-45-generic", "192.0.2.1");
         assert_eq!(problems(&fine, &values()), Vec::<String>::new());
         // The checks on the nodes decide about kernels. RHEL 9 has the BPF features of much newer ones.
-        assert_eq!(problems(&facts("5.14.0-570.el9.x86_64", "192.0.2.1"), &values()), Vec::<String>::new());
+        assert_eq!(
+            problems(&facts("5.14.0-570.el9.x86_64", "192.0.2.1"), &values()),
+            Vec::<String>::new()
+        );
         let mut bad = facts("6.8.0", "10.1.0.7");
         bad.version = (1, 29);
         bad.nodes[0].spec.get_or_insert_default().pod_cidrs =
             Some(vec!["10.1.3.0/24".to_owned(), "fd10:1::/64".to_owned()]);
-        bad.daemon_sets.insert("kube-flannel-ds".to_owned(), "kube-flannel".to_owned());
-        bad.nodes[0].annotations_mut().insert("k3s.io/node-args".to_owned(), r#"["server"]"#.to_owned());
+        bad.daemon_sets
+            .insert("kube-flannel-ds".to_owned(), "kube-flannel".to_owned());
+        bad.nodes[0]
+            .annotations_mut()
+            .insert("k3s.io/node-args".to_owned(), r#"["server"]"#.to_owned());
         let mut values = values();
         values.apiserver.replicas = 5;
         let found = problems(&bad, &values);

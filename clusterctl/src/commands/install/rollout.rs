@@ -44,8 +44,16 @@ impl Observed {
         let deployments = Api::<Deployment>::namespaced(client.clone(), namespace);
         let daemon_sets = Api::<DaemonSet>::namespaced(client.clone(), namespace);
         Ok(Self {
-            apiserver: deployments.get_opt("landbridge-apiserver").await.map_err(api_error)?.map(Box::new),
-            agents: daemon_sets.get_opt("landbridge-agent").await.map_err(api_error)?.map(Box::new),
+            apiserver: deployments
+                .get_opt("landbridge-apiserver")
+                .await
+                .map_err(api_error)?
+                .map(Box::new),
+            agents: daemon_sets
+                .get_opt("landbridge-agent")
+                .await
+                .map_err(api_error)?
+                .map(Box::new),
             pods: own_pods(client, namespace).await?,
             nodes: linux_nodes(client).await?,
         })
@@ -60,9 +68,14 @@ impl Observed {
 
     /// Returns the pods of a program, either those on nodes that do not respond, or the others.
     fn pods(&self, program: &str, on_lost_nodes: bool) -> Vec<&Pod> {
-        let is_of_program = |pod: &&Pod| pod.labels().get(NAME_LABEL).is_some_and(|name| name == program);
+        let is_of_program = |pod: &&Pod| {
+            pod.labels()
+                .get(NAME_LABEL)
+                .is_some_and(|name| name == program)
+        };
         let pods = self.pods.iter().filter(is_of_program);
-        pods.filter(|pod| is_on_lost_node(pod, &self.nodes) == on_lost_nodes).collect()
+        pods.filter(|pod| is_on_lost_node(pod, &self.nodes) == on_lost_nodes)
+            .collect()
     }
 }
 
@@ -88,14 +101,26 @@ pub(super) async fn wait_for(
     let progress = Progress::start("waiting");
     loop {
         let observed = Box::pin(Observed::read(client, namespace)).await?;
-        if let Some((ready, all)) = ready_agents(&observed).filter(|_| goal != Goal::ApiserverStopped) {
+        if let Some((ready, all)) =
+            ready_agents(&observed).filter(|_| goal != Goal::ApiserverStopped)
+        {
             progress.set(ready as u64, all as u64);
         }
-        let lost: Vec<_> =
-            observed.nodes.iter().filter(|node| is_lost(node)).map(ResourceExt::name_any).collect();
+        let lost: Vec<_> = observed
+            .nodes
+            .iter()
+            .filter(|node| is_lost(node))
+            .map(ResourceExt::name_any)
+            .collect();
         let Some(mut missing) = missing(goal, &observed) else {
-            let without_agent = observed.responding_nodes(false).map(ResourceExt::name_any).collect();
-            return Ok(LeftOut { lost, without_agent });
+            let without_agent = observed
+                .responding_nodes(false)
+                .map(ResourceExt::name_any)
+                .collect();
+            return Ok(LeftOut {
+                lost,
+                without_agent,
+            });
         };
         if goal == Goal::Running && !lost.is_empty() {
             missing = format!(
@@ -111,7 +136,12 @@ pub(super) async fn wait_for(
             ))?;
         }
         if Instant::now() >= deadline {
-            let reasons: Vec<_> = observed.pods.iter().filter_map(reason).take(SHOWN_PODS).collect();
+            let reasons: Vec<_> = observed
+                .pods
+                .iter()
+                .filter_map(reason)
+                .take(SHOWN_PODS)
+                .collect();
             let details = anyhow!(
                 "{missing}\n{}see the logs: kubectl logs --namespace {namespace} --selector {OWN_PODS} --prefix",
                 reasons.concat()
@@ -125,7 +155,11 @@ pub(super) async fn wait_for(
 
 async fn own_pods(client: &Client, namespace: &str) -> anyhow::Result<Vec<Pod>> {
     let pods = Api::<Pod>::namespaced(client.clone(), namespace);
-    Ok(pods.list(&ListParams::default().labels(OWN_PODS)).await.map_err(api_error)?.items)
+    Ok(pods
+        .list(&ListParams::default().labels(OWN_PODS))
+        .await
+        .map_err(api_error)?
+        .items)
 }
 
 /// Lists the nodes, except those with another operating system, which get no agent.
@@ -134,7 +168,11 @@ async fn own_pods(client: &Client, namespace: &str) -> anyhow::Result<Vec<Pod>> 
 /// If the Kubernetes API does not respond, or refuses the request.
 pub(super) async fn linux_nodes(client: &Client) -> anyhow::Result<Vec<Node>> {
     let linux = ListParams::default().labels("kubernetes.io/os!=windows");
-    Ok(Api::<Node>::all(client.clone()).list(&linux).await.map_err(api_error)?.items)
+    Ok(Api::<Node>::all(client.clone())
+        .list(&linux)
+        .await
+        .map_err(api_error)?
+        .items)
 }
 
 /// Completes the deletion of pods on nodes that do not respond. Kubernetes would wait for these nodes.
@@ -142,11 +180,16 @@ pub(super) async fn linux_nodes(client: &Client) -> anyhow::Result<Vec<Node>> {
 /// # Errors
 /// If the Kubernetes API does not respond, or refuses the request.
 pub(super) async fn release_lost_pods(client: &Client, namespace: &str) -> anyhow::Result<()> {
-    let (pods, nodes) = (Api::<Pod>::namespaced(client.clone(), namespace), linux_nodes(client).await?);
+    let (pods, nodes) = (
+        Api::<Pod>::namespaced(client.clone(), namespace),
+        linux_nodes(client).await?,
+    );
     for pod in own_pods(client, namespace).await? {
         if pod.metadata.deletion_timestamp.is_some() && is_on_lost_node(&pod, &nodes) {
             let at_once = DeleteParams::default().grace_period(0);
-            pods.delete_opt(&pod.name_any(), &at_once).await.map_err(api_error)?;
+            pods.delete_opt(&pod.name_any(), &at_once)
+                .await
+                .map_err(api_error)?;
         }
     }
     Ok(())
@@ -158,10 +201,16 @@ pub(super) async fn release_lost_pods(client: &Client, namespace: &str) -> anyho
 /// If the Kubernetes API does not respond.
 pub(super) async fn is_stuck(client: &Client, namespace: &str) -> anyhow::Result<bool> {
     let deployments = Api::<Deployment>::namespaced(client.clone(), namespace);
-    let found = deployments.get_opt("landbridge-apiserver").await.map_err(api_error)?;
+    let found = deployments
+        .get_opt("landbridge-apiserver")
+        .await
+        .map_err(api_error)?;
     Ok(found.is_some_and(|deployment| {
         let replicas = deployment.spec.and_then(|spec| spec.replicas).unwrap_or(1);
-        let available = deployment.status.and_then(|status| status.available_replicas).unwrap_or(0);
+        let available = deployment
+            .status
+            .and_then(|status| status.available_replicas)
+            .unwrap_or(0);
         replicas > 1 && available <= replicas / 2
     }))
 }
@@ -176,7 +225,10 @@ pub(super) async fn delete_lost_apiservers(
     namespace: &str,
     without_response: bool,
 ) -> anyhow::Result<()> {
-    let nodes = Api::<Node>::all(client.clone()).list(&ListParams::default()).await.map_err(api_error)?;
+    let nodes = Api::<Node>::all(client.clone())
+        .list(&ListParams::default())
+        .await
+        .map_err(api_error)?;
     let pods = Api::<Pod>::namespaced(client.clone(), namespace);
     let apiservers = ListParams::default().labels("app.kubernetes.io/name=landbridge-apiserver");
     for pod in pods.list(&apiservers).await.map_err(api_error)? {
@@ -184,7 +236,9 @@ pub(super) async fn delete_lost_apiservers(
         let found = nodes.iter().find(|found| Some(&*found.name_any()) == node);
         if node.is_some() && found.is_none_or(|found| without_response && !is_ready(found)) {
             let at_once = DeleteParams::default().grace_period(0);
-            pods.delete_opt(&pod.name_any(), &at_once).await.map_err(api_error)?;
+            pods.delete_opt(&pod.name_any(), &at_once)
+                .await
+                .map_err(api_error)?;
         }
     }
     Ok(())
@@ -201,7 +255,11 @@ fn missing(goal: Goal, observed: &Observed) -> Option<String> {
         Goal::Running => {
             let is_available = observed.apiserver.as_ref().is_some_and(|deployment| {
                 let status = deployment.status.clone().unwrap_or_default();
-                let replicas = deployment.spec.as_ref().and_then(|spec| spec.replicas).unwrap_or(1);
+                let replicas = deployment
+                    .spec
+                    .as_ref()
+                    .and_then(|spec| spec.replicas)
+                    .unwrap_or(1);
                 status.observed_generation == deployment.metadata.generation
                     && status.updated_replicas.unwrap_or(0) >= replicas
                     && status.available_replicas.unwrap_or(0) >= replicas
@@ -209,13 +267,18 @@ fn missing(goal: Goal, observed: &Observed) -> Option<String> {
             if !is_available {
                 return Some("the apiserver starts".to_owned());
             }
-            let not_ready = observed.responding_nodes(true).filter(|node| !is_ready(node));
+            let not_ready = observed
+                .responding_nodes(true)
+                .filter(|node| !is_ready(node));
             let not_ready: Vec<_> = not_ready.map(ResourceExt::name_any).collect();
-            let nodes =
-                (!not_ready.is_empty()).then(|| format!("nodes are not Ready: {}", not_ready.join(", ")));
+            let nodes = (!not_ready.is_empty())
+                .then(|| format!("nodes are not Ready: {}", not_ready.join(", ")));
             let is_nowhere = observed.responding_nodes(true).next().is_none();
-            let nowhere = is_nowhere.then(|| "no node has an agent: check the value tolerations".to_owned());
-            agents_missing(observed, "agents are ready on").or(nowhere).or(nodes)
+            let nowhere =
+                is_nowhere.then(|| "no node has an agent: check the value tolerations".to_owned());
+            agents_missing(observed, "agents are ready on")
+                .or(nowhere)
+                .or(nodes)
         }
     }
 }
@@ -238,7 +301,10 @@ fn ready_agents(observed: &Observed) -> Option<(usize, usize)> {
     }
     let lost = observed.pods("landbridge-agent", true);
     // Kubernetes deletes a pod of an earlier version at once if it is not ready.
-    let updated_lost = lost.iter().filter(|pod| pod.metadata.deletion_timestamp.is_none()).count();
+    let updated_lost = lost
+        .iter()
+        .filter(|pod| pod.metadata.deletion_timestamp.is_none())
+        .count();
     let count = |number: i32| usize::try_from(number).unwrap_or(0);
     let updated = count(status.updated_number_scheduled.unwrap_or(0)).saturating_sub(updated_lost);
     let ready = updated.min(count(status.number_ready));
@@ -257,11 +323,16 @@ pub(super) fn is_lost(node: &Node) -> bool {
 
 fn readiness(node: &Node) -> Option<&str> {
     let conditions = node.status.as_ref()?.conditions.as_ref()?;
-    conditions.iter().find(|condition| condition.type_ == "Ready").map(|condition| condition.status.as_str())
+    conditions
+        .iter()
+        .find(|condition| condition.type_ == "Ready")
+        .map(|condition| condition.status.as_str())
 }
 
 fn is_on(pod: &Pod, node: &Node) -> bool {
-    pod.spec.as_ref().is_some_and(|spec| spec.node_name == node.metadata.name)
+    pod.spec
+        .as_ref()
+        .is_some_and(|spec| spec.node_name == node.metadata.name)
 }
 
 fn is_on_lost_node(pod: &Pod, nodes: &[Node]) -> bool {
@@ -271,15 +342,28 @@ fn is_on_lost_node(pod: &Pod, nodes: &[Node]) -> bool {
 /// Explains why a pod is not ready.
 fn reason(pod: &Pod) -> Option<String> {
     let status = pod.status.as_ref()?;
-    let unready = status.container_statuses.iter().flatten().find(|container| !container.ready);
+    let unready = status
+        .container_statuses
+        .iter()
+        .flatten()
+        .find(|container| !container.ready);
     let waiting = unready.and_then(|container| container.state.as_ref()?.waiting.clone());
     let ended = unready.and_then(|container| {
-        let now = container.state.as_ref().and_then(|state| state.terminated.clone());
+        let now = container
+            .state
+            .as_ref()
+            .and_then(|state| state.terminated.clone());
         now.or_else(|| container.last_state.as_ref()?.terminated.clone())
     });
     // The end of its log.
-    let error = ended.as_ref().and_then(|ended| ended.message.as_deref()?.lines().last().map(str::to_owned));
-    let condition = status.conditions.iter().flatten().find(|condition| condition.status == "False");
+    let error = ended
+        .as_ref()
+        .and_then(|ended| ended.message.as_deref()?.lines().last().map(str::to_owned));
+    let condition = status
+        .conditions
+        .iter()
+        .flatten()
+        .find(|condition| condition.status == "False");
     let details = match (waiting, ended, condition) {
         _ if error.is_some() => error,
         (Some(waiting), ..) if waiting.message.is_some() => waiting.message,
@@ -288,8 +372,16 @@ fn reason(pod: &Pod) -> Option<String> {
         (.., Some(condition)) => condition.message.clone(),
         _ => None,
     };
-    let node = pod.spec.as_ref().and_then(|spec| spec.node_name.as_deref()).unwrap_or("no node");
-    Some(format!("  {} on {node}: {}\n", pod.name_any(), escaped(&details?)))
+    let node = pod
+        .spec
+        .as_ref()
+        .and_then(|spec| spec.node_name.as_deref())
+        .unwrap_or("no node");
+    Some(format!(
+        "  {} on {node}: {}\n",
+        pod.name_any(),
+        escaped(&details?)
+    ))
 }
 
 #[cfg(test)]
@@ -305,8 +397,9 @@ mod tests {
 
     fn observed(available: u32, agents: (u32, u32), is_ready: bool) -> Observed {
         let object = |status: Value| json!({"metadata": {"generation": 2}, "status": status});
-        let apiserver =
-            object(json!({"observedGeneration": 2, "updatedReplicas": 1, "availableReplicas": available}));
+        let apiserver = object(
+            json!({"observedGeneration": 2, "updatedReplicas": 1, "availableReplicas": available}),
+        );
         let agents = object(json!({
             "observedGeneration": 2, "currentNumberScheduled": agents.1, "numberMisscheduled": 0,
             "desiredNumberScheduled": agents.1, "updatedNumberScheduled": agents.1, "numberReady": agents.0,
@@ -315,7 +408,10 @@ mod tests {
         let node = json!({"metadata": {"name": "a1"}, "status": {"conditions": [{"type": "Ready", "status": ready}]}});
         Observed {
             apiserver: serde_json::from_value(apiserver).unwrap(),
-            pods: vec![pod("landbridge-apiserver", "a1"), pod("landbridge-agent", "a1")],
+            pods: vec![
+                pod("landbridge-apiserver", "a1"),
+                pod("landbridge-agent", "a1"),
+            ],
             agents: serde_json::from_value(agents).unwrap(),
             nodes: vec![serde_json::from_value(node).unwrap()],
         }
@@ -335,25 +431,47 @@ mod tests {
             assert_eq!(missing(goal, &observed), None, "{goal:?}");
         }
         // Only the lost node has the new version.
-        observed.agents.as_mut().unwrap().status.as_mut().unwrap().updated_number_scheduled = Some(1);
-        assert_eq!(missing(Goal::Running, &observed).as_deref(), Some("agents are ready on 0 of 1 nodes"));
+        observed
+            .agents
+            .as_mut()
+            .unwrap()
+            .status
+            .as_mut()
+            .unwrap()
+            .updated_number_scheduled = Some(1);
+        assert_eq!(
+            missing(Goal::Running, &observed).as_deref(),
+            Some("agents are ready on 0 of 1 nodes")
+        );
     }
 
     #[test]
     fn a_node_without_an_agent_need_not_be_ready() {
         let mut observed = observed(1, (1, 1), true);
-        observed.nodes.push(serde_json::from_value(json!({"metadata": {"name": "tainted"}})).unwrap());
+        observed
+            .nodes
+            .push(serde_json::from_value(json!({"metadata": {"name": "tainted"}})).unwrap());
         assert_eq!(missing(Goal::Running, &observed), None);
         observed.pods.pop();
-        assert!(missing(Goal::Running, &observed).unwrap().starts_with("no node has an agent"));
+        assert!(
+            missing(Goal::Running, &observed)
+                .unwrap()
+                .starts_with("no node has an agent")
+        );
     }
 
     #[test]
     fn the_first_missing_part_is_named() {
         let missing = |observed| missing(Goal::Running, &observed).unwrap_or_default();
         assert_eq!(missing(observed(0, (0, 1), false)), "the apiserver starts");
-        assert_eq!(missing(observed(1, (1, 2), false)), "agents are ready on 1 of 2 nodes");
-        assert_eq!(missing(observed(1, (2, 2), false)), "nodes are not Ready: a1");
+        assert_eq!(
+            missing(observed(1, (1, 2), false)),
+            "agents are ready on 1 of 2 nodes"
+        );
+        assert_eq!(
+            missing(observed(1, (2, 2), false)),
+            "nodes are not Ready: a1"
+        );
         assert_eq!(missing(observed(1, (2, 2), true)), "");
         let stopping = super::missing(Goal::ApiserverStopped, &observed(0, (0, 0), true));
         assert_eq!(stopping.as_deref(), Some("the apiserver stops"));

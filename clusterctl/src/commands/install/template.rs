@@ -12,8 +12,9 @@ use serde_json::{Value, json};
 /// `gotmpl` has no methods, so `.Files.Get` becomes a function with this name.
 const GET_FILE: &str = "getFile";
 const FUNCTIONS: [&str; 20] = [
-    "add1", "concat", "contains", "default", "dict", "fail", "has", "hasKey", "list", "lookup", "include",
-    "int", "join", "merge", "nindent", "prepend", "quote", "required", "toJson", GET_FILE,
+    "add1", "concat", "contains", "default", "dict", "fail", "has", "hasKey", "list", "lookup",
+    "include", "int", "join", "merge", "nindent", "prepend", "quote", "required", "toJson",
+    GET_FILE,
 ];
 
 /// The named templates of a chart, and its other files by path.
@@ -37,11 +38,18 @@ impl Chart {
                 gotmpl::to_value(&result.map_err(|error| TemplateError::Exec(error.to_string()))?)
             })
         };
-        let empty =
-            FUNCTIONS.into_iter().fold(Template::new("chart").missing_key(MissingKey::Error), with_function);
-        let text = [self.helpers.trim_end(), template].concat().replace(".Files.Get", GET_FILE);
+        let empty = FUNCTIONS.into_iter().fold(
+            Template::new("chart").missing_key(MissingKey::Error),
+            with_function,
+        );
+        let text = [self.helpers.trim_end(), template]
+            .concat()
+            .replace(".Files.Get", GET_FILE);
         let template = empty.parse(&text)?;
-        parsed.get_or_init(|| template).execute_to_string(&gotmpl::to_value(context)?).map_err(explain)
+        parsed
+            .get_or_init(|| template)
+            .execute_to_string(&gotmpl::to_value(context)?)
+            .map_err(explain)
     }
 }
 
@@ -53,18 +61,30 @@ fn call(
     parsed: &Weak<OnceLock<Template>>,
 ) -> anyhow::Result<Value> {
     use Value::{Array, Object, String as Text};
-    let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
-    let number = |value: &Value| value.as_i64().with_context(|| format!("{value} is not a whole number"));
+    let text = |value: &Value| {
+        value
+            .as_str()
+            .map_or_else(|| value.to_string(), str::to_owned)
+    };
+    let number = |value: &Value| {
+        value
+            .as_i64()
+            .with_context(|| format!("{value} is not a whole number"))
+    };
     Ok(match (function, arguments) {
         ("add1", [value]) => number(value)?.saturating_add(1).into(),
         ("concat", [Array(first), Array(second)]) => [&first[..], second].concat().into(),
         ("contains", [Text(part), Text(whole)]) => whole.contains(part).into(),
-        ("default", [default, value]) => {
-            if gotmpl::to_value(value)?.is_truthy() { value } else { default }.clone()
+        ("default", [default, value]) => if gotmpl::to_value(value)?.is_truthy() {
+            value
+        } else {
+            default
         }
-        ("dict", pairs) if pairs.len() % 2 == 0 => {
-            pairs.chunks(2).map(|pair| (text(&pair[0]), pair[1].clone())).collect()
-        }
+        .clone(),
+        ("dict", pairs) if pairs.len() % 2 == 0 => pairs
+            .chunks(2)
+            .map(|pair| (text(&pair[0]), pair[1].clone()))
+            .collect(),
         ("fail", [Text(message)]) => bail!("{message}"),
         ("has", [value, Array(values)]) => values.contains(value).into(),
         ("hasKey", [Object(fields), Text(name)]) => fields.contains_key(name).into(),
@@ -73,15 +93,23 @@ fn call(
         ("lookup", [_, _, _, _]) => json!({"items": []}),
         ("include", [Text(name), data]) => {
             let parsed = parsed.upgrade();
-            let template =
-                parsed.as_ref().and_then(|parsed| parsed.get()).context("the chart is not parsed")?;
-            template.execute_template_to_string(name, &gotmpl::to_value(data)?).map_err(explain)?.into()
+            let template = parsed
+                .as_ref()
+                .and_then(|parsed| parsed.get())
+                .context("the chart is not parsed")?;
+            template
+                .execute_template_to_string(name, &gotmpl::to_value(data)?)
+                .map_err(explain)?
+                .into()
         }
         ("int", [value]) => number(value)?.into(),
         ("join", [Text(_), Text(only)]) => only.as_str().into(),
-        ("join", [Text(separator), Array(values)]) => {
-            values.iter().map(text).collect::<Vec<_>>().join(separator).into()
-        }
+        ("join", [Text(separator), Array(values)]) => values
+            .iter()
+            .map(text)
+            .collect::<Vec<_>>()
+            .join(separator)
+            .into(),
         ("merge", all) if all.iter().all(Value::is_object) => all
             .iter()
             .rev()
@@ -102,9 +130,14 @@ fn call(
         ("toJson", [value]) => value.to_string().into(),
         (GET_FILE, [Text(path)]) => {
             let file = chart.files.iter().find(|(name, _)| name == path);
-            file.with_context(|| format!("there is no file {path}"))?.1.into()
+            file.with_context(|| format!("there is no file {path}"))?
+                .1
+                .into()
         }
-        _ => bail!("{function} does not take the arguments {}", Value::from(arguments)),
+        _ => bail!(
+            "{function} does not take the arguments {}",
+            Value::from(arguments)
+        ),
     })
 }
 
@@ -117,7 +150,10 @@ fn to_json(value: &gotmpl::Value) -> Value {
         gotmpl::Value::Float(number) => (*number).into(),
         gotmpl::Value::String(text) => (**text).into(),
         gotmpl::Value::List(values) => values.iter().map(to_json).collect(),
-        gotmpl::Value::Map(fields) => fields.iter().map(|(name, value)| (&**name, to_json(value))).collect(),
+        gotmpl::Value::Map(fields) => fields
+            .iter()
+            .map(|(name, value)| (&**name, to_json(value)))
+            .collect(),
     }
 }
 
@@ -136,19 +172,46 @@ mod tests {
     #[test]
     fn templates_are_rendered_as_by_helm() {
         let helpers = r#"{{- define "angles" }}<{{ required "name it" . }}>{{ end }}"#;
-        let chart = Chart { helpers, files: &[("a/b.txt", "x: {{ y }}\nz")] };
-        let context =
-            json!({"Values": {"a": {"b": "x"}, "on": true, "list": ["1", 2], "empty": "", "two": 2}});
+        let chart = Chart {
+            helpers,
+            files: &[("a/b.txt", "x: {{ y }}\nz")],
+        };
+        let context = json!({"Values": {"a": {"b": "x"}, "on": true, "list": ["1", 2], "empty": "", "two": 2}});
         for (template, expected) in [
-            (r#"{{ with .Values.a }}{{ include "angles" .b | quote }}{{ end }}"#, r#""<x>""#),
-            ("{{ .Values.on | quote }} {{ toJson .Values.a }}", r#""true" {"b":"x"}"#),
-            (r#"{{ prepend (concat .Values.list .Values.list) "0" | join "," }}"#, "0,1,2,1,2"),
-            (r#"a:{{ .Files.Get "a/b.txt" | nindent 2 }}"#, "a:\n  x: {{ y }}\n  z"),
-            (r#"{{ merge (dict "b" "1" "c" .Values.on) .Values.a | toJson }}"#, r#"{"b":"1","c":true}"#),
-            (r#"{{ .Values.empty | default "d" }}{{ contains ":" "fd00::1" }}"#, "dtrue"),
-            ("{{ eq (int .Values.two) (len .Values.list) }} {{ add1 .Values.two }}", "true 3"),
+            (
+                r#"{{ with .Values.a }}{{ include "angles" .b | quote }}{{ end }}"#,
+                r#""<x>""#,
+            ),
+            (
+                "{{ .Values.on | quote }} {{ toJson .Values.a }}",
+                r#""true" {"b":"x"}"#,
+            ),
+            (
+                r#"{{ prepend (concat .Values.list .Values.list) "0" | join "," }}"#,
+                "0,1,2,1,2",
+            ),
+            (
+                r#"a:{{ .Files.Get "a/b.txt" | nindent 2 }}"#,
+                "a:\n  x: {{ y }}\n  z",
+            ),
+            (
+                r#"{{ merge (dict "b" "1" "c" .Values.on) .Values.a | toJson }}"#,
+                r#"{"b":"1","c":true}"#,
+            ),
+            (
+                r#"{{ .Values.empty | default "d" }}{{ contains ":" "fd00::1" }}"#,
+                "dtrue",
+            ),
+            (
+                "{{ eq (int .Values.two) (len .Values.list) }} {{ add1 .Values.two }}",
+                "true 3",
+            ),
         ] {
-            assert_eq!(chart.render(template, &context).unwrap(), expected, "{template}");
+            assert_eq!(
+                chart.render(template, &context).unwrap(),
+                expected,
+                "{template}"
+            );
         }
         for (template, expected) in [
             (r#"{{ include "angles" .Values.empty }}"#, "name it"),
@@ -157,7 +220,10 @@ mod tests {
             ("{{ upper .Values.a.b }}", "undefined function: upper"),
             (r#"{{ .Files.Get "c" }}"#, "there is no file c"),
         ] {
-            assert_eq!(chart.render(template, &context).unwrap_err().to_string(), expected);
+            assert_eq!(
+                chart.render(template, &context).unwrap_err().to_string(),
+                expected
+            );
         }
     }
 }

@@ -23,7 +23,9 @@ use super::objects::{apply, delete, describe, exists, is_kind};
 use super::preflight::is_moved;
 use super::rollout::{Goal, linux_nodes, wait_for};
 use super::values::{self, Values};
-use super::{Owner, Target, all_objects, chart, finish_deletion, node_checks, owner, values_object};
+use super::{
+    Owner, Target, all_objects, chart, finish_deletion, node_checks, owner, values_object,
+};
 use crate::client::kubernetes::{Connection, api_error};
 use crate::runtime;
 use crate::terminal::confirmation;
@@ -64,10 +66,14 @@ impl Uninstall {
 
     async fn remove(&self) -> anyhow::Result<()> {
         let given = values::read(&[], &self.set)?;
-        let Connection { client, context, .. } = self.target.connect().await?;
+        let Connection {
+            client, context, ..
+        } = self.target.connect().await?;
         let namespace = &self.target.namespace;
         if let Some(release) = helm_release(&client, namespace).await? {
-            bail!("Helm has installed Landbridge as release {release}: remove it as in docs/install.md");
+            bail!(
+                "Helm has installed Landbridge as release {release}: remove it as in docs/install.md"
+            );
         }
         let installation = installation(&client, namespace).await?;
         if installation.is_none() && !has_remains(&client, namespace).await? {
@@ -75,12 +81,15 @@ impl Uninstall {
         }
         // An interrupted installation may lack values that the cleanup does not use.
         let any = json!({"cluster": {"name": "none"}});
-        let installed = installation.as_ref().map_or(json!({}), |found| found.values.clone());
+        let installed = installation
+            .as_ref()
+            .map_or(json!({}), |found| found.values.clone());
         let cleanup = json!({"cleanup": true, "k8sServiceHost": "none"});
         let values = Values::new(&[any, installed, given, cleanup])?;
         let nodes = linux_nodes(&client).await?;
-        if let Some(moved) =
-            nodes.iter().find(|node| values.migration.enabled && !self.skip_nodes && is_moved(node))
+        if let Some(moved) = nodes
+            .iter()
+            .find(|node| values.migration.enabled && !self.skip_nodes && is_moved(node))
         {
             bail!(
                 "the pods of node {} would lose their network: run clusterctl migrate back --all first",
@@ -108,8 +117,12 @@ impl Uninstall {
             return print_line("nothing was changed (--dry-run)");
         }
         if !self.yes {
-            let question = format!("All pods of {context} will lose their network. Remove Landbridge?");
-            ensure!(confirmation::ask(&question)? != Some(false), "nothing was changed");
+            let question =
+                format!("All pods of {context} will lose their network. Remove Landbridge?");
+            ensure!(
+                confirmation::ask(&question)? != Some(false),
+                "nothing was changed"
+            );
         }
 
         let deadline = Instant::now() + *self.timeout;
@@ -137,8 +150,15 @@ impl Uninstall {
                 lost.join(", ")
             ));
         }
-        let nodes = if self.skip_nodes { ", but not from its nodes" } else { " and its nodes" };
-        print_line(format_args!("{} Landbridge is removed from the cluster{nodes}", Mark::Good))
+        let nodes = if self.skip_nodes {
+            ", but not from its nodes"
+        } else {
+            " and its nodes"
+        };
+        print_line(format_args!(
+            "{} Landbridge is removed from the cluster{nodes}",
+            Mark::Good
+        ))
     }
 }
 
@@ -161,15 +181,20 @@ async fn clean_up_nodes(
     }
     // The agents need their service account, and the apiserver stops before its data is deleted.
     let objects = chart::objects(values, namespace)?;
-    for object in
-        objects.iter().filter(|object| is_kind(object, "ServiceAccount") || is_kind(object, "Deployment"))
+    for object in objects
+        .iter()
+        .filter(|object| is_kind(object, "ServiceAccount") || is_kind(object, "Deployment"))
     {
         apply(client, object, false).await?;
     }
     wait_for(client, namespace, Goal::ApiserverStopped, deadline).await?;
     // Without it, a later installation knows that the pods have no network any more.
     remove_annotations(client).await?;
-    for object in objects.iter().rev().filter(|object| is_kind(object, "DaemonSet")) {
+    for object in objects
+        .iter()
+        .rev()
+        .filter(|object| is_kind(object, "DaemonSet"))
+    {
         // It would wait for the agent, and its folder cannot be deleted meanwhile.
         if object.name_any() == "landbridge-proxy" {
             delete(client, object, deadline).await?;
@@ -177,16 +202,29 @@ async fn clean_up_nodes(
             apply(client, object, false).await?;
         }
     }
-    let cleaned_up = wait_for(client, namespace, Goal::CleanedUp, deadline).await.map(|nodes| nodes.lost);
+    let cleaned_up = wait_for(client, namespace, Goal::CleanedUp, deadline)
+        .await
+        .map(|nodes| nodes.lost);
     cleaned_up.context("some nodes are not cleaned up; run the command again, or add --skip-nodes")
 }
 
 /// Returns the names of the connected clusters.
 async fn peers(client: &Client) -> anyhow::Result<Vec<String>> {
-    let kind = ApiResource::from_gvk(&GroupVersionKind::gvk("landbridge.io", "v1alpha1", "MeshPeer"));
-    match Api::<DynamicObject>::all_with(client.clone(), &kind).list(&ListParams::default()).await {
+    let kind = ApiResource::from_gvk(&GroupVersionKind::gvk(
+        "landbridge.io",
+        "v1alpha1",
+        "MeshPeer",
+    ));
+    match Api::<DynamicObject>::all_with(client.clone(), &kind)
+        .list(&ListParams::default())
+        .await
+    {
         Err(Error::Api(status)) if status.is_not_found() => Ok(Vec::new()),
-        peers => Ok(peers.map_err(api_error)?.iter().map(ResourceExt::name_any).collect()),
+        peers => Ok(peers
+            .map_err(api_error)?
+            .iter()
+            .map(ResourceExt::name_any)
+            .collect()),
     }
 }
 
@@ -194,8 +232,14 @@ async fn peers(client: &Client) -> anyhow::Result<Vec<String>> {
 /// namespace, or `install` was interrupted at its start.
 async fn has_remains(client: &Client, namespace: &str) -> anyhow::Result<bool> {
     let agents = ListParams::default().fields("metadata.name=landbridge-agent");
-    let agents = Api::<DaemonSet>::all(client.clone()).list(&agents).await.map_err(api_error)?;
-    let others = agents.iter().filter_map(ResourceExt::namespace).find(|other| other != namespace);
+    let agents = Api::<DaemonSet>::all(client.clone())
+        .list(&agents)
+        .await
+        .map_err(api_error)?;
+    let others = agents
+        .iter()
+        .filter_map(ResourceExt::namespace)
+        .find(|other| other != namespace);
     if let Some(other) = others {
         bail!("Landbridge is in namespace {other}: add --namespace {other}");
     }
@@ -203,7 +247,12 @@ async fn has_remains(client: &Client, namespace: &str) -> anyhow::Result<bool> {
     let crds = Api::<CustomResourceDefinition>::all(client.clone());
     let names = prerequisites[1..].iter().map(ResourceExt::name_any);
     for name in names {
-        if crds.get_metadata_opt(&name).await.map_err(api_error)?.is_some() {
+        if crds
+            .get_metadata_opt(&name)
+            .await
+            .map_err(api_error)?
+            .is_some()
+        {
             return Ok(true);
         }
     }
@@ -216,9 +265,15 @@ async fn delete_copies(client: &Client, namespace: &str) -> anyhow::Result<()> {
     let secrets = Api::<Secret>::namespaced(client.clone(), namespace);
     let params = DeleteParams::default();
     let copies = ListParams::default().labels("landbridge.io/backup");
-    config_maps.delete_collection(&params, &copies).await.map_err(api_error)?;
+    config_maps
+        .delete_collection(&params, &copies)
+        .await
+        .map_err(api_error)?;
     for name in ["landbridge-ca-certificate", "landbridge-members"] {
-        config_maps.delete_opt(name, &params).await.map_err(api_error)?;
+        config_maps
+            .delete_opt(name, &params)
+            .await
+            .map_err(api_error)?;
     }
     for name in ["landbridge-ca", "landbridge-peer-keys"] {
         secrets.delete_opt(name, &params).await.map_err(api_error)?;
@@ -232,9 +287,16 @@ async fn remove_annotations(client: &Client) -> anyhow::Result<()> {
     let patch = Patch::Merge(
         json!({"metadata": {"annotations": {POD_CIDRS_ANNOTATION: null}, "labels": {MIGRATED_LABEL: null}}}),
     );
-    for node in nodes.list(&ListParams::default()).await.map_err(api_error)? {
+    for node in nodes
+        .list(&ListParams::default())
+        .await
+        .map_err(api_error)?
+    {
         if node.annotations().contains_key(POD_CIDRS_ANNOTATION) {
-            nodes.patch(&node.name_any(), &PatchParams::default(), &patch).await.map_err(api_error)?;
+            nodes
+                .patch(&node.name_any(), &PatchParams::default(), &patch)
+                .await
+                .map_err(api_error)?;
         }
     }
     Ok(())

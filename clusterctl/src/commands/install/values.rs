@@ -22,7 +22,10 @@ const OF_PARENTS: [&str; 2] = ["global", "enabled"];
 /// Values of the Helm chart.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-#[expect(clippy::struct_excessive_bools, reason = "each is a value of the chart")]
+#[expect(
+    clippy::struct_excessive_bools,
+    reason = "each is a value of the chart"
+)]
 pub(super) struct Values {
     pub(super) cluster: Cluster,
     clustermesh: ClusterMesh,
@@ -451,7 +454,10 @@ impl Values {
     }
 
     pub(super) const fn is_chained(&self) -> bool {
-        matches!(self.cni.chaining_mode, ChainingMode::GenericVeth | ChainingMode::AwsCni)
+        matches!(
+            self.cni.chaining_mode,
+            ChainingMode::GenericVeth | ChainingMode::AwsCni
+        )
     }
 
     pub(super) const fn replaces_kube_proxy(&self) -> bool {
@@ -476,7 +482,10 @@ impl Values {
             "cleanup: `clusterctl uninstall` sets this value; add --set cleanup=false if it is set"
         );
         let max = self.clustermesh.max_connected_clusters;
-        ensure!([255, 511].contains(&max), "clustermesh.maxConnectedClusters: {max} is not 255 or 511");
+        ensure!(
+            [255, 511].contains(&max),
+            "clustermesh.maxConnectedClusters: {max} is not 255 or 511"
+        );
         ensure!(*id <= max, "cluster.id: {id} is not in 1 to {max}");
         let IpamOperator { ipv4, ipv6 } = &self.ipam.operator;
         ensure!(
@@ -485,7 +494,9 @@ impl Values {
              --set ipam.operator.clusterPoolIPv4PodCIDRList={{10.1.0.0/16}}, with the range of your cluster"
         );
         for range in ipv4.iter().chain(ipv6) {
-            range.parse::<IpPrefix>().with_context(|| format!("invalid range of pod addresses {range:?}"))?;
+            range
+                .parse::<IpPrefix>()
+                .with_context(|| format!("invalid range of pod addresses {range:?}"))?;
         }
         for cidr in &self.external_ips.cidrs {
             cidr.parse::<IpPrefix>().context("externalIPs.cidrs")?;
@@ -496,11 +507,19 @@ impl Values {
         for name in &self.load_balancer.dsr_clusters {
             ClusterName::new(name).context("loadBalancer.dsrClusters")?;
         }
-        self.node_port.range.parse::<NodePortRange>().map_err(|error| anyhow!("nodePort.range: {error}"))?;
+        self.node_port
+            .range
+            .parse::<NodePortRange>()
+            .map_err(|error| anyhow!("nodePort.range: {error}"))?;
         let replicas = self.apiserver.replicas;
-        ensure!([0, 1, 3, 5].contains(&replicas), "apiserver.replicas: {replicas} is not 1, 3 or 5");
+        ensure!(
+            [0, 1, 3, 5].contains(&replicas),
+            "apiserver.replicas: {replicas} is not 1, 3 or 5"
+        );
         let host = &self.k8s_service_host;
-        let is_host_name = host.chars().all(|char| char.is_ascii_alphanumeric() || "-.".contains(char));
+        let is_host_name = host
+            .chars()
+            .all(|char| char.is_ascii_alphanumeric() || "-.".contains(char));
         ensure!(
             is_host_name || host.parse::<IpAddr>().is_ok(),
             "k8sServiceHost: {host:?} is not an IP address or host name; the port is in k8sServicePort"
@@ -510,7 +529,10 @@ impl Values {
             ("cni.confPath", &self.cni.conf_path),
             ("cgroup.hostRoot", &self.cgroup.host_root),
         ] {
-            ensure!(path.starts_with('/'), "{name}: {path:?} is not an absolute path, such as /opt/cni/bin");
+            ensure!(
+                path.starts_with('/'),
+                "{name}: {path:?} is not an absolute path, such as /opt/cni/bin"
+            );
         }
         Ok(())
     }
@@ -531,7 +553,10 @@ impl Values {
         ] {
             let (before, after) = (installed.pointer(value), new.pointer(value));
             let name = value.trim_start_matches('/').replace('/', ".");
-            let (before, after) = (before.unwrap_or(&Value::Null), after.unwrap_or(&Value::Null));
+            let (before, after) = (
+                before.unwrap_or(&Value::Null),
+                after.unwrap_or(&Value::Null),
+            );
             ensure!(
                 before.is_null() || before == after,
                 "{name} is {before} and cannot become {after}, because addresses, identities and certificates depend on it: \
@@ -549,7 +574,10 @@ pub(super) fn normalized(mut values: Value) -> (Value, Vec<&'static str>) {
         let (parent, name) = pointer.rsplit_once('/')?;
         values.pointer_mut(parent)?.as_object_mut()?.remove(name)
     };
-    let without_effect = WITHOUT_EFFECT.lines().filter(|path| remove(path).is_some()).collect();
+    let without_effect = WITHOUT_EFFECT
+        .lines()
+        .filter(|path| remove(path).is_some())
+        .collect();
     if let Some(values) = values.as_object_mut() {
         // The cluster has the address.
         values.retain(|name, value| name != "k8sServiceHost" || *value != "auto");
@@ -611,11 +639,10 @@ pub(super) fn read(files: &[PathBuf], assignments: &[String]) -> anyhow::Result<
 }
 
 fn read_file(path: &Path) -> anyhow::Result<Value> {
-    let text =
-        fs::read_to_string(path).with_context(|| format!("--values: cannot read {}", path.display()))?;
+    let text = fs::read_to_string(path)
+        .with_context(|| format!("--values: cannot read {}", path.display()))?;
     // By default, serde-saphyr 2.1 refuses more than 32 lines of comments before an item of a list.
-    let options =
-        serde_saphyr::options! { budget: serde_saphyr::budget! { max_buffered_comment_events: usize::MAX } };
+    let options = serde_saphyr::options! { budget: serde_saphyr::budget! { max_buffered_comment_events: usize::MAX } };
     let values = serde_saphyr::from_str_with_options(&text, options);
     values.map_err(|error| anyhow!("--values: {} is not valid YAML: {error}", path.display()))
 }
@@ -636,7 +663,9 @@ fn parse(assignment: &str) -> anyhow::Result<Value> {
     let (path, value) = assignment.split_once('=').with_context(|| {
         format!("--set: {assignment:?} is not an assignment, use NAME=VALUE such as cluster.id=1")
     })?;
-    let list = value.strip_prefix('{').and_then(|value| value.strip_suffix('}'));
+    let list = value
+        .strip_prefix('{')
+        .and_then(|value| value.strip_suffix('}'));
     let value = match list {
         Some("") => json!([]),
         Some(values) => values.split(',').map(scalar).collect(),
@@ -644,12 +673,19 @@ fn parse(assignment: &str) -> anyhow::Result<Value> {
     };
     // No name has a line break.
     let path = path.replace("\\.", "\n");
-    Ok(path.rsplit('.').fold(value, |value, name| json!({ name.replace('\n', "."): value })))
+    Ok(path.rsplit('.').fold(
+        value,
+        |value, name| json!({ name.replace('\n', "."): value }),
+    ))
 }
 
 fn scalar(text: &str) -> Value {
-    let typed = serde_json::from_str(text).ok().filter(|value: &Value| !value.is_string() && !value.is_f64());
-    typed.filter(|value| !value.is_object() && !value.is_array()).unwrap_or_else(|| text.into())
+    let typed = serde_json::from_str(text)
+        .ok()
+        .filter(|value: &Value| !value.is_string() && !value.is_f64());
+    typed
+        .filter(|value| !value.is_object() && !value.is_array())
+        .unwrap_or_else(|| text.into())
 }
 
 #[cfg(test)]
@@ -658,11 +694,25 @@ mod tests {
 
     #[test]
     fn assignments_have_the_types_of_helm() {
-        let values = read(&[], &["a.b=1,a.c=x,d={10.1.0.0/16,y}".to_owned(), "a.b=true,e=1.20".to_owned()]);
+        let values = read(
+            &[],
+            &[
+                "a.b=1,a.c=x,d={10.1.0.0/16,y}".to_owned(),
+                "a.b=true,e=1.20".to_owned(),
+            ],
+        );
         let expected = json!({"a": {"b": true, "c": "x"}, "d": ["10.1.0.0/16", "y"], "e": "1.20"});
         assert_eq!(values.unwrap(), expected);
-        assert_eq!(read(&[], &[r"a.b\.io/c=x".to_owned()]).unwrap(), json!({"a": {"b.io/c": "x"}}));
-        assert!(read(&[], &["a".to_owned()]).unwrap_err().to_string().contains("use NAME=VALUE"));
+        assert_eq!(
+            read(&[], &[r"a.b\.io/c=x".to_owned()]).unwrap(),
+            json!({"a": {"b.io/c": "x"}})
+        );
+        assert!(
+            read(&[], &["a".to_owned()])
+                .unwrap_err()
+                .to_string()
+                .contains("use NAME=VALUE")
+        );
     }
 
     #[test]
@@ -674,7 +724,11 @@ mod tests {
         assert_eq!(normalized(given.clone()).1, ["bpf.masquerade", "operator"]);
         let values = Values::new(&[json!({"k8sServiceHost": "found"}), given]).unwrap();
         assert_eq!(
-            (values.k8s_service_host.as_str(), values.k8s_service_port, values.bpf.nat_max),
+            (
+                values.k8s_service_host.as_str(),
+                values.k8s_service_port,
+                values.bpf.nat_max
+            ),
             ("found", 443, 1024)
         );
         assert!(values.kube_proxy_replacement && values.enable_ipv4_masquerade);
@@ -698,15 +752,24 @@ mod tests {
             ("cleanup=true", "clusterctl uninstall"),
             ("encryption.type=ipsec", "expected `wireguard`"),
             ("routingMode=magic", "`tunnel` or `native`"),
-            ("ipam.operator.clusterPoolIPv4PodCIDRList={}", "cannot find the range"),
-            ("ipam.operator.clusterPoolIPv4PodCIDRList={10.1.0.0}", "invalid range"),
+            (
+                "ipam.operator.clusterPoolIPv4PodCIDRList={}",
+                "cannot find the range",
+            ),
+            (
+                "ipam.operator.clusterPoolIPv4PodCIDRList={10.1.0.0}",
+                "invalid range",
+            ),
             (
                 "loadBalancer.pool={192.0.2.9-192.0.2.1}",
                 "loadBalancer.pool: invalid range \"192.0.2.9-192.0.2.1\"",
             ),
             ("apiserver.replicas=2", "is not 1, 3 or 5"),
             ("k8sServiceHost=https://192.0.2.7:6443", "k8sServicePort"),
-            ("cni.confPath=etc/cni", "cni.confPath: \"etc/cni\" is not an absolute path"),
+            (
+                "cni.confPath=etc/cni",
+                "cni.confPath: \"etc/cni\" is not an absolute path",
+            ),
         ] {
             let error = format!("{:#}", check(wrong).unwrap_err());
             assert!(error.contains(expected), "{error}");
@@ -716,17 +779,25 @@ mod tests {
     #[test]
     fn the_schema_of_the_chart_is_that_of_the_types() {
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/chart/values.schema.json");
-        let generator =
-            schemars::generate::SchemaSettings::default().with(|settings| settings.inline_subschemas = true);
+        let generator = schemars::generate::SchemaSettings::default()
+            .with(|settings| settings.inline_subschemas = true);
         let mut schema =
-            serde_json::to_value(generator.into_generator().into_root_schema_for::<Values>()).unwrap();
+            serde_json::to_value(generator.into_generator().into_root_schema_for::<Values>())
+                .unwrap();
         for path in WITHOUT_EFFECT.lines().chain(OF_PARENTS) {
-            let field = path.split('.').fold(&mut schema, |parent, name| &mut parent["properties"][name]);
+            let field = path
+                .split('.')
+                .fold(&mut schema, |parent, name| &mut parent["properties"][name]);
             assert!(field.is_null(), "{path} has an effect");
             *field = json!(true);
         }
         let current = fs::read_to_string(&path).unwrap_or_default();
         let current: Value = serde_json::from_str(&current).unwrap_or_default();
-        assert_eq!(current, schema, "write this to {}:\n{schema:#}", path.display());
+        assert_eq!(
+            current,
+            schema,
+            "write this to {}:\n{schema:#}",
+            path.display()
+        );
     }
 }

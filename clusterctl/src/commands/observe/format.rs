@@ -7,8 +7,16 @@ use landbridge_flows::{FlowJson, FlowText};
 use landbridge_output::{Mark, eprintln, escaped, print_line, print_table};
 use prost::Message;
 
-const HEADER: [&str; 8] =
-    ["TIMESTAMP", "SOURCE", "DESTINATION", "TYPE", "VERDICT", "SUMMARY", "POLICY", "NODE"];
+const HEADER: [&str; 8] = [
+    "TIMESTAMP",
+    "SOURCE",
+    "DESTINATION",
+    "TYPE",
+    "VERDICT",
+    "SUMMARY",
+    "POLICY",
+    "NODE",
+];
 
 /// Output format
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -34,11 +42,20 @@ pub(super) struct Printer {
 
 impl Printer {
     pub(super) fn new(format: Format, shows_node: bool) -> Self {
-        Self { format, shows_node, json: FlowJson::default(), rows: Vec::new() }
+        Self {
+            format,
+            shows_node,
+            json: FlowJson::default(),
+            rows: Vec::new(),
+        }
     }
 
     /// Prints an encoded flow. `response` is its envelope.
-    pub(super) fn print(&mut self, response: &GetFlowsResponse, encoded: &[u8]) -> anyhow::Result<()> {
+    pub(super) fn print(
+        &mut self,
+        response: &GetFlowsResponse,
+        encoded: &[u8],
+    ) -> anyhow::Result<()> {
         if self.format == Format::Json {
             let Some(flow) = self.json.encode(response, encoded) else {
                 report_malformed(response);
@@ -54,27 +71,57 @@ impl Printer {
         if self.format == Format::Compact {
             return print_line(escaped(&text.line(response, self.shows_node)));
         }
-        let FlowText { source, destination, event, verdict, summary, policy, .. } = text;
+        let FlowText {
+            source,
+            destination,
+            event,
+            verdict,
+            summary,
+            policy,
+            ..
+        } = text;
         let time = FlowText::time(response);
-        let row =
-            [time.as_str(), &source, &destination, &event, verdict, &summary, &policy, node].map(escaped);
+        let row = [
+            time.as_str(),
+            &source,
+            &destination,
+            &event,
+            verdict,
+            &summary,
+            &policy,
+            node,
+        ]
+        .map(escaped);
         if self.format == Format::Table {
             self.rows.push(row);
             return Ok(());
         }
-        let fields = HEADER.into_iter().zip(&row).filter(|(_, value)| !value.is_empty());
-        let lines: Vec<_> = fields.map(|(name, value)| format!("{name:>12}: {value}")).collect();
+        let fields = HEADER
+            .into_iter()
+            .zip(&row)
+            .filter(|(_, value)| !value.is_empty());
+        let lines: Vec<_> = fields
+            .map(|(name, value)| format!("{name:>12}: {value}"))
+            .collect();
         print_line(format_args!("{}\n------------", lines.join("\n")))
     }
 
     pub(super) fn finish(self) -> anyhow::Result<()> {
-        if self.format == Format::Table { print_table(HEADER, self.rows) } else { Ok(()) }
+        if self.format == Format::Table {
+            print_table(HEADER, self.rows)
+        } else {
+            Ok(())
+        }
     }
 }
 
 /// One bad flow does not hide the others.
 fn report_malformed(response: &GetFlowsResponse) {
-    eprintln!("{} node {} has sent a malformed flow", Mark::Bad, escaped(&response.node_name));
+    eprintln!(
+        "{} node {} has sent a malformed flow",
+        Mark::Bad,
+        escaped(&response.node_name)
+    );
 }
 
 #[cfg(test)]
@@ -86,9 +133,19 @@ mod tests {
     #[test]
     fn flows_of_other_machines_cannot_stop_the_output() {
         for seconds in [i64::MIN, -1, 7, i64::MAX] {
-            let time = Some(Timestamp { seconds, nanos: 999_999_999 });
-            let response = GetFlowsResponse { time, ..GetFlowsResponse::default() };
-            let flow = Flow { summary: "\u{1b}[2J".to_owned(), time, ..Flow::default() };
+            let time = Some(Timestamp {
+                seconds,
+                nanos: 999_999_999,
+            });
+            let response = GetFlowsResponse {
+                time,
+                ..GetFlowsResponse::default()
+            };
+            let flow = Flow {
+                summary: "\u{1b}[2J".to_owned(),
+                time,
+                ..Flow::default()
+            };
             for format in Format::value_variants() {
                 let mut printer = Printer::new(*format, true);
                 printer.print(&response, &flow.encode_to_vec()).unwrap();

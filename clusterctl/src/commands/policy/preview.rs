@@ -53,32 +53,51 @@ Exit codes:
 
 impl Preview {
     pub(super) fn run(&self) -> anyhow::Result<ExitCode> {
-        let request = PreviewRequest { files: read_all(&self.files)?, delete: self.delete };
+        let request = PreviewRequest {
+            files: read_all(&self.files)?,
+            delete: self.delete,
+        };
         let preview = async |cluster: &Cluster| {
-            PoliciesClient::new(cluster.channel.clone()).preview(request.clone()).await
+            PoliciesClient::new(cluster.channel.clone())
+                .preview(request.clone())
+                .await
         };
         let responses = runtime()?.block_on(self.asking.call(preview))?;
         let changes = listing(&responses)?;
         if self.output.is_for_people() {
             responses.report_unreachable();
             if !changes.is_empty() {
-                print_line(format!("{}\n", changes.render(self.output, &[])?.trim_end()))?;
+                print_line(format!(
+                    "{}\n",
+                    changes.render(self.output, &[])?.trim_end()
+                ))?;
             }
             summary(&responses).into_iter().try_for_each(print_line)?;
         } else {
             let rest = responses.clusters.iter().map(|(cluster, response)| {
-                json!(in_cluster(cluster, &PreviewResponse { changes: Vec::new(), ..response.clone() }))
+                json!(in_cluster(
+                    cluster,
+                    &PreviewResponse {
+                        changes: Vec::new(),
+                        ..response.clone()
+                    }
+                ))
             });
             print_line(changes.render(
                 self.output,
-                &[("clusters", rest.collect()), ("unreachable", json!(responses.unreachable))],
+                &[
+                    ("clusters", rest.collect()),
+                    ("unreachable", json!(responses.unreachable)),
+                ],
             )?)?;
         }
         let all = || responses.clusters.iter().map(|(_, response)| response);
         if all().any(|response| !response.missing_nodes.is_empty()) {
             return Ok(ExitCode::from(PARTIAL));
         }
-        let has_drops = all().flat_map(|response| &response.changes).any(|change| change.effect != "allowed");
+        let has_drops = all()
+            .flat_map(|response| &response.changes)
+            .any(|change| change.effect != "allowed");
         Ok(responses.exit_code(has_drops || all().any(|response| response.is_incomplete)))
     }
 }
@@ -91,10 +110,27 @@ fn listing(responses: &Responses<PreviewResponse>) -> anyhow::Result<Listing> {
     );
     for (cluster, response) in &responses.clusters {
         for change in &response.changes {
-            let Change { effect, direction, client, server, port, query, request, policies, connections } =
-                change;
-            let port = if query.is_empty() { port.clone() } else { format!("{port} query for {query}") };
-            let port = if request.is_empty() { port } else { format!("{port} {request}") };
+            let Change {
+                effect,
+                direction,
+                client,
+                server,
+                port,
+                query,
+                request,
+                policies,
+                connections,
+            } = change;
+            let port = if query.is_empty() {
+                port.clone()
+            } else {
+                format!("{port} query for {query}")
+            };
+            let port = if request.is_empty() {
+                port
+            } else {
+                format!("{port} {request}")
+            };
             let cells = [
                 effect,
                 client,
@@ -104,7 +140,11 @@ fn listing(responses: &Responses<PreviewResponse>) -> anyhow::Result<Listing> {
                 &format!("{direction} in {cluster}"),
                 &policies.join(", "),
             ];
-            list.push(escaped(client), &in_cluster(cluster, change), cells.map(|cell| escaped(cell)).into())?;
+            list.push(
+                escaped(client),
+                &in_cluster(cluster, change),
+                cells.map(|cell| escaped(cell)).into(),
+            )?;
         }
     }
     Ok(list)
@@ -121,8 +161,10 @@ fn summary(responses: &Responses<PreviewResponse>) -> Vec<String> {
                 .map(|change| change.connections)
                 .sum()
         };
-        let (cluster, [dropped, allowed, unknown]) =
-            (escaped(cluster), ["dropped", "allowed", "unknown"].map(count));
+        let (cluster, [dropped, allowed, unknown]) = (
+            escaped(cluster),
+            ["dropped", "allowed", "unknown"].map(count),
+        );
         warnings.extend(response.warnings.iter().map(|warning| escaped(warning)));
         warnings.extend(
             response
@@ -131,13 +173,18 @@ fn summary(responses: &Responses<PreviewResponse>) -> Vec<String> {
                 .map(|node| format!("connections are missing of {cluster}/{}", escaped(node))),
         );
         warnings.extend(
-            (response.omitted > 0).then(|| format!("cluster {cluster} has {} more rows", response.omitted)),
+            (response.omitted > 0)
+                .then(|| format!("cluster {cluster} has {} more rows", response.omitted)),
         );
         warnings.extend((unknown > 0).then(|| {
             "unknown: allowed only if the server has a name in toFQDNs; nodes learn names once the client has rules.dns".to_owned()
         }));
         let period = format_duration(Duration::from_secs(response.period_millis.div_ceil(1000)));
-        let unknown_text = if unknown > 0 { format!(", {unknown} unknown") } else { String::new() };
+        let unknown_text = if unknown > 0 {
+            format!(", {unknown} unknown")
+        } else {
+            String::new()
+        };
         lines.push(match response.connections {
             0 => format!("{} cluster {cluster}: no recent connections to check", Mark::Warning),
             all => format!(
@@ -147,5 +194,9 @@ fn summary(responses: &Responses<PreviewResponse>) -> Vec<String> {
             ),
         });
     }
-    warnings.into_iter().map(|warning| format!("{} {warning}", Mark::Warning)).chain(lines).collect()
+    warnings
+        .into_iter()
+        .map(|warning| format!("{} {warning}", Mark::Warning))
+        .chain(lines)
+        .collect()
 }

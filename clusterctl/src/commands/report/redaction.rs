@@ -33,7 +33,11 @@ impl Redaction {
     fn replace(&mut self, word: &str) -> Option<String> {
         let trimmed = word.trim_end_matches('.');
         // A prefix of IPv6 ends with two colons.
-        let trimmed = if trimmed.ends_with("::") { trimmed } else { trimmed.trim_end_matches(':') };
+        let trimmed = if trimmed.ends_with("::") {
+            trimmed
+        } else {
+            trimmed.trim_end_matches(':')
+        };
         let (before, address, after) = if let Ok(address) = trimmed.parse::<IpAddr>() {
             ("", address, "")
         } else {
@@ -49,8 +53,14 @@ impl Redaction {
         }
         let number = self.words.len() + 1;
         let version = if address.is_ipv4() { "ipv4" } else { "ipv6" };
-        let replacement = self.words.entry(address).or_insert_with(|| format!("{version}-{number}"));
-        Some(format!("{before}{replacement}{after}{}", &word[trimmed.len()..]))
+        let replacement = self
+            .words
+            .entry(address)
+            .or_insert_with(|| format!("{version}-{number}"));
+        Some(format!(
+            "{before}{replacement}{after}{}",
+            &word[trimmed.len()..]
+        ))
     }
 }
 
@@ -62,9 +72,18 @@ mod tests {
     fn addresses_are_replaced_and_other_text_stays() {
         let mut redaction = Redaction::default();
         for (text, expected) in [
-            ("from 10.1.2.3:80 to [fd00::1]:443.", "from ipv4-1:80 to [ipv6-2]:443."),
-            ("10.1.2.3/24, 127.0.0.1 and fd00::1.", "ipv4-1/24, 127.0.0.1 and ipv6-2."),
-            ("fd00::1, fd10:1::/64 and std::", "ipv6-2, ipv6-3/64 and std::"),
+            (
+                "from 10.1.2.3:80 to [fd00::1]:443.",
+                "from ipv4-1:80 to [ipv6-2]:443.",
+            ),
+            (
+                "10.1.2.3/24, 127.0.0.1 and fd00::1.",
+                "ipv4-1/24, 127.0.0.1 and ipv6-2.",
+            ),
+            (
+                "fd00::1, fd10:1::/64 and std::",
+                "ipv6-2, ipv6-3/64 and std::",
+            ),
             ("peer:10.1.2.3 cache::added", "peer:ipv4-1 cache::added"),
             (
                 "2026-12-22T08:45:10.123 version 0.1.0 M0102 deadbeef",

@@ -12,23 +12,39 @@ use crate::terminal::reading::{Answers, Reading, Shown};
 
 /// Prints the list. The exit code says whether there are any.
 pub(super) fn run(reading: &Reading, all: bool) -> anyhow::Result<ExitCode> {
-    let request = GetStatusRequest { without_paths: true, without_services: false };
+    let request = GetStatusRequest {
+        without_paths: true,
+        without_services: false,
+    };
     reading.run(request, |answers| {
         let services = at_risk(answers, all)?;
-        let mut text = services.render(reading.output, &[("unreachable", json!(answers.unreachable))])?;
+        let mut text = services.render(
+            reading.output,
+            &[("unreachable", json!(answers.unreachable))],
+        )?;
         if reading.output.is_for_people() {
             answers.report_unreachable();
             if services.is_empty() && answers.unreachable.is_empty() {
-                text = format!("{} no service depends on a single cluster or node", Mark::Good);
+                text = format!(
+                    "{} no service depends on a single cluster or node",
+                    Mark::Good
+                );
             }
         }
-        Ok(Shown { text, has_problems: !services.is_empty() })
+        Ok(Shown {
+            text,
+            has_problems: !services.is_empty(),
+        })
     })
 }
 
 /// Lists the services that one cluster or node can take down, and those that are down. Without `all`, only global ones.
 fn at_risk(answers: &Answers, all: bool) -> anyhow::Result<Listing> {
-    let mut services = Listing::new("ServiceList", &["SERVICE", "IS LOST WITH", "HEALTHY BACKENDS"], &[]);
+    let mut services = Listing::new(
+        "ServiceList",
+        &["SERVICE", "IS LOST WITH", "HEALTHY BACKENDS"],
+        &[],
+    );
     for ((namespace, name), service) in mesh_services(answers) {
         let healthy = service.healthy();
         if !(service.global || all) || (healthy > 0 && service.depends_on.is_empty()) {
@@ -39,9 +55,16 @@ fn at_risk(answers: &Answers, all: bool) -> anyhow::Result<Listing> {
         } else {
             list(service.depends_on.iter().map(|part| escaped(part)))
         };
-        let backends = service.backends.iter().map(|(cluster, backends)| backends.describe(cluster, healthy));
+        let backends = service
+            .backends
+            .iter()
+            .map(|(cluster, backends)| backends.describe(cluster, healthy));
         let name = escaped(&format!("{namespace}/{name}"));
-        services.push(name.clone(), &service, vec![name, lost_with, list(backends)])?;
+        services.push(
+            name.clone(),
+            &service,
+            vec![name, lost_with, list(backends)],
+        )?;
     }
     Ok(services)
 }

@@ -31,13 +31,18 @@ impl Health {
         for service in clusters.iter().flat_map(|cluster| &cluster.service_health) {
             all.entry(&service.service).or_default().push(service);
         }
-        all.into_iter().map(|(name, views)| (name.clone(), Self::of(views))).collect()
+        all.into_iter()
+            .map(|(name, views)| (name.clone(), Self::of(views)))
+            .collect()
     }
 
     pub(crate) fn of<'a>(views: impl IntoIterator<Item = &'a ServiceHealth>) -> Self {
         let mut sum = Self::default();
         for view in views {
-            for (sums, counts) in [(&mut sum.accepted, &view.accepted), (&mut sum.open, &view.open)] {
+            for (sums, counts) in [
+                (&mut sum.accepted, &view.accepted),
+                (&mut sum.open, &view.open),
+            ] {
                 for (cluster, count) in counts {
                     *sums.entry(cluster.clone()).or_default() += count;
                 }
@@ -48,7 +53,10 @@ impl Health {
             sum.failed += view.failed;
             sum.server_errors += view.server_errors;
             for backend in &view.ejected {
-                sum.ejected.entry(backend.cluster.clone()).or_default().insert(backend.address.clone());
+                sum.ejected
+                    .entry(backend.cluster.clone())
+                    .or_default()
+                    .insert(backend.address.clone());
             }
         }
         sum
@@ -56,8 +64,10 @@ impl Health {
 
     /// The share of connections that have failed or stalled. Only zero is rounded to 0 %.
     pub(crate) fn failed_share(&self) -> String {
-        let (bad, all) =
-            (self.failed + self.stalled, self.failed + self.accepted.values().sum::<u64>().max(self.stalled));
+        let (bad, all) = (
+            self.failed + self.stalled,
+            self.failed + self.accepted.values().sum::<u64>().max(self.stalled),
+        );
         match bad {
             _ if all == 0 => "-".to_owned(),
             0 => "0 %".to_owned(),
@@ -73,7 +83,12 @@ impl Health {
             (self.stalled, "stalled"),
             (self.server_errors, "server errors"),
         ];
-        list(kinds.into_iter().filter(|(count, _)| *count > 0).map(|(count, kind)| format!("{count} {kind}")))
+        list(
+            kinds
+                .into_iter()
+                .filter(|(count, _)| *count > 0)
+                .map(|(count, kind)| format!("{count} {kind}")),
+        )
     }
 
     /// Such as `2 in b`.

@@ -77,9 +77,15 @@ pub(super) fn mesh_services(answers: &Answers) -> BTreeMap<(String, String), Mes
             }
         }
         for weights in &cluster.weights {
-            let Some((namespace, name)) = weights.service.split_once('/') else { continue };
+            let Some((namespace, name)) = weights.service.split_once('/') else {
+                continue;
+            };
             if let Some(service) = services.get_mut(&(namespace.to_owned(), name.to_owned())) {
-                service.weights = weights.shares.iter().map(|(name, share)| (name.clone(), *share)).collect();
+                service.weights = weights
+                    .shares
+                    .iter()
+                    .map(|(name, share)| (name.clone(), *share))
+                    .collect();
             }
         }
     }
@@ -103,11 +109,21 @@ impl MeshService {
             self.exported_by.insert(cluster.to_owned());
         }
         for (name, healthy) in &service.backends {
-            let on_drained_nodes = service.on_drained_nodes.get(name).copied().unwrap_or_default();
+            let on_drained_nodes = service
+                .on_drained_nodes
+                .get(name)
+                .copied()
+                .unwrap_or_default();
             if name == cluster {
                 let total = Some(service.own_backends.max(*healthy));
                 let only_node = service.only_node.clone();
-                let backends = Backends { healthy: *healthy, on_drained_nodes, total, share: ALL, only_node };
+                let backends = Backends {
+                    healthy: *healthy,
+                    on_drained_nodes,
+                    total,
+                    share: ALL,
+                    only_node,
+                };
                 self.backends.insert(name.clone(), backends);
                 continue;
             }
@@ -121,16 +137,19 @@ impl MeshService {
                 ..Backends::default()
             });
         }
-        self.orders.extend((!service.order.is_empty()).then(|| service.order.clone()));
-        self.cluster_addresses.extend(service.cluster_addresses.iter().cloned());
-        self.external_addresses.extend(service.external_addresses.iter().cloned());
+        self.orders
+            .extend((!service.order.is_empty()).then(|| service.order.clone()));
+        self.cluster_addresses
+            .extend(service.cluster_addresses.iter().cloned());
+        self.external_addresses
+            .extend(service.external_addresses.iter().cloned());
         let ports = service.ports.iter().map(|port| port.node_port);
         self.node_ports.extend(ports.filter(|port| *port > 0));
     }
 
     fn apply(&mut self, drain: &DrainStatus) {
-        let is_ours =
-            drain.service.is_empty() || drain.service == format!("{}/{}", self.namespace, self.name);
+        let is_ours = drain.service.is_empty()
+            || drain.service == format!("{}/{}", self.namespace, self.name);
         if let Some(backends) = self.backends.get_mut(&drain.cluster)
             && is_ours
             && drain.node.is_empty()
@@ -142,11 +161,12 @@ impl MeshService {
 
     /// Returns the clusters and nodes without which the service has no healthy backend. Drained backends do not count.
     fn dependencies(&self) -> Vec<String> {
-        let mut healthy = self
-            .backends
-            .iter()
-            .filter(|(_, backends)| backends.healthy > backends.on_drained_nodes && backends.share > 0);
-        let (Some((cluster, backends)), None) = (healthy.next(), healthy.next()) else { return Vec::new() };
+        let mut healthy = self.backends.iter().filter(|(_, backends)| {
+            backends.healthy > backends.on_drained_nodes && backends.share > 0
+        });
+        let (Some((cluster, backends)), None) = (healthy.next(), healthy.next()) else {
+            return Vec::new();
+        };
         // The clients of a service that is not global are in the same cluster.
         let cluster_text = self.global.then(|| format!("cluster {cluster}"));
         let node = &backends.only_node;
@@ -155,7 +175,10 @@ impl MeshService {
     }
 
     pub(super) fn healthy(&self) -> u64 {
-        self.backends.values().map(|backends| u64::from(backends.healthy)).sum()
+        self.backends
+            .values()
+            .map(|backends| u64::from(backends.healthy))
+            .sum()
     }
 
     fn cells(&self) -> Vec<String> {
@@ -180,8 +203,16 @@ impl MeshService {
             self.health.open_cell(),
             list(orders),
             self.health.bad_tries(),
-            list(self.cluster_addresses.iter().map(|address| escaped(address))),
-            list(self.external_addresses.iter().map(|address| escaped(address))),
+            list(
+                self.cluster_addresses
+                    .iter()
+                    .map(|address| escaped(address)),
+            ),
+            list(
+                self.external_addresses
+                    .iter()
+                    .map(|address| escaped(address)),
+            ),
             list(self.node_ports.iter().map(u32::to_string)),
         ]
     }
@@ -209,7 +240,10 @@ impl Backends {
 }
 
 /// Lists the services that are wanted, by `NAMESPACE/NAME` and whether they are global.
-pub(crate) fn listing(answers: &Answers, is_wanted: impl Fn(&str, bool) -> bool) -> anyhow::Result<Listing> {
+pub(crate) fn listing(
+    answers: &Answers,
+    is_wanted: impl Fn(&str, bool) -> bool,
+) -> anyhow::Result<Listing> {
     let mut services = Listing::new(
         "ServiceList",
         &[
@@ -222,9 +256,18 @@ pub(crate) fn listing(answers: &Answers, is_wanted: impl Fn(&str, bool) -> bool)
             "FAILED",
             "OPEN",
         ],
-        &["ORDER", "BAD TRIES", "CLUSTER IP", "EXTERNAL IP", "NODE PORT"],
+        &[
+            "ORDER",
+            "BAD TRIES",
+            "CLUSTER IP",
+            "EXTERNAL IP",
+            "NODE PORT",
+        ],
     );
-    let (mut traffic, mut health) = (by_service(&answers.traffic), Health::by_service(&answers.clusters));
+    let (mut traffic, mut health) = (
+        by_service(&answers.traffic),
+        Health::by_service(&answers.clusters),
+    );
     for ((namespace, name), mut service) in mesh_services(answers) {
         let name = format!("{namespace}/{name}");
         if is_wanted(&name, service.global) {
@@ -242,41 +285,74 @@ mod tests {
 
     use super::*;
 
-    fn cluster(name: &str, backends: &[(&str, u32)], drains: Vec<DrainStatus>) -> GetStatusResponse {
+    fn cluster(
+        name: &str,
+        backends: &[(&str, u32)],
+        drains: Vec<DrainStatus>,
+    ) -> GetStatusResponse {
         let service = ServiceStatus {
             namespace: "shop".to_owned(),
             name: "cart".to_owned(),
             global: true,
             shared: name != "c",
             own_backends: 3,
-            backends: backends.iter().map(|(name, healthy)| ((*name).to_owned(), *healthy)).collect(),
+            backends: backends
+                .iter()
+                .map(|(name, healthy)| ((*name).to_owned(), *healthy))
+                .collect(),
             ..ServiceStatus::default()
         };
-        GetStatusResponse { cluster: name.to_owned(), services: vec![service], drains, ..Default::default() }
+        GetStatusResponse {
+            cluster: name.to_owned(),
+            services: vec![service],
+            drains,
+            ..Default::default()
+        }
     }
 
     #[test]
     fn a_service_has_the_state_of_all_clusters() {
-        let drain = DrainStatus { cluster: "b".to_owned(), share: 400, ..DrainStatus::default() };
+        let drain = DrainStatus {
+            cluster: "b".to_owned(),
+            share: 400,
+            ..DrainStatus::default()
+        };
         let a = cluster("a", &[("a", 3), ("b", 1), ("d", 2)], vec![drain]);
         let b = cluster("b", &[("b", 2)], vec![]);
         let c = cluster("c", &[("c", 0), ("a", 3)], vec![]);
-        let answers = Answers { clusters: vec![a, b, c], ..Answers::default() };
+        let answers = Answers {
+            clusters: vec![a, b, c],
+            ..Answers::default()
+        };
         let services = mesh_services(&answers);
         let cells = services.values().next().unwrap().cells();
         // Cluster d does not respond.
         assert_eq!(cells[..3], ["shop/cart", "a, b, d", "a, c"]);
         let warning = |text| Tone::Warning.paint(text);
-        assert_eq!(cells[3], format!("a 3/3, {} at 40 %, {}, d 2", warning("b 2/3"), warning("c 0/3")));
+        assert_eq!(
+            cells[3],
+            format!(
+                "a 3/3, {} at 40 %, {}, d 2",
+                warning("b 2/3"),
+                warning("c 0/3")
+            )
+        );
     }
 
     #[test]
     fn a_service_is_at_risk_if_one_cluster_or_node_has_all_backends() {
         let depends_on = |drained: u32, b: u32, node: &str| {
-            let drain = DrainStatus { cluster: "b".to_owned(), share: drained, ..DrainStatus::default() };
+            let drain = DrainStatus {
+                cluster: "b".to_owned(),
+                share: drained,
+                ..DrainStatus::default()
+            };
             let mut a = cluster("a", &[("a", 2), ("b", b)], vec![drain]);
             a.services[0].only_node = node.to_owned();
-            let answers = Answers { clusters: vec![a], ..Answers::default() };
+            let answers = Answers {
+                clusters: vec![a],
+                ..Answers::default()
+            };
             let services = mesh_services(&answers);
             services.values().next().unwrap().depends_on.join(", ")
         };
@@ -286,7 +362,10 @@ mod tests {
 
         let mut a = cluster("a", &[("a", 2), ("b", 1)], vec![]);
         a.services[0].on_drained_nodes.insert("b".to_owned(), 1);
-        let services = mesh_services(&Answers { clusters: vec![a], ..Answers::default() });
+        let services = mesh_services(&Answers {
+            clusters: vec![a],
+            ..Answers::default()
+        });
         assert_eq!(services.values().next().unwrap().depends_on, ["cluster a"]);
     }
 }

@@ -44,7 +44,11 @@ impl Window {
     }
 
     fn seconds(&self) -> u64 {
-        self.0.iter().map(|(length, _)| *length).sum::<Duration>().as_secs()
+        self.0
+            .iter()
+            .map(|(length, _)| *length)
+            .sum::<Duration>()
+            .as_secs()
     }
 }
 
@@ -56,9 +60,20 @@ pub(super) async fn watch(
     complete: SystemTime,
 ) -> anyhow::Result<()> {
     let metadata = relay_metadata(mesh.members.len());
-    let servers: Vec<_> = mesh.members.iter().map(|member| member.cluster.flow_server()).collect();
-    let request = WatchRequest { service: service.to_owned(), history_millis: 0 };
-    let mut traffic = pin!(merged_traffic(Arc::new(move || servers.clone()), request, metadata));
+    let servers: Vec<_> = mesh
+        .members
+        .iter()
+        .map(|member| member.cluster.flow_server())
+        .collect();
+    let request = WatchRequest {
+        service: service.to_owned(),
+        history_millis: 0,
+    };
+    let mut traffic = pin!(merged_traffic(
+        Arc::new(move || servers.clone()),
+        request,
+        metadata
+    ));
     let mut window = Window::default();
     while let Some(response) = traffic.next().await {
         let response: WatchResponse = match response {
@@ -66,16 +81,28 @@ pub(super) async fn watch(
             Err(status) => bail!("{}", escaped_lines(&reason(&status))),
         };
         let measured = by_service(&response).remove(service).unwrap_or_default();
-        window.add(Duration::from_millis(response.interval_millis.into()), measured.connections);
+        window.add(
+            Duration::from_millis(response.interval_millis.into()),
+            measured.connections,
+        );
         let (sum, seconds) = (window.sum(), window.seconds());
         let total: u64 = sum.values().sum();
         if total == 0 {
-            print_line(format_args!("  no new connections within the last {seconds} s"))?;
+            print_line(format_args!(
+                "  no new connections within the last {seconds} s"
+            ))?;
             continue;
         }
         let is_done = SystemTime::now() >= complete && is_as_wanted(&sum, weights);
-        let mark = if is_done { Mark::Good.to_string() } else { " ".to_owned() };
-        print_line(format_args!("{mark} {total} connections within the last {seconds} s: {}", shares(&sum)))?;
+        let mark = if is_done {
+            Mark::Good.to_string()
+        } else {
+            " ".to_owned()
+        };
+        print_line(format_args!(
+            "{mark} {total} connections within the last {seconds} s: {}",
+            shares(&sum)
+        ))?;
         if is_done {
             break;
         }
@@ -89,7 +116,8 @@ fn is_as_wanted(connections: &BTreeMap<String, u64>, weights: &BTreeMap<String, 
     let all: u64 = weights.values().map(|weight| u64::from(*weight)).sum();
     let is_close = |cluster: &String| {
         let measured = connections.get(cluster).copied().unwrap_or_default() * 100 / total.max(1);
-        let wanted = u64::from(weights.get(cluster).copied().unwrap_or_default()) * 100 / all.max(1);
+        let wanted =
+            u64::from(weights.get(cluster).copied().unwrap_or_default()) * 100 / all.max(1);
         measured.abs_diff(wanted) <= TOLERANCE
     };
     total >= MIN_CONNECTIONS && connections.keys().chain(weights.keys()).all(is_close)
@@ -100,7 +128,10 @@ mod tests {
     use super::*;
 
     fn counts<T: Copy>(counts: &[(&str, T)]) -> BTreeMap<String, T> {
-        counts.iter().map(|(cluster, count)| ((*cluster).to_owned(), *count)).collect()
+        counts
+            .iter()
+            .map(|(cluster, count)| ((*cluster).to_owned(), *count))
+            .collect()
     }
 
     #[test]
@@ -112,7 +143,11 @@ mod tests {
             (counts(&[("a", 9), ("b", 1)]), false),
             (counts(&[("a", 80), ("b", 10), ("c", 10)]), false),
         ] {
-            assert_eq!(is_as_wanted(&connections, &weights), expected, "{connections:?}");
+            assert_eq!(
+                is_as_wanted(&connections, &weights),
+                expected,
+                "{connections:?}"
+            );
         }
     }
 

@@ -111,8 +111,14 @@ impl Change {
         let (namespace, name) = service
             .split_once('/')
             .filter(|(namespace, name)| !namespace.is_empty() && !name.is_empty())
-            .with_context(|| format!("{service:?} is not the name of a service; use NAMESPACE/NAME"))?;
-        let annotated = Annotated { namespace, name, global };
+            .with_context(|| {
+                format!("{service:?} is not the name of a service; use NAMESPACE/NAME")
+            })?;
+        let annotated = Annotated {
+            namespace,
+            name,
+            global,
+        };
         let (mut missing, mut failed) = (Vec::new(), 0);
         let contexts = self.contexts.find_all(&self.clusters)?;
         let count = contexts.len();
@@ -121,8 +127,16 @@ impl Change {
                 let cluster = escaped(&context.name);
                 match self.annotate(context, annotated).await {
                     Ok(Outcome::Done(place)) => {
-                        let state = if global { "is global" } else { "is not global any more" };
-                        let state = if self.dry_run { "would be changed" } else { state };
+                        let state = if global {
+                            "is global"
+                        } else {
+                            "is not global any more"
+                        };
+                        let state = if self.dry_run {
+                            "would be changed"
+                        } else {
+                            state
+                        };
                         print_line(format_args!(
                             "{} {service} {state} in cluster {cluster}: {place}",
                             Mark::Good
@@ -138,7 +152,10 @@ impl Change {
             anyhow::Ok(())
         })?;
         if missing.len() == count {
-            bail!("no service {service} in {}; create it first", missing.join(", "));
+            bail!(
+                "no service {service} in {}; create it first",
+                missing.join(", ")
+            );
         }
         if !missing.is_empty() && global {
             let clusters = missing.join(", ");
@@ -151,25 +168,42 @@ impl Change {
             return Ok(ExitCode::FAILURE);
         }
         if !self.dry_run && failed + missing.len() < count {
-            let mut undo =
-                format!("clusterctl services {} {service}", if global { "unpublish" } else { "publish" });
+            let mut undo = format!(
+                "clusterctl services {} {service}",
+                if global { "unpublish" } else { "publish" }
+            );
             if !self.clusters.is_empty() {
                 undo = format!("{undo} --clusters {}", escaped(&self.clusters.join(",")));
             }
             print_line(format_args!("  Undo: {}", Tone::Command.paint(undo)))?;
         }
-        Ok(if failed > 0 { ExitCode::from(PARTIAL) } else { ExitCode::SUCCESS })
+        Ok(if failed > 0 {
+            ExitCode::from(PARTIAL)
+        } else {
+            ExitCode::SUCCESS
+        })
     }
 
-    async fn annotate(&self, context: ClusterContext, annotated: Annotated<'_>) -> anyhow::Result<Outcome> {
+    async fn annotate(
+        &self,
+        context: ClusterContext,
+        annotated: Annotated<'_>,
+    ) -> anyhow::Result<Outcome> {
         match &context.access {
-            Access::Kubernetes { kubeconfig, context } => {
+            Access::Kubernetes {
+                kubeconfig,
+                context,
+            } => {
                 let client = client(kubeconfig.as_ref().clone(), context).await?;
                 annotate_object(client, context, annotated, self.dry_run).await
             }
             Access::Socket(_) | Access::Invalid(_) => {
                 let cluster = Cluster::open(context).await?;
-                let Annotated { namespace, name, global } = annotated;
+                let Annotated {
+                    namespace,
+                    name,
+                    global,
+                } = annotated;
                 let request = AnnotateRequest {
                     kind: "Service".to_owned(),
                     namespace: namespace.to_owned(),
@@ -177,8 +211,8 @@ impl Change {
                     annotation: ANNOTATION.to_owned(),
                     value: global.to_string(),
                 };
-                let mut manifests =
-                    ManifestsClient::new(cluster.channel.clone()).max_decoding_message_size(usize::MAX);
+                let mut manifests = ManifestsClient::new(cluster.channel.clone())
+                    .max_decoding_message_size(usize::MAX);
                 let found = match manifests.annotate(request).await {
                     Err(status) if status.code() == Code::NotFound => return Ok(Outcome::Missing),
                     found => found.map_err(|status| cluster.error(&status))?.into_inner(),
@@ -188,7 +222,9 @@ impl Change {
                     write(&found)?;
                 }
                 let AnnotateResponse { file, line, .. } = found;
-                Ok(Outcome::Done(escaped(&format!("{ANNOTATION}: \"{global}\" in {file}:{line}"))))
+                Ok(Outcome::Done(escaped(&format!(
+                    "{ANNOTATION}: \"{global}\" in {file}:{line}"
+                ))))
             }
         }
     }
@@ -198,14 +234,24 @@ impl Change {
 async fn annotate_object(
     client: kube::Client,
     context: &str,
-    Annotated { namespace, name, global }: Annotated<'_>,
+    Annotated {
+        namespace,
+        name,
+        global,
+    }: Annotated<'_>,
     dry_run: bool,
 ) -> anyhow::Result<Outcome> {
     let services = Api::<Service>::namespaced(client, namespace);
     let patch = json!({ "metadata": { "annotations": { ANNOTATION: global.to_string() } } });
-    let params =
-        PatchParams { dry_run, field_manager: Some("clusterctl".to_owned()), ..PatchParams::default() };
-    match services.patch_metadata(name, &params, &Patch::Merge(patch)).await {
+    let params = PatchParams {
+        dry_run,
+        field_manager: Some("clusterctl".to_owned()),
+        ..PatchParams::default()
+    };
+    match services
+        .patch_metadata(name, &params, &Patch::Merge(patch))
+        .await
+    {
         Err(kube::Error::Api(status)) if status.code == 404 => Ok(Outcome::Missing),
         Err(error) => Err(api_error(error)),
         Ok(_) => Ok(Outcome::Done(escaped(&format!(
@@ -218,31 +264,60 @@ async fn annotate_object(
 fn check(found: &AnnotateResponse, global: bool) -> anyhow::Result<()> {
     let before: Vec<_> = found.before.split_inclusive('\n').collect();
     let after: Vec<_> = found.after.split_inclusive('\n').collect();
-    let start = before.iter().zip(&after).take_while(|(old, new)| old == new).count();
+    let start = before
+        .iter()
+        .zip(&after)
+        .take_while(|(old, new)| old == new)
+        .count();
     let (before, after) = (&before[start..], &after[start..]);
-    let end = before.iter().rev().zip(after.iter().rev()).take_while(|(old, new)| old == new).count();
+    let end = before
+        .iter()
+        .rev()
+        .zip(after.iter().rev())
+        .take_while(|(old, new)| old == new)
+        .count();
     let (removed, added) = (&before[..before.len() - end], &after[..after.len() - end]);
     let annotation = format!("{ANNOTATION}:{global}");
     let is_expected = |line: &&str| {
-        let content = line.replace(|char: char| char.is_whitespace() || matches!(char, '"' | '\''), "");
+        let content = line.replace(
+            |char: char| char.is_whitespace() || matches!(char, '"' | '\''),
+            "",
+        );
         content == annotation || content == "annotations:"
     };
-    let is_manifest =
-        Path::new(&found.file).extension().is_some_and(|extension| extension == "yaml" || extension == "yml");
-    if !is_manifest || !added.iter().all(is_expected) || !removed.iter().all(|line| line.contains(ANNOTATION))
+    let is_manifest = Path::new(&found.file)
+        .extension()
+        .is_some_and(|extension| extension == "yaml" || extension == "yml");
+    if !is_manifest
+        || !added.iter().all(is_expected)
+        || !removed.iter().all(|line| line.contains(ANNOTATION))
     {
         let file = escaped(&found.file);
-        bail!("its apiserver changes more than the annotation in {file}; set {ANNOTATION} there yourself");
+        bail!(
+            "its apiserver changes more than the annotation in {file}; set {ANNOTATION} there yourself"
+        );
     }
     Ok(())
 }
 
 /// Replaces a manifest at once, with its owner and permissions.
-fn write(AnnotateResponse { file, before, after, .. }: &AnnotateResponse) -> anyhow::Result<()> {
+fn write(
+    AnnotateResponse {
+        file,
+        before,
+        after,
+        ..
+    }: &AnnotateResponse,
+) -> anyhow::Result<()> {
     let path = fs::canonicalize(file).with_context(|| {
-        format!("cannot find {file} on this machine; set the annotation {ANNOTATION} there yourself")
+        format!(
+            "cannot find {file} on this machine; set the annotation {ANNOTATION} there yourself"
+        )
     })?;
-    let name = path.file_name().and_then(|name| name.to_str()).context("a manifest has a name")?;
+    let name = path
+        .file_name()
+        .and_then(|name| name.to_str())
+        .context("a manifest has a name")?;
     // The apiserver ignores files with such names.
     let new = path.with_file_name(format!(".{name}.new"));
     let replaced = replace(&path, &new, before, after);
@@ -260,7 +335,11 @@ fn replace(path: &Path, new: &Path, before: &str, after: &str) -> anyhow::Result
     // An earlier attempt may have left the file. Another owner of the directory may have put a link there, which must not be
     // followed.
     let _ = fs::remove_file(new);
-    let mut written = fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(new)?;
+    let mut written = fs::OpenOptions::new()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(new)?;
     fchown(&written, Some(metadata.uid()), Some(metadata.gid()))?;
     written.set_permissions(metadata.permissions())?;
     written.write_all(after.as_bytes())?;
@@ -276,15 +355,33 @@ mod tests {
     fn only_the_annotation_may_change() {
         let is_allowed = |file: &str, before: &str, after: &str| {
             let (file, before, after) = (file.to_owned(), before.to_owned(), after.to_owned());
-            check(&AnnotateResponse { file, line: 1, before, after }, true).is_ok()
+            check(
+                &AnnotateResponse {
+                    file,
+                    line: 1,
+                    before,
+                    after,
+                },
+                true,
+            )
+            .is_ok()
         };
         let text = "metadata:\n  name: web\n";
-        let added = "metadata:\n  annotations:\n    service.cilium.io/global: \"true\"\n  name: web\n";
+        let added =
+            "metadata:\n  annotations:\n    service.cilium.io/global: \"true\"\n  name: web\n";
         let unset = added.replace("\"true\"", "no # not yet");
         assert!(is_allowed("/m/web.yaml", text, added) && is_allowed("/m/web.yaml", &unset, added));
         assert!(!is_allowed("/etc/cron.d/web", text, added));
-        assert!(!is_allowed("/m/web.yaml", text, &added.replace("name: web", "name: other")));
-        assert!(!is_allowed("/m/web.yaml", text, &format!("{text}x # service.cilium.io/global: true\n")));
+        assert!(!is_allowed(
+            "/m/web.yaml",
+            text,
+            &added.replace("name: web", "name: other")
+        ));
+        assert!(!is_allowed(
+            "/m/web.yaml",
+            text,
+            &format!("{text}x # service.cilium.io/global: true\n")
+        ));
         assert!(!is_allowed("/m/web.yaml", added, "metadata:\n"));
     }
 }

@@ -24,32 +24,69 @@ impl<'a> Pair<'a> {
     fn add(&mut self, other: &'a LinkStatus) {
         self.directions.push(other);
         let link = &mut self.link;
-        let counts =
-            [&mut link.paths, &mut link.unreachable, &mut link.lossy, &mut link.slow, &mut link.unproven];
-        for (sum, count) in
-            counts.into_iter().zip([other.paths, other.unreachable, other.lossy, other.slow, other.unproven])
-        {
+        let counts = [
+            &mut link.paths,
+            &mut link.unreachable,
+            &mut link.lossy,
+            &mut link.slow,
+            &mut link.unproven,
+        ];
+        for (sum, count) in counts.into_iter().zip([
+            other.paths,
+            other.unreachable,
+            other.lossy,
+            other.slow,
+            other.unproven,
+        ]) {
             *sum = sum.saturating_add(count);
         }
         link.loss_percent = link.loss_percent.max(other.loss_percent);
         link.round_trip_micros = link.round_trip_micros.max(other.round_trip_micros);
-        link.mtu = [link.mtu, other.mtu].into_iter().filter(|mtu| *mtu > 0).min().unwrap_or_default();
+        link.mtu = [link.mtu, other.mtu]
+            .into_iter()
+            .filter(|mtu| *mtu > 0)
+            .min()
+            .unwrap_or_default();
     }
 
     /// Describes the paths that new connections avoid. `None` if all are good.
     fn bad_paths(&self) -> Option<String> {
-        let LinkStatus { paths, unreachable, lossy, slow, unproven, mtu, .. } = self.link;
-        let kinds = [(unreachable, "down"), (lossy, "lossy"), (slow, "slow"), (unproven, "being tested")];
-        let clauses = kinds.into_iter().filter(|(count, _)| *count > 0).map(|(count, kind)| {
-            if count == paths { kind.to_owned() } else { format!("{count} of {paths} paths {kind}") }
-        });
+        let LinkStatus {
+            paths,
+            unreachable,
+            lossy,
+            slow,
+            unproven,
+            mtu,
+            ..
+        } = self.link;
+        let kinds = [
+            (unreachable, "down"),
+            (lossy, "lossy"),
+            (slow, "slow"),
+            (unproven, "being tested"),
+        ];
+        let clauses = kinds
+            .into_iter()
+            .filter(|(count, _)| *count > 0)
+            .map(|(count, kind)| {
+                if count == paths {
+                    kind.to_owned()
+                } else {
+                    format!("{count} of {paths} paths {kind}")
+                }
+            });
         clauses
             .chain((mtu > 0).then(|| format!("MTU {mtu}")))
             .reduce(|all, clause| format!("{all}, {clause}"))
     }
 
     fn row(&self, [one, other]: [&str; 2]) -> [String; 6] {
-        let good = if self.link.paths == 0 { "unknown".to_owned() } else { Tone::Good.paint("ok") };
+        let good = if self.link.paths == 0 {
+            "unknown".to_owned()
+        } else {
+            Tone::Good.paint("ok")
+        };
         let stores = self.store_problems.join(", ");
         [
             escaped(&format!("{one} - {other}")),
@@ -60,7 +97,11 @@ impl<'a> Pair<'a> {
             } else {
                 format!("{} %", self.link.loss_percent)
             },
-            if stores.is_empty() { Tone::Good.paint("synced") } else { Tone::Bad.paint(escaped(&stores)) },
+            if stores.is_empty() {
+                Tone::Good.paint("synced")
+            } else {
+                Tone::Bad.paint(escaped(&stores))
+            },
             encryption(self.directions.iter().copied()),
         ]
     }
@@ -70,7 +111,11 @@ impl<'a> Pair<'a> {
 pub(super) fn pair_table(clusters: &[GetStatusResponse]) -> String {
     let mut pairs: BTreeMap<[&str; 2], Pair<'_>> = BTreeMap::new();
     for cluster in clusters {
-        let links: BTreeMap<_, _> = cluster.links.iter().map(|link| (&link.cluster, link)).collect();
+        let links: BTreeMap<_, _> = cluster
+            .links
+            .iter()
+            .map(|link| (&link.cluster, link))
+            .collect();
         for peer in &cluster.peers {
             let mut names = [cluster.cluster.as_str(), peer.name.as_str()];
             names.sort_unstable();
@@ -81,9 +126,12 @@ pub(super) fn pair_table(clusters: &[GetStatusResponse]) -> String {
             match peer.state.as_str() {
                 "synced" => {}
                 "unreachable" => {
-                    pair.store_problems.push(format!("{} cannot read {}", cluster.cluster, peer.name));
+                    pair.store_problems
+                        .push(format!("{} cannot read {}", cluster.cluster, peer.name));
                 }
-                state => pair.store_problems.push(format!("{} is {state}", cluster.cluster)),
+                state => pair
+                    .store_problems
+                    .push(format!("{} is {state}", cluster.cluster)),
             }
         }
     }
@@ -91,15 +139,30 @@ pub(super) fn pair_table(clusters: &[GetStatusResponse]) -> String {
         pairs.len() <= MAX_ROWS || pair.bad_paths().is_some() || !pair.store_problems.is_empty()
     };
     let shown: Vec<_> = pairs.iter().filter(|(_, pair)| is_shown(pair)).collect();
-    let rows: Vec<_> = shown.iter().take(MAX_ROWS).map(|(names, pair)| pair.row(**names)).collect();
-    let mut lines =
-        Vec::from_iter((!rows.is_empty()).then(|| {
-            table(&["CLUSTERS", "PODS' PATH", "ROUND TRIP", "LOSS", "RECORDS", "ENCRYPTION"], &rows)
-        }));
-    lines.extend(
-        (shown.len() > rows.len())
-            .then(|| format!("{} more pairs of clusters have problems", shown.len() - rows.len())),
-    );
+    let rows: Vec<_> = shown
+        .iter()
+        .take(MAX_ROWS)
+        .map(|(names, pair)| pair.row(**names))
+        .collect();
+    let mut lines = Vec::from_iter((!rows.is_empty()).then(|| {
+        table(
+            &[
+                "CLUSTERS",
+                "PODS' PATH",
+                "ROUND TRIP",
+                "LOSS",
+                "RECORDS",
+                "ENCRYPTION",
+            ],
+            &rows,
+        )
+    }));
+    lines.extend((shown.len() > rows.len()).then(|| {
+        format!(
+            "{} more pairs of clusters have problems",
+            shown.len() - rows.len()
+        )
+    }));
     lines.extend(
         (pairs.len() > shown.len())
             .then(|| format!("{} pairs of clusters are ok", pairs.len() - shown.len())),

@@ -17,19 +17,24 @@ const ALL: u32 = 1000;
 const MAX_ROWS: usize = 20;
 
 /// Returns the drains that a cluster has to report: its own, and those of clusters that are not in the status.
-pub(super) fn drain_rows(clusters: &[GetStatusResponse], cluster: &GetStatusResponse) -> Vec<[String; 6]> {
+pub(super) fn drain_rows(
+    clusters: &[GetStatusResponse],
+    cluster: &GetStatusResponse,
+) -> Vec<[String; 6]> {
     let is_reported = |name: &str| clusters.iter().any(|cluster| cluster.cluster == name);
-    let mut drains = cluster
-        .drains
-        .iter()
-        .filter(|drain| drain.only_here || drain.cluster == cluster.cluster || !is_reported(&drain.cluster));
+    let mut drains = cluster.drains.iter().filter(|drain| {
+        drain.only_here || drain.cluster == cluster.cluster || !is_reported(&drain.cluster)
+    });
     let row = |drain: &DrainStatus| {
         let clients = if drain.only_here {
             format!("cluster {}", escaped(&cluster.cluster))
         } else {
             "all clusters".to_owned()
         };
-        let open = drain.effect.as_ref().map_or_else(|| "-".to_owned(), open_connections);
+        let open = drain
+            .effect
+            .as_ref()
+            .map_or_else(|| "-".to_owned(), open_connections);
         let open = match drain.effect.as_ref().and_then(resets) {
             Some(resets) => format!("{open}; {resets}"),
             None => open,
@@ -66,12 +71,19 @@ fn connections(drain: &DrainStatus) -> String {
     };
     match time_until(drain.complete_millis) {
         None => match &drain.effect {
-            Some(effect) if !effect.last_resort.is_empty() => Tone::Bad.paint("some, as last resort"),
+            Some(effect) if !effect.last_resort.is_empty() => {
+                Tone::Bad.paint("some, as last resort")
+            }
             Some(effect) if !effect.confirmed => Tone::Warning.paint("not confirmed"),
             _ => share(drain.target),
         },
         Some(left) => {
-            format!("{}, {} in {}", share(drain.share), share(drain.target), humantime::format_duration(left))
+            format!(
+                "{}, {} in {}",
+                share(drain.share),
+                share(drain.target),
+                humantime::format_duration(left)
+            )
         }
     }
 }
@@ -81,31 +93,60 @@ fn note(drain: &DrainStatus) -> String {
     if drain.since_millis == 0 {
         return "-".to_owned();
     }
-    let seconds = u64::try_from(seconds_since_1970() - drain.since_millis / 1000).unwrap_or_default();
-    let age = [(86_400, "d"), (3600, "h"), (60, "m")].into_iter().find(|(unit, _)| seconds >= *unit);
-    let age =
-        age.map_or_else(|| "just now".to_owned(), |(unit, name)| format!("{}{name} ago", seconds / unit));
-    let author = if drain.author.is_empty() { String::new() } else { format!("{}, ", drain.author) };
-    let reason = if drain.reason.is_empty() { String::new() } else { format!(": {}", drain.reason) };
+    let seconds =
+        u64::try_from(seconds_since_1970() - drain.since_millis / 1000).unwrap_or_default();
+    let age = [(86_400, "d"), (3600, "h"), (60, "m")]
+        .into_iter()
+        .find(|(unit, _)| seconds >= *unit);
+    let age = age.map_or_else(
+        || "just now".to_owned(),
+        |(unit, name)| format!("{}{name} ago", seconds / unit),
+    );
+    let author = if drain.author.is_empty() {
+        String::new()
+    } else {
+        format!("{}, ", drain.author)
+    };
+    let reason = if drain.reason.is_empty() {
+        String::new()
+    } else {
+        format!(": {}", drain.reason)
+    };
     escaped(&format!("{author}{age}{reason}"))
 }
 
 /// Returns the services with errors or ejected backends, and where their connections went in the last seconds.
 pub(super) fn error_rows(cluster: &GetStatusResponse) -> Vec<[String; 6]> {
-    let suffering =
-        cluster.service_health.iter().filter(|service| service.failing || !service.ejected.is_empty());
+    let suffering = cluster
+        .service_health
+        .iter()
+        .filter(|service| service.failing || !service.ejected.is_empty());
     let row = |service| {
         let health = Health::of([service]);
-        let [failed, tries, ejected, accepted] =
-            [health.failed_share(), health.bad_tries(), health.ejected_cell(), shares(&health.accepted)];
-        [escaped(&cluster.cluster), escaped(&service.service), failed, tries, ejected, accepted]
+        let [failed, tries, ejected, accepted] = [
+            health.failed_share(),
+            health.bad_tries(),
+            health.ejected_cell(),
+            shares(&health.accepted),
+        ];
+        [
+            escaped(&cluster.cluster),
+            escaped(&service.service),
+            failed,
+            tries,
+            ejected,
+            accepted,
+        ]
     };
     suffering.take(MAX_ROWS).map(row).collect()
 }
 
 pub(super) fn weight_rows(cluster: &GetStatusResponse) -> Vec<[String; 3]> {
     let row = |weights: &WeightStatus| {
-        let (now, target) = (shares(&sorted(&weights.shares)), shares(&sorted(&weights.targets)));
+        let (now, target) = (
+            shares(&sorted(&weights.shares)),
+            shares(&sorted(&weights.targets)),
+        );
         let text = match time_until(weights.complete_millis) {
             None => target,
             Some(left) => format!("{now}; {target} in {}", humantime::format_duration(left)),
@@ -118,17 +159,34 @@ pub(super) fn weight_rows(cluster: &GetStatusResponse) -> Vec<[String; 3]> {
 /// Returns the services whose preferred clusters do not get all connections.
 pub(super) fn failover_rows(cluster: &GetStatusResponse) -> Vec<[String; 4]> {
     let row = |failover: &FailoverStatus| {
-        let FailoverStatus { service, shares: found, reason, nodes, all_nodes } = failover;
+        let FailoverStatus {
+            service,
+            shares: found,
+            reason,
+            nodes,
+            all_nodes,
+        } = failover;
         let name = escaped(&cluster.cluster);
-        let clients =
-            if nodes == all_nodes { name } else { format!("{name}, on {nodes} of {all_nodes} nodes") };
-        [clients, escaped(service), shares(&sorted(found)), escaped(reason)]
+        let clients = if nodes == all_nodes {
+            name
+        } else {
+            format!("{name}, on {nodes} of {all_nodes} nodes")
+        };
+        [
+            clients,
+            escaped(service),
+            shares(&sorted(found)),
+            escaped(reason),
+        ]
     };
     cluster.failovers.iter().map(row).collect()
 }
 
 fn sorted(shares: &HashMap<String, u32>) -> BTreeMap<String, u32> {
-    shares.iter().map(|(name, share)| (name.clone(), *share)).collect()
+    shares
+        .iter()
+        .map(|(name, share)| (name.clone(), *share))
+        .collect()
 }
 
 #[cfg(test)]
@@ -139,20 +197,32 @@ mod tests {
     fn a_failover_has_its_shares_and_the_reason() {
         let failover = FailoverStatus {
             service: "shop/cart".to_owned(),
-            shares: [("b", 286), ("a", 714)].map(|(name, share)| (name.to_owned(), share)).into(),
+            shares: [("b", 286), ("a", 714)]
+                .map(|(name, share)| (name.to_owned(), share))
+                .into(),
             reason: "2 of 4 backends in a are healthy, below 70 %".to_owned(),
             nodes: 1,
             all_nodes: 2,
         };
         let cluster = "a".to_owned();
-        let status = GetStatusResponse { cluster, failovers: vec![failover], ..GetStatusResponse::default() };
+        let status = GetStatusResponse {
+            cluster,
+            failovers: vec![failover],
+            ..GetStatusResponse::default()
+        };
         let [clients, service, shares, _] = &failover_rows(&status)[0];
-        assert_eq!([clients, service, shares], ["a, on 1 of 2 nodes", "shop/cart", "a 71 %, b 29 %"]);
+        assert_eq!(
+            [clients, service, shares],
+            ["a, on 1 of 2 nodes", "shop/cart", "a 71 %, b 29 %"]
+        );
     }
 
     #[test]
     fn a_drain_is_reported_once() {
-        let drain = DrainStatus { cluster: "b".to_owned(), ..DrainStatus::default() };
+        let drain = DrainStatus {
+            cluster: "b".to_owned(),
+            ..DrainStatus::default()
+        };
         let status = |cluster: &str| GetStatusResponse {
             cluster: cluster.to_owned(),
             drains: vec![drain.clone()],
@@ -160,11 +230,21 @@ mod tests {
         };
         let both = [status("a"), status("b")];
         assert!(drain_rows(&both, &both[0]).is_empty());
-        let expected =
-            ["cluster b", "none", "-", "all clusters", "-", "clusterctl undrain b"].map(str::to_owned);
+        let expected = [
+            "cluster b",
+            "none",
+            "-",
+            "all clusters",
+            "-",
+            "clusterctl undrain b",
+        ]
+        .map(str::to_owned);
         assert_eq!(drain_rows(&both, &both[1]), std::slice::from_ref(&expected));
         assert_eq!(drain_rows(&both[..1], &both[0]), [expected]);
-        let many = GetStatusResponse { drains: vec![drain.clone(); 3000], ..status("a") };
+        let many = GetStatusResponse {
+            drains: vec![drain.clone(); 3000],
+            ..status("a")
+        };
         assert_eq!(drain_rows(&[], &many)[MAX_ROWS][0], "and 2980 more");
     }
 }

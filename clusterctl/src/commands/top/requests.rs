@@ -28,23 +28,57 @@ struct Row<'a> {
 #[expect(clippy::cast_precision_loss, reason = "only a few digits are shown")]
 pub(super) fn listing(traffic: &WatchResponse) -> anyhow::Result<Listing> {
     let mut totals = BTreeMap::<_, RequestTotals>::new();
-    for edge in traffic.edges.iter().filter(|edge| edge.sent.is_some() || edge.received.is_some()) {
-        let parts = edge.destination.iter().flat_map(|to| [&*to.cluster, &to.namespace, &to.name]);
-        let workload = parts.filter(|part| !part.is_empty()).collect::<Vec<_>>().join("/");
-        totals.entry((workload, edge.port, &edge.protocol)).or_default().add_edge(edge);
+    for edge in traffic
+        .edges
+        .iter()
+        .filter(|edge| edge.sent.is_some() || edge.received.is_some())
+    {
+        let parts = edge
+            .destination
+            .iter()
+            .flat_map(|to| [&*to.cluster, &to.namespace, &to.name]);
+        let workload = parts
+            .filter(|part| !part.is_empty())
+            .collect::<Vec<_>>()
+            .join("/");
+        totals
+            .entry((workload, edge.port, &edge.protocol))
+            .or_default()
+            .add_edge(edge);
     }
-    let mut all: Vec<_> = totals.into_iter().map(|(key, totals)| (key, totals.finish())).collect();
+    let mut all: Vec<_> = totals
+        .into_iter()
+        .map(|(key, totals)| (key, totals.finish()))
+        .collect();
     all.sort_by_key(|(_, requests)| Reverse(requests.count));
-    let columns = &["WORKLOAD", "PORT", "PROTOCOL", "REQUESTS/S", "FAILED", "DENIED", "P50", "P99"];
+    let columns = &[
+        "WORKLOAD",
+        "PORT",
+        "PROTOCOL",
+        "REQUESTS/S",
+        "FAILED",
+        "DENIED",
+        "P50",
+        "P99",
+    ];
     let (mut rows, period_seconds) = (
         Listing::new("RequestTrafficList", columns, &[]),
         f64::from(traffic.interval_millis.max(1000)) / 1e3,
     );
     for ((workload, port, protocol), found) in &all {
-        let (requests, failed, denied, p50_micros, p99_micros) =
-            (found.count, found.failed, found.denied, found.p50_micros, found.p99_micros);
-        let share =
-            |part: u64| format!("{:.1} %", part.min(requests) as f64 * 100.0 / requests.max(1) as f64);
+        let (requests, failed, denied, p50_micros, p99_micros) = (
+            found.count,
+            found.failed,
+            found.denied,
+            found.p50_micros,
+            found.p99_micros,
+        );
+        let share = |part: u64| {
+            format!(
+                "{:.1} %",
+                part.min(requests) as f64 * 100.0 / requests.max(1) as f64
+            )
+        };
         let rate = format!("{:.1}", requests as f64 / period_seconds);
         let cells = vec![
             escaped(workload),
@@ -86,12 +120,19 @@ mod tests {
                 count,
                 failed: 10,
                 denied,
-                durations: vec![LatencyBucket { up_to_micros, count }],
+                durations: vec![LatencyBucket {
+                    up_to_micros,
+                    count,
+                }],
                 ..Requests::default()
             })
         };
-        let destination =
-            Some(Workload { cluster: "b".into(), namespace: "shop".into(), name: "cart".into(), kind: 0 });
+        let destination = Some(Workload {
+            cluster: "b".into(),
+            namespace: "shop".into(),
+            name: "cart".into(),
+            kind: 0,
+        });
         let edge = |sent, received| Edge {
             destination: destination.clone(),
             port: 80,
@@ -105,10 +146,21 @@ mod tests {
             edge(None, requests(50, 0, 2048)),
             Edge::default(),
         ];
-        let rows =
-            listing(&WatchResponse { interval_millis: 10_000, edges, ..WatchResponse::default() }).unwrap();
+        let rows = listing(&WatchResponse {
+            interval_millis: 10_000,
+            edges,
+            ..WatchResponse::default()
+        })
+        .unwrap();
         let text = rows.render(Format::Wide, &[]).unwrap();
-        let cells: Vec<_> = text.lines().skip(1).flat_map(str::split_whitespace).collect();
-        assert_eq!(cells.join(" "), "b/shop/cart 80 HTTP 20.0 10.0 % 15.0 % 4.10 ms 4.10 ms");
+        let cells: Vec<_> = text
+            .lines()
+            .skip(1)
+            .flat_map(str::split_whitespace)
+            .collect();
+        assert_eq!(
+            cells.join(" "),
+            "b/shop/cart 80 HTTP 20.0 10.0 % 15.0 % 4.10 ms 4.10 ms"
+        );
     }
 }

@@ -51,17 +51,30 @@ impl Access {
         // With a forwarded port, the port is another one.
         let name = host.rsplit_once(':').map_or(host, |(name, _)| name);
         let is_own = text(ORIGIN).is_none_or(|origin| origin.strip_prefix("http://") == Some(host));
-        if ["127.0.0.1", "localhost"].contains(&name) && is_own { Ok(()) } else { Err(Refusal::Site) }
+        if ["127.0.0.1", "localhost"].contains(&name) && is_own {
+            Ok(())
+        } else {
+            Err(Refusal::Site)
+        }
     }
 
     /// Checks that a request may read data.
     pub(super) fn check(&self, headers: &HeaderMap) -> Result<(), Refusal> {
         Self::check_site(headers)?;
-        let given = headers.get(AUTHORIZATION).and_then(|value| value.as_bytes().strip_prefix(b"Bearer "));
+        let given = headers
+            .get(AUTHORIZATION)
+            .and_then(|value| value.as_bytes().strip_prefix(b"Bearer "));
         let given = given.unwrap_or_default();
         // Compares all bytes, so that the time does not tell how many are right.
-        let difference = given.iter().zip(self.token.as_bytes()).fold(0, |all, (a, b)| all | (a ^ b));
-        if given.len() == self.token.len() && difference == 0 { Ok(()) } else { Err(Refusal::Token) }
+        let difference = given
+            .iter()
+            .zip(self.token.as_bytes())
+            .fold(0, |all, (a, b)| all | (a ^ b));
+        if given.len() == self.token.len() && difference == 0 {
+            Ok(())
+        } else {
+            Err(Refusal::Token)
+        }
     }
 }
 
@@ -70,7 +83,9 @@ mod tests {
     use super::*;
 
     fn headers(all: &[(HeaderName, &str)]) -> HeaderMap {
-        all.iter().map(|(name, value)| (name.clone(), value.parse().unwrap())).collect()
+        all.iter()
+            .map(|(name, value)| (name.clone(), value.parse().unwrap()))
+            .collect()
     }
 
     #[test]
@@ -80,16 +95,37 @@ mod tests {
         let (host, own) = ((HOST, "127.0.0.1:8800"), (AUTHORIZATION, token.as_str()));
         let check = |all: &[(HeaderName, &str)]| access.check(&headers(all));
         assert_eq!(check(&[host.clone(), own.clone()]), Ok(()));
-        assert_eq!(check(&[host.clone(), own.clone(), (ORIGIN, "http://127.0.0.1:8800")]), Ok(()));
-        assert_eq!(check(&[(HOST, "localhost:9000"), own.clone()]), Ok(()), "a forwarded port");
+        assert_eq!(
+            check(&[host.clone(), own.clone(), (ORIGIN, "http://127.0.0.1:8800")]),
+            Ok(())
+        );
+        assert_eq!(
+            check(&[(HOST, "localhost:9000"), own.clone()]),
+            Ok(()),
+            "a forwarded port"
+        );
 
         let longer = format!("{token}0");
-        for wrong in ["", "Bearer ", "Bearer 00", &token[..token.len() - 1], &longer] {
-            assert_eq!(check(&[host.clone(), (AUTHORIZATION, wrong)]), Err(Refusal::Token), "{wrong}");
+        for wrong in [
+            "",
+            "Bearer ",
+            "Bearer 00",
+            &token[..token.len() - 1],
+            &longer,
+        ] {
+            assert_eq!(
+                check(&[host.clone(), (AUTHORIZATION, wrong)]),
+                Err(Refusal::Token),
+                "{wrong}"
+            );
         }
         assert_eq!(check(std::slice::from_ref(&host)), Err(Refusal::Token));
         for site in ["evil.example:8800", "127.0.0.1.evil.example", ""] {
-            assert_eq!(check(&[(HOST, site), own.clone()]), Err(Refusal::Site), "{site}");
+            assert_eq!(
+                check(&[(HOST, site), own.clone()]),
+                Err(Refusal::Site),
+                "{site}"
+            );
         }
         for origin in ["http://127.0.0.1:9999", "https://evil.example", "null"] {
             let request = [host.clone(), own.clone(), (ORIGIN, origin)];

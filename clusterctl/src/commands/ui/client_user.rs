@@ -25,17 +25,29 @@ fn owner(table: &str, client: SocketAddr, server: SocketAddr) -> Option<u32> {
     let (client, server) = (column(client)?, column(server)?);
     table.lines().skip(1).find_map(|line| {
         let columns: Vec<_> = line.split_whitespace().collect();
-        let [_, local, remote, _, _, _, _, user, ..] = columns[..] else { return None };
+        let [_, local, remote, _, _, _, _, user, ..] = columns[..] else {
+            return None;
+        };
         // In the table for IPv6, more digits are in front of an IPv4 address.
-        if local.ends_with(&client) && remote.ends_with(&server) { user.parse().ok() } else { None }
+        if local.ends_with(&client) && remote.ends_with(&server) {
+            user.parse().ok()
+        } else {
+            None
+        }
     })
 }
 
 /// Such as `0100007F:1F90`: the address in the byte order of this machine.
 fn column(address: SocketAddr) -> Option<String> {
-    let SocketAddr::V4(address) = address else { return None };
+    let SocketAddr::V4(address) = address else {
+        return None;
+    };
     let ip: Ipv4Addr = *address.ip();
-    Some(format!("{:08X}:{:04X}", u32::from_ne_bytes(ip.octets()), address.port()))
+    Some(format!(
+        "{:08X}:{:04X}",
+        u32::from_ne_bytes(ip.octets()),
+        address.port()
+    ))
 }
 
 #[cfg(all(test, target_os = "linux"))]
@@ -51,7 +63,10 @@ mod tests {
         let (_, address) = listener.accept().unwrap();
         let table = fs::read_to_string("/proc/self/net/tcp").unwrap();
         let own = rustix::process::geteuid().as_raw();
-        assert_eq!(owner(&table, address, client.peer_addr().unwrap()), Some(own));
+        assert_eq!(
+            owner(&table, address, client.peer_addr().unwrap()),
+            Some(own)
+        );
         assert_eq!(owner(&table, address, address), None, "another connection");
         assert!(is_allowed(address, client.peer_addr().unwrap()));
     }
@@ -63,6 +78,10 @@ mod tests {
    0: 0000000000000000FFFF00000100007F:A1B2 0000000000000000FFFF00000100007F:1F90 01 00000000:00000000 00:00000000 00000000  1001        0 5 1\n";
         let at = |port: u16| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
         assert_eq!(owner(table, at(0xa1b2), at(8080)), Some(1001));
-        assert_eq!(owner(table, at(8080), at(0xa1b2)), None, "the server's side");
+        assert_eq!(
+            owner(table, at(8080), at(0xa1b2)),
+            None,
+            "the server's side"
+        );
     }
 }

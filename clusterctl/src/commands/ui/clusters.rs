@@ -22,7 +22,10 @@ use crate::terminal::reading::Unreachable;
 
 /// Time between two looks at the status.
 const INTERVAL: Duration = Duration::from_secs(1);
-const REQUEST: GetStatusRequest = GetStatusRequest { without_paths: true, without_services: false };
+const REQUEST: GetStatusRequest = GetStatusRequest {
+    without_paths: true,
+    without_services: false,
+};
 
 pub(super) struct Clusters {
     contexts: Vec<ClusterContext>,
@@ -56,9 +59,18 @@ impl State {
 
 impl Clusters {
     pub(super) fn new(contexts: Vec<ClusterContext>, timeout: Duration) -> Self {
-        let servers = contexts.iter().map(|context| without_channel(context, "is not connected yet"));
+        let servers = contexts
+            .iter()
+            .map(|context| without_channel(context, "is not connected yet"));
         let servers = Arc::new(servers.collect());
-        Self { contexts, timeout, state: watch::Sender::new(State { servers, ..State::default() }) }
+        Self {
+            contexts,
+            timeout,
+            state: watch::Sender::new(State {
+                servers,
+                ..State::default()
+            }),
+        }
     }
 
     pub(super) fn state(&self) -> watch::Receiver<State> {
@@ -69,8 +81,11 @@ impl Clusters {
     pub(super) async fn watch<T>(&self) -> T {
         let mut members: Vec<Member> = self.contexts.iter().map(|_| Member::default()).collect();
         loop {
-            let asked =
-                self.contexts.iter().zip(&mut members).map(|(context, member)| self.ask(context, member));
+            let asked = self
+                .contexts
+                .iter()
+                .zip(&mut members)
+                .map(|(context, member)| self.ask(context, member));
             let (mut clusters, mut unreachable) = (Vec::new(), Vec::new());
             for answer in join_all(asked).await {
                 match answer {
@@ -78,12 +93,18 @@ impl Clusters {
                     Err(error) => unreachable.push(error),
                 }
             }
-            let servers = self.contexts.iter().zip(&members).map(|(context, member)| match &member.cluster {
-                Some(cluster) => cluster.flow_server(),
-                None => without_channel(context, "does not respond"),
-            });
+            let servers = self
+                .contexts
+                .iter()
+                .zip(&members)
+                .map(|(context, member)| match &member.cluster {
+                    Some(cluster) => cluster.flow_server(),
+                    None => without_channel(context, "does not respond"),
+                });
             let servers = Arc::new(servers.collect());
-            let status: Arc<str> = json!({ "status": Status { clusters, unreachable } }).to_string().into();
+            let status: Arc<str> = json!({ "status": Status { clusters, unreachable } })
+                .to_string()
+                .into();
             self.state.send_if_modified(|state| {
                 let is_new = state.status != status;
                 *state = State { servers, status };
@@ -94,22 +115,38 @@ impl Clusters {
     }
 
     /// Returns the state of a cluster. Opens the connection again if it has failed.
-    async fn ask(&self, context: &ClusterContext, member: &mut Member) -> Result<ClusterState, Unreachable> {
+    async fn ask(
+        &self,
+        context: &ClusterContext,
+        member: &mut Member,
+    ) -> Result<ClusterState, Unreachable> {
         let asked = async {
             let cluster = match member.cluster.take() {
                 Some(cluster) => cluster,
                 None => Cluster::open(context.clone()).await?,
             };
             let status = cluster.api.clone().get_status(REQUEST).await;
-            let status = status.map_err(|status| cluster.error(&status))?.into_inner();
+            let status = status
+                .map_err(|status| cluster.error(&status))?
+                .into_inner();
             anyhow::Ok((cluster, status))
         };
         let late = || {
-            anyhow!("cluster {} did not respond within {:?}; check its apiserver", context.name, self.timeout)
+            anyhow!(
+                "cluster {} did not respond within {:?}; check its apiserver",
+                context.name,
+                self.timeout
+            )
         };
-        match timeout(self.timeout, asked).await.unwrap_or_else(|_| Err(late())) {
+        match timeout(self.timeout, asked)
+            .await
+            .unwrap_or_else(|_| Err(late()))
+        {
             Ok((cluster, status)) => {
-                *member = Member { cluster: Some(cluster), own_name: Some(status.cluster.clone()) };
+                *member = Member {
+                    cluster: Some(cluster),
+                    own_name: Some(status.cluster.clone()),
+                };
                 Ok(status.into())
             }
             Err(error) => {
@@ -122,5 +159,10 @@ impl Clusters {
 }
 
 fn without_channel(context: &ClusterContext, reason: &str) -> FlowServer {
-    FlowServer { name: context.name.clone(), is_relay: true, channel: Err(reason.to_owned()), check: None }
+    FlowServer {
+        name: context.name.clone(),
+        is_relay: true,
+        channel: Err(reason.to_owned()),
+        check: None,
+    }
 }

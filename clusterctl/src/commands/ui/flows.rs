@@ -29,23 +29,43 @@ struct Side {
 pub(super) fn request(query: &str) -> anyhow::Result<GetFlowsRequest> {
     let value = |wanted: &str| {
         let mut pairs = form_urlencoded::parse(query.as_bytes());
-        pairs.find(|(name, _)| name == wanted).map(|(_, value)| side(&value)).transpose()
+        pairs
+            .find(|(name, _)| name == wanted)
+            .map(|(_, value)| side(&value))
+            .transpose()
     };
     let whitelist = match value("with")? {
-        Some(with) => vec![filter(with.clone(), Side::default()), filter(Side::default(), with)],
-        None => vec![filter(value("from")?.unwrap_or_default(), value("to")?.unwrap_or_default())],
+        Some(with) => vec![
+            filter(with.clone(), Side::default()),
+            filter(Side::default(), with),
+        ],
+        None => vec![filter(
+            value("from")?.unwrap_or_default(),
+            value("to")?.unwrap_or_default(),
+        )],
     };
     let whitelist = whitelist.iter().map(FlowFilter::encode_to_vec).collect();
     // Replies are left out, so that more connections fit. A filter for "no reply" would lose drops with an unknown direction.
-    let replies = FlowFilter { reply: vec![true], ..FlowFilter::default() };
+    let replies = FlowFilter {
+        reply: vec![true],
+        ..FlowFilter::default()
+    };
     // A policy's drop has two events.
     let verdicts = FlowFilter {
         verdict: vec![Verdict::Dropped.into()],
-        event_type: vec![EventTypeFilter { r#type: POLICY_VERDICT, ..EventTypeFilter::default() }],
+        event_type: vec![EventTypeFilter {
+            r#type: POLICY_VERDICT,
+            ..EventTypeFilter::default()
+        }],
         ..FlowFilter::default()
     };
     let blacklist = vec![replies.encode_to_vec(), verdicts.encode_to_vec()];
-    Ok(GetFlowsRequest { number: NUMBER, whitelist, blacklist, ..GetFlowsRequest::default() })
+    Ok(GetFlowsRequest {
+        number: NUMBER,
+        whitelist,
+        blacklist,
+        ..GetFlowsRequest::default()
+    })
 }
 
 fn filter(source: Side, destination: Side) -> FlowFilter {
@@ -72,30 +92,58 @@ fn side(id: &str) -> anyhow::Result<Side> {
     let unknown = || format!("{id:?} is no card of the map");
     let (kind, name) = id.split_once(':').with_context(unknown)?;
     let (cluster, name) = name.split_once('/').unwrap_or((name, ""));
-    let clusters = if cluster.is_empty() { Vec::new() } else { vec![cluster.to_owned()] };
-    let side = Side { clusters, ..Side::default() };
+    let clusters = if cluster.is_empty() {
+        Vec::new()
+    } else {
+        vec![cluster.to_owned()]
+    };
+    let side = Side {
+        clusters,
+        ..Side::default()
+    };
     Ok(match kind {
-        "namespace" => Side { pods: vec![format!("{name}/")], ..side },
+        "namespace" => Side {
+            pods: vec![format!("{name}/")],
+            ..side
+        },
         "pod" => {
             let (namespace, workload) = name.split_once('/').with_context(unknown)?;
             if namespace.is_empty() {
-                return Ok(Side { addresses: vec![workload.to_owned()], ..side });
+                return Ok(Side {
+                    addresses: vec![workload.to_owned()],
+                    ..side
+                });
             }
-            let workloads = vec![Workload { name: workload.to_owned(), kind: String::new() }];
-            Side { pods: vec![format!("{namespace}/")], workloads, ..side }
+            let workloads = vec![Workload {
+                name: workload.to_owned(),
+                kind: String::new(),
+            }];
+            Side {
+                pods: vec![format!("{namespace}/")],
+                workloads,
+                ..side
+            }
         }
         // The address of a service has no cluster in flows. Only the nodes of its cluster know it.
-        "service" => {
-            Side { services: vec![name.to_owned()], nodes: vec![format!("{cluster}/")], ..Side::default() }
-        }
+        "service" => Side {
+            services: vec![name.to_owned()],
+            nodes: vec![format!("{cluster}/")],
+            ..Side::default()
+        },
         "node" | "nodes" => {
-            let labels = ["reserved:host", "reserved:remote-node"].map(str::to_owned).to_vec();
+            let labels = ["reserved:host", "reserved:remote-node"]
+                .map(str::to_owned)
+                .to_vec();
             Side { labels, ..side }
         }
-        "world" if name.trim_start_matches('/').contains('/') => {
-            Side { addresses: vec![name.trim_start_matches('/').to_owned()], ..side }
-        }
-        "world" | "worlds" => Side { labels: vec!["reserved:world".to_owned()], ..side },
+        "world" if name.trim_start_matches('/').contains('/') => Side {
+            addresses: vec![name.trim_start_matches('/').to_owned()],
+            ..side
+        },
+        "world" | "worlds" => Side {
+            labels: vec!["reserved:world".to_owned()],
+            ..side
+        },
         _ => bail!(unknown()),
     })
 }
@@ -106,7 +154,11 @@ mod tests {
 
     fn filters(query: &str) -> Vec<FlowFilter> {
         let request = request(query).unwrap();
-        request.whitelist.iter().map(|filter| FlowFilter::decode(&filter[..]).unwrap()).collect()
+        request
+            .whitelist
+            .iter()
+            .map(|filter| FlowFilter::decode(&filter[..]).unwrap())
+            .collect()
     }
 
     #[test]
@@ -118,19 +170,41 @@ mod tests {
             (&["shop/".to_owned()][..], &["a".to_owned()][..])
         );
         assert_eq!(found[0].destination_pod, ["data/"]);
-        assert_eq!(found[0].source_workload[0].name, "web", "a prefix would match web-admin, too");
+        assert_eq!(
+            found[0].source_workload[0].name, "web",
+            "a prefix would match web-admin, too"
+        );
 
         let found = filters("with=world%3A%2F%2Fworld");
-        assert_eq!([&found[0].source_label, &found[1].destination_label], [&["reserved:world"]; 2]);
-        assert_eq!(filters("with=world%3A%2F%2F10.0.0.0%2F8")[0].source_ip, ["10.0.0.0/8"]);
-        assert_eq!(filters("with=pod%3Aa%2F%2F10.1.1.3")[0].source_ip, ["10.1.1.3"]);
+        assert_eq!(
+            [&found[0].source_label, &found[1].destination_label],
+            [&["reserved:world"]; 2]
+        );
+        assert_eq!(
+            filters("with=world%3A%2F%2F10.0.0.0%2F8")[0].source_ip,
+            ["10.0.0.0/8"]
+        );
+        assert_eq!(
+            filters("with=pod%3Aa%2F%2F10.1.1.3")[0].source_ip,
+            ["10.1.1.3"]
+        );
     }
 
     #[test]
     fn a_service_is_selected_by_the_nodes_of_its_cluster() {
-        let [found] = &filters("to=service%3Aa%2Fshop%2Fmail")[..] else { panic!() };
-        let (destination_service, node_name) = (vec!["shop/mail".to_owned()], vec!["a/".to_owned()]);
-        assert_eq!(*found, FlowFilter { destination_service, node_name, ..FlowFilter::default() });
+        let [found] = &filters("to=service%3Aa%2Fshop%2Fmail")[..] else {
+            panic!()
+        };
+        let (destination_service, node_name) =
+            (vec!["shop/mail".to_owned()], vec!["a/".to_owned()]);
+        assert_eq!(
+            *found,
+            FlowFilter {
+                destination_service,
+                node_name,
+                ..FlowFilter::default()
+            }
+        );
     }
 
     #[test]

@@ -12,8 +12,8 @@ use axum::body::Body;
 use axum::extract::{self, Path, Query, RawQuery, Request};
 use axum::http::StatusCode;
 use axum::http::header::{
-    CACHE_CONTROL, CONTENT_ENCODING, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HeaderName, REFERRER_POLICY,
-    X_CONTENT_TYPE_OPTIONS,
+    CACHE_CONTROL, CONTENT_ENCODING, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HeaderName,
+    REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS,
 };
 use axum::middleware::{map_request, map_request_with_state, map_response};
 use axum::response::{IntoResponse, Response};
@@ -79,14 +79,22 @@ struct Question {
 
 impl Server {
     pub(super) fn new(access: Access, state: watch::Receiver<State>, contexts: Contexts) -> Self {
-        Self(Arc::new(Inner { access, state, contexts, flow_json: FlowJson::default() }))
+        Self(Arc::new(Inner {
+            access,
+            state,
+            contexts,
+            flow_json: FlowJson::default(),
+        }))
     }
 
     /// Serves until the future is dropped.
     pub(super) async fn run(self, mut listener: TcpListener) -> anyhow::Result<()> {
         let address = listener.local_addr().context("the page has no address")?;
         let page = self.router();
-        let refusal = (StatusCode::FORBIDDEN, "this page belongs to another user of this machine");
+        let refusal = (
+            StatusCode::FORBIDDEN,
+            "this page belongs to another user of this machine",
+        );
         let refusal = Router::new().fallback(refusal);
         let mut connections = JoinSet::new();
         loop {
@@ -108,15 +116,20 @@ impl Server {
         let check_token = async |server: This, request: Request| {
             server.0.0.access.check(request.headers()).map(|()| request)
         };
-        let check_site = async |request: Request| Access::check_site(request.headers()).map(|()| request);
-        let flows = async |server: This, RawQuery(query)| match server.flows(&query.unwrap_or_default()) {
-            Ok(flows) => lines(flows),
-            Err(error) => (StatusCode::BAD_REQUEST, format!("{error:#}")).into_response(),
-        };
+        let check_site =
+            async |request: Request| Access::check_site(request.headers()).map(|()| request);
+        let flows =
+            async |server: This, RawQuery(query)| match server.flows(&query.unwrap_or_default()) {
+                Ok(flows) => lines(flows),
+                Err(error) => (StatusCode::BAD_REQUEST, format!("{error:#}")).into_response(),
+            };
         Router::new()
             .route("/events", get(async |server: This| lines(server.events())))
             .route("/flows", get(flows))
-            .route("/why", get(async |server: This, Query(question)| lines(server.why(question))))
+            .route(
+                "/why",
+                get(async |server: This, Query(question)| lines(server.why(question))),
+            )
             // It applies to the routes above.
             .route_layer(map_request_with_state(self.clone(), check_token))
             .route("/", get(async || file("index.html")))
@@ -130,12 +143,22 @@ impl Server {
     fn events(&self) -> Lines {
         let (state, servers) = (self.0.state.clone(), self.0.state.clone());
         let metadata = state.borrow().metadata();
-        let request = WatchRequest { history_millis: HISTORY_MILLIS, ..WatchRequest::default() };
-        let traffic = merged_traffic(Arc::new(move || servers.borrow().servers.to_vec()), request, metadata);
+        let request = WatchRequest {
+            history_millis: HISTORY_MILLIS,
+            ..WatchRequest::default()
+        };
+        let traffic = merged_traffic(
+            Arc::new(move || servers.borrow().servers.to_vec()),
+            request,
+            metadata,
+        );
         let traffic = traffic.map(|response| match response {
             Ok(mut traffic) => {
                 // The page shows percentiles, which are much shorter.
-                traffic.edges.iter_mut().for_each(|edge| edge.latencies.clear());
+                traffic
+                    .edges
+                    .iter_mut()
+                    .for_each(|edge| edge.latencies.clear());
                 json!({ "traffic": traffic }).to_string()
             }
             Err(status) => error_line(&reason(&status)),
@@ -154,7 +177,8 @@ impl Server {
     /// The last flows of two cards, the oldest first.
     fn flows(&self, query: &str) -> anyhow::Result<Lines> {
         let state = self.0.state.borrow().clone();
-        let (request, metadata, servers) = (flows::request(query)?, state.metadata(), state.servers);
+        let (request, metadata, servers) =
+            (flows::request(query)?, state.metadata(), state.servers);
         let flows = merged_flows(Arc::new(move || servers.to_vec()), request, metadata);
         let server = self.clone();
         Ok(Box::pin(flows.filter_map(move |response| {
@@ -196,8 +220,8 @@ impl IntoResponse for Refusal {
 
 /// Serves a connection for at most `limit`.
 async fn serve(stream: TcpStream, router: Router, limit: Duration) {
-    let connection =
-        http1::Builder::new().serve_connection(TokioIo::new(stream), TowerToHyperService::new(router));
+    let connection = http1::Builder::new()
+        .serve_connection(TokioIo::new(stream), TowerToHyperService::new(router));
     // A browser that closes its connection needs no answer.
     let _ = timeout(limit, connection).await;
 }
@@ -222,5 +246,9 @@ fn file(name: &str) -> Response {
         Some("svg") => "image/svg+xml",
         _ => "text/plain; charset=utf-8",
     };
-    ([(CONTENT_TYPE, media_type), (CONTENT_ENCODING, "gzip")], *content).into_response()
+    (
+        [(CONTENT_TYPE, media_type), (CONTENT_ENCODING, "gzip")],
+        *content,
+    )
+        .into_response()
 }

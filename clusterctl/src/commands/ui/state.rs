@@ -38,12 +38,24 @@ impl From<GetStatusResponse> for ClusterState {
         let nodes = status.nodes.into_iter();
         Self {
             cluster: status.cluster,
-            nodes: nodes.map(|node| NodeState { name: node.name, reporting: node.reporting }).collect(),
+            nodes: nodes
+                .map(|node| NodeState {
+                    name: node.name,
+                    reporting: node.reporting,
+                })
+                .collect(),
             services: status.services,
             problems: status.problems,
             drains: status.drains,
             failovers: status.failovers,
-            links: status.links.into_iter().map(|link| LinkStatus { round_trip_micros: 0, ..link }).collect(),
+            links: status
+                .links
+                .into_iter()
+                .map(|link| LinkStatus {
+                    round_trip_micros: 0,
+                    ..link
+                })
+                .collect(),
             service_health: status.service_health,
         }
     }

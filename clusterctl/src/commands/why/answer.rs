@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
 
-use landbridge_api::trace::{ArriveRequest, DepartResponse, Obstacle, Packet, RecentDrops, Step, Way};
+use landbridge_api::trace::{
+    ArriveRequest, DepartResponse, Obstacle, Packet, RecentDrops, Step, Way,
+};
 
 use serde::Serialize;
 use tokio::task::JoinSet;
@@ -78,12 +80,25 @@ pub(super) struct NodeDrops {
 
 impl NodeStep {
     pub(super) fn failed(node: &str, name: &str, text: &str, advice: &str) -> Self {
-        let obstacle = Some(Obstacle { advice: advice.to_owned(), ..Obstacle::default() });
-        Self { node: node.to_owned(), step: Step { name: name.to_owned(), text: text.to_owned(), obstacle } }
+        let obstacle = Some(Obstacle {
+            advice: advice.to_owned(),
+            ..Obstacle::default()
+        });
+        Self {
+            node: node.to_owned(),
+            step: Step {
+                name: name.to_owned(),
+                text: text.to_owned(),
+                obstacle,
+            },
+        }
     }
 
     fn all(node: &str, steps: Vec<Step>) -> impl Iterator<Item = Self> {
-        steps.into_iter().map(move |step| Self { node: node.to_owned(), step })
+        steps.into_iter().map(move |step| Self {
+            node: node.to_owned(),
+            step,
+        })
     }
 
     pub(super) const fn is_obstacle(&self) -> bool {
@@ -113,18 +128,28 @@ impl Answer {
         let node = format!("{client}/{}", response.node);
         self.steps.extend(NodeStep::all(&node, response.steps));
         self.omitted = response.omitted;
-        self.ways.extend(response.ways.into_iter().map(|way| WayAnswer::new(way, &node)));
+        self.ways.extend(
+            response
+                .ways
+                .into_iter()
+                .map(|way| WayAnswer::new(way, &node)),
+        );
     }
 
     /// Asks the nodes of all receivers at the same time.
     pub(super) async fn follow_arrivals(&mut self, clusters: &mut Clusters<'_>) {
         let mut calls = JoinSet::new();
         for (number, way) in self.ways.iter_mut().enumerate() {
-            let Some(packet) = way.packet.take() else { continue };
+            let Some(packet) = way.packet.take() else {
+                continue;
+            };
             match clusters.find(&way.cluster).await {
                 Ok(member) => {
                     let (mut trace, cluster) = (member.cluster.trace(), member.cluster.clone());
-                    let request = ArriveRequest { node: way.node_name.clone(), packet: Some(packet) };
+                    let request = ArriveRequest {
+                        node: way.node_name.clone(),
+                        packet: Some(packet),
+                    };
                     calls.spawn(async move {
                         let response = trace.arrive(request).await;
                         (number, response.map_err(|status| cluster.error(&status)))
@@ -158,21 +183,30 @@ impl Answer {
     pub(super) async fn add_policy_problems(&mut self, clusters: &Clusters<'_>) {
         let policies = self.obstacles().flat_map(|(step, obstacle)| {
             let cluster = step.node.split('/').next().unwrap_or_default();
-            obstacle.policies.iter().map(move |policy| (cluster.to_owned(), policy.clone()))
+            obstacle
+                .policies
+                .iter()
+                .map(move |policy| (cluster.to_owned(), policy.clone()))
         });
         let mut by_cluster: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
         for (cluster, policy) in policies {
             // The number of the rule is not part of the name.
             let name = policy.split(" (").next().unwrap_or_default();
-            by_cluster.entry(cluster).or_default().insert(format!("{name}: "));
+            by_cluster
+                .entry(cluster)
+                .or_default()
+                .insert(format!("{name}: "));
         }
         for (cluster, names) in by_cluster {
-            let Some(member) = clusters.member(&cluster) else { continue };
+            let Some(member) = clusters.member(&cluster) else {
+                continue;
+            };
             let Ok(status) = member.cluster.api.clone().get_status(SUMMARY).await else {
                 continue;
             };
             let problems = status.into_inner().problems.into_iter();
-            self.notes.extend(problems.filter(|problem| names.iter().any(|name| problem.contains(name))));
+            self.notes
+                .extend(problems.filter(|problem| names.iter().any(|name| problem.contains(name))));
         }
     }
 
@@ -185,8 +219,13 @@ impl Answer {
         let is_blocked = self.steps.iter().any(NodeStep::is_obstacle)
             || self.ways.iter().any(|way| way.allowed == Some(false))
             || self.next_hops.iter().any(|hop| hop.allowed == Some(false));
-        let is_complete = self.unknown.is_empty() && self.ways.iter().all(|way| way.allowed.is_some());
-        self.allowed = if is_blocked { Some(false) } else { is_complete.then_some(true) };
+        let is_complete =
+            self.unknown.is_empty() && self.ways.iter().all(|way| way.allowed.is_some());
+        self.allowed = if is_blocked {
+            Some(false)
+        } else {
+            is_complete.then_some(true)
+        };
     }
 
     /// This hop, and the next ones.
@@ -196,8 +235,11 @@ impl Answer {
 
     /// The obstacles with their steps, in the order of the connection.
     pub(super) fn obstacles(&self) -> impl Iterator<Item = (&NodeStep, &Obstacle)> {
-        let steps =
-            self.hops().flat_map(|hop| hop.steps.iter().chain(hop.ways.iter().flat_map(|way| &way.steps)));
+        let steps = self.hops().flat_map(|hop| {
+            hop.steps
+                .iter()
+                .chain(hop.ways.iter().flat_map(|way| &way.steps))
+        });
         steps.filter_map(|step| Some((step, step.step.obstacle.as_ref()?)))
     }
 
@@ -212,7 +254,11 @@ impl Answer {
 
 impl WayAnswer {
     fn new(way: Way, sender: &str) -> Self {
-        let node = if way.node.is_empty() { String::new() } else { format!("{}/{}", way.cluster, way.node) };
+        let node = if way.node.is_empty() {
+            String::new()
+        } else {
+            format!("{}/{}", way.cluster, way.node)
+        };
         let mut answer = Self {
             receiver: way.receiver,
             node,
@@ -232,15 +278,27 @@ impl WayAnswer {
     /// Adds the steps of the receiver's node. Each node only knows whether its own side has mTLS.
     fn add_arrival(&mut self, steps: Vec<Step>) {
         self.steps.extend(NodeStep::all(&self.node, steps));
-        let sides = self.steps.iter().filter(|step| step.step.name == "mtls").count();
+        let sides = self
+            .steps
+            .iter()
+            .filter(|step| step.step.name == "mtls")
+            .count();
         if sides == 1 && !self.steps.iter().any(NodeStep::is_obstacle) {
             let advice = "call the pod or its service, not a port of another node; after a change of the rule, wait for both nodes";
-            self.steps.push(NodeStep::failed(&self.node, "mtls", "only one of both nodes uses mTLS", advice));
+            self.steps.push(NodeStep::failed(
+                &self.node,
+                "mtls",
+                "only one of both nodes uses mTLS",
+                advice,
+            ));
         }
     }
 
     fn add_drops(&mut self, node: &str, drops: Option<RecentDrops>) {
-        self.drops.extend(drops.map(|drops| NodeDrops { node: node.to_owned(), drops }));
+        self.drops.extend(drops.map(|drops| NodeDrops {
+            node: node.to_owned(),
+            drops,
+        }));
     }
 
     /// Notes that the receiver's part is missing.
@@ -260,10 +318,22 @@ mod tests {
     #[test]
     fn mtls_on_one_side_is_an_obstacle() {
         let steps = |names: &[&str]| {
-            names.iter().map(|name| Step { name: (*name).to_owned(), ..Step::default() }).collect()
+            names
+                .iter()
+                .map(|name| Step {
+                    name: (*name).to_owned(),
+                    ..Step::default()
+                })
+                .collect()
         };
         let is_blocked = |sender: &[&str], receiver: &[&str]| {
-            let mut way = WayAnswer::new(Way { steps: steps(sender), ..Way::default() }, "a/a1");
+            let mut way = WayAnswer::new(
+                Way {
+                    steps: steps(sender),
+                    ..Way::default()
+                },
+                "a/a1",
+            );
             way.add_arrival(steps(receiver));
             way.steps.iter().any(NodeStep::is_obstacle)
         };

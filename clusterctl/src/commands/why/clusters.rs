@@ -18,7 +18,11 @@ pub(super) struct Clusters<'a> {
 
 impl<'a> Clusters<'a> {
     pub(super) const fn new(contexts: &'a Contexts) -> Self {
-        Self { contexts, members: BTreeMap::new(), has_all: false }
+        Self {
+            contexts,
+            members: BTreeMap::new(),
+            has_all: false,
+        }
     }
 
     /// Returns the context for a name without a cluster, if there is only one.
@@ -28,12 +32,19 @@ impl<'a> Clusters<'a> {
             return Ok(only.name.clone());
         }
         let names: Vec<_> = all.iter().map(|context| context.name.as_str()).collect();
-        bail!("name the cluster of {name}: {}/{name} ({})", names[0], names.join(", "))
+        bail!(
+            "name the cluster of {name}: {}/{name} ({})",
+            names[0],
+            names.join(", ")
+        )
     }
 
     /// Opens the cluster of a context. Returns the name that it calls itself.
     pub(super) async fn open(&mut self, context: &str) -> anyhow::Result<String> {
-        let known = self.members.iter().find(|(_, member)| member.cluster.context.name == context);
+        let known = self
+            .members
+            .iter()
+            .find(|(_, member)| member.cluster.context.name == context);
         if let Some((name, _)) = known {
             return Ok(name.clone());
         }
@@ -50,7 +61,11 @@ impl<'a> Clusters<'a> {
 
     /// Finds a cluster by its own name, and opens it.
     pub(super) async fn find(&mut self, name: &str) -> anyhow::Result<&Member> {
-        if self.members.values().any(|member| member.cilium_peers.iter().any(|peer| peer == name)) {
+        if self
+            .members
+            .values()
+            .any(|member| member.cilium_peers.iter().any(|peer| peer == name))
+        {
             bail!(
                 "cluster {name} runs Cilium, so its policies are not known here: see `hubble observe` there"
             );
@@ -69,8 +84,14 @@ impl<'a> Clusters<'a> {
 
     /// Returns how a manifest from standard input gets into a cluster.
     pub(super) fn apply_command(&self, name: &str) -> String {
-        match self.members.get(name).map(|member| &member.cluster.context.access) {
-            Some(Access::Kubernetes { context, .. }) => format!("| kubectl --context {context} apply -f -"),
+        match self
+            .members
+            .get(name)
+            .map(|member| &member.cluster.context.access)
+        {
+            Some(Access::Kubernetes { context, .. }) => {
+                format!("| kubectl --context {context} apply -f -")
+            }
             _ => format!("> FILE.yaml, in the folder with the manifests of cluster {name}"),
         }
     }

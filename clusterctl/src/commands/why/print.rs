@@ -19,14 +19,29 @@ pub(super) fn answer(answer: &Answer, clusters: &Clusters<'_>) -> anyhow::Result
     }
     print_line("")?;
     if let Some((step, obstacle)) = answer.obstacles().next() {
-        if let Some(NearestRule { policy, allows, differences }) = &obstacle.nearest {
+        if let Some(NearestRule {
+            policy,
+            allows,
+            differences,
+        }) = &obstacle.nearest
+        {
             let differences = differences.join(", and ");
-            print_detail("nearest", &format!("{policy} allows {allows}; {differences}"))?;
+            print_detail(
+                "nearest",
+                &format!("{policy} allows {allows}; {differences}"),
+            )?;
         }
         print_detail("fix", &fix(answer, step, obstacle, clusters))?;
     }
-    for drops in answer.hops().flat_map(|hop| &hop.ways).flat_map(|way| &way.drops) {
-        let (packets, last) = (drops.drops.packets, Duration::from_millis(drops.drops.last_millis_ago));
+    for drops in answer
+        .hops()
+        .flat_map(|hop| &hop.ways)
+        .flat_map(|way| &way.drops)
+    {
+        let (packets, last) = (
+            drops.drops.packets,
+            Duration::from_millis(drops.drops.last_millis_ago),
+        );
         let period = Duration::from_millis(drops.drops.period_millis);
         let text = format!(
             "{packets} such packets at {} in {}, the last one {} s ago: {}",
@@ -44,21 +59,36 @@ pub(super) fn answer(answer: &Answer, clusters: &Clusters<'_>) -> anyhow::Result
         print_detail("note", note)?;
     }
     if answer.omitted > 0 {
-        print_detail("note", &format!("{} further backends were not examined", answer.omitted))?;
+        print_detail(
+            "note",
+            &format!("{} further backends were not examined", answer.omitted),
+        )?;
     }
     Ok(())
 }
 
 /// Prints the first policy that would help, as a manifest.
 pub(super) fn policy(answer: &Answer) -> anyhow::Result<()> {
-    let policy = answer.obstacles().map(|(_, obstacle)| &obstacle.policy).find(|policy| !policy.is_empty());
+    let policy = answer
+        .obstacles()
+        .map(|(_, obstacle)| &obstacle.policy)
+        .find(|policy| !policy.is_empty());
     let Some(policy) = policy else {
         match answer.obstacles().next() {
             Some((NodeStep { step, .. }, Obstacle { advice, .. })) => {
-                bail!("no policy alone allows the connection: {}; {}", escaped(&step.text), escaped(advice))
+                bail!(
+                    "no policy alone allows the connection: {}; {}",
+                    escaped(&step.text),
+                    escaped(advice)
+                )
             }
-            None if answer.allowed == Some(true) => bail!("no policy is needed: the connection is allowed"),
-            None => bail!("a part of the answer is missing: {}", escaped_lines(&answer.unknown.join("\n"))),
+            None if answer.allowed == Some(true) => {
+                bail!("no policy is needed: the connection is allowed")
+            }
+            None => bail!(
+                "a part of the answer is missing: {}",
+                escaped_lines(&answer.unknown.join("\n"))
+            ),
         }
     };
     // Users apply it with their own permissions, and the node may be in other hands. So it has to be of this kind.
@@ -73,19 +103,36 @@ fn print_detail(name: &str, text: &str) -> anyhow::Result<()> {
 }
 
 fn title(answer: &Answer) -> String {
-    let Answer { from, to, protocol, ways, .. } = answer;
+    let Answer {
+        from,
+        to,
+        protocol,
+        ways,
+        ..
+    } = answer;
     let blocked = ways.iter().filter(|way| way.allowed == Some(false)).count();
     let (mark, text) = match answer.allowed {
-        Some(true) => (Mark::Good, format!("{from} can connect to {to} ({protocol})")),
+        Some(true) => (
+            Mark::Good,
+            format!("{from} can connect to {to} ({protocol})"),
+        ),
         None => (
             Mark::Warning,
             format!("no obstacle between {from} and {to} ({protocol}), but a part is unknown"),
         ),
         Some(false) if (1..ways.len()).contains(&blocked) => {
             let all = ways.len();
-            (Mark::Bad, format!("{from} cannot connect to {blocked} of {all} backends of {to} ({protocol})"))
+            (
+                Mark::Bad,
+                format!(
+                    "{from} cannot connect to {blocked} of {all} backends of {to} ({protocol})"
+                ),
+            )
         }
-        Some(false) => (Mark::Bad, format!("{from} cannot connect to {to} ({protocol})")),
+        Some(false) => (
+            Mark::Bad,
+            format!("{from} cannot connect to {to} ({protocol})"),
+        ),
     };
     format!("{mark} {}", escaped(&text))
 }
@@ -93,25 +140,42 @@ fn title(answer: &Answer) -> String {
 /// All steps of a single way. Of several ways, only their result and obstacles.
 fn rows(answer: &Answer) -> impl Iterator<Item = [String; 3]> {
     let ways = answer.ways.iter();
-    let of_ways =
-        ways.flat_map(move |way| if answer.ways.len() == 1 { steps(&way.steps) } else { summary(way) });
+    let of_ways = ways.flat_map(move |way| {
+        if answer.ways.len() == 1 {
+            steps(&way.steps)
+        } else {
+            summary(way)
+        }
+    });
     steps(&answer.steps).into_iter().chain(of_ways)
 }
 
 fn steps(steps: &[NodeStep]) -> Vec<[String; 3]> {
-    steps.iter().map(|step| row(step, &step.step.text)).collect()
+    steps
+        .iter()
+        .map(|step| row(step, &step.step.text))
+        .collect()
 }
 
 fn row(step: &NodeStep, text: &str) -> [String; 3] {
-    let mark = if step.is_obstacle() { Mark::Bad } else { Mark::Good };
-    [escaped(&step.node), escaped(&step.step.name), format!("{mark} {}", escaped(text))]
+    let mark = if step.is_obstacle() {
+        Mark::Bad
+    } else {
+        Mark::Good
+    };
+    [
+        escaped(&step.node),
+        escaped(&step.step.name),
+        format!("{mark} {}", escaped(text)),
+    ]
 }
 
 fn summary(way: &WayAnswer) -> Vec<[String; 3]> {
     let receiver = format!("{} at port {}", way.receiver, way.port);
     let obstacles = way.steps.iter().filter(|step| step.is_obstacle());
-    let obstacles: Vec<_> =
-        obstacles.map(|step| row(step, &format!("{receiver}: {}", step.step.text))).collect();
+    let obstacles: Vec<_> = obstacles
+        .map(|step| row(step, &format!("{receiver}: {}", step.step.text)))
+        .collect();
     if !obstacles.is_empty() {
         return obstacles;
     }
@@ -127,9 +191,15 @@ fn fix(answer: &Answer, step: &NodeStep, obstacle: &Obstacle, clusters: &Cluster
     if obstacle.policy.is_empty() {
         return obstacle.advice.clone();
     }
-    let cluster = step.node.split_once('/').map_or(step.node.as_str(), |(cluster, _)| cluster);
-    let protocol =
-        if answer.protocol == "UDP" && !answer.to.ends_with("udp") { " --protocol udp" } else { "" };
+    let cluster = step
+        .node
+        .split_once('/')
+        .map_or(step.node.as_str(), |(cluster, _)| cluster);
+    let protocol = if answer.protocol == "UDP" && !answer.to.ends_with("udp") {
+        " --protocol udp"
+    } else {
+        ""
+    };
     format!(
         "clusterctl why {} {}{protocol} --policy {}",
         answer.from,

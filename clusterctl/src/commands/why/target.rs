@@ -57,13 +57,23 @@ impl Target {
     pub(crate) fn parse(text: &str, is_cluster: impl Fn(&str) -> bool) -> anyhow::Result<Self> {
         let (text, port, protocol) = split_port(text)?;
         let name = match text.rsplit_once('/') {
-            None => text.trim_matches(['[', ']']).parse().map_or_else(|_| host(text), Name::Address),
+            None => text
+                .trim_matches(['[', ']'])
+                .parse()
+                .map_or_else(|_| host(text), Name::Address),
             Some((first, last)) => match first.rsplit_once('/') {
-                Some((cluster, namespace)) => {
-                    Name::Object { cluster: Some(cluster.to_owned()), name: format!("{namespace}/{last}") }
-                }
-                None if is_cluster(first) => Name::Node { cluster: first.to_owned(), node: last.to_owned() },
-                None => Name::Object { cluster: None, name: text.to_owned() },
+                Some((cluster, namespace)) => Name::Object {
+                    cluster: Some(cluster.to_owned()),
+                    name: format!("{namespace}/{last}"),
+                },
+                None if is_cluster(first) => Name::Node {
+                    cluster: first.to_owned(),
+                    node: last.to_owned(),
+                },
+                None => Name::Object {
+                    cluster: None,
+                    name: text.to_owned(),
+                },
             },
         };
         let parts = match &name {
@@ -73,9 +83,15 @@ impl Target {
             Name::Host(host) => vec![host.as_str()],
         };
         if parts.iter().any(|part| part.is_empty()) {
-            bail!("{text:?} is incomplete: use CLUSTER/NAMESPACE/NAME, CLUSTER/NODE, or an address");
+            bail!(
+                "{text:?} is incomplete: use CLUSTER/NAMESPACE/NAME, CLUSTER/NODE, or an address"
+            );
         }
-        Ok(Self { name, port, protocol })
+        Ok(Self {
+            name,
+            port,
+            protocol,
+        })
     }
 }
 
@@ -83,12 +99,14 @@ impl Target {
 fn host(text: &str) -> Name {
     let labels: Vec<&str> = text.split('.').collect();
     match labels[..] {
-        [service, namespace, "svc", "clusterset", ..] => {
-            Name::Object { cluster: None, name: format!("{namespace}/{service}.clusterset") }
-        }
-        [service, namespace, "svc", ..] => {
-            Name::Object { cluster: None, name: format!("{namespace}/{service}") }
-        }
+        [service, namespace, "svc", "clusterset", ..] => Name::Object {
+            cluster: None,
+            name: format!("{namespace}/{service}.clusterset"),
+        },
+        [service, namespace, "svc", ..] => Name::Object {
+            cluster: None,
+            name: format!("{namespace}/{service}"),
+        },
         _ => Name::Host(text.to_owned()),
     }
 }
@@ -99,7 +117,9 @@ fn split_port(text: &str) -> anyhow::Result<(&str, Option<u16>, Option<Protocol>
     if text.parse::<IpAddr>().is_ok() {
         return Ok(whole);
     }
-    let Some((name, suffix)) = text.rsplit_once(':') else { return Ok(whole) };
+    let Some((name, suffix)) = text.rsplit_once(':') else {
+        return Ok(whole);
+    };
     let protocol = |text: &str| Protocol::from_str(text, true).ok();
     if let Some(protocol) = protocol(suffix) {
         return Ok((name, None, Some(protocol)));
@@ -107,11 +127,17 @@ fn split_port(text: &str) -> anyhow::Result<(&str, Option<u16>, Option<Protocol>
     if !suffix.starts_with(|char: char| char.is_ascii_digit()) {
         return Ok(whole);
     }
-    let (port, with) = suffix.split_once('/').map_or((suffix, None), |(port, with)| (port, Some(with)));
-    let unknown = || format!("{text:?}: use a protocol as in {port}/udp; there are tcp, udp, sctp and icmp");
-    let protocol = with.map(|with| protocol(with).with_context(unknown)).transpose()?;
+    let (port, with) = suffix
+        .split_once('/')
+        .map_or((suffix, None), |(port, with)| (port, Some(with)));
+    let unknown =
+        || format!("{text:?}: use a protocol as in {port}/udp; there are tcp, udp, sctp and icmp");
+    let protocol = with
+        .map(|with| protocol(with).with_context(unknown))
+        .transpose()?;
     let port = port.parse().ok().filter(|port| *port > 0);
-    let port = port.with_context(|| format!("{text:?} has an invalid port: use a number from 1 to 65535"))?;
+    let port = port
+        .with_context(|| format!("{text:?} has an invalid port: use a number from 1 to 65535"))?;
     Ok((name, Some(port), protocol))
 }
 
@@ -120,23 +146,49 @@ mod tests {
     use super::*;
 
     fn object(cluster: Option<&str>, name: &str) -> Name {
-        Name::Object { cluster: cluster.map(str::to_owned), name: name.to_owned() }
+        Name::Object {
+            cluster: cluster.map(str::to_owned),
+            name: name.to_owned(),
+        }
     }
 
     #[test]
     fn both_sides_can_be_named_in_many_ways() {
-        let node = Name::Node { cluster: "a".to_owned(), node: "a1".to_owned() };
+        let node = Name::Node {
+            cluster: "a".to_owned(),
+            node: "a1".to_owned(),
+        };
         let address = |text: &str| Name::Address(text.parse().unwrap());
         let host = |text: &str| Name::Host(text.to_owned());
         for (text, name, port, protocol) in [
             ("a/shop/web-1", object(Some("a"), "shop/web-1"), None, None),
-            ("b/shop/db:5432", object(Some("b"), "shop/db"), Some(5432), None),
+            (
+                "b/shop/db:5432",
+                object(Some("b"), "shop/db"),
+                Some(5432),
+                None,
+            ),
             ("shop/cart", object(None, "shop/cart"), None, None),
-            ("cart.shop.svc.cluster.local:80", object(None, "shop/cart"), Some(80), None),
-            ("cart.shop.svc.clusterset.local", object(None, "shop/cart.clusterset"), None, None),
+            (
+                "cart.shop.svc.cluster.local:80",
+                object(None, "shop/cart"),
+                Some(80),
+                None,
+            ),
+            (
+                "cart.shop.svc.clusterset.local",
+                object(None, "shop/cart.clusterset"),
+                None,
+                None,
+            ),
             ("a/a1", node.clone(), None, None),
             ("a/a1:icmp", node, None, Some(Protocol::Icmp)),
-            ("a/kube-system/dns:53/UDP", object(Some("a"), "kube-system/dns"), Some(53), Some(Protocol::Udp)),
+            (
+                "a/kube-system/dns:53/UDP",
+                object(Some("a"), "kube-system/dns"),
+                Some(53),
+                Some(Protocol::Udp),
+            ),
             (
                 "arn:aws:eks:x:12:cluster/p/shop/db:80",
                 object(Some("arn:aws:eks:x:12:cluster/p"), "shop/db"),
@@ -149,7 +201,15 @@ mod tests {
             ("example.com:443", host("example.com"), Some(443), None),
         ] {
             let found = Target::parse(text, |name| name == "a").unwrap();
-            assert_eq!(found, Target { name, port, protocol }, "{text}");
+            assert_eq!(
+                found,
+                Target {
+                    name,
+                    port,
+                    protocol
+                },
+                "{text}"
+            );
         }
     }
 
@@ -163,7 +223,9 @@ mod tests {
             ("a/", "is incomplete"),
             ("", "is incomplete"),
         ] {
-            let error = Target::parse(text, |name| name == "a").unwrap_err().to_string();
+            let error = Target::parse(text, |name| name == "a")
+                .unwrap_err()
+                .to_string();
             assert!(error.contains(expected), "{text}: {error}");
         }
     }

@@ -27,13 +27,18 @@ impl Asking {
             let name = context.name.clone();
             let answer = async {
                 let cluster = Cluster::open(context).await?;
-                let response = call(&cluster).await.map_err(|status| cluster.error(&status))?;
+                let response = call(&cluster)
+                    .await
+                    .map_err(|status| cluster.error(&status))?;
                 anyhow::Ok(response.into_inner())
             };
             let answer = self.in_time(&name, answer).await;
             answer.map(|response| (name, response))
         };
-        let mut responses = Responses { clusters: Vec::new(), unreachable: Vec::new() };
+        let mut responses = Responses {
+            clusters: Vec::new(),
+            unreachable: Vec::new(),
+        };
         for answer in join_all(self.contexts()?.into_iter().map(call)).await {
             match answer {
                 Ok(response) => responses.clusters.push(response),

@@ -41,7 +41,11 @@ struct Place {
 
 impl<V: Copy> KeyMap<V> {
     pub(super) fn new() -> Self {
-        Self { blocks: BTreeMap::from([(String::new(), Block::new(&[]))]), len: 0, key_bytes: 0 }
+        Self {
+            blocks: BTreeMap::from([(String::new(), Block::new(&[]))]),
+            len: 0,
+            key_bytes: 0,
+        }
     }
 
     pub(super) const fn len(&self) -> usize {
@@ -57,7 +61,11 @@ impl<V: Copy> KeyMap<V> {
     pub(super) fn insert(&mut self, key: &str, value: V) -> Option<V> {
         let (_, block) = self.block_of(key);
         match block.find(key) {
-            Some(Place { index, is_present: true, .. }) => {
+            Some(Place {
+                index,
+                is_present: true,
+                ..
+            }) => {
                 return Some(std::mem::replace(&mut block.entries[index].1, value));
             }
             Some(Place { index, offset, .. }) if block.entries.len() < 2 * BLOCK_LEN => {
@@ -68,9 +76,15 @@ impl<V: Copy> KeyMap<V> {
             // The block is full, or its prefix is too long for this key.
             _ => {
                 let mut all: Vec<_> = block.iter().collect();
-                all.insert(all.partition_point(|(other, _)| other.as_str() < key), (key.to_owned(), value));
-                let (first, second) =
-                    all.split_at(if all.len() > 2 * BLOCK_LEN { BLOCK_LEN } else { all.len() });
+                all.insert(
+                    all.partition_point(|(other, _)| other.as_str() < key),
+                    (key.to_owned(), value),
+                );
+                let (first, second) = all.split_at(if all.len() > 2 * BLOCK_LEN {
+                    BLOCK_LEN
+                } else {
+                    all.len()
+                });
                 *block = Block::new(first);
                 if let Some((start, _)) = second.first() {
                     self.blocks.insert(start.clone(), Block::new(second));
@@ -102,13 +116,18 @@ impl<V: Copy> KeyMap<V> {
     }
 
     pub(super) fn values_mut(&mut self) -> impl Iterator<Item = &mut V> {
-        self.blocks.values_mut().flat_map(|block| &mut block.entries).map(|(_, value)| value)
+        self.blocks
+            .values_mut()
+            .flat_map(|block| &mut block.entries)
+            .map(|(_, value)| value)
     }
 
     /// Returns the block for a key, with its start.
     fn block_of(&mut self, key: &str) -> (&String, &mut Block<V>) {
         let mut before = self.blocks.range_mut::<str, _>((Unbounded, Included(key)));
-        before.next_back().expect("the first block starts at the empty key")
+        before
+            .next_back()
+            .expect("the first block starts at the empty key")
     }
 }
 
@@ -120,7 +139,10 @@ impl<V: Copy> Block<V> {
         Self {
             prefix: prefix.to_owned(),
             suffixes: sorted.iter().map(|(key, _)| &key[prefix.len()..]).collect(),
-            entries: sorted.iter().map(|(key, value)| (key.len() - prefix.len(), *value)).collect(),
+            entries: sorted
+                .iter()
+                .map(|(key, value)| (key.len() - prefix.len(), *value))
+                .collect(),
         }
     }
 
@@ -131,11 +153,19 @@ impl<V: Copy> Block<V> {
         for (index, (len, _)) in self.entries.iter().enumerate() {
             let suffix = &self.suffixes[offset..offset + len];
             if suffix >= wanted {
-                return Some(Place { index, offset, is_present: suffix == wanted });
+                return Some(Place {
+                    index,
+                    offset,
+                    is_present: suffix == wanted,
+                });
             }
             offset += len;
         }
-        Some(Place { index: self.entries.len(), offset, is_present: false })
+        Some(Place {
+            index: self.entries.len(),
+            offset,
+            is_present: false,
+        })
     }
 
     fn iter(&self) -> impl Iterator<Item = (String, V)> {
@@ -150,7 +180,9 @@ impl<V: Copy> Block<V> {
 
 fn common_prefix<'a>(one: &'a str, other: &str) -> &'a str {
     let common = one.chars().zip(other.chars()).take_while(|(a, b)| a == b);
-    &one[..common.map(|(character, _)| character.len_utf8()).sum::<usize>()]
+    &one[..common
+        .map(|(character, _)| character.len_utf8())
+        .sum::<usize>()]
 }
 
 #[cfg(test)]
@@ -188,9 +220,20 @@ mod tests {
     fn a_common_prefix_is_stored_once_in_a_block() {
         let mut map = KeyMap::new();
         for number in 0..1_000 {
-            map.insert(&format!("cilium/cache/ip/v1/paris/10.1.{}.{}", number / 250, number % 250), ());
+            map.insert(
+                &format!(
+                    "cilium/cache/ip/v1/paris/10.1.{}.{}",
+                    number / 250,
+                    number % 250
+                ),
+                (),
+            );
         }
-        let bytes: usize = map.blocks.values().map(|block| block.prefix.len() + block.suffixes.len()).sum();
+        let bytes: usize = map
+            .blocks
+            .values()
+            .map(|block| block.prefix.len() + block.suffixes.len())
+            .sum();
         assert!(bytes < 6 * map.len(), "{bytes} bytes");
     }
 }

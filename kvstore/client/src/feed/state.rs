@@ -109,7 +109,10 @@ pub(crate) struct FeedState {
 impl FeedState {
     pub(crate) fn new(max_keys: usize) -> Self {
         Self {
-            phase: Phase::Listing { rest: None, in_doubt: false },
+            phase: Phase::Listing {
+                rest: None,
+                in_doubt: false,
+            },
             delivered: KeyMap::new(),
             max_keys,
             cluster_id: None,
@@ -125,7 +128,9 @@ impl FeedState {
     pub(crate) fn step(&self) -> Step {
         match &self.phase {
             Phase::Listing { rest, .. } => Step::List(rest.clone()),
-            Phase::Watching => Step::Watch { from: self.reached + 1 },
+            Phase::Watching => Step::Watch {
+                from: self.reached + 1,
+            },
         }
     }
 
@@ -139,7 +144,9 @@ impl FeedState {
         let events = self.process(input);
         let max_bytes = self.max_keys.saturating_mul(AVERAGE_KEY_BYTES);
         if self.delivered.len() > self.max_keys || self.delivered.key_bytes() > max_bytes {
-            return vec![FeedEvent::TooManyKeys { limit: self.max_keys }];
+            return vec![FeedEvent::TooManyKeys {
+                limit: self.max_keys,
+            }];
         }
         events
     }
@@ -158,7 +165,10 @@ impl FeedState {
                     return Vec::new();
                 }
                 // A watch begins with changes that were delivered before, and may fail right after them.
-                if changes.iter().any(|change| change.revision() > self.reached) {
+                if changes
+                    .iter()
+                    .any(|change| change.revision() > self.reached)
+                {
                     (self.failures, self.interrupted) = (0, false);
                 }
                 self.changes(changes)
@@ -173,13 +183,18 @@ impl FeedState {
             Input::Failed(error) => {
                 self.failures = self.failures.saturating_add(1);
                 let first = !std::mem::replace(&mut self.interrupted, true);
-                first.then_some(FeedEvent::Interrupted { error }).into_iter().collect()
+                first
+                    .then_some(FeedEvent::Interrupted { error })
+                    .into_iter()
+                    .collect()
             }
         }
     }
 
     fn page(&mut self, page: Page) -> Vec<FeedEvent> {
-        let Phase::Listing { rest, in_doubt } = &self.phase else { return Vec::new() };
+        let Phase::Listing { rest, in_doubt } = &self.phase else {
+            return Vec::new();
+        };
         let revision = match rest {
             Some(_) if !self.is_known(page.header) => {
                 // The rest of another cluster's list: its first pages are missing.
@@ -194,7 +209,9 @@ impl FeedState {
                     return Vec::new();
                 }
                 if !same {
-                    self.delivered.values_mut().for_each(|key| key.mod_revision = 0);
+                    self.delivered
+                        .values_mut()
+                        .for_each(|key| key.mod_revision = 0);
                     (self.cluster_id, self.highest) = (Some(page.header.cluster_id), 0);
                 }
                 self.lists += 1;
@@ -204,10 +221,17 @@ impl FeedState {
         };
         let mut events = self.upserts(page.key_values);
         if let Some(start) = page.next {
-            self.phase = Phase::Listing { rest: Some(Position { start, revision }), in_doubt: false };
+            self.phase = Phase::Listing {
+                rest: Some(Position { start, revision }),
+                in_doubt: false,
+            };
             return events;
         }
-        let vanished: Vec<_> = self.delivered.iter().filter(|(_, key)| key.list != self.lists).collect();
+        let vanished: Vec<_> = self
+            .delivered
+            .iter()
+            .filter(|(_, key)| key.list != self.lists)
+            .collect();
         for (key, _) in vanished {
             self.delivered.remove(&key);
             events.push(FeedEvent::Delete { key, revision });
@@ -223,7 +247,10 @@ impl FeedState {
     fn upserts(&mut self, key_values: Vec<KeyValue>) -> Vec<FeedEvent> {
         let list = self.lists;
         let changed = key_values.into_iter().filter(|kv| {
-            let now = Delivered { mod_revision: kv.mod_revision, list };
+            let now = Delivered {
+                mod_revision: kv.mod_revision,
+                list,
+            };
             let before = self.delivered.insert(&kv.key, now);
             before.is_none_or(|before| before.mod_revision != now.mod_revision)
         });
@@ -234,11 +261,17 @@ impl FeedState {
         let mut events = Vec::new();
         let reached = self.reached;
         // A store may repeat changes when a watch resumes. Applying them again could restore deleted keys.
-        for change in changes.into_iter().filter(|change| change.revision() > reached) {
+        for change in changes
+            .into_iter()
+            .filter(|change| change.revision() > reached)
+        {
             self.reached = self.reached.max(change.revision());
             match change {
                 Change::Put(key_value) => {
-                    let delivered = Delivered { mod_revision: key_value.mod_revision, list: self.lists };
+                    let delivered = Delivered {
+                        mod_revision: key_value.mod_revision,
+                        list: self.lists,
+                    };
                     self.delivered.insert(&key_value.key, delivered);
                     events.push(FeedEvent::Upsert(key_value));
                 }
@@ -263,7 +296,9 @@ impl FeedState {
         if !requested {
             self.reached = self.reached.max(header.revision);
         }
-        vec![FeedEvent::Progress { revision: header.revision }]
+        vec![FeedEvent::Progress {
+            revision: header.revision,
+        }]
     }
 
     /// Whether a watch belongs to the history that was delivered. Otherwise, lists again.
@@ -281,7 +316,10 @@ impl FeedState {
     }
 
     fn relist(&mut self, in_doubt: bool) {
-        self.phase = Phase::Listing { rest: None, in_doubt };
+        self.phase = Phase::Listing {
+            rest: None,
+            in_doubt,
+        };
     }
 
     fn is_known(&self, header: Header) -> bool {

@@ -30,7 +30,12 @@ struct Store {
 
 impl Store {
     fn new(cluster_id: u64) -> Self {
-        Self { cluster_id, snapshots: vec![Keys::new(); 2], changes: vec![vec![]; 2], compacted: 0 }
+        Self {
+            cluster_id,
+            snapshots: vec![Keys::new(); 2],
+            changes: vec![vec![]; 2],
+            compacted: 0,
+        }
     }
 
     fn revision(&self) -> usize {
@@ -38,7 +43,10 @@ impl Store {
     }
 
     fn header(&self, revision: usize) -> Header {
-        Header { cluster_id: self.cluster_id, revision: int(revision) }
+        Header {
+            cluster_id: self.cluster_id,
+            revision: int(revision),
+        }
     }
 
     /// Puts or deletes each of `keys` at one revision.
@@ -53,8 +61,14 @@ impl Store {
                 // Values of different clusters differ.
                 let value = format!("{} of {}", revision, self.cluster_id).into();
                 let (create_revision, mod_revision) = (created, revision);
-                let kv =
-                    KeyValue { key: key.clone(), value, create_revision, mod_revision, version: 1, lease: 0 };
+                let kv = KeyValue {
+                    key: key.clone(),
+                    value,
+                    create_revision,
+                    mod_revision,
+                    version: 1,
+                    lease: 0,
+                };
                 now.insert(key, kv.clone());
                 changes.push(Change::Put(kv));
             } else if now.remove(&key).is_some() {
@@ -76,11 +90,18 @@ impl Store {
         if revision < self.compacted || revision > self.revision() {
             return Input::Compacted;
         }
-        let mut rest = self.snapshots[revision].values().filter(|kv| kv.key.as_bytes() >= start.as_slice());
+        let mut rest = self.snapshots[revision]
+            .values()
+            .filter(|kv| kv.key.as_bytes() >= start.as_slice());
         let key_values: Vec<_> = rest.by_ref().take(PAGE_KEYS).cloned().collect();
         let more = rest.next().is_some();
         let next = more.then(|| [key_values[PAGE_KEYS - 1].key.as_bytes(), &[0]].concat());
-        Input::Page(Page { header, key_values, skipped: Vec::new(), next })
+        Input::Page(Page {
+            header,
+            key_values,
+            skipped: Vec::new(),
+            next,
+        })
     }
 }
 
@@ -154,7 +175,9 @@ impl World {
     }
 
     fn visible(&self) -> usize {
-        self.visible.unwrap_or_else(|| self.store.revision()).min(self.store.revision())
+        self.visible
+            .unwrap_or_else(|| self.store.revision())
+            .min(self.store.revision())
     }
 
     fn take(&mut self, input: Input) {
@@ -175,21 +198,33 @@ impl World {
                     self.received.insert(kv.key.clone(), kv);
                 }
                 FeedEvent::Delete { key, .. } => {
-                    assert!(self.received.remove(&key).is_some(), "deleted an unknown key: {key}");
+                    assert!(
+                        self.received.remove(&key).is_some(),
+                        "deleted an unknown key: {key}"
+                    );
                 }
                 FeedEvent::Synced { revision } => {
                     self.lists += 1;
                     self.interrupted = false;
-                    assert_eq!(self.received, self.store.snapshots[usize::try_from(revision).unwrap()]);
+                    assert_eq!(
+                        self.received,
+                        self.store.snapshots[usize::try_from(revision).unwrap()]
+                    );
                 }
                 FeedEvent::Progress { revision } => {
                     self.interrupted = false;
                     assert_eq!(Some(revision), expected_at);
-                    assert_eq!(self.received, self.store.snapshots[usize::try_from(revision).unwrap()]);
+                    assert_eq!(
+                        self.received,
+                        self.store.snapshots[usize::try_from(revision).unwrap()]
+                    );
                 }
                 FeedEvent::TooManyKeys { .. } => unreachable!("this feed has no limit"),
                 FeedEvent::Interrupted { .. } => {
-                    assert!(!std::mem::replace(&mut self.interrupted, true), "reported twice");
+                    assert!(
+                        !std::mem::replace(&mut self.interrupted, true),
+                        "reported twice"
+                    );
                 }
             }
         }
@@ -234,7 +269,11 @@ impl World {
     }
 
     fn disconnect(&mut self) {
-        let call = Call { operation: "watch", key: "key/".into(), endpoint: "http://store".into() };
+        let call = Call {
+            operation: "watch",
+            key: "key/".into(),
+            endpoint: "http://store".into(),
+        };
         self.take(Input::Failed(ClientError::Disconnected {
             call,
             source: Arc::new(Status::unavailable("gone")),
@@ -268,7 +307,12 @@ impl World {
                 }
             }
             Action::Lag(revisions) => {
-                self.visible = Some(self.store.revision().saturating_sub(revisions.into()).max(1));
+                self.visible = Some(
+                    self.store
+                        .revision()
+                        .saturating_sub(revisions.into())
+                        .max(1),
+                );
                 self.disconnect();
             }
             Action::OtherCluster => self.replace(Store::new(self.store.cluster_id + 1)),
@@ -347,12 +391,21 @@ fn interruption_alone_needs_no_list() {
 #[test]
 fn compaction_during_an_interruption_needs_a_list() {
     let mut world = synced((0..3).map(put));
-    for action in [Action::Disconnect, delete(1), put(2), Action::Compact, put(0)] {
+    for action in [
+        Action::Disconnect,
+        delete(1),
+        put(2),
+        Action::Compact,
+        put(0),
+    ] {
         world.act(action);
     }
     world.catch_up();
     assert_eq!(world.lists, 2);
-    assert_eq!(world.received.keys().collect::<Vec<_>>(), ["key/0", "key/2"]);
+    assert_eq!(
+        world.received.keys().collect::<Vec<_>>(),
+        ["key/0", "key/2"]
+    );
 }
 
 #[test]
@@ -362,7 +415,10 @@ fn lagging_member_needs_no_list() {
     for _ in 0..10 {
         world.step(1);
     }
-    assert!(world.feed.failures() > 2, "there must be a back-off between attempts");
+    assert!(
+        world.feed.failures() > 2,
+        "there must be a back-off between attempts"
+    );
     world.visible = None;
     world.act(put(7));
     world.catch_up();
@@ -372,18 +428,32 @@ fn lagging_member_needs_no_list() {
 #[test]
 fn requested_progress_does_not_move_the_resume_revision() {
     let mut world = synced([put(1)]);
-    let Step::Watch { from } = world.feed.step() else { panic!("not watching") };
-    let header = Header { cluster_id: 1, revision: 100 };
-    world.feed.handle(Input::Progress { header, requested: true });
+    let Step::Watch { from } = world.feed.step() else {
+        panic!("not watching")
+    };
+    let header = Header {
+        cluster_id: 1,
+        revision: 100,
+    };
+    world.feed.handle(Input::Progress {
+        header,
+        requested: true,
+    });
     assert_eq!(world.feed.step(), Step::Watch { from });
-    world.feed.handle(Input::Progress { header, requested: false });
+    world.feed.handle(Input::Progress {
+        header,
+        requested: false,
+    });
     assert_eq!(world.feed.step(), Step::Watch { from: 101 });
 }
 
 #[test]
 fn repeated_changes_do_not_restore_deleted_keys() {
     let mut world = synced([put(1), put(2), delete(1)]);
-    let (header, changes) = (world.store.header(world.store.revision()), world.store.changes.concat());
+    let (header, changes) = (
+        world.store.header(world.store.revision()),
+        world.store.changes.concat(),
+    );
     assert_eq!(changes.len(), 3);
     world.take(Input::Changes(header, changes));
     assert_eq!(world.received.keys().collect::<Vec<_>>(), ["key/2"]);
@@ -393,7 +463,10 @@ fn repeated_changes_do_not_restore_deleted_keys() {
 fn deletion_of_an_unknown_key_is_not_delivered() {
     let mut world = synced([put(1)]);
     let header = world.store.header(9);
-    let deletion = Change::Delete { key: "key/7".into(), revision: 9 };
+    let deletion = Change::Delete {
+        key: "key/7".into(),
+        revision: 9,
+    };
     world.take(Input::Changes(header, vec![deletion]));
     assert_eq!(world.received.len(), 1);
 }
@@ -406,7 +479,10 @@ fn list_restarts_if_the_cluster_changes_between_pages() {
     world.act(Action::OtherCluster);
     (0..8).rev().map(put).for_each(|action| world.act(action));
     world.catch_up();
-    assert_eq!(world.received, world.store.snapshots[world.store.revision()]);
+    assert_eq!(
+        world.received,
+        world.store.snapshots[world.store.revision()]
+    );
 }
 
 #[test]
@@ -415,20 +491,39 @@ fn a_feed_ends_when_it_has_too_many_keys() {
     store.write(&(0..3).map(|key| (key, true)).collect());
     let mut feed = FeedState::new(3);
     let page = |keys: std::ops::Range<usize>, next: Option<&str>| {
-        let key_values = store.snapshots[2].values().skip(keys.start).take(keys.len()).cloned().collect();
+        let key_values = store.snapshots[2]
+            .values()
+            .skip(keys.start)
+            .take(keys.len())
+            .cloned()
+            .collect();
         let next = next.map(|key| key.as_bytes().to_vec());
-        Input::Page(Page { header: store.header(2), key_values, next, skipped: Vec::new() })
+        Input::Page(Page {
+            header: store.header(2),
+            key_values,
+            next,
+            skipped: Vec::new(),
+        })
     };
     assert_eq!(feed.handle(page(0..2, Some("key/2"))).len(), 2);
-    assert!(matches!(feed.handle(page(2..3, None))[..], [FeedEvent::Upsert(_), FeedEvent::Synced { .. }]));
+    assert!(matches!(
+        feed.handle(page(2..3, None))[..],
+        [FeedEvent::Upsert(_), FeedEvent::Synced { .. }]
+    ));
     let (delete, create) = ([(0, false)].into(), [(4, true)].into());
     store.write(&delete);
     store.write(&create);
     store.write(&[(5, true)].into());
     let mut watched = |revision: usize| {
-        feed.handle(Input::Changes(store.header(revision), store.changes[revision].clone()))
+        feed.handle(Input::Changes(
+            store.header(revision),
+            store.changes[revision].clone(),
+        ))
     };
     assert!(matches!(watched(3)[..], [FeedEvent::Delete { .. }]));
     assert!(matches!(watched(4)[..], [FeedEvent::Upsert(_)]));
-    assert!(matches!(watched(5)[..], [FeedEvent::TooManyKeys { limit: 3 }]));
+    assert!(matches!(
+        watched(5)[..],
+        [FeedEvent::TooManyKeys { limit: 3 }]
+    ));
 }

@@ -58,10 +58,16 @@ impl Watch {
             .with_progress_notify();
         let send = |connection: Arc<Connection>| {
             let (mut watch, options) = (connection.watch.clone(), options.clone());
-            async move { Ok(watch.watch(range.start.clone(), Some(options)).await?.split()) }
+            async move {
+                Ok(watch
+                    .watch(range.start.clone(), Some(options))
+                    .await?
+                    .split())
+            }
         };
         let deadline = Instant::now() + requests.timeout;
-        let ((requests, responses), connection) = requests.once(OPERATION, prefix, deadline, send).await?;
+        let ((requests, responses), connection) =
+            requests.once(OPERATION, prefix, deadline, send).await?;
         let (prefix, range) = (prefix.to_owned(), range.clone());
         Ok(Self {
             requests,
@@ -95,7 +101,9 @@ impl Watch {
                 // Until the receiver has got an event, it does not know that an interruption is over.
                 let is_event = match &input {
                     Input::Watching(_) => false,
-                    Input::Changes(_, changes) => changes.iter().any(|change| change.revision() >= self.from),
+                    Input::Changes(_, changes) => {
+                        changes.iter().any(|change| change.revision() >= self.from)
+                    }
                     _ => true,
                 };
                 if is_event {
@@ -113,13 +121,19 @@ impl Watch {
     async fn response(&mut self, call: &Call) -> Result<WatchResponse, ClientError> {
         let mut first_request = None;
         loop {
-            let quiet_time =
-                if first_request.is_some() { PROGRESS_REQUEST_INTERVAL } else { self.quiet_time };
+            let quiet_time = if first_request.is_some() {
+                PROGRESS_REQUEST_INTERVAL
+            } else {
+                self.quiet_time
+            };
             match timeout(quiet_time, self.responses.message()).await {
                 Ok(Ok(Some(response))) => return Ok(response),
                 Ok(Ok(None)) => {
                     let source = Arc::new(Status::unavailable("the store ended the stream"));
-                    return Err(ClientError::Disconnected { call: call.clone(), source });
+                    return Err(ClientError::Disconnected {
+                        call: call.clone(),
+                        source,
+                    });
                 }
                 Ok(Err(error)) => return Err(ClientError::from_library(call.clone(), error)),
                 Err(_) => {}
@@ -128,7 +142,10 @@ impl Watch {
             // If the store does not read, the request waits behind a blocked stream. That counts as silence.
             let sent = timeout(PROGRESS_REQUEST_INTERVAL, self.requests.request_progress()).await;
             if since >= PROGRESS_TIMEOUT || matches!(sent, Ok(Err(_))) {
-                return Err(ClientError::TimedOut { call: call.clone(), after: since });
+                return Err(ClientError::TimedOut {
+                    call: call.clone(),
+                    after: since,
+                });
             }
         }
     }

@@ -18,14 +18,23 @@ pub(crate) fn decode(
     range: &KeyRange,
     call: &Call,
 ) -> Result<(Input, Vec<Vec<u8>>), ClientError> {
-    let malformed = |reason| ClientError::Malformed { call: call.clone(), reason };
+    let malformed = |reason| ClientError::Malformed {
+        call: call.clone(),
+        reason,
+    };
     if message.canceled && message.compact_revision != 0 {
         return Ok((Input::Compacted, Vec::new()));
     }
     if message.canceled {
-        let reason =
-            if message.cancel_reason.is_empty() { "no reason given" } else { &message.cancel_reason };
-        return Err(ClientError::WatchCanceled { call: call.clone(), reason: reason.to_owned() });
+        let reason = if message.cancel_reason.is_empty() {
+            "no reason given"
+        } else {
+            &message.cancel_reason
+        };
+        return Err(ClientError::WatchCanceled {
+            call: call.clone(),
+            reason: reason.to_owned(),
+        });
     }
     let header = Header::from_wire(message.header.as_ref());
     let header = header.ok_or_else(|| malformed("it has no cluster ID"))?;
@@ -49,15 +58,21 @@ pub(crate) fn decode(
 
 /// Decodes a change, or returns its key if it is not UTF-8.
 fn change(event: PbEvent, range: &KeyRange) -> Result<Result<Change, Vec<u8>>, &'static str> {
-    let event_type = EventType::try_from(event.r#type).map_err(|_| "an event has an unknown type")?;
+    let event_type =
+        EventType::try_from(event.r#type).map_err(|_| "an event has an unknown type")?;
     let key_value = event.kv.ok_or("an event has no key")?;
     if !range.contains(&key_value.key) {
         return Err("an event has a key outside of the watched range");
     }
-    Ok(KeyValue::from_wire(key_value).map(|key_value| match event_type {
-        EventType::Put => Change::Put(key_value),
-        EventType::Delete => Change::Delete { key: key_value.key, revision: key_value.mod_revision },
-    }))
+    Ok(
+        KeyValue::from_wire(key_value).map(|key_value| match event_type {
+            EventType::Put => Change::Put(key_value),
+            EventType::Delete => Change::Delete {
+                key: key_value.key,
+                revision: key_value.mod_revision,
+            },
+        }),
+    )
 }
 
 #[cfg(test)]
@@ -69,17 +84,36 @@ mod tests {
     use super::*;
 
     fn call() -> Call {
-        Call { operation: "watch", key: "k/".into(), endpoint: "http://store".into() }
+        Call {
+            operation: "watch",
+            key: "k/".into(),
+            endpoint: "http://store".into(),
+        }
     }
 
     fn message() -> PbWatchResponse {
-        let header = PbResponseHeader { cluster_id: 1, revision: 7, ..PbResponseHeader::default() };
-        PbWatchResponse { header: Some(header), ..PbWatchResponse::default() }
+        let header = PbResponseHeader {
+            cluster_id: 1,
+            revision: 7,
+            ..PbResponseHeader::default()
+        };
+        PbWatchResponse {
+            header: Some(header),
+            ..PbWatchResponse::default()
+        }
     }
 
     fn event(event_type: i32, key: &[u8]) -> PbEvent {
-        let kv = PbKeyValue { key: key.to_vec(), mod_revision: 7, ..PbKeyValue::default() };
-        PbEvent { r#type: event_type, kv: Some(kv), prev_kv: None }
+        let kv = PbKeyValue {
+            key: key.to_vec(),
+            mod_revision: 7,
+            ..PbKeyValue::default()
+        };
+        PbEvent {
+            r#type: event_type,
+            kv: Some(kv),
+            prev_kv: None,
+        }
     }
 
     fn decoded(message: PbWatchResponse) -> Result<(Input, Vec<Vec<u8>>), ClientError> {
@@ -89,17 +123,37 @@ mod tests {
     #[test]
     fn empty_value_is_a_put_and_non_utf8_keys_are_skipped() {
         let events = vec![event(0, b"k/a"), event(1, b"k/\xff"), event(1, b"k/b")];
-        let (input, skipped) = decoded(PbWatchResponse { events, ..message() }).unwrap();
-        let Input::Changes(_, changes) = input else { panic!("{input:?}") };
+        let (input, skipped) = decoded(PbWatchResponse {
+            events,
+            ..message()
+        })
+        .unwrap();
+        let Input::Changes(_, changes) = input else {
+            panic!("{input:?}")
+        };
         assert!(matches!(&changes[0], Change::Put(kv) if kv.key == "k/a" && kv.value.is_empty()));
-        assert_eq!(changes[1], Change::Delete { key: "k/b".into(), revision: 7 });
+        assert_eq!(
+            changes[1],
+            Change::Delete {
+                key: "k/b".into(),
+                revision: 7
+            }
+        );
         assert_eq!(skipped, [b"k/\xff"]);
     }
 
     #[test]
     fn invalid_messages_are_errors() {
-        for events in [vec![event(2, b"k/a")], vec![event(0, b"l")], vec![PbEvent::default()]] {
-            decoded(PbWatchResponse { events, ..message() }).unwrap_err();
+        for events in [
+            vec![event(2, b"k/a")],
+            vec![event(0, b"l")],
+            vec![PbEvent::default()],
+        ] {
+            decoded(PbWatchResponse {
+                events,
+                ..message()
+            })
+            .unwrap_err();
         }
         decoded(PbWatchResponse::default()).unwrap_err();
     }
@@ -132,9 +186,21 @@ mod tests {
 
     #[test]
     fn cancel_is_a_compaction_or_an_error() {
-        let compacted = PbWatchResponse { canceled: true, compact_revision: 5, ..message() };
+        let compacted = PbWatchResponse {
+            canceled: true,
+            compact_revision: 5,
+            ..message()
+        };
         assert!(matches!(decoded(compacted), Ok((Input::Compacted, _))));
-        let denied = PbWatchResponse { created: true, canceled: true, watch_id: -1, ..message() };
-        assert!(matches!(decoded(denied), Err(ClientError::WatchCanceled { .. })));
+        let denied = PbWatchResponse {
+            created: true,
+            canceled: true,
+            watch_id: -1,
+            ..message()
+        };
+        assert!(matches!(
+            decoded(denied),
+            Err(ClientError::WatchCanceled { .. })
+        ));
     }
 }

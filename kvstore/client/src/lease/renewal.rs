@@ -32,20 +32,30 @@ pub(crate) struct Renewal {
 impl Renewal {
     /// A lease that was requested at `requested`.
     pub(crate) fn new(ttl: Duration, requested: Instant) -> Self {
-        Self { ttl, renewed: requested, failures: 0, next: requested + ttl / 3 }
+        Self {
+            ttl,
+            renewed: requested,
+            failures: 0,
+            next: requested + ttl / 3,
+        }
     }
 
     /// What to do at `now`.
     pub(crate) fn next(&self, now: Instant) -> Next {
         let expiry = self.expiry();
-        if now >= expiry { Next::Lost } else { Next::RenewAt(self.next.min(expiry)) }
+        if now >= expiry {
+            Next::Lost
+        } else {
+            Next::RenewAt(self.next.min(expiry))
+        }
     }
 
     /// Deadline for a renewal that is sent at `requested`.
     ///
     /// Early enough to try another connection or endpoint, and never after the lease has expired.
     pub(crate) fn deadline(&self, requested: Instant) -> Instant {
-        self.expiry().min(requested + (self.ttl / 3).max(MIN_ATTEMPT))
+        self.expiry()
+            .min(requested + (self.ttl / 3).max(MIN_ATTEMPT))
     }
 
     /// When the lease is lost without another renewal.
@@ -78,7 +88,10 @@ mod tests {
         assert_eq!(renewal.next(start), Next::RenewAt(start + TTL / 3));
         let requested = start + TTL / 3;
         renewal.renewed(requested);
-        assert_eq!(renewal.next(requested + Duration::from_secs(1)), Next::RenewAt(requested + TTL / 3));
+        assert_eq!(
+            renewal.next(requested + Duration::from_secs(1)),
+            Next::RenewAt(requested + TTL / 3)
+        );
         assert_eq!(renewal.next(requested + TTL), Next::Lost);
     }
 
@@ -96,7 +109,10 @@ mod tests {
         assert_eq!((now, tries), (start + TTL, 2));
         let short = Renewal::new(Duration::from_secs(2), start);
         assert_eq!(short.deadline(start), start + Duration::from_secs(1));
-        assert_eq!(short.deadline(start + Duration::from_millis(1500)), start + Duration::from_secs(2));
+        assert_eq!(
+            short.deadline(start + Duration::from_millis(1500)),
+            start + Duration::from_secs(2)
+        );
     }
 
     #[test]

@@ -24,7 +24,9 @@ impl Actual {
             FeedEvent::Upsert(kv) => drop(self.keys.insert(kv.key, (kv.value, kv.lease))),
             FeedEvent::Delete { key, .. } => drop(self.keys.remove(&key)),
             FeedEvent::Synced { .. } => self.is_complete = true,
-            FeedEvent::Progress { .. } | FeedEvent::Interrupted { .. } | FeedEvent::TooManyKeys { .. } => {}
+            FeedEvent::Progress { .. }
+            | FeedEvent::Interrupted { .. }
+            | FeedEvent::TooManyKeys { .. } => {}
         }
     }
 
@@ -35,7 +37,11 @@ impl Actual {
 
     /// Writes that make the store match `desired`, with each key attached to `lease`. Without a lease, all
     /// keys are missing.
-    pub(super) fn plan(&self, desired: &BTreeMap<String, Vec<u8>>, lease: Option<i64>) -> Vec<Write> {
+    pub(super) fn plan(
+        &self,
+        desired: &BTreeMap<String, Vec<u8>>,
+        lease: Option<i64>,
+    ) -> Vec<Write> {
         let exists = |key: &str, value: &[u8]| {
             let found = self.keys.get(key);
             found.is_some_and(|(found, of)| *found == value && Some(*of) == lease)
@@ -43,7 +49,10 @@ impl Actual {
         let puts = desired
             .iter()
             .filter(|(key, value)| !exists(key, value))
-            .map(|(key, value)| Write::Put { key: key.clone(), value: value.clone() });
+            .map(|(key, value)| Write::Put {
+                key: key.clone(),
+                value: value.clone(),
+            });
         let deletes = self
             .written
             .iter()

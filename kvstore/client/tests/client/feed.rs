@@ -28,7 +28,10 @@ scenarios! {
 }
 
 async fn fill(client: &KvClient, keys: std::ops::Range<u32>) {
-    let put = |n: u32| Write::Put { key: format!("k/{n:04}"), value: n.to_string().into_bytes() };
+    let put = |n: u32| Write::Put {
+        key: format!("k/{n:04}"),
+        value: n.to_string().into_bytes(),
+    };
     client.apply(keys.map(put).collect()).await.unwrap();
 }
 
@@ -36,7 +39,10 @@ async fn existing_keys_come_before_synced_and_changes_after_it(kind: Kind) {
     let store = Store::start(kind).await;
     let client = store.client();
     fill(&client, 0..1201).await;
-    client.put("other", "outside of the prefix", None).await.unwrap();
+    client
+        .put("other", "outside of the prefix", None)
+        .await
+        .unwrap();
     let mut view = View::of(client.feed("k/"));
     view.until("the list", |view| view.synced == 1).await;
     assert_eq!((view.keys.len(), view.upserts.len()), (1201, 1201));
@@ -45,12 +51,25 @@ async fn existing_keys_come_before_synced_and_changes_after_it(kind: Kind) {
     client.delete("k/0008").await.unwrap();
     client.put("other", "still outside", None).await.unwrap();
     let last = client.put("k/last", "", None).await.unwrap();
-    view.until("the last write", |view| view.keys.contains_key("k/last")).await;
+    view.until("the last write", |view| view.keys.contains_key("k/last"))
+        .await;
     assert_eq!(view.keys["k/0007"].value, "changed");
-    assert_eq!((view.keys["k/empty"].value.len(), view.keys["k/last"].mod_revision), (0, last));
-    assert_eq!((view.deletes.as_slice(), view.synced, view.interrupted), (&["k/0008".to_owned()][..], 1, 0));
+    assert_eq!(
+        (
+            view.keys["k/empty"].value.len(),
+            view.keys["k/last"].mod_revision
+        ),
+        (0, last)
+    );
+    assert_eq!(
+        (view.deletes.as_slice(), view.synced, view.interrupted),
+        (&["k/0008".to_owned()][..], 1, 0)
+    );
     let listing = client.list("k/").await.unwrap();
-    assert_eq!(listing.key_values, view.keys.into_values().collect::<Vec<_>>());
+    assert_eq!(
+        listing.key_values,
+        view.keys.into_values().collect::<Vec<_>>()
+    );
 }
 
 async fn idle_feed_reports_progress(kind: Kind) {
@@ -67,7 +86,10 @@ async fn feed_of_a_store_without_writes_is_not_interrupted(kind: Kind) {
     let client = store.client();
     let last = client.put("k/a", "", None).await.unwrap();
     let mut view = View::of(client.feed("k/"));
-    view.until("progress or an interruption", |view| view.progress == last || view.interrupted > 0).await;
+    view.until("progress or an interruption", |view| {
+        view.progress == last || view.interrupted > 0
+    })
+    .await;
     assert_eq!((view.interrupted, view.upserts.len()), (0, 1));
 }
 
@@ -92,16 +114,22 @@ async fn feed_resumes_after_a_restart_without_a_list(kind: Kind) {
     let mut view = View::of(client.feed("k/"));
     view.until("the list", |view| view.synced == 1).await;
     for round in 0..3_u32 {
-        client.put("k/round", round.to_string(), None).await.unwrap();
+        client
+            .put("k/round", round.to_string(), None)
+            .await
+            .unwrap();
         store.kill();
-        view.until("the interruption", |view| view.interrupted == round + 1).await;
+        view.until("the interruption", |view| view.interrupted == round + 1)
+            .await;
         store.run().await;
         let writer = store.client();
         until_serving(&writer).await;
         fill(&writer, 100 * (round + 1)..100 * (round + 1) + 50).await;
         let last = writer.put("k/last", round.to_string(), None).await.unwrap();
         view.until("the last write", |view| {
-            view.keys.get("k/last").is_some_and(|kv| kv.mod_revision == last)
+            view.keys
+                .get("k/last")
+                .is_some_and(|kv| kv.mod_revision == last)
         })
         .await;
     }
@@ -109,7 +137,11 @@ async fn feed_resumes_after_a_restart_without_a_list(kind: Kind) {
     let upserts = view.upserts.len();
     view.upserts.sort();
     view.upserts.dedup();
-    assert_eq!((upserts, view.upserts.len()), (5 + 3 * (1 + 50 + 1), upserts), "a change came twice");
+    assert_eq!(
+        (upserts, view.upserts.len()),
+        (5 + 3 * (1 + 50 + 1), upserts),
+        "a change came twice"
+    );
 }
 
 async fn compaction_during_an_outage_needs_a_list(kind: Kind) {
@@ -120,7 +152,8 @@ async fn compaction_during_an_outage_needs_a_list(kind: Kind) {
     let mut view = View::of(client_of(&[&proxy.endpoint()]).feed("k/"));
     view.until("the list", |view| view.synced == 1).await;
     proxy.cut();
-    view.until("the interruption", |view| view.interrupted == 1).await;
+    view.until("the interruption", |view| view.interrupted == 1)
+        .await;
     writer.delete("k/0003").await.unwrap();
     writer.put("k/0004", "changed", None).await.unwrap();
     let revision = writer.put("k/new", "", None).await.unwrap();
@@ -128,12 +161,22 @@ async fn compaction_during_an_outage_needs_a_list(kind: Kind) {
     proxy.restore();
     view.until("the second list", |view| view.synced == 2).await;
     assert_eq!(view.deletes, ["k/0003"]);
-    assert_eq!(view.upserts.len(), 600 + 2, "only changes must be delivered again");
+    assert_eq!(
+        view.upserts.len(),
+        600 + 2,
+        "only changes must be delivered again"
+    );
     writer.put("k/new", "later", None).await.unwrap();
-    view.until("the next change", |view| view.keys["k/new"].value == "later").await;
+    view.until("the next change", |view| {
+        view.keys["k/new"].value == "later"
+    })
+    .await;
     assert_eq!(view.interrupted, 1);
     let listing = writer.list("k/").await.unwrap();
-    assert_eq!(listing.key_values, view.keys.into_values().collect::<Vec<_>>());
+    assert_eq!(
+        listing.key_values,
+        view.keys.into_values().collect::<Vec<_>>()
+    );
 }
 
 async fn store_of_another_cluster_replaces_all_keys(kind: Kind) {
@@ -163,21 +206,36 @@ async fn replaced(kind: Kind, token: &str, keys_after: u32) {
     proxy.restore();
     view.until("the second list", |view| view.synced == 2).await;
     assert_eq!(view.keys.len(), usize::try_from(keys_after).unwrap());
-    assert!(view.values().iter().all(|(_, value)| *value == "new"), "{:?}", view.values());
+    assert!(
+        view.values().iter().all(|(_, value)| *value == "new"),
+        "{:?}",
+        view.values()
+    );
     client.put("k/last", "", None).await.unwrap();
-    view.until("the next change", |view| view.keys.contains_key("k/last")).await;
+    view.until("the next change", |view| view.keys.contains_key("k/last"))
+        .await;
 }
 
 async fn feed_continues_over_another_endpoint(kind: Kind) {
     let store = Store::start(kind).await;
-    let proxies = [Proxy::start(store.address()).await, Proxy::start(store.address()).await];
+    let proxies = [
+        Proxy::start(store.address()).await,
+        Proxy::start(store.address()).await,
+    ];
     let writer = store.client();
-    let mut view = View::of(client_of(&[&proxies[0].endpoint(), &proxies[1].endpoint()]).feed("k/"));
+    let mut view =
+        View::of(client_of(&[&proxies[0].endpoint(), &proxies[1].endpoint()]).feed("k/"));
     view.until("the list", |view| view.synced == 1).await;
     for (round, proxy) in [0_u32, 1].into_iter().zip(&proxies) {
         proxy.cut();
-        writer.put("k/round", round.to_string(), None).await.unwrap();
-        view.until("the write", |view| view.values() == [("k/round", round.to_string().as_str())]).await;
+        writer
+            .put("k/round", round.to_string(), None)
+            .await
+            .unwrap();
+        view.until("the write", |view| {
+            view.values() == [("k/round", round.to_string().as_str())]
+        })
+        .await;
         proxy.restore();
     }
     assert_eq!(view.synced, 1);
@@ -191,10 +249,12 @@ async fn silent_connection_is_replaced(kind: Kind) {
     let mut view = View::of(client_of(&[&proxy.endpoint()]).feed("k/"));
     view.until("the list", |view| view.synced == 1).await;
     proxy.silence();
-    view.until("the interruption", |view| view.interrupted == 1).await;
+    view.until("the interruption", |view| view.interrupted == 1)
+        .await;
     proxy.restore();
     store.client().put("k/a", "", None).await.unwrap();
-    view.until("the write", |view| view.keys.contains_key("k/a")).await;
+    view.until("the write", |view| view.keys.contains_key("k/a"))
+        .await;
     assert_eq!(view.synced, 1);
 }
 
@@ -207,8 +267,12 @@ async fn slow_receiver_misses_nothing(kind: Kind) {
     for _ in 0..3 {
         fill(&client, 0..1500).await;
     }
-    view.until("all of it", |view| view.upserts.len() == 4500).await;
-    assert_eq!((view.keys.len(), view.synced, view.interrupted), (1500, 1, 0));
+    view.until("all of it", |view| view.upserts.len() == 4500)
+        .await;
+    assert_eq!(
+        (view.keys.len(), view.synced, view.interrupted),
+        (1500, 1, 0)
+    );
     assert!(view.upserts.is_sorted_by_key(|(_, revision)| *revision));
 }
 
@@ -224,15 +288,32 @@ async fn slow_receiver_buffers_a_bounded_amount(kind: Kind) {
     rests.until("the list", |view| view.synced == 1).await;
     let mut reads = View::of(client.feed("k/"));
     for _ in 0..ROUNDS {
-        let put = |n| Write::Put { key: format!("k/{n}"), value: vec![b'v'; VALUE_BYTES] };
+        let put = |n| Write::Put {
+            key: format!("k/{n}"),
+            value: vec![b'v'; VALUE_BYTES],
+        };
         client.apply((0..KEYS).map(put).collect()).await.unwrap();
     }
     let last = client.put("k/last", "", None).await.unwrap();
-    reads.until("all of it", |view| view.keys.contains_key("k/last")).await;
+    reads
+        .until("all of it", |view| view.keys.contains_key("k/last"))
+        .await;
     let (forwarded, all) = (proxy.forwarded(), ROUNDS * KEYS * VALUE_BYTES);
-    assert!(forwarded < all / 2, "{forwarded} of {all} bytes were taken from the store");
-    rests.until("all of it", |view| view.upserts.len() == ROUNDS * KEYS + 1).await;
-    assert_eq!((rests.keys["k/last"].mod_revision, rests.synced, rests.interrupted), (last, 1, 0));
+    assert!(
+        forwarded < all / 2,
+        "{forwarded} of {all} bytes were taken from the store"
+    );
+    rests
+        .until("all of it", |view| view.upserts.len() == ROUNDS * KEYS + 1)
+        .await;
+    assert_eq!(
+        (
+            rests.keys["k/last"].mod_revision,
+            rests.synced,
+            rests.interrupted
+        ),
+        (last, 1, 0)
+    );
 }
 
 async fn feed_starts_when_the_store_becomes_available(kind: Kind) {
@@ -240,7 +321,9 @@ async fn feed_starts_when_the_store_becomes_available(kind: Kind) {
     store.kill();
     let mut feed = store.client().feed("k/");
     let event = feed.next().await.unwrap();
-    let FeedEvent::Interrupted { error } = event else { panic!("{event:?}") };
+    let FeedEvent::Interrupted { error } = event else {
+        panic!("{event:?}")
+    };
     assert!(error.to_string().contains(store.endpoint()), "{error}");
     store.run().await;
     let mut view = View::of(feed);
@@ -256,9 +339,16 @@ async fn feed_with_a_limit_ends_beyond_it(kind: Kind) {
     while !matches!(feed.next().await.unwrap(), FeedEvent::Synced { .. }) {}
     client.put("k/last", "", None).await.unwrap();
     let event = feed.next().await.unwrap();
-    assert!(matches!(event, FeedEvent::TooManyKeys { limit: 20 }), "{event:?}");
+    assert!(
+        matches!(event, FeedEvent::TooManyKeys { limit: 20 }),
+        "{event:?}"
+    );
     assert!(feed.next().await.is_none());
-    let event = client.feed_with_limit("k/", 20, Duration::from_secs(15)).next().await.unwrap();
+    let event = client
+        .feed_with_limit("k/", 20, Duration::from_secs(15))
+        .next()
+        .await
+        .unwrap();
     assert!(matches!(event, FeedEvent::TooManyKeys { .. }), "{event:?}");
 }
 
@@ -267,11 +357,22 @@ async fn untrusted_store_is_read_without_large_messages(kind: Kind) {
     let client = store.client();
     // Together they exceed the limit of a message: as a page, and as the events of one revision.
     for number in 0..5 {
-        client.put(&format!("k/large/{number}/{}", "k".repeat(1 << 20)), "", None).await.unwrap();
+        client
+            .put(
+                &format!("k/large/{number}/{}", "k".repeat(1 << 20)),
+                "",
+                None,
+            )
+            .await
+            .unwrap();
     }
     fill(&client, 0..600).await;
     let endpoints = vec![store.endpoint().to_owned()];
-    let options = ClientOptions { endpoints, tls: None, request_timeout: Duration::from_secs(30) };
+    let options = ClientOptions {
+        endpoints,
+        tls: None,
+        request_timeout: Duration::from_secs(30),
+    };
     let untrusted = KvClient::untrusted(options).unwrap();
     assert_eq!(untrusted.list("k/").await.unwrap().key_values.len(), 605);
     let mut view = View::of(untrusted.feed("k/"));
@@ -279,9 +380,17 @@ async fn untrusted_store_is_read_without_large_messages(kind: Kind) {
     client.delete_prefix("k/large/").await.unwrap();
     view.until("another list", |view| view.synced == 2).await;
     // The next watch starts with the same large revision.
-    let third_list = timeout(Duration::from_secs(2), view.until("a list", |view| view.synced > 2)).await;
+    let third_list = timeout(
+        Duration::from_secs(2),
+        view.until("a list", |view| view.synced > 2),
+    )
+    .await;
     assert!(third_list.is_err(), "an unchanged store is listed again");
     client.put("k/last", "", None).await.unwrap();
-    view.until("the last write", |view| view.keys.contains_key("k/last")).await;
-    assert_eq!((view.keys.len(), view.deletes.len(), view.interrupted), (601, 5, 0));
+    view.until("the last write", |view| view.keys.contains_key("k/last"))
+        .await;
+    assert_eq!(
+        (view.keys.len(), view.deletes.len(), view.interrupted),
+        (601, 5, 0)
+    );
 }

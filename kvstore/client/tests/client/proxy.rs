@@ -35,8 +35,18 @@ impl Proxy {
         let (mode, modes) = watch::channel(Mode::Forward);
         let mut tasks = JoinSet::new();
         let forwarded = Arc::<AtomicUsize>::default();
-        tasks.spawn(accept(listener, target.to_owned(), modes, Arc::clone(&forwarded)));
-        Self { address, mode, forwarded, _tasks: tasks }
+        tasks.spawn(accept(
+            listener,
+            target.to_owned(),
+            modes,
+            Arc::clone(&forwarded),
+        ));
+        Self {
+            address,
+            mode,
+            forwarded,
+            _tasks: tasks,
+        }
     }
 
     pub(crate) fn endpoint(&self) -> String {
@@ -74,10 +84,18 @@ async fn accept(
         if *modes.borrow() == Mode::Cut {
             continue;
         }
-        let Ok(server) = TcpStream::connect(&target).await else { continue };
-        let ((from_client, to_client), (from_server, to_server)) = (client.into_split(), server.into_split());
+        let Ok(server) = TcpStream::connect(&target).await else {
+            continue;
+        };
+        let ((from_client, to_client), (from_server, to_server)) =
+            (client.into_split(), server.into_split());
         relays.spawn(relay(from_client, to_server, modes.clone(), Arc::default()));
-        relays.spawn(relay(from_server, to_client, modes.clone(), Arc::clone(&forwarded)));
+        relays.spawn(relay(
+            from_server,
+            to_client,
+            modes.clone(),
+            Arc::clone(&forwarded),
+        ));
     }
 }
 

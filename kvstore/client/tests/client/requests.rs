@@ -6,7 +6,8 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use landbridge_kvstore_client::{
-    ClientError, ClientOptions, Creation, KeyValue, KvClient, Listing, OptionsError, TlsFiles, Write,
+    ClientError, ClientOptions, Creation, KeyValue, KvClient, Listing, OptionsError, TlsFiles,
+    Write,
 };
 use tokio::task::JoinSet;
 
@@ -27,7 +28,10 @@ scenarios! {
 }
 
 fn put(key: impl Into<String>, value: impl Into<String>) -> Write {
-    Write::Put { key: key.into(), value: value.into().into_bytes() }
+    Write::Put {
+        key: key.into(),
+        value: value.into().into_bytes(),
+    }
 }
 
 async fn put_get_list_and_delete(kind: Kind) {
@@ -48,8 +52,14 @@ async fn put_get_list_and_delete(kind: Kind) {
     assert_eq!(client.get("a/b").await.unwrap(), Some(expected.clone()));
     client.put("a/c", "three", None).await.unwrap();
     client.put("b", "four", None).await.unwrap();
-    let Listing { key_values, revision } = client.list("a/").await.unwrap();
-    assert_eq!((key_values.len(), &key_values[0], revision), (2, &expected, second + 2));
+    let Listing {
+        key_values,
+        revision,
+    } = client.list("a/").await.unwrap();
+    assert_eq!(
+        (key_values.len(), &key_values[0], revision),
+        (2, &expected, second + 2)
+    );
 
     let probe = client.probe().await.unwrap();
     assert_eq!(probe.revision, second + 2);
@@ -64,15 +74,28 @@ async fn put_get_list_and_delete(kind: Kind) {
 async fn list_of_many_pages_has_one_revision_despite_writes(kind: Kind) {
     let store = Store::start(kind).await;
     let client = store.client();
-    client.apply((0..1300).map(|n| put(format!("k/{n:04}"), "filler")).collect()).await.unwrap();
-    let (stop, written) = (Arc::new(AtomicBool::new(false)), Arc::<AtomicU32>::default());
+    client
+        .apply(
+            (0..1300)
+                .map(|n| put(format!("k/{n:04}"), "filler"))
+                .collect(),
+        )
+        .await
+        .unwrap();
+    let (stop, written) = (
+        Arc::new(AtomicBool::new(false)),
+        Arc::<AtomicU32>::default(),
+    );
     // The first and the last key of the list change in one transaction.
     let writer = tokio::spawn({
         let (client, stop, written) = (client.clone(), stop.clone(), written.clone());
         async move {
             while !stop.load(Ordering::Relaxed) {
                 let value = (written.load(Ordering::Relaxed) + 1).to_string();
-                client.apply(vec![put("k/", &value), put("k/zzz", &value)]).await.unwrap();
+                client
+                    .apply(vec![put("k/", &value), put("k/zzz", &value)])
+                    .await
+                    .unwrap();
                 written.fetch_add(1, Ordering::Relaxed);
             }
         }
@@ -80,13 +103,22 @@ async fn list_of_many_pages_has_one_revision_despite_writes(kind: Kind) {
     let (mut seen, mut disturbed) = (BTreeSet::new(), 0);
     let deadline = Instant::now() + Duration::from_mins(3);
     while seen.len() < 5 || disturbed < 5 {
-        assert!(Instant::now() < deadline, "{disturbed} lists had concurrent writes, and saw {seen:?}");
+        assert!(
+            Instant::now() < deadline,
+            "{disturbed} lists had concurrent writes, and saw {seen:?}"
+        );
         let before = written.load(Ordering::Relaxed);
-        let Listing { key_values, revision } = client.list("k/").await.unwrap();
+        let Listing {
+            key_values,
+            revision,
+        } = client.list("k/").await.unwrap();
         assert!(key_values.iter().all(|kv| kv.mod_revision <= revision));
         let (first, last) = (&key_values[0], &key_values[key_values.len() - 1]);
         if key_values.len() > 1300 {
-            assert_eq!((key_values.len(), first.key.as_str(), &first.value), (1302, "k/", &last.value));
+            assert_eq!(
+                (key_values.len(), first.key.as_str(), &first.value),
+                (1302, "k/", &last.value)
+            );
             seen.insert(first.value.clone());
         }
         disturbed += usize::from(written.load(Ordering::Relaxed) > before);
@@ -100,15 +132,23 @@ async fn only_one_of_many_concurrent_creates_succeeds(kind: Kind) {
     let mut contenders = JoinSet::new();
     for n in 0..12_u32 {
         let client = store.client();
-        contenders.spawn(async move { (n, client.create("lock", n.to_string(), None).await.unwrap()) });
+        contenders
+            .spawn(async move { (n, client.create("lock", n.to_string(), None).await.unwrap()) });
     }
     let outcomes = contenders.join_all().await;
-    let winners: Vec<_> =
-        outcomes.iter().filter(|(_, creation)| matches!(creation, Creation::Created { .. })).collect();
-    let [(winner, Creation::Created { revision })] = winners.as_slice() else { panic!("{outcomes:?}") };
+    let winners: Vec<_> = outcomes
+        .iter()
+        .filter(|(_, creation)| matches!(creation, Creation::Created { .. }))
+        .collect();
+    let [(winner, Creation::Created { revision })] = winners.as_slice() else {
+        panic!("{outcomes:?}")
+    };
     for (_, creation) in &outcomes {
         if let Creation::Exists(kv) = creation {
-            assert_eq!((kv.value.as_ref(), kv.mod_revision), (winner.to_string().as_bytes(), *revision));
+            assert_eq!(
+                (kv.value.as_ref(), kv.mod_revision),
+                (winner.to_string().as_bytes(), *revision)
+            );
         }
     }
 }
@@ -126,7 +166,11 @@ async fn concurrent_replaces_lose_no_update(kind: Kind) {
                 loop {
                     let now = client.get("count").await.unwrap().unwrap();
                     let count: u32 = str::from_utf8(&now.value).unwrap().parse().unwrap();
-                    if client.replace("count", (count + 1).to_string(), now.mod_revision).await.unwrap() {
+                    if client
+                        .replace("count", (count + 1).to_string(), now.mod_revision)
+                        .await
+                        .unwrap()
+                    {
                         break;
                     }
                 }
@@ -144,7 +188,13 @@ async fn many_writes_are_applied_in_order(kind: Kind) {
     let before = client.probe().await.unwrap().revision;
     assert_eq!(client.apply(Vec::new()).await.unwrap(), before);
     let mut writes: Vec<_> = (0..300).map(|n| put(format!("k/{n}"), "v")).collect();
-    writes.extend([put("k/7", "again"), Write::Delete { key: "k/8".to_owned() }, put("k/8", "back")]);
+    writes.extend([
+        put("k/7", "again"),
+        Write::Delete {
+            key: "k/8".to_owned(),
+        },
+        put("k/8", "back"),
+    ]);
     let revision = client.apply(writes).await.unwrap();
     // 128, 128, 46, and one more because a key occurs twice.
     assert_eq!(revision, before + 4);
@@ -158,15 +208,27 @@ async fn pages_can_exceed_four_mebibytes(kind: Kind) {
     let store = Store::start(kind).await;
     let client = store.client();
     for n in 0..6 {
-        client.put(&format!("large/{n}"), vec![n; 1 << 20], None).await.unwrap();
+        client
+            .put(&format!("large/{n}"), vec![n; 1 << 20], None)
+            .await
+            .unwrap();
     }
     let listing = client.list("large/").await.unwrap();
-    assert_eq!(listing.key_values.iter().map(|kv| kv.value.len()).sum::<usize>(), 6 << 20);
+    assert_eq!(
+        listing
+            .key_values
+            .iter()
+            .map(|kv| kv.value.len())
+            .sum::<usize>(),
+        6 << 20
+    );
 }
 
 async fn non_utf8_keys_are_skipped_and_counted(kind: Kind) {
     let store = Store::start(kind).await;
-    let mut raw = etcd_client::Client::connect([store.endpoint()], None).await.unwrap();
+    let mut raw = etcd_client::Client::connect([store.endpoint()], None)
+        .await
+        .unwrap();
     raw.put(b"k/\xff".as_slice(), "?", None).await.unwrap();
     let client = store.client();
     client.put("k/a", "!", None).await.unwrap();
@@ -183,12 +245,22 @@ async fn silent_endpoint_costs_one_timeout(kind: Kind) {
     let mut firsts = BTreeSet::new();
     for seed in 0.. {
         let endpoints = vec![silent.endpoint(), store.endpoint().to_owned()];
-        let client =
-            KvClient::with_seed(ClientOptions { endpoints, tls: None, request_timeout }, seed).unwrap();
+        let client = KvClient::with_seed(
+            ClientOptions {
+                endpoints,
+                tls: None,
+                request_timeout,
+            },
+            seed,
+        )
+        .unwrap();
         let outcome = client.put("key", "value", None).await;
         firsts.insert(outcome.is_ok());
         if let Err(error) = outcome {
-            assert!(matches!(error, ClientError::TimedOut { .. }) && error.may_be_applied(), "{error}");
+            assert!(
+                matches!(error, ClientError::TimedOut { .. }) && error.may_be_applied(),
+                "{error}"
+            );
             client.put("key", "value", None).await.unwrap();
         }
         if firsts.len() == 2 {
@@ -205,7 +277,10 @@ async fn reads_survive_a_restart_of_the_store(kind: Kind) {
     // The first request may find that the connection breaks.
     client.put("key", "value", None).await.unwrap_err();
     let gone = client.put("key", "value", None).await.unwrap_err();
-    assert!(matches!(gone, ClientError::Unreachable { .. }) && !gone.may_be_applied(), "{gone:?}");
+    assert!(
+        matches!(gone, ClientError::Unreachable { .. }) && !gone.may_be_applied(),
+        "{gone:?}"
+    );
     store.run().await;
     crate::store::until_serving(&store.client()).await;
     assert_eq!(client.get("key").await.unwrap().unwrap().value, "value");
@@ -213,8 +288,15 @@ async fn reads_survive_a_restart_of_the_store(kind: Kind) {
 
 async fn errors_name_operation_key_and_endpoint(kind: Kind) {
     let store = Store::start(kind).await;
-    let error = store.client().put("some/key", "value", Some(4711)).await.unwrap_err();
-    assert!(matches!(error, ClientError::LeaseNotFound { .. }), "{error:?}");
+    let error = store
+        .client()
+        .put("some/key", "value", Some(4711))
+        .await
+        .unwrap_err();
+    assert!(
+        matches!(error, ClientError::LeaseNotFound { .. }),
+        "{error:?}"
+    );
     let message = error.to_string();
     for part in ["put", "some/key", store.endpoint()] {
         assert!(message.contains(part), "{message}");
@@ -227,17 +309,41 @@ async fn errors_name_operation_key_and_endpoint(kind: Kind) {
 fn invalid_options_are_refused() {
     let made = |endpoint: &str, with_files: bool| {
         let path = || "file".into();
-        let tls =
-            with_files.then(|| TlsFiles { ca: path(), certificate: path(), key: path(), server_name: None });
+        let tls = with_files.then(|| TlsFiles {
+            ca: path(),
+            certificate: path(),
+            key: path(),
+            server_name: None,
+        });
         let endpoints = vec![endpoint.to_owned()];
-        KvClient::new(ClientOptions { endpoints, tls, request_timeout: Duration::from_secs(1) })
+        KvClient::new(ClientOptions {
+            endpoints,
+            tls,
+            request_timeout: Duration::from_secs(1),
+        })
     };
     made("http://store:2379", false).unwrap();
     made("https://[::1]:2379", true).unwrap();
-    assert!(matches!(made("https://store:2379", false), Err(OptionsError::TlsWithoutFiles { .. })));
-    assert!(matches!(made("http://store:2379", true), Err(OptionsError::FilesWithoutTls { .. })));
-    assert!(matches!(made("store:2379", false), Err(OptionsError::InvalidEndpoint { .. })));
-    assert!(matches!(made("http://", false), Err(OptionsError::InvalidEndpoint { .. })));
-    let none = ClientOptions { endpoints: vec![], tls: None, request_timeout: Duration::from_secs(1) };
+    assert!(matches!(
+        made("https://store:2379", false),
+        Err(OptionsError::TlsWithoutFiles { .. })
+    ));
+    assert!(matches!(
+        made("http://store:2379", true),
+        Err(OptionsError::FilesWithoutTls { .. })
+    ));
+    assert!(matches!(
+        made("store:2379", false),
+        Err(OptionsError::InvalidEndpoint { .. })
+    ));
+    assert!(matches!(
+        made("http://", false),
+        Err(OptionsError::InvalidEndpoint { .. })
+    ));
+    let none = ClientOptions {
+        endpoints: vec![],
+        tls: None,
+        request_timeout: Duration::from_secs(1),
+    };
     assert!(matches!(KvClient::new(none), Err(OptionsError::NoEndpoint)));
 }

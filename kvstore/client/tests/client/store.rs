@@ -7,7 +7,9 @@ use std::time::{Duration, Instant};
 
 use landbridge_kvstore_client::{ClientOptions, KvClient, TlsFiles};
 use landbridge_kvstore_server::engine::{ClusterOptions, EngineOptions};
-use landbridge_kvstore_server::{Access, AuthOptions, ListenAddress, ListenUrl, Server, ServerOptions};
+use landbridge_kvstore_server::{
+    Access, AuthOptions, ListenAddress, ListenUrl, Server, ServerOptions,
+};
 use landbridge_lab::requirement::etcd;
 use landbridge_lab::{EtcdMember, ReservedPort, wait_until_async};
 use tempfile::TempDir;
@@ -20,9 +22,13 @@ pub(crate) struct Kind {
 
 type Starting = Pin<Box<dyn Future<Output = Box<dyn Send>> + Send>>;
 
-pub(crate) const ETCD: Kind = Kind { run: |place| Box::pin(std::future::ready(run_etcd(&place))) };
+pub(crate) const ETCD: Kind = Kind {
+    run: |place| Box::pin(std::future::ready(run_etcd(&place))),
+};
 
-pub(crate) const LANDBRIDGE: Kind = Kind { run: |place| Box::pin(run_landbridge(place)) };
+pub(crate) const LANDBRIDGE: Kind = Kind {
+    run: |place| Box::pin(run_landbridge(place)),
+};
 
 /// Address and data directory of a store.
 #[derive(Clone)]
@@ -67,7 +73,14 @@ impl Store {
             token: "first".to_owned(),
             tls,
         };
-        let mut store = Self { kind, place, running: None, folder, data_folders: 0, _ports: ports };
+        let mut store = Self {
+            kind,
+            place,
+            running: None,
+            folder,
+            data_folders: 0,
+            _ports: ports,
+        };
         store.run().await;
         store
     }
@@ -98,21 +111,34 @@ impl Store {
     pub(crate) async fn replace(&mut self, token: &str) {
         self.kill();
         self.data_folders += 1;
-        self.place.data = self.folder.path().join(format!("data-{}", self.data_folders));
+        self.place.data = self
+            .folder
+            .path()
+            .join(format!("data-{}", self.data_folders));
         token.clone_into(&mut self.place.token);
         self.run().await;
     }
 
     pub(crate) async fn compact(&self, revision: i64) {
-        let mut client = etcd_client::Client::connect([self.endpoint()], None).await.unwrap();
+        let mut client = etcd_client::Client::connect([self.endpoint()], None)
+            .await
+            .unwrap();
         client.compact(revision, None).await.unwrap();
     }
 }
 
 pub(crate) fn client_of(endpoints: &[&str]) -> KvClient {
-    let endpoints = endpoints.iter().map(|&endpoint| endpoint.to_owned()).collect();
+    let endpoints = endpoints
+        .iter()
+        .map(|&endpoint| endpoint.to_owned())
+        .collect();
     let request_timeout = Duration::from_mins(1);
-    KvClient::new(ClientOptions { endpoints, tls: None, request_timeout }).unwrap()
+    KvClient::new(ClientOptions {
+        endpoints,
+        tls: None,
+        request_timeout,
+    })
+    .unwrap()
 }
 
 pub(crate) async fn until_serving(client: &KvClient) {
@@ -121,19 +147,39 @@ pub(crate) async fn until_serving(client: &KvClient) {
 
 fn run_etcd(place: &Place) -> Box<dyn Send> {
     let mut command = Command::new(etcd().expect("scenarios for etcd only run if it is installed"));
-    command.args(["--unsafe-no-fsync", "--log-level", "error", "--initial-cluster-token", &place.token]);
+    command.args([
+        "--unsafe-no-fsync",
+        "--log-level",
+        "error",
+        "--initial-cluster-token",
+        &place.token,
+    ]);
     if let Some(tls) = &place.tls {
-        command.arg("--client-cert-auth").arg("--trusted-ca-file").arg(&tls.ca);
-        command.arg("--cert-file").arg(&tls.certificate).arg("--key-file").arg(&tls.key);
+        command
+            .arg("--client-cert-auth")
+            .arg("--trusted-ca-file")
+            .arg(&tls.ca);
+        command
+            .arg("--cert-file")
+            .arg(&tls.certificate)
+            .arg("--key-file")
+            .arg(&tls.key);
     }
-    let member = EtcdMember::new(place.endpoint.clone(), place.peer.clone(), place.data.clone());
+    let member = EtcdMember::new(
+        place.endpoint.clone(),
+        place.peer.clone(),
+        place.data.clone(),
+    );
     Box::new(member.spawn(command).unwrap())
 }
 
 /// Runs the server in this process. Dropping it stops it immediately.
 async fn run_landbridge(place: Place) -> Box<dyn Send> {
     let (scheme, address) = place.endpoint.split_once("://").unwrap();
-    let listen = ListenUrl { tls: scheme == "https", address: ListenAddress::Tcp(address.parse().unwrap()) };
+    let listen = ListenUrl {
+        tls: scheme == "https",
+        address: ListenAddress::Tcp(address.parse().unwrap()),
+    };
     let tls = place.tls.as_ref().map(|files| {
         let files = landbridge_kvstore_server::TlsFiles {
             ca: files.ca.clone(),
@@ -144,7 +190,10 @@ async fn run_landbridge(place: Place) -> Box<dyn Send> {
     });
     let options = || {
         let engine = EngineOptions {
-            cluster: ClusterOptions { token: place.token.clone(), ..ClusterOptions::default() },
+            cluster: ClusterOptions {
+                token: place.token.clone(),
+                ..ClusterOptions::default()
+            },
             ..EngineOptions::new(&place.data)
         };
         ServerOptions {

@@ -24,7 +24,12 @@ const LOOPBACK: [&str; 2] = ["127.0.0.1", "::1"];
 fn client(store: &Store, files: &TlsFiles) -> KvClient {
     let endpoints = vec![store.endpoint().to_owned()];
     let request_timeout = Duration::from_secs(3);
-    KvClient::new(ClientOptions { endpoints, tls: Some(files.clone()), request_timeout }).unwrap()
+    KvClient::new(ClientOptions {
+        endpoints,
+        tls: Some(files.clone()),
+        request_timeout,
+    })
+    .unwrap()
 }
 
 async fn mutual_tls_works(kind: Kind) {
@@ -51,9 +56,18 @@ async fn server_of_another_ca_is_refused(kind: Kind) {
     let files = ca.issue(folder.path(), "client", &[]);
     until_serving(&client(&store, &files)).await;
     let other = Ca::new("ca").issue(folder.path(), "other", &[]);
-    let mistrusting = TlsFiles { ca: other.ca, ..files };
-    let error = client(&store, &mistrusting).put("key", "value", None).await.unwrap_err();
-    assert!(matches!(error, ClientError::Unreachable { .. }), "{error:?}");
+    let mistrusting = TlsFiles {
+        ca: other.ca,
+        ..files
+    };
+    let error = client(&store, &mistrusting)
+        .put("key", "value", None)
+        .await
+        .unwrap_err();
+    assert!(
+        matches!(error, ClientError::Unreachable { .. }),
+        "{error:?}"
+    );
 }
 
 async fn server_with_another_name_is_refused(kind: Kind) {
@@ -67,13 +81,17 @@ async fn server_with_another_name_is_refused(kind: Kind) {
     store.run().await;
     let refused = async {
         loop {
-            let Err(ClientError::Unreachable { source, .. }) = client.get("key").await else { continue };
+            let Err(ClientError::Unreachable { source, .. }) = client.get("key").await else {
+                continue;
+            };
             if format!("{source:?}").contains("NotValidForName") {
                 return;
             }
         }
     };
-    tokio::time::timeout(Duration::from_secs(20), refused).await.unwrap();
+    tokio::time::timeout(Duration::from_secs(20), refused)
+        .await
+        .unwrap();
 }
 
 async fn rotated_certificates_are_used_for_new_connections(kind: Kind) {
@@ -88,8 +106,12 @@ async fn rotated_certificates_are_used_for_new_connections(kind: Kind) {
 
     let new = Ca::new("new");
     new.issue(folder.path(), "client", &[]);
-    client.put("k/a", "over the old connection", None).await.unwrap();
-    view.until("the first write", |view| view.keys.contains_key("k/a")).await;
+    client
+        .put("k/a", "over the old connection", None)
+        .await
+        .unwrap();
+    view.until("the first write", |view| view.keys.contains_key("k/a"))
+        .await;
 
     // The new server refuses clients with an old certificate, and old clients do not trust it.
     store.kill();
@@ -97,7 +119,8 @@ async fn rotated_certificates_are_used_for_new_connections(kind: Kind) {
     store.run().await;
     until_serving(&client).await;
     client.put("k/b", "over the new one", None).await.unwrap();
-    view.until("the second write", |view| view.keys.contains_key("k/b")).await;
+    view.until("the second write", |view| view.keys.contains_key("k/b"))
+        .await;
     assert_eq!((view.synced, view.interrupted), (1, 1));
 }
 
@@ -108,13 +131,19 @@ async fn refused_client_reads_its_files_again(kind: Kind) {
     let files = ca.issue(folder.path(), "client", &[]);
     until_serving(&client(&store, &files)).await;
     let stranger = Ca::new("stranger").issue(folder.path(), "stranger", &[]);
-    for (from, to) in [(&stranger.certificate, &files.certificate), (&stranger.key, &files.key)] {
+    for (from, to) in [
+        (&stranger.certificate, &files.certificate),
+        (&stranger.key, &files.key),
+    ] {
         fs::copy(from, to).unwrap();
     }
     let client = client(&store, &files);
     let error = client.put("key", "value", None).await.unwrap_err();
     assert!(
-        matches!(error, ClientError::Unreachable { .. } | ClientError::Disconnected { .. }),
+        matches!(
+            error,
+            ClientError::Unreachable { .. } | ClientError::Disconnected { .. }
+        ),
         "expected the server's refusal, not a timeout: {error:?}"
     );
     ca.issue(folder.path(), "client", &[]);
@@ -130,7 +159,10 @@ async fn missing_file_is_named_in_the_error(kind: Kind) {
     fs::rename(&files.key, &away).unwrap();
     let client = client(&store, &files);
     let error = client.get("key").await.unwrap_err();
-    assert!(error.to_string().contains(files.key.to_str().unwrap()), "{error}");
+    assert!(
+        error.to_string().contains(files.key.to_str().unwrap()),
+        "{error}"
+    );
     fs::rename(&away, &files.key).unwrap();
     until_serving(&client).await;
 }

@@ -21,21 +21,33 @@ pub(crate) struct View {
 impl View {
     pub(crate) fn of(feed: Feed) -> Self {
         let (keys, upserts, deletes) = (BTreeMap::new(), Vec::new(), Vec::new());
-        Self { feed, keys, upserts, deletes, synced: 0, interrupted: 0, progress: 0 }
+        Self {
+            feed,
+            keys,
+            upserts,
+            deletes,
+            synced: 0,
+            interrupted: 0,
+            progress: 0,
+        }
     }
 
     /// Receives events until `done`. Fails after a minute without events.
     pub(crate) async fn until(&mut self, what: &str, done: impl Fn(&Self) -> bool) {
         while !done(self) {
             let event = timeout(Duration::from_mins(1), self.feed.next()).await;
-            let event = event.unwrap_or_else(|_| panic!("timeout waiting for {what}: {:?}", self.summary()));
+            let event = event
+                .unwrap_or_else(|_| panic!("timeout waiting for {what}: {:?}", self.summary()));
             match event.expect("a feed has no end") {
                 FeedEvent::Upsert(kv) => {
                     self.upserts.push((kv.key.clone(), kv.mod_revision));
                     self.keys.insert(kv.key.clone(), kv);
                 }
                 FeedEvent::Delete { key, .. } => {
-                    assert!(self.keys.remove(&key).is_some(), "deleted an unknown key: {key}");
+                    assert!(
+                        self.keys.remove(&key).is_some(),
+                        "deleted an unknown key: {key}"
+                    );
                     self.deletes.push(key);
                 }
                 FeedEvent::Synced { .. } => self.synced += 1,
@@ -48,10 +60,18 @@ impl View {
 
     /// Keys with their values.
     pub(crate) fn values(&self) -> Vec<(&str, &str)> {
-        self.keys.values().map(|kv| (kv.key.as_str(), str::from_utf8(&kv.value).unwrap())).collect()
+        self.keys
+            .values()
+            .map(|kv| (kv.key.as_str(), str::from_utf8(&kv.value).unwrap()))
+            .collect()
     }
 
     fn summary(&self) -> (usize, u32, u32, i64) {
-        (self.keys.len(), self.synced, self.interrupted, self.progress)
+        (
+            self.keys.len(),
+            self.synced,
+            self.interrupted,
+            self.progress,
+        )
     }
 }

@@ -23,7 +23,11 @@ struct UsedRange {
 
 impl AddressesByCluster {
     /// Returns the first cluster besides `own` that uses an address of `range`, with its CIDR or node address.
-    pub fn find_overlap(&self, range: &IpPrefix, own: &ClusterName) -> Option<(&ClusterName, IpPrefix)> {
+    pub fn find_overlap(
+        &self,
+        range: &IpPrefix,
+        own: &ClusterName,
+    ) -> Option<(&ClusterName, IpPrefix)> {
         self.overlaps(range, own).next()
     }
 
@@ -34,15 +38,27 @@ impl AddressesByCluster {
         own: &ClusterName,
     ) -> impl Iterator<Item = (&ClusterName, IpPrefix)> {
         let first = range.network();
-        let around = self.outermost.range(..first).next_back().filter(|(_, used)| used.range.contains(first));
-        let within = self.outermost.range(first..).take_while(|(start, _)| range.contains(**start));
-        let has_others = around.into_iter().chain(within).any(|(_, used)| used.user.as_ref() != Some(own));
+        let around = self
+            .outermost
+            .range(..first)
+            .next_back()
+            .filter(|(_, used)| used.range.contains(first));
+        let within = self
+            .outermost
+            .range(first..)
+            .take_while(|(start, _)| range.contains(**start));
+        let has_others = around
+            .into_iter()
+            .chain(within)
+            .any(|(_, used)| used.user.as_ref() != Some(own));
         let others = has_others
             .then_some(&self.clusters)
             .into_iter()
             .flatten()
             .filter(move |(cluster, _)| *cluster != own);
-        others.flat_map(|(cluster, addresses)| addresses.overlaps(range).map(move |used| (cluster, used)))
+        others.flat_map(|(cluster, addresses)| {
+            addresses.overlaps(range).map(move |used| (cluster, used))
+        })
     }
 }
 
@@ -57,10 +73,23 @@ impl Deref for AddressesByCluster {
 impl From<BTreeMap<ClusterName, Addresses>> for AddressesByCluster {
     fn from(clusters: BTreeMap<ClusterName, Addresses>) -> Self {
         let mut ranges = Vec::new();
-        for (cluster, Addresses { pod_cidrs, service_cidrs, nodes }) in &clusters {
+        for (
+            cluster,
+            Addresses {
+                pod_cidrs,
+                service_cidrs,
+                nodes,
+            },
+        ) in &clusters
+        {
             let nodes = nodes.iter().copied().map(IpPrefix::host);
             ranges.extend(
-                pod_cidrs.iter().chain(service_cidrs).copied().chain(nodes).map(|range| (range, cluster)),
+                pod_cidrs
+                    .iter()
+                    .chain(service_cidrs)
+                    .copied()
+                    .chain(nodes)
+                    .map(|range| (range, cluster)),
             );
         }
         // In this order, a range comes before those within it.
@@ -71,10 +100,19 @@ impl From<BTreeMap<ClusterName, Addresses>> for AddressesByCluster {
             if let Some(outer) = last.filter(|last| last.range.contains(range.network())) {
                 outer.user.take_if(|user| user != cluster);
             } else {
-                outermost.insert(range.network(), UsedRange { range, user: Some(cluster.clone()) });
+                outermost.insert(
+                    range.network(),
+                    UsedRange {
+                        range,
+                        user: Some(cluster.clone()),
+                    },
+                );
             }
         }
-        Self { clusters, outermost }
+        Self {
+            clusters,
+            outermost,
+        }
     }
 }
 
@@ -92,7 +130,9 @@ mod tests {
     fn range() -> impl Strategy<Value = IpPrefix> {
         (any::<bool>(), 0..64_u8, 0..6_u8).prop_map(|(is_ipv4, last, host_bits)| {
             if is_ipv4 {
-                IpPrefix::V4(Prefix::containing(Ipv4Addr::new(10, 0, 0, last), 32 - host_bits).unwrap())
+                IpPrefix::V4(
+                    Prefix::containing(Ipv4Addr::new(10, 0, 0, last), 32 - host_bits).unwrap(),
+                )
             } else {
                 let address = Ipv6Addr::new(0xfd00, 0, 0, 0, 0, 0, 0, last.into());
                 IpPrefix::V6(Prefix::containing(address, 128 - host_bits).unwrap())

@@ -31,8 +31,14 @@ pub(crate) fn lyon() -> AdmissionRules {
         pod_cidrs: ranges(&["10.2.0.0/16", "10.22.0.0/16"]),
         node_cidrs: None,
         clusters: Arc::new(AddressesByCluster::from(BTreeMap::from([
-            (cluster("lyon"), addresses(&["10.2.0.0/16", "10.22.0.0/16"], &[], &[])),
-            (cluster("paris"), addresses(&["10.1.0.0/16"], &["10.96.0.0/16"], &["172.30.1.1"])),
+            (
+                cluster("lyon"),
+                addresses(&["10.2.0.0/16", "10.22.0.0/16"], &[], &[]),
+            ),
+            (
+                cluster("paris"),
+                addresses(&["10.1.0.0/16"], &["10.96.0.0/16"], &["172.30.1.1"]),
+            ),
             (cluster("nice"), addresses(&["10.3.0.0/16"], &[], &[])),
         ]))),
         node_owners: owners("nice", "172.30.3.1"),
@@ -43,7 +49,11 @@ pub(crate) fn lyon() -> AdmissionRules {
 pub(crate) fn with_node_of_paris(node: &str) -> AdmissionRules {
     let mut rules = lyon();
     let mut clusters = BTreeMap::clone(&rules.clusters);
-    clusters.get_mut(&cluster("paris")).unwrap().nodes.insert(node.parse().unwrap());
+    clusters
+        .get_mut(&cluster("paris"))
+        .unwrap()
+        .nodes
+        .insert(node.parse().unwrap());
     rules.clusters = Arc::new(clusters.into());
     rules
 }
@@ -70,7 +80,10 @@ pub(crate) fn node(name: &str, internal: &str, range: &str) -> Node {
 }
 
 fn address(address_type: AddressType, ip: &str) -> NodeAddress {
-    NodeAddress { address_type, ip: ip.parse().unwrap() }
+    NodeAddress {
+        address_type,
+        ip: ip.parse().unwrap(),
+    }
 }
 
 pub(crate) fn pod(ip: &str, host: Option<&str>, identity: u32) -> IpIdentityPair {
@@ -92,7 +105,10 @@ pub(crate) fn service(backends: &[&str]) -> ClusterService {
     ClusterService {
         name: NamespacedName::new("shop", "cart").unwrap(),
         frontends: [].into(),
-        backends: backends.iter().map(|ip| (ip.parse().unwrap(), Backend::default())).collect(),
+        backends: backends
+            .iter()
+            .map(|ip| (ip.parse().unwrap(), Backend::default()))
+            .collect(),
         labels: [].into(),
         selector: [].into(),
         not_ready: 0,
@@ -127,17 +143,33 @@ const LYON_IDENTITY: u32 = 2 * 65_536 + 300;
 #[test]
 fn records_with_the_peers_own_addresses_and_identities_are_admitted() {
     let mut full = node("n1", "172.30.2.1", "10.2.1.0/24");
-    full.addresses.push(address(AddressType::CiliumInternalIp, "10.2.1.1"));
-    full.addresses.push(address(AddressType::ExternalIp, "198.51.100.7"));
+    full.addresses
+        .push(address(AddressType::CiliumInternalIp, "10.2.1.1"));
+    full.addresses
+        .push(address(AddressType::ExternalIp, "198.51.100.7"));
     full.ipv4_health = Some("10.2.1.2".parse().unwrap());
     let admitted = admit_node_record(&full).unwrap();
-    assert_eq!(admitted.node_addresses, ["172.30.2.1", "198.51.100.7"].map(|ip| ip.parse().unwrap()).into());
+    assert_eq!(
+        admitted.node_addresses,
+        ["172.30.2.1", "198.51.100.7"]
+            .map(|ip| ip.parse().unwrap())
+            .into()
+    );
 
     admit_pod(&pod("10.2.1.7", Some("172.30.2.1"), LYON_IDENTITY)).unwrap();
     admit_pod(&pod("10.22.0.0/24", None, LYON_IDENTITY)).unwrap();
-    admit_pod(&pod("10.2.1.7", Some("172.30.2.9"), LYON_IDENTITY)).expect("its node may be published later");
-    assert!(!admit_service(&service(&["10.2.1.7", "10.22.1.7"])).unwrap().depends_on_nodes);
-    assert!(admit_service(&service(&["10.2.1.7", "172.30.2.1"])).unwrap().depends_on_nodes);
+    admit_pod(&pod("10.2.1.7", Some("172.30.2.9"), LYON_IDENTITY))
+        .expect("its node may be published later");
+    assert!(
+        !admit_service(&service(&["10.2.1.7", "10.22.1.7"]))
+            .unwrap()
+            .depends_on_nodes
+    );
+    assert!(
+        admit_service(&service(&["10.2.1.7", "172.30.2.1"]))
+            .unwrap()
+            .depends_on_nodes
+    );
 
     let labels = Labels::from_iter([Label::new("k8s", "app", "cart").unwrap()]);
     let identity = Identity::new(&lyon().origin, NumericIdentity(LYON_IDENTITY), labels).unwrap();
@@ -147,39 +179,87 @@ fn records_with_the_peers_own_addresses_and_identities_are_admitted() {
 #[test]
 fn reserved_and_foreign_identities_are_refused() {
     for reserved in (0..=10).chain([100, 128, 255]) {
-        assert_eq!(reason(admit_pod(&pod("10.2.1.7", None, reserved))), "reserved_identity", "{reserved}");
+        assert_eq!(
+            reason(admit_pod(&pod("10.2.1.7", None, reserved))),
+            "reserved_identity",
+            "{reserved}"
+        );
         let name = RecordName::Identity(NumericIdentity(reserved));
         let labels = b"k8s:io.cilium.k8s.policy.cluster=lyon;";
-        assert_eq!(reason(admit_record(&name, labels)), "reserved_identity", "{reserved}");
+        assert_eq!(
+            reason(admit_record(&name, labels)),
+            "reserved_identity",
+            "{reserved}"
+        );
     }
     for foreign in [256, 65_536 + 300, 3 * 65_536, (1 << 24) + LYON_IDENTITY] {
-        assert_eq!(reason(admit_pod(&pod("10.2.1.7", None, foreign))), "foreign_identity", "{foreign}");
+        assert_eq!(
+            reason(admit_pod(&pod("10.2.1.7", None, foreign))),
+            "foreign_identity",
+            "{foreign}"
+        );
     }
     let name = RecordName::Identity(NumericIdentity(LYON_IDENTITY));
-    assert_eq!(reason(admit_record(&name, b"k8s:io.cilium.k8s.policy.cluster=paris;")), "cluster_mismatch");
-    assert_eq!(reason(admit_record(&name, b"k8s:app=cart;")), "missing_cluster_label");
     assert_eq!(
-        reason(admit_record(&name, b"k8s:io.cilium.k8s.policy.cluster=lyon;reserved:ingress=;")),
+        reason(admit_record(
+            &name,
+            b"k8s:io.cilium.k8s.policy.cluster=paris;"
+        )),
+        "cluster_mismatch"
+    );
+    assert_eq!(
+        reason(admit_record(&name, b"k8s:app=cart;")),
+        "missing_cluster_label"
+    );
+    assert_eq!(
+        reason(admit_record(
+            &name,
+            b"k8s:io.cilium.k8s.policy.cluster=lyon;reserved:ingress=;"
+        )),
         "node_local_label"
     );
 }
 
 #[test]
 fn pod_addresses_outside_of_the_agreed_cidrs_are_refused() {
-    for outside in
-        ["10.1.0.7", "10.3.0.7", "10.96.0.1", "172.30.1.1", "8.8.8.8", "10.2.0.0/15", "0.0.0.0/0", "fd00::1"]
-    {
+    for outside in [
+        "10.1.0.7",
+        "10.3.0.7",
+        "10.96.0.1",
+        "172.30.1.1",
+        "8.8.8.8",
+        "10.2.0.0/15",
+        "0.0.0.0/0",
+        "fd00::1",
+    ] {
         assert_eq!(
             reason(admit_pod(&pod(outside, None, LYON_IDENTITY))),
             "outside_agreed_ranges",
             "{outside}"
         );
     }
-    for backend in ["10.1.0.7", "8.8.8.8", "169.254.169.254", "172.30.1.1", "127.0.0.1"] {
-        assert_eq!(reason(admit_service(&service(&[backend]))), "outside_agreed_ranges", "{backend}");
+    for backend in [
+        "10.1.0.7",
+        "8.8.8.8",
+        "169.254.169.254",
+        "172.30.1.1",
+        "127.0.0.1",
+    ] {
+        assert_eq!(
+            reason(admit_service(&service(&[backend]))),
+            "outside_agreed_ranges",
+            "{backend}"
+        );
         // Other backends of the service are used.
-        let (reduced, refusal) = admit_service(&service(&["10.2.1.7", backend])).unwrap().reduced.unwrap();
-        assert_eq!(reduced, service(&["10.2.1.7"]).encode(&lyon().origin), "{backend}");
+        let (reduced, refusal) = admit_service(&service(&["10.2.1.7", backend]))
+            .unwrap()
+            .reduced
+            .unwrap();
+        assert_eq!(
+            reduced,
+            service(&["10.2.1.7"]).encode(&lyon().origin),
+            "{backend}"
+        );
         assert_eq!(refusal.reason(), "outside_agreed_ranges", "{backend}");
     }
     for range in ["10.1.0.0/24", "10.0.0.0/8", "10.2.0.0/15"] {
@@ -196,14 +276,21 @@ fn pod_addresses_outside_of_the_agreed_cidrs_are_refused() {
     bad.ipv4_ingress = Some("10.1.1.1".parse().unwrap());
     assert_eq!(reason(admit_node_record(&bad)), "outside_agreed_ranges");
     let mut bad = node("n1", "172.30.2.1", "10.2.1.0/24");
-    bad.addresses.push(address(AddressType::CiliumInternalIp, "10.1.1.1"));
+    bad.addresses
+        .push(address(AddressType::CiliumInternalIp, "10.1.1.1"));
     assert_eq!(reason(admit_node_record(&bad)), "outside_agreed_ranges");
 }
 
 #[test]
 fn node_addresses_that_are_in_use_or_invalid_are_refused() {
     let with = |internal| admit_node_record(&node("n1", internal, "10.2.1.0/24"));
-    for taken in ["172.30.1.1", "172.30.3.1", "10.1.0.1", "10.96.0.1", "10.3.9.9"] {
+    for taken in [
+        "172.30.1.1",
+        "172.30.3.1",
+        "10.1.0.1",
+        "10.96.0.1",
+        "10.3.9.9",
+    ] {
         assert_eq!(reason(with(taken)), "address_taken", "{taken}");
         assert_eq!(
             reason(admit_pod(&pod("10.2.1.7", Some(taken), LYON_IDENTITY))),
@@ -211,9 +298,15 @@ fn node_addresses_that_are_in_use_or_invalid_are_refused() {
             "{taken}"
         );
     }
-    for no_host in
-        ["127.0.0.1", "0.0.0.0", "169.254.169.254", "224.0.0.1", "255.255.255.255", "::1", "fe80::1"]
-    {
+    for no_host in [
+        "127.0.0.1",
+        "0.0.0.0",
+        "169.254.169.254",
+        "224.0.0.1",
+        "255.255.255.255",
+        "::1",
+        "fe80::1",
+    ] {
         assert_eq!(reason(with(no_host)), "no_host_address", "{no_host}");
         assert_eq!(
             reason(admit_pod(&pod("10.2.1.7", Some(no_host), LYON_IDENTITY))),
@@ -223,12 +316,19 @@ fn node_addresses_that_are_in_use_or_invalid_are_refused() {
     }
     assert_eq!(reason(with("10.2.0.9")), "node_among_pods");
     let mut greedy = node("n1", "172.30.2.1", "10.2.1.0/24");
-    greedy.addresses =
-        (0..65).map(|last| address(AddressType::ExternalIp, &format!("198.51.100.{last}"))).collect();
+    greedy.addresses = (0..65)
+        .map(|last| address(AddressType::ExternalIp, &format!("198.51.100.{last}")))
+        .collect();
     assert_eq!(reason(admit_node_record(&greedy)), "too_many");
-    assert_eq!(reason(admit_pod(&pod("10.2.1.7", Some("10.2.1.7"), LYON_IDENTITY))), "node_among_pods");
+    assert_eq!(
+        reason(admit_pod(&pod("10.2.1.7", Some("10.2.1.7"), LYON_IDENTITY))),
+        "node_among_pods"
+    );
     let mut bad = node("n1", "172.30.2.1", "10.2.1.0/24");
-    bad.addresses.push(address(AddressType::Other("Whatever".to_owned()), "172.30.1.1"));
+    bad.addresses.push(address(
+        AddressType::Other("Whatever".to_owned()),
+        "172.30.1.1",
+    ));
     assert_eq!(reason(admit_node_record(&bad)), "address_taken");
 }
 
@@ -241,36 +341,67 @@ fn a_node_behind_another_cni_may_share_an_agreed_subnet_with_pods() {
         ..Node::new("l1".parse().unwrap())
     };
     let with = |cidr| {
-        let rules = AdmissionRules { node_cidrs: Some(ranges(&[cidr])), ..lyon() };
-        admit(&rules, |_| false, &node.record_name(), &node.encode(&rules.origin)).is_ok()
+        let rules = AdmissionRules {
+            node_cidrs: Some(ranges(&[cidr])),
+            ..lyon()
+        };
+        admit(
+            &rules,
+            |_| false,
+            &node.record_name(),
+            &node.encode(&rules.origin),
+        )
+        .is_ok()
     };
     assert!(with("10.2.0.0/20") && !with("172.30.2.0/24"));
 }
 
 #[test]
 fn a_node_keeps_only_its_addresses_in_the_node_cidrs() {
-    let rules = AdmissionRules { node_cidrs: Some(ranges(&["172.30.2.0/24"])), ..lyon() };
+    let rules = AdmissionRules {
+        node_cidrs: Some(ranges(&["172.30.2.0/24"])),
+        ..lyon()
+    };
     let name = RecordName::Node(ObjectName::new("n1").unwrap());
     let admit_node = |node: &Node| admit(&rules, |_| false, &name, &node.encode(&rules.origin));
     let own = node("n1", "172.30.2.1", "10.2.1.0/24");
     assert_eq!(admit_node(&own).unwrap().reduced, None);
     for (address_type, expected) in [
-        (AddressType::InternalIp, "node address 203.0.113.9 is not in the node CIDRs of lyon"),
+        (
+            AddressType::InternalIp,
+            "node address 203.0.113.9 is not in the node CIDRs of lyon",
+        ),
         (AddressType::ExternalIp, "the external address 203.0.113.9"),
-        (AddressType::Other("Whatever".to_owned()), "the external address 203.0.113.9"),
+        (
+            AddressType::Other("Whatever".to_owned()),
+            "the external address 203.0.113.9",
+        ),
     ] {
         let mut greedy = own.clone();
-        greedy.addresses.insert(0, address(address_type, "203.0.113.9"));
+        greedy
+            .addresses
+            .insert(0, address(address_type, "203.0.113.9"));
         let admitted = admit_node(&greedy).unwrap();
-        assert_eq!(admitted.node_addresses, ["172.30.2.1".parse().unwrap()].into());
+        assert_eq!(
+            admitted.node_addresses,
+            ["172.30.2.1".parse().unwrap()].into()
+        );
         let (copy, refusal) = admitted.reduced.unwrap();
         assert_eq!(copy, own.encode(&rules.origin));
         assert!(refusal.to_string().starts_with(expected), "{refusal}");
     }
-    assert_eq!(reason(admit_node(&node("n1", "203.0.113.9", "10.2.1.0/24"))), "outside_agreed_ranges");
+    assert_eq!(
+        reason(admit_node(&node("n1", "203.0.113.9", "10.2.1.0/24"))),
+        "outside_agreed_ranges"
+    );
     let pair = pod("10.2.1.7", Some("203.0.113.9"), LYON_IDENTITY);
     assert_eq!(
-        reason(admit(&rules, |_| false, &pair.record_name(), &pair.encode())),
+        reason(admit(
+            &rules,
+            |_| false,
+            &pair.record_name(),
+            &pair.encode()
+        )),
         "outside_agreed_ranges"
     );
 }
@@ -287,21 +418,40 @@ fn a_pod_address_that_another_cluster_uses_later_is_refused() {
 fn invalid_records_and_records_of_other_clusters_are_refused() {
     let valid = node("n1", "172.30.2.1", "10.2.1.0/24");
     let name = valid.record_name();
-    assert_eq!(reason(admit_record(&name, &valid.encode(&origin("paris", 2)))), "cluster_mismatch");
-    assert_eq!(reason(admit_record(&name, &valid.encode(&origin("lyon", 3)))), "cluster_id_mismatch");
+    assert_eq!(
+        reason(admit_record(&name, &valid.encode(&origin("paris", 2)))),
+        "cluster_mismatch"
+    );
+    assert_eq!(
+        reason(admit_record(&name, &valid.encode(&origin("lyon", 3)))),
+        "cluster_id_mismatch"
+    );
     assert_eq!(reason(admit_record(&name, b"{")), "malformed");
     let other = node("n2", "172.30.2.1", "10.2.1.0/24").record_name();
-    assert_eq!(reason(admit_record(&other, &valid.encode(&lyon().origin))), "key_mismatch");
+    assert_eq!(
+        reason(admit_record(&other, &valid.encode(&lyon().origin))),
+        "key_mismatch"
+    );
     let cart = NamespacedName::new("shop", "cart").unwrap();
-    assert_eq!(reason(admit_record(&RecordName::ServiceExport(cart.clone()), b"")), "malformed");
-    assert_eq!(reason(admit_record(&RecordName::EndpointSlice(cart), b"")), "kind");
+    assert_eq!(
+        reason(admit_record(&RecordName::ServiceExport(cart.clone()), b"")),
+        "malformed"
+    );
+    assert_eq!(
+        reason(admit_record(&RecordName::EndpointSlice(cart), b"")),
+        "kind"
+    );
 }
 
 fn any_v4() -> impl Strategy<Value = String> {
     // Near the limits of the agreed CIDRs, and anywhere.
     let near = (0u8..=4, 0u8..4, any::<u8>()).prop_map(|(b, c, d)| format!("10.{b}.{c}.{d}"));
     let nodes = (0u8..=4, 0u8..3).prop_map(|(c, d)| format!("172.30.{c}.{d}"));
-    prop_oneof![near, nodes, any::<std::net::Ipv4Addr>().prop_map(|ip| ip.to_string())]
+    prop_oneof![
+        near,
+        nodes,
+        any::<std::net::Ipv4Addr>().prop_map(|ip| ip.to_string())
+    ]
 }
 
 proptest! {
@@ -363,6 +513,9 @@ fn a_peer_may_ask_for_a_few_short_labels() {
         .collect();
     let admitted = admit_wanted_labels(&WantedLabels { keys }.encode()).unwrap();
     let WantedLabels { keys } = WantedLabels::decode("", &admitted).unwrap();
-    assert!(keys.len() == WantedLabels::MAX_KEYS && keys.iter().all(|key| !key.starts_with('a')), "{keys:?}");
+    assert!(
+        keys.len() == WantedLabels::MAX_KEYS && keys.iter().all(|key| !key.starts_with('a')),
+        "{keys:?}"
+    );
     assert!(keys.contains("pod-template-hash"), "{keys:?}");
 }

@@ -25,12 +25,22 @@ pub(super) struct Slices {
 
 /// Compression hides how large a slice is.
 fn size(slice: &ClusterEndpointSlice) -> usize {
-    let ports: usize = slice.ports.keys().map(|name| name.len() + ENTRY_BYTES).sum();
+    let ports: usize = slice
+        .ports
+        .keys()
+        .map(|name| name.len() + ENTRY_BYTES)
+        .sum();
     let endpoints = slice.endpoints.iter().map(|endpoint| {
-        let zones = endpoint.zone.iter().flat_map(|zone| zone.for_zones.iter().chain([&zone.zone]));
+        let zones = endpoint
+            .zone
+            .iter()
+            .flat_map(|zone| zone.for_zones.iter().chain([&zone.zone]));
         ENTRY_BYTES
             + ports
-            + zones.chain(&endpoint.hostname).map(|text| size_of::<String>() + text.len()).sum::<usize>()
+            + zones
+                .chain(&endpoint.hostname)
+                .map(|text| size_of::<String>() + text.len())
+                .sum::<usize>()
     });
     ports + endpoints.sum::<usize>()
 }
@@ -46,16 +56,24 @@ impl Slices {
         self.refused.remove(name);
         let mut changed = Vec::from_iter(self.services.remove(name));
         for service in &changed {
-            let removed = self.by_service.get_mut(service).and_then(|slices| slices.remove(&name.name));
+            let removed = self
+                .by_service
+                .get_mut(service)
+                .and_then(|slices| slices.remove(&name.name));
             self.bytes -= removed.as_ref().map_or(0, size);
         }
         match value.map(|value| self.admit(origin, name, value)) {
             Some(Ok(slice)) => {
-                let service =
-                    NamespacedName { namespace: name.namespace.clone(), name: slice.service.clone() };
+                let service = NamespacedName {
+                    namespace: name.namespace.clone(),
+                    name: slice.service.clone(),
+                };
                 self.bytes += size(&slice);
                 self.services.insert(name.clone(), service.clone());
-                self.by_service.entry(service.clone()).or_default().insert(name.name.clone(), slice);
+                self.by_service
+                    .entry(service.clone())
+                    .or_default()
+                    .insert(name.name.clone(), slice);
                 changed.push(service);
             }
             Some(Err(refusal)) if self.refused.len() < MAX_LISTED_REFUSALS => {
@@ -65,10 +83,15 @@ impl Slices {
         }
         changed.dedup();
         let record = |service: NamespacedName| {
-            let slices = self.by_service.remove(&service).filter(|slices| !slices.is_empty());
-            let record =
-                slices.as_ref().map(|slices| ClusterEndpointSlice::merge(service.clone(), slices.values()));
-            self.by_service.extend(slices.map(|slices| (service.clone(), slices)));
+            let slices = self
+                .by_service
+                .remove(&service)
+                .filter(|slices| !slices.is_empty());
+            let record = slices
+                .as_ref()
+                .map(|slices| ClusterEndpointSlice::merge(service.clone(), slices.values()));
+            self.by_service
+                .extend(slices.map(|slices| (service.clone(), slices)));
             (service, record)
         };
         changed.into_iter().map(record).collect()
@@ -80,9 +103,16 @@ impl Slices {
         name: &NamespacedName,
         value: &[u8],
     ) -> Result<ClusterEndpointSlice, Refusal> {
-        let (slice, kind) = (ClusterEndpointSlice::decode(origin, name, value)?, Kind::EndpointSlices);
+        let (slice, kind) = (
+            ClusterEndpointSlice::decode(origin, name, value)?,
+            Kind::EndpointSlices,
+        );
         if self.services.len() >= limit(kind) || self.bytes + size(&slice) > limit_bytes(kind) {
-            return Err(Refusal::TooMany { kind, limit: limit(kind), limit_bytes: limit_bytes(kind) });
+            return Err(Refusal::TooMany {
+                kind,
+                limit: limit(kind),
+                limit_bytes: limit_bytes(kind),
+            });
         }
         Ok(slice)
     }

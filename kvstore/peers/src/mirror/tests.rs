@@ -15,25 +15,39 @@ fn mirror() -> Mirror {
 
 fn pod_record(ip: &str, identity: u32) -> (String, Bytes) {
     let pair = pod(ip, Some("172.30.2.1"), identity);
-    (lyon().origin.keyspace.key(&pair.record_name()), pair.encode().into())
+    (
+        lyon().origin.keyspace.key(&pair.record_name()),
+        pair.encode().into(),
+    )
 }
 
 fn node_record(name: &str, internal: &str) -> (String, Bytes) {
     let node = node(name, internal, "10.2.1.0/24");
-    (lyon().origin.keyspace.key(&node.record_name()), node.encode(&lyon().origin).into())
+    (
+        lyon().origin.keyspace.key(&node.record_name()),
+        node.encode(&lyon().origin).into(),
+    )
 }
 
 fn service_record(backends: &[&str]) -> (String, Bytes) {
     let service = service(backends);
-    (lyon().origin.keyspace.key(&service.record_name()), service.encode(&lyon().origin).into())
+    (
+        lyon().origin.keyspace.key(&service.record_name()),
+        service.encode(&lyon().origin).into(),
+    )
 }
 
 fn put(key: &str, value: &Bytes) -> Write {
-    Write::Put { key: key.to_owned(), value: value.to_vec() }
+    Write::Put {
+        key: key.to_owned(),
+        value: value.to_vec(),
+    }
 }
 
 fn delete(key: &str) -> Write {
-    Write::Delete { key: key.to_owned() }
+    Write::Delete {
+        key: key.to_owned(),
+    }
 }
 
 const CART: &str = "cilium/cache/services/v1/lyon/shop/cart";
@@ -45,9 +59,19 @@ fn records_are_copied_byte_for_byte() {
     // Another writer may use other whitespace and more fields.
     let value = Bytes::from([&value[..value.len() - 1], b", \"NewField\": [1] }"].concat());
     assert_eq!(key, "cilium/state/ip/v1/default/10.2.1.7");
-    assert_eq!(mirror.upsert(&key, value.clone()), [put("cilium/cache/ip/v1/lyon/10.2.1.7", &value)]);
-    assert_eq!(mirror.upsert(&key, value.clone()), [], "the record did not change");
-    assert_eq!(mirror.delete(&key), [delete("cilium/cache/ip/v1/lyon/10.2.1.7")]);
+    assert_eq!(
+        mirror.upsert(&key, value.clone()),
+        [put("cilium/cache/ip/v1/lyon/10.2.1.7", &value)]
+    );
+    assert_eq!(
+        mirror.upsert(&key, value.clone()),
+        [],
+        "the record did not change"
+    );
+    assert_eq!(
+        mirror.delete(&key),
+        [delete("cilium/cache/ip/v1/lyon/10.2.1.7")]
+    );
     assert_eq!(mirror.delete(&key), []);
 }
 
@@ -55,18 +79,37 @@ fn records_are_copied_byte_for_byte() {
 fn slices_become_services_with_the_same_admission() {
     let origin = lyon().origin;
     let slice_of = |backends| {
-        let slice = ClusterEndpointSlice::split(&service(backends), &origin.keyspace.cluster).remove(0);
-        (origin.keyspace.key(&slice.record_name()), Bytes::from(slice.encode(&origin)))
+        let slice =
+            ClusterEndpointSlice::split(&service(backends), &origin.keyspace.cluster).remove(0);
+        (
+            origin.keyspace.key(&slice.record_name()),
+            Bytes::from(slice.encode(&origin)),
+        )
     };
     let (key, value) = slice_of(&["10.2.1.7", "10.1.1.7"]);
-    assert_eq!(mirror().upsert(&key, value.clone()), [], "this peer has service records");
+    assert_eq!(
+        mirror().upsert(&key, value.clone()),
+        [],
+        "this peer has service records"
+    );
     let mut mirror = mirror().with_slices();
-    let [Write::Put { key: copied, value }] = &mirror.upsert(&key, value)[..] else { panic!("no copy") };
+    let [Write::Put { key: copied, value }] = &mirror.upsert(&key, value)[..] else {
+        panic!("no copy")
+    };
     let value = String::from_utf8_lossy(value);
-    assert!(copied == CART && value.contains("10.2.1.7") && !value.contains("10.1.1.7"), "{value}");
-    assert_eq!(mirror.upsert(&key, Bytes::from_static(b"no zstd")), [delete(CART)]);
+    assert!(
+        copied == CART && value.contains("10.2.1.7") && !value.contains("10.1.1.7"),
+        "{value}"
+    );
+    assert_eq!(
+        mirror.upsert(&key, Bytes::from_static(b"no zstd")),
+        [delete(CART)]
+    );
     assert_eq!(mirror.counts().refused["invalid_field"], 1);
-    assert_eq!((mirror.delete(&key), mirror.counts()), (vec![], Counts::default()));
+    assert_eq!(
+        (mirror.delete(&key), mirror.counts()),
+        (vec![], Counts::default())
+    );
 }
 
 #[test]
@@ -75,12 +118,21 @@ fn the_copy_of_a_record_that_becomes_invalid_is_deleted() {
     let (key, good) = pod_record("10.2.1.7", LYON_IDENTITY);
     let (_, bad) = pod_record("10.2.1.7", 1);
     mirror.upsert(&key, good.clone());
-    assert_eq!(mirror.upsert(&key, bad.clone()), [delete("cilium/cache/ip/v1/lyon/10.2.1.7")]);
+    assert_eq!(
+        mirror.upsert(&key, bad.clone()),
+        [delete("cilium/cache/ip/v1/lyon/10.2.1.7")]
+    );
     assert_eq!(mirror.upsert(&key, bad), []);
     let counts = mirror.counts();
     assert_eq!(counts.refused, [("reserved_identity", 1)].into());
-    assert_eq!(counts.refusals, ["cilium/state/ip/v1/default/10.2.1.7: ID is the reserved identity 1"]);
-    assert_eq!(mirror.upsert(&key, good.clone()), [put("cilium/cache/ip/v1/lyon/10.2.1.7", &good)]);
+    assert_eq!(
+        counts.refusals,
+        ["cilium/state/ip/v1/default/10.2.1.7: ID is the reserved identity 1"]
+    );
+    assert_eq!(
+        mirror.upsert(&key, good.clone()),
+        [put("cilium/cache/ip/v1/lyon/10.2.1.7", &good)]
+    );
     assert_eq!(mirror.counts().refused, [].into());
 }
 
@@ -91,14 +143,26 @@ fn a_service_with_a_node_address_is_copied_while_the_node_exists() {
     assert_eq!(mirror.upsert(&service_key, service.clone()), []);
     let (node_key, node) = node_record("n1", "172.30.2.1");
     let writes = mirror.upsert(&node_key, node.clone());
-    assert_eq!(writes, [put("cilium/cache/nodes/v1/lyon/n1", &node), put(CART, &service)]);
+    assert_eq!(
+        writes,
+        [
+            put("cilium/cache/nodes/v1/lyon/n1", &node),
+            put(CART, &service)
+        ]
+    );
     // The address is valid until the last node with it is deleted.
     let (second_key, second) = node_record("n2", "172.30.2.1");
     mirror.upsert(&second_key, second);
-    assert_eq!(mirror.delete(&node_key), [delete("cilium/cache/nodes/v1/lyon/n1")]);
+    assert_eq!(
+        mirror.delete(&node_key),
+        [delete("cilium/cache/nodes/v1/lyon/n1")]
+    );
     let (_, moved) = node_record("n2", "172.30.2.2");
     let writes = mirror.upsert(&second_key, moved.clone());
-    assert_eq!(writes, [put("cilium/cache/nodes/v1/lyon/n2", &moved), delete(CART)]);
+    assert_eq!(
+        writes,
+        [put("cilium/cache/nodes/v1/lyon/n2", &moved), delete(CART)]
+    );
 }
 
 #[test]
@@ -106,14 +170,32 @@ fn a_service_is_copied_without_refused_backends() {
     let mut mirror = mirror();
     let (service_key, service) = service_record(&["10.2.1.7", "172.30.2.1"]);
     let (_, reduced) = service_record(&["10.2.1.7"]);
-    assert_eq!(mirror.upsert(&service_key, service.clone()), [put(CART, &reduced)]);
+    assert_eq!(
+        mirror.upsert(&service_key, service.clone()),
+        [put(CART, &reduced)]
+    );
     assert_eq!(mirror.diff([(CART, &reduced[..])]), []);
     let counts = mirror.counts();
-    assert_eq!((counts.admitted[&Kind::Services], counts.refused["outside_agreed_ranges"]), (1, 1));
-    assert!(counts.refusals[0].ends_with("; the other ones are used"), "{:?}", counts.refusals);
+    assert_eq!(
+        (
+            counts.admitted[&Kind::Services],
+            counts.refused["outside_agreed_ranges"]
+        ),
+        (1, 1)
+    );
+    assert!(
+        counts.refusals[0].ends_with("; the other ones are used"),
+        "{:?}",
+        counts.refusals
+    );
 
     let (node_key, node) = node_record("n1", "172.30.2.1");
-    assert!(mirror.upsert(&node_key, node).contains(&put(CART, &service)), "it is a node now");
+    assert!(
+        mirror
+            .upsert(&node_key, node)
+            .contains(&put(CART, &service)),
+        "it is a node now"
+    );
     assert_eq!(mirror.counts().refused, [].into());
 }
 
@@ -127,11 +209,20 @@ fn new_rules_apply_to_existing_records() {
     let mut narrow = lyon();
     narrow.pod_cidrs = vec!["10.22.0.0/16".parse().unwrap()];
     let writes = mirror.set_rules(narrow);
-    assert_eq!(writes, [delete("cilium/cache/nodes/v1/lyon/n1"), delete("cilium/cache/ip/v1/lyon/10.2.1.7")]);
+    assert_eq!(
+        writes,
+        [
+            delete("cilium/cache/nodes/v1/lyon/n1"),
+            delete("cilium/cache/ip/v1/lyon/10.2.1.7")
+        ]
+    );
     let writes = mirror.set_rules(lyon());
     assert_eq!(
         writes,
-        [put("cilium/cache/nodes/v1/lyon/n1", &node), put("cilium/cache/ip/v1/lyon/10.2.1.7", &value)]
+        [
+            put("cilium/cache/nodes/v1/lyon/n1", &node),
+            put("cilium/cache/ip/v1/lyon/10.2.1.7", &value)
+        ]
     );
     assert_eq!(mirror.set_rules(lyon()), []);
 }
@@ -147,13 +238,28 @@ fn a_new_node_of_this_cluster_affects_only_records_with_its_address() {
     assert_eq!(mirror.set_rules(with_node_of_paris("172.30.1.9")), []);
     assert_eq!(mirror.node_changes(), checks, "the node was checked again");
 
-    let (node_copy, pod_copy) = ("cilium/cache/nodes/v1/lyon/n1", "cilium/cache/ip/v1/lyon/10.2.1.7");
-    assert_eq!(mirror.set_rules(with_node_of_paris("172.30.2.2")), [delete(node_copy)]);
+    let (node_copy, pod_copy) = (
+        "cilium/cache/nodes/v1/lyon/n1",
+        "cilium/cache/ip/v1/lyon/10.2.1.7",
+    );
+    assert_eq!(
+        mirror.set_rules(with_node_of_paris("172.30.2.2")),
+        [delete(node_copy)]
+    );
     // The host of the pod.
-    assert_eq!(mirror.set_rules(with_node_of_paris("172.30.2.1")), [put(node_copy, &node), delete(pod_copy)]);
+    assert_eq!(
+        mirror.set_rules(with_node_of_paris("172.30.2.1")),
+        [put(node_copy, &node), delete(pod_copy)]
+    );
     assert_eq!(mirror.set_rules(lyon()), [put(pod_copy, &pod)]);
-    assert_eq!(mirror.set_rules(with_node_of_paris("10.2.1.7")), [delete(node_copy), delete(pod_copy)]);
-    assert_eq!(mirror.set_rules(lyon()), [put(node_copy, &node), put(pod_copy, &pod)]);
+    assert_eq!(
+        mirror.set_rules(with_node_of_paris("10.2.1.7")),
+        [delete(node_copy), delete(pod_copy)]
+    );
+    assert_eq!(
+        mirror.set_rules(lyon()),
+        [put(node_copy, &node), put(pod_copy, &pod)]
+    );
 
     // A lasting overlap of the pod CIDRs.
     mirror.set_rules(with_node_of_paris("10.2.200.1"));
@@ -165,7 +271,10 @@ fn a_new_node_of_this_cluster_affects_only_records_with_its_address() {
         .nodes
         .insert("172.30.1.9".parse().unwrap());
     rules.clusters = Arc::new(clusters.into());
-    assert_eq!((mirror.set_rules(rules), mirror.node_changes()), (Vec::new(), checks));
+    assert_eq!(
+        (mirror.set_rules(rules), mirror.node_changes()),
+        (Vec::new(), checks)
+    );
 }
 
 #[test]
@@ -174,12 +283,25 @@ fn a_node_is_copied_when_no_other_peer_has_its_address() {
     let (key, node) = node_record("n1", "172.30.3.1");
     let (pod_key, pod) = pod_record("10.2.1.7", LYON_IDENTITY);
     mirror.upsert(&pod_key, pod.clone());
-    assert_eq!(mirror.upsert(&key, node.clone()), [], "a node of nice has it");
-    assert_eq!(mirror.claimed_nodes(), ["172.30.3.1".parse().unwrap()].into());
-    let writes = mirror.set_rules(AdmissionRules { node_owners: owners("lyon", "172.30.3.1"), ..lyon() });
+    assert_eq!(
+        mirror.upsert(&key, node.clone()),
+        [],
+        "a node of nice has it"
+    );
+    assert_eq!(
+        mirror.claimed_nodes(),
+        ["172.30.3.1".parse().unwrap()].into()
+    );
+    let writes = mirror.set_rules(AdmissionRules {
+        node_owners: owners("lyon", "172.30.3.1"),
+        ..lyon()
+    });
     assert_eq!(writes, [put("cilium/cache/nodes/v1/lyon/n1", &node)]);
     // The host of the pod is 172.30.2.1.
-    let writes = mirror.set_rules(AdmissionRules { node_owners: owners("nice", "172.30.2.1"), ..lyon() });
+    let writes = mirror.set_rules(AdmissionRules {
+        node_owners: owners("nice", "172.30.2.1"),
+        ..lyon()
+    });
     assert_eq!(writes, [delete("cilium/cache/ip/v1/lyon/10.2.1.7")]);
 }
 
@@ -192,14 +314,20 @@ fn the_number_of_records_is_limited() {
         mirror.upsert(&key(index), Bytes::from_static(b"junk"));
     }
     let counts = mirror.counts();
-    assert_eq!(counts.refused, [("malformed", max as u64), ("too_many", 7)].into());
+    assert_eq!(
+        counts.refused,
+        [("malformed", max as u64), ("too_many", 7)].into()
+    );
     assert_eq!(counts.refusals.len(), MAX_LISTED_REFUSALS + 1);
     assert!(counts.refusals[MAX_LISTED_REFUSALS].contains("more than 5000 nodes"));
     assert!(!mirror.needs_relist());
     for index in 0..max / 5 {
         mirror.delete(&key(index));
     }
-    assert!(mirror.needs_relist(), "there is room for the ignored records");
+    assert!(
+        mirror.needs_relist(),
+        "there is room for the ignored records"
+    );
 }
 
 /// Each CIDR has an entry in a map of all agents. Pods do not start while their policies find no room there.
@@ -208,24 +336,41 @@ fn the_number_of_cidrs_is_limited() {
     let mut mirror = mirror();
     let with_cidrs = |index: usize, cidrs: usize| {
         let mut node = node(&format!("n{index}"), "172.30.2.1", "10.2.1.0/24");
-        let cidr = |number| format!("10.2.{}.{}/32", number / 256, number % 256).parse().unwrap();
+        let cidr = |number| {
+            format!("10.2.{}.{}/32", number / 256, number % 256)
+                .parse()
+                .unwrap()
+        };
         node.ipv4_pod_cidrs = (0..cidrs).map(cidr).collect();
-        (lyon().origin.keyspace.key(&node.record_name()), Bytes::from(node.encode(&lyon().origin)))
+        (
+            lyon().origin.keyspace.key(&node.record_name()),
+            Bytes::from(node.encode(&lyon().origin)),
+        )
     };
-    let mut is_copied =
-        |(key, value): (String, Bytes)| matches!(mirror.upsert(&key, value)[..], [Write::Put { .. }]);
+    let mut is_copied = |(key, value): (String, Bytes)| {
+        matches!(mirror.upsert(&key, value)[..], [Write::Put { .. }])
+    };
     assert!(!is_copied(with_cidrs(0, 257)));
     let fit = MAX_CIDRS / 200;
     assert!((1..=fit).all(|index| is_copied(with_cidrs(index, 200))));
-    assert!(!is_copied(with_cidrs(fit + 1, 1)) && !is_copied(pod_record("10.2.200.0/24", LYON_IDENTITY)));
-    assert!(is_copied(pod_record("10.2.200.1", LYON_IDENTITY)), "an address is not in that map");
+    assert!(
+        !is_copied(with_cidrs(fit + 1, 1))
+            && !is_copied(pod_record("10.2.200.0/24", LYON_IDENTITY))
+    );
+    assert!(
+        is_copied(pod_record("10.2.200.1", LYON_IDENTITY)),
+        "an address is not in that map"
+    );
     assert!(is_copied(with_cidrs(1, 199)) && is_copied(with_cidrs(fit + 1, 1)));
     assert_eq!(mirror.counts().refused, [("too_many", 3)].into());
     assert!(!mirror.needs_relist());
     for index in 1..fit / 5 {
         mirror.delete(&with_cidrs(index, 0).0);
     }
-    assert!(mirror.needs_relist(), "there is room for the ignored records");
+    assert!(
+        mirror.needs_relist(),
+        "there is room for the ignored records"
+    );
 }
 
 /// The local store would refuse the copy, and all later changes of the peer would wait for it.
@@ -259,24 +404,51 @@ fn the_total_size_of_records_is_limited() {
         mirror.upsert(&key(index), large.clone());
     }
     let counts = mirror.counts();
-    assert_eq!(counts.refused, [("too_large", fit as u64), ("too_many", 2)].into());
+    assert_eq!(
+        counts.refused,
+        [("too_large", fit as u64), ("too_many", 2)].into()
+    );
     assert_eq!(counts.admitted, [(Kind::Nodes, 1)].into());
     // A new value that does not fit deletes the copy of the old value.
-    assert_eq!(mirror.upsert(&good_key, large.clone()), [delete("cilium/cache/nodes/v1/lyon/good")]);
+    assert_eq!(
+        mirror.upsert(&good_key, large.clone()),
+        [delete("cilium/cache/nodes/v1/lyon/good")]
+    );
     for index in 0..fit / 2 {
         mirror.delete(&key(index));
     }
-    assert!(mirror.needs_relist(), "there is room for the ignored records");
-    assert_eq!(mirror.upsert(&good_key, good.clone()), [put("cilium/cache/nodes/v1/lyon/good", &good)]);
+    assert!(
+        mirror.needs_relist(),
+        "there is room for the ignored records"
+    );
+    assert_eq!(
+        mirror.upsert(&good_key, good.clone()),
+        [put("cilium/cache/nodes/v1/lyon/good", &good)]
+    );
 }
 
 #[test]
 fn invalid_keys_are_counted_and_keys_of_other_kinds_are_not() {
     let mut mirror = mirror();
-    assert_eq!(mirror.upsert("cilium/state/ip/v1/default/010.2.1.7", Bytes::new()), []);
-    assert_eq!(mirror.upsert("cilium/state/identities/v1/value/x/192.0.2.1", Bytes::new()), []);
-    assert_eq!(mirror.upsert("cilium/state/nodes/v1/paris/n1", Bytes::new()), []);
-    assert_eq!(mirror.upsert("cilium/state/endpointslices/v1/lyon/shop/cart-1", Bytes::new()), []);
+    assert_eq!(
+        mirror.upsert("cilium/state/ip/v1/default/010.2.1.7", Bytes::new()),
+        []
+    );
+    assert_eq!(
+        mirror.upsert("cilium/state/identities/v1/value/x/192.0.2.1", Bytes::new()),
+        []
+    );
+    assert_eq!(
+        mirror.upsert("cilium/state/nodes/v1/paris/n1", Bytes::new()),
+        []
+    );
+    assert_eq!(
+        mirror.upsert(
+            "cilium/state/endpointslices/v1/lyon/shop/cart-1",
+            Bytes::new()
+        ),
+        []
+    );
     assert_eq!(mirror.counts().refused, [("invalid_key", 1)].into());
     mirror.delete("cilium/state/ip/v1/default/010.2.1.7");
     assert_eq!(mirror.counts().refused, [].into());
@@ -292,11 +464,17 @@ enum Step {
 
 fn any_step() -> impl Strategy<Value = Step> {
     let record = prop_oneof![
-        (0u8..4, 1u32..4).prop_map(|(d, cluster)| pod_record(&format!("10.2.1.{d}"), cluster * 65_536 + 300)),
+        (0u8..4, 1u32..4)
+            .prop_map(|(d, cluster)| pod_record(&format!("10.2.1.{d}"), cluster * 65_536 + 300)),
         (0u8..3, 0u8..4)
             .prop_map(|(n, d)| node_record(&format!("n{n}"), &format!("172.30.{}.{d}", d.min(2)))),
         prop::collection::vec(
-            prop_oneof![Just("10.2.1.7"), Just("172.30.2.2"), Just("172.30.2.3"), Just("8.8.8.8")],
+            prop_oneof![
+                Just("10.2.1.7"),
+                Just("172.30.2.2"),
+                Just("172.30.2.3"),
+                Just("8.8.8.8")
+            ],
             0..3
         )
         .prop_map(|backends| service_record(&backends)),
@@ -310,13 +488,22 @@ fn any_step() -> impl Strategy<Value = Step> {
 
 /// Other clusters get and lose addresses of nodes, hosts and pods.
 fn any_rules() -> impl Strategy<Value = AdmissionRules> {
-    let address =
-        || prop::sample::select(vec!["172.30.1.9", "172.30.2.1", "172.30.2.2", "10.2.1.1", "10.2.1.7"]);
+    let address = || {
+        prop::sample::select(vec![
+            "172.30.1.9",
+            "172.30.2.1",
+            "172.30.2.2",
+            "10.2.1.1",
+            "10.2.1.7",
+        ])
+    };
     let owner = prop::sample::select(vec!["lyon", "nice"]);
     (address(), owner, address(), prop::bool::weighted(0.2)).prop_map(
         |(of_paris, owner, owned, is_narrow)| {
-            let mut rules =
-                AdmissionRules { node_owners: owners(owner, owned), ..with_node_of_paris(of_paris) };
+            let mut rules = AdmissionRules {
+                node_owners: owners(owner, owned),
+                ..with_node_of_paris(of_paris)
+            };
             if is_narrow {
                 rules.pod_cidrs = vec!["10.2.1.0/29".parse().unwrap()];
             }

@@ -3,7 +3,9 @@
 use std::time::SystemTime;
 
 use landbridge_kvstore_client::{ClientError, Creation, KvClient, Write};
-use landbridge_kvstore_schema::{ClusterName, Keyspace, cluster_config_key, lost_cache_key, rfc3339};
+use landbridge_kvstore_schema::{
+    ClusterName, Keyspace, cluster_config_key, lost_cache_key, rfc3339,
+};
 use tracing::info;
 
 use crate::admission::{COPIED_KINDS, KINDS};
@@ -43,9 +45,15 @@ impl Destination for KvClient {
         let keyspace = Keyspace::cache(peer.clone());
         let mut actual = Vec::new();
         for kind in COPIED_KINDS {
-            actual.extend(self.list(keyspace.watch_prefix(kind).as_str()).await?.key_values);
+            actual.extend(
+                self.list(keyspace.watch_prefix(kind).as_str())
+                    .await?
+                    .key_values,
+            );
         }
-        let actual = actual.iter().map(|record| (record.key.as_str(), &record.value[..]));
+        let actual = actual
+            .iter()
+            .map(|record| (record.key.as_str(), &record.value[..]));
         let writes = mirror.diff(actual);
         let count = writes.len();
         if count > 0 {

@@ -7,7 +7,8 @@ use futures_util::FutureExt;
 use landbridge_daemon::chain;
 use landbridge_kvstore_client::{Feed, FeedEvent, Write};
 use landbridge_kvstore_schema::{
-    Capabilities, ClusterConfig, ClusterEncryption, ClusterId, EndpointSlicesExportMode, cluster_config_key,
+    Capabilities, ClusterConfig, ClusterEncryption, ClusterId, EndpointSlicesExportMode,
+    cluster_config_key,
 };
 
 use super::super::admission::AdmissionRules;
@@ -76,8 +77,10 @@ impl PeerRecords {
         let config = config_of(&rules);
         if config != self.config {
             self.config.clone_from(&config);
-            self.pending
-                .push(Write::Put { key: cluster_config_key(&rules.origin.keyspace.cluster), value: config });
+            self.pending.push(Write::Put {
+                key: cluster_config_key(&rules.origin.keyspace.cluster),
+                value: config,
+            });
         }
         self.pending.extend(self.mirror.set_rules(rules));
     }
@@ -85,7 +88,10 @@ impl PeerRecords {
     fn apply(&mut self, event: FeedEvent) {
         self.interruption = None;
         let (writes, revision) = match event {
-            FeedEvent::Upsert(record) => (self.mirror.upsert(&record.key, record.value), record.mod_revision),
+            FeedEvent::Upsert(record) => (
+                self.mirror.upsert(&record.key, record.value),
+                record.mod_revision,
+            ),
             FeedEvent::Delete { key, revision } => (self.mirror.delete(&key), revision),
             FeedEvent::Synced { revision } => {
                 if self.list == ListState::Incomplete {
@@ -118,18 +124,23 @@ impl PeerRecords {
     /// The phase while the watch is interrupted. A store may answer probes long before the watch is back.
     pub(super) fn interrupted_phase(&self) -> Option<Phase> {
         let error = self.interruption.as_ref()?;
-        Some(Phase::Syncing { waiting_for: format!("the changes of its records: {error}") })
+        Some(Phase::Syncing {
+            waiting_for: format!("the changes of its records: {error}"),
+        })
     }
 
     /// Whether counts have to be reported, a request has to be retried, or a new list is needed.
     pub(super) fn has_work_for_later(&self) -> bool {
-        self.reported_changes != self.mirror.changes() || !self.can_write || self.mirror.needs_relist()
+        self.reported_changes != self.mirror.changes()
+            || !self.can_write
+            || self.mirror.needs_relist()
     }
 
     /// Returns the counts if they changed since the last call.
     pub(super) fn changed_counts(&mut self) -> Option<Counts> {
         let changes = self.mirror.changes();
-        (std::mem::replace(&mut self.reported_changes, changes) != changes).then(|| self.mirror.counts())
+        (std::mem::replace(&mut self.reported_changes, changes) != changes)
+            .then(|| self.mirror.counts())
     }
 
     /// Returns the node addresses that the peer claims, if they may have changed since the last call.
@@ -158,16 +169,20 @@ impl PeerRecords {
                 return Err(TooManyRecords { limit });
             }
             self.apply(event);
-            next =
-                (self.pending.len() < MAX_BATCH_LEN).then(|| feed.next().now_or_never().flatten()).flatten();
+            next = (self.pending.len() < MAX_BATCH_LEN)
+                .then(|| feed.next().now_or_never().flatten())
+                .flatten();
         }
         Ok(())
     }
 }
 
 fn config_of(rules: &AdmissionRules) -> Vec<u8> {
-    mirrored_config(rules.origin.cluster_id, ClusterEncryption::new(rules.encryption, &rules.pod_cidrs))
-        .encode()
+    mirrored_config(
+        rules.origin.cluster_id,
+        ClusterEncryption::new(rules.encryption, &rules.pod_cidrs),
+    )
+    .encode()
 }
 
 /// Returns the peer's config for agents of this cluster.

@@ -46,7 +46,11 @@ pub enum EndpointSlicesExportMode {
 }
 
 impl EndpointSlicesExportMode {
-    const ALL: [Self; 3] = [Self::ServicesOnly, Self::ServicesAndEndpointSlices, Self::EndpointSlicesOnly];
+    const ALL: [Self; 3] = [
+        Self::ServicesOnly,
+        Self::ServicesAndEndpointSlices,
+        Self::EndpointSlicesOnly,
+    ];
 
     const fn as_str(self) -> &'static str {
         match self {
@@ -63,7 +67,11 @@ impl ClusterConfig {
 
     /// The keys that the records of this cluster have.
     pub fn keyspace(&self, cluster: ClusterName) -> Keyspace {
-        if self.capabilities.cached { Keyspace::cache(cluster) } else { Keyspace::state(cluster) }
+        if self.capabilities.cached {
+            Keyspace::cache(cluster)
+        } else {
+            Keyspace::state(cluster)
+        }
     }
 
     pub fn encode(&self) -> Vec<u8> {
@@ -87,10 +95,17 @@ impl ClusterConfig {
     /// # Errors
     /// [`RecordError`] if the two clusters cannot be connected, because one would misread the identities of
     /// the other (Cilium `ClusterInfo.ValidateRemoteConfig`).
-    pub fn decode(cluster: &ClusterName, max: MaxClusters, value: &[u8]) -> Result<Self, RecordError> {
+    pub fn decode(
+        cluster: &ClusterName,
+        max: MaxClusters,
+        value: &[u8],
+    ) -> Result<Self, RecordError> {
         let wire = go_json::decode(value, Self::MAX_BYTES);
         let config = wire.and_then(|wire: Wire| wire.validated(max));
-        config.map_err(|rejection| RecordError { key: cluster_config_key(cluster), rejection })
+        config.map_err(|rejection| RecordError {
+            key: cluster_config_key(cluster),
+            rejection,
+        })
     }
 }
 
@@ -124,8 +139,10 @@ impl Wire {
     fn validated(self, max: MaxClusters) -> Result<ClusterConfig, Rejection> {
         let capabilities = self.capabilities.0;
         let max_connected_clusters = capabilities.max_connected_clusters.0;
-        let id = ClusterId::new(self.id.0, max)
-            .map_err(|source| Rejection::InvalidClusterId { field: "id", source })?;
+        let id = ClusterId::new(self.id.0, max).map_err(|source| Rejection::InvalidClusterId {
+            field: "id",
+            source,
+        })?;
         if max != MaxClusters::Of255 && max_connected_clusters != u32::from(max.get()) {
             return Err(Rejection::MaxClustersMismatch {
                 field: "maxConnectedClusters",
@@ -134,11 +151,14 @@ impl Wire {
             });
         }
         let export_mode = &capabilities.endpoint_slices_export_mode.0;
-        let known_mode = EndpointSlicesExportMode::ALL.into_iter().find(|mode| mode.as_str() == export_mode);
-        let endpoint_slices_export_mode = known_mode.ok_or_else(|| Rejection::UnknownExportMode {
-            field: "endpointSlicesExportMode",
-            value: Excerpt::new(export_mode),
-        })?;
+        let known_mode = EndpointSlicesExportMode::ALL
+            .into_iter()
+            .find(|mode| mode.as_str() == export_mode);
+        let endpoint_slices_export_mode =
+            known_mode.ok_or_else(|| Rejection::UnknownExportMode {
+                field: "endpointSlicesExportMode",
+                value: Excerpt::new(export_mode),
+            })?;
         Ok(ClusterConfig {
             id,
             capabilities: Capabilities {

@@ -12,8 +12,8 @@ use sha2::{Digest as _, Sha256};
 use crate::cilium::service::port_number;
 use crate::prefix::{parse_address, print_address};
 use crate::{
-    Backend, ClusterName, ClusterService, Excerpt, IpFamily, NamespacedName, ObjectName, Origin, Ports,
-    Protocol, RecordError, RecordName, Rejection, ServicePort, Zone,
+    Backend, ClusterName, ClusterService, Excerpt, IpFamily, NamespacedName, ObjectName, Origin,
+    Ports, Protocol, RecordError, RecordName, Rejection, ServicePort, Zone,
 };
 
 /// The label of a slice with the name of its service (KEP-752).
@@ -49,44 +49,75 @@ impl ClusterEndpointSlice {
     /// Splits the backends of a service into slices, without the withheld ones. Their names differ between clusters.
     pub fn split(service: &ClusterService, cluster: &ClusterName) -> Vec<Self> {
         let mut groups: BTreeMap<(IpFamily, &Ports), Vec<SliceEndpoint>> = BTreeMap::new();
-        for (&address, Backend { ports, hostname, zone }) in service.offered() {
-            let endpoint =
-                SliceEndpoint { address, is_ready: true, hostname: hostname.clone(), zone: zone.clone() };
-            groups.entry((IpFamily::of(address), ports)).or_default().push(endpoint);
+        for (
+            &address,
+            Backend {
+                ports,
+                hostname,
+                zone,
+            },
+        ) in service.offered()
+        {
+            let endpoint = SliceEndpoint {
+                address,
+                is_ready: true,
+                hostname: hostname.clone(),
+                zone: zone.clone(),
+            };
+            groups
+                .entry((IpFamily::of(address), ports))
+                .or_default()
+                .push(endpoint);
         }
         let mut slices = Vec::new();
         for ((family, ports), endpoints) in groups {
             for (number, endpoints) in endpoints.chunks(MAX_ENDPOINTS).enumerate() {
-                let mut hash = Sha256::new_with_prefix(format!("{cluster} {} {number}", family.as_str()));
+                let mut hash =
+                    Sha256::new_with_prefix(format!("{cluster} {} {number}", family.as_str()));
                 for (name, ServicePort { protocol, port }) in ports {
                     hash.update(format!(" {name} {protocol} {port}"));
                 }
                 let hash = data_encoding::BASE32_DNSSEC.encode(&hash.finalize());
                 let name = format!("{}-{cluster}-{}", service.name.name, &hash[..8]);
                 // Only a manifest can have a service with a name that is too long for it.
-                slices.extend(NamespacedName::new(service.name.namespace.as_str(), &name).ok().map(|name| {
-                    Self {
-                        name,
-                        service: service.name.name.clone(),
-                        family,
-                        ports: ports.clone(),
-                        endpoints: endpoints.to_vec(),
-                    }
-                }));
+                slices.extend(
+                    NamespacedName::new(service.name.namespace.as_str(), &name)
+                        .ok()
+                        .map(|name| Self {
+                            name,
+                            service: service.name.name.clone(),
+                            family,
+                            ports: ports.clone(),
+                            endpoints: endpoints.to_vec(),
+                        }),
+                );
             }
         }
         slices
     }
 
     /// The reverse of [`Self::split`]. Terminating endpoints count only without ready ones.
-    pub fn merge<'a>(name: NamespacedName, slices: impl Iterator<Item = &'a Self> + Clone) -> ClusterService {
-        let has_ready = slices.clone().flat_map(|slice| &slice.endpoints).any(|endpoint| endpoint.is_ready);
+    pub fn merge<'a>(
+        name: NamespacedName,
+        slices: impl Iterator<Item = &'a Self> + Clone,
+    ) -> ClusterService {
+        let has_ready = slices
+            .clone()
+            .flat_map(|slice| &slice.endpoints)
+            .any(|endpoint| endpoint.is_ready);
         let mut service = ClusterService::new(name);
-        for Self { ports, endpoints, .. } in slices {
-            for endpoint in endpoints.iter().filter(|endpoint| endpoint.is_ready == has_ready) {
+        for Self {
+            ports, endpoints, ..
+        } in slices
+        {
+            for endpoint in endpoints
+                .iter()
+                .filter(|endpoint| endpoint.is_ready == has_ready)
+            {
                 let backend = service.backends.entry(endpoint.address).or_default();
                 backend.ports.extend(ports.clone());
-                (backend.hostname, backend.zone) = (endpoint.hostname.clone(), endpoint.zone.clone());
+                (backend.hostname, backend.zone) =
+                    (endpoint.hostname.clone(), endpoint.zone.clone());
             }
         }
         service
@@ -98,7 +129,12 @@ impl ClusterEndpointSlice {
 
     /// Encodes the record for the cluster of `origin`.
     pub fn encode(&self, origin: &Origin) -> Vec<u8> {
-        let endpoint = |SliceEndpoint { address, is_ready, hostname, zone }: &SliceEndpoint| WireEndpoint {
+        let endpoint = |SliceEndpoint {
+                            address,
+                            is_ready,
+                            hostname,
+                            zone,
+                        }: &SliceEndpoint| WireEndpoint {
             addresses: vec![print_address(*address)],
             conditions: Some(WireConditions {
                 ready: Some(*is_ready),
@@ -107,9 +143,16 @@ impl ClusterEndpointSlice {
             }),
             hostname: hostname.clone(),
             zone: zone.as_ref().map(|zone| zone.zone.clone()),
-            hints: zone.as_ref().filter(|zone| !zone.for_zones.is_empty()).map(|zone| WireHints {
-                for_zones: zone.for_zones.iter().map(|name| WireZone { name: name.clone() }).collect(),
-            }),
+            hints: zone
+                .as_ref()
+                .filter(|zone| !zone.for_zones.is_empty())
+                .map(|zone| WireHints {
+                    for_zones: zone
+                        .for_zones
+                        .iter()
+                        .map(|name| WireZone { name: name.clone() })
+                        .collect(),
+                }),
         };
         let port = |(name, port): (&String, &ServicePort)| WirePort {
             name: Some(name.clone()),
@@ -133,7 +176,11 @@ impl ClusterEndpointSlice {
     ///
     /// # Errors
     /// [`RecordError`] with the reason.
-    pub fn decode(origin: &Origin, name: &NamespacedName, value: &[u8]) -> Result<Self, RecordError> {
+    pub fn decode(
+        origin: &Origin,
+        name: &NamespacedName,
+        value: &[u8],
+    ) -> Result<Self, RecordError> {
         let slice = Wire::decompress(value).and_then(|wire| wire.validated(origin, name));
         slice.map_err(|rejection| {
             RecordError::new(origin, &RecordName::EndpointSlice(name.clone()), rejection)
@@ -208,7 +255,10 @@ struct WirePort {
 }
 
 fn invalid(field: &'static str, value: &impl ToString) -> Rejection {
-    Rejection::InvalidField { field, value: Excerpt::new(&value.to_string()) }
+    Rejection::InvalidField {
+        field,
+        value: Excerpt::new(&value.to_string()),
+    }
 }
 
 impl Wire {
@@ -219,46 +269,88 @@ impl Wire {
         Rejection::check_size(value, MAX_BYTES)?;
         let decoder = StreamingDecoder::new_with_max_window_size(value, MAX_WINDOW_BYTES);
         let mut plain = Vec::new();
-        let mut limited = decoder.map_err(|error| invalid("zstd", &error))?.take(MAX_BYTES as u64 + 1);
-        limited.read_to_end(&mut plain).map_err(|error| invalid("zstd", &error))?;
+        let mut limited = decoder
+            .map_err(|error| invalid("zstd", &error))?
+            .take(MAX_BYTES as u64 + 1);
+        limited
+            .read_to_end(&mut plain)
+            .map_err(|error| invalid("zstd", &error))?;
         Rejection::check_size(&plain, MAX_BYTES)?;
         Message::decode(&*plain).map_err(|error| invalid("protobuf", &error))
     }
 
-    fn validated(self, origin: &Origin, name: &NamespacedName) -> Result<ClusterEndpointSlice, Rejection> {
+    fn validated(
+        self,
+        origin: &Origin,
+        name: &NamespacedName,
+    ) -> Result<ClusterEndpointSlice, Rejection> {
         Rejection::check_cluster("cluster", &self.cluster, &origin.keyspace.cluster)?;
         Rejection::check_key("namespace", &self.namespace, name.namespace.as_str())?;
         Rejection::check_key("name", &self.name, name.name.as_str())?;
         Rejection::check_cluster_id("clusterID", self.cluster_id, origin.cluster_id)?;
-        let service = self.labels.get(SERVICE_NAME_LABEL).map_or("", String::as_str);
-        let service = ObjectName::new(service).map_err(|_| invalid(SERVICE_NAME_LABEL, &service))?;
-        let family =
-            [IpFamily::V4, IpFamily::V6].into_iter().find(|family| family.as_str() == self.address_type);
+        let service = self
+            .labels
+            .get(SERVICE_NAME_LABEL)
+            .map_or("", String::as_str);
+        let service =
+            ObjectName::new(service).map_err(|_| invalid(SERVICE_NAME_LABEL, &service))?;
+        let family = [IpFamily::V4, IpFamily::V6]
+            .into_iter()
+            .find(|family| family.as_str() == self.address_type);
         let family = family.ok_or_else(|| invalid("addressType", &self.address_type))?;
         if self.endpoints.len() > MAX_ENDPOINTS || self.ports.len() > MAX_PORTS {
             return Err(invalid(
                 "length",
-                &format!("{} endpoints, {} ports", self.endpoints.len(), self.ports.len()),
+                &format!(
+                    "{} endpoints, {} ports",
+                    self.endpoints.len(),
+                    self.ports.len()
+                ),
             ));
         }
         let mut ports = Ports::new();
-        for WirePort { name, protocol, port } in self.ports {
+        for WirePort {
+            name,
+            protocol,
+            port,
+        } in self.ports
+        {
             // Without a number it stands for all ports. Proxies ignore it.
-            let (name, Some(number)) = (name.unwrap_or_default(), port) else { continue };
+            let (name, Some(number)) = (name.unwrap_or_default(), port) else {
+                continue;
+            };
             let protocol = Protocol::from_wire("ports", protocol.as_deref().unwrap_or("TCP"))?;
             let number = u16::try_from(number).map_err(|_| invalid("ports", &number))?;
             let port = port_number("ports", &name, number)?;
             ports.insert(name, ServicePort { protocol, port });
         }
         let mut endpoints = Vec::new();
-        for WireEndpoint { addresses, conditions, hostname, zone, hints } in self.endpoints {
+        for WireEndpoint {
+            addresses,
+            conditions,
+            hostname,
+            zone,
+            hints,
+        } in self.endpoints
+        {
             let text = addresses.first().map_or("", String::as_str);
             let address = parse_address(text).filter(|address| IpFamily::of(*address) == family);
-            let address = address
-                .ok_or_else(|| Rejection::InvalidAddress { field: "endpoints", value: Excerpt::new(text) })?;
-            let WireConditions { ready, serving, terminating } = conditions.unwrap_or_default();
+            let address = address.ok_or_else(|| Rejection::InvalidAddress {
+                field: "endpoints",
+                value: Excerpt::new(text),
+            })?;
+            let WireConditions {
+                ready,
+                serving,
+                terminating,
+            } = conditions.unwrap_or_default();
             let is_ready = ready.unwrap_or(true);
-            let for_zones = hints.unwrap_or_default().for_zones.into_iter().map(|zone| zone.name).collect();
+            let for_zones = hints
+                .unwrap_or_default()
+                .for_zones
+                .into_iter()
+                .map(|zone| zone.name)
+                .collect();
             if is_ready || (serving, terminating) == (Some(true), Some(true)) {
                 endpoints.push(SliceEndpoint {
                     address,
@@ -268,7 +360,13 @@ impl Wire {
                 });
             }
         }
-        Ok(ClusterEndpointSlice { name: name.clone(), service, family, ports, endpoints })
+        Ok(ClusterEndpointSlice {
+            name: name.clone(),
+            service,
+            family,
+            ports,
+            endpoints,
+        })
     }
 }
 
@@ -280,33 +378,53 @@ mod tests {
     #[test]
     fn a_service_is_the_same_after_its_way_through_slices() {
         let keyspace = Keyspace::state("paris".parse().unwrap());
-        let origin = Origin { keyspace, cluster_id: ClusterId::new(7, MaxClusters::Of255).unwrap() };
+        let origin = Origin {
+            keyspace,
+            cluster_id: ClusterId::new(7, MaxClusters::Of255).unwrap(),
+        };
         let mut service = ClusterService::new("shop/cart".parse().unwrap());
         let backend = |port: u16| Backend {
             ports: [(
                 "http".to_owned(),
-                ServicePort { protocol: Protocol::Tcp, port: port.try_into().unwrap() },
+                ServicePort {
+                    protocol: Protocol::Tcp,
+                    port: port.try_into().unwrap(),
+                },
             )]
             .into(),
             hostname: Some("cart-0".to_owned()),
-            zone: Some(Zone { zone: "x".to_owned(), for_zones: vec!["y".to_owned()] }),
+            zone: Some(Zone {
+                zone: "x".to_owned(),
+                for_zones: vec!["y".to_owned()],
+            }),
         };
-        service.backends.extend((0..1001).map(|host| (IpAddr::V4((0x0a07_0000 + host).into()), backend(80))));
+        service
+            .backends
+            .extend((0..1001).map(|host| (IpAddr::V4((0x0a07_0000 + host).into()), backend(80))));
         service.backends.extend(
-            [("10.8.0.1", 81), ("fd07::1", 80)].map(|(ip, port)| (ip.parse().unwrap(), backend(port))),
+            [("10.8.0.1", 81), ("fd07::1", 80)]
+                .map(|(ip, port)| (ip.parse().unwrap(), backend(port))),
         );
         let slices = ClusterEndpointSlice::split(&service, &origin.keyspace.cluster);
         let read = |slice: &ClusterEndpointSlice| {
             ClusterEndpointSlice::decode(&origin, &slice.name, &slice.encode(&origin))
         };
-        let by_name: BTreeMap<_, _> =
-            slices.iter().map(|slice| (&slice.name, read(slice).unwrap())).collect();
+        let by_name: BTreeMap<_, _> = slices
+            .iter()
+            .map(|slice| (&slice.name, read(slice).unwrap()))
+            .collect();
         assert_eq!(by_name.len(), 4);
-        assert_eq!(ClusterEndpointSlice::merge(service.name.clone(), by_name.values()), service);
+        assert_eq!(
+            ClusterEndpointSlice::merge(service.name.clone(), by_name.values()),
+            service
+        );
 
         let large = compress_to_vec(&*vec![0; 2 << 20], CompressionLevel::Fastest);
         let refused = ClusterEndpointSlice::decode(&origin, &slices[0].name, &large).unwrap_err();
         assert_eq!(refused.rejection.reason(), "too_large");
-        assert!(ClusterEndpointSlice::decode(&origin, &slices[1].name, &slices[0].encode(&origin)).is_err());
+        assert!(
+            ClusterEndpointSlice::decode(&origin, &slices[1].name, &slices[0].encode(&origin))
+                .is_err()
+        );
     }
 }

@@ -20,7 +20,9 @@ use crate::rejection::Rejection;
 pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {
     let mut json = Vec::new();
     let mut serializer = Serializer::with_formatter(&mut json, GoFormatter);
-    value.serialize(&mut serializer).expect("memory takes every write, and all keys of our maps are text");
+    value
+        .serialize(&mut serializer)
+        .expect("memory takes every write, and all keys of our maps are text");
     json
 }
 
@@ -29,10 +31,13 @@ pub(crate) fn decode<T: DeserializeOwned>(json: &[u8], max_bytes: usize) -> Resu
     Rejection::check_size(json, max_bytes)?;
     // serde would also accept an array with the fields in their order.
     if json.trim_ascii_start().first() != Some(&b'{') {
-        return Err(Rejection::Malformed { value: Excerpt::of_bytes(json) });
+        return Err(Rejection::Malformed {
+            value: Excerpt::of_bytes(json),
+        });
     }
-    serde_json::from_slice(json)
-        .map_err(|error| Rejection::Malformed { value: Excerpt::new(&error.to_string()) })
+    serde_json::from_slice(json).map_err(|error| Rejection::Malformed {
+        value: Excerpt::new(&error.to_string()),
+    })
 }
 
 /// A field that decodes `null` as its type's zero value.
@@ -128,14 +133,20 @@ mod tests {
             r#"{"number":-1}"#,
         ] {
             assert!(
-                matches!(decode::<Record>(json.as_bytes(), 100), Err(Rejection::Malformed { .. })),
+                matches!(
+                    decode::<Record>(json.as_bytes(), 100),
+                    Err(Rejection::Malformed { .. })
+                ),
                 "{json}"
             );
         }
         assert!(decode::<Record>(b" \n{\"number\":1} ", 100).is_ok());
         assert_eq!(
             decode::<Record>(b"{\"number\":1}", 11).unwrap_err(),
-            Rejection::TooLarge { size_bytes: 12, max_bytes: 11 }
+            Rejection::TooLarge {
+                size_bytes: 12,
+                max_bytes: 11
+            }
         );
     }
 }

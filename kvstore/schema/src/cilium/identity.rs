@@ -101,12 +101,20 @@ impl NumericIdentity {
     /// # Errors
     /// [`Rejection::ReservedIdentity`] or [`Rejection::ForeignIdentity`] if `cluster` may not allocate the
     /// identity.
-    pub(crate) fn check_owner(self, field: &'static str, cluster: ClusterId) -> Result<(), Rejection> {
+    pub(crate) fn check_owner(
+        self,
+        field: &'static str,
+        cluster: ClusterId,
+    ) -> Result<(), Rejection> {
         if self.is_reserved() {
             return Err(Rejection::ReservedIdentity { field, value: self });
         }
         if !cluster.owns(self) {
-            return Err(Rejection::ForeignIdentity { field, value: self, cluster });
+            return Err(Rejection::ForeignIdentity {
+                field,
+                value: self,
+                cluster,
+            });
         }
         Ok(())
     }
@@ -150,7 +158,11 @@ impl Identity {
     /// # Errors
     /// [`Rejection`] if readers would refuse it: the number is not in the cluster's range, or a label has a
     /// node-local source.
-    pub fn new(origin: &Origin, number: NumericIdentity, mut labels: Labels) -> Result<Self, Rejection> {
+    pub fn new(
+        origin: &Origin,
+        number: NumericIdentity,
+        mut labels: Labels,
+    ) -> Result<Self, Rejection> {
         labels.insert(Label::cluster(&origin.keyspace.cluster));
         Self::checked(origin, number, labels)
     }
@@ -181,21 +193,36 @@ impl Identity {
     ///
     /// # Errors
     /// [`RecordError`] with the reason. A deletion has no value, so it is never refused.
-    pub fn decode(origin: &Origin, number: NumericIdentity, value: &[u8]) -> Result<Self, RecordError> {
-        let decoded =
-            Labels::decode(value, Self::MAX_BYTES).and_then(|labels| Self::checked(origin, number, labels));
-        decoded.map_err(|rejection| RecordError::new(origin, &RecordName::Identity(number), rejection))
+    pub fn decode(
+        origin: &Origin,
+        number: NumericIdentity,
+        value: &[u8],
+    ) -> Result<Self, RecordError> {
+        let decoded = Labels::decode(value, Self::MAX_BYTES)
+            .and_then(|labels| Self::checked(origin, number, labels));
+        decoded
+            .map_err(|rejection| RecordError::new(origin, &RecordName::Identity(number), rejection))
     }
 
-    fn checked(origin: &Origin, number: NumericIdentity, labels: Labels) -> Result<Self, Rejection> {
+    fn checked(
+        origin: &Origin,
+        number: NumericIdentity,
+        labels: Labels,
+    ) -> Result<Self, Rejection> {
         number.check_owner("key", origin.cluster_id)?;
-        let cluster = labels.get(CLUSTER_LABEL).ok_or(Rejection::MissingClusterLabel)?;
+        let cluster = labels
+            .get(CLUSTER_LABEL)
+            .ok_or(Rejection::MissingClusterLabel)?;
         if cluster.source() != "k8s" {
-            return Err(Rejection::ClusterLabelSource { value: Excerpt::new(cluster.source()) });
+            return Err(Rejection::ClusterLabelSource {
+                value: Excerpt::new(cluster.source()),
+            });
         }
         Rejection::check_cluster(CLUSTER_LABEL, cluster.value(), &origin.keyspace.cluster)?;
         if let Some(label) = labels.iter().find(Label::is_node_local) {
-            return Err(Rejection::NodeLocalLabel { value: Excerpt::new(&label.to_string()) });
+            return Err(Rejection::NodeLocalLabel {
+                value: Excerpt::new(&label.to_string()),
+            });
         }
         Ok(Self { number, labels })
     }
@@ -207,11 +234,26 @@ mod tests {
 
     #[test]
     fn reserved_identities_have_ciliums_labels() {
-        let names: Vec<_> = (0..=11).map(|number| NumericIdentity(number).reserved_label()).collect();
-        let first =
-            ["unknown", "host", "world", "unmanaged", "health", "init", "remote-node", "kube-apiserver"];
+        let names: Vec<_> = (0..=11)
+            .map(|number| NumericIdentity(number).reserved_label())
+            .collect();
+        let first = [
+            "unknown",
+            "host",
+            "world",
+            "unmanaged",
+            "health",
+            "init",
+            "remote-node",
+            "kube-apiserver",
+        ];
         let last = ["ingress", "world-ipv4", "world-ipv6"];
-        let expected: Vec<_> = first.into_iter().chain(last).map(Some).chain([None]).collect();
+        let expected: Vec<_> = first
+            .into_iter()
+            .chain(last)
+            .map(Some)
+            .chain([None])
+            .collect();
         assert_eq!(names, expected);
         assert!(NumericIdentity(255).is_reserved() && !NumericIdentity(256).is_reserved());
     }
@@ -232,14 +274,26 @@ mod tests {
     #[test]
     fn highest_byte_is_the_scope() {
         assert_eq!(NumericIdentity(0x00ff_ffff).scope(), IdentityScope::Global);
-        assert_eq!(NumericIdentity(0x0100_0000).scope(), IdentityScope::LocalCidr);
-        assert_eq!(NumericIdentity(0x0200_0000).scope(), IdentityScope::RemoteNode);
-        assert_eq!(NumericIdentity(0x0300_0000).scope(), IdentityScope::Unassigned);
+        assert_eq!(
+            NumericIdentity(0x0100_0000).scope(),
+            IdentityScope::LocalCidr
+        );
+        assert_eq!(
+            NumericIdentity(0x0200_0000).scope(),
+            IdentityScope::RemoteNode
+        );
+        assert_eq!(
+            NumericIdentity(0x0300_0000).scope(),
+            IdentityScope::Unassigned
+        );
     }
 
     #[test]
     fn numbers_have_one_spelling() {
-        assert_eq!(NumericIdentity::from_decimal("461234"), Some(NumericIdentity(461_234)));
+        assert_eq!(
+            NumericIdentity::from_decimal("461234"),
+            Some(NumericIdentity(461_234))
+        );
         for text in ["", "007", "+7", "-1", "7 ", "0x7", "4294967296"] {
             assert_eq!(NumericIdentity::from_decimal(text), None, "{text:?}");
         }

@@ -157,7 +157,12 @@ impl Wire {
             namespace: self.k8s_namespace.0,
             pod_name: self.k8s_pod_name.0,
             service_account: self.k8s_service_account.0,
-            named_ports: self.named_ports.0.into_iter().map(named_port).collect::<Result<_, _>>()?,
+            named_ports: self
+                .named_ports
+                .0
+                .into_iter()
+                .map(named_port)
+                .collect::<Result<_, _>>()?,
             pod_labels: limited(self.pod_labels.0),
         })
     }
@@ -165,13 +170,17 @@ impl Wire {
 
 fn limited(labels: BTreeMap<String, Option<String>>) -> BTreeMap<String, Option<String>> {
     let is_short = |text: &String| text.len() <= WantedLabels::MAX_TEXT_BYTES;
-    let short = labels.into_iter().filter(|(key, value)| is_short(key) && value.iter().all(is_short));
+    let short = labels
+        .into_iter()
+        .filter(|(key, value)| is_short(key) && value.iter().all(is_short));
     short.take(WantedLabels::MAX_PUBLISHED_KEYS).collect()
 }
 
 fn covered(ip: &str, mask: Option<&str>) -> Result<IpOrPrefix, Rejection> {
     let address = parse_address(ip).ok_or_else(|| invalid_address("IP", ip))?;
-    let Some(mask) = mask else { return Ok(IpOrPrefix::address(address)) };
+    let Some(mask) = mask else {
+        return Ok(IpOrPrefix::address(address));
+    };
     let prefix = match address {
         IpAddr::V4(address) => Prefix::from_base64_mask(address, mask).map(IpPrefix::V4),
         IpAddr::V6(address) => Prefix::from_base64_mask(address, mask).map(IpPrefix::V6),
@@ -189,15 +198,24 @@ fn host_ip(text: &str) -> Result<Option<IpAddr>, Rejection> {
     if text.is_empty() {
         return Ok(None);
     }
-    parse_address(text).map(Some).ok_or_else(|| invalid_address("HostIP", text))
+    parse_address(text)
+        .map(Some)
+        .ok_or_else(|| invalid_address("HostIP", text))
 }
 
 fn named_port(wire: WireNamedPort) -> Result<NamedPort, Rejection> {
     let port = port_number("NamedPorts", &wire.name.0, wire.port.0)?;
     let protocol = Protocol::from_wire("NamedPorts", &wire.protocol.0)?;
-    Ok(NamedPort { name: wire.name.0, port, protocol })
+    Ok(NamedPort {
+        name: wire.name.0,
+        port,
+        protocol,
+    })
 }
 
 fn invalid_address(field: &'static str, text: &str) -> Rejection {
-    Rejection::InvalidAddress { field, value: Excerpt::new(text) }
+    Rejection::InvalidAddress {
+        field,
+        value: Excerpt::new(text),
+    }
 }

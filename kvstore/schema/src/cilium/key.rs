@@ -58,7 +58,9 @@ pub fn cluster_config_key(cluster: &ClusterName) -> String {
 /// # Errors
 /// [`KeyError`] if it is not one.
 pub fn cluster_of_config_key(key: &[u8]) -> Result<ClusterName, KeyError> {
-    let name = text(key)?.strip_prefix(CLUSTER_CONFIG_PREFIX).ok_or_else(|| other_keyspace(key))?;
+    let name = text(key)?
+        .strip_prefix(CLUSTER_CONFIG_PREFIX)
+        .ok_or_else(|| other_keyspace(key))?;
     ClusterName::new(name).map_err(|_| invalid_name(key, "cluster"))
 }
 
@@ -197,7 +199,12 @@ impl Layout {
     pub fn parse(self, key: &str) -> Option<(Keyspace, RecordName)> {
         let keyspace = Keyspace {
             layout: self,
-            cluster: key.strip_prefix(self.prefix())?.split('/').nth(2)?.parse().ok()?,
+            cluster: key
+                .strip_prefix(self.prefix())?
+                .split('/')
+                .nth(2)?
+                .parse()
+                .ok()?,
         };
         let name = keyspace.parse(key.as_bytes()).ok()?;
         Some((keyspace, name))
@@ -214,17 +221,26 @@ pub struct Keyspace {
 impl Keyspace {
     /// The keys of `cluster` in its own store.
     pub const fn state(cluster: ClusterName) -> Self {
-        Self { layout: Layout::State, cluster }
+        Self {
+            layout: Layout::State,
+            cluster,
+        }
     }
 
     /// The keys of `cluster` in a store that mirrors it.
     pub const fn cache(cluster: ClusterName) -> Self {
-        Self { layout: Layout::Cache, cluster }
+        Self {
+            layout: Layout::Cache,
+            cluster,
+        }
     }
 
     /// The keys of `cluster` in its own store for records that other clusters must not read.
     pub const fn private(cluster: ClusterName) -> Self {
-        Self { layout: Layout::Private, cluster }
+        Self {
+            layout: Layout::Private,
+            cluster,
+        }
     }
 
     /// Key of a record. A mirror copies the value at `key` to `cache.key(&state.parse(key)?)`.
@@ -243,7 +259,9 @@ impl Keyspace {
     pub fn watch_prefix(&self, kind: Kind) -> KeyPrefix {
         let mut prefix = self.folder(kind);
         match (kind, self.layout) {
-            (Kind::Identities, Layout::State | Layout::Private) => prefix.truncate(prefix.len() - 1),
+            (Kind::Identities, Layout::State | Layout::Private) => {
+                prefix.truncate(prefix.len() - 1)
+            }
             (Kind::Identities, Layout::Cache) => prefix.push_str("id"),
             _ => {}
         }
@@ -255,16 +273,22 @@ impl Keyspace {
     /// # Errors
     /// [`KeyError`] if `key` is not in this keyspace or does not end in a valid name.
     pub fn parse(&self, key: &[u8]) -> Result<RecordName, KeyError> {
-        let path = text(key)?.strip_prefix(self.layout.prefix()).ok_or_else(|| other_keyspace(key))?;
+        let path = text(key)?
+            .strip_prefix(self.layout.prefix())
+            .ok_or_else(|| other_keyspace(key))?;
         let (kind, path) = path.split_once('/').ok_or_else(|| other_keyspace(key))?;
         let kind = Kind::from_segment(kind).ok_or_else(|| other_keyspace(key))?;
-        let path = path.strip_prefix(VERSION).ok_or_else(|| other_keyspace(key))?;
+        let path = path
+            .strip_prefix(VERSION)
+            .ok_or_else(|| other_keyspace(key))?;
         let (owner, mut name) = path.split_once('/').ok_or_else(|| other_keyspace(key))?;
         if owner != self.owner_segment(kind) {
             return Err(other_keyspace(key));
         }
         if (kind, self.layout) == (Kind::Identities, Layout::Cache) {
-            name = name.strip_prefix("id/").ok_or_else(|| other_keyspace(key))?;
+            name = name
+                .strip_prefix("id/")
+                .ok_or_else(|| other_keyspace(key))?;
         }
         RecordName::parse(kind, name).ok_or_else(|| invalid_name(key, kind.as_str()))
     }
@@ -278,7 +302,11 @@ impl Keyspace {
     /// Everything before the name of a record, including the last `/`, but without `id/` of identities in a
     /// cache.
     fn folder(&self, kind: Kind) -> String {
-        format!("{}{kind}/{VERSION}{}/", self.layout.prefix(), self.owner_segment(kind))
+        format!(
+            "{}{kind}/{VERSION}{}/",
+            self.layout.prefix(),
+            self.owner_segment(kind)
+        )
     }
 
     /// The segment after the version: the cluster, or a constant where the key does not contain the cluster.
@@ -304,16 +332,23 @@ impl Canary {
     /// # Errors
     /// [`KeyError`] if it is not the key of a canary, or its kind is unknown.
     pub fn parse(key: &[u8]) -> Result<Self, KeyError> {
-        let path = text(key)?.strip_prefix(SYNCED_PREFIX).ok_or_else(|| other_keyspace(key))?;
+        let path = text(key)?
+            .strip_prefix(SYNCED_PREFIX)
+            .ok_or_else(|| other_keyspace(key))?;
         let (cluster, path) = path.split_once('/').ok_or_else(|| other_keyspace(key))?;
         let cluster = ClusterName::new(cluster).map_err(|_| invalid_name(key, "cluster"))?;
         let (layout, path) = [Layout::State, Layout::Cache]
             .into_iter()
             .find_map(|layout| Some((layout, path.strip_prefix(layout.prefix())?)))
             .ok_or_else(|| other_keyspace(key))?;
-        let kind =
-            path.strip_suffix("/v1").and_then(Kind::from_segment).ok_or_else(|| other_keyspace(key))?;
-        Ok(Self { keyspace: Keyspace { layout, cluster }, kind })
+        let kind = path
+            .strip_suffix("/v1")
+            .and_then(Kind::from_segment)
+            .ok_or_else(|| other_keyspace(key))?;
+        Ok(Self {
+            keyspace: Keyspace { layout, cluster },
+            kind,
+        })
     }
 
     /// The value at this key is an [`rfc3339`](crate::rfc3339) time that readers ignore.
@@ -367,7 +402,9 @@ impl fmt::Display for RecordName {
             Self::Node(name) => name.fmt(f),
             Self::Identity(identity) => identity.fmt(f),
             Self::Ip(ip) => ip.fmt(f),
-            Self::Service(name) | Self::EndpointSlice(name) | Self::ServiceExport(name) => name.fmt(f),
+            Self::Service(name) | Self::EndpointSlice(name) | Self::ServiceExport(name) => {
+                name.fmt(f)
+            }
         }
     }
 }
@@ -392,9 +429,14 @@ pub(crate) fn text(key: &[u8]) -> Result<&str, KeyError> {
 }
 
 pub(crate) fn other_keyspace(key: &[u8]) -> KeyError {
-    KeyError::OtherKeyspace { key: Excerpt::of_bytes(key) }
+    KeyError::OtherKeyspace {
+        key: Excerpt::of_bytes(key),
+    }
 }
 
 pub(crate) fn invalid_name(key: &[u8], part: &'static str) -> KeyError {
-    KeyError::InvalidName { key: Excerpt::of_bytes(key), part }
+    KeyError::InvalidName {
+        key: Excerpt::of_bytes(key),
+        part,
+    }
 }

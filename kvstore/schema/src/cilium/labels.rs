@@ -34,7 +34,8 @@ impl<'a> Label<'a> {
     /// # Errors
     /// [`InvalidLabel`] if a part breaks a rule of the type.
     pub fn new(source: &'a str, key: &'a str, value: &'a str) -> Result<Self, InvalidLabel> {
-        let is_source = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
+        let is_source =
+            |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
         let is_plain = |text: &str| !text.contains(|c: char| c == ';' || c.is_control());
         let fits = !source.is_empty()
             && source.bytes().all(is_source)
@@ -43,7 +44,9 @@ impl<'a> Label<'a> {
             && is_plain(key)
             && is_plain(value);
         if !fits {
-            return Err(InvalidLabel(Excerpt::new(&format!("{source}:{key}={value}"))));
+            return Err(InvalidLabel(Excerpt::new(&format!(
+                "{source}:{key}={value}"
+            ))));
         }
         Ok(Self { source, key, value })
     }
@@ -66,7 +69,11 @@ impl<'a> Label<'a> {
 
     /// The label for pods in `cluster`.
     pub fn cluster(cluster: &'a ClusterName) -> Self {
-        Self { source: "k8s", key: CLUSTER_LABEL, value: cluster.as_str() }
+        Self {
+            source: "k8s",
+            key: CLUSTER_LABEL,
+            value: cluster.as_str(),
+        }
     }
 
     /// `k8s` for labels from Kubernetes.
@@ -139,8 +146,9 @@ impl Labels {
     /// Decodes the value of an identity record.
     pub(crate) fn decode(value: &[u8], max_bytes: usize) -> Result<Self, Rejection> {
         Rejection::check_size(value, max_bytes)?;
-        let text =
-            str::from_utf8(value).map_err(|_| Rejection::NotUtf8 { value: Excerpt::of_bytes(value) })?;
+        let text = str::from_utf8(value).map_err(|_| Rejection::NotUtf8 {
+            value: Excerpt::of_bytes(value),
+        })?;
         text.parse().map_err(|error| match error {
             LabelsError::Unterminated(value) => Rejection::UnterminatedLabels { value },
             LabelsError::Invalid(InvalidLabel(value)) => Rejection::InvalidLabel { value },
@@ -152,7 +160,9 @@ impl Labels {
 impl<'a> FromIterator<Label<'a>> for Labels {
     fn from_iter<I: IntoIterator<Item = Label<'a>>>(labels: I) -> Self {
         let sorted: BTreeMap<_, _> = labels.into_iter().map(|label| (label.key, label)).collect();
-        let parts = sorted.values().flat_map(|label| [label.source, ":", label.key, "=", label.value, ";"]);
+        let parts = sorted
+            .values()
+            .flat_map(|label| [label.source, ":", label.key, "=", label.value, ";"]);
         Self(parts.collect::<Vec<_>>().concat().into())
     }
 }
@@ -170,7 +180,9 @@ impl FromStr for Labels {
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let mut labels = BTreeMap::new();
         for text in text.split_inclusive(';') {
-            let text = text.strip_suffix(';').ok_or_else(|| LabelsError::Unterminated(Excerpt::new(text)))?;
+            let text = text
+                .strip_suffix(';')
+                .ok_or_else(|| LabelsError::Unterminated(Excerpt::new(text)))?;
             let label = Label::parse(text)?;
             if labels.insert(label.key, label).is_some() {
                 return Err(LabelsError::Duplicate(Excerpt::new(text)));
@@ -211,12 +223,18 @@ mod tests {
             label("k8s", "App", "cart"),
         ];
         let text = labels.into_iter().collect::<Labels>().to_string();
-        assert_eq!(text, "k8s:App=cart;k8s:app=cart;k8s:app.kubernetes.io/name=cart;any:zone=a;");
+        assert_eq!(
+            text,
+            "k8s:App=cart;k8s:app=cart;k8s:app.kubernetes.io/name=cart;any:zone=a;"
+        );
     }
 
     #[test]
     fn empty_values_keep_their_equals_sign() {
-        assert_eq!(Labels::from_iter([label("k8s", "canary", "")]).to_string(), "k8s:canary=;");
+        assert_eq!(
+            Labels::from_iter([label("k8s", "canary", "")]).to_string(),
+            "k8s:canary=;"
+        );
     }
 
     #[test]
@@ -225,12 +243,25 @@ mod tests {
         assert_eq!(Label::parse("k8s:a=b"), Ok(label("k8s", "a", "b")));
         assert_eq!(Label::parse("a=b"), Ok(label("unspec", "a", "b")));
         assert_eq!(Label::parse("k8s:a"), Ok(label("k8s", "a", "")));
-        assert_eq!(Label::parse("container:a:b=c=d:e"), Ok(label("container", "a:b", "c=d:e")));
+        assert_eq!(
+            Label::parse("container:a:b=c=d:e"),
+            Ok(label("container", "a:b", "c=d:e"))
+        );
     }
 
     #[test]
     fn invalid_labels_are_refused() {
-        for text in ["", "$host", ":a=b", "k8s:", "k8s:=b", "K8s:a=b", "a=b:c", "k8s:a=b\n", "k8s:a\0=b"] {
+        for text in [
+            "",
+            "$host",
+            ":a=b",
+            "k8s:",
+            "k8s:=b",
+            "K8s:a=b",
+            "a=b:c",
+            "k8s:a=b\n",
+            "k8s:a\0=b",
+        ] {
             assert!(Label::parse(text).is_err(), "{text:?}");
         }
         assert!(Label::new("k8s", "a", "b;k8s:c=d").is_err());
@@ -239,9 +270,21 @@ mod tests {
 
     #[test]
     fn truncated_and_ambiguous_sets_are_refused() {
-        assert!(matches!("k8s:a=b;k8s:c=d".parse::<Labels>(), Err(LabelsError::Unterminated(_))));
-        assert!(matches!("k8s:a=b;any:a=c;".parse::<Labels>(), Err(LabelsError::Duplicate(_))));
-        assert!(matches!("k8s:a=b;;".parse::<Labels>(), Err(LabelsError::Invalid(_))));
-        assert_eq!("k8s:b=1;k8s:a=2;".parse::<Labels>().unwrap().to_string(), "k8s:a=2;k8s:b=1;");
+        assert!(matches!(
+            "k8s:a=b;k8s:c=d".parse::<Labels>(),
+            Err(LabelsError::Unterminated(_))
+        ));
+        assert!(matches!(
+            "k8s:a=b;any:a=c;".parse::<Labels>(),
+            Err(LabelsError::Duplicate(_))
+        ));
+        assert!(matches!(
+            "k8s:a=b;;".parse::<Labels>(),
+            Err(LabelsError::Invalid(_))
+        ));
+        assert_eq!(
+            "k8s:b=1;k8s:a=2;".parse::<Labels>().unwrap().to_string(),
+            "k8s:a=2;k8s:b=1;"
+        );
     }
 }

@@ -10,7 +10,9 @@ use crate::cilium::key::RecordName;
 use crate::cluster::Origin;
 use crate::excerpt::Excerpt;
 use crate::name::ObjectName;
-use crate::prefix::{Family, IpPrefix, Ipv4Prefix, Ipv6Prefix, Prefix, parse_address, print_address, split};
+use crate::prefix::{
+    Family, IpPrefix, Ipv4Prefix, Ipv6Prefix, Prefix, parse_address, print_address, split,
+};
 use crate::rejection::{RecordError, Rejection};
 
 /// A node: its addresses, and the CIDRs of its pods (Cilium `pkg/node/types/node.go`).
@@ -156,7 +158,9 @@ impl Node {
     pub fn decode(origin: &Origin, name: &ObjectName, value: &[u8]) -> Result<Self, RecordError> {
         let wire = go_json::decode(value, Self::MAX_BYTES);
         let node = wire.and_then(|wire: Wire| wire.validated(origin, name));
-        node.map_err(|rejection| RecordError::new(origin, &RecordName::Node(name.clone()), rejection))
+        node.map_err(|rejection| {
+            RecordError::new(origin, &RecordName::Node(name.clone()), rejection)
+        })
     }
 }
 
@@ -228,7 +232,10 @@ impl From<&NodeAddress> for WireAddress {
 
 impl<A: Family> From<&Prefix<A>> for WirePrefix {
     fn from(prefix: &Prefix<A>) -> Self {
-        Self::Object { ip: prefix.network().to_string(), mask: prefix.base64_mask() }
+        Self::Object {
+            ip: prefix.network().to_string(),
+            mask: prefix.base64_mask(),
+        }
     }
 }
 
@@ -239,15 +246,26 @@ impl Wire {
         Rejection::check_cluster_id("ClusterID", self.cluster_id.0, origin.cluster_id)?;
         Ok(Node {
             name: name.clone(),
-            addresses: self.ip_addresses.into_iter().flatten().map(node_address).collect::<Result<_, _>>()?,
+            addresses: self
+                .ip_addresses
+                .into_iter()
+                .flatten()
+                .map(node_address)
+                .collect::<Result<_, _>>()?,
             ipv4_pod_cidrs: [
                 prefixes("IPv4AllocCIDR", [self.ipv4_alloc_cidr])?,
-                prefixes("IPv4SecondaryAllocCIDRs", self.ipv4_secondary_alloc_cidrs.into_iter().flatten())?,
+                prefixes(
+                    "IPv4SecondaryAllocCIDRs",
+                    self.ipv4_secondary_alloc_cidrs.into_iter().flatten(),
+                )?,
             ]
             .concat(),
             ipv6_pod_cidrs: [
                 prefixes("IPv6AllocCIDR", [self.ipv6_alloc_cidr])?,
-                prefixes("IPv6SecondaryAllocCIDRs", self.ipv6_secondary_alloc_cidrs.into_iter().flatten())?,
+                prefixes(
+                    "IPv6SecondaryAllocCIDRs",
+                    self.ipv6_secondary_alloc_cidrs.into_iter().flatten(),
+                )?,
             ]
             .concat(),
             ipv4_health: ipv4("IPv4HealthIP", &self.ipv4_health_ip.0)?,
@@ -264,7 +282,9 @@ impl Wire {
 }
 
 /// Splits the CIDRs into the first and the others. `None` where there are none.
-fn wire_prefixes<A: Family>(prefixes: &[Prefix<A>]) -> (Option<WirePrefix>, Option<Vec<Option<WirePrefix>>>) {
+fn wire_prefixes<A: Family>(
+    prefixes: &[Prefix<A>],
+) -> (Option<WirePrefix>, Option<Vec<Option<WirePrefix>>>) {
     let mut prefixes = prefixes.iter().map(WirePrefix::from);
     let first = prefixes.next();
     let others: Vec<_> = prefixes.map(Some).collect();
@@ -282,12 +302,19 @@ fn prefixes<A: Family>(
                 format!("{ip} with mask {mask}"),
             ),
             WirePrefix::Text(text) => {
-                let parts = split(text).and_then(|(address, len)| Some((address.parse().ok()?, len)));
-                (parts.map(|(address, len)| Prefix::containing(address, len)), text.clone())
+                let parts =
+                    split(text).and_then(|(address, len)| Some((address.parse().ok()?, len)));
+                (
+                    parts.map(|(address, len)| Prefix::containing(address, len)),
+                    text.clone(),
+                )
             }
         };
         let prefix = prefix.and_then(Result::ok);
-        prefix.ok_or_else(|| Rejection::InvalidPrefix { field, value: Excerpt::new(&text) })
+        prefix.ok_or_else(|| Rejection::InvalidPrefix {
+            field,
+            value: Excerpt::new(&text),
+        })
     };
     // Cilium also skips `null` in the list of secondary CIDRs.
     wire.into_iter().flatten().map(read).collect()
@@ -295,7 +322,10 @@ fn prefixes<A: Family>(
 
 fn node_address(wire: WireAddress) -> Result<NodeAddress, Rejection> {
     let ip = parse_address(&wire.ip.0).ok_or_else(|| invalid_address("IPAddresses", &wire.ip.0))?;
-    Ok(NodeAddress { address_type: AddressType::from_text(wire.address_type.0), ip })
+    Ok(NodeAddress {
+        address_type: AddressType::from_text(wire.address_type.0),
+        ip,
+    })
 }
 
 fn ipv4(field: &'static str, text: &str) -> Result<Option<Ipv4Addr>, Rejection> {
@@ -315,10 +345,15 @@ fn ipv6(field: &'static str, text: &str) -> Result<Option<Ipv6Addr>, Rejection> 
 }
 
 fn invalid_address(field: &'static str, text: &str) -> Rejection {
-    Rejection::InvalidAddress { field, value: Excerpt::new(text) }
+    Rejection::InvalidAddress {
+        field,
+        value: Excerpt::new(text),
+    }
 }
 
 /// Empty for `None`.
 fn text(address: Option<impl Into<IpAddr>>) -> String {
-    address.map(|address| print_address(address.into())).unwrap_or_default()
+    address
+        .map(|address| print_address(address.into()))
+        .unwrap_or_default()
 }

@@ -77,8 +77,13 @@ impl Protocol {
     }
 
     pub(crate) fn from_wire(field: &'static str, text: &str) -> Result<Self, Rejection> {
-        let known = Self::ALL.into_iter().find(|protocol| protocol.as_str() == text);
-        known.ok_or_else(|| Rejection::InvalidProtocol { field, value: Excerpt::new(text) })
+        let known = Self::ALL
+            .into_iter()
+            .find(|protocol| protocol.as_str() == text);
+        known.ok_or_else(|| Rejection::InvalidProtocol {
+            field,
+            value: Excerpt::new(text),
+        })
     }
 }
 
@@ -121,12 +126,22 @@ impl ClusterService {
     /// Returns a service without addresses and labels.
     pub fn new(name: NamespacedName) -> Self {
         let (frontends, backends, labels, selector, withheld) = Default::default();
-        Self { name, frontends, backends, labels, selector, not_ready: 0, withheld }
+        Self {
+            name,
+            frontends,
+            backends,
+            labels,
+            selector,
+            not_ready: 0,
+            withheld,
+        }
     }
 
     /// Returns the backends that Cilium sees.
     pub fn offered(&self) -> impl Iterator<Item = (&IpAddr, &Backend)> {
-        self.backends.iter().filter(|(address, _)| !self.withheld.contains(address))
+        self.backends
+            .iter()
+            .filter(|(address, _)| !self.withheld.contains(address))
     }
 
     pub fn record_name(&self) -> RecordName {
@@ -135,16 +150,26 @@ impl ClusterService {
 
     /// Encodes the record for the cluster of `origin`.
     pub fn encode(&self, origin: &Origin) -> Vec<u8> {
-        let backends = || self.backends.iter().map(|(ip, backend)| (print_address(*ip), backend));
-        let hostnames = backends().filter_map(|(ip, backend)| Some((ip, Zero(backend.hostname.clone()?))));
-        let zones = backends().filter_map(|(ip, backend)| Some((ip, Zero(backend.zone.as_ref()?.into()))));
-        let ports = |(ip, backend): (&IpAddr, &Backend)| (print_address(*ip), wire_ports(&backend.ports));
+        let backends = || {
+            self.backends
+                .iter()
+                .map(|(ip, backend)| (print_address(*ip), backend))
+        };
+        let hostnames =
+            backends().filter_map(|(ip, backend)| Some((ip, Zero(backend.hostname.clone()?))));
+        let zones =
+            backends().filter_map(|(ip, backend)| Some((ip, Zero(backend.zone.as_ref()?.into()))));
+        let ports =
+            |(ip, backend): (&IpAddr, &Backend)| (print_address(*ip), wire_ports(&backend.ports));
         go_json::encode(&Wire {
             cluster: Zero(origin.keyspace.cluster.to_string()),
             namespace: Zero(self.name.namespace.to_string()),
             name: Zero(self.name.name.to_string()),
             frontends: Zero(
-                self.frontends.iter().map(|(ip, ports)| (print_address(*ip), wire_ports(ports))).collect(),
+                self.frontends
+                    .iter()
+                    .map(|(ip, ports)| (print_address(*ip), wire_ports(ports)))
+                    .collect(),
             ),
             backends: Zero(self.offered().map(ports).collect()),
             hostnames: Zero(hostnames.collect()),
@@ -156,7 +181,11 @@ impl ClusterService {
             cluster_id: Zero(origin.cluster_id.get().into()),
             not_ready: Zero(self.not_ready),
             withheld: Zero(
-                self.withheld.iter().filter_map(|ip| self.backends.get_key_value(ip)).map(ports).collect(),
+                self.withheld
+                    .iter()
+                    .filter_map(|ip| self.backends.get_key_value(ip))
+                    .map(ports)
+                    .collect(),
             ),
         })
     }
@@ -168,10 +197,16 @@ impl ClusterService {
     ///
     /// # Errors
     /// [`RecordError`] with the reason.
-    pub fn decode(origin: &Origin, name: &NamespacedName, value: &[u8]) -> Result<Self, RecordError> {
+    pub fn decode(
+        origin: &Origin,
+        name: &NamespacedName,
+        value: &[u8],
+    ) -> Result<Self, RecordError> {
         let wire = go_json::decode(value, Self::MAX_BYTES);
         let service = wire.and_then(|wire: Wire| wire.validated(origin, name));
-        service.map_err(|rejection| RecordError::new(origin, &RecordName::Service(name.clone()), rejection))
+        service.map_err(|rejection| {
+            RecordError::new(origin, &RecordName::Service(name.clone()), rejection)
+        })
     }
 }
 
@@ -226,32 +261,60 @@ struct WireForZone {
 
 impl From<&Zone> for WireZone {
     fn from(zone: &Zone) -> Self {
-        let for_zones = zone.for_zones.iter().map(|name| WireForZone { name: Zero(name.clone()) });
-        Self { zone: Zero(zone.zone.clone()), for_zones: Zero(for_zones.collect()) }
+        let for_zones = zone.for_zones.iter().map(|name| WireForZone {
+            name: Zero(name.clone()),
+        });
+        Self {
+            zone: Zero(zone.zone.clone()),
+            for_zones: Zero(for_zones.collect()),
+        }
     }
 }
 
 impl From<WireZone> for Zone {
     fn from(wire: WireZone) -> Self {
-        Self { zone: wire.zone.0, for_zones: wire.for_zones.0.into_iter().map(|zone| zone.name.0).collect() }
+        Self {
+            zone: wire.zone.0,
+            for_zones: wire
+                .for_zones
+                .0
+                .into_iter()
+                .map(|zone| zone.name.0)
+                .collect(),
+        }
     }
 }
 
 impl Wire {
-    fn validated(mut self, origin: &Origin, name: &NamespacedName) -> Result<ClusterService, Rejection> {
+    fn validated(
+        mut self,
+        origin: &Origin,
+        name: &NamespacedName,
+    ) -> Result<ClusterService, Rejection> {
         Rejection::check_cluster("cluster", &self.cluster.0, &origin.keyspace.cluster)?;
         Rejection::check_key("namespace", &self.namespace.0, name.namespace.as_str())?;
         Rejection::check_key("name", &self.name.0, name.name.as_str())?;
         Rejection::check_cluster_id("clusterID", self.cluster_id.0, origin.cluster_id)?;
 
-        let frontends = by_address("frontends", self.frontends.0, |_, ports| ports_of("frontends", ports))?;
-        let withheld = self.withheld.0.keys().filter_map(|text| parse_address(text)).collect();
+        let frontends = by_address("frontends", self.frontends.0, |_, ports| {
+            ports_of("frontends", ports)
+        })?;
+        let withheld = self
+            .withheld
+            .0
+            .keys()
+            .filter_map(|text| parse_address(text))
+            .collect();
         self.backends.0.append(&mut self.withheld.0);
         let backends = by_address("backends", self.backends.0, |ip, ports| {
             let ports = ports_of("backends", ports)?;
             let hostname = self.hostnames.0.remove(ip).map(|hostname| hostname.0);
             let zone = self.zones.0.remove(ip).map(|zone| zone.0.into());
-            Ok(Backend { ports, hostname, zone })
+            Ok(Backend {
+                ports,
+                hostname,
+                zone,
+            })
         })?;
         Ok(ClusterService {
             name: name.clone(),
@@ -273,10 +336,16 @@ fn by_address<T>(
 ) -> Result<BTreeMap<IpAddr, T>, Rejection> {
     let mut entries = BTreeMap::new();
     for (text, ports) in wire {
-        let invalid = || Rejection::InvalidAddress { field, value: Excerpt::new(&text) };
+        let invalid = || Rejection::InvalidAddress {
+            field,
+            value: Excerpt::new(&text),
+        };
         let address = parse_address(&text).ok_or_else(invalid)?;
         if entries.insert(address, read(&text, ports.0)?).is_some() {
-            return Err(Rejection::DuplicateAddress { field, value: Excerpt::new(&text) });
+            return Err(Rejection::DuplicateAddress {
+                field,
+                value: Excerpt::new(&text),
+            });
         }
     }
     Ok(entries)
@@ -296,9 +365,21 @@ fn wire_ports(ports: &Ports) -> Zero<WirePorts> {
         protocol: Zero(port.protocol.as_str().to_owned()),
         port: Zero(port.port.get()),
     };
-    Zero(ports.iter().map(|(name, port)| (name.clone(), Zero(wire(port)))).collect())
+    Zero(
+        ports
+            .iter()
+            .map(|(name, port)| (name.clone(), Zero(wire(port))))
+            .collect(),
+    )
 }
 
-pub(crate) fn port_number(field: &'static str, name: &str, port: u16) -> Result<NonZeroU16, Rejection> {
-    NonZeroU16::new(port).ok_or_else(|| Rejection::PortZero { field, value: Excerpt::new(name) })
+pub(crate) fn port_number(
+    field: &'static str,
+    name: &str,
+    port: u16,
+) -> Result<NonZeroU16, Rejection> {
+    NonZeroU16::new(port).ok_or_else(|| Rejection::PortZero {
+        field,
+        value: Excerpt::new(name),
+    })
 }

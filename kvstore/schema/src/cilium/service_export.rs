@@ -17,7 +17,8 @@ use sha2::{Digest as _, Sha256};
 
 use crate::cilium::go_json::{self, Zero};
 use crate::{
-    Excerpt, Keyspace, NamespacedName, ObjectName, Protocol, RecordError, RecordName, Rejection, rfc3339,
+    Excerpt, Keyspace, NamespacedName, ObjectName, Protocol, RecordError, RecordName, Rejection,
+    rfc3339,
 };
 
 /// No Service has a dot in its name.
@@ -101,7 +102,11 @@ pub enum IpFamily {
 
 impl IpFamily {
     pub const fn of(address: IpAddr) -> Self {
-        if address.is_ipv4() { Self::V4 } else { Self::V6 }
+        if address.is_ipv4() {
+            Self::V4
+        } else {
+            Self::V6
+        }
     }
 
     /// As Kubernetes writes it.
@@ -155,9 +160,13 @@ impl ExportedService {
     ///
     /// # Errors
     /// [`RecordError`] with the reason.
-    pub fn decode(keyspace: &Keyspace, name: &NamespacedName, value: &[u8]) -> Result<Self, RecordError> {
-        let export =
-            go_json::decode(value, Self::MAX_BYTES).and_then(|wire: Wire| wire.validated(keyspace, name));
+    pub fn decode(
+        keyspace: &Keyspace,
+        name: &NamespacedName,
+        value: &[u8],
+    ) -> Result<Self, RecordError> {
+        let export = go_json::decode(value, Self::MAX_BYTES)
+            .and_then(|wire: Wire| wire.validated(keyspace, name));
         export.map_err(|rejection| RecordError {
             key: keyspace.key(&RecordName::ServiceExport(name.clone())),
             rejection,
@@ -166,21 +175,34 @@ impl ExportedService {
 }
 
 impl Wire {
-    fn validated(self, keyspace: &Keyspace, name: &NamespacedName) -> Result<ExportedService, Rejection> {
+    fn validated(
+        self,
+        keyspace: &Keyspace,
+        name: &NamespacedName,
+    ) -> Result<ExportedService, Rejection> {
         Rejection::check_cluster("cluster", &self.cluster, &keyspace.cluster)?;
         Rejection::check_key("namespace", &self.namespace, name.namespace.as_str())?;
         Rejection::check_key("name", &self.name, name.name.as_str())?;
-        let invalid = |field, value: &str| Rejection::InvalidField { field, value: Excerpt::new(value) };
+        let invalid = |field, value: &str| Rejection::InvalidField {
+            field,
+            value: Excerpt::new(value),
+        };
         if name.import_name().is_none() {
             return Err(invalid("name", &self.name));
         }
         let time = &self.export_creation_timestamp;
-        let created = humantime::parse_rfc3339(time).map_err(|_| invalid("exportCreationTimestamp", time))?;
-        let ServiceProperties { ports, session_affinity_config, internal_traffic_policy, .. } =
-            &self.properties;
+        let created =
+            humantime::parse_rfc3339(time).map_err(|_| invalid("exportCreationTimestamp", time))?;
+        let ServiceProperties {
+            ports,
+            session_affinity_config,
+            internal_traffic_policy,
+            ..
+        } = &self.properties;
         let mut names = BTreeSet::new();
-        let is_label =
-            |name: &str| name.len() <= MAX_NAME_BYTES && !name.contains('.') && ObjectName::new(name).is_ok();
+        let is_label = |name: &str| {
+            name.len() <= MAX_NAME_BYTES && !name.contains('.') && ObjectName::new(name).is_ok()
+        };
         for ExportedPort { name, protocol, .. } in ports {
             if !names.insert(name)
                 || names.len() > MAX_PORTS
@@ -190,33 +212,49 @@ impl Wire {
                 return Err(invalid("ports", name));
             }
         }
-        if let Some(SessionAffinityConfig::ClientIp { timeout_seconds: seconds @ (0 | 86_401..) }) =
-            session_affinity_config
+        if let Some(SessionAffinityConfig::ClientIp {
+            timeout_seconds: seconds @ (0 | 86_401..),
+        }) = session_affinity_config
         {
             return Err(invalid("sessionAffinityConfig", &seconds.to_string()));
         }
-        if let Some(policy) =
-            internal_traffic_policy.as_deref().filter(|policy| !["Cluster", "Local"].contains(policy))
+        if let Some(policy) = internal_traffic_policy
+            .as_deref()
+            .filter(|policy| !["Cluster", "Local"].contains(policy))
         {
             return Err(invalid("internalTrafficPolicy", policy));
         }
-        let Self { labels: Zero(labels), annotations: Zero(annotations), properties, .. } = self;
-        if let Some((key, value)) =
-            labels.iter().find(|(key, value)| !is_key(key) || !(value.is_empty() || is_segment(value)))
+        let Self {
+            labels: Zero(labels),
+            annotations: Zero(annotations),
+            properties,
+            ..
+        } = self;
+        if let Some((key, value)) = labels
+            .iter()
+            .find(|(key, value)| !is_key(key) || !(value.is_empty() || is_segment(value)))
         {
             return Err(invalid("labels", &format!("{key}={value}")));
         }
         if let Some(key) = annotations.keys().find(|key| !is_key(&key.to_lowercase())) {
             return Err(invalid("annotations", key));
         }
-        Ok(ExportedService { name: name.clone(), created, labels, annotations, properties })
+        Ok(ExportedService {
+            name: name.clone(),
+            created,
+            labels,
+            annotations,
+            properties,
+        })
     }
 }
 
 /// Whether Kubernetes accepts the key of a label or annotation (`IsQualifiedName`).
 fn is_key(key: &str) -> bool {
-    key.split_once('/')
-        .map_or_else(|| is_segment(key), |(prefix, name)| ObjectName::new(prefix).is_ok() && is_segment(name))
+    key.split_once('/').map_or_else(
+        || is_segment(key),
+        |(prefix, name)| ObjectName::new(prefix).is_ok() && is_segment(name),
+    )
 }
 
 fn is_segment(text: &str) -> bool {
@@ -224,14 +262,16 @@ fn is_segment(text: &str) -> bool {
     text.len() <= MAX_NAME_BYTES
         && text.starts_with(is_plain)
         && text.ends_with(is_plain)
-        && text.chars().all(|letter| is_plain(letter) || "-_.".contains(letter))
+        && text
+            .chars()
+            .all(|letter| is_plain(letter) || "-_.".contains(letter))
 }
 
 impl NamespacedName {
     /// Returns the name of the import of this service: `web.clusterset` for `web`. `None` if no Service can have this name.
     pub fn import_name(&self) -> Option<Self> {
-        let name =
-            Some(self.name.as_str()).filter(|name| name.len() <= MAX_NAME_BYTES && !name.contains('.'))?;
+        let name = Some(self.name.as_str())
+            .filter(|name| name.len() <= MAX_NAME_BYTES && !name.contains('.'))?;
         self.renamed(&format!("{name}{IMPORT_SUFFIX}"))
     }
 
@@ -258,7 +298,10 @@ impl NamespacedName {
     }
 
     fn renamed(&self, name: &str) -> Option<Self> {
-        Some(Self { namespace: self.namespace.clone(), name: ObjectName::new(name).ok()? })
+        Some(Self {
+            namespace: self.namespace.clone(),
+            name: ObjectName::new(name).ok()?,
+        })
     }
 }
 
@@ -270,7 +313,10 @@ mod tests {
 
     #[test]
     fn exports_have_the_fields_of_cilium_and_only_valid_values() {
-        let (paris, name) = (Keyspace::state("paris".parse().unwrap()), "shop/cart".parse().unwrap());
+        let (paris, name) = (
+            Keyspace::state("paris".parse().unwrap()),
+            "shop/cart".parse().unwrap(),
+        );
         let decode = |text: &str| ExportedService::decode(&paris, &name, text.as_bytes());
         assert_eq!(decode(RECORD).unwrap().encode(&paris), RECORD.as_bytes());
         for (valid, invalid) in [
@@ -283,7 +329,10 @@ mod tests {
             (":10", ":0"),
             (r#""Cluster""#, r#""Near""#),
         ] {
-            assert!(decode(&RECORD.replace(valid, invalid)).is_err(), "{invalid}");
+            assert!(
+                decode(&RECORD.replace(valid, invalid)).is_err(),
+                "{invalid}"
+            );
         }
     }
 
@@ -292,8 +341,14 @@ mod tests {
         let service: NamespacedName = "default/web".parse().unwrap();
         let import = service.import_name().unwrap();
         assert_eq!(import.to_string(), "default/web.clusterset");
-        assert_eq!(import.shared_name().to_string(), "default/derived-gapqrqeg1j");
-        assert_eq!((import.exported_name().as_ref(), &*service.shared_name()), (Some(&service), &service));
+        assert_eq!(
+            import.shared_name().to_string(),
+            "default/derived-gapqrqeg1j"
+        );
+        assert_eq!(
+            (import.exported_name().as_ref(), &*service.shared_name()),
+            (Some(&service), &service)
+        );
         assert_eq!(import.import_name(), None);
     }
 }

@@ -40,7 +40,10 @@ mod tests {
 
     #[test]
     fn times_out_of_range_are_clamped() {
-        assert_eq!(rfc3339(UNIX_EPOCH - Duration::from_secs(1)), "1970-01-01T00:00:00Z");
+        assert_eq!(
+            rfc3339(UNIX_EPOCH - Duration::from_secs(1)),
+            "1970-01-01T00:00:00Z"
+        );
         assert_eq!(at(LAST_SECOND + 1), "9999-12-31T23:59:59Z");
     }
 }

@@ -13,9 +13,9 @@ use serde::{Deserialize, Serialize};
 
 use super::{LandbridgeRecord, folder, key};
 use crate::{
-    Area, CLUSTER_LABEL, ClusterName, Entity, KeyPrefix, LabelExpression, LabelKey, LabelOperator, Labels,
-    LandbridgeKey, NamespacedName, ObjectName, Policy, PolicyPeer, PolicyPort, PolicyRule, Protocol,
-    Selector,
+    Area, CLUSTER_LABEL, ClusterName, Entity, KeyPrefix, LabelExpression, LabelKey, LabelOperator,
+    Labels, LandbridgeKey, NamespacedName, ObjectName, Policy, PolicyPeer, PolicyPort, PolicyRule,
+    Protocol, Selector,
 };
 
 const PEER_BUNDLES: &str = "peer-trust-bundles";
@@ -35,7 +35,11 @@ pub struct SpiffeId {
 impl SpiffeId {
     fn new(cluster: ClusterName, namespace: &str, account: &str) -> Option<Self> {
         ObjectName::new(&account.replace('_', "-")).ok()?;
-        Some(Self { cluster, namespace: ObjectName::new(namespace).ok()?, account: account.to_owned() })
+        Some(Self {
+            cluster,
+            namespace: ObjectName::new(namespace).ok()?,
+            account: account.to_owned(),
+        })
     }
 
     pub fn trust_domain(cluster: &ClusterName) -> String {
@@ -60,7 +64,9 @@ impl SpiffeId {
 
     /// Returns `None` unless `uri` is an ID in the trust domain of `cluster`.
     pub fn parse(uri: &str, cluster: &ClusterName) -> Option<Self> {
-        let path = uri.strip_prefix("spiffe://")?.strip_prefix(&Self::trust_domain(cluster))?;
+        let path = uri
+            .strip_prefix("spiffe://")?
+            .strip_prefix(&Self::trust_domain(cluster))?;
         let (namespace, account) = path.strip_prefix("/ns/")?.split_once("/sa/")?;
         Self::new(cluster.clone(), namespace, account)
     }
@@ -68,8 +74,16 @@ impl SpiffeId {
 
 impl fmt::Display for SpiffeId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { cluster, namespace, account } = self;
-        write!(f, "spiffe://{}/ns/{namespace}/sa/{account}", Self::trust_domain(cluster))
+        let Self {
+            cluster,
+            namespace,
+            account,
+        } = self;
+        write!(
+            f,
+            "spiffe://{}/ns/{namespace}/sa/{account}",
+            Self::trust_domain(cluster)
+        )
     }
 }
 
@@ -148,9 +162,18 @@ impl AuthenticationRules {
 impl Selector {
     /// Selects all pods of a cluster.
     pub fn of_cluster(cluster: &ClusterName) -> Self {
-        let key = LabelKey { source: Some("k8s".to_owned()), key: CLUSTER_LABEL.to_owned() };
+        let key = LabelKey {
+            source: Some("k8s".to_owned()),
+            key: CLUSTER_LABEL.to_owned(),
+        };
         let values = vec![cluster.to_string()];
-        Self { expressions: vec![LabelExpression { key, operator: LabelOperator::In, values }] }
+        Self {
+            expressions: vec![LabelExpression {
+                key,
+                operator: LabelOperator::In,
+                values,
+            }],
+        }
     }
 }
 
@@ -162,28 +185,48 @@ impl PolicyRule {
         match &self.ports {
             _ if !self.is_authenticated => Vec::new(),
             Some(ports) if self.port_names.is_empty() => ports.clone(),
-            _ => vec![PolicyPort { protocol: Protocol::Tcp, port: None, end_port: None }],
+            _ => vec![PolicyPort {
+                protocol: Protocol::Tcp,
+                port: None,
+                end_port: None,
+            }],
         }
     }
 }
 
 impl Policy {
     /// Returns what the other ends have to know about this policy of `cluster`.
-    pub fn authentication_rules(&self, cluster: &ClusterName) -> impl Iterator<Item = AuthenticationRule> {
+    pub fn authentication_rules(
+        &self,
+        cluster: &ClusterName,
+    ) -> impl Iterator<Item = AuthenticationRule> {
         let directions = [(true, &self.ingress), (false, &self.egress)].into_iter();
-        let rules = directions
-            .flat_map(|(is_ingress, rules)| rules.iter().flatten().map(move |rule| (is_ingress, rule)));
-        rules.filter(|(_, rule)| rule.is_authenticated).map(|(is_ingress, rule)| {
-            let peers = rule.own_peers().unwrap_or(&[PolicyPeer::Entity(Entity::All)]).iter();
-            let peers = peers.filter_map(|peer| match peer {
-                PolicyPeer::Pods(selector) => Some(selector.clone()),
-                PolicyPeer::Entity(Entity::All | Entity::ClusterMesh) => Some(Selector::default()),
-                PolicyPeer::Entity(Entity::Cluster) => Some(Selector::of_cluster(cluster)),
-                PolicyPeer::Entity(_) | PolicyPeer::Addresses { .. } => None,
-            });
-            let (subject, ports) = (self.subject.clone(), rule.authenticated_ports());
-            AuthenticationRule { subject, is_ingress, peers: peers.collect(), ports }
-        })
+        let rules = directions.flat_map(|(is_ingress, rules)| {
+            rules.iter().flatten().map(move |rule| (is_ingress, rule))
+        });
+        rules
+            .filter(|(_, rule)| rule.is_authenticated)
+            .map(|(is_ingress, rule)| {
+                let peers = rule
+                    .own_peers()
+                    .unwrap_or(&[PolicyPeer::Entity(Entity::All)])
+                    .iter();
+                let peers = peers.filter_map(|peer| match peer {
+                    PolicyPeer::Pods(selector) => Some(selector.clone()),
+                    PolicyPeer::Entity(Entity::All | Entity::ClusterMesh) => {
+                        Some(Selector::default())
+                    }
+                    PolicyPeer::Entity(Entity::Cluster) => Some(Selector::of_cluster(cluster)),
+                    PolicyPeer::Entity(_) | PolicyPeer::Addresses { .. } => None,
+                });
+                let (subject, ports) = (self.subject.clone(), rule.authenticated_ports());
+                AuthenticationRule {
+                    subject,
+                    is_ingress,
+                    peers: peers.collect(),
+                    ports,
+                }
+            })
     }
 }
 
@@ -215,7 +258,9 @@ impl WorkloadRequests {
 
     /// The reverse of [`WorkloadRequests::key`].
     pub fn node_of(key: &str) -> Option<ObjectName> {
-        let node = key.strip_prefix(Area::Workloads.prefix().as_str())?.strip_suffix("/requests")?;
+        let node = key
+            .strip_prefix(Area::Workloads.prefix().as_str())?
+            .strip_suffix("/requests")?;
         ObjectName::new(node).ok()
     }
 }
@@ -260,11 +305,21 @@ mod tests {
 
     #[test]
     fn earlier_agents_see_a_rule_that_allows_nothing() {
-        let rule = PolicyRule { is_authenticated: true, ..PolicyRule::default() };
-        let policy = Policy { ingress: Some(vec![rule]), ..Policy::default() };
+        let rule = PolicyRule {
+            is_authenticated: true,
+            ..PolicyRule::default()
+        };
+        let policy = Policy {
+            ingress: Some(vec![rule]),
+            ..Policy::default()
+        };
         let mut record: serde_json::Value = serde_json::from_slice(&policy.encode()).unwrap();
         assert_eq!(Policy::decode("", &policy.encode()).unwrap(), policy);
-        record["ingress"][0].as_object_mut().unwrap().remove("authenticated").unwrap();
+        record["ingress"][0]
+            .as_object_mut()
+            .unwrap()
+            .remove("authenticated")
+            .unwrap();
         let earlier: Policy = serde_json::from_value(record).unwrap();
         assert_eq!(earlier.ingress.unwrap()[0].own_peers(), Some(&[][..]));
     }

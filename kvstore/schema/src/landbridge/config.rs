@@ -10,7 +10,8 @@ pub use allocation::{
 };
 pub use invite::Invite;
 pub use peer::{
-    Grantee, Peer, peer_key_key, peer_keys_prefix, requested_peer_key_key, requested_peer_keys_prefix,
+    Grantee, Peer, peer_key_key, peer_keys_prefix, requested_peer_key_key,
+    requested_peer_keys_prefix,
 };
 
 use super::key;

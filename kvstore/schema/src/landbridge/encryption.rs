@@ -49,7 +49,9 @@ impl EncryptionMode {
 
     /// The reverse of [`EncryptionMode::name`].
     pub fn from_name(name: &str) -> Option<Self> {
-        [Self::Off, Self::Prepared, Self::On].into_iter().find(|mode| mode.name() == name)
+        [Self::Off, Self::Prepared, Self::On]
+            .into_iter()
+            .find(|mode| mode.name() == name)
     }
 }
 
@@ -66,7 +68,10 @@ pub struct ClusterEncryption {
 impl ClusterEncryption {
     /// `None` for [`EncryptionMode::Off`].
     pub fn new(mode: EncryptionMode, pod_cidrs: &[IpPrefix]) -> Option<Self> {
-        (mode != EncryptionMode::Off).then(|| Self { mode, pod_cidrs: pod_cidrs.to_vec() })
+        (mode != EncryptionMode::Off).then(|| Self {
+            mode,
+            pod_cidrs: pod_cidrs.to_vec(),
+        })
     }
 }
 
@@ -83,7 +88,12 @@ impl FromStr for PublicKey {
     type Err = InvalidPublicKey;
 
     fn from_str(text: &str) -> Result<Self, InvalidPublicKey> {
-        STANDARD.decode(text).ok().and_then(|bytes| bytes.try_into().ok()).map(Self).ok_or(InvalidPublicKey)
+        STANDARD
+            .decode(text)
+            .ok()
+            .and_then(|bytes| bytes.try_into().ok())
+            .map(Self)
+            .ok_or(InvalidPublicKey)
     }
 }
 
@@ -159,23 +169,41 @@ impl RetiredKeys {
 impl Node {
     /// `None` without a valid key.
     pub fn wireguard_keys(&self) -> Option<NodeKeys> {
-        let next = self.annotations.get(NEXT_KEY).and_then(|key| key.parse().ok());
-        Some(NodeKeys { current: self.wireguard_public_key.parse().ok()?, next })
+        let next = self
+            .annotations
+            .get(NEXT_KEY)
+            .and_then(|key| key.parse().ok());
+        Some(NodeKeys {
+            current: self.wireguard_public_key.parse().ok()?,
+            next,
+        })
     }
 
     pub fn set_wireguard_keys(&mut self, NodeKeys { current, next }: NodeKeys) {
         self.wireguard_public_key = current.into();
-        self.annotations.extend(next.map(|key| (NEXT_KEY.to_owned(), key.into())));
+        self.annotations
+            .extend(next.map(|key| (NEXT_KEY.to_owned(), key.into())));
     }
 
     /// Where other clusters may reach WireGuard on this node, the best one first. Empty if only at its own address.
     pub fn wireguard_endpoints(&self) -> impl Iterator<Item = SocketAddr> {
-        let texts = self.annotations.get(ENDPOINTS).into_iter().flat_map(|all| all.split(','));
-        texts.take(MAX_ENDPOINTS).filter_map(|text| text.parse().ok())
+        let texts = self
+            .annotations
+            .get(ENDPOINTS)
+            .into_iter()
+            .flat_map(|all| all.split(','));
+        texts
+            .take(MAX_ENDPOINTS)
+            .filter_map(|text| text.parse().ok())
     }
 
     pub fn set_wireguard_endpoints(&mut self, endpoints: &[SocketAddr]) {
-        let texts: Vec<_> = endpoints.iter().take(MAX_ENDPOINTS).map(ToString::to_string).collect();
-        self.annotations.extend((!texts.is_empty()).then(|| (ENDPOINTS.to_owned(), texts.join(","))));
+        let texts: Vec<_> = endpoints
+            .iter()
+            .take(MAX_ENDPOINTS)
+            .map(ToString::to_string)
+            .collect();
+        self.annotations
+            .extend((!texts.is_empty()).then(|| (ENDPOINTS.to_owned(), texts.join(","))));
     }
 }

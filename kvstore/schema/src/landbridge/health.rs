@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{LandbridgeRecord, is_default, key};
 use crate::{
-    Area, ClusterName, DrainedPart, EncryptionMode, ForwardingMode, IpPrefix, LandbridgeKey, NamespacedName,
-    ObjectName, TunnelProtocol,
+    Area, ClusterName, DrainedPart, EncryptionMode, ForwardingMode, IpPrefix, LandbridgeKey,
+    NamespacedName, ObjectName, TunnelProtocol,
 };
 
 /// State of a node, measured by its agent.
@@ -444,12 +444,16 @@ impl NodeReport {
         let quota = (MAX_PATHS / 2 / self.paths.len()).max(1);
         for (cluster, paths) in &mut self.paths {
             let mut all: Vec<_> = std::mem::take(paths).into_iter().collect();
-            let longest_round_trip_micros =
-                all.iter().map(|(_, path)| path.round_trip_micros).max().unwrap_or(0);
+            let longest_round_trip_micros = all
+                .iter()
+                .map(|(_, path)| path.round_trip_micros)
+                .max()
+                .unwrap_or(0);
             all.sort_by_key(|(_, path)| path.reachable && path.mtu == 0 && path.fault.is_none());
             let (replying, silent): (Vec<_>, Vec<_>) =
                 all.into_iter().partition(|(_, path)| path.is_replying());
-            let omitted = |paths: &[_]| u32::try_from(paths.len().saturating_sub(quota)).unwrap_or(u32::MAX);
+            let omitted =
+                |paths: &[_]| u32::try_from(paths.len().saturating_sub(quota)).unwrap_or(u32::MAX);
             let counts = PathCounts {
                 replying: omitted(&replying),
                 silent: omitted(&silent),
@@ -458,7 +462,12 @@ impl NodeReport {
             if counts.replying > 0 || counts.silent > 0 {
                 self.omitted_paths.insert(cluster.clone(), counts);
             }
-            paths.extend(replying.into_iter().take(quota).chain(silent.into_iter().take(quota)));
+            paths.extend(
+                replying
+                    .into_iter()
+                    .take(quota)
+                    .chain(silent.into_iter().take(quota)),
+            );
         }
     }
 

@@ -23,4 +23,11 @@ macro_rules! as_text {
     )+};
 }
 
-as_text!(ClusterName, IpPrefix, LabelKey, NamespacedName, ObjectName, Protocol);
+as_text!(
+    ClusterName,
+    IpPrefix,
+    LabelKey,
+    NamespacedName,
+    ObjectName,
+    Protocol
+);

@@ -38,8 +38,14 @@ pub enum Area {
 }
 
 impl Area {
-    pub const ALL: [Self; 6] =
-        [Self::Shared, Self::Local, Self::Health, Self::Workloads, Self::Config, Self::Lock];
+    pub const ALL: [Self; 6] = [
+        Self::Shared,
+        Self::Local,
+        Self::Health,
+        Self::Workloads,
+        Self::Config,
+        Self::Lock,
+    ];
 
     /// The segment of the key for this area.
     pub const fn as_str(self) -> &'static str {
@@ -90,14 +96,21 @@ impl LandbridgeKey {
     /// # Errors
     /// [`KeyError`] if it is not one of Landbridge's keys, or its path breaks a rule of the type.
     pub fn parse(key: &[u8]) -> Result<Self, KeyError> {
-        let path = text(key)?.strip_prefix(ROOT).ok_or_else(|| other_keyspace(key))?;
+        let path = text(key)?
+            .strip_prefix(ROOT)
+            .ok_or_else(|| other_keyspace(key))?;
         let (area, path) = path.split_once('/').ok_or_else(|| other_keyspace(key))?;
-        let area =
-            Area::ALL.into_iter().find(|known| known.as_str() == area).ok_or_else(|| other_keyspace(key))?;
+        let area = Area::ALL
+            .into_iter()
+            .find(|known| known.as_str() == area)
+            .ok_or_else(|| other_keyspace(key))?;
         if !is_path(area, path) {
             return Err(invalid_name(key, area.as_str()));
         }
-        Ok(Self { area, path: path.to_owned() })
+        Ok(Self {
+            area,
+            path: path.to_owned(),
+        })
     }
 
     pub const fn area(&self) -> Area {
@@ -118,8 +131,12 @@ impl fmt::Display for LandbridgeKey {
 
 fn is_path(area: Area, path: &str) -> bool {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-._:".contains(&byte);
-    let is_segment = |segment: &str| !matches!(segment, "" | "." | "..") && segment.bytes().all(is_plain);
-    let starts_with_node = || path.split_once('/').is_some_and(|(node, _)| ObjectName::new(node).is_ok());
+    let is_segment =
+        |segment: &str| !matches!(segment, "" | "." | "..") && segment.bytes().all(is_plain);
+    let starts_with_node = || {
+        path.split_once('/')
+            .is_some_and(|(node, _)| ObjectName::new(node).is_ok())
+    };
     path.split('/').all(is_segment) && (area != Area::Health || starts_with_node())
 }
 
@@ -135,7 +152,10 @@ mod tests {
             "landbridge/health/node-1.eu/peers/10.7.3.9",
             "landbridge/local/pods/shop/cart",
         ] {
-            assert_eq!(LandbridgeKey::parse(key.as_bytes()).unwrap().to_string(), key);
+            assert_eq!(
+                LandbridgeKey::parse(key.as_bytes()).unwrap().to_string(),
+                key
+            );
         }
         let key = LandbridgeKey::new(Area::Health, &["node-1", "fd00::1"]).unwrap();
         assert_eq!(key.to_string(), "landbridge/health/node-1/fd00::1");
@@ -154,7 +174,10 @@ mod tests {
             "xlandbridge/shared/a",
         ] {
             assert!(
-                matches!(LandbridgeKey::parse(key.as_bytes()), Err(KeyError::OtherKeyspace { .. })),
+                matches!(
+                    LandbridgeKey::parse(key.as_bytes()),
+                    Err(KeyError::OtherKeyspace { .. })
+                ),
                 "{key}"
             );
         }
@@ -168,7 +191,10 @@ mod tests {
             "landbridge/health/Node/x",
         ] {
             assert!(
-                matches!(LandbridgeKey::parse(key.as_bytes()), Err(KeyError::InvalidName { .. })),
+                matches!(
+                    LandbridgeKey::parse(key.as_bytes()),
+                    Err(KeyError::InvalidName { .. })
+                ),
                 "{key}"
             );
         }

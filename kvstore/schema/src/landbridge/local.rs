@@ -29,16 +29,18 @@ pub use load_balancing::{
 };
 pub use pod::{HostPort, LocalPod, RateLimits};
 pub use policy::{
-    DnsRule, Entity, IcmpType, LabelExpression, LabelKey, LabelOperator, PeerReference, Policy, PolicyPeer,
-    PolicyPort, PolicyRule, PortName, Selector, ServiceName,
+    DnsRule, Entity, IcmpType, LabelExpression, LabelKey, LabelOperator, PeerReference, Policy,
+    PolicyPeer, PolicyPort, PolicyRule, PortName, Selector, ServiceName,
 };
 pub use prefilter::PrefilterRecord;
 pub use route::{
-    BackendPort, BackendTls, Cors, Filters, Header, HeaderChanges, MatchKind, Mirror, PathChange, PathMatch,
-    Redirect, Rewrite, Route, RouteBackend, RouteMatch, RouteParent, RouteRule, ValueMatch,
+    BackendPort, BackendTls, Cors, Filters, Header, HeaderChanges, MatchKind, Mirror, PathChange,
+    PathMatch, Redirect, Rewrite, Route, RouteBackend, RouteMatch, RouteParent, RouteRule,
+    ValueMatch,
 };
 pub use service::{
-    Affinity, LocalBackend, LocalBackendPort, LocalPort, LocalService, TopologyHints, count_backends,
+    Affinity, LocalBackend, LocalBackendPort, LocalPort, LocalService, TopologyHints,
+    count_backends,
 };
 pub use service_cidrs::ServiceCidrs;
 

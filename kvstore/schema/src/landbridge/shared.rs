@@ -60,10 +60,16 @@ impl WantedLabels {
     /// Takes up to `max` keys that are short enough. Those of Kubernetes' controllers come first, so that no tenant or peer
     /// can displace them.
     pub fn limited(keys: impl IntoIterator<Item = String>, max: usize) -> Self {
-        let keys: BTreeSet<_> = keys.into_iter().filter(|key| key.len() <= Self::MAX_TEXT_BYTES).collect();
-        let (usual, others): (Vec<_>, Vec<_>) =
-            keys.into_iter().partition(|key| CONTROLLER_LABELS.contains(&key.as_str()));
-        Self { keys: usual.into_iter().chain(others).take(max).collect() }
+        let keys: BTreeSet<_> = keys
+            .into_iter()
+            .filter(|key| key.len() <= Self::MAX_TEXT_BYTES)
+            .collect();
+        let (usual, others): (Vec<_>, Vec<_>) = keys
+            .into_iter()
+            .partition(|key| CONTROLLER_LABELS.contains(&key.as_str()));
+        Self {
+            keys: usual.into_iter().chain(others).take(max).collect(),
+        }
     }
 
     /// Key of the record that this cluster publishes.

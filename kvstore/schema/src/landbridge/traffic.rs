@@ -42,7 +42,12 @@ impl Ramp {
 
     /// A share that does not change.
     pub const fn constant(share: u32) -> Self {
-        Self { start: 0, end: 0, from: share, to: share }
+        Self {
+            start: 0,
+            end: 0,
+            from: share,
+            to: share,
+        }
     }
 
     /// Returns the ramp from the present share to another one. It takes `duration` milliseconds.
@@ -57,7 +62,12 @@ impl Ramp {
             // Regardless of the clock.
             Self::constant(to)
         } else {
-            Self { start: now, end, from: self.at(now), to }
+            Self {
+                start: now,
+                end,
+                from: self.at(now),
+                to,
+            }
         }
     }
 
@@ -94,7 +104,9 @@ impl Ramp {
 
     fn steps(&self) -> i64 {
         let seconds = self.duration() / i128::from(SECOND);
-        i64::try_from(seconds).unwrap_or(MAX_STEPS).clamp(1, MAX_STEPS)
+        i64::try_from(seconds)
+            .unwrap_or(MAX_STEPS)
+            .clamp(1, MAX_STEPS)
     }
 
     /// The number of steps that are complete.
@@ -263,29 +275,52 @@ impl Drains {
     /// Returns the share of new connections for the backends of a service on a node.
     pub fn share(&self, service: &NamespacedName, node: Option<&ObjectName>, now: i64) -> u32 {
         let node = node.and_then(|node| self.nodes.get(node));
-        let applicable = self.cluster.iter().chain(node).chain(self.services.get(service));
-        applicable.map(|ramp| ramp.at(now)).min().unwrap_or(Ramp::ALL)
+        let applicable = self
+            .cluster
+            .iter()
+            .chain(node)
+            .chain(self.services.get(service));
+        applicable
+            .map(|ramp| ramp.at(now))
+            .min()
+            .unwrap_or(Ramp::ALL)
     }
 
     /// Whether the backends of a service on a node get no new connections, even if it has no others.
     pub fn removes(&self, service: &NamespacedName, node: Option<&ObjectName>, now: i64) -> bool {
         let on_node = |node| {
-            self.forced_on_nodes.get(node).is_some_and(|services| services.contains(service))
+            self.forced_on_nodes
+                .get(node)
+                .is_some_and(|services| services.contains(service))
                 && self.nodes.get(node).is_some_and(|ramp| ramp.at(now) == 0)
         };
-        (self.forced.contains(service) && self.share(service, None, now) == 0) || node.is_some_and(on_node)
+        (self.forced.contains(service) && self.share(service, None, now) == 0)
+            || node.is_some_and(on_node)
     }
 
     pub fn is_empty(&self) -> bool {
-        *self == Self { generation: self.generation, ..Self::default() }
+        *self
+            == Self {
+                generation: self.generation,
+                ..Self::default()
+            }
     }
 
     /// All parts with a ramp.
     pub fn parts(&self) -> impl Iterator<Item = (DrainedPart, &Ramp)> {
-        let nodes = self.nodes.iter().map(|(node, ramp)| (DrainedPart::Node(node.clone()), ramp));
-        let services =
-            self.services.iter().map(|(service, ramp)| (DrainedPart::Service(service.clone()), ramp));
-        self.cluster.iter().map(|ramp| (DrainedPart::Cluster, ramp)).chain(nodes).chain(services)
+        let nodes = self
+            .nodes
+            .iter()
+            .map(|(node, ramp)| (DrainedPart::Node(node.clone()), ramp));
+        let services = self
+            .services
+            .iter()
+            .map(|(service, ramp)| (DrainedPart::Service(service.clone()), ramp));
+        self.cluster
+            .iter()
+            .map(|ramp| (DrainedPart::Cluster, ramp))
+            .chain(nodes)
+            .chain(services)
     }
 
     /// Applies a change. If the record is different then, it gets a new generation, and its notes follow the ramps.
@@ -295,14 +330,17 @@ impl Drains {
         let before = self.clone();
         let result = change(self);
         let drained = self.parts().filter(|(_, ramp)| ramp.to == 0);
-        let drained: BTreeMap<_, _> =
-            drained.map(|(part, ramp)| (part, *ramp == Ramp::constant(0))).collect();
+        let drained: BTreeMap<_, _> = drained
+            .map(|(part, ramp)| (part, *ramp == Ramp::constant(0)))
+            .collect();
         let generation = self.generation.saturating_add(1).max(now);
         self.notes.retain(|part, _| drained.contains_key(part));
         for (part, is_complete) in drained {
             // An older version has left none.
-            let note =
-                self.notes.entry(part).or_insert_with(|| DrainNote { since: now, ..DrainNote::default() });
+            let note = self.notes.entry(part).or_insert_with(|| DrainNote {
+                since: now,
+                ..DrainNote::default()
+            });
             if is_complete && note.complete_in == 0 {
                 note.complete_in = generation;
             }
@@ -314,7 +352,10 @@ impl Drains {
     }
 
     pub fn ramps(&self) -> impl Iterator<Item = &Ramp> {
-        self.cluster.iter().chain(self.nodes.values()).chain(self.services.values())
+        self.cluster
+            .iter()
+            .chain(self.nodes.values())
+            .chain(self.services.values())
     }
 
     /// Makes ended ramps independent of the clock, and removes those that have returned to the whole share.
@@ -327,7 +368,9 @@ impl Drains {
             drains.cluster.take_if(|ramp| !settle(ramp));
             drains.nodes.retain(|_, ramp| settle(ramp));
             drains.services.retain(|_, ramp| settle(ramp));
-            drains.proposals.retain(|_, proposal| now < proposal.expires);
+            drains
+                .proposals
+                .retain(|_, proposal| now < proposal.expires);
         });
     }
 }
@@ -358,7 +401,9 @@ impl ClientTraffic {
 
     /// See [`Drains::settle`].
     pub fn settle(&mut self, now: i64) {
-        self.peers.values_mut().for_each(|drains| drains.settle(now));
+        self.peers
+            .values_mut()
+            .for_each(|drains| drains.settle(now));
         self.peers.retain(|_, drains| !drains.is_empty());
         for ramp in self.weights.values_mut().flat_map(BTreeMap::values_mut) {
             *ramp = ramp.ended(now).unwrap_or(*ramp);
@@ -383,7 +428,10 @@ impl TrafficRecords {
         node: Option<&ObjectName>,
         now: i64,
     ) -> u32 {
-        self.drains_of(cluster).map(|drains| drains.share(service, node, now)).min().unwrap_or(Ramp::ALL)
+        self.drains_of(cluster)
+            .map(|drains| drains.share(service, node, now))
+            .min()
+            .unwrap_or(Ramp::ALL)
     }
 
     /// Whether a forced drain has removed the backends of a service.
@@ -394,7 +442,8 @@ impl TrafficRecords {
         node: Option<&ObjectName>,
         now: i64,
     ) -> bool {
-        self.drains_of(cluster).any(|drains| drains.removes(service, node, now))
+        self.drains_of(cluster)
+            .any(|drains| drains.removes(service, node, now))
     }
 
     /// Whether the backends of a service on a node are out of service, on the way there, or proposed for it.
@@ -406,12 +455,16 @@ impl TrafficRecords {
     ) -> bool {
         let mut proposals = self.drains_of(cluster).flat_map(|drains| &drains.proposals);
         self.share(service, cluster, node, i64::MAX) == 0
-            || proposals.any(|(part, proposal)| !proposal.is_dry_run && part.contains(service, node))
+            || proposals
+                .any(|(part, proposal)| !proposal.is_dry_run && part.contains(service, node))
     }
 
     /// What a cluster takes out of service, and what this one has decided about it.
     pub fn drains_of(&self, cluster: &ClusterName) -> impl Iterator<Item = &Drains> {
-        self.drains.get(cluster).into_iter().chain(self.clients.peers.get(cluster))
+        self.drains
+            .get(cluster)
+            .into_iter()
+            .chain(self.clients.peers.get(cluster))
     }
 }
 

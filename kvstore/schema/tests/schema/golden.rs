@@ -4,16 +4,18 @@ use crate::samples::{
     bare_node, full_node, headless_service, identity, ip_prefix, node, paris, pod_ip, service,
 };
 use landbridge_kvstore_schema::{
-    Canary, Capabilities, ClusterConfig, ClusterId, ClusterName, ClusterService, EndpointSlicesExportMode,
-    Identity, IpIdentityPair, IpOrPrefix, Keyspace, Kind, Layout, MaxClusters, NamespacedName, Node,
-    NumericIdentity, ObjectName, RecordName, cluster_config_key, cluster_of_config_key, heartbeat_prefix,
-    synced_prefix,
+    Canary, Capabilities, ClusterConfig, ClusterId, ClusterName, ClusterService,
+    EndpointSlicesExportMode, Identity, IpIdentityPair, IpOrPrefix, Keyspace, Kind, Layout,
+    MaxClusters, NamespacedName, Node, NumericIdentity, ObjectName, RecordName, cluster_config_key,
+    cluster_of_config_key, heartbeat_prefix, synced_prefix,
 };
 
 /// The value in a golden file, without the final line feed.
 macro_rules! golden {
     ($file:literal) => {
-        include_str!(concat!("golden/", $file)).strip_suffix('\n').unwrap()
+        include_str!(concat!("golden/", $file))
+            .strip_suffix('\n')
+            .unwrap()
     };
 }
 
@@ -31,7 +33,10 @@ fn nodes_match_cilium() {
     ];
     for (node, golden) in records {
         assert_bytes(node.encode(&paris()), golden);
-        assert_eq!(Node::decode(&paris(), &node.name, golden.as_bytes()), Ok(node));
+        assert_eq!(
+            Node::decode(&paris(), &node.name, golden.as_bytes()),
+            Ok(node)
+        );
     }
 }
 
@@ -39,30 +44,47 @@ fn nodes_match_cilium() {
 fn identities_match_cilium() {
     let golden = golden!("identity.txt");
     assert_bytes(identity().encode(), golden);
-    assert_eq!(Identity::decode(&paris(), NumericIdentity(461_234), golden.as_bytes()), Ok(identity()));
+    assert_eq!(
+        Identity::decode(&paris(), NumericIdentity(461_234), golden.as_bytes()),
+        Ok(identity())
+    );
 }
 
 #[test]
 fn ips_match_cilium() {
-    for (pair, golden) in [(pod_ip(), golden!("ip.json")), (ip_prefix(), golden!("ip_prefix.json"))] {
+    for (pair, golden) in [
+        (pod_ip(), golden!("ip.json")),
+        (ip_prefix(), golden!("ip_prefix.json")),
+    ] {
         assert_bytes(pair.encode(), golden);
-        assert_eq!(IpIdentityPair::decode(&paris(), pair.ip, golden.as_bytes()), Ok(pair));
+        assert_eq!(
+            IpIdentityPair::decode(&paris(), pair.ip, golden.as_bytes()),
+            Ok(pair)
+        );
     }
 }
 
 #[test]
 fn services_match_cilium() {
-    let records =
-        [(service(), golden!("service.json")), (headless_service(), golden!("service_headless.json"))];
+    let records = [
+        (service(), golden!("service.json")),
+        (headless_service(), golden!("service_headless.json")),
+    ];
     for (service, golden) in records {
         assert_bytes(service.encode(&paris()), golden);
-        assert_eq!(ClusterService::decode(&paris(), &service.name, golden.as_bytes()), Ok(service));
+        assert_eq!(
+            ClusterService::decode(&paris(), &service.name, golden.as_bytes()),
+            Ok(service)
+        );
     }
 }
 
 #[test]
 fn cluster_configs_match_cilium() {
-    let config = |id, max, capabilities| ClusterConfig { id: ClusterId::new(id, max).unwrap(), capabilities };
+    let config = |id, max, capabilities| ClusterConfig {
+        id: ClusterId::new(id, max).unwrap(),
+        capabilities,
+    };
     let publisher = Capabilities {
         synced_canaries: true,
         max_connected_clusters: 255,
@@ -77,31 +99,60 @@ fn cluster_configs_match_cilium() {
         ..Capabilities::default()
     };
     let records = [
-        (config(7, MaxClusters::Of255, publisher), golden!("cluster_config.json")),
-        (config(300, MaxClusters::Of511, mirror), golden!("cluster_config_cached.json")),
-        (config(1, MaxClusters::Of255, Capabilities::default()), golden!("cluster_config_bare.json")),
+        (
+            config(7, MaxClusters::Of255, publisher),
+            golden!("cluster_config.json"),
+        ),
+        (
+            config(300, MaxClusters::Of511, mirror),
+            golden!("cluster_config_cached.json"),
+        ),
+        (
+            config(1, MaxClusters::Of255, Capabilities::default()),
+            golden!("cluster_config_bare.json"),
+        ),
     ];
     let paris = ClusterName::new("paris").unwrap();
     for (config, golden) in records {
         assert_bytes(config.encode(), golden);
-        assert_eq!(ClusterConfig::decode(&paris, config.id.max_clusters(), golden.as_bytes()), Ok(config));
+        assert_eq!(
+            ClusterConfig::decode(&paris, config.id.max_clusters(), golden.as_bytes()),
+            Ok(config)
+        );
     }
 }
 
 #[test]
 fn nodes_of_other_cilium_versions_are_decoded() {
     // CIDRs as strings, as Cilium writes them from 1.22 on.
-    let as_text = golden!("node.json").replace(r#"{"IP":"10.7.3.0","Mask":"////AA=="}"#, r#""10.7.3.0/24""#);
-    assert_eq!(Node::decode(&paris(), &node().name, as_text.as_bytes()), Ok(node()));
+    let as_text =
+        golden!("node.json").replace(r#"{"IP":"10.7.3.0","Mask":"////AA=="}"#, r#""10.7.3.0/24""#);
+    assert_eq!(
+        Node::decode(&paris(), &node().name, as_text.as_bytes()),
+        Ok(node())
+    );
     // A field that Cilium has up to 1.19, and host bits, which Cilium clears.
     let older = golden!("node.json")
-        .replace(r#""WireguardPubKey""#, r#""NodeIdentity":6,"WireguardPubKey""#)
+        .replace(
+            r#""WireguardPubKey""#,
+            r#""NodeIdentity":6,"WireguardPubKey""#,
+        )
         .replace(r#""IP":"10.7.3.0""#, r#""IP":"10.7.3.77""#)
-        .replace(r#""IPv4SecondaryAllocCIDRs":null"#, r#""IPv4SecondaryAllocCIDRs":[null]"#);
-    assert_eq!(Node::decode(&paris(), &node().name, older.as_bytes()), Ok(node()));
+        .replace(
+            r#""IPv4SecondaryAllocCIDRs":null"#,
+            r#""IPv4SecondaryAllocCIDRs":[null]"#,
+        );
+    assert_eq!(
+        Node::decode(&paris(), &node().name, older.as_bytes()),
+        Ok(node())
+    );
     // Absent fields are zero, and empty lists and maps are equal to null.
-    let short = r#"{"BootID":"","Cluster":"paris","IPAddresses":[],"Labels":{},"Name":"w","ClusterID":7}"#;
-    assert_eq!(Node::decode(&paris(), &bare_node("w").name, short.as_bytes()), Ok(bare_node("w")));
+    let short =
+        r#"{"BootID":"","Cluster":"paris","IPAddresses":[],"Labels":{},"Name":"w","ClusterID":7}"#;
+    assert_eq!(
+        Node::decode(&paris(), &bare_node("w").name, short.as_bytes()),
+        Ok(bare_node("w"))
+    );
 }
 
 /// All keys of the schema in both layouts, with the names that they are built from.
@@ -110,14 +161,26 @@ fn keys() -> Vec<(RecordName, &'static str, &'static str)> {
     let ip = |text: &str| RecordName::Ip(text.parse().unwrap());
     let node = RecordName::Node(ObjectName::new("paris-w3").unwrap());
     vec![
-        (node, "cilium/state/nodes/v1/paris/paris-w3", "cilium/cache/nodes/v1/paris/paris-w3"),
+        (
+            node,
+            "cilium/state/nodes/v1/paris/paris-w3",
+            "cilium/cache/nodes/v1/paris/paris-w3",
+        ),
         (
             RecordName::Identity(NumericIdentity(461_234)),
             "cilium/state/identities/v1/id/461234",
             "cilium/cache/identities/v1/paris/id/461234",
         ),
-        (ip("10.7.3.21"), "cilium/state/ip/v1/default/10.7.3.21", "cilium/cache/ip/v1/paris/10.7.3.21"),
-        (ip("fd00::/64"), "cilium/state/ip/v1/default/fd00::/64", "cilium/cache/ip/v1/paris/fd00::/64"),
+        (
+            ip("10.7.3.21"),
+            "cilium/state/ip/v1/default/10.7.3.21",
+            "cilium/cache/ip/v1/paris/10.7.3.21",
+        ),
+        (
+            ip("fd00::/64"),
+            "cilium/state/ip/v1/default/fd00::/64",
+            "cilium/cache/ip/v1/paris/fd00::/64",
+        ),
         (
             RecordName::Service(shop("cart")),
             "cilium/state/services/v1/paris/shop/cart",
@@ -153,12 +216,31 @@ fn keys_match_cilium_in_both_layouts() {
 #[test]
 fn watch_prefixes_end_in_a_slash_except_identities_and_heartbeat() {
     let cluster = ClusterName::new("paris").unwrap();
-    let (state, cache) = (Keyspace::state(cluster.clone()), Keyspace::cache(cluster.clone()));
+    let (state, cache) = (
+        Keyspace::state(cluster.clone()),
+        Keyspace::cache(cluster.clone()),
+    );
     let prefixes = [
-        (Kind::Nodes, "cilium/state/nodes/v1/paris/", "cilium/cache/nodes/v1/paris/"),
-        (Kind::Identities, "cilium/state/identities/v1/id", "cilium/cache/identities/v1/paris/id"),
-        (Kind::Ips, "cilium/state/ip/v1/default/", "cilium/cache/ip/v1/paris/"),
-        (Kind::Services, "cilium/state/services/v1/paris/", "cilium/cache/services/v1/paris/"),
+        (
+            Kind::Nodes,
+            "cilium/state/nodes/v1/paris/",
+            "cilium/cache/nodes/v1/paris/",
+        ),
+        (
+            Kind::Identities,
+            "cilium/state/identities/v1/id",
+            "cilium/cache/identities/v1/paris/id",
+        ),
+        (
+            Kind::Ips,
+            "cilium/state/ip/v1/default/",
+            "cilium/cache/ip/v1/paris/",
+        ),
+        (
+            Kind::Services,
+            "cilium/state/services/v1/paris/",
+            "cilium/cache/services/v1/paris/",
+        ),
         (
             Kind::EndpointSlices,
             "cilium/state/endpointslices/v1/paris/",
@@ -174,8 +256,14 @@ fn watch_prefixes_end_in_a_slash_except_identities_and_heartbeat() {
         assert_eq!(state.watch_prefix(kind).as_str(), state_prefix);
         assert_eq!(cache.watch_prefix(kind).as_str(), cache_prefix);
     }
-    assert_eq!(state.watch_prefix(Kind::Identities).range_end(), b"cilium/state/identities/v1/ie");
-    assert_eq!(state.watch_prefix(Kind::Nodes).range_end(), b"cilium/state/nodes/v1/paris0");
+    assert_eq!(
+        state.watch_prefix(Kind::Identities).range_end(),
+        b"cilium/state/identities/v1/ie"
+    );
+    assert_eq!(
+        state.watch_prefix(Kind::Nodes).range_end(),
+        b"cilium/state/nodes/v1/paris0"
+    );
     assert_eq!(heartbeat_prefix().as_str(), "cilium/.heartbeat");
     assert_eq!(heartbeat_prefix().range_end(), b"cilium/.heartbeau");
     assert_eq!(synced_prefix(&cluster).as_str(), "cilium/synced/paris/");
@@ -184,10 +272,23 @@ fn watch_prefixes_end_in_a_slash_except_identities_and_heartbeat() {
 #[test]
 fn canaries_of_identities_and_ips_are_one_segment_shorter() {
     let cluster = ClusterName::new("paris").unwrap();
-    let kinds = ["nodes", "identities", "ip", "services", "endpointslices", "serviceexports"];
+    let kinds = [
+        "nodes",
+        "identities",
+        "ip",
+        "services",
+        "endpointslices",
+        "serviceexports",
+    ];
     for (kind, segment) in Kind::ALL.into_iter().zip(kinds) {
         for (layout, folder) in [(Layout::State, "state"), (Layout::Cache, "cache")] {
-            let canary = Canary { keyspace: Keyspace { layout, cluster: cluster.clone() }, kind };
+            let canary = Canary {
+                keyspace: Keyspace {
+                    layout,
+                    cluster: cluster.clone(),
+                },
+                kind,
+            };
             let key = format!("cilium/synced/paris/cilium/{folder}/{segment}/v1");
             assert_eq!(canary.key(), key);
             assert_eq!(Canary::parse(key.as_bytes()), Ok(canary));
@@ -209,7 +310,10 @@ fn canaries_of_identities_and_ips_are_one_segment_shorter() {
 fn cluster_config_key_contains_the_cluster() {
     let cluster = ClusterName::new("paris").unwrap();
     assert_eq!(cluster_config_key(&cluster), "cilium/cluster-config/paris");
-    assert_eq!(cluster_of_config_key(b"cilium/cluster-config/paris"), Ok(cluster));
+    assert_eq!(
+        cluster_of_config_key(b"cilium/cluster-config/paris"),
+        Ok(cluster)
+    );
     for key in [
         "cilium/cluster-config/",
         "cilium/cluster-config/a/b",

@@ -5,13 +5,13 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use std::num::NonZeroU16;
 
 use landbridge_kvstore_schema::{
-    Affinity, Area, BalanceAlgorithm, ClusterName, DropCount, EncryptionMode, Entity, ExternalAccess,
-    Failover, Grantee, HostPort, Invite, LabelExpression, LabelKey, LabelOperator, LandbridgeKey,
-    LandbridgeRecord, LoadBalancing, LocalBackend, LocalBackendPort, LocalPod, LocalPort, LocalService,
-    NamedPort, NamespacedName, NodeReport, ObjectName, PathReport, Peer, Policy, PolicyPeer, PolicyPort,
-    PolicyRule, PortName, Protocol, RateLimits, Selector, TrafficPolicy, Validity, agent_certificate_key,
-    certificate_request_key, count_backends, load_balancer_ips_key, node_port_key, service_address_key,
-    signed_certificate_key,
+    Affinity, Area, BalanceAlgorithm, ClusterName, DropCount, EncryptionMode, Entity,
+    ExternalAccess, Failover, Grantee, HostPort, Invite, LabelExpression, LabelKey, LabelOperator,
+    LandbridgeKey, LandbridgeRecord, LoadBalancing, LocalBackend, LocalBackendPort, LocalPod,
+    LocalPort, LocalService, NamedPort, NamespacedName, NodeReport, ObjectName, PathReport, Peer,
+    Policy, PolicyPeer, PolicyPort, PolicyRule, PortName, Protocol, RateLimits, Selector,
+    TrafficPolicy, Validity, agent_certificate_key, certificate_request_key, count_backends,
+    load_balancer_ips_key, node_port_key, service_address_key, signed_certificate_key,
 };
 
 fn cart() -> NamespacedName {
@@ -33,16 +33,56 @@ fn encoded<R: LandbridgeRecord + PartialEq + std::fmt::Debug>(record: &R) -> Str
 fn keys_are_in_the_right_area() {
     let node = ObjectName::new("a1").unwrap();
     let keys = [
-        (certificate_request_key(&cluster("b")), Area::Shared, "landbridge/shared/certificate-requests/b"),
-        (signed_certificate_key(&cluster("b")), Area::Shared, "landbridge/shared/certificates/b"),
-        (LocalPod::key(&cart()), Area::Local, "landbridge/local/pods/shop/cart"),
-        (LocalService::key(&cart()), Area::Local, "landbridge/local/services/shop/cart"),
-        (Policy::key(&cart()), Area::Local, "landbridge/local/policies/shop/cart"),
-        (NodeReport::key(&node), Area::Health, "landbridge/health/a1/report"),
-        (agent_certificate_key(&node), Area::Health, "landbridge/health/a1/certificate"),
-        (Peer::key(&cluster("b")), Area::Config, "landbridge/config/peers/b"),
-        (Grantee::key(&cluster("b")), Area::Config, "landbridge/config/readers/b"),
-        (Invite::key(&node), Area::Config, "landbridge/config/invites/a1"),
+        (
+            certificate_request_key(&cluster("b")),
+            Area::Shared,
+            "landbridge/shared/certificate-requests/b",
+        ),
+        (
+            signed_certificate_key(&cluster("b")),
+            Area::Shared,
+            "landbridge/shared/certificates/b",
+        ),
+        (
+            LocalPod::key(&cart()),
+            Area::Local,
+            "landbridge/local/pods/shop/cart",
+        ),
+        (
+            LocalService::key(&cart()),
+            Area::Local,
+            "landbridge/local/services/shop/cart",
+        ),
+        (
+            Policy::key(&cart()),
+            Area::Local,
+            "landbridge/local/policies/shop/cart",
+        ),
+        (
+            NodeReport::key(&node),
+            Area::Health,
+            "landbridge/health/a1/report",
+        ),
+        (
+            agent_certificate_key(&node),
+            Area::Health,
+            "landbridge/health/a1/certificate",
+        ),
+        (
+            Peer::key(&cluster("b")),
+            Area::Config,
+            "landbridge/config/peers/b",
+        ),
+        (
+            Grantee::key(&cluster("b")),
+            Area::Config,
+            "landbridge/config/readers/b",
+        ),
+        (
+            Invite::key(&node),
+            Area::Config,
+            "landbridge/config/invites/a1",
+        ),
         (
             service_address_key::<Ipv4Addr>(&cart()),
             Area::Config,
@@ -53,7 +93,11 @@ fn keys_are_in_the_right_area() {
             Area::Config,
             "landbridge/config/service-addresses6/shop/cart",
         ),
-        (load_balancer_ips_key(&cart()), Area::Config, "landbridge/config/load-balancer-ips/shop/cart"),
+        (
+            load_balancer_ips_key(&cart()),
+            Area::Config,
+            "landbridge/config/load-balancer-ips/shop/cart",
+        ),
         (
             node_port_key(&cart(), 80.try_into().unwrap()),
             Area::Config,
@@ -66,12 +110,18 @@ fn keys_are_in_the_right_area() {
     }
     let report = NodeReport::key(&node);
     assert_eq!(NodeReport::node_of(&report), Some(node));
-    assert_eq!(NodeReport::node_of(&LandbridgeKey::new(Area::Health, &["a1", "other"]).unwrap()), None);
+    assert_eq!(
+        NodeReport::node_of(&LandbridgeKey::new(Area::Health, &["a1", "other"]).unwrap()),
+        None
+    );
 }
 
 #[test]
 fn service_json_is_stable() {
-    let port = LocalBackendPort { protocol: Protocol::Tcp, port: 8080.try_into().unwrap() };
+    let port = LocalBackendPort {
+        protocol: Protocol::Tcp,
+        port: 8080.try_into().unwrap(),
+    };
     let backend = LocalBackend {
         node: Some(ObjectName::new("a1").unwrap()),
         ports: BTreeMap::from([("http".to_owned(), port)]),
@@ -99,7 +149,11 @@ fn service_json_is_stable() {
         encoded(&service),
         r#"{"addresses":["10.96.0.7"],"ports":[{"name":"http","protocol":"TCP","port":80}],"global":true,"shared":true,"affinity":"local","backends":{"10.1.1.10":{"node":"a1","ports":{"http":{"protocol":"TCP","port":8080}},"ready":true,"serving":true,"terminating":false}}}"#
     );
-    let twin = LocalBackend { node: None, ready: false, ..service.backends.values().next().unwrap().clone() };
+    let twin = LocalBackend {
+        node: None,
+        ready: false,
+        ..service.backends.values().next().unwrap().clone()
+    };
     let two = LocalService {
         more_backends: BTreeMap::from([("10.1.1.10".parse().unwrap(), vec![twin])]),
         ..service.clone()
@@ -112,11 +166,17 @@ fn service_json_is_stable() {
         algorithm: BalanceAlgorithm::RoundRobin,
         session_affinity_seconds: 600,
         weights: BTreeMap::from([(cluster("b"), 10)]),
-        failover: Failover { order: vec![cluster("local"), cluster("b")], ..Failover::default() },
+        failover: Failover {
+            order: vec![cluster("local"), cluster("b")],
+            ..Failover::default()
+        },
         forwarding_mode: None,
         per_request: None,
     };
-    let balanced = LocalService { balance, ..LocalService::default() };
+    let balanced = LocalService {
+        balance,
+        ..LocalService::default()
+    };
     let text = r#""balance":{"algorithm":"round-robin","sessionAffinitySeconds":600,"weights":{"b":10},"failover":{"order":["local","b"]}}"#;
     assert!(encoded(&balanced).contains(text), "{}", encoded(&balanced));
 }
@@ -134,7 +194,9 @@ fn external_access_is_in_the_service_json() {
         traffic: TrafficPolicy::Local,
         external: ExternalAccess {
             assigned: std::collections::BTreeSet::new(),
-            addresses: ["203.0.113.9", "2001:db8::9"].map(|text| text.parse().unwrap()).into(),
+            addresses: ["203.0.113.9", "2001:db8::9"]
+                .map(|text| text.parse().unwrap())
+                .into(),
             announced: ["203.0.113.9"].map(|text| text.parse().unwrap()).into(),
             traffic: TrafficPolicy::Local,
             source_ranges: ["198.51.100.0/24".parse().unwrap()].into(),
@@ -162,7 +224,9 @@ fn backend_with_two_addresses_counts_once() {
 #[test]
 fn policy_json_is_stable() {
     let of_cluster_a = LabelExpression {
-        key: "k8s:io.cilium.k8s.policy.cluster".parse::<LabelKey>().unwrap(),
+        key: "k8s:io.cilium.k8s.policy.cluster"
+            .parse::<LabelKey>()
+            .unwrap(),
         operator: LabelOperator::In,
         values: vec!["a".to_owned()],
     };
@@ -171,11 +235,17 @@ fn policy_json_is_stable() {
         ingress: Some(vec![PolicyRule {
             deny: false,
             peers: Some(vec![
-                PolicyPeer::Pods(Selector { expressions: vec![of_cluster_a] }),
+                PolicyPeer::Pods(Selector {
+                    expressions: vec![of_cluster_a],
+                }),
                 PolicyPeer::Entity(Entity::ClusterMesh),
                 PolicyPeer::address("192.0.2.1".parse().unwrap()),
             ]),
-            ports: Some(vec![PolicyPort { protocol: Protocol::Udp, port: None, end_port: None }]),
+            ports: Some(vec![PolicyPort {
+                protocol: Protocol::Udp,
+                port: None,
+                end_port: None,
+            }]),
             ..PolicyRule::default()
         }]),
         ..Policy::default()
@@ -196,10 +266,16 @@ fn earlier_agents_allow_less_than_a_policy_and_not_more() {
             mesh: true,
         }]),
         ports: Some(Vec::new()),
-        port_names: vec![PortName { protocol: Protocol::Tcp, name: "http".to_owned() }],
+        port_names: vec![PortName {
+            protocol: Protocol::Tcp,
+            name: "http".to_owned(),
+        }],
         ..PolicyRule::default()
     };
-    let policy = Policy { ingress: Some(vec![rule]), ..Policy::default() };
+    let policy = Policy {
+        ingress: Some(vec![rule]),
+        ..Policy::default()
+    };
     // Without `mesh`, the range matches no pods. Without `portNames`, the empty list matches no port.
     assert_eq!(
         encoded(&policy),
@@ -220,10 +296,21 @@ fn json_of_pods_peers_and_reports_is_stable() {
     };
     assert_eq!(encoded(&pod), r#"{"node":"a1","identity":65792,"uid":"7"}"#);
     let [host_port, container_port] = [80, 8080].map(|port| NonZeroU16::new(port).unwrap());
-    pod.host_ports = vec![HostPort { address: None, host_port, container_port, protocol: Protocol::Tcp }];
-    pod.rate_limits = RateLimits { ingress: 1_000_000, egress: 0 };
-    pod.named_ports =
-        vec![NamedPort { name: "http".to_owned(), port: container_port, protocol: Protocol::Tcp }];
+    pod.host_ports = vec![HostPort {
+        address: None,
+        host_port,
+        container_port,
+        protocol: Protocol::Tcp,
+    }];
+    pod.rate_limits = RateLimits {
+        ingress: 1_000_000,
+        egress: 0,
+    };
+    pod.named_ports = vec![NamedPort {
+        name: "http".to_owned(),
+        port: container_port,
+        protocol: Protocol::Tcp,
+    }];
     pod.labels = [("controller-uid".to_owned(), "7".to_owned())].into();
     assert_eq!(
         encoded(&pod),
@@ -249,12 +336,19 @@ fn json_of_pods_peers_and_reports_is_stable() {
     );
     encoded(&Grantee::default());
 
-    let path = PathReport { reachable: true, round_trip_micros: 300, ..PathReport::default() };
+    let path = PathReport {
+        reachable: true,
+        round_trip_micros: 300,
+        ..PathReport::default()
+    };
     let paths = BTreeMap::from([(ObjectName::new("b1").unwrap(), path)]);
     let report = NodeReport {
         synced: vec![cluster("b")],
         paths: BTreeMap::from([(cluster("b"), paths)]),
-        drops: vec![DropCount { reason: 133, ..DropCount::default() }],
+        drops: vec![DropCount {
+            reason: 133,
+            ..DropCount::default()
+        }],
         certificate: Some(Validity { from: 1, until: 2 }),
         ..NodeReport::default()
     };
@@ -263,8 +357,16 @@ fn json_of_pods_peers_and_reports_is_stable() {
 
 #[test]
 fn a_certificate_is_due_after_two_thirds_of_its_validity() {
-    let certificate = Validity { from: 0, until: 900 };
-    let due = |now| (certificate.is_due_for_renewal(now), certificate.is_overdue(now));
+    let certificate = Validity {
+        from: 0,
+        until: 900,
+    };
+    let due = |now| {
+        (
+            certificate.is_due_for_renewal(now),
+            certificate.is_overdue(now),
+        )
+    };
     assert_eq!(
         [due(0), due(599), due(605), due(613)],
         [(false, false), (false, false), (true, false), (true, true)]
@@ -279,7 +381,10 @@ fn label_keys_without_source_have_three_spellings() {
     assert_eq!(key("app"), key("any:app"));
     assert_eq!(key("app"), key(":app"));
     assert_ne!(key("app"), key("k8s:app"));
-    assert_eq!(key("k8s:io.kubernetes.pod.namespace").key, "io.kubernetes.pod.namespace");
+    assert_eq!(
+        key("k8s:io.kubernetes.pod.namespace").key,
+        "io.kubernetes.pod.namespace"
+    );
 }
 
 #[test]
@@ -294,6 +399,10 @@ fn unknown_fields_are_ignored_and_errors_name_the_fault() {
     ] {
         let error = LocalPod::decode("landbridge/local/pods/shop/cart", value).unwrap_err();
         assert_eq!(error.key, "landbridge/local/pods/shop/cart");
-        assert!(error.rejection.to_string().contains(reason), "{}", error.rejection);
+        assert!(
+            error.rejection.to_string().contains(reason),
+            "{}",
+            error.rejection
+        );
     }
 }

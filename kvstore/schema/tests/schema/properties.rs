@@ -6,9 +6,9 @@ use std::num::NonZeroU16;
 use landbridge_kvstore_schema::{
     AddressType, Backend, Canary, ClusterConfig, ClusterId, ClusterName, ClusterService, Identity,
     IpIdentityPair, IpOrPrefix, IpPrefix, Ipv4Prefix, Ipv6Prefix, Keyspace, Kind, Label, Labels,
-    LandbridgeKey, Layout, MaxClusters, NamedPort, NamespacedName, Node, NodeAddress, NumericIdentity,
-    ObjectName, Origin, Prefix, Protocol, RecordName, ServicePort, Zone, cluster_config_key,
-    cluster_of_config_key, synced_prefix,
+    LandbridgeKey, Layout, MaxClusters, NamedPort, NamespacedName, Node, NodeAddress,
+    NumericIdentity, ObjectName, Origin, Prefix, Protocol, RecordName, ServicePort, Zone,
+    cluster_config_key, cluster_of_config_key, synced_prefix,
 };
 use proptest::collection::{btree_map, vec};
 use proptest::option;
@@ -18,12 +18,14 @@ use proptest::sample::{Index, select};
 use crate::samples;
 
 fn any_cluster_name() -> impl Strategy<Value = ClusterName> {
-    "[a-z0-9]([a-z0-9-]{0,30}[a-z0-9])?".prop_filter_map("reserved", |name| ClusterName::new(&name).ok())
+    "[a-z0-9]([a-z0-9-]{0,30}[a-z0-9])?"
+        .prop_filter_map("reserved", |name| ClusterName::new(&name).ok())
 }
 
 fn any_cluster_id() -> impl Strategy<Value = ClusterId> {
-    select(vec![MaxClusters::Of255, MaxClusters::Of511])
-        .prop_flat_map(|max| (1..=u32::from(max.get())).prop_map(move |id| ClusterId::new(id, max).unwrap()))
+    select(vec![MaxClusters::Of255, MaxClusters::Of511]).prop_flat_map(|max| {
+        (1..=u32::from(max.get())).prop_map(move |id| ClusterId::new(id, max).unwrap())
+    })
 }
 
 fn any_kind() -> impl Strategy<Value = Kind> {
@@ -31,12 +33,18 @@ fn any_kind() -> impl Strategy<Value = Kind> {
 }
 
 fn any_keyspace() -> impl Strategy<Value = Keyspace> {
-    (select(vec![Layout::State, Layout::Cache, Layout::Private]), any_cluster_name())
+    (
+        select(vec![Layout::State, Layout::Cache, Layout::Private]),
+        any_cluster_name(),
+    )
         .prop_map(|(layout, cluster)| Keyspace { layout, cluster })
 }
 
 fn any_origin() -> impl Strategy<Value = Origin> {
-    (any_keyspace(), any_cluster_id()).prop_map(|(keyspace, cluster_id)| Origin { keyspace, cluster_id })
+    (any_keyspace(), any_cluster_id()).prop_map(|(keyspace, cluster_id)| Origin {
+        keyspace,
+        cluster_id,
+    })
 }
 
 fn any_object_name() -> impl Strategy<Value = ObjectName> {
@@ -44,7 +52,8 @@ fn any_object_name() -> impl Strategy<Value = ObjectName> {
 }
 
 fn any_namespaced_name() -> impl Strategy<Value = NamespacedName> {
-    (any_object_name(), any_object_name()).prop_map(|(namespace, name)| NamespacedName { namespace, name })
+    (any_object_name(), any_object_name())
+        .prop_map(|(namespace, name)| NamespacedName { namespace, name })
 }
 
 /// An address in its canonical form. IPv6 addresses with runs of zeros are frequent.
@@ -63,7 +72,8 @@ fn any_ipv4_prefix() -> impl Strategy<Value = Ipv4Prefix> {
 }
 
 fn any_ipv6_prefix() -> impl Strategy<Value = Ipv6Prefix> {
-    (any::<u128>(), 0..=128_u8).prop_map(|(bits, len)| Prefix::containing(bits.into(), len).unwrap())
+    (any::<u128>(), 0..=128_u8)
+        .prop_map(|(bits, len)| Prefix::containing(bits.into(), len).unwrap())
 }
 
 fn any_ip() -> impl Strategy<Value = IpOrPrefix> {
@@ -90,7 +100,12 @@ fn any_text_map() -> impl Strategy<Value = std::collections::BTreeMap<String, St
 }
 
 fn any_port() -> impl Strategy<Value = ServicePort> {
-    let protocol = select(vec![Protocol::Tcp, Protocol::Udp, Protocol::Sctp, Protocol::Any]);
+    let protocol = select(vec![
+        Protocol::Tcp,
+        Protocol::Udp,
+        Protocol::Sctp,
+        Protocol::Any,
+    ]);
     (protocol, any::<NonZeroU16>()).prop_map(|(protocol, port)| ServicePort { protocol, port })
 }
 
@@ -100,41 +115,61 @@ fn any_node() -> impl Strategy<Value = Node> {
         Just(AddressType::CiliumInternalIp),
         "Host[a-z]*".prop_map(AddressType::Other),
     ];
-    let address =
-        (address_type, any_address()).prop_map(|(address_type, ip)| NodeAddress { address_type, ip });
+    let address = (address_type, any_address())
+        .prop_map(|(address_type, ip)| NodeAddress { address_type, ip });
     let ranges = (vec(any_ipv4_prefix(), 0..3), vec(any_ipv6_prefix(), 0..3));
     let health = (any::<Option<u32>>(), any_ipv6_prefix());
-    let texts = (any_text_map(), any_text_map(), any::<String>(), any::<String>());
-    (any_object_name(), vec(address, 0..3), ranges, health, any::<u8>(), texts).prop_map(
-        |(
-            name,
-            addresses,
-            ranges,
-            (ipv4, ipv6),
-            encryption_key,
-            (labels, annotations, wireguard_public_key, boot_id),
-        )| Node {
-            name,
-            addresses,
-            ipv4_pod_cidrs: ranges.0,
-            ipv6_pod_cidrs: ranges.1,
-            ipv4_health: ipv4.map(Into::into),
-            ipv6_health: Some(ipv6.network()).filter(|_| ipv4.is_none()),
-            ipv4_ingress: ipv4.map(|bits| (!bits).into()),
-            ipv6_ingress: Some(ipv6.network()),
-            encryption_key,
-            labels,
-            annotations,
-            wireguard_public_key,
-            boot_id,
-        },
+    let texts = (
+        any_text_map(),
+        any_text_map(),
+        any::<String>(),
+        any::<String>(),
+    );
+    (
+        any_object_name(),
+        vec(address, 0..3),
+        ranges,
+        health,
+        any::<u8>(),
+        texts,
     )
+        .prop_map(
+            |(
+                name,
+                addresses,
+                ranges,
+                (ipv4, ipv6),
+                encryption_key,
+                (labels, annotations, wireguard_public_key, boot_id),
+            )| Node {
+                name,
+                addresses,
+                ipv4_pod_cidrs: ranges.0,
+                ipv6_pod_cidrs: ranges.1,
+                ipv4_health: ipv4.map(Into::into),
+                ipv6_health: Some(ipv6.network()).filter(|_| ipv4.is_none()),
+                ipv4_ingress: ipv4.map(|bits| (!bits).into()),
+                ipv6_ingress: Some(ipv6.network()),
+                encryption_key,
+                labels,
+                annotations,
+                wireguard_public_key,
+                boot_id,
+            },
+        )
 }
 
 fn any_labels() -> impl Strategy<Value = Labels> {
-    let label = ("(k8s|any|container|unspec)", "[a-zA-Z][a-zA-Z0-9./_:-]{0,20}", "[^;\\p{Cc}]{0,20}");
+    let label = (
+        "(k8s|any|container|unspec)",
+        "[a-zA-Z][a-zA-Z0-9./_:-]{0,20}",
+        "[^;\\p{Cc}]{0,20}",
+    );
     vec(label, 0..6).prop_map(|labels| {
-        labels.iter().map(|(source, key, value)| Label::new(source, key, value).unwrap()).collect()
+        labels
+            .iter()
+            .map(|(source, key, value)| Label::new(source, key, value).unwrap())
+            .collect()
     })
 }
 
@@ -146,10 +181,26 @@ fn own_identity(cluster: ClusterId, seed: u32) -> NumericIdentity {
 
 fn any_pair(cluster: ClusterId) -> impl Strategy<Value = IpIdentityPair> {
     let port = (any::<String>(), any_port());
-    let texts = (any::<String>(), any::<String>(), any::<String>(), any::<String>());
-    (any_ip(), option::of(any_address()), any::<u32>(), any::<u8>(), texts, btree_map(port.0, port.1, 0..3))
+    let texts = (
+        any::<String>(),
+        any::<String>(),
+        any::<String>(),
+        any::<String>(),
+    );
+    (
+        any_ip(),
+        option::of(any_address()),
+        any::<u32>(),
+        any::<u8>(),
+        texts,
+        btree_map(port.0, port.1, 0..3),
+    )
         .prop_map(move |(ip, host_ip, seed, encryption_key, texts, ports)| {
-            let named = |(name, ServicePort { protocol, port })| NamedPort { name, port, protocol };
+            let named = |(name, ServicePort { protocol, port })| NamedPort {
+                name,
+                port,
+                protocol,
+            };
             let (metadata, namespace, pod_name, service_account) = texts;
             IpIdentityPair {
                 ip,
@@ -168,23 +219,36 @@ fn any_pair(cluster: ClusterId) -> impl Strategy<Value = IpIdentityPair> {
 
 fn any_service() -> impl Strategy<Value = ClusterService> {
     let ports = || btree_map(any::<String>(), any_port(), 0..3);
-    let zone =
-        (any::<String>(), vec(any::<String>(), 0..3)).prop_map(|(zone, for_zones)| Zone { zone, for_zones });
-    let backend = (ports(), option::of(any::<String>()), option::of(zone))
-        .prop_map(|(ports, hostname, zone)| Backend { ports, hostname, zone });
+    let zone = (any::<String>(), vec(any::<String>(), 0..3))
+        .prop_map(|(zone, for_zones)| Zone { zone, for_zones });
+    let backend = (ports(), option::of(any::<String>()), option::of(zone)).prop_map(
+        |(ports, hostname, zone)| Backend {
+            ports,
+            hostname,
+            zone,
+        },
+    );
     let frontends = btree_map(any_address(), ports(), 0..3);
     let backends = btree_map(any_address(), backend, 0..5);
-    (any_namespaced_name(), frontends, backends, any_text_map(), any_text_map(), any::<u32>()).prop_map(
-        |(name, frontends, backends, labels, selector, not_ready)| ClusterService {
-            name,
-            frontends,
-            backends,
-            labels,
-            selector,
-            not_ready,
-            withheld: [].into(),
-        },
+    (
+        any_namespaced_name(),
+        frontends,
+        backends,
+        any_text_map(),
+        any_text_map(),
+        any::<u32>(),
     )
+        .prop_map(
+            |(name, frontends, backends, labels, selector, not_ready)| ClusterService {
+                name,
+                frontends,
+                backends,
+                labels,
+                selector,
+                not_ready,
+                withheld: [].into(),
+            },
+        )
 }
 
 /// Decodes `value` as every kind of record. It must return, whatever the result.
@@ -218,10 +282,13 @@ enum Mutation {
 
 fn any_mutation() -> impl Strategy<Value = Mutation> {
     let pieces = [
-        "null", "\"", "{", "}", "[", "]", "-1", "1e999", "\\ud800", ";", "=", ":", "/", "%", "\0", "\u{2028}",
+        "null", "\"", "{", "}", "[", "]", "-1", "1e999", "\\ud800", ";", "=", ":", "/", "%", "\0",
+        "\u{2028}",
     ];
-    let piece =
-        prop_oneof![select(pieces.map(|piece| piece.as_bytes().to_vec()).to_vec()), vec(any::<u8>(), 0..4)];
+    let piece = prop_oneof![
+        select(pieces.map(|piece| piece.as_bytes().to_vec()).to_vec()),
+        vec(any::<u8>(), 0..4)
+    ];
     prop_oneof![
         (any::<Index>(), any::<u8>()).prop_map(|(index, byte)| Mutation::Replace(index, byte)),
         (any::<Index>(), piece).prop_map(|(index, piece)| Mutation::Insert(index, piece)),

@@ -1,6 +1,8 @@
 //! Shifts of traffic: shares over time.
 
-use landbridge_kvstore_schema::{ClientTraffic, ClusterName, Drains, LandbridgeRecord, ObjectName, Ramp};
+use landbridge_kvstore_schema::{
+    ClientTraffic, ClusterName, Drains, LandbridgeRecord, ObjectName, Ramp,
+};
 use proptest::prelude::*;
 
 const SECOND: i64 = 1000;
@@ -20,21 +22,38 @@ fn any_ramp() -> impl Strategy<Value = Ramp> {
 fn a_drain_of_five_minutes_has_twenty_steps() {
     let ramp = Ramp::constant(Ramp::ALL).towards(0, 10 * MINUTE, 5 * MINUTE);
     let after = |seconds: i64| ramp.at(10 * MINUTE + seconds * SECOND);
-    assert_eq!([0, 14, 15, 150, 299, 300].map(after), [1000, 1000, 950, 500, 50, 0]);
+    assert_eq!(
+        [0, 14, 15, 150, 299, 300].map(after),
+        [1000, 1000, 950, 500, 50, 0]
+    );
     assert_eq!(ramp.at(0), 1000, "a clock may be wrong");
-    assert_eq!(ramp.next_change(10 * MINUTE), Some(10 * MINUTE + 15 * SECOND));
+    assert_eq!(
+        ramp.next_change(10 * MINUTE),
+        Some(10 * MINUTE + 15 * SECOND)
+    );
     assert_eq!(ramp.next_change(15 * MINUTE), None);
     // A short one has a step for each second.
     let short = Ramp::constant(Ramp::ALL).towards(0, 0, 4 * SECOND);
-    assert_eq!([0, 1, 2, 3, 4].map(|second| short.at(second * SECOND)), [1000, 750, 500, 250, 0]);
+    assert_eq!(
+        [0, 1, 2, 3, 4].map(|second| short.at(second * SECOND)),
+        [1000, 750, 500, 250, 0]
+    );
 }
 
 #[test]
 fn a_repeated_command_does_not_delay_the_end() {
     let ramp = Ramp::constant(Ramp::ALL).towards(0, 0, 5 * MINUTE);
     assert_eq!(ramp.towards(0, MINUTE, 5 * MINUTE), ramp);
-    assert_eq!(ramp.towards(0, 10 * MINUTE, 5 * MINUTE), ramp, "it is complete");
-    assert_eq!(ramp.towards(0, MINUTE, 0), Ramp::constant(0), "now means now");
+    assert_eq!(
+        ramp.towards(0, 10 * MINUTE, 5 * MINUTE),
+        ramp,
+        "it is complete"
+    );
+    assert_eq!(
+        ramp.towards(0, MINUTE, 0),
+        Ramp::constant(0),
+        "now means now"
+    );
     let back = ramp.towards(Ramp::ALL, MINUTE, 2 * MINUTE);
     assert_eq!((back.at(MINUTE), back.at(3 * MINUTE)), (800, Ramp::ALL));
 }
@@ -45,16 +64,37 @@ fn the_smallest_share_counts_and_ended_ramps_are_settled() {
     let node = ObjectName::new("b1").unwrap();
     let mut drains = Drains {
         cluster: Some(Ramp::constant(400)),
-        nodes: [(node.clone(), Ramp { start: 0, end: MINUTE, from: 1000, to: 0 })].into(),
+        nodes: [(
+            node.clone(),
+            Ramp {
+                start: 0,
+                end: MINUTE,
+                from: 1000,
+                to: 0,
+            },
+        )]
+        .into(),
         services: [(cart, Ramp::constant(300))].into(),
         ..Drains::default()
     };
     let cart = "shop/cart".parse().unwrap();
-    assert_eq!((drains.share(&cart, None, 0), drains.share(&web, None, 0)), (300, 400));
+    assert_eq!(
+        (drains.share(&cart, None, 0), drains.share(&web, None, 0)),
+        (300, 400)
+    );
     assert_eq!(drains.share(&cart, Some(&node), MINUTE), 0);
     drains.settle(MINUTE);
-    assert_eq!(drains.nodes[&node], Ramp::constant(0), "also for a clock that is late");
-    drains.cluster = Some(Ramp { start: 0, end: MINUTE, from: 400, to: Ramp::ALL });
+    assert_eq!(
+        drains.nodes[&node],
+        Ramp::constant(0),
+        "also for a clock that is late"
+    );
+    drains.cluster = Some(Ramp {
+        start: 0,
+        end: MINUTE,
+        from: 400,
+        to: Ramp::ALL,
+    });
     drains.settle(MINUTE);
     assert_eq!(drains.cluster, None);
 
@@ -65,9 +105,18 @@ fn the_smallest_share_counts_and_ended_ramps_are_settled() {
     );
     assert_eq!(Drains::decode("key", json.as_bytes()).unwrap(), drains);
     let weights = [(ClusterName::new("a").unwrap(), Ramp::constant(900))].into();
-    let clients = ClientTraffic { weights: [(cart, weights)].into(), ..ClientTraffic::default() };
-    assert_eq!(ClientTraffic::decode("key", &clients.encode()).unwrap(), clients);
-    assert_eq!(ClientTraffic::decode("key", b"{}").unwrap(), ClientTraffic::default());
+    let clients = ClientTraffic {
+        weights: [(cart, weights)].into(),
+        ..ClientTraffic::default()
+    };
+    assert_eq!(
+        ClientTraffic::decode("key", &clients.encode()).unwrap(),
+        clients
+    );
+    assert_eq!(
+        ClientTraffic::decode("key", b"{}").unwrap(),
+        ClientTraffic::default()
+    );
 }
 
 proptest! {

@@ -6,7 +6,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use landbridge_kvstore_store::auth::AuthStore;
 use tokio::sync::watch;
 
-use super::{Access, AccessError, AccessRules, AuthOptions, Credentials, KeyFingerprint, Permissions};
+use super::{
+    Access, AccessError, AccessRules, AuthOptions, Credentials, KeyFingerprint, Permissions,
+};
 use crate::auth_token::AuthToken;
 use crate::engine::Engine;
 
@@ -69,7 +71,13 @@ impl Authorizer {
     }
 
     fn with_source(source: Source, users: Option<(AuthOptions, Engine)>) -> Self {
-        Self { users, cache: Mutex::new(PermissionCache { source, by_user: HashMap::new() }) }
+        Self {
+            users,
+            cache: Mutex::new(PermissionCache {
+                source,
+                by_user: HashMap::new(),
+            }),
+        }
     }
 
     /// The options for users in the store; `None` if the program sets the rules.
@@ -82,8 +90,13 @@ impl Authorizer {
     /// # Errors
     /// [`AccessError::InvalidToken`], even if there is a valid certificate.
     pub(crate) fn identify(&self, credentials: &Credentials) -> Result<Identity, AccessError> {
-        let certified =
-            Identity { user: User { name: credentials.user.clone(), key: credentials.key }, revision: None };
+        let certified = Identity {
+            user: User {
+                name: credentials.user.clone(),
+                key: credentials.key,
+            },
+            revision: None,
+        };
         let (Some((options, engine)), Some(token)) = (&self.users, &credentials.token) else {
             return Ok(certified);
         };
@@ -99,7 +112,13 @@ impl Authorizer {
             AuthToken::None => (None, None),
         };
         match user {
-            Some(user) => Ok(Identity { user: User { name: Some(user), key: None }, revision }),
+            Some(user) => Ok(Identity {
+                user: User {
+                    name: Some(user),
+                    key: None,
+                },
+                revision,
+            }),
             None => Err(AccessError::InvalidToken),
         }
     }
@@ -112,19 +131,34 @@ impl Authorizer {
         let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
         let permissions = cache.permissions(&identity.user)?;
         // Version 0, of rules and of a store without users, is older than any token.
-        if identity.revision.is_some_and(|revision| revision < permissions.version()) {
+        if identity
+            .revision
+            .is_some_and(|revision| revision < permissions.version())
+        {
             return Ok(Arc::new(Permissions::clone(&permissions).stale()));
         }
         Ok(permissions)
     }
 
     /// Like [`Authorizer::permissions`], but accepts tokens older than the last change of users and roles.
-    pub(crate) fn permissions_by_name(&self, identity: &Identity) -> Result<Arc<Permissions>, AccessError> {
-        self.permissions(&Identity { revision: None, ..identity.clone() })
+    pub(crate) fn permissions_by_name(
+        &self,
+        identity: &Identity,
+    ) -> Result<Arc<Permissions>, AccessError> {
+        self.permissions(&Identity {
+            revision: None,
+            ..identity.clone()
+        })
     }
 
     pub(crate) fn changes(&self) -> PermissionChanges {
-        PermissionChanges(self.cache.lock().unwrap_or_else(PoisonError::into_inner).source.clone())
+        PermissionChanges(
+            self.cache
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .source
+                .clone(),
+        )
     }
 }
 
@@ -138,24 +172,26 @@ impl Identity {
 impl PermissionCache {
     fn permissions(&mut self, user: &User) -> Result<Arc<Permissions>, AccessError> {
         let Self { source, by_user } = self;
-        let mut cached = |is_outdated: bool, compute: &dyn Fn() -> Result<Permissions, AccessError>| {
-            if is_outdated || by_user.len() >= MAX_CACHED_USERS {
-                by_user.clear();
-            }
-            if let Some(permissions) = by_user.get(user) {
-                return permissions.clone();
-            }
-            let permissions = compute().map(Arc::new);
-            by_user.insert(user.clone(), permissions.clone());
-            permissions
-        };
+        let mut cached =
+            |is_outdated: bool, compute: &dyn Fn() -> Result<Permissions, AccessError>| {
+                if is_outdated || by_user.len() >= MAX_CACHED_USERS {
+                    by_user.clear();
+                }
+                if let Some(permissions) = by_user.get(user) {
+                    return permissions.clone();
+                }
+                let permissions = compute().map(Arc::new);
+                by_user.insert(user.clone(), permissions.clone());
+                permissions
+            };
         match source {
             Source::Rules(rules) => {
                 let rules = rules.borrow_and_update();
                 cached(rules.has_changed(), &|| match user {
-                    User { name: Some(name), key: Some(key) } if rules.is_revoked(name, key) => {
-                        Err(AccessError::Denied)
-                    }
+                    User {
+                        name: Some(name),
+                        key: Some(key),
+                    } if rules.is_revoked(name, key) => Err(AccessError::Denied),
                     User { name, .. } => rules.of(name.as_deref()),
                 })
             }
@@ -163,7 +199,10 @@ impl PermissionCache {
                 let auth = auth.borrow_and_update();
                 cached(auth.has_changed(), &|| match &user.name {
                     None if auth.is_enabled() => Err(AccessError::Anonymous),
-                    user => Ok(Permissions::from_store(&auth, user.as_deref().unwrap_or_default())),
+                    user => Ok(Permissions::from_store(
+                        &auth,
+                        user.as_deref().unwrap_or_default(),
+                    )),
                 })
             }
         }

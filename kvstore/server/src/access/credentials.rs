@@ -25,7 +25,11 @@ impl Credentials {
     }
 
     pub(crate) fn from_certificate(leaf: &CertificateDer<'_>) -> Self {
-        Self { user: Some(tls::user(leaf).unwrap_or_default()), key: tls::key_fingerprint(leaf), token: None }
+        Self {
+            user: Some(tls::user(leaf).unwrap_or_default()),
+            key: tls::key_fingerprint(leaf),
+            token: None,
+        }
     }
 
     /// Whether the certificate names a user. One without a name counts as no certificate where tokens are in
@@ -38,7 +42,9 @@ impl Credentials {
     /// (`AuthInfoFromCtx`). A request that came through a gateway shows the gateway's certificate, which is
     /// ignored.
     pub(crate) fn add_headers(&mut self, headers: &HeaderMap) {
-        let token = headers.get("token").or_else(|| headers.get("authorization"));
+        let token = headers
+            .get("token")
+            .or_else(|| headers.get("authorization"));
         self.token = token.map(|token| {
             let token = String::from_utf8_lossy(token.as_bytes());
             token.strip_prefix("Bearer ").unwrap_or(&token).into()

@@ -33,26 +33,46 @@ enum Scope {
 impl Permissions {
     /// Allows everything.
     pub fn all() -> Self {
-        Self { scope: Scope::All, version: 0, is_stale: false }
+        Self {
+            scope: Scope::All,
+            version: 0,
+            is_stale: false,
+        }
     }
 
     /// The permissions that rules grant.
     pub(super) fn from_rules(read: KeySet, write: KeySet) -> Self {
-        let scope = Scope::Granted { read, write, leases_need_write: true };
-        Self { scope, version: 0, is_stale: false }
+        let scope = Scope::Granted {
+            read,
+            write,
+            leases_need_write: true,
+        };
+        Self {
+            scope,
+            version: 0,
+            is_stale: false,
+        }
     }
 
     /// The permissions that users and roles in the store grant.
     pub(super) fn from_store(auth: &AuthStore, user: &str) -> Self {
         let scope = match auth.granted(user) {
             _ if !auth.is_enabled() => Scope::All,
-            None => Scope::Unknown { has_name: !user.is_empty() },
+            None => Scope::Unknown {
+                has_name: !user.is_empty(),
+            },
             Some(EffectivePermissions { root: true, .. }) => Scope::All,
-            Some(EffectivePermissions { read, write, .. }) => {
-                Scope::Granted { read, write, leases_need_write: false }
-            }
+            Some(EffectivePermissions { read, write, .. }) => Scope::Granted {
+                read,
+                write,
+                leases_need_write: false,
+            },
         };
-        Self { scope, version: auth.version(), is_stale: false }
+        Self {
+            scope,
+            version: auth.version(),
+            is_stale: false,
+        }
     }
 
     /// The same permissions, for a token issued before the last change of users and roles.
@@ -72,7 +92,11 @@ impl Permissions {
     /// # Errors
     /// [`AccessError::OldRevision`] if users and roles have changed since.
     pub(crate) fn check_current(&self, auth: &AuthStore) -> Result<(), AccessError> {
-        if auth.is_outdated(self.version) { Err(AccessError::OldRevision) } else { Ok(()) }
+        if auth.is_outdated(self.version) {
+            Err(AccessError::OldRevision)
+        } else {
+            Ok(())
+        }
     }
 
     /// Checks that the user may manage the store as a whole. As in etcd, the age of the token does not matter
@@ -105,7 +129,10 @@ impl Permissions {
         self.check_granted(|_, write| write.contains_range(range))
     }
 
-    fn check_granted(&self, holds: impl FnOnce(&KeySet, &KeySet) -> bool) -> Result<(), AccessError> {
+    fn check_granted(
+        &self,
+        holds: impl FnOnce(&KeySet, &KeySet) -> bool,
+    ) -> Result<(), AccessError> {
         if self.is_stale {
             return Err(AccessError::OldRevision);
         }
@@ -125,7 +152,11 @@ impl Permissions {
     /// Like [`Permissions::read`].
     pub fn leases(&self) -> Result<(), AccessError> {
         allowed(match &self.scope {
-            Scope::Granted { write, leases_need_write, .. } => !leases_need_write || !write.is_empty(),
+            Scope::Granted {
+                write,
+                leases_need_write,
+                ..
+            } => !leases_need_write || !write.is_empty(),
             Scope::All | Scope::Unknown { .. } => true,
         })
     }
@@ -201,16 +232,25 @@ impl Permissions {
         if matches!(self.scope, Scope::All) && !self.is_stale {
             return Ok(());
         }
-        txn.compare.iter().try_for_each(|compare| self.read(&compare.range))?;
-        txn.success.iter().chain(&txn.failure).try_for_each(|op| match op {
-            Op::Range(range) => self.read(&range.range),
-            Op::Put(put) => self.put(put),
-            Op::Delete(delete) => self.delete(&delete.range, delete.prev_kv),
-            Op::Txn(inner) => self.txn(inner),
-        })
+        txn.compare
+            .iter()
+            .try_for_each(|compare| self.read(&compare.range))?;
+        txn.success
+            .iter()
+            .chain(&txn.failure)
+            .try_for_each(|op| match op {
+                Op::Range(range) => self.read(&range.range),
+                Op::Put(put) => self.put(put),
+                Op::Delete(delete) => self.delete(&delete.range, delete.prev_kv),
+                Op::Txn(inner) => self.txn(inner),
+            })
     }
 }
 
 fn allowed(allowed: bool) -> Result<(), AccessError> {
-    if allowed { Ok(()) } else { Err(AccessError::Denied) }
+    if allowed {
+        Ok(())
+    } else {
+        Err(AccessError::Denied)
+    }
 }

@@ -7,16 +7,27 @@ fn range(key: &'static str, end: &'static str) -> KeyRange {
 }
 
 fn grant(user: &str, read: &[KeyRange], write: &[KeyRange]) -> Grant {
-    Grant { user: user.into(), read: read.to_vec(), write: write.to_vec(), ..Grant::default() }
+    Grant {
+        user: user.into(),
+        read: read.to_vec(),
+        write: write.to_vec(),
+        ..Grant::default()
+    }
 }
 
 fn reader_of(ranges: &[KeyRange]) -> Permissions {
-    AccessRules::ByUser(vec![grant("u", ranges, &[])]).of(Some("u")).unwrap()
+    AccessRules::ByUser(vec![grant("u", ranges, &[])])
+        .of(Some("u"))
+        .unwrap()
 }
 
 #[test]
 fn only_users_with_a_grant_have_permissions() {
-    let root = Grant { user: "root".into(), root: true, ..Grant::default() };
+    let root = Grant {
+        user: "root".into(),
+        root: true,
+        ..Grant::default()
+    };
     let rules = AccessRules::ByUser(vec![root, grant("u", &[], &[])]);
     assert_eq!(rules.of(None), Err(AccessError::Anonymous));
     assert_eq!(rules.of(Some("")), Err(AccessError::Anonymous));
@@ -30,8 +41,13 @@ fn only_users_with_a_grant_have_permissions() {
 fn permission_for_one_key_does_not_include_the_keys_after_it() {
     let user = reader_of(&[range("k", "")]);
     user.read(&range("k", "")).unwrap();
-    for refused in [range("k", "\0"), range("k", "l"), range("k", "k\0\0"), range("j", ""), range("\0", "\0")]
-    {
+    for refused in [
+        range("k", "\0"),
+        range("k", "l"),
+        range("k", "k\0\0"),
+        range("j", ""),
+        range("\0", "\0"),
+    ] {
         user.read(&refused).unwrap_err();
     }
     // Another range with exactly the same key.
@@ -61,17 +77,38 @@ fn a_transaction_needs_permission_for_all_of_its_operations() {
     let rules = AccessRules::ByUser(vec![grant("u", &[range("r", "s")], &[range("w", "x")])]);
     let user = rules.of(Some("u")).unwrap();
     let put = |key: &'static str, prev_kv| {
-        Op::Put(PutRequest { key: key.into(), prev_kv, ..PutRequest::default() })
+        Op::Put(PutRequest {
+            key: key.into(),
+            prev_kv,
+            ..PutRequest::default()
+        })
     };
-    let delete = |prev_kv| Op::Delete(DeleteRequest { range: range("w", "x"), prev_kv });
-    let nested = |op| Op::Txn(TxnRequest { failure: vec![op], ..TxnRequest::default() });
-    let txn = |op| TxnRequest { failure: vec![op], ..TxnRequest::default() };
+    let delete = |prev_kv| {
+        Op::Delete(DeleteRequest {
+            range: range("w", "x"),
+            prev_kv,
+        })
+    };
+    let nested = |op| {
+        Op::Txn(TxnRequest {
+            failure: vec![op],
+            ..TxnRequest::default()
+        })
+    };
+    let txn = |op| TxnRequest {
+        failure: vec![op],
+        ..TxnRequest::default()
+    };
 
     user.txn(&txn(nested(put("w", false)))).unwrap();
-    user.txn(&txn(nested(Op::Range(RangeRequest::new(range("r", "s")))))).unwrap();
-    for refused in
-        [put("r", false), put("w", true), delete(true), Op::Range(RangeRequest::new(range("w", "")))]
-    {
+    user.txn(&txn(nested(Op::Range(RangeRequest::new(range("r", "s"))))))
+        .unwrap();
+    for refused in [
+        put("r", false),
+        put("w", true),
+        delete(true),
+        Op::Range(RangeRequest::new(range("w", ""))),
+    ] {
         user.txn(&txn(refused.clone())).unwrap_err();
         user.txn(&txn(nested(refused))).unwrap_err();
     }

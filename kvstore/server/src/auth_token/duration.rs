@@ -4,8 +4,15 @@ use std::time::Duration;
 
 /// Parses a duration such as `10m` or `1h30m`. Returns `None` if it is invalid or negative.
 pub(super) fn parse(text: &str) -> Option<Duration> {
-    const UNITS: [(&str, f64); 7] =
-        [("ns", 1e-9), ("us", 1e-6), ("µs", 1e-6), ("ms", 1e-3), ("s", 1.0), ("m", 60.0), ("h", 3600.0)];
+    const UNITS: [(&str, f64); 7] = [
+        ("ns", 1e-9),
+        ("us", 1e-6),
+        ("µs", 1e-6),
+        ("ms", 1e-3),
+        ("s", 1.0),
+        ("m", 60.0),
+        ("h", 3600.0),
+    ];
     if text == "0" {
         return Some(Duration::ZERO);
     }
@@ -14,8 +21,9 @@ pub(super) fn parse(text: &str) -> Option<Duration> {
     while !rest.is_empty() || seconds == 0.0 {
         let end = rest.find(|letter: char| !letter.is_ascii_digit() && letter != '.')?;
         let (number, behind) = rest.split_at(end);
-        let unit =
-            behind.find(|letter: char| letter.is_ascii_digit() || letter == '.').unwrap_or(behind.len());
+        let unit = behind
+            .find(|letter: char| letter.is_ascii_digit() || letter == '.')
+            .unwrap_or(behind.len());
         let (unit, behind) = behind.split_at(unit);
         let (_, factor) = UNITS.iter().find(|(name, _)| *name == unit)?;
         seconds += number.parse::<f64>().ok()? * factor;

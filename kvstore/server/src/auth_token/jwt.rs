@@ -9,8 +9,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, Validation, decode, encode};
 use ring::rand::SystemRandom;
 use ring::signature::{
-    ECDSA_P256_SHA256_FIXED_SIGNING, ECDSA_P384_SHA384_FIXED_SIGNING, EcdsaKeyPair, Ed25519KeyPair, KeyPair,
-    RsaKeyPair,
+    ECDSA_P256_SHA256_FIXED_SIGNING, ECDSA_P384_SHA384_FIXED_SIGNING, EcdsaKeyPair, Ed25519KeyPair,
+    KeyPair, RsaKeyPair,
 };
 use rustls::pki_types::PrivateKeyDer;
 use rustls::pki_types::pem::PemObject;
@@ -35,7 +35,10 @@ pub struct Jwt {
 
 impl std::fmt::Debug for Jwt {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.debug_struct("Jwt").field("algorithm", &self.algorithm).finish_non_exhaustive()
+        formatter
+            .debug_struct("Jwt")
+            .field("algorithm", &self.algorithm)
+            .finish_non_exhaustive()
     }
 }
 
@@ -58,22 +61,34 @@ struct KeyFile<'a> {
 
 impl Jwt {
     pub(super) fn from_options(options: &BTreeMap<&str, &str>) -> Result<Self, AuthTokenError> {
-        let option = |name| options.get(name).copied().filter(|value: &&str| !value.is_empty());
+        let option = |name| {
+            options
+                .get(name)
+                .copied()
+                .filter(|value: &&str| !value.is_empty())
+        };
         let method = option("sign-method").unwrap_or_default();
-        let algorithm = method
-            .parse()
-            .map_err(|_| AuthTokenError::Value { name: "sign-method", value: method.to_owned() })?;
+        let algorithm = method.parse().map_err(|_| AuthTokenError::Value {
+            name: "sign-method",
+            value: method.to_owned(),
+        })?;
         let ttl = match option("ttl") {
             None => DEFAULT_TTL,
-            Some(value) => duration::parse(value)
-                .ok_or_else(|| AuthTokenError::Value { name: "ttl", value: value.to_owned() })?,
+            Some(value) => duration::parse(value).ok_or_else(|| AuthTokenError::Value {
+                name: "ttl",
+                value: value.to_owned(),
+            })?,
         };
-        let file = |name| option(name).map(|path| KeyFile::read(Path::new(path), method)).transpose();
+        let file = |name| {
+            option(name)
+                .map(|path| KeyFile::read(Path::new(path), method))
+                .transpose()
+        };
         let (private, public) = (file("priv-key")?, file("pub-key")?);
         let (signing_key, own_verification_key) = match &private {
-            Some(file) => {
-                file.private(algorithm).map(|(signing, verification)| (Some(signing), Some(verification)))?
-            }
+            Some(file) => file
+                .private(algorithm)
+                .map(|(signing, verification)| (Some(signing), Some(verification)))?,
             None => (None, None),
         };
         let verification_key = match (&public, own_verification_key) {
@@ -81,7 +96,13 @@ impl Jwt {
             (_, Some(own)) => own,
             (_, None) => return Err(AuthTokenError::NoKey),
         };
-        let jwt = Self { algorithm, signing_key, verification_key, ttl, cache: Mutex::default() };
+        let jwt = Self {
+            algorithm,
+            signing_key,
+            verification_key,
+            ttl,
+            cache: Mutex::default(),
+        };
         if let (Some(public), Some(_)) = (&public, &private) {
             let signed = jwt.sign("", 0);
             if signed.is_some_and(|token| jwt.check(&token, 0).is_none()) {
@@ -94,8 +115,14 @@ impl Jwt {
     /// Signs a token. Returns `None` without a private key.
     pub(crate) fn sign(&self, user: &str, revision: u64) -> Option<String> {
         let expires_at = (now() + self.ttl).as_secs();
-        let claims = serde_json::json!({ "username": user, "revision": revision, "exp": expires_at });
-        encode(&Header::new(self.algorithm), &claims, self.signing_key.as_ref()?).ok()
+        let claims =
+            serde_json::json!({ "username": user, "revision": revision, "exp": expires_at });
+        encode(
+            &Header::new(self.algorithm),
+            &claims,
+            self.signing_key.as_ref()?,
+        )
+        .ok()
     }
 
     /// Returns the contents of a token, or `None` if it is not genuine or has expired.
@@ -127,7 +154,9 @@ impl Jwt {
         validation.validate_nbf = true;
         validation.validate_aud = false;
         validation.leeway = 0;
-        let claims = decode::<serde_json::Value>(token, &self.verification_key, &validation).ok()?.claims;
+        let claims = decode::<serde_json::Value>(token, &self.verification_key, &validation)
+            .ok()?
+            .claims;
         let expires_at = match claims.get("exp") {
             None => None,
             Some(seconds) => Some(integer_part(seconds)?),
@@ -144,37 +173,62 @@ impl Jwt {
 }
 
 /// Returns a JSON number without its fraction.
-#[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "Go's conversion, clamped")]
+#[expect(
+    clippy::cast_possible_truncation,
+    clippy::cast_sign_loss,
+    reason = "Go's conversion, clamped"
+)]
 fn integer_part(number: &serde_json::Value) -> Option<u64> {
-    number.as_u64().or_else(|| number.as_f64().map(|number| number as u64))
+    number
+        .as_u64()
+        .or_else(|| number.as_f64().map(|number| number as u64))
 }
 
 fn now() -> Duration {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
+    SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default()
 }
 
 fn is_symmetric(algorithm: Algorithm) -> bool {
-    matches!(algorithm, Algorithm::HS256 | Algorithm::HS384 | Algorithm::HS512)
+    matches!(
+        algorithm,
+        Algorithm::HS256 | Algorithm::HS384 | Algorithm::HS512
+    )
 }
 
 impl<'a> KeyFile<'a> {
     fn read(path: &'a Path, method: &'a str) -> Result<Self, AuthTokenError> {
-        let bytes =
-            fs::read(path).map_err(|source| AuthTokenError::Read { path: path.to_owned(), source })?;
-        Ok(Self { path, bytes, method })
+        let bytes = fs::read(path).map_err(|source| AuthTokenError::Read {
+            path: path.to_owned(),
+            source,
+        })?;
+        Ok(Self {
+            path,
+            bytes,
+            method,
+        })
     }
 
     fn invalid(&self, reason: &dyn std::fmt::Display) -> AuthTokenError {
         let (path, method) = (self.path.to_owned(), self.method.to_owned());
-        AuthTokenError::Key { path, method, reason: reason.to_string() }
+        AuthTokenError::Key {
+            path,
+            method,
+            reason: reason.to_string(),
+        }
     }
 
     /// Parses a private key. Returns the key to sign with, and the one to check signatures with.
     fn private(&self, algorithm: Algorithm) -> Result<(EncodingKey, DecodingKey), AuthTokenError> {
         if is_symmetric(algorithm) {
-            return Ok((EncodingKey::from_secret(&self.bytes), DecodingKey::from_secret(&self.bytes)));
+            return Ok((
+                EncodingKey::from_secret(&self.bytes),
+                DecodingKey::from_secret(&self.bytes),
+            ));
         }
-        let der = PrivateKeyDer::from_pem_slice(&self.bytes).map_err(|error| self.invalid(&error))?;
+        let der =
+            PrivateKeyDer::from_pem_slice(&self.bytes).map_err(|error| self.invalid(&error))?;
         let invalid = |error: ring::error::KeyRejected| self.invalid(&error);
         let wrapped = match (&der, algorithm) {
             (PrivateKeyDer::Sec1(key), Algorithm::ES256) => to_pkcs8(P256, key.secret_sec1_der()),
@@ -192,13 +246,19 @@ impl<'a> KeyFile<'a> {
                     Algorithm::ES256 => &ECDSA_P256_SHA256_FIXED_SIGNING,
                     _ => &ECDSA_P384_SHA384_FIXED_SIGNING,
                 };
-                let pair =
-                    EcdsaKeyPair::from_pkcs8(curve, pkcs8()?, &SystemRandom::new()).map_err(invalid)?;
-                (EncodingKey::from_ec_der(pkcs8()?), DecodingKey::from_ec_der(pair.public_key().as_ref()))
+                let pair = EcdsaKeyPair::from_pkcs8(curve, pkcs8()?, &SystemRandom::new())
+                    .map_err(invalid)?;
+                (
+                    EncodingKey::from_ec_der(pkcs8()?),
+                    DecodingKey::from_ec_der(pair.public_key().as_ref()),
+                )
             }
             Algorithm::EdDSA => {
                 let pair = Ed25519KeyPair::from_pkcs8_maybe_unchecked(pkcs8()?).map_err(invalid)?;
-                (EncodingKey::from_ed_der(pkcs8()?), DecodingKey::from_ed_der(pair.public_key().as_ref()))
+                (
+                    EncodingKey::from_ed_der(pkcs8()?),
+                    DecodingKey::from_ed_der(pair.public_key().as_ref()),
+                )
             }
             _ => {
                 let pair = match &der {
@@ -207,7 +267,8 @@ impl<'a> KeyFile<'a> {
                 };
                 let pair = pair.map_err(invalid)?;
                 let public: &[u8] = pair.public_key().as_ref();
-                let signing = EncodingKey::from_rsa_pem(&self.bytes).map_err(|error| self.invalid(&error))?;
+                let signing =
+                    EncodingKey::from_rsa_pem(&self.bytes).map_err(|error| self.invalid(&error))?;
                 (signing, DecodingKey::from_rsa_der(public))
             }
         })
@@ -259,7 +320,11 @@ mod tests {
                 let claims = jwt.verify(&token).unwrap();
                 assert_eq!((&*claims.user, claims.revision), ("alice", 7), "{method}");
             }
-            assert_eq!(jwt.verify(&other.sign("alice", 7).unwrap()), None, "{method}");
+            assert_eq!(
+                jwt.verify(&other.sign("alice", 7).unwrap()),
+                None,
+                "{method}"
+            );
             assert_eq!(jwt.verify(&token[..token.len() - 2]), None, "{method}");
             assert_eq!(jwt.verify("abcdefghijklmnop.7"), None);
         }
@@ -272,10 +337,16 @@ mod tests {
 
         let pair = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let pkcs8 = pair.serialize_der();
-        let version = pkcs8.windows(5).position(|part| part == [0x02, 1, 1, 0x04, 32]).unwrap();
+        let version = pkcs8
+            .windows(5)
+            .position(|part| part == [0x02, 1, 1, 0x04, 32])
+            .unwrap();
         let sec1 = base64::engine::general_purpose::STANDARD.encode(&pkcs8[version - 2..]);
         let pem = format!("-----BEGIN EC PRIVATE KEY-----\n{sec1}\n-----END EC PRIVATE KEY-----\n");
-        let token = jwt("ES256", &file(pem.as_bytes()), "1m").unwrap().sign("alice", 7).unwrap();
+        let token = jwt("ES256", &file(pem.as_bytes()), "1m")
+            .unwrap()
+            .sign("alice", 7)
+            .unwrap();
         let same = jwt("ES256", &file(pair.serialize_pem().as_bytes()), "1m").unwrap();
         assert_eq!(&*same.verify(&token).unwrap().user, "alice");
         assert!(jwt("ES384", &file(pem.as_bytes()), "1m").is_err());
@@ -327,18 +398,30 @@ mod tests {
     #[test]
     fn a_public_key_alone_checks_tokens_and_cannot_sign_them() {
         let pair = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
-        let (private, public) =
-            (file(pair.serialize_pem().as_bytes()), file(pair.public_key_pem().as_bytes()));
+        let (private, public) = (
+            file(pair.serialize_pem().as_bytes()),
+            file(pair.public_key_pem().as_bytes()),
+        );
         let path = public.path().to_str().unwrap();
-        let checks = Jwt::from_options(&[("sign-method", "ES256"), ("pub-key", path)].into()).unwrap();
+        let checks =
+            Jwt::from_options(&[("sign-method", "ES256"), ("pub-key", path)].into()).unwrap();
         assert_eq!(checks.sign("alice", 7), None);
-        let token = jwt("ES256", &private, "1m").unwrap().sign("alice", 7).unwrap();
+        let token = jwt("ES256", &private, "1m")
+            .unwrap()
+            .sign("alice", 7)
+            .unwrap();
         assert_eq!(&*checks.verify(&token).unwrap().user, "alice");
 
         let other = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let other = file(other.serialize_pem().as_bytes());
-        let unpaired =
-            [("sign-method", "ES256"), ("pub-key", path), ("priv-key", other.path().to_str().unwrap())];
-        assert!(matches!(Jwt::from_options(&unpaired.into()), Err(AuthTokenError::Key { .. })));
+        let unpaired = [
+            ("sign-method", "ES256"),
+            ("pub-key", path),
+            ("priv-key", other.path().to_str().unwrap()),
+        ];
+        assert!(matches!(
+            Jwt::from_options(&unpaired.into()),
+            Err(AuthTokenError::Key { .. })
+        ));
     }
 }

@@ -15,8 +15,16 @@ const SEQUENCE: u8 = 0x30;
 
 /// Returns the key in PKCS #8 form (RFC 5958).
 pub(super) fn to_pkcs8(curve: &[u8], key: &[u8]) -> Vec<u8> {
-    let algorithm = [element(OBJECT_IDENTIFIER, EC_PUBLIC_KEY), element(OBJECT_IDENTIFIER, curve)].concat();
-    let parts = [element(INTEGER, &[0]), element(SEQUENCE, &algorithm), element(OCTET_STRING, key)];
+    let algorithm = [
+        element(OBJECT_IDENTIFIER, EC_PUBLIC_KEY),
+        element(OBJECT_IDENTIFIER, curve),
+    ]
+    .concat();
+    let parts = [
+        element(INTEGER, &[0]),
+        element(SEQUENCE, &algorithm),
+        element(OCTET_STRING, key),
+    ];
     element(SEQUENCE, &parts.concat())
 }
 

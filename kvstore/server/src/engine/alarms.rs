@@ -114,30 +114,73 @@ mod tests {
     use super::*;
 
     fn put() -> PutRequest {
-        PutRequest { key: "k".into(), ..PutRequest::default() }
+        PutRequest {
+            key: "k".into(),
+            ..PutRequest::default()
+        }
     }
 
     #[test]
     fn nospace_refuses_growing_commands_and_corrupt_refuses_all_changes() {
-        let nested = TxnRequest { failure: vec![Op::Put(put())], ..TxnRequest::default() };
+        let nested = TxnRequest {
+            failure: vec![Op::Put(put())],
+            ..TxnRequest::default()
+        };
         let growing = [
             Command::Put(put()),
-            Command::Txn(TxnRequest { success: vec![Op::Txn(nested)], ..TxnRequest::default() }),
+            Command::Txn(TxnRequest {
+                success: vec![Op::Txn(nested)],
+                ..TxnRequest::default()
+            }),
         ];
-        let delete = DeleteRequest { range: KeyRange::Single("k".into()), prev_kv: false };
-        let others = [Command::DeleteRange(delete), Command::Compact { revision: 2 }];
+        let delete = DeleteRequest {
+            range: KeyRange::Single("k".into()),
+            prev_kv: false,
+        };
+        let others = [
+            Command::DeleteRange(delete),
+            Command::Compact { revision: 2 },
+        ];
         let mut alarms = Alarms::default();
-        assert!(growing.iter().chain(&others).all(|command| alarms.refuse(command).is_none()));
-        let full = Alarm { kind: AlarmKind::NoSpace, member_id: 7 };
-        assert!(alarms.set(full, true));
-        assert!(growing.iter().all(|command| alarms.refuse(command) == Some(StoreError::NoSpace)));
-        assert!(others.iter().all(|command| alarms.refuse(command).is_none()));
-        alarms.set(Alarm { kind: AlarmKind::Corrupt, member_id: 7 }, true);
         assert!(
-            growing.iter().chain(&others).all(|command| alarms.refuse(command) == Some(StoreError::Corrupt))
+            growing
+                .iter()
+                .chain(&others)
+                .all(|command| alarms.refuse(command).is_none())
+        );
+        let full = Alarm {
+            kind: AlarmKind::NoSpace,
+            member_id: 7,
+        };
+        assert!(alarms.set(full, true));
+        assert!(
+            growing
+                .iter()
+                .all(|command| alarms.refuse(command) == Some(StoreError::NoSpace))
+        );
+        assert!(
+            others
+                .iter()
+                .all(|command| alarms.refuse(command).is_none())
+        );
+        alarms.set(
+            Alarm {
+                kind: AlarmKind::Corrupt,
+                member_id: 7,
+            },
+            true,
+        );
+        assert!(
+            growing
+                .iter()
+                .chain(&others)
+                .all(|command| alarms.refuse(command) == Some(StoreError::Corrupt))
         );
         // An alarm can always be disarmed.
-        let clear = Command::Alarm { alarm: full, raised: false };
+        let clear = Command::Alarm {
+            alarm: full,
+            raised: false,
+        };
         assert_eq!(alarms.refuse(&clear), None);
         assert!(alarms.set(full, false) && !alarms.set(full, false));
     }

@@ -84,12 +84,20 @@ pub enum BackupError {
     Wal(#[from] WalError),
     /// A call to the operating system failed.
     #[error("cannot {action} {path}")]
-    Io { action: &'static str, path: PathBuf, source: io::Error },
+    Io {
+        action: &'static str,
+        path: PathBuf,
+        source: io::Error,
+    },
 }
 
 impl BackupError {
     fn io(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
-        move |source| Self::Io { action, path: path.to_owned(), source }
+        move |source| Self::Io {
+            action,
+            path: path.to_owned(),
+            source,
+        }
     }
 }
 
@@ -104,7 +112,10 @@ impl Engine {
     /// Copies the current state of the store. Cheap, whatever its size.
     pub fn backup(&self) -> Backup {
         let state = Arc::new(self.0.shared.state().clone());
-        Backup { state, cluster_id: self.0.identity.cluster_id }
+        Backup {
+            state,
+            cluster_id: self.0.identity.cluster_id,
+        }
     }
 }
 
@@ -125,7 +136,12 @@ impl Backup {
     /// A part of the store is too large for the format of snapshots.
     pub fn checksum(&self) -> io::Result<u32> {
         let mut checksum = Crc32c(0);
-        snapshot::write_to(&mut checksum, self.cluster_id, &self.state.meta(), &self.state)?;
+        snapshot::write_to(
+            &mut checksum,
+            self.cluster_id,
+            &self.state.meta(),
+            &self.state,
+        )?;
         Ok(checksum.0)
     }
 
@@ -134,7 +150,10 @@ impl Backup {
     /// # Errors
     /// The errors of `out`.
     pub fn write(&self, out: &mut dyn Write) -> io::Result<()> {
-        let mut hashed = Hashed { out, hasher: Sha256::new() };
+        let mut hashed = Hashed {
+            out,
+            hasher: Sha256::new(),
+        };
         Layout::new(&etcd::buckets(&self.state, self.cluster_id)).write(&mut hashed)?;
         let hash: [u8; 32] = hashed.hasher.finalize().into();
         out.write_all(&hash)
@@ -191,12 +210,24 @@ pub struct BackupFile {
 impl BackupFile {
     fn new(state: State, cluster_id: u64, size_bytes: u64, hash: [u8; 32]) -> Self {
         let store = &state.store;
-        let all =
-            RangeRequest { count_only: true, ..RangeRequest::new(KeyRange::From(Bytes::from_static(b"\0"))) };
+        let all = RangeRequest {
+            count_only: true,
+            ..RangeRequest::new(KeyRange::From(Bytes::from_static(b"\0")))
+        };
         // Reading the current revision cannot fail.
-        let keys = store.range(&all).map_or(0, |found| u64::try_from(found.count).unwrap_or(0));
+        let keys = store
+            .range(&all)
+            .map_or(0, |found| u64::try_from(found.count).unwrap_or(0));
         let (revision, compacted_revision) = (store.revision(), store.compacted_revision());
-        Self { revision, compacted_revision, keys, cluster_id, size_bytes, hash, state }
+        Self {
+            revision,
+            compacted_revision,
+            keys,
+            cluster_id,
+            size_bytes,
+            hash,
+            state,
+        }
     }
 
     pub fn store(&self) -> &Store {
@@ -214,17 +245,25 @@ pub fn read_backup(path: &Path) -> Result<BackupFile, BackupError> {
 
 /// [`read_backup`] on any disk.
 pub(super) fn read_backup_on(disk: &dyn Disk, path: &Path) -> Result<BackupFile, BackupError> {
-    let file = disk.open(path, Access::Read).map_err(BackupError::io("open", path))?;
+    let file = disk
+        .open(path, Access::Read)
+        .map_err(BackupError::io("open", path))?;
     let size_bytes = file.len().map_err(BackupError::io("look at", path))?;
-    let damaged = || BackupError::Checksum { path: path.to_owned() };
+    let damaged = || BackupError::Checksum {
+        path: path.to_owned(),
+    };
     if size_bytes % MULTIPLE != HASH_BYTES {
         return Err(damaged());
     }
     let data = size_bytes - HASH_BYTES;
     let (mut hasher, mut at, mut buffer) = (Sha256::new(), 0, vec![0; 1 << 18]);
     while at < data {
-        let room = usize::try_from(data - at).unwrap_or(usize::MAX).min(buffer.len());
-        let read = file.read_at(&mut buffer[..room], at).map_err(BackupError::io("read", path))?;
+        let room = usize::try_from(data - at)
+            .unwrap_or(usize::MAX)
+            .min(buffer.len());
+        let read = file
+            .read_at(&mut buffer[..room], at)
+            .map_err(BackupError::io("read", path))?;
         if read == 0 {
             return Err(damaged());
         }
@@ -232,7 +271,9 @@ pub(super) fn read_backup_on(disk: &dyn Disk, path: &Path) -> Result<BackupFile,
         at += read as u64;
     }
     let mut hash = [0; 32];
-    let read = file.read_at(&mut hash, data).map_err(BackupError::io("read", path))?;
+    let read = file
+        .read_at(&mut hash, data)
+        .map_err(BackupError::io("read", path))?;
     if read != hash.len() || <[u8; 32]>::from(hasher.finalize()) != hash {
         return Err(damaged());
     }
@@ -240,8 +281,13 @@ pub(super) fn read_backup_on(disk: &dyn Disk, path: &Path) -> Result<BackupFile,
         let loaded = snapshot::read_padded(path, &*file, data, MULTIPLE)?;
         (loaded.cluster_id, loaded.state)
     } else {
-        let read = Bolt::open(file).map_err(EtcdError::from).and_then(|bolt| etcd::read(&bolt));
-        let database = read.map_err(|source| BackupError::Etcd { path: path.to_owned(), source })?;
+        let read = Bolt::open(file)
+            .map_err(EtcdError::from)
+            .and_then(|bolt| etcd::read(&bolt));
+        let database = read.map_err(|source| BackupError::Etcd {
+            path: path.to_owned(),
+            source,
+        })?;
         (database.cluster_id, database.into())
     };
     Ok(BackupFile::new(state, cluster_id, size_bytes, hash))
@@ -274,31 +320,58 @@ impl RestoreOptions {
     ///
     /// All restored members compute the same cluster ID without asking each other. It depends on the backup,
     /// so that it differs from the old cluster's ID even with the same token and members.
-    fn new_cluster(&self, hash: [u8; 32]) -> Result<(Identity, BTreeMap<u64, Member>), BackupError> {
+    fn new_cluster(
+        &self,
+        hash: [u8; 32],
+    ) -> Result<(Identity, BTreeMap<u64, Member>), BackupError> {
         let ClusterOptions { initial, token, .. } = &self.cluster;
         let mut members = BTreeMap::new();
         for InitialMember { name, peer_urls } in initial {
-            let (id, name, peer_urls) = (member_id(token, peer_urls, 0), name.clone(), peer_urls.clone());
-            members.insert(id, Member { name, peer_urls, is_learner: false });
+            let (id, name, peer_urls) = (
+                member_id(token, peer_urls, 0),
+                name.clone(),
+                peer_urls.clone(),
+            );
+            members.insert(
+                id,
+                Member {
+                    name,
+                    peer_urls,
+                    is_learner: false,
+                },
+            );
         }
         if members.len() != initial.len() {
-            return Err(invalid("two members of the new cluster have the same URLs".to_owned()));
+            return Err(invalid(
+                "two members of the new cluster have the same URLs".to_owned(),
+            ));
         }
         if initial.is_empty() {
             let identity = Identity::alone(token, &self.advertise, fastrand::u64(..));
             let (name, peer_urls) = (self.name.clone(), self.advertise.clone());
-            members.insert(identity.member_id, Member { name, peer_urls, is_learner: false });
+            members.insert(
+                identity.member_id,
+                Member {
+                    name,
+                    peer_urls,
+                    is_learner: false,
+                },
+            );
             return Ok((identity, members));
         }
         let mut identity = Identity::of_cluster(token, initial, &self.advertise);
-        let own = members.get(&identity.member_id).filter(|own| own.name == self.name);
+        let own = members
+            .get(&identity.member_id)
+            .filter(|own| own.name == self.name);
         own.ok_or_else(|| {
             invalid(format!(
                 "the new cluster has no member {} that advertises {:?}",
                 self.name, self.advertise
             ))
         })?;
-        let [first, ..] = hash.as_chunks::<8>().0 else { return Ok((identity, members)) };
+        let [first, ..] = hash.as_chunks::<8>().0 else {
+            return Ok((identity, members));
+        };
         identity.cluster_id = (identity.cluster_id ^ u64::from_be_bytes(*first)).max(1);
         Ok((identity, members))
     }
@@ -325,13 +398,24 @@ pub(super) fn restore_on(
     backup: &BackupFile,
     options: &RestoreOptions,
 ) -> Result<(), BackupError> {
-    let RestoreOptions { data_dir, wal_dir, bump_revision, mark_compacted, .. } = options;
+    let RestoreOptions {
+        data_dir,
+        wal_dir,
+        bump_revision,
+        mark_compacted,
+        ..
+    } = options;
     if *mark_compacted != (*bump_revision > 0) {
         let reason = "bump_revision and mark_compacted require each other".to_owned();
         return Err(BackupError::Options { reason });
     }
     for dir in [Some(data_dir), wal_dir.as_ref()].into_iter().flatten() {
-        if disk.is_dir(dir) && !disk.list(dir).map_err(BackupError::io("read", dir))?.is_empty() {
+        if disk.is_dir(dir)
+            && !disk
+                .list(dir)
+                .map_err(BackupError::io("read", dir))?
+                .is_empty()
+        {
             return Err(BackupError::Exists { path: dir.clone() });
         }
     }
@@ -344,7 +428,13 @@ fn create_member(
     backup: &BackupFile,
     options: &RestoreOptions,
 ) -> Result<(), BackupError> {
-    let RestoreOptions { data_dir, wal_dir, bump_revision, mark_compacted, .. } = options;
+    let RestoreOptions {
+        data_dir,
+        wal_dir,
+        bump_revision,
+        mark_compacted,
+        ..
+    } = options;
     let wal_dir = wal_dir.clone().unwrap_or_else(|| data_dir.join("wal"));
     let store = if *mark_compacted {
         bumped(&backup.state.store, *bump_revision)?
@@ -357,12 +447,20 @@ fn create_member(
     }
     let last = LogId::new_term_index(FIRST.0, FIRST.1);
     let voters = nodes.keys().copied().collect();
-    let membership = Membership::new(vec![voters], nodes).map_err(|error| invalid(error.to_string()))?;
+    let membership =
+        Membership::new(vec![voters], nodes).map_err(|error| invalid(error.to_string()))?;
     let membership = StoredMembership::new(Some(last), membership);
     // Alarms belong to members of the old cluster.
     let auth = Arc::clone(&backup.state.auth);
     let (alarms, members) = (Alarms::default(), Members::default());
-    let state = State { store, auth, alarms, members, last_applied: Some(last), membership };
+    let state = State {
+        store,
+        auth,
+        alarms,
+        members,
+        last_applied: Some(last),
+        membership,
+    };
 
     let snapshots = data_dir.join("snap");
     create_dirs(&*disk, &snapshots).map_err(BackupError::io("create", &snapshots))?;
@@ -370,10 +468,21 @@ fn create_member(
     snapshot::write(&*disk, &snapshots, identity.cluster_id, &meta, &state)?;
     // A member votes in a term before it applies an entry of it.
     let vote = Some(Vote::new(FIRST.0, identity.member_id));
-    let durable = Durable { vote, purged: Some(last), committed: Some(last) };
+    let durable = Durable {
+        vote,
+        purged: Some(last),
+        committed: Some(last),
+    };
     let prologue = encode_prologue(identity, &durable);
     // Last, because a data directory without a log is refused. So an interrupted restore is detected.
-    Wal::open_on(disk, &wal_dir, options.wal, Preallocation::OnDemand, &prologue, &mut |_, _| {})?;
+    Wal::open_on(
+        disk,
+        &wal_dir,
+        options.wal,
+        Preallocation::OnDemand,
+        &prologue,
+        &mut |_, _| {},
+    )?;
     Ok(())
 }
 
@@ -395,20 +504,37 @@ pub fn import_etcd(options: &EngineOptions) -> Result<Option<BackupFile>, Backup
     if !is_new || !disk.is_dir(&member) {
         return Ok(None);
     }
-    let size_bytes = disk.file_len(&path).map_err(BackupError::io("read", &path))?;
+    let size_bytes = disk
+        .file_len(&path)
+        .map_err(BackupError::io("read", &path))?;
     // A running etcd has the same lock.
     let _lock = match disk.lock(&path) {
-        Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Err(BackupError::InUse { path }),
+        Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+            return Err(BackupError::InUse { path });
+        }
         lock => lock.map_err(BackupError::io("lock", &path))?,
     };
-    let file = disk.open(&path, Access::Read).map_err(BackupError::io("open", &path))?;
-    let database = Bolt::open(file).map_err(EtcdError::from).and_then(|bolt| etcd::read(&bolt));
-    let database = database.map_err(|source| BackupError::Etcd { path: path.clone(), source })?;
+    let file = disk
+        .open(&path, Access::Read)
+        .map_err(BackupError::io("open", &path))?;
+    let database = Bolt::open(file)
+        .map_err(EtcdError::from)
+        .and_then(|bolt| etcd::read(&bolt));
+    let database = database.map_err(|source| BackupError::Etcd {
+        path: path.clone(),
+        source,
+    })?;
     if database.members > 1 {
-        return Err(BackupError::OneOfSeveral { path, members: database.members });
+        return Err(BackupError::OneOfSeveral {
+            path,
+            members: database.members,
+        });
     }
     let mut last = None;
-    for dir in [Some(member.join("wal")), options.wal_dir.clone()].into_iter().flatten() {
+    for dir in [Some(member.join("wal")), options.wal_dir.clone()]
+        .into_iter()
+        .flatten()
+    {
         let found = etcd_log::last_index(&*disk, &dir).map_err(BackupError::io("read", &dir))?;
         last = last.max(found);
     }
@@ -420,7 +546,10 @@ pub fn import_etcd(options: &EngineOptions) -> Result<Option<BackupFile>, Backup
         data_dir: options.data_dir.clone(),
         wal_dir: options.wal_dir.clone(),
         name: options.name.clone(),
-        cluster: ClusterOptions { initial: Vec::new(), ..options.cluster.clone() },
+        cluster: ClusterOptions {
+            initial: Vec::new(),
+            ..options.cluster.clone()
+        },
         advertise: options.peers.advertise.clone(),
         bump_revision: 0,
         mark_compacted: false,
@@ -435,7 +564,9 @@ pub fn import_etcd(options: &EngineOptions) -> Result<Option<BackupFile>, Backup
 
 /// Adds `by` to the revision of a store, and discards its history.
 fn bumped(store: &Store, by: u64) -> Result<Store, BackupError> {
-    let too_large = || BackupError::Options { reason: format!("revisions cannot be bumped by {by}") };
+    let too_large = || BackupError::Options {
+        reason: format!("revisions cannot be bumped by {by}"),
+    };
     let by = i64::try_from(by).map_err(|_| too_large())?;
     let revision = store.revision().checked_add(by).ok_or_else(too_large)?;
     Ok(store.skip_to(revision)?)

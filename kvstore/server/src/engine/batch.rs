@@ -34,8 +34,14 @@ pub(super) struct Request {
 impl Batch {
     /// Commands of the member itself: no one waits for them, and they need no authorization.
     pub(super) fn internal(commands: impl IntoIterator<Item = Command>) -> Self {
-        let requests = commands.into_iter().map(|command| Request { command, auth_revision: 0 });
-        Self { origin: Origin::default(), requests: requests.collect() }
+        let requests = commands.into_iter().map(|command| Request {
+            command,
+            auth_revision: 0,
+        });
+        Self {
+            origin: Origin::default(),
+            requests: requests.collect(),
+        }
     }
 }
 

@@ -58,13 +58,21 @@ fn invalid(reason: String) -> OpenError {
 /// # Errors
 /// [`OpenError::Options`] if its options contradict each other or the cluster that they name.
 /// [`OpenError::DataLost`] if it has run before.
-pub(super) async fn identify(options: &EngineOptions, platform: &Platform) -> Result<Identity, OpenError> {
+pub(super) async fn identify(
+    options: &EngineOptions,
+    platform: &Platform,
+) -> Result<Identity, OpenError> {
     let own_urls = &options.peers.advertise;
-    let ClusterOptions { initial, state, token, .. } = &options.cluster;
+    let ClusterOptions {
+        initial,
+        state,
+        token,
+        ..
+    } = &options.cluster;
     match (initial.is_empty(), state) {
-        (true, ClusterState::Existing | ClusterState::Joining) => {
-            Err(invalid("a member that joins a cluster needs the list of its members".to_owned()))
-        }
+        (true, ClusterState::Existing | ClusterState::Joining) => Err(invalid(
+            "a member that joins a cluster needs the list of its members".to_owned(),
+        )),
         (true, ClusterState::New) => Ok(Identity::alone(token, own_urls, fastrand::u64(..))),
         (false, ClusterState::New) => {
             check_initial(options)?;
@@ -84,7 +92,10 @@ pub(super) async fn identify(options: &EngineOptions, platform: &Platform) -> Re
 }
 
 /// The members in the first log entry of a new cluster. Empty if the cluster exists.
-pub(super) fn initial_members(options: &EngineOptions, identity: Identity) -> BTreeMap<u64, Member> {
+pub(super) fn initial_members(
+    options: &EngineOptions,
+    identity: Identity,
+) -> BTreeMap<u64, Member> {
     let cluster = &options.cluster;
     let member = |name: &str, peer_urls: &[String]| Member {
         name: name.to_owned(),
@@ -94,13 +105,18 @@ pub(super) fn initial_members(options: &EngineOptions, identity: Identity) -> BT
     match (cluster.initial.is_empty(), cluster.state) {
         // It joined, and started again without the options of its first start before it received an entry.
         (true, ClusterState::New) if !identity.alone => BTreeMap::new(),
-        (true, ClusterState::New) => {
-            [(identity.member_id, member(&options.name, &options.peers.advertise))].into()
-        }
+        (true, ClusterState::New) => [(
+            identity.member_id,
+            member(&options.name, &options.peers.advertise),
+        )]
+        .into(),
         (_, ClusterState::Existing | ClusterState::Joining) => BTreeMap::new(),
         (false, ClusterState::New) => {
             let initial = |InitialMember { name, peer_urls }: &InitialMember| {
-                (member_id(&cluster.token, peer_urls, 0), member(name, peer_urls))
+                (
+                    member_id(&cluster.token, peer_urls, 0),
+                    member(name, peer_urls),
+                )
             };
             cluster.initial.iter().map(initial).collect()
         }
@@ -113,15 +129,24 @@ fn check_initial(options: &EngineOptions) -> Result<(), OpenError> {
     let mut urls = BTreeSet::new();
     for member in &options.cluster.initial {
         if member.peer_urls.is_empty() {
-            return Err(invalid(format!("the initial member {} has no URL", member.name)));
+            return Err(invalid(format!(
+                "the initial member {} has no URL",
+                member.name
+            )));
         }
         if let Some(url) = member.peer_urls.iter().find(|url| !urls.insert(*url)) {
             return Err(invalid(format!("the initial cluster has {url} twice")));
         }
     }
-    let own = options.cluster.initial.iter().find(|member| member.name == *name);
+    let own = options
+        .cluster
+        .initial
+        .iter()
+        .find(|member| member.name == *name);
     let own = own.ok_or_else(|| {
-        invalid(format!("couldn't find local name {name:?} in the initial cluster configuration"))
+        invalid(format!(
+            "couldn't find local name {name:?} in the initial cluster configuration"
+        ))
     })?;
     if !has_same_urls(&own.peer_urls, &options.peers.advertise) {
         return Err(invalid(format!(
@@ -138,7 +163,12 @@ pub(super) fn has_same_urls(one: &[String], other: &[String]) -> bool {
 }
 
 pub(super) fn initial_urls(options: &EngineOptions) -> Vec<Vec<String>> {
-    options.cluster.initial.iter().map(|member| member.peer_urls.clone()).collect()
+    options
+        .cluster
+        .initial
+        .iter()
+        .map(|member| member.peer_urls.clone())
+        .collect()
 }
 
 /// Asks the members at `next`, and the members that they name, until the leader has answered or all have been
@@ -157,9 +187,12 @@ pub(super) async fn ask_cluster(
         if next.is_empty() {
             return answers;
         }
-        let requests = next
-            .iter()
-            .map(|urls| async move { (urls, ask_members(urls, tls, platform, request_timeout).await) });
+        let requests = next.iter().map(|urls| async move {
+            (
+                urls,
+                ask_members(urls, tls, platform, request_timeout).await,
+            )
+        });
         let mut results: FuturesUnordered<_> = requests.collect();
         while let Some((urls, result)) = results.next().await {
             match result {
@@ -167,7 +200,10 @@ pub(super) async fn ask_cluster(
                 Ok(answer) if answer.members.is_empty() => {}
                 Ok(answer) if answer.is_linearizable => return vec![answer],
                 Ok(answer) => answers.push(answer),
-                Err(error) => debug!(?urls, error, "cannot ask a member for the members of its cluster"),
+                Err(error) => debug!(
+                    ?urls,
+                    error, "cannot ask a member for the members of its cluster"
+                ),
             }
         }
         drop(results);
@@ -188,7 +224,14 @@ async fn refuse_second_start(
     platform: &Platform,
     identity: Identity,
 ) -> Result<(), OpenError> {
-    for answer in ask_cluster(initial_urls(options), options, platform, START_REQUEST_TIMEOUT).await {
+    for answer in ask_cluster(
+        initial_urls(options),
+        options,
+        platform,
+        START_REQUEST_TIMEOUT,
+    )
+    .await
+    {
         if answer.cluster_id != identity.cluster_id {
             // As in etcd: the old cluster may be replaced member by member at the same URLs.
             warn!(
@@ -207,7 +250,10 @@ async fn refuse_second_start(
 
 /// Whether an initial member has run, or was removed.
 fn has_run(answer: &MembersResponse, identity: Identity) -> bool {
-    let own = answer.members.iter().find(|member| member.id == identity.member_id);
+    let own = answer
+        .members
+        .iter()
+        .find(|member| member.id == identity.member_id);
     // All initial members are in the first log entry, so one that is missing was removed.
     own.is_none_or(|own| own.has_started) && !planted(PlantedBug::RejoinsWithoutData)
 }
@@ -217,17 +263,36 @@ async fn join(options: &EngineOptions, platform: &Platform) -> Result<Identity, 
     let own_urls = &options.peers.advertise;
     let deadline = Instant::now() + JOIN_TIMEOUT;
     loop {
-        let answers = ask_cluster(initial_urls(options), options, platform, START_REQUEST_TIMEOUT).await;
+        let answers = ask_cluster(
+            initial_urls(options),
+            options,
+            platform,
+            START_REQUEST_TIMEOUT,
+        )
+        .await;
         let trusts_all = planted(PlantedBug::RejoinsWithoutData);
-        let current = answers.iter().find(|answer| answer.is_linearizable || trusts_all);
+        let current = answers
+            .iter()
+            .find(|answer| answer.is_linearizable || trusts_all);
         if let Some(current) = current {
-            let own = current.members.iter().find(|member| has_same_urls(&member.peer_urls, own_urls));
+            let own = current
+                .members
+                .iter()
+                .find(|member| has_same_urls(&member.peer_urls, own_urls));
             match own {
-                Some(own) if own.has_started && !trusts_all => return Err(data_lost(options, own.id)),
-                Some(own) => {
-                    return Ok(Identity { cluster_id: current.cluster_id, member_id: own.id, alone: false });
+                Some(own) if own.has_started && !trusts_all => {
+                    return Err(data_lost(options, own.id));
                 }
-                None => warn!(urls = ?own_urls, "the cluster does not know this member yet: add it first"),
+                Some(own) => {
+                    return Ok(Identity {
+                        cluster_id: current.cluster_id,
+                        member_id: own.id,
+                        alone: false,
+                    });
+                }
+                None => {
+                    warn!(urls = ?own_urls, "the cluster does not know this member yet: add it first")
+                }
             }
         } else {
             warn!(answers = answers.len(), "no leader of the cluster answers");
@@ -237,7 +302,9 @@ async fn join(options: &EngineOptions, platform: &Platform) -> Result<Identity, 
                 Some(_) => invalid(format!(
                     "the cluster has no member with the peer URLs {own_urls:?}: add it first with `etcdctl member add`"
                 )),
-                None => OpenError::NoLeader { waited: JOIN_TIMEOUT },
+                None => OpenError::NoLeader {
+                    waited: JOIN_TIMEOUT,
+                },
             });
         }
         sleep(RETRY_INTERVAL).await;
@@ -258,13 +325,20 @@ impl Engine {
     /// An initial member is certain that it has not once it has voted for another member or stored an entry
     /// of a leader.
     pub(super) fn may_have_lost_data(&self) -> bool {
-        let Inner { log, identity, is_start_confirmed, .. } = &*self.0;
+        let Inner {
+            log,
+            identity,
+            is_start_confirmed,
+            ..
+        } = &*self.0;
         if is_start_confirmed.load(Ordering::Relaxed) || planted(PlantedBug::RejoinsWithoutData) {
             return false;
         }
         let log = log.lock();
         let has_initial_entry_only = log.last_log_id().is_some_and(|last| last.index == 0);
-        let has_own_votes_only = log.vote.is_none_or(|vote| vote.leader_id.voted_for == identity.member_id);
+        let has_own_votes_only = log
+            .vote
+            .is_none_or(|vote| vote.leader_id.voted_for == identity.member_id);
         let may_have_lost_data = has_initial_entry_only && has_own_votes_only;
         is_start_confirmed.store(!may_have_lost_data, Ordering::Relaxed);
         may_have_lost_data
@@ -280,9 +354,19 @@ impl Engine {
         if !self.may_have_lost_data() {
             return Ok(());
         }
-        let Inner { identity, options, peers, .. } = &*self.0;
-        let members = self.members().into_iter().map(|member| member.peer_urls).collect();
-        let mut answers = ask_cluster(members, options, peers.platform(), self.request_timeout()).await;
+        let Inner {
+            identity,
+            options,
+            peers,
+            ..
+        } = &*self.0;
+        let members = self
+            .members()
+            .into_iter()
+            .map(|member| member.peer_urls)
+            .collect();
+        let mut answers =
+            ask_cluster(members, options, peers.platform(), self.request_timeout()).await;
         answers.retain(|answer| answer.cluster_id == identity.cluster_id);
         if !self.may_have_lost_data() {
             // Meanwhile it took part in the first election, and the answers may be about this run.
@@ -300,17 +384,25 @@ impl Engine {
     /// Proves that this member leads. Unlike a read index it does not depend on heartbeats, which fail if the
     /// round trip takes longer than their interval.
     async fn commit_empty_entry(&self) -> bool {
-        self.0.raft.client_write(Proposal(Arc::new(Batch::internal([])))).await.is_ok()
+        self.0
+            .raft
+            .client_write(Proposal(Arc::new(Batch::internal([]))))
+            .await
+            .is_ok()
     }
 
     /// Describes the cluster to a member that starts with an empty data directory.
     pub(super) async fn describe_members(&self) -> MembersResponse {
         let term = self.term();
-        let is_linearizable =
-            self.leads() && matches!(timeout(CONFIRM_TIMEOUT, self.commit_empty_entry()).await, Ok(true));
+        let is_linearizable = self.leads()
+            && matches!(
+                timeout(CONFIRM_TIMEOUT, self.commit_empty_entry()).await,
+                Ok(true)
+            );
         let metrics = self.0.raft.metrics();
         let metrics = metrics.borrow_watched().clone();
-        let is_linearizable = is_linearizable && metrics.state.is_leader() && metrics.current_term == term;
+        let is_linearizable =
+            is_linearizable && metrics.state.is_leader() && metrics.current_term == term;
         let voters: BTreeSet<u64> = metrics.membership_config.voter_ids().collect();
         let replication = metrics.replication.unwrap_or_default();
         let has_started = |id: u64| {
@@ -322,7 +414,8 @@ impl Engine {
             // A member that was added gets its vote when it has caught up. Only initial members have a name
             // before.
             let node = metrics.membership_config.get_node(&id);
-            let has_caught_up = voters.contains(&id) && node.is_some_and(|node| node.name.is_empty());
+            let has_caught_up =
+                voters.contains(&id) && node.is_some_and(|node| node.name.is_empty());
             is_published || has_entries || has_caught_up
         };
         let members = self.members().into_iter().map(|member| MemberFacts {
@@ -335,7 +428,17 @@ impl Engine {
         });
         let members = members.collect();
         let is_disk_full = self.is_disk_full();
-        let Identity { cluster_id, member_id, .. } = self.0.identity;
-        MembersResponse { cluster_id, member_id, members, is_linearizable, is_disk_full }
+        let Identity {
+            cluster_id,
+            member_id,
+            ..
+        } = self.0.identity;
+        MembersResponse {
+            cluster_id,
+            member_id,
+            members,
+            is_linearizable,
+            is_disk_full,
+        }
     }
 }

@@ -49,7 +49,13 @@ impl ChangeFeed {
     /// Creates a queue for a store at `revision`.
     pub(crate) fn new(revision: i64) -> Self {
         let revisions = VecDeque::new();
-        let queue = Queue { has_subscriber: false, revisions, bytes: 0, newest: revision, is_lost: false };
+        let queue = Queue {
+            has_subscriber: false,
+            revisions,
+            bytes: 0,
+            newest: revision,
+            is_lost: false,
+        };
         Self(Mutex::new(queue))
     }
 
@@ -122,7 +128,10 @@ impl Queue {
 }
 
 fn bytes(changes: &[Event]) -> usize {
-    changes.iter().map(|event| event.key_value().encoded().len()).sum()
+    changes
+        .iter()
+        .map(|event| event.key_value().encoded().len())
+        .sum()
 }
 
 #[cfg(test)]
@@ -132,13 +141,23 @@ mod tests {
     use super::*;
 
     fn put(store: &mut Store, feed: &ChangeFeed) {
-        store.put(&PutRequest { key: "a".into(), ..PutRequest::default() }).unwrap();
+        store
+            .put(&PutRequest {
+                key: "a".into(),
+                ..PutRequest::default()
+            })
+            .unwrap();
         feed.record(store);
     }
 
     fn taken(feed: &ChangeFeed, limit: usize) -> Vec<i64> {
-        let NextChanges::Changes(changes) = feed.take(limit) else { panic!("revisions were dropped") };
-        changes.iter().map(|changes| changes[0].revision()).collect()
+        let NextChanges::Changes(changes) = feed.take(limit) else {
+            panic!("revisions were dropped")
+        };
+        changes
+            .iter()
+            .map(|changes| changes[0].revision())
+            .collect()
     }
 
     #[test]

@@ -15,7 +15,9 @@ pub(super) use log::{
     Durable, Record, batch_from_proto, batch_to_proto, decode_frame, decode_prologue, encode_entry,
     encode_prologue, encode_record,
 };
-pub(super) use snapshot::{Block, Head, decode_block, encode_end, encode_head, encode_parts, part_to_proto};
+pub(super) use snapshot::{
+    Block, Head, decode_block, encode_end, encode_head, encode_parts, part_to_proto,
+};
 
 #[expect(
     unreachable_pub,

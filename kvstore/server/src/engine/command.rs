@@ -2,8 +2,8 @@
 
 use landbridge_kvstore_store::auth::{AuthCommand, AuthError, AuthOutcome, AuthStore, KeySet};
 use landbridge_kvstore_store::{
-    DeleteRequest, DeleteResponse, LeaseId, PutRequest, PutResponse, RangeError, StoreError, TxnLimits,
-    TxnRequest, TxnResponse,
+    DeleteRequest, DeleteResponse, LeaseId, PutRequest, PutResponse, RangeError, StoreError,
+    TxnLimits, TxnRequest, TxnResponse,
 };
 
 use super::Alarm;
@@ -65,34 +65,57 @@ impl Command {
         }
         let store = &mut state.store;
         match self {
-            Self::Put(put) if planted_once(PlantedBug::OtherValueAtOneMember) => {
-                store.put(&PutRequest { value: "planted".into(), ..put.clone() }).map(Outcome::Put)
-            }
+            Self::Put(put) if planted_once(PlantedBug::OtherValueAtOneMember) => store
+                .put(&PutRequest {
+                    value: "planted".into(),
+                    ..put.clone()
+                })
+                .map(Outcome::Put),
             Self::Put(put) => store.put(put).map(Outcome::Put),
             Self::DeleteRange(delete) => store.delete(delete).map(Outcome::DeleteRange),
-            Self::Txn(txn) => store.txn(txn, TxnLimits { max_ops: usize::MAX }).map(Outcome::Txn),
+            Self::Txn(txn) => store
+                .txn(
+                    txn,
+                    TxnLimits {
+                        max_ops: usize::MAX,
+                    },
+                )
+                .map(Outcome::Txn),
             Self::Compact { revision } => {
                 // The module `compaction` frees the memory later.
                 store.compact(*revision)?;
                 Ok(Outcome::Compacted)
             }
             Self::SkipRevisions { to } => {
-                *store = store.skip_to(*to).map_err(|_| StoreError::Range(RangeError::Compacted))?;
+                *store = store
+                    .skip_to(*to)
+                    .map_err(|_| StoreError::Range(RangeError::Compacted))?;
                 Ok(Outcome::Compacted)
             }
-            Self::LeaseGrant { id, ttl_seconds } => {
-                store.grant_lease(*id, *ttl_seconds).map(|()| Outcome::LeaseGranted)
-            }
+            Self::LeaseGrant { id, ttl_seconds } => store
+                .grant_lease(*id, *ttl_seconds)
+                .map(|()| Outcome::LeaseGranted),
             Self::LeaseRevoke { id, within } => {
-                if within.as_ref().is_some_and(|within| !within.contains_lease(store, *id)) {
+                if within
+                    .as_ref()
+                    .is_some_and(|within| !within.contains_lease(store, *id))
+                {
                     return Err(AuthError::PermissionDenied.into());
                 }
                 store.revoke_lease(*id).map(|()| Outcome::LeaseRevoked)
             }
-            Self::Auth(command) => Ok(AuthStore::apply(&mut state.auth, command, index).map(Outcome::Auth)?),
-            Self::MemberAttributes { member_id, name, client_urls } => {
+            Self::Auth(command) => {
+                Ok(AuthStore::apply(&mut state.auth, command, index).map(Outcome::Auth)?)
+            }
+            Self::MemberAttributes {
+                member_id,
+                name,
+                client_urls,
+            } => {
                 let (name, client_urls) = (name.clone(), client_urls.clone());
-                state.members.publish(*member_id, Attributes { name, client_urls });
+                state
+                    .members
+                    .publish(*member_id, Attributes { name, client_urls });
                 Ok(Outcome::MemberPublished)
             }
             Self::Alarm { alarm, raised } => Ok(Outcome::Alarm(state.alarms.set(*alarm, *raised))),
@@ -139,22 +162,40 @@ mod tests {
         let mut state = State::default();
         let mut apply = |command: Command| command.apply(&mut state, 1);
         let put = |key: &'static str| {
-            Command::Put(PutRequest { key: key.into(), lease: Some(id), ..PutRequest::default() })
+            Command::Put(PutRequest {
+                key: key.into(),
+                lease: Some(id),
+                ..PutRequest::default()
+            })
         };
         let revoke = |within: Option<KeyRange>| Command::LeaseRevoke {
             id,
             within: within.map(|range| [range].into_iter().collect()),
         };
         let permitted = || Some(KeyRange::Between("a".into(), "b".into()));
-        apply(Command::LeaseGrant { id, ttl_seconds: 60 }).unwrap();
+        apply(Command::LeaseGrant {
+            id,
+            ttl_seconds: 60,
+        })
+        .unwrap();
         apply(put("a/1")).unwrap();
         apply(put("b")).unwrap();
-        assert_eq!(apply(revoke(permitted())), Err(StoreError::Auth(AuthError::PermissionDenied)));
-        apply(Command::DeleteRange(DeleteRequest { range: KeyRange::Single("b".into()), prev_kv: false }))
-            .unwrap();
+        assert_eq!(
+            apply(revoke(permitted())),
+            Err(StoreError::Auth(AuthError::PermissionDenied))
+        );
+        apply(Command::DeleteRange(DeleteRequest {
+            range: KeyRange::Single("b".into()),
+            prev_kv: false,
+        }))
+        .unwrap();
         assert_eq!(apply(revoke(permitted())), Ok(Outcome::LeaseRevoked));
         assert_eq!(apply(revoke(permitted())), Err(StoreError::LeaseNotFound));
-        apply(Command::LeaseGrant { id, ttl_seconds: 60 }).unwrap();
+        apply(Command::LeaseGrant {
+            id,
+            ttl_seconds: 60,
+        })
+        .unwrap();
         apply(put("b")).unwrap();
         assert_eq!(apply(revoke(None)), Ok(Outcome::LeaseRevoked));
     }

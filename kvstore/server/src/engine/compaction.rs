@@ -35,7 +35,12 @@ pub(super) struct Compactions {
 impl Compactions {
     /// Starts with a store that is compacted to `newest`.
     pub(super) const fn new(newest: i64) -> Self {
-        Self { newest, waiting: VecDeque::new(), hashes: VecDeque::new(), is_behind: false }
+        Self {
+            newest,
+            waiting: VecDeque::new(),
+            hashes: VecDeque::new(),
+            is_behind: false,
+        }
     }
 
     pub(super) fn add(&mut self, revision: i64) {
@@ -60,7 +65,10 @@ impl Compactions {
 
     /// Adds the checksum of the next compaction, unless a snapshot has replaced the store meanwhile.
     fn finish(&mut self, hash: HashKv) {
-        if self.next().is_some_and(|(_, revision)| revision == hash.hash_revision) {
+        if self
+            .next()
+            .is_some_and(|(_, revision)| revision == hash.hash_revision)
+        {
             self.waiting.pop_front();
             self.hashes.push_back(hash);
             if self.hashes.len() > KEPT_HASHES {
@@ -71,7 +79,10 @@ impl Compactions {
 
     /// The checksum at a revision that was compacted since the start.
     pub(super) fn hash(&self, revision: i64) -> Option<HashKv> {
-        self.hashes.iter().find(|hash| hash.hash_revision == revision).copied()
+        self.hashes
+            .iter()
+            .find(|hash| hash.hash_revision == revision)
+            .copied()
     }
 }
 
@@ -98,12 +109,17 @@ async fn hash_compactions(shared: &Shared, platform: &Platform) {
     loop {
         let (store, next) = {
             let state = shared.state();
-            let Some(next) = shared.compactions().next() else { return };
+            let Some(next) = shared.compactions().next() else {
+                return;
+            };
             (state.store.clone(), next)
         };
         let (before, revision) = next;
         // Reads all keys. The computation is cancelled only if the program exits.
-        let Ok(hash) = platform.blocking(move || store.hash_compaction(before, revision)).await else {
+        let Ok(hash) = platform
+            .blocking(move || store.hash_compaction(before, revision))
+            .await
+        else {
             return;
         };
         shared.compactions().finish(hash);

@@ -19,7 +19,10 @@ use crate::platform::Platform;
 use crate::wal::disk::RealDisk;
 use crate::wal::{self, Preallocation, Wal, WalOptions};
 
-const WAL: WalOptions = WalOptions { segment_bytes: 16 << 10, spares: 1 };
+const WAL: WalOptions = WalOptions {
+    segment_bytes: 16 << 10,
+    spares: 1,
+};
 
 struct Builder;
 
@@ -46,16 +49,26 @@ impl Drop for Disk {
         for frame in &recovery.frames {
             replay.frame(frame.number, &frame.payload, None);
         }
-        let (disk, _) = replay.finish(&recovery.prologue.unwrap()).unwrap().into_parts();
+        let (disk, _) = replay
+            .finish(&recovery.prologue.unwrap())
+            .unwrap()
+            .into_parts();
         let memory = self.log.lock();
-        let entries = |log: &MemoryLog| log.read(..).collect::<Result<Vec<Entry>, ReadError>>().unwrap();
+        let entries = |log: &MemoryLog| {
+            log.read(..)
+                .collect::<Result<Vec<Entry>, ReadError>>()
+                .unwrap()
+        };
         assert_eq!(entries(&disk), entries(&memory));
         assert_eq!((disk.purged, disk.vote), (memory.purged, memory.vote));
     }
 }
 
 fn options(dir: PathBuf) -> EngineOptions {
-    EngineOptions { wal: WAL, ..EngineOptions::new(dir) }
+    EngineOptions {
+        wal: WAL,
+        ..EngineOptions::new(dir)
+    }
 }
 
 impl StoreBuilder<TypeConfig, LogStore, StateMachine, Disk> for Builder {
@@ -65,12 +78,29 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, Disk> for Builder {
         let context = LogContext::default();
         let disk: Arc<dyn wal::disk::Disk> = Arc::new(RealDisk);
         let identity = Identity::alone("test", &[], 1);
-        let recovered = recover(&options, Some(identity), &disk, Preallocation::Background, &context);
-        let Recovered { mut log, writer, queue, state, snapshot, .. } = recovered.unwrap();
+        let recovered = recover(
+            &options,
+            Some(identity),
+            &disk,
+            Preallocation::Background,
+            &context,
+        );
+        let Recovered {
+            mut log,
+            writer,
+            queue,
+            state,
+            snapshot,
+            ..
+        } = recovered.unwrap();
         assert!(snapshot.is_none());
         let shared_log = log.get_log_reader().await;
         let writer = Arc::new(SharedWriter::new(writer));
-        log.enable_inline_writes(Arc::clone(&writer), identity.member_id, state.membership.membership());
+        log.enable_inline_writes(
+            Arc::clone(&writer),
+            identity.member_id,
+            state.membership.membership(),
+        );
         let writer = Some(std::thread::spawn(move || writer.run(queue)));
         let snapshots = Snapshots {
             platform: Platform::default(),
@@ -83,15 +113,36 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, Disk> for Builder {
             stop: context.stop,
         };
         let options = EngineOptions::new(dir.path());
-        let shared =
-            Shared::new(state, identity.member_id, 1, &options, &Platform::default().clock, Arc::default());
-        let state_machine = StateMachine { shared: Arc::new(shared), snapshots };
-        Ok((Disk { dir, log: shared_log, writer }, log, state_machine))
+        let shared = Shared::new(
+            state,
+            identity.member_id,
+            1,
+            &options,
+            &Platform::default().clock,
+            Arc::default(),
+        );
+        let state_machine = StateMachine {
+            shared: Arc::new(shared),
+            snapshots,
+        };
+        Ok((
+            Disk {
+                dir,
+                log: shared_log,
+                writer,
+            },
+            log,
+            state_machine,
+        ))
     }
 }
 
 #[test]
 fn log_and_state_machine_pass_openrafts_suite() {
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(2)
+        .enable_all()
+        .build()
+        .unwrap();
     runtime.block_on(Suite::test_all(Builder)).unwrap();
 }

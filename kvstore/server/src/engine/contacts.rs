@@ -35,12 +35,24 @@ enum Change {
 
 impl Contacts {
     /// Records whether there is contact with a member. Returns a change that has to be reported.
-    fn update(&mut self, member: u64, has_contact: bool, now: Instant, patience: Duration) -> Option<Change> {
+    fn update(
+        &mut self,
+        member: u64,
+        has_contact: bool,
+        now: Instant,
+        patience: Duration,
+    ) -> Option<Change> {
         if has_contact {
-            let silence = self.0.remove(&member).filter(|silence| silence.is_reported)?;
+            let silence = self
+                .0
+                .remove(&member)
+                .filter(|silence| silence.is_reported)?;
             return Some(Change::Found(now.duration_since(silence.since)));
         }
-        let silence = self.0.entry(member).or_insert(Silence { since: now, is_reported: false });
+        let silence = self.0.entry(member).or_insert(Silence {
+            since: now,
+            is_reported: false,
+        });
         if silence.is_reported || now.duration_since(silence.since) < patience {
             return None;
         }
@@ -53,7 +65,9 @@ impl Contacts {
 pub(super) async fn run(engine: Weak<Inner>, mut ticks: Interval, stop: CancellationToken) {
     let mut contacts = Contacts::default();
     while stop.run_until_cancelled(ticks.tick()).await.is_some() {
-        let Some(engine) = engine.upgrade().map(Engine) else { return };
+        let Some(engine) = engine.upgrade().map(Engine) else {
+            return;
+        };
         if !engine.leads() && engine.has_leader() {
             contacts = Contacts::default();
             continue;
@@ -62,9 +76,14 @@ pub(super) async fn run(engine: Weak<Inner>, mut ticks: Interval, stop: Cancella
             let calls_succeed = || engine.0.peers.traffic(member).last_error().is_empty();
             engine.has_contact(member) || !engine.leads() && calls_succeed()
         };
-        let (now, patience) = (Instant::now(), engine.0.options.election_timeout * LOST_AFTER);
+        let (now, patience) = (
+            Instant::now(),
+            engine.0.options.election_timeout * LOST_AFTER,
+        );
         let members = engine.members();
-        contacts.0.retain(|id, _| members.iter().any(|member| member.id == *id));
+        contacts
+            .0
+            .retain(|id, _| members.iter().any(|member| member.id == *id));
         for member in members {
             let (name, id) = (member.name, format!("{:016x}", member.id));
             match contacts.update(member.id, has_contact(member.id), now, patience) {
@@ -74,7 +93,12 @@ pub(super) async fn run(engine: Weak<Inner>, mut ticks: Interval, stop: Cancella
                     warn!(member = id, name, urls, error, "no contact with a member");
                 }
                 Some(Change::Found(after)) => {
-                    info!(member = id, name, seconds = after.as_secs(), "in contact with a member again");
+                    info!(
+                        member = id,
+                        name,
+                        seconds = after.as_secs(),
+                        "in contact with a member again"
+                    );
                 }
                 None => {}
             }

@@ -25,19 +25,43 @@ use super::{Alarm, AlarmKind, Command, Engine, Inner, OpenError};
 ///
 /// Ignores checksums of another revision or compaction than the first one.
 fn differing(checksums: &[(u64, HashKv)]) -> Vec<u64> {
-    let Some((_, first)) = checksums.first() else { return Vec::new() };
+    let Some((_, first)) = checksums.first() else {
+        return Vec::new();
+    };
     let of = |sum: &HashKv| (sum.hash_revision, sum.compact_revision);
-    let comparable: Vec<_> = checksums.iter().filter(|(_, sum)| of(sum) == of(first)).collect();
-    let count = |hash: u32| comparable.iter().filter(|(_, sum)| sum.hash == hash).count();
-    let right = comparable.iter().map(|(_, sum)| sum.hash).find(|hash| count(*hash) * 2 > comparable.len());
-    comparable.iter().filter(|(_, sum)| Some(sum.hash) != right).map(|(member, _)| *member).collect()
+    let comparable: Vec<_> = checksums
+        .iter()
+        .filter(|(_, sum)| of(sum) == of(first))
+        .collect();
+    let count = |hash: u32| {
+        comparable
+            .iter()
+            .filter(|(_, sum)| sum.hash == hash)
+            .count()
+    };
+    let right = comparable
+        .iter()
+        .map(|(_, sum)| sum.hash)
+        .find(|hash| count(*hash) * 2 > comparable.len());
+    comparable
+        .iter()
+        .filter(|(_, sum)| Some(sum.hash) != right)
+        .map(|(member, _)| *member)
+        .collect()
 }
 
 /// Compares the members periodically while this one leads, until `stop`.
 pub(super) async fn run(engine: Weak<Inner>, every: Duration, stop: CancellationToken) {
     while stop.run_until_cancelled(sleep(every)).await.is_some() {
-        let Some(engine) = engine.upgrade().map(Engine) else { return };
-        if engine.leads() && stop.run_until_cancelled(engine.raise_if_differing()).await.is_none() {
+        let Some(engine) = engine.upgrade().map(Engine) else {
+            return;
+        };
+        if engine.leads()
+            && stop
+                .run_until_cancelled(engine.raise_if_differing())
+                .await
+                .is_none()
+        {
             return;
         }
     }
@@ -70,7 +94,12 @@ impl Engine {
 
     async fn compute_hash(&self, revision: i64) -> Result<HashKv, RangeError> {
         let store = self.snapshot();
-        let hashed = self.0.peers.platform().blocking(move || store.hash_kv(revision)).await;
+        let hashed = self
+            .0
+            .peers
+            .platform()
+            .blocking(move || store.hash_kv(revision))
+            .await;
         // The computation is cancelled if the program exits.
         hashed.unwrap_or(Err(RangeError::Future))
     }
@@ -80,15 +109,35 @@ impl Engine {
     async fn checksums(&self, request_timeout: Duration) -> Vec<(u64, HashKv)> {
         let own = self.0.identity.member_id;
         let revision = self.read(Store::revision);
-        let Ok(sum) = self.checksum(revision).await else { return Vec::new() };
+        let Ok(sum) = self.checksum(revision).await else {
+            return Vec::new();
+        };
         let others = self.members().into_iter().filter(|member| member.id != own);
         let asked = others.map(|member| async move {
             self.0.peers.set_urls(member.id, &member.peer_urls);
             let mut client = self.0.peers.client(member.id, TrafficClass::Control);
-            let request = self.0.peers.request(member.id, proto::ChecksumRequest { revision });
-            let answer = timeout(request_timeout, client.checksum(request)).await.ok()?.ok()?.into_inner();
-            let proto::ChecksumResponse { hash, hash_revision, compact_revision } = answer;
-            Some((member.id, HashKv { hash, hash_revision, compact_revision }))
+            let request = self
+                .0
+                .peers
+                .request(member.id, proto::ChecksumRequest { revision });
+            let answer = timeout(request_timeout, client.checksum(request))
+                .await
+                .ok()?
+                .ok()?
+                .into_inner();
+            let proto::ChecksumResponse {
+                hash,
+                hash_revision,
+                compact_revision,
+            } = answer;
+            Some((
+                member.id,
+                HashKv {
+                    hash,
+                    hash_revision,
+                    compact_revision,
+                },
+            ))
         });
         let others = join_all(asked).await.into_iter().flatten();
         std::iter::once((own, sum)).chain(others).collect()
@@ -97,7 +146,10 @@ impl Engine {
     async fn raise_if_differing(&self) {
         let checksums = self.checksums(self.request_timeout()).await;
         for member_id in differing(&checksums) {
-            let alarm = Alarm { kind: AlarmKind::Corrupt, member_id };
+            let alarm = Alarm {
+                kind: AlarmKind::Corrupt,
+                member_id,
+            };
             if self.alarms().contains(&alarm) {
                 continue;
             }
@@ -107,7 +159,13 @@ impl Engine {
                 ?checksums,
                 "the data of a member differ from the others: the cluster refuses all writes"
             );
-            if let Err(error) = self.propose(Command::Alarm { alarm, raised: true }).await {
+            if let Err(error) = self
+                .propose(Command::Alarm {
+                    alarm,
+                    raised: true,
+                })
+                .await
+            {
                 warn!(%error, member, "cannot raise the CORRUPT alarm");
             }
         }
@@ -121,9 +179,14 @@ impl Engine {
         let checksums = self.checksums(self.0.options.election_timeout).await;
         let own = self.0.identity.member_id;
         if differing(&checksums).contains(&own) {
-            return Err(OpenError::Differs { path: self.0.options.data_dir.clone() });
+            return Err(OpenError::Differs {
+                path: self.0.options.data_dir.clone(),
+            });
         }
-        info!(members = checksums.len(), "this member has the same data as the members that answer");
+        info!(
+            members = checksums.len(),
+            "this member has the same data as the members that answer"
+        );
         Ok(())
     }
 }
@@ -133,7 +196,11 @@ mod tests {
     use super::*;
 
     fn checksums(hashes: &[u32]) -> Vec<(u64, HashKv)> {
-        let sum = |hash: &u32| HashKv { hash: *hash, hash_revision: 9, compact_revision: 5 };
+        let sum = |hash: &u32| HashKv {
+            hash: *hash,
+            hash_revision: 9,
+            compact_revision: 5,
+        };
         (1..).zip(hashes.iter().map(sum)).collect()
     }
 

@@ -13,8 +13,10 @@ use super::Outcome;
 use super::types::ServerMetrics;
 
 /// Upper bounds of the histogram buckets in seconds. They are those of etcd's WAL metrics.
-pub const SYNC_BUCKETS: [f64; 14] =
-    [0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064, 0.128, 0.256, 0.512, 1.024, 2.048, 4.096, 8.192];
+pub const SYNC_BUCKETS: [f64; 14] = [
+    0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064, 0.128, 0.256, 0.512, 1.024, 2.048, 4.096,
+    8.192,
+];
 
 /// A counter. Those that can also decrease say so.
 #[derive(Debug, Default)]
@@ -97,7 +99,11 @@ impl Operations {
             }
             1
         };
-        response.responses.iter().map(|response| count(&response.result)).sum()
+        response
+            .responses
+            .iter()
+            .map(|response| count(&response.result))
+            .sum()
     }
 }
 
@@ -119,7 +125,8 @@ impl Durations {
             bucket.add(1);
         }
         self.count.add(1);
-        self.sum_nanoseconds.add(u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX));
+        self.sum_nanoseconds
+            .add(u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX));
     }
 }
 
@@ -176,7 +183,12 @@ pub(super) async fn count_leaders(
                 let hex = |id: Option<u64>| id.map(|id| format!("{id:016x}"));
                 if leader.is_some() {
                     counters.leader_changes.add(1);
-                    info!(leader = hex(leader), before = hex(last), term, "the cluster has a new leader");
+                    info!(
+                        leader = hex(leader),
+                        before = hex(last),
+                        term,
+                        "the cluster has a new leader"
+                    );
                 } else {
                     warn!(before = hex(last), term, "the cluster has no leader");
                 }
@@ -204,7 +216,13 @@ mod tests {
     fn transactions_of_several_operations_are_counted_with_their_operations() {
         let response = |results: Vec<OpResult>| TxnResponse {
             succeeded: true,
-            responses: results.into_iter().map(|result| OpResponse { revision: 2, result }).collect(),
+            responses: results
+                .into_iter()
+                .map(|result| OpResponse {
+                    revision: 2,
+                    result,
+                })
+                .collect(),
         };
         let put = || OpResult::Put(PutResponse::default());
         let operations = Operations::default();
@@ -215,13 +233,24 @@ mod tests {
             Outcome::Txn(response(Vec::new())),
             Outcome::Txn(response(vec![
                 OpResult::Range(RangeResponse::default()),
-                OpResult::Txn(response(vec![put(), OpResult::Delete(DeleteResponse::default())])),
+                OpResult::Txn(response(vec![
+                    put(),
+                    OpResult::Delete(DeleteResponse::default()),
+                ])),
             ])),
         ] {
             operations.count(&outcome);
         }
-        let Operations { puts, deletes, ranges, txns } = &operations;
-        assert_eq!([puts, deletes, ranges, txns].map(Counter::get), [3, 1, 1, 1]);
+        let Operations {
+            puts,
+            deletes,
+            ranges,
+            txns,
+        } = &operations;
+        assert_eq!(
+            [puts, deletes, ranges, txns].map(Counter::get),
+            [3, 1, 1, 1]
+        );
     }
 
     #[test]
@@ -240,7 +269,13 @@ mod tests {
             durations.observe(Duration::from_micros(micros));
         }
         let counts: Vec<u64> = durations.buckets.iter().map(Counter::get).collect();
-        assert_eq!((counts[0], counts[1], counts[2..].iter().sum::<u64>()), (2, 1, 0));
-        assert_eq!((durations.count.get(), durations.sum_nanoseconds.get()), (4, 9_002_002_000));
+        assert_eq!(
+            (counts[0], counts[1], counts[2..].iter().sum::<u64>()),
+            (2, 1, 0)
+        );
+        assert_eq!(
+            (durations.count.get(), durations.sum_nanoseconds.get()),
+            (4, 9_002_002_000)
+        );
     }
 }

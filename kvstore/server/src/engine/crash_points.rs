@@ -35,8 +35,14 @@ const SNAPSHOT_INTERVAL: u64 = 9;
 
 fn options() -> EngineOptions {
     // Small, so that the workload fills several segments and reuses a spare one.
-    let wal = WalOptions { segment_bytes: 4 << 10, spares: 1 };
-    EngineOptions { wal, ..EngineOptions::new("/data") }
+    let wal = WalOptions {
+        segment_bytes: 4 << 10,
+        spares: 1,
+    };
+    EngineOptions {
+        wal,
+        ..EngineOptions::new("/data")
+    }
 }
 
 fn key(index: u64) -> Bytes {
@@ -46,13 +52,23 @@ fn key(index: u64) -> Bytes {
 /// A value that fills several sectors, with different bytes in each.
 fn value(index: u64) -> Bytes {
     let len = 200 + usize::try_from(index * 331 % 1_400).unwrap();
-    (0..len).map(|at| u8::try_from((at as u64 * 7 + index) % 251 + 1).unwrap()).collect::<Vec<u8>>().into()
+    (0..len)
+        .map(|at| u8::try_from((at as u64 * 7 + index) % 251 + 1).unwrap())
+        .collect::<Vec<u8>>()
+        .into()
 }
 
 pub(super) fn entry(index: u64) -> Entry {
-    let put = PutRequest { key: key(index), value: value(index), ..PutRequest::default() };
+    let put = PutRequest {
+        key: key(index),
+        value: value(index),
+        ..PutRequest::default()
+    };
     let payload = Payload::Normal(Proposal(Arc::new(Batch::internal([Command::Put(put)]))));
-    Entry { log_id: LogId::new_term_index(TERM, index), payload }
+    Entry {
+        log_id: LogId::new_term_index(TERM, index),
+        payload,
+    }
 }
 
 /// What was acknowledged before the power failure.
@@ -68,21 +84,48 @@ pub(super) struct Acknowledged {
 pub(super) fn recovered(disk: &MemoryDisk) -> Result<Recovered, super::OpenError> {
     let disk: Arc<dyn Disk> = Arc::new(disk.clone());
     let identity = Identity::alone("test", &[], 1);
-    recover(&options(), Some(identity), &disk, Preallocation::OnDemand, &LogContext::default())
+    recover(
+        &options(),
+        Some(identity),
+        &disk,
+        Preallocation::OnDemand,
+        &LogContext::default(),
+    )
 }
 
 /// Recovers the disk and writes votes and the entries `from..upto`. `None`: a write failed.
-async fn write(disk: &MemoryDisk, from: u64, upto: u64, acknowledged: &mut Acknowledged) -> Option<()> {
-    let Recovered { mut log, mut writer, mut queue, mut state, identity, .. } = recovered(disk).ok()?;
+async fn write(
+    disk: &MemoryDisk,
+    from: u64,
+    upto: u64,
+    acknowledged: &mut Acknowledged,
+) -> Option<()> {
+    let Recovered {
+        mut log,
+        mut writer,
+        mut queue,
+        mut state,
+        identity,
+        ..
+    } = recovered(disk).ok()?;
     for index in 0..from {
         if state.last_applied.is_none_or(|last| last.index < index) {
             state.apply(&entry(index), |_, _, _| {});
         }
     }
     // Many small frames after a crash overwrite, one after the other, the remains of a larger frame.
-    let votes = if acknowledged.resumed { RESUMED_VOTES } else { u64::from(acknowledged.vote.is_none()) };
+    let votes = if acknowledged.resumed {
+        RESUMED_VOTES
+    } else {
+        u64::from(acknowledged.vote.is_none())
+    };
     for _ in 0..votes {
-        let vote = Vote::new_committed(acknowledged.vote.map_or(TERM, |vote| vote.leader_id.term + 1), 8);
+        let vote = Vote::new_committed(
+            acknowledged
+                .vote
+                .map_or(TERM, |vote| vote.leader_id.term + 1),
+            8,
+        );
         let (done, mut written) = tokio::sync::oneshot::channel();
         writer.write_now(Write::Vote(vote, done));
         if !matches!(written.try_recv(), Ok(Ok(()))) {
@@ -92,7 +135,9 @@ async fn write(disk: &MemoryDisk, from: u64, upto: u64, acknowledged: &mut Ackno
     }
     for index in from..upto {
         let (done, flushed) = TypeConfig::oneshot();
-        log.append([entry(index)], Flushed::signal(done)).await.ok()?;
+        log.append([entry(index)], Flushed::signal(done))
+            .await
+            .ok()?;
         writer.write_now(queue.try_recv().ok()?);
         if !matches!(flushed.await, Ok(Ok(()))) {
             return None;
@@ -121,7 +166,9 @@ async fn write(disk: &MemoryDisk, from: u64, upto: u64, acknowledged: &mut Ackno
 /// Runs the workload in two parts, so that the log is also reopened. Returns whether all writes succeeded.
 pub(super) fn workload(disk: &MemoryDisk) -> (Acknowledged, bool) {
     let mut acknowledged = Acknowledged::default();
-    let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .build()
+        .unwrap();
     let half = ENTRIES / 2;
     let done = runtime.block_on(async {
         write(disk, 0, half, &mut acknowledged).await?;
@@ -132,13 +179,17 @@ pub(super) fn workload(disk: &MemoryDisk) -> (Acknowledged, bool) {
 
 /// Checks that the disk has what was acknowledged.
 fn check(disk: &MemoryDisk, acknowledged: &Acknowledged) -> Result<(), String> {
-    let Recovered { log, state, .. } = recovered(disk).map_err(|error| format!("refused: {error}"))?;
+    let Recovered { log, state, .. } =
+        recovered(disk).map_err(|error| format!("refused: {error}"))?;
     let log = log.memory();
     if acknowledged.vote.is_some() && log.vote != acknowledged.vote {
         return Err(format!("the vote is {:?}", log.vote));
     }
     let in_state = state.last_applied.map_or(0, |last| last.index + 1);
-    let next = log.last_log_id().map_or(0, |last| last.index + 1).max(in_state);
+    let next = log
+        .last_log_id()
+        .map_or(0, |last| last.index + 1)
+        .max(in_state);
     if next < acknowledged.entries {
         return Err(format!(
             "{} entries were acknowledged, but only {next} are on disk",
@@ -158,7 +209,10 @@ fn check(disk: &MemoryDisk, acknowledged: &Acknowledged) -> Result<(), String> {
         if found != entry(found.log_id.index) {
             return Err(format!("entry {} has changed", found.log_id.index));
         }
-        let mut after = super::state_machine::State { store, ..super::state_machine::State::default() };
+        let mut after = super::state_machine::State {
+            store,
+            ..super::state_machine::State::default()
+        };
         after.apply(&found, |_, _, _| {});
         store = after.store;
     }
@@ -182,22 +236,37 @@ fn crash_everywhere(seeds: u64) -> Result<u64, String> {
         return Err("the workload fails without a crash".to_owned());
     }
     for at in 1..=operations + 1 {
-        let disk = MemoryDisk::new(Faults { crash_at: Some(at), ..Faults::default() });
+        let disk = MemoryDisk::new(Faults {
+            crash_at: Some(at),
+            ..Faults::default()
+        });
         let (before, _) = workload(&disk);
-        let losses =
-            [Loss::Whole].into_iter().chain((0..seeds).map(|seed| Loss::Part(seed * 1_000_003 + at)));
+        let losses = [Loss::Whole]
+            .into_iter()
+            .chain((0..seeds).map(|seed| Loss::Part(seed * 1_000_003 + at)));
         for loss in losses {
-            let mut acknowledged = Acknowledged { resumed: true, ..before };
+            let mut acknowledged = Acknowledged {
+                resumed: true,
+                ..before
+            };
             let left = disk.after_crash(loss);
-            let failed =
-                |error| format!("power failure at operation {at} of {operations}, {loss:?}: {error}");
+            let failed = |error| {
+                format!("power failure at operation {at} of {operations}, {loss:?}: {error}")
+            };
             check(&left, &acknowledged).map_err(failed)?;
             // The log has to accept further writes, and keep them, too.
             let found = recovered(&left).map_err(|error| failed(error.to_string()))?;
             let in_state = found.state.last_applied.map_or(0, |last| last.index + 1);
-            let from = found.log.memory().last_log_id().map_or(0, |last| last.index + 1).max(in_state);
+            let from = found
+                .log
+                .memory()
+                .last_log_id()
+                .map_or(0, |last| last.index + 1)
+                .max(in_state);
             drop(found);
-            let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+            let runtime = tokio::runtime::Builder::new_current_thread()
+                .build()
+                .unwrap();
             acknowledged.entries = from;
             let vote = runtime.block_on(write(&left, from, from, &mut acknowledged));
             vote.ok_or_else(|| failed("the log accepts no vote".to_owned()))?;
@@ -219,7 +288,11 @@ fn acknowledged_entries_survive_a_power_failure_at_any_operation() {
 
 #[test]
 fn the_check_detects_planted_bugs() {
-    for bug in [PlantedBug::ReplyBeforeFsync, PlantedBug::TornTailKept, PlantedBug::RenameNotSynced] {
+    for bug in [
+        PlantedBug::ReplyBeforeFsync,
+        PlantedBug::TornTailKept,
+        PlantedBug::RenameNotSynced,
+    ] {
         plant(Some(bug));
         let found = crash_everywhere(3);
         plant(None);

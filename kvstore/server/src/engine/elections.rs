@@ -20,10 +20,15 @@ pub(super) async fn run(engine: Weak<Inner>, election_timeout: Duration, stop: C
     let (mut patience, mut pause) = (random_patience(), election_timeout);
     let mut handled = None;
     while stop.run_until_cancelled(sleep(pause)).await.is_some() {
-        let Some(engine) = engine.upgrade().map(Engine) else { return };
+        let Some(engine) = engine.upgrade().map(Engine) else {
+            return;
+        };
         let Inner { peers, raft, .. } = &*engine.0;
         pause = election_timeout;
-        let Some(contact) = peers.last_leader_contact().filter(|contact| Some(*contact) != handled) else {
+        let Some(contact) = peers
+            .last_leader_contact()
+            .filter(|contact| Some(*contact) != handled)
+        else {
             continue;
         };
         let left = (contact + patience).saturating_sub(peers.uptime());

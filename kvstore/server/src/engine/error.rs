@@ -25,7 +25,11 @@ pub enum OpenError {
          {member_id:x}` and `etcdctl member add {name} --peer-urls={peer_urls}`, then start it with \
          --initial-cluster-state=existing"
     )]
-    DataLost { member_id: u64, name: String, peer_urls: String },
+    DataLost {
+        member_id: u64,
+        name: String,
+        peer_urls: String,
+    },
     #[error(transparent)]
     Wal(#[from] WalError),
     /// The frames of the log are intact, but their content is invalid.
@@ -33,7 +37,10 @@ pub enum OpenError {
         "the log in {path} cannot be replayed: use the version that wrote it, restore this member's data directory from a \
          backup, or remove the member and add it again, so that it copies the data of the others"
     )]
-    Log { path: PathBuf, source: Box<dyn Error + Send + Sync> },
+    Log {
+        path: PathBuf,
+        source: Box<dyn Error + Send + Sync>,
+    },
     #[error(transparent)]
     Snapshot(#[from] SnapshotError),
     /// Earlier entries were purged from the log, but there is no snapshot that has them.
@@ -71,31 +78,48 @@ pub enum OpenError {
     },
     #[error("cannot listen for other members on {url}")]
     Listen { url: String, source: io::Error },
-    #[error("the cluster has no leader after {waited:?}: check that a majority of its members is running")]
+    #[error(
+        "the cluster has no leader after {waited:?}: check that a majority of its members is running"
+    )]
     NoLeader { waited: Duration },
     /// Only with [`ClusterState::Joining`](super::ClusterState::Joining).
     #[error(
         "{name} cannot join the cluster within {waited:?}: {reason}; check that a majority of the others runs, and no \
          other member at {urls}"
     )]
-    CannotJoin { waited: Duration, name: String, urls: String, reason: String },
+    CannotJoin {
+        waited: Duration,
+        name: String,
+        urls: String,
+        reason: String,
+    },
     /// Reported only with etcd's `--experimental-initial-corrupt-check`.
     #[error(
         "the data in {path} differ from those of the other members: remove this member and add it again, so that it copies \
          their data; if theirs are wrong, start it without the check"
     )]
     Differs { path: PathBuf },
-    #[error("the store failed during its start ({reason}): fix the cause and start the program again")]
+    #[error(
+        "the store failed during its start ({reason}): fix the cause and start the program again"
+    )]
     Failed { reason: String },
     /// A call to the operating system failed.
     #[error("cannot {action} {path}")]
-    Io { action: &'static str, path: PathBuf, source: io::Error },
+    Io {
+        action: &'static str,
+        path: PathBuf,
+        source: io::Error,
+    },
 }
 
 impl OpenError {
     /// Adds the failed action and its file to an I/O error.
     pub(super) fn io(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
-        move |source| Self::Io { action, path: path.to_owned(), source }
+        move |source| Self::Io {
+            action,
+            path: path.to_owned(),
+            source,
+        }
     }
 }
 
@@ -109,7 +133,9 @@ pub enum ProposeError {
     #[error("this member is not the leader: send the request to member {leader:016x}")]
     NotLeader { leader: u64 },
     /// The command may have been applied.
-    #[error("the leader changed during the request: check whether the change was made, then try again")]
+    #[error(
+        "the leader changed during the request: check whether the change was made, then try again"
+    )]
     LeaderChanged,
     /// The command may have been applied.
     #[error("the cluster did not answer in time: check that a majority of its members is running")]
@@ -118,7 +144,9 @@ pub enum ProposeError {
         has_leader: bool,
     },
     /// The disk is full, or the store has reached its quota. The command was not proposed.
-    #[error("no space left for writes: free disk space, or delete keys and compact, then try again")]
+    #[error(
+        "no space left for writes: free disk space, or delete keys and compact, then try again"
+    )]
     NoSpace,
     #[error("the store is stopped: start it again")]
     Stopped,
@@ -142,7 +170,8 @@ impl ProposeError {
     ) -> Self {
         match error {
             RaftError::APIError(ClientWriteError::ForwardToLeader(forward)) => {
-                other_leader(&forward, identity).map_or(Self::NoLeader, |leader| Self::NotLeader { leader })
+                other_leader(&forward, identity)
+                    .map_or(Self::NoLeader, |leader| Self::NotLeader { leader })
             }
             // All others are about membership changes and conditional writes, which are not made here.
             RaftError::APIError(_) => Self::LeaderChanged,
@@ -155,9 +184,11 @@ impl ProposeError {
         match self {
             Self::NoLeader | Self::NotLeader { .. } | Self::NoSpace => false,
             // `Removed`: the other members may have received the command from this leader before.
-            Self::LeaderChanged | Self::TimedOut { .. } | Self::Stopped | Self::Removed | Self::Io { .. } => {
-                true
-            }
+            Self::LeaderChanged
+            | Self::TimedOut { .. }
+            | Self::Stopped
+            | Self::Removed
+            | Self::Io { .. } => true,
         }
     }
 }
@@ -187,13 +218,17 @@ pub enum ReadError {
 /// Errors of a shutdown. The engine has stopped nevertheless.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ShutdownError {
-    #[error("the {task} task of the store panicked ({reason}): report this with the log of the program")]
+    #[error(
+        "the {task} task of the store panicked ({reason}): report this with the log of the program"
+    )]
     Panicked { task: &'static str, reason: String },
 }
 
 /// The leader, if it is another member.
 fn other_leader(forward: &ForwardToLeader<TypeConfig>, identity: Identity) -> Option<u64> {
-    forward.leader_id.filter(|leader| *leader != identity.member_id)
+    forward
+        .leader_id
+        .filter(|leader| *leader != identity.member_id)
 }
 
 /// Why an engine has ended.

@@ -28,7 +28,9 @@ pub(super) async fn force_new_cluster(
     options: &EngineOptions,
     identity: Identity,
 ) -> Result<(), OpenError> {
-    let failed = |error: &dyn std::error::Error| OpenError::Failed { reason: error.to_string() };
+    let failed = |error: &dyn std::error::Error| OpenError::Failed {
+        reason: error.to_string(),
+    };
     let own = identity.member_id;
     let (known, vote, last) = {
         let memory = memory.lock();
@@ -40,7 +42,11 @@ pub(super) async fn force_new_cluster(
         }
         (known, memory.vote, memory.last_log_id())
     };
-    let others: BTreeSet<u64> = known.nodes().map(|(id, _)| *id).filter(|id| *id != own).collect();
+    let others: BTreeSet<u64> = known
+        .nodes()
+        .map(|(id, _)| *id)
+        .filter(|id| *id != own)
+        .collect();
     if others.is_empty() {
         info!("this is the only member: --force-new-cluster has no effect");
         return Ok(());
@@ -50,17 +56,28 @@ pub(super) async fn force_new_cluster(
         log.purge(applied).await.map_err(|error| failed(&error))?;
     }
     let last = last.max(last_applied);
-    let term = vote.map(|vote| vote.leader_id().term).max(last.map(|last| **last.committed_leader_id()));
+    let term = vote
+        .map(|vote| vote.leader_id().term)
+        .max(last.map(|last| **last.committed_leader_id()));
     let term = term.unwrap_or(0) + 1;
-    let member =
-        Member { name: options.name.clone(), peer_urls: options.peers.advertise.clone(), is_learner: false };
+    let member = Member {
+        name: options.name.clone(),
+        peer_urls: options.peers.advertise.clone(),
+        is_learner: false,
+    };
     let membership = Membership::new(vec![BTreeSet::from([own])], BTreeMap::from([(own, member)]));
     let membership = membership.map_err(|error| failed(&error))?;
     let index = last.map_or(0, |last| last.index + 1);
-    let entry =
-        Entry { log_id: LogId::new_term_index(term, index), payload: Payload::Membership(membership) };
-    log.save_vote(&Vote::new(term, own)).await.map_err(|error| failed(&error))?;
-    log.blocking_append([entry]).await.map_err(|error| failed(&error))?;
+    let entry = Entry {
+        log_id: LogId::new_term_index(term, index),
+        payload: Payload::Membership(membership),
+    };
+    log.save_vote(&Vote::new(term, own))
+        .await
+        .map_err(|error| failed(&error))?;
+    log.blocking_append([entry])
+        .await
+        .map_err(|error| failed(&error))?;
     let others: Vec<String> = others.iter().map(|id| format!("{id:016x}")).collect();
     warn!(
         removed = others.join(","),

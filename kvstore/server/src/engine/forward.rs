@@ -57,7 +57,9 @@ impl Submit for Forwarder {
                     self.expire_later(&batch);
                     return Ok(());
                 }
-                Submitted::NotProposed if Instant::now() >= deadline => return Err(self.timed_out()),
+                Submitted::NotProposed if Instant::now() >= deadline => {
+                    return Err(self.timed_out());
+                }
                 Submitted::NotProposed => self.leader_changes().await,
             }
         }
@@ -69,7 +71,11 @@ impl Submit for Forwarder {
 }
 
 impl Forwarder {
-    async fn try_submit(&self, batch: &Arc<Batch>, deadline: Instant) -> Result<Submitted, ProposeError> {
+    async fn try_submit(
+        &self,
+        batch: &Arc<Batch>,
+        deadline: Instant,
+    ) -> Result<Submitted, ProposeError> {
         // openraft of a removed member may still report the last leader.
         if self.peers.is_removed() {
             return Err(ProposeError::Removed);
@@ -82,19 +88,33 @@ impl Forwarder {
                 }
                 Ok(Submitted::NotProposed)
             }
-            Some(leader) if leader == self.identity.member_id => self.propose(batch, deadline).await,
+            Some(leader) if leader == self.identity.member_id => {
+                self.propose(batch, deadline).await
+            }
             Some(leader) => self.forward(leader, batch, deadline).await,
         }
     }
 
-    async fn propose(&self, batch: &Arc<Batch>, deadline: Instant) -> Result<Submitted, ProposeError> {
-        let Ok(written) = timeout_at(deadline, self.raft.client_write(Proposal(Arc::clone(batch)))).await
+    async fn propose(
+        &self,
+        batch: &Arc<Batch>,
+        deadline: Instant,
+    ) -> Result<Submitted, ProposeError> {
+        let Ok(written) = timeout_at(
+            deadline,
+            self.raft.client_write(Proposal(Arc::clone(batch))),
+        )
+        .await
         else {
             return Ok(Submitted::Unknown);
         };
-        match written.map_err(|error| ProposeError::new(error, self.identity, &self.failure, &self.peers)) {
+        match written
+            .map_err(|error| ProposeError::new(error, self.identity, &self.failure, &self.peers))
+        {
             Ok(_) => Ok(Submitted::Applied),
-            Err(ProposeError::NoLeader | ProposeError::NotLeader { .. }) => Ok(Submitted::NotProposed),
+            Err(ProposeError::NoLeader | ProposeError::NotLeader { .. }) => {
+                Ok(Submitted::NotProposed)
+            }
             Err(ProposeError::LeaderChanged) => Ok(Submitted::Unknown),
             Err(error) => Err(error),
         }
@@ -114,7 +134,12 @@ impl Forwarder {
             }
         }
         let mut client = self.peers.client(leader, TrafficClass::Log);
-        let request = self.peers.request(leader, ForwardRequest { batch: Some(batch_to_proto(batch)) });
+        let request = self.peers.request(
+            leader,
+            ForwardRequest {
+                batch: Some(batch_to_proto(batch)),
+            },
+        );
         Ok(match timeout_at(deadline, client.forward(request)).await {
             Ok(Ok(response)) => match response.into_inner().answer {
                 Some(Answer::Index(_)) => Submitted::Applied,
@@ -134,16 +159,29 @@ impl Forwarder {
     fn expire_later(&self, batch: &Batch) {
         let (this, origin) = (self.clone(), batch.origin);
         tokio::spawn(async move {
-            let has_timed_out = this.stop.run_until_cancelled(sleep(this.request_timeout)).await.is_some();
+            let has_timed_out = this
+                .stop
+                .run_until_cancelled(sleep(this.request_timeout))
+                .await
+                .is_some();
             for answer in this.waiters.take(origin).into_iter().flatten() {
-                let error = if has_timed_out { this.timed_out() } else { ProposeError::Stopped };
+                let error = if has_timed_out {
+                    this.timed_out()
+                } else {
+                    ProposeError::Stopped
+                };
                 drop(answer.send(Err(error)));
             }
         });
     }
 
     fn timed_out(&self) -> ProposeError {
-        let has_leader = self.raft.server_metrics().borrow_watched().current_leader.is_some();
+        let has_leader = self
+            .raft
+            .server_metrics()
+            .borrow_watched()
+            .current_leader
+            .is_some();
         ProposeError::TimedOut { has_leader }
     }
 

@@ -22,10 +22,14 @@ pub(super) async fn run(engine: Weak<Inner>, mut ticks: Interval, stop: Cancella
     let mut was_full = false;
     let mut last_leader = Instant::now();
     while stop.run_until_cancelled(ticks.tick()).await.is_some() {
-        let Some(engine) = engine.upgrade().map(Engine) else { return };
+        let Some(engine) = engine.upgrade().map(Engine) else {
+            return;
+        };
         let is_full = engine.is_disk_full();
         match (was_full, is_full) {
-            (false, true) => error!("the disk is full: this member accepts no writes until there is space"),
+            (false, true) => {
+                error!("the disk is full: this member accepts no writes until there is space")
+            }
             (true, false) => info!("the disk has space again"),
             _ => {}
         }
@@ -33,8 +37,13 @@ pub(super) async fn run(engine: Weak<Inner>, mut ticks: Interval, stop: Cancella
         if engine.has_leader() {
             last_leader = Instant::now();
         }
-        let is_last_resort = last_leader.elapsed() > engine.0.options.election_timeout * LEADERLESS_TIMEOUTS;
-        engine.0.raft.runtime_config().elect(!is_full || is_last_resort);
+        let is_last_resort =
+            last_leader.elapsed() > engine.0.options.election_timeout * LEADERLESS_TIMEOUTS;
+        engine
+            .0
+            .raft
+            .runtime_config()
+            .elect(!is_full || is_last_resort);
         if is_full && engine.leads() {
             stop.run_until_cancelled(engine.hand_over()).await;
         }
@@ -58,7 +67,9 @@ impl Engine {
             let to = format!("{successor:016x}");
             match self.move_leader(successor).await {
                 Ok(()) => return info!(to, "transferred leadership to a member with disk space"),
-                Err(error) => warn!(to, %error, "cannot transfer leadership to a member with disk space"),
+                Err(error) => {
+                    warn!(to, %error, "cannot transfer leadership to a member with disk space")
+                }
             }
         }
     }

@@ -13,8 +13,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use landbridge_kvstore_store::auth::{AuthChange, AuthCommand};
 use landbridge_kvstore_store::{
-    Compare, CompareOperator, CompareTarget, DeleteRequest, KeyRange, LeaseId, Op, PutRequest, RangeRequest,
-    Store, TxnRequest,
+    Compare, CompareOperator, CompareTarget, DeleteRequest, KeyRange, LeaseId, Op, PutRequest,
+    RangeRequest, Store, TxnRequest,
 };
 use prost::Message;
 use sha2::{Digest, Sha256};
@@ -41,13 +41,21 @@ fn number(variable: &str, default: u64) -> u64 {
 
 fn seeds() -> Range<u64> {
     let first = number("LANDBRIDGE_GARBAGE_FIRST_SEED", 1);
-    first..first + number("LANDBRIDGE_GARBAGE_SEEDS", landbridge_lab::by_size(400, 2_000))
+    first
+        ..first
+            + number(
+                "LANDBRIDGE_GARBAGE_SEEDS",
+                landbridge_lab::by_size(400, 2_000),
+            )
 }
 
 /// Peak memory of this process in bytes.
 fn peak() -> u64 {
     let status = fs::read_to_string("/proc/self/status").unwrap();
-    let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
+    let line = status
+        .lines()
+        .find_map(|line| line.strip_prefix("VmHWM:"))
+        .unwrap();
     line.trim().trim_end_matches(" kB").parse::<u64>().unwrap() << 10
 }
 
@@ -57,11 +65,17 @@ fn with_seeds(test: impl Fn(&mut fastrand::Rng)) {
     for seed in seeds() {
         let mut rng = fastrand::Rng::with_seed(seed);
         let outcome = catch_unwind(AssertUnwindSafe(|| test(&mut rng)));
-        assert!(outcome.is_ok(), "seed {seed} (LANDBRIDGE_GARBAGE_FIRST_SEED={seed})");
+        assert!(
+            outcome.is_ok(),
+            "seed {seed} (LANDBRIDGE_GARBAGE_FIRST_SEED={seed})"
+        );
     }
     // The kernel sums up per-CPU counters only now and then, so the peak can be lower than before.
     let taken = peak().saturating_sub(before);
-    assert!(taken < MEMORY_BYTES, "the test used {taken} bytes of memory");
+    assert!(
+        taken < MEMORY_BYTES,
+        "the test used {taken} bytes of memory"
+    );
 }
 
 /// Changes random bytes.
@@ -98,12 +112,18 @@ fn bytes_of(disk: &MemoryDisk, path: &Path) -> Vec<u8> {
 }
 
 fn replace(disk: &MemoryDisk, path: &Path, bytes: &[u8]) {
-    disk.open(path, Access::Create).unwrap().write_all_at(bytes, 0).unwrap();
+    disk.open(path, Access::Create)
+        .unwrap()
+        .write_all_at(bytes, 0)
+        .unwrap();
 }
 
 fn files(disk: &MemoryDisk) -> Vec<PathBuf> {
     let folders = ["/data/wal", "/data/snap"];
-    folders.iter().flat_map(|folder| disk.list(Path::new(folder)).unwrap()).collect()
+    folders
+        .iter()
+        .flat_map(|folder| disk.list(Path::new(folder)).unwrap())
+        .collect()
 }
 
 fn folder() -> MemoryDisk {
@@ -142,8 +162,16 @@ fn key(text: &str) -> Bytes {
 /// One command of each kind.
 fn commands() -> Vec<Command> {
     let lease = LeaseId::new(7).unwrap();
-    let put = PutRequest { key: key("k"), value: key("value"), lease: Some(lease), ..PutRequest::default() };
-    let delete = DeleteRequest { range: KeyRange::From(key("a")), prev_kv: true };
+    let put = PutRequest {
+        key: key("k"),
+        value: key("value"),
+        lease: Some(lease),
+        ..PutRequest::default()
+    };
+    let delete = DeleteRequest {
+        range: KeyRange::From(key("a")),
+        prev_kv: true,
+    };
     let compare = Compare {
         range: KeyRange::Single(key("k")),
         operator: CompareOperator::Greater,
@@ -151,33 +179,57 @@ fn commands() -> Vec<Command> {
     };
     let txn = TxnRequest {
         compare: vec![compare],
-        success: vec![Op::Put(put.clone()), Op::Range(RangeRequest::new(KeyRange::Single(key("k"))))],
+        success: vec![
+            Op::Put(put.clone()),
+            Op::Range(RangeRequest::new(KeyRange::Single(key("k")))),
+        ],
         failure: vec![Op::Delete(delete.clone())],
     };
     vec![
-        Command::LeaseGrant { id: lease, ttl_seconds: 60 },
+        Command::LeaseGrant {
+            id: lease,
+            ttl_seconds: 60,
+        },
         Command::Put(put),
         Command::Txn(txn),
         Command::Compact { revision: 2 },
         Command::DeleteRange(delete),
-        Command::LeaseRevoke { id: lease, within: None },
-        Command::Auth(AuthCommand { by: "root".to_owned(), change: AuthChange::Enable }),
+        Command::LeaseRevoke {
+            id: lease,
+            within: None,
+        },
+        Command::Auth(AuthCommand {
+            by: "root".to_owned(),
+            change: AuthChange::Enable,
+        }),
         Command::MemberAttributes {
             member_id: 3,
             name: "one".to_owned(),
             client_urls: vec!["http://a:1".to_owned()],
         },
-        Command::Alarm { alarm: Alarm { kind: AlarmKind::NoSpace, member_id: 3 }, raised: true },
+        Command::Alarm {
+            alarm: Alarm {
+                kind: AlarmKind::NoSpace,
+                member_id: 3,
+            },
+            raised: true,
+        },
     ]
 }
 
 /// Frames with a record of each kind, and the prologue.
 fn frames() -> (Vec<Vec<u8>>, Vec<u8>) {
-    let entries =
-        commands().into_iter().map(|command| Payload::Normal(Proposal(Arc::new(Batch::internal([command])))));
+    let entries = commands()
+        .into_iter()
+        .map(|command| Payload::Normal(Proposal(Arc::new(Batch::internal([command])))));
     let entries = [Payload::Blank].into_iter().chain(entries).zip(0u64..);
     let mut records: Vec<Record> = entries
-        .map(|(payload, index)| Record::Entry(Entry { log_id: LogId::new_term_index(1, index), payload }))
+        .map(|(payload, index)| {
+            Record::Entry(Entry {
+                log_id: LogId::new_term_index(1, index),
+                payload,
+            })
+        })
         .collect();
     records.push(Record::Vote(Vote::new_committed(1, 3)));
     records.push(Record::TruncateAfter(Some(LogId::new_term_index(1, 8))));
@@ -187,8 +239,15 @@ fn frames() -> (Vec<Vec<u8>>, Vec<u8>) {
         encode_record(record, &mut frame);
         frame
     };
-    let identity = Identity { cluster_id: 5, member_id: 3, alone: true };
-    (records.iter().map(frame).collect(), encode_prologue(identity, &Durable::default()))
+    let identity = Identity {
+        cluster_id: 5,
+        member_id: 3,
+        alone: true,
+    };
+    (
+        records.iter().map(frame).collect(),
+        encode_prologue(identity, &Durable::default()),
+    )
 }
 
 #[test]
@@ -202,7 +261,9 @@ fn corrupt_records_are_refused_or_applied() {
         for (number, frame) in (1..).zip(&frames) {
             replay.frame(number, frame, None);
         }
-        let Ok(recovered) = replay.finish(&prologue) else { return };
+        let Ok(recovered) = replay.finish(&prologue) else {
+            return;
+        };
         let (log, _) = recovered.into_parts();
         let mut state = State::default();
         for entry in log.read(..) {
@@ -293,18 +354,36 @@ fn a_corrupt_backup_is_refused_or_is_a_valid_store() {
 fn corrupt_messages_are_refused_or_decoded() {
     use codec::peer;
     let log_id = || Some(proto::LogId { term: 3, index: 9 });
-    let vote = || Some(proto::Vote { term: 3, member_id: 8, committed: true });
+    let vote = || {
+        Some(proto::Vote {
+            term: 3,
+            member_id: 8,
+            committed: true,
+        })
+    };
     let batch = codec::batch_to_proto(&Batch::internal(commands()));
-    let entries =
-        vec![proto::Entry { log_id: log_id(), payload: Some(proto::entry::Payload::Batch(batch.clone())) }];
-    let append = proto::AppendRequest { vote: vote(), previous: log_id(), entries, committed: log_id() };
+    let entries = vec![proto::Entry {
+        log_id: log_id(),
+        payload: Some(proto::entry::Payload::Batch(batch.clone())),
+    }];
+    let append = proto::AppendRequest {
+        vote: vote(),
+        previous: log_id(),
+        entries,
+        committed: log_id(),
+    };
     let members = vec![proto::Member {
         id: 8,
         name: "one".to_owned(),
         peer_urls: vec!["http://a:1".to_owned()],
         is_learner: false,
     }];
-    let membership = proto::Membership { voters: vec![proto::Voters { member_ids: vec![8] }], members };
+    let membership = proto::Membership {
+        voters: vec![proto::Voters {
+            member_ids: vec![8],
+        }],
+        members,
+    };
     let meta = proto::SnapshotMeta {
         vote: vote(),
         last_log_id: log_id(),
@@ -312,9 +391,21 @@ fn corrupt_messages_are_refused_or_decoded() {
         membership: Some(membership),
         length: 100,
     };
-    let ask = proto::VoteRequest { vote: vote(), last_log_id: log_id(), leadership_transfer: true };
-    let voted = proto::VoteResponse { vote: vote(), granted: true, last_log_id: log_id() };
-    let transfer = proto::TransferLeaderRequest { from: vote(), to: 8, last_log_id: log_id() };
+    let ask = proto::VoteRequest {
+        vote: vote(),
+        last_log_id: log_id(),
+        leadership_transfer: true,
+    };
+    let voted = proto::VoteResponse {
+        vote: vote(),
+        granted: true,
+        last_log_id: log_id(),
+    };
+    let transfer = proto::TransferLeaderRequest {
+        from: vote(),
+        to: 8,
+        last_log_id: log_id(),
+    };
     with_seeds(|rng| {
         let mut spoiled = |bytes: Vec<u8>| {
             let mut bytes = bytes;
@@ -333,7 +424,9 @@ fn corrupt_messages_are_refused_or_decoded() {
         if let Ok(message) = proto::VoteResponse::decode(&*spoiled(voted.encode_to_vec())) {
             drop(peer::vote_response_from_proto(message));
         }
-        if let Ok(message) = proto::TransferLeaderRequest::decode(&*spoiled(transfer.encode_to_vec())) {
+        if let Ok(message) =
+            proto::TransferLeaderRequest::decode(&*spoiled(transfer.encode_to_vec()))
+        {
             drop(peer::transfer_from_proto(message));
         }
         if let Ok(message) = proto::Batch::decode(&*spoiled(batch.encode_to_vec())) {

@@ -29,21 +29,36 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 ///
 /// # Errors
 /// [`OpenError::CannotJoin`] if the cluster refuses the member, or does not respond in time.
-pub(super) async fn add_itself(options: &EngineOptions, platform: &Platform) -> Result<Identity, OpenError> {
+pub(super) async fn add_itself(
+    options: &EngineOptions,
+    platform: &Platform,
+) -> Result<Identity, OpenError> {
     let deadline = Instant::now() + JOIN_TIMEOUT;
     let mut reason = String::new();
     // Members that run although this one does not list them.
     let mut running = BTreeSet::new();
     loop {
-        let answers = ask_cluster(initial_urls(options), options, platform, START_REQUEST_TIMEOUT).await;
+        let answers = ask_cluster(
+            initial_urls(options),
+            options,
+            platform,
+            START_REQUEST_TIMEOUT,
+        )
+        .await;
         let refused = match answers.iter().find(|answer| answer.is_linearizable) {
             None => "no leader of the cluster answers".to_owned(),
             Some(leader) => match next_step(options, &leader.members, &running) {
                 Step::Join { member_id } => {
-                    return Ok(Identity { cluster_id: leader.cluster_id, member_id, alone: false });
+                    return Ok(Identity {
+                        cluster_id: leader.cluster_id,
+                        member_id,
+                        alone: false,
+                    });
                 }
                 Step::Change(change) => {
-                    let refused = ask_for_change(options, platform, leader, change.clone()).await.err();
+                    let refused = ask_for_change(options, platform, leader, change.clone())
+                        .await
+                        .err();
                     match change {
                         Change::Remove(id) if refused.is_some() => drop(running.insert(id)),
                         // They may have stopped since.
@@ -81,7 +96,11 @@ enum Step {
 fn next_step(options: &EngineOptions, members: &[MemberFacts], running: &BTreeSet<u64>) -> Step {
     let own_urls = &options.peers.advertise;
     let is_listed = |member: &MemberFacts| {
-        options.cluster.initial.iter().any(|initial| has_same_urls(&initial.peer_urls, &member.peer_urls))
+        options
+            .cluster
+            .initial
+            .iter()
+            .any(|initial| has_same_urls(&initial.peer_urls, &member.peer_urls))
     };
     let is_stale = |member: &&MemberFacts| {
         if has_same_urls(&member.peer_urls, own_urls) {
@@ -95,9 +114,15 @@ fn next_step(options: &EngineOptions, members: &[MemberFacts], running: &BTreeSe
     if let Some(stale) = members.iter().find(is_stale) {
         return Step::Change(Change::Remove(stale.id));
     }
-    match members.iter().find(|member| has_same_urls(&member.peer_urls, own_urls)) {
+    match members
+        .iter()
+        .find(|member| has_same_urls(&member.peer_urls, own_urls))
+    {
         Some(own) => Step::Join { member_id: own.id },
-        None => Step::Change(Change::Add(AddMember { peer_urls: own_urls.clone(), is_learner: false })),
+        None => Step::Change(Change::Add(AddMember {
+            peer_urls: own_urls.clone(),
+            is_learner: false,
+        })),
     }
 }
 
@@ -108,17 +133,34 @@ async fn ask_for_change(
     leader: &MembersResponse,
     change: Change,
 ) -> Result<(), String> {
-    let member = leader.members.iter().find(|member| member.id == leader.member_id);
+    let member = leader
+        .members
+        .iter()
+        .find(|member| member.id == leader.member_id);
     let member = member.ok_or("the leader has an earlier version: update it first")?;
     let ids = (leader.cluster_id, leader.member_id);
     let tls = options.peers.tls.as_ref();
-    change_members_of(&member.peer_urls, tls, platform, CHANGE_TIMEOUT, ids, change).await
+    change_members_of(
+        &member.peer_urls,
+        tls,
+        platform,
+        CHANGE_TIMEOUT,
+        ids,
+        change,
+    )
+    .await
 }
 
 /// Whether a cluster with a leader runs at the URLs of the initial members.
 pub async fn has_running_cluster(options: &EngineOptions) -> bool {
     let platform = Platform::default();
-    let answers = ask_cluster(initial_urls(options), options, &platform, START_REQUEST_TIMEOUT).await;
+    let answers = ask_cluster(
+        initial_urls(options),
+        options,
+        &platform,
+        START_REQUEST_TIMEOUT,
+    )
+    .await;
     answers.iter().any(|answer| answer.is_linearizable)
 }
 
@@ -146,12 +188,22 @@ impl Engine {
         let options = &self.0.options;
         let (platform, own) = (self.0.peers.platform(), self.0.identity.member_id);
         let others = self.members().into_iter().filter(|member| member.id != own);
-        let others = others.map(|member| member.peer_urls).chain(initial_urls(options));
+        let others = others
+            .map(|member| member.peer_urls)
+            .chain(initial_urls(options));
         let answers = ask_cluster(others.collect(), options, platform, START_REQUEST_TIMEOUT).await;
-        let leader = answers.iter().find(|answer| answer.is_linearizable).ok_or("no leader answers")?;
-        let Some(member) = leader.members.iter().find(|member| member.id == own) else { return Ok(false) };
+        let leader = answers
+            .iter()
+            .find(|answer| answer.is_linearizable)
+            .ok_or("no leader answers")?;
+        let Some(member) = leader.members.iter().find(|member| member.id == own) else {
+            return Ok(false);
+        };
         if !has_same_urls(&member.peer_urls, &options.peers.advertise) {
-            let update = UpdateMember { id: own, peer_urls: options.peers.advertise.clone() };
+            let update = UpdateMember {
+                id: own,
+                peer_urls: options.peers.advertise.clone(),
+            };
             ask_for_change(options, platform, leader, Change::Update(update)).await?;
         }
         Ok(true)
@@ -161,13 +213,23 @@ impl Engine {
     /// one does not know, or that has its ID.
     pub async fn other_cluster(&self, urls: Vec<Vec<String>>) -> Option<usize> {
         let own = self.0.identity.member_id;
-        let answers =
-            ask_cluster(urls, &self.0.options, self.0.peers.platform(), START_REQUEST_TIMEOUT).await;
+        let answers = ask_cluster(
+            urls,
+            &self.0.options,
+            self.0.peers.platform(),
+            START_REQUEST_TIMEOUT,
+        )
+        .await;
         let members = self.members();
         let is_known = |id: u64| id != own && members.iter().any(|member| member.id == id);
         // Those without a leader may wait for this cluster.
-        let is_other = |answer: &&MembersResponse| answer.is_linearizable && !is_known(answer.member_id);
-        answers.iter().filter(is_other).map(|answer| answer.members.len()).max()
+        let is_other =
+            |answer: &&MembersResponse| answer.is_linearizable && !is_known(answer.member_id);
+        answers
+            .iter()
+            .filter(is_other)
+            .map(|answer| answer.members.len())
+            .max()
     }
 }
 
@@ -178,30 +240,73 @@ mod tests {
 
     fn member(id: u64, name: &str, url: &str, has_started: bool) -> MemberFacts {
         let (name, peer_urls) = (name.to_owned(), vec![url.to_owned()]);
-        MemberFacts { id, name, peer_urls, has_started, ..MemberFacts::default() }
+        MemberFacts {
+            id,
+            name,
+            peer_urls,
+            has_started,
+            ..MemberFacts::default()
+        }
     }
 
     #[test]
     fn earlier_members_are_removed_before_the_new_one_joins() {
-        let mut options = EngineOptions { name: "c".to_owned(), ..EngineOptions::new("") };
-        options.peers = PeerOptions { advertise: vec!["c:1".to_owned()], ..PeerOptions::default() };
-        let initial =
-            |name: &str| InitialMember { name: name.to_owned(), peer_urls: vec![format!("{name}:1")] };
+        let mut options = EngineOptions {
+            name: "c".to_owned(),
+            ..EngineOptions::new("")
+        };
+        options.peers = PeerOptions {
+            advertise: vec!["c:1".to_owned()],
+            ..PeerOptions::default()
+        };
+        let initial = |name: &str| InitialMember {
+            name: name.to_owned(),
+            peer_urls: vec![format!("{name}:1")],
+        };
         options.cluster.initial = ["a", "b", "c"].map(initial).into();
         let step = |others: &[MemberFacts]| {
-            next_step(&options, &[&[member(1, "a", "a:1", true)], others].concat(), &[9].into())
+            next_step(
+                &options,
+                &[&[member(1, "a", "a:1", true)], others].concat(),
+                &[9].into(),
+            )
         };
-        let add = AddMember { peer_urls: vec!["c:1".to_owned()], is_learner: false };
+        let add = AddMember {
+            peer_urls: vec!["c:1".to_owned()],
+            is_learner: false,
+        };
         assert_eq!(step(&[]), Step::Change(Change::Add(add.clone())));
-        assert_eq!(step(&[member(3, "", "c:1", false)]), Step::Join { member_id: 3 });
+        assert_eq!(
+            step(&[member(3, "", "c:1", false)]),
+            Step::Join { member_id: 3 }
+        );
         // It lost its data, maybe with its address.
-        assert_eq!(step(&[member(3, "c", "c:1", true)]), Step::Change(Change::Remove(3)));
-        assert_eq!(step(&[member(3, "c", "old:1", true)]), Step::Change(Change::Remove(3)));
+        assert_eq!(
+            step(&[member(3, "c", "c:1", true)]),
+            Step::Change(Change::Remove(3))
+        );
+        assert_eq!(
+            step(&[member(3, "c", "old:1", true)]),
+            Step::Change(Change::Remove(3))
+        );
         // A wrong address was corrected. Another member that is starting stays.
-        assert_eq!(step(&[member(3, "", "wrong:1", false)]), Step::Change(Change::Remove(3)));
-        assert_eq!(step(&[member(2, "", "b:1", false)]), Step::Change(Change::Add(add)));
+        assert_eq!(
+            step(&[member(3, "", "wrong:1", false)]),
+            Step::Change(Change::Remove(3))
+        );
+        assert_eq!(
+            step(&[member(2, "", "b:1", false)]),
+            Step::Change(Change::Add(add))
+        );
         // This one takes the place of another.
-        assert_eq!(step(&[member(4, "d", "d:1", true)]), Step::Change(Change::Remove(4)));
-        assert_eq!(step(&[member(9, "d", "d:1", true)]), step(&[]), "the leader has refused that");
+        assert_eq!(
+            step(&[member(4, "d", "d:1", true)]),
+            Step::Change(Change::Remove(4))
+        );
+        assert_eq!(
+            step(&[member(9, "d", "d:1", true)]),
+            step(&[]),
+            "the leader has refused that"
+        );
     }
 }

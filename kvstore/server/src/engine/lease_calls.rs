@@ -35,7 +35,11 @@ impl Engine {
     /// [`ReadError`] if no leader responds in time, or the engine stops.
     pub async fn lease_time_left(&self, id: LeaseId) -> Result<Option<Duration>, ReadError> {
         let left = self.call_leader(id, LeaseCall::Remaining).await?;
-        Ok(left.map(|milliseconds| Duration::from_millis(u64::try_from(milliseconds).unwrap_or(0))))
+        Ok(
+            left.map(|milliseconds| {
+                Duration::from_millis(u64::try_from(milliseconds).unwrap_or(0))
+            }),
+        )
     }
 
     async fn call_leader(&self, id: LeaseId, call: LeaseCall) -> Result<Option<i64>, ReadError> {
@@ -55,12 +59,18 @@ impl Engine {
                 },
                 // This member was just elected, and starts its clock soon.
                 Some(_) | None => match self.0.failure.get() {
-                    Some(reason) => return Err(ReadError::Io { reason: reason.clone() }),
+                    Some(reason) => {
+                        return Err(ReadError::Io {
+                            reason: reason.clone(),
+                        });
+                    }
                     None => Err(ReadError::NoLeader),
                 },
             };
             match outcome {
-                Err(ReadError::NoLeader | ReadError::NotLeader { .. }) if Instant::now() < deadline => {
+                Err(ReadError::NoLeader | ReadError::NotLeader { .. })
+                    if Instant::now() < deadline =>
+                {
                     self.leader_changes().await;
                 }
                 outcome => return outcome,
@@ -90,7 +100,10 @@ impl Engine {
         // After an error the caller may try again: renewing a lease twice does no harm.
         match answer.map(tonic::Response::into_inner) {
             Ok(response) => match response.answer {
-                Some(Answer::Lease(LeaseAnswer { found, milliseconds })) => Ok(found.then_some(milliseconds)),
+                Some(Answer::Lease(LeaseAnswer {
+                    found,
+                    milliseconds,
+                })) => Ok(found.then_some(milliseconds)),
                 _ => Err(ReadError::NoLeader),
             },
             Err(status) => {
@@ -113,7 +126,10 @@ impl Engine {
     /// After the renewal it confirms that this member still leads. A deposed leader's renewals are lost. A
     /// later leader gives all leases their full time when its term begins, so a renewal that was confirmed
     /// before stays valid.
-    pub(super) async fn renew_lease_as_leader(&self, id: LeaseId) -> Result<Option<i64>, ReadError> {
+    pub(super) async fn renew_lease_as_leader(
+        &self,
+        id: LeaseId,
+    ) -> Result<Option<i64>, ReadError> {
         let shared = &self.0.shared;
         let mut applied = shared.applied.subscribe();
         loop {

@@ -32,7 +32,13 @@ struct LastRead {
 impl LeaseTime {
     pub(super) fn new(clock: Arc<dyn Clock>) -> Self {
         let now = clock.now();
-        Self { clock, last: Mutex::new(LastRead { clock: now, time: now }) }
+        Self {
+            clock,
+            last: Mutex::new(LastRead {
+                clock: now,
+                time: now,
+            }),
+        }
     }
 
     pub(super) fn now(&self) -> Instant {

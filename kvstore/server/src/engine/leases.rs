@@ -32,12 +32,21 @@ const BATCH_LEN: usize = 256;
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Revokes expired leases while this member leads, until `stop`.
-pub(super) async fn run(raft: Raft, shared: Arc<Shared>, extension: Duration, stop: CancellationToken) {
+pub(super) async fn run(
+    raft: Raft,
+    shared: Arc<Shared>,
+    extension: Duration,
+    stop: CancellationToken,
+) {
     let leading = async {
         loop {
             let term = wait_until_leading(&raft).await;
             // After this, all earlier grants and revocations are applied.
-            if raft.ensure_linearizable(ReadPolicy::ReadIndex).await.is_err() {
+            if raft
+                .ensure_linearizable(ReadPolicy::ReadIndex)
+                .await
+                .is_err()
+            {
                 sleep(RETRY_INTERVAL).await;
                 continue;
             }
@@ -94,10 +103,14 @@ async fn wait_until_deposed(raft: &Raft, term: u64) {
 async fn revoke_expired(raft: &Raft, shared: &Shared, term: u64) {
     loop {
         let expired = shared.with_clock(|clock, now| {
-            let next = clock.next_deadline().map(|deadline| deadline.saturating_duration_since(now));
+            let next = clock
+                .next_deadline()
+                .map(|deadline| deadline.saturating_duration_since(now));
             (clock.expired(now, BATCH_LEN), next)
         });
-        let Some((expired, next)) = expired else { return };
+        let Some((expired, next)) = expired else {
+            return;
+        };
         if expired.is_empty() {
             let deadline = async {
                 match next {
@@ -113,13 +126,21 @@ async fn revoke_expired(raft: &Raft, shared: &Shared, term: u64) {
             continue;
         }
         // In this term only: the leader of another term gives all leases their full time first.
-        let revokes = expired.into_iter().map(|id| Command::LeaseRevoke { id, within: None });
+        let revokes = expired
+            .into_iter()
+            .map(|id| Command::LeaseRevoke { id, within: None });
         let batch = Proposal(Arc::new(Batch::internal(revokes)));
         let (responder, written) = ProgressResponder::complete_only();
         let leader = CommittedLeaderId::from(term);
-        let write = raft.write(batch).with_leader(leader).responder(responder).await;
+        let write = raft
+            .write(batch)
+            .with_leader(leader)
+            .responder(responder)
+            .await;
         let outcome = match write {
-            Ok(()) => written.await.map_err(|_| "the store has stopped".to_owned()),
+            Ok(()) => written
+                .await
+                .map_err(|_| "the store has stopped".to_owned()),
             Err(fatal) => Err(fatal.to_string()),
         };
         let outcome = outcome.and_then(|written| written.map_err(|error| error.to_string()));

@@ -154,7 +154,15 @@ impl LogStore {
     pub(super) fn new(log: MemoryLog) -> (Self, SharedLog, mpsc::Receiver<Write>) {
         let log = SharedLog(Arc::new(Mutex::new(log)));
         let (writes, queue) = mpsc::channel(QUEUE_LEN);
-        (Self { log: log.clone(), writes, inline_writes: None }, log, queue)
+        (
+            Self {
+                log: log.clone(),
+                writes,
+                inline_writes: None,
+            },
+            log,
+            queue,
+        )
     }
 
     /// Lets `append` write small entries itself where that is faster.
@@ -165,7 +173,11 @@ impl LogStore {
         membership: &Membership,
     ) {
         let is_only_member = is_only_member(membership, member_id);
-        self.inline_writes = Some(InlineWrites { writer, member_id, is_only_member });
+        self.inline_writes = Some(InlineWrites {
+            writer,
+            member_id,
+            is_only_member,
+        });
     }
 
     /// The part of the log that is in memory.
@@ -179,13 +191,18 @@ impl LogStore {
             inline.writer.add_pending();
         }
         // The writer has reported why it ended.
-        self.writes.send(write).await.map_err(|_| io::Error::other("the writer of the log has ended"))
+        self.writes
+            .send(write)
+            .await
+            .map_err(|_| io::Error::other("the writer of the log has ended"))
     }
 
     async fn write_and_wait(&self, write: impl FnOnce(Done) -> Write) -> io::Result<()> {
         let (done, written) = oneshot::channel();
         self.write(write(done)).await?;
-        written.await.unwrap_or_else(|_| Err(io::Error::other("the writer of the log has ended")))
+        written
+            .await
+            .unwrap_or_else(|_| Err(io::Error::other("the writer of the log has ended")))
     }
 }
 
@@ -210,7 +227,9 @@ impl RaftLogReader<TypeConfig> for SharedLog {
         })?;
         // If the first entries are purged, openraft would send the others with a gap. It sends a message without
         // entries instead, and the module `network` then ends the stream.
-        let has_gap = entries.first().is_some_and(|first| first.log_id.index != start);
+        let has_gap = entries
+            .first()
+            .is_some_and(|first| first.log_id.index != start);
         Ok(if has_gap { Vec::new() } else { entries })
     }
 
@@ -224,7 +243,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn get_log_state(&mut self) -> io::Result<LogState> {
         let log = self.log.lock();
-        Ok(LogState { last_purged_log_id: log.purged, last_log_id: log.last_log_id() })
+        Ok(LogState {
+            last_purged_log_id: log.purged,
+            last_log_id: log.last_log_id(),
+        })
     }
 
     async fn get_log_reader(&mut self) -> SharedLog {
@@ -272,7 +294,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
         self.log.lock().truncate_after(last);
-        self.write_and_wait(|done| Write::TruncateAfter(last, done)).await
+        self.write_and_wait(|done| Write::TruncateAfter(last, done))
+            .await
     }
 
     async fn purge(&mut self, upto: LogId) -> io::Result<()> {

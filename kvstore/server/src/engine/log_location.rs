@@ -16,8 +16,14 @@ const FILE: &str = "log-location";
 /// [`OpenError::LogElsewhere`] if there is one.
 pub(super) fn check(disk: &dyn Disk, options: &EngineOptions) -> Result<(), OpenError> {
     let searched = options.log_dir();
-    let known = [saved(disk, &options.data_dir), Some(options.data_dir.join("wal"))];
-    let mut others = known.into_iter().flatten().filter(|known| *known != searched);
+    let known = [
+        saved(disk, &options.data_dir),
+        Some(options.data_dir.join("wal")),
+    ];
+    let mut others = known
+        .into_iter()
+        .flatten()
+        .filter(|known| *known != searched);
     match others.find(|known| Wal::exists(disk, known)) {
         Some(path) => Err(OpenError::LogElsewhere { path, searched }),
         None => Ok(()),
@@ -29,7 +35,9 @@ pub(super) fn check(disk: &dyn Disk, options: &EngineOptions) -> Result<(), Open
 /// # Errors
 /// [`OpenError::Io`] if the file cannot be written.
 pub(super) fn save(disk: &dyn Disk, options: &EngineOptions) -> Result<(), OpenError> {
-    let Some(log_dir) = &options.wal_dir else { return Ok(()) };
+    let Some(log_dir) = &options.wal_dir else {
+        return Ok(());
+    };
     if saved(disk, &options.data_dir).as_ref() == Some(log_dir) {
         return Ok(());
     }
@@ -45,5 +53,7 @@ pub(super) fn save(disk: &dyn Disk, options: &EngineOptions) -> Result<(), OpenE
 
 fn saved(disk: &dyn Disk, data_dir: &Path) -> Option<PathBuf> {
     let file = disk.open(&data_dir.join(FILE), Access::Read).ok()?;
-    String::from_utf8(read_all(&*file).ok()?).ok().map(PathBuf::from)
+    String::from_utf8(read_all(&*file).ok()?)
+        .ok()
+        .map(PathBuf::from)
 }

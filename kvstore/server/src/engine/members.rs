@@ -53,7 +53,11 @@ impl Members {
     pub(super) fn list(&self, membership: &StoredMembership) -> Vec<ClusterMember> {
         let member = |(id, member): (&u64, &super::types::Member)| {
             let attributes = self.attributes.get(id).cloned().unwrap_or_default();
-            let name = if attributes.name.is_empty() { member.name.clone() } else { attributes.name };
+            let name = if attributes.name.is_empty() {
+                member.name.clone()
+            } else {
+                attributes.name
+            };
             ClusterMember {
                 id: *id,
                 name,

@@ -26,7 +26,8 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tracing::{info, warn};
 
 use super::codec::proto::{
-    AddMember, ChangeMembersRequest, UpdateMember, change_members_request::Change, leader_response::Answer,
+    AddMember, ChangeMembersRequest, UpdateMember, change_members_request::Change,
+    leader_response::Answer,
 };
 use super::identity::member_id;
 use super::peers::{CallError, TrafficClass};
@@ -44,25 +45,42 @@ impl Engine {
             return state.members.list(&state.membership);
         }
         // After a start nothing may be applied yet. Use the membership in the log.
-        state.members.list(&self.0.server_metrics.borrow_watched().membership_config)
+        state
+            .members
+            .list(&self.0.server_metrics.borrow_watched().membership_config)
     }
 
     /// IDs of all voters.
     pub fn voters(&self) -> Vec<u64> {
-        self.0.server_metrics.borrow_watched().membership_config.voter_ids().collect()
+        self.0
+            .server_metrics
+            .borrow_watched()
+            .membership_config
+            .voter_ids()
+            .collect()
     }
 
     /// Whether all voters have answered this leader within an election timeout.
     pub fn has_contact_with_all(&self) -> bool {
-        self.voters().into_iter().all(|voter| self.has_contact(voter))
+        self.voters()
+            .into_iter()
+            .all(|voter| self.has_contact(voter))
     }
 
     /// Adds a member and returns its ID. Start it afterwards, with an empty data directory.
     ///
     /// # Errors
     /// [`MemberError`] if the cluster refuses the change, or does not commit it in time.
-    pub async fn add_member(&self, peer_urls: Vec<String>, is_learner: bool) -> Result<u64, MemberError> {
-        self.change_members(Change::Add(AddMember { peer_urls, is_learner })).await
+    pub async fn add_member(
+        &self,
+        peer_urls: Vec<String>,
+        is_learner: bool,
+    ) -> Result<u64, MemberError> {
+        self.change_members(Change::Add(AddMember {
+            peer_urls,
+            is_learner,
+        }))
+        .await
     }
 
     /// Removes a member. It stops.
@@ -77,8 +95,17 @@ impl Engine {
     ///
     /// # Errors
     /// As for [`Self::add_member`].
-    pub async fn update_member(&self, member: u64, peer_urls: Vec<String>) -> Result<(), MemberError> {
-        self.change_members(Change::Update(UpdateMember { id: member, peer_urls })).await.map(drop)
+    pub async fn update_member(
+        &self,
+        member: u64,
+        peer_urls: Vec<String>,
+    ) -> Result<(), MemberError> {
+        self.change_members(Change::Update(UpdateMember {
+            id: member,
+            peer_urls,
+        }))
+        .await
+        .map(drop)
     }
 
     /// Makes a learner a voter.
@@ -98,7 +125,11 @@ impl Engine {
             return Err(MemberError::NotLeader);
         }
         let metrics = self.0.raft.metrics().borrow_watched().clone();
-        if !metrics.membership_config.voter_ids().any(|voter| voter == to) {
+        if !metrics
+            .membership_config
+            .voter_ids()
+            .any(|voter| voter == to)
+        {
             return Err(MemberError::BadTransferee);
         }
         if to == self.0.identity.member_id {
@@ -112,7 +143,12 @@ impl Engine {
             }
             sleep(self.0.options.heartbeat).await;
         }
-        self.0.raft.trigger().transfer_leader(to).await.map_err(|_| MemberError::Stopped)?;
+        self.0
+            .raft
+            .trigger()
+            .transfer_leader(to)
+            .await
+            .map_err(|_| MemberError::Stopped)?;
         let mut metrics = self.0.raft.server_metrics();
         let moved = async {
             while metrics.borrow_watched().current_leader != Some(to) {
@@ -123,19 +159,30 @@ impl Engine {
             Ok(())
         };
         let deadline = Instant::now() + self.request_timeout();
-        timeout_at(deadline, moved).await.unwrap_or(Err(MemberError::TimedOut))
+        timeout_at(deadline, moved)
+            .await
+            .unwrap_or(Err(MemberError::TimedOut))
     }
 
     /// Transfers leadership before this member stops or is removed, if it leads and another member is
     /// reachable. Best effort.
     pub(super) async fn step_down(&self) {
-        let successors = if self.leads() { self.successors() } else { Vec::new() };
-        let Some(successor) = successors.first().copied() else { return };
+        let successors = if self.leads() {
+            self.successors()
+        } else {
+            Vec::new()
+        };
+        let Some(successor) = successors.first().copied() else {
+            return;
+        };
         let deadline = Instant::now() + self.0.options.election_timeout * 2;
         if let Ok(Ok(())) = timeout_at(deadline, self.move_leader(successor)).await {
             info!(to = format!("{successor:016x}"), "transferred leadership");
         } else {
-            warn!(to = format!("{successor:016x}"), "cannot transfer leadership");
+            warn!(
+                to = format!("{successor:016x}"),
+                "cannot transfer leadership"
+            );
         }
     }
 
@@ -144,8 +191,10 @@ impl Engine {
         let own = self.0.identity.member_id;
         let metrics = self.0.raft.metrics().borrow_watched().clone();
         let replication = metrics.replication.unwrap_or_default();
-        let others =
-            metrics.membership_config.voter_ids().filter(|voter| *voter != own && self.has_contact(*voter));
+        let others = metrics
+            .membership_config
+            .voter_ids()
+            .filter(|voter| *voter != own && self.has_contact(*voter));
         let mut successors: Vec<u64> = others.collect();
         successors.sort_by_key(|voter| Reverse(replication.get(voter).copied().flatten()));
         successors
@@ -158,7 +207,10 @@ impl Engine {
         }
         let metrics = self.0.raft.metrics();
         let metrics = metrics.borrow_watched();
-        let last = metrics.heartbeat.as_ref().and_then(|last| last.get(&member).copied().flatten());
+        let last = metrics
+            .heartbeat
+            .as_ref()
+            .and_then(|last| last.get(&member).copied().flatten());
         last.is_some_and(|last| last.elapsed() <= self.0.options.election_timeout)
     }
 
@@ -173,10 +225,14 @@ impl Engine {
                 None => Err(MemberError::NoLeader),
             };
             match outcome {
-                Err(MemberError::NoLeader) if self.0.stop.is_cancelled() || self.0.peers.is_removed() => {
+                Err(MemberError::NoLeader)
+                    if self.0.stop.is_cancelled() || self.0.peers.is_removed() =>
+                {
                     return Err(MemberError::Stopped);
                 }
-                Err(MemberError::NoLeader) if Instant::now() < deadline => self.leader_changes().await,
+                Err(MemberError::NoLeader) if Instant::now() < deadline => {
+                    self.leader_changes().await
+                }
                 outcome => return outcome,
             }
         }
@@ -191,7 +247,12 @@ impl Engine {
         let peers = &self.0.peers;
         self.update_urls(leader);
         let mut client = peers.client(leader, TrafficClass::Control);
-        let request = peers.request(leader, ChangeMembersRequest { change: Some(change) });
+        let request = peers.request(
+            leader,
+            ChangeMembersRequest {
+                change: Some(change),
+            },
+        );
         match timeout_at(deadline, client.change_members(request)).await {
             Ok(Ok(response)) => match response.into_inner().answer {
                 Some(Answer::MemberId(member)) => Ok(member),
@@ -208,13 +269,19 @@ impl Engine {
     }
 
     /// Changes the membership as the leader. Returns the ID of the member that changes.
-    pub(super) async fn change_members_as_leader(&self, change: Change) -> Result<u64, MemberError> {
+    pub(super) async fn change_members_as_leader(
+        &self,
+        change: Change,
+    ) -> Result<u64, MemberError> {
         let deadline = Instant::now() + self.request_timeout();
         let changing = timeout_at(deadline, self.0.membership_change.lock()).await;
         let _changing = changing.map_err(|_| MemberError::TimedOut)?;
         let applied = self.read_barrier().await;
         applied.map_err(|_| MemberError::NoLeader)?;
-        if self.check_change(change.clone()).is_err_and(|error| error == MemberError::Unhealthy) {
+        if self
+            .check_change(change.clone())
+            .is_err_and(|error| error == MemberError::Unhealthy)
+        {
             // A new leader has not heard from all members yet.
             sleep(self.0.options.heartbeat).await;
         }
@@ -231,15 +298,29 @@ impl Engine {
     }
 
     /// Checks a change by etcd's rules, and translates it for openraft.
-    fn check_change(&self, change: Change) -> Result<(u64, ChangeMembers<u64, Member>), MemberError> {
-        let EngineOptions { strict_reconfig_check, max_learners, .. } = &self.0.options;
+    fn check_change(
+        &self,
+        change: Change,
+    ) -> Result<(u64, ChangeMembers<u64, Member>), MemberError> {
+        let EngineOptions {
+            strict_reconfig_check,
+            max_learners,
+            ..
+        } = &self.0.options;
         let state = self.0.shared.state();
         let members = state.members.list(&state.membership);
         drop(state);
-        let find = |id: u64| members.iter().find(|member| member.id == id).ok_or(MemberError::NotFound);
+        let find = |id: u64| {
+            members
+                .iter()
+                .find(|member| member.id == id)
+                .ok_or(MemberError::NotFound)
+        };
         let taken = |urls: &[String], except: u64| {
             let others = members.iter().filter(|member| member.id != except);
-            others.flat_map(|member| &member.peer_urls).any(|url| urls.contains(url))
+            others
+                .flat_map(|member| &member.peer_urls)
+                .any(|url| urls.contains(url))
         };
         let node = |member: &ClusterMember| Member {
             name: member.name.clone(),
@@ -248,7 +329,10 @@ impl Engine {
         };
         let is_strict = strict_reconfig_check.is_some();
         match change {
-            Change::Add(AddMember { peer_urls, is_learner }) => {
+            Change::Add(AddMember {
+                peer_urls,
+                is_learner,
+            }) => {
                 check_urls(&peer_urls)?;
                 if !is_learner && is_strict {
                     enough_started(&members, 1, None)?;
@@ -259,11 +343,21 @@ impl Engine {
                 if taken(&peer_urls, 0) {
                     return Err(MemberError::PeerUrlsExist);
                 }
-                if is_learner && members.iter().filter(|member| member.is_learner).count() >= *max_learners {
+                if is_learner
+                    && members.iter().filter(|member| member.is_learner).count() >= *max_learners
+                {
                     return Err(MemberError::TooManyLearners);
                 }
-                let id = member_id(&self.0.options.cluster.token, &peer_urls, fastrand::u64(1..));
-                let member = Member { name: String::new(), peer_urls, is_learner };
+                let id = member_id(
+                    &self.0.options.cluster.token,
+                    &peer_urls,
+                    fastrand::u64(1..),
+                );
+                let member = Member {
+                    name: String::new(),
+                    peer_urls,
+                    is_learner,
+                };
                 Ok((id, ChangeMembers::AddNodes([(id, member)].into())))
             }
             Change::Remove(id) => {
@@ -272,7 +366,8 @@ impl Engine {
                     if is_strict {
                         enough_started(&members, 0, Some(id))?;
                     }
-                    if is_strict && self.has_contact(id) && !self.keeps_quorum_without(&members, id) {
+                    if is_strict && self.has_contact(id) && !self.keeps_quorum_without(&members, id)
+                    {
                         return Err(MemberError::Unhealthy);
                     }
                     return Ok((id, ChangeMembers::RemoveVoters([member.id].into())));
@@ -294,9 +389,9 @@ impl Engine {
                     return Err(MemberError::NotLearner);
                 }
                 let (own, theirs) = self.matching(id);
-                if theirs
-                    .is_none_or(|theirs| theirs.saturating_mul(100) < own.saturating_mul(IN_SYNC_PERCENT))
-                {
+                if theirs.is_none_or(|theirs| {
+                    theirs.saturating_mul(100) < own.saturating_mul(IN_SYNC_PERCENT)
+                }) {
                     return Err(MemberError::NotInSync);
                 }
                 if is_strict {
@@ -304,14 +399,21 @@ impl Engine {
                 }
                 member.is_learner = false;
                 let nodes: BTreeMap<u64, Member> = [(id, member)].into();
-                let changes = vec![ChangeMembers::SetNodes(nodes), ChangeMembers::AddVoterIds([id].into())];
+                let changes = vec![
+                    ChangeMembers::SetNodes(nodes),
+                    ChangeMembers::AddVoterIds([id].into()),
+                ];
                 Ok((id, ChangeMembers::Batch(changes)))
             }
         }
     }
 
     /// Replicates a change.
-    async fn commit(&self, change: ChangeMembers<u64, Member>, deadline: Instant) -> Result<(), MemberError> {
+    async fn commit(
+        &self,
+        change: ChangeMembers<u64, Member>,
+        deadline: Instant,
+    ) -> Result<(), MemberError> {
         match timeout_at(deadline, self.0.raft.change_membership(change, false)).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(RaftError::Fatal(_))) => Err(MemberError::Stopped),
@@ -328,8 +430,14 @@ impl Engine {
     pub(super) fn matching(&self, member: u64) -> (u64, Option<u64>) {
         let metrics = self.0.raft.metrics();
         let metrics = metrics.borrow_watched();
-        let theirs = metrics.replication.as_ref().and_then(|all| all.get(&member).copied().flatten());
-        (metrics.last_log_index.unwrap_or(0), theirs.map(|log_id: LogId| log_id.index()))
+        let theirs = metrics
+            .replication
+            .as_ref()
+            .and_then(|all| all.get(&member).copied().flatten());
+        (
+            metrics.last_log_index.unwrap_or(0),
+            theirs.map(|log_id: LogId| log_id.index()),
+        )
     }
 
     /// Whether the connected voters are a quorum even with one more voter that is down.
@@ -337,20 +445,31 @@ impl Engine {
     /// Learners count, too, because they may become voters. A single member can always be joined.
     fn keeps_quorum_with_new_member(&self) -> bool {
         let voters = self.voters();
-        let connected = voters.iter().filter(|voter| self.has_contact(**voter)).count();
+        let connected = voters
+            .iter()
+            .filter(|voter| self.has_contact(**voter))
+            .count();
         voters.len() == 1 || self.knows_connections() && connected > voters.len().div_ceil(2)
     }
 
     /// Whether this member has run long enough to know which members stay connected.
     fn knows_connections(&self) -> bool {
-        self.0.options.strict_reconfig_check.is_none_or(|after| self.0.peers.uptime() >= after)
+        self.0
+            .options
+            .strict_reconfig_check
+            .is_none_or(|after| self.0.peers.uptime() >= after)
     }
 
     /// Whether the connected voters are a quorum without one that is removed.
     fn keeps_quorum_without(&self, members: &[ClusterMember], without: u64) -> bool {
-        let voters: Vec<_> =
-            members.iter().filter(|member| member.id != without && self.is_voter(member.id)).collect();
-        let connected = voters.iter().filter(|member| self.has_contact(member.id)).count();
+        let voters: Vec<_> = members
+            .iter()
+            .filter(|member| member.id != without && self.is_voter(member.id))
+            .collect();
+        let connected = voters
+            .iter()
+            .filter(|member| self.has_contact(member.id))
+            .count();
         self.knows_connections() && connected > voters.len() / 2
     }
 }
@@ -366,8 +485,14 @@ fn refused(error: &ClientWriteError<TypeConfig>) -> MemberError {
 }
 
 /// etcd's check before a member is added or removed: a quorum of the future voters has started.
-fn enough_started(members: &[ClusterMember], added: usize, removed: Option<u64>) -> Result<(), MemberError> {
-    let voters = members.iter().filter(|member| !member.is_learner && Some(member.id) != removed);
+fn enough_started(
+    members: &[ClusterMember],
+    added: usize,
+    removed: Option<u64>,
+) -> Result<(), MemberError> {
+    let voters = members
+        .iter()
+        .filter(|member| !member.is_learner && Some(member.id) != removed);
     let (mut all, mut started) = (added, 0);
     for voter in voters {
         all += 1;
@@ -375,18 +500,26 @@ fn enough_started(members: &[ClusterMember], added: usize, removed: Option<u64>)
     }
     // A second member can always be added to a single one, to replicate its data.
     let is_second = added == 1 && all == 2 && started == 1;
-    if is_second || (all > 0 && started > all / 2) { Ok(()) } else { Err(MemberError::NotEnoughStarted) }
+    if is_second || (all > 0 && started > all / 2) {
+        Ok(())
+    } else {
+        Err(MemberError::NotEnoughStarted)
+    }
 }
 
 fn check_urls(urls: &[String]) -> Result<(), MemberError> {
     let valid = |url: &String| match url.split_once("://") {
-        Some(("http" | "https", rest)) => {
-            rest.rsplit_once(':').is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok())
-        }
+        Some(("http" | "https", rest)) => rest
+            .rsplit_once(':')
+            .is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok()),
         Some(("unix" | "unixs", rest)) => !rest.is_empty(),
         _ => false,
     };
-    if !urls.is_empty() && urls.iter().all(valid) { Ok(()) } else { Err(MemberError::InvalidUrls) }
+    if !urls.is_empty() && urls.iter().all(valid) {
+        Ok(())
+    } else {
+        Err(MemberError::InvalidUrls)
+    }
 }
 
 #[cfg(test)]
@@ -395,31 +528,69 @@ mod tests {
 
     fn member(id: u64, name: &str, is_learner: bool) -> ClusterMember {
         let name = name.to_owned();
-        ClusterMember { id, name, peer_urls: Vec::new(), client_urls: Vec::new(), is_learner }
+        ClusterMember {
+            id,
+            name,
+            peer_urls: Vec::new(),
+            client_urls: Vec::new(),
+            is_learner,
+        }
     }
 
     #[test]
     fn a_change_needs_a_quorum_of_started_members() {
         let one = [member(1, "one", false)];
         assert_eq!(enough_started(&one, 1, None), Ok(()));
-        assert_eq!(enough_started(&one, 0, Some(1)), Err(MemberError::NotEnoughStarted));
+        assert_eq!(
+            enough_started(&one, 0, Some(1)),
+            Err(MemberError::NotEnoughStarted)
+        );
         let half = [member(1, "one", false), member(2, "", false)];
-        assert_eq!(enough_started(&half, 1, None), Err(MemberError::NotEnoughStarted));
+        assert_eq!(
+            enough_started(&half, 1, None),
+            Err(MemberError::NotEnoughStarted)
+        );
         assert_eq!(enough_started(&half, 0, Some(2)), Ok(()));
-        assert_eq!(enough_started(&half, 0, Some(1)), Err(MemberError::NotEnoughStarted));
-        let three = [member(1, "a", false), member(2, "b", false), member(3, "", false), member(4, "", true)];
-        assert_eq!(enough_started(&three, 1, None), Err(MemberError::NotEnoughStarted));
+        assert_eq!(
+            enough_started(&half, 0, Some(1)),
+            Err(MemberError::NotEnoughStarted)
+        );
+        let three = [
+            member(1, "a", false),
+            member(2, "b", false),
+            member(3, "", false),
+            member(4, "", true),
+        ];
+        assert_eq!(
+            enough_started(&three, 1, None),
+            Err(MemberError::NotEnoughStarted)
+        );
         assert_eq!(enough_started(&three, 0, Some(3)), Ok(()));
-        assert_eq!(enough_started(&three, 0, Some(2)), Err(MemberError::NotEnoughStarted));
+        assert_eq!(
+            enough_started(&three, 0, Some(2)),
+            Err(MemberError::NotEnoughStarted)
+        );
     }
 
     #[test]
     fn peer_urls_need_a_port() {
         let check = |url: &str| check_urls(&[url.to_owned()]);
-        for valid in ["http://10.0.0.1:2380", "https://name:1", "http://[::1]:2380", "unix:///run/a"] {
+        for valid in [
+            "http://10.0.0.1:2380",
+            "https://name:1",
+            "http://[::1]:2380",
+            "unix:///run/a",
+        ] {
             assert_eq!(check(valid), Ok(()), "{valid}");
         }
-        for invalid in ["", "10.0.0.1:2380", "http://name", "ftp://name:1", "http://:1", "http://name:x"] {
+        for invalid in [
+            "",
+            "10.0.0.1:2380",
+            "http://name",
+            "ftp://name:1",
+            "http://:1",
+            "http://name:x",
+        ] {
             assert_eq!(check(invalid), Err(MemberError::InvalidUrls), "{invalid}");
         }
         assert_eq!(check_urls(&[]), Err(MemberError::InvalidUrls));

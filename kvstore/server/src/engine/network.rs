@@ -11,8 +11,8 @@ use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{Backoff, RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
-    TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult,
+    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use tokio::sync::Notify;
 use tokio::time::timeout;
@@ -54,10 +54,21 @@ pub(super) struct PeerConnection {
 
 impl Network {
     fn connection(&self, target: u64, member: &Member, class: TrafficClass) -> PeerConnection {
-        let Self { peers, log, snapshot_damaged } = self.clone();
+        let Self {
+            peers,
+            log,
+            snapshot_damaged,
+        } = self.clone();
         peers.set_urls(target, &member.peer_urls);
         let traffic = peers.traffic(target);
-        PeerConnection { peers, target, class, traffic, log, snapshot_damaged }
+        PeerConnection {
+            peers,
+            target,
+            class,
+            traffic,
+            log,
+            snapshot_damaged,
+        }
     }
 }
 
@@ -115,7 +126,9 @@ impl PeerConnection {
         is_pre_vote: bool,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
         let mut client = self.peers.client(self.target, TrafficClass::Control);
-        let request = self.peers.request(self.target, codec::vote_request_to_proto(request));
+        let request = self
+            .peers
+            .request(self.target, codec::vote_request_to_proto(request));
         let response = if is_pre_vote {
             self.response(time_limit, client.pre_vote(request)).await?
         } else {
@@ -162,7 +175,8 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
             TrafficClass::Log => self.peers.replication_token(self.target),
             TrafficClass::Control | TrafficClass::Snapshot => CancellationToken::new(),
         };
-        let error = || Self::unreachable("the member is too far behind for the log, it gets a snapshot");
+        let error =
+            || Self::unreachable("the member is too far behind for the log, it gets a snapshot");
         let (connection, log) = (self.clone(), self.log.clone());
         let mut input = input.take_while(move |request| {
             // openraft does not notice that the entries behind `prev_log_id` were purged.
@@ -186,8 +200,8 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
             };
             let requests = stream::once(async { first }).chain(input);
             // Heartbeats measure the round trip time.
-            let timer =
-                (self.class == TrafficClass::Control).then(|| RoundTripTimer::new(Arc::clone(&self.traffic)));
+            let timer = (self.class == TrafficClass::Control)
+                .then(|| RoundTripTimer::new(Arc::clone(&self.traffic)));
             let request_timer = timer.clone();
             let requests = requests.map(move |request| {
                 request_timer.iter().for_each(RoundTripTimer::request_sent);
@@ -196,7 +210,9 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
             let request = self.peers.request(self.target, requests);
             let mut client = self.peers.client(self.target, self.class);
             // Later on, keep-alives detect a silent connection.
-            let responses = self.response(self.peers.election_timeout(), client.append(request)).await?;
+            let responses = self
+                .response(self.peers.election_timeout(), client.append(request))
+                .await?;
             let connection = self.clone();
             let responses = responses.take_until(interrupted.clone().cancelled_owned());
             let responses = responses.map(move |response| match response {
@@ -209,7 +225,9 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
             // Without an error, openraft would continue with the same entries.
             let interruption = stream::once(async move { interrupted.is_cancelled() });
             let interruption = interruption.filter(|is_cancelled| ready(*is_cancelled));
-            Ok(responses.chain(interruption.map(move |_| Err(error().into()))).boxed())
+            Ok(responses
+                .chain(interruption.map(move |_| Err(error().into())))
+                .boxed())
         })
     }
 
@@ -236,15 +254,24 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         _: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        let unreadable = |error: io::Error| Self::unreachable(format!("cannot read the snapshot: {error}"));
+        let unreadable =
+            |error: io::Error| Self::unreachable(format!("cannot read the snapshot: {error}"));
         let file = snapshot.snapshot.file;
         let length = file.len().map_err(unreadable)?;
         let meta = codec::snapshot_meta_to_proto(&vote, &snapshot.meta, length);
-        let first = proto::SnapshotChunk { meta: Some(meta), bytes: Bytes::new() };
+        let first = proto::SnapshotChunk {
+            meta: Some(meta),
+            bytes: Bytes::new(),
+        };
         let index = snapshot.meta.last_log_id.map_or(0, |last| last.index);
-        let transfer = Arc::new(SnapshotTransfer { peers: self.peers.clone(), target: self.target, index });
+        let transfer = Arc::new(SnapshotTransfer {
+            peers: self.peers.clone(),
+            target: self.target,
+            index,
+        });
         let sending = Arc::clone(&transfer);
-        let chunks = stream::once(async { first }).chain(chunks(self.peers.platform().clone(), file));
+        let chunks =
+            stream::once(async { first }).chain(chunks(self.peers.platform().clone(), file));
         let chunks = chunks.inspect(move |_| sending.record_progress());
         let mut client = self.peers.client(self.target, TrafficClass::Snapshot);
         let call = client.install_snapshot(self.peers.request(self.target, chunks));
@@ -272,15 +299,20 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
         let mut client = self.peers.client(self.target, TrafficClass::Control);
-        let request = self.peers.request(self.target, codec::transfer_to_proto(&request));
-        self.response(option.soft_ttl(), client.transfer_leader(request)).await?;
+        let request = self
+            .peers
+            .request(self.target, codec::transfer_to_proto(&request));
+        self.response(option.soft_ttl(), client.transfer_leader(request))
+            .await?;
         Ok(Ok(()))
     }
 
     fn backoff(&self) -> Option<Backoff> {
         // Short enough that a member that comes back hears from the leader before it starts an election.
         let longest = self.peers.election_timeout() / 4;
-        Some(Backoff::new(std::iter::repeat_with(move || longest.mul_f64(0.5 + fastrand::f64() / 2.0))))
+        Some(Backoff::new(std::iter::repeat_with(move || {
+            longest.mul_f64(0.5 + fastrand::f64() / 2.0)
+        })))
     }
 }
 
@@ -320,7 +352,15 @@ fn chunks(
             });
             let (bytes, file) = read.await.ok()?.ok()?;
             let next = offset + bytes.len() as u64;
-            (next > offset).then(|| (proto::SnapshotChunk { meta: None, bytes: bytes.into() }, (file, next)))
+            (next > offset).then(|| {
+                (
+                    proto::SnapshotChunk {
+                        meta: None,
+                        bytes: bytes.into(),
+                    },
+                    (file, next),
+                )
+            })
         }
     })
 }
@@ -338,12 +378,30 @@ mod tests {
     async fn no_connection_is_attempted_before_there_is_a_request() {
         let dir = tempfile::tempdir().unwrap();
         let timeout = Duration::from_secs(10);
-        let identity = Identity { cluster_id: 1, member_id: 1, alone: true };
-        let peers = Peers::new(identity, None, Platform::default(), timeout, CancellationToken::new());
+        let identity = Identity {
+            cluster_id: 1,
+            member_id: 1,
+            alone: true,
+        };
+        let peers = Peers::new(
+            identity,
+            None,
+            Platform::default(),
+            timeout,
+            CancellationToken::new(),
+        );
         let url = format!("unix://{}", dir.path().join("missing").display());
-        let member = Member { name: "down".to_owned(), peer_urls: vec![url], is_learner: false };
+        let member = Member {
+            name: "down".to_owned(),
+            peer_urls: vec![url],
+            is_learner: false,
+        };
         let (_, log, _) = LogStore::new(MemoryLog::default());
-        let network = Network { peers, log, snapshot_damaged: Arc::default() };
+        let network = Network {
+            peers,
+            log,
+            snapshot_damaged: Arc::default(),
+        };
         let mut connection = network.connection(2, &member, TrafficClass::Log);
         let is_polled = Arc::new(AtomicBool::new(false));
         let polled = Arc::clone(&is_polled);
@@ -351,7 +409,12 @@ mod tests {
             polled.store(true, Ordering::Relaxed);
             Poll::Ready(None)
         });
-        assert!(connection.stream_append(requests, RPCOption::new(timeout)).await.is_ok());
+        assert!(
+            connection
+                .stream_append(requests, RPCOption::new(timeout))
+                .await
+                .is_ok()
+        );
         assert!(is_polled.load(Ordering::Relaxed));
     }
 }

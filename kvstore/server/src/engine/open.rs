@@ -35,8 +35,8 @@ use super::storage::{Storage, open_storage};
 use super::tasks::ticks;
 use super::types::{Raft, TypeConfig};
 use super::{
-    Alarm, AlarmKind, Command, Engine, EngineOptions, Inner, OpenError, compaction, contacts, corruption,
-    elections, full_disk, leases, log_location,
+    Alarm, AlarmKind, Command, Engine, EngineOptions, Inner, OpenError, compaction, contacts,
+    corruption, elections, full_disk, leases, log_location,
 };
 use crate::platform::Platform;
 use crate::wal::Wal;
@@ -76,7 +76,10 @@ async fn bind_and_identify(
     let mut listeners = Vec::new();
     for url in &options.peers.listen {
         let listener = bind(url, options.peers.tls.as_ref());
-        listeners.push(listener.map_err(|source| OpenError::Listen { url: url.to_string(), source })?);
+        listeners.push(listener.map_err(|source| OpenError::Listen {
+            url: url.to_string(),
+            source,
+        })?);
     }
     #[cfg(test)]
     if let Some(host) = &platform.simulated {
@@ -86,7 +89,11 @@ async fn bind_and_identify(
     if !has_log {
         log_location::check(&*platform.disk, options)?;
     }
-    let new_identity = if has_log { None } else { Some(identify(options, platform).await?) };
+    let new_identity = if has_log {
+        None
+    } else {
+        Some(identify(options, platform).await?)
+    };
     Ok((listeners, new_identity))
 }
 
@@ -97,11 +104,31 @@ async fn start(
     platform: Platform,
     storage: Storage,
 ) -> Result<Engine, OpenError> {
-    let Storage { identity, shared, snapshots, context, tasks, .. } = storage;
-    let LogContext { failure, counters, stop } = context;
+    let Storage {
+        identity,
+        shared,
+        snapshots,
+        context,
+        tasks,
+        ..
+    } = storage;
+    let LogContext {
+        failure,
+        counters,
+        stop,
+    } = context;
     let tls = options.peers.tls.clone();
-    let peers = Peers::new(identity, tls, platform, options.election_timeout, stop.clone());
-    let state_machine = StateMachine { shared: Arc::clone(&shared), snapshots: snapshots.clone() };
+    let peers = Peers::new(
+        identity,
+        tls,
+        platform,
+        options.election_timeout,
+        stop.clone(),
+    );
+    let state_machine = StateMachine {
+        shared: Arc::clone(&shared),
+        snapshots: snapshots.clone(),
+    };
     let snapshot_damaged = Arc::new(Notify::new());
     let network = Network {
         peers: peers.clone(),
@@ -109,8 +136,17 @@ async fn start(
         snapshot_damaged: Arc::clone(&snapshot_damaged),
     };
     // If this fails, the log is dropped, and its writer ends.
-    let raft = Raft::new(identity.member_id, Arc::new(config), network, storage.log, state_machine).await;
-    let raft = raft.map_err(|error| OpenError::Failed { reason: task_failed(&error, &failure) })?;
+    let raft = Raft::new(
+        identity.member_id,
+        Arc::new(config),
+        network,
+        storage.log,
+        state_machine,
+    )
+    .await;
+    let raft = raft.map_err(|error| OpenError::Failed {
+        reason: task_failed(&error, &failure),
+    })?;
     tasks.spawn("raft", shut_down_raft(raft.clone(), stop.clone()));
 
     let (proposals, queue) = Proposals::new();
@@ -124,11 +160,22 @@ async fn start(
         heartbeat: options.heartbeat,
         stop: stop.clone(),
     };
-    tasks.spawn("proposals", proposals::run(forwarder, Arc::clone(&shared.waiters), queue, stop.clone()));
+    tasks.spawn(
+        "proposals",
+        proposals::run(forwarder, Arc::clone(&shared.waiters), queue, stop.clone()),
+    );
     let quota_exceeded = Arc::new(Notify::new());
-    let alarm = Alarm { kind: AlarmKind::NoSpace, member_id: identity.member_id };
-    let raise =
-        raise_alarm(alarm, proposals.clone(), Arc::clone(&shared), Arc::clone(&quota_exceeded), stop.clone());
+    let alarm = Alarm {
+        kind: AlarmKind::NoSpace,
+        member_id: identity.member_id,
+    };
+    let raise = raise_alarm(
+        alarm,
+        proposals.clone(),
+        Arc::clone(&shared),
+        Arc::clone(&quota_exceeded),
+        stop.clone(),
+    );
     tasks.spawn("alarms", raise);
     let schedule = SnapshotSchedule {
         raft: raft.clone(),
@@ -140,11 +187,29 @@ async fn start(
         damaged: snapshot_damaged,
         snapshot_requests: options.snapshot_entries,
     };
-    tasks.spawn("snapshots", schedule.run(shared.applied.subscribe(), stop.clone()));
-    tasks.spawn("compaction", compaction::run(Arc::clone(&shared), snapshots.platform.clone(), stop.clone()));
-    let expire = leases::run(raft.clone(), Arc::clone(&shared), options.election_timeout, stop.clone());
+    tasks.spawn(
+        "snapshots",
+        schedule.run(shared.applied.subscribe(), stop.clone()),
+    );
+    tasks.spawn(
+        "compaction",
+        compaction::run(
+            Arc::clone(&shared),
+            snapshots.platform.clone(),
+            stop.clone(),
+        ),
+    );
+    let expire = leases::run(
+        raft.clone(),
+        Arc::clone(&shared),
+        options.election_timeout,
+        stop.clone(),
+    );
     tasks.spawn("leases", expire);
-    tasks.spawn("leaders", count_leaders(raft.server_metrics(), Arc::clone(&counters), stop.clone()));
+    tasks.spawn(
+        "leaders",
+        count_leaders(raft.server_metrics(), Arc::clone(&counters), stop.clone()),
+    );
     Ok(Engine(Arc::new(Inner {
         server_metrics: raft.server_metrics(),
         raft,
@@ -186,9 +251,19 @@ async fn raise_alarm(
             warn!(
                 "the store has reached its quota: it refuses writes until space is freed and the alarm is disarmed"
             );
-            let command = Command::Alarm { alarm, raised: true };
+            let command = Command::Alarm {
+                alarm,
+                raised: true,
+            };
             // If this fails, the next refused write requests it again.
-            drop(proposals.propose(Request { command, auth_revision: 0 }).await);
+            drop(
+                proposals
+                    .propose(Request {
+                        command,
+                        auth_revision: 0,
+                    })
+                    .await,
+            );
         }
     };
     tokio::select! {
@@ -221,8 +296,17 @@ impl Engine {
     }
 
     async fn append_initial_members(&self) -> Result<(), OpenError> {
-        let Inner { raft, identity, options, .. } = &*self.0;
-        if raft.is_initialized().await.map_err(|error| self.start_failed(&error))? {
+        let Inner {
+            raft,
+            identity,
+            options,
+            ..
+        } = &*self.0;
+        if raft
+            .is_initialized()
+            .await
+            .map_err(|error| self.start_failed(&error))?
+        {
             return Ok(());
         }
         let members = initial_members(options, *identity);
@@ -237,38 +321,74 @@ impl Engine {
     }
 
     fn spawn_peer_tasks(&self, listeners: Vec<PeerListener>) {
-        let Inner { tasks, stop, options, .. } = &*self.0;
+        let Inner {
+            tasks,
+            stop,
+            options,
+            ..
+        } = &*self.0;
         if !listeners.is_empty() {
-            let serving = serve(listeners, PeerService::new(self), options.election_timeout, stop.clone());
+            let serving = serve(
+                listeners,
+                PeerService::new(self),
+                options.election_timeout,
+                stop.clone(),
+            );
             tasks.spawn("peers", serving);
         }
         if let Some(every) = options.corrupt_checks.every {
-            tasks.spawn("corruption checks", corruption::run(Arc::downgrade(&self.0), every, stop.clone()));
+            tasks.spawn(
+                "corruption checks",
+                corruption::run(Arc::downgrade(&self.0), every, stop.clone()),
+            );
         }
         let start = Instant::now();
         let heartbeats = || ticks(start, options.heartbeat);
         let membership = run_membership_tasks(Arc::downgrade(&self.0), heartbeats(), stop.clone());
         tasks.spawn("membership", membership);
-        tasks.spawn("contacts", contacts::run(Arc::downgrade(&self.0), heartbeats(), stop.clone()));
-        let elections = elections::run(Arc::downgrade(&self.0), options.election_timeout, stop.clone());
+        tasks.spawn(
+            "contacts",
+            contacts::run(Arc::downgrade(&self.0), heartbeats(), stop.clone()),
+        );
+        let elections = elections::run(
+            Arc::downgrade(&self.0),
+            options.election_timeout,
+            stop.clone(),
+        );
         tasks.spawn("elections", elections);
-        tasks.spawn("raft timer", raft_timer::run(self.0.raft.clone(), stop.clone()));
-        tasks.spawn("full disk", full_disk::run(Arc::downgrade(&self.0), heartbeats(), stop.clone()));
+        tasks.spawn(
+            "raft timer",
+            raft_timer::run(self.0.raft.clone(), stop.clone()),
+        );
+        tasks.spawn(
+            "full disk",
+            full_disk::run(Arc::downgrade(&self.0), heartbeats(), stop.clone()),
+        );
     }
 
     async fn is_only_voter(&self) -> Result<bool, OpenError> {
         let own = self.0.identity.member_id;
         // Metrics are updated a moment later than this state.
-        let is_only =
-            move |state: &RaftState<TypeConfig>| state.membership_state.effective().voter_ids().eq([own]);
-        self.0.raft.with_raft_state(is_only).await.map_err(|error| self.start_failed(&error))
+        let is_only = move |state: &RaftState<TypeConfig>| {
+            state.membership_state.effective().voter_ids().eq([own])
+        };
+        self.0
+            .raft
+            .with_raft_state(is_only)
+            .await
+            .map_err(|error| self.start_failed(&error))
     }
 
     async fn wait_until_leading(&self) -> Result<(), OpenError> {
         let Inner { raft, shared, .. } = &*self.0;
-        raft.trigger().elect(false).await.map_err(|error| self.start_failed(&error))?;
+        raft.trigger()
+            .elect(false)
+            .await
+            .map_err(|error| self.start_failed(&error))?;
         let deadline = Instant::now() + LEADER_TIMEOUT;
-        let no_leader = || OpenError::NoLeader { waited: LEADER_TIMEOUT };
+        let no_leader = || OpenError::NoLeader {
+            waited: LEADER_TIMEOUT,
+        };
         loop {
             match timeout_at(deadline, raft.ensure_linearizable(ReadPolicy::ReadIndex)).await {
                 Ok(Ok(_)) => break,
@@ -281,21 +401,28 @@ impl Engine {
         let mut applied = shared.applied.subscribe();
         while !shared.has_clock() {
             // The sender lives as long as this engine.
-            let _ = timeout_at(deadline, applied.changed()).await.map_err(|_| no_leader())?;
+            let _ = timeout_at(deadline, applied.changed())
+                .await
+                .map_err(|_| no_leader())?;
         }
         // openraft updates its metrics after it has answered. Without this wait the first client could read
         // that there is no leader.
         let mut metrics = raft.metrics();
-        while !metrics.borrow_watched().state.is_leader() || metrics.borrow_watched().current_leader.is_none()
+        while !metrics.borrow_watched().state.is_leader()
+            || metrics.borrow_watched().current_leader.is_none()
         {
-            let changed = timeout_at(deadline, metrics.changed()).await.map_err(|_| no_leader())?;
+            let changed = timeout_at(deadline, metrics.changed())
+                .await
+                .map_err(|_| no_leader())?;
             changed.map_err(|_| no_leader())?;
         }
         Ok(())
     }
 
     fn start_failed(&self, error: &dyn std::error::Error) -> OpenError {
-        OpenError::Failed { reason: task_failed(error, &self.0.failure) }
+        OpenError::Failed {
+            reason: task_failed(error, &self.0.failure),
+        }
     }
 }
 
@@ -320,11 +447,15 @@ fn raft_config(options: &EngineOptions) -> Result<Config, OpenError> {
     let election_timeout = millis(options.election_timeout, "election_timeout")?;
     let heartbeat = millis(options.heartbeat, "heartbeat")?;
     if heartbeat >= election_timeout {
-        return Err(invalid(format!("heartbeat is {heartbeat} ms, set it to less than election_timeout")));
+        return Err(invalid(format!(
+            "heartbeat is {heartbeat} ms, set it to less than election_timeout"
+        )));
     }
     let (shortest, longest) = raft_timeouts(election_timeout, heartbeat);
     if options.snapshot_entries == 0 {
-        return Err(invalid("snapshot_entries is 0, set it to 1 or more".to_owned()));
+        return Err(invalid(
+            "snapshot_entries is 0, set it to 1 or more".to_owned(),
+        ));
     }
     let config = Config {
         cluster_name: options.cluster.token.clone(),
@@ -342,7 +473,9 @@ fn raft_config(options: &EngineOptions) -> Result<Config, OpenError> {
         replication_lag_threshold: options.snapshot_entries.saturating_mul(2),
         ..Config::default()
     };
-    config.validate().map_err(|error| invalid(error.to_string()))
+    config
+        .validate()
+        .map_err(|error| invalid(error.to_string()))
 }
 
 #[cfg(test)]
@@ -354,7 +487,10 @@ mod tests {
         assert_eq!(raft_timeouts(1000, 100), (500, 750));
         for (election_timeout, heartbeat) in [(2, 1), (50, 10), (100, 90), (3_600_000, 1)] {
             let (shortest, longest) = raft_timeouts(election_timeout, heartbeat);
-            assert!(heartbeat < shortest && shortest < longest, "{election_timeout} {heartbeat}");
+            assert!(
+                heartbeat < shortest && shortest < longest,
+                "{election_timeout} {heartbeat}"
+            );
         }
     }
 }

@@ -93,7 +93,9 @@ impl EngineOptions {
 
 impl EngineOptions {
     pub(super) fn log_dir(&self) -> PathBuf {
-        self.wal_dir.clone().unwrap_or_else(|| self.data_dir.join("wal"))
+        self.wal_dir
+            .clone()
+            .unwrap_or_else(|| self.data_dir.join("wal"))
     }
 
     /// Whether the member has a log. Then [`EngineOptions::cluster`] is ignored.
@@ -172,7 +174,11 @@ pub struct PeerOptions {
 
 impl Default for PeerOptions {
     fn default() -> Self {
-        Self { listen: Vec::new(), advertise: vec!["http://localhost:2380".to_owned()], tls: None }
+        Self {
+            listen: Vec::new(),
+            advertise: vec!["http://localhost:2380".to_owned()],
+            tls: None,
+        }
     }
 }
 

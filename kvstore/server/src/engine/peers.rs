@@ -128,7 +128,10 @@ struct Inner {
 
 impl fmt::Debug for Peers {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.debug_struct("Peers").field("identity", &self.0.identity).finish_non_exhaustive()
+        formatter
+            .debug_struct("Peers")
+            .field("identity", &self.0.identity)
+            .finish_non_exhaustive()
     }
 }
 
@@ -173,7 +176,9 @@ impl Peers {
     /// Records a call of the leader.
     pub(super) fn record_leader_contact(&self) {
         let millis = u64::try_from(self.uptime().as_millis()).unwrap_or(u64::MAX);
-        self.0.leader_contact.store(millis.max(1), Ordering::Relaxed);
+        self.0
+            .leader_contact
+            .store(millis.max(1), Ordering::Relaxed);
     }
 
     /// The [`Self::uptime`] at the last call of a leader.
@@ -184,7 +189,8 @@ impl Peers {
 
     /// Whether the leader has called within an election timeout.
     pub(super) fn has_leader_contact(&self) -> bool {
-        self.last_leader_contact().is_some_and(|contact| self.uptime() <= contact + self.0.election_timeout)
+        self.last_leader_contact()
+            .is_some_and(|contact| self.uptime() <= contact + self.0.election_timeout)
     }
 
     pub(super) fn partition(&self) -> Partition {
@@ -193,40 +199,72 @@ impl Peers {
 
     /// Traffic with one member.
     pub(super) fn traffic(&self, member: u64) -> Arc<Traffic> {
-        let mut traffic = self.0.traffic.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut traffic = self
+            .0
+            .traffic
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         Arc::clone(traffic.entry(member).or_default())
     }
 
     /// Traffic with each member that there was any with.
     pub(super) fn all_traffic(&self) -> BTreeMap<u64, Arc<Traffic>> {
-        self.0.traffic.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0
+            .traffic
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
     }
 
     /// Returns a token that [`Self::interrupt_replication`] cancels.
     pub(super) fn replication_token(&self, member: u64) -> CancellationToken {
-        let mut tokens = self.0.replication.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut tokens = self
+            .0
+            .replication
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         tokens.entry(member).or_default().clone()
     }
 
     /// Ends the replication stream to a member. Returns false if there was none since the last interruption.
     pub(super) fn interrupt_replication(&self, member: u64) -> bool {
-        let token = self.0.replication.lock().unwrap_or_else(PoisonError::into_inner).remove(&member);
+        let token = self
+            .0
+            .replication
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .remove(&member);
         token.iter().for_each(CancellationToken::cancel);
         token.is_some()
     }
 
     /// Records progress of a snapshot that is being sent. `None`: the transfer has ended.
     pub(super) fn set_transfer(&self, member: u64, index: Option<u64>) {
-        let mut transfers = self.0.transfers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut transfers = self
+            .0
+            .transfers
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         match index {
-            Some(index) => drop(transfers.insert(member, Transfer { index, progress: Instant::now() })),
+            Some(index) => drop(transfers.insert(
+                member,
+                Transfer {
+                    index,
+                    progress: Instant::now(),
+                },
+            )),
             None => drop(transfers.remove(&member)),
         }
     }
 
     /// The snapshot that is being sent to a member.
     pub(super) fn transfer(&self, member: u64) -> Option<Transfer> {
-        self.0.transfers.lock().unwrap_or_else(PoisonError::into_inner).get(&member).copied()
+        self.0
+            .transfers
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .get(&member)
+            .copied()
     }
 
     /// Whether this member was removed, as far as it knows.
@@ -253,8 +291,14 @@ impl Peers {
 
     /// A client for calls to a member. It connects when it is needed.
     pub(super) fn client(&self, member: u64, class: TrafficClass) -> PeerClient<Channel> {
-        let mut channels = self.0.channels.lock().unwrap_or_else(PoisonError::into_inner);
-        let channel = channels.entry((member, class)).or_insert_with(|| self.channel(member, class));
+        let mut channels = self
+            .0
+            .channels
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        let channel = channels
+            .entry((member, class))
+            .or_insert_with(|| self.channel(member, class));
         // No size limits, because other members are trusted.
         PeerClient::new(channel.clone())
             .max_decoding_message_size(usize::MAX)
@@ -263,22 +307,38 @@ impl Peers {
 
     fn channel(&self, member: u64, class: TrafficClass) -> Channel {
         let timeout = self.0.election_timeout;
-        let longest_silence = if class == TrafficClass::Snapshot { SNAPSHOT_SILENCE } else { 1 };
+        let longest_silence = if class == TrafficClass::Snapshot {
+            SNAPSHOT_SILENCE
+        } else {
+            1
+        };
         let inner = Arc::clone(&self.0);
         let counter = ByteCounter::new(self.traffic(member));
         let connector = tower::service_fn(move |_| {
             let (inner, counter) = (Arc::clone(&inner), counter.clone());
             async move {
-                let urls = inner.urls.read().unwrap_or_else(PoisonError::into_inner).get(&member).cloned();
+                let urls = inner
+                    .urls
+                    .read()
+                    .unwrap_or_else(PoisonError::into_inner)
+                    .get(&member)
+                    .cloned();
                 let partition = &inner.partition;
-                if partition.is_cut(member, Direction::To) || partition.is_cut(member, Direction::From) {
+                if partition.is_cut(member, Direction::To)
+                    || partition.is_cut(member, Direction::From)
+                {
                     return Err(std::io::ErrorKind::HostUnreachable.into());
                 }
-                let link =
-                    link::dial(&urls.unwrap_or_default(), inner.tls.as_ref(), &inner.platform, &inner.stop)
-                        .await?;
+                let link = link::dial(
+                    &urls.unwrap_or_default(),
+                    inner.tls.as_ref(),
+                    &inner.platform,
+                    &inner.stop,
+                )
+                .await?;
                 Ok::<_, std::io::Error>(TokioIo::new(
-                    link.with_partition(partition.clone(), member).with_counter(counter),
+                    link.with_partition(partition.clone(), member)
+                        .with_counter(counter),
                 ))
             }
         });
@@ -295,7 +355,11 @@ impl Peers {
 
     /// Adds the metadata of a call.
     pub(super) fn request<T>(&self, to: u64, message: T) -> Request<T> {
-        let Identity { cluster_id, member_id, .. } = self.0.identity;
+        let Identity {
+            cluster_id,
+            member_id,
+            ..
+        } = self.0.identity;
         with_ids(message, cluster_id, to, member_id)
     }
 
@@ -308,7 +372,9 @@ impl Peers {
         let cause = std::error::Error::source(status);
         // The last cause is the error of the connection.
         let causes: Vec<_> = std::iter::successors(cause, |cause| cause.source()).collect();
-        let reason = causes.last().map_or_else(|| status.message().to_owned(), ToString::to_string);
+        let reason = causes
+            .last()
+            .map_or_else(|| status.message().to_owned(), ToString::to_string);
         if causes.iter().any(|cause| cause.is::<tonic::ConnectError>()) {
             return CallError::Unreachable(reason);
         }
@@ -332,7 +398,9 @@ pub(super) async fn ask_members(
     let channel = channel_to(urls, tls, platform, timeout, &stop);
     let _close_on_return = stop.drop_guard();
     let members = PeerClient::new(channel).members(MembersRequest {}).await;
-    members.map(tonic::Response::into_inner).map_err(|status| status.message().to_owned())
+    members
+        .map(tonic::Response::into_inner)
+        .map_err(|status| status.message().to_owned())
 }
 
 /// Asks the leader at `urls` to change the members, for a member that has no ID yet. `ids` are those of the cluster
@@ -348,10 +416,16 @@ pub(super) async fn change_members_of(
     let stop = CancellationToken::new();
     let channel = channel_to(urls, tls, platform, timeout, &stop);
     let _close_on_return = stop.drop_guard();
-    let message = ChangeMembersRequest { change: Some(change) };
+    let message = ChangeMembersRequest {
+        change: Some(change),
+    };
     let request = with_ids(message, cluster_id, leader, NO_MEMBER);
     let answer = PeerClient::new(channel).change_members(request).await;
-    match answer.map_err(|status| status.message().to_owned())?.into_inner().answer {
+    match answer
+        .map_err(|status| status.message().to_owned())?
+        .into_inner()
+        .answer
+    {
         Some(Answer::MemberId(_)) => Ok(()),
         Some(Answer::Refusal(refusal)) => Err(MemberError::from_code(refusal.code).to_string()),
         _ => Err("it no longer leads".to_owned()),
@@ -368,9 +442,12 @@ fn channel_to(
 ) -> Channel {
     let (urls, tls, platform, stop) = (urls.to_vec(), tls.cloned(), platform.clone(), stop.clone());
     let connector = tower::service_fn(move |_| {
-        let (urls, tls, platform, stop) = (urls.clone(), tls.clone(), platform.clone(), stop.clone());
+        let (urls, tls, platform, stop) =
+            (urls.clone(), tls.clone(), platform.clone(), stop.clone());
         async move {
-            Ok::<_, std::io::Error>(TokioIo::new(link::dial(&urls, tls.as_ref(), &platform, &stop).await?))
+            Ok::<_, std::io::Error>(TokioIo::new(
+                link::dial(&urls, tls.as_ref(), &platform, &stop).await?,
+            ))
         }
     });
     Endpoint::from_static("http://peer")
@@ -384,7 +461,9 @@ fn with_ids<T>(message: T, cluster: u64, to: u64, from: u64) -> Request<T> {
     let mut request = Request::new(message);
     for (key, id) in [(CLUSTER, cluster), (TO, to), (FROM, from)] {
         let value = AsciiMetadataValue::try_from(format!("{id:016x}"));
-        request.metadata_mut().insert(key, value.expect("digits are ASCII"));
+        request
+            .metadata_mut()
+            .insert(key, value.expect("digits are ASCII"));
     }
     request
 }

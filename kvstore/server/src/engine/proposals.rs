@@ -70,7 +70,11 @@ pub(super) struct Waiters {
 impl Waiters {
     /// `session` identifies this run of the member. 0 is replaced, because it means that no one waits.
     pub(super) fn new(member: u64, session: u64) -> Self {
-        Self { member, session: session.max(1), batches: Mutex::default() }
+        Self {
+            member,
+            session: session.max(1),
+            batches: Mutex::default(),
+        }
     }
 
     fn batches(&self) -> MutexGuard<'_, BTreeMap<u64, Vec<oneshot::Sender<Answer>>>> {
@@ -81,7 +85,11 @@ impl Waiters {
     /// Removes the waiters of a batch, in the order of its requests. The caller has to answer them.
     pub(super) fn take(&self, origin: Origin) -> Option<Vec<oneshot::Sender<Answer>>> {
         let ours = origin.member == self.member && origin.session == self.session;
-        if ours { self.batches().remove(&origin.sequence) } else { None }
+        if ours {
+            self.batches().remove(&origin.sequence)
+        } else {
+            None
+        }
     }
 
     /// Answers all waiters that the result of their request is unknown.
@@ -115,21 +123,39 @@ impl Proposals {
     pub(super) fn new() -> (Self, Queue) {
         let (queue, requests) = mpsc::channel(QUEUE_LEN);
         let linger = Arc::<Linger>::default();
-        (Self { queue, linger: Arc::clone(&linger) }, Queue { requests, linger })
+        (
+            Self {
+                queue,
+                linger: Arc::clone(&linger),
+            },
+            Queue { requests, linger },
+        )
     }
 
     /// Proposes a request and waits for its answer. `None`: the engine has stopped.
     pub(super) async fn propose(&self, request: Request) -> Option<Answer> {
         let (answer, answered) = oneshot::channel();
-        self.queue.send(QueuedRequest { request, answer }).await.ok()?;
-        self.linger.request_queued(QUEUE_LEN - self.queue.capacity());
+        self.queue
+            .send(QueuedRequest { request, answer })
+            .await
+            .ok()?;
+        self.linger
+            .request_queued(QUEUE_LEN - self.queue.capacity());
         answered.await.ok()
     }
 }
 
 /// Submits queued requests in batches, until `stop`.
-pub(super) async fn run(submit: impl Submit, waiters: Arc<Waiters>, queue: Queue, stop: CancellationToken) {
-    let Queue { requests: mut queue, linger } = queue;
+pub(super) async fn run(
+    submit: impl Submit,
+    waiters: Arc<Waiters>,
+    queue: Queue,
+    stop: CancellationToken,
+) {
+    let Queue {
+        requests: mut queue,
+        linger,
+    } = queue;
     let mut in_flight = InFlight::new();
     let (mut requests_in_flight, mut expected) = (0, ExpectedRequests::default());
     let mut sequence = 0;
@@ -155,8 +181,14 @@ pub(super) async fn run(submit: impl Submit, waiters: Arc<Waiters>, queue: Queue
             () = linger.wait(&queue, &expected), if has_room => {}
         }
         sequence += 1;
-        let origin = Origin { member: waiters.member, session: waiters.session, sequence };
-        let Some(batch) = next_batch(origin, &mut queue, &waiters) else { continue };
+        let origin = Origin {
+            member: waiters.member,
+            session: waiters.session,
+            sequence,
+        };
+        let Some(batch) = next_batch(origin, &mut queue, &waiters) else {
+            continue;
+        };
         let (submit, waiters) = (&submit, &waiters);
         let requests = batch.requests.len();
         requests_in_flight += requests;
@@ -175,7 +207,10 @@ pub(super) async fn run(submit: impl Submit, waiters: Arc<Waiters>, queue: Queue
     while !in_flight.is_empty() {
         in_flight.next().await;
     }
-    for answer in std::mem::take(&mut *waiters.batches()).into_values().flatten() {
+    for answer in std::mem::take(&mut *waiters.batches())
+        .into_values()
+        .flatten()
+    {
         drop(answer.send(Err(ProposeError::Stopped)));
     }
 }
@@ -232,13 +267,22 @@ mod tests {
                 return Err(error.clone());
             }
             for (revision, answer) in (0..).zip(self.waiters.take(batch.origin).unwrap()) {
-                let _ = answer.send(Ok(Applied { outcome: Ok(Outcome::Compacted), revision, term: 1 }));
+                let _ = answer.send(Ok(Applied {
+                    outcome: Ok(Outcome::Compacted),
+                    revision,
+                    term: 1,
+                }));
             }
             Ok(())
         }
 
         async fn other_leader(&self, before: Option<u64>) -> Option<u64> {
-            *self.leader.subscribe().wait_for(|leader| *leader != before).await.unwrap()
+            *self
+                .leader
+                .subscribe()
+                .wait_for(|leader| *leader != before)
+                .await
+                .unwrap()
         }
     }
 
@@ -266,12 +310,27 @@ mod tests {
         };
         let (proposals, queue) = Proposals::new();
         let task = tokio::spawn(run(gate, Arc::clone(&waiters), queue, stop.clone()));
-        Bench { proposals, waiters, open, seen, leader, stop, task }
+        Bench {
+            proposals,
+            waiters,
+            open,
+            seen,
+            leader,
+            stop,
+            task,
+        }
     }
 
     fn put(len: usize) -> Request {
-        let put = PutRequest { key: "k".into(), value: vec![1; len].into(), ..PutRequest::default() };
-        Request { command: Command::Put(put), auth_revision: 0 }
+        let put = PutRequest {
+            key: "k".into(),
+            value: vec![1; len].into(),
+            ..PutRequest::default()
+        };
+        Request {
+            command: Command::Put(put),
+            auth_revision: 0,
+        }
     }
 
     impl Bench {
@@ -314,11 +373,18 @@ mod tests {
             if has_new_leader {
                 bench.leader.send_replace(Some(2));
             }
-            tokio::time::timeout(std::time::Duration::from_secs(1), bench.seen.recv()).await.is_ok()
+            tokio::time::timeout(std::time::Duration::from_secs(1), bench.seen.recv())
+                .await
+                .is_ok()
         };
-        for (has_new_leader, expected) in
-            [(false, true), (false, true), (false, false), (true, true), (false, true), (false, false)]
-        {
+        for (has_new_leader, expected) in [
+            (false, true),
+            (false, true),
+            (false, false),
+            (true, true),
+            (false, true),
+            (false, false),
+        ] {
             assert_eq!(is_submitted(has_new_leader).await, expected);
         }
     }
@@ -338,7 +404,14 @@ mod tests {
         for answer in waiting {
             answer.await.unwrap().unwrap().unwrap();
         }
-        assert_eq!([bench.seen.recv().await, bench.seen.recv().await, bench.seen.recv().await], [Some(1); 3]);
+        assert_eq!(
+            [
+                bench.seen.recv().await,
+                bench.seen.recv().await,
+                bench.seen.recv().await
+            ],
+            [Some(1); 3]
+        );
     }
 
     #[tokio::test]
@@ -347,7 +420,10 @@ mod tests {
         bench.open.add_permits(10);
         let waiting = [bench.propose(1), bench.propose(1)];
         for answer in waiting {
-            assert_eq!(answer.await.unwrap(), Some(Err(ProposeError::NotLeader { leader: 9 })));
+            assert_eq!(
+                answer.await.unwrap(),
+                Some(Err(ProposeError::NotLeader { leader: 9 }))
+            );
         }
         assert!(bench.waiters.batches().is_empty());
     }
@@ -358,7 +434,10 @@ mod tests {
         let answer = bench.propose(1);
         bench.seen.recv().await.unwrap();
         bench.waiters.abandon();
-        assert_eq!(answer.await.unwrap(), Some(Err(ProposeError::LeaderChanged)));
+        assert_eq!(
+            answer.await.unwrap(),
+            Some(Err(ProposeError::LeaderChanged))
+        );
     }
 
     #[tokio::test]

@@ -13,10 +13,17 @@ pub(super) async fn run(raft: Raft, stop: CancellationToken) {
     loop {
         let is_alone = {
             let metrics = metrics.borrow_watched();
-            metrics.state.is_leader() && metrics.membership_config.nodes().all(|(id, _)| *id == metrics.id)
+            metrics.state.is_leader()
+                && metrics
+                    .membership_config
+                    .nodes()
+                    .all(|(id, _)| *id == metrics.id)
         };
         raft.runtime_config().tick(!is_alone);
-        if !matches!(stop.run_until_cancelled(metrics.changed()).await, Some(Ok(()))) {
+        if !matches!(
+            stop.run_until_cancelled(metrics.changed()).await,
+            Some(Ok(()))
+        ) {
             return;
         }
     }

@@ -67,7 +67,9 @@ impl Engine {
     /// # Errors
     /// [`ReadError`] if no leader responds in time, or the engine stops.
     pub async fn read_barrier(&self) -> Result<(), ReadError> {
-        if self.leads_as_only_voter() || planted(PlantedBug::StaleReadOnDeposedLeader) && self.leads() {
+        if self.leads_as_only_voter()
+            || planted(PlantedBug::StaleReadOnDeposedLeader) && self.leads()
+        {
             return Ok(());
         }
         let deadline = Instant::now() + self.request_timeout();
@@ -96,7 +98,11 @@ impl Engine {
         index.await.unwrap_or(Err(ReadError::Stopped))
     }
 
-    pub(super) async fn wait_applied(&self, index: u64, deadline: Instant) -> Result<(), ReadError> {
+    pub(super) async fn wait_applied(
+        &self,
+        index: u64,
+        deadline: Instant,
+    ) -> Result<(), ReadError> {
         let mut applied = self.0.shared.applied.subscribe();
         tokio::select! {
             biased;
@@ -124,7 +130,9 @@ impl Engine {
         metrics.state.is_leader()
             && metrics.vote.leader_id().term == term
             && voters.len() == 1
-            && voters.iter().all(|voters| voters.len() == 1 && voters.contains(&self.0.identity.member_id))
+            && voters
+                .iter()
+                .all(|voters| voters.len() == 1 && voters.contains(&self.0.identity.member_id))
     }
 
     async fn run_round(&self) -> ReadIndex {
@@ -189,7 +197,8 @@ impl Engine {
         match self.0.raft.get_read_linearizer(ReadPolicy::ReadIndex).await {
             Ok(confirmed) => Ok(confirmed.read_log_id().index()),
             Err(RaftError::APIError(
-                LinearizableReadError::ForwardToLeader(_) | LinearizableReadError::QuorumNotEnough(_),
+                LinearizableReadError::ForwardToLeader(_)
+                | LinearizableReadError::QuorumNotEnough(_),
             )) => Err(ReadError::NoLeader),
             Err(RaftError::Fatal(fatal)) => {
                 Err(End::new(&self.0.failure, &self.0.peers, Some(&fatal)).into())

@@ -67,7 +67,10 @@ impl fmt::Debug for Host {
 
 impl Host {
     fn new(net: Net, name: String, seed: u64) -> Self {
-        let disk = DiskLatency { rng: fastrand::Rng::with_seed(seed), max: HEALTHY_DISK };
+        let disk = DiskLatency {
+            rng: fastrand::Rng::with_seed(seed),
+            max: HEALTHY_DISK,
+        };
         Self(Arc::new(HostState {
             net,
             name,
@@ -77,7 +80,11 @@ impl Host {
     }
 
     fn set_disk_latency(&self, max: Duration) {
-        self.0.disk.lock().unwrap_or_else(PoisonError::into_inner).max = max;
+        self.0
+            .disk
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .max = max;
     }
 
     fn set_disk_hanging(&self, is_hanging: bool) {
@@ -93,7 +100,9 @@ impl SimulatedHost for Host {
 
     async fn dial(&self, urls: &[String]) -> io::Result<Box<dyn Connection>> {
         let url = urls.first().ok_or(io::ErrorKind::NotFound)?;
-        Ok(Box::new(self.0.net.dial(&self.0.name, network::host(url)).await?))
+        Ok(Box::new(
+            self.0.net.dial(&self.0.name, network::host(url)).await?,
+        ))
     }
 
     async fn write_to_disk(&self) {
@@ -103,7 +112,12 @@ impl SimulatedHost for Host {
             Duration::from_micros(disk.rng.u64(50..max))
         };
         sleep(latency).await;
-        self.0.is_disk_hanging.subscribe().wait_for(|is_hanging| !is_hanging).await.unwrap();
+        self.0
+            .is_disk_hanging
+            .subscribe()
+            .wait_for(|is_hanging| !is_hanging)
+            .await
+            .unwrap();
     }
 }
 
@@ -118,7 +132,11 @@ fn number(variable: &str, default: u64) -> u64 {
 #[test]
 fn histories_are_linearizable_despite_faults() {
     let first = number("LANDBRIDGE_SIMULATION_FIRST_SEED", 1);
-    let end = first + number("LANDBRIDGE_SIMULATION_SEEDS", landbridge_lab::by_size(6, 40));
+    let end = first
+        + number(
+            "LANDBRIDGE_SIMULATION_SEEDS",
+            landbridge_lab::by_size(6, 40),
+        );
     let next = std::sync::atomic::AtomicU64::new(first);
     let errors = Mutex::new(Vec::new());
     let total = Mutex::new(run::Summary::default());
@@ -138,7 +156,11 @@ fn histories_are_linearizable_despite_faults() {
             });
         }
     });
-    println!("seeds {first} to {}: {}", end - 1, total.into_inner().unwrap());
+    println!(
+        "seeds {first} to {}: {}",
+        end - 1,
+        total.into_inner().unwrap()
+    );
     if let Some((seed, error)) = errors.into_inner().unwrap().first() {
         panic!("seed {seed} (LANDBRIDGE_SIMULATION_FIRST_SEED={seed}): {error}");
     }
@@ -174,7 +196,12 @@ fn acknowledged_writes_survive_lost_disks() {
 
 #[test]
 fn a_seed_determines_the_faults() {
-    let faults = |seed| plan::phases(seed).into_iter().map(|phase| phase.fault).collect::<Vec<_>>();
+    let faults = |seed| {
+        plan::phases(seed)
+            .into_iter()
+            .map(|phase| phase.fault)
+            .collect::<Vec<_>>()
+    };
     assert_eq!(faults(7), faults(7));
     assert_ne!(faults(7), faults(8));
 }
@@ -187,9 +214,14 @@ fn members_that_answer_late_keep_their_connections() {
         let members = members::Members::start(1).await?;
         members.set_latency(Duration::from_millis(150));
         for count in 0..30 {
-            let engine = members.engine(count % plan::MEMBERS).ok_or("a member is down")?;
+            let engine = members
+                .engine(count % plan::MEMBERS)
+                .ok_or("a member is down")?;
             let key = format!("key/{count}").into();
-            let put = PutRequest { key, ..PutRequest::default() };
+            let put = PutRequest {
+                key,
+                ..PutRequest::default()
+            };
             let answer = engine.propose(Command::Put(put)).await;
             answer.map_err(|error| format!("write {count}: {error}: {members}"))?;
         }
@@ -203,12 +235,21 @@ fn members_that_answer_late_keep_their_connections() {
 fn a_snapshot_arrives_over_a_slow_link() {
     let transfer = async {
         let mut members = members::Members::start(1).await?;
-        members.inject(plan::Fault::Kill(plan::Target::Member(2))).await?;
+        members
+            .inject(plan::Fault::Kill(plan::Target::Member(2)))
+            .await?;
         for count in 0..60 {
             let engine = members.engine(count % 2).ok_or("a member is down")?;
             let (key, value) = (format!("key/{count}").into(), vec![b'x'; 20_000].into());
-            let put = PutRequest { key, value, ..PutRequest::default() };
-            engine.propose(Command::Put(put)).await.map_err(|error| error.to_string())?;
+            let put = PutRequest {
+                key,
+                value,
+                ..PutRequest::default()
+            };
+            engine
+                .propose(Command::Put(put))
+                .await
+                .map_err(|error| error.to_string())?;
         }
         members.set_bandwidth(100_000);
         members.heal().await?;
@@ -226,16 +267,26 @@ fn writes_continue_while_a_disk_hangs() {
     for (seed, is_leader) in [(1, true), (2, false)] {
         let writes = async {
             let mut members = members::Members::start(seed).await?;
-            let put = || Command::Put(PutRequest { key: "k".into(), ..PutRequest::default() });
+            let put = || {
+                Command::Put(PutRequest {
+                    key: "k".into(),
+                    ..PutRequest::default()
+                })
+            };
             members
                 .engine(0)
                 .ok_or("a member is down")?
                 .propose(put())
                 .await
                 .map_err(|error| error.to_string())?;
-            let hanging = (members.resolve(plan::Target::Leader) + usize::from(!is_leader)) % plan::MEMBERS;
-            members.inject(plan::Fault::HangingDisk(plan::Target::Member(hanging))).await?;
-            let engine = members.engine((hanging + 1) % plan::MEMBERS).ok_or("a member is down")?;
+            let hanging =
+                (members.resolve(plan::Target::Leader) + usize::from(!is_leader)) % plan::MEMBERS;
+            members
+                .inject(plan::Fault::HangingDisk(plan::Target::Member(hanging)))
+                .await?;
+            let engine = members
+                .engine((hanging + 1) % plan::MEMBERS)
+                .ok_or("a member is down")?;
             let mut failures = Vec::new();
             for _ in 0..2_000 {
                 failures.extend(engine.propose(put()).await.err());
@@ -261,12 +312,15 @@ fn a_killed_leader_is_replaced_within_two_election_timeouts() {
         let failover = async {
             let mut members = members::Members::start(seed).await?;
             let leads = |members: &members::Members| {
-                (0..plan::MEMBERS).any(|number| members.engine(number).is_some_and(|engine| engine.leads()))
+                (0..plan::MEMBERS)
+                    .any(|number| members.engine(number).is_some_and(|engine| engine.leads()))
             };
             while !leads(&members) {
                 sleep(Duration::from_millis(10)).await;
             }
-            members.inject(plan::Fault::Kill(plan::Target::Leader)).await?;
+            members
+                .inject(plan::Fault::Kill(plan::Target::Leader))
+                .await?;
             let killed = Instant::now();
             while !leads(&members) {
                 sleep(Duration::from_millis(10)).await;
@@ -284,17 +338,33 @@ fn a_killed_leader_is_replaced_within_two_election_timeouts() {
 fn requests_continue_soon_after_the_election_timeout() {
     let failover = async |seed| {
         let mut members = members::Members::start(seed).await?;
-        let put = || Command::Put(PutRequest { key: "k".into(), ..PutRequest::default() });
+        let put = || {
+            Command::Put(PutRequest {
+                key: "k".into(),
+                ..PutRequest::default()
+            })
+        };
         let first = members.engine(0).ok_or("a member is down")?;
-        first.propose(put()).await.map_err(|error| error.to_string())?;
+        first
+            .propose(put())
+            .await
+            .map_err(|error| error.to_string())?;
         let number = (members.resolve(plan::Target::Leader) + 1) % plan::MEMBERS;
         let follower = members.engine(number).ok_or("a member is down")?;
-        follower.propose(put()).await.map_err(|error| error.to_string())?;
-        members.inject(plan::Fault::CutOff(plan::Target::Leader)).await?;
+        follower
+            .propose(put())
+            .await
+            .map_err(|error| error.to_string())?;
+        members
+            .inject(plan::Fault::CutOff(plan::Target::Leader))
+            .await?;
         let began = Instant::now();
         let write = async {
             let mut puts = tokio::task::JoinSet::new();
-            while !puts.try_join_next().is_some_and(|is_written| is_written.unwrap()) {
+            while !puts
+                .try_join_next()
+                .is_some_and(|is_written| is_written.unwrap())
+            {
                 let follower = follower.clone();
                 puts.spawn(async move { follower.propose(put()).await.is_ok() });
                 sleep(Duration::from_millis(20)).await;
@@ -304,7 +374,9 @@ fn requests_continue_soon_after_the_election_timeout() {
         read.map_err(|error| error.to_string())?;
         Ok(began.elapsed())
     };
-    let times: Vec<_> = (1..=10).map(|seed| run::in_simulation(seed, failover(seed)).unwrap()).collect();
+    let times: Vec<_> = (1..=10)
+        .map(|seed| run::in_simulation(seed, failover(seed)).unwrap())
+        .collect();
     println!("{times:?}");
     let fastest = times.iter().min().unwrap().as_millis();
     assert!((850..1250).contains(&fastest), "{times:?}");

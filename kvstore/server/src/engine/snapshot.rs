@@ -42,13 +42,27 @@ pub enum SnapshotError {
         "{path} is damaged at byte {offset}: remove this member and add it again, so that it copies the data of the \
          others, or restore its data directory from a backup"
     )]
-    Damaged { path: PathBuf, offset: u64, source: Damage },
+    Damaged {
+        path: PathBuf,
+        offset: u64,
+        source: Damage,
+    },
     /// Another version wrote the file.
-    #[error("{path} has format {format}, but this version reads {known}: use the version that wrote it")]
-    UnknownFormat { path: PathBuf, format: u32, known: u32 },
+    #[error(
+        "{path} has format {format}, but this version reads {known}: use the version that wrote it"
+    )]
+    UnknownFormat {
+        path: PathBuf,
+        format: u32,
+        known: u32,
+    },
     /// A call to the operating system failed.
     #[error("cannot {action} {path}")]
-    Io { action: &'static str, path: PathBuf, source: io::Error },
+    Io {
+        action: &'static str,
+        path: PathBuf,
+        source: io::Error,
+    },
 }
 
 /// How a snapshot is damaged.
@@ -75,7 +89,11 @@ impl SnapshotError {
     }
 
     pub(super) fn io(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
-        move |source| Self::Io { action, path: path.to_owned(), source }
+        move |source| Self::Io {
+            action,
+            path: path.to_owned(),
+            source,
+        }
     }
 }
 
@@ -106,7 +124,8 @@ pub(super) fn list(disk: &dyn Disk, dir: &Path) -> Result<Vec<PathBuf>, Snapshot
 pub(super) fn remove_unfinished(disk: &dyn Disk, dir: &Path) -> Result<(), SnapshotError> {
     for path in files(disk, dir)? {
         if path.extension() == Some(OsStr::new("tmp")) {
-            disk.remove(&path).map_err(SnapshotError::io("remove", &path))?;
+            disk.remove(&path)
+                .map_err(SnapshotError::io("remove", &path))?;
         }
     }
     Ok(())
@@ -134,7 +153,11 @@ pub(super) fn write(
     let path = path(dir, last_applied);
     let draft = path.with_extension("tmp");
     let written = disk.open(&draft, Access::Create).and_then(|file| {
-        let mut out = Buffered { file: &*file, buffer: Vec::new(), offset: 0 };
+        let mut out = Buffered {
+            file: &*file,
+            buffer: Vec::new(),
+            offset: 0,
+        };
         write_to(&mut out, cluster_id, meta, state)?;
         out.flush()?;
         file.sync_all()
@@ -165,13 +188,20 @@ pub(super) fn write_to(
 }
 
 /// Renames a complete and durable snapshot to its final name, and removes older ones.
-pub(super) fn finish(disk: &dyn Disk, dir: &Path, draft: &Path, path: &Path) -> Result<(), SnapshotError> {
-    disk.rename(draft, path).map_err(SnapshotError::io("rename", draft))?;
+pub(super) fn finish(
+    disk: &dyn Disk,
+    dir: &Path,
+    draft: &Path,
+    path: &Path,
+) -> Result<(), SnapshotError> {
+    disk.rename(draft, path)
+        .map_err(SnapshotError::io("rename", draft))?;
     if !planted(PlantedBug::RenameNotSynced) {
         disk.sync_dir(dir).map_err(SnapshotError::io("sync", dir))?;
     }
     for older in list(disk, dir)?.into_iter().filter(|older| **older < *path) {
-        disk.remove(&older).map_err(SnapshotError::io("remove", &older))?;
+        disk.remove(&older)
+            .map_err(SnapshotError::io("remove", &older))?;
     }
     Ok(())
 }
@@ -225,10 +255,11 @@ impl BlockWriter<'_> {
     }
 
     fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
-        let len =
-            u32::try_from(bytes.len()).map_err(|_| io::Error::other("a part of the store is too large"))?;
+        let len = u32::try_from(bytes.len())
+            .map_err(|_| io::Error::other("a part of the store is too large"))?;
         self.out.write_all(&len.to_le_bytes())?;
-        self.out.write_all(&checksum(self.count, bytes).to_le_bytes())?;
+        self.out
+            .write_all(&checksum(self.count, bytes).to_le_bytes())?;
         self.out.write_all(bytes)?;
         self.count += 1;
         Ok(())
@@ -269,10 +300,18 @@ pub(super) fn read_padded(
     multiple: u64,
 ) -> Result<Loaded, SnapshotError> {
     let file = Reader::new(file);
-    let mut reader =
-        BlockReader { path, file: BufReader::new(file), len, offset: 0, count: 0, buffer: BytesMut::new() };
+    let mut reader = BlockReader {
+        path,
+        file: BufReader::new(file),
+        len,
+        offset: 0,
+        count: 0,
+        buffer: BytesMut::new(),
+    };
     reader.header()?;
-    let Block::Head(head) = reader.next()? else { return Err(reader.damaged(Damage::Order)) };
+    let Block::Head(head) = reader.next()? else {
+        return Err(reader.damaged(Damage::Order));
+    };
     let mut store = StoreBuilder::new();
     loop {
         let before = reader.count;
@@ -280,7 +319,9 @@ pub(super) fn read_padded(
             Block::Head(_) => return Err(reader.damaged(Damage::Order)),
             Block::Parts(parts) => {
                 for part in parts {
-                    store.add(part).map_err(|error| reader.damaged(error.into()))?;
+                    store
+                        .add(part)
+                        .map_err(|error| reader.damaged(error.into()))?;
                 }
             }
             Block::End(blocks) if blocks != before => return Err(reader.damaged(Damage::Order)),
@@ -290,9 +331,25 @@ pub(super) fn read_padded(
             Block::End(_) => break,
         }
     }
-    let store = store.finish().map_err(|error| reader.damaged(error.into()))?;
-    let Head { cluster_id, last_applied, membership, alarms, auth, members } = head;
-    let state = State { store, auth, members, alarms, last_applied, membership };
+    let store = store
+        .finish()
+        .map_err(|error| reader.damaged(error.into()))?;
+    let Head {
+        cluster_id,
+        last_applied,
+        membership,
+        alarms,
+        auth,
+        members,
+    } = head;
+    let state = State {
+        store,
+        auth,
+        members,
+        alarms,
+        last_applied,
+        membership,
+    };
     Ok(Loaded { cluster_id, state })
 }
 
@@ -309,7 +366,11 @@ struct BlockReader<'a> {
 
 impl BlockReader<'_> {
     fn damaged(&self, source: Damage) -> SnapshotError {
-        SnapshotError::Damaged { path: self.path.to_owned(), offset: self.offset, source }
+        SnapshotError::Damaged {
+            path: self.path.to_owned(),
+            offset: self.offset,
+            source,
+        }
     }
 
     fn header(&mut self) -> Result<(), SnapshotError> {
@@ -325,7 +386,11 @@ impl BlockReader<'_> {
         }
         if number(8) != FORMAT {
             let (path, format) = (self.path.to_owned(), number(8));
-            return Err(SnapshotError::UnknownFormat { path, format, known: FORMAT });
+            return Err(SnapshotError::UnknownFormat {
+                path,
+                format,
+                known: FORMAT,
+            });
         }
         self.offset += HEADER_LEN as u64;
         Ok(())
@@ -360,7 +425,9 @@ impl BlockReader<'_> {
 
     fn fill(&mut self, bytes: &mut [u8]) -> Result<(), SnapshotError> {
         match self.file.read_exact(bytes) {
-            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Err(self.damaged(Damage::Length)),
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
+                Err(self.damaged(Damage::Length))
+            }
             outcome => outcome.map_err(SnapshotError::io("read", self.path)),
         }
     }

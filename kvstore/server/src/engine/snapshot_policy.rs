@@ -49,7 +49,10 @@ struct Progress {
 
 impl Progress {
     fn now(counters: &Counters) -> Self {
-        Self { requests: counters.requests_applied.get(), bytes: counters.bytes_applied.get() }
+        Self {
+            requests: counters.requests_applied.get(),
+            bytes: counters.bytes_applied.get(),
+        }
     }
 
     /// Whether the log since `last` is long enough for a snapshot.
@@ -75,13 +78,18 @@ struct Follower {
 impl Followers {
     /// Records the last entries of all connected members, and the snapshots that they are receiving. Forgets other
     /// members.
-    fn update(&mut self, now: Instant, members: impl Iterator<Item = (u64, Option<u64>, Option<Transfer>)>) {
+    fn update(
+        &mut self,
+        now: Instant,
+        members: impl Iterator<Item = (u64, Option<u64>, Option<Transfer>)>,
+    ) {
         let updated = members.map(|(member, index, transfer)| {
             let known = self.0.get(&member).filter(|known| known.index == index);
             let follower = match transfer {
-                Some(transfer) => {
-                    Follower { index: index.max(Some(transfer.index)), since: transfer.progress }
-                }
+                Some(transfer) => Follower {
+                    index: index.max(Some(transfer.index)),
+                    since: transfer.progress,
+                },
                 None => known.copied().unwrap_or(Follower { index, since: now }),
             };
             (member, follower)
@@ -91,7 +99,10 @@ impl Followers {
 
     /// Whether a member still writes entries up to `upto`.
     fn need(&self, upto: u64, now: Instant, patience: Duration) -> bool {
-        let mut behind = self.0.values().filter(|follower| follower.index < Some(upto));
+        let mut behind = self
+            .0
+            .values()
+            .filter(|follower| follower.index < Some(upto));
         behind.any(|follower| now.duration_since(follower.since) < patience)
     }
 }
@@ -151,7 +162,12 @@ impl SnapshotSchedule {
     /// Takes a snapshot, and waits until there is one with the entry `index`. `None`: openraft has ended.
     async fn take_snapshot(&self, index: u64) -> Option<()> {
         self.raft.trigger().snapshot().await.ok()?;
-        self.snapshots.newest.subscribe().wait_for(|taken| *taken >= index).await.ok()?;
+        self.snapshots
+            .newest
+            .subscribe()
+            .wait_for(|taken| *taken >= index)
+            .await
+            .ok()?;
         Some(())
     }
 
@@ -175,12 +191,21 @@ impl SnapshotSchedule {
         let heard = metrics.heartbeat.unwrap_or_default();
         let indices = metrics.replication.unwrap_or_default().into_iter();
         let connected = indices.filter(|(member, _)| {
-            heard.get(member).copied().flatten().is_some_and(|last| last.elapsed() <= timeout)
+            heard
+                .get(member)
+                .copied()
+                .flatten()
+                .is_some_and(|last| last.elapsed() <= timeout)
         });
         followers.update(
             now,
-            connected
-                .map(|(member, last)| (member, last.map(|log_id| log_id.index), self.peers.transfer(member))),
+            connected.map(|(member, last)| {
+                (
+                    member,
+                    last.map(|log_id| log_id.index),
+                    self.peers.transfer(member),
+                )
+            }),
         );
         self.log_bytes.load(Ordering::Relaxed) < MAX_LOG_BYTES.max(self.snapshots.bytes())
             && !self.disk_space.is_low()
@@ -190,12 +215,22 @@ impl SnapshotSchedule {
     /// Purges entries up to `upto`, also if another member has not written them. `None`: openraft has ended.
     async fn purge(&self, upto: u64) -> Option<()> {
         self.raft.trigger().purge_log(upto).await.ok()?;
-        let replication = self.raft.metrics().borrow_watched().replication.clone().unwrap_or_default();
+        let replication = self
+            .raft
+            .metrics()
+            .borrow_watched()
+            .replication
+            .clone()
+            .unwrap_or_default();
         for (member, last) in replication {
             // openraft keeps the entries as long as it sends them.
-            if last.is_none_or(|last| last.index < upto) && self.peers.interrupt_replication(member) {
+            if last.is_none_or(|last| last.index < upto) && self.peers.interrupt_replication(member)
+            {
                 let member = format!("{member:016x}");
-                info!(member, "the member is far behind: it gets a snapshot instead of the log");
+                info!(
+                    member,
+                    "the member is far behind: it gets a snapshot instead of the log"
+                );
             }
         }
         Some(())
@@ -226,10 +261,18 @@ mod tests {
         assert!(!needs(19, 8, &[(1, Some(5), None)]));
         assert!(!needs(30, 8, &[(1, Some(5), None)]));
         // It receives a snapshot, and then needs the entries behind it.
-        let transfer = |index, progress| Some(Transfer { index, progress: at(progress) });
+        let transfer = |index, progress| {
+            Some(Transfer {
+                index,
+                progress: at(progress),
+            })
+        };
         assert!(needs(40, 8, &[(1, Some(5), transfer(7, 39))]));
         assert!(!needs(40, 8, &[(1, Some(5), transfer(8, 39))]));
-        assert!(!needs(50, 8, &[(1, Some(5), transfer(7, 40))]), "the transfer hangs");
+        assert!(
+            !needs(50, 8, &[(1, Some(5), transfer(7, 40))]),
+            "the transfer hangs"
+        );
         // It was not connected meanwhile.
         assert!(!needs(51, 8, &[]));
         assert!(needs(52, 8, &[(1, None, None)]));

@@ -47,7 +47,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
     async fn apply<Entries>(&mut self, mut entries: Entries) -> io::Result<()>
     where
-        Entries: Stream<Item = io::Result<(Entry, Option<ApplyResponder<TypeConfig>>)>> + Unpin + Send,
+        Entries:
+            Stream<Item = io::Result<(Entry, Option<ApplyResponder<TypeConfig>>)>> + Unpin + Send,
     {
         let mut batch = ApplyBatch::default();
         while let Some(entry) = entries.next().await {
@@ -63,11 +64,21 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
         // Cheap: the copy shares keys and values. Reads continue meanwhile.
         let state = Arc::new(self.shared.state().clone());
-        SnapshotBuilder { state, snapshots: self.snapshots.clone() }
+        SnapshotBuilder {
+            state,
+            snapshots: self.snapshots.clone(),
+        }
     }
 
-    async fn install_snapshot(&mut self, meta: &SnapshotMeta, received: SnapshotFile) -> io::Result<()> {
-        let (disk, dir) = (Arc::clone(&self.snapshots.platform.disk), self.snapshots.dir.clone());
+    async fn install_snapshot(
+        &mut self,
+        meta: &SnapshotMeta,
+        received: SnapshotFile,
+    ) -> io::Result<()> {
+        let (disk, dir) = (
+            Arc::clone(&self.snapshots.platform.disk),
+            self.snapshots.dir.clone(),
+        );
         let named = snapshot::path(&dir, meta.last_log_id);
         let (path, file) = (named.clone(), Arc::clone(&received.file));
         let loaded = self.snapshots.blocking(move || {
@@ -81,7 +92,11 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             Ok(state)
         });
         let state = loaded.await?;
-        self.snapshots.replace(Current { meta: meta.clone(), path: named, file });
+        self.snapshots.replace(Current {
+            meta: meta.clone(),
+            path: named,
+            file,
+        });
         self.shared.install(state);
         Ok(())
     }

@@ -67,13 +67,28 @@ pub(super) async fn open_storage(
         let (options, platform_in, context) = (options.clone(), platform.clone(), context.clone());
         platform
             .blocking(move || {
-                let Platform { disk, preallocation, .. } = &platform_in;
+                let Platform {
+                    disk,
+                    preallocation,
+                    ..
+                } = &platform_in;
                 recover(&options, new_identity, disk, *preallocation, &context)
             })
             .await
     };
-    let recovered = recovered.map_err(|error| OpenError::Failed { reason: error.to_string() })??;
-    let Recovered { identity, mut log, shared_log, writer, queue, disk_space, state, snapshot } = recovered;
+    let recovered = recovered.map_err(|error| OpenError::Failed {
+        reason: error.to_string(),
+    })??;
+    let Recovered {
+        identity,
+        mut log,
+        shared_log,
+        writer,
+        queue,
+        disk_space,
+        state,
+        snapshot,
+    } = recovered;
 
     let snapshots = Snapshots {
         platform: platform.clone(),
@@ -87,13 +102,22 @@ pub(super) async fn open_storage(
     };
     let needed_log_bytes = writer.needed_bytes();
     let tasks = Tasks::default();
-    if let Some(writer) = spawn_writer(&tasks, platform, writer, queue, snapshots.dir_lock.clone()) {
+    if let Some(writer) = spawn_writer(&tasks, platform, writer, queue, snapshots.dir_lock.clone())
+    {
         log.enable_inline_writes(writer, identity.member_id, state.membership.membership());
     }
     if options.cluster.force_new && new_identity.is_none() {
         // If this fails, `log` is dropped, and its writer ends.
         let (membership, last_applied) = (&state.membership, state.last_applied);
-        force_new_cluster(&mut log, &shared_log, membership, last_applied, options, identity).await?;
+        force_new_cluster(
+            &mut log,
+            &shared_log,
+            membership,
+            last_applied,
+            options,
+            identity,
+        )
+        .await?;
     }
     let shared = Shared::new(
         state,
@@ -104,12 +128,25 @@ pub(super) async fn open_storage(
         Arc::clone(&context.counters),
     );
     let shared = Arc::new(shared);
-    Ok(Storage { identity, log, shared_log, needed_log_bytes, disk_space, shared, snapshots, context, tasks })
+    Ok(Storage {
+        identity,
+        log,
+        shared_log,
+        needed_log_bytes,
+        disk_space,
+        shared,
+        snapshots,
+        context,
+        tasks,
+    })
 }
 
 /// Runs the writer of the log in a thread of its own. Returns it for those who write small entries
 /// themselves.
-#[cfg_attr(not(test), expect(clippy::unnecessary_wraps, reason = "simulated members have no thread"))]
+#[cfg_attr(
+    not(test),
+    expect(clippy::unnecessary_wraps, reason = "simulated members have no thread")
+)]
 fn spawn_writer(
     tasks: &Tasks,
     platform: &Platform,
@@ -122,7 +159,9 @@ fn spawn_writer(
     let close = move |wal: Wal| dir_lock.release(|| drop(wal));
     #[cfg(test)]
     if let Some(host) = platform.simulated.clone() {
-        tasks.spawn(NAME, async move { close(writer.run_simulated(queue, host).await) });
+        tasks.spawn(NAME, async move {
+            close(writer.run_simulated(queue, host).await)
+        });
         return None;
     }
     let _ = platform;
@@ -155,20 +194,35 @@ pub(super) fn recover(
     let mut visit = |location: &FrameLocation, payload: &[u8]| {
         replay.frame(location.number(), payload, Some(location));
     };
-    let (wal, opened) =
-        Wal::open_on(Arc::clone(disk), &wal_dir, options.wal, preallocation, &new_prologue, &mut visit)?;
+    let (wal, opened) = Wal::open_on(
+        Arc::clone(disk),
+        &wal_dir,
+        options.wal,
+        preallocation,
+        &new_prologue,
+        &mut visit,
+    )?;
     log_location::save(&**disk, options)?;
     let replayed = replay.finish(opened.prologue.as_deref().unwrap_or(&new_prologue));
-    let replayed =
-        replayed.map_err(|error| OpenError::Log { path: wal_dir.clone(), source: error.into() })?;
+    let replayed = replayed.map_err(|error| OpenError::Log {
+        path: wal_dir.clone(),
+        source: error.into(),
+    })?;
     let identity = replayed.identity;
     let (log, writer) = replayed.into_parts();
 
     let (mut state, snapshot) = read_snapshot(&**disk, &snapshot_dir, identity, &log)?;
     check_fit(&log, &state, &wal_dir, &snapshot_dir)?;
-    let from = state.last_applied.map_or(0, |last| last.index.saturating_add(1));
-    let upto = log.committed.map_or(0, |committed| committed.index.saturating_add(1));
-    let unreadable = |error: ReadError| OpenError::Log { path: wal_dir.clone(), source: error.into() };
+    let from = state
+        .last_applied
+        .map_or(0, |last| last.index.saturating_add(1));
+    let upto = log
+        .committed
+        .map_or(0, |committed| committed.index.saturating_add(1));
+    let unreadable = |error: ReadError| OpenError::Log {
+        path: wal_dir.clone(),
+        source: error.into(),
+    };
     for entry in log.read(from..upto) {
         state.apply(&entry.map_err(unreadable)?, |_, _, _| {});
     }
@@ -181,7 +235,16 @@ pub(super) fn recover(
     let (log, shared_log, queue) = LogStore::new(log);
     let disk_space = wal.disk_space();
     let writer = writer.writer(wal, shared_log.clone(), context.clone());
-    Ok(Recovered { identity, log, shared_log, writer, queue, disk_space, state, snapshot })
+    Ok(Recovered {
+        identity,
+        log,
+        shared_log,
+        writer,
+        queue,
+        disk_space,
+        state,
+        snapshot,
+    })
 }
 
 /// Reads the newest snapshot, if there is one.
@@ -195,7 +258,9 @@ fn read_snapshot(
     let Some(path) = snapshot::list(disk, dir)?.into_iter().next() else {
         return Ok((State::default(), None));
     };
-    let file = disk.open(&path, Access::Read).map_err(OpenError::io("open", &path))?;
+    let file = disk
+        .open(&path, Access::Read)
+        .map_err(OpenError::io("open", &path))?;
     let loaded = snapshot::read(&path, &*file)?;
     // A log without a vote is new, so the old one is gone. `check_fit` reports that.
     if loaded.cluster_id != identity.cluster_id && log.vote.is_some() {
@@ -212,19 +277,35 @@ fn read_snapshot(
 /// Total size of the files in a directory. Files that cannot be read count as empty.
 pub(super) fn dir_bytes(disk: &dyn Disk, dir: &Path) -> u64 {
     let files = disk.list(dir).unwrap_or_default();
-    files.iter().filter_map(|path| disk.file_len(path).ok()).sum()
+    files
+        .iter()
+        .filter_map(|path| disk.file_len(path).ok())
+        .sum()
 }
 
 /// Checks that the log continues where the snapshot ends, or begins before.
-fn check_fit(log: &MemoryLog, state: &State, wal_dir: &Path, snapshot_dir: &Path) -> Result<(), OpenError> {
+fn check_fit(
+    log: &MemoryLog,
+    state: &State,
+    wal_dir: &Path,
+    snapshot_dir: &Path,
+) -> Result<(), OpenError> {
     if log.purged.map(|purged| purged.index) > state.last_applied.map(|last| last.index) {
         let index = log.purged.map_or(0, |purged| purged.index);
-        return Err(OpenError::SnapshotLost { path: snapshot_dir.to_owned(), index });
+        return Err(OpenError::SnapshotLost {
+            path: snapshot_dir.to_owned(),
+            index,
+        });
     }
     // A member votes in a term before it applies an entry of it.
     let voted = log.vote.map(|vote| vote.leader_id().term);
-    if state.last_applied.is_some_and(|last| Some(**last.committed_leader_id()) > voted) {
-        return Err(OpenError::LogLost { path: wal_dir.to_owned() });
+    if state
+        .last_applied
+        .is_some_and(|last| Some(**last.committed_leader_id()) > voted)
+    {
+        return Err(OpenError::LogLost {
+            path: wal_dir.to_owned(),
+        });
     }
     Ok(())
 }

@@ -26,7 +26,11 @@ pub(super) struct Tasks {
 }
 
 impl Tasks {
-    pub(super) fn spawn(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
+    pub(super) fn spawn(
+        &self,
+        name: &'static str,
+        task: impl Future<Output = ()> + Send + 'static,
+    ) {
         self.add(name, self.tracker.spawn(task));
     }
 
@@ -41,7 +45,10 @@ impl Tasks {
     }
 
     fn add(&self, name: &'static str, handle: JoinHandle<()>) {
-        self.handles.lock().unwrap_or_else(PoisonError::into_inner).push((name, handle));
+        self.handles
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .push((name, handle));
     }
 
     /// Waits until all tasks have ended.
@@ -54,7 +61,10 @@ impl Tasks {
         let mut outcome = Ok(());
         for (task, handle) in handles {
             if let Err(error) = handle.await {
-                outcome = outcome.and(Err(ShutdownError::Panicked { task, reason: error.to_string() }));
+                outcome = outcome.and(Err(ShutdownError::Panicked {
+                    task,
+                    reason: error.to_string(),
+                }));
             }
         }
         // Another call of this function may have taken handles, so wait for their tasks, too.

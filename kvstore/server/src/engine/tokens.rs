@@ -28,7 +28,10 @@ struct Token {
 
 impl Tokens {
     pub(super) fn new(ttl: Duration) -> Self {
-        Self { ttl, by_text: HashMap::new() }
+        Self {
+            ttl,
+            by_text: HashMap::new(),
+        }
     }
 
     /// Updates the tokens after a command about users was applied.
@@ -36,10 +39,15 @@ impl Tokens {
         match outcome {
             AuthOutcome::Done => {}
             AuthOutcome::Disabled => self.clear(),
-            AuthOutcome::TokensRevoked { user } => self.by_text.retain(|_, token| *token.user != **user),
+            AuthOutcome::TokensRevoked { user } => {
+                self.by_text.retain(|_, token| *token.user != **user)
+            }
             AuthOutcome::Authenticated { user, token: text } => {
                 self.make_room(now);
-                let token = Token { user: user.as_str().into(), expires: now + self.ttl };
+                let token = Token {
+                    user: user.as_str().into(),
+                    expires: now + self.ttl,
+                };
                 self.by_text.insert(text.clone(), token);
             }
         }
@@ -67,7 +75,8 @@ impl Tokens {
         self.by_text.retain(|_, token| token.expires > now);
         // Drop a quarter at once, so that the next tokens need no scan.
         if self.by_text.len() >= CAPACITY {
-            let mut expiries: Vec<Instant> = self.by_text.values().map(|token| token.expires).collect();
+            let mut expiries: Vec<Instant> =
+                self.by_text.values().map(|token| token.expires).collect();
             let (_, kept_from, _) = expiries.select_nth_unstable(CAPACITY / 4);
             let kept_from = *kept_from;
             self.by_text.retain(|_, token| token.expires > kept_from);
@@ -83,7 +92,13 @@ mod tests {
 
     fn assign(tokens: &mut Tokens, now: Instant, user: &str, secret: &str) {
         let token = format!("{secret}.7");
-        tokens.update(now, &AuthOutcome::Authenticated { user: user.into(), token });
+        tokens.update(
+            now,
+            &AuthOutcome::Authenticated {
+                user: user.into(),
+                token,
+            },
+        );
     }
 
     #[test]
@@ -94,7 +109,11 @@ mod tests {
         assert_eq!(tokens.user(start + TTL, "x.7").as_deref(), Some("a"));
         assert_eq!(tokens.user(start, "x.8"), None);
         assert_eq!(tokens.user(start + TTL * 2, "x.7"), None);
-        assert_eq!(tokens.user(start, "x.7"), None, "an expired token is not renewed");
+        assert_eq!(
+            tokens.user(start, "x.7"),
+            None,
+            "an expired token is not renewed"
+        );
     }
 
     #[test]
@@ -113,7 +132,12 @@ mod tests {
     fn the_number_of_tokens_is_bounded_and_the_newest_are_kept() {
         let (mut tokens, start) = (Tokens::new(TTL), Instant::now());
         for (step, secret) in (0u32..).zip(0..CAPACITY * 2) {
-            assign(&mut tokens, start + Duration::from_micros(1) * step, "a", &secret.to_string());
+            assign(
+                &mut tokens,
+                start + Duration::from_micros(1) * step,
+                "a",
+                &secret.to_string(),
+            );
             assert!(tokens.by_text.len() <= CAPACITY);
         }
         let newest = format!("{}.7", CAPACITY * 2 - 1);

@@ -88,8 +88,10 @@ impl Api {
     {
         let path = request.uri().path();
         let headers = request.headers();
-        let checked =
-            self.service.check_learner(path, headers).and_then(|()| self.service.check_headers(headers));
+        let checked = self
+            .service
+            .check_learner(path, headers)
+            .and_then(|()| self.service.check_headers(headers));
         if let Err(refusal) = checked {
             return Box::pin(ready(Ok(refusal.into_http())));
         }
@@ -109,7 +111,11 @@ impl Api {
                 })
             }};
         }
-        let path = request.uri().path().strip_prefix('/').and_then(|path| path.split_once('/'));
+        let path = request
+            .uri()
+            .path()
+            .strip_prefix('/')
+            .and_then(|path| path.split_once('/'));
         let (service, method) = path.unzip();
         if is_unary_kv(service.unwrap_or_default(), method.unwrap_or_default()) {
             match method {
@@ -145,7 +151,9 @@ pub(crate) fn is_unary_kv(service: &str, method: &str) -> bool {
 impl Service {
     /// The largest message that gRPC accepts, in bytes.
     pub(crate) fn max_message(&self) -> usize {
-        self.settings().max_request_bytes.saturating_add(OVERHEAD_BYTES)
+        self.settings()
+            .max_request_bytes
+            .saturating_add(OVERHEAD_BYTES)
     }
 }
 

@@ -19,7 +19,9 @@ use users::{permission_from_proto, permission_to_proto};
 /// The response to a change, which has only a header.
 macro_rules! changed {
     ($response:ident, $header:expr) => {
-        Ok(Response::new(pb::$response { header: Some($header) }))
+        Ok(Response::new(pb::$response {
+            header: Some($header),
+        }))
     };
 }
 
@@ -31,13 +33,22 @@ impl pb::auth_server::Auth for Service {
     ) -> Result<Response<pb::AuthStatusResponse>, Status> {
         if self.authorizer().options().is_none() {
             let header = Some(self.header_now());
-            return Ok(Response::new(pb::AuthStatusResponse { header, enabled: false, auth_revision: 0 }));
+            return Ok(Response::new(pb::AuthStatusResponse {
+                header,
+                enabled: false,
+                auth_revision: 0,
+            }));
         }
         // Clients ask whether they have to log in, as in etcd since 3.6.
         self.engine().read_barrier().await?;
         let state = |auth: &AuthStore| (auth.is_enabled(), auth.revision());
-        let (header, (enabled, auth_revision)) = (self.header_now(), state(&self.engine().auth().borrow()));
-        Ok(Response::new(pb::AuthStatusResponse { header: Some(header), enabled, auth_revision }))
+        let (header, (enabled, auth_revision)) =
+            (self.header_now(), state(&self.engine().auth().borrow()));
+        Ok(Response::new(pb::AuthStatusResponse {
+            header: Some(header),
+            enabled,
+            auth_revision,
+        }))
     }
 
     async fn authenticate(
@@ -50,7 +61,10 @@ impl pb::auth_server::Auth for Service {
         };
         let pb::AuthenticateRequest { name, password } = request.into_inner();
         let (header, token) = self.authenticated(name, password, options).await?;
-        Ok(Response::new(pb::AuthenticateResponse { header: Some(header), token }))
+        Ok(Response::new(pb::AuthenticateResponse {
+            header: Some(header),
+            token,
+        }))
     }
 
     async fn auth_disable(
@@ -58,17 +72,26 @@ impl pb::auth_server::Auth for Service {
         request: Request<pb::AuthDisableRequest>,
     ) -> Result<Response<pb::AuthDisableResponse>, Status> {
         if self.authorizer().options().is_none() {
-            self.permissions(&Credentials::of(request.extensions()))?.root()?;
+            self.permissions(&Credentials::of(request.extensions()))?
+                .root()?;
             return changed!(AuthDisableResponse, self.header_now());
         }
-        changed!(AuthDisableResponse, self.change(request, async |_, _| Ok(AuthChange::Disable)).await?)
+        changed!(
+            AuthDisableResponse,
+            self.change(request, async |_, _| Ok(AuthChange::Disable))
+                .await?
+        )
     }
 
     async fn auth_enable(
         &self,
         request: Request<pb::AuthEnableRequest>,
     ) -> Result<Response<pb::AuthEnableResponse>, Status> {
-        changed!(AuthEnableResponse, self.change(request, async |_, _| Ok(AuthChange::Enable)).await?)
+        changed!(
+            AuthEnableResponse,
+            self.change(request, async |_, _| Ok(AuthChange::Enable))
+                .await?
+        )
     }
 
     async fn user_add(
@@ -76,11 +99,23 @@ impl pb::auth_server::Auth for Service {
         request: Request<pb::AuthUserAddRequest>,
     ) -> Result<Response<pb::AuthUserAddResponse>, Status> {
         let header = self.change(request, async |request, options| {
-            let pb::AuthUserAddRequest { name, password, options: how, .. } = request;
+            let pb::AuthUserAddRequest {
+                name,
+                password,
+                options: how,
+                ..
+            } = request;
             let no_password = how.is_some_and(|how| how.no_password);
-            let password_hash =
-                if no_password { bytes::Bytes::new() } else { self.hashed(password, options).await? };
-            Ok(AuthChange::UserAdd { name, password_hash, no_password })
+            let password_hash = if no_password {
+                bytes::Bytes::new()
+            } else {
+                self.hashed(password, options).await?
+            };
+            Ok(AuthChange::UserAdd {
+                name,
+                password_hash,
+                no_password,
+            })
         });
         changed!(AuthUserAddResponse, header.await?)
     }
@@ -93,12 +128,16 @@ impl pb::auth_server::Auth for Service {
         let look = self.read_users(&request, |auth, by| {
             let name = &request.get_ref().name;
             // Users may see their own roles.
-            auth.check_root(by).or_else(|refused| if name == by { Ok(()) } else { Err(refused) })?;
+            auth.check_root(by)
+                .or_else(|refused| if name == by { Ok(()) } else { Err(refused) })?;
             let user = auth.user(name).ok_or(AuthError::UserNotFound)?;
             Ok(user.roles.iter().cloned().collect())
         });
         let (header, roles) = look.await?;
-        Ok(Response::new(pb::AuthUserGetResponse { header: Some(header), roles }))
+        Ok(Response::new(pb::AuthUserGetResponse {
+            header: Some(header),
+            roles,
+        }))
     }
 
     async fn user_list(
@@ -107,18 +146,23 @@ impl pb::auth_server::Auth for Service {
     ) -> Result<Response<pb::AuthUserListResponse>, Status> {
         self.auth_options(&request)?;
         let look = self.read_users(&request, |auth, by| {
-            auth.check_root(by).map(|()| auth.users().map(|(name, _)| name.to_owned()).collect())
+            auth.check_root(by)
+                .map(|()| auth.users().map(|(name, _)| name.to_owned()).collect())
         });
         let (header, users) = look.await?;
-        Ok(Response::new(pb::AuthUserListResponse { header: Some(header), users }))
+        Ok(Response::new(pb::AuthUserListResponse {
+            header: Some(header),
+            users,
+        }))
     }
 
     async fn user_delete(
         &self,
         request: Request<pb::AuthUserDeleteRequest>,
     ) -> Result<Response<pb::AuthUserDeleteResponse>, Status> {
-        let header =
-            self.change(request, async |request, _| Ok(AuthChange::UserDelete { name: request.name }));
+        let header = self.change(request, async |request, _| {
+            Ok(AuthChange::UserDelete { name: request.name })
+        });
         changed!(AuthUserDeleteResponse, header.await?)
     }
 
@@ -127,9 +171,16 @@ impl pb::auth_server::Auth for Service {
         request: Request<pb::AuthUserChangePasswordRequest>,
     ) -> Result<Response<pb::AuthUserChangePasswordResponse>, Status> {
         let header = self.change(request, async |request, options| {
-            let pb::AuthUserChangePasswordRequest { name, password, hashed_password } = request;
+            let pb::AuthUserChangePasswordRequest {
+                name,
+                password,
+                hashed_password,
+            } = request;
             let password_hash = self.rehashed(password, hashed_password, options).await?;
-            Ok(AuthChange::UserChangePassword { name, password_hash })
+            Ok(AuthChange::UserChangePassword {
+                name,
+                password_hash,
+            })
         });
         changed!(AuthUserChangePasswordResponse, header.await?)
     }
@@ -139,7 +190,10 @@ impl pb::auth_server::Auth for Service {
         request: Request<pb::AuthUserGrantRoleRequest>,
     ) -> Result<Response<pb::AuthUserGrantRoleResponse>, Status> {
         let header = self.change(request, async |request, _| {
-            Ok(AuthChange::UserGrantRole { user: request.user, role: request.role })
+            Ok(AuthChange::UserGrantRole {
+                user: request.user,
+                role: request.role,
+            })
         });
         changed!(AuthUserGrantRoleResponse, header.await?)
     }
@@ -149,7 +203,10 @@ impl pb::auth_server::Auth for Service {
         request: Request<pb::AuthUserRevokeRoleRequest>,
     ) -> Result<Response<pb::AuthUserRevokeRoleResponse>, Status> {
         let header = self.change(request, async |request, _| {
-            Ok(AuthChange::UserRevokeRole { user: request.name, role: request.role })
+            Ok(AuthChange::UserRevokeRole {
+                user: request.name,
+                role: request.role,
+            })
         });
         changed!(AuthUserRevokeRoleResponse, header.await?)
     }
@@ -158,7 +215,9 @@ impl pb::auth_server::Auth for Service {
         &self,
         request: Request<pb::AuthRoleAddRequest>,
     ) -> Result<Response<pb::AuthRoleAddResponse>, Status> {
-        let header = self.change(request, async |request, _| Ok(AuthChange::RoleAdd { name: request.name }));
+        let header = self.change(request, async |request, _| {
+            Ok(AuthChange::RoleAdd { name: request.name })
+        });
         changed!(AuthRoleAddResponse, header.await?)
     }
 
@@ -171,12 +230,16 @@ impl pb::auth_server::Auth for Service {
             let name = &request.get_ref().role;
             // Users may see the permissions of their own roles.
             let is_own = auth.user(by).is_some_and(|user| user.roles.contains(name));
-            auth.check_root(by).or_else(|refused| if is_own { Ok(()) } else { Err(refused) })?;
+            auth.check_root(by)
+                .or_else(|refused| if is_own { Ok(()) } else { Err(refused) })?;
             let role = auth.role(name).ok_or(AuthError::RoleNotFound)?;
             Ok(role.permissions.iter().map(permission_to_proto).collect())
         });
         let (header, perm) = look.await?;
-        Ok(Response::new(pb::AuthRoleGetResponse { header: Some(header), perm }))
+        Ok(Response::new(pb::AuthRoleGetResponse {
+            header: Some(header),
+            perm,
+        }))
     }
 
     async fn role_list(
@@ -185,18 +248,23 @@ impl pb::auth_server::Auth for Service {
     ) -> Result<Response<pb::AuthRoleListResponse>, Status> {
         self.auth_options(&request)?;
         let look = self.read_users(&request, |auth, by| {
-            auth.check_root(by).map(|()| auth.roles().map(|(name, _)| name.to_owned()).collect())
+            auth.check_root(by)
+                .map(|()| auth.roles().map(|(name, _)| name.to_owned()).collect())
         });
         let (header, roles) = look.await?;
-        Ok(Response::new(pb::AuthRoleListResponse { header: Some(header), roles }))
+        Ok(Response::new(pb::AuthRoleListResponse {
+            header: Some(header),
+            roles,
+        }))
     }
 
     async fn role_delete(
         &self,
         request: Request<pb::AuthRoleDeleteRequest>,
     ) -> Result<Response<pb::AuthRoleDeleteResponse>, Status> {
-        let header =
-            self.change(request, async |request, _| Ok(AuthChange::RoleDelete { name: request.role }));
+        let header = self.change(request, async |request, _| {
+            Ok(AuthChange::RoleDelete { name: request.role })
+        });
         changed!(AuthRoleDeleteResponse, header.await?)
     }
 
@@ -206,7 +274,10 @@ impl pb::auth_server::Auth for Service {
     ) -> Result<Response<pb::AuthRoleGrantPermissionResponse>, Status> {
         let header = self.change(request, async |request, _| {
             let permission = request.perm.map(permission_from_proto);
-            Ok(AuthChange::RoleGrantPermission { role: request.name, permission })
+            Ok(AuthChange::RoleGrantPermission {
+                role: request.name,
+                permission,
+            })
         });
         changed!(AuthRoleGrantPermissionResponse, header.await?)
     }
@@ -216,8 +287,16 @@ impl pb::auth_server::Auth for Service {
         request: Request<pb::AuthRoleRevokePermissionRequest>,
     ) -> Result<Response<pb::AuthRoleRevokePermissionResponse>, Status> {
         let header = self.change(request, async |request, _| {
-            let pb::AuthRoleRevokePermissionRequest { role, key, range_end } = request;
-            Ok(AuthChange::RoleRevokePermission { role, key, range_end })
+            let pb::AuthRoleRevokePermissionRequest {
+                role,
+                key,
+                range_end,
+            } = request;
+            Ok(AuthChange::RoleRevokePermission {
+                role,
+                key,
+                range_end,
+            })
         });
         changed!(AuthRoleRevokePermissionResponse, header.await?)
     }

@@ -25,7 +25,11 @@ impl Service {
                 name: member.name,
                 peer_ur_ls: member.peer_urls,
                 // The URLs that this member published may not have been applied yet.
-                client_ur_ls: if is_this { self.advertise().to_vec() } else { member.client_urls },
+                client_ur_ls: if is_this {
+                    self.advertise().to_vec()
+                } else {
+                    member.client_urls
+                },
                 is_learner: member.is_learner,
             }
         };
@@ -44,7 +48,8 @@ impl pb::cluster_server::Cluster for Service {
         &self,
         request: Request<pb::MemberListRequest>,
     ) -> Result<Response<pb::MemberListResponse>, Status> {
-        self.authorize(&Credentials::of(request.extensions()), |_| Ok(())).await?;
+        self.authorize(&Credentials::of(request.extensions()), |_| Ok(()))
+            .await?;
         if request.get_ref().linearizable {
             self.engine().read_barrier().await?;
         }
@@ -56,21 +61,30 @@ impl pb::cluster_server::Cluster for Service {
         &self,
         request: Request<pb::MemberAddRequest>,
     ) -> Result<Response<pb::MemberAddResponse>, Status> {
-        self.authorize_member_change(Credentials::of(request.extensions())).await?;
-        let pb::MemberAddRequest { peer_ur_ls, is_learner } = request.into_inner();
+        self.authorize_member_change(Credentials::of(request.extensions()))
+            .await?;
+        let pb::MemberAddRequest {
+            peer_ur_ls,
+            is_learner,
+        } = request.into_inner();
         let id = self.engine().add_member(peer_ur_ls, is_learner).await?;
         // The leader may be another member. Its change is applied here after the read barrier.
         self.engine().read_barrier().await?;
         let (header, members) = (Some(self.members_header()), self.members());
         let member = members.iter().find(|member| member.id == id).cloned();
-        Ok(Response::new(pb::MemberAddResponse { header, member, members }))
+        Ok(Response::new(pb::MemberAddResponse {
+            header,
+            member,
+            members,
+        }))
     }
 
     async fn member_remove(
         &self,
         request: Request<pb::MemberRemoveRequest>,
     ) -> Result<Response<pb::MemberRemoveResponse>, Status> {
-        self.authorize_member_change(Credentials::of(request.extensions())).await?;
+        self.authorize_member_change(Credentials::of(request.extensions()))
+            .await?;
         let id = request.get_ref().id;
         self.engine().remove_member(id).await?;
         let (header, mut members) = (Some(self.members_header()), self.members());
@@ -83,7 +97,8 @@ impl pb::cluster_server::Cluster for Service {
         &self,
         request: Request<pb::MemberUpdateRequest>,
     ) -> Result<Response<pb::MemberUpdateResponse>, Status> {
-        self.authorize_member_change(Credentials::of(request.extensions())).await?;
+        self.authorize_member_change(Credentials::of(request.extensions()))
+            .await?;
         let pb::MemberUpdateRequest { id, peer_ur_ls } = request.into_inner();
         self.engine().update_member(id, peer_ur_ls).await?;
         self.engine().read_barrier().await?;
@@ -95,7 +110,8 @@ impl pb::cluster_server::Cluster for Service {
         &self,
         request: Request<pb::MemberPromoteRequest>,
     ) -> Result<Response<pb::MemberPromoteResponse>, Status> {
-        self.authorize_member_change(Credentials::of(request.extensions())).await?;
+        self.authorize_member_change(Credentials::of(request.extensions()))
+            .await?;
         self.engine().promote_member(request.get_ref().id).await?;
         self.engine().read_barrier().await?;
         let (header, members) = (Some(self.members_header()), self.members());

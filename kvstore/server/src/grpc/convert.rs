@@ -5,9 +5,9 @@
 
 use bytes::Bytes;
 use landbridge_kvstore_store::{
-    Compare, CompareOperator, CompareTarget, DeleteRequest, DeleteResponse, Event, KeyRange, KeyValue,
-    LeaseId, Op, OpResponse, OpResult, PutRequest, PutResponse, RangeRequest, RangeResponse, SortOrder,
-    SortTarget, StoreError, TxnRequest, TxnResponse,
+    Compare, CompareOperator, CompareTarget, DeleteRequest, DeleteResponse, Event, KeyRange,
+    KeyValue, LeaseId, Op, OpResponse, OpResult, PutRequest, PutResponse, RangeRequest,
+    RangeResponse, SortOrder, SortTarget, StoreError, TxnRequest, TxnResponse,
 };
 use tonic::Status;
 
@@ -76,7 +76,10 @@ pub(super) fn put(request: &pb::PutRequest) -> Result<PutRequest, Status> {
 }
 
 pub(super) fn delete(request: &pb::DeleteRangeRequest) -> Result<DeleteRequest, Status> {
-    Ok(DeleteRequest { range: key_range(&request.key, &request.range_end)?, prev_kv: request.prev_kv })
+    Ok(DeleteRequest {
+        range: key_range(&request.key, &request.range_end)?,
+        prev_kv: request.prev_kv,
+    })
 }
 
 /// Converts a transaction. It may have `max_ops` compares, and `max_ops` operations in each branch; nested
@@ -97,17 +100,36 @@ pub(super) fn txn(request: pb::TxnRequest, max_ops: usize) -> Result<TxnRequest,
 /// Returns the number of compares and operations, including nested ones.
 fn size(txn: &TxnRequest) -> usize {
     let ops = txn.success.iter().chain(&txn.failure);
-    let inner = ops.map(|op| 1 + if let Op::Txn(inner) = op { size(inner) } else { 0 });
+    let inner = ops.map(|op| {
+        1 + if let Op::Txn(inner) = op {
+            size(inner)
+        } else {
+            0
+        }
+    });
     txn.compare.len() + inner.sum::<usize>()
 }
 
 fn nested_txn(request: pb::TxnRequest, max_ops: usize) -> Result<TxnRequest, Status> {
-    let longest = request.compare.len().max(request.success.len()).max(request.failure.len());
-    let left = max_ops.checked_sub(longest).ok_or_else(|| status::refused(StoreError::TooManyOps))?;
-    let ops =
-        |ops: Vec<pb::RequestOp>| ops.into_iter().map(|request| op(request, left)).collect::<Result<_, _>>();
+    let longest = request
+        .compare
+        .len()
+        .max(request.success.len())
+        .max(request.failure.len());
+    let left = max_ops
+        .checked_sub(longest)
+        .ok_or_else(|| status::refused(StoreError::TooManyOps))?;
+    let ops = |ops: Vec<pb::RequestOp>| {
+        ops.into_iter()
+            .map(|request| op(request, left))
+            .collect::<Result<_, _>>()
+    };
     Ok(TxnRequest {
-        compare: request.compare.into_iter().map(compare).collect::<Result<_, _>>()?,
+        compare: request
+            .compare
+            .into_iter()
+            .map(compare)
+            .collect::<Result<_, _>>()?,
         success: ops(request.success)?,
         failure: ops(request.failure)?,
     })
@@ -133,7 +155,11 @@ fn compare(request: pb::Compare) -> Result<Compare, Status> {
         Ok(CompareResult::Greater) => CompareOperator::Greater,
         Ok(CompareResult::Less) => CompareOperator::Less,
         Ok(CompareResult::NotEqual) => CompareOperator::NotEqual,
-        Err(error) => return Err(Status::invalid_argument(format!("etcdserver: unknown compare: {error}"))),
+        Err(error) => {
+            return Err(Status::invalid_argument(format!(
+                "etcdserver: unknown compare: {error}"
+            )));
+        }
     };
     // A value of another kind than the target counts as unset, which is 0.
     let target = match (Target::try_from(request.target), request.target_union) {
@@ -143,17 +169,27 @@ fn compare(request: pb::Compare) -> Result<Compare, Status> {
             CompareTarget::CreateRevision(given)
         }
         (Ok(Target::Create), _) => CompareTarget::CreateRevision(0),
-        (Ok(Target::Mod), Some(TargetUnion::ModRevision(given))) => CompareTarget::ModRevision(given),
+        (Ok(Target::Mod), Some(TargetUnion::ModRevision(given))) => {
+            CompareTarget::ModRevision(given)
+        }
         (Ok(Target::Mod), _) => CompareTarget::ModRevision(0),
-        (Ok(Target::Value), Some(TargetUnion::Value(given))) => CompareTarget::Value(copy_bytes(&given)),
+        (Ok(Target::Value), Some(TargetUnion::Value(given))) => {
+            CompareTarget::Value(copy_bytes(&given))
+        }
         (Ok(Target::Value), _) => CompareTarget::Value(Bytes::new()),
         (Ok(Target::Lease), Some(TargetUnion::Lease(given))) => CompareTarget::Lease(given),
         (Ok(Target::Lease), _) => CompareTarget::Lease(0),
         (Err(error), _) => {
-            return Err(Status::invalid_argument(format!("etcdserver: unknown compare: {error}")));
+            return Err(Status::invalid_argument(format!(
+                "etcdserver: unknown compare: {error}"
+            )));
         }
     };
-    Ok(Compare { range, operator, target })
+    Ok(Compare {
+        range,
+        operator,
+        target,
+    })
 }
 
 fn key_values(kvs: &[KeyValue]) -> Vec<mvccpb::KeyValue> {
@@ -166,15 +202,28 @@ pub(super) fn range_response(
     keys_only: bool,
 ) -> pb::RangeResponse {
     let kvs = if keys_only {
-        response.kvs.iter().cloned().map(mvccpb::KeyValue::keys_only).collect()
+        response
+            .kvs
+            .iter()
+            .cloned()
+            .map(mvccpb::KeyValue::keys_only)
+            .collect()
     } else {
         key_values(&response.kvs)
     };
-    pb::RangeResponse { header: Some(header), kvs, more: response.more, count: response.count }
+    pb::RangeResponse {
+        header: Some(header),
+        kvs,
+        more: response.more,
+        count: response.count,
+    }
 }
 
 pub(super) fn put_response(header: pb::ResponseHeader, response: &PutResponse) -> pb::PutResponse {
-    pb::PutResponse { header: Some(header), prev_kv: response.prev_kv.clone().map(Into::into) }
+    pb::PutResponse {
+        header: Some(header),
+        prev_kv: response.prev_kv.clone().map(Into::into),
+    }
 }
 
 pub(super) fn delete_response(
@@ -194,9 +243,21 @@ pub(super) fn txn_response(
     response: &TxnResponse,
     shape: &TxnShape,
 ) -> pb::TxnResponse {
-    let ops = if response.succeeded { &shape.success } else { &shape.failure };
-    let responses = response.responses.iter().zip(ops).map(|(response, op)| op_response(response, op));
-    pb::TxnResponse { header: Some(header), succeeded: response.succeeded, responses: responses.collect() }
+    let ops = if response.succeeded {
+        &shape.success
+    } else {
+        &shape.failure
+    };
+    let responses = response
+        .responses
+        .iter()
+        .zip(ops)
+        .map(|(response, op)| op_response(response, op));
+    pb::TxnResponse {
+        header: Some(header),
+        succeeded: response.succeeded,
+        responses: responses.collect(),
+    }
 }
 
 /// What the response to a transaction depends on, since the transaction itself is moved to the log.
@@ -217,41 +278,63 @@ impl TxnShape {
     pub(super) fn of(txn: &TxnRequest) -> Self {
         let shapes = |ops: &[Op]| {
             let shape = |op: &Op| match op {
-                Op::Range(range) => OpShape::Range { keys_only: range.keys_only },
+                Op::Range(range) => OpShape::Range {
+                    keys_only: range.keys_only,
+                },
                 Op::Put(_) | Op::Delete(_) => OpShape::Write,
                 Op::Txn(inner) => OpShape::Txn(Self::of(inner)),
             };
             ops.iter().map(shape).collect()
         };
-        Self { success: shapes(&txn.success), failure: shapes(&txn.failure) }
+        Self {
+            success: shapes(&txn.success),
+            failure: shapes(&txn.failure),
+        }
     }
 }
 
 fn op_response(response: &OpResponse, shape: &OpShape) -> pb::ResponseOp {
     use pb::response_op::Response;
     // Headers inside a transaction contain only the revision.
-    let header = pb::ResponseHeader { revision: response.revision, ..pb::ResponseHeader::default() };
+    let header = pb::ResponseHeader {
+        revision: response.revision,
+        ..pb::ResponseHeader::default()
+    };
     let response = match (&response.result, shape) {
         (OpResult::Range(range), OpShape::Range { keys_only }) => {
             Response::ResponseRange(range_response(header, range, *keys_only))
         }
-        (OpResult::Range(range), _) => Response::ResponseRange(range_response(header, range, false)),
+        (OpResult::Range(range), _) => {
+            Response::ResponseRange(range_response(header, range, false))
+        }
         (OpResult::Put(put), _) => Response::ResponsePut(put_response(header, put)),
-        (OpResult::Delete(delete), _) => Response::ResponseDeleteRange(delete_response(header, delete)),
+        (OpResult::Delete(delete), _) => {
+            Response::ResponseDeleteRange(delete_response(header, delete))
+        }
         // As in etcd, nested transactions have no revision.
         (OpResult::Txn(txn), OpShape::Txn(shape)) => {
             Response::ResponseTxn(txn_response(pb::ResponseHeader::default(), txn, shape))
         }
         (OpResult::Txn(_), _) => unreachable!("response and operation are of the same kind"),
     };
-    pb::ResponseOp { response: Some(response) }
+    pb::ResponseOp {
+        response: Some(response),
+    }
 }
 
 pub(super) fn event(event: &Event, previous: Option<&KeyValue>) -> mvccpb::Event {
     use mvccpb::event::EventType;
-    let kind = if event.is_deletion() { EventType::Delete } else { EventType::Put };
+    let kind = if event.is_deletion() {
+        EventType::Delete
+    } else {
+        EventType::Put
+    };
     let kv = event.key_value().clone().into();
-    mvccpb::Event { r#type: kind.into(), kv: Some(kv), prev_kv: previous.cloned().map(Into::into) }
+    mvccpb::Event {
+        r#type: kind.into(),
+        kv: Some(kv),
+        prev_kv: previous.cloned().map(Into::into),
+    }
 }
 
 #[cfg(test)]
@@ -273,40 +356,87 @@ mod tests {
     #[test]
     fn stored_values_do_not_keep_the_message_in_memory() {
         let key = || Bytes::from_static(b"key");
-        let write = pb::PutRequest { key: key(), value: key(), ..Default::default() };
-        let removal = pb::DeleteRangeRequest { key: key(), range_end: "l".into(), prev_kv: false };
+        let write = pb::PutRequest {
+            key: key(),
+            value: key(),
+            ..Default::default()
+        };
+        let removal = pb::DeleteRangeRequest {
+            key: key(),
+            range_end: "l".into(),
+            prev_kv: false,
+        };
         assert!(is_independent(&write, |write| put(&write)));
         assert!(is_independent(&removal, |removal| delete(&removal)));
         let given = pb::compare::TargetUnion::Value(key());
         let target = pb::compare::CompareTarget::Value.into();
-        let compare = pb::Compare { key: key(), target, target_union: Some(given), ..Default::default() };
-        let op = pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(write)) };
-        let whole = pb::TxnRequest { compare: vec![compare], success: vec![op], failure: Vec::new() };
+        let compare = pb::Compare {
+            key: key(),
+            target,
+            target_union: Some(given),
+            ..Default::default()
+        };
+        let op = pb::RequestOp {
+            request: Some(pb::request_op::Request::RequestPut(write)),
+        };
+        let whole = pb::TxnRequest {
+            compare: vec![compare],
+            success: vec![op],
+            failure: Vec::new(),
+        };
         assert!(is_independent(&whole, |whole| txn(whole, 128)));
     }
 
     #[test]
     fn the_first_error_in_a_transaction_is_reported() {
         use pb::request_op::Request;
-        let op = |request| pb::RequestOp { request: Some(request) };
-        let kept =
-            pb::PutRequest { key: "k".into(), value: "v".into(), ignore_value: true, ..Default::default() };
-        let nameless = pb::TxnRequest { compare: vec![pb::Compare::default()], ..Default::default() };
+        let op = |request| pb::RequestOp {
+            request: Some(request),
+        };
+        let kept = pb::PutRequest {
+            key: "k".into(),
+            value: "v".into(),
+            ignore_value: true,
+            ..Default::default()
+        };
+        let nameless = pb::TxnRequest {
+            compare: vec![pb::Compare::default()],
+            ..Default::default()
+        };
         let both = pb::TxnRequest {
             success: vec![op(Request::RequestPut(kept))],
             failure: vec![op(Request::RequestTxn(nameless.clone()))],
             ..Default::default()
         };
-        assert_eq!(txn(both, 128).unwrap_err().message(), "etcdserver: value is provided");
-        assert_eq!(txn(nameless, 128).unwrap_err().message(), "etcdserver: key is not provided");
+        assert_eq!(
+            txn(both, 128).unwrap_err().message(),
+            "etcdserver: value is provided"
+        );
+        assert_eq!(
+            txn(nameless, 128).unwrap_err().message(),
+            "etcdserver: key is not provided"
+        );
     }
 
     #[test]
     fn nested_transactions_have_no_more_operations_than_a_flat_one() {
         use pb::request_op::Request;
-        let compare = pb::Compare { key: "k".into(), ..Default::default() };
-        let read = pb::RangeRequest { key: "k".into(), ..Default::default() };
-        let ops = |request, count| vec![pb::RequestOp { request: Some(request) }; count];
+        let compare = pb::Compare {
+            key: "k".into(),
+            ..Default::default()
+        };
+        let read = pb::RangeRequest {
+            key: "k".into(),
+            ..Default::default()
+        };
+        let ops = |request, count| {
+            vec![
+                pb::RequestOp {
+                    request: Some(request)
+                };
+                count
+            ]
+        };
         let flat = |count| pb::TxnRequest {
             compare: vec![compare.clone(); count],
             success: ops(Request::RequestRange(read.clone()), count),
@@ -320,6 +450,9 @@ mod tests {
         };
         txn(around(flat(64), 1), 128).unwrap();
         let error = txn(around(flat(64), 64), 128).unwrap_err();
-        assert_eq!(error.message(), "etcdserver: too many operations in txn request");
+        assert_eq!(
+            error.message(),
+            "etcdserver: too many operations in txn request"
+        );
     }
 }

@@ -33,19 +33,39 @@ impl Election for Service {
         request: Request<CampaignRequest>,
     ) -> Result<Response<CampaignResponse>, Status> {
         let (caller, CampaignRequest { name, lease, value }) = Caller::of(self, request);
-        let entry = NewEntry { name: name.clone(), lease, value: value.clone(), ask_for_first: false };
+        let entry = NewEntry {
+            name: name.clone(),
+            lease,
+            value: value.clone(),
+            ask_for_first: false,
+        };
         let finish = |caller: Caller, entry: QueueEntry, _| async move {
             // A candidate that was in the queue already gets the new value.
             if entry.value != value {
-                let proclaimed =
-                    caller.replace(&entry.key, entry.revision, Some((value, entry.lease))).await?;
+                let proclaimed = caller
+                    .replace(&entry.key, entry.revision, Some((value, entry.lease)))
+                    .await?;
                 if !proclaimed.succeeded {
                     return Err(not_leader());
                 }
             }
-            let QueueEntry { key, revision: rev, lease, header, .. } = entry;
-            let leader = Some(LeaderKey { name, key, rev, lease });
-            Ok(CampaignResponse { header: Some(header), leader })
+            let QueueEntry {
+                key,
+                revision: rev,
+                lease,
+                header,
+                ..
+            } = entry;
+            let leader = Some(LeaderKey {
+                name,
+                key,
+                rev,
+                lease,
+            });
+            Ok(CampaignResponse {
+                header: Some(header),
+                leader,
+            })
         };
         caller.enqueue(entry, finish).await.map(Response::new)
     }
@@ -55,7 +75,9 @@ impl Election for Service {
         request: Request<ProclaimRequest>,
     ) -> Result<Response<ProclaimResponse>, Status> {
         let (caller, ProclaimRequest { leader, value }) = Caller::of(self, request);
-        let LeaderKey { key, rev, lease, .. } = leader.ok_or_else(no_leader_key)?;
+        let LeaderKey {
+            key, rev, lease, ..
+        } = leader.ok_or_else(no_leader_key)?;
         let proclaim = async {
             let (lease, _) = caller.session(lease).await?;
             caller.replace(&key, rev, Some((value, lease))).await
@@ -64,14 +86,29 @@ impl Election for Service {
         if !done.succeeded {
             return Err(not_leader());
         }
-        Ok(Response::new(ProclaimResponse { header: done.header }))
+        Ok(Response::new(ProclaimResponse {
+            header: done.header,
+        }))
     }
 
-    async fn leader(&self, request: Request<LeaderRequest>) -> Result<Response<LeaderResponse>, Status> {
+    async fn leader(
+        &self,
+        request: Request<LeaderRequest>,
+    ) -> Result<Response<LeaderResponse>, Status> {
         let (caller, LeaderRequest { name }) = Caller::of(self, request);
-        let found = caller.range(first_of(&name)).await.map_err(|status| without_code(&status))?;
-        let kv = found.kvs.into_iter().next().ok_or_else(|| Status::unknown("election: no leader"))?;
-        Ok(Response::new(LeaderResponse { header: found.header, kv: Some(kv) }))
+        let found = caller
+            .range(first_of(&name))
+            .await
+            .map_err(|status| without_code(&status))?;
+        let kv = found
+            .kvs
+            .into_iter()
+            .next()
+            .ok_or_else(|| Status::unknown("election: no leader"))?;
+        Ok(Response::new(LeaderResponse {
+            header: found.header,
+            kv: Some(kv),
+        }))
     }
 
     type ObserveStream = Leaders;
@@ -80,7 +117,13 @@ impl Election for Service {
         let needs_leader = needs_leader(request.metadata());
         let (caller, LeaderRequest { name }) = Caller::of(self, request);
         let revisions = caller.service().engine().revisions();
-        let observer = Observer { caller, name, needs_leader, revisions, last_sent: None };
+        let observer = Observer {
+            caller,
+            name,
+            needs_leader,
+            revisions,
+            last_sent: None,
+        };
         // Polled by the connection: while the client does not read, nothing is looked up.
         let leaders = unfold(Some(observer), |observer| async {
             let mut observer = observer?;
@@ -92,11 +135,19 @@ impl Election for Service {
         Ok(Response::new(Box::pin(leaders)))
     }
 
-    async fn resign(&self, request: Request<ResignRequest>) -> Result<Response<ResignResponse>, Status> {
+    async fn resign(
+        &self,
+        request: Request<ResignRequest>,
+    ) -> Result<Response<ResignResponse>, Status> {
         let (caller, ResignRequest { leader }) = Caller::of(self, request);
         let LeaderKey { key, rev, .. } = leader.ok_or_else(no_leader_key)?;
-        let done = caller.replace(&key, rev, None).await.map_err(|status| without_code(&status))?;
-        Ok(Response::new(ResignResponse { header: done.header }))
+        let done = caller
+            .replace(&key, rev, None)
+            .await
+            .map_err(|status| without_code(&status))?;
+        Ok(Response::new(ResignResponse {
+            header: done.header,
+        }))
     }
 }
 
@@ -119,7 +170,10 @@ impl Observer {
                 && self.last_sent != Some(version(&kv))
             {
                 self.last_sent = Some(version(&kv));
-                return Ok(LeaderResponse { header: found.header, kv: Some(kv) });
+                return Ok(LeaderResponse {
+                    header: found.header,
+                    kv: Some(kv),
+                });
             }
             tokio::select! {
                 end = self.caller.service().stream_end(self.needs_leader) => return Err(end),

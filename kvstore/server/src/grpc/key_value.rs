@@ -4,7 +4,9 @@ use std::hash::{Hash, Hasher};
 
 use bytes::{Buf, BufMut, Bytes};
 use landbridge_kvstore_store::{Fields, KeyValue, LeaseId};
-use prost::encoding::{self, DecodeContext, WireType, encode_key, encode_varint, int64, key_len, skip_field};
+use prost::encoding::{
+    self, DecodeContext, WireType, encode_key, encode_varint, int64, key_len, skip_field,
+};
 use prost::{DecodeError, Message};
 
 /// Field numbers of `mvccpb.KeyValue`.
@@ -41,14 +43,20 @@ impl Hash for KeyValueMessage {
 
 impl From<KeyValue> for KeyValueMessage {
     fn from(kv: KeyValue) -> Self {
-        Self { record: Some(kv), without_value: false }
+        Self {
+            record: Some(kv),
+            without_value: false,
+        }
     }
 }
 
 impl KeyValueMessage {
     /// The message without its value, for requests with `keys_only`.
     pub fn keys_only(kv: KeyValue) -> Self {
-        Self { record: Some(kv), without_value: true }
+        Self {
+            record: Some(kv),
+            without_value: true,
+        }
     }
 
     pub fn key(&self) -> &[u8] {
@@ -79,8 +87,19 @@ impl KeyValueMessage {
     }
 
     fn fields(&self) -> Fields<'_> {
-        let fields = self.record.as_ref().map(KeyValue::fields).unwrap_or_default();
-        if self.without_value { Fields { value: &[], ..fields } } else { fields }
+        let fields = self
+            .record
+            .as_ref()
+            .map(KeyValue::fields)
+            .unwrap_or_default();
+        if self.without_value {
+            Fields {
+                value: &[],
+                ..fields
+            }
+        } else {
+            fields
+        }
     }
 
     fn encoded(&self) -> &[u8] {
@@ -117,7 +136,11 @@ impl Message for KeyValueMessage {
 
     fn encoded_len(&self) -> usize {
         let whole = self.encoded().len();
-        let value = self.record.as_ref().filter(|_| self.without_value).map_or(&[][..], KeyValue::value);
+        let value = self
+            .record
+            .as_ref()
+            .filter(|_| self.without_value)
+            .map_or(&[][..], KeyValue::value);
         if value.is_empty() {
             return whole;
         }
@@ -135,7 +158,9 @@ impl Message for KeyValueMessage {
         let mut contents = Bytes::new();
         let mut number = 0;
         match tag {
-            tag::KEY | tag::VALUE => encoding::bytes::merge(wire_type, &mut contents, buf, context)?,
+            tag::KEY | tag::VALUE => {
+                encoding::bytes::merge(wire_type, &mut contents, buf, context)?
+            }
             tag::CREATE_REVISION | tag::MOD_REVISION | tag::VERSION | tag::LEASE => {
                 int64::merge(wire_type, &mut number, buf, context)?;
             }

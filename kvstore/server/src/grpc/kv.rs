@@ -21,7 +21,10 @@ const AUTHORIZATION_RETRIES: usize = 3;
 
 impl Service {
     /// Proposes a command that needs no permission any more, and waits for its outcome.
-    pub(super) async fn propose(&self, command: Command) -> Result<(pb::ResponseHeader, Outcome), Status> {
+    pub(super) async fn propose(
+        &self,
+        command: Command,
+    ) -> Result<(pb::ResponseHeader, Outcome), Status> {
         self.outcome(self.engine().propose_as(command, 0).await?)
     }
 
@@ -38,7 +41,10 @@ impl Service {
         let mut retries = 0..AUTHORIZATION_RETRIES;
         loop {
             let permissions = self.authorize(credentials, &check).await?;
-            let applied = self.engine().propose_as(command(&permissions), permissions.version()).await?;
+            let applied = self
+                .engine()
+                .propose_as(command(&permissions), permissions.version())
+                .await?;
             let is_outdated = matches!(applied.outcome, Err(StoreError::AuthOldRevision));
             if !is_outdated || retries.next().is_none() {
                 return self.outcome(applied);
@@ -48,8 +54,15 @@ impl Service {
     }
 
     fn outcome(&self, applied: Applied) -> Result<(pb::ResponseHeader, Outcome), Status> {
-        let Applied { outcome, revision, term } = applied;
-        Ok((self.header_of_term(revision, term), outcome.map_err(status::refused)?))
+        let Applied {
+            outcome,
+            revision,
+            term,
+        } = applied;
+        Ok((
+            self.header_of_term(revision, term),
+            outcome.map_err(status::refused)?,
+        ))
     }
 
     /// Checks that a change is small enough to be proposed. As in etcd, an invalid token is reported first.
@@ -65,11 +78,19 @@ impl Service {
     ///
     /// As in etcd, it has to be allowed to delete the keys that are attached already, since keys are deleted
     /// with their lease.
-    fn check_leases(&self, permissions: &Permissions, leases: &BTreeSet<LeaseId>) -> Result<(), AccessError> {
+    fn check_leases(
+        &self,
+        permissions: &Permissions,
+        leases: &BTreeSet<LeaseId>,
+    ) -> Result<(), AccessError> {
         if leases.is_empty() || permissions.root().is_ok() {
             return Ok(());
         }
-        self.engine().read(|store| leases.iter().try_for_each(|lease| permissions.write_lease(store, *lease)))
+        self.engine().read(|store| {
+            leases
+                .iter()
+                .try_for_each(|lease| permissions.write_lease(store, *lease))
+        })
     }
 
     /// Makes a read linearizable, unless it is `serializable`: waits until this member has applied everything
@@ -85,7 +106,11 @@ impl Service {
             return Ok(permissions);
         }
         self.engine().read_barrier().await?;
-        if self.engine().read_state(|_, auth| permissions.check_current(auth)).is_ok() {
+        if self
+            .engine()
+            .read_state(|_, auth| permissions.check_current(auth))
+            .is_ok()
+        {
             return Ok(permissions);
         }
         let permissions = self.permissions(credentials)?;
@@ -111,21 +136,33 @@ impl Service {
 
 #[tonic::async_trait]
 impl pb::kv_server::Kv for Service {
-    async fn range(&self, request: Request<pb::RangeRequest>) -> Result<Response<pb::RangeResponse>, Status> {
+    async fn range(
+        &self,
+        request: Request<pb::RangeRequest>,
+    ) -> Result<Response<pb::RangeResponse>, Status> {
         self.check_learner_range(&request)?;
-        let (credentials, buffers) = (Credentials::of(request.extensions()), buffers(request.extensions()));
+        let (credentials, buffers) = (
+            Credentials::of(request.extensions()),
+            buffers(request.extensions()),
+        );
         let request = request.into_inner();
         let serializable = request.serializable;
         let request = convert::range(&request)?;
         let check = |permissions: &Permissions| permissions.read(&request.range);
         let permissions = self.authorize(&credentials, check).await?;
-        let permissions = self.linearize(&credentials, permissions, serializable, check).await?;
+        let permissions = self
+            .linearize(&credentials, permissions, serializable, check)
+            .await?;
         wait_for_room(buffers.as_ref()).await;
         let look = |store: &Store| (store.revision(), store.range(&request));
         let (revision, response) = self.read_as(&permissions, look)?;
         let response = response.map_err(status::refused)?;
         self.counters().operations.ranges.add(1);
-        Ok(Response::new(convert::range_response(self.header(revision), &response, request.keys_only)))
+        Ok(Response::new(convert::range_response(
+            self.header(revision),
+            &response,
+            request.keys_only,
+        )))
     }
 
     type RangeStreamStream = super::range_stream::RangeParts;
@@ -137,8 +174,14 @@ impl pb::kv_server::Kv for Service {
         self.range_in_parts(request).await
     }
 
-    async fn put(&self, request: Request<pb::PutRequest>) -> Result<Response<pb::PutResponse>, Status> {
-        let (credentials, buffers) = (Credentials::of(request.extensions()), buffers(request.extensions()));
+    async fn put(
+        &self,
+        request: Request<pb::PutRequest>,
+    ) -> Result<Response<pb::PutResponse>, Status> {
+        let (credentials, buffers) = (
+            Credentials::of(request.extensions()),
+            buffers(request.extensions()),
+        );
         let request = request.into_inner();
         let bytes = request.encoded_len();
         let request = convert::put(&request)?;
@@ -149,8 +192,12 @@ impl pb::kv_server::Kv for Service {
             self.check_leases(permissions, &leases)
         };
         let command = |_: &Permissions| Command::Put(request.clone());
-        let (header, outcome) = self.propose_authorized(&credentials, check, command).await?;
-        let Outcome::Put(response) = outcome else { return Err(other_outcome(&outcome)) };
+        let (header, outcome) = self
+            .propose_authorized(&credentials, check, command)
+            .await?;
+        let Outcome::Put(response) = outcome else {
+            return Err(other_outcome(&outcome));
+        };
         if response.prev_kv.is_some() {
             wait_for_room(buffers.as_ref()).await;
         }
@@ -161,27 +208,42 @@ impl pb::kv_server::Kv for Service {
         &self,
         request: Request<pb::DeleteRangeRequest>,
     ) -> Result<Response<pb::DeleteRangeResponse>, Status> {
-        let (credentials, buffers) = (Credentials::of(request.extensions()), buffers(request.extensions()));
+        let (credentials, buffers) = (
+            Credentials::of(request.extensions()),
+            buffers(request.extensions()),
+        );
         let request = request.into_inner();
         let bytes = request.encoded_len();
         let request = convert::delete(&request)?;
         self.check_size(&credentials, bytes)?;
         let check = |permissions: &Permissions| permissions.delete(&request.range, request.prev_kv);
         let command = |_: &Permissions| Command::DeleteRange(request.clone());
-        let (header, outcome) = self.propose_authorized(&credentials, check, command).await?;
-        let Outcome::DeleteRange(response) = outcome else { return Err(other_outcome(&outcome)) };
+        let (header, outcome) = self
+            .propose_authorized(&credentials, check, command)
+            .await?;
+        let Outcome::DeleteRange(response) = outcome else {
+            return Err(other_outcome(&outcome));
+        };
         if !response.prev_kvs.is_empty() {
             wait_for_room(buffers.as_ref()).await;
         }
         Ok(Response::new(convert::delete_response(header, &response)))
     }
 
-    async fn txn(&self, request: Request<pb::TxnRequest>) -> Result<Response<pb::TxnResponse>, Status> {
-        let (credentials, buffers) = (Credentials::of(request.extensions()), buffers(request.extensions()));
+    async fn txn(
+        &self,
+        request: Request<pb::TxnRequest>,
+    ) -> Result<Response<pb::TxnResponse>, Status> {
+        let (credentials, buffers) = (
+            Credentials::of(request.extensions()),
+            buffers(request.extensions()),
+        );
         let request = request.into_inner();
         let bytes = request.encoded_len();
         let serializable = is_serializable(&request);
-        let limits = TxnLimits { max_ops: self.settings().max_txn_ops };
+        let limits = TxnLimits {
+            max_ops: self.settings().max_txn_ops,
+        };
         let request = convert::txn(request, limits.max_ops)?;
         if !request.is_read_only() {
             self.check_size(&credentials, bytes)?;
@@ -195,7 +257,9 @@ impl pb::kv_server::Kv for Service {
         let shape = TxnShape::of(&request);
         let (header, response) = if request.is_read_only() {
             let permissions = self.authorize(&credentials, check).await?;
-            let permissions = self.linearize(&credentials, permissions, serializable, check).await?;
+            let permissions = self
+                .linearize(&credentials, permissions, serializable, check)
+                .await?;
             wait_for_room(buffers.as_ref()).await;
             let look = |store: &Store| (store.revision(), store.read_txn(&request, limits));
             let (revision, response) = self.read_as(&permissions, look)?;
@@ -204,27 +268,36 @@ impl pb::kv_server::Kv for Service {
             (self.header(revision), response)
         } else {
             let command = |_: &Permissions| Command::Txn(request.clone());
-            let (header, outcome) = self.propose_authorized(&credentials, check, command).await?;
-            let Outcome::Txn(response) = outcome else { return Err(other_outcome(&outcome)) };
+            let (header, outcome) = self
+                .propose_authorized(&credentials, check, command)
+                .await?;
+            let Outcome::Txn(response) = outcome else {
+                return Err(other_outcome(&outcome));
+            };
             // Until the response is built, the result costs little memory: its keys and values belong to the
             // store.
             wait_for_room(buffers.as_ref()).await;
             (header, response)
         };
-        Ok(Response::new(convert::txn_response(header, &response, &shape)))
+        Ok(Response::new(convert::txn_response(
+            header, &response, &shape,
+        )))
     }
 
     async fn compact(
         &self,
         request: Request<pb::CompactionRequest>,
     ) -> Result<Response<pb::CompactionResponse>, Status> {
-        self.authorize(&Credentials::of(request.extensions()), Permissions::root).await?;
+        self.authorize(&Credentials::of(request.extensions()), Permissions::root)
+            .await?;
         let pb::CompactionRequest { revision, physical } = *request.get_ref();
         let (header, _) = self.propose(Command::Compact { revision }).await?;
         if physical {
             self.engine().compaction_finished().await;
         }
-        Ok(Response::new(pb::CompactionResponse { header: Some(header) }))
+        Ok(Response::new(pb::CompactionResponse {
+            header: Some(header),
+        }))
     }
 }
 
@@ -242,7 +315,9 @@ pub(super) async fn wait_for_room(buffers: Option<&ConnectionBuffers>) {
 
 /// The error if the outcome is of another kind than the command, which is a defect of the engine.
 fn other_outcome(outcome: &Outcome) -> Status {
-    Status::internal(format!("landbridge: the outcome is of another command: {outcome:?}"))
+    Status::internal(format!(
+        "landbridge: the outcome is of another command: {outcome:?}"
+    ))
 }
 
 /// Whether all operations are serializable reads. A transaction with compares only is linearizable.

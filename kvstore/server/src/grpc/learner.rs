@@ -21,7 +21,10 @@ enum LearnerSupport {
 
 impl LearnerSupport {
     fn of(path: &str) -> Self {
-        let (service, method) = path.trim_start_matches('/').split_once('/').unwrap_or_default();
+        let (service, method) = path
+            .trim_start_matches('/')
+            .split_once('/')
+            .unwrap_or_default();
         match (service, method) {
             ("etcdserverpb.Maintenance", "Status" | "Snapshot") => Self::Always,
             ("etcdserverpb.KV", "Range") => Self::IfSerializable,
@@ -48,9 +51,14 @@ impl Service {
     ///
     /// # Errors
     /// Like [`Self::check_learner`].
-    pub(super) fn check_learner_range(&self, request: &Request<RangeRequest>) -> Result<(), Status> {
+    pub(super) fn check_learner_range(
+        &self,
+        request: &Request<RangeRequest>,
+    ) -> Result<(), Status> {
         if self.engine().is_learner() && !request.get_ref().serializable {
-            return Err(status::not_for_learners(is_since_3_6(request.metadata().as_ref())));
+            return Err(status::not_for_learners(is_since_3_6(
+                request.metadata().as_ref(),
+            )));
         }
         Ok(())
     }

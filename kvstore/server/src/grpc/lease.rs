@@ -28,7 +28,8 @@ impl Service {
         let check = |permissions: &Permissions| {
             permissions.leases()?;
             // Renewing the lease keeps its keys.
-            self.engine().read(|store| lease.map_or(Ok(()), |lease| permissions.write_lease(store, lease)))
+            self.engine()
+                .read(|store| lease.map_or(Ok(()), |lease| permissions.write_lease(store, lease)))
         };
         self.authorize(credentials, check).await?;
         // Taken before the renewal, as in etcd: the lease existed at this revision.
@@ -37,7 +38,11 @@ impl Service {
             Some(id) => self.engine().renew_lease(id).await?,
             None => None,
         };
-        Ok(pb::LeaseKeepAliveResponse { header: Some(header), id: request.id, ttl: renewed.unwrap_or(0) })
+        Ok(pb::LeaseKeepAliveResponse {
+            header: Some(header),
+            id: request.id,
+            ttl: renewed.unwrap_or(0),
+        })
     }
 }
 
@@ -50,11 +55,17 @@ impl pb::lease_server::Lease for Service {
         let credentials = Credentials::of(request.extensions());
         let request = request.into_inner();
         self.authorize(&credentials, Permissions::leases).await?;
-        let ttl = granted_ttl_seconds(request.ttl, self.min_lease_seconds()).map_err(status::refused)?;
+        let ttl =
+            granted_ttl_seconds(request.ttl, self.min_lease_seconds()).map_err(status::refused)?;
         // 0 asks the server for an ID. It is random, since members choose without coordination.
         let id = LeaseId::new(request.id)
             .unwrap_or_else(|_| LeaseId::new(fastrand::i64(1..)).expect("the range begins at 1"));
-        let (header, _) = self.propose(Command::LeaseGrant { id, ttl_seconds: ttl }).await?;
+        let (header, _) = self
+            .propose(Command::LeaseGrant {
+                id,
+                ttl_seconds: ttl,
+            })
+            .await?;
         Ok(Response::new(pb::LeaseGrantResponse {
             header: Some(header),
             id: id.get(),
@@ -71,16 +82,24 @@ impl pb::lease_server::Lease for Service {
         let check = |permissions: &Permissions| {
             permissions.leases()?;
             // Revoking the lease deletes its keys.
-            self.engine().read(|store| id.map_or(Ok(()), |id| permissions.write_lease(store, id)))
+            self.engine()
+                .read(|store| id.map_or(Ok(()), |id| permissions.write_lease(store, id)))
         };
         let credentials = Credentials::of(request.extensions());
         let Ok(id) = id else {
             self.authorize(&credentials, check).await?;
             return Err(status::refused(StoreError::LeaseNotFound));
         };
-        let command = |by: &Permissions| Command::LeaseRevoke { id, within: by.revocable_keys() };
-        let (header, _) = self.propose_authorized(&credentials, check, command).await?;
-        Ok(Response::new(pb::LeaseRevokeResponse { header: Some(header) }))
+        let command = |by: &Permissions| Command::LeaseRevoke {
+            id,
+            within: by.revocable_keys(),
+        };
+        let (header, _) = self
+            .propose_authorized(&credentials, check, command)
+            .await?;
+        Ok(Response::new(pb::LeaseRevokeResponse {
+            header: Some(header),
+        }))
     }
 
     type LeaseKeepAliveStream = KeepAlives;
@@ -117,8 +136,13 @@ impl pb::lease_server::Lease for Service {
         &self,
         request: Request<pb::LeaseTimeToLiveRequest>,
     ) -> Result<Response<pb::LeaseTimeToLiveResponse>, Status> {
-        let permissions = self.authorize(&Credentials::of(request.extensions()), |_| Ok(())).await?;
-        let pb::LeaseTimeToLiveRequest { id, keys: with_keys } = *request.get_ref();
+        let permissions = self
+            .authorize(&Credentials::of(request.extensions()), |_| Ok(()))
+            .await?;
+        let pb::LeaseTimeToLiveRequest {
+            id,
+            keys: with_keys,
+        } = *request.get_ref();
         self.engine().read_barrier().await?;
         let unknown = || pb::LeaseTimeToLiveResponse {
             header: Some(self.header_now()),
@@ -126,14 +150,19 @@ impl pb::lease_server::Lease for Service {
             ttl: -1,
             ..pb::LeaseTimeToLiveResponse::default()
         };
-        let Ok(lease) = LeaseId::new(id) else { return Ok(Response::new(unknown())) };
+        let Ok(lease) = LeaseId::new(id) else {
+            return Ok(Response::new(unknown()));
+        };
         let remaining = self.engine().lease_time_left(lease).await?;
         let look = |store: &Store| {
             if with_keys {
                 permissions.read_lease(store, lease)?;
             }
             let keys = if with_keys {
-                store.lease_keys(lease).map(Bytes::copy_from_slice).collect()
+                store
+                    .lease_keys(lease)
+                    .map(Bytes::copy_from_slice)
+                    .collect()
             } else {
                 Vec::new()
             };
@@ -156,19 +185,26 @@ impl pb::lease_server::Lease for Service {
         &self,
         request: Request<pb::LeaseLeasesRequest>,
     ) -> Result<Response<pb::LeaseLeasesResponse>, Status> {
-        let permissions = self.authorize(&Credentials::of(request.extensions()), |_| Ok(())).await?;
+        let permissions = self
+            .authorize(&Credentials::of(request.extensions()), |_| Ok(()))
+            .await?;
         self.engine().read_barrier().await?;
         // The list reveals that a lease has keys, so the caller must be allowed to read them.
         let look = |store: &Store| {
             let leases: Vec<LeaseId> = store.leases().collect();
-            leases.iter().try_for_each(|lease| permissions.read_lease(store, *lease))?;
+            leases
+                .iter()
+                .try_for_each(|lease| permissions.read_lease(store, *lease))?;
             Ok::<_, AccessError>((store.revision(), leases))
         };
         let (revision, mut leases) = self.read_as(&permissions, look)??;
         self.engine().sort_leases(&mut leases);
         Ok(Response::new(pb::LeaseLeasesResponse {
             header: Some(self.header(revision)),
-            leases: leases.into_iter().map(|lease| pb::LeaseStatus { id: lease.get() }).collect(),
+            leases: leases
+                .into_iter()
+                .map(|lease| pb::LeaseStatus { id: lease.get() })
+                .collect(),
         }))
     }
 }

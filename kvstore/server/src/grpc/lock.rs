@@ -12,26 +12,45 @@ use super::service::Service;
 impl Lock for Service {
     async fn lock(&self, request: Request<LockRequest>) -> Result<Response<LockResponse>, Status> {
         let (caller, LockRequest { name, lease }) = Caller::of(self, request);
-        let entry = NewEntry { name, lease, value: bytes::Bytes::new(), ask_for_first: true };
+        let entry = NewEntry {
+            name,
+            lease,
+            value: bytes::Bytes::new(),
+            ask_for_first: true,
+        };
         let finish = |caller: Caller, entry: QueueEntry, has_waited: bool| async move {
             let mut header = entry.header;
             if has_waited {
                 // The lease may have expired while the caller waited.
-                let request = pb::RangeRequest { key: entry.key.clone(), ..Default::default() };
+                let request = pb::RangeRequest {
+                    key: entry.key.clone(),
+                    ..Default::default()
+                };
                 let found = caller.range(request).await?;
                 if found.kvs.is_empty() {
                     return Err(Status::unknown("mutex: session is expired"));
                 }
                 header = found.header.unwrap_or_default();
             }
-            Ok(LockResponse { header: Some(header), key: entry.key })
+            Ok(LockResponse {
+                header: Some(header),
+                key: entry.key,
+            })
         };
         caller.enqueue(entry, finish).await.map(Response::new)
     }
 
-    async fn unlock(&self, request: Request<UnlockRequest>) -> Result<Response<UnlockResponse>, Status> {
+    async fn unlock(
+        &self,
+        request: Request<UnlockRequest>,
+    ) -> Result<Response<UnlockResponse>, Status> {
         let (caller, UnlockRequest { key }) = Caller::of(self, request);
-        let deleted = caller.delete(key).await.map_err(|status| without_code(&status))?;
-        Ok(Response::new(UnlockResponse { header: deleted.header }))
+        let deleted = caller
+            .delete(key)
+            .await
+            .map_err(|status| without_code(&status))?;
+        Ok(Response::new(UnlockResponse {
+            header: deleted.header,
+        }))
     }
 }

@@ -29,11 +29,16 @@ type Chunk = Result<pb::SnapshotResponse, Status>;
 
 /// Sends a snapshot of the store in chunks, until the client stops reading. Blocks.
 fn send_snapshot(copy: &backup::Backup, chunks: &mpsc::Sender<Chunk>) {
-    let failed =
-        |error: io::Error| Status::internal(format!("landbridge: the store cannot be copied: {error}"));
+    let failed = |error: io::Error| {
+        Status::internal(format!("landbridge: the store cannot be copied: {error}"))
+    };
     // etcd does not count the checksum, and neither do clients that show progress.
     let remaining = copy.size_bytes() - backup::HASH_BYTES;
-    let mut out = ChunkWriter { sender: chunks, buffer: BytesMut::new(), remaining };
+    let mut out = ChunkWriter {
+        sender: chunks,
+        buffer: BytesMut::new(),
+        remaining,
+    };
     if let Err(error) = copy.write(&mut out).and_then(|()| out.flush()) {
         // Fails, too, if the error is that the client has gone.
         drop(chunks.blocking_send(Err(failed(error))));
@@ -52,8 +57,15 @@ impl ChunkWriter<'_> {
     fn send(&mut self, blob: Bytes) -> io::Result<()> {
         self.remaining = self.remaining.saturating_sub(blob.len() as u64);
         let (remaining_bytes, version) = (self.remaining, ETCD_VERSION.to_owned());
-        let chunk = pb::SnapshotResponse { header: None, remaining_bytes, blob, version };
-        self.sender.blocking_send(Ok(chunk)).map_err(|_| io::ErrorKind::BrokenPipe.into())
+        let chunk = pb::SnapshotResponse {
+            header: None,
+            remaining_bytes,
+            blob,
+            version,
+        };
+        self.sender
+            .blocking_send(Ok(chunk))
+            .map_err(|_| io::ErrorKind::BrokenPipe.into())
     }
 }
 
@@ -62,7 +74,9 @@ impl Write for ChunkWriter<'_> {
         self.buffer.extend_from_slice(bytes);
         // The checksum is a chunk of its own, which `flush` sends.
         loop {
-            let len = usize::try_from(self.remaining).unwrap_or(usize::MAX).min(CHUNK_BYTES);
+            let len = usize::try_from(self.remaining)
+                .unwrap_or(usize::MAX)
+                .min(CHUNK_BYTES);
             if len == 0 || self.buffer.len() < len {
                 break;
             }
@@ -86,12 +100,19 @@ fn alarm_to_proto(alarm: Alarm) -> pb::AlarmMember {
         AlarmKind::NoSpace => pb::AlarmType::Nospace,
         AlarmKind::Corrupt => pb::AlarmType::Corrupt,
     };
-    pb::AlarmMember { member_id: alarm.member_id, alarm: kind.into() }
+    pb::AlarmMember {
+        member_id: alarm.member_id,
+        alarm: kind.into(),
+    }
 }
 
 /// Returns the text form of the message, as in etcd: a space after each field, and no fields that are 0.
 fn alarm_to_text(alarm: Alarm) -> String {
-    let member = if alarm.member_id == 0 { String::new() } else { format!("memberID:{} ", alarm.member_id) };
+    let member = if alarm.member_id == 0 {
+        String::new()
+    } else {
+        format!("memberID:{} ", alarm.member_id)
+    };
     format!("{member}alarm:{} ", alarm.kind.name())
 }
 
@@ -111,17 +132,25 @@ impl Service {
 
 #[tonic::async_trait]
 impl pb::maintenance_server::Maintenance for Service {
-    async fn alarm(&self, request: Request<pb::AlarmRequest>) -> Result<Response<pb::AlarmResponse>, Status> {
+    async fn alarm(
+        &self,
+        request: Request<pb::AlarmRequest>,
+    ) -> Result<Response<pb::AlarmResponse>, Status> {
         use pb::alarm_request::AlarmAction;
         match AlarmAction::try_from(request.get_ref().action) {
             Ok(AlarmAction::Get) => {
-                self.authorize(&Credentials::of(request.extensions()), |_| Ok(())).await?;
+                self.authorize(&Credentials::of(request.extensions()), |_| Ok(()))
+                    .await?;
             }
             Ok(AlarmAction::Activate | AlarmAction::Deactivate) | Err(_) => {
                 self.authorize_maintenance(&request).await?;
             }
         }
-        let pb::AlarmRequest { action, member_id, alarm } = request.into_inner();
+        let pb::AlarmRequest {
+            action,
+            member_id,
+            alarm,
+        } = request.into_inner();
         // `NONE` means all alarms in a query, and no alarm in a command.
         let kind = match pb::AlarmType::try_from(alarm) {
             Ok(pb::AlarmType::None) => None,
@@ -140,12 +169,22 @@ impl pb::maintenance_server::Maintenance for Service {
                 let alarm = Alarm { kind, member_id };
                 let raised = action == AlarmAction::Activate;
                 let (header, outcome) = self.propose(Command::Alarm { alarm, raised }).await?;
-                (header, if matches!(outcome, Outcome::Alarm(true)) { vec![alarm] } else { Vec::new() })
+                (
+                    header,
+                    if matches!(outcome, Outcome::Alarm(true)) {
+                        vec![alarm]
+                    } else {
+                        Vec::new()
+                    },
+                )
             }
             (Ok(_), None) | (Err(_), _) => (self.header_now(), Vec::new()),
         };
         let alarms = alarms.into_iter().map(alarm_to_proto).collect();
-        Ok(Response::new(pb::AlarmResponse { header: Some(header), alarms }))
+        Ok(Response::new(pb::AlarmResponse {
+            header: Some(header),
+            alarms,
+        }))
     }
 
     async fn status(
@@ -153,10 +192,14 @@ impl pb::maintenance_server::Maintenance for Service {
         request: Request<pb::StatusRequest>,
     ) -> Result<Response<pb::StatusResponse>, Status> {
         // As in etcd since 3.6.
-        self.authorize(&Credentials::of(request.extensions()), |_| Ok(())).await?;
+        self.authorize(&Credentials::of(request.extensions()), |_| Ok(()))
+            .await?;
         let status = self.engine().status();
         let bytes = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
-        let no_leader = status.leader.is_none().then(|| "etcdserver: no leader".to_owned());
+        let no_leader = status
+            .leader
+            .is_none()
+            .then(|| "etcdserver: no leader".to_owned());
         let alarms = self.engine().alarms().into_iter().map(alarm_to_text);
         let errors = no_leader.into_iter().chain(alarms).collect();
         // The limit for the data, not for files; 0 without a limit.
@@ -189,14 +232,20 @@ impl pb::maintenance_server::Maintenance for Service {
         Ok(Response::new(pb::DefragmentResponse { header: None }))
     }
 
-    async fn hash(&self, request: Request<pb::HashRequest>) -> Result<Response<pb::HashResponse>, Status> {
+    async fn hash(
+        &self,
+        request: Request<pb::HashRequest>,
+    ) -> Result<Response<pb::HashResponse>, Status> {
         self.authorize_maintenance(&request).await?;
         let copy = self.engine().backup();
         let revision = copy.revision();
         let hashed = tokio::task::spawn_blocking(move || copy.checksum()).await;
         let hashed = hashed.map_err(|_| Status::aborted("landbridge: the store is stopping"))?;
         let hash = hashed.map_err(|error| Status::internal(format!("landbridge: {error}")))?;
-        Ok(Response::new(pb::HashResponse { header: Some(self.header(revision)), hash }))
+        Ok(Response::new(pb::HashResponse {
+            header: Some(self.header(revision)),
+            hash,
+        }))
     }
 
     async fn hash_kv(
@@ -207,8 +256,11 @@ impl pb::maintenance_server::Maintenance for Service {
         let revision = request.get_ref().revision;
         let current = self.engine().read(Store::revision);
         let hashed = self.engine().hash_kv(revision).await;
-        let HashKv { hash, hash_revision, compact_revision } =
-            hashed.map_err(|error| status::refused(error.into()))?;
+        let HashKv {
+            hash,
+            hash_revision,
+            compact_revision,
+        } = hashed.map_err(|error| status::refused(error.into()))?;
         Ok(Response::new(pb::HashKvResponse {
             header: Some(self.header(current)),
             hash,
@@ -219,7 +271,10 @@ impl pb::maintenance_server::Maintenance for Service {
 
     type SnapshotStream = Snapshots;
 
-    async fn snapshot(&self, request: Request<pb::SnapshotRequest>) -> Result<Response<Snapshots>, Status> {
+    async fn snapshot(
+        &self,
+        request: Request<pb::SnapshotRequest>,
+    ) -> Result<Response<Snapshots>, Status> {
         self.authorize_maintenance(&request).await?;
         let permit = self.snapshot_permit()?;
         let (sender, chunks) = mpsc::channel(QUEUED_CHUNKS);
@@ -237,7 +292,9 @@ impl pb::maintenance_server::Maintenance for Service {
         request: Request<pb::MoveLeaderRequest>,
     ) -> Result<Response<pb::MoveLeaderResponse>, Status> {
         self.authorize_maintenance(&request).await?;
-        self.engine().move_leader(request.get_ref().target_id).await?;
+        self.engine()
+            .move_leader(request.get_ref().target_id)
+            .await?;
         // Without a header, as in etcd.
         Ok(Response::new(pb::MoveLeaderResponse::default()))
     }

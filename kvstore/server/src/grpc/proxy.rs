@@ -47,22 +47,38 @@ struct Caller {
 }
 
 impl ProxyService {
-    pub(crate) fn new(rules: watch::Receiver<AccessRules>, members: ProxyMembers, etcd: Arc<Etcd>) -> Self {
-        Self { authorizer: Arc::new(Authorizer::with_rules(rules)), members, etcd }
+    pub(crate) fn new(
+        rules: watch::Receiver<AccessRules>,
+        members: ProxyMembers,
+        etcd: Arc<Etcd>,
+    ) -> Self {
+        Self {
+            authorizer: Arc::new(Authorizer::with_rules(rules)),
+            members,
+            etcd,
+        }
     }
 
     /// Refuses users without any permission.
     fn caller<T>(&self, request: &Request<T>) -> Result<Caller, Status> {
-        let (authorizer, credentials) = (Arc::clone(&self.authorizer), Credentials::of(request.extensions()));
+        let (authorizer, credentials) = (
+            Arc::clone(&self.authorizer),
+            Credentials::of(request.extensions()),
+        );
         let identity = authorizer.identify(&credentials)?;
         authorizer.permissions(&identity)?;
-        Ok(Caller { channel: self.etcd.channel(identity.name())?, authorizer, credentials })
+        Ok(Caller {
+            channel: self.etcd.channel(identity.name())?,
+            authorizer,
+            credentials,
+        })
     }
 }
 
 impl Caller {
     fn permissions(&self) -> Result<Arc<Permissions>, AccessError> {
-        self.authorizer.permissions(&self.authorizer.identify(&self.credentials)?)
+        self.authorizer
+            .permissions(&self.authorizer.identify(&self.credentials)?)
     }
 
     fn kv(&self) -> pb::kv_client::KvClient<Channel> {
@@ -81,8 +97,12 @@ impl Caller {
             return Ok(());
         }
         let request = forwarded(pb::LeaseTimeToLiveRequest { id, keys: true });
-        let keys = relayed(self.leases().lease_time_to_live(request).await)?.into_inner().keys;
-        Ok(keys.into_iter().try_for_each(|key| permissions.write(&KeyRange::Single(key)))?)
+        let keys = relayed(self.leases().lease_time_to_live(request).await)?
+            .into_inner()
+            .keys;
+        Ok(keys
+            .into_iter()
+            .try_for_each(|key| permissions.write(&KeyRange::Single(key)))?)
     }
 }
 
@@ -92,9 +112,14 @@ fn only_at_etcd() -> Status {
 
 #[tonic::async_trait]
 impl pb::kv_server::Kv for ProxyService {
-    async fn range(&self, request: Request<pb::RangeRequest>) -> Result<Response<pb::RangeResponse>, Status> {
+    async fn range(
+        &self,
+        request: Request<pb::RangeRequest>,
+    ) -> Result<Response<pb::RangeResponse>, Status> {
         let (caller, request) = (self.caller(&request)?, request.into_inner());
-        caller.permissions()?.read(&convert::range(&request)?.range)?;
+        caller
+            .permissions()?
+            .read(&convert::range(&request)?.range)?;
         self.etcd.range(caller.kv(), request).await
     }
 
@@ -107,7 +132,10 @@ impl pb::kv_server::Kv for ProxyService {
         Err(only_at_etcd())
     }
 
-    async fn put(&self, request: Request<pb::PutRequest>) -> Result<Response<pb::PutResponse>, Status> {
+    async fn put(
+        &self,
+        request: Request<pb::PutRequest>,
+    ) -> Result<Response<pb::PutResponse>, Status> {
         let (caller, request) = (self.caller(&request)?, request.into_inner());
         caller.permissions()?.put(&convert::put(&request)?)?;
         if request.lease != 0 {
@@ -121,11 +149,16 @@ impl pb::kv_server::Kv for ProxyService {
         request: Request<pb::DeleteRangeRequest>,
     ) -> Result<Response<pb::DeleteRangeResponse>, Status> {
         let (caller, request) = (self.caller(&request)?, request.into_inner());
-        caller.permissions()?.delete(&convert::delete(&request)?.range, request.prev_kv)?;
+        caller
+            .permissions()?
+            .delete(&convert::delete(&request)?.range, request.prev_kv)?;
         relayed(caller.kv().delete_range(forwarded(request)).await)
     }
 
-    async fn txn(&self, request: Request<pb::TxnRequest>) -> Result<Response<pb::TxnResponse>, Status> {
+    async fn txn(
+        &self,
+        request: Request<pb::TxnRequest>,
+    ) -> Result<Response<pb::TxnResponse>, Status> {
         let (caller, request) = (self.caller(&request)?, request.into_inner());
         let txn = convert::txn(request.clone(), ServiceSettings::default().max_txn_ops)?;
         caller.permissions()?.txn(&txn)?;
@@ -153,7 +186,12 @@ impl pb::lease_server::Lease for ProxyService {
     ) -> Result<Response<pb::LeaseGrantResponse>, Status> {
         let caller = self.caller(&request)?;
         caller.permissions()?.leases()?;
-        relayed(caller.leases().lease_grant(forwarded(request.into_inner())).await)
+        relayed(
+            caller
+                .leases()
+                .lease_grant(forwarded(request.into_inner()))
+                .await,
+        )
     }
 
     async fn lease_revoke(
@@ -162,7 +200,12 @@ impl pb::lease_server::Lease for ProxyService {
     ) -> Result<Response<pb::LeaseRevokeResponse>, Status> {
         let caller = self.caller(&request)?;
         caller.check_lease(request.get_ref().id).await?;
-        relayed(caller.leases().lease_revoke(forwarded(request.into_inner())).await)
+        relayed(
+            caller
+                .leases()
+                .lease_revoke(forwarded(request.into_inner()))
+                .await,
+        )
     }
 
     type LeaseKeepAliveStream = Responses<pb::LeaseKeepAliveResponse>;
@@ -172,7 +215,9 @@ impl pb::lease_server::Lease for ProxyService {
         request: Request<Streaming<pb::LeaseKeepAliveRequest>>,
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
         let caller = self.caller(&request)?;
-        Ok(Response::new(self.etcd.until_member_fails(streams::keep_alive(caller, request.into_inner()))))
+        Ok(Response::new(self.etcd.until_member_fails(
+            streams::keep_alive(caller, request.into_inner()),
+        )))
     }
 
     async fn lease_time_to_live(
@@ -199,7 +244,10 @@ impl pb::watch_server::Watch for ProxyService {
         request: Request<Streaming<pb::WatchRequest>>,
     ) -> Result<Response<Self::WatchStream>, Status> {
         let caller = self.caller(&request)?;
-        Ok(Response::new(self.etcd.until_member_fails(streams::watch(caller, request.into_inner()))))
+        Ok(Response::new(self.etcd.until_member_fails(streams::watch(
+            caller,
+            request.into_inner(),
+        ))))
     }
 }
 
@@ -217,7 +265,10 @@ impl pb::cluster_server::Cluster for ProxyService {
             ..pb::Member::default()
         };
         let members = (self.members)().into_iter().map(member).collect();
-        Ok(Response::new(pb::MemberListResponse { header: Some(self.etcd.header()), members }))
+        Ok(Response::new(pb::MemberListResponse {
+            header: Some(self.etcd.header()),
+            members,
+        }))
     }
 
     async fn member_add(

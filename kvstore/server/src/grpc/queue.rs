@@ -84,7 +84,14 @@ pub(super) fn without_code(status: &Status) -> Status {
 impl Caller {
     pub(super) fn of<T>(service: &Service, request: Request<T>) -> (Self, T) {
         let (metadata, extensions, message) = request.into_parts();
-        (Self { service: service.clone(), metadata, extensions }, message)
+        (
+            Self {
+                service: service.clone(),
+                metadata,
+                extensions,
+            },
+            message,
+        )
     }
 
     pub(super) fn service(&self) -> &Service {
@@ -95,9 +102,16 @@ impl Caller {
         Request::from_parts(self.metadata.clone(), self.extensions.clone(), message)
     }
 
-    pub(super) async fn range(&self, request: pb::RangeRequest) -> Result<pb::RangeResponse, Status> {
+    pub(super) async fn range(
+        &self,
+        request: pb::RangeRequest,
+    ) -> Result<pb::RangeResponse, Status> {
         use pb::kv_server::Kv;
-        Ok(self.service.range(self.request(request)).await?.into_inner())
+        Ok(self
+            .service
+            .range(self.request(request))
+            .await?
+            .into_inner())
     }
 
     pub(super) async fn txn(&self, request: pb::TxnRequest) -> Result<pb::TxnResponse, Status> {
@@ -107,8 +121,15 @@ impl Caller {
 
     pub(super) async fn delete(&self, key: Bytes) -> Result<pb::DeleteRangeResponse, Status> {
         use pb::kv_server::Kv;
-        let request = pb::DeleteRangeRequest { key, ..Default::default() };
-        Ok(self.service.delete_range(self.request(request)).await?.into_inner())
+        let request = pb::DeleteRangeRequest {
+            key,
+            ..Default::default()
+        };
+        Ok(self
+            .service
+            .delete_range(self.request(request))
+            .await?
+            .into_inner())
     }
 
     /// Puts a value and lease, or deletes the key if `value` is `None`. Does nothing if the key is no longer
@@ -121,10 +142,16 @@ impl Caller {
     ) -> Result<pb::TxnResponse, Status> {
         use pb::request_op::Request as Op;
         let op = match value {
-            Some((value, lease)) => {
-                Op::RequestPut(pb::PutRequest { key: key.clone(), value, lease, ..Default::default() })
-            }
-            None => Op::RequestDeleteRange(pb::DeleteRangeRequest { key: key.clone(), ..Default::default() }),
+            Some((value, lease)) => Op::RequestPut(pb::PutRequest {
+                key: key.clone(),
+                value,
+                lease,
+                ..Default::default()
+            }),
+            None => Op::RequestDeleteRange(pb::DeleteRangeRequest {
+                key: key.clone(),
+                ..Default::default()
+            }),
         };
         self.txn(pb::TxnRequest {
             compare: vec![is_created_at(key.clone(), revision)],
@@ -140,8 +167,15 @@ impl Caller {
         if lease != 0 {
             return Ok((lease, false));
         }
-        let request = pb::LeaseGrantRequest { ttl: SESSION_TTL_SECONDS, id: 0 };
-        let granted = self.service.lease_grant(self.request(request)).await?.into_inner();
+        let request = pb::LeaseGrantRequest {
+            ttl: SESSION_TTL_SECONDS,
+            id: 0,
+        };
+        let granted = self
+            .service
+            .lease_grant(self.request(request))
+            .await?
+            .into_inner();
         Ok((granted.id, true))
     }
 
@@ -185,7 +219,12 @@ impl Caller {
     async fn add(&self, new_entry: NewEntry) -> Result<QueueEntry, Status> {
         use pb::request_op::Request as Op;
         use pb::response_op::Response;
-        let NewEntry { name, lease, value, ask_for_first } = new_entry;
+        let NewEntry {
+            name,
+            lease,
+            value,
+            ask_for_first,
+        } = new_entry;
         if lease < 0 {
             return Err(Status::not_found("etcdserver: requested lease not found"));
         }
@@ -195,12 +234,21 @@ impl Caller {
         write!(suffix, "/{lease:x}").map_err(|error| Status::internal(error.to_string()))?;
         key.extend_from_slice(suffix.as_bytes());
         let key = Bytes::from(key);
-        let put = pb::PutRequest { key: key.clone(), value: value.clone(), lease, ..Default::default() };
-        let get = pb::RangeRequest { key: key.clone(), ..Default::default() };
+        let put = pb::PutRequest {
+            key: key.clone(),
+            value: value.clone(),
+            lease,
+            ..Default::default()
+        };
+        let get = pb::RangeRequest {
+            key: key.clone(),
+            ..Default::default()
+        };
         let mut ops = [Op::RequestPut(put), Op::RequestRange(get)].map(|op| {
             let first = ask_for_first.then(|| Op::RequestRange(first_of(&name)));
             let ops = std::iter::once(op).chain(first);
-            ops.map(|op| pb::RequestOp { request: Some(op) }).collect::<Vec<_>>()
+            ops.map(|op| pb::RequestOp { request: Some(op) })
+                .collect::<Vec<_>>()
         });
         let request = pb::TxnRequest {
             compare: vec![is_created_at(key.clone(), 0)],
@@ -213,15 +261,25 @@ impl Caller {
         }
         let response = response?;
         let header = response.header.unwrap_or_default();
-        let mut ranges = response.responses.into_iter().filter_map(|response| match response.response {
-            Some(Response::ResponseRange(range)) => Some(range.kvs.into_iter().next()),
-            _ => None,
-        });
+        let mut ranges =
+            response
+                .responses
+                .into_iter()
+                .filter_map(|response| match response.response {
+                    Some(Response::ResponseRange(range)) => Some(range.kvs.into_iter().next()),
+                    _ => None,
+                });
         let (revision, value) = if response.succeeded {
             (header.revision, value)
         } else {
-            let found = ranges.next().flatten().ok_or_else(|| Status::internal("landbridge: no key"))?;
-            (found.create_revision(), Bytes::copy_from_slice(found.value()))
+            let found = ranges
+                .next()
+                .flatten()
+                .ok_or_else(|| Status::internal("landbridge: no key"))?;
+            (
+                found.create_revision(),
+                Bytes::copy_from_slice(found.value()),
+            )
         };
         let is_first = match ranges.next() {
             Some(first) => first.is_none_or(|first| first.create_revision() == revision),
@@ -249,7 +307,9 @@ impl Caller {
         let mut renewals = interval_at(Instant::now() + RENEWAL_INTERVAL, RENEWAL_INTERVAL);
         loop {
             revisions.borrow_and_update();
-            let Some(before) = self.last_before(name, entry.revision).await? else { return Ok(has_waited) };
+            let Some(before) = self.last_before(name, entry.revision).await? else {
+                return Ok(has_waited);
+            };
             has_waited = true;
             let key = KeyRange::Single(Bytes::copy_from_slice(before.key()));
             loop {
@@ -271,7 +331,11 @@ impl Caller {
     }
 
     /// Returns the last entry that was created before a revision.
-    async fn last_before(&self, name: &[u8], revision: i64) -> Result<Option<mvccpb::KeyValue>, Status> {
+    async fn last_before(
+        &self,
+        name: &[u8],
+        revision: i64,
+    ) -> Result<Option<mvccpb::KeyValue>, Status> {
         let request = pb::RangeRequest {
             max_create_revision: revision - 1,
             sort_order: pb::range_request::SortOrder::Descend.into(),
@@ -281,7 +345,11 @@ impl Caller {
     }
 
     async fn delete_created(&self, created: Created) {
-        let Created { key, revision, lease } = created;
+        let Created {
+            key,
+            revision,
+            lease,
+        } = created;
         // Errors are ignored: the key is deleted with its lease at the latest.
         match (key, lease) {
             (_, Some(lease)) => self.revoke(lease).await,
@@ -292,7 +360,11 @@ impl Caller {
 
     async fn revoke(&self, lease: i64) {
         use pb::lease_server::Lease;
-        drop(self.service.lease_revoke(self.request(pb::LeaseRevokeRequest { id: lease })).await);
+        drop(
+            self.service
+                .lease_revoke(self.request(pb::LeaseRevokeRequest { id: lease }))
+                .await,
+        );
     }
 }
 
@@ -320,7 +392,12 @@ impl Service {
         let request = landbridge_kvstore_store::RangeRequest::new(key.clone());
         self.engine().read(|store| {
             let found = store.range(&request);
-            found.is_ok_and(|found| found.kvs.first().is_some_and(|kv| kv.create_revision() == revision))
+            found.is_ok_and(|found| {
+                found
+                    .kvs
+                    .first()
+                    .is_some_and(|kv| kv.create_revision() == revision)
+            })
         })
     }
 }

@@ -21,7 +21,8 @@ use crate::access::Credentials;
 use crate::access::Permissions;
 use crate::buffer_limit::ConnectionBuffers;
 
-pub(super) type RangeParts = Pin<Box<dyn Stream<Item = Result<pb::RangeStreamResponse, Status>> + Send>>;
+pub(super) type RangeParts =
+    Pin<Box<dyn Stream<Item = Result<pb::RangeStreamResponse, Status>> + Send>>;
 
 /// Number of keys in the first part. The next ones grow until they are about as large as a request may be, as in
 /// etcd.
@@ -34,7 +35,10 @@ impl Service {
         &self,
         request: Request<pb::RangeRequest>,
     ) -> Result<Response<RangeParts>, Status> {
-        let (credentials, buffers) = (Credentials::of(request.extensions()), buffers(request.extensions()));
+        let (credentials, buffers) = (
+            Credentials::of(request.extensions()),
+            buffers(request.extensions()),
+        );
         let request = request.into_inner();
         let (serializable, keys_only) = (request.serializable, request.keys_only);
         // Without an order, etcd ignores what to sort by.
@@ -47,19 +51,29 @@ impl Service {
             || request.max_create_revision != 0;
         let request = convert::range(&request)?;
         if is_sorted {
-            return Err(Status::unimplemented("RangeStream does not support custom sort orders"));
+            return Err(Status::unimplemented(
+                "RangeStream does not support custom sort orders",
+            ));
         }
         if is_filtered {
-            return Err(Status::unimplemented("RangeStream does not support revision filters"));
+            return Err(Status::unimplemented(
+                "RangeStream does not support revision filters",
+            ));
         }
         let check = |permissions: &Permissions| permissions.read(&request.range);
         let permissions = self.authorize(&credentials, check).await?;
-        let permissions = self.linearize(&credentials, permissions, serializable, check).await?;
+        let permissions = self
+            .linearize(&credentials, permissions, serializable, check)
+            .await?;
         let state = PartialRange {
             service: self.clone(),
             buffers,
             permissions,
-            left: if request.limit > 0 { request.limit } else { i64::MAX },
+            left: if request.limit > 0 {
+                request.limit
+            } else {
+                i64::MAX
+            },
             next_keys: FIRST_KEYS,
             count: 0,
             header: None,
@@ -105,7 +119,8 @@ impl PartialRange {
         let target = self.service.settings().max_request_bytes;
         let mut bytes = 0;
         let fitting = found.kvs.iter().take_while(|kv| {
-            bytes += FIELD_BYTES + kv.key().len() + if self.keys_only { 0 } else { kv.value().len() };
+            bytes +=
+                FIELD_BYTES + kv.key().len() + if self.keys_only { 0 } else { kv.value().len() };
             bytes <= target
         });
         // At least one, however large it is.
@@ -130,14 +145,28 @@ impl PartialRange {
             self.next_keys = i64::try_from(fitting).unwrap_or(i64::MAX);
         }
         let part = if is_last {
-            pb::RangeResponse { header: self.header, count: self.count, ..part }
+            pb::RangeResponse {
+                header: self.header,
+                count: self.count,
+                ..part
+            }
         } else {
-            pb::RangeResponse { header: None, count: 0, more: false, ..part }
+            pb::RangeResponse {
+                header: None,
+                count: 0,
+                more: false,
+                ..part
+            }
         };
         if let Some(last) = last {
             self.request.range = after(&self.request.range, &last);
         }
-        Ok((pb::RangeStreamResponse { range_response: Some(part) }, is_last))
+        Ok((
+            pb::RangeStreamResponse {
+                range_response: Some(part),
+            },
+            is_last,
+        ))
     }
 }
 

@@ -30,8 +30,13 @@ const CLIENT_VERSION: &str = "client-api-version";
 ///
 /// A client can state anything. So this may choose the form of an error, but never a check.
 pub(super) fn is_since_3_6(headers: &HeaderMap) -> bool {
-    let version = headers.get(CLIENT_VERSION).and_then(|version| version.to_str().ok());
-    let mut numbers = version.into_iter().flat_map(|version| version.split('.')).map(str::parse::<u32>);
+    let version = headers
+        .get(CLIENT_VERSION)
+        .and_then(|version| version.to_str().ok());
+    let mut numbers = version
+        .into_iter()
+        .flat_map(|version| version.split('.'))
+        .map(str::parse::<u32>);
     matches!((numbers.next(), numbers.next()), (Some(Ok(major)), Some(Ok(minor))) if (major, minor) >= (3, 6))
 }
 
@@ -165,7 +170,9 @@ impl Service {
 
     /// Dispatches changes to watches, until the future is dropped.
     pub(crate) async fn run_watches(self) {
-        Arc::clone(&self.0.watch_hub).run(self.0.engine.revisions()).await;
+        Arc::clone(&self.0.watch_hub)
+            .run(self.0.engine.revisions())
+            .await;
     }
 
     pub(crate) fn settings(&self) -> ServiceSettings {
@@ -204,8 +211,13 @@ impl Service {
     }
 
     /// Returns the permissions of a client, as far as this member knows.
-    pub(super) fn permissions(&self, credentials: &Credentials) -> Result<Arc<Permissions>, AccessError> {
-        self.0.authorizer.permissions(&self.0.authorizer.identify(credentials)?)
+    pub(super) fn permissions(
+        &self,
+        credentials: &Credentials,
+    ) -> Result<Arc<Permissions>, AccessError> {
+        self.0
+            .authorizer
+            .permissions(&self.0.authorizer.identify(credentials)?)
     }
 
     /// Returns the permissions of a client if they pass `check`.
@@ -239,8 +251,17 @@ impl Service {
     }
 
     pub(super) fn header_of_term(&self, revision: i64, raft_term: u64) -> pb::ResponseHeader {
-        let Shared { cluster_id, member_id, .. } = *self.0;
-        pb::ResponseHeader { cluster_id, member_id, revision, raft_term }
+        let Shared {
+            cluster_id,
+            member_id,
+            ..
+        } = *self.0;
+        pb::ResponseHeader {
+            cluster_id,
+            member_id,
+            revision,
+            raft_term,
+        }
     }
 
     /// Checks the headers of a request that concern the API itself.
@@ -249,7 +270,9 @@ impl Service {
         if version.is_some_and(|version| std::str::from_utf8(version.as_bytes()).is_err()) {
             return Err(status::invalid_client_api_version());
         }
-        let needs_leader = headers.get("hasleader").is_some_and(|value| value == "true");
+        let needs_leader = headers
+            .get("hasleader")
+            .is_some_and(|value| value == "true");
         if needs_leader && !self.0.engine.has_leader() {
             return Err(status::no_leader());
         }
@@ -271,5 +294,7 @@ impl Service {
 
 /// Whether a request should fail while there is no leader, rather than wait.
 pub(super) fn needs_leader(metadata: &MetadataMap) -> bool {
-    metadata.get("hasleader").is_some_and(|value| value == "true")
+    metadata
+        .get("hasleader")
+        .is_some_and(|value| value == "true")
 }

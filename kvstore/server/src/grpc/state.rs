@@ -47,7 +47,11 @@ impl Service {
 
     /// The active alarms by etcd's names, `NOSPACE` and `CORRUPT`; once for each member that raised one.
     pub(crate) fn active_alarms(&self) -> Vec<&'static str> {
-        self.engine().alarms().into_iter().map(|alarm| alarm.kind.name()).collect()
+        self.engine()
+            .alarms()
+            .into_iter()
+            .map(|alarm| alarm.kind.name())
+            .collect()
     }
 
     pub(crate) fn counters(&self) -> &Counters {

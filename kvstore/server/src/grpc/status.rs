@@ -64,13 +64,17 @@ fn unhealthy() -> Status {
 /// tonic's code is `OUT_OF_RANGE`, which etcd's clients take for an error about revisions.
 pub(crate) fn message_too_large(response: Response<Body>) -> Response<Body> {
     let headers = response.headers();
-    let text = headers.get("grpc-message").and_then(|text| text.to_str().ok()).unwrap_or_default();
+    let text = headers
+        .get("grpc-message")
+        .and_then(|text| text.to_str().ok())
+        .unwrap_or_default();
     if !text.starts_with("Error,%20decoded%20message%20length%20too%20large") {
         return response;
     }
     let text = text.replace("%20", " ");
-    let mut numbers =
-        text.split(|c: char| !c.is_ascii_digit()).filter_map(|digits| digits.parse::<usize>().ok());
+    let mut numbers = text
+        .split(|c: char| !c.is_ascii_digit())
+        .filter_map(|digits| digits.parse::<usize>().ok());
     match (numbers.next(), numbers.next()) {
         (Some(len), Some(max_message)) => message_larger_than(len, max_message).into_http(),
         _ => response,
@@ -79,7 +83,9 @@ pub(crate) fn message_too_large(response: Response<Body>) -> Response<Body> {
 
 /// The error of etcd's gRPC for a message above the limit.
 pub(crate) fn message_larger_than(len: usize, max_message: usize) -> Status {
-    Status::resource_exhausted(format!("grpc: received message larger than max ({len} vs. {max_message})"))
+    Status::resource_exhausted(format!(
+        "grpc: received message larger than max ({len} vs. {max_message})"
+    ))
 }
 
 /// The error of etcd's gRPC for an unknown path. `has_service` says whether a service exists.
@@ -107,7 +113,11 @@ fn timed_out() -> Status {
 ///
 /// etcd's clients try another member only after the code that they know, which has changed with 3.6.
 pub(super) fn not_for_learners(is_since_3_6: bool) -> Status {
-    let code = if is_since_3_6 { Code::FailedPrecondition } else { Code::Unavailable };
+    let code = if is_since_3_6 {
+        Code::FailedPrecondition
+    } else {
+        Code::Unavailable
+    };
     Status::new(code, "etcdserver: rpc not supported for learner")
 }
 

@@ -42,7 +42,11 @@ where
     let (head, body) = request.into_parts();
     let message = M::decode(message(body, max_message).await?)
         .map_err(|error| Status::internal(format!("cannot decode the request: {error}")))?;
-    Ok(tonic::Request::from_parts(MetadataMap::from_headers(head.headers), head.extensions, message))
+    Ok(tonic::Request::from_parts(
+        MetadataMap::from_headers(head.headers),
+        head.extensions,
+        message,
+    ))
 }
 
 /// Returns the bytes of the only message in a body.
@@ -56,13 +60,21 @@ where
     let mut expected = None;
     while let Some(frame) = body.frame().await {
         let frame = frame.map_err(|error| Status::from_error(error.into()))?;
-        let Ok(data) = frame.into_data() else { continue };
-        received = if received.is_empty() { data } else { join(received, &data, expected) };
+        let Ok(data) = frame.into_data() else {
+            continue;
+        };
+        received = if received.is_empty() {
+            data
+        } else {
+            join(received, &data, expected)
+        };
         if expected.is_none() {
             expected = expected_len(&received, max_message)?;
         }
         if expected.is_some_and(|len| received.len() > len) {
-            return Err(Status::internal("a unary call received more than one message"));
+            return Err(Status::internal(
+                "a unary call received more than one message",
+            ));
         }
     }
     if expected != Some(received.len()) {
@@ -75,17 +87,25 @@ where
 
 /// Appends a chunk. Most messages arrive in one chunk, and are never copied here.
 fn join(before: Bytes, data: &[u8], expected: Option<usize>) -> Bytes {
-    let mut all = before.try_into_mut().unwrap_or_else(|before| BytesMut::from(&before[..]));
-    all.reserve(expected.map_or(data.len(), |len| len.saturating_sub(all.len()).max(data.len())));
+    let mut all = before
+        .try_into_mut()
+        .unwrap_or_else(|before| BytesMut::from(&before[..]));
+    all.reserve(expected.map_or(data.len(), |len| {
+        len.saturating_sub(all.len()).max(data.len())
+    }));
     all.extend_from_slice(data);
     all.freeze()
 }
 
 /// Returns the length of message and prefix, once the prefix has arrived.
 fn expected_len(received: &[u8], max_message: usize) -> Result<Option<usize>, Status> {
-    let Some(&[flag, a, b, c, d]) = received.first_chunk::<PREFIX_LEN>() else { return Ok(None) };
+    let Some(&[flag, a, b, c, d]) = received.first_chunk::<PREFIX_LEN>() else {
+        return Ok(None);
+    };
     if flag != 0 {
-        return Err(Status::internal(format!("unexpected compression flag {flag}")));
+        return Err(Status::internal(format!(
+            "unexpected compression flag {flag}"
+        )));
     }
     let len = usize::try_from(u32::from_be_bytes([a, b, c, d])).unwrap_or(usize::MAX);
     if len > max_message {
@@ -114,7 +134,10 @@ pub(super) fn respond<M: Message>(outcome: Result<tonic::Response<M>, Status>) -
     let mut response = Response::new(Body::new(UnaryBody::Message(bytes.freeze())));
     *response.headers_mut() = metadata.into_headers();
     *response.extensions_mut() = extensions;
-    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+    response.headers_mut().insert(
+        header::CONTENT_TYPE,
+        HeaderValue::from_static("application/grpc"),
+    );
     response
 }
 

@@ -103,8 +103,11 @@ impl Session {
         let progress_timer = Box::pin(sleep(jittered_progress_interval(&service)));
         let (ending, needs_leader) = (service.clone(), needs_leader(request.metadata()));
         let credentials = Credentials::of(request.extensions());
-        let rare_events = FuturesUnordered::<Pin<Box<dyn Future<Output = RareEvent> + Send>>>::new();
-        rare_events.push(Box::pin(async move { RareEvent::End(ending.stream_end(needs_leader).await) }));
+        let rare_events =
+            FuturesUnordered::<Pin<Box<dyn Future<Output = RareEvent> + Send>>>::new();
+        rare_events.push(Box::pin(async move {
+            RareEvent::End(ending.stream_end(needs_leader).await)
+        }));
         rare_events.push(Box::pin(permissions_changed(service.permission_changes())));
         rare_events.push(Box::pin(next_request(request.into_inner())));
         Self {
@@ -132,7 +135,8 @@ impl Session {
             match self.wait().await {
                 Wakeup::Rare(RareEvent::End(status)) => return Err(status),
                 Wakeup::Rare(RareEvent::PermissionsChanged(changes)) => {
-                    self.rare_events.push(Box::pin(permissions_changed(changes)));
+                    self.rare_events
+                        .push(Box::pin(permissions_changed(changes)));
                     self.cancel_forbidden();
                 }
                 Wakeup::Rare(RareEvent::Request(request)) => {
@@ -152,7 +156,9 @@ impl Session {
                 Wakeup::Inbox => self.watches.take_inbox(),
                 Wakeup::ProgressTimer => {
                     let interval = jittered_progress_interval(&self.service);
-                    self.progress_timer.as_mut().reset(Instant::now() + interval);
+                    self.progress_timer
+                        .as_mut()
+                        .reset(Instant::now() + interval);
                     let outputs = self.watches.notify_progress(self.service.engine());
                     self.enqueue(outputs);
                 }
@@ -166,8 +172,13 @@ impl Session {
             Some(identity) => self.service.authorizer().permissions_by_name(identity),
             None => self.service.permissions(&self.credentials),
         };
-        let ended = self.watches.cancel_forbidden(self.service.engine(), &permissions);
-        self.delivery = self.delivery.take().filter(|delivery| self.watches.contains(delivery.watch_id));
+        let ended = self
+            .watches
+            .cancel_forbidden(self.service.engine(), &permissions);
+        self.delivery = self
+            .delivery
+            .take()
+            .filter(|delivery| self.watches.contains(delivery.watch_id));
         self.enqueue(ended);
     }
 
@@ -187,7 +198,10 @@ impl Session {
             self.delivery = None;
         }
         let (revision, response) = self.messages.pop_front()?;
-        Some(pb::WatchResponse { header: Some(self.service.header(revision)), ..response })
+        Some(pb::WatchResponse {
+            header: Some(self.service.header(revision)),
+            ..response
+        })
     }
 
     async fn wait(&mut self) -> Wakeup {
@@ -214,7 +228,10 @@ impl Session {
         let output = match request.request_union {
             Some(RequestUnion::CreateRequest(request)) => {
                 let permissions = self.identify();
-                Some(self.watches.create(self.service.engine(), request, permissions))
+                Some(
+                    self.watches
+                        .create(self.service.engine(), request, permissions),
+                )
             }
             Some(RequestUnion::CancelRequest(request)) => {
                 self.watches.cancel(self.service.engine(), request.watch_id)
@@ -232,7 +249,9 @@ impl Session {
         for output in outputs {
             match output {
                 Output::Events(delivery) => self.delivery = Some(delivery),
-                Output::Message(revision, response) => self.messages.push_back((revision, response)),
+                Output::Message(revision, response) => {
+                    self.messages.push_back((revision, response))
+                }
             }
         }
     }
@@ -254,5 +273,8 @@ async fn next_request(mut requests: Streaming<pb::WatchRequest>) -> RareEvent {
 /// Returns the time until the next progress notifications: up to a tenth longer than configured, so that
 /// streams do not all send at the same time.
 fn jittered_progress_interval(service: &Service) -> std::time::Duration {
-    service.settings().progress_interval.mul_f64(1.0 + fastrand::f64() / 10.0)
+    service
+        .settings()
+        .progress_interval
+        .mul_f64(1.0 + fastrand::f64() / 10.0)
 }

@@ -101,8 +101,11 @@ impl AuthorityRewriter {
             let left = bytes.len() - at;
             let skipped = self.rest.min(left);
             (at, self.rest) = (at + skipped, self.rest - skipped);
-            let Some((header, payload)) = bytes[at..].split_at_mut_checked(FRAME_HEADER) else { return at };
-            let length = usize::from(header[0]) << 16 | usize::from(header[1]) << 8 | usize::from(header[2]);
+            let Some((header, payload)) = bytes[at..].split_at_mut_checked(FRAME_HEADER) else {
+                return at;
+            };
+            let length =
+                usize::from(header[0]) << 16 | usize::from(header[1]) << 8 | usize::from(header[2]);
             if header[3] != HEADERS || length > MAX_FRAME {
                 self.rest = length;
             } else if let Some(payload) = payload.get_mut(..length) {
@@ -120,7 +123,10 @@ impl AuthorityRewriter {
 /// Corrects a HEADERS frame. Returns whether later requests may need it too: this one did, or it refers to
 /// the authority of an earlier one. Returns `None` if the frame is invalid.
 fn rewrite_headers(payload: &mut [u8], flags: u8) -> Option<bool> {
-    let mut fields = Fields { block: payload, at: 0 };
+    let mut fields = Fields {
+        block: payload,
+        at: 0,
+    };
     fields.at += usize::from(flags & PADDED > 0) + if flags & PRIORITY > 0 { 5 } else { 0 };
     while fields.at < fields.block.len() {
         let first = *fields.block.get(fields.at)?;
@@ -150,7 +156,10 @@ fn rewrite_headers(payload: &mut [u8], flags: u8) -> Option<bool> {
 fn rewrite_authority(is_huffman: bool, value: &mut [u8]) -> bool {
     for scheme in &SCHEMES {
         if !is_huffman {
-            if let Some(begin) = value.get_mut(..scheme.text.len()).filter(|begin| **begin == *scheme.text) {
+            if let Some(begin) = value
+                .get_mut(..scheme.text.len())
+                .filter(|begin| **begin == *scheme.text)
+            {
                 begin.copy_from_slice(scheme.replacement);
                 return true;
             }
@@ -218,17 +227,37 @@ mod tests {
     fn request(authority: &[u8]) -> Vec<u8> {
         let length = u8::try_from(authority.len()).unwrap();
         let path = b"\x44\x03/a/";
-        frame(HEADERS, 4, &[&[0x83, 0x86][..], path, &[0x41, length], authority, b"\x40\x01x\x01y"].concat())
+        frame(
+            HEADERS,
+            4,
+            &[
+                &[0x83, 0x86][..],
+                path,
+                &[0x41, length],
+                authority,
+                b"\x40\x01x\x01y",
+            ]
+            .concat(),
+        )
     }
 
     /// `http://127.0.0.1:2379`, Huffman-coded by Go.
-    const CODED: [u8; 15] =
-        [0x9d, 0x29, 0xae, 0xe3, 0x0c, 0x04, 0x4e, 0xae, 0x05, 0xc0, 0xb8, 0x6e, 0x09, 0x97, 0x5f];
+    const CODED: [u8; 15] = [
+        0x9d, 0x29, 0xae, 0xe3, 0x0c, 0x04, 0x4e, 0xae, 0x05, 0xc0, 0xb8, 0x6e, 0x09, 0x97, 0x5f,
+    ];
 
     #[test]
     fn a_scheme_is_replaced_by_letters_of_the_same_length() {
-        let mut bytes = [request(b"http://127.0.0.1:2379"), request(b"https://[::1]:1")].concat();
-        let expected = [request(b"aaaajjj127.0.0.1:2379"), request(b"aaaaajjj[::1]:1")].concat();
+        let mut bytes = [
+            request(b"http://127.0.0.1:2379"),
+            request(b"https://[::1]:1"),
+        ]
+        .concat();
+        let expected = [
+            request(b"aaaajjj127.0.0.1:2379"),
+            request(b"aaaaajjj[::1]:1"),
+        ]
+        .concat();
         let mut rewriter = AuthorityRewriter::default();
         assert_eq!(rewriter.rewrite(&mut bytes), expected.len());
         assert_eq!(bytes, expected);
@@ -244,7 +273,10 @@ mod tests {
         assert!(rewrite_authority(true, &mut coded));
         // 41 bits changed: five bytes and one bit of the sixth.
         assert_eq!(coded[..5], huffman(b"aaaajjj").to_be_bytes()[..5]);
-        assert_eq!((coded[5] & 0x7f, &coded[6..]), (CODED[5] & 0x7f, &CODED[6..]));
+        assert_eq!(
+            (coded[5] & 0x7f, &coded[6..]),
+            (CODED[5] & 0x7f, &CODED[6..])
+        );
         assert!(!rewrite_authority(true, &mut coded));
     }
 

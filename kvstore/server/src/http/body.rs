@@ -37,12 +37,21 @@ impl RequestBody {
         metadata: usize,
         decompressor: Option<Decompressor>,
     ) -> Self {
-        Self { body, call, framing: MessageFraming::default(), metadata, total: metadata, decompressor }
+        Self {
+            body,
+            call,
+            framing: MessageFraming::default(),
+            metadata,
+            total: metadata,
+            decompressor,
+        }
     }
 
     /// Returns the next decompressed message.
     fn next_decompressed(&mut self) -> Result<Option<Bytes>, Status> {
-        let Some(decompressor) = &mut self.decompressor else { return Ok(None) };
+        let Some(decompressor) = &mut self.decompressor else {
+            return Ok(None);
+        };
         let message = decompressor.next()?;
         if let Some(message) = &message
             && !self.call.is_client_streaming()
@@ -75,8 +84,11 @@ impl Body for RequestBody {
                     self.call.set_received();
                 }
                 // The messages of a stream are answered one by one, so that only the last one is in memory.
-                let buffered =
-                    if self.call.is_client_streaming() { self.metadata + partial } else { self.total };
+                let buffered = if self.call.is_client_streaming() {
+                    self.metadata + partial
+                } else {
+                    self.total
+                };
                 self.call.set_buffered(buffered)?;
             }
             let frame = match (frame.map(Frame::into_data), &mut self.decompressor) {
@@ -87,18 +99,27 @@ impl Body for RequestBody {
                 (None, Some(decompressor)) if !decompressor.is_empty() => {
                     Some(Frame::data(decompressor.take_partial()))
                 }
-                (frame, _) => frame.map(|frame| frame.map_or_else(|trailers| trailers, Frame::data)),
+                (frame, _) => {
+                    frame.map(|frame| frame.map_or_else(|trailers| trailers, Frame::data))
+                }
             };
             return Poll::Ready(frame.map(Ok));
         }
     }
 
     fn is_end_stream(&self) -> bool {
-        self.decompressor.as_ref().is_none_or(Decompressor::is_empty) && self.body.is_end_stream()
+        self.decompressor
+            .as_ref()
+            .is_none_or(Decompressor::is_empty)
+            && self.body.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {
-        if self.decompressor.is_none() { self.body.size_hint() } else { SizeHint::default() }
+        if self.decompressor.is_none() {
+            self.body.size_hint()
+        } else {
+            SizeHint::default()
+        }
     }
 }
 
@@ -125,7 +146,8 @@ impl MessageFraming {
                 data = &data[len..];
                 if self.arrived == self.prefix.len() {
                     let [_, a, b, c, d] = self.prefix;
-                    self.missing = usize::try_from(u32::from_be_bytes([a, b, c, d])).unwrap_or(usize::MAX);
+                    self.missing =
+                        usize::try_from(u32::from_be_bytes([a, b, c, d])).unwrap_or(usize::MAX);
                 }
             }
             let len = self.missing.min(data.len());
@@ -165,8 +187,20 @@ impl ResponseBody {
         compressor: Option<Compressor>,
     ) -> Self {
         let on_demand = call.as_ref().is_some_and(Call::builds_response_on_demand);
-        let built = if on_demand { Built::OnDemand } else { Built::AtOnce };
-        Self { body, call, buffers, built, response_read: None, rest: Bytes::new(), compressor }
+        let built = if on_demand {
+            Built::OnDemand
+        } else {
+            Built::AtOnce
+        };
+        Self {
+            body,
+            call,
+            buffers,
+            built,
+            response_read: None,
+            rest: Bytes::new(),
+            compressor,
+        }
     }
 
     fn poll_room(&mut self, context: &mut Context<'_>) -> Poll<()> {
@@ -257,14 +291,22 @@ impl Body for ResponseBody {
 
     fn size_hint(&self) -> SizeHint {
         let is_unchanged = self.rest.is_empty() && self.compressor.is_none();
-        if is_unchanged { self.body.size_hint() } else { SizeHint::default() }
+        if is_unchanged {
+            self.body.size_hint()
+        } else {
+            SizeHint::default()
+        }
     }
 }
 
 impl Drop for ResponseBody {
     fn drop(&mut self) {
         if let Some(call) = &self.call {
-            call.end(if self.is_end_stream() { Code::Ok } else { Code::Cancelled });
+            call.end(if self.is_end_stream() {
+                Code::Ok
+            } else {
+                Code::Cancelled
+            });
         }
     }
 }

@@ -22,7 +22,9 @@ use tracing::warn;
 use super::body::ResponseBody;
 use super::deadline::deadline_exceeded;
 use super::gzip::{Compressor, ENCODING, GZIP};
-use crate::buffer_limit::{BufferLimitExceeded, ConnectionBuffers, MIN_COUNTED_REQUEST, RequestBuffer};
+use crate::buffer_limit::{
+    BufferLimitExceeded, ConnectionBuffers, MIN_COUNTED_REQUEST, RequestBuffer,
+};
 use crate::grpc::{as_etcd, is_unary_kv, proto, too_many_requests};
 
 /// Number of gRPC status codes.
@@ -62,7 +64,9 @@ pub(super) struct MethodCounters {
 }
 
 /// Upper bounds of the latency buckets in seconds, as in the metrics of gRPC for Go.
-pub(super) const LATENCY_BOUNDS: [f64; 11] = [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
+pub(super) const LATENCY_BOUNDS: [f64; 11] = [
+    0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0,
+];
 
 #[derive(Debug, Default)]
 pub(super) struct LatencyHistogram {
@@ -79,7 +83,10 @@ impl LatencyHistogram {
         if let Some(bucket) = self.buckets.get(bucket) {
             bucket.fetch_add(1, Relaxed);
         }
-        self.sum_nanoseconds.fetch_add(u64::try_from(latency.as_nanos()).unwrap_or(u64::MAX), Relaxed);
+        self.sum_nanoseconds.fetch_add(
+            u64::try_from(latency.as_nanos()).unwrap_or(u64::MAX),
+            Relaxed,
+        );
     }
 }
 
@@ -105,7 +112,10 @@ impl CallCounters {
     pub(super) fn new(settings: CallSettings) -> Self {
         let pools = [proto::DESCRIPTORS, tonic_health::pb::FILE_DESCRIPTOR_SET];
         let mut methods = Vec::new();
-        for pool in pools.into_iter().filter_map(|encoded| DescriptorPool::decode(encoded).ok()) {
+        for pool in pools
+            .into_iter()
+            .filter_map(|encoded| DescriptorPool::decode(encoded).ok())
+        {
             methods.extend(pool.services().flat_map(|service| {
                 let full_name = service.full_name().to_owned();
                 service
@@ -128,7 +138,11 @@ impl CallCounters {
         }
         let path = |method: &MethodCounters| format!("/{}/{}", method.service, method.name);
         Self {
-            by_path: methods.iter().enumerate().map(|(number, method)| (path(method), number)).collect(),
+            by_path: methods
+                .iter()
+                .enumerate()
+                .map(|(number, method)| (path(method), number))
+                .collect(),
             methods,
             received_bytes: AtomicU64::new(0),
             sent_bytes: AtomicU64::new(0),
@@ -162,7 +176,10 @@ impl CallCounters {
 
 impl Call {
     pub(super) fn received(&self, bytes: usize) {
-        self.0.counters.received_bytes.fetch_add(bytes as u64, Relaxed);
+        self.0
+            .counters
+            .received_bytes
+            .fetch_add(bytes as u64, Relaxed);
     }
 
     pub(super) fn sent(&self, bytes: usize) {
@@ -184,12 +201,14 @@ impl Call {
     }
 
     pub(super) fn is_client_streaming(&self) -> bool {
-        self.method().is_some_and(|method| matches!(method.kind, "client_stream" | "bidi_stream"))
+        self.method()
+            .is_some_and(|method| matches!(method.kind, "client_stream" | "bidi_stream"))
     }
 
     /// Whether the response is built while the client reads it, rather than at once.
     pub(super) fn builds_response_on_demand(&self) -> bool {
-        self.method().is_none_or(|method| !is_unary_kv(&method.service, &method.name))
+        self.method()
+            .is_none_or(|method| !is_unary_kv(&method.service, &method.name))
     }
 
     /// Sets how many bytes of the request are in memory.
@@ -197,22 +216,41 @@ impl Call {
     /// # Errors
     /// If clients hold too much memory; etcd's text.
     pub(super) fn set_buffered(&self, bytes: usize) -> Result<(), Status> {
-        let mut buffer = self.0.request_buffer.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut buffer = self
+            .0
+            .request_buffer
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         if bytes < MIN_COUNTED_REQUEST && buffer.is_none() {
             return Ok(());
         }
         let buffer = buffer.get_or_insert_with(|| RequestBuffer::new(self.0.buffers.clone()));
-        buffer.set(bytes).map_err(|BufferLimitExceeded| too_many_requests())
+        buffer
+            .set(bytes)
+            .map_err(|BufferLimitExceeded| too_many_requests())
     }
 
     /// The request is no longer in memory.
     fn release_buffer(&self) {
-        drop(self.0.request_buffer.lock().unwrap_or_else(PoisonError::into_inner).take());
+        drop(
+            self.0
+                .request_buffer
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .take(),
+        );
     }
 
     /// Counts the end of the call by its status code. Only the first call of this counts.
     pub(super) fn end(&self, code: Code) {
-        let CallState { counters, method, has_ended, started, received, .. } = &*self.0;
+        let CallState {
+            counters,
+            method,
+            has_ended,
+            started,
+            received,
+            ..
+        } = &*self.0;
         if let Some(method) = method.and_then(|method| counters.methods.get(method))
             && !has_ended.swap(true, Relaxed)
             && let Some(handled) = method.handled.get(code as usize)
@@ -228,7 +266,13 @@ impl Call {
             {
                 let MethodCounters { service, name, .. } = method;
                 // As in etcd, because operators search for it.
-                warn!(method = format!("/{service}/{name}"), ?code, ?took, ?expected, "request stats");
+                warn!(
+                    method = format!("/{service}/{name}"),
+                    ?code,
+                    ?took,
+                    ?expected,
+                    "request stats"
+                );
             }
         }
     }
@@ -236,7 +280,9 @@ impl Call {
 
 /// Returns the status code in headers or trailers.
 pub(super) fn code(headers: &HeaderMap) -> Option<Code> {
-    headers.get("grpc-status").map(|code| Code::from_bytes(code.as_bytes()))
+    headers
+        .get("grpc-status")
+        .map(|code| Code::from_bytes(code.as_bytes()))
 }
 
 /// The response to a request, in preparation.
@@ -251,7 +297,10 @@ pub(super) struct ResponseFuture {
 
 impl fmt::Debug for ResponseFuture {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.debug_struct("ResponseFuture").field("call", &self.call).finish_non_exhaustive()
+        formatter
+            .debug_struct("ResponseFuture")
+            .field("call", &self.call)
+            .finish_non_exhaustive()
     }
 }
 
@@ -264,11 +313,22 @@ impl ResponseFuture {
     ) -> Self {
         let buffers = call.0.buffers.clone();
         let deadline = deadline.map(|deadline| Box::pin(sleep(deadline)));
-        Self { response, call: Some(call), buffers, deadline, compress }
+        Self {
+            response,
+            call: Some(call),
+            buffers,
+            deadline,
+            compress,
+        }
     }
 
     pub(super) fn refused(status: Status, call: Call) -> Self {
-        Self::grpc(Box::pin(std::future::ready(Ok(status.into_http()))), call, None, false)
+        Self::grpc(
+            Box::pin(std::future::ready(Ok(status.into_http()))),
+            call,
+            None,
+            false,
+        )
     }
 
     pub(super) fn http(
@@ -276,7 +336,13 @@ impl ResponseFuture {
         buffers: &ConnectionBuffers,
     ) -> Self {
         let response = Box::pin(async { Ok(response.await) });
-        Self { response, call: None, buffers: buffers.clone(), deadline: None, compress: false }
+        Self {
+            response,
+            call: None,
+            buffers: buffers.clone(),
+            deadline: None,
+            compress: false,
+        }
     }
 }
 
@@ -287,7 +353,9 @@ impl Future for ResponseFuture {
         let mut response = match self.response.as_mut().poll(context) {
             Poll::Ready(Ok(response)) => response,
             Poll::Pending => {
-                let Some(deadline) = &mut self.deadline else { return Poll::Pending };
+                let Some(deadline) = &mut self.deadline else {
+                    return Poll::Pending;
+                };
                 ready!(deadline.as_mut().poll(context));
                 deadline_exceeded().into_http()
             }
@@ -300,12 +368,16 @@ impl Future for ResponseFuture {
             if let Some(code) = code(response.headers()) {
                 call.end(code);
             } else if self.compress {
-                response.headers_mut().insert(ENCODING, HeaderValue::from_static(GZIP));
+                response
+                    .headers_mut()
+                    .insert(ENCODING, HeaderValue::from_static(GZIP));
                 compressor = Some(Compressor::default());
             }
         }
         let buffers = self.buffers.clone();
-        Poll::Ready(Ok(response.map(|body| ResponseBody::new(body, call, buffers, compressor))))
+        Poll::Ready(Ok(
+            response.map(|body| ResponseBody::new(body, call, buffers, compressor))
+        ))
     }
 }
 
@@ -326,17 +398,25 @@ mod tests {
 
     #[test]
     fn a_call_is_counted_once_with_its_first_status() {
-        let counters =
-            Arc::new(CallCounters::new(CallSettings { measure_latency: true, slow_request: Duration::MAX }));
+        let counters = Arc::new(CallCounters::new(CallSettings {
+            measure_latency: true,
+            slow_request: Duration::MAX,
+        }));
         let buffers = BufferLimit::new(1).add_connection(CancellationToken::new());
         let call = CallCounters::begin(&counters, "/etcdserverpb.KV/Range", &buffers);
         call.end(Code::NotFound);
         call.end(Code::Ok);
-        CallCounters::begin(&counters, "/etcdserverpb.KV/Nothing", &buffers).end(Code::Unimplemented);
-        let counted: Vec<_> =
-            counters.methods.iter().filter(|method| method.started.load(Relaxed) > 0).collect();
-        assert!(matches!(&counted[..], [method] if method.name == "Range" && method.kind == "unary"
+        CallCounters::begin(&counters, "/etcdserverpb.KV/Nothing", &buffers)
+            .end(Code::Unimplemented);
+        let counted: Vec<_> = counters
+            .methods
+            .iter()
+            .filter(|method| method.started.load(Relaxed) > 0)
+            .collect();
+        assert!(
+            matches!(&counted[..], [method] if method.name == "Range" && method.kind == "unary"
             && method.handled[5].load(Relaxed) == 1 && method.handled[0].load(Relaxed) == 0
-                && method.latency.as_ref().unwrap().buckets.iter().map(|bucket| bucket.load(Relaxed)).sum::<u64>() == 1));
+                && method.latency.as_ref().unwrap().buckets.iter().map(|bucket| bucket.load(Relaxed)).sum::<u64>() == 1)
+        );
     }
 }

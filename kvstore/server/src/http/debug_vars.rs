@@ -10,14 +10,19 @@ use crate::engine::EngineStatus;
 use crate::grpc::Service;
 
 pub(super) fn debug_vars(service: &Service) -> Response<Body> {
-    let command: Vec<_> =
-        std::env::args_os().map(|argument| argument.to_string_lossy().into_owned()).collect();
+    let command: Vec<_> = std::env::args_os()
+        .map(|argument| argument.to_string_lossy().into_owned())
+        .collect();
     let variables = json!({
         "cmdline": command,
         "file_descriptor_limit": getrlimit(Resource::Nofile).current,
         "raft.status": raft(&service.engine_status()),
     });
-    typed(StatusCode::OK, "application/json; charset=utf-8", variables.to_string())
+    typed(
+        StatusCode::OK,
+        "application/json; charset=utf-8",
+        variables.to_string(),
+    )
 }
 
 /// The Raft state in etcd's format: IDs in hex, 0 for no leader.

@@ -55,7 +55,12 @@ impl Gateway {
         let max_body = service.max_message().saturating_mul(2);
         // The descriptors are part of this program. Without them, every path would be unknown.
         let pool = DescriptorPool::decode(proto::DESCRIPTORS).unwrap_or_default();
-        Self { api, service: service.clone(), pool, max_body }
+        Self {
+            api,
+            service: service.clone(),
+            pool,
+            max_body,
+        }
     }
 
     /// Handles a request to `path`, which is relative to `/v3/`.
@@ -73,7 +78,11 @@ impl Gateway {
             return error::response(StatusCode::NOT_FOUND, Code::NotFound, "Not Found");
         };
         if request.method() != Method::POST {
-            return error::response(StatusCode::NOT_IMPLEMENTED, Code::Unimplemented, "Method Not Allowed");
+            return error::response(
+                StatusCode::NOT_IMPLEMENTED,
+                Code::Unimplemented,
+                "Method Not Allowed",
+            );
         }
         match self.call(&method, request).await {
             Ok(response) => response,
@@ -102,16 +111,22 @@ impl Gateway {
                 }
             });
             let messages = futures_util::stream::iter(first).chain(rest);
-            Body::new(StreamBody::new(messages.map(|message| Ok::<_, Status>(Frame::data(message)))))
+            Body::new(StreamBody::new(
+                messages.map(|message| Ok::<_, Status>(Frame::data(message))),
+            ))
         } else {
             let value = self.first_value(body).await?;
             let message = message(&method.input(), value.as_deref().unwrap_or(b"{}"))?;
-            Body::new(StreamBody::new(once(async { Ok::<_, Status>(Frame::data(message)) })))
+            Body::new(StreamBody::new(once(async {
+                Ok::<_, Status>(Frame::data(message))
+            })))
         };
         let request = call::request(method, &head.headers, head.extensions.get(), messages);
         let call = self.api.call(request);
         let response = match deadline(&head.headers) {
-            Some(deadline) => timeout(deadline, call).await.map_err(|_| deadline_exceeded())?,
+            Some(deadline) => timeout(deadline, call)
+                .await
+                .map_err(|_| deadline_exceeded())?,
             None => call.await,
         };
         let response = as_etcd(response.unwrap_or_else(|never| match never {}));
@@ -119,8 +134,10 @@ impl Gateway {
         if method.is_server_streaming() {
             return stream(responses).await;
         }
-        let response =
-            responses.next().await.ok_or_else(|| Status::internal("landbridge: no response"))??;
+        let response = responses
+            .next()
+            .await
+            .ok_or_else(|| Status::internal("landbridge: no response"))??;
         Ok(json(typed(StatusCode::OK, "application/json", response)))
     }
 
@@ -142,7 +159,9 @@ async fn stream(mut responses: JsonResponses) -> Result<Response<Body>, Status> 
         Some((response, next))
     });
     let lines = futures_util::stream::iter(first.map(Ok)).chain(rest);
-    Ok(json(Response::new(Body::new(StreamBody::new(frames(lines))))))
+    Ok(json(Response::new(Body::new(StreamBody::new(frames(
+        lines,
+    ))))))
 }
 
 fn frames(
@@ -159,7 +178,13 @@ fn frames(
 
 fn json(mut response: Response<Body>) -> Response<Body> {
     let headers = response.headers_mut();
-    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
-    headers.insert("grpc-metadata-content-type", HeaderValue::from_static("application/grpc"));
+    headers.insert(
+        header::CONTENT_TYPE,
+        HeaderValue::from_static("application/json"),
+    );
+    headers.insert(
+        "grpc-metadata-content-type",
+        HeaderValue::from_static("application/grpc"),
+    );
     response
 }

@@ -41,7 +41,10 @@ const CHUNK_BYTES: usize = 256 << 10;
 /// If another compression is named; etcd's text.
 pub(super) fn take_encoding(headers: &mut HeaderMap) -> Result<bool, Status> {
     let encoding = headers.remove(ENCODING);
-    match encoding.as_ref().map(|encoding| String::from_utf8_lossy(encoding.as_bytes())) {
+    match encoding
+        .as_ref()
+        .map(|encoding| String::from_utf8_lossy(encoding.as_bytes()))
+    {
         None => Ok(false),
         Some(encoding) if encoding.is_empty() || encoding == "identity" => Ok(false),
         Some(encoding) if encoding == GZIP => Ok(true),
@@ -61,7 +64,10 @@ pub(super) struct Decompressor {
 impl Decompressor {
     /// Accepts messages of up to `max_message` bytes, before and after decompression.
     pub(super) fn new(max_message: usize) -> Self {
-        Self { buffer: MessageBuffer::default(), max_message }
+        Self {
+            buffer: MessageBuffer::default(),
+            max_message,
+        }
     }
 
     /// Adds data. Call it only when [`Self::next`] has returned `None`.
@@ -74,10 +80,16 @@ impl Decompressor {
     /// # Errors
     /// If it is too large or cannot be decompressed; the texts of etcd's gRPC.
     pub(super) fn next(&mut self) -> Result<Option<Bytes>, Status> {
-        let Some(message) = self.buffer.next(self.max_message)? else { return Ok(None) };
+        let Some(message) = self.buffer.next(self.max_message)? else {
+            return Ok(None);
+        };
         // The service rejects other flags.
         let is_compressed = message[0] == 1;
-        Ok(Some(if is_compressed { decompress(&message[PREFIX_LEN..], self.max_message)? } else { message }))
+        Ok(Some(if is_compressed {
+            decompress(&message[PREFIX_LEN..], self.max_message)?
+        } else {
+            message
+        }))
     }
 
     /// Returns the incomplete message at the end of the body, so that the service rejects it.
@@ -98,7 +110,9 @@ fn decompress(compressed: &[u8], max_message: usize) -> Result<Bytes, Status> {
     };
     // A gzip file ends with its uncompressed length (RFC 1952, "ISIZE"), so that most large messages can be
     // refused before they take memory. The length may be wrong, so `take` below limits it too.
-    let claimed = compressed.last_chunk().map_or(0, |len| u32::from_le_bytes(*len));
+    let claimed = compressed
+        .last_chunk()
+        .map_or(0, |len| u32::from_le_bytes(*len));
     let claimed = usize::try_from(claimed).unwrap_or(usize::MAX);
     if claimed > max_message {
         return Err(too_large(claimed));
@@ -106,12 +120,19 @@ fn decompress(compressed: &[u8], max_message: usize) -> Result<Bytes, Status> {
     let mut message = Vec::with_capacity(PREFIX_LEN + claimed);
     message.resize(PREFIX_LEN, 0);
     let limit = (max_message as u64).saturating_add(1);
-    MultiGzDecoder::new(compressed).take(limit).read_to_end(&mut message).map_err(|error| {
-        Status::internal(format!("grpc: failed to decompress the received message: {error}"))
-    })?;
+    MultiGzDecoder::new(compressed)
+        .take(limit)
+        .read_to_end(&mut message)
+        .map_err(|error| {
+            Status::internal(format!(
+                "grpc: failed to decompress the received message: {error}"
+            ))
+        })?;
     let len = message.len() - PREFIX_LEN;
     match u32::try_from(len) {
-        Ok(prefix) if len <= max_message => message[1..PREFIX_LEN].copy_from_slice(&prefix.to_be_bytes()),
+        Ok(prefix) if len <= max_message => {
+            message[1..PREFIX_LEN].copy_from_slice(&prefix.to_be_bytes())
+        }
         _ => return Err(too_large(len)),
     }
     Ok(message.into())
@@ -146,8 +167,16 @@ impl Compressor {
     ///
     /// # Errors
     /// Those of the encoder, which has none when it writes to memory.
-    pub(super) fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Status>> {
-        let Some(PartlyCompressed { message, done, encoder }) = &mut self.in_progress else {
+    pub(super) fn poll_next(
+        &mut self,
+        context: &mut Context<'_>,
+    ) -> Poll<Result<Option<Bytes>, Status>> {
+        let Some(PartlyCompressed {
+            message,
+            done,
+            encoder,
+        }) = &mut self.in_progress
+        else {
             let Some(message) = self.buffer.next(usize::MAX)? else {
                 return Poll::Ready(Ok(None));
             };
@@ -155,7 +184,11 @@ impl Compressor {
                 return Poll::Ready(Ok(Some(message)));
             }
             let encoder = GzEncoder::new(vec![0; PREFIX_LEN], Compression::fast());
-            self.in_progress = Some(PartlyCompressed { message, done: PREFIX_LEN, encoder });
+            self.in_progress = Some(PartlyCompressed {
+                message,
+                done: PREFIX_LEN,
+                encoder,
+            });
             return self.poll_next(context);
         };
         let end = message.len().min(*done + CHUNK_BYTES);
@@ -165,18 +198,23 @@ impl Compressor {
             context.waker().wake_by_ref();
             return Poll::Pending;
         }
-        let Some(PartlyCompressed { message, encoder, .. }) = self.in_progress.take() else {
+        let Some(PartlyCompressed {
+            message, encoder, ..
+        }) = self.in_progress.take()
+        else {
             return Poll::Ready(Ok(None));
         };
         let mut compressed = encoder.finish()?;
-        Poll::Ready(Ok(Some(match u32::try_from(compressed.len() - PREFIX_LEN) {
-            Ok(len) if compressed.len() < message.len() => {
-                compressed[0] = 1;
-                compressed[1..PREFIX_LEN].copy_from_slice(&len.to_be_bytes());
-                compressed.into()
-            }
-            _ => message,
-        })))
+        Poll::Ready(Ok(Some(
+            match u32::try_from(compressed.len() - PREFIX_LEN) {
+                Ok(len) if compressed.len() < message.len() => {
+                    compressed[0] = 1;
+                    compressed[1..PREFIX_LEN].copy_from_slice(&len.to_be_bytes());
+                    compressed.into()
+                }
+                _ => message,
+            },
+        )))
     }
 }
 
@@ -191,7 +229,12 @@ mod tests {
     const MAX_MESSAGE: usize = 5_000;
 
     fn framed(flag: u8, bytes: &[u8]) -> Vec<u8> {
-        [&[flag], &u32::try_from(bytes.len()).unwrap().to_be_bytes()[..], bytes].concat()
+        [
+            &[flag],
+            &u32::try_from(bytes.len()).unwrap().to_be_bytes()[..],
+            bytes,
+        ]
+        .concat()
     }
 
     fn zipped(bytes: &[u8]) -> Vec<u8> {
@@ -277,17 +320,30 @@ mod tests {
     #[test]
     fn a_decompressed_message_is_no_larger_than_an_uncompressed_one_may_be() {
         let fits = framed(1, &zipped(&[7; MAX_MESSAGE]));
-        assert_eq!(decompress_body(&fits, 10).unwrap(), framed(0, &[7; MAX_MESSAGE]));
+        assert_eq!(
+            decompress_body(&fits, 10).unwrap(),
+            framed(0, &[7; MAX_MESSAGE])
+        );
         // One that states its length, and one that claims to be small.
         let honest = framed(1, &zipped(&vec![0; 8 << 20]));
         let lies = framed(1, &[zipped(&vec![0; 8 << 20]), zipped(&[])].concat());
         for (bomb, len) in [(honest, 8 << 20), (lies, MAX_MESSAGE + 1)] {
             let refusal = decompress(&bomb[PREFIX_LEN..], MAX_MESSAGE).unwrap_err();
             assert_eq!(refusal.code(), tonic::Code::ResourceExhausted);
-            assert!(refusal.message().ends_with(&format!("({len} vs. {MAX_MESSAGE})")), "{refusal}");
+            assert!(
+                refusal
+                    .message()
+                    .ends_with(&format!("({len} vs. {MAX_MESSAGE})")),
+                "{refusal}"
+            );
             // Both are too large even before decompression.
             let refusal = decompress_body(&bomb, bomb.len()).unwrap_err();
-            assert!(refusal.message().starts_with("grpc: received message larger than max"), "{refusal}");
+            assert!(
+                refusal
+                    .message()
+                    .starts_with("grpc: received message larger than max"),
+                "{refusal}"
+            );
         }
     }
 

@@ -15,8 +15,13 @@ use crate::grpc::Service;
 /// Checks of `/livez`, in the order of the output.
 const LIVE: &[&str] = &["serializable_read"];
 /// Checks of `/readyz`.
-const READY: &[&str] =
-    &["data_corruption", "serializable_read", "linearizable_read", "non_learner", "disk_space"];
+const READY: &[&str] = &[
+    "data_corruption",
+    "serializable_read",
+    "linearizable_read",
+    "non_learner",
+    "disk_space",
+];
 
 /// Whether this is the path of one check, or of all of them.
 pub(super) fn is_check(path: &str) -> bool {
@@ -26,7 +31,10 @@ pub(super) fn is_check(path: &str) -> bool {
 fn checks(path: &str) -> Option<&'static [&'static str]> {
     let one_of = |all: &'static [&'static str], rest: &str| match rest.strip_prefix('/') {
         None => rest.is_empty().then_some(all),
-        Some(name) => all.iter().position(|check| *check == name).map(|at| &all[at..=at]),
+        Some(name) => all
+            .iter()
+            .position(|check| *check == name)
+            .map(|at| &all[at..=at]),
     };
     match (path.strip_prefix("/livez"), path.strip_prefix("/readyz")) {
         (Some(rest), _) => one_of(LIVE, rest),
@@ -41,7 +49,9 @@ pub(super) async fn health(
     query: Option<&str>,
 ) -> Response<Body> {
     let excluded = values(query, "exclude");
-    let is_local = values(query, "serializable").first().is_some_and(|value| value == "true");
+    let is_local = values(query, "serializable")
+        .first()
+        .is_some_and(|value| value == "true");
     let reason = unhealthy_reason(service, &excluded, is_local).await;
     let health = serde_json::json!({
         "health": if reason.is_none() { "true" } else { "false" },
@@ -49,7 +59,11 @@ pub(super) async fn health(
     });
     if reason.is_none() {
         counters.healthy.fetch_add(1, Relaxed);
-        typed(StatusCode::OK, "text/plain; charset=utf-8", health.to_string())
+        typed(
+            StatusCode::OK,
+            "text/plain; charset=utf-8",
+            health.to_string(),
+        )
     } else {
         counters.unhealthy.fetch_add(1, Relaxed);
         plain(StatusCode::SERVICE_UNAVAILABLE, format!("{health}\n"))
@@ -57,9 +71,15 @@ pub(super) async fn health(
 }
 
 /// Returns why the member is unhealthy, or `None` if it is healthy.
-async fn unhealthy_reason(service: &Service, excluded: &[String], is_local: bool) -> Option<String> {
-    if let Some(alarm) =
-        service.active_alarms().iter().find(|alarm| !excluded.iter().any(|name| name == *alarm))
+async fn unhealthy_reason(
+    service: &Service,
+    excluded: &[String],
+    is_local: bool,
+) -> Option<String> {
+    if let Some(alarm) = service
+        .active_alarms()
+        .iter()
+        .find(|alarm| !excluded.iter().any(|name| name == *alarm))
     {
         return Some(format!("ALARM {alarm}"));
     }
@@ -70,13 +90,21 @@ async fn unhealthy_reason(service: &Service, excluded: &[String], is_local: bool
     if !is_local && !service.has_leader() {
         return Some("RAFT NO LEADER".to_owned());
     }
-    service.can_read(is_local).await.err().map(|status| format!("RANGE ERROR:{}", status.message()))
+    service
+        .can_read(is_local)
+        .await
+        .err()
+        .map(|status| format!("RANGE ERROR:{}", status.message()))
 }
 
 /// `/livez`, `/readyz`, and single checks of them.
 pub(super) async fn check(service: &Service, path: &str, query: Option<&str>) -> Response<Body> {
     let is_all = matches!(path, "/livez" | "/readyz");
-    let excluded = if is_all { values(query, "exclude") } else { Vec::new() };
+    let excluded = if is_all {
+        values(query, "exclude")
+    } else {
+        Vec::new()
+    };
     let mut report = String::new();
     let mut is_healthy = true;
     for name in checks(path).unwrap_or_default() {
@@ -90,8 +118,14 @@ pub(super) async fn check(service: &Service, path: &str, query: Option<&str>) ->
             // etcd's words.
             "non_learner" if service.is_learner() => Err("not supported for learner".to_owned()),
             "disk_space" if service.is_disk_full() => Err("the disk is full".to_owned()),
-            "serializable_read" => service.can_read(true).await.map_err(|s| s.message().to_owned()),
-            "linearizable_read" => service.can_read(false).await.map_err(|s| s.message().to_owned()),
+            "serializable_read" => service
+                .can_read(true)
+                .await
+                .map_err(|s| s.message().to_owned()),
+            "linearizable_read" => service
+                .can_read(false)
+                .await
+                .map_err(|s| s.message().to_owned()),
             _ => Ok(()),
         };
         // Writing to a string does not fail.
@@ -113,7 +147,10 @@ pub(super) async fn check(service: &Service, path: &str, query: Option<&str>) ->
 }
 
 fn pairs(query: Option<&str>) -> impl Iterator<Item = (&str, &str)> {
-    let pairs = query.unwrap_or_default().split('&').filter(|pair| !pair.is_empty());
+    let pairs = query
+        .unwrap_or_default()
+        .split('&')
+        .filter(|pair| !pair.is_empty());
     pairs.map(|pair| pair.split_once('=').unwrap_or((pair, "")))
 }
 
@@ -134,8 +171,18 @@ mod tests {
     #[test]
     fn a_path_selects_all_checks_or_one() {
         assert_eq!(checks("/livez"), Some(LIVE));
-        assert_eq!(checks("/readyz/linearizable_read"), Some(&["linearizable_read"][..]));
-        for unknown in ["/livez/", "/livez/linearizable_read", "/readyzz", "/readyz/ping", "/", "/health"] {
+        assert_eq!(
+            checks("/readyz/linearizable_read"),
+            Some(&["linearizable_read"][..])
+        );
+        for unknown in [
+            "/livez/",
+            "/livez/linearizable_read",
+            "/readyzz",
+            "/readyz/ping",
+            "/",
+            "/health",
+        ] {
             assert_eq!(checks(unknown), None, "{unknown}");
         }
     }

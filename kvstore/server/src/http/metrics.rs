@@ -55,7 +55,11 @@ impl Text {
     fn histogram(&mut self, name: &str, label: &str, durations: &Durations) {
         let comma = if label.is_empty() { "" } else { "," };
         let mut bucket = |bound: &dyn Display, value: u64| {
-            self.value(&format!("{name}_bucket"), &format!("{{{label}{comma}le=\"{bound}\"}}"), value);
+            self.value(
+                &format!("{name}_bucket"),
+                &format!("{{{label}{comma}le=\"{bound}\"}}"),
+                value,
+            );
         };
         let mut seen = 0;
         for (bound, count) in SYNC_BUCKETS.iter().zip(&durations.buckets) {
@@ -65,7 +69,11 @@ impl Text {
         let count = durations.count.get().max(seen);
         bucket(&"+Inf", count);
         let sum = Duration::from_nanos(durations.sum_nanoseconds.get()).as_secs_f64();
-        let label = if label.is_empty() { String::new() } else { format!("{{{label}}}") };
+        let label = if label.is_empty() {
+            String::new()
+        } else {
+            format!("{{{label}}}")
+        };
         self.value(&format!("{name}_sum"), &label, sum);
         self.value(&format!("{name}_count"), &label, count);
     }
@@ -89,9 +97,17 @@ impl CallCounters {
 
     fn calls(&self, text: &mut Text) {
         let health = "The total number of successful health checks";
-        text.counter("etcd_server_health_success", health, self.healthy.load(Relaxed));
+        text.counter(
+            "etcd_server_health_success",
+            health,
+            self.healthy.load(Relaxed),
+        );
         let health = "The total number of failed health checks";
-        text.counter("etcd_server_health_failures", health, self.unhealthy.load(Relaxed));
+        text.counter(
+            "etcd_server_health_failures",
+            health,
+            self.unhealthy.load(Relaxed),
+        );
         let name = "etcd_network_client_grpc_received_bytes_total";
         let help = "The total number of bytes received from grpc clients.";
         text.counter(name, help, self.received_bytes.load(Relaxed));
@@ -99,15 +115,21 @@ impl CallCounters {
         let help = "The total number of bytes sent to grpc clients.";
         text.counter(name, help, self.sent_bytes.load(Relaxed));
         let name = "grpc_server_started_total";
-        text.family(name, "counter", "Total number of RPCs started on the server.");
+        text.family(
+            name,
+            "counter",
+            "Total number of RPCs started on the server.",
+        );
         for method in &self.methods {
             let (service, method_name, kind) = (&method.service, &method.name, method.kind);
-            let labels =
-                format!("{{grpc_method=\"{method_name}\",grpc_service=\"{service}\",grpc_type=\"{kind}\"}}");
+            let labels = format!(
+                "{{grpc_method=\"{method_name}\",grpc_service=\"{service}\",grpc_type=\"{kind}\"}}"
+            );
             text.value(name, &labels, method.started.load(Relaxed));
         }
         let name = "grpc_server_handled_total";
-        let help = "Total number of RPCs completed on the server, regardless of success or failure.";
+        let help =
+            "Total number of RPCs completed on the server, regardless of success or failure.";
         text.family(name, "counter", help);
         for method in &self.methods {
             let (service, method_name, kind) = (&method.service, &method.name, method.kind);
@@ -130,7 +152,10 @@ impl CallCounters {
     /// Writes the latencies of calls, if they are measured.
     fn latencies(&self, text: &mut Text) {
         let name = "grpc_server_handling_seconds";
-        let measured = self.methods.iter().filter_map(|method| Some((method, method.latency.as_ref()?)));
+        let measured = self
+            .methods
+            .iter()
+            .filter_map(|method| Some((method, method.latency.as_ref()?)));
         for (number, (method, latency)) in measured.enumerate() {
             if number == 0 {
                 let help = "Histogram of response latency (seconds) of gRPC that had been application-level \
@@ -142,10 +167,17 @@ impl CallCounters {
                 method.name, method.service, method.kind
             );
             let mut seen = 0;
-            let bounds = LATENCY_BOUNDS.iter().map(ToString::to_string).chain(["+Inf".to_owned()]);
+            let bounds = LATENCY_BOUNDS
+                .iter()
+                .map(ToString::to_string)
+                .chain(["+Inf".to_owned()]);
             for (bound, bucket) in bounds.zip(&latency.buckets) {
                 seen += bucket.load(Relaxed);
-                text.value(&format!("{name}_bucket"), &format!("{{{labels},le=\"{bound}\"}}"), seen);
+                text.value(
+                    &format!("{name}_bucket"),
+                    &format!("{{{labels},le=\"{bound}\"}}"),
+                    seen,
+                );
             }
             let sum = Duration::from_nanos(latency.sum_nanoseconds.load(Relaxed)).as_secs_f64();
             text.value(&format!("{name}_sum"), &format!("{{{labels}}}"), sum);
@@ -165,13 +197,29 @@ fn member(text: &mut Text, service: &Service) {
     let help = "Whether or not this member is a leader. 1 if is, 0 otherwise.";
     text.gauge("etcd_server_is_leader", help, u8::from(status.is_leader));
     let help = "Whether or not this member is a learner. 1 if is, 0 otherwise.";
-    text.gauge("etcd_server_is_learner", help, u8::from(service.is_learner()));
+    text.gauge(
+        "etcd_server_is_learner",
+        help,
+        u8::from(service.is_learner()),
+    );
     let changes = service.counters().leader_changes.get();
-    text.counter("etcd_server_leader_changes_seen_total", "The number of leader changes seen.", changes);
+    text.counter(
+        "etcd_server_leader_changes_seen_total",
+        "The number of leader changes seen.",
+        changes,
+    );
     let help = "The total number of consensus proposals committed.";
-    text.gauge("etcd_server_proposals_committed_total", help, status.committed_index);
+    text.gauge(
+        "etcd_server_proposals_committed_total",
+        help,
+        status.committed_index,
+    );
     let help = "The total number of consensus proposals applied.";
-    text.gauge("etcd_server_proposals_applied_total", help, status.applied_index);
+    text.gauge(
+        "etcd_server_proposals_applied_total",
+        help,
+        status.applied_index,
+    );
     let labelled = [
         (
             "etcd_server_id",
@@ -186,7 +234,10 @@ fn member(text: &mut Text, service: &Service) {
         (
             "etcd_cluster_version",
             "Which version is running. 1 for 'cluster_version' label with current cluster version",
-            format!("{{cluster_version=\"{}\"}}", CLUSTER_VERSION.trim_end_matches(".0")),
+            format!(
+                "{{cluster_version=\"{}\"}}",
+                CLUSTER_VERSION.trim_end_matches(".0")
+            ),
         ),
     ];
     for (name, help, labels) in labelled {
@@ -196,7 +247,11 @@ fn member(text: &mut Text, service: &Service) {
     let help = "Total size of the underlying database physically allocated in bytes.";
     text.gauge("etcd_mvcc_db_total_size_in_bytes", help, status.store_bytes);
     let help = "Total size of the underlying database logically in use in bytes.";
-    text.gauge("etcd_mvcc_db_total_size_in_use_in_bytes", help, status.store_bytes);
+    text.gauge(
+        "etcd_mvcc_db_total_size_in_use_in_bytes",
+        help,
+        status.store_bytes,
+    );
     let help = "Bytes of all files, including space that the log has reserved.";
     text.gauge("landbridge_kvstore_disk_bytes", help, status.disk_bytes);
 }
@@ -204,34 +259,78 @@ fn member(text: &mut Text, service: &Service) {
 fn proposals(text: &mut Text, service: &Service) {
     let counters = service.counters();
     let help = "The current number of pending proposals to commit.";
-    text.gauge("etcd_server_proposals_pending", help, counters.proposals_pending.get());
+    text.gauge(
+        "etcd_server_proposals_pending",
+        help,
+        counters.proposals_pending.get(),
+    );
     let help = "The total number of failed proposals seen.";
-    text.counter("etcd_server_proposals_failed_total", help, counters.proposals_failed.get());
+    text.counter(
+        "etcd_server_proposals_failed_total",
+        help,
+        counters.proposals_failed.get(),
+    );
     let help = "Requests applied, from all members.";
-    text.counter("landbridge_kvstore_requests_applied_total", help, counters.requests_applied.get());
+    text.counter(
+        "landbridge_kvstore_requests_applied_total",
+        help,
+        counters.requests_applied.get(),
+    );
     let help = "Batches that these requests were applied in.";
-    text.counter("landbridge_kvstore_batches_applied_total", help, counters.batches_applied.get());
+    text.counter(
+        "landbridge_kvstore_batches_applied_total",
+        help,
+        counters.batches_applied.get(),
+    );
 }
 
 fn disk(text: &mut Text, service: &Service) {
     let counters = service.counters();
     let help = "The latency distributions of fsync called by WAL.";
-    text.durations("etcd_disk_wal_fsync_duration_seconds", help, &counters.log_syncs);
+    text.durations(
+        "etcd_disk_wal_fsync_duration_seconds",
+        help,
+        &counters.log_syncs,
+    );
     // etcd commits to its file here, and this store applies to memory. Either way the next request waits for
     // it.
     let help = "The latency distributions of commit called by backend.";
-    text.durations("etcd_disk_backend_commit_duration_seconds", help, &counters.applies);
+    text.durations(
+        "etcd_disk_backend_commit_duration_seconds",
+        help,
+        &counters.applies,
+    );
     let help = "Total number of bytes written in WAL.";
-    text.gauge("etcd_disk_wal_write_bytes_total", help, counters.log_bytes.get());
+    text.gauge(
+        "etcd_disk_wal_write_bytes_total",
+        help,
+        counters.log_bytes.get(),
+    );
     let help = "The total latency distributions of save called by snapshot.";
-    text.durations("etcd_debugging_snap_save_total_duration_seconds", help, &counters.snapshots);
+    text.durations(
+        "etcd_debugging_snap_save_total_duration_seconds",
+        help,
+        &counters.snapshots,
+    );
     let help = "Failed attempts to write a snapshot, for example because the disk was full.";
-    text.counter("landbridge_kvstore_snapshots_failed_total", help, counters.snapshots_failed.get());
+    text.counter(
+        "landbridge_kvstore_snapshots_failed_total",
+        help,
+        counters.snapshots_failed.get(),
+    );
     let help = "1 while this member accepts no writes for lack of disk space.";
-    text.gauge("landbridge_kvstore_disk_full", help, u8::from(service.is_disk_full()));
+    text.gauge(
+        "landbridge_kvstore_disk_full",
+        help,
+        u8::from(service.is_disk_full()),
+    );
     // Without a limit, -1 as in etcd, so that no alert on the used share fires.
     let quota = service.quota_bytes().map_or(-1, i128::from);
-    text.gauge("etcd_server_quota_backend_bytes", "Current backend storage quota size in bytes.", quota);
+    text.gauge(
+        "etcd_server_quota_backend_bytes",
+        "Current backend storage quota size in bytes.",
+        quota,
+    );
 }
 
 /// Traffic with other members. As in etcd, there are no such metrics in a cluster of one.
@@ -242,22 +341,40 @@ fn peers(text: &mut Text, service: &Service) {
     }
     type Count = fn(&Traffic) -> u64;
     let counters: [(&str, &str, &str, Count); 4] = [
-        ("sent_bytes", "To", "The total number of bytes sent to peers.", |with| with.sent_bytes.get()),
-        ("received_bytes", "From", "The total number of bytes received from peers.", |with| {
-            with.received_bytes.get()
-        }),
-        ("sent_failures", "To", "The total number of send failures from peers.", |with| {
-            with.sent_failures.get()
-        }),
-        ("received_failures", "From", "The total number of receive failures from peers.", |with| {
-            with.received_failures.get()
-        }),
+        (
+            "sent_bytes",
+            "To",
+            "The total number of bytes sent to peers.",
+            |with| with.sent_bytes.get(),
+        ),
+        (
+            "received_bytes",
+            "From",
+            "The total number of bytes received from peers.",
+            |with| with.received_bytes.get(),
+        ),
+        (
+            "sent_failures",
+            "To",
+            "The total number of send failures from peers.",
+            |with| with.sent_failures.get(),
+        ),
+        (
+            "received_failures",
+            "From",
+            "The total number of receive failures from peers.",
+            |with| with.received_failures.get(),
+        ),
     ];
     for (name, label, help, count) in counters {
         let name = format!("etcd_network_peer_{name}_total");
         text.family(&name, "counter", help);
         for (member, traffic) in &traffic {
-            text.value(&name, &format!("{{{label}=\"{member:x}\"}}"), count(traffic));
+            text.value(
+                &name,
+                &format!("{{{label}=\"{member:x}\"}}"),
+                count(traffic),
+            );
         }
     }
     let name = "etcd_network_peer_round_trip_time_seconds";
@@ -276,7 +393,10 @@ fn operations(text: &mut Text, service: &Service) {
         ("range", &operations.ranges),
         ("txn", &operations.txns),
     ] {
-        let (help, value) = (format!("Total number of {name}s seen by this member."), counter.get());
+        let (help, value) = (
+            format!("Total number of {name}s seen by this member."),
+            counter.get(),
+        );
         text.counter(&format!("etcd_mvcc_{name}_total"), &help, value);
         text.counter(&format!("etcd_debugging_mvcc_{name}_total"), &help, value);
     }
@@ -291,41 +411,96 @@ fn store(text: &mut Text, service: &Service) {
     };
     let (revision, compacted, keys, leases) = service.read_store(|store: &Store| {
         let keys = store.range(&all).map_or(0, |all| all.count);
-        (store.revision(), store.compacted_revision(), keys, store.leases().count())
+        (
+            store.revision(),
+            store.compacted_revision(),
+            keys,
+            store.leases().count(),
+        )
     });
-    text.gauge("etcd_debugging_mvcc_current_revision", "The current revision of store.", revision);
+    text.gauge(
+        "etcd_debugging_mvcc_current_revision",
+        "The current revision of store.",
+        revision,
+    );
     let help = "The revision of the last compaction in store.";
     text.gauge("etcd_debugging_mvcc_compact_revision", help, compacted);
-    text.gauge("etcd_debugging_mvcc_keys_total", "Total number of keys.", keys);
+    text.gauge(
+        "etcd_debugging_mvcc_keys_total",
+        "Total number of keys.",
+        keys,
+    );
     text.gauge("landbridge_kvstore_leases", "Leases in the store.", leases);
 }
 
 fn watches(text: &mut Text, service: &Service) {
     let watches = service.watch_hub().counters();
-    text.gauge("etcd_debugging_mvcc_watch_stream_total", "Total number of watch streams.", watches.streams());
-    text.gauge("etcd_debugging_mvcc_watcher_total", "Total number of watchers.", watches.watchers());
+    text.gauge(
+        "etcd_debugging_mvcc_watch_stream_total",
+        "Total number of watch streams.",
+        watches.streams(),
+    );
+    text.gauge(
+        "etcd_debugging_mvcc_watcher_total",
+        "Total number of watchers.",
+        watches.watchers(),
+    );
     let help = "Total number of unsynced slow watchers.";
-    text.gauge("etcd_debugging_mvcc_slow_watcher_total", help, watches.slow_watchers());
+    text.gauge(
+        "etcd_debugging_mvcc_slow_watcher_total",
+        help,
+        watches.slow_watchers(),
+    );
     let help = "Total number of pending events to be sent.";
-    text.gauge("etcd_debugging_mvcc_pending_events_total", help, watches.pending_events());
+    text.gauge(
+        "etcd_debugging_mvcc_pending_events_total",
+        help,
+        watches.pending_events(),
+    );
     let help = "Total number of events sent by this member.";
     text.counter("etcd_debugging_mvcc_events_total", help, watches.events());
     let help = "Wake-ups of watch streams because of a change that may match.";
-    text.counter("landbridge_kvstore_watch_wakes_total", help, watches.wakes());
+    text.counter(
+        "landbridge_kvstore_watch_wakes_total",
+        help,
+        watches.wakes(),
+    );
 }
 
 fn process(text: &mut Text) {
     let process = ProcessStats::read();
     let help = "Total user and system CPU time spent in seconds.";
     text.counter("process_cpu_seconds_total", help, process.cpu.as_secs_f64());
-    text.gauge("process_open_fds", "Number of open file descriptors.", process.open_files);
-    text.gauge("process_resident_memory_bytes", "Resident memory size in bytes.", process.resident_bytes);
-    text.gauge("process_virtual_memory_bytes", "Virtual memory size in bytes.", process.virtual_bytes);
+    text.gauge(
+        "process_open_fds",
+        "Number of open file descriptors.",
+        process.open_files,
+    );
+    text.gauge(
+        "process_resident_memory_bytes",
+        "Resident memory size in bytes.",
+        process.resident_bytes,
+    );
+    text.gauge(
+        "process_virtual_memory_bytes",
+        "Virtual memory size in bytes.",
+        process.virtual_bytes,
+    );
     let help = "Start time of the process since unix epoch in seconds.";
     text.gauge("process_start_time_seconds", help, process.start_seconds);
-    let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current.unwrap_or(u64::MAX);
-    text.gauge("process_max_fds", "Maximum number of open file descriptors.", limit);
-    text.gauge("os_fd_used", "The number of used file descriptors.", process.open_files);
+    let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile)
+        .current
+        .unwrap_or(u64::MAX);
+    text.gauge(
+        "process_max_fds",
+        "Maximum number of open file descriptors.",
+        limit,
+    );
+    text.gauge(
+        "os_fd_used",
+        "The number of used file descriptors.",
+        process.open_files,
+    );
     text.gauge("os_fd_limit", "The file descriptor limit.", limit);
 }
 

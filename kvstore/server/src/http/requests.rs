@@ -36,7 +36,10 @@ pub(super) struct Requests(Arc<Mutex<Vec<RequestFuture>>>);
 
 impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Requests {
     fn execute(&self, request: F) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).push(Box::pin(request));
+        self.0
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .push(Box::pin(request));
     }
 }
 
@@ -61,7 +64,8 @@ impl Requests {
                     if let Poll::Ready(end) = connection.as_mut().poll(&mut context) {
                         return Poll::Ready(end);
                     }
-                    let new = std::mem::take(&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner));
+                    let new =
+                        std::mem::take(&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner));
                     if !new.is_empty() {
                         in_progress.extend(new);
                         requests_woken.set();
@@ -111,7 +115,10 @@ struct WakeFlag {
 impl WakeFlag {
     /// Set at first, since nothing was polled yet.
     fn new(task: &Arc<Task>) -> Arc<Self> {
-        Arc::new(Self { is_set: AtomicBool::new(true), task: Arc::clone(task) })
+        Arc::new(Self {
+            is_set: AtomicBool::new(true),
+            task: Arc::clone(task),
+        })
     }
 
     fn set(&self) {
@@ -184,6 +191,9 @@ mod tests {
             }
         });
         let driven = tokio::spawn(async move { requests.drive(connection).await });
-        timeout(Duration::from_mins(1), driven).await.expect("a wake-up was lost").unwrap();
+        timeout(Duration::from_mins(1), driven)
+            .await
+            .expect("a wake-up was lost")
+            .unwrap();
     }
 }

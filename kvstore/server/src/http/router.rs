@@ -43,17 +43,35 @@ pub(crate) struct Router {
 impl Router {
     pub(crate) fn new(service: Service, web_pages: WebPages) -> Self {
         let api = Api::new(&service);
-        let ServiceSettings { measure_latency, slow_request, .. } = service.settings();
-        let counters = Arc::new(CallCounters::new(CallSettings { measure_latency, slow_request }));
+        let ServiceSettings {
+            measure_latency,
+            slow_request,
+            ..
+        } = service.settings();
+        let counters = Arc::new(CallCounters::new(CallSettings {
+            measure_latency,
+            slow_request,
+        }));
         let gateway = Arc::new(Gateway::new(api.clone(), &service));
         let buffer_limit = BufferLimit::new(service.settings().max_buffered_bytes);
         let web_pages = Arc::new(web_pages);
-        Self { service, api, counters, gateway, buffer_limit, web_pages, metrics_only: false }
+        Self {
+            service,
+            api,
+            counters,
+            gateway,
+            buffer_limit,
+            web_pages,
+            metrics_only: false,
+        }
     }
 
     /// Returns a router that serves metrics and health checks only.
     pub(crate) fn metrics_only(&self) -> Self {
-        Self { metrics_only: true, ..self.clone() }
+        Self {
+            metrics_only: true,
+            ..self.clone()
+        }
     }
 
     /// Adds a connection to the buffer limit.
@@ -77,7 +95,9 @@ impl Router {
             && request
                 .headers()
                 .get(header::CONTENT_TYPE)
-                .is_some_and(|content_type| content_type.as_bytes().starts_with(b"application/grpc"));
+                .is_some_and(|content_type| {
+                    content_type.as_bytes().starts_with(b"application/grpc")
+                });
         if is_grpc && !self.metrics_only {
             let call = CallCounters::begin(&self.counters, request.uri().path(), buffers);
             let path = request.uri().path();
@@ -96,11 +116,14 @@ impl Router {
             let decompressor = compressed.then(|| Decompressor::new(self.service.max_message()));
             let deadline = deadline(request.headers());
             request.extensions_mut().insert(credentials.clone());
-            let request = request.map(|body| RequestBody::new(body, call.clone(), metadata, decompressor));
+            let request =
+                request.map(|body| RequestBody::new(body, call.clone(), metadata, decompressor));
             return ResponseFuture::grpc(self.api.call(request), call, deadline, compressed);
         }
-        if request.version() == Version::HTTP_2 && header_list_size(request.headers()) > MAX_HEADERS {
-            let text = format!("the headers of a request may have {MAX_HEADERS} bytes: send fewer\n");
+        if request.version() == Version::HTTP_2 && header_list_size(request.headers()) > MAX_HEADERS
+        {
+            let text =
+                format!("the headers of a request may have {MAX_HEADERS} bytes: send fewer\n");
             let refusal = plain(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, text);
             return ResponseFuture::http(async { refusal }, buffers);
         }
@@ -109,15 +132,23 @@ impl Router {
             && !self.metrics_only
             && let Err(host) = self.web_pages.check_host(&request)
         {
-            let text = format!("host {host:?} is not in --host-whitelist: add it there, or use TLS\n");
+            let text =
+                format!("host {host:?} is not in --host-whitelist: add it there, or use TLS\n");
             let refusal = plain(StatusCode::MISDIRECTED_REQUEST, text);
             return ResponseFuture::http(async { refusal }, buffers);
         }
         let (router, credentials) = (self.clone(), credentials.clone());
-        ResponseFuture::http(async move { router.handle_http(&credentials, request).await }, buffers)
+        ResponseFuture::http(
+            async move { router.handle_http(&credentials, request).await },
+            buffers,
+        )
     }
 
-    async fn handle_http(&self, credentials: &Credentials, request: Request<Incoming>) -> Response<Body> {
+    async fn handle_http(
+        &self,
+        credentials: &Credentials,
+        request: Request<Incoming>,
+    ) -> Response<Body> {
         let origin = self.web_pages.allowed_origin(request.headers());
         let mut response = self.route_http(credentials, request).await;
         if let Some(origin) = origin {
@@ -132,38 +163,53 @@ impl Router {
         response
     }
 
-    async fn route_http(&self, credentials: &Credentials, request: Request<Incoming>) -> Response<Body> {
+    async fn route_http(
+        &self,
+        credentials: &Credentials,
+        request: Request<Incoming>,
+    ) -> Response<Body> {
         if request.method() == Method::OPTIONS {
             return Response::new(Body::empty());
         }
         let path = request.uri().path();
-        let is_status_page = path != "/version" && path != "/debug/vars" && !path.starts_with("/v3");
+        let is_status_page =
+            path != "/version" && path != "/debug/vars" && !path.starts_with("/v3");
         if self.metrics_only && !is_status_page {
             return plain(StatusCode::NOT_FOUND, "404 page not found\n");
         }
-        if let Some(call) = path.strip_prefix("/v3/").or_else(|| path.strip_prefix("/v3beta/")) {
+        if let Some(call) = path
+            .strip_prefix("/v3/")
+            .or_else(|| path.strip_prefix("/v3beta/"))
+        {
             let call = call.to_owned();
             return self.gateway.handle(credentials, &call, request).await;
         }
-        let known =
-            matches!(path, "/health" | "/version" | "/metrics" | "/debug/vars") || health::is_check(path);
+        let known = matches!(path, "/health" | "/version" | "/metrics" | "/debug/vars")
+            || health::is_check(path);
         if !known {
             return plain(StatusCode::NOT_FOUND, "404 page not found\n");
         }
         if request.method() != Method::GET {
             let mut response = plain(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
-            response.headers_mut().insert(header::ALLOW, HeaderValue::from_static("GET"));
+            response
+                .headers_mut()
+                .insert(header::ALLOW, HeaderValue::from_static("GET"));
             return response;
         }
         match path {
             "/version" => {
-                let text =
-                    format!("{{\"etcdserver\":\"{ETCD_VERSION}\",\"etcdcluster\":\"{CLUSTER_VERSION}\"}}");
+                let text = format!(
+                    "{{\"etcdserver\":\"{ETCD_VERSION}\",\"etcdcluster\":\"{CLUSTER_VERSION}\"}}"
+                );
                 typed(StatusCode::OK, "application/json", text)
             }
             "/metrics" => {
                 let text = self.counters.render(&self.service);
-                typed(StatusCode::OK, "text/plain; version=0.0.4; charset=utf-8", text)
+                typed(
+                    StatusCode::OK,
+                    "text/plain; version=0.0.4; charset=utf-8",
+                    text,
+                )
             }
             "/debug/vars" => debug_vars(&self.service),
             "/health" => health::health(&self.service, &self.counters, request.uri().query()).await,
@@ -174,13 +220,19 @@ impl Router {
 
 /// Returns the size of headers as HTTP/2 counts it (RFC 9113, 6.5.2).
 fn header_list_size(headers: &HeaderMap) -> usize {
-    headers.iter().map(|(name, value)| name.as_str().len() + value.len() + 32).sum()
+    headers
+        .iter()
+        .map(|(name, value)| name.as_str().len() + value.len() + 32)
+        .sum()
 }
 
 /// Returns a response like Go's `http.Error`.
 pub(super) fn plain(status: StatusCode, text: impl Into<String>) -> Response<Body> {
     let mut response = typed(status, "text/plain; charset=utf-8", text);
-    response.headers_mut().insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    response.headers_mut().insert(
+        header::X_CONTENT_TYPE_OPTIONS,
+        HeaderValue::from_static("nosniff"),
+    );
     response
 }
 
@@ -192,6 +244,8 @@ pub(super) fn typed(
 ) -> Response<Body> {
     let mut response = Response::new(Body::new(http_body_util::Full::from(text.into())));
     *response.status_mut() = status;
-    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
+    response
+        .headers_mut()
+        .insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
     response
 }

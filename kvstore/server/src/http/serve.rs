@@ -77,8 +77,15 @@ async fn serve_connection(connection: Connection, router: Arc<Router>, stop: Can
     let io = TokioIo::new(connection);
     let close = CancellationToken::new();
     let buffers = router.add_connection(close.clone());
-    let service = ConnectionService { router, credentials, has_tls, buffers };
-    let outcome = close.run_until_cancelled(drive(io, is_http2, service, settings, stop)).await;
+    let service = ConnectionService {
+        router,
+        credentials,
+        has_tls,
+        buffers,
+    };
+    let outcome = close
+        .run_until_cancelled(drive(io, is_http2, service, settings, stop))
+        .await;
     if let Some(Err(error)) = outcome {
         debug!(%error, "connection failed");
     }
@@ -103,7 +110,13 @@ async fn drive(
             // gRPC clients do not use it.
             .auto_date_header(false)
             .serve_connection(io, service);
-        requests.drive(until_stop(connection, stop, http2::Connection::graceful_shutdown)).await
+        requests
+            .drive(until_stop(
+                connection,
+                stop,
+                http2::Connection::graceful_shutdown,
+            ))
+            .await
     } else {
         let connection = http1::Builder::new()
             .timer(TokioTimer::new())
@@ -143,6 +156,7 @@ impl hyper::service::Service<Request<Incoming>> for ConnectionService {
     type Future = ResponseFuture;
 
     fn call(&self, request: Request<Incoming>) -> Self::Future {
-        self.router.handle(&self.credentials, self.has_tls, &self.buffers, request)
+        self.router
+            .handle(&self.credentials, self.has_tls, &self.buffers, request)
     }
 }

@@ -30,7 +30,11 @@ impl NameList {
     /// Reads a list of names. As in etcd, an empty one allows all.
     pub fn new<'a>(names: impl IntoIterator<Item = &'a str>) -> Self {
         let names: BTreeSet<String> = names.into_iter().map(str::to_owned).collect();
-        if names.is_empty() || names.contains("*") { Self::All } else { Self::Only(names) }
+        if names.is_empty() || names.contains("*") {
+            Self::All
+        } else {
+            Self::Only(names)
+        }
     }
 
     fn has(&self, name: &str) -> bool {
@@ -48,23 +52,40 @@ impl WebPages {
             return Some(HeaderValue::from_static("*"));
         }
         let origin = request.get(header::ORIGIN)?;
-        origin.to_str().is_ok_and(|origin| self.origins.has(origin)).then(|| origin.clone())
+        origin
+            .to_str()
+            .is_ok_and(|origin| self.origins.has(origin))
+            .then(|| origin.clone())
     }
 
     /// # Errors
     /// The host name of a request if it is not allowed.
     pub(super) fn check_host<B>(&self, request: &Request<B>) -> Result<(), String> {
-        let of_header = request.headers().get(header::HOST).and_then(|host| host.to_str().ok());
-        let host = request.uri().authority().map(Authority::as_str).or(of_header).unwrap_or_default();
+        let of_header = request
+            .headers()
+            .get(header::HOST)
+            .and_then(|host| host.to_str().ok());
+        let host = request
+            .uri()
+            .authority()
+            .map(Authority::as_str)
+            .or(of_header)
+            .unwrap_or_default();
         // An IPv6 address has colons, too, but is in brackets if a port follows.
         let name = match host.rsplit_once(':') {
-            Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) && !name.ends_with(':') => {
+            Some((name, port))
+                if port.bytes().all(|byte| byte.is_ascii_digit()) && !name.ends_with(':') =>
+            {
                 name
             }
             _ => host,
         };
         let name = name.trim_start_matches('[').trim_end_matches(']');
-        if self.hosts.has(name) { Ok(()) } else { Err(name.to_owned()) }
+        if self.hosts.has(name) {
+            Ok(())
+        } else {
+            Err(name.to_owned())
+        }
     }
 }
 
@@ -73,7 +94,11 @@ mod tests {
     use super::*;
 
     fn request(host: &str, origin: &str) -> Request<()> {
-        Request::builder().header("host", host).header("origin", origin).body(()).unwrap()
+        Request::builder()
+            .header("host", host)
+            .header("origin", origin)
+            .body(())
+            .unwrap()
     }
 
     #[test]
@@ -91,14 +116,22 @@ mod tests {
             ("store.example.evil.example", false),
             ("", false),
         ] {
-            assert_eq!(pages.check_host(&request(host, "")).is_ok(), is_allowed, "{host}");
+            assert_eq!(
+                pages.check_host(&request(host, "")).is_ok(),
+                is_allowed,
+                "{host}"
+            );
         }
         let allowed = |origin| pages.allowed_origin(request("", origin).headers());
         assert_eq!(allowed("https://a.example").unwrap(), "https://a.example");
         assert_eq!(allowed("https://b.example"), None);
-        for all in
-            [WebPages::default(), WebPages { origins: NameList::new([]), hosts: NameList::new(["a", "*"]) }]
-        {
+        for all in [
+            WebPages::default(),
+            WebPages {
+                origins: NameList::new([]),
+                hosts: NameList::new(["a", "*"]),
+            },
+        ] {
             assert_eq!(all.allowed_origin(&HeaderMap::new()).unwrap(), "*");
             assert_eq!(all.check_host(&request("any", "")), Ok(()));
         }

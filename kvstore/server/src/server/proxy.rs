@@ -49,10 +49,19 @@ impl Proxy {
     /// # Errors
     /// [`StartError`] if the address or a TLS file cannot be used.
     pub fn start(options: ProxyOptions) -> Result<Self, StartError> {
-        let ProxyOptions { listen, tls, rules, members, etcd } = options;
+        let ProxyOptions {
+            listen,
+            tls,
+            rules,
+            members,
+            etcd,
+        } = options;
         let etcd = Arc::new(Etcd::new(etcd).map_err(StartError::Etcd)?);
         let protocol = Protocol::Tls(Arc::new(TlsSource::new(tls)?));
-        let failed = |source| StartError::Listen { url: ListenUrl::https(listen), source };
+        let failed = |source| StartError::Listen {
+            url: ListenUrl::https(listen),
+            source,
+        };
         let listener = Listener::bind(&ListenAddress::Tcp(listen)).map_err(failed)?;
         let address = match listener.address().map_err(failed)? {
             ListenAddress::Tcp(address) => address,
@@ -62,9 +71,19 @@ impl Proxy {
         let (stop, mut tasks) = (CancellationToken::new(), JoinSet::new());
         let (ready, accepted) = mpsc::channel(READY_CONNECTIONS);
         // Each user has a connection to etcd, too.
-        let (connections, close) = (FairSemaphore::new(open_files::max_connections() / 2), stop.clone());
+        let (connections, close) = (
+            FairSemaphore::new(open_files::max_connections() / 2),
+            stop.clone(),
+        );
         let admit = move |stream| Connection::admit(stream, &connections, close.clone());
-        tasks.spawn(accept_loop(listener, protocol, CLIENTS, admit, ready, stop.clone()));
+        tasks.spawn(accept_loop(
+            listener,
+            protocol,
+            CLIENTS,
+            admit,
+            ready,
+            stop.clone(),
+        ));
         tasks.spawn(Arc::clone(&etcd).select_members());
         let service = ProxyService::new(rules, members, Arc::clone(&etcd));
         let served = tonic::transport::Server::builder()
@@ -79,7 +98,12 @@ impl Proxy {
                 warn!(%error, "the proxy of etcd has stopped");
             }
         });
-        Ok(Self { address, etcd, _tasks: tasks, _stop: stop.drop_guard() })
+        Ok(Self {
+            address,
+            etcd,
+            _tasks: tasks,
+            _stop: stop.drop_guard(),
+        })
     }
 
     pub const fn local_addr(&self) -> SocketAddr {

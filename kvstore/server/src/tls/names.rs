@@ -26,11 +26,19 @@ impl AllowedNames {
             }
             Self::Hosts(hosts) => {
                 let parsed = ParsedCertificate::try_from(leaf)?;
-                let names = hosts.iter().filter_map(|host| ServerName::try_from(host.as_str()).ok());
-                names.into_iter().any(|name| verify_server_name(&parsed, &name).is_ok())
+                let names = hosts
+                    .iter()
+                    .filter_map(|host| ServerName::try_from(host.as_str()).ok());
+                names
+                    .into_iter()
+                    .any(|name| verify_server_name(&parsed, &name).is_ok())
             }
         };
-        if is_allowed { Ok(()) } else { Err(CertificateError::NotValidForName.into()) }
+        if is_allowed {
+            Ok(())
+        } else {
+            Err(CertificateError::NotValidForName.into())
+        }
     }
 }
 
@@ -93,29 +101,39 @@ pub(crate) async fn check_address(leaf: &CertificateDer<'_>, address: IpAddr) ->
         return Ok(());
     }
     for host in hosts.iter().filter(|host| !host.starts_with("*.")) {
-        let Ok(mut found) = tokio::net::lookup_host((host.as_str(), 0)).await else { continue };
+        let Ok(mut found) = tokio::net::lookup_host((host.as_str(), 0)).await else {
+            continue;
+        };
         if found.any(|found| found.ip().to_canonical() == address) {
             return Ok(());
         }
     }
     if !hosts.is_empty() {
-        let name = tokio::task::spawn_blocking(move || name_of(address)).await.ok().flatten();
+        let name = tokio::task::spawn_blocking(move || name_of(address))
+            .await
+            .ok()
+            .flatten();
         if name.is_some_and(|name| hosts.iter().any(|host| host_matches(host, &name))) {
             return Ok(());
         }
     }
-    let text = format!("the certificate is valid for {addresses:?} {hosts:?}, and not for {address}");
+    let text =
+        format!("the certificate is valid for {addresses:?} {hosts:?}, and not for {address}");
     Err(io::Error::new(io::ErrorKind::PermissionDenied, text))
 }
 
 /// Whether a host of a certificate, which may begin with a wildcard, matches a name.
 fn host_matches(host: &str, name: &str) -> bool {
-    host.strip_prefix('*').map_or(host == name, |domain| domain.starts_with('.') && name.ends_with(domain))
+    host.strip_prefix('*').map_or(host == name, |domain| {
+        domain.starts_with('.') && name.ends_with(domain)
+    })
 }
 
 fn alternative_names(leaf: &CertificateDer<'_>) -> (Vec<IpAddr>, Vec<String>) {
     let (mut addresses, mut hosts) = (Vec::new(), Vec::new());
-    let Ok((_, certificate)) = X509Certificate::from_der(leaf) else { return (addresses, hosts) };
+    let Ok((_, certificate)) = X509Certificate::from_der(leaf) else {
+        return (addresses, hosts);
+    };
     let names = certificate.subject_alternative_name().ok().flatten();
     for name in names.iter().flat_map(|names| &names.value.general_names) {
         match name {
@@ -147,7 +165,10 @@ fn name_of(address: IpAddr) -> Option<String> {
             libc::NI_NAMEREQD,
         )
     };
-    let name = std::ffi::CStr::from_bytes_until_nul(&name).ok()?.to_str().ok()?;
+    let name = std::ffi::CStr::from_bytes_until_nul(&name)
+        .ok()?
+        .to_str()
+        .ok()?;
     (outcome == 0).then(|| name.trim_end_matches('.').to_owned())
 }
 
@@ -159,7 +180,9 @@ mod tests {
         let key = rcgen::KeyPair::generate().unwrap();
         let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
         let mut params = rcgen::CertificateParams::new(names).unwrap();
-        params.distinguished_name.push(rcgen::DnType::CommonName, "member");
+        params
+            .distinguished_name
+            .push(rcgen::DnType::CommonName, "member");
         params.self_signed(&key).unwrap().der().clone()
     }
 
@@ -177,11 +200,16 @@ mod tests {
             (&["localhost"], "192.0.2.1", false),
         ] {
             let outcome = check_address(&certificate(names), parse(address)).await;
-            assert_eq!(outcome.is_ok(), is_valid, "{names:?} from {address}: {outcome:?}");
+            assert_eq!(
+                outcome.is_ok(),
+                is_valid,
+                "{names:?} from {address}: {outcome:?}"
+            );
         }
         assert!(name_of(parse("127.0.0.1")).is_some_and(|name| name.starts_with("localhost")));
         assert!(
-            host_matches("*.example.org", "a.example.org") && !host_matches("*.example.org", "example.org")
+            host_matches("*.example.org", "a.example.org")
+                && !host_matches("*.example.org", "example.org")
         );
     }
 

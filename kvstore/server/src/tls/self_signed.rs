@@ -34,7 +34,8 @@ impl ClientCertVerifier for SelfSignedVerifier {
             check(end_entity, now)?;
             return Ok(ClientCertVerified::assertion());
         }
-        self.inner.verify_client_cert(end_entity, intermediates, now)
+        self.inner
+            .verify_client_cert(end_entity, intermediates, now)
     }
 
     fn verify_tls12_signature(
@@ -43,7 +44,8 @@ impl ClientCertVerifier for SelfSignedVerifier {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.inner.verify_tls12_signature(message, certificate, signed)
+        self.inner
+            .verify_tls12_signature(message, certificate, signed)
     }
 
     fn verify_tls13_signature(
@@ -52,7 +54,8 @@ impl ClientCertVerifier for SelfSignedVerifier {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.inner.verify_tls13_signature(message, certificate, signed)
+        self.inner
+            .verify_tls13_signature(message, certificate, signed)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -64,7 +67,9 @@ impl ClientCertVerifier for SelfSignedVerifier {
 fn check(certificate: &CertificateDer<'_>, now: UnixTime) -> Result<(), Error> {
     let (_, certificate) =
         X509Certificate::from_der(certificate).map_err(|_| CertificateError::BadEncoding)?;
-    let now = i64::try_from(now.as_secs()).ok().and_then(|now| ASN1Time::from_timestamp(now).ok());
+    let now = i64::try_from(now.as_secs())
+        .ok()
+        .and_then(|now| ASN1Time::from_timestamp(now).ok());
     let now = now.ok_or(Error::FailedToGetCurrentTime)?;
     if now < certificate.validity().not_before {
         return Err(CertificateError::NotValidYet.into());
@@ -72,7 +77,9 @@ fn check(certificate: &CertificateDer<'_>, now: UnixTime) -> Result<(), Error> {
     if now > certificate.validity().not_after {
         return Err(CertificateError::Expired.into());
     }
-    let usage = certificate.extended_key_usage().map_err(|_| CertificateError::BadEncoding)?;
+    let usage = certificate
+        .extended_key_usage()
+        .map_err(|_| CertificateError::BadEncoding)?;
     if usage.is_some_and(|usage| !usage.value.any && !usage.value.client_auth) {
         return Err(CertificateError::InvalidPurpose.into());
     }
@@ -90,17 +97,33 @@ mod tests {
         let outcome = |usages: Vec<ExtendedKeyUsagePurpose>, year| {
             let mut params = CertificateParams::new(Vec::new()).unwrap();
             params.extended_key_usages = usages;
-            (params.not_before, params.not_after) =
-                (rcgen::date_time_ymd(2020, 1, 1), rcgen::date_time_ymd(2030, 1, 1));
+            (params.not_before, params.not_after) = (
+                rcgen::date_time_ymd(2020, 1, 1),
+                rcgen::date_time_ymd(2030, 1, 1),
+            );
             let certificate = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
-            let now = rcgen::date_time_ymd(year, 1, 2).unix_timestamp().unsigned_abs();
-            check(certificate.der(), UnixTime::since_unix_epoch(std::time::Duration::from_secs(now)))
+            let now = rcgen::date_time_ymd(year, 1, 2)
+                .unix_timestamp()
+                .unsigned_abs();
+            check(
+                certificate.der(),
+                UnixTime::since_unix_epoch(std::time::Duration::from_secs(now)),
+            )
         };
         assert_eq!(outcome(Vec::new(), 2026), Ok(()));
-        assert_eq!(outcome(vec![ExtendedKeyUsagePurpose::ClientAuth], 2026), Ok(()));
+        assert_eq!(
+            outcome(vec![ExtendedKeyUsagePurpose::ClientAuth], 2026),
+            Ok(())
+        );
         let for_servers = outcome(vec![ExtendedKeyUsagePurpose::ServerAuth], 2026);
         assert_eq!(for_servers, Err(CertificateError::InvalidPurpose.into()));
-        assert_eq!(outcome(Vec::new(), 2019), Err(CertificateError::NotValidYet.into()));
-        assert_eq!(outcome(Vec::new(), 2030), Err(CertificateError::Expired.into()));
+        assert_eq!(
+            outcome(Vec::new(), 2019),
+            Err(CertificateError::NotValidYet.into())
+        );
+        assert_eq!(
+            outcome(Vec::new(), 2030),
+            Err(CertificateError::Expired.into())
+        );
     }
 }

@@ -33,7 +33,10 @@ pub enum Access {
 }
 
 /// File system operations.
-#[expect(clippy::missing_errors_doc, reason = "all methods return the errors of the operating system")]
+#[expect(
+    clippy::missing_errors_doc,
+    reason = "all methods return the errors of the operating system"
+)]
 pub trait Disk: Debug + Send + Sync {
     /// Creates a directory. Its parent must exist.
     fn create_dir(&self, dir: &Path) -> io::Result<()>;
@@ -66,7 +69,10 @@ pub trait Disk: Debug + Send + Sync {
 pub trait Lock: Debug + Send + Sync {}
 
 /// An open file.
-#[expect(clippy::missing_errors_doc, reason = "all methods return the errors of the operating system")]
+#[expect(
+    clippy::missing_errors_doc,
+    reason = "all methods return the errors of the operating system"
+)]
 #[expect(clippy::len_without_is_empty, reason = "no caller needs `is_empty`")]
 pub trait DiskFile: Debug + Send + Sync {
     /// Length in bytes.
@@ -97,7 +103,10 @@ pub trait DiskFile: Debug + Send + Sync {
 
 /// Whether an error means that the disk or the quota is full.
 pub fn is_full(error: &io::Error) -> bool {
-    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+    matches!(
+        error.kind(),
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
+    )
 }
 
 /// Creates a directory and its missing parents durably.
@@ -190,7 +199,9 @@ impl Disk for RealDisk {
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>> {
-        let mut paths = fs::read_dir(dir)?.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
+        let mut paths = fs::read_dir(dir)?
+            .map(|entry| Ok(entry?.path()))
+            .collect::<io::Result<Vec<_>>>()?;
         paths.sort_unstable();
         Ok(paths)
     }
@@ -224,7 +235,12 @@ impl Disk for RealDisk {
 
     fn lock(&self, path: &Path) -> io::Result<Box<dyn Lock>> {
         let mut options = OpenOptions::new();
-        let file = options.write(true).create(true).truncate(false).mode(0o600).open(path)?;
+        let file = options
+            .write(true)
+            .create(true)
+            .truncate(false)
+            .mode(0o600)
+            .open(path)?;
         match file.try_lock() {
             Ok(()) => Ok(Box::new(RealLock { _held: file })),
             Err(TryLockError::WouldBlock) => Err(io::ErrorKind::WouldBlock.into()),

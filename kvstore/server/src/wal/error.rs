@@ -22,23 +22,39 @@ pub enum WalError {
     #[error(
         "{path} has format {format}, but this version reads up to {known}: use the version that wrote it"
     )]
-    UnknownFormat { path: PathBuf, format: u32, known: u32 },
+    UnknownFormat {
+        path: PathBuf,
+        format: u32,
+        known: u32,
+    },
     #[error("{path} is in use by another process: stop that process first")]
     InUse { path: PathBuf },
     /// No new segment can be created. Nothing is lost.
-    #[error("no space for the next segment of the log in {path}: free disk space, and writes continue")]
+    #[error(
+        "no space for the next segment of the log in {path}: free disk space, and writes continue"
+    )]
     NoRoom { path: PathBuf, source: io::Error },
     /// An earlier write or sync failed, so the state of the disk is unknown.
-    #[error("the log accepts no writes since an earlier one failed: repair the disk and restart the program")]
+    #[error(
+        "the log accepts no writes since an earlier one failed: repair the disk and restart the program"
+    )]
     Failed,
     /// A call to the operating system failed.
     #[error("cannot {action} {path}")]
-    Io { action: &'static str, path: PathBuf, source: io::Error },
+    Io {
+        action: &'static str,
+        path: PathBuf,
+        source: io::Error,
+    },
 }
 
 impl WalError {
     /// Adds the failed action and its file to an I/O error.
     pub(super) fn io(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
-        move |source| Self::Io { action, path: path.to_owned(), source }
+        move |source| Self::Io {
+            action,
+            path: path.to_owned(),
+            source,
+        }
     }
 }

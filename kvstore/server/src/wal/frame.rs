@@ -25,7 +25,9 @@ pub(super) fn encoded_len(payload_len: usize) -> u64 {
 /// # Panics
 /// If the payload has 4 GiB or more; the store's limits are far below.
 pub(super) fn encode(salt: u64, number: u64, payload: &[u8], out: &mut Vec<u8>) {
-    let len = u32::try_from(payload.len()).expect("a batch is far below 4 GiB").to_le_bytes();
+    let len = u32::try_from(payload.len())
+        .expect("a batch is far below 4 GiB")
+        .to_le_bytes();
     let crc = checksum(salt, len, number, payload).to_le_bytes();
     let end = out.len() + (HEADER_LEN + payload.len()).next_multiple_of(ALIGNMENT);
     out.extend_from_slice(&len);
@@ -61,7 +63,9 @@ fn decode(salt: u64, bytes: &[u8]) -> Option<Frame<'_>> {
 
 /// The payload of the frame at the start of `bytes`, if the frame is complete and has this number.
 pub(super) fn first(salt: u64, number: u64, bytes: &[u8]) -> Option<&[u8]> {
-    decode(salt, bytes).filter(|frame| frame.number == number).map(|frame| frame.payload)
+    decode(salt, bytes)
+        .filter(|frame| frame.number == number)
+        .map(|frame| frame.payload)
 }
 
 /// Contents of a segment.
@@ -99,14 +103,23 @@ pub(super) fn scan(salt: u64, first: u64, offset: usize, bytes: &[u8]) -> Scan<'
         }
     }
     let end = end.min(bytes.len());
-    let written = bytes[end..].iter().rposition(|byte| *byte != 0).map(|last| end + last + 1);
+    let written = bytes[end..]
+        .iter()
+        .rposition(|byte| *byte != 0)
+        .map(|last| end + last + 1);
     let rest = match written {
         None => Rest::Empty,
         Some(written) if has_frame(salt, expected, &bytes[end..], written - end) => Rest::Damaged,
-        Some(written) if lacks_a_sector(offset + end, &bytes[end..], written - end) => Rest::Torn(written),
+        Some(written) if lacks_a_sector(offset + end, &bytes[end..], written - end) => {
+            Rest::Torn(written)
+        }
         Some(_) => Rest::Damaged,
     };
-    Scan { payloads, end, rest }
+    Scan {
+        payloads,
+        end,
+        rest,
+    }
 }
 
 /// Whether a complete frame numbered `expected` or later begins in the first `written` bytes.
@@ -115,8 +128,11 @@ pub(super) fn scan(salt: u64, first: u64, offset: usize, bytes: &[u8]) -> Scan<'
 fn has_frame(salt: u64, expected: u64, bytes: &[u8], written: usize) -> bool {
     let most = (bytes.len() / HEADER_LEN) as u64;
     let plausible = |place: &usize| {
-        let number =
-            bytes.get(place + 8..).and_then(|bytes| bytes.first_chunk()).copied().map(u64::from_le_bytes);
+        let number = bytes
+            .get(place + 8..)
+            .and_then(|bytes| bytes.first_chunk())
+            .copied()
+            .map(u64::from_le_bytes);
         number.is_some_and(|number| number >= expected && number - expected <= most)
     };
     // Compute a checksum only where the frame number is possible.
@@ -129,12 +145,17 @@ fn has_frame(salt: u64, expected: u64, bytes: &[u8], written: usize) -> bool {
 /// Such a sector still holds the zeros that it had before. `offset` is the position of `bytes` in the file.
 /// The length of the frame is the one in its header, and at least `written`.
 fn lacks_a_sector(offset: usize, bytes: &[u8], written: usize) -> bool {
-    let said =
-        bytes.first_chunk().map(|len| u32::from_le_bytes(*len)).and_then(|len| usize::try_from(len).ok());
+    let said = bytes
+        .first_chunk()
+        .map(|len| u32::from_le_bytes(*len))
+        .and_then(|len| usize::try_from(len).ok());
     let said = said.map_or(0, |len| (HEADER_LEN + len).next_multiple_of(ALIGNMENT));
     let frame = &bytes[..written.max(said).min(bytes.len())];
     let (first, others) = frame.split_at((SECTOR - offset % SECTOR).min(frame.len()));
-    [first].into_iter().chain(others.chunks(SECTOR)).any(|sector| sector.iter().all(|byte| *byte == 0))
+    [first]
+        .into_iter()
+        .chain(others.chunks(SECTOR))
+        .any(|sector| sector.iter().all(|byte| *byte == 0))
 }
 
 #[cfg(test)]

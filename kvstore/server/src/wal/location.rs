@@ -29,8 +29,18 @@ struct Inner {
 }
 
 impl FrameLocation {
-    pub(super) fn new(source: &Arc<SegmentFile>, number: u64, offset: u64, payload_len: usize) -> Self {
-        Self(Arc::new(Inner { source: Arc::clone(source), number, offset, payload_len }))
+    pub(super) fn new(
+        source: &Arc<SegmentFile>,
+        number: u64,
+        offset: u64,
+        payload_len: usize,
+    ) -> Self {
+        Self(Arc::new(Inner {
+            source: Arc::clone(source),
+            number,
+            offset,
+            payload_len,
+        }))
     }
 
     pub fn number(&self) -> u64 {
@@ -43,11 +53,20 @@ impl FrameLocation {
     /// [`WalError::Damaged`] if the file is damaged, or if the segment was released and its file reused.
     /// [`WalError::Io`].
     pub fn read(&self) -> Result<Vec<u8>, WalError> {
-        let Inner { source, number, offset, payload_len } = &*self.0;
+        let Inner {
+            source,
+            number,
+            offset,
+            payload_len,
+        } = &*self.0;
         let mut bytes = vec![0; frame::HEADER_LEN + payload_len];
-        read_exact_at(&*source.file, &mut bytes, *offset).map_err(WalError::io("read", &source.path))?;
+        read_exact_at(&*source.file, &mut bytes, *offset)
+            .map_err(WalError::io("read", &source.path))?;
         if frame::first(source.salt, *number, &bytes).is_none() {
-            return Err(WalError::Damaged { path: source.path.clone(), offset: *offset });
+            return Err(WalError::Damaged {
+                path: source.path.clone(),
+                offset: *offset,
+            });
         }
         bytes.drain(..frame::HEADER_LEN);
         Ok(bytes)

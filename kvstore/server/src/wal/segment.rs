@@ -64,7 +64,10 @@ pub(super) fn len_for(prologue_len: usize, frame_len: u64) -> u64 {
 pub(super) fn list(disk: &dyn Disk, dir: &Path) -> Result<Listed, WalError> {
     let mut listed = Listed::default();
     for path in disk.list(dir).map_err(WalError::io("read", dir))? {
-        let Some(name) = path.file_name().and_then(|name| name.to_str()?.strip_suffix(".wal")) else {
+        let Some(name) = path
+            .file_name()
+            .and_then(|name| name.to_str()?.strip_suffix(".wal"))
+        else {
             continue;
         };
         if name.starts_with("ready-") {
@@ -83,8 +86,12 @@ pub(super) fn list(disk: &dyn Disk, dir: &Path) -> Result<Listed, WalError> {
 
 /// Renames a segment to a spare file and returns its path.
 pub(super) fn discard(disk: &dyn Disk, dir: &Path, sequence: u64) -> Result<PathBuf, WalError> {
-    let (from, spare) = (path(dir, sequence), dir.join(format!("spare-{sequence:016x}.wal")));
-    disk.rename(&from, &spare).map_err(WalError::io("rename", &from))?;
+    let (from, spare) = (
+        path(dir, sequence),
+        dir.join(format!("spare-{sequence:016x}.wal")),
+    );
+    disk.rename(&from, &spare)
+        .map_err(WalError::io("rename", &from))?;
     Ok(spare)
 }
 
@@ -99,7 +106,11 @@ impl Segment {
         ready: Ready,
     ) -> Result<Self, WalError> {
         let path = path(dir, sequence);
-        let Ready { path: draft, file, len } = ready;
+        let Ready {
+            path: draft,
+            file,
+            len,
+        } = ready;
         // Random, so that a client cannot store bytes that pass as a frame.
         let salt = fastrand::u64(..);
         let mut segment = Self {
@@ -111,10 +122,21 @@ impl Segment {
             buffer: Vec::new(),
             sync_duration: Duration::ZERO,
         };
-        segment.source.file.write_all_at(&segment.header(), 0).map_err(WalError::io("write", &draft))?;
-        segment.write(PROLOGUE_NUMBER, prologue).map_err(WalError::io("write", &draft))?;
-        segment.source.file.sync_all().map_err(WalError::io("sync", &draft))?;
-        disk.rename(&draft, &segment.source.path).map_err(WalError::io("rename", &draft))?;
+        segment
+            .source
+            .file
+            .write_all_at(&segment.header(), 0)
+            .map_err(WalError::io("write", &draft))?;
+        segment
+            .write(PROLOGUE_NUMBER, prologue)
+            .map_err(WalError::io("write", &draft))?;
+        segment
+            .source
+            .file
+            .sync_all()
+            .map_err(WalError::io("sync", &draft))?;
+        disk.rename(&draft, &segment.source.path)
+            .map_err(WalError::io("rename", &draft))?;
         super::sync_dir(disk, dir)?;
         Ok(segment)
     }
@@ -129,21 +151,36 @@ impl Segment {
         visit: &mut dyn FnMut(&FrameLocation, &[u8]),
     ) -> Result<(Self, Found), WalError> {
         let path = path(dir, sequence);
-        let damaged = |offset| WalError::Damaged { path: path.clone(), offset };
-        let file = disk.open(&path, Access::Change).map_err(WalError::io("open", &path))?;
+        let damaged = |offset| WalError::Damaged {
+            path: path.clone(),
+            offset,
+        };
+        let file = disk
+            .open(&path, Access::Change)
+            .map_err(WalError::io("open", &path))?;
         let bytes = read_all(&*file).map_err(WalError::io("read", &path))?;
-        let Some((header, body)) = bytes.split_first_chunk::<HEADER_LEN>() else { return Err(damaged(0)) };
+        let Some((header, body)) = bytes.split_first_chunk::<HEADER_LEN>() else {
+            return Err(damaged(0));
+        };
         let (salt, first_number) = match Header::decode(header) {
             Some(Header { format, .. }) if format != FORMAT => {
-                return Err(WalError::UnknownFormat { path: path.clone(), format, known: FORMAT });
+                return Err(WalError::UnknownFormat {
+                    path: path.clone(),
+                    format,
+                    known: FORMAT,
+                });
             }
             Some(header) if header.sequence == sequence => (header.salt, header.first_number),
             _ => return Err(damaged(0)),
         };
-        let prologue =
-            frame::first(salt, PROLOGUE_NUMBER, body).ok_or_else(|| damaged(HEADER_LEN as u64))?.to_vec();
+        let prologue = frame::first(salt, PROLOGUE_NUMBER, body)
+            .ok_or_else(|| damaged(HEADER_LEN as u64))?
+            .to_vec();
         let start = HEADER_LEN as u64 + frame::encoded_len(prologue.len());
-        let frames = usize::try_from(start).ok().and_then(|start| bytes.get(start..)).unwrap_or_default();
+        let frames = usize::try_from(start)
+            .ok()
+            .and_then(|start| bytes.get(start..))
+            .unwrap_or_default();
         let scan = frame::scan(salt, first_number, bytes.len() - frames.len(), frames);
         let end = start + scan.end as u64;
         let torn_bytes = match scan.rest {
@@ -160,23 +197,53 @@ impl Segment {
             // The process may have died between the write of the last frame and its sync, or after a failed
             // sync. Then the page cache has the frame, but the disk may not. Write it again, because what is
             // recovered must be durable.
-            let last = scan.payloads.last().map_or(0, |payload| frame::encoded_len(payload.len()));
-            let written = usize::try_from(end - last).ok().zip(usize::try_from(end).ok());
-            let frame = written.and_then(|(from, to)| bytes.get(from..to)).unwrap_or_default();
-            file.write_all_at(frame, end - last).map_err(WalError::io("write", &path))?;
+            let last = scan
+                .payloads
+                .last()
+                .map_or(0, |payload| frame::encoded_len(payload.len()));
+            let written = usize::try_from(end - last)
+                .ok()
+                .zip(usize::try_from(end).ok());
+            let frame = written
+                .and_then(|(from, to)| bytes.get(from..to))
+                .unwrap_or_default();
+            file.write_all_at(frame, end - last)
+                .map_err(WalError::io("write", &path))?;
             file.sync_all().map_err(WalError::io("sync", &path))?;
         }
         let frames = scan.payloads.len() as u64;
-        let source = Arc::new(SegmentFile { path: path.clone(), file, salt });
+        let source = Arc::new(SegmentFile {
+            path: path.clone(),
+            file,
+            salt,
+        });
         let mut offset = start;
         for (number, payload) in (first_number..).zip(scan.payloads) {
-            visit(&FrameLocation::new(&source, number, offset, payload.len()), payload);
+            visit(
+                &FrameLocation::new(&source, number, offset, payload.len()),
+                payload,
+            );
             offset += frame::encoded_len(payload.len());
         }
-        let found = Found { prologue, frames, torn_bytes };
+        let found = Found {
+            prologue,
+            frames,
+            torn_bytes,
+        };
         let buffer = Vec::new();
         let sync_duration = Duration::ZERO;
-        Ok((Self { source, sequence, first_number, end, len, buffer, sync_duration }, found))
+        Ok((
+            Self {
+                source,
+                sequence,
+                first_number,
+                end,
+                len,
+                buffer,
+                sync_duration,
+            },
+            found,
+        ))
     }
 
     pub(super) fn path(&self) -> &Path {
@@ -207,13 +274,21 @@ impl Segment {
     }
 
     /// Writes a frame and syncs it.
-    pub(super) fn append(&mut self, number: u64, payload: &[u8]) -> Result<FrameLocation, WalError> {
+    pub(super) fn append(
+        &mut self,
+        number: u64,
+        payload: &[u8],
+    ) -> Result<FrameLocation, WalError> {
         let source = Arc::clone(&self.source);
         let location = FrameLocation::new(&source, number, self.end, payload.len());
-        self.write(number, payload).map_err(WalError::io("write", &source.path))?;
+        self.write(number, payload)
+            .map_err(WalError::io("write", &source.path))?;
         let began = Instant::now();
         if !planted(PlantedBug::ReplyBeforeFsync) {
-            source.file.sync_data().map_err(WalError::io("sync", &source.path))?;
+            source
+                .file
+                .sync_data()
+                .map_err(WalError::io("sync", &source.path))?;
         }
         self.sync_duration = began.elapsed();
         Ok(location)
@@ -228,8 +303,18 @@ impl Segment {
     }
 
     fn header(&self) -> [u8; HEADER_LEN] {
-        let Self { sequence, first_number, .. } = *self;
-        Header { format: FORMAT, salt: self.source.salt, sequence, first_number }.encode()
+        let Self {
+            sequence,
+            first_number,
+            ..
+        } = *self;
+        Header {
+            format: FORMAT,
+            salt: self.source.salt,
+            sequence,
+            first_number,
+        }
+        .encode()
     }
 }
 
@@ -258,8 +343,12 @@ impl Header {
         let number = |at: usize| Some(u64::from_le_bytes(*bytes.get(at..)?.first_chunk()?));
         let short = |at: usize| Some(u32::from_le_bytes(*bytes.get(at..)?.first_chunk()?));
         let whole = bytes.starts_with(&MAGIC) && short(40)? == crc32c::crc32c(&bytes[..40]);
-        let header =
-            Self { format: short(8)?, salt: number(16)?, sequence: number(24)?, first_number: number(32)? };
+        let header = Self {
+            format: short(8)?,
+            salt: number(16)?,
+            sequence: number(24)?,
+            first_number: number(32)?,
+        };
         whole.then_some(header)
     }
 }

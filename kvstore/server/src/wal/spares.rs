@@ -58,8 +58,13 @@ impl DiskSpace {
     /// Whether new writes must be refused: the disk is full, and only the reserve is left for accepted
     /// writes.
     pub fn is_low(&self) -> bool {
-        let DiskSpaceState { disk_is_full, left, reserve } = &*self.0;
-        disk_is_full.load(Ordering::Relaxed) && left.load(Ordering::Relaxed) < reserve.load(Ordering::Relaxed)
+        let DiskSpaceState {
+            disk_is_full,
+            left,
+            reserve,
+        } = &*self.0;
+        disk_is_full.load(Ordering::Relaxed)
+            && left.load(Ordering::Relaxed) < reserve.load(Ordering::Relaxed)
     }
 
     pub(super) fn set_reserve(&self, bytes: u64) {
@@ -116,9 +121,22 @@ impl Spares {
         raw: Vec<PathBuf>,
         ready: Option<Ready>,
     ) -> Result<Self, WalError> {
-        let state = Mutex::new(State { raw, wanted: None, ready, failed: None });
+        let state = Mutex::new(State {
+            raw,
+            wanted: None,
+            ready,
+            failed: None,
+        });
         let (dir, stop, changed) = (dir.to_owned(), AtomicBool::new(false), Condvar::new());
-        let shared = Arc::new(Shared { disk, dir, len, disk_space, stop, state, changed });
+        let shared = Arc::new(Shared {
+            disk,
+            dir,
+            len,
+            disk_space,
+            stop,
+            state,
+            changed,
+        });
         let helper = if ahead {
             let shared = Arc::clone(&shared);
             let thread = std::thread::Builder::new().name("log segments".to_owned());
@@ -151,11 +169,21 @@ impl Spares {
             return Ok(ready);
         }
         // Create it here if the background thread does not run, or prepares a shorter one.
-        if self.helper.is_none() || state.ready.is_some() || state.wanted.is_none_or(|wanted| wanted < len) {
-            let raw = if len == self.shared.len { state.raw.pop() } else { None };
+        if self.helper.is_none()
+            || state.ready.is_some()
+            || state.wanted.is_none_or(|wanted| wanted < len)
+        {
+            let raw = if len == self.shared.len {
+                state.raw.pop()
+            } else {
+                None
+            };
             let path = raw.unwrap_or_else(|| name(dir));
             drop(state);
-            return self.shared.make(&path, len, false).map_err(|source| self.no_room(source));
+            return self
+                .shared
+                .make(&path, len, false)
+                .map_err(|source| self.no_room(source));
         }
         loop {
             if let Some(ready) = state.ready.take() {
@@ -171,13 +199,18 @@ impl Spares {
     }
 
     fn no_room(&self, source: io::Error) -> WalError {
-        WalError::NoRoom { path: self.shared.dir.clone(), source }
+        WalError::NoRoom {
+            path: self.shared.dir.clone(),
+            source,
+        }
     }
 
     /// Creates a new file of `len` zeros.
     pub(super) fn make_new(&self, len: u64) -> Result<Ready, WalError> {
         let path = name(&self.shared.dir);
-        self.shared.make(&path, len, false).map_err(|source| self.no_room(source))
+        self.shared
+            .make(&path, len, false)
+            .map_err(|source| self.no_room(source))
     }
 
     /// Number of files that wait to be used.
@@ -223,10 +256,17 @@ impl Shared {
         let mut state = self.state();
         while !self.stop.load(Ordering::Relaxed) {
             let Some(len) = state.wanted.filter(|_| state.ready.is_none()) else {
-                state = self.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
+                state = self
+                    .changed
+                    .wait(state)
+                    .unwrap_or_else(PoisonError::into_inner);
                 continue;
             };
-            let raw = if len == self.len { state.raw.pop() } else { None };
+            let raw = if len == self.len {
+                state.raw.pop()
+            } else {
+                None
+            };
             let path = raw.unwrap_or_else(|| name(&self.dir));
             drop(state);
             let made = self.make(&path, len, true);
@@ -286,14 +326,20 @@ impl Shared {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         let ready = self.dir.join(name.replacen("spare-", "ready-", 1));
         self.disk.rename(path, &ready)?;
-        Ok(Ready { path: ready, file, len })
+        Ok(Ready {
+            path: ready,
+            file,
+            len,
+        })
     }
 }
 
 pub(super) fn fill_with_zeros(file: &dyn DiskFile, from: u64, to: u64) -> io::Result<()> {
     let mut at = from;
     while at < to {
-        let len = usize::try_from(to - at).unwrap_or(usize::MAX).min(ZEROS.len());
+        let len = usize::try_from(to - at)
+            .unwrap_or(usize::MAX)
+            .min(ZEROS.len());
         file.write_all_at(&ZEROS[..len], at)?;
         at += len as u64;
     }

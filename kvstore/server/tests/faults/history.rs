@@ -14,17 +14,30 @@ pub(crate) struct StoredValue {
 /// The request of a client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Op {
-    Get { key: String },
-    Put { keys: Vec<String>, value: String },
-    Swap { key: String, expected: Option<String>, value: String },
-    Delete { key: String },
+    Get {
+        key: String,
+    },
+    Put {
+        keys: Vec<String>,
+        value: String,
+    },
+    Swap {
+        key: String,
+        expected: Option<String>,
+        value: String,
+    },
+    Delete {
+        key: String,
+    },
 }
 
 impl Op {
     pub(crate) fn keys(&self) -> &[String] {
         match self {
             Self::Put { keys, .. } => keys,
-            Self::Get { key } | Self::Swap { key, .. } | Self::Delete { key } => std::slice::from_ref(key),
+            Self::Get { key } | Self::Swap { key, .. } | Self::Delete { key } => {
+                std::slice::from_ref(key)
+            }
         }
     }
 }
@@ -61,7 +74,13 @@ pub(crate) struct Record {
 
 impl fmt::Display for Record {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { client, member, op, sent_at, response } = self;
+        let Self {
+            client,
+            member,
+            op,
+            sent_at,
+            response,
+        } = self;
         write!(
             formatter,
             "client {client} sent {op:?} to member {member} at {sent_at}, response: {response:?}"
@@ -96,7 +115,12 @@ impl Recorder {
 
     /// Number of requests with a response.
     pub(crate) fn answers(&self) -> usize {
-        self.records.lock().unwrap().iter().filter(|record| record.response.is_some()).count()
+        self.records
+            .lock()
+            .unwrap()
+            .iter()
+            .filter(|record| record.response.is_some())
+            .count()
     }
 
     pub(crate) fn records(&self) -> Vec<Record> {

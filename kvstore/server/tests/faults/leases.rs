@@ -98,9 +98,13 @@ impl Keeper {
             sleep(RENEW_EVERY).await;
             // Another member each time, because all members forward renewals to the leader.
             member = (member + 1) % MEMBERS;
-            let Some(channel) = self.channels.to(member) else { continue };
+            let Some(channel) = self.channels.to(member) else {
+                continue;
+            };
             let sent = Instant::now();
-            let Ok(Ok(ttl)) = timeout(REQUEST_TIMEOUT, renew(channel, id)).await else { continue };
+            let Ok(Ok(ttl)) = timeout(REQUEST_TIMEOUT, renew(channel, id)).await else {
+                continue;
+            };
             let lease = &mut self.leases.lock().unwrap()[place];
             if ttl > 0 {
                 lease.confirmed.push(sent);
@@ -114,34 +118,71 @@ impl Keeper {
     async fn grant(&mut self, number: usize, member: usize) -> Option<(i64, LeaseHistory)> {
         let channel = self.channels.to(member)?;
         let sent = Instant::now();
-        let (id, ttl) = timeout(REQUEST_TIMEOUT, grant(channel.clone())).await.ok()?.ok()?;
+        let (id, ttl) = timeout(REQUEST_TIMEOUT, grant(channel.clone()))
+            .await
+            .ok()?
+            .ok()?;
         let key = format!("lease/{number}");
-        let op = Op::Put { keys: vec![key.clone()], value: format!("lease.{number}") };
+        let op = Op::Put {
+            keys: vec![key.clone()],
+            value: format!("lease.{number}"),
+        };
         let sent_at = self.recorder.now();
         let answered = timeout(REQUEST_TIMEOUT, send(KvClient::new(channel), &op, id)).await;
         let at = self.recorder.now();
-        let response =
-            answered.ok().and_then(Result::ok).map(|(revision, answer)| Response { at, revision, answer });
+        let response = answered
+            .ok()
+            .and_then(Result::ok)
+            .map(|(revision, answer)| Response {
+                at,
+                revision,
+                answer,
+            });
         let is_put = response.is_some();
-        self.recorder.push(Record { client: CLIENTS, member, op, sent_at, response });
+        self.recorder.push(Record {
+            client: CLIENTS,
+            member,
+            op,
+            sent_at,
+            response,
+        });
         let ttl = Duration::from_secs(ttl.unsigned_abs());
-        is_put.then_some((id, LeaseHistory { key, ttl, confirmed: vec![sent], denied: None }))
+        is_put.then_some((
+            id,
+            LeaseHistory {
+                key,
+                ttl,
+                confirmed: vec![sent],
+                denied: None,
+            },
+        ))
     }
 }
 
 /// Creates a lease. Returns its ID and time to live.
 async fn grant(channel: Channel) -> Result<(i64, i64), tonic::Status> {
-    let request = pb::LeaseGrantRequest { ttl: TTL_SECONDS, id: 0 };
-    let granted = LeaseClient::new(channel).lease_grant(request).await?.into_inner();
+    let request = pb::LeaseGrantRequest {
+        ttl: TTL_SECONDS,
+        id: 0,
+    };
+    let granted = LeaseClient::new(channel)
+        .lease_grant(request)
+        .await?
+        .into_inner();
     Ok((granted.id, granted.ttl))
 }
 
 /// Renews a lease. Returns its time to live, or 0 if it does not exist.
 async fn renew(channel: Channel, id: i64) -> Result<i64, tonic::Status> {
     let requests = tokio_stream::once(pb::LeaseKeepAliveRequest { id });
-    let mut answers = LeaseClient::new(channel).lease_keep_alive(requests).await?.into_inner();
+    let mut answers = LeaseClient::new(channel)
+        .lease_keep_alive(requests)
+        .await?
+        .into_inner();
     let answer = answers.message().await?;
-    answer.map(|answer| answer.ttl).ok_or_else(|| tonic::Status::unavailable("the stream ended"))
+    answer
+        .map(|answer| answer.ttl)
+        .ok_or_else(|| tonic::Status::unavailable("the stream ended"))
 }
 
 #[test]

@@ -31,7 +31,14 @@ pub(crate) struct Summary {
 
 impl fmt::Display for Summary {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { operations, open, keys, revisions, streams, leases } = self;
+        let Self {
+            operations,
+            open,
+            keys,
+            revisions,
+            streams,
+            leases,
+        } = self;
         write!(
             formatter,
             "{operations} operations ({open} open) on {keys} keys, {revisions} revisions, \
@@ -61,26 +68,54 @@ pub(crate) struct Load {
 
 impl Load {
     pub(crate) fn start(seed: u64, addresses: &Addresses) -> Self {
-        let (recorder, leases) = (Arc::<Recorder>::default(), Arc::<Mutex<Vec<LeaseHistory>>>::default());
+        let (recorder, leases) = (
+            Arc::<Recorder>::default(),
+            Arc::<Mutex<Vec<LeaseHistory>>>::default(),
+        );
         let (stop_clients, stop_watchers) = (CancellationToken::new(), CancellationToken::new());
         let lease = CurrentLease::default();
         let channels = || Channels::new(addresses);
         let mut clients = JoinSet::new();
         for number in 0..CLIENTS {
             let (recorder, lease) = (Arc::clone(&recorder), lease.clone());
-            let client = Client { seed, number, channels: channels(), recorder, lease };
+            let client = Client {
+                seed,
+                number,
+                channels: channels(),
+                recorder,
+                lease,
+            };
             clients.spawn(client.run(stop_clients.clone()));
         }
         let (recording, keeping) = (Arc::clone(&recorder), Arc::clone(&leases));
-        let keeper = Keeper { channels: channels(), recorder: recording, current: lease, leases: keeping };
+        let keeper = Keeper {
+            channels: channels(),
+            recorder: recording,
+            current: lease,
+            leases: keeping,
+        };
         clients.spawn(keeper.run(stop_clients.clone()));
         let mut watchers = JoinSet::new();
         let watched: Vec<Arc<Mutex<Seen>>> = (0..MEMBERS).map(|_| Arc::default()).collect();
         for (member, seen) in watched.iter().enumerate() {
-            watchers.spawn(watch(member, channels(), Arc::clone(seen), stop_watchers.clone()));
+            watchers.spawn(watch(
+                member,
+                channels(),
+                Arc::clone(seen),
+                stop_watchers.clone(),
+            ));
         }
         let channels = channels();
-        Self { recorder, watched, leases, clients, watchers, stop_clients, stop_watchers, channels }
+        Self {
+            recorder,
+            watched,
+            leases,
+            clients,
+            watchers,
+            stop_clients,
+            stop_watchers,
+            channels,
+        }
     }
 
     /// Waits until clients get this many further answers.
@@ -118,17 +153,30 @@ impl Load {
             let have_seen = self.watched.iter().all(|seen| {
                 let seen = seen.lock().unwrap();
                 let end = |event: &Event| event.key.starts_with("lease/") && event.value.is_none();
-                let ended = seen.messages.iter().flatten().filter(|event| end(event)).count();
+                let ended = seen
+                    .messages
+                    .iter()
+                    .flatten()
+                    .filter(|event| end(event))
+                    .count();
                 let put = |event: &Event| event.key.starts_with("lease/") && event.value.is_some();
-                let granted = seen.messages.iter().flatten().filter(|event| put(event)).count();
+                let granted = seen
+                    .messages
+                    .iter()
+                    .flatten()
+                    .filter(|event| put(event))
+                    .count();
                 seen.newest() >= marker && ended == granted
             });
             if have_seen {
                 break;
             }
             if Instant::now() > deadline {
-                let newest: Vec<i64> =
-                    self.watched.iter().map(|seen| seen.lock().unwrap().newest()).collect();
+                let newest: Vec<i64> = self
+                    .watched
+                    .iter()
+                    .map(|seen| seen.lock().unwrap().newest())
+                    .collect();
                 return Err(format!(
                     "watchers are at revisions {newest:?}, expected {marker}, or leases have not expired"
                 ));
@@ -137,24 +185,46 @@ impl Load {
         }
         self.stop_watchers.cancel();
         while self.watchers.join_next().await.is_some() {}
-        let watched = self.watched.into_iter().map(|seen| std::mem::take(&mut *seen.lock().unwrap()));
+        let watched = self
+            .watched
+            .into_iter()
+            .map(|seen| std::mem::take(&mut *seen.lock().unwrap()));
         let leases = std::mem::take(&mut *self.leases.lock().unwrap());
-        Ok(Recording { records: self.recorder.records(), watched: watched.collect(), leases })
+        Ok(Recording {
+            records: self.recorder.records(),
+            watched: watched.collect(),
+            leases,
+        })
     }
 
     /// Writes a key through any member. Returns the revision.
     async fn mark(&mut self) -> Option<i64> {
         for member in 0..MEMBERS {
-            let Some(channel) = self.channels.to(member) else { continue };
+            let Some(channel) = self.channels.to(member) else {
+                continue;
+            };
             let sent_at = self.recorder.now();
-            let op = Op::Put { keys: vec!["end".to_owned()], value: format!("end.{sent_at}") };
+            let op = Op::Put {
+                keys: vec!["end".to_owned()],
+                value: format!("end.{sent_at}"),
+            };
             let kv = KvClient::new(channel);
             let answered = timeout(REQUEST_TIMEOUT, send(kv, &op, 0)).await;
             let at = self.recorder.now();
             let response = answered.ok().and_then(Result::ok);
-            let response = response.map(|(revision, answer)| Response { at, revision, answer });
+            let response = response.map(|(revision, answer)| Response {
+                at,
+                revision,
+                answer,
+            });
             let revision = response.as_ref().map(|response| response.revision);
-            self.recorder.push(Record { client: CLIENTS, member, op, sent_at, response });
+            self.recorder.push(Record {
+                client: CLIENTS,
+                member,
+                op,
+                sent_at,
+                response,
+            });
             if revision.is_some() {
                 return revision;
             }
@@ -169,19 +239,29 @@ impl Recording {
     pub(crate) fn check(&self) -> Result<(Log, Summary), String> {
         for (number, seen) in self.watched.iter().enumerate() {
             if !seen.refusals.is_empty() {
-                return Err(format!("watcher {number} lost its stream: {:?}", seen.refusals));
+                return Err(format!(
+                    "watcher {number} lost its stream: {:?}",
+                    seen.refusals
+                ));
             }
         }
         // Later events are from requests whose clients had given up.
         let upto = self.watched.iter().map(Seen::newest).min().unwrap_or(0);
         let mut logs = Vec::new();
         for (number, seen) in self.watched.iter().enumerate() {
-            logs.push(log_of(&seen.messages, upto).map_err(|error| format!("watcher {number}: {error}"))?);
+            logs.push(
+                log_of(&seen.messages, upto)
+                    .map_err(|error| format!("watcher {number}: {error}"))?,
+            );
         }
         let log = logs.swap_remove(0);
         for (other, number) in logs.iter().zip([MEMBERS - 1, 1]) {
-            if let Some(((_, one), (_, other))) = log.iter().zip(other).find(|(one, other)| one != other) {
-                return Err(format!("watcher 0 got {one:?}, but watcher {number} got {other:?}"));
+            if let Some(((_, one), (_, other))) =
+                log.iter().zip(other).find(|(one, other)| one != other)
+            {
+                return Err(format!(
+                    "watcher 0 got {one:?}, but watcher {number} got {other:?}"
+                ));
             }
         }
         check_reads(&self.records, &log)?;
@@ -195,7 +275,11 @@ impl Recording {
         }
         let summary = Summary {
             operations: self.records.len(),
-            open: self.records.iter().filter(|record| record.response.is_none()).count(),
+            open: self
+                .records
+                .iter()
+                .filter(|record| record.response.is_none())
+                .count(),
             keys,
             revisions: log.len(),
             streams: self.watched.iter().map(|seen| seen.streams).sum(),
@@ -205,9 +289,17 @@ impl Recording {
     }
 
     fn first_seen_gone(&self, key: &str) -> Option<Instant> {
-        let gone =
-            |message: &Vec<Event>| message.iter().any(|event| event.key == key && event.value.is_none());
-        let seen = |seen: &'_ Seen| seen.messages.iter().position(gone).map(|place| seen.times[place]);
+        let gone = |message: &Vec<Event>| {
+            message
+                .iter()
+                .any(|event| event.key == key && event.value.is_none())
+        };
+        let seen = |seen: &'_ Seen| {
+            seen.messages
+                .iter()
+                .position(gone)
+                .map(|place| seen.times[place])
+        };
         self.watched.iter().filter_map(seen).min()
     }
 }

@@ -37,13 +37,19 @@ impl Machine {
 
     /// Moves the clock by this many seconds, relative to its current offset.
     pub(crate) fn jump(&self, seconds: i64) {
-        self.0.clock_is_ahead_seconds.fetch_add(seconds, Ordering::Relaxed);
+        self.0
+            .clock_is_ahead_seconds
+            .fetch_add(seconds, Ordering::Relaxed);
     }
 
     /// Fails if a file would grow on a full disk.
     fn grow(&self, from: u64, to: u64) -> io::Result<()> {
         let is_full = self.0.is_full.load(Ordering::Relaxed) && to > from;
-        if is_full { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
+        if is_full {
+            Err(io::ErrorKind::StorageFull.into())
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -53,7 +59,11 @@ impl Clock for Machine {
         let now = Instant::now() + Duration::from_hours(24);
         let ahead = self.0.clock_is_ahead_seconds.load(Ordering::Relaxed);
         let by = Duration::from_secs(ahead.unsigned_abs());
-        if ahead < 0 { now.checked_sub(by).unwrap() } else { now + by }
+        if ahead < 0 {
+            now.checked_sub(by).unwrap()
+        } else {
+            now + by
+        }
     }
 }
 
@@ -85,7 +95,10 @@ impl Disk for FaultyDisk {
 
     fn open(&self, path: &Path, access: Access) -> io::Result<Arc<dyn DiskFile>> {
         let file = RealDisk.open(path, access)?;
-        Ok(Arc::new(FaultyFile { file, machine: self.0.clone() }))
+        Ok(Arc::new(FaultyFile {
+            file,
+            machine: self.0.clone(),
+        }))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
@@ -115,7 +128,8 @@ impl DiskFile for FaultyFile {
     }
 
     fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        self.machine.grow(self.file.len()?, offset + bytes.len() as u64)?;
+        self.machine
+            .grow(self.file.len()?, offset + bytes.len() as u64)?;
         self.file.write_all_at(bytes, offset)
     }
 
@@ -130,12 +144,16 @@ impl DiskFile for FaultyFile {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        std::thread::sleep(Duration::from_millis(self.machine.0.sync_millis.load(Ordering::Relaxed)));
+        std::thread::sleep(Duration::from_millis(
+            self.machine.0.sync_millis.load(Ordering::Relaxed),
+        ));
         self.file.sync_data()
     }
 
     fn sync_all(&self) -> io::Result<()> {
-        std::thread::sleep(Duration::from_millis(self.machine.0.sync_millis.load(Ordering::Relaxed)));
+        std::thread::sleep(Duration::from_millis(
+            self.machine.0.sync_millis.load(Ordering::Relaxed),
+        ));
         self.file.sync_all()
     }
 }

@@ -37,7 +37,10 @@ fn number(variable: &str, default: u64) -> u64 {
 static ONE_TEST: Mutex<()> = Mutex::new(());
 
 fn run_one(seed: u64, kinds: &[plan::Kind]) -> Result<load::Summary, String> {
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .enable_all()
+        .build()
+        .unwrap();
     runtime.block_on(run::run(seed, kinds))
 }
 
@@ -71,7 +74,8 @@ mod planted {
     fn assert_detected(bug: PlantedBug, kinds: &[plan::Kind], text: &str) {
         let _alone = ONE_TEST.lock().unwrap_or_else(PoisonError::into_inner);
         plant(Some(bug));
-        let detected = (1..=SEEDS).find_map(|seed| run_one(seed, kinds).err().map(|error| (seed, error)));
+        let detected =
+            (1..=SEEDS).find_map(|seed| run_one(seed, kinds).err().map(|error| (seed, error)));
         plant(None);
         let (seed, error) =
             detected.unwrap_or_else(|| panic!("{bug:?} was not detected within {SEEDS} seeds"));
@@ -82,16 +86,25 @@ mod planted {
     #[test]
     fn a_stale_read_on_a_deposed_leader_is_detected() {
         let kinds: [plan::Kind; 2] = [plan::Fault::CutOff, plan::Fault::Deaf];
-        assert_detected(PlantedBug::StaleReadOnDeposedLeader, &kinds, "before this request was sent");
+        assert_detected(
+            PlantedBug::StaleReadOnDeposedLeader,
+            &kinds,
+            "before this request was sent",
+        );
     }
 
     #[test]
     fn a_lease_that_expires_early_is_detected() {
-        assert_detected(PlantedBug::LeaseExpiredEarly, &plan::KINDS, "has a time to live of");
+        assert_detected(
+            PlantedBug::LeaseExpiredEarly,
+            &plan::KINDS,
+            "has a time to live of",
+        );
     }
 
     fn value(engine: &Engine) -> Option<Vec<u8>> {
-        let found = engine.read(|store| store.range(&RangeRequest::new(KeyRange::Single("k".into()))));
+        let found =
+            engine.read(|store| store.range(&RangeRequest::new(KeyRange::Single("k".into()))));
         found.unwrap().kvs.first().map(|kv| kv.value().to_vec())
     }
 
@@ -104,8 +117,13 @@ mod planted {
             let dir = tempfile::tempdir().unwrap();
             let members = Members::start(dir.path()).await;
             let engines: Vec<Engine> = members.engines().cloned().collect();
-            let put =
-                || Command::Put(PutRequest { key: "k".into(), value: "v".into(), ..PutRequest::default() });
+            let put = || {
+                Command::Put(PutRequest {
+                    key: "k".into(),
+                    value: "v".into(),
+                    ..PutRequest::default()
+                })
+            };
             plant(Some(PlantedBug::OtherValueAtOneMember));
             engines[0].propose(put()).await.unwrap().outcome.unwrap();
             let deadline = Instant::now() + PATIENCE;
@@ -118,9 +136,20 @@ mod planted {
                 .filter(|engine| value(engine) != Some(b"v".to_vec()))
                 .map(|engine| engine.status().member_id)
                 .collect();
-            let [member_id] = others[..] else { panic!("{others:?}") };
-            assert_eq!(engines[1].alarms(), [Alarm { kind: AlarmKind::Corrupt, member_id }]);
-            assert_eq!(engines[0].propose(put()).await.unwrap().outcome, Err(StoreError::Corrupt));
+            let [member_id] = others[..] else {
+                panic!("{others:?}")
+            };
+            assert_eq!(
+                engines[1].alarms(),
+                [Alarm {
+                    kind: AlarmKind::Corrupt,
+                    member_id
+                }]
+            );
+            assert_eq!(
+                engines[0].propose(put()).await.unwrap().outcome,
+                Err(StoreError::Corrupt)
+            );
             drop(engines);
             members.shutdown().await;
         });

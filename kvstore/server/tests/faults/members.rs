@@ -8,12 +8,13 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use landbridge_kvstore_server::engine::{
-    ClusterOptions, ClusterState, CorruptChecks, Direction, Engine, EngineOptions, InitialMember, OpenError,
-    PeerOptions,
+    ClusterOptions, ClusterState, CorruptChecks, Direction, Engine, EngineOptions, InitialMember,
+    OpenError, PeerOptions,
 };
 use landbridge_kvstore_server::wal::{WalError, WalOptions};
 use landbridge_kvstore_server::{
-    Access, AccessRules, ListenAddress, ListenUrl, Server, ServerOptions, ServiceSettings, StartError,
+    Access, AccessRules, ListenAddress, ListenUrl, Server, ServerOptions, ServiceSettings,
+    StartError,
 };
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
@@ -50,7 +51,10 @@ struct Running {
 impl Drop for Running {
     fn drop(&mut self) {
         self.hold = None;
-        self.runtime.take().into_iter().for_each(Runtime::shutdown_background);
+        self.runtime
+            .take()
+            .into_iter()
+            .for_each(Runtime::shutdown_background);
     }
 }
 
@@ -82,43 +86,66 @@ impl Members {
                 ..ClusterOptions::default()
             },
             peers: PeerOptions {
-                listen: vec![ListenUrl { tls: false, address: ListenAddress::Unix(socket(number)) }],
+                listen: vec![ListenUrl {
+                    tls: false,
+                    address: ListenAddress::Unix(socket(number)),
+                }],
                 advertise: initial[number].peer_urls.clone(),
                 tls: None,
             },
             // Small, so that a full disk has an effect soon.
-            wal: WalOptions { segment_bytes: 16 << 10, spares: 1 },
+            wal: WalOptions {
+                segment_bytes: 16 << 10,
+                spares: 1,
+            },
             // Few, so that a member that was down for a while gets a snapshot.
             snapshot_entries: 60,
             election_timeout: ELECTION_TIMEOUT,
             heartbeat: Duration::from_millis(50),
             // No fault may cause an alarm.
-            corrupt_checks: CorruptChecks { every: Some(Duration::from_millis(200)), at_start: true },
+            corrupt_checks: CorruptChecks {
+                every: Some(Duration::from_millis(200)),
+                at_start: true,
+            },
             strict_reconfig_check: Some(Duration::ZERO),
             ..EngineOptions::new(dir.join(format!("data-{number}")))
         };
-        let member = |number| Member { options: member(number), machine: Machine::default(), running: None };
+        let member = |number| Member {
+            options: member(number),
+            machine: Machine::default(),
+            running: None,
+        };
         let all = (0..MEMBERS).map(member).collect();
         let addresses = Arc::new((0..MEMBERS).map(|_| Mutex::new(None)).collect());
-        let mut this = Self { all, removed: None, addresses };
+        let mut this = Self {
+            all,
+            removed: None,
+            addresses,
+        };
         this.start_missing().await;
         this
     }
 
     /// Starts all members that do not run.
     async fn start_missing(&mut self) {
-        let starts = self.all.iter_mut().zip(&*self.addresses).map(|(member, address)| async move {
-            if member.running.is_none() {
-                let running = start(member.options.clone(), &member.machine).await;
-                *address.lock().unwrap() = running.server.as_ref().unwrap().local_addr();
-                member.running = Some(running);
-            }
-        });
+        let starts =
+            self.all
+                .iter_mut()
+                .zip(&*self.addresses)
+                .map(|(member, address)| async move {
+                    if member.running.is_none() {
+                        let running = start(member.options.clone(), &member.machine).await;
+                        *address.lock().unwrap() = running.server.as_ref().unwrap().local_addr();
+                        member.running = Some(running);
+                    }
+                });
         futures_util::future::join_all(starts).await;
     }
 
     pub(crate) fn engines(&self) -> impl Iterator<Item = &Engine> {
-        self.all.iter().filter_map(|member| Some(member.running.as_ref()?.server.as_ref()?.engine()))
+        self.all
+            .iter()
+            .filter_map(|member| Some(member.running.as_ref()?.server.as_ref()?.engine()))
     }
 
     fn engine(&self, number: usize) -> Option<&Engine> {
@@ -142,7 +169,10 @@ impl Members {
     }
 
     fn find(&self, target: Target) -> usize {
-        let leads = |number: &usize| self.engine(*number).is_some_and(|engine| engine.status().is_leader);
+        let leads = |number: &usize| {
+            self.engine(*number)
+                .is_some_and(|engine| engine.status().is_leader)
+        };
         match target {
             Target::Member(number) => number,
             Target::Leader => (0..MEMBERS).find(leads).unwrap_or(0),
@@ -172,8 +202,10 @@ impl Members {
             Fault::KillAll => (0..MEMBERS).for_each(|number| self.kill(number)),
             Fault::Stop(target) => {
                 if let Some(mut running) = self.take(self.find(target)) {
-                    let (server, runtime) =
-                        (running.server.take().unwrap(), running.runtime.as_ref().unwrap());
+                    let (server, runtime) = (
+                        running.server.take().unwrap(),
+                        running.runtime.as_ref().unwrap(),
+                    );
                     runtime.spawn(server.shutdown()).await.unwrap().unwrap();
                 }
             }
@@ -192,7 +224,9 @@ impl Members {
                     }
                 }
             }
-            Fault::SlowDisk(target, takes) => self.all[self.find(target)].machine.set_sync_delay(takes),
+            Fault::SlowDisk(target, takes) => {
+                self.all[self.find(target)].machine.set_sync_delay(takes)
+            }
             Fault::FullDisk(target) => self.all[self.find(target)].machine.set_full(true),
             Fault::ClockJump(target, seconds) => self.all[self.find(target)].machine.jump(seconds),
             Fault::Replace(number) => self.remove(number).await,
@@ -206,7 +240,8 @@ impl Members {
 
     /// Removes a member from the cluster. Its successor starts with an empty data directory.
     async fn remove(&mut self, number: usize) {
-        let (Some(engine), Some(by)) = (self.engine(number), self.engine((number + 1) % MEMBERS)) else {
+        let (Some(engine), Some(by)) = (self.engine(number), self.engine((number + 1) % MEMBERS))
+        else {
             return;
         };
         let id = engine.status().member_id;
@@ -215,7 +250,10 @@ impl Members {
         while let Err(error) = by.remove_member(id).await
             && by.members().iter().any(|member| member.id == id)
         {
-            assert!(Instant::now() < deadline, "member {number} cannot be removed: {error}");
+            assert!(
+                Instant::now() < deadline,
+                "member {number} cannot be removed: {error}"
+            );
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
         self.kill(number);
@@ -232,18 +270,31 @@ impl Members {
         let urls = self.all[number].options.peers.advertise.clone();
         let deadline = Instant::now() + PATIENCE;
         while let Err(error) = by.add_member(urls.clone(), false).await
-            && !by.members().iter().any(|member| member.peer_urls == urls && member.id != former)
+            && !by
+                .members()
+                .iter()
+                .any(|member| member.peer_urls == urls && member.id != former)
         {
-            assert!(Instant::now() < deadline, "member {number} cannot be added: {error}");
+            assert!(
+                Instant::now() < deadline,
+                "member {number} cannot be added: {error}"
+            );
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
 
     /// Ends all faults and starts missing members. Clocks are not reset.
     pub(crate) async fn heal(&mut self) {
-        for running in self.all.iter_mut().filter_map(|member| member.running.as_mut()) {
+        for running in self
+            .all
+            .iter_mut()
+            .filter_map(|member| member.running.as_mut())
+        {
             running.hold = None;
-            running.server.iter().for_each(|server| server.engine().partition().heal());
+            running
+                .server
+                .iter()
+                .for_each(|server| server.engine().partition().heal());
         }
         for member in &self.all {
             member.machine.set_sync_delay(Duration::ZERO);
@@ -263,7 +314,11 @@ impl Members {
 }
 
 async fn start(options: EngineOptions, machine: &Machine) -> Running {
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(1)
+        .enable_all()
+        .build()
+        .unwrap();
     let deadline = Instant::now() + PATIENCE;
     loop {
         let options = ServerOptions {
@@ -277,9 +332,17 @@ async fn start(options: EngineOptions, machine: &Machine) -> Running {
         };
         let starting = Server::start_on(options, ServiceSettings::default(), machine.platform());
         match runtime.spawn(starting).await.unwrap() {
-            Ok(server) => return Running { server: Some(server), runtime: Some(runtime), hold: None },
+            Ok(server) => {
+                return Running {
+                    server: Some(server),
+                    runtime: Some(runtime),
+                    hold: None,
+                };
+            }
             // The log thread of the killed member has not ended yet.
-            Err(StartError::Engine(OpenError::Wal(WalError::InUse { .. }))) if Instant::now() < deadline => {
+            Err(StartError::Engine(OpenError::Wal(WalError::InUse { .. })))
+                if Instant::now() < deadline =>
+            {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
             Err(error) => panic!("{error:?}"),

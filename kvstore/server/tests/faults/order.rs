@@ -39,10 +39,14 @@ pub(crate) fn log_of(messages: &[Vec<Event>], upto: i64) -> Result<Log, String> 
                 return Ok(log);
             }
             if number <= newest {
-                return Err(format!("the watcher got revision {number} after {newest}: {revision:?}"));
+                return Err(format!(
+                    "the watcher got revision {number} after {newest}: {revision:?}"
+                ));
             }
             if number != newest + 1 {
-                return Err(format!("the watcher got revision {number} right after {newest}"));
+                return Err(format!(
+                    "the watcher got revision {number} right after {newest}"
+                ));
             }
             newest = number;
             let mut events = revision.to_vec();
@@ -51,7 +55,9 @@ pub(crate) fn log_of(messages: &[Vec<Event>], upto: i64) -> Result<Log, String> 
         }
     }
     if newest < upto {
-        return Err(format!("the watcher got no revision after {newest}, expected {upto}"));
+        return Err(format!(
+            "the watcher got no revision after {newest}, expected {upto}"
+        ));
     }
     Ok(log)
 }
@@ -72,17 +78,24 @@ pub(crate) fn replay(log: &Log) -> BTreeMap<String, Event> {
 ///
 /// # Errors
 /// An answer contradicts the events, or an event has no request.
-pub(crate) fn explain(records: &[Record], log: &Log) -> Result<BTreeMap<String, Vec<Operation>>, String> {
+pub(crate) fn explain(
+    records: &[Record],
+    log: &Log,
+) -> Result<BTreeMap<String, Vec<Operation>>, String> {
     check_times(records)?;
     let mut unclaimed: BTreeMap<(i64, String), Event> = log
         .iter()
         .flat_map(|(revision, events)| {
-            events.iter().map(|event| ((*revision, event.key.clone()), event.clone()))
+            events
+                .iter()
+                .map(|event| ((*revision, event.key.clone()), event.clone()))
         })
         .collect();
     let mut histories: BTreeMap<String, Vec<Operation>> = BTreeMap::new();
     for record in records {
-        let Some(response) = &record.response else { continue };
+        let Some(response) = &record.response else {
+            continue;
+        };
         let done = Operation {
             step: step(&record.op, response.revision),
             answer: response.answer.clone(),
@@ -120,10 +133,14 @@ pub(crate) fn explain(records: &[Record], log: &Log) -> Result<BTreeMap<String, 
             continue;
         }
         let value = value(&record.op);
-        let is_own =
-            |(_, event): &(_, &Event)| record.op.keys().contains(&event.key) && event.value.as_ref() == value;
-        let seen: Vec<(i64, String)> =
-            unclaimed.iter().filter(is_own).map(|(place, _)| place.clone()).collect();
+        let is_own = |(_, event): &(_, &Event)| {
+            record.op.keys().contains(&event.key) && event.value.as_ref() == value
+        };
+        let seen: Vec<(i64, String)> = unclaimed
+            .iter()
+            .filter(is_own)
+            .map(|(place, _)| place.clone())
+            .collect();
         let revisions: BTreeSet<i64> = seen.iter().map(|(revision, _)| *revision).collect();
         if !seen.is_empty() && (revisions.len(), seen.len()) != (1, record.op.keys().len()) {
             return Err(format!(
@@ -143,8 +160,10 @@ pub(crate) fn explain(records: &[Record], log: &Log) -> Result<BTreeMap<String, 
         if event.value.is_some() {
             return Err(format!("no client requested this put: {event:?}"));
         }
-        let before =
-            log.range(..revision).rev().find_map(|(_, events)| events.iter().find(|event| event.key == key));
+        let before = log
+            .range(..revision)
+            .rev()
+            .find_map(|(_, events)| events.iter().find(|event| event.key == key));
         let is_leased = before.is_some_and(|event| event.value.is_some() && event.lease != 0);
         let sent_at = match open_deletes.get_mut(key.as_str()).and_then(Vec::pop) {
             _ if is_leased => 0,
@@ -160,7 +179,13 @@ fn step(op: &Op, revision: i64) -> Step {
     match op.clone() {
         Op::Get { .. } => Step::Get,
         Op::Put { value, .. } => Step::Put { value, revision },
-        Op::Swap { expected, value, .. } => Step::Swap { expected, value, revision },
+        Op::Swap {
+            expected, value, ..
+        } => Step::Swap {
+            expected,
+            value,
+            revision,
+        },
         Op::Delete { .. } => Step::Delete { revision },
     }
 }
@@ -175,20 +200,32 @@ fn value(op: &Op) -> Option<&String> {
 /// Revisions follow real time: no answer is older than an answer that was received before its request was
 /// sent.
 fn check_times(records: &[Record]) -> Result<(), String> {
-    let response =
-        |record: &'_ Record| record.response.as_ref().map(|response| (response.at, response.revision));
+    let response = |record: &'_ Record| {
+        record
+            .response
+            .as_ref()
+            .map(|response| (response.at, response.revision))
+    };
     let mut ends: Vec<(u64, i64)> = records.iter().filter_map(response).collect();
     ends.sort_unstable();
-    let mut answered: Vec<&Record> = records.iter().filter(|record| record.response.is_some()).collect();
+    let mut answered: Vec<&Record> = records
+        .iter()
+        .filter(|record| record.response.is_some())
+        .collect();
     answered.sort_by_key(|record| record.sent_at);
     let (mut ends, mut newest) = (ends.into_iter().peekable(), 0);
     for record in answered {
         while let Some((_, revision)) = ends.next_if(|(at, _)| *at < record.sent_at) {
             newest = newest.max(revision);
         }
-        let revision = record.response.as_ref().map_or(0, |response| response.revision);
+        let revision = record
+            .response
+            .as_ref()
+            .map_or(0, |response| response.revision);
         if revision < newest || record.has_written() && revision == newest {
-            return Err(format!("a client got revision {newest} before this request was sent: {record}"));
+            return Err(format!(
+                "a client got revision {newest} before this request was sent: {record}"
+            ));
         }
     }
     Ok(())
@@ -201,15 +238,27 @@ pub(crate) fn check_reads(records: &[Record], log: &Log) -> Result<(), String> {
         changes.entry(&event.key).or_default().push(event);
     }
     for record in records {
-        let (Some(response), [key]) = (&record.response, record.op.keys()) else { continue };
-        let Answer::Holds(held) = &response.answer else { continue };
+        let (Some(response), [key]) = (&record.response, record.op.keys()) else {
+            continue;
+        };
+        let Answer::Holds(held) = &response.answer else {
+            continue;
+        };
         let changes = changes.get(key.as_str()).map_or(&[][..], Vec::as_slice);
-        let last = changes.iter().rev().find(|event| event.revision <= response.revision);
+        let last = changes
+            .iter()
+            .rev()
+            .find(|event| event.revision <= response.revision);
         let expected = last.and_then(|event| {
-            event.value.as_ref().map(|value| StoredValue { value: value.clone(), revision: event.revision })
+            event.value.as_ref().map(|value| StoredValue {
+                value: value.clone(),
+                revision: event.revision,
+            })
         });
         if *held != expected {
-            return Err(format!("the value at that revision was {expected:?}: {record}"));
+            return Err(format!(
+                "the value at that revision was {expected:?}: {record}"
+            ));
         }
     }
     Ok(())
@@ -222,18 +271,42 @@ mod tests {
 
     fn event(key: &str, value: Option<&str>, revision: i64) -> Event {
         let value = value.map(str::to_owned);
-        Event { key: key.to_owned(), value, revision, created: revision, version: 1, lease: 0 }
+        Event {
+            key: key.to_owned(),
+            value,
+            revision,
+            created: revision,
+            version: 1,
+            lease: 0,
+        }
     }
 
     fn put(value: &str, sent_at: u64, response: Option<(u64, i64)>) -> Record {
-        let op = Op::Put { keys: vec!["k".to_owned()], value: value.to_owned() };
-        let response = response.map(|(at, revision)| Response { at, revision, answer: Answer::Done });
-        Record { client: 0, member: 0, op, sent_at, response }
+        let op = Op::Put {
+            keys: vec!["k".to_owned()],
+            value: value.to_owned(),
+        };
+        let response = response.map(|(at, revision)| Response {
+            at,
+            revision,
+            answer: Answer::Done,
+        });
+        Record {
+            client: 0,
+            member: 0,
+            op,
+            sent_at,
+            response,
+        }
     }
 
     #[test]
     fn missing_repeated_and_split_revisions_are_detected() {
-        let (two, other, three) = (event("k", Some("a"), 2), event("l", Some("a"), 2), event("k", None, 3));
+        let (two, other, three) = (
+            event("k", Some("a"), 2),
+            event("l", Some("a"), 2),
+            event("k", None, 3),
+        );
         let log = |messages: &[&[&Event]]| {
             let messages: Vec<Vec<Event>> = messages
                 .iter()
@@ -253,13 +326,20 @@ mod tests {
         let log = Log::from([(2, vec![event("k", Some("a"), 2)])]);
         explain(&[put("a", 0, Some((1, 2)))], &log).unwrap();
         explain(&[put("a", 0, Some((1, 2))), put("b", 2, None)], &log).unwrap();
-        explain(&[put("a", 0, Some((1, 2))), put("b", 2, Some((3, 3)))], &log).unwrap_err();
+        explain(
+            &[put("a", 0, Some((1, 2))), put("b", 2, Some((3, 3)))],
+            &log,
+        )
+        .unwrap_err();
         explain(&[], &log).unwrap_err();
     }
 
     #[test]
     fn a_write_that_is_applied_twice_is_detected() {
-        let log = Log::from([(2, vec![event("k", Some("a"), 2)]), (3, vec![event("k", Some("a"), 3)])]);
+        let log = Log::from([
+            (2, vec![event("k", Some("a"), 2)]),
+            (3, vec![event("k", Some("a"), 3)]),
+        ]);
         explain(&[put("a", 0, None)], &log).unwrap_err();
         explain(&[put("a", 0, Some((1, 2)))], &log).unwrap_err();
     }

@@ -88,7 +88,11 @@ pub(crate) const MACHINE_KINDS: [Kind; 6] = [
 ];
 
 fn number(target: Target) -> usize {
-    if let Target::Member(number) = target { number } else { 0 }
+    if let Target::Member(number) = target {
+        number
+    } else {
+        0
+    }
 }
 
 /// Chooses the faults of a run.
@@ -98,7 +102,11 @@ pub(crate) fn phases(seed: u64, kinds: &[Kind]) -> Vec<Phase> {
     let first = usize::try_from(seed).unwrap_or(0).wrapping_mul(FAULTS);
     let mut phases: Vec<Phase> = (first..first.wrapping_add(FAULTS))
         .map(|turn| {
-            let target = if rng.u8(..3) < 2 { Target::Leader } else { Target::Member(rng.usize(..MEMBERS)) };
+            let target = if rng.u8(..3) < 2 {
+                Target::Leader
+            } else {
+                Target::Member(rng.usize(..MEMBERS))
+            };
             Phase {
                 after: rng.usize(30..100),
                 fault: kinds[turn % kinds.len()](target),
@@ -162,19 +170,39 @@ pub(crate) fn steps(seed: u64, client: usize) -> impl Iterator<Item = Step> {
         let one = key(rng.u64(..KEYS));
         let call = match rng.u8(..20) {
             0..7 => Call::Get { key: one },
-            7..12 => Call::Put { key: one, value, is_leased: rng.u8(..4) == 0 },
-            12..14 => Call::PutTwo { keys: [key(0), key(1)], value },
+            7..12 => Call::Put {
+                key: one,
+                value,
+                is_leased: rng.u8(..4) == 0,
+            },
+            12..14 => Call::PutTwo {
+                keys: [key(0), key(1)],
+                value,
+            },
             14..18 => Call::Swap { key: one, value },
             _ => Call::Delete { key: one },
         };
-        let member = if rng.u8(..5) == 0 { rng.usize(..MEMBERS) } else { client % MEMBERS };
-        Step { after: Duration::from_millis(rng.u64(2..25)), member, call }
+        let member = if rng.u8(..5) == 0 {
+            rng.usize(..MEMBERS)
+        } else {
+            client % MEMBERS
+        };
+        Step {
+            after: Duration::from_millis(rng.u64(2..25)),
+            member,
+            call,
+        }
     })
 }
 
 #[test]
 fn a_seed_determines_the_requests() {
-    let first = |seed| steps(seed, 1).take(50).map(|step| (step.member, step.call)).collect::<Vec<_>>();
+    let first = |seed| {
+        steps(seed, 1)
+            .take(50)
+            .map(|step| (step.member, step.call))
+            .collect::<Vec<_>>()
+    };
     assert_eq!(first(7), first(7));
     assert_ne!(first(7), first(8));
 }

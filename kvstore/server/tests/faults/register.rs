@@ -68,9 +68,15 @@ impl SequentialSpec for Register {
             }
             Step::Delete { .. } if self.holds.is_none() => return Answer::Nothing,
             Step::Delete { revision } => (None, *revision),
-            Step::Put { value, revision } | Step::Swap { value, revision, .. } => (Some(value), *revision),
+            Step::Put { value, revision }
+            | Step::Swap {
+                value, revision, ..
+            } => (Some(value), *revision),
         };
-        self.holds = value.map(|value| StoredValue { value: value.clone(), revision });
+        self.holds = value.map(|value| StoredValue {
+            value: value.clone(),
+            revision,
+        });
         self.newest = revision;
         Answer::Done
     }
@@ -97,7 +103,11 @@ pub(crate) fn check(mut history: Vec<Operation>) -> Result<(), String> {
         moments.insert((done.answered_at, number), false);
     }
     let steps = Rc::new(Cell::new(0));
-    let register = Register { holds: None, newest: 0, steps: Rc::clone(&steps) };
+    let register = Register {
+        holds: None,
+        newest: 0,
+        steps: Rc::clone(&steps),
+    };
     // Each operation is its own thread, because the times alone determine which one came first.
     let mut tester = LinearizabilityTester::new(register);
     for ((_, number), is_request) in moments {
@@ -112,25 +122,59 @@ pub(crate) fn check(mut history: Vec<Operation>) -> Result<(), String> {
         return Ok(());
     }
     let lines: Vec<String> = history.iter().map(|done| format!("  {done:?}")).collect();
-    Err(format!("not linearizable ({} steps tried):\n{}", steps.get(), lines.join("\n")))
+    Err(format!(
+        "not linearizable ({} steps tried):\n{}",
+        steps.get(),
+        lines.join("\n")
+    ))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn done(step: Step, answer: Answer, revision: i64, sent_at: u64, answered_at: u64) -> Operation {
+    fn done(
+        step: Step,
+        answer: Answer,
+        revision: i64,
+        sent_at: u64,
+        answered_at: u64,
+    ) -> Operation {
         let sort_key = (revision, answer == Answer::Done);
-        Operation { step, answer, sort_key, sent_at, answered_at }
+        Operation {
+            step,
+            answer,
+            sort_key,
+            sent_at,
+            answered_at,
+        }
     }
 
     fn put(value: &str, revision: i64, sent_at: u64, answered_at: u64) -> Operation {
-        done(Step::Put { value: value.to_owned(), revision }, Answer::Done, revision, sent_at, answered_at)
+        done(
+            Step::Put {
+                value: value.to_owned(),
+                revision,
+            },
+            Answer::Done,
+            revision,
+            sent_at,
+            answered_at,
+        )
     }
 
     fn get(held: Option<(&str, i64)>, revision: i64, sent_at: u64, answered_at: u64) -> Operation {
-        let held = held.map(|(value, revision)| StoredValue { value: value.to_owned(), revision });
-        done(Step::Get, Answer::Holds(held), revision, sent_at, answered_at)
+        let held = held.map(|(value, revision)| StoredValue {
+            value: value.to_owned(),
+            revision,
+        });
+        done(
+            Step::Get,
+            Answer::Holds(held),
+            revision,
+            sent_at,
+            answered_at,
+        )
     }
 
     #[test]
@@ -145,22 +189,41 @@ mod tests {
 
     #[test]
     fn a_stale_read_is_detected() {
-        check(vec![put("a", 2, 0, 1), put("b", 3, 2, 3), get(Some(("a", 2)), 2, 4, 5)]).unwrap_err();
+        check(vec![
+            put("a", 2, 0, 1),
+            put("b", 3, 2, 3),
+            get(Some(("a", 2)), 2, 4, 5),
+        ])
+        .unwrap_err();
         check(vec![put("a", 2, 0, 1), get(None, 1, 2, 3)]).unwrap_err();
     }
 
     #[test]
     fn a_write_without_a_response_may_be_applied_at_any_later_time() {
         let open = put("b", 3, 2, u64::MAX);
-        check(vec![put("a", 2, 0, 1), open.clone(), get(Some(("a", 2)), 2, 5, 6)]).unwrap();
-        check(vec![put("a", 2, 0, 1), open.clone(), get(Some(("b", 3)), 3, 5, 6)]).unwrap();
+        check(vec![
+            put("a", 2, 0, 1),
+            open.clone(),
+            get(Some(("a", 2)), 2, 5, 6),
+        ])
+        .unwrap();
+        check(vec![
+            put("a", 2, 0, 1),
+            open.clone(),
+            get(Some(("b", 3)), 3, 5, 6),
+        ])
+        .unwrap();
         check(vec![open, get(Some(("b", 3)), 3, 0, 1)]).unwrap_err();
     }
 
     #[test]
     fn two_swaps_of_the_same_value_are_detected() {
         let swap = |value: &str, revision, at| {
-            let step = Step::Swap { expected: Some("a".to_owned()), value: value.to_owned(), revision };
+            let step = Step::Swap {
+                expected: Some("a".to_owned()),
+                value: value.to_owned(),
+                revision,
+            };
             done(step, Answer::Done, revision, at, at + 5)
         };
         check(vec![put("a", 2, 0, 1), swap("b", 3, 2)]).unwrap();

@@ -22,14 +22,19 @@ pub(crate) async fn run(seed: u64, kinds: &[Kind]) -> Result<Summary, String> {
     let load = Load::start(seed, &members.addresses);
     let begin = Instant::now();
     for phase in phases(seed, kinds) {
-        load.goes_on(phase.after).await.map_err(|error| format!("{error}: {}", members.describe()))?;
+        load.goes_on(phase.after)
+            .await
+            .map_err(|error| format!("{error}: {}", members.describe()))?;
         println!("{:?}: {phase:?}, {}", begin.elapsed(), members.describe());
         members.inject(phase.fault).await;
         sleep(phase.lasts).await;
         members.heal().await;
         println!("{:?}: healed, {}", begin.elapsed(), members.describe());
     }
-    let recording = load.finish().await.map_err(|error| format!("{error}: {}", members.describe()))?;
+    let recording = load
+        .finish()
+        .await
+        .map_err(|error| format!("{error}: {}", members.describe()))?;
     println!("{:?}: finished", begin.elapsed());
     let (log, summary) = recording.check()?;
     check_members(&members, &log).await?;
@@ -51,8 +56,13 @@ async fn check_members(members: &Members, log: &Log) -> Result<(), String> {
             sleep(Duration::from_millis(5)).await;
         }
         let all = KeyRange::From(bytes::Bytes::from_static(b"\0"));
-        let request = RangeRequest { revision, ..RangeRequest::new(all) };
-        let found = engine.read(|store| store.range(&request)).map_err(|error| error.to_string())?;
+        let request = RangeRequest {
+            revision,
+            ..RangeRequest::new(all)
+        };
+        let found = engine
+            .read(|store| store.range(&request))
+            .map_err(|error| error.to_string())?;
         let found: BTreeMap<String, Event> = found
             .kvs
             .iter()
@@ -74,7 +84,11 @@ async fn check_members(members: &Members, log: &Log) -> Result<(), String> {
                 "a member has {found:?} at {revision}, but the events result in {expected:?}"
             ));
         }
-        hashes.push(engine.read(|store| store.hash_kv(revision)).map_err(|error| error.to_string())?);
+        hashes.push(
+            engine
+                .read(|store| store.hash_kv(revision))
+                .map_err(|error| error.to_string())?,
+        );
     }
     if hashes.windows(2).any(|pair| pair[0] != pair[1]) {
         return Err(format!("the members have different histories: {hashes:?}"));

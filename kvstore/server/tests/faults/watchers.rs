@@ -29,7 +29,10 @@ pub(crate) struct Seen {
 
 impl Seen {
     pub(crate) fn newest(&self) -> i64 {
-        self.messages.last().and_then(|message| message.last()).map_or(1, |event| event.revision)
+        self.messages
+            .last()
+            .and_then(|message| message.last())
+            .map_or(1, |event| event.revision)
     }
 }
 
@@ -61,15 +64,21 @@ async fn watch_once(channel: Channel, seen: &Mutex<Seen>) -> Result<(), tonic::S
         start_revision: seen.lock().unwrap().newest() + 1,
         ..Default::default()
     };
-    let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+    let request = pb::WatchRequest {
+        request_union: Some(RequestUnion::CreateRequest(create)),
+    };
     let requests = tokio_stream::once(request).chain(tokio_stream::pending());
-    let mut responses = WatchClient::new(channel).watch(requests).await?.into_inner();
+    let mut responses = WatchClient::new(channel)
+        .watch(requests)
+        .await?
+        .into_inner();
     while let Some(response) = responses.message().await? {
         let mut seen = seen.lock().unwrap();
         if response.canceled {
             // Members cancel watches when they stop. Compactions are wrong, because the tests never compact.
             if response.compact_revision != 0 {
-                seen.refusals.push(format!("compacted at {}", response.compact_revision));
+                seen.refusals
+                    .push(format!("compacted at {}", response.compact_revision));
             }
             return Ok(());
         }

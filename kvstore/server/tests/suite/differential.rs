@@ -55,8 +55,11 @@ const MAX_FLAKY_SEEDS: usize = 1;
 const SHRINKING: Duration = Duration::from_mins(2);
 
 fn setting<T: std::str::FromStr>(name: &str, default: T) -> T {
-    let Ok(text) = std::env::var(name) else { return default };
-    text.parse().unwrap_or_else(|_| panic!("{name} is not a number: {text:?}"))
+    let Ok(text) = std::env::var(name) else {
+        return default;
+    };
+    text.parse()
+        .unwrap_or_else(|_| panic!("{name} is not a number: {text:?}"))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -66,7 +69,8 @@ async fn ours_answers_as_etcd_does() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ours_answers_each_user_as_etcd_does() {
-    let is_about_users = |option: &str| option.starts_with("users: ") || option.starts_with("refused: ");
+    let is_about_users =
+        |option: &str| option.starts_with("users: ") || option.starts_with("refused: ");
     compare(Generator::with_users, USERS_SHARE, is_about_users).await;
 }
 
@@ -93,9 +97,15 @@ async fn compare(generator: fn(u64) -> Generator, share: u64, is_required: fn(&s
         while runs.len() < concurrent
             && let Some(seed) = waiting.next()
         {
-            runs.spawn(run_seed(etcd.clone(), seed, generator(seed).take(length).collect()));
+            runs.spawn(run_seed(
+                etcd.clone(),
+                seed,
+                generator(seed).take(length).collect(),
+            ));
         }
-        let Some(outcome) = runs.join_next().await else { break };
+        let Some(outcome) = runs.join_next().await else {
+            break;
+        };
         let (seed, operations, outcome) = outcome.unwrap();
         match outcome {
             Ok((report, before)) => {
@@ -112,10 +122,15 @@ async fn compare(generator: fn(u64) -> Generator, share: u64, is_required: fn(&s
         }
     }
     let took = begin.elapsed().as_secs();
-    println!("{seeds} seeds from {first} on, with {length} operations each, took {took} s\n{}", all.coverage);
+    println!(
+        "{seeds} seeds from {first} on, with {length} operations each, took {took} s\n{}",
+        all.coverage
+    );
     let seen = |allowed| all.differences.get(allowed).copied().unwrap_or(0);
-    let allowed: Vec<String> =
-        ALLOWED_DIFFERENCES.iter().map(|(allowed, _)| format!("{allowed:?} {}", seen(allowed))).collect();
+    let allowed: Vec<String> = ALLOWED_DIFFERENCES
+        .iter()
+        .map(|(allowed, _)| format!("{allowed:?} {}", seen(allowed)))
+        .collect();
     println!(
         "allowed differences (allowed.rs explains them, and {} kinds of requests that are not generated):",
         NOT_GENERATED.len()
@@ -131,7 +146,10 @@ async fn compare(generator: fn(u64) -> Generator, share: u64, is_required: fn(&s
     }
     let mut missing = all.coverage.missing();
     missing.retain(|option| is_required(option));
-    assert_eq!(missing, [""; 0], "these options were never generated or seen");
+    assert_eq!(
+        missing, [""; 0],
+        "these options were never generated or seen"
+    );
 }
 
 /// Runs a seed. Repeats it after a failure that may depend on time.
@@ -141,11 +159,17 @@ async fn run_seed(
     etcd: PathBuf,
     seed: u64,
     operations: Vec<Operation>,
-) -> (u64, Vec<Operation>, Result<(Report, Option<Failure>), Failure>) {
+) -> (
+    u64,
+    Vec<Operation>,
+    Result<(Report, Option<Failure>), Failure>,
+) {
     let outcome = match run(&etcd, &operations).await {
         Ok(report) => Ok((report, None)),
         Err(failure) if !failure.operation.depends_on_time() => Err(failure),
-        Err(failure) => run(&etcd, &operations).await.map(|report| (report, Some(failure))),
+        Err(failure) => run(&etcd, &operations)
+            .await
+            .map(|report| (report, Some(failure))),
     };
     (seed, operations, outcome)
 }

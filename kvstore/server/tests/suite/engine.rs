@@ -23,7 +23,10 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 /// Small limits, so that a few commands fill several segments and cause snapshots.
 fn options(dir: &Path) -> EngineOptions {
     EngineOptions {
-        wal: WalOptions { segment_bytes: 4 << 10, spares: 1 },
+        wal: WalOptions {
+            segment_bytes: 4 << 10,
+            spares: 1,
+        },
         snapshot_entries: 20,
         election_timeout: Duration::from_millis(200),
         heartbeat: Duration::from_millis(50),
@@ -50,15 +53,28 @@ async fn open(dir: &Path) -> Engine {
 }
 
 fn block_on<T>(test: impl Future<Output = T>) -> T {
-    tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap().block_on(test)
+    tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(2)
+        .enable_all()
+        .build()
+        .unwrap()
+        .block_on(test)
 }
 
 fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Command {
-    Command::Put(PutRequest { key: key.into(), value: value.into(), ..PutRequest::default() })
+    Command::Put(PutRequest {
+        key: key.into(),
+        value: value.into(),
+        ..PutRequest::default()
+    })
 }
 
 fn put_with_lease(key: &'static str, lease: LeaseId) -> Command {
-    Command::Put(PutRequest { key: key.into(), lease: Some(lease), ..PutRequest::default() })
+    Command::Put(PutRequest {
+        key: key.into(),
+        lease: Some(lease),
+        ..PutRequest::default()
+    })
 }
 
 fn lease(id: i64) -> LeaseId {
@@ -71,11 +87,19 @@ fn parts(engine: &Engine) -> Vec<StorePart> {
 
 fn value(store: &Store, key: &str) -> Option<Bytes> {
     let range = KeyRange::Single(Bytes::copy_from_slice(key.as_bytes()));
-    store.range(&RangeRequest::new(range)).unwrap().kvs.first().map(|kv| Bytes::copy_from_slice(kv.value()))
+    store
+        .range(&RangeRequest::new(range))
+        .unwrap()
+        .kvs
+        .first()
+        .map(|kv| Bytes::copy_from_slice(kv.value()))
 }
 
 fn files(dir: &Path) -> Vec<PathBuf> {
-    let mut files: Vec<PathBuf> = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()).collect();
+    let mut files: Vec<PathBuf> = fs::read_dir(dir)
+        .unwrap()
+        .map(|entry| entry.unwrap().path())
+        .collect();
     files.sort();
     files
 }
@@ -85,8 +109,12 @@ async fn snapshot_upto(dir: &Path, index: u64) -> PathBuf {
     let last = || files(&dir.join("snap")).pop();
     let reached = |path: &PathBuf| {
         let name = path.file_name().unwrap().to_str().unwrap();
-        name.strip_suffix(".snap").is_some_and(|hex| u64::from_str_radix(hex, 16).unwrap() >= index)
+        name.strip_suffix(".snap")
+            .is_some_and(|hex| u64::from_str_radix(hex, 16).unwrap() >= index)
     };
-    wait_until_async("the snapshot", async || last().as_ref().is_some_and(reached)).await;
+    wait_until_async("the snapshot", async || {
+        last().as_ref().is_some_and(reached)
+    })
+    .await;
     last().unwrap()
 }

@@ -4,7 +4,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use landbridge_kvstore_server::TlsFiles;
-use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, KeyUsagePurpose};
+use rcgen::{
+    BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, KeyUsagePurpose,
+};
 use tempfile::TempDir;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Identity};
 
@@ -46,14 +48,24 @@ impl Ca {
     }
 
     /// Like [`Self::sign`], with changed parameters.
-    pub(crate) fn sign_with(&self, common_name: &str, change: impl FnOnce(&mut CertificateParams)) -> Files {
-        let mut params = CertificateParams::new(vec!["localhost".into(), "127.0.0.1".into()]).unwrap();
-        params.distinguished_name.push(DnType::CommonName, common_name);
+    pub(crate) fn sign_with(
+        &self,
+        common_name: &str,
+        change: impl FnOnce(&mut CertificateParams),
+    ) -> Files {
+        let mut params =
+            CertificateParams::new(vec!["localhost".into(), "127.0.0.1".into()]).unwrap();
+        params
+            .distinguished_name
+            .push(DnType::CommonName, common_name);
         change(&mut params);
         let key = KeyPair::generate().unwrap();
         let certificate = params.signed_by(&key, &self.issuer).unwrap();
         let file = |extension| self.dir.path().join(format!("{common_name}.{extension}"));
-        let files = Files { certificate: file("crt"), key: file("key") };
+        let files = Files {
+            certificate: file("crt"),
+            key: file("key"),
+        };
         fs::write(&files.certificate, certificate.pem()).unwrap();
         fs::write(&files.key, key.serialize_pem()).unwrap();
         files
@@ -62,16 +74,25 @@ impl Ca {
     /// The files of a server whose certificate and clients this CA signs.
     pub(crate) fn server_files(&self) -> TlsFiles {
         let Files { certificate, key } = self.sign("server");
-        TlsFiles { ca: self.path(), certificate, key }
+        TlsFiles {
+            ca: self.path(),
+            certificate,
+            key,
+        }
     }
 }
 
 /// TLS settings of a client that trusts `ca`, with a certificate or without.
 pub(crate) fn client_tls(ca: &str, identity: Option<&Files>) -> ClientTlsConfig {
-    let config = ClientTlsConfig::new().ca_certificate(Certificate::from_pem(ca)).domain_name("localhost");
+    let config = ClientTlsConfig::new()
+        .ca_certificate(Certificate::from_pem(ca))
+        .domain_name("localhost");
     let read = |path: &Path| fs::read(path).unwrap();
     match identity {
-        Some(files) => config.identity(Identity::from_pem(read(&files.certificate), read(&files.key))),
+        Some(files) => config.identity(Identity::from_pem(
+            read(&files.certificate),
+            read(&files.key),
+        )),
         None => config,
     }
 }
@@ -80,5 +101,9 @@ pub(crate) async fn connect(
     endpoint: &str,
     tls: ClientTlsConfig,
 ) -> Result<Channel, tonic::transport::Error> {
-    Channel::from_shared(endpoint.to_owned()).unwrap().tls_config(tls)?.connect().await
+    Channel::from_shared(endpoint.to_owned())
+        .unwrap()
+        .tls_config(tls)?
+        .connect()
+        .await
 }

@@ -12,7 +12,10 @@ use proptest::prelude::*;
 use tempfile::TempDir;
 
 /// Small, so that a few appends fill several segments.
-const OPTIONS: WalOptions = WalOptions { segment_bytes: 512, spares: 1 };
+const OPTIONS: WalOptions = WalOptions {
+    segment_bytes: 512,
+    spares: 1,
+};
 /// Environment variable with the log directory for a child process that appends until it is killed.
 const VICTIM: &str = "LANDBRIDGE_TEST_VICTIM_WAL";
 
@@ -53,16 +56,23 @@ fn log_of_ten() -> (TempDir, Vec<PathBuf>) {
         append(&mut wal, &[number; 100]);
     }
     drop(wal);
-    let files = fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().path());
-    let mut segments: Vec<PathBuf> =
-        files.filter(|path| path.extension().is_some_and(|extension| extension == "wal")).collect();
+    let files = fs::read_dir(dir.path())
+        .unwrap()
+        .map(|entry| entry.unwrap().path());
+    let mut segments: Vec<PathBuf> = files
+        .filter(|path| path.extension().is_some_and(|extension| extension == "wal"))
+        .collect();
     segments.sort();
     assert!(segments.len() >= 3, "{segments:?}");
     (dir, segments)
 }
 
 fn payloads(recovery: &Recovery) -> Vec<u8> {
-    recovery.frames.iter().map(|frame| frame.payload[0]).collect()
+    recovery
+        .frames
+        .iter()
+        .map(|frame| frame.payload[0])
+        .collect()
 }
 
 /// Flips a bit in a file, `back` bytes before the last byte that is not zero.
@@ -140,7 +150,10 @@ proptest! {
 
 #[test]
 fn an_incomplete_last_frame_is_cut_off() {
-    const LARGE: WalOptions = WalOptions { segment_bytes: 16 << 10, spares: 1 };
+    const LARGE: WalOptions = WalOptions {
+        segment_bytes: 16 << 10,
+        spares: 1,
+    };
     let dir = tempfile::tempdir().unwrap();
     let (mut wal, _) = Wal::open(dir.path(), LARGE, b"").unwrap();
     for number in 1..=3u8 {
@@ -160,7 +173,10 @@ fn an_incomplete_last_frame_is_cut_off() {
     assert_eq!(append(&mut wal, &[77]), 3);
     drop(wal);
     let (wal, recovery) = open(dir.path());
-    assert_eq!((payloads(&recovery), recovery.torn_bytes), (vec![1, 2, 77], 0));
+    assert_eq!(
+        (payloads(&recovery), recovery.torn_bytes),
+        (vec![1, 2, 77], 0)
+    );
     drop(wal);
 
     // All sectors of the frame are on disk, and one bit of them is wrong.
@@ -168,7 +184,10 @@ fn an_incomplete_last_frame_is_cut_off() {
     damaged[8_200] ^= 1;
     fs::write(&segment, damaged).unwrap();
     let error = refusal(dir.path());
-    assert!(matches!(&error, WalError::Damaged { path, .. } if *path == segment), "{error}");
+    assert!(
+        matches!(&error, WalError::Damaged { path, .. } if *path == segment),
+        "{error}"
+    );
 }
 
 #[test]
@@ -178,7 +197,10 @@ fn damage_before_the_last_frame_is_reported() {
         let (dir, segments) = log_of_ten();
         flip_from_end(&segments[segment], back);
         let error = refusal(dir.path());
-        assert!(matches!(&error, WalError::Damaged { path, .. } if *path == segments[segment]), "{error}");
+        assert!(
+            matches!(&error, WalError::Damaged { path, .. } if *path == segments[segment]),
+            "{error}"
+        );
         assert!(error.to_string().contains("restore"), "{error}");
     }
 }
@@ -190,10 +212,16 @@ fn a_damaged_header_and_a_missing_segment_are_reported() {
     bytes[20] ^= 1;
     fs::write(&segments[1], &bytes).unwrap();
     let error = refusal(dir.path());
-    assert!(matches!(&error, WalError::Damaged { path, offset: 0 } if *path == segments[1]), "{error}");
+    assert!(
+        matches!(&error, WalError::Damaged { path, offset: 0 } if *path == segments[1]),
+        "{error}"
+    );
     fs::remove_file(&segments[1]).unwrap();
     let error = refusal(dir.path());
-    assert!(matches!(&error, WalError::Missing { path } if *path == segments[1]), "{error}");
+    assert!(
+        matches!(&error, WalError::Missing { path } if *path == segments[1]),
+        "{error}"
+    );
 }
 
 #[test]
@@ -219,13 +247,22 @@ fn acknowledged_frames_survive_a_kill() {
     for _ in 0..5 {
         let mut command = Command::new(env::current_exe().unwrap());
         command
-            .args(["--exact", "wal::acknowledged_frames_survive_a_kill", "--nocapture"])
+            .args([
+                "--exact",
+                "wal::acknowledged_frames_survive_a_kill",
+                "--nocapture",
+            ])
             .env(VICTIM, dir.path());
         let mut victim = command.stdout(Stdio::piped()).spawn().unwrap();
         let lines = BufReader::new(victim.stdout.take().unwrap()).lines();
         // The test harness prints the test's name before the first line.
-        let acknowledged =
-            lines.filter_map(|line| line.unwrap().rsplit_once("acknowledged ")?.1.parse::<u64>().ok());
+        let acknowledged = lines.filter_map(|line| {
+            line.unwrap()
+                .rsplit_once("acknowledged ")?
+                .1
+                .parse::<u64>()
+                .ok()
+        });
         expected = acknowledged.take(100).last().unwrap();
         victim.kill().unwrap();
         victim.wait().unwrap();

@@ -3,7 +3,8 @@
 use super::Kind::{Choice, Duration, Number, Switch, Text};
 use super::{Flag, ignored, refused_on_first_start, supported};
 
-const NO_DISCOVERY: &str = "discovery services are not supported: list all members in --initial-cluster";
+const NO_DISCOVERY: &str =
+    "discovery services are not supported: list all members in --initial-cluster";
 const NO_V2: &str = "the v2 API is not supported";
 
 pub(super) const FLAGS: &[Flag] = &[
@@ -31,7 +32,12 @@ pub(super) const FLAGS: &[Flag] = &[
         "http://localhost:2380",
         "URLs of this member for other members",
     ),
-    supported("advertise-client-urls", Text, "http://localhost:2379", "URLs of this member for clients"),
+    supported(
+        "advertise-client-urls",
+        Text,
+        "http://localhost:2379",
+        "URLs of this member for clients",
+    ),
     supported(
         "set-member-localaddr",
         Switch,
@@ -44,7 +50,12 @@ pub(super) const FLAGS: &[Flag] = &[
         "true",
         "Refuse membership changes that would lose the quorum",
     ),
-    supported("max-learners", Number, "1", "Maximum number of learners, which are members without a vote"),
+    supported(
+        "max-learners",
+        Number,
+        "1",
+        "Maximum number of learners, which are members without a vote",
+    ),
     supported(
         "auto-compaction-mode",
         Choice(&["periodic", "revision"]),
@@ -76,7 +87,12 @@ pub(super) const FLAGS: &[Flag] = &[
     ignored("discovery-keepalive-time", Duration, "2s", NO_DISCOVERY),
     ignored("discovery-keepalive-timeout", Duration, "6s", NO_DISCOVERY),
     ignored("discovery-insecure-transport", Switch, "true", NO_DISCOVERY),
-    ignored("discovery-insecure-skip-tls-verify", Switch, "false", NO_DISCOVERY),
+    ignored(
+        "discovery-insecure-skip-tls-verify",
+        Switch,
+        "false",
+        NO_DISCOVERY,
+    ),
     ignored("discovery-cert", Text, "", NO_DISCOVERY),
     ignored("discovery-key", Text, "", NO_DISCOVERY),
     ignored("discovery-cacert", Text, "", NO_DISCOVERY),

@@ -41,7 +41,10 @@ enum Node {
 /// # Errors
 /// [`UsageError::File`] or [`UsageError::Value`] if the file cannot be read or parsed, or has an invalid value.
 pub(super) fn read(path: &Path) -> Result<Values, UsageError> {
-    let failed = |reason: String| UsageError::File { path: path.to_owned(), reason };
+    let failed = |reason: String| UsageError::File {
+        path: path.to_owned(),
+        reason,
+    };
     let text = fs::read_to_string(path).map_err(|error| failed(error.to_string()))?;
     from_text(&text, failed)
 }
@@ -51,7 +54,10 @@ fn from_text(text: &str, failed: impl Fn(String) -> UsageError) -> Result<Values
         serde_saphyr::from_str(text).map_err(|error| failed(error.to_string()))?;
     let mut values = Values::default();
     for (name, node) in nodes.unwrap_or_default() {
-        let prefix = SECTIONS.iter().find(|(section, _)| *section == name).map(|(_, prefix)| *prefix);
+        let prefix = SECTIONS
+            .iter()
+            .find(|(section, _)| *section == name)
+            .map(|(_, prefix)| *prefix);
         match (prefix, node) {
             (Some(prefix), Node::Section(nodes)) => {
                 for (name, node) in nodes {
@@ -70,13 +76,18 @@ fn set(
     node: &Node,
     failed: &impl Fn(String) -> UsageError,
 ) -> Result<(), UsageError> {
-    let name = SHORT_NAMES.iter().find(|(short, _)| *short == name).map_or(name, |(_, name)| name);
+    let name = SHORT_NAMES
+        .iter()
+        .find(|(short, _)| *short == name)
+        .map_or(name, |(_, name)| name);
     let is_empty = text_of(node).is_some_and(|text| text.is_empty());
     let Some(flag) = find(name) else {
         if is_empty {
             return Ok(());
         }
-        let meant = nearest(name).map(|flag| format!(": did you mean {}?", flag.name)).unwrap_or_default();
+        let meant = nearest(name)
+            .map(|flag| format!(": did you mean {}?", flag.name))
+            .unwrap_or_default();
         return Err(failed(format!("unknown setting {name}{meant}")));
     };
     let value = match node {
@@ -87,7 +98,11 @@ fn set(
     let Some(value) = value else {
         return Err(failed(format!("{name} must have a single value")));
     };
-    if value.is_empty() { Ok(()) } else { values.set(flag, value) }
+    if value.is_empty() {
+        Ok(())
+    } else {
+        values.set(flag, value)
+    }
 }
 
 /// The value as text, as on the command line. `None` for a section.
@@ -98,7 +113,11 @@ fn text_of(node: &Node) -> Option<String> {
         Node::Fraction(value) => value.to_string(),
         Node::Text(value) => value.clone(),
         Node::Nothing(()) => String::new(),
-        Node::List(nodes) => nodes.iter().map(text_of).collect::<Option<Vec<_>>>()?.join(","),
+        Node::List(nodes) => nodes
+            .iter()
+            .map(text_of)
+            .collect::<Option<Vec<_>>>()?
+            .join(","),
         Node::Section(_) => return None,
     })
 }
@@ -108,7 +127,10 @@ mod tests {
     use super::*;
 
     fn values(text: &str) -> Result<Values, UsageError> {
-        from_text(text, |reason| UsageError::File { path: "etcd.yaml".into(), reason })
+        from_text(text, |reason| UsageError::File {
+            path: "etcd.yaml".into(),
+            reason,
+        })
     }
 
     const SAMPLE: &str = "name: 'm1'\ndata-dir:\nsnapshot-count: 5000\nlog-outputs: [stderr]\nstrict-reconfig-check: true\n\
@@ -118,8 +140,14 @@ mod tests {
     #[test]
     fn etcds_sample_file_is_parsed() {
         let values = values(SAMPLE).unwrap();
-        assert_eq!((values.text("name"), values.number("snapshot-count")), ("m1", 5000));
-        assert_eq!((values.text("cert-file"), values.text("peer-cert-file")), ("a.crt", "b.crt"));
+        assert_eq!(
+            (values.text("name"), values.number("snapshot-count")),
+            ("m1", 5000)
+        );
+        assert_eq!(
+            (values.text("cert-file"), values.text("peer-cert-file")),
+            ("a.crt", "b.crt")
+        );
         assert!(values.switch("client-cert-auth") && !values.is_given("data-dir"));
         assert_eq!(values.list("log-outputs"), ["stderr"]);
     }
@@ -149,9 +177,19 @@ mod tests {
 
     #[test]
     fn unknown_settings_and_invalid_values_are_refused() {
-        assert!(values("nmae: x").unwrap_err().to_string().contains("did you mean name?"));
+        assert!(
+            values("nmae: x")
+                .unwrap_err()
+                .to_string()
+                .contains("did you mean name?")
+        );
         let interval = values("watch-progress-notify-interval: 5000000000").unwrap();
-        assert_eq!(interval.duration("watch-progress-notify-interval").as_secs(), 5);
+        assert_eq!(
+            interval
+                .duration("watch-progress-notify-interval")
+                .as_secs(),
+            5
+        );
         assert!(values("name: {a: b}").is_err());
         assert!(values("snapshot-count: many").is_err());
         assert!(values("- a").is_err());

@@ -15,7 +15,9 @@ pub(crate) fn parse_duration(text: &str) -> Option<Duration> {
     while !rest.is_empty() {
         let digits = rest.find(|c: char| !c.is_ascii_digit() && c != '.')?;
         let (number, tail) = rest.split_at(digits);
-        let letters = tail.find(|c: char| c.is_ascii_digit() || c == '.').unwrap_or(tail.len());
+        let letters = tail
+            .find(|c: char| c.is_ascii_digit() || c == '.')
+            .unwrap_or(tail.len());
         let (unit, tail) = tail.split_at(letters);
         let seconds = match unit {
             "ns" => 1e-9,
@@ -39,10 +41,18 @@ mod tests {
 
     #[test]
     fn durations_are_parsed_like_in_go() {
-        for (text, milliseconds) in
-            [("0", 0), ("5m", 300_000), ("1h30m", 5_400_000), ("1.5s", 1500), ("100ms", 100)]
-        {
-            assert_eq!(parse_duration(text), Some(Duration::from_millis(milliseconds)), "{text}");
+        for (text, milliseconds) in [
+            ("0", 0),
+            ("5m", 300_000),
+            ("1h30m", 5_400_000),
+            ("1.5s", 1500),
+            ("100ms", 100),
+        ] {
+            assert_eq!(
+                parse_duration(text),
+                Some(Duration::from_millis(milliseconds)),
+                "{text}"
+            );
         }
         for text in ["", "5", "m", "-1s", "1x", "1e99h", "..s", "+"] {
             assert_eq!(parse_duration(text), None, "{text}");

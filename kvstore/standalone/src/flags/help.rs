@@ -45,7 +45,11 @@ Flags that have, or had, the prefix --experimental- in etcd are accepted with an
 pub(crate) fn help() -> String {
     let mut text = ABOUT.to_owned();
     for group in GROUPS {
-        let mut flags = group.flags.iter().filter(|flag| !is_unsupported(flag)).peekable();
+        let mut flags = group
+            .flags
+            .iter()
+            .filter(|flag| !is_unsupported(flag))
+            .peekable();
         if flags.peek().is_some() {
             // Writing to a string cannot fail.
             let _ = writeln!(text, "\n{}:", group.title);
@@ -53,14 +57,19 @@ pub(crate) fn help() -> String {
         flags.for_each(|flag| describe(flag, &mut text));
     }
     text.push_str("\nNot supported, refused when a new member starts:\n");
-    list_by_reason(&mut text, |effect| matches!(effect, Effect::RefusedOnFirstStart(_)));
+    list_by_reason(&mut text, |effect| {
+        matches!(effect, Effect::RefusedOnFirstStart(_))
+    });
     text.push_str("\nAccepted for compatibility with etcd, without effect:\n");
     list_by_reason(&mut text, |effect| matches!(effect, Effect::Ignored(_)));
     text
 }
 
 fn is_unsupported(flag: &Flag) -> bool {
-    matches!(flag.effect, Effect::Ignored(_) | Effect::RefusedOnFirstStart(_))
+    matches!(
+        flag.effect,
+        Effect::Ignored(_) | Effect::RefusedOnFirstStart(_)
+    )
 }
 
 /// Lists flags with the same reason together. Each starts a line, because scripts search for that.
@@ -92,7 +101,12 @@ fn describe(flag: &Flag, text: &mut String) {
         _ if doc.contains("(default") => String::new(),
         default => format!(" (default {default})"),
     };
-    let _ = writeln!(text, "  --{}{}\n        {doc}{default}", flag.name, value_name(flag));
+    let _ = writeln!(
+        text,
+        "  --{}{}\n        {doc}{default}",
+        flag.name,
+        value_name(flag)
+    );
 }
 
 /// The placeholder for the flag's value, with a space before it.

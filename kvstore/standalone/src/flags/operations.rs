@@ -12,32 +12,72 @@ const FULL_TTL: &str = "a new leader gives leases their full time to live";
 const IGNORED_BY_ETCD: &str = "etcd has also ignored it since version 2";
 
 pub(super) const MONITORING: &[Flag] = &[
-    supported("listen-metrics-urls", Text, "", "More URLs that serve only /metrics and /health"),
+    supported(
+        "listen-metrics-urls",
+        Text,
+        "",
+        "More URLs that serve only /metrics and /health",
+    ),
     supported(
         "metrics",
         Choice(&["basic", "extensive"]),
         "basic",
         "Amount of metrics; extensive adds latency histograms",
     ),
-    ignored("enable-pprof", Switch, "false", "profiling is not supported: use perf"),
-    supported("warning-apply-duration", Duration, "100ms", "Log requests that take this long to apply"),
-    supported("warning-unary-request-duration", Duration, "300ms", "Log single requests that take this long"),
+    ignored(
+        "enable-pprof",
+        Switch,
+        "false",
+        "profiling is not supported: use perf",
+    ),
+    supported(
+        "warning-apply-duration",
+        Duration,
+        "100ms",
+        "Log requests that take this long to apply",
+    ),
+    supported(
+        "warning-unary-request-duration",
+        Duration,
+        "300ms",
+        "Log single requests that take this long",
+    ),
 ];
 
 pub(super) const LOGGING: &[Flag] = &[
     supported("log-level", LEVELS, "info", "Minimum level of messages"),
     supported("debug", Switch, "false", "Same as --log-level=debug"),
-    supported("log-format", Choice(&["json", "console"]), "json", "Format of messages"),
+    supported(
+        "log-format",
+        Choice(&["json", "console"]),
+        "json",
+        "Format of messages",
+    ),
     supported(
         "log-outputs",
         Text,
         "default",
         "stderr, stdout or files, separated by commas (default stderr)",
     ),
-    ignored("logger", Text, "zap", "there is only one logger, with the format of zap"),
+    ignored(
+        "logger",
+        Text,
+        "zap",
+        "there is only one logger, with the format of zap",
+    ),
     ignored("log-package-levels", Text, "", "use --log-level"),
-    ignored("disable-log-sampling", Switch, "false", "messages are never sampled"),
-    supported("enable-log-rotation", Switch, "false", "Replace log files when they are full"),
+    ignored(
+        "disable-log-sampling",
+        Switch,
+        "false",
+        "messages are never sampled",
+    ),
+    supported(
+        "enable-log-rotation",
+        Switch,
+        "false",
+        "Replace log files when they are full",
+    ),
     supported(
         "log-rotation-config-json",
         Text,
@@ -75,13 +115,28 @@ pub(super) const CORRUPTION_CHECKS: &[Flag] = &[
 
 pub(super) const OTHERS: &[Flag] = &[
     refused("proxy", Choice(&["off", "readonly", "on"]), "off", NO_PROXY),
-    ignored("grpc-keepalive-min-time", Duration, "5s", "clients may send pings at any interval"),
+    ignored(
+        "grpc-keepalive-min-time",
+        Duration,
+        "5s",
+        "clients may send pings at any interval",
+    ),
     ignored("backend-bbolt-freelist-type", Text, "map", NO_BBOLT),
     ignored("backend-batch-interval", Duration, "", NO_BBOLT),
     ignored("backend-batch-limit", Integer, "0", NO_BBOLT),
     ignored("memory-mlock", Switch, "false", NO_BBOLT),
-    ignored("experimental-txn-mode-write-with-shared-buffer", Switch, "true", NO_BBOLT),
-    ignored("bootstrap-defrag-threshold-megabytes", Number, "0", NO_BBOLT),
+    ignored(
+        "experimental-txn-mode-write-with-shared-buffer",
+        Switch,
+        "true",
+        NO_BBOLT,
+    ),
+    ignored(
+        "bootstrap-defrag-threshold-megabytes",
+        Number,
+        "0",
+        NO_BBOLT,
+    ),
     ignored(
         "experimental-stop-grpc-service-on-defrag",
         Switch,
@@ -90,10 +145,30 @@ pub(super) const OTHERS: &[Flag] = &[
     ),
     ignored("compaction-batch-limit", Integer, "1000", FIXED_STEPS),
     ignored("compaction-sleep-interval", Duration, "10ms", FIXED_STEPS),
-    ignored("experimental-enable-lease-checkpoint", Switch, "false", FULL_TTL),
-    ignored("experimental-enable-lease-checkpoint-persist", Switch, "false", FULL_TTL),
-    ignored("downgrade-check-time", Duration, "5s", "data on disk contains its format version"),
-    ignored("next-cluster-version-compatible", Switch, "false", "data on disk contains its format version"),
+    ignored(
+        "experimental-enable-lease-checkpoint",
+        Switch,
+        "false",
+        FULL_TTL,
+    ),
+    ignored(
+        "experimental-enable-lease-checkpoint-persist",
+        Switch,
+        "false",
+        FULL_TTL,
+    ),
+    ignored(
+        "downgrade-check-time",
+        Duration,
+        "5s",
+        "data on disk contains its format version",
+    ),
+    ignored(
+        "next-cluster-version-compatible",
+        Switch,
+        "false",
+        "data on disk contains its format version",
+    ),
     ignored(
         "snapshot-catchup-entries",
         Number,
@@ -101,11 +176,26 @@ pub(super) const OTHERS: &[Flag] = &[
         "a tenth of --snapshot-count is kept for members that lag behind",
     ),
     ignored("enable-distributed-tracing", Switch, "false", NO_TRACING),
-    ignored("distributed-tracing-address", Text, "localhost:4317", NO_TRACING),
+    ignored(
+        "distributed-tracing-address",
+        Text,
+        "localhost:4317",
+        NO_TRACING,
+    ),
     ignored("distributed-tracing-service-name", Text, "etcd", NO_TRACING),
     ignored("distributed-tracing-instance-id", Text, "", NO_TRACING),
-    ignored("distributed-tracing-sampling-rate", Integer, "0", NO_TRACING),
-    supported("cors", Text, "*", "Origins that may use the HTTP API (CORS), separated by commas; * for all"),
+    ignored(
+        "distributed-tracing-sampling-rate",
+        Integer,
+        "0",
+        NO_TRACING,
+    ),
+    supported(
+        "cors",
+        Text,
+        "*",
+        "Origins that may use the HTTP API (CORS), separated by commas; * for all",
+    ),
     supported(
         "host-whitelist",
         Text,

@@ -8,7 +8,8 @@ use super::{Flag, Kind, config_file, find, nearest};
 /// Prefix of all environment variables.
 const PREFIX: &str = "ETCD_";
 /// Variables for etcd's other programs and scripts. The server ignores them.
-const VARIABLES_OF_OTHER_PROGRAMS: [&str; 3] = ["ETCD_UNSUPPORTED_ARCH", "ETCD_VERIFY", "ETCD_VERSION"];
+const VARIABLES_OF_OTHER_PROGRAMS: [&str; 3] =
+    ["ETCD_UNSUPPORTED_ARCH", "ETCD_VERIFY", "ETCD_VERSION"];
 
 /// What to do.
 #[derive(Debug, PartialEq, Eq)]
@@ -23,15 +24,25 @@ pub(crate) enum Invocation {
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum UsageError {
     #[error("flag provided but not defined: -{flag}{}", meant.map(|meant| format!(": did you mean --{meant}?")).unwrap_or_default())]
-    Unknown { flag: String, meant: Option<&'static str> },
+    Unknown {
+        flag: String,
+        meant: Option<&'static str>,
+    },
     #[error("flag needs an argument: -{0}")]
     NoValue(&'static str),
     #[error("invalid value {value:?} for flag -{flag}: {reason}")]
-    Value { value: String, flag: &'static str, reason: String },
+    Value {
+        value: String,
+        flag: &'static str,
+        reason: String,
+    },
     #[error("'{0}' is not a valid flag")]
     NoFlag(String),
     #[error("--{flag} is not supported: {why}")]
-    Refused { flag: &'static str, why: &'static str },
+    Refused {
+        flag: &'static str,
+        why: &'static str,
+    },
     #[error("--config-file: cannot read {path}: {reason}")]
     File { path: PathBuf, reason: String },
 }
@@ -50,7 +61,10 @@ pub(crate) fn parse(
     let mut values = Values::default();
     let mut arguments = arguments.into_iter();
     while let Some(argument) = arguments.next() {
-        let Some(name) = argument.strip_prefix("--").or_else(|| argument.strip_prefix('-')) else {
+        let Some(name) = argument
+            .strip_prefix("--")
+            .or_else(|| argument.strip_prefix('-'))
+        else {
             return Err(UsageError::NoFlag(argument));
         };
         if name.is_empty() {
@@ -80,14 +94,19 @@ pub(crate) fn parse(
         }
     }
     let variables: Vec<(String, String)> = variables.into_iter().collect();
-    let file_variable =
-        variables.iter().find(|(name, value)| name == "ETCD_CONFIG_FILE" && !value.is_empty());
-    let file = values.some("config-file").or(file_variable.map(|(_, path)| path.as_str())).map(PathBuf::from);
+    let file_variable = variables
+        .iter()
+        .find(|(name, value)| name == "ETCD_CONFIG_FILE" && !value.is_empty());
+    let file = values
+        .some("config-file")
+        .or(file_variable.map(|(_, path)| path.as_str()))
+        .map(PathBuf::from);
     if let Some(path) = file {
         values = config_file::read(&path)?;
-        values
-            .warnings
-            .push(format!("using {} only: flags and environment variables are ignored", path.display()));
+        values.warnings.push(format!(
+            "using {} only: flags and environment variables are ignored",
+            path.display()
+        ));
     } else {
         set_from_variables(&mut values, variables)?;
     }
@@ -100,12 +119,16 @@ fn set_from_variables(
     variables: impl IntoIterator<Item = (String, String)>,
 ) -> Result<(), UsageError> {
     for (variable, value) in variables {
-        let Some(name) = variable.strip_prefix(PREFIX) else { continue };
+        let Some(name) = variable.strip_prefix(PREFIX) else {
+            continue;
+        };
         let flag: Option<&'static Flag> = find(&name.to_ascii_lowercase().replace('_', "-"));
         match flag {
             // Scripts set them for the other programs.
             _ if VARIABLES_OF_OTHER_PROGRAMS.contains(&variable.as_str()) => {}
-            None => values.warnings.push(format!("unknown environment variable {variable} is ignored")),
+            None => values.warnings.push(format!(
+                "unknown environment variable {variable} is ignored"
+            )),
             Some(_) if value.is_empty() => {}
             Some(flag) if values.is_given(flag.name) => {
                 values.warnings.push(format!(
@@ -120,7 +143,10 @@ fn set_from_variables(
 }
 
 fn unknown(name: &str) -> UsageError {
-    UsageError::Unknown { flag: name.to_owned(), meant: nearest(name).map(|flag| flag.name) }
+    UsageError::Unknown {
+        flag: name.to_owned(),
+        meant: nearest(name).map(|flag| flag.name),
+    }
 }
 
 #[cfg(test)]
@@ -128,7 +154,9 @@ mod tests {
     use super::*;
 
     fn parsed(line: &str, variables: &[(&str, &str)]) -> Result<Invocation, UsageError> {
-        let variables = variables.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
+        let variables = variables
+            .iter()
+            .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
         parse(line.split_whitespace().map(str::to_owned), variables)
     }
 
@@ -141,11 +169,17 @@ mod tests {
 
     #[test]
     fn flags_have_all_forms_of_go() {
-        for line in
-            ["--name a --client-cert-auth", "-name a -client-cert-auth=true", "--client-cert-auth --name=a"]
-        {
+        for line in [
+            "--name a --client-cert-auth",
+            "-name a -client-cert-auth=true",
+            "--client-cert-auth --name=a",
+        ] {
             let values = served(line, &[]);
-            assert_eq!((values.text("name"), values.switch("client-cert-auth")), ("a", true), "{line}");
+            assert_eq!(
+                (values.text("name"), values.switch("client-cert-auth")),
+                ("a", true),
+                "{line}"
+            );
         }
         assert!(!served("--client-cert-auth=F", &[]).switch("client-cert-auth"));
         assert_eq!(served("", &[]).text("name"), "default");
@@ -159,8 +193,14 @@ mod tests {
             ("--bogus", "flag provided but not defined: -bogus"),
             ("--name", "flag needs an argument: -name"),
             ("foo", "'foo' is not a valid flag"),
-            ("--snapshot-count abc", "invalid value \"abc\" for flag -snapshot-count"),
-            ("--initial-cluster-state foo", "invalid value \"foo\" for flag -initial-cluster-state"),
+            (
+                "--snapshot-count abc",
+                "invalid value \"abc\" for flag -snapshot-count",
+            ),
+            (
+                "--initial-cluster-state foo",
+                "invalid value \"foo\" for flag -initial-cluster-state",
+            ),
             ("--data-dri d", "did you mean --data-dir?"),
             ("--proxy on", "--proxy is not supported"),
         ] {
@@ -171,17 +211,38 @@ mod tests {
 
     #[test]
     fn flag_takes_precedence_over_its_variable() {
-        let values =
-            served("--name flag", &[("ETCD_NAME", "variable"), ("ETCD_DATA_DIR", "d"), ("ETCD_X", "1")]);
-        assert_eq!((values.text("name"), values.text("data-dir")), ("flag", "d"));
+        let values = served(
+            "--name flag",
+            &[
+                ("ETCD_NAME", "variable"),
+                ("ETCD_DATA_DIR", "d"),
+                ("ETCD_X", "1"),
+            ],
+        );
+        assert_eq!(
+            (values.text("name"), values.text("data-dir")),
+            ("flag", "d")
+        );
         assert_eq!(values.warnings.len(), 2, "{:?}", values.warnings);
     }
 
     #[test]
     fn ignored_flags_give_a_warning() {
-        assert_eq!(served("--max-wals 7 --max-snapshots=5", &[]).warnings.len(), 1);
-        assert!(served("--pre-vote=true --strict-reconfig-check", &[]).warnings.is_empty());
-        assert_eq!(served("--unsafe-no-fsync --force --snapshot=x", &[]).warnings.len(), 3);
+        assert_eq!(
+            served("--max-wals 7 --max-snapshots=5", &[]).warnings.len(),
+            1
+        );
+        assert!(
+            served("--pre-vote=true --strict-reconfig-check", &[])
+                .warnings
+                .is_empty()
+        );
+        assert_eq!(
+            served("--unsafe-no-fsync --force --snapshot=x", &[])
+                .warnings
+                .len(),
+            3
+        );
         // Kubernetes' scripts use it to choose a version of etcd.
         assert!(served("", &[("ETCD_VERSION", "3.5.9")]).warnings.is_empty());
     }

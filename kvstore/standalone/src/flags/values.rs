@@ -19,7 +19,9 @@ impl Values {
     ///
     /// # Errors
     /// Like [`Self::set`], and if a flag does not exist.
-    pub(crate) fn of(given: impl IntoIterator<Item = (&'static str, String)>) -> Result<Self, UsageError> {
+    pub(crate) fn of(
+        given: impl IntoIterator<Item = (&'static str, String)>,
+    ) -> Result<Self, UsageError> {
         let mut values = Self::default();
         for (name, value) in given {
             let flag = find(name).ok_or_else(|| UsageError::NoFlag(name.to_owned()))?;
@@ -49,7 +51,9 @@ impl Values {
     /// The value or the default. `name` may be an older name of the flag.
     pub(crate) fn text(&self, name: &str) -> &str {
         let Some(flag) = find(name) else { return "" };
-        self.given.get(flag.name).map_or(flag.default, String::as_str)
+        self.given
+            .get(flag.name)
+            .map_or(flag.default, String::as_str)
     }
 
     /// `None` if the value is empty.
@@ -59,7 +63,11 @@ impl Values {
 
     /// Splits the value at commas.
     pub(crate) fn list(&self, name: &str) -> Vec<&str> {
-        self.text(name).split(',').map(str::trim).filter(|part| !part.is_empty()).collect()
+        self.text(name)
+            .split(',')
+            .map(str::trim)
+            .filter(|part| !part.is_empty())
+            .collect()
     }
 
     pub(crate) fn switch(&self, name: &str) -> bool {
@@ -84,7 +92,10 @@ impl Values {
     /// [`UsageError::Refused`] if they do not describe a cluster with this member.
     pub(crate) fn check_first_start(&self) -> Result<(), UsageError> {
         let refused = self.changed().find_map(|(flag, _)| match flag.effect {
-            Effect::RefusedOnFirstStart(why) => Some(UsageError::Refused { flag: flag.name, why }),
+            Effect::RefusedOnFirstStart(why) => Some(UsageError::Refused {
+                flag: flag.name,
+                why,
+            }),
             _ => None,
         });
         refused.map_or(Ok(()), Err)
@@ -111,8 +122,15 @@ impl Values {
         for (flag, _) in self.changed() {
             match flag.effect {
                 Effect::Supported | Effect::RefusedOnFirstStart(_) => {}
-                Effect::Ignored(why) => warnings.push(format!("--{} has no effect: {why}", flag.name)),
-                Effect::Refused(why) => return Err(UsageError::Refused { flag: flag.name, why }),
+                Effect::Ignored(why) => {
+                    warnings.push(format!("--{} has no effect: {why}", flag.name))
+                }
+                Effect::Refused(why) => {
+                    return Err(UsageError::Refused {
+                        flag: flag.name,
+                        why,
+                    });
+                }
             }
         }
         self.warnings.extend(warnings);
@@ -126,7 +144,9 @@ pub(super) fn check(flag: &Flag, value: &str) -> Result<(), String> {
         Kind::Switch if parse_switch(value).is_none() => "true or false".to_owned(),
         Kind::Number if value.parse::<u64>().is_err() => "a number, 0 or more".to_owned(),
         Kind::Integer if value.parse::<i64>().is_err() => "a number".to_owned(),
-        Kind::Duration if parse_duration(value).is_none() => "a duration such as 5m or 300ms".to_owned(),
+        Kind::Duration if parse_duration(value).is_none() => {
+            "a duration such as 5m or 300ms".to_owned()
+        }
         Kind::Choice(choices)
             if !(choices.contains(&value) || value.is_empty() && flag.default.is_empty()) =>
         {

@@ -26,7 +26,12 @@ struct Settings {
 
 impl Default for Settings {
     fn default() -> Self {
-        Self { maxsize: DEFAULT_MEGABYTES, maxbackups: 0, maxage: 0, compress: false }
+        Self {
+            maxsize: DEFAULT_MEGABYTES,
+            maxbackups: 0,
+            maxage: 0,
+            compress: false,
+        }
     }
 }
 
@@ -40,7 +45,10 @@ impl Write for RotatedFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.roller.write(bytes).or_else(|_| {
             // Somebody has moved the file, or a new one could not be created. `LogRoller` needs it to exist.
-            OpenOptions::new().create(true).append(true).open(&self.path)?;
+            OpenOptions::new()
+                .create(true)
+                .append(true)
+                .open(&self.path)?;
             self.roller.write(bytes)
         })
     }
@@ -65,10 +73,18 @@ pub(super) fn open(path: &Path, settings: &str) -> Result<RotatedFile> {
         maxage == 0,
         "--log-rotation-config-json: maxage is not supported, limit the number of files with maxbackups"
     );
-    let name =
-        path.file_name().with_context(|| format!("--log-outputs: {} is not a file", path.display()))?;
-    let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let size = RotationSize::MB(if maxsize == 0 { DEFAULT_MEGABYTES } else { maxsize });
+    let name = path
+        .file_name()
+        .with_context(|| format!("--log-outputs: {} is not a file", path.display()))?;
+    let folder = path
+        .parent()
+        .filter(|folder| !folder.as_os_str().is_empty())
+        .unwrap_or(Path::new("."));
+    let size = RotationSize::MB(if maxsize == 0 {
+        DEFAULT_MEGABYTES
+    } else {
+        maxsize
+    });
     let mut file = LogRollerBuilder::new(folder, Path::new(name))
         .rotation(Rotation::SizeBased(size))
         .graceful_shutdown(true);
@@ -78,9 +94,13 @@ pub(super) fn open(path: &Path, settings: &str) -> Result<RotatedFile> {
     if compress {
         file = file.compression(Compression::Gzip);
     }
-    let roller =
-        file.build().with_context(|| format!("--log-outputs: cannot write to {}", path.display()))?;
-    Ok(RotatedFile { path: path.to_owned(), roller })
+    let roller = file
+        .build()
+        .with_context(|| format!("--log-outputs: cannot write to {}", path.display()))?;
+    Ok(RotatedFile {
+        path: path.to_owned(),
+        roller,
+    })
 }
 
 #[cfg(test)]
@@ -93,7 +113,11 @@ mod tests {
     fn full_files_are_replaced_and_the_oldest_are_deleted() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("store.log");
-        let mut log = open(&path, r#"{"maxsize": 1, "maxbackups": 2, "localtime": true}"#).unwrap();
+        let mut log = open(
+            &path,
+            r#"{"maxsize": 1, "maxbackups": 2, "localtime": true}"#,
+        )
+        .unwrap();
         for number in 0..5 {
             log.write_all(&vec![b'0' + number; 700_000]).unwrap();
         }
@@ -121,9 +145,11 @@ mod tests {
     #[test]
     fn invalid_settings_are_refused() {
         let dir = tempfile::tempdir().unwrap();
-        for (settings, reason) in
-            [("{", "set it to"), ("{\"maxsize\": \"1\"}", "set it to"), ("{\"maxage\": 7}", "maxbackups")]
-        {
+        for (settings, reason) in [
+            ("{", "set it to"),
+            ("{\"maxsize\": \"1\"}", "set it to"),
+            ("{\"maxage\": 7}", "maxbackups"),
+        ] {
             let error = open(&dir.path().join("store.log"), settings).err().unwrap();
             assert!(error.to_string().contains(reason), "{error}");
         }

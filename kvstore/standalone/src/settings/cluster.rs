@@ -66,12 +66,18 @@ fn members(list: &[&str]) -> Result<Vec<InitialMember>> {
             .filter(|(name, _)| !name.is_empty())
             .with_context(|| format!("--initial-cluster: {part:?} is not name=URL"))?;
         check_url(url).context("--initial-cluster")?;
-        ensure!(seen.insert(url), "--initial-cluster: {url} occurs twice, but belongs to one member only");
+        ensure!(
+            seen.insert(url),
+            "--initial-cluster: {url} occurs twice, but belongs to one member only"
+        );
         members.entry(name).or_default().push(url.to_owned());
     }
     Ok(members
         .into_iter()
-        .map(|(name, peer_urls)| InitialMember { name: name.to_owned(), peer_urls })
+        .map(|(name, peer_urls)| InitialMember {
+            name: name.to_owned(),
+            peer_urls,
+        })
         .collect())
 }
 
@@ -93,9 +99,17 @@ fn check_peer_urls(name: &str, initial: &[String], advertised: &[String]) -> Res
 }
 
 /// How this member and the others reach each other.
-pub(super) fn peers(values: &Values, data_dir: &Path, warnings: &mut Vec<String>) -> Result<PeerOptions> {
+pub(super) fn peers(
+    values: &Values,
+    data_dir: &Path,
+    warnings: &mut Vec<String>,
+) -> Result<PeerOptions> {
     let listen = urls(values, "listen-peer-urls")?;
     let advertise = advertised(values, "initial-advertise-peer-urls")?;
     let tls = tls::of_peers(values, &listen, data_dir, warnings)?;
-    Ok(PeerOptions { listen, advertise, tls })
+    Ok(PeerOptions {
+        listen,
+        advertise,
+        tls,
+    })
 }

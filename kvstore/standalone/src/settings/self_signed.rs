@@ -20,20 +20,32 @@ pub(super) fn pair(dir: &Path, urls: &[ListenUrl], years: u64) -> Result<(PathBu
     if certificate.exists() && key.exists() {
         return Ok((certificate, key));
     }
-    ensure!((1..=1000).contains(&years), "--self-signed-cert-validity is {years}: set it to 1 to 1000 years");
+    ensure!(
+        (1..=1000).contains(&years),
+        "--self-signed-cert-validity is {years}: set it to 1 to 1000 years"
+    );
     let hosts = urls.iter().filter_map(|url| match &url.address {
         ListenAddress::Tcp(address) => Some(address.ip().to_string()),
         ListenAddress::Unix(_) => None,
     });
-    let mut params = CertificateParams::new(hosts.chain(["localhost".to_owned()]).collect::<Vec<_>>())?;
-    params.distinguished_name.push(DnType::OrganizationName, "landbridge-kvstore");
+    let mut params =
+        CertificateParams::new(hosts.chain(["localhost".to_owned()]).collect::<Vec<_>>())?;
+    params
+        .distinguished_name
+        .push(DnType::OrganizationName, "landbridge-kvstore");
     let (now, validity) = (SystemTime::now(), YEAR * u32::try_from(years)?);
     (params.not_before, params.not_after) = (now.into(), (now + validity).into());
-    params.extended_key_usages =
-        vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+    params.extended_key_usages = vec![
+        ExtendedKeyUsagePurpose::ServerAuth,
+        ExtendedKeyUsagePurpose::ClientAuth,
+    ];
     let own = KeyPair::generate()?;
     let signed = params.self_signed(&own)?;
-    DirBuilder::new().recursive(true).mode(0o700).create(dir).with_context(|| dir.display().to_string())?;
+    DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(dir)
+        .with_context(|| dir.display().to_string())?;
     // The certificate is written last. So if it exists, the key is complete, too.
     write(&key, &own.serialize_pem())?;
     write(&certificate, &signed.pem())?;
@@ -44,8 +56,12 @@ pub(super) fn pair(dir: &Path, urls: &[ListenUrl], years: u64) -> Result<(PathBu
 fn write(path: &Path, text: &str) -> Result<()> {
     let unfinished = path.with_extension("new");
     let written = || {
-        let mut file =
-            OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&unfinished)?;
+        let mut file = OpenOptions::new()
+            .write(true)
+            .create(true)
+            .truncate(true)
+            .mode(0o600)
+            .open(&unfinished)?;
         file.write_all(text.as_bytes())?;
         file.sync_all()?;
         fs::rename(&unfinished, path)
@@ -63,7 +79,10 @@ mod tests {
     fn certificate_is_created_once_and_only_readable_by_this_user() {
         let dir = tempfile::tempdir().unwrap();
         let place = dir.path().join("data/fixtures/client");
-        let urls = ["https://10.0.0.1:1".parse().unwrap(), "unixs://a".parse().unwrap()];
+        let urls = [
+            "https://10.0.0.1:1".parse().unwrap(),
+            "unixs://a".parse().unwrap(),
+        ];
         let (certificate, key) = pair(&place, &urls, 1).unwrap();
         let read = || (fs::read(&certificate).unwrap(), fs::read(&key).unwrap());
         let made = read();

@@ -12,11 +12,19 @@ fn settings(line: &str) -> Result<Settings> {
 
 #[test]
 fn defaults_match_etcd() {
-    let Settings { options, service, warnings, .. } = settings("").unwrap();
+    let Settings {
+        options,
+        service,
+        warnings,
+        ..
+    } = settings("").unwrap();
     assert_eq!(options.engine.data_dir, Path::new("default.etcd"));
     assert_eq!(options.listen, ["http://127.0.0.1:2379".parse().unwrap()]);
     assert_eq!(options.advertise, ["http://localhost:2379"]);
-    assert_eq!((service.max_txn_ops, service.max_request_bytes), (128, 1_572_864));
+    assert_eq!(
+        (service.max_txn_ops, service.max_request_bytes),
+        (128, 1_572_864)
+    );
     assert_eq!(service.compaction, CompactionMode::Periodic(Duration::MAX));
     assert!(warnings.is_empty(), "{warnings:?}");
 }
@@ -25,7 +33,10 @@ fn defaults_match_etcd() {
 #[test]
 fn inconsistent_flags_are_refused() {
     for (line, text) in [
-        ("--listen-client-urls http://127.0.0.1:1", "--advertise-client-urls is required when"),
+        (
+            "--listen-client-urls http://127.0.0.1:1",
+            "--advertise-client-urls is required when",
+        ),
         (
             "--name x --initial-cluster y=http://localhost:2380",
             "couldn't find local name \"x\" in the initial",
@@ -34,26 +45,65 @@ fn inconsistent_flags_are_refused() {
             "--initial-advertise-peer-urls http://localhost:1 --initial-cluster default=http://localhost:2",
             "--initial-cluster has default=http://localhost:2 but missing from --initial-advertise-peer-urls=",
         ),
-        ("--election-timeout 200", "--election-timeout[200ms] should be at least as 5 times as"),
+        (
+            "--election-timeout 200",
+            "--election-timeout[200ms] should be at least as 5 times as",
+        ),
         (
             "--election-timeout 60000",
             "--election-timeout[60000ms] is too long, and should be set less than 50000ms",
         ),
-        ("--listen-client-urls https://127.0.0.1:1 --advertise-client-urls https://a:1", "TLS key/cert"),
-        ("--advertise-client-urls http://0.0.0.0", "URL address does not have the form \"host:port\""),
-        ("--advertise-client-urls http://a:1/b", "URL must not contain a path"),
-        ("--advertise-client-urls ftp://a:1", "URL scheme must be http, https, unix, or unixs"),
+        (
+            "--listen-client-urls https://127.0.0.1:1 --advertise-client-urls https://a:1",
+            "TLS key/cert",
+        ),
+        (
+            "--advertise-client-urls http://0.0.0.0",
+            "URL address does not have the form \"host:port\"",
+        ),
+        (
+            "--advertise-client-urls http://a:1/b",
+            "URL must not contain a path",
+        ),
+        (
+            "--advertise-client-urls ftp://a:1",
+            "URL scheme must be http, https, unix, or unixs",
+        ),
         ("--listen-peer-urls http://name:1", "--listen-peer-urls"),
         ("--cert-file a", "--cert-file needs --key-file"),
-        ("--cert-file a --key-file b --client-cert-auth", "needs --trusted-ca-file"),
-        ("--cert-file a --key-file b --tls-min-version TLS1.3 --cipher-suites x", "only TLS1.3 is enabled"),
-        ("--initial-cluster-state existing", "needs --initial-cluster"),
-        ("--initial-cluster default=http://a:1,b=http://a:1", "occurs twice"),
-        ("--auto-compaction-retention x", "error parsing auto-compaction-retention"),
-        ("--auto-compaction-mode revision --auto-compaction-retention 5m", "set a number of revisions"),
+        (
+            "--cert-file a --key-file b --client-cert-auth",
+            "needs --trusted-ca-file",
+        ),
+        (
+            "--cert-file a --key-file b --tls-min-version TLS1.3 --cipher-suites x",
+            "only TLS1.3 is enabled",
+        ),
+        (
+            "--initial-cluster-state existing",
+            "needs --initial-cluster",
+        ),
+        (
+            "--initial-cluster default=http://a:1,b=http://a:1",
+            "occurs twice",
+        ),
+        (
+            "--auto-compaction-retention x",
+            "error parsing auto-compaction-retention",
+        ),
+        (
+            "--auto-compaction-mode revision --auto-compaction-retention 5m",
+            "set a number of revisions",
+        ),
         ("--snapshot-count 0", "--snapshot-count is 0"),
-        ("--max-concurrent-streams 0", "--max-concurrent-streams is 0"),
-        ("--max-concurrent-streams 4294967296", "set it to 1 to 4294967295"),
+        (
+            "--max-concurrent-streams 0",
+            "--max-concurrent-streams is 0",
+        ),
+        (
+            "--max-concurrent-streams 4294967296",
+            "set it to 1 to 4294967295",
+        ),
         ("--listen-metrics-urls https://127.0.0.1:1", "TLS key/cert"),
         ("--listen-metrics-urls nonsense", "--listen-metrics-urls"),
     ] {
@@ -66,11 +116,26 @@ fn inconsistent_flags_are_refused() {
 #[test]
 fn renamed_flags_have_an_effect_under_both_names() {
     for prefix in ["", "experimental-"] {
-        let flags = ["watch-progress-notify-interval 5s", "corrupt-check-time 7s", "initial-corrupt-check"];
-        let line: String = flags.iter().map(|flag| "--".to_owned() + prefix + flag + " ").collect();
-        let Settings { options, service, warnings } = settings(&line).unwrap();
+        let flags = [
+            "watch-progress-notify-interval 5s",
+            "corrupt-check-time 7s",
+            "initial-corrupt-check",
+        ];
+        let line: String = flags
+            .iter()
+            .map(|flag| "--".to_owned() + prefix + flag + " ")
+            .collect();
+        let Settings {
+            options,
+            service,
+            warnings,
+        } = settings(&line).unwrap();
         assert_eq!(service.progress_interval, Duration::from_secs(5), "{line}");
-        assert_eq!(options.engine.corrupt_checks.every, Some(Duration::from_secs(7)), "{line}");
+        assert_eq!(
+            options.engine.corrupt_checks.every,
+            Some(Duration::from_secs(7)),
+            "{line}"
+        );
         assert!(options.engine.corrupt_checks.at_start, "{line}");
         assert!(warnings.is_empty(), "{warnings:?}");
     }
@@ -80,12 +145,21 @@ fn renamed_flags_have_an_effect_under_both_names() {
 fn initial_cluster_is_parsed_like_in_etcd() {
     let line = "--name b --initial-advertise-peer-urls http://b:1,http://b:2 \
                 --initial-cluster b=http://b:2,a=http://a:1,b=http://b:1 --initial-cluster-token t";
-    let Ok(Invocation::Serve(values)) = flags::parse(line.split_whitespace().map(str::to_owned), []) else {
+    let Ok(Invocation::Serve(values)) =
+        flags::parse(line.split_whitespace().map(str::to_owned), [])
+    else {
         panic!("{line}")
     };
     let cluster = cluster::of(&values).unwrap();
-    let members: Vec<_> = cluster.initial.iter().map(|m| (m.name.as_str(), m.peer_urls.len())).collect();
-    assert_eq!((members, cluster.token.as_str()), (vec![("a", 1), ("b", 2)], "t"));
+    let members: Vec<_> = cluster
+        .initial
+        .iter()
+        .map(|m| (m.name.as_str(), m.peer_urls.len()))
+        .collect();
+    assert_eq!(
+        (members, cluster.token.as_str()),
+        (vec![("a", 1), ("b", 2)], "t")
+    );
 }
 
 #[test]
@@ -100,20 +174,31 @@ fn connection_and_metrics_flags_are_applied() {
     let line = "--auto-compaction-mode revision --auto-compaction-retention 1000 --max-concurrent-streams 7 \
                 --grpc-keepalive-interval 0 --grpc-keepalive-timeout 3s --metrics extensive \
                 --listen-metrics-urls http://127.0.0.1:1,http://127.0.0.1:2";
-    let Settings { options, service, warnings } = settings(line).unwrap();
+    let Settings {
+        options,
+        service,
+        warnings,
+    } = settings(line).unwrap();
     assert_eq!(service.compaction, CompactionMode::Revision(1000));
     assert_eq!((service.max_streams, service.ping_interval), (7, None));
-    assert_eq!((service.ping_timeout, service.measure_latency), (Duration::from_secs(3), true));
+    assert_eq!(
+        (service.ping_timeout, service.measure_latency),
+        (Duration::from_secs(3), true)
+    );
     assert_eq!(options.listen_metrics.len(), 2);
     assert!(warnings.is_empty(), "{warnings:?}");
 }
 
 #[test]
 fn negative_quota_is_accepted() {
-    let quota =
-        |line| settings(line).map(|settings| (settings.options.engine.quota_bytes, settings.warnings));
+    let quota = |line| {
+        settings(line).map(|settings| (settings.options.engine.quota_bytes, settings.warnings))
+    };
     assert_eq!(quota("").unwrap(), (0, Vec::new()));
-    assert_eq!(quota("--quota-backend-bytes 8589934592").unwrap(), (8 << 30, Vec::new()));
+    assert_eq!(
+        quota("--quota-backend-bytes 8589934592").unwrap(),
+        (8 << 30, Vec::new())
+    );
     assert_eq!(quota("--quota-backend-bytes=-1").unwrap(), (-1, Vec::new()));
 }
 
@@ -121,9 +206,24 @@ fn negative_quota_is_accepted() {
 fn corruption_check_uses_the_shorter_interval() {
     let compared = |line| settings(line).unwrap().options.engine.corrupt_checks;
     let every = |seconds| Some(Duration::from_secs(seconds));
-    assert_eq!(compared("--experimental-compact-hash-check-time 5s"), CorruptChecks::default());
+    assert_eq!(
+        compared("--experimental-compact-hash-check-time 5s"),
+        CorruptChecks::default()
+    );
     let line = "--experimental-corrupt-check-time 2m --experimental-initial-corrupt-check";
-    assert_eq!(compared(line), CorruptChecks { at_start: true, every: every(120) });
+    assert_eq!(
+        compared(line),
+        CorruptChecks {
+            at_start: true,
+            every: every(120)
+        }
+    );
     let line = "--experimental-corrupt-check-time 2m --experimental-compact-hash-check-enabled";
-    assert_eq!(compared(line), CorruptChecks { at_start: false, every: every(60) });
+    assert_eq!(
+        compared(line),
+        CorruptChecks {
+            at_start: false,
+            every: every(60)
+        }
+    );
 }

@@ -12,8 +12,11 @@ use super::{local_address, self_signed};
 use crate::flags::Values;
 
 /// Where distributions keep the system's CA certificates.
-const SYSTEM_CA_FILES: [&str; 3] =
-    ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/cert.pem"];
+const SYSTEM_CA_FILES: [&str; 3] = [
+    "/etc/ssl/certs/ca-certificates.crt",
+    "/etc/pki/tls/certs/ca-bundle.crt",
+    "/etc/ssl/cert.pem",
+];
 
 /// TLS for clients and metrics. `None` if no URL uses it.
 pub(super) fn of_clients(
@@ -27,7 +30,8 @@ pub(super) fn of_clients(
     let secure = urls.iter().chain(metrics_urls).find(|url| url.tls);
     if given.is_none() && values.switch("auto-tls") && secure.is_some() {
         let years = values.number("self-signed-cert-validity");
-        let made = self_signed::pair(&data_dir.join("fixtures/client"), urls, years).context("--auto-tls")?;
+        let made = self_signed::pair(&data_dir.join("fixtures/client"), urls, years)
+            .context("--auto-tls")?;
         return server(values, made, ClientCertificates::NotRequested).map(Some);
     }
     let Some(pair) = given else {
@@ -41,13 +45,20 @@ pub(super) fn of_clients(
                 "client TLS key/cert (--cert-file, --key-file) must be provided for metrics secure url {url}"
             );
         }
-        ensure!(!values.switch("client-cert-auth"), "--client-cert-auth needs --cert-file and --key-file");
+        ensure!(
+            !values.switch("client-cert-auth"),
+            "--client-cert-auth needs --cert-file and --key-file"
+        );
         return Ok(None);
     };
     for url in urls.iter().filter(|url| !url.tls) {
-        warnings.push(format!("{url} does not use TLS: --cert-file and --key-file are ignored for it"));
+        warnings.push(format!(
+            "{url} does not use TLS: --cert-file and --key-file are ignored for it"
+        ));
         if values.switch("client-cert-auth") {
-            warnings.push(format!("{url} does not use TLS: --client-cert-auth is ignored for it"));
+            warnings.push(format!(
+                "{url} does not use TLS: --client-cert-auth is ignored for it"
+            ));
         }
     }
     let names_user = values.switch("client-cert-auth");
@@ -61,7 +72,9 @@ pub(super) fn of_clients(
             must_match_address: false,
         },
         None if names_user => {
-            bail!("--client-cert-auth needs --trusted-ca-file: set the CA of the client certificates")
+            bail!(
+                "--client-cert-auth needs --trusted-ca-file: set the CA of the client certificates"
+            )
         }
         None => {
             for flag in ["client-crl-file", "client-cert-allowed-hostname"] {
@@ -103,14 +116,30 @@ pub(super) fn of_peers(
         let years = values.number("self-signed-cert-validity");
         let made = self_signed::pair(&data_dir.join("fixtures/peer"), urls, years);
         let (certificate, key) = made.context("--peer-auto-tls")?;
-        let server = server(values, (certificate.clone(), key.clone()), ClientCertificates::NotRequested)?;
-        return Ok(Some(PeerTls { server, certificate, key, ca: None, local_address }));
+        let server = server(
+            values,
+            (certificate.clone(), key.clone()),
+            ClientCertificates::NotRequested,
+        )?;
+        return Ok(Some(PeerTls {
+            server,
+            certificate,
+            key,
+            ca: None,
+            local_address,
+        }));
     };
     let (clients, ca) = members(values, warnings)?;
     let server = server(values, (certificate.clone(), key.clone()), clients)?;
     let shown = pair(values, "peer-client-cert-file", "peer-client-key-file")?;
     let (certificate, key) = shown.unwrap_or((certificate, key));
-    Ok(Some(PeerTls { server, certificate, key, ca: Some(ca), local_address }))
+    Ok(Some(PeerTls {
+        server,
+        certificate,
+        key,
+        ca: Some(ca),
+        local_address,
+    }))
 }
 
 /// The certificates that other members need, and the CA that verifies them on outgoing connections.
@@ -126,10 +155,15 @@ fn members(values: &Values, warnings: &mut Vec<String>) -> Result<(ClientCertifi
         };
         return Ok((clients, ca.into()));
     }
-    let needing_ca =
-        ["peer-client-cert-auth", "peer-crl-file", "peer-cert-allowed-cn", "peer-cert-allowed-hostname"];
-    let needing_ca =
-        needing_ca.into_iter().find(|flag| values.some(flag).is_some_and(|value| value != "false"));
+    let needing_ca = [
+        "peer-client-cert-auth",
+        "peer-crl-file",
+        "peer-cert-allowed-cn",
+        "peer-cert-allowed-hostname",
+    ];
+    let needing_ca = needing_ca
+        .into_iter()
+        .find(|flag| values.some(flag).is_some_and(|value| value != "false"));
     if let Some(flag) = needing_ca {
         bail!("--{flag} needs --peer-trusted-ca-file: set the CA of the other members");
     }
@@ -137,12 +171,21 @@ fn members(values: &Values, warnings: &mut Vec<String>) -> Result<(ClientCertifi
         "--peer-trusted-ca-file is not set: every client is accepted as a member, without a certificate"
             .to_owned(),
     );
-    let system_ca = SYSTEM_CA_FILES.into_iter().find(|path| Path::new(path).exists());
-    Ok((ClientCertificates::NotRequested, system_ca.unwrap_or(SYSTEM_CA_FILES[0]).into()))
+    let system_ca = SYSTEM_CA_FILES
+        .into_iter()
+        .find(|path| Path::new(path).exists());
+    Ok((
+        ClientCertificates::NotRequested,
+        system_ca.unwrap_or(SYSTEM_CA_FILES[0]).into(),
+    ))
 }
 
 /// A TLS server with the versions and cipher suites of the flags.
-fn server(values: &Values, pair: (PathBuf, PathBuf), clients: ClientCertificates) -> Result<ServerTls> {
+fn server(
+    values: &Values,
+    pair: (PathBuf, PathBuf),
+    clients: ClientCertificates,
+) -> Result<ServerTls> {
     let versions = versions(values)?;
     let suites = values.list("cipher-suites");
     ensure!(
@@ -151,7 +194,13 @@ fn server(values: &Values, pair: (PathBuf, PathBuf), clients: ClientCertificates
     );
     let cipher_suites = parse_cipher_suites(suites).context("--cipher-suites")?;
     let (certificate, key) = pair;
-    Ok(ServerTls { certificate, key, clients, versions, cipher_suites })
+    Ok(ServerTls {
+        certificate,
+        key,
+        clients,
+        versions,
+        cipher_suites,
+    })
 }
 
 fn texts(values: &Values, name: &str) -> Vec<String> {
@@ -187,5 +236,6 @@ fn versions(values: &Values) -> Result<TlsVersions> {
         _ => default,
     };
     let oldest = version("tls-min-version", TlsVersion::V1_2);
-    TlsVersions::new(oldest, version("tls-max-version", TlsVersion::V1_3)).context("--tls-min-version")
+    TlsVersions::new(oldest, version("tls-max-version", TlsVersion::V1_3))
+        .context("--tls-min-version")
 }

@@ -27,16 +27,29 @@ impl Format {
 
 pub(super) fn of(backup: &BackupFile, format: Format) -> String {
     let [a, b, c, d, ..] = backup.hash;
-    text(u32::from_be_bytes([a, b, c, d]), backup.revision, backup.keys, backup.size_bytes, format)
+    text(
+        u32::from_be_bytes([a, b, c, d]),
+        backup.revision,
+        backup.keys,
+        backup.size_bytes,
+        format,
+    )
 }
 
 fn text(hash: u32, revision: i64, keys: u64, bytes: u64, format: Format) -> String {
-    let row = [format!("{hash:x}"), revision.to_string(), keys.to_string(), size(bytes)];
+    let row = [
+        format!("{hash:x}"),
+        revision.to_string(),
+        keys.to_string(),
+        size(bytes),
+    ];
     match format {
         Format::Simple => row.join(", ") + "\n",
         Format::Table => table(["HASH", "REVISION", "TOTAL KEYS", "TOTAL SIZE"], &row),
         Format::Json => {
-            format!("{{\"hash\":{hash},\"revision\":{revision},\"totalKey\":{keys},\"totalSize\":{bytes}}}\n")
+            format!(
+                "{{\"hash\":{hash},\"revision\":{revision},\"totalKey\":{keys},\"totalSize\":{bytes}}}\n"
+            )
         }
     }
 }
@@ -48,7 +61,9 @@ fn table(headers: [&str; 4], row: &[String; 4]) -> String {
         .zip(row)
         .map(|(header, value)| (header, value.as_str(), header.len().max(value.len())))
         .collect();
-    let line = |cell: &dyn Fn(&(&str, &str, usize)) -> String| columns.iter().map(cell).collect::<String>();
+    let line = |cell: &dyn Fn(&(&str, &str, usize)) -> String| {
+        columns.iter().map(cell).collect::<String>()
+    };
     let border = line(&|(_, _, width)| format!("+{}", "-".repeat(width + 2))) + "+\n";
     let headers = line(&|(header, _, width)| {
         let left = (width - header.len()).div_ceil(2);
@@ -100,9 +115,13 @@ mod tests {
 
     #[test]
     fn sizes_are_human_readable() {
-        for (bytes, text) in
-            [(0, "0 B"), (999, "999 B"), (1_056, "1.1 kB"), (9_999, "10 kB"), (94_550, "95 kB")]
-        {
+        for (bytes, text) in [
+            (0, "0 B"),
+            (999, "999 B"),
+            (1_056, "1.1 kB"),
+            (9_999, "10 kB"),
+            (94_550, "95 kB"),
+        ] {
             assert_eq!(size(bytes), text);
         }
         assert_eq!(size(u64::MAX), "18 EB");

@@ -16,18 +16,29 @@ struct Programs(PathBuf);
 
 impl Programs {
     fn find() -> Option<Self> {
-        let etcdctl = met(&[Requirement::Etcd, Requirement::NewerEtcd]).then(requirement::newer_etcdctl);
+        let etcdctl =
+            met(&[Requirement::Etcd, Requirement::NewerEtcd]).then(requirement::newer_etcdctl);
         etcdctl.flatten().map(Self)
     }
 
     fn run(&self, program: &str, args: &[&str]) -> String {
-        let output = Command::new(self.0.with_file_name(program)).args(args).output().unwrap();
-        assert!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stderr));
+        let output = Command::new(self.0.with_file_name(program))
+            .args(args)
+            .output()
+            .unwrap();
+        assert!(
+            output.status.success(),
+            "{args:?}: {}",
+            String::from_utf8_lossy(&output.stderr)
+        );
         String::from_utf8(output.stdout).unwrap()
     }
 
     fn ctl(&self, url: &str, args: &[&str]) -> String {
-        self.run("etcdctl", &[&["--endpoints", url, "--command-timeout=30s"], args].concat())
+        self.run(
+            "etcdctl",
+            &[&["--endpoints", url, "--command-timeout=30s"], args].concat(),
+        )
     }
 
     fn start_etcd(&self, member: &EtcdMember) -> Etcd {
@@ -39,7 +50,16 @@ impl Programs {
         let lease = self.ctl(url, &["lease", "grant", "6000"]);
         let lease = lease.split_whitespace().nth(1).unwrap();
         for (key, value) in [("a", "1"), ("b", "2"), ("a", "3"), ("c", "4"), ("d", "5")] {
-            self.ctl(url, &["put", key, value, "--lease", if key == "a" { lease } else { "0" }]);
+            self.ctl(
+                url,
+                &[
+                    "put",
+                    key,
+                    value,
+                    "--lease",
+                    if key == "a" { lease } else { "0" },
+                ],
+            );
         }
         // Revision 7 has several changes.
         self.ctl(url, &["del", "c", "e"]);
@@ -50,7 +70,10 @@ impl Programs {
             self.ctl(url, &["put", "b", &number.to_string()]);
         }
         self.ctl(url, &["role", "add", "reader"]);
-        self.ctl(url, &["role", "grant-permission", "reader", "read", "b", "d"]);
+        self.ctl(
+            url,
+            &["role", "grant-permission", "reader", "read", "b", "d"],
+        );
         self.ctl(url, &["user", "add", "alice:secret"]);
         self.ctl(url, &["user", "add", "service", "--no-password"]);
         self.ctl(url, &["user", "grant-role", "alice", "reader"]);
@@ -70,13 +93,25 @@ impl Programs {
             &["user", "list"],
         ];
         let is_of_cluster = |line: &&str| {
-            ["\"ClusterID\"", "\"MemberID\"", "\"RaftTerm\"", "\"Endpoint\""]
-                .iter()
-                .any(|name| line.starts_with(name))
+            [
+                "\"ClusterID\"",
+                "\"MemberID\"",
+                "\"RaftTerm\"",
+                "\"Endpoint\"",
+            ]
+            .iter()
+            .any(|name| line.starts_with(name))
         };
-        let visible =
-            |text: String| text.lines().filter(|line| !is_of_cluster(line)).collect::<Vec<_>>().join("\n");
-        reads.into_iter().map(|args| visible(self.ctl(url, args))).collect()
+        let visible = |text: String| {
+            text.lines()
+                .filter(|line| !is_of_cluster(line))
+                .collect::<Vec<_>>()
+                .join("\n")
+        };
+        reads
+            .into_iter()
+            .map(|args| visible(self.ctl(url, args)))
+            .collect()
     }
 }
 
@@ -96,15 +131,22 @@ fn text(path: &Path) -> &str {
 
 #[test]
 fn a_store_starts_with_the_data_directory_of_etcd() {
-    let Some(programs) = Programs::find() else { return };
+    let Some(programs) = Programs::find() else {
+        return;
+    };
     let dir = tempfile::tempdir().unwrap();
     let member = EtcdMember::single(dir.path()).unwrap();
     let etcd = programs.start_etcd(&member);
     programs.fill(&member.client_url);
     // Another process may use the directory only after etcd.
-    let output = store(&["--data-dir", text(&member.data_dir)]).output().unwrap();
+    let output = store(&["--data-dir", text(&member.data_dir)])
+        .output()
+        .unwrap();
     assert!(!output.status.success());
-    assert!(String::from_utf8_lossy(&output.stderr).contains("used by a running etcd"), "{output:?}");
+    assert!(
+        String::from_utf8_lossy(&output.stderr).contains("used by a running etcd"),
+        "{output:?}"
+    );
     stop(etcd);
     let etcd = programs.start_etcd(&member);
     let before = programs.content(&member.client_url);
@@ -128,7 +170,9 @@ fn a_store_starts_with_the_data_directory_of_etcd() {
 /// A killed etcd may have answered writes that are only in its log.
 #[test]
 fn no_write_of_a_killed_etcd_is_left_out() {
-    let Some(programs) = Programs::find() else { return };
+    let Some(programs) = Programs::find() else {
+        return;
+    };
     let dir = tempfile::tempdir().unwrap();
     let member = EtcdMember::single(dir.path()).unwrap();
     let mut etcd = programs.start_etcd(&member);
@@ -139,13 +183,19 @@ fn no_write_of_a_killed_etcd_is_left_out() {
         let last = programs.ctl(&member.client_url, &["get", "last", "--print-value-only"]);
         assert_eq!(last, "write\n");
     } else {
-        assert!(running.process.log().contains("was not stopped cleanly"), "{}", running.process.log());
+        assert!(
+            running.process.log().contains("was not stopped cleanly"),
+            "{}",
+            running.process.log()
+        );
     }
 }
 
 #[test]
 fn snapshots_are_exchanged_with_etcd() {
-    let Some(programs) = Programs::find() else { return };
+    let Some(programs) = Programs::find() else {
+        return;
+    };
     let dir = tempfile::tempdir().unwrap();
     let [ours, theirs] = ["ours.db", "theirs.db"].map(|name| dir.path().join(name));
     let member = EtcdMember::single(&dir.path().join("one")).unwrap();
@@ -157,12 +207,21 @@ fn snapshots_are_exchanged_with_etcd() {
     let running = started(&member, store(&[]));
     let before = programs.content(&member.client_url);
     stop(running);
-    let status = programs.run("etcdutl", &["snapshot", "status", text(&ours), "-w", "json"]);
+    let status = programs.run(
+        "etcdutl",
+        &["snapshot", "status", text(&ours), "-w", "json"],
+    );
     assert!(status.contains("\"revision\":13,"), "{status}");
 
     let restored = EtcdMember::single(&dir.path().join("two")).unwrap();
     let args = [
-        &["snapshot", "restore", text(&ours), "--data-dir", text(&restored.data_dir)][..],
+        &[
+            "snapshot",
+            "restore",
+            text(&ours),
+            "--data-dir",
+            text(&restored.data_dir),
+        ][..],
         &["--initial-cluster", &restored.initial_cluster],
         &["--initial-advertise-peer-urls", &restored.peer_url],
     ];
@@ -173,9 +232,20 @@ fn snapshots_are_exchanged_with_etcd() {
     stop(etcd);
 
     let back = EtcdMember::single(&dir.path().join("three")).unwrap();
-    let output =
-        store(&["snapshot", "restore", text(&theirs), "--data-dir", text(&back.data_dir)]).output().unwrap();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let output = store(&[
+        "snapshot",
+        "restore",
+        text(&theirs),
+        "--data-dir",
+        text(&back.data_dir),
+    ])
+    .output()
+    .unwrap();
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     let running = started(&back, store(&[]));
     assert_eq!(programs.content(&back.client_url), before);
     stop(running);

@@ -34,7 +34,11 @@ const ALLOWED: &[(&str, &str, &str)] = &[
     ("lease grant 600", ANONYMOUS, OPEN_IN_ETCD),
     ("member list", ANONYMOUS, OPEN_IN_ETCD),
     ("alarm list", ANONYMOUS, OPEN_IN_ETCD),
-    ("endpoint status", ANONYMOUS, "etcd before 3.6 allows this without a login"),
+    (
+        "endpoint status",
+        ANONYMOUS,
+        "etcd before 3.6 allows this without a login",
+    ),
     ("endpoint hashkv", ANONYMOUS, LOST_CODE),
     ("defrag", ANONYMOUS, LOST_CODE),
     ("--user alice:hers endpoint hashkv", DENIED, LOST_CODE),
@@ -42,7 +46,11 @@ const ALLOWED: &[(&str, &str, &str)] = &[
     ("--user alice:hers snapshot save FILE", DENIED, LOST_CODE),
     ("--user alice:hers compaction 2", DENIED, OPEN_IN_ETCD),
     ("--user alice:hers move-leader 77", DENIED, OPEN_IN_ETCD),
-    ("--user alice:hers lease keep-alive LEASE --once", DENIED, OPEN_IN_ETCD),
+    (
+        "--user alice:hers lease keep-alive LEASE --once",
+        DENIED,
+        OPEN_IN_ETCD,
+    ),
 ];
 const ANONYMOUS: &str = "etcdserver: user name is empty";
 const DENIED: &str = "etcdserver: permission denied";
@@ -108,10 +116,13 @@ fn compare(etcdctl: &Etcdctl, script: &str, size: usize) {
     });
     let mut differences = Vec::new();
     for (line, (landbridge, etcd)) in commands(script).zip(landbridge.iter().zip(&etcd)) {
-        let allowed =
-            ALLOWED.iter().any(|(command, output, _)| *command == line && landbridge.contains(output));
+        let allowed = ALLOWED
+            .iter()
+            .any(|(command, output, _)| *command == line && landbridge.contains(output));
         if landbridge != etcd && !allowed {
-            differences.push(format!("etcdctl {line}\nlandbridge-kvstore:\n{landbridge}\netcd:\n{etcd}\n"));
+            differences.push(format!(
+                "etcdctl {line}\nlandbridge-kvstore:\n{landbridge}\netcd:\n{etcd}\n"
+            ));
         }
     }
     assert!(differences.is_empty(), "{}", differences.join("\n"));

@@ -27,29 +27,48 @@ fn number(variable: &str, default: u64) -> u64 {
     std::env::var(variable).map_or(default, |text| text.parse().unwrap())
 }
 
-async fn run(seed: u64, kinds: &[plan::Kind], environment: impl Environment) -> Result<Summary, String> {
+async fn run(
+    seed: u64,
+    kinds: &[plan::Kind],
+    environment: impl Environment,
+) -> Result<Summary, String> {
     let mut processes = Processes::start(environment);
     let load = Load::start(seed, &processes.addresses);
     for phase in plan::phases(seed, kinds) {
-        load.goes_on(phase.after).await.map_err(|error| error + &processes.describe())?;
-        processes.strike(phase.fault, &load.recorder).await.map_err(|error| format!("{phase:?}: {error}"))?;
+        load.goes_on(phase.after)
+            .await
+            .map_err(|error| error + &processes.describe())?;
+        processes
+            .strike(phase.fault, &load.recorder)
+            .await
+            .map_err(|error| format!("{phase:?}: {error}"))?;
         tokio::time::sleep(phase.lasts).await;
         processes.mend();
     }
-    let (log, summary) = load.finish().await.map_err(|error| error + &processes.describe())?.check()?;
+    let (log, summary) = load
+        .finish()
+        .await
+        .map_err(|error| error + &processes.describe())?
+        .check()?;
     let (revision, _) = log.last_key_value().ok_or("nothing was written")?;
     let expected: BTreeMap<String, order::Event> = order::replay(&log);
     for member in 0..plan::MEMBERS {
         let found = processes.keys(member, *revision).await?;
         if found != expected {
-            return Err(format!("member {member} has {found:?}, expected {expected:?} from the events"));
+            return Err(format!(
+                "member {member} has {found:?}, expected {expected:?} from the events"
+            ));
         }
     }
     Ok(summary)
 }
 
 fn block_on<T>(run: impl Future<Output = T>) -> T {
-    tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap().block_on(run)
+    tokio::runtime::Builder::new_multi_thread()
+        .enable_all()
+        .build()
+        .unwrap()
+        .block_on(run)
 }
 
 /// Runs the seeds from the environment variables, `default` many if they are not set.
@@ -59,7 +78,9 @@ fn run_seeds(environment: &str, default: u64, run: impl Fn(u64) -> Result<Summar
         println!("{environment}, seed {seed}");
         match run(seed) {
             Ok(summary) => println!("{environment}, seed {seed}: {summary}"),
-            Err(error) => panic!("{environment}, seed {seed} (LANDBRIDGE_FAULT_FIRST_SEED={seed}): {error}"),
+            Err(error) => {
+                panic!("{environment}, seed {seed} (LANDBRIDGE_FAULT_FIRST_SEED={seed}): {error}")
+            }
         }
     }
 }
@@ -80,6 +101,8 @@ fn responses_and_events_on_lab_hosts_are_consistent() {
         let (lab, clients) = hosts::lab();
         let hosts = Hosts::new(&lab, seed);
         // A runtime's threads stay in the network namespace where the runtime is created.
-        clients.inside(|| block_on(run(seed, &hosts::KINDS, hosts))).unwrap()
+        clients
+            .inside(|| block_on(run(seed, &hosts::KINDS, hosts)))
+            .unwrap()
     });
 }

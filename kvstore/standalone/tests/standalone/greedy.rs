@@ -17,8 +17,8 @@ use tonic::transport::Channel;
 
 use crate::program::{Running, free_url};
 use crate::wire::{
-    CONTINUATION, DATA, END_HEADERS, END_STREAM, HEADERS, PING, RST_STREAM, SETTINGS, WINDOW_UPDATE, Wire,
-    call, frame, head, page, peak_bytes, reset_peak, resident_bytes,
+    CONTINUATION, DATA, END_HEADERS, END_STREAM, HEADERS, PING, RST_STREAM, SETTINGS,
+    WINDOW_UPDATE, Wire, call, frame, head, page, peak_bytes, reset_peak, resident_bytes,
 };
 
 const RANGE: &str = "/etcdserverpb.KV/Range";
@@ -51,10 +51,21 @@ impl Store {
     fn start() -> Self {
         let (dir, url) = (tempfile::tempdir().unwrap(), free_url());
         let running = Running::start(dir.path(), &url, &[]);
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        let channel = runtime.block_on(Channel::from_shared(url.clone()).unwrap().connect()).unwrap();
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .unwrap();
+        let channel = runtime
+            .block_on(Channel::from_shared(url.clone()).unwrap().connect())
+            .unwrap();
         let client = KvClient::new(channel).max_decoding_message_size(usize::MAX);
-        Self { running, url, runtime, client, _dir: dir }
+        Self {
+            running,
+            url,
+            runtime,
+            client,
+            _dir: dir,
+        }
     }
 
     fn filled() -> Self {
@@ -67,20 +78,40 @@ impl Store {
 
     fn put(&self, key: &str, bytes: usize) {
         let value = vec![b'v'; bytes].into();
-        let request = pb::PutRequest { key: key.to_owned().into(), value, ..Default::default() };
-        self.runtime.block_on(self.client.clone().put(request)).unwrap();
+        let request = pb::PutRequest {
+            key: key.to_owned().into(),
+            value,
+            ..Default::default()
+        };
+        self.runtime
+            .block_on(self.client.clone().put(request))
+            .unwrap();
     }
 
     /// Reads all of `a/` with the well-behaved client.
     fn read(&self) -> usize {
-        let request = pb::RangeRequest { key: "a/".into(), range_end: "a0".into(), ..Default::default() };
-        let read = async { tokio::time::timeout(WAIT_TIMEOUT, self.client.clone().range(request)).await };
-        self.runtime.block_on(read).expect("other clients are blocked").unwrap().into_inner().kvs.len()
+        let request = pb::RangeRequest {
+            key: "a/".into(),
+            range_end: "a0".into(),
+            ..Default::default()
+        };
+        let read =
+            async { tokio::time::timeout(WAIT_TIMEOUT, self.client.clone().range(request)).await };
+        self.runtime
+            .block_on(read)
+            .expect("other clients are blocked")
+            .unwrap()
+            .into_inner()
+            .kvs
+            .len()
     }
 
     /// Number of started calls of a method.
     fn started(&self, method: &str) -> usize {
-        self.counted("grpc_server_started_total", &[&format!("grpc_method=\"{method}\"")])
+        self.counted(
+            "grpc_server_started_total",
+            &[&format!("grpc_method=\"{method}\"")],
+        )
     }
 
     /// Sum of a counter over all series with these labels.
@@ -89,11 +120,15 @@ impl Store {
         let lines = page.lines().filter(|line| line.starts_with(counter));
         let lines = lines.filter(|line| labels.iter().all(|label| line.contains(label)));
         let counts = lines.filter_map(|line| line.rsplit_once(' '));
-        counts.map(|(_, count)| count.parse::<usize>().unwrap()).sum()
+        counts
+            .map(|(_, count)| count.parse::<usize>().unwrap())
+            .sum()
     }
 
     fn until_started(&self, method: &str, calls: usize) {
-        wait_until(&format!("{calls} calls of {method} to start"), || self.started(method) >= calls);
+        wait_until(&format!("{calls} calls of {method} to start"), || {
+            self.started(method) >= calls
+        });
     }
 
     /// Runs `greedy`, and returns by how much the store's memory has grown meanwhile.
@@ -108,7 +143,12 @@ impl Store {
 
 fn check(what: impl Display, cost: usize, limit: usize) {
     println!("{what}: {} MiB", cost / MIB);
-    assert!(cost < limit, "{what}: {} MiB were used, more than {}", cost / MIB, limit / MIB);
+    assert!(
+        cost < limit,
+        "{what}: {} MiB were used, more than {}",
+        cost / MIB,
+        limit / MIB
+    );
 }
 
 /// Reads and discards what the server sends.
@@ -134,7 +174,10 @@ fn unread_responses_of_one_connection_use_little_memory() {
         ("RangeStream", true, false),
         ("Txn", true, false),
     ] {
-        let (path, started) = (format!("/etcdserverpb.KV/{method}"), store.started(method) + CALLS);
+        let (path, started) = (
+            format!("/etcdserverpb.KV/{method}"),
+            store.started(method) + CALLS,
+        );
         let message = if method == "Txn" { IN_TXN } else { ALL };
         let (cost, wire) = store.cost(|| {
             let mut wire = Wire::open(&store.url, wide);
@@ -150,7 +193,11 @@ fn unread_responses_of_one_connection_use_little_memory() {
             assert_eq!(store.read(), KEYS);
             wire
         });
-        check(format!("{method}, wide {wide}, reads {reads}"), cost, 200 * MIB);
+        check(
+            format!("{method}, wide {wide}, reads {reads}"),
+            cost,
+            200 * MIB,
+        );
         drop(wire);
     }
     // A client that reads gets all responses.
@@ -159,10 +206,19 @@ fn unread_responses_of_one_connection_use_little_memory() {
     (0..CALLS).for_each(|n| wire.send(&call(stream(n), RANGE, ALL, true)).unwrap());
     let sent = || {
         let page = page(&store.url, "/metrics");
-        let line = page.lines().find(|line| line.starts_with("etcd_network_client_grpc_sent_bytes_total"));
-        line.unwrap().rsplit_once(' ').unwrap().1.parse::<usize>().unwrap()
+        let line = page
+            .lines()
+            .find(|line| line.starts_with("etcd_network_client_grpc_sent_bytes_total"));
+        line.unwrap()
+            .rsplit_once(' ')
+            .unwrap()
+            .1
+            .parse::<usize>()
+            .unwrap()
     };
-    wait_until("all responses to be sent", || sent() >= CALLS * KEYS * VALUE_BYTES);
+    wait_until("all responses to be sent", || {
+        sent() >= CALLS * KEYS * VALUE_BYTES
+    });
 }
 
 /// Requests 3 GiB over many connections. Others can write meanwhile, and read once the blocked connections
@@ -235,7 +291,8 @@ fn decompression_bombs_use_little_memory() {
         };
         send(&mut wires, &frame(HEADERS, END_HEADERS, 1, &head));
         // In pieces, so that all requests are in progress at the same time.
-        body.chunks(16 << 10).for_each(|piece| send(&mut wires, &frame(DATA, 0, 1, piece)));
+        body.chunks(16 << 10)
+            .for_each(|piece| send(&mut wires, &frame(DATA, 0, 1, piece)));
         let labels = ["grpc_method=\"Put\"", "grpc_code=\"ResourceExhausted\""];
         let refused = || store.counted("grpc_server_handled_total", &labels);
         wait_until("all requests to be refused", || refused() >= CONNECTIONS);
@@ -273,7 +330,11 @@ fn floods_use_little_memory_and_block_no_other() {
     let store = Store::filled();
     let reset = |n: usize| {
         let code = 8_u32.to_be_bytes();
-        [call(stream(n), RANGE, ALL, true), frame(RST_STREAM, 0, stream(n), &code)].concat()
+        [
+            call(stream(n), RANGE, ALL, true),
+            frame(RST_STREAM, 0, stream(n), &code),
+        ]
+        .concat()
     };
     let half = |n: usize| {
         let open = frame(HEADERS, END_HEADERS, stream(n), &head(RANGE));
@@ -282,7 +343,12 @@ fn floods_use_little_memory_and_block_no_other() {
     // Headers that never end.
     let continued = |n: usize| match n {
         0 => frame(HEADERS, 0, 1, &head(RANGE)),
-        _ => frame(CONTINUATION, 0, 1, &[&b"\0\x01x\x7f"[..], &[b'y'; 127]].concat()),
+        _ => frame(
+            CONTINUATION,
+            0,
+            1,
+            &[&b"\0\x01x\x7f"[..], &[b'y'; 127]].concat(),
+        ),
     };
     let nothing = |n: usize| match n {
         0 => frame(HEADERS, END_HEADERS, 1, &head(RANGE)),
@@ -307,7 +373,9 @@ fn floods_use_little_memory_and_block_no_other() {
             let (cost, sent) = store.cost(|| {
                 let mut wire = Wire::open(&store.url, false);
                 // The server may stop reading.
-                wire.reader().set_write_timeout(Some(Duration::from_secs(2))).unwrap();
+                wire.reader()
+                    .set_write_timeout(Some(Duration::from_secs(2)))
+                    .unwrap();
                 if reads {
                     read_on(&wire);
                 }

@@ -37,7 +37,9 @@ fn reply_to_pings(mut tcp: TcpStream, answered: &AtomicUsize) -> io::Result<()> 
 
 fn watches(server: &Host, url: &str) -> usize {
     let page = server.inside(|| page(url, "/metrics")).unwrap();
-    let line = page.lines().find(|line| line.starts_with("etcd_debugging_mvcc_watcher_total "));
+    let line = page
+        .lines()
+        .find(|line| line.starts_with("etcd_debugging_mvcc_watcher_total "));
     line.unwrap().rsplit_once(' ').unwrap().1.parse().unwrap()
 }
 
@@ -46,13 +48,21 @@ fn only_unreachable_clients_are_disconnected() {
     if !met(&[Requirement::Namespaces]) {
         return;
     }
-    let lab = Lab::start(LabSpec::new(LabName::unique("gone").unwrap()).with_clusters(2, 1, 0)).unwrap();
+    let lab =
+        Lab::start(LabSpec::new(LabName::unique("gone").unwrap()).with_clusters(2, 1, 0)).unwrap();
     let (server, client) = (lab.host("a1").unwrap(), lab.host("b1").unwrap());
     let url = format!("http://{}:2379", server.addresses().unwrap()[0]);
-    let mut command = server.command(env!("CARGO_BIN_EXE_landbridge-kvstore")).unwrap();
+    let mut command = server
+        .command(env!("CARGO_BIN_EXE_landbridge-kvstore"))
+        .unwrap();
     command.env_clear().stdin(Stdio::null());
     let data = tempfile::tempdir().unwrap();
-    let pings = ["--grpc-keepalive-interval", "1s", "--grpc-keepalive-timeout", "5s"];
+    let pings = [
+        "--grpc-keepalive-interval",
+        "1s",
+        "--grpc-keepalive-timeout",
+        "5s",
+    ];
     let store = Running::start_program(command, data.path(), &url, &free_url(), &pings);
     let process = store.0.id();
 
@@ -64,7 +74,14 @@ fn only_unreachable_clients_are_disconnected() {
             let mut wire = client.inside(|| Wire::open(&url, true)).unwrap();
             // One third watches, one third is in the middle of a request, and one third is idle.
             match n % 3 {
-                0 => wire.send(&call(1, "/etcdserverpb.Watch/Watch", b"\x0a\x03\x0a\x01k", false)).unwrap(),
+                0 => wire
+                    .send(&call(
+                        1,
+                        "/etcdserverpb.Watch/Watch",
+                        b"\x0a\x03\x0a\x01k",
+                        false,
+                    ))
+                    .unwrap(),
                 1 => {
                     let put = head("/etcdserverpb.KV/Put");
                     wire.send(&frame(HEADERS, END_HEADERS, 1, &put)).unwrap();
@@ -77,20 +94,28 @@ fn only_unreachable_clients_are_disconnected() {
             wire
         })
         .collect();
-    wait_until("the watches to be created", || watches(&server, &url) == CLIENTS);
+    wait_until("the watches to be created", || {
+        watches(&server, &url) == CLIENTS
+    });
     let lives = |answered: &Arc<AtomicUsize>| answered.load(Ordering::Relaxed) >= PINGS;
-    wait_until("replies of all clients to pings", || answered.iter().all(lives));
+    wait_until("replies of all clients to pings", || {
+        answered.iter().all(lives)
+    });
     // May include connections for metrics.
     let open = open_sockets(process);
 
     for direction in Direction::BOTH {
         lab.link("b1").unwrap().cut(direction).unwrap();
     }
-    wait_until("the connections to be closed", || open_sockets(process) + wires.len() <= open);
+    wait_until("the connections to be closed", || {
+        open_sockets(process) + wires.len() <= open
+    });
     assert_eq!(watches(&server, &url), 0);
     lab.link("b1").unwrap().clear().unwrap();
     wait_until("a new connection", || {
-        client.inside(|| TcpStream::connect(url.trim_start_matches("http://")).is_ok()).unwrap()
+        client
+            .inside(|| TcpStream::connect(url.trim_start_matches("http://")).is_ok())
+            .unwrap()
     });
     drop(wires);
     drop(store);

@@ -29,18 +29,34 @@ const FIRST_BYTES: [&[u8]; 4] = [
 fn ten_thousand_idle_connections_use_little_memory_and_block_no_other() {
     // The store inherits the limit.
     let limit = getrlimit(Resource::Nofile);
-    setrlimit(Resource::Nofile, rustix::process::Rlimit { current: limit.maximum, maximum: limit.maximum })
-        .unwrap();
+    setrlimit(
+        Resource::Nofile,
+        rustix::process::Rlimit {
+            current: limit.maximum,
+            maximum: limit.maximum,
+        },
+    )
+    .unwrap();
     let dir = tempfile::tempdir().unwrap();
     let url = free_url();
     let store = Running::start(dir.path(), &url, &[]);
     let process = store.0.id();
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let client = runtime.block_on(Channel::from_shared(url.clone()).unwrap().connect()).unwrap();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .unwrap();
+    let client = runtime
+        .block_on(Channel::from_shared(url.clone()).unwrap().connect())
+        .unwrap();
     let put = |value: &str| {
-        let request =
-            pb::PutRequest { key: "k".into(), value: value.to_owned().into(), ..Default::default() };
-        runtime.block_on(KvClient::new(client.clone()).put(request)).map(|_| ())
+        let request = pb::PutRequest {
+            key: "k".into(),
+            value: value.to_owned().into(),
+            ..Default::default()
+        };
+        runtime
+            .block_on(KvClient::new(client.clone()).put(request))
+            .map(|_| ())
     };
     put("before").unwrap();
     let (before, files) = (resident_bytes(process), open_files(process));
@@ -57,13 +73,21 @@ fn ten_thousand_idle_connections_use_little_memory_and_block_no_other() {
     let held = open_files(process).saturating_sub(files);
     let taken = resident_bytes(process).saturating_sub(before);
     println!("{held} of {CONNECTIONS} connections are open, and use {taken} bytes");
-    assert!(taken <= held.max(1_000) * CONNECTION_BYTES, "{taken} bytes for {held} connections");
+    assert!(
+        taken <= held.max(1_000) * CONNECTION_BYTES,
+        "{taken} bytes for {held} connections"
+    );
 
     // Closed connections make room for new ones.
     drop(idle);
     let connect = async || -> Result<(), Box<dyn std::error::Error>> {
         let channel = Channel::from_shared(url.clone())?.connect().await?;
-        KvClient::new(channel).range(pb::RangeRequest { key: "k".into(), ..Default::default() }).await?;
+        KvClient::new(channel)
+            .range(pb::RangeRequest {
+                key: "k".into(),
+                ..Default::default()
+            })
+            .await?;
         Ok(())
     };
     wait_until("a new connection", || runtime.block_on(connect()));

@@ -20,7 +20,11 @@ fn network() -> Option<Network> {
 #[test]
 fn kubeadm() {
     let Some(network) = network() else { return };
-    network.sign(&["pki/etcd/server", "pki/etcd/peer", "pki/etcd/healthcheck-client"]);
+    network.sign(&[
+        "pki/etcd/server",
+        "pki/etcd/peer",
+        "pki/etcd/healthcheck-client",
+    ]);
     let line = |more: &str| {
         format!(
             "{BINARY} --advertise-client-urls=https://10.0.0.1:2379 --cert-file=pki/etcd/server.crt \
@@ -51,8 +55,14 @@ fn variables_of_a_chart() {
     std::fs::write(network.dir().join("jwt-token.pem"), key.serialize_pem()).unwrap();
     let variables = [
         ("ALLOW_NONE_AUTHENTICATION", "yes"),
-        ("ETCD_ADVERTISE_CLIENT_URLS", "http://localhost:2379,http://10.0.0.1:2379"),
-        ("ETCD_AUTH_TOKEN", "jwt,priv-key=jwt-token.pem,sign-method=ES256,ttl=10m"),
+        (
+            "ETCD_ADVERTISE_CLIENT_URLS",
+            "http://localhost:2379,http://10.0.0.1:2379",
+        ),
+        (
+            "ETCD_AUTH_TOKEN",
+            "jwt,priv-key=jwt-token.pem,sign-method=ES256,ttl=10m",
+        ),
         ("ETCD_CLUSTER_DOMAIN", ""),
         ("ETCD_DATA_DIR", "bitnami/etcd/data"),
         ("ETCD_INITIAL_ADVERTISE_PEER_URLS", "http://10.0.0.1:2380"),
@@ -76,8 +86,11 @@ fn variables_of_a_chart() {
 #[test]
 fn debians_systemd_unit() {
     let Some(network) = network() else { return };
-    let variables =
-        [("DAEMON_ARGS", ""), ("ETCD_NAME", "some-host"), ("ETCD_DATA_DIR", "var/lib/etcd/default")];
+    let variables = [
+        ("DAEMON_ARGS", ""),
+        ("ETCD_NAME", "some-host"),
+        ("ETCD_DATA_DIR", "var/lib/etcd/default"),
+    ];
     let store = network.start(&format!("{BINARY} $DAEMON_ARGS"), &variables);
     store.wait_for("ready to serve client requests");
     network.put("http://localhost:2379");
@@ -87,7 +100,11 @@ fn debians_systemd_unit() {
 #[test]
 fn sample_configuration_file() {
     let Some(network) = network() else { return };
-    std::fs::write(network.dir().join("etcd.conf.yml"), include_str!("launches/etcd.conf.yml")).unwrap();
+    std::fs::write(
+        network.dir().join("etcd.conf.yml"),
+        include_str!("launches/etcd.conf.yml"),
+    )
+    .unwrap();
     let store = network.start(&format!("{BINARY} --config-file etcd.conf.yml"), &[]);
     store.wait_for("ready to serve client requests");
     network.put("http://localhost:2379");
@@ -98,9 +115,21 @@ fn sample_configuration_file() {
 fn test_suites_of_kubernetes() {
     let Some(network) = network() else { return };
     let help = network.output(&format!("{BINARY} --help"));
-    assert!(help.lines().any(|line| line.trim_start().starts_with("--unsafe-no-fsync")), "{help}");
-    let version = network.output(&format!("{BINARY} --version | grep Version | head -n 1 | cut -d ' ' -f 3"));
-    assert!(version.trim().split('.').all(|part| part.parse::<u32>().is_ok()), "{version}");
+    assert!(
+        help.lines()
+            .any(|line| line.trim_start().starts_with("--unsafe-no-fsync")),
+        "{help}"
+    );
+    let version = network.output(&format!(
+        "{BINARY} --version | grep Version | head -n 1 | cut -d ' ' -f 3"
+    ));
+    assert!(
+        version
+            .trim()
+            .split('.')
+            .all(|part| part.parse::<u32>().is_ok()),
+        "{version}"
+    );
     let store = network.start(
         &format!(
             "{BINARY} --advertise-client-urls=http://127.0.0.1:41234 --data-dir=k8s_test_framework_1 \
@@ -149,7 +178,8 @@ fn cilium_clustermesh() {
 #[test]
 fn three_members_of_a_procfile() {
     let Some(network) = network() else { return };
-    let all = "infra1=http://127.0.0.1:12380,infra2=http://127.0.0.1:22380,infra3=http://127.0.0.1:32380";
+    let all =
+        "infra1=http://127.0.0.1:12380,infra2=http://127.0.0.1:22380,infra3=http://127.0.0.1:32380";
     let line = |number: u8, client: u16| {
         format!(
             "{BINARY} --name infra{number} --listen-client-urls http://127.0.0.1:{client} \
@@ -174,7 +204,10 @@ fn self_signed_certificates_and_one_port_with_and_without_tls() {
     let Some(network) = network() else { return };
     let all = "a=https://localhost:20001,b=https://localhost:20006";
     let line = |name: &str, port: u16| {
-        let (urls, peer) = (format!("http://localhost:{port},https://localhost:{port}"), port + 1);
+        let (urls, peer) = (
+            format!("http://localhost:{port},https://localhost:{port}"),
+            port + 1,
+        );
         format!(
             "{BINARY} --name={name} --listen-client-urls={urls} --advertise-client-urls={urls} \
              --listen-peer-urls=https://localhost:{peer} --initial-advertise-peer-urls=https://localhost:{peer} \
@@ -182,7 +215,8 @@ fn self_signed_certificates_and_one_port_with_and_without_tls() {
              --initial-cluster={all} --initial-cluster-state=new"
         )
     };
-    let members = [("a", 20000), ("b", 20005)].map(|(name, port)| network.start(&line(name, port), &[]));
+    let members =
+        [("a", 20000), ("b", 20005)].map(|(name, port)| network.start(&line(name, port), &[]));
     for member in &members {
         member.wait_for("serving client traffic insecurely");
         member.wait_for("serving client traffic securely");
@@ -197,17 +231,32 @@ fn self_signed_certificates_and_one_port_with_and_without_tls() {
 fn strict_reconfig_check_can_be_disabled() {
     let Some(network) = network() else { return };
     let add = |name: &str| {
-        let line = format!("ETCDCTL_API=3 etcdctl member add {name} --peer-urls=http://{name}:2380");
+        let line =
+            format!("ETCDCTL_API=3 etcdctl member add {name} --peer-urls=http://{name}:2380");
         network.output(&line).contains(" added to cluster ")
     };
     for (check, third_is_added) in [("", false), ("--strict-reconfig-check=false", true)] {
-        let line = format!("{BINARY} --data-dir=data{third_is_added} --wal-dir=wal{third_is_added} {check}");
+        let line = format!(
+            "{BINARY} --data-dir=data{third_is_added} --wal-dir=wal{third_is_added} {check}"
+        );
         let store = network.start(&line, &[]);
         store.wait_for("ready to serve client requests");
-        assert_eq!((add("second"), add("third")), (true, third_is_added), "{check}");
+        assert_eq!(
+            (add("second"), add("third")),
+            (true, third_is_added),
+            "{check}"
+        );
         store.terminate();
-        let segments = std::fs::read_dir(network.dir().join(format!("wal{third_is_added}"))).unwrap().count();
-        assert!(segments > 0 && !network.dir().join(format!("data{third_is_added}/wal")).exists());
+        let segments = std::fs::read_dir(network.dir().join(format!("wal{third_is_added}")))
+            .unwrap()
+            .count();
+        assert!(
+            segments > 0
+                && !network
+                    .dir()
+                    .join(format!("data{third_is_added}/wal"))
+                    .exists()
+        );
     }
 }
 
@@ -228,6 +277,9 @@ fn later_starts_ignore_the_initial_cluster() {
         store.terminate();
     }
     // The first start checks them.
-    let store = network.start(&format!("{BINARY} --discovery=https://discovery.etcd.io/token"), &[]);
+    let store = network.start(
+        &format!("{BINARY} --discovery=https://discovery.etcd.io/token"),
+        &[],
+    );
     store.wait_for("--discovery is not supported");
 }

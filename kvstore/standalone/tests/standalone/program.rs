@@ -10,7 +10,11 @@ use landbridge_lab::unused_port;
 /// The `landbridge-kvstore` binary with an empty environment.
 pub(crate) fn store(args: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_landbridge-kvstore"));
-    command.args(args).env_clear().env("PATH", std::env::var_os("PATH").unwrap()).stdin(Stdio::null());
+    command
+        .args(args)
+        .env_clear()
+        .env("PATH", std::env::var_os("PATH").unwrap())
+        .stdin(Stdio::null());
     command
 }
 
@@ -43,10 +47,20 @@ impl Running {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("notify");
         let manager = UnixDatagram::bind(&path).unwrap();
-        manager.set_read_timeout(Some(Duration::from_mins(1))).unwrap();
-        command.args(["-data-dir", data.to_str().unwrap(), "--listen-client-urls", url]);
+        manager
+            .set_read_timeout(Some(Duration::from_mins(1)))
+            .unwrap();
+        command.args([
+            "-data-dir",
+            data.to_str().unwrap(),
+            "--listen-client-urls",
+            url,
+        ]);
         command.args(["--listen-peer-urls", peer]).args(args);
-        command.env("NOTIFY_SOCKET", &path).env("ETCD_ADVERTISE_CLIENT_URLS", url).stderr(Stdio::null());
+        command
+            .env("NOTIFY_SOCKET", &path)
+            .env("ETCD_ADVERTISE_CLIENT_URLS", url)
+            .stderr(Stdio::null());
         let running = Self(command.spawn().unwrap());
         let mut message = [0; 64];
         let length = manager.recv(&mut message).unwrap();
@@ -55,7 +69,10 @@ impl Running {
     }
 
     pub(crate) fn terminate(&mut self) -> ExitStatus {
-        let killed = Command::new("kill").arg(self.0.id().to_string()).status().unwrap();
+        let killed = Command::new("kill")
+            .arg(self.0.id().to_string())
+            .status()
+            .unwrap();
         assert!(killed.success());
         self.0.wait().unwrap()
     }
@@ -67,6 +84,8 @@ pub(crate) fn free_url() -> String {
 
 pub(crate) fn etcdctl(endpoint: &str, args: &[&str]) -> Output {
     let mut command = Command::new("etcdctl");
-    command.env("ETCDCTL_API", "3").args(["--endpoints", endpoint, "--command-timeout=30s"]);
+    command
+        .env("ETCDCTL_API", "3")
+        .args(["--endpoints", endpoint, "--command-timeout=30s"]);
     command.args(args).output().unwrap()
 }

@@ -11,7 +11,12 @@ use crate::view::View;
 
 fn client(url: &str) -> KvClient {
     let request_timeout = Duration::from_mins(1);
-    KvClient::new(ClientOptions { endpoints: vec![url.to_owned()], tls: None, request_timeout }).unwrap()
+    KvClient::new(ClientOptions {
+        endpoints: vec![url.to_owned()],
+        tls: None,
+        request_timeout,
+    })
+    .unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -35,7 +40,10 @@ async fn watch_across_a_restore(flags: &[&str]) {
     let mut running = Running::start(&dir.path().join("one"), &url, &[]);
     let watcher = client(&url);
     for number in 0..9 {
-        watcher.put(&format!("k/{number}"), "saved", None).await.unwrap();
+        watcher
+            .put(&format!("k/{number}"), "saved", None)
+            .await
+            .unwrap();
     }
     let saved = etcdctl(&url, &["snapshot", "save", file.to_str().unwrap()]);
     assert!(saved.status.success(), "{saved:?}");
@@ -45,11 +53,18 @@ async fn watch_across_a_restore(flags: &[&str]) {
     watcher.put("k/1", "undone", None).await.unwrap();
     watcher.delete("k/2").await.unwrap();
     watcher.put("k/undone", "", None).await.unwrap();
-    view.until("the last write", |view| view.keys.contains_key("k/undone")).await;
+    view.until("the last write", |view| view.keys.contains_key("k/undone"))
+        .await;
     assert_eq!(running.terminate().code(), Some(0));
 
     let two = dir.path().join("two");
-    let restore = ["snapshot", "restore", file.to_str().unwrap(), "--data-dir", two.to_str().unwrap()];
+    let restore = [
+        "snapshot",
+        "restore",
+        file.to_str().unwrap(),
+        "--data-dir",
+        two.to_str().unwrap(),
+    ];
     let restored = store(&restore).args(flags).output().unwrap();
     assert!(restored.status.success(), "{restored:?}");
     // The restored store passes the watcher's revision before the watcher connects. So the revision alone
@@ -76,7 +91,13 @@ async fn watch_across_a_restore(flags: &[&str]) {
     ];
     assert_eq!(view.values(), expected);
     let last = client(&url).put("k/5", "later", None).await.unwrap();
-    view.until("the next change", |view| view.keys["k/5"].mod_revision == last).await;
+    view.until("the next change", |view| {
+        view.keys["k/5"].mod_revision == last
+    })
+    .await;
     let listing = client(&url).list("k/").await.unwrap();
-    assert_eq!(listing.key_values, view.keys.into_values().collect::<Vec<_>>());
+    assert_eq!(
+        listing.key_values,
+        view.keys.into_values().collect::<Vec<_>>()
+    );
 }

@@ -33,7 +33,8 @@ impl Wire {
         tcp.write_all(&frame(SETTINGS, 0, 0, settings)).unwrap();
         if wide {
             let more = WINDOW - FIRST_WINDOW;
-            tcp.write_all(&frame(WINDOW_UPDATE, 0, 0, &more.to_be_bytes())).unwrap();
+            tcp.write_all(&frame(WINDOW_UPDATE, 0, 0, &more.to_be_bytes()))
+                .unwrap();
         }
         Self(tcp)
     }
@@ -78,13 +79,24 @@ pub(crate) fn call(stream: u32, path: &str, message: &[u8], ends: bool) -> Vec<u
     let len = u32::try_from(message.len()).unwrap().to_be_bytes();
     let body = [&[0][..], &len, message].concat();
     let end = if ends { END_STREAM } else { 0 };
-    [frame(HEADERS, END_HEADERS, stream, &head(path)), frame(DATA, end, stream, &body)].concat()
+    [
+        frame(HEADERS, END_HEADERS, stream, &head(path)),
+        frame(DATA, end, stream, &body),
+    ]
+    .concat()
 }
 
 fn of_process(process: u32, name: &str) -> usize {
     let status = fs::read_to_string(format!("/proc/{process}/status")).unwrap();
-    let line = status.lines().find_map(|line| line.strip_prefix(name)).unwrap();
-    line.trim().trim_end_matches(" kB").parse::<usize>().unwrap() << 10
+    let line = status
+        .lines()
+        .find_map(|line| line.strip_prefix(name))
+        .unwrap();
+    line.trim()
+        .trim_end_matches(" kB")
+        .parse::<usize>()
+        .unwrap()
+        << 10
 }
 
 /// Current memory of a process.
@@ -107,15 +119,23 @@ pub(crate) fn open_files(process: u32) -> usize {
 }
 
 pub(crate) fn open_sockets(process: u32) -> usize {
-    let files = fs::read_dir(format!("/proc/{process}/fd")).unwrap().flatten();
+    let files = fs::read_dir(format!("/proc/{process}/fd"))
+        .unwrap()
+        .flatten();
     let names = files.filter_map(|file| fs::read_link(file.path()).ok());
-    names.filter(|name| name.to_string_lossy().starts_with("socket:")).count()
+    names
+        .filter(|name| name.to_string_lossy().starts_with("socket:"))
+        .count()
 }
 
 /// An HTTP page of the store.
 pub(crate) fn page(url: &str, path: &str) -> String {
     let mut tcp = TcpStream::connect(url.trim_start_matches("http://")).unwrap();
-    write!(tcp, "GET {path} HTTP/1.1\r\nhost: store\r\nconnection: close\r\n\r\n").unwrap();
+    write!(
+        tcp,
+        "GET {path} HTTP/1.1\r\nhost: store\r\nconnection: close\r\n\r\n"
+    )
+    .unwrap();
     let mut page = String::new();
     tcp.read_to_string(&mut page).unwrap();
     page

@@ -4,7 +4,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::{AuthChange, AuthCommand, AuthError, AuthOutcome, AuthStore, Permission, ROOT, Role, User};
+use super::{
+    AuthChange, AuthCommand, AuthError, AuthOutcome, AuthStore, Permission, ROOT, Role, User,
+};
 
 impl AuthStore {
     /// Applies the command from log entry `index`, if its user has the permission.
@@ -13,7 +15,11 @@ impl AuthStore {
     ///
     /// # Errors
     /// [`AuthError`]; then nothing has changed.
-    pub fn apply(this: &mut Arc<Self>, command: &AuthCommand, index: u64) -> Result<AuthOutcome, AuthError> {
+    pub fn apply(
+        this: &mut Arc<Self>,
+        command: &AuthCommand,
+        index: u64,
+    ) -> Result<AuthOutcome, AuthError> {
         if let AuthChange::Authenticate { user, secret } = &command.change {
             return this.authenticate(user, secret, index);
         }
@@ -33,13 +39,16 @@ impl AuthStore {
             Change::Enable => self.enable(),
             Change::Disable => Ok(self.disable()),
             Change::Authenticate { user, secret } => self.authenticate(user, secret, index),
-            Change::UserAdd { name, password_hash, no_password } => {
-                self.user_add(name, password_hash, *no_password)
-            }
+            Change::UserAdd {
+                name,
+                password_hash,
+                no_password,
+            } => self.user_add(name, password_hash, *no_password),
             Change::UserDelete { name } => self.user_delete(name),
-            Change::UserChangePassword { name, password_hash } => {
-                self.user_change_password(name, password_hash.as_ref())
-            }
+            Change::UserChangePassword {
+                name,
+                password_hash,
+            } => self.user_change_password(name, password_hash.as_ref()),
             Change::UserGrantRole { user, role } => self.user_grant_role(user, role),
             Change::UserRevokeRole { user, role } => self.user_revoke_role(user, role),
             Change::RoleAdd { name } => self.role_add(name),
@@ -47,9 +56,11 @@ impl AuthStore {
             Change::RoleGrantPermission { role, permission } => {
                 self.role_grant_permission(role, permission.as_ref())
             }
-            Change::RoleRevokePermission { role, key, range_end } => {
-                self.role_revoke_permission(role, key, range_end)
-            }
+            Change::RoleRevokePermission {
+                role,
+                key,
+                range_end,
+            } => self.role_revoke_permission(role, key, range_end),
         }
     }
 
@@ -87,7 +98,10 @@ impl AuthStore {
         if known.no_password {
             return Err(AuthError::AuthenticationFailed);
         }
-        Ok(AuthOutcome::Authenticated { user: user.to_owned(), token: format!("{secret}.{index}") })
+        Ok(AuthOutcome::Authenticated {
+            user: user.to_owned(),
+            token: format!("{secret}.{index}"),
+        })
     }
 
     fn user_add(
@@ -102,8 +116,16 @@ impl AuthStore {
         if self.users.contains_key(name) {
             return Err(AuthError::UserExists);
         }
-        let password_hash = if no_password { Bytes::new() } else { password_hash.clone() };
-        let user = User { password_hash, no_password, ..User::default() };
+        let password_hash = if no_password {
+            Bytes::new()
+        } else {
+            password_hash.clone()
+        };
+        let user = User {
+            password_hash,
+            no_password,
+            ..User::default()
+        };
         self.users.insert(name.to_owned(), user);
         Ok(self.changed())
     }
@@ -114,7 +136,9 @@ impl AuthStore {
         }
         self.users.remove(name).ok_or(AuthError::UserNotFound)?;
         self.changed();
-        Ok(AuthOutcome::TokensRevoked { user: name.to_owned() })
+        Ok(AuthOutcome::TokensRevoked {
+            user: name.to_owned(),
+        })
     }
 
     fn user_change_password(
@@ -129,7 +153,9 @@ impl AuthStore {
             password_hash.ok_or(AuthError::NoPasswordUser)?.clone()
         };
         self.changed();
-        Ok(AuthOutcome::TokensRevoked { user: name.to_owned() })
+        Ok(AuthOutcome::TokensRevoked {
+            user: name.to_owned(),
+        })
     }
 
     /// The role `root` can be granted before it exists. Granting a role twice changes nothing.
@@ -139,7 +165,11 @@ impl AuthStore {
         if !is_role {
             return Err(AuthError::RoleNotFound);
         }
-        Ok(if user.roles.insert(role.to_owned()) { self.changed() } else { AuthOutcome::Done })
+        Ok(if user.roles.insert(role.to_owned()) {
+            self.changed()
+        } else {
+            AuthOutcome::Done
+        })
     }
 
     fn user_revoke_role(&mut self, name: &str, role: &str) -> Result<AuthOutcome, AuthError> {
@@ -147,7 +177,11 @@ impl AuthStore {
             return Err(AuthError::InvalidManagement);
         }
         let user = self.users.get_mut(name).ok_or(AuthError::UserNotFound)?;
-        if user.roles.remove(role) { Ok(self.changed()) } else { Err(AuthError::RoleNotGranted) }
+        if user.roles.remove(role) {
+            Ok(self.changed())
+        } else {
+            Err(AuthError::RoleNotGranted)
+        }
     }
 
     fn role_add(&mut self, name: &str) -> Result<AuthOutcome, AuthError> {
@@ -182,15 +216,21 @@ impl AuthStore {
             return Err(AuthError::InvalidManagement);
         }
         let role = self.roles.get_mut(role).ok_or(AuthError::RoleNotFound)?;
-        let first = role.permissions.partition_point(|given| given.key < permission.key);
+        let first = role
+            .permissions
+            .partition_point(|given| given.key < permission.key);
         match role.permissions.get_mut(first) {
             // Like etcd, compares only the first permission with this key. If the same range was granted
             // after another range with that key, both entries stay.
-            Some(given) if given.key == permission.key && given.range_end == permission.range_end => {
+            Some(given)
+                if given.key == permission.key && given.range_end == permission.range_end =>
+            {
                 given.kind = permission.kind;
             }
             _ => {
-                let end = role.permissions.partition_point(|given| given.key <= permission.key);
+                let end = role
+                    .permissions
+                    .partition_point(|given| given.key <= permission.key);
                 role.permissions.insert(end, permission.clone());
             }
         }
@@ -205,7 +245,8 @@ impl AuthStore {
     ) -> Result<AuthOutcome, AuthError> {
         let role = self.roles.get_mut(role).ok_or(AuthError::RoleNotFound)?;
         let before = role.permissions.len();
-        role.permissions.retain(|given| given.key != *key || given.range_end != *range_end);
+        role.permissions
+            .retain(|given| given.key != *key || given.range_end != *range_end);
         if role.permissions.len() == before {
             return Err(AuthError::PermissionNotGranted);
         }

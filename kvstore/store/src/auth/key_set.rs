@@ -24,7 +24,9 @@ impl KeySet {
     /// its first key.
     pub fn contains_range(&self, range: &KeyRange) -> bool {
         let (KeyRange::Single(start) | KeyRange::Between(start, _) | KeyRange::From(start)) = range;
-        let Some(interval) = self.interval_of(start) else { return false };
+        let Some(interval) = self.interval_of(start) else {
+            return false;
+        };
         match (range, &interval.end) {
             (KeyRange::Between(_, wanted), Some(end)) => wanted <= end,
             (KeyRange::From(_), Some(_)) => false,
@@ -62,7 +64,9 @@ impl KeySet {
     /// The interval that contains `key`.
     fn interval_of(&self, key: &[u8]) -> Option<&Interval> {
         let before = self.0.partition_point(|interval| interval.start <= *key);
-        self.0[..before].last().filter(|interval| interval.end.as_ref().is_none_or(|end| *key < **end))
+        self.0[..before]
+            .last()
+            .filter(|interval| interval.end.as_ref().is_none_or(|end| *key < **end))
     }
 }
 
@@ -95,9 +99,15 @@ impl Interval {
             KeyRange::Single(start) => {
                 // No key is between a key and the same key with an appended zero byte.
                 let end = [&start[..], &[0]].concat().into();
-                Self { start, end: Some(end) }
+                Self {
+                    start,
+                    end: Some(end),
+                }
             }
-            KeyRange::Between(start, end) => Self { start, end: Some(end) },
+            KeyRange::Between(start, end) => Self {
+                start,
+                end: Some(end),
+            },
             KeyRange::From(start) => Self { start, end: None },
         })
     }

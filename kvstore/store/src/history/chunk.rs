@@ -34,7 +34,12 @@ struct ByKey {
 
 impl Chunk {
     pub(super) fn new(first: i64) -> Self {
-        Self { first, changes: Vec::new(), count_changes: [0; CHUNK_LEN / 64], by_key: None }
+        Self {
+            first,
+            changes: Vec::new(),
+            count_changes: [0; CHUNK_LEN / 64],
+            by_key: None,
+        }
     }
 
     pub(super) fn push(&mut self, changes: Changes) {
@@ -50,16 +55,20 @@ impl Chunk {
 
     /// `None` if one of the revisions has several changes. Then counting has to visit them all.
     fn sorted_by_key(&self) -> Option<ByKey> {
-        let count_changes =
-            (0..=u8::MAX).filter(|at| self.count_changes[usize::from(*at) / 64] >> (at % 64) & 1 == 1);
+        let count_changes = (0..=u8::MAX)
+            .filter(|at| self.count_changes[usize::from(*at) / 64] >> (at % 64) & 1 == 1);
         let mut revisions: Vec<u8> = count_changes.collect();
-        if revisions.iter().any(|at| self.changes[usize::from(*at)].len() != 1) {
+        if revisions
+            .iter()
+            .any(|at| self.changes[usize::from(*at)].len() != 1)
+        {
             return None;
         }
         revisions.sort_by_key(|at| self.changes[usize::from(*at)][0].key());
         let mut growth = vec![0];
         for at in &revisions {
-            let sum = i64::from(*growth.last()?) + key_count_change(&self.changes[usize::from(*at)][0]);
+            let sum =
+                i64::from(*growth.last()?) + key_count_change(&self.changes[usize::from(*at)][0]);
             growth.push(i16::try_from(sum).ok()?);
         }
         Some(ByKey { revisions, growth })
@@ -70,8 +79,11 @@ impl Chunk {
     pub(super) fn growth(&self, (start, end): Bounds<'_, [u8]>) -> Option<i64> {
         let by_key = self.by_key.as_ref()?;
         let up_to = |is_before: &dyn Fn(&[u8]) -> bool| {
-            let is_before =
-                |at: &u8| self.changes[usize::from(*at)].first().is_some_and(|event| is_before(event.key()));
+            let is_before = |at: &u8| {
+                self.changes[usize::from(*at)]
+                    .first()
+                    .is_some_and(|event| is_before(event.key()))
+            };
             i64::from(by_key.growth[by_key.revisions.partition_point(is_before)])
         };
         let before = match start {
@@ -123,7 +135,9 @@ impl Chunk {
 
     /// Index of a revision. Revisions before the first one have index 0.
     fn index(&self, revision: i64) -> usize {
-        usize::try_from(revision - self.first).unwrap_or(0).min(self.changes.len())
+        usize::try_from(revision - self.first)
+            .unwrap_or(0)
+            .min(self.changes.len())
     }
 }
 

@@ -20,11 +20,19 @@ fn varint_len(number: u64) -> usize {
 }
 
 fn bytes_len(bytes: &[u8]) -> usize {
-    if bytes.is_empty() { 0 } else { 1 + varint_len(bytes.len() as u64) + bytes.len() }
+    if bytes.is_empty() {
+        0
+    } else {
+        1 + varint_len(bytes.len() as u64) + bytes.len()
+    }
 }
 
 fn number_len(number: i64) -> usize {
-    if number == 0 { 0 } else { 1 + varint_len(number.cast_unsigned()) }
+    if number == 0 {
+        0
+    } else {
+        1 + varint_len(number.cast_unsigned())
+    }
 }
 
 pub(super) fn encoded_len(fields: &Fields<'_>) -> usize {
@@ -121,7 +129,11 @@ pub(super) fn fields(encoded: &[u8]) -> Fields<'_> {
 pub(super) fn validate(encoded: &[u8]) -> Result<(), InvalidKeyValue> {
     let mut reader = Reader(encoded);
     reader.fields()?;
-    if reader.0.is_empty() { Ok(()) } else { Err(InvalidKeyValue) }
+    if reader.0.is_empty() {
+        Ok(())
+    } else {
+        Err(InvalidKeyValue)
+    }
 }
 
 struct Reader<'a>(&'a [u8]);
@@ -146,7 +158,11 @@ impl<'a> Reader<'a> {
         let len = usize::try_from(self.varint()?).map_err(|_| InvalidKeyValue)?;
         let (bytes, rest) = self.0.split_at_checked(len).ok_or(InvalidKeyValue)?;
         self.0 = rest;
-        if bytes.is_empty() { Err(InvalidKeyValue) } else { Ok(bytes) }
+        if bytes.is_empty() {
+            Err(InvalidKeyValue)
+        } else {
+            Ok(bytes)
+        }
     }
 
     fn number(&mut self, tag: u8) -> Result<i64, InvalidKeyValue> {
@@ -179,7 +195,11 @@ impl<'a> Reader<'a> {
             if byte & 0x80 == 0 {
                 // Neither bits beyond 64, nor a final byte without bits.
                 let fits = (bits << shift) >> shift == bits && (*byte != 0 || shift == 0);
-                return if fits { Ok(number) } else { Err(InvalidKeyValue) };
+                return if fits {
+                    Ok(number)
+                } else {
+                    Err(InvalidKeyValue)
+                };
             }
         }
         Err(InvalidKeyValue)

@@ -22,13 +22,25 @@ impl<T: Item> Tree<T> {
         key: &T::Key,
         change: impl FnOnce(Option<&mut T>) -> (Change<T>, R),
     ) -> R {
-        let root = self.root.get_or_insert_with(|| Arc::new(Node::Leaf(Vec::new())));
-        let mut edit = Edit { before: Count::default(), after: Count::default(), at: 0 };
+        let root = self
+            .root
+            .get_or_insert_with(|| Arc::new(Node::Leaf(Vec::new())));
+        let mut edit = Edit {
+            before: Count::default(),
+            after: Count::default(),
+            at: 0,
+        };
         let result = edit.alter(Arc::make_mut(root), key, change);
         self.count = self.count + edit.after - edit.before;
         if let Some((separator, upper)) = Arc::make_mut(root).split(edit.at) {
-            let lower = Child { node: Arc::clone(root), count: self.count - upper.count };
-            let inner = Inner { separators: vec![separator], children: vec![lower, upper] };
+            let lower = Child {
+                node: Arc::clone(root),
+                count: self.count - upper.count,
+            };
+            let inner = Inner {
+                separators: vec![separator],
+                children: vec![lower, upper],
+            };
             *root = Arc::new(Node::Inner(inner));
         }
         self.shrink_root();
@@ -110,7 +122,9 @@ impl Edit {
     ) -> R {
         let place = items.binary_search_by(|item| item.key().cmp(key));
         let current = place.ok().and_then(|at| items.get_mut(at));
-        self.before = current.as_ref().map_or_else(Count::default, |item| Count::of(&**item));
+        self.before = current
+            .as_ref()
+            .map_or_else(Count::default, |item| Count::of(&**item));
         let (change, result) = change(current);
         match (change, place) {
             (Change::Put(item), Ok(at)) => items[at] = item,

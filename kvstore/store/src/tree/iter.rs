@@ -44,9 +44,17 @@ impl<'a, T: Item> Iter<'a, T> {
     pub(super) fn new(tree: &'a Tree<T>, bounds: Bounds<'_, T::Key>, live_only: bool) -> Self {
         let count = tree.count_range(bounds);
         let remaining = if live_only { count.live } else { count.items };
-        let none = || Path { parents: Vec::new(), items: &[] };
+        let none = || Path {
+            parents: Vec::new(),
+            items: &[],
+        };
         let Some(root) = tree.root.as_deref().filter(|_| remaining > 0) else {
-            return Self { front: none(), back: none(), remaining: 0, live_only };
+            return Self {
+                front: none(),
+                back: none(),
+                remaining: 0,
+                live_only,
+            };
         };
         let mut front = none();
         front.descend(root, |inner| match bounds.0 {
@@ -70,7 +78,12 @@ impl<'a, T: Item> Iter<'a, T> {
             Bound::Unbounded => true,
         });
         back.items = &back.items[..kept];
-        Self { front, back, remaining, live_only }
+        Self {
+            front,
+            back,
+            remaining,
+            live_only,
+        }
     }
 }
 
@@ -93,7 +106,10 @@ impl<'a, T: Item> Path<'a, T> {
     fn move_to_leaf(&mut self, forward: bool, live_only: bool) -> bool {
         while let Some((inner, at)) = self.parents.pop() {
             let has = |index: usize| {
-                inner.children.get(index).is_some_and(|child| !live_only || child.count.live > 0)
+                inner
+                    .children
+                    .get(index)
+                    .is_some_and(|child| !live_only || child.count.live > 0)
             };
             let next = if forward {
                 (at + 1..inner.children.len()).find(|at| has(*at))
@@ -105,7 +121,11 @@ impl<'a, T: Item> Path<'a, T> {
             let has = |child: &super::node::Child<T>| !live_only || child.count.live > 0;
             self.descend(&inner.children[next].node, |inner| {
                 let mut children = inner.children.iter();
-                let found = if forward { children.position(has) } else { children.rposition(has) };
+                let found = if forward {
+                    children.position(has)
+                } else {
+                    children.rposition(has)
+                };
                 found.unwrap_or(0)
             });
             return true;

@@ -29,14 +29,20 @@ pub(super) struct Child<T: Item> {
 
 impl<T: Item> Clone for Child<T> {
     fn clone(&self) -> Self {
-        Self { node: Arc::clone(&self.node), count: self.count }
+        Self {
+            node: Arc::clone(&self.node),
+            count: self.count,
+        }
     }
 }
 
 impl<T: Item> Child<T> {
     pub(super) fn new(node: Node<T>) -> Self {
         let count = node.count();
-        Self { node: Arc::new(node), count }
+        Self {
+            node: Arc::new(node),
+            count,
+        }
     }
 }
 
@@ -85,7 +91,13 @@ impl<T: Item> Node<T> {
                 let children = inner.children.split_off(cut);
                 let separators = inner.separators.split_off(cut);
                 let separator = inner.separators.pop()?;
-                Some((separator, Child::new(Self::Inner(Inner { separators, children }))))
+                Some((
+                    separator,
+                    Child::new(Self::Inner(Inner {
+                        separators,
+                        children,
+                    })),
+                ))
             }
         }
     }
@@ -94,7 +106,8 @@ impl<T: Item> Node<T> {
 impl<T: Item> Inner<T> {
     /// The child whose range contains `key`.
     pub(super) fn index_of(&self, key: &T::Key) -> usize {
-        self.separators.partition_point(|separator| separator.borrow() <= key)
+        self.separators
+            .partition_point(|separator| separator.borrow() <= key)
     }
 
     /// Count of the children before `at`.
@@ -111,7 +124,11 @@ impl<T: Item> Inner<T> {
     /// Removes the child at `at` if it is empty, or merges it with a neighbor if both are small. Returns
     /// whether the number of children has decreased.
     pub(super) fn merge_small(&mut self, at: usize) -> bool {
-        let len = |index: usize| self.children.get(index).map_or(NODE_LEN, |child| child.node.len());
+        let len = |index: usize| {
+            self.children
+                .get(index)
+                .map_or(NODE_LEN, |child| child.node.len())
+        };
         if len(at) == 0 {
             self.children.remove(at);
             if !self.separators.is_empty() {
@@ -128,7 +145,10 @@ impl<T: Item> Inner<T> {
         let separator = self.separators.remove(left);
         let lower = &mut self.children[left];
         lower.count = lower.count + upper.count;
-        match (Arc::make_mut(&mut lower.node), Arc::unwrap_or_clone(upper.node)) {
+        match (
+            Arc::make_mut(&mut lower.node),
+            Arc::unwrap_or_clone(upper.node),
+        ) {
             (Node::Leaf(items), Node::Leaf(more)) => items.extend(more),
             (Node::Inner(inner), Node::Inner(more)) => {
                 inner.separators.push(separator);

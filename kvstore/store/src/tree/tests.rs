@@ -46,7 +46,12 @@ enum Step {
 }
 
 fn any_step() -> impl Strategy<Value = Step> {
-    let each = (0u16..2000, 0u16..1500, 0u16..3, prop::option::of(any::<u8>()));
+    let each = (
+        0u16..2000,
+        0u16..1500,
+        0u16..3,
+        prop::option::of(any::<u8>()),
+    );
     prop_oneof![
         4 => (0u16..2000, any::<u8>()).prop_map(|(key, value)| Step::Insert(key, value)),
         3 => any::<u8>().prop_map(Step::Append),
@@ -65,7 +70,10 @@ fn any_bound() -> impl Strategy<Value = Bound<u16>> {
 }
 
 fn entry((key, value): (&u16, &u8)) -> Entry {
-    Entry { key: *key, value: *value }
+    Entry {
+        key: *key,
+        value: *value,
+    }
 }
 
 fn check(tree: &Tree<Entry>, model: &BTreeMap<u16, u8>) {
@@ -159,5 +167,8 @@ fn ascending_keys_leave_full_nodes() {
             Node::Inner(inner) => inner.children.iter().map(|child| leaves(&child.node)).sum(),
         }
     }
-    assert_eq!(leaves(tree.root.as_ref().unwrap()), 10_000usize.div_ceil(NODE_LEN));
+    assert_eq!(
+        leaves(tree.root.as_ref().unwrap()),
+        10_000usize.div_ceil(NODE_LEN)
+    );
 }

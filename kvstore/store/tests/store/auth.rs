@@ -17,7 +17,14 @@ struct Users(Arc<AuthStore>);
 
 impl Users {
     fn apply_as(&mut self, by: &str, change: AuthChange) -> Result<AuthOutcome, AuthError> {
-        AuthStore::apply(&mut self.0, &AuthCommand { by: by.into(), change }, 9)
+        AuthStore::apply(
+            &mut self.0,
+            &AuthCommand {
+                by: by.into(),
+                change,
+            },
+            9,
+        )
     }
 
     fn root(&mut self, change: AuthChange) -> Result<AuthOutcome, AuthError> {
@@ -36,28 +43,44 @@ impl Users {
     /// Adds a user with a role of the same name and these permissions.
     fn user(&mut self, name: &str, permissions: &[Permission]) {
         self.root(user_add(name)).unwrap();
-        self.root(AuthChange::RoleAdd { name: name.into() }).unwrap();
+        self.root(AuthChange::RoleAdd { name: name.into() })
+            .unwrap();
         for permission in permissions {
-            self.root(grant_permission(name, permission.clone())).unwrap();
+            self.root(grant_permission(name, permission.clone()))
+                .unwrap();
         }
         self.root(grant_role(name, name)).unwrap();
     }
 }
 
 fn user_add(name: &str) -> AuthChange {
-    AuthChange::UserAdd { name: name.into(), password_hash: "hash".into(), no_password: false }
+    AuthChange::UserAdd {
+        name: name.into(),
+        password_hash: "hash".into(),
+        no_password: false,
+    }
 }
 
 fn grant_role(user: &str, role: &str) -> AuthChange {
-    AuthChange::UserGrantRole { user: user.into(), role: role.into() }
+    AuthChange::UserGrantRole {
+        user: user.into(),
+        role: role.into(),
+    }
 }
 
 fn grant_permission(role: &str, permission: Permission) -> AuthChange {
-    AuthChange::RoleGrantPermission { role: role.into(), permission: Some(permission) }
+    AuthChange::RoleGrantPermission {
+        role: role.into(),
+        permission: Some(permission),
+    }
 }
 
 fn permission(kind: PermissionKind, key: &'static str, range_end: &'static str) -> Permission {
-    Permission { kind, key: key.into(), range_end: range_end.into() }
+    Permission {
+        kind,
+        key: key.into(),
+        range_end: range_end.into(),
+    }
 }
 
 fn read(key: &'static str, range_end: &'static str) -> Permission {
@@ -69,13 +92,22 @@ fn read(key: &'static str, range_end: &'static str) -> Permission {
 fn enabling_needs_root_and_keeps_the_revision() {
     let mut users = Users::default();
     assert_eq!((users.0.revision(), users.0.version()), (1, AuthStore::OFF));
-    assert_eq!(users.root(AuthChange::Enable), Err(AuthError::RootUserMissing));
+    assert_eq!(
+        users.root(AuthChange::Enable),
+        Err(AuthError::RootUserMissing)
+    );
     users.root(user_add("root")).unwrap();
-    assert_eq!(users.root(AuthChange::Enable), Err(AuthError::RootRoleMissing));
+    assert_eq!(
+        users.root(AuthChange::Enable),
+        Err(AuthError::RootRoleMissing)
+    );
     users.root(grant_role("root", "root")).unwrap();
     assert_eq!(users.0.revision(), 3);
     users.root(AuthChange::Enable).unwrap();
-    assert_eq!((users.0.revision(), users.0.version(), users.0.is_enabled()), (3, 3, true));
+    assert_eq!(
+        (users.0.revision(), users.0.version(), users.0.is_enabled()),
+        (3, 3, true)
+    );
     users.root(AuthChange::Enable).unwrap();
     assert_eq!(users.root(AuthChange::Disable), Ok(AuthOutcome::Disabled));
     assert_eq!((users.0.revision(), users.0.version()), (4, AuthStore::OFF));
@@ -89,10 +121,22 @@ fn only_root_changes_users() {
     let mut users = Users::enabled();
     users.user("ann", &[read("a", "")]);
     let revision = users.0.revision();
-    assert_eq!(users.apply_as("ann", user_add("eve")), Err(AuthError::PermissionDenied));
-    assert_eq!(users.apply_as("unknown", user_add("eve")), Err(AuthError::UserNotFound));
-    assert_eq!(users.apply_as("", user_add("eve")), Err(AuthError::UserEmpty));
-    assert_eq!(users.apply_as("ann", AuthChange::Disable), Err(AuthError::PermissionDenied));
+    assert_eq!(
+        users.apply_as("ann", user_add("eve")),
+        Err(AuthError::PermissionDenied)
+    );
+    assert_eq!(
+        users.apply_as("unknown", user_add("eve")),
+        Err(AuthError::UserNotFound)
+    );
+    assert_eq!(
+        users.apply_as("", user_add("eve")),
+        Err(AuthError::UserEmpty)
+    );
+    assert_eq!(
+        users.apply_as("ann", AuthChange::Disable),
+        Err(AuthError::PermissionDenied)
+    );
     assert_eq!(users.0.revision(), revision);
     users.root(grant_role("ann", "root")).unwrap();
     users.apply_as("ann", user_add("eve")).unwrap();
@@ -102,10 +146,21 @@ fn only_root_changes_users() {
 #[test]
 fn root_cannot_be_removed_while_enabled() {
     let mut users = Users::enabled();
-    users.root(AuthChange::RoleAdd { name: "root".into() }).unwrap();
-    let delete = || AuthChange::UserDelete { name: "root".into() };
-    let revoke = || AuthChange::UserRevokeRole { user: "root".into(), role: "root".into() };
-    let delete_role = || AuthChange::RoleDelete { name: "root".into() };
+    users
+        .root(AuthChange::RoleAdd {
+            name: "root".into(),
+        })
+        .unwrap();
+    let delete = || AuthChange::UserDelete {
+        name: "root".into(),
+    };
+    let revoke = || AuthChange::UserRevokeRole {
+        user: "root".into(),
+        role: "root".into(),
+    };
+    let delete_role = || AuthChange::RoleDelete {
+        name: "root".into(),
+    };
     for change in [delete(), revoke(), delete_role()] {
         assert_eq!(users.root(change), Err(AuthError::InvalidManagement));
     }
@@ -121,11 +176,18 @@ fn deleting_a_role_revokes_it_from_users() {
     let mut users = Users::enabled();
     users.user("ann", &[read("a", "")]);
     assert!(users.0.granted("ann").unwrap().read.contains(b"a"));
-    users.root(AuthChange::RoleDelete { name: "ann".into() }).unwrap();
+    users
+        .root(AuthChange::RoleDelete { name: "ann".into() })
+        .unwrap();
     assert!(users.0.user("ann").unwrap().roles.is_empty());
     assert!(users.0.granted("ann").unwrap().read.is_empty());
-    users.root(AuthChange::RoleAdd { name: "ann".into() }).unwrap();
-    assert!(users.0.user("ann").unwrap().roles.is_empty(), "a new role with the same name is not granted");
+    users
+        .root(AuthChange::RoleAdd { name: "ann".into() })
+        .unwrap();
+    assert!(
+        users.0.user("ann").unwrap().roles.is_empty(),
+        "a new role with the same name is not granted"
+    );
 }
 
 /// `UserGrantRole`, `UserRevokeRole`
@@ -136,9 +198,18 @@ fn granting_twice_changes_nothing_and_revoking_needs_a_grant() {
     let revision = users.0.revision();
     users.root(grant_role("ann", "ann")).unwrap();
     assert_eq!(users.0.revision(), revision, "already granted");
-    assert_eq!(users.root(grant_role("ann", "none")), Err(AuthError::RoleNotFound));
-    assert_eq!(users.root(grant_role("none", "none")), Err(AuthError::UserNotFound));
-    let revoke = || AuthChange::UserRevokeRole { user: "ann".into(), role: "ann".into() };
+    assert_eq!(
+        users.root(grant_role("ann", "none")),
+        Err(AuthError::RoleNotFound)
+    );
+    assert_eq!(
+        users.root(grant_role("none", "none")),
+        Err(AuthError::UserNotFound)
+    );
+    let revoke = || AuthChange::UserRevokeRole {
+        user: "ann".into(),
+        role: "ann".into(),
+    };
     users.root(revoke()).unwrap();
     assert_eq!(users.root(revoke()), Err(AuthError::RoleNotGranted));
     assert_eq!(users.0.revision(), revision + 1);
@@ -157,13 +228,25 @@ fn grant_replaces_only_the_first_permission_of_a_key() {
             .collect()
     };
     use PermissionKind::{Read, ReadWrite, Write};
-    users.root(grant_permission("ann", permission(Write, "a", "c"))).unwrap();
-    users.root(grant_permission("ann", permission(ReadWrite, "a", "b"))).unwrap();
-    let expected = [("a", "c", Write), ("a", "b", Read), ("a", "b", ReadWrite), ("b", "", Read)];
+    users
+        .root(grant_permission("ann", permission(Write, "a", "c")))
+        .unwrap();
+    users
+        .root(grant_permission("ann", permission(ReadWrite, "a", "b")))
+        .unwrap();
+    let expected = [
+        ("a", "c", Write),
+        ("a", "b", Read),
+        ("a", "b", ReadWrite),
+        ("b", "", Read),
+    ];
     let expected = expected.map(|(key, end, kind)| (Bytes::from(key), Bytes::from(end), kind));
     assert_eq!(kinds(&users), expected);
-    let revoke =
-        || AuthChange::RoleRevokePermission { role: "ann".into(), key: "a".into(), range_end: "b".into() };
+    let revoke = || AuthChange::RoleRevokePermission {
+        role: "ann".into(),
+        key: "a".into(),
+        range_end: "b".into(),
+    };
     users.root(revoke()).unwrap();
     assert_eq!(users.root(revoke()), Err(AuthError::PermissionNotGranted));
     assert_eq!(kinds(&users), [expected[0].clone(), expected[3].clone()]);
@@ -176,39 +259,80 @@ fn permission_with_an_empty_range_is_refused() {
     users.user("ann", &[]);
     for (key, end) in [("", ""), ("", "\0"), ("b", "a"), ("b", "b")] {
         let refused = users.root(grant_permission("ann", read(key, end)));
-        assert_eq!(refused, Err(AuthError::InvalidManagement), "{key:?} {end:?}");
+        assert_eq!(
+            refused,
+            Err(AuthError::InvalidManagement),
+            "{key:?} {end:?}"
+        );
         // The range is checked before the role.
         let refused = users.root(grant_permission("none", read(key, end)));
         assert_eq!(refused, Err(AuthError::InvalidManagement));
     }
-    let missing = AuthChange::RoleGrantPermission { role: "none".into(), permission: None };
+    let missing = AuthChange::RoleGrantPermission {
+        role: "none".into(),
+        permission: None,
+    };
     assert_eq!(users.root(missing), Err(AuthError::PermissionNotGiven));
-    users.root(grant_permission("ann", read("b", "\0"))).unwrap();
+    users
+        .root(grant_permission("ann", read("b", "\0")))
+        .unwrap();
 }
 
 /// GHSA-xg4h-6gfc-h4m8: a permission on one key allowed ranges without end that start at this key.
 #[test]
 fn permission_on_one_key_does_not_cover_a_range() {
     let mut users = Users::enabled();
-    users.user("ann", &[read("a", ""), permission(PermissionKind::Unknown(7), "b", "\0")]);
+    users.user(
+        "ann",
+        &[
+            read("a", ""),
+            permission(PermissionKind::Unknown(7), "b", "\0"),
+        ],
+    );
     let granted = users.0.granted("ann").unwrap();
-    assert!(granted.read.contains_range(&KeyRange::new("a".into(), Bytes::new())));
+    assert!(
+        granted
+            .read
+            .contains_range(&KeyRange::new("a".into(), Bytes::new()))
+    );
     for end in ["\0", "b", "a\0\0"] {
-        assert!(!granted.read.contains_range(&KeyRange::new("a".into(), end.into())), "{end:?}");
+        assert!(
+            !granted
+                .read
+                .contains_range(&KeyRange::new("a".into(), end.into())),
+            "{end:?}"
+        );
     }
-    assert!(!granted.read.contains(b"b") && granted.write.is_empty(), "an unknown kind allows nothing");
+    assert!(
+        !granted.read.contains(b"b") && granted.write.is_empty(),
+        "an unknown kind allows nothing"
+    );
 }
 
 /// `getMergedPerms`
 #[test]
 fn permissions_of_all_roles_are_merged() {
     let mut users = Users::enabled();
-    users.user("ann", &[read("a", "b"), permission(PermissionKind::ReadWrite, "x", "\0")]);
+    users.user(
+        "ann",
+        &[
+            read("a", "b"),
+            permission(PermissionKind::ReadWrite, "x", "\0"),
+        ],
+    );
     users.user("bob", &[read("b", "c")]);
     users.root(grant_role("ann", "bob")).unwrap();
     let granted = users.0.granted("ann").unwrap();
-    assert!(granted.read.contains_range(&KeyRange::new("a".into(), "c".into())));
-    assert!(granted.write.contains_range(&KeyRange::new("xy".into(), "\0".into())));
+    assert!(
+        granted
+            .read
+            .contains_range(&KeyRange::new("a".into(), "c".into()))
+    );
+    assert!(
+        granted
+            .write
+            .contains_range(&KeyRange::new("xy".into(), "\0".into()))
+    );
     assert!(!granted.write.contains(b"a") && !granted.root);
     assert!(users.0.granted("root").unwrap().root);
     assert_eq!(users.0.granted("none"), None);
@@ -218,18 +342,31 @@ fn permissions_of_all_roles_are_merged() {
 #[test]
 fn only_users_with_a_password_get_a_token() {
     let mut users = Users::default();
-    let ask = |user: &str| AuthChange::Authenticate { user: user.into(), secret: "abc".into() };
+    let ask = |user: &str| AuthChange::Authenticate {
+        user: user.into(),
+        secret: "abc".into(),
+    };
     assert_eq!(users.apply_as("", ask("root")), Err(AuthError::NotEnabled));
     users = Users::enabled();
-    let no_password =
-        AuthChange::UserAdd { name: "cert".into(), password_hash: "hash".into(), no_password: true };
+    let no_password = AuthChange::UserAdd {
+        name: "cert".into(),
+        password_hash: "hash".into(),
+        no_password: true,
+    };
     users.root(no_password).unwrap();
     assert_eq!(users.0.user("cert").unwrap().password_hash, "");
     let revision = users.0.revision();
     for user in ["none", "cert", ""] {
-        assert_eq!(users.apply_as("", ask(user)), Err(AuthError::AuthenticationFailed), "{user}");
+        assert_eq!(
+            users.apply_as("", ask(user)),
+            Err(AuthError::AuthenticationFailed),
+            "{user}"
+        );
     }
-    let token = AuthOutcome::Authenticated { user: "root".into(), token: "abc.9".into() };
+    let token = AuthOutcome::Authenticated {
+        user: "root".into(),
+        token: "abc.9".into(),
+    };
     assert_eq!(users.apply_as("", ask("root")), Ok(token));
     assert_eq!(users.0.revision(), revision);
 }
@@ -248,7 +385,10 @@ fn password_change_revokes_tokens() {
     assert_eq!(users.0.user("ann").unwrap().password_hash, "other");
     assert!(users.0.user("ann").unwrap().roles.contains("ann"));
     assert_eq!(users.root(change(None)), Err(AuthError::NoPasswordUser));
-    assert_eq!(users.root(AuthChange::UserDelete { name: "ann".into() }), Ok(end));
+    assert_eq!(
+        users.root(AuthChange::UserDelete { name: "ann".into() }),
+        Ok(end)
+    );
     assert_eq!(users.root(change(None)), Err(AuthError::UserNotFound));
 }
 
@@ -257,7 +397,10 @@ fn every_change_outdates_the_version_while_enabled() {
     let mut users = Users::enabled();
     let version = users.0.version();
     assert!(!users.0.is_outdated(version) && !users.0.is_outdated(0));
-    assert!(users.0.is_outdated(AuthStore::OFF), "authentication was disabled");
+    assert!(
+        users.0.is_outdated(AuthStore::OFF),
+        "authentication was disabled"
+    );
     users.root(user_add("ann")).unwrap();
     assert!(users.0.is_outdated(version));
     users.root(AuthChange::Disable).unwrap();

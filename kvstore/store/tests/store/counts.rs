@@ -14,7 +14,10 @@ fn key(number: u32) -> Bytes {
 }
 
 fn put(number: u32) -> PutRequest {
-    PutRequest { key: key(number), ..PutRequest::default() }
+    PutRequest {
+        key: key(number),
+        ..PutRequest::default()
+    }
 }
 
 proptest! {

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use landbridge_kvstore_store::{
-    Compare, CompareOperator, CompareTarget, DeleteRequest, Event, Fields, KeyRange, KeyValue, LeaseId, Op,
-    PutRequest, RangeError, RangeRequest, Store, StoreBuilder, StoreError, TxnLimits, TxnRequest,
-    WatchFilter, WatchStep, Watcher,
+    Compare, CompareOperator, CompareTarget, DeleteRequest, Event, Fields, KeyRange, KeyValue,
+    LeaseId, Op, PutRequest, RangeError, RangeRequest, Store, StoreBuilder, StoreError, TxnLimits,
+    TxnRequest, WatchFilter, WatchStep, Watcher,
 };
 use proptest::prelude::*;
 
@@ -75,7 +75,10 @@ impl Model {
             .values()
             .filter(|kv| kv.mod_revision() == revision)
             .map(|kv| (own(kv.key()), Some(kv.clone())));
-        let deleted = before.keys().filter(|key| !after.contains_key(*key)).map(|key| (key.clone(), None));
+        let deleted = before
+            .keys()
+            .filter(|key| !after.contains_key(*key))
+            .map(|key| (key.clone(), None));
         put.chain(deleted).collect()
     }
 }
@@ -93,7 +96,8 @@ enum Step {
 }
 
 fn any_key() -> impl Strategy<Value = Bytes> {
-    prop::sample::select(vec!["a", "a/b", "a/c", "b", "b\0", "c", "\u{10ffff}"]).prop_map(Bytes::from)
+    prop::sample::select(vec!["a", "a/b", "a/c", "b", "b\0", "c", "\u{10ffff}"])
+        .prop_map(Bytes::from)
 }
 
 fn any_lease() -> impl Strategy<Value = LeaseId> {
@@ -149,7 +153,9 @@ fn any_step() -> impl Strategy<Value = Step> {
 fn run_step(store: &mut Store, model: &mut Model, step: &Step) {
     let lease_missing = |model: &Model, ops: &[Op]| {
         ops.iter().any(|op| match op {
-            Op::Put(put) => put.lease.is_some_and(|lease| !model.leases.contains_key(&lease)),
+            Op::Put(put) => put
+                .lease
+                .is_some_and(|lease| !model.leases.contains_key(&lease)),
             _ => false,
         })
     };
@@ -159,14 +165,24 @@ fn run_step(store: &mut Store, model: &mut Model, step: &Step) {
             let outcome = match op {
                 Op::Put(put) => store.put(put).map(drop),
                 Op::Delete(delete) => store.delete(delete).map(|response| {
-                    let expected: Vec<&KeyValue> =
-                        model.current().values().filter(|kv| delete.range.contains(kv.key())).collect();
+                    let expected: Vec<&KeyValue> = model
+                        .current()
+                        .values()
+                        .filter(|kv| delete.range.contains(kv.key()))
+                        .collect();
                     assert_eq!(response.deleted, i64::try_from(expected.len()).unwrap());
                     assert!(response.prev_kvs.iter().eq(expected));
                 }),
                 Op::Range(_) | Op::Txn(_) => unreachable!("not generated"),
             };
-            assert_eq!(outcome, if missing { Err(StoreError::LeaseNotFound) } else { Ok(()) });
+            assert_eq!(
+                outcome,
+                if missing {
+                    Err(StoreError::LeaseNotFound)
+                } else {
+                    Ok(())
+                }
+            );
             if !missing {
                 let mut keys = model.current().clone();
                 let changed = model.apply(&mut keys, op);
@@ -175,7 +191,9 @@ fn run_step(store: &mut Store, model: &mut Model, step: &Step) {
         }
         Step::Txn(txn) => {
             let holds = |compare: &Compare| {
-                let CompareTarget::Version(given) = compare.target else { unreachable!("not generated") };
+                let CompareTarget::Version(given) = compare.target else {
+                    unreachable!("not generated")
+                };
                 let mut versions: Vec<i64> = model
                     .current()
                     .values()
@@ -193,12 +211,19 @@ fn run_step(store: &mut Store, model: &mut Model, step: &Step) {
                 })
             };
             let succeeded = txn.compare.iter().all(holds);
-            let ops = if succeeded { &txn.success } else { &txn.failure };
+            let ops = if succeeded {
+                &txn.success
+            } else {
+                &txn.failure
+            };
             let missing = lease_missing(model, ops);
             match store.txn(txn, TxnLimits::default()) {
                 Ok(response) => {
                     assert!(!missing);
-                    assert_eq!((response.succeeded, response.responses.len()), (succeeded, ops.len()));
+                    assert_eq!(
+                        (response.succeeded, response.responses.len()),
+                        (succeeded, ops.len())
+                    );
                     let mut keys = model.current().clone();
                     let mut changed = false;
                     for op in ops {
@@ -214,7 +239,11 @@ fn run_step(store: &mut Store, model: &mut Model, step: &Step) {
             let exists = model.leases.contains_key(lease);
             assert_eq!(
                 store.grant_lease(*lease, 60),
-                if exists { Err(StoreError::LeaseExists) } else { Ok(()) }
+                if exists {
+                    Err(StoreError::LeaseExists)
+                } else {
+                    Ok(())
+                }
             );
             model.leases.insert(*lease, 60);
         }
@@ -222,7 +251,11 @@ fn run_step(store: &mut Store, model: &mut Model, step: &Step) {
             let exists = model.leases.remove(lease).is_some();
             assert_eq!(
                 store.revoke_lease(*lease),
-                if exists { Ok(()) } else { Err(StoreError::LeaseNotFound) }
+                if exists {
+                    Ok(())
+                } else {
+                    Err(StoreError::LeaseNotFound)
+                }
             );
             let mut keys = model.current().clone();
             keys.retain(|_, kv| kv.lease() != Some(*lease));
@@ -232,7 +265,11 @@ fn run_step(store: &mut Store, model: &mut Model, step: &Step) {
         Step::Compact(percent) => {
             let revision = model.revision() * i64::from(*percent) / 100;
             let compacted = store.compacted_revision();
-            let expected = if revision <= compacted { Err(RangeError::Compacted) } else { Ok(()) };
+            let expected = if revision <= compacted {
+                Err(RangeError::Compacted)
+            } else {
+                Ok(())
+            };
             assert_eq!(store.compact(revision), expected);
         }
         Step::Sweep(max_keys) => {
@@ -246,7 +283,12 @@ fn run_step(store: &mut Store, model: &mut Model, step: &Step) {
 
 fn read(store: &Store, revision: i64) -> Result<Vec<KeyValue>, StoreError> {
     let range = KeyRange::From(Bytes::from_static(b"\0"));
-    store.range(&RangeRequest { revision, ..RangeRequest::new(range) }).map(|response| response.kvs)
+    store
+        .range(&RangeRequest {
+            revision,
+            ..RangeRequest::new(range)
+        })
+        .map(|response| response.kvs)
 }
 
 /// Every readable revision has its keys, and reads of the others are refused.
@@ -260,15 +302,28 @@ fn check_reads(store: &Store, model: &Model) {
             }
         }
     }
-    assert_eq!(read(store, model.revision() + 1), Err(StoreError::Range(RangeError::Future)));
+    assert_eq!(
+        read(store, model.revision() + 1),
+        Err(StoreError::Range(RangeError::Future))
+    );
     for lease in store.leases() {
-        let keys = model.current().values().filter(|kv| kv.lease() == Some(lease)).map(KeyValue::key);
+        let keys = model
+            .current()
+            .values()
+            .filter(|kv| kv.lease() == Some(lease))
+            .map(KeyValue::key);
         assert!(store.lease_keys(lease).eq(keys));
     }
 }
 
 /// The watcher received exactly the changes of each revision, in order.
-fn check_watch(batches: &[(Event, Option<KeyValue>)], range: &KeyRange, model: &Model, from: i64, to: i64) {
+fn check_watch(
+    batches: &[(Event, Option<KeyValue>)],
+    range: &KeyRange,
+    model: &Model,
+    from: i64,
+    to: i64,
+) {
     let mut given: BTreeMap<i64, BTreeMap<Bytes, Option<KeyValue>>> = BTreeMap::new();
     let mut last = 0;
     for (event, previous) in batches {
@@ -279,30 +334,68 @@ fn check_watch(batches: &[(Event, Option<KeyValue>)], range: &KeyRange, model: &
         if let Some(previous) = previous {
             assert_eq!(Some(previous), before.get(event.key()));
         }
-        let repeated = given.entry(event.revision()).or_default().insert(own(event.key()), kv);
+        let repeated = given
+            .entry(event.revision())
+            .or_default()
+            .insert(own(event.key()), kv);
         // A transaction may delete a key twice, but only the first deletion is a change.
         assert!(repeated.is_none(), "{event:?}");
     }
     for revision in from..=to {
         let mut changes = model.changes(revision);
         changes.retain(|key, _| range.contains(key));
-        assert_eq!(given.remove(&revision).unwrap_or_default(), changes, "at {revision}");
+        assert_eq!(
+            given.remove(&revision).unwrap_or_default(),
+            changes,
+            "at {revision}"
+        );
     }
     assert!(given.is_empty(), "{given:?}");
 }
 
 /// Pages and counts of a range match the model at every revision.
 fn check_pages(store: &Store, model: &Model, range: &KeyRange) {
-    for (revision, keys) in (1..).zip(&model.revisions).filter(|(at, _)| *at >= store.compacted_revision()) {
-        let expected: Vec<&KeyValue> = keys.values().filter(|kv| range.contains(kv.key())).collect();
-        let request = RangeRequest { revision, ..RangeRequest::new(range.clone()) };
-        let count = store.range(&RangeRequest { count_only: true, ..request.clone() }).unwrap().count;
-        assert_eq!(count, i64::try_from(expected.len()).unwrap(), "at {revision}");
+    for (revision, keys) in (1..)
+        .zip(&model.revisions)
+        .filter(|(at, _)| *at >= store.compacted_revision())
+    {
+        let expected: Vec<&KeyValue> = keys
+            .values()
+            .filter(|kv| range.contains(kv.key()))
+            .collect();
+        let request = RangeRequest {
+            revision,
+            ..RangeRequest::new(range.clone())
+        };
+        let count = store
+            .range(&RangeRequest {
+                count_only: true,
+                ..request.clone()
+            })
+            .unwrap()
+            .count;
+        assert_eq!(
+            count,
+            i64::try_from(expected.len()).unwrap(),
+            "at {revision}"
+        );
         for limit in 1..4 {
-            let page = store.range(&RangeRequest { limit, ..request.clone() }).unwrap();
+            let page = store
+                .range(&RangeRequest {
+                    limit,
+                    ..request.clone()
+                })
+                .unwrap();
             let kept = usize::try_from(limit).unwrap().min(expected.len());
-            assert!(page.kvs.iter().eq(expected[..kept].iter().copied()), "at {revision}");
-            assert_eq!((page.count, page.more), (count, kept < expected.len()), "at {revision}");
+            assert!(
+                page.kvs.iter().eq(expected[..kept].iter().copied()),
+                "at {revision}"
+            );
+            assert_eq!(
+                (page.count, page.more),
+                (count, kept < expected.len()),
+                "at {revision}"
+            );
         }
     }
 }
@@ -321,7 +414,10 @@ fn rebuilt(store: &Store) -> Store {
     assert_eq!(copy.size_bytes(), swept.size_bytes());
     for revision in store.compacted_revision()..=store.revision() {
         let hash = store.hash_kv(revision).unwrap();
-        assert_eq!((copy.hash_kv(revision), swept.hash_kv(revision)), (Ok(hash), Ok(hash)));
+        assert_eq!(
+            (copy.hash_kv(revision), swept.hash_kv(revision)),
+            (Ok(hash), Ok(hash))
+        );
     }
     copy
 }

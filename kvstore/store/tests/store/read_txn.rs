@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use landbridge_kvstore_store::{
-    Compare, CompareOperator, CompareTarget, DeleteRequest, KeyRange, LeaseId, Op, PutRequest, RangeRequest,
-    Store, TxnLimits, TxnRequest,
+    Compare, CompareOperator, CompareTarget, DeleteRequest, KeyRange, LeaseId, Op, PutRequest,
+    RangeRequest, Store, TxnLimits, TxnRequest,
 };
 use proptest::prelude::*;
 
@@ -24,18 +24,31 @@ fn any_compare() -> impl Strategy<Value = Compare> {
         prop::sample::select(vec!["", "x", "y"])
             .prop_map(|value| CompareTarget::Value(Bytes::from_static(value.as_bytes()))),
     ];
-    (any_range(), operator, target).prop_map(|(range, operator, target)| Compare { range, operator, target })
+    (any_range(), operator, target).prop_map(|(range, operator, target)| Compare {
+        range,
+        operator,
+        target,
+    })
 }
 
 fn any_txn() -> impl Strategy<Value = TxnRequest> {
     let read = || {
-        (any_range(), 0i64..9)
-            .prop_map(|(range, revision)| Op::Range(RangeRequest { revision, ..RangeRequest::new(range) }))
+        (any_range(), 0i64..9).prop_map(|(range, revision)| {
+            Op::Range(RangeRequest {
+                revision,
+                ..RangeRequest::new(range)
+            })
+        })
     };
     let txn = |op: BoxedStrategy<Op>| {
         let ops = || prop::collection::vec(op.clone(), 0..3);
-        (prop::collection::vec(any_compare(), 0..2), ops(), ops())
-            .prop_map(|(compare, success, failure)| TxnRequest { compare, success, failure })
+        (prop::collection::vec(any_compare(), 0..2), ops(), ops()).prop_map(
+            |(compare, success, failure)| TxnRequest {
+                compare,
+                success,
+                failure,
+            },
+        )
     };
     let nested = txn(read().boxed()).prop_map(Op::Txn);
     txn(prop_oneof![3 => read(), 1 => nested].boxed())

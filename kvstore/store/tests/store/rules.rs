@@ -2,9 +2,9 @@
 
 use bytes::Bytes;
 use landbridge_kvstore_store::{
-    Compare, CompareOperator, CompareTarget, DeleteRequest, Event, Fields, KeyRange, KeyValue, LeaseId, Op,
-    OpResult, PutRequest, RangeError, RangeRequest, SortOrder, SortTarget, Store, StoreError, TxnLimits,
-    TxnRequest, WatchFilter, WatchStep, Watcher,
+    Compare, CompareOperator, CompareTarget, DeleteRequest, Event, Fields, KeyRange, KeyValue,
+    LeaseId, Op, OpResult, PutRequest, RangeError, RangeRequest, SortOrder, SortTarget, Store,
+    StoreError, TxnLimits, TxnRequest, WatchFilter, WatchStep, Watcher,
 };
 
 fn bytes(text: &'static str) -> Bytes {
@@ -12,11 +12,18 @@ fn bytes(text: &'static str) -> Bytes {
 }
 
 fn put(key: &'static str, value: &'static str) -> PutRequest {
-    PutRequest { key: bytes(key), value: bytes(value), ..PutRequest::default() }
+    PutRequest {
+        key: bytes(key),
+        value: bytes(value),
+        ..PutRequest::default()
+    }
 }
 
 fn delete(key: &'static str) -> DeleteRequest {
-    DeleteRequest { range: KeyRange::Single(bytes(key)), prev_kv: false }
+    DeleteRequest {
+        range: KeyRange::Single(bytes(key)),
+        prev_kv: false,
+    }
 }
 
 fn everything() -> KeyRange {
@@ -33,7 +40,11 @@ fn store_with(keys: &[(&'static str, &'static str)]) -> Store {
 
 fn keys_of(store: &Store, request: &RangeRequest) -> Vec<String> {
     let response = store.range(request).unwrap();
-    response.kvs.iter().map(|kv| String::from_utf8(kv.key().to_vec()).unwrap()).collect()
+    response
+        .kvs
+        .iter()
+        .map(|kv| String::from_utf8(kv.key().to_vec()).unwrap())
+        .collect()
 }
 
 #[test]
@@ -49,8 +60,10 @@ fn first_write_is_revision_two_and_equal_values_are_written_again() {
 fn empty_deletes_and_read_only_txns_keep_the_revision() {
     let mut store = store_with(&[("a", "x")]);
     assert_eq!(store.delete(&delete("b")).unwrap().deleted, 0);
-    let read =
-        TxnRequest { success: vec![Op::Range(RangeRequest::new(everything()))], ..TxnRequest::default() };
+    let read = TxnRequest {
+        success: vec![Op::Range(RangeRequest::new(everything()))],
+        ..TxnRequest::default()
+    };
     store.txn(&read, TxnLimits::default()).unwrap();
     assert_eq!(store.revision(), 2);
 }
@@ -61,19 +74,42 @@ fn recreated_key_starts_with_version_one() {
     store.delete(&delete("a")).unwrap();
     store.put(&put("a", "z")).unwrap();
     let kv = &store.range(&RangeRequest::new(everything())).unwrap().kvs[0];
-    assert_eq!((kv.version(), kv.create_revision(), kv.mod_revision()), (1, 5, 5));
+    assert_eq!(
+        (kv.version(), kv.create_revision(), kv.mod_revision()),
+        (1, 5, 5)
+    );
 }
 
 #[test]
 fn count_ignores_limit_and_revision_bounds() {
     let store = store_with(&[("a", "x"), ("b", "x"), ("c", "x")]);
-    let limited = store.range(&RangeRequest { limit: 2, ..RangeRequest::new(everything()) }).unwrap();
-    assert_eq!((limited.kvs.len(), limited.count, limited.more), (2, 3, true));
-    let exact = store.range(&RangeRequest { limit: 3, ..RangeRequest::new(everything()) }).unwrap();
+    let limited = store
+        .range(&RangeRequest {
+            limit: 2,
+            ..RangeRequest::new(everything())
+        })
+        .unwrap();
+    assert_eq!(
+        (limited.kvs.len(), limited.count, limited.more),
+        (2, 3, true)
+    );
+    let exact = store
+        .range(&RangeRequest {
+            limit: 3,
+            ..RangeRequest::new(everything())
+        })
+        .unwrap();
     assert_eq!((exact.kvs.len(), exact.more), (3, false));
-    let bounded =
-        store.range(&RangeRequest { min_mod_revision: 4, ..RangeRequest::new(everything()) }).unwrap();
-    assert_eq!((bounded.kvs.len(), bounded.count, bounded.more), (1, 3, false));
+    let bounded = store
+        .range(&RangeRequest {
+            min_mod_revision: 4,
+            ..RangeRequest::new(everything())
+        })
+        .unwrap();
+    assert_eq!(
+        (bounded.kvs.len(), bounded.count, bounded.more),
+        (1, 3, false)
+    );
 }
 
 /// etcd's lock recipe depends on this: the key that was created first holds the lock.
@@ -98,14 +134,36 @@ fn limit_applies_after_the_sort() {
 fn missing_key_compares_as_zero_and_never_by_value() {
     let store = &mut store_with(&[]);
     let mut holds = |operator, target| {
-        let compare = vec![Compare { range: KeyRange::Single(bytes("a")), operator, target }];
-        store.txn(&TxnRequest { compare, ..TxnRequest::default() }, TxnLimits::default()).unwrap().succeeded
+        let compare = vec![Compare {
+            range: KeyRange::Single(bytes("a")),
+            operator,
+            target,
+        }];
+        store
+            .txn(
+                &TxnRequest {
+                    compare,
+                    ..TxnRequest::default()
+                },
+                TxnLimits::default(),
+            )
+            .unwrap()
+            .succeeded
     };
-    assert!(!holds(CompareOperator::NotEqual, CompareTarget::Value(bytes("x"))));
-    assert!(!holds(CompareOperator::Equal, CompareTarget::Value(bytes(""))));
+    assert!(!holds(
+        CompareOperator::NotEqual,
+        CompareTarget::Value(bytes("x"))
+    ));
+    assert!(!holds(
+        CompareOperator::Equal,
+        CompareTarget::Value(bytes(""))
+    ));
     assert!(holds(CompareOperator::Equal, CompareTarget::ModRevision(0)));
     assert!(holds(CompareOperator::Equal, CompareTarget::Lease(0)));
-    assert!(holds(CompareOperator::Less, CompareTarget::CreateRevision(1)));
+    assert!(holds(
+        CompareOperator::Less,
+        CompareTarget::CreateRevision(1)
+    ));
 }
 
 #[test]
@@ -117,7 +175,10 @@ fn range_compare_must_hold_for_every_key() {
         target: CompareTarget::Value(bytes(value)),
     };
     let mut holds = |value| {
-        let request = TxnRequest { compare: vec![compare(value)], ..TxnRequest::default() };
+        let request = TxnRequest {
+            compare: vec![compare(value)],
+            ..TxnRequest::default()
+        };
         store.txn(&request, TxnLimits::default()).unwrap().succeeded
     };
     assert!(holds("z"));
@@ -132,7 +193,10 @@ fn operations_see_earlier_changes_but_compares_do_not() {
         operator: CompareOperator::Equal,
         target: CompareTarget::Version(0),
     };
-    let inner = TxnRequest { compare: vec![missing], ..TxnRequest::default() };
+    let inner = TxnRequest {
+        compare: vec![missing],
+        ..TxnRequest::default()
+    };
     let request = TxnRequest {
         success: vec![
             Op::Range(RangeRequest::new(everything())),
@@ -153,7 +217,11 @@ fn operations_see_earlier_changes_but_compares_do_not() {
         })
         .collect();
     assert_eq!(counts, [Some(0), None, Some(1), Some(1)]);
-    let revisions: Vec<i64> = response.responses.iter().map(|response| response.revision).collect();
+    let revisions: Vec<i64> = response
+        .responses
+        .iter()
+        .map(|response| response.revision)
+        .collect();
     assert_eq!(revisions, [1, 2, 2, 2]);
 }
 
@@ -162,19 +230,42 @@ fn failing_operation_fails_the_whole_txn() {
     let mut store = store_with(&[("a", "x")]);
     let lease = Some(LeaseId::new(7).unwrap());
     for (op, error) in [
-        (Op::Put(PutRequest { lease, ..put("c", "") }), StoreError::LeaseNotFound),
-        (Op::Put(PutRequest { ignore_value: true, ..put("c", "") }), StoreError::KeyNotFound),
         (
-            Op::Range(RangeRequest { revision: 9, ..RangeRequest::new(everything()) }),
+            Op::Put(PutRequest {
+                lease,
+                ..put("c", "")
+            }),
+            StoreError::LeaseNotFound,
+        ),
+        (
+            Op::Put(PutRequest {
+                ignore_value: true,
+                ..put("c", "")
+            }),
+            StoreError::KeyNotFound,
+        ),
+        (
+            Op::Range(RangeRequest {
+                revision: 9,
+                ..RangeRequest::new(everything())
+            }),
             StoreError::Range(RangeError::Future),
         ),
     ] {
-        let inner = TxnRequest { success: vec![op], ..TxnRequest::default() };
-        let request =
-            TxnRequest { success: vec![Op::Put(put("b", "y")), Op::Txn(inner)], ..TxnRequest::default() };
+        let inner = TxnRequest {
+            success: vec![op],
+            ..TxnRequest::default()
+        };
+        let request = TxnRequest {
+            success: vec![Op::Put(put("b", "y")), Op::Txn(inner)],
+            ..TxnRequest::default()
+        };
         assert_eq!(store.txn(&request, TxnLimits::default()), Err(error));
         assert_eq!(
-            (store.revision(), keys_of(&store, &RangeRequest::new(everything()))),
+            (
+                store.revision(),
+                keys_of(&store, &RangeRequest::new(everything()))
+            ),
             (2, vec!["a".to_owned()])
         );
     }
@@ -182,20 +273,46 @@ fn failing_operation_fails_the_whole_txn() {
 
 #[test]
 fn each_branch_may_change_a_key_once() {
-    let txn = |success: Vec<Op>| TxnRequest { success, ..TxnRequest::default() };
+    let txn = |success: Vec<Op>| TxnRequest {
+        success,
+        ..TxnRequest::default()
+    };
     let outcome = |request: &TxnRequest| Store::new().txn(request, TxnLimits::default()).map(drop);
-    let all = || Op::Delete(DeleteRequest { range: everything(), prev_kv: false });
-    let nested = |success, failure| Op::Txn(TxnRequest { success, failure, ..TxnRequest::default() });
+    let all = || {
+        Op::Delete(DeleteRequest {
+            range: everything(),
+            prev_kv: false,
+        })
+    };
+    let nested = |success, failure| {
+        Op::Txn(TxnRequest {
+            success,
+            failure,
+            ..TxnRequest::default()
+        })
+    };
     let a = || Op::Put(put("a", ""));
 
     assert_eq!(outcome(&txn(vec![a(), a()])), Err(StoreError::DuplicateKey));
-    assert_eq!(outcome(&txn(vec![a(), all()])), Err(StoreError::DuplicateKey));
-    assert_eq!(outcome(&txn(vec![all(), nested(vec![], vec![a()])])), Err(StoreError::DuplicateKey));
-    assert_eq!(outcome(&txn(vec![a(), nested(vec![], vec![a()])])), Err(StoreError::DuplicateKey));
+    assert_eq!(
+        outcome(&txn(vec![a(), all()])),
+        Err(StoreError::DuplicateKey)
+    );
+    assert_eq!(
+        outcome(&txn(vec![all(), nested(vec![], vec![a()])])),
+        Err(StoreError::DuplicateKey)
+    );
+    assert_eq!(
+        outcome(&txn(vec![a(), nested(vec![], vec![a()])])),
+        Err(StoreError::DuplicateKey)
+    );
     assert_eq!(outcome(&txn(vec![all(), all()])), Ok(()));
     assert_eq!(outcome(&txn(vec![nested(vec![a()], vec![a()])])), Ok(()));
     // The branch that is not selected is checked, too.
-    let not_taken = TxnRequest { failure: vec![a(), a()], ..TxnRequest::default() };
+    let not_taken = TxnRequest {
+        failure: vec![a(), a()],
+        ..TxnRequest::default()
+    };
     assert_eq!(outcome(&not_taken), Err(StoreError::DuplicateKey));
 }
 
@@ -205,17 +322,38 @@ fn nested_txns_share_the_remaining_operations() {
     let reads = |count| vec![Op::Range(RangeRequest::new(everything())); count];
     let outcome = |request: &TxnRequest| Store::new().txn(request, limits).map(drop);
     assert_eq!(
-        outcome(&TxnRequest { success: reads(2), failure: reads(2), ..TxnRequest::default() }),
+        outcome(&TxnRequest {
+            success: reads(2),
+            failure: reads(2),
+            ..TxnRequest::default()
+        }),
         Ok(())
     );
     assert_eq!(
-        outcome(&TxnRequest { success: reads(3), ..TxnRequest::default() }),
+        outcome(&TxnRequest {
+            success: reads(3),
+            ..TxnRequest::default()
+        }),
         Err(StoreError::TooManyOps)
     );
-    let nested = |count| Op::Txn(TxnRequest { success: reads(count), ..TxnRequest::default() });
-    assert_eq!(outcome(&TxnRequest { success: vec![nested(1)], ..TxnRequest::default() }), Ok(()));
+    let nested = |count| {
+        Op::Txn(TxnRequest {
+            success: reads(count),
+            ..TxnRequest::default()
+        })
+    };
     assert_eq!(
-        outcome(&TxnRequest { success: vec![nested(2)], ..TxnRequest::default() }),
+        outcome(&TxnRequest {
+            success: vec![nested(1)],
+            ..TxnRequest::default()
+        }),
+        Ok(())
+    );
+    assert_eq!(
+        outcome(&TxnRequest {
+            success: vec![nested(2)],
+            ..TxnRequest::default()
+        }),
         Err(StoreError::TooManyOps)
     );
 }
@@ -227,10 +365,25 @@ fn put_detaches_the_lease_unless_it_ignores_it() {
     store.grant_lease(one, 10).unwrap();
     store.grant_lease(two, 10).unwrap();
     let attached = |store: &Store| [one, two].map(|lease| store.lease_keys(lease).count());
-    store.put(&PutRequest { lease: Some(one), ..put("a", "x") }).unwrap();
-    store.put(&PutRequest { ignore_lease: true, ..put("a", "y") }).unwrap();
+    store
+        .put(&PutRequest {
+            lease: Some(one),
+            ..put("a", "x")
+        })
+        .unwrap();
+    store
+        .put(&PutRequest {
+            ignore_lease: true,
+            ..put("a", "y")
+        })
+        .unwrap();
     assert_eq!(attached(&store), [1, 0]);
-    store.put(&PutRequest { lease: Some(two), ..put("a", "z") }).unwrap();
+    store
+        .put(&PutRequest {
+            lease: Some(two),
+            ..put("a", "z")
+        })
+        .unwrap();
     assert_eq!(attached(&store), [0, 1]);
     store.put(&put("a", "z")).unwrap();
     assert_eq!(attached(&store), [0, 0]);
@@ -244,13 +397,23 @@ fn revoked_lease_deletes_its_keys_in_order_at_one_revision() {
     let lease = LeaseId::new(1).unwrap();
     store.grant_lease(lease, 10).unwrap();
     for key in ["b", "c", "a"] {
-        store.put(&PutRequest { lease: Some(lease), ..put(key, "") }).unwrap();
+        store
+            .put(&PutRequest {
+                lease: Some(lease),
+                ..put(key, "")
+            })
+            .unwrap();
     }
     let mut watcher = Watcher::new(&store, everything(), 0, WatchFilter::default(), false);
     store.revoke_lease(lease).unwrap();
-    let WatchStep::Events(batch) = watcher.step(&store) else { panic!("no events") };
-    let deleted: Vec<(&[u8], i64)> =
-        batch.events.iter().map(|(event, _)| (event.key(), event.revision())).collect();
+    let WatchStep::Events(batch) = watcher.step(&store) else {
+        panic!("no events")
+    };
+    let deleted: Vec<(&[u8], i64)> = batch
+        .events
+        .iter()
+        .map(|(event, _)| (event.key(), event.revision()))
+        .collect();
     assert_eq!(deleted, [(&b"a"[..], 5), (&b"b"[..], 5), (&bytes("c"), 5)]);
     assert_eq!((store.revision(), batch.revision), (5, 5));
 }
@@ -261,15 +424,29 @@ fn compacted_revision_itself_is_readable_and_watchable() {
     store.delete(&delete("a")).unwrap();
     store.put(&put("b", "z")).unwrap();
     store.compact(4).unwrap();
-    let at = |revision| store.range(&RangeRequest { revision, ..RangeRequest::new(everything()) });
+    let at = |revision| {
+        store.range(&RangeRequest {
+            revision,
+            ..RangeRequest::new(everything())
+        })
+    };
     assert_eq!(at(4).unwrap().count, 0);
     assert_eq!(at(3), Err(StoreError::Range(RangeError::Compacted)));
     let watch = |start| Watcher::new(&store, everything(), start, WatchFilter::default(), true);
     assert_eq!(watch(3).step(&store), WatchStep::Compacted(4));
     // The deletion at that revision is still delivered, but not the deleted version.
-    let WatchStep::Events(batch) = watch(4).step(&store) else { panic!("no events") };
-    let deletion = Fields { key: b"a", mod_revision: 4, ..Fields::default() };
-    assert_eq!(batch.events[0], (Event::new(KeyValue::new(&deletion)), None));
+    let WatchStep::Events(batch) = watch(4).step(&store) else {
+        panic!("no events")
+    };
+    let deletion = Fields {
+        key: b"a",
+        mod_revision: 4,
+        ..Fields::default()
+    };
+    assert_eq!(
+        batch.events[0],
+        (Event::new(KeyValue::new(&deletion)), None)
+    );
     assert_eq!(batch.events.len(), 2);
 }
 
@@ -278,8 +455,15 @@ fn put_of_an_empty_value_is_not_a_deletion() {
     let mut store = store_with(&[]);
     let mut watcher = Watcher::new(&store, everything(), 0, WatchFilter::default(), false);
     store.put(&put("a", "")).unwrap();
-    let WatchStep::Events(batch) = watcher.step(&store) else { panic!("no events") };
-    assert!(batch.events[0].0.put().is_some_and(|kv| kv.value().is_empty()));
+    let WatchStep::Events(batch) = watcher.step(&store) else {
+        panic!("no events")
+    };
+    assert!(
+        batch.events[0]
+            .0
+            .put()
+            .is_some_and(|kv| kv.value().is_empty())
+    );
 }
 
 #[test]
@@ -316,17 +500,30 @@ fn events_contain_the_previous_version() {
     let mut store = store_with(&[("a", "x"), ("a", "y")]);
     store.delete(&delete("a")).unwrap();
     let mut watcher = Watcher::new(&store, everything(), 2, WatchFilter::default(), true);
-    let WatchStep::Events(batch) = watcher.step(&store) else { panic!("no events") };
-    let previous: Vec<Option<&[u8]>> =
-        batch.events.iter().map(|(_, previous)| previous.as_ref().map(KeyValue::value)).collect();
+    let WatchStep::Events(batch) = watcher.step(&store) else {
+        panic!("no events")
+    };
+    let previous: Vec<Option<&[u8]>> = batch
+        .events
+        .iter()
+        .map(|(_, previous)| previous.as_ref().map(KeyValue::value))
+        .collect();
     assert_eq!(previous, [None, Some(&b"x"[..]), Some(&b"y"[..])]);
 }
 
 #[test]
 fn filtered_events_count_as_delivered() {
     let mut store = store_with(&[]);
-    let mut watcher =
-        Watcher::new(&store, everything(), 0, WatchFilter { no_put: true, no_delete: false }, false);
+    let mut watcher = Watcher::new(
+        &store,
+        everything(),
+        0,
+        WatchFilter {
+            no_put: true,
+            no_delete: false,
+        },
+        false,
+    );
     store.put(&put("a", "")).unwrap();
     assert_eq!(watcher.step(&store), WatchStep::UpToDate(2));
     store.compact(2).unwrap();
@@ -344,8 +541,23 @@ fn empty_key_is_an_error_and_inverted_range_is_empty() {
         Err(StoreError::EmptyKey)
     );
     let inverted = KeyRange::new(bytes("b"), bytes("a"));
-    assert_eq!(store.range(&RangeRequest::new(inverted.clone())).unwrap().count, 0);
-    assert_eq!(store.delete(&DeleteRequest { range: inverted, prev_kv: false }).unwrap().deleted, 0);
+    assert_eq!(
+        store
+            .range(&RangeRequest::new(inverted.clone()))
+            .unwrap()
+            .count,
+        0
+    );
+    assert_eq!(
+        store
+            .delete(&DeleteRequest {
+                range: inverted,
+                prev_kv: false
+            })
+            .unwrap()
+            .deleted,
+        0
+    );
 }
 
 /// A slow reader keeps the events of one step in memory, even after the history has removed them.
@@ -355,13 +567,22 @@ fn watch_step_is_bounded_in_bytes_but_returns_whole_revisions() {
     let mut store = Store::new();
     for _ in 0..20 {
         let value = vec![0; MIB].into();
-        store.put(&PutRequest { key: bytes("a"), value, ..PutRequest::default() }).unwrap();
+        store
+            .put(&PutRequest {
+                key: bytes("a"),
+                value,
+                ..PutRequest::default()
+            })
+            .unwrap();
     }
     let mut watcher = Watcher::new(&store, everything(), 2, WatchFilter::default(), true);
     let mut revisions = Vec::new();
     while let WatchStep::Events(batch) = watcher.step(&store) {
-        let held: usize =
-            batch.events.iter().map(|(_, previous)| MIB + previous.as_ref().map_or(0, |_| MIB)).sum();
+        let held: usize = batch
+            .events
+            .iter()
+            .map(|(_, previous)| MIB + previous.as_ref().map_or(0, |_| MIB))
+            .sum();
         assert!(held <= 6 * MIB, "{held}");
         revisions.extend(batch.events.iter().map(|(event, _)| event.revision()));
         assert_eq!(revisions.last(), Some(&batch.revision));

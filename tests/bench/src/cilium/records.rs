@@ -24,7 +24,11 @@ use crate::mesh::records::{Record, Size, identity_of, name_of};
 use crate::report::{Goal, Row};
 use crate::usage::{self, ChangeMeter};
 
-const SIZE: Size = Size { clusters: 25, nodes: 100, endpoints: 10_000 };
+const SIZE: Size = Size {
+    clusters: 25,
+    nodes: 100,
+    endpoints: 10_000,
+};
 /// The numbers of clusters that have records at each measurement.
 const STAGES: [usize; 2] = [5, 25];
 const CHANGES: usize = 500;
@@ -61,21 +65,37 @@ fn measure_ours() -> Result<Vec<Figure>> {
     let agent = Agent::start(&Programs::beside_this()?.agent(), store)?;
     let open = || -> Result<Lookup> {
         let ipcache = PinnedIpcache::open(&agent.store.host.bpf_folder()?)?;
-        Ok(Box::new(move |address| Some(ipcache.get(&address.into()).ok()??.identity)))
+        Ok(Box::new(move |address| {
+            Some(ipcache.get(&address.into()).ok()??.identity)
+        }))
     };
     let store = (&agent.store.host, agent.store.etcd.endpoint.as_str());
-    Reader { pid: agent.process.id(), store, open: &open, map_memory_mib: &|| agent.map_memory_mib() }
-        .measure()
+    Reader {
+        pid: agent.process.id(),
+        store,
+        open: &open,
+        map_memory_mib: &|| agent.map_memory_mib(),
+    }
+    .measure()
 }
 
 fn measure_cilium(clusters: &TwoClusters) -> Result<Vec<Figure>> {
     let host = clusters.b.control_plane();
-    let url = format!("http://{}:2579", host.address().context("a node has an address")?);
-    let member = EtcdMember::new(url.clone(), "http://127.0.0.1:2580".to_owned(), clusters.file("simulated"));
+    let url = format!(
+        "http://{}:2579",
+        host.address().context("a node has an address")?
+    );
+    let member = EtcdMember::new(
+        url.clone(),
+        "http://127.0.0.1:2580".to_owned(),
+        clusters.file("simulated"),
+    );
     let mut etcd = member.spawn(host.command(requirement::etcd().context("there is no etcd")?)?)?;
     etcd.wait_until_ready()?;
     with_client(host, &url, async |client| write(client, configs()).await)?;
-    let files = SIZE.numbers().map(|number| (name_of(number).to_string(), format!("endpoints: [{url:?}]")));
+    let files = SIZE
+        .numbers()
+        .map(|number| (name_of(number).to_string(), format!("endpoints: [{url:?}]")));
     let patch = json!({"stringData": files.collect::<Value>()}).to_string();
     clusters.b.kubectl(&[
         "patch",
@@ -90,13 +110,20 @@ fn measure_cilium(clusters: &TwoClusters) -> Result<Vec<Figure>> {
         "get pods -n kube-system -l k8s-app=cilium --field-selector=spec.nodeName=b2 --output=name",
     )?;
     try_wait_until("Cilium to read all clusters", TIMEOUT, || {
-        let status =
-            kubectl(&clusters.b, &format!("exec -n kube-system {} -- cilium-dbg status", pod.trim()));
-        status
-            .is_ok_and(|status| status.contains(&format!("{0}/{0} remote clusters ready", SIZE.clusters + 1)))
+        let status = kubectl(
+            &clusters.b,
+            &format!("exec -n kube-system {} -- cilium-dbg status", pod.trim()),
+        );
+        status.is_ok_and(|status| {
+            status.contains(&format!("{0}/{0} remote clusters ready", SIZE.clusters + 1))
+        })
     })?;
 
-    let pid = clusters.lab.host("b2")?.find_process("cilium-agent").context("Cilium's agent has ended")?;
+    let pid = clusters
+        .lab
+        .host("b2")?
+        .find_process("cilium-agent")
+        .context("Cilium's agent has ended")?;
     let pins = PathBuf::from(format!("/proc/{pid}/root/sys/fs/bpf/tc/globals"));
     let open = || -> Result<Lookup> {
         // `ipcache_key` and `remote_endpoint_info` in Cilium's bpf/lib/eps.h: cluster, padding, family and address; identity first.
@@ -111,24 +138,46 @@ fn measure_cilium(clusters: &TwoClusters) -> Result<Vec<Figure>> {
         }))
     };
     let map_memory_mib = || Ok(f64::from(u32::try_from(memory_of_maps(&pins)? >> 10)?) / 1024.0);
-    Reader { pid, store: (host, &url), open: &open, map_memory_mib: &map_memory_mib }.measure()
+    Reader {
+        pid,
+        store: (host, &url),
+        open: &open,
+        map_memory_mib: &map_memory_mib,
+    }
+    .measure()
 }
 
 /// The records that make the simulated clusters known.
 fn configs() -> Vec<Record> {
     SIZE.numbers()
-        .flat_map(|number| Size { nodes: 0, endpoints: 0, ..SIZE }.records_of(number, Layout::Cache))
+        .flat_map(|number| {
+            Size {
+                nodes: 0,
+                endpoints: 0,
+                ..SIZE
+            }
+            .records_of(number, Layout::Cache)
+        })
         .collect()
 }
 
 /// Cilium connects again and reads all records anew if it misses this for two minutes.
 async fn beat(client: &mut Client) -> Result<()> {
-    write(client, vec![("cilium/.heartbeat".to_owned(), b"2026-10-01T08:00:00Z".to_vec())]).await.map(drop)
+    write(
+        client,
+        vec![(
+            "cilium/.heartbeat".to_owned(),
+            b"2026-10-01T08:00:00Z".to_vec(),
+        )],
+    )
+    .await
+    .map(drop)
 }
 
 impl Reader<'_> {
     fn measure(&self) -> Result<Vec<Figure>> {
-        let (numbers, third): (Vec<_>, _) = (SIZE.numbers().collect(), Goal::RatioAtMost(1.0 / 3.0));
+        let (numbers, third): (Vec<_>, _) =
+            (SIZE.numbers().collect(), Goal::RatioAtMost(1.0 / 3.0));
         let (mut figures, mut seconds, mut done) = (Vec::new(), 0.0, 0);
         for stage in STAGES {
             let meter = ChangeMeter::new(self.pid)?;
@@ -137,8 +186,18 @@ impl Reader<'_> {
             let pods = format!("{},000 remote pods", stage * SIZE.endpoints / 1000);
             let (process, maps) = (process_memory_mib(self.pid)?, (self.map_memory_mib)()?);
             figures.extend([
-                (format!("memory of agent and maps, {pods}"), "MiB", third, process + maps),
-                (format!("memory of the maps alone, {pods}"), "MiB", Goal::None, maps),
+                (
+                    format!("memory of agent and maps, {pods}"),
+                    "MiB",
+                    third,
+                    process + maps,
+                ),
+                (
+                    format!("memory of the maps alone, {pods}"),
+                    "MiB",
+                    Goal::None,
+                    maps,
+                ),
                 (format!("CPU time to take in {pods}"), "s", third, seconds),
                 (
                     format!("CPU at rest, {pods}"),
@@ -149,7 +208,12 @@ impl Reader<'_> {
             ]);
         }
         let name = "p99 from a changed record to the ipcache".to_owned();
-        figures.push((name, "ms", Goal::RatioAtMost(1.0 / super::NOISE), self.p99_ms(&numbers)?));
+        figures.push((
+            name,
+            "ms",
+            Goal::RatioAtMost(1.0 / super::NOISE),
+            self.p99_ms(&numbers)?,
+        ));
         Ok(figures)
     }
 
@@ -167,12 +231,20 @@ impl Reader<'_> {
             with_client(host, url, beat)?;
             let is_calm = usage::cpu_share(self.pid, Duration::from_secs(3))? < 0.3;
             let lookup = (self.open)()?;
-            let has =
-                |number, pod| lookup(SIZE.address(number, pod).0) == Some(identity_of(number, pod / 10).0);
-            if is_calm && numbers.iter().all(|number| (0..SIZE.endpoints).all(|pod| has(*number, pod))) {
+            let has = |number, pod| {
+                lookup(SIZE.address(number, pod).0) == Some(identity_of(number, pod / 10).0)
+            };
+            if is_calm
+                && numbers
+                    .iter()
+                    .all(|number| (0..SIZE.endpoints).all(|pod| has(*number, pod)))
+            {
                 return Ok(());
             }
-            ensure!(start.elapsed() < INTAKE_TIMEOUT, "the ipcache lacks pods after {INTAKE_TIMEOUT:?}");
+            ensure!(
+                start.elapsed() < INTAKE_TIMEOUT,
+                "the ipcache lacks pods after {INTAKE_TIMEOUT:?}"
+            );
         }
     }
 
@@ -185,8 +257,13 @@ impl Reader<'_> {
             for (pod, number) in (0..CHANGES).zip(numbers.iter().copied().cycle()) {
                 write(client, vec![SIZE.endpoint(number, pod, 1, Layout::Cache)]).await?;
                 let start = Instant::now();
-                while lookup(SIZE.address(number, pod).0) != Some(identity_of(number, pod / 10 + 1).0) {
-                    ensure!(start.elapsed() < TIMEOUT, "a change has not reached the ipcache");
+                while lookup(SIZE.address(number, pod).0)
+                    != Some(identity_of(number, pod / 10 + 1).0)
+                {
+                    ensure!(
+                        start.elapsed() < TIMEOUT,
+                        "a change has not reached the ipcache"
+                    );
                     sleep(POLL_INTERVAL);
                 }
                 times.push(start.elapsed());

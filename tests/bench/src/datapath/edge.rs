@@ -10,14 +10,16 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use landbridge_bpf_loader::maps::{
-    Address, Backend, IpcacheEntry, KeyForms, NodeNumber, PeerKind, PolicyEntry, PolicyKey, PolicySet,
-    PolicyVerdict, ServiceKey, ServiceSettings, identity,
+    Address, Backend, IpcacheEntry, KeyForms, NodeNumber, PeerKind, PolicyEntry, PolicyKey,
+    PolicySet, PolicyVerdict, ServiceKey, ServiceSettings, identity,
 };
 use landbridge_bpf_loader::{Datapath, MapSizes};
 use landbridge_lab::Host;
 
 use super::kube_proxy::{self, SERVICE_PORT, service_address};
-use super::node::{BACKEND_PORTS, Network, PEER, Routing, add_other_node, feed, ip, load_datapath, v4};
+use super::node::{
+    BACKEND_PORTS, Network, PEER, Routing, add_other_node, feed, ip, load_datapath, v4,
+};
 use super::{Scale, packet_filters};
 use crate::report::{Report, write_section};
 
@@ -39,13 +41,20 @@ pub(crate) struct Args {
 
 impl Args {
     pub(crate) fn measure(self) -> Result<Report> {
-        let scale = Scale { repeats: self.repeats, time: Duration::from_millis(400) };
+        let scale = Scale {
+            repeats: self.repeats,
+            time: Duration::from_millis(400),
+        };
         let peer = format!("{}; native XDP on veth, no real card", packet_filters()?);
         // `packets` pins this thread, and so the processes that it starts.
         let (of_clients, of_packets) = (clients::rows(scale)?, packets::rows(scale)?);
         let command = format!("cargo xtask bench edge --repeats {}", self.repeats);
-        let report =
-            Report { bench: "edge", peer, command, rows: of_packets.into_iter().chain(of_clients).collect() };
+        let report = Report {
+            bench: "edge",
+            peer,
+            command,
+            rows: of_packets.into_iter().chain(of_clients).collect(),
+        };
         if self.write {
             write_section("edge", &report)?;
         }
@@ -65,7 +74,11 @@ impl Cluster {
     fn without_services() -> Result<Self> {
         eprintln!("starting a cluster");
         let network = Network::start(2, 2)?;
-        let cluster = Self { backends: network.backends(2, 2)?, network, datapaths: Vec::new() };
+        let cluster = Self {
+            backends: network.backends(2, 2)?,
+            network,
+            datapaths: Vec::new(),
+        };
         let (wan, node) = (cluster.host("wan")?, cluster.address("a1")?);
         ip(&wan, &format!("route add {} via {node}\n", service().ip()))?;
         wan.inside(|| std::fs::write("/proc/sys/net/ipv4/ip_local_port_range", "1024 65000"))??;
@@ -78,7 +91,12 @@ impl Cluster {
             let node = cluster.host(node)?;
             restore(&node, &kube_proxy::iptables(SERVICES, &cluster.backends))?;
             // Otherwise reset connections fill the connection table during a measurement.
-            node.inside(|| std::fs::write("/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_close", "1"))??;
+            node.inside(|| {
+                std::fs::write(
+                    "/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_close",
+                    "1",
+                )
+            })??;
         }
         Ok(cluster)
     }
@@ -86,19 +104,26 @@ impl Cluster {
     fn with_landbridge(routing: Routing) -> Result<Self> {
         let mut cluster = Self::without_services()?;
         for (own, other) in [(1, 2), (2, 1)] {
-            let mut datapath = load_datapath(&cluster.network, own, 2, routing, MapSizes::default())?;
+            let mut datapath =
+                load_datapath(&cluster.network, own, 2, routing, MapSizes::default())?;
             add_other_node(&cluster.network, &mut datapath, other, 2)?;
             let [own, other] = [own, other].map(|number| cluster.host(&format!("a{number}")));
             let [own, other] =
                 [own?, other?].map(|host| host.node_addresses().context("a node has addresses"));
             let (own, other) = (own?, other?);
             for (address, node) in [(other.router(), PEER), (other.underlay(), NodeNumber::NONE)] {
-                datapath
-                    .ipcache()
-                    .upsert(&v4(address).into(), &IpcacheEntry { identity: identity::REMOTE_NODE, node })?;
+                datapath.ipcache().upsert(
+                    &v4(address).into(),
+                    &IpcacheEntry {
+                        identity: identity::REMOTE_NODE,
+                        node,
+                    },
+                )?;
             }
             datapath.set_tunnel_sources([v4(own.underlay()).into(), Address::default()])?;
-            datapath.dsr_senders().upsert(&v4(other.underlay()).into(), &0)?;
+            datapath
+                .dsr_senders()
+                .upsert(&v4(other.underlay()).into(), &0)?;
             allow_outsiders(&mut datapath)?;
             cluster.datapaths.push(datapath);
         }
@@ -108,7 +133,12 @@ impl Cluster {
     }
 
     /// Changes a service at a1, as an agent or kube-proxy does.
-    fn set_backends(&mut self, number: u32, backends: &[SocketAddrV4], has_dsr: bool) -> Result<()> {
+    fn set_backends(
+        &mut self,
+        number: u32,
+        backends: &[SocketAddrV4],
+        has_dsr: bool,
+    ) -> Result<()> {
         let Some(datapath) = self.datapaths.first_mut() else {
             return restore(
                 &self.host("a1")?,
@@ -129,7 +159,10 @@ impl Cluster {
             };
             datapath.services().set(
                 key,
-                ServiceSettings { service: number + 1, ..ServiceSettings::default() },
+                ServiceSettings {
+                    service: number + 1,
+                    ..ServiceSettings::default()
+                },
                 &backends,
             )?;
         }
@@ -141,13 +174,18 @@ impl Cluster {
     }
 
     fn address(&self, name: &str) -> Result<Ipv4Addr> {
-        Ok(v4(self.host(name)?.addresses().context("the host has addresses")?))
+        Ok(v4(self
+            .host(name)?
+            .addresses()
+            .context("the host has addresses")?))
     }
 
     /// Returns the counters of an interface.
     fn statistics(&self, host: &str, interface: &str) -> Result<serde_json::Value> {
-        let output =
-            self.host(host)?.run("ip", ["-json", "-statistics", "link", "show", "dev", interface])?;
+        let output = self.host(host)?.run(
+            "ip",
+            ["-json", "-statistics", "link", "show", "dev", interface],
+        )?;
         Ok(serde_json::from_slice::<serde_json::Value>(&output.stdout)?[0]["stats64"].take())
     }
 }
@@ -158,7 +196,12 @@ fn service() -> SocketAddr {
 
 /// The other variant, `iptables-nft`, needs minutes to load the rules.
 fn restore(node: &Host, rules: &str) -> Result<()> {
-    feed(node, "iptables-legacy-restore", &["--wait", "5", "--noflush"], rules)
+    feed(
+        node,
+        "iptables-legacy-restore",
+        &["--wait", "5", "--noflush"],
+        rules,
+    )
 }
 
 /// Opens the ports of the backends, and one more, for all clients. Policies stay enforced.
@@ -173,9 +216,13 @@ fn allow_outsiders(datapath: &mut Datapath) -> Result<()> {
             kind,
             ..PolicyKey::default()
         };
-        datapath
-            .policy()
-            .upsert(&key, &PolicyEntry { verdict: PolicyVerdict::Allow as u8, ..PolicyEntry::default() })?;
+        datapath.policy().upsert(
+            &key,
+            &PolicyEntry {
+                verdict: PolicyVerdict::Allow as u8,
+                ..PolicyEntry::default()
+            },
+        )?;
     }
     let rules: Vec<_> = datapath.policy().entries()?.into_keys().collect();
     for (address, mut endpoint) in datapath.endpoints().entries()? {

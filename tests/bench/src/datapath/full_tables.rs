@@ -23,9 +23,19 @@ impl Contender {
         let network = Network::start(2, 1)?;
         let mut datapath = load_datapath(&network, 1, 1, Routing::Overlay, MapSizes::default())?;
         for (address, pod) in datapath.endpoints().entries()? {
-            datapath.endpoints().upsert(&address, &Endpoint { egress: PolicySet::NOT_ENFORCED, ..pod })?;
+            datapath.endpoints().upsert(
+                &address,
+                &Endpoint {
+                    egress: PolicySet::NOT_ENFORCED,
+                    ..pod
+                },
+            )?;
         }
-        Ok(Self { server: network.backends(2, 1)?[0].into(), network, datapath })
+        Ok(Self {
+            server: network.backends(2, 1)?[0].into(),
+            network,
+            datapath,
+        })
     }
 
     /// Calls ports that refuse, until the table of connections is 90 % full. That of masquerading is smaller.
@@ -33,9 +43,14 @@ impl Contender {
         let size = MapSizes::default().connections as usize;
         let (pod, server) = (self.network.lab.host("a1p1")?, self.server.ip());
         for _ in 0..20 {
-            pod.inside(|| (10_000..40_000).for_each(|port| drop(TcpStream::connect((server, port)))))?;
+            pod.inside(|| {
+                (10_000..40_000).for_each(|port| drop(TcpStream::connect((server, port))))
+            })?;
             if self.datapath.connections().entries()?.len() >= size / 10 * 9 {
-                ensure!(!self.datapath.masquerade().entries()?.is_empty(), "nothing is masqueraded");
+                ensure!(
+                    !self.datapath.masquerade().entries()?.is_empty(),
+                    "nothing is masqueraded"
+                );
                 return Ok(());
             }
         }
@@ -43,7 +58,13 @@ impl Contender {
     }
 
     fn rate(&self, scale: Scale) -> Result<f64> {
-        Ok(client(&self.network.lab.host("a1p1")?, Mode::Connect, self.server, scale.time)?.rate)
+        Ok(client(
+            &self.network.lab.host("a1p1")?,
+            Mode::Connect,
+            self.server,
+            scale.time,
+        )?
+        .rate)
     }
 }
 
@@ -58,5 +79,10 @@ pub(super) fn row(scale: Scale) -> Result<Row> {
         ours.push(full.rate(scale)?);
     }
     let metric = "masqueraded connect and close, tables 90 % full vs empty";
-    Ok(Row::new(metric, "/s", (Some(median(ours)), Some(median(peer))), Goal::RatioAtLeast(0.95)))
+    Ok(Row::new(
+        metric,
+        "/s",
+        (Some(median(ours)), Some(median(peer))),
+        Goal::RatioAtLeast(0.95),
+    ))
 }

@@ -118,7 +118,11 @@ fn iptables_service(service: Service<'_>, chains: &mut String, rules: &mut Strin
         let left = backends.len() - place as usize;
         let endpoint = format!("KUBE-SEP-{number:014X}{place:02X}");
         let _ = writeln!(chains, ":{endpoint} - [0:0]");
-        let share = if left > 1 { probability(left) } else { String::new() };
+        let share = if left > 1 {
+            probability(left)
+        } else {
+            String::new()
+        };
         let _ = writeln!(
             rules,
             r#"-A KUBE-SVC-{number:016X} -m comment --comment "{name}:http -> {backend}" {share}-j {endpoint}
@@ -132,7 +136,10 @@ fn iptables_service(service: Service<'_>, chains: &mut String, rules: &mut Strin
 /// Returns the condition that selects one of `left` backends.
 fn probability(left: usize) -> String {
     let left = u32::try_from(left).unwrap_or(u32::MAX);
-    format!("-m statistic --mode random --probability {:.10} ", 1.0 / f64::from(left))
+    format!(
+        "-m statistic --mode random --probability {:.10} ",
+        1.0 / f64::from(left)
+    )
 }
 
 /// Returns the table for `count` services with the same backends, for `nft -f`.
@@ -143,7 +150,11 @@ pub(super) fn nftables(count: u32, backends: &[SocketAddrV4]) -> String {
     for number in 0..count {
         let address = service_address(number);
         nftables_service(Service { number, backends }, &mut text);
-        let _ = writeln!(elements, "{address} . tcp . {SERVICE_PORT} : goto {},", nftables_chain(number));
+        let _ = writeln!(
+            elements,
+            "{address} . tcp . {SERVICE_PORT} : goto {},",
+            nftables_chain(number)
+        );
         let _ = writeln!(addresses, "{address},");
     }
     let _ = writeln!(
@@ -248,14 +259,18 @@ fn nftables_service(service: Service<'_>, text: &mut String) {
         );
     }
     let rules = nftables_rules(service).join("\n");
-    let _ = writeln!(text, "chain {} {{\n{rules}\n}}", nftables_chain(service.number));
+    let _ = writeln!(
+        text,
+        "chain {} {{\n{rules}\n}}",
+        nftables_chain(service.number)
+    );
 }
 
 fn nftables_rules(service: Service<'_>) -> [String; 2] {
     let Service { number, backends } = service;
     let address = service_address(number);
-    let verdicts =
-        (0..backends.len()).map(|place| format!("{place} : goto {}", nftables_endpoint(number, place)));
+    let verdicts = (0..backends.len())
+        .map(|place| format!("{place} : goto {}", nftables_endpoint(number, place)));
     let verdicts = verdicts.collect::<Vec<_>>().join(", ");
     [
         format!(

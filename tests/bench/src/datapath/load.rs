@@ -83,7 +83,11 @@ impl Side {
         pin()?;
         match self {
             Self::Server { addresses } => serve(&addresses),
-            Self::Client { mode, to, milliseconds } => {
+            Self::Client {
+                mode,
+                to,
+                milliseconds,
+            } => {
                 let result = drive(mode, to, Duration::from_millis(milliseconds))?;
                 println!("{}", serde_json::to_string(&result)?);
                 Ok(())
@@ -101,23 +105,47 @@ impl Side {
 }
 
 /// Runs a client on a host, and waits for its result.
-pub(crate) fn client(host: &Host, mode: Mode, to: SocketAddr, time: Duration) -> Result<LoadResult> {
+pub(crate) fn client(
+    host: &Host,
+    mode: Mode,
+    to: SocketAddr,
+    time: Duration,
+) -> Result<LoadResult> {
     let mode = clap::ValueEnum::to_possible_value(&mode).expect("all modes have a name");
     let own = std::env::current_exe().context("cannot find this program's own file")?;
     let mut command = host.command(own)?;
-    command.args(["load", "client", mode.get_name(), &to.to_string(), &time.as_millis().to_string()]);
+    command.args([
+        "load",
+        "client",
+        mode.get_name(),
+        &to.to_string(),
+        &time.as_millis().to_string(),
+    ]);
     let output = command.output().context("cannot start a client")?;
     let errors = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "the client of {to} in {} failed: {}", host.name(), errors.trim());
+    ensure!(
+        output.status.success(),
+        "the client of {to} in {} failed: {}",
+        host.name(),
+        errors.trim()
+    );
     let result: LoadResult =
         serde_json::from_slice(&output.stdout).context("cannot read the result of a client")?;
-    ensure!(result.errors == 0, "{} operations ({mode:?}) to {to} failed: {}", result.errors, errors.trim());
+    ensure!(
+        result.errors == 0,
+        "{} operations ({mode:?}) to {to} failed: {}",
+        result.errors,
+        errors.trim()
+    );
     Ok(result)
 }
 
 /// Pins the process to the last CPU.
 pub(super) fn pin() -> Result<()> {
-    let last = std::thread::available_parallelism().context("cannot count the CPUs")?.get() - 1;
+    let last = std::thread::available_parallelism()
+        .context("cannot count the CPUs")?
+        .get()
+        - 1;
     let mut set = CpuSet::new();
     set.set(last);
     sched_setaffinity(None, &set).with_context(|| format!("cannot run on CPU {last}"))
@@ -143,8 +171,9 @@ fn serve(addresses: &[SocketAddr]) -> Result<()> {
             let index = usize::try_from(event.data.u64()).expect("the value is an index");
             if index < listeners {
                 let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
-                while let Some(accepted) =
-                    sockets[index].as_ref().map(|listener| net::accept_with(listener, flags))
+                while let Some(accepted) = sockets[index]
+                    .as_ref()
+                    .map(|listener| net::accept_with(listener, flags))
                 {
                     match accepted {
                         Ok(stream) => {
@@ -156,7 +185,10 @@ fn serve(addresses: &[SocketAddr]) -> Result<()> {
                         Err(_) => break,
                     }
                 }
-            } else if sockets[index].as_ref().is_some_and(|stream| !echo(stream, &mut buffer)) {
+            } else if sockets[index]
+                .as_ref()
+                .is_some_and(|stream| !echo(stream, &mut buffer))
+            {
                 sockets[index] = None;
             }
         }
@@ -177,7 +209,12 @@ fn echo(stream: &OwnedFd, buffer: &mut [u8]) -> bool {
 /// Registers a socket with epoll. Its index in the list identifies it in events.
 fn watch(poll: &OwnedFd, socket: OwnedFd, sockets: &mut Vec<Option<OwnedFd>>) -> Result<()> {
     let index = sockets.len();
-    epoll::add(poll, &socket, epoll::EventData::new_u64(index as u64), epoll::EventFlags::IN)?;
+    epoll::add(
+        poll,
+        &socket,
+        epoll::EventData::new_u64(index as u64),
+        epoll::EventFlags::IN,
+    )?;
     sockets.push(Some(socket));
     Ok(())
 }
@@ -190,7 +227,11 @@ fn remove_closed(sockets: &mut Vec<Option<OwnedFd>>, listeners: usize) {
 }
 
 fn socket(to: &SocketAddr, flags: SocketFlags) -> Result<OwnedFd> {
-    let family = if to.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
+    let family = if to.is_ipv4() {
+        AddressFamily::INET
+    } else {
+        AddressFamily::INET6
+    };
     Ok(net::socket_with(family, SocketType::STREAM, flags, None)?)
 }
 
@@ -214,7 +255,10 @@ fn wait_for_answer(server: SocketAddr, deadline: Instant) -> Result<()> {
         exchange(&mut stream)
     };
     while let Err(error) = ask() {
-        ensure!(Instant::now() < deadline, "{server} does not answer: {error:#}");
+        ensure!(
+            Instant::now() < deadline,
+            "{server} does not answer: {error:#}"
+        );
         std::thread::sleep(Duration::from_millis(1));
     }
     Ok(())
@@ -232,7 +276,9 @@ fn drive(mode: Mode, to: SocketAddr, time: Duration) -> Result<LoadResult> {
     let mut times = Histogram::<u64>::new_with_bounds(1, longest, 3)?;
     let (mut errors, mut bytes) = (0, 0);
     let mut open = match mode {
-        Mode::Exchange | Mode::Bulk => Some(connect(&to).with_context(|| format!("cannot connect to {to}"))?),
+        Mode::Exchange | Mode::Bulk => {
+            Some(connect(&to).with_context(|| format!("cannot connect to {to}"))?)
+        }
         Mode::Connect | Mode::ConnectExchange => None,
     };
     let block = vec![DISCARD; 1 << 16];
@@ -240,15 +286,17 @@ fn drive(mode: Mode, to: SocketAddr, time: Duration) -> Result<LoadResult> {
     while start.elapsed() < time {
         let begin = Instant::now();
         let outcome = match (&mut open, mode) {
-            (Some(stream), Mode::Bulk) => {
-                stream.write(&block).map(|len| bytes += len as u64).map_err(anyhow::Error::from)
-            }
+            (Some(stream), Mode::Bulk) => stream
+                .write(&block)
+                .map(|len| bytes += len as u64)
+                .map_err(anyhow::Error::from),
             (Some(stream), _) => exchange(stream),
             (None, Mode::Connect) => connect(&to).map(drop),
             (None, _) => connect(&to).and_then(|mut stream| exchange(&mut stream)),
         };
         match outcome {
-            Ok(()) => times.saturating_record(u64::try_from(begin.elapsed().as_nanos()).unwrap_or(u64::MAX)),
+            Ok(()) => times
+                .saturating_record(u64::try_from(begin.elapsed().as_nanos()).unwrap_or(u64::MAX)),
             Err(error) => {
                 if errors == 0 {
                     eprintln!("{error:#}");
@@ -260,8 +308,18 @@ fn drive(mode: Mode, to: SocketAddr, time: Duration) -> Result<LoadResult> {
     let seconds = start.elapsed().as_secs_f64();
     #[expect(clippy::cast_precision_loss, reason = "counts are far below 2^52")]
     let (count, [p50, p95, p99]) = (
-        if mode == Mode::Bulk { bytes as f64 } else { times.len() as f64 },
+        if mode == Mode::Bulk {
+            bytes as f64
+        } else {
+            times.len() as f64
+        },
         [0.5, 0.95, 0.99].map(|quantile| times.value_at_quantile(quantile) as f64 / 1e3),
     );
-    Ok(LoadResult { rate: count / seconds, p50, p95, p99, errors })
+    Ok(LoadResult {
+        rate: count / seconds,
+        p50,
+        p95,
+        p99,
+        errors,
+    })
 }

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use landbridge_bpf_loader::maps::{
-    Endpoint, IpcacheEntry, KeyForms, NodeConfig, NodeEntry, NodeNumber, PeerKind, PolicyEntry, PolicyKey,
-    PolicySet, PolicyVerdict, Uplink, identity,
+    Endpoint, IpcacheEntry, KeyForms, NodeConfig, NodeEntry, NodeNumber, PeerKind, PolicyEntry,
+    PolicyKey, PolicySet, PolicyVerdict, Uplink, identity,
 };
 use landbridge_bpf_loader::{Datapath, DatapathOptions, MapSizes};
 use landbridge_lab::{Host, Lab, LabName, LabSpec, Process, try_wait_until};
@@ -38,11 +38,16 @@ impl Network {
         for node in 1..=nodes {
             for pod in 1..=pods {
                 let name = format!("a{node}p{pod}");
-                ip(&lab.host(&format!("a{node}"))?, &format!("link set lxc-{name} mtu {POD_MTU}\n"))?;
+                ip(
+                    &lab.host(&format!("a{node}"))?,
+                    &format!("link set lxc-{name} mtu {POD_MTU}\n"),
+                )?;
                 let host = lab.host(&name)?;
                 ip(&host, &format!("link set eth0 mtu {POD_MTU}\n"))?;
-                host.inside(|| std::fs::write("/proc/sys/net/ipv4/ip_local_port_range", "1024 65000"))?
-                    .with_context(|| format!("cannot set the local ports of {name}"))?;
+                host.inside(|| {
+                    std::fs::write("/proc/sys/net/ipv4/ip_local_port_range", "1024 65000")
+                })?
+                .with_context(|| format!("cannot set the local ports of {name}"))?;
             }
         }
         let host = lab.host(&format!("a{nodes}p{pods}"))?;
@@ -52,7 +57,10 @@ impl Network {
         let addresses = BACKEND_PORTS.map(|port| SocketAddr::from((address, port)).to_string());
         command.args(["load", "server"]).args(addresses);
         let server = host.spawn("server", command)?;
-        let network = Self { lab, _servers: vec![server] };
+        let network = Self {
+            lab,
+            _servers: vec![server],
+        };
         let to = network.backends(nodes, pods)?;
         let client = network.lab.host("a1p1")?;
         let connect = || TcpStream::connect_timeout(&to[2].into(), Duration::from_secs(1));
@@ -78,14 +86,27 @@ pub(super) fn ip(host: &Host, lines: &str) -> Result<()> {
 /// Runs a program on a host with a text as its standard input.
 pub(super) fn feed(host: &Host, program: &str, args: &[&str], input: &str) -> Result<()> {
     let mut command = host.command(program)?;
-    command.args(args).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
-    let mut child = command.spawn().with_context(|| format!("cannot run {program}"))?;
+    command
+        .args(args)
+        .stdin(Stdio::piped())
+        .stdout(Stdio::null())
+        .stderr(Stdio::piped());
+    let mut child = command
+        .spawn()
+        .with_context(|| format!("cannot run {program}"))?;
     let mut stdin = child.stdin.take().context("standard input is piped")?;
     let written = stdin.write_all(input.as_bytes());
     drop(stdin);
-    let output = child.wait_with_output().with_context(|| format!("cannot run {program}"))?;
+    let output = child
+        .wait_with_output()
+        .with_context(|| format!("cannot run {program}"))?;
     let errors = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "{program} in {} failed: {}", host.name(), errors.trim());
+    ensure!(
+        output.status.success(),
+        "{program} in {} failed: {}",
+        host.name(),
+        errors.trim()
+    );
     written.with_context(|| format!("cannot write to {program}"))
 }
 
@@ -128,7 +149,11 @@ pub(super) fn load_datapath(
         overlay_mtu: POD_MTU,
         cluster: 1,
         cluster_shift: SHIFT,
-        uplinks: Uplink { masquerade: v4(addresses.underlay()).into(), ..Uplink::NONE }.alone(),
+        uplinks: Uplink {
+            masquerade: v4(addresses.underlay()).into(),
+            ..Uplink::NONE
+        }
+        .alone(),
         flags: NodeConfig::MASQUERADE
             | match routing {
                 Routing::Overlay => 0,
@@ -148,7 +173,9 @@ pub(super) fn load_datapath(
     };
     let mut datapath = host.inside(|| Datapath::open(&options))??;
     for own in [addresses.router(), addresses.underlay()] {
-        datapath.ipcache().upsert(&v4(own).into(), &owner(identity::HOST, NodeNumber::NONE))?;
+        datapath
+            .ipcache()
+            .upsert(&v4(own).into(), &owner(identity::HOST, NodeNumber::NONE))?;
     }
     let set = PolicySet(1);
     let rules = BACKEND_PORTS.map(|port| PolicyKey {
@@ -160,7 +187,10 @@ pub(super) fn load_datapath(
         ..PolicyKey::default()
     });
     for key in &rules {
-        let entry = PolicyEntry { verdict: PolicyVerdict::Allow as u8, ..PolicyEntry::default() };
+        let entry = PolicyEntry {
+            verdict: PolicyVerdict::Allow as u8,
+            ..PolicyEntry::default()
+        };
         datapath.policy().upsert(key, &entry)?;
     }
     for number in 1..=pods {
@@ -183,21 +213,40 @@ pub(super) fn load_datapath(
             flags: 0,
         };
         datapath.endpoints().upsert(&address.into(), &endpoint)?;
-        datapath.ipcache().upsert(&address.into(), &owner(endpoint.identity, NodeNumber::NONE))?;
+        datapath
+            .ipcache()
+            .upsert(&address.into(), &owner(endpoint.identity, NodeNumber::NONE))?;
         host.inside(|| datapath.attach_endpoint(&interface))??;
     }
     Ok(datapath)
 }
 
 /// Adds the other node and its pods to the maps of a node.
-pub(super) fn add_other_node(network: &Network, datapath: &mut Datapath, other: u8, pods: u8) -> Result<()> {
+pub(super) fn add_other_node(
+    network: &Network,
+    datapath: &mut Datapath,
+    other: u8,
+    pods: u8,
+) -> Result<()> {
     let host = network.lab.host(&format!("a{other}"))?;
-    let underlay = v4(host.node_addresses().context("a node has addresses")?.underlay());
-    datapath.nodes().set(PEER, NodeEntry { underlay: underlay.into(), cluster: 1, mtu: 0 })?;
+    let underlay = v4(host
+        .node_addresses()
+        .context("a node has addresses")?
+        .underlay());
+    datapath.nodes().set(
+        PEER,
+        NodeEntry {
+            underlay: underlay.into(),
+            cluster: 1,
+            mtu: 0,
+        },
+    )?;
     for number in 1..=pods {
         let pod = network.lab.host(&format!("a{other}p{number}"))?;
         let address = v4(pod.addresses().context("a pod has addresses")?);
-        datapath.ipcache().upsert(&address.into(), &owner(pod_identity(other, number), PEER))?;
+        datapath
+            .ipcache()
+            .upsert(&address.into(), &owner(pod_identity(other, number), PEER))?;
     }
     Ok(())
 }
@@ -214,10 +263,19 @@ fn pod_identity(node: u8, pod: u8) -> u32 {
 pub(super) fn link(host: &Host, interface: &str) -> Result<(u32, [u8; 6])> {
     let output = host.run("ip", ["-o", "link", "show", "dev", interface])?;
     let text = String::from_utf8(output.stdout).context("ip(8) prints text")?;
-    let index = text.split(':').next().and_then(|index| index.trim().parse().ok());
-    let mac = text.split_whitespace().skip_while(|word| *word != "link/ether").nth(1);
-    let mac: Option<Vec<u8>> =
-        mac.and_then(|mac| mac.split(':').map(|byte| u8::from_str_radix(byte, 16).ok()).collect());
+    let index = text
+        .split(':')
+        .next()
+        .and_then(|index| index.trim().parse().ok());
+    let mac = text
+        .split_whitespace()
+        .skip_while(|word| *word != "link/ether")
+        .nth(1);
+    let mac: Option<Vec<u8>> = mac.and_then(|mac| {
+        mac.split(':')
+            .map(|byte| u8::from_str_radix(byte, 16).ok())
+            .collect()
+    });
     let found = index.zip(mac.and_then(|mac| mac.try_into().ok()));
     found.with_context(|| format!("{interface} on {} has no MAC address: {text}", host.name()))
 }

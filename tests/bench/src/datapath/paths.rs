@@ -28,8 +28,14 @@ enum Path {
     DirectOurs,
 }
 
-const PATHS: [Path; 6] =
-    [Path::Node, Path::NodeOurs, Path::Routed, Path::Vxlan, Path::OverlayOurs, Path::DirectOurs];
+const PATHS: [Path; 6] = [
+    Path::Node,
+    Path::NodeOurs,
+    Path::Routed,
+    Path::Vxlan,
+    Path::OverlayOurs,
+    Path::DirectOurs,
+];
 const MODES: [Mode; 3] = [Mode::Exchange, Mode::ConnectExchange, Mode::Bulk];
 
 /// Two pods and the path between them.
@@ -41,7 +47,10 @@ struct Contender {
 }
 
 pub(super) fn rows(scale: Scale) -> Result<Vec<Row>> {
-    let contenders = PATHS.iter().map(|path| Contender::start(*path)).collect::<Result<Vec<_>>>()?;
+    let contenders = PATHS
+        .iter()
+        .map(|path| Contender::start(*path))
+        .collect::<Result<Vec<_>>>()?;
     let mut results: BTreeMap<(Path, Mode), Vec<LoadResult>> = BTreeMap::new();
     for _ in 0..scale.repeats {
         for mode in MODES {
@@ -49,18 +58,38 @@ pub(super) fn rows(scale: Scale) -> Result<Vec<Row>> {
                 let host = contender.network.lab.host("a1p1")?;
                 let result = client(&host, mode, contender.to, scale.time)
                     .with_context(|| format!("{:?}", contender.path))?;
-                results.entry((contender.path, mode)).or_default().push(result);
+                results
+                    .entry((contender.path, mode))
+                    .or_default()
+                    .push(result);
             }
         }
     }
     let figure = |path, mode, of: fn(&LoadResult) -> f64| {
-        results.get(&(path, mode)).map(|results| median(results.iter().map(of).collect()))
+        results
+            .get(&(path, mode))
+            .map(|results| median(results.iter().map(of).collect()))
     };
     let pairs = [
         (Path::NodeOurs, Path::Node, "one node vs plain routing", 1.0),
-        (Path::DirectOurs, Path::Routed, "two nodes without tunnel vs plain routing", 1.0),
-        (Path::OverlayOurs, Path::Vxlan, "overlay vs kernel VXLAN", 1.05),
-        (Path::OverlayOurs, Path::Routed, "overlay vs plain routing", f64::INFINITY),
+        (
+            Path::DirectOurs,
+            Path::Routed,
+            "two nodes without tunnel vs plain routing",
+            1.0,
+        ),
+        (
+            Path::OverlayOurs,
+            Path::Vxlan,
+            "overlay vs kernel VXLAN",
+            1.05,
+        ),
+        (
+            Path::OverlayOurs,
+            Path::Routed,
+            "overlay vs plain routing",
+            f64::INFINITY,
+        ),
     ];
     let rows = pairs.iter().flat_map(|(ours, peer, what, most)| {
         let (at_most, at_least) = if most.is_finite() {
@@ -71,7 +100,12 @@ pub(super) fn rows(scale: Scale) -> Result<Vec<Row>> {
         let pair = |mode, of| (figure(*ours, mode, of), figure(*peer, mode, of));
         let p50: fn(&LoadResult) -> f64 = |result| result.p50;
         [
-            Row::new(format!("round trip p50, {what}"), "us", pair(Mode::Exchange, p50), at_most),
+            Row::new(
+                format!("round trip p50, {what}"),
+                "us",
+                pair(Mode::Exchange, p50),
+                at_most,
+            ),
             Row::new(
                 format!("connect and exchange p50, {what}"),
                 "us",
@@ -91,7 +125,11 @@ pub(super) fn rows(scale: Scale) -> Result<Vec<Row>> {
 
 impl Contender {
     fn start(path: Path) -> Result<Self> {
-        let (nodes, pods) = if matches!(path, Path::Node | Path::NodeOurs) { (1, 2) } else { (2, 1) };
+        let (nodes, pods) = if matches!(path, Path::Node | Path::NodeOurs) {
+            (1, 2)
+        } else {
+            (2, 1)
+        };
         let network = Network::start(nodes, pods)?;
         let to = network.backends(nodes, pods)?[0].into();
         let mut datapaths = Vec::new();
@@ -99,9 +137,19 @@ impl Contender {
             Path::Node | Path::Routed => {}
             Path::Vxlan => kernel_vxlan(&network)?,
             Path::NodeOurs | Path::OverlayOurs | Path::DirectOurs => {
-                let routing = if path == Path::DirectOurs { Routing::Direct } else { Routing::Overlay };
+                let routing = if path == Path::DirectOurs {
+                    Routing::Direct
+                } else {
+                    Routing::Overlay
+                };
                 for node in 1..=nodes {
-                    datapaths.push(load_datapath(&network, node, pods, routing, MapSizes::default())?);
+                    datapaths.push(load_datapath(
+                        &network,
+                        node,
+                        pods,
+                        routing,
+                        MapSizes::default(),
+                    )?);
                 }
                 if let [a, b] = &mut datapaths[..] {
                     add_other_node(&network, a, 2, pods)?;
@@ -109,14 +157,22 @@ impl Contender {
                 }
             }
         }
-        Ok(Self { path, network, to, _datapaths: datapaths })
+        Ok(Self {
+            path,
+            network,
+            to,
+            _datapaths: datapaths,
+        })
     }
 }
 
 /// Creates a VXLAN tunnel between the two nodes, and routes the pods of the other node through it.
 fn kernel_vxlan(network: &Network) -> Result<()> {
     for (own, other) in [(1, 2), (2, 1)] {
-        let [host, peer] = [network.lab.host(&format!("a{own}"))?, network.lab.host(&format!("a{other}"))?];
+        let [host, peer] = [
+            network.lab.host(&format!("a{own}"))?,
+            network.lab.host(&format!("a{other}"))?,
+        ];
         let addresses = peer.node_addresses().context("a node has addresses")?;
         let [pods, _] = addresses.pod_cidrs();
         let remote = v4(addresses.underlay());

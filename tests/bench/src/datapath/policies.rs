@@ -16,8 +16,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use landbridge_kvstore_schema::{
-    Identity, IpIdentityPair, IpOrPrefix, Label, LabelExpression, LabelOperator, LandbridgeRecord, LocalPod,
-    NamespacedName, ObjectName, Policy, PolicyPeer, PolicyPort, PolicyRule, Protocol, RateLimits, Selector,
+    Identity, IpIdentityPair, IpOrPrefix, Label, LabelExpression, LabelOperator, LandbridgeRecord,
+    LocalPod, NamespacedName, ObjectName, Policy, PolicyPeer, PolicyPort, PolicyRule, Protocol,
+    RateLimits, Selector,
 };
 use landbridge_lab::{PodWiring, Process, try_wait_until};
 use serde_json::Value;
@@ -45,15 +46,23 @@ pub(super) struct Size {
 
 impl Size {
     /// As many pods as the kubelet allows by default.
-    pub(super) const FULL: Self = Self { identities: 1_000, pods: 110 };
-    pub(super) const QUICK: Self = Self { identities: 20, pods: 2 + MEASURED_PODS };
+    pub(super) const FULL: Self = Self {
+        identities: 1_000,
+        pods: 110,
+    };
+    pub(super) const QUICK: Self = Self {
+        identities: 20,
+        pods: 2 + MEASURED_PODS,
+    };
 }
 
 pub(super) fn rows(scale: Scale, size: Size, ours: &Path, peer: Option<&Path>) -> Result<Vec<Row>> {
     let policies = size.identities * POLICIES_PER_IDENTITY;
     let with_policies = Node::start(ours, size, policies)?;
     let (start, memory) = with_policies.measure_new_pods(size)?;
-    let of_peer = peer.map(|peer| Node::start(peer, size, policies)?.measure_new_pods(size)).transpose()?;
+    let of_peer = peer
+        .map(|peer| Node::start(peer, size, policies)?.measure_new_pods(size))
+        .transpose()?;
 
     let without = Node::start(ours, size, 0)?;
     let (mut rates, mut rates_without) = (Vec::new(), Vec::new());
@@ -61,7 +70,12 @@ pub(super) fn rows(scale: Scale, size: Size, ours: &Path, peer: Option<&Path>) -
         rates.push(with_policies.rate(scale.time)?);
         rates_without.push(without.rate(scale.time)?);
     }
-    let label = |what: &str| format!("{policies} policies over {} identities: {what}", size.identities);
+    let label = |what: &str| {
+        format!(
+            "{policies} policies over {} identities: {what}",
+            size.identities
+        )
+    };
     Ok(vec![
         Row::new(
             label("start of a pod until they are in force"),
@@ -96,7 +110,11 @@ impl Node {
         let store = Store::start(size.pods, PodWiring::Unwired)?;
         let identities: Result<Vec<Record>> = (0..size.identities).map(identity).collect();
         store.write(identities?)?;
-        store.write((0..policies).map(|index| policy(index, size.identities)).collect::<Result<_>>()?)?;
+        store.write(
+            (0..policies)
+                .map(|index| policy(index, size.identities))
+                .collect::<Result<_>>()?,
+        )?;
         let agent = Agent::start(program, store)?;
         let addresses = [add_pod(&agent, 1)?.0, add_pod(&agent, 2)?.0];
         let host = agent.store.lab.host("a1p2")?;
@@ -105,8 +123,14 @@ impl Node {
         let mut command = host.command(own)?;
         command.args(["load", "server", &server.to_string()]);
         let process = host.spawn("server", command)?;
-        let node = Self { agent, server, _server: process };
-        try_wait_until("the server to respond", START_TIMEOUT, || node.rate(Duration::from_millis(1)).ok())?;
+        let node = Self {
+            agent,
+            server,
+            _server: process,
+        };
+        try_wait_until("the server to respond", START_TIMEOUT, || {
+            node.rate(Duration::from_millis(1)).ok()
+        })?;
         Ok(node)
     }
 
@@ -149,19 +173,39 @@ fn add_pod(agent: &Agent, number: u8) -> Result<(Ipv4Addr, Duration)> {
     );
     let own = std::env::current_exe().context("cannot find this program's own file")?;
     let mut command = store.host.command(own.with_file_name("landbridge-cni"))?;
-    command.env("CNI_COMMAND", "ADD").env("CNI_CONTAINERID", &name).env("CNI_IFNAME", "eth0");
-    command.env("CNI_NETNS", store.lab.host(&name)?.namespace_path()).env("CNI_PATH", "/");
-    command.env("CNI_ARGS", format!("IgnoreUnknown=1;K8S_POD_NAMESPACE=shop;K8S_POD_NAME={name}"));
+    command
+        .env("CNI_COMMAND", "ADD")
+        .env("CNI_CONTAINERID", &name)
+        .env("CNI_IFNAME", "eth0");
+    command
+        .env("CNI_NETNS", store.lab.host(&name)?.namespace_path())
+        .env("CNI_PATH", "/");
+    command.env(
+        "CNI_ARGS",
+        format!("IgnoreUnknown=1;K8S_POD_NAMESPACE=shop;K8S_POD_NAME={name}"),
+    );
     let start = Instant::now();
-    let mut plugin =
-        command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().context("landbridge-cni")?;
-    plugin.stdin.take().context("standard input is piped")?.write_all(config.as_bytes())?;
+    let mut plugin = command
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()
+        .context("landbridge-cni")?;
+    plugin
+        .stdin
+        .take()
+        .context("standard input is piped")?
+        .write_all(config.as_bytes())?;
     let output = plugin.wait_with_output()?;
     let time = start.elapsed();
     let text = String::from_utf8_lossy(&output.stdout);
-    ensure!(output.status.success(), "landbridge-cni cannot connect {name}: {text}");
+    ensure!(
+        output.status.success(),
+        "landbridge-cni cannot connect {name}: {text}"
+    );
     let result: Value = serde_json::from_str(&text)?;
-    let address = result["ips"][0]["address"].as_str().and_then(|address| address.split_once('/'));
+    let address = result["ips"][0]["address"]
+        .as_str()
+        .and_then(|address| address.split_once('/'));
     let address: Ipv4Addr = address.context("the pod has no address")?.0.parse()?;
 
     let pair = IpIdentityPair {
@@ -176,7 +220,10 @@ fn add_pod(agent: &Agent, number: u8) -> Result<(Ipv4Addr, Duration)> {
         named_ports: Vec::new(),
         pod_labels: [].into(),
     };
-    store.write(vec![(own_origin()?.keyspace.key(&pair.record_name()), pair.encode())])?;
+    store.write(vec![(
+        own_origin()?.keyspace.key(&pair.record_name()),
+        pair.encode(),
+    )])?;
     Ok((address, time))
 }
 
@@ -186,7 +233,9 @@ fn app(index: usize) -> String {
 
 fn identity(index: usize) -> Result<Record> {
     let origin = own_origin()?;
-    let labels = [Label::new("k8s", "app", &app(index))?].into_iter().collect();
+    let labels = [Label::new("k8s", "app", &app(index))?]
+        .into_iter()
+        .collect();
     let identity = Identity::new(&origin, identity_of(OWN_ID, index), labels)?;
     Ok((origin.keyspace.key(&identity.name()), identity.encode()))
 }
@@ -195,11 +244,23 @@ fn policy(index: usize, identities: usize) -> Result<Record> {
     let app = |index| app(index % identities);
     let apps = |values: Vec<String>| {
         let key = "k8s:app".parse().unwrap_or_else(|never| match never {});
-        Selector { expressions: vec![LabelExpression { key, operator: LabelOperator::In, values }] }
+        Selector {
+            expressions: vec![LabelExpression {
+                key,
+                operator: LabelOperator::In,
+                values,
+            }],
+        }
     };
     // All policies of an identity allow other peers, but each allows the identity itself.
-    let peers = (0..PEERS).map(|peer| app(index + peer * (1 + index / identities))).collect();
-    let port = PolicyPort { protocol: Protocol::Tcp, port: NonZeroU16::new(PORT), end_port: None };
+    let peers = (0..PEERS)
+        .map(|peer| app(index + peer * (1 + index / identities)))
+        .collect();
+    let port = PolicyPort {
+        protocol: Protocol::Tcp,
+        port: NonZeroU16::new(PORT),
+        end_port: None,
+    };
     let rule = PolicyRule {
         peers: Some(vec![PolicyPeer::Pods(apps(peers))]),
         ports: Some(vec![port]),

@@ -90,8 +90,13 @@ pub(super) fn rows(count: u32, scale: Scale, peers: bool) -> Result<Vec<Row>> {
             for contender in &contenders {
                 let host = contender.network.lab.host("a1p1")?;
                 match client(&host, mode, contender.to, scale.time) {
-                    Ok(result) => rates.entry((mode, contender.path)).or_default().push(result.rate),
-                    Err(error) => eprintln!("{count} services, {}: {error:#}", contender.path.name()),
+                    Ok(result) => rates
+                        .entry((mode, contender.path))
+                        .or_default()
+                        .push(result.rate),
+                    Err(error) => {
+                        eprintln!("{count} services, {}: {error:#}", contender.path.name())
+                    }
                 }
             }
         }
@@ -99,12 +104,19 @@ pub(super) fn rows(count: u32, scale: Scale, peers: bool) -> Result<Vec<Row>> {
     Ok(rows_of(count, &contenders, &rates))
 }
 
-fn rows_of(count: u32, contenders: &[Contender], rates: &BTreeMap<(Mode, Path), Vec<f64>>) -> Vec<Row> {
+fn rows_of(
+    count: u32,
+    contenders: &[Contender],
+    rates: &BTreeMap<(Mode, Path), Vec<f64>>,
+) -> Vec<Row> {
     let rate = |mode, path| rates.get(&(mode, path)).cloned().map(median);
     let mut rows = Vec::new();
     for (mode, what) in MODES {
         let ours = rate(mode, Path::Ours);
-        for contender in contenders.iter().filter(|contender| contender.path != Path::Ours) {
+        for contender in contenders
+            .iter()
+            .filter(|contender| contender.path != Path::Ours)
+        {
             let goal = match (mode, contender.path) {
                 (Mode::Connect, Path::Direct) => Goal::RatioAtLeast(0.97),
                 (Mode::Exchange, Path::Direct) => Goal::RatioAtLeast(1.0),
@@ -114,7 +126,12 @@ fn rows_of(count: u32, contenders: &[Contender], rates: &BTreeMap<(Mode, Path), 
                 _ => Goal::None,
             };
             let metric = format!("{count} services: {what} vs {}", contender.path.name());
-            rows.push(Row::new(metric, "/s", (ours, rate(mode, contender.path)), goal));
+            rows.push(Row::new(
+                metric,
+                "/s",
+                (ours, rate(mode, contender.path)),
+                goal,
+            ));
         }
     }
     let find = |path| contenders.iter().find(|contender| contender.path == path);
@@ -125,8 +142,18 @@ fn rows_of(count: u32, contenders: &[Contender], rates: &BTreeMap<(Mode, Path), 
         let pair = |of: fn(&Contender) -> Option<f64>| (ours.and_then(of), of(peer));
         let load = pair(|contender| contender.load.map(|seconds| seconds * 1e3));
         let change = pair(|contender| contender.change.map(|seconds| seconds * 1e6));
-        rows.push(Row::new(format!("{count} services: load vs {name}"), "ms", load, Goal::None));
-        rows.push(Row::new(format!("{count} services: one change vs {name}"), "us", change, Goal::None));
+        rows.push(Row::new(
+            format!("{count} services: load vs {name}"),
+            "ms",
+            load,
+            Goal::None,
+        ));
+        rows.push(Row::new(
+            format!("{count} services: one change vs {name}"),
+            "us",
+            change,
+            Goal::None,
+        ));
     }
     rows
 }
@@ -137,9 +164,17 @@ impl Contender {
         let node = network.lab.host("a1")?;
         let backends = network.backends(1, 2)?;
         let (two, three) = (&backends[..2], &backends[..]);
-        let change = |backends| Service { number: count / 2, backends };
+        let change = |backends| Service {
+            number: count / 2,
+            backends,
+        };
         let restore = |tool: &str, text: &str| {
-            feed(&node, &format!("iptables-{tool}-restore"), &["--wait", "5", "--noflush"], text)
+            feed(
+                &node,
+                &format!("iptables-{tool}-restore"),
+                &["--wait", "5", "--noflush"],
+                text,
+            )
         };
         let nft = |text: &str| feed(&node, "nft", &["-f", "-"], text);
         let mut datapath = None;
@@ -157,33 +192,57 @@ impl Contender {
             Path::Nftables => {
                 let all = kube_proxy::nftables(count, three);
                 let load = timed(|| nft(&all))?;
-                let changes = [two, three].map(|backends| kube_proxy::nftables_change(change(backends)));
+                let changes =
+                    [two, three].map(|backends| kube_proxy::nftables_change(change(backends)));
                 (Some(load), Some(best(&changes, nft)?))
             }
             Path::IptablesNft | Path::IptablesLegacy => {
-                let tool = if path == Path::IptablesNft { "nft" } else { "legacy" };
+                let tool = if path == Path::IptablesNft {
+                    "nft"
+                } else {
+                    "legacy"
+                };
                 let all = kube_proxy::iptables(count, three);
                 let load = timed(|| restore(tool, &all))?;
-                let changes =
-                    [two, three].map(|backends| kube_proxy::iptables_change(count, change(backends)));
-                (Some(load), Some(best(&changes, |text| restore(tool, text))?))
+                let changes = [two, three]
+                    .map(|backends| kube_proxy::iptables_change(count, change(backends)));
+                (
+                    Some(load),
+                    Some(best(&changes, |text| restore(tool, text))?),
+                )
             }
         };
         if !matches!(path, Path::Direct | Path::Ours) {
             // Otherwise reset connections fill the connection table during a measurement.
-            node.inside(|| std::fs::write("/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_close", "1"))??;
+            node.inside(|| {
+                std::fs::write(
+                    "/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_close",
+                    "1",
+                )
+            })??;
         }
         let to = match path {
             Path::Direct | Path::Tracked => backends[0].into(),
             _ => SocketAddr::from((service_address(count - 1), SERVICE_PORT)),
         };
-        Ok(Self { path, network, to, load, change, _datapath: datapath })
+        Ok(Self {
+            path,
+            network,
+            to,
+            load,
+            change,
+            _datapath: datapath,
+        })
     }
 }
 
 /// Loads the datapath with all services. Returns the seconds to load them, and to change one.
 fn ours(network: &Network, count: u32, backends: &[SocketAddrV4]) -> Result<(Datapath, f64, f64)> {
-    let sizes = MapSizes { services: count, backends: 4 * count + 1024, ..MapSizes::default() };
+    let sizes = MapSizes {
+        services: count,
+        backends: 4 * count + 1024,
+        ..MapSizes::default()
+    };
     let mut datapath = load_datapath(network, 1, 2, Routing::Overlay, sizes)?;
     let run: Vec<Backend> = backends
         .iter()
@@ -195,15 +254,22 @@ fn ours(network: &Network, count: u32, backends: &[SocketAddrV4]) -> Result<(Dat
         protocol: TCP,
         scope: 0,
     };
-    let settings = |number| ServiceSettings { service: number + 1, ..ServiceSettings::default() };
-    let all = (0..count).map(|number| (key(number), (settings(number), run.as_slice()))).collect();
+    let settings = |number| ServiceSettings {
+        service: number + 1,
+        ..ServiceSettings::default()
+    };
+    let all = (0..count)
+        .map(|number| (key(number), (settings(number), run.as_slice())))
+        .collect();
     let start = Instant::now();
     datapath.services().load(&all)?;
     let load = start.elapsed().as_secs_f64();
     let changes = (0..CHANGES).map(|turn| {
         let backends = if turn % 2 == 0 { &run[..2] } else { &run[..] };
         let start = Instant::now();
-        datapath.services().set(key(count / 2), settings(count / 2), backends)?;
+        datapath
+            .services()
+            .set(key(count / 2), settings(count / 2), backends)?;
         Ok(start.elapsed().as_secs_f64())
     });
     let change = median(changes.collect::<Result<_>>()?);
@@ -219,6 +285,12 @@ fn timed(work: impl FnOnce() -> Result<()>) -> Result<f64> {
 /// Applies both changes twice, and returns the shortest time. The start of the program adds noise to the
 /// others.
 fn best(changes: &[String; 2], apply: impl Fn(&str) -> Result<()>) -> Result<f64> {
-    let times = changes.iter().chain(changes).map(|text| timed(|| apply(text)));
-    Ok(times.collect::<Result<Vec<_>>>()?.into_iter().fold(f64::INFINITY, f64::min))
+    let times = changes
+        .iter()
+        .chain(changes)
+        .map(|text| timed(|| apply(text)));
+    Ok(times
+        .collect::<Result<Vec<_>>>()?
+        .into_iter()
+        .fold(f64::INFINITY, f64::min))
 }

@@ -21,7 +21,11 @@ pub(super) fn rows() -> Result<Vec<Row>> {
     let mut rows = Vec::new();
     for (count, max_millis) in LOADS {
         let network = Network::start(1, 2)?;
-        let sizes = MapSizes { services: count, backends: 4 * count + 1024, ..MapSizes::default() };
+        let sizes = MapSizes {
+            services: count,
+            backends: 4 * count + 1024,
+            ..MapSizes::default()
+        };
         let mut datapath = load_datapath(&network, 1, 2, Routing::Overlay, sizes)?;
         let key = |number| ServiceKey {
             address: service_address(number).into(),
@@ -31,12 +35,18 @@ pub(super) fn rows() -> Result<Vec<Row>> {
         };
         let run = |number: u32| -> Vec<Backend> {
             let address = |place| service_address(number * BACKENDS + place).into();
-            (0..BACKENDS).map(|place| Backend::new(address(place), 8080u16.to_be_bytes(), 1)).collect()
+            (0..BACKENDS)
+                .map(|place| Backend::new(address(place), 8080u16.to_be_bytes(), 1))
+                .collect()
         };
-        let settings = |number| ServiceSettings { service: number + 1, ..ServiceSettings::default() };
+        let settings = |number| ServiceSettings {
+            service: number + 1,
+            ..ServiceSettings::default()
+        };
         let runs: Vec<Vec<Backend>> = (0..count).map(run).collect();
-        let all =
-            (0..count).zip(&runs).map(|(number, run)| (key(number), (settings(number), run.as_slice())));
+        let all = (0..count)
+            .zip(&runs)
+            .map(|(number, run)| (key(number), (settings(number), run.as_slice())));
         let all = all.collect();
         let start = Instant::now();
         datapath.services().load(&all)?;
@@ -52,11 +62,18 @@ pub(super) fn rows() -> Result<Vec<Row>> {
             let number = turn.wrapping_mul(7919) % count;
             let backends = run(number + 1 + turn);
             let start = Instant::now();
-            datapath.services().set(key(number), settings(number), &backends)?;
+            datapath
+                .services()
+                .set(key(number), settings(number), &backends)?;
             changes.push(start.elapsed().as_secs_f64() * 1e6);
         }
         let metric = format!("change of one of {count} services");
-        rows.push(Row::new(metric, "us", (Some(median(changes)), None), Goal::AtMost(10.0)));
+        rows.push(Row::new(
+            metric,
+            "us",
+            (Some(median(changes)), None),
+            Goal::AtMost(10.0),
+        ));
     }
     Ok(rows)
 }

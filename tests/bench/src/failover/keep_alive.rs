@@ -29,8 +29,11 @@ pub(super) fn failures(mesh: &Mesh, length: Duration) -> Result<[u32; 2]> {
     for cluster in [&mesh.a, &mesh.b] {
         cluster.apply("balanced.yaml", &service)?;
     }
-    let clients =
-        CLIENTS.repeat(CONNECTIONS).into_iter().map(|pod| connect(mesh, pod)).collect::<Result<Vec<_>>>()?;
+    let clients = CLIENTS
+        .repeat(CONNECTIONS)
+        .into_iter()
+        .map(|pod| connect(mesh, pod))
+        .collect::<Result<Vec<_>>>()?;
     let (is_done, failed, from_b) = (AtomicBool::new(false), AtomicU32::new(0), AtomicU32::new(0));
     let run = |command: &[&str]| {
         let output = mesh.clusterctl(command)?.output()?;
@@ -42,7 +45,9 @@ pub(super) fn failures(mesh: &Mesh, length: Duration) -> Result<[u32; 2]> {
         thread::sleep(length);
         run(&["undrain", "b"])?;
         from_b.store(0, Relaxed);
-        try_wait_until("cluster b to answer again", WAIT_TIMEOUT, || from_b.load(Relaxed) >= 500)?;
+        try_wait_until("cluster b to answer again", WAIT_TIMEOUT, || {
+            from_b.load(Relaxed) >= 500
+        })?;
         let in_drain = failed.swap(0, Relaxed);
         Outage::DeadCluster.begin(mesh)?;
         thread::sleep(length + TIMEOUT);
@@ -74,7 +79,9 @@ fn connect(mesh: &Mesh, pod: &str) -> Result<Client> {
     let host = mesh.a.pod(pod)?.host();
     let client = try_wait_until("both clusters to answer", WAIT_TIMEOUT, || {
         let mut client = Client::connect(host, SERVICE).ok()?;
-        let answers: String = (0..8).map_while(|_| Some(client.ask("GET /").ok()?.body)).collect();
+        let answers: String = (0..8)
+            .map_while(|_| Some(client.ask("GET /").ok()?.body))
+            .collect();
         (answers.contains("web-a") && answers.contains("web-b")).then_some(client)
     })?;
     client.0.get_ref().set_read_timeout(Some(TIMEOUT))?;

@@ -48,27 +48,61 @@ impl Usage {
 impl Cluster {
     /// Starts a cluster with reports about flows, and one without.
     pub(super) fn start_both() -> Result<(Self, Self)> {
-        let spec =
-            LabSpec::new(LabName::unique("flows")?).with_clusters(2, 1, 3).with_pods(PodWiring::Unwired);
+        let spec = LabSpec::new(LabName::unique("flows")?)
+            .with_clusters(2, 1, 3)
+            .with_pods(PodWiring::Unwired);
         let lab = Rc::new(Lab::start(spec)?);
-        let with = ["--hubble-buffer", BUFFER_MIB, "--events-per-second", "10000000"];
-        Ok((Self::start(&lab, "a", &with)?, Self::start(&lab, "b", &["--hubble", "false"])?))
+        let with = [
+            "--hubble-buffer",
+            BUFFER_MIB,
+            "--events-per-second",
+            "10000000",
+        ];
+        Ok((
+            Self::start(&lab, "a", &with)?,
+            Self::start(&lab, "b", &["--hubble", "false"])?,
+        ))
     }
 
     fn start(lab: &Rc<Lab>, name: &str, flags: &[&str]) -> Result<Self> {
         let node = format!("{name}1");
         let host = lab.host(&node)?;
-        let [pods, _] = host.node_addresses().context("a node has addresses")?.pod_cidrs();
+        let [pods, _] = host
+            .node_addresses()
+            .context("a node has addresses")?
+            .pod_cidrs();
         let address = host.address().context("a node has an address")?;
         let folder = host.data_folder()?.join("objects");
         fs::create_dir_all(&folder)?;
-        let manifests = MANIFESTS.replace("$NODE", &node).replace("$PODS", &pods.to_string());
-        fs::write(folder.join("cluster.yaml"), manifests.replace("$ADDRESS", &address.to_string()))?;
+        let manifests = MANIFESTS
+            .replace("$NODE", &node)
+            .replace("$PODS", &pods.to_string());
+        fs::write(
+            folder.join("cluster.yaml"),
+            manifests.replace("$ADDRESS", &address.to_string()),
+        )?;
         let programs = Programs::beside_this()?;
-        let deployment =
-            Deployment::start_with(lab, name, &programs, &folder, Flags { agents: flags, apiservers: &[] })?;
-        let cluster = Self { deployment, lab: Rc::clone(lab), node };
-        cluster.run_client(&["load", "await", &cluster.address("server")?.to_string(), "1"])?;
+        let deployment = Deployment::start_with(
+            lab,
+            name,
+            &programs,
+            &folder,
+            Flags {
+                agents: flags,
+                apiservers: &[],
+            },
+        )?;
+        let cluster = Self {
+            deployment,
+            lab: Rc::clone(lab),
+            node,
+        };
+        cluster.run_client(&[
+            "load",
+            "await",
+            &cluster.address("server")?.to_string(),
+            "1",
+        ])?;
         Ok(cluster)
     }
 
@@ -78,13 +112,23 @@ impl Cluster {
 
     /// Runs a client, and waits for its result.
     pub(super) fn load(&self, mode: Mode, time: Duration) -> Result<LoadResult> {
-        client(self.deployment.pod("client")?.host(), mode, self.address("server")?, time)
+        client(
+            self.deployment.pod("client")?.host(),
+            mode,
+            self.address("server")?,
+            time,
+        )
     }
 
     /// Sends packets that the policy drops.
     pub(super) fn flood(&self, per_second: u32, time: Duration) -> Result<()> {
         let (to, milliseconds) = (self.address("closed")?, time.as_millis());
-        self.run_client(&["flood", &to.to_string(), &per_second.to_string(), &milliseconds.to_string()])
+        self.run_client(&[
+            "flood",
+            &to.to_string(),
+            &per_second.to_string(),
+            &milliseconds.to_string(),
+        ])
     }
 
     /// Starts a client that counts connections between workloads, until the result is dropped.
@@ -92,7 +136,13 @@ impl Cluster {
         let node = self.lab.host(&self.node)?;
         let config = node.data_folder()?.join("clusterctl.yaml");
         let admin = format!("unix://{}", self.deployment.admin_socket().display());
-        fs::write(&config, format!("clusters: [{{name: {}, admin: '{admin}'}}]", self.deployment.cluster()))?;
+        fs::write(
+            &config,
+            format!(
+                "clusters: [{{name: {}, admin: '{admin}'}}]",
+                self.deployment.cluster()
+            ),
+        )?;
         let mut command = node.command(Programs::beside_this()?.clusterctl())?;
         command.args(["top", "--watch", "--config"]).arg(config);
         Ok(node.spawn("top", command)?)
@@ -101,19 +151,33 @@ impl Cluster {
     /// Runs this program in the pod of the client.
     fn run_client(&self, args: &[&str]) -> Result<()> {
         let own = std::env::current_exe().context("cannot find this program's own file")?;
-        let output = self.deployment.pod("client")?.host().command(own)?.args(args).output();
+        let output = self
+            .deployment
+            .pod("client")?
+            .host()
+            .command(own)?
+            .args(args)
+            .output();
         let output = output.context("cannot start a client")?;
-        ensure!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stderr));
+        ensure!(
+            output.status.success(),
+            "{args:?}: {}",
+            String::from_utf8_lossy(&output.stderr)
+        );
         Ok(())
     }
 
     pub(super) fn usage(&self) -> Result<Usage> {
         let node = self.lab.host(&self.node)?;
-        let agent = node.find_process("landbridge-agent").context("the agent has ended")?;
+        let agent = node
+            .find_process("landbridge-agent")
+            .context("the agent has ended")?;
         let metrics = node.inside(metrics)??;
         let sum = |name: &str| -> f64 {
             let samples = metrics.lines().filter(|line| line.starts_with(name));
-            samples.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).sum()
+            samples
+                .filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok())
+                .sum()
         };
         Ok(Usage {
             recorded: sum("hubble_flows_processed_total"),

@@ -20,7 +20,9 @@ pub(crate) struct Args {
 impl Args {
     pub(crate) fn run(&self) -> Result<()> {
         let socket = UdpSocket::bind(("0.0.0.0", 0)).context("cannot open a socket")?;
-        socket.connect(self.to).with_context(|| format!("cannot send to {}", self.to))?;
+        socket
+            .connect(self.to)
+            .with_context(|| format!("cannot send to {}", self.to))?;
         let (start, time) = (Instant::now(), Duration::from_millis(self.milliseconds));
         let mut sent = 0_u64;
         while start.elapsed() < time {

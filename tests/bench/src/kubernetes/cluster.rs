@@ -46,10 +46,18 @@ impl Cluster {
     pub(super) fn start(programs: &KubernetesPrograms, network: PodNetwork) -> Result<Self> {
         let spec = LabSpec::new(LabName::unique("bench")?).with_clusters(1, 3, 0);
         let lab = Lab::start(spec.with_pods(PodWiring::Unwired))?;
-        let kubernetes = Kubernetes::start(&lab, "a", &Programs::beside_this()?, programs, network)?;
+        let kubernetes =
+            Kubernetes::start(&lab, "a", &Programs::beside_this()?, programs, network)?;
         let own = env::current_exe().context("cannot find this program's own file")?;
-        let name = own.file_name().context("a program has a name")?.to_string_lossy();
-        let cluster = Self { kubernetes, lab, program: format!("/opt/landbridge/{name}") };
+        let name = own
+            .file_name()
+            .context("a program has a name")?
+            .to_string_lossy();
+        let cluster = Self {
+            kubernetes,
+            lab,
+            program: format!("/opt/landbridge/{name}"),
+        };
         for node in NODES {
             plugin::install(&cluster.kubernetes, node, &cluster.program)?;
         }
@@ -61,15 +69,21 @@ impl Cluster {
     pub(super) fn measure_requests(&self) -> Result<(f64, f64)> {
         let server = objects::server(&self.program, "server", "a3", "server");
         self.apply(&[server, objects::client("a2"), objects::server_service()])?;
-        self.kubernetes.wait_for("condition=Ready", &["pod/server", "pod/client"])?;
+        self.kubernetes
+            .wait_for("condition=Ready", &["pod/server", "pod/client"])?;
         let address = format!("{SERVER}:{PORT}");
         self.load(&["await", &address, "1"])?;
         let rate = |mode| -> Result<f64> {
             let mut rates = Vec::new();
             for _ in 0..REPEATS {
                 let result = self.load(&["client", mode, &address, MILLISECONDS])?;
-                let result: LoadResult = serde_json::from_str(&result).context("cannot read a result")?;
-                ensure!(result.errors == 0, "{} requests to {address} failed", result.errors);
+                let result: LoadResult =
+                    serde_json::from_str(&result).context("cannot read a result")?;
+                ensure!(
+                    result.errors == 0,
+                    "{} requests to {address} failed",
+                    result.errors
+                );
                 rates.push(result.rate);
             }
             Ok(median(rates))
@@ -83,11 +97,16 @@ impl Cluster {
         for number in 0..ENDPOINTS {
             let name = format!("{SINGLE}-{number}");
             self.apply(&[objects::server(&self.program, &name, "a2", SINGLE)])?;
-            self.kubernetes.wait_for("condition=Ready", &[&format!("pod/{name}")])?;
+            self.kubernetes
+                .wait_for("condition=Ready", &[&format!("pod/{name}")])?;
         }
         let calls = plugin::calls(&self.kubernetes, "a2")?;
         let times = plugin::additions(&calls[before..]);
-        ensure!(times.len() == ENDPOINTS, "{} of {ENDPOINTS} pods got a network", times.len());
+        ensure!(
+            times.len() == ENDPOINTS,
+            "{} of {ENDPOINTS} pods got a network",
+            times.len()
+        );
         Ok(times)
     }
 
@@ -95,43 +114,74 @@ impl Cluster {
     /// network, and that of Landbridge's apiserver.
     pub(super) fn measure_rollout(&self, pods: u16) -> Result<(f64, Option<f64>)> {
         self.wait_until_idle()?;
-        let (network, apiserver) = (self.network_cpu()?, self.cpu_of("a1", "landbridge-apiserver")?);
+        let (network, apiserver) = (
+            self.network_cpu()?,
+            self.cpu_of("a1", "landbridge-apiserver")?,
+        );
         self.apply(&objects::rollout(pods))?;
         let available = format!("jsonpath={{.status.availableReplicas}}={pods}");
-        self.kubernetes.wait_for(&available, &["deployment/rollout"])?;
+        self.kubernetes
+            .wait_for(&available, &["deployment/rollout"])?;
         self.wait_until_idle()?;
         let apiserver_after = self.cpu_of("a1", "landbridge-apiserver")?;
-        let apiserver = apiserver.zip(apiserver_after).map(|(before, after)| after - before);
+        let apiserver = apiserver
+            .zip(apiserver_after)
+            .map(|(before, after)| after - before);
         Ok((self.network_cpu()? - network, apiserver))
     }
 
     /// Creates services, each with [`ENDPOINTS`] endpoints. Returns the seconds until a client has reached all.
     pub(super) fn measure_services(&self, count: u16) -> Result<f64> {
         let selector = format!("--selector=app={SINGLE}");
-        let args = ["get", "pods", &selector, "--output=jsonpath={.items[*].status.podIP}"];
+        let args = [
+            "get",
+            "pods",
+            &selector,
+            "--output=jsonpath={.items[*].status.podIP}",
+        ];
         let endpoints = self.kubernetes.kubectl(&args)?;
         let endpoints: Vec<&str> = endpoints.split_whitespace().take(ENDPOINTS).collect();
-        ensure!(endpoints.len() == ENDPOINTS, "there are only {} endpoints", endpoints.len());
+        ensure!(
+            endpoints.len() == ENDPOINTS,
+            "there are only {} endpoints",
+            endpoints.len()
+        );
         let numbers: Vec<u16> = (0..count).collect();
         let manifest = |numbers: &[u16]| {
-            let objects =
-                numbers.iter().flat_map(|number| objects::service_with_endpoints(*number, &endpoints));
+            let objects = numbers
+                .iter()
+                .flat_map(|number| objects::service_with_endpoints(*number, &endpoints));
             objects::list(&objects.collect::<Vec<_>>())
         };
-        let manifests: Vec<String> = numbers.chunks(numbers.len().div_ceil(CREATORS)).map(manifest).collect();
+        let manifests: Vec<String> = numbers
+            .chunks(numbers.len().div_ceil(CREATORS))
+            .map(manifest)
+            .collect();
 
         thread::scope(|scope| {
             let start = Instant::now();
             let answers = scope.spawn(move || -> Result<f64> {
-                self.load(&["await", &format!("{FIRST_OF_MANY}:{PORT}"), &count.to_string()])?;
+                self.load(&[
+                    "await",
+                    &format!("{FIRST_OF_MANY}:{PORT}"),
+                    &count.to_string(),
+                ])?;
                 Ok(start.elapsed().as_secs_f64())
             });
             let creators = manifests.iter().map(|manifest| self.create(manifest));
             for creator in creators.collect::<Result<Vec<Child>>>()? {
-                let output = creator.wait_with_output().context("cannot wait for kubectl")?;
-                ensure!(output.status.success(), "cannot create services: {output:?}");
+                let output = creator
+                    .wait_with_output()
+                    .context("cannot wait for kubectl")?;
+                ensure!(
+                    output.status.success(),
+                    "cannot create services: {output:?}"
+                );
             }
-            eprintln!("created {count} services in {:.2} s", start.elapsed().as_secs_f64());
+            eprintln!(
+                "created {count} services in {:.2} s",
+                start.elapsed().as_secs_f64()
+            );
             answers.join().expect("the thread does not panic")
         })
     }
@@ -148,7 +198,8 @@ impl Cluster {
             .and_then(|()| input.rewind())
             .context("cannot write a manifest")?;
         let mut kubectl =
-            self.kubernetes.kubectl_command(&["create", "--validate=false", "--filename", "-"])?;
+            self.kubernetes
+                .kubectl_command(&["create", "--validate=false", "--filename", "-"])?;
         kubectl
             .stdin(input)
             .stdout(Stdio::null())
@@ -159,7 +210,9 @@ impl Cluster {
 
     /// Runs the load of the datapath benchmark in the client's pod.
     fn load(&self, args: &[&str]) -> Result<String> {
-        Ok(self.kubernetes.kubectl(&[&["exec", "client", "--", &self.program, "load"], args].concat())?)
+        Ok(self
+            .kubernetes
+            .kubectl(&[&["exec", "client", "--", &self.program, "load"], args].concat())?)
     }
 
     fn wait_until_idle(&self) -> Result<()> {
@@ -172,7 +225,10 @@ impl Cluster {
             if used < share * time.as_secs_f64() {
                 return Ok(());
             }
-            ensure!(Instant::now() < deadline, "the network still used {used:.2} s of CPU in {time:?}");
+            ensure!(
+                Instant::now() < deadline,
+                "the network still used {used:.2} s of CPU in {time:?}"
+            );
         }
     }
 
@@ -194,9 +250,17 @@ impl Cluster {
         let runs_program = |process: &u32| {
             let command = fs::read(format!("/proc/{process}/cmdline")).unwrap_or_default();
             let command = String::from_utf8_lossy(&command);
-            command.split('\0').next().is_some_and(|path| Path::new(path).ends_with(program))
+            command
+                .split('\0')
+                .next()
+                .is_some_and(|path| Path::new(path).ends_with(program))
         };
-        let process = self.lab.host(host)?.processes().into_iter().find(runs_program);
+        let process = self
+            .lab
+            .host(host)?
+            .processes()
+            .into_iter()
+            .find(runs_program);
         process.map(usage::cpu_seconds).transpose()
     }
 }

@@ -24,11 +24,15 @@ pub(super) fn client(node: &str) -> Value {
 
 /// The image has no C library, so pods take that of their node.
 fn pod(name: &str, node: &str, app: &str, command: &Value) -> Value {
-    let folders = [("programs", "/opt/landbridge"), ("lib", "/lib"), ("lib64", "/lib64")];
-    let mounts = folders.map(|(name, path)| json!({ "name": name, "mountPath": path, "readOnly": true }));
+    let folders = [
+        ("programs", "/opt/landbridge"),
+        ("lib", "/lib"),
+        ("lib64", "/lib64"),
+    ];
+    let mounts =
+        folders.map(|(name, path)| json!({ "name": name, "mountPath": path, "readOnly": true }));
     let volumes = folders.map(|(name, path)| json!({ "name": name, "hostPath": { "path": path } }));
-    let container =
-        json!({ "name": "main", "image": BUSYBOX_IMAGE, "command": command, "volumeMounts": mounts });
+    let container = json!({ "name": "main", "image": BUSYBOX_IMAGE, "command": command, "volumeMounts": mounts });
     json!({
         "apiVersion": "v1",
         "kind": "Pod",
@@ -62,7 +66,10 @@ pub(super) fn rollout(pods: u16) -> [Value; 2] {
 /// One of many services, with its endpoints. Its cluster IP is `number` addresses behind the first.
 pub(super) fn service_with_endpoints(number: u16, endpoints: &[&str]) -> [Value; 2] {
     let name = format!("many-{number}");
-    let endpoints: Vec<Value> = endpoints.iter().map(|address| json!({ "addresses": [address] })).collect();
+    let endpoints: Vec<Value> = endpoints
+        .iter()
+        .map(|address| json!({ "addresses": [address] }))
+        .collect();
     let slice = json!({
         "apiVersion": "discovery.k8s.io/v1",
         "kind": "EndpointSlice",

@@ -54,11 +54,21 @@ impl Args {
         let status = status.with_context(|| format!("cannot run {}", self.plugin.display()))?;
         let variable = |name| env::var(name).unwrap_or_default();
         let (command, container) = (variable("CNI_COMMAND"), variable("CNI_CONTAINERID"));
-        let call = Call { command, container, time, cpu: cpu_of_children() };
+        let call = Call {
+            command,
+            container,
+            time,
+            cpu: cpu_of_children(),
+        };
         let mut log = OpenOptions::new().append(true).open(LOG).context(LOG)?;
         // In one write, because plugins run in parallel.
-        log.write_all(format!("{}\n", serde_json::to_string(&call)?).as_bytes()).context(LOG)?;
-        ensure!(status.success(), "{} failed: {status}", self.plugin.display());
+        log.write_all(format!("{}\n", serde_json::to_string(&call)?).as_bytes())
+            .context(LOG)?;
+        ensure!(
+            status.success(),
+            "{} failed: {status}",
+            self.plugin.display()
+        );
         Ok(())
     }
 }
@@ -72,7 +82,8 @@ fn cpu_of_children() -> Duration {
         usage
     };
     let duration = |time: libc::timeval| {
-        Duration::from_secs(time.tv_sec.unsigned_abs()) + Duration::from_micros(time.tv_usec.unsigned_abs())
+        Duration::from_secs(time.tv_sec.unsigned_abs())
+            + Duration::from_micros(time.tv_usec.unsigned_abs())
     };
     duration(usage.ru_utime) + duration(usage.ru_stime)
 }
@@ -80,16 +91,30 @@ fn cpu_of_children() -> Duration {
 /// Measures all later calls on a node. `program` is the path of this program there.
 pub(super) fn install(cluster: &Kubernetes, node: &str, program: &str) -> Result<()> {
     let mut shell = cluster.node_command(node, "sh")?;
-    let output = shell.args(["-c", INSTALL]).arg(program).arg(LOG).output().context("cannot run sh")?;
-    ensure!(output.status.success(), "cannot replace the CNI plugins of {node}: {output:?}");
+    let output = shell
+        .args(["-c", INSTALL])
+        .arg(program)
+        .arg(LOG)
+        .output()
+        .context("cannot run sh")?;
+    ensure!(
+        output.status.success(),
+        "cannot replace the CNI plugins of {node}: {output:?}"
+    );
     Ok(())
 }
 
 /// The calls on a node so far, in the order of their ends.
 pub(super) fn calls(cluster: &Kubernetes, node: &str) -> Result<Vec<Call>> {
-    let output = cluster.node_command(node, "cat")?.arg(LOG).output().context("cannot run cat")?;
+    let output = cluster
+        .node_command(node, "cat")?
+        .arg(LOG)
+        .output()
+        .context("cannot run cat")?;
     let log = String::from_utf8_lossy(&output.stdout);
-    log.lines().map(|line| serde_json::from_str(line).with_context(|| line.to_owned())).collect()
+    log.lines()
+        .map(|line| serde_json::from_str(line).with_context(|| line.to_owned()))
+        .collect()
 }
 
 /// How long each container waited for its network, in milliseconds.
@@ -98,5 +123,8 @@ pub(super) fn additions(calls: &[Call]) -> Vec<f64> {
     for call in calls.iter().filter(|call| call.command == "ADD") {
         *times.entry(&call.container).or_default() += call.time;
     }
-    times.into_values().map(|time| time.as_secs_f64() * 1e3).collect()
+    times
+        .into_values()
+        .map(|time| time.as_secs_f64() * 1e3)
+        .collect()
 }

@@ -28,15 +28,25 @@ const MANY_KEYS: &[Metric] = &[
 ];
 
 pub(super) const CASES: &[Case] = &[
-    Case { name: "range-10000", metrics: RANGES, run: |at, scale| Box::pin(range(at, scale)) },
-    Case { name: "keys-500000", metrics: MANY_KEYS, run: |at, scale| Box::pin(many_keys(at, scale)) },
+    Case {
+        name: "range-10000",
+        metrics: RANGES,
+        run: |at, scale| Box::pin(range(at, scale)),
+    },
+    Case {
+        name: "keys-500000",
+        metrics: MANY_KEYS,
+        run: |at, scale| Box::pin(many_keys(at, scale)),
+    },
 ];
 
 async fn range(at: &Contender, scale: Scale) -> Result<Figures> {
     let cluster = at.start(1).await?;
     let keys = RANGE / scale.divisor;
     fill(&cluster, 2 * keys, 256).await?;
-    let request = Request::Range { keys: i64::try_from(keys)? };
+    let request = Request::Range {
+        keys: i64::try_from(keys)?,
+    };
     Ok(closed_loop(&cluster, 1, scale, request).await?.figures())
 }
 
@@ -49,7 +59,11 @@ async fn many_keys(at: &Contender, scale: Scale) -> Result<Figures> {
     let start = cluster.restart().await?.as_secs_f64();
     let again = cluster.memory_mib()?;
     let figures = [listed, filled, start, again];
-    Ok(MANY_KEYS.iter().map(|metric| metric.name).zip(figures).collect())
+    Ok(MANY_KEYS
+        .iter()
+        .map(|metric| metric.name)
+        .zip(figures)
+        .collect())
 }
 
 /// Lists all keys in pages, as a Kubernetes apiserver does. Returns the time in seconds.
@@ -62,11 +76,19 @@ async fn list(cluster: &Cluster, keys: usize) -> Result<f64> {
     let (mut from, mut found, mut revision) = (PREFIX.as_bytes().to_vec(), 0, 0);
     let start = Instant::now();
     loop {
-        let options = GetOptions::new().with_range(end.clone()).with_limit(PAGE).with_revision(revision);
+        let options = GetOptions::new()
+            .with_range(end.clone())
+            .with_limit(PAGE)
+            .with_revision(revision);
         let page = client.get(from, Some(options)).await?;
         found += page.kvs().len();
-        revision = page.header().map_or(revision, etcd_client::ResponseHeader::revision).max(revision);
-        let Some(last) = page.kvs().last().filter(|_| page.more()) else { break };
+        revision = page
+            .header()
+            .map_or(revision, etcd_client::ResponseHeader::revision)
+            .max(revision);
+        let Some(last) = page.kvs().last().filter(|_| page.more()) else {
+            break;
+        };
         from = last.key().to_vec();
         from.push(0);
     }

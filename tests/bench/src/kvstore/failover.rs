@@ -24,13 +24,33 @@ const DURATION: Duration = Duration::from_secs(6);
 /// etcd refuses to remove a member until all have been connected for 5 s.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(30);
 
-const PAUSE: &[Metric] = &[metric("longest time without a write", "ms", Goal::RatioAtMost(1.0))];
+const PAUSE: &[Metric] = &[metric(
+    "longest time without a write",
+    "ms",
+    Goal::RatioAtMost(1.0),
+)];
 
 pub(super) const CASES: &[Case] = &[
-    Case { name: "leader-killed", metrics: PAUSE, run: |at, _| Box::pin(failover(at, Fault::Kill)) },
-    Case { name: "leader-paused", metrics: PAUSE, run: |at, _| Box::pin(failover(at, Fault::Pause)) },
-    Case { name: "leader-removed", metrics: PAUSE, run: |at, _| Box::pin(failover(at, Fault::Remove)) },
-    Case { name: "leader-disk-hangs", metrics: PAUSE, run: |at, _| Box::pin(failover(at, Fault::Hang)) },
+    Case {
+        name: "leader-killed",
+        metrics: PAUSE,
+        run: |at, _| Box::pin(failover(at, Fault::Kill)),
+    },
+    Case {
+        name: "leader-paused",
+        metrics: PAUSE,
+        run: |at, _| Box::pin(failover(at, Fault::Pause)),
+    },
+    Case {
+        name: "leader-removed",
+        metrics: PAUSE,
+        run: |at, _| Box::pin(failover(at, Fault::Remove)),
+    },
+    Case {
+        name: "leader-disk-hangs",
+        metrics: PAUSE,
+        run: |at, _| Box::pin(failover(at, Fault::Hang)),
+    },
 ];
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -43,8 +63,12 @@ enum Fault {
 }
 
 async fn failover(at: &Contender, fault: Fault) -> Result<Figures> {
-    let disk = (fault == Fault::Hang).then(|| Disk::mount(at.folder()?)).transpose()?;
-    let mut cluster = at.start_with(3, disk.as_ref().map(|disk| disk.path().join("wal"))).await?;
+    let disk = (fault == Fault::Hang)
+        .then(|| Disk::mount(at.folder()?))
+        .transpose()?;
+    let mut cluster = at
+        .start_with(3, disk.as_ref().map(|disk| disk.path().join("wal")))
+        .await?;
     let leader = make_first_member_leader(&cluster).await?;
     let mut client = Client::connect([&cluster.members[1].endpoint], None).await?;
     client.put("failover", "", None).await?;
@@ -56,7 +80,10 @@ async fn failover(at: &Contender, fault: Fault) -> Result<Figures> {
         Fault::Remove => remove(&mut client, leader).await?,
         Fault::Hang => {}
     }
-    Ok(vec![(PAUSE[0].name, longest_pause(&client).await?.as_secs_f64() * 1e3)])
+    Ok(vec![(
+        PAUSE[0].name,
+        longest_pause(&client).await?.as_secs_f64() * 1e3,
+    )])
 }
 
 /// Returns the ID of the first member.
@@ -65,10 +92,16 @@ async fn make_first_member_leader(cluster: &Cluster) -> Result<u64> {
     for member in &cluster.members {
         let mut client = Client::connect([&member.endpoint], None).await?;
         let status = client.status().await?;
-        let id = status.header().context("a status has a header")?.member_id();
+        let id = status
+            .header()
+            .context("a status has a header")?
+            .member_id();
         let first = *first.get_or_insert(id);
         if status.leader() == id && id != first {
-            client.move_leader(first).await.context("cannot transfer leadership")?;
+            client
+                .move_leader(first)
+                .await
+                .context("cannot transfer leadership")?;
         }
     }
     first.context("a cluster has members")
@@ -77,7 +110,10 @@ async fn make_first_member_leader(cluster: &Cluster) -> Result<u64> {
 async fn remove(client: &mut Client, member: u64) -> Result<()> {
     let deadline = Instant::now() + REMOVAL_TIMEOUT;
     while let Err(error) = client.member_remove(member).await {
-        ensure!(Instant::now() < deadline, "cannot remove the leader: {error}");
+        ensure!(
+            Instant::now() < deadline,
+            "cannot remove the leader: {error}"
+        );
         sleep(Duration::from_millis(100)).await;
     }
     Ok(())
@@ -92,14 +128,20 @@ async fn longest_pause(client: &Client) -> Result<Duration> {
         let mut client = client.clone();
         puts.spawn(async move {
             let response = timeout_at(end.into(), client.put("failover", "", None)).await;
-            response.is_ok_and(|response| response.is_ok()).then(Instant::now)
+            response
+                .is_ok_and(|response| response.is_ok())
+                .then(Instant::now)
         });
     }
     let mut times: Vec<Instant> = puts.join_all().await.into_iter().flatten().collect();
     ensure!(!times.is_empty(), "no put succeeded within {DURATION:?}");
     times.extend([start, end]);
     times.sort_unstable();
-    Ok(times.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or_default())
+    Ok(times
+        .windows(2)
+        .map(|pair| pair[1] - pair[0])
+        .max()
+        .unwrap_or_default())
 }
 
 /// A filesystem in a file. It needs root.
@@ -113,7 +155,10 @@ impl Disk {
         let (image, path) = (folder.path().join("image"), folder.path().join("mounted"));
         File::create(&image)?.set_len(1 << 30)?;
         run(Command::new("mkfs.ext4").arg("-q").arg(&image))?;
-        run(Command::new("mount").args(["-o", "loop,X-mount.mkdir"]).arg(image).arg(path))?;
+        run(Command::new("mount")
+            .args(["-o", "loop,X-mount.mkdir"])
+            .arg(image)
+            .arg(path))?;
         Ok(Self(folder))
     }
 
@@ -143,7 +188,12 @@ impl Drop for Frozen {
 }
 
 fn run(command: &mut Command) -> Result<()> {
-    let status = command.status().with_context(|| format!("cannot run {command:?}"))?;
-    ensure!(status.success(), "{command:?} failed ({status}); it needs root");
+    let status = command
+        .status()
+        .with_context(|| format!("cannot run {command:?}"))?;
+    ensure!(
+        status.success(),
+        "{command:?} failed ({status}); it needs root"
+    );
     Ok(())
 }

@@ -21,11 +21,18 @@ const LEASED: &[Metric] = &[
     metric("rate with 50,000 keys on one lease", "1/s", Goal::None),
     metric("rate with lease / without", "x", Goal::None),
     metric("rate without lease / with", "x", Goal::AtMost(1.0 / 0.9)),
-    metric("longest put during the revocation", "ms", Goal::AtMost(20.0)),
+    metric(
+        "longest put during the revocation",
+        "ms",
+        Goal::AtMost(20.0),
+    ),
 ];
 
-pub(super) const CASES: &[Case] =
-    &[Case { name: "lease-50000", metrics: LEASED, run: |at, scale| Box::pin(leased(at, scale)) }];
+pub(super) const CASES: &[Case] = &[Case {
+    name: "lease-50000",
+    metrics: LEASED,
+    run: |at, scale| Box::pin(leased(at, scale)),
+}];
 
 async fn leased(at: &Contender, scale: Scale) -> Result<Figures> {
     let cluster = at.start(1).await?;
@@ -52,8 +59,18 @@ async fn leased(at: &Contender, scale: Scale) -> Result<Figures> {
     tokio::time::sleep(Duration::from_secs(1)).await;
     root.lease_revoke(lease).await?;
     let longest = writer.await.context("the writer panicked")??;
-    let figures = [without, with, with / without, without / with, longest.as_secs_f64() * 1e3];
-    Ok(LEASED.iter().map(|metric| metric.name).zip(figures).collect())
+    let figures = [
+        without,
+        with,
+        with / without,
+        without / with,
+        longest.as_secs_f64() * 1e3,
+    ];
+    Ok(LEASED
+        .iter()
+        .map(|metric| metric.name)
+        .zip(figures)
+        .collect())
 }
 
 /// The user with all permissions.
@@ -69,11 +86,16 @@ impl Root {
 /// Adds the users `root`, and `ada` with access to the prefix. Enables authentication.
 async fn add_users(cluster: &Cluster) -> Result<Root> {
     let mut client = cluster.connect(1).await?.remove(0);
-    client.user_add("root", "secret", None).await.context("cannot add users")?;
+    client
+        .user_add("root", "secret", None)
+        .await
+        .context("cannot add users")?;
     client.role_add("root").await?;
     client.user_grant_role("root", "root").await?;
     client.role_add("writer").await?;
-    client.role_grant_permission("writer", Permission::read_write(PREFIX).with_prefix()).await?;
+    client
+        .role_grant_permission("writer", Permission::read_write(PREFIX).with_prefix())
+        .await?;
     client.user_add("ada", "secret", None).await?;
     client.user_grant_role("ada", "writer").await?;
     client.auth_enable().await?;
@@ -94,7 +116,13 @@ async fn puts(clients: &[Client], keys: usize, lease: i64) -> Result<f64> {
                     break;
                 }
                 let options = PutOptions::new().with_lease(lease);
-                client.put(format!("{PREFIX}{lease}/{number:08}"), &value[..], Some(options)).await?;
+                client
+                    .put(
+                        format!("{PREFIX}{lease}/{number:08}"),
+                        &value[..],
+                        Some(options),
+                    )
+                    .await?;
                 done += 1;
             }
             Ok::<_, anyhow::Error>(done)

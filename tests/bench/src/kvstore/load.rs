@@ -47,7 +47,10 @@ impl Sample {
 }
 
 /// Converts a count for the table.
-#[expect(clippy::cast_precision_loss, reason = "the table shows fewer than 15 digits")]
+#[expect(
+    clippy::cast_precision_loss,
+    reason = "the table shows fewer than 15 digits"
+)]
 pub(super) fn figure(number: u64) -> f64 {
     number as f64
 }
@@ -57,7 +60,8 @@ const MAX_LATENCY: Duration = Duration::from_mins(10);
 
 /// Returns a histogram for nanoseconds.
 pub(super) fn latencies() -> Histogram<u64> {
-    Histogram::new_with_bounds(1, nanos(MAX_LATENCY), 3).expect("the bounds are valid, and so are 3 digits")
+    Histogram::new_with_bounds(1, nanos(MAX_LATENCY), 3)
+        .expect("the bounds are valid, and so are 3 digits")
 }
 
 pub(super) fn nanos(time: Duration) -> u64 {
@@ -80,10 +84,18 @@ impl Request {
         match self {
             // The factor is a prime: keys come in a spread order, and each once before any is repeated.
             Self::Put { keys, .. } => {
-                drop(client.put(key(number.wrapping_mul(7919) % keys), value, None).await?);
+                drop(
+                    client
+                        .put(key(number.wrapping_mul(7919) % keys), value, None)
+                        .await?,
+                );
             }
             Self::Get { keys } => {
-                drop(client.get(key(number.wrapping_mul(7919) % keys), None).await?);
+                drop(
+                    client
+                        .get(key(number.wrapping_mul(7919) % keys), None)
+                        .await?,
+                );
             }
             Self::Range { keys } => {
                 let options = GetOptions::new().with_prefix().with_limit(keys);
@@ -115,7 +127,9 @@ pub(super) async fn closed_loop(
     scale: Scale,
     request: Request,
 ) -> Result<Sample> {
-    let connections = cluster.connect(clients.div_ceil(CLIENTS_PER_CONNECTION)).await?;
+    let connections = cluster
+        .connect(clients.div_ceil(CLIENTS_PER_CONNECTION))
+        .await?;
     closed_loop_on(cluster, &connections, clients, scale, request).await
 }
 
@@ -127,12 +141,22 @@ pub(super) async fn closed_loop_on(
     scale: Scale,
     request: Request,
 ) -> Result<Sample> {
-    let (counts, stop) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
+    let (counts, stop) = (
+        Arc::new(AtomicBool::new(false)),
+        Arc::new(AtomicBool::new(false)),
+    );
     let mut tasks = JoinSet::new();
     for number in 0..clients {
         let mut client = connections[number % connections.len()].clone();
         let (counts, stop) = (Arc::clone(&counts), Arc::clone(&stop));
-        let value = vec![b'v'; if let Request::Put { value_bytes, .. } = request { value_bytes } else { 0 }];
+        let value = vec![
+            b'v';
+            if let Request::Put { value_bytes, .. } = request {
+                value_bytes
+            } else {
+                0
+            }
+        ];
         tasks.spawn(async move {
             let mut latencies = latencies();
             let mut next = number;
@@ -158,13 +182,20 @@ pub(super) async fn closed_loop_on(
     while let Some(ended) = tasks.join_next().await {
         all.add(ended.context("a client panicked")??)?;
     }
-    Ok(Sample { requests: all.len(), seconds, cpu_seconds, latencies: all })
+    Ok(Sample {
+        requests: all.len(),
+        seconds,
+        cpu_seconds,
+        latencies: all,
+    })
 }
 
 /// Puts `keys` keys with values of `value_bytes` bytes.
 pub(super) async fn fill(cluster: &Cluster, keys: usize, value_bytes: usize) -> Result<()> {
     const CLIENTS: usize = 64;
-    let connections = cluster.connect(CLIENTS / CLIENTS_PER_CONNECTION + 1).await?;
+    let connections = cluster
+        .connect(CLIENTS / CLIENTS_PER_CONNECTION + 1)
+        .await?;
     let mut tasks = JoinSet::new();
     for first in 0..CLIENTS {
         let mut client = connections[first % connections.len()].clone();
@@ -173,8 +204,9 @@ pub(super) async fn fill(cluster: &Cluster, keys: usize, value_bytes: usize) -> 
             // Transactions of several puts save time.
             const BATCH: usize = 50;
             for batch in (first * BATCH..keys).step_by(CLIENTS * BATCH) {
-                let puts: Vec<TxnOp> =
-                    (batch..keys.min(batch + BATCH)).map(|n| TxnOp::put(key(n), &value[..], None)).collect();
+                let puts: Vec<TxnOp> = (batch..keys.min(batch + BATCH))
+                    .map(|n| TxnOp::put(key(n), &value[..], None))
+                    .collect();
                 client.txn(Txn::new().and_then(puts)).await?;
             }
             Ok::<_, anyhow::Error>(())
@@ -196,9 +228,22 @@ mod tests {
         for milliseconds in [1, 5, 90_000] {
             latencies.saturating_record(nanos(Duration::from_millis(milliseconds)));
         }
-        let sample = Sample { requests: 3, seconds: 1.0, cpu_seconds: 0.003, latencies };
-        assert!((sample.quantile_ms(0.5) - 5.0).abs() < 0.1, "{}", sample.quantile_ms(0.5));
-        assert!((sample.quantile_ms(1.0) - 90_000.0).abs() < 100.0, "{}", sample.quantile_ms(1.0));
+        let sample = Sample {
+            requests: 3,
+            seconds: 1.0,
+            cpu_seconds: 0.003,
+            latencies,
+        };
+        assert!(
+            (sample.quantile_ms(0.5) - 5.0).abs() < 0.1,
+            "{}",
+            sample.quantile_ms(0.5)
+        );
+        assert!(
+            (sample.quantile_ms(1.0) - 90_000.0).abs() < 100.0,
+            "{}",
+            sample.quantile_ms(1.0)
+        );
         assert!((sample.cpu_us() - 1000.0).abs() < 0.1);
     }
 }

@@ -62,14 +62,22 @@ impl Contender {
             "{} is missing: run `cargo build --release -p landbridge-kvstore`",
             binary.display()
         );
-        Ok(Self { program, binary, dir })
+        Ok(Self {
+            program,
+            binary,
+            dir,
+        })
     }
 
     pub(super) fn version(&self) -> Result<String> {
         let output = Command::new(&self.binary).arg("--version").output();
         let output = output.with_context(|| format!("cannot run {}", self.binary.display()))?;
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
-        Ok(text.lines().next().unwrap_or("unknown").replace(" Version:", ""))
+        Ok(text
+            .lines()
+            .next()
+            .unwrap_or("unknown")
+            .replace(" Version:", ""))
     }
 
     /// Starts a new cluster with this number of members.
@@ -79,23 +87,39 @@ impl Contender {
 
     /// Creates a temporary folder on the disk to measure.
     pub(super) fn folder(&self) -> Result<TempDir> {
-        let folder = tempfile::Builder::new().prefix("bench-").tempdir_in(&self.dir);
+        let folder = tempfile::Builder::new()
+            .prefix("bench-")
+            .tempdir_in(&self.dir);
         folder.with_context(|| format!("cannot create a folder in {}", self.dir.display()))
     }
 
     /// Starts a new cluster whose first member may have its write-ahead log in another directory.
-    pub(super) async fn start_with(&self, members: usize, mut wal_dir: Option<PathBuf>) -> Result<Cluster> {
+    pub(super) async fn start_with(
+        &self,
+        members: usize,
+        mut wal_dir: Option<PathBuf>,
+    ) -> Result<Cluster> {
         let dir = self.folder()?;
         let start = |member: EtcdMember| {
             let mut command = Command::new(&self.binary);
-            command.args(["--log-level", "error", "--quota-backend-bytes", "8589934592"]);
+            command.args([
+                "--log-level",
+                "error",
+                "--quota-backend-bytes",
+                "8589934592",
+            ]);
             if let Some(wal_dir) = wal_dir.take() {
                 command.arg("--wal-dir").arg(wal_dir);
             }
             member.spawn(command)
         };
-        let members = EtcdMember::cluster(dir.path(), members)?.into_iter().map(start);
-        let mut cluster = Cluster { members: members.collect::<Result<_, _>>()?, _dir: dir };
+        let members = EtcdMember::cluster(dir.path(), members)?
+            .into_iter()
+            .map(start);
+        let mut cluster = Cluster {
+            members: members.collect::<Result<_, _>>()?,
+            _dir: dir,
+        };
         cluster.wait_until_ready().await?;
         Ok(cluster)
     }
@@ -112,7 +136,10 @@ impl Cluster {
         for member in &mut self.members {
             while let Err(error) = read(&member.endpoint).await {
                 if let Ok(status) = member.process.wait(Duration::ZERO) {
-                    bail!("the server has ended with {status}: {}", member.process.log());
+                    bail!(
+                        "the server has ended with {status}: {}",
+                        member.process.log()
+                    );
                 }
                 if Instant::now() > deadline {
                     return Err(error.context("the server does not respond"));
@@ -135,15 +162,21 @@ impl Cluster {
     ) -> Result<Vec<Client>> {
         let mut clients = Vec::with_capacity(connections);
         for _ in 0..connections {
-            clients
-                .push(Client::connect([self.endpoint()], options.clone()).await.context("cannot connect")?);
+            clients.push(
+                Client::connect([self.endpoint()], options.clone())
+                    .await
+                    .context("cannot connect")?,
+            );
         }
         Ok(clients)
     }
 
     /// The CPU time of all members until now.
     pub(super) fn cpu_seconds(&self) -> Result<f64> {
-        self.members.iter().map(|member| usage::cpu_seconds(member.process.id())).sum()
+        self.members
+            .iter()
+            .map(|member| usage::cpu_seconds(member.process.id()))
+            .sum()
     }
 
     /// The resident memory of the first member.

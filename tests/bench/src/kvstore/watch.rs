@@ -27,20 +27,38 @@ const WATCHED: &[Metric] = &[
 ];
 const STALLS: &[Metric] = &[
     metric("memory before the events", "MiB", Goal::None),
-    metric("memory with 500 MB of events for 10 stalled clients", "MiB", Goal::None),
-    metric("memory for the stalled clients alone", "MiB", Goal::AtMost(64.0)),
+    metric(
+        "memory with 500 MB of events for 10 stalled clients",
+        "MiB",
+        Goal::None,
+    ),
+    metric(
+        "memory for the stalled clients alone",
+        "MiB",
+        Goal::AtMost(64.0),
+    ),
 ];
 
 pub(super) const CASES: &[Case] = &[
-    Case { name: "watch-1000", metrics: WATCHED, run: |at, scale| Box::pin(watched(at, scale)) },
-    Case { name: "watch-stalled", metrics: STALLS, run: |at, scale| Box::pin(stalled(at, scale)) },
+    Case {
+        name: "watch-1000",
+        metrics: WATCHED,
+        run: |at, scale| Box::pin(watched(at, scale)),
+    },
+    Case {
+        name: "watch-stalled",
+        metrics: STALLS,
+        run: |at, scale| Box::pin(stalled(at, scale)),
+    },
 ];
 
 /// Starts watches, each on its own connection.
 async fn watchers(cluster: &Cluster, count: usize) -> Result<Vec<(Client, WatchStream)>> {
     let mut watchers = Vec::with_capacity(count);
     for mut client in cluster.connect(count).await? {
-        let stream = client.watch("watched/", Some(WatchOptions::new().with_prefix())).await?;
+        let stream = client
+            .watch("watched/", Some(WatchOptions::new().with_prefix()))
+            .await?;
         watchers.push((client, stream));
     }
     Ok(watchers)
@@ -80,9 +98,14 @@ async fn watched(at: &Contender, scale: Scale) -> Result<Figures> {
         let sent = nanos(epoch.elapsed());
         writer.put(KEY, &value[..], None).await?;
         for _ in 0..count {
-            let arrived =
-                timeout(EVENT_TIMEOUT, arrivals.recv()).await.context("an event did not arrive in time")?;
-            latencies.saturating_record(arrived.context("all watches have ended")??.saturating_sub(sent));
+            let arrived = timeout(EVENT_TIMEOUT, arrivals.recv())
+                .await
+                .context("an event did not arrive in time")?;
+            latencies.saturating_record(
+                arrived
+                    .context("all watches have ended")??
+                    .saturating_sub(sent),
+            );
         }
         Ok::<_, anyhow::Error>(())
     };
@@ -97,8 +120,17 @@ async fn watched(at: &Contender, scale: Scale) -> Result<Figures> {
     let memory = cluster.memory_mib()?;
     tasks.shutdown().await;
     let ms = |quantile| figure(latencies.value_at_quantile(quantile)) / 1e6;
-    let figures = [ms(0.5), ms(0.99), cpu * 1e6 / figure(latencies.len()), memory];
-    Ok(WATCHED.iter().map(|metric| metric.name).zip(figures).collect())
+    let figures = [
+        ms(0.5),
+        ms(0.99),
+        cpu * 1e6 / figure(latencies.len()),
+        memory,
+    ];
+    Ok(WATCHED
+        .iter()
+        .map(|metric| metric.name)
+        .zip(figures)
+        .collect())
 }
 
 /// Measures the memory for clients that do not read. Subtracts the memory for the history, which is the same
@@ -122,5 +154,9 @@ async fn stalled(at: &Contender, scale: Scale) -> Result<Figures> {
         ensure!(watchers.len() == count, "some watches have ended");
     }
     let figures = [before, grown[1], grown[1] - grown[0]];
-    Ok(STALLS.iter().map(|metric| metric.name).zip(figures).collect())
+    Ok(STALLS
+        .iter()
+        .map(|metric| metric.name)
+        .zip(figures)
+        .collect())
 }

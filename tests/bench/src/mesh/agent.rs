@@ -33,12 +33,23 @@ pub(crate) struct Store {
 impl Store {
     /// `pods` is the number of pods on the node.
     pub(crate) fn start(pods: u8, wiring: PodWiring) -> Result<Self> {
-        let spec = LabSpec::new(LabName::unique("bench")?).with_clusters(1, 1, pods).with_pods(wiring);
+        let spec = LabSpec::new(LabName::unique("bench")?)
+            .with_clusters(1, 1, pods)
+            .with_pods(wiring);
         let lab = Lab::start(spec)?;
         let host = lab.host(NODE)?;
-        let store = Self { etcd: Etcd::start_on(&host)?, host, lab };
+        let store = Self {
+            etcd: Etcd::start_on(&host)?,
+            host,
+            lab,
+        };
         let [address, _] = store.host.addresses().context("a node has addresses")?;
-        store.write(vec![node_record(&own_origin()?, NODE, address, [10, OWN_ID, 1, 0])])?;
+        store.write(vec![node_record(
+            &own_origin()?,
+            NODE,
+            address,
+            [10, OWN_ID, 1, 0],
+        )])?;
         Ok(store)
     }
 
@@ -72,14 +83,21 @@ pub(crate) fn with_client<T: Send>(
 /// Name and ID of the cluster of the agent.
 pub(crate) fn own_origin() -> Result<Origin> {
     let id = ClusterId::new(OWN_ID.into(), MaxClusters::Of255)?;
-    Ok(Origin { keyspace: Keyspace::state(ClusterName::new(OWN_CLUSTER)?), cluster_id: id })
+    Ok(Origin {
+        keyspace: Keyspace::state(ClusterName::new(OWN_CLUSTER)?),
+        cluster_id: id,
+    })
 }
 
 pub(crate) async fn write(client: &mut Client, records: Vec<Record>) -> Result<i64> {
     let mut revision = 0;
     for batch in records.chunks(BATCH_LEN) {
-        let puts = batch.iter().map(|(key, value)| TxnOp::put(key.as_str(), value.clone(), None));
-        let written = client.txn(Txn::new().and_then(puts.collect::<Vec<_>>())).await?;
+        let puts = batch
+            .iter()
+            .map(|(key, value)| TxnOp::put(key.as_str(), value.clone(), None));
+        let written = client
+            .txn(Txn::new().and_then(puts.collect::<Vec<_>>()))
+            .await?;
         revision = written.header().context("etcd sent no header")?.revision();
     }
     Ok(revision)
@@ -96,15 +114,37 @@ impl Agent {
     pub(crate) fn start(program: &Path, store: Store) -> Result<Self> {
         let data = store.host.data_folder()?;
         let mut command = store.host.command(program)?;
-        command.args(["--cluster", OWN_CLUSTER, "--cluster-id", &OWN_ID.to_string(), "--node", NODE]);
-        command.args(["--kvstore-endpoint", &store.etcd.endpoint, "--uplink", "eth0"]);
-        command.arg("--socket").arg(store.socket()?).arg("--state-dir").arg(data.join("agent"));
-        command.arg("--bpf-dir").arg(store.host.bpf_folder()?).arg("--cgroup").arg(store.host.cgroup());
+        command.args([
+            "--cluster",
+            OWN_CLUSTER,
+            "--cluster-id",
+            &OWN_ID.to_string(),
+            "--node",
+            NODE,
+        ]);
+        command.args([
+            "--kvstore-endpoint",
+            &store.etcd.endpoint,
+            "--uplink",
+            "eth0",
+        ]);
+        command
+            .arg("--socket")
+            .arg(store.socket()?)
+            .arg("--state-dir")
+            .arg(data.join("agent"));
+        command
+            .arg("--bpf-dir")
+            .arg(store.host.bpf_folder()?)
+            .arg("--cgroup")
+            .arg(store.host.cgroup());
         // The earlier build has no such flag.
         command.env("LANDBRIDGE_AGENT_HUBBLE_SOCKET", data.join("hubble.sock"));
         let process = store.host.spawn("agent", command)?;
         let agent = Self { process, store };
-        agent.store.run(async |client| agent.wait_for_report(client).await)?;
+        agent
+            .store
+            .run(async |client| agent.wait_for_report(client).await)?;
         usage::wait_until_calm(agent.process.id())?;
         Ok(agent)
     }
@@ -152,12 +192,21 @@ impl Agent {
     /// Returns the echo requests per second that the node sends, as its kernel counts them.
     pub(super) fn measure_probes(&self) -> Result<f64> {
         let sent = || -> Result<f64> {
-            let counters = std::fs::read_to_string(format!("/proc/{}/net/snmp", self.process.id()))?;
+            let counters =
+                std::fs::read_to_string(format!("/proc/{}/net/snmp", self.process.id()))?;
             // A line of names, then one of values.
-            let mut lines =
-                counters.lines().filter(|line| line.starts_with("IcmpMsg:")).map(str::split_whitespace);
-            let (names, values) = lines.next().zip(lines.next()).context("the node has sent no ICMP")?;
-            let (_, value) = names.zip(values).find(|(name, _)| *name == "OutType8").context("no probes")?;
+            let mut lines = counters
+                .lines()
+                .filter(|line| line.starts_with("IcmpMsg:"))
+                .map(str::split_whitespace);
+            let (names, values) = lines
+                .next()
+                .zip(lines.next())
+                .context("the node has sent no ICMP")?;
+            let (_, value) = names
+                .zip(values)
+                .find(|(name, _)| *name == "OutType8")
+                .context("no probes")?;
             Ok(value.parse()?)
         };
         // Until the nodes count as lost.
@@ -173,8 +222,14 @@ impl Agent {
         let end = Instant::now() + TIMEOUT;
         while Instant::now() < end {
             let found = client.get(key.as_str(), None).await?;
-            let report = found.kvs().first().map(|record| NodeReport::decode(&key, record.value()));
-            if report.transpose()?.is_some_and(|report| report.applied_revision > 0) {
+            let report = found
+                .kvs()
+                .first()
+                .map(|record| NodeReport::decode(&key, record.value()));
+            if report
+                .transpose()?
+                .is_some_and(|report| report.applied_revision > 0)
+            {
                 return Ok(());
             }
             tokio::time::sleep(Duration::from_millis(20)).await;

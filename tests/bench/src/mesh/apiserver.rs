@@ -33,10 +33,20 @@ pub(super) struct ChangeTimes {
 }
 
 /// Returns the share of one processor that the apiserver uses during `time` without changes.
-pub(super) fn idle_share(programs: &Programs, (size, own): (Size, OwnSize), time: Duration) -> Result<f64> {
+pub(super) fn idle_share(
+    programs: &Programs,
+    (size, own): (Size, OwnSize),
+    time: Duration,
+) -> Result<f64> {
     let runtime = Runtime::new()?;
     let peers = runtime.block_on(Peers::start(&programs.kvstore(), size))?;
-    let apiserver = start(&runtime, &programs.apiserver(), Source::kubernetes(own)?, own, &peers)?;
+    let apiserver = start(
+        &runtime,
+        &programs.apiserver(),
+        Source::kubernetes(own)?,
+        own,
+        &peers,
+    )?;
     usage::cpu_share(apiserver.id(), time)
 }
 
@@ -51,8 +61,9 @@ pub(super) fn change_times(
     let mut measure = |program: &Path, source: Source, own_changes: usize| {
         let mut apiserver = start(&runtime, program, source, own, &peers)?;
         let meter = ChangeMeter::new(apiserver.id())?;
-        let own_endpoint =
-            meter.measure(own_changes, || runtime.block_on(apiserver.publish_changes(0..own_changes)))?;
+        let own_endpoint = meter.measure(own_changes, || {
+            runtime.block_on(apiserver.publish_changes(0..own_changes))
+        })?;
         let (changes, pause) = (PEER_CHANGES.0 * own.pods, PEER_CHANGES.1);
         let peer_endpoint = meter.measure(changes, || {
             (0..changes).try_for_each(|_| runtime.block_on(peers.change()).map(|()| sleep(pause)))
@@ -61,11 +72,20 @@ pub(super) fn change_times(
         let peer_node = meter.measure(nodes, || {
             (0..nodes).try_for_each(|_| runtime.block_on(peers.add_node()).map(|()| sleep(pause)))
         })?;
-        anyhow::Ok(ChangeTimes { own_endpoint, peer_endpoint, peer_node })
+        anyhow::Ok(ChangeTimes {
+            own_endpoint,
+            peer_endpoint,
+            peer_node,
+        })
     };
     let ours = measure(&programs.apiserver(), Source::kubernetes(own)?, own.pods)?;
-    let earlier =
-        earlier.map(|program| measure(program, Source::manifests(own)?, OWN_CHANGES_OF_EARLIER_BUILD));
+    let earlier = earlier.map(|program| {
+        measure(
+            program,
+            Source::manifests(own)?,
+            OWN_CHANGES_OF_EARLIER_BUILD,
+        )
+    });
     Ok((ours, earlier.transpose()?))
 }
 
@@ -78,7 +98,11 @@ fn start(
 ) -> Result<Apiserver> {
     let mut apiserver = runtime.block_on(Apiserver::start(program, source, own))?;
     let data_dir = apiserver.data_dir();
-    runtime.block_on(peers::connect(&mut apiserver.client, &data_dir, &peers.access()))?;
+    runtime.block_on(peers::connect(
+        &mut apiserver.client,
+        &data_dir,
+        &peers.access(),
+    ))?;
     sleep(SETTLE_TIME);
     Ok(apiserver)
 }

@@ -19,7 +19,8 @@ use landbridge_bpf_loader::PinnedIpcache;
 use landbridge_bpf_loader::maps::Address;
 use landbridge_kvstore_schema::ClusterName;
 use landbridge_lab::{
-    Deployment, EncodedObject, Host, Lab, LabName, LabSpec, PodWiring, Programs, SimulatedKubernetesApi,
+    Deployment, EncodedObject, Host, Lab, LabName, LabSpec, PodWiring, Programs,
+    SimulatedKubernetesApi,
 };
 use serde_json::json;
 use tokio::runtime::Runtime;
@@ -52,41 +53,72 @@ struct Load<'a> {
 }
 
 pub(super) fn measure(programs: &Programs, (size, own): (Size, OwnSize)) -> Result<Latencies> {
-    let spec = LabSpec::new(LabName::unique("latency")?).with_clusters(1, 1, 0).with_pods(PodWiring::Unwired);
+    let spec = LabSpec::new(LabName::unique("latency")?)
+        .with_clusters(1, 1, 0)
+        .with_pods(PodWiring::Unwired);
     let lab = Lab::start(spec)?;
     let node = lab.host("a1")?;
     let folder = node.data_folder()?;
     write_node(&node, &folder.join("objects"))?;
     let reader = Deployment::start(&lab, "a", programs, &folder.join("objects"))?;
     let (data_dir, pins) = (reader.data(), node.bpf_folder()?);
-    let url = format!("https://{}:2379", node.address().context("a node has an address")?);
-    let agent = node.find_process("landbridge-agent").context("the agent has ended")?;
+    let url = format!(
+        "https://{}:2379",
+        node.address().context("a node has an address")?
+    );
+    let agent = node
+        .find_process("landbridge-agent")
+        .context("the agent has ended")?;
 
     node.inside(|| {
         let (runtime, program) = (Runtime::new()?, programs.apiserver());
-        let simulated = Size { clusters: size.clusters - 1, ..size };
+        let simulated = Size {
+            clusters: size.clusters - 1,
+            ..size
+        };
         let simulated = runtime.block_on(Peers::start(&programs.kvstore(), simulated))?;
-        let publisher = runtime.block_on(Apiserver::start(&program, Source::kubernetes(own)?, own))?;
+        let publisher =
+            runtime.block_on(Apiserver::start(&program, Source::kubernetes(own)?, own))?;
         let mut all = simulated.access();
         all.push(access(&publisher, own)?);
         let credentials = folder.join("admin");
-        let mut store = runtime.block_on(apiserver::connect(&program, "a", data_dir, &credentials, &url))?;
+        let mut store = runtime.block_on(apiserver::connect(
+            &program,
+            "a",
+            data_dir,
+            &credentials,
+            &url,
+        ))?;
         runtime.block_on(peers::connect(&mut store, data_dir, &all))?;
 
-        let Source::Kubernetes(api) = &publisher.source else { bail!("the source is not Kubernetes") };
-        let pods = own
-            .pods()
-            .map(|pod| (pod.address().into(), [pod.object(), pod.changed_object()].map(EncodedObject::new)));
+        let Source::Kubernetes(api) = &publisher.source else {
+            bail!("the source is not Kubernetes")
+        };
+        let pods = own.pods().map(|pod| {
+            (
+                pod.address().into(),
+                [pod.object(), pod.changed_object()].map(EncodedObject::new),
+            )
+        });
         // A larger map replaces the ipcache while it fills.
         usage::wait_until_calm(agent)?;
-        let mut load = Load { api, ipcache: PinnedIpcache::open(&pins)?, pods: pods.collect() };
+        let mut load = Load {
+            api,
+            ipcache: PinnedIpcache::open(&pins)?,
+            pods: pods.collect(),
+        };
         load.run(WARM_UP_ROUNDS)?;
         usage::wait_until_calm(agent)?;
         let mut times = load.run(ROUNDS)?;
         times.sort_unstable();
-        let percentile = |percent: usize| times[(times.len() - 1) * percent / 100].as_secs_f64() * 1000.0;
+        let percentile =
+            |percent: usize| times[(times.len() - 1) * percent / 100].as_secs_f64() * 1000.0;
         let per_second = f64::from(u32::try_from(times.len())?) / f64::from(ROUNDS);
-        Ok(Latencies { per_second, p50_ms: percentile(50), p99_ms: percentile(99) })
+        Ok(Latencies {
+            per_second,
+            p50_ms: percentile(50),
+            p99_ms: percentile(99),
+        })
     })?
 }
 
@@ -95,7 +127,8 @@ impl Load<'_> {
     fn run(&mut self, rounds: u32) -> Result<Vec<Duration>> {
         let pods = u32::try_from(self.pods.len())?;
         let start = Instant::now();
-        let plan = (0..rounds * pods).map(|change| start + Duration::from_secs(change.into()) / pods);
+        let plan =
+            (0..rounds * pods).map(|change| start + Duration::from_secs(change.into()) / pods);
         let mut plan = plan.zip((0..self.pods.len()).cycle()).peekable();
         // By pod: when its change was due, and its identity before.
         let mut pending: BTreeMap<usize, (Instant, u32)> = BTreeMap::new();
@@ -118,7 +151,11 @@ impl Load<'_> {
                     times.push(due.elapsed());
                 }
             }
-            ensure!(start.elapsed() < TIMEOUT, "{} changes have not reached the ipcache", pending.len());
+            ensure!(
+                start.elapsed() < TIMEOUT,
+                "{} changes have not reached the ipcache",
+                pending.len()
+            );
             sleep(POLL_INTERVAL);
         }
         Ok(times)
@@ -126,13 +163,20 @@ impl Load<'_> {
 
     fn identity(&self, pod: usize) -> Result<u32> {
         let (address, _) = &self.pods[pod];
-        Ok(self.ipcache.get(address)?.with_context(|| format!("the ipcache lacks {address:?}"))?.identity)
+        Ok(self
+            .ipcache
+            .get(address)?
+            .with_context(|| format!("the ipcache lacks {address:?}"))?
+            .identity)
     }
 }
 
 /// Writes the manifest of the node.
 fn write_node(node: &Host, folder: &Path) -> Result<()> {
-    let [pods, _] = node.node_addresses().context("a node has addresses")?.pod_cidrs();
+    let [pods, _] = node
+        .node_addresses()
+        .context("a node has addresses")?
+        .pod_cidrs();
     let object = json!({
         "apiVersion": "v1", "kind": "Node",
         "metadata": {"name": node.name()},

@@ -56,14 +56,17 @@ pub(super) struct Credentials {
 impl Peers {
     /// Starts the stores, and writes their records.
     pub(super) async fn start(program: &Path, size: Size) -> Result<Self> {
-        let folder = tempfile::tempdir().context("cannot create a folder for the stores of peers")?;
+        let folder =
+            tempfile::tempdir().context("cannot create a folder for the stores of peers")?;
         let credentials = Credentials::generate()?;
         credentials.write(folder.path())?;
         let spawn = |number: u8| {
             let mut member = EtcdMember::single(&folder.path().join(number.to_string()))?;
             member.client_url = member.client_url.replace("http:", "https:");
             let mut command = Command::new(program);
-            command.arg("--cert-file").arg(folder.path().join("certificate.pem"));
+            command
+                .arg("--cert-file")
+                .arg(folder.path().join("certificate.pem"));
             command.arg("--key-file").arg(folder.path().join("key.pem"));
             // The stores should leave processors and disk to the measured programs.
             command.args([
@@ -88,7 +91,11 @@ impl Peers {
             store.wait_until_ready()?;
             let mut client = Client::connect([&store.endpoint], Some(options.clone())).await?;
             let (urls, ca_certificates) = (vec![store.endpoint.clone()], credentials.ca.clone());
-            let endpoints = StoreEndpoints { urls, ca_certificates, flow_relay: None };
+            let endpoints = StoreEndpoints {
+                urls,
+                ca_certificates,
+                flow_relay: None,
+            };
             let mut records = size.records_of(number, Layout::State);
             records.push((StoreEndpoints::key().to_string(), endpoints.encode()));
             // As in a mesh where each cluster is connected with all others.
@@ -97,7 +104,14 @@ impl Peers {
             write(&mut client, records).await?;
             stores.push((number, store, client));
         }
-        Ok(Self { stores, size, credentials, changes: 0, new_nodes: 0, _folder: folder })
+        Ok(Self {
+            stores,
+            size,
+            credentials,
+            changes: 0,
+            new_nodes: 0,
+            _folder: folder,
+        })
     }
 
     pub(super) fn access(&self) -> Vec<Access> {
@@ -118,7 +132,15 @@ impl Peers {
         let turn = self.changes % self.stores.len();
         let (number, _, client) = &mut self.stores[turn];
         let index = self.changes * 7 % self.size.endpoints;
-        write(client, vec![self.size.endpoint(*number, index, self.changes, Layout::State)]).await.map(drop)
+        write(
+            client,
+            vec![
+                self.size
+                    .endpoint(*number, index, self.changes, Layout::State),
+            ],
+        )
+        .await
+        .map(drop)
     }
 
     /// Adds a node. The peers take turns.
@@ -140,16 +162,24 @@ impl Credentials {
         let (ca_key, key) = (KeyPair::generate()?, KeyPair::generate()?);
         let ca_pem = ca.self_signed(&ca_key)?.pem();
         let names = ["*.mesh.cilium.io", "127.0.0.1"].map(str::to_owned);
-        let certificate = CertificateParams::new(names)?.signed_by(&key, &Issuer::new(ca, ca_key))?;
-        Ok(Self { ca: ca_pem, certificate: certificate.pem(), key: key.serialize_pem() })
+        let certificate =
+            CertificateParams::new(names)?.signed_by(&key, &Issuer::new(ca, ca_key))?;
+        Ok(Self {
+            ca: ca_pem,
+            certificate: certificate.pem(),
+            key: key.serialize_pem(),
+        })
     }
 
     /// Writes the files with the names that an apiserver expects.
     fn write(&self, folder: &Path) -> Result<()> {
-        fs::create_dir_all(folder).with_context(|| format!("cannot create {}", folder.display()))?;
-        for (name, text) in
-            [("ca.pem", &self.ca), ("certificate.pem", &self.certificate), ("key.pem", &self.key)]
-        {
+        fs::create_dir_all(folder)
+            .with_context(|| format!("cannot create {}", folder.display()))?;
+        for (name, text) in [
+            ("ca.pem", &self.ca),
+            ("certificate.pem", &self.certificate),
+            ("key.pem", &self.key),
+        ] {
             fs::write(folder.join(name), text).with_context(|| format!("cannot write {name}"))?;
         }
         Ok(())
@@ -159,7 +189,15 @@ impl Credentials {
 /// Makes the apiserver with this store and data directory read `peers`, and waits until it has copied their endpoints.
 pub(super) async fn connect(store: &mut Client, data_dir: &Path, peers: &[Access]) -> Result<()> {
     let mut records = Vec::new();
-    for Access { name, id, url, pod_cidr, credentials, .. } in peers {
+    for Access {
+        name,
+        id,
+        url,
+        pod_cidr,
+        credentials,
+        ..
+    } in peers
+    {
         credentials.write(&data_dir.join("peers").join(name.as_str()))?;
         let peer = Peer {
             encryption: EncryptionMode::Off,
@@ -180,10 +218,24 @@ pub(super) async fn connect(store: &mut Client, data_dir: &Path, peers: &[Access
 
     let start = Instant::now();
     let count = GetOptions::new().with_prefix().with_count_only();
-    for Access { name, endpoints, .. } in peers {
-        let (prefix, wanted) = (format!("cilium/cache/ip/v1/{name}/"), i64::try_from(*endpoints)?);
-        while store.get(prefix.as_str(), Some(count.clone())).await?.count() < wanted {
-            ensure!(start.elapsed() < COPY_TIMEOUT, "the apiserver has not copied the endpoints of {name}");
+    for Access {
+        name, endpoints, ..
+    } in peers
+    {
+        let (prefix, wanted) = (
+            format!("cilium/cache/ip/v1/{name}/"),
+            i64::try_from(*endpoints)?,
+        );
+        while store
+            .get(prefix.as_str(), Some(count.clone()))
+            .await?
+            .count()
+            < wanted
+        {
+            ensure!(
+                start.elapsed() < COPY_TIMEOUT,
+                "the apiserver has not copied the endpoints of {name}"
+            );
             sleep(POLL_INTERVAL).await;
         }
     }

@@ -5,10 +5,10 @@ use std::num::NonZeroU16;
 
 use anyhow::Result;
 use landbridge_kvstore_schema::{
-    AddressType, Backend, Capabilities, ClusterConfig, ClusterId, ClusterName, ClusterService, Identity,
-    IpIdentityPair, IpOrPrefix, Keyspace, Kind, Label, LandbridgeRecord, Layout, LocalPort, LocalService,
-    MaxClusters, NamespacedName, Node, NodeAddress, NumericIdentity, ObjectName, Origin, Protocol,
-    ServicePort, cluster_config_key,
+    AddressType, Backend, Capabilities, ClusterConfig, ClusterId, ClusterName, ClusterService,
+    Identity, IpIdentityPair, IpOrPrefix, Keyspace, Kind, Label, LandbridgeRecord, Layout,
+    LocalPort, LocalService, MaxClusters, NamespacedName, Node, NodeAddress, NumericIdentity,
+    ObjectName, Origin, Protocol, ServicePort, cluster_config_key,
 };
 
 /// The cluster of the agent. It has the last ID.
@@ -37,7 +37,9 @@ impl Size {
 
     /// The numbers of the clusters. Each is an ID, and the second byte of a pod CIDR. Real clusters use the others.
     pub(crate) fn numbers(self) -> impl Iterator<Item = u8> {
-        (4..OWN_ID).filter(|number| *number != 96).take(self.clusters.into())
+        (4..OWN_ID)
+            .filter(|number| *number != 96)
+            .take(self.clusters.into())
     }
 
     /// The records of cluster `number`.
@@ -46,10 +48,20 @@ impl Size {
         let origin = origin_of(number, layout);
         let id = origin.cluster_id;
         let cached = layout == Layout::Cache;
-        let capabilities = Capabilities { synced_canaries: true, cached, ..Capabilities::default() };
-        let mut records = vec![(cluster_config_key(&name), ClusterConfig { id, capabilities }.encode())];
+        let capabilities = Capabilities {
+            synced_canaries: true,
+            cached,
+            ..Capabilities::default()
+        };
+        let mut records = vec![(
+            cluster_config_key(&name),
+            ClusterConfig { id, capabilities }.encode(),
+        )];
         for kind in [Kind::Nodes, Kind::Identities, Kind::Ips, Kind::Services] {
-            records.push((origin.keyspace.canary(kind), b"2026-10-01T08:00:00Z".to_vec()));
+            records.push((
+                origin.keyspace.canary(kind),
+                b"2026-10-01T08:00:00Z".to_vec(),
+            ));
         }
         records.extend((1..=self.nodes).map(|node| node_of(&origin, number, node)));
         for service in 0..self.endpoints / ENDPOINTS_PER_SERVICE {
@@ -63,10 +75,23 @@ impl Size {
     fn service(self, origin: &Origin, number: u8, service: usize) -> [Record; 2] {
         let app = format!("app-{service}");
         let label = Label::new("k8s", "app", &app).expect("the label is valid");
-        let identity = Identity::new(origin, identity_of(number, service), [label].into_iter().collect());
+        let identity = Identity::new(
+            origin,
+            identity_of(number, service),
+            [label].into_iter().collect(),
+        );
         let identity = identity.expect("the identity belongs to the cluster");
-        let ports = [("http".to_owned(), ServicePort { protocol: Protocol::Tcp, port: NonZeroU16::MIN })];
-        let backend = Backend { ports: ports.into(), ..Backend::default() };
+        let ports = [(
+            "http".to_owned(),
+            ServicePort {
+                protocol: Protocol::Tcp,
+                port: NonZeroU16::MIN,
+            },
+        )];
+        let backend = Backend {
+            ports: ports.into(),
+            ..Backend::default()
+        };
         let pods = service * ENDPOINTS_PER_SERVICE..(service + 1) * ENDPOINTS_PER_SERVICE;
         let backends = pods.map(|pod| (IpAddr::V4(self.address(number, pod).0), backend.clone()));
         let service = ClusterService {
@@ -80,12 +105,21 @@ impl Size {
         };
         [
             (origin.keyspace.key(&identity.name()), identity.encode()),
-            (origin.keyspace.key(&service.record_name()), service.encode(origin)),
+            (
+                origin.keyspace.key(&service.record_name()),
+                service.encode(origin),
+            ),
         ]
     }
 
     /// The record of a pod. Each `version` has another identity.
-    pub(crate) fn endpoint(self, number: u8, index: usize, version: usize, layout: Layout) -> Record {
+    pub(crate) fn endpoint(
+        self,
+        number: u8,
+        index: usize,
+        version: usize,
+        layout: Layout,
+    ) -> Record {
         let (address, node) = self.address(number, index);
         let pair = IpIdentityPair {
             ip: IpOrPrefix::address(address.into()),
@@ -99,19 +133,35 @@ impl Size {
             named_ports: Vec::new(),
             pod_labels: [].into(),
         };
-        (Keyspace { layout, cluster: name_of(number) }.key(&pair.record_name()), pair.encode())
+        (
+            Keyspace {
+                layout,
+                cluster: name_of(number),
+            }
+            .key(&pair.record_name()),
+            pair.encode(),
+        )
     }
 
     /// The copy of an endpoint with another identity. The clusters take turns.
     pub(super) fn changed_endpoint(self, change: usize) -> Record {
-        self.endpoint(self.cluster_of(change), change * 7 % self.endpoints, change + 1, Layout::Cache)
+        self.endpoint(
+            self.cluster_of(change),
+            change * 7 % self.endpoints,
+            change + 1,
+            Layout::Cache,
+        )
     }
 
     /// The record of a further node. The clusters take turns.
     pub(super) fn new_node(self, change: usize, layout: Layout) -> Result<Record> {
         let node = usize::from(self.nodes) + 1 + change / usize::from(self.clusters);
         let number = self.cluster_of(change);
-        Ok(node_of(&origin_of(number, layout), number, node.try_into()?))
+        Ok(node_of(
+            &origin_of(number, layout),
+            number,
+            node.try_into()?,
+        ))
     }
 
     fn cluster_of(self, change: usize) -> u8 {
@@ -121,7 +171,10 @@ impl Size {
 
     /// The address of a pod, and the number of its node.
     pub(crate) fn address(self, number: u8, index: usize) -> (Ipv4Addr, u8) {
-        let (place, node) = (index / usize::from(self.nodes), index % usize::from(self.nodes));
+        let (place, node) = (
+            index / usize::from(self.nodes),
+            index % usize::from(self.nodes),
+        );
         let byte = |number| u8::try_from(number).expect("a node has fewer than 250 pods");
         let node = byte(node) + 1;
         (Ipv4Addr::new(10, number, node, byte(place) + 3), node)
@@ -130,10 +183,18 @@ impl Size {
 
 /// A further service of the agent's cluster.
 pub(super) fn new_service(change: usize) -> Result<Record> {
-    let port =
-        LocalPort { name: String::new(), protocol: Protocol::Tcp, port: NonZeroU16::MIN, node_port: None };
+    let port = LocalPort {
+        name: String::new(),
+        protocol: Protocol::Tcp,
+        port: NonZeroU16::MIN,
+        node_port: None,
+    };
     let address = IpAddr::from([10, 96, 1, change.try_into()?]);
-    let service = LocalService { addresses: vec![address], ports: vec![port], ..LocalService::default() };
+    let service = LocalService {
+        addresses: vec![address],
+        ports: vec![port],
+        ..LocalService::default()
+    };
     Ok((
         LocalService::key(&NamespacedName::new("shop", &format!("new-{change}"))?).to_string(),
         service.encode(),
@@ -142,12 +203,23 @@ pub(super) fn new_service(change: usize) -> Result<Record> {
 
 fn origin_of(number: u8, layout: Layout) -> Origin {
     let cluster_id = ClusterId::new(number.into(), MaxClusters::Of255).expect("the ID is valid");
-    Origin { keyspace: Keyspace { layout, cluster: name_of(number) }, cluster_id }
+    Origin {
+        keyspace: Keyspace {
+            layout,
+            cluster: name_of(number),
+        },
+        cluster_id,
+    }
 }
 
 /// The record of a node of cluster `number`.
 fn node_of(origin: &Origin, number: u8, node: u8) -> Record {
-    node_record(origin, &format!("n{node}"), IpAddr::from([172, 20, number, node]), [10, number, node, 0])
+    node_record(
+        origin,
+        &format!("n{node}"),
+        IpAddr::from([172, 20, number, node]),
+        [10, number, node, 0],
+    )
 }
 
 pub(crate) fn name_of(cluster: u8) -> ClusterName {
@@ -163,9 +235,19 @@ pub(crate) fn identity_of(cluster: u8, index: usize) -> NumericIdentity {
 /// The record of a node with the pod CIDR `pods`/24.
 pub(crate) fn node_record(origin: &Origin, name: &str, underlay: IpAddr, pods: [u8; 4]) -> Record {
     let node = Node {
-        addresses: vec![NodeAddress { address_type: AddressType::InternalIp, ip: underlay }],
-        ipv4_pod_cidrs: vec![format!("{}/24", Ipv4Addr::from(pods)).parse().expect("the CIDR is valid")],
+        addresses: vec![NodeAddress {
+            address_type: AddressType::InternalIp,
+            ip: underlay,
+        }],
+        ipv4_pod_cidrs: vec![
+            format!("{}/24", Ipv4Addr::from(pods))
+                .parse()
+                .expect("the CIDR is valid"),
+        ],
         ..Node::new(ObjectName::new(name).expect("the name is valid"))
     };
-    (origin.keyspace.key(&node.record_name()), node.encode(origin))
+    (
+        origin.keyspace.key(&node.record_name()),
+        node.encode(origin),
+    )
 }

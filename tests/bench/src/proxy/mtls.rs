@@ -17,7 +17,12 @@ const SERVICE: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 96, 200, 2));
 /// The ports of the client's Envoy and of the server's, each for the two versions of HTTP.
 const PORTS: [[u16; 2]; 2] = [[9030, 9031], [9032, 9033]];
 
-pub(super) fn measure(mesh: &Mesh, proxy: &Process, folder: &Path, requests: u32) -> Result<[Figure; 2]> {
+pub(super) fn measure(
+    mesh: &Mesh,
+    proxy: &Process,
+    folder: &Path,
+    requests: u32,
+) -> Result<[Figure; 2]> {
     let (near, far) = (mesh.a.pod("client-a1")?, mesh.a.pod("web-a1")?);
     let ports = |ports: [u16; 2]| ports.map(|port| json!({"port": port.to_string()}));
     let rules = json!([{"toPorts": [{"ports": ports(OPEN)}]}, {"fromEndpoints": [{}], "authentication": {"mode": "required"},
@@ -30,34 +35,56 @@ pub(super) fn measure(mesh: &Mesh, proxy: &Process, folder: &Path, requests: u32
         let parent = json!({"group": "", "kind": "Service", "name": "secure", "port": port});
         object("HTTPRoute", &format!("secure-{port}"), &json!({"parentRefs": [parent], "rules": [rule]}))
     });
-    mesh.a.apply("routes.yaml", &format!("{}{service}", routes.concat()))?;
-    mesh.a.apply("rules.yaml", &policy_with("web", "ingress", &rules))?;
+    mesh.a
+        .apply("routes.yaml", &format!("{}{service}", routes.concat()))?;
+    mesh.a
+        .apply("rules.yaml", &policy_with("web", "ingress", &rules))?;
     try_wait_until("the route and the rule", WAIT_TIMEOUT, || {
-        [(format!("PUT {PATH}"), 403), ("GET /other".to_owned(), 404)].iter().all(|(request, status)| {
-            let response = Client::connect(near.host(), (SERVICE, RULED[0]).into())
-                .and_then(|mut client| client.ask(request));
-            response.is_ok_and(|response| response.status() == *status)
-        })
+        [(format!("PUT {PATH}"), 403), ("GET /other".to_owned(), 404)]
+            .iter()
+            .all(|(request, status)| {
+                let response = Client::connect(near.host(), (SERVICE, RULED[0]).into())
+                    .and_then(|mut client| client.ask(request));
+                response.is_ok_and(|response| response.status() == *status)
+            })
     })?;
 
     let [downstream, upstream] = envoy_tls()?;
     let envoy = |port: u16, server: (IpAddr, u16), tls: [Value; 2]| {
         let folder = folder.join(format!("mtls-{port}"));
         fs::create_dir(&folder)?;
-        start_envoy_with(near.host(), &[(port, &[json!({"prefix": "/api"})])], server.into(), &folder, tls)
+        start_envoy_with(
+            near.host(),
+            &[(port, &[json!({"prefix": "/api"})])],
+            server.into(),
+            &folder,
+            tls,
+        )
     };
     let pair = |version: usize| {
         let [first, second] = PORTS.map(|ports| ports[version]);
-        let of_client = envoy(first, (near.address(), second), [Value::Null, upstream.clone()])?;
+        let of_client = envoy(
+            first,
+            (near.address(), second),
+            [Value::Null, upstream.clone()],
+        )?;
         anyhow::Ok([
             of_client,
-            envoy(second, (far.address(), OPEN[version]), [downstream.clone(), Value::Null])?,
+            envoy(
+                second,
+                (far.address(), OPEN[version]),
+                [downstream.clone(), Value::Null],
+            )?,
         ])
     };
     let pairs = [pair(0)?, pair(1)?];
     let at = |address: IpAddr, ports: [u16; 2]| ports.map(|port| (address, port).into());
     let contenders = [
-        Contender { processes: [proxy; 2], client: near.host(), targets: at(SERVICE, RULED) },
+        Contender {
+            processes: [proxy; 2],
+            client: near.host(),
+            targets: at(SERVICE, RULED),
+        },
         Contender {
             processes: [&pairs[0][0], &pairs[1][0]],
             client: far.host(),
@@ -65,17 +92,42 @@ pub(super) fn measure(mesh: &Mesh, proxy: &Process, folder: &Path, requests: u32
         },
     ];
     each(&contenders, Contender::memory_at_rest)?;
-    let flows =
-        mesh.clusterctl(&["why", "a/shop/client-a1", &format!("a/shop/web-a1:{}", RULED[0])])?.output()?;
-    ensure!(String::from_utf8_lossy(&flows.stdout).contains("spiffe://"), "the requests have no mTLS");
+    let flows = mesh
+        .clusterctl(&[
+            "why",
+            "a/shop/client-a1",
+            &format!("a/shop/web-a1:{}", RULED[0]),
+        ])?
+        .output()?;
+    ensure!(
+        String::from_utf8_lossy(&flows.stdout).contains("spiffe://"),
+        "the requests have no mTLS"
+    );
     let [http1, http2] = [0, 1].map(|version| {
         let ours = || contenders[0].load(version, LOADS[version], requests);
-        let peer = || contenders[1].load_of(&pairs[version].each_ref(), version, LOADS[version], requests);
+        let peer = || {
+            contenders[1].load_of(
+                &pairs[version].each_ref(),
+                version,
+                LOADS[version],
+                requests,
+            )
+        };
         medians(|| Ok(vec![ours()?, peer()?])).map(|found| [found[0], found[1]])
     });
     Ok([
-        ("CPU per routed request with mTLS, HTTP/1.1, two Envoys", "µs", http1?, 0.7),
-        ("CPU per routed request with mTLS, HTTP/2, two Envoys", "µs", http2?, 0.7),
+        (
+            "CPU per routed request with mTLS, HTTP/1.1, two Envoys",
+            "µs",
+            http1?,
+            0.7,
+        ),
+        (
+            "CPU per routed request with mTLS, HTTP/2, two Envoys",
+            "µs",
+            http2?,
+            0.7,
+        ),
     ])
 }
 
@@ -90,7 +142,9 @@ fn envoy_tls() -> Result<[Value; 2]> {
         "validation_context": {"trusted_ca": certificate},
     });
     let mut sockets = ["Downstream", "Upstream"].map(|side| {
-        let kind = format!("type.googleapis.com/envoy.extensions.transport_sockets.tls.v3.{side}TlsContext");
+        let kind = format!(
+            "type.googleapis.com/envoy.extensions.transport_sockets.tls.v3.{side}TlsContext"
+        );
         json!({"name": "tls", "typed_config": {"@type": kind, "common_tls_context": common}})
     });
     sockets[0]["typed_config"]["require_client_certificate"] = true.into();

@@ -77,7 +77,10 @@ impl Source {
         let folder = tempfile::tempdir().context("cannot create a folder for manifests")?;
         write_manifests(&folder.path().join("cluster.yaml"), size.fixed_objects())?;
         for service in 0..size.services {
-            write_manifests(&pods_file(folder.path(), service), size.pods_of(service).map(Pod::object))?;
+            write_manifests(
+                &pods_file(folder.path(), service),
+                size.pods_of(service).map(Pod::object),
+            )?;
         }
         Ok(Self::Manifests(folder))
     }
@@ -91,12 +94,18 @@ impl Source {
             Self::Manifests(folder) => folder.path(),
         };
         let pods = changed.size().pods_of(changed.service());
-        let objects = pods
-            .map(|pod| if pod.address() == changed.address() { pod.changed_object() } else { pod.object() });
+        let objects = pods.map(|pod| {
+            if pod.address() == changed.address() {
+                pod.changed_object()
+            } else {
+                pod.object()
+            }
+        });
         // The apiserver ignores names that start with a dot.
         let staged = folder.join(".staged");
         write_manifests(&staged, objects)?;
-        fs::rename(&staged, pods_file(folder, changed.service())).context("cannot replace a manifest")
+        fs::rename(&staged, pods_file(folder, changed.service()))
+            .context("cannot replace a manifest")
     }
 }
 
@@ -117,29 +126,46 @@ impl Apiserver {
     pub(crate) async fn start(program: &Path, source: Source, size: Size) -> Result<Self> {
         let data = tempfile::tempdir().context("cannot create a data directory")?;
         let ports = [ReservedPort::new()?, ReservedPort::new()?];
-        let [listen, status] = [&ports[0], &ports[1]].map(|port| format!("127.0.0.1:{}", port.number()));
+        let [listen, status] =
+            [&ports[0], &ports[1]].map(|port| format!("127.0.0.1:{}", port.number()));
         let url = format!("https://{listen}");
         let log = File::create(data.path().join("log")).context("cannot create a log")?;
 
         let mut command = Command::new(program);
-        command.args(["serve", "--cluster", CLUSTER, "--cluster-id", &CLUSTER_ID.to_string()]);
+        command.args([
+            "serve",
+            "--cluster",
+            CLUSTER,
+            "--cluster-id",
+            &CLUSTER_ID.to_string(),
+        ]);
         command.args(["--listen", &listen, "--advertise", &url]);
         command.arg("--data-dir").arg(data.path().join("data"));
-        command.arg("--admin-socket").arg(data.path().join("admin.sock"));
+        command
+            .arg("--admin-socket")
+            .arg(data.path().join("admin.sock"));
         match &source {
             Source::Kubernetes(api) => {
                 let kubeconfig = data.path().join("kubeconfig");
                 api.write_kubeconfig(&kubeconfig)?;
                 command.args(["--pod-cidr", POD_CIDR, "--service-cidr", SERVICE_CIDR]);
-                command.args(["--status-address", &status]).arg("--kubeconfig").arg(kubeconfig);
+                command
+                    .args(["--status-address", &status])
+                    .arg("--kubeconfig")
+                    .arg(kubeconfig);
             }
             Source::Manifests(folder) => {
                 command.args(["--pod-range", POD_CIDR, "--service-range", SERVICE_CIDR]);
                 command.arg("--manifests").arg(folder.path());
             }
         }
-        command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
-        let mut process = command.spawn().with_context(|| format!("cannot start {}", program.display()))?;
+        command
+            .stdin(Stdio::null())
+            .stdout(log.try_clone()?)
+            .stderr(log);
+        let mut process = command
+            .spawn()
+            .with_context(|| format!("cannot start {}", program.display()))?;
         let started = async {
             let (data_dir, credentials) = (data.path().join("data"), data.path().join("client"));
             let client = connect(program, CLUSTER, &data_dir, &credentials, &url).await?;
@@ -148,7 +174,15 @@ impl Apiserver {
             Ok(client)
         };
         match limited("publish all objects", Box::pin(started)).await {
-            Ok(client) => Ok(Self { process, source, size, url, client, data, _ports: ports }),
+            Ok(client) => Ok(Self {
+                process,
+                source,
+                size,
+                url,
+                client,
+                data,
+                _ports: ports,
+            }),
             Err(error) => {
                 let _ = process.kill().and_then(|()| process.wait());
                 Err(error.context(last_lines(data.path())))
@@ -180,21 +214,29 @@ impl Apiserver {
     /// Changes one pod after the other, each after the change before it was published.
     pub(crate) async fn publish_changes(&mut self, pods: std::ops::Range<usize>) -> Result<()> {
         let prefix = Some(WatchOptions::new().with_prefix());
-        let mut events = self.client.watch(IP_RECORDS, prefix).await.context("cannot watch the store")?;
+        let mut events = self
+            .client
+            .watch(IP_RECORDS, prefix)
+            .await
+            .context("cannot watch the store")?;
         for pod in self.size.pods().skip(pods.start).take(pods.len()) {
             let key = format!("{IP_RECORDS}{}", pod.address());
             self.source.change(pod)?;
             let published = async {
                 loop {
                     let response = events.message().await?.context("the watch has ended")?;
-                    let mut writes =
-                        response.events().iter().filter(|event| event.event_type() == EventType::Put);
+                    let mut writes = response
+                        .events()
+                        .iter()
+                        .filter(|event| event.event_type() == EventType::Put);
                     if writes.any(|event| event.kv().is_some_and(|kv| kv.key() == key.as_bytes())) {
                         return Ok(());
                     }
                 }
             };
-            limited("publish a change", published).await.with_context(|| last_lines(self.data.path()))?;
+            limited("publish a change", published)
+                .await
+                .with_context(|| last_lines(self.data.path()))?;
         }
         Ok(())
     }
@@ -214,7 +256,10 @@ async fn limited<T>(task: &str, work: impl Future<Output = Result<T>>) -> Result
 fn last_lines(data: &Path) -> String {
     let log = fs::read_to_string(data.join("log")).unwrap_or_default();
     let lines: Vec<&str> = log.lines().collect();
-    format!("the end of its log:\n{}", lines[lines.len().saturating_sub(12)..].join("\n"))
+    format!(
+        "the end of its log:\n{}",
+        lines[lines.len().saturating_sub(12)..].join("\n")
+    )
 }
 
 /// Connects to the store as its administrator, when it runs. Writes the certificate into the folder `out`.
@@ -227,9 +272,24 @@ pub(crate) async fn connect(
 ) -> Result<Client> {
     loop {
         let mut issue = Command::new(program);
-        issue.args(["certificate", "--user", &format!("admin-{cluster}"), "--data-dir"]).arg(data_dir);
-        issue.arg("--out").arg(out).stdout(Stdio::null()).stderr(Stdio::null());
-        if issue.status().context("cannot run the apiserver")?.success() {
+        issue
+            .args([
+                "certificate",
+                "--user",
+                &format!("admin-{cluster}"),
+                "--data-dir",
+            ])
+            .arg(data_dir);
+        issue
+            .arg("--out")
+            .arg(out)
+            .stdout(Stdio::null())
+            .stderr(Stdio::null());
+        if issue
+            .status()
+            .context("cannot run the apiserver")?
+            .success()
+        {
             break;
         }
         sleep(POLL_INTERVAL).await;
@@ -256,7 +316,10 @@ async fn wait_until_published(mut client: Client, pods: usize) -> Result<()> {
             && synced.count() > 0
         {
             let published = client.get(IP_RECORDS, Some(count.clone())).await?.count();
-            ensure!(published <= wanted, "{published} addresses are published for {wanted} pods");
+            ensure!(
+                published <= wanted,
+                "{published} addresses are published for {wanted} pods"
+            );
             if published == wanted {
                 return Ok(());
             }

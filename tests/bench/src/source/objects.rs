@@ -38,7 +38,9 @@ impl Size {
     pub(super) fn fixed_objects(self) -> impl Iterator<Item = Value> {
         let namespaces = (0..self.namespaces).map(namespace_object);
         let nodes = (0..self.nodes).map(node_object);
-        namespaces.chain(nodes).chain((0..self.services).map(move |service| self.service_object(service)))
+        namespaces
+            .chain(nodes)
+            .chain((0..self.services).map(move |service| self.service_object(service)))
     }
 
     pub(crate) fn pods(self) -> impl Iterator<Item = Pod> {
@@ -46,7 +48,9 @@ impl Size {
     }
 
     pub(super) fn pods_of(self, service: usize) -> impl Iterator<Item = Pod> {
-        (service..self.pods).step_by(self.services).map(move |number| Pod { number, size: self })
+        (service..self.pods)
+            .step_by(self.services)
+            .map(move |number| Pod { number, size: self })
     }
 
     fn namespace(self, service: usize) -> String {
@@ -59,7 +63,10 @@ impl Size {
         // A service without pods has an empty slice.
         let slices = pods.len().div_ceil(SLICE_ENDPOINTS).max(1);
         (0..slices).map(move |slice| {
-            let endpoints = pods.iter().skip(slice * SLICE_ENDPOINTS).take(SLICE_ENDPOINTS);
+            let endpoints = pods
+                .iter()
+                .skip(slice * SLICE_ENDPOINTS)
+                .take(SLICE_ENDPOINTS);
             let endpoints: Vec<Value> = endpoints.map(|pod| pod.endpoint()).collect();
             let (name, namespace) = (app(service), self.namespace(service));
             json!({
@@ -86,8 +93,10 @@ impl Size {
     }
 
     fn service_object(self, service: usize) -> Value {
-        let (name, address) =
-            (app(service), Ipv4Addr::from(u32::from(Ipv4Addr::new(10, 96, 1, 0)) + to_u32(service)));
+        let (name, address) = (
+            app(service),
+            Ipv4Addr::from(u32::from(Ipv4Addr::new(10, 96, 1, 0)) + to_u32(service)),
+        );
         json!({
             "apiVersion": "v1", "kind": "Service",
             "metadata": {
@@ -160,15 +169,24 @@ impl Pod {
 
     fn with_track(self, is_canary: bool) -> Value {
         let track = if is_canary { "canary" } else { "stable" };
-        let (app, replica_set, node) = (app(self.service()), replica_set(self.service()), self.node());
+        let (app, replica_set, node) = (
+            app(self.service()),
+            replica_set(self.service()),
+            self.node(),
+        );
         let condition = |kind| {
             json!({
                 "type": kind, "status": "True", "observedGeneration": 1,
                 "lastProbeTime": null, "lastTransitionTime": TIME,
             })
         };
-        let conditions =
-            ["PodReadyToStartContainers", "Initialized", "Ready", "ContainersReady", "PodScheduled"];
+        let conditions = [
+            "PodReadyToStartContainers",
+            "Initialized",
+            "Ready",
+            "ContainersReady",
+            "PodScheduled",
+        ];
         let tolerations = ["not-ready", "unreachable"].map(|taint| {
             json!({
                 "effect": "NoExecute", "key": format!("node.kubernetes.io/{taint}"),
@@ -252,8 +270,10 @@ fn namespace_object(number: usize) -> Value {
 }
 
 fn node_object(number: usize) -> Value {
-    let (name, first) =
-        (node_name(number), u32::from(Ipv4Addr::new(10, 0, 0, 0)) + to_u32(number * NODE_ADDRESSES));
+    let (name, first) = (
+        node_name(number),
+        u32::from(Ipv4Addr::new(10, 0, 0, 0)) + to_u32(number * NODE_ADDRESSES),
+    );
     let cidr = format!("{}/22", Ipv4Addr::from(first));
     json!({
         "apiVersion": "v1", "kind": "Node",

@@ -16,6 +16,8 @@ impl Clean {
         if removed.is_empty() {
             print_line("nothing to clean")?;
         }
-        removed.iter().try_for_each(|name| print_line(format_args!("removed lab {name}")))
+        removed
+            .iter()
+            .try_for_each(|name| print_line(format_args!("removed lab {name}")))
     }
 }

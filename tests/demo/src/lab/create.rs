@@ -47,23 +47,38 @@ impl Create {
         let spec = LabSpec::new(self.lab.lab)
             .with_clusters(self.clusters, self.nodes, self.pods)
             .with_mtu(self.mtu)
-            .with_pods(if self.unwired { PodWiring::Unwired } else { PodWiring::Routed });
+            .with_pods(if self.unwired {
+                PodWiring::Unwired
+            } else {
+                PodWiring::Routed
+            });
         let start = Instant::now();
         let lab = Lab::start_with(
             spec,
-            Lifetime::Kept { relay_command: relay_command()?, keeper: self.until_exit },
+            Lifetime::Kept {
+                relay_command: relay_command()?,
+                keeper: self.until_exit,
+            },
         )?;
         let (name, hosts, program) = (&lab.spec().name, lab.hosts().count(), program_name());
         let seconds = start.elapsed().as_secs_f64();
-        print_line(format_args!("built lab {name} with {hosts} hosts in {seconds:.2} s\n"))?;
-        print_line(format_args!("List its hosts:   {program} demo hosts --lab {name}"))?;
+        print_line(format_args!(
+            "built lab {name} with {hosts} hosts in {seconds:.2} s\n"
+        ))?;
+        print_line(format_args!(
+            "List its hosts:   {program} demo hosts --lab {name}"
+        ))?;
         if let Some(host) = lab.hosts().last() {
             let host = host.name();
-            print_line(format_args!("Open a shell:     {program} demo exec --lab {name} {host} -- bash"))?;
+            print_line(format_args!(
+                "Open a shell:     {program} demo exec --lab {name} {host} -- bash"
+            ))?;
         }
         print_line(format_args!(
             "Degrade a link:   {program} demo link --lab {name} a --delay 50ms --loss 1%"
         ))?;
-        print_line(format_args!("Remove the lab:   {program} demo down --lab {name}"))
+        print_line(format_args!(
+            "Remove the lab:   {program} demo down --lab {name}"
+        ))
     }
 }

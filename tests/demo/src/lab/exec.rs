@@ -28,7 +28,10 @@ pub(crate) struct Exec {
 impl Exec {
     pub(crate) fn run(self) -> anyhow::Result<()> {
         let host = self.lab.host(&self.host)?;
-        let (program, args) = self.command.split_first().context("name a program to run after --")?;
+        let (program, args) = self
+            .command
+            .split_first()
+            .context("name a program to run after --")?;
         // The program replaces this process, so that signals and the exit code are its own.
         let error = host.command(program)?.args(args).exec();
         Err(error).with_context(|| format!("cannot run {}", program.display()))

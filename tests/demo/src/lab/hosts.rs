@@ -50,8 +50,11 @@ impl Row {
 impl Hosts {
     pub(crate) fn run(self) -> anyhow::Result<()> {
         let lab = self.lab.open()?;
-        let mut list =
-            Listing::new("HostList", &["NAME", "ROLE", "IPV4", "IPV6", "PROCESSES", "POD"], &["NAMESPACE"]);
+        let mut list = Listing::new(
+            "HostList",
+            &["NAME", "ROLE", "IPV4", "IPV6", "PROCESSES", "POD"],
+            &["NAMESPACE"],
+        );
         let pods = pods(lab.data());
         for host in lab.hosts() {
             let row = Row::of(&host, &pods);

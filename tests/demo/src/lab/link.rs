@@ -15,7 +15,10 @@ use super::LabChoice;
 /// New settings replace the earlier ones of the same direction. Without settings, only shows the link.
 #[derive(Args)]
 #[command(after_help = EXAMPLES)]
-#[expect(clippy::struct_excessive_bools, reason = "each is a flag of the command line")]
+#[expect(
+    clippy::struct_excessive_bools,
+    reason = "each is a flag of the command line"
+)]
 pub(crate) struct LinkArgs {
     #[command(flatten)]
     lab: LabChoice,
@@ -73,14 +76,34 @@ impl LinkArgs {
     pub(crate) fn run(self) -> anyhow::Result<()> {
         let link = self.lab.open()?.link(&self.link)?;
         let counters = self.change(&link)?;
-        if let Some(document) = self.output.document(&Shown { link: link.name(), counters })? {
+        if let Some(document) = self.output.document(&Shown {
+            link: link.name(),
+            counters,
+        })? {
             return print_line(document);
         }
         print_table(
-            ["DIRECTION", "STATE", "RECEIVED", "DELIVERED", "CUT", "LOST", "DUPLICATED", "OVERFLOWED"],
             [
-                row(Direction::Outbound, counters.outbound, counters.outbound_frames),
-                row(Direction::Inbound, counters.inbound, counters.inbound_frames),
+                "DIRECTION",
+                "STATE",
+                "RECEIVED",
+                "DELIVERED",
+                "CUT",
+                "LOST",
+                "DUPLICATED",
+                "OVERFLOWED",
+            ],
+            [
+                row(
+                    Direction::Outbound,
+                    counters.outbound,
+                    counters.outbound_frames,
+                ),
+                row(
+                    Direction::Inbound,
+                    counters.inbound,
+                    counters.inbound_frames,
+                ),
             ],
         )
     }
@@ -97,8 +120,10 @@ impl LinkArgs {
                 ..Impairment::NONE
             }
         };
-        let given =
-            self.delay.is_some() || self.loss.is_some() || self.duplicate.is_some() || self.rate.is_some();
+        let given = self.delay.is_some()
+            || self.loss.is_some()
+            || self.duplicate.is_some()
+            || self.rate.is_some();
         let counters = match (given || self.cut || self.clear, self.outbound, self.inbound) {
             (false, ..) => link.counters()?,
             (true, true, _) => link.set(Direction::Outbound, impairment)?,
@@ -111,10 +136,26 @@ impl LinkArgs {
 }
 
 fn row(direction: Direction, impairment: Impairment, frames: ChannelCounters) -> [String; 8] {
-    let ChannelCounters { received, delivered, cut, lost, duplicated, overflowed } = frames;
+    let ChannelCounters {
+        received,
+        delivered,
+        cut,
+        lost,
+        duplicated,
+        overflowed,
+    } = frames;
     let [received, delivered, cut, lost, duplicated, overflowed] =
         [received, delivered, cut, lost, duplicated, overflowed].map(|count| count.to_string());
-    [direction.to_string(), describe(impairment), received, delivered, cut, lost, duplicated, overflowed]
+    [
+        direction.to_string(),
+        describe(impairment),
+        received,
+        delivered,
+        cut,
+        lost,
+        duplicated,
+        overflowed,
+    ]
 }
 
 fn describe(impairment: Impairment) -> String {
@@ -126,9 +167,15 @@ fn describe(impairment: Impairment) -> String {
     }
     let mut parts = Vec::new();
     if !impairment.delay.is_zero() {
-        parts.push(format!("delay {}", humantime::format_duration(impairment.delay)));
+        parts.push(format!(
+            "delay {}",
+            humantime::format_duration(impairment.delay)
+        ));
     }
-    for (name, share) in [("loss", impairment.loss), ("duplicate", impairment.duplicate)] {
+    for (name, share) in [
+        ("loss", impairment.loss),
+        ("duplicate", impairment.duplicate),
+    ] {
         if share != Share::ZERO {
             parts.push(format!("{name} {share}"));
         }
@@ -141,7 +188,9 @@ fn describe(impairment: Impairment) -> String {
 
 /// Reads a rate as tc(8) does: a whole number and `bit`, `kbit`, `mbit` or `gbit`.
 fn parse_rate(text: &str) -> Result<NonZeroU64, String> {
-    let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
+    let digits = text
+        .find(|c: char| !c.is_ascii_digit())
+        .unwrap_or(text.len());
     let (number, unit) = text.split_at(digits);
     let factor: Option<u64> = match unit {
         "bit" => Some(1),
@@ -150,7 +199,11 @@ fn parse_rate(text: &str) -> Result<NonZeroU64, String> {
         "gbit" => Some(1_000_000_000),
         _ => None,
     };
-    let rate = number.parse::<u64>().ok().zip(factor).and_then(|(number, factor)| number.checked_mul(factor));
+    let rate = number
+        .parse::<u64>()
+        .ok()
+        .zip(factor)
+        .and_then(|(number, factor)| number.checked_mul(factor));
     rate.and_then(NonZeroU64::new)
         .ok_or_else(|| "use a number and a unit, such as 500kbit or 10mbit".to_owned())
 }
@@ -161,9 +214,12 @@ mod tests {
 
     #[test]
     fn rates_are_read_as_tc_reads_them() {
-        for (text, rate) in
-            [("1bit", 1), ("500kbit", 500_000), ("10mbit", 10_000_000), ("2gbit", 2_000_000_000)]
-        {
+        for (text, rate) in [
+            ("1bit", 1),
+            ("500kbit", 500_000),
+            ("10mbit", 10_000_000),
+            ("2gbit", 2_000_000_000),
+        ] {
             assert_eq!(parse_rate(text).map(NonZeroU64::get), Ok(rate));
         }
         for text in [
@@ -186,7 +242,11 @@ mod tests {
         assert_eq!(describe(Impairment::NONE), "clear");
         assert_eq!(describe(Impairment::CUT), "cut");
         let loss = "0.5%".parse().unwrap();
-        let degraded = Impairment { delay: Duration::from_millis(50), loss, ..Impairment::NONE };
+        let degraded = Impairment {
+            delay: Duration::from_millis(50),
+            loss,
+            ..Impairment::NONE
+        };
         assert_eq!(describe(degraded), "delay 50ms loss 0.5%");
     }
 }

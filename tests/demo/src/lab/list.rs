@@ -14,7 +14,11 @@ pub(crate) struct List {
 
 impl List {
     pub(crate) fn run(self) -> anyhow::Result<()> {
-        let mut list = Listing::new("LabList", &["NAME", "CLUSTERS", "NODES", "PODS", "STATUS"], &[]);
+        let mut list = Listing::new(
+            "LabList",
+            &["NAME", "CLUSTERS", "NODES", "PODS", "STATUS"],
+            &[],
+        );
         for lab in landbridge_lab::list()? {
             let status = match lab.state {
                 LabState::Kept => "kept until `demo down`",

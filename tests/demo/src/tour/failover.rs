@@ -31,10 +31,18 @@ pub(super) fn show(mesh: &mut Mesh) -> anyhow::Result<()> {
     heading("Cluster b fails under load: its uplink is cut and all its processes are killed")?;
     fail_and_recover(&mesh.lab, &mut mesh.b, &mut clients, "a")?;
     // Pods have a network before the agents run again. Without agents, cluster b cannot notice a failure.
-    try_wait_until("the agents of cluster b to reach all nodes", TIMEOUT, || has_agents(mesh, "b"))?;
+    try_wait_until(
+        "the agents of cluster b to reach all nodes",
+        TIMEOUT,
+        || has_agents(mesh, "b"),
+    )?;
     heading("Cluster a fails under load")?;
     fail_and_recover(&mesh.lab, &mut mesh.a, &mut clients, "b")?;
-    try_wait_until("the agents of cluster a to reach all nodes", TIMEOUT, || has_agents(mesh, "a"))?;
+    try_wait_until(
+        "the agents of cluster a to reach all nodes",
+        TIMEOUT,
+        || has_agents(mesh, "a"),
+    )?;
     link_loses_packets(mesh, &clients)
 }
 
@@ -44,7 +52,9 @@ fn link_loses_packets(mesh: &Mesh, clients: &Clients) -> anyhow::Result<()> {
     let begin = SystemTime::now();
     Outage::LossyLink.begin(mesh)?;
     let what = "cluster a to answer all requests";
-    let time = clients.wait_until("a", what, |seen| seen.time_to_settle(begin, Some("a"), MIN_GOOD))?;
+    let time = clients.wait_until("a", what, |seen| {
+        seen.time_to_settle(begin, Some("a"), MIN_GOOD)
+    })?;
     let (failed, sent) = clients.failed("a", begin, SystemTime::now())?;
     report(format_args!(
         "after {:.2} s, the clients of cluster a stay at home; {failed} of {sent} requests failed",
@@ -53,7 +63,9 @@ fn link_loses_packets(mesh: &Mesh, clients: &Clients) -> anyhow::Result<()> {
     let line = try_wait_until("the status to show the loss", TIMEOUT, || {
         let output = mesh.clusterctl(&["status", "a"]).ok()?.output().ok()?;
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
-        text.lines().find(|line| line.starts_with("a - b") && line.contains("lossy")).map(str::to_owned)
+        text.lines()
+            .find(|line| line.starts_with("a - b") && line.contains("lossy"))
+            .map(str::to_owned)
     })?;
     report(format_args!("clusterctl status: {line}"))
 }
@@ -63,7 +75,9 @@ fn replica_fails(mesh: &mut Mesh, clients: &Clients) -> anyhow::Result<()> {
     let publisher = |mesh: &Mesh| {
         let status = mesh.status("a").ok()?;
         let replicas = status["replicas"].as_array()?;
-        let found = replicas.iter().find(|replica| replica["publisher"] == true && replica["ready"] == true);
+        let found = replicas
+            .iter()
+            .find(|replica| replica["publisher"] == true && replica["ready"] == true);
         Some(found?["name"].as_str()?.to_owned())
     };
     heading("One of the three apiservers of cluster a is killed: the one that publishes changes")?;
@@ -92,7 +106,9 @@ fn has_agents(mesh: &Mesh, cluster: &str) -> bool {
             && node["syncedPeers"] != json!([])
             && paths.all(|path| path["reachable"] == true)
     };
-    status["nodes"].as_array().is_some_and(|nodes| nodes.iter().all(is_ready))
+    status["nodes"]
+        .as_array()
+        .is_some_and(|nodes| nodes.iter().all(is_ready))
 }
 
 fn fail_and_recover(
@@ -111,8 +127,9 @@ fn fail_and_recover(
     uplink.set_both(Impairment::CUT)?;
     failing.kill()?;
     let what = format!("cluster {healthy} to answer all requests");
-    let time =
-        clients.wait_until(healthy, &what, |seen| seen.time_to_settle(cut, Some(healthy), MIN_GOOD))?;
+    let time = clients.wait_until(healthy, &what, |seen| {
+        seen.time_to_settle(cut, Some(healthy), MIN_GOOD)
+    })?;
     let (failed, sent) = clients.failed(healthy, cut, SystemTime::now())?;
     report(format_args!(
         "after {:.2} s, cluster {healthy} answers all requests of its clients; {failed} of {sent} failed",
@@ -123,12 +140,17 @@ fn fail_and_recover(
     failing.restart()?;
     let back = SystemTime::now();
     uplink.clear()?;
-    for client in clients.list.iter_mut().filter(|client| client.cluster == failing_name) {
+    for client in clients
+        .list
+        .iter_mut()
+        .filter(|client| client.cluster == failing_name)
+    {
         client.load.restart()?;
     }
     let what = format!("cluster {failing_name} to answer again");
     let time = clients.wait_until(healthy, &what, |seen| {
-        seen.time_to_settle(back, None, MIN_GOOD).and(seen.time_to_answer_of(&failing_name, back))
+        seen.time_to_settle(back, None, MIN_GOOD)
+            .and(seen.time_to_answer_of(&failing_name, back))
     })?;
     clients.wait_until_both_answer(&failing_name)?;
     let (failed, sent) = clients.failed(healthy, back, SystemTime::now())?;
@@ -144,7 +166,11 @@ impl Clients {
         let mut list = Vec::new();
         for cluster in [&mesh.a, &mesh.b] {
             let service: SocketAddr = mesh.web_service(cluster.cluster())?[0];
-            for pod in cluster.pods().iter().filter(|pod| pod.name().starts_with("client-")) {
+            for pod in cluster
+                .pods()
+                .iter()
+                .filter(|pod| pod.name().starts_with("client-"))
+            {
                 let load = mesh.start_load(pod.host(), service)?;
                 list.push(Client {
                     name: pod.name().to_owned(),
@@ -157,7 +183,9 @@ impl Clients {
     }
 
     fn of<'a>(&'a self, cluster: &'a str) -> impl Iterator<Item = &'a Client> {
-        self.list.iter().filter(move |client| client.cluster == cluster)
+        self.list
+            .iter()
+            .filter(move |client| client.cluster == cluster)
     }
 
     /// Waits until `measure` has a value for each client of `cluster`, and returns the longest.
@@ -182,11 +210,17 @@ impl Clients {
             let settled = seen.time_to_settle(start, None, MIN_GOOD);
             settled.filter(|_| seen.since(start).clusters().len() == 2)
         };
-        self.wait_until(cluster, "both clusters to answer", both_answer).map(drop)
+        self.wait_until(cluster, "both clusters to answer", both_answer)
+            .map(drop)
     }
 
     /// Counts the requests of the clients of `cluster` that failed, and all of them, from `start` to `end`.
-    fn failed(&self, cluster: &str, start: SystemTime, end: SystemTime) -> anyhow::Result<(usize, usize)> {
+    fn failed(
+        &self,
+        cluster: &str,
+        start: SystemTime,
+        end: SystemTime,
+    ) -> anyhow::Result<(usize, usize)> {
         let mut totals = (0, 0);
         for client in self.of(cluster) {
             let requests = client.load.requests()?.since(start).until(end);

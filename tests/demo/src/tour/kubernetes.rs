@@ -15,8 +15,8 @@ use std::time::{Duration, Instant, SystemTime};
 use anyhow::{Context as _, anyhow, bail, ensure};
 use landbridge_lab::requirement::Requirement;
 use landbridge_lab::{
-    Impairment, Kubernetes, KubernetesPrograms, Lab, LabName, LabSpec, PodNetwork, PodWiring, Programs,
-    try_wait_until,
+    Impairment, Kubernetes, KubernetesPrograms, Lab, LabName, LabSpec, PodNetwork, PodWiring,
+    Programs, try_wait_until,
 };
 use landbridge_output::print_line;
 use serde_json::json;
@@ -67,7 +67,10 @@ pub(super) fn run() -> anyhow::Result<()> {
     }
     heading("Two Kubernetes clusters on this machine, without a network for pods")?;
     let mut tour = Tour::start()?;
-    report(format_args!("started in {:.1} s", start.elapsed().as_secs_f64()))?;
+    report(format_args!(
+        "started in {:.1} s",
+        start.elapsed().as_secs_f64()
+    ))?;
     if let Err(error) = tour.show_all() {
         // After a signal the error is only that the lab is being removed.
         if !landbridge_lab::is_ending() {
@@ -78,7 +81,10 @@ pub(super) fn run() -> anyhow::Result<()> {
     heading("Cleanup")?;
     drop((tour.a, tour.b));
     tour.lab.remove()?;
-    report(format_args!("removed everything after {:.1} s", start.elapsed().as_secs_f64()))
+    report(format_args!(
+        "removed everything after {:.1} s",
+        start.elapsed().as_secs_f64()
+    ))
 }
 
 impl Tour {
@@ -94,7 +100,12 @@ impl Tour {
             (a.join(), b)
         });
         let (a, b) = (a.map_err(|_| anyhow!("starting cluster a panicked"))??, b?);
-        Ok(Self { a, b, lab, programs })
+        Ok(Self {
+            a,
+            b,
+            lab,
+            programs,
+        })
     }
 
     fn show_all(&mut self) -> anyhow::Result<()> {
@@ -102,11 +113,24 @@ impl Tour {
         let before = self.traces()?;
         for cluster in ["a", "b"] {
             let values = self.write_values(cluster)?;
-            self.clusterctl(&["install", "--context", cluster, "--wait", "--values", &values])?;
+            self.clusterctl(&[
+                "install",
+                "--context",
+                cluster,
+                "--wait",
+                "--values",
+                &values,
+            ])?;
         }
         for cluster in [&self.a, &self.b] {
             cluster.apply(&SHOP.replace("CLUSTER", cluster.cluster()))?;
-            cluster.kubectl(&["rollout", "status", "daemonset/web", "daemonset/client", "--timeout=5m"])?;
+            cluster.kubectl(&[
+                "rollout",
+                "status",
+                "daemonset/web",
+                "daemonset/client",
+                "--timeout=5m",
+            ])?;
             // Its pod is older than the network, and the kubelet backs off from such a pod for up to two minutes.
             cluster.kubectl(&[
                 "rollout",
@@ -133,12 +157,18 @@ impl Tour {
         self.cluster_b_fails()?;
 
         heading("Cluster a continues alone, and goes back to how it was")?;
-        self.a.kubectl(&["delete", "daemonset", "web", "client", "--wait"])?;
+        self.a
+            .kubectl(&["delete", "daemonset", "web", "client", "--wait"])?;
         self.a.apply(DEAD_API)?;
         self.clusterctl(&["uninstall", "--context", "a"])?;
         let after = self.traces()?;
-        ensure!(after == before, "the nodes have changed from\n{before}\nto\n{after}");
-        report(format_args!("its nodes have the interfaces, routes, rules and files that they had before"))
+        ensure!(
+            after == before,
+            "the nodes have changed from\n{before}\nto\n{after}"
+        );
+        report(format_args!(
+            "its nodes have the interfaces, routes, rules and files that they had before"
+        ))
     }
 
     /// Loads the image that `cargo xtask images` has written on all nodes.
@@ -147,12 +177,21 @@ impl Tour {
         for cluster in [&self.a, &self.b] {
             for node in nodes(cluster) {
                 let image = File::open(&archive).with_context(|| {
-                    format!("cannot open {}: run `cargo xtask images --debug`", archive.display())
+                    format!(
+                        "cannot open {}: run `cargo xtask images --debug`",
+                        archive.display()
+                    )
                 })?;
                 let mut import = cluster.node_command(&node, "/opt/kubernetes/ctr")?;
-                import.args(["--namespace", "k8s.io", "images", "import", "-"]).stdin(image);
+                import
+                    .args(["--namespace", "k8s.io", "images", "import", "-"])
+                    .stdin(image);
                 let output = import.output().context("cannot run ctr")?;
-                ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+                ensure!(
+                    output.status.success(),
+                    "{}",
+                    String::from_utf8_lossy(&output.stderr)
+                );
             }
         }
         Ok(())
@@ -176,7 +215,8 @@ impl Tour {
         });
         let path = self.lab.data().join(format!("{cluster}.yaml"));
         // JSON is YAML.
-        fs::write(&path, values.to_string()).with_context(|| format!("cannot write {}", path.display()))?;
+        fs::write(&path, values.to_string())
+            .with_context(|| format!("cannot write {}", path.display()))?;
         Ok(path.display().to_string())
     }
 
@@ -186,8 +226,13 @@ impl Tour {
         let mut command = self.a.control_plane().command(self.programs.clusterctl())?;
         let kubeconfigs = env::join_paths([self.a.kubeconfig(), self.b.kubeconfig()])?;
         let clusters = self.lab.data().join("clusterctl.yaml");
-        fs::write(&clusters, CLUSTERS).with_context(|| format!("cannot write {}", clusters.display()))?;
-        command.process_group(0).args(args).env("KUBECONFIG", kubeconfigs).env("CLUSTERCTL_CONFIG", clusters);
+        fs::write(&clusters, CLUSTERS)
+            .with_context(|| format!("cannot write {}", clusters.display()))?;
+        command
+            .process_group(0)
+            .args(args)
+            .env("KUBECONFIG", kubeconfigs)
+            .env("CLUSTERCTL_CONFIG", clusters);
         command.env("CLUSTERCTL_NO_PAGER", "1");
         run_clusterctl(command, args)
     }
@@ -204,26 +249,44 @@ impl Tour {
 
     fn policy_applies_across_clusters(&self) -> anyhow::Result<()> {
         heading("A policy in cluster b lets only clients of cluster a reach its web servers")?;
-        let pod = ["get", "pods", "--selector=app=web", "--output=jsonpath={.items[0].status.podIP}"];
+        let pod = [
+            "get",
+            "pods",
+            "--selector=app=web",
+            "--output=jsonpath={.items[0].status.podIP}",
+        ];
         let web = SocketAddr::new(self.b.kubectl(&pod)?.parse()?, 8080);
         self.b.apply(POLICY)?;
         let is_denied = || run_client(&self.b, web, 1).is_ok_and(|requests| requests.failed() == 1);
         try_wait_until("the policy to apply", TIMEOUT, is_denied)?;
-        ensure!(send_requests(&self.a, web)?.failed() == 0, "the policy should allow clients of cluster a");
+        ensure!(
+            send_requests(&self.a, web)?.failed() == 0,
+            "the policy should allow clients of cluster a"
+        );
         let denied = send_requests(&self.b, web)?;
-        ensure!(denied.failed() == denied.sent(), "the policy should deny clients of cluster b");
+        ensure!(
+            denied.failed() == denied.sent(),
+            "the policy should deny clients of cluster b"
+        );
         self.b.kubectl(&["delete", "ciliumnetworkpolicy", "web"])?;
         try_wait_until("the policy to end", TIMEOUT, || !is_denied())?;
         Ok(())
     }
 
     fn policy_limits_names(&self) -> anyhow::Result<()> {
-        const PROXIES: [&str; 2] = ["daemonset/landbridge-proxy", "--namespace=landbridge-system"];
+        const PROXIES: [&str; 2] = [
+            "daemonset/landbridge-proxy",
+            "--namespace=landbridge-system",
+        ];
         heading(
             "A policy in cluster a lets its clients ask CoreDNS for one name, also while the proxies restart",
         )?;
-        let run = |script: &str| self.a.kubectl(&["exec", "daemonset/client", "--", "sh", "-c", script]);
-        let lookup = |service| format!("nslookup -type=a -retry=1 {service}.default.svc.cluster.local");
+        let run = |script: &str| {
+            self.a
+                .kubectl(&["exec", "daemonset/client", "--", "sh", "-c", script])
+        };
+        let lookup =
+            |service| format!("nslookup -type=a -retry=1 {service}.default.svc.cluster.local");
         run(&lookup("kubernetes"))?;
         self.a.apply(NAMES)?;
         try_wait_until("the policy to apply", TIMEOUT, || {
@@ -239,24 +302,40 @@ impl Tour {
             let restarted = restart("restart").and_then(|_| restart("status"));
             run("touch /tmp/end")?;
             restarted?;
-            anyhow::Ok(asking.join().map_err(|_| anyhow!("the client panicked"))??.lines().count())
+            anyhow::Ok(
+                asking
+                    .join()
+                    .map_err(|_| anyhow!("the client panicked"))??
+                    .lines()
+                    .count(),
+            )
         })?;
-        report(format_args!("kubernetes.default: NXDOMAIN; web.default: {answers} answers, none lost"))?;
-        let log = self.a.kubectl(&[&["logs", "--all-pods"][..], &PROXIES].concat())?;
+        report(format_args!(
+            "kubernetes.default: NXDOMAIN; web.default: {answers} answers, none lost"
+        ))?;
+        let log = self
+            .a
+            .kubectl(&[&["logs", "--all-pods"][..], &PROXIES].concat())?;
         ensure!(
             log.matches("proxy started").count() >= usize::from(NODES),
             "some proxies do not run:\n{log}"
         );
-        self.a.kubectl(&["delete", "ciliumnetworkpolicy", "names"])?;
-        Ok(try_wait_until("the policy to end", TIMEOUT, || run(&lookup("kubernetes")).is_ok())?)
+        self.a
+            .kubectl(&["delete", "ciliumnetworkpolicy", "names"])?;
+        Ok(try_wait_until("the policy to end", TIMEOUT, || {
+            run(&lookup("kubernetes")).is_ok()
+        })?)
     }
 
     fn drain_moves_connections(&self) -> anyhow::Result<()> {
         let web = service(&self.a)?;
         let wait_for = |what, clusters| {
-            let is_good =
-                |requests: Requests| requests.failed() == 0 && requests.clusters().len() == clusters;
-            try_wait_until(what, TIMEOUT, || run_client(&self.a, web, 100).is_ok_and(is_good))
+            let is_good = |requests: Requests| {
+                requests.failed() == 0 && requests.clusters().len() == clusters
+            };
+            try_wait_until(what, TIMEOUT, || {
+                run_client(&self.a, web, 100).is_ok_and(is_good)
+            })
         };
         self.clusterctl(&["drain", "b", "--timeout", "20s"])?;
         wait_for("cluster a to answer all requests", 1)?;
@@ -269,13 +348,19 @@ impl Tour {
     fn drills_succeed(&self) -> anyhow::Result<()> {
         let reports = self.lab.data().join("drills").display().to_string();
         FAULTS.into_iter().try_for_each(|fault| {
-            let args = DRILL.split(' ').chain(fault.split(' ')).chain(["--reports", &reports]);
+            let args = DRILL
+                .split(' ')
+                .chain(fault.split(' '))
+                .chain(["--reports", &reports]);
             self.clusterctl(&args.collect::<Vec<_>>())
         })
     }
 
     fn upgrade_loses_no_connection(&self) -> anyhow::Result<()> {
-        let load = start_load(&self.a, &["--interval", UPGRADE_INTERVAL, "--timeout", "10s"])?;
+        let load = start_load(
+            &self.a,
+            &["--interval", UPGRADE_INTERVAL, "--timeout", "10s"],
+        )?;
         load.wait_until("the load to start", TIMEOUT, |seen| seen.sent() >= MIN_GOOD)?;
         let three = format!(
             "apiserver.replicas={NODES},clustermesh.apiserver.service.type=LoadBalancer,loadBalancer.pool={{{BALANCER}/32}}"
@@ -286,25 +371,46 @@ impl Tour {
             self.clusterctl(&["upgrade", "--context", "a", "--wait", "--set", changes])?;
         }
         let end = SystemTime::now();
-        load.wait_until("the last results", TIMEOUT, |seen| seen.since(end).sent() >= MIN_GOOD)?;
+        load.wait_until("the last results", TIMEOUT, |seen| {
+            seen.since(end).sent() >= MIN_GOOD
+        })?;
         let requests = load.requests()?;
         let first = requests.iter().map(Request::sent_at).min().unwrap_or(end);
-        let seconds = SystemTime::now().duration_since(first).unwrap_or_default().as_secs().max(1);
+        let seconds = SystemTime::now()
+            .duration_since(first)
+            .unwrap_or_default()
+            .as_secs()
+            .max(1);
         let rate = requests.sent() as u64 / seconds;
-        report(format_args!("meanwhile, a client has opened {rate} connections a second: {requests}"))?;
+        report(format_args!(
+            "meanwhile, a client has opened {rate} connections a second: {requests}"
+        ))?;
         ensure!(requests.failed() == 0, "some connections failed");
         Ok(())
     }
 
     fn peer_follows_to_the_load_balancer(&self) -> anyhow::Result<()> {
         heading("Cluster b now reaches the store of a at its load balancer")?;
-        let endpoints = format!("jsonpath={{.spec.connection.endpoints[0]}}=https://{BALANCER}:2479");
+        let endpoints =
+            format!("jsonpath={{.spec.connection.endpoints[0]}}=https://{BALANCER}:2479");
         self.b.wait_for(&endpoints, &["meshpeer/a"])?;
         self.b.wait_for("condition=Ready", &["meshpeer/a"])?;
-        print_line(self.b.kubectl(&["get", "meshpeers", "--output=wide"])?.trim_end())?;
-        let events = ["get", "events", "--all-namespaces", "--field-selector=involvedObject.kind=MeshPeer"];
+        print_line(
+            self.b
+                .kubectl(&["get", "meshpeers", "--output=wide"])?
+                .trim_end(),
+        )?;
+        let events = [
+            "get",
+            "events",
+            "--all-namespaces",
+            "--field-selector=involvedObject.kind=MeshPeer",
+        ];
         let events = self.b.kubectl(&events)?;
-        ensure!(events.contains("meshpeer/a"), "there is no Event about the MeshPeer");
+        ensure!(
+            events.contains("meshpeer/a"),
+            "there is no Event about the MeshPeer"
+        );
         print_line(events.trim_end())
     }
 
@@ -318,14 +424,21 @@ impl Tour {
         self.b.kill()?;
         let settled = |seen: &Requests| seen.time_to_settle(cut, Some("a"), MIN_GOOD);
         let time = load.wait_until("cluster a to answer all requests", TIMEOUT, settled)?;
-        report(format_args!("after {:.2} s, cluster a answers all requests", time.as_secs_f64()))
+        report(format_args!(
+            "after {:.2} s, cluster a answers all requests",
+            time.as_secs_f64()
+        ))
     }
 
     /// What the nodes of cluster a have.
     fn traces(&self) -> anyhow::Result<String> {
         let mut all = String::new();
         for node in nodes(&self.a) {
-            let output = self.a.node_command(&node, "sh")?.args(["-c", TRACES]).output()?;
+            let output = self
+                .a
+                .node_command(&node, "sh")?
+                .args(["-c", TRACES])
+                .output()?;
             all += &[&node, ":\n", &String::from_utf8_lossy(&output.stdout)].concat();
         }
         Ok(all)
@@ -333,25 +446,43 @@ impl Tour {
 }
 
 fn nodes(cluster: &Kubernetes) -> Vec<String> {
-    (2..=NODES + 1).map(|number| format!("{}{number}", cluster.cluster())).collect()
+    (2..=NODES + 1)
+        .map(|number| format!("{}{number}", cluster.cluster()))
+        .collect()
 }
 
 /// Returns the address of the service `web`.
 fn service(cluster: &Kubernetes) -> anyhow::Result<SocketAddr> {
-    let address = cluster.kubectl(&["get", "service", "web", "--output=jsonpath={.spec.clusterIP}"])?;
+    let address = cluster.kubectl(&[
+        "get",
+        "service",
+        "web",
+        "--output=jsonpath={.spec.clusterIP}",
+    ])?;
     Ok(SocketAddr::new(address.parse()?, 80))
 }
 
 /// Sends 100 requests from a client pod, and shows who answered.
 fn send_requests(cluster: &Kubernetes, target: SocketAddr) -> anyhow::Result<Requests> {
     let requests = run_client(cluster, target, 100)?;
-    report(format_args!("a client in {} sends 100 requests to {target}: {requests}", cluster.cluster()))?;
+    report(format_args!(
+        "a client in {} sends 100 requests to {target}: {requests}",
+        cluster.cluster()
+    ))?;
     Ok(requests)
 }
 
 fn run_client(cluster: &Kubernetes, target: SocketAddr, count: u32) -> anyhow::Result<Requests> {
     let (target, count) = (target.to_string(), count.to_string());
-    let args = [&target, "--interval", "5ms", "--timeout", "5s", "--count", &count];
+    let args = [
+        &target,
+        "--interval",
+        "5ms",
+        "--timeout",
+        "5s",
+        "--count",
+        &count,
+    ];
     Requests::of(client_command(cluster, &args)?)
 }
 
@@ -364,7 +495,14 @@ fn start_load(cluster: &Kubernetes, options: &[&str]) -> anyhow::Result<Load> {
 
 /// `clusterctl demo load` in a client pod.
 fn client_command(cluster: &Kubernetes, args: &[&str]) -> anyhow::Result<Command> {
-    let load =
-        ["exec", "daemonset/client", "--", "chroot", "/node", "/opt/landbridge/landbridge-demo", "load"];
+    let load = [
+        "exec",
+        "daemonset/client",
+        "--",
+        "chroot",
+        "/node",
+        "/opt/landbridge/landbridge-demo",
+        "load",
+    ];
     Ok(cluster.kubectl_command(&[&load, args].concat())?)
 }

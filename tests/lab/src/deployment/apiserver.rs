@@ -32,11 +32,18 @@ pub(super) fn start_all(
     manifests: &Path,
     flags: &[&str],
 ) -> Result<Vec<Apiserver>, DeploymentError> {
-    let nodes = if nodes.len() < REPLICAS { &nodes[..1] } else { &nodes[..REPLICAS] };
-    let socket =
-        |node: &Host, port: u16| SocketAddr::new(node.address().expect("nodes have addresses"), port);
+    let nodes = if nodes.len() < REPLICAS {
+        &nodes[..1]
+    } else {
+        &nodes[..REPLICAS]
+    };
+    let socket = |node: &Host, port: u16| {
+        SocketAddr::new(node.address().expect("nodes have addresses"), port)
+    };
     let url = |node: &Host, port: u16| format!("https://{}", socket(node, port));
-    let list = nodes.iter().map(|node| format!("{}={}", node.name(), url(node, 2380)));
+    let list = nodes
+        .iter()
+        .map(|node| format!("{}={}", node.name(), url(node, 2380)));
     let list = list.collect::<Vec<_>>().join(",");
     let mut replicas: Vec<Apiserver> = Vec::new();
     for node in nodes {
@@ -46,24 +53,42 @@ pub(super) fn start_all(
             copy_ca(&first.data.join("pki"), &data.join("pki"))?;
         }
         let mut command = node.command(programs.apiserver())?;
-        command.args(["serve", "--cluster", &spec.name, "--cluster-id", &spec.number.to_string()]);
-        command.arg("--data-dir").arg(&data).arg("--manifests").arg(manifests);
+        command.args([
+            "serve",
+            "--cluster",
+            &spec.name,
+            "--cluster-id",
+            &spec.number.to_string(),
+        ]);
+        command
+            .arg("--data-dir")
+            .arg(&data)
+            .arg("--manifests")
+            .arg(manifests);
         command.arg("--admin-socket").arg(admin_socket(&data));
-        command.arg("--hubble-relay-listen").arg(socket(node, 4245).to_string());
+        command
+            .arg("--hubble-relay-listen")
+            .arg(socket(node, 4245).to_string());
         if !spec.is_ipv6_only && lab.clusters.iter().any(|other| other.is_ipv6_only) {
             let [ipv4, ipv6] = node.addresses().expect("nodes have addresses");
             command.args(["--listen", "[::]:2379"]);
-            command.arg("--advertise").arg(format!("https://{ipv4}:2379,https://[{ipv6}]:2379"));
+            command
+                .arg("--advertise")
+                .arg(format!("https://{ipv4}:2379,https://[{ipv6}]:2379"));
         } else {
             command.arg("--listen").arg(socket(node, 2379).to_string());
             command.arg("--advertise").arg(url(node, 2379));
         }
-        let pod_cidrs =
-            [format!("10.{}.0.0/16", spec.pod_cidr_number), format!("fd10:{:x}::/32", spec.pod_cidr_number)];
+        let pod_cidrs = [
+            format!("10.{}.0.0/16", spec.pod_cidr_number),
+            format!("fd10:{:x}::/32", spec.pod_cidr_number),
+        ];
         let service_cidrs = ["10.96.0.0/16", "fd10:96::/112"].map(str::to_owned);
         let first = usize::from(socket(node, 0).is_ipv6());
         command.arg("--pod-cidr").arg(pod_cidrs[first..].join(","));
-        command.arg("--service-cidr").arg(service_cidrs[first..].join(","));
+        command
+            .arg("--service-cidr")
+            .arg(service_cidrs[first..].join(","));
         let addresses = ClusterAddresses::new(spec.number, spec.pod_cidr_number);
         command.args(["--load-balancer-pool", &addresses.load_balancer_pool()]);
         // Earlier versions ignore the variable, and would refuse a flag.
@@ -73,13 +98,20 @@ pub(super) fn start_all(
             command.args(["--name", node.name(), "--replicas", &list]);
         }
         let process = node.spawn("apiserver", command)?;
-        let mut replica = Apiserver { node: node.clone(), data, url: url(node, 2379), process };
+        let mut replica = Apiserver {
+            node: node.clone(),
+            data,
+            url: url(node, 2379),
+            process,
+        };
         if replicas.is_empty() {
             replica.wait_until_ready()?;
         }
         replicas.push(replica);
     }
-    replicas.iter_mut().try_for_each(Apiserver::wait_until_ready)?;
+    replicas
+        .iter_mut()
+        .try_for_each(Apiserver::wait_until_ready)?;
     Ok(replicas)
 }
 
@@ -103,7 +135,8 @@ fn admin_socket(data: &Path) -> PathBuf {
 pub(super) fn copy_ca(from: &Path, to: &Path) -> Result<(), DeploymentError> {
     fs::create_dir_all(to).map_err(DeploymentError::file("create", to))?;
     for name in ["ca.crt", "ca.key"] {
-        fs::copy(from.join(name), to.join(name)).map_err(DeploymentError::file("copy", &from.join(name)))?;
+        fs::copy(from.join(name), to.join(name))
+            .map_err(DeploymentError::file("copy", &from.join(name)))?;
     }
     Ok(())
 }

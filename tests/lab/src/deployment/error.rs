@@ -19,7 +19,11 @@ pub enum DeploymentError {
     #[error("program {0} is missing: run `cargo build --bins`")]
     NoProgram(PathBuf),
     #[error("{program} does not respond at {socket}; the end of its log:\n{log}")]
-    Unresponsive { program: String, socket: PathBuf, log: String },
+    Unresponsive {
+        program: String,
+        socket: PathBuf,
+        log: String,
+    },
     #[error("{program} failed:\n{output}")]
     Failed { program: String, output: String },
     #[error("{reason}\nThe ends of all logs:\n{logs}")]
@@ -27,19 +31,33 @@ pub enum DeploymentError {
     #[error("cannot create certificates")]
     Certificates(#[from] rcgen::Error),
     #[error("cannot {action} {path}")]
-    File { action: &'static str, path: PathBuf, source: io::Error },
+    File {
+        action: &'static str,
+        path: PathBuf,
+        source: io::Error,
+    },
     #[error("{path}: {reason}")]
     Manifest { path: PathBuf, reason: String },
-    #[error("node {node} of the lab has no host left for pod {pod}: build the lab with more pods per node")]
+    #[error(
+        "node {node} of the lab has no host left for pod {pod}: build the lab with more pods per node"
+    )]
     NoHost { node: String, pod: String },
 }
 
 impl DeploymentError {
     pub(super) fn unresponsive(program: &str, socket: &Path, log: &str) -> Self {
-        Self::Unresponsive { program: program.to_owned(), socket: socket.to_owned(), log: last_lines(log) }
+        Self::Unresponsive {
+            program: program.to_owned(),
+            socket: socket.to_owned(),
+            log: last_lines(log),
+        }
     }
 
     pub(crate) fn file(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
-        move |source| Self::File { action, path: path.to_owned(), source }
+        move |source| Self::File {
+            action,
+            path: path.to_owned(),
+            source,
+        }
     }
 }

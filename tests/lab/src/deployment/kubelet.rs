@@ -69,8 +69,14 @@ impl RunningPod {
         let Some(port) = self.port else { return Ok(()) };
         let address = SocketAddr::from(([127, 0, 0, 1], port));
         let deadline = Instant::now() + START_TIMEOUT;
-        while self.host.inside(|| TcpStream::connect_timeout(&address, Duration::from_secs(1)).is_err())? {
-            let ended = self.process.as_mut().is_none_or(|process| process.wait(POLL_INTERVAL).is_ok());
+        while self
+            .host
+            .inside(|| TcpStream::connect_timeout(&address, Duration::from_secs(1)).is_err())?
+        {
+            let ended = self
+                .process
+                .as_mut()
+                .is_none_or(|process| process.wait(POLL_INTERVAL).is_ok());
             if ended || Instant::now() >= deadline {
                 let log = self.process.as_ref().map(Process::log).unwrap_or_default();
                 return Err(DeploymentError::Failed {
@@ -99,10 +105,15 @@ pub(super) fn run_pods(
         let agent = agents
             .iter()
             .find(|agent| agent.node.name() == node)
-            .ok_or_else(|| manifest.error(format!("spec.nodeName: this cluster has no node {node:?}")))?;
+            .ok_or_else(|| {
+                manifest.error(format!("spec.nodeName: this cluster has no node {node:?}"))
+            })?;
         let number = taken.entry(node).or_default();
         *number += 1;
-        let no_host = |_| DeploymentError::NoHost { node: node.to_owned(), pod: pod.metadata.name.clone() };
+        let no_host = |_| DeploymentError::NoHost {
+            node: node.to_owned(),
+            pod: pod.metadata.name.clone(),
+        };
         let host = lab.host(&format!("{node}p{number}")).map_err(no_host)?;
         let mut running = start(agent, &host, programs, manifest, pod)?;
         running.wait_until_ready()?;
@@ -121,19 +132,34 @@ fn start(
 ) -> Result<RunningPod, DeploymentError> {
     let name = pod.metadata.name.clone();
     let addresses = add_interface(agent, host, programs, pod)?;
-    let container = pod.spec.containers.first().ok_or_else(|| manifest.error("the pod has no container"))?;
+    let container = pod
+        .spec
+        .containers
+        .first()
+        .ok_or_else(|| manifest.error("the pod has no container"))?;
     let mut words = container.command.iter().chain(&container.args);
     let process = match words.next() {
         None => None,
         Some(program) => {
             let mut command = host.command(programs.find(program))?;
             command.args(words);
-            command.envs(container.env.iter().map(|variable| (&variable.name, variable.value(pod))));
+            command.envs(
+                container
+                    .env
+                    .iter()
+                    .map(|variable| (&variable.name, variable.value(pod))),
+            );
             Some(host.spawn(&name, command)?)
         }
     };
     let port = container.ports.first().map(|port| port.container_port);
-    Ok(RunningPod { name, host: host.clone(), addresses, port, process })
+    Ok(RunningPod {
+        name,
+        host: host.clone(),
+        addresses,
+        port,
+        process,
+    })
 }
 
 /// The error after which a runtime repeats its call (CNI specification 1.0.0, "Error").
@@ -159,11 +185,19 @@ fn add_interface(
 ) -> Result<Vec<IpAddr>, DeploymentError> {
     let mut config = json!({ "type": "landbridge-cni", "agentSocket": agent.socket });
     if let Some(subnets) = &agent.chained_subnets {
-        let ranges = subnets.each_ref().map(|subnet| json!([{ "subnet": subnet }]));
+        let ranges = subnets
+            .each_ref()
+            .map(|subnet| json!([{ "subnet": subnet }]));
         let routes = json!([{ "dst": "0.0.0.0/0" }, { "dst": "::/0" }]);
         let ipam = json!({ "type": "host-local", "ranges": ranges, "routes": routes, "dataDir": agent.node.data_folder()? });
         let ptp = Path::new(REFERENCE_PLUGINS).join("ptp");
-        config["prevResult"] = add(agent, host, pod, &ptp, json!({ "type": "ptp", "ipam": ipam }))?;
+        config["prevResult"] = add(
+            agent,
+            host,
+            pod,
+            &ptp,
+            json!({ "type": "ptp", "ipam": ipam }),
+        )?;
         config["chained"] = true.into();
     }
     let result = add(agent, host, pod, &programs.cni(), config)?;
@@ -172,7 +206,10 @@ fn add_interface(
         output: format!("no address in {result}"),
     };
     let result = CniResult::deserialize(&result).map_err(|_| failed())?;
-    let addresses = result.ips.iter().map(|ip| ip.address.split('/').next()?.parse().ok());
+    let addresses = result
+        .ips
+        .iter()
+        .map(|ip| ip.address.split('/').next()?.parse().ok());
     let addresses: Option<Vec<IpAddr>> = addresses.collect();
     addresses.filter(|all| !all.is_empty()).ok_or_else(failed)
 }
@@ -206,20 +243,25 @@ fn add(
     // An agent that still loads its programs does not answer in time.
     let deadline = Instant::now() + START_TIMEOUT;
     loop {
-        let mut child = command.spawn().map_err(DeploymentError::file("run", plugin))?;
+        let mut child = command
+            .spawn()
+            .map_err(DeploymentError::file("run", plugin))?;
         if let Some(mut stdin) = child.stdin.take() {
             stdin
                 .write_all(config.to_string().as_bytes())
                 .map_err(DeploymentError::file("write to", plugin))?;
         }
-        let output = child.wait_with_output().map_err(DeploymentError::file("wait for", plugin))?;
+        let output = child
+            .wait_with_output()
+            .map_err(DeploymentError::file("wait for", plugin))?;
         let answer: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
         if output.status.success() {
             return Ok(answer);
         }
         if answer["code"] != TRY_AGAIN_LATER || Instant::now() >= deadline {
             let program = format!("{} ADD for pod {}", plugin.display(), pod.metadata.name);
-            let output = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+            let output =
+                String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
             return Err(DeploymentError::Failed { program, output });
         }
         std::thread::sleep(POLL_INTERVAL);

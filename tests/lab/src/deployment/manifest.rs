@@ -93,7 +93,12 @@ pub(super) fn read(folder: &Path) -> Result<Vec<Manifest>, DeploymentError> {
             };
             let object: Pod = serde_saphyr::from_str(&text).map_err(invalid)?;
             let pod = (object.kind == "Pod").then_some(object);
-            manifests.push(Manifest { path: path.clone(), number, text, pod });
+            manifests.push(Manifest {
+                path: path.clone(),
+                number,
+                text,
+                pod,
+            });
         }
     }
     Ok(manifests)
@@ -105,7 +110,10 @@ fn collect_files(folder: &Path, files: &mut Vec<PathBuf>) -> Result<(), Deployme
         let path = entry.map_err(DeploymentError::file("list", folder))?.path();
         if path.is_dir() {
             collect_files(&path, files)?;
-        } else if path.extension().is_some_and(|extension| extension == "yaml") {
+        } else if path
+            .extension()
+            .is_some_and(|extension| extension == "yaml")
+        {
             files.push(path);
         }
     }
@@ -114,12 +122,20 @@ fn collect_files(folder: &Path, files: &mut Vec<PathBuf>) -> Result<(), Deployme
 
 /// Writes one file per document. Creates the folder.
 pub(super) fn write_all(manifests: &[Manifest], folder: &Path) -> Result<(), DeploymentError> {
-    manifests.iter().try_for_each(|manifest| manifest.write(folder, &manifest.text))
+    manifests
+        .iter()
+        .try_for_each(|manifest| manifest.write(folder, &manifest.text))
 }
 
 /// Writes a document to the file `name` in a folder.
 pub(super) fn write_one(name: &str, text: &str, folder: &Path) -> Result<(), DeploymentError> {
-    Manifest { path: name.into(), number: 0, text: text.to_owned(), pod: None }.write(folder, text)
+    Manifest {
+        path: name.into(),
+        number: 0,
+        text: text.to_owned(),
+        pod: None,
+    }
+    .write(folder, text)
 }
 
 /// Deletes the file that [`write_one`] has written.
@@ -130,8 +146,15 @@ pub(super) fn delete_one(name: &str, folder: &Path) -> Result<(), DeploymentErro
 
 impl Manifest {
     /// Writes the manifest of a pod with the status Ready.
-    pub(super) fn write_ready(&self, folder: &Path, addresses: &[IpAddr]) -> Result<(), DeploymentError> {
-        let list: Vec<String> = addresses.iter().map(|address| format!("{{ip: \"{address}\"}}")).collect();
+    pub(super) fn write_ready(
+        &self,
+        folder: &Path,
+        addresses: &[IpAddr],
+    ) -> Result<(), DeploymentError> {
+        let list: Vec<String> = addresses
+            .iter()
+            .map(|address| format!("{{ip: \"{address}\"}}"))
+            .collect();
         let status = format!(
             "status:\n  phase: Running\n  podIPs: [{}]\n  conditions:\n    - type: Ready\n      status: \"True\"\n",
             list.join(", ")
@@ -151,14 +174,20 @@ impl Manifest {
     }
 
     pub(super) fn error(&self, reason: impl Into<String>) -> DeploymentError {
-        DeploymentError::Manifest { path: self.path.clone(), reason: reason.into() }
+        DeploymentError::Manifest {
+            path: self.path.clone(),
+            reason: reason.into(),
+        }
     }
 }
 
 impl Variable {
     /// Returns the value. Supports `fieldRef` for the fields that the demo uses.
     pub(super) fn value(&self, pod: &Pod) -> String {
-        let field = self.value_from.as_ref().map(|from| from.field_ref.field_path.as_str());
+        let field = self
+            .value_from
+            .as_ref()
+            .map(|from| from.field_ref.field_path.as_str());
         match field {
             Some("metadata.name") => pod.metadata.name.clone(),
             Some("metadata.namespace") => pod.metadata.namespace.clone(),
@@ -186,7 +215,9 @@ fn documents(text: &str) -> impl Iterator<Item = String> {
         }
     }
     let is_content = |line: &str| !line.trim().is_empty() && !line.trim_start().starts_with('#');
-    documents.into_iter().filter(move |document| document.lines().any(is_content))
+    documents
+        .into_iter()
+        .filter(move |document| document.lines().any(is_content))
 }
 
 #[cfg(test)]
@@ -207,24 +238,38 @@ mod tests {
         assert!(manifests[0].pod.is_none());
         let pod = manifests[1].pod.as_ref().unwrap();
         let env = &pod.spec.containers[0].env;
-        assert_eq!((env[0].value(pod), env[1].value(pod)), ("p".to_owned(), "y".to_owned()));
+        assert_eq!(
+            (env[0].value(pod), env[1].value(pod)),
+            ("p".to_owned(), "y".to_owned())
+        );
 
         let copy = tempfile::tempdir().unwrap();
         let copy = copy.path();
         write_all(&manifests, copy).unwrap();
-        manifests[1].write_ready(copy, &["10.1.1.10".parse().unwrap()]).unwrap();
+        manifests[1]
+            .write_ready(copy, &["10.1.1.10".parse().unwrap()])
+            .unwrap();
         let written = fs::read_to_string(copy.join("pods/all-1.yaml")).unwrap();
         assert!(
             written.starts_with("kind: Pod") && written.contains("\nstatus:\n  phase: Running\n"),
             "{written}"
         );
-        assert_eq!(read(copy).unwrap().len(), 2, "the written files should be readable");
+        assert_eq!(
+            read(copy).unwrap().len(),
+            2,
+            "the written files should be readable"
+        );
     }
 
     #[test]
     fn errors_name_the_file_with_invalid_yaml() {
         let folder = tempfile::tempdir().unwrap();
         fs::write(folder.path().join("bad.yaml"), "kind: [Pod").unwrap();
-        assert!(read(folder.path()).unwrap_err().to_string().contains("bad.yaml"));
+        assert!(
+            read(folder.path())
+                .unwrap_err()
+                .to_string()
+                .contains("bad.yaml")
+        );
     }
 }

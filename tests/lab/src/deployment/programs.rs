@@ -16,8 +16,15 @@ impl Programs {
     /// # Errors
     /// [`DeploymentError::NoProgram`] for the first missing program.
     pub fn in_folder(folder: impl Into<PathBuf>) -> Result<Self, DeploymentError> {
-        let programs = Self { folder: folder.into() };
-        for program in [programs.apiserver(), programs.agent(), programs.cni(), programs.clusterctl()] {
+        let programs = Self {
+            folder: folder.into(),
+        };
+        for program in [
+            programs.apiserver(),
+            programs.agent(),
+            programs.cni(),
+            programs.clusterctl(),
+        ] {
             if !program.is_file() {
                 return Err(DeploymentError::NoProgram(program));
             }
@@ -30,9 +37,14 @@ impl Programs {
     /// # Errors
     /// [`DeploymentError::NoProgram`] if one of them is missing.
     pub fn beside_this() -> Result<Self, DeploymentError> {
-        let this = env::current_exe().map_err(DeploymentError::file("find", Path::new("/proc/self/exe")))?;
+        let this = env::current_exe()
+            .map_err(DeploymentError::file("find", Path::new("/proc/self/exe")))?;
         let folder = this.parent().unwrap_or(Path::new("/"));
-        let folder = if folder.ends_with("deps") { folder.parent().unwrap_or(folder) } else { folder };
+        let folder = if folder.ends_with("deps") {
+            folder.parent().unwrap_or(folder)
+        } else {
+            folder
+        };
         Self::in_folder(folder)
     }
 
@@ -68,18 +80,29 @@ impl Programs {
     pub fn check_manifests(&self, folder: &Path) -> Result<(), DeploymentError> {
         let mut check = Command::new(self.apiserver());
         check.args(["check", "--manifests"]).arg(folder);
-        run_to_end(&format!("checking the manifests in {}", folder.display()), &mut check).map(drop)
+        run_to_end(
+            &format!("checking the manifests in {}", folder.display()),
+            &mut check,
+        )
+        .map(drop)
     }
 
     /// Finds the command of a container: one of these programs, or else one in the `PATH`.
     pub(super) fn find(&self, name: &str) -> PathBuf {
         let program = self.folder.join(name);
-        if program.is_file() { program } else { PathBuf::from(name) }
+        if program.is_file() {
+            program
+        } else {
+            PathBuf::from(name)
+        }
     }
 }
 
 pub(crate) fn run_to_end(name: &str, command: &mut Command) -> Result<Vec<u8>, DeploymentError> {
-    let output = command.output().map_err(DeploymentError::file("run", Path::new(command.get_program())))?;
+    let output = command.output().map_err(DeploymentError::file(
+        "run",
+        Path::new(command.get_program()),
+    ))?;
     if output.status.success() {
         return Ok(output.stdout);
     }

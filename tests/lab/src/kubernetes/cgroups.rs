@@ -13,8 +13,12 @@ use crate::{LabName, cgroup, mounts};
 
 /// The folder of a lab in each hierarchy of cgroup v1, if there are any.
 pub(super) fn v1_lab_folders(lab: &LabName) -> Vec<PathBuf> {
-    let hierarchies = mounts::all().into_iter().filter(|mount| mount.filesystem == "cgroup");
-    hierarchies.map(|mount| mount.point.join("landbridge-lab").join(lab.as_str())).collect()
+    let hierarchies = mounts::all()
+        .into_iter()
+        .filter(|mount| mount.filesystem == "cgroup");
+    hierarchies
+        .map(|mount| mount.point.join("landbridge-lab").join(lab.as_str()))
+        .collect()
 }
 
 /// Creates a cgroup with all controllers of its hierarchy.
@@ -29,7 +33,10 @@ pub(super) fn create(folder: &Path) -> Result<(), LabError> {
         };
         if let Ok(controllers) = fs::read_to_string(parent.join("cgroup.controllers")) {
             for controller in controllers.split_whitespace() {
-                write(parent.join("cgroup.subtree_control"), &format!("+{controller}"))?;
+                write(
+                    parent.join("cgroup.subtree_control"),
+                    &format!("+{controller}"),
+                )?;
             }
         } else {
             // In cgroup v1, a new cpuset accepts no process before it has processors and memory nodes.

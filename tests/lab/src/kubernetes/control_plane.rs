@@ -9,7 +9,9 @@ use super::pki::Pki;
 use super::{KubernetesPrograms, write};
 use crate::deployment::run_to_end;
 use crate::record::make_folder;
-use crate::{ClusterAddresses, DeploymentError, Etcd, EtcdMember, Host, LabError, Process, Programs};
+use crate::{
+    ClusterAddresses, DeploymentError, Etcd, EtcdMember, Host, LabError, Process, Programs,
+};
 
 /// The same in every cluster. The second address is that of the cluster's DNS, see `dns.yaml`.
 pub(super) const SERVICE_CIDRS: &str = "10.96.0.0/16,fd10:96::/112";
@@ -45,14 +47,22 @@ impl ControlPlane {
         landbridge: &Programs,
         programs: KubernetesPrograms,
     ) -> Result<Self, DeploymentError> {
-        let [ipv4, ipv6] = host.addresses().expect("the control plane runs on a node of the lab");
+        let [ipv4, ipv6] = host
+            .addresses()
+            .expect("the control plane runs on a node of the lab");
         let folder = host.data_folder()?.join("kubernetes");
         make_folder(&folder)?;
         let loopback = IpAddr::from([127, 0, 0, 1]);
-        let pki = Pki::create(&folder, &[&[ipv4, ipv6, loopback][..], &SERVICE_ADDRESSES].concat())?;
+        let pki = Pki::create(
+            &folder,
+            &[&[ipv4, ipv6, loopback][..], &SERVICE_ADDRESSES].concat(),
+        )?;
         let api_server = SocketAddr::new(ipv4, 6443);
         let kubeconfig = folder.join("kubeconfig");
-        write(&kubeconfig, pki.kubeconfig(cluster, &format!("https://{api_server}")))?;
+        write(
+            &kubeconfig,
+            pki.kubeconfig(cluster, &format!("https://{api_server}")),
+        )?;
 
         let local = |port: u16| format!("http://127.0.0.1:{port}");
         let member = EtcdMember::new(local(2389), local(2390), folder.join("kvstore"));
@@ -93,23 +103,50 @@ impl ControlPlane {
         ] {
             command.arg(flag).arg(file(name));
         }
-        command.args(["--etcd-servers", &self.store.endpoint, "--advertise-address", &address]);
-        command.args(["--service-cluster-ip-range", SERVICE_CIDRS, "--authorization-mode", "RBAC"]);
+        command.args([
+            "--etcd-servers",
+            &self.store.endpoint,
+            "--advertise-address",
+            &address,
+        ]);
+        command.args([
+            "--service-cluster-ip-range",
+            SERVICE_CIDRS,
+            "--authorization-mode",
+            "RBAC",
+        ]);
         command.args(["--service-account-issuer", "https://kubernetes.default.svc"]);
-        command.args(["--kubelet-preferred-address-types", "InternalIP", "--allow-privileged"]);
+        command.args([
+            "--kubelet-preferred-address-types",
+            "InternalIP",
+            "--allow-privileged",
+        ]);
         self.spawn("kube-apiserver", command)
     }
 
     fn start_controllers(&mut self) -> Result<(), DeploymentError> {
-        let mut controllers = self.host.command(self.programs.program("kube-controller-manager"))?;
-        controllers.args(["--allocate-node-cidrs", "--service-cluster-ip-range", SERVICE_CIDRS]);
+        let mut controllers = self
+            .host
+            .command(self.programs.program("kube-controller-manager"))?;
+        controllers.args([
+            "--allocate-node-cidrs",
+            "--service-cluster-ip-range",
+            SERVICE_CIDRS,
+        ]);
         controllers.args(["--cluster-cidr", &self.pod_cidrs]);
-        controllers.arg("--service-account-private-key-file").arg(self.pki.file("service-accounts.key"));
-        controllers.arg("--root-ca-file").arg(self.pki.file("ca.crt"));
+        controllers
+            .arg("--service-account-private-key-file")
+            .arg(self.pki.file("service-accounts.key"));
+        controllers
+            .arg("--root-ca-file")
+            .arg(self.pki.file("ca.crt"));
         // How long a dead node stays Ready.
         controllers.args(["--node-monitor-grace-period", "20s"]);
         let scheduler = self.host.command(self.programs.program("kube-scheduler"))?;
-        for (name, mut command) in [("kube-controller-manager", controllers), ("kube-scheduler", scheduler)] {
+        for (name, mut command) in [
+            ("kube-controller-manager", controllers),
+            ("kube-scheduler", scheduler),
+        ] {
             command.arg("--kubeconfig").arg(&self.kubeconfig);
             command.args(["--leader-elect=false", "--bind-address", "127.0.0.1"]);
             self.spawn(name, command)?;
@@ -128,17 +165,24 @@ impl ControlPlane {
 
     /// The process that was started last.
     pub(super) fn last_process(&mut self) -> &mut Process {
-        self.processes.last_mut().expect("the API server is started first")
+        self.processes
+            .last_mut()
+            .expect("the API server is started first")
     }
 
     fn wait_for_api_server(&mut self) -> Result<(), DeploymentError> {
         let deadline = Instant::now() + START_TIMEOUT;
         loop {
             let mut ready = self.kubectl(&["get", "--raw", "/readyz"])?;
-            let Err(error) = run_to_end("kubectl get --raw /readyz", &mut ready) else { return Ok(()) };
+            let Err(error) = run_to_end("kubectl get --raw /readyz", &mut ready) else {
+                return Ok(());
+            };
             let ended = self.last_process().wait(POLL_INTERVAL).is_ok();
             if ended || Instant::now() >= deadline {
-                return Err(DeploymentError::NotReady { reason: error.to_string(), logs: self.log_tails() });
+                return Err(DeploymentError::NotReady {
+                    reason: error.to_string(),
+                    logs: self.log_tails(),
+                });
             }
         }
     }
@@ -152,10 +196,14 @@ impl ControlPlane {
     /// Path and end of each log.
     pub(super) fn log_tails(&self) -> String {
         let processes = self.processes.iter().chain([&self.store.process]);
-        processes.map(|process| super::log_tail(process.log_path())).collect()
+        processes
+            .map(|process| super::log_tail(process.log_path()))
+            .collect()
     }
 
     pub(super) fn folder(&self) -> &Path {
-        self.kubeconfig.parent().expect("the kubeconfig is in a folder")
+        self.kubeconfig
+            .parent()
+            .expect("the kubeconfig is in a folder")
     }
 }

@@ -29,7 +29,8 @@ pub(super) fn forward(host: &Host, target: SocketAddr) -> Result<SocketAddr, Lab
 }
 
 fn connect(host: &Host, target: SocketAddr) -> io::Result<TcpStream> {
-    host.inside(|| TcpStream::connect(target)).map_err(io::Error::other)?
+    host.inside(|| TcpStream::connect(target))
+        .map_err(io::Error::other)?
 }
 
 fn copy_both_ways(client: &TcpStream, server: &TcpStream) {

@@ -33,7 +33,11 @@ pub(super) fn write_busybox(archive: &Path) -> Result<(), DeploymentError> {
     let root = archive.with_extension("root");
     install_busybox(&root)?;
     let command = ["sleep", "2147483647"].map(str::to_owned).to_vec();
-    let image = ContainerImage { name: BUSYBOX_IMAGE.to_owned(), command, ..ContainerImage::default() };
+    let image = ContainerImage {
+        name: BUSYBOX_IMAGE.to_owned(),
+        command,
+        ..ContainerImage::default()
+    };
     write_images(&root, &[image], archive)?;
     fs::remove_dir_all(&root).map_err(DeploymentError::file("remove", &root))
 }
@@ -49,23 +53,37 @@ pub fn install_busybox(root: &Path) -> Result<(), DeploymentError> {
     write(&root.join("etc/passwd"), "root:x:0:0:root:/:/bin/sh\n")?;
     let copy = root.join(&BUSYBOX[1..]);
     fs::copy(BUSYBOX, &copy).map_err(DeploymentError::file("copy", Path::new(BUSYBOX)))?;
-    run_to_end("busybox --install", Command::new(BUSYBOX).args(["--install", "-s"]).arg(root.join("bin")))
-        .map(drop)
+    run_to_end(
+        "busybox --install",
+        Command::new(BUSYBOX)
+            .args(["--install", "-s"])
+            .arg(root.join("bin")),
+    )
+    .map(drop)
 }
 
 /// Copies a program to `to` in the root folder of an image, with its libraries. A name is searched in the `PATH`.
 ///
 /// # Errors
 /// [`DeploymentError`] if it does not exist, or the folder cannot be written.
-pub fn install_program(root: &Path, program: impl AsRef<Path>, to: &str) -> Result<(), DeploymentError> {
+pub fn install_program(
+    root: &Path,
+    program: impl AsRef<Path>,
+    to: &str,
+) -> Result<(), DeploymentError> {
     let program = program.as_ref();
-    let program = program.to_str().and_then(requirement::in_path).unwrap_or_else(|| program.to_owned());
+    let program = program
+        .to_str()
+        .and_then(requirement::in_path)
+        .unwrap_or_else(|| program.to_owned());
     let copy = |from: &Path, to: &Path| {
         let to = root.join(to.strip_prefix("/").unwrap_or(to));
         make_folder(to.parent().unwrap_or(root))?;
         // It may be a link to busybox.
         let _ = fs::remove_file(&to);
-        fs::copy(from, to).map(drop).map_err(DeploymentError::file("copy", from))
+        fs::copy(from, to)
+            .map(drop)
+            .map_err(DeploymentError::file("copy", from))
     };
     copy(&program, Path::new(to))?;
     // Lines such as `libc.so.6 => /lib/libc.so.6 (0x7f…)`. It fails for scripts and static programs.
@@ -81,13 +99,21 @@ pub fn install_program(root: &Path, program: impl AsRef<Path>, to: &str) -> Resu
 ///
 /// # Errors
 /// [`DeploymentError`] if a file cannot be read or written.
-pub fn write_images(root: &Path, images: &[ContainerImage], archive: &Path) -> Result<(), DeploymentError> {
+pub fn write_images(
+    root: &Path,
+    images: &[ContainerImage],
+    archive: &Path,
+) -> Result<(), DeploymentError> {
     let folder = archive.with_extension("layout");
     make_folder(&folder)?;
     let layer = folder.join("layer.tar");
     pack(root, &layer)?;
     let layer = digest(&fs::read(&layer).map_err(DeploymentError::file("read", &layer))?);
-    let architecture = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
+    let architecture = if cfg!(target_arch = "aarch64") {
+        "arm64"
+    } else {
+        "amd64"
+    };
     let mut manifests = Vec::new();
     for (index, image) in images.iter().enumerate() {
         let config = json!({
@@ -98,23 +124,34 @@ pub fn write_images(root: &Path, images: &[ContainerImage], archive: &Path) -> R
         });
         let file = format!("{index}.json");
         write(&folder.join(&file), config.to_string())?;
-        manifests.push(json!({ "Config": file, "RepoTags": [image.name], "Layers": ["layer.tar"] }));
+        manifests
+            .push(json!({ "Config": file, "RepoTags": [image.name], "Layers": ["layer.tar"] }));
     }
-    write(&folder.join("manifest.json"), Value::from(manifests).to_string())?;
+    write(
+        &folder.join("manifest.json"),
+        Value::from(manifests).to_string(),
+    )?;
     pack(&folder, archive)?;
     fs::remove_dir_all(&folder).map_err(DeploymentError::file("remove", &folder))
 }
 
 fn pack(folder: &Path, archive: &Path) -> Result<(), DeploymentError> {
     let mut tar = Command::new("tar");
-    tar.arg("--create").arg("--file").arg(archive).arg("--directory").arg(folder).arg(".");
+    tar.arg("--create")
+        .arg("--file")
+        .arg(archive)
+        .arg("--directory")
+        .arg(folder)
+        .arg(".");
     run_to_end("tar", &mut tar).map(drop)
 }
 
 fn digest(content: &[u8]) -> String {
-    Sha256::digest(content).iter().fold(String::new(), |mut digest, byte| {
-        // Writing to a string cannot fail.
-        let _ = write!(digest, "{byte:02x}");
-        digest
-    })
+    Sha256::digest(content)
+        .iter()
+        .fold(String::new(), |mut digest, byte| {
+            // Writing to a string cannot fail.
+            let _ = write!(digest, "{byte:02x}");
+            digest
+        })
 }

@@ -56,9 +56,15 @@ impl Node {
     /// Writes the files of a node that has never run.
     pub(super) fn install(host: Host, config: NodeConfig) -> Result<Self, DeploymentError> {
         let folder = host.data_folder()?;
-        for name in
-            ["opt/etc", "opt/cni/bin", "opt/cni/net.d", "opt/landbridge", "opt/kubernetes", "lib", "log"]
-        {
+        for name in [
+            "opt/etc",
+            "opt/cni/bin",
+            "opt/cni/net.d",
+            "opt/landbridge",
+            "opt/kubernetes",
+            "lib",
+            "log",
+        ] {
             make_folder(&folder.join(name))?;
         }
         let files = [
@@ -72,7 +78,13 @@ impl Node {
             write(&folder.join(path), content)?;
         }
         image::write_busybox(&folder.join("opt/etc/images.tar"))?;
-        Ok(Self { host, folder, config, agent: Vec::new(), process: None })
+        Ok(Self {
+            host,
+            folder,
+            config,
+            agent: Vec::new(),
+            process: None,
+        })
     }
 
     /// Adds Landbridge to the programs of the node. `apiserver_data` is the data directory of its apiserver.
@@ -85,12 +97,21 @@ impl Node {
         more_settings: &[(&str, &str)],
     ) -> Result<(), DeploymentError> {
         let plugin = self.folder.join("opt/cni/bin/landbridge-cni");
-        fs::copy(self.config.landbridge.cni(), &plugin).map_err(DeploymentError::file("write", &plugin))?;
-        write(&self.folder.join("opt/cni/net.d/landbridge.conflist"), CNI_CONFIG)?;
+        fs::copy(self.config.landbridge.cni(), &plugin)
+            .map_err(DeploymentError::file("write", &plugin))?;
+        write(
+            &self.folder.join("opt/cni/net.d/landbridge.conflist"),
+            CNI_CONFIG,
+        )?;
         self.use_internal_loopback()?;
 
         let certificates = self.folder.join("opt/etc/certificates");
-        issue_certificate(&self.config.landbridge, apiserver_data, self.host.name(), &certificates)?;
+        issue_certificate(
+            &self.config.landbridge,
+            apiserver_data,
+            self.host.name(),
+            &certificates,
+        )?;
         let settings = [
             ("CLUSTER", cluster),
             ("CLUSTER_ID", &cluster_id.to_string()),
@@ -103,8 +124,14 @@ impl Node {
             // As in the Helm chart.
             ("KUBE_PROXY_PORTS", "true"),
         ];
-        let variable = |(name, value): (&str, &str)| (format!("LANDBRIDGE_AGENT_{name}"), value.to_owned());
-        self.agent = settings.iter().chain(more_settings).copied().map(variable).collect();
+        let variable =
+            |(name, value): (&str, &str)| (format!("LANDBRIDGE_AGENT_{name}"), value.to_owned());
+        self.agent = settings
+            .iter()
+            .chain(more_settings)
+            .copied()
+            .map(variable)
+            .collect();
         Ok(())
     }
 
@@ -120,7 +147,10 @@ impl Node {
                 .map_err(DeploymentError::file("copy", &plugin))?;
         }
         self.use_internal_loopback()?;
-        let ranges: Vec<Value> = pod_cidrs.iter().map(|cidr| json!([{ "subnet": cidr }])).collect();
+        let ranges: Vec<Value> = pod_cidrs
+            .iter()
+            .map(|cidr| json!([{ "subnet": cidr }]))
+            .collect();
         let routes = json!([{ "dst": "0.0.0.0/0" }, { "dst": "::/0" }]);
         let mut first = if is_routed {
             let ptp = Path::new(crate::requirement::REFERENCE_PLUGINS).join("ptp");
@@ -138,7 +168,10 @@ impl Node {
             first,
             { "type": "portmap", "capabilities": { "portMappings": true } },
         ] });
-        Ok(write(&self.folder.join("opt/cni/net.d/reference.conflist"), config.to_string())?)
+        Ok(write(
+            &self.folder.join("opt/cni/net.d/reference.conflist"),
+            config.to_string(),
+        )?)
     }
 
     /// Lets containerd work without a loopback plugin. By default, it needs one.
@@ -158,10 +191,22 @@ impl Node {
         cgroup::create(&own)?;
 
         let mut command = Command::new("unshare");
-        command.args(["--mount", "--uts", "--ipc", "--pid", "--fork", "--kill-child"]);
-        command.arg("bash").arg(self.folder.join("node.sh")).arg(&self.folder);
+        command.args([
+            "--mount",
+            "--uts",
+            "--ipc",
+            "--pid",
+            "--fork",
+            "--kill-child",
+        ]);
+        command
+            .arg("bash")
+            .arg(self.folder.join("node.sh"))
+            .arg(&self.folder);
         let [ipv4, ipv6] = self.host.addresses().expect("nodes have addresses");
-        command.env("NODE", self.host.name()).env("NODE_ADDRESSES", format!("{ipv4},{ipv6}"));
+        command
+            .env("NODE", self.host.name())
+            .env("NODE_ADDRESSES", format!("{ipv4},{ipv6}"));
         command.env("LANDBRIDGE_PROGRAMS", self.config.landbridge.folder());
         command.env("KUBERNETES_PROGRAMS", self.config.kubernetes.folder());
         command.envs(self.agent.iter().map(|(name, value)| (name, value)));
@@ -174,7 +219,9 @@ impl Node {
     pub(super) fn power_off(&mut self) -> Result<(), LabError> {
         self.host.kill()?;
         self.process = None;
-        self.cgroups().iter().try_for_each(|group| cgroups::remove(group))
+        self.cgroups()
+            .iter()
+            .try_for_each(|group| cgroups::remove(group))
     }
 
     /// Returns a command that runs in the node, as if it were one of its system services.
@@ -185,8 +232,18 @@ impl Node {
         };
         let process = self.process.as_ref().ok_or_else(off)?.id();
         let mut command = Command::new("nsenter");
-        command.args(["--target", &process.to_string(), "--mount", "--uts", "--ipc", "--cgroup"]);
-        command.arg(format!("--pid=/proc/{process}/ns/pid_for_children")).arg("--").arg(program);
+        command.args([
+            "--target",
+            &process.to_string(),
+            "--mount",
+            "--uts",
+            "--ipc",
+            "--cgroup",
+        ]);
+        command
+            .arg(format!("--pid=/proc/{process}/ns/pid_for_children"))
+            .arg("--")
+            .arg(program);
         let mut groups = Vec::new();
         for group in self.cgroups().iter().skip(1) {
             groups.push(procs(group)?);
@@ -198,29 +255,55 @@ impl Node {
 
     /// Path and end of each log.
     pub(super) fn log_tails(&self) -> String {
-        let first_process = self.process.iter().map(|process| process.log_path().to_owned());
-        let programs = fs::read_dir(self.folder.join("log")).into_iter().flatten().flatten();
+        let first_process = self
+            .process
+            .iter()
+            .map(|process| process.log_path().to_owned());
+        let programs = fs::read_dir(self.folder.join("log"))
+            .into_iter()
+            .flatten()
+            .flatten();
         let programs = programs.map(|entry| entry.path());
-        let logs = programs.filter(|path| path.extension().is_some_and(|extension| extension == "log"));
-        first_process.chain(logs).map(|path| super::log_tail(&path)).collect()
+        let logs =
+            programs.filter(|path| path.extension().is_some_and(|extension| extension == "log"));
+        first_process
+            .chain(logs)
+            .map(|path| super::log_tail(&path))
+            .collect()
     }
 
     /// The cgroup that is the node's root in each hierarchy, that of cgroup v2 first.
     fn cgroups(&self) -> Vec<PathBuf> {
-        let v1 = cgroups::v1_lab_folders(&self.config.lab).into_iter().map(|lab| lab.join(self.host.name()));
-        [self.host.leaf_cgroup.clone()].into_iter().chain(v1).collect()
+        let v1 = cgroups::v1_lab_folders(&self.config.lab)
+            .into_iter()
+            .map(|lab| lab.join(self.host.name()));
+        [self.host.leaf_cgroup.clone()]
+            .into_iter()
+            .chain(v1)
+            .collect()
     }
 }
 
 fn procs(group: &Path) -> Result<File, LabError> {
     let path = group.join("cgroup.procs");
-    OpenOptions::new().write(true).open(&path).context(|| format!("open {}", path.display()))
+    OpenOptions::new()
+        .write(true)
+        .open(&path)
+        .context(|| format!("open {}", path.display()))
 }
 
 /// Moves the process into the host's network and into `groups`. With `inner`, makes these groups the roots of a
 /// new cgroup namespace, and moves on to a group below the root.
-#[expect(unsafe_code, reason = "few functions may be called between fork and exec")]
-fn enter_before_exec(command: &mut Command, host: &Host, mut groups: Vec<File>, mut inner: Option<File>) {
+#[expect(
+    unsafe_code,
+    reason = "few functions may be called between fork and exec"
+)]
+fn enter_before_exec(
+    command: &mut Command,
+    host: &Host,
+    mut groups: Vec<File>,
+    mut inner: Option<File>,
+) {
     let network = host.namespace.fd();
     let enter = move || -> io::Result<()> {
         move_into_link_name_space(network.as_fd(), Some(LinkNameSpaceType::Network))?;

@@ -23,8 +23,13 @@ impl EncodedObject {
         let name = name_of(&object).expect("the object has a name");
         object["metadata"]["resourceVersion"] = json!(PLACEHOLDER);
         let text = object.to_string();
-        let parts = text.split_once(PLACEHOLDER).expect("the text has the version");
-        Self { name, parts: <[&str; 2]>::from(parts).map(str::to_owned) }
+        let parts = text
+            .split_once(PLACEHOLDER)
+            .expect("the text has the version");
+        Self {
+            name,
+            parts: <[&str; 2]>::from(parts).map(str::to_owned),
+        }
     }
 
     pub(super) fn with_version(&self, version: u64) -> Bytes {

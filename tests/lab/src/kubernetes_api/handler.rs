@@ -8,8 +8,11 @@ use super::request::{Selection, Target, check_write};
 use super::store::{Resource, Store, name_of};
 use super::watch::Watch;
 
-const MERGE_PATCHES: [&str; 3] =
-    ["application/apply-patch+yaml", "application/merge-patch+json", STRATEGIC_PATCH];
+const MERGE_PATCHES: [&str; 3] = [
+    "application/apply-patch+yaml",
+    "application/merge-patch+json",
+    STRATEGIC_PATCH,
+];
 const STRATEGIC_PATCH: &str = "application/strategic-merge-patch+json";
 
 #[derive(Debug)]
@@ -40,7 +43,12 @@ impl Answer {
 
     /// An answer with a `Status` object that describes an error.
     pub(super) fn error(status: StatusCode, reason: &str, message: &str) -> Self {
-        Self::Whole(status, error_status(status.as_u16(), reason, message).to_string().into())
+        Self::Whole(
+            status,
+            error_status(status.as_u16(), reason, message)
+                .to_string()
+                .into(),
+        )
     }
 }
 
@@ -53,7 +61,11 @@ pub(super) fn error_status(code: u16, reason: &str, message: &str) -> Value {
 }
 
 pub(super) fn answer(store: &mut Store, request: &Request<'_>) -> Answer {
-    let found = if *request.method == Method::GET { read(store, request) } else { write(store, request) };
+    let found = if *request.method == Method::GET {
+        read(store, request)
+    } else {
+        write(store, request)
+    };
     found.unwrap_or_else(|Refusal(status, reason, message)| Answer::error(status, reason, &message))
 }
 
@@ -62,7 +74,11 @@ fn read(store: &Store, request: &Request<'_>) -> Result<Answer, Refusal> {
     let resource = find(store, target)?;
     let selection = Selection::parse(request.query).map_err(invalid)?;
     if let Some(name) = target.object() {
-        let object = resource.objects.get(&name).cloned().ok_or_else(|| missing(target))?;
+        let object = resource
+            .objects
+            .get(&name)
+            .cloned()
+            .ok_or_else(|| missing(target))?;
         return Ok(Answer::Whole(StatusCode::OK, object));
     }
     if selection.watch {
@@ -82,20 +98,31 @@ fn list(
 ) -> Result<Answer, Refusal> {
     let (version, last) = selection.page.clone().unwrap_or((current, String::new()));
     if resource.changes_since(version).is_none() {
-        return Err(Refusal(StatusCode::GONE, "Expired", "the continue token is too old".to_owned()));
+        return Err(Refusal(
+            StatusCode::GONE,
+            "Expired",
+            "the continue token is too old".to_owned(),
+        ));
     }
-    let mut rest = resource.objects.range(last.clone()..).filter(|(name, object)| {
-        **name != last && selection.includes(target.namespace.as_deref(), name, object)
-    });
-    let page: Vec<_> = rest.by_ref().take(selection.limit.unwrap_or(usize::MAX)).collect();
+    let mut rest = resource
+        .objects
+        .range(last.clone()..)
+        .filter(|(name, object)| {
+            **name != last && selection.includes(target.namespace.as_deref(), name, object)
+        });
+    let page: Vec<_> = rest
+        .by_ref()
+        .take(selection.limit.unwrap_or(usize::MAX))
+        .collect();
     let token = match (rest.next(), page.last()) {
         (Some(_), Some((last, _))) => format!("{version} {last}"),
         _ => String::new(),
     };
     let metadata = json!({"resourceVersion": version.to_string(), "continue": token});
     let (api_version, kind) = (&resource.api_version, &resource.kind);
-    let head =
-        format!(r#"{{"kind":"{kind}List","apiVersion":"{api_version}","metadata":{metadata},"items":["#);
+    let head = format!(
+        r#"{{"kind":"{kind}List","apiVersion":"{api_version}","metadata":{metadata},"items":["#
+    );
     let items: Vec<&[u8]> = page.iter().map(|(_, object)| object.as_ref()).collect();
     let body = [head.as_bytes(), &items.join(&b','), b"]}"].concat();
     Ok(Answer::Whole(StatusCode::OK, body.into()))
@@ -108,13 +135,20 @@ fn write(store: &mut Store, request: &Request<'_>) -> Result<Answer, Refusal> {
         (resource.api_version.clone(), resource.kind.clone())
     };
     check_write(request.query).map_err(invalid)?;
-    let known = target.object().and_then(|name| store.object(&target.resource, &name));
+    let known = target
+        .object()
+        .and_then(|name| store.object(&target.resource, &name));
     if *request.method == Method::DELETE {
-        let deleted = target.object().and_then(|name| store.delete(&target.resource, &name));
-        return deleted.map(|object| Answer::Whole(StatusCode::OK, object)).ok_or_else(|| missing(target));
+        let deleted = target
+            .object()
+            .and_then(|name| store.delete(&target.resource, &name));
+        return deleted
+            .map(|object| Answer::Whole(StatusCode::OK, object))
+            .ok_or_else(|| missing(target));
     }
 
-    let body: Value = serde_json::from_slice(request.body).map_err(|error| invalid(error.to_string()))?;
+    let body: Value =
+        serde_json::from_slice(request.body).map_err(|error| invalid(error.to_string()))?;
     let is_apply = request.content_type == MERGE_PATCHES[0];
     let (status, mut object) = match (request.method.as_str(), known) {
         ("POST", None) => (StatusCode::CREATED, body),
@@ -132,7 +166,10 @@ fn write(store: &mut Store, request: &Request<'_>) -> Result<Answer, Refusal> {
             (StatusCode::OK, object)
         }
         (method, _) => {
-            return Err(invalid(format!("the simulation has no {method} with {}", request.content_type)));
+            return Err(invalid(format!(
+                "the simulation has no {method} with {}",
+                request.content_type
+            )));
         }
     };
     object["apiVersion"] = json!(api_version);
@@ -144,26 +181,43 @@ fn write(store: &mut Store, request: &Request<'_>) -> Result<Answer, Refusal> {
     if let Some(known) = store.object(&target.resource, &name) {
         let (sent, known) = (&object["metadata"]["resourceVersion"], parsed(&known));
         if status == StatusCode::CREATED {
-            return Err(Refusal(StatusCode::CONFLICT, "AlreadyExists", format!("{name} already exists")));
+            return Err(Refusal(
+                StatusCode::CONFLICT,
+                "AlreadyExists",
+                format!("{name} already exists"),
+            ));
         }
         if !sent.is_null() && *sent != known["metadata"]["resourceVersion"] {
-            return Err(Refusal(StatusCode::CONFLICT, "Conflict", format!("{name} has been modified")));
+            return Err(Refusal(
+                StatusCode::CONFLICT,
+                "Conflict",
+                format!("{name} has been modified"),
+            ));
         }
     }
-    store.apply(object).map(|stored| Answer::Whole(status, stored)).map_err(invalid)
+    store
+        .apply(object)
+        .map(|stored| Answer::Whole(status, stored))
+        .map_err(invalid)
 }
 
 fn find<'a>(store: &'a Store, target: &Target) -> Result<&'a Resource, Refusal> {
     let found = store.resource(&target.resource);
-    found.filter(|resource| resource.api_version == target.api_version).ok_or_else(|| {
-        let message = "the server could not find the requested resource";
-        Refusal(StatusCode::NOT_FOUND, "NotFound", message.to_owned())
-    })
+    found
+        .filter(|resource| resource.api_version == target.api_version)
+        .ok_or_else(|| {
+            let message = "the server could not find the requested resource";
+            Refusal(StatusCode::NOT_FOUND, "NotFound", message.to_owned())
+        })
 }
 
 fn missing(target: &Target) -> Refusal {
     let name = target.object().unwrap_or_default();
-    Refusal(StatusCode::NOT_FOUND, "NotFound", format!("{} {name:?} not found", target.resource))
+    Refusal(
+        StatusCode::NOT_FOUND,
+        "NotFound",
+        format!("{} {name:?} not found", target.resource),
+    )
 }
 
 fn invalid(message: String) -> Refusal {
@@ -176,10 +230,21 @@ fn parsed(object: &[u8]) -> Value {
 
 /// Adds the conditions of an object to those of a patch. Of all lists, only these are merged, by their type.
 fn merge_conditions(known: &Value, patch: &mut Value) {
-    let Some(patched) = patch.get_mut("conditions").and_then(Value::as_array_mut) else { return };
-    let is_patched = |condition: &&Value| patched.iter().any(|other| other["type"] == condition["type"]);
-    let kept: Vec<_> =
-        known.as_array().into_iter().flatten().filter(|known| !is_patched(known)).cloned().collect();
+    let Some(patched) = patch.get_mut("conditions").and_then(Value::as_array_mut) else {
+        return;
+    };
+    let is_patched = |condition: &&Value| {
+        patched
+            .iter()
+            .any(|other| other["type"] == condition["type"])
+    };
+    let kept: Vec<_> = known
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter(|known| !is_patched(known))
+        .cloned()
+        .collect();
     patched.retain(|condition| condition["$patch"] != "delete");
     patched.extend(kept);
 }

@@ -43,14 +43,19 @@ impl Target {
         let parts: Vec<&str> = path.trim_matches('/').split('/').collect();
         let (api_version, group, rest) = match *parts.as_slice() {
             ["api", version, ref rest @ ..] => (version.to_owned(), None, rest),
-            ["apis", group, version, ref rest @ ..] => (format!("{group}/{version}"), Some(group), rest),
+            ["apis", group, version, ref rest @ ..] => {
+                (format!("{group}/{version}"), Some(group), rest)
+            }
             _ => return None,
         };
         // Writes of `status` are writes of the object.
         let (namespace, plural, name) = match *rest {
-            ["namespaces", name] | ["namespaces", name, "status"] => (None, "namespaces", Some(name)),
+            ["namespaces", name] | ["namespaces", name, "status"] => {
+                (None, "namespaces", Some(name))
+            }
             ["namespaces", namespace, plural] => (Some(namespace), plural, None),
-            ["namespaces", namespace, plural, name] | ["namespaces", namespace, plural, name, "status"] => {
+            ["namespaces", namespace, plural, name]
+            | ["namespaces", namespace, plural, name, "status"] => {
                 (Some(namespace), plural, Some(name))
             }
             [plural] => (None, plural, None),
@@ -59,13 +64,22 @@ impl Target {
         };
         let resource = group.map_or_else(|| plural.to_owned(), |group| format!("{plural}.{group}"));
         let owned = |part: Option<&str>| part.map(str::to_owned);
-        Some(Self { api_version, resource, namespace: owned(namespace), name: owned(name) })
+        Some(Self {
+            api_version,
+            resource,
+            namespace: owned(namespace),
+            name: owned(name),
+        })
     }
 
     /// Returns the name of the object, such as `shop/web-1`.
     pub(super) fn object(&self) -> Option<String> {
         let name = self.name.clone()?;
-        Some(self.namespace.as_ref().map_or_else(|| name.clone(), |namespace| format!("{namespace}/{name}")))
+        Some(
+            self.namespace
+                .as_ref()
+                .map_or_else(|| name.clone(), |namespace| format!("{namespace}/{name}")),
+        )
     }
 }
 
@@ -100,15 +114,20 @@ impl Selection {
                 "labelSelector" => {
                     for label in value.split(',') {
                         let pair = label.split_once('=');
-                        let (key, value) = pair.ok_or_else(|| format!("unknown label selector {label:?}"))?;
-                        selection.labels.insert(key.to_owned(), value.trim_start_matches('=').to_owned());
+                        let (key, value) =
+                            pair.ok_or_else(|| format!("unknown label selector {label:?}"))?;
+                        selection
+                            .labels
+                            .insert(key.to_owned(), value.trim_start_matches('=').to_owned());
                     }
                 }
                 _ => return Err(format!("unknown parameter {name}={value}")),
             }
         }
         if selection.send_initial_events && !(selection.watch && matches_newer) {
-            return Err("sendInitialEvents needs watch and resourceVersionMatch=NotOlderThan".to_owned());
+            return Err(
+                "sendInitialEvents needs watch and resourceVersionMatch=NotOlderThan".to_owned(),
+            );
         }
         Ok(selection)
     }
@@ -117,7 +136,10 @@ impl Selection {
     pub(super) fn includes(&self, namespace: Option<&str>, name: &str, object: &[u8]) -> bool {
         let (found_namespace, short_name) = name.split_once('/').unwrap_or(("", name));
         if namespace.is_some_and(|wanted| wanted != found_namespace)
-            || self.name.as_ref().is_some_and(|wanted| wanted != short_name)
+            || self
+                .name
+                .as_ref()
+                .is_some_and(|wanted| wanted != short_name)
         {
             return false;
         }
@@ -126,7 +148,9 @@ impl Selection {
         }
         let object: Value = serde_json::from_slice(object).unwrap_or_default();
         let labels = &object["metadata"]["labels"];
-        self.labels.iter().all(|(key, value)| labels[key] == value.as_str())
+        self.labels
+            .iter()
+            .all(|(key, value)| labels[key] == value.as_str())
     }
 }
 
@@ -135,7 +159,9 @@ impl Selection {
 /// # Errors
 /// The first unknown parameter.
 pub(super) fn check_write(query: &str) -> Result<(), String> {
-    match form_urlencoded::parse(query.as_bytes()).find(|(name, _)| !WRITE_PARAMETERS.contains(&&**name)) {
+    match form_urlencoded::parse(query.as_bytes())
+        .find(|(name, _)| !WRITE_PARAMETERS.contains(&&**name))
+    {
         Some((name, value)) => Err(format!("unknown parameter {name}={value}")),
         None => Ok(()),
     }
@@ -153,18 +179,38 @@ mod tests {
     fn paths_name_resources_and_objects() {
         let parsed = |path| {
             let target = Target::parse(path)?;
-            Some((target.api_version.clone(), target.resource.clone(), target.object()))
+            Some((
+                target.api_version.clone(),
+                target.resource.clone(),
+                target.object(),
+            ))
         };
         let expected = |version: &str, resource: &str, object: Option<&str>| {
-            Some((version.to_owned(), resource.to_owned(), object.map(str::to_owned)))
+            Some((
+                version.to_owned(),
+                resource.to_owned(),
+                object.map(str::to_owned),
+            ))
         };
         assert_eq!(parsed("/api/v1/pods"), expected("v1", "pods", None));
-        assert_eq!(parsed("/api/v1/namespaces/shop"), expected("v1", "namespaces", Some("shop")));
-        assert_eq!(parsed("/api/v1/namespaces/shop/pods"), expected("v1", "pods", None));
-        assert_eq!(parsed("/api/v1/nodes/a1/status"), expected("v1", "nodes", Some("a1")));
+        assert_eq!(
+            parsed("/api/v1/namespaces/shop"),
+            expected("v1", "namespaces", Some("shop"))
+        );
+        assert_eq!(
+            parsed("/api/v1/namespaces/shop/pods"),
+            expected("v1", "pods", None)
+        );
+        assert_eq!(
+            parsed("/api/v1/nodes/a1/status"),
+            expected("v1", "nodes", Some("a1"))
+        );
         let policies = "/apis/networking.k8s.io/v1/namespaces/shop/networkpolicies/deny";
         let resource = "networkpolicies.networking.k8s.io";
-        assert_eq!(parsed(policies), expected("networking.k8s.io/v1", resource, Some("shop/deny")));
+        assert_eq!(
+            parsed(policies),
+            expected("networking.k8s.io/v1", resource, Some("shop/deny"))
+        );
         assert_eq!(parsed("/version"), None);
     }
 
@@ -173,8 +219,15 @@ mod tests {
         let selection = Selection::parse("limit=500&labelSelector=app%3Dweb,tier%3Da").unwrap();
         assert_eq!(selection.limit, Some(500));
         assert_eq!(selection.labels["tier"], "a");
-        assert_eq!(Selection::parse("limits=500").unwrap_err(), "unknown parameter limits=500");
-        assert!(Selection::parse("watch=true&sendInitialEvents=true").unwrap_err().contains("NotOlderThan"));
+        assert_eq!(
+            Selection::parse("limits=500").unwrap_err(),
+            "unknown parameter limits=500"
+        );
+        assert!(
+            Selection::parse("watch=true&sendInitialEvents=true")
+                .unwrap_err()
+                .contains("NotOlderThan")
+        );
         assert!(check_write("fieldManager=landbridge&force=true").is_ok());
         assert!(check_write("watch=true").is_err());
     }

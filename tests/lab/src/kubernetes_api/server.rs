@@ -46,14 +46,22 @@ pub(super) struct Server {
 impl Server {
     pub(super) fn start(port: u16, shared: Arc<Shared>) -> Result<Self, LabError> {
         let context = || format!("serve a simulated Kubernetes API at port {port}");
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context(context)?;
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .context(context)?;
         let listener = std::net::TcpListener::bind(("127.0.0.1", port)).context(context)?;
         listener.set_nonblocking(true).context(context)?;
         let (stop, stopped) = oneshot::channel();
         let serve = move || run(&runtime, listener, &shared, stopped);
-        let thread =
-            thread::Builder::new().name("kubernetes-api".to_owned()).spawn(serve).context(context)?;
-        Ok(Self { stop: Some(stop), thread: Some(thread) })
+        let thread = thread::Builder::new()
+            .name("kubernetes-api".to_owned())
+            .spawn(serve)
+            .context(context)?;
+        Ok(Self {
+            stop: Some(stop),
+            thread: Some(thread),
+        })
     }
 }
 
@@ -98,7 +106,9 @@ async fn serve_connection(stream: TcpStream, shared: Arc<Shared>) {
         async move { respond(request, shared).await }
     });
     // Clients close connections at any time.
-    let _ = http1::Builder::new().serve_connection(TokioIo::new(stream), service).await;
+    let _ = http1::Builder::new()
+        .serve_connection(TokioIo::new(stream), service)
+        .await;
 }
 
 async fn respond(
@@ -107,19 +117,28 @@ async fn respond(
 ) -> Result<Response<Body>, io::Error> {
     let (head, body) = request.into_parts();
     let body = body.collect().await.map_err(io::Error::other)?.to_bytes();
-    let content_type = head.headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok());
+    let content_type = head
+        .headers
+        .get(CONTENT_TYPE)
+        .and_then(|value| value.to_str().ok());
     let target = Target::parse(head.uri.path());
 
     let (answer, fault) = shared.change(|store| {
-        let resource = target.as_ref().and_then(|target| store.resource_mut(&target.resource));
+        let resource = target
+            .as_ref()
+            .and_then(|target| store.resource_mut(&target.resource));
         let fault = resource.and_then(|resource| resource.faults.pop_front());
         let answer = match (&target, fault) {
-            (_, Some(ApiFault::TooManyRequests(_))) => {
-                Answer::error(StatusCode::TOO_MANY_REQUESTS, "TooManyRequests", "simulated overload")
-            }
-            (_, Some(ApiFault::InternalError)) => {
-                Answer::error(StatusCode::INTERNAL_SERVER_ERROR, "InternalError", "simulated error")
-            }
+            (_, Some(ApiFault::TooManyRequests(_))) => Answer::error(
+                StatusCode::TOO_MANY_REQUESTS,
+                "TooManyRequests",
+                "simulated overload",
+            ),
+            (_, Some(ApiFault::InternalError)) => Answer::error(
+                StatusCode::INTERNAL_SERVER_ERROR,
+                "InternalError",
+                "simulated error",
+            ),
             (Some(target), _) => {
                 let request = Request {
                     method: &head.method,
@@ -133,19 +152,31 @@ async fn respond(
             (None, _) => Answer::error(StatusCode::BAD_REQUEST, "BadRequest", "unknown path"),
         };
         let line = format!("{} {}", head.method, head.uri);
-        store.requests.push(ApiRequest { time: Instant::now(), line, status: answer.status().as_u16() });
+        store.requests.push(ApiRequest {
+            time: Instant::now(),
+            line,
+            status: answer.status().as_u16(),
+        });
         (answer, fault)
     });
 
     let (status, data) = match (answer, fault) {
         (Answer::Whole(..), Some(ApiFault::Stall)) => (StatusCode::OK, stream::pending().boxed()),
-        (Answer::Watch(watch), Some(ApiFault::Stall)) => (StatusCode::OK, events(watch.stalled(), shared)),
+        (Answer::Watch(watch), Some(ApiFault::Stall)) => {
+            (StatusCode::OK, events(watch.stalled(), shared))
+        }
         (Answer::Watch(_), Some(ApiFault::Expired)) => (StatusCode::OK, whole(expired(0))),
         (Answer::Whole(status, body), _) => (status, whole(body)),
         (Answer::Watch(watch), _) => (StatusCode::OK, events(watch, shared)),
     };
-    let data = if fault == Some(ApiFault::Cut) { cut(data) } else { data };
-    let mut response = Response::new(StreamBody::new(data.map(|data| data.map(Frame::data)).boxed()));
+    let data = if fault == Some(ApiFault::Cut) {
+        cut(data)
+    } else {
+        data
+    };
+    let mut response = Response::new(StreamBody::new(
+        data.map(|data| data.map(Frame::data)).boxed(),
+    ));
     *response.status_mut() = status;
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
@@ -161,7 +192,9 @@ fn whole(body: Bytes) -> Data {
 
 /// Sends half of the first data, and then closes the connection.
 fn cut(data: Data) -> Data {
-    let half = data.take(1).map(|first| first.map(|first| first.slice(..first.len() / 2)));
+    let half = data
+        .take(1)
+        .map(|first| first.map(|first| first.slice(..first.len() / 2)));
     let end = stream::once(async {
         // hyper writes the data only while it waits for more.
         yield_now().await;
@@ -174,26 +207,29 @@ fn events(watch: Watch, shared: Arc<Shared>) -> Data {
     let changes = shared.changes.subscribe();
     let timeout = watch.selection.timeout.unwrap_or(MAX_WATCH_TIME);
     let end = tokio::time::Instant::now() + timeout;
-    stream::unfold((watch, shared, changes), move |(mut watch, shared, mut changes)| async move {
-        loop {
-            changes.mark_unchanged();
-            let step = watch.next(&shared.store());
-            match step {
-                Step::Send(events) => return Some((Ok(events), (watch, shared, changes))),
-                Step::End => return None,
-                Step::Wait => {}
-            }
-            tokio::select! {
-                changed = changes.changed() => changed.ok()?,
-                () = sleep_until(end) => return None,
-                () = sleep(BOOKMARK_INTERVAL) => {
-                    let bookmark = watch.bookmark(&shared.store());
-                    if let Some(bookmark) = bookmark {
-                        return Some((Ok(bookmark), (watch, shared, changes)));
+    stream::unfold(
+        (watch, shared, changes),
+        move |(mut watch, shared, mut changes)| async move {
+            loop {
+                changes.mark_unchanged();
+                let step = watch.next(&shared.store());
+                match step {
+                    Step::Send(events) => return Some((Ok(events), (watch, shared, changes))),
+                    Step::End => return None,
+                    Step::Wait => {}
+                }
+                tokio::select! {
+                    changed = changes.changed() => changed.ok()?,
+                    () = sleep_until(end) => return None,
+                    () = sleep(BOOKMARK_INTERVAL) => {
+                        let bookmark = watch.bookmark(&shared.store());
+                        if let Some(bookmark) = bookmark {
+                            return Some((Ok(bookmark), (watch, shared, changes)));
+                        }
                     }
                 }
             }
-        }
-    })
+        },
+    )
     .boxed()
 }

@@ -13,17 +13,33 @@ const HISTORY_LEN: usize = 10_000;
 
 const BUILT_IN: [(&str, &str, &str); 13] = [
     ("configmaps", "v1", "ConfigMap"),
-    ("customresourcedefinitions.apiextensions.k8s.io", "apiextensions.k8s.io/v1", CRD),
+    (
+        "customresourcedefinitions.apiextensions.k8s.io",
+        "apiextensions.k8s.io/v1",
+        CRD,
+    ),
     ("endpoints", "v1", "Endpoints"),
-    ("endpointslices.discovery.k8s.io", "discovery.k8s.io/v1", "EndpointSlice"),
+    (
+        "endpointslices.discovery.k8s.io",
+        "discovery.k8s.io/v1",
+        "EndpointSlice",
+    ),
     ("events", "v1", "Event"),
     ("events.events.k8s.io", "events.k8s.io/v1", "Event"),
     ("namespaces", "v1", "Namespace"),
-    ("networkpolicies.networking.k8s.io", "networking.k8s.io/v1", "NetworkPolicy"),
+    (
+        "networkpolicies.networking.k8s.io",
+        "networking.k8s.io/v1",
+        "NetworkPolicy",
+    ),
     ("nodes", "v1", "Node"),
     ("pods", "v1", "Pod"),
     ("secrets", "v1", "Secret"),
-    ("servicecidrs.networking.k8s.io", "networking.k8s.io/v1", "ServiceCIDR"),
+    (
+        "servicecidrs.networking.k8s.io",
+        "networking.k8s.io/v1",
+        "ServiceCIDR",
+    ),
     ("services", "v1", "Service"),
 ];
 const CRD: &str = "CustomResourceDefinition";
@@ -79,14 +95,19 @@ impl Resource {
 
     /// Returns the changes after `version`, or `None` if some of them are forgotten.
     pub(super) fn changes_since(&self, version: u64) -> Option<impl Iterator<Item = &Change>> {
-        let first = self.history.partition_point(|change| change.version <= version);
+        let first = self
+            .history
+            .partition_point(|change| change.version <= version);
         (version >= self.oldest_version).then(|| self.history.range(first..))
     }
 
     fn remember(&mut self, change: Change) {
         self.history.push_back(change);
         if self.history.len() > HISTORY_LEN {
-            self.oldest_version = self.history.pop_front().map_or(0, |forgotten| forgotten.version);
+            self.oldest_version = self
+                .history
+                .pop_front()
+                .map_or(0, |forgotten| forgotten.version);
         }
     }
 }
@@ -97,7 +118,11 @@ impl Store {
             (name.to_owned(), Resource::new(api_version, kind, 1))
         };
         // Clients take version 0 for "any version".
-        Self { version: 1, resources: BUILT_IN.into_iter().map(resource).collect(), requests: Vec::new() }
+        Self {
+            version: 1,
+            resources: BUILT_IN.into_iter().map(resource).collect(),
+            requests: Vec::new(),
+        }
     }
 
     pub(super) fn resource(&self, name: &str) -> Option<&Resource> {
@@ -113,11 +138,14 @@ impl Store {
     }
 
     pub(super) fn objects(&self, resource: &str) -> Vec<Bytes> {
-        self.resource(resource).map(|found| found.objects.values().cloned().collect()).unwrap_or_default()
+        self.resource(resource)
+            .map(|found| found.objects.values().cloned().collect())
+            .unwrap_or_default()
     }
 
     pub(super) fn watches(&self, resource: &str) -> usize {
-        self.resource(resource).map_or(0, |found| Arc::strong_count(&found.epoch) - 1)
+        self.resource(resource)
+            .map_or(0, |found| Arc::strong_count(&found.epoch) - 1)
     }
 
     pub(super) fn forget_history(&mut self) {
@@ -134,10 +162,14 @@ impl Store {
     pub(super) fn apply(&mut self, mut object: Value) -> Result<Bytes, String> {
         let (api_version, kind) = (object["apiVersion"].as_str(), object["kind"].as_str());
         let resource = self.resources.iter_mut().find(|(_, resource)| {
-            Some(resource.api_version.as_str()) == api_version && Some(resource.kind.as_str()) == kind
+            Some(resource.api_version.as_str()) == api_version
+                && Some(resource.kind.as_str()) == kind
         });
-        let Some((_, resource)) = resource else { return Err(format!("the API has no kind of {object}")) };
-        let name = name_of(&object).ok_or_else(|| format!("metadata.name is missing in {object}"))?;
+        let Some((_, resource)) = resource else {
+            return Err(format!("the API has no kind of {object}"));
+        };
+        let name =
+            name_of(&object).ok_or_else(|| format!("metadata.name is missing in {object}"))?;
         self.version += 1;
         let version = self.version;
         let metadata = &mut object["metadata"];
@@ -151,7 +183,12 @@ impl Store {
         let stored = Bytes::from(object.to_string());
         let known = resource.objects.insert(name.clone(), stored.clone());
         let event = if known.is_some() { "MODIFIED" } else { "ADDED" };
-        resource.remember(Change { version, event, name, object: stored.clone() });
+        resource.remember(Change {
+            version,
+            event,
+            name,
+            object: stored.clone(),
+        });
         if object["kind"] == CRD {
             self.define(&object["spec"]);
         }
@@ -165,15 +202,28 @@ impl Store {
         self.version += 1;
         *stored = object.with_version(self.version);
         let (name, object) = (object.name.clone(), stored.clone());
-        found.remember(Change { version: self.version, event: "MODIFIED", name, object });
+        found.remember(Change {
+            version: self.version,
+            event: "MODIFIED",
+            name,
+            object,
+        });
         Some(())
     }
 
     /// Creates the resource of a `CustomResourceDefinition`.
     fn define(&mut self, spec: &Value) {
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-        let name = format!("{}.{}", text(&spec["names"]["plural"]), text(&spec["group"]));
-        let api_version = format!("{}/{}", text(&spec["group"]), text(&spec["versions"][0]["name"]));
+        let name = format!(
+            "{}.{}",
+            text(&spec["names"]["plural"]),
+            text(&spec["group"])
+        );
+        let api_version = format!(
+            "{}/{}",
+            text(&spec["group"]),
+            text(&spec["versions"][0]["name"])
+        );
         let resource = Resource::new(&api_version, &text(&spec["names"]["kind"]), self.version);
         self.resources.entry(name).or_insert(resource);
     }
@@ -187,7 +237,12 @@ impl Store {
         let mut last: Value = serde_json::from_slice(&object).expect("the store has valid JSON");
         last["metadata"]["resourceVersion"] = json!(version.to_string());
         let object = Bytes::from(last.to_string());
-        found.remember(Change { version, event: "DELETED", name: name.to_owned(), object: object.clone() });
+        found.remember(Change {
+            version,
+            event: "DELETED",
+            name: name.to_owned(),
+            object: object.clone(),
+        });
         if found.kind == CRD {
             self.resources.remove(name);
         }
@@ -200,5 +255,8 @@ pub(super) fn name_of(object: &Value) -> Option<String> {
     let metadata = &object["metadata"];
     let name = metadata["name"].as_str()?;
     let namespace = metadata["namespace"].as_str();
-    Some(namespace.map_or_else(|| name.to_owned(), |namespace| format!("{namespace}/{name}")))
+    Some(namespace.map_or_else(
+        || name.to_owned(),
+        |namespace| format!("{namespace}/{name}"),
+    ))
 }

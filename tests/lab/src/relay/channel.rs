@@ -42,7 +42,10 @@ impl Impairment {
         rate_bits_per_second: None,
     };
 
-    pub const CUT: Self = Self { cut: true, ..Self::NONE };
+    pub const CUT: Self = Self {
+        cut: true,
+        ..Self::NONE
+    };
 
     pub(crate) fn validate(&self) -> Result<(), LabError> {
         if self.delay > MAX_DELAY {
@@ -87,11 +90,22 @@ impl FromStr for Share {
         let number = text.strip_suffix('%').unwrap_or(text);
         let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
         let digits = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit());
-        if whole.is_empty() || whole.len() > 3 || fraction.len() > 4 || !digits(whole) || !digits(fraction) {
+        if whole.is_empty()
+            || whole.len() > 3
+            || fraction.len() > 4
+            || !digits(whole)
+            || !digits(fraction)
+        {
             return Err(invalid());
         }
-        let millionths: u32 = format!("{whole}{fraction:0<4}").parse().map_err(|_| invalid())?;
-        if millionths > Self::WHOLE { Err(invalid()) } else { Ok(Self(millionths)) }
+        let millionths: u32 = format!("{whole}{fraction:0<4}")
+            .parse()
+            .map_err(|_| invalid())?;
+        if millionths > Self::WHOLE {
+            Err(invalid())
+        } else {
+            Ok(Self(millionths))
+        }
     }
 }
 
@@ -195,22 +209,33 @@ impl<F: Clone> Channel<F> {
         let ends = begins + self.transmission_time(len);
         self.sender_free_at = Some(ends);
         // After the delay was reduced, new frames must not overtake older ones.
-        let due = self.queue.back().map_or(ends, |last| last.due).max(ends + self.impairment.delay);
+        let due = self
+            .queue
+            .back()
+            .map_or(ends, |last| last.due)
+            .max(ends + self.impairment.delay);
         self.queue.push_back(QueuedFrame { due, len, frame });
         self.queued_bytes += len;
     }
 
     fn transmission_time(&self, len: usize) -> Duration {
-        let Some(rate) = self.impairment.rate_bits_per_second else { return Duration::ZERO };
+        let Some(rate) = self.impairment.rate_bits_per_second else {
+            return Duration::ZERO;
+        };
         let bits = u64::try_from(len).unwrap_or(u64::MAX).saturating_mul(8);
         Duration::from_nanos(
-            u64::try_from(u128::from(bits) * 1_000_000_000 / u128::from(rate.get())).unwrap_or(u64::MAX),
+            u64::try_from(u128::from(bits) * 1_000_000_000 / u128::from(rate.get()))
+                .unwrap_or(u64::MAX),
         )
     }
 
     /// Removes the next frame, if it is due at `now`.
     pub(crate) fn pop_due(&mut self, now: Instant) -> Option<F> {
-        if self.next_due()? > now { None } else { self.pop() }
+        if self.next_due()? > now {
+            None
+        } else {
+            self.pop()
+        }
     }
 
     /// Removes the next frame, even if it is not due yet.
@@ -262,12 +287,27 @@ mod tests {
 
     #[test]
     fn shares_have_the_form_of_percentages() {
-        for (text, millionths) in
-            [("0", 0), ("10%", 100_000), ("0.5%", 5_000), ("100%", 1_000_000), ("0.0001", 1)]
-        {
+        for (text, millionths) in [
+            ("0", 0),
+            ("10%", 100_000),
+            ("0.5%", 5_000),
+            ("100%", 1_000_000),
+            ("0.0001", 1),
+        ] {
             assert_eq!(text.parse::<Share>().unwrap(), Share(millionths), "{text}");
         }
-        for text in ["", "%", "101%", "100.0001%", "-1", "1e2", "0.00001%", ".5", "1.2.3", "99999999999"] {
+        for text in [
+            "",
+            "%",
+            "101%",
+            "100.0001%",
+            "-1",
+            "1e2",
+            "0.00001%",
+            ".5",
+            "1.2.3",
+            "99999999999",
+        ] {
             assert!(text.parse::<Share>().is_err(), "{text}");
         }
         assert_eq!(Share(5_000).to_string(), "0.5%");
@@ -279,9 +319,15 @@ mod tests {
     fn delayed_frames_are_due_after_exactly_the_delay() {
         let start = Instant::now();
         let delay = Duration::from_millis(50);
-        let mut channel = channel(Impairment { delay, ..Impairment::NONE });
+        let mut channel = channel(Impairment {
+            delay,
+            ..Impairment::NONE
+        });
         channel.push(start, 100, 1);
-        assert_eq!(channel.pop_due(start + Duration::from_nanos(49_999_999)), None);
+        assert_eq!(
+            channel.pop_due(start + Duration::from_nanos(49_999_999)),
+            None
+        );
         assert_eq!(channel.pop_due(start + delay), Some(1));
     }
 
@@ -290,11 +336,15 @@ mod tests {
         let start = Instant::now();
         // 1,000 bytes take 8 ms at 1 Mbit/s.
         let rate_bits_per_second = NonZeroU64::new(1_000_000);
-        let mut channel = channel(Impairment { rate_bits_per_second, ..Impairment::NONE });
+        let mut channel = channel(Impairment {
+            rate_bits_per_second,
+            ..Impairment::NONE
+        });
         (0..100).for_each(|frame| channel.push(start, 1_000, frame));
         let left = pop_until(&mut channel, start + Duration::from_secs(10));
-        let expected: Vec<_> =
-            (0..63u32).map(|n| (start + Duration::from_millis(8) * (n + 1), n as usize)).collect();
+        let expected: Vec<_> = (0..63u32)
+            .map(|n| (start + Duration::from_millis(8) * (n + 1), n as usize))
+            .collect();
         assert_eq!(left, expected, "the queue of 500 ms should hold 63 frames");
         assert_eq!(channel.counters().overflowed, 37);
     }
@@ -302,17 +352,26 @@ mod tests {
     #[test]
     fn the_queue_has_a_size_limit() {
         let start = Instant::now();
-        let mut channel = channel(Impairment { delay: Duration::from_secs(1), ..Impairment::NONE });
+        let mut channel = channel(Impairment {
+            delay: Duration::from_secs(1),
+            ..Impairment::NONE
+        });
         (0..100).for_each(|frame| channel.push(start, 1 << 20, frame));
         assert_eq!(channel.counters().overflowed, 100 - 64);
-        assert_eq!(pop_until(&mut channel, start + Duration::from_secs(1)).len(), 64);
+        assert_eq!(
+            pop_until(&mut channel, start + Duration::from_secs(1)).len(),
+            64
+        );
         channel.push(start, 1 << 20, 0);
         assert_eq!(channel.pop(), Some(0), "the queue should have space again");
     }
 
     #[test]
     fn too_long_delays_are_refused() {
-        let delayed = |seconds| Impairment { delay: Duration::from_secs(seconds), ..Impairment::NONE };
+        let delayed = |seconds| Impairment {
+            delay: Duration::from_secs(seconds),
+            ..Impairment::NONE
+        };
         assert!(delayed(60).validate().is_ok());
         let error = delayed(u64::MAX).validate().unwrap_err().to_string();
         assert!(error.ends_with("is longer than 60 s"), "{error}");
@@ -321,7 +380,10 @@ mod tests {
     #[test]
     fn a_cut_drops_queued_frames() {
         let start = Instant::now();
-        let mut channel = channel(Impairment { delay: Duration::from_secs(1), ..Impairment::NONE });
+        let mut channel = channel(Impairment {
+            delay: Duration::from_secs(1),
+            ..Impairment::NONE
+        });
         channel.push(start, 100, 1);
         channel.set(Impairment::CUT);
         channel.push(start, 100, 2);
@@ -382,8 +444,11 @@ mod tests {
     #[test]
     fn loss_and_duplicates_have_the_configured_probability() {
         let start = Instant::now();
-        let impairment =
-            Impairment { loss: Share::percent(10), duplicate: Share::percent(20), ..Impairment::NONE };
+        let impairment = Impairment {
+            loss: Share::percent(10),
+            duplicate: Share::percent(20),
+            ..Impairment::NONE
+        };
         let mut channel = channel(impairment);
         (0..50_000).for_each(|frame| {
             channel.push(start, 100, frame);
@@ -391,7 +456,15 @@ mod tests {
         });
         let counters = channel.counters();
         // Five standard deviations of a binomial distribution with 50,000 trials. The seed is fixed.
-        assert!((4_664..=5_336).contains(&counters.lost), "{}", counters.lost);
-        assert!((8_560..=9_440).contains(&counters.duplicated), "{}", counters.duplicated);
+        assert!(
+            (4_664..=5_336).contains(&counters.lost),
+            "{}",
+            counters.lost
+        );
+        assert!(
+            (8_560..=9_440).contains(&counters.duplicated),
+            "{}",
+            counters.duplicated
+        );
     }
 }

@@ -76,15 +76,28 @@ pub(crate) struct Request {
 ///
 /// # Errors
 /// [`LabError::TimedOut`] without a response, [`LabError::Relay`] after an invalid one.
-pub(crate) fn ask(socket: &Path, link: &str, command: Command) -> Result<Option<RelayCounters>, LabError> {
-    let failed = |reason: String| LabError::Relay { link: link.to_owned(), reason };
+pub(crate) fn ask(
+    socket: &Path,
+    link: &str,
+    command: Command,
+) -> Result<Option<RelayCounters>, LabError> {
+    let failed = |reason: String| LabError::Relay {
+        link: link.to_owned(),
+        reason,
+    };
     let mut connection = match UnixStream::connect(socket) {
-        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::ConnectionRefused) => {
+        Err(error)
+            if matches!(
+                error.kind(),
+                ErrorKind::NotFound | ErrorKind::ConnectionRefused
+            ) =>
+        {
             return Ok(None);
         }
         outcome => outcome.context(|| format!("connect to {}", socket.display()))?,
     };
-    let relay = socket_peercred(&connection).map_or(0, |credentials| credentials.pid.as_raw_nonzero().get());
+    let relay = socket_peercred(&connection)
+        .map_or(0, |credentials| credentials.pid.as_raw_nonzero().get());
     let mut response = String::new();
     let mut message = serde_json::to_vec(&command).expect("a command has only names and numbers");
     message.push(b'\n');
@@ -96,15 +109,29 @@ pub(crate) fn ask(socket: &Path, link: &str, command: Command) -> Result<Option<
     match outcome {
         // The relay ended before it responded.
         Ok(0) => Ok(None),
-        Err(error) if matches!(error.kind(), ErrorKind::BrokenPipe | ErrorKind::ConnectionReset) => Ok(None),
+        Err(error)
+            if matches!(
+                error.kind(),
+                ErrorKind::BrokenPipe | ErrorKind::ConnectionReset
+            ) =>
+        {
+            Ok(None)
+        }
         Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {
-            let what = format!("a response from the relay of link {link}, process {relay} (is it paused?)");
-            Err(LabError::TimedOut { what, seconds: RESPONSE_TIMEOUT.as_secs() })
+            let what = format!(
+                "a response from the relay of link {link}, process {relay} (is it paused?)"
+            );
+            Err(LabError::TimedOut {
+                what,
+                seconds: RESPONSE_TIMEOUT.as_secs(),
+            })
         }
         Err(error) => Err(failed(error.to_string())),
         Ok(_) => {
             let counters = serde_json::from_str(&response);
-            counters.map(Some).map_err(|error| failed(format!("invalid response {response:?}: {error}")))
+            counters
+                .map(Some)
+                .map_err(|error| failed(format!("invalid response {response:?}: {error}")))
         }
     }
 }
@@ -112,11 +139,19 @@ pub(crate) fn ask(socket: &Path, link: &str, command: Command) -> Result<Option<
 /// Passes commands from `listener` to `engine`, until one of them stops it.
 pub(crate) fn serve(listener: &UnixListener, engine: &Engine) -> Result<(), LabError> {
     loop {
-        let (stream, _) = listener.accept().context(|| "accept a control connection".to_owned())?;
+        let (stream, _) = listener
+            .accept()
+            .context(|| "accept a control connection".to_owned())?;
         // Ignore clients that send an invalid or incomplete line.
-        let Some(command) = read_command(&stream) else { continue };
+        let Some(command) = read_command(&stream) else {
+            continue;
+        };
         let stopping = matches!(command, Command::Stop);
-        let counters = if stopping { engine.stop()? } else { engine.ask(command)? };
+        let counters = if stopping {
+            engine.stop()?
+        } else {
+            engine.ask(command)?
+        };
         let mut line = serde_json::to_vec(&counters).expect("counters are names and numbers");
         line.push(b'\n');
         let _ = (&stream).write_all(&line);

@@ -22,7 +22,11 @@ pub(crate) struct Tap {
 impl Tap {
     pub(crate) fn create(name: &str) -> io::Result<Self> {
         let mut options = OpenOptions::new();
-        let file = options.read(true).write(true).custom_flags(libc::O_NONBLOCK).open("/dev/net/tun")?;
+        let file = options
+            .read(true)
+            .write(true)
+            .custom_flags(libc::O_NONBLOCK)
+            .open("/dev/net/tun")?;
         name_tap(&file, name)?;
         Ok(Self { file })
     }
@@ -50,7 +54,9 @@ fn name_tap(file: &File, name: &str) -> io::Result<()> {
     let flags = libc::IFF_TAP | libc::IFF_NO_PI | libc::IFF_VNET_HDR;
     let mut request = libc::ifreq {
         ifr_name: [0; libc::IFNAMSIZ],
-        ifr_ifru: libc::__c_anonymous_ifr_ifru { ifru_flags: flags.try_into().map_err(io::Error::other)? },
+        ifr_ifru: libc::__c_anonymous_ifr_ifru {
+            ifru_flags: flags.try_into().map_err(io::Error::other)?,
+        },
     };
     if name.len() >= libc::IFNAMSIZ {
         return Err(io::Error::new(
@@ -59,8 +65,14 @@ fn name_tap(file: &File, name: &str) -> io::Result<()> {
         ));
     }
     let place = request.ifr_name.iter_mut();
-    place.zip(name.bytes()).for_each(|(place, byte)| *place = libc::c_char::from_ne_bytes([byte]));
+    place
+        .zip(name.bytes())
+        .for_each(|(place, byte)| *place = libc::c_char::from_ne_bytes([byte]));
     // SAFETY: the request reads and writes one ifreq, and the pointer points to one.
     let outcome = unsafe { libc::ioctl(file.as_raw_fd(), TUNSETIFF, &raw mut request) };
-    if outcome == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+    if outcome == 0 {
+        Ok(())
+    } else {
+        Err(io::Error::last_os_error())
+    }
 }

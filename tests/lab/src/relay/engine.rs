@@ -65,10 +65,14 @@ impl Drop for Interposed {
 impl Engine {
     /// Starts the relay of a link, and applies a first command before the first frame. A few frames may be
     /// lost.
-    pub(crate) fn start(place: &RelayPlace, first: Command) -> Result<(Self, RelayCounters), LabError> {
+    pub(crate) fn start(
+        place: &RelayPlace,
+        first: Command,
+    ) -> Result<(Self, RelayCounters), LabError> {
         let link = place.plan.name.clone();
         let context = || format!("start the relay of link {link}");
-        let wake = Arc::new(eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK).context(context)?);
+        let wake =
+            Arc::new(eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK).context(context)?);
         let (requests, receiver) = mpsc::sync_channel(COMMAND_QUEUE_LEN);
         let interposed = Interposed(place.clone());
         let (port, tap) = place.interpose()?;
@@ -81,8 +85,19 @@ impl Engine {
             let _interposed = interposed;
             relay.run(&receiver, &woken);
         };
-        let thread = thread::Builder::new().name(format!("relay-{link}")).spawn(run).context(context)?;
-        Ok((Self { link, requests, wake, thread: Mutex::new(Some(thread)) }, counters))
+        let thread = thread::Builder::new()
+            .name(format!("relay-{link}"))
+            .spawn(run)
+            .context(context)?;
+        Ok((
+            Self {
+                link,
+                requests,
+                wake,
+                thread: Mutex::new(Some(thread)),
+            },
+            counters,
+        ))
     }
 
     /// Sends a command to the relay, and returns its response.
@@ -98,14 +113,23 @@ impl Engine {
     /// Ends the relay, waits until the link is restored, and returns the last counters.
     pub(crate) fn stop(&self) -> Result<RelayCounters, LabError> {
         let counters = self.ask(Command::Stop);
-        let thread = self.thread.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let thread = self
+            .thread
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .take();
         // A panic of a relay becomes an error, so that the removal of a lab can continue.
-        thread.map_or(Ok(()), JoinHandle::join).map_err(|_| self.failed("its thread panicked"))?;
+        thread
+            .map_or(Ok(()), JoinHandle::join)
+            .map_err(|_| self.failed("its thread panicked"))?;
         counters
     }
 
     fn failed(&self, reason: &str) -> LabError {
-        LabError::Relay { link: self.link.clone(), reason: reason.to_owned() }
+        LabError::Relay {
+            link: self.link.clone(),
+            reason: reason.to_owned(),
+        }
     }
 }
 
@@ -114,8 +138,12 @@ impl RelayPlace {
         let LinkPlan { name, port, .. } = &self.plan;
         let context = || format!("start the relay of link {name}");
         let tap_name = self.tap_name();
-        let open =
-            || -> io::Result<_> { Ok((PacketSocket::open(port, View::Incoming)?, Tap::create(&tap_name)?)) };
+        let open = || -> io::Result<_> {
+            Ok((
+                PacketSocket::open(port, View::Incoming)?,
+                Tap::create(&tap_name)?,
+            ))
+        };
         let (socket, tap) = self.switch.run(open).context(context)?.context(context)?;
         // Without large offload packets, every frame counts once for loss and duplicates.
         self.limit_segments(1)?;
@@ -138,19 +166,25 @@ impl RelayPlace {
 
     fn limit_segments(&self, segments: u32) -> Result<(), LabError> {
         let interface = &self.plan.far_interface;
-        netlink::within(&self.far, async |netlink| netlink.set_gso_max_segments(interface, segments).await)
+        netlink::within(&self.far, async |netlink| {
+            netlink.set_gso_max_segments(interface, segments).await
+        })
     }
 
     /// Restores the link, so that the kernel carries its frames. Has no effect on a link without relay.
     pub(crate) fn restore(&self) -> Result<(), LabError> {
         let port = &self.plan.port;
-        netlink::within(&self.switch, async |netlink| netlink.set_bridge(port, Some(BRIDGE)).await)?;
+        netlink::within(&self.switch, async |netlink| {
+            netlink.set_bridge(port, Some(BRIDGE)).await
+        })?;
         self.limit_segments(DEFAULT_GSO_SEGMENTS)
     }
 
     /// Whether the kernel carries the frames. Then the port belongs to the bridge.
     pub(crate) fn is_restored(&self) -> Result<bool, LabError> {
-        netlink::within(&self.switch, async |netlink| netlink.has_bridge(&self.plan.port).await)
+        netlink::within(&self.switch, async |netlink| {
+            netlink.has_bridge(&self.plan.port).await
+        })
     }
 }
 
@@ -170,7 +204,14 @@ struct Relay {
 impl Relay {
     fn new(place: &RelayPlace, port: PacketSocket, tap: Tap) -> Self {
         let [to_bridge, to_port] = SEEDS.map(Channel::new);
-        Self { port, tap, to_bridge, to_port, place: place.clone(), tap_dropped: 0 }
+        Self {
+            port,
+            tap,
+            to_bridge,
+            to_port,
+            place: place.clone(),
+            tap_dropped: 0,
+        }
     }
 
     fn run(mut self, requests: &Receiver<Request>, wake: &OwnedFd) {
@@ -196,8 +237,18 @@ impl Relay {
                 }
             }
             let now = Instant::now();
-            take(|buffer| self.port.receive(buffer), &mut self.to_bridge, &mut buffer, now);
-            take(|buffer| self.tap.receive(buffer), &mut self.to_port, &mut buffer, now);
+            take(
+                |buffer| self.port.receive(buffer),
+                &mut self.to_bridge,
+                &mut buffer,
+                now,
+            );
+            take(
+                |buffer| self.tap.receive(buffer),
+                &mut self.to_port,
+                &mut buffer,
+                now,
+            );
             let now = Instant::now();
             give(|frame| self.tap.send(frame), &mut self.to_bridge, Some(now));
             give(|frame| self.port.send(frame), &mut self.to_port, Some(now));
@@ -207,7 +258,10 @@ impl Relay {
 
     /// Waits for a new frame, for the next departure time, or for a command.
     fn wait(&self, wake: &OwnedFd) {
-        let due = [self.to_bridge.next_due(), self.to_port.next_due()].into_iter().flatten().min();
+        let due = [self.to_bridge.next_due(), self.to_port.next_due()]
+            .into_iter()
+            .flatten()
+            .min();
         let timeout = due.map(|due| due.saturating_duration_since(Instant::now()));
         let timeout = timeout.and_then(|timeout| Timespec::try_from(timeout).ok());
         let mut events = [
@@ -225,7 +279,11 @@ impl Relay {
     fn apply(&mut self, command: Command) {
         if let Command::Set(direction, impairment) = command {
             let from_port = (direction == Direction::Outbound) == self.place.plan.port_is_outbound;
-            let channel = if from_port { &mut self.to_bridge } else { &mut self.to_port };
+            let channel = if from_port {
+                &mut self.to_bridge
+            } else {
+                &mut self.to_port
+            };
             channel.set(impairment);
         }
     }
@@ -247,11 +305,15 @@ impl Relay {
 
     /// Counts frames that the kernel dropped. After an error, the next call counts them.
     fn count_missed(&mut self) {
-        self.to_bridge.count_missed(self.port.take_overruns().unwrap_or(0));
+        self.to_bridge
+            .count_missed(self.port.take_overruns().unwrap_or(0));
         let tap = self.place.tap_name();
-        let dropped = netlink::within(&self.place.switch, async |netlink| netlink.dropped(&tap).await);
+        let dropped = netlink::within(&self.place.switch, async |netlink| {
+            netlink.dropped(&tap).await
+        });
         if let Ok(dropped) = dropped {
-            self.to_port.count_missed(dropped.saturating_sub(self.tap_dropped));
+            self.to_port
+                .count_missed(dropped.saturating_sub(self.tap_dropped));
             self.tap_dropped = dropped;
         }
     }
@@ -267,12 +329,20 @@ fn take(
     for _ in 0..BATCH {
         // Usually `WouldBlock`. An interface that is down has no frames either.
         let Ok(len) = receive(buffer) else { return };
-        channel.push(now, len.saturating_sub(VNET_HEADER_LEN), buffer[..len].to_vec());
+        channel.push(
+            now,
+            len.saturating_sub(VNET_HEADER_LEN),
+            buffer[..len].to_vec(),
+        );
     }
 }
 
 /// Sends the frames that are due at `now`. Without a time, sends all.
-fn give(send: impl Fn(&[u8]) -> io::Result<()>, channel: &mut Channel<Vec<u8>>, now: Option<Instant>) {
+fn give(
+    send: impl Fn(&[u8]) -> io::Result<()>,
+    channel: &mut Channel<Vec<u8>>,
+    now: Option<Instant>,
+) {
     while let Some(frame) = match now {
         Some(now) => channel.pop_due(now),
         None => channel.pop(),

@@ -35,7 +35,12 @@ fn an_early_exit_is_reported_with_the_log() {
     if !met(&[Requirement::Etcd]) {
         return;
     }
-    let error = Etcd::start(&["--auto-compaction-mode=never"]).unwrap_err().to_string();
-    assert!(error.starts_with("etcd ended before it was ready"), "{error}");
+    let error = Etcd::start(&["--auto-compaction-mode=never"])
+        .unwrap_err()
+        .to_string();
+    assert!(
+        error.starts_with("etcd ended before it was ready"),
+        "{error}"
+    );
     assert!(error.contains("unknown auto-compaction-mode"), "{error}");
 }

@@ -21,10 +21,18 @@ fn pods_reach_the_other_cluster_through_the_router() {
         assert!(reaches(&near, address), "{address}");
     }
     // Three hops: the node, the router, the other node.
-    let route = near.run("ping", ["-n", "-c", "1", "-t", "2", &addresses(&far)[0].to_string()]).unwrap();
+    let route = near
+        .run(
+            "ping",
+            ["-n", "-c", "1", "-t", "2", &addresses(&far)[0].to_string()],
+        )
+        .unwrap();
     let route = String::from_utf8(route.stdout).unwrap();
     let router = lab.cluster("a").unwrap().router()[0];
-    assert!(route.contains(&format!("From {router} icmp_seq=1 Time to live exceeded")), "{route}");
+    assert!(
+        route.contains(&format!("From {router} icmp_seq=1 Time to live exceeded")),
+        "{route}"
+    );
 }
 
 #[test]
@@ -50,23 +58,51 @@ fn a_cut_can_affect_one_direction_only() {
         link.cut(direction).unwrap();
         for (address_a, address_b) in &pairs {
             // Datagrams test one direction, because they need no reply.
-            assert_eq!(datagram_arrives(&a, &b, *address_b), !cut_a_to_b, "a to b, {link:?} {direction}");
-            assert_eq!(datagram_arrives(&b, &a, *address_a), cut_a_to_b, "b to a, {link:?} {direction}");
+            assert_eq!(
+                datagram_arrives(&a, &b, *address_b),
+                !cut_a_to_b,
+                "a to b, {link:?} {direction}"
+            );
+            assert_eq!(
+                datagram_arrives(&b, &a, *address_a),
+                cut_a_to_b,
+                "b to a, {link:?} {direction}"
+            );
         }
         // Ping fails both ways, because request or reply needs the cut direction.
-        assert!(!reaches(&a, pairs[0].1) && !reaches(&b, pairs[1].0), "{link:?} {direction}");
+        assert!(
+            !reaches(&a, pairs[0].1) && !reaches(&b, pairs[1].0),
+            "{link:?} {direction}"
+        );
         let counters = link.clear().unwrap();
-        let other = Direction::BOTH.into_iter().find(|other| *other != direction).unwrap();
-        assert!(counters.of(direction).cut > 0 && counters.of(direction).delivered == 0, "{counters:?}");
-        assert!(counters.of(other).cut == 0 && counters.of(other).delivered > 0, "{counters:?}");
-        assert!(reaches(&b, pairs[0].0) && reaches(&a, pairs[1].1), "after clearing {link:?}");
+        let other = Direction::BOTH
+            .into_iter()
+            .find(|other| *other != direction)
+            .unwrap();
+        assert!(
+            counters.of(direction).cut > 0 && counters.of(direction).delivered == 0,
+            "{counters:?}"
+        );
+        assert!(
+            counters.of(other).cut == 0 && counters.of(other).delivered > 0,
+            "{counters:?}"
+        );
+        assert!(
+            reaches(&b, pairs[0].0) && reaches(&a, pairs[1].1),
+            "after clearing {link:?}"
+        );
     }
 }
 
 /// Sends datagrams, and returns whether one of them arrives.
 fn datagram_arrives(from: &Host, to: &Host, address: IpAddr) -> bool {
-    let receiver = to.inside(|| UdpSocket::bind((address, 0))).unwrap().unwrap();
-    receiver.set_read_timeout(Some(Duration::from_millis(500))).unwrap();
+    let receiver = to
+        .inside(|| UdpSocket::bind((address, 0)))
+        .unwrap()
+        .unwrap();
+    receiver
+        .set_read_timeout(Some(Duration::from_millis(500)))
+        .unwrap();
     let target = receiver.local_addr().unwrap();
     let own = addresses(from)[usize::from(address.is_ipv6())];
     let sender = from.inside(|| UdpSocket::bind((own, 0))).unwrap().unwrap();
@@ -82,20 +118,42 @@ fn delay_loss_and_duplicates_have_the_configured_size() {
         return;
     }
     let lab = two_clusters("degrade", 1);
-    let (near, far) = (lab.host("a1p1").unwrap(), addresses(&lab.host("b1p1").unwrap()));
+    let (near, far) = (
+        lab.host("a1p1").unwrap(),
+        addresses(&lab.host("b1p1").unwrap()),
+    );
     let link = lab.link("a").unwrap();
 
     let delay = Duration::from_millis(400);
-    link.set(Direction::Outbound, Impairment { delay, ..Impairment::NONE }).unwrap();
+    link.set(
+        Direction::Outbound,
+        Impairment {
+            delay,
+            ..Impairment::NONE
+        },
+    )
+    .unwrap();
     for address in far {
         let summary = near.ping(address, 10, Duration::from_millis(100)).unwrap();
-        let shortest = summary.shortest.unwrap_or_else(|| panic!("no reply: {summary:?}"));
+        let shortest = summary
+            .shortest
+            .unwrap_or_else(|| panic!("no reply: {summary:?}"));
         // Timestamps are rounded to microseconds. Twice the delay would mean that both directions are
         // delayed.
-        assert!(shortest >= Duration::from_micros(399_990) && shortest < delay * 2, "{summary:?}");
+        assert!(
+            shortest >= Duration::from_micros(399_990) && shortest < delay * 2,
+            "{summary:?}"
+        );
     }
 
-    link.set(Direction::Outbound, Impairment { loss: Share::percent(10), ..Impairment::NONE }).unwrap();
+    link.set(
+        Direction::Outbound,
+        Impairment {
+            loss: Share::percent(10),
+            ..Impairment::NONE
+        },
+    )
+    .unwrap();
     let before = link.counters().unwrap().outbound_frames;
     let summary = near.ping(far[0], 1_000, Duration::from_millis(2)).unwrap();
     let lost = link.counters().unwrap().outbound_frames.lost - before.lost;
@@ -107,10 +165,20 @@ fn delay_loss_and_duplicates_have_the_configured_size() {
         "{summary:?}, {lost} frames lost"
     );
 
-    link.set(Direction::Outbound, Impairment { duplicate: Share::percent(100), ..Impairment::NONE }).unwrap();
+    link.set(
+        Direction::Outbound,
+        Impairment {
+            duplicate: Share::percent(100),
+            ..Impairment::NONE
+        },
+    )
+    .unwrap();
     let summary = near.ping(far[0], 20, Duration::from_millis(10)).unwrap();
     // Ping ends after the last reply, and may miss its duplicate.
-    assert!(summary.received == 20 && (19..=20).contains(&summary.duplicates), "{summary:?}");
+    assert!(
+        summary.received == 20 && (19..=20).contains(&summary.duplicates),
+        "{summary:?}"
+    );
 }
 
 #[test]
@@ -123,21 +191,40 @@ fn the_rate_limit_applies_to_tcp() {
 
     let lab = two_clusters("rate", 1);
     let (near, far) = (lab.host("a1p1").unwrap(), lab.host("b1p1").unwrap());
-    let impairment =
-        Impairment { rate_bits_per_second: NonZeroU64::new(BITS_PER_SECOND), ..Impairment::NONE };
-    lab.link("a").unwrap().set(Direction::Outbound, impairment).unwrap();
+    let impairment = Impairment {
+        rate_bits_per_second: NonZeroU64::new(BITS_PER_SECOND),
+        ..Impairment::NONE
+    };
+    lab.link("a")
+        .unwrap()
+        .set(Direction::Outbound, impairment)
+        .unwrap();
 
-    let listener = far.inside(|| TcpListener::bind((addresses(&far)[0], 0))).unwrap().unwrap();
+    let listener = far
+        .inside(|| TcpListener::bind((addresses(&far)[0], 0)))
+        .unwrap()
+        .unwrap();
     let target = listener.local_addr().unwrap();
-    let sender = near.inside(move || TcpStream::connect(target)).unwrap().unwrap();
+    let sender = near
+        .inside(move || TcpStream::connect(target))
+        .unwrap()
+        .unwrap();
     let (mut receiver, _) = listener.accept().unwrap();
     let start = Instant::now();
     let writer = std::thread::spawn(move || { sender }.write_all(&vec![1; BYTES]).unwrap());
     let mut received = Vec::new();
     receiver.read_to_end(&mut received).unwrap();
     writer.join().unwrap();
-    assert_eq!(received, vec![1; BYTES], "the relay should not change the data, also with checksum offload");
+    assert_eq!(
+        received,
+        vec![1; BYTES],
+        "the relay should not change the data, also with checksum offload"
+    );
     // Oversized frames would make it faster. How much slower it is depends on the machine.
     let fastest = Duration::from_micros(BYTES as u64 * 8 * 1_000_000 / BITS_PER_SECOND);
-    assert!(start.elapsed() >= fastest.mul_f64(0.95), "{:?} instead of {fastest:?}", start.elapsed());
+    assert!(
+        start.elapsed() >= fastest.mul_f64(0.95),
+        "{:?} instead of {fastest:?}",
+        start.elapsed()
+    );
 }

@@ -6,16 +6,27 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use landbridge_lab::requirement::kubernetes_tests;
-use landbridge_lab::{ContainerImage, KubernetesPrograms, install_busybox, install_program, write_images};
+use landbridge_lab::{
+    ContainerImage, KubernetesPrograms, install_busybox, install_program, write_images,
+};
 
 /// Programs of the machine that tests run in pods, and that busybox lacks or has with other options.
 const PROGRAMS: [&str; 8] = ["sh", "bash", "curl", "dig", "getent", "ip", "nc", "ss"];
 /// In the root folder of the image.
-const FILES: [&str; 4] = ["agnhost", "regression-issue-74839", "localhost.crt", "localhost.key"];
+const FILES: [&str; 4] = [
+    "agnhost",
+    "regression-issue-74839",
+    "localhost.crt",
+    "localhost.key",
+];
 const WGET: &str = include_str!("wget.sh");
 
 /// Writes an archive with the images that `e2e.test` names.
-pub(super) fn write(tests: &Path, kubernetes: &KubernetesPrograms, folder: &Path) -> Result<PathBuf> {
+pub(super) fn write(
+    tests: &Path,
+    kubernetes: &KubernetesPrograms,
+    folder: &Path,
+) -> Result<PathBuf> {
     let list = output(Command::new(tests).arg("--list-images"))?;
     let images: Vec<ContainerImage> = list.lines().filter_map(image).collect();
     ensure!(!images.is_empty(), "{} has no images", tests.display());
@@ -26,7 +37,11 @@ pub(super) fn write(tests: &Path, kubernetes: &KubernetesPrograms, folder: &Path
         install_program(&root, name, &format!("bin/{name}"))?;
     }
     for name in FILES {
-        install_program(&root, kubernetes_tests(name).with_context(|| format!("there is no {name}"))?, name)?;
+        install_program(
+            &root,
+            kubernetes_tests(name).with_context(|| format!("there is no {name}"))?,
+            name,
+        )?;
     }
     install_program(&root, kubernetes.coredns(), "coredns")?;
     let wget = root.join("bin/wget");
@@ -36,7 +51,11 @@ pub(super) fn write(tests: &Path, kubernetes: &KubernetesPrograms, folder: &Path
     fs::create_dir(root.join("uploads"))?;
     // Some pods run as another user than root.
     output(Command::new("chmod").args(["-R", "a+rX"]).arg(&root))?;
-    output(Command::new("chmod").arg("1777").args([root.join("tmp"), root.join("uploads")]))?;
+    output(
+        Command::new("chmod")
+            .arg("1777")
+            .args([root.join("tmp"), root.join("uploads")]),
+    )?;
     output(Command::new("chmod").arg("a+x").arg(wget))?;
 
     let archive = folder.join("images.tar");
@@ -64,8 +83,14 @@ fn image(reference: &str) -> Option<ContainerImage> {
 }
 
 fn output(command: &mut Command) -> Result<String> {
-    let output = command.output().with_context(|| format!("cannot run {command:?}"))?;
-    ensure!(output.status.success(), "{command:?} failed: {}", String::from_utf8_lossy(&output.stderr));
+    let output = command
+        .output()
+        .with_context(|| format!("cannot run {command:?}"))?;
+    ensure!(
+        output.status.success(),
+        "{command:?} failed: {}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 

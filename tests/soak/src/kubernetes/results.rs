@@ -59,7 +59,9 @@ impl Results {
                 "pending" => {}
                 "skipped" if spec.failure.message.is_empty() => {}
                 "skipped" | "interrupted" => results.skipped.push(spec.into()),
-                "timedout" if spec.failure.message == TIME_IS_OVER => results.skipped.push(spec.into()),
+                "timedout" if spec.failure.message == TIME_IS_OVER => {
+                    results.skipped.push(spec.into())
+                }
                 _ => results.failed.push(spec.into()),
             }
         }
@@ -70,9 +72,21 @@ impl Results {
 impl From<Spec> for Reason {
     fn from(spec: Spec) -> Self {
         let mut words = spec.container_hierarchy_texts.unwrap_or_default();
-        words.push(if spec.leaf_node_text.is_empty() { spec.leaf_node_type } else { spec.leaf_node_text });
-        let message = spec.failure.message.lines().find(|line| !line.trim().is_empty()).unwrap_or_default();
-        Self { test: words.join(" "), message: format!("{}: {}", spec.state, message.trim()) }
+        words.push(if spec.leaf_node_text.is_empty() {
+            spec.leaf_node_type
+        } else {
+            spec.leaf_node_text
+        });
+        let message = spec
+            .failure
+            .message
+            .lines()
+            .find(|line| !line.trim().is_empty())
+            .unwrap_or_default();
+        Self {
+            test: words.join(" "),
+            message: format!("{}: {}", spec.state, message.trim()),
+        }
     }
 }
 
@@ -81,7 +95,13 @@ impl fmt::Display for Results {
         for reason in self.skipped.iter().chain(&self.failed) {
             writeln!(f, "{}\n    {}", reason.test, reason.message)?;
         }
-        writeln!(f, "{} passed, {} failed, {} skipped", self.passed, self.failed.len(), self.skipped.len())
+        writeln!(
+            f,
+            "{} passed, {} failed, {} skipped",
+            self.passed,
+            self.failed.len(),
+            self.skipped.len()
+        )
     }
 }
 
@@ -106,7 +126,10 @@ mod tests {
         ] }]);
         let results = Results::parse(report.to_string().as_bytes()).unwrap();
         let reason = |test: &str, message: &str| {
-            vec![Reason { test: format!("[sig-network] Services {test}"), message: message.to_owned() }]
+            vec![Reason {
+                test: format!("[sig-network] Services {test}"),
+                message: message.to_owned(),
+            }]
         };
         let expected = Results {
             passed: 1,

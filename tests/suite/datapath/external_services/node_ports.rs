@@ -17,7 +17,10 @@ fn a_node_port_cannot_be_bound_on_the_node() {
     }
     let mut mesh = Mesh::start("binds", 1);
     let [v4, v6] = mesh.a.host.node_addresses().unwrap().underlay();
-    let inside = |key| ServiceKey { scope: ServiceKey::INTERNAL, ..key };
+    let inside = |key| ServiceKey {
+        scope: ServiceKey::INTERNAL,
+        ..key
+    };
     mesh.a.set_service(inside(node_port(0, TCP)), &[]);
     let (host, pod) = (mesh.a.host.clone(), mesh.a.pods[0].clone());
     let taken = "Some(AddrInUse) None";
@@ -30,13 +33,27 @@ fn a_node_port_cannot_be_bound_on_the_node() {
         (format!("127.0.0.1:{PORT}"), "both"),
         (format!("0.0.0.0:{}", PORT + 1), "both"),
     ] {
-        assert_eq!(run_client(&host, &format!("bind {address}")), outcome, "{address}");
+        assert_eq!(
+            run_client(&host, &format!("bind {address}")),
+            outcome,
+            "{address}"
+        );
     }
     mesh.a.set_service(inside(node_port(1, UDP)), &[]);
-    assert_eq!(run_client(&host, &format!("bind [{v6}]:{PORT}")), "None Some(AddrInUse)");
+    assert_eq!(
+        run_client(&host, &format!("bind [{v6}]:{PORT}")),
+        "None Some(AddrInUse)"
+    );
     // Pods may use the port.
-    assert_eq!(run_client(&pod.host, &format!("bind 0.0.0.0:{PORT}")), "both");
-    mesh.a.datapath.services().remove(&inside(node_port(0, TCP))).unwrap();
+    assert_eq!(
+        run_client(&pod.host, &format!("bind 0.0.0.0:{PORT}")),
+        "both"
+    );
+    mesh.a
+        .datapath
+        .services()
+        .remove(&inside(node_port(0, TCP)))
+        .unwrap();
     assert_eq!(run_client(&host, &format!("bind 0.0.0.0:{PORT}")), "both");
 }
 
@@ -47,24 +64,43 @@ fn sockets_reach_a_node_port_of_their_own_node() {
     }
     let mut mesh = Mesh::start("nodeports", 2);
     let (client, server) = (mesh.a.pods[0].clone(), mesh.a.pods[1].clone());
-    for (family, node) in mesh.a.host.node_addresses().unwrap().underlay().into_iter().enumerate() {
+    for (family, node) in mesh
+        .a
+        .host
+        .node_addresses()
+        .unwrap()
+        .underlay()
+        .into_iter()
+        .enumerate()
+    {
         let service = SocketAddr::from((node, PORT));
         let port = named_server(&server.host, both(&server)[family], "near");
         for protocol in [TCP, UDP] {
-            let key = ServiceKey { scope: ServiceKey::INTERNAL, ..node_port(family, protocol) };
-            mesh.a.set_service(key, &[(both(&server)[family], port).into()]);
+            let key = ServiceKey {
+                scope: ServiceKey::INTERNAL,
+                ..node_port(family, protocol)
+            };
+            mesh.a
+                .set_service(key, &[(both(&server)[family], port).into()]);
         }
         for host in [&client.host, &mesh.a.host] {
             for command in ["connect", "send", "send-connected"] {
-                assert_eq!(run_client(host, &format!("{command} {service}")), format!("{service} says near"));
+                assert_eq!(
+                    run_client(host, &format!("{command} {service}")),
+                    format!("{service} says near")
+                );
             }
         }
         // The unspecified address means the pod itself, not the node.
         let any = if family == 0 { "0.0.0.0" } else { "[::]" };
-        assert_eq!(run_client(&client.host, &format!("connect {any}:{PORT}")), "ConnectionRefused");
+        assert_eq!(
+            run_client(&client.host, &format!("connect {any}:{PORT}")),
+            "ConnectionRefused"
+        );
         // Another node of the same cluster has the same `NodePorts`.
         let other = mesh.b.host.node_addresses().unwrap().underlay()[family];
-        mesh.a.set_service(ServiceKey::node_address(other.into()), &[]);
+        mesh.a
+            .set_service(ServiceKey::node_address(other.into()), &[]);
         let elsewhere = SocketAddr::from((other, PORT));
         assert_eq!(
             run_client(&client.host, &format!("connect {elsewhere}")),
@@ -72,13 +108,26 @@ fn sockets_reach_a_node_port_of_their_own_node() {
         );
         // With the setting for node ports at localhost. A pod has a localhost of its own.
         let localhost: IpAddr = [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()][family];
-        mesh.a.set_service(ServiceKey::node_address(localhost.into()), &[]);
+        mesh.a
+            .set_service(ServiceKey::node_address(localhost.into()), &[]);
         let local = SocketAddr::from((localhost, PORT));
-        assert_eq!(run_client(&mesh.a.host, &format!("connect {local}")), format!("{local} says near"));
-        assert_eq!(run_client(&client.host, &format!("connect {local}")), "ConnectionRefused");
+        assert_eq!(
+            run_client(&mesh.a.host, &format!("connect {local}")),
+            format!("{local} says near")
+        );
+        assert_eq!(
+            run_client(&client.host, &format!("connect {local}")),
+            "ConnectionRefused"
+        );
         // The same for packets that no socket program has translated.
         let to = echo_server(&server.host, both(&server)[family]);
-        mesh.a.set_service(ServiceKey { scope: ServiceKey::INTERNAL, ..node_port(family, TCP) }, &[to]);
+        mesh.a.set_service(
+            ServiceKey {
+                scope: ServiceKey::INTERNAL,
+                ..node_port(family, TCP)
+            },
+            &[to],
+        );
         for service in [service, elsewhere] {
             exchange(&mut connected(&client.host, service, &mesh), 1000);
         }
@@ -104,7 +153,11 @@ fn call_across_nodes(stem: &str, routing: Routing) {
         let node = a.underlay()[family];
         // With tunnels, pod addresses are accepted from the tunnel only, so the client is masqueraded.
         let is_outside = family == 0 && routing == Routing::Overlay;
-        let pod = if is_outside { node } else { both(&client)[family] };
+        let pod = if is_outside {
+            node
+        } else {
+            both(&client)[family]
+        };
         // The last backend is the client itself, and sees the called node as the client.
         let router = b.router()[family];
         for (server, address, client_seen) in [
@@ -112,11 +165,17 @@ fn call_across_nodes(stem: &str, routing: Routing) {
             (&itself, b.underlay()[family], [pod, node]),
             (&client.host, both(&client)[family], [router, router]),
         ] {
-            mesh.b.set_service(node_port(family, TCP), &[whoami_server(server, address)]);
+            mesh.b
+                .set_service(node_port(family, TCP), &[whoami_server(server, address)]);
             for (client, name) in [&client.host, &mesh.a.host].into_iter().zip(client_seen) {
-                assert_eq!(seen_address(connected(client, service, &mesh)).ip(), name, "{address}");
+                assert_eq!(
+                    seen_address(connected(client, service, &mesh)).ip(),
+                    name,
+                    "{address}"
+                );
             }
-            mesh.b.set_service(node_port(family, TCP), &[echo_server(server, address)]);
+            mesh.b
+                .set_service(node_port(family, TCP), &[echo_server(server, address)]);
             exchange(&mut connected(&client.host, service, &mesh), 100_000);
         }
         let from_one_port = udp(&client.host, both(&client)[family]);

@@ -2,7 +2,8 @@
 
 use landbridge_bpf_loader::TrialAction;
 use landbridge_bpf_loader::maps::{
-    Address, Direction, Endpoint, MasqueradeEntry, NodeConfig, NodeNumber, Reason, ServiceKey, Step, identity,
+    Address, Direction, Endpoint, MasqueradeEntry, NodeConfig, NodeNumber, Reason, ServiceKey,
+    Step, identity,
 };
 use landbridge_bpf_verdict::icmp_error::IcmpError;
 use landbridge_bpf_verdict::masquerade::{self, PortSearch};
@@ -11,7 +12,9 @@ use landbridge_bpf_verdict::{
 };
 
 use super::model::{Dropped, Expected, Model, TUNNEL_KEY_SET};
-use super::rewrite::{End, deliver, read, reply_to_probe, rewrite, rewrite_client_port, rewrite_sender};
+use super::rewrite::{
+    End, deliver, read, reply_to_probe, rewrite, rewrite_client_port, rewrite_sender,
+};
 
 const IN: Direction = Direction::Ingress;
 const OUT: Direction = Direction::Egress;
@@ -43,7 +46,8 @@ impl Model {
             return self.external_reply(out, None, now);
         }
         let is_whole = self.tables.fill_in_ports(&mut flow).is_ok();
-        let key = service_nat::service_key(&service_nat::request_key(&flow, 0), ServiceKey::EXTERNAL);
+        let key =
+            service_nat::service_key(&service_nat::request_key(&flow, 0), ServiceKey::EXTERNAL);
         if is_whole && self.called(key).is_some() {
             return self.external_dnat(out, None, now);
         }
@@ -58,13 +62,22 @@ impl Model {
     /// Answers a packet to an unused port of a service's address.
     pub(super) fn refuse(&mut self, out: &mut Expected, flow: &Flow, direction: Direction) {
         let dropped = (Reason::NO_SERVICE_BACKEND, direction);
-        self.drop_with_error_from(out, flow, flow.destination, IcmpError::PortUnreachable, dropped);
+        self.drop_with_error_from(
+            out,
+            flow,
+            flow.destination,
+            IcmpError::PortUnreachable,
+            dropped,
+        );
     }
 
     /// An external client talks to this node directly.
     pub(super) fn forget_external_flow(&self, flow: &Flow) {
         if flow.fragment != Fragment::LATER {
-            self.tables.service_flows.borrow_mut().remove(&service_nat::direct_reply_key(flow, 0));
+            self.tables
+                .service_flows
+                .borrow_mut()
+                .remove(&service_nat::direct_reply_key(flow, 0));
         }
     }
 
@@ -74,7 +87,9 @@ impl Model {
         let is_hidden = !self.is_direct() && sender.node != NodeNumber::NONE;
         match sender.identity {
             identity::REMOTE_NODE if is_hidden => Ok(identity::WORLD),
-            identity if is_hidden || identity == identity::HOST => Err((Reason::INVALID_SOURCE, IN)),
+            identity if is_hidden || identity == identity::HOST => {
+                Err((Reason::INVALID_SOURCE, IN))
+            }
             identity => Ok(identity),
         }
     }
@@ -92,10 +107,14 @@ impl Model {
         let mut server = None;
         if self.tables.fill_in_ports(&mut flow).is_ok() {
             let flow_key = service_nat::request_key(&flow, 0);
-            if self.called(service_nat::service_key(&flow_key, ServiceKey::EXTERNAL)).is_some() {
+            if self
+                .called(service_nat::service_key(&flow_key, ServiceKey::EXTERNAL))
+                .is_some()
+            {
                 let found = self.backend_for(&flow, &flow_key, ServiceKey::EXTERNAL, now);
                 let inside = self.called(service_nat::service_key(&flow_key, ServiceKey::INTERNAL));
-                let is_served = inside.is_some_and(|key| !self.services[&key].backends().is_empty());
+                let is_served =
+                    inside.is_some_and(|key| !self.services[&key].backends().is_empty());
                 if found == Err(Reason::NO_SERVICE_BACKEND) && !is_served {
                     return self.drop_client_with_error(
                         out,
@@ -115,19 +134,37 @@ impl Model {
             return Ok(());
         };
         if flow.ttl <= 1 {
-            return self.drop_client_with_error(out, &flow, IcmpError::TimeExceeded, Reason::TTL_EXCEEDED);
+            return self.drop_client_with_error(
+                out,
+                &flow,
+                IcmpError::TimeExceeded,
+                Reason::TTL_EXCEEDED,
+            );
         }
         let node = self.ipcache_entry(&server.address).node;
         if node != NodeNumber::NONE && !self.is_direct() {
-            let error = self.tunnel_mtu_error(out, &flow, node).map_err(|(reason, _)| (reason, IN))?;
+            let error = self
+                .tunnel_mtu_error(out, &flow, node)
+                .map_err(|(reason, _)| (reason, IN))?;
             if let Some(error) = error {
-                return self.drop_client_with_error(out, &flow, error, Reason::FRAGMENTATION_NEEDED);
+                return self.drop_client_with_error(
+                    out,
+                    &flow,
+                    error,
+                    Reason::FRAGMENTATION_NEEDED,
+                );
             }
         }
         self.tables.remember_ports(&flow);
-        rewrite(&mut out.frame, &flow, End::Destination, &server.address, server.port)
-            .and_then(|()| rewrite_client_port(&mut out.frame, &flow, End::Source, &server))
-            .map_err(|reason| (reason, IN))?;
+        rewrite(
+            &mut out.frame,
+            &flow,
+            End::Destination,
+            &server.address,
+            server.port,
+        )
+        .and_then(|()| rewrite_client_port(&mut out.frame, &flow, End::Source, &server))
+        .map_err(|reason| (reason, IN))?;
         self.external_policy(out, peer, now)
     }
 
@@ -173,8 +210,10 @@ impl Model {
         let mut flow = read_again(out);
         flow.translated = Translated::FOR_EXTERNAL;
         let receiver = self.endpoints.get(&flow.destination).copied();
-        let server =
-            receiver.map_or_else(|| self.ipcache_entry(&flow.destination).identity, |pod| pod.identity);
+        let server = receiver.map_or_else(
+            || self.ipcache_entry(&flow.destination).identity,
+            |pod| pod.identity,
+        );
         if !flow.is_error() {
             self.admit(&Endpoint::default(), OUT, &mut flow, server, now)
                 .map_err(|(reason, _)| (reason, IN))?;
@@ -198,8 +237,14 @@ impl Model {
         let mut flow = read_again(out);
         let server = self.ipcache_entry(&flow.destination);
         let is_near = server.node == NodeNumber::NONE;
-        let node = if is_near { self.masquerade(&flow) } else { self.router(&flow) };
-        let mapping = self.masquerade_source(&mut flow, node, now).map_err(|reason| (reason, OUT))?;
+        let node = if is_near {
+            self.masquerade(&flow)
+        } else {
+            self.router(&flow)
+        };
+        let mapping = self
+            .masquerade_source(&mut flow, node, now)
+            .map_err(|reason| (reason, OUT))?;
         rewrite_sender(&mut out.frame, &mut flow, &mapping.address, mapping.port)
             .map_err(|reason| (reason, OUT))?;
         deliver(&Endpoint::default(), &mut out.frame, &flow);
@@ -209,7 +254,12 @@ impl Model {
     }
 
     /// The address and port of this node for an external client.
-    fn masquerade_source(&self, flow: &mut Flow, node: Address, now: u64) -> Result<MasqueradeEntry, Reason> {
+    fn masquerade_source(
+        &self,
+        flow: &mut Flow,
+        node: Address,
+        now: u64,
+    ) -> Result<MasqueradeEntry, Reason> {
         if node.is_none() {
             return Err(Reason::NO_MASQUERADE_PORT);
         }
@@ -221,8 +271,14 @@ impl Model {
             return Err(Reason::NO_MASQUERADE_PORT);
         }
         // There is only one port.
-        let search = PortSearch { ports: self.config.masquerade_ports, choice: 0 };
-        let mut mapping = MasqueradeEntry { address: node, ..MasqueradeEntry::default() };
+        let search = PortSearch {
+            ports: self.config.masquerade_ports,
+            choice: 0,
+        };
+        let mut mapping = MasqueradeEntry {
+            address: node,
+            ..MasqueradeEntry::default()
+        };
         masquerade::create_mapping(&self.tables, flow, &mut mapping, search, now).map(|()| mapping)
     }
 
@@ -236,8 +292,14 @@ impl Model {
         self.step(Step::ExternalReply);
         let mut flow = read_again(out);
         if let Some(client) = self.reverse_masquerade(&mut flow) {
-            rewrite(&mut out.frame, &flow, End::Destination, &client.address, client.port)
-                .map_err(|reason| (reason, OUT))?;
+            rewrite(
+                &mut out.frame,
+                &flow,
+                End::Destination,
+                &client.address,
+                client.port,
+            )
+            .map_err(|reason| (reason, OUT))?;
             if flow.policy_port == flow.destination_port {
                 flow.policy_port = client.port;
             }
@@ -248,7 +310,10 @@ impl Model {
         if flow.ttl <= 1 {
             return Err((Reason::TTL_EXCEEDED, OUT));
         }
-        if !self.reverse_dnat_external(out, &mut flow, now).map_err(|reason| (reason, OUT))? {
+        if !self
+            .reverse_dnat_external(out, &mut flow, now)
+            .map_err(|reason| (reason, OUT))?
+        {
             return Err((Reason::SERVICE_FLOW_EXPIRED, OUT));
         }
         deliver(&Endpoint::default(), &mut out.frame, &flow);
@@ -268,10 +333,16 @@ impl Model {
             return Ok(false);
         }
         let key = service_nat::reply_key(flow, flow.destination, 0);
-        let Some(service) = self.tables.service_flow(&key) else { return Ok(false) };
+        let Some(service) = self.tables.service_flow(&key) else {
+            return Ok(false);
+        };
         self.tables.remember_ports(flow);
         if !flow.is_error() {
-            self.tables.update_connection(&flow.replied_connection(IN, 0), conntrack::reply_flags(flow), now);
+            self.tables.update_connection(
+                &flow.replied_connection(IN, 0),
+                conntrack::reply_flags(flow),
+                now,
+            );
         }
         rewrite_sender(&mut out.frame, flow, &service.address, service.port)?;
         rewrite_client_port(&mut out.frame, flow, End::Destination, &service)?;
@@ -284,7 +355,8 @@ impl Model {
         if !is_for_client || self.tables.fill_in_ports(flow).is_err() {
             return None;
         }
-        let client = masquerade::reverse_mapping(&self.tables, flow, conntrack::to_nanoseconds(flow.time))?;
+        let client =
+            masquerade::reverse_mapping(&self.tables, flow, conntrack::to_nanoseconds(flow.time))?;
         self.tables.remember_ports(flow);
         Some(client)
     }
@@ -298,7 +370,9 @@ impl Model {
     }
 
     fn router(&self, flow: &Flow) -> Address {
-        let NodeConfig { router, router6, .. } = self.config;
+        let NodeConfig {
+            router, router6, ..
+        } = self.config;
         if flow.version == 4 { router } else { router6 }
     }
 

@@ -34,7 +34,13 @@ pub(super) fn any_arrival(random: &mut Rng, model: &Model) -> Arrival {
     };
     let arrival_interface = random_maps::any_interface(random);
     let tunnel = (random.u8(..8) > 0).then(|| random_maps::any_tunnel(random));
-    Arrival { frame, interface: INTERFACE, arrival_interface, mark, tunnel }
+    Arrival {
+        frame,
+        interface: INTERFACE,
+        arrival_interface,
+        mark,
+        tunnel,
+    }
 }
 
 /// The kernel refuses frames that are too short for the IP header of their EtherType.
@@ -52,8 +58,11 @@ fn any_bytes(random: &mut Rng) -> Vec<u8> {
 }
 
 fn any_packet(random: &mut Rng) -> Vec<u8> {
-    let source =
-        if random.u8(..3) == 0 { random_maps::any_address(random) } else { random_maps::pod_address(random) };
+    let source = if random.u8(..3) == 0 {
+        random_maps::any_address(random)
+    } else {
+        random_maps::pod_address(random)
+    };
     let destination = random_maps::any_address_like(random, source);
     let ip = any_ip(random, source, destination);
     if !source.is_ipv4() && random.u8(..8) == 0 {
@@ -64,8 +73,13 @@ fn any_packet(random: &mut Rng) -> Vec<u8> {
 
 /// A packet to a service, or a reply of a backend. Random addresses and ports would hardly ever match one.
 fn any_packet_of_service(random: &mut Rng, model: &Model) -> Option<Vec<u8>> {
-    let Addresses { source, destination, source_port, destination_port, protocol } =
-        any_service_packet(random, model)?;
+    let Addresses {
+        source,
+        destination,
+        source_port,
+        destination_port,
+        protocol,
+    } = any_service_packet(random, model)?;
     let mut ip = any_ip(random, source, destination);
     let ports = [source_port, destination_port].map(u16::from_be_bytes);
     if random.u8(..4) > 0 {
@@ -76,18 +90,38 @@ fn any_packet_of_service(random: &mut Rng, model: &Model) -> Option<Vec<u8>> {
     let mut quoted = any_ip(random, destination, source);
     quoted.protocol = protocol;
     let [source_port, destination_port] = ports;
-    let inner = quoted.packet(&any_transport(random, protocol, [destination_port, source_port], b""));
+    let inner = quoted.packet(&any_transport(
+        random,
+        protocol,
+        [destination_port, source_port],
+        b"",
+    ));
     ip.protocol = if source.is_ipv4() { ICMP } else { ICMP6 };
-    Some(ip.frame(&packets::icmp(random_maps::pick(random, &[1, 3, 11]), 1, [0, 0, 5, 0xdc], &inner)))
+    Some(ip.frame(&packets::icmp(
+        random_maps::pick(random, &[1, 3, 11]),
+        1,
+        [0, 0, 5, 0xdc],
+        &inner,
+    )))
 }
 
 /// A TCP segment or a UDP datagram. The ports of SCTP are at the same place.
-fn any_transport(random: &mut Rng, protocol: u8, [source, destination]: [u16; 2], data: &[u8]) -> Vec<u8> {
+fn any_transport(
+    random: &mut Rng,
+    protocol: u8,
+    [source, destination]: [u16; 2],
+    data: &[u8],
+) -> Vec<u8> {
     if protocol != TCP {
         return packets::udp(source, destination, data);
     }
-    let flags =
-        [packets::SYN, packets::SYN | packets::ACK, packets::ACK, packets::FIN | packets::ACK, packets::RST];
+    let flags = [
+        packets::SYN,
+        packets::SYN | packets::ACK,
+        packets::ACK,
+        packets::FIN | packets::ACK,
+        packets::RST,
+    ];
     packets::tcp(source, destination, random_maps::pick(random, &flags), data)
 }
 
@@ -109,7 +143,11 @@ fn any_link_message(random: &mut Rng, mut ip: Ip) -> Vec<u8> {
 }
 
 fn any_ip(random: &mut Rng, source: Address, destination: Address) -> Ip {
-    let mut ip = Ip::new(IpAddr::from(source), IpAddr::from(destination), random_maps::any_protocol(random));
+    let mut ip = Ip::new(
+        IpAddr::from(source),
+        IpAddr::from(destination),
+        random_maps::any_protocol(random),
+    );
     ip.ttl = random_maps::pick(random, &[0, 1, 2, 64, 64, 255]);
     if random.u8(..8) == 0 {
         ip.options = random.u8(..11);
@@ -147,7 +185,12 @@ fn any_payload(random: &mut Rng, ip: &Ip, depth: u8) -> Vec<u8> {
             }
             let inner = quoted.packet(&any_payload(random, &quoted, depth - 1));
             let rest = [0, 0, 5, 0xdc];
-            packets::icmp(kind, random.u8(..5), rest, &inner[..random.usize(..=inner.len())])
+            packets::icmp(
+                kind,
+                random.u8(..5),
+                rest,
+                &inner[..random.usize(..=inner.len())],
+            )
         }
         ICMP | ICMP6 => {
             let kind = random_maps::pick(random, &[0, 8, 13, 14, 128, 129, 133, 135, 136]);
@@ -175,7 +218,11 @@ fn mutate(random: &mut Rng, frame: &mut Vec<u8>) {
             return;
         }
         // Mostly in the headers.
-        let end = if random.bool() { frame.len().min(58) } else { frame.len() };
+        let end = if random.bool() {
+            frame.len().min(58)
+        } else {
+            frame.len()
+        };
         let place = random.usize(..end);
         match random.u8(..8) {
             0 => frame.truncate(place),

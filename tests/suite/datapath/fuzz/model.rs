@@ -3,14 +3,17 @@
 //! The decisions come from `landbridge-bpf-verdict`, which has tests of its own. The model repeats the order
 //! of the steps and the changes of the frame.
 
-#![expect(clippy::wrong_self_convention, reason = "methods have the names of the hook programs")]
+#![expect(
+    clippy::wrong_self_convention,
+    reason = "methods have the names of the hook programs"
+)]
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use landbridge_bpf_loader::TrialAction;
 use landbridge_bpf_loader::maps::{
-    Address, CidrKey, Direction, Endpoint, IpcacheEntry, NodeConfig, NodeNumber, Reason, ServiceKey, Step,
-    TrafficCount, identity,
+    Address, CidrKey, Direction, Endpoint, IpcacheEntry, NodeConfig, NodeNumber, Reason,
+    ServiceKey, Step, TrafficCount, identity,
 };
 use landbridge_bpf_verdict::tables::Tables;
 use landbridge_bpf_verdict::{
@@ -53,7 +56,10 @@ pub(super) struct Model {
 
 /// A frame at a hook, see [`TrialPacket`](landbridge_bpf_loader::TrialPacket).
 #[derive(Clone, Debug)]
-#[expect(clippy::struct_field_names, reason = "the names are those of TrialPacket")]
+#[expect(
+    clippy::struct_field_names,
+    reason = "the names are those of TrialPacket"
+)]
 pub(super) struct Arrival {
     pub(super) frame: Vec<u8>,
     pub(super) interface: u32,
@@ -125,7 +131,8 @@ impl Model {
         let is_pod = self.endpoints.contains_key(&flow.destination)
             || ipcache_entry(&self.tables, &flow.destination)
                 .is_some_and(|entry| is_allocated(entry.identity));
-        if is_pod || !(self.is_unused(&flow.destination) || self.is_for_service(&mut flow, &sender)) {
+        if is_pod || !(self.is_unused(&flow.destination) || self.is_for_service(&mut flow, &sender))
+        {
             match self.forward(out, flow, &sender, now) {
                 // The connection needs an alias.
                 Err((Reason::CONNECTION_CONFLICT, OUT)) => {}
@@ -136,7 +143,10 @@ impl Model {
             return Ok(());
         }
         let read = read(&out.frame).map_err(|reason| (reason, OUT))?;
-        let flow = Flow { translated: Translated::FOR_POD, ..read.expect("it is not link-local") };
+        let flow = Flow {
+            translated: Translated::FOR_POD,
+            ..read.expect("it is not link-local")
+        };
         self.forward(out, flow, &sender, now)
     }
 
@@ -156,7 +166,12 @@ impl Model {
             self.count(out, Reason::FORWARDED, OUT);
             let status = self.admit(&receiver, IN, &mut flow, sender.identity, now)?;
             if flow.ttl <= 1 && flow.translated == Translated::NOT {
-                self.drop_with_error(out, &flow, IcmpError::TimeExceeded, (Reason::TTL_EXCEEDED, OUT));
+                self.drop_with_error(
+                    out,
+                    &flow,
+                    IcmpError::TimeExceeded,
+                    (Reason::TTL_EXCEEDED, OUT),
+                );
                 return Ok(());
             }
             return self.deliver_to_pod(out, &flow, &receiver, status);
@@ -167,14 +182,19 @@ impl Model {
             return self.external_reply(out, None, now);
         }
         let port = u32::from(u16::from_be_bytes(flow.destination_port));
-        if flow.policy_protocol == UDP && port == self.config.overlay_port && !is_allocated(entry.identity) {
+        if flow.policy_protocol == UDP
+            && port == self.config.overlay_port
+            && !is_allocated(entry.identity)
+        {
             return Err((Reason::ENCAPSULATION_PROHIBITED, OUT));
         }
         if entry.node != NodeNumber::NONE {
             out.action = TrialAction::Redirect;
             if !self.is_direct() {
                 self.tunnel_to(entry.node)?;
-                if flow.translated == Translated::NOT && self.drop_if_too_big(out, &flow, entry.node)? {
+                if flow.translated == Translated::NOT
+                    && self.drop_if_too_big(out, &flow, entry.node)?
+                {
                     return Ok(());
                 }
                 out.mark = TUNNEL_KEY_SET;
@@ -196,7 +216,9 @@ impl Model {
     /// Neighbour discovery of a pod.
     fn ndp(&self, arrival: &Arrival, out: &mut Expected) -> Result<(), Reason> {
         let is_own = |address: &Address| {
-            self.endpoints.get(address).is_some_and(|endpoint| endpoint.interface == arrival.interface)
+            self.endpoints
+                .get(address)
+                .is_some_and(|endpoint| endpoint.interface == arrival.interface)
         };
         let gateway = self.config.router6;
         let target = match ndp::check(&arrival.frame[..], &gateway, is_own)? {
@@ -207,7 +229,9 @@ impl Model {
                 return Ok(());
             }
         };
-        let asked: [u8; 6] = arrival.frame[..6].try_into().expect("a frame has link-layer addresses");
+        let asked: [u8; 6] = arrival.frame[..6]
+            .try_into()
+            .expect("a frame has link-layer addresses");
         let mac = match self.endpoints.get(&target) {
             Some(endpoint) => endpoint.host_mac,
             None if asked[0] & 1 != 0 => return Ok(()),
@@ -227,8 +251,16 @@ impl Model {
         error: IcmpError,
         dropped: Dropped,
     ) -> bool {
-        let NodeConfig { router, router6, .. } = self.config;
-        self.drop_with_error_from(out, flow, if flow.version == 4 { router } else { router6 }, error, dropped)
+        let NodeConfig {
+            router, router6, ..
+        } = self.config;
+        self.drop_with_error_from(
+            out,
+            flow,
+            if flow.version == 4 { router } else { router6 },
+            error,
+            dropped,
+        )
     }
 
     /// Like [`Model::drop_with_error`], with a choice of the source address.
@@ -265,7 +297,9 @@ impl Model {
     }
 
     fn to_pod(&mut self, arrival: &Arrival, out: &mut Expected, now: u64) -> Result<(), Dropped> {
-        let Some(mut flow) = read(&arrival.frame).map_err(|reason| (reason, IN))? else { return Ok(()) };
+        let Some(mut flow) = read(&arrival.frame).map_err(|reason| (reason, IN))? else {
+            return Ok(());
+        };
         let receiver = self.endpoints.get(&flow.destination).copied();
         let receiver = receiver
             .filter(|receiver| receiver.interface == arrival.interface)
@@ -276,20 +310,31 @@ impl Model {
             Some(_) => return spoofed,
             None => match self.sender_entry(&flow.source) {
                 entry if entry.node != NodeNumber::NONE => return spoofed,
-                _ if arrival.arrival_interface != 0 && self.is_error_of_tunnelled(&flow) => return spoofed,
+                _ if arrival.arrival_interface != 0 && self.is_error_of_tunnelled(&flow) => {
+                    return spoofed;
+                }
                 _ if arrival.arrival_interface == 0 => identity::HOST,
                 entry if entry.identity == identity::HOST => identity::WORLD,
                 entry => entry.identity,
             },
         };
-        if self.admit(&receiver, IN, &mut flow, peer, now)?.contains(ConntrackStatus::TRANSLATED) {
-            self.reverse_dnat(out, &flow, &receiver).map_err(|reason| (reason, IN))?;
+        if self
+            .admit(&receiver, IN, &mut flow, peer, now)?
+            .contains(ConntrackStatus::TRANSLATED)
+        {
+            self.reverse_dnat(out, &flow, &receiver)
+                .map_err(|reason| (reason, IN))?;
         }
         self.count(out, Reason::FORWARDED, IN);
         Ok(())
     }
 
-    fn to_overlay(&mut self, arrival: &Arrival, out: &mut Expected, now: u64) -> Result<(), Dropped> {
+    fn to_overlay(
+        &mut self,
+        arrival: &Arrival,
+        out: &mut Expected,
+        now: u64,
+    ) -> Result<(), Dropped> {
         if arrival.mark == TUNNEL_KEY_SET {
             out.mark = 0;
             return Ok(());
@@ -299,20 +344,28 @@ impl Model {
             return Ok(());
         };
         let pod = self.endpoints.get(&flow.source);
-        let is_node =
-            self.is_of_node(&flow.source) || self.ipcache_entry(&flow.source).identity == identity::HOST;
-        if !pod.map_or(is_node, |sender| sender.interface == arrival.arrival_interface) {
+        let is_node = self.is_of_node(&flow.source)
+            || self.ipcache_entry(&flow.source).identity == identity::HOST;
+        if !pod.map_or(is_node, |sender| {
+            sender.interface == arrival.arrival_interface
+        }) {
             return Err((Reason::INVALID_SOURCE, OUT));
         }
         if pod.is_none() && arrival.arrival_interface == 0 {
-            self.reverse_dnat_external(out, &mut flow, now).map_err(|reason| (reason, OUT))?;
+            self.reverse_dnat_external(out, &mut flow, now)
+                .map_err(|reason| (reason, OUT))?;
         }
         self.tunnel_to(self.ipcache_entry(&flow.destination).node)?;
         self.count(out, Reason::FORWARDED, OUT);
         Ok(())
     }
 
-    fn from_overlay(&mut self, arrival: &Arrival, out: &mut Expected, now: u64) -> Result<(), Dropped> {
+    fn from_overlay(
+        &mut self,
+        arrival: &Arrival,
+        out: &mut Expected,
+        now: u64,
+    ) -> Result<(), Dropped> {
         let tunnel = arrival.tunnel.filter(|_| self.accepts_simulated_tunnels);
         let (claimed, tunnel_source) = tunnel.ok_or((Reason::INVALID_TUNNEL_KEY, IN))?;
         let flow = read(&arrival.frame).map_err(|reason| (reason, IN))?;
@@ -322,9 +375,17 @@ impl Model {
         } else {
             claimed
         };
-        sender::check(&self.tables, &flow.source, &tunnel_source, claimed, self.config.cluster_shift)
-            .map_err(|reason| (reason, IN))?;
-        if flow.is_error() && self.ipcache_entry(&flow.origin).node != self.ipcache_entry(&flow.source).node {
+        sender::check(
+            &self.tables,
+            &flow.source,
+            &tunnel_source,
+            claimed,
+            self.config.cluster_shift,
+        )
+        .map_err(|reason| (reason, IN))?;
+        if flow.is_error()
+            && self.ipcache_entry(&flow.origin).node != self.ipcache_entry(&flow.source).node
+        {
             return Err((Reason::UNKNOWN_SENDER, IN));
         }
         if self.is_held(out, &flow) {
@@ -336,7 +397,12 @@ impl Model {
             }
             let status = self.admit(&receiver, IN, &mut flow, claimed, now)?;
             if flow.ttl <= 1 {
-                if self.drop_with_error(out, &flow, IcmpError::TimeExceeded, (Reason::TTL_EXCEEDED, IN)) {
+                if self.drop_with_error(
+                    out,
+                    &flow,
+                    IcmpError::TimeExceeded,
+                    (Reason::TTL_EXCEEDED, IN),
+                ) {
                     out.mark = TUNNEL_KEY_SET;
                 }
                 return Ok(());
@@ -362,9 +428,16 @@ impl Model {
         Ok(())
     }
 
-    fn from_uplink(&mut self, arrival: &Arrival, out: &mut Expected, now: u64) -> Result<(), Dropped> {
+    fn from_uplink(
+        &mut self,
+        arrival: &Arrival,
+        out: &mut Expected,
+        now: u64,
+    ) -> Result<(), Dropped> {
         // Invalid packets that are not for pods are left to the stack.
-        let Ok(Some(mut flow)) = read(&arrival.frame) else { return Ok(()) };
+        let Ok(Some(mut flow)) = read(&arrival.frame) else {
+            return Ok(());
+        };
         let spoofed = Err((Reason::INVALID_SOURCE, IN));
         if self.endpoints.contains_key(&flow.source) {
             return spoofed;
@@ -382,7 +455,12 @@ impl Model {
         }
         let status = self.admit(&receiver, IN, &mut flow, sender.identity, now)?;
         if flow.ttl <= 1 {
-            self.drop_with_error(out, &flow, IcmpError::TimeExceeded, (Reason::TTL_EXCEEDED, IN));
+            self.drop_with_error(
+                out,
+                &flow,
+                IcmpError::TimeExceeded,
+                (Reason::TTL_EXCEEDED, IN),
+            );
             return Ok(());
         }
         self.deliver_to_pod(out, &flow, &receiver, status)
@@ -398,16 +476,24 @@ impl Model {
         flow.is_error() && self.ipcache_entry(&flow.origin).node != NodeNumber::NONE
     }
 
-    fn to_uplink(&mut self, arrival: &Arrival, out: &mut Expected, now: u64) -> Result<(), Dropped> {
-        let Ok(Some(mut flow)) = read(&arrival.frame) else { return Ok(()) };
+    fn to_uplink(
+        &mut self,
+        arrival: &Arrival,
+        out: &mut Expected,
+        now: u64,
+    ) -> Result<(), Dropped> {
+        let Ok(Some(mut flow)) = read(&arrival.frame) else {
+            return Ok(());
+        };
         match self.endpoints.get(&flow.source) {
             Some(sender) if sender.interface != arrival.arrival_interface => {
                 Err((Reason::INVALID_SOURCE, OUT))
             }
             Some(_) => Ok(()),
             None => {
-                let is_reply =
-                    self.reverse_dnat_external(out, &mut flow, now).map_err(|reason| (reason, OUT))?;
+                let is_reply = self
+                    .reverse_dnat_external(out, &mut flow, now)
+                    .map_err(|reason| (reason, OUT))?;
                 if !is_reply && may_open_connection(&flow) && self.is_unused(&flow.destination) {
                     self.refuse(out, &flow, OUT);
                 }
@@ -425,14 +511,21 @@ impl Model {
     }
 
     pub(super) fn ipcache_entry(&self, address: &Address) -> IpcacheEntry {
-        let world = IpcacheEntry { identity: identity::WORLD, node: NodeNumber::NONE };
+        let world = IpcacheEntry {
+            identity: identity::WORLD,
+            node: NodeNumber::NONE,
+        };
         ipcache_entry(&self.tables, address).unwrap_or(world)
     }
 
     /// Identity and node of a sender: in a service CIDR, it belongs to the world.
     pub(super) fn sender_entry(&self, address: &Address) -> IpcacheEntry {
         let entry = self.ipcache_entry(address);
-        let identity = if entry.identity == identity::UNKNOWN { identity::WORLD } else { entry.identity };
+        let identity = if entry.identity == identity::UNKNOWN {
+            identity::WORLD
+        } else {
+            entry.identity
+        };
         IpcacheEntry { identity, ..entry }
     }
 
@@ -450,7 +543,13 @@ impl Model {
     }
 
     pub(super) fn is_of_node(&self, address: &Address) -> bool {
-        let NodeConfig { router, health, router6, health6, .. } = self.config;
+        let NodeConfig {
+            router,
+            health,
+            router6,
+            health6,
+            ..
+        } = self.config;
         [router, health, router6, health6].contains(address)
     }
 
@@ -469,8 +568,16 @@ impl Model {
         peer: u32,
         now: u64,
     ) -> Result<ConntrackStatus, Dropped> {
-        admit(&self.tables, endpoint, direction, flow, peer, now, self.config.cluster_shift)
-            .map_err(|reason| (reason, direction))
+        admit(
+            &self.tables,
+            endpoint,
+            direction,
+            flow,
+            peer,
+            now,
+            self.config.cluster_shift,
+        )
+        .map_err(|reason| (reason, direction))
     }
 
     pub(super) fn count(&mut self, out: &mut Expected, reason: Reason, direction: Direction) {

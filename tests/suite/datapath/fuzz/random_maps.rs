@@ -5,9 +5,10 @@ use std::time::Duration;
 use fastrand::Rng;
 use landbridge_bpf_loader::Trial;
 use landbridge_bpf_loader::maps::{
-    Address, Algorithm, BlockEntry, BlockKey, CidrKey, ConnectionEntry, ConnectionKey, Endpoint, FragmentKey,
-    FragmentPorts, IPV4_PREFIX_BITS, IpcacheEntry, KeyForms, NodeConfig, NodeEntry, NodeNumber, PeerKind,
-    PolicyEntry, PolicyKey, PolicySet, PolicyVerdict, ServiceKey, SourceKey, identity,
+    Address, Algorithm, BlockEntry, BlockKey, CidrKey, ConnectionEntry, ConnectionKey, Endpoint,
+    FragmentKey, FragmentPorts, IPV4_PREFIX_BITS, IpcacheEntry, KeyForms, NodeConfig, NodeEntry,
+    NodeNumber, PeerKind, PolicyEntry, PolicyKey, PolicySet, PolicyVerdict, ServiceKey, SourceKey,
+    identity,
 };
 use landbridge_bpf_verdict::{conntrack::new_entry, tables::v4};
 
@@ -20,8 +21,14 @@ use super::services::Service;
 /// The interface of another pod.
 pub(super) const OTHER_INTERFACE: u32 = 77;
 /// Addresses that may be pods of this node.
-const PODS: [Address; 6] =
-    [v4([10, 1, 1, 10]), v4([10, 1, 1, 11]), v4([10, 1, 1, 12]), v6(1, 10), v6(1, 11), v6(1, 12)];
+const PODS: [Address; 6] = [
+    v4([10, 1, 1, 10]),
+    v4([10, 1, 1, 11]),
+    v4([10, 1, 1, 12]),
+    v6(1, 10),
+    v6(1, 11),
+    v6(1, 12),
+];
 /// Other addresses: pods of other nodes, nodes, and external ones.
 const OTHERS: [Address; 19] = [
     ROUTER,
@@ -47,8 +54,10 @@ const OTHERS: [Address; 19] = [
 /// Services.
 const SERVICES: [Address; 2] = [v4([10, 96, 0, 1]), v6(96, 1)];
 /// The hairpin addresses.
-const HAIRPINS: [Address; 2] =
-    [v4([169, 254, 42, 1]), Address([0, 0x64, 0xff, 0x9b, 0, 1, 0, 0, 0, 0, 0, 0, 169, 254, 42, 1])];
+const HAIRPINS: [Address; 2] = [
+    v4([169, 254, 42, 1]),
+    Address([0, 0x64, 0xff, 0x9b, 0, 1, 0, 0, 0, 0, 0, 0, 169, 254, 42, 1]),
+];
 /// A link-local address.
 const LINK_LOCAL: Address = Address([0xfe, 0x80, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 9]);
 const NODES: u32 = 4;
@@ -86,7 +95,11 @@ pub(super) fn any_tunnel(random: &mut Rng) -> (u32, Address) {
 
 /// The underlay address of a node.
 fn underlay(random: &mut Rng, node: u8) -> Address {
-    if random.u8(..3) == 0 { v6(100, node) } else { v4([172, 30, node, 1]) }
+    if random.u8(..3) == 0 {
+        v6(100, node)
+    } else {
+        v4([172, 30, node, 1])
+    }
 }
 
 pub(super) fn any_interface(random: &mut Rng) -> u32 {
@@ -133,16 +146,32 @@ fn add_cidrs(random: &mut Rng, model: &mut Model) {
         (64, v6(2, 0)),
     ] {
         if random.u8(..3) == 0 {
-            let key = CidrKey { prefix_len: bits, address: first_of(address, bits) };
-            let entry =
-                IpcacheEntry { identity: any_identity(random), node: NodeNumber(random.u32(..=NODES)) };
+            let key = CidrKey {
+                prefix_len: bits,
+                address: first_of(address, bits),
+            };
+            let entry = IpcacheEntry {
+                identity: any_identity(random),
+                node: NodeNumber(random.u32(..=NODES)),
+            };
             model.tables.prefixes.insert(key, entry);
         }
         if random.bool() {
-            let key = CidrKey { prefix_len: bits, address: first_of(address, bits) };
+            let key = CidrKey {
+                prefix_len: bits,
+                address: first_of(address, bits),
+            };
             for set in [any_set(random), any_set(random), any_set(random)] {
-                let entry = BlockEntry { outside: any_block(random), mesh: any_block(random) };
-                model.tables.blocks.entry(set).or_default().insert(key, entry);
+                let entry = BlockEntry {
+                    outside: any_block(random),
+                    mesh: any_block(random),
+                };
+                model
+                    .tables
+                    .blocks
+                    .entry(set)
+                    .or_default()
+                    .insert(key, entry);
             }
         }
         if random.u8(..8) == 0 {
@@ -151,8 +180,14 @@ fn add_cidrs(random: &mut Rng, model: &mut Model) {
     }
     for (bits, address) in [(IPV4_PREFIX_BITS + 16, v4([10, 96, 0, 0])), (64, v6(96, 0))] {
         if random.bool() {
-            let key = CidrKey { prefix_len: bits, address: first_of(address, bits) };
-            let entry = IpcacheEntry { identity: identity::UNKNOWN, node: NodeNumber::NONE };
+            let key = CidrKey {
+                prefix_len: bits,
+                address: first_of(address, bits),
+            };
+            let entry = IpcacheEntry {
+                identity: identity::UNKNOWN,
+                node: NodeNumber::NONE,
+            };
             model.tables.prefixes.insert(key, entry);
         }
     }
@@ -160,13 +195,20 @@ fn add_cidrs(random: &mut Rng, model: &mut Model) {
 
 /// Creates a model with random maps. `now` is the monotonic clock.
 pub(super) fn random_model(random: &mut Rng, config: NodeConfig, now: Duration) -> Model {
-    let mut model = Model { config, ..Model::default() };
+    let mut model = Model {
+        config,
+        ..Model::default()
+    };
     for (place, address) in (1u8..).zip(PODS) {
         if random.u8(..5) == 0 {
             continue;
         }
         let endpoint = Endpoint {
-            interface: if random.u8(..4) == 0 { OTHER_INTERFACE } else { INTERFACE },
+            interface: if random.u8(..4) == 0 {
+                OTHER_INTERFACE
+            } else {
+                INTERFACE
+            },
             identity: any_identity(random),
             ingress: any_set(random),
             egress: any_set(random),
@@ -177,14 +219,28 @@ pub(super) fn random_model(random: &mut Rng, config: NodeConfig, now: Duration) 
             // Set below.
             ingress_unused_forms: KeyForms::default(),
             egress_unused_forms: KeyForms::default(),
-            flags: if random.u8(..8) == 0 { Endpoint::AUDIT } else { 0 },
+            flags: if random.u8(..8) == 0 {
+                Endpoint::AUDIT
+            } else {
+                0
+            },
         };
         model.endpoints.insert(address, endpoint);
     }
     for address in OTHERS.into_iter().chain(PODS) {
         if random.u8(..3) > 0 {
-            let node = if random.bool() { NodeNumber::NONE } else { NodeNumber(random.u32(1..=NODES)) };
-            model.tables.addresses.insert(address, IpcacheEntry { identity: any_identity(random), node });
+            let node = if random.bool() {
+                NodeNumber::NONE
+            } else {
+                NodeNumber(random.u32(1..=NODES))
+            };
+            model.tables.addresses.insert(
+                address,
+                IpcacheEntry {
+                    identity: any_identity(random),
+                    node,
+                },
+            );
         }
     }
     add_cidrs(random, &mut model);
@@ -195,7 +251,11 @@ pub(super) fn random_model(random: &mut Rng, config: NodeConfig, now: Duration) 
         let underlay = underlay(random, number.to_le_bytes()[0]);
         model.tables.nodes.insert(
             NodeNumber(number),
-            NodeEntry { underlay, cluster: random.u32(1..4), mtu: pick(random, &[0, 0, 600, 1300]) },
+            NodeEntry {
+                underlay,
+                cluster: random.u32(1..4),
+                mtu: pick(random, &[0, 0, 600, 1300]),
+            },
         );
     }
     for _ in 0..random.u8(..12) {
@@ -207,7 +267,10 @@ pub(super) fn random_model(random: &mut Rng, config: NodeConfig, now: Duration) 
         (endpoint.ingress_unused_forms, endpoint.egress_unused_forms) =
             (lacks(endpoint.ingress), lacks(endpoint.egress));
     }
-    for address in SERVICES.into_iter().chain([ServiceKey::NODE_PORT, ServiceKey::NODE_PORT6]) {
+    for address in SERVICES
+        .into_iter()
+        .chain([ServiceKey::NODE_PORT, ServiceKey::NODE_PORT6])
+    {
         for _ in 0..random.u8(..5) {
             let (key, mut service) = any_service(random, &model, address);
             service.entry.is_for_this_node = u8::from(key.is_node_port() && random.u8(..4) == 0);
@@ -215,14 +278,20 @@ pub(super) fn random_model(random: &mut Rng, config: NodeConfig, now: Duration) 
                 service.entry.is_restricted = 1;
                 let bits = pick(random, &[128, IPV4_PREFIX_BITS + 8, 8, 0]);
                 let range = first_of(any_address_like(random, address), bits);
-                let range = CidrKey { prefix_len: bits, address: range };
+                let range = CidrKey {
+                    prefix_len: bits,
+                    address: range,
+                };
                 model.sources.insert((service.entry.service, range));
             }
             model.services.insert(key, service);
         }
     }
     for address in OTHERS.into_iter().filter(|_| random.u8(..4) == 0) {
-        model.services.insert(ServiceKey::node_address(address), Service::new(Algorithm::Random, 0, &[]));
+        model.services.insert(
+            ServiceKey::node_address(address),
+            Service::new(Algorithm::Random, 0, &[]),
+        );
     }
     for _ in 0..random.u8(..8) {
         let (key, entry) = any_connection(random, now);
@@ -246,10 +315,20 @@ fn any_datagram(random: &mut Rng) -> (FragmentKey, FragmentPorts) {
     let source = pod_address(random);
     let destination = any_address_like(random, source);
     // As `packets` numbers them.
-    let identification = if source.is_ipv4() { [0x12, 0x34, 0, 0] } else { [0, 0, 0x12, 0x34] };
+    let identification = if source.is_ipv4() {
+        [0x12, 0x34, 0, 0]
+    } else {
+        [0, 0, 0x12, 0x34]
+    };
     let port = any_port(random);
     let protocol = any_protocol(random);
-    let key = FragmentKey { source, destination, identification, protocol, reserved: [0; 3] };
+    let key = FragmentKey {
+        source,
+        destination,
+        identification,
+        protocol,
+        reserved: [0; 3],
+    };
     let ports = FragmentPorts {
         source_port: any_port(random),
         destination_port: port,
@@ -267,15 +346,19 @@ fn any_rule(random: &mut Rng) -> (PolicyKey, PolicyEntry) {
         3 => (PeerKind::Identity, any_block(random)),
         _ => (PeerKind::Any, 0),
     };
-    let protocol = if random.u8(..3) == 0 { 0 } else { any_protocol(random) };
+    let protocol = if random.u8(..3) == 0 {
+        0
+    } else {
+        any_protocol(random)
+    };
     let port_prefix_len = match random.u8(..4) {
         _ if protocol == 0 => 0,
         0 => 0,
         1 => random.u8(..=PolicyKey::ONE_PORT),
         _ => PolicyKey::ONE_PORT,
     };
-    let port =
-        u32::from(u16::from_be_bytes(any_port(random))) & (0xffff << (PolicyKey::ONE_PORT - port_prefix_len));
+    let port = u32::from(u16::from_be_bytes(any_port(random)))
+        & (0xffff << (PolicyKey::ONE_PORT - port_prefix_len));
     let [.., high, low] = port.to_be_bytes();
     let verdict = match random.u8(..8) {
         0 | 1 => PolicyVerdict::Deny as u8,
@@ -314,7 +397,11 @@ fn any_connection(random: &mut Rng, now: Duration) -> (ConnectionKey, Connection
         destination_port: any_port(random),
         protocol: any_protocol(random),
         direction: random.u8(1..3),
-        endpoint_tag: Endpoint { interface: tag, ..Endpoint::default() }.tag(),
+        endpoint_tag: Endpoint {
+            interface: tag,
+            ..Endpoint::default()
+        }
+        .tag(),
     };
     let peer = any_identity(random);
     let seen = u64::try_from(seen.as_nanos()).expect("the clock of a machine");
@@ -343,7 +430,10 @@ pub(super) fn write(trial: &mut Trial, model: &Model) {
     }
     for (set, blocks) in &model.tables.blocks {
         for (prefix, entry) in blocks {
-            tables.ip_blocks().upsert(&BlockKey::new(*set, *prefix), entry).unwrap();
+            tables
+                .ip_blocks()
+                .upsert(&BlockKey::new(*set, *prefix), entry)
+                .unwrap();
         }
     }
     for (router, node) in &model.tables.routers {
@@ -362,10 +452,16 @@ pub(super) fn write(trial: &mut Trial, model: &Model) {
         tables.fragments().upsert(key, ports).unwrap();
     }
     for (service, range) in &model.sources {
-        tables.sources().upsert(&SourceKey::new(*service, *range), &1).unwrap();
+        tables
+            .sources()
+            .upsert(&SourceKey::new(*service, *range), &1)
+            .unwrap();
     }
     for (key, service) in &model.services {
-        tables.services().set(*key, service.entry.settings(), service.backends()).unwrap();
+        tables
+            .services()
+            .set(*key, service.entry.settings(), service.backends())
+            .unwrap();
     }
 }
 

@@ -32,7 +32,10 @@ pub(super) fn deliver(receiver: &Endpoint, frame: &mut [u8], flow: &Flow) {
     let before = word(frame, 22);
     frame[22] -= 1;
     let after = word(frame, 22);
-    let sum = [!word(frame, 24), !before, after].into_iter().map(u32::from).sum::<u32>();
+    let sum = [!word(frame, 24), !before, after]
+        .into_iter()
+        .map(u32::from)
+        .sum::<u32>();
     let folded = (sum & 0xffff) + (sum >> 16);
     let folded = (folded & 0xffff) + (folded >> 16);
     frame[24..26].copy_from_slice(&(!u16::try_from(folded).expect("folded")).to_be_bytes());
@@ -59,8 +62,12 @@ pub(super) fn rewrite(
     to: &Address,
     port: [u8; 2],
 ) -> Result<(), Reason> {
-    let mut edit = Edit { frame, version: flow.version };
-    edit.replace_end(flow, end, to, port).ok_or(Reason::WRITE_FAILED)
+    let mut edit = Edit {
+        frame,
+        version: flow.version,
+    };
+    edit.replace_end(flow, end, to, port)
+        .ok_or(Reason::WRITE_FAILED)
 }
 
 /// Replaces the source of a packet. For an ICMP error of a router on the way, the router's address is
@@ -72,8 +79,12 @@ pub(super) fn rewrite_sender(
     port: [u8; 2],
 ) -> Result<(), Reason> {
     if flow.is_error() && flow.source != flow.origin {
-        let mut edit = Edit { frame, version: flow.version };
-        edit.replace_error_source(flow, to).ok_or(Reason::WRITE_FAILED)?;
+        let mut edit = Edit {
+            frame,
+            version: flow.version,
+        };
+        edit.replace_error_source(flow, to)
+            .ok_or(Reason::WRITE_FAILED)?;
         flow.source = *to;
     }
     rewrite(frame, flow, End::Source, to, port)
@@ -89,16 +100,32 @@ pub(super) fn rewrite_client_port(
     if entry.client_port == ServiceFlow::SAME_PORT {
         return Ok(());
     }
-    let address = if client == End::Source { flow.origin } else { flow.destination };
+    let address = if client == End::Source {
+        flow.origin
+    } else {
+        flow.destination
+    };
     rewrite(frame, flow, client, &address, entry.client_port)
 }
 
 /// Turns an echo request into its reply.
 pub(super) fn reply_to_probe(frame: &mut [u8], flow: &Flow) -> Result<(), Reason> {
-    let (at, mut edit) = (usize::from(flow.transport), Edit { frame, version: flow.version });
-    let (request, reply) = if flow.version == 4 { (8, 0) } else { (128, 129) };
+    let (at, mut edit) = (
+        usize::from(flow.transport),
+        Edit {
+            frame,
+            version: flow.version,
+        },
+    );
+    let (request, reply) = if flow.version == 4 {
+        (8, 0)
+    } else {
+        (128, 129)
+    };
     let mut write = || {
-        edit.frame.get_mut(6..12)?.copy_from_slice(&[2, 0, 0, 0, 0, 1]);
+        edit.frame
+            .get_mut(6..12)?
+            .copy_from_slice(&[2, 0, 0, 0, 0, 1]);
         edit.write_address(14, true, &flow.destination)?;
         edit.write_address(14, false, &flow.source)?;
         let code = *edit.frame.get(at + 1)?;
@@ -145,7 +172,13 @@ impl Edit<'_> {
             return Some(());
         }
         if !flow.is_error() {
-            return self.write_port(checksum, at + if is_source { 0 } else { 2 }, old_port, port, is_udp);
+            return self.write_port(
+                checksum,
+                at + if is_source { 0 } else { 2 },
+                old_port,
+                port,
+                is_udp,
+            );
         }
         // An error quotes a packet of the other direction.
         let quoted = at + 8;
@@ -157,12 +190,22 @@ impl Edit<'_> {
             quoted + 40
         };
         self.write_address(quoted, !is_source, to)?;
-        self.write_port(checksum, transport + if is_source { 2 } else { 0 }, old_port, port, false)
+        self.write_port(
+            checksum,
+            transport + if is_source { 2 } else { 0 },
+            old_port,
+            port,
+            false,
+        )
     }
 
     fn replace_error_source(&mut self, flow: &Flow, to: &Address) -> Option<()> {
         // Only ICMPv6 includes the address in its checksum.
-        let checksum = if self.version == 4 { 24 } else { usize::from(flow.transport) + 2 };
+        let checksum = if self.version == 4 {
+            24
+        } else {
+            usize::from(flow.transport) + 2
+        };
         self.sum(checksum, &flow.source.0, &to.0, false)?;
         self.write_address(14, true, to)
     }
@@ -174,7 +217,10 @@ impl Edit<'_> {
             (_, true) => (8, &to.0[..]),
             (_, false) => (24, &to.0[..]),
         };
-        self.frame.get_mut(header + place..)?.get_mut(..bytes.len())?.copy_from_slice(bytes);
+        self.frame
+            .get_mut(header + place..)?
+            .get_mut(..bytes.len())?
+            .copy_from_slice(bytes);
         Some(())
     }
 
@@ -202,7 +248,10 @@ impl Edit<'_> {
             return Some(());
         }
         let words = |bytes: &[u8]| -> Vec<u16> {
-            bytes.chunks(2).map(|word| u16::from_be_bytes([word[0], word[1]])).collect()
+            bytes
+                .chunks(2)
+                .map(|word| u16::from_be_bytes([word[0], word[1]]))
+                .collect()
         };
         let changed = words(from).into_iter().map(|word| !word).chain(words(to));
         // Plus all ones, another form of 0, so that the sum is never 0 itself.

@@ -2,8 +2,8 @@
 
 use landbridge_bpf_loader::TrialAction;
 use landbridge_bpf_loader::maps::{
-    Address, AffinityEntry, AffinityKey, Algorithm, Backend, Direction, Endpoint, NodeNumber, Reason,
-    SLOTS_PER_GROUP, ServiceEntry, ServiceFlow, ServiceFlowKey, ServiceKey, Step, identity,
+    Address, AffinityEntry, AffinityKey, Algorithm, Backend, Direction, Endpoint, NodeNumber,
+    Reason, SLOTS_PER_GROUP, ServiceEntry, ServiceFlow, ServiceFlowKey, ServiceKey, Step, identity,
 };
 use landbridge_bpf_verdict::icmp_error::IcmpError;
 use landbridge_bpf_verdict::maglev::{self, Permutation};
@@ -34,7 +34,8 @@ impl Service {
         backends.dedup_by_key(|backend| (backend.address, backend.port));
         let mut maglev_table = Vec::new();
         if algorithm == Algorithm::Maglev && backends.len() > 1 {
-            let len = maglev::table_len(backends.iter().map(|backend| backend.weight)).expect("a few");
+            let len =
+                maglev::table_len(backends.iter().map(|backend| backend.weight)).expect("a few");
             let mut permutations: Vec<Permutation> = backends
                 .iter()
                 .zip(0..)
@@ -51,7 +52,11 @@ impl Service {
             algorithm: algorithm as u8,
             ..ServiceEntry::default()
         };
-        Self { entry, backends, maglev: maglev_table }
+        Self {
+            entry,
+            backends,
+            maglev: maglev_table,
+        }
     }
 
     pub(super) fn backends(&self) -> &[Backend] {
@@ -65,7 +70,9 @@ impl Services for Service {
     }
 
     fn slot(&self, group: u32, slot: u32) -> Option<u16> {
-        self.maglev.get((group * SLOTS_PER_GROUP + slot) as usize).copied()
+        self.maglev
+            .get((group * SLOTS_PER_GROUP + slot) as usize)
+            .copied()
     }
 
     fn affinity(&self, _: &AffinityKey) -> Option<&AffinityEntry> {
@@ -84,12 +91,33 @@ pub(super) struct ServiceBackends<'a> {
 
 impl Candidates for ServiceBackends<'_> {
     fn candidate(&self, attempt: u32) -> Option<Candidate> {
-        let Self { service, key, flow_key } = self;
-        let request = Request { number: 0, turn: service.entry.round_robin, now: 0 };
-        let selected =
-            service_nat::select_candidate(*service, &service.entry, key, flow_key, &request, attempt)?;
-        let entry = entry_of(&service.entry, selected.index, service.backend(selected.index)?);
-        Some(Candidate { entry, is_new: selected.is_new })
+        let Self {
+            service,
+            key,
+            flow_key,
+        } = self;
+        let request = Request {
+            number: 0,
+            turn: service.entry.round_robin,
+            now: 0,
+        };
+        let selected = service_nat::select_candidate(
+            *service,
+            &service.entry,
+            key,
+            flow_key,
+            &request,
+            attempt,
+        )?;
+        let entry = entry_of(
+            &service.entry,
+            selected.index,
+            service.backend(selected.index)?,
+        );
+        Some(Candidate {
+            entry,
+            is_new: selected.is_new,
+        })
     }
 
     fn has(&self, entry: &ServiceFlow) -> bool {
@@ -107,8 +135,10 @@ impl Model {
             let key = service_nat::reply_key(flow, flow.source, sender.tag());
             return self.tables.service_flow(&key).is_some();
         }
-        let key =
-            service_nat::service_key(&service_nat::request_key(flow, sender.tag()), ServiceKey::INTERNAL);
+        let key = service_nat::service_key(
+            &service_nat::request_key(flow, sender.tag()),
+            ServiceKey::INTERNAL,
+        );
         self.called(key).is_some()
     }
 
@@ -124,7 +154,8 @@ impl Model {
             .filter(|_| landbridge_bpf_loader::maps::NodeConfig::is_node_port([0; 2], key.port))?;
         let mark = self.services.get(&ServiceKey::node_address(key.address));
         let is_known = key.scope == ServiceKey::INTERNAL
-            && mark.is_some_and(|mark| service.entry.is_for_this_node <= mark.entry.is_for_this_node);
+            && mark
+                .is_some_and(|mark| service.entry.is_for_this_node <= mark.entry.is_for_this_node);
         (is_known || self.ipcache_entry(&key.address).identity == identity::HOST).then_some(every)
     }
 
@@ -136,13 +167,23 @@ impl Model {
         scope: u8,
         now: u64,
     ) -> Result<Option<ServiceFlow>, Reason> {
-        let key = self.called(service_nat::service_key(flow_key, scope)).expect("the service exists");
-        let ServiceEntry { service, is_restricted, .. } = self.services[&key].entry;
+        let key = self
+            .called(service_nat::service_key(flow_key, scope))
+            .expect("the service exists");
+        let ServiceEntry {
+            service,
+            is_restricted,
+            ..
+        } = self.services[&key].entry;
         if is_restricted != 0 && !self.may_call(service, flow_key.client) {
             return Err(Reason::FORBIDDEN_SOURCE);
         }
         let service = self.services.get_mut(&key).expect("the service exists");
-        let backends = ServiceBackends { service, key: &key, flow_key };
+        let backends = ServiceBackends {
+            service,
+            key: &key,
+            flow_key,
+        };
         let candidate = service_nat::backend_for(&self.tables, &backends, flow, flow_key, now)?;
         if candidate.is_some_and(|candidate| candidate.is_new)
             && service.entry.algorithm == Algorithm::RoundRobin as u8
@@ -168,7 +209,12 @@ impl Model {
     ) -> Result<bool, Dropped> {
         self.step(Step::PodDnat);
         if flow.ttl <= 1 {
-            self.drop_with_error(out, &flow, IcmpError::TimeExceeded, (Reason::TTL_EXCEEDED, OUT));
+            self.drop_with_error(
+                out,
+                &flow,
+                IcmpError::TimeExceeded,
+                (Reason::TTL_EXCEEDED, OUT),
+            );
             return Ok(false);
         }
         let mut flow = flow;
@@ -177,7 +223,11 @@ impl Model {
         let backend = if self.tables.fill_in_ports(&mut flow).is_err() {
             None
         } else if service_nat::is_hairpin_reply(&flow) {
-            Some(ServiceFlow { address: flow.source, port: flow.destination_port, ..ServiceFlow::default() })
+            Some(ServiceFlow {
+                address: flow.source,
+                port: flow.destination_port,
+                ..ServiceFlow::default()
+            })
         } else if is_service {
             match self.backend_for(&flow, &flow_key, ServiceKey::INTERNAL, now) {
                 Err(reason @ Reason::NO_SERVICE_BACKEND) => {
@@ -186,23 +236,41 @@ impl Model {
                 }
                 found => found.map_err(|reason| (reason, OUT))?,
             }
-        } else if !flow.is_error() && self.tables.needs_alias(&flow.connection(OUT, sender.tag()), now) {
-            let found = service_nat::backend_for(&self.tables, &Direct(&flow_key), &flow, &flow_key, now);
-            found.map_err(|reason| (reason, OUT))?.map(|candidate| candidate.entry)
+        } else if !flow.is_error()
+            && self
+                .tables
+                .needs_alias(&flow.connection(OUT, sender.tag()), now)
+        {
+            let found =
+                service_nat::backend_for(&self.tables, &Direct(&flow_key), &flow, &flow_key, now);
+            found
+                .map_err(|reason| (reason, OUT))?
+                .map(|candidate| candidate.entry)
         } else {
             None
         };
         if let Some(backend) = backend {
             let node = self.ipcache_entry(&backend.address).node;
-            if node != NodeNumber::NONE && !self.is_direct() && self.drop_if_too_big(out, &flow, node)? {
+            if node != NodeNumber::NONE
+                && !self.is_direct()
+                && self.drop_if_too_big(out, &flow, node)?
+            {
                 return Ok(false);
             }
             self.tables.remember_ports(&flow);
-            rewrite(&mut out.frame, &flow, End::Destination, &backend.address, backend.port)
-                .and_then(|()| rewrite_client_port(&mut out.frame, &flow, End::Source, &backend))
-                .map_err(|reason| (reason, OUT))?;
+            rewrite(
+                &mut out.frame,
+                &flow,
+                End::Destination,
+                &backend.address,
+                backend.port,
+            )
+            .and_then(|()| rewrite_client_port(&mut out.frame, &flow, End::Source, &backend))
+            .map_err(|reason| (reason, OUT))?;
         } else if self.is_unused(&flow.destination)
-            && !self.tables.has_connection(&flow.replied_connection(OUT, sender.tag()), now)
+            && !self
+                .tables
+                .has_connection(&flow.replied_connection(OUT, sender.tag()), now)
         {
             let dropped = (Reason::NO_SERVICE_BACKEND, OUT);
             self.drop_with_error(out, &flow, IcmpError::PortUnreachable, dropped);
@@ -226,7 +294,13 @@ impl Model {
         } else if flow.is_hairpin() {
             self.step(Step::PodHairpin);
             let hairpin = service_nat::hairpin_address(&flow.source);
-            rewrite(&mut out.frame, flow, End::Source, &hairpin, flow.source_port)
+            rewrite(
+                &mut out.frame,
+                flow,
+                End::Source,
+                &hairpin,
+                flow.source_port,
+            )
         } else {
             Ok(())
         };
@@ -245,8 +319,17 @@ impl Model {
         receiver: &Endpoint,
     ) -> Result<(), Reason> {
         let key = service_nat::reply_key(flow, flow.destination, receiver.tag());
-        let service = self.tables.service_flow(&key).ok_or(Reason::SERVICE_FLOW_EXPIRED)?;
-        rewrite(&mut out.frame, flow, End::Source, &service.address, service.port)?;
+        let service = self
+            .tables
+            .service_flow(&key)
+            .ok_or(Reason::SERVICE_FLOW_EXPIRED)?;
+        rewrite(
+            &mut out.frame,
+            flow,
+            End::Source,
+            &service.address,
+            service.port,
+        )?;
         rewrite_client_port(&mut out.frame, flow, End::Destination, &service)
     }
 
@@ -261,7 +344,9 @@ impl Model {
         flow: &Flow,
         node: NodeNumber,
     ) -> Result<bool, Dropped> {
-        let Some(error) = self.tunnel_mtu_error(out, flow, node)? else { return Ok(false) };
+        let Some(error) = self.tunnel_mtu_error(out, flow, node)? else {
+            return Ok(false);
+        };
         self.drop_with_error(out, flow, error, (Reason::FRAGMENTATION_NEEDED, OUT));
         Ok(true)
     }
@@ -281,6 +366,7 @@ impl Model {
         );
         let is_whole = flow.version != 4 || out.frame[20] & 0x40 != 0;
         let is_large = is_whole && out.frame.len() > 14 + mtu as usize;
-        Ok(is_large.then(|| IcmpError::PacketTooBig(u16::try_from(mtu).expect("an MTU has 16 bits"))))
+        Ok(is_large
+            .then(|| IcmpError::PacketTooBig(u16::try_from(mtu).expect("an MTU has 16 bits"))))
     }
 }

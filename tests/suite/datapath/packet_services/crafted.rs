@@ -3,8 +3,8 @@
 use std::net::{IpAddr, Ipv4Addr};
 
 use landbridge_bpf_loader::maps::{
-    Backend, Direction, Endpoint, IpcacheEntry, NodeConfig, NodeEntry, NodeNumber, Reason, ServiceFlowKey,
-    ServiceKey, Step,
+    Backend, Direction, Endpoint, IpcacheEntry, NodeConfig, NodeEntry, NodeNumber, Reason,
+    ServiceFlowKey, ServiceKey, Step,
 };
 use landbridge_bpf_loader::{Build, Trial, TrialAction, TrialPacket, TrialResult};
 use landbridge_lab::requirement::{Requirement, met};
@@ -31,34 +31,70 @@ const OUT: Direction = Direction::Egress;
 
 /// Three pods of this node on one interface, and one of another node.
 fn node(build: Build) -> Trial {
-    let config = NodeConfig { flags: NodeConfig::MASQUERADE, ..trial::config() };
+    let config = NodeConfig {
+        flags: NodeConfig::MASQUERADE,
+        ..trial::config()
+    };
     let mut trial = Trial::load(build, config, &SIZES).unwrap();
     for (address, number) in [(POD, 300), (FIRST, 301), (SECOND, 302)] {
         let identity = identity_of(1, number);
-        let endpoint = Endpoint { interface: trial::INTERFACE, identity, ..Endpoint::default() };
-        trial.maps.endpoints().upsert(&address.into(), &endpoint).unwrap();
+        let endpoint = Endpoint {
+            interface: trial::INTERFACE,
+            identity,
+            ..Endpoint::default()
+        };
+        trial
+            .maps
+            .endpoints()
+            .upsert(&address.into(), &endpoint)
+            .unwrap();
     }
-    let far = IpcacheEntry { identity: identity_of(2, 300), node: NodeNumber(1) };
+    let far = IpcacheEntry {
+        identity: identity_of(2, 300),
+        node: NodeNumber(1),
+    };
     trial.maps.ipcache().upsert(&FAR.into(), &far).unwrap();
     trial
         .maps
         .nodes()
-        .set(NodeNumber(1), NodeEntry { underlay: UNDERLAY.into(), cluster: 2, mtu: 0 })
+        .set(
+            NodeNumber(1),
+            NodeEntry {
+                underlay: UNDERLAY.into(),
+                cluster: 2,
+                mtu: 0,
+            },
+        )
         .unwrap();
     trial
 }
 
 fn serve(trial: &mut Trial, service: Ipv4Addr, backends: &[IpAddr]) {
-    let key = ServiceKey { address: service.into(), port: PORT.to_be_bytes(), protocol: TCP, scope: 0 };
+    let key = ServiceKey {
+        address: service.into(),
+        port: PORT.to_be_bytes(),
+        protocol: TCP,
+        scope: 0,
+    };
     let port = BACKEND_PORT.to_be_bytes();
-    let backends: Vec<Backend> =
-        backends.iter().map(|address| Backend::new((*address).into(), port, 1)).collect();
+    let backends: Vec<Backend> = backends
+        .iter()
+        .map(|address| Backend::new((*address).into(), port, 1))
+        .collect();
     trial.maps.services().set(key, SETTINGS, &backends).unwrap();
 }
 
 fn run(trial: &Trial, program: &'static str, frame: &[u8]) -> TrialResult {
     let tunnel = Some((identity_of(2, 300), UNDERLAY.into()));
-    trial.run(program, &TrialPacket { tunnel, ..TrialPacket::new(frame) }).unwrap()
+    trial
+        .run(
+            program,
+            &TrialPacket {
+                tunnel,
+                ..TrialPacket::new(frame)
+            },
+        )
+        .unwrap()
 }
 
 /// A packet from the client to a service.
@@ -92,7 +128,10 @@ fn expect_ends(
     source: (Ipv4Addr, u16),
     destination: (Ipv4Addr, u16),
 ) -> Result<(), String> {
-    let right = [(source.0.into(), source.1), (destination.0.into(), destination.1)];
+    let right = [
+        (source.0.into(), source.1),
+        (destination.0.into(), destination.1),
+    ];
     match ends(&result.frame)? {
         ends if ends == right && result.action != TrialAction::Drop => Ok(()),
         ends => Err(format!("{ends:?} and not {right:?}: {:?}", result.action)),
@@ -107,14 +146,29 @@ pub(in super::super) fn packets_reach_the_current_backend(build: Build) -> Resul
         let sent = run(&trial, "from_pod", &call(VIP, port, SYN));
         expect_ends(&sent, (POD, port), (backend, BACKEND_PORT))?;
     }
-    expect_ends(&run(&trial, "from_pod", &answer(SECOND, POD)), (VIP, PORT), (POD, CLIENT_PORT))
+    expect_ends(
+        &run(&trial, "from_pod", &answer(SECOND, POD)),
+        (VIP, PORT),
+        (POD, CLIENT_PORT),
+    )
 }
 
 fn drops(trial: &Trial, program: &'static str, frame: &[u8], reason: Reason, direction: Direction) {
     let count = || trial.maps.count(reason, direction).unwrap().packets;
     let before = count();
-    assert_eq!(run(trial, program, frame).action, TrialAction::Drop, "{}", reason.name());
-    assert_eq!(count(), before + 1, "{}: {:?}", reason.name(), trial.maps.counts());
+    assert_eq!(
+        run(trial, program, frame).action,
+        TrialAction::Drop,
+        "{}",
+        reason.name()
+    );
+    assert_eq!(
+        count(),
+        before + 1,
+        "{}: {:?}",
+        reason.name(),
+        trial.maps.counts()
+    );
 }
 
 #[test]
@@ -126,7 +180,13 @@ fn packets_to_unusable_services_are_dropped_with_a_reason() {
     let mut trial = node(Build::Released);
     for unusable in [&[][..], &[trial::v6(1, 11).into()]] {
         serve(&mut trial, VIP, unusable);
-        let refused = || trial.maps.count(Reason::NO_SERVICE_BACKEND, OUT).unwrap().packets;
+        let refused = || {
+            trial
+                .maps
+                .count(Reason::NO_SERVICE_BACKEND, OUT)
+                .unwrap()
+                .packets
+        };
         let before = refused();
         let error = run(&trial, "from_pod", &call(VIP, CLIENT_PORT, SYN));
         assert_eq!(
@@ -138,12 +198,26 @@ fn packets_to_unusable_services_are_dropped_with_a_reason() {
     run(&trial, "from_pod", &call(VIP, CLIENT_PORT, SYN));
     // Without the reply entry, replies are dropped until the client sends again.
     let flows = trial.maps.service_flows().entries().unwrap();
-    for key in flows.keys().filter(|key| key.direction == ServiceFlowKey::FROM_BACKEND) {
+    for key in flows
+        .keys()
+        .filter(|key| key.direction == ServiceFlowKey::FROM_BACKEND)
+    {
         trial.maps.service_flows().remove(key).unwrap();
     }
-    drops(&trial, "from_pod", &answer(FIRST, POD), Reason::SERVICE_FLOW_EXPIRED, IN);
+    drops(
+        &trial,
+        "from_pod",
+        &answer(FIRST, POD),
+        Reason::SERVICE_FLOW_EXPIRED,
+        IN,
+    );
     run(&trial, "from_pod", &call(VIP, CLIENT_PORT, ACK));
-    expect_ends(&run(&trial, "from_pod", &answer(FIRST, POD)), (VIP, PORT), (POD, CLIENT_PORT)).unwrap();
+    expect_ends(
+        &run(&trial, "from_pod", &answer(FIRST, POD)),
+        (VIP, PORT),
+        (POD, CLIENT_PORT),
+    )
+    .unwrap();
     // Missing tail calls.
     for (step, frame, direction) in [
         (Step::PodReply, answer(FIRST, POD), IN),
@@ -151,7 +225,13 @@ fn packets_to_unusable_services_are_dropped_with_a_reason() {
         (Step::PodDnat, call(VIP, CLIENT_PORT, ACK), OUT),
     ] {
         trial.remove_step(step).unwrap();
-        drops(&trial, "from_pod", &frame, Reason::MISSED_TAIL_CALL, direction);
+        drops(
+            &trial,
+            "from_pod",
+            &frame,
+            Reason::MISSED_TAIL_CALL,
+            direction,
+        );
     }
 }
 
@@ -176,16 +256,20 @@ fn replies_from_everywhere_come_from_the_service() {
     if !met(&[Requirement::Ebpf]) {
         return;
     }
-    for (program, backend) in
-        [("from_overlay", FAR), ("from_uplink", WORLD), ("to_pod", WORLD), ("from_pod", FIRST)]
-    {
+    for (program, backend) in [
+        ("from_overlay", FAR),
+        ("from_uplink", WORLD),
+        ("to_pod", WORLD),
+        ("from_pod", FIRST),
+    ] {
         let mut trial = node(Build::Trial(None));
         serve(&mut trial, VIP, &[backend.into()]);
         let sent = run(&trial, "from_pod", &call(VIP, CLIENT_PORT, SYN));
         expect_ends(&sent, (POD, CLIENT_PORT), (backend, BACKEND_PORT)).unwrap();
         let answered = run(&trial, program, &answer(backend, POD));
-        expect_ends(&answered, (VIP, PORT), (POD, CLIENT_PORT))
-            .unwrap_or_else(|difference| panic!("{program}: {difference} {:?}", trial.maps.counts()));
+        expect_ends(&answered, (VIP, PORT), (POD, CLIENT_PORT)).unwrap_or_else(|difference| {
+            panic!("{program}: {difference} {:?}", trial.maps.counts())
+        });
     }
 }
 
@@ -204,11 +288,22 @@ fn icmp_errors_quote_the_service_that_the_pod_called() {
     }
     let mut trial = node(Build::Released);
     serve(&mut trial, VIP, &[FAR.into()]);
-    let last_hop = Ip { ttl: 1, ..Ip::new(POD, VIP, TCP) };
-    let expired = run(&trial, "from_pod", &last_hop.frame(&packets::tcp(CLIENT_PORT, PORT, SYN, b"")));
+    let last_hop = Ip {
+        ttl: 1,
+        ..Ip::new(POD, VIP, TCP)
+    };
+    let expired = run(
+        &trial,
+        "from_pod",
+        &last_hop.frame(&packets::tcp(CLIENT_PORT, PORT, SYN, b"")),
+    );
     assert_eq!(quoted(&expired.frame), (VIP, PORT));
     let large = packets::tcp(CLIENT_PORT, PORT, SYN, &[0; trial::OVERLAY_MTU as usize]);
-    let large = Ip { fragment: DONT_FRAGMENT, ..Ip::new(POD, VIP, TCP) }.frame(&large);
+    let large = Ip {
+        fragment: DONT_FRAGMENT,
+        ..Ip::new(POD, VIP, TCP)
+    }
+    .frame(&large);
     assert_eq!(quoted(&run(&trial, "from_pod", &large).frame), (VIP, PORT));
     let counts = [Reason::TTL_EXCEEDED, Reason::FRAGMENTATION_NEEDED]
         .map(|reason| trial.maps.count(reason, OUT).unwrap().packets);

@@ -65,38 +65,64 @@ impl Mesh {
         changes: &Changes,
         cluster_ips: &BTreeSet<IpPrefix>,
     ) -> Vec<NodeChange> {
-        let mut before: BTreeMap<_, _> =
-            changes.nodes.iter().map(|name| (name.clone(), topology.node(name).cloned())).collect();
+        let mut before: BTreeMap<_, _> = changes
+            .nodes
+            .iter()
+            .map(|name| (name.clone(), topology.node(name).cloned()))
+            .collect();
         let records = changes.nodes.iter().map(|name| {
             let records = self.records_of(&name.cluster);
-            (name, records.and_then(|records| records.id().zip(records.nodes().get(&name.node))))
+            (
+                name,
+                records.and_then(|records| records.id().zip(records.nodes().get(&name.node))),
+            )
         });
         let updated = topology.replace_services(cluster_ips, self.service_addresses());
-        if updated.and_then(|()| topology.replace_nodes(&records.collect::<Vec<_>>())).is_none() {
+        if updated
+            .and_then(|()| topology.replace_nodes(&records.collect::<Vec<_>>()))
+            .is_none()
+        {
             let old = std::mem::replace(topology, self.topology());
             for node in old.nodes().chain(topology.nodes()) {
-                before.entry(node.name.clone()).or_insert_with(|| old.node(&node.name).cloned());
+                before
+                    .entry(node.name.clone())
+                    .or_insert_with(|| old.node(&node.name).cloned());
             }
         }
-        let changed = before.into_iter().filter(|(name, before)| before.as_ref() != topology.node(name));
+        let changed = before
+            .into_iter()
+            .filter(|(name, before)| before.as_ref() != topology.node(name));
         changed
-            .map(|(name, before)| NodeChange { after: topology.node(&name).cloned(), name, before })
+            .map(|(name, before)| NodeChange {
+                after: topology.node(&name).cloned(),
+                name,
+                before,
+            })
             .collect()
     }
 
     /// The addresses in `cidr` that have a record in any cluster.
     fn addresses_within(&self, cidr: IpPrefix) -> impl Iterator<Item = IpAddr> {
         let peers = self.block_users.within(Range::prefix(cidr)).into_iter();
-        let clusters = peers.filter_map(|cluster| self.records_of(cluster)).chain([&self.own]);
+        let clusters = peers
+            .filter_map(|cluster| self.records_of(cluster))
+            .chain([&self.own]);
         clusters.flat_map(move |records| records.addresses_within(cidr))
     }
 
     /// The cluster IPs that services have got or lost.
     fn changed_cluster_ips(&self, changes: &Changes) -> BTreeSet<IpPrefix> {
-        let services =
-            changes.redefined.iter().map(|(name, before)| [before.as_ref(), self.services.get(name)]);
-        let addresses = services.map(|both| both.map(|service| service.map(|service| &service.addresses)));
-        let addresses = addresses.filter(|[before, after]| before != after).flatten().flatten().flatten();
+        let services = changes
+            .redefined
+            .iter()
+            .map(|(name, before)| [before.as_ref(), self.services.get(name)]);
+        let addresses =
+            services.map(|both| both.map(|service| service.map(|service| &service.addresses)));
+        let addresses = addresses
+            .filter(|[before, after]| before != after)
+            .flatten()
+            .flatten()
+            .flatten();
         addresses.map(|address| IpPrefix::host(*address)).collect()
     }
 
@@ -105,7 +131,10 @@ impl Mesh {
         &mut self,
         nodes: &[NodeChange],
         actual: &MapContents,
-        Difference { desired, actual: part }: &mut Difference,
+        Difference {
+            desired,
+            actual: part,
+        }: &mut Difference,
     ) -> Option<()> {
         if !self.last_pass.node_problems.is_empty() {
             return None;
@@ -116,18 +145,26 @@ impl Mesh {
             return None;
         }
         part.encrypted.extend(self.encrypted_entries(before()));
-        part.nodes.extend(self.with_numbers(before()).map(|(number, node)| (number, self.node_entry(node))));
+        part.nodes.extend(
+            self.with_numbers(before())
+                .map(|(number, node)| (number, self.node_entry(node))),
+        );
         // As in a computation of everything, the nodes of this cluster come first.
         let (local, others): (Vec<_>, Vec<_>) =
             after().partition(|node| node.name.cluster == self.local.cluster);
         for node in local.into_iter().chain(others) {
-            desired.nodes.insert(self.numbers.add(node)?, self.node_entry(node));
+            desired
+                .nodes
+                .insert(self.numbers.add(node)?, self.node_entry(node));
         }
         desired.encrypted.extend(self.encrypted_entries(after()));
         for gone in nodes.iter().filter(|change| change.after.is_none()) {
             self.numbers.release(&gone.name);
         }
-        if nodes.iter().any(|change| change.name.cluster == self.local.cluster) {
+        if nodes
+            .iter()
+            .any(|change| change.name.cluster == self.local.cluster)
+        {
             desired.services = self.node_marks(after(), &actual.services);
             part.services = self.node_marks(before(), &actual.services);
         }
@@ -139,8 +176,13 @@ impl Mesh {
         let mut hosts: BTreeMap<&ClusterName, BTreeSet<IpAddr>> = BTreeMap::new();
         let mut cidrs: BTreeSet<IpPrefix> = BTreeSet::new();
         for node in nodes.iter().flat_map(NodeChange::versions) {
-            hosts.entry(&node.name.cluster).or_default().extend(node.underlay_addresses());
-            changes.addresses.extend(node.underlay_addresses().chain(node.overlay_addresses()));
+            hosts
+                .entry(&node.name.cluster)
+                .or_default()
+                .extend(node.underlay_addresses());
+            changes
+                .addresses
+                .extend(node.underlay_addresses().chain(node.overlay_addresses()));
             cidrs.extend(&node.pod_cidrs);
             cidrs.extend(node.underlay_addresses().map(IpPrefix::host));
         }
@@ -148,12 +190,19 @@ impl Mesh {
         let covered = ranges_of(&cidrs);
         for (cluster, hosts) in hosts {
             let pods = self.records_of(cluster).into_iter().flat_map(Records::ips);
-            let pods = pods.filter(|(_, owner)| owner.host.is_some_and(|host| hosts.contains(&host)));
-            cidrs.extend(pods.map(|(ip, _)| ip.covered()).filter(|pod| !covered.contains(pod.network())));
+            let pods =
+                pods.filter(|(_, owner)| owner.host.is_some_and(|host| hosts.contains(&host)));
+            cidrs.extend(
+                pods.map(|(ip, _)| ip.covered())
+                    .filter(|pod| !covered.contains(pod.network())),
+            );
         }
         // A service at the address of a changed node may get or lose reserved ports.
         let ranges = ranges_of(&cidrs);
-        changes.all_services |= self.services_in_maps.addresses().any(|address| ranges.contains(address));
+        changes.all_services |= self
+            .services_in_maps
+            .addresses()
+            .any(|address| ranges.contains(address));
         changes.policies = true;
         cidrs
     }
@@ -161,12 +210,18 @@ impl Mesh {
     fn add_services_with_moved_backends(&self, changes: &mut Changes) {
         let moved = ranges_of(&changes.moved);
         let local = self.services.iter();
-        let local = local.filter(|(_, service)| service.all_backends().any(|(ip, _)| moved.contains(*ip)));
-        let remote = self.peers.values().flat_map(|peer| peer.records.services_with_backends_in(&moved));
+        let local =
+            local.filter(|(_, service)| service.all_backends().any(|(ip, _)| moved.contains(*ip)));
+        let remote = self
+            .peers
+            .values()
+            .flat_map(|peer| peer.records.services_with_backends_in(&moved));
         changes.services.extend(local.map(|(name, _)| name.clone()));
         for name in remote {
             changes.policies |= self.policies.refer_to(name);
-            changes.services.insert(crate::mesh::changes::local_name(&self.services, name).clone());
+            changes
+                .services
+                .insert(crate::mesh::changes::local_name(&self.services, name).clone());
         }
     }
 }

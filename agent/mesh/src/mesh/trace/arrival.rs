@@ -18,7 +18,11 @@ impl Mesh {
         request: Option<&Request>,
     ) -> Vec<Step> {
         let (packet, mut steps) = (&to_host_port(maps, self.ports, *packet), Vec::new());
-        let FirstPacket { source, destination, .. } = *packet;
+        let FirstPacket {
+            source,
+            destination,
+            ..
+        } = *packet;
         let names = self.address_names(&[IpAddr::from(source)].into());
         let client = Named(names.values().next(), source);
         let sender = match packet.sender(maps, arrival, self.identity_bits()) {
@@ -48,30 +52,41 @@ impl Mesh {
             }
             _ => {
                 let text = format!("the node has no pod with the address {address}");
-                let advice = "wait until the pod is ready; if it is, look at the log of the node's agent";
-                Step::failed(StepKind::Ingress, Some(Reason::UNKNOWN_TARGET), text, advice)
+                let advice =
+                    "wait until the pod is ready; if it is, look at the log of the node's agent";
+                Step::failed(
+                    StepKind::Ingress,
+                    Some(Reason::UNKNOWN_TARGET),
+                    text,
+                    advice,
+                )
             }
         });
-        steps.extend(
-            endpoint.iter().flat_map(|endpoint| {
-                self.proxy_steps((endpoint, Direction::Ingress), packet, sender, request)
-            }),
-        );
+        steps.extend(endpoint.iter().flat_map(|endpoint| {
+            self.proxy_steps((endpoint, Direction::Ingress), packet, sender, request)
+        }));
         steps
     }
 
     fn unknown_sender(&self, packet: &FirstPacket, arrival: Arrival, reason: Reason) -> Step {
         let source = IpAddr::from(packet.source);
         let text = match arrival {
-            Arrival::Tunnel { source: node, identity } => {
+            Arrival::Tunnel {
+                source: node,
+                identity,
+            } => {
                 let node = IpAddr::from(node);
                 if reason == Reason::INVALID_IDENTITY {
-                    format!("the node knows {source} as an address that cannot have the identity {identity}")
+                    format!(
+                        "the node knows {source} as an address that cannot have the identity {identity}"
+                    )
                 } else {
                     format!("the node does not know that {source} belongs to the node at {node}")
                 }
             }
-            Arrival::SameNode | Arrival::Underlay => format!("{source} is an address of the node itself"),
+            Arrival::SameNode | Arrival::Underlay => {
+                format!("{source} is an address of the node itself")
+            }
         };
         let advice = format!(
             "check that the clusters are connected and synced: clusterctl status {}",
@@ -82,14 +97,25 @@ impl Mesh {
 }
 
 /// Returns the packet that a pod gets, if this one is for its host port. Host policies do not see it.
-fn to_host_port(maps: &impl LiveMaps, ports: crate::PortSettings, packet: FirstPacket) -> FirstPacket {
+fn to_host_port(
+    maps: &impl LiveMaps,
+    ports: crate::PortSettings,
+    packet: FirstPacket,
+) -> FirstPacket {
     let is_for_node = identity_of(maps, &packet.destination) == identity::HOST;
-    let service =
-        service_at((maps, ports), packet.destination, packet.port, packet.protocol).filter(|_| is_for_node);
+    let service = service_at(
+        (maps, ports),
+        packet.destination,
+        packet.port,
+        packet.protocol,
+    )
+    .filter(|_| is_for_node);
     match service.as_ref().map(|service| &service.backends[..]) {
-        Some([pod]) if maps.endpoint(&pod.address).is_some() => {
-            FirstPacket { destination: pod.address, port: u16::from_be_bytes(pod.port), ..packet }
-        }
+        Some([pod]) if maps.endpoint(&pod.address).is_some() => FirstPacket {
+            destination: pod.address,
+            port: u16::from_be_bytes(pod.port),
+            ..packet
+        },
         _ => packet,
     }
 }

@@ -8,7 +8,8 @@ use landbridge_bpf_maps::{Address, Direction, Reason, identity};
 use super::destination::Targets;
 use super::first_packet::{Route, identity_of};
 use super::{
-    Arrival, Departure, Destination, FirstPacket, LiveMaps, Named, Question, Sender, Step, StepKind, Way,
+    Arrival, Departure, Destination, FirstPacket, LiveMaps, Named, Question, Sender, Step,
+    StepKind, Way,
 };
 use crate::policy::port_text;
 use crate::{AddressName, Mesh, NodeRef};
@@ -39,9 +40,16 @@ impl Mesh {
         let (steps, targets) = self.resolve_destination(maps, question);
         let all = targets.len();
         let targets = self.most_different(targets);
-        let ways: Vec<_> =
-            targets.iter().map(|target| self.way(maps, is_direct, question, *target)).collect();
-        Departure { steps, omitted: all - ways.len(), ways, next_hops: self.next_hops(question) }
+        let ways: Vec<_> = targets
+            .iter()
+            .map(|target| self.way(maps, is_direct, question, *target))
+            .collect();
+        Departure {
+            steps,
+            omitted: all - ways.len(),
+            ways,
+            next_hops: self.next_hops(question),
+        }
     }
 
     /// Selects the targets to examine: first one of each node, then another one of each, and so on.
@@ -53,13 +61,19 @@ impl Mesh {
         // Backends are sorted by address, so that those of a node follow each other.
         let interval = targets.len().div_ceil(SAMPLE_LEN);
         let numbered = targets.into_iter().step_by(interval).map(|target| {
-            let of_node = seen.entry(self.node_of_address(target.0.into())).or_default();
+            let of_node = seen
+                .entry(self.node_of_address(target.0.into()))
+                .or_default();
             *of_node += 1;
             (*of_node, target)
         });
         let mut numbered: Vec<_> = numbered.collect();
         numbered.sort_unstable();
-        numbered.into_iter().take(MAX_WAYS).map(|(_, target)| target).collect()
+        numbered
+            .into_iter()
+            .take(MAX_WAYS)
+            .map(|(_, target)| target)
+            .collect()
     }
 
     fn way(
@@ -75,14 +89,23 @@ impl Mesh {
             (protocol, port) => (protocol, port),
         };
         let mut way = Way {
-            packet: FirstPacket { source: Address::default(), destination, protocol, port },
+            packet: FirstPacket {
+                source: Address::default(),
+                destination,
+                protocol,
+                port,
+            },
             receiver: self.address_names(&[address].into()).into_values().next(),
             node: self.node_of_address(address),
             steps: Vec::new(),
             arrival: None,
         };
-        let (is_of_pod, is_encrypted) = (question.sender != Sender::Node, self.is_encrypted(address));
-        let route = match way.packet.route(maps, is_direct && !is_encrypted, is_of_pod) {
+        let (is_of_pod, is_encrypted) =
+            (question.sender != Sender::Node, self.is_encrypted(address));
+        let route = match way
+            .packet
+            .route(maps, is_direct && !is_encrypted, is_of_pod)
+        {
             Ok(Route::Outside) if is_encrypted && is_of_pod => Ok(Route::Tunnel(destination)),
             Ok(Route::Outside) if self.is_guarded(address) => Err(Reason::UNENCRYPTED),
             route => route,
@@ -90,21 +113,32 @@ impl Mesh {
         let Some(source) = self.source_address(&question.sender, address, route.ok()) else {
             let family = if address.is_ipv4() { "IPv4" } else { "IPv6" };
             let text = format!("the sender has no {family} address, and {address} is one");
-            way.steps.push(Step::failed(StepKind::Source, None, text, "use an address of the other family"));
+            way.steps.push(Step::failed(
+                StepKind::Source,
+                None,
+                text,
+                "use an address of the other family",
+            ));
             return way;
         };
         way.packet.source = Address::from(source);
         if source == address {
-            way.steps.push(Step::passed(StepKind::Route, "the pod connects to itself".to_owned()));
+            way.steps.push(Step::passed(
+                StepKind::Route,
+                "the pod connects to itself".to_owned(),
+            ));
             return way;
         }
         let mut own_identity = identity::REMOTE_NODE;
         if let Sender::Pod(pod) = &question.sender {
             let Some(endpoint) = maps.endpoint(&way.packet.source) else {
-                let text = format!("the node has not yet pod {pod} in its BPF maps, and drops its packets");
+                let text = format!(
+                    "the node has not yet pod {pod} in its BPF maps, and drops its packets"
+                );
                 let advice = format!("clusterctl status {}", self.local.cluster);
                 let reason = Some(Reason::INVALID_SOURCE);
-                way.steps.push(Step::failed(StepKind::Source, reason, text, advice));
+                way.steps
+                    .push(Step::failed(StepKind::Source, reason, text, advice));
                 return way;
             };
             own_identity = endpoint.identity;
@@ -112,7 +146,9 @@ impl Mesh {
                 let peer = identity_of(maps, &destination);
                 let sender = (pod, &endpoint);
                 let (peer, query) = match &question.destination {
-                    Destination::Host(name, _) => self.name_step(maps, sender, &way.packet, name, peer),
+                    Destination::Host(name, _) => {
+                        self.name_step(maps, sender, &way.packet, name, peer)
+                    }
                     _ => (peer, None),
                 };
                 way.steps.extend(query);
@@ -150,14 +186,17 @@ impl Mesh {
         way.arrival = match route {
             Ok(Route::SameNode) => Some(Arrival::SameNode),
             Ok(Route::Direct) => Some(Arrival::Underlay),
-            Ok(Route::Tunnel(_)) => self
-                .this_node()
-                .map(|node| Arrival::Tunnel { source: Address::from(node.underlay), identity: own_identity }),
+            Ok(Route::Tunnel(_)) => self.this_node().map(|node| Arrival::Tunnel {
+                source: Address::from(node.underlay),
+                identity: own_identity,
+            }),
             Ok(Route::Outside) if matches!(way.receiver, Some(AddressName::Node(_))) => {
                 if !is_direct && way.steps.iter().all(|step| step.obstacle.is_none()) {
                     // The node masquerades the packet.
-                    way.packet.source =
-                        self.source_address(&Sender::Node, address, None).unwrap_or(source).into();
+                    way.packet.source = self
+                        .source_address(&Sender::Node, address, None)
+                        .unwrap_or(source)
+                        .into();
                 }
                 Some(Arrival::Underlay)
             }
@@ -170,9 +209,18 @@ impl Mesh {
     fn prefilter_step(&self, address: IpAddr) -> Option<Step> {
         let prefilter = self.prefilter();
         let (name, cidr) = prefilter.find(address)?;
-        let text = format!("Prefilter {name} has {cidr}, so the nodes drop all packets from {address}");
-        let advice = format!("remove {cidr} from Prefilter {name} in cluster {}", self.local.cluster);
-        Some(Step::failed(StepKind::Prefilter, Some(Reason::PREFILTERED), text, advice))
+        let text =
+            format!("Prefilter {name} has {cidr}, so the nodes drop all packets from {address}");
+        let advice = format!(
+            "remove {cidr} from Prefilter {name} in cluster {}",
+            self.local.cluster
+        );
+        Some(Step::failed(
+            StepKind::Prefilter,
+            Some(Reason::PREFILTERED),
+            text,
+            advice,
+        ))
     }
 
     /// The address that a sender uses for a destination.
@@ -180,20 +228,35 @@ impl Mesh {
         let is_same_family = |address: &&IpAddr| address.is_ipv4() == to.is_ipv4();
         match sender {
             Sender::Pod(pod) => {
-                let of_pod = self.endpoints.iter().filter(|(_, endpoint)| endpoint.pod == *pod);
-                of_pod.map(|(address, _)| address).find(is_same_family).copied()
+                let of_pod = self
+                    .endpoints
+                    .iter()
+                    .filter(|(_, endpoint)| endpoint.pod == *pod);
+                of_pod
+                    .map(|(address, _)| address)
+                    .find(is_same_family)
+                    .copied()
             }
             Sender::Node => {
                 let node = self.this_node()?;
                 let is_to_pod = !matches!(route, Some(Route::Outside) | None);
-                let own = if is_to_pod && !node.routers.is_empty() { &node.routers } else { &node.internal };
+                let own = if is_to_pod && !node.routers.is_empty() {
+                    &node.routers
+                } else {
+                    &node.internal
+                };
                 own.iter().find(is_same_family).copied()
             }
         }
     }
 
     fn route_step(&self, way: &Way, route: Result<Route, Reason>) -> Step {
-        let FirstPacket { destination, protocol, port, .. } = way.packet;
+        let FirstPacket {
+            destination,
+            protocol,
+            port,
+            ..
+        } = way.packet;
         let address = IpAddr::from(destination);
         let receiver = Named(way.receiver.as_ref(), destination);
         let passed = |text: String| Step::passed(StepKind::Route, text);
@@ -207,8 +270,10 @@ impl Mesh {
                 "check that {node} runs, and that the network between the nodes forwards its packets{}",
                 match route {
                     _ if is_encrypted => " (WireGuard, UDP port 51871)".to_owned(),
-                    Ok(Route::Tunnel(_)) =>
-                        format!(" ({}, UDP port {})", self.ports.tunnel_protocol, self.ports.tunnel),
+                    Ok(Route::Tunnel(_)) => format!(
+                        " ({}, UDP port {})",
+                        self.ports.tunnel_protocol, self.ports.tunnel
+                    ),
                     _ => String::new(),
                 }
             );
@@ -217,18 +282,28 @@ impl Mesh {
         if let Some(node) = way.node.as_ref()
             && let Some(fault) = self.quality.degraded.get(node)
         {
-            let text =
-                format!("the path to node {node} is {}, so that connections may time out", fault.name());
+            let text = format!(
+                "the path to node {node} is {}, so that connections may time out",
+                fault.name()
+            );
             let advice = format!(
                 "look at the network between the nodes: clusterctl nodes {} -o wide",
                 self.local.cluster
             );
             return Step::failed(StepKind::Route, None, text, advice);
         }
-        let limit = way.node.as_ref().and_then(|node| self.path_mtus.get(&node.cluster));
-        let limit =
-            limit.map(|mtu| format!("; the path forwards packets of up to {mtu} bytes")).unwrap_or_default();
-        let node = way.node.as_ref().map(|node| format!("node {node}")).unwrap_or_default();
+        let limit = way
+            .node
+            .as_ref()
+            .and_then(|node| self.path_mtus.get(&node.cluster));
+        let limit = limit
+            .map(|mtu| format!("; the path forwards packets of up to {mtu} bytes"))
+            .unwrap_or_default();
+        let node = way
+            .node
+            .as_ref()
+            .map(|node| format!("node {node}"))
+            .unwrap_or_default();
         let encryption = match self.encryption.device {
             _ if !is_encrypted => "not encrypted".to_owned(),
             Some(device) => format!("encrypted with WireGuard ({})", device.name()),
@@ -240,15 +315,15 @@ impl Mesh {
                 "tunnel to {node} at {} for {receiver}, {encryption}{limit}",
                 IpAddr::from(underlay)
             )),
-            Ok(Route::Direct) => {
-                passed(format!("direct routing to {node} for {receiver}, {encryption}{limit}"))
-            }
-            Ok(Route::Outside) if matches!(way.receiver, Some(AddressName::Node(_))) => {
-                passed(format!("through the network of the nodes to {receiver}, not encrypted"))
-            }
-            Ok(Route::Outside) => {
-                passed(format!("{address} is outside of the mesh: the node's network forwards it"))
-            }
+            Ok(Route::Direct) => passed(format!(
+                "direct routing to {node} for {receiver}, {encryption}{limit}"
+            )),
+            Ok(Route::Outside) if matches!(way.receiver, Some(AddressName::Node(_))) => passed(
+                format!("through the network of the nodes to {receiver}, not encrypted"),
+            ),
+            Ok(Route::Outside) => passed(format!(
+                "{address} is outside of the mesh: the node's network forwards it"
+            )),
             Err(Reason::NO_SERVICE_BACKEND) => {
                 let text = match &way.receiver {
                     Some(AddressName::Service(service)) => {
@@ -257,7 +332,12 @@ impl Mesh {
                     _ => format!("{address} is in a service CIDR, but no service has it"),
                 };
                 let advice = "call a port that the Service declares".to_owned();
-                Step::failed(StepKind::Route, Some(Reason::NO_SERVICE_BACKEND), text, advice)
+                Step::failed(
+                    StepKind::Route,
+                    Some(Reason::NO_SERVICE_BACKEND),
+                    text,
+                    advice,
+                )
             }
             Err(Reason::UNENCRYPTED) => {
                 let text = format!(

@@ -19,11 +19,18 @@ pub(super) type Targets = Vec<(Address, u16)>;
 pub(super) type Resolved = (Vec<Step>, Targets);
 
 fn fail(reason: Option<Reason>, text: String, advice: impl Into<String>) -> Resolved {
-    (vec![Step::failed(StepKind::Destination, reason, text, advice)], Targets::new())
+    (
+        vec![Step::failed(StepKind::Destination, reason, text, advice)],
+        Targets::new(),
+    )
 }
 
 impl Mesh {
-    pub(super) fn resolve_destination(&self, maps: &impl LiveMaps, question: &Question) -> Resolved {
+    pub(super) fn resolve_destination(
+        &self,
+        maps: &impl LiveMaps,
+        question: &Question,
+    ) -> Resolved {
         let own = &self.local.cluster;
         match &question.destination {
             Destination::Address(address) | Destination::Host(_, address) => {
@@ -34,18 +41,28 @@ impl Mesh {
             }
             Destination::Pod { cluster, pod } => match self.pod_address(cluster, pod) {
                 Some(address) => self.at_address(maps, question, address, None),
-                None if cluster != own && !self.peers.contains_key(cluster) => self.not_connected(cluster),
+                None if cluster != own && !self.peers.contains_key(cluster) => {
+                    self.not_connected(cluster)
+                }
                 None => {
                     let text = format!("the node knows no address of pod {cluster}/{pod}");
                     let advice = format!(
                         "check that the pod runs{}: clusterctl status {own}",
-                        if cluster == own { "" } else { ", and that its cluster is synced" }
+                        if cluster == own {
+                            ""
+                        } else {
+                            ", and that its cluster is synced"
+                        }
                     );
                     fail(None, text, advice)
                 }
             },
             Destination::Node(node) => {
-                match self.last_topology.as_ref().and_then(|topology| topology.node(node)) {
+                match self
+                    .last_topology
+                    .as_ref()
+                    .and_then(|topology| topology.node(node))
+                {
                     Some(found) => self.at_address(maps, question, found.underlay, None),
                     None if node.cluster != *own && !self.peers.contains_key(&node.cluster) => {
                         self.not_connected(&node.cluster)
@@ -67,9 +84,16 @@ impl Mesh {
     }
 
     /// Returns an address of a pod, IPv4 first.
-    pub(super) fn pod_address(&self, cluster: &ClusterName, pod: &NamespacedName) -> Option<IpAddr> {
+    pub(super) fn pod_address(
+        &self,
+        cluster: &ClusterName,
+        pod: &NamespacedName,
+    ) -> Option<IpAddr> {
         if *cluster == self.local.cluster {
-            let here = self.endpoints.iter().filter(|(_, endpoint)| endpoint.pod == *pod);
+            let here = self
+                .endpoints
+                .iter()
+                .filter(|(_, endpoint)| endpoint.pod == *pod);
             if let Some(address) = here.map(|(address, _)| *address).min() {
                 return Some(address);
             }
@@ -98,19 +122,32 @@ impl Mesh {
             _ => None,
         });
         let at = format!("{} {}", IpAddr::from(address), port_text(protocol, port));
-        let title = name.as_ref().map_or_else(|| at.clone(), |name| format!("service {name} at {at}"));
+        let title = name
+            .as_ref()
+            .map_or_else(|| at.clone(), |name| format!("service {name} at {at}"));
         let id = cluster.and_then(|cluster| self.cluster_id(cluster));
         let is_wanted = |backend: &&Backend| cluster.is_none() || id == Some(backend.cluster);
         let wanted: Vec<&Backend> = found.backends.iter().filter(is_wanted).collect();
         if wanted.is_empty() {
-            let (text, advice) = self.why_no_backends(name.as_ref(), cluster, !found.backends.is_empty());
-            let reason = found.backends.is_empty().then_some(Reason::NO_SERVICE_BACKEND);
+            let (text, advice) =
+                self.why_no_backends(name.as_ref(), cluster, !found.backends.is_empty());
+            let reason = found
+                .backends
+                .is_empty()
+                .then_some(Reason::NO_SERVICE_BACKEND);
             return (
-                vec![Step::failed(StepKind::Service, reason, format!("{title} {text}"), advice)],
+                vec![Step::failed(
+                    StepKind::Service,
+                    reason,
+                    format!("{title} {text}"),
+                    advice,
+                )],
                 Targets::new(),
             );
         }
-        let targets = wanted.iter().map(|backend| (backend.address, u16::from_be_bytes(backend.port)));
+        let targets = wanted
+            .iter()
+            .map(|backend| (backend.address, u16::from_be_bytes(backend.port)));
         let text = format!("{title} has {}", self.count_backends(&wanted));
         let mut steps = vec![Step::passed(StepKind::Service, text)];
         if found.settings.is_per_request && question.sender != Sender::Node {
@@ -135,8 +172,9 @@ impl Mesh {
             return self.not_connected(other);
         }
         let Some(service) = self.services.get(name) else {
-            let text =
-                format!("cluster {own} has no service {name}, by which its pods could call the backends");
+            let text = format!(
+                "cluster {own} has no service {name}, by which its pods could call the backends"
+            );
             let advice = format!(
                 "create Service {name} in cluster {own}, with the annotation service.cilium.io/global: \"true\""
             );
@@ -153,9 +191,14 @@ impl Mesh {
         if let Some(other) = cluster.filter(|other| *other != own)
             && service.addresses.is_empty()
         {
-            let text =
-                format!("service {name} of cluster {own} has no backends of cluster {other}: it is headless");
-            return fail(None, text, format!("create Service {name} again, without `clusterIP: None`"));
+            let text = format!(
+                "service {name} of cluster {own} has no backends of cluster {other}: it is headless"
+            );
+            return fail(
+                None,
+                text,
+                format!("create Service {name} again, without `clusterIP: None`"),
+            );
         }
         let is_asked = |port: &&LocalPort| {
             question.port == 0 || protocol_numbers(port.protocol).contains(&question.protocol)
@@ -172,17 +215,30 @@ impl Mesh {
                 None => return undeclared_port(name, service, question),
             },
         };
-        let question = Question { port: port.port.get(), ..question.clone() };
-        let Some(address) = service.addresses.iter().min() else { return headless(name, service, port) };
+        let question = Question {
+            port: port.port.get(),
+            ..question.clone()
+        };
+        let Some(address) = service.addresses.iter().min() else {
+            return headless(name, service, port);
+        };
         let (steps, targets) = self.at_address(maps, &question, *address, cluster);
         if steps.is_empty() {
             // The port is declared, but the maps have no such service.
-            let is_about =
-                |problem: &&crate::Problem| problem.to_string().contains(&format!("service {name} "));
-            let reason = self.problems_of_maps().find(is_about).map(ToString::to_string);
-            let reason =
-                reason.unwrap_or_else(|| format!("the node has not yet service {name} in its BPF maps"));
-            return fail(Some(Reason::NO_SERVICE_BACKEND), reason, format!("clusterctl status {own}"));
+            let is_about = |problem: &&crate::Problem| {
+                problem.to_string().contains(&format!("service {name} "))
+            };
+            let reason = self
+                .problems_of_maps()
+                .find(is_about)
+                .map(ToString::to_string);
+            let reason = reason
+                .unwrap_or_else(|| format!("the node has not yet service {name} in its BPF maps"));
+            return fail(
+                Some(Reason::NO_SERVICE_BACKEND),
+                reason,
+                format!("clusterctl status {own}"),
+            );
         }
         (steps, targets)
     }
@@ -192,9 +248,18 @@ impl Mesh {
         let mut clusters: Vec<u16> = backends.iter().map(|backend| backend.cluster).collect();
         clusters.sort_unstable();
         let by_cluster = clusters.chunk_by(|a, b| a == b);
-        let parts = by_cluster
-            .map(|same| format!("{} in cluster {}", same.len(), self.cluster_name(u32::from(same[0]))));
-        let number = if backends.len() == 1 { "1 backend" } else { &format!("{} backends", backends.len()) };
+        let parts = by_cluster.map(|same| {
+            format!(
+                "{} in cluster {}",
+                same.len(),
+                self.cluster_name(u32::from(same[0]))
+            )
+        });
+        let number = if backends.len() == 1 {
+            "1 backend"
+        } else {
+            &format!("{} backends", backends.len())
+        };
         format!("{number}: {}", parts.collect::<Vec<_>>().join(", "))
     }
 
@@ -206,8 +271,11 @@ impl Mesh {
     /// Returns the name of the cluster with an ID, or the ID if it is unknown.
     pub fn cluster_name(&self, id: u32) -> String {
         let mut clusters = self.clusters();
-        let found =
-            clusters.find(|(_, records)| records.id().is_some_and(|known| u32::from(known.get()) == id));
+        let found = clusters.find(|(_, records)| {
+            records
+                .id()
+                .is_some_and(|known| u32::from(known.get()) == id)
+        });
         found.map_or_else(|| format!("with ID {id}"), |(name, _)| name.to_string())
     }
 
@@ -219,17 +287,25 @@ impl Mesh {
     /// Returns the node of an address, if it belongs to the mesh.
     pub(super) fn node_of_address(&self, address: IpAddr) -> Option<NodeRef> {
         if self.endpoints.contains_key(&address) {
-            return Some(NodeRef { cluster: self.local.cluster.clone(), node: self.local.node.clone() });
+            return Some(NodeRef {
+                cluster: self.local.cluster.clone(),
+                node: self.local.node.clone(),
+            });
         }
         let topology = self.last_topology.as_ref()?;
         self.clusters().find_map(|(cluster, records)| {
-            node_of(topology, cluster, records, address).ok().flatten().cloned()
+            node_of(topology, cluster, records, address)
+                .ok()
+                .flatten()
+                .cloned()
         })
     }
 }
 
 pub(super) fn global_advice(service: &NamespacedName, cluster: &ClusterName) -> String {
-    format!("add the annotation service.cilium.io/global: \"true\" to Service {service} in cluster {cluster}")
+    format!(
+        "add the annotation service.cilium.io/global: \"true\" to Service {service} in cluster {cluster}"
+    )
 }
 
 fn undeclared_port(name: &NamespacedName, service: &LocalService, question: &Question) -> Resolved {
@@ -254,17 +330,29 @@ fn headless(name: &NamespacedName, service: &LocalService, port: &LocalPort) -> 
         let text = format!("service {name} has no ready pod, and no address of its own");
         return fail(None, text, format!("look at the pods of Service {name}"));
     }
-    let text = format!("service {name} has no address of its own; its clients connect to one of its pods");
+    let text =
+        format!("service {name} has no address of its own; its clients connect to one of its pods");
     (vec![Step::passed(StepKind::Service, text)], targets)
 }
 
 fn ports(service: &LocalService) -> String {
     let port = |port: &LocalPort| {
-        let protocol =
-            if port.protocol == Protocol::Any { String::new() } else { format!("/{}", port.protocol) };
-        let name = if port.name.is_empty() { String::new() } else { format!(" ({})", port.name) };
+        let protocol = if port.protocol == Protocol::Any {
+            String::new()
+        } else {
+            format!("/{}", port.protocol)
+        };
+        let name = if port.name.is_empty() {
+            String::new()
+        } else {
+            format!(" ({})", port.name)
+        };
         format!("{}{protocol}{name}", port.port)
     };
     let ports: Vec<_> = service.ports.iter().map(port).collect();
-    if ports.is_empty() { "none".to_owned() } else { ports.join(", ") }
+    if ports.is_empty() {
+        "none".to_owned()
+    } else {
+        ports.join(", ")
+    }
 }

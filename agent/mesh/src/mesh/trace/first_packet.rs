@@ -8,7 +8,8 @@ use landbridge_bpf_maps::{
 };
 use landbridge_bpf_verdict::packet::{IcmpKind, protocol, tcp};
 use landbridge_bpf_verdict::{
-    Connections, ConntrackStatus, Flow, Fragments, Ipcache, Rules, admit, host, ipcache_entry, sender,
+    Connections, ConntrackStatus, Flow, Fragments, Ipcache, Rules, admit, host, ipcache_entry,
+    sender,
 };
 
 use crate::{PortSettings, ServiceSpec};
@@ -92,7 +93,13 @@ impl<M> Connections for ForNewConnection<'_, M> {
         None
     }
 
-    fn update_connection_as(&self, _: &ConnectionKey, _: u8, _: u32, _: u64) -> Option<ConntrackStatus> {
+    fn update_connection_as(
+        &self,
+        _: &ConnectionKey,
+        _: u8,
+        _: u32,
+        _: u64,
+    ) -> Option<ConntrackStatus> {
         None
     }
 
@@ -115,7 +122,12 @@ impl<M> Fragments for ForNewConnection<'_, M> {
 
 impl FirstPacket {
     fn flow(&self) -> Flow {
-        let Self { source, destination, protocol, port } = *self;
+        let Self {
+            source,
+            destination,
+            protocol,
+            port,
+        } = *self;
         let port = port.to_be_bytes();
         let [_, kind] = port;
         let is_icmp = matches!(protocol, protocol::ICMP | protocol::ICMP6);
@@ -125,13 +137,25 @@ impl FirstPacket {
             origin: source,
             destination_port: if is_icmp { [0; 2] } else { port },
             // If a rule requires mTLS, the client's proxy opens the connection.
-            source_port: if protocol == protocol::TCP { Proxy::FIRST_PORT.to_be_bytes() } else { [0; 2] },
+            source_port: if protocol == protocol::TCP {
+                Proxy::FIRST_PORT.to_be_bytes()
+            } else {
+                [0; 2]
+            },
             policy_port: port,
             protocol,
             policy_protocol: protocol,
             version: if destination.is_ipv4() { 4 } else { 6 },
-            tcp_flags: if protocol == protocol::TCP { tcp::SYN } else { 0 },
-            icmp_kind: if is_icmp { IcmpKind::of(protocol, kind) } else { IcmpKind::OTHER },
+            tcp_flags: if protocol == protocol::TCP {
+                tcp::SYN
+            } else {
+                0
+            },
+            icmp_kind: if is_icmp {
+                IcmpKind::of(protocol, kind)
+            } else {
+                IcmpKind::OTHER
+            },
             ..Flow::default()
         }
     }
@@ -161,7 +185,15 @@ impl FirstPacket {
         peer: u32,
         shift: u32,
     ) -> Result<bool, Reason> {
-        let status = admit(&ForNewConnection(maps), endpoint, direction, &mut self.flow(), peer, 0, shift)?;
+        let status = admit(
+            &ForNewConnection(maps),
+            endpoint,
+            direction,
+            &mut self.flow(),
+            peer,
+            0,
+            shift,
+        )?;
         Ok(status.contains(ConntrackStatus::AUDITED))
     }
 
@@ -178,7 +210,9 @@ impl FirstPacket {
         if maps.endpoint(&self.destination).is_some() {
             return Ok(Route::SameNode);
         }
-        let Some(mut entry) = ipcache_entry(maps, &self.destination) else { return Ok(Route::Outside) };
+        let Some(mut entry) = ipcache_entry(maps, &self.destination) else {
+            return Ok(Route::Outside);
+        };
         if let Some(host) = maps
             .node_address(&self.destination)
             .filter(|host| host.has_policy != 0 && is_of_pod && !is_direct)
@@ -186,13 +220,23 @@ impl FirstPacket {
             entry.node = host.node;
         }
         match entry {
-            IpcacheEntry { identity: identity::UNKNOWN, .. } => Err(Reason::NO_SERVICE_BACKEND),
-            IpcacheEntry { identity: identity::HOST, .. } => Ok(Route::SameNode),
-            IpcacheEntry { node: NodeNumber::NONE, .. } => Ok(Route::Outside),
+            IpcacheEntry {
+                identity: identity::UNKNOWN,
+                ..
+            } => Err(Reason::NO_SERVICE_BACKEND),
+            IpcacheEntry {
+                identity: identity::HOST,
+                ..
+            } => Ok(Route::SameNode),
+            IpcacheEntry {
+                node: NodeNumber::NONE,
+                ..
+            } => Ok(Route::Outside),
             IpcacheEntry { .. } if is_direct => Ok(Route::Direct),
             IpcacheEntry { node, .. } => {
                 let node = maps.node(node).filter(|node| !node.underlay.is_none());
-                node.map(|node| Route::Tunnel(node.underlay)).ok_or(Reason::NO_TUNNEL_ENDPOINT)
+                node.map(|node| Route::Tunnel(node.underlay))
+                    .ok_or(Reason::NO_TUNNEL_ENDPOINT)
             }
         }
     }
@@ -201,11 +245,16 @@ impl FirstPacket {
     ///
     /// # Errors
     /// The reason of the BPF programs to drop a packet with a forged sender.
-    pub(super) fn sender(&self, maps: &impl LiveMaps, arrival: Arrival, shift: u32) -> Result<u32, Reason> {
+    pub(super) fn sender(
+        &self,
+        maps: &impl LiveMaps,
+        arrival: Arrival,
+        shift: u32,
+    ) -> Result<u32, Reason> {
         match arrival {
-            Arrival::SameNode => {
-                Ok(maps.endpoint(&self.source).map_or(identity::HOST, |sender| sender.identity))
-            }
+            Arrival::SameNode => Ok(maps
+                .endpoint(&self.source)
+                .map_or(identity::HOST, |sender| sender.identity)),
             Arrival::Tunnel { source, identity } => {
                 sender::check(maps, &self.source, &source, identity, shift).map(|()| identity)
             }
@@ -234,7 +283,12 @@ pub(super) fn service_at(
     port: u16,
     protocol: u8,
 ) -> Option<ServiceSpec> {
-    let key = ServiceKey { address, port: port.to_be_bytes(), protocol, scope: ServiceKey::INTERNAL };
+    let key = ServiceKey {
+        address,
+        port: port.to_be_bytes(),
+        protocol,
+        scope: ServiceKey::INTERNAL,
+    };
     match maps.service(&key) {
         // This address stands for all nodes. A client that uses it means its own host.
         Some(_) if key.is_node_port() => None,
@@ -243,7 +297,8 @@ pub(super) fn service_at(
             let service = maps.service(&key.as_node_port())?;
             let is_for_this_node = service.settings.is_for_this_node;
             let mark = maps.service(&ServiceKey::node_address(address));
-            let is_marked = mark.is_some_and(|mark| !is_for_this_node || mark.settings.is_for_this_node);
+            let is_marked =
+                mark.is_some_and(|mark| !is_for_this_node || mark.settings.is_for_this_node);
             (is_marked || identity_of(maps, &address) == identity::HOST).then_some(service)
         }
         None => None,

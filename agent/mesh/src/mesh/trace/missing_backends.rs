@@ -16,7 +16,10 @@ impl Mesh {
     ) -> (String, String) {
         let found = name.and_then(|name| Some((name, self.services.get(name)?)));
         let Some((name, service)) = found else {
-            return ("has no backend".to_owned(), "look at the pods of the service".to_owned());
+            return (
+                "has no backend".to_owned(),
+                "look at the pods of the service".to_owned(),
+            );
         };
         let other_ports = self.problems_of_maps().find(|problem| {
             matches!(problem, Problem::OtherPorts { service, cluster: other, .. }
@@ -31,18 +34,26 @@ impl Mesh {
         let own = &self.local.cluster;
         if let Some(cluster) = self.traffic.removed_in(name) {
             return (
-                format!("has no healthy backend: those in cluster {cluster} were drained with --force"),
-                format!("clusterctl status {own} lists what is drained, with the command to undo it"),
+                format!(
+                    "has no healthy backend: those in cluster {cluster} were drained with --force"
+                ),
+                format!(
+                    "clusterctl status {own} lists what is drained, with the command to undo it"
+                ),
             );
         }
         let text = format!("has no healthy backend: {}", local_backends(service, own));
-        let with_backends = self
-            .peers
-            .iter()
-            .find(|(_, peer)| peer.records.service(name).is_some_and(|service| service.backend_count() > 0));
+        let with_backends = self.peers.iter().find(|(_, peer)| {
+            peer.records
+                .service(name)
+                .is_some_and(|service| service.backend_count() > 0)
+        });
         let advice = match with_backends {
             Some((other, _)) if !service.global => {
-                format!("{}, to use the backends of cluster {other}", global_advice(name, own))
+                format!(
+                    "{}, to use the backends of cluster {other}",
+                    global_advice(name, own)
+                )
             }
             _ => format!("check the pods that Service {name} selects, and their readiness"),
         };
@@ -51,7 +62,11 @@ impl Mesh {
             format!(
                 ", and {} {} none",
                 clusters.join(", "),
-                if clusters.len() == 1 { "shares" } else { "share" }
+                if clusters.len() == 1 {
+                    "shares"
+                } else {
+                    "share"
+                }
             )
         } else {
             String::new()
@@ -65,8 +80,15 @@ impl Mesh {
         cluster: &ClusterName,
         has_others: bool,
     ) -> (String, String) {
-        let there = self.peers.get(cluster).and_then(|peer| peer.records.service(name));
-        let elsewhere = if has_others { "; clients use other clusters" } else { "" };
+        let there = self
+            .peers
+            .get(cluster)
+            .and_then(|peer| peer.records.service(name));
+        let elsewhere = if has_others {
+            "; clients use other clusters"
+        } else {
+            ""
+        };
         match there {
             None => (
                 format!(
@@ -83,7 +105,9 @@ impl Mesh {
             ),
             Some(_) if self.traffic.share(name, cluster, None) < Ramp::ALL => (
                 format!("does not use the backends of cluster {cluster}: it is drained{elsewhere}"),
-                format!("clusterctl status {cluster} lists what is drained, with the command to undo it"),
+                format!(
+                    "clusterctl status {cluster} lists what is drained, with the command to undo it"
+                ),
             ),
             Some(_) => (
                 format!("does not use the backends of cluster {cluster} now{elsewhere}"),
@@ -97,7 +121,10 @@ impl Mesh {
 
 fn local_backends(service: &LocalService, cluster: &ClusterName) -> String {
     let all = service.all_backends().count();
-    let ready = service.all_backends().filter(|(_, backend)| backend.ready).count();
+    let ready = service
+        .all_backends()
+        .filter(|(_, backend)| backend.ready)
+        .count();
     match (all, ready) {
         (0, _) => format!("it selects no pod of cluster {cluster}"),
         (1, 0) => format!("its only pod in cluster {cluster} is not ready"),

@@ -6,7 +6,9 @@ use landbridge_bpf_verdict::packet::protocol::UDP;
 use landbridge_kvstore_schema::{BackendPort, Gateway, ListenerProtocol, NamespacedName};
 
 use super::{Destination, Question, Sender, Step, StepKind};
-use crate::{Mesh, Request, RequestTarget, RouteEntry, RouteTable, RouteTables, RoutedRequest, changed_path};
+use crate::{
+    Mesh, Request, RequestTarget, RouteEntry, RouteTable, RouteTables, RoutedRequest, changed_path,
+};
 
 /// Number of backends of routes that are examined.
 const MAX_HOPS: usize = 8;
@@ -26,31 +28,52 @@ pub struct NextHop {
 impl Mesh {
     /// With a request, only its route counts. It has no headers.
     pub(super) fn next_hops(&self, question: &Question) -> Vec<NextHop> {
-        let Some(called) = self.called_port(question) else { return Vec::new() };
+        let Some(called) = self.called_port(question) else {
+            return Vec::new();
+        };
         let tables = RouteTables::new(&self.routing);
         let (target, authority) = match &question.request {
-            Some(Request::Http { method, host, target }) => (
+            Some(Request::Http {
+                method,
+                host,
+                target,
+            }) => (
                 RequestTarget::new(target).map(|target| (method, target.normal)),
                 host.clone().unwrap_or_default(),
             ),
             _ => (None, String::new()),
         };
-        let host = authority.split(':').next().unwrap_or_default().to_ascii_lowercase();
+        let host = authority
+            .split(':')
+            .next()
+            .unwrap_or_default()
+            .to_ascii_lowercase();
         let request = target.as_ref().map(|(method, target)| {
             let (path, query) = target.split_once('?').unwrap_or((target, ""));
-            RoutedRequest { method, host: &host, path, query }
+            RoutedRequest {
+                method,
+                host: &host,
+                path,
+                query,
+            }
         });
         let mut gateways = self.routing.gateways.iter();
         let gateway = gateways.find(|(name, gateway)| {
-            name.namespace == called.service.namespace && gateway.service == called.service.name.as_str()
+            name.namespace == called.service.namespace
+                && gateway.service == called.service.name.as_str()
         });
         let port = (called.port, called.is_udp);
         let (owner, routes): (_, Vec<&RouteTable>) = match (gateway, &question.sender) {
             (Some((name, _)), _) => {
                 let only = request.and_then(|_| tables.listener(name, port, &host));
                 let is_used = |protocol| request.is_none() || protocol == ListenerProtocol::Tcp;
-                let all = tables.listeners(name, port).filter(|one| is_used(one.listener.protocol));
-                (format!("Gateway {name}"), all.chain(only).map(|listener| &listener.routes).collect())
+                let all = tables
+                    .listeners(name, port)
+                    .filter(|one| is_used(one.listener.protocol));
+                (
+                    format!("Gateway {name}"),
+                    all.chain(only).map(|listener| &listener.routes).collect(),
+                )
             }
             (None, Sender::Pod(pod)) => match tables.of_service(&called, Some(&pod.namespace)) {
                 Some(routes) => (format!("service {}", called.service), vec![routes]),
@@ -59,16 +82,25 @@ impl Mesh {
             (None, Sender::Node) => return Vec::new(),
         };
         let entries: Vec<_> = match &request {
-            Some(request) => routes.iter().filter_map(|routes| routes.find(request, |_| None)).collect(),
+            Some(request) => routes
+                .iter()
+                .filter_map(|routes| routes.find(request, |_| None))
+                .collect(),
             None => routes.iter().flat_map(|routes| routes.entries()).collect(),
         };
         let gateway = gateway.and_then(|(name, _)| Gateway::pod(name, &self.local.node));
-        let advice =
-            format!("look at the status of the routes, or at: clusterctl status {}", self.local.cluster);
+        let advice = format!(
+            "look at the status of the routes, or at: clusterctl status {}",
+            self.local.cluster
+        );
         if entries.is_empty() {
             let text = format!(
                 "{owner} has no route for {}",
-                if request.is_some() { "the request" } else { "the port" }
+                if request.is_some() {
+                    "the request"
+                } else {
+                    "the port"
+                }
             );
             return vec![NextHop {
                 step: Step::failed(StepKind::Routing, None, text, advice),
@@ -81,8 +113,14 @@ impl Mesh {
         let hops = entries
             .into_iter()
             .flat_map(|entry| steps(entry, &owner, &advice, (request.as_ref(), &authority)));
-        let hops = hops.filter(|hop| seen.insert(hop.backend.clone().ok_or_else(|| hop.step.text.clone())));
-        hops.take(MAX_HOPS).map(|hop| NextHop { gateway: gateway.clone(), ..hop }).collect()
+        let hops = hops
+            .filter(|hop| seen.insert(hop.backend.clone().ok_or_else(|| hop.step.text.clone())));
+        hops.take(MAX_HOPS)
+            .map(|hop| NextHop {
+                gateway: gateway.clone(),
+                ..hop
+            })
+            .collect()
     }
 
     fn called_port(&self, question: &Question) -> Option<BackendPort> {
@@ -91,16 +129,24 @@ impl Mesh {
             Destination::Service { service, .. } => self.services.get_key_value(service)?,
             Destination::Address(address) | Destination::Host(_, address) => {
                 self.services.iter().find(|(_, service)| {
-                    service.addresses.contains(address) || service.external.addresses.contains(address)
+                    service.addresses.contains(address)
+                        || service.external.addresses.contains(address)
                 })?
             }
             Destination::Pod { .. } | Destination::Node(_) => return None,
         };
         let port = match (question.port, &service.ports[..]) {
             (0, [only]) => only.port.get(),
-            (port, all) => all.iter().map(|port| port.port.get()).find(|known| *known == port)?,
+            (port, all) => all
+                .iter()
+                .map(|port| port.port.get())
+                .find(|known| *known == port)?,
         };
-        Some(BackendPort { service: name.clone(), port, is_udp: question.protocol == UDP })
+        Some(BackendPort {
+            service: name.clone(),
+            port,
+            is_udp: question.protocol == UDP,
+        })
     }
 }
 
@@ -111,32 +157,69 @@ fn steps(
     advice: &str,
     sent: (Option<&RoutedRequest<'_>>, &str),
 ) -> Vec<NextHop> {
-    let (rule, route) = (entry.rule(), format!("{} of {owner}", entry.name.replacen('/', " ", 1)));
-    let end = |step| NextHop { step, gateway: None, backend: None, request: None };
-    let invalid =
-        || end(Step::failed(StepKind::Routing, None, format!("{route} has an invalid backend"), advice));
-    if rule.filters.as_ref().is_some_and(|filters| filters.redirect.is_some()) {
-        return vec![end(Step::passed(StepKind::Routing, format!("{route} redirects")))];
+    let (rule, route) = (
+        entry.rule(),
+        format!("{} of {owner}", entry.name.replacen('/', " ", 1)),
+    );
+    let end = |step| NextHop {
+        step,
+        gateway: None,
+        backend: None,
+        request: None,
+    };
+    let invalid = || {
+        end(Step::failed(
+            StepKind::Routing,
+            None,
+            format!("{route} has an invalid backend"),
+            advice,
+        ))
+    };
+    if rule
+        .filters
+        .as_ref()
+        .is_some_and(|filters| filters.redirect.is_some())
+    {
+        return vec![end(Step::passed(
+            StepKind::Routing,
+            format!("{route} redirects"),
+        ))];
     }
     let rewrite = rule.filters.as_ref().map(|filters| &filters.rewrite);
-    let request = sent.0.map(|RoutedRequest { method, path, query, .. }| {
-        let host = rewrite.and_then(|rewrite| rewrite.hostname.as_deref()).unwrap_or(sent.1);
-        let path = changed_path(
-            path,
-            rewrite.and_then(|rewrite| rewrite.path.as_ref()),
-            &entry.condition().path.value,
-        );
-        let (scheme, mark) =
-            (if host.is_empty() { "" } else { "http://" }, if query.is_empty() { "" } else { "?" });
-        format!("{method} {scheme}{host}{path}{mark}{query}")
-    });
+    let request = sent.0.map(
+        |RoutedRequest {
+             method,
+             path,
+             query,
+             ..
+         }| {
+            let host = rewrite
+                .and_then(|rewrite| rewrite.hostname.as_deref())
+                .unwrap_or(sent.1);
+            let path = changed_path(
+                path,
+                rewrite.and_then(|rewrite| rewrite.path.as_ref()),
+                &entry.condition().path.value,
+            );
+            let (scheme, mark) = (
+                if host.is_empty() { "" } else { "http://" },
+                if query.is_empty() { "" } else { "?" },
+            );
+            format!("{method} {scheme}{host}{path}{mark}{query}")
+        },
+    );
     let of_backends = rule.backends.iter().map(|backend| match &backend.port {
         Some(port) => NextHop {
             backend: Some(port.clone()),
             request: request.clone(),
-            ..end(Step::passed(StepKind::Routing, format!("{route} leads to service {port}")))
+            ..end(Step::passed(
+                StepKind::Routing,
+                format!("{route} leads to service {port}"),
+            ))
         },
         None => invalid(),
     });
-    of_backends.chain(rule.backends.is_empty().then(invalid)).collect()
+    of_backends
+        .chain(rule.backends.is_empty().then(invalid))
+        .collect()
 }

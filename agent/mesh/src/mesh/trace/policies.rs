@@ -32,7 +32,11 @@ pub struct MissingRule {
 /// The other side of a [`MissingRule`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MissingPeer {
-    Pods { cluster: String, namespace: String, labels: BTreeMap<String, String> },
+    Pods {
+        cluster: String,
+        namespace: String,
+        labels: BTreeMap<String, String>,
+    },
     Address(IpAddr),
 }
 
@@ -47,7 +51,11 @@ impl Mesh {
     ) -> Option<Step> {
         let host = maps.endpoint(&Endpoint::HOST_KEY)?;
         if packet.is_exempt((&self.hosts.exemptions, self.ports), direction, peer) {
-            let kind = if direction == Direction::Ingress { StepKind::Ingress } else { StepKind::Egress };
+            let kind = if direction == Direction::Ingress {
+                StepKind::Ingress
+            } else {
+                StepKind::Egress
+            };
             return Some(Step::passed(
                 kind,
                 "no host policy can deny it, because the node needs it".to_owned(),
@@ -58,7 +66,11 @@ impl Mesh {
 
     /// The name of a pod, or of the node.
     fn subject_name(&self, pod: &NamespacedName) -> String {
-        if *pod == *HOST { format!("node {}", self.local.node) } else { pod.to_string() }
+        if *pod == *HOST {
+            format!("node {}", self.local.node)
+        } else {
+            pod.to_string()
+        }
     }
 
     /// Checks the policies of a pod of this node. `peer` is the identity of the other side.
@@ -70,7 +82,11 @@ impl Mesh {
         packet: &FirstPacket,
         peer: u32,
     ) -> Step {
-        let kind = if direction == Direction::Ingress { StepKind::Ingress } else { StepKind::Egress };
+        let kind = if direction == Direction::Ingress {
+            StepKind::Ingress
+        } else {
+            StepKind::Egress
+        };
         let (own, other) = match direction {
             Direction::Ingress => (packet.destination, packet.source),
             Direction::Egress => (packet.source, packet.destination),
@@ -84,22 +100,33 @@ impl Mesh {
             port: packet.port.to_be_bytes(),
         };
         let explanation = self.explain_policy(&lookup);
-        let policies = explanation.map(|explanation| explanation.policies).unwrap_or_default();
+        let policies = explanation
+            .map(|explanation| explanation.policies)
+            .unwrap_or_default();
         let names = list(&policies);
         let is_from_node = direction == Direction::Ingress && peer == identity::HOST;
         let subject = self.subject_name(pod);
         match packet.check(maps, endpoint, direction, peer, self.identity_bits()) {
-            Ok(_) if is_from_node => {
-                Step::passed(kind, format!("{subject} always accepts connections of its own node"))
-            }
-            Ok(true) => Step::passed(kind, format!("{names} deny it, but audit mode lets it through")),
-            Ok(false) if policies.is_empty() => {
-                Step::passed(kind, format!("no policy restricts {} of {subject}", kind.name()))
-            }
+            Ok(_) if is_from_node => Step::passed(
+                kind,
+                format!("{subject} always accepts connections of its own node"),
+            ),
+            Ok(true) => Step::passed(
+                kind,
+                format!("{names} deny it, but audit mode lets it through"),
+            ),
+            Ok(false) if policies.is_empty() => Step::passed(
+                kind,
+                format!("no policy restricts {} of {subject}", kind.name()),
+            ),
             Ok(false) => Step::passed(kind, format!("allowed by {names}")),
             Err(reason) => {
                 let (text, obstacle) = self.denial(pod, &lookup, reason, policies);
-                Step { kind, text, obstacle: Some(obstacle) }
+                Step {
+                    kind,
+                    text,
+                    obstacle: Some(obstacle),
+                }
             }
         }
     }
@@ -113,14 +140,27 @@ impl Mesh {
         name: &str,
         peer: u32,
     ) -> (u32, Option<Step>) {
-        let check = |peer| packet.check(maps, endpoint, Direction::Egress, peer, self.identity_bits());
+        let check = |peer| {
+            packet.check(
+                maps,
+                endpoint,
+                Direction::Egress,
+                peer,
+                self.identity_bits(),
+            )
+        };
         let (may_ask, selectors) = self.policies.about_name(endpoint.egress, name);
         let is_outside = peer == identity::WORLD || peer >= identity::FIRST_LOCAL;
         let is_needed = is_outside && matches!(check(peer), Err(Reason::POLICY_DENIED) | Ok(true));
-        let selector = selectors.into_iter().find(|selector| is_needed && check(*selector) == Ok(false));
+        let selector = selectors
+            .into_iter()
+            .find(|selector| is_needed && check(*selector) == Ok(false));
         let advice = format!("allow {name} in rules.dns of the egress rule for the DNS server");
         let step = match may_ask {
-            Some(true) => Some(Step::passed(StepKind::Dns, format!("{pod} may ask for {name}"))),
+            Some(true) => Some(Step::passed(
+                StepKind::Dns,
+                format!("{pod} may ask for {name}"),
+            )),
             Some(false) if endpoint.flags & Endpoint::AUDIT != 0 => Some(Step::passed(
                 StepKind::Dns,
                 format!("no rule for DNS allows {name}, but audit mode lets it through"),
@@ -132,8 +172,9 @@ impl Mesh {
                 advice,
             )),
             None => selector.map(|_| {
-                let text =
-                    format!("{pod} has no rule for DNS, so the node does not learn the addresses of {name}");
+                let text = format!(
+                    "{pod} has no rule for DNS, so the node does not learn the addresses of {name}"
+                );
                 Step::failed(StepKind::Dns, None, text, advice)
             }),
         };
@@ -148,27 +189,60 @@ impl Mesh {
         policies: Vec<PolicyName>,
     ) -> (String, Obstacle) {
         let (own, subject) = (&self.local.cluster, self.subject_name(pod));
-        let direction = if lookup.direction == Direction::Ingress { "ingress" } else { "egress" };
+        let direction = if lookup.direction == Direction::Ingress {
+            "ingress"
+        } else {
+            "egress"
+        };
         let names = list(&policies);
-        let obstacle = |advice: String| Obstacle { reason: Some(reason), advice, ..Obstacle::default() };
+        let obstacle = |advice: String| Obstacle {
+            reason: Some(reason),
+            advice,
+            ..Obstacle::default()
+        };
         if policies.is_empty() {
-            let text = format!("the node does not know the labels of {pod} yet, and blocks it until then");
+            let text =
+                format!("the node does not know the labels of {pod} yet, and blocks it until then");
             return (text, obstacle(format!("clusterctl status {own}")));
         }
         let unusable = self.policies.unusable(pod);
         if !unusable.is_empty() {
-            let text = format!("{} cannot be evaluated, and therefore blocks {subject}", list(&unusable));
+            let text = format!(
+                "{} cannot be evaluated, and therefore blocks {subject}",
+                list(&unusable)
+            );
             let advice = format!("clusterctl status {own} lists the reason");
-            return (text, Obstacle { policies: unusable, ..obstacle(advice) });
+            return (
+                text,
+                Obstacle {
+                    policies: unusable,
+                    ..obstacle(advice)
+                },
+            );
         }
         if reason == Reason::POLICY_DENIED_BY_DENYLIST {
-            let advice = format!("a deny rule wins over all others: change {names} in cluster {own}");
-            return (format!("denied by {names}"), Obstacle { policies, ..obstacle(advice) });
+            let advice =
+                format!("a deny rule wins over all others: change {names} in cluster {own}");
+            return (
+                format!("denied by {names}"),
+                Obstacle {
+                    policies,
+                    ..obstacle(advice)
+                },
+            );
         }
         if reason == Reason::AUTHENTICATION_REQUIRED {
-            let advice = format!("let the rules with authentication in cluster {own} select only pods");
-            let text = format!("{subject} requires mTLS at this port, and only pods have certificates");
-            return (text, Obstacle { policies, ..obstacle(advice) });
+            let advice =
+                format!("let the rules with authentication in cluster {own} select only pods");
+            let text =
+                format!("{subject} requires mTLS at this port, and only pods have certificates");
+            return (
+                text,
+                Obstacle {
+                    policies,
+                    ..obstacle(advice)
+                },
+            );
         }
         let labels = self.identity_labels(lookup.peer);
         let shift = self.identity_bits();
@@ -181,7 +255,11 @@ impl Mesh {
         } else {
             format!(
                 "no rule allows it: {names} {} {direction} of {subject}",
-                if policies.len() == 1 { "restricts" } else { "restrict" }
+                if policies.len() == 1 {
+                    "restricts"
+                } else {
+                    "restrict"
+                }
             )
         };
         let missing_rule = self.missing_rule(pod, lookup, labels);
@@ -189,7 +267,10 @@ impl Mesh {
             policies,
             nearest: self.policies.nearest_rule(pod, lookup, labels, own),
             missing_rule,
-            ..obstacle(format!("allow it in cluster {own}: {}", port_text(lookup.protocol, port(lookup))))
+            ..obstacle(format!(
+                "allow it in cluster {own}: {}",
+                port_text(lookup.protocol, port(lookup))
+            ))
         };
         (text, obstacle)
     }
@@ -204,7 +285,8 @@ impl Mesh {
         const PORTS: [u8; 3] = [6, 17, 132];
         let record = self.last_pods.get(pod).or_else(|| self.pods.get(pod))?;
         let labels = self.identity_labels(record.identity)?;
-        let value = |labels: &Labels, key: &str| labels.get(key).map(|label| label.value().to_owned());
+        let value =
+            |labels: &Labels, key: &str| labels.get(key).map(|label| label.value().to_owned());
         let peer = match peer {
             Some(labels) => MissingPeer::Pods {
                 cluster: value(labels, CLUSTER_LABEL)?,
@@ -233,10 +315,17 @@ const fn port(lookup: &PolicyLookup) -> u16 {
 
 /// The labels that a pod has from its own manifest.
 fn own_labels(labels: &Labels) -> BTreeMap<String, String> {
-    let own = labels.iter().filter(|label| label.source() == "k8s" && !is_of_namespace(label.key()));
-    own.map(|label| (label.key().to_owned(), label.value().to_owned())).collect()
+    let own = labels
+        .iter()
+        .filter(|label| label.source() == "k8s" && !is_of_namespace(label.key()));
+    own.map(|label| (label.key().to_owned(), label.value().to_owned()))
+        .collect()
 }
 
 fn list(policies: &[PolicyName]) -> String {
-    policies.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+    policies
+        .iter()
+        .map(ToString::to_string)
+        .collect::<Vec<_>>()
+        .join(", ")
 }

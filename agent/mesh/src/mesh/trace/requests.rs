@@ -22,10 +22,12 @@ impl Mesh {
         let Some((set, allowed)) = self.proxy_rules_of((endpoint, direction), packet, peer) else {
             return Vec::new();
         };
-        let mtls =
-            (allowed.is_authenticated && is_allocated(peer)).then(|| self.mtls_step(endpoint.identity, peer));
-        let mut steps: Vec<_> =
-            mtls.into_iter().chain(self.request_step(endpoint, (set, &allowed), request)).collect();
+        let mtls = (allowed.is_authenticated && is_allocated(peer))
+            .then(|| self.mtls_step(endpoint.identity, peer));
+        let mut steps: Vec<_> = mtls
+            .into_iter()
+            .chain(self.request_step(endpoint, (set, &allowed), request))
+            .collect();
         if direction == Direction::Egress {
             steps.reverse();
         }
@@ -37,8 +39,9 @@ impl Mesh {
             let id = self.identity_labels(identity).and_then(SpiffeId::of);
             id.map_or_else(|| format!("identity {identity}"), |id| id.to_string())
         });
-        let Some(untrusted) =
-            [own, peer].into_iter().find(|identity| self.proxy_rules.trust_domain(*identity).is_none())
+        let Some(untrusted) = [own, peer]
+            .into_iter()
+            .find(|identity| self.proxy_rules.trust_domain(*identity).is_none())
         else {
             return Step::passed(
                 StepKind::Mtls,
@@ -46,9 +49,15 @@ impl Mesh {
             );
         };
         let cluster = self.cluster_name(cluster_of(untrusted, self.identity_bits()));
-        let text = format!("a rule requires mTLS, but cluster {cluster} publishes no CA for its pods");
+        let text =
+            format!("a rule requires mTLS, but cluster {cluster} publishes no CA for its pods");
         let advice = "a cluster with Cilium or an earlier Landbridge has no mTLS: leave it out of the rule with authentication";
-        Step::failed(StepKind::Mtls, Some(Reason::AUTHENTICATION_REQUIRED), text, advice)
+        Step::failed(
+            StepKind::Mtls,
+            Some(Reason::AUTHENTICATION_REQUIRED),
+            text,
+            advice,
+        )
     }
 
     fn proxy_rules_of(
@@ -81,37 +90,58 @@ impl Mesh {
         (set, allowed): (&ProxyRuleSet, &Allowed),
         request: Option<&Request>,
     ) -> Option<Step> {
-        let lists: Vec<&RuleList> =
-            allowed.lists.iter().map(|at| &set.lists[*at]).filter(|list| list.record.is_some()).collect();
+        let lists: Vec<&RuleList> = allowed
+            .lists
+            .iter()
+            .map(|at| &set.lists[*at])
+            .filter(|list| list.record.is_some())
+            .collect();
         lists.first()?;
         let passed = |text| Some(Step::passed(StepKind::Proxy, text));
         if allowed.everything {
             return passed(
-                "the proxy only reports requests, because another rule allows the whole port".to_owned(),
+                "the proxy only reports requests, because another rule allows the whole port"
+                    .to_owned(),
             );
         }
-        let mut rules: Vec<String> = lists.iter().flat_map(|list| describe(&list.rules)).collect();
+        let mut rules: Vec<String> = lists
+            .iter()
+            .flat_map(|list| describe(&list.rules))
+            .collect();
         if rules.len() > MAX_LISTED {
             let more = rules.drain(MAX_LISTED..).count();
             rules.push(format!("{more} more"));
         }
-        let rules =
-            if rules.is_empty() { "nothing".to_owned() } else { format!("only: {}", rules.join("; ")) };
-        let Some(request) = request else { return passed(format!("the proxy allows {rules}")) };
-        if let Some((policy, rule)) =
-            lists.iter().find_map(|list| list.policy().zip(request.allowed_by(&list.rules)))
+        let rules = if rules.is_empty() {
+            "nothing".to_owned()
+        } else {
+            format!("only: {}", rules.join("; "))
+        };
+        let Some(request) = request else {
+            return passed(format!("the proxy allows {rules}"));
+        };
+        if let Some((policy, rule)) = lists
+            .iter()
+            .find_map(|list| list.policy().zip(request.allowed_by(&list.rules)))
         {
             return passed(format!("{request} is allowed by {policy}: {rule}"));
         }
         if endpoint.flags & Endpoint::AUDIT != 0 {
-            return passed(format!("no rule allows {request}, but audit mode lets it through"));
+            return passed(format!(
+                "no rule allows {request}, but audit mode lets it through"
+            ));
         }
         let advice = match request {
             Request::Http { target, .. } if RequestTarget::new(target).is_none() => {
-                "change the path: it is invalid or ambiguous, so that no rule can allow it".to_owned()
+                "change the path: it is invalid or ambiguous, so that no rule can allow it"
+                    .to_owned()
             }
-            _ if !lists.iter().any(|list| matches!(*list.rules, Layer7Rules::Http(_))) => {
-                "use the protocol of these rules, or add an element with rules.http to toPorts".to_owned()
+            _ if !lists
+                .iter()
+                .any(|list| matches!(*list.rules, Layer7Rules::Http(_))) =>
+            {
+                "use the protocol of these rules, or add an element with rules.http to toPorts"
+                    .to_owned()
             }
             _ => format!(
                 "add it to rules.http in cluster {}; a path has to match as a whole, with the query",
@@ -125,15 +155,24 @@ impl Mesh {
             ..Obstacle::default()
         };
         let text = format!("no rule allows {request}. The proxy allows {rules}");
-        Some(Step { kind: StepKind::Proxy, text, obstacle: Some(obstacle) })
+        Some(Step {
+            kind: StepKind::Proxy,
+            text,
+            obstacle: Some(obstacle),
+        })
     }
 }
 
 fn describe(rules: &Layer7Rules) -> Vec<String> {
     match rules {
         Layer7Rules::Http(rules) => rules.iter().map(ToString::to_string).collect(),
-        Layer7Rules::Kafka(rules) => rules.iter().map(|rule| format!("Kafka with {rule}")).collect(),
-        Layer7Rules::ServerNames(names) => names.iter().map(|name| format!("TLS for {name}")).collect(),
+        Layer7Rules::Kafka(rules) => rules
+            .iter()
+            .map(|rule| format!("Kafka with {rule}"))
+            .collect(),
+        Layer7Rules::ServerNames(names) => {
+            names.iter().map(|name| format!("TLS for {name}")).collect()
+        }
         Layer7Rules::Dns(_) => Vec::new(),
     }
 }

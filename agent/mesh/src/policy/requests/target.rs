@@ -25,7 +25,10 @@ impl<'a> RequestTarget<'a> {
             return None;
         }
         if bytes.iter().enumerate().all(is_plain) {
-            return Some(Self { normal: target.into(), decoded: None });
+            return Some(Self {
+                normal: target.into(),
+                decoded: None,
+            });
         }
         let normal = without_dots(&unescaped(path)?);
         let decoded = ["%2F", "%2f", "%5C", "%5c", "\\"]
@@ -33,15 +36,21 @@ impl<'a> RequestTarget<'a> {
             .fold(normal.clone(), |path, slash| path.replace(slash, "/"));
         // Java's servers remove parameters first, so that `..;x` leads upwards. Others decode twice.
         let is_dots = |segment: &str| {
-            let segment =
-                segment.to_ascii_lowercase().replace("%252e", ".").replace("%3b", ";").replace("%252f", ";");
+            let segment = segment
+                .to_ascii_lowercase()
+                .replace("%252e", ".")
+                .replace("%3b", ";")
+                .replace("%252f", ";");
             matches!(segment.split(';').next(), Some("." | ".."))
         };
         if decoded.split('/').any(is_dots) {
             return None;
         }
         let decoded = (decoded != normal).then(|| without_dots(&decoded) + query);
-        Some(Self { normal: (normal + query).into(), decoded })
+        Some(Self {
+            normal: (normal + query).into(),
+            decoded,
+        })
     }
 }
 
@@ -50,8 +59,12 @@ fn unescaped(path: &str) -> Option<String> {
     let mut parts = path.split('%');
     let mut plain = parts.next()?.to_owned();
     for part in parts {
-        let digits = part.get(..2).filter(|digits| digits.bytes().all(|digit| digit.is_ascii_hexdigit()))?;
-        let byte = u8::from_str_radix(digits, 16).ok().filter(|byte| *byte != 0)?;
+        let digits = part
+            .get(..2)
+            .filter(|digits| digits.bytes().all(|digit| digit.is_ascii_hexdigit()))?;
+        let byte = u8::from_str_radix(digits, 16)
+            .ok()
+            .filter(|byte| *byte != 0)?;
         if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
             plain.push(byte.into());
         } else {
@@ -109,13 +122,18 @@ mod tests {
             ("a", None),
         ] {
             assert_eq!(
-                RequestTarget::new(target).map(|target| target.normal).as_deref(),
+                RequestTarget::new(target)
+                    .map(|target| target.normal)
+                    .as_deref(),
                 expected,
                 "{target}"
             );
         }
         let both = RequestTarget::new("/projects/a%2Fb?x").unwrap();
-        assert_eq!((&*both.normal, both.decoded.as_deref()), ("/projects/a%2Fb?x", Some("/projects/a/b?x")));
+        assert_eq!(
+            (&*both.normal, both.decoded.as_deref()),
+            ("/projects/a%2Fb?x", Some("/projects/a/b?x"))
+        );
     }
 
     proptest! {

@@ -52,7 +52,15 @@ impl Mesh {
         };
         let probers = nodes.iter().map(prober).collect();
         let sent = vec![0; nodes.len()];
-        let mut mesh = Self { now, nodes, probers, in_transit: Vec::new(), sent, random, loss_percent: 0 };
+        let mut mesh = Self {
+            now,
+            nodes,
+            probers,
+            in_transit: Vec::new(),
+            sent,
+            random,
+            loss_percent: 0,
+        };
         mesh.run(millis(700 + seed * 70), &|_, _| true);
         mesh
     }
@@ -67,8 +75,12 @@ impl Mesh {
                     continue;
                 }
                 match packet {
-                    Packet::Reply(sequence) => self.probers[to].on_reply(self.now, &nodes[from], sequence),
-                    Packet::Notice(notice) => self.probers[to].on_notice(self.now, &nodes[from], &notice),
+                    Packet::Reply(sequence) => {
+                        self.probers[to].on_reply(self.now, &nodes[from], sequence)
+                    }
+                    Packet::Notice(notice) => {
+                        self.probers[to].on_notice(self.now, &nodes[from], &notice)
+                    }
                 }
             }
             let number = |node: &NodeRef| nodes.binary_search(node).unwrap();
@@ -76,12 +88,17 @@ impl Mesh {
                 for probe in prober.due(self.now) {
                     self.sent[from] += 1;
                     if links(&nodes[from], &probe.target) {
-                        self.in_transit.push((number(&probe.target), from, Packet::Reply(probe.sequence)));
+                        self.in_transit.push((
+                            number(&probe.target),
+                            from,
+                            Packet::Reply(probe.sequence),
+                        ));
                     }
                 }
                 for (to, notice) in prober.due_notices(self.now) {
                     let notice = Notice::parse(&notice.to_string()).unwrap();
-                    self.in_transit.push((from, number(&to), Packet::Notice(notice)));
+                    self.in_transit
+                        .push((from, number(&to), Packet::Notice(notice)));
                 }
             }
         }
@@ -92,10 +109,15 @@ impl Mesh {
     fn agrees_after(&mut self, duration: Duration, links: Links<'_>) {
         self.run(duration, links);
         for (node, prober) in self.nodes.iter().zip(&self.probers) {
-            let is_cut_off = |other: &&NodeRef| *other != node && !(links(node, other) && links(other, node));
-            let expected: BTreeSet<NodeRef> = self.nodes.iter().filter(is_cut_off).cloned().collect();
+            let is_cut_off =
+                |other: &&NodeRef| *other != node && !(links(node, other) && links(other, node));
+            let expected: BTreeSet<NodeRef> =
+                self.nodes.iter().filter(is_cut_off).cloned().collect();
             let found = prober.reachability().unreachable;
-            let wrong: Vec<_> = found.symmetric_difference(&expected).map(ToString::to_string).collect();
+            let wrong: Vec<_> = found
+                .symmetric_difference(&expected)
+                .map(ToString::to_string)
+                .collect();
             assert!(wrong.is_empty(), "{node} is wrong about {wrong:?}");
         }
     }
@@ -125,11 +147,22 @@ fn all_nodes_notice_a_dead_node_within_two_seconds_and_need_few_probes() {
     let dead = node_ref("c1", "n31");
     let links = without(|node| *node == dead);
     mesh.agrees_after(DETECTION, &links);
-    let others = mesh.nodes.iter().zip(&mesh.sent).filter(|(node, _)| **node != dead);
-    assert!(others.clone().all(|(_, sent)| *sent <= 150), "{:?}", others.collect::<Vec<_>>());
+    let others = mesh
+        .nodes
+        .iter()
+        .zip(&mesh.sent)
+        .filter(|(node, _)| **node != dead);
+    assert!(
+        others.clone().all(|(_, sent)| *sent <= 150),
+        "{:?}",
+        others.collect::<Vec<_>>()
+    );
     mesh.run(millis(5_000), &links);
     let lost = |prober: &Prober| prober.reachability().lost.contains(&dead);
-    assert_eq!(mesh.probers.iter().filter(|prober| lost(prober)).count(), 39);
+    assert_eq!(
+        mesh.probers.iter().filter(|prober| lost(prober)).count(),
+        39
+    );
     mesh.agrees_after(RECOVERY, &|_, _| true);
 }
 
@@ -142,7 +175,10 @@ fn all_nodes_notice_a_dead_cluster_within_two_seconds() {
 #[test]
 fn all_nodes_notice_a_dead_zone_within_two_seconds() {
     let mut mesh = Mesh::start(&[4, 30], 3).without_sweeps();
-    mesh.agrees_after(DETECTION, &without(|node| node.node.as_str().starts_with("n1")));
+    mesh.agrees_after(
+        DETECTION,
+        &without(|node| node.node.as_str().starts_with("n1")),
+    );
 }
 
 /// Only one node of each cluster watches the other one, and only one of its nodes.

@@ -9,7 +9,9 @@ use std::time::{Duration, Instant};
 use hyper::body::Incoming;
 use hyper::{Request, Response};
 use landbridge_agent_mesh::{BackendResults, BalancedBackend};
-use landbridge_bpf_maps::ConnectResult::{self, Accepted, Failed, Refused, Responded, Stalled, Unanswered};
+use landbridge_bpf_maps::ConnectResult::{
+    self, Accepted, Failed, Refused, Responded, Stalled, Unanswered,
+};
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tower::retry::budget::{Budget as _, TpsBudget};
@@ -85,7 +87,10 @@ impl Caller {
             allowances_until: Instant::now(),
         };
         Self {
-            frontend: watch::Sender::new((frontend.cloned().unwrap_or_default(), frontend.is_some())),
+            frontend: watch::Sender::new((
+                frontend.cloned().unwrap_or_default(),
+                frontend.is_some(),
+            )),
             // The default of Gateway API and Linkerd: a fifth of the requests of ten seconds, and ten in a second besides.
             budget: TpsBudget::new(Duration::from_secs(10), 10, 0.2),
             open: Arc::default(),
@@ -104,7 +109,11 @@ impl Caller {
 
     pub(in crate::streams) async fn service_removed(&self) {
         // This has the sender.
-        let _ = self.frontend.subscribe().wait_for(|(_, is_balanced)| !is_balanced).await;
+        let _ = self
+            .frontend
+            .subscribe()
+            .wait_for(|(_, is_balanced)| !is_balanced)
+            .await;
     }
 
     /// # Errors
@@ -114,10 +123,13 @@ impl Caller {
             return Ok(());
         }
         let mut changes = self.frontend.subscribe();
-        timeout(SERVICE_TIMEOUT, changes.wait_for(|(_, is_balanced)| *is_balanced))
-            .await?
-            .map(drop)
-            .map_err(io::Error::other)
+        timeout(
+            SERVICE_TIMEOUT,
+            changes.wait_for(|(_, is_balanced)| *is_balanced),
+        )
+        .await?
+        .map(drop)
+        .map_err(io::Error::other)
     }
 
     /// The circuit breaker: returns `None` if `limit` requests are open.
@@ -144,19 +156,34 @@ impl Caller {
     ) -> Option<Try> {
         let (frontend, state) = (self.frontend(), &mut *lock(&self.state));
         let load = |BalancedBackend { address, .. }: &BalancedBackend| Load {
-            open: state.backends.get(address).map_or(0, |known| Arc::strong_count(&known.pool) as u64 - 1),
+            open: state
+                .backends
+                .get(address)
+                .map_or(0, |known| Arc::strong_count(&known.pool) as u64 - 1),
             is_ejected: state.allowances.get(address) == Some(&0),
         };
-        let draw = Draw { turn: state.turn, random: [fastrand::u64(..), fastrand::u64(..)], tried, is_last };
+        let draw = Draw {
+            turn: state.turn,
+            random: [fastrand::u64(..), fastrand::u64(..)],
+            tried,
+            is_last,
+        };
         let Some(&backend) = frontend.select(&draw, load) else {
             state.count(None, Failed);
             return None;
         };
         state.turn = state.turn.wrapping_add(tried.is_empty().into());
-        state.allowances.entry(backend.address).and_modify(|left| *left = left.saturating_sub(1));
+        state
+            .allowances
+            .entry(backend.address)
+            .and_modify(|left| *left = left.saturating_sub(1));
         let now = Instant::now();
-        let new =
-            || Backend { source: backend, pool: Arc::default(), last_request: now, last_response: None };
+        let new = || Backend {
+            source: backend,
+            pool: Arc::default(),
+            last_request: now,
+            last_response: None,
+        };
         let known = state.backends.entry(backend.address).or_insert_with(new);
         // Its node is back, or another pod has its address.
         if known.pool.unreachable.is_cancelled() || known.source.identity != backend.identity {
@@ -189,7 +216,10 @@ impl Caller {
             let mut attempt = self.select(&tried, is_last)?;
             match attempt
                 .pool
-                .open((&attempt.packet((source, 0).into()), dial), CONNECT_TIMEOUTS[usize::from(is_last)])
+                .open(
+                    (&attempt.packet((source, 0).into()), dial),
+                    CONNECT_TIMEOUTS[usize::from(is_last)],
+                )
                 .await
             {
                 Ok(stream) => {
@@ -226,8 +256,12 @@ impl Caller {
     /// Ends the wait for backends on these nodes, unless the service has no better ones.
     pub(super) fn leave_nodes(&self, unreachable: &BTreeSet<u32>, lost: &BTreeSet<u32>) {
         let (frontend, state) = (self.frontend(), lock(&self.state));
-        let silent = state.backends.values().filter(|backend| unreachable.contains(&backend.source.node));
-        for Backend { source, pool, .. } in silent.filter(|backend| !frontend.uses(&backend.source)) {
+        let silent = state
+            .backends
+            .values()
+            .filter(|backend| unreachable.contains(&backend.source.node));
+        for Backend { source, pool, .. } in silent.filter(|backend| !frontend.uses(&backend.source))
+        {
             pool.unreachable.cancel();
             if lost.contains(&source.node) {
                 pool.lost.cancel();
@@ -241,7 +275,8 @@ impl Caller {
 
     pub(super) fn set_allowances(&self, allowances: HashMap<SocketAddr, u32>) {
         let state = &mut *lock(&self.state);
-        (state.allowances, state.allowances_until) = (allowances, Instant::now() + ALLOWANCE_LIFETIME);
+        (state.allowances, state.allowances_until) =
+            (allowances, Instant::now() + ALLOWANCE_LIFETIME);
     }
 
     /// Closes idle connections. Returns whether anything is left to remember.
@@ -250,15 +285,23 @@ impl Caller {
         if now >= state.allowances_until {
             state.allowances.clear();
         }
-        state.backends.retain(|_, Backend { source, pool, last_request, .. }| {
-            let idle = now.saturating_duration_since(*last_request);
-            pool.close(now, idle >= IDLE_TIMES[usize::from(!frontend.uses(source))]);
-            idle < IDLE_TIMES[0] || Arc::strong_count(pool) > 1
-        });
+        state.backends.retain(
+            |_,
+             Backend {
+                 source,
+                 pool,
+                 last_request,
+                 ..
+             }| {
+                let idle = now.saturating_duration_since(*last_request);
+                pool.close(now, idle >= IDLE_TIMES[usize::from(!frontend.uses(source))]);
+                idle < IDLE_TIMES[0] || Arc::strong_count(pool) > 1
+            },
+        );
         // Without an agent, nothing else removes them.
-        state
-            .results
-            .retain(|backend, _| backend.is_none_or(|backend| state.backends.contains_key(&backend)));
+        state.results.retain(|backend, _| {
+            backend.is_none_or(|backend| state.backends.contains_key(&backend))
+        });
         !state.backends.is_empty()
     }
 }
@@ -313,10 +356,17 @@ impl Try {
     pub(in crate::streams) fn count_response(&mut self, is_error: bool) {
         let (address, state) = (self.backend.address, &mut *lock(&self.caller.state));
         self.sent_at = None;
-        state.backends.entry(address).and_modify(|known| known.last_response = Some(Instant::now()));
+        state
+            .backends
+            .entry(address)
+            .and_modify(|known| known.last_response = Some(Instant::now()));
         state.count(Some(address), Responded);
         if is_error {
-            state.results.entry(Some(address)).or_default().server_errors += 1;
+            state
+                .results
+                .entry(Some(address))
+                .or_default()
+                .server_errors += 1;
         } else {
             state.count(Some(address), Accepted);
         }
@@ -330,7 +380,9 @@ impl Try {
             Fault::Refused | Fault::Handshake => state.count(address, Refused),
             Fault::Unanswered | Fault::Unreachable => state.count(address, Unanswered),
             Fault::Timeout => state.count_stall(address),
-            Fault::Died | Fault::Invalid => state.results.entry(address).or_default().server_errors += 1,
+            Fault::Died | Fault::Invalid => {
+                state.results.entry(address).or_default().server_errors += 1
+            }
             Fault::Unprocessed | Fault::Reset(_) => {}
         }
     }

@@ -8,7 +8,9 @@ use std::sync::Arc;
 use anyhow::Context as _;
 use landbridge_kvstore_schema::{self as schema, Certificates, Listener, ListenerProtocol};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{WebPkiServerVerifier, verify_server_cert_signed_by_trust_anchor, verify_server_name};
+use rustls::client::{
+    WebPkiServerVerifier, verify_server_cert_signed_by_trust_anchor, verify_server_name,
+};
 use rustls::crypto::ring::default_provider;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
@@ -16,8 +18,8 @@ use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{ClientHello, ParsedCertificate, ResolvesServerCert, WebPkiClientVerifier};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{
-    CertificateError, ClientConfig, DigitallySignedStruct, DistinguishedName, RootCertStore, ServerConfig,
-    SignatureScheme,
+    CertificateError, ClientConfig, DigitallySignedStruct, DistinguishedName, RootCertStore,
+    ServerConfig, SignatureScheme,
 };
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
@@ -50,23 +52,33 @@ struct WithName {
 #[derive(Debug)]
 struct AnyClient(Arc<dyn ClientCertVerifier>);
 
-pub(super) fn server_config(listener: &Listener, store: &Store) -> anyhow::Result<Arc<ServerConfig>> {
+pub(super) fn server_config(
+    listener: &Listener,
+    store: &Store,
+) -> anyhow::Result<Arc<ServerConfig>> {
     let provider = Arc::new(default_provider());
     let clients = if listener.client_cas.is_empty() {
         WebPkiClientVerifier::no_client_auth()
     } else {
         let roots = roots(&listener.client_cas, store)?;
-        let strict = WebPkiClientVerifier::builder_with_provider(roots, Arc::clone(&provider)).build()?;
-        if listener.accepts_any_client { Arc::new(AnyClient(strict)) } else { strict }
+        let strict =
+            WebPkiClientVerifier::builder_with_provider(roots, Arc::clone(&provider)).build()?;
+        if listener.accepts_any_client {
+            Arc::new(AnyClient(strict))
+        } else {
+            strict
+        }
     };
     let keys = listener
         .certificates
         .iter()
         .map(|name| key(name, store).map(Arc::new))
         .collect::<anyhow::Result<_>>()?;
-    let builder = ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
-    let mut config =
-        builder.with_client_cert_verifier(clients).with_cert_resolver(Arc::new(BestCertificate(keys)));
+    let builder =
+        ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
+    let mut config = builder
+        .with_client_cert_verifier(clients)
+        .with_cert_resolver(Arc::new(BestCertificate(keys)));
     if listener.protocol == ListenerProtocol::Https {
         config.alpn_protocols = ["h2", "http/1.1", "http/1.0"].map(Vec::from).into();
     }
@@ -82,30 +94,47 @@ impl BackendTls {
     ) -> anyhow::Result<Self> {
         let (provider, roots) = (Arc::new(default_provider()), roots(&policy.cas, store)?);
         let signatures =
-            WebPkiServerVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider)).build()?;
+            WebPkiServerVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider))
+                .build()?;
         let verifier: Arc<dyn ServerCertVerifier> = if policy.names.is_empty() {
             signatures
         } else {
-            Arc::new(WithName { names: policy.names.clone(), roots, signatures })
+            Arc::new(WithName {
+                names: policy.names.clone(),
+                roots,
+                signatures,
+            })
         };
-        let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
-        let builder = builder.dangerous().with_custom_certificate_verifier(verifier);
+        let builder =
+            ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
+        let builder = builder
+            .dangerous()
+            .with_custom_certificate_verifier(verifier);
         let mut config = match own {
-            Some(own) => {
-                builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(key(own, store)?)))
-            }
+            Some(own) => builder
+                .with_client_cert_resolver(Arc::new(SingleCertAndKey::from(key(own, store)?))),
             None => builder.with_no_client_auth(),
         };
-        config.alpn_protocols.extend(is_http2.then(|| b"h2".to_vec()));
-        let (mut hasher, used) =
-            (DefaultHasher::new(), policy.cas.iter().chain(own).map(|name| store.get(name)));
+        config
+            .alpn_protocols
+            .extend(is_http2.then(|| b"h2".to_vec()));
+        let (mut hasher, used) = (
+            DefaultHasher::new(),
+            policy.cas.iter().chain(own).map(|name| store.get(name)),
+        );
         (policy, used.collect::<Vec<_>>()).hash(&mut hasher);
         let name = policy.hostname.clone().try_into()?;
-        Ok(Self { connector: Arc::new(config).into(), name, id: hasher.finish() })
+        Ok(Self {
+            connector: Arc::new(config).into(),
+            name,
+            id: hasher.finish(),
+        })
     }
 
     pub(super) async fn connect(&self, stream: TcpStream) -> io::Result<Transport> {
-        Box::pin(self.connector.connect(self.name.clone(), stream)).await.map(encrypted)
+        Box::pin(self.connector.connect(self.name.clone(), stream))
+            .await
+            .map(encrypted)
     }
 }
 
@@ -113,8 +142,13 @@ fn find<'a>(
     name: &str,
     store: &'a Store,
 ) -> anyhow::Result<(&'a Certificates, Vec<CertificateDer<'static>>)> {
-    let found = store.get(name).with_context(|| format!("{name} has not arrived"))?;
-    Ok((found, CertificateDer::pem_slice_iter(found.chain.as_bytes()).collect::<Result<_, _>>()?))
+    let found = store
+        .get(name)
+        .with_context(|| format!("{name} has not arrived"))?;
+    Ok((
+        found,
+        CertificateDer::pem_slice_iter(found.chain.as_bytes()).collect::<Result<_, _>>()?,
+    ))
 }
 
 fn key(name: &str, store: &Store) -> anyhow::Result<CertifiedKey> {
@@ -134,7 +168,9 @@ fn roots(names: &[String], store: &Store) -> anyhow::Result<Arc<RootCertStore>> 
 }
 
 fn has_dns_name(certificate: &CertificateDer<'_>, name: &str) -> bool {
-    let parsed = ParsedCertificate::try_from(certificate).ok().zip(ServerName::try_from(name).ok());
+    let parsed = ParsedCertificate::try_from(certificate)
+        .ok()
+        .zip(ServerName::try_from(name).ok());
     parsed.is_some_and(|(certificate, name)| verify_server_name(&certificate, &name).is_ok())
 }
 
@@ -142,9 +178,14 @@ impl ResolvesServerCert for BestCertificate {
     /// Selects a certificate: first by the server name, then by the signature schemes of the client.
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let faults = |key: &&Arc<CertifiedKey>| {
-            let has_name =
-                hello.server_name().zip(key.cert.first()).is_some_and(|(name, own)| has_dns_name(own, name));
-            (!has_name, key.key.choose_scheme(hello.signature_schemes()).is_none())
+            let has_name = hello
+                .server_name()
+                .zip(key.cert.first())
+                .is_some_and(|(name, own)| has_dns_name(own, name));
+            (
+                !has_name,
+                key.key.choose_scheme(hello.signature_schemes()).is_none(),
+            )
         };
         self.0.iter().min_by_key(faults).cloned()
     }
@@ -168,13 +209,19 @@ impl ServerCertVerifier for WithName {
             algorithms,
         )?;
         let has_uri = |name: &str| {
-            webpki::EndEntityCert::try_from(own).is_ok_and(|own| own.valid_uri_names().any(|uri| uri == name))
+            webpki::EndEntityCert::try_from(own)
+                .is_ok_and(|own| own.valid_uri_names().any(|uri| uri == name))
         };
-        let has_name = self
-            .names
-            .iter()
-            .any(|name| if name.contains("://") { has_uri(name) } else { has_dns_name(own, name) });
-        has_name.then(ServerCertVerified::assertion).ok_or_else(|| CertificateError::NotValidForName.into())
+        let has_name = self.names.iter().any(|name| {
+            if name.contains("://") {
+                has_uri(name)
+            } else {
+                has_dns_name(own, name)
+            }
+        });
+        has_name
+            .then(ServerCertVerified::assertion)
+            .ok_or_else(|| CertificateError::NotValidForName.into())
     }
 
     fn verify_tls12_signature(
@@ -183,7 +230,8 @@ impl ServerCertVerifier for WithName {
         own: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.signatures.verify_tls12_signature(message, own, signature)
+        self.signatures
+            .verify_tls12_signature(message, own, signature)
     }
 
     fn verify_tls13_signature(
@@ -192,7 +240,8 @@ impl ServerCertVerifier for WithName {
         own: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.signatures.verify_tls13_signature(message, own, signature)
+        self.signatures
+            .verify_tls13_signature(message, own, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

@@ -40,15 +40,18 @@ impl Frontend {
         });
         let ends = ends.collect();
         // Near the golden section.
-        let step = (sum * 618 / 1000..sum).find(|step| common_divisor(*step, sum) == 1).unwrap_or(1);
+        let step = (sum * 618 / 1000..sum)
+            .find(|step| common_divisor(*step, sum) == 1)
+            .unwrap_or(1);
         Self { source, ends, step }
     }
 
     /// Whether a backend gets a share of the requests.
     pub(super) fn uses(&self, backend: &BalancedBackend) -> bool {
         let all = &self.source.backends;
-        let found =
-            all.binary_search_by_key(&(backend.cluster, backend.address), |own| (own.cluster, own.address));
+        let found = all.binary_search_by_key(&(backend.cluster, backend.address), |own| {
+            (own.cluster, own.address)
+        });
         found.is_ok_and(|at| all[at].weight > 0)
     }
 
@@ -58,7 +61,10 @@ impl Frontend {
         draw: &Draw<'_>,
         load: impl Fn(&BalancedBackend) -> Load,
     ) -> Option<&BalancedBackend> {
-        let (sum, algorithm) = (*self.ends.last().filter(|sum| **sum > 0)?, self.source.settings.algorithm);
+        let (sum, algorithm) = (
+            *self.ends.last().filter(|sum| **sum > 0)?,
+            self.source.settings.algorithm,
+        );
         let position = if algorithm == RequestAlgorithm::RoundRobin {
             u64::from(draw.turn) * self.step
         } else {
@@ -73,19 +79,34 @@ impl Frontend {
         }
         // From the same cluster, so that the clusters keep their shares.
         let start_of = |cluster: u32| {
-            let before = self.source.backends.partition_point(|backend| u32::from(backend.cluster) < cluster);
+            let before = self
+                .source
+                .backends
+                .partition_point(|backend| u32::from(backend.cluster) < cluster);
             before.checked_sub(1).map_or(0, |last| self.ends[last])
         };
-        let (start, end) = (start_of(first.cluster.into()), start_of(u32::from(first.cluster) + 1));
-        let second =
-            self.at(start + draw.random[1].checked_rem(end.saturating_sub(start)).unwrap_or_default());
-        let is_better =
-            load(second).open * u64::from(first.weight) < load(first).open * u64::from(second.weight);
-        Some(if is_better && !load(second).is_ejected { second } else { first })
+        let (start, end) = (
+            start_of(first.cluster.into()),
+            start_of(u32::from(first.cluster) + 1),
+        );
+        let second = self.at(start
+            + draw.random[1]
+                .checked_rem(end.saturating_sub(start))
+                .unwrap_or_default());
+        let is_better = load(second).open * u64::from(first.weight)
+            < load(first).open * u64::from(second.weight);
+        Some(if is_better && !load(second).is_ejected {
+            second
+        } else {
+            first
+        })
     }
 
     fn at(&self, position: u64) -> &BalancedBackend {
-        &self.source.backends[self.ends.partition_point(|end| *end <= position).min(self.ends.len() - 1)]
+        &self.source.backends[self
+            .ends
+            .partition_point(|end| *end <= position)
+            .min(self.ends.len() - 1)]
     }
 
     /// Returns one of the best other backends, by weight. The last try prefers another cluster, as that of a connection does.
@@ -95,14 +116,33 @@ impl Frontend {
         load: impl Fn(&BalancedBackend) -> Load,
     ) -> Option<&BalancedBackend> {
         let rank = |backend: &BalancedBackend| {
-            let was_tried = draw.tried.iter().any(|tried| tried.address == backend.address);
-            let is_near = draw.is_last && draw.tried.iter().any(|tried| tried.cluster == backend.cluster);
-            (was_tried, load(backend).is_ejected, is_near, backend.weight == 0)
+            let was_tried = draw
+                .tried
+                .iter()
+                .any(|tried| tried.address == backend.address);
+            let is_near = draw.is_last
+                && draw
+                    .tried
+                    .iter()
+                    .any(|tried| tried.cluster == backend.cluster);
+            (
+                was_tried,
+                load(backend).is_ejected,
+                is_near,
+                backend.weight == 0,
+            )
         };
         let best = self.source.backends.iter().map(rank).min()?;
-        let all = self.source.backends.iter().filter(|backend| rank(backend) == best);
+        let all = self
+            .source
+            .backends
+            .iter()
+            .filter(|backend| rank(backend) == best);
         let mut all = all.map(|backend| (backend, u64::from(backend.weight.max(1))));
-        let (position, mut end) = (draw.random[1] % all.clone().map(|(_, weight)| weight).sum::<u64>(), 0);
+        let (position, mut end) = (
+            draw.random[1] % all.clone().map(|(_, weight)| weight).sum::<u64>(),
+            0,
+        );
         all.find_map(|(backend, weight)| {
             end += weight;
             (position < end).then_some(backend)
@@ -111,7 +151,11 @@ impl Frontend {
 }
 
 const fn common_divisor(one: u64, other: u64) -> u64 {
-    if other == 0 { one } else { common_divisor(other, one % other) }
+    if other == 0 {
+        one
+    } else {
+        common_divisor(other, one % other)
+    }
 }
 
 #[cfg(test)]
@@ -123,14 +167,19 @@ mod tests {
 
     /// Backends with their cluster and weight. The port is their number.
     fn frontend(algorithm: RequestAlgorithm, backends: &[(u16, u16)]) -> Frontend {
-        let backends = (0..).zip(backends).map(|(port, &(cluster, weight))| BalancedBackend {
-            cluster,
-            address: ([10, 0, 0, 1], port).into(),
-            weight,
-            identity: 0,
-            node: 0,
-        });
-        let settings = RequestBalancing { algorithm, ..RequestBalancing::default() };
+        let backends = (0..)
+            .zip(backends)
+            .map(|(port, &(cluster, weight))| BalancedBackend {
+                cluster,
+                address: ([10, 0, 0, 1], port).into(),
+                weight,
+                identity: 0,
+                node: 0,
+            });
+        let settings = RequestBalancing {
+            algorithm,
+            ..RequestBalancing::default()
+        };
         Frontend::new(BalancedFrontend {
             backends: backends.collect(),
             settings,
@@ -146,10 +195,20 @@ mod tests {
         load: impl Fn(u16) -> Load,
     ) -> Vec<u32> {
         let (mut counts, mut random) = (vec![0; frontend.ends.len()], fastrand::Rng::with_seed(1));
-        let tried: Vec<_> = tried.iter().map(|at| frontend.source.backends[*at]).collect();
+        let tried: Vec<_> = tried
+            .iter()
+            .map(|at| frontend.source.backends[*at])
+            .collect();
         for turn in 0..turns {
-            let draw = Draw { turn, random: [random.u64(..), random.u64(..)], tried: &tried, is_last };
-            let selected = frontend.select(&draw, |backend| load(backend.address.port())).unwrap();
+            let draw = Draw {
+                turn,
+                random: [random.u64(..), random.u64(..)],
+                tried: &tried,
+                is_last,
+            };
+            let selected = frontend
+                .select(&draw, |backend| load(backend.address.port()))
+                .unwrap();
             counts[usize::from(selected.address.port())] += 1;
         }
         counts
@@ -168,9 +227,14 @@ mod tests {
     #[test]
     fn a_busy_backend_loses_requests_only_to_its_own_cluster() {
         let frontend = frontend(RequestAlgorithm::LeastRequest, &[(1, 1), (1, 1), (2, 2)]);
-        let load = |number| Load { open: if number == 0 { 9 } else { 0 }, is_ejected: false };
-        let eighths: Vec<_> =
-            shares(&frontend, 8000, (&[], false), load).iter().map(|count| (count + 500) / 1000).collect();
+        let load = |number| Load {
+            open: if number == 0 { 9 } else { 0 },
+            is_ejected: false,
+        };
+        let eighths: Vec<_> = shares(&frontend, 8000, (&[], false), load)
+            .iter()
+            .map(|count| (count + 500) / 1000)
+            .collect();
         assert_eq!(eighths, [1, 3, 4]);
     }
 
@@ -178,18 +242,30 @@ mod tests {
     fn standby_backends_get_what_the_others_cannot_take() {
         let frontend = frontend(RequestAlgorithm::RoundRobin, &[(1, 1), (1, 1), (2, 0)]);
         let found = |tries, ejected: &[u16]| {
-            shares(&frontend, 10, tries, |number| Load { open: 0, is_ejected: ejected.contains(&number) })
+            shares(&frontend, 10, tries, |number| Load {
+                open: 0,
+                is_ejected: ejected.contains(&number),
+            })
         };
         assert_eq!(found((&[], false), &[0]), [0, 10, 0]);
         assert_eq!(found((&[], false), &[0, 1]), [0, 0, 10]);
         assert_eq!(found((&[0], false), &[]), [0, 10, 0]);
-        assert_eq!(found((&[0], true), &[]), [0, 0, 10], "the last try leaves the cluster");
+        assert_eq!(
+            found((&[0], true), &[]),
+            [0, 0, 10],
+            "the last try leaves the cluster"
+        );
         assert_eq!(
             found((&[0, 2], true), &[1]),
             [0, 10, 0],
             "an ejected one is better than one that has failed"
         );
-        let draw = Draw { turn: 0, random: [0; 2], tried: &[], is_last: false };
+        let draw = Draw {
+            turn: 0,
+            random: [0; 2],
+            tried: &[],
+            is_last: false,
+        };
         assert_eq!(Frontend::default().select(&draw, |_| Load::default()), None);
     }
 }

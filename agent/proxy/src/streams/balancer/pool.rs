@@ -96,8 +96,13 @@ impl Fault {
     }
 
     fn of(error: hyper::Error) -> Self {
-        match error.source().and_then(|source| source.downcast_ref::<h2::Error>()) {
-            Some(cause) if cause.is_remote() && cause.reason() == Some(h2::Reason::REFUSED_STREAM) => {
+        match error
+            .source()
+            .and_then(|source| source.downcast_ref::<h2::Error>())
+        {
+            Some(cause)
+                if cause.is_remote() && cause.reason() == Some(h2::Reason::REFUSED_STREAM) =>
+            {
                 Self::Unprocessed
             }
             Some(cause)
@@ -141,7 +146,8 @@ impl Pool {
                     None => Box::pin(self.in_time(connect_timeout, self.open_http1(to))).await?,
                 };
                 let sent = sender.try_send_request(request).await;
-                lock(&self.connections(to.1).http1).extend(sent.is_ok().then(|| (sender, Instant::now())));
+                lock(&self.connections(to.1).http1)
+                    .extend(sent.is_ok().then(|| (sender, Instant::now())));
                 (sent, is_new)
             };
             let mut error = match sent {
@@ -164,7 +170,9 @@ impl Pool {
         connect_timeout: Duration,
     ) -> Result<Transport, Fault> {
         let stream = self.in_time(connect_timeout, connect(to)).await?;
-        SockRef::from(socket(&stream)).set_tcp_user_timeout(None).map_err(|_| Fault::Refused)?;
+        SockRef::from(socket(&stream))
+            .set_tcp_user_timeout(None)
+            .map_err(|_| Fault::Refused)?;
         Ok(stream)
     }
 
@@ -187,12 +195,22 @@ impl Pool {
         limit: Duration,
         opening: impl Future<Output = Result<T, Fault>>,
     ) -> Result<T, Fault> {
-        let opened = self.unreachable.run_until_cancelled(timeout(limit, opening)).await;
-        opened.and_then(Result::ok).unwrap_or(Err(Fault::Unanswered))
+        let opened = self
+            .unreachable
+            .run_until_cancelled(timeout(limit, opening))
+            .await;
+        opened
+            .and_then(Result::ok)
+            .unwrap_or(Err(Fault::Unanswered))
     }
 
-    async fn open_http1(&self, to: (&Intercepted, &Dial)) -> Result<http1::SendRequest<Replay>, Fault> {
-        let (sender, connection) = handshake::http1(connect(to).await?).await.map_err(|_| Fault::Refused)?;
+    async fn open_http1(
+        &self,
+        to: (&Intercepted, &Dial),
+    ) -> Result<http1::SendRequest<Replay>, Fault> {
+        let (sender, connection) = handshake::http1(connect(to).await?)
+            .await
+            .map_err(|_| Fault::Refused)?;
         UntilLost::new(&self.lost).execute(connection.with_upgrades());
         Ok(sender)
     }
@@ -212,18 +230,26 @@ impl Pool {
         Ok((sender, streams, true))
     }
 
-    async fn open_http2(&self, to: (&Intercepted, &Dial)) -> Result<http2::SendRequest<Replay>, Fault> {
-        let (sender, connection) = handshake::http2(connect(to).await?, UntilLost::new(&self.lost), WINDOWS)
-            .await
-            .map_err(|_| Fault::Refused)?;
+    async fn open_http2(
+        &self,
+        to: (&Intercepted, &Dial),
+    ) -> Result<http2::SendRequest<Replay>, Fault> {
+        let (sender, connection) =
+            handshake::http2(connect(to).await?, UntilLost::new(&self.lost), WINDOWS)
+                .await
+                .map_err(|_| Fault::Refused)?;
         UntilLost::new(&self.lost).execute(connection);
         Ok(sender)
     }
 }
 
-fn with_room(all: &[(http2::SendRequest<Replay>, Stream)]) -> Option<(http2::SendRequest<Replay>, Stream)> {
+fn with_room(
+    all: &[(http2::SendRequest<Replay>, Stream)],
+) -> Option<(http2::SendRequest<Replay>, Stream)> {
     all.iter()
-        .find(|(sender, streams)| Arc::strong_count(streams) <= MAX_STREAMS as usize && !sender.is_closed())
+        .find(|(sender, streams)| {
+            Arc::strong_count(streams) <= MAX_STREAMS as usize && !sender.is_closed()
+        })
         .cloned()
 }
 
@@ -248,14 +274,21 @@ async fn connect((packet, dial): (&Intercepted, &Dial)) -> Result<Transport, Fau
     };
     let stream = match dial {
         Dial::AsClient => plain(packet.connect().await.map_err(fault)?),
-        Dial::WithMtls(authenticator) => Box::pin(authenticator.connect(packet)).await.map_err(fault)?.0,
+        Dial::WithMtls(authenticator) => {
+            Box::pin(authenticator.connect(packet))
+                .await
+                .map_err(fault)?
+                .0
+        }
         Dial::AsGateway(None) => plain(packet.connect_as_gateway().await.map_err(fault)?),
         Dial::AsGateway(Some(tls)) => tls
             .connect(packet.connect_as_gateway().await.map_err(fault)?)
             .await
             .map_err(|_| Fault::Handshake)?,
     };
-    SockRef::from(socket(&stream)).set_tcp_user_timeout(Some(ACKNOWLEDGEMENT_TIMEOUT)).map_err(fault)?;
+    SockRef::from(socket(&stream))
+        .set_tcp_user_timeout(Some(ACKNOWLEDGEMENT_TIMEOUT))
+        .map_err(fault)?;
     Ok(stream)
 }
 

@@ -51,12 +51,19 @@ impl<B: Body> Replay<B> {
                 reader: 0,
             }))
         });
-        Self { shared, number: 0, position: 0, has_trailers: false }
+        Self {
+            shared,
+            number: 0,
+            position: 0,
+            has_trailers: false,
+        }
     }
 
     /// Whether all that was read so far is kept.
     pub(in crate::streams) fn can_repeat(&self) -> bool {
-        self.shared.as_ref().is_none_or(|shared| lock(shared).bytes.is_some())
+        self.shared
+            .as_ref()
+            .is_none_or(|shared| lock(shared).bytes.is_some())
     }
 
     /// Likewise, and then stops the present reader, which may be on another thread. So the next one gets the whole body.
@@ -73,8 +80,16 @@ impl<B: Body> Replay<B> {
         let is_whole = |recording: &Recording<B>| {
             recording.bytes.is_some() && (recording.has_ended || recording.source.is_end_stream())
         };
-        let copy = || Self { shared: self.shared.clone(), number: COPY, position: 0, has_trailers: false };
-        self.shared.as_ref().is_none_or(|shared| is_whole(&lock(shared))).then(copy)
+        let copy = || Self {
+            shared: self.shared.clone(),
+            number: COPY,
+            position: 0,
+            has_trailers: false,
+        };
+        self.shared
+            .as_ref()
+            .is_none_or(|shared| is_whole(&lock(shared)))
+            .then(copy)
     }
 
     /// Returns a new reader, and stops the present one. Without [`Replay::rewind`], it may get only the rest of the body.
@@ -84,7 +99,12 @@ impl<B: Body> Replay<B> {
             recording.reader += 1;
             recording.reader
         });
-        Self { shared: self.shared.clone(), number, position: 0, has_trailers: false }
+        Self {
+            shared: self.shared.clone(),
+            number,
+            position: 0,
+            has_trailers: false,
+        }
     }
 }
 
@@ -96,14 +116,23 @@ impl<B: Body<Data = Bytes, Error: Into<Error>> + Unpin> Body for Replay<B> {
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Error>>> {
-        let Self { shared: Some(shared), number, position, has_trailers } = self.get_mut() else {
+        let Self {
+            shared: Some(shared),
+            number,
+            position,
+            has_trailers,
+        } = self.get_mut()
+        else {
             return Poll::Ready(None);
         };
         let recording = &mut *lock(shared);
         if ![recording.reader, COPY].contains(number) {
             return Poll::Ready(Some(Err("a later try sends the request".into())));
         }
-        let known = recording.bytes.as_ref().and_then(|bytes| bytes.get(*position..));
+        let known = recording
+            .bytes
+            .as_ref()
+            .and_then(|bytes| bytes.get(*position..));
         if let Some(known) = known.filter(|known| !known.is_empty()) {
             *position += known.len();
             return Poll::Ready(Some(Ok(Frame::data(Bytes::copy_from_slice(known)))));
@@ -115,7 +144,10 @@ impl<B: Body<Data = Bytes, Error: Into<Error>> + Unpin> Body for Replay<B> {
                 Some(Ok(Ok(data))) => {
                     *position += data.len();
                     recording.bytes.take_if(|_| *position > MAX_BYTES);
-                    recording.bytes.iter_mut().for_each(|bytes| bytes.extend_from_slice(&data));
+                    recording
+                        .bytes
+                        .iter_mut()
+                        .for_each(|bytes| bytes.extend_from_slice(&data));
                     return Poll::Ready(Some(Ok(Frame::data(data))));
                 }
                 Some(Ok(Err(other))) => recording.trailers = other.into_trailers().ok(),
@@ -126,22 +158,37 @@ impl<B: Body<Data = Bytes, Error: Into<Error>> + Unpin> Body for Replay<B> {
                 None => recording.has_ended = true,
             }
         }
-        let trailers = recording.trailers.clone().filter(|_| !std::mem::replace(has_trailers, true));
+        let trailers = recording
+            .trailers
+            .clone()
+            .filter(|_| !std::mem::replace(has_trailers, true));
         Poll::Ready(trailers.map(|trailers| Ok(Frame::trailers(trailers))))
     }
 
     fn is_end_stream(&self) -> bool {
         self.shared.as_ref().is_none_or(|shared| {
-            let Recording { source, bytes, trailers, has_ended, reader, .. } = &*lock(shared);
+            let Recording {
+                source,
+                bytes,
+                trailers,
+                has_ended,
+                reader,
+                ..
+            } = &*lock(shared);
             [*reader, COPY].contains(&self.number)
-                && bytes.as_ref().is_none_or(|bytes| self.position >= bytes.len())
+                && bytes
+                    .as_ref()
+                    .is_none_or(|bytes| self.position >= bytes.len())
                 && (trailers.is_none() || self.has_trailers)
                 && (*has_ended || source.is_end_stream())
         })
     }
 
     fn size_hint(&self) -> SizeHint {
-        let len = self.shared.as_ref().map_or(Some(0), |shared| lock(shared).len);
+        let len = self
+            .shared
+            .as_ref()
+            .map_or(Some(0), |shared| lock(shared).len);
         len.map_or_else(SizeHint::default, |len| {
             SizeHint::with_exact(len.saturating_sub(self.position as u64))
         })
@@ -160,9 +207,14 @@ mod tests {
     async fn a_later_try_gets_all_of_the_body_and_an_earlier_one_no_more() {
         let trailers = HeaderMap::from_iter([(hyper::header::ETAG, 7.into())]);
         let last = std::future::ready(Some(Ok::<_, Infallible>(trailers.clone())));
-        let body = Replay::new(Box::pin(Full::new(Bytes::from("order")).with_trailers(last)));
+        let body = Replay::new(Box::pin(
+            Full::new(Bytes::from("order")).with_trailers(last),
+        ));
         let mut first = body.again();
-        assert_eq!(first.frame().await.unwrap().unwrap().into_data().unwrap(), "order");
+        assert_eq!(
+            first.frame().await.unwrap().unwrap().into_data().unwrap(),
+            "order"
+        );
         for _ in 0..2 {
             let all = body.again().collect().await.unwrap();
             assert_eq!(all.trailers(), Some(&trailers));
@@ -175,7 +227,10 @@ mod tests {
     async fn a_large_body_can_be_repeated_only_until_it_is_read() {
         let body = Replay::new(Full::new(Bytes::from(vec![0; MAX_BYTES + 1])));
         assert!(body.can_repeat());
-        assert_eq!(body.again().collect().await.unwrap().to_bytes().len(), MAX_BYTES + 1);
+        assert_eq!(
+            body.again().collect().await.unwrap().to_bytes().len(),
+            MAX_BYTES + 1
+        );
         assert!(!body.can_repeat() && !body.rewind());
     }
 }

@@ -46,23 +46,42 @@ struct Keys {
 type Built<K, V> = Mutex<HashMap<K, Option<Arc<V>>>>;
 
 impl Routes {
-    pub(super) fn followed_by(&self, routing: Option<Routing>, services: Option<&BalancedServices>) -> Self {
+    pub(super) fn followed_by(
+        &self,
+        routing: Option<Routing>,
+        services: Option<&BalancedServices>,
+    ) -> Self {
         let mut next = self.clone();
         if let Some(mut source) = routing {
             let (tables, mut keys) = (RouteTables::new(&source), Arc::clone(&self.compiled.keys));
             source.routes.clear();
             if keys.source != source {
-                keys = Arc::new(Keys { source, ..Keys::default() });
+                keys = Arc::new(Keys {
+                    source,
+                    ..Keys::default()
+                });
             }
             next.compiled = Arc::new(Compiled { tables, keys });
         }
-        if let Some(BalancedServices { gateways, consumers, .. }) = services {
+        if let Some(BalancedServices {
+            gateways,
+            consumers,
+            ..
+        }) = services
+        {
             next.consumers.clone_from(consumers);
             next.gateways.clear();
             for (name, endpoint) in gateways {
-                let gateway = Arc::new(LocalGateway { name: name.clone(), endpoint: endpoint.clone() });
-                next.gateways
-                    .extend(endpoint.addresses.iter().map(|address| (*address, Arc::clone(&gateway))));
+                let gateway = Arc::new(LocalGateway {
+                    name: name.clone(),
+                    endpoint: endpoint.clone(),
+                });
+                next.gateways.extend(
+                    endpoint
+                        .addresses
+                        .iter()
+                        .map(|address| (*address, Arc::clone(&gateway))),
+                );
             }
         }
         next
@@ -81,9 +100,9 @@ impl Routes {
         &self,
     ) -> impl Iterator<Item = (IpAddr, &Arc<LocalGateway>, &Gateway)> {
         let records = &self.compiled.keys.source.gateways;
-        self.gateways
-            .iter()
-            .filter_map(|(address, gateway)| Some((*address, gateway, &**records.get(&gateway.name)?)))
+        self.gateways.iter().filter_map(|(address, gateway)| {
+            Some((*address, gateway, &**records.get(&gateway.name)?))
+        })
     }
 
     /// Returns the namespace of a pod, if that has routes of its own for services of others.
@@ -97,12 +116,17 @@ impl Routes {
         gateway: &NamespacedName,
         listener: &Listener,
     ) -> Option<Arc<ServerConfig>> {
-        let Keys { source, servers, .. } = &*self.compiled.keys;
+        let Keys {
+            source, servers, ..
+        } = &*self.compiled.keys;
         let new = || {
             let built = server_config(listener, &source.certificates);
             built.inspect_err(|error| warn!(%gateway, listener = listener.name, %error, "a listener refuses all clients")).ok()
         };
-        lock(servers).entry((gateway.clone(), listener.name.clone())).or_insert_with(new).clone()
+        lock(servers)
+            .entry((gateway.clone(), listener.name.clone()))
+            .or_insert_with(new)
+            .clone()
     }
 
     /// Likewise.
@@ -112,12 +136,19 @@ impl Routes {
         policy: &schema::BackendTls,
         is_http2: bool,
     ) -> Option<Arc<BackendTls>> {
-        let Keys { source, clients, .. } = &*self.compiled.keys;
+        let Keys {
+            source, clients, ..
+        } = &*self.compiled.keys;
         // The status of the policy says what is wrong.
         let new = || {
             let own = source.gateways.get(gateway)?.client_certificate.as_ref();
-            BackendTls::new(policy, (own, is_http2), &source.certificates).ok().map(Arc::new)
+            BackendTls::new(policy, (own, is_http2), &source.certificates)
+                .ok()
+                .map(Arc::new)
         };
-        lock(clients).entry((gateway.clone(), policy.clone(), is_http2)).or_insert_with(new).clone()
+        lock(clients)
+            .entry((gateway.clone(), policy.clone(), is_http2))
+            .or_insert_with(new)
+            .clone()
     }
 }

@@ -60,8 +60,10 @@ impl DatagramRoutes {
     pub(crate) fn follow(&mut self, directory: &Arc<Directory>, streams: &mut Streams) {
         let mut before = std::mem::take(&mut self.0);
         for (ip, gateway, record) in directory.routes().gateways() {
-            for listener in
-                record.listeners.iter().filter(|listener| listener.protocol == ListenerProtocol::Udp)
+            for listener in record
+                .listeners
+                .iter()
+                .filter(|listener| listener.protocol == ListenerProtocol::Udp)
             {
                 let Ok(interface) =
                     nix::net::if_::if_nametoindex(gateway_interface(gateway.endpoint.id).as_str())
@@ -70,8 +72,11 @@ impl DatagramRoutes {
                 };
                 let address = SocketAddr::new(ip, listener.port);
                 let task = before.remove(&(address, interface)).unwrap_or_else(|| {
-                    let (directory, gateway, stop) =
-                        (Arc::clone(directory), Arc::clone(gateway), CancellationToken::new());
+                    let (directory, gateway, stop) = (
+                        Arc::clone(directory),
+                        Arc::clone(gateway),
+                        CancellationToken::new(),
+                    );
                     let relay = Relay {
                         directory,
                         gateway,
@@ -134,10 +139,9 @@ impl Relay {
         if ttl == 0 {
             return Err(io::Error::other("its TTL is used up"));
         }
-        let known = self
-            .sessions
-            .remove(&client)
-            .filter(|session| !session.caller.is_removed() && session.caller.uses(&session.backend));
+        let known = self.sessions.remove(&client).filter(|session| {
+            !session.caller.is_removed() && session.caller.uses(&session.backend)
+        });
         let mut session = known.map_or_else(|| self.open(listener, client), Ok)?;
         *lock(&session.last_use) = Instant::now();
         let socket = SockRef::from(&*session.socket);
@@ -157,29 +161,47 @@ impl Relay {
     fn open(&mut self, listener: &Arc<UdpSocket>, client: SocketAddr) -> io::Result<Session> {
         let select = || {
             let routes = self.directory.routes();
-            let found = routes.tables().listener(&self.gateway.name, (self.address.port(), true), "")?;
-            let way =
-                self.gateway.way(&self.directory, draw(found.routes.for_connection("")?.rule())?, false)?;
+            let found =
+                routes
+                    .tables()
+                    .listener(&self.gateway.name, (self.address.port(), true), "")?;
+            let way = self.gateway.way(
+                &self.directory,
+                draw(found.routes.for_connection("")?.rule())?,
+                false,
+            )?;
             Some((way.caller.select_once()?, way))
         };
-        let (backend, Way { source, caller, .. }) = select().ok_or(io::ErrorKind::ConnectionRefused)?;
+        let (backend, Way { source, caller, .. }) =
+            select().ok_or(io::ErrorKind::ConnectionRefused)?;
         let socket = bind((source, 0).into(), Type::DGRAM)?;
         // As with the quotas of connections, it leaves descriptors for others.
         if self.sessions.len() >= MAX_SESSIONS.min(room_above(&socket))
-            && let Some((&oldest, _)) =
-                self.sessions.iter().min_by_key(|(_, session)| *lock(&session.last_use))
+            && let Some((&oldest, _)) = self
+                .sessions
+                .iter()
+                .min_by_key(|(_, session)| *lock(&session.last_use))
         {
             self.sessions.remove(&oldest);
         }
         socket.connect(&backend.address.into())?;
-        let (socket, last_use) =
-            (Arc::new(UdpSocket::from_std(socket.into())?), Arc::new(Mutex::new(Instant::now())));
+        let (socket, last_use) = (
+            Arc::new(UdpSocket::from_std(socket.into())?),
+            Arc::new(Mutex::new(Instant::now())),
+        );
         let replies = self.replies.spawn(reply(
             [Arc::clone(&socket), Arc::clone(listener)],
             client,
             Arc::clone(&last_use),
         ));
-        Ok(Session { socket, caller, backend, ttl: 0, last_use, replies })
+        Ok(Session {
+            socket,
+            caller,
+            backend,
+            ttl: 0,
+            last_use,
+            replies,
+        })
     }
 }
 
@@ -191,7 +213,9 @@ async fn reply(
 ) -> SocketAddr {
     loop {
         let end = *lock(&last_use) + IDLE_TIMEOUT;
-        match tokio::time::timeout_at(end, backend.ready(Interest::READABLE | Interest::ERROR)).await {
+        match tokio::time::timeout_at(end, backend.ready(Interest::READABLE | Interest::ERROR))
+            .await
+        {
             Ok(Ok(ready)) if !ready.is_error() => {}
             Err(_) if lock(&last_use).elapsed() < IDLE_TIMEOUT => continue,
             _ => return client,

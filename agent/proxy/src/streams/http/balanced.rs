@@ -39,16 +39,33 @@ pub(super) struct Call<'a> {
 impl Session {
     pub(super) async fn balance(
         self: &Arc<Self>,
-        Call { way: Way { source, caller, dial }, kind, has_two_lengths, timeout_millis }: Call<'_>,
+        Call {
+            way:
+                Way {
+                    source,
+                    caller,
+                    dial,
+                },
+            kind,
+            has_two_lengths,
+            timeout_millis,
+        }: Call<'_>,
         mut parts: Parts,
         body: &Replay,
     ) -> Result<Response<Reply>, Error> {
         let frontend = caller.frontend();
-        let (settings, mut upgrade) = (&frontend.source.settings, parts.extensions.remove::<OnUpgrade>());
+        let (settings, mut upgrade) = (
+            &frontend.source.settings,
+            parts.extensions.remove::<OnUpgrade>(),
+        );
         let Some(open) = caller.admit(settings.max_requests) else {
-            return self.refuse_for_service(Refusal::TooManyRequests, (parts, body), kind).await;
+            return self
+                .refuse_for_service(Refusal::TooManyRequests, (parts, body), kind)
+                .await;
         };
-        let after = |millis: u32| (millis > 0).then(|| Instant::now() + Duration::from_millis(millis.into()));
+        let after = |millis: u32| {
+            (millis > 0).then(|| Instant::now() + Duration::from_millis(millis.into()))
+        };
         let (deadline, is_idempotent, mut tried) = (
             after(timeout_millis.unwrap_or(settings.timeout_millis)),
             parts.method.is_idempotent(),
@@ -57,13 +74,16 @@ impl Session {
         loop {
             let is_last = tried.len() + 1 >= frontend.source.tries.into();
             let Some(mut attempt) = caller.select(&tried, is_last) else {
-                return self.refuse_for_service(Refusal::NoBackend, (parts, body), kind).await;
+                return self
+                    .refuse_for_service(Refusal::NoBackend, (parts, body), kind)
+                    .await;
             };
             let backend = attempt.backend();
             let packet = attempt.packet((*source, self.connection.packet.client.port()).into());
             let (access, with_mtls) = self.access_to(&packet, dial);
             let mut sent = parts.clone();
-            let (mut exchange, head, refusal) = self.begin(packet, &access, &mut sent, has_two_lengths);
+            let (mut exchange, head, refusal) =
+                self.begin(packet, &access, &mut sent, has_two_lengths);
             if let Some(refusal) = refusal {
                 kind.discard(body.again()).await;
                 return exchange.fail(Failure::Refuse(refusal), kind);
@@ -75,12 +95,16 @@ impl Session {
             }
             let can_repeat = || !is_last && body.can_repeat();
             let of_try = after(settings.try_timeout_millis).filter(|_| is_idempotent && !is_last);
-            let sending =
-                attempt.send((&packet, with_mtls.as_ref().unwrap_or(dial)), request, is_last, || {
-                    is_idempotent && can_repeat()
-                });
+            let sending = attempt.send(
+                (&packet, with_mtls.as_ref().unwrap_or(dial)),
+                request,
+                is_last,
+                || is_idempotent && can_repeat(),
+            );
             let sent = match deadline.into_iter().chain(of_try).min() {
-                Some(limit) => timeout_at(limit, sending).await.unwrap_or(Err(Fault::Timeout)),
+                Some(limit) => timeout_at(limit, sending)
+                    .await
+                    .unwrap_or(Err(Fault::Timeout)),
                 None => sending.await,
             };
             let may_repeat = || {
@@ -135,10 +159,14 @@ impl Session {
     pub(super) fn access_to(&self, backend: &Intercepted, dial: &Dial) -> (Access, Option<Dial>) {
         // The connections of a Gateway pass the programs like those of a pod.
         let is_gateway = matches!(dial, Dial::AsGateway(_));
-        let access =
-            if is_gateway { Access::everything() } else { self.connection.rules().for_backend(backend) };
-        let with_mtls =
-            access.is_authenticated.then(|| Dial::WithMtls(Arc::clone(&self.connection.authenticator)));
+        let access = if is_gateway {
+            Access::everything()
+        } else {
+            self.connection.rules().for_backend(backend)
+        };
+        let with_mtls = access
+            .is_authenticated
+            .then(|| Dial::WithMtls(Arc::clone(&self.connection.authenticator)));
         (access, with_mtls)
     }
 
@@ -148,7 +176,12 @@ impl Session {
         (mut parts, body): (Parts, &Replay),
         kind: Kind,
     ) -> Exchange {
-        let (exchange, ..) = self.begin(self.connection.packet, &Access::everything(), &mut parts, false);
+        let (exchange, ..) = self.begin(
+            self.connection.packet,
+            &Access::everything(),
+            &mut parts,
+            false,
+        );
         kind.discard(body.again()).await;
         exchange
     }
@@ -159,7 +192,9 @@ impl Session {
         request: (Parts, &Replay),
         kind: Kind,
     ) -> Result<Response<Reply>, Error> {
-        self.begin_without_backend(request, kind).await.fail(Failure::Refuse(refusal), kind)
+        self.begin_without_backend(request, kind)
+            .await
+            .fail(Failure::Refuse(refusal), kind)
     }
 }
 
@@ -171,7 +206,9 @@ fn remove_connection_options(headers: &mut HeaderMap) {
 
 fn failure(fault: Fault) -> Failure {
     Failure::Refuse(match fault {
-        Fault::Refused | Fault::Unanswered | Fault::Unprocessed | Fault::Unreachable => Refusal::Unreachable,
+        Fault::Refused | Fault::Unanswered | Fault::Unprocessed | Fault::Unreachable => {
+            Refusal::Unreachable
+        }
         Fault::Handshake => Refusal::BackendTls,
         Fault::Timeout => Refusal::Timeout,
         Fault::Died => Refusal::Interrupted,

@@ -27,7 +27,16 @@ impl ClientStream {
     /// Returns the stream, and a flag that it sets for a request with two lengths.
     pub(super) fn new(stream: Transport, first: Bytes, is_http1: bool) -> (Self, Arc<AtomicBool>) {
         let flag = Arc::<AtomicBool>::default();
-        (Self { stream, first, is_http1, expects_head: is_http1, has_two_lengths: Arc::clone(&flag) }, flag)
+        (
+            Self {
+                stream,
+                first,
+                is_http1,
+                expects_head: is_http1,
+                has_two_lengths: Arc::clone(&flag),
+            },
+            flag,
+        )
     }
 
     /// Returns the socket, and the bytes that follow the last request. hyper has read those in `buffered`.
@@ -38,8 +47,13 @@ impl ClientStream {
 
 fn has_two_lengths(head: &[u8]) -> bool {
     let has = |name: &[u8]| {
-        let lines = head.split(|byte| *byte == b'\n').take_while(|line| !matches!(line, [] | [b'\r']));
-        lines.skip(1).any(|line| line.get(..name.len()).is_some_and(|start| start.eq_ignore_ascii_case(name)))
+        let lines = head
+            .split(|byte| *byte == b'\n')
+            .take_while(|line| !matches!(line, [] | [b'\r']));
+        lines.skip(1).any(|line| {
+            line.get(..name.len())
+                .is_some_and(|start| start.eq_ignore_ascii_case(name))
+        })
     };
     has(b"transfer-encoding:") && has(b"content-length:")
 }
@@ -60,14 +74,19 @@ impl AsyncRead for ClientStream {
             self.first = first.slice(len..);
         }
         if std::mem::take(&mut self.expects_head) {
-            self.has_two_lengths.store(has_two_lengths(&buffer.filled()[start..]), Relaxed);
+            self.has_two_lengths
+                .store(has_two_lengths(&buffer.filled()[start..]), Relaxed);
         }
         Poll::Ready(Ok(()))
     }
 }
 
 impl AsyncWrite for ClientStream {
-    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         self.poll_write_vectored(context, &[IoSlice::new(bytes)])
     }
 

@@ -8,8 +8,8 @@ use std::net::IpAddr;
 use hyper::header::{
     ACCESS_CONTROL_ALLOW_CREDENTIALS, ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS,
     ACCESS_CONTROL_ALLOW_ORIGIN, ACCESS_CONTROL_EXPOSE_HEADERS, ACCESS_CONTROL_MAX_AGE,
-    ACCESS_CONTROL_REQUEST_HEADERS, ACCESS_CONTROL_REQUEST_METHOD, COOKIE, HOST, HeaderMap, HeaderName,
-    HeaderValue, LOCATION, ORIGIN, VARY,
+    ACCESS_CONTROL_REQUEST_HEADERS, ACCESS_CONTROL_REQUEST_METHOD, COOKIE, HOST, HeaderMap,
+    HeaderName, HeaderValue, LOCATION, ORIGIN, VARY,
 };
 use hyper::http::request::Parts;
 use hyper::{Method, Response, StatusCode, Uri, Version};
@@ -36,8 +36,14 @@ const fn scheme(is_secure: bool) -> &'static str {
 
 /// Returns the host in lower case, without a port or a final dot.
 pub(super) fn host(headers: &HeaderMap) -> Cow<'_, str> {
-    let host = headers.get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
-    let host = host.rsplit_once(':').filter(|(_, port)| !port.ends_with(']')).map_or(host, |(host, _)| host);
+    let host = headers
+        .get(HOST)
+        .and_then(|host| host.to_str().ok())
+        .unwrap_or_default();
+    let host = host
+        .rsplit_once(':')
+        .filter(|(_, port)| !port.ends_with(']'))
+        .map_or(host, |(host, _)| host);
     let host = host.trim_end_matches('.');
     if host.bytes().any(|byte| byte.is_ascii_uppercase()) {
         host.to_ascii_lowercase().into()
@@ -47,15 +53,24 @@ pub(super) fn host(headers: &HeaderMap) -> Cow<'_, str> {
 }
 
 /// Returns all values of a header as one.
-pub(super) fn joined<'a>(headers: &'a HeaderMap, name: &str, separator: &[u8]) -> Option<Cow<'a, [u8]>> {
-    let values = headers.get_all(name).iter().map(|value| Cow::from(value.as_bytes()));
+pub(super) fn joined<'a>(
+    headers: &'a HeaderMap,
+    name: &str,
+    separator: &[u8],
+) -> Option<Cow<'a, [u8]>> {
+    let values = headers
+        .get_all(name)
+        .iter()
+        .map(|value| Cow::from(value.as_bytes()));
     values.reduce(|all, next| [&all, separator, &next].concat().into())
 }
 
 /// Whether a request has passed so many proxies that it goes round in a loop. Each round would take another connection.
 pub(super) fn is_in_loop(headers: &HeaderMap) -> bool {
-    let clients =
-        headers.get_all(FORWARDED_FOR).iter().flat_map(|list| list.as_bytes().split(|byte| *byte == b','));
+    let clients = headers
+        .get_all(FORWARDED_FOR)
+        .iter()
+        .flat_map(|list| list.as_bytes().split(|byte| *byte == b','));
     clients.count() >= MAX_HOPS
 }
 
@@ -65,7 +80,11 @@ pub(super) fn add_forwarded(headers: &mut HeaderMap, client: IpAddr, is_secure: 
         .map(|earlier| [&earlier, &b","[..]].concat())
         .unwrap_or_default();
     all.extend(client.to_string().bytes());
-    headers.extend(HeaderValue::try_from(all).ok().map(|all| (Some(FORWARDED_FOR), all)));
+    headers.extend(
+        HeaderValue::try_from(all)
+            .ok()
+            .map(|all| (Some(FORWARDED_FOR), all)),
+    );
     headers.insert(FORWARDED_PROTO, HeaderValue::from_static(scheme(is_secure)));
 }
 
@@ -76,8 +95,12 @@ pub(super) fn own_response(
     arrival: &Arrival<'_>,
 ) -> Option<Response<()>> {
     let has = |name| request.headers.contains_key(name);
-    let is_preflight = request.method == Method::OPTIONS && has(ORIGIN) && has(ACCESS_CONTROL_REQUEST_METHOD);
-    match (filters.cors.as_ref().filter(|_| is_preflight), &filters.redirect) {
+    let is_preflight =
+        request.method == Method::OPTIONS && has(ORIGIN) && has(ACCESS_CONTROL_REQUEST_METHOD);
+    match (
+        filters.cors.as_ref().filter(|_| is_preflight),
+        &filters.redirect,
+    ) {
         (Some(cors), _) => Some(preflight(cors, &request.headers)),
         (None, redirect) => self::redirect(redirect.as_ref()?, request, arrival),
     }
@@ -86,12 +109,29 @@ pub(super) fn own_response(
 fn redirect(to: &Redirect, request: &Parts, arrival: &Arrival<'_>) -> Option<Response<()>> {
     let scheme = to.scheme.as_deref().unwrap_or(scheme(arrival.is_secure));
     let usual = if scheme == "https" { 443 } else { 80 };
-    let port = to.port.unwrap_or(if to.scheme.is_some() { usual } else { arrival.port });
-    let port = if port == usual { String::new() } else { format!(":{port}") };
-    let host = to.hostname.as_deref().map_or_else(|| host(&request.headers), Cow::from);
-    let location =
-        format!("{scheme}://{host}{port}{}", target(&request.uri, to.path.as_ref(), arrival.prefix));
-    Response::builder().status(to.status_code.unwrap_or(302)).header(LOCATION, location).body(()).ok()
+    let port = to.port.unwrap_or(if to.scheme.is_some() {
+        usual
+    } else {
+        arrival.port
+    });
+    let port = if port == usual {
+        String::new()
+    } else {
+        format!(":{port}")
+    };
+    let host = to
+        .hostname
+        .as_deref()
+        .map_or_else(|| host(&request.headers), Cow::from);
+    let location = format!(
+        "{scheme}://{host}{port}{}",
+        target(&request.uri, to.path.as_ref(), arrival.prefix)
+    );
+    Response::builder()
+        .status(to.status_code.unwrap_or(302))
+        .header(LOCATION, location)
+        .body(())
+        .ok()
 }
 
 /// Returns the changed path, with the query.
@@ -102,19 +142,29 @@ fn target(uri: &Uri, change: Option<&PathChange>, prefix: &str) -> String {
 }
 
 /// Returns `None` if the result would be no valid request.
-pub(super) fn change_request(filters: &Filters, request: &mut Parts, arrival: &Arrival<'_>) -> Option<()> {
+pub(super) fn change_request(
+    filters: &Filters,
+    request: &mut Parts,
+    arrival: &Arrival<'_>,
+) -> Option<()> {
     if let Some(hostname) = &filters.rewrite.hostname {
         request.headers.insert(HOST, hostname.parse().ok()?);
     }
     if let Some(change) = &filters.rewrite.path {
-        request.uri = target(&request.uri, Some(change), arrival.prefix).parse().ok()?;
+        request.uri = target(&request.uri, Some(change), arrival.prefix)
+            .parse()
+            .ok()?;
     }
     change_headers(&filters.request_headers, &mut request.headers);
     Some(())
 }
 
 /// `origin` is that of the request.
-pub(super) fn change_response(filters: &Filters, origin: Option<&HeaderValue>, headers: &mut HeaderMap) {
+pub(super) fn change_response(
+    filters: &Filters,
+    origin: Option<&HeaderValue>,
+    headers: &mut HeaderMap,
+) {
     if let Some(cors) = &filters.cors {
         headers.append(VARY, ORIGIN.into());
         // The route decides, and not the backend.
@@ -122,12 +172,15 @@ pub(super) fn change_response(filters: &Filters, origin: Option<&HeaderValue>, h
         headers.remove(ACCESS_CONTROL_ALLOW_CREDENTIALS);
         if let Some(origin) = origin.filter(|origin| allows(cors, origin)) {
             headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin.clone());
+            headers.extend(cors.allow_credentials.then(|| {
+                (
+                    ACCESS_CONTROL_ALLOW_CREDENTIALS,
+                    HeaderValue::from_static("true"),
+                )
+            }));
             headers.extend(
-                cors.allow_credentials
-                    .then(|| (ACCESS_CONTROL_ALLOW_CREDENTIALS, HeaderValue::from_static("true"))),
-            );
-            headers.extend(
-                list(&cors.expose_headers, None).map(|all| (Some(ACCESS_CONTROL_EXPOSE_HEADERS), all)),
+                list(&cors.expose_headers, None)
+                    .map(|all| (Some(ACCESS_CONTROL_EXPOSE_HEADERS), all)),
             );
         }
     }
@@ -136,7 +189,9 @@ pub(super) fn change_response(filters: &Filters, origin: Option<&HeaderValue>, h
 
 fn change_headers(HeaderChanges { set, add, remove }: &HeaderChanges, headers: &mut HeaderMap) {
     let parsed = |Header { name, value }: &Header| {
-        HeaderName::try_from(name).ok().zip(HeaderValue::try_from(value).ok())
+        HeaderName::try_from(name)
+            .ok()
+            .zip(HeaderValue::try_from(value).ok())
     };
     for name in remove {
         headers.remove(name);
@@ -154,36 +209,62 @@ fn change_headers(HeaderChanges { set, add, remove }: &HeaderChanges, headers: &
 fn preflight(cors: &Cors, request: &HeaderMap) -> Response<()> {
     let mut response = Response::new(());
     *response.status_mut() = StatusCode::NO_CONTENT;
-    if request.get(ORIGIN).is_some_and(|origin| allows(cors, origin)) {
-        let methods = list(&cors.allow_methods, request.get(ACCESS_CONTROL_REQUEST_METHOD));
-        let names = list(&cors.allow_headers, request.get(ACCESS_CONTROL_REQUEST_HEADERS));
+    if request
+        .get(ORIGIN)
+        .is_some_and(|origin| allows(cors, origin))
+    {
+        let methods = list(
+            &cors.allow_methods,
+            request.get(ACCESS_CONTROL_REQUEST_METHOD),
+        );
+        let names = list(
+            &cors.allow_headers,
+            request.get(ACCESS_CONTROL_REQUEST_HEADERS),
+        );
         let age = Some(cors.max_age.unwrap_or(DEFAULT_MAX_AGE).into());
         let all = [
             (ACCESS_CONTROL_ALLOW_METHODS, methods),
             (ACCESS_CONTROL_ALLOW_HEADERS, names),
             (ACCESS_CONTROL_MAX_AGE, age),
         ];
-        response.headers_mut().extend(all.into_iter().filter_map(|(name, value)| Some((name, value?))));
+        response.headers_mut().extend(
+            all.into_iter()
+                .filter_map(|(name, value)| Some((name, value?))),
+        );
     }
     response
 }
 
 /// With credentials, browsers take `*` literally. So it becomes what the client has asked for.
 fn list(allowed: &[String], asked: Option<&HeaderValue>) -> Option<HeaderValue> {
-    let asked = asked.filter(|_| allowed.iter().any(|one| one == "*")).cloned();
-    asked.or_else(|| HeaderValue::try_from(allowed.join(", ")).ok().filter(|all| !all.is_empty()))
+    let asked = asked
+        .filter(|_| allowed.iter().any(|one| one == "*"))
+        .cloned();
+    asked.or_else(|| {
+        HeaderValue::try_from(allowed.join(", "))
+            .ok()
+            .filter(|all| !all.is_empty())
+    })
 }
 
 fn allows(cors: &Cors, origin: &HeaderValue) -> bool {
-    let Ok(origin) = origin.to_str() else { return false };
+    let Ok(origin) = origin.to_str() else {
+        return false;
+    };
     cors.allow_origins.iter().any(|allowed| {
         // Browsers leave out the usual port.
-        let usual = if allowed.starts_with("https:") { ":443" } else { ":80" };
+        let usual = if allowed.starts_with("https:") {
+            ":443"
+        } else {
+            ":80"
+        };
         let allowed = allowed.strip_suffix(usual).unwrap_or(allowed);
         match allowed.split_once('*') {
             Some(("", "")) => true,
             Some((start, end)) => {
-                let labels = origin.strip_prefix(start).and_then(|rest| rest.strip_suffix(end));
+                let labels = origin
+                    .strip_prefix(start)
+                    .and_then(|rest| rest.strip_suffix(end));
                 labels.is_some_and(|labels| !labels.is_empty() && !labels.contains([':', '/']))
             }
             None => allowed.eq_ignore_ascii_case(origin),
@@ -194,7 +275,10 @@ fn allows(cors: &Cors, origin: &HeaderValue) -> bool {
 /// Gives a request the form of a version of HTTP. Returns `None` if it has no valid host for that.
 pub(super) fn set_version(request: &mut Parts, version: Version, is_secure: bool) -> Option<()> {
     if version == Version::HTTP_2 {
-        let (host, target) = (request.headers.remove(HOST)?, request.uri.path_and_query()?.clone());
+        let (host, target) = (
+            request.headers.remove(HOST)?,
+            request.uri.path_and_query()?.clone(),
+        );
         request.uri = Uri::builder()
             .scheme(scheme(is_secure))
             .authority(host.as_bytes())
@@ -218,13 +302,22 @@ mod tests {
 
     use super::*;
 
-    const ARRIVAL: Arrival<'_> = Arrival { is_secure: false, port: 8080, prefix: "/old/" };
+    const ARRIVAL: Arrival<'_> = Arrival {
+        is_secure: false,
+        port: 8080,
+        prefix: "/old/",
+    };
 
     fn request(method: &str, target: &str, headers: &[(&str, &str)]) -> Parts {
-        let builder = Request::builder().method(method).uri(target).header(HOST, "Shop.example.:8080");
+        let builder = Request::builder()
+            .method(method)
+            .uri(target)
+            .header(HOST, "Shop.example.:8080");
         headers
             .iter()
-            .fold(builder, |builder, (name, value)| builder.header(*name, *value))
+            .fold(builder, |builder, (name, value)| {
+                builder.header(*name, *value)
+            })
             .body(())
             .unwrap()
             .into_parts()
@@ -237,20 +330,35 @@ mod tests {
 
     #[test]
     fn a_redirect_keeps_what_it_does_not_name() {
-        let prefix = |new| json!({"path": {"type": "ReplacePrefixMatch", "replacePrefixMatch": new}});
+        let prefix =
+            |new| json!({"path": {"type": "ReplacePrefixMatch", "replacePrefixMatch": new}});
         for (redirect, target, expected) in [
             (json!({}), "/old?a", "http://shop.example:8080/old?a"),
-            (json!({"scheme": "https"}), "/old", "https://shop.example/old"),
+            (
+                json!({"scheme": "https"}),
+                "/old",
+                "https://shop.example/old",
+            ),
             (json!({"hostname": "x", "port": 80}), "/old", "http://x/old"),
-            (prefix("/new/"), "/old/a?b", "http://shop.example:8080/new/a?b"),
+            (
+                prefix("/new/"),
+                "/old/a?b",
+                "http://shop.example:8080/new/a?b",
+            ),
             (prefix("/"), "/old", "http://shop.example:8080/"),
             (prefix(""), "/old/a", "http://shop.example:8080/a"),
         ] {
-            let response =
-                own_response(&filters(json!({"redirect": redirect})), &request("GET", target, &[]), &ARRIVAL)
-                    .unwrap();
+            let response = own_response(
+                &filters(json!({"redirect": redirect})),
+                &request("GET", target, &[]),
+                &ARRIVAL,
+            )
+            .unwrap();
             assert_eq!(
-                (response.status().as_u16(), response.headers()[LOCATION].to_str().unwrap()),
+                (
+                    response.status().as_u16(),
+                    response.headers()[LOCATION].to_str().unwrap()
+                ),
                 (302, expected)
             );
         }
@@ -268,8 +376,10 @@ mod tests {
             "https://b.io",
         ];
         let allowed = origins.map(|origin| {
-            let mut headers =
-                HeaderMap::from_iter([(ACCESS_CONTROL_ALLOW_ORIGIN, HeaderValue::from_static("*"))]);
+            let mut headers = HeaderMap::from_iter([(
+                ACCESS_CONTROL_ALLOW_ORIGIN,
+                HeaderValue::from_static("*"),
+            )]);
             change_response(&cors, Some(&HeaderValue::from_static(origin)), &mut headers);
             headers.contains_key(ACCESS_CONTROL_ALLOW_ORIGIN)
         });
@@ -278,14 +388,21 @@ mod tests {
 
     #[test]
     fn a_backend_gets_one_value_for_cookies_and_for_the_way() {
-        let sent =
-            [("cookie", "a=1"), ("cookie", "b=2"), ("x-forwarded-for", "x"), ("x-forwarded-proto", "https")];
+        let sent = [
+            ("cookie", "a=1"),
+            ("cookie", "b=2"),
+            ("x-forwarded-for", "x"),
+            ("x-forwarded-proto", "https"),
+        ];
         let mut parts = request("GET", "/", &sent);
         parts.version = Version::HTTP_2;
         add_forwarded(&mut parts.headers, [192, 0, 2, 1].into(), false);
         set_version(&mut parts, Version::HTTP_11, false).unwrap();
-        let found = [COOKIE, FORWARDED_FOR, FORWARDED_PROTO]
-            .map(|name| joined(&parts.headers, name.as_str(), b"|").unwrap().to_vec());
+        let found = [COOKIE, FORWARDED_FOR, FORWARDED_PROTO].map(|name| {
+            joined(&parts.headers, name.as_str(), b"|")
+                .unwrap()
+                .to_vec()
+        });
         assert_eq!(found, ["a=1; b=2", "x,192.0.2.1", "http"].map(Vec::from));
     }
 }

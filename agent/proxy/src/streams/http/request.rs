@@ -3,7 +3,8 @@
 use std::borrow::Cow;
 
 use hyper::header::{
-    CONNECTION, CONTENT_TYPE, HOST, HeaderMap, HeaderName, HeaderValue, TRAILER, TRANSFER_ENCODING, UPGRADE,
+    CONNECTION, CONTENT_TYPE, HOST, HeaderMap, HeaderName, HeaderValue, TRAILER, TRANSFER_ENCODING,
+    UPGRADE,
 };
 use hyper::http::request::Parts;
 use hyper::http::uri::{Authority, PathAndQuery};
@@ -18,7 +19,9 @@ use crate::streams::{HttpDetails, Outcome};
 /// The values of `Connection` that the server gets. All others name headers that the next proxy would remove.
 const CONNECTION_OPTIONS: [&str; 4] = ["close", "keep-alive", "te", "upgrade"];
 /// The methods with a time series of their own.
-const METHODS: [&str; 9] = ["GET", "POST", "PUT", "DELETE", "HEAD", "PATCH", "OPTIONS", "CONNECT", "TRACE"];
+const METHODS: [&str; 9] = [
+    "GET", "POST", "PUT", "DELETE", "HEAD", "PATCH", "OPTIONS", "CONNECT", "TRACE",
+];
 /// Longest text in a flow, and most headers.
 const MAX_TEXT_BYTES: usize = 512;
 const MAX_HEADERS: usize = 32;
@@ -70,17 +73,41 @@ impl Refusal {
     pub(super) const fn parts(self) -> (StatusCode, u8, &'static str) {
         match self {
             Self::Denied => (StatusCode::FORBIDDEN, 7, "Access denied"),
-            Self::AmbiguousPath => (StatusCode::BAD_REQUEST, 13, "The path is invalid or ambiguous"),
-            Self::AmbiguousHost => (StatusCode::BAD_REQUEST, 13, "The host is missing, invalid or ambiguous"),
-            Self::AmbiguousLength => (StatusCode::BAD_REQUEST, 13, "The length of the body is ambiguous"),
-            Self::Overloaded => {
-                (StatusCode::SERVICE_UNAVAILABLE, 14, "The proxy of the node has too many open requests")
-            }
-            Self::Unreachable => {
-                (StatusCode::SERVICE_UNAVAILABLE, 14, "The proxy of the node cannot reach the server")
-            }
-            Self::BadResponse => (StatusCode::BAD_GATEWAY, 14, "The response of the server is invalid"),
-            Self::NoBackend => (StatusCode::SERVICE_UNAVAILABLE, 14, "The service has no backend"),
+            Self::AmbiguousPath => (
+                StatusCode::BAD_REQUEST,
+                13,
+                "The path is invalid or ambiguous",
+            ),
+            Self::AmbiguousHost => (
+                StatusCode::BAD_REQUEST,
+                13,
+                "The host is missing, invalid or ambiguous",
+            ),
+            Self::AmbiguousLength => (
+                StatusCode::BAD_REQUEST,
+                13,
+                "The length of the body is ambiguous",
+            ),
+            Self::Overloaded => (
+                StatusCode::SERVICE_UNAVAILABLE,
+                14,
+                "The proxy of the node has too many open requests",
+            ),
+            Self::Unreachable => (
+                StatusCode::SERVICE_UNAVAILABLE,
+                14,
+                "The proxy of the node cannot reach the server",
+            ),
+            Self::BadResponse => (
+                StatusCode::BAD_GATEWAY,
+                14,
+                "The response of the server is invalid",
+            ),
+            Self::NoBackend => (
+                StatusCode::SERVICE_UNAVAILABLE,
+                14,
+                "The service has no backend",
+            ),
             Self::TooManyRequests => (
                 StatusCode::SERVICE_UNAVAILABLE,
                 14,
@@ -92,12 +119,16 @@ impl Refusal {
                 "The server has not responded within the timeout of the service",
             ),
             Self::NoRoute => (StatusCode::NOT_FOUND, 12, "No route matches the request"),
-            Self::InvalidRoute => {
-                (StatusCode::INTERNAL_SERVER_ERROR, 14, "The route has no valid backend; its status says why")
-            }
-            Self::Misdirected => {
-                (StatusCode::MISDIRECTED_REQUEST, 14, "This host needs a connection of its own")
-            }
+            Self::InvalidRoute => (
+                StatusCode::INTERNAL_SERVER_ERROR,
+                14,
+                "The route has no valid backend; its status says why",
+            ),
+            Self::Misdirected => (
+                StatusCode::MISDIRECTED_REQUEST,
+                14,
+                "This host needs a connection of its own",
+            ),
             Self::BackendTls => (
                 StatusCode::SERVICE_UNAVAILABLE,
                 14,
@@ -108,18 +139,29 @@ impl Refusal {
                 13,
                 "The request has passed too many proxies; its routes form a loop",
             ),
-            Self::Interrupted => {
-                (StatusCode::BAD_GATEWAY, 14, "The connection to the server has ended before the response")
-            }
+            Self::Interrupted => (
+                StatusCode::BAD_GATEWAY,
+                14,
+                "The connection to the server has ended before the response",
+            ),
         }
     }
 }
 
 /// Finds the rule that allows a request. If the rules are enforced, the request gets the form that they have matched.
-pub(super) fn check<'a>(access: &'a Access, request: &mut Parts, has_two_lengths: bool) -> Checked<'a> {
+pub(super) fn check<'a>(
+    access: &'a Access,
+    request: &mut Parts,
+    has_two_lengths: bool,
+) -> Checked<'a> {
     let mut head = Head::new(request);
     if let Err(refusal) = head.normalise(request, has_two_lengths) {
-        return Checked { head, rule: None, refusal, mismatches: Vec::new() };
+        return Checked {
+            head,
+            rule: None,
+            refusal,
+            mismatches: Vec::new(),
+        };
     }
     if access.is_enforced() {
         head.apply(request);
@@ -128,7 +170,10 @@ pub(super) fn check<'a>(access: &'a Access, request: &mut Parts, has_two_lengths
     for (list, rule) in head.rules(access, &request.headers) {
         first = first.or(Some((list, rule)));
         named.extend(rule.headers.iter().map(|header| header.name.as_str()));
-        let actions = rule.headers.iter().filter(|header| header.mismatch.is_some());
+        let actions = rule
+            .headers
+            .iter()
+            .filter(|header| header.mismatch.is_some());
         mismatches.extend(actions.filter(|header| !head.has_header(&request.headers, header)));
     }
     if access.is_enforced() && !named.is_empty() {
@@ -139,7 +184,12 @@ pub(super) fn check<'a>(access: &'a Access, request: &mut Parts, has_two_lengths
     for header in &mismatches {
         change_header(&mut request.headers, header);
     }
-    Checked { head, rule: first, refusal: Refusal::Denied, mismatches }
+    Checked {
+        head,
+        rule: first,
+        refusal: Refusal::Denied,
+        mismatches,
+    }
 }
 
 /// Gives a request the form that routes match: a normal target without scheme and host, and the header `Host`.
@@ -155,15 +205,22 @@ pub(super) fn normalise(request: &mut Parts, has_two_lengths: bool) -> Result<()
 /// Removes other ways to give a server a value for headers that rules name: CGI reads `X_A` as `X-A`, and some servers merge trailers.
 fn remove_aliases(headers: &mut HeaderMap, named: &[&str]) {
     let is_named = |name: &str| {
-        named.iter().any(|own| own.replace('_', "-").eq_ignore_ascii_case(&name.replace('_', "-")))
+        named.iter().any(|own| {
+            own.replace('_', "-")
+                .eq_ignore_ascii_case(&name.replace('_', "-"))
+        })
     };
-    let aliases = headers.keys().filter(|name| !named.contains(&name.as_str()) && is_named(name.as_str()));
+    let aliases = headers
+        .keys()
+        .filter(|name| !named.contains(&name.as_str()) && is_named(name.as_str()));
     for alias in aliases.cloned().collect::<Vec<_>>() {
         headers.remove(alias);
     }
     // With HTTP/1, hyper sends only the trailers that are announced.
     let announces = |value: &HeaderValue| {
-        value.to_str().map_or(true, |list| list.split(',').any(|name| is_named(name.trim())))
+        value.to_str().map_or(true, |list| {
+            list.split(',').any(|name| is_named(name.trim()))
+        })
     };
     if headers.get_all(TRAILER).iter().any(announces) {
         headers.remove(TRAILER);
@@ -171,7 +228,9 @@ fn remove_aliases(headers: &mut HeaderMap, named: &[&str]) {
 }
 
 pub(super) fn is_grpc(headers: &HeaderMap) -> bool {
-    let kind = headers.get(CONTENT_TYPE).and_then(|kind| kind.as_bytes().strip_prefix(b"application/grpc"));
+    let kind = headers
+        .get(CONTENT_TYPE)
+        .and_then(|kind| kind.as_bytes().strip_prefix(b"application/grpc"));
     kind.is_some_and(|rest| matches!(rest, [] | [b'+' | b';', ..]))
 }
 
@@ -195,7 +254,11 @@ impl Head {
             method: request.method.clone(),
             version: request.version,
             host: HeaderValue::from_static(""),
-            target: request.uri.path_and_query().cloned().unwrap_or(PathAndQuery::from_static("/")),
+            target: request
+                .uri
+                .path_and_query()
+                .cloned()
+                .unwrap_or(PathAndQuery::from_static("/")),
             decoded: None,
         }
     }
@@ -204,12 +267,16 @@ impl Head {
         let mut hosts = request.headers.get_all(HOST).iter();
         let of_uri = request.uri.authority().map(Authority::as_str);
         self.host = match (of_uri, hosts.next(), hosts.next()) {
-            (Some(one), Some(other), None) if one.as_bytes().eq_ignore_ascii_case(other.as_bytes()) => {
+            (Some(one), Some(other), None)
+                if one.as_bytes().eq_ignore_ascii_case(other.as_bytes()) =>
+            {
                 other.clone()
             }
             (Some(host), None, None) => host.parse().map_err(|_| Refusal::AmbiguousHost)?,
             (None, Some(host), None) => host.clone(),
-            (None, None, None) if request.version != Version::HTTP_11 => HeaderValue::from_static(""),
+            (None, None, None) if request.version != Version::HTTP_11 => {
+                HeaderValue::from_static("")
+            }
             _ => return Err(Refusal::AmbiguousHost),
         };
         // gRPC sends the escaped name of its target, such as the path of a socket.
@@ -218,10 +285,9 @@ impl Head {
             return Err(Refusal::AmbiguousHost);
         }
         let mut encodings = request.headers.get_all(TRANSFER_ENCODING).iter();
-        if encodings
-            .next()
-            .is_some_and(|first| has_two_lengths || !first.as_bytes().eq_ignore_ascii_case(b"chunked"))
-            || encodings.next().is_some()
+        if encodings.next().is_some_and(|first| {
+            has_two_lengths || !first.as_bytes().eq_ignore_ascii_case(b"chunked")
+        }) || encodings.next().is_some()
         {
             return Err(Refusal::AmbiguousLength);
         }
@@ -246,16 +312,22 @@ impl Head {
             request.uri = Uri::from_parts(parts).unwrap_or_else(|_| self.target.clone().into());
         }
         let headers = &mut request.headers;
-        if headers.contains_key(UPGRADE) && !(request.method == Method::GET && is_websocket(headers)) {
+        if headers.contains_key(UPGRADE)
+            && !(request.method == Method::GET && is_websocket(headers))
+        {
             headers.remove(UPGRADE);
         }
         let has_upgrade = headers.contains_key(UPGRADE);
         let is_kept = |option: &str| {
-            CONNECTION_OPTIONS
-                .iter()
-                .any(|known| option.eq_ignore_ascii_case(known) && (has_upgrade || *known != "upgrade"))
+            CONNECTION_OPTIONS.iter().any(|known| {
+                option.eq_ignore_ascii_case(known) && (has_upgrade || *known != "upgrade")
+            })
         };
-        if headers.get_all(CONNECTION).iter().all(|value| value.to_str().is_ok_and(is_kept)) {
+        if headers
+            .get_all(CONNECTION)
+            .iter()
+            .all(|value| value.to_str().is_ok_and(is_kept))
+        {
             return;
         }
         let options = headers
@@ -263,13 +335,13 @@ impl Head {
             .iter()
             .filter_map(|value| value.to_str().ok())
             .flat_map(|value| value.split(','));
-        let (kept, named): (Vec<_>, Vec<_>) =
-            options.map(|option| option.trim().to_lowercase()).partition(|option| is_kept(option));
+        let (kept, named): (Vec<_>, Vec<_>) = options
+            .map(|option| option.trim().to_lowercase())
+            .partition(|option| is_kept(option));
         headers.remove(CONNECTION);
-        for name in named
-            .iter()
-            .filter(|name| !["host", "content-length", "transfer-encoding"].contains(&name.as_str()))
-        {
+        for name in named.iter().filter(|name| {
+            !["host", "content-length", "transfer-encoding"].contains(&name.as_str())
+        }) {
             headers.remove(name);
         }
         headers.extend(
@@ -290,7 +362,8 @@ impl Head {
             .decoded
             .as_ref()
             .is_none_or(|decoded| self.rules_for(access, headers, decoded).next().is_some());
-        self.rules_for(access, headers, self.target.as_str()).filter(move |_| is_allowed)
+        self.rules_for(access, headers, self.target.as_str())
+            .filter(move |_| is_allowed)
     }
 
     fn rules_for<'a>(
@@ -299,25 +372,41 @@ impl Head {
         headers: &HeaderMap,
         target: &str,
     ) -> impl Iterator<Item = (&'a RuleList, &'a HttpRule)> {
-        let lists = access.lists.iter().filter_map(|list| Some((&list.source, list.http()?)));
+        let lists = access
+            .lists
+            .iter()
+            .filter_map(|list| Some((&list.source, list.http()?)));
         let rules = lists.flat_map(move |(list, (rules, matcher))| {
             matcher
                 .matching(self.method.as_str(), Some(self.host.as_bytes()), target)
                 .map(move |at| (list, &rules[at]))
         });
         rules.filter(move |(_, rule)| {
-            rule.headers.iter().all(|header| header.mismatch.is_some() || self.has_header(headers, header))
+            rule.headers
+                .iter()
+                .all(|header| header.mismatch.is_some() || self.has_header(headers, header))
         })
     }
 
     /// Several values count as one, with commas (RFC 9110, section 5.3), because a server may read any of them.
-    fn has_header(&self, headers: &HeaderMap, HeaderMatch { name, value, .. }: &HeaderMatch) -> bool {
+    fn has_header(
+        &self,
+        headers: &HeaderMap,
+        HeaderMatch { name, value, .. }: &HeaderMatch,
+    ) -> bool {
         let values: Vec<&[u8]> = if name == "host" {
             vec![self.host.as_bytes()]
         } else {
-            headers.get_all(name).iter().map(HeaderValue::as_bytes).collect()
+            headers
+                .get_all(name)
+                .iter()
+                .map(HeaderValue::as_bytes)
+                .collect()
         };
-        !values.is_empty() && value.as_ref().is_none_or(|value| values.join(&b',') == value.as_bytes())
+        !values.is_empty()
+            && value
+                .as_ref()
+                .is_none_or(|value| values.join(&b',') == value.as_bytes())
     }
 
     /// Whether rules allow the tunnel that this request has opened.
@@ -334,8 +423,16 @@ impl Head {
     }
 
     pub(super) fn outcome(&self, status: u16) -> Outcome {
-        let method = METHODS.into_iter().find(|method| self.method == *method).unwrap_or("other");
-        Outcome::Http { method: method.into(), protocol: self.protocol().into(), status, grpc_status: None }
+        let method = METHODS
+            .into_iter()
+            .find(|method| self.method == *method)
+            .unwrap_or("other");
+        Outcome::Http {
+            method: method.into(),
+            protocol: self.protocol().into(),
+            status,
+            grpc_status: None,
+        }
     }
 
     pub(super) fn details(
@@ -344,31 +441,65 @@ impl Head {
         (mismatches, refusal): (&[&HeaderMatch], Refusal),
         options: &Options,
     ) -> HttpDetails {
-        let text =
-            |bytes: &[u8]| String::from_utf8_lossy(&bytes[..bytes.len().min(MAX_TEXT_BYTES)]).into_owned();
-        let headers = request.headers.iter().take(MAX_HEADERS).map(|(name, value)| {
-            let is_shown = options.shown_headers.iter().any(|shown| name == shown.as_str());
-            (text(name.as_ref()), is_shown.then(|| text(value.as_bytes())))
-        });
+        let text = |bytes: &[u8]| {
+            String::from_utf8_lossy(&bytes[..bytes.len().min(MAX_TEXT_BYTES)]).into_owned()
+        };
+        let headers = request
+            .headers
+            .iter()
+            .take(MAX_HEADERS)
+            .map(|(name, value)| {
+                let is_shown = options
+                    .shown_headers
+                    .iter()
+                    .any(|shown| name == shown.as_str());
+                (
+                    text(name.as_ref()),
+                    is_shown.then(|| text(value.as_bytes())),
+                )
+            });
         HttpDetails {
             method: text(self.method.as_str().as_bytes()),
             // Without the password of an invalid one.
-            host: text(self.host.as_bytes().rsplit(|byte| *byte == b'@').next().unwrap_or_default()),
+            host: text(
+                self.host
+                    .as_bytes()
+                    .rsplit(|byte| *byte == b'@')
+                    .next()
+                    .unwrap_or_default(),
+            ),
             target: text(
-                if options.shows_queries { self.target.as_str() } else { self.target.path() }.as_bytes(),
+                if options.shows_queries {
+                    self.target.as_str()
+                } else {
+                    self.target.path()
+                }
+                .as_bytes(),
             ),
             protocol: self.protocol().into(),
             headers: headers.collect(),
-            mismatches: mismatches.iter().take(MAX_HEADERS).map(|header| header.name.clone()).collect(),
+            mismatches: mismatches
+                .iter()
+                .take(MAX_HEADERS)
+                .map(|header| header.name.clone())
+                .collect(),
             defect: (refusal != Refusal::Denied).then(|| refusal.parts().2.into()),
         }
     }
 }
 
-fn change_header(headers: &mut HeaderMap, HeaderMatch { name, value, mismatch }: &HeaderMatch) {
-    let (Ok(name), Ok(value)) =
-        (HeaderName::try_from(name), HeaderValue::try_from(value.as_deref().unwrap_or_default()))
-    else {
+fn change_header(
+    headers: &mut HeaderMap,
+    HeaderMatch {
+        name,
+        value,
+        mismatch,
+    }: &HeaderMatch,
+) {
+    let (Ok(name), Ok(value)) = (
+        HeaderName::try_from(name),
+        HeaderValue::try_from(value.as_deref().unwrap_or_default()),
+    ) else {
         return;
     };
     match mismatch {
@@ -423,18 +554,27 @@ mod tests {
             ("GETS /public/a|host: x", "403"),
             ("GET /public/../admin|host: x", "403"),
             ("GET /x/..//public/%61|host: x", "GET /public/a|host: x"),
-            ("GET http://x/x/../public/a|host: x", "GET http://x/public/a|host: x"),
+            (
+                "GET http://x/x/../public/a|host: x",
+                "GET http://x/public/a|host: x",
+            ),
             ("GET /public/a%2Fb|host: x", "GET /public/a%2Fb|host: x"),
             ("GET /one/a%2Fb|host: x", "403"),
             ("GET /public/..%2Fadmin|host: x", "400"),
             ("GET /public/a", "400"),
             ("GET /public/a|host: x|host: y", "400"),
             ("GET http://y/|host: admin|token: t", "400"),
-            ("GET /public/a|host: x|transfer-encoding: gzip, chunked", "400"),
+            (
+                "GET /public/a|host: x|transfer-encoding: gzip, chunked",
+                "400",
+            ),
             ("CONNECT admin:80|host: admin:80|token: t", "403"),
             ("PUT /|host: admin|token: t", "PUT /|host: admin|token: t"),
             ("PUT /|host: admin|token: t|token: u", "403"),
-            ("PUT /|host: admin|token: t|trailer: a, Token", "PUT /|host: admin|token: t"),
+            (
+                "PUT /|host: admin|token: t|trailer: a, Token",
+                "PUT /|host: admin|token: t",
+            ),
             (
                 "GET /tenant|host: x|x-a: 1|x_a: 2|x_b: 3|trailer: b",
                 "GET /tenant|host: x|trailer: b|x-a: 1|x_b: 3",
@@ -448,8 +588,14 @@ mod tests {
                 "GET /public/|connection: Upgrade|host: x|upgrade: WebSocket",
                 "GET /public/|connection: Upgrade|host: x|upgrade: WebSocket",
             ),
-            ("GET /change|a: 2|d: 2|host: x|l: 2|r: 2", "GET /change|a: 1|a: 2|host: x|l: 2|r: 1"),
-            ("GET /change|a: 1|d: 1|host: x|r: 1", "GET /change|a: 1|d: 1|host: x|r: 1"),
+            (
+                "GET /change|a: 2|d: 2|host: x|l: 2|r: 2",
+                "GET /change|a: 1|a: 2|host: x|l: 2|r: 1",
+            ),
+            (
+                "GET /change|a: 1|d: 1|host: x|r: 1",
+                "GET /change|a: 1|d: 1|host: x|r: 1",
+            ),
         ] {
             assert_eq!(forwarded(&access, request), expected, "{request}");
         }

@@ -45,7 +45,11 @@ pub(super) enum Failure {
 
 impl Upstream {
     pub(super) fn new(windows: [u32; 2]) -> Self {
-        Self { windows, sender: Mutex::default(), state: Arc::default() }
+        Self {
+            windows,
+            sender: Mutex::default(),
+            state: Arc::default(),
+        }
     }
 
     pub(super) fn is_connected(&self) -> bool {
@@ -103,11 +107,13 @@ impl Upstream {
         };
         let sender = match known.take() {
             Some(sender) if is_usable => sender,
-            _ => Box::pin(self.connect(client, request.version())).await.map_err(|error| {
-                debug!(%error, server = %client.packet.server, "cannot connect");
-                self.state.ended.notify_one();
-                Failure::Refuse(Refusal::Unreachable)
-            })?,
+            _ => Box::pin(self.connect(client, request.version()))
+                .await
+                .map_err(|error| {
+                    debug!(%error, server = %client.packet.server, "cannot connect");
+                    self.state.ended.notify_one();
+                    Failure::Refuse(Refusal::Unreachable)
+                })?,
         };
         Ok(match known.insert(sender) {
             Sender::Http1(sender) => sender.try_send_request(request).await,
@@ -124,7 +130,8 @@ impl Upstream {
         let (stream, state) = (client.connect().await?, Arc::clone(&self.state));
         state.is_connected.store(true, Relaxed);
         if version == Version::HTTP_2 {
-            let (sender, connection) = handshake::http2(stream, TokioExecutor::new(), self.windows).await?;
+            let (sender, connection) =
+                handshake::http2(stream, TokioExecutor::new(), self.windows).await?;
             tokio::spawn(state.drive(connection));
             return Ok(Sender::Http2(sender));
         }
@@ -145,10 +152,15 @@ impl State {
 }
 
 fn failure(error: hyper::Error, is_http2: bool) -> Failure {
-    match error.source().and_then(|source| source.downcast_ref::<h2::Error>()) {
+    match error
+        .source()
+        .and_then(|source| source.downcast_ref::<h2::Error>())
+    {
         // The server has not processed the request, so the client may retry it (RFC 9113, section 8.7).
         Some(cause)
-            if cause.is_go_away() && cause.is_remote() && cause.reason() == Some(h2::Reason::NO_ERROR) =>
+            if cause.is_go_away()
+                && cause.is_remote()
+                && cause.reason() == Some(h2::Reason::NO_ERROR) =>
         {
             Failure::Abort(h2::Error::from(h2::Reason::REFUSED_STREAM).into())
         }

@@ -5,8 +5,8 @@
 use landbridge_kvstore_schema::KafkaApi;
 
 use self::Kind::{
-    Acks, Array, Bytes, Error, Fixed, Index, Indexes, Ints, MaxWait, Name, Names, Partitions, Session, Text,
-    Topics, Unset,
+    Acks, Array, Bytes, Error, Fixed, Index, Indexes, Ints, MaxWait, Name, Names, Partitions,
+    Session, Text, Topics, Unset,
 };
 
 /// An API, up to a version.
@@ -66,10 +66,19 @@ macro_rules! layout {
 }
 
 /// A list of topics with only an error code for each partition.
-const ERRORS: Field = all(Topics(&[all(Name), all(Partitions(&[all(Index), all(Error)]))]));
+const ERRORS: Field = all(Topics(&[
+    all(Name),
+    all(Partitions(&[all(Index), all(Error)])),
+]));
 const OFFSETS: Kind = Topics(&[
     all(Name),
-    all(Partitions(&[all(Index), all(Unset(8)), since(5, Unset(4)), all(Text), all(Error)])),
+    all(Partitions(&[
+        all(Index),
+        all(Unset(8)),
+        since(5, Unset(4)),
+        all(Text),
+        all(Error),
+    ])),
 ]);
 const INDEXES: Kind = Topics(&[all(Name), all(Indexes)]);
 

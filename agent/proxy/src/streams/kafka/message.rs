@@ -136,7 +136,10 @@ impl Format {
                 self.put_error(&mut start, list.fields, (topic, 0), error_code);
             }
             pieces.extend([message.slice(at..list.span.start), start.into()]);
-            pieces.extend(kept.into_iter().map(|topic| message.slice(topic.span.clone())));
+            pieces.extend(
+                kept.into_iter()
+                    .map(|topic| message.slice(topic.span.clone())),
+            );
             at = list.span.end;
         }
         pieces.push(message.slice(at..));
@@ -146,7 +149,12 @@ impl Format {
 
 impl<'a> Reader<'a> {
     pub(super) const fn new(message: &'a Bytes, format: Format) -> Self {
-        Self { message, at: 0, format, elements: 0 }
+        Self {
+            message,
+            at: 0,
+            format,
+            elements: 0,
+        }
     }
 
     pub(super) fn bytes(&mut self, len: usize) -> Option<&'a [u8]> {
@@ -197,7 +205,11 @@ impl<'a> Reader<'a> {
     }
 
     pub(super) fn skip_tags(&mut self) -> Option<()> {
-        for _ in 0..if self.format.is_flexible { self.varint()? } else { 0 } {
+        for _ in 0..if self.format.is_flexible {
+            self.varint()?
+        } else {
+            0
+        } {
             self.varint()?;
             let len = self.varint()?;
             self.bytes(len)?;
@@ -208,7 +220,8 @@ impl<'a> Reader<'a> {
     /// Reads the body of a message, as far as its layout goes.
     pub(super) fn body(&mut self, layout: &[Field]) -> Option<Fields> {
         let mut found = Fields::default();
-        self.fields(layout, &mut found, &mut Topic::default()).map(|()| found)
+        self.fields(layout, &mut found, &mut Topic::default())
+            .map(|()| found)
     }
 
     fn structure(&mut self, layout: &[Field], found: &mut Fields, topic: &mut Topic) -> Option<()> {
@@ -217,7 +230,9 @@ impl<'a> Reader<'a> {
     }
 
     fn fields(&mut self, layout: &[Field], found: &mut Fields, topic: &mut Topic) -> Option<()> {
-        self.format.fields(layout).try_for_each(|kind| self.field(kind, found, topic))
+        self.format
+            .fields(layout)
+            .try_for_each(|kind| self.field(kind, found, topic))
     }
 
     fn field(&mut self, kind: Kind, found: &mut Fields, topic: &mut Topic) -> Option<()> {
@@ -225,11 +240,16 @@ impl<'a> Reader<'a> {
             Kind::Fixed(len) | Kind::Unset(len) => drop(self.bytes(len)?),
             Kind::Text => drop(self.text()?),
             Kind::Bytes => drop(self.count().and_then(|len| self.bytes(len))?),
-            Kind::Ints => drop(self.count().and_then(|len| self.bytes(len.checked_mul(4)?))?),
+            Kind::Ints => drop(
+                self.count()
+                    .and_then(|len| self.bytes(len.checked_mul(4)?))?,
+            ),
             Kind::Array(layout) | Kind::Partitions(layout) => {
                 (0..self.count()?).try_for_each(|_| self.structure(layout, found, topic))?;
             }
-            Kind::Indexes => (0..self.count()?).try_for_each(|_| self.field(Kind::Index, found, topic))?,
+            Kind::Indexes => {
+                (0..self.count()?).try_for_each(|_| self.field(Kind::Index, found, topic))?
+            }
             Kind::Topics(layout) => self.topics(layout, found)?,
             Kind::Names => self.topics(&[], found)?,
             Kind::Name => {
@@ -240,8 +260,13 @@ impl<'a> Reader<'a> {
             }
             Kind::Index => topic.partitions.push(self.count_element().and(self.i32())?),
             Kind::Error => {
-                topic.error_code =
-                    self.i16().map(|code| if topic.error_code == 0 { code } else { topic.error_code })?;
+                topic.error_code = self.i16().map(|code| {
+                    if topic.error_code == 0 {
+                        code
+                    } else {
+                        topic.error_code
+                    }
+                })?;
             }
             Kind::Acks => found.acks = Some(self.i16()?),
             Kind::MaxWait => found.max_wait_millis = self.i32()?,
@@ -260,9 +285,16 @@ impl<'a> Reader<'a> {
             } else {
                 self.structure(fields, found, &mut topic)
             }?;
-            topics.push(Topic { span: start..self.at, ..topic });
+            topics.push(Topic {
+                span: start..self.at,
+                ..topic
+            });
         }
-        found.lists.push(TopicList { span: start..self.at, fields, topics });
+        found.lists.push(TopicList {
+            span: start..self.at,
+            fields,
+            topics,
+        });
         Some(())
     }
 

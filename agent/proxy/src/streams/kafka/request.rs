@@ -65,41 +65,78 @@ pub(super) enum Reply {
 
 /// Returns the verdict on a request, without its length. `None` if it is invalid.
 pub(super) fn check<'a>(access: &'a Access, message: &Bytes) -> Option<Checked<'a>> {
-    let mut reader = Reader::new(message, Format { version: 0, is_flexible: false });
+    let mut reader = Reader::new(
+        message,
+        Format {
+            version: 0,
+            is_flexible: false,
+        },
+    );
     let (api, version, correlation_id) = (KafkaApi(reader.i16()?), reader.i16()?, reader.i32()?);
-    let header = Header { api, version, correlation_id, client_id: reader.text()?.to_vec() };
+    let header = Header {
+        api,
+        version,
+        correlation_id,
+        client_id: reader.text()?.to_vec(),
+    };
     let (layout, whole) = (header.layout(), vec![message.clone()]);
     let Some(layout) = layout.filter(|layout| layout.has_topics()) else {
         let rule = header.allowing(access, None);
         let is_allowed = rule.is_some() || api.is_always_allowed() || !access.is_enforced();
         let (forwarded, reply) = match api {
-            KafkaApi::API_VERSIONS if version > API_VERSIONS_MAX => (Vec::new(), header.older_version()),
+            KafkaApi::API_VERSIONS if version > API_VERSIONS_MAX => {
+                (Vec::new(), header.older_version())
+            }
             KafkaApi::API_VERSIONS => (whole, Reply::Corrected(Vec::new(), Duration::ZERO)),
             // Its tokens would have no header. A newer version of an API with topics may hide them, or have no response.
             KafkaApi::SASL_HANDSHAKE if version < 1 => (Vec::new(), Reply::Close),
             _ if Layout::of(api).is_some_and(Layout::has_topics) => (Vec::new(), Reply::Close),
             _ if is_allowed => (whole, Reply::Unchanged),
-            _ => (Vec::new(), layout.map_or(Reply::Close, |layout| header.denial(layout))),
+            _ => (
+                Vec::new(),
+                layout.map_or(Reply::Close, |layout| header.denial(layout)),
+            ),
         };
-        return Some(Checked { verdicts: vec![(None, rule)], header, forwarded, reply });
+        return Some(Checked {
+            verdicts: vec![(None, rule)],
+            header,
+            forwarded,
+            reply,
+        });
     };
     reader.format = header.format(layout);
     reader.skip_tags()?;
     let fields = reader.body(layout.request)?;
     let is_kept = |topic: &Topic| header.is_allowed(access, topic);
-    let names = fields.lists.iter().flat_map(|list| &list.topics).filter_map(|topic| topic.name.as_ref());
-    let mut verdicts: Vec<_> =
-        names.map(|name| (Some(name.clone()), header.allowing(access, Some(name)))).collect();
+    let names = fields
+        .lists
+        .iter()
+        .flat_map(|list| &list.topics)
+        .filter_map(|topic| topic.name.as_ref());
+    let mut verdicts: Vec<_> = names
+        .map(|name| (Some(name.clone()), header.allowing(access, Some(name))))
+        .collect();
     // The topics of the response are checked.
     if verdicts.is_empty() {
-        verdicts.push((None, rules(access).find(|(_, rule)| rule.covers(api, version, &header.client_id))));
+        verdicts.push((
+            None,
+            rules(access).find(|(_, rule)| rule.covers(api, version, &header.client_id)),
+        ));
     }
     let denied: Vec<Vec<Topic>> = fields
         .lists
         .iter()
-        .map(|list| list.topics.iter().filter(|topic| !is_kept(topic)).map(detached).collect())
+        .map(|list| {
+            list.topics
+                .iter()
+                .filter(|topic| !is_kept(topic))
+                .map(detached)
+                .collect()
+        })
         .collect();
-    let mut forwarded = reader.format.rewrite((message, &fields.lists), is_kept, (&[], 0));
+    let mut forwarded = reader
+        .format
+        .rewrite((message, &fields.lists), is_kept, (&[], 0));
     if let Some(at) = fields.session {
         end_session(&mut forwarded, at)?;
     }
@@ -111,15 +148,24 @@ pub(super) fn check<'a>(access: &'a Access, message: &Bytes) -> Option<Checked<'
         // The client would ask again at once.
         _ if denied_count == verdicts.len() => Reply::Corrected(
             denied,
-            Duration::from_millis(fields.max_wait_millis.try_into().unwrap_or_default()).min(MAX_DELAY),
+            Duration::from_millis(fields.max_wait_millis.try_into().unwrap_or_default())
+                .min(MAX_DELAY),
         ),
         _ => Reply::Corrected(denied, Duration::ZERO),
     };
-    Some(Checked { header, verdicts, forwarded, reply })
+    Some(Checked {
+        header,
+        verdicts,
+        forwarded,
+        reply,
+    })
 }
 
 fn rules(access: &Access) -> impl Iterator<Item = Rule<'_>> {
-    access.lists.iter().flat_map(|list| list.kafka().iter().map(|rule| (&list.source, rule)))
+    access
+        .lists
+        .iter()
+        .flat_map(|list| list.kafka().iter().map(|rule| (&list.source, rule)))
 }
 
 /// Returns a topic that does not keep its message in memory.
@@ -135,8 +181,13 @@ fn detached(topic: &Topic) -> Topic {
 fn end_session(pieces: &mut Vec<Bytes>, at: usize) -> Option<()> {
     let first = pieces.first()?.clone();
     let epoch = i32::from_be_bytes(first.get(at + 4..at + 8)?.try_into().ok()?);
-    let session = [0, if epoch == 0 { -1 } else { epoch }].map(i32::to_be_bytes).concat();
-    pieces.splice(..1, [first.slice(..at), session.into(), first.slice(at + 8..)]);
+    let session = [0, if epoch == 0 { -1 } else { epoch }]
+        .map(i32::to_be_bytes)
+        .concat();
+    pieces.splice(
+        ..1,
+        [first.slice(..at), session.into(), first.slice(at + 8..)],
+    );
     Some(())
 }
 
@@ -146,7 +197,10 @@ impl Header {
     }
 
     const fn format(&self, layout: &Layout) -> Format {
-        Format { version: self.version, is_flexible: self.version >= layout.flexible }
+        Format {
+            version: self.version,
+            is_flexible: self.version >= layout.flexible,
+        }
     }
 
     fn allowing<'a>(&self, access: &'a Access, topic: Option<&[u8]>) -> Option<Rule<'a>> {
@@ -166,17 +220,28 @@ impl Header {
             25 | 26 => TRANSACTIONAL_ID_AUTHORIZATION_FAILED,
             _ => GROUP_AUTHORIZATION_FAILED,
         };
-        let (format, mut response) = (self.format(layout), self.correlation_id.to_be_bytes().to_vec());
+        let (format, mut response) = (
+            self.format(layout),
+            self.correlation_id.to_be_bytes().to_vec(),
+        );
         response.put_bytes(0, format.is_flexible.into());
-        format.put_error(&mut response, layout.response, (&Topic::default(), 0), error_code);
+        format.put_error(
+            &mut response,
+            layout.response,
+            (&Topic::default(), 0),
+            error_code,
+        );
         Reply::Own(response.into(), error_code)
     }
 
     /// Makes the client ask for the versions again, as an older broker does (KIP-511).
     fn older_version(&self) -> Reply {
-        let numbers = [UNSUPPORTED_VERSION, 0, 1, self.api.0, 0, API_VERSIONS_MAX].map(i16::to_be_bytes);
+        let numbers =
+            [UNSUPPORTED_VERSION, 0, 1, self.api.0, 0, API_VERSIONS_MAX].map(i16::to_be_bytes);
         Reply::Own(
-            [&self.correlation_id.to_be_bytes(), numbers.as_flattened()].concat().into(),
+            [&self.correlation_id.to_be_bytes(), numbers.as_flattened()]
+                .concat()
+                .into(),
             UNSUPPORTED_VERSION,
         )
     }
@@ -196,15 +261,25 @@ impl Header {
         reader.skip_tags()?;
         let lists = reader.body(layout.response)?.lists;
         let is_kept = |topic: &Topic| self.is_allowed(access, topic);
-        let pieces = reader.format.rewrite((response, &lists), is_kept, (denied, TOPIC_AUTHORIZATION_FAILED));
-        Some((pieces, lists.into_iter().flat_map(|list| list.topics).collect()))
+        let pieces = reader.format.rewrite(
+            (response, &lists),
+            is_kept,
+            (denied, TOPIC_AUTHORIZATION_FAILED),
+        );
+        Some((
+            pieces,
+            lists.into_iter().flat_map(|list| list.topics).collect(),
+        ))
     }
 
     /// Limits the versions in a response to `ApiVersions` to those that the proxy reads. Its header is never flexible.
     fn lower_versions(&self, response: &Bytes) -> Option<Bytes> {
         let mut reader = Reader::new(
             response,
-            Format { version: self.version, is_flexible: self.version >= API_VERSIONS_FLEXIBLE },
+            Format {
+                version: self.version,
+                is_flexible: self.version >= API_VERSIONS_FLEXIBLE,
+            },
         );
         reader.i32()?;
         if reader.i16()? != 0 {

@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use landbridge_agent_mesh::{AddressName, MapContents, Mesh};
-use landbridge_bpf_maps::{Address, CidrKey, IPV4_PREFIX_BITS, PeerKind, PolicyKey, PolicySet, identity};
+use landbridge_bpf_maps::{
+    Address, CidrKey, IPV4_PREFIX_BITS, PeerKind, PolicyKey, PolicySet, identity,
+};
 use landbridge_kvstore_schema::{CLUSTER_LABEL, Labels, NumericIdentity};
 
 use crate::datapath::view::protocol::protocol_name;
@@ -37,15 +39,27 @@ impl CidrNames {
         let mut names = BTreeMap::<_, BTreeSet<_>>::new();
         for (key, entry) in &maps.ip_blocks {
             for number in [entry.outside, entry.mesh] {
-                names.entry((key.set, number)).or_default().insert(key.range());
+                names
+                    .entry((key.set, number))
+                    .or_default()
+                    .insert(key.range());
             }
         }
         Self(names)
     }
 }
 
-pub(super) fn range(CidrKey { prefix_len, address }: &CidrKey) -> String {
-    let len = if address.is_ipv4() { prefix_len.saturating_sub(IPV4_PREFIX_BITS) } else { *prefix_len };
+pub(super) fn range(
+    CidrKey {
+        prefix_len,
+        address,
+    }: &CidrKey,
+) -> String {
+    let len = if address.is_ipv4() {
+        prefix_len.saturating_sub(IPV4_PREFIX_BITS)
+    } else {
+        *prefix_len
+    };
     format!("{}/{len}", IpAddr::from(*address))
 }
 
@@ -56,7 +70,10 @@ pub(super) fn labels(mesh: &Mesh, number: u32) -> String {
     }
     let labels = mesh.identity_labels(number);
     let labels = labels.into_iter().flat_map(Labels::iter);
-    labels.map(|label| format!("{}={}", label.key(), label.value())).collect::<Vec<_>>().join(",")
+    labels
+        .map(|label| format!("{}={}", label.key(), label.value()))
+        .collect::<Vec<_>>()
+        .join(",")
 }
 
 /// Describes the other sides of a rule. CIDRs with the same rules share an entry of the map.
@@ -64,9 +81,13 @@ pub(super) fn peers(mesh: &Mesh, ranges: &CidrNames, key: &PolicyKey) -> Vec<Str
     match key.peer {
         // It comes with a rule for the world.
         identity::FIRST_LOCAL => Vec::new(),
-        identity::FIRST_BLOCK..identity::FIRST_UNKNOWN_POD => {
-            ranges.0.get(&(key.set, key.peer)).into_iter().flatten().map(range).collect()
-        }
+        identity::FIRST_BLOCK..identity::FIRST_UNKNOWN_POD => ranges
+            .0
+            .get(&(key.set, key.peer))
+            .into_iter()
+            .flatten()
+            .map(range)
+            .collect(),
         identity::FIRST_NAME.. => mesh
             .name_selector(key.set, key.peer)
             .map(|name| format!("addresses of {name}"))
@@ -102,15 +123,32 @@ fn peer(mesh: &Mesh, key: &PolicyKey) -> String {
 /// Describes the pods with an identity, such as `app=web in shop of cluster a`.
 fn pods(mesh: &Mesh, number: u32) -> String {
     const NAMESPACE_LABEL: &str = "io.kubernetes.pod.namespace";
-    let Some(labels) = mesh.identity_labels(number) else { return format!("identity {number}") };
-    let value = |key| labels.get(key).map(|label| label.value().to_owned()).unwrap_or_default();
+    let Some(labels) = mesh.identity_labels(number) else {
+        return format!("identity {number}");
+    };
+    let value = |key| {
+        labels
+            .get(key)
+            .map(|label| label.value().to_owned())
+            .unwrap_or_default()
+    };
     // The others describe the namespace and the service account.
-    let own = labels
-        .iter()
-        .filter(|label| !label.key().starts_with("io.cilium.k8s.") && label.key() != NAMESPACE_LABEL);
-    let own: Vec<_> = own.map(|label| format!("{}={}", label.key(), label.value())).collect();
-    let own = if own.is_empty() { "pods without labels".to_owned() } else { own.join(",") };
-    format!("{own} in {} of cluster {}", value(NAMESPACE_LABEL), value(CLUSTER_LABEL))
+    let own = labels.iter().filter(|label| {
+        !label.key().starts_with("io.cilium.k8s.") && label.key() != NAMESPACE_LABEL
+    });
+    let own: Vec<_> = own
+        .map(|label| format!("{}={}", label.key(), label.value()))
+        .collect();
+    let own = if own.is_empty() {
+        "pods without labels".to_owned()
+    } else {
+        own.join(",")
+    };
+    format!(
+        "{own} in {} of cluster {}",
+        value(NAMESPACE_LABEL),
+        value(CLUSTER_LABEL)
+    )
 }
 
 /// Describes the ports of a rule, such as `80/TCP`.
@@ -120,11 +158,16 @@ pub(super) fn ports(key: &PolicyKey) -> String {
     let first = u16::from_be_bytes(key.port);
     match (key.protocol, key.port_prefix_len) {
         (0, _) => "all".to_owned(),
-        (number, PolicyKey::ONE_PORT) if ICMP.contains(&number) => format!("{protocol} type {first}"),
+        (number, PolicyKey::ONE_PORT) if ICMP.contains(&number) => {
+            format!("{protocol} type {first}")
+        }
         (number, 0) if ICMP.contains(&number) => format!("all {protocol}"),
         (_, 0) => format!("all {protocol} ports"),
         (_, PolicyKey::ONE_PORT) => format!("{first}/{protocol}"),
-        (_, len) => format!("{first}-{}/{protocol}", first | u16::MAX.checked_shr(len.into()).unwrap_or(0)),
+        (_, len) => format!(
+            "{first}-{}/{protocol}",
+            first | u16::MAX.checked_shr(len.into()).unwrap_or(0)
+        ),
     }
 }
 
@@ -153,8 +196,14 @@ mod tests {
 
     #[test]
     fn ranges_are_cidrs_of_their_family() {
-        let key = |prefix_len, address| CidrKey { prefix_len, address };
-        assert_eq!(range(&key(104, Address::from_ipv4([10, 0, 0, 0]))), "10.0.0.0/8");
+        let key = |prefix_len, address| CidrKey {
+            prefix_len,
+            address,
+        };
+        assert_eq!(
+            range(&key(104, Address::from_ipv4([10, 0, 0, 0]))),
+            "10.0.0.0/8"
+        );
         let mut ipv6 = [0; 16];
         ipv6[0] = 0xfd;
         assert_eq!(range(&key(8, Address(ipv6))), "fd00::/8");

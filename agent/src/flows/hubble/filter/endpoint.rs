@@ -56,7 +56,8 @@ impl Wanted<'_> {
     fn conditions(&self, side: Side) -> Result<Vec<Condition>, InvalidFilter> {
         let mut conditions: Vec<Condition> = Vec::new();
         if let Some(ranges) = parse(self.ips, range)? {
-            let is_in = move |end: &FlowEndpoint| ranges.iter().any(|range| range.contains(end.address));
+            let is_in =
+                move |end: &FlowEndpoint| ranges.iter().any(|range| range.contains(end.address));
             conditions.push(Box::new(move |flow| side.of(flow).is_some_and(&is_in)));
         }
         if let Some(names) = parse(self.pods, PodPrefix::new)? {
@@ -64,14 +65,24 @@ impl Wanted<'_> {
             conditions.push(Box::new(move |flow| side.of(flow).is_some_and(&has_name)));
         }
         if let Some(patterns) = parse(self.hosts, host_pattern)? {
-            let has_name =
-                move |name: &str| patterns.iter().any(|pattern| matches_glob(pattern.as_str(), name));
-            conditions.push(Box::new(move |flow| side.of(flow).and_then(host).is_some_and(&has_name)));
+            let has_name = move |name: &str| {
+                patterns
+                    .iter()
+                    .any(|pattern| matches_glob(pattern.as_str(), name))
+            };
+            conditions.push(Box::new(move |flow| {
+                side.of(flow).and_then(host).is_some_and(&has_name)
+            }));
         }
         if let Some(selectors) = parse(self.labels, LabelSelector::parse)? {
-            let is_selected =
-                move |end: &FlowEndpoint| selectors.iter().any(|selector| selector.matches(|| end.labels()));
-            conditions.push(Box::new(move |flow| side.of(flow).is_some_and(&is_selected)));
+            let is_selected = move |end: &FlowEndpoint| {
+                selectors
+                    .iter()
+                    .any(|selector| selector.matches(|| end.labels()))
+            };
+            conditions.push(Box::new(move |flow| {
+                side.of(flow).is_some_and(&is_selected)
+            }));
         }
         if let Some(ports) = parse(self.ports, port)? {
             let has_port = move |end: &FlowEndpoint| ports.contains(&end.port);
@@ -80,26 +91,42 @@ impl Wanted<'_> {
             }));
         }
         if let Some(names) = parse(self.services, |text| NamePrefix::new("service", text))? {
-            let has_name = move |service: &NamespacedName| names.iter().any(|name| name.matches(service));
-            conditions.push(Box::new(move |flow| service(flow, side).is_some_and(&has_name)));
+            let has_name =
+                move |service: &NamespacedName| names.iter().any(|name| name.matches(service));
+            conditions.push(Box::new(move |flow| {
+                service(flow, side).is_some_and(&has_name)
+            }));
         }
         if !self.identities.is_empty() {
             let identities = self.identities.to_vec();
             let has_identity = move |end: &FlowEndpoint| identities.contains(&end.identity);
-            conditions.push(Box::new(move |flow| side.of(flow).is_some_and(&has_identity)));
+            conditions.push(Box::new(move |flow| {
+                side.of(flow).is_some_and(&has_identity)
+            }));
         }
         if let Some(clusters) = parse(self.clusters, cluster_name)? {
             let is_in = move |name: &str| clusters.iter().any(|cluster| cluster == name);
-            conditions.push(Box::new(move |flow| side.of(flow).and_then(cluster).is_some_and(&is_in)));
+            conditions.push(Box::new(move |flow| {
+                side.of(flow).and_then(cluster).is_some_and(&is_in)
+            }));
         }
-        if let Some(nameless) = self.workloads.iter().find(|workload| workload.name.is_empty()) {
-            return Err(InvalidFilter::value("workload", &nameless.kind, "use NAME or KIND/NAME"));
+        if let Some(nameless) = self
+            .workloads
+            .iter()
+            .find(|workload| workload.name.is_empty())
+        {
+            return Err(InvalidFilter::value(
+                "workload",
+                &nameless.kind,
+                "use NAME or KIND/NAME",
+            ));
         }
         if !self.workloads.is_empty() {
             let workloads = self.workloads.to_vec();
             let has_owner = move |end: &FlowEndpoint| {
                 let owner = pod(end).map(|pod| Owner::of(pod, end));
-                owner.is_some_and(|owner| workloads.iter().any(|workload| is_owner(workload, owner)))
+                owner
+                    .is_some_and(|owner| workloads.iter().any(|workload| is_owner(workload, owner)))
             };
             conditions.push(Box::new(move |flow| side.of(flow).is_some_and(&has_owner)));
         }
@@ -110,7 +137,10 @@ impl Wanted<'_> {
 /// If the kind of the owner is unknown, only its name counts.
 fn is_owner(wanted: &Workload, owner: Owner<'_>) -> bool {
     wanted.name == owner.name
-        && (wanted.kind.is_empty() || owner.kind.is_none_or(|kind| kind.eq_ignore_ascii_case(&wanted.kind)))
+        && (wanted.kind.is_empty()
+            || owner
+                .kind
+                .is_none_or(|kind| kind.eq_ignore_ascii_case(&wanted.kind)))
 }
 
 /// Parses all values. `None` if there are none, so that there is no condition.
@@ -118,7 +148,10 @@ fn parse<T>(
     values: &[String],
     parse: impl Fn(&str) -> Result<T, InvalidFilter>,
 ) -> Result<Option<Vec<T>>, InvalidFilter> {
-    let parsed = values.iter().map(|value| parse(value)).collect::<Result<Vec<_>, _>>()?;
+    let parsed = values
+        .iter()
+        .map(|value| parse(value))
+        .collect::<Result<Vec<_>, _>>()?;
     Ok((!parsed.is_empty()).then_some(parsed))
 }
 
@@ -136,7 +169,11 @@ fn range(text: &str) -> Result<IpPrefix, InvalidFilter> {
         IpAddr::V6(address) => around(address, len).map(IpPrefix::V6),
     });
     range.ok_or_else(|| {
-        InvalidFilter::value("IP address", text, "use an address, or a CIDR such as 10.0.0.0/8")
+        InvalidFilter::value(
+            "IP address",
+            text,
+            "use an address, or a CIDR such as 10.0.0.0/8",
+        )
     })
 }
 
@@ -147,7 +184,8 @@ fn host_pattern(text: &str) -> Result<DnsPattern, InvalidFilter> {
 }
 
 fn port(text: &str) -> Result<u16, InvalidFilter> {
-    text.parse().map_err(|_| InvalidFilter::value("port", text, "use a number from 0 to 65535"))
+    text.parse()
+        .map_err(|_| InvalidFilter::value("port", text, "use a number from 0 to 65535"))
 }
 
 fn cluster_name(text: &str) -> Result<String, InvalidFilter> {
@@ -164,9 +202,14 @@ struct PodPrefix {
 
 impl PodPrefix {
     fn new(text: &str) -> Result<Self, InvalidFilter> {
-        let (cluster, name) =
-            text.split_once('/').filter(|(_, name)| name.contains('/')).unwrap_or(("", text));
-        Ok(Self { cluster: cluster.to_owned(), name: NamePrefix::new("pod", name)? })
+        let (cluster, name) = text
+            .split_once('/')
+            .filter(|(_, name)| name.contains('/'))
+            .unwrap_or(("", text));
+        Ok(Self {
+            cluster: cluster.to_owned(),
+            name: NamePrefix::new("pod", name)?,
+        })
     }
 
     fn matches(&self, end: &FlowEndpoint) -> bool {
@@ -186,9 +229,16 @@ impl NamePrefix {
         let (namespace, prefix) = text.split_once('/').unwrap_or(("default", text));
         // No name has these characters. A port needs a filter of its own.
         if text.is_empty() || prefix.contains(['/', ':']) {
-            return Err(InvalidFilter::value(what, text, "use NAMESPACE/NAME, or NAMESPACE/ for all"));
+            return Err(InvalidFilter::value(
+                what,
+                text,
+                "use NAMESPACE/NAME, or NAMESPACE/ for all",
+            ));
         }
-        Ok(Self { namespace: namespace.to_owned(), prefix: prefix.to_owned() })
+        Ok(Self {
+            namespace: namespace.to_owned(),
+            prefix: prefix.to_owned(),
+        })
     }
 
     fn matches(&self, found: &NamespacedName) -> bool {

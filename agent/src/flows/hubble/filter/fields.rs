@@ -7,8 +7,11 @@ use prost::decode_length_delimiter;
 use super::InvalidFilter;
 
 /// Filters for data that the flows do not have.
-const UNSUPPORTED: [(u32, &str); 3] =
-    [(28, "trace ID"), (34, "translated source address"), (39, "IP trace ID")];
+const UNSUPPORTED: [(u32, &str); 3] = [
+    (28, "trace ID"),
+    (34, "translated source address"),
+    (39, "IP trace ID"),
+];
 /// Highest number of a field that is supported, apart from [`EXPERIMENTAL`].
 const LAST: u32 = 40;
 const EXPERIMENTAL: u32 = 999;
@@ -18,7 +21,15 @@ const REGEXES: [u32; 3] = [18, 22, 31];
 const VALUES_PER_EXPRESSION: usize = 60;
 
 /// Fields with messages, and how many fields these have.
-const NESTED: [(u32, u32); 7] = [(6, 3), (23, 9), (26, 2), (27, 2), (32, 2), (35, 2), (EXPERIMENTAL, 1)];
+const NESTED: [(u32, u32); 7] = [
+    (6, 3),
+    (23, 9),
+    (26, 2),
+    (27, 2),
+    (32, 2),
+    (35, 2),
+    (EXPERIMENTAL, 1),
+];
 
 /// Returns the number of values in the filter. Each part of a label selector is one.
 ///
@@ -28,8 +39,15 @@ pub(super) fn check(filter: &[u8]) -> Result<usize, InvalidFilter> {
     let mut values = 0;
     for (number, content) in fields(filter).ok_or(InvalidFilter::Malformed)? {
         values += content.split(|byte| *byte == b',').count();
-        values += if REGEXES.contains(&number) { VALUES_PER_EXPRESSION / 4 } else { 0 };
-        if let Some((_, name)) = UNSUPPORTED.iter().find(|(unsupported, _)| *unsupported == number) {
+        values += if REGEXES.contains(&number) {
+            VALUES_PER_EXPRESSION / 4
+        } else {
+            0
+        };
+        if let Some((_, name)) = UNSUPPORTED
+            .iter()
+            .find(|(unsupported, _)| *unsupported == number)
+        {
             return Err(InvalidFilter::Unsupported(name));
         }
         if number > LAST && number != EXPERIMENTAL {

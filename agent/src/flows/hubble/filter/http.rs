@@ -6,11 +6,18 @@ use super::super::message::request;
 use super::{Condition, InvalidFilter, regexes};
 
 pub(super) fn conditions(filter: &FlowFilter) -> Result<Vec<Condition>, InvalidFilter> {
-    let statuses =
-        filter.http_status_code.iter().map(|text| status_prefix(text)).collect::<Result<Vec<_>, _>>()?;
+    let statuses = filter
+        .http_status_code
+        .iter()
+        .map(|text| status_prefix(text))
+        .collect::<Result<Vec<_>, _>>()?;
     let (paths, urls) = (regexes(&filter.http_path)?, regexes(&filter.http_url)?);
     let (methods, headers) = (filter.http_method.clone(), filter.http_header.clone());
-    if statuses.is_empty() && paths.is_empty() && urls.is_empty() && methods.is_empty() && headers.is_empty()
+    if statuses.is_empty()
+        && paths.is_empty()
+        && urls.is_empty()
+        && methods.is_empty()
+        && headers.is_empty()
     {
         return Ok(Vec::new());
     }
@@ -21,17 +28,25 @@ pub(super) fn conditions(filter: &FlowFilter) -> Result<Vec<Condition>, InvalidF
             .nth(3)
             .and_then(|rest| rest.split('?').next())
             .map(|rest| format!("/{rest}"));
-        any(&statuses, |start| http.code != 0 && http.code.to_string().starts_with(start))
-            && any(&methods, |method| method.eq_ignore_ascii_case(&http.method))
-            && any(&paths, |wanted| path.as_ref().is_some_and(|path| wanted.is_match(path.as_bytes())))
+        any(&statuses, |start| {
+            http.code != 0 && http.code.to_string().starts_with(start)
+        }) && any(&methods, |method| method.eq_ignore_ascii_case(&http.method))
+            && any(&paths, |wanted| {
+                path.as_ref()
+                    .is_some_and(|path| wanted.is_match(path.as_bytes()))
+            })
             && any(&urls, |wanted| wanted.is_match(http.url.as_bytes()))
             && any(&headers, |wanted| {
-                http.headers
-                    .iter()
-                    .any(|own| own.key.eq_ignore_ascii_case(&wanted.key) && own.value == wanted.value)
+                http.headers.iter().any(|own| {
+                    own.key.eq_ignore_ascii_case(&wanted.key) && own.value == wanted.value
+                })
             })
     };
-    Ok(vec![Box::new(move |flow| request::of(flow).and_then(request::http).is_some_and(&matches))])
+    Ok(vec![Box::new(move |flow| {
+        request::of(flow)
+            .and_then(request::http)
+            .is_some_and(&matches)
+    })])
 }
 
 /// Without values, a condition holds.
@@ -40,9 +55,15 @@ fn any<T>(values: &[T], holds: impl FnMut(&T) -> bool) -> bool {
 }
 
 fn status_prefix(text: &str) -> Result<String, InvalidFilter> {
-    let (digits, lens) = text.strip_suffix('+').map_or((text, 3..=3), |start| (start, 1..=2));
+    let (digits, lens) = text
+        .strip_suffix('+')
+        .map_or((text, 3..=3), |start| (start, 1..=2));
     if lens.contains(&digits.len()) && digits.bytes().all(|digit| digit.is_ascii_digit()) {
         return Ok(digits.to_owned());
     }
-    Err(InvalidFilter::value("HTTP status", text, "use three digits, or the first ones with +, such as 5+"))
+    Err(InvalidFilter::value(
+        "HTTP status",
+        text,
+        "use three digits, or the first ones with +, such as 5+",
+    ))
 }

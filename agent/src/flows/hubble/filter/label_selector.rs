@@ -25,14 +25,20 @@ impl LabelSelector {
             let reason = "use a selector such as app=web,tier in (a, b),!canary";
             InvalidFilter::value("label selector", text, reason)
         };
-        let requirements = split(text).into_iter().map(Requirement::parse).collect::<Option<Vec<_>>>();
+        let requirements = split(text)
+            .into_iter()
+            .map(Requirement::parse)
+            .collect::<Option<Vec<_>>>();
         requirements.map(Self).ok_or_else(invalid)
     }
 
-    pub(super) fn matches<'a, L: Iterator<Item = Label<'a>>>(&self, labels: impl Fn() -> L) -> bool {
-        self.0
-            .iter()
-            .all(|requirement| labels().any(|label| requirement.is_about(label)) != requirement.is_negated)
+    pub(super) fn matches<'a, L: Iterator<Item = Label<'a>>>(
+        &self,
+        labels: impl Fn() -> L,
+    ) -> bool {
+        self.0.iter().all(|requirement| {
+            labels().any(|label| requirement.is_about(label)) != requirement.is_negated
+        })
     }
 }
 
@@ -61,22 +67,39 @@ impl Requirement {
     }
 
     fn new(key: &str, values: Option<Vec<&str>>, is_negated: bool) -> Option<Self> {
-        let is_word = |text: &str| !text.contains(|c: char| c.is_whitespace() || "!=(),".contains(c));
+        let is_word =
+            |text: &str| !text.contains(|c: char| c.is_whitespace() || "!=(),".contains(c));
         let (source, key) = match key.trim().split_once(':') {
             Some(("any", key)) => (None, key),
             Some((source, key)) => (Some(source.to_owned()), key),
             None => (None, key.trim()),
         };
-        let values =
-            values.map(|values| values.into_iter().map(|value| value.trim().to_owned()).collect::<Vec<_>>());
-        let is_valid = !key.is_empty() && is_word(key) && values.iter().flatten().all(|value| is_word(value));
-        is_valid.then(|| Self { source, key: key.to_owned(), values, is_negated })
+        let values = values.map(|values| {
+            values
+                .into_iter()
+                .map(|value| value.trim().to_owned())
+                .collect::<Vec<_>>()
+        });
+        let is_valid =
+            !key.is_empty() && is_word(key) && values.iter().flatten().all(|value| is_word(value));
+        is_valid.then(|| Self {
+            source,
+            key: key.to_owned(),
+            values,
+            is_negated,
+        })
     }
 
     fn is_about(&self, label: Label<'_>) -> bool {
         label.key() == self.key
-            && self.source.as_ref().is_none_or(|source| source == label.source())
-            && self.values.as_ref().is_none_or(|values| values.iter().any(|value| value == label.value()))
+            && self
+                .source
+                .as_ref()
+                .is_none_or(|source| source == label.source())
+            && self
+                .values
+                .as_ref()
+                .is_none_or(|values| values.iter().any(|value| value == label.value()))
     }
 }
 

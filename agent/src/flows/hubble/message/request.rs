@@ -11,14 +11,20 @@ use crate::flows::flow::{Flow, FlowDetails};
 const REDACTED: &str = "HUBBLE_REDACTED";
 
 pub(crate) fn of(flow: &Flow) -> Option<&RequestEvent> {
-    if let FlowDetails::Request(event) = &flow.details { Some(event) } else { None }
+    if let FlowDetails::Request(event) = &flow.details {
+        Some(event)
+    } else {
+        None
+    }
 }
 
 pub(super) const fn protocol_name(event: &RequestEvent) -> &'static str {
     match event.details {
         Details::Http(_) => "HTTP",
         Details::Kafka(_) => "Kafka",
-        Details::Tls { .. } | Details::Authenticated { .. } | Details::Unauthenticated { .. } => "TLS",
+        Details::Tls { .. } | Details::Authenticated { .. } | Details::Unauthenticated { .. } => {
+            "TLS"
+        }
         Details::Unknown { .. } | Details::Overloaded => "Unknown L7",
     }
 }
@@ -28,57 +34,124 @@ pub(super) fn with_request(mut message: flow::Flow, event: &RequestEvent) -> flo
     let latency = event.response.as_ref().map(|(_, latency)| *latency);
     message.summary = match (&http, &kafka, &event.details) {
         (Some(http), ..) => http_summary(http, latency),
-        (_, Some(Kafka { api_key, correlation_id, topic, error_code, .. }), _) => match latency {
+        (
+            _,
+            Some(Kafka {
+                api_key,
+                correlation_id,
+                topic,
+                error_code,
+                ..
+            }),
+            _,
+        ) => match latency {
             Some(_) => format!(
                 "Kafka response {api_key} correlation id {correlation_id} topic '{topic}' return code {error_code}"
             ),
-            None => format!("Kafka request {api_key} correlation id {correlation_id} topic '{topic}'"),
+            None => {
+                format!("Kafka request {api_key} correlation id {correlation_id} topic '{topic}'")
+            }
         },
-        (.., Details::Tls { server_name: Some(name) }) => format!("TLS for {name}"),
+        (
+            ..,
+            Details::Tls {
+                server_name: Some(name),
+            },
+        ) => format!("TLS for {name}"),
         (.., Details::Tls { server_name: None }) => "TLS without a server name".to_owned(),
         (.., Details::Unknown { is_tls: true }) => {
             "TLS, which hides the requests from the rules of this port".to_owned()
         }
-        (.., Details::Authenticated { client, server }) => format!("mTLS from {client} to {server}"),
+        (.., Details::Authenticated { client, server }) => {
+            format!("mTLS from {client} to {server}")
+        }
         (.., Details::Unauthenticated { reason }) => format!("no mTLS: {reason}"),
         (.., Details::Overloaded) => {
             "the client or the server has too many connections through the proxy".to_owned()
         }
         _ => "not the protocol that the rules of this port are for".to_owned(),
     };
-    let kind = if latency.is_some() { L7FlowType::Response } else { L7FlowType::Request };
-    let latency_ns = latency.map_or(0, |latency| latency.as_nanos().try_into().unwrap_or(u64::MAX));
+    let kind = if latency.is_some() {
+        L7FlowType::Response
+    } else {
+        L7FlowType::Request
+    };
+    let latency_ns = latency.map_or(0, |latency| {
+        latency.as_nanos().try_into().unwrap_or(u64::MAX)
+    });
     if matches!(event.details, Details::Authenticated { .. }) {
         message.set_auth_type(flow::AuthType::Spire);
     }
     message.set_type(FlowType::L7);
-    message.l7 = Some(Layer7 { r#type: kind.into(), latency_ns, dns: None, http, kafka });
+    message.l7 = Some(Layer7 {
+        r#type: kind.into(),
+        latency_ns,
+        dns: None,
+        http,
+        kafka,
+    });
     if latency.is_some() {
         return message;
     }
     message.policy_log.extend(event.rule.clone());
     if let Details::Http(details) = &event.details {
-        message.policy_log.extend(details.defect.as_deref().map(str::to_owned));
         message
             .policy_log
-            .extend(details.mismatches.iter().map(|name| format!("header {name} does not match")));
+            .extend(details.defect.as_deref().map(str::to_owned));
+        message.policy_log.extend(
+            details
+                .mismatches
+                .iter()
+                .map(|name| format!("header {name} does not match")),
+        );
     }
-    super::with_policies(message, &event.policies.iter().map(PolicyName::of_record).collect::<Vec<_>>())
+    super::with_policies(
+        message,
+        &event
+            .policies
+            .iter()
+            .map(PolicyName::of_record)
+            .collect::<Vec<_>>(),
+    )
 }
 
 pub(crate) fn http(event: &RequestEvent) -> Option<Http> {
-    let Details::Http(HttpDetails { method, host, target, protocol, headers, .. }) = &event.details else {
+    let Details::Http(HttpDetails {
+        method,
+        host,
+        target,
+        protocol,
+        headers,
+        ..
+    }) = &event.details
+    else {
         return None;
     };
-    let header = |key: &str, value: &str| HttpHeader { key: key.to_owned(), value: value.to_owned() };
+    let header = |key: &str, value: &str| HttpHeader {
+        key: key.to_owned(),
+        value: value.to_owned(),
+    };
     let (code, headers) = match &event.response {
-        Some((Outcome::Http { status, grpc_status, .. }, _)) => (
+        Some((
+            Outcome::Http {
+                status,
+                grpc_status,
+                ..
+            },
+            _,
+        )) => (
             (*status).into(),
-            grpc_status.iter().map(|code| header("grpc-status", &code.to_string())).collect(),
+            grpc_status
+                .iter()
+                .map(|code| header("grpc-status", &code.to_string()))
+                .collect(),
         ),
         _ => (
             0,
-            headers.iter().map(|(name, value)| header(name, value.as_deref().unwrap_or(REDACTED))).collect(),
+            headers
+                .iter()
+                .map(|(name, value)| header(name, value.as_deref().unwrap_or(REDACTED)))
+                .collect(),
         ),
     };
     Some(Http {
@@ -91,11 +164,20 @@ pub(crate) fn http(event: &RequestEvent) -> Option<Http> {
 }
 
 fn kafka(event: &RequestEvent) -> Option<Kafka> {
-    let Details::Kafka(KafkaDetails { api, version, correlation_id, topic }) = &event.details else {
+    let Details::Kafka(KafkaDetails {
+        api,
+        version,
+        correlation_id,
+        topic,
+    }) = &event.details
+    else {
         return None;
     };
-    let error_code =
-        if let Some((Outcome::Kafka { error_code, .. }, _)) = event.response { error_code.into() } else { 0 };
+    let error_code = if let Some((Outcome::Kafka { error_code, .. }, _)) = event.response {
+        error_code.into()
+    } else {
+        0
+    };
     let topic = topic.clone().unwrap_or_default();
     Some(Kafka {
         error_code,
@@ -106,8 +188,25 @@ fn kafka(event: &RequestEvent) -> Option<Kafka> {
     })
 }
 
-fn http_summary(Http { code, method, url, protocol, headers }: &Http, latency: Option<Duration>) -> String {
-    let Some(latency) = latency else { return format!("{protocol} {method} {url}") };
-    let grpc: String = headers.iter().flat_map(|header| [" ", &header.key, " ", &header.value]).collect();
-    format!("{protocol} {code}{grpc} {}ms ({method} {url})", latency.as_millis())
+fn http_summary(
+    Http {
+        code,
+        method,
+        url,
+        protocol,
+        headers,
+    }: &Http,
+    latency: Option<Duration>,
+) -> String {
+    let Some(latency) = latency else {
+        return format!("{protocol} {method} {url}");
+    };
+    let grpc: String = headers
+        .iter()
+        .flat_map(|header| [" ", &header.key, " ", &header.value])
+        .collect();
+    format!(
+        "{protocol} {code}{grpc} {}ms ({method} {url})",
+        latency.as_millis()
+    )
 }

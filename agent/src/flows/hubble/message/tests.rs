@@ -10,14 +10,25 @@ use super::*;
 use crate::flows::flow::tests::sample_flow;
 
 fn node() -> NodeRef {
-    NodeRef { cluster: ClusterName::new("a").unwrap(), node: ObjectName::new("a1").unwrap() }
+    NodeRef {
+        cluster: ClusterName::new("a").unwrap(),
+        node: ObjectName::new("a1").unwrap(),
+    }
 }
 
 #[test]
 fn a_drop_has_its_reason_and_the_policies() {
-    let policy =
-        PolicyName { kind: "NetworkPolicy", namespace: Some("shop".into()), name: "deny".into(), rule: 1 };
-    let answer = PolicyExplanation { verdict: None, policies: vec![policy], precision: PolicyMatch::None };
+    let policy = PolicyName {
+        kind: "NetworkPolicy",
+        namespace: Some("shop".into()),
+        name: "deny".into(),
+        rule: 1,
+    };
+    let answer = PolicyExplanation {
+        verdict: None,
+        policies: vec![policy],
+        precision: PolicyMatch::None,
+    };
     let mut flow = Flow {
         verdict: Verdict::Dropped,
         drop_reason: Some(Reason::POLICY_DENIED),
@@ -27,12 +38,27 @@ fn a_drop_has_its_reason_and_the_policies() {
         (packet.policy, packet.is_reply) = (Some(Arc::new(answer)), None);
     }
     let found = message(&flow, &node());
-    assert_eq!(found.event_type, Some(EventType { r#type: 1, sub_type: 133 }));
-    assert_eq!((found.drop_reason, found.drop_reason_desc, found.is_reply), (133, 133, Some(false)));
-    assert_eq!((&*found.node_name, &*found.summary), ("a/a1", "TCP Flags: SYN, ACK"));
+    assert_eq!(
+        found.event_type,
+        Some(EventType {
+            r#type: 1,
+            sub_type: 133
+        })
+    );
+    assert_eq!(
+        (found.drop_reason, found.drop_reason_desc, found.is_reply),
+        (133, 133, Some(false))
+    );
+    assert_eq!(
+        (&*found.node_name, &*found.summary),
+        ("a/a1", "TCP Flags: SYN, ACK")
+    );
     assert_eq!(found.egress_denied_by[0].name, "deny");
     let source = found.source.unwrap();
-    assert_eq!((&*source.cluster_name, &*source.namespace, &*source.pod_name), ("a", "shop", "web-1"));
+    assert_eq!(
+        (&*source.cluster_name, &*source.namespace, &*source.pod_name),
+        ("a", "shop", "web-1")
+    );
     assert_eq!(source.workloads[0].name, "web");
 }
 

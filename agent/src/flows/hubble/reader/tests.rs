@@ -17,7 +17,10 @@ fn at(seconds: u64) -> SystemTime {
 }
 
 fn flow(seconds: u64) -> Arc<Flow> {
-    Arc::new(Flow { time: at(seconds), ..sample_flow(EventKind::Trace) })
+    Arc::new(Flow {
+        time: at(seconds),
+        ..sample_flow(EventKind::Trace)
+    })
 }
 
 /// A ring with room for 1000 flows that got one flow each second.
@@ -28,17 +31,30 @@ fn ring(seconds: u64) -> watch::Sender<FlowRing> {
 }
 
 fn selection(amount: Amount) -> Selection {
-    let node = NodeRef { cluster: ClusterName::new("a").unwrap(), node: ObjectName::new("a1").unwrap() };
+    let node = NodeRef {
+        cluster: ClusterName::new("a").unwrap(),
+        node: ObjectName::new("a1").unwrap(),
+    };
     let filters = Filters::parse(&[], &[], &node, &Labels::default(), false).unwrap();
-    Selection { filters, since: None, until: None, amount, follow: false }
+    Selection {
+        filters,
+        since: None,
+        until: None,
+        amount,
+        follow: false,
+    }
 }
 
 /// Returns the seconds of flows, and the negative number of missed ones.
 fn seen(item: &Item) -> i64 {
     match item {
-        Item::Flow(flow) => {
-            flow.time.duration_since(SystemTime::UNIX_EPOCH).unwrap().as_secs().try_into().unwrap()
-        }
+        Item::Flow(flow) => flow
+            .time
+            .duration_since(SystemTime::UNIX_EPOCH)
+            .unwrap()
+            .as_secs()
+            .try_into()
+            .unwrap(),
         Item::Lost(lost) => lost.count.try_into().unwrap(),
         Item::Missed(count) => -i64::try_from(*count).unwrap(),
     }
@@ -66,17 +82,40 @@ async fn a_client_gets_the_first_or_last_flows_of_a_time() {
         (Amount::First(2), Some(400), Some(404), 400..402),
         (Amount::None, None, None, 0..0),
     ] {
-        let selection = Selection { since: since.map(at), until: until.map(at), ..selection(amount) };
-        assert_eq!(read(&ring, selection).await, expected.collect::<Vec<_>>(), "{amount:?}");
+        let selection = Selection {
+            since: since.map(at),
+            until: until.map(at),
+            ..selection(amount)
+        };
+        assert_eq!(
+            read(&ring, selection).await,
+            expected.collect::<Vec<_>>(),
+            "{amount:?}"
+        );
     }
 }
 
 #[tokio::test]
 async fn overwritten_flows_are_reported() {
     let ring = ring(1500);
-    let flows = read(&ring, Selection { since: Some(at(60)), ..selection(Amount::All) }).await;
+    let flows = read(
+        &ring,
+        Selection {
+            since: Some(at(60)),
+            ..selection(Amount::All)
+        },
+    )
+    .await;
     assert_eq!(flows[..2], [-440, 500]);
-    let last = |number| read(&ring, Selection { since: Some(at(60)), ..selection(Amount::Last(number)) });
+    let last = |number| {
+        read(
+            &ring,
+            Selection {
+                since: Some(at(60)),
+                ..selection(Amount::Last(number))
+            },
+        )
+    };
     assert_eq!(last(1001).await[..2], [-440, 500]);
     // No flow is missing.
     assert_eq!(last(1).await, [1499]);
@@ -86,11 +125,18 @@ async fn overwritten_flows_are_reported() {
 #[tokio::test]
 async fn a_follower_gets_new_flows_and_the_number_of_missed_ones() {
     let ring = ring(10);
-    let follow = |amount| Selection { follow: true, ..selection(amount) };
+    let follow = |amount| Selection {
+        follow: true,
+        ..selection(amount)
+    };
     let mut slow = FlowReader::new(ring.subscribe(), follow(Amount::Last(1))).await;
     let mut fast = FlowReader::new(ring.subscribe(), follow(Amount::None)).await;
     assert_eq!(seen(&slow.next().await.unwrap()), 9);
-    assert!(timeout(Duration::from_millis(1), fast.next()).await.is_err());
+    assert!(
+        timeout(Duration::from_millis(1), fast.next())
+            .await
+            .is_err()
+    );
     ring.send_modify(|ring| ring.push(flow(10)));
     assert_eq!(seen(&fast.next().await.unwrap()), 10);
     ring.send_modify(|ring| {
@@ -98,7 +144,13 @@ async fn a_follower_gets_new_flows_and_the_number_of_missed_ones() {
         ring.push_lost(7, at(1511));
     });
     // 10 to 511 are gone.
-    assert_eq!([seen(&slow.next().await.unwrap()), seen(&slow.next().await.unwrap())], [-502, 512]);
+    assert_eq!(
+        [
+            seen(&slow.next().await.unwrap()),
+            seen(&slow.next().await.unwrap())
+        ],
+        [-502, 512]
+    );
     assert_eq!(ring.borrow().missed.get(), 502);
     let rest = std::iter::repeat_n((), 999);
     let mut last = 0;
@@ -107,5 +159,8 @@ async fn a_follower_gets_new_flows_and_the_number_of_missed_ones() {
     }
     assert_eq!(last, 7);
     drop(ring);
-    assert!(slow.next().await.is_none(), "the stream ends with the agent");
+    assert!(
+        slow.next().await.is_none(),
+        "the stream ends with the agent"
+    );
 }

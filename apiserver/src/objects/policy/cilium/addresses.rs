@@ -27,7 +27,9 @@ impl CidrRule {
                 .collect::<Result<_, _>>()
         };
         let reference = match (&self.cidr, &self.cidr_group_ref, &self.cidr_group_selector) {
-            (Some(cidr), None, None) => return address_range(path, cidr, except, false).map(RulePeer::Peer),
+            (Some(cidr), None, None) => {
+                return address_range(path, cidr, except, false).map(RulePeer::Peer);
+            }
             (None, Some(name), None) => {
                 let name = ObjectName::new(name)
                     .map_err(|error| path.field("cidrGroupRef").error(error.to_string()))?;
@@ -60,5 +62,9 @@ pub(in crate::objects) fn address_range(
             Err(path.error(format!("{exception} is not in {range}")))
         }
     });
-    Ok(PolicyPeer::Addresses { range, except: except.collect::<Result<_, _>>()?, mesh })
+    Ok(PolicyPeer::Addresses {
+        range,
+        except: except.collect::<Result<_, _>>()?,
+        mesh,
+    })
 }

@@ -28,15 +28,14 @@ impl Authentication {
             "required" => {}
             "disabled" => return Ok(rules),
             "test-always-fail" => {
-                return Err(
-                    path.error("the mode test-always-fail is not supported, use required or disabled")
-                );
+                return Err(path.error(
+                    "the mode test-always-fail is not supported, use required or disabled",
+                ));
             }
             // If the rule allowed nothing, another one could allow the same traffic without mTLS.
-            mode => warnings.push(
-                path.field("mode")
-                    .error(format!("unknown mode {mode:?} counts as required; use required or disabled")),
-            ),
+            mode => warnings.push(path.field("mode").error(format!(
+                "unknown mode {mode:?} counts as required; use required or disabled"
+            ))),
         }
         if let Some(obstacle) = rules.iter().find_map(obstacle) {
             return Err(path.error(obstacle));
@@ -48,14 +47,24 @@ impl Authentication {
             has_tcp
         };
         for rule in &mut rules {
-            let all = || vec![PolicyPort { protocol: Protocol::Tcp, port: None, end_port: None }];
-            rule.ports.get_or_insert_with(all).retain_mut(|port| is_kept(&mut port.protocol));
-            rule.port_names.retain_mut(|port| is_kept(&mut port.protocol));
+            let all = || {
+                vec![PolicyPort {
+                    protocol: Protocol::Tcp,
+                    port: None,
+                    end_port: None,
+                }]
+            };
+            rule.ports
+                .get_or_insert_with(all)
+                .retain_mut(|port| is_kept(&mut port.protocol));
+            rule.port_names
+                .retain_mut(|port| is_kept(&mut port.protocol));
             rule.is_authenticated = true;
         }
         if has_others {
-            let error =
-                path.error("only TCP can have mTLS, allow UDP and SCTP in a rule without authentication");
+            let error = path.error(
+                "only TCP can have mTLS, allow UDP and SCTP in a rule without authentication",
+            );
             warnings.push(with_effect(error, Effect::PartAllowsNothing));
         }
         Ok(rules)
@@ -63,7 +72,11 @@ impl Authentication {
 }
 
 fn obstacle(rule: &PolicyRule) -> Option<&'static str> {
-    let has_addresses = rule.peers.iter().flatten().any(|peer| matches!(peer, PolicyPeer::Addresses { .. }));
+    let has_addresses = rule
+        .peers
+        .iter()
+        .flatten()
+        .any(|peer| matches!(peer, PolicyPeer::Addresses { .. }));
     if rule.deny {
         Some("a rule that denies has no authentication, remove the field")
     } else if has_addresses
@@ -90,14 +103,49 @@ mod tests {
         let ports = |protocol| json!([{"ports": [{"port": "53", "protocol": protocol}]}]);
         let cases: [(&str, Value, &str, &str); 9] = [
             ("required", json!({"toEndpoints": [{}]}), "true [Tcp]", ""),
-            ("required", json!({"toPorts": ports("ANY")}), "true [Tcp]", ""),
-            ("required", json!({"toPorts": ports("UDP")}), "true []", "only TCP can have mTLS"),
-            ("disabled", json!({"toPorts": ports("UDP")}), "false [Udp]", ""),
-            ("Required", json!({"toEndpoints": [{}]}), "true [Tcp]", "counts as required"),
+            (
+                "required",
+                json!({"toPorts": ports("ANY")}),
+                "true [Tcp]",
+                "",
+            ),
+            (
+                "required",
+                json!({"toPorts": ports("UDP")}),
+                "true []",
+                "only TCP can have mTLS",
+            ),
+            (
+                "disabled",
+                json!({"toPorts": ports("UDP")}),
+                "false [Udp]",
+                "",
+            ),
+            (
+                "Required",
+                json!({"toEndpoints": [{}]}),
+                "true [Tcp]",
+                "counts as required",
+            ),
             ("required", json!({}), "", "neither peers nor ports"),
-            ("required", json!({"toCIDR": ["10.0.0.0/8"]}), "", "only pods have certificates"),
-            ("required", json!({"toFQDNs": [{"matchName": "x.io"}]}), "", "only pods have certificates"),
-            ("required", json!({"icmps": [{"fields": [{"type": 8}]}]}), "", "for DNS and ICMP"),
+            (
+                "required",
+                json!({"toCIDR": ["10.0.0.0/8"]}),
+                "",
+                "only pods have certificates",
+            ),
+            (
+                "required",
+                json!({"toFQDNs": [{"matchName": "x.io"}]}),
+                "",
+                "only pods have certificates",
+            ),
+            (
+                "required",
+                json!({"icmps": [{"fields": [{"type": 8}]}]}),
+                "",
+                "for DNS and ICMP",
+            ),
         ];
         for (mode, mut rule, expected, warning) in cases {
             rule["authentication"] = json!({"mode": mode});
@@ -108,12 +156,17 @@ mod tests {
                 format!(
                     "{} {:?}",
                     rule.is_authenticated,
-                    rule.ports.iter().flatten().map(|port| port.protocol).collect::<Vec<_>>()
+                    rule.ports
+                        .iter()
+                        .flatten()
+                        .map(|port| port.protocol)
+                        .collect::<Vec<_>>()
                 )
             });
             assert_eq!(found.collect::<Vec<_>>().concat(), expected, "{rule}");
             assert!(
-                format!("{warnings:?}").contains(warning) && warning.is_empty() == warnings.is_empty(),
+                format!("{warnings:?}").contains(warning)
+                    && warning.is_empty() == warnings.is_empty(),
                 "{warnings:?}"
             );
         }

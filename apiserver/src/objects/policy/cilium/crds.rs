@@ -11,8 +11,9 @@ use crate::objects::Kind;
 use crate::objects::cidr_group::CidrGroupSpec;
 
 fn schema<T: JsonSchema>() -> Value {
-    let generator =
-        SchemaSettings::openapi3().with(|settings| settings.inline_subschemas = true).into_generator();
+    let generator = SchemaSettings::openapi3()
+        .with(|settings| settings.inline_subschemas = true)
+        .into_generator();
     lenient(generator.into_root_schema_for::<T>().as_value())
 }
 
@@ -20,8 +21,10 @@ fn schema<T: JsonSchema>() -> Value {
 fn lenient(schema: &Value) -> Value {
     let kept = match (schema["type"].as_str(), schema["properties"].as_object()) {
         (_, Some(fields)) => {
-            let fields: serde_json::Map<_, _> =
-                fields.iter().map(|(name, field)| (name.clone(), lenient(field))).collect();
+            let fields: serde_json::Map<_, _> = fields
+                .iter()
+                .map(|(name, field)| (name.clone(), lenient(field)))
+                .collect();
             json!({"type": "object", "properties": fields})
         }
         (Some("array"), _) => return json!({"type": "array", "items": lenient(&schema["items"])}),
@@ -36,15 +39,19 @@ fn lenient(schema: &Value) -> Value {
 
 #[test]
 fn the_generated_documents_of_crds_are_current() {
-    let policy = json!({"spec": schema::<Rule>(), "specs": {"type": "array", "items": schema::<Rule>()}});
+    let policy =
+        json!({"spec": schema::<Rule>(), "specs": {"type": "array", "items": schema::<Rule>()}});
     for (kind, short, fields) in [
         (Kind::CiliumNetworkPolicy, "cnp", &policy),
         (Kind::CiliumClusterwideNetworkPolicy, "ccnp", &policy),
-        (Kind::CiliumCidrGroup, "ccg", &json!({"spec": schema::<CidrGroupSpec>()})),
+        (
+            Kind::CiliumCidrGroup,
+            "ccg",
+            &json!({"spec": schema::<CidrGroupSpec>()}),
+        ),
     ] {
         let plural = kind.resource().plural;
-        let root =
-            json!({"type": "object", "properties": fields, "x-kubernetes-preserve-unknown-fields": true});
+        let root = json!({"type": "object", "properties": fields, "x-kubernetes-preserve-unknown-fields": true});
         let version = |name, is_stored| json!({"name": name, "served": true, "storage": is_stored, "schema": {"openAPIV3Schema": root}});
         let earlier = (kind == Kind::CiliumCidrGroup).then(|| version("v2alpha1", false));
         let versions: Vec<_> = [version("v2", true)].into_iter().chain(earlier).collect();
@@ -59,7 +66,10 @@ fn the_generated_documents_of_crds_are_current() {
                 "versions": versions,
             },
         });
-        let path = format!("{}/../deploy/crds/cilium.io_{plural}.yaml", env!("CARGO_MANIFEST_DIR"));
+        let path = format!(
+            "{}/../deploy/crds/cilium.io_{plural}.yaml",
+            env!("CARGO_MANIFEST_DIR")
+        );
         let text = serde_saphyr::to_string(&crd).unwrap();
         if env::var_os("LANDBRIDGE_WRITE_DOCS").is_some() {
             fs::write(&path, &text).unwrap();

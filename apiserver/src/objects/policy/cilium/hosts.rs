@@ -20,8 +20,8 @@ pub(super) fn read_rule(
         warnings.push(with_effect(error, Effect::RuleIsIgnored));
         return None;
     }
-    let selector =
-        parse(&of_selector, &rule["nodeSelector"]).and_then(|found| read_selector(&of_selector, &found));
+    let selector = parse(&of_selector, &rule["nodeSelector"])
+        .and_then(|found| read_selector(&of_selector, &found));
     let subject = Selector::of_nodes(selector.clone().unwrap_or_default());
     let mut policy = match selector.and_then(|_| parse::<Rule>(path, rule)) {
         Ok(parsed) => parsed.read(path, subject, warnings),
@@ -49,14 +49,22 @@ pub(super) fn read_rule(
 fn warn_about_names(path: &FieldPath, spec: &Value, warnings: &mut Warnings) {
     let elements = |path: &FieldPath, parent: &'_ Value, field: &str| -> Vec<(FieldPath, Value)> {
         let list = parent[field].as_array().into_iter().flatten().enumerate();
-        list.map(|(at, element)| (path.field(field).index(at), element.clone())).collect()
+        list.map(|(at, element)| (path.field(field).index(at), element.clone()))
+            .collect()
     };
     let mut warn = |path: FieldPath, what: &str, effect| {
-        warnings.push(with_effect(path.error(format!("{what} not supported for nodes")), effect));
+        warnings.push(with_effect(
+            path.error(format!("{what} not supported for nodes")),
+            effect,
+        ));
     };
     for (path, rule) in elements(path, spec, "egress") {
         if !rule["toFQDNs"].is_null() {
-            warn(path.field("toFQDNs"), "toFQDNs is", Effect::PartAllowsNothing);
+            warn(
+                path.field("toFQDNs"),
+                "toFQDNs is",
+                Effect::PartAllowsNothing,
+            );
         }
         for (path, ports) in elements(&path, &rule, "toPorts") {
             let names = ports["rules"]["dns"].as_array();
@@ -71,22 +79,45 @@ fn warn_about_names(path: &FieldPath, spec: &Value, warnings: &mut Warnings) {
             }
         }
     }
-    for (path, rule) in ["ingress", "egress"].into_iter().flat_map(|field| elements(path, spec, field)) {
+    for (path, rule) in ["ingress", "egress"]
+        .into_iter()
+        .flat_map(|field| elements(path, spec, field))
+    {
         if rule["authentication"]["mode"] == "required" {
-            warn(path.field("authentication"), "authentication is", Effect::RuleAllowsNothing);
+            warn(
+                path.field("authentication"),
+                "authentication is",
+                Effect::RuleAllowsNothing,
+            );
         }
         for (path, ports) in elements(&path, &rule, "toPorts") {
-            let lists = [&ports["rules"]["http"], &ports["rules"]["kafka"], &ports["serverNames"]];
-            if lists.iter().any(|list| list.as_array().is_some_and(|list| !list.is_empty())) {
+            let lists = [
+                &ports["rules"]["http"],
+                &ports["rules"]["kafka"],
+                &ports["serverNames"],
+            ];
+            if lists
+                .iter()
+                .any(|list| list.as_array().is_some_and(|list| !list.is_empty()))
+            {
                 warn(path, "rules for requests are", Effect::PartAllowsNothing);
             }
         }
     }
-    let rules = ["ingress", "ingressDeny"].into_iter().flat_map(|field| elements(path, spec, field));
+    let rules = ["ingress", "ingressDeny"]
+        .into_iter()
+        .flat_map(|field| elements(path, spec, field));
     let ports = rules.flat_map(|(path, rule)| elements(&path, &rule, "toPorts"));
     for (path, port) in ports.flat_map(|(path, ports)| elements(&path, &ports, "ports")) {
-        if port["port"].as_str().is_some_and(|port| port.bytes().any(|byte| byte.is_ascii_alphabetic())) {
-            warn(path.field("port"), "names of ports are", Effect::PartMatchesNothing);
+        if port["port"]
+            .as_str()
+            .is_some_and(|port| port.bytes().any(|byte| byte.is_ascii_alphabetic()))
+        {
+            warn(
+                path.field("port"),
+                "names of ports are",
+                Effect::PartMatchesNothing,
+            );
         }
     }
 }

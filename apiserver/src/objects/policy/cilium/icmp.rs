@@ -56,7 +56,10 @@ const V6: [(&str, u8); 10] = [
 pub(super) fn icmp_types(path: &FieldPath, rule: &Value) -> Result<Vec<RulePort>, FieldError> {
     let IcmpRule { fields } = parse(path, rule)?;
     let path = path.field("fields");
-    let types = fields.iter().enumerate().map(|(at, field)| field.read(&path.index(at)));
+    let types = fields
+        .iter()
+        .enumerate()
+        .map(|(at, field)| field.read(&path.index(at)));
     types.map(|found| found.map(RulePort::Icmp)).collect()
 }
 
@@ -76,10 +79,15 @@ impl IcmpField {
             IntOrString::Int(number) => number.to_string(),
             IntOrString::String(text) => text.clone(),
         };
-        let named = names.iter().find(|(name, _)| *name == text).map(|(_, number)| *number);
+        let named = names
+            .iter()
+            .find(|(name, _)| *name == text)
+            .map(|(_, number)| *number);
         let number = named.or_else(|| text.parse().ok());
-        let number = number
-            .ok_or_else(|| path.field("type").error(format!("invalid ICMP type {text:?}, use 0 to 255")))?;
+        let number = number.ok_or_else(|| {
+            path.field("type")
+                .error(format!("invalid ICMP type {text:?}, use 0 to 255"))
+        })?;
         Ok(IcmpType { v6, number })
     }
 }

@@ -24,27 +24,40 @@ pub(super) fn names(path: &FieldPath, list: &[Value], warnings: &mut Warnings) -
     for (at, selector) in list.iter().enumerate() {
         match read(&path.index(at), selector, warnings) {
             Ok(patterns) => all.extend(patterns),
-            Err(error) => warnings.push(super::with_effect(error, super::Effect::PartAllowsNothing)),
+            Err(error) => {
+                warnings.push(super::with_effect(error, super::Effect::PartAllowsNothing))
+            }
         }
     }
     all
 }
 
-fn read(path: &FieldPath, selector: &Value, warnings: &mut Warnings) -> Result<Vec<DnsPattern>, FieldError> {
-    let NameSelector { match_name, match_pattern, match_names } = parse(path, selector)?;
+fn read(
+    path: &FieldPath,
+    selector: &Value,
+    warnings: &mut Warnings,
+) -> Result<Vec<DnsPattern>, FieldError> {
+    let NameSelector {
+        match_name,
+        match_pattern,
+        match_names,
+    } = parse(path, selector)?;
     let pattern = |field, text: String| {
         DnsPattern::try_from(text).map_err(|error| path.field(field).error(error.to_string()))
     };
-    let [name, with_wildcards] = [match_name, match_pattern].map(|text| text.filter(|text| !text.is_empty()));
+    let [name, with_wildcards] =
+        [match_name, match_pattern].map(|text| text.filter(|text| !text.is_empty()));
     match (name, with_wildcards, match_names) {
-        (Some(name), None, None) if name.contains('*') => {
-            Err(path.field("matchName").error(format!("{name:?} has a wildcard, use matchPattern")))
-        }
+        (Some(name), None, None) if name.contains('*') => Err(path
+            .field("matchName")
+            .error(format!("{name:?} has a wildcard, use matchPattern"))),
         (Some(name), None, None) => Ok(vec![pattern("matchName", name)?]),
         (None, Some(text), None) => Ok(vec![pattern("matchPattern", text)?]),
         (None, None, Some(names)) => {
-            let patterns =
-                names.into_iter().map(|name| pattern("matchNames", name)).collect::<Result<_, _>>()?;
+            let patterns = names
+                .into_iter()
+                .map(|name| pattern("matchNames", name))
+                .collect::<Result<_, _>>()?;
             warnings.push(
                 path.field("matchNames")
                     .error("it works here, but not with Cilium: use one matchName for each name"),

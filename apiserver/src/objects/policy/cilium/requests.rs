@@ -14,7 +14,13 @@ use crate::objects::policy::part::{parse, read_list};
 use crate::objects::{FieldError, FieldPath, Warnings};
 
 /// These say where a request goes and where it ends. With a change, the server would get another one than was checked.
-const FIXED_HEADERS: [&str; 5] = ["connection", "content-length", "host", "transfer-encoding", "upgrade"];
+const FIXED_HEADERS: [&str; 5] = [
+    "connection",
+    "content-length",
+    "host",
+    "transfer-encoding",
+    "upgrade",
+];
 /// Longest name of a topic, as in Cilium.
 const MAX_TOPIC_LEN: usize = 255;
 
@@ -58,12 +64,18 @@ pub(super) fn http(
     list: &[Value],
     warnings: &mut Warnings,
 ) -> Result<Layer7Rules, FieldError> {
-    let rules = read_list(path, list, false, warnings, |path, rule| parse::<Http>(path, rule)?.read(path))?;
-    let fields: [fn(&HttpRule) -> Option<&str>; 3] =
-        [|rule| rule.method.as_deref(), |rule| rule.path.as_deref(), |rule| rule.host.as_deref()];
+    let rules = read_list(path, list, false, warnings, |path, rule| {
+        parse::<Http>(path, rule)?.read(path)
+    })?;
+    let fields: [fn(&HttpRule) -> Option<&str>; 3] = [
+        |rule| rule.method.as_deref(),
+        |rule| rule.path.as_deref(),
+        |rule| rule.host.as_deref(),
+    ];
     for field in fields {
-        HttpRule::compile(rules.iter().filter_map(field).collect::<BTreeSet<_>>())
-            .map_err(|_| path.error("the expressions are too large together, use fewer or simpler ones"))?;
+        HttpRule::compile(rules.iter().filter_map(field).collect::<BTreeSet<_>>()).map_err(
+            |_| path.error("the expressions are too large together, use fewer or simpler ones"),
+        )?;
     }
     Ok(Layer7Rules::Http(rules))
 }
@@ -73,8 +85,10 @@ pub(super) fn kafka(
     list: &[Value],
     warnings: &mut Warnings,
 ) -> Result<Layer7Rules, FieldError> {
-    read_list(path, list, false, warnings, |path, rule| parse::<Kafka>(path, rule)?.read(path))
-        .map(Layer7Rules::Kafka)
+    read_list(path, list, false, warnings, |path, rule| {
+        parse::<Kafka>(path, rule)?.read(path)
+    })
+    .map(Layer7Rules::Kafka)
 }
 
 pub(super) fn server_names(
@@ -83,9 +97,14 @@ pub(super) fn server_names(
     warnings: &mut Warnings,
 ) -> Result<Layer7Rules, FieldError> {
     let read = |path: &FieldPath, name: &Value| {
-        DnsPattern::try_from(parse::<String>(path, name)?).map_err(|error| path.error(error.to_string()))
+        DnsPattern::try_from(parse::<String>(path, name)?)
+            .map_err(|error| path.error(error.to_string()))
     };
-    Ok(Layer7Rules::ServerNames(read_list(path, list, false, warnings, read)?.into_iter().collect()))
+    Ok(Layer7Rules::ServerNames(
+        read_list(path, list, false, warnings, read)?
+            .into_iter()
+            .collect(),
+    ))
 }
 
 /// As in Cilium, an empty field is a missing one.
@@ -99,17 +118,28 @@ impl Http {
             Ok(()) => Ok(present(text)),
             Err(error) => {
                 let reason = error.to_string();
-                let reason = reason.lines().last().unwrap_or_default().trim_start_matches("error: ");
-                Err(path.field(field).error(format!("invalid regular expression {text:?}: {reason}")))
+                let reason = reason
+                    .lines()
+                    .last()
+                    .unwrap_or_default()
+                    .trim_start_matches("error: ");
+                Err(path
+                    .field(field)
+                    .error(format!("invalid regular expression {text:?}: {reason}")))
             }
         };
         let plain = self.headers.iter().enumerate().map(|(at, header)| {
             let (name, value) = header.split_once([' ', ':']).unwrap_or((header, ""));
-            Header { name: name.to_owned(), value: value.trim().to_owned(), mismatch: None }
-                .read(&path.field("headers").index(at))
+            Header {
+                name: name.to_owned(),
+                value: value.trim().to_owned(),
+                mismatch: None,
+            }
+            .read(&path.field("headers").index(at))
         });
         let matches = self.header_matches.into_iter().enumerate();
-        let matches = matches.map(|(at, header)| header.read(&path.field("headerMatches").index(at)));
+        let matches =
+            matches.map(|(at, header)| header.read(&path.field("headerMatches").index(at)));
         Ok(HttpRule {
             method: expression("method", self.method)?,
             path: expression("path", self.path)?,
@@ -121,7 +151,11 @@ impl Http {
 
 impl Header {
     fn read(self, path: &FieldPath) -> Result<HeaderMatch, FieldError> {
-        let Self { name, value, mismatch } = self;
+        let Self {
+            name,
+            value,
+            mismatch,
+        } = self;
         let name = HeaderName::try_from(&name)
             .map_err(|_| path.error(format!("invalid name of a header {name:?}")))?;
         if HeaderValue::try_from(&value).is_err() {
@@ -132,9 +166,15 @@ impl Header {
                 Err(path.error(format!("ADD and REPLACE need a value for header {name}")))
             }
             Some(action) if action != Mismatch::Log && FIXED_HEADERS.contains(&name.as_str()) => {
-                Err(path.error(format!("header {name} cannot be changed, use LOG or no mismatch")))
+                Err(path.error(format!(
+                    "header {name} cannot be changed, use LOG or no mismatch"
+                )))
             }
-            _ => Ok(HeaderMatch { name: name.to_string(), value: present(value), mismatch }),
+            _ => Ok(HeaderMatch {
+                name: name.to_string(),
+                value: present(value),
+                mismatch,
+            }),
         }
     }
 }
@@ -149,33 +189,57 @@ impl Kafka {
             }
             "produce" => Some(KafkaRole::Produce),
             "consume" => Some(KafkaRole::Consume),
-            other => return invalid("role", format!("unknown role {other:?}, use produce or consume")),
+            other => {
+                return invalid(
+                    "role",
+                    format!("unknown role {other:?}, use produce or consume"),
+                );
+            }
         };
         let api = KafkaApi::named(&self.api_key);
         if api.is_none() && !self.api_key.is_empty() {
             return invalid(
                 "apiKey",
-                format!("unknown API {:?}, use a name of Kafka such as fetch", self.api_key),
+                format!(
+                    "unknown API {:?}, use a name of Kafka such as fetch",
+                    self.api_key
+                ),
             );
         }
-        let version =
-            self.api_version.map(|value| value.as_str().map_or_else(|| value.to_string(), str::to_owned));
-        let version =
-            match version.filter(|text| !["", "*"].contains(&text.as_str())).map(|text| (text.parse(), text))
-            {
-                None => None,
-                Some((Ok(number @ 0..), _)) => Some(number),
-                Some((_, text)) => {
-                    return invalid("apiVersion", format!("invalid version {text:?}, use a number or \"*\""));
-                }
-            };
+        let version = self.api_version.map(|value| {
+            value
+                .as_str()
+                .map_or_else(|| value.to_string(), str::to_owned)
+        });
+        let version = match version
+            .filter(|text| !["", "*"].contains(&text.as_str()))
+            .map(|text| (text.parse(), text))
+        {
+            None => None,
+            Some((Ok(number @ 0..), _)) => Some(number),
+            Some((_, text)) => {
+                return invalid(
+                    "apiVersion",
+                    format!("invalid version {text:?}, use a number or \"*\""),
+                );
+            }
+        };
         let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
         if self.topic.len() > MAX_TOPIC_LEN || !self.topic.bytes().all(is_allowed) {
             return invalid(
                 "topic",
-                format!("invalid topic {:?}, use one name without wildcards", self.topic),
+                format!(
+                    "invalid topic {:?}, use one name without wildcards",
+                    self.topic
+                ),
             );
         }
-        Ok(KafkaRule { role, api, version, topic: present(self.topic), client_id: present(self.client_id) })
+        Ok(KafkaRule {
+            role,
+            api,
+            version,
+            topic: present(self.topic),
+            client_id: present(self.client_id),
+        })
     }
 }

@@ -18,8 +18,12 @@ pub(in crate::objects::service) fn load_balancer(
 ) -> Option<Box<LoadBalancer>> {
     let is_needed = service_type == ServiceType::LoadBalancer;
     let status = object.status.as_ref();
-    let conditions = status.and_then(|status| status.conditions.as_ref()).into_iter().flatten();
-    let mut ours = conditions.filter(|found| found.condition_type.as_deref() == Some(AddressCondition::TYPE));
+    let conditions = status
+        .and_then(|status| status.conditions.as_ref())
+        .into_iter()
+        .flatten();
+    let mut ours =
+        conditions.filter(|found| found.condition_type.as_deref() == Some(AddressCondition::TYPE));
     let condition = ours.next().map(|found| AddressCondition {
         is_assigned: found.status.as_deref() == Some("True"),
         message: found.message.clone().unwrap_or_default(),
@@ -29,13 +33,22 @@ pub(in crate::objects::service) fn load_balancer(
     }
     let ingress = status.and_then(|status| status.load_balancer.as_ref()?.ingress.as_ref());
     let ingress = ingress.map(Vec::as_slice).unwrap_or_default();
-    let addresses = ingress.iter().filter_map(|ingress| ingress.ip.as_deref()?.parse().ok());
+    let addresses = ingress
+        .iter()
+        .filter_map(|ingress| ingress.ip.as_deref()?.parse().ok());
     let addresses: BTreeSet<IpAddr> = addresses.collect();
     let is_ours = condition.as_ref() == Some(&AddressCondition::assigned(&addresses));
     Some(Box::new(LoadBalancer {
         is_needed,
-        class: spec.load_balancer_class.clone().filter(|class| !class.is_empty()),
-        requested: if is_needed { requested(object, spec, warnings) } else { BTreeSet::new() },
+        class: spec
+            .load_balancer_class
+            .clone()
+            .filter(|class| !class.is_empty()),
+        requested: if is_needed {
+            requested(object, spec, warnings)
+        } else {
+            BTreeSet::new()
+        },
         is_foreign: !ingress.is_empty() && !is_ours,
         assigned: if is_ours { addresses } else { BTreeSet::new() },
         condition,
@@ -49,17 +62,28 @@ fn requested(
     warnings: &mut Warnings,
 ) -> BTreeSet<IpAddr> {
     let annotations = object.metadata.annotations.as_ref();
-    let annotation = REQUESTED_ADDRESSES.into_iter().find_map(|name| Some((name, annotations?.get(name)?)));
+    let annotation = REQUESTED_ADDRESSES
+        .into_iter()
+        .find_map(|name| Some((name, annotations?.get(name)?)));
     let (path, texts) = match (annotation, &spec.load_balancer_ip) {
         (Some((name, list)), _) => (FieldPath::of(&["metadata", "annotations", name]), list),
         (None, Some(single)) => (FieldPath::of(&["spec", "loadBalancerIP"]), single),
         (None, None) => return BTreeSet::new(),
     };
     let mut requested = BTreeSet::new();
-    for text in texts.split(',').map(str::trim).filter(|text| !text.is_empty()) {
+    for text in texts
+        .split(',')
+        .map(str::trim)
+        .filter(|text| !text.is_empty())
+    {
         match ip(&path, text) {
-            Ok(address) if requested.iter().any(|other: &IpAddr| other.is_ipv4() == address.is_ipv4()) => {
-                let message = format!("{address} is ignored: a service gets one address of each IP family");
+            Ok(address)
+                if requested
+                    .iter()
+                    .any(|other: &IpAddr| other.is_ipv4() == address.is_ipv4()) =>
+            {
+                let message =
+                    format!("{address} is ignored: a service gets one address of each IP family");
                 warnings.push(path.error(message));
             }
             Ok(address) => drop(requested.insert(address)),

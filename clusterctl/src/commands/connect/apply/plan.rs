@@ -85,7 +85,11 @@ impl fmt::Display for Difference {
             Action::Disconnect => '-',
         };
         write!(f, "{sign} {} - {}", self.clusters[0], self.clusters[1])?;
-        if self.details.is_empty() { Ok(()) } else { write!(f, ": {}", self.details.join(", ")) }
+        if self.details.is_empty() {
+            Ok(())
+        } else {
+            write!(f, ": {}", self.details.join(", "))
+        }
     }
 }
 
@@ -98,7 +102,14 @@ impl Mesh {
     /// The first mistake in the text.
     pub(super) fn parse(text: &str) -> anyhow::Result<Self> {
         let file: File = serde_saphyr::from_str(text).map_err(|error| anyhow!("{error}"))?;
-        let File { api_version, kind, clusters, connections, encryption, share_flows } = file;
+        let File {
+            api_version,
+            kind,
+            clusters,
+            connections,
+            encryption,
+            share_flows,
+        } = file;
         ensure!(
             api_version.is_none_or(|version| version == API_VERSION)
                 && kind.is_none_or(|kind| kind == "Mesh"),
@@ -109,15 +120,22 @@ impl Mesh {
             bail!("clusters has {twice} twice");
         }
         ensure!(clusters.len() >= 2, "clusters needs at least two names");
-        let groups =
-            connections.unwrap_or_else(|| vec![Group { between: clusters.clone(), ..Group::default() }]);
+        let groups = connections.unwrap_or_else(|| {
+            vec![Group {
+                between: clusters.clone(),
+                ..Group::default()
+            }]
+        });
         let mut connections = BTreeMap::new();
         for (at, group) in groups.iter().enumerate() {
-            let names: Vec<[&String; 2]> = match (&group.between[..], &group.hub, &group.spokes[..]) {
-                (between @ [_, _, ..], None, []) => {
-                    all_pairs(between.len()).map(|pair| pair.map(|at| &between[at])).collect()
+            let names: Vec<[&String; 2]> = match (&group.between[..], &group.hub, &group.spokes[..])
+            {
+                (between @ [_, _, ..], None, []) => all_pairs(between.len())
+                    .map(|pair| pair.map(|at| &between[at]))
+                    .collect(),
+                ([], Some(hub), spokes @ [_, ..]) => {
+                    spokes.iter().map(|spoke| [hub, spoke]).collect()
                 }
-                ([], Some(hub), spokes @ [_, ..]) => spokes.iter().map(|spoke| [hub, spoke]).collect(),
                 _ => bail!(
                     "connections[{at}] needs either `between` with two or more clusters, or `hub` and `spokes`"
                 ),
@@ -142,29 +160,44 @@ impl Mesh {
                 );
             }
         }
-        Ok(Self { clusters, connections })
+        Ok(Self {
+            clusters,
+            connections,
+        })
     }
 
     /// Compares the mesh with the status of each of its clusters.
     pub(super) fn differences(&self, actual: &[&GetStatusResponse]) -> Vec<Difference> {
         let peer = |own: usize, other: usize| {
-            actual[own].peers.iter().find(|peer| peer.name == actual[other].cluster)
+            actual[own]
+                .peers
+                .iter()
+                .find(|peer| peer.name == actual[other].cluster)
         };
         let compare = |pair @ [one, other]: Pair| {
-            let peers: Vec<&PeerStatus> =
-                [peer(one, other), peer(other, one)].into_iter().flatten().collect();
+            let peers: Vec<&PeerStatus> = [peer(one, other), peer(other, one)]
+                .into_iter()
+                .flatten()
+                .collect();
             let (action, details) = match (self.connections.get(&pair), peers.len()) {
                 (None, 0) => return None,
                 (None, _) => (Action::Disconnect, Vec::new()),
-                (Some(_), 1) => {
-                    (Action::Repair, vec!["only one of them has the other as its peer".to_owned()])
-                }
+                (Some(_), 1) => (
+                    Action::Repair,
+                    vec!["only one of them has the other as its peer".to_owned()],
+                ),
                 (Some(settings), 0) => (Action::Connect, settings.changes(&[])),
-                (Some(settings), _) => {
-                    (Action::Change, Some(settings.changes(&peers)).filter(|all| !all.is_empty())?)
-                }
+                (Some(settings), _) => (
+                    Action::Change,
+                    Some(settings.changes(&peers)).filter(|all| !all.is_empty())?,
+                ),
             };
-            Some(Difference { pair, action, clusters: pair.map(|at| self.clusters[at].clone()), details })
+            Some(Difference {
+                pair,
+                action,
+                clusters: pair.map(|at| self.clusters[at].clone()),
+                details,
+            })
         };
         all_pairs(self.clusters.len()).filter_map(compare).collect()
     }
@@ -176,13 +209,22 @@ impl Settings {
         let differs = |is_same: &dyn Fn(&PeerStatus) -> bool| {
             peers.is_empty() || !peers.iter().all(|peer| is_same(peer))
         };
-        let mode = self.encryption.map(|mode| if mode == Encryption::On { "on" } else { "off" });
+        let mode = self
+            .encryption
+            .map(|mode| if mode == Encryption::On { "on" } else { "off" });
         let mode = mode.filter(|mode| {
-            differs(&|peer| peer.encryption == *mode || peer.encryption.is_empty() && *mode == "off")
+            differs(&|peer| {
+                peer.encryption == *mode || peer.encryption.is_empty() && *mode == "off"
+            })
         });
-        let flows = self.share_flows.filter(|shares| differs(&|peer| peer.reads_flows == *shares));
+        let flows = self
+            .share_flows
+            .filter(|shares| differs(&|peer| peer.reads_flows == *shares));
         let changes = [
-            peers.iter().any(|peer| !peer.confirmed).then(|| "not confirmed".to_owned()),
+            peers
+                .iter()
+                .any(|peer| !peer.confirmed)
+                .then(|| "not confirmed".to_owned()),
             mode.map(|mode| format!("encryption {mode}")),
             flows.map(|shares| format!("shareFlows {shares}")),
         ];
@@ -208,21 +250,39 @@ mod tests {
             ..GetStatusResponse::default()
         };
         let actual: Vec<_> = ('a'..).zip(peers).map(status).collect();
-        let found = Mesh::parse(text).unwrap().differences(&Vec::from_iter(&actual));
-        found.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ")
+        let found = Mesh::parse(text)
+            .unwrap()
+            .differences(&Vec::from_iter(&actual));
+        found
+            .iter()
+            .map(ToString::to_string)
+            .collect::<Vec<_>>()
+            .join("; ")
     }
 
     #[test]
     fn only_pairs_of_the_listed_clusters_change() {
-        assert_eq!(differences("clusters: [a, b, c]", ["bd", "a", "", "a"]), "+ a - c; + b - c");
-        assert_eq!(differences("{clusters: [a, b, c], connections: []}", ["bd", "a", "", "a"]), "- a - b");
+        assert_eq!(
+            differences("clusters: [a, b, c]", ["bd", "a", "", "a"]),
+            "+ a - c; + b - c"
+        );
+        assert_eq!(
+            differences(
+                "{clusters: [a, b, c], connections: []}",
+                ["bd", "a", "", "a"]
+            ),
+            "- a - b"
+        );
         let star = "{clusters: [a, b, c, d], connections: [{hub: b, spokes: [a, c]}, {between: [b, d], encryption: off, shareFlows: true}]}";
         assert_eq!(
             differences(star, ["bc", "acd", "a", "b"]),
             "- a - c; + b - c: only one of them has the other as its peer; ~ b - d: encryption off, shareFlows true"
         );
         assert_eq!(
-            differences("{clusters: [a, b], encryption: on, shareFlows: false}", ["b", "a", "", ""]),
+            differences(
+                "{clusters: [a, b], encryption: on, shareFlows: false}",
+                ["b", "a", "", ""]
+            ),
             ""
         );
     }
@@ -230,13 +290,25 @@ mod tests {
     #[test]
     fn mistakes_are_named() {
         for (text, expected) in [
-            ("{clusters: [a, b], conections: []}", "unknown field `conections`"),
+            (
+                "{clusters: [a, b], conections: []}",
+                "unknown field `conections`",
+            ),
             ("clusters: [a, b]\nconnections:\n", "write [] for none"),
             ("clusters: [a, b, a]", "has a twice"),
             ("{kind: Service, clusters: [a, b]}", "this is no mesh"),
-            ("{clusters: [a, b], connections: [{hub: a}]}", "connections[0] needs either"),
-            ("{clusters: [a, b], connections: [{hub: a, spokes: [a]}]}", "connects a to itself"),
-            ("{clusters: [a, b], connections: [{between: [a, c]}]}", "has c: add it to clusters"),
+            (
+                "{clusters: [a, b], connections: [{hub: a}]}",
+                "connections[0] needs either",
+            ),
+            (
+                "{clusters: [a, b], connections: [{hub: a, spokes: [a]}]}",
+                "connects a to itself",
+            ),
+            (
+                "{clusters: [a, b], connections: [{between: [a, c]}]}",
+                "has c: add it to clusters",
+            ),
             (
                 "{clusters: [a, b], connections: [{between: [a, b]}, {between: [b, a], encryption: off}]}",
                 "other settings for b and a",

@@ -25,9 +25,21 @@ const MAX_NODE_URLS: usize = 5;
 /// Settings with a value that Landbridge cannot work with, and the way out in terms of the chart.
 const UNSUPPORTED: [(&str, &str, &str); 5] = [
     ("cluster-id", "0", "it has no cluster ID: set cluster.id"),
-    ("cluster-name", "default", "it has no name: set cluster.name"),
-    ("enable-wireguard", "true", "it encrypts with WireGuard in its own way: set encryption.enabled=false"),
-    ("enable-ipsec", "true", "it encrypts with IPsec: set encryption.enabled=false"),
+    (
+        "cluster-name",
+        "default",
+        "it has no name: set cluster.name",
+    ),
+    (
+        "enable-wireguard",
+        "true",
+        "it encrypts with WireGuard in its own way: set encryption.enabled=false",
+    ),
+    (
+        "enable-ipsec",
+        "true",
+        "it encrypts with IPsec: set encryption.enabled=false",
+    ),
     (
         "identity-allocation-mode",
         "kvstore",
@@ -63,34 +75,51 @@ impl Installation {
     }
 
     pub(super) fn peers(&self) -> impl Iterator<Item = &str> {
-        let files = self.peer_files.iter().flat_map(|secret| &secret.data).flat_map(BTreeMap::keys);
+        let files = self
+            .peer_files
+            .iter()
+            .flat_map(|secret| &secret.data)
+            .flat_map(BTreeMap::keys);
         // The others are certificates.
-        files.map(String::as_str).filter(|name| ClusterName::new(name).is_ok())
+        files
+            .map(String::as_str)
+            .filter(|name| ClusterName::new(name).is_ok())
     }
 
     /// Returns the programs that have written the file of a peer.
     pub(super) fn managers_of(&self, peer: &str) -> impl Iterator<Item = &str> {
-        let (entries, field) = (self.peer_files.iter().flat_map(Secret::managed_fields), format!("f:{peer}"));
-        let owners = entries
-            .filter(move |entry| entry.fields_v1.iter().any(|fields| fields.0["f:data"][&field].is_object()));
+        let (entries, field) = (
+            self.peer_files.iter().flat_map(Secret::managed_fields),
+            format!("f:{peer}"),
+        );
+        let owners = entries.filter(move |entry| {
+            entry
+                .fields_v1
+                .iter()
+                .any(|fields| fields.0["f:data"][&field].is_object())
+        });
         owners.filter_map(|entry| entry.manager.as_deref())
     }
 
     /// Returns the certificate of the CA, and its key.
     pub(super) fn ca(&self) -> anyhow::Result<(&str, &str)> {
         // The second name is that of cert-manager.
-        let pair = |name| self.ca.get(&format!("{name}.crt")).zip(self.ca.get(&format!("{name}.key")));
-        let (certificate, key) = ["ca", "tls"]
-            .into_iter()
-            .find_map(pair)
-            .context("the Secret cilium-ca lacks ca.crt or ca.key: put the CA of its store there")?;
+        let pair = |name| {
+            self.ca
+                .get(&format!("{name}.crt"))
+                .zip(self.ca.get(&format!("{name}.key")))
+        };
+        let (certificate, key) = ["ca", "tls"].into_iter().find_map(pair).context(
+            "the Secret cilium-ca lacks ca.crt or ca.key: put the CA of its store there",
+        )?;
         Ok((certificate, key))
     }
 
     /// Returns the CA, if we could read the store with a certificate that it signs.
     fn usable_ca(&self, now: SystemTime) -> anyhow::Result<Certificate> {
-        let first =
-            |chain: &str| Certificate::from_pem(chain.split_inclusive(END).next().unwrap_or_default());
+        let first = |chain: &str| {
+            Certificate::from_pem(chain.split_inclusive(END).next().unwrap_or_default())
+        };
         let ca = first(self.ca()?.0).and_then(|ca| ca.check_ca(now).map(|()| ca));
         let ca = ca.map_err(|error| match error {
             CertificateError::OtherCa { .. } => {
@@ -98,7 +127,10 @@ impl Installation {
             }
             error => anyhow!("the CA in the Secret cilium-ca: {error}"),
         })?;
-        let checked = self.store_certificate.as_deref().map(|store| first(store)?.check_signed_by(&ca, now));
+        let checked = self
+            .store_certificate
+            .as_deref()
+            .map(|store| first(store)?.check_signed_by(&ca, now));
         match checked {
             None | Some(Ok(())) => Ok(ca),
             Some(Err(CertificateError::OtherCa { .. })) => bail!(
@@ -117,17 +149,33 @@ impl Installation {
         pod_cidrs: &[IpPrefix],
         now: SystemTime,
     ) -> anyhow::Result<DescribeClusterResponse> {
-        let (store_endpoints, pod_cidrs) =
-            (self.store_urls(), if pod_cidrs.is_empty() { self.pod_cidrs() } else { pod_cidrs.to_vec() });
+        let (store_endpoints, pod_cidrs) = (
+            self.store_urls(),
+            if pod_cidrs.is_empty() {
+                self.pod_cidrs()
+            } else {
+                pod_cidrs.to_vec()
+            },
+        );
         let has_tunnels = self.setting("routing-mode") != Some("native");
-        let settings =
-            UNSUPPORTED.iter().map(|(key, value, reason)| (self.setting(key) == Some(value), *reason));
-        let service = self.service.as_ref().and_then(|service| service.spec.as_ref()?.type_.as_deref());
+        let settings = UNSUPPORTED
+            .iter()
+            .map(|(key, value, reason)| (self.setting(key) == Some(value), *reason));
+        let service = self
+            .service
+            .as_ref()
+            .and_then(|service| service.spec.as_ref()?.type_.as_deref());
         let ca = self.usable_ca(now);
-        let ca_problem = ca.as_ref().err().map(ToString::to_string).unwrap_or_default();
+        let ca_problem = ca
+            .as_ref()
+            .err()
+            .map(ToString::to_string)
+            .unwrap_or_default();
         let is_outside = |router: &&IpAddr| {
-            let mut of_family =
-                pod_cidrs.iter().filter(|cidr| cidr.network().is_ipv4() == router.is_ipv4()).peekable();
+            let mut of_family = pod_cidrs
+                .iter()
+                .filter(|cidr| cidr.network().is_ipv4() == router.is_ipv4())
+                .peekable();
             of_family.peek().is_some() && !of_family.any(|cidr| cidr.contains(**router))
         };
         let outside = self.routers.iter().find(is_outside).map(|router| {
@@ -137,7 +185,10 @@ impl Installation {
         });
         let others = [
             (outside.is_some(), outside.as_deref().unwrap_or_default()),
-            (self.service.is_none(), "it publishes no records: set clustermesh.useAPIServer=true"),
+            (
+                self.service.is_none(),
+                "it publishes no records: set clustermesh.useAPIServer=true",
+            ),
             (
                 self.service.is_some() && store_endpoints.is_empty(),
                 match service {
@@ -152,20 +203,36 @@ impl Installation {
                     }
                 },
             ),
-            (self.peer_files.is_none(), "it reads no peers: set clustermesh.config.enabled=true"),
+            (
+                self.peer_files.is_none(),
+                "it reads no peers: set clustermesh.config.enabled=true",
+            ),
             (
                 self.peer_files.is_some() && self.service.is_some() && !self.has_users,
                 "all its peers share one user: set clustermesh.apiserver.tls.authMode=migration",
             ),
             (self.service.is_some() && ca.is_err(), &ca_problem),
-            (pod_cidrs.is_empty(), "its settings have no pod CIDR: use --cilium-pod-cidr"),
+            (
+                pod_cidrs.is_empty(),
+                "its settings have no pod CIDR: use --cilium-pod-cidr",
+            ),
         ];
-        let reasons: Vec<_> =
-            settings.chain(others).filter_map(|(applies, reason)| applies.then_some(reason)).collect();
-        ensure!(reasons.is_empty(), "Cilium's settings allow no connection:\n  - {}", reasons.join("\n  - "));
+        let reasons: Vec<_> = settings
+            .chain(others)
+            .filter_map(|(applies, reason)| applies.then_some(reason))
+            .collect();
+        ensure!(
+            reasons.is_empty(),
+            "Cilium's settings allow no connection:\n  - {}",
+            reasons.join("\n  - ")
+        );
         let ca = ca?;
-        let protocol = self.setting("tunnel-protocol").unwrap_or("vxlan").parse::<TunnelProtocol>();
-        let protocol = protocol.map_err(|error| anyhow!("tunnel-protocol in cilium-config: {error}"))?;
+        let protocol = self
+            .setting("tunnel-protocol")
+            .unwrap_or("vxlan")
+            .parse::<TunnelProtocol>();
+        let protocol =
+            protocol.map_err(|error| anyhow!("tunnel-protocol in cilium-config: {error}"))?;
         let tunnel_port = Some(self.number("tunnel-port", 0)?)
             .filter(|port| *port != 0)
             .unwrap_or(protocol.default_port().into());
@@ -177,7 +244,12 @@ impl Installation {
             ca_certificate: ca.pem().to_owned(),
             ca_fingerprint: ca.fingerprint(),
             pod_cidrs: pod_cidrs.iter().map(ToString::to_string).collect(),
-            node_addresses: self.nodes.iter().flat_map(internal_addresses).map(|ip| ip.to_string()).collect(),
+            node_addresses: self
+                .nodes
+                .iter()
+                .flat_map(internal_addresses)
+                .map(|ip| ip.to_string())
+                .collect(),
             peers: self.peers().map(str::to_owned).collect(),
             nodes: self.nodes.iter().map(Node::name_any).collect(),
             tunnel_port: if has_tunnels { tunnel_port } else { 0 },
@@ -191,7 +263,11 @@ impl Installation {
     pub(super) fn check_peer(&self, peer: &DescribeClusterResponse) -> anyhow::Result<()> {
         let (mode, of_peer) = (
             self.setting("routing-mode").unwrap_or("tunnel"),
-            if peer.tunnel_port == 0 { "native" } else { "tunnel" },
+            if peer.tunnel_port == 0 {
+                "native"
+            } else {
+                "tunnel"
+            },
         );
         ensure!(
             mode == of_peer,
@@ -220,7 +296,9 @@ impl Installation {
 
     fn number(&self, key: &str, default: u32) -> anyhow::Result<u32> {
         let parse = |value: &str| {
-            value.parse().with_context(|| format!("{key} in cilium-config is {value:?}, not a number"))
+            value
+                .parse()
+                .with_context(|| format!("{key} in cilium-config is {value:?}, not a number"))
         };
         self.setting(key).map_or(Ok(default), parse)
     }
@@ -233,10 +311,17 @@ impl Installation {
             .and_then(|text| serde_saphyr::from_str::<Value>(text).ok());
         let texts = match self.setting("ipam").unwrap_or("cluster-pool") {
             "cluster-pool" => {
-                vec![self.setting("cluster-pool-ipv4-cidr"), self.setting("cluster-pool-ipv6-cidr")]
+                vec![
+                    self.setting("cluster-pool-ipv4-cidr"),
+                    self.setting("cluster-pool-ipv6-cidr"),
+                ]
             }
             "kubernetes" => {
-                vec![kubeadm.as_ref().and_then(|config| config["networking"]["podSubnet"].as_str())]
+                vec![
+                    kubeadm
+                        .as_ref()
+                        .and_then(|config| config["networking"]["podSubnet"].as_str()),
+                ]
             }
             _ => Vec::new(),
         };
@@ -246,8 +331,11 @@ impl Installation {
             .flat_map(|text| text.split([' ', ',']))
             .filter_map(|cidr| cidr.parse().ok());
         let is_enabled = |cidr: &IpPrefix| {
-            self.setting(if cidr.network().is_ipv4() { "enable-ipv4" } else { "enable-ipv6" })
-                != Some("false")
+            self.setting(if cidr.network().is_ipv4() {
+                "enable-ipv4"
+            } else {
+                "enable-ipv6"
+            }) != Some("false")
         };
         cidrs.filter(is_enabled).collect()
     }
@@ -264,9 +352,17 @@ impl Installation {
         };
         let ports = &service["spec"]["ports"][0];
         if service["spec"]["type"] == "LoadBalancer" {
-            let balancers = service["status"]["loadBalancer"]["ingress"].as_array().into_iter().flatten();
+            let balancers = service["status"]["loadBalancer"]["ingress"]
+                .as_array()
+                .into_iter()
+                .flatten();
             return balancers
-                .filter_map(|at| url(at["ip"].as_str().or_else(|| at["hostname"].as_str())?, &ports["port"]))
+                .filter_map(|at| {
+                    url(
+                        at["ip"].as_str().or_else(|| at["hostname"].as_str())?,
+                        &ports["port"],
+                    )
+                })
                 .collect();
         }
         let nodes = self
@@ -274,12 +370,18 @@ impl Installation {
             .iter()
             .filter(|node| is_ready(node))
             .filter_map(|node| internal_addresses(node).next());
-        nodes.filter_map(|ip| url(&ip.to_string(), &ports["nodePort"])).take(MAX_NODE_URLS).collect()
+        nodes
+            .filter_map(|ip| url(&ip.to_string(), &ports["nodePort"]))
+            .take(MAX_NODE_URLS)
+            .collect()
     }
 }
 
 fn internal_addresses(node: &Node) -> impl Iterator<Item = IpAddr> {
-    let addresses = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
+    let addresses = node
+        .status
+        .iter()
+        .flat_map(|status| status.addresses.iter().flatten());
     addresses
         .filter(|address| address.type_ == "InternalIP")
         .filter_map(|address| address.address.parse().ok())
@@ -290,17 +392,23 @@ mod tests {
     use std::time::Duration;
 
     use rcgen::{
-        BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, Issuer, KeyPair, date_time_ymd,
+        BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, Issuer, KeyPair,
+        date_time_ymd,
     };
     use serde_json::{from_value, json};
 
     use super::*;
 
-    fn certificate(name: &str, signer: Option<&Issuer<'_, KeyPair>>) -> CertifiedIssuer<'static, KeyPair> {
+    fn certificate(
+        name: &str,
+        signer: Option<&Issuer<'_, KeyPair>>,
+    ) -> CertifiedIssuer<'static, KeyPair> {
         let (mut params, key) = (CertificateParams::default(), KeyPair::generate().unwrap());
         params.distinguished_name.push(DnType::CommonName, name);
-        (params.is_ca, params.not_after) =
-            (IsCa::Ca(BasicConstraints::Unconstrained), date_time_ymd(2000, 1, 1));
+        (params.is_ca, params.not_after) = (
+            IsCa::Ca(BasicConstraints::Unconstrained),
+            date_time_ymd(2000, 1, 1),
+        );
         params.not_before = date_time_ymd(1970, 1, 1);
         if name == "expired" {
             params.not_after = params.not_before;
@@ -312,7 +420,11 @@ mod tests {
     }
 
     fn secret(name: &str, certificate: &str) -> BTreeMap<String, String> {
-        [(format!("{name}.crt"), certificate.to_owned()), (format!("{name}.key"), String::new())].into()
+        [
+            (format!("{name}.crt"), certificate.to_owned()),
+            (format!("{name}.key"), String::new()),
+        ]
+        .into()
     }
 
     fn now() -> SystemTime {
@@ -357,16 +469,29 @@ mod tests {
         let mut found = installation(&[("enable-wireguard", "1"), ("ipam", "eni")]);
         found.has_users = false;
         let error = found.describe(&[], now()).unwrap_err().to_string();
-        let advice: Vec<_> = error.lines().skip(1).filter_map(|line| line.rsplit(' ').next()).collect();
-        let expected =
-            ["encryption.enabled=false", "clustermesh.apiserver.tls.authMode=migration", "--cilium-pod-cidr"];
+        let advice: Vec<_> = error
+            .lines()
+            .skip(1)
+            .filter_map(|line| line.rsplit(' ').next())
+            .collect();
+        let expected = [
+            "encryption.enabled=false",
+            "clustermesh.apiserver.tls.authMode=migration",
+            "--cilium-pod-cidr",
+        ];
         assert_eq!(advice, expected);
-        let error = installation(&[]).describe(&["10.9.0.0/16".parse().unwrap()], now()).unwrap_err();
+        let error = installation(&[])
+            .describe(&["10.9.0.0/16".parse().unwrap()], now())
+            .unwrap_err();
         assert!(error.to_string().contains("pods near 10.1.0.7"), "{error}");
         let native = installation(&[("routing-mode", "native")]);
-        let with_tunnels =
-            DescribeClusterResponse { tunnel_port: 8472, ..DescribeClusterResponse::default() };
-        assert!(native.check_peer(&with_tunnels).is_err() && found.check_peer(&with_tunnels).is_ok());
+        let with_tunnels = DescribeClusterResponse {
+            tunnel_port: 8472,
+            ..DescribeClusterResponse::default()
+        };
+        assert!(
+            native.check_peer(&with_tunnels).is_err() && found.check_peer(&with_tunnels).is_ok()
+        );
     }
 
     /// Users have reported these: cilium-cli 1898, and cilium 32076, 43099 and 47351.
@@ -379,12 +504,28 @@ mod tests {
             (secret("ca", &root.pem()), store.clone(), ""),
             (secret("tls", &root.pem()), store.clone() + &root.pem(), ""),
             (BTreeMap::new(), store.clone(), "lacks ca.crt or ca.key"),
-            (secret("ca", &other.pem()), store.clone(), "is not the CA of"),
-            (secret("ca", &(intermediate + &root.pem())), store, "an intermediate CA"),
+            (
+                secret("ca", &other.pem()),
+                store.clone(),
+                "is not the CA of",
+            ),
+            (
+                secret("ca", &(intermediate + &root.pem())),
+                store,
+                "an intermediate CA",
+            ),
             (secret("ca", &root.pem()), expired, "it expired 60 s ago"),
         ] {
-            let found = Installation { ca, store_certificate: Some(store), ..installation(&[]) };
-            let error = found.describe(&[], now()).err().map(|error| error.to_string()).unwrap_or_default();
+            let found = Installation {
+                ca,
+                store_certificate: Some(store),
+                ..installation(&[])
+            };
+            let error = found
+                .describe(&[], now())
+                .err()
+                .map(|error| error.to_string())
+                .unwrap_or_default();
             assert!(
                 error.contains(expected) && error.is_empty() == expected.is_empty(),
                 "{expected}: {error}"
@@ -394,8 +535,13 @@ mod tests {
 
     #[test]
     fn addresses_come_from_the_objects_that_are_in_effect() {
-        let shown =
-            |found: &Installation| found.pod_cidrs().iter().map(ToString::to_string).collect::<Vec<_>>();
+        let shown = |found: &Installation| {
+            found
+                .pod_cidrs()
+                .iter()
+                .map(ToString::to_string)
+                .collect::<Vec<_>>()
+        };
         assert_eq!(shown(&installation(&[])), ["10.1.0.0/16", "10.3.0.0/16"]);
         let mut found = installation(&[("ipam", "kubernetes"), ("enable-ipv6", "false")]);
         found.kubeadm.insert(
@@ -404,12 +550,17 @@ mod tests {
         );
         assert_eq!(shown(&found), ["10.7.0.0/16"]);
         assert_eq!(found.peers().collect::<Vec<_>>(), ["b"]);
-        assert_eq!(["b", "c"].map(|peer| found.managers_of(peer).next()), [Some("helm"), None]);
+        assert_eq!(
+            ["b", "c"].map(|peer| found.managers_of(peer).next()),
+            [Some("helm"), None]
+        );
         assert_eq!(found.store_urls(), ["https://192.0.2.2:32379"]);
-        let status =
-            json!({"loadBalancer": {"ingress": [{"ip": "2001:db8::1"}, {"hostname": "mesh.example"}]}});
+        let status = json!({"loadBalancer": {"ingress": [{"ip": "2001:db8::1"}, {"hostname": "mesh.example"}]}});
         let spec = json!({"type": "LoadBalancer", "ports": [{"port": 2379, "nodePort": 32379}]});
         found.service = from_value(json!({"spec": spec, "status": status})).unwrap();
-        assert_eq!(found.store_urls(), ["https://[2001:db8::1]:2379", "https://mesh.example:2379"]);
+        assert_eq!(
+            found.store_urls(),
+            ["https://[2001:db8::1]:2379", "https://mesh.example:2379"]
+        );
     }
 }

@@ -38,19 +38,32 @@ impl<'a> Access<'a> {
         certificate: &'a str,
         key: &'a str,
     ) -> anyhow::Result<Self> {
-        let urls = peer.store_endpoints.iter().filter_map(|url| url.parse::<Uri>().ok());
+        let urls = peer
+            .store_endpoints
+            .iter()
+            .filter_map(|url| url.parse::<Uri>().ok());
         let places: Vec<_> = urls
             .filter_map(|url| {
-                Some((url.host()?.trim_matches(['[', ']']).to_owned(), url.port_u16().unwrap_or(443)))
+                Some((
+                    url.host()?.trim_matches(['[', ']']).to_owned(),
+                    url.port_u16().unwrap_or(443),
+                ))
             })
             .collect();
         let (first, port) = places
             .first()
             .cloned()
             .with_context(|| format!("the store of cluster {} has no URL", peer.name))?;
-        let addresses: Vec<_> =
-            places.iter().filter(|place| place.1 == port).filter_map(|(host, _)| host.parse().ok()).collect();
-        let host = if addresses.is_empty() { first } else { format!("{}.mesh.cilium.io", peer.name) };
+        let addresses: Vec<_> = places
+            .iter()
+            .filter(|place| place.1 == port)
+            .filter_map(|(host, _)| host.parse().ok())
+            .collect();
+        let host = if addresses.is_empty() {
+            first
+        } else {
+            format!("{}.mesh.cilium.io", peer.name)
+        };
         Ok(Self {
             peer: &peer.name,
             host,
@@ -62,7 +75,8 @@ impl<'a> Access<'a> {
 
     pub(super) fn values(&self) -> Value {
         let [ca, certificate, key] = self.credentials.map(|text| BASE64_STANDARD.encode(text));
-        let mut cluster = json!({"port": self.port, "tls": {"caCert": ca, "cert": certificate, "key": key}});
+        let mut cluster =
+            json!({"port": self.port, "tls": {"caCert": ca, "cert": certificate, "key": key}});
         if self.addresses.is_empty() {
             cluster["address"] = json!(self.host);
         } else {
@@ -73,7 +87,10 @@ impl<'a> Access<'a> {
 
     /// Returns the content of the peer's own file, and then of its [`CREDENTIALS`].
     fn files(&self) -> [String; 4] {
-        let mut config = client_config(&format!("{}:{}", self.host, self.port), &format!("{}.", self.peer));
+        let mut config = client_config(
+            &format!("{}:{}", self.host, self.port),
+            &format!("{}.", self.peer),
+        );
         if !self.addresses.is_empty() {
             let aliases = json!([{"hostname": self.host, "ips": self.addresses}]);
             config = format!("{config}cilium-host-aliases: {aliases}\n");
@@ -98,14 +115,28 @@ pub(super) fn secrets(
     has_kvstoremesh: bool,
     namespace: &str,
 ) -> Vec<(&'static str, Value)> {
-    let names = [peer.to_owned()].into_iter().chain(CREDENTIALS.map(|name| format!("{peer}.{name}")));
-    let mut contents = access.into_iter().flat_map(Access::files).map(|text| BASE64_STANDARD.encode(text));
+    let names = [peer.to_owned()]
+        .into_iter()
+        .chain(CREDENTIALS.map(|name| format!("{peer}.{name}")));
+    let mut contents = access
+        .into_iter()
+        .flat_map(Access::files)
+        .map(|text| BASE64_STANDARD.encode(text));
     let direct = names.map(|name| (name, contents.next())).collect();
     if !has_kvstoremesh {
         return vec![(AGENTS, direct)];
     }
-    let copy = client_config(&format!("clustermesh-apiserver.{namespace}.svc:2379"), "local-");
-    vec![(KVSTOREMESH, direct), (AGENTS, json!({peer: access.map(|_| BASE64_STANDARD.encode(copy))}))]
+    let copy = client_config(
+        &format!("clustermesh-apiserver.{namespace}.svc:2379"),
+        "local-",
+    );
+    vec![
+        (KVSTOREMESH, direct),
+        (
+            AGENTS,
+            json!({peer: access.map(|_| BASE64_STANDARD.encode(copy))}),
+        ),
+    ]
 }
 
 /// The user of a peer in Cilium's store.
@@ -117,10 +148,15 @@ pub(super) fn user(peer: &str) -> String {
 pub(super) fn with_user(text: &str, peer: &str, is_wanted: bool) -> anyhow::Result<String> {
     let found: Value = serde_saphyr::from_str(text)
         .with_context(|| format!("cannot read {USERS_FILE} in ConfigMap {USERS}"))?;
-    let others =
-        found["users"].as_array().into_iter().flatten().filter(|found| found["name"] != user(peer)).cloned();
-    let users: Vec<_> =
-        others.chain(is_wanted.then(|| json!({"name": user(peer), "role": "remote"}))).collect();
+    let others = found["users"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter(|found| found["name"] != user(peer))
+        .cloned();
+    let users: Vec<_> = others
+        .chain(is_wanted.then(|| json!({"name": user(peer), "role": "remote"})))
+        .collect();
     // As the chart writes it. Helm 4 refuses to upgrade a field that another program has given another value.
     Ok(if users.is_empty() {
         "users:\n".to_owned()
@@ -135,8 +171,12 @@ mod tests {
 
     #[test]
     fn other_users_stay() {
-        let names =
-            |text: &str| serde_saphyr::from_str::<Value>(text).unwrap()["users"].as_array().unwrap().len();
+        let names = |text: &str| {
+            serde_saphyr::from_str::<Value>(text).unwrap()["users"]
+                .as_array()
+                .unwrap()
+                .len()
+        };
         let one = with_user("users:\n", "a", true).unwrap();
         let two = with_user(&with_user(&one, "b", true).unwrap(), "b", true).unwrap();
         assert_eq!((names(&one), names(&two)), (1, 2));
@@ -148,9 +188,13 @@ mod tests {
 
     #[test]
     fn a_removal_has_all_files_of_the_peer() {
-        let store_endpoints = ["https://[fd00::1]:2479", "https://192.0.2.1:2479", "https://192.0.2.2:1"]
-            .map(str::to_owned)
-            .into();
+        let store_endpoints = [
+            "https://[fd00::1]:2479",
+            "https://192.0.2.1:2479",
+            "https://192.0.2.2:1",
+        ]
+        .map(str::to_owned)
+        .into();
         let peer = DescribeClusterResponse {
             name: "b".to_owned(),
             store_endpoints,

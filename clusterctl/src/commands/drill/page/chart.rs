@@ -55,7 +55,8 @@ impl Chart {
 
     /// The position and the width of the fault.
     fn fault_span(&self) -> Option<(f64, f64)> {
-        self.fault.map(|(start, end)| (self.x(start).round(), (self.x(end) - self.x(start)).round()))
+        self.fault
+            .map(|(start, end)| (self.x(start).round(), (self.x(end) - self.x(start)).round()))
     }
 
     /// The value and the position of each line across the chart.
@@ -70,8 +71,12 @@ impl Chart {
     fn seconds(&self) -> impl Iterator<Item = (u64, f64)> {
         let steps = [1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 1800, 3600];
         let seconds = self.end_millis / 1000;
-        let step = steps.into_iter().find(|step| seconds / step <= MAX_LABELS).unwrap_or(7200);
-        (0..=seconds / step).map(move |number| (number * step, self.x(number * step * 1000).round()))
+        let step = steps
+            .into_iter()
+            .find(|step| seconds / step <= MAX_LABELS)
+            .unwrap_or(7200);
+        (0..=seconds / step)
+            .map(move |number| (number * step, self.x(number * step * 1000).round()))
     }
 
     #[expect(clippy::cast_precision_loss, reason = "a drill takes hours at most")]
@@ -83,13 +88,23 @@ impl Chart {
         let mut path = String::new();
         for (millis, value) in &series.values {
             let command = if path.is_empty() { 'M' } else { 'L' };
-            let _ = write!(path, "{command}{:.1} {:.1}", self.x(*millis), y(*value, top));
+            let _ = write!(
+                path,
+                "{command}{:.1} {:.1}",
+                self.x(*millis),
+                y(*value, top)
+            );
         }
         if let (Shape::Area, Some((first, _)), Some((last, _))) =
             (series.shape, series.values.first(), series.values.last())
         {
             let bottom = y(0.0, top);
-            let _ = write!(path, "L{:.1} {bottom:.1}L{:.1} {bottom:.1}Z", self.x(*last), self.x(*first));
+            let _ = write!(
+                path,
+                "L{:.1} {bottom:.1}L{:.1} {bottom:.1}Z",
+                self.x(*last),
+                self.x(*first)
+            );
         }
         path
     }
@@ -104,7 +119,10 @@ fn y(value: f64, top: f64) -> f64 {
 fn round_up(value: f64) -> f64 {
     let mut power = 1.0;
     loop {
-        let next = [1.0, 2.0, 5.0].into_iter().map(|digit| digit * power).find(|next| *next >= value);
+        let next = [1.0, 2.0, 5.0]
+            .into_iter()
+            .map(|digit| digit * power)
+            .find(|next| *next >= value);
         match next {
             Some(next) if next.is_finite() => return next,
             // No latency is that long.
@@ -121,7 +139,10 @@ mod tests {
     #[test]
     fn the_axis_ends_with_a_round_number() {
         let rounded = [0.0, 0.3, 1.5, 3.0, 5.1, 100.0, 101.0, f64::INFINITY].map(round_up);
-        assert_eq!(format!("{rounded:?}"), "[1.0, 1.0, 2.0, 5.0, 10.0, 100.0, 200.0, 1.0]");
+        assert_eq!(
+            format!("{rounded:?}"),
+            "[1.0, 1.0, 2.0, 5.0, 10.0, 100.0, 200.0, 1.0]"
+        );
     }
 
     #[test]
@@ -132,7 +153,16 @@ mod tests {
             shape: Shape::Area,
             values: vec![(0, 0.0), (500, 50.0), (1000, 100.0)],
         };
-        let chart = Chart { title: "Shares", unit: "%", series: Vec::new(), fault: None, end_millis: 1000 };
-        assert_eq!(chart.path(&series, 100.0), "M76.0 166.0L482.0 92.0L888.0 18.0L888.0 166.0L76.0 166.0Z");
+        let chart = Chart {
+            title: "Shares",
+            unit: "%",
+            series: Vec::new(),
+            fault: None,
+            end_millis: 1000,
+        };
+        assert_eq!(
+            chart.path(&series, 100.0),
+            "M76.0 166.0L482.0 92.0L888.0 18.0L888.0 166.0L76.0 166.0Z"
+        );
     }
 }

@@ -20,36 +20,98 @@ const MAX_NAMES: usize = 3;
 
 /// Kinds that users write for Cilium, with what happens to them.
 pub(super) const UNREAD_KINDS: [(&str, &str, &str); 10] = [
-    ("cilium.io/v2", "CiliumEgressGatewayPolicy", "pods leave with the address of their own node"),
-    ("cilium.io/v2", "CiliumLocalRedirectPolicy", "connections go to the backends of the service"),
+    (
+        "cilium.io/v2",
+        "CiliumEgressGatewayPolicy",
+        "pods leave with the address of their own node",
+    ),
+    (
+        "cilium.io/v2",
+        "CiliumLocalRedirectPolicy",
+        "connections go to the backends of the service",
+    ),
     ("cilium.io/v2", "CiliumEnvoyConfig", "there is no Envoy"),
-    ("cilium.io/v2", "CiliumClusterwideEnvoyConfig", "there is no Envoy"),
-    ("cilium.io/v2", "CiliumBGPClusterConfig", "nothing is announced by BGP"),
-    ("cilium.io/v2", "CiliumLoadBalancerIPPool", "put its addresses into loadBalancer.pool, then delete it"),
+    (
+        "cilium.io/v2",
+        "CiliumClusterwideEnvoyConfig",
+        "there is no Envoy",
+    ),
+    (
+        "cilium.io/v2",
+        "CiliumBGPClusterConfig",
+        "nothing is announced by BGP",
+    ),
+    (
+        "cilium.io/v2",
+        "CiliumLoadBalancerIPPool",
+        "put its addresses into loadBalancer.pool, then delete it",
+    ),
     (
         "cilium.io/v2alpha1",
         "CiliumL2AnnouncementPolicy",
         "nodes announce the addresses of loadBalancer.pool, and no others",
     ),
-    ("cilium.io/v2alpha1", "CiliumPodIPPool", "all pods get addresses of one pool"),
-    ("cilium.io/v2", "CiliumNodeConfig", "all nodes have the same settings"),
-    ("policy.networking.k8s.io/v1alpha2", "ClusterNetworkPolicy", "it has no effect"),
+    (
+        "cilium.io/v2alpha1",
+        "CiliumPodIPPool",
+        "all pods get addresses of one pool",
+    ),
+    (
+        "cilium.io/v2",
+        "CiliumNodeConfig",
+        "all nodes have the same settings",
+    ),
+    (
+        "policy.networking.k8s.io/v1alpha2",
+        "ClusterNetworkPolicy",
+        "it has no effect",
+    ),
 ];
 
 /// A setting, the values that matter (none for all), and what follows from them.
 const SETTINGS: [(&str, &[&str], Outcome, &str); 29] = [
-    ("enable-hubble", &["true"], Works, "Hubble's command line and relay read the flows"),
-    ("enable-host-firewall", &["true"], Works, "host policies apply"),
+    (
+        "enable-hubble",
+        &["true"],
+        Works,
+        "Hubble's command line and relay read the flows",
+    ),
+    (
+        "enable-host-firewall",
+        &["true"],
+        Works,
+        "host policies apply",
+    ),
     (
         "enable-wireguard",
         &["true"],
         Differs,
         "WireGuard works, but not with Cilium's. Connections to Cilium clusters are plain text",
     ),
-    ("enable-ipsec", &["true"], Differs, "WireGuard replaces IPsec"),
-    ("encrypt-node", &["true"], Missing, "only the traffic of pods is encrypted"),
-    ("enable-bpf-masquerade", &["false"], Differs, "eBPF masquerades, instead of iptables"),
-    ("enable-bandwidth-manager", &["true"], Works, "new pods are paced"),
+    (
+        "enable-ipsec",
+        &["true"],
+        Differs,
+        "WireGuard replaces IPsec",
+    ),
+    (
+        "encrypt-node",
+        &["true"],
+        Missing,
+        "only the traffic of pods is encrypted",
+    ),
+    (
+        "enable-bpf-masquerade",
+        &["false"],
+        Differs,
+        "eBPF masquerades, instead of iptables",
+    ),
+    (
+        "enable-bandwidth-manager",
+        &["true"],
+        Works,
+        "new pods are paced",
+    ),
     (
         "bpf-lb-algorithm",
         &["maglev"],
@@ -62,9 +124,24 @@ const SETTINGS: [(&str, &[&str], Outcome, &str); 29] = [
         Differs,
         "direct server return works, but not with Cilium's nodes. Set loadBalancer.mode when all nodes have moved",
     ),
-    ("bpf-lb-acceleration", &["native", "best-effort"], Works, "XDP forwards clients of node ports"),
-    ("datapath-mode", &["netkit", "netkit-l2"], Differs, "pods have veth interfaces"),
-    ("kube-proxy-replacement", &["false"], Differs, "Landbridge serves all services, also beside kube-proxy"),
+    (
+        "bpf-lb-acceleration",
+        &["native", "best-effort"],
+        Works,
+        "XDP forwards clients of node ports",
+    ),
+    (
+        "datapath-mode",
+        &["netkit", "netkit-l2"],
+        Differs,
+        "pods have veth interfaces",
+    ),
+    (
+        "kube-proxy-replacement",
+        &["false"],
+        Differs,
+        "Landbridge serves all services, also beside kube-proxy",
+    ),
     (
         "identity-allocation-mode",
         &["kvstore"],
@@ -89,7 +166,12 @@ const SETTINGS: [(&str, &[&str], Outcome, &str); 29] = [
         Missing,
         "all namespaces are global, unless they have clustermesh.cilium.io/global=false",
     ),
-    ("enable-policy", &["always", "never"], Missing, "pods are isolated exactly if a policy selects them"),
+    (
+        "enable-policy",
+        &["always", "never"],
+        Missing,
+        "pods are isolated exactly if a policy selects them",
+    ),
     (
         "auto-direct-node-routes",
         &["true"],
@@ -98,7 +180,14 @@ const SETTINGS: [(&str, &[&str], Outcome, &str); 29] = [
     ),
     (
         "ipam",
-        &["eni", "azure", "alibabacloud", "multi-pool", "crd", "delegated-plugin"],
+        &[
+            "eni",
+            "azure",
+            "alibabacloud",
+            "multi-pool",
+            "crd",
+            "delegated-plugin",
+        ],
         Missing,
         "pods get addresses of their node's CIDR, or of another CNI with cni.chainingMode",
     ),
@@ -108,15 +197,30 @@ const SETTINGS: [(&str, &[&str], Outcome, &str); 29] = [
         Missing,
         "use cni.chainingMode=generic-veth, or `clusterctl migrate`",
     ),
-    ("enable-ingress-controller", &["true"], Missing, "there is no ingress controller"),
+    (
+        "enable-ingress-controller",
+        &["true"],
+        Missing,
+        "there is no ingress controller",
+    ),
     (
         "enable-gateway-api",
         &["true"],
         Differs,
         "set gatewayAPI.enabled, and the gatewayClassName landbridge; Gateways get new addresses",
     ),
-    ("enable-bgp-control-plane", &["true"], Missing, "there is no BGP"),
-    ("enable-ip-masq-agent", &["true"], Missing, "all traffic that leaves the mesh is masqueraded, or none"),
+    (
+        "enable-bgp-control-plane",
+        &["true"],
+        Missing,
+        "there is no BGP",
+    ),
+    (
+        "enable-ip-masq-agent",
+        &["true"],
+        Missing,
+        "all traffic that leaves the mesh is masqueraded, or none",
+    ),
     (
         "ipv4-native-routing-cidr",
         &[],
@@ -129,14 +233,24 @@ const SETTINGS: [(&str, &[&str], Outcome, &str); 29] = [
         Differs,
         "the metrics of Hubble and their labels are fixed, see docs/monitoring.md",
     ),
-    ("enable-k8s-networkpolicy", &["false"], Missing, "objects of the kind NetworkPolicy always apply"),
+    (
+        "enable-k8s-networkpolicy",
+        &["false"],
+        Missing,
+        "objects of the kind NetworkPolicy always apply",
+    ),
     (
         "enable-cilium-network-policy",
         &["false"],
         Missing,
         "objects of the kind CiliumNetworkPolicy always apply",
     ),
-    ("enable-vtep", &["true"], Missing, "there are no tunnels to outside devices"),
+    (
+        "enable-vtep",
+        &["true"],
+        Missing,
+        "there are no tunnels to outside devices",
+    ),
 ];
 
 /// Settings, and the values of our chart that take them as they are.
@@ -145,7 +259,10 @@ const VALUES: [(&str, &str); 23] = [
     ("cluster-id", "cluster.id"),
     ("max-connected-clusters", "clustermesh.maxConnectedClusters"),
     ("clustermesh-enable-mcs-api", "clustermesh.mcsapi.enabled"),
-    ("clustermesh-enable-endpoint-sync", "clustermesh.enableEndpointSliceSynchronization"),
+    (
+        "clustermesh-enable-endpoint-sync",
+        "clustermesh.enableEndpointSliceSynchronization",
+    ),
     ("routing-mode", "routingMode"),
     ("tunnel-protocol", "tunnelProtocol"),
     ("tunnel-port", "tunnelPort"),
@@ -162,8 +279,14 @@ const VALUES: [(&str, &str); 23] = [
     ("labels", "labels"),
     ("devices", "devices"),
     ("node-port-range", "nodePort.range"),
-    ("cluster-pool-ipv4-cidr", "ipam.operator.clusterPoolIPv4PodCIDRList"),
-    ("cluster-pool-ipv6-cidr", "ipam.operator.clusterPoolIPv6PodCIDRList"),
+    (
+        "cluster-pool-ipv4-cidr",
+        "ipam.operator.clusterPoolIPv4PodCIDRList",
+    ),
+    (
+        "cluster-pool-ipv6-cidr",
+        "ipam.operator.clusterPoolIPv6PodCIDRList",
+    ),
 ];
 
 /// The annotations of Cilium that Landbridge reads.
@@ -184,8 +307,12 @@ const READ_ANNOTATIONS: [&str; 14] = [
     "clustermesh.cilium.io/global",
 ];
 /// Prefixes of those that Cilium writes for itself.
-const INTERNAL_ANNOTATIONS: [&str; 4] =
-    ["network.cilium.io/", "io.cilium.network.", "cilium.io/", "clustermesh.cilium.io/supported-ip-families"];
+const INTERNAL_ANNOTATIONS: [&str; 4] = [
+    "network.cilium.io/",
+    "io.cilium.network.",
+    "cilium.io/",
+    "clustermesh.cilium.io/supported-ip-families",
+];
 
 /// What was read from a cluster.
 #[derive(Default)]
@@ -241,15 +368,22 @@ fn name(object: &DynamicObject) -> String {
     format!(
         "{} {}{}",
         kind(object),
-        object.namespace().map(|namespace| namespace + "/").unwrap_or_default(),
+        object
+            .namespace()
+            .map(|namespace| namespace + "/")
+            .unwrap_or_default(),
         object.name_any()
     )
 }
 
 /// The `externalIPs` of a Service. Landbridge ignores them by default.
 fn external_cidrs(object: &DynamicObject) -> impl Iterator<Item = String> {
-    let addresses = object.data["spec"]["externalIPs"].as_array().into_iter().flatten();
-    addresses.filter_map(|address| Some(IpPrefix::host(address.as_str()?.parse().ok()?).to_string()))
+    let addresses = object.data["spec"]["externalIPs"]
+        .as_array()
+        .into_iter()
+        .flatten();
+    addresses
+        .filter_map(|address| Some(IpPrefix::host(address.as_str()?.parse().ok()?).to_string()))
 }
 
 fn some_of<'a>(objects: impl Iterator<Item = &'a DynamicObject>) -> Option<String> {
@@ -261,10 +395,14 @@ fn some_of<'a>(objects: impl Iterator<Item = &'a DynamicObject>) -> Option<Strin
 
 impl CiliumCluster {
     pub(super) fn assess(&self) -> Assessment {
-        let settings = SETTINGS.into_iter().filter_map(|(key, values, outcome, text)| {
-            let value = self.setting(key).filter(|value| values.is_empty() || values.contains(value))?;
-            Some((outcome, format!("{key}={value}: {text}")))
-        });
+        let settings = SETTINGS
+            .into_iter()
+            .filter_map(|(key, values, outcome, text)| {
+                let value = self
+                    .setting(key)
+                    .filter(|value| values.is_empty() || values.contains(value))?;
+                Some((outcome, format!("{key}={value}: {text}")))
+            });
         let kinds = UNREAD_KINDS.into_iter().filter_map(|(_, unread, text)| {
             let names = some_of(self.others.iter().filter(|object| kind(object) == unread))?;
             Some((Missing, format!("{names}: not read; {text}")))
@@ -274,9 +412,15 @@ impl CiliumCluster {
             let advice = "they work for the addresses in externalIPs.cidrs. Check these values: any tenant can have added one";
             (Differs, format!("externalIPs of {names}: {advice}"))
         });
-        let mask = self.setting("cluster-pool-ipv4-mask-size").filter(|size| *size != "24");
-        let mask =
-            mask.map(|size| (Differs, format!("cluster-pool-ipv4-mask-size={size}: each node gets a /24")));
+        let mask = self
+            .setting("cluster-pool-ipv4-mask-size")
+            .filter(|size| *size != "24");
+        let mask = mask.map(|size| {
+            (
+                Differs,
+                format!("cluster-pool-ipv4-mask-size={size}: each node gets a /24"),
+            )
+        });
         let all = settings
             .chain(self.policies())
             .chain(kinds)
@@ -284,7 +428,12 @@ impl CiliumCluster {
             .chain(external)
             .chain(mask)
             .chain(unnamed);
-        Assessment { findings: all.map(|(outcome, text)| Finding { outcome, text }).collect(), values }
+        Assessment {
+            findings: all
+                .map(|(outcome, text)| Finding { outcome, text })
+                .collect(),
+            values,
+        }
     }
 
     fn setting(&self, key: &str) -> Option<&str> {
@@ -293,41 +442,63 @@ impl CiliumCluster {
 
     fn policies(&self) -> Vec<(Outcome, String)> {
         let gaps = |policy: &DynamicObject| {
-            let found = lint_files(&[File { name: String::new(), text: json!(policy).to_string() }])
-                .findings
-                .into_iter();
+            let found = lint_files(&[File {
+                name: String::new(),
+                text: json!(policy).to_string(),
+            }])
+            .findings
+            .into_iter();
             let gaps = found.filter(|finding| {
-                [checks::POLICY_READABLE.code, checks::POLICY_PARTS.code].contains(&finding.code.as_str())
+                [checks::POLICY_READABLE.code, checks::POLICY_PARTS.code]
+                    .contains(&finding.code.as_str())
             });
-            gaps.map(|gap| (Missing, format!("{}: {}: {}", name(policy), gap.field, gap.message)))
-                .collect::<Vec<_>>()
+            gaps.map(|gap| {
+                (
+                    Missing,
+                    format!("{}: {}: {}", name(policy), gap.field, gap.message),
+                )
+            })
+            .collect::<Vec<_>>()
         };
         let gaps: Vec<_> = self.policies.iter().map(gaps).collect();
         let whole = gaps.iter().filter(|gaps| gaps.is_empty()).count();
-        let summary = (whole > 0)
-            .then(|| (Works, format!("{whole} of {} policies, with all their fields", gaps.len())));
+        let summary = (whole > 0).then(|| {
+            (
+                Works,
+                format!("{whole} of {} policies, with all their fields", gaps.len()),
+            )
+        });
         summary.into_iter().chain(gaps.concat()).collect()
     }
 
     fn annotations(&self) -> Vec<(Outcome, String)> {
-        let keys = self.annotated.iter().flat_map(|object| object.annotations().keys());
+        let keys = self
+            .annotated
+            .iter()
+            .flat_map(|object| object.annotations().keys());
         let is_of_cilium = |key: &&String| {
-            key.split('/')
-                .next()
-                .is_some_and(|group| group.ends_with(".cilium.io") || group.starts_with("io.cilium"))
+            key.split('/').next().is_some_and(|group| {
+                group.ends_with(".cilium.io") || group.starts_with("io.cilium")
+            })
         };
         let keys: BTreeSet<_> = keys
             .filter(is_of_cilium)
             .filter(|key| !INTERNAL_ANNOTATIONS.iter().any(|own| key.starts_with(own)))
             .collect();
         let finding = |key: &String| {
-            let names =
-                some_of(self.annotated.iter().filter(|object| object.annotations().contains_key(key)))?;
+            let names = some_of(
+                self.annotated
+                    .iter()
+                    .filter(|object| object.annotations().contains_key(key)),
+            )?;
             let is_read = READ_ANNOTATIONS.contains(&key.as_str());
             Some(if is_read {
                 (Works, format!("annotation {key} of {names}"))
             } else {
-                (Missing, format!("annotation {key} of {names}: it has no effect"))
+                (
+                    Missing,
+                    format!("annotation {key} of {names}: it has no effect"),
+                )
             })
         };
         keys.into_iter().filter_map(finding).collect()
@@ -337,17 +508,24 @@ impl CiliumCluster {
     fn values(&self) -> (Value, Option<(Outcome, String)>) {
         let mut values = json!({"k8sServiceHost": "auto"});
         let mut set = |path: &str, value: Value| {
-            *path.split('.').fold(&mut values, |parent, name| &mut parent[name]) = value;
+            *path
+                .split('.')
+                .fold(&mut values, |parent, name| &mut parent[name]) = value;
         };
         for (key, path) in VALUES {
             let words = |text: &'_ str| {
-                text.split([' ', ',']).filter(|word| !word.is_empty()).map(str::to_owned).collect::<Vec<_>>()
+                text.split([' ', ','])
+                    .filter(|word| !word.is_empty())
+                    .map(str::to_owned)
+                    .collect::<Vec<_>>()
             };
             let value = match (key, self.setting(key)) {
                 (_, None | Some("0"))
                 | ("cluster-name", Some("default"))
                 | ("enable-wireguard" | "enable-ipsec", Some("false")) => continue,
-                ("cluster-pool-ipv4-cidr" | "cluster-pool-ipv6-cidr", Some(text)) => json!(words(text)),
+                ("cluster-pool-ipv4-cidr" | "cluster-pool-ipv6-cidr", Some(text)) => {
+                    json!(words(text))
+                }
                 ("devices", Some(text)) => json!(words(text).join(",")),
                 ("node-port-range", Some(text)) => json!(words(text).join("-")),
                 ("cluster-name" | "labels", Some(text)) => json!(text),
@@ -418,7 +596,11 @@ mod tests {
                 policy(json!({"ports": [{"port": "80"}], "listener": {"name": "l"}})),
             ],
             others: vec![object("CiliumEgressGatewayPolicy", json!({}), json!({}))],
-            annotated: vec![object("Service", annotations, json!({"externalIPs": ["192.0.2.1"]}))],
+            annotated: vec![object(
+                "Service",
+                annotations,
+                json!({"externalIPs": ["192.0.2.1"]}),
+            )],
         };
         let Assessment { findings, values } = cluster.assess();
         let expected = [
@@ -426,17 +608,29 @@ mod tests {
             (Differs, "bpf-lb-mode=dsr"),
             (Differs, "ipv4-native-routing-cidr=10.0.0.0/8"),
             (Works, "1 of 2 policies"),
-            (Missing, "CiliumNetworkPolicy shop/x: spec.ingress[0].toPorts[0].listener"),
+            (
+                Missing,
+                "CiliumNetworkPolicy shop/x: spec.ingress[0].toPorts[0].listener",
+            ),
             (Missing, "CiliumEgressGatewayPolicy shop/x"),
-            (Works, "annotation service.cilium.io/global of Service shop/x"),
+            (
+                Works,
+                "annotation service.cilium.io/global of Service shop/x",
+            ),
             (Missing, "annotation service.cilium.io/node"),
             (Differs, "externalIPs of Service shop/x"),
         ];
         let fits = |(finding, (outcome, start)): (&Finding, (Outcome, &str))| {
             finding.outcome == outcome && finding.text.starts_with(start)
         };
-        assert!(findings.len() == expected.len() && findings.iter().zip(expected).all(fits), "{findings:#?}");
-        Values::new(std::slice::from_ref(&values)).unwrap().check().unwrap();
+        assert!(
+            findings.len() == expected.len() && findings.iter().zip(expected).all(fits),
+            "{findings:#?}"
+        );
+        Values::new(std::slice::from_ref(&values))
+            .unwrap()
+            .check()
+            .unwrap();
         let shown = [
             &values["encryption"]["enabled"],
             &values["devices"],
@@ -444,7 +638,10 @@ mod tests {
             &values["tunnelProtocol"],
             &values["externalIPs"]["cidrs"],
         ];
-        assert_eq!(json!(shown), json!([true, "eth0,eth1", "20000-21000", "geneve", ["192.0.2.1/32"]]));
+        assert_eq!(
+            json!(shown),
+            json!([true, "eth0,eth1", "20000-21000", "geneve", ["192.0.2.1/32"]])
+        );
     }
 
     #[test]

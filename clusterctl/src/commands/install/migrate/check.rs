@@ -65,14 +65,19 @@ impl Check<'_> {
             return Ok(String::new());
         }
         let nodes = linux_nodes(&self.cluster.client).await?;
-        let others = [Network::Former, Network::Landbridge].into_iter().filter_map(|network| {
-            let other = nodes.iter().find(|other| {
-                other.name_any() != node && is_ready(other) && Network::of_node(other) == network
+        let others = [Network::Former, Network::Landbridge]
+            .into_iter()
+            .filter_map(|network| {
+                let other = nodes.iter().find(|other| {
+                    other.name_any() != node
+                        && is_ready(other)
+                        && Network::of_node(other) == network
+                });
+                Some(other?.name_any())
             });
-            Some(other?.name_any())
-        });
         let others: Vec<_> = others.collect();
-        let servers = try_join_all(others.iter().map(async |other| self.server(other).await)).await?;
+        let servers =
+            try_join_all(others.iter().map(async |other| self.server(other).await)).await?;
         let mut targets = BTreeSet::from([self.service().await?]);
         targets.extend(servers.iter().chain([&own]).filter_map(address));
         let mut command = vec!["reach".to_owned()];
@@ -91,7 +96,10 @@ impl Check<'_> {
         Ok(if others.is_empty() {
             "; its pods reach each other and services".to_owned()
         } else {
-            format!("; its pods and those of {} reach each other and services", others.join(" and "))
+            format!(
+                "; its pods and those of {} reach each other and services",
+                others.join(" and ")
+            )
         })
     }
 
@@ -110,7 +118,13 @@ impl Check<'_> {
     }
 
     async fn server(&self, node: &str) -> anyhow::Result<Pod> {
-        self.start(node, "server", &["serve".to_owned(), node.to_owned()], is_pod_ready).await
+        self.start(
+            node,
+            "server",
+            &["serve".to_owned(), node.to_owned()],
+            is_pod_ready,
+        )
+        .await
     }
 
     /// Starts `clusterctl connectivity` in a pod, and waits for a state.
@@ -128,7 +142,8 @@ impl Check<'_> {
             .as_ref()
             .and_then(|spec| spec.template.spec.as_ref())
             .context("the agents have no pod")?;
-        let probe = (role == "server").then(|| json!({"tcpSocket": {"port": OPEN_PORT}, "periodSeconds": 1}));
+        let probe = (role == "server")
+            .then(|| json!({"tcpSocket": {"port": OPEN_PORT}, "periodSeconds": 1}));
         let pod = json!({"metadata": metadata(role), "spec": {
             "nodeName": node,
             "tolerations": [{"operator": "Exists"}],
@@ -175,16 +190,31 @@ impl Check<'_> {
             .await
             .map_err(api_error)?;
         let address = created.spec.and_then(|spec| spec.cluster_ip?.parse().ok());
-        Ok(SocketAddr::new(address.context("the service has no address")?, OPEN_PORT))
+        Ok(SocketAddr::new(
+            address.context("the service has no address")?,
+            OPEN_PORT,
+        ))
     }
 
     /// Deletes all objects, also those of an interrupted command. A pod has to end before its node is switched again.
     async fn clean_up(&self) -> anyhow::Result<()> {
         let (all, params) = (ListParams::default().labels(LABEL), DeleteParams::default());
-        self.services.delete_collection(&params, &all).await.map_err(api_error)?;
-        self.pods.delete_collection(&params, &all).await.map_err(api_error)?;
+        self.services
+            .delete_collection(&params, &all)
+            .await
+            .map_err(api_error)?;
+        self.pods
+            .delete_collection(&params, &all)
+            .await
+            .map_err(api_error)?;
         while Instant::now() < self.deadline
-            && !self.pods.list_metadata(&all).await.map_err(api_error)?.items.is_empty()
+            && !self
+                .pods
+                .list_metadata(&all)
+                .await
+                .map_err(api_error)?
+                .items
+                .is_empty()
         {
             sleep(POLL_INTERVAL).await;
         }
@@ -198,5 +228,8 @@ fn metadata(role: &str) -> Value {
 
 /// Only the first family, because the former CNI may lack the other one.
 fn address(pod: &Pod) -> Option<SocketAddr> {
-    Some(SocketAddr::new(pod.status.as_ref()?.pod_ip.as_ref()?.parse().ok()?, OPEN_PORT))
+    Some(SocketAddr::new(
+        pod.status.as_ref()?.pod_ip.as_ref()?.parse().ok()?,
+        OPEN_PORT,
+    ))
 }

@@ -20,7 +20,11 @@ pub(super) enum Network {
 impl Network {
     /// The network that new pods of a node get.
     pub(super) fn of_node(node: &Node) -> Self {
-        if is_moved(node) { Self::Landbridge } else { Self::Former }
+        if is_moved(node) {
+            Self::Landbridge
+        } else {
+            Self::Former
+        }
     }
 
     /// `None` if the pod has no address of its own, or has ended. `ranges` are those of Landbridge.
@@ -31,7 +35,11 @@ impl Network {
 
     pub(super) fn of_address(pod: &Pod, ranges: &[IpPrefix]) -> Option<Self> {
         let address = pod.status.as_ref()?.pod_ip.as_ref()?.parse().ok()?;
-        Some(if ranges.iter().any(|range| range.contains(address)) { Self::Landbridge } else { Self::Former })
+        Some(if ranges.iter().any(|range| range.contains(address)) {
+            Self::Landbridge
+        } else {
+            Self::Former
+        })
     }
 
     /// The command that moves a node to this network, and the other one.
@@ -45,7 +53,11 @@ impl Network {
 
 impl fmt::Display for Network {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(if *self == Self::Former { "the former CNI" } else { "Landbridge" })
+        f.write_str(if *self == Self::Former {
+            "the former CNI"
+        } else {
+            "Landbridge"
+        })
     }
 }
 
@@ -58,7 +70,9 @@ pub(super) fn node_of(pod: &Pod) -> Option<&str> {
 }
 
 pub(super) fn owner(pod: &Pod) -> Option<&OwnerReference> {
-    pod.owner_references().iter().find(|owner| owner.controller == Some(true))
+    pod.owner_references()
+        .iter()
+        .find(|owner| owner.controller == Some(true))
 }
 
 pub(super) fn is_of_daemon_set(pod: &Pod) -> bool {
@@ -66,7 +80,12 @@ pub(super) fn is_of_daemon_set(pod: &Pod) -> bool {
 }
 
 pub(super) fn has_ended(pod: &Pod) -> bool {
-    matches!(pod.status.as_ref().and_then(|status| status.phase.as_deref()), Some("Succeeded" | "Failed"))
+    matches!(
+        pod.status
+            .as_ref()
+            .and_then(|status| status.phase.as_deref()),
+        Some("Succeeded" | "Failed")
+    )
 }
 
 /// Says what an eviction would lose, in the cases in which `kubectl drain` asks.
@@ -98,7 +117,8 @@ pub(super) fn healthy_owners(pods: &[Pod]) -> BTreeSet<String> {
 }
 
 pub(super) fn first_unready<'a>(pods: &'a [Pod], owners: &BTreeSet<String>) -> Option<&'a Pod> {
-    pods.iter().find(|pod| is_missed(pod) && owner(pod).is_some_and(|owner| owners.contains(&owner.uid)))
+    pods.iter()
+        .find(|pod| is_missed(pod) && owner(pod).is_some_and(|owner| owners.contains(&owner.uid)))
 }
 
 #[cfg(test)]
@@ -110,37 +130,73 @@ mod tests {
     fn pod(owner: Option<&str>, spec: Value, status: Value) -> Pod {
         let owners = owner.map(|kind| json!({"apiVersion": "apps/v1", "kind": kind, "name": "", "uid": kind, "controller": true}));
         let metadata = json!({"ownerReferences": Vec::from_iter(owners)});
-        serde_json::from_value(Value::from_iter([("metadata", metadata), ("spec", spec), ("status", status)]))
-            .unwrap()
+        serde_json::from_value(Value::from_iter([
+            ("metadata", metadata),
+            ("spec", spec),
+            ("status", status),
+        ]))
+        .unwrap()
     }
 
     #[test]
     fn only_running_pods_with_an_address_of_their_own_have_a_network() {
-        let network =
-            |spec, status| Network::of_pod(&pod(None, spec, status), &["10.1.0.0/16".parse().unwrap()]);
-        assert_eq!(network(json!({}), json!({"podIP": "10.1.0.7"})), Some(Network::Landbridge));
-        assert_eq!(network(json!({}), json!({"podIP": "10.244.0.7"})), Some(Network::Former));
-        assert_eq!(network(json!({"hostNetwork": true}), json!({"podIP": "192.0.2.1"})), None);
-        assert_eq!(network(json!({}), json!({"podIP": "10.244.0.7", "phase": "Succeeded"})), None);
+        let network = |spec, status| {
+            Network::of_pod(&pod(None, spec, status), &["10.1.0.0/16".parse().unwrap()])
+        };
+        assert_eq!(
+            network(json!({}), json!({"podIP": "10.1.0.7"})),
+            Some(Network::Landbridge)
+        );
+        assert_eq!(
+            network(json!({}), json!({"podIP": "10.244.0.7"})),
+            Some(Network::Former)
+        );
+        assert_eq!(
+            network(json!({"hostNetwork": true}), json!({"podIP": "192.0.2.1"})),
+            None
+        );
+        assert_eq!(
+            network(
+                json!({}),
+                json!({"podIP": "10.244.0.7", "phase": "Succeeded"})
+            ),
+            None
+        );
     }
 
     #[test]
     fn an_eviction_loses_pods_without_a_controller_and_local_data() {
-        let with_data =
-            |owner| loss(&pod(owner, json!({"volumes": [{"name": "data", "emptyDir": {}}]}), json!({})));
+        let with_data = |owner| {
+            loss(&pod(
+                owner,
+                json!({"volumes": [{"name": "data", "emptyDir": {}}]}),
+                json!({}),
+            ))
+        };
         assert_eq!(
             [None, Some("ReplicaSet"), Some("DaemonSet")].map(with_data),
-            [Some("has no controller"), Some("has data in an emptyDir"), None]
+            [
+                Some("has no controller"),
+                Some("has data in an emptyDir"),
+                None
+            ]
         );
     }
 
     #[test]
     fn a_workload_that_was_broken_before_is_not_waited_for() {
         let ready = |owner, status: &str| {
-            pod(Some(owner), json!({}), json!({"conditions": [{"type": "Ready", "status": status}]}))
+            pod(
+                Some(owner),
+                json!({}),
+                json!({"conditions": [{"type": "Ready", "status": status}]}),
+            )
         };
-        let healthy =
-            healthy_owners(&[ready("web", "True"), ready("broken", "True"), ready("broken", "False")]);
+        let healthy = healthy_owners(&[
+            ready("web", "True"),
+            ready("broken", "True"),
+            ready("broken", "False"),
+        ]);
         assert!(first_unready(&[ready("broken", "False")], &healthy).is_none());
         assert!(first_unready(&[ready("web", "False")], &healthy).is_some());
     }

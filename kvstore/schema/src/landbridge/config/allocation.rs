@@ -20,7 +20,11 @@ pub fn service_address_prefix<A: Family>() -> KeyPrefix {
 }
 
 const fn service_addresses<A: Family>() -> &'static str {
-    if A::MAX_LEN == <Ipv4Addr as Family>::MAX_LEN { "service-addresses" } else { "service-addresses6" }
+    if A::MAX_LEN == <Ipv4Addr as Family>::MAX_LEN {
+        "service-addresses"
+    } else {
+        "service-addresses6"
+    }
 }
 
 /// Key of the load balancer addresses that were allocated to `service`, separated by commas.
@@ -34,7 +38,12 @@ pub fn load_balancer_ips_prefix() -> KeyPrefix {
 
 /// Key of the node port that was allocated to `port` of `service`.
 pub fn node_port_key(service: &NamespacedName, port: NonZeroU16) -> LandbridgeKey {
-    let segments = [NODE_PORTS, service.namespace.as_str(), service.name.as_str(), &port.to_string()];
+    let segments = [
+        NODE_PORTS,
+        service.namespace.as_str(),
+        service.name.as_str(),
+        &port.to_string(),
+    ];
     key(Area::Config, &segments)
 }
 

@@ -29,7 +29,11 @@ pub struct Peer {
     pub pod_cidrs: Vec<IpPrefix>,
     /// Node addresses outside of these CIDRs are refused. `None` in the record of an older version, until the publisher has
     /// derived them from the nodes.
-    #[serde(default, rename = "nodeRanges", skip_serializing_if = "Option::is_none")]
+    #[serde(
+        default,
+        rename = "nodeRanges",
+        skip_serializing_if = "Option::is_none"
+    )]
     pub node_cidrs: Option<Vec<IpPrefix>>,
     /// Node addresses at the time of connecting. Later nodes come from the peer's records.
     #[serde(default)]

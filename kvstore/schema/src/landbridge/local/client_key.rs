@@ -29,19 +29,26 @@ impl ClientKey {
 
     /// Key of the record below one of these prefixes.
     pub fn key(&self, prefix: &KeyPrefix) -> String {
-        self.fingerprint.iter().fold(format!("{prefix}{}/", self.user), |mut key, byte| {
-            write!(key, "{byte:02x}").expect("writing to a string cannot fail");
-            key
-        })
+        self.fingerprint
+            .iter()
+            .fold(format!("{prefix}{}/", self.user), |mut key, byte| {
+                write!(key, "{byte:02x}").expect("writing to a string cannot fail");
+                key
+            })
     }
 
     /// Parses the result of [`ClientKey::key`].
     pub fn from_key(prefix: &KeyPrefix, key: &str) -> Option<Self> {
         let (user, hex) = key.strip_prefix(prefix.as_str())?.rsplit_once('/')?;
-        let bytes =
-            hex.as_bytes().chunks(2).map(|pair| u8::from_str_radix(str::from_utf8(pair).ok()?, 16).ok());
+        let bytes = hex
+            .as_bytes()
+            .chunks(2)
+            .map(|pair| u8::from_str_radix(str::from_utf8(pair).ok()?, 16).ok());
         let fingerprint = bytes.collect::<Option<Vec<_>>>()?.try_into().ok()?;
-        Some(Self { user: user.to_owned(), fingerprint })
+        Some(Self {
+            user: user.to_owned(),
+            fingerprint,
+        })
     }
 }
 
@@ -51,11 +58,26 @@ mod tests {
 
     #[test]
     fn keys_round_trip() {
-        let client = ClientKey { user: "admin-paris".to_owned(), fingerprint: [0x0a; 32] };
+        let client = ClientKey {
+            user: "admin-paris".to_owned(),
+            fingerprint: [0x0a; 32],
+        };
         let key = client.key(&ClientKey::revoked());
-        assert_eq!(key, format!("landbridge/local/revoked-keys/admin-paris/{}", "0a".repeat(32)));
-        assert_eq!(ClientKey::from_key(&ClientKey::revoked(), &key), Some(client));
+        assert_eq!(
+            key,
+            format!(
+                "landbridge/local/revoked-keys/admin-paris/{}",
+                "0a".repeat(32)
+            )
+        );
+        assert_eq!(
+            ClientKey::from_key(&ClientKey::revoked(), &key),
+            Some(client)
+        );
         assert_eq!(ClientKey::from_key(&ClientKey::issued(), &key), None);
-        assert_eq!(ClientKey::from_key(&ClientKey::revoked(), &key[..key.len() - 2]), None);
+        assert_eq!(
+            ClientKey::from_key(&ClientKey::revoked(), &key[..key.len() - 2]),
+            None
+        );
     }
 }

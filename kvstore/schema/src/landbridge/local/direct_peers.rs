@@ -59,7 +59,10 @@ impl Addresses {
 
     /// The CIDRs of a peer, without its nodes.
     pub fn of_peer(peer: &Peer) -> Self {
-        Self { pod_cidrs: peer.pod_cidrs.clone(), ..Self::default() }
+        Self {
+            pod_cidrs: peer.pod_cidrs.clone(),
+            ..Self::default()
+        }
     }
 
     /// Returns the first CIDR or node address of this cluster that overlaps `range`.
@@ -74,7 +77,10 @@ impl Addresses {
             .iter()
             .chain(&self.service_cidrs)
             .filter(|used| used.contains(range.network()) || range.contains(used.network()));
-        let nodes = self.nodes.range(range.network()..).take_while(|node| range.contains(**node));
+        let nodes = self
+            .nodes
+            .range(range.network()..)
+            .take_while(|node| range.contains(**node));
         cidrs.copied().chain(nodes.copied().map(IpPrefix::host))
     }
 }

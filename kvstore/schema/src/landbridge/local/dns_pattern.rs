@@ -48,23 +48,37 @@ impl DnsPattern {
         if self.is_all() {
             return true;
         }
-        let (is_deep, pattern) =
-            self.0.strip_prefix("**.").map_or((false, self.as_str()), |rest| (true, rest));
+        let (is_deep, pattern) = self
+            .0
+            .strip_prefix("**.")
+            .map_or((false, self.as_str()), |rest| (true, rest));
         let mut labels = name.rsplit('.');
-        name.bytes().all(|byte| byte == b'.' || Self::is_plain(byte))
-            && pattern
-                .rsplit('.')
-                .all(|wanted| labels.next().is_some_and(|label| matches_label(wanted, label)))
+        name.bytes()
+            .all(|byte| byte == b'.' || Self::is_plain(byte))
+            && pattern.rsplit('.').all(|wanted| {
+                labels
+                    .next()
+                    .is_some_and(|label| matches_label(wanted, label))
+            })
             && labels.next().is_some() == is_deep
     }
 }
 
 fn matches_label(pattern: &str, label: &str) -> bool {
-    let Some((begin, rest)) = pattern.split_once('*') else { return pattern == label };
+    let Some((begin, rest)) = pattern.split_once('*') else {
+        return pattern == label;
+    };
     let (middle, end) = rest.rsplit_once('*').unwrap_or(("", rest));
     // The first place of each part leaves the most text for the others.
-    let after = |text| middle.split('*').try_fold(text, |text: &str, part| Some(text.split_once(part)?.1));
-    label.strip_prefix(begin).and_then(after).is_some_and(|rest| rest.ends_with(end))
+    let after = |text| {
+        middle
+            .split('*')
+            .try_fold(text, |text: &str, part| Some(text.split_once(part)?.1))
+    };
+    label
+        .strip_prefix(begin)
+        .and_then(after)
+        .is_some_and(|rest| rest.ends_with(end))
 }
 
 impl TryFrom<String> for DnsPattern {
@@ -73,7 +87,9 @@ impl TryFrom<String> for DnsPattern {
     fn try_from(text: String) -> Result<Self, InvalidDnsPattern> {
         let name = text.trim().strip_suffix('.').unwrap_or(text.trim());
         if !(1..=255).contains(&name.len())
-            || !name.bytes().all(|byte| Self::is_plain(byte) || b".*".contains(&byte))
+            || !name
+                .bytes()
+                .all(|byte| Self::is_plain(byte) || b".*".contains(&byte))
         {
             return Err(InvalidDnsPattern(text));
         }
@@ -108,19 +124,32 @@ mod tests {
             ("**.", &["", "x.io", "a\\046b.io"][..], &[][..]),
             ("X.io.", &["x.io"], &["ax.io", "a.x.io", "io", "x.io.evil"]),
             ("*.x.io", &["a.x.io"], &["x.io", "a.b.x.io", "a\\046b.x.io"]),
-            ("**.x.io", &["a.x.io", "a.b.c.x.io", "_s._tcp.x.io"], &["x.io", "ax.io"]),
+            (
+                "**.x.io",
+                &["a.x.io", "a.b.c.x.io", "_s._tcp.x.io"],
+                &["x.io", "ax.io"],
+            ),
             ("**x.io", &["x.io", "ax.io"], &["a.x.io"]),
             ("a.**.x.io", &["a.b.x.io"], &["a.x.io", "a.b.c.x.io"]),
             ("s3-*-*.x.io", &["s3-eu-1.x.io"], &["s3-eu.x.io"]),
         ] {
             let pattern = DnsPattern::try_from(pattern.to_owned()).unwrap();
             for name in matching {
-                assert!(pattern.matches(name) && name.ends_with(pattern.suffix()), "{pattern} {name}");
+                assert!(
+                    pattern.matches(name) && name.ends_with(pattern.suffix()),
+                    "{pattern} {name}"
+                );
             }
-            assert_eq!(others.iter().find(|name| pattern.matches(name)), None, "{pattern}");
+            assert_eq!(
+                others.iter().find(|name| pattern.matches(name)),
+                None,
+                "{pattern}"
+            );
         }
         assert!(
-            ["", "a b", "http://x.io"].iter().all(|text| DnsPattern::try_from((*text).to_owned()).is_err())
+            ["", "a b", "http://x.io"]
+                .iter()
+                .all(|text| DnsPattern::try_from((*text).to_owned()).is_err())
         );
     }
 }

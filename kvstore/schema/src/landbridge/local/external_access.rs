@@ -31,7 +31,10 @@ impl NodePortRange {
 
 impl Default for NodePortRange {
     fn default() -> Self {
-        Self { first: 30_000, last: 32_767 }
+        Self {
+            first: 30_000,
+            last: 32_767,
+        }
     }
 }
 
@@ -40,8 +43,12 @@ impl FromStr for NodePortRange {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let parsed =
-            |(first, last): (&str, &str)| Some(Self { first: first.parse().ok()?, last: last.parse().ok()? });
+        let parsed = |(first, last): (&str, &str)| {
+            Some(Self {
+                first: first.parse().ok()?,
+                last: last.parse().ok()?,
+            })
+        };
         let range = text
             .split_once(['-', ','])
             .and_then(parsed)

@@ -126,7 +126,10 @@ impl Gateway {
     /// Returns the name of the pod that stands for a Gateway on a node. `None` if it would be too long.
     pub fn pod(gateway: &NamespacedName, node: &ObjectName) -> Option<NamespacedName> {
         let name = ObjectName::new(&format!("{}{POD_INFIX}{node}", gateway.name)).ok()?;
-        Some(NamespacedName { namespace: gateway.namespace.clone(), name })
+        Some(NamespacedName {
+            namespace: gateway.namespace.clone(),
+            name,
+        })
     }
 
     /// Whether a name has the form of [`Gateway::pod`].
@@ -145,7 +148,9 @@ impl ListenerProtocol {
 /// Leaves out the key.
 impl fmt::Debug for Certificates {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Certificates").field("chain", &self.chain).finish_non_exhaustive()
+        f.debug_struct("Certificates")
+            .field("chain", &self.chain)
+            .finish_non_exhaustive()
     }
 }
 

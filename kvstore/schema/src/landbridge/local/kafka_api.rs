@@ -34,7 +34,11 @@ impl KafkaApi {
 
     /// Finds an API by Kafka's or Cilium's name, in any case.
     pub fn named(name: &str) -> Option<Self> {
-        let name = if name.eq_ignore_ascii_case("offsets") { "ListOffsets" } else { name };
+        let name = if name.eq_ignore_ascii_case("offsets") {
+            "ListOffsets"
+        } else {
+            name
+        };
         (0..)
             .zip(NAMES.split(' '))
             .find(|(_, known)| known.eq_ignore_ascii_case(name))

@@ -85,12 +85,18 @@ impl HttpRule {
     ///
     /// # Errors
     /// If one is invalid, or all together are too large.
-    pub fn compile<'a>(expressions: impl IntoIterator<Item = &'a str>) -> Result<RegexSet, regex::Error> {
-        RegexSetBuilder::new(expressions.into_iter().map(|expression| format!("^(?:{expression})$")))
-            .unicode(false)
-            .size_limit(MAX_REGEX_BYTES)
-            .dfa_size_limit(MAX_REGEX_BYTES)
-            .build()
+    pub fn compile<'a>(
+        expressions: impl IntoIterator<Item = &'a str>,
+    ) -> Result<RegexSet, regex::Error> {
+        RegexSetBuilder::new(
+            expressions
+                .into_iter()
+                .map(|expression| format!("^(?:{expression})$")),
+        )
+        .unicode(false)
+        .size_limit(MAX_REGEX_BYTES)
+        .dfa_size_limit(MAX_REGEX_BYTES)
+        .build()
     }
 
     /// Checks a single expression.
@@ -98,7 +104,10 @@ impl HttpRule {
     /// # Errors
     /// If it is invalid, also if the parentheses of [`HttpRule::compile`] would complete it.
     pub fn check(expression: &str) -> Result<(), regex::Error> {
-        RegexSetBuilder::new([expression]).unicode(false).size_limit(MAX_REGEX_BYTES).build()?;
+        RegexSetBuilder::new([expression])
+            .unicode(false)
+            .size_limit(MAX_REGEX_BYTES)
+            .build()?;
         Self::compile([expression]).map(drop)
     }
 }
@@ -108,9 +117,16 @@ impl KafkaRule {
     ///
     /// Without one, it decides about the rest of the request. For an API that [may act on topics](KafkaApi::acts_on_topics), that
     /// must not depend on them.
-    pub fn allows(&self, api: KafkaApi, version: i16, client_id: &[u8], topic: Option<&[u8]>) -> bool {
-        let has_topic =
-            |own: &String| topic.map_or_else(|| !api.acts_on_topics(), |topic| own.as_bytes() == topic);
+    pub fn allows(
+        &self,
+        api: KafkaApi,
+        version: i16,
+        client_id: &[u8],
+        topic: Option<&[u8]>,
+    ) -> bool {
+        let has_topic = |own: &String| {
+            topic.map_or_else(|| !api.acts_on_topics(), |topic| own.as_bytes() == topic)
+        };
         self.covers(api, version, client_id) && self.topic.as_ref().is_none_or(has_topic)
     }
 
@@ -119,7 +135,10 @@ impl KafkaRule {
         self.role.is_none_or(|role| role.has(api))
             && self.api.is_none_or(|own| own == api)
             && self.version.is_none_or(|own| own == version)
-            && self.client_id.as_ref().is_none_or(|own| own.as_bytes() == client_id)
+            && self
+                .client_id
+                .as_ref()
+                .is_none_or(|own| own.as_bytes() == client_id)
     }
 }
 
@@ -145,7 +164,10 @@ impl fmt::Display for HttpRule {
         if let Some(host) = &self.host {
             write!(f, " at host {host}")?;
         }
-        let mut required = self.headers.iter().filter(|header| header.mismatch.is_none());
+        let mut required = self
+            .headers
+            .iter()
+            .filter(|header| header.mismatch.is_none());
         required.try_for_each(|header| write!(f, " with header {}", header.name))
     }
 }
@@ -158,8 +180,14 @@ impl fmt::Display for KafkaRule {
             (None, Some(api)) => write!(f, "{api}")?,
             (None, None) => f.write_str("any request")?,
         }
-        self.version.iter().try_for_each(|version| write!(f, " in version {version}"))?;
-        self.topic.iter().try_for_each(|topic| write!(f, " for topic {topic}"))?;
-        self.client_id.iter().try_for_each(|client| write!(f, " of client {client}"))
+        self.version
+            .iter()
+            .try_for_each(|version| write!(f, " in version {version}"))?;
+        self.topic
+            .iter()
+            .try_for_each(|topic| write!(f, " for topic {topic}"))?;
+        self.client_id
+            .iter()
+            .try_for_each(|client| write!(f, " of client {client}"))
     }
 }

@@ -15,8 +15,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::landbridge::{LandbridgeRecord, folder, is_default, namespaced_key};
 use crate::{
-    Area, DnsPattern, IpPrefix, KeyPrefix, Labels, LandbridgeKey, Layer7Rules, NamespacedName, ObjectName,
-    Protocol,
+    Area, DnsPattern, IpPrefix, KeyPrefix, Labels, LandbridgeKey, Layer7Rules, NamespacedName,
+    ObjectName, Protocol,
 };
 
 const FOLDER: &str = "policies";
@@ -121,16 +121,32 @@ mod stored {
         rules: &Option<Vec<PolicyRule>>,
         serializer: S,
     ) -> Result<S::Ok, S::Error> {
-        let nothing =
-            PolicyRule { peers: Some(Vec::new()), ports: Some(Vec::new()), ..PolicyRule::default() };
+        let nothing = PolicyRule {
+            peers: Some(Vec::new()),
+            ports: Some(Vec::new()),
+            ..PolicyRule::default()
+        };
         let stored = rules.as_ref().map(|rules| {
             let stored = rules.iter().map(|rule| {
                 let own = Cow::Borrowed(rule);
-                let hidden = Rule { plain: Cow::Borrowed(&nothing), proxied: None, authenticated: None };
+                let hidden = Rule {
+                    plain: Cow::Borrowed(&nothing),
+                    proxied: None,
+                    authenticated: None,
+                };
                 match (rule.is_authenticated, &rule.layer7) {
-                    (true, _) => Rule { authenticated: Some(own), ..hidden },
-                    (false, Some(_)) => Rule { proxied: Some(own), ..hidden },
-                    (false, None) => Rule { plain: own, ..hidden },
+                    (true, _) => Rule {
+                        authenticated: Some(own),
+                        ..hidden
+                    },
+                    (false, Some(_)) => Rule {
+                        proxied: Some(own),
+                        ..hidden
+                    },
+                    (false, None) => Rule {
+                        plain: own,
+                        ..hidden
+                    },
                 }
             });
             stored.collect::<Vec<_>>()
@@ -145,7 +161,12 @@ mod stored {
         Ok(stored.map(|rules| {
             rules
                 .into_iter()
-                .map(|rule| rule.authenticated.or(rule.proxied).unwrap_or(rule.plain).into_owned())
+                .map(|rule| {
+                    rule.authenticated
+                        .or(rule.proxied)
+                        .unwrap_or(rule.plain)
+                        .into_owned()
+                })
                 .collect()
         }))
     }
@@ -176,13 +197,21 @@ impl PolicyRule {
     /// Returns `peers`, or none if the rule has only services.
     pub fn own_peers(&self) -> Option<&[PolicyPeer]> {
         let only_services = self.peers.is_none() && !self.services.is_empty();
-        if only_services { Some(&[]) } else { self.peers.as_deref() }
+        if only_services {
+            Some(&[])
+        } else {
+            self.peers.as_deref()
+        }
     }
 
     /// Returns `ports`, or none if the rule has only names or ICMP types.
     pub fn own_ports(&self) -> Option<&[PolicyPort]> {
         let has_others = !self.port_names.is_empty() || !self.icmp_types.is_empty();
-        if self.ports.is_none() && has_others { Some(&[]) } else { self.ports.as_deref() }
+        if self.ports.is_none() && has_others {
+            Some(&[])
+        } else {
+            self.ports.as_deref()
+        }
     }
 }
 
@@ -273,14 +302,26 @@ impl Selector {
     ///
     /// It asks for the label `reserved:host`. No pod has that, so agents of earlier versions ignore the policy.
     pub fn of_nodes(labels: Self) -> Self {
-        let key = LabelKey { source: Some(HOST_LABEL.0.to_owned()), key: HOST_LABEL.1.to_owned() };
-        let host = LabelExpression { key, operator: LabelOperator::Exists, values: Vec::new() };
+        let key = LabelKey {
+            source: Some(HOST_LABEL.0.to_owned()),
+            key: HOST_LABEL.1.to_owned(),
+        };
+        let host = LabelExpression {
+            key,
+            operator: LabelOperator::Exists,
+            values: Vec::new(),
+        };
         // The labels of nodes have no source.
-        let labels = labels
-            .expressions
-            .into_iter()
-            .map(|one| LabelExpression { key: LabelKey { source: None, ..one.key }, ..one });
-        Self { expressions: [host].into_iter().chain(labels).collect() }
+        let labels = labels.expressions.into_iter().map(|one| LabelExpression {
+            key: LabelKey {
+                source: None,
+                ..one.key
+            },
+            ..one
+        });
+        Self {
+            expressions: [host].into_iter().chain(labels).collect(),
+        }
     }
 
     /// Returns the conditions on the labels of nodes, if this is the subject of a host policy.
@@ -292,12 +333,15 @@ impl Selector {
     /// Whether this is the subject of a host policy for a node with these labels.
     pub fn selects_node(&self, labels: &BTreeMap<String, String>) -> bool {
         let none = Labels::default();
-        self.on_nodes().is_some_and(|all| all.iter().all(|one| one.holds_for_pod(&none, labels)))
+        self.on_nodes()
+            .is_some_and(|all| all.iter().all(|one| one.holds_for_pod(&none, labels)))
     }
 
     /// Whether all conditions hold for the labels.
     pub fn selects(&self, labels: &Labels) -> bool {
-        self.expressions.iter().all(|expression| expression.holds(labels))
+        self.expressions
+            .iter()
+            .all(|expression| expression.holds(labels))
     }
 }
 
@@ -322,9 +366,18 @@ impl LabelExpression {
     pub fn holds_for_pod(&self, labels: &Labels, others: &BTreeMap<String, String>) -> bool {
         let LabelKey { source, key } = &self.key;
         let has_source = |found: &str| source.as_ref().is_none_or(|source| source == found);
-        let label = labels.get(key).filter(|label| has_source(label.source())).map(|label| label.value());
-        let label = label.or_else(|| others.get(key).filter(|_| has_source("k8s")).map(String::as_str));
-        let is_listed = || label.is_some_and(|label| self.values.iter().any(|value| value == label));
+        let label = labels
+            .get(key)
+            .filter(|label| has_source(label.source()))
+            .map(|label| label.value());
+        let label = label.or_else(|| {
+            others
+                .get(key)
+                .filter(|_| has_source("k8s"))
+                .map(String::as_str)
+        });
+        let is_listed =
+            || label.is_some_and(|label| self.values.iter().any(|value| value == label));
         match self.operator {
             LabelOperator::In => is_listed(),
             LabelOperator::NotIn => !is_listed(),
@@ -360,16 +413,27 @@ impl FromStr for LabelKey {
         Ok(match text.split_once(':') {
             None | Some(("any" | "", _)) => {
                 let key = text.split_once(':').map_or(text, |(_, key)| key);
-                Self { source: None, key: key.to_owned() }
+                Self {
+                    source: None,
+                    key: key.to_owned(),
+                }
             }
-            Some((source, key)) => Self { source: Some(source.to_owned()), key: key.to_owned() },
+            Some((source, key)) => Self {
+                source: Some(source.to_owned()),
+                key: key.to_owned(),
+            },
         })
     }
 }
 
 impl fmt::Display for LabelKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}:{}", self.source.as_deref().unwrap_or("any"), self.key)
+        write!(
+            f,
+            "{}:{}",
+            self.source.as_deref().unwrap_or("any"),
+            self.key
+        )
     }
 }
 
@@ -388,6 +452,10 @@ impl Policy {
 impl PolicyPeer {
     /// A single address outside of the mesh.
     pub fn address(address: IpAddr) -> Self {
-        Self::Addresses { range: IpPrefix::host(address), except: Vec::new(), mesh: false }
+        Self::Addresses {
+            range: IpPrefix::host(address),
+            except: Vec::new(),
+            mesh: false,
+        }
     }
 }

@@ -27,9 +27,17 @@ pub struct Route {
 #[serde(rename_all = "camelCase")]
 pub enum RouteParent {
     /// The host names have the form of [`Listener::hostname`](super::Listener::hostname), and lie within it.
-    Listener { gateway: NamespacedName, listener: String, hostnames: Vec<String> },
+    Listener {
+        gateway: NamespacedName,
+        listener: String,
+        hostnames: Vec<String>,
+    },
     /// With `clients`, it applies only to the pods of that namespace.
-    Service { service: NamespacedName, ports: BTreeSet<u16>, clients: Option<ObjectName> },
+    Service {
+        service: NamespacedName,
+        ports: BTreeSet<u16>,
+        clients: Option<ObjectName>,
+    },
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -206,8 +214,15 @@ impl LandbridgeRecord for Route {}
 impl RouteRule {
     /// Returns its backends, and those of its mirrors.
     pub fn all_backends(&self) -> impl Iterator<Item = &RouteBackend> {
-        let filters = self.filters.iter().chain(self.backends.iter().flat_map(|backend| &backend.filters));
-        self.backends.iter().chain(filters.flat_map(|filters| &filters.mirrors).map(|mirror| &mirror.backend))
+        let filters = self
+            .filters
+            .iter()
+            .chain(self.backends.iter().flat_map(|backend| &backend.filters));
+        self.backends.iter().chain(
+            filters
+                .flat_map(|filters| &filters.mirrors)
+                .map(|mirror| &mirror.backend),
+        )
     }
 }
 
@@ -231,7 +246,10 @@ impl RouteMatch {
 
 impl Default for PathMatch {
     fn default() -> Self {
-        Self { kind: MatchKind::PathPrefix, value: "/".to_owned() }
+        Self {
+            kind: MatchKind::PathPrefix,
+            value: "/".to_owned(),
+        }
     }
 }
 

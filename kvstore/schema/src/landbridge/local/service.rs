@@ -9,7 +9,9 @@ use serde::{Deserialize, Serialize};
 use super::external_access::{ExternalAccess, TrafficPolicy};
 use super::load_balancing::LoadBalancing;
 use crate::landbridge::{LandbridgeRecord, folder, is_default, namespaced_key};
-use crate::{Area, ClusterName, Failover, KeyPrefix, LandbridgeKey, NamespacedName, ObjectName, Protocol};
+use crate::{
+    Area, ClusterName, Failover, KeyPrefix, LandbridgeKey, NamespacedName, ObjectName, Protocol,
+};
 
 const FOLDER: &str = "services";
 
@@ -132,7 +134,8 @@ impl LocalService {
     pub fn preference(&self, own: &ClusterName, cluster: &ClusterName) -> usize {
         let is_own = own == cluster;
         let order = &self.balance.failover.order;
-        let place = |name: &ClusterName| name == cluster || (is_own && name.as_str() == Failover::LOCAL);
+        let place =
+            |name: &ClusterName| name == cluster || (is_own && name.as_str() == Failover::LOCAL);
         match self.affinity {
             _ if !self.global => 0,
             _ if !order.is_empty() => order.iter().position(place).unwrap_or(order.len()),
@@ -145,19 +148,20 @@ impl LocalService {
     /// Returns all backends in this cluster, with their addresses.
     pub fn all_backends(&self) -> impl Iterator<Item = (&IpAddr, &LocalBackend)> {
         let more = self.more_backends.iter();
-        let more =
-            more.flat_map(|(address, backends)| backends.iter().map(move |backend| (address, backend)));
+        let more = more
+            .flat_map(|(address, backends)| backends.iter().map(move |backend| (address, backend)));
         self.backends.iter().chain(more)
     }
 }
 
 /// Number of backends that have these addresses. A backend with an IPv4 and an IPv6 address counts once.
 pub fn count_backends<'a>(addresses: impl Iterator<Item = &'a IpAddr>) -> usize {
-    let [v4, v6] = addresses.fold(
-        [0, 0],
-        |[v4, v6], address| {
-            if address.is_ipv4() { [v4 + 1, v6] } else { [v4, v6 + 1] }
-        },
-    );
+    let [v4, v6] = addresses.fold([0, 0], |[v4, v6], address| {
+        if address.is_ipv4() {
+            [v4 + 1, v6]
+        } else {
+            [v4, v6 + 1]
+        }
+    });
     v4.max(v6)
 }

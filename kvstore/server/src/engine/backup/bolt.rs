@@ -37,9 +37,9 @@ const IS_BUCKET: u32 = 1;
 
 /// The 64-bit FNV-1a hash, which protects the meta pages.
 fn fnv1a(bytes: &[u8]) -> u64 {
-    bytes
-        .iter()
-        .fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3))
+    bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
+        (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)
+    })
 }
 
 #[cfg(test)]
@@ -56,9 +56,15 @@ mod tests {
 
     fn written(buckets: &[(&'static str, Content)]) -> Vec<u8> {
         fn entries(content: &Content) -> Vec<Entry<'_>> {
-            content.iter().map(|(key, value)| (key[..].into(), value[..].into())).collect()
+            content
+                .iter()
+                .map(|(key, value)| (key[..].into(), value[..].into()))
+                .collect()
         }
-        let buckets: Vec<_> = buckets.iter().map(|(name, content)| (*name, entries(content))).collect();
+        let buckets: Vec<_> = buckets
+            .iter()
+            .map(|(name, content)| (*name, entries(content)))
+            .collect();
         let layout = Layout::new(&buckets);
         let mut bytes = Vec::new();
         layout.write(&mut bytes).unwrap();
@@ -69,23 +75,40 @@ mod tests {
     fn read_all(bytes: &[u8], bucket: &str) -> Result<Content, BoltError> {
         let disk = MemoryDisk::default();
         let path = Path::new("/db");
-        disk.open(path, Access::Create).unwrap().write_all_at(bytes, 0).unwrap();
+        disk.open(path, Access::Create)
+            .unwrap()
+            .write_all_at(bytes, 0)
+            .unwrap();
         let bolt = Bolt::open(disk.open(path, Access::Read).unwrap())?;
         let mut found = Vec::new();
-        bolt.for_each(bucket, &mut |key, value| found.push((key.to_vec(), value.to_vec())))?;
+        bolt.for_each(bucket, &mut |key, value| {
+            found.push((key.to_vec(), value.to_vec()))
+        })?;
         Ok(found)
     }
 
     fn content(values: impl IntoIterator<Item = usize>) -> Content {
-        (0u32..).zip(values).map(|(key, len)| (key.to_be_bytes().to_vec(), vec![b'v'; len])).collect()
+        (0u32..)
+            .zip(values)
+            .map(|(key, len)| (key.to_be_bytes().to_vec(), vec![b'v'; len]))
+            .collect()
     }
 
     #[test]
     fn buckets_of_any_size_are_read_as_written() {
         // One leaf, several leaves, values larger than a page, and branches of branches.
-        for values in [vec![1], vec![100; 50], vec![5, 9_000, 5, 70_000, 5], vec![20; 30_000]] {
+        for values in [
+            vec![1],
+            vec![100; 50],
+            vec![5, 9_000, 5, 70_000, 5],
+            vec![20; 30_000],
+        ] {
             let (one, other) = (content(values), content([3]));
-            let bytes = written(&[("empty", Vec::new()), ("one", one.clone()), ("other", other.clone())]);
+            let bytes = written(&[
+                ("empty", Vec::new()),
+                ("one", one.clone()),
+                ("other", other.clone()),
+            ]);
             assert_eq!(read_all(&bytes, "one").unwrap(), one);
             assert_eq!(read_all(&bytes, "other").unwrap(), other);
             assert_eq!(read_all(&bytes, "empty").unwrap(), []);

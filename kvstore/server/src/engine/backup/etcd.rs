@@ -114,12 +114,17 @@ fn parse_revision(key: &[u8]) -> Option<(i64, u32, bool)> {
         _ => return None,
     };
     let revision = Some(i64::from_be_bytes(*revision)).filter(|revision| *revision > 0)?;
-    Some((revision, u32::try_from(u64::from_be_bytes(*number)).ok()?, is_deletion))
+    Some((
+        revision,
+        u32::try_from(u64::from_be_bytes(*number)).ok()?,
+        is_deletion,
+    ))
 }
 
 /// Returns the buckets of a database with the content of `state`.
 pub(super) fn buckets(state: &State, cluster_id: u64) -> Vec<Bucket<'_>> {
-    let owned = |key: Vec<u8>, value: Vec<u8>| -> Entry<'_> { (Cow::Owned(key), Cow::Owned(value)) };
+    let owned =
+        |key: Vec<u8>, value: Vec<u8>| -> Entry<'_> { (Cow::Owned(key), Cow::Owned(value)) };
     let named = |name: &str, value: Vec<u8>| owned(name.as_bytes().to_vec(), value);
     let mut leases = Vec::new();
     for id in state.store.leases() {
@@ -133,24 +138,51 @@ pub(super) fn buckets(state: &State, cluster_id: u64) -> Vec<Bucket<'_>> {
         .store
         .versions()
         .map(|version| {
-            let key = revision_key(version.mod_revision(), version.sub_revision(), version.is_deletion());
+            let key = revision_key(
+                version.mod_revision(),
+                version.sub_revision(),
+                version.is_deletion(),
+            );
             (Cow::Owned(key), Cow::Borrowed(version.stored_by_etcd()))
         })
         .collect();
     keys.sort_unstable_by(|(one, _), (other, _)| one.cmp(other));
-    let users = state.auth.users().map(|(name, User { password_hash, no_password, roles })| {
-        let options = Some(UserOptions { no_password: *no_password });
-        let roles = roles.iter().cloned().collect();
-        let user = UserRecord { name: name.into(), password: password_hash.clone(), roles, options };
-        named(name, user.encode_to_vec())
-    });
+    let users = state.auth.users().map(
+        |(
+            name,
+            User {
+                password_hash,
+                no_password,
+                roles,
+            },
+        )| {
+            let options = Some(UserOptions {
+                no_password: *no_password,
+            });
+            let roles = roles.iter().cloned().collect();
+            let user = UserRecord {
+                name: name.into(),
+                password: password_hash.clone(),
+                roles,
+                options,
+            };
+            named(name, user.encode_to_vec())
+        },
+    );
     let roles = state.auth.roles().map(|(name, role)| {
         let permissions = role.permissions.iter().map(|permission| PermissionRecord {
             kind: permission.kind.number(),
             key: permission.key.clone(),
             range_end: permission.range_end.clone(),
         });
-        named(name, RoleRecord { name: name.into(), permissions: permissions.collect() }.encode_to_vec())
+        named(
+            name,
+            RoleRecord {
+                name: name.into(),
+                permissions: permissions.collect(),
+            }
+            .encode_to_vec(),
+        )
     });
     let auth = vec![
         named("authEnabled", vec![state.auth.is_enabled().into()]),
@@ -159,7 +191,10 @@ pub(super) fn buckets(state: &State, cluster_id: u64) -> Vec<Bucket<'_>> {
     let mut meta = vec![named(CLUSTER_ID, cluster_id.to_be_bytes().to_vec())];
     if let Some(last) = state.last_applied {
         meta.push(named(INDEX, last.index.to_be_bytes().to_vec()));
-        meta.push(named(TERM, last.committed_leader_id().to_be_bytes().to_vec()));
+        meta.push(named(
+            TERM,
+            last.committed_leader_id().to_be_bytes().to_vec(),
+        ));
     }
     let compacted = state.store.compacted_revision();
     if compacted > 0 {
@@ -201,12 +236,19 @@ pub(super) struct Database {
 /// [`EtcdError`] if the database is damaged, or has content that this store does not support.
 pub(super) fn read(bolt: &Bolt) -> Result<Database, EtcdError> {
     let mut meta: BTreeMap<Vec<u8>, Vec<u8>> = BTreeMap::new();
-    bolt.for_each("meta", &mut |name, value| drop(meta.insert(name.to_vec(), value.to_vec())))?;
+    bolt.for_each("meta", &mut |name, value| {
+        drop(meta.insert(name.to_vec(), value.to_vec()))
+    })?;
     let number = |name: &str| {
-        meta.get(name.as_bytes()).and_then(|value| Some(u64::from_be_bytes(*value.first_chunk()?)))
+        meta.get(name.as_bytes())
+            .and_then(|value| Some(u64::from_be_bytes(*value.first_chunk()?)))
     };
     // A compaction that has not finished may already have removed some versions.
-    let compacted = COMPACTED.iter().filter_map(|name| i64::try_from(number(name)?).ok()).max().unwrap_or(-1);
+    let compacted = COMPACTED
+        .iter()
+        .filter_map(|name| i64::try_from(number(name)?).ok())
+        .max()
+        .unwrap_or(-1);
     let mut members = 0;
     bolt.for_each("members", &mut |_, _| members += 1)?;
     Ok(Database {
@@ -258,7 +300,10 @@ fn read_store(bolt: &Bolt, compacted: i64) -> Result<Store, EtcdError> {
     // Stable, so that the versions of a key stay in the order of their revisions.
     versions.sort_by(|one, other| one.key().cmp(other.key()));
     let mut builder = StoreBuilder::new();
-    builder.add(StorePart::Header { compacted, revision })?;
+    builder.add(StorePart::Header {
+        compacted,
+        revision,
+    })?;
     for (id, ttl_seconds) in leases {
         builder.add(StorePart::Lease { id, ttl_seconds })?;
     }
@@ -273,7 +318,9 @@ fn read_store(bolt: &Bolt, compacted: i64) -> Result<Store, EtcdError> {
 /// The versions of a key that a compaction keeps: the last one up to the compacted revision, and all later ones.
 fn kept(versions: &[KeyValue], compacted: i64) -> &[KeyValue] {
     let later = versions.partition_point(|version| version.mod_revision() <= compacted);
-    let Some(last) = later.checked_sub(1).and_then(|last| versions.get(last)) else { return versions };
+    let Some(last) = later.checked_sub(1).and_then(|last| versions.get(last)) else {
+        return versions;
+    };
     let is_gone = last.is_deletion() && last.mod_revision() < compacted;
     &versions[if is_gone { later } else { later - 1 }..]
 }
@@ -282,45 +329,76 @@ fn read_auth(bolt: &Bolt) -> Result<AuthStore, EtcdError> {
     let (mut is_enabled, mut revision) = (false, 1);
     bolt.for_each("auth", &mut |name, value| match name {
         b"authEnabled" => is_enabled = value == [1],
-        b"authRevision" => revision = value.first_chunk().map_or(1, |value| u64::from_be_bytes(*value)),
+        b"authRevision" => {
+            revision = value
+                .first_chunk()
+                .map_or(1, |value| u64::from_be_bytes(*value))
+        }
         _ => {}
     })?;
     let (mut users, mut roles) = (BTreeMap::new(), BTreeMap::new());
     let mut invalid = None;
-    bolt.for_each("authUsers", &mut |name, value| match String::from_utf8(name.to_vec())
-        .ok()
-        .zip(UserRecord::decode(value).ok())
-    {
-        Some((name, user)) => {
-            let no_password = user.options.is_some_and(|options| options.no_password);
-            let roles = user.roles.into_iter().collect();
-            users.insert(name, User { password_hash: user.password, no_password, roles });
-        }
-        None => invalid = Some("authUsers"),
-    })?;
-    bolt.for_each("authRoles", &mut |name, value| match String::from_utf8(name.to_vec())
-        .ok()
-        .zip(RoleRecord::decode(value).ok())
-    {
-        Some((name, role)) => {
-            let permissions = role.permissions.into_iter().map(|permission| Permission {
-                kind: PermissionKind::from_number(permission.kind),
-                key: permission.key,
-                range_end: permission.range_end,
-            });
-            roles.insert(name, Role { permissions: permissions.collect() });
-        }
-        None => invalid = Some("authRoles"),
-    })?;
+    bolt.for_each(
+        "authUsers",
+        &mut |name, value| match String::from_utf8(name.to_vec())
+            .ok()
+            .zip(UserRecord::decode(value).ok())
+        {
+            Some((name, user)) => {
+                let no_password = user.options.is_some_and(|options| options.no_password);
+                let roles = user.roles.into_iter().collect();
+                users.insert(
+                    name,
+                    User {
+                        password_hash: user.password,
+                        no_password,
+                        roles,
+                    },
+                );
+            }
+            None => invalid = Some("authUsers"),
+        },
+    )?;
+    bolt.for_each(
+        "authRoles",
+        &mut |name, value| match String::from_utf8(name.to_vec())
+            .ok()
+            .zip(RoleRecord::decode(value).ok())
+        {
+            Some((name, role)) => {
+                let permissions = role.permissions.into_iter().map(|permission| Permission {
+                    kind: PermissionKind::from_number(permission.kind),
+                    key: permission.key,
+                    range_end: permission.range_end,
+                });
+                roles.insert(
+                    name,
+                    Role {
+                        permissions: permissions.collect(),
+                    },
+                );
+            }
+            None => invalid = Some("authRoles"),
+        },
+    )?;
     match invalid {
         Some(bucket) => Err(EtcdError::Entry { bucket }),
-        None => Ok(AuthStore::from_parts(is_enabled, revision.max(1), users, roles)),
+        None => Ok(AuthStore::from_parts(
+            is_enabled,
+            revision.max(1),
+            users,
+            roles,
+        )),
     }
 }
 
 /// Returns the state of a store that was never part of a cluster.
 impl From<Database> for State {
     fn from(Database { store, auth, .. }: Database) -> Self {
-        Self { store, auth: Arc::new(auth), ..Self::default() }
+        Self {
+            store,
+            auth: Arc::new(auth),
+            ..Self::default()
+        }
     }
 }

@@ -47,7 +47,9 @@ pub(super) fn last_index(disk: &dyn Disk, dir: &Path) -> io::Result<Option<u64>>
     // Names are `<number>-<first entry>.wal`, in hexadecimal.
     let is_segment = |path: &&std::path::PathBuf| {
         path.extension().is_some_and(|kind| kind == "wal")
-            && path.file_stem().is_some_and(|name| name.to_string_lossy().contains('-'))
+            && path
+                .file_stem()
+                .is_some_and(|name| name.to_string_lossy().contains('-'))
     };
     let files = disk.list(dir)?;
     let mut last = None;
@@ -66,15 +68,34 @@ fn last_entry(mut bytes: &[u8]) -> Option<u64> {
     let mut last = None;
     while let Some((field, rest)) = bytes.split_first_chunk() {
         let field = u64::from_le_bytes(*field);
-        let padding = if field >> 63 == 0 { 0 } else { (field >> 56) & 7 };
-        let len = usize::try_from(field & ((1 << 56) - 1)).ok().filter(|len| *len > 0);
-        let Some((record, rest)) = len.and_then(|len| rest.split_at_checked(len)) else { break };
-        let Ok(record) = Record::decode(record) else { return Some(UNKNOWN) };
+        let padding = if field >> 63 == 0 {
+            0
+        } else {
+            (field >> 56) & 7
+        };
+        let len = usize::try_from(field & ((1 << 56) - 1))
+            .ok()
+            .filter(|len| *len > 0);
+        let Some((record, rest)) = len.and_then(|len| rest.split_at_checked(len)) else {
+            break;
+        };
+        let Ok(record) = Record::decode(record) else {
+            return Some(UNKNOWN);
+        };
         if record.kind == ENTRY {
             last = Some(Entry::decode(&*record.data).map_or(UNKNOWN, |entry| entry.index));
         }
-        let Some(rest) = usize::try_from(padding).ok().and_then(|padding| rest.get(padding..)) else { break };
+        let Some(rest) = usize::try_from(padding)
+            .ok()
+            .and_then(|padding| rest.get(padding..))
+        else {
+            break;
+        };
         bytes = rest;
     }
-    if bytes.iter().any(|byte| *byte != 0) { Some(UNKNOWN) } else { last }
+    if bytes.iter().any(|byte| *byte != 0) {
+        Some(UNKNOWN)
+    } else {
+        last
+    }
 }

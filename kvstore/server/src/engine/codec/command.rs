@@ -2,8 +2,8 @@
 
 use landbridge_kvstore_store::auth::KeySet;
 use landbridge_kvstore_store::{
-    Compare, CompareOperator, CompareTarget, DeleteRequest, KeyRange, LeaseId, Op, PutRequest, RangeRequest,
-    SortOrder, SortTarget, TxnRequest,
+    Compare, CompareOperator, CompareTarget, DeleteRequest, KeyRange, LeaseId, Op, PutRequest,
+    RangeRequest, SortOrder, SortTarget, TxnRequest,
 };
 use prost::Message;
 
@@ -17,30 +17,51 @@ pub(super) fn command_to_proto(command: &Command) -> proto::Command {
         Command::Put(put) => command::Command::Put(put_to_proto(put)),
         Command::DeleteRange(delete) => command::Command::DeleteRange(delete_to_proto(delete)),
         Command::Txn(txn) => command::Command::Txn(txn_to_proto(txn)),
-        Command::Compact { revision } => command::Command::Compact(proto::Compact { revision: *revision }),
-        Command::SkipRevisions { to } => command::Command::SkipRevisions(proto::SkipRevisions { to: *to }),
+        Command::Compact { revision } => command::Command::Compact(proto::Compact {
+            revision: *revision,
+        }),
+        Command::SkipRevisions { to } => {
+            command::Command::SkipRevisions(proto::SkipRevisions { to: *to })
+        }
         Command::LeaseGrant { id, ttl_seconds } => {
-            command::Command::LeaseGrant(proto::LeaseGrant { id: id.get(), ttl_seconds: *ttl_seconds })
-        }
-        Command::LeaseRevoke { id, within } => {
-            let ranges = |within: &KeySet| within.ranges().map(|range| key_range_to_proto(&range)).collect();
-            let within = within.as_ref().map(|within| proto::KeyRanges { ranges: ranges(within) });
-            command::Command::LeaseRevoke(proto::LeaseRevoke { id: id.get(), within })
-        }
-        Command::Auth(auth) => command::Command::Auth(auth_command_to_proto(auth)),
-        Command::MemberAttributes { member_id, name, client_urls } => {
-            command::Command::MemberAttributes(proto::MemberAttributes {
-                member_id: *member_id,
-                name: name.clone(),
-                client_urls: client_urls.clone(),
+            command::Command::LeaseGrant(proto::LeaseGrant {
+                id: id.get(),
+                ttl_seconds: *ttl_seconds,
             })
         }
+        Command::LeaseRevoke { id, within } => {
+            let ranges = |within: &KeySet| {
+                within
+                    .ranges()
+                    .map(|range| key_range_to_proto(&range))
+                    .collect()
+            };
+            let within = within.as_ref().map(|within| proto::KeyRanges {
+                ranges: ranges(within),
+            });
+            command::Command::LeaseRevoke(proto::LeaseRevoke {
+                id: id.get(),
+                within,
+            })
+        }
+        Command::Auth(auth) => command::Command::Auth(auth_command_to_proto(auth)),
+        Command::MemberAttributes {
+            member_id,
+            name,
+            client_urls,
+        } => command::Command::MemberAttributes(proto::MemberAttributes {
+            member_id: *member_id,
+            name: name.clone(),
+            client_urls: client_urls.clone(),
+        }),
         Command::Alarm { alarm, raised } => command::Command::Alarm(proto::AlarmChange {
             alarm: Some(alarm_to_proto(*alarm)),
             raised: *raised,
         }),
     };
-    proto::Command { command: Some(command) }
+    proto::Command {
+        command: Some(command),
+    }
 }
 
 pub(super) fn command_from_proto(command: proto::Command) -> Result<Command, DecodeError> {
@@ -48,24 +69,43 @@ pub(super) fn command_from_proto(command: proto::Command) -> Result<Command, Dec
         command::Command::Put(put) => Command::Put(put_from_proto(put)),
         command::Command::DeleteRange(delete) => Command::DeleteRange(delete_from_proto(delete)?),
         command::Command::Txn(txn) => Command::Txn(txn_from_proto(txn)?),
-        command::Command::Compact(compact) => Command::Compact { revision: compact.revision },
+        command::Command::Compact(compact) => Command::Compact {
+            revision: compact.revision,
+        },
         command::Command::SkipRevisions(skip) => Command::SkipRevisions { to: skip.to },
-        command::Command::LeaseGrant(grant) => {
-            Command::LeaseGrant { id: lease_id(grant.id)?, ttl_seconds: grant.ttl_seconds }
-        }
+        command::Command::LeaseGrant(grant) => Command::LeaseGrant {
+            id: lease_id(grant.id)?,
+            ttl_seconds: grant.ttl_seconds,
+        },
         command::Command::LeaseRevoke(proto::LeaseRevoke { id, within }) => {
             let ranges = |within: proto::KeyRanges| {
-                within.ranges.into_iter().map(|range| key_range_from_proto(Some(range))).collect()
+                within
+                    .ranges
+                    .into_iter()
+                    .map(|range| key_range_from_proto(Some(range)))
+                    .collect()
             };
-            Command::LeaseRevoke { id: lease_id(id)?, within: within.map(ranges).transpose()? }
+            Command::LeaseRevoke {
+                id: lease_id(id)?,
+                within: within.map(ranges).transpose()?,
+            }
         }
         command::Command::Auth(auth) => Command::Auth(auth_command_from_proto(auth)?),
-        command::Command::MemberAttributes(proto::MemberAttributes { member_id, name, client_urls }) => {
-            Command::MemberAttributes { member_id, name, client_urls }
-        }
+        command::Command::MemberAttributes(proto::MemberAttributes {
+            member_id,
+            name,
+            client_urls,
+        }) => Command::MemberAttributes {
+            member_id,
+            name,
+            client_urls,
+        },
         command::Command::Alarm(change) => {
             let alarm = alarm_from_proto(required(change.alarm, "the alarm to change")?)?;
-            Command::Alarm { alarm, raised: change.raised }
+            Command::Alarm {
+                alarm,
+                raised: change.raised,
+            }
         }
     })
 }
@@ -75,16 +115,26 @@ pub(super) fn alarm_to_proto(alarm: Alarm) -> proto::Alarm {
         AlarmKind::NoSpace => proto::alarm::Kind::NoSpace,
         AlarmKind::Corrupt => proto::alarm::Kind::Corrupt,
     };
-    proto::Alarm { kind: kind.into(), member_id: alarm.member_id }
+    proto::Alarm {
+        kind: kind.into(),
+        member_id: alarm.member_id,
+    }
 }
 
 pub(super) fn alarm_from_proto(alarm: proto::Alarm) -> Result<Alarm, DecodeError> {
     let kind = match alarm.kind() {
-        proto::alarm::Kind::Unspecified => return Err(DecodeError::Unknown { what: "the kind of an alarm" }),
+        proto::alarm::Kind::Unspecified => {
+            return Err(DecodeError::Unknown {
+                what: "the kind of an alarm",
+            });
+        }
         proto::alarm::Kind::NoSpace => AlarmKind::NoSpace,
         proto::alarm::Kind::Corrupt => AlarmKind::Corrupt,
     };
-    Ok(Alarm { kind, member_id: alarm.member_id })
+    Ok(Alarm {
+        kind,
+        member_id: alarm.member_id,
+    })
 }
 
 /// Decodes a lease ID that must not be 0.
@@ -115,30 +165,41 @@ fn put_from_proto(put: proto::Put) -> PutRequest {
 }
 
 fn delete_to_proto(delete: &DeleteRequest) -> proto::DeleteRange {
-    proto::DeleteRange { range: Some(key_range_to_proto(&delete.range)), prev_kv: delete.prev_kv }
+    proto::DeleteRange {
+        range: Some(key_range_to_proto(&delete.range)),
+        prev_kv: delete.prev_kv,
+    }
 }
 
 fn delete_from_proto(delete: proto::DeleteRange) -> Result<DeleteRequest, DecodeError> {
-    Ok(DeleteRequest { range: key_range_from_proto(delete.range)?, prev_kv: delete.prev_kv })
+    Ok(DeleteRequest {
+        range: key_range_from_proto(delete.range)?,
+        prev_kv: delete.prev_kv,
+    })
 }
 
 fn key_range_to_proto(range: &KeyRange) -> proto::KeyRange {
     let range = match range {
         KeyRange::Single(key) => key_range::Range::Single(key.clone()),
-        KeyRange::Between(start, end) => {
-            key_range::Range::Between(proto::Between { start: start.clone(), end: end.clone() })
-        }
+        KeyRange::Between(start, end) => key_range::Range::Between(proto::Between {
+            start: start.clone(),
+            end: end.clone(),
+        }),
         KeyRange::From(start) => key_range::Range::From(start.clone()),
     };
     proto::KeyRange { range: Some(range) }
 }
 
 fn key_range_from_proto(range: Option<proto::KeyRange>) -> Result<KeyRange, DecodeError> {
-    Ok(match required(range.and_then(|range| range.range), "a range of keys")? {
-        key_range::Range::Single(key) => KeyRange::Single(key),
-        key_range::Range::Between(proto::Between { start, end }) => KeyRange::Between(start, end),
-        key_range::Range::From(start) => KeyRange::From(start),
-    })
+    Ok(
+        match required(range.and_then(|range| range.range), "a range of keys")? {
+            key_range::Range::Single(key) => KeyRange::Single(key),
+            key_range::Range::Between(proto::Between { start, end }) => {
+                KeyRange::Between(start, end)
+            }
+            key_range::Range::From(start) => KeyRange::From(start),
+        },
+    )
 }
 
 fn txn_to_proto(txn: &TxnRequest) -> proto::Txn {
@@ -151,9 +212,21 @@ fn txn_to_proto(txn: &TxnRequest) -> proto::Txn {
 
 fn txn_from_proto(txn: proto::Txn) -> Result<TxnRequest, DecodeError> {
     Ok(TxnRequest {
-        compare: txn.compare.into_iter().map(compare_from_proto).collect::<Result<_, _>>()?,
-        success: txn.success.into_iter().map(op_from_proto).collect::<Result<_, _>>()?,
-        failure: txn.failure.into_iter().map(op_from_proto).collect::<Result<_, _>>()?,
+        compare: txn
+            .compare
+            .into_iter()
+            .map(compare_from_proto)
+            .collect::<Result<_, _>>()?,
+        success: txn
+            .success
+            .into_iter()
+            .map(op_from_proto)
+            .collect::<Result<_, _>>()?,
+        failure: txn
+            .failure
+            .into_iter()
+            .map(op_from_proto)
+            .collect::<Result<_, _>>()?,
     })
 }
 
@@ -209,7 +282,9 @@ fn range_from_proto(range: proto::Range) -> Result<RangeRequest, DecodeError> {
     let sort = range.sort.map(|sort| {
         let target = match sort.target() {
             sort::Target::Unspecified => {
-                return Err(DecodeError::Unknown { what: "the sort order of keys" });
+                return Err(DecodeError::Unknown {
+                    what: "the sort order of keys",
+                });
             }
             sort::Target::Key => SortTarget::Key,
             sort::Target::Version => SortTarget::Version,
@@ -253,13 +328,19 @@ fn compare_to_proto(compare: &Compare) -> proto::Compare {
         CompareTarget::Lease(lease) => compare::Target::Lease(*lease),
     };
     let range = Some(key_range_to_proto(&compare.range));
-    proto::Compare { range, operator: operator.into(), target: Some(target) }
+    proto::Compare {
+        range,
+        operator: operator.into(),
+        target: Some(target),
+    }
 }
 
 fn compare_from_proto(compare: proto::Compare) -> Result<Compare, DecodeError> {
     let operator = match compare.operator() {
         compare::Operator::Unspecified => {
-            return Err(DecodeError::Unknown { what: "the operator of a compare" });
+            return Err(DecodeError::Unknown {
+                what: "the operator of a compare",
+            });
         }
         compare::Operator::Equal => CompareOperator::Equal,
         compare::Operator::NotEqual => CompareOperator::NotEqual,
@@ -273,7 +354,11 @@ fn compare_from_proto(compare: proto::Compare) -> Result<Compare, DecodeError> {
         compare::Target::Value(value) => CompareTarget::Value(value),
         compare::Target::Lease(lease) => CompareTarget::Lease(lease),
     };
-    Ok(Compare { range: key_range_from_proto(compare.range)?, operator, target })
+    Ok(Compare {
+        range: key_range_from_proto(compare.range)?,
+        operator,
+        target,
+    })
 }
 
 #[cfg(test)]
@@ -299,20 +384,27 @@ mod tests {
     }
 
     fn any_put() -> impl Strategy<Value = PutRequest> {
-        (any_key(), any_key(), prop::option::of(any_lease()), any::<[bool; 3]>()).prop_map(
-            |(key, value, lease, [ignore_value, ignore_lease, prev_kv])| PutRequest {
-                key,
-                value,
-                lease,
-                ignore_value,
-                ignore_lease,
-                prev_kv,
-            },
+        (
+            any_key(),
+            any_key(),
+            prop::option::of(any_lease()),
+            any::<[bool; 3]>(),
         )
+            .prop_map(
+                |(key, value, lease, [ignore_value, ignore_lease, prev_kv])| PutRequest {
+                    key,
+                    value,
+                    lease,
+                    ignore_value,
+                    ignore_lease,
+                    prev_kv,
+                },
+            )
     }
 
     fn any_delete() -> impl Strategy<Value = DeleteRequest> {
-        (any_key_range(), any::<bool>()).prop_map(|(range, prev_kv)| DeleteRequest { range, prev_kv })
+        (any_key_range(), any::<bool>())
+            .prop_map(|(range, prev_kv)| DeleteRequest { range, prev_kv })
     }
 
     fn any_range() -> impl Strategy<Value = RangeRequest> {
@@ -328,20 +420,26 @@ mod tests {
             SortOrder::AscendingAfterLimit,
             SortOrder::Descending,
         ]);
-        (any_key_range(), any::<[i64; 6]>(), prop::option::of((target, order)), any::<[bool; 2]>()).prop_map(
-            |(range, numbers, sort, [keys_only, count_only])| RangeRequest {
-                range,
-                revision: numbers[0],
-                limit: numbers[1],
-                sort,
-                keys_only,
-                count_only,
-                min_mod_revision: numbers[2],
-                max_mod_revision: numbers[3],
-                min_create_revision: numbers[4],
-                max_create_revision: numbers[5],
-            },
+        (
+            any_key_range(),
+            any::<[i64; 6]>(),
+            prop::option::of((target, order)),
+            any::<[bool; 2]>(),
         )
+            .prop_map(
+                |(range, numbers, sort, [keys_only, count_only])| RangeRequest {
+                    range,
+                    revision: numbers[0],
+                    limit: numbers[1],
+                    sort,
+                    keys_only,
+                    count_only,
+                    min_mod_revision: numbers[2],
+                    max_mod_revision: numbers[3],
+                    min_create_revision: numbers[4],
+                    max_create_revision: numbers[5],
+                },
+            )
     }
 
     fn any_compare() -> impl Strategy<Value = Compare> {
@@ -373,12 +471,24 @@ mod tests {
         ];
         let op = leaf.prop_recursive(3, 12, 3, |op| {
             let ops = || prop::collection::vec(op.clone(), 0..3);
-            (prop::collection::vec(any_compare(), 0..2), ops(), ops())
-                .prop_map(|(compare, success, failure)| Op::Txn(TxnRequest { compare, success, failure }))
+            (prop::collection::vec(any_compare(), 0..2), ops(), ops()).prop_map(
+                |(compare, success, failure)| {
+                    Op::Txn(TxnRequest {
+                        compare,
+                        success,
+                        failure,
+                    })
+                },
+            )
         });
         let ops = || prop::collection::vec(op.clone(), 0..4);
-        (prop::collection::vec(any_compare(), 0..3), ops(), ops())
-            .prop_map(|(compare, success, failure)| TxnRequest { compare, success, failure })
+        (prop::collection::vec(any_compare(), 0..3), ops(), ops()).prop_map(
+            |(compare, success, failure)| TxnRequest {
+                compare,
+                success,
+                failure,
+            },
+        )
     }
 
     fn any_command() -> impl Strategy<Value = Command> {
@@ -388,18 +498,35 @@ mod tests {
             any_txn().prop_map(Command::Txn),
             any::<i64>().prop_map(|revision| Command::Compact { revision }),
             any::<i64>().prop_map(|to| Command::SkipRevisions { to }),
-            (any_lease(), any::<i64>()).prop_map(|(id, ttl_seconds)| Command::LeaseGrant { id, ttl_seconds }),
-            (any_lease(), prop::option::of(prop::collection::vec(any_key_range(), 0..3))).prop_map(
-                |(id, ranges)| {
-                    Command::LeaseRevoke { id, within: ranges.map(|ranges| ranges.into_iter().collect()) }
-                }
-            ),
+            (any_lease(), any::<i64>())
+                .prop_map(|(id, ttl_seconds)| Command::LeaseGrant { id, ttl_seconds }),
+            (
+                any_lease(),
+                prop::option::of(prop::collection::vec(any_key_range(), 0..3))
+            )
+                .prop_map(|(id, ranges)| {
+                    Command::LeaseRevoke {
+                        id,
+                        within: ranges.map(|ranges| ranges.into_iter().collect()),
+                    }
+                }),
             any::<(u64, String, Vec<String>)>().prop_map(|(member_id, name, client_urls)| {
-                Command::MemberAttributes { member_id, name, client_urls }
+                Command::MemberAttributes {
+                    member_id,
+                    name,
+                    client_urls,
+                }
             }),
             (any::<bool>(), any::<u64>(), any::<bool>()).prop_map(|(full, member_id, raised)| {
-                let kind = if full { AlarmKind::NoSpace } else { AlarmKind::Corrupt };
-                Command::Alarm { alarm: Alarm { kind, member_id }, raised }
+                let kind = if full {
+                    AlarmKind::NoSpace
+                } else {
+                    AlarmKind::Corrupt
+                };
+                Command::Alarm {
+                    alarm: Alarm { kind, member_id },
+                    raised,
+                }
             }),
         ]
     }
@@ -415,7 +542,10 @@ mod tests {
 
     #[test]
     fn a_transaction_may_be_nested_as_deep_as_it_was_accepted() {
-        let inner = |txn| TxnRequest { success: vec![Op::Txn(txn)], ..TxnRequest::default() };
+        let inner = |txn| TxnRequest {
+            success: vec![Op::Txn(txn)],
+            ..TxnRequest::default()
+        };
         let txn = (0..128).fold(TxnRequest::default(), |txn, _| inner(txn));
         let bytes = command_to_proto(&Command::Txn(txn.clone())).encode_to_vec();
         let read = command_from_proto(proto::Command::decode(&bytes[..]).unwrap()).unwrap();
@@ -425,6 +555,9 @@ mod tests {
     #[test]
     fn what_a_newer_version_wrote_is_refused() {
         let unknown = proto::Command { command: None };
-        assert!(matches!(command_from_proto(unknown), Err(DecodeError::Unknown { .. })));
+        assert!(matches!(
+            command_from_proto(unknown),
+            Err(DecodeError::Unknown { .. })
+        ));
     }
 }

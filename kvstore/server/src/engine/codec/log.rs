@@ -44,10 +44,21 @@ pub(in crate::engine) fn encode_prologue(identity: Identity, durable: &Durable) 
 
 pub(in crate::engine) fn decode_prologue(bytes: &[u8]) -> Result<(Identity, Durable), DecodeError> {
     let prologue = proto::Prologue::decode(bytes)?;
-    let proto::Prologue { cluster_id, member_id, alone, .. } = prologue;
-    let identity = Identity { cluster_id, member_id, alone };
+    let proto::Prologue {
+        cluster_id,
+        member_id,
+        alone,
+        ..
+    } = prologue;
+    let identity = Identity {
+        cluster_id,
+        member_id,
+        alone,
+    };
     if identity.cluster_id == 0 || identity.member_id == 0 {
-        return Err(DecodeError::Unknown { what: "the ID of the cluster or the member" });
+        return Err(DecodeError::Unknown {
+            what: "the ID of the cluster or the member",
+        });
     }
     let durable = Durable {
         vote: prologue.vote.map(vote_from_proto),
@@ -64,10 +75,15 @@ pub(in crate::engine) fn encode_record(record: &Record, frame: &mut Vec<u8>) {
         Record::Entry(entry) => encode_entry(entry, frame),
         Record::TruncateAfter(log_id) => {
             let log_id = log_id.as_ref().map(log_id_to_proto);
-            encode(record::Record::TruncateAfter(proto::TruncateAfter { log_id }), frame);
+            encode(
+                record::Record::TruncateAfter(proto::TruncateAfter { log_id }),
+                frame,
+            );
         }
         Record::Purged(log_id) => encode(record::Record::Purged(log_id_to_proto(log_id)), frame),
-        Record::Committed(log_id) => encode(record::Record::Committed(log_id_to_proto(log_id)), frame),
+        Record::Committed(log_id) => {
+            encode(record::Record::Committed(log_id_to_proto(log_id)), frame)
+        }
     }
 }
 
@@ -77,7 +93,11 @@ pub(in crate::engine) fn encode_entry(entry: &Entry, frame: &mut Vec<u8>) {
 }
 
 fn encode(record: record::Record, frame: &mut Vec<u8>) {
-    proto::Record { record: Some(record) }.encode_length_delimited(frame).expect("a vector grows");
+    proto::Record {
+        record: Some(record),
+    }
+    .encode_length_delimited(frame)
+    .expect("a vector grows");
 }
 
 pub(in crate::engine) fn decode_frame(mut frame: &[u8]) -> Result<Vec<Record>, DecodeError> {
@@ -102,27 +122,50 @@ pub(super) fn entry_to_proto(entry: &Entry) -> proto::Entry {
     let payload = match &entry.payload {
         Payload::Blank => entry::Payload::Noop(proto::Noop {}),
         Payload::Normal(Proposal(batch)) => entry::Payload::Batch(batch_to_proto(batch)),
-        Payload::Membership(membership) => entry::Payload::Membership(membership_to_proto(membership)),
+        Payload::Membership(membership) => {
+            entry::Payload::Membership(membership_to_proto(membership))
+        }
     };
-    proto::Entry { log_id: Some(log_id_to_proto(&entry.log_id)), payload: Some(payload) }
+    proto::Entry {
+        log_id: Some(log_id_to_proto(&entry.log_id)),
+        payload: Some(payload),
+    }
 }
 
 pub(super) fn entry_from_proto(entry: proto::Entry) -> Result<Entry, DecodeError> {
-    let payload = match required(entry.payload, "the payload of an entry")? {
-        entry::Payload::Noop(proto::Noop {}) => Payload::Blank,
-        entry::Payload::Command(command) => {
-            Payload::Normal(Proposal(Arc::new(Batch::internal([command_from_proto(command)?]))))
-        }
-        entry::Payload::Batch(batch) => Payload::Normal(Proposal(Arc::new(batch_from_proto(batch)?))),
-        entry::Payload::Membership(membership) => Payload::Membership(membership_from_proto(membership)?),
-    };
-    Ok(Entry { log_id: log_id_from_proto(required(entry.log_id, "the ID of an entry")?), payload })
+    let payload =
+        match required(entry.payload, "the payload of an entry")? {
+            entry::Payload::Noop(proto::Noop {}) => Payload::Blank,
+            entry::Payload::Command(command) => Payload::Normal(Proposal(Arc::new(
+                Batch::internal([command_from_proto(command)?]),
+            ))),
+            entry::Payload::Batch(batch) => {
+                Payload::Normal(Proposal(Arc::new(batch_from_proto(batch)?)))
+            }
+            entry::Payload::Membership(membership) => {
+                Payload::Membership(membership_from_proto(membership)?)
+            }
+        };
+    Ok(Entry {
+        log_id: log_id_from_proto(required(entry.log_id, "the ID of an entry")?),
+        payload,
+    })
 }
 
 /// Encodes a batch for the log and for the leader.
 pub(in crate::engine) fn batch_to_proto(batch: &Batch) -> proto::Batch {
-    let Batch { origin: Origin { member, session, sequence }, requests } = batch;
-    let request = |Request { command, auth_revision }: &Request| proto::Request {
+    let Batch {
+        origin: Origin {
+            member,
+            session,
+            sequence,
+        },
+        requests,
+    } = batch;
+    let request = |Request {
+                       command,
+                       auth_revision,
+                   }: &Request| proto::Request {
         command: Some(command_to_proto(command)),
         auth_revision: *auth_revision,
     };
@@ -135,13 +178,34 @@ pub(in crate::engine) fn batch_to_proto(batch: &Batch) -> proto::Batch {
 }
 
 pub(in crate::engine) fn batch_from_proto(batch: proto::Batch) -> Result<Batch, DecodeError> {
-    let proto::Batch { member, session, sequence, requests } = batch;
-    let request = |proto::Request { command, auth_revision }| {
+    let proto::Batch {
+        member,
+        session,
+        sequence,
+        requests,
+    } = batch;
+    let request = |proto::Request {
+                       command,
+                       auth_revision,
+                   }| {
         let command = command_from_proto(required(command, "the command of a request")?)?;
-        Ok(Request { command, auth_revision })
+        Ok(Request {
+            command,
+            auth_revision,
+        })
     };
-    let requests = requests.into_iter().map(request).collect::<Result<_, DecodeError>>()?;
-    Ok(Batch { origin: Origin { member, session, sequence }, requests })
+    let requests = requests
+        .into_iter()
+        .map(request)
+        .collect::<Result<_, DecodeError>>()?;
+    Ok(Batch {
+        origin: Origin {
+            member,
+            session,
+            sequence,
+        },
+        requests,
+    })
 }
 
 pub(super) fn vote_to_proto(vote: &Vote) -> proto::Vote {
@@ -161,7 +225,10 @@ pub(super) fn vote_from_proto(vote: proto::Vote) -> Vote {
 }
 
 pub(super) fn log_id_to_proto(log_id: &LogId) -> proto::LogId {
-    proto::LogId { term: **log_id.committed_leader_id(), index: log_id.index() }
+    proto::LogId {
+        term: **log_id.committed_leader_id(),
+        index: log_id.index(),
+    }
 }
 
 pub(super) fn log_id_from_proto(log_id: proto::LogId) -> LogId {
@@ -177,20 +244,43 @@ pub(super) fn membership_to_proto(membership: &Membership) -> proto::Membership 
         is_learner: member.is_learner,
     });
     proto::Membership {
-        voters: voters.map(|ids| proto::Voters { member_ids: ids.iter().copied().collect() }).collect(),
+        voters: voters
+            .map(|ids| proto::Voters {
+                member_ids: ids.iter().copied().collect(),
+            })
+            .collect(),
         members: members.collect(),
     }
 }
 
-pub(super) fn membership_from_proto(membership: proto::Membership) -> Result<Membership, DecodeError> {
-    let voters: Vec<BTreeSet<u64>> =
-        membership.voters.into_iter().map(|voters| voters.member_ids.into_iter().collect()).collect();
+pub(super) fn membership_from_proto(
+    membership: proto::Membership,
+) -> Result<Membership, DecodeError> {
+    let voters: Vec<BTreeSet<u64>> = membership
+        .voters
+        .into_iter()
+        .map(|voters| voters.member_ids.into_iter().collect())
+        .collect();
     let member = |member: proto::Member| {
-        let proto::Member { id, name, peer_urls, is_learner } = member;
-        (id, Member { name, peer_urls, is_learner })
+        let proto::Member {
+            id,
+            name,
+            peer_urls,
+            is_learner,
+        } = member;
+        (
+            id,
+            Member {
+                name,
+                peer_urls,
+                is_learner,
+            },
+        )
     };
     let members: BTreeMap<u64, Member> = membership.members.into_iter().map(member).collect();
-    Membership::new(voters, members).map_err(|error| DecodeError::Membership { reason: error.to_string() })
+    Membership::new(voters, members).map_err(|error| DecodeError::Membership {
+        reason: error.to_string(),
+    })
 }
 
 #[cfg(test)]
@@ -203,15 +293,37 @@ mod tests {
     #[test]
     fn records_are_read_as_they_were_written() {
         let peer_urls = vec!["https://one:2380".into(), "https://one:2381".into()];
-        let member = Member { name: "one".into(), peer_urls, is_learner: true };
+        let member = Member {
+            name: "one".into(),
+            peer_urls,
+            is_learner: true,
+        };
         let members: BTreeMap<u64, Member> = [(u64::MAX, member.clone()), (2, member)].into();
         let membership = Membership::new(vec![[2].into(), [2, u64::MAX].into()], members).unwrap();
-        let put = PutRequest { key: "k".into(), value: vec![7; 300].into(), ..PutRequest::default() };
-        let request = Request { command: Command::Put(put), auth_revision: 5 };
-        let origin = Origin { member: u64::MAX, session: 3, sequence: 1 };
-        let batch = Batch { origin, requests: vec![request.clone(), request] };
-        let entry =
-            |index, payload| Record::Entry(Entry { log_id: LogId::new_term_index(3, index), payload });
+        let put = PutRequest {
+            key: "k".into(),
+            value: vec![7; 300].into(),
+            ..PutRequest::default()
+        };
+        let request = Request {
+            command: Command::Put(put),
+            auth_revision: 5,
+        };
+        let origin = Origin {
+            member: u64::MAX,
+            session: 3,
+            sequence: 1,
+        };
+        let batch = Batch {
+            origin,
+            requests: vec![request.clone(), request],
+        };
+        let entry = |index, payload| {
+            Record::Entry(Entry {
+                log_id: LogId::new_term_index(3, index),
+                payload,
+            })
+        };
         let records = [
             Record::Vote(Vote::new(3, 2)),
             Record::Vote(Vote::new_committed(3, 2)),
@@ -233,7 +345,11 @@ mod tests {
 
     #[test]
     fn a_prologue_is_read_as_it_was_written() {
-        let identity = Identity { cluster_id: 1, member_id: u64::MAX, alone: true };
+        let identity = Identity {
+            cluster_id: 1,
+            member_id: u64::MAX,
+            alone: true,
+        };
         let all = Durable {
             vote: Some(Vote::new(4, 9)),
             purged: Some(LogId::new_term_index(0, 0)),
@@ -243,6 +359,9 @@ mod tests {
             let bytes = encode_prologue(identity, &durable);
             assert_eq!(decode_prologue(&bytes).unwrap(), (identity, durable));
         }
-        assert!(matches!(decode_prologue(b""), Err(DecodeError::Unknown { .. })));
+        assert!(matches!(
+            decode_prologue(b""),
+            Err(DecodeError::Unknown { .. })
+        ));
     }
 }

@@ -1,8 +1,8 @@
 //! Messages between members.
 
 use openraft::raft::{
-    AppendEntriesRequest, StreamAppendError, StreamAppendResult, TransferLeaderRequest, VoteRequest,
-    VoteResponse,
+    AppendEntriesRequest, StreamAppendError, StreamAppendResult, TransferLeaderRequest,
+    VoteRequest, VoteResponse,
 };
 
 use super::log::{
@@ -13,7 +13,9 @@ use super::proto::{self, append_response};
 use super::{DecodeError, required};
 use crate::engine::types::{Entry, SnapshotMeta, StoredMembership, TypeConfig, Vote};
 
-pub(in crate::engine) fn append_to_proto(request: &AppendEntriesRequest<TypeConfig>) -> proto::AppendRequest {
+pub(in crate::engine) fn append_to_proto(
+    request: &AppendEntriesRequest<TypeConfig>,
+) -> proto::AppendRequest {
     proto::AppendRequest {
         vote: Some(vote_to_proto(&request.vote)),
         previous: request.prev_log_id.as_ref().map(log_id_to_proto),
@@ -26,11 +28,19 @@ pub(in crate::engine) fn append_from_proto(
     request: proto::AppendRequest,
 ) -> Result<AppendEntriesRequest<TypeConfig>, DecodeError> {
     let prev_log_id = request.previous.map(log_id_from_proto);
-    let entries: Vec<Entry> = request.entries.into_iter().map(entry_from_proto).collect::<Result<_, _>>()?;
+    let entries: Vec<Entry> = request
+        .entries
+        .into_iter()
+        .map(entry_from_proto)
+        .collect::<Result<_, _>>()?;
     let first = prev_log_id.map_or(0, |previous| previous.index.saturating_add(1));
-    let gap = (first..).zip(&entries).find(|(index, entry)| entry.log_id.index != *index);
+    let gap = (first..)
+        .zip(&entries)
+        .find(|(index, entry)| entry.log_id.index != *index);
     if let Some((_, Entry { log_id, .. })) = gap {
-        return Err(DecodeError::Gap { index: log_id.index });
+        return Err(DecodeError::Gap {
+            index: log_id.index,
+        });
     }
     Ok(AppendEntriesRequest {
         vote: vote_from_proto(required(request.vote, "the vote of a leader")?),
@@ -40,7 +50,9 @@ pub(in crate::engine) fn append_from_proto(
     })
 }
 
-pub(in crate::engine) fn appended_to_proto(result: &StreamAppendResult<TypeConfig>) -> proto::AppendResponse {
+pub(in crate::engine) fn appended_to_proto(
+    result: &StreamAppendResult<TypeConfig>,
+) -> proto::AppendResponse {
     let result = match result {
         Ok(log_id) => append_response::Result::Matching(proto::Matching {
             log_id: log_id.as_ref().map(log_id_to_proto),
@@ -48,26 +60,36 @@ pub(in crate::engine) fn appended_to_proto(result: &StreamAppendResult<TypeConfi
         Err(StreamAppendError::Conflict(log_id)) => {
             append_response::Result::Conflict(log_id_to_proto(log_id))
         }
-        Err(StreamAppendError::HigherVote(vote)) => append_response::Result::HigherVote(vote_to_proto(vote)),
+        Err(StreamAppendError::HigherVote(vote)) => {
+            append_response::Result::HigherVote(vote_to_proto(vote))
+        }
     };
-    proto::AppendResponse { result: Some(result) }
+    proto::AppendResponse {
+        result: Some(result),
+    }
 }
 
 pub(in crate::engine) fn appended_from_proto(
     response: proto::AppendResponse,
 ) -> Result<StreamAppendResult<TypeConfig>, DecodeError> {
-    Ok(match required(response.result, "the result of an append")? {
-        append_response::Result::Matching(matching) => Ok(matching.log_id.map(log_id_from_proto)),
-        append_response::Result::Conflict(log_id) => {
-            Err(StreamAppendError::Conflict(log_id_from_proto(log_id)))
-        }
-        append_response::Result::HigherVote(vote) => {
-            Err(StreamAppendError::HigherVote(vote_from_proto(vote)))
-        }
-    })
+    Ok(
+        match required(response.result, "the result of an append")? {
+            append_response::Result::Matching(matching) => {
+                Ok(matching.log_id.map(log_id_from_proto))
+            }
+            append_response::Result::Conflict(log_id) => {
+                Err(StreamAppendError::Conflict(log_id_from_proto(log_id)))
+            }
+            append_response::Result::HigherVote(vote) => {
+                Err(StreamAppendError::HigherVote(vote_from_proto(vote)))
+            }
+        },
+    )
 }
 
-pub(in crate::engine) fn vote_request_to_proto(request: &VoteRequest<TypeConfig>) -> proto::VoteRequest {
+pub(in crate::engine) fn vote_request_to_proto(
+    request: &VoteRequest<TypeConfig>,
+) -> proto::VoteRequest {
     proto::VoteRequest {
         vote: Some(vote_to_proto(&request.vote)),
         last_log_id: request.last_log_id.as_ref().map(log_id_to_proto),
@@ -84,7 +106,9 @@ pub(in crate::engine) fn vote_request_from_proto(
     Ok(vote_request)
 }
 
-pub(in crate::engine) fn vote_response_to_proto(response: &VoteResponse<TypeConfig>) -> proto::VoteResponse {
+pub(in crate::engine) fn vote_response_to_proto(
+    response: &VoteResponse<TypeConfig>,
+) -> proto::VoteResponse {
     proto::VoteResponse {
         vote: Some(vote_to_proto(&response.vote)),
         granted: response.vote_granted,
@@ -96,7 +120,11 @@ pub(in crate::engine) fn vote_response_from_proto(
     response: proto::VoteResponse,
 ) -> Result<VoteResponse<TypeConfig>, DecodeError> {
     let vote = vote_from_proto(required(response.vote, "the vote of a voter")?);
-    Ok(VoteResponse::new(vote, response.last_log_id.map(log_id_from_proto), response.granted))
+    Ok(VoteResponse::new(
+        vote,
+        response.last_log_id.map(log_id_from_proto),
+        response.granted,
+    ))
 }
 
 pub(in crate::engine) fn transfer_to_proto(
@@ -113,7 +141,11 @@ pub(in crate::engine) fn transfer_from_proto(
     request: proto::TransferLeaderRequest,
 ) -> Result<TransferLeaderRequest<TypeConfig>, DecodeError> {
     let from = vote_from_proto(required(request.from, "the vote of a leader")?);
-    Ok(TransferLeaderRequest::new(from, request.to, request.last_log_id.map(log_id_from_proto)))
+    Ok(TransferLeaderRequest::new(
+        from,
+        request.to,
+        request.last_log_id.map(log_id_from_proto),
+    ))
 }
 
 pub(in crate::engine) fn snapshot_meta_to_proto(
@@ -134,17 +166,30 @@ pub(in crate::engine) fn snapshot_meta_from_proto(
     meta: proto::SnapshotMeta,
 ) -> Result<(Vote, SnapshotMeta), DecodeError> {
     let vote = vote_from_proto(required(meta.vote, "the vote of a leader")?);
-    let membership = membership_from_proto(required(meta.membership, "the membership of a snapshot")?)?;
-    let last_membership = StoredMembership::new(meta.membership_log_id.map(log_id_from_proto), membership);
-    Ok((vote, SnapshotMeta { last_log_id: meta.last_log_id.map(log_id_from_proto), last_membership }))
+    let membership =
+        membership_from_proto(required(meta.membership, "the membership of a snapshot")?)?;
+    let last_membership =
+        StoredMembership::new(meta.membership_log_id.map(log_id_from_proto), membership);
+    Ok((
+        vote,
+        SnapshotMeta {
+            last_log_id: meta.last_log_id.map(log_id_from_proto),
+            last_membership,
+        },
+    ))
 }
 
 pub(in crate::engine) fn installed_to_proto(vote: &Vote) -> proto::InstallSnapshotResponse {
-    proto::InstallSnapshotResponse { vote: Some(vote_to_proto(vote)) }
+    proto::InstallSnapshotResponse {
+        vote: Some(vote_to_proto(vote)),
+    }
 }
 
 pub(in crate::engine) fn installed_from_proto(
     response: proto::InstallSnapshotResponse,
 ) -> Result<Vote, DecodeError> {
-    Ok(vote_from_proto(required(response.vote, "the vote of a member")?))
+    Ok(vote_from_proto(required(
+        response.vote,
+        "the vote of a member",
+    )?))
 }

@@ -70,44 +70,73 @@ pub(in crate::engine) fn decode_block(bytes: impl Buf) -> Result<Block, DecodeEr
             Block::Head(Head {
                 cluster_id: head.cluster_id,
                 last_applied: head.last_applied.map(log_id_from_proto),
-                alarms: head.alarms.into_iter().map(alarm_from_proto).collect::<Result<_, _>>()?,
-                membership: StoredMembership::new(head.membership_log_id.map(log_id_from_proto), membership),
+                alarms: head
+                    .alarms
+                    .into_iter()
+                    .map(alarm_from_proto)
+                    .collect::<Result<_, _>>()?,
+                membership: StoredMembership::new(
+                    head.membership_log_id.map(log_id_from_proto),
+                    membership,
+                ),
                 auth: Arc::new(auth_from_proto(head.auth)),
                 members: head.members.map(members_from_proto).unwrap_or_default(),
             })
         }
-        snapshot_block::Block::Parts(parts) => {
-            Block::Parts(parts.parts.into_iter().map(part_from_proto).collect::<Result<_, _>>()?)
-        }
+        snapshot_block::Block::Parts(parts) => Block::Parts(
+            parts
+                .parts
+                .into_iter()
+                .map(part_from_proto)
+                .collect::<Result<_, _>>()?,
+        ),
         snapshot_block::Block::End(end) => Block::End(end.blocks),
     })
 }
 
 fn members_to_proto(members: &Members) -> proto::Members {
-    let attributes = members.attributes.iter().map(|(id, attributes)| proto::MemberAttributes {
-        member_id: *id,
-        name: attributes.name.clone(),
-        client_urls: attributes.client_urls.clone(),
-    });
-    proto::Members { attributes: attributes.collect(), removed: members.removed.iter().copied().collect() }
+    let attributes = members
+        .attributes
+        .iter()
+        .map(|(id, attributes)| proto::MemberAttributes {
+            member_id: *id,
+            name: attributes.name.clone(),
+            client_urls: attributes.client_urls.clone(),
+        });
+    proto::Members {
+        attributes: attributes.collect(),
+        removed: members.removed.iter().copied().collect(),
+    }
 }
 
 fn members_from_proto(members: proto::Members) -> Members {
     let attributes = members.attributes.into_iter().map(|attributes| {
-        let proto::MemberAttributes { member_id, name, client_urls } = attributes;
+        let proto::MemberAttributes {
+            member_id,
+            name,
+            client_urls,
+        } = attributes;
         (member_id, Attributes { name, client_urls })
     });
-    Members { attributes: attributes.collect(), removed: members.removed.into_iter().collect() }
+    Members {
+        attributes: attributes.collect(),
+        removed: members.removed.into_iter().collect(),
+    }
 }
 
 pub(in crate::engine) fn part_to_proto(part: StorePart) -> proto::SnapshotPart {
     let part = match part {
-        StorePart::Header { compacted, revision } => {
-            snapshot_part::Part::Beginning(proto::Beginning { compacted_revision: compacted, revision })
-        }
-        StorePart::Lease { id, ttl_seconds } => {
-            snapshot_part::Part::Lease(proto::Lease { id: id.get(), ttl_seconds })
-        }
+        StorePart::Header {
+            compacted,
+            revision,
+        } => snapshot_part::Part::Beginning(proto::Beginning {
+            compacted_revision: compacted,
+            revision,
+        }),
+        StorePart::Lease { id, ttl_seconds } => snapshot_part::Part::Lease(proto::Lease {
+            id: id.get(),
+            ttl_seconds,
+        }),
         StorePart::Version(event) => snapshot_part::Part::Version(proto::Version {
             encoded: Bytes::copy_from_slice(event.key_value().encoded()),
             sub_revision: event.key_value().sub_revision(),
@@ -118,14 +147,16 @@ pub(in crate::engine) fn part_to_proto(part: StorePart) -> proto::SnapshotPart {
 
 fn part_from_proto(part: proto::SnapshotPart) -> Result<StorePart, DecodeError> {
     Ok(match required(part.part, "the kind of a part")? {
-        snapshot_part::Part::Beginning(beginning) => {
-            StorePart::Header { compacted: beginning.compacted_revision, revision: beginning.revision }
-        }
-        snapshot_part::Part::Lease(lease) => {
-            StorePart::Lease { id: lease_id(lease.id)?, ttl_seconds: lease.ttl_seconds }
-        }
-        snapshot_part::Part::Version(version) => {
-            StorePart::Version(Event::new(KeyValue::from_encoded(&version.encoded, version.sub_revision)?))
-        }
+        snapshot_part::Part::Beginning(beginning) => StorePart::Header {
+            compacted: beginning.compacted_revision,
+            revision: beginning.revision,
+        },
+        snapshot_part::Part::Lease(lease) => StorePart::Lease {
+            id: lease_id(lease.id)?,
+            ttl_seconds: lease.ttl_seconds,
+        },
+        snapshot_part::Part::Version(version) => StorePart::Version(Event::new(
+            KeyValue::from_encoded(&version.encoded, version.sub_revision)?,
+        )),
     })
 }

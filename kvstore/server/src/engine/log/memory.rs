@@ -51,7 +51,11 @@ pub(super) struct Slot {
 
 impl Slot {
     pub(super) fn new(entry: &Entry, location: Option<FrameLocation>) -> Self {
-        Self { log_id: entry.log_id, size: Size::of(&entry.payload), location }
+        Self {
+            log_id: entry.log_id,
+            size: Size::of(&entry.payload),
+            location,
+        }
     }
 }
 
@@ -67,10 +71,20 @@ impl Size {
     pub(super) fn of(payload: &Payload) -> Self {
         match payload {
             Payload::Normal(Proposal(batch)) => {
-                let bytes = batch.requests.iter().map(|request| weight(&request.command)).sum();
-                Self { requests: batch.requests.len() as u64, bytes }
+                let bytes = batch
+                    .requests
+                    .iter()
+                    .map(|request| weight(&request.command))
+                    .sum();
+                Self {
+                    requests: batch.requests.len() as u64,
+                    bytes,
+                }
             }
-            Payload::Blank | Payload::Membership(_) => Self { requests: 1, bytes: 0 },
+            Payload::Blank | Payload::Membership(_) => Self {
+                requests: 1,
+                bytes: 0,
+            },
         }
     }
 }
@@ -81,7 +95,11 @@ pub(in crate::engine) enum ReadError {
     #[error("entry {index} of the log cannot be read again")]
     Wal { index: u64, source: WalError },
     #[error("frame {number} of the log, which holds entry {index}, cannot be read again")]
-    Decode { index: u64, number: u64, source: DecodeError },
+    Decode {
+        index: u64,
+        number: u64,
+        source: DecodeError,
+    },
     #[error("entry {index} of the log is not in frame {number}")]
     Missing { index: u64, number: u64 },
 }
@@ -128,14 +146,23 @@ impl Frame {
     fn entry(&mut self, log_id: LogId, location: &FrameLocation) -> Result<Entry, ReadError> {
         let (index, number) = (log_id.index, location.number());
         if self.number != number {
-            let payload = location.read().map_err(|source| ReadError::Wal { index, source })?;
+            let payload = location
+                .read()
+                .map_err(|source| ReadError::Wal { index, source })?;
             let records = decode_frame(&payload);
-            let records = records.map_err(|source| ReadError::Decode { index, number, source })?;
+            let records = records.map_err(|source| ReadError::Decode {
+                index,
+                number,
+                source,
+            })?;
             let entries = records.into_iter().filter_map(|record| match record {
                 Record::Entry(entry) => Some(entry),
                 _ => None,
             });
-            *self = Self { number, entries: entries.collect() };
+            *self = Self {
+                number,
+                entries: entries.collect(),
+            };
         }
         let found = self.entries.iter().find(|entry| entry.log_id == log_id);
         found.cloned().ok_or(ReadError::Missing { index, number })
@@ -148,7 +175,10 @@ impl MemoryLog {
         purged: Option<LogId>,
         entries: impl IntoIterator<Item = (Slot, Option<Payload>)>,
     ) -> Self {
-        let mut log = Self { purged, ..Self::default() };
+        let mut log = Self {
+            purged,
+            ..Self::default()
+        };
         for (slot, payload) in entries {
             log.push(slot, payload);
         }
@@ -157,7 +187,9 @@ impl MemoryLog {
 
     /// Index of the first entry, or of the next one if the log is empty.
     pub(in crate::engine) fn first_index(&self) -> u64 {
-        let next = self.purged.map_or(0, |purged| purged.index.saturating_add(1));
+        let next = self
+            .purged
+            .map_or(0, |purged| purged.index.saturating_add(1));
         self.slots.front().map_or(next, |first| first.log_id.index)
     }
 
@@ -169,7 +201,9 @@ impl MemoryLog {
     fn positions(&self, range: impl RangeBounds<u64>) -> std::ops::Range<usize> {
         let position = |index: u64| {
             let skipped = index.saturating_sub(self.first_index());
-            usize::try_from(skipped).unwrap_or(usize::MAX).min(self.slots.len())
+            usize::try_from(skipped)
+                .unwrap_or(usize::MAX)
+                .min(self.slots.len())
         };
         let start = match range.start_bound() {
             Bound::Included(index) => position(*index),
@@ -189,23 +223,38 @@ impl MemoryLog {
         &self,
         range: impl RangeBounds<u64>,
     ) -> impl DoubleEndedIterator<Item = (LogId, Size)> {
-        self.slots.range(self.positions(range)).map(|slot| (slot.log_id, slot.size))
+        self.slots
+            .range(self.positions(range))
+            .map(|slot| (slot.log_id, slot.size))
     }
 
     /// The existing entries of a range, from memory or as locations.
-    pub(in crate::engine) fn find(&self, range: impl RangeBounds<u64>) -> impl Iterator<Item = EntryRef> {
+    pub(in crate::engine) fn find(
+        &self,
+        range: impl RangeBounds<u64>,
+    ) -> impl Iterator<Item = EntryRef> {
         let positions = self.positions(range);
         let first_in_memory = self.slots.len() - self.payloads.len();
         let skipped = positions.start.saturating_sub(first_in_memory);
         let mut payloads = self.payloads.range(skipped..);
         let slots = self.slots.range(positions.clone());
-        positions.zip(slots).filter_map(move |(position, Slot { log_id, location, .. })| {
-            if position >= first_in_memory {
-                let payload = payloads.next()?.clone();
-                return Some(EntryRef::InMemory(Entry { log_id: *log_id, payload }));
-            }
-            Some(EntryRef::OnDisk(*log_id, location.clone()?))
-        })
+        positions.zip(slots).filter_map(
+            move |(
+                position,
+                Slot {
+                    log_id, location, ..
+                },
+            )| {
+                if position >= first_in_memory {
+                    let payload = payloads.next()?.clone();
+                    return Some(EntryRef::InMemory(Entry {
+                        log_id: *log_id,
+                        payload,
+                    }));
+                }
+                Some(EntryRef::OnDisk(*log_id, location.clone()?))
+            },
+        )
     }
 
     /// Reads the existing entries of a range, one frame at a time. Blocks.
@@ -233,7 +282,11 @@ impl MemoryLog {
     pub(super) fn set_location(&mut self, log_ids: &[LogId], location: &FrameLocation) {
         for log_id in log_ids {
             let position = self.positions(log_id.index..=log_id.index).start;
-            if let Some(slot) = self.slots.get_mut(position).filter(|slot| slot.log_id == *log_id) {
+            if let Some(slot) = self
+                .slots
+                .get_mut(position)
+                .filter(|slot| slot.log_id == *log_id)
+            {
                 slot.location = Some(location.clone());
             }
         }
@@ -254,8 +307,14 @@ impl MemoryLog {
     }
 
     pub(super) fn truncate_after(&mut self, last: Option<LogId>) {
-        let kept = last.map_or(0, |last| last.index.saturating_add(1).saturating_sub(self.first_index()));
-        let kept = usize::try_from(kept).unwrap_or(usize::MAX).min(self.slots.len());
+        let kept = last.map_or(0, |last| {
+            last.index
+                .saturating_add(1)
+                .saturating_sub(self.first_index())
+        });
+        let kept = usize::try_from(kept)
+            .unwrap_or(usize::MAX)
+            .min(self.slots.len());
         for slot in self.slots.drain(kept..).rev() {
             if self.payloads.pop_back().is_some() {
                 self.payload_bytes -= slot.size.bytes;
@@ -266,9 +325,14 @@ impl MemoryLog {
     pub(super) fn purge(&mut self, upto: LogId) {
         let purged = self.positions(..=upto.index).end;
         let first_in_memory = self.slots.len() - self.payloads.len();
-        self.payloads.drain(..purged.saturating_sub(first_in_memory));
-        self.payload_bytes -=
-            self.slots.drain(..purged).skip(first_in_memory).map(|slot| slot.size.bytes).sum::<usize>();
+        self.payloads
+            .drain(..purged.saturating_sub(first_in_memory));
+        self.payload_bytes -= self
+            .slots
+            .drain(..purged)
+            .skip(first_in_memory)
+            .map(|slot| slot.size.bytes)
+            .sum::<usize>();
         self.purged = self.purged.max(Some(upto));
     }
 }

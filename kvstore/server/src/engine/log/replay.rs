@@ -45,7 +45,12 @@ pub(in crate::engine) struct Replay {
 
 impl Replay {
     /// Replays the next frame. Either all frames of a log have a location, or none.
-    pub(in crate::engine) fn frame(&mut self, number: u64, payload: &[u8], location: Option<&FrameLocation>) {
+    pub(in crate::engine) fn frame(
+        &mut self,
+        number: u64,
+        payload: &[u8],
+        location: Option<&FrameLocation>,
+    ) {
         if self.error.is_some() {
             return;
         }
@@ -67,7 +72,8 @@ impl Replay {
                     self.entries.insert(entry.log_id.index, (slot, payload));
                 }
                 Record::TruncateAfter(last) => {
-                    self.entries.split_off(&last.map_or(0, |last| last.index.saturating_add(1)));
+                    self.entries
+                        .split_off(&last.map_or(0, |last| last.index.saturating_add(1)));
                 }
                 Record::Purged(purged) => {
                     self.durable.purged = Some(purged);
@@ -76,13 +82,22 @@ impl Replay {
                 Record::Committed(committed) => self.durable.committed = Some(committed),
             }
         }
-        self.frames.push_back(Frame { number, last_index, bytes: payload.len() as u64 });
+        self.frames.push_back(Frame {
+            number,
+            last_index,
+            bytes: payload.len() as u64,
+        });
     }
 
     /// Returns the log, given the prologue of its oldest segment.
     pub(in crate::engine) fn finish(self, prologue: &[u8]) -> Result<Replayed, ReplayError> {
         let (identity, before) = decode_prologue(prologue).map_err(ReplayError::Prologue)?;
-        let Self { durable: later, entries, frames, error } = self;
+        let Self {
+            durable: later,
+            entries,
+            frames,
+            error,
+        } = self;
         if let Some(error) = error {
             return Err(error);
         }
@@ -92,14 +107,24 @@ impl Replay {
             committed: later.committed.or(before.committed),
         };
         let mut entries = entries;
-        let first = durable.purged.map_or(0, |purged| purged.index.saturating_add(1));
+        let first = durable
+            .purged
+            .map_or(0, |purged| purged.index.saturating_add(1));
         let entries = entries.split_off(&first);
-        if let Some((index, _)) = (first..).zip(entries.keys()).find(|(expected, found)| expected != *found) {
+        if let Some((index, _)) = (first..)
+            .zip(entries.keys())
+            .find(|(expected, found)| expected != *found)
+        {
             return Err(ReplayError::Gap { index });
         }
         let mut log = MemoryLog::new(durable.purged, entries.into_values());
         (log.vote, log.committed) = (durable.vote, durable.committed);
-        Ok(Replayed { identity, log, durable, frames })
+        Ok(Replayed {
+            identity,
+            log,
+            durable,
+            frames,
+        })
     }
 }
 
@@ -107,8 +132,21 @@ impl Replayed {
     /// Splits into the log in memory and the state of its writer.
     pub(in crate::engine) fn into_parts(self) -> (MemoryLog, WriterState) {
         let last_index = self.log.last_log_id().map(|last| last.index);
-        let Self { identity, log, durable, frames } = self;
-        (log, WriterState { identity, durable, frames, last_index })
+        let Self {
+            identity,
+            log,
+            durable,
+            frames,
+        } = self;
+        (
+            log,
+            WriterState {
+                identity,
+                durable,
+                frames,
+                last_index,
+            },
+        )
     }
 }
 
@@ -144,14 +182,21 @@ mod tests {
     use crate::engine::codec::{encode_prologue, encode_record};
     use crate::engine::types::{Entry, LogId, Vote};
 
-    const IDENTITY: Identity = Identity { cluster_id: 7, member_id: 8, alone: true };
+    const IDENTITY: Identity = Identity {
+        cluster_id: 7,
+        member_id: 8,
+        alone: true,
+    };
 
     fn id(term: u64, index: u64) -> LogId {
         LogId::new_term_index(term, index)
     }
 
     fn entry(term: u64, index: u64) -> Record {
-        Record::Entry(Entry { log_id: id(term, index), payload: Payload::Blank })
+        Record::Entry(Entry {
+            log_id: id(term, index),
+            payload: Payload::Blank,
+        })
     }
 
     fn replayed(durable: &Durable, frames: &[&[Record]]) -> Result<Replayed, ReplayError> {
@@ -168,18 +213,27 @@ mod tests {
 
     #[test]
     fn later_records_override_earlier_ones() {
-        let before = Durable { vote: Some(Vote::new_committed(1, 8)), ..Durable::default() };
+        let before = Durable {
+            vote: Some(Vote::new_committed(1, 8)),
+            ..Durable::default()
+        };
         let recovered = replayed(
             &before,
             &[
                 &[entry(1, 0), entry(1, 1), entry(1, 2)],
-                &[Record::Vote(Vote::new(2, 9)), Record::TruncateAfter(Some(id(1, 0)))],
+                &[
+                    Record::Vote(Vote::new(2, 9)),
+                    Record::TruncateAfter(Some(id(1, 0))),
+                ],
                 &[entry(2, 1), Record::Committed(id(1, 0))],
             ],
         );
         let recovered = recovered.unwrap();
         let log_ids: Vec<LogId> = recovered.log.sizes(..).map(|(log_id, _)| log_id).collect();
-        assert_eq!((recovered.identity, log_ids), (IDENTITY, vec![id(1, 0), id(2, 1)]));
+        assert_eq!(
+            (recovered.identity, log_ids),
+            (IDENTITY, vec![id(1, 0), id(2, 1)])
+        );
         assert_eq!(recovered.log.vote, Some(Vote::new(2, 9)));
         assert_eq!(recovered.log.committed, Some(id(1, 0)));
     }
@@ -189,19 +243,34 @@ mod tests {
         // Entries 0 to 4 were in released segments. 5 and 6 share a frame, and only 5 is purged.
         let recovered = replayed(
             &Durable::default(),
-            &[&[entry(1, 5), entry(1, 6)], &[entry(1, 7)], &[Record::Purged(id(1, 5))]],
+            &[
+                &[entry(1, 5), entry(1, 6)],
+                &[entry(1, 7)],
+                &[Record::Purged(id(1, 5))],
+            ],
         );
         let recovered = recovered.unwrap();
-        let indices: Vec<u64> = recovered.log.sizes(..).map(|(log_id, _)| log_id.index).collect();
+        let indices: Vec<u64> = recovered
+            .log
+            .sizes(..)
+            .map(|(log_id, _)| log_id.index)
+            .collect();
         assert_eq!(indices, [6, 7]);
-        let indices: Vec<u64> = recovered.log.sizes(7..=9).map(|(log_id, _)| log_id.index).collect();
+        let indices: Vec<u64> = recovered
+            .log
+            .sizes(7..=9)
+            .map(|(log_id, _)| log_id.index)
+            .collect();
         assert_eq!(indices, [7]);
         assert_eq!(recovered.log.last_log_id(), Some(id(1, 7)));
     }
 
     #[test]
     fn a_log_with_a_gap_is_refused() {
-        for (entries, index) in [([entry(1, 0), entry(1, 2)], 1), ([entry(1, 3), entry(1, 4)], 0)] {
+        for (entries, index) in [
+            ([entry(1, 0), entry(1, 2)], 1),
+            ([entry(1, 3), entry(1, 4)], 0),
+        ] {
             let refused = replayed(&Durable::default(), &[&entries]).unwrap_err();
             assert_eq!(refused, ReplayError::Gap { index });
         }

@@ -37,7 +37,10 @@ pub(in crate::engine) struct SharedWriter {
 
 impl SharedWriter {
     pub(in crate::engine) fn new(writer: Writer) -> Self {
-        Self { writer: Mutex::new(Some(writer)), pending: AtomicUsize::new(1) }
+        Self {
+            writer: Mutex::new(Some(writer)),
+            pending: AtomicUsize::new(1),
+        }
     }
 
     /// Writes until the queue is closed, and returns the log, which is still open. Blocks.
@@ -53,7 +56,12 @@ impl SharedWriter {
     }
 
     fn with_writer<R>(&self, act: impl FnOnce(&mut Writer) -> R) -> R {
-        act(self.writer.lock().expect(NO_PANIC).as_mut().expect("the log is open"))
+        act(self
+            .writer
+            .lock()
+            .expect(NO_PANIC)
+            .as_mut()
+            .expect("the log is open"))
     }
 
     /// Announces a write that goes through the queue.
@@ -119,30 +127,54 @@ mod tests {
     impl Bench {
         fn new() -> Self {
             let disk = MemoryDisk::default();
-            let Recovered { mut log, writer, queue, identity, .. } = recovered(&disk).unwrap();
+            let Recovered {
+                mut log,
+                writer,
+                queue,
+                identity,
+                ..
+            } = recovered(&disk).unwrap();
             let writer = Arc::new(SharedWriter::new(writer));
             writer.with_writer(Writer::start);
             writer.pending.store(0, Ordering::Relaxed);
             let no_others = Membership::new(vec![], BTreeMap::new()).unwrap();
             log.enable_inline_writes(Arc::clone(&writer), identity.member_id, &no_others);
-            Self { disk, log, writer, queue, next: 0 }
+            Self {
+                disk,
+                log,
+                writer,
+                queue,
+                next: 0,
+            }
         }
 
         /// Appends an entry with a value of `len` bytes. The returned future completes when it is on disk.
         async fn append(&mut self, len: usize) -> BoxFuture<'static, bool> {
-            let put = PutRequest { key: "k".into(), value: vec![1; len].into(), ..PutRequest::default() };
+            let put = PutRequest {
+                key: "k".into(),
+                value: vec![1; len].into(),
+                ..PutRequest::default()
+            };
             let payload = Payload::Normal(Proposal(Arc::new(Batch::internal([Command::Put(put)]))));
-            let entry = Entry { log_id: LogId::new_term_index(1, self.next), payload };
+            let entry = Entry {
+                log_id: LogId::new_term_index(1, self.next),
+                payload,
+            };
             self.next += 1;
             let (done, flushed) = TypeConfig::oneshot();
-            self.log.append([entry], Flushed::signal(done)).await.unwrap();
+            self.log
+                .append([entry], Flushed::signal(done))
+                .await
+                .unwrap();
             Box::pin(async { matches!(flushed.await, Ok(Ok(()))) })
         }
 
         /// Runs the writer's thread once.
         fn run_thread(&mut self) {
             let first = self.queue.try_recv().unwrap();
-            let written = self.writer.with_writer(|writer| writer.write_all(first, &mut self.queue));
+            let written = self
+                .writer
+                .with_writer(|writer| writer.write_all(first, &mut self.queue));
             self.writer.pending.fetch_sub(written, Ordering::Release);
         }
 
@@ -150,7 +182,9 @@ mod tests {
         fn recovered(&self) -> Vec<u64> {
             let Recovered { log, .. } = recovered(&self.disk.after_kill()).unwrap();
             let log = log.memory();
-            log.read(..).map(|entry| entry.unwrap().log_id.index).collect()
+            log.read(..)
+                .map(|entry| entry.unwrap().log_id.index)
+                .collect()
         }
     }
 
@@ -160,10 +194,16 @@ mod tests {
         assert_eq!(bench.append(SMALL).await.now_or_never(), Some(true));
         let mut large = bench.append(LARGE).await;
         let mut behind = bench.append(SMALL).await;
-        assert_eq!(((&mut large).now_or_never(), (&mut behind).now_or_never()), (None, None));
+        assert_eq!(
+            ((&mut large).now_or_never(), (&mut behind).now_or_never()),
+            (None, None)
+        );
         assert_eq!(bench.recovered(), [0]);
         bench.run_thread();
-        assert_eq!((large.now_or_never(), behind.now_or_never()), (Some(true), Some(true)));
+        assert_eq!(
+            (large.now_or_never(), behind.now_or_never()),
+            (Some(true), Some(true))
+        );
         assert_eq!(bench.append(SMALL).await.now_or_never(), Some(true));
         assert_eq!(bench.recovered(), [0, 1, 2, 3]);
     }
@@ -182,7 +222,10 @@ mod tests {
         assert_eq!((&mut behind).now_or_never(), None);
         bench.disk.set_capacity(None);
         bench.run_thread();
-        assert_eq!(((&mut waits).now_or_never(), behind.now_or_never()), (Some(true), Some(true)));
+        assert_eq!(
+            ((&mut waits).now_or_never(), behind.now_or_never()),
+            (Some(true), Some(true))
+        );
         assert_eq!(bench.recovered(), (0..bench.next).collect::<Vec<_>>());
     }
 }

@@ -270,7 +270,10 @@ impl Writer {
         let (identity, written) = (self.identity, self.written);
         let mut is_reported = false;
         let appended = loop {
-            match self.wal.append(&payload, || encode_prologue(identity, &written)) {
+            match self
+                .wal
+                .append(&payload, || encode_prologue(identity, &written))
+            {
                 // openraft has accepted these entries, so they must not get lost. New proposals are refused
                 // meanwhile.
                 Err(WalError::NoRoom { source, .. })
@@ -297,7 +300,11 @@ impl Writer {
             Ok(location) => {
                 let number = location.number();
                 let bytes = payload.len() as u64;
-                self.frames.push_back(Frame { number, last_index: self.next.highest_index.take(), bytes });
+                self.frames.push_back(Frame {
+                    number,
+                    last_index: self.next.highest_index.take(),
+                    bytes,
+                });
                 self.needed_bytes.fetch_add(bytes, Ordering::Relaxed);
                 self.written = self.next.durable;
                 self.last_index = self.next.last_index;
@@ -318,17 +325,25 @@ impl Writer {
 
     /// Releases segments whose entries are all purged.
     fn release(&mut self) {
-        let Some(purged) = self.written.purged else { return };
+        let Some(purged) = self.written.purged else {
+            return;
+        };
         while let Some(frame) = self.frames.front()
             && frame.last_index.is_none_or(|last| last <= purged.index)
         {
             self.needed_bytes.fetch_sub(frame.bytes, Ordering::Relaxed);
             self.frames.pop_front();
         }
-        let needed = self.frames.front().map_or_else(|| self.wal.next_number(), |frame| frame.number);
+        let needed = self
+            .frames
+            .front()
+            .map_or_else(|| self.wal.next_number(), |frame| frame.number);
         if let Err(error) = self.wal.release_before(needed) {
             // That costs only disk space. The next purge tries again.
-            warn!(error = chain(&error), "cannot release unused segments of the log");
+            warn!(
+                error = chain(&error),
+                "cannot release unused segments of the log"
+            );
         }
     }
 }
@@ -354,26 +369,49 @@ mod tests {
 
     /// An entry that puts a value of `len` bytes.
     fn entry(index: u64, len: usize) -> Entry {
-        let put = PutRequest { key: "k".into(), value: vec![1; len].into(), ..PutRequest::default() };
+        let put = PutRequest {
+            key: "k".into(),
+            value: vec![1; len].into(),
+            ..PutRequest::default()
+        };
         let payload = Payload::Normal(Proposal(Arc::new(Batch::internal([Command::Put(put)]))));
-        Entry { log_id: LogId::new_term_index(1, index), payload }
+        Entry {
+            log_id: LogId::new_term_index(1, index),
+            payload,
+        }
     }
 
     fn open(options: &EngineOptions) -> Recovered {
         let disk: Arc<dyn Disk> = Arc::new(RealDisk);
         let identity = Identity::alone("test", &[], 1);
-        recover(options, Some(identity), &disk, Preallocation::OnDemand, &LogContext::default()).unwrap()
+        recover(
+            options,
+            Some(identity),
+            &disk,
+            Preallocation::OnDemand,
+            &LogContext::default(),
+        )
+        .unwrap()
     }
 
     /// Number of frames for puts with values of these lengths, if all of them wait for the disk at once.
     async fn frames(values: impl IntoIterator<Item = usize>) -> u64 {
         let dir = tempfile::tempdir().unwrap();
-        let Recovered { mut log, writer, queue, .. } = open(&EngineOptions::new(dir.path()));
+        let Recovered {
+            mut log,
+            writer,
+            queue,
+            ..
+        } = open(&EngineOptions::new(dir.path()));
         for (index, len) in (0..).zip(values) {
-            log.append([entry(index, len)], Flushed::noop()).await.unwrap();
+            log.append([entry(index, len)], Flushed::noop())
+                .await
+                .unwrap();
         }
         drop(log);
-        let wal = tokio::task::spawn_blocking(|| writer.run(queue)).await.unwrap();
+        let wal = tokio::task::spawn_blocking(|| writer.run(queue))
+            .await
+            .unwrap();
         wal.next_number() - 1
     }
 
@@ -389,13 +427,22 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut options = EngineOptions::new(dir.path());
         options.wal.segment_bytes = 1 << 16;
-        let Recovered { mut log, writer, queue, .. } = open(&options);
+        let Recovered {
+            mut log,
+            writer,
+            queue,
+            ..
+        } = open(&options);
         // A large frame needs a segment of its own, which cannot be created any more.
         std::fs::remove_dir_all(dir.path().join("wal")).unwrap();
         let (done, flushed) = TypeConfig::oneshot();
-        log.append([entry(0, FRAME_BYTES)], Flushed::signal(done)).await.unwrap();
+        log.append([entry(0, FRAME_BYTES)], Flushed::signal(done))
+            .await
+            .unwrap();
         drop(log);
-        tokio::task::spawn_blocking(|| writer.run(queue)).await.unwrap();
+        tokio::task::spawn_blocking(|| writer.run(queue))
+            .await
+            .unwrap();
         flushed.await.unwrap().unwrap_err();
     }
 }

@@ -55,12 +55,18 @@ const CODES: [(u32, MemberError); 11] = [
 
 impl MemberError {
     pub(in crate::engine) fn code(self) -> u32 {
-        CODES.iter().find(|(_, error)| *error == self).map_or(0, |(code, _)| *code)
+        CODES
+            .iter()
+            .find(|(_, error)| *error == self)
+            .map_or(0, |(code, _)| *code)
     }
 
     /// With an unknown code of a newer version, the change may have been made.
     pub(in crate::engine) fn from_code(code: u32) -> Self {
-        CODES.iter().find(|(known, _)| *known == code).map_or(Self::LeaderChanged, |(_, error)| *error)
+        CODES
+            .iter()
+            .find(|(known, _)| *known == code)
+            .map_or(Self::LeaderChanged, |(_, error)| *error)
     }
 }
 

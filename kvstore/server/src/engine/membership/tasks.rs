@@ -28,14 +28,18 @@ pub(in crate::engine) async fn run_membership_tasks(
 ) {
     loop {
         // Keeps no handle while it waits, so that dropping the last one stops the engine.
-        let Some(peers) = engine.upgrade().map(|engine| engine.peers.clone()) else { return };
+        let Some(peers) = engine.upgrade().map(|engine| engine.peers.clone()) else {
+            return;
+        };
         let is_removed = tokio::select! {
             biased;
             () = stop.cancelled() => return,
             () = peers.removed() => true,
             _ = ticks.tick() => false,
         };
-        let Some(engine) = engine.upgrade().map(Engine) else { return };
+        let Some(engine) = engine.upgrade().map(Engine) else {
+            return;
+        };
         let own = engine.0.identity.member_id;
         if is_removed || engine.0.shared.state().members.removed.contains(&own) {
             engine.stop_removed().await;
@@ -60,7 +64,13 @@ pub(in crate::engine) async fn run_membership_tasks(
 impl Engine {
     /// openraft keeps its clients when a peer URL changes. They use the new one when they connect again.
     fn follow_peer_urls(&self) {
-        for (id, member) in self.0.server_metrics.borrow_watched().membership_config.nodes() {
+        for (id, member) in self
+            .0
+            .server_metrics
+            .borrow_watched()
+            .membership_config
+            .nodes()
+        {
             self.0.peers.set_urls(*id, &member.peer_urls);
         }
     }
@@ -69,9 +79,15 @@ impl Engine {
         for member in self.caught_up() {
             let _changing = self.0.membership_change.lock().await;
             let deadline = Instant::now() + self.request_timeout();
-            match self.commit(ChangeMembers::AddVoterIds([member].into()), deadline).await {
+            match self
+                .commit(ChangeMembers::AddVoterIds([member].into()), deadline)
+                .await
+            {
                 Ok(()) => {
-                    info!(member = format!("{member:016x}"), "a new member has caught up and votes now");
+                    info!(
+                        member = format!("{member:016x}"),
+                        "a new member has caught up and votes now"
+                    );
                 }
                 Err(error) => {
                     warn!(%error, member = format!("{member:016x}"), "cannot give a new member its vote, will retry");
@@ -96,7 +112,9 @@ impl Engine {
             let log_id = replication.and_then(|all| all.get(id).copied().flatten());
             log_id.is_some_and(|log_id| log_id.index() + MAX_LAG >= last)
         };
-        let waiting = membership.nodes().filter(|(id, node)| !voters.contains(id) && !node.is_learner);
+        let waiting = membership
+            .nodes()
+            .filter(|(id, node)| !voters.contains(id) && !node.is_learner);
         waiting.map(|(id, _)| *id).filter(has_caught_up).collect()
     }
 
@@ -105,10 +123,16 @@ impl Engine {
     /// With other members it does so even without client URLs: `describe_members` needs to know that this
     /// member has run.
     async fn publish(&self) {
-        let EngineOptions { name, client_urls, .. } = &self.0.options;
+        let EngineOptions {
+            name, client_urls, ..
+        } = &self.0.options;
         let member_id = self.0.identity.member_id;
-        let attributes = Attributes { name: name.clone(), client_urls: client_urls.clone() };
-        let is_known = || self.0.shared.state().members.attributes.get(&member_id) == Some(&attributes);
+        let attributes = Attributes {
+            name: name.clone(),
+            client_urls: client_urls.clone(),
+        };
+        let is_known =
+            || self.0.shared.state().members.attributes.get(&member_id) == Some(&attributes);
         let is_needed = !client_urls.is_empty() || self.members().len() > 1;
         if is_needed && !is_known() {
             if self.leader().is_none() {
@@ -116,7 +140,13 @@ impl Engine {
             }
             let Attributes { name, client_urls } = attributes.clone();
             // After an error, the next run tries again.
-            let _ = self.propose(Command::MemberAttributes { member_id, name, client_urls }).await;
+            let _ = self
+                .propose(Command::MemberAttributes {
+                    member_id,
+                    name,
+                    client_urls,
+                })
+                .await;
             if !is_known() {
                 return;
             }
@@ -135,7 +165,10 @@ impl Engine {
     /// Stops this member for a reason that a restart does not change.
     async fn stop_for_good(&self, reason: String) {
         if self.0.failure.get().is_none() {
-            error!(member_id = format!("{:016x}", self.0.identity.member_id), reason, "the store stops");
+            error!(
+                member_id = format!("{:016x}", self.0.identity.member_id),
+                reason, "the store stops"
+            );
         }
         let _ = self.0.failure.set(reason);
         let _ = self.0.raft.shutdown().await;

@@ -61,13 +61,21 @@ impl Link {
     }
 
     /// Ready when data can pass. Fails when the engine has stopped.
-    fn poll_open(&mut self, direction: Direction, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+    fn poll_open(
+        &mut self,
+        direction: Direction,
+        context: &mut Context<'_>,
+    ) -> Poll<io::Result<()>> {
         if self.stopped.as_mut().poll(context).is_ready() {
             return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
         }
-        let Some((partition, member)) = &self.partition else { return Poll::Ready(Ok(())) };
+        let Some((partition, member)) = &self.partition else {
+            return Poll::Ready(Ok(()));
+        };
         while partition.is_cut(*member, direction) {
-            let next_check = self.next_check.get_or_insert_with(|| Box::pin(sleep(PARTITION_CHECK_INTERVAL)));
+            let next_check = self
+                .next_check
+                .get_or_insert_with(|| Box::pin(sleep(PARTITION_CHECK_INTERVAL)));
             match next_check.as_mut().poll(context) {
                 Poll::Ready(()) => self.next_check = None,
                 Poll::Pending => return Poll::Pending,
@@ -97,7 +105,10 @@ pub(super) async fn dial(
         match dial_url(url, tls, stop).await {
             Ok(link) => return Ok(link),
             Err(error) => {
-                last = io::Error::new(error.kind(), format!("{url}: {}", describe(&error, "server")));
+                last = io::Error::new(
+                    error.kind(),
+                    format!("{url}: {}", describe(&error, "server")),
+                );
             }
         }
     }
@@ -106,21 +117,33 @@ pub(super) async fn dial(
 
 async fn dial_url(url: &str, tls: Option<&PeerTls>, stop: &CancellationToken) -> io::Result<Link> {
     let invalid = |reason: &str| io::Error::new(io::ErrorKind::InvalidInput, reason.to_owned());
-    let (scheme, rest) = url.split_once("://").ok_or_else(|| invalid("invalid URL"))?;
+    let (scheme, rest) = url
+        .split_once("://")
+        .ok_or_else(|| invalid("invalid URL"))?;
     match scheme {
         "unix" => Ok(Link::new(UnixStream::connect(rest).await?, stop.clone())),
         "http" => Ok(Link::new(connect(rest, None).await?, stop.clone())),
         "https" => {
-            let tls = tls.ok_or_else(|| invalid("no peer certificate is configured"))?.clone();
+            let tls = tls
+                .ok_or_else(|| invalid("no peer certificate is configured"))?
+                .clone();
             let uri: http::Uri = url.parse().map_err(|_| invalid("invalid URL"))?;
             let host = uri.host().ok_or_else(|| invalid("the URL has no host"))?;
-            let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
+            let host = host
+                .trim_start_matches('[')
+                .trim_end_matches(']')
+                .to_owned();
             let name = ServerName::try_from(host).map_err(|_| invalid("invalid host name"))?;
             let tcp = connect(rest, tls.local_address).await?;
             // Read the certificates for each connection, so that replacing them needs no restart.
             let config = tokio::task::spawn_blocking(move || tls::client_config(&tls));
-            let config = config.await.map_err(io::Error::other)?.map_err(io::Error::other)?;
-            let stream = TlsConnector::from(Arc::new(config)).connect(name, tcp).await?;
+            let config = config
+                .await
+                .map_err(io::Error::other)?
+                .map_err(io::Error::other)?;
+            let stream = TlsConnector::from(Arc::new(config))
+                .connect(name, tcp)
+                .await?;
             Ok(Link::new(stream, stop.clone()))
         }
         _ => Err(invalid("unknown scheme, use http, https or unix")),
@@ -139,10 +162,19 @@ async fn connect(address: &str, from: Option<IpAddr>) -> io::Result<TcpStream> {
 
 /// Connects from a given local address.
 async fn connect_from(address: &str, from: IpAddr) -> io::Result<TcpStream> {
-    let mut last =
-        io::Error::new(io::ErrorKind::AddrNotAvailable, format!("no address is reachable from {from}"));
-    for to in lookup_host(address).await?.filter(|to| to.is_ipv4() == from.is_ipv4()) {
-        let socket = if to.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+    let mut last = io::Error::new(
+        io::ErrorKind::AddrNotAvailable,
+        format!("no address is reachable from {from}"),
+    );
+    for to in lookup_host(address)
+        .await?
+        .filter(|to| to.is_ipv4() == from.is_ipv4())
+    {
+        let socket = if to.is_ipv4() {
+            TcpSocket::new_v4()?
+        } else {
+            TcpSocket::new_v6()?
+        };
         socket.bind(SocketAddr::new(from, 0))?;
         match socket.connect(to).await {
             Ok(tcp) => return Ok(tcp),

@@ -21,8 +21,11 @@ use crate::tls::TlsSource;
 use crate::tls_settings::PeerTls;
 use crate::transport::Listener;
 
-const MEMBERS: AcceptOptions =
-    AcceptOptions { endpoint: "peer", max_handshakes: 64, handshake_timeout: Duration::from_secs(5) };
+const MEMBERS: AcceptOptions = AcceptOptions {
+    endpoint: "peer",
+    max_handshakes: 64,
+    handshake_timeout: Duration::from_secs(5),
+};
 
 pub(in crate::engine) struct PeerListener {
     socket: Socket,
@@ -42,9 +45,9 @@ enum Socket {
 pub(in crate::engine) fn bind(url: &ListenUrl, tls: Option<&PeerTls>) -> io::Result<PeerListener> {
     let protocol = match (url.tls, tls) {
         (false, _) => Protocol::Plain,
-        (true, Some(tls)) => {
-            Protocol::Tls(Arc::new(TlsSource::new(tls.server.clone()).map_err(io::Error::other)?))
-        }
+        (true, Some(tls)) => Protocol::Tls(Arc::new(
+            TlsSource::new(tls.server.clone()).map_err(io::Error::other)?,
+        )),
         (true, None) => return Err(io::Error::other("no peer certificate is configured")),
     };
     let socket = Socket::Real(Listener::bind(&url.address)?);
@@ -64,15 +67,19 @@ pub(in crate::engine) async fn serve(
         tasks.spawn(accept(listener, ready.clone(), stop.clone()));
     }
     drop(ready);
-    let server =
-        PeerServer::new(service).max_decoding_message_size(usize::MAX).max_encoding_message_size(usize::MAX);
+    let server = PeerServer::new(service)
+        .max_decoding_message_size(usize::MAX)
+        .max_encoding_message_size(usize::MAX);
     let serving = tonic::transport::Server::builder()
         .http2_keepalive_interval(Some(election_timeout))
         .http2_keepalive_timeout(Some(election_timeout))
         .initial_stream_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW)
         .add_service(server)
-        .serve_with_incoming_shutdown(ReceiverStream::new(connections), stop.clone().cancelled_owned());
+        .serve_with_incoming_shutdown(
+            ReceiverStream::new(connections),
+            stop.clone().cancelled_owned(),
+        );
     if let Err(error) = serving.await {
         warn!(%error, "the server for other members has failed");
     }
@@ -82,13 +89,22 @@ pub(in crate::engine) async fn serve(
 
 #[cfg(test)]
 impl PeerListener {
-    pub(in crate::engine) fn simulated(connections: mpsc::UnboundedReceiver<Box<dyn Connection>>) -> Self {
-        Self { socket: Socket::Simulated(connections), protocol: Protocol::Plain }
+    pub(in crate::engine) fn simulated(
+        connections: mpsc::UnboundedReceiver<Box<dyn Connection>>,
+    ) -> Self {
+        Self {
+            socket: Socket::Simulated(connections),
+            protocol: Protocol::Plain,
+        }
     }
 }
 
 /// Accepts connections until `stop`, and then closes them.
-async fn accept(listener: PeerListener, ready: mpsc::Sender<io::Result<Link>>, stop: CancellationToken) {
+async fn accept(
+    listener: PeerListener,
+    ready: mpsc::Sender<io::Result<Link>>,
+    stop: CancellationToken,
+) {
     let PeerListener { socket, protocol } = listener;
     let close = stop.clone();
     match socket {

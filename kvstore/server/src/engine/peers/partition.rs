@@ -21,15 +21,24 @@ pub struct Partition(Arc<RwLock<BTreeSet<(u64, Direction)>>>);
 impl Partition {
     /// Blocks a direction until [`Partition::heal`].
     pub fn cut(&self, member: u64, direction: Direction) {
-        self.0.write().unwrap_or_else(PoisonError::into_inner).insert((member, direction));
+        self.0
+            .write()
+            .unwrap_or_else(PoisonError::into_inner)
+            .insert((member, direction));
     }
 
     /// Unblocks all connections.
     pub fn heal(&self) {
-        self.0.write().unwrap_or_else(PoisonError::into_inner).clear();
+        self.0
+            .write()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clear();
     }
 
     pub(super) fn is_cut(&self, member: u64, direction: Direction) -> bool {
-        self.0.read().unwrap_or_else(PoisonError::into_inner).contains(&(member, direction))
+        self.0
+            .read()
+            .unwrap_or_else(PoisonError::into_inner)
+            .contains(&(member, direction))
     }
 }

@@ -48,14 +48,19 @@ impl PeerService {
             warn!(reason = text, "refused a call of another member");
             Err(Status::failed_precondition(text))
         };
-        match (id_from(metadata, CLUSTER), id_from(metadata, TO), id_from(metadata, FROM)) {
+        match (
+            id_from(metadata, CLUSTER),
+            id_from(metadata, TO),
+            id_from(metadata, FROM),
+        ) {
             (Some(cluster), _, _) if cluster != identity.cluster_id => refused(format!(
                 "cluster ID mismatch: this is {:016x}, and not {cluster:016x}",
                 identity.cluster_id
             )),
-            (_, Some(to), _) if to != identity.member_id => {
-                refused(format!("member ID mismatch: this is {:016x}, and not {to:016x}", identity.member_id))
-            }
+            (_, Some(to), _) if to != identity.member_id => refused(format!(
+                "member ID mismatch: this is {:016x}, and not {to:016x}",
+                identity.member_id
+            )),
             (Some(_), Some(_), Some(from)) => {
                 if engine.0.shared.state().members.removed.contains(&from) {
                     return Err(Status::failed_precondition(REMOVED));
@@ -67,7 +72,9 @@ impl PeerService {
                 }
                 Ok(engine)
             }
-            _ => Err(Status::invalid_argument("the metadata of the call are missing")),
+            _ => Err(Status::invalid_argument(
+                "the metadata of the call are missing",
+            )),
         }
     }
 
@@ -82,7 +89,11 @@ impl PeerService {
             refuse_without_data(&engine)?;
         }
         let raft = &engine.0.raft;
-        let response = if is_pre_vote { raft.pre_vote(request).await } else { raft.vote(request).await };
+        let response = if is_pre_vote {
+            raft.pre_vote(request).await
+        } else {
+            raft.vote(request).await
+        };
         let response = response.map_err(|error| match error {
             RaftError::Fatal(fatal) => ended(&fatal),
         })?;
@@ -108,17 +119,24 @@ fn ended(fatal: &Fatal<TypeConfig>) -> Status {
     Status::unavailable(fatal.to_string())
 }
 
-#[expect(clippy::needless_pass_by_value, reason = "the signature that `map_err` needs")]
+#[expect(
+    clippy::needless_pass_by_value,
+    reason = "the signature that `map_err` needs"
+)]
 fn malformed(error: DecodeError) -> Status {
     Status::invalid_argument(error.to_string())
 }
 
 fn answer(answer: Answer) -> Response<proto::LeaderResponse> {
-    Response::new(proto::LeaderResponse { answer: Some(answer) })
+    Response::new(proto::LeaderResponse {
+        answer: Some(answer),
+    })
 }
 
 fn not_leader(engine: &Engine) -> Answer {
-    Answer::NotLeader(proto::NotLeader { leader: engine.leader().unwrap_or(0) })
+    Answer::NotLeader(proto::NotLeader {
+        leader: engine.leader().unwrap_or(0),
+    })
 }
 
 fn read_failed(engine: &Engine, error: &ReadError) -> Result<Answer, Status> {
@@ -138,7 +156,10 @@ impl proto::peer_server::Peer for PeerService {
     ) -> Result<Response<AppendResponses>, Status> {
         let engine = self.check_call(&request)?;
         refuse_without_data(&engine)?;
-        let traffic = engine.0.peers.traffic(id_from(request.metadata(), FROM).unwrap_or(0));
+        let traffic = engine
+            .0
+            .peers
+            .traffic(id_from(request.metadata(), FROM).unwrap_or(0));
         // The stream ends at the first invalid request. Then the responses end, too, and the leader
         // reconnects.
         let start = (request.into_inner(), engine.0.peers.clone(), traffic);
@@ -182,17 +203,25 @@ impl proto::peer_server::Peer for PeerService {
         refuse_without_data(&engine)?;
         let mut chunks = request.into_inner();
         let first = chunks.message().await?.and_then(|chunk| chunk.meta);
-        let meta =
-            first.ok_or_else(|| Status::invalid_argument("the metadata of the snapshot are missing"))?;
+        let meta = first
+            .ok_or_else(|| Status::invalid_argument("the metadata of the snapshot are missing"))?;
         let length = meta.length;
         let (vote, meta) = codec::snapshot_meta_from_proto(meta).map_err(malformed)?;
         let platform = engine.0.snapshots.platform.clone();
-        let path = engine.0.snapshots.dir.join(format!("received-{:016x}.tmp", fastrand::u64(..)));
+        let path = engine
+            .0
+            .snapshots
+            .dir
+            .join(format!("received-{:016x}.tmp", fastrand::u64(..)));
         let received = ReceivedFile { platform, path };
         let file = received.write(chunks, length).await?;
         // openraft purges the log before it installs the snapshot, and a member without both cannot start any more.
         let state = received.read(Arc::clone(&file)).await?;
-        let snapshot = SnapshotFile { path: received.path.clone(), file, state: Some(Box::new(state)) };
+        let snapshot = SnapshotFile {
+            path: received.path.clone(),
+            file,
+            state: Some(Box::new(state)),
+        };
         let snapshot = Snapshot { meta, snapshot };
         let installed = engine.0.raft.install_full_snapshot(vote, snapshot).await;
         let response = installed.map_err(|fatal| ended(&fatal))?;
@@ -205,7 +234,12 @@ impl proto::peer_server::Peer for PeerService {
     ) -> Result<Response<proto::TransferLeaderResponse>, Status> {
         let engine = self.check_call(&request)?;
         let request = codec::transfer_from_proto(request.into_inner()).map_err(malformed)?;
-        let outcome = engine.0.raft.handle_transfer_leader(request).await.map_err(|fatal| ended(&fatal))?;
+        let outcome = engine
+            .0
+            .raft
+            .handle_transfer_leader(request)
+            .await
+            .map_err(|fatal| ended(&fatal))?;
         outcome.map_err(|error| Status::aborted(error.to_string()))?;
         Ok(Response::new(proto::TransferLeaderResponse {}))
     }
@@ -215,13 +249,21 @@ impl proto::peer_server::Peer for PeerService {
         request: Request<proto::ForwardRequest>,
     ) -> Result<Response<proto::LeaderResponse>, Status> {
         let engine = self.check_call(&request)?;
-        let batch = request.into_inner().batch.ok_or_else(|| Status::invalid_argument("no batch"))?;
+        let batch = request
+            .into_inner()
+            .batch
+            .ok_or_else(|| Status::invalid_argument("no batch"))?;
         let batch = batch_from_proto(batch).map_err(malformed)?;
         if engine.is_disk_full() {
             return Ok(answer(Answer::NoRoom(proto::NoRoom {})));
         }
         let written = engine.0.raft.client_write(Proposal(Arc::new(batch))).await;
-        let Inner { identity, failure, peers, .. } = &*engine.0;
+        let Inner {
+            identity,
+            failure,
+            peers,
+            ..
+        } = &*engine.0;
         let written = written.map_err(|error| ProposeError::new(error, *identity, failure, peers));
         Ok(answer(match written {
             Ok(written) => Answer::Index(written.log_id.index()),
@@ -249,7 +291,8 @@ impl proto::peer_server::Peer for PeerService {
         request: Request<proto::LeaseRequest>,
     ) -> Result<Response<proto::LeaderResponse>, Status> {
         let engine = self.check_call(&request)?;
-        let id = LeaseId::new(request.into_inner().id).map_err(|_| Status::invalid_argument("no lease"))?;
+        let id = LeaseId::new(request.into_inner().id)
+            .map_err(|_| Status::invalid_argument("no lease"))?;
         if !engine.leads() {
             return Ok(answer(not_leader(&engine)));
         }
@@ -267,14 +310,17 @@ impl proto::peer_server::Peer for PeerService {
         request: Request<proto::LeaseRequest>,
     ) -> Result<Response<proto::LeaderResponse>, Status> {
         let engine = self.check_call(&request)?;
-        let id = LeaseId::new(request.into_inner().id).map_err(|_| Status::invalid_argument("no lease"))?;
+        let id = LeaseId::new(request.into_inner().id)
+            .map_err(|_| Status::invalid_argument("no lease"))?;
         if !engine.0.shared.has_clock() {
             return Ok(answer(not_leader(&engine)));
         }
         let left = engine.lease_remaining(id);
         Ok(answer(Answer::Lease(proto::LeaseAnswer {
             found: left.is_some(),
-            milliseconds: left.map_or(0, |left| i64::try_from(left.as_millis()).unwrap_or(i64::MAX)),
+            milliseconds: left.map_or(0, |left| {
+                i64::try_from(left.as_millis()).unwrap_or(i64::MAX)
+            }),
         })))
     }
 
@@ -285,7 +331,8 @@ impl proto::peer_server::Peer for PeerService {
         let engine = self.check_call(&request)?;
         let is_joining = id_from(request.metadata(), FROM) == Some(NO_MEMBER);
         let change = request.into_inner().change;
-        let change: Change = change.ok_or_else(|| Status::invalid_argument("no change of members"))?;
+        let change: Change =
+            change.ok_or_else(|| Status::invalid_argument("no change of members"))?;
         if !engine.leads() {
             return Ok(answer(not_leader(&engine)));
         }
@@ -293,13 +340,17 @@ impl proto::peer_server::Peer for PeerService {
             && let Change::Remove(id) = change
             && !engine.is_silent(id).await
         {
-            return Ok(answer(Answer::Refusal(proto::Refusal { code: MemberError::Unhealthy.code() })));
+            return Ok(answer(Answer::Refusal(proto::Refusal {
+                code: MemberError::Unhealthy.code(),
+            })));
         }
-        Ok(answer(match engine.change_members_as_leader(change).await {
-            Ok(member) => Answer::MemberId(member),
-            Err(MemberError::NoLeader) => not_leader(&engine),
-            Err(error) => Answer::Refusal(proto::Refusal { code: error.code() }),
-        }))
+        Ok(answer(
+            match engine.change_members_as_leader(change).await {
+                Ok(member) => Answer::MemberId(member),
+                Err(MemberError::NoLeader) => not_leader(&engine),
+                Err(error) => Answer::Refusal(proto::Refusal { code: error.code() }),
+            },
+        ))
     }
 
     async fn checksum(
@@ -309,8 +360,16 @@ impl proto::peer_server::Peer for PeerService {
         let engine = self.check_call(&request)?;
         let sum = engine.checksum(request.into_inner().revision).await;
         let sum = sum.map_err(|error| Status::failed_precondition(error.to_string()))?;
-        let HashKv { hash, hash_revision, compact_revision } = sum;
-        Ok(Response::new(proto::ChecksumResponse { hash, hash_revision, compact_revision }))
+        let HashKv {
+            hash,
+            hash_revision,
+            compact_revision,
+        } = sum;
+        Ok(Response::new(proto::ChecksumResponse {
+            hash,
+            hash_revision,
+            compact_revision,
+        }))
     }
 
     async fn members(
@@ -341,7 +400,8 @@ impl ReceivedFile {
         mut chunks: Streaming<proto::SnapshotChunk>,
         length: u64,
     ) -> Result<Arc<dyn DiskFile>, Status> {
-        let failed = |error: io::Error| Status::unavailable(format!("{}: {error}", self.path.display()));
+        let failed =
+            |error: io::Error| Status::unavailable(format!("{}: {error}", self.path.display()));
         let (platform, path) = (&self.platform, self.path.clone());
         let disk = Arc::clone(&platform.disk);
         let create = move || {
@@ -356,22 +416,33 @@ impl ReceivedFile {
         while let Some(chunk) = chunks.message().await? {
             let (out, at) = (Arc::clone(&file), received);
             received += chunk.bytes.len() as u64;
-            let written = platform.blocking(move || out.write_all_at(&chunk.bytes, at)).await;
+            let written = platform
+                .blocking(move || out.write_all_at(&chunk.bytes, at))
+                .await;
             written.flatten().map_err(failed)?;
         }
         if received != length {
-            return Err(Status::aborted(format!("the snapshot has {received} of {length} bytes")));
+            return Err(Status::aborted(format!(
+                "the snapshot has {received} of {length} bytes"
+            )));
         }
         // A snapshot has to be durable before it gets its final name.
         let out = Arc::clone(&file);
-        platform.blocking(move || out.sync_all()).await.flatten().map_err(failed)?;
+        platform
+            .blocking(move || out.sync_all())
+            .await
+            .flatten()
+            .map_err(failed)?;
         Ok(file)
     }
 
     /// Reads the snapshot, and checks it.
     async fn read(&self, file: Arc<dyn DiskFile>) -> Result<State, Status> {
         let path = self.path.clone();
-        let loaded = self.platform.blocking(move || snapshot::read(&path, &*file)).await;
+        let loaded = self
+            .platform
+            .blocking(move || snapshot::read(&path, &*file))
+            .await;
         match loaded.map_err(|error| Status::unavailable(error.to_string()))? {
             Ok(loaded) => Ok(loaded.state),
             Err(SnapshotError::Damaged { offset, source, .. }) => {

@@ -22,17 +22,37 @@ use crate::tls_settings::{AllowedNames, ClientCertificates, PeerTls};
 /// # Errors
 /// [`TlsError`] if a certificate or key cannot be read or used.
 pub(super) fn client_config(tls: &PeerTls) -> Result<ClientConfig, TlsError> {
-    let PeerTls { server, certificate, key, ca, .. } = tls;
+    let PeerTls {
+        server,
+        certificate,
+        key,
+        ca,
+        ..
+    } = tls;
     let provider = provider(&server.cipher_suites);
-    let ca = ca.as_deref().map(|ca| verifier(ca, &provider)).transpose()?;
+    let ca = ca
+        .as_deref()
+        .map(|ca| verifier(ca, &provider))
+        .transpose()?;
     let allowed = match &server.clients {
         ClientCertificates::Required { allowed, .. } => allowed.clone(),
         ClientCertificates::NotRequested => AllowedNames::Any,
     };
-    let verifier = PeerVerifier { ca, allowed, provider: Arc::clone(&provider) };
-    let private_key = PrivateKeyDer::from_pem_slice(&read(key)?)
-        .map_err(|_| TlsError::Content { path: key.clone(), wanted: "private key" })?;
-    let pair = |reason| TlsError::Pair { certificate: certificate.clone(), key: key.clone(), reason };
+    let verifier = PeerVerifier {
+        ca,
+        allowed,
+        provider: Arc::clone(&provider),
+    };
+    let private_key =
+        PrivateKeyDer::from_pem_slice(&read(key)?).map_err(|_| TlsError::Content {
+            path: key.clone(),
+            wanted: "private key",
+        })?;
+    let pair = |reason| TlsError::Pair {
+        certificate: certificate.clone(),
+        key: key.clone(),
+        reason,
+    };
     let mut config = ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&server.versions.supported())
         .map_err(pair)?
@@ -63,7 +83,9 @@ impl ServerCertVerifier for PeerVerifier {
         status: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let Some(ca) = &self.ca else { return Ok(ServerCertVerified::assertion()) };
+        let Some(ca) = &self.ca else {
+            return Ok(ServerCertVerified::assertion());
+        };
         let verified = ca.verify_server_cert(leaf, intermediates, name, status, now)?;
         self.allowed.check(leaf).map(|()| verified)
     }
@@ -74,7 +96,12 @@ impl ServerCertVerifier for PeerVerifier {
         leaf: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls12_signature(message, leaf, signature, &self.provider.signature_verification_algorithms)
+        verify_tls12_signature(
+            message,
+            leaf,
+            signature,
+            &self.provider.signature_verification_algorithms,
+        )
     }
 
     fn verify_tls13_signature(
@@ -83,33 +110,52 @@ impl ServerCertVerifier for PeerVerifier {
         leaf: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls13_signature(message, leaf, signature, &self.provider.signature_verification_algorithms)
+        verify_tls13_signature(
+            message,
+            leaf,
+            signature,
+            &self.provider.signature_verification_algorithms,
+        )
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.provider.signature_verification_algorithms.supported_schemes()
+        self.provider
+            .signature_verification_algorithms
+            .supported_schemes()
     }
 }
 
-fn verifier(ca: &Path, provider: &Arc<CryptoProvider>) -> Result<Arc<WebPkiServerVerifier>, TlsError> {
-    let untrusted =
-        |reason: &dyn std::fmt::Display| TlsError::Ca { path: ca.to_owned(), reason: reason.to_string() };
+fn verifier(
+    ca: &Path,
+    provider: &Arc<CryptoProvider>,
+) -> Result<Arc<WebPkiServerVerifier>, TlsError> {
+    let untrusted = |reason: &dyn std::fmt::Display| TlsError::Ca {
+        path: ca.to_owned(),
+        reason: reason.to_string(),
+    };
     let mut roots = RootCertStore::empty();
     for root in certificates(ca)? {
         roots.add(root).map_err(|error| untrusted(&error))?;
     }
-    let builder = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), Arc::clone(provider));
+    let builder =
+        WebPkiServerVerifier::builder_with_provider(Arc::new(roots), Arc::clone(provider));
     builder.build().map_err(|error| untrusted(&error))
 }
 
 fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
-    fs::read(path).map_err(|source| TlsError::Read { path: path.to_owned(), source })
+    fs::read(path).map_err(|source| TlsError::Read {
+        path: path.to_owned(),
+        source,
+    })
 }
 
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&read(path)?).collect();
     match found {
         Ok(found) if !found.is_empty() => Ok(found),
-        _ => Err(TlsError::Content { path: path.to_owned(), wanted: "certificate" }),
+        _ => Err(TlsError::Content {
+            path: path.to_owned(),
+            wanted: "certificate",
+        }),
     }
 }

@@ -30,16 +30,25 @@ impl Traffic {
     /// Counts a call that failed.
     pub(in crate::engine) fn record_error(&self, error: String) {
         self.sent_failures.add(1);
-        *self.last_error.lock().unwrap_or_else(PoisonError::into_inner) = error;
+        *self
+            .last_error
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner) = error;
     }
 
     pub(in crate::engine) fn record_success(&self) {
-        self.last_error.lock().unwrap_or_else(PoisonError::into_inner).clear();
+        self.last_error
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clear();
     }
 
     /// Why the last call to the member failed. Empty if it succeeded.
     pub(in crate::engine) fn last_error(&self) -> String {
-        self.last_error.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.last_error
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
     }
 }
 
@@ -58,7 +67,10 @@ impl ByteCounter {
     }
 
     /// Counts the bytes of a write, and returns its result.
-    pub(super) fn count_written(&self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
+    pub(super) fn count_written(
+        &self,
+        written: Poll<io::Result<usize>>,
+    ) -> Poll<io::Result<usize>> {
         if let (Poll::Ready(Ok(bytes)), Some(traffic)) = (&written, self.0.get()) {
             traffic.sent_bytes.add(*bytes as u64);
         }
@@ -81,15 +93,25 @@ pub(in crate::engine) struct RoundTripTimer {
 
 impl RoundTripTimer {
     pub(in crate::engine) fn new(traffic: Arc<Traffic>) -> Self {
-        Self { traffic, sent: Arc::default() }
+        Self {
+            traffic,
+            sent: Arc::default(),
+        }
     }
 
     pub(in crate::engine) fn request_sent(&self) {
-        self.sent.lock().unwrap_or_else(PoisonError::into_inner).push_back(Instant::now());
+        self.sent
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .push_back(Instant::now());
     }
 
     pub(in crate::engine) fn response_received(&self) {
-        let sent = self.sent.lock().unwrap_or_else(PoisonError::into_inner).pop_front();
+        let sent = self
+            .sent
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .pop_front();
         if let Some(sent) = sent {
             self.traffic.round_trips.observe(sent.elapsed());
         }

@@ -85,10 +85,18 @@ mod tests {
         let (sender, receiver) = oneshot::channel();
         in_flight.push(receiver);
         let mut next = Box::pin(in_flight.next());
-        assert!(next.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
+        assert!(
+            next.as_mut()
+                .poll(&mut Context::from_waker(&waker))
+                .is_pending()
+        );
         assert_eq!(woken.0.load(Ordering::SeqCst), 0);
         sender.send(()).unwrap();
         assert_eq!(woken.0.load(Ordering::SeqCst), 1);
-        assert!(next.as_mut().poll(&mut Context::from_waker(&noop_waker())).is_ready());
+        assert!(
+            next.as_mut()
+                .poll(&mut Context::from_waker(&noop_waker()))
+                .is_ready()
+        );
     }
 }

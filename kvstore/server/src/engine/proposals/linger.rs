@@ -35,7 +35,11 @@ impl ExpectedRequests {
 
     /// The number of requests with which a batch leaves at once.
     pub(super) fn batch_size(&self) -> usize {
-        if self.0 <= FEW { 1 } else { self.0 - self.0 / 8 }
+        if self.0 <= FEW {
+            1
+        } else {
+            self.0 - self.0 / 8
+        }
     }
 }
 
@@ -49,7 +53,10 @@ pub(super) struct Linger {
 
 impl Default for Linger {
     fn default() -> Self {
-        Self { wanted: AtomicUsize::new(usize::MAX), reached: Notify::new() }
+        Self {
+            wanted: AtomicUsize::new(usize::MAX),
+            reached: Notify::new(),
+        }
     }
 }
 

@@ -27,30 +27,46 @@ pub(super) fn log_of<'a>(watchers: impl Iterator<Item = &'a WatchHistory>) -> Re
     for (number, seen) in watchers.enumerate() {
         let mut newest = 1;
         let mut gaps = seen.gaps.iter();
-        for events in seen.events.chunk_by(|(_, one), (_, other)| one.revision() == other.revision()) {
+        for events in seen
+            .events
+            .chunk_by(|(_, one), (_, other)| one.revision() == other.revision())
+        {
             let revision = events[0].1.revision();
             while revision > newest + 1 {
                 match gaps.next() {
                     Some((after, upto)) if *after <= newest => newest = newest.max(*upto),
                     _ => {
-                        return Err(format!("watcher {number} got revision {revision} right after {newest}"));
+                        return Err(format!(
+                            "watcher {number} got revision {revision} right after {newest}"
+                        ));
                     }
                 }
             }
             if revision != newest + 1 {
-                return Err(format!("watcher {number} got revision {revision} after {newest}"));
+                return Err(format!(
+                    "watcher {number} got revision {revision} after {newest}"
+                ));
             }
             newest = revision;
             let mut events: Vec<Event> = events.iter().map(|(_, event)| event.clone()).collect();
             events.sort_by(|one, other| one.key().cmp(other.key()));
             let known = log.entry(revision).or_insert_with(|| events.clone());
             if *known != events {
-                return Err(format!("watcher {number} got {events:?}, and another one {known:?}"));
+                return Err(format!(
+                    "watcher {number} got {events:?}, and another one {known:?}"
+                ));
             }
         }
     }
-    let complete = log.keys().copied().eq(2..2 + i64::try_from(log.len()).unwrap());
-    if complete { Ok(log) } else { Err("no watcher got some of the revisions".to_owned()) }
+    let complete = log
+        .keys()
+        .copied()
+        .eq(2..2 + i64::try_from(log.len()).unwrap());
+    if complete {
+        Ok(log)
+    } else {
+        Err("no watcher got some of the revisions".to_owned())
+    }
 }
 
 /// The changes of each key, by revision.
@@ -59,17 +75,24 @@ struct Keys(BTreeMap<String, BTreeMap<i64, Event>>);
 impl Keys {
     fn of(log: &Log) -> Self {
         let mut keys: BTreeMap<String, BTreeMap<i64, Event>> = BTreeMap::new();
-        for (revision, event) in
-            log.iter().flat_map(|(revision, events)| events.iter().map(move |event| (revision, event)))
+        for (revision, event) in log
+            .iter()
+            .flat_map(|(revision, events)| events.iter().map(move |event| (revision, event)))
         {
-            keys.entry(text(event.key())).or_default().insert(*revision, event.clone());
+            keys.entry(text(event.key()))
+                .or_default()
+                .insert(*revision, event.clone());
         }
         Self(keys)
     }
 
     /// The value of a key at a revision.
     fn at(&self, key: &str, revision: i64) -> Option<&KeyValue> {
-        self.0.get(key)?.range(..=revision).next_back().and_then(|(_, event)| event.put())
+        self.0
+            .get(key)?
+            .range(..=revision)
+            .next_back()
+            .and_then(|(_, event)| event.put())
     }
 }
 
@@ -103,7 +126,9 @@ pub(super) fn check(history: &History, log: &Log) -> Result<(), String> {
 /// sent.
 fn check_times(operations: &[Operation]) -> Result<(), String> {
     for operation in operations {
-        let Some((_, revision, answer)) = &operation.answer else { continue };
+        let Some((_, revision, answer)) = &operation.answer else {
+            continue;
+        };
         let before = newest_answer_before(operations, operation.sent_at);
         if *revision < before || *answer == Answer::Changed && *revision == before {
             return Err(format!(
@@ -116,18 +141,29 @@ fn check_times(operations: &[Operation]) -> Result<(), String> {
 
 /// The newest revision in an answer before a moment.
 fn newest_answer_before(operations: &[Operation], moment: u64) -> i64 {
-    let answer = operations.iter().filter_map(|operation| operation.answer.as_ref());
-    answer.filter(|(at, ..)| *at < moment).map(|(_, revision, _)| *revision).max().unwrap_or(0)
+    let answer = operations
+        .iter()
+        .filter_map(|operation| operation.answer.as_ref());
+    answer
+        .filter(|(at, ..)| *at < moment)
+        .map(|(_, revision, _)| *revision)
+        .max()
+        .unwrap_or(0)
 }
 
 fn check_answer(operation: &Operation, keys: &Keys) -> Result<(), String> {
-    let Some((_, revision, answer)) = &operation.answer else { return Ok(()) };
-    let held = |key: &str, at: i64| keys.at(key, at).map(|kv| (text(kv.value()), kv.mod_revision()));
+    let Some((_, revision, answer)) = &operation.answer else {
+        return Ok(());
+    };
+    let held = |key: &str, at: i64| {
+        keys.at(key, at)
+            .map(|kv| (text(kv.value()), kv.mod_revision()))
+    };
     let is_right = match (&operation.request, answer) {
         (Request::Get { key }, Answer::Holds(found)) => *found == held(key, *revision),
-        (Request::Put { keys, value }, Answer::Changed) => {
-            keys.iter().all(|key| held(key, *revision) == Some((value.clone(), *revision)))
-        }
+        (Request::Put { keys, value }, Answer::Changed) => keys
+            .iter()
+            .all(|key| held(key, *revision) == Some((value.clone(), *revision))),
         (Request::Swap { key, last, value }, Answer::Changed) => {
             held(key, *revision) == Some((value.clone(), *revision))
                 && held(key, *revision - 1).map_or(0, |held| held.1) == *last
@@ -141,23 +177,34 @@ fn check_answer(operation: &Operation, keys: &Keys) -> Result<(), String> {
         (Request::Delete { key }, Answer::Unchanged) => held(key, *revision).is_none(),
         _ => false,
     };
-    if is_right { Ok(()) } else { Err(format!("the answer contradicts the events: {operation:?}")) }
+    if is_right {
+        Ok(())
+    } else {
+        Err(format!("the answer contradicts the events: {operation:?}"))
+    }
 }
 
 /// Each event belongs to one request, or to the end of a lease.
 fn check_events(operations: &[Operation], log: &Log, keys: &Keys) -> Result<(), String> {
-    let mut unclaimed: BTreeSet<(i64, String)> =
-        log.values().flatten().map(|event| (event.revision(), text(event.key()))).collect();
+    let mut unclaimed: BTreeSet<(i64, String)> = log
+        .values()
+        .flatten()
+        .map(|event| (event.revision(), text(event.key())))
+        .collect();
     let written = |request: &Request| match request {
         Request::Get { .. } => Vec::new(),
         Request::Put { keys, .. } => keys.clone(),
         Request::Swap { key, .. } | Request::Delete { key } => vec![key.clone()],
     };
     for operation in operations {
-        let Some((_, revision, Answer::Changed)) = &operation.answer else { continue };
+        let Some((_, revision, Answer::Changed)) = &operation.answer else {
+            continue;
+        };
         for key in written(&operation.request) {
             if !unclaimed.remove(&(*revision, key)) {
-                return Err(format!("another request made the same change: {operation:?}"));
+                return Err(format!(
+                    "another request made the same change: {operation:?}"
+                ));
             }
         }
     }
@@ -168,35 +215,55 @@ fn check_events(operations: &[Operation], log: &Log, keys: &Keys) -> Result<(), 
             by_value.entry(value).or_default().insert(*revision);
         }
     }
-    for operation in operations.iter().filter(|operation| operation.answer.is_none()) {
-        let (Request::Put { value, .. } | Request::Swap { value, .. }) = &operation.request else { continue };
-        let Some(revisions) = by_value.get(value) else { continue };
+    for operation in operations
+        .iter()
+        .filter(|operation| operation.answer.is_none())
+    {
+        let (Request::Put { value, .. } | Request::Swap { value, .. }) = &operation.request else {
+            continue;
+        };
+        let Some(revisions) = by_value.get(value) else {
+            continue;
+        };
         let [revision] = revisions.iter().copied().collect::<Vec<_>>()[..] else {
-            return Err(format!("the request was applied more than once, at {revisions:?}: {operation:?}"));
+            return Err(format!(
+                "the request was applied more than once, at {revisions:?}: {operation:?}"
+            ));
         };
         if revision <= newest_answer_before(operations, operation.sent_at) {
-            return Err(format!("the request was applied at {revision}, before it was sent: {operation:?}"));
+            return Err(format!(
+                "the request was applied at {revision}, before it was sent: {operation:?}"
+            ));
         }
         for key in written(&operation.request) {
             if !unclaimed.remove(&(revision, key)) {
-                return Err(format!("the request was applied only in part: {operation:?}"));
+                return Err(format!(
+                    "the request was applied only in part: {operation:?}"
+                ));
             }
         }
     }
     let mut deletes: Vec<&Operation> = operations
         .iter()
-        .filter(|operation| operation.answer.is_none() && matches!(operation.request, Request::Delete { .. }))
+        .filter(|operation| {
+            operation.answer.is_none() && matches!(operation.request, Request::Delete { .. })
+        })
         .collect();
     for (revision, key) in unclaimed {
         let event = &keys.0[&key][&revision];
         if event.put().is_some() {
             return Err(format!("no client requested this put: {event:?}"));
         }
-        if keys.at(&key, revision - 1).is_some_and(|kv| kv.lease().is_some()) {
+        if keys
+            .at(&key, revision - 1)
+            .is_some_and(|kv| kv.lease().is_some())
+        {
             continue;
         }
         let request = Request::Delete { key };
-        let place = deletes.iter().position(|operation| operation.request == request);
+        let place = deletes
+            .iter()
+            .position(|operation| operation.request == request);
         let place = place.ok_or_else(|| format!("no client requested this deletion: {event:?}"))?;
         deletes.remove(place);
     }
@@ -211,7 +278,11 @@ fn check_lease(lease: &LeaseHistory, history: &History) -> Result<(), String> {
         seen.events.iter().find(gone).map(|(at, _)| *at)
     });
     for end in ends.chain(lease.denied) {
-        if let Some(confirmed) = lease.confirmed.iter().find(|confirmed| end < **confirmed + TTL) {
+        if let Some(confirmed) = lease
+            .confirmed
+            .iter()
+            .find(|confirmed| end < **confirmed + TTL)
+        {
             let after = end.saturating_duration_since(*confirmed);
             return Err(format!(
                 "{} had a time to live of {TTL:?}, but ended {after:?} after it was renewed",

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use landbridge_kvstore_store::{
-    Compare, CompareOperator, CompareTarget, DeleteRequest, Event, KeyRange, LeaseId, Op, PutRequest,
-    RangeRequest, Store, TxnRequest, WatchFilter, WatchStep, Watcher,
+    Compare, CompareOperator, CompareTarget, DeleteRequest, Event, KeyRange, LeaseId, Op,
+    PutRequest, RangeRequest, Store, TxnRequest, WatchFilter, WatchStep, Watcher,
 };
 use tokio::time::{Instant, sleep, timeout};
 
@@ -100,7 +100,11 @@ impl History {
     }
 
     pub(super) fn answers(&self) -> usize {
-        self.operations.borrow().iter().filter(|operation| operation.answer.is_some()).count()
+        self.operations
+            .borrow()
+            .iter()
+            .filter(|operation| operation.answer.is_some())
+            .count()
     }
 }
 
@@ -109,8 +113,16 @@ fn single(key: &str) -> KeyRange {
 }
 
 fn put(key: &str, value: &str, lease: Option<LeaseId>) -> PutRequest {
-    let (key, value) = (Bytes::copy_from_slice(key.as_bytes()), Bytes::copy_from_slice(value.as_bytes()));
-    PutRequest { key, value, lease, ..PutRequest::default() }
+    let (key, value) = (
+        Bytes::copy_from_slice(key.as_bytes()),
+        Bytes::copy_from_slice(value.as_bytes()),
+    );
+    PutRequest {
+        key,
+        value,
+        lease,
+        ..PutRequest::default()
+    }
 }
 
 fn text(bytes: &[u8]) -> String {
@@ -124,7 +136,10 @@ async fn ask(engine: &Engine, request: &Request, lease: Option<LeaseId>) -> Opti
             engine.read_barrier().await.ok()?;
             let look = |store: &Store| {
                 let found = store.range(&RangeRequest::new(single(key))).ok()?;
-                let held = found.kvs.first().map(|kv| (text(kv.value()), kv.mod_revision()));
+                let held = found
+                    .kvs
+                    .first()
+                    .map(|kv| (text(kv.value()), kv.mod_revision()));
                 Some((store.revision(), Answer::Holds(held)))
             };
             return engine.read(look);
@@ -132,8 +147,15 @@ async fn ask(engine: &Engine, request: &Request, lease: Option<LeaseId>) -> Opti
         Request::Put { keys, value } => match keys.as_slice() {
             [key] => Command::Put(put(key, value, lease)),
             keys => {
-                let success = keys.iter().map(|key| Op::Put(put(key, value, None))).collect();
-                Command::Txn(TxnRequest { compare: Vec::new(), success, failure: Vec::new() })
+                let success = keys
+                    .iter()
+                    .map(|key| Op::Put(put(key, value, None)))
+                    .collect();
+                Command::Txn(TxnRequest {
+                    compare: Vec::new(),
+                    success,
+                    failure: Vec::new(),
+                })
             }
         },
         Request::Swap { key, last, value } => {
@@ -143,9 +165,16 @@ async fn ask(engine: &Engine, request: &Request, lease: Option<LeaseId>) -> Opti
                 target: CompareTarget::ModRevision(*last),
             };
             let success = vec![Op::Put(put(key, value, None))];
-            Command::Txn(TxnRequest { compare: vec![compare], success, failure: Vec::new() })
+            Command::Txn(TxnRequest {
+                compare: vec![compare],
+                success,
+                failure: Vec::new(),
+            })
         }
-        Request::Delete { key } => Command::DeleteRange(DeleteRequest { range: single(key), prev_kv: false }),
+        Request::Delete { key } => Command::DeleteRange(DeleteRequest {
+            range: single(key),
+            prev_kv: false,
+        }),
     };
     let applied = engine.propose(command).await.ok()?;
     let answer = match applied.outcome.ok()? {
@@ -175,15 +204,30 @@ pub(super) async fn client(seed: u64, client: usize, running: Running, history: 
         let value = format!("{client}.{count}");
         let request = match rng.u8(..20) {
             0..7 => Request::Get { key },
-            7..12 => Request::Put { keys: vec![key], value },
-            12..14 => Request::Put { keys: vec!["key/0".to_owned(), "key/1".to_owned()], value },
+            7..12 => Request::Put {
+                keys: vec![key],
+                value,
+            },
+            12..14 => Request::Put {
+                keys: vec!["key/0".to_owned(), "key/1".to_owned()],
+                value,
+            },
             14..18 => Request::Swap { key, last, value },
             _ => Request::Delete { key },
         };
-        let lease = if rng.u8(..4) == 0 { live_lease(&history) } else { None };
-        let Some((member, engine)) = pick(&running, &mut rng) else { continue };
+        let lease = if rng.u8(..4) == 0 {
+            live_lease(&history)
+        } else {
+            None
+        };
+        let Some((member, engine)) = pick(&running, &mut rng) else {
+            continue;
+        };
         let sent_at = history.moment();
-        let answer = timeout(REQUEST_TIMEOUT, ask(&engine, &request, lease)).await.ok().flatten();
+        let answer = timeout(REQUEST_TIMEOUT, ask(&engine, &request, lease))
+            .await
+            .ok()
+            .flatten();
         drop(engine);
         let answer = answer.map(|(revision, answer)| (history.moment(), revision, answer));
         last = match &answer {
@@ -192,7 +236,13 @@ pub(super) async fn client(seed: u64, client: usize, running: Running, history: 
             _ => 0,
         };
         if answer.is_some() || !matches!(request, Request::Get { .. }) {
-            history.operations.borrow_mut().push(Operation { client, member, request, sent_at, answer });
+            history.operations.borrow_mut().push(Operation {
+                client,
+                member,
+                request,
+                sent_at,
+                answer,
+            });
         }
     }
 }
@@ -215,21 +265,34 @@ pub(super) async fn keeper(seed: u64, running: Running, history: Rc<History>) {
             if history.is_over.get() {
                 return;
             }
-            let Some((_, engine)) = pick(&running, &mut rng) else { continue };
+            let Some((_, engine)) = pick(&running, &mut rng) else {
+                continue;
+            };
             let sent = Instant::now();
             let ttl_seconds = i64::try_from(TTL.as_secs()).unwrap();
-            let grant =
-                timeout(REQUEST_TIMEOUT, engine.propose(Command::LeaseGrant { id, ttl_seconds })).await;
+            let grant = timeout(
+                REQUEST_TIMEOUT,
+                engine.propose(Command::LeaseGrant { id, ttl_seconds }),
+            )
+            .await;
             match grant {
                 Ok(Ok(applied)) if applied.outcome.is_ok() => break sent,
                 // The lease may have been granted, so nothing is known about its end.
                 _ => break sent - TTL,
             }
         };
-        let Some((member, engine)) = pick(&running, &mut rng) else { continue };
-        let request = Request::Put { keys: vec![key.clone()], value: key.clone() };
+        let Some((member, engine)) = pick(&running, &mut rng) else {
+            continue;
+        };
+        let request = Request::Put {
+            keys: vec![key.clone()],
+            value: key.clone(),
+        };
         let sent_at = history.moment();
-        let answer = timeout(REQUEST_TIMEOUT, ask(&engine, &request, Some(id))).await.ok().flatten();
+        let answer = timeout(REQUEST_TIMEOUT, ask(&engine, &request, Some(id)))
+            .await
+            .ok()
+            .flatten();
         let answer = answer.map(|(revision, answer)| (history.moment(), revision, answer));
         let is_put = answer.is_some();
         history.operations.borrow_mut().push(Operation {
@@ -243,14 +306,20 @@ pub(super) async fn keeper(seed: u64, running: Running, history: Rc<History>) {
             continue;
         }
         let place = history.leases.borrow().len();
-        history.leases.borrow_mut().push(LeaseHistory { key, confirmed: vec![granted], denied: None });
+        history.leases.borrow_mut().push(LeaseHistory {
+            key,
+            confirmed: vec![granted],
+            denied: None,
+        });
         // Some leases are renewed for long, others only briefly.
         for _ in 0..rng.u8(1..20) {
             sleep(RENEW_EVERY).await;
             if history.is_over.get() {
                 return;
             }
-            let Some((_, engine)) = pick(&running, &mut rng) else { continue };
+            let Some((_, engine)) = pick(&running, &mut rng) else {
+                continue;
+            };
             let sent = Instant::now();
             match timeout(REQUEST_TIMEOUT, engine.renew_lease(id)).await {
                 Ok(Ok(Some(_))) => history.leases.borrow_mut()[place].confirmed.push(sent),
@@ -275,7 +344,8 @@ pub(super) async fn watch(member: usize, running: Running, history: Rc<History>)
         let mut revisions = watched.revisions();
         let next = history.watches[member].borrow().newest.max(1) + 1;
         let all = KeyRange::From(Bytes::from_static(b"\0"));
-        let mut watcher = watched.read(|store| Watcher::new(store, all, next, WatchFilter::default(), false));
+        let mut watcher =
+            watched.read(|store| Watcher::new(store, all, next, WatchFilter::default(), false));
         while !watched.0.stop.is_cancelled() {
             revisions.borrow_and_update();
             loop {
@@ -284,7 +354,8 @@ pub(super) async fn watch(member: usize, running: Running, history: Rc<History>)
                 match step {
                     WatchStep::Events(batch) => {
                         let now = Instant::now();
-                        seen.events.extend(batch.events.into_iter().map(|(event, _)| (now, event)));
+                        seen.events
+                            .extend(batch.events.into_iter().map(|(event, _)| (now, event)));
                         seen.newest = batch.revision;
                     }
                     WatchStep::Compacted(revision) => {
@@ -310,11 +381,21 @@ pub(super) async fn compactor(seed: u64, running: Running, history: Rc<History>)
         if history.is_over.get() {
             return;
         }
-        let newest = history.watches.iter().map(|seen| seen.borrow().newest).max().unwrap_or(0);
-        let Some((_, engine)) = pick(&running, &mut rng) else { continue };
+        let newest = history
+            .watches
+            .iter()
+            .map(|seen| seen.borrow().newest)
+            .max()
+            .unwrap_or(0);
+        let Some((_, engine)) = pick(&running, &mut rng) else {
+            continue;
+        };
         if newest > KEPT_REVISIONS {
-            let compact = engine.propose(Command::Compact { revision: newest - KEPT_REVISIONS });
-            if matches!(timeout(REQUEST_TIMEOUT, compact).await, Ok(Ok(applied)) if applied.outcome.is_ok()) {
+            let compact = engine.propose(Command::Compact {
+                revision: newest - KEPT_REVISIONS,
+            });
+            if matches!(timeout(REQUEST_TIMEOUT, compact).await, Ok(Ok(applied)) if applied.outcome.is_ok())
+            {
                 history.compactions.set(history.compactions.get() + 1);
             }
         }

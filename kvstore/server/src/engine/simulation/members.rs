@@ -30,7 +30,11 @@ impl Clock for JumpingClock {
         let now = Instant::now().into_std() + Duration::from_hours(24);
         let ahead = self.ahead_seconds.load(Ordering::Relaxed);
         let by = Duration::from_secs(ahead.unsigned_abs());
-        if ahead < 0 { now.checked_sub(by).unwrap() } else { now + by }
+        if ahead < 0 {
+            now.checked_sub(by).unwrap()
+        } else {
+            now + by
+        }
     }
 }
 
@@ -88,7 +92,10 @@ impl Members {
                     tls: None,
                 },
                 client_urls: vec![format!("http://{}:2379", name(number))],
-                wal: WalOptions { segment_bytes: 8 << 10, spares: 1 },
+                wal: WalOptions {
+                    segment_bytes: 8 << 10,
+                    spares: 1,
+                },
                 // Few, so that a member that was down for a while gets a snapshot.
                 snapshot_entries: 40,
                 heartbeat: Duration::from_millis(200),
@@ -100,7 +107,14 @@ impl Members {
             host: Host::new(net.clone(), name(number), rng.u64(..)),
         };
         let all = (0..MEMBERS).map(member).collect();
-        let mut this = Self { net, rng, all, removed: None, without_disk: None, running: Arc::default() };
+        let mut this = Self {
+            net,
+            rng,
+            all,
+            removed: None,
+            without_disk: None,
+            running: Arc::default(),
+        };
         this.start_missing().await?;
         Ok(this)
     }
@@ -121,11 +135,13 @@ impl Members {
         let missing: Vec<usize> = (0..MEMBERS)
             .filter(|number| self.engine(*number).is_none() && self.without_disk != Some(*number))
             .collect();
-        let started = futures_util::future::join_all(missing.iter().map(|number| self.open(*number))).await;
+        let started =
+            futures_util::future::join_all(missing.iter().map(|number| self.open(*number))).await;
         for (number, engine) in missing.into_iter().zip(started) {
             let engine = engine.map_err(|error| {
-                let known: Vec<_> =
-                    (0..MEMBERS).filter_map(|other| Some(self.engine(other)?.members())).collect();
+                let known: Vec<_> = (0..MEMBERS)
+                    .filter_map(|other| Some(self.engine(other)?.members()))
+                    .collect();
                 format!("member {number} does not start: {error:?}: {self}, {known:?}")
             })?;
             self.running.lock().unwrap()[number] = Some(engine);
@@ -151,7 +167,8 @@ impl Members {
         match target {
             Target::Member(number) => number,
             Target::Leader => {
-                let leads = |number: &usize| self.engine(*number).is_some_and(|engine| engine.leads());
+                let leads =
+                    |number: &usize| self.engine(*number).is_some_and(|engine| engine.leads());
                 (0..MEMBERS)
                     .filter(leads)
                     .max_by_key(|number| self.engine(*number).map(|engine| engine.term()))
@@ -162,7 +179,9 @@ impl Members {
 
     /// Kills a process, or cuts the power of its machine if there is a `loss`.
     fn crash(&mut self, number: usize, loss: Option<Loss>) {
-        let Some(engine) = self.running.lock().unwrap()[number].take() else { return };
+        let Some(engine) = self.running.lock().unwrap()[number].take() else {
+            return;
+        };
         let member = &mut self.all[number];
         let left = match loss {
             Some(loss) => member.disk.after_crash(loss),
@@ -176,7 +195,11 @@ impl Members {
     }
 
     fn random_loss(&mut self) -> Loss {
-        if self.rng.bool() { Loss::Whole } else { Loss::Part(self.rng.u64(..)) }
+        if self.rng.bool() {
+            Loss::Whole
+        } else {
+            Loss::Part(self.rng.u64(..))
+        }
     }
 
     pub(super) async fn inject(&mut self, fault: Fault) -> Result<(), String> {
@@ -200,7 +223,11 @@ impl Members {
                     self.net.remove(&name(number), false);
                 }
             }
-            Fault::LoseDisk { number, state, with_outage } => {
+            Fault::LoseDisk {
+                number,
+                state,
+                with_outage,
+            } => {
                 return self.lose_disk(number, state, with_outage).await;
             }
             Fault::CutOff(target) | Fault::Mute(target) | Fault::Deaf(target) => {
@@ -219,8 +246,12 @@ impl Members {
                 self.net.block(&one, &other);
                 self.net.block(&other, &one);
             }
-            Fault::SlowDisk(target, max) => self.all[self.resolve(target)].host.set_disk_latency(max),
-            Fault::HangingDisk(target) => self.all[self.resolve(target)].host.set_disk_hanging(true),
+            Fault::SlowDisk(target, max) => {
+                self.all[self.resolve(target)].host.set_disk_latency(max)
+            }
+            Fault::HangingDisk(target) => {
+                self.all[self.resolve(target)].host.set_disk_hanging(true)
+            }
             Fault::FullDisk(target) => self.all[self.resolve(target)].disk.set_capacity(Some(0)),
             Fault::ClockJump(target, seconds) => {
                 let clock = &self.all[self.resolve(target)].clock;
@@ -273,8 +304,15 @@ impl Members {
     async fn all_published(&self) -> Result<(), String> {
         let deadline = Instant::now() + CHANGES_WITHIN;
         let has_all = |number: usize| {
-            let members = self.engine(number).map(|engine| engine.members()).unwrap_or_default();
-            members.iter().filter(|member| !member.client_urls.is_empty()).count() == MEMBERS
+            let members = self
+                .engine(number)
+                .map(|engine| engine.members())
+                .unwrap_or_default();
+            members
+                .iter()
+                .filter(|member| !member.client_urls.is_empty())
+                .count()
+                == MEMBERS
         };
         while !(0..MEMBERS).all(has_all) {
             if Instant::now() > deadline {
@@ -287,14 +325,20 @@ impl Members {
 
     /// Removes a member with its machine and disk.
     async fn remove(&mut self, number: usize) -> Result<(), String> {
-        let by = self.engine((number + 1) % MEMBERS).ok_or("the next member is down")?;
+        let by = self
+            .engine((number + 1) % MEMBERS)
+            .ok_or("the next member is down")?;
         let urls = &self.all[number].options.peers.advertise;
         let members = by.members();
-        let Some(member) = members.iter().find(|member| member.peer_urls == *urls) else { return Ok(()) };
+        let Some(member) = members.iter().find(|member| member.peer_urls == *urls) else {
+            return Ok(());
+        };
         let id = member.id;
         let deadline = Instant::now() + CHANGES_WITHIN;
         // The change may have been made although the answer was lost.
-        while by.remove_member(id).await.is_err() && by.members().iter().any(|member| member.id == id) {
+        while by.remove_member(id).await.is_err()
+            && by.members().iter().any(|member| member.id == id)
+        {
             if Instant::now() > deadline {
                 return Err(format!("member {number} cannot be removed: {self}"));
             }
@@ -314,11 +358,16 @@ impl Members {
 
     /// Adds a new member in the place of the removed one.
     async fn add(&mut self, number: usize, former: u64) -> Result<(), String> {
-        let by = self.engine((number + 1) % MEMBERS).ok_or("the next member is down")?;
+        let by = self
+            .engine((number + 1) % MEMBERS)
+            .ok_or("the next member is down")?;
         let urls = self.all[number].options.peers.advertise.clone();
         let deadline = Instant::now() + CHANGES_WITHIN;
         while by.add_member(urls.clone(), false).await.is_err()
-            && !by.members().iter().any(|member| member.peer_urls == urls && member.id != former)
+            && !by
+                .members()
+                .iter()
+                .any(|member| member.peer_urls == urls && member.id != former)
         {
             if Instant::now() > deadline {
                 return Err(format!("member {number} cannot be added: {self}"));
@@ -349,8 +398,12 @@ impl Members {
 
     /// The engines, if all members have applied the same entries.
     pub(super) fn converged(&self) -> Option<Vec<Engine>> {
-        let engines: Vec<Engine> = (0..MEMBERS).filter_map(|number| self.engine(number)).collect();
-        let mut applied = engines.iter().map(|engine| *engine.0.shared.applied.borrow());
+        let engines: Vec<Engine> = (0..MEMBERS)
+            .filter_map(|number| self.engine(number))
+            .collect();
+        let mut applied = engines
+            .iter()
+            .map(|engine| *engine.0.shared.applied.borrow());
         let first = applied.next()?;
         (engines.len() == MEMBERS && applied.all(|applied| applied == first)).then_some(engines)
     }

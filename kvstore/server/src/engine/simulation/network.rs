@@ -84,7 +84,9 @@ impl Stream {
 
     /// Moves the data that has arrived into `buffer`.
     fn take(&mut self, buffer: &mut ReadBuf<'_>) {
-        let Some((at, mut chunk)) = self.chunks.pop_front() else { return };
+        let Some((at, mut chunk)) = self.chunks.pop_front() else {
+            return;
+        };
         let len = chunk.len().min(buffer.remaining());
         buffer.put_slice(&chunk.split_to(len));
         if !chunk.is_empty() {
@@ -124,7 +126,11 @@ impl Net {
     /// Latency of a write: usually short, sometimes long.
     fn latency(&self) -> Duration {
         let mut state = lock(&self.0);
-        let max = if state.rng.u8(..100) == 0 { 40_000 } else { 1_500 };
+        let max = if state.rng.u8(..100) == 0 {
+            40_000
+        } else {
+            1_500
+        };
         state.min_latency + Duration::from_micros(state.rng.u64(100..max))
     }
 
@@ -173,15 +179,27 @@ impl Net {
         (from, to): (String, String),
         (back_from, back_to): (String, String),
     ) -> io::Result<Pipe> {
-        let listener = state.listeners.get(&to).filter(|listener| !listener.is_closed());
+        let listener = state
+            .listeners
+            .get(&to)
+            .filter(|listener| !listener.is_closed());
         let listener = listener.ok_or(io::ErrorKind::ConnectionRefused)?.clone();
         let stream = |from, to| {
             let (chunks, bytes, wakers) = (VecDeque::new(), 0, Vec::new());
-            Arc::new(Mutex::new(Stream { from, to, chunks, bytes, end: End::Open, wakers }))
+            Arc::new(Mutex::new(Stream {
+                from,
+                to,
+                chunks,
+                bytes,
+                end: End::Open,
+                wakers,
+            }))
         };
         let (there, back) = (stream(from, to), stream(back_from, back_to));
         state.streams.retain(|stream| stream.strong_count() > 0);
-        state.streams.extend([Arc::downgrade(&there), Arc::downgrade(&back)]);
+        state
+            .streams
+            .extend([Arc::downgrade(&there), Arc::downgrade(&back)]);
         let pipe = |read: &Arc<_>, write: &Arc<_>| Pipe {
             net: self.clone(),
             read: Arc::clone(read),
@@ -201,7 +219,9 @@ impl Net {
 
     /// Blocks data from `from` to `to`.
     pub(super) fn block(&self, from: &str, to: &str) {
-        lock(&self.0).blocked.insert((from.to_owned(), to.to_owned()));
+        lock(&self.0)
+            .blocked
+            .insert((from.to_owned(), to.to_owned()));
     }
 
     /// Unblocks all directions.
@@ -224,12 +244,20 @@ impl Net {
             }
         }
         for stream in self.streams(Some(name)) {
-            lock(&stream).end(if with_machine { End::Silent } else { End::Broken });
+            lock(&stream).end(if with_machine {
+                End::Silent
+            } else {
+                End::Broken
+            });
         }
     }
 
     fn streams(&self, of: Option<&str>) -> Vec<Arc<Mutex<Stream>>> {
-        let streams: Vec<_> = lock(&self.0).streams.iter().filter_map(Weak::upgrade).collect();
+        let streams: Vec<_> = lock(&self.0)
+            .streams
+            .iter()
+            .filter_map(Weak::upgrade)
+            .collect();
         let wanted = |stream: &Arc<Mutex<Stream>>| {
             let stream = lock(stream);
             of.is_none_or(|name| stream.from == name || stream.to == name)
@@ -274,8 +302,13 @@ impl AsyncRead for Pipe {
         loop {
             let mut read = lock(&this.read);
             let stream = &mut *read;
-            let is_silent = stream.end == End::Silent || this.net.is_blocked(&stream.from, &stream.to);
-            let arrives = stream.chunks.front().map(|(at, _)| *at).filter(|_| !is_silent);
+            let is_silent =
+                stream.end == End::Silent || this.net.is_blocked(&stream.from, &stream.to);
+            let arrives = stream
+                .chunks
+                .front()
+                .map(|(at, _)| *at)
+                .filter(|_| !is_silent);
             match arrives {
                 _ if stream.end == End::Broken => {
                     return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
@@ -288,7 +321,9 @@ impl AsyncRead for Pipe {
                 _ => stream.wait(context.waker()),
             }
             drop(read);
-            let Some(at) = arrives else { return Poll::Pending };
+            let Some(at) = arrives else {
+                return Poll::Pending;
+            };
             let arrives = this.arrives.insert(Box::pin(sleep_until(at)));
             if arrives.as_mut().poll(context).is_pending() {
                 return Poll::Pending;
@@ -298,12 +333,18 @@ impl AsyncRead for Pipe {
 }
 
 impl AsyncWrite for Pipe {
-    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         let latency = self.net.latency();
         let time_per_byte = lock(&self.net.0).time_per_byte;
         let mut stream = lock(&self.write);
         match stream.end {
-            End::Broken | End::Finished => return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into())),
+            End::Broken | End::Finished => {
+                return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
+            }
             End::Open | End::Silent => {}
         }
         let room = WINDOW.saturating_sub(stream.bytes).min(bytes.len());
@@ -313,10 +354,15 @@ impl AsyncWrite for Pipe {
         }
         stream.bytes += room;
         if stream.end == End::Open {
-            let earliest = stream.chunks.back().map_or_else(Instant::now, |(at, _)| *at);
+            let earliest = stream
+                .chunks
+                .back()
+                .map_or_else(Instant::now, |(at, _)| *at);
             let transmission = time_per_byte * u32::try_from(room).unwrap_or(u32::MAX);
             let at = (earliest + transmission).max(Instant::now() + latency);
-            stream.chunks.push_back((at, Bytes::copy_from_slice(&bytes[..room])));
+            stream
+                .chunks
+                .push_back((at, Bytes::copy_from_slice(&bytes[..room])));
             stream.wake();
         }
         Poll::Ready(Ok(room))

@@ -74,7 +74,11 @@ pub(super) fn phases(seed: u64) -> Vec<Phase> {
     let mut rng = fastrand::Rng::with_seed(seed);
     (0..FAULTS)
         .map(|_| {
-            let target = if rng.u8(..3) < 2 { Target::Leader } else { Target::Member(rng.usize(..MEMBERS)) };
+            let target = if rng.u8(..3) < 2 {
+                Target::Leader
+            } else {
+                Target::Member(rng.usize(..MEMBERS))
+            };
             let fault = match rng.u8(..20) {
                 0 | 1 => Fault::Kill(target),
                 2 | 3 => Fault::PowerLoss(target),
@@ -106,7 +110,11 @@ pub(super) fn phases(seed: u64) -> Vec<Phase> {
 fn lose_disk(rng: &mut fastrand::Rng) -> Fault {
     Fault::LoseDisk {
         number: rng.usize(..MEMBERS),
-        state: if rng.bool() { ClusterState::New } else { ClusterState::Existing },
+        state: if rng.bool() {
+            ClusterState::New
+        } else {
+            ClusterState::Existing
+        },
         with_outage: rng.bool(),
     }
 }
@@ -114,17 +122,32 @@ fn lose_disk(rng: &mut fastrand::Rng) -> Fault {
 /// Members lose their disks, one after the other.
 pub(super) fn lost_disks(seed: u64) -> Vec<Phase> {
     let mut rng = fastrand::Rng::with_seed(seed);
-    phases(seed).into_iter().map(|phase| Phase { fault: lose_disk(&mut rng), ..phase }).collect()
+    phases(seed)
+        .into_iter()
+        .map(|phase| Phase {
+            fault: lose_disk(&mut rng),
+            ..phase
+        })
+        .collect()
 }
 
 /// Faults after which a deposed leader does not know that there is a new one.
 pub(super) fn partitions(seed: u64) -> Vec<Phase> {
-    let fault =
-        |turn| if turn % 2 == 0 { Fault::CutOff(Target::Leader) } else { Fault::Mute(Target::Leader) };
+    let fault = |turn| {
+        if turn % 2 == 0 {
+            Fault::CutOff(Target::Leader)
+        } else {
+            Fault::Mute(Target::Leader)
+        }
+    };
     let lasts = Duration::from_secs(8);
     phases(seed)
         .into_iter()
         .enumerate()
-        .map(|(turn, phase)| Phase { fault: fault(turn), lasts, ..phase })
+        .map(|(turn, phase)| Phase {
+            fault: fault(turn),
+            lasts,
+            ..phase
+        })
         .collect()
 }

@@ -49,8 +49,16 @@ impl Summary {
 
 impl fmt::Display for Summary {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { seeds, operations, open, revisions, leases, compactions, simulated, slowest_recovery } =
-            self;
+        let Self {
+            seeds,
+            operations,
+            open,
+            revisions,
+            leases,
+            compactions,
+            simulated,
+            slowest_recovery,
+        } = self;
         write!(
             formatter,
             "{seeds} seeds, {operations} operations ({open} open), {revisions} revisions, {leases} leases, \
@@ -69,10 +77,18 @@ pub(super) fn in_simulation<T>(
 ) -> Result<T, String> {
     // This seeds all random numbers that the engine takes from this thread.
     fastrand::seed(seed);
-    let runtime =
-        tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
-    let outcome = LocalSet::new().block_on(&runtime, async { timeout(ENDS_WITHIN, simulation).await });
-    outcome.unwrap_or_else(|_| Err(format!("the simulation does not end within {ENDS_WITHIN:?}")))
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_time()
+        .start_paused(true)
+        .build()
+        .unwrap();
+    let outcome =
+        LocalSet::new().block_on(&runtime, async { timeout(ENDS_WITHIN, simulation).await });
+    outcome.unwrap_or_else(|_| {
+        Err(format!(
+            "the simulation does not end within {ENDS_WITHIN:?}"
+        ))
+    })
 }
 
 /// Runs a seed with these faults.
@@ -102,14 +118,20 @@ async fn simulate(seed: u64, phases: Vec<Phase>) -> Result<Summary, String> {
         sleep(phase.lasts).await;
         members.heal().await?;
         let recovered = wait_for_answers(&history, phase.after).await;
-        let recovered = recovered.map_err(|error| format!("after {phase:?}: {error}: {members}"))?;
+        let recovered =
+            recovered.map_err(|error| format!("after {phase:?}: {error}: {members}"))?;
         slowest_recovery = slowest_recovery.max(recovered);
     }
     history.is_over.set(true);
     // Leases may still expire. Wait until all members and watchers have the same revision.
     let engines = loop {
         let revision = |engine: &Engine| engine.read(Store::revision);
-        let seen = |revision| history.watches.iter().all(|seen| seen.borrow().newest == revision);
+        let seen = |revision| {
+            history
+                .watches
+                .iter()
+                .all(|seen| seen.borrow().newest == revision)
+        };
         match members.converged() {
             Some(engines) if seen(revision(&engines[0])) => break engines,
             _ => sleep(Duration::from_millis(20)).await,
@@ -121,16 +143,25 @@ async fn simulate(seed: u64, phases: Vec<Phase>) -> Result<Summary, String> {
     check::check(&history, &log)?;
     let expected = check::last(&log);
     let revision = log.last_key_value().map_or(1, |last| *last.0);
-    let all = RangeRequest { revision, ..RangeRequest::new(KeyRange::From(Bytes::from_static(b"\0"))) };
+    let all = RangeRequest {
+        revision,
+        ..RangeRequest::new(KeyRange::From(Bytes::from_static(b"\0")))
+    };
     let mut hashes = Vec::new();
     for (number, engine) in engines.iter().enumerate() {
-        let found = engine.read(|store| store.range(&all)).map_err(|error| error.to_string())?;
+        let found = engine
+            .read(|store| store.range(&all))
+            .map_err(|error| error.to_string())?;
         if !found.kvs.iter().eq(expected.values()) {
             return Err(format!(
                 "member {number} has {found:?} at {revision}, but the events result in {expected:?}"
             ));
         }
-        hashes.push(engine.read(|store| store.hash_kv(revision)).map_err(|error| error.to_string())?);
+        hashes.push(
+            engine
+                .read(|store| store.hash_kv(revision))
+                .map_err(|error| error.to_string())?,
+        );
     }
     if hashes.windows(2).any(|pair| pair[0] != pair[1]) {
         return Err(format!("the members have different histories: {hashes:?}"));
@@ -138,12 +169,20 @@ async fn simulate(seed: u64, phases: Vec<Phase>) -> Result<Summary, String> {
     Ok(summary(&history, &log, begin, slowest_recovery))
 }
 
-fn summary(history: &History, log: &check::Log, begin: Instant, slowest_recovery: Duration) -> Summary {
+fn summary(
+    history: &History,
+    log: &check::Log,
+    begin: Instant,
+    slowest_recovery: Duration,
+) -> Summary {
     let operations = history.operations.borrow();
     Summary {
         seeds: 1,
         operations: operations.len(),
-        open: operations.iter().filter(|operation| operation.answer.is_none()).count(),
+        open: operations
+            .iter()
+            .filter(|operation| operation.answer.is_none())
+            .count(),
         revisions: log.len(),
         leases: history.leases.borrow().len(),
         compactions: history.compactions.get(),
@@ -161,7 +200,9 @@ async fn wait_for_answers(history: &History, answers: usize) -> Result<Duration,
             first.get_or_insert_with(|| begin.elapsed());
         }
         if begin.elapsed() > RECOVERS_WITHIN {
-            return Err(format!("the clients did not get {answers} answers within {RECOVERS_WITHIN:?}"));
+            return Err(format!(
+                "the clients did not get {answers} answers within {RECOVERS_WITHIN:?}"
+            ));
         }
         sleep(Duration::from_millis(20)).await;
     }

@@ -27,7 +27,11 @@ impl ApplyBatch {
 
     pub(super) fn push(&mut self, (entry, responder): (Entry, Option<ApplyResponder<TypeConfig>>)) {
         if let Payload::Normal(Proposal(batch)) = &entry.payload {
-            let bytes: usize = batch.requests.iter().map(|request| weight(&request.command)).sum();
+            let bytes: usize = batch
+                .requests
+                .iter()
+                .map(|request| weight(&request.command))
+                .sum();
             self.bytes += bytes as u64;
             self.requests += batch.requests.len().max(1);
             self.batches += 1;

@@ -64,7 +64,11 @@ impl Shared {
         state: State,
         member: u64,
         session: u64,
-        EngineOptions { token_ttl, slow_apply, .. }: &EngineOptions,
+        EngineOptions {
+            token_ttl,
+            slow_apply,
+            ..
+        }: &EngineOptions,
         clock: &Arc<dyn Clock>,
         counters: Arc<Counters>,
     ) -> Self {
@@ -91,7 +95,9 @@ impl Shared {
     }
 
     pub(in crate::engine) fn state(&self) -> RwLockReadGuard<'_, State> {
-        self.state.read().expect("the writer has not panicked, which would leave half a change")
+        self.state
+            .read()
+            .expect("the writer has not panicked, which would leave half a change")
     }
 
     fn clock(&self) -> MutexGuard<'_, Option<LeaseClock>> {
@@ -105,7 +111,10 @@ impl Shared {
         let began = Instant::now();
         let (revision, index, auth);
         {
-            let mut state = self.state.write().expect("the only writer has not panicked");
+            let mut state = self
+                .state
+                .write()
+                .expect("the only writer has not panicked");
             for (entry, responder) in batch.entries.drain(..) {
                 let waiters = match &entry.payload {
                     Payload::Normal(Proposal(batch)) => self.waiters.take(batch.origin),
@@ -155,10 +164,16 @@ impl Shared {
 
     /// Replaces the state by that of a snapshot.
     pub(super) fn install(&self, state: State) {
-        let (revision, index) = (state.store.revision(), state.last_applied.map_or(0, |last| last.index));
+        let (revision, index) = (
+            state.store.revision(),
+            state.last_applied.map_or(0, |last| last.index),
+        );
         let auth = Arc::clone(&state.auth);
         {
-            let mut current = self.state.write().expect("the only writer has not panicked");
+            let mut current = self
+                .state
+                .write()
+                .expect("the only writer has not panicked");
             self.feed.replace(&state.store);
             self.size.store(state.store.size_bytes(), Ordering::Relaxed);
             *self.compactions() = Compactions::new(state.store.compacted_revision());
@@ -177,7 +192,8 @@ impl Shared {
             *current = auth;
             is_new
         });
-        self.revisions.send_if_modified(|current| std::mem::replace(current, revision) != revision);
+        self.revisions
+            .send_if_modified(|current| std::mem::replace(current, revision) != revision);
         self.applied.send_replace(index);
     }
 
@@ -197,7 +213,9 @@ impl Shared {
     }
 
     fn update_clock(&self, outcome: &Outcome, command: &Command) {
-        let (Outcome::LeaseGranted | Outcome::LeaseRevoked) = outcome else { return };
+        let (Outcome::LeaseGranted | Outcome::LeaseRevoked) = outcome else {
+            return;
+        };
         let mut clock = self.clock();
         let Some(clock) = &mut *clock else { return };
         match command {
@@ -222,7 +240,10 @@ impl Shared {
     /// Starts the lease clock: this member leads in `term` and has applied all earlier entries.
     pub(in crate::engine) fn start_clock(&self, extension: Duration, term: u64) {
         let state = self.state();
-        let leases = state.store.leases().filter_map(|id| Some((id, state.store.lease_ttl_seconds(id)?)));
+        let leases = state
+            .store
+            .leases()
+            .filter_map(|id| Some((id, state.store.lease_ttl_seconds(id)?)));
         *self.clock() = Some(LeaseClock::start(self.lease_time.now(), extension, leases));
         self.leading_term.store(term, Ordering::Release);
         self.applied.send_modify(|_| {});
@@ -241,18 +262,25 @@ impl Shared {
         &self,
         f: impl FnOnce(&mut LeaseClock, Instant) -> R,
     ) -> Option<R> {
-        self.clock().as_mut().map(|clock| f(clock, self.lease_time.now()))
+        self.clock()
+            .as_mut()
+            .map(|clock| f(clock, self.lease_time.now()))
     }
 
     pub(in crate::engine) fn compactions(&self) -> MutexGuard<'_, Compactions> {
-        self.compactions.lock().expect("nothing that holds it panics")
+        self.compactions
+            .lock()
+            .expect("nothing that holds it panics")
     }
 
     /// Frees compacted history of at most `max_keys` keys. Returns whether there is more.
     ///
     /// Does nothing while a compaction waits for its checksum.
     pub(in crate::engine) fn compact_step(&self, max_keys: usize) -> bool {
-        let mut state = self.state.write().expect("the only writers have not panicked");
+        let mut state = self
+            .state
+            .write()
+            .expect("the only writers have not panicked");
         if self.compactions().next().is_some() {
             return true;
         }
@@ -269,7 +297,11 @@ impl Shared {
     /// Waits until no compacted history is in memory.
     pub(in crate::engine) async fn compaction_finished(&self) {
         // The sender lives as long as this.
-        let _ = self.has_compacted_history.subscribe().wait_for(|has_history| !has_history).await;
+        let _ = self
+            .has_compacted_history
+            .subscribe()
+            .wait_for(|has_history| !has_history)
+            .await;
     }
 
     /// Approximate size of the store.

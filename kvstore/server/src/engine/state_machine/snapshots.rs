@@ -31,7 +31,14 @@ pub(in crate::engine) struct Current {
 
 impl From<Current> for Snapshot {
     fn from(Current { meta, path, file }: Current) -> Self {
-        Self { meta, snapshot: SnapshotFile { path, file, state: None } }
+        Self {
+            meta,
+            snapshot: SnapshotFile {
+                path,
+                file,
+                state: None,
+            },
+        }
     }
 }
 
@@ -83,13 +90,19 @@ impl Snapshots {
 
     /// Size of the current snapshot.
     pub(in crate::engine) fn bytes(&self) -> u64 {
-        let file = self.current().as_ref().map(|current| Arc::clone(&current.file));
+        let file = self
+            .current()
+            .as_ref()
+            .map(|current| Arc::clone(&current.file));
         file.and_then(|file| file.len().ok()).unwrap_or(0)
     }
 
     pub(super) fn replace(&self, new: Current) {
         let mut current = self.current();
-        if current.as_ref().is_none_or(|older| older.meta.last_log_id <= new.meta.last_log_id) {
+        if current
+            .as_ref()
+            .is_none_or(|older| older.meta.last_log_id <= new.meta.last_log_id)
+        {
             let index = new.meta.last_log_id.map_or(0, |last| last.index);
             *current = Some(new);
             self.newest.send_replace(index);
@@ -102,7 +115,9 @@ impl Snapshots {
         change: impl FnOnce() -> Result<T, SnapshotError> + Send + 'static,
     ) -> io::Result<T> {
         let dir_lock = self.dir_lock.clone();
-        self.platform.blocking(move || dir_lock.change(change)).await?
+        self.platform
+            .blocking(move || dir_lock.change(change))
+            .await?
     }
 }
 
@@ -115,13 +130,22 @@ pub(in crate::engine) struct SnapshotBuilder {
 
 impl SnapshotBuilder {
     async fn write(&self, meta: SnapshotMeta) -> io::Result<Current> {
-        let Snapshots { platform, dir, cluster_id, counters, .. } = self.snapshots.clone();
+        let Snapshots {
+            platform,
+            dir,
+            cluster_id,
+            counters,
+            ..
+        } = self.snapshots.clone();
         let state = Arc::clone(&self.state);
         let write = move || {
             let began = Instant::now();
             let path = snapshot::write(&*platform.disk, &dir, cluster_id, &meta, &state)?;
             counters.snapshots.observe(began.elapsed());
-            let file = platform.disk.open(&path, Access::Read).map_err(SnapshotError::io("open", &path))?;
+            let file = platform
+                .disk
+                .open(&path, Access::Read)
+                .map_err(SnapshotError::io("open", &path))?;
             Ok(Current { meta, path, file })
         };
         self.snapshots.blocking(write).await
@@ -130,7 +154,9 @@ impl SnapshotBuilder {
 
 /// Whether a snapshot failed because the disk is full.
 fn is_disk_full(error: &io::Error) -> bool {
-    let error = error.get_ref().and_then(|error| error.downcast_ref::<SnapshotError>());
+    let error = error
+        .get_ref()
+        .and_then(|error| error.downcast_ref::<SnapshotError>());
     error.is_some_and(SnapshotError::is_full)
 }
 

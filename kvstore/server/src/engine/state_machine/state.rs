@@ -34,25 +34,41 @@ impl State {
         match &entry.payload {
             Payload::Blank => {}
             Payload::Membership(membership) => {
-                self.members.update(self.membership.membership(), membership);
+                self.members
+                    .update(self.membership.membership(), membership);
                 self.membership = StoredMembership::new(Some(entry.log_id), membership.clone());
             }
             Payload::Normal(Proposal(batch)) => {
                 let term = **entry.log_id.committed_leader_id();
                 let index = entry.log_id.index;
-                for Request { command, auth_revision } in &batch.requests {
+                for Request {
+                    command,
+                    auth_revision,
+                } in &batch.requests
+                {
                     let outcome = if self.auth.is_outdated(*auth_revision) {
                         Err(StoreError::AuthOldRevision)
                     } else {
                         command.apply(self, index)
                     };
-                    report(&self.store, command, Applied { outcome, revision: self.store.revision(), term });
+                    report(
+                        &self.store,
+                        command,
+                        Applied {
+                            outcome,
+                            revision: self.store.revision(),
+                            term,
+                        },
+                    );
                 }
             }
         }
     }
 
     pub(in crate::engine) fn meta(&self) -> SnapshotMeta {
-        SnapshotMeta { last_log_id: self.last_applied, last_membership: self.membership.clone() }
+        SnapshotMeta {
+            last_log_id: self.last_applied,
+            last_membership: self.membership.clone(),
+        }
     }
 }

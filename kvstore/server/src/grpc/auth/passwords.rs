@@ -22,7 +22,9 @@ impl Default for Passwords {
     /// One for every two processors.
     fn default() -> Self {
         let processors = available_parallelism().map_or(1, std::num::NonZero::get);
-        Self { permits: Semaphore::new((processors / 2).max(1)) }
+        Self {
+            permits: Semaphore::new((processors / 2).max(1)),
+        }
     }
 }
 
@@ -36,20 +38,31 @@ impl Passwords {
             return Err(Status::unknown("bcrypt: password length exceeds 72 bytes"));
         }
         let hashed = self.run(move || bcrypt::hash(password, cost)).await?;
-        hashed.map(Bytes::from).map_err(|error| Status::unknown(error.to_string()))
+        hashed
+            .map(Bytes::from)
+            .map_err(|error| Status::unknown(error.to_string()))
     }
 
     /// Whether a password matches a hash. Nothing matches an invalid hash.
     pub(super) async fn verify(&self, password: String, hash: Bytes) -> Result<bool, Status> {
         self.run(move || {
-            std::str::from_utf8(&hash).is_ok_and(|hash| bcrypt::verify(password, hash).unwrap_or(false))
+            std::str::from_utf8(&hash)
+                .is_ok_and(|hash| bcrypt::verify(password, hash).unwrap_or(false))
         })
         .await
     }
 
-    async fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Result<T, Status> {
-        let _permit =
-            self.permits.acquire().await.map_err(|_| Status::cancelled("the server has stopped"))?;
-        tokio::task::spawn_blocking(work).await.map_err(|error| Status::internal(error.to_string()))
+    async fn run<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Status> {
+        let _permit = self
+            .permits
+            .acquire()
+            .await
+            .map_err(|_| Status::cancelled("the server has stopped"))?;
+        tokio::task::spawn_blocking(work)
+            .await
+            .map_err(|error| Status::internal(error.to_string()))
     }
 }

@@ -32,7 +32,8 @@ impl Service {
         if let Some(options) = self.authorizer().options() {
             return Ok(options);
         }
-        self.permissions(&Credentials::of(request.extensions()))?.root()?;
+        self.permissions(&Credentials::of(request.extensions()))?
+            .root()?;
         Err(configured())
     }
 
@@ -65,7 +66,9 @@ impl Service {
             is_root().map_err(status::auth_refused)?;
         }
         let change = change(request.into_inner(), options).await?;
-        let (header, _) = self.propose(Command::Auth(AuthCommand { by, change })).await?;
+        let (header, _) = self
+            .propose(Command::Auth(AuthCommand { by, change }))
+            .await?;
         Ok(header)
     }
 
@@ -77,13 +80,18 @@ impl Service {
     ) -> Result<(pb::ResponseHeader, R), Status> {
         let by = self.name_of(&Credentials::of(request.extensions())).await?;
         self.engine().read_barrier().await?;
-        let (revision, found) =
-            self.engine().read_state(|store, auth| (Store::revision(store), read(auth, &by)));
+        let (revision, found) = self
+            .engine()
+            .read_state(|store, auth| (Store::revision(store), read(auth, &by)));
         Ok((self.header(revision), found.map_err(status::auth_refused)?))
     }
 
     /// Hashes the password of a new user.
-    pub(super) async fn hashed(&self, password: String, options: &AuthOptions) -> Result<Bytes, Status> {
+    pub(super) async fn hashed(
+        &self,
+        password: String,
+        options: &AuthOptions,
+    ) -> Result<Bytes, Status> {
         self.passwords().hash(password, options.bcrypt_cost).await
     }
 
@@ -118,7 +126,11 @@ impl Service {
             if user.no_password {
                 return Err(status::auth_refused(AuthError::NoPasswordUser));
             }
-            if !self.passwords().verify(password.clone(), user.password_hash.clone()).await? {
+            if !self
+                .passwords()
+                .verify(password.clone(), user.password_hash.clone())
+                .await?
+            {
                 return Err(failed());
             }
             let response = match &options.token {
@@ -141,23 +153,47 @@ impl Service {
 
     async fn simple_token(&self, name: &str) -> Result<(pb::ResponseHeader, String), Status> {
         let secret = random_secret().map_err(|error| Status::internal(error.to_string()))?;
-        let change = AuthChange::Authenticate { user: name.to_owned(), secret };
-        let command = Command::Auth(AuthCommand { by: String::new(), change });
+        let change = AuthChange::Authenticate {
+            user: name.to_owned(),
+            secret,
+        };
+        let command = Command::Auth(AuthCommand {
+            by: String::new(),
+            change,
+        });
         match self.propose(command).await? {
-            (header, Outcome::Auth(AuthOutcome::Authenticated { token, .. })) => Ok((header, token)),
-            (_, outcome) => {
-                Err(Status::internal(format!("landbridge: the outcome is of another command: {outcome:?}")))
+            (header, Outcome::Auth(AuthOutcome::Authenticated { token, .. })) => {
+                Ok((header, token))
             }
+            (_, outcome) => Err(Status::internal(format!(
+                "landbridge: the outcome is of another command: {outcome:?}"
+            ))),
         }
     }
 }
 
 pub(super) fn permission_from_proto(permission: authpb::Permission) -> Permission {
-    let authpb::Permission { perm_type, key, range_end } = permission;
-    Permission { kind: PermissionKind::from_number(perm_type), key, range_end }
+    let authpb::Permission {
+        perm_type,
+        key,
+        range_end,
+    } = permission;
+    Permission {
+        kind: PermissionKind::from_number(perm_type),
+        key,
+        range_end,
+    }
 }
 
 pub(super) fn permission_to_proto(permission: &Permission) -> authpb::Permission {
-    let Permission { kind, key, range_end } = permission;
-    authpb::Permission { perm_type: kind.number(), key: key.clone(), range_end: range_end.clone() }
+    let Permission {
+        kind,
+        key,
+        range_end,
+    } = permission;
+    authpb::Permission {
+        perm_type: kind.number(),
+        key: key.clone(),
+        range_end: range_end.clone(),
+    }
 }

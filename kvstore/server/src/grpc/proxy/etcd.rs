@@ -65,7 +65,10 @@ pub(crate) struct Etcd {
 impl Etcd {
     pub(crate) fn new(mut options: EtcdOptions) -> io::Result<Self> {
         fastrand::shuffle(&mut options.endpoints);
-        let first = options.endpoints.first().ok_or_else(|| io::Error::other("there is no endpoint"))?;
+        let first = options
+            .endpoints
+            .first()
+            .ok_or_else(|| io::Error::other("there is no endpoint"))?;
         Ok(Self {
             member: watch::Sender::new(endpoint(first, &options.tls)?),
             options,
@@ -116,9 +119,15 @@ impl Etcd {
     }
 
     async fn check(&self) -> Result<(), String> {
-        let request =
-            pb::RangeRequest { key: CHECKED_KEY.into(), count_only: true, ..pb::RangeRequest::default() };
-        let read = async { self.range(pb::kv_client::KvClient::new(self.channel("")?), request).await };
+        let request = pb::RangeRequest {
+            key: CHECKED_KEY.into(),
+            count_only: true,
+            ..pb::RangeRequest::default()
+        };
+        let read = async {
+            self.range(pb::kv_client::KvClient::new(self.channel("")?), request)
+                .await
+        };
         match timeout(CHECK_TIMEOUT, read).await {
             Ok(read) => read.map(drop).map_err(|status| status.message().to_owned()),
             Err(_) => Err(format!("no response within {CHECK_TIMEOUT:?}")),
@@ -141,7 +150,10 @@ impl Etcd {
         if channels.len() >= MAX_USERS {
             channels.clear();
         }
-        Ok(channels.entry(user.to_owned()).or_insert_with(|| self.member.borrow().connect_lazy()).clone())
+        Ok(channels
+            .entry(user.to_owned())
+            .or_insert_with(|| self.member.borrow().connect_lazy())
+            .clone())
     }
 
     /// Reads keys, unless etcd has lost data since an earlier read.
@@ -152,10 +164,14 @@ impl Etcd {
     ) -> Result<Response<pb::RangeResponse>, Status> {
         let before = self.header();
         // Only then is a lower revision a proof.
-        let request = pb::RangeRequest { serializable: false, ..request };
+        let request = pb::RangeRequest {
+            serializable: false,
+            ..request
+        };
         let response = relayed(client.range(forwarded(request)).await)?;
         let header = response.get_ref().header.unwrap_or_default();
-        if header.revision < before.revision || ![0, header.cluster_id].contains(&before.cluster_id) {
+        if header.revision < before.revision || ![0, header.cluster_id].contains(&before.cluster_id)
+        {
             self.set_health(&Health::LostData);
             return Err(lost_data());
         }
@@ -174,23 +190,28 @@ impl Etcd {
         let mut member = self.member.subscribe();
         let failed = async move {
             let _ = member.changed().await;
-            Some(Err(Status::unavailable("the member of etcd does not respond")))
+            Some(Err(Status::unavailable(
+                "the member of etcd does not respond",
+            )))
         };
         let responses = responses.map(Some).chain(stream::iter([None]));
-        tokio_stream::StreamExt::map_while(stream::select(responses, stream::once(failed)), |response| {
-            response
-        })
+        tokio_stream::StreamExt::map_while(
+            stream::select(responses, stream::once(failed)),
+            |response| response,
+        )
         .boxed()
     }
 }
 
 fn endpoint(url: &str, files: &TlsFiles) -> io::Result<Endpoint> {
     let read = |path: &Path| {
-        fs::read(path).map_err(|error| io::Error::other(format!("cannot read {}: {error}", path.display())))
+        fs::read(path)
+            .map_err(|error| io::Error::other(format!("cannot read {}: {error}", path.display())))
     };
     let identity = Identity::from_pem(read(&files.certificate)?, read(&files.key)?);
-    let tls =
-        ClientTlsConfig::new().ca_certificate(Certificate::from_pem(read(&files.ca)?)).identity(identity);
+    let tls = ClientTlsConfig::new()
+        .ca_certificate(Certificate::from_pem(read(&files.ca)?))
+        .identity(identity);
     let endpoint = Endpoint::from_shared(url.to_owned())
         .and_then(|endpoint| endpoint.tls_config(tls))
         .map_err(io::Error::other)?;
@@ -203,13 +224,17 @@ fn endpoint(url: &str, files: &TlsFiles) -> io::Result<Endpoint> {
 /// A request for etcd. It fails at a member without a leader, which would serve outdated watches.
 pub(super) fn forwarded<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
-    request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
+    request
+        .metadata_mut()
+        .insert("hasleader", MetadataValue::from_static("true"));
     request
 }
 
 /// The answer of etcd, without its headers.
 pub(super) fn relayed<T>(answer: Result<Response<T>, Status>) -> Result<Response<T>, Status> {
-    answer.map(|response| Response::new(response.into_inner())).map_err(broken)
+    answer
+        .map(|response| Response::new(response.into_inner()))
+        .map_err(broken)
 }
 
 /// Passes on an error of etcd. After one of the connection, the client should try again.

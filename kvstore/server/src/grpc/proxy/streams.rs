@@ -23,9 +23,18 @@ pub(super) fn keep_alive(
         let caller = caller.clone();
         async move {
             caller.check_lease(request.id).await?;
-            let responses =
-                relayed(caller.leases().lease_keep_alive(forwarded(stream::iter([request]))).await)?;
-            responses.into_inner().message().await.map_err(broken)?.ok_or_else(status::stopped)
+            let responses = relayed(
+                caller
+                    .leases()
+                    .lease_keep_alive(forwarded(stream::iter([request])))
+                    .await,
+            )?;
+            responses
+                .into_inner()
+                .message()
+                .await
+                .map_err(broken)?
+                .ok_or_else(status::stopped)
         }
     })
 }
@@ -36,12 +45,14 @@ pub(super) fn watch(
     requests: Streaming<pb::WatchRequest>,
 ) -> impl Stream<Item = Result<pb::WatchResponse, Status>> {
     let (to_etcd, queue) = mpsc::channel(1);
-    let mut client =
-        pb::watch_client::WatchClient::new(caller.channel.clone()).max_decoding_message_size(usize::MAX);
+    let mut client = pb::watch_client::WatchClient::new(caller.channel.clone())
+        .max_decoding_message_size(usize::MAX);
     // etcd may send its headers only with the first response.
     let opened = async move {
         Ok::<_, Status>(
-            relayed(client.watch(forwarded(ReceiverStream::new(queue))).await)?.into_inner().map_err(broken),
+            relayed(client.watch(forwarded(ReceiverStream::new(queue))).await)?
+                .into_inner()
+                .map_err(broken),
         )
     };
     let responses = stream::once(opened).try_flatten().boxed();
@@ -53,7 +64,9 @@ pub(super) fn watch(
         to_etcd,
         responses,
     };
-    try_unfold(session, async |mut session| Ok(Some((session.next().await?, session))))
+    try_unfold(session, async |mut session| {
+        Ok(Some((session.next().await?, session)))
+    })
 }
 
 struct Session {
@@ -71,7 +84,12 @@ impl Session {
     async fn next(&mut self) -> Result<pb::WatchResponse, Status> {
         loop {
             let (to_etcd, requests) = (self.to_etcd.clone(), self.requests.as_mut());
-            let request = async { Some((to_etcd.reserve_owned().await.ok()?, requests?.message().await)) };
+            let request = async {
+                Some((
+                    to_etcd.reserve_owned().await.ok()?,
+                    requests?.message().await,
+                ))
+            };
             tokio::select! {
                 // Changed permissions take effect before the next response.
                 biased;
@@ -89,21 +107,29 @@ impl Session {
     }
 
     fn admit(&mut self, request: &pb::WatchRequest) -> Result<(), Status> {
-        let Some(pb::watch_request::RequestUnion::CreateRequest(create)) = &request.request_union else {
+        let Some(pb::watch_request::RequestUnion::CreateRequest(create)) = &request.request_union
+        else {
             return Ok(());
         };
         if self.ranges.len() >= MAX_WATCHES {
             return Err(status::too_many_requests());
         }
         // An empty key means the first one.
-        let key = if create.key.is_empty() { [0].as_slice().into() } else { create.key.clone() };
-        self.ranges.push(KeyRange::new(key, create.range_end.clone()));
+        let key = if create.key.is_empty() {
+            [0].as_slice().into()
+        } else {
+            create.key.clone()
+        };
+        self.ranges
+            .push(KeyRange::new(key, create.range_end.clone()));
         self.check(self.ranges.len() - 1)
     }
 
     /// Checks the watches from number `first` on.
     fn check(&self, first: usize) -> Result<(), Status> {
         let permissions = self.caller.permissions()?;
-        Ok(self.ranges[first..].iter().try_for_each(|range| permissions.read(range))?)
+        Ok(self.ranges[first..]
+            .iter()
+            .try_for_each(|range| permissions.read(range))?)
     }
 }

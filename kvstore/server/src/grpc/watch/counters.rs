@@ -65,7 +65,10 @@ impl WatchCounters {
     /// Increments a gauge until the returned value is dropped.
     pub(super) fn count(self: &Arc<Self>, kind: Kind) -> Counted {
         self.gauge(kind).fetch_add(1, Ordering::Relaxed);
-        Counted { counters: Arc::clone(self), kind }
+        Counted {
+            counters: Arc::clone(self),
+            kind,
+        }
     }
 
     fn gauge(&self, kind: Kind) -> &AtomicI64 {
@@ -91,6 +94,8 @@ impl WatchCounters {
 
 impl Drop for Counted {
     fn drop(&mut self) {
-        self.counters.gauge(self.kind).fetch_sub(1, Ordering::Relaxed);
+        self.counters
+            .gauge(self.kind)
+            .fetch_sub(1, Ordering::Relaxed);
     }
 }

@@ -37,7 +37,12 @@ pub(super) struct Part {
 
 impl Delivery {
     pub(super) fn new(watch_id: i64, fragment: bool, batch: WatchBatch) -> Self {
-        Self { watch_id, fragment, revision: batch.revision, events: batch.events.into_iter().peekable() }
+        Self {
+            watch_id,
+            fragment,
+            revision: batch.revision,
+            events: batch.events.into_iter().peekable(),
+        }
     }
 
     /// Returns the next part, of about `limit` bytes where that is possible.
@@ -52,7 +57,11 @@ impl Delivery {
                 break;
             }
             if planted(PlantedBug::RevisionSplit) && same_revision {
-                return Some(Part { events, revision: last_revision, fragment: false });
+                return Some(Part {
+                    events,
+                    revision: last_revision,
+                    fragment: false,
+                });
             }
             bytes += size;
             last_revision = event.revision();
@@ -66,7 +75,11 @@ impl Delivery {
             None => (self.revision, false),
             Some((next, _)) => (last_revision, next.revision() == last_revision),
         };
-        Some(Part { events, revision, fragment })
+        Some(Part {
+            events,
+            revision,
+            fragment,
+        })
     }
 }
 
@@ -97,7 +110,10 @@ mod tests {
                 events.push((Event::new(kv), None));
             }
         }
-        WatchBatch { events, revision: 100 }
+        WatchBatch {
+            events,
+            revision: 100,
+        }
     }
 
     fn revision_of(event: &mvccpb::Event) -> i64 {

@@ -63,7 +63,12 @@ impl Hub {
             next_stream: 0,
             awaited: BTreeSet::new(),
         };
-        Arc::new(Self { feed, counters: Arc::default(), registry: Mutex::new(registry), position })
+        Arc::new(Self {
+            feed,
+            counters: Arc::default(),
+            registry: Mutex::new(registry),
+            position,
+        })
     }
 
     pub(crate) fn counters(&self) -> &Arc<WatchCounters> {
@@ -93,11 +98,18 @@ impl Hub {
     pub(super) fn advance(&self) -> bool {
         // Locked until the position is stored: changes are dispatched by one task at a time.
         let mut registry = self.registry();
-        let Registry { index, streams, awaited, .. } = &mut *registry;
+        let Registry {
+            index,
+            streams,
+            awaited,
+            ..
+        } = &mut *registry;
         let mut to_wake = Vec::new();
         let position = match self.feed.take(REVISIONS_PER_TURN) {
             NextChanges::Changes(revisions) => {
-                let Some(last) = revisions.last().and_then(|changes| changes.last()) else { return false };
+                let Some(last) = revisions.last().and_then(|changes| changes.last()) else {
+                    return false;
+                };
                 for event in revisions.iter().flat_map(|changes| changes.iter()) {
                     index.matching(event.key(), |watch: &RegisteredWatch| {
                         if watch.filter.accepts(event) && watch.inbox.push(watch.id, event) {
@@ -109,14 +121,28 @@ impl Hub {
             }
             NextChanges::Lost(newest) => {
                 let first = self.position() + 1;
-                to_wake.extend(streams.values().filter(|inbox| inbox.invalidate(first)).cloned());
+                to_wake.extend(
+                    streams
+                        .values()
+                        .filter(|inbox| inbox.invalidate(first))
+                        .cloned(),
+                );
                 newest
             }
         };
         self.position.store(position, Ordering::Release);
-        while let Some((_, stream)) = awaited.first().copied().filter(|(revision, _)| *revision <= position) {
+        while let Some((_, stream)) = awaited
+            .first()
+            .copied()
+            .filter(|(revision, _)| *revision <= position)
+        {
             awaited.pop_first();
-            to_wake.extend(streams.get(&stream).filter(|inbox| inbox.request_wake()).cloned());
+            to_wake.extend(
+                streams
+                    .get(&stream)
+                    .filter(|inbox| inbox.request_wake())
+                    .cloned(),
+            );
         }
         // Still locked: events of later revisions are followed by a wake-up of their own.
         for inbox in to_wake {
@@ -159,10 +185,23 @@ pub(super) struct HubStream {
 
 impl HubStream {
     /// Registers a watch for changes of `range`, from the next revision on that the hub dispatches.
-    pub(super) fn register(&self, watch_id: i64, range: KeyRange, filter: WatchFilter) -> Registration {
-        let watch = RegisteredWatch { inbox: Arc::clone(&self.inbox), id: watch_id, filter };
+    pub(super) fn register(
+        &self,
+        watch_id: i64,
+        range: KeyRange,
+        filter: WatchFilter,
+    ) -> Registration {
+        let watch = RegisteredWatch {
+            inbox: Arc::clone(&self.inbox),
+            id: watch_id,
+            filter,
+        };
         let id = self.hub.registry().index.register(range, watch);
-        Registration { hub: Arc::clone(&self.hub), id, _counted: self.hub.counters.count(Kind::Watcher) }
+        Registration {
+            hub: Arc::clone(&self.hub),
+            id,
+            _counted: self.hub.counters.count(Kind::Watcher),
+        }
     }
 
     /// Takes the contents of the inbox. They are complete up to the returned revision.

@@ -52,7 +52,11 @@ pub(super) struct InboxContents {
 
 impl Inbox {
     pub(super) fn new(counters: Arc<WatchCounters>) -> Self {
-        Self { state: Mutex::default(), woken: Notify::new(), counters }
+        Self {
+            state: Mutex::default(),
+            woken: Notify::new(),
+            counters,
+        }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -112,20 +116,37 @@ impl Inbox {
     /// Takes the contents, up to and including the revision `position`.
     pub(super) fn take(&self, position: i64) -> InboxContents {
         let mut state = self.state();
-        let count_taken = if state.events.back().is_none_or(|(_, event)| event.revision() <= position) {
+        let count_taken = if state
+            .events
+            .back()
+            .is_none_or(|(_, event)| event.revision() <= position)
+        {
             state.events.len()
         } else {
-            state.events.partition_point(|(_, event)| event.revision() <= position)
+            state
+                .events
+                .partition_point(|(_, event)| event.revision() <= position)
         };
         if count_taken == 0 && state.unsynced.is_empty() && state.all_unsynced.is_none() {
             return InboxContents::default();
         }
         let rest = state.events.split_off(count_taken);
         let events = std::mem::replace(&mut state.events, rest);
-        state.bytes = state.events.iter().map(|(_, event)| event.key_value().encoded().len()).sum();
+        state.bytes = state
+            .events
+            .iter()
+            .map(|(_, event)| event.key_value().encoded().len())
+            .sum();
         self.counters.add_pending(-count(events.len()));
-        let (unsynced, all_unsynced) = (std::mem::take(&mut state.unsynced), state.all_unsynced.take());
-        InboxContents { events, unsynced, all_unsynced }
+        let (unsynced, all_unsynced) = (
+            std::mem::take(&mut state.unsynced),
+            state.all_unsynced.take(),
+        );
+        InboxContents {
+            events,
+            unsynced,
+            all_unsynced,
+        }
     }
 }
 

@@ -97,7 +97,9 @@ impl Watch {
     /// Returns the revision up to which the watch has received everything, if a progress notification may
     /// name it.
     fn progress(&self, position: i64) -> Option<i64> {
-        let SyncState::Synced(pending) = &self.sync_state else { return None };
+        let SyncState::Synced(pending) = &self.sync_state else {
+            return None;
+        };
         let received = position.max(self.watcher.next_revision() - 1);
         // As in etcd's newer versions, a watch of the future receives no progress before its start.
         (pending.is_empty() && received >= self.start).then_some(received)
@@ -132,7 +134,9 @@ impl Watches {
 
     /// Whether a watch wants progress notifications.
     pub(super) fn want_progress(&self) -> bool {
-        self.by_id.values().any(|watch| watch.sent_since_progress.is_some())
+        self.by_id
+            .values()
+            .any(|watch| watch.sent_since_progress.is_some())
     }
 
     /// Creates a watch. The response contains the error if that fails.
@@ -142,7 +146,10 @@ impl Watches {
         request: pb::WatchCreateRequest,
         permissions: Result<Arc<Permissions>, AccessError>,
     ) -> Output {
-        let mut response = pb::WatchResponse { created: true, ..pb::WatchResponse::default() };
+        let mut response = pb::WatchResponse {
+            created: true,
+            ..pb::WatchResponse::default()
+        };
         let revision = match self.try_create(store, request, permissions) {
             Ok((id, revision)) => {
                 response.watch_id = id;
@@ -166,9 +173,15 @@ impl Watches {
     ) -> Result<(i64, i64), String> {
         use pb::watch_create_request::FilterType;
         // An empty key means the first one.
-        let key = if request.key.is_empty() { Bytes::from_static(b"\0") } else { request.key };
+        let key = if request.key.is_empty() {
+            Bytes::from_static(b"\0")
+        } else {
+            request.key
+        };
         let range = KeyRange::new(key, request.range_end);
-        permissions.and_then(|permissions| permissions.read(&range)).map_err(refusal)?;
+        permissions
+            .and_then(|permissions| permissions.read(&range))
+            .map_err(refusal)?;
         if range.is_empty() {
             return Err("mvcc: watcher range is empty".to_owned());
         }
@@ -183,16 +196,28 @@ impl Watches {
             id => id,
         };
         let filters = |filter: FilterType| request.filters.contains(&filter.into());
-        let filter =
-            WatchFilter { no_put: filters(FilterType::Noput), no_delete: filters(FilterType::Nodelete) };
+        let filter = WatchFilter {
+            no_put: filters(FilterType::Noput),
+            no_delete: filters(FilterType::Nodelete),
+        };
         // Registered before the store is read: the hub will find every later change.
         let registration = self.hub_stream.register(id, range.clone(), filter);
         let (revision, watcher) = store.read(|store| {
-            let watcher = Watcher::new(store, range.clone(), request.start_revision, filter, request.prev_kv);
+            let watcher = Watcher::new(
+                store,
+                range.clone(),
+                request.start_revision,
+                filter,
+                request.prev_kv,
+            );
             (store.revision(), watcher)
         });
         let is_unsynced = watcher.next_revision() <= revision;
-        let sync_state = if is_unsynced { self.unsynced() } else { SyncState::Synced(Vec::new()) };
+        let sync_state = if is_unsynced {
+            self.unsynced()
+        } else {
+            SyncState::Synced(Vec::new())
+        };
         let watch = Watch {
             watcher,
             range,
@@ -211,7 +236,9 @@ impl Watches {
     }
 
     fn unsynced(&self) -> SyncState {
-        SyncState::Unsynced { _slow: self.hub_stream.counters().count(Kind::SlowWatcher) }
+        SyncState::Unsynced {
+            _slow: self.hub_stream.counters().count(Kind::SlowWatcher),
+        }
     }
 
     fn free_id(&mut self) -> i64 {
@@ -233,7 +260,11 @@ impl Watches {
     /// Ends a watch on request of the client. An unknown ID is no error.
     pub(super) fn cancel(&mut self, store: &impl ReadStore, id: i64) -> Option<Output> {
         self.remove(id)?;
-        let response = pb::WatchResponse { watch_id: id, canceled: true, ..pb::WatchResponse::default() };
+        let response = pb::WatchResponse {
+            watch_id: id,
+            canceled: true,
+            ..pb::WatchResponse::default()
+        };
         Some(Output::Message(store.read(Store::revision), response))
     }
 
@@ -245,10 +276,15 @@ impl Watches {
     ) -> Vec<Output> {
         let refused = |watch: &Watch| {
             let allowed = permissions.as_ref().map_err(|error| *error);
-            allowed.and_then(|permissions| permissions.read(&watch.range)).err()
+            allowed
+                .and_then(|permissions| permissions.read(&watch.range))
+                .err()
         };
-        let refused: Vec<(i64, AccessError)> =
-            self.by_id.iter().filter_map(|(id, watch)| Some((*id, refused(watch)?))).collect();
+        let refused: Vec<(i64, AccessError)> = self
+            .by_id
+            .iter()
+            .filter_map(|(id, watch)| Some((*id, refused(watch)?)))
+            .collect();
         let revision = store.read(Store::revision);
         let mut ended = Vec::new();
         for (id, error) in refused {
@@ -282,12 +318,16 @@ impl Watches {
             }
         }
         for (id, event) in inbox.events {
-            let Some(watch) = self.by_id.get_mut(&id) else { continue };
+            let Some(watch) = self.by_id.get_mut(&id) else {
+                continue;
+            };
             // An unsynced watch reads the event from the history. It has seen those before its next revision.
             if event.revision() < watch.watcher.next_revision() {
                 continue;
             }
-            let SyncState::Synced(pending) = &mut watch.sync_state else { continue };
+            let SyncState::Synced(pending) = &mut watch.sync_state else {
+                continue;
+            };
             if planted(PlantedBug::EventDropped) && event.revision() % 3 == 0 {
                 continue;
             }
@@ -306,7 +346,9 @@ impl Watches {
     /// Makes a watch read the history from revision `first` on.
     fn mark_unsynced(&mut self, id: i64, first: i64) {
         let unsynced = self.unsynced();
-        let Some(watch) = self.by_id.get_mut(&id) else { return };
+        let Some(watch) = self.by_id.get_mut(&id) else {
+            return;
+        };
         if let SyncState::Synced(_) = watch.sync_state {
             watch.watcher.skip_to(first);
             watch.sync_state = unsynced;
@@ -336,10 +378,15 @@ impl Watches {
         let mut outputs = Vec::new();
         for (id, watch) in &mut self.by_id {
             let progress = watch.progress(self.position);
-            let Some(has_sent) = &mut watch.sent_since_progress else { continue };
+            let Some(has_sent) = &mut watch.sent_since_progress else {
+                continue;
+            };
             let is_idle = !std::mem::replace(has_sent, false);
             if let Some(revision) = progress.filter(|_| is_idle) {
-                let response = pb::WatchResponse { watch_id: *id, ..pb::WatchResponse::default() };
+                let response = pb::WatchResponse {
+                    watch_id: *id,
+                    ..pb::WatchResponse::default()
+                };
                 outputs.push(Output::Message(revision, response));
             }
         }
@@ -351,8 +398,12 @@ impl Watches {
     pub(super) fn step(&mut self, store: &impl ReadStore) -> Option<Output> {
         self.take_inbox();
         for _ in 0..WATCHES_PER_TURN {
-            let Some(id) = self.due.pop_front() else { break };
-            let Some(watch) = self.by_id.get_mut(&id).filter(|watch| watch.due) else { continue };
+            let Some(id) = self.due.pop_front() else {
+                break;
+            };
+            let Some(watch) = self.by_id.get_mut(&id).filter(|watch| watch.due) else {
+                continue;
+            };
             watch.due = false;
             let step = match &mut watch.sync_state {
                 SyncState::Synced(pending) => {
@@ -366,7 +417,8 @@ impl Watches {
                     })
                 }
                 SyncState::Unsynced { .. } => {
-                    let (step, newest) = store.read(|store| (watch.watcher.step(store), store.revision()));
+                    let (step, newest) =
+                        store.read(|store| (watch.watcher.step(store), store.revision()));
                     if watch.watcher.next_revision() > newest {
                         watch.sync_state = SyncState::Synced(Vec::new());
                     } else {
@@ -403,7 +455,10 @@ impl Watches {
         self.wake_for_progress();
         let revision = progress?;
         self.requested_progress = None;
-        let response = pb::WatchResponse { watch_id: NO_WATCH, ..pb::WatchResponse::default() };
+        let response = pb::WatchResponse {
+            watch_id: NO_WATCH,
+            ..pb::WatchResponse::default()
+        };
         Some(Output::Message(revision, response))
     }
 
@@ -411,7 +466,11 @@ impl Watches {
     fn progress(&self) -> Option<i64> {
         let requested = self.requested_progress.filter(|_| self.due.is_empty())?;
         // `None` is the minimum: an unsynced watch delays the response.
-        let received = self.by_id.values().map(|watch| watch.progress(self.position)).min()?;
+        let received = self
+            .by_id
+            .values()
+            .map(|watch| watch.progress(self.position))
+            .min()?;
         // A watch of the future must not receive progress from before its start.
         let started = |revision: i64| self.by_id.values().all(|watch| watch.start <= revision);
         received.filter(|revision| *revision >= requested && started(*revision))
@@ -419,8 +478,15 @@ impl Watches {
 
     /// If a requested progress response only waits for the hub, asks the hub to wake the stream.
     fn wake_for_progress(&mut self) {
-        let Some(requested) = self.requested_progress.filter(|_| !self.is_due()) else { return };
-        let start = self.by_id.values().map(|watch| watch.start).max().unwrap_or(requested);
+        let Some(requested) = self.requested_progress.filter(|_| !self.is_due()) else {
+            return;
+        };
+        let start = self
+            .by_id
+            .values()
+            .map(|watch| watch.start)
+            .max()
+            .unwrap_or(requested);
         self.hub_stream.wake_at(requested.max(start));
     }
 }

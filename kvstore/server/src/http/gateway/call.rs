@@ -23,8 +23,9 @@ const PREFIX_LEN: usize = 5;
 pub(super) fn message(descriptor: &MessageDescriptor, json: &[u8]) -> Result<Bytes, Status> {
     let mut fields = serde_json::Deserializer::from_slice(json);
     let options = DeserializeOptions::new().deny_unknown_fields(false);
-    let message = DynamicMessage::deserialize_with_options(descriptor.clone(), &mut fields, &options)
-        .map_err(|error| Status::invalid_argument(format!("proto: {error}")))?;
+    let message =
+        DynamicMessage::deserialize_with_options(descriptor.clone(), &mut fields, &options)
+            .map_err(|error| Status::invalid_argument(format!("proto: {error}")))?;
     // `deny_unknown_fields` stands for both.
     EnumNames(&Kind::Message(descriptor.clone()))
         .deserialize(&mut serde_json::Deserializer::from_slice(json))
@@ -32,9 +33,13 @@ pub(super) fn message(descriptor: &MessageDescriptor, json: &[u8]) -> Result<Byt
     let length = message.encoded_len();
     let mut framed = BytesMut::with_capacity(PREFIX_LEN + length);
     framed.put_u8(0);
-    framed
-        .put_u32(u32::try_from(length).map_err(|_| Status::resource_exhausted("the message is too large"))?);
-    message.encode(&mut framed).map_err(|error| Status::internal(error.to_string()))?;
+    framed.put_u32(
+        u32::try_from(length)
+            .map_err(|_| Status::resource_exhausted("the message is too large"))?,
+    );
+    message
+        .encode(&mut framed)
+        .map_err(|error| Status::internal(error.to_string()))?;
     Ok(framed.freeze())
 }
 
@@ -61,9 +66,10 @@ impl<'de> Visitor<'de> for EnumNames<'_> {
 
     fn visit_str<E: de::Error>(self, name: &str) -> Result<(), E> {
         match self.0 {
-            Kind::Enum(kind) if kind.get_value_by_name(name).is_none() => {
-                Err(E::custom(format!("invalid value for enum {}: {name:?}", kind.name())))
-            }
+            Kind::Enum(kind) if kind.get_value_by_name(name).is_none() => Err(E::custom(format!(
+                "invalid value for enum {}: {name:?}",
+                kind.name()
+            ))),
             _ => Ok(()),
         }
     }
@@ -77,7 +83,9 @@ impl<'de> Visitor<'de> for EnumNames<'_> {
         while let Some(name) = fields.next_key::<String>()? {
             let descriptor = self.0.as_message();
             let field = descriptor.and_then(|descriptor| {
-                descriptor.get_field_by_json_name(&name).or_else(|| descriptor.get_field_by_name(&name))
+                descriptor
+                    .get_field_by_json_name(&name)
+                    .or_else(|| descriptor.get_field_by_name(&name))
             });
             match field {
                 Some(field) => fields.next_value_seed(EnumNames(&field.kind()))?,
@@ -112,8 +120,8 @@ impl<'de> Visitor<'de> for EnumNames<'_> {
 /// numbers as strings.
 pub(super) fn json(descriptor: &MessageDescriptor, message: Bytes) -> Result<String, Status> {
     let internal = |error: String| Status::internal(format!("landbridge: {error}"));
-    let message =
-        DynamicMessage::decode(descriptor.clone(), message).map_err(|error| internal(error.to_string()))?;
+    let message = DynamicMessage::decode(descriptor.clone(), message)
+        .map_err(|error| internal(error.to_string()))?;
     let options = SerializeOptions::new().use_proto_field_name(true);
     let mut json = Vec::new();
     message
@@ -154,7 +162,10 @@ pub(super) fn request(
             to.append(name, value.clone());
         }
     }
-    to.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+    to.insert(
+        header::CONTENT_TYPE,
+        HeaderValue::from_static("application/grpc"),
+    );
     to.insert(header::TE, HeaderValue::from_static("trailers"));
     request
 }
@@ -173,7 +184,12 @@ impl JsonResponses {
     pub(super) fn new(response: Response<Body>, descriptor: MessageDescriptor) -> Self {
         let (head, body) = response.into_parts();
         let end = end(&head.headers);
-        Self { body, descriptor, buffer: BytesMut::new(), end }
+        Self {
+            body,
+            descriptor,
+            buffer: BytesMut::new(),
+            end,
+        }
     }
 
     /// Returns the next response, or `None` once the call has ended successfully.
@@ -214,7 +230,11 @@ impl JsonResponses {
 /// Returns the outcome of the call, if these headers or trailers contain it.
 fn end(headers: &HeaderMap) -> Option<Result<(), Status>> {
     let status = Status::from_header_map(headers)?;
-    Some(if status.code() == Code::Ok { Ok(()) } else { Err(status) })
+    Some(if status.code() == Code::Ok {
+        Ok(())
+    } else {
+        Err(status)
+    })
 }
 
 #[cfg(test)]
@@ -243,8 +263,14 @@ mod tests {
     fn json_is_accepted_in_all_forms_and_returned_like_etcds() {
         let range = |text| round("etcdserverpb.RangeRequest", text).unwrap();
         let expected = r#"{"key":"Zm9v","range_end":"/+8=","limit":"10"}"#;
-        assert_eq!(range(r#"{"key":"Zm9v","rangeEnd":"_-8","limit":1e1,"revision":null}"#), expected);
-        assert_eq!(range(r#"{"key":"Zm9v","range_end":"/+8=","limit":"10","nobody":{"knows":1}}"#), expected);
+        assert_eq!(
+            range(r#"{"key":"Zm9v","rangeEnd":"_-8","limit":1e1,"revision":null}"#),
+            expected
+        );
+        assert_eq!(
+            range(r#"{"key":"Zm9v","range_end":"/+8=","limit":"10","nobody":{"knows":1}}"#),
+            expected
+        );
         let sorted = r#"{"sort_order":"DESCEND","sort_target":"MOD"}"#;
         assert_eq!(range(r#"{"sort_order":"DESCEND","sort_target":3}"#), sorted);
     }
@@ -267,7 +293,10 @@ mod tests {
             assert_eq!(refused.code(), Code::InvalidArgument, "{invalid}");
         }
         let deep = r#"{"success":[{"request_txn":"#.repeat(1000) + "{}" + &"}]}".repeat(1000);
-        assert_eq!(round("etcdserverpb.TxnRequest", &deep).unwrap_err().code(), Code::InvalidArgument);
+        assert_eq!(
+            round("etcdserverpb.TxnRequest", &deep).unwrap_err().code(),
+            Code::InvalidArgument
+        );
     }
 
     proptest! {

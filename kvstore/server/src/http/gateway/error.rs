@@ -10,7 +10,9 @@ pub(super) fn http_status(code: Code) -> StatusCode {
     match code {
         Code::Ok => StatusCode::OK,
         Code::Cancelled => StatusCode::REQUEST_TIMEOUT,
-        Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => StatusCode::BAD_REQUEST,
+        Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => {
+            StatusCode::BAD_REQUEST
+        }
         Code::DeadlineExceeded => StatusCode::GATEWAY_TIMEOUT,
         Code::NotFound => StatusCode::NOT_FOUND,
         Code::AlreadyExists | Code::Aborted => StatusCode::CONFLICT,
@@ -30,7 +32,10 @@ pub(super) fn status_response(status: &Status) -> Response<Body> {
 pub(super) fn response(http: StatusCode, code: Code, message: &str) -> Response<Body> {
     // The fields have the same order as in grpc-gateway, for people who read them.
     let quoted = serde_json::Value::from(message);
-    let text = format!("{{\"error\":{quoted},\"code\":{},\"message\":{quoted}}}", code as i32);
+    let text = format!(
+        "{{\"error\":{quoted},\"code\":{},\"message\":{quoted}}}",
+        code as i32
+    );
     typed(http, "application/json", text)
 }
 
@@ -57,8 +62,12 @@ mod tests {
 
     #[test]
     fn every_grpc_status_has_the_http_status_of_grpc_gateway() {
-        let statuses = (0..17).map(Code::from_i32).map(|code| http_status(code).as_u16());
-        let expected = [200, 408, 500, 400, 504, 404, 409, 403, 429, 400, 409, 400, 501, 500, 503, 500, 401];
+        let statuses = (0..17)
+            .map(Code::from_i32)
+            .map(|code| http_status(code).as_u16());
+        let expected = [
+            200, 408, 500, 400, 504, 404, 409, 403, 429, 400, 409, 400, 501, 500, 503, 500, 401,
+        ];
         assert!(statuses.eq(expected));
     }
 

@@ -15,22 +15,54 @@ const PATHS: &[(&str, &str, &str)] = &[
     ("kv/lease/revoke", "etcdserverpb.Lease", "LeaseRevoke"),
     ("lease/keepalive", "etcdserverpb.Lease", "LeaseKeepAlive"),
     ("lease/timetolive", "etcdserverpb.Lease", "LeaseTimeToLive"),
-    ("kv/lease/timetolive", "etcdserverpb.Lease", "LeaseTimeToLive"),
+    (
+        "kv/lease/timetolive",
+        "etcdserverpb.Lease",
+        "LeaseTimeToLive",
+    ),
     ("lease/leases", "etcdserverpb.Lease", "LeaseLeases"),
     ("kv/lease/leases", "etcdserverpb.Lease", "LeaseLeases"),
     ("cluster/member/add", "etcdserverpb.Cluster", "MemberAdd"),
-    ("cluster/member/remove", "etcdserverpb.Cluster", "MemberRemove"),
-    ("cluster/member/update", "etcdserverpb.Cluster", "MemberUpdate"),
+    (
+        "cluster/member/remove",
+        "etcdserverpb.Cluster",
+        "MemberRemove",
+    ),
+    (
+        "cluster/member/update",
+        "etcdserverpb.Cluster",
+        "MemberUpdate",
+    ),
     ("cluster/member/list", "etcdserverpb.Cluster", "MemberList"),
-    ("cluster/member/promote", "etcdserverpb.Cluster", "MemberPromote"),
+    (
+        "cluster/member/promote",
+        "etcdserverpb.Cluster",
+        "MemberPromote",
+    ),
     ("maintenance/alarm", "etcdserverpb.Maintenance", "Alarm"),
     ("maintenance/status", "etcdserverpb.Maintenance", "Status"),
-    ("maintenance/defragment", "etcdserverpb.Maintenance", "Defragment"),
+    (
+        "maintenance/defragment",
+        "etcdserverpb.Maintenance",
+        "Defragment",
+    ),
     ("maintenance/hash", "etcdserverpb.Maintenance", "Hash"),
     ("maintenance/hashkv", "etcdserverpb.Maintenance", "HashKV"),
-    ("maintenance/snapshot", "etcdserverpb.Maintenance", "Snapshot"),
-    ("maintenance/transfer-leadership", "etcdserverpb.Maintenance", "MoveLeader"),
-    ("maintenance/downgrade", "etcdserverpb.Maintenance", "Downgrade"),
+    (
+        "maintenance/snapshot",
+        "etcdserverpb.Maintenance",
+        "Snapshot",
+    ),
+    (
+        "maintenance/transfer-leadership",
+        "etcdserverpb.Maintenance",
+        "MoveLeader",
+    ),
+    (
+        "maintenance/downgrade",
+        "etcdserverpb.Maintenance",
+        "Downgrade",
+    ),
     ("auth/enable", "etcdserverpb.Auth", "AuthEnable"),
     ("auth/disable", "etcdserverpb.Auth", "AuthDisable"),
     ("auth/status", "etcdserverpb.Auth", "AuthStatus"),
@@ -39,15 +71,27 @@ const PATHS: &[(&str, &str, &str)] = &[
     ("auth/user/get", "etcdserverpb.Auth", "UserGet"),
     ("auth/user/list", "etcdserverpb.Auth", "UserList"),
     ("auth/user/delete", "etcdserverpb.Auth", "UserDelete"),
-    ("auth/user/changepw", "etcdserverpb.Auth", "UserChangePassword"),
+    (
+        "auth/user/changepw",
+        "etcdserverpb.Auth",
+        "UserChangePassword",
+    ),
     ("auth/user/grant", "etcdserverpb.Auth", "UserGrantRole"),
     ("auth/user/revoke", "etcdserverpb.Auth", "UserRevokeRole"),
     ("auth/role/add", "etcdserverpb.Auth", "RoleAdd"),
     ("auth/role/get", "etcdserverpb.Auth", "RoleGet"),
     ("auth/role/list", "etcdserverpb.Auth", "RoleList"),
     ("auth/role/delete", "etcdserverpb.Auth", "RoleDelete"),
-    ("auth/role/grant", "etcdserverpb.Auth", "RoleGrantPermission"),
-    ("auth/role/revoke", "etcdserverpb.Auth", "RoleRevokePermission"),
+    (
+        "auth/role/grant",
+        "etcdserverpb.Auth",
+        "RoleGrantPermission",
+    ),
+    (
+        "auth/role/revoke",
+        "etcdserverpb.Auth",
+        "RoleRevokePermission",
+    ),
     ("lock/lock", "v3lockpb.Lock", "Lock"),
     ("lock/unlock", "v3lockpb.Lock", "Unlock"),
     ("election/campaign", "v3electionpb.Election", "Campaign"),
@@ -60,7 +104,9 @@ const PATHS: &[(&str, &str, &str)] = &[
 /// Returns the method for a path relative to `/v3/`.
 pub(super) fn method(pool: &DescriptorPool, path: &str) -> Option<MethodDescriptor> {
     let (_, service, name) = PATHS.iter().find(|(known, _, _)| *known == path)?;
-    pool.get_service_by_name(service)?.methods().find(|method| method.name() == *name)
+    pool.get_service_by_name(service)?
+        .methods()
+        .find(|method| method.name() == *name)
 }
 
 #[cfg(test)]
@@ -70,15 +116,23 @@ mod tests {
 
     #[test]
     fn every_path_has_a_method_and_every_method_but_the_newest_a_path() {
-        let pool = DescriptorPool::decode(DESCRIPTORS).expect("the descriptors are part of this program");
+        let pool =
+            DescriptorPool::decode(DESCRIPTORS).expect("the descriptors are part of this program");
         for (path, _, name) in PATHS {
-            assert!(method(&pool, path).is_some_and(|method| method.name() == *name), "{path}");
+            assert!(
+                method(&pool, path).is_some_and(|method| method.name() == *name),
+                "{path}"
+            );
         }
-        let all = pool.services().flat_map(|service| service.methods().collect::<Vec<_>>());
+        let all = pool
+            .services()
+            .flat_map(|service| service.methods().collect::<Vec<_>>());
         let without: Vec<_> = all
             .filter(|method| {
                 let service = method.parent_service().full_name().to_owned();
-                !PATHS.iter().any(|(_, known, name)| *known == service && *name == method.name())
+                !PATHS
+                    .iter()
+                    .any(|(_, known, name)| *known == service && *name == method.name())
             })
             .map(|method| method.name().to_owned())
             .collect();

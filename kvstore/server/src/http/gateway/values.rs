@@ -43,7 +43,11 @@ impl Splitter {
     /// If it is not an object.
     pub(super) fn next(&mut self) -> Result<Option<Bytes>, Status> {
         if self.scanned == 0 {
-            let blank = self.bytes.iter().take_while(|byte| byte.is_ascii_whitespace()).count();
+            let blank = self
+                .bytes
+                .iter()
+                .take_while(|byte| byte.is_ascii_whitespace())
+                .count();
             self.bytes.advance(blank);
         }
         while let Some(byte) = self.bytes.get(self.scanned).copied() {
@@ -86,7 +90,11 @@ pub(super) struct Values {
 
 impl Values {
     pub(super) fn new(body: Limited<Incoming>, max_value: usize) -> Self {
-        Self { body, splitter: Splitter::default(), max_value }
+        Self {
+            body,
+            splitter: Splitter::default(),
+            max_value,
+        }
     }
 
     /// Returns the next value, or `None` at the end of the body or after an error.
@@ -106,7 +114,9 @@ impl Values {
                         self.splitter.push(data);
                     }
                 }
-                Some(Err(error)) if error.is::<LengthLimitError>() => return Some(Err(too_large())),
+                Some(Err(error)) if error.is::<LengthLimitError>() => {
+                    return Some(Err(too_large()));
+                }
                 Some(Err(error)) => return Some(Err(Status::invalid_argument(error.to_string()))),
                 None if self.splitter.pending() > 0 => {
                     self.splitter = Splitter::default();

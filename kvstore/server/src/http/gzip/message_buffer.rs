@@ -18,7 +18,10 @@ pub(super) struct MessageBuffer {
 impl MessageBuffer {
     /// Adds a chunk. Call it only when [`Self::next`] has returned `None`.
     pub(super) fn push(&mut self, data: Bytes) {
-        debug_assert!(self.rest.is_empty(), "the previous chunk has complete messages left");
+        debug_assert!(
+            self.rest.is_empty(),
+            "the previous chunk has complete messages left"
+        );
         self.rest = data;
     }
 
@@ -28,11 +31,16 @@ impl MessageBuffer {
     /// If it has more than `max_message` bytes.
     pub(super) fn next(&mut self, max_message: usize) -> Result<Option<Bytes>, Status> {
         loop {
-            let known = if self.partial.is_empty() { &self.rest[..] } else { &self.partial[..] };
+            let known = if self.partial.is_empty() {
+                &self.rest[..]
+            } else {
+                &self.partial[..]
+            };
             let len = match known.first_chunk::<PREFIX_LEN>() {
                 None => PREFIX_LEN,
                 Some([_, a, b, c, d]) => {
-                    let len = usize::try_from(u32::from_be_bytes([*a, *b, *c, *d])).unwrap_or(usize::MAX);
+                    let len =
+                        usize::try_from(u32::from_be_bytes([*a, *b, *c, *d])).unwrap_or(usize::MAX);
                     if len > max_message {
                         return Err(message_larger_than(len, max_message));
                     }
@@ -42,7 +50,9 @@ impl MessageBuffer {
             if self.partial.is_empty() && self.rest.len() >= len {
                 return Ok(Some(self.rest.split_to(len)));
             }
-            let more = self.rest.split_to((len - self.partial.len()).min(self.rest.len()));
+            let more = self
+                .rest
+                .split_to((len - self.partial.len()).min(self.rest.len()));
             self.partial.extend_from_slice(&more);
             if self.partial.len() < len {
                 return Ok(None);

@@ -97,13 +97,20 @@ impl State {
     }
 
     fn used(&self) -> u64 {
-        self.names.values().map(|inode| self.inodes[*inode].written.len() as u64).sum()
+        self.names
+            .values()
+            .map(|inode| self.inodes[*inode].written.len() as u64)
+            .sum()
     }
 
     fn resize(&mut self, inode: usize, len: u64) -> io::Result<()> {
         let len = usize::try_from(len).unwrap();
         let more = len.saturating_sub(self.inodes[inode].written.len()) as u64;
-        if self.faults.capacity.is_some_and(|capacity| more > 0 && self.used() + more > capacity) {
+        if self
+            .faults
+            .capacity
+            .is_some_and(|capacity| more > 0 && self.used() + more > capacity)
+        {
             return Err(io::ErrorKind::StorageFull.into());
         }
         self.inodes[inode].written.resize(len, 0);
@@ -149,9 +156,20 @@ impl MemoryDisk {
     /// A copy of the disk after the process was killed: all written data is left.
     pub(crate) fn after_kill(&self) -> Self {
         let state = self.state();
-        let (inodes, names, dirs) = (state.inodes.clone(), state.names.clone(), state.dirs.clone());
+        let (inodes, names, dirs) = (
+            state.inodes.clone(),
+            state.names.clone(),
+            state.dirs.clone(),
+        );
         let (durable_names, pending) = (state.durable_names.clone(), state.pending.clone());
-        let left = State { inodes, names, durable_names, pending, dirs, ..State::default() };
+        let left = State {
+            inodes,
+            names,
+            durable_names,
+            pending,
+            dirs,
+            ..State::default()
+        };
         Self(Arc::new(Mutex::new(left)))
     }
 
@@ -176,7 +194,10 @@ impl MemoryDisk {
                     left[from..to].copy_from_slice(&written[from..to]);
                 }
             }
-            inodes.push(Inode { written: left.clone(), durable: left });
+            inodes.push(Inode {
+                written: left.clone(),
+                durable: left,
+            });
         }
         let mut names = state.durable_names.clone();
         for changes in state.pending.values() {
@@ -189,7 +210,13 @@ impl MemoryDisk {
             }
         }
         let dirs = state.dirs.clone();
-        let left = State { inodes, durable_names: names.clone(), names, dirs, ..State::default() };
+        let left = State {
+            inodes,
+            durable_names: names.clone(),
+            names,
+            dirs,
+            ..State::default()
+        };
         Self(Arc::new(Mutex::new(left)))
     }
 }
@@ -227,7 +254,12 @@ impl Disk for MemoryDisk {
 
     fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>> {
         let state = self.state();
-        Ok(state.names.keys().filter(|path| path.parent() == Some(dir)).cloned().collect())
+        Ok(state
+            .names
+            .keys()
+            .filter(|path| path.parent() == Some(dir))
+            .cloned()
+            .collect())
     }
 
     fn file_len(&self, path: &Path) -> io::Result<u64> {
@@ -255,7 +287,11 @@ impl Disk for MemoryDisk {
             }
             (None, _) => return Err(io::ErrorKind::NotFound.into()),
         };
-        Ok(Arc::new(MemoryFile { disk: self.clone(), inode, writable: access != Access::Read }))
+        Ok(Arc::new(MemoryFile {
+            disk: self.clone(),
+            inode,
+            writable: access != Access::Read,
+        }))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
@@ -264,7 +300,10 @@ impl Disk for MemoryDisk {
         if !state.names.contains_key(from) {
             return Err(io::ErrorKind::NotFound.into());
         }
-        state.change(&parent(from), Change::Rename(from.to_owned(), to.to_owned()));
+        state.change(
+            &parent(from),
+            Change::Rename(from.to_owned(), to.to_owned()),
+        );
         Ok(())
     }
 
@@ -312,11 +351,17 @@ impl DiskFile for MemoryFile {
     }
 
     fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        assert!(self.writable, "a file opened for reading must not be written");
+        assert!(
+            self.writable,
+            "a file opened for reading must not be written"
+        );
         let mut state = self.disk.state();
         let outcome = state.operation();
         // A failed write may have written some sectors. The seed of `after_crash` decides which.
-        let (from, to) = (usize::try_from(offset).unwrap(), usize::try_from(offset).unwrap() + bytes.len());
+        let (from, to) = (
+            usize::try_from(offset).unwrap(),
+            usize::try_from(offset).unwrap() + bytes.len(),
+        );
         if to > state.inodes[self.inode].written.len() {
             outcome?;
             state.resize(self.inode, to as u64)?;

@@ -43,7 +43,12 @@ impl Transcript {
         let answer = answer.map(|answer| shown(answer.into_inner()));
         let written = match &answer {
             Ok(shown) => writeln!(self.0, "{asked}: {shown:?}"),
-            Err(status) => writeln!(self.0, "{asked}: {:?} {:?}", status.code(), status.message()),
+            Err(status) => writeln!(
+                self.0,
+                "{asked}: {:?} {:?}",
+                status.code(),
+                status.message()
+            ),
         };
         written.unwrap();
         answer.ok().map(drop)
@@ -63,13 +68,18 @@ struct User {
 
 impl User {
     fn anonymous(channel: Channel) -> Self {
-        Self { channel, token: None }
+        Self {
+            channel,
+            token: None,
+        }
     }
 
     fn request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         if let Some(token) = &self.token {
-            request.metadata_mut().insert("token", token.parse().unwrap());
+            request
+                .metadata_mut()
+                .insert("token", token.parse().unwrap());
         }
         request
     }
@@ -91,14 +101,25 @@ impl User {
         name: &str,
         password: &str,
     ) -> Result<Response<pb::AuthenticateResponse>, Status> {
-        let request = pb::AuthenticateRequest { name: name.into(), password: password.into() };
+        let request = pb::AuthenticateRequest {
+            name: name.into(),
+            password: password.into(),
+        };
         self.auth().authenticate(self.request(request)).await
     }
 
     /// Returns a client of the same channel with a token.
     async fn log_in(&self, name: &str, password: &str) -> Self {
-        let token = self.authenticate(name, password).await.unwrap().into_inner().token;
-        Self { token: Some(token), ..self.clone() }
+        let token = self
+            .authenticate(name, password)
+            .await
+            .unwrap()
+            .into_inner()
+            .token;
+        Self {
+            token: Some(token),
+            ..self.clone()
+        }
     }
 
     async fn user_add(
@@ -107,12 +128,18 @@ impl User {
         password: &str,
     ) -> Result<Response<pb::AuthUserAddResponse>, Status> {
         let (name, password) = (name.into(), password.into());
-        let request = pb::AuthUserAddRequest { name, password, ..Default::default() };
+        let request = pb::AuthUserAddRequest {
+            name,
+            password,
+            ..Default::default()
+        };
         self.auth().user_add(self.request(request)).await
     }
 
     async fn role_add(&self, name: &str) -> Result<Response<pb::AuthRoleAddResponse>, Status> {
-        self.auth().role_add(self.request(pb::AuthRoleAddRequest { name: name.into() })).await
+        self.auth()
+            .role_add(self.request(pb::AuthRoleAddRequest { name: name.into() }))
+            .await
     }
 
     async fn grant_role(
@@ -120,7 +147,10 @@ impl User {
         user: &str,
         role: &str,
     ) -> Result<Response<pb::AuthUserGrantRoleResponse>, Status> {
-        let request = pb::AuthUserGrantRoleRequest { user: user.into(), role: role.into() };
+        let request = pb::AuthUserGrantRoleRequest {
+            user: user.into(),
+            role: role.into(),
+        };
         self.auth().user_grant_role(self.request(request)).await
     }
 
@@ -132,17 +162,32 @@ impl User {
         key: &'static str,
         range_end: &'static str,
     ) -> Result<Response<pb::AuthRoleGrantPermissionResponse>, Status> {
-        let perm = authpb::Permission { perm_type, key: key.into(), range_end: range_end.into() };
-        let request = pb::AuthRoleGrantPermissionRequest { name: role.into(), perm: Some(perm) };
-        self.auth().role_grant_permission(self.request(request)).await
+        let perm = authpb::Permission {
+            perm_type,
+            key: key.into(),
+            range_end: range_end.into(),
+        };
+        let request = pb::AuthRoleGrantPermissionRequest {
+            name: role.into(),
+            perm: Some(perm),
+        };
+        self.auth()
+            .role_grant_permission(self.request(request))
+            .await
     }
 
     async fn enable(&self) -> Result<Response<pb::AuthEnableResponse>, Status> {
-        self.auth().auth_enable(self.request(pb::AuthEnableRequest {})).await
+        self.auth()
+            .auth_enable(self.request(pb::AuthEnableRequest {}))
+            .await
     }
 
     /// Adds a user with a role of the same name.
-    async fn add_user_with_role(&self, name: &str, permissions: &[(i32, &'static str, &'static str)]) {
+    async fn add_user_with_role(
+        &self,
+        name: &str,
+        permissions: &[(i32, &'static str, &'static str)],
+    ) {
         self.user_add(name, "secret").await.unwrap();
         self.role_add(name).await.unwrap();
         for (kind, key, end) in permissions {
@@ -163,35 +208,56 @@ impl User {
         self.kv().put(self.request(put(key))).await
     }
 
-    async fn get(&self, key: &'static str, end: &'static str) -> Result<Response<pb::RangeResponse>, Status> {
+    async fn get(
+        &self,
+        key: &'static str,
+        end: &'static str,
+    ) -> Result<Response<pb::RangeResponse>, Status> {
         self.kv().range(self.request(range(key, end))).await
     }
 
     async fn auth_status(&self) -> Result<Response<pb::AuthStatusResponse>, Status> {
-        self.auth().auth_status(self.request(pb::AuthStatusRequest {})).await
+        self.auth()
+            .auth_status(self.request(pb::AuthStatusRequest {}))
+            .await
     }
 }
 
 fn put(key: &'static str) -> pb::PutRequest {
-    pb::PutRequest { key: key.into(), ..Default::default() }
+    pb::PutRequest {
+        key: key.into(),
+        ..Default::default()
+    }
 }
 
 fn range(key: &'static str, range_end: &'static str) -> pb::RangeRequest {
-    pb::RangeRequest { key: key.into(), range_end: range_end.into(), ..Default::default() }
+    pb::RangeRequest {
+        key: key.into(),
+        range_end: range_end.into(),
+        ..Default::default()
+    }
 }
 
 fn keys(response: pb::RangeResponse) -> Vec<bytes::Bytes> {
-    response.kvs.into_iter().map(|kv| kv.key().to_vec().into()).collect()
+    response
+        .kvs
+        .into_iter()
+        .map(|kv| kv.key().to_vec().into())
+        .collect()
 }
 
 /// Options with the lowest cost for checking passwords.
 fn cheap_passwords() -> AuthOptions {
-    AuthOptions { bcrypt_cost: 4, ..AuthOptions::default() }
+    AuthOptions {
+        bcrypt_cost: 4,
+        ..AuthOptions::default()
+    }
 }
 
 /// Runs a script against ours, and against etcd if it is there.
 async fn compare(expected: &str, script: impl AsyncFn(User) -> Transcript) {
-    let ours = TestStore::start_with_users(tempfile::tempdir().unwrap(), cheap_passwords(), None).await;
+    let ours =
+        TestStore::start_with_users(tempfile::tempdir().unwrap(), cheap_passwords(), None).await;
     let client = Client::connect(&ours.endpoint("http"), "").await;
     let written = script(User::anonymous(client.channel)).await.0;
     ours.stop().await;
@@ -208,11 +274,22 @@ fn assert_lines(one: &str, other: &str, which: &str) {
     if std::env::var_os("LANDBRIDGE_SHOW_LINES").is_some() {
         println!("{one}");
     }
-    let different = one.lines().zip(other.lines()).find(|(one, other)| one != other);
+    let different = one
+        .lines()
+        .zip(other.lines())
+        .find(|(one, other)| one != other);
     assert_eq!(different, None, "{which}");
-    assert_eq!(one.lines().count(), other.lines().count(), "{which}:\n{one}");
+    assert_eq!(
+        one.lines().count(),
+        other.lines().count(),
+        "{which}:\n{one}"
+    );
 }
 
 fn assert_denied<T: Debug>(outcome: Result<T, Status>) {
-    crate::api::conformance::assert_refused(outcome, Code::PermissionDenied, "etcdserver: permission denied");
+    crate::api::conformance::assert_refused(
+        outcome,
+        Code::PermissionDenied,
+        "etcdserver: permission denied",
+    );
 }

@@ -18,7 +18,10 @@ use crate::api::http::post;
 use crate::api::store::{Client, TestStore, within_timeout};
 
 fn seeds() -> u64 {
-    number("LANDBRIDGE_GARBAGE_SEEDS", landbridge_lab::by_size(400, 2_000))
+    number(
+        "LANDBRIDGE_GARBAGE_SEEDS",
+        landbridge_lab::by_size(400, 2_000),
+    )
 }
 
 fn number(variable: &str, default: u64) -> u64 {
@@ -62,9 +65,20 @@ fn requests() -> Vec<(&'static str, Vec<u8>)> {
         sort_target: 2,
         ..Default::default()
     };
-    let put = pb::PutRequest { key: key.clone(), value: "value".into(), prev_kv: true, ..Default::default() };
-    let delete = pb::DeleteRangeRequest { key: key.clone(), range_end: range_end.clone(), prev_kv: true };
-    let op = |request| pb::RequestOp { request: Some(request) };
+    let put = pb::PutRequest {
+        key: key.clone(),
+        value: "value".into(),
+        prev_kv: true,
+        ..Default::default()
+    };
+    let delete = pb::DeleteRangeRequest {
+        key: key.clone(),
+        range_end: range_end.clone(),
+        prev_kv: true,
+    };
+    let op = |request| pb::RequestOp {
+        request: Some(request),
+    };
     let compare = pb::Compare {
         target: pb::compare::CompareTarget::Mod.into(),
         key: key.clone(),
@@ -72,72 +86,168 @@ fn requests() -> Vec<(&'static str, Vec<u8>)> {
         ..Default::default()
     };
     use pb::request_op::Request as Op;
-    let inner = pb::TxnRequest { success: vec![op(Op::RequestRange(range.clone()))], ..Default::default() };
+    let inner = pb::TxnRequest {
+        success: vec![op(Op::RequestRange(range.clone()))],
+        ..Default::default()
+    };
     let txn = pb::TxnRequest {
         compare: vec![compare],
         success: vec![op(Op::RequestPut(put.clone())), op(Op::RequestTxn(inner))],
         failure: vec![op(Op::RequestDeleteRange(delete.clone()))],
     };
-    let create = pb::WatchCreateRequest { key: key.clone(), start_revision: 1, ..Default::default() };
+    let create = pb::WatchCreateRequest {
+        key: key.clone(),
+        start_revision: 1,
+        ..Default::default()
+    };
     let union = Some(pb::watch_request::RequestUnion::CreateRequest(create));
-    let watch = pb::WatchRequest { request_union: union };
+    let watch = pb::WatchRequest {
+        request_union: union,
+    };
     let name = || "name".to_owned();
-    let user = pb::AuthUserAddRequest { name: name(), password: name(), ..Default::default() };
-    let permission = authpb::Permission { perm_type: 2, key: key.clone(), range_end };
-    let grant = pb::AuthRoleGrantPermissionRequest { name: name(), perm: Some(permission) };
-    let lock = v3lockpb::LockRequest { name: key.clone(), lease: 7 };
-    let campaign = v3electionpb::CampaignRequest { name: key.clone(), lease: 7, value: key.clone() };
-    let leader = v3electionpb::LeaderKey { name: key.clone(), key: key.clone(), rev: 3, lease: 7 };
-    let proclaim = v3electionpb::ProclaimRequest { leader: Some(leader.clone()), value: key.clone() };
+    let user = pb::AuthUserAddRequest {
+        name: name(),
+        password: name(),
+        ..Default::default()
+    };
+    let permission = authpb::Permission {
+        perm_type: 2,
+        key: key.clone(),
+        range_end,
+    };
+    let grant = pb::AuthRoleGrantPermissionRequest {
+        name: name(),
+        perm: Some(permission),
+    };
+    let lock = v3lockpb::LockRequest {
+        name: key.clone(),
+        lease: 7,
+    };
+    let campaign = v3electionpb::CampaignRequest {
+        name: key.clone(),
+        lease: 7,
+        value: key.clone(),
+    };
+    let leader = v3electionpb::LeaderKey {
+        name: key.clone(),
+        key: key.clone(),
+        rev: 3,
+        lease: 7,
+    };
+    let proclaim = v3electionpb::ProclaimRequest {
+        leader: Some(leader.clone()),
+        value: key.clone(),
+    };
     vec![
         ("etcdserverpb.KV/Range", range.encode_to_vec()),
         ("etcdserverpb.KV/RangeStream", range.encode_to_vec()),
         ("etcdserverpb.KV/Put", put.encode_to_vec()),
         ("etcdserverpb.KV/DeleteRange", delete.encode_to_vec()),
         ("etcdserverpb.KV/Txn", txn.encode_to_vec()),
-        ("etcdserverpb.KV/Compact", pb::CompactionRequest { revision: 2, physical: true }.encode_to_vec()),
+        (
+            "etcdserverpb.KV/Compact",
+            pb::CompactionRequest {
+                revision: 2,
+                physical: true,
+            }
+            .encode_to_vec(),
+        ),
         ("etcdserverpb.Watch/Watch", watch.encode_to_vec()),
-        ("etcdserverpb.Lease/LeaseGrant", pb::LeaseGrantRequest { ttl: 60, id: 7 }.encode_to_vec()),
-        ("etcdserverpb.Lease/LeaseRevoke", pb::LeaseRevokeRequest { id: 7 }.encode_to_vec()),
-        ("etcdserverpb.Lease/LeaseKeepAlive", pb::LeaseKeepAliveRequest { id: 7 }.encode_to_vec()),
+        (
+            "etcdserverpb.Lease/LeaseGrant",
+            pb::LeaseGrantRequest { ttl: 60, id: 7 }.encode_to_vec(),
+        ),
+        (
+            "etcdserverpb.Lease/LeaseRevoke",
+            pb::LeaseRevokeRequest { id: 7 }.encode_to_vec(),
+        ),
+        (
+            "etcdserverpb.Lease/LeaseKeepAlive",
+            pb::LeaseKeepAliveRequest { id: 7 }.encode_to_vec(),
+        ),
         (
             "etcdserverpb.Lease/LeaseTimeToLive",
             pb::LeaseTimeToLiveRequest { id: 7, keys: true }.encode_to_vec(),
         ),
         ("etcdserverpb.Lease/LeaseLeases", Vec::new()),
         ("etcdserverpb.Auth/UserAdd", user.encode_to_vec()),
-        ("etcdserverpb.Auth/UserGet", pb::AuthUserGetRequest { name: name() }.encode_to_vec()),
+        (
+            "etcdserverpb.Auth/UserGet",
+            pb::AuthUserGetRequest { name: name() }.encode_to_vec(),
+        ),
         (
             "etcdserverpb.Auth/UserGrantRole",
-            pb::AuthUserGrantRoleRequest { user: name(), role: name() }.encode_to_vec(),
+            pb::AuthUserGrantRoleRequest {
+                user: name(),
+                role: name(),
+            }
+            .encode_to_vec(),
         ),
-        ("etcdserverpb.Auth/RoleAdd", pb::AuthRoleAddRequest { name: name() }.encode_to_vec()),
-        ("etcdserverpb.Auth/RoleGrantPermission", grant.encode_to_vec()),
+        (
+            "etcdserverpb.Auth/RoleAdd",
+            pb::AuthRoleAddRequest { name: name() }.encode_to_vec(),
+        ),
+        (
+            "etcdserverpb.Auth/RoleGrantPermission",
+            grant.encode_to_vec(),
+        ),
         (
             "etcdserverpb.Auth/Authenticate",
-            pb::AuthenticateRequest { name: name(), password: name() }.encode_to_vec(),
+            pb::AuthenticateRequest {
+                name: name(),
+                password: name(),
+            }
+            .encode_to_vec(),
         ),
         ("etcdserverpb.Maintenance/Status", Vec::new()),
-        ("etcdserverpb.Maintenance/HashKV", pb::HashKvRequest { revision: 2 }.encode_to_vec()),
+        (
+            "etcdserverpb.Maintenance/HashKV",
+            pb::HashKvRequest { revision: 2 }.encode_to_vec(),
+        ),
         ("etcdserverpb.Maintenance/Snapshot", Vec::new()),
-        ("etcdserverpb.Maintenance/MoveLeader", pb::MoveLeaderRequest { target_id: 7 }.encode_to_vec()),
+        (
+            "etcdserverpb.Maintenance/MoveLeader",
+            pb::MoveLeaderRequest { target_id: 7 }.encode_to_vec(),
+        ),
         (
             "etcdserverpb.Maintenance/Downgrade",
-            pb::DowngradeRequest { action: 1, version: name() }.encode_to_vec(),
+            pb::DowngradeRequest {
+                action: 1,
+                version: name(),
+            }
+            .encode_to_vec(),
         ),
-        ("etcdserverpb.Cluster/MemberList", pb::MemberListRequest { linearizable: true }.encode_to_vec()),
+        (
+            "etcdserverpb.Cluster/MemberList",
+            pb::MemberListRequest { linearizable: true }.encode_to_vec(),
+        ),
         ("v3lockpb.Lock/Lock", lock.encode_to_vec()),
-        ("v3lockpb.Lock/Unlock", v3lockpb::UnlockRequest { key: key.clone() }.encode_to_vec()),
+        (
+            "v3lockpb.Lock/Unlock",
+            v3lockpb::UnlockRequest { key: key.clone() }.encode_to_vec(),
+        ),
         ("v3electionpb.Election/Campaign", campaign.encode_to_vec()),
         ("v3electionpb.Election/Proclaim", proclaim.encode_to_vec()),
-        ("v3electionpb.Election/Leader", v3electionpb::LeaderRequest { name: key.clone() }.encode_to_vec()),
-        ("v3electionpb.Election/Observe", v3electionpb::LeaderRequest { name: key }.encode_to_vec()),
+        (
+            "v3electionpb.Election/Leader",
+            v3electionpb::LeaderRequest { name: key.clone() }.encode_to_vec(),
+        ),
+        (
+            "v3electionpb.Election/Observe",
+            v3electionpb::LeaderRequest { name: key }.encode_to_vec(),
+        ),
         (
             "v3electionpb.Election/Resign",
-            v3electionpb::ResignRequest { leader: Some(leader) }.encode_to_vec(),
+            v3electionpb::ResignRequest {
+                leader: Some(leader),
+            }
+            .encode_to_vec(),
         ),
         ("grpc.health.v1.Health/Check", b"\x0a\x01k".to_vec()),
-        ("grpc.reflection.v1.ServerReflection/ServerReflectionInfo", b"\x3a\x01*".to_vec()),
+        (
+            "grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
+            b"\x3a\x01*".to_vec(),
+        ),
     ]
 }
 
@@ -158,7 +268,10 @@ const JSON: [(&str, &str); 5] = [
     ),
     ("/v3/lease/timetolive", r#"{"ID":"7","keys":true}"#),
     ("/v3/lease/keepalive", r#"{"ID":7}{"ID":"8"}"#),
-    ("/v3/auth/role/grant", r#"{"name":"n","perm":{"permType":"READ","key":"aw=="}}"#),
+    (
+        "/v3/auth/role/grant",
+        r#"{"name":"n","perm":{"permType":"READ","key":"aw=="}}"#,
+    ),
 ];
 
 async fn connect(ours: &TestStore) -> SendRequest<Full<Bytes>> {
@@ -166,13 +279,18 @@ async fn connect(ours: &TestStore) -> SendRequest<Full<Bytes>> {
     // Without a delay between the writes for headers and body.
     tcp.set_nodelay(true).unwrap();
     let (sender, connection) =
-        hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(tcp)).await.unwrap();
+        hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(tcp))
+            .await
+            .unwrap();
     tokio::spawn(connection);
     sender
 }
 
 async fn start() -> TestStore {
-    let options = AuthOptions { bcrypt_cost: 4, ..AuthOptions::default() };
+    let options = AuthOptions {
+        bcrypt_cost: 4,
+        ..AuthOptions::default()
+    };
     TestStore::start_with_users(tempfile::tempdir().unwrap(), options, None).await
 }
 
@@ -193,7 +311,9 @@ async fn corrupt_messages_are_answered() {
             corrupt(&mut body, &mut rng);
         }
         let request = Request::post(format!("http://{}/{method}", ours.address()));
-        let request = request.header("content-type", "application/grpc").header("te", "trailers");
+        let request = request
+            .header("content-type", "application/grpc")
+            .header("te", "trailers");
         let waits = ENDLESS.contains(method) || WAITING.contains(method);
         let request = request.header("grpc-timeout", if waits { "10m" } else { "1M" });
         let request = request.body(Full::from(body)).unwrap();
@@ -206,7 +326,10 @@ async fn corrupt_messages_are_answered() {
             end.unwrap_or_else(|error| panic!("seed {seed}, {method}: {error}"));
         }
     }
-    Client::connect(&ours.endpoint("http"), "a").await.put("after", "").await;
+    Client::connect(&ours.endpoint("http"), "a")
+        .await
+        .put("after", "")
+        .await;
     ours.stop().await;
 }
 
@@ -220,7 +343,12 @@ async fn corrupt_json_is_answered() {
         let mut text = text.as_bytes().to_vec();
         corrupt(&mut text, &mut rng);
         // The helper fails if there is no response or it is not UTF-8.
-        post(&ours.endpoint("http"), path, &String::from_utf8_lossy(&text)).await;
+        post(
+            &ours.endpoint("http"),
+            path,
+            &String::from_utf8_lossy(&text),
+        )
+        .await;
     }
     ours.stop().await;
 }
@@ -254,9 +382,14 @@ async fn a_corrupt_first_request_ends_the_connection() {
         // With a response or without, the connection ends.
         let _ = within_timeout(said).await;
     }
-    Client::connect(&plain.endpoint("http"), "a").await.put("after", "").await;
+    Client::connect(&plain.endpoint("http"), "a")
+        .await
+        .put("after", "")
+        .await;
     let tls = crate::pki::client_tls(&ca.pem(), Some(&ca.sign("client")));
-    crate::pki::connect(&encrypted.endpoint("https"), tls).await.unwrap();
+    crate::pki::connect(&encrypted.endpoint("https"), tls)
+        .await
+        .unwrap();
     plain.stop().await;
     encrypted.stop().await;
 }

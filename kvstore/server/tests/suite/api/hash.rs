@@ -13,12 +13,25 @@ use crate::api::store::{Client, TestStore, start_etcd};
 const COMPACTED: i64 = 9;
 
 fn put(client: &Client, name: &str, value: &str, lease: i64) -> pb::PutRequest {
-    pb::PutRequest { key: client.key(name), value: value.to_owned().into(), lease, ..Default::default() }
+    pb::PutRequest {
+        key: client.key(name),
+        value: value.to_owned().into(),
+        lease,
+        ..Default::default()
+    }
 }
 
 fn deletion(client: &Client, name: &str, end: &str) -> pb::DeleteRangeRequest {
-    let range_end = if end.is_empty() { bytes::Bytes::new() } else { client.key(end) };
-    pb::DeleteRangeRequest { key: client.key(name), range_end, prev_kv: false }
+    let range_end = if end.is_empty() {
+        bytes::Bytes::new()
+    } else {
+        client.key(end)
+    };
+    pb::DeleteRangeRequest {
+        key: client.key(name),
+        range_end,
+        prev_kv: false,
+    }
 }
 
 /// Makes changes of all kinds: several at one revision, leases, deletions, and keys that are created again.
@@ -31,13 +44,20 @@ async fn change(client: &Client) {
     }
     // Revision 6: three changes. 7: two deletions. 8: a key is created again. 9: a deletion, which is
     // compacted later.
-    let op = |request| pb::RequestOp { request: Some(request) };
+    let op = |request| pb::RequestOp {
+        request: Some(request),
+    };
     let several = vec![
         op(Request::RequestPut(put(client, "d", "4", 0))),
         op(Request::RequestDeleteRange(deletion(client, "b", ""))),
         op(Request::RequestPut(put(client, "e", "5", 0))),
     ];
-    kv.txn(pb::TxnRequest { success: several, ..Default::default() }).await.unwrap();
+    kv.txn(pb::TxnRequest {
+        success: several,
+        ..Default::default()
+    })
+    .await
+    .unwrap();
     kv.delete_range(deletion(client, "c", "e")).await.unwrap();
     kv.put(put(client, "c", "6", 0)).await.unwrap();
     kv.delete_range(deletion(client, "e", "")).await.unwrap();
@@ -64,7 +84,14 @@ async fn hashes(client: &Client) -> Vec<Result<(u32, i64), (Code, String)>> {
 }
 
 async fn compact(client: &Client, revision: i64) {
-    client.kv().compact(pb::CompactionRequest { revision, physical: true }).await.unwrap();
+    client
+        .kv()
+        .compact(pb::CompactionRequest {
+            revision,
+            physical: true,
+        })
+        .await
+        .unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -86,7 +113,11 @@ async fn the_checksum_equals_etcds_at_every_revision() {
     }
     same("after a compaction").await;
     for client in [&mine, &theirs] {
-        client.kv().delete_range(deletion(client, "a", "z")).await.unwrap();
+        client
+            .kv()
+            .delete_range(deletion(client, "a", "z"))
+            .await
+            .unwrap();
     }
     same("without a key").await;
     let last = mine.revision().await;
@@ -110,7 +141,11 @@ async fn the_checksum_of_a_member_changes_with_every_write() {
     let mut seen = std::collections::BTreeSet::new();
     for revision in 2..5 {
         client.put("1", "v").await;
-        let answer = maintenance.hash(pb::HashRequest {}).await.unwrap().into_inner();
+        let answer = maintenance
+            .hash(pb::HashRequest {})
+            .await
+            .unwrap()
+            .into_inner();
         assert_eq!(answer.header.unwrap().revision, revision);
         assert!(seen.insert(answer.hash));
     }

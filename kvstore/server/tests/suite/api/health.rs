@@ -26,25 +26,50 @@ async fn check_alarms(endpoint: &str) {
     };
     let is = async |path: &str, status: u16, says: &str| {
         let answer = get(endpoint, path).await;
-        assert!(answer.0 == status && answer.1.contains(says), "{path}: {answer:?}");
+        assert!(
+            answer.0 == status && answer.1.contains(says),
+            "{path}: {answer:?}"
+        );
     };
     set("ACTIVATE", "NOSPACE").await;
     let full = r#"{"health":"false","reason":"ALARM NOSPACE"}"#;
     assert_eq!(get(endpoint, "/health").await, (503, format!("{full}\n")));
-    is("/health?exclude=NOSPACE", 200, r#"{"health":"true","reason":""}"#).await;
+    is(
+        "/health?exclude=NOSPACE",
+        200,
+        r#"{"health":"true","reason":""}"#,
+    )
+    .await;
     is("/readyz?verbose", 200, "[+]data_corruption ok").await;
     set("ACTIVATE", "CORRUPT").await;
-    is("/health?exclude=NOSPACE", 503, r#""reason":"ALARM CORRUPT""#).await;
+    is(
+        "/health?exclude=NOSPACE",
+        503,
+        r#""reason":"ALARM CORRUPT""#,
+    )
+    .await;
     is("/health?exclude=NOSPACE&exclude=CORRUPT", 200, "true").await;
-    is("/readyz", 503, "[-]data_corruption failed: alarm activated: CORRUPT\n").await;
+    is(
+        "/readyz",
+        503,
+        "[-]data_corruption failed: alarm activated: CORRUPT\n",
+    )
+    .await;
     is("/readyz?exclude=data_corruption", 200, "ok").await;
     is("/livez", 200, "ok").await;
     let status = post(endpoint, "/v3/maintenance/status", "{}").await.1;
     let status: Value = serde_json::from_str(&status).unwrap();
-    let mut errors: Vec<&str> =
-        status["errors"].as_array().unwrap().iter().filter_map(Value::as_str).collect();
+    let mut errors: Vec<&str> = status["errors"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .filter_map(Value::as_str)
+        .collect();
     errors.sort_unstable();
-    assert_eq!(errors, ["memberID:1 alarm:CORRUPT ", "memberID:1 alarm:NOSPACE "]);
+    assert_eq!(
+        errors,
+        ["memberID:1 alarm:CORRUPT ", "memberID:1 alarm:NOSPACE "]
+    );
     for alarm in ["NOSPACE", "CORRUPT"] {
         set("DEACTIVATE", alarm).await;
     }
@@ -67,7 +92,8 @@ async fn check_debug_vars(endpoint: &str) {
     let variables: Value = serde_json::from_str(&text).unwrap();
     assert_eq!(status, 200);
     assert!(
-        variables["cmdline"][0].is_string() && variables["file_descriptor_limit"].as_u64() > Some(0),
+        variables["cmdline"][0].is_string()
+            && variables["file_descriptor_limit"].as_u64() > Some(0),
         "{text}"
     );
     let raft = &variables["raft.status"];
@@ -75,5 +101,8 @@ async fn check_debug_vars(endpoint: &str) {
         raft["id"].is_string() && raft["id"] == raft["lead"] && raft["raftState"] == "StateLeader",
         "{text}"
     );
-    assert!(raft["term"].as_u64() > Some(0) && raft["commit"].as_u64() >= raft["applied"].as_u64(), "{text}");
+    assert!(
+        raft["term"].as_u64() > Some(0) && raft["commit"].as_u64() >= raft["applied"].as_u64(),
+        "{text}"
+    );
 }

@@ -34,17 +34,27 @@ async fn send_with(
     header: (&str, &str),
 ) -> Response<Incoming> {
     let tcp = TcpStream::connect(address(endpoint)).await.unwrap();
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(tcp)).await.unwrap();
+    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(tcp))
+        .await
+        .unwrap();
     tokio::spawn(connection);
-    let request = Request::builder().method(method).uri(path).header("host", address(endpoint));
+    let request = Request::builder()
+        .method(method)
+        .uri(path)
+        .header("host", address(endpoint));
     let request = request.header(header.0, header.1);
-    let request = request.body(Full::new(Bytes::from(body.to_owned()))).unwrap();
+    let request = request
+        .body(Full::new(Bytes::from(body.to_owned())))
+        .unwrap();
     within_timeout(sender.send_request(request)).await.unwrap()
 }
 
 async fn text(response: Response<Incoming>) -> (u16, String) {
     let status = response.status().as_u16();
-    let body = within_timeout(response.into_body().collect()).await.unwrap().to_bytes();
+    let body = within_timeout(response.into_body().collect())
+        .await
+        .unwrap()
+        .to_bytes();
     (status, String::from_utf8(body.to_vec()).unwrap())
 }
 
@@ -74,7 +84,11 @@ fn comparable(path: &str, (status, body): (u16, String)) -> (u16, Value) {
     if let Some(object) = body.as_object_mut() {
         // Version 1 of grpc-gateway has this field, version 2 does not.
         object.remove("error");
-        if object.get("message").and_then(Value::as_str).is_some_and(|text| text.starts_with("proto:")) {
+        if object
+            .get("message")
+            .and_then(Value::as_str)
+            .is_some_and(|text| text.starts_with("proto:"))
+        {
             object["message"] = "proto: …".into();
         }
         if path == "/v3/maintenance/status" {
@@ -89,8 +103,10 @@ fn hide(value: &mut Value) {
     match value {
         Value::Object(fields) => {
             for (name, field) in fields {
-                let is_id =
-                    matches!(name.as_str(), "cluster_id" | "member_id" | "raft_term" | "leader" | "hash");
+                let is_id = matches!(
+                    name.as_str(),
+                    "cluster_id" | "member_id" | "raft_term" | "leader" | "hash"
+                );
                 if is_id && (field.is_string() || field.is_number())
                     || matches!(name.as_str(), "peerURLs" | "clientURLs" | "TTL")
                 {
@@ -132,14 +148,20 @@ const POSTS: &[(&str, &str)] = &[
     ("/health", ""),
     ("/version", ""),
     ("/v3/kv/put", r#"{"key":"Zm9v","value":"YmFy"}"#),
-    ("/v3/kv/put", r#"{"key":"Zm9v","value":"YmF6","prev_kv":true}"#),
+    (
+        "/v3/kv/put",
+        r#"{"key":"Zm9v","value":"YmF6","prev_kv":true}"#,
+    ),
     ("/v3beta/kv/range", r#"{"key":"Zm9v"}"#),
     ("/v3/kv/range", r#"{"key":"Zm9v","bogus":{"a":[1]}}"#),
     (
         "/v3/kv/range",
         r#"{"key":"AA==","rangeEnd":"AA==","sort_order":"DESCEND","sortTarget":"MOD","limit":1e1}"#,
     ),
-    ("/v3/kv/range", r#"{"key":"Zm9v","limit":null,"keys_only":true}"#),
+    (
+        "/v3/kv/range",
+        r#"{"key":"Zm9v","limit":null,"keys_only":true}"#,
+    ),
     ("/v3/kv/range", r#"{"key":"Zm9v","count_only":true}"#),
     ("/v3/kv/range", r#"{"key":"_-8="}"#),
     ("/v3/kv/range", r#"{"key":1}"#),
@@ -165,7 +187,10 @@ const POSTS: &[(&str, &str)] = &[
     ("/v3/lock/lock", r#"{"name":"bG9jaw==","lease":77}"#),
     ("/v3/lock/lock", r#"{"name":"bG9jaw==","lease":99}"#),
     ("/v3/lock/unlock", r#"{"key":"bG9jay80ZA=="}"#),
-    ("/v3/election/campaign", r#"{"name":"ZWw=","lease":77,"value":"dg=="}"#),
+    (
+        "/v3/election/campaign",
+        r#"{"name":"ZWw=","lease":77,"value":"dg=="}"#,
+    ),
     ("/v3/election/leader", r#"{"name":"ZWw="}"#),
     ("/v3/election/leader", r#"{"name":"bm9uZQ=="}"#),
     ("/v3/election/proclaim", "{}"),
@@ -187,10 +212,19 @@ const POSTS: &[(&str, &str)] = &[
     ("/v3/maintenance/defragment", "{}"),
     ("/v3/maintenance/hash_kv", "{}"),
     ("/v3/maintenance/downgrade", "{}"),
-    ("/v3/maintenance/downgrade", r#"{"action":"VALIDATE","version":"3.5.0"}"#),
-    ("/v3/maintenance/downgrade", r#"{"action":"VALIDATE","version":"bogus"}"#),
+    (
+        "/v3/maintenance/downgrade",
+        r#"{"action":"VALIDATE","version":"3.5.0"}"#,
+    ),
+    (
+        "/v3/maintenance/downgrade",
+        r#"{"action":"VALIDATE","version":"bogus"}"#,
+    ),
     ("/v3/maintenance/downgrade", r#"{"action":"CANCEL"}"#),
-    ("/v3/maintenance/downgrade", r#"{"action":7,"version":"3.4.0"}"#),
+    (
+        "/v3/maintenance/downgrade",
+        r#"{"action":7,"version":"3.4.0"}"#,
+    ),
     ("/v3/cluster/member/list", "{}"),
     ("/v3/auth/authenticate", r#"{"name":"a","password":"b"}"#),
 ];
@@ -205,11 +239,22 @@ async fn json_responses_equal_those_of_etcd() {
     let endpoint = ours.endpoint("http");
     for path in GETS {
         let (theirs, answer) = (get(&etcd.endpoint, path).await, get(&endpoint, path).await);
-        assert_eq!(comparable(path, answer), comparable(path, theirs), "GET {path}");
+        assert_eq!(
+            comparable(path, answer),
+            comparable(path, theirs),
+            "GET {path}"
+        );
     }
     for (path, body) in POSTS {
-        let (theirs, answer) = (post(&etcd.endpoint, path, body).await, post(&endpoint, path, body).await);
-        assert_eq!(comparable(path, answer), comparable(path, theirs), "POST {path} {body}");
+        let (theirs, answer) = (
+            post(&etcd.endpoint, path, body).await,
+            post(&endpoint, path, body).await,
+        );
+        assert_eq!(
+            comparable(path, answer),
+            comparable(path, theirs),
+            "POST {path} {body}"
+        );
     }
     ours.stop().await;
 }
@@ -219,7 +264,8 @@ async fn the_version_page_matches_the_status() {
     let ours = TestStore::start(AccessRules::Open, None).await;
     let endpoint = ours.endpoint("http");
     let version: Value = serde_json::from_str(&get(&endpoint, "/version").await.1).unwrap();
-    let status: Value = serde_json::from_str(&post(&endpoint, "/v3/maintenance/status", "").await.1).unwrap();
+    let status: Value =
+        serde_json::from_str(&post(&endpoint, "/v3/maintenance/status", "").await.1).unwrap();
     assert_eq!(version["etcdserver"], status["version"]);
     assert_eq!(version["etcdcluster"], "3.5.0");
     ours.stop().await;
@@ -239,7 +285,10 @@ async fn a_watch_in_json_has_one_response_per_line() {
             rest.clone_into(&mut lines);
             return serde_json::from_str::<Value>(line).unwrap();
         }
-        let frame = within_timeout(response.body_mut().frame()).await.unwrap().unwrap();
+        let frame = within_timeout(response.body_mut().frame())
+            .await
+            .unwrap()
+            .unwrap();
         lines.push_str(std::str::from_utf8(&frame.into_data().unwrap()).unwrap());
     };
     assert_eq!(next().await["result"]["created"], true);
@@ -247,14 +296,20 @@ async fn a_watch_in_json_has_one_response_per_line() {
     client.put("2", "v").await;
     let event = next().await;
     assert_eq!(
-        (&event["result"]["watch_id"], &event["result"]["events"][0]["kv"]["value"]),
+        (
+            &event["result"]["watch_id"],
+            &event["result"]["events"][0]["kv"]["value"]
+        ),
         (&"1".into(), &"dg==".into())
     );
     let TestStore { server, .. } = ours;
     let stopped = tokio::spawn(server.shutdown());
     let end = next().await;
     assert_eq!(end["error"]["message"], "etcdserver: server stopped");
-    assert_eq!((&end["error"]["grpc_code"], &end["error"]["http_code"]), (&14.into(), &503.into()));
+    assert_eq!(
+        (&end["error"]["grpc_code"], &end["error"]["http_code"]),
+        (&14.into(), &503.into())
+    );
     within_timeout(stopped).await.unwrap().unwrap();
 }
 
@@ -265,9 +320,18 @@ async fn the_gateway_checks_permissions_and_health_needs_none() {
     let endpoint = ours.endpoint("http");
     let refused = post(&endpoint, "/v3/kv/range", r#"{"key":"YQ=="}"#).await;
     let text = "etcdserver: user name is empty";
-    assert_eq!(refused, (400, format!("{{\"error\":\"{text}\",\"code\":3,\"message\":\"{text}\"}}")));
+    assert_eq!(
+        refused,
+        (
+            400,
+            format!("{{\"error\":\"{text}\",\"code\":3,\"message\":\"{text}\"}}")
+        )
+    );
     let watch = post(&endpoint, "/v3/maintenance/snapshot", "{}").await;
-    assert!(watch.1.starts_with("{\"error\":{\"grpc_code\":"), "{watch:?}");
+    assert!(
+        watch.1.starts_with("{\"error\":{\"grpc_code\":"),
+        "{watch:?}"
+    );
     for path in ["/health", "/readyz", "/metrics", "/version"] {
         assert_eq!(get(&endpoint, path).await.0, 200, "{path}");
     }
@@ -277,13 +341,19 @@ async fn the_gateway_checks_permissions_and_health_needs_none() {
 
 #[tokio::test]
 async fn the_gateway_limits_the_size_of_a_body() {
-    let settings = ServiceSettings { max_request_bytes: 1000, ..ServiceSettings::default() };
+    let settings = ServiceSettings {
+        max_request_bytes: 1000,
+        ..ServiceSettings::default()
+    };
     let ours = TestStore::start_with(AccessRules::Open, None, settings).await;
     let endpoint = ours.endpoint("http");
     let put = |bytes: usize| format!(r#"{{"key":"YQ==","value":"{}"}}"#, "A".repeat(bytes));
     assert_eq!(post(&endpoint, "/v3/kv/put", &put(1000)).await.0, 200);
     let refused = post(&endpoint, "/v3/kv/put", &put(2000)).await;
-    assert!(refused.0 == 400 && refused.1.contains("etcdserver: request is too large"), "{refused:?}");
+    assert!(
+        refused.0 == 400 && refused.1.contains("etcdserver: request is too large"),
+        "{refused:?}"
+    );
     let refused = post(&endpoint, "/v3/kv/put", &put(1 << 20)).await;
     assert_eq!(refused.0, 429, "{refused:?}");
     // A value that does not end is refused at the same size.
@@ -333,7 +403,10 @@ async fn idle_connections_do_not_block_others() {
         }
     }
     let in_time = tokio::time::timeout(Duration::from_secs(10), get(&endpoint, "/health"));
-    assert_eq!(in_time.await.expect("idle connections do not delay it").0, 200);
+    assert_eq!(
+        in_time.await.expect("idle connections do not delay it").0,
+        200
+    );
     // They do not delay the shutdown either.
     ours.stop().await;
 }
@@ -345,12 +418,37 @@ async fn an_exceeded_deadline_is_reported() {
     let client = Client::connect(&endpoint, "a").await;
     client.grant(60, 1).await.unwrap();
     client.grant(60, 2).await.unwrap();
-    assert_eq!(post(&endpoint, "/v3/lock/lock", r#"{"name":"bA==","lease":1}"#).await.0, 200);
+    assert_eq!(
+        post(&endpoint, "/v3/lock/lock", r#"{"name":"bA==","lease":1}"#)
+            .await
+            .0,
+        200
+    );
     let (path, second) = ("/v3/lock/lock", r#"{"name":"bA==","lease":2}"#);
-    let late = text(send_with(&endpoint, Method::POST, path, second, ("grpc-timeout", "50m")).await).await;
-    assert!(late.0 == 504 && late.1.contains("context deadline exceeded"), "{late:?}");
+    let late = text(
+        send_with(
+            &endpoint,
+            Method::POST,
+            path,
+            second,
+            ("grpc-timeout", "50m"),
+        )
+        .await,
+    )
+    .await;
+    assert!(
+        late.0 == 504 && late.1.contains("context deadline exceeded"),
+        "{late:?}"
+    );
     // The entry in the queue is deleted.
-    let all = pb::RangeRequest { key: "l/".into(), range_end: "l0".into(), ..Default::default() };
-    wait_until_async("one entry is left", async || client.range(all.clone()).await.unwrap().count == 1).await;
+    let all = pb::RangeRequest {
+        key: "l/".into(),
+        range_end: "l0".into(),
+        ..Default::default()
+    };
+    wait_until_async("one entry is left", async || {
+        client.range(all.clone()).await.unwrap().count == 1
+    })
+    .await;
     ours.stop().await;
 }

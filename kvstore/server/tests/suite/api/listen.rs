@@ -50,14 +50,23 @@ async fn start_with_metrics(
 }
 
 async fn read(channel: Channel) -> Result<i64, String> {
-    let request = pb::RangeRequest { key: "a".into(), ..Default::default() };
-    let answer =
-        within_timeout(KvClient::new(channel).range(request)).await.map_err(|error| format!("{error:?}"))?;
+    let request = pb::RangeRequest {
+        key: "a".into(),
+        ..Default::default()
+    };
+    let answer = within_timeout(KvClient::new(channel).range(request))
+        .await
+        .map_err(|error| format!("{error:?}"))?;
     Ok(answer.into_inner().header.unwrap().revision)
 }
 
 async fn read_from(endpoint: &str, tls: ClientTlsConfig) -> Result<i64, String> {
-    read(within_timeout(connect(endpoint, tls)).await.map_err(|error| format!("{error:?}"))?).await
+    read(
+        within_timeout(connect(endpoint, tls))
+            .await
+            .map_err(|error| format!("{error:?}"))?,
+    )
+    .await
 }
 
 async fn unix(path: &Path) -> Channel {
@@ -66,35 +75,66 @@ async fn unix(path: &Path) -> Channel {
         let path = path.clone();
         async move { UnixStream::connect(path).await.map(TokioIo::new) }
     };
-    Endpoint::from_static("http://socket").connect_with_connector(service_fn(connect)).await.unwrap()
+    Endpoint::from_static("http://socket")
+        .connect_with_connector(service_fn(connect))
+        .await
+        .unwrap()
 }
 
 fn anonymous(ca: &Ca) -> ServerTls {
-    ServerTls { clients: ClientCertificates::NotRequested, ..ca.server_files().into() }
+    ServerTls {
+        clients: ClientCertificates::NotRequested,
+        ..ca.server_files().into()
+    }
 }
 
 #[tokio::test]
 async fn a_server_listens_on_several_urls() {
     let (dir, ca) = (tempfile::tempdir().unwrap(), Ca::new("ours"));
     let socket = dir.path().join("socket");
-    let urls = ["http://127.0.0.1:0", "https://127.0.0.1:0", &format!("unix://{}", socket.display())];
+    let urls = [
+        "http://127.0.0.1:0",
+        "https://127.0.0.1:0",
+        &format!("unix://{}", socket.display()),
+    ];
     let data = dir.path().join("data");
-    let server = start(&data, &urls, Some(anonymous(&ca)), AccessRules::Open).await.unwrap();
-    let [plain, encrypted, _] = server.listen_urls() else { panic!("three were given") };
-    assert_eq!(plain.address, encrypted.address, "as in etcd, both use one port");
-    assert_eq!(read_from(&plain.to_string(), ClientTlsConfig::new()).await, Ok(1));
-    assert_eq!(read_from(&encrypted.to_string(), client_tls(&ca.pem(), None)).await, Ok(1));
+    let server = start(&data, &urls, Some(anonymous(&ca)), AccessRules::Open)
+        .await
+        .unwrap();
+    let [plain, encrypted, _] = server.listen_urls() else {
+        panic!("three were given")
+    };
+    assert_eq!(
+        plain.address, encrypted.address,
+        "as in etcd, both use one port"
+    );
+    assert_eq!(
+        read_from(&plain.to_string(), ClientTlsConfig::new()).await,
+        Ok(1)
+    );
+    assert_eq!(
+        read_from(&encrypted.to_string(), client_tls(&ca.pem(), None)).await,
+        Ok(1)
+    );
     assert_eq!(read(unix(&socket).await).await, Ok(1));
 
     // A socket that a server listens on is not replaced.
-    let taken = start(&dir.path().join("other"), &urls[2..], None, AccessRules::Open).await;
+    let taken = start(
+        &dir.path().join("other"),
+        &urls[2..],
+        None,
+        AccessRules::Open,
+    )
+    .await;
     assert!(matches!(taken, Err(StartError::Listen { .. })), "{taken:?}");
     within_timeout(server.shutdown()).await.unwrap();
     assert!(!socket.exists());
 
     // The socket file of a killed process is replaced.
     drop(std::os::unix::net::UnixListener::bind(&socket).unwrap());
-    let server = start(&data, &urls[2..], None, AccessRules::Open).await.unwrap();
+    let server = start(&data, &urls[2..], None, AccessRules::Open)
+        .await
+        .unwrap();
     assert_eq!(read(unix(&socket).await).await, Ok(1));
     within_timeout(server.shutdown()).await.unwrap();
 }
@@ -105,8 +145,12 @@ async fn a_metrics_url_serves_only_metrics_and_health() {
     let (dir, ca) = (tempfile::tempdir().unwrap(), Ca::new("ours"));
     let (urls, metrics) = (["https://127.0.0.1:0"], ["http://127.0.0.1:0"]);
     let tls = Some(ca.server_files().into());
-    let server = start_with_metrics(dir.path(), &urls, &metrics, tls, AccessRules::Open).await.unwrap();
-    let [url] = server.metrics_urls() else { panic!("one was given") };
+    let server = start_with_metrics(dir.path(), &urls, &metrics, tls, AccessRules::Open)
+        .await
+        .unwrap();
+    let [url] = server.metrics_urls() else {
+        panic!("one was given")
+    };
     let endpoint = url.to_string();
     for (path, part) in [
         ("/metrics", "etcd_server_has_leader 1"),
@@ -115,12 +159,17 @@ async fn a_metrics_url_serves_only_metrics_and_health() {
         ("/livez", "ok"),
     ] {
         let (status, text) = get(&endpoint, path).await;
-        assert!(status == 200 && text.contains(part), "{path}: {status} {text}");
+        assert!(
+            status == 200 && text.contains(part),
+            "{path}: {status} {text}"
+        );
     }
     for path in ["/version", "/v3/kv/range", "/"] {
         assert_eq!(get(&endpoint, path).await.0, 404, "{path}");
     }
-    let refused = read_from(&endpoint, ClientTlsConfig::new()).await.unwrap_err();
+    let refused = read_from(&endpoint, ClientTlsConfig::new())
+        .await
+        .unwrap_err();
     assert!(refused.contains("404"), "{refused}");
     within_timeout(server.shutdown()).await.unwrap();
 }
@@ -128,13 +177,31 @@ async fn a_metrics_url_serves_only_metrics_and_health() {
 #[tokio::test]
 async fn invalid_listen_urls_prevent_the_start() {
     let dir = tempfile::tempdir().unwrap();
-    let bare = start(dir.path(), &["https://127.0.0.1:0"], None, AccessRules::Open).await;
-    assert!(matches!(bare, Err(StartError::NoCertificate { .. })), "{bare:?}");
+    let bare = start(
+        dir.path(),
+        &["https://127.0.0.1:0"],
+        None,
+        AccessRules::Open,
+    )
+    .await;
+    assert!(
+        matches!(bare, Err(StartError::NoCertificate { .. })),
+        "{bare:?}"
+    );
     let nowhere = start(dir.path(), &[], None, AccessRules::Open).await;
-    assert!(matches!(nowhere, Err(StartError::NoListenUrl)), "{nowhere:?}");
+    assert!(
+        matches!(nowhere, Err(StartError::NoListenUrl)),
+        "{nowhere:?}"
+    );
     let file = dir.path().join("file");
     std::fs::write(&file, "precious").unwrap();
-    let over = start(dir.path(), &[&format!("unix://{}", file.display())], None, AccessRules::Open).await;
+    let over = start(
+        dir.path(),
+        &[&format!("unix://{}", file.display())],
+        None,
+        AccessRules::Open,
+    )
+    .await;
     assert!(matches!(over, Err(StartError::Listen { .. })), "{over:?}");
     assert_eq!(std::fs::read(&file).unwrap(), b"precious");
 }
@@ -161,7 +228,10 @@ async fn a_regular_file_at_the_path_of_a_peer_socket_is_kept() {
         Server::start(options).await
     };
     let over = start(&file).await;
-    assert!(matches!(&over, Err(StartError::Engine(OpenError::Listen { .. }))), "{over:?}");
+    assert!(
+        matches!(&over, Err(StartError::Engine(OpenError::Listen { .. }))),
+        "{over:?}"
+    );
     assert_eq!(std::fs::read(&file).unwrap(), b"precious");
     let server = start(&socket).await.unwrap();
     assert!(std::os::unix::net::UnixStream::connect(&socket).is_ok());
@@ -173,7 +243,11 @@ async fn a_regular_file_at_the_path_of_a_peer_socket_is_kept() {
 #[tokio::test]
 async fn a_certificate_identifies_the_user_only_if_configured() {
     let ca = Ca::new("ours");
-    let root = Grant { user: "ada".to_owned(), root: true, ..Grant::default() };
+    let root = Grant {
+        user: "ada".to_owned(),
+        root: true,
+        ..Grant::default()
+    };
     for names_user in [true, false] {
         let dir = tempfile::tempdir().unwrap();
         let clients = ClientCertificates::Required {
@@ -183,16 +257,26 @@ async fn a_certificate_identifies_the_user_only_if_configured() {
             allowed: AllowedNames::Any,
             must_match_address: false,
         };
-        let tls = ServerTls { clients, ..ca.server_files().into() };
+        let tls = ServerTls {
+            clients,
+            ..ca.server_files().into()
+        };
         let rules = AccessRules::ByUser(vec![root.clone()]);
-        let server = start(dir.path(), &["https://127.0.0.1:0"], Some(tls), rules).await.unwrap();
+        let server = start(dir.path(), &["https://127.0.0.1:0"], Some(tls), rules)
+            .await
+            .unwrap();
         let endpoint = server.listen_urls()[0].to_string();
         let answer = read_from(&endpoint, client_tls(&ca.pem(), Some(&ca.sign("ada")))).await;
         match answer {
             Ok(_) => assert!(names_user),
-            Err(error) => assert!(!names_user && error.contains("user name is empty"), "{error}"),
+            Err(error) => assert!(
+                !names_user && error.contains("user name is empty"),
+                "{error}"
+            ),
         }
-        let bare = read_from(&endpoint, client_tls(&ca.pem(), None)).await.unwrap_err();
+        let bare = read_from(&endpoint, client_tls(&ca.pem(), None))
+            .await
+            .unwrap_err();
         assert!(!bare.contains("etcdserver"), "{bare}");
         within_timeout(server.shutdown()).await.unwrap();
     }
@@ -221,13 +305,28 @@ async fn certificates_without_a_required_name_are_refused() {
             allowed,
             must_match_address,
         };
-        let tls = ServerTls { clients, ..ca.server_files().into() };
-        let server = start(dir.path(), &["https://127.0.0.1:0"], Some(tls), AccessRules::Open).await.unwrap();
+        let tls = ServerTls {
+            clients,
+            ..ca.server_files().into()
+        };
+        let server = start(
+            dir.path(),
+            &["https://127.0.0.1:0"],
+            Some(tls),
+            AccessRules::Open,
+        )
+        .await
+        .unwrap();
         let endpoint = server.listen_urls()[0].to_string();
         for files in accepted {
-            assert_eq!(read_from(&endpoint, client_tls(&ca.pem(), Some(files))).await, Ok(1));
+            assert_eq!(
+                read_from(&endpoint, client_tls(&ca.pem(), Some(files))).await,
+                Ok(1)
+            );
         }
-        read_from(&endpoint, client_tls(&ca.pem(), Some(refused))).await.unwrap_err();
+        read_from(&endpoint, client_tls(&ca.pem(), Some(refused)))
+            .await
+            .unwrap_err();
         within_timeout(server.shutdown()).await.unwrap();
     }
 }
@@ -237,15 +336,49 @@ async fn only_configured_tls_versions_and_cipher_suites_are_used() {
     let (dir, ca) = (tempfile::tempdir().unwrap(), Ca::new("ours"));
     let versions = TlsVersions::new(TlsVersion::V1_2, TlsVersion::V1_2).unwrap();
     let suites = parse_cipher_suites(["TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384"]).unwrap();
-    let tls = ServerTls { versions, cipher_suites: suites, ..anonymous(&ca) };
-    let server = start(dir.path(), &["https://127.0.0.1:0"], Some(tls), AccessRules::Open).await.unwrap();
-    assert_eq!(read_from(&server.listen_urls()[0].to_string(), client_tls(&ca.pem(), None)).await, Ok(1));
+    let tls = ServerTls {
+        versions,
+        cipher_suites: suites,
+        ..anonymous(&ca)
+    };
+    let server = start(
+        dir.path(),
+        &["https://127.0.0.1:0"],
+        Some(tls),
+        AccessRules::Open,
+    )
+    .await
+    .unwrap();
+    assert_eq!(
+        read_from(
+            &server.listen_urls()[0].to_string(),
+            client_tls(&ca.pem(), None)
+        )
+        .await,
+        Ok(1)
+    );
     within_timeout(server.shutdown()).await.unwrap();
 
     // The key in this test is an ECDSA key, which does not work with RSA suites.
     let suites = parse_cipher_suites(["TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384"]).unwrap();
-    let tls = ServerTls { versions, cipher_suites: suites, ..anonymous(&ca) };
-    let server = start(dir.path(), &["https://127.0.0.1:0"], Some(tls), AccessRules::Open).await.unwrap();
-    read_from(&server.listen_urls()[0].to_string(), client_tls(&ca.pem(), None)).await.unwrap_err();
+    let tls = ServerTls {
+        versions,
+        cipher_suites: suites,
+        ..anonymous(&ca)
+    };
+    let server = start(
+        dir.path(),
+        &["https://127.0.0.1:0"],
+        Some(tls),
+        AccessRules::Open,
+    )
+    .await
+    .unwrap();
+    read_from(
+        &server.listen_urls()[0].to_string(),
+        client_tls(&ca.pem(), None),
+    )
+    .await
+    .unwrap_err();
     within_timeout(server.shutdown()).await.unwrap();
 }

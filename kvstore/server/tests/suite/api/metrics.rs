@@ -44,7 +44,10 @@ const METRICS: &[(&str, &str)] = &[
     ("etcd_debugging_mvcc_slow_watcher_total", "gauge"),
     ("etcd_debugging_mvcc_pending_events_total", "gauge"),
     ("etcd_debugging_mvcc_events_total", "counter"),
-    ("etcd_debugging_snap_save_total_duration_seconds", "histogram"),
+    (
+        "etcd_debugging_snap_save_total_duration_seconds",
+        "histogram",
+    ),
     ("etcd_disk_backend_commit_duration_seconds", "histogram"),
     ("etcd_disk_wal_fsync_duration_seconds", "histogram"),
     ("etcd_disk_wal_write_bytes_total", "gauge"),
@@ -63,12 +66,17 @@ const METRICS: &[(&str, &str)] = &[
 ];
 
 /// Metrics that only etcd 3.4 has.
-const OLD: [&str; 3] =
-    ["etcd_debugging_mvcc_put_total", "etcd_debugging_mvcc_delete_total", "etcd_debugging_mvcc_txn_total"];
+const OLD: [&str; 3] = [
+    "etcd_debugging_mvcc_put_total",
+    "etcd_debugging_mvcc_delete_total",
+    "etcd_debugging_mvcc_txn_total",
+];
 
 /// Returns the value of a metric as text.
 fn written<'t>(text: &'t str, metric: &str) -> &'t str {
-    let found = text.lines().find_map(|line| line.strip_prefix(metric)?.strip_prefix(' '));
+    let found = text
+        .lines()
+        .find_map(|line| line.strip_prefix(metric)?.strip_prefix(' '));
     found.unwrap_or_else(|| panic!("{metric} is missing:\n{text}"))
 }
 
@@ -86,22 +94,38 @@ async fn metrics_count_calls() {
     client.range(pb::RangeRequest::default()).await.unwrap_err();
     client.get("1").await.unwrap();
     client.delete("1").await;
-    let read =
-        || pb::RequestOp { request: Some(pb::request_op::Request::RequestRange(client.range_of("1", "2"))) };
-    let put = pb::PutRequest { key: client.key("2"), ..Default::default() };
-    let put = pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) };
+    let read = || pb::RequestOp {
+        request: Some(pb::request_op::Request::RequestRange(
+            client.range_of("1", "2"),
+        )),
+    };
+    let put = pb::PutRequest {
+        key: client.key("2"),
+        ..Default::default()
+    };
+    let put = pb::RequestOp {
+        request: Some(pb::request_op::Request::RequestPut(put)),
+    };
     for success in [vec![read(), read()], vec![read(), put], vec![read()]] {
-        client.txn(pb::TxnRequest { success, ..Default::default() }).await.unwrap();
+        client
+            .txn(pb::TxnRequest {
+                success,
+                ..Default::default()
+            })
+            .await
+            .unwrap();
     }
-    let text =
-        wait_until_async("the new member has elected itself and published its attributes", async || {
+    let text = wait_until_async(
+        "the new member has elected itself and published its attributes",
+        async || {
             let (status, text) = get(&endpoint, "/metrics").await;
             assert_eq!(status, 200);
             let has_elected = value(&text, "etcd_server_leader_changes_seen_total") > 0.0;
             let has_published = written(&text, "etcd_server_proposals_pending") == "0";
             (has_elected && has_published).then_some(text)
-        })
-        .await;
+        },
+    )
+    .await;
     let count = |metric: &str| written(&text, metric);
     let value = |metric: &str| value(&text, metric);
     let call = |code: &str, method: &str| {
@@ -109,19 +133,37 @@ async fn metrics_count_calls() {
             "grpc_server_handled_total{{grpc_code=\"{code}\",grpc_method=\"{method}\",grpc_service=\"etcdserverpb.KV\",grpc_type=\"unary\"}}"
         )
     };
-    assert_eq!((value(&call("OK", "Put")), value(&call("InvalidArgument", "Range"))), (1.0, 1.0));
+    assert_eq!(
+        (
+            value(&call("OK", "Put")),
+            value(&call("InvalidArgument", "Range"))
+        ),
+        (1.0, 1.0)
+    );
     for (name, times) in [("put", "2"), ("delete", "1"), ("range", "5"), ("txn", "2")] {
         assert_eq!(count(&format!("etcd_mvcc_{name}_total")), times, "{name}");
-        assert_eq!(count(&format!("etcd_debugging_mvcc_{name}_total")), times, "{name}");
+        assert_eq!(
+            count(&format!("etcd_debugging_mvcc_{name}_total")),
+            times,
+            "{name}"
+        );
     }
-    for (metric, expected) in
-        [("etcd_server_is_learner", "0"), ("etcd_server_leader_changes_seen_total", "1")]
-    {
+    for (metric, expected) in [
+        ("etcd_server_is_learner", "0"),
+        ("etcd_server_leader_changes_seen_total", "1"),
+    ] {
         assert_eq!(count(metric), expected, "{metric}");
     }
     // The size of the data, which the quota limits, not of the much larger files: an alert compares the two.
-    for size in ["etcd_mvcc_db_total_size_in_bytes", "etcd_mvcc_db_total_size_in_use_in_bytes"] {
-        assert!((1.0..10_000.0).contains(&value(size)), "{size} {}", count(size));
+    for size in [
+        "etcd_mvcc_db_total_size_in_bytes",
+        "etcd_mvcc_db_total_size_in_use_in_bytes",
+    ] {
+        assert!(
+            (1.0..10_000.0).contains(&value(size)),
+            "{size} {}",
+            count(size)
+        );
     }
     let syncs = "etcd_disk_wal_fsync_duration_seconds";
     let below = value(&format!("{syncs}_bucket{{le=\"8.192\"}}"));
@@ -168,12 +210,17 @@ async fn every_metric_has_the_name_and_type_of_etcds() {
     }
     let etcd = start_etcd(&[]);
     let theirs = METRICS.iter().filter(|(name, _)| !OLD.contains(name));
-    let theirs: Vec<String> = theirs.map(|(name, kind)| format!("# TYPE {name} {kind}\n")).collect();
+    let theirs: Vec<String> = theirs
+        .map(|(name, kind)| format!("# TYPE {name} {kind}\n"))
+        .collect();
     // The members agree on a cluster version only after the start.
     wait_until_async("etcd has all metrics", async || {
         let text = get(&etcd.endpoint, "/metrics").await.1;
         let missing: Vec<_> = theirs.iter().filter(|line| !text.contains(*line)).collect();
-        assert!(missing.is_empty() || missing == ["# TYPE etcd_cluster_version gauge\n"], "{missing:?}");
+        assert!(
+            missing.is_empty() || missing == ["# TYPE etcd_cluster_version gauge\n"],
+            "{missing:?}"
+        );
         missing.is_empty()
     })
     .await;
@@ -183,28 +230,71 @@ async fn every_metric_has_the_name_and_type_of_etcds() {
 #[tokio::test]
 async fn latencies_are_measured_if_configured() {
     let times = |text: &str| -> Vec<String> {
-        let lines = text.lines().filter(|line| line.contains("grpc_server_handling_seconds"));
+        let lines = text
+            .lines()
+            .filter(|line| line.contains("grpc_server_handling_seconds"));
         let of_puts = lines.filter(|line| line.starts_with('#') || line.contains("method=\"Put\""));
-        of_puts.map(|line| line.rsplit_once(' ').map_or(line, |(name, _)| name).to_owned()).collect()
+        of_puts
+            .map(|line| {
+                line.rsplit_once(' ')
+                    .map_or(line, |(name, _)| name)
+                    .to_owned()
+            })
+            .collect()
     };
     let basic = TestStore::start(AccessRules::Open, None).await;
-    Client::connect(&basic.endpoint("http"), "a").await.put("1", "v").await;
-    assert_eq!(times(&get(&basic.endpoint("http"), "/metrics").await.1), [""; 0]);
+    Client::connect(&basic.endpoint("http"), "a")
+        .await
+        .put("1", "v")
+        .await;
+    assert_eq!(
+        times(&get(&basic.endpoint("http"), "/metrics").await.1),
+        [""; 0]
+    );
     basic.stop().await;
 
-    let settings = ServiceSettings { measure_latency: true, ..ServiceSettings::default() };
+    let settings = ServiceSettings {
+        measure_latency: true,
+        ..ServiceSettings::default()
+    };
     let ours = TestStore::start_with(AccessRules::Open, None, settings).await;
-    Client::connect(&ours.endpoint("http"), "a").await.put("1", "v").await;
+    Client::connect(&ours.endpoint("http"), "a")
+        .await
+        .put("1", "v")
+        .await;
     let text = get(&ours.endpoint("http"), "/metrics").await.1;
     let labels = "grpc_method=\"Put\",grpc_service=\"etcdserverpb.KV\",grpc_type=\"unary\"";
-    assert_eq!(written(&text, &format!("grpc_server_handling_seconds_count{{{labels}}}")), "1");
-    assert_eq!(written(&text, &format!("grpc_server_handling_seconds_bucket{{{labels},le=\"+Inf\"}}")), "1");
-    assert!(value(&text, &format!("grpc_server_handling_seconds_sum{{{labels}}}")) > 0.0);
+    assert_eq!(
+        written(
+            &text,
+            &format!("grpc_server_handling_seconds_count{{{labels}}}")
+        ),
+        "1"
+    );
+    assert_eq!(
+        written(
+            &text,
+            &format!("grpc_server_handling_seconds_bucket{{{labels},le=\"+Inf\"}}")
+        ),
+        "1"
+    );
+    assert!(
+        value(
+            &text,
+            &format!("grpc_server_handling_seconds_sum{{{labels}}}")
+        ) > 0.0
+    );
     ours.stop().await;
     if !met(&[Requirement::Etcd]) {
         return;
     }
     let etcd = start_etcd(&["--metrics", "extensive"]);
-    Client::connect(&etcd.endpoint, "a").await.put("1", "v").await;
-    assert_eq!(times(&text), times(&get(&etcd.endpoint, "/metrics").await.1));
+    Client::connect(&etcd.endpoint, "a")
+        .await
+        .put("1", "v")
+        .await;
+    assert_eq!(
+        times(&text),
+        times(&get(&etcd.endpoint, "/metrics").await.1)
+    );
 }

@@ -26,7 +26,9 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Waits for something that has to happen, and panics if it takes too long.
 pub(crate) async fn within_timeout<T>(future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(WAIT_TIMEOUT, future).await.expect("it happens before the timeout")
+    tokio::time::timeout(WAIT_TIMEOUT, future)
+        .await
+        .expect("it happens before the timeout")
 }
 
 /// A client of either store.
@@ -40,9 +42,14 @@ pub(crate) struct Client {
 impl Client {
     pub(crate) async fn connect(endpoint: &str, prefix: &str) -> Self {
         let channel = Channel::from_shared(endpoint.to_owned()).unwrap();
-        let channel =
-            wait_until_async("the store accepts connections", async || channel.connect().await).await;
-        Self { channel, prefix: prefix.to_owned() }
+        let channel = wait_until_async("the store accepts connections", async || {
+            channel.connect().await
+        })
+        .await;
+        Self {
+            channel,
+            prefix: prefix.to_owned(),
+        }
     }
 
     pub(crate) fn key(&self, name: &str) -> bytes::Bytes {
@@ -62,33 +69,74 @@ impl Client {
         self.put_leased(name, value, 0).await.unwrap()
     }
 
-    pub(crate) async fn put_leased(&self, name: &str, value: &str, lease: i64) -> Result<i64, Status> {
+    pub(crate) async fn put_leased(
+        &self,
+        name: &str,
+        value: &str,
+        lease: i64,
+    ) -> Result<i64, Status> {
         let value = value.to_owned().into();
-        let request = pb::PutRequest { key: self.key(name), value, lease, ..Default::default() };
-        Ok(self.kv().put(request).await?.into_inner().header.unwrap().revision)
+        let request = pb::PutRequest {
+            key: self.key(name),
+            value,
+            lease,
+            ..Default::default()
+        };
+        Ok(self
+            .kv()
+            .put(request)
+            .await?
+            .into_inner()
+            .header
+            .unwrap()
+            .revision)
     }
 
     /// A request for a range of the check's keys, named without the prefix.
     pub(crate) fn range_of(&self, name: &str, end: &str) -> pb::RangeRequest {
-        pb::RangeRequest { key: self.key(name), range_end: self.key(end), ..Default::default() }
+        pb::RangeRequest {
+            key: self.key(name),
+            range_end: self.key(end),
+            ..Default::default()
+        }
     }
 
-    pub(crate) async fn range(&self, request: pb::RangeRequest) -> Result<pb::RangeResponse, Status> {
+    pub(crate) async fn range(
+        &self,
+        request: pb::RangeRequest,
+    ) -> Result<pb::RangeResponse, Status> {
         Ok(self.kv().range(request).await?.into_inner())
     }
 
     pub(crate) async fn get(&self, name: &str) -> Option<pb_kv::KeyValue> {
-        let request = pb::RangeRequest { key: self.key(name), ..Default::default() };
+        let request = pb::RangeRequest {
+            key: self.key(name),
+            ..Default::default()
+        };
         self.range(request).await.unwrap().kvs.pop()
     }
 
     pub(crate) async fn delete(&self, name: &str) -> i64 {
-        let request = pb::DeleteRangeRequest { key: self.key(name), ..Default::default() };
-        self.kv().delete_range(request).await.unwrap().into_inner().header.unwrap().revision
+        let request = pb::DeleteRangeRequest {
+            key: self.key(name),
+            ..Default::default()
+        };
+        self.kv()
+            .delete_range(request)
+            .await
+            .unwrap()
+            .into_inner()
+            .header
+            .unwrap()
+            .revision
     }
 
     pub(crate) async fn revision(&self) -> i64 {
-        let request = pb::RangeRequest { key: "\0".into(), count_only: true, ..Default::default() };
+        let request = pb::RangeRequest {
+            key: "\0".into(),
+            count_only: true,
+            ..Default::default()
+        };
         self.range(request).await.unwrap().header.unwrap().revision
     }
 
@@ -97,12 +145,19 @@ impl Client {
     }
 
     pub(crate) async fn compact(&self, revision: i64) -> Result<(), Status> {
-        let request = pb::CompactionRequest { revision, physical: true };
+        let request = pb::CompactionRequest {
+            revision,
+            physical: true,
+        };
         self.kv().compact(request).await.map(|_| ())
     }
 
     pub(crate) async fn grant(&self, ttl: i64, id: i64) -> Result<pb::LeaseGrantResponse, Status> {
-        Ok(self.lease().lease_grant(pb::LeaseGrantRequest { ttl, id }).await?.into_inner())
+        Ok(self
+            .lease()
+            .lease_grant(pb::LeaseGrantRequest { ttl, id })
+            .await?
+            .into_inner())
     }
 
     pub(crate) fn watch(&self) -> Watch {
@@ -134,7 +189,9 @@ impl<T: Send + 'static> Responses<T> {
         if let Opening::Waiting(call) = &mut self.0 {
             self.0 = Opening::Open(Box::new(within_timeout(call).await.unwrap()?.into_inner()));
         }
-        let Opening::Open(responses) = &mut self.0 else { unreachable!("it was opened") };
+        let Opening::Open(responses) = &mut self.0 else {
+            unreachable!("it was opened")
+        };
         within_timeout(responses.message()).await
     }
 }
@@ -155,20 +212,31 @@ impl Watch {
         let (requests, receiver) = mpsc::channel(64);
         let mut client = WatchClient::new(channel).max_decoding_message_size(64 << 20);
         let mut request = tonic::Request::new(ReceiverStream::new(receiver));
-        request.metadata_mut().insert("hasleader", "true".parse().unwrap());
+        request
+            .metadata_mut()
+            .insert("hasleader", "true".parse().unwrap());
         if let Some(token) = token {
-            request.metadata_mut().insert("token", token.parse().unwrap());
+            request
+                .metadata_mut()
+                .insert("token", token.parse().unwrap());
         }
-        Self { requests, responses: Responses::of(async move { client.watch(request).await }) }
+        Self {
+            requests,
+            responses: Responses::of(async move { client.watch(request).await }),
+        }
     }
 
     pub(crate) async fn send(&self, request: impl Into<pb::watch_request::RequestUnion>) {
         let request_union = Some(request.into());
-        self.requests.send(pb::WatchRequest { request_union }).await.unwrap();
+        self.requests
+            .send(pb::WatchRequest { request_union })
+            .await
+            .unwrap();
     }
 
     pub(crate) async fn create(&mut self, request: pb::WatchCreateRequest) -> pb::WatchResponse {
-        self.send(pb::watch_request::RequestUnion::CreateRequest(request)).await;
+        self.send(pb::watch_request::RequestUnion::CreateRequest(request))
+            .await;
         let response = self.next().await;
         assert!(response.created, "{response:?}");
         response
@@ -176,20 +244,31 @@ impl Watch {
 
     /// Creates a watch on a stream where other watches may receive events meanwhile.
     pub(crate) async fn create_behind(&mut self, request: pb::WatchCreateRequest) {
-        self.send(pb::watch_request::RequestUnion::CreateRequest(request)).await;
+        self.send(pb::watch_request::RequestUnion::CreateRequest(request))
+            .await;
         while !self.next().await.created {}
     }
 
     pub(crate) async fn cancel(&self, watch_id: i64) {
-        self.send(pb::watch_request::RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id })).await;
+        self.send(pb::watch_request::RequestUnion::CancelRequest(
+            pb::WatchCancelRequest { watch_id },
+        ))
+        .await;
     }
 
     pub(crate) async fn request_progress(&self) {
-        self.send(pb::watch_request::RequestUnion::ProgressRequest(pb::WatchProgressRequest {})).await;
+        self.send(pb::watch_request::RequestUnion::ProgressRequest(
+            pb::WatchProgressRequest {},
+        ))
+        .await;
     }
 
     pub(crate) async fn next(&mut self) -> pb::WatchResponse {
-        self.responses.message().await.unwrap().expect("the stream goes on")
+        self.responses
+            .message()
+            .await
+            .unwrap()
+            .expect("the stream goes on")
     }
 
     /// Returns the next response that is not a progress notification.
@@ -212,7 +291,10 @@ pub(crate) struct TestStore {
 
 pub(crate) fn engine_options(dir: &Path) -> EngineOptions {
     EngineOptions {
-        wal: WalOptions { segment_bytes: 1 << 20, spares: 0 },
+        wal: WalOptions {
+            segment_bytes: 1 << 20,
+            spares: 0,
+        },
         election_timeout: Duration::from_millis(300),
         heartbeat: Duration::from_millis(50),
         ..EngineOptions::new(dir)
@@ -240,11 +322,18 @@ impl TestStore {
         settings: ServiceSettings,
     ) -> Self {
         let (access, receiver) = watch::channel(rules);
-        Self { access, ..Self::start_as(dir, Access::Rules(receiver), tls, settings).await }
+        Self {
+            access,
+            ..Self::start_as(dir, Access::Rules(receiver), tls, settings).await
+        }
     }
 
     /// Starts with users and roles in the store.
-    pub(crate) async fn start_with_users(dir: TempDir, options: AuthOptions, tls: Option<TlsFiles>) -> Self {
+    pub(crate) async fn start_with_users(
+        dir: TempDir,
+        options: AuthOptions,
+        tls: Option<TlsFiles>,
+    ) -> Self {
         Self::start_as(dir, Access::Store(options), tls, ServiceSettings::default()).await
     }
 
@@ -254,7 +343,10 @@ impl TestStore {
         tls: Option<TlsFiles>,
         settings: ServiceSettings,
     ) -> Self {
-        let listen = ListenUrl { tls: tls.is_some(), ..ListenUrl::http("127.0.0.1:0".parse().unwrap()) };
+        let listen = ListenUrl {
+            tls: tls.is_some(),
+            ..ListenUrl::http("127.0.0.1:0".parse().unwrap())
+        };
         let options = ServerOptions {
             engine: engine_options(dir.path()),
             listen: vec![listen],
@@ -264,9 +356,16 @@ impl TestStore {
             access,
             web_pages: landbridge_kvstore_server::WebPages::default(),
         };
-        let settings = ServiceSettings { progress_interval: PROGRESS_INTERVAL, ..settings };
+        let settings = ServiceSettings {
+            progress_interval: PROGRESS_INTERVAL,
+            ..settings
+        };
         let server = Server::start_with(options, settings).await.unwrap();
-        Self { server, access: watch::Sender::new(AccessRules::Open), dir }
+        Self {
+            server,
+            access: watch::Sender::new(AccessRules::Open),
+            dir,
+        }
     }
 
     pub(crate) fn endpoint(&self, scheme: &str) -> String {
@@ -290,6 +389,10 @@ impl TestStore {
 
 /// Starts a real etcd. It is fast, since it does not sync files, and sends progress notifications often.
 pub(crate) fn start_etcd(flags: &[&str]) -> Etcd {
-    const FLAGS: [&str; 3] = ["--unsafe-no-fsync", "--experimental-watch-progress-notify-interval", "100ms"];
+    const FLAGS: [&str; 3] = [
+        "--unsafe-no-fsync",
+        "--experimental-watch-progress-notify-interval",
+        "100ms",
+    ];
     Etcd::start(&[&FLAGS, flags].concat()).unwrap()
 }

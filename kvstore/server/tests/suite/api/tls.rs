@@ -18,8 +18,13 @@ use crate::pki::{Ca, Files, client_tls, connect};
 
 /// Connects and reads a key: with TLS 1.3, a client learns only then that it was refused.
 async fn read(endpoint: &str, tls: ClientTlsConfig) -> Result<(), String> {
-    let channel = within_timeout(connect(endpoint, tls)).await.map_err(|error| format!("{error:?}"))?;
-    let request = pb::RangeRequest { key: "a".into(), ..Default::default() };
+    let channel = within_timeout(connect(endpoint, tls))
+        .await
+        .map_err(|error| format!("{error:?}"))?;
+    let request = pb::RangeRequest {
+        key: "a".into(),
+        ..Default::default()
+    };
     within_timeout(KvClient::new(channel).range(request))
         .await
         .map(|_| ())
@@ -32,11 +37,22 @@ async fn only_certificates_of_the_configured_ca_are_accepted() {
     let ours = TestStore::start(AccessRules::Open, Some(ca.server_files())).await;
     let endpoint = ours.endpoint("https");
 
-    read(&endpoint, client_tls(&ca.pem(), Some(&ca.sign("client")))).await.unwrap();
-    let refused = read(&endpoint, client_tls(&ca.pem(), Some(&other.sign("client")))).await.unwrap_err();
+    read(&endpoint, client_tls(&ca.pem(), Some(&ca.sign("client"))))
+        .await
+        .unwrap();
+    let refused = read(
+        &endpoint,
+        client_tls(&ca.pem(), Some(&other.sign("client"))),
+    )
+    .await
+    .unwrap_err();
     assert!(!refused.contains("etcdserver"), "{refused}");
-    read(&endpoint, client_tls(&ca.pem(), None)).await.unwrap_err();
-    read(&ours.endpoint("http"), ClientTlsConfig::new()).await.unwrap_err();
+    read(&endpoint, client_tls(&ca.pem(), None))
+        .await
+        .unwrap_err();
+    read(&ours.endpoint("http"), ClientTlsConfig::new())
+        .await
+        .unwrap_err();
     ours.stop().await;
 }
 
@@ -44,10 +60,15 @@ async fn only_certificates_of_the_configured_ca_are_accepted() {
 fn self_signed(dir: &Path, name: &str) -> Files {
     let mut params = rcgen::CertificateParams::default();
     params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
-    params.distinguished_name.push(rcgen::DnType::CommonName, name);
+    params
+        .distinguished_name
+        .push(rcgen::DnType::CommonName, name);
     let key = rcgen::KeyPair::generate().unwrap();
     let certificate = params.self_signed(&key).unwrap();
-    let files = Files { certificate: dir.join(name), key: dir.join(format!("{name}.key")) };
+    let files = Files {
+        certificate: dir.join(name),
+        key: dir.join(format!("{name}.key")),
+    };
     fs::write(&files.certificate, certificate.pem()).unwrap();
     fs::write(&files.key, key.serialize_pem()).unwrap();
     files
@@ -65,30 +86,57 @@ async fn expired_and_misused_certificates_are_refused() {
     // A certificate in the CA file is also valid as a client certificate.
     let dir = tempfile::tempdir().unwrap();
     let [lone, stranger] = ["lone", "stranger"].map(|name| self_signed(dir.path(), name));
-    fs::write(&server.ca, ca.pem() + &fs::read_to_string(&lone.certificate).unwrap()).unwrap();
+    fs::write(
+        &server.ca,
+        ca.pem() + &fs::read_to_string(&lone.certificate).unwrap(),
+    )
+    .unwrap();
     let path = |path: &Path| path.to_str().unwrap().to_owned();
-    let files = [path(&server.certificate), path(&server.key), path(&server.ca)];
-    let flags =
-        ["--cert-file", &files[0], "--key-file", &files[1], "--client-cert-auth", "--trusted-ca-file"];
+    let files = [
+        path(&server.certificate),
+        path(&server.key),
+        path(&server.ca),
+    ];
+    let flags = [
+        "--cert-file",
+        &files[0],
+        "--key-file",
+        &files[1],
+        "--client-cert-auth",
+        "--trusted-ca-file",
+    ];
     let etcd = start_etcd(&[&flags[..], &[&files[2]]].concat());
     let ours = TestStore::start(AccessRules::Open, Some(server)).await;
     let good = client_tls(&ca.pem(), Some(&ca.sign("good")));
     read(&etcd.endpoint, good.clone()).await.unwrap();
     read(&ours.endpoint("https"), good).await.unwrap();
-    let over = ca.sign_with("over", |params| params.not_after = date_time_ymd(2001, 1, 1));
-    let early = ca.sign_with("early", |params| params.not_before = date_time_ymd(2900, 1, 1));
+    let over = ca.sign_with("over", |params| {
+        params.not_after = date_time_ymd(2001, 1, 1)
+    });
+    let early = ca.sign_with("early", |params| {
+        params.not_before = date_time_ymd(2900, 1, 1)
+    });
     let servers = ca.sign_with("servers", |params| {
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
     });
     let clients = ca.sign_with("clients", |params| {
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
     });
-    for (certificate, is_good) in
-        [(over, false), (early, false), (servers, false), (clients, true), (lone, true), (stranger, false)]
-    {
+    for (certificate, is_good) in [
+        (over, false),
+        (early, false),
+        (servers, false),
+        (clients, true),
+        (lone, true),
+        (stranger, false),
+    ] {
         for endpoint in [ours.endpoint("https"), etcd.endpoint.clone()] {
             let outcome = read(&endpoint, client_tls(&ca.pem(), Some(&certificate))).await;
-            assert_eq!(outcome.is_ok(), is_good, "{endpoint}, {certificate:?}: {outcome:?}");
+            assert_eq!(
+                outcome.is_ok(),
+                is_good,
+                "{endpoint}, {certificate:?}: {outcome:?}"
+            );
         }
     }
     ours.stop().await;
@@ -117,8 +165,13 @@ async fn replaced_certificate_files_apply_from_the_next_handshake_on() {
     read(&endpoint, with_old).await.unwrap_err();
 
     // Established connections stay open.
-    let request = pb::RangeRequest { key: "a".into(), ..Default::default() };
-    within_timeout(KvClient::new(established).range(request)).await.unwrap();
+    let request = pb::RangeRequest {
+        key: "a".into(),
+        ..Default::default()
+    };
+    within_timeout(KvClient::new(established).range(request))
+        .await
+        .unwrap();
     ours.stop().await;
 }
 
@@ -141,7 +194,10 @@ async fn clients_without_a_handshake_do_not_block_others() {
     ours.stop().await;
     // The server has closed them.
     for mut connection in silent {
-        assert!(matches!(within_timeout(connection.read(&mut [0; 1])).await, Ok(0) | Err(_)));
+        assert!(matches!(
+            within_timeout(connection.read(&mut [0; 1])).await,
+            Ok(0) | Err(_)
+        ));
     }
 }
 
@@ -149,7 +205,10 @@ async fn clients_without_a_handshake_do_not_block_others() {
 #[tokio::test]
 async fn one_user_cannot_take_all_connections() {
     let ca = Ca::new("ours");
-    let settings = ServiceSettings { max_connections: 4, ..ServiceSettings::default() };
+    let settings = ServiceSettings {
+        max_connections: 4,
+        ..ServiceSettings::default()
+    };
     let ours = TestStore::start_with(AccessRules::Open, Some(ca.server_files()), settings).await;
     let endpoint = ours.endpoint("https");
     let greedy = client_tls(&ca.pem(), Some(&ca.sign("greedy")));
@@ -158,15 +217,23 @@ async fn one_user_cannot_take_all_connections() {
     let mut connections = Vec::new();
     for _ in 0..3 {
         let channel = connect(&endpoint, greedy.clone()).await.unwrap();
-        let request = pb::RangeRequest { key: "a".into(), ..Default::default() };
-        within_timeout(KvClient::new(channel.clone()).range(request)).await.unwrap();
+        let request = pb::RangeRequest {
+            key: "a".into(),
+            ..Default::default()
+        };
+        within_timeout(KvClient::new(channel.clone()).range(request))
+            .await
+            .unwrap();
         connections.push(channel);
     }
     read(&endpoint, greedy.clone()).await.unwrap_err();
     read(&endpoint, other).await.unwrap();
     // A closed connection makes room for another one.
     drop(connections.pop());
-    wait_until_async("a connection is accepted", async || read(&endpoint, greedy.clone()).await).await;
+    wait_until_async("a connection is accepted", async || {
+        read(&endpoint, greedy.clone()).await
+    })
+    .await;
     ours.stop().await;
 }
 
@@ -186,13 +253,33 @@ async fn the_server_does_not_start_without_valid_certificate_files() {
             access: Access::Rules(access.clone()),
             web_pages: landbridge_kvstore_server::WebPages::default(),
         };
-        landbridge_kvstore_server::Server::start(options).await.map(drop)
+        landbridge_kvstore_server::Server::start(options)
+            .await
+            .map(drop)
     };
     use landbridge_kvstore_server::TlsFiles;
-    let missing = TlsFiles { ca: dir.path().join("none"), ..good.clone() };
-    assert!(matches!(start(missing).await, Err(StartError::Tls(TlsError::Read { .. }))));
-    let key_as_ca = TlsFiles { ca: good.key.clone(), ..good.clone() };
-    assert!(matches!(start(key_as_ca).await, Err(StartError::Tls(TlsError::Content { .. }))));
-    let unpaired = TlsFiles { key: ca.sign("other").key, ..good };
-    assert!(matches!(start(unpaired).await, Err(StartError::Tls(TlsError::Pair { .. }))));
+    let missing = TlsFiles {
+        ca: dir.path().join("none"),
+        ..good.clone()
+    };
+    assert!(matches!(
+        start(missing).await,
+        Err(StartError::Tls(TlsError::Read { .. }))
+    ));
+    let key_as_ca = TlsFiles {
+        ca: good.key.clone(),
+        ..good.clone()
+    };
+    assert!(matches!(
+        start(key_as_ca).await,
+        Err(StartError::Tls(TlsError::Content { .. }))
+    ));
+    let unpaired = TlsFiles {
+        key: ca.sign("other").key,
+        ..good
+    };
+    assert!(matches!(
+        start(unpaired).await,
+        Err(StartError::Tls(TlsError::Pair { .. }))
+    ));
 }

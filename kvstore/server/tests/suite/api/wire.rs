@@ -39,8 +39,16 @@ struct Call {
 
 impl Call {
     fn new(path: &'static str, frames: impl IntoIterator<Item = Bytes>) -> Self {
-        let headers = vec![("content-type", "application/grpc".to_owned()), ("te", "trailers".to_owned())];
-        Self { method: "POST", path, headers, frames: frames.into_iter().collect() }
+        let headers = vec![
+            ("content-type", "application/grpc".to_owned()),
+            ("te", "trailers".to_owned()),
+        ];
+        Self {
+            method: "POST",
+            path,
+            headers,
+            frames: frames.into_iter().collect(),
+        }
     }
 
     fn of(path: &'static str, message: &impl Message) -> Self {
@@ -67,7 +75,14 @@ struct Answer {
 
 impl fmt::Debug for Answer {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { http, content_type, grpc, text, message, encoding } = self;
+        let Self {
+            http,
+            content_type,
+            grpc,
+            text,
+            message,
+            encoding,
+        } = self;
         let begin = &message[..message.len().min(100)];
         write!(
             formatter,
@@ -99,11 +114,17 @@ async fn send(endpoint: &str, call: &Call) -> Result<Answer, hyper::Error> {
     let (mut sender, connection) =
         hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(tcp)).await?;
     tokio::spawn(connection);
-    let mut request = Request::builder().method(call.method).uri(format!("http://{address}{}", call.path));
+    let mut request = Request::builder()
+        .method(call.method)
+        .uri(format!("http://{address}{}", call.path));
     for (name, value) in &call.headers {
         request = request.header(*name, value);
     }
-    let frames = call.frames.clone().into_iter().map(|frame| Ok::<_, hyper::Error>(Frame::data(frame)));
+    let frames = call
+        .frames
+        .clone()
+        .into_iter()
+        .map(|frame| Ok::<_, hyper::Error>(Frame::data(frame)));
     let request = request.body(StreamBody::new(iter(frames))).unwrap();
     let response = within_timeout(sender.send_request(request)).await?;
     let (head, body) = response.into_parts();
@@ -111,7 +132,9 @@ async fn send(endpoint: &str, call: &Call) -> Result<Answer, hyper::Error> {
     let empty = HeaderMap::new();
     let trailers = body.trailers().cloned().unwrap_or_default();
     let find = |name: &str| {
-        let value = [&trailers, &head.headers, &empty].into_iter().find_map(|headers| headers.get(name));
+        let value = [&trailers, &head.headers, &empty]
+            .into_iter()
+            .find_map(|headers| headers.get(name));
         value.map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned())
     };
     Ok(Answer {
@@ -146,12 +169,18 @@ impl Both {
         if !met(&[Requirement::Etcd]) {
             return None;
         }
-        Some(Self { etcd: start_etcd(&[]), ours: TestStore::start(AccessRules::Open, None).await })
+        Some(Self {
+            etcd: start_etcd(&[]),
+            ours: TestStore::start(AccessRules::Open, None).await,
+        })
     }
 
     /// Returns the responses of our store and of etcd.
     async fn send(&self, call: &Call) -> [Result<Answer, hyper::Error>; 2] {
-        [send(&self.ours.endpoint("http"), call).await, send(&self.etcd.endpoint, call).await]
+        [
+            send(&self.ours.endpoint("http"), call).await,
+            send(&self.etcd.endpoint, call).await,
+        ]
     }
 
     /// Sends a request to both, and expects the same status. With `text`, also the same status message.
@@ -159,22 +188,40 @@ impl Both {
         let [ours, theirs] = self.send(&call).await.map(|answer| answer.unwrap());
         let kind = |answer: &Answer| {
             let text = text.then(|| answer.text.clone());
-            (answer.http, answer.grpc.clone(), text, answer.message.is_empty())
+            (
+                answer.http,
+                answer.grpc.clone(),
+                text,
+                answer.message.is_empty(),
+            )
         };
-        assert_eq!(kind(&ours), kind(&theirs), "{what}: ours {ours:?}, etcd {theirs:?}");
+        assert_eq!(
+            kind(&ours),
+            kind(&theirs),
+            "{what}: ours {ours:?}, etcd {theirs:?}"
+        );
         // The next request is served in any case.
-        let next = send(&self.ours.endpoint("http"), &Call::of(RANGE, &range())).await.unwrap();
+        let next = send(&self.ours.endpoint("http"), &Call::of(RANGE, &range()))
+            .await
+            .unwrap();
         assert_eq!(next.grpc.as_deref(), Some("0"), "after {what}: {next:?}");
         ours
     }
 }
 
 fn range() -> pb::RangeRequest {
-    pb::RangeRequest { key: "k".into(), ..Default::default() }
+    pb::RangeRequest {
+        key: "k".into(),
+        ..Default::default()
+    }
 }
 
 fn put(bytes: usize) -> pb::PutRequest {
-    pb::PutRequest { key: "k".into(), value: vec![b'v'; bytes].into(), ..Default::default() }
+    pb::PutRequest {
+        key: "k".into(),
+        value: vec![b'v'; bytes].into(),
+        ..Default::default()
+    }
 }
 
 /// Splits a body into frames of `len` bytes.
@@ -184,7 +231,9 @@ fn cut(bytes: &Bytes, len: usize) -> Vec<Bytes> {
 
 #[tokio::test]
 async fn oversized_messages_are_refused_in_one_frame_and_in_many() {
-    let Some(both) = Both::start().await else { return };
+    let Some(both) = Both::start().await else {
+        return;
+    };
     for len in [3 << 20, 16 << 10, 1000] {
         // Accepted, too large for a request, too large for a message.
         for (bytes, code) in [(1 << 20, "0"), (1_600_000, "3"), (3 << 20, "8")] {
@@ -195,30 +244,50 @@ async fn oversized_messages_are_refused_in_one_frame_and_in_many() {
         }
     }
     // This method goes through tonic, unlike `Put`.
-    let name = pb::AuthenticateRequest { name: "n".repeat(3 << 20), password: String::new() };
-    let answer = both.agree("a long name", true, Call::of(AUTHENTICATE, &name)).await;
+    let name = pb::AuthenticateRequest {
+        name: "n".repeat(3 << 20),
+        password: String::new(),
+    };
+    let answer = both
+        .agree("a long name", true, Call::of(AUTHENTICATE, &name))
+        .await;
     assert_eq!(answer.grpc.as_deref(), Some("8"), "{answer:?}");
     both.ours.stop().await;
 }
 
 #[tokio::test]
 async fn invalid_messages_are_refused() {
-    let Some(both) = Both::start().await else { return };
+    let Some(both) = Both::start().await else {
+        return;
+    };
     let whole = framed(&range().encode_to_vec());
     let huge = Bytes::from_static(b"\0\xff\xff\xff\xff");
     let cases: Vec<(&str, Vec<Bytes>)> = vec![
         ("a length without end", vec![huge]),
-        ("a message that ends early", vec![whole.slice(..whole.len() - 1)]),
+        (
+            "a message that ends early",
+            vec![whole.slice(..whole.len() - 1)],
+        ),
         ("half a length", vec![whole.slice(..3)]),
-        ("a flag that is none", vec![Bytes::from_static(b"\x07\0\0\0\0")]),
-        ("a flag of compression", vec![Bytes::from_static(b"\x01\0\0\0\x02\x0a\0")]),
-        ("a field that is no field", vec![framed(b"\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff")]),
+        (
+            "a flag that is none",
+            vec![Bytes::from_static(b"\x07\0\0\0\0")],
+        ),
+        (
+            "a flag of compression",
+            vec![Bytes::from_static(b"\x01\0\0\0\x02\x0a\0")],
+        ),
+        (
+            "a field that is no field",
+            vec![framed(b"\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff")],
+        ),
         ("a field of number 0", vec![framed(b"\x02\x01a")]),
         ("a text longer than its message", vec![framed(b"\x0a\x7fk")]),
         ("a number where a text is", vec![framed(b"\x08\x01")]),
     ];
     // For these, etcd returns `UNKNOWN` and tonic `INTERNAL`.
-    let is_without_code = |what: &str| matches!(what, "a message that ends early" | "half a length");
+    let is_without_code =
+        |what: &str| matches!(what, "a message that ends early" | "half a length");
     for path in [RANGE, GRANT] {
         for (what, frames) in &cases {
             let call = Call::new(path, frames.clone());
@@ -242,7 +311,9 @@ async fn invalid_messages_are_refused() {
 
 #[tokio::test]
 async fn unknown_fields_are_ignored() {
-    let Some(both) = Both::start().await else { return };
+    let Some(both) = Both::start().await else {
+        return;
+    };
     // One of each wire type, including groups, and the largest field number.
     let unknown: [&[u8]; 6] = [
         b"\xa0\x06\x2a",
@@ -252,8 +323,13 @@ async fn unknown_fields_are_ignored() {
         b"\xa3\x06\x08\x01\xa4\x06",
         b"\xf8\xff\xff\xff\x0f\x01",
     ];
-    let op = pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put(5))) };
-    let txn = pb::TxnRequest { success: vec![op], ..Default::default() };
+    let op = pb::RequestOp {
+        request: Some(pb::request_op::Request::RequestPut(put(5))),
+    };
+    let txn = pb::TxnRequest {
+        success: vec![op],
+        ..Default::default()
+    };
     let grant = pb::LeaseGrantRequest { ttl: 100, id: 0 };
     let calls: [(&'static str, Vec<u8>); 5] = [
         (PUT, put(7).encode_to_vec()),
@@ -265,8 +341,14 @@ async fn unknown_fields_are_ignored() {
     for fields in unknown {
         for (path, message) in &calls {
             for bytes in [[fields, message].concat(), [message, fields].concat()] {
-                let answer = both.agree(path, true, Call::new(path, [framed(&bytes)])).await;
-                assert_eq!(answer.grpc.as_deref(), Some("0"), "{path} {fields:?}: {answer:?}");
+                let answer = both
+                    .agree(path, true, Call::new(path, [framed(&bytes)]))
+                    .await;
+                assert_eq!(
+                    answer.grpc.as_deref(),
+                    Some("0"),
+                    "{path} {fields:?}: {answer:?}"
+                );
             }
         }
     }
@@ -276,15 +358,24 @@ async fn unknown_fields_are_ignored() {
     op.extend(&inner);
     let mut success = vec![0x12, u8::try_from(op.len()).unwrap()];
     success.extend(&op);
-    both.agree("inside", true, Call::new(TXN, [framed(&success)])).await;
-    let answer = both.agree("an operation", true, Call::new(TXN, [framed(b"\x12\x03\xa2\x06\0")])).await;
+    both.agree("inside", true, Call::new(TXN, [framed(&success)]))
+        .await;
+    let answer = both
+        .agree(
+            "an operation",
+            true,
+            Call::new(TXN, [framed(b"\x12\x03\xa2\x06\0")]),
+        )
+        .await;
     assert_eq!(answer.text, "etcdserver: key not found");
     both.ours.stop().await;
 }
 
 #[tokio::test]
 async fn unknown_methods_are_named_in_the_error() {
-    let Some(both) = Both::start().await else { return };
+    let Some(both) = Both::start().await else {
+        return;
+    };
     for path in [
         "/etcdserverpb.KV/Nothing",
         "/etcdserverpb.Watch/Nothing",
@@ -303,9 +394,17 @@ async fn unknown_methods_are_named_in_the_error() {
 
 #[tokio::test]
 async fn requests_with_another_content_type_are_not_grpc() {
-    let Some(both) = Both::start().await else { return };
+    let Some(both) = Both::start().await else {
+        return;
+    };
     for kind in ["application/grpc", "application/grpc+proto"] {
-        let answer = both.agree(kind, true, Call::of(RANGE, &range()).with("content-type", kind)).await;
+        let answer = both
+            .agree(
+                kind,
+                true,
+                Call::of(RANGE, &range()).with("content-type", kind),
+            )
+            .await;
         assert_eq!(answer.grpc.as_deref(), Some("0"), "{kind}: {answer:?}");
     }
     // On a port without TLS, etcd expects only gRPC, and returns 415. With TLS it looks for a page of that
@@ -313,7 +412,11 @@ async fn requests_with_another_content_type_are_not_grpc() {
     for kind in ["application/json", "text/plain", "", "application/gr"] {
         let call = Call::of(RANGE, &range()).with("content-type", kind);
         let [ours, theirs] = both.send(&call).await.map(|answer| answer.unwrap());
-        assert_eq!((ours.http, theirs.http), (404, 415), "{kind:?}: ours {ours:?}, etcd {theirs:?}");
+        assert_eq!(
+            (ours.http, theirs.http),
+            (404, 415),
+            "{kind:?}: ours {ours:?}, etcd {theirs:?}"
+        );
     }
     both.ours.stop().await;
 }

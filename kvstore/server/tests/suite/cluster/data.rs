@@ -23,7 +23,12 @@ fn members_have_the_same_checksum_and_count_their_traffic() {
         leads.propose(put("k", vec![1; 100_000])).await.unwrap();
         assert_ne!(checksum(leads), before);
         wait_until_async("equal checksums", async || {
-            cluster.running().map(|(_, engine)| checksum(engine)).collect::<BTreeSet<u32>>().len() == 1
+            cluster
+                .running()
+                .map(|(_, engine)| checksum(engine))
+                .collect::<BTreeSet<u32>>()
+                .len()
+                == 1
         })
         .await;
 
@@ -32,11 +37,17 @@ fn members_have_the_same_checksum_and_count_their_traffic() {
         let from_leader = follows.traffic()[&of(leads)].clone();
         assert!(to_follower.sent_bytes.get() > 100_000 && to_follower.received_bytes.get() > 0);
         assert!(from_leader.received_bytes.get() > 100_000 && from_leader.sent_bytes.get() > 0);
-        wait_until_async("the answer to a heartbeat", async || to_follower.round_trips.count.get() > 0).await;
+        wait_until_async("the answer to a heartbeat", async || {
+            to_follower.round_trips.count.get() > 0
+        })
+        .await;
         // Calls may have failed while the members started.
         let failures = to_follower.sent_failures.get();
         cluster.kill(follower);
-        wait_until_async("a call that fails", async || to_follower.sent_failures.get() > failures).await;
+        wait_until_async("a call that fails", async || {
+            to_follower.sent_failures.get() > failures
+        })
+        .await;
         cluster.shutdown().await;
     });
 }
@@ -46,18 +57,36 @@ async fn backups() -> [BackupFile; 2] {
     let dir = tempfile::tempdir().unwrap();
     let folders = ["one", "two"].map(|name| dir.path().join(name));
     let open = |folder: &Path| {
-        let wal = WalOptions { segment_bytes: 64 << 10, spares: 0 };
-        Engine::open(EngineOptions { wal, ..EngineOptions::new(folder) })
+        let wal = WalOptions {
+            segment_bytes: 64 << 10,
+            spares: 0,
+        };
+        Engine::open(EngineOptions {
+            wal,
+            ..EngineOptions::new(folder)
+        })
     };
     open(&folders[0]).await.unwrap().shutdown().await.unwrap();
-    let copied = Command::new("cp").arg("-r").args(&folders).status().unwrap();
+    let copied = Command::new("cp")
+        .arg("-r")
+        .args(&folders)
+        .status()
+        .unwrap();
     assert!(copied.success());
     let mut backups = Vec::new();
     for (folder, value) in folders.iter().zip(["same", "other"]) {
         let engine = open(folder).await.unwrap();
-        engine.propose(put("k", value)).await.unwrap().outcome.unwrap();
+        engine
+            .propose(put("k", value))
+            .await
+            .unwrap()
+            .outcome
+            .unwrap();
         let path = dir.path().join(value);
-        engine.backup().write(&mut std::fs::File::create(&path).unwrap()).unwrap();
+        engine
+            .backup()
+            .write(&mut std::fs::File::create(&path).unwrap())
+            .unwrap();
         engine.shutdown().await.unwrap();
         backups.push(read_backup(&path).unwrap());
     }
@@ -70,7 +99,14 @@ fn the_initial_corrupt_check_refuses_a_member_with_other_data() {
         let mut cluster = Cluster::new(3);
         let backups = backups().await;
         for (number, node) in cluster.nodes.iter().enumerate() {
-            let EngineOptions { data_dir, name, cluster, peers, wal, .. } = node.options.clone();
+            let EngineOptions {
+                data_dir,
+                name,
+                cluster,
+                peers,
+                wal,
+                ..
+            } = node.options.clone();
             // With bumped revisions the cluster keeps its ID. Otherwise the two backups would become
             // different clusters.
             let (advertise, bump_revision, mark_compacted) = (peers.advertise, 1000, true);

@@ -25,9 +25,15 @@ fn with_small_disk<T: Future<Output = ()>>(name: &str, test: impl FnOnce(PathBuf
     let script = "mount -t tmpfs -o size=4m none \"$LANDBRIDGE_TEST_SMALL_DISK\" && exec \"$0\" --exact \"$1\" --nocapture";
     let mut command = process::Command::new("unshare");
     command.args(["--user", "--map-root-user", "--mount", "sh", "-c", script]);
-    let command = command.arg(env::current_exe().unwrap()).arg(format!("cluster::disk::{name}"));
+    let command = command
+        .arg(env::current_exe().unwrap())
+        .arg(format!("cluster::disk::{name}"));
     let run = command.env(SMALL_DISK, dir.path()).output().unwrap();
-    let output = format!("{}{}", String::from_utf8_lossy(&run.stdout), String::from_utf8_lossy(&run.stderr));
+    let output = format!(
+        "{}{}",
+        String::from_utf8_lossy(&run.stdout),
+        String::from_utf8_lossy(&run.stderr)
+    );
     assert!(run.status.success(), "{output}");
     assert!(output.contains("the disk was full"), "{output}");
 }
@@ -42,7 +48,10 @@ fn fill(disk: &Path) -> PathBuf {
 
 #[test]
 fn writes_continue_when_the_disk_of_the_leader_is_full() {
-    with_small_disk("writes_continue_when_the_disk_of_the_leader_is_full", fill_the_disk_of_the_leader);
+    with_small_disk(
+        "writes_continue_when_the_disk_of_the_leader_is_full",
+        fill_the_disk_of_the_leader,
+    );
 }
 
 #[test]
@@ -62,13 +71,22 @@ async fn fill_the_disk_of_a_follower(dir: PathBuf) {
     let log = cluster.nodes[1].options.data_dir.join("wal");
     let log_bytes = || -> u64 {
         let files = fs::read_dir(&log).unwrap();
-        files.filter_map(|file| file.ok()?.metadata().ok()).map(|file| file.len()).sum()
+        files
+            .filter_map(|file| file.ok()?.metadata().ok())
+            .map(|file| file.len())
+            .sum()
     };
     // The follower accepts entries until its reserve is used up.
     let mut largest = 0;
     for count in 0..4_000 {
         let key = format!("key/{}", count % 9);
-        cluster.engine(1).propose(put(key, vec![b'x'; 1_000])).await.unwrap().outcome.unwrap();
+        cluster
+            .engine(1)
+            .propose(put(key, vec![b'x'; 1_000]))
+            .await
+            .unwrap()
+            .outcome
+            .unwrap();
         largest = largest.max(log_bytes());
     }
     assert!(cluster.engine(0).is_disk_full());
@@ -89,7 +107,10 @@ async fn fill_the_disk_of_the_leader(dir: PathBuf) {
     let (full, follower) = (cluster.engine(0), cluster.engine(1));
     let (mut written, mut answered) = (0, 0);
     while !full.is_disk_full() {
-        match follower.propose(put(format!("key {written}"), vec![b'5'; 1_000])).await {
+        match follower
+            .propose(put(format!("key {written}"), vec![b'5'; 1_000]))
+            .await
+        {
             Ok(applied) => {
                 applied.outcome.unwrap();
                 answered = written;
@@ -100,7 +121,10 @@ async fn fill_the_disk_of_the_leader(dir: PathBuf) {
         assert!(written < 5_000);
     }
     println!("the disk was full after {written} puts");
-    assert_eq!(full.propose(put("k", "v")).await, Err(ProposeError::NoSpace));
+    assert_eq!(
+        full.propose(put("k", "v")).await,
+        Err(ProposeError::NoSpace)
+    );
     // Only the writes of a moment are refused.
     while let Err(refused) = follower.propose(put("meanwhile", "v")).await {
         assert_eq!(refused, ProposeError::NoSpace);

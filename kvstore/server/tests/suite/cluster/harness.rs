@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use landbridge_kvstore_server::engine::{
-    ClusterOptions, ClusterState, Command, Direction, Engine, EngineOptions, InitialMember, MemberError,
-    OpenError, PeerOptions,
+    ClusterOptions, ClusterState, Command, Direction, Engine, EngineOptions, InitialMember,
+    MemberError, OpenError, PeerOptions,
 };
 use landbridge_kvstore_server::wal::{WalError, WalOptions};
 use landbridge_kvstore_server::{ListenAddress, ListenUrl, TlsFiles};
@@ -20,17 +20,33 @@ use tempfile::TempDir;
 pub(crate) const TIMEOUT: Duration = Duration::from_mins(1);
 
 pub(crate) fn block_on<T>(test: impl Future<Output = T>) -> T {
-    tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap().block_on(test)
+    tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(2)
+        .enable_all()
+        .build()
+        .unwrap()
+        .block_on(test)
 }
 
 pub(crate) fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Command {
-    Command::Put(PutRequest { key: key.into(), value: value.into(), ..PutRequest::default() })
+    Command::Put(PutRequest {
+        key: key.into(),
+        value: value.into(),
+        ..PutRequest::default()
+    })
 }
 
 /// The applied value of a key on a member.
 pub(crate) fn value(engine: &Engine, key: &str) -> Option<String> {
     let range = KeyRange::Single(Bytes::copy_from_slice(key.as_bytes()));
-    let found = engine.read(|store| store.range(&RangeRequest::new(range)).unwrap().kvs.first().cloned());
+    let found = engine.read(|store| {
+        store
+            .range(&RangeRequest::new(range))
+            .unwrap()
+            .kvs
+            .first()
+            .cloned()
+    });
     found.map(|kv| String::from_utf8(kv.value().to_vec()).unwrap())
 }
 
@@ -82,11 +98,19 @@ impl Cluster {
 
     pub(crate) fn with(size: usize, tls: Option<TlsFiles>) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let mut cluster = Self { nodes: Vec::new(), dir, tls, token: "test".to_owned() };
+        let mut cluster = Self {
+            nodes: Vec::new(),
+            dir,
+            tls,
+            token: "test".to_owned(),
+        };
         let initial: Vec<InitialMember> = (0..size).map(|number| cluster.initial(number)).collect();
         for number in 0..size {
             let options = cluster.options(number, initial.clone(), ClusterState::New);
-            cluster.nodes.push(Node { options, engine: None });
+            cluster.nodes.push(Node {
+                options,
+                engine: None,
+            });
         }
         cluster
     }
@@ -102,25 +126,48 @@ impl Cluster {
         } else {
             format!("unix://{}", self.socket(number).display())
         };
-        InitialMember { name: format!("member-{number}"), peer_urls: vec![url] }
+        InitialMember {
+            name: format!("member-{number}"),
+            peer_urls: vec![url],
+        }
     }
 
-    fn options(&self, number: usize, initial: Vec<InitialMember>, state: ClusterState) -> EngineOptions {
-        let own = initial.iter().find(|member| member.name == format!("member-{number}")).unwrap().clone();
+    fn options(
+        &self,
+        number: usize,
+        initial: Vec<InitialMember>,
+        state: ClusterState,
+    ) -> EngineOptions {
+        let own = initial
+            .iter()
+            .find(|member| member.name == format!("member-{number}"))
+            .unwrap()
+            .clone();
         let listen = match own.peer_urls[0].strip_prefix("https://localhost:") {
             Some(port) => ListenUrl::https(([127, 0, 0, 1], port.parse().unwrap()).into()),
-            None => ListenUrl { tls: false, address: ListenAddress::Unix(self.socket(number)) },
+            None => ListenUrl {
+                tls: false,
+                address: ListenAddress::Unix(self.socket(number)),
+            },
         };
         EngineOptions {
             name: own.name,
-            cluster: ClusterOptions { initial, state, token: self.token.clone(), force_new: false },
+            cluster: ClusterOptions {
+                initial,
+                state,
+                token: self.token.clone(),
+                force_new: false,
+            },
             peers: PeerOptions {
                 listen: vec![listen],
                 advertise: own.peer_urls,
                 tls: self.tls.clone().map(Into::into),
             },
             client_urls: vec![format!("http://client-{number}:2379")],
-            wal: WalOptions { segment_bytes: 64 << 10, spares: 1 },
+            wal: WalOptions {
+                segment_bytes: 64 << 10,
+                spares: 1,
+            },
             snapshot_entries: 50,
             election_timeout: Duration::from_millis(500),
             heartbeat: Duration::from_millis(50),
@@ -165,14 +212,22 @@ impl Cluster {
             .filter(|(_, runs)| *runs)
             .map(|(number, _)| number)
             .collect();
-        numbers.into_iter().map(|number| (number, self.engine(number)))
+        numbers
+            .into_iter()
+            .map(|number| (number, self.engine(number)))
     }
 
     /// The member that leads, if a majority of the running members agrees.
     fn current_leader(&self) -> Option<usize> {
-        let statuses: Vec<_> = self.running().map(|(number, engine)| (number, engine.status())).collect();
+        let statuses: Vec<_> = self
+            .running()
+            .map(|(number, engine)| (number, engine.status()))
+            .collect();
         let (number, leader) = statuses.iter().find(|(_, status)| status.is_leader)?;
-        let follow = statuses.iter().filter(|(_, status)| status.leader == Some(leader.member_id)).count();
+        let follow = statuses
+            .iter()
+            .filter(|(_, status)| status.leader == Some(leader.member_id))
+            .count();
         (follow * 2 > statuses.len()).then_some(*number)
     }
 
@@ -204,11 +259,20 @@ impl Cluster {
     /// A member that does not lead.
     pub(crate) async fn follower(&self) -> usize {
         let leader = self.leader().await;
-        self.running().map(|(number, _)| number).find(|number| *number != leader).unwrap()
+        self.running()
+            .map(|(number, _)| number)
+            .find(|number| *number != leader)
+            .unwrap()
     }
 
     pub(crate) async fn stop(&mut self, number: usize) {
-        self.nodes[number].engine.take().unwrap().shutdown().await.unwrap();
+        self.nodes[number]
+            .engine
+            .take()
+            .unwrap()
+            .shutdown()
+            .await
+            .unwrap();
     }
 
     /// Drops a member without a shutdown. The others do not hear from it any more.
@@ -231,11 +295,14 @@ impl Cluster {
     /// Waits until the cluster knows the client URLs of all members.
     pub(crate) async fn all_published(&self) {
         for (number, engine) in self.running() {
-            wait_until_async(&format!("the client URLs of all members at member {number}"), async || {
-                let members = engine.members();
-                members.len() == self.nodes.len()
-                    && members.iter().all(|member| !member.client_urls.is_empty())
-            })
+            wait_until_async(
+                &format!("the client URLs of all members at member {number}"),
+                async || {
+                    let members = engine.members();
+                    members.len() == self.nodes.len()
+                        && members.iter().all(|member| !member.client_urls.is_empty())
+                },
+            )
             .await;
         }
     }
@@ -250,7 +317,8 @@ impl Cluster {
         }
         for (other, peer) in self.running() {
             if other != number {
-                peer.partition().cut(engine.status().member_id, Direction::To);
+                peer.partition()
+                    .cut(engine.status().member_id, Direction::To);
                 peer.partition().heal();
             }
         }
@@ -263,7 +331,9 @@ impl Cluster {
             for direction in [Direction::To, Direction::From] {
                 if other != number {
                     engine.partition().cut(own, direction);
-                    self.engine(number).partition().cut(engine.status().member_id, direction);
+                    self.engine(number)
+                        .partition()
+                        .cut(engine.status().member_id, direction);
                 }
             }
         }
@@ -288,7 +358,10 @@ impl Cluster {
         let own = self.initial(number);
         // Right after an election, the leader has not heard of a quorum yet.
         let added = wait_until_async("a healthy cluster", async || {
-            let added = self.engine(by).add_member(own.peer_urls.clone(), is_learner).await;
+            let added = self
+                .engine(by)
+                .add_member(own.peer_urls.clone(), is_learner)
+                .await;
             (!matches!(added, Err(MemberError::Unhealthy))).then_some(added)
         });
         added.await.unwrap();
@@ -315,7 +388,10 @@ impl Cluster {
             .collect();
         initial.push(own);
         let options = self.options(self.nodes.len(), initial, state);
-        self.nodes.push(Node { options, engine: None });
+        self.nodes.push(Node {
+            options,
+            engine: None,
+        });
     }
 
     /// Waits until all running members have applied the same entries, and compares their data.
@@ -335,7 +411,11 @@ impl Cluster {
         let (revision, expected) = parts(self.engine(leader));
         for (number, engine) in self.running() {
             let (found_revision, found) = parts(engine);
-            assert_eq!((found_revision, found.len()), (revision, expected.len()), "member {number}");
+            assert_eq!(
+                (found_revision, found.len()),
+                (revision, expected.len()),
+                "member {number}"
+            );
             assert!(found == expected, "member {number} has different keys");
         }
     }
@@ -356,5 +436,13 @@ pub(crate) fn everything() -> RangeRequest {
 
 pub(crate) fn snapshots(dir: &Path) -> usize {
     let files = std::fs::read_dir(dir.join("snap")).unwrap();
-    files.filter(|file| file.as_ref().unwrap().path().extension().is_some_and(|kind| kind == "snap")).count()
+    files
+        .filter(|file| {
+            file.as_ref()
+                .unwrap()
+                .path()
+                .extension()
+                .is_some_and(|kind| kind == "snap")
+        })
+        .count()
 }

@@ -19,7 +19,12 @@ const JOIN_TIME: Duration = Duration::from_secs(4);
 
 async fn write_twenty(engine: &Engine) {
     for count in 0..20 {
-        engine.propose(put(format!("key/{count}"), "acknowledged")).await.unwrap().outcome.unwrap();
+        engine
+            .propose(put(format!("key/{count}"), "acknowledged"))
+            .await
+            .unwrap()
+            .outcome
+            .unwrap();
     }
 }
 
@@ -33,8 +38,14 @@ fn assert_refused(started: Result<(), OpenError>, member_id: u64, url: &str) {
     let text = error.to_string();
     assert!(matches!(error, OpenError::DataLost { .. }), "{text}");
     assert!(text.contains("already been bootstrapped"), "{text}");
-    assert!(text.contains(&format!("etcdctl member remove {member_id:x}")), "{text}");
-    assert!(text.contains("etcdctl member add") && text.contains(url), "{text}");
+    assert!(
+        text.contains(&format!("etcdctl member remove {member_id:x}")),
+        "{text}"
+    );
+    assert!(
+        text.contains("etcdctl member add") && text.contains(url),
+        "{text}"
+    );
 }
 
 /// The writes are on the leader and on one follower. The follower loses its disk, then the leader goes down.
@@ -56,20 +67,38 @@ fn acknowledged_writes_survive_a_lost_disk_and_one_more_member_that_is_down() {
 
         cluster.nodes[lost].options.cluster.state = ClusterState::Existing;
         let joined = timeout(JOIN_TIME, cluster.nodes[lost].start()).await;
-        assert!(!matches!(joined, Ok(Ok(()))), "a member without its data takes part again");
+        assert!(
+            !matches!(joined, Ok(Ok(()))),
+            "a member without its data takes part again"
+        );
 
         cluster.restart(leader).await;
         cluster.leader().await;
-        assert_refused(cluster.nodes[lost].start().await, status.member_id, &status.peer_urls[0]);
+        assert_refused(
+            cluster.nodes[lost].start().await,
+            status.member_id,
+            &status.peer_urls[0],
+        );
         cluster.assert_converged().await;
         assert!(has_all_twenty(cluster.engine(behind)));
 
         // The steps that the error names.
         let by = cluster.leader().await;
-        cluster.engine(by).remove_member(status.member_id).await.unwrap();
-        cluster.engine(by).add_member(status.peer_urls.clone(), false).await.unwrap();
+        cluster
+            .engine(by)
+            .remove_member(status.member_id)
+            .await
+            .unwrap();
+        cluster
+            .engine(by)
+            .add_member(status.peer_urls.clone(), false)
+            .await
+            .unwrap();
         cluster.restart(lost).await;
-        wait_until_async("a vote for the new member", async || cluster.engine(by).voters().len() == 3).await;
+        wait_until_async("a vote for the new member", async || {
+            cluster.engine(by).voters().len() == 3
+        })
+        .await;
         cluster.assert_converged().await;
         assert!(has_all_twenty(cluster.engine(lost)));
         assert_ne!(cluster.engine(lost).status().member_id, status.member_id);
@@ -86,18 +115,29 @@ fn an_added_member_that_lost_its_disk_before_it_published_its_urls_does_not_rejo
         let added = cluster.add_stopped(0, false).await;
         // A member publishes one heartbeat interval after its start.
         let options = &mut cluster.nodes[added].options;
-        (options.heartbeat, options.election_timeout) = (Duration::from_mins(5), Duration::from_mins(10));
+        (options.heartbeat, options.election_timeout) =
+            (Duration::from_mins(5), Duration::from_mins(10));
         cluster.restart(added).await;
-        wait_until_async("a vote for the new member", async || cluster.engine(0).voters().len() == 2).await;
+        wait_until_async("a vote for the new member", async || {
+            cluster.engine(0).voters().len() == 2
+        })
+        .await;
         write_twenty(cluster.engine(0)).await;
-        let is_published =
-            |engine: &Engine| engine.members().iter().all(|member| !member.client_urls.is_empty());
+        let is_published = |engine: &Engine| {
+            engine
+                .members()
+                .iter()
+                .all(|member| !member.client_urls.is_empty())
+        };
         assert!(!is_published(cluster.engine(0)));
         cluster.kill(added);
         cluster.wipe(added);
         // The leader's quorum is gone, so that no one can confirm who the members are.
         let joined = timeout(JOIN_TIME, cluster.nodes[added].start()).await;
-        assert!(!matches!(joined, Ok(Ok(()))), "a member without its data takes part again");
+        assert!(
+            !matches!(joined, Ok(Ok(()))),
+            "a member without its data takes part again"
+        );
         assert!(has_all_twenty(cluster.engine(0)));
         drop(cluster);
     });
@@ -115,15 +155,20 @@ fn the_answer_of_one_member_that_is_behind_is_not_enough_to_rejoin() {
         let behind = (leader + 1) % 3;
         cluster.stop(behind).await;
         cluster.restart(added).await;
-        wait_until_async("a vote for the new member", async || cluster.engine(leader).voters().len() == 4)
-            .await;
+        wait_until_async("a vote for the new member", async || {
+            cluster.engine(leader).voters().len() == 4
+        })
+        .await;
         for number in [added, leader, (leader + 2) % 3] {
             cluster.kill(number);
         }
         cluster.wipe(added);
         cluster.restart(behind).await;
         let joined = timeout(JOIN_TIME, cluster.nodes[added].start()).await;
-        assert!(!matches!(joined, Ok(Ok(()))), "a member without its data takes part again");
+        assert!(
+            !matches!(joined, Ok(Ok(()))),
+            "a member without its data takes part again"
+        );
         drop(cluster);
     });
 }
@@ -140,9 +185,18 @@ fn a_join_that_was_interrupted_before_the_log_existed_can_be_repeated() {
         fs::write(log.join("lock"), "").unwrap();
         fs::write(log.join("spare-new-0000000000000001.wal"), [0; 512]).unwrap();
         cluster.restart(added).await;
-        wait_until_async("a vote for the new member", async || cluster.engine(0).voters().len() == 2).await;
+        wait_until_async("a vote for the new member", async || {
+            cluster.engine(0).voters().len() == 2
+        })
+        .await;
         let id = cluster.engine(added).status().member_id;
-        assert!(cluster.engine(0).members().iter().any(|member| member.id == id));
+        assert!(
+            cluster
+                .engine(0)
+                .members()
+                .iter()
+                .any(|member| member.id == id)
+        );
         cluster.assert_converged().await;
         cluster.shutdown().await;
     });
@@ -167,7 +221,11 @@ fn files_that_are_no_log_do_not_let_a_member_rejoin() {
         fs::remove_dir_all(cluster.nodes[2].options.data_dir.join("snap")).unwrap();
         for state in [ClusterState::New, ClusterState::Existing] {
             cluster.nodes[2].options.cluster.state = state;
-            assert_refused(cluster.nodes[2].start().await, status.member_id, &status.peer_urls[0]);
+            assert_refused(
+                cluster.nodes[2].start().await,
+                status.member_id,
+                &status.peer_urls[0],
+            );
         }
         cluster.shutdown().await;
     });
@@ -178,7 +236,11 @@ fn a_joining_member_adds_itself_and_replaces_the_one_that_lost_its_data() {
     block_on(async {
         let mut cluster = Cluster::new(1);
         cluster.start().await;
-        cluster.engine(0).propose(put("key", "before")).await.unwrap();
+        cluster
+            .engine(0)
+            .propose(put("key", "before"))
+            .await
+            .unwrap();
         cluster.join().await;
         cluster.join().await;
         let three_voters = async || (cluster.engine(0).voters().len() == 3).then_some(());
@@ -192,9 +254,16 @@ fn a_joining_member_adds_itself_and_replaces_the_one_that_lost_its_data() {
         let three_voters = async || (cluster.engine(0).voters().len() == 3).then_some(());
         wait_until_async("the new member has a vote", three_voters).await;
         let members = cluster.engine(0).members();
-        assert!(members.len() == 3 && members.iter().all(|member| member.id != lost), "{members:?}");
+        assert!(
+            members.len() == 3 && members.iter().all(|member| member.id != lost),
+            "{members:?}"
+        );
         let leader = cluster.leader().await;
-        cluster.engine(leader).propose(put("key", "after")).await.unwrap();
+        cluster
+            .engine(leader)
+            .propose(put("key", "after"))
+            .await
+            .unwrap();
         cluster.assert_converged().await;
         assert_eq!(value(cluster.engine(1), "key").as_deref(), Some("after"));
         cluster.shutdown().await;
@@ -216,11 +285,18 @@ fn a_joining_member_does_not_replace_one_that_runs() {
         let mut options = cluster.nodes[1].options.clone();
         options.data_dir = cluster.dir.path().join("copy");
         let address = ListenAddress::Unix(cluster.dir.path().join("peer-copy"));
-        options.peers.listen = vec![ListenUrl { tls: false, address }];
+        options.peers.listen = vec![ListenUrl {
+            tls: false,
+            address,
+        }];
         let started = timeout(JOIN_TIME, Engine::open(options)).await;
         assert!(started.is_err(), "{started:?}");
         assert_eq!(cluster.engine(0).members(), members);
-        cluster.engine(1).propose(put("key", "value")).await.unwrap();
+        cluster
+            .engine(1)
+            .propose(put("key", "value"))
+            .await
+            .unwrap();
         cluster.assert_converged().await;
         cluster.shutdown().await;
     });

@@ -16,11 +16,16 @@ const MEMBERS: &str = "/landbridge.raft.v1.Peer/Members";
 
 /// Calls a member. The outer error is one of the connection, the inner one an answer of the member.
 async fn ask(endpoint: &str, tls: ClientTlsConfig) -> Result<Result<(), Status>, String> {
-    let channel = connect(endpoint, tls).await.map_err(|error| format!("{error:?}"))?;
+    let channel = connect(endpoint, tls)
+        .await
+        .map_err(|error| format!("{error:?}"))?;
     let mut client = tonic::client::Grpc::new(channel);
     client.ready().await.map_err(|error| format!("{error:?}"))?;
     let path = PathAndQuery::from_static(MEMBERS);
-    match client.unary(Request::new(()), path, ProstCodec::<(), ()>::default()).await {
+    match client
+        .unary(Request::new(()), path, ProstCodec::<(), ()>::default())
+        .await
+    {
         // With TLS 1.3 the client learns only here that its certificate was refused.
         Err(status) if std::error::Error::source(&status).is_some() => Err(format!("{status:?}")),
         answer => Ok(answer.map(drop)),
@@ -34,25 +39,44 @@ fn members_with_certificates_of_the_same_ca_form_a_cluster() {
         let mut cluster = Cluster::with(3, Some(ca.server_files()));
         cluster.start().await;
         for number in 0..3 {
-            cluster.engine(number).propose(put(format!("by/{number}"), "x")).await.unwrap();
+            cluster
+                .engine(number)
+                .propose(put(format!("by/{number}"), "x"))
+                .await
+                .unwrap();
         }
         cluster.assert_converged().await;
 
         let gone = cluster.leader().await;
         cluster.stop(gone).await;
         let leader = cluster.leader().await;
-        cluster.engine(leader).propose(put("by/two", "x")).await.unwrap();
+        cluster
+            .engine(leader)
+            .propose(put("by/two", "x"))
+            .await
+            .unwrap();
         cluster.assert_converged().await;
         cluster.restart(gone).await;
         cluster.assert_converged().await;
         assert_eq!(value(cluster.engine(gone), "by/two").as_deref(), Some("x"));
 
         let added = cluster.add(gone, false).await;
-        cluster.engine(added).propose(put("by/added", "x")).await.unwrap();
+        cluster
+            .engine(added)
+            .propose(put("by/added", "x"))
+            .await
+            .unwrap();
         cluster.assert_converged().await;
         for (number, engine) in cluster.running() {
-            assert!(engine.status().peer_urls[0].starts_with("https://"), "member {number}");
-            assert_eq!(value(engine, "by/added").as_deref(), Some("x"), "member {number}");
+            assert!(
+                engine.status().peer_urls[0].starts_with("https://"),
+                "member {number}"
+            );
+            assert_eq!(
+                value(engine, "by/added").as_deref(),
+                Some("x"),
+                "member {number}"
+            );
         }
         cluster.shutdown().await;
     });
@@ -67,8 +91,13 @@ fn clients_without_a_certificate_of_the_ca_are_refused() {
         let https = cluster.engine(0).status().peer_urls[0].clone();
         let http = https.replace("https:", "http:");
 
-        ask(&https, client_tls(&ca.pem(), Some(&ca.sign("member")))).await.unwrap().unwrap();
-        ask(&https, client_tls(&ca.pem(), Some(&other.sign("member")))).await.unwrap_err();
+        ask(&https, client_tls(&ca.pem(), Some(&ca.sign("member"))))
+            .await
+            .unwrap()
+            .unwrap();
+        ask(&https, client_tls(&ca.pem(), Some(&other.sign("member"))))
+            .await
+            .unwrap_err();
         ask(&https, client_tls(&ca.pem(), None)).await.unwrap_err();
         ask(&http, ClientTlsConfig::new()).await.unwrap_err();
         // The member still works.

@@ -15,9 +15,18 @@ pub(crate) const ALLOWED_DIFFERENCES: &[(Allowed, &str)] = &[
         Allowed::Ids,
         "cluster and member IDs depend on names, URLs and random numbers; checked: they are not 0",
     ),
-    (Allowed::Term, "the Raft libraries hold a different number of elections at the start"),
-    (Allowed::Token, "tokens are random; checked: there is one, and it gives the same permissions"),
-    (Allowed::LeaseId, "lease IDs that the store chooses are random; checked: the ID is positive"),
+    (
+        Allowed::Term,
+        "the Raft libraries hold a different number of elections at the start",
+    ),
+    (
+        Allowed::Token,
+        "tokens are random; checked: there is one, and it gives the same permissions",
+    ),
+    (
+        Allowed::LeaseId,
+        "lease IDs that the store chooses are random; checked: the ID is positive",
+    ),
     (
         Allowed::RemainingTime,
         "the remaining time of a lease depends on the clock; checked: it is at most the granted time",
@@ -26,7 +35,10 @@ pub(crate) const ALLOWED_DIFFERENCES: &[(Allowed, &str)] = &[
         Allowed::RunOut,
         "on a slow machine, a short lease may expire before it is revoked; checked: it did not expire early",
     ),
-    (Allowed::LeaseKeysOrder, "etcd lists the keys of a lease in the random order of a Go map"),
+    (
+        Allowed::LeaseKeysOrder,
+        "etcd lists the keys of a lease in the random order of a Go map",
+    ),
     (
         Allowed::Ties,
         "etcd's sort is not stable above 12 keys; checked: only keys with equal sort values change places",
@@ -143,7 +155,10 @@ pub(crate) fn normalize(
             if header.cluster_id == 0 || header.member_id == 0 || header.raft_term == 0 {
                 return Err(format!("{name} has a zero ID or term: {header:?}"));
             }
-            *header = pb::ResponseHeader { revision: header.revision, ..Default::default() };
+            *header = pb::ResponseHeader {
+                revision: header.revision,
+                ..Default::default()
+            };
         }
     }
     allow(Allowed::Ids);
@@ -160,7 +175,10 @@ pub(crate) fn normalize(
             Reply::GrantAndRevoke(ours, revoked),
             Reply::GrantAndRevoke(etcd, also_revoked),
         ) => {
-            for granted in [&mut *ours, &mut *etcd].into_iter().filter(|_| request.id == 0) {
+            for granted in [&mut *ours, &mut *etcd]
+                .into_iter()
+                .filter(|_| request.id == 0)
+            {
                 if granted.id <= 0 {
                     return Err(format!("the ID of the lease is not positive: {granted:?}"));
                 }
@@ -181,7 +199,11 @@ pub(crate) fn normalize(
         }
         (Operation::HashKv(request), Reply::HashKv(ours), Reply::HashKv(etcd)) => {
             let current = ours.header.as_ref().map_or(0, |header| header.revision);
-            let of = if request.revision == 0 { current } else { request.revision };
+            let of = if request.revision == 0 {
+                current
+            } else {
+                request.revision
+            };
             if etcd.hash_revision == 0 && ours.hash_revision == of {
                 ours.hash_revision = 0;
                 allow(Allowed::HashRevision);
@@ -189,9 +211,13 @@ pub(crate) fn normalize(
         }
         (_, ours @ Reply::TimeToLive(_), etcd @ Reply::TimeToLive(_)) => {
             for reply in [ours, etcd] {
-                let Reply::TimeToLive(reply) = reply else { continue };
+                let Reply::TimeToLive(reply) = reply else {
+                    continue;
+                };
                 if reply.ttl > reply.granted_ttl {
-                    return Err(format!("the lease has more time left than it was granted: {reply:?}"));
+                    return Err(format!(
+                        "the lease has more time left than it was granted: {reply:?}"
+                    ));
                 }
                 if reply.ttl > 0 {
                     reply.ttl = 1;
@@ -216,7 +242,11 @@ fn normalize_txn(
 ) {
     use pb::request_op::Request;
     use pb::response_op::Response;
-    let branch = if etcd.succeeded { &request.success } else { &request.failure };
+    let branch = if etcd.succeeded {
+        &request.success
+    } else {
+        &request.failure
+    };
     let replies = ours.responses.iter_mut().zip(&mut etcd.responses);
     for (op, (ours, etcd)) in branch.iter().zip(replies) {
         match (&op.request, &mut ours.response, &mut etcd.response) {
@@ -249,11 +279,14 @@ fn normalize_ties(
         return;
     }
     let tie = |a: &mvccpb::KeyValue, b: &mvccpb::KeyValue| rank(target, a, b).is_eq();
-    let alike = ours.kvs.len() == etcd.kvs.len() && ours.kvs.iter().zip(&etcd.kvs).all(|(a, b)| tie(a, b));
+    let alike =
+        ours.kvs.len() == etcd.kvs.len() && ours.kvs.iter().zip(&etcd.kvs).all(|(a, b)| tie(a, b));
     // The limit of the request may cut through the last group of ties. Then its keys may differ.
     let ranks = etcd.kvs.chunk_by(tie).zip(ours.kvs.chunk_by(tie));
     let complete = etcd.kvs.chunk_by(tie).count() - usize::from(etcd.more);
-    let same = |etcd: &[mvccpb::KeyValue], ours: &[mvccpb::KeyValue]| etcd.iter().all(|kv| ours.contains(kv));
+    let same = |etcd: &[mvccpb::KeyValue], ours: &[mvccpb::KeyValue]| {
+        etcd.iter().all(|kv| ours.contains(kv))
+    };
     if alike && ranks.take(complete).all(|(etcd, ours)| same(etcd, ours)) {
         ours.kvs.clone_from(&etcd.kvs);
         allow(Allowed::Ties);

@@ -25,7 +25,10 @@ pub(crate) struct GrpcError {
 
 impl From<Status> for GrpcError {
     fn from(status: Status) -> Self {
-        Self { code: status.code(), text: status.message().to_owned() }
+        Self {
+            code: status.code(),
+            text: status.message().to_owned(),
+        }
     }
 }
 
@@ -126,7 +129,12 @@ impl Client {
             Operation::As { user, operation } => (Some(user), *operation),
             operation => (None, operation),
         };
-        let token = user.map(|user| self.tokens.get(&user).cloned().unwrap_or_else(|| "nobody.1".to_owned()));
+        let token = user.map(|user| {
+            self.tokens
+                .get(&user)
+                .cloned()
+                .unwrap_or_else(|| "nobody.1".to_owned())
+        });
         let answer = self.send_with(token.as_deref(), operation).await?;
         Some(answer.map_err(GrpcError::from))
     }
@@ -138,7 +146,10 @@ impl Client {
     ) -> Option<Result<Reply, Status>> {
         macro_rules! call {
             ($client:ident.$method:ident($request:expr) => $reply:ident) => {
-                self.$client.$method(with($request, token)).await.map(reply(Reply::$reply))
+                self.$client
+                    .$method(with($request, token))
+                    .await
+                    .map(reply(Reply::$reply))
             };
         }
         Some(match operation {
@@ -150,7 +161,9 @@ impl Client {
             Operation::Grant(request) => call!(lease.lease_grant(request) => Grant),
             Operation::GrantAndRevoke(request) => self.grant_and_revoke(request, token).await,
             Operation::Revoke(request) => call!(lease.lease_revoke(request) => Revoke),
-            Operation::TimeToLive(request) => call!(lease.lease_time_to_live(request) => TimeToLive),
+            Operation::TimeToLive(request) => {
+                call!(lease.lease_time_to_live(request) => TimeToLive)
+            }
             Operation::Leases => call!(lease.lease_leases(pb::LeaseLeasesRequest {}) => Leases),
             Operation::KeepAlive(ids) => self.keep_alive(ids, token).await,
             Operation::Alarms => call!(maintenance.alarm(pb::AlarmRequest::default()) => Alarms),
@@ -178,26 +191,39 @@ impl Client {
             Users::Disable => call!(auth_disable(pb::AuthDisableRequest {})),
             Users::Status => {
                 // Only a caller that is logged in as root gets this far, see `NOT_GENERATED`.
-                self.auth.role_list(with(pb::AuthRoleListRequest {}, token)).await?;
+                self.auth
+                    .role_list(with(pb::AuthRoleListRequest {}, token))
+                    .await?;
                 call!(auth_status(pb::AuthStatusRequest {}), status => {
                     AuthReply::Status { enabled: status.enabled, revision: status.auth_revision }
                 })
             }
             Users::Authenticate(request) => {
                 let name = request.name.clone();
-                let response = self.auth.authenticate(with(request, token)).await?.into_inner();
+                let response = self
+                    .auth
+                    .authenticate(with(request, token))
+                    .await?
+                    .into_inner();
                 self.tokens.insert(name, response.token.clone());
-                Ok(Reply::Users(response.header, AuthReply::Token(response.token)))
+                Ok(Reply::Users(
+                    response.header,
+                    AuthReply::Token(response.token),
+                ))
             }
             Users::Add(request) => call!(user_add(request)),
             Users::Get(request) => call!(user_get(request), user => AuthReply::Names(user.roles)),
-            Users::List => call!(user_list(pb::AuthUserListRequest {}), list => AuthReply::Names(list.users)),
+            Users::List => {
+                call!(user_list(pb::AuthUserListRequest {}), list => AuthReply::Names(list.users))
+            }
             Users::Delete(request) => call!(user_delete(request)),
             Users::ChangePassword(request) => call!(user_change_password(request)),
             Users::GrantRole(request) => call!(user_grant_role(request)),
             Users::RevokeRole(request) => call!(user_revoke_role(request)),
             Users::AddRole(request) => call!(role_add(request)),
-            Users::GetRole(request) => call!(role_get(request), role => AuthReply::Permissions(role.perm)),
+            Users::GetRole(request) => {
+                call!(role_get(request), role => AuthReply::Permissions(role.perm))
+            }
             Users::ListRoles => {
                 call!(role_list(pb::AuthRoleListRequest {}), list => AuthReply::Names(list.roles))
             }
@@ -213,7 +239,11 @@ impl Client {
         token: Option<&str>,
     ) -> Result<Reply, Status> {
         let sent = Instant::now();
-        let granted = self.lease.lease_grant(with(request, token)).await?.into_inner();
+        let granted = self
+            .lease
+            .lease_grant(with(request, token))
+            .await?
+            .into_inner();
         let ttl = Duration::from_secs(granted.ttl.unsigned_abs());
         let revoke = pb::LeaseRevokeRequest { id: granted.id };
         let revoked = match self.lease.lease_revoke(with(revoke, token)).await {
@@ -225,9 +255,15 @@ impl Client {
     }
 
     async fn keep_alive(&mut self, ids: Vec<i64>, token: Option<&str>) -> Result<Reply, Status> {
-        let requests: Vec<_> = ids.into_iter().map(|id| pb::LeaseKeepAliveRequest { id }).collect();
-        let mut stream =
-            self.lease.lease_keep_alive(with(tokio_stream::iter(requests), token)).await?.into_inner();
+        let requests: Vec<_> = ids
+            .into_iter()
+            .map(|id| pb::LeaseKeepAliveRequest { id })
+            .collect();
+        let mut stream = self
+            .lease
+            .lease_keep_alive(with(tokio_stream::iter(requests), token))
+            .await?
+            .into_inner();
         let mut replies = Vec::new();
         while let Some(reply) = stream.message().await? {
             replies.push(reply);

@@ -95,7 +95,11 @@ impl Coverage {
 
     /// Options that never occurred.
     pub(crate) fn missing(&self) -> Vec<&str> {
-        self.0.iter().filter(|(_, count)| **count == 0).map(|(name, _)| &name[..]).collect()
+        self.0
+            .iter()
+            .filter(|(_, count)| **count == 0)
+            .map(|(name, _)| &name[..])
+            .collect()
     }
 
     /// Counts the options of an operation. Its revisions are not symbolic.
@@ -151,17 +155,32 @@ impl Coverage {
     fn revision(&mut self, of: &str, revision: i64, revisions: Revisions) {
         let Revisions { now, compacted } = revisions;
         self.option(&format!("{of} at no revision"), revision <= 0);
-        self.option(&format!("{of} at a past revision"), revision > compacted && revision < now);
+        self.option(
+            &format!("{of} at a past revision"),
+            revision > compacted && revision < now,
+        );
         self.option(&format!("{of} at the current revision"), revision == now);
-        self.option(&format!("{of} at the compacted revision"), revision > 0 && revision == compacted);
-        self.option(&format!("{of} below the compacted revision"), revision > 0 && revision < compacted);
+        self.option(
+            &format!("{of} at the compacted revision"),
+            revision > 0 && revision == compacted,
+        );
+        self.option(
+            &format!("{of} below the compacted revision"),
+            revision > 0 && revision < compacted,
+        );
         self.option(&format!("{of} in the future"), revision > now);
     }
 
     fn keys(&mut self, of: &str, key: &Bytes, end: &Bytes) {
         self.option(&format!("{of} one key"), end.is_empty());
-        self.option(&format!("{of} from a key on"), &end[..] == b"\0" && key.len() > 1);
-        self.option(&format!("{of} everything"), &end[..] == b"\0" && &key[..] == b"\0");
+        self.option(
+            &format!("{of} from a key on"),
+            &end[..] == b"\0" && key.len() > 1,
+        );
+        self.option(
+            &format!("{of} everything"),
+            &end[..] == b"\0" && &key[..] == b"\0",
+        );
         self.option(&format!("{of} a range"), end > key);
         self.option(&format!("{of} an empty range"), end.len() > 1 && end <= key);
         self.option(&format!("{of} no key"), key.is_empty());
@@ -174,15 +193,39 @@ impl Coverage {
         self.option(&format!("{of} serializable"), request.serializable);
         self.option(&format!("{of} keys only"), request.keys_only);
         self.option(&format!("{of} count only"), request.count_only);
-        self.option(&format!("{of} min mod revision"), request.min_mod_revision > 0);
-        self.option(&format!("{of} max mod revision"), request.max_mod_revision > 0);
-        self.option(&format!("{of} min create revision"), request.min_create_revision > 0);
-        self.option(&format!("{of} max create revision"), request.max_create_revision > 0);
-        let targets =
-            [SortTarget::Key, SortTarget::Version, SortTarget::Create, SortTarget::Mod, SortTarget::Value];
+        self.option(
+            &format!("{of} min mod revision"),
+            request.min_mod_revision > 0,
+        );
+        self.option(
+            &format!("{of} max mod revision"),
+            request.max_mod_revision > 0,
+        );
+        self.option(
+            &format!("{of} min create revision"),
+            request.min_create_revision > 0,
+        );
+        self.option(
+            &format!("{of} max create revision"),
+            request.max_create_revision > 0,
+        );
+        let targets = [
+            SortTarget::Key,
+            SortTarget::Version,
+            SortTarget::Create,
+            SortTarget::Mod,
+            SortTarget::Value,
+        ];
         let orders = [SortOrder::None, SortOrder::Ascend, SortOrder::Descend];
-        let all: Vec<_> = targets.iter().flat_map(|target| orders.map(|order| (*target, order))).collect();
-        self.choice(&format!("{of} by"), &all, &(request.sort_target(), request.sort_order()));
+        let all: Vec<_> = targets
+            .iter()
+            .flat_map(|target| orders.map(|order| (*target, order)))
+            .collect();
+        self.choice(
+            &format!("{of} by"),
+            &all,
+            &(request.sort_target(), request.sort_order()),
+        );
     }
 
     fn put(&mut self, of: &str, request: &pb::PutRequest) {
@@ -211,7 +254,9 @@ impl Coverage {
             match &op.request {
                 Some(Request::RequestRange(request)) => self.range("txn range", request, revisions),
                 Some(Request::RequestPut(request)) => self.put("txn put", request),
-                Some(Request::RequestDeleteRange(request)) => self.delete_range("txn delete", request),
+                Some(Request::RequestDeleteRange(request)) => {
+                    self.delete_range("txn delete", request)
+                }
                 Some(Request::RequestTxn(request)) => self.txn(request, revisions, depth + 1),
                 None => {}
             }
@@ -229,9 +274,16 @@ impl Coverage {
             CompareTarget::Value,
             CompareTarget::Lease,
         ];
-        let results =
-            [CompareResult::Equal, CompareResult::Greater, CompareResult::Less, CompareResult::NotEqual];
-        let all: Vec<_> = targets.iter().flat_map(|target| results.map(|result| (*target, result))).collect();
+        let results = [
+            CompareResult::Equal,
+            CompareResult::Greater,
+            CompareResult::Less,
+            CompareResult::NotEqual,
+        ];
+        let all: Vec<_> = targets
+            .iter()
+            .flat_map(|target| results.map(|result| (*target, result)))
+            .collect();
         self.choice("compare", &all, &(compare.target(), compare.result()));
     }
 
@@ -250,7 +302,10 @@ impl Coverage {
         let has = |filter: FilterType| request.filters.contains(&filter.into());
         self.option("watch without puts", has(FilterType::Noput));
         self.option("watch without deletions", has(FilterType::Nodelete));
-        self.option("watch without anything", has(FilterType::Noput) && has(FilterType::Nodelete));
+        self.option(
+            "watch without anything",
+            has(FilterType::Noput) && has(FilterType::Nodelete),
+        );
         self.option("watch prev kv", request.prev_kv);
         self.option("watch fragment", request.fragment);
         self.option("watch progress notify", request.progress_notify);
@@ -269,8 +324,16 @@ impl fmt::Display for Coverage {
         write!(f, "{:<8} {:>7} {:>9}  LEAST", "KIND", "OPTIONS", "COUNT")?;
         for (kind, options) in kinds {
             let all: u64 = options.iter().map(|(_, count)| count).sum();
-            let (name, count) = options.iter().min_by_key(|(_, count)| count).copied().unwrap_or_default();
-            write!(f, "\n{kind:<8} {:>7} {all:>9}  {count} {name}", options.len())?;
+            let (name, count) = options
+                .iter()
+                .min_by_key(|(_, count)| count)
+                .copied()
+                .unwrap_or_default();
+            write!(
+                f,
+                "\n{kind:<8} {:>7} {all:>9}  {count} {name}",
+                options.len()
+            )?;
         }
         Ok(())
     }
@@ -283,8 +346,16 @@ mod tests {
     #[test]
     fn an_option_that_never_occurred_is_missing() {
         let mut coverage = Coverage::default();
-        let revisions = Revisions { now: 1, compacted: 0 };
-        let put = |prev_kv| Operation::Put(pb::PutRequest { prev_kv, ..Default::default() });
+        let revisions = Revisions {
+            now: 1,
+            compacted: 0,
+        };
+        let put = |prev_kv| {
+            Operation::Put(pb::PutRequest {
+                prev_kv,
+                ..Default::default()
+            })
+        };
         coverage.note(&put(false), revisions);
         assert!(coverage.missing().contains(&"put prev kv"));
         coverage.note(&put(true), revisions);

@@ -36,8 +36,13 @@ impl Expected {
         if self.is_compacted {
             return Vec::new();
         }
-        let events = journal[self.seen..].iter().filter(|event| self.matches(event)).cloned();
-        events.map(|event| self.expected_event(event, compacted)).collect()
+        let events = journal[self.seen..]
+            .iter()
+            .filter(|event| self.matches(event))
+            .cloned();
+        events
+            .map(|event| self.expected_event(event, compacted))
+            .collect()
     }
 
     fn matches(&self, event: &mvccpb::Event) -> bool {
@@ -45,7 +50,12 @@ impl Expected {
             EventType::Put => FilterType::Noput,
             EventType::Delete => FilterType::Nodelete,
         };
-        let pb::WatchCreateRequest { key, range_end, filters, .. } = &self.request;
+        let pb::WatchCreateRequest {
+            key,
+            range_end,
+            filters,
+            ..
+        } = &self.request;
         let named = event.kv.as_ref().map_or(&[][..], mvccpb::KeyValue::key);
         let in_range = match &range_end[..] {
             b"" if !key.is_empty() => named == &key[..],
@@ -80,25 +90,38 @@ impl Expected {
         let mut end = None;
         for message in messages {
             if end.is_some() {
-                return Err(format!("the watch got a message after its end: {message:?}"));
+                return Err(format!(
+                    "the watch got a message after its end: {message:?}"
+                ));
             }
             let next = |received: usize| expected.get(received).map_or(i64::MAX, revision);
             match message {
-                Message::Events { revision: header, events, fragment } => {
+                Message::Events {
+                    revision: header,
+                    events,
+                    fragment,
+                } => {
                     tally.note_message(&events, fragment);
                     for event in &events {
                         if expected.get(received) != Some(event) {
-                            return Err(format!("expected {:?}, got {event:?}", expected.get(received)));
+                            return Err(format!(
+                                "expected {:?}, got {event:?}",
+                                expected.get(received)
+                            ));
                         }
                         received += 1;
                     }
                     if fragment && !self.request.fragment {
-                        return Err("the watch got a fragment without `fragment` in its request".to_owned());
+                        return Err(
+                            "the watch got a fragment without `fragment` in its request".to_owned()
+                        );
                     }
                     in_parts = fragment;
                     let last = expected[..received].last().map_or(0, revision);
                     if !fragment && last == next(received) {
-                        return Err(format!("the events of revision {last} are in more than one message"));
+                        return Err(format!(
+                            "the events of revision {last} are in more than one message"
+                        ));
                     }
                     if header < last || (!fragment && header >= next(received)) {
                         return Err(format!(
@@ -106,7 +129,10 @@ impl Expected {
                         ));
                     }
                 }
-                Message::Progress { revision, requested } => {
+                Message::Progress {
+                    revision,
+                    requested,
+                } => {
                     tally.progress += 1;
                     if in_parts || revision >= next(received) {
                         return Err(format!(

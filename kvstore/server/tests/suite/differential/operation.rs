@@ -105,8 +105,9 @@ impl Revisions {
     fn txn(self, request: &mut pb::TxnRequest) {
         use pb::compare::TargetUnion;
         for compare in &mut request.compare {
-            if let Some(TargetUnion::ModRevision(revision) | TargetUnion::CreateRevision(revision)) =
-                &mut compare.target_union
+            if let Some(
+                TargetUnion::ModRevision(revision) | TargetUnion::CreateRevision(revision),
+            ) = &mut compare.target_union
             {
                 self.resolve(revision);
             }
@@ -124,7 +125,11 @@ impl Revisions {
 impl Operation {
     /// The operation inside [`Operation::As`], or the operation itself.
     pub(crate) fn without_user(&self) -> &Self {
-        if let Self::As { operation, .. } = self { operation } else { self }
+        if let Self::As { operation, .. } = self {
+            operation
+        } else {
+            self
+        }
     }
 
     /// Whether the response depends on time: on the remaining time of a lease, or on the progress of a watch.
@@ -165,12 +170,30 @@ mod tests {
 
     #[test]
     fn symbols_are_replaced_by_the_current_revisions() {
-        let revisions = Revisions { now: 20, compacted: 5 };
-        let range = |revision| Operation::Range(pb::RangeRequest { revision, ..Default::default() });
-        for (symbol, expected) in
-            [(0, 0), (-1, -1), (7, 7), (NOW - 3, 17), (NOW + 1, 21), (NOW - 50, 1), (COMPACTED, 5)]
-        {
-            assert_eq!(range(symbol).resolved(revisions), range(expected), "{symbol}");
+        let revisions = Revisions {
+            now: 20,
+            compacted: 5,
+        };
+        let range = |revision| {
+            Operation::Range(pb::RangeRequest {
+                revision,
+                ..Default::default()
+            })
+        };
+        for (symbol, expected) in [
+            (0, 0),
+            (-1, -1),
+            (7, 7),
+            (NOW - 3, 17),
+            (NOW + 1, 21),
+            (NOW - 50, 1),
+            (COMPACTED, 5),
+        ] {
+            assert_eq!(
+                range(symbol).resolved(revisions),
+                range(expected),
+                "{symbol}"
+            );
         }
     }
 }

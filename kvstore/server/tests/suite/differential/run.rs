@@ -28,7 +28,11 @@ pub(crate) struct Failure {
 
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "operation {}: {:?}\n{}", self.index, self.operation, self.what)
+        write!(
+            f,
+            "operation {}: {:?}\n{}",
+            self.index, self.operation, self.what
+        )
     }
 }
 
@@ -41,27 +45,51 @@ pub(crate) struct Report {
 
 /// Runs `operations` on new stores, and then compares the data that is left.
 pub(crate) async fn run(etcd: &Path, operations: &[Operation]) -> Result<Report, Failure> {
-    let has_users =
-        operations.iter().any(|operation| matches!(operation.without_user(), Operation::Users(_)));
+    let has_users = operations
+        .iter()
+        .any(|operation| matches!(operation.without_user(), Operation::Users(_)));
     let stores = Stores::start(etcd, has_users).await;
     let channels = stores.connect().await;
-    let failed = |what| Failure { index: 0, operation: Operation::Sync, what };
+    let failed = |what| Failure {
+        index: 0,
+        operation: Operation::Sync,
+        what,
+    };
     // Our store ends watches without a user when authentication is enabled. So such sequences have none.
-    let watching = if has_users { None } else { Some(Watching::open(&channels).await.map_err(failed)?) };
+    let watching = if has_users {
+        None
+    } else {
+        Some(Watching::open(&channels).await.map_err(failed)?)
+    };
     let mut sequence = Sequence {
-        clients: Both { ours: Client::new(&channels.ours), etcd: Client::new(&channels.etcd) },
+        clients: Both {
+            ours: Client::new(&channels.ours),
+            etcd: Client::new(&channels.etcd),
+        },
         watching,
-        revisions: Revisions { now: 1, compacted: 0 },
+        revisions: Revisions {
+            now: 1,
+            compacted: 0,
+        },
         compacted: BTreeSet::new(),
         report: Report::default(),
     };
     for (index, operation) in operations.iter().chain(&final_reads(has_users)).enumerate() {
         let operation = operation.resolved(sequence.revisions);
         if let Err(what) = sequence.step(&operation).await {
-            return Err(Failure { index, operation, what });
+            return Err(Failure {
+                index,
+                operation,
+                what,
+            });
         }
     }
-    let Sequence { watching, mut report, clients, .. } = sequence;
+    let Sequence {
+        watching,
+        mut report,
+        clients,
+        ..
+    } = sequence;
     if let Some(watching) = watching {
         note_watches(&watching, &mut report);
     }
@@ -92,24 +120,45 @@ fn final_reads(has_users: bool) -> Vec<Operation> {
         range_end: Bytes::from_static(b"\0"),
         ..Default::default()
     };
-    let revisions = [0, COMPACTED, COMPACTED + 1, NOW - 100, NOW - 10, NOW - 3, NOW - 1];
-    let mut operations = if has_users { disable_auth() } else { vec![Operation::Sync, Operation::Leases] };
-    operations.extend(revisions.map(|revision| Operation::Range(pb::RangeRequest { revision, ..all() })));
+    let revisions = [
+        0,
+        COMPACTED,
+        COMPACTED + 1,
+        NOW - 100,
+        NOW - 10,
+        NOW - 3,
+        NOW - 1,
+    ];
+    let mut operations = if has_users {
+        disable_auth()
+    } else {
+        vec![Operation::Sync, Operation::Leases]
+    };
+    operations
+        .extend(revisions.map(|revision| Operation::Range(pb::RangeRequest { revision, ..all() })));
     operations.extend(
         [0, COMPACTED, COMPACTED + 1, NOW - 10]
             .map(|revision| Operation::HashKv(pb::HashKvRequest { revision })),
     );
     if !has_users {
         let ids = 1..=8;
-        operations.extend(ids.map(|id| Operation::TimeToLive(pb::LeaseTimeToLiveRequest { id, keys: true })));
+        operations.extend(
+            ids.map(|id| Operation::TimeToLive(pb::LeaseTimeToLiveRequest { id, keys: true })),
+        );
     }
     operations
 }
 
 fn disable_auth() -> Vec<Operation> {
     let (user, password) = (ROOT.to_owned(), PASSWORD.to_owned());
-    let request = pb::AuthenticateRequest { name: user.clone(), password };
-    let disable = Operation::As { user, operation: Box::new(Operation::Users(Users::Disable)) };
+    let request = pb::AuthenticateRequest {
+        name: user.clone(),
+        password,
+    };
+    let disable = Operation::As {
+        user,
+        operation: Box::new(Operation::Users(Users::Disable)),
+    };
     vec![Operation::Users(Users::Authenticate(request)), disable]
 }
 
@@ -135,27 +184,49 @@ impl Sequence {
         if let Operation::HashKv(request) = operation.without_user()
             && self.compacted.contains(&request.revision)
         {
-            *self.report.differences.entry(Allowed::HashOfCompacted).or_default() += 1;
+            *self
+                .report
+                .differences
+                .entry(Allowed::HashOfCompacted)
+                .or_default() += 1;
             return Ok(());
         }
         let Both { ours, etcd } = &mut self.clients;
-        let answers = async { tokio::join!(ours.send(operation.clone()), etcd.send(operation.clone())) };
-        match timeout(TIMEOUT, answers).await.map_err(|_| "no response in time".to_owned())? {
+        let answers =
+            async { tokio::join!(ours.send(operation.clone()), etcd.send(operation.clone())) };
+        match timeout(TIMEOUT, answers)
+            .await
+            .map_err(|_| "no response in time".to_owned())?
+        {
             (Some(ours), Some(etcd)) => self.compare(operation, ours, etcd),
             _ => self.watch_step(operation).await,
         }
     }
 
-    fn compare(&mut self, operation: &Operation, mut ours: Answer, mut etcd: Answer) -> Result<(), String> {
-        self.report.coverage.note_answer(&etcd, self.watching.is_none());
+    fn compare(
+        &mut self,
+        operation: &Operation,
+        mut ours: Answer,
+        mut etcd: Answer,
+    ) -> Result<(), String> {
+        self.report
+            .coverage
+            .note_answer(&etcd, self.watching.is_none());
         if let (Ok(ours), Ok(etcd)) = (&mut ours, &mut etcd) {
             normalize(operation, ours, etcd, &mut self.report.differences)?;
         }
         if let (Err(ours), Err(etcd)) = (&ours, &mut etcd)
-            && etcd.text.strip_prefix("auth: ").is_some_and(|text| ours.text == format!("etcdserver: {text}"))
+            && etcd
+                .text
+                .strip_prefix("auth: ")
+                .is_some_and(|text| ours.text == format!("etcdserver: {text}"))
         {
             etcd.clone_from(ours);
-            *self.report.differences.entry(Allowed::TextOfMaintenance).or_default() += 1;
+            *self
+                .report
+                .differences
+                .entry(Allowed::TextOfMaintenance)
+                .or_default() += 1;
         }
         if ours != etcd {
             return Err(format!("  ours {ours:?}\n  etcd {etcd:?}"));
@@ -165,7 +236,8 @@ impl Sequence {
             let revision = header.as_ref().map_or(0, |header| header.revision);
             self.revisions.now = self.revisions.now.max(revision);
         }
-        if let (Operation::Compact(request), Reply::Compact(_)) = (operation.without_user(), &reply) {
+        if let (Operation::Compact(request), Reply::Compact(_)) = (operation.without_user(), &reply)
+        {
             self.revisions.compacted = request.revision;
             self.compacted.insert(request.revision);
         }
@@ -173,22 +245,29 @@ impl Sequence {
     }
 
     async fn watch_step(&mut self, operation: &Operation) -> Result<(), String> {
-        let (Some(watching), revisions) = (&mut self.watching, self.revisions) else { return Ok(()) };
+        let (Some(watching), revisions) = (&mut self.watching, self.revisions) else {
+            return Ok(());
+        };
         let (what, done) = match operation {
             Operation::Watch { stream, request } => {
                 let created = watching.create(*stream, request.clone(), revisions).await?;
                 ("watches refused", created.canceled)
             }
-            Operation::CancelWatch { stream, watch_id } => {
-                ("watches cancelled", watching.cancel(*stream, *watch_id, revisions).await?)
-            }
-            Operation::RequestProgress { stream } => {
-                ("responses to progress requests", watching.request_progress(*stream, revisions).await?)
-            }
+            Operation::CancelWatch { stream, watch_id } => (
+                "watches cancelled",
+                watching.cancel(*stream, *watch_id, revisions).await?,
+            ),
+            Operation::RequestProgress { stream } => (
+                "responses to progress requests",
+                watching.request_progress(*stream, revisions).await?,
+            ),
             Operation::CloseStream { stream } => {
                 ("streams closed", watching.close(*stream, revisions).await?)
             }
-            _ => ("comparisons of all watches", watching.sync(revisions).await.map(|()| true)?),
+            _ => (
+                "comparisons of all watches",
+                watching.sync(revisions).await.map(|()| true)?,
+            ),
         };
         self.report.coverage.note_seen(what, u64::from(done));
         Ok(())

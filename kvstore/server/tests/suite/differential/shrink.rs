@@ -45,9 +45,14 @@ mod tests {
 
     /// Fails at the first progress request after a sync.
     fn failure(operations: &[Operation]) -> Option<usize> {
-        let sync = operations.iter().position(|operation| *operation == Operation::Sync)?;
+        let sync = operations
+            .iter()
+            .position(|operation| *operation == Operation::Sync)?;
         let after = |operation: &Operation| matches!(operation, Operation::RequestProgress { .. });
-        operations[sync..].iter().position(after).map(|at| sync + at)
+        operations[sync..]
+            .iter()
+            .position(after)
+            .map(|at| sync + at)
     }
 
     #[tokio::test]
@@ -56,7 +61,13 @@ mod tests {
         operations[20] = Operation::Sync;
         operations[70] = Operation::RequestProgress { stream: 0 };
         operations[90] = Operation::RequestProgress { stream: 1 };
-        let shrunk = shrink(operations, Duration::from_mins(1), async |rest| failure(rest)).await;
-        assert_eq!(shrunk, [Operation::Sync, Operation::RequestProgress { stream: 0 }]);
+        let shrunk = shrink(operations, Duration::from_mins(1), async |rest| {
+            failure(rest)
+        })
+        .await;
+        assert_eq!(
+            shrunk,
+            [Operation::Sync, Operation::RequestProgress { stream: 0 }]
+        );
     }
 }

@@ -8,7 +8,9 @@ use std::time::{Duration, Instant};
 
 use landbridge_kvstore_server::engine::EngineOptions;
 use landbridge_kvstore_server::wal::WalOptions;
-use landbridge_kvstore_server::{Access, AuthOptions, ListenUrl, Server, ServerOptions, ServiceSettings};
+use landbridge_kvstore_server::{
+    Access, AuthOptions, ListenUrl, Server, ServerOptions, ServiceSettings,
+};
 use landbridge_lab::{Etcd, EtcdMember};
 use tempfile::TempDir;
 use tonic::transport::Channel;
@@ -46,11 +48,18 @@ impl Stores {
     pub(crate) async fn start(etcd: &Path, has_users: bool) -> Self {
         let folder = folder();
         let etcd = start_etcd(etcd, folder.path(), has_users).await;
-        Self { ours: Ours::start().await, etcd, _etcd_folder: folder }
+        Self {
+            ours: Ours::start().await,
+            etcd,
+            _etcd_folder: folder,
+        }
     }
 
     pub(crate) async fn connect(&self) -> Both<Channel> {
-        Both { ours: connect(&self.ours.endpoint()).await, etcd: connect(&self.etcd.endpoint).await }
+        Both {
+            ours: connect(&self.ours.endpoint()).await,
+            etcd: connect(&self.etcd.endpoint).await,
+        }
     }
 
     pub(crate) async fn stop(self) {
@@ -78,7 +87,12 @@ fn folder() -> TempDir {
     let memory = Path::new("/dev/shm");
     let folder = tempfile::Builder::new();
     let free = rustix::fs::statvfs(memory).map_or(0, |about| about.f_bavail * about.f_frsize);
-    if free >= REQUIRED_BYTES { folder.tempdir_in(memory) } else { folder.tempdir() }.unwrap()
+    if free >= REQUIRED_BYTES {
+        folder.tempdir_in(memory)
+    } else {
+        folder.tempdir()
+    }
+    .unwrap()
 }
 
 struct Ours {
@@ -90,11 +104,17 @@ impl Ours {
     async fn start() -> Self {
         let folder = folder();
         let engine = EngineOptions {
-            wal: WalOptions { segment_bytes: 4 << 20, spares: 0 },
+            wal: WalOptions {
+                segment_bytes: 4 << 20,
+                spares: 0,
+            },
             ..EngineOptions::new(folder.path())
         };
         let listen = vec![ListenUrl::http("127.0.0.1:0".parse().unwrap())];
-        let access = Access::Store(AuthOptions { bcrypt_cost: BCRYPT_COST, ..AuthOptions::default() });
+        let access = Access::Store(AuthOptions {
+            bcrypt_cost: BCRYPT_COST,
+            ..AuthOptions::default()
+        });
         let options = ServerOptions {
             engine,
             listen,
@@ -110,7 +130,10 @@ impl Ours {
             ..ServiceSettings::default()
         };
         let server = Server::start_with(options, settings).await.unwrap();
-        Self { server, _folder: folder }
+        Self {
+            server,
+            _folder: folder,
+        }
     }
 
     fn endpoint(&self) -> String {
@@ -124,14 +147,21 @@ async fn start_etcd(binary: &Path, folder: &Path, has_users: bool) -> Etcd {
     let (size, cost) = (MAX_REQUEST_BYTES.to_string(), BCRYPT_COST.to_string());
     command.args(["--max-request-bytes", &size, "--bcrypt-cost", &cost]);
     let interval = format!("{}ms", PROGRESS_INTERVAL.as_millis());
-    command.args(["--experimental-watch-progress-notify-interval", &interval, "--log-level", "panic"]);
+    command.args([
+        "--experimental-watch-progress-notify-interval",
+        &interval,
+        "--log-level",
+        "panic",
+    ]);
     if has_users {
         // Otherwise a deleted user still gets tokens until etcd commits its batch of changes.
         command.args(["--backend-batch-limit", "1"]);
     }
     // Ten etcds share a few processors. One thread each reduces context switches, and a larger heap reduces
     // garbage collection.
-    command.arg("--unsafe-no-fsync").envs([("GOMAXPROCS", "1"), ("GOGC", "800")]);
+    command
+        .arg("--unsafe-no-fsync")
+        .envs([("GOMAXPROCS", "1"), ("GOGC", "800")]);
     let mut etcd = EtcdMember::single(folder).unwrap().spawn(command).unwrap();
     let ready = tokio::task::spawn_blocking(move || etcd.wait_until_ready().map(|()| etcd));
     ready.await.unwrap().unwrap()

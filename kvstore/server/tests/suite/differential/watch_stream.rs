@@ -58,12 +58,23 @@ impl WatchStream {
                 }
             }
         });
-        Self { requests, responses, _reader: reader, queues: BTreeMap::new(), progress: Vec::new() }
+        Self {
+            requests,
+            responses,
+            _reader: reader,
+            queues: BTreeMap::new(),
+            progress: Vec::new(),
+        }
     }
 
     pub(crate) async fn send(&self, request: RequestUnion) {
         // If the stream has ended, the next read returns the error.
-        let _ = self.requests.send(pb::WatchRequest { request_union: Some(request) }).await;
+        let _ = self
+            .requests
+            .send(pb::WatchRequest {
+                request_union: Some(request),
+            })
+            .await;
     }
 
     /// Creates a watch and returns the response.
@@ -74,7 +85,12 @@ impl WatchStream {
         self.send(RequestUnion::CreateRequest(request)).await;
         loop {
             if let Some(created) = self.read(TIMEOUT).await? {
-                if !created.canceled && self.queues.insert(created.watch_id, VecDeque::new()).is_some() {
+                if !created.canceled
+                    && self
+                        .queues
+                        .insert(created.watch_id, VecDeque::new())
+                        .is_some()
+                {
                     return Err(format!("the watch ID is already in use: {created:?}"));
                 }
                 return Ok(created);
@@ -90,9 +106,14 @@ impl WatchStream {
         end: bool,
     ) -> Result<VecDeque<Message>, String> {
         loop {
-            let queue = self.queues.get_mut(&id).ok_or_else(|| format!("there is no watch {id}"))?;
+            let queue = self
+                .queues
+                .get_mut(&id)
+                .ok_or_else(|| format!("there is no watch {id}"))?;
             let count: usize = queue.iter().map(Message::count).sum();
-            let ended = queue.iter().any(|message| matches!(message, Message::End(_)));
+            let ended = queue
+                .iter()
+                .any(|message| matches!(message, Message::End(_)));
             if (count >= events && ended >= end) || ended {
                 let taken = std::mem::take(queue);
                 if ended {
@@ -128,10 +149,12 @@ impl WatchStream {
 
     /// Reads one response. Returns it if it is about a new watch, and queues it otherwise.
     async fn read(&mut self, limit: Duration) -> Result<Option<pb::WatchResponse>, String> {
-        let response =
-            timeout(limit, self.responses.recv()).await.map_err(|_| "no response in time".to_owned())?;
-        let response =
-            response.ok_or("the stream ended")?.map_err(|error| format!("the stream ended: {error}"))?;
+        let response = timeout(limit, self.responses.recv())
+            .await
+            .map_err(|_| "no response in time".to_owned())?;
+        let response = response
+            .ok_or("the stream ended")?
+            .map_err(|error| format!("the stream ended: {error}"))?;
         if response.created {
             return Ok(Some(response));
         }
@@ -140,10 +163,15 @@ impl WatchStream {
         if progress && response.watch_id == -1 {
             self.progress.push(revision);
             // Watches that ended are no longer on the stream, even if their messages were not taken yet.
-            for queue in
-                self.queues.values_mut().filter(|queue| !matches!(queue.back(), Some(Message::End(_))))
+            for queue in self
+                .queues
+                .values_mut()
+                .filter(|queue| !matches!(queue.back(), Some(Message::End(_))))
             {
-                queue.push_back(Message::Progress { revision, requested: true });
+                queue.push_back(Message::Progress {
+                    revision,
+                    requested: true,
+                });
             }
             return Ok(None);
         }
@@ -153,9 +181,16 @@ impl WatchStream {
         queue.push_back(if response.canceled {
             Message::End(response)
         } else if progress {
-            Message::Progress { revision, requested: false }
+            Message::Progress {
+                revision,
+                requested: false,
+            }
         } else {
-            Message::Events { revision, events: response.events, fragment: response.fragment }
+            Message::Events {
+                revision,
+                events: response.events,
+                fragment: response.fragment,
+            }
         });
         Ok(None)
     }
@@ -164,6 +199,10 @@ impl WatchStream {
 impl Message {
     /// Number of events.
     fn count(&self) -> usize {
-        if let Self::Events { events, .. } = self { events.len() } else { 0 }
+        if let Self::Events { events, .. } = self {
+            events.len()
+        } else {
+            0
+        }
     }
 }

@@ -49,21 +49,34 @@ pub(crate) struct Watching {
 
 fn only_revision(mut response: pb::WatchResponse) -> pb::WatchResponse {
     if let Some(header) = &mut response.header {
-        *header = pb::ResponseHeader { revision: header.revision, ..Default::default() };
+        *header = pb::ResponseHeader {
+            revision: header.revision,
+            ..Default::default()
+        };
     }
     response
 }
 
 /// Compares two responses about a watch, except for the IDs and the term in the header.
-fn same(of: &str, ours: pb::WatchResponse, etcd: pb::WatchResponse) -> Result<pb::WatchResponse, String> {
+fn same(
+    of: &str,
+    ours: pb::WatchResponse,
+    etcd: pb::WatchResponse,
+) -> Result<pb::WatchResponse, String> {
     let (ours, etcd) = (only_revision(ours), only_revision(etcd));
-    if ours == etcd { Ok(etcd) } else { Err(format!("{of}:\n  ours {ours:?}\n  etcd {etcd:?}")) }
+    if ours == etcd {
+        Ok(etcd)
+    } else {
+        Err(format!("{of}:\n  ours {ours:?}\n  etcd {etcd:?}"))
+    }
 }
 
 impl Watching {
     pub(crate) async fn open(channels: &Both<Channel>) -> Result<Self, String> {
-        let mut journal_streams =
-            Both { ours: WatchStream::open(&channels.ours), etcd: WatchStream::open(&channels.etcd) };
+        let mut journal_streams = Both {
+            ours: WatchStream::open(&channels.ours),
+            etcd: WatchStream::open(&channels.etcd),
+        };
         for (_, watch_stream) in journal_streams.each() {
             let all = Bytes::from_static(b"\0");
             watch_stream
@@ -87,8 +100,13 @@ impl Watching {
 
     /// Reads the journal of both stores up to the current revision, and compares them.
     async fn read_journal(&mut self, now: i64) -> Result<(), String> {
-        let mut read = Both { ours: Vec::new(), etcd: Vec::new() };
-        for ((name, watch_stream), (_, read)) in self.journal_streams.each().into_iter().zip(read.each()) {
+        let mut read = Both {
+            ours: Vec::new(),
+            etcd: Vec::new(),
+        };
+        for ((name, watch_stream), (_, read)) in
+            self.journal_streams.each().into_iter().zip(read.each())
+        {
             let mut last = self.journal.last().map_or(1, revision);
             while last < now {
                 let messages = watch_stream.take(0, 1, false).await;
@@ -102,9 +120,17 @@ impl Watching {
             }
         }
         if read.ours != read.etcd {
-            let at = read.ours.iter().zip(&read.etcd).position(|(ours, etcd)| ours != etcd);
+            let at = read
+                .ours
+                .iter()
+                .zip(&read.etcd)
+                .position(|(ours, etcd)| ours != etcd);
             let at = at.unwrap_or(read.ours.len().min(read.etcd.len()));
-            return Err(format!("journal:\n  ours {:?}\n  etcd {:?}", read.ours.get(at), read.etcd.get(at)));
+            return Err(format!(
+                "journal:\n  ours {:?}\n  etcd {:?}",
+                read.ours.get(at),
+                read.etcd.get(at)
+            ));
         }
         self.journal.append(&mut read.etcd);
         Ok(())
@@ -115,12 +141,20 @@ impl Watching {
         self.read_journal(revisions.now).await?;
         for (number, slot) in &mut self.slots {
             for (id, mut watch) in std::mem::take(&mut slot.watches) {
-                let of =
-                    |request: &pb::WatchCreateRequest| format!("stream {number}, watch {id} ({request:?})");
+                let of = |request: &pb::WatchCreateRequest| {
+                    format!("stream {number}, watch {id} ({request:?})")
+                };
                 let expected = watch.events(&self.journal, revisions.compacted);
-                let mut ends = Both { ours: None, etcd: None };
-                for ((name, watch_stream), (_, end)) in slot.streams.each().into_iter().zip(ends.each()) {
-                    let messages = watch_stream.take(id, expected.len(), watch.is_compacted).await;
+                let mut ends = Both {
+                    ours: None,
+                    etcd: None,
+                };
+                for ((name, watch_stream), (_, end)) in
+                    slot.streams.each().into_iter().zip(ends.each())
+                {
+                    let messages = watch_stream
+                        .take(id, expected.len(), watch.is_compacted)
+                        .await;
                     *end = messages
                         .and_then(|messages| watch.check(&expected, messages, &mut self.tally))
                         .map_err(|error| format!("{}, {name}: {error}", of(&watch.request)))?;
@@ -160,7 +194,11 @@ impl Watching {
         for (_, watch_stream) in self.journal_streams.each() {
             let watch_id = watch_stream.create(request.clone()).await?.watch_id;
             watch_stream.take(watch_id, 1, false).await?;
-            watch_stream.send(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id })).await;
+            watch_stream
+                .send(RequestUnion::CancelRequest(pb::WatchCancelRequest {
+                    watch_id,
+                }))
+                .await;
             watch_stream.take(watch_id, 0, true).await?;
         }
         Ok(())
@@ -190,20 +228,41 @@ impl Watching {
         let is_compacted = past && request.start_revision < revisions.compacted;
         // Do not request the ID of a watch that a compaction ends: etcd does not reuse it.
         if request.watch_id != 0 && (is_compacted || slot.compacted.contains(&request.watch_id)) {
-            *self.differences.entry(Allowed::EndedByCompaction).or_default() += 1;
+            *self
+                .differences
+                .entry(Allowed::EndedByCompaction)
+                .or_default() += 1;
             request.watch_id = 0;
         }
         let Both { ours, etcd } = &mut slot.streams;
         let (ours, etcd) = tokio::join!(ours.create(request.clone()), etcd.create(request.clone()));
         let ours = ours.map_err(|error| format!("ours: {error}"))?;
-        let created = same("created", ours, etcd.map_err(|error| format!("etcd: {error}"))?)?;
+        let created = same(
+            "created",
+            ours,
+            etcd.map_err(|error| format!("etcd: {error}"))?,
+        )?;
         if !created.canceled {
-            let start = if past { request.start_revision } else { revisions.now + 1 };
+            let start = if past {
+                request.start_revision
+            } else {
+                revisions.now + 1
+            };
             if is_compacted {
                 slot.compacted.insert(created.watch_id);
             }
-            let seen = self.journal.partition_point(|event| revision(event) < start);
-            slot.watches.insert(created.watch_id, Expected { request, start, is_compacted, seen });
+            let seen = self
+                .journal
+                .partition_point(|event| revision(event) < start);
+            slot.watches.insert(
+                created.watch_id,
+                Expected {
+                    request,
+                    start,
+                    is_compacted,
+                    seen,
+                },
+            );
         }
         Ok(created)
     }
@@ -215,17 +274,23 @@ impl Watching {
         &mut self,
         request: pb::WatchCreateRequest,
     ) -> Result<pb::WatchResponse, String> {
-        let (mut ours, mut etcd) =
-            (WatchStream::open(&self.channels.ours), WatchStream::open(&self.channels.etcd));
+        let (mut ours, mut etcd) = (
+            WatchStream::open(&self.channels.ours),
+            WatchStream::open(&self.channels.etcd),
+        );
         let etcd = etcd.create(request.clone()).await?;
         let ours = ours.create(request.clone()).await?;
-        let is_refused =
-            ours.canceled && ours.watch_id == -1 && ours.cancel_reason.contains("has been compacted");
+        let is_refused = ours.canceled
+            && ours.watch_id == -1
+            && ours.cancel_reason.contains("has been compacted");
         // Both refuse an empty range, or an ID that is in use.
         if !etcd.canceled && !is_refused {
             return Err(format!("{request:?}:\n  ours {ours:?}\n  etcd {etcd:?}"));
         }
-        *self.differences.entry(Allowed::BeforeTheBeginning).or_default() += 1;
+        *self
+            .differences
+            .entry(Allowed::BeforeTheBeginning)
+            .or_default() += 1;
         Ok(ours)
     }
 
@@ -237,17 +302,27 @@ impl Watching {
         revisions: Revisions,
     ) -> Result<bool, String> {
         self.sync(revisions).await?;
-        let Some(slot) = self.slots.get_mut(&stream) else { return Ok(false) };
+        let Some(slot) = self.slots.get_mut(&stream) else {
+            return Ok(false);
+        };
         if slot.compacted.contains(&id) {
-            *self.differences.entry(Allowed::EndedByCompaction).or_default() += 1;
+            *self
+                .differences
+                .entry(Allowed::EndedByCompaction)
+                .or_default() += 1;
             return Ok(false);
         }
         let cancel = RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id: id });
         for (_, watch_stream) in slot.streams.each() {
             watch_stream.send(cancel.clone()).await;
         }
-        let Some(watch) = slot.watches.remove(&id) else { return Ok(false) };
-        let mut ends = Both { ours: None, etcd: None };
+        let Some(watch) = slot.watches.remove(&id) else {
+            return Ok(false);
+        };
+        let mut ends = Both {
+            ours: None,
+            etcd: None,
+        };
         for ((name, watch_stream), (_, end)) in slot.streams.each().into_iter().zip(ends.each()) {
             let messages = watch_stream.take(id, 0, true).await;
             *end = messages
@@ -267,22 +342,32 @@ impl Watching {
         revisions: Revisions,
     ) -> Result<bool, String> {
         self.sync(revisions).await?;
-        let Some(slot) = self.slots.get_mut(&stream) else { return Ok(false) };
+        let Some(slot) = self.slots.get_mut(&stream) else {
+            return Ok(false);
+        };
         let answers = slot.compacted.is_empty()
             && !slot.watches.is_empty()
-            && slot.watches.values().all(|watch| watch.start <= revisions.now);
+            && slot
+                .watches
+                .values()
+                .all(|watch| watch.start <= revisions.now);
         for (name, watch_stream) in slot.streams.each() {
             let failed = |what: &str| format!("stream {stream}, progress, {name}: {what}");
             watch_stream.progress.clear();
             let sent = Instant::now();
             // Responses to earlier requests may still arrive.
             while !watch_stream.progress.contains(&revisions.now) {
-                watch_stream.send(RequestUnion::ProgressRequest(pb::WatchProgressRequest {})).await;
+                watch_stream
+                    .send(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}))
+                    .await;
                 if !answers {
                     *self.differences.entry(Allowed::SilentProgress).or_default() += 1;
                     break;
                 }
-                watch_stream.wait_for_progress(RETRY_PROGRESS).await.map_err(|error| failed(&error))?;
+                watch_stream
+                    .wait_for_progress(RETRY_PROGRESS)
+                    .await
+                    .map_err(|error| failed(&error))?;
                 if sent.elapsed() > TIMEOUT {
                     return Err(failed(&format!(
                         "got only responses with revisions {:?}",
@@ -290,7 +375,11 @@ impl Watching {
                     )));
                 }
             }
-            if watch_stream.progress.iter().any(|revision| *revision > revisions.now) {
+            if watch_stream
+                .progress
+                .iter()
+                .any(|revision| *revision > revisions.now)
+            {
                 return Err(failed(&format!(
                     "got a response from the future, revisions {:?}",
                     watch_stream.progress
@@ -301,7 +390,11 @@ impl Watching {
     }
 
     /// Closes a stream. Returns whether it existed.
-    pub(crate) async fn close(&mut self, stream: usize, revisions: Revisions) -> Result<bool, String> {
+    pub(crate) async fn close(
+        &mut self,
+        stream: usize,
+        revisions: Revisions,
+    ) -> Result<bool, String> {
         self.sync(revisions).await?;
         Ok(self.slots.remove(&stream).is_some())
     }

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use landbridge_kvstore_server::engine::{Applied, Command, EngineOptions, Outcome};
 use landbridge_kvstore_store::auth::{AuthChange, AuthCommand, AuthStore};
 use landbridge_kvstore_store::{
-    Compare, CompareOperator, CompareTarget, DeleteRequest, KeyRange, Op, PutRequest, RangeError, Store,
-    StoreError, TxnLimits, TxnRequest,
+    Compare, CompareOperator, CompareTarget, DeleteRequest, KeyRange, Op, PutRequest, RangeError,
+    Store, StoreError, TxnLimits, TxnRequest,
 };
 use proptest::prelude::*;
 use proptest::test_runner::TestRunner;
@@ -88,21 +88,27 @@ fn any_step() -> impl Strategy<Value = Step> {
 }
 
 /// Applies a command to the plain store.
-fn apply((store, auth): &mut (Store, Arc<AuthStore>), command: &Command) -> Result<Outcome, StoreError> {
+fn apply(
+    (store, auth): &mut (Store, Arc<AuthStore>),
+    command: &Command,
+) -> Result<Outcome, StoreError> {
     match command {
         Command::Put(put) => store.put(put).map(Outcome::Put),
         Command::DeleteRange(delete) => store.delete(delete).map(Outcome::DeleteRange),
         Command::Txn(txn) => store.txn(txn, TxnLimits::default()).map(Outcome::Txn),
-        Command::Compact { revision } => {
-            store.compact(*revision).map(|()| Outcome::Compacted).map_err(StoreError::Range)
-        }
+        Command::Compact { revision } => store
+            .compact(*revision)
+            .map(|()| Outcome::Compacted)
+            .map_err(StoreError::Range),
         Command::SkipRevisions { to } => {
-            *store = store.skip_to(*to).map_err(|_| StoreError::Range(RangeError::Compacted))?;
+            *store = store
+                .skip_to(*to)
+                .map_err(|_| StoreError::Range(RangeError::Compacted))?;
             Ok(Outcome::Compacted)
         }
-        Command::LeaseGrant { id, ttl_seconds } => {
-            store.grant_lease(*id, *ttl_seconds).map(|()| Outcome::LeaseGranted)
-        }
+        Command::LeaseGrant { id, ttl_seconds } => store
+            .grant_lease(*id, *ttl_seconds)
+            .map(|()| Outcome::LeaseGranted),
         Command::LeaseRevoke { id, .. } => store.revoke_lease(*id).map(|()| Outcome::LeaseRevoked),
         Command::Auth(command) => Ok(Outcome::Auth(AuthStore::apply(auth, command, 0)?)),
         Command::MemberAttributes { .. } => unreachable!("not generated"),
@@ -112,12 +118,18 @@ fn apply((store, auth): &mut (Store, Arc<AuthStore>), command: &Command) -> Resu
 
 #[test]
 fn the_engine_has_the_same_state_as_a_store_with_the_same_commands() {
-    let mut runner = TestRunner::new(ProptestConfig { cases: 12, ..ProptestConfig::default() });
+    let mut runner = TestRunner::new(ProptestConfig {
+        cases: 12,
+        ..ProptestConfig::default()
+    });
     let steps = (prop::collection::vec(any_step(), 1..120), 2u64..30);
     let outcome = runner.run(&steps, |(steps, snapshot_entries)| {
         block_on(async {
             let dir = tempfile::tempdir().unwrap();
-            let options = EngineOptions { snapshot_entries, ..options(dir.path()) };
+            let options = EngineOptions {
+                snapshot_entries,
+                ..options(dir.path())
+            };
             let mut engine = try_open(options.clone()).await.unwrap();
             let mut model = (Store::new(), Arc::new(AuthStore::default()));
             for step in steps.into_iter().chain([Step::Reopen]) {
@@ -127,13 +139,23 @@ fn the_engine_has_the_same_state_as_a_store_with_the_same_commands() {
                         let outcome = apply(&mut model, &command);
                         let revision = model.0.revision();
                         let Applied { term, .. } = applied;
-                        prop_assert_eq!(applied, Applied { outcome, revision, term });
+                        prop_assert_eq!(
+                            applied,
+                            Applied {
+                                outcome,
+                                revision,
+                                term
+                            }
+                        );
                     }
                     Step::ProposeMany(count) => {
                         let mut puts = tokio::task::JoinSet::new();
                         for number in 0..count {
-                            let (engine, command) = (engine.clone(), put(vec![b'm', number], vec![number]));
-                            puts.spawn(async move { (engine.propose(command.clone()).await, command) });
+                            let (engine, command) =
+                                (engine.clone(), put(vec![b'm', number], vec![number]));
+                            puts.spawn(
+                                async move { (engine.propose(command.clone()).await, command) },
+                            );
                         }
                         let mut applied = BTreeMap::new();
                         while let Some(put) = puts.join_next().await {
@@ -155,8 +177,9 @@ fn the_engine_has_the_same_state_as_a_store_with_the_same_commands() {
                         engine = try_open(options.clone()).await.unwrap();
                     }
                 }
-                let is_equal =
-                    engine.read_state(|store, auth| store.parts().eq(model.0.parts()) && *auth == *model.1);
+                let is_equal = engine.read_state(|store, auth| {
+                    store.parts().eq(model.0.parts()) && *auth == *model.1
+                });
                 prop_assert!(is_equal);
                 prop_assert_eq!(*engine.revisions().borrow(), model.0.revision());
                 let auth = engine.auth();

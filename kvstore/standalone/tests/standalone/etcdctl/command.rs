@@ -31,18 +31,32 @@ pub(crate) struct Line<'a> {
 impl<'a> Line<'a> {
     pub(crate) fn parse(line: &'a str) -> Self {
         let (line, input) = line.split_once(" < ").unwrap_or((line, ""));
-        let count = line.split_once("> ").and_then(|(count, line)| Some((count.parse().ok()?, line)));
+        let count = line
+            .split_once("> ")
+            .and_then(|(count, line)| Some((count.parse().ok()?, line)));
         let (lines, line) = count.map_or((None, line), |(count, line)| (Some(count), line));
-        let args = line.split_whitespace().map(|word| if word == "\"\"" { "" } else { word }).collect();
-        Self { lines, args, input: input.replace('|', "\n") }
+        let args = line
+            .split_whitespace()
+            .map(|word| if word == "\"\"" { "" } else { word })
+            .collect();
+        Self {
+            lines,
+            args,
+            input: input.replace('|', "\n"),
+        }
     }
 }
 
 impl Etcdctl {
     pub(crate) fn command(&self, url: &str) -> Command {
         let mut command = Command::new(&self.0);
-        command.env("ETCDCTL_API", "3").args(["--endpoints", url, "--command-timeout=20s"]);
-        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        command
+            .env("ETCDCTL_API", "3")
+            .args(["--endpoints", url, "--command-timeout=20s"]);
+        command
+            .stdin(Stdio::null())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped());
         command
     }
 
@@ -57,24 +71,47 @@ impl Etcdctl {
     }
 
     fn run_within(&self, timeout: Duration, url: &str, line: &Line<'_>) -> String {
-        let mut child = Running(self.command(url).args(&line.args).stdin(Stdio::piped()).spawn().unwrap());
+        let mut child = Running(
+            self.command(url)
+                .args(&line.args)
+                .stdin(Stdio::piped())
+                .spawn()
+                .unwrap(),
+        );
         // It may have ended without reading its input.
-        let _ = child.0.stdin.take().unwrap().write_all(line.input.as_bytes());
-        let (stdout, stderr) = (child.0.stdout.take().unwrap(), child.0.stderr.take().unwrap());
+        let _ = child
+            .0
+            .stdin
+            .take()
+            .unwrap()
+            .write_all(line.input.as_bytes());
+        let (stdout, stderr) = (
+            child.0.stdout.take().unwrap(),
+            child.0.stderr.take().unwrap(),
+        );
         let (stdout, stderr) = (lines_of(stdout), lines_of(stderr));
         let until = Instant::now() + timeout;
         let wanted = line.lines.unwrap_or(usize::MAX);
         let mut output = String::new();
         let is_in_time = read(&stdout, &mut output, wanted, until);
-        let is_ended = is_in_time.unwrap_or_else(|| panic!("timeout of {:?} after\n{output}", line.args));
+        let is_ended =
+            is_in_time.unwrap_or_else(|| panic!("timeout of {:?} after\n{output}", line.args));
         if let Some(lines) = line.lines {
-            assert!(!is_ended, "{:?} ended before it printed {lines} lines:\n{output}", line.args);
+            assert!(
+                !is_ended,
+                "{:?} ended before it printed {lines} lines:\n{output}",
+                line.args
+            );
             // On SIGTERM, etcdctl cleans up: a leader of an election resigns.
             child.terminate();
             return output;
         }
         let mut errors = String::new();
-        assert!(read(&stderr, &mut errors, usize::MAX, until).is_some(), "{:?} does not end", line.args);
+        assert!(
+            read(&stderr, &mut errors, usize::MAX, until).is_some(),
+            "{:?} does not end",
+            line.args
+        );
         // The log of the client library contains timestamps.
         for line in errors.lines().filter(|line| !line.starts_with('{')) {
             output.push_str(line);
@@ -85,7 +122,12 @@ impl Etcdctl {
 }
 
 /// Reads up to `wanted` lines. Returns whether the output has ended, or `None` after the timeout.
-fn read(lines: &Receiver<String>, output: &mut String, wanted: usize, until: Instant) -> Option<bool> {
+fn read(
+    lines: &Receiver<String>,
+    output: &mut String,
+    wanted: usize,
+    until: Instant,
+) -> Option<bool> {
     for _ in 0..wanted {
         match lines.recv_timeout(until.saturating_duration_since(Instant::now())) {
             Ok(line) => *output += &line,
@@ -102,8 +144,14 @@ fn lines_of(output: impl Read + Send + 'static) -> Receiver<String> {
     thread::spawn(move || {
         let mut output = BufReader::new(output);
         let mut line = Vec::new();
-        while output.read_until(b'\n', &mut line).is_ok_and(|length| length > 0) {
-            if sender.send(String::from_utf8_lossy(&line).into_owned()).is_err() {
+        while output
+            .read_until(b'\n', &mut line)
+            .is_ok_and(|length| length > 0)
+        {
+            if sender
+                .send(String::from_utf8_lossy(&line).into_owned())
+                .is_err()
+            {
                 return;
             }
             line.clear();

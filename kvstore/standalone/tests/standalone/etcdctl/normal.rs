@@ -26,21 +26,28 @@ pub(crate) fn normalize(text: &str) -> String {
         let mut parts = text.split(name);
         let first = parts.next().unwrap_or_default().to_owned();
         text = parts.fold(first, |text, part| {
-            let is_part_of_value = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | 'µ' | '"');
+            let is_part_of_value =
+                |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | 'µ' | '"');
             text + name + "…" + part.trim_start_matches(is_part_of_value)
         });
     }
-    text.lines().map(|line| normalize_status(&same_version(&sort_members(&narrow(line)))) + "\n").collect()
+    text.lines()
+        .map(|line| normalize_status(&same_version(&sort_members(&narrow(line)))) + "\n")
+        .collect()
 }
 
 fn same_ids(text: &str) -> String {
     let mut same = String::new();
     for part in text.split_inclusive(|c: char| !c.is_ascii_alphanumeric()) {
         let word = part.trim_end_matches(|c: char| !c.is_ascii_alphanumeric());
-        let is_hex =
-            (12..=16).contains(&word.len()) && word.chars().all(|c| matches!(c, '0'..='9' | 'a'..='f'));
+        let is_hex = (12..=16).contains(&word.len())
+            && word.chars().all(|c| matches!(c, '0'..='9' | 'a'..='f'));
         let is_number = word.len() >= 15 && word.chars().all(|c| c.is_ascii_digit());
-        same += &if is_hex || is_number { part.replace(word, "ID") } else { part.to_owned() };
+        same += &if is_hex || is_number {
+            part.replace(word, "ID")
+        } else {
+            part.to_owned()
+        };
     }
     same
 }
@@ -58,12 +65,16 @@ fn narrow(line: &str) -> String {
 fn same_version(line: &str) -> String {
     let mut parts = line.split("3.5.");
     let first = parts.next().unwrap_or_default().to_owned();
-    parts.fold(first, |line, part| line + "3.5.…" + part.trim_start_matches(|c: char| c.is_ascii_digit()))
+    parts.fold(first, |line, part| {
+        line + "3.5.…" + part.trim_start_matches(|c: char| c.is_ascii_digit())
+    })
 }
 
 /// Sorts the members, which are in the order of their IDs.
 fn sort_members(line: &str) -> String {
-    let Some(members) = line.strip_prefix("ETCD_INITIAL_CLUSTER=") else { return line.to_owned() };
+    let Some(members) = line.strip_prefix("ETCD_INITIAL_CLUSTER=") else {
+        return line.to_owned();
+    };
     let mut members: Vec<&str> = members.trim_matches('"').split(',').collect();
     members.sort_unstable();
     format!("ETCD_INITIAL_CLUSTER={}", members.join(","))

@@ -25,12 +25,17 @@ fn check_perf_succeeds_and_deletes_its_keys() {
             let url = &url;
             scope.spawn(move || {
                 // Only one of them compacts, because the second compaction to a revision fails.
-                let maintenance = if number == 0 { "--auto-compact --auto-defrag" } else { "" };
+                let maintenance = if number == 0 {
+                    "--auto-compact --auto-defrag"
+                } else {
+                    ""
+                };
                 let line = format!("check perf --load=s --prefix=/perf{number}/ {maintenance}");
                 let output = etcdctl.run_within_minutes(url, &Line::parse(&line));
                 if number == 0 {
                     assert!(
-                        output.contains("Compacted with revision") && output.contains("Defragmented"),
+                        output.contains("Compacted with revision")
+                            && output.contains("Defragmented"),
                         "{output}"
                     );
                 }

@@ -54,7 +54,10 @@ fn fill_and_recover(etcdctl: &Etcdctl) {
         let url = stores.endpoints();
         let run = |line: &str| etcdctl.run(&url, &Line::parse(line));
         let outputs = |lines: &str| -> Vec<String> {
-            lines.lines().map(|line| without_revision(&normalize(&run(line).replace(&url, "URL")))).collect()
+            lines
+                .lines()
+                .map(|line| without_revision(&normalize(&run(line).replace(&url, "URL"))))
+                .collect()
         };
         run("put key value");
         let value = "v".repeat(VALUE_BYTES);
@@ -63,14 +66,26 @@ fn fill_and_recover(etcdctl: &Etcdctl) {
             if put == "OK\ncode Some(0)" {
                 return false;
             }
-            assert!(put.contains("etcdserver: mvcc: database space exceeded"), "{put}");
+            assert!(
+                put.contains("etcdserver: mvcc: database space exceeded"),
+                "{put}"
+            );
             true
         });
-        assert!(refused.is_some(), "{VALUES} values did not exceed the quota");
+        assert!(
+            refused.is_some(),
+            "{VALUES} values did not exceed the quota"
+        );
         let mut all = outputs(FULL);
         assert!(run("del large/ --prefix").ends_with("code Some(0)"));
         let status = run("get key -w json");
-        let revision = status.split_once("\"revision\":").unwrap().1.split(',').next().unwrap();
+        let revision = status
+            .split_once("\"revision\":")
+            .unwrap()
+            .1
+            .split(',')
+            .next()
+            .unwrap();
         assert!(run(&format!("compaction {revision} --physical")).ends_with("code Some(0)"));
         assert!(run("defrag").ends_with("code Some(0)"));
         all.extend(outputs(RECOVERED));
@@ -82,7 +97,10 @@ fn fill_and_recover(etcdctl: &Etcdctl) {
         let etcd = scope.spawn(|| outputs(&etcd));
         (outputs(&Program::Landbridge), etcd.join().unwrap())
     });
-    for (line, (landbridge, etcd)) in FULL.lines().chain(RECOVERED.lines()).zip(landbridge.iter().zip(&etcd))
+    for (line, (landbridge, etcd)) in FULL
+        .lines()
+        .chain(RECOVERED.lines())
+        .zip(landbridge.iter().zip(&etcd))
     {
         assert_eq!(landbridge, etcd, "{line}");
     }
@@ -92,5 +110,7 @@ fn fill_and_recover(etcdctl: &Etcdctl) {
 fn without_revision(text: &str) -> String {
     let mut parts = text.split("\"revision\":");
     let first = parts.next().unwrap_or_default().to_owned();
-    parts.fold(first, |text, part| text + part.trim_start_matches(|c: char| c.is_ascii_digit()))
+    parts.fold(first, |text, part| {
+        text + part.trim_start_matches(|c: char| c.is_ascii_digit())
+    })
 }

@@ -55,7 +55,10 @@ impl Stores {
         let start = |member: EtcdMember| {
             let mut command = program.command();
             command.args(["--bcrypt-cost", "4"]).args(more);
-            Member { etcd: member.spawn(command).unwrap(), peer_url: member.peer_url }
+            Member {
+                etcd: member.spawn(command).unwrap(),
+                peer_url: member.peer_url,
+            }
         };
         let plan = EtcdMember::cluster(&dir.join(program.name()), size).unwrap();
         let mut members: Vec<Member> = plan.into_iter().map(start).collect();
@@ -71,17 +74,27 @@ impl Stores {
 
     /// All endpoints in the format of etcdctl.
     pub(crate) fn endpoints(&self) -> String {
-        self.members.iter().map(|member| member.etcd.endpoint.as_str()).collect::<Vec<_>>().join(",")
+        self.members
+            .iter()
+            .map(|member| member.etcd.endpoint.as_str())
+            .collect::<Vec<_>>()
+            .join(",")
     }
 
     /// Waits until each member knows the client URLs of all others, which followers may apply later.
     fn wait_until_known(&self, etcdctl: &Etcdctl) {
         for member in &self.members {
-            wait_until(&format!("{} to know all members", member.etcd.endpoint), || {
-                let output = etcdctl.run(&member.etcd.endpoint, &Line::parse("member list"));
-                let knows_all = self.members.iter().all(|member| output.contains(&member.etcd.endpoint));
-                if knows_all { Ok(()) } else { Err(output) }
-            });
+            wait_until(
+                &format!("{} to know all members", member.etcd.endpoint),
+                || {
+                    let output = etcdctl.run(&member.etcd.endpoint, &Line::parse("member list"));
+                    let knows_all = self
+                        .members
+                        .iter()
+                        .all(|member| output.contains(&member.etcd.endpoint));
+                    if knows_all { Ok(()) } else { Err(output) }
+                },
+            );
         }
     }
 
@@ -89,16 +102,27 @@ impl Stores {
     fn ids(&self, etcdctl: &Etcdctl) -> (Vec<String>, String) {
         wait_until("the members to elect a leader", || {
             let output = etcdctl.run(&self.endpoints(), &Line::parse("endpoint status -w json"));
-            let all: Value =
-                output.lines().next().and_then(|line| serde_json::from_str(line).ok()).unwrap_or_default();
-            let statuses: Vec<&Value> =
-                all.as_array().into_iter().flatten().map(|one| &one["Status"]).collect();
+            let all: Value = output
+                .lines()
+                .next()
+                .and_then(|line| serde_json::from_str(line).ok())
+                .unwrap_or_default();
+            let statuses: Vec<&Value> = all
+                .as_array()
+                .into_iter()
+                .flatten()
+                .map(|one| &one["Status"])
+                .collect();
             let number = |value: &Value| value.as_u64().map(|number| format!("{number:x}"));
-            let ids: Option<Vec<String>> =
-                statuses.iter().map(|status| number(&status["header"]["member_id"])).collect();
+            let ids: Option<Vec<String>> = statuses
+                .iter()
+                .map(|status| number(&status["header"]["member_id"]))
+                .collect();
             // etcdctl omits the field if there is no leader.
-            let leaders: Option<BTreeSet<String>> =
-                statuses.iter().map(|status| number(&status["leader"])).collect();
+            let leaders: Option<BTreeSet<String>> = statuses
+                .iter()
+                .map(|status| number(&status["leader"]))
+                .collect();
             if let (Some(ids), Some(mut leaders)) = (ids, leaders)
                 && ids.len() == self.members.len()
                 && leaders.len() == 1
@@ -125,20 +149,32 @@ impl Stores {
             self.wait_until_known(etcdctl);
             let (ids, leader) = self.ids(etcdctl);
             if ids[0] != leader {
-                etcdctl.run(&self.endpoints(), &Line::parse(&format!("move-leader {}", ids[0])));
+                etcdctl.run(
+                    &self.endpoints(),
+                    &Line::parse(&format!("move-leader {}", ids[0])),
+                );
             }
-            places.extend(ids.into_iter().enumerate().map(|(number, id)| (format!("ID{number}"), id)));
+            places.extend(
+                ids.into_iter()
+                    .enumerate()
+                    .map(|(number, id)| (format!("ID{number}"), id)),
+            );
         }
         let fill = |line: &str, places: &[(String, String)]| {
-            places.iter().fold(line.to_owned(), |line, (name, value)| line.replace(name, value))
+            places.iter().fold(line.to_owned(), |line, (name, value)| {
+                line.replace(name, value)
+            })
         };
         let (mut lease, mut member) = (String::new(), String::new());
         let mut all = Vec::new();
         for line in commands(script) {
-            let line = fill(line, &places).replace("LEASE", &lease).replace("MEMBER", &member);
+            let line = fill(line, &places)
+                .replace("LEASE", &lease)
+                .replace("MEMBER", &member);
             let text = etcdctl.run(&self.endpoints(), &Line::parse(&line));
             let second = |begin: &str| {
-                text.lines().find_map(|line| line.strip_prefix(begin)?.split_whitespace().next())
+                text.lines()
+                    .find_map(|line| line.strip_prefix(begin)?.split_whitespace().next())
             };
             if let Some(granted) = second("lease ").filter(|_| text.contains(" granted ")) {
                 granted.clone_into(&mut lease);

@@ -23,11 +23,20 @@ use super::processes::{DISK, Environment, Sockets};
 use crate::plan::{Fault, Kind, MEMBERS, Target};
 
 /// Each run has all of these faults.
-pub(crate) const KINDS: [Kind; 5] = [Fault::Kill, Fault::CutOff, Fault::FullDisk, Fault::Pause, one_way];
+pub(crate) const KINDS: [Kind; 5] = [
+    Fault::Kill,
+    Fault::CutOff,
+    Fault::FullDisk,
+    Fault::Pause,
+    one_way,
+];
 
 /// Impairment of one member's cable, during the whole run.
-const BAD_CABLE: Impairment =
-    Impairment { delay: Duration::from_millis(5), loss: Share::percent(1), ..Impairment::NONE };
+const BAD_CABLE: Impairment = Impairment {
+    delay: Duration::from_millis(5),
+    loss: Share::percent(1),
+    ..Impairment::NONE
+};
 
 /// The file that fills a disk.
 const BALLAST: &str = "ballast";
@@ -74,12 +83,21 @@ impl Hosts {
             // The lab unmounts it.
             let disk = host.data_folder().unwrap().join(DISK);
             fs::create_dir(&disk).unwrap();
-            mount("landbridge-faults", &disk, "tmpfs", MountFlags::empty(), Some(c"size=64m,mode=0700"))
-                .unwrap();
+            mount(
+                "landbridge-faults",
+                &disk,
+                "tmpfs",
+                MountFlags::empty(),
+                Some(c"size=64m,mode=0700"),
+            )
+            .unwrap();
             (host, lab.link(&name).unwrap())
         };
         let badly_wired = fastrand::Rng::with_seed(seed).usize(..MEMBERS);
-        Self { members: (0..MEMBERS).map(member).collect(), badly_wired }
+        Self {
+            members: (0..MEMBERS).map(member).collect(),
+            badly_wired,
+        }
     }
 
     fn ballast(&self, member: usize) -> PathBuf {
@@ -91,7 +109,11 @@ impl Environment for Hosts {
     fn sockets(&self, member: usize) -> Sockets {
         let [address, _] = self.members[member].0.addresses().unwrap();
         let peer = SocketAddr::new(address, 2380);
-        Sockets { client: SocketAddr::new(address, 2379), peer, advertised: peer }
+        Sockets {
+            client: SocketAddr::new(address, 2379),
+            peer,
+            advertised: peer,
+        }
     }
 
     fn folder(&self, member: usize) -> PathBuf {
@@ -116,7 +138,11 @@ impl Environment for Hosts {
 
     fn mend(&self) {
         for (number, (_, link)) in self.members.iter().enumerate() {
-            let impairment = if number == self.badly_wired { BAD_CABLE } else { Impairment::NONE };
+            let impairment = if number == self.badly_wired {
+                BAD_CABLE
+            } else {
+                Impairment::NONE
+            };
             link.set_both(impairment).unwrap();
             match fs::remove_file(self.ballast(number)) {
                 Err(error) if error.kind() != ErrorKind::NotFound => panic!("{error}"),

@@ -35,10 +35,19 @@ impl Loopback {
             let (peer, advertised) = (free(), listener.local_addr().unwrap());
             let listener = listener.try_into().unwrap();
             Relay::spawn(listener, number, peer, Arc::clone(&pids), cuts.subscribe());
-            Sockets { client: free(), peer, advertised }
+            Sockets {
+                client: free(),
+                peer,
+                advertised,
+            }
         };
         let sockets = (0..MEMBERS).map(sockets).collect();
-        Self { dir: tempfile::tempdir().unwrap(), sockets, pids, cuts }
+        Self {
+            dir: tempfile::tempdir().unwrap(),
+            sockets,
+            pids,
+            cuts,
+        }
     }
 
     /// Stops traffic from `from` to `to`.

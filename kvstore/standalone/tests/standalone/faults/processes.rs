@@ -99,11 +99,21 @@ impl Member {
 impl<S: Environment> Processes<S> {
     pub(crate) fn start(environment: S) -> Self {
         let initial: Vec<String> = (0..MEMBERS)
-            .map(|number| format!("member-{number}=http://{}", environment.sockets(number).advertised))
+            .map(|number| {
+                format!(
+                    "member-{number}=http://{}",
+                    environment.sockets(number).advertised
+                )
+            })
             .collect();
         let addresses = Arc::new((0..MEMBERS).map(|_| Mutex::new(None)).collect());
         let members = (0..MEMBERS).map(|_| Member::default()).collect();
-        let mut this = Self { members, initial: initial.join(","), addresses, environment };
+        let mut this = Self {
+            members,
+            initial: initial.join(","),
+            addresses,
+            environment,
+        };
         this.mend();
         this
     }
@@ -116,19 +126,53 @@ impl<S: Environment> Processes<S> {
                 member.signal(Signal::CONT);
                 continue;
             }
-            let (sockets, folder) = (self.environment.sockets(number), self.environment.folder(number));
-            let (client, peer) = (format!("http://{}", sockets.client), format!("http://{}", sockets.peer));
+            let (sockets, folder) = (
+                self.environment.sockets(number),
+                self.environment.folder(number),
+            );
+            let (client, peer) = (
+                format!("http://{}", sockets.client),
+                format!("http://{}", sockets.peer),
+            );
             let advertised = format!("http://{}", sockets.advertised);
             fs::create_dir_all(&folder).unwrap();
-            let log = File::options().create(true).append(true).open(folder.join("log")).unwrap();
-            let mut command = self.environment.command(number, env!("CARGO_BIN_EXE_landbridge-kvstore"));
+            let log = File::options()
+                .create(true)
+                .append(true)
+                .open(folder.join("log"))
+                .unwrap();
+            let mut command = self
+                .environment
+                .command(number, env!("CARGO_BIN_EXE_landbridge-kvstore"));
             command
                 .args(["--name", &format!("member-{number}"), "--data-dir"])
                 .arg(folder.join(DISK).join("data"))
-                .args(["--listen-client-urls", &client, "--advertise-client-urls", &client])
-                .args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &advertised])
-                .args(["--initial-cluster", &self.initial, "--initial-cluster-state", "new"])
-                .args(["--election-timeout", "500", "--heartbeat-interval", "50", "--snapshot-count", "60"])
+                .args([
+                    "--listen-client-urls",
+                    &client,
+                    "--advertise-client-urls",
+                    &client,
+                ])
+                .args([
+                    "--listen-peer-urls",
+                    &peer,
+                    "--initial-advertise-peer-urls",
+                    &advertised,
+                ])
+                .args([
+                    "--initial-cluster",
+                    &self.initial,
+                    "--initial-cluster-state",
+                    "new",
+                ])
+                .args([
+                    "--election-timeout",
+                    "500",
+                    "--heartbeat-interval",
+                    "50",
+                    "--snapshot-count",
+                    "60",
+                ])
                 .env_clear()
                 .stdin(Stdio::null())
                 .stdout(Stdio::null())
@@ -144,9 +188,17 @@ impl<S: Environment> Processes<S> {
     pub(crate) fn describe(&mut self) -> String {
         let mut text = Vec::new();
         for (number, member) in self.members.iter_mut().enumerate() {
-            let log = fs::read_to_string(self.environment.folder(number).join("log")).unwrap_or_default();
-            text.push(format!("\nmember {number}, exit {:?}:", member.process.as_mut().map(Child::try_wait)));
-            text.extend(log.lines().skip(log.lines().count().saturating_sub(30)).map(str::to_owned));
+            let log =
+                fs::read_to_string(self.environment.folder(number).join("log")).unwrap_or_default();
+            text.push(format!(
+                "\nmember {number}, exit {:?}:",
+                member.process.as_mut().map(Child::try_wait)
+            ));
+            text.extend(
+                log.lines()
+                    .skip(log.lines().count().saturating_sub(30))
+                    .map(str::to_owned),
+            );
         }
         text.join("\n")
     }
@@ -158,7 +210,11 @@ impl<S: Environment> Processes<S> {
 
     /// # Errors
     /// If the fault does not have the expected effect.
-    pub(crate) async fn strike(&mut self, fault: Fault, recorder: &Arc<Recorder>) -> Result<(), String> {
+    pub(crate) async fn strike(
+        &mut self,
+        fault: Fault,
+        recorder: &Arc<Recorder>,
+    ) -> Result<(), String> {
         match fault {
             Fault::Kill(target) => {
                 let number = self.find(target).await;
@@ -177,8 +233,14 @@ impl<S: Environment> Processes<S> {
                 let number = self.find(target).await;
                 self.forget(number);
                 self.members[number].signal(Signal::TERM);
-                let ended = self.members[number].process.take().map(|mut process| process.wait());
-                assert!(ended.unwrap().unwrap().success(), "member {number} did not shut down cleanly");
+                let ended = self.members[number]
+                    .process
+                    .take()
+                    .map(|mut process| process.wait());
+                assert!(
+                    ended.unwrap().unwrap().success(),
+                    "member {number} did not shut down cleanly"
+                );
             }
             Fault::CutOff(target) | Fault::Mute(target) | Fault::Deaf(target) => {
                 self.environment.strike(fault, self.find(target).await);
@@ -199,18 +261,39 @@ impl<S: Environment> Processes<S> {
     /// Writes to a member with a full disk until it refuses, and then reads from it.
     ///
     /// The log has some room left, and small values would take too long to fill it.
-    async fn write_until_refused(&self, member: usize, recorder: &Arc<Recorder>) -> Result<(), String> {
+    async fn write_until_refused(
+        &self,
+        member: usize,
+        recorder: &Arc<Recorder>,
+    ) -> Result<(), String> {
         let (channels, recorder) = (Channels::new(&self.addresses), Arc::clone(recorder));
-        let mut client =
-            Client { seed: 0, number: CLIENTS, channels, recorder, lease: CurrentLease::default() };
+        let mut client = Client {
+            seed: 0,
+            number: CLIENTS,
+            channels,
+            recorder,
+            lease: CurrentLease::default(),
+        };
         let deadline = Instant::now() + PATIENCE;
         let key = "large".to_owned();
         loop {
             let value = format!("{}.{}", "0".repeat(LARGE_BYTES), client.recorder.now());
-            match client.ask(member, &Op::Put { keys: vec![key.clone()], value }, 0).await {
+            match client
+                .ask(
+                    member,
+                    &Op::Put {
+                        keys: vec![key.clone()],
+                        value,
+                    },
+                    0,
+                )
+                .await
+            {
                 Err(refusal) if refusal.message() == NO_SPACE => break,
                 _ if Instant::now() > deadline => {
-                    return Err(format!("member {member} has a full disk, but accepts writes"));
+                    return Err(format!(
+                        "member {member} has a full disk, but accepts writes"
+                    ));
                 }
                 Ok(_) => {}
                 Err(_) => sleep(Duration::from_millis(50)).await,
@@ -218,7 +301,9 @@ impl<S: Environment> Processes<S> {
         }
         while let Err(error) = client.ask(member, &Op::Get { key: key.clone() }, 0).await {
             if Instant::now() > deadline {
-                return Err(format!("member {member} has a full disk, and refuses reads: {error}"));
+                return Err(format!(
+                    "member {member} has a full disk, and refuses reads: {error}"
+                ));
             }
             sleep(Duration::from_millis(50)).await;
         }
@@ -232,12 +317,17 @@ impl<S: Environment> Processes<S> {
         }
         let mut channels = Channels::new(&self.addresses);
         for number in 0..MEMBERS {
-            let Some(channel) = channels.to(number) else { continue };
+            let Some(channel) = channels.to(number) else {
+                continue;
+            };
             let mut client = MaintenanceClient::new(channel);
             let status = timeout(FIND_WITHIN, client.status(pb::StatusRequest {})).await;
             let Ok(Ok(status)) = status else { continue };
             let status = status.into_inner();
-            if status.header.is_some_and(|header| header.member_id == status.leader) {
+            if status
+                .header
+                .is_some_and(|header| header.member_id == status.leader)
+            {
                 return number;
             }
         }
@@ -245,10 +335,21 @@ impl<S: Environment> Processes<S> {
     }
 
     /// All keys of a member at a revision.
-    pub(crate) async fn keys(&self, member: usize, revision: i64) -> Result<BTreeMap<String, Event>, String> {
-        let channel = Channels::new(&self.addresses).to(member).ok_or("the member does not run")?;
+    pub(crate) async fn keys(
+        &self,
+        member: usize,
+        revision: i64,
+    ) -> Result<BTreeMap<String, Event>, String> {
+        let channel = Channels::new(&self.addresses)
+            .to(member)
+            .ok_or("the member does not run")?;
         let all = Bytes::from_static(b"\0");
-        let request = pb::RangeRequest { key: all.clone(), range_end: all, revision, ..Default::default() };
+        let request = pb::RangeRequest {
+            key: all.clone(),
+            range_end: all,
+            revision,
+            ..Default::default()
+        };
         let deadline = Instant::now() + PATIENCE;
         let response = loop {
             match KvClient::new(channel.clone()).range(request.clone()).await {

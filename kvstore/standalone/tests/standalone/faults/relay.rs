@@ -48,7 +48,12 @@ impl Relay {
         pids: Pids,
         cuts: watch::Receiver<Cuts>,
     ) {
-        let this = Arc::new(Self { to, target, pids, cuts });
+        let this = Arc::new(Self {
+            to,
+            target,
+            pids,
+            cuts,
+        });
         tokio::spawn(async move {
             while let Ok((stream, from)) = listener.accept().await {
                 let this = Arc::clone(&this);
@@ -59,10 +64,14 @@ impl Relay {
     }
 
     async fn pass(self: &Arc<Self>, stream: TcpStream, socket: SocketAddr) -> io::Result<()> {
-        let caller = Caller { socket, member: OnceCell::new() };
+        let caller = Caller {
+            socket,
+            member: OnceCell::new(),
+        };
         self.open(&caller, false).await?;
         let onward = TcpStream::connect(self.target).await?;
-        let ((from_read, from_write), (to_read, to_write)) = (stream.into_split(), onward.into_split());
+        let ((from_read, from_write), (to_read, to_write)) =
+            (stream.into_split(), onward.into_split());
         tokio::select! {
             ended = self.copy(from_read, to_write, &caller, false) => ended,
             ended = self.copy(to_read, from_write, &caller, true) => ended,
@@ -76,12 +85,24 @@ impl Relay {
         }
         let look_up = || async {
             let (this, socket) = (Arc::clone(self), caller.socket);
-            spawn_blocking(move || this.owner(socket)).await.ok().flatten().ok_or(io::ErrorKind::NotFound)
+            spawn_blocking(move || this.owner(socket))
+                .await
+                .ok()
+                .flatten()
+                .ok_or(io::ErrorKind::NotFound)
         };
         let member = *caller.member.get_or_try_init(look_up).await?;
-        let cut = if is_reply { (self.to, member) } else { (member, self.to) };
+        let cut = if is_reply {
+            (self.to, member)
+        } else {
+            (member, self.to)
+        };
         // The sender exists as long as the processes.
-        let _ = self.cuts.clone().wait_for(|cuts| !cuts.contains(&cut)).await;
+        let _ = self
+            .cuts
+            .clone()
+            .wait_for(|cuts| !cuts.contains(&cut))
+            .await;
         Ok(())
     }
 
@@ -110,15 +131,23 @@ impl Relay {
         let inode = sockets.lines().skip(1).find_map(|line| {
             let fields: Vec<&str> = line.split_whitespace().collect();
             let own = fields.get(1)?.rsplit_once(':')?.1;
-            (own == port).then(|| fields.get(9).copied()).flatten().filter(|inode| *inode != "0")
+            (own == port)
+                .then(|| fields.get(9).copied())
+                .flatten()
+                .filter(|inode| *inode != "0")
         })?;
         let link = format!("socket:[{inode}]");
         let pids = self.pids.lock().unwrap().clone();
         pids.into_iter().position(|pid| {
             let descriptors = pid.and_then(|pid| fs::read_dir(format!("/proc/{pid}/fd")).ok());
-            descriptors.into_iter().flatten().flatten().any(|descriptor| {
-                fs::read_link(descriptor.path()).is_ok_and(|target| target.as_os_str() == link.as_str())
-            })
+            descriptors
+                .into_iter()
+                .flatten()
+                .flatten()
+                .any(|descriptor| {
+                    fs::read_link(descriptor.path())
+                        .is_ok_and(|target| target.as_os_str() == link.as_str())
+                })
         })
     }
 }

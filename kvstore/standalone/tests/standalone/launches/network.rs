@@ -8,7 +8,9 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
-use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, KeyUsagePurpose};
+use rcgen::{
+    BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, KeyUsagePurpose,
+};
 use tempfile::TempDir;
 
 use super::BINARY;
@@ -32,12 +34,25 @@ pub(super) struct Started {
 
 impl Network {
     pub(super) fn new() -> Self {
-        let script = "ip link set lo up && ip address add 10.0.0.1/24 dev lo && echo up && exec cat";
+        let script =
+            "ip link set lo up && ip address add 10.0.0.1/24 dev lo && echo up && exec cat";
         let mut command = Command::new("unshare");
         command.args(["--map-root-user", "--net", "sh", "-c", script]);
-        let mut holder = Running(command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap());
+        let mut holder = Running(
+            command
+                .stdin(Stdio::piped())
+                .stdout(Stdio::piped())
+                .spawn()
+                .unwrap(),
+        );
         let mut up = [0; 3];
-        holder.0.stdout.as_mut().unwrap().read_exact(&mut up).unwrap();
+        holder
+            .0
+            .stdout
+            .as_mut()
+            .unwrap()
+            .read_exact(&mut up)
+            .unwrap();
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir(dir.path().join("bin")).unwrap();
         let binary = env!("CARGO_BIN_EXE_landbridge-kvstore");
@@ -59,20 +74,35 @@ impl Network {
             "--net",
             "--preserve-credentials",
         ]);
-        command.args(["sh", "-c", line]).current_dir(self.dir()).stdin(Stdio::null());
-        command.env_clear().env("PATH", std::env::var_os("PATH").unwrap());
+        command
+            .args(["sh", "-c", line])
+            .current_dir(self.dir())
+            .stdin(Stdio::null());
+        command
+            .env_clear()
+            .env("PATH", std::env::var_os("PATH").unwrap());
         command
     }
 
     /// Starts a command line in the background.
     pub(super) fn start(&self, line: &str, variables: &[(&str, &str)]) -> Started {
         let mut command = self.shell(&format!("exec {line}"));
-        let mut running =
-            Running(command.envs(variables.iter().copied()).stderr(Stdio::piped()).spawn().unwrap());
+        let mut running = Running(
+            command
+                .envs(variables.iter().copied())
+                .stderr(Stdio::piped())
+                .spawn()
+                .unwrap(),
+        );
         let (lines, log) = mpsc::channel();
         let stderr = BufReader::new(running.0.stderr.take().unwrap());
         // Lines without a receiver are discarded.
-        thread::spawn(move || stderr.lines().map_while(Result::ok).for_each(|line| drop(lines.send(line))));
+        thread::spawn(move || {
+            stderr
+                .lines()
+                .map_while(Result::ok)
+                .for_each(|line| drop(lines.send(line)))
+        });
         Started { running, log }
     }
 
@@ -83,9 +113,15 @@ impl Network {
 
     /// Writes a key. `endpoint` may be followed by flags.
     pub(super) fn put(&self, endpoint: &str) {
-        let line = format!("ETCDCTL_API=3 etcdctl --command-timeout=30s --endpoints {endpoint} put k v");
+        let line =
+            format!("ETCDCTL_API=3 etcdctl --command-timeout=30s --endpoints {endpoint} put k v");
         let output = self.shell(&line).output().unwrap();
-        assert_eq!(output.stdout, b"OK\n", "{endpoint}: {}", String::from_utf8_lossy(&output.stderr));
+        assert_eq!(
+            output.stdout,
+            b"OK\n",
+            "{endpoint}: {}",
+            String::from_utf8_lossy(&output.stderr)
+        );
     }
 
     /// Creates certificates and keys for this machine, signed by one CA whose certificate is next to them.
@@ -93,14 +129,19 @@ impl Network {
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
-        params.distinguished_name.push(DnType::CommonName, "etcd-ca");
+        params
+            .distinguished_name
+            .push(DnType::CommonName, "etcd-ca");
         let ca = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
         for path in paths {
             let path = self.dir().join(path);
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             let hosts = ["cp", "localhost", "10.0.0.1", "127.0.0.1"].map(str::to_owned);
             let mut params = CertificateParams::new(hosts).unwrap();
-            params.distinguished_name.push(DnType::CommonName, path.file_name().unwrap().to_str().unwrap());
+            params.distinguished_name.push(
+                DnType::CommonName,
+                path.file_name().unwrap().to_str().unwrap(),
+            );
             let key = KeyPair::generate().unwrap();
             let signed = params.signed_by(&key, &ca).unwrap();
             fs::write(path.with_file_name("ca.crt"), ca.pem()).unwrap();
@@ -114,7 +155,10 @@ impl Started {
     /// Waits until the log contains `words`.
     pub(super) fn wait_for(&self, words: &str) {
         let mut lines = Vec::new();
-        while !lines.last().is_some_and(|line: &String| line.contains(words)) {
+        while !lines
+            .last()
+            .is_some_and(|line: &String| line.contains(words))
+        {
             match self.log.recv_timeout(TIMEOUT) {
                 Ok(line) => lines.push(line),
                 Err(error) => panic!("no {words:?} in the log ({error}):\n{}", lines.join("\n")),

@@ -43,18 +43,40 @@ impl Contender {
         let program = program.map(attach).transpose()?;
         cluster.network.lab.allow_xdp("a")?;
         ip(&cluster.host("a")?, "link set a1 nomaster\n")?;
-        ip(&node, &format!("neigh replace {other} lladdr 02:00:00:00:00:01 dev eth0 nud permanent\n"))?;
-        Ok(Self { mac: link(&node, "eth0")?.1, cluster, _program: program })
+        ip(
+            &node,
+            &format!("neigh replace {other} lladdr 02:00:00:00:00:01 dev eth0 nud permanent\n"),
+        )?;
+        Ok(Self {
+            mac: link(&node, "eth0")?.1,
+            cluster,
+            _program: program,
+        })
     }
 
     /// Returns the nanoseconds for each packet from these sources.
-    fn time(&self, sources: impl Iterator<Item = Ipv4Addr>, flags: u8, is_forwarded: bool) -> Result<f64> {
-        let frames: Vec<_> = sources.map(|source| frame(self.mac, source, flags)).collect();
+    fn time(
+        &self,
+        sources: impl Iterator<Item = Ipv4Addr>,
+        flags: u8,
+        is_forwarded: bool,
+    ) -> Result<f64> {
+        let frames: Vec<_> = sources
+            .map(|source| frame(self.mac, source, flags))
+            .collect();
         let returned = || {
-            self.cluster.statistics("a", "a1")?["rx"]["packets"].as_f64().context("ip(8) prints the packets")
+            self.cluster.statistics("a", "a1")?["rx"]["packets"]
+                .as_f64()
+                .context("ip(8) prints the packets")
         };
-        let (before, time) = (returned()?, self.cluster.host("a")?.send_frames("a1", &frames)?);
-        let (returned, sent) = (returned()? - before, f64::from(u32::try_from(frames.len())?));
+        let (before, time) = (
+            returned()?,
+            self.cluster.host("a")?.send_frames("a1", &frames)?,
+        );
+        let (returned, sent) = (
+            returned()? - before,
+            f64::from(u32::try_from(frames.len())?),
+        );
         ensure!(
             (returned / sent - f64::from(is_forwarded)).abs() < 0.01,
             "{returned} of {sent} packets have returned"
@@ -67,14 +89,17 @@ pub(super) fn rows(scale: Scale) -> Result<Vec<Row>> {
     let mut all = [
         Contender::new(Cluster::without_services()?, Some("xdp_bounce"))?,
         Contender::new(Cluster::with_landbridge(Routing::OverlayWithXdp)?, None)?,
-        Contender::new(Cluster::with_landbridge(Routing::Overlay)?, Some("xdp_paused"))?,
+        Contender::new(
+            Cluster::with_landbridge(Routing::Overlay)?,
+            Some("xdp_paused"),
+        )?,
         Contender::new(Cluster::with_kube_proxy()?, Some("xdp_paused"))?,
     ];
     pin()?;
     let mut times: [[Vec<f64>; 2]; 4] = Default::default();
     for round in 0..u32::from(scale.repeats) {
-        let clients =
-            (0..CONNECTIONS).map(|number| Ipv4Addr::from_bits(0xc612_0000 + round * CONNECTIONS + number));
+        let clients = (0..CONNECTIONS)
+            .map(|number| Ipv4Addr::from_bits(0xc612_0000 + round * CONNECTIONS + number));
         for (place, (contender, [first, later])) in all.iter().zip(&mut times).enumerate() {
             first.push(contender.time(clients.clone(), SYN, true)?);
             // Without a SYN-ACK, kube-proxy's rules drop the others.
@@ -94,11 +119,19 @@ pub(super) fn rows(scale: Scale) -> Result<Vec<Row>> {
         .filter(|(reason, ..)| *reason == Reason::ACCELERATED)
         .map(|(.., count)| count.packets)
         .sum();
-    let sent = u64::from(scale.repeats) * u64::from(CONNECTIONS) * (PACKETS_PER_CONNECTION as u64 + 1);
-    ensure!(in_xdp * 100 >= sent * 99, "XDP has forwarded only {in_xdp} of {sent} packets");
+    let sent =
+        u64::from(scale.repeats) * u64::from(CONNECTIONS) * (PACKETS_PER_CONNECTION as u64 + 1);
+    ensure!(
+        in_xdp * 100 >= sent * 99,
+        "XDP has forwarded only {in_xdp} of {sent} packets"
+    );
     let above_floor = |place: usize, kind: usize| {
         Some(median(
-            times[place][kind].iter().zip(&times[0][kind]).map(|(time, floor)| time - floor).collect(),
+            times[place][kind]
+                .iter()
+                .zip(&times[0][kind])
+                .map(|(time, floor)| time - floor)
+                .collect(),
         ))
     };
     let mut rows = vec![
@@ -136,39 +169,73 @@ pub(super) fn rows(scale: Scale) -> Result<Vec<Row>> {
 fn drops(ours: &mut Contender, peer: &Contender, scale: Scale) -> Result<Vec<Row>> {
     // Networks of four addresses, with gaps between them.
     let network = |number: u32| Ipv4Addr::from_bits((32 << 24) + number * 64);
-    let mut prefilter =
-        ours.cluster.datapaths[0].take_prefilter().context("the prefilter has no other owner")?;
+    let mut prefilter = ours.cluster.datapaths[0]
+        .take_prefilter()
+        .context("the prefilter has no other owner")?;
     let nft = |text: &str| feed(&peer.cluster.host("a1")?, "nft", &["-f", "-"], text);
-    nft("table netdev edge {\nset sources { type ipv4_addr; flags interval; }\n\
-         chain drops { type filter hook ingress device eth0 priority 0; ip saddr @sources drop; }\n}\n")?;
+    nft(
+        "table netdev edge {\nset sources { type ipv4_addr; flags interval; }\n\
+         chain drops { type filter hook ingress device eth0 priority 0; ip saddr @sources drop; }\n}\n",
+    )?;
     let mut rows = Vec::new();
     for added in [0..1_000, 1_000..PREFIXES] {
-        let key = |number| PrefilterKey::new(CidrKey { prefix_len: 126, address: network(number).into() });
+        let key = |number| {
+            PrefilterKey::new(CidrKey {
+                prefix_len: 126,
+                address: network(number).into(),
+            })
+        };
         prefilter.insert(&added.clone().map(key).collect::<Vec<_>>())?;
         let mut elements = String::new();
-        added.clone().try_for_each(|number| writeln!(elements, "{}/30,", network(number)))?;
-        nft(&format!("add element netdev edge sources {{\n{elements}}}\n"))?;
-        let sources = (0..20_000_u32).map(|number| network(number.wrapping_mul(2_654_435_761) % added.end));
+        added
+            .clone()
+            .try_for_each(|number| writeln!(elements, "{}/30,", network(number)))?;
+        nft(&format!(
+            "add element netdev edge sources {{\n{elements}}}\n"
+        ))?;
+        let sources =
+            (0..20_000_u32).map(|number| network(number.wrapping_mul(2_654_435_761) % added.end));
         let mut times = [Vec::new(), Vec::new()];
         for _ in 0..scale.repeats {
             for (contender, times) in [&*ours, peer].into_iter().zip(&mut times) {
                 times.push(contender.time(sources.clone(), SYN, false)?);
             }
         }
-        let metric = format!("drop with {} prefixes, with sender and veth, XDP vs nftables", added.end);
-        rows.push(Row::new(metric, "ns", times.map(median).map(Some).into(), Goal::None));
+        let metric = format!(
+            "drop with {} prefixes, with sender and veth, XDP vs nftables",
+            added.end
+        );
+        rows.push(Row::new(
+            metric,
+            "ns",
+            times.map(median).map(Some).into(),
+            Goal::None,
+        ));
     }
     Ok(rows)
 }
 
 /// A TCP segment without data to the service.
 fn frame(to: [u8; 6], source: Ipv4Addr, flags: u8) -> Vec<u8> {
-    let IpAddr::V4(service_ip) = service().ip() else { unreachable!("services have IPv4 addresses") };
+    let IpAddr::V4(service_ip) = service().ip() else {
+        unreachable!("services have IPv4 addresses")
+    };
     let addresses = [source.octets(), service_ip.octets()].concat();
-    let mut ip = [&[0x45, 0, 0, 40, 0, 0, 0x40, 0, 64, TCP, 0, 0], &addresses[..]].concat();
+    let mut ip = [
+        &[0x45, 0, 0, 40, 0, 0, 0x40, 0, 64, TCP, 0, 0],
+        &addresses[..],
+    ]
+    .concat();
     let ports = [40_000_u16.to_be_bytes(), service().port().to_be_bytes()].concat();
-    let mut tcp = [&ports[..], &[0, 0, 0, 1, 0, 0, 0, 0, 0x50, flags, 0x20, 0, 0, 0, 0, 0]].concat();
-    let sums = [checksum(&ip), checksum(&[&addresses[..], &[0, TCP, 0, 20], &tcp].concat())];
+    let mut tcp = [
+        &ports[..],
+        &[0, 0, 0, 1, 0, 0, 0, 0, 0x50, flags, 0x20, 0, 0, 0, 0, 0],
+    ]
+    .concat();
+    let sums = [
+        checksum(&ip),
+        checksum(&[&addresses[..], &[0, TCP, 0, 20], &tcp].concat()),
+    ];
     ip[10..12].copy_from_slice(&sums[0]);
     tcp[16..18].copy_from_slice(&sums[1]);
     [&to[..], &[2, 0, 0, 0, 0, 1, 8, 0], &ip, &tcp].concat()

@@ -15,8 +15,9 @@ fn write(out: &mut Vec<u8>, format: Format, fields: &[Field], topics: &[&str]) {
             out.put_uint(len as u64, width);
         }
     };
-    for Field(kind, ..) in
-        fields.iter().filter(|Field(_, first, last)| (*first..=*last).contains(&format.version))
+    for Field(kind, ..) in fields
+        .iter()
+        .filter(|Field(_, first, last)| (*first..=*last).contains(&format.version))
     {
         match *kind {
             Kind::Fixed(size) | Kind::Unset(size) => out.put_bytes(7, size),
@@ -56,12 +57,20 @@ fn write(out: &mut Vec<u8>, format: Format, fields: &[Field], topics: &[&str]) {
 
 /// Returns a request and a response with these topics, for each version of each API.
 fn messages(topics: &[&str]) -> Vec<[Bytes; 2]> {
-    let versions = Layout::all()
-        .flat_map(|(api, layout)| (0..=layout.max_version).map(move |version| (api, layout, version)));
+    let versions = Layout::all().flat_map(|(api, layout)| {
+        (0..=layout.max_version).map(move |version| (api, layout, version))
+    });
     let messages = versions.map(|(api, layout, version)| {
-        let format = Format { version, is_flexible: version >= layout.flexible };
+        let format = Format {
+            version,
+            is_flexible: version >= layout.flexible,
+        };
         let header = [api.0, version, 0, 9, 0].map(i16::to_be_bytes).concat();
-        [(header, layout.request), (vec![0, 0, 0, 9], layout.response)].map(|(mut message, fields)| {
+        [
+            (header, layout.request),
+            (vec![0, 0, 0, 9], layout.response),
+        ]
+        .map(|(mut message, fields)| {
             message.put_bytes(0, format.is_flexible.into());
             write(&mut message, format, fields, topics);
             message.into()
@@ -71,13 +80,22 @@ fn messages(topics: &[&str]) -> Vec<[Bytes; 2]> {
 }
 
 fn names(checked: &Checked<'_>) -> Vec<Bytes> {
-    checked.verdicts.iter().filter_map(|(name, _)| name.clone()).collect()
+    checked
+        .verdicts
+        .iter()
+        .filter_map(|(name, _)| name.clone())
+        .collect()
 }
 
 #[test]
 fn the_broker_gets_only_allowed_topics_and_the_client_an_error_for_the_others() {
-    let (rules, open) = (access(&json!({"kafka": [{"topic": "good"}]})), access(&json!({"kafka": [{}]})));
-    for ([request, _], [_, response]) in messages(&["bad", "good"]).iter().zip(messages(&["good", "unasked"]))
+    let (rules, open) = (
+        access(&json!({"kafka": [{"topic": "good"}]})),
+        access(&json!({"kafka": [{}]})),
+    );
+    for ([request, _], [_, response]) in messages(&["bad", "good"])
+        .iter()
+        .zip(messages(&["good", "unasked"]))
     {
         let checked = check(&rules, request).unwrap();
         let Reply::Corrected(denied, Duration::ZERO) = &checked.reply else {
@@ -89,12 +107,26 @@ fn the_broker_gets_only_allowed_topics_and_the_client_an_error_for_the_others() 
             continue;
         };
         let forwarded = names(&check(&open, &checked.forwarded.concat().into()).unwrap());
-        assert!(!forwarded.is_empty() && forwarded.iter().all(|name| name == "good"), "{:?}", checked.header);
+        assert!(
+            !forwarded.is_empty() && forwarded.iter().all(|name| name == "good"),
+            "{:?}",
+            checked.header
+        );
         let (pieces, _) = checked.header.correct(&rules, denied, &response).unwrap();
-        let (_, topics) = checked.header.correct(&open, &[], &pieces.concat().into()).unwrap();
-        let found: Vec<_> =
-            topics.iter().map(|topic| (topic.name.clone().unwrap(), topic.error_code)).collect();
-        assert_eq!(found[..2], [("bad".into(), 29), ("good".into(), 1)], "{:?}", checked.header);
+        let (_, topics) = checked
+            .header
+            .correct(&open, &[], &pieces.concat().into())
+            .unwrap();
+        let found: Vec<_> = topics
+            .iter()
+            .map(|topic| (topic.name.clone().unwrap(), topic.error_code))
+            .collect();
+        assert_eq!(
+            found[..2],
+            [("bad".into(), 29), ("good".into(), 1)],
+            "{:?}",
+            checked.header
+        );
         assert!(
             found.iter().all(|(name, _)| name != "unasked")
                 && topics[0].partitions == denied[0][0].partitions
@@ -105,25 +137,54 @@ fn the_broker_gets_only_allowed_topics_and_the_client_an_error_for_the_others() 
 #[test]
 fn requests_whose_topics_are_hidden_need_a_rule_for_all_topics() {
     let reply = |rule: &serde_json::Value, numbers: [i16; 2]| {
-        let request = [numbers[0], numbers[1], 0, 9, -1].map(i16::to_be_bytes).concat().into();
-        format!("{:?}", check(&access(&json!({"kafka": [rule]})), &request).unwrap().reply)
+        let request = [numbers[0], numbers[1], 0, 9, -1]
+            .map(i16::to_be_bytes)
+            .concat()
+            .into();
+        format!(
+            "{:?}",
+            check(&access(&json!({"kafka": [rule]})), &request)
+                .unwrap()
+                .reply
+        )
     };
-    let (one, all) = (json!({"role": "consume", "topic": "good"}), json!({"role": "consume"}));
-    assert_eq!([reply(&one, [78, 1]), reply(&all, [78, 1])], ["Close", "Unchanged"]);
+    let (one, all) = (
+        json!({"role": "consume", "topic": "good"}),
+        json!({"role": "consume"}),
+    );
     assert_eq!(
-        [reply(&all, [1, 13]), reply(&all, [17, 0]), reply(&one, [17, 1])],
+        [reply(&one, [78, 1]), reply(&all, [78, 1])],
+        ["Close", "Unchanged"]
+    );
+    assert_eq!(
+        [
+            reply(&all, [1, 13]),
+            reply(&all, [17, 0]),
+            reply(&one, [17, 1])
+        ],
         ["Close", "Close", "Unchanged"]
     );
-    assert_eq!([reply(&json!({"topic": "good"}), [30, 1]), reply(&one, [11, 9])], ["Close", "Unchanged"]);
+    assert_eq!(
+        [
+            reply(&json!({"topic": "good"}), [30, 1]),
+            reply(&one, [11, 9])
+        ],
+        ["Close", "Unchanged"]
+    );
     assert!(reply(&one, [22, 4]).ends_with("31)") && reply(&one, [18, 5]).ends_with("35)"));
 }
 
 #[test]
 fn a_fetch_has_no_session() {
     let rules = access(&json!({"kafka": [{}]}));
-    let [request, _] =
-        messages(&["good"]).into_iter().find(|[request, _]| request[..4] == [0, 1, 0, 11]).unwrap();
-    assert_eq!(check(&rules, &request).unwrap().forwarded.concat()[27..35], [0, 0, 0, 0, 255, 255, 255, 255]);
+    let [request, _] = messages(&["good"])
+        .into_iter()
+        .find(|[request, _]| request[..4] == [0, 1, 0, 11])
+        .unwrap();
+    assert_eq!(
+        check(&rules, &request).unwrap().forwarded.concat()[27..35],
+        [0, 0, 0, 0, 255, 255, 255, 255]
+    );
 }
 
 proptest! {

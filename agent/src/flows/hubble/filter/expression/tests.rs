@@ -7,14 +7,23 @@ fn flow() -> flow::Flow {
     let source = Endpoint {
         namespace: "shop".to_owned(),
         labels: vec!["k8s:app=web".to_owned()],
-        workloads: vec![Workload { name: "web".to_owned(), kind: String::new() }],
+        workloads: vec![Workload {
+            name: "web".to_owned(),
+            kind: String::new(),
+        }],
         ..Endpoint::default()
     };
-    let tcp = Tcp { source_port: 40_000, destination_port: 80, flags: None };
+    let tcp = Tcp {
+        source_port: 40_000,
+        destination_port: 80,
+        flags: None,
+    };
     flow::Flow {
         verdict: Verdict::Dropped.into(),
         source: Some(source),
-        l4: Some(Layer4 { protocol: Some(Protocol::Tcp(tcp)) }),
+        l4: Some(Layer4 {
+            protocol: Some(Protocol::Tcp(tcp)),
+        }),
         is_reply: Some(false),
         ..flow::Flow::default()
     }
@@ -45,7 +54,11 @@ fn an_expression_reads_the_fields_of_a_flow() {
 
 #[test]
 fn a_missing_value_is_no_match() {
-    for text in ["_flow.is_reply", "_flow.is_reply == false", "_flow.source.labels[0] != 'a'"] {
+    for text in [
+        "_flow.is_reply",
+        "_flow.is_reply == false",
+        "_flow.source.labels[0] != 'a'",
+    ] {
         assert!(!matches(text, &flow::Flow::default()), "{text}");
     }
 }
@@ -56,12 +69,21 @@ fn wrong_and_expensive_expressions_are_errors() {
     let chain = format!("true{}", " == true".repeat(20));
     for (text, expected) in [
         ("_flow.verdict ==", "column"),
-        ("_flow.sorce.namespace == 'a'", "Flow has no field sorce: use time, verdict"),
+        (
+            "_flow.sorce.namespace == 'a'",
+            "Flow has no field sorce: use time, verdict",
+        ),
         ("verdict == 1", "verdict is unknown"),
         ("_flow.verdict == Verdict.DROP", "there is no Verdict.DROP"),
-        ("_flow.verdict == 'DROPPED'", "== is not available for number and string"),
+        (
+            "_flow.verdict == 'DROPPED'",
+            "== is not available for number and string",
+        ),
         ("_flow.node_name", "the result is a string"),
-        ("_flow.source.labels.exists(label, label)", "|| is not available for bool and string"),
+        (
+            "_flow.source.labels.exists(label, label)",
+            "|| is not available for bool and string",
+        ),
         ("_flow.node_name + 'a' == 'b'", "+ is not available"),
         ("_flow.node_name.matches('a')", "matches is not available"),
         ("[1].all(a, [1].all(b, a == b))", "within another one"),

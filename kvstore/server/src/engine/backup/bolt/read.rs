@@ -7,7 +7,15 @@ use super::{BRANCH_PAGE, HEADER, IS_BUCKET, LEAF_PAGE, MAGIC, META, VERSION, fnv
 use crate::wal::disk::{DiskFile, read_exact_at};
 
 /// Page sizes of all machines: 1 to 64 KiB. The second meta page is at one of these offsets.
-const PAGE_SIZES: [u64; 7] = [1 << 10, 1 << 11, 1 << 12, 1 << 13, 1 << 14, 1 << 15, 1 << 16];
+const PAGE_SIZES: [u64; 7] = [
+    1 << 10,
+    1 << 11,
+    1 << 12,
+    1 << 13,
+    1 << 14,
+    1 << 15,
+    1 << 16,
+];
 
 /// Levels of a tree. The largest file has fewer.
 const MAX_LEVELS: usize = 64;
@@ -83,17 +91,29 @@ impl Bolt {
                 && u32_at(meta, 4)? == VERSION
                 && u64_at(meta, META)? == fnv1a(meta.get(..META)?);
             let page_size = u64::from(u32_at(meta, 8)?);
-            (is_valid && PAGE_SIZES.contains(&page_size) && [0, page_size].contains(&at)).then_some((
-                u64_at(meta, 48)?,
-                page_size,
-                u64_at(meta, 16)?,
-                u64_at(meta, 40)?,
-            ))
+            (is_valid && PAGE_SIZES.contains(&page_size) && [0, page_size].contains(&at)).then_some(
+                (
+                    u64_at(meta, 48)?,
+                    page_size,
+                    u64_at(meta, 16)?,
+                    u64_at(meta, 40)?,
+                ),
+            )
         };
-        let newest =
-            [0].into_iter().chain(PAGE_SIZES).filter_map(meta).max_by_key(|(transaction, ..)| *transaction);
-        let Some((_, page_size, root, pages)) = newest else { return Err(BoltError::NoDatabase) };
-        Ok(Self { file, page_size, root, pages })
+        let newest = [0]
+            .into_iter()
+            .chain(PAGE_SIZES)
+            .filter_map(meta)
+            .max_by_key(|(transaction, ..)| *transaction);
+        let Some((_, page_size, root, pages)) = newest else {
+            return Err(BoltError::NoDatabase);
+        };
+        Ok(Self {
+            file,
+            page_size,
+            root,
+            pages,
+        })
     }
 
     /// Calls `visit` with the keys and values of a bucket, in order. A missing bucket has none.
@@ -107,7 +127,11 @@ impl Bolt {
             if element.key == bucket.as_bytes()
                 && let Content::Bucket(root, inline) = element.content
             {
-                found = Some(if root == 0 { Page::parse(0, inline.to_vec())? } else { self.page(root)? });
+                found = Some(if root == 0 {
+                    Page::parse(0, inline.to_vec())?
+                } else {
+                    self.page(root)?
+                });
             }
             Ok(())
         })?;
@@ -137,7 +161,9 @@ impl Bolt {
         for index in 0..page.count {
             let element = page.element(index).ok_or_else(damaged)?;
             match element.content {
-                Content::Child(child) => self.walk(&self.page(child)?, level + 1, visited, visit)?,
+                Content::Child(child) => {
+                    self.walk(&self.page(child)?, level + 1, visited, visit)?
+                }
                 Content::Value(_) | Content::Bucket(..) => visit(element)?,
             }
         }
@@ -147,7 +173,10 @@ impl Bolt {
     fn page(&self, id: u64) -> Result<Page, BoltError> {
         let damaged = || BoltError::Damaged { page: id };
         let mut header = [0; HEADER];
-        let at = id.checked_mul(self.page_size).filter(|_| id < self.pages).ok_or_else(damaged)?;
+        let at = id
+            .checked_mul(self.page_size)
+            .filter(|_| id < self.pages)
+            .ok_or_else(damaged)?;
         read_exact_at(&*self.file, &mut header, at)?;
         let overflow = u64::from(u32_at(&header, 12).ok_or_else(damaged)?);
         if u64_at(&header, 0) != Some(id) || overflow >= self.pages - id {
@@ -155,7 +184,10 @@ impl Bolt {
         }
         let len = (1 + overflow) * self.page_size;
         // Check the length before allocating memory for it.
-        if at.checked_add(len).is_none_or(|end| self.file.len().is_ok_and(|file| end > file)) {
+        if at
+            .checked_add(len)
+            .is_none_or(|end| self.file.len().is_ok_and(|file| end > file))
+        {
             return Err(damaged());
         }
         let mut bytes = vec![0; usize::try_from(len).map_err(|_| damaged())?];
@@ -169,7 +201,12 @@ impl Page {
         let damaged = || BoltError::Damaged { page: id };
         let kind = u16_at(&bytes, 8).ok_or_else(damaged)?;
         let count = u16_at(&bytes, 10).ok_or_else(damaged)?;
-        Ok(Self { id, kind, count: count.into(), bytes })
+        Ok(Self {
+            id,
+            kind,
+            count: count.into(),
+            bytes,
+        })
     }
 
     fn element(&self, index: usize) -> Option<Element<'_>> {
@@ -188,7 +225,10 @@ impl Page {
             }
             BRANCH_PAGE => {
                 let key = element.get(size(0)?..)?.get(..size(4)?)?;
-                Some(Element { key, content: Content::Child(u64_at(element, 8)?) })
+                Some(Element {
+                    key,
+                    content: Content::Child(u64_at(element, 8)?),
+                })
             }
             _ => None,
         }

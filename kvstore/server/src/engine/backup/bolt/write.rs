@@ -3,7 +3,9 @@
 use std::borrow::Cow;
 use std::io::{self, Write};
 
-use super::{BRANCH_PAGE, FREE_PAGES, HEADER, IS_BUCKET, LEAF_PAGE, MAGIC, META, META_PAGE, VERSION, fnv1a};
+use super::{
+    BRANCH_PAGE, FREE_PAGES, HEADER, IS_BUCKET, LEAF_PAGE, MAGIC, META, META_PAGE, VERSION, fnv1a,
+};
 
 /// bbolt reads files with any page size. This is the one of most machines.
 const PAGE_SIZE: usize = 4096;
@@ -46,7 +48,11 @@ impl<'a> Layout<'a> {
         let mut names = Vec::new();
         for (name, entries) in buckets {
             let tree = Tree::new(entries, &mut next);
-            let root = tree.levels.last().and_then(|level| level.first()).map_or(0, |page| page.id);
+            let root = tree
+                .levels
+                .last()
+                .and_then(|level| level.first())
+                .map_or(0, |page| page.id);
             // The root page, and a sequence number that etcd does not use.
             let mut value = [root.to_le_bytes(), [0; 8]].concat();
             if root == 0 {
@@ -56,7 +62,11 @@ impl<'a> Layout<'a> {
             names.push((Cow::Borrowed(name.as_bytes()), Cow::Owned(value)));
             trees.push(tree);
         }
-        Self { trees, buckets: names, root: next }
+        Self {
+            trees,
+            buckets: names,
+            root: next,
+        }
     }
 
     /// Length of the file in bytes.
@@ -70,7 +80,10 @@ impl<'a> Layout<'a> {
     /// The errors of `out`, and entries that are too large for the format.
     pub(in crate::engine::backup) fn write(&self, out: &mut dyn Write) -> io::Result<()> {
         for number in 0..2 {
-            write_page(out, &[&page_header(number, META_PAGE, 0, 0), &self.meta(number)])?;
+            write_page(
+                out,
+                &[&page_header(number, META_PAGE, 0, 0), &self.meta(number)],
+            )?;
         }
         write_page(out, &[&page_header(2, FREE_PAGES, 0, 0)])?;
         for tree in &self.trees {
@@ -97,13 +110,20 @@ impl<'a> Layout<'a> {
 
 impl<'a> Tree<'a> {
     fn new(entries: &'a [Entry<'a>], next: &mut u64) -> Self {
-        let mut tree = Self { entries, levels: Vec::new() };
+        let mut tree = Self {
+            entries,
+            levels: Vec::new(),
+        };
         if entries.is_empty() {
             return tree;
         }
-        tree.levels.push(arrange(entries.iter().map(|(key, value)| key.len() + value.len()), next));
+        tree.levels.push(arrange(
+            entries.iter().map(|(key, value)| key.len() + value.len()),
+            next,
+        ));
         while let Some(below) = tree.levels.last().filter(|below| below.len() > 1) {
-            let keys = (0..below.len()).map(|page| tree.first_key(tree.levels.len() - 1, page).len());
+            let keys =
+                (0..below.len()).map(|page| tree.first_key(tree.levels.len() - 1, page).len());
             let level = arrange(keys, next);
             tree.levels.push(level);
         }
@@ -120,7 +140,13 @@ impl<'a> Tree<'a> {
 
     fn write(&self, out: &mut dyn Write) -> io::Result<()> {
         for (number, level) in self.levels.iter().enumerate() {
-            for Page { id, first, end, overflow } in level {
+            for Page {
+                id,
+                first,
+                end,
+                overflow,
+            } in level
+            {
                 let page = (*id, *overflow);
                 let Some(below) = number.checked_sub(1) else {
                     write_leaf(out, page, 0, &self.entries[*first..*end])?;
@@ -140,7 +166,12 @@ fn arrange(lengths: impl Iterator<Item = usize>, next: &mut u64) -> Vec<Page> {
     let mut used = PAGE_SIZE;
     for (index, length) in lengths.enumerate() {
         if used + HEADER + length > PAGE_SIZE {
-            pages.push(Page { id: *next, first: index, end: index, overflow: 0 });
+            pages.push(Page {
+                id: *next,
+                first: index,
+                end: index,
+                overflow: 0,
+            });
             used = HEADER;
         }
         used += HEADER + length;
@@ -180,7 +211,14 @@ fn write_leaf(
         data.extend_from_slice(value);
     }
     let count = u16::try_from(entries.len()).map_err(io::Error::other)?;
-    write_page(out, &[&page_header(id, LEAF_PAGE, count, overflow), &elements, &data])
+    write_page(
+        out,
+        &[
+            &page_header(id, LEAF_PAGE, count, overflow),
+            &elements,
+            &data,
+        ],
+    )
 }
 
 fn write_branch(
@@ -198,7 +236,14 @@ fn write_branch(
         data.extend_from_slice(key);
     }
     let count = u16::try_from(children.len()).map_err(io::Error::other)?;
-    write_page(out, &[&page_header(id, BRANCH_PAGE, count, overflow), &elements, &data])
+    write_page(
+        out,
+        &[
+            &page_header(id, BRANCH_PAGE, count, overflow),
+            &elements,
+            &data,
+        ],
+    )
 }
 
 fn small(number: usize) -> io::Result<u32> {

@@ -24,14 +24,23 @@ impl Fixture {
     }
 
     fn put(&mut self, key: &str) {
-        self.store.put(&PutRequest { key: Bytes::from(key.to_owned()), ..PutRequest::default() }).unwrap();
+        self.store
+            .put(&PutRequest {
+                key: Bytes::from(key.to_owned()),
+                ..PutRequest::default()
+            })
+            .unwrap();
         self.feed.record(&self.store);
     }
 
     /// A stream with a watch of all keys that begin with `prefix`.
     fn watch(&self, prefix: &str) -> (HubStream, Registration) {
         let stream = self.hub.add_stream();
-        let registration = stream.register(0, KeyRange::prefix(prefix.as_bytes()), WatchFilter::default());
+        let registration = stream.register(
+            0,
+            KeyRange::prefix(prefix.as_bytes()),
+            WatchFilter::default(),
+        );
         (stream, registration)
     }
 }
@@ -45,7 +54,9 @@ async fn was_woken(stream: &HubStream) -> bool {
 #[tokio::test]
 async fn a_write_wakes_only_streams_with_a_matching_watch() {
     let mut fixture = Fixture::new();
-    let idle: Vec<_> = (0..2_000).map(|number| fixture.watch(&format!("idle/{number}/"))).collect();
+    let idle: Vec<_> = (0..2_000)
+        .map(|number| fixture.watch(&format!("idle/{number}/")))
+        .collect();
     let (hot, _registration) = fixture.watch("hot/");
     for number in 0..100 {
         fixture.put(&format!("hot/{number}"));
@@ -57,9 +68,21 @@ async fn a_write_wakes_only_streams_with_a_matching_watch() {
     for (stream, _) in &idle {
         assert!(!was_woken(stream).await && stream.take().1.events.is_empty());
     }
-    assert_eq!((fixture.hub.counters().streams(), fixture.hub.counters().watchers()), (2_001, 2_001));
+    assert_eq!(
+        (
+            fixture.hub.counters().streams(),
+            fixture.hub.counters().watchers()
+        ),
+        (2_001, 2_001)
+    );
     drop(idle);
-    assert_eq!((fixture.hub.counters().streams(), fixture.hub.counters().watchers()), (1, 1));
+    assert_eq!(
+        (
+            fixture.hub.counters().streams(),
+            fixture.hub.counters().watchers()
+        ),
+        (1, 1)
+    );
 }
 
 #[tokio::test]
@@ -72,7 +95,10 @@ async fn the_inbox_of_a_stream_that_reads_nothing_is_bounded() {
     }
     let (position, taken) = slow.take();
     assert_eq!(position, 1_001);
-    assert!(taken.events.is_empty(), "events that do not fit are read from the history");
+    assert!(
+        taken.events.is_empty(),
+        "events that do not fit are read from the history"
+    );
     assert_eq!(taken.unsynced.into_iter().collect::<Vec<_>>(), [(0, 2)]);
     assert_eq!(fixture.hub.counters().pending_events(), 0);
     // Later events arrive in the inbox again.
@@ -85,12 +111,21 @@ async fn the_inbox_of_a_stream_that_reads_nothing_is_bounded() {
 async fn a_filtered_change_wakes_no_stream() {
     let mut fixture = Fixture::new();
     let stream = fixture.hub.add_stream();
-    let filter = WatchFilter { no_put: true, ..WatchFilter::default() };
+    let filter = WatchFilter {
+        no_put: true,
+        ..WatchFilter::default()
+    };
     let _registration = stream.register(0, KeyRange::prefix(b"a"), filter);
     fixture.put("a");
     fixture.hub.advance();
     assert!(!was_woken(&stream).await);
-    fixture.store.delete(&DeleteRequest { range: KeyRange::prefix(b"a"), prev_kv: false }).unwrap();
+    fixture
+        .store
+        .delete(&DeleteRequest {
+            range: KeyRange::prefix(b"a"),
+            prev_kv: false,
+        })
+        .unwrap();
     fixture.feed.record(&fixture.store);
     fixture.hub.advance();
     assert!(was_woken(&stream).await);
@@ -109,7 +144,13 @@ async fn after_lost_changes_all_watches_read_the_history_from_there_on() {
         assert!(was_woken(stream).await);
     }
     let (_, taken) = one.take();
-    assert_eq!((taken.unsynced.into_iter().collect::<Vec<_>>(), taken.all_unsynced), (vec![(0, 2)], Some(3)));
+    assert_eq!(
+        (
+            taken.unsynced.into_iter().collect::<Vec<_>>(),
+            taken.all_unsynced
+        ),
+        (vec![(0, 2)], Some(3))
+    );
     assert_eq!(other.take().1.all_unsynced, Some(3));
 }
 
@@ -125,5 +166,8 @@ async fn a_stream_is_woken_at_the_revision_that_it_waits_for() {
     fixture.hub.advance();
     assert!(was_woken(&stream).await);
     stream.wake_at(2);
-    assert!(was_woken(&stream).await, "the revision is dispatched already");
+    assert!(
+        was_woken(&stream).await,
+        "the revision is dispatched already"
+    );
 }

@@ -84,15 +84,25 @@ impl Model {
     /// The events that the watch still has to receive up to and including `revision`.
     fn missing(&self, watch: &ClientWatch, revision: i64) -> Vec<(Bytes, bool, i64)> {
         let revisions = (2..).zip(&self.changes);
-        let all = revisions.flat_map(|(at, changes)| changes.iter().map(move |(key, put)| (key, *put, at)));
+        let all = revisions
+            .flat_map(|(at, changes)| changes.iter().map(move |(key, put)| (key, *put, at)));
         let missing = all.filter(|(key, put, at)| {
-            (watch.next..=revision).contains(at) && watch.range.contains(key) && !(*put && watch.no_put)
+            (watch.next..=revision).contains(at)
+                && watch.range.contains(key)
+                && !(*put && watch.no_put)
         });
-        missing.map(|(key, put, at)| (key.clone(), put, at)).collect()
+        missing
+            .map(|(key, put, at)| (key.clone(), put, at))
+            .collect()
     }
 
     fn put(&mut self, store: &mut Store, feed: &ChangeFeed, key: &'static str) {
-        store.put(&PutRequest { key: key.into(), ..PutRequest::default() }).unwrap();
+        store
+            .put(&PutRequest {
+                key: key.into(),
+                ..PutRequest::default()
+            })
+            .unwrap();
         feed.record(store);
         self.changes.push(vec![(key.into(), true)]);
         self.live.insert(key.into());
@@ -122,7 +132,10 @@ impl Model {
                 }
             }
             Output::Message(revision, response) if response.canceled => {
-                let watch = self.open.remove(&response.watch_id).expect("only an open watch ends");
+                let watch = self
+                    .open
+                    .remove(&response.watch_id)
+                    .expect("only an open watch ends");
                 if response.compact_revision > 0 {
                     assert!(watch.next < response.compact_revision);
                     assert_eq!(revision, 0, "as in etcd");
@@ -137,7 +150,10 @@ impl Model {
                 };
                 for watch in watches {
                     assert_eq!(self.missing(watch, revision), []);
-                    assert!(watch.start <= revision, "a watch of the future receives no progress");
+                    assert!(
+                        watch.start <= revision,
+                        "a watch of the future receives no progress"
+                    );
                 }
             }
         }
@@ -164,17 +180,29 @@ fn check(actions: Vec<Action>) -> Result<(), TestCaseError> {
             }
             Action::Delete(key) => {
                 let range = KeyRange::From(key.into());
-                store.delete(&DeleteRequest { range, prev_kv: false }).unwrap();
+                store
+                    .delete(&DeleteRequest {
+                        range,
+                        prev_kv: false,
+                    })
+                    .unwrap();
                 feed.record(&store);
                 let gone = model.live.split_off(key.as_bytes());
                 if !gone.is_empty() {
-                    model.changes.push(gone.into_iter().map(|key| (key, false)).collect());
+                    model
+                        .changes
+                        .push(gone.into_iter().map(|key| (key, false)).collect());
                 }
             }
             Action::Compact => {
                 let _ = store.compact(store.revision());
             }
-            Action::Create { key, end, start, no_put } => {
+            Action::Create {
+                key,
+                end,
+                start,
+                no_put,
+            } => {
                 let request = pb::WatchCreateRequest {
                     key: key.into(),
                     range_end: end.into(),
@@ -184,14 +212,23 @@ fn check(actions: Vec<Action>) -> Result<(), TestCaseError> {
                     ..pb::WatchCreateRequest::default()
                 };
                 let output = watches.create(&store, request, Ok(Arc::new(Permissions::all())));
-                let Output::Message(revision, response) = output else { panic!("{output:?}") };
+                let Output::Message(revision, response) = output else {
+                    panic!("{output:?}")
+                };
                 prop_assert!(response.created && revision == store.revision());
                 let range = KeyRange::new(key.into(), end.into());
                 prop_assert_eq!(response.canceled, range.is_empty());
                 if !response.canceled {
                     let next = if start == 0 { revision + 1 } else { start };
-                    let before =
-                        model.open.insert(response.watch_id, ClientWatch { range, no_put, start, next });
+                    let before = model.open.insert(
+                        response.watch_id,
+                        ClientWatch {
+                            range,
+                            no_put,
+                            start,
+                            next,
+                        },
+                    );
                     prop_assert!(before.is_none());
                 }
             }
@@ -226,8 +263,17 @@ fn check(actions: Vec<Action>) -> Result<(), TestCaseError> {
     for watch in model.open.values() {
         prop_assert_eq!(model.missing(watch, store.revision()), []);
     }
-    if !model.open.is_empty() && model.open.values().all(|watch| watch.start <= store.revision()) {
-        prop_assert_eq!(watches.requested_progress, None, "a request for progress is answered");
+    if !model.open.is_empty()
+        && model
+            .open
+            .values()
+            .all(|watch| watch.start <= store.revision())
+    {
+        prop_assert_eq!(
+            watches.requested_progress,
+            None,
+            "a request for progress is answered"
+        );
     }
     Ok(())
 }
@@ -238,7 +284,10 @@ fn a_new_watch_gets_the_first_progress_notification() {
     let store = Store::new();
     let hub = Hub::new(Arc::new(ChangeFeed::new(store.revision())), 1);
     let mut watches = Watches::new(hub.add_stream());
-    let request = pb::WatchCreateRequest { progress_notify: true, ..pb::WatchCreateRequest::default() };
+    let request = pb::WatchCreateRequest {
+        progress_notify: true,
+        ..pb::WatchCreateRequest::default()
+    };
     watches.create(&store, request, Ok(Arc::new(Permissions::all())));
     assert_eq!(watches.notify_progress(&store).len(), 1);
 }
@@ -256,10 +305,19 @@ proptest! {
 
 #[test]
 fn planted_bugs_are_caught() {
-    for bug in [PlantedBug::EventDropped, PlantedBug::EventRepeated, PlantedBug::RevisionSplit] {
+    for bug in [
+        PlantedBug::EventDropped,
+        PlantedBug::EventRepeated,
+        PlantedBug::RevisionSplit,
+    ] {
         plant(Some(bug));
-        let config = Config { max_shrink_iters: 0, failure_persistence: None, ..Config::default() };
-        let outcome = TestRunner::new(config).run(&prop::collection::vec(any_action(), 0..60), check);
+        let config = Config {
+            max_shrink_iters: 0,
+            failure_persistence: None,
+            ..Config::default()
+        };
+        let outcome =
+            TestRunner::new(config).run(&prop::collection::vec(any_action(), 0..60), check);
         plant(None);
         assert!(outcome.is_err(), "{bug:?}");
     }

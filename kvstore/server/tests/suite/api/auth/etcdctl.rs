@@ -79,13 +79,21 @@ const SCRIPT: &[&str] = &[
 fn typed(endpoint: &str) -> String {
     let run = |line: &str| {
         let mut command = Command::new("etcdctl");
-        command.env("ETCDCTL_API", "3").args(["--endpoints", endpoint, "--command-timeout=10s"]);
-        let output = command.args(line.split_whitespace()).stdin(Stdio::null()).output().unwrap();
+        command
+            .env("ETCDCTL_API", "3")
+            .args(["--endpoints", endpoint, "--command-timeout=10s"]);
+        let output = command
+            .args(line.split_whitespace())
+            .stdin(Stdio::null())
+            .output()
+            .unwrap();
         // The client's log lines contain times and addresses.
         let text = |bytes: &[u8]| -> String {
             let text = String::from_utf8_lossy(bytes).into_owned();
             let lines = text.split_inclusive('\n');
-            lines.filter(|line| !line.contains("\"endpoint") && !line.contains("retry")).collect()
+            lines
+                .filter(|line| !line.contains("\"endpoint") && !line.contains("retry"))
+                .collect()
         };
         let (said, failed) = (text(&output.stdout), text(&output.stderr));
         format!("$ {line}\n{said}{failed}{:?}\n", output.status.code())
@@ -98,7 +106,8 @@ async fn etcdctl_prints_the_same_for_etcd() {
     if !met(&[Requirement::Etcd]) {
         return;
     }
-    let ours = TestStore::start_with_users(tempfile::tempdir().unwrap(), cheap_passwords(), None).await;
+    let ours =
+        TestStore::start_with_users(tempfile::tempdir().unwrap(), cheap_passwords(), None).await;
     let etcd = start_etcd(&super::ETCD_FLAGS);
     let endpoints = [ours.endpoint("http"), etcd.endpoint.clone()];
     let said = tokio::task::spawn_blocking(move || endpoints.map(|endpoint| typed(&endpoint)));

@@ -13,7 +13,11 @@ async fn permissions_for_keys_are_those_of_etcd() {
         for key in ["a", "b", "b1", "c", "d", "w"] {
             root.put(key).await.unwrap();
         }
-        root.add_user_with_role("ann", &[(0, "b", "c"), (0, "c", ""), (1, "w", "x"), (2, "y", "\0")]).await;
+        root.add_user_with_role(
+            "ann",
+            &[(0, "b", "c"), (0, "c", ""), (1, "w", "x"), (2, "y", "\0")],
+        )
+        .await;
         let ann = anonymous.log_in("ann", "secret").await;
         lines.0.push_str("-- nobody\n");
         ranges(&mut lines, &anonymous).await;
@@ -47,29 +51,65 @@ async fn ranges(lines: &mut Transcript, user: &User) {
         ("w", ""),
         ("n", ""),
     ] {
-        lines.note(&format!("get {key:?} {end:?}"), user.get(key, end).await, keys);
-        let local = pb::RangeRequest { serializable: true, count_only: true, ..range(key, end) };
-        lines.note("  and locally", user.kv().range(user.request(local)).await, |found| found.count);
+        lines.note(
+            &format!("get {key:?} {end:?}"),
+            user.get(key, end).await,
+            keys,
+        );
+        let local = pb::RangeRequest {
+            serializable: true,
+            count_only: true,
+            ..range(key, end)
+        };
+        lines.note(
+            "  and locally",
+            user.kv().range(user.request(local)).await,
+            |found| found.count,
+        );
     }
 }
 
 async fn writes(lines: &mut Transcript, user: &User) {
     for key in ["a", "b", "w", "wx", "x", "y", "yz", "z"] {
         lines.done(&format!("put {key:?}"), user.put(key).await);
-        let previous = pb::PutRequest { prev_kv: true, ..put(key) };
-        lines.done("  and what was there", user.kv().put(user.request(previous)).await);
+        let previous = pb::PutRequest {
+            prev_kv: true,
+            ..put(key)
+        };
+        lines.done(
+            "  and what was there",
+            user.kv().put(user.request(previous)).await,
+        );
     }
-    for (key, end) in [("w", "x"), ("w", "\0"), ("b", ""), ("y", "\0"), ("w", "x\0")] {
-        let delete = |prev_kv| pb::DeleteRangeRequest { key: key.into(), range_end: end.into(), prev_kv };
+    for (key, end) in [
+        ("w", "x"),
+        ("w", "\0"),
+        ("b", ""),
+        ("y", "\0"),
+        ("w", "x\0"),
+    ] {
+        let delete = |prev_kv| pb::DeleteRangeRequest {
+            key: key.into(),
+            range_end: end.into(),
+            prev_kv,
+        };
         let answer = user.kv().delete_range(user.request(delete(true))).await;
-        lines.note(&format!("delete {key:?} {end:?} and tell"), answer, |deleted| deleted.deleted);
+        lines.note(
+            &format!("delete {key:?} {end:?} and tell"),
+            answer,
+            |deleted| deleted.deleted,
+        );
         let answer = user.kv().delete_range(user.request(delete(false))).await;
-        lines.note(&format!("delete {key:?} {end:?}"), answer, |deleted| deleted.deleted);
+        lines.note(&format!("delete {key:?} {end:?}"), answer, |deleted| {
+            deleted.deleted
+        });
     }
 }
 
 fn op(request: Request) -> pb::RequestOp {
-    pb::RequestOp { request: Some(request) }
+    pb::RequestOp {
+        request: Some(request),
+    }
 }
 
 async fn txns(lines: &mut Transcript, user: &User) {
@@ -84,9 +124,18 @@ async fn txns(lines: &mut Transcript, user: &User) {
         ("get b on", op(Request::RequestRange(range("b", "\0")))),
         ("put w", op(Request::RequestPut(put("w")))),
         ("put b", op(Request::RequestPut(put("b")))),
-        ("delete w", op(Request::RequestDeleteRange(delete("w", false)))),
-        ("delete w and tell", op(Request::RequestDeleteRange(delete("w", true)))),
-        ("delete b", op(Request::RequestDeleteRange(delete("b", false)))),
+        (
+            "delete w",
+            op(Request::RequestDeleteRange(delete("w", false))),
+        ),
+        (
+            "delete w and tell",
+            op(Request::RequestDeleteRange(delete("w", true))),
+        ),
+        (
+            "delete b",
+            op(Request::RequestDeleteRange(delete("b", false))),
+        ),
     ];
     let compare = |key: &'static str, end: &'static str| pb::Compare {
         key: key.into(),
@@ -94,14 +143,32 @@ async fn txns(lines: &mut Transcript, user: &User) {
         ..Default::default()
     };
     for (name, op) in &ops {
-        let taken = pb::TxnRequest { success: vec![op.clone()], ..Default::default() };
-        let left = pb::TxnRequest { failure: vec![op.clone()], ..Default::default() };
-        lines.note(&format!("then {name}"), user.kv().txn(user.request(taken)).await, |txn| txn.succeeded);
-        lines.note(&format!("else {name}"), user.kv().txn(user.request(left)).await, |txn| txn.succeeded);
+        let taken = pb::TxnRequest {
+            success: vec![op.clone()],
+            ..Default::default()
+        };
+        let left = pb::TxnRequest {
+            failure: vec![op.clone()],
+            ..Default::default()
+        };
+        lines.note(
+            &format!("then {name}"),
+            user.kv().txn(user.request(taken)).await,
+            |txn| txn.succeeded,
+        );
+        lines.note(
+            &format!("else {name}"),
+            user.kv().txn(user.request(left)).await,
+            |txn| txn.succeeded,
+        );
     }
     for (key, end) in [("b", ""), ("a", ""), ("b", "c\0"), ("b", "\0"), ("w", "")] {
         for success in [vec![], vec![ops[3].1.clone()]] {
-            let txn = pb::TxnRequest { compare: vec![compare(key, end)], success, ..Default::default() };
+            let txn = pb::TxnRequest {
+                compare: vec![compare(key, end)],
+                success,
+                ..Default::default()
+            };
             let answer = user.kv().txn(user.request(txn)).await;
             lines.note(&format!("if {key:?} {end:?}"), answer, |txn| txn.succeeded);
         }
@@ -119,10 +186,21 @@ async fn changes(lines: &mut Transcript, root: &User, ann: &User) {
     lines.note("get a to c", ann.get("a", "c").await, keys);
     root.grant("more", 0, "a\0", "b").await.unwrap();
     lines.note("get a to c", ann.get("a", "c").await, keys);
-    root.auth().role_delete(root.request(pb::AuthRoleDeleteRequest { role: "more".into() })).await.unwrap();
+    root.auth()
+        .role_delete(root.request(pb::AuthRoleDeleteRequest {
+            role: "more".into(),
+        }))
+        .await
+        .unwrap();
     lines.note("get a", ann.get("a", "").await, keys);
-    root.auth().user_delete(root.request(pb::AuthUserDeleteRequest { name: "ann".into() })).await.unwrap();
+    root.auth()
+        .user_delete(root.request(pb::AuthUserDeleteRequest { name: "ann".into() }))
+        .await
+        .unwrap();
     lines.note("get b", ann.get("b", "").await, keys);
-    root.auth().auth_disable(root.request(pb::AuthDisableRequest {})).await.unwrap();
+    root.auth()
+        .auth_disable(root.request(pb::AuthDisableRequest {}))
+        .await
+        .unwrap();
     lines.note("get a", ann.get("a", "").await, keys);
 }

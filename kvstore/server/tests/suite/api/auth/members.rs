@@ -32,10 +32,17 @@ async fn start(dir: &Path, number: usize, options: AuthOptions) -> Server {
         peer_urls: vec![format!("unix://{}", socket(number).display())],
     };
     let initial: Vec<InitialMember> = (0..MEMBERS).map(member).collect();
-    let listen = ListenUrl { tls: false, address: ListenAddress::Unix(socket(number)) };
+    let listen = ListenUrl {
+        tls: false,
+        address: ListenAddress::Unix(socket(number)),
+    };
     let advertise = initial[number].peer_urls.clone();
     let engine = EngineOptions {
-        peers: PeerOptions { listen: vec![listen], advertise, tls: None },
+        peers: PeerOptions {
+            listen: vec![listen],
+            advertise,
+            tls: None,
+        },
         cluster: ClusterOptions {
             initial,
             state: ClusterState::New,
@@ -61,7 +68,11 @@ async fn start(dir: &Path, number: usize, options: AuthOptions) -> Server {
 }
 
 async fn anonymous(server: &Server) -> User {
-    User::anonymous(Client::connect(&format!("http://{}", server.local_addr().unwrap()), "").await.channel)
+    User::anonymous(
+        Client::connect(&format!("http://{}", server.local_addr().unwrap()), "")
+            .await
+            .channel,
+    )
 }
 
 /// Waits until a member has applied a revision.
@@ -92,8 +103,14 @@ async fn a_signed_token_is_valid_on_all_members() {
     let dir = tempfile::tempdir().unwrap();
     let key = dir.path().join("key");
     std::fs::write(&key, "a secret").unwrap();
-    let token = format!("jwt,sign-method=HS256,priv-key={},ttl=10m", key.display()).parse().unwrap();
-    check_tokens_on_all_members(AuthOptions { token, ..cheap_passwords() }).await;
+    let token = format!("jwt,sign-method=HS256,priv-key={},ttl=10m", key.display())
+        .parse()
+        .unwrap();
+    check_tokens_on_all_members(AuthOptions {
+        token,
+        ..cheap_passwords()
+    })
+    .await;
 }
 
 async fn check_tokens_on_all_members(options: AuthOptions) {
@@ -109,7 +126,10 @@ async fn check_tokens_on_all_members(options: AuthOptions) {
     for by in &channels {
         let ann = by.log_in("ann", "secret").await;
         for user in &channels {
-            let there = User { channel: user.channel.clone(), ..ann.clone() };
+            let there = User {
+                channel: user.channel.clone(),
+                ..ann.clone()
+            };
             there.put("a").await.unwrap();
             there.get("a", "").await.unwrap();
             assert_denied(there.put("b").await);
@@ -144,7 +164,10 @@ async fn check_tokens_on_all_members(options: AuthOptions) {
         within_timeout(back.shutdown()).await.unwrap();
     };
     let anonymous = anonymous(&back).await;
-    let there = User { channel: anonymous.channel.clone(), ..ann.clone() };
+    let there = User {
+        channel: anonymous.channel.clone(),
+        ..ann.clone()
+    };
     match options.token {
         AuthToken::Jwt(_) => drop(there.put("c").await.unwrap()),
         // As in etcd, the snapshot does not contain the token, and clients log in again. The member knows the
@@ -152,14 +175,20 @@ async fn check_tokens_on_all_members(options: AuthOptions) {
         AuthToken::Simple | AuthToken::None => {
             if let Err(refused) = there.put("c").await {
                 let text = "etcdserver: invalid auth token";
-                assert_eq!((refused.code(), refused.message()), (Code::Unauthenticated, text));
+                assert_eq!(
+                    (refused.code(), refused.message()),
+                    (Code::Unauthenticated, text)
+                );
             }
         }
     }
     let again = anonymous.log_in("ann", "secret").await;
     again.put("c").await.unwrap();
     assert_denied(again.put("b").await);
-    let elsewhere = User { channel: channels[1].channel.clone(), ..again };
+    let elsewhere = User {
+        channel: channels[1].channel.clone(),
+        ..again
+    };
     elsewhere.put("c").await.unwrap();
     for server in servers.into_iter().chain([back]) {
         within_timeout(server.shutdown()).await.unwrap();

@@ -16,7 +16,11 @@ async fn script(ca: &Ca, endpoint: &str) -> Transcript {
     let (root, remote) = (user("root").await, user("remote").await);
     for name in ["root", "remote"] {
         let options = Some(authpb::UserAddOptions { no_password: true });
-        let request = pb::AuthUserAddRequest { name: name.into(), options, ..Default::default() };
+        let request = pb::AuthUserAddRequest {
+            name: name.into(),
+            options,
+            ..Default::default()
+        };
         root.auth().user_add(root.request(request)).await.unwrap();
     }
     root.role_add("remote").await.unwrap();
@@ -27,23 +31,51 @@ async fn script(ca: &Ca, endpoint: &str) -> Transcript {
     lines.done("root puts", root.put("cilium/a").await);
     lines.note("remote gets", remote.get("cilium/", "cilium0").await, keys);
     lines.done("remote puts", remote.put("cilium/a").await);
-    lines.done("remote authenticates", remote.authenticate("remote", "").await);
+    lines.done(
+        "remote authenticates",
+        remote.authenticate("remote", "").await,
+    );
     let stranger = user("stranger").await;
     lines.note("a stranger gets", stranger.get("cilium/a", "").await, keys);
-    lines.done("a stranger adds a user", stranger.user_add("eve", "secret").await);
+    lines.done(
+        "a stranger adds a user",
+        stranger.user_add("eve", "secret").await,
+    );
     let unnamed = user("").await;
-    lines.note("one without a name gets", unnamed.get("cilium/a", "").await, keys);
-    lines.done("one without a name adds a user", unnamed.user_add("eve", "secret").await);
+    lines.note(
+        "one without a name gets",
+        unnamed.get("cilium/a", "").await,
+        keys,
+    );
+    lines.done(
+        "one without a name adds a user",
+        unnamed.user_add("eve", "secret").await,
+    );
     root.user_add("ann", "secret").await.unwrap();
     let ann = remote.log_in("ann", "secret").await;
-    lines.note("the token is of another", ann.get("cilium/a", "").await, keys);
+    lines.note(
+        "the token is of another",
+        ann.get("cilium/a", "").await,
+        keys,
+    );
     root.grant_role("ann", "root").await.unwrap();
     lines.done("and that one may more", ann.put("cilium/b").await);
-    let wrong = User { token: Some("abcdefghijklmnop.1".into()), ..root.clone() };
-    lines.done("a wrong token is not helped by a certificate", wrong.put("cilium/b").await);
+    let wrong = User {
+        token: Some("abcdefghijklmnop.1".into()),
+        ..root.clone()
+    };
+    lines.done(
+        "a wrong token is not helped by a certificate",
+        wrong.put("cilium/b").await,
+    );
     let mut gateway = root.request(super::put("cilium/b"));
-    gateway.metadata_mut().insert("grpcgateway-accept", "*/*".parse().unwrap());
-    lines.done("a gateway's certificate says nothing", root.kv().put(gateway).await);
+    gateway
+        .metadata_mut()
+        .insert("grpcgateway-accept", "*/*".parse().unwrap());
+    lines.done(
+        "a gateway's certificate says nothing",
+        root.kv().put(gateway).await,
+    );
     lines
 }
 
@@ -51,9 +83,12 @@ async fn script(ca: &Ca, endpoint: &str) -> Transcript {
 async fn a_certificate_identifies_its_user_as_in_etcd() {
     let ca = Ca::new("ours");
     let expected = include_str!("tls.txt");
-    let ours =
-        TestStore::start_with_users(tempfile::tempdir().unwrap(), cheap_passwords(), Some(ca.server_files()))
-            .await;
+    let ours = TestStore::start_with_users(
+        tempfile::tempdir().unwrap(),
+        cheap_passwords(),
+        Some(ca.server_files()),
+    )
+    .await;
     let written = script(&ca, &ours.endpoint("https")).await.0;
     ours.stop().await;
     if met(&[Requirement::Etcd]) {
@@ -64,7 +99,10 @@ async fn a_certificate_identifies_its_user_as_in_etcd() {
             ("--key-file", path(&files.key)),
             ("--trusted-ca-file", path(&ca.path())),
         ];
-        let mut flags: Vec<&str> = flags.iter().flat_map(|(flag, value)| [*flag, value]).collect();
+        let mut flags: Vec<&str> = flags
+            .iter()
+            .flat_map(|(flag, value)| [*flag, value])
+            .collect();
         flags.push("--client-cert-auth");
         flags.extend(super::ETCD_FLAGS);
         let etcd = start_etcd(&flags);

@@ -14,14 +14,18 @@ use prost::Message;
 use tokio::net::TcpStream;
 use tonic::Code;
 
-use super::{Both, Call, GRANT, PUT, RANGE, STATUS, TXN, decoded, flagged, framed, put, range, send};
+use super::{
+    Both, Call, GRANT, PUT, RANGE, STATUS, TXN, decoded, flagged, framed, put, range, send,
+};
 use crate::api::conformance::assert_refused;
 use crate::api::store::{Client, TestStore, within_timeout};
 
 /// The limit is 1 MiB. etcd accepts 16 MiB for each stream of a connection.
 #[tokio::test]
 async fn the_size_of_metadata_is_limited() {
-    let Some(both) = Both::start().await else { return };
+    let Some(both) = Both::start().await else {
+        return;
+    };
     for len in [12 << 10, 20 << 10, 200 << 10, 1000 << 10] {
         for path in [RANGE, STATUS] {
             let fits = Call::of(path, &range()).with("some-metadata", "m".repeat(len));
@@ -35,7 +39,10 @@ async fn the_size_of_metadata_is_limited() {
             Ok(answer) => assert_eq!((answer.http, answer.grpc), (431, None)),
             Err(error) => assert!(len == 8 << 20, "{error}"),
         }
-        Client::connect(&both.ours.endpoint("http"), "a").await.put("next", "").await;
+        Client::connect(&both.ours.endpoint("http"), "a")
+            .await
+            .put("next", "")
+            .await;
     }
     both.ours.stop().await;
 }
@@ -55,13 +62,25 @@ async fn deeply_nested_messages_do_not_overflow_the_stack() {
     }
     let groups = [b"\xa3\x06".repeat(5_000), b"\xa4\x06".repeat(5_000)].concat();
     for (path, message) in [(TXN, &txn), (RANGE, &groups), (GRANT, &groups)] {
-        let answer = send(&ours.endpoint("http"), &Call::new(path, [framed(message)])).await.unwrap();
-        assert!(!matches!(answer.grpc.as_deref(), None | Some("0")), "{path}: {answer:?}");
+        let answer = send(&ours.endpoint("http"), &Call::new(path, [framed(message)]))
+            .await
+            .unwrap();
+        assert!(
+            !matches!(answer.grpc.as_deref(), None | Some("0")),
+            "{path}: {answer:?}"
+        );
     }
-    let json = format!("{}{{}}{}", r#"{"success":[{"request_txn":"#.repeat(5_000), "}]}".repeat(5_000));
+    let json = format!(
+        "{}{{}}{}",
+        r#"{"success":[{"request_txn":"#.repeat(5_000),
+        "}]}".repeat(5_000)
+    );
     let (status, _) = crate::api::http::post(&ours.endpoint("http"), "/v3/kv/txn", &json).await;
     assert!((400..500).contains(&status), "{status}");
-    Client::connect(&ours.endpoint("http"), "a").await.put("next", "").await;
+    Client::connect(&ours.endpoint("http"), "a")
+        .await
+        .put("next", "")
+        .await;
     ours.stop().await;
 }
 
@@ -70,7 +89,10 @@ async fn deeply_nested_messages_do_not_overflow_the_stack() {
 #[tokio::test]
 async fn unfinished_requests_are_buffered_up_to_a_limit() {
     const BYTES: usize = 1 << 20;
-    let settings = ServiceSettings { max_buffered_bytes: 16 * BYTES, ..ServiceSettings::default() };
+    let settings = ServiceSettings {
+        max_buffered_bytes: 16 * BYTES,
+        ..ServiceSettings::default()
+    };
     let ours = TestStore::start_with(AccessRules::Open, None, settings).await;
     let address = ours.address();
     let begin = framed(&put(BYTES).encode_to_vec()).slice(..BYTES);
@@ -90,14 +112,22 @@ async fn unfinished_requests_are_buffered_up_to_a_limit() {
         for _ in 0..connections {
             let tcp = TcpStream::connect(address).await.unwrap();
             let (sender, connection) =
-                hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(tcp)).await.unwrap();
+                hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(tcp))
+                    .await
+                    .unwrap();
             tokio::spawn(connection);
             for _ in 0..streams {
                 let request = Request::post(format!("http://{address}{PUT}"));
-                let request = request.header("content-type", "application/grpc").header("te", "trailers");
-                let request = request.header("grpc-encoding", encoding).header("some-metadata", metadata);
+                let request = request
+                    .header("content-type", "application/grpc")
+                    .header("te", "trailers");
+                let request = request
+                    .header("grpc-encoding", encoding)
+                    .header("some-metadata", metadata);
                 let begun = iter([Ok::<_, hyper::Error>(Frame::data(begin.clone()))]);
-                let request = request.body(StreamBody::new(begun.chain(pending()))).unwrap();
+                let request = request
+                    .body(StreamBody::new(begun.chain(pending())))
+                    .unwrap();
                 answers.push(sender.clone().send_request(request));
             }
             senders.push(sender);
@@ -105,8 +135,14 @@ async fn unfinished_requests_are_buffered_up_to_a_limit() {
         let mut answers: FuturesUnordered<_> = answers.into_iter().collect();
         for _ in held..connections * streams {
             let refused = within_timeout(answers.next()).await.unwrap().unwrap();
-            let told = (refused.headers().get("grpc-status"), refused.headers().get("grpc-message"));
-            let is = (told.0.unwrap().as_bytes(), decoded(told.1.unwrap().to_str().unwrap()));
+            let told = (
+                refused.headers().get("grpc-status"),
+                refused.headers().get("grpc-message"),
+            );
+            let is = (
+                told.0.unwrap().as_bytes(),
+                decoded(told.1.unwrap().to_str().unwrap()),
+            );
             assert_eq!(is, (&b"8"[..], "etcdserver: too many requests".to_owned()));
         }
         // The others are still incomplete.
@@ -114,7 +150,12 @@ async fn unfinished_requests_are_buffered_up_to_a_limit() {
         drop((answers, senders));
         let whole = Call::of(PUT, &put(BYTES));
         wait_until_async("there is room for a request", async || {
-            send(&ours.endpoint("http"), &whole).await.unwrap().grpc.as_deref() == Some("0")
+            send(&ours.endpoint("http"), &whole)
+                .await
+                .unwrap()
+                .grpc
+                .as_deref()
+                == Some("0")
         })
         .await;
     }

@@ -81,7 +81,9 @@ impl Generator {
 /// The end of the range of all keys with this prefix, as `clientv3.GetPrefixRangeEnd` computes it.
 fn prefix_end(prefix: &[u8]) -> Bytes {
     let kept = prefix.iter().rposition(|byte| *byte != 0xff);
-    let Some(kept) = kept else { return Bytes::from_static(b"\0") };
+    let Some(kept) = kept else {
+        return Bytes::from_static(b"\0");
+    };
     let mut end = prefix[..=kept].to_vec();
     end[kept] += 1;
     end.into()

@@ -41,7 +41,11 @@ impl Generator {
 
     pub(super) fn range(&mut self) -> pb::RangeRequest {
         let (key, range_end) = self.key_range();
-        let mut request = pb::RangeRequest { key, range_end, ..Default::default() };
+        let mut request = pb::RangeRequest {
+            key,
+            range_end,
+            ..Default::default()
+        };
         request.limit = match self.rng.u32(..10) {
             0..5 => 0,
             5 => -1,
@@ -73,7 +77,11 @@ impl Generator {
     }
 
     pub(super) fn put(&mut self) -> pb::PutRequest {
-        let mut request = pb::PutRequest { key: self.key(), value: self.value(), ..Default::default() };
+        let mut request = pb::PutRequest {
+            key: self.key(),
+            value: self.value(),
+            ..Default::default()
+        };
         if self.chance(3) {
             request.value = vec![b'V'; TOO_LARGE_VALUE].into();
         }
@@ -106,13 +114,26 @@ impl Generator {
             0 => self.key_range(),
             _ => (self.key(), bytes::Bytes::new()),
         };
-        pb::DeleteRangeRequest { key, range_end, prev_kv: self.chance(400) }
+        pb::DeleteRangeRequest {
+            key,
+            range_end,
+            prev_kv: self.chance(400),
+        }
     }
 
     pub(super) fn hash_kv(&mut self) -> Operation {
         let past = self.past(30);
-        let revision =
-            self.pick(&[0, -1, NOW, NOW + 1, COMPACTED, COMPACTED - 1, COMPACTED - 2, COMPACTED + 1, past]);
+        let revision = self.pick(&[
+            0,
+            -1,
+            NOW,
+            NOW + 1,
+            COMPACTED,
+            COMPACTED - 1,
+            COMPACTED - 2,
+            COMPACTED + 1,
+            past,
+        ]);
         Operation::HashKv(pb::HashKvRequest { revision })
     }
 
@@ -126,6 +147,9 @@ impl Generator {
             6..9 => self.past(20),
             _ => self.past(200),
         };
-        Operation::Compact(pb::CompactionRequest { revision, physical: self.chance(500) })
+        Operation::Compact(pb::CompactionRequest {
+            revision,
+            physical: self.chance(500),
+        })
     }
 }

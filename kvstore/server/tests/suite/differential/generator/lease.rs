@@ -21,7 +21,11 @@ impl Generator {
     }
 
     pub(super) fn grant(&mut self) -> pb::LeaseGrantRequest {
-        let ttl = if self.chance(30) { 9_000_000_001 } else { self.pick(&SECONDS) };
+        let ttl = if self.chance(30) {
+            9_000_000_001
+        } else {
+            self.pick(&SECONDS)
+        };
         let id = match self.rng.u32(..40) {
             0 => i64::MAX,
             1 => -1,
@@ -33,15 +37,23 @@ impl Generator {
     /// A lease with an ID chosen by the store, or a time to live that is raised to the minimum.
     pub(super) fn grant_and_revoke(&mut self) -> Operation {
         let ttl = self.pick(&[-1, 0, 1, 2, 3, 60]);
-        Operation::GrantAndRevoke(pb::LeaseGrantRequest { ttl, id: self.pick(&[0, 0, 1000]) })
+        Operation::GrantAndRevoke(pb::LeaseGrantRequest {
+            ttl,
+            id: self.pick(&[0, 0, 1000]),
+        })
     }
 
     pub(super) fn revoke(&mut self) -> pb::LeaseRevokeRequest {
-        pb::LeaseRevokeRequest { id: if self.chance(50) { 0 } else { self.lease_id() } }
+        pb::LeaseRevokeRequest {
+            id: if self.chance(50) { 0 } else { self.lease_id() },
+        }
     }
 
     pub(super) fn time_to_live(&mut self) -> pb::LeaseTimeToLiveRequest {
-        pb::LeaseTimeToLiveRequest { id: self.lease_id(), keys: self.chance(700) }
+        pb::LeaseTimeToLiveRequest {
+            id: self.lease_id(),
+            keys: self.chance(700),
+        }
     }
 
     pub(super) fn keep_alive(&mut self) -> Operation {

@@ -15,7 +15,11 @@ const TOO_MANY: usize = 129;
 impl Generator {
     pub(super) fn txn(&mut self) -> pb::TxnRequest {
         // Most transactions change each key only once. The others are usually invalid.
-        let mut keys = if self.chance(800) { Some(self.different_keys(12)) } else { None };
+        let mut keys = if self.chance(800) {
+            Some(self.different_keys(12))
+        } else {
+            None
+        };
         let reads_only = self.chance(100);
         let mut txn = self.txn_of(&mut keys, reads_only, 1);
         if has_put(&txn) {
@@ -28,15 +32,26 @@ impl Generator {
     }
 
     /// `keys`: the keys that the transaction does not change yet. `None`: it may change a key twice.
-    fn txn_of(&mut self, keys: &mut Option<Vec<Bytes>>, reads_only: bool, depth: u32) -> pb::TxnRequest {
+    fn txn_of(
+        &mut self,
+        keys: &mut Option<Vec<Bytes>>,
+        reads_only: bool,
+        depth: u32,
+    ) -> pb::TxnRequest {
         let compares = self.pick(&[0, 1, 1, 2]);
         let mut ops = |this: &mut Self, most: usize| {
             let count = this.rng.usize(0..=most);
-            (0..count).map(|_| this.op(keys, reads_only, depth)).collect()
+            (0..count)
+                .map(|_| this.op(keys, reads_only, depth))
+                .collect()
         };
         let (success, failure) = (ops(self, 4), ops(self, 3));
         let compare = (0..compares).map(|_| self.compare()).collect();
-        pb::TxnRequest { compare, success, failure }
+        pb::TxnRequest {
+            compare,
+            success,
+            failure,
+        }
     }
 
     fn op(&mut self, keys: &mut Option<Vec<Bytes>>, reads_only: bool, depth: u32) -> pb::RequestOp {
@@ -46,19 +61,34 @@ impl Generator {
             None => Some(self.key()),
         };
         let request = match (kind, changed) {
-            (0, _) if depth < DEPTH => Request::RequestTxn(self.txn_of(keys, reads_only, depth + 1)),
+            (0, _) if depth < DEPTH => {
+                Request::RequestTxn(self.txn_of(keys, reads_only, depth + 1))
+            }
             (1..5, Some(key)) => {
                 let lease = if self.chance(150) { self.lease_id() } else { 0 };
-                let mut put = pb::PutRequest { key, value: self.value(), lease, ..Default::default() };
+                let mut put = pb::PutRequest {
+                    key,
+                    value: self.value(),
+                    lease,
+                    ..Default::default()
+                };
                 if self.chance(150) {
                     self.put_options(&mut put);
                 }
                 Request::RequestPut(put)
             }
             (5..8, Some(key)) => {
-                let range_end = if keys.is_none() { self.end_of(&key) } else { Bytes::new() };
+                let range_end = if keys.is_none() {
+                    self.end_of(&key)
+                } else {
+                    Bytes::new()
+                };
                 let prev_kv = self.chance(400);
-                Request::RequestDeleteRange(pb::DeleteRangeRequest { key, range_end, prev_kv })
+                Request::RequestDeleteRange(pb::DeleteRangeRequest {
+                    key,
+                    range_end,
+                    prev_kv,
+                })
             }
             (8, _) if depth == 1 && self.chance(60) => return pb::RequestOp::default(),
             _ => {
@@ -72,12 +102,18 @@ impl Generator {
                 Request::RequestRange(range)
             }
         };
-        pb::RequestOp { request: Some(request) }
+        pb::RequestOp {
+            request: Some(request),
+        }
     }
 
     fn compare(&mut self) -> pb::Compare {
-        let results =
-            [CompareResult::Equal, CompareResult::Greater, CompareResult::Less, CompareResult::NotEqual];
+        let results = [
+            CompareResult::Equal,
+            CompareResult::Greater,
+            CompareResult::Less,
+            CompareResult::NotEqual,
+        ];
         let targets = [
             CompareTarget::Version,
             CompareTarget::Create,
@@ -91,7 +127,11 @@ impl Generator {
         }
         let (result, target) = (self.pick(&results), self.pick(&targets));
         // Rarely, the value is missing or does not match the target.
-        let given = if self.chance(30) { self.pick(&targets) } else { target };
+        let given = if self.chance(30) {
+            self.pick(&targets)
+        } else {
+            target
+        };
         let target_union = (!self.chance(50)).then(|| match given {
             CompareTarget::Version => TargetUnion::Version(self.rng.i64(0..4)),
             CompareTarget::Create => TargetUnion::CreateRevision(self.compared_revision()),
@@ -99,7 +139,13 @@ impl Generator {
             CompareTarget::Value => TargetUnion::Value(self.value()),
             CompareTarget::Lease => TargetUnion::Lease(self.rng.i64(0..3)),
         });
-        pb::Compare { result: result.into(), target: target.into(), key, range_end, target_union }
+        pb::Compare {
+            result: result.into(),
+            target: target.into(),
+            key,
+            range_end,
+            target_union,
+        }
     }
 
     fn compared_revision(&mut self) -> i64 {
@@ -112,10 +158,18 @@ impl Generator {
 
     /// A transaction at the limit for comparisons or operations, or one above it.
     pub(super) fn too_long_txn(&mut self) -> pb::TxnRequest {
-        let range =
-            pb::RangeRequest { key: Bytes::from_static(b"a"), count_only: true, ..Default::default() };
-        let op = pb::RequestOp { request: Some(Request::RequestRange(range)) };
-        let compare = pb::Compare { key: Bytes::from_static(b"a"), ..Default::default() };
+        let range = pb::RangeRequest {
+            key: Bytes::from_static(b"a"),
+            count_only: true,
+            ..Default::default()
+        };
+        let op = pb::RequestOp {
+            request: Some(Request::RequestRange(range)),
+        };
+        let compare = pb::Compare {
+            key: Bytes::from_static(b"a"),
+            ..Default::default()
+        };
         let count = self.rng.usize(TOO_MANY - 1..=TOO_MANY);
         let mut request = pb::TxnRequest::default();
         match self.rng.u32(..4) {
@@ -124,8 +178,13 @@ impl Generator {
             2 => request.failure = vec![op; count],
             _ => {
                 // An inner transaction counts against the limit of the outer one.
-                let inner = pb::TxnRequest { failure: vec![op.clone(); count / 2], ..Default::default() };
-                let inner = pb::RequestOp { request: Some(Request::RequestTxn(inner)) };
+                let inner = pb::TxnRequest {
+                    failure: vec![op.clone(); count / 2],
+                    ..Default::default()
+                };
+                let inner = pb::RequestOp {
+                    request: Some(Request::RequestTxn(inner)),
+                };
                 request.success = vec![op; TOO_MANY / 2 - 1];
                 request.success.push(inner);
             }
@@ -137,23 +196,34 @@ impl Generator {
 /// Replaces all inner transactions of a branch but the first, see [`crate::differential::allowed::NOT_GENERATED`].
 fn keep_one_inner_txn(txn: &mut pb::TxnRequest) {
     for ops in [&mut txn.success, &mut txn.failure] {
-        let mut inner = ops.iter_mut().filter(|op| matches!(op.request, Some(Request::RequestTxn(_))));
-        if let Some(pb::RequestOp { request: Some(Request::RequestTxn(first)) }) = inner.next() {
+        let mut inner = ops
+            .iter_mut()
+            .filter(|op| matches!(op.request, Some(Request::RequestTxn(_))));
+        if let Some(pb::RequestOp {
+            request: Some(Request::RequestTxn(first)),
+        }) = inner.next()
+        {
             keep_one_inner_txn(first);
         }
         for op in inner {
-            let range = pb::RangeRequest { key: Bytes::from_static(b"b"), ..Default::default() };
+            let range = pb::RangeRequest {
+                key: Bytes::from_static(b"b"),
+                ..Default::default()
+            };
             op.request = Some(Request::RequestRange(range));
         }
     }
 }
 
 fn has_put(txn: &pb::TxnRequest) -> bool {
-    txn.success.iter().chain(&txn.failure).any(|op| match &op.request {
-        Some(Request::RequestPut(_)) => true,
-        Some(Request::RequestTxn(inner)) => has_put(inner),
-        _ => false,
-    })
+    txn.success
+        .iter()
+        .chain(&txn.failure)
+        .any(|op| match &op.request {
+            Some(Request::RequestPut(_)) => true,
+            Some(Request::RequestTxn(inner)) => has_put(inner),
+            _ => false,
+        })
 }
 
 /// Limits open and backward deletions to their first key, see [`crate::differential::allowed::NOT_GENERATED`].

@@ -30,7 +30,10 @@ const RANGES: [(&[u8], &[u8]); 10] = [
 impl Generator {
     /// Operations of several users. The first ones enable authentication.
     pub(crate) fn with_users(seed: u64) -> Self {
-        let mut this = Self { has_users: true, ..Self::new(seed) };
+        let mut this = Self {
+            has_users: true,
+            ..Self::new(seed)
+        };
         let mut begin = |users| this.planned.push_back(Operation::Users(users));
         let (name, user, role) = ("root".to_owned(), "root".to_owned(), "root".to_owned());
         begin(Users::Enable);
@@ -40,26 +43,42 @@ impl Generator {
             ..Default::default()
         }));
         begin(Users::AddRole(pb::AuthRoleAddRequest { name }));
-        begin(Users::GrantRole(pb::AuthUserGrantRoleRequest { user, role }));
+        begin(Users::GrantRole(pb::AuthUserGrantRoleRequest {
+            user,
+            role,
+        }));
         this
     }
 
     /// One of these names. Rarely an empty one, which is invalid.
     fn name(&mut self, names: &[&str]) -> String {
-        if self.chance(20) { String::new() } else { self.pick(names).to_owned() }
+        if self.chance(20) {
+            String::new()
+        } else {
+            self.pick(names).to_owned()
+        }
     }
 
     fn user(&mut self) -> String {
         // Rare, because without root all later requests fail.
-        if self.chance(60) { "root".to_owned() } else { self.name(&USERS[1..]) }
+        if self.chance(60) {
+            "root".to_owned()
+        } else {
+            self.name(&USERS[1..])
+        }
     }
 
     fn role(&mut self) -> String {
-        if self.chance(60) { "root".to_owned() } else { self.name(&ROLES[1..]) }
+        if self.chance(60) {
+            "root".to_owned()
+        } else {
+            self.name(&ROLES[1..])
+        }
     }
 
     fn password(&mut self) -> String {
-        self.pick(&[PASSWORD, PASSWORD, PASSWORD, PASSWORD, "q", ""]).to_owned()
+        self.pick(&[PASSWORD, PASSWORD, PASSWORD, PASSWORD, "q", ""])
+            .to_owned()
     }
 
     pub(super) fn draw_auth(&mut self) -> Operation {
@@ -78,15 +97,26 @@ impl Generator {
             _ => (Operation::Users(self.auth_change()), 800),
         };
         let is_unchecked = has_inner_txn(&operation) || has_unchecked_put(&operation);
-        let by_root = if is_unchecked || is_backward(&operation) { 1000 } else { by_root };
+        let by_root = if is_unchecked || is_backward(&operation) {
+            1000
+        } else {
+            by_root
+        };
         let needs_user = by_root == 1000
             || matches!(operation, Operation::Grant(_) | Operation::Revoke(_))
             || matches!(&operation, Operation::Txn(txn) if *txn == pb::TxnRequest::default());
         if !needs_user && self.chance(60) {
             return operation;
         }
-        let user = if self.chance(by_root) { "root" } else { self.pick(&["u1", "u1", "u2", "u3", "nobody"]) };
-        Operation::As { user: user.to_owned(), operation: Box::new(operation) }
+        let user = if self.chance(by_root) {
+            "root"
+        } else {
+            self.pick(&["u1", "u1", "u2", "u3", "nobody"])
+        };
+        Operation::As {
+            user: user.to_owned(),
+            operation: Box::new(operation),
+        }
     }
 
     fn permitted(&mut self) -> (Bytes, Bytes) {
@@ -95,8 +125,15 @@ impl Generator {
     }
 
     fn authenticate(&mut self) -> Users {
-        let name = if self.chance(50) { self.name(&["nobody"]) } else { self.pick(&USERS).to_owned() };
-        Users::Authenticate(pb::AuthenticateRequest { name, password: self.password() })
+        let name = if self.chance(50) {
+            self.name(&["nobody"])
+        } else {
+            self.pick(&USERS).to_owned()
+        };
+        Users::Authenticate(pb::AuthenticateRequest {
+            name,
+            password: self.password(),
+        })
     }
 
     fn auth_change(&mut self) -> Users {
@@ -105,7 +142,9 @@ impl Generator {
             3 => Users::Disable,
             4 => Users::Status,
             5..10 => {
-                let options = self.chance(200).then_some(authpb::UserAddOptions { no_password: true });
+                let options = self
+                    .chance(200)
+                    .then_some(authpb::UserAddOptions { no_password: true });
                 let password = self.password();
                 Users::Add(pb::AuthUserAddRequest {
                     name: self.user(),
@@ -125,10 +164,14 @@ impl Generator {
                     ..Default::default()
                 })
             }
-            15..20 => Users::GrantRole(pb::AuthUserGrantRoleRequest { user: self.user(), role: self.role() }),
-            20..22 => {
-                Users::RevokeRole(pb::AuthUserRevokeRoleRequest { name: self.user(), role: self.role() })
-            }
+            15..20 => Users::GrantRole(pb::AuthUserGrantRoleRequest {
+                user: self.user(),
+                role: self.role(),
+            }),
+            20..22 => Users::RevokeRole(pb::AuthUserRevokeRoleRequest {
+                name: self.user(),
+                role: self.role(),
+            }),
             22..26 => Users::AddRole(pb::AuthRoleAddRequest { name: self.role() }),
             26..28 => Users::GetRole(pb::AuthRoleGetRequest { role: self.role() }),
             28 => Users::ListRoles,
@@ -136,14 +179,25 @@ impl Generator {
             30..38 => {
                 let (key, range_end) = self.permitted();
                 let perm_type = self.rng.i32(0..3);
-                let perm = authpb::Permission { perm_type, key, range_end };
+                let perm = authpb::Permission {
+                    perm_type,
+                    key,
+                    range_end,
+                };
                 let perm = (!self.chance(20)).then_some(perm);
-                Users::GrantPermission(pb::AuthRoleGrantPermissionRequest { name: self.role(), perm })
+                Users::GrantPermission(pb::AuthRoleGrantPermissionRequest {
+                    name: self.role(),
+                    perm,
+                })
             }
             _ => {
                 let (key, range_end) = self.permitted();
                 let role = self.role();
-                Users::RevokePermission(pb::AuthRoleRevokePermissionRequest { role, key, range_end })
+                Users::RevokePermission(pb::AuthRoleRevokePermissionRequest {
+                    role,
+                    key,
+                    range_end,
+                })
             }
         }
     }
@@ -151,8 +205,11 @@ impl Generator {
 
 /// Whether a transaction contains another one. etcd does not check the permissions of inner transactions.
 fn has_inner_txn(operation: &Operation) -> bool {
-    let Operation::Txn(txn) = operation else { return false };
-    let is_txn = |op: &pb::RequestOp| matches!(op.request, Some(pb::request_op::Request::RequestTxn(_)));
+    let Operation::Txn(txn) = operation else {
+        return false;
+    };
+    let is_txn =
+        |op: &pb::RequestOp| matches!(op.request, Some(pb::request_op::Request::RequestTxn(_)));
     txn.success.iter().chain(&txn.failure).any(is_txn)
 }
 
@@ -160,7 +217,9 @@ fn has_inner_txn(operation: &Operation) -> bool {
 ///
 /// Before 3.5.28, etcd does not check the permissions for these.
 fn has_unchecked_put(operation: &Operation) -> bool {
-    let Operation::Txn(txn) = operation else { return false };
+    let Operation::Txn(txn) = operation else {
+        return false;
+    };
     let needs_more = |op: &pb::RequestOp| match &op.request {
         Some(pb::request_op::Request::RequestPut(put)) => put.prev_kv || put.lease != 0,
         _ => false,
@@ -187,7 +246,10 @@ fn is_backward(operation: &Operation) -> bool {
                 _ => false,
             };
             txn.success.iter().chain(&txn.failure).any(in_op)
-                || txn.compare.iter().any(|compare| is_backward(&compare.key, &compare.range_end))
+                || txn
+                    .compare
+                    .iter()
+                    .any(|compare| is_backward(&compare.key, &compare.range_end))
         }
         _ => false,
     }

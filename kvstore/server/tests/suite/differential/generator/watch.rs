@@ -49,22 +49,36 @@ impl Generator {
             progress_notify: self.chance(200),
             filters,
             prev_kv: self.chance(400),
-            watch_id: if self.chance(200) { self.rng.i64(1..IDS) } else { 0 },
+            watch_id: if self.chance(200) {
+                self.rng.i64(1..IDS)
+            } else {
+                0
+            },
             fragment: self.chance(200),
         };
-        Operation::Watch { stream: self.stream(), request }
+        Operation::Watch {
+            stream: self.stream(),
+            request,
+        }
     }
 
     pub(super) fn cancel_watch(&mut self) -> Operation {
-        Operation::CancelWatch { stream: self.stream(), watch_id: self.rng.i64(0..2 * IDS) }
+        Operation::CancelWatch {
+            stream: self.stream(),
+            watch_id: self.rng.i64(0..2 * IDS),
+        }
     }
 
     pub(super) fn request_progress(&mut self) -> Operation {
-        Operation::RequestProgress { stream: self.stream() }
+        Operation::RequestProgress {
+            stream: self.stream(),
+        }
     }
 
     pub(super) fn close_stream(&mut self) -> Operation {
-        Operation::CloseStream { stream: self.stream() }
+        Operation::CloseStream {
+            stream: self.stream(),
+        }
     }
 
     /// Puts many large values and then watches them from the start, with and without fragments.
@@ -73,7 +87,11 @@ impl Generator {
         for number in 0..LONG {
             let key = format!("k/{:02}", number % 10).into();
             let value = vec![b'l'; LARGE_VALUE - 100].into();
-            self.planned.push_back(Operation::Put(pb::PutRequest { key, value, ..Default::default() }));
+            self.planned.push_back(Operation::Put(pb::PutRequest {
+                key,
+                value,
+                ..Default::default()
+            }));
         }
         for fragment in [true, false] {
             let request = pb::WatchCreateRequest {
