@@ -174,10 +174,6 @@ impl Agent {
     ///
     /// # Errors
     /// A missing requirement or a failed step, with the next step for the user.
-    #[allow(
-        clippy::too_many_lines,
-        reason = "it connects all parts of the agent, one after the other"
-    )]
     pub async fn bind(config: Config) -> anyhow::Result<Self> {
         let netlink = Netlink::connect()?;
         let uplinks = preflight::check(&config, &netlink, preflight::Purpose::Start).await?;

@@ -83,10 +83,6 @@ impl Apiserver {
     ///
     /// # Errors
     /// The first part that cannot start. Then nothing runs.
-    #[expect(
-        clippy::too_many_lines,
-        reason = "it starts the parts one after the other"
-    )]
     pub async fn start(mut config: Config) -> anyhow::Result<Self> {
         check_addresses(&config)?;
 
