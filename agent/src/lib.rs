@@ -13,7 +13,8 @@
 //!                  └─────► status ───► store, metrics
 //! ```
 //!
-//! One task writes maps and routes (`datapath::reconciler`). `agent/mesh` decides what they contain, and is pure. Maps,
+//! Each map and each routing table has one writer. For most of them that is `datapath::reconciler`,
+//! and `ARCHITECTURE.md` lists the others. `agent/mesh` decides what they contain, and is pure. Maps,
 //! programs and routes stay in the kernel when the agent stops.
 
 // Layers, from the top. A module uses only lower layers, and `cargo xtask check` enforces that.
