@@ -314,7 +314,7 @@ impl MapContents {
             MapWrite::InsertExemption(key) => drop(self.exemptions.insert(*key)),
             MapWrite::DeleteExemption(key) => drop(self.exemptions.remove(key)),
             MapWrite::UpsertNodeAddress(key, value) => {
-                drop(self.node_addresses.insert(*key, *value))
+                self.node_addresses.insert(*key, *value);
             }
             MapWrite::DeleteNodeAddress(key) => drop(self.node_addresses.remove(key)),
             MapWrite::InsertSource(key) => drop(self.sources.insert(*key)),

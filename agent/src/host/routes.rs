@@ -92,7 +92,7 @@ impl RouteChange {
     pub(crate) fn record(self, table: &mut RouteTable) {
         match self {
             Self::Add(prefix, route) | Self::Replace(prefix, route) => {
-                drop(table.insert(prefix, route))
+                table.insert(prefix, route);
             }
             Self::Remove(prefix, _) => drop(table.remove(&prefix)),
         }
