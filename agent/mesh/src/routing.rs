@@ -270,6 +270,14 @@ impl RouteTable {
         })
     }
 
+    /// Whether the path of a request to this host can decide which rule matches.
+    pub fn looks_at_paths(&self, host: &str) -> bool {
+        self.0.fitting(host).any(|paths| {
+            let has_prefix = paths.prefixes.keys().any(|prefix| !prefix.is_empty());
+            has_prefix || !paths.exact.is_empty() || !paths.patterns.is_empty()
+        })
+    }
+
     /// Returns the match for a connection with this server name, or without one.
     pub fn for_connection(&self, host: &str) -> Option<&RouteEntry> {
         self.find(
