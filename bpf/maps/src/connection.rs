@@ -101,13 +101,17 @@ pub struct Connection {
     pub key: ConnectionKey,
     /// [`ConnectionEntry::peer`].
     pub peer: u32,
-    /// [`ConnectionEntry::PROXIED`], or 0. The first packet sets it.
+    /// [`ConnectionEntry::PROXIED`] if the first packet has set it. The bits from
+    /// [`Connection::CONFIRMED_PEER_SHIFT`] upwards have the identity of the peer as the proxy knows it.
     pub flags: u32,
     /// 0; for later use.
     pub reserved: [u32; 4],
 }
 
 impl Connection {
+    /// See [`Connection::flags`].
+    pub const CONFIRMED_PEER_SHIFT: u32 = 7;
+
     /// The bytes as words of eight.
     #[inline]
     #[must_use]

@@ -16,7 +16,7 @@
 //!    ├─► POLICY, CONNECTIONS          allowed by a policy, or part of an allowed connection
 //!    │     ├─► IP_BLOCKS, ROUTERS     CIDR of a policy around an address
 //!    │     ├─► NAMED_ADDRESSES        DNS names of a policy that have an address
-//!    │     └─► PROXY, PROXY_BUDGETS   the way to the proxy, for rules of layer 7
+//!    │     └─► PROXY, PROXY_BUDGETS, HELD_BUDGETS   the way to the proxy, for rules of layer 7
 //!    ├─► MASQUERADE                   address and port of the node for traffic that leaves the cluster
 //!    └─► NODES                        tunnel endpoint of another node
 //!

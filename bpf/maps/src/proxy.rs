@@ -10,7 +10,7 @@ use crate::{Address, Direction, identity};
 
 /// Number of entries of the `NAMED_ADDRESSES` map.
 pub const NAMED_ADDRESSES_LEN: u32 = 1 << 18;
-/// Number of entries of the `PROXY_BUDGETS` map, a power of two.
+/// Number of entries of the maps `PROXY_BUDGETS` and `HELD_BUDGETS`, a power of two.
 pub const PROXY_BUDGETS_LEN: u32 = 1 << 12;
 
 /// Where the proxy is. The only value of the `PROXY` map, a `BPF_MAP_TYPE_ARRAY`.
@@ -30,9 +30,15 @@ impl Proxy {
     pub const HOST_MAC: [u8; 6] = [2, 0x4c, 0x42, 0, 0, 2];
     /// The proxy sends to this address instead, if it works for the server of a connection.
     pub const INGRESS_MAC: [u8; 6] = [2, 0x4c, 0x42, 0, 0, 3];
+    /// The proxy sends a held packet back to this address, so that it reaches the proxy's socket.
+    pub const RELEASE_MAC: [u8; 6] = [2, 0x4c, 0x42, 0, 0, 4];
+    /// The EtherType of a packet that is held until the proxy releases it: a SYN, or the first packet
+    /// with a new identity. Only a packet socket receives it. IEEE 802 has assigned this number for
+    /// local use.
+    pub const HELD_ETHER_TYPE: u16 = 0x88b5;
     /// The bit in the mark of packets and sockets, if the proxy enforces the egress rules of the client.
     pub const EGRESS: u32 = 1 << 25;
-    /// Likewise for the ingress rules of the server.
+    /// The bit if the proxy enforces the ingress rules of the server.
     pub const INGRESS: u32 = 1 << 26;
     /// The bit beside [`Proxy::EGRESS`] if the destination is a service that is balanced per request. In place of an identity,
     /// the mark has the [tag](crate::Endpoint::tag) of the client.
@@ -54,6 +60,22 @@ impl Proxy {
         } else {
             Self::EGRESS
         }
+    }
+
+    /// Returns the source address of a held or released packet. It carries the mark, which would not
+    /// survive the way through the interface.
+    #[inline]
+    #[must_use]
+    pub const fn mac_with_mark(mark: u32) -> [u8; 6] {
+        let [first, second, third, fourth] = mark.to_ne_bytes();
+        [2, 0x4c, first, second, third, fourth]
+    }
+
+    /// The reverse of [`Proxy::mac_with_mark`].
+    #[inline]
+    #[must_use]
+    pub const fn mark_of_mac(mac: [u8; 6]) -> u32 {
+        u32::from_ne_bytes([mac[2], mac[3], mac[4], mac[5]])
     }
 
     /// The reverse of [`Proxy::mark`].
@@ -80,6 +102,26 @@ pub struct ProxyBudget {
 impl ProxyBudget {
     /// About 3,800 a second. All pods share the queue of the proxy's socket, which has room for several times as many.
     pub const DATAGRAMS: u32 = 512;
+    /// The limit in the `HELD_BUDGETS` map, which counts the packets that are held for the proxy. It
+    /// allows a client about 7,600 new connections a second.
+    pub const HELD_PACKETS: u32 = 1024;
+    /// The index in `HELD_BUDGETS` for all clients that are not pods, and so can choose their address.
+    pub const EXTERNAL_CLIENTS: u32 = 0;
+
+    /// Returns the index in `HELD_BUDGETS` for a client pod. It is never that of external clients.
+    #[inline]
+    #[must_use]
+    pub const fn index_of_pod(address: Address) -> u32 {
+        /// 2^32 divided by the golden ratio, which spreads neighbouring addresses evenly.
+        const MULTIPLIER: u32 = 0x9e37_79b9;
+
+        let [first, second, third, fourth] = address.words();
+        let folded = (first ^ second.rotate_left(8) ^ third.rotate_left(16) ^ fourth).to_be();
+        match folded.wrapping_mul(MULTIPLIER) >> (u32::BITS - PROXY_BUDGETS_LEN.trailing_zeros()) {
+            Self::EXTERNAL_CLIENTS => 1,
+            index => index,
+        }
+    }
 }
 
 /// An address that a pod has learned. Key of the `NAMED_ADDRESSES` map, a `BPF_MAP_TYPE_HASH`.

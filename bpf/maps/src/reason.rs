@@ -99,7 +99,7 @@ reasons! {
     UNENCRYPTED = 195, "Traffic is unencrypted";
     /// The time to live or hop limit has run out.
     TTL_EXCEEDED = 196, "TTL exceeded";
-    /// A pod sends more DNS queries than its share of the proxy.
+    /// A pod sends more DNS queries or SYNs than its share of the proxy.
     RATE_LIMITED = 198, "Rate limit of the proxy exceeded";
     /// A prefilter has the source address.
     PREFILTERED = 251, "Source is in a prefilter";
