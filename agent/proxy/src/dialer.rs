@@ -1,0 +1,164 @@
+//! Opens connections to servers: plain, with mTLS in the name of a pod, or with a Gateway's TLS.
+
+use std::io;
+use std::sync::Arc;
+
+use futures_util::future::BoxFuture;
+
+use crate::authorization::Security;
+use crate::events::{Details, Recorder};
+use crate::mtls::{Authenticator, Peer};
+use crate::routes::BackendTls;
+use crate::sockets::{self, Intercepted, Origin};
+use crate::transport::{self, Transport};
+
+/// Opens TCP connections. Tests replace the kernel with pipes in memory.
+pub(crate) trait Network: Send + Sync {
+    /// Connects to the server of `ends`, from the address of its client.
+    fn connect(&self, ends: Intercepted, origin: Origin) -> BoxFuture<'_, io::Result<Transport>>;
+}
+
+/// The network namespace of the proxy.
+pub(crate) struct KernelNetwork;
+
+pub(crate) struct Dialer {
+    network: Box<dyn Network>,
+    pub(crate) authenticator: Authenticator,
+    recorder: Recorder,
+}
+
+/// A server, and how to connect to it.
+#[derive(Clone)]
+pub(crate) struct Hop {
+    pub(crate) ends: Intercepted,
+    pub(crate) method: DialMethod,
+}
+
+#[derive(Clone)]
+pub(crate) enum DialMethod {
+    /// In the name of the client.
+    AsClient,
+    /// In the name of the client, with its certificate.
+    WithMtls,
+    AsGateway,
+    /// As a Gateway, with the TLS settings of a `BackendTLSPolicy`.
+    AsGatewayWithTls(Arc<BackendTls>),
+}
+
+/// An open connection to a server.
+pub(crate) struct Dialed {
+    pub(crate) transport: Transport,
+    /// The authenticated server, if the connection has mTLS.
+    pub(crate) peer: Option<Peer>,
+}
+
+/// Why there is no connection. In each case, the server has received no application data.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum DialError {
+    Refused,
+    Unanswered,
+    /// The TLS handshake has failed for this reason.
+    Handshake(String),
+    /// The proxy has run out of ports or file descriptors, which is not the server's fault.
+    Exhausted,
+}
+
+impl Network for KernelNetwork {
+    fn connect(&self, ends: Intercepted, origin: Origin) -> BoxFuture<'_, io::Result<Transport>> {
+        Box::pin(async move { transport::tcp(ends.connect(origin).await?) })
+    }
+}
+
+impl DialMethod {
+    pub(crate) const fn security(&self) -> Security {
+        match self {
+            Self::WithMtls => Security::Mtls,
+            Self::AsClient | Self::AsGateway | Self::AsGatewayWithTls(_) => Security::Plain,
+        }
+    }
+
+    pub(crate) const fn origin(&self) -> Origin {
+        match self {
+            Self::AsClient | Self::WithMtls => Origin::Client,
+            Self::AsGateway | Self::AsGatewayWithTls(_) => Origin::Gateway,
+        }
+    }
+}
+
+impl Dialer {
+    pub(crate) fn new(
+        network: Box<dyn Network>,
+        authenticator: Authenticator,
+        recorder: Recorder,
+    ) -> Self {
+        Self {
+            network,
+            authenticator,
+            recorder,
+        }
+    }
+
+    /// Connects to a server, and completes the TLS handshake that the hop requires.
+    pub(crate) async fn dial(&self, hop: &Hop) -> Result<Dialed, DialError> {
+        let transport = self.network.connect(hop.ends, hop.method.origin()).await?;
+        self.secure(hop, transport).await
+    }
+
+    /// Completes the TLS handshake that the hop requires, on a connection that is already open.
+    pub(crate) async fn secure(
+        &self,
+        hop: &Hop,
+        transport: Transport,
+    ) -> Result<Dialed, DialError> {
+        match &hop.method {
+            DialMethod::AsClient | DialMethod::AsGateway => Ok(Dialed {
+                transport,
+                peer: None,
+            }),
+            DialMethod::WithMtls => {
+                let handshake = self.authenticator.connect(&hop.ends, transport);
+                let (transport, peer) = Box::pin(handshake).await.map_err(DialError::Handshake)?;
+                Ok(Dialed {
+                    transport,
+                    peer: Some(peer),
+                })
+            }
+            DialMethod::AsGatewayWithTls(tls) => match Box::pin(tls.connect(transport)).await {
+                Ok(transport) => Ok(Dialed {
+                    transport,
+                    peer: None,
+                }),
+                Err(error) => {
+                    let reason = Details::printable_reason(&error);
+                    self.recorder.note_denied(hop.ends, || Details::TlsFailed {
+                        reason: reason.clone(),
+                    });
+                    Err(DialError::Handshake(reason))
+                }
+            },
+        }
+    }
+}
+
+impl From<io::Error> for DialError {
+    fn from(error: io::Error) -> Self {
+        if sockets::is_refusal(&error) {
+            Self::Refused
+        } else if error.kind() == io::ErrorKind::TimedOut {
+            Self::Unanswered
+        } else {
+            Self::Exhausted
+        }
+    }
+}
+
+impl From<DialError> for io::Error {
+    fn from(error: DialError) -> Self {
+        match error {
+            DialError::Refused => io::ErrorKind::ConnectionRefused.into(),
+            DialError::Unanswered => io::ErrorKind::TimedOut.into(),
+            DialError::Handshake(reason) => Self::new(io::ErrorKind::PermissionDenied, reason),
+            DialError::Exhausted => Self::other("the proxy has no free port or file descriptor"),
+        }
+    }
+}

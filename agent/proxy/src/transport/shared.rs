@@ -1,0 +1,110 @@
+//! A transport that one future reads and writes while another one watches for the peer to leave.
+
+use std::io;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, ready};
+
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::sync::SetOnce;
+
+use super::{PeerState, Stream, Transport};
+use crate::sync::lock;
+
+/// All clones belong to one task, so the lock is never contended.
+#[derive(Clone)]
+pub(crate) struct SharedTransport(Arc<Shared>);
+
+struct Shared {
+    state: Mutex<State>,
+    shut_down: SetOnce<()>,
+}
+
+struct State {
+    transport: Transport,
+    /// Whether bytes were read or written since the last call of `take_activity`.
+    has_moved_bytes: bool,
+    is_write_blocked: bool,
+    is_flush_blocked: bool,
+}
+
+impl SharedTransport {
+    pub(crate) fn new(transport: Transport) -> Self {
+        let state = State {
+            transport,
+            has_moved_bytes: false,
+            is_write_blocked: false,
+            is_flush_blocked: false,
+        };
+        Self(Arc::new(Shared {
+            state: Mutex::new(state),
+            shut_down: SetOnce::new(),
+        }))
+    }
+
+    /// Returns whether data has moved since the last call, or is waiting for a slow reader.
+    pub(crate) fn take_activity(&self) -> bool {
+        let mut state = lock(&self.0.state);
+        std::mem::take(&mut state.has_moved_bytes)
+            || state.is_write_blocked
+            || state.is_flush_blocked
+    }
+
+    /// Waits until the proxy has shut down its sending direction.
+    pub(crate) async fn shut_down(&self) {
+        self.0.shut_down.wait().await;
+    }
+}
+
+impl Stream for SharedTransport {
+    fn peer_state(&self) -> PeerState {
+        lock(&self.0.state).transport.peer_state()
+    }
+}
+
+impl AsyncRead for SharedTransport {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let mut state = lock(&self.0.state);
+        let filled_before = buffer.filled().len();
+
+        ready!(Pin::new(&mut state.transport).poll_read(context, buffer))?;
+        state.has_moved_bytes |= buffer.filled().len() > filled_before;
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncWrite for SharedTransport {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        let mut state = lock(&self.0.state);
+        let written = Pin::new(&mut state.transport).poll_write(context, bytes);
+
+        state.has_moved_bytes = true;
+        state.is_write_blocked = written.is_pending();
+        written
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let mut state = lock(&self.0.state);
+        let flushed = Pin::new(&mut state.transport).poll_flush(context);
+
+        // TLS accepts a write into its buffer, and blocks only in the flush.
+        state.is_flush_blocked = flushed.is_pending();
+        flushed
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        ready!(Pin::new(&mut lock(&self.0.state).transport).poll_shutdown(context))?;
+
+        // A second shutdown finds the cell already set.
+        let _ = self.0.shut_down.set(());
+        Poll::Ready(Ok(()))
+    }
+}

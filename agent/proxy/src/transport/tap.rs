@@ -1,0 +1,128 @@
+//! Observes a transport, or ends it from outside, while another part of the proxy owns it.
+
+use std::io::{self, IoSlice};
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+use super::{PeerState, Stream, Transport};
+
+/// Callbacks for the events of a transport. The tap is dropped together with the transport.
+pub(crate) trait Tap: Send + Unpin + 'static {
+    /// Runs before each read and write, which fails if this returns an error.
+    fn check(&mut self, _context: &mut Context<'_>) -> io::Result<()> {
+        Ok(())
+    }
+
+    /// The other side has sent at least one byte.
+    fn on_read(&mut self) {}
+
+    /// The proxy has sent at least one byte.
+    fn on_write(&mut self) {}
+
+    /// The proxy has no more data to send.
+    fn on_shutdown(&mut self) {}
+}
+
+struct Tapped<T> {
+    inner: Transport,
+    tap: T,
+}
+
+/// Fails a transport once a future has completed.
+enum Cut {
+    Waiting(Pin<Box<dyn Future<Output = &'static str> + Send>>),
+    Done { reason: &'static str },
+}
+
+pub(crate) fn tapped(inner: Transport, tap: impl Tap) -> Transport {
+    Box::new(Tapped { inner, tap })
+}
+
+/// Returns a transport whose reads and writes fail as soon as `reason` completes.
+pub(crate) fn cut_when(
+    inner: Transport,
+    reason: impl Future<Output = &'static str> + Send + 'static,
+) -> Transport {
+    tapped(inner, Cut::Waiting(Box::pin(reason)))
+}
+
+impl Tap for Cut {
+    fn check(&mut self, context: &mut Context<'_>) -> io::Result<()> {
+        let reason = match self {
+            Self::Done { reason } => *reason,
+            Self::Waiting(future) => match future.as_mut().poll(context) {
+                Poll::Ready(reason) => reason,
+                Poll::Pending => return Ok(()),
+            },
+        };
+
+        *self = Self::Done { reason };
+        Err(io::Error::new(io::ErrorKind::ConnectionAborted, reason))
+    }
+}
+
+impl<T: Tap> Stream for Tapped<T> {
+    fn peer_state(&self) -> PeerState {
+        self.inner.peer_state()
+    }
+}
+
+impl<T: Tap> AsyncRead for Tapped<T> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        self.tap.check(context)?;
+
+        let filled_before = buffer.filled().len();
+        ready!(Pin::new(&mut self.inner).poll_read(context, buffer))?;
+        if buffer.filled().len() > filled_before {
+            self.tap.on_read();
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<T: Tap> AsyncWrite for Tapped<T> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        self.tap.check(context)?;
+
+        let written = ready!(Pin::new(&mut self.inner).poll_write(context, bytes))?;
+        self.tap.on_write();
+        Poll::Ready(Ok(written))
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        parts: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        self.tap.check(context)?;
+
+        let written = ready!(Pin::new(&mut self.inner).poll_write_vectored(context, parts))?;
+        self.tap.on_write();
+        Poll::Ready(Ok(written))
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.inner.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.inner).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.tap.check(context)?;
+
+        self.tap.on_shutdown();
+        Pin::new(&mut self.inner).poll_shutdown(context)
+    }
+}
