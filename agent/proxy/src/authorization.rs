@@ -1,0 +1,160 @@
+//! The one place that decides whether traffic may pass the proxy. Pure.
+//!
+//! [`authorize`] runs when a connection, request or tunnel begins, and again whenever the policies
+//! or the identity of the peer change while it is open.
+
+mod http;
+
+use std::fmt::Display;
+
+use landbridge_agent_mesh::RuleList;
+use landbridge_kvstore_schema::{DnsPattern, HttpRule};
+
+pub(crate) use self::http::{
+    Defect, Head, UpgradePolicy, is_grpc, remove_hop_by_hop, wants_tunnel,
+};
+use crate::rules::{Access, Verdict};
+
+/// What a client wants to send.
+#[derive(Clone, Debug)]
+pub(crate) enum Traffic {
+    /// A connection whose requests are authorized one by one.
+    Connection,
+    /// Bytes in a protocol that no rule can look into.
+    Opaque,
+    /// TLS that is passed through, with the name from its `ClientHello` in lower case.
+    Tls {
+        server_name: Option<String>,
+    },
+    Request(Head),
+    /// The bytes that follow an accepted protocol upgrade, such as a WebSocket.
+    Upgraded(Head),
+}
+
+/// How the traffic travels between the two pods.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Security {
+    Plain,
+    Mtls,
+}
+
+#[derive(Debug)]
+pub(crate) enum Decision<'a> {
+    /// With the rules that match. There may be none if the whole port is open to the peer.
+    Allow(Vec<MatchedRule<'a>>),
+    /// No rule allows the traffic, but the pod is in audit mode.
+    Audit,
+    Deny(Denial),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Denial {
+    NoRule,
+    MtlsRequired,
+    /// Servers may disagree about what the request means, so no rule can allow it.
+    Ambiguous(Defect),
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct MatchedRule<'a> {
+    pub(crate) list: &'a RuleList,
+    rule: Rule<'a>,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Rule<'a> {
+    Http(&'a HttpRule),
+    ServerName(&'a DnsPattern),
+}
+
+/// Decides whether the rules in `access` allow some traffic.
+pub(crate) fn authorize<'a>(
+    access: &'a Access,
+    security: Security,
+    traffic: &'a Traffic,
+) -> Decision<'a> {
+    // `access` already takes audit mode into account for this requirement.
+    if access.is_authenticated && security == Security::Plain {
+        return Decision::Deny(Denial::MtlsRequired);
+    }
+
+    let matched_rules = match traffic {
+        Traffic::Connection => return Decision::Allow(Vec::new()),
+        Traffic::Opaque | Traffic::Tls { server_name: None } => Vec::new(),
+        Traffic::Tls {
+            server_name: Some(name),
+        } => rules_for_server_name(access, name),
+        Traffic::Request(head) => head.matching_rules(access),
+        Traffic::Upgraded(head) => {
+            let rules = head.matching_rules(access);
+            if head.may_upgrade(UpgradePolicy::of_rules(&rules)) {
+                rules
+            } else {
+                Vec::new()
+            }
+        }
+    };
+
+    match access.verdict(!matched_rules.is_empty()) {
+        Verdict::Allowed => Decision::Allow(matched_rules),
+        Verdict::Audited => Decision::Audit,
+        Verdict::Denied => {
+            let defect = match traffic {
+                Traffic::Request(head) => head.defect(),
+                _ => None,
+            };
+            Decision::Deny(defect.map_or(Denial::NoRule, Denial::Ambiguous))
+        }
+    }
+}
+
+fn rules_for_server_name<'a>(access: &'a Access, name: &'a str) -> Vec<MatchedRule<'a>> {
+    let matches = access.lists.iter().filter_map(|list| {
+        Some(MatchedRule {
+            list: &list.source,
+            rule: Rule::ServerName(list.server_pattern(name)?),
+        })
+    });
+    matches.collect()
+}
+
+impl<'a> Decision<'a> {
+    pub(crate) const fn verdict(&self) -> Verdict {
+        match self {
+            Self::Allow(_) => Verdict::Allowed,
+            Self::Audit => Verdict::Audited,
+            Self::Deny(_) => Verdict::Denied,
+        }
+    }
+
+    pub(crate) const fn is_denied(&self) -> bool {
+        matches!(self, Self::Deny(_))
+    }
+
+    pub(crate) fn matched_rules(&self) -> &[MatchedRule<'a>] {
+        match self {
+            Self::Allow(rules) => rules,
+            Self::Audit | Self::Deny(_) => &[],
+        }
+    }
+}
+
+impl<'a> MatchedRule<'a> {
+    /// Returns the rule in the form that flows show.
+    pub(crate) fn text(&self) -> &'a dyn Display {
+        match self.rule {
+            Rule::Http(rule) => rule,
+            Rule::ServerName(pattern) => pattern,
+        }
+    }
+
+    const fn http(&self) -> Option<&'a HttpRule> {
+        match self.rule {
+            Rule::Http(rule) => Some(rule),
+            Rule::ServerName(_) => None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;
