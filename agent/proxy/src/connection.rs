@@ -1,0 +1,381 @@
+//! A client's connection, and the steps of its life cycle that all protocols share.
+//!
+//! A connection stays authorized only as long as the policies say so. [`Connection::supervise`]
+//! checks it again, with all its open requests, whenever the rules or an identity change.
+
+mod standing;
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
+
+use tokio::sync::{Notify, watch};
+use tokio_util::sync::CancellationToken;
+
+pub(crate) use self::standing::Cutoff;
+use self::standing::{Link, Standing};
+use crate::authorization::{Security, Traffic, authorize};
+use crate::balancer::{Attempt, BackendIdentity, Directory, Service};
+use crate::body::Revocation;
+use crate::dialer::{DialError, DialMethod, Dialer, Hop, Network};
+use crate::events::Recorder;
+use crate::mtls::{Authenticator, HANDSHAKE_TIMEOUT};
+use crate::quota::Share;
+use crate::rules::{Access, Rules};
+use crate::sockets::{Intercepted, Origin};
+use crate::sync::lock;
+use crate::transport::Transport;
+
+/// What all connections of the proxy share.
+pub(crate) struct Context {
+    pub(crate) rules: watch::Sender<Arc<Rules>>,
+    pub(crate) directory: Arc<Directory>,
+    pub(crate) dialer: Arc<Dialer>,
+    pub(crate) recorder: Recorder,
+    /// Cancelled when the proxy takes no more connections.
+    pub(crate) draining: CancellationToken,
+}
+
+pub(crate) struct Connection {
+    pub(crate) context: Arc<Context>,
+    pub(crate) share: Share,
+    /// The client, and the address that it has called.
+    pub(crate) client: SocketAddr,
+    pub(crate) destination: SocketAddr,
+    /// A child of the context's token, so that connections share no lock.
+    pub(crate) draining: CancellationToken,
+    state: Mutex<State>,
+    peer_changed: Notify,
+}
+
+struct State {
+    rules: watch::Receiver<Arc<Rules>>,
+    standing: Standing,
+    /// Set if the proxy has selected one backend for the whole connection.
+    backend_identity: Option<BackendIdentity>,
+    /// The open requests and tunnels. Dead entries are removed when the list has to grow.
+    grants: Vec<Weak<Grant>>,
+}
+
+/// A backend that the proxy has selected.
+#[derive(Clone)]
+pub(crate) struct Selection {
+    pub(crate) hop: Hop,
+    pub(crate) identity: BackendIdentity,
+}
+
+/// A request or a tunnel that is checked again whenever the rules or an identity change, until the
+/// grant is dropped.
+pub(crate) struct Grant {
+    pub(crate) traffic: Traffic,
+    /// `None` if the traffic goes to the connection's own server.
+    backend: Option<Selection>,
+    pub(crate) revocation: Arc<Revocation>,
+}
+
+/// The rights with which a [`Grant`] has to be authorized.
+pub(crate) struct Rights {
+    pub(crate) ends: Intercepted,
+    pub(crate) access: Arc<Access>,
+    pub(crate) security: Security,
+}
+
+impl Context {
+    pub(crate) fn new(network: Box<dyn Network>) -> Self {
+        let rules = watch::Sender::default();
+        let recorder = Recorder::default();
+        let authenticator = Authenticator::new(rules.subscribe(), recorder.clone());
+
+        Self {
+            rules,
+            directory: Arc::default(),
+            dialer: Arc::new(Dialer::new(network, authenticator, recorder.clone())),
+            recorder,
+            draining: CancellationToken::new(),
+        }
+    }
+
+    /// Replaces the rules. Connections wake up only if this is a new version.
+    pub(crate) fn set_rules(&self, rules: &Arc<Rules>) {
+        self.rules.send_if_modified(|current| {
+            let previous = std::mem::replace(current, Arc::clone(rules));
+            !Arc::ptr_eq(&previous, rules)
+        });
+    }
+
+    pub(crate) fn rules(&self) -> Arc<Rules> {
+        Arc::clone(&self.rules.borrow())
+    }
+}
+
+impl Connection {
+    /// `selectors` are the `toFQDNs` selectors that match a name of the server.
+    pub(crate) fn new(
+        context: Arc<Context>,
+        ends: Intercepted,
+        selectors: Vec<u32>,
+        share: Share,
+    ) -> Self {
+        let rules = context.rules.subscribe();
+        let standing = Standing::new(&rules.borrow(), ends, selectors);
+
+        Self {
+            share,
+            client: ends.client,
+            destination: ends.server,
+            draining: context.draining.child_token(),
+            context,
+            state: Mutex::new(State {
+                rules,
+                standing,
+                backend_identity: None,
+                grants: Vec::new(),
+            }),
+            peer_changed: Notify::new(),
+        }
+    }
+
+    /// Returns the ends of the connection, with the current identity of the peer.
+    pub(crate) fn ends(&self) -> Intercepted {
+        lock(&self.state).standing.ends()
+    }
+
+    /// Returns what the current rules allow on the connection.
+    pub(crate) fn access(&self) -> Arc<Access> {
+        self.current_state().standing.access()
+    }
+
+    /// Follows a new identity of the peer. The next request is authorized with it.
+    pub(crate) fn set_peer(&self, identity: u32) {
+        let mut state = lock(&self.state);
+        if state.standing.set_peer(identity) {
+            state.review();
+            self.peer_changed.notify_one();
+        }
+    }
+
+    /// Registers traffic for later checks, and returns the rights to authorize it with now.
+    ///
+    /// Both happen under one lock, so that no change of the rules can fall in between.
+    pub(crate) fn grant(
+        &self,
+        traffic: Traffic,
+        backend: Option<Selection>,
+    ) -> (Arc<Grant>, Rights) {
+        let grant = Arc::new(Grant {
+            traffic,
+            backend,
+            revocation: Arc::default(),
+        });
+
+        let mut state = self.current_state();
+        if state.grants.len() == state.grants.capacity() {
+            state.grants.retain(|grant| grant.strong_count() > 0);
+        }
+        state.grants.push(Arc::downgrade(&grant));
+
+        let rights = state.rights_of(&grant);
+        (grant, rights)
+    }
+
+    /// Registers the tunnel that follows a request whose upgrade the server has accepted.
+    pub(crate) fn grant_upgrade(&self, request: &Grant) -> (Arc<Grant>, Rights) {
+        let traffic = match &request.traffic {
+            Traffic::Request(head) => Traffic::Upgraded(head.clone()),
+            other => other.clone(),
+        };
+        self.grant(traffic, request.backend.clone())
+    }
+
+    /// Revokes requests and tunnels that are no longer allowed. Returns when the whole connection
+    /// has to end.
+    pub(crate) async fn supervise(&self) -> Cutoff {
+        let mut rule_changes = self.context.rules.subscribe();
+        let mut backend_changes = self.context.directory.backend_relabellings();
+
+        loop {
+            if let Some(cutoff) = self.current_state().review_grants() {
+                return cutoff;
+            }
+
+            // The context owns both senders, so neither channel closes.
+            tokio::select! {
+                _ = rule_changes.changed() => {}
+                _ = backend_changes.changed() => {}
+                () = self.peer_changed.notified() => {}
+            }
+        }
+    }
+
+    /// Authenticates the client if a rule requires mTLS of a server on this node.
+    pub(crate) async fn accept_client(&self, mut client: Transport) -> io::Result<Transport> {
+        if !self.ends().is_ingress {
+            return Ok(client);
+        }
+        if !self.access().is_authenticated {
+            self.set_link(Link::Plain)?;
+            return Ok(client);
+        }
+
+        // A client that was just relabelled waits for its new certificate. The identity to expect
+        // is that of its first data, not that of its SYN.
+        let first_data = std::future::poll_fn(|context| client.poll_readable(context));
+        let _ = tokio::time::timeout(HANDSHAKE_TIMEOUT, first_data).await;
+
+        let ends = self.ends();
+        let handshake = self.context.dialer.authenticator.accept(&ends, client);
+        let (client, peer) = Box::pin(handshake).await.map_err(DialError::Handshake)?;
+
+        self.set_link(Link::of(Some(peer)))?;
+        Ok(client)
+    }
+
+    /// Returns the hop to the connection's own server.
+    pub(crate) fn server_hop(&self) -> Hop {
+        let ends = self.ends();
+        let method = if !ends.is_ingress && self.access().is_authenticated {
+            DialMethod::WithMtls
+        } else {
+            DialMethod::AsClient
+        };
+        Hop { ends, method }
+    }
+
+    /// Connects to the connection's own server. `opened` is a TCP connection to it that was opened
+    /// while the client's SYN was held.
+    pub(crate) async fn connect_server(
+        &self,
+        opened: Option<Transport>,
+    ) -> Result<Transport, DialError> {
+        let hop = self.server_hop();
+        let dialer = &self.context.dialer;
+
+        let dialed = match opened {
+            Some(transport) => dialer.secure(&hop, transport).await,
+            None => dialer.dial(&hop).await,
+        };
+        if hop.ends.is_ingress {
+            return Ok(dialed?.transport);
+        }
+
+        let dialed =
+            dialed.inspect_err(|_| self.context.directory.count_failed_connection(&hop.ends))?;
+        self.set_link(Link::of(dialed.peer))
+            .map_err(|cutoff| DialError::Handshake(cutoff.to_string()))?;
+        Ok(dialed.transport)
+    }
+
+    /// Returns how to reach the backend of an attempt. The client's policies decide about mTLS.
+    pub(crate) fn selection(&self, service: &Service, attempt: &Attempt) -> Selection {
+        let ends = attempt.ends(SocketAddr::new(service.source, self.client.port()));
+
+        // The datapath sends the connections of a Gateway through the proxy again if they need mTLS.
+        let needs_mtls = service.method.origin() == Origin::Client
+            && self
+                .context
+                .rules
+                .borrow()
+                .for_backend(&ends)
+                .is_authenticated;
+        let method = if needs_mtls {
+            DialMethod::WithMtls
+        } else {
+            service.method.clone()
+        };
+
+        Selection {
+            hop: Hop { ends, method },
+            identity: attempt.identity().clone(),
+        }
+    }
+
+    /// Selects one backend for the whole connection and connects to it. If the backend refuses or
+    /// does not answer, it tries others, as often as the service allows.
+    pub(crate) async fn connect_backend(&self, service: &Service) -> io::Result<Transport> {
+        let mut tried_backends = Vec::new();
+
+        loop {
+            let Some(attempt) = service.caller.select(self.client.ip(), &tried_backends) else {
+                return Err(io::Error::other("the service has no backend"));
+            };
+            let selection = self.selection(service, &attempt);
+            let is_last = attempt.is_last();
+            tried_backends.push(attempt.backend());
+
+            let dialed = match attempt.connect(&self.context.dialer, &selection.hop).await {
+                Ok(dialed) => dialed,
+                Err(error) if is_last => return Err(error.into()),
+                Err(_) => continue,
+            };
+
+            // From here on, a pod's connection is checked like a direct one to this backend.
+            if service.method.origin() == Origin::Client {
+                let mut state = lock(&self.state);
+                let standing = Standing::for_backend(&state.rules.borrow(), selection.hop.ends);
+                state.standing = standing;
+                state.backend_identity = Some(selection.identity);
+                drop(state);
+
+                self.set_link(Link::of(dialed.peer))?;
+            }
+            return Ok(dialed.transport);
+        }
+    }
+
+    /// Fails if the rules have changed during the handshake, so that the link must not be used.
+    fn set_link(&self, link: Link) -> Result<(), Cutoff> {
+        let state = &mut *lock(&self.state);
+        state.standing.set_link(link, &state.rules.borrow());
+        state.standing.cutoff().map_or(Ok(()), Err)
+    }
+
+    /// Locks the state, and brings it up to date.
+    fn current_state(&self) -> MutexGuard<'_, State> {
+        let mut state = lock(&self.state);
+
+        let backend_identity = state.backend_identity.as_ref().map(BackendIdentity::get);
+        let is_relabelled =
+            backend_identity.is_some_and(|identity| state.standing.set_peer(identity));
+        if is_relabelled || state.rules.has_changed().unwrap_or_default() {
+            state.review();
+        }
+        state
+    }
+}
+
+impl State {
+    fn review(&mut self) {
+        let rules = Arc::clone(&self.rules.borrow_and_update());
+        self.standing.review(&rules);
+    }
+
+    fn review_grants(&self) -> Option<Cutoff> {
+        for grant in self.grants.iter().filter_map(Weak::upgrade) {
+            let rights = self.rights_of(&grant);
+            if authorize(&rights.access, rights.security, &grant.traffic).is_denied() {
+                grant.revocation.revoke();
+            }
+        }
+        self.standing.cutoff()
+    }
+
+    fn rights_of(&self, grant: &Grant) -> Rights {
+        let Some(backend) = &grant.backend else {
+            return Rights {
+                ends: self.standing.ends(),
+                access: self.standing.access(),
+                security: self.standing.security(),
+            };
+        };
+
+        let ends = Intercepted {
+            peer: backend.identity.get(),
+            ..backend.hop.ends
+        };
+        Rights {
+            ends,
+            access: Arc::new(self.rules.borrow().for_backend(&ends)),
+            security: backend.hop.method.security(),
+        }
+    }
+}

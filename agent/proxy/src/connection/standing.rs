@@ -1,0 +1,191 @@
+//! What an open connection may carry, as the rules and the identity of its peer change. Pure.
+
+use std::io;
+use std::sync::Arc;
+
+use landbridge_bpf_verdict::identity::cluster_of;
+
+use crate::authorization::{Security, Traffic, authorize};
+use crate::mtls::Peer;
+use crate::rules::{Access, Rules};
+use crate::sockets::Intercepted;
+
+pub(super) struct Standing {
+    ends: Intercepted,
+    /// The `toFQDNs` selectors that match a name of the server.
+    selectors: Vec<u32>,
+    access: Arc<Access>,
+    /// `None` before the handshake, and if each request has its own backend.
+    link: Option<Link>,
+    /// Whether the client is on this node and had no egress rules when it connected. Its connection
+    /// then passes only the rules of the server.
+    has_unchecked_client: bool,
+    cutoff: Option<Cutoff>,
+}
+
+/// The part of a connection that leads to the other pod.
+pub(super) enum Link {
+    Plain,
+    Authenticated {
+        peer: Box<Peer>,
+        /// Set once the peer has another identity than its certificate names: the rights that it
+        /// had with the proven identity.
+        proven_access: Option<Arc<Access>>,
+    },
+}
+
+/// Why a connection has to end. The client can get the new rights by connecting again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum Cutoff {
+    #[error("a policy now requires mTLS")]
+    MtlsRequired,
+    #[error("the CA of the peer is no longer trusted")]
+    Distrusted,
+    #[error("the peer has a new identity with rights that its certificate has not proven")]
+    UnprovenIdentity,
+    #[error("the client now has egress rules, which this connection would bypass")]
+    ClientRules,
+}
+
+impl From<Cutoff> for io::Error {
+    fn from(cutoff: Cutoff) -> Self {
+        Self::new(io::ErrorKind::PermissionDenied, cutoff)
+    }
+}
+
+impl Link {
+    pub(super) fn of(peer: Option<Peer>) -> Self {
+        match peer {
+            Some(peer) => Self::Authenticated {
+                peer: Box::new(peer),
+                proven_access: None,
+            },
+            None => Self::Plain,
+        }
+    }
+}
+
+impl Standing {
+    pub(super) fn new(rules: &Rules, ends: Intercepted, selectors: Vec<u32>) -> Self {
+        Self {
+            ends,
+            access: Arc::new(rules.for_new(&ends, &selectors)),
+            selectors,
+            link: None,
+            has_unchecked_client: ends.is_ingress && !rules.has_client_rules(&ends),
+            cutoff: None,
+        }
+    }
+
+    /// Returns the standing of a connection to a backend that the proxy has selected.
+    pub(super) fn for_backend(rules: &Rules, ends: Intercepted) -> Self {
+        Self {
+            access: Arc::new(rules.for_backend(&ends)),
+            ..Self::new(rules, ends, Vec::new())
+        }
+    }
+
+    pub(super) const fn ends(&self) -> Intercepted {
+        self.ends
+    }
+
+    /// A connection that has to end allows nothing while it waits for that.
+    pub(super) fn access(&self) -> Arc<Access> {
+        match self.cutoff {
+            Some(_) => Arc::default(),
+            None => Arc::clone(&self.access),
+        }
+    }
+
+    pub(super) const fn security(&self) -> Security {
+        match self.link {
+            Some(Link::Authenticated { .. }) => Security::Mtls,
+            Some(Link::Plain) | None => Security::Plain,
+        }
+    }
+
+    pub(super) const fn cutoff(&self) -> Option<Cutoff> {
+        self.cutoff
+    }
+
+    pub(super) fn set_link(&mut self, mut link: Link, rules: &Rules) {
+        // The peer may have been relabelled during the handshake.
+        if let Link::Authenticated {
+            peer,
+            proven_access,
+        } = &mut link
+            && peer.identity() != self.ends.peer
+        {
+            let proven_ends = Intercepted {
+                peer: peer.identity(),
+                ..self.ends
+            };
+            *proven_access = Some(Arc::new(rules.for_new(&proven_ends, &self.selectors)));
+        }
+
+        self.link = Some(link);
+        self.check(rules);
+    }
+
+    /// Returns whether the identity is new. Call [`Standing::review`] in that case.
+    pub(super) fn set_peer(&mut self, identity: u32) -> bool {
+        if identity == self.ends.peer {
+            return false;
+        }
+
+        if let Some(Link::Authenticated {
+            peer,
+            proven_access,
+        }) = &mut self.link
+        {
+            if identity == peer.identity() {
+                *proven_access = None;
+            } else {
+                proven_access.get_or_insert_with(|| Arc::clone(&self.access));
+            }
+        }
+        self.ends.peer = identity;
+        true
+    }
+
+    /// Applies the current rules.
+    pub(super) fn review(&mut self, rules: &Rules) {
+        if let Some(access) = rules.for_open(&self.ends, &self.selectors) {
+            self.access = Arc::new(access);
+        }
+        self.check(rules);
+    }
+
+    fn check(&mut self, rules: &Rules) {
+        if self.cutoff.is_none() {
+            self.cutoff = self.find_cutoff(rules);
+        }
+    }
+
+    fn find_cutoff(&mut self, rules: &Rules) -> Option<Cutoff> {
+        if self.has_unchecked_client && rules.has_client_rules(&self.ends) {
+            return Some(Cutoff::ClientRules);
+        }
+
+        let Link::Authenticated {
+            peer,
+            proven_access,
+        } = self.link.as_mut()?
+        else {
+            let decision = authorize(&self.access, Security::Plain, &Traffic::Connection);
+            return decision.is_denied().then_some(Cutoff::MtlsRequired);
+        };
+        if !peer.is_trusted(rules) {
+            return Some(Cutoff::Distrusted);
+        }
+
+        // A new label should not break the connection. But the datapath only relays what the peer's
+        // node claims, so the new identity must not allow more than the certificate has proven.
+        let proven_access = proven_access.as_ref()?;
+        let identity_bits = rules.settings.rules.identity_bits;
+        let is_same_cluster =
+            cluster_of(peer.identity(), identity_bits) == cluster_of(self.ends.peer, identity_bits);
+        let is_proven = is_same_cluster && proven_access.includes(&self.access);
+        (!is_proven).then_some(Cutoff::UnprovenIdentity)
+    }
+}

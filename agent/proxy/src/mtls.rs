@@ -1,0 +1,358 @@
+//! mTLS between the proxies of two nodes, with the certificates of the two pods.
+//!
+//! ```text
+//! client ─► proxy ═══ TLS 1.3, from the client's address to the server's address and port ═══► proxy ─► server
+//! ```
+//!
+//! - Each client connection has its own handshake, without resumption. So port policies, flows and
+//!   quotas see the connection as usual.
+//! - The datapath says which identity the peer has. The peer's certificate must name this identity,
+//!   and be signed by a CA of the cluster that owns the identity. CAs of other clusters do not count.
+//! - Certificates are checked during the handshake. An open connection outlives the expiry of a
+//!   certificate, but not the removal of its CA.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, bail, ensure};
+use landbridge_agent_mesh::TrustDomain;
+use landbridge_bpf_verdict::identity::is_allocated;
+use landbridge_kvstore_schema::SpiffeId;
+use rustls::client::{Resumption, verify_server_cert_signed_by_trust_anchor, verify_server_name};
+use rustls::crypto::CryptoProvider;
+use rustls::crypto::ring::{cipher_suite, default_provider};
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::server::WebPkiClientVerifier;
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::version::TLS13;
+use rustls::{ClientConfig, CommonState, RootCertStore, ServerConfig};
+use tokio::sync::watch;
+use tokio::time::timeout;
+use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
+use tracing::warn;
+
+use crate::control::{Svid, Svids};
+use crate::events::{Details, Recorder};
+use crate::rules::Rules;
+use crate::sockets::Intercepted;
+use crate::transport::{Transport, encrypted};
+
+/// The ALPN name of this protocol, so that later versions can offer others.
+const PROTOCOL: &[u8] = b"landbridge-mtls/1";
+/// How long the first connections of a new or relabelled pod wait for its certificate.
+const CERTIFICATE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time limit for a TLS handshake, or for a complete `ClientHello`.
+pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Performs the handshakes for all pods of the node.
+pub(crate) struct Authenticator {
+    rules: watch::Receiver<Arc<Rules>>,
+    /// The certificates and keys of this node's pods, by numeric identity.
+    keys: watch::Sender<HashMap<u32, Arc<CertifiedKey>>>,
+    provider: Arc<CryptoProvider>,
+    recorder: Recorder,
+}
+
+/// The other end of a connection, as its certificate has proven it.
+pub(crate) struct Peer {
+    identity: u32,
+    certificate: CertificateDer<'static>,
+    /// The CAs that the certificate was last checked against.
+    domain: Arc<TrustDomain>,
+    verified_at: UnixTime,
+}
+
+/// What one handshake needs: the certificate of the local pod, and the CAs of the peer.
+struct Parties {
+    own_key: Arc<CertifiedKey>,
+    own_id: SpiffeId,
+    peer_identity: u32,
+    peer_domain: Arc<TrustDomain>,
+}
+
+impl Authenticator {
+    pub(crate) fn new(rules: watch::Receiver<Arc<Rules>>, recorder: Recorder) -> Self {
+        // AES-128 is the fastest choice on CPUs with AES instructions, and as strong as the keys.
+        let provider = CryptoProvider {
+            cipher_suites: vec![
+                cipher_suite::TLS13_AES_128_GCM_SHA256,
+                cipher_suite::TLS13_CHACHA20_POLY1305_SHA256,
+            ],
+            ..default_provider()
+        };
+
+        Self {
+            rules,
+            keys: watch::Sender::default(),
+            provider: Arc::new(provider),
+            recorder,
+        }
+    }
+
+    pub(crate) fn set_certificates(&self, svids: &Svids) {
+        let mut keys = HashMap::new();
+        for (identity, svid) in svids {
+            match self.parse_key(svid) {
+                Some(key) => drop(keys.insert(*identity, Arc::new(key))),
+                // The error is left out, because it may quote the key.
+                None => warn!(identity, "invalid certificate or key for mTLS"),
+            }
+        }
+        self.keys.send_replace(keys);
+    }
+
+    fn parse_key(&self, svid: &Svid) -> Option<CertifiedKey> {
+        let certificate = CertificateDer::from_pem_slice(svid.certificate.as_bytes()).ok()?;
+        let key = PrivateKeyDer::from_pem_slice(svid.key.as_bytes()).ok()?;
+        CertifiedKey::from_der(vec![certificate], key, &self.provider).ok()
+    }
+
+    /// Performs the handshake with the server's proxy, for a client on this node.
+    ///
+    /// # Errors
+    /// The reason for the failure, which is also reported as a flow.
+    pub(crate) async fn connect(
+        &self,
+        ends: &Intercepted,
+        transport: Transport,
+    ) -> Result<(Transport, Peer), String> {
+        self.handshake(ends, |parties| async move {
+            let mut config = ClientConfig::builder_with_provider(Arc::clone(&self.provider))
+                .with_protocol_versions(&[&TLS13])?
+                .with_root_certificates(roots(&parties.peer_domain))
+                .with_client_cert_resolver(parties.resolver());
+            config.resumption = Resumption::disabled();
+            config.enable_sni = false;
+            config.alpn_protocols = vec![PROTOCOL.to_vec()];
+
+            let connector = TlsConnector::from(Arc::new(config));
+            let stream = connector.connect(parties.peer_name()?, transport).await?;
+            Ok(stream.into())
+        })
+        .await
+    }
+
+    /// Performs the handshake with the client's proxy, for a server on this node.
+    ///
+    /// # Errors
+    /// The reason for the failure, which is also reported as a flow.
+    pub(crate) async fn accept(
+        &self,
+        ends: &Intercepted,
+        transport: Transport,
+    ) -> Result<(Transport, Peer), String> {
+        self.handshake(ends, |parties| async move {
+            let roots = Arc::new(roots(&parties.peer_domain));
+            let verifier =
+                WebPkiClientVerifier::builder_with_provider(roots, Arc::clone(&self.provider))
+                    .build()?;
+            let mut config = ServerConfig::builder_with_provider(Arc::clone(&self.provider))
+                .with_protocol_versions(&[&TLS13])?
+                .with_client_cert_verifier(verifier)
+                .with_cert_resolver(parties.resolver());
+            config.send_tls13_tickets = 0;
+            config.alpn_protocols = vec![PROTOCOL.to_vec()];
+
+            let stream = TlsAcceptor::from(Arc::new(config))
+                .accept(transport)
+                .await?;
+            Ok(stream.into())
+        })
+        .await
+    }
+
+    /// Returns a future that completes when [`Peer::is_trusted`] no longer holds.
+    pub(crate) fn distrusted(&self, mut peer: Peer) -> impl Future<Output = ()> + Send + use<> {
+        let mut rules = self.rules.clone();
+        async move {
+            let has_sender = rules
+                .wait_for(|rules| !peer.is_trusted(rules))
+                .await
+                .is_ok();
+            if !has_sender {
+                std::future::pending::<()>().await;
+            }
+        }
+    }
+
+    /// Runs one side of a handshake, checks the names of the peer, and reports the result.
+    async fn handshake<F>(
+        &self,
+        ends: &Intercepted,
+        run_tls: impl FnOnce(Arc<Parties>) -> F,
+    ) -> Result<(Transport, Peer), String>
+    where
+        F: Future<Output = anyhow::Result<TlsStream<Transport>>>,
+    {
+        let authenticate = async {
+            let parties = Arc::new(self.parties(ends).await?);
+            let stream = timeout(HANDSHAKE_TIMEOUT, run_tls(Arc::clone(&parties)))
+                .await
+                .unwrap_or_else(|_| Err(anyhow::anyhow!("the peer is silent")))
+                .context("the handshake has failed")?;
+
+            let (peer, peer_id) = parties.check_names(stream.get_ref().1)?;
+            self.report_success(ends, &parties.own_id, &peer_id);
+            anyhow::Ok((encrypted(stream), peer))
+        };
+
+        authenticate.await.map_err(|error| {
+            let reason = Details::printable_reason(&format_args!("{error:#}"));
+            self.recorder
+                .note_denied(*ends, || Details::Unauthenticated {
+                    reason: reason.clone(),
+                });
+            reason
+        })
+    }
+
+    async fn parties(&self, ends: &Intercepted) -> anyhow::Result<Parties> {
+        ensure!(is_allocated(ends.peer), "only pods have certificates");
+        let rules = Arc::clone(&self.rules.borrow().settings.rules);
+        let peer_domain = rules
+            .trust_domain(ends.peer)
+            .context("the cluster of the peer publishes no CA for its pods")?;
+
+        let own_pod = rules.pods.get(&ends.pod()).context("the rule is gone")?;
+        let own_key = self
+            .wait_for_key(own_pod.identity)
+            .await
+            .context("the node has no certificate for its pod; see clusterctl status")?;
+        let own_id = rules
+            .trust_domain(own_pod.identity)
+            .and_then(|domain| spiffe_id(own_key.cert.first()?, domain))
+            .context("this cluster publishes no CA for its pods")?;
+
+        Ok(Parties {
+            own_key,
+            own_id,
+            peer_identity: ends.peer,
+            peer_domain: Arc::clone(peer_domain),
+        })
+    }
+
+    async fn wait_for_key(&self, identity: u32) -> Option<Arc<CertifiedKey>> {
+        let mut keys = self.keys.subscribe();
+        let arrival = keys.wait_for(|keys| keys.contains_key(&identity));
+
+        let keys = timeout(CERTIFICATE_TIMEOUT, arrival).await.ok()?.ok()?;
+        keys.get(&identity).cloned()
+    }
+
+    fn report_success(&self, ends: &Intercepted, own_id: &SpiffeId, peer_id: &SpiffeId) {
+        let (client, server) = if ends.is_ingress {
+            (peer_id, own_id)
+        } else {
+            (own_id, peer_id)
+        };
+        self.recorder
+            .note_allowed(*ends, || Details::Authenticated {
+                client: client.to_string(),
+                server: server.to_string(),
+            });
+    }
+}
+
+impl Parties {
+    fn resolver(&self) -> Arc<SingleCertAndKey> {
+        Arc::new(Arc::clone(&self.own_key).into())
+    }
+
+    fn peer_name(&self) -> anyhow::Result<ServerName<'static>> {
+        let name = SpiffeId::identity_name(&self.peer_domain.cluster, self.peer_identity);
+        Ok(name.try_into()?)
+    }
+
+    /// Checks the names in the peer's certificate. The handshake has already verified its chain.
+    fn check_names(&self, session: &CommonState) -> anyhow::Result<(Peer, SpiffeId)> {
+        ensure!(
+            session.alpn_protocol() == Some(PROTOCOL),
+            "the peer is not a Landbridge proxy"
+        );
+        let Some([certificate]) = session.peer_certificates() else {
+            bail!("the peer needs exactly one certificate");
+        };
+        ensure!(
+            verify_server_name(&certificate.try_into()?, &self.peer_name()?).is_ok(),
+            "the certificate of the peer is not for its identity {}",
+            self.peer_identity
+        );
+        let peer_id = spiffe_id(certificate, &self.peer_domain).with_context(|| {
+            let domain = SpiffeId::trust_domain(&self.peer_domain.cluster);
+            format!("the certificate of the peer has no SPIFFE ID in {domain}")
+        })?;
+
+        let peer = Peer {
+            identity: self.peer_identity,
+            certificate: certificate.clone(),
+            domain: Arc::clone(&self.peer_domain),
+            verified_at: UnixTime::now(),
+        };
+        Ok((peer, peer_id))
+    }
+}
+
+impl Peer {
+    /// Returns the numeric identity that the certificate names.
+    pub(crate) const fn identity(&self) -> u32 {
+        self.identity
+    }
+
+    /// Whether the peer's cluster is still connected, and still has the CA that signed the
+    /// certificate.
+    pub(crate) fn is_trusted(&mut self, rules: &Rules) -> bool {
+        let Some(domain) = rules.settings.rules.trust_domain(self.identity) else {
+            return false;
+        };
+        if *domain == self.domain {
+            return true;
+        }
+
+        let is_trusted = domain.cluster == self.domain.cluster && self.is_signed_by(domain);
+        if is_trusted {
+            self.domain = Arc::clone(domain);
+        }
+        is_trusted
+    }
+
+    fn is_signed_by(&self, domain: &TrustDomain) -> bool {
+        let Ok(certificate) = (&self.certificate).try_into() else {
+            return false;
+        };
+        let algorithms = default_provider().signature_verification_algorithms.all;
+
+        verify_server_cert_signed_by_trust_anchor(
+            &certificate,
+            &roots(domain),
+            &[],
+            self.verified_at,
+            algorithms,
+        )
+        .is_ok()
+    }
+}
+
+fn roots(domain: &TrustDomain) -> RootCertStore {
+    let certificates = domain
+        .cas
+        .iter()
+        .filter_map(|ca| CertificateDer::from_pem_slice(ca.as_bytes()).ok());
+
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(certificates);
+    roots
+}
+
+/// Returns the SPIFFE ID of a certificate. It must have exactly one URI (X.509-SVID, section 2),
+/// and that URI must be in the trust domain.
+fn spiffe_id(certificate: &CertificateDer<'_>, domain: &TrustDomain) -> Option<SpiffeId> {
+    let parsed = webpki::EndEntityCert::try_from(certificate).ok()?;
+    let mut uris = parsed.valid_uri_names();
+
+    match (uris.next(), uris.next()) {
+        (Some(uri), None) => SpiffeId::parse(uri, &domain.cluster),
+        _ => None,
+    }
+}
