@@ -1,0 +1,55 @@
+//! Starts HTTP on a connection to a server. Pooled connections and those of a single client share
+//! this code, and so have the same limits.
+
+mod http2;
+mod server_stream;
+
+use hyper::body::Body;
+use hyper::client::conn::http1;
+use hyper_util::rt::TokioIo;
+
+pub(crate) use self::http2::{Http2Connections, Http2Limits, Http2Status, StreamSlot};
+pub(crate) use self::server_stream::ServerStream;
+use crate::body::BoxError;
+use crate::transport::Transport;
+
+/// Size limit for the headers of a message, and for one read of HTTP/1.
+pub(crate) const MAX_HEAD_BYTES: u32 = 64 << 10;
+/// Limit for the number of headers in an HTTP/1 message. hyper's default is 100.
+pub(crate) const MAX_HEADERS: usize = 512;
+/// How much an HTTP/2 stream may queue for a side that does not read.
+pub(crate) const SEND_BUFFER_BYTES: usize = 32 << 10;
+
+/// A request body that can be sent to a server.
+pub(crate) trait OutgoingBody:
+    Body<Data = bytes::Bytes, Error = BoxError> + Send + Unpin + 'static
+{
+}
+
+impl<B: Body<Data = bytes::Bytes, Error = BoxError> + Send + Unpin + 'static> OutgoingBody for B {}
+
+/// Starts HTTP/1, and returns the sender for its requests.
+///
+/// The connection runs in its own task, which ends after the sender is dropped and the last
+/// response is complete. The task then calls `on_end`.
+pub(crate) async fn start_http1<B: OutgoingBody>(
+    transport: Transport,
+    on_end: impl FnOnce() + Send + 'static,
+) -> hyper::Result<http1::SendRequest<B>> {
+    let (sender, connection) = http1::Builder::new()
+        // For a small message, a copy costs less than `writev`.
+        .writev(false)
+        .preserve_header_case(true)
+        .allow_obsolete_multiline_headers_in_responses(true)
+        .max_headers(MAX_HEADERS)
+        .max_buf_size(MAX_HEAD_BYTES as usize)
+        .handshake(TokioIo::new(ServerStream::new(transport)))
+        .await?;
+
+    tokio::spawn(async move {
+        // An error also reaches the request that it affects.
+        let _ = connection.with_upgrades().await;
+        on_end();
+    });
+    Ok(sender)
+}

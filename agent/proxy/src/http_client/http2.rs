@@ -1,0 +1,291 @@
+//! The HTTP/2 connections to one server. A stream never waits for another stream:
+//!
+//! - The connection window holds the windows of all streams, so stalled streams cannot fill it.
+//! - At the server's limit of concurrent streams, the next stream gets a new connection.
+
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
+use std::time::Duration;
+
+use hyper::client::conn::http2::{Builder, SendRequest};
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::sync::{Mutex, Notify};
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use super::{MAX_HEAD_BYTES, OutgoingBody, SEND_BUFFER_BYTES};
+use crate::dialer::{DialError, Dialer, Hop};
+use crate::transport::{Tap, Transport, cut_when, tapped};
+
+/// The client's connection preface, followed by an empty SETTINGS frame (RFC 9113, section 3.4).
+const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+/// How long a server may stay silent after a client's ping before the proxy probes it.
+const PROBE_DELAY: Duration = Duration::from_secs(2);
+/// A server that accepts a connection but sends no SETTINGS within this time counts as frozen.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Http2Limits {
+    /// How much a peer may send on a stream before the other side has read it.
+    pub(crate) stream_window_bytes: u32,
+    /// The most streams on one connection.
+    pub(crate) max_streams: u32,
+}
+
+pub(crate) struct Http2Connections<B> {
+    limits: Http2Limits,
+    /// Locked while a connection is being opened, so that a burst of requests opens only one.
+    connections: Mutex<Vec<Connection<B>>>,
+}
+
+struct Connection<B> {
+    sender: SendRequest<B>,
+    status: Arc<Http2Status>,
+}
+
+/// The right to send one request.
+pub(crate) struct Http2Stream<B> {
+    pub(crate) sender: SendRequest<B>,
+    pub(crate) slot: StreamSlot,
+    /// Whether the connection was opened for this stream.
+    pub(crate) is_on_new_connection: bool,
+}
+
+/// Counts towards the stream limit of its connection. Keep it until the response has ended.
+pub(crate) struct StreamSlot(Arc<Http2Status>);
+
+/// What the tasks and the requests of one connection share.
+#[derive(Default)]
+pub(crate) struct Http2Status {
+    open_streams: AtomicUsize,
+    /// The server's limit of concurrent streams.
+    server_max_streams: AtomicUsize,
+    /// How often data has arrived from the server.
+    reads: AtomicU64,
+    is_closed: AtomicBool,
+    /// Notified when data arrives or the connection closes.
+    progress: Notify,
+    client_ping: Notify,
+    frozen: CancellationToken,
+}
+
+struct ReadCounter(Arc<Http2Status>);
+
+impl Http2Limits {
+    pub(crate) const fn connection_window_bytes(self) -> u32 {
+        self.stream_window_bytes * self.max_streams
+    }
+}
+
+impl<B: OutgoingBody> Http2Connections<B> {
+    pub(crate) fn new(limits: Http2Limits) -> Self {
+        Self {
+            limits,
+            connections: Mutex::default(),
+        }
+    }
+
+    /// Reserves a stream on an open connection, if that is possible without waiting.
+    pub(crate) fn try_reserve(&self) -> Option<Http2Stream<B>> {
+        let connections = self.connections.try_lock().ok()?;
+        self.reserve_among(&connections)
+    }
+
+    /// Reserves a stream. If no connection has room, it opens one by awaiting `dial`, and calls
+    /// `on_end` when that connection takes no more requests.
+    pub(crate) async fn reserve(
+        &self,
+        dialer: &Arc<Dialer>,
+        hop: &Hop,
+        dial: impl Future<Output = Result<Transport, DialError>>,
+        on_end: impl FnOnce() + Send + 'static,
+    ) -> Result<Http2Stream<B>, DialError> {
+        let mut connections = self.connections.lock().await;
+        connections.retain(|connection| !connection.sender.is_closed());
+        if let Some(stream) = self.reserve_among(&connections) {
+            return Ok(stream);
+        }
+
+        let prober = Prober {
+            dialer: Arc::clone(dialer),
+            hop: hop.clone(),
+        };
+        let connection = Connection::start(dial.await?, self.limits, prober, on_end).await?;
+        let stream = connection.reserve(true);
+        connections.push(connection);
+        Ok(stream)
+    }
+
+    /// Forgets connections that have closed.
+    pub(crate) fn remove_closed(&self) {
+        if let Ok(mut connections) = self.connections.try_lock() {
+            connections.retain(|connection| !connection.sender.is_closed());
+        }
+    }
+
+    /// Closes each connection as soon as its open streams have ended.
+    pub(crate) fn close_all(&self) {
+        if let Ok(mut connections) = self.connections.try_lock() {
+            connections.clear();
+        }
+    }
+
+    fn reserve_among(&self, connections: &[Connection<B>]) -> Option<Http2Stream<B>> {
+        let has_room = |connection: &&Connection<B>| {
+            let server_limit = connection.status.server_max_streams.load(Relaxed);
+            let limit = server_limit.min(self.limits.max_streams as usize);
+            connection.status.open_streams.load(Relaxed) < limit && !connection.sender.is_closed()
+        };
+        Some(connections.iter().find(has_room)?.reserve(false))
+    }
+}
+
+impl<B: OutgoingBody> Connection<B> {
+    /// Starts HTTP/2 and waits for the server's SETTINGS, which contain its stream limit.
+    async fn start(
+        transport: Transport,
+        limits: Http2Limits,
+        prober: Prober,
+        on_end: impl FnOnce() + Send + 'static,
+    ) -> Result<Self, DialError> {
+        let status = Arc::<Http2Status>::default();
+        let frozen = status.frozen.clone();
+        // If this future is dropped, the connection must not stay open waiting for the server.
+        let abandon = frozen.clone().drop_guard();
+
+        let transport = tapped(transport, ReadCounter(Arc::clone(&status)));
+        let transport = cut_when(transport, async move {
+            frozen.cancelled().await;
+            "the server process does not respond"
+        });
+
+        let (sender, mut driver) = Builder::new(TokioExecutor::new())
+            .initial_max_send_streams(0)
+            .initial_stream_window_size(limits.stream_window_bytes)
+            .initial_connection_window_size(limits.connection_window_bytes())
+            .max_send_buf_size(SEND_BUFFER_BYTES)
+            .max_header_list_size(MAX_HEAD_BYTES)
+            .handshake(TokioIo::new(transport))
+            .await
+            .map_err(|_| DialError::Refused)?;
+
+        // hyper's reading task runs on this thread, so it has handled the data before this wakes up.
+        while driver.current_max_send_streams() == 0 {
+            if status.is_closed.load(Relaxed) {
+                return Err(DialError::Refused);
+            }
+            status.progress.notified().await;
+        }
+        let server_limit = driver.current_max_send_streams();
+        status.server_max_streams.store(server_limit, Relaxed);
+        abandon.disarm();
+
+        let task_status = Arc::clone(&status);
+        tokio::spawn(async move {
+            let drive = poll_fn(|context| {
+                let server_limit = driver.current_max_send_streams();
+                task_status.server_max_streams.store(server_limit, Relaxed);
+                Pin::new(&mut driver).poll(context)
+            });
+
+            tokio::select! {
+                biased;
+                // An error also reaches the requests that it affects.
+                _ = drive => {}
+                () = prober.server_froze(&task_status) => task_status.frozen.cancel(),
+            }
+            on_end();
+        });
+
+        Ok(Self { sender, status })
+    }
+
+    fn reserve(&self, is_on_new_connection: bool) -> Http2Stream<B> {
+        self.status.open_streams.fetch_add(1, Relaxed);
+        Http2Stream {
+            sender: self.sender.clone(),
+            slot: StreamSlot(Arc::clone(&self.status)),
+            is_on_new_connection,
+        }
+    }
+}
+
+impl StreamSlot {
+    pub(crate) const fn connection(&self) -> &Arc<Http2Status> {
+        &self.0
+    }
+}
+
+impl Drop for StreamSlot {
+    fn drop(&mut self) {
+        self.0.open_streams.fetch_sub(1, Relaxed);
+    }
+}
+
+impl Http2Status {
+    /// Notes that a client of this connection has sent a ping, and so wants to know whether the
+    /// server is alive.
+    pub(crate) fn note_client_ping(&self) {
+        self.client_ping.notify_one();
+    }
+}
+
+impl Tap for ReadCounter {
+    fn on_read(&mut self) {
+        self.0.reads.fetch_add(1, Relaxed);
+        self.0.progress.notify_one();
+    }
+}
+
+impl Drop for ReadCounter {
+    fn drop(&mut self) {
+        self.0.is_closed.store(true, Relaxed);
+        self.0.progress.notify_one();
+    }
+}
+
+/// Finds a frozen server on behalf of clients whose keep-alive pings the proxy answers.
+///
+/// It cannot forward the pings: gRPC servers close a connection that is pinged more often than they
+/// allow (gRFC A8), and a pooled connection has many clients. It opens a second connection instead.
+struct Prober {
+    dialer: Arc<Dialer>,
+    hop: Hop,
+}
+
+impl Prober {
+    async fn server_froze(&self, status: &Http2Status) {
+        loop {
+            status.client_ping.notified().await;
+            let reads_before = status.reads.load(Relaxed);
+            let is_waiting = || {
+                status.reads.load(Relaxed) == reads_before && status.open_streams.load(Relaxed) > 0
+            };
+
+            sleep(PROBE_DELAY).await;
+            if is_waiting() && Box::pin(self.accepts_but_is_silent()).await && is_waiting() {
+                return;
+            }
+        }
+    }
+
+    /// A refusal or an unanswered SYN proves nothing: the server may be shutting down gracefully,
+    /// or the network may be partitioned for a while.
+    async fn accepts_but_is_silent(&self) -> bool {
+        let Ok(dialed) = self.dialer.dial(&self.hop).await else {
+            return false;
+        };
+        let mut transport = dialed.transport;
+
+        let exchange = async {
+            transport.write_all(PREFACE).await?;
+            transport.flush().await?;
+            transport.read_u8().await?;
+            transport.shutdown().await
+        };
+        timeout(PROBE_TIMEOUT, exchange).await.is_err()
+    }
+}
