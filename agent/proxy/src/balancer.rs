@@ -1,0 +1,324 @@
+//! Selects backends for requests, connections and UDP sessions, and reports their results.
+//!
+//! ```text
+//! agent ── services.json ──► Balancer ─► Directory ─┬─► Routes    listeners, rules and keys
+//!       ── routing.json ───►                        └─► Caller ───► Attempt ─► Pool
+//!       ── allowances ─────►                            one for each pod or Gateway, and frontend
+//!       ◄─ results ─────────
+//! ```
+//!
+//! - The agent decides about backends, weights and ejections, with the same code as for the
+//!   datapath. Without an agent, the backends stay and ejections end.
+//! - Pods share nothing. Each pod has its own connections, which carry its address, and its own
+//!   request limit and retry budget.
+//! - The clients of a Gateway share its connections. Their request limits and results are separate,
+//!   so that one client can neither lock the others out nor eject a backend for them.
+
+mod attempt;
+mod caller;
+mod choice;
+mod pool;
+mod results;
+
+use std::collections::HashMap;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use landbridge_agent_mesh::{BalancedServices, RouteTarget, Routing};
+use landbridge_bpf_maps::ConnectResult;
+use landbridge_kvstore_schema::{BackendPort, RouteBackend};
+use tokio::sync::watch;
+use tokio::time::Instant;
+use tracing::warn;
+
+pub(crate) use self::attempt::{Attempt, DatagramResult};
+pub(crate) use self::caller::{BackendIdentity, Caller, OpenRequest};
+use self::choice::Frontend;
+pub(crate) use self::pool::{Fault, PooledBody};
+use self::results::Results;
+pub use self::results::{Allowance, ResultCounts};
+use crate::control::{Folder, FollowedFile};
+use crate::dialer::DialMethod;
+use crate::routes::{LocalGateway, Routes};
+use crate::sockets::Intercepted;
+use crate::sync::lock;
+
+/// How often idle connections are closed.
+const CLEANUP_INTERVAL: Duration = Duration::from_millis(500);
+/// The service ID in results for which the proxy knows only the backend. The agent finds the service.
+const UNKNOWN_SERVICE: u32 = 0;
+
+/// Follows the agent's files. It belongs to the main thread.
+pub(crate) struct Balancer {
+    folder: Folder,
+    services_file: FollowedFile,
+    routing_file: FollowedFile,
+    directory: Arc<Directory>,
+    next_cleanup: Instant,
+}
+
+/// Where all threads find routes and callers.
+#[derive(Default)]
+pub(crate) struct Directory {
+    routes: watch::Sender<Arc<Routes>>,
+    frontends: Mutex<Frontends>,
+    /// Failures of connections whose backend the datapath has selected.
+    direct_results: Mutex<Results>,
+    backend_relabelled: watch::Sender<()>,
+}
+
+#[derive(Default)]
+struct Frontends {
+    by_target: HashMap<Target, Arc<Frontend>>,
+    callers: HashMap<(Source, Target), Arc<Caller>>,
+}
+
+/// The owner of a [`Caller`] and of its connections.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum Source {
+    /// With the tag, a new pod that reuses an address gets no connection of the former pod.
+    Pod { address: IpAddr, tag: u32 },
+    /// `tls_id` keeps connections with different TLS settings apart. It is 0 without TLS.
+    Gateway { address: IpAddr, tls_id: u64 },
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+enum Target {
+    Frontend(SocketAddr),
+    Route(RouteTarget),
+}
+
+/// The backends of one service, and how a pod or Gateway reaches them.
+#[derive(Clone)]
+pub(crate) struct Service {
+    pub(crate) caller: Arc<Caller>,
+    /// The source address of connections to the backends.
+    pub(crate) source: IpAddr,
+    /// For a pod, policies may turn this into [`DialMethod::WithMtls`] for single backends.
+    pub(crate) method: DialMethod,
+}
+
+impl Directory {
+    pub(crate) fn routes(&self) -> Arc<Routes> {
+        Arc::clone(&self.routes.borrow())
+    }
+
+    /// Waits until the node no longer serves this Gateway.
+    pub(crate) async fn gateway_removed(&self, gateway: &LocalGateway, address: IpAddr) {
+        let is_removed =
+            |routes: &Arc<Routes>| routes.gateway_at(address).as_deref() != Some(gateway);
+        // The directory owns the sender, so the wait cannot fail.
+        let _ = self.routes.subscribe().wait_for(is_removed).await;
+    }
+
+    /// Returns a channel that fires when a backend that is in use gets another identity.
+    pub(crate) fn backend_relabellings(&self) -> watch::Receiver<()> {
+        self.backend_relabelled.subscribe()
+    }
+
+    /// Returns the service at an address, for the pod with this address and tag.
+    pub(crate) fn service_at(&self, frontend: SocketAddr, address: IpAddr, tag: u32) -> Service {
+        Service {
+            caller: self.caller(Source::Pod { address, tag }, Target::Frontend(frontend)),
+            source: address,
+            method: DialMethod::AsClient,
+        }
+    }
+
+    /// Returns the backend of a route, for the pod with this address and tag.
+    pub(crate) fn service_for_pod(&self, port: &BackendPort, address: IpAddr, tag: u32) -> Service {
+        Service {
+            caller: self.caller(Source::Pod { address, tag }, route_target(port, address)),
+            source: address,
+            method: DialMethod::AsClient,
+        }
+    }
+
+    /// Returns the backend of a Gateway's route, or `None` if it or its TLS settings are invalid.
+    ///
+    /// `may_encrypt` is false for traffic that the Gateway passes on without decrypting it.
+    pub(crate) fn service_for_gateway(
+        &self,
+        gateway: &LocalGateway,
+        backend: &RouteBackend,
+        may_encrypt: bool,
+    ) -> Option<Service> {
+        let port = backend.port.as_ref()?;
+        let address = self.address_with_backends(&gateway.endpoint.addresses, port)?;
+
+        let tls = match &backend.tls {
+            Some(policy) if may_encrypt => Some(self.routes().backend_tls(
+                &gateway.name,
+                policy,
+                backend.is_http2,
+            )?),
+            _ => None,
+        };
+        let source = Source::Gateway {
+            address,
+            tls_id: tls.as_ref().map_or(0, |tls| tls.id),
+        };
+
+        Some(Service {
+            caller: self.caller(source, route_target(port, address)),
+            source: address,
+            method: tls.map_or(DialMethod::AsGateway, DialMethod::AsGatewayWithTls),
+        })
+    }
+
+    /// Reports that a pod's connection has failed although the datapath saw it being accepted.
+    pub(crate) fn count_failed_connection(&self, ends: &Intercepted) {
+        let mut results = lock(&self.direct_results);
+        for result in [ConnectResult::Refused, ConnectResult::Failed] {
+            results.count(ends.client.ip(), Some(ends.server), result);
+        }
+    }
+
+    /// Prefers an address of an IP family in which the service has backends.
+    fn address_with_backends(&self, addresses: &[IpAddr], port: &BackendPort) -> Option<IpAddr> {
+        if let [only_address] = addresses {
+            return Some(*only_address);
+        }
+
+        let frontends = lock(&self.frontends);
+        let has_backends = |address: &&IpAddr| {
+            let frontend = frontends.by_target.get(&route_target(port, **address));
+            frontend.is_some_and(|frontend| !frontend.source.backends.is_empty())
+        };
+        addresses
+            .iter()
+            .find(has_backends)
+            .or(addresses.first())
+            .copied()
+    }
+
+    fn caller(&self, source: Source, target: Target) -> Arc<Caller> {
+        let Frontends { by_target, callers } = &mut *lock(&self.frontends);
+        let caller = callers
+            .entry((source, target))
+            .or_insert_with_key(|(_, target)| Arc::new(Caller::new(by_target.get(target))));
+        Arc::clone(caller)
+    }
+
+    /// Applies new routes, new services, or both.
+    pub(crate) fn update(&self, routing: Option<Routing>, services: Option<BalancedServices>) {
+        if routing.is_none() && services.is_none() {
+            return;
+        }
+
+        let routes = self.routes().followed_by(routing, services.as_ref());
+        self.routes.send_replace(Arc::new(routes));
+        if let Some(services) = services {
+            self.set_services(services);
+        }
+    }
+
+    fn set_services(&self, services: BalancedServices) {
+        let mut by_target = HashMap::new();
+        for (address, source) in services.frontends {
+            by_target.insert(Target::Frontend(address), Arc::new(Frontend::new(source)));
+        }
+        for (target, source) in services.backends {
+            by_target.insert(Target::Route(target), Arc::new(Frontend::new(source)));
+        }
+
+        let mut frontends = lock(&self.frontends);
+        let mut is_any_relabelled = false;
+        for ((_, target), caller) in &frontends.callers {
+            caller.set_frontend(by_target.get(target));
+            caller.leave_nodes(&services.unreachable, &services.lost);
+            is_any_relabelled |= caller.follow_identities();
+        }
+        frontends.by_target = by_target;
+
+        if is_any_relabelled {
+            self.backend_relabelled.send_replace(());
+        }
+    }
+
+    /// Closes idle connections, and forgets callers that have none.
+    pub(crate) fn clean_up(&self, now: Instant) {
+        lock(&self.frontends)
+            .callers
+            .retain(|_, caller| caller.clean_up(now) || Arc::strong_count(caller) > 1);
+    }
+
+    /// Returns the results since the last call.
+    pub(crate) fn take_results(&self) -> Vec<ResultCounts> {
+        let mut counts = lock(&self.direct_results).take(UNKNOWN_SERVICE);
+        for caller in lock(&self.frontends).callers.values() {
+            counts.extend(caller.take_results());
+        }
+        counts
+    }
+
+    /// Replaces all allowances.
+    pub(crate) fn set_allowances(&self, allowances: &[Allowance]) {
+        let mut by_service: HashMap<u32, Vec<&Allowance>> = HashMap::new();
+        for allowance in allowances {
+            by_service
+                .entry(allowance.service)
+                .or_default()
+                .push(allowance);
+        }
+
+        for ((source, _), caller) in &lock(&self.frontends).callers {
+            let applies = |allowance: &&Allowance| match source {
+                Source::Pod { address, .. } => allowance.client == *address,
+                Source::Gateway { .. } => true,
+            };
+            let of_service = by_service.get(&caller.frontend().source.service);
+            caller.set_allowances(of_service.into_iter().flatten().copied().filter(applies));
+        }
+    }
+}
+
+fn route_target(port: &BackendPort, source: IpAddr) -> Target {
+    Target::Route(RouteTarget {
+        port: port.clone(),
+        is_ipv4: source.is_ipv4(),
+    })
+}
+
+impl Balancer {
+    pub(crate) fn new(folder: Folder, directory: Arc<Directory>) -> Self {
+        Self {
+            folder,
+            services_file: FollowedFile::default(),
+            routing_file: FollowedFile::default(),
+            directory,
+            next_cleanup: Instant::now(),
+        }
+    }
+
+    /// Reads the services and routes if the agent has replaced their files.
+    pub(crate) fn follow_files(&mut self) {
+        const ADVICE: &str = "use the same version for agent and proxy";
+
+        // In this order, the routes are never older than the services.
+        let services = self.services_file.changed(|| self.folder.services());
+        let routing = self.routing_file.changed(|| self.folder.routing());
+
+        if let Some(Err(error)) = &services {
+            warn!(%error, "cannot read the services, keeping the old ones: {ADVICE}");
+        }
+        // The error is left out, because it may quote a key.
+        if let Some(Err(_)) = &routing {
+            warn!("cannot read the routes, keeping the old ones: {ADVICE}");
+        }
+        self.directory
+            .update(routing.and_then(Result::ok), services.and_then(Result::ok));
+    }
+
+    /// Reads new backends, and closes idle connections.
+    pub(crate) fn maintain(&mut self) {
+        self.follow_files();
+
+        let now = Instant::now();
+        if now >= self.next_cleanup {
+            self.next_cleanup = now + CLEANUP_INTERVAL;
+            self.directory.clean_up(now);
+        }
+    }
+}

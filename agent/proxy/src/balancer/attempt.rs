@@ -1,0 +1,365 @@
+//! One attempt to reach one backend, and the result that outlier detection gets for it.
+//!
+//! | traffic | success | stall |
+//! |---|---|---|
+//! | request | a response | a timeout; the client gives up; other backends answer while this one does not |
+//! | connection | the first byte from the backend | the client has sent data, and gives up |
+//! | UDP session | a reply | other backends reply while this one does not |
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use hyper::body::Incoming;
+use hyper::{Request, Response};
+use landbridge_agent_mesh::BalancedBackend;
+use landbridge_bpf_maps::ConnectResult::{
+    Accepted, Failed, Refused, Responded, Stalled, Unanswered,
+};
+use tokio::time::{Instant, sleep};
+
+use super::caller::{Backend, BackendIdentity, Caller, SLOW_RESPONSE, State};
+use super::pool::{Fault, Pool, PooledBody, Sending};
+use crate::dialer::{DialError, Dialed, Dialer, Hop};
+use crate::http_client::{Http2Status, StreamSlot};
+use crate::sockets::Intercepted;
+use crate::transport::{Tap, tapped};
+
+/// Connect timeout of an attempt that another attempt can follow.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Connect timeout of the last attempt. It covers three SYNs.
+const LAST_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How often a waiting request checks whether its backend hangs.
+const HANG_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Counts as load on its backend until it is dropped.
+pub(crate) struct Attempt {
+    caller: Arc<Caller>,
+    client: IpAddr,
+    backend: BalancedBackend,
+    identity: BackendIdentity,
+    pool: Arc<Pool>,
+    is_last: bool,
+    stream_slot: Option<StreamSlot>,
+    /// Set while a request waits for its response.
+    sent_at: Option<Instant>,
+    has_counted_stall: bool,
+}
+
+/// What has become of the datagrams that a UDP session has sent.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum DatagramResult {
+    Replied,
+    /// The backend has answered with an ICMP error.
+    Refused,
+    /// There has been no reply since this time.
+    Silent {
+        since: Instant,
+    },
+}
+
+/// Derives the result of a connection from the bytes that pass it.
+struct ConnectionObserver {
+    attempt: Attempt,
+    first_write: Option<Instant>,
+    has_result: bool,
+}
+
+impl Attempt {
+    pub(super) fn new(
+        caller: Arc<Caller>,
+        client: IpAddr,
+        selected: BalancedBackend,
+        backend: &Backend,
+        is_last: bool,
+    ) -> Self {
+        Self {
+            caller,
+            client,
+            backend: selected,
+            identity: backend.identity.clone(),
+            pool: Arc::clone(&backend.pool),
+            is_last,
+            stream_slot: None,
+            sent_at: None,
+            has_counted_stall: false,
+        }
+    }
+
+    pub(crate) const fn backend(&self) -> BalancedBackend {
+        self.backend
+    }
+
+    pub(crate) const fn identity(&self) -> &BackendIdentity {
+        &self.identity
+    }
+
+    /// Whether the service allows no further attempt after this one.
+    pub(crate) const fn is_last(&self) -> bool {
+        self.is_last
+    }
+
+    /// Returns the ends of a connection from `source` to the backend.
+    pub(crate) const fn ends(&self, source: SocketAddr) -> Intercepted {
+        Intercepted {
+            client: source,
+            server: self.backend.address,
+            is_tcp: true,
+            is_ingress: false,
+            peer: self.backend.identity,
+        }
+    }
+
+    /// Opens a connection for a protocol other than HTTP. The connection reports its own result,
+    /// and is cut if the backend's node is lost.
+    pub(crate) async fn connect(mut self, dialer: &Dialer, hop: &Hop) -> Result<Dialed, DialError> {
+        let dialed = match self.pool.open(dialer, hop, self.connect_timeout()).await {
+            Ok(dialed) => dialed,
+            Err(error) => {
+                let fault = Fault::Dial(error.clone());
+                self.count_fault(&fault);
+                if self.is_last {
+                    self.count_failure(&fault);
+                }
+                return Err(error);
+            }
+        };
+
+        let address = Some(self.backend.address);
+        self.caller
+            .state()
+            .results
+            .count(self.client, address, Accepted);
+
+        let observer = ConnectionObserver {
+            attempt: self,
+            first_write: None,
+            has_result: false,
+        };
+        Ok(Dialed {
+            transport: tapped(dialed.transport, observer),
+            peer: dialed.peer,
+        })
+    }
+
+    /// Sends a request and waits for the head of the response.
+    ///
+    /// If the backend's node becomes unreachable, it gives up provided that `can_move` says that
+    /// another backend could get the request. `on_http2` learns which connection is used.
+    pub(crate) async fn send(
+        &mut self,
+        dialer: &Arc<Dialer>,
+        hop: &Hop,
+        request: Request<PooledBody>,
+        can_move: impl Fn() -> bool,
+        on_http2: &(dyn Fn(&Arc<Http2Status>) + Sync),
+    ) -> Result<Response<Incoming>, Fault> {
+        let sent_at = Instant::now();
+        self.sent_at = Some(sent_at);
+        self.caller
+            .state()
+            .begin_wait(self.backend.address, sent_at);
+
+        let sending = Sending {
+            dialer,
+            hop,
+            connect_timeout: self.connect_timeout(),
+            on_http2,
+        };
+        let must_move = async {
+            self.pool.unreachable.cancelled().await;
+            can_move()
+        };
+
+        // A client without a timeout never gives up, so its request has to report the hang itself.
+        let report_hang = async {
+            while !self.has_counted_stall {
+                sleep(HANG_CHECK_INTERVAL).await;
+
+                let address = self.backend.address;
+                let mut state = self.caller.state();
+                if state.is_hanging(address, Instant::now())
+                    && state.is_silent_since(address, sent_at)
+                {
+                    count_stall(&mut state, self.client, address);
+                    self.has_counted_stall = true;
+                }
+            }
+            std::future::pending().await
+        };
+
+        let sent = tokio::select! {
+            biased;
+            sent = self.pool.send(&sending, request, &mut self.stream_slot) => sent,
+            true = must_move => Err(Fault::Unreachable),
+            never = report_hang => never,
+        };
+
+        match sent {
+            Err(Fault::Died | Fault::Reset(_)) if self.pool.lost.is_cancelled() => {
+                Err(Fault::Unreachable)
+            }
+            sent => sent,
+        }
+    }
+
+    /// Reports that the backend has responded. `is_error` marks a 5xx status or its gRPC equivalent.
+    pub(crate) fn count_response(&mut self, is_error: bool) {
+        let address = self.backend.address;
+        let mut state = self.caller.state();
+        state.note_response(address, self.sent_at.take());
+
+        state.results.count(self.client, Some(address), Responded);
+        if is_error {
+            state.results.count_server_error(self.client, address);
+        } else {
+            state.results.count(self.client, Some(address), Accepted);
+        }
+    }
+
+    /// Reports why the backend has not responded.
+    pub(crate) fn count_fault(&mut self, fault: &Fault) {
+        let address = self.backend.address;
+        let mut state = self.caller.state();
+        if let Some(sent_at) = self.sent_at.take() {
+            state.abandon_wait(address, sent_at);
+        }
+
+        match fault {
+            Fault::Dial(DialError::Refused | DialError::Handshake(_)) => {
+                state.results.count(self.client, Some(address), Refused);
+            }
+            Fault::Dial(DialError::Unanswered) | Fault::Unreachable => {
+                state.results.count(self.client, Some(address), Unanswered);
+            }
+            Fault::Timeout if !self.has_counted_stall => {
+                count_stall(&mut state, self.client, address)
+            }
+            Fault::Died | Fault::Invalid => state.results.count_server_error(self.client, address),
+            Fault::Dial(DialError::Exhausted)
+            | Fault::Timeout
+            | Fault::Unprocessed
+            | Fault::Reset(_) => {}
+        }
+    }
+
+    /// Reports that no attempt follows, so that the client sees this fault.
+    pub(crate) fn count_failure(&self, fault: &Fault) {
+        // A stall already counts as a failure, and a reset stream was cancelled on purpose.
+        if !matches!(fault, Fault::Timeout | Fault::Reset(_)) {
+            self.caller.state().results.count(self.client, None, Failed);
+        }
+    }
+
+    /// Reports the result of a UDP session's recent datagrams.
+    pub(crate) fn count_datagrams(&self, result: DatagramResult) {
+        let address = self.backend.address;
+        let mut state = self.caller.state();
+
+        match result {
+            DatagramResult::Replied => {
+                state.note_response(address, None);
+                state.results.count(self.client, Some(address), Responded);
+                state.results.count(self.client, Some(address), Accepted);
+            }
+            DatagramResult::Refused => {
+                state.results.count(self.client, Some(address), Refused);
+                state.results.count(self.client, None, Failed);
+            }
+            // Silence is normal for a one-way protocol, where no backend replies.
+            DatagramResult::Silent { since } => {
+                if state.has_response_since(since) && state.is_silent_since(address, since) {
+                    count_stall(&mut state, self.client, address);
+                }
+            }
+        }
+    }
+
+    const fn connect_timeout(&self) -> Duration {
+        if self.is_last {
+            LAST_CONNECT_TIMEOUT
+        } else {
+            CONNECT_TIMEOUT
+        }
+    }
+}
+
+/// As in the datapath, whatever stalls has been accepted before.
+fn count_stall(state: &mut State, client: IpAddr, backend: SocketAddr) {
+    state.results.count(client, Some(backend), Accepted);
+    state.results.count(client, Some(backend), Stalled);
+}
+
+impl Drop for Attempt {
+    fn drop(&mut self) {
+        let address = self.backend.address;
+        let mut state = self.caller.state();
+
+        // The client has left before the response.
+        if let Some(sent_at) = self.sent_at {
+            state.abandon_wait(address, sent_at);
+
+            let has_stalled =
+                sent_at.elapsed() >= SLOW_RESPONSE && state.is_silent_since(address, sent_at);
+            if has_stalled && !self.has_counted_stall {
+                count_stall(&mut state, self.client, address);
+            }
+        }
+
+        if let Some(backend) = state.backends.get_mut(&address) {
+            backend.open_attempts -= 1;
+        }
+    }
+}
+
+impl ConnectionObserver {
+    /// The client has stopped sending, either regularly or because the connection is cut.
+    fn client_finished(&mut self) {
+        let Some(first_write) = self.first_write else {
+            return;
+        };
+        if self.has_result || first_write.elapsed() < SLOW_RESPONSE {
+            return;
+        }
+        self.has_result = true;
+
+        let Attempt {
+            client, backend, ..
+        } = self.attempt;
+        let mut state = self.attempt.caller.state();
+        if state.is_silent_since(backend.address, first_write) {
+            state.results.count(client, Some(backend.address), Stalled);
+        }
+    }
+}
+
+impl Tap for ConnectionObserver {
+    fn on_read(&mut self) {
+        if std::mem::replace(&mut self.has_result, true) {
+            return;
+        }
+
+        let Attempt {
+            client, backend, ..
+        } = self.attempt;
+        let mut state = self.attempt.caller.state();
+        state.note_response(backend.address, None);
+        state
+            .results
+            .count(client, Some(backend.address), Responded);
+    }
+
+    fn on_write(&mut self) {
+        self.first_write.get_or_insert_with(Instant::now);
+    }
+
+    fn on_shutdown(&mut self) {
+        self.client_finished();
+    }
+}
+
+impl Drop for ConnectionObserver {
+    fn drop(&mut self) {
+        self.client_finished();
+    }
+}

@@ -1,0 +1,482 @@
+//! The state of a pod or Gateway that calls one service. All its connections share this state,
+//! on any thread.
+//!
+//! The *client* of a request is the pod itself, or the client of the Gateway.
+
+use std::collections::hash_map::Entry;
+use std::collections::{BTreeSet, HashMap};
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use landbridge_agent_mesh::BalancedBackend;
+use landbridge_bpf_maps::ConnectResult;
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout};
+use tokio_util::sync::CancellationToken;
+use tower::retry::budget::{Budget as _, TpsBudget};
+
+use super::attempt::Attempt;
+use super::choice::{Draw, Frontend, Load};
+use super::pool::Pool;
+use super::results::{ALL_EXTERNAL_CLIENTS, Allowance, ResultCounts, Results};
+use crate::sockets::client_network;
+use crate::sync::lock;
+
+/// The maps get a new service before the proxy does, so its first connections have to wait.
+const SERVICE_TIMEOUT: Duration = Duration::from_secs(2);
+/// A response that takes longer is slow. The datapath uses the same limit for stalled connections.
+pub(super) const SLOW_RESPONSE: Duration = Duration::from_millis(500);
+/// A backend hangs if this many requests in a row are waiting for it, while other backends have
+/// answered as many quickly. Long polls alone do not meet the second condition.
+const HANG_EVIDENCE: u32 = 5;
+/// A client avoids a hanging backend once this many of its requests are open, even before the
+/// agent has ejected the backend.
+const AVOID_HANGING_FROM: u32 = 64;
+/// How long a backend without requests keeps its connections.
+const IDLE_TIMEOUT: Duration = Duration::from_mins(1);
+/// The same for a backend that no longer has a share of the traffic, so that a drain ends soon.
+const UNUSED_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Ejections end this long after the agent's last message, as they do in the datapath.
+const ALLOWANCE_LIFETIME: Duration = Duration::from_secs(10);
+
+pub(crate) struct Caller {
+    frontend: watch::Sender<KnownFrontend>,
+    retry_budget: TpsBudget,
+    state: Mutex<State>,
+}
+
+struct KnownFrontend {
+    /// The last version that the agent has sent.
+    latest: Arc<Frontend>,
+    /// Whether the agent's current file has the frontend.
+    is_listed: bool,
+}
+
+/// Counts towards the request limit of its client until it is dropped.
+pub(crate) struct OpenRequest {
+    caller: Arc<Caller>,
+    limit_key: IpAddr,
+}
+
+/// The current identity of a backend, which changes with the labels of its pod.
+#[derive(Clone, Debug)]
+pub(crate) struct BackendIdentity(Arc<AtomicU32>);
+
+pub(super) struct State {
+    /// The position of round robin.
+    turn: u32,
+    pub(super) backends: HashMap<SocketAddr, Backend>,
+    pub(super) results: Results,
+    /// By [`client_network`].
+    open_requests: HashMap<IpAddr, u32>,
+    /// The number of quick responses from all backends so far.
+    quick_responses: u64,
+    last_response: Option<Instant>,
+    /// By client and backend.
+    allowances: HashMap<(IpAddr, SocketAddr), u32>,
+    allowances_expire_at: Instant,
+}
+
+/// A backend that has had traffic recently.
+pub(super) struct Backend {
+    source: BalancedBackend,
+    pub(super) identity: BackendIdentity,
+    pub(super) pool: Arc<Pool>,
+    pub(super) open_attempts: u32,
+    last_request: Instant,
+    last_response: Option<Instant>,
+    /// The requests that were sent since the last response and are still waiting.
+    silence: Option<Silence>,
+}
+
+struct Silence {
+    since: Instant,
+    waiting_requests: u32,
+    /// [`State::quick_responses`] when the silence began.
+    quick_responses_before: u64,
+}
+
+impl Caller {
+    pub(super) fn new(frontend: Option<&Arc<Frontend>>) -> Self {
+        let state = State {
+            // Pods that start together begin with different backends.
+            turn: fastrand::u32(..),
+            backends: HashMap::new(),
+            results: Results::default(),
+            open_requests: HashMap::new(),
+            quick_responses: 0,
+            last_response: None,
+            allowances: HashMap::new(),
+            allowances_expire_at: Instant::now(),
+        };
+
+        Self {
+            frontend: watch::Sender::new(KnownFrontend {
+                latest: frontend.cloned().unwrap_or_default(),
+                is_listed: frontend.is_some(),
+            }),
+            // The default of Gateway API and Linkerd: a fifth of the requests of the last ten
+            // seconds, plus ten retries a second.
+            retry_budget: TpsBudget::new(Duration::from_secs(10), 10, 0.2),
+            state: Mutex::new(state),
+        }
+    }
+
+    pub(crate) fn frontend(&self) -> Arc<Frontend> {
+        Arc::clone(&self.frontend.borrow().latest)
+    }
+
+    /// Whether the service is gone, or no longer has L7 load balancing. The proxy then learns
+    /// nothing more about its backends.
+    pub(crate) fn is_removed(&self) -> bool {
+        !self.frontend.borrow().is_listed
+    }
+
+    pub(crate) async fn service_removed(&self) {
+        // The caller owns the sender, so the wait cannot fail.
+        let _ = self
+            .frontend
+            .subscribe()
+            .wait_for(|known| !known.is_listed)
+            .await;
+    }
+
+    /// Waits briefly until the agent has sent the backends of a new service.
+    ///
+    /// # Errors
+    /// [`io::ErrorKind::TimedOut`] if they do not arrive.
+    pub(crate) async fn wait_for_service(&self) -> io::Result<()> {
+        if !self.is_removed() {
+            return Ok(());
+        }
+
+        let mut changes = self.frontend.subscribe();
+        let arrival = timeout(SERVICE_TIMEOUT, changes.wait_for(|known| known.is_listed));
+        arrival.await?.map(drop).map_err(io::Error::other)
+    }
+
+    /// The circuit breaker. Returns `None` if the client already has `limit` open requests.
+    ///
+    /// Requests at hanging backends do not count, so that healthy backends keep getting requests.
+    pub(crate) fn admit(self: &Arc<Self>, client: IpAddr, limit: u32) -> Option<OpenRequest> {
+        let limit_key = client_network(client);
+        let mut state = self.state();
+
+        let open = state.open_requests_of(client);
+        if open >= limit && open.saturating_sub(state.attempts_at_hanging_backends()) >= limit {
+            state.results.count(client, None, ConnectResult::Failed);
+            return None;
+        }
+        state.open_requests.insert(limit_key, open + 1);
+        drop(state);
+
+        self.retry_budget.deposit();
+        Some(OpenRequest {
+            caller: Arc::clone(self),
+            limit_key,
+        })
+    }
+
+    /// Takes a retry from the budget. Returns false if the budget is used up.
+    pub(crate) fn take_retry(&self) -> bool {
+        self.retry_budget.withdraw()
+    }
+
+    /// Selects the backend for the next attempt. `None` if the service has no backend.
+    pub(crate) fn select(
+        self: &Arc<Self>,
+        client: IpAddr,
+        tried: &[BalancedBackend],
+    ) -> Option<Attempt> {
+        let frontend = self.frontend();
+        let is_last = tried.len() + 1 >= frontend.source.tries.into();
+        let now = Instant::now();
+        let mut state = self.state();
+
+        let draw = Draw {
+            turn: state.turn,
+            random: [fastrand::u64(..), fastrand::u64(..)],
+            tried,
+            is_last,
+        };
+        let selected = frontend.select(&draw, |backend| state.load(client, backend.address, now));
+        let Some(&selected) = selected else {
+            state.results.count(client, None, ConnectResult::Failed);
+            return None;
+        };
+
+        if tried.is_empty() {
+            state.turn = state.turn.wrapping_add(1);
+        }
+        state.use_allowances(client, selected.address);
+
+        let backend = state.backend_entry(selected, now);
+        backend.open_attempts += 1;
+        Some(Attempt::new(
+            Arc::clone(self),
+            client,
+            selected,
+            backend,
+            is_last,
+        ))
+    }
+
+    /// Whether a client's UDP session may stay with its backend.
+    pub(crate) fn keeps(&self, client: IpAddr, backend: &BalancedBackend) -> bool {
+        let frontend = self.frontend();
+        let has_alternative = frontend.source.backends.len() > 1;
+        let must_move = has_alternative && self.state().is_ejected(client, backend.address);
+
+        !self.is_removed() && frontend.uses(backend) && !must_move
+    }
+
+    pub(super) fn state(&self) -> MutexGuard<'_, State> {
+        lock(&self.state)
+    }
+
+    pub(super) fn set_frontend(&self, new: Option<&Arc<Frontend>>) {
+        self.frontend.send_if_modified(|known| {
+            if let Some(new) = new {
+                known.latest = Arc::clone(new);
+            }
+
+            // Connections wait only for a change of this flag.
+            let was_listed = std::mem::replace(&mut known.is_listed, new.is_some());
+            was_listed != known.is_listed
+        });
+    }
+
+    /// Stops waiting for backends on these nodes, unless the service has no better backends.
+    pub(super) fn leave_nodes(&self, unreachable: &BTreeSet<u32>, lost: &BTreeSet<u32>) {
+        let frontend = self.frontend();
+        if frontend.source.backends.is_empty() {
+            return;
+        }
+
+        for backend in self.state().backends.values() {
+            let node = backend.source.node;
+            if unreachable.contains(&node) && !frontend.uses(&backend.source) {
+                backend.pool.unreachable.cancel();
+                if lost.contains(&node) {
+                    backend.pool.lost.cancel();
+                }
+            }
+        }
+    }
+
+    /// Updates the identities of the backends that are in use. Returns whether one has changed.
+    pub(super) fn follow_identities(&self) -> bool {
+        let frontend = self.frontend();
+        let mut has_changed = false;
+
+        for backend in self.state().backends.values() {
+            if let Some(current) = frontend.find(&backend.source) {
+                has_changed |=
+                    backend.identity.0.swap(current.identity, Relaxed) != current.identity;
+            }
+        }
+        has_changed
+    }
+
+    pub(super) fn take_results(&self) -> Vec<ResultCounts> {
+        let service = self.frontend().source.service;
+        self.state().results.take(service)
+    }
+
+    pub(super) fn set_allowances<'a>(&self, allowances: impl Iterator<Item = &'a Allowance>) {
+        let entries = allowances.map(|one| ((one.client, one.backend), one.requests));
+
+        let mut state = self.state();
+        state.allowances = entries.collect();
+        state.allowances_expire_at = Instant::now() + ALLOWANCE_LIFETIME;
+    }
+
+    /// Closes idle connections. Returns whether anything is left to remember.
+    pub(super) fn clean_up(&self, now: Instant) -> bool {
+        let frontend = self.frontend();
+        let state = &mut *self.state();
+        if now >= state.allowances_expire_at {
+            state.allowances.clear();
+        }
+
+        state.backends.retain(|_, backend| {
+            let idle_time = now.saturating_duration_since(backend.last_request);
+            let idle_timeout = if frontend.uses(&backend.source) {
+                IDLE_TIMEOUT
+            } else {
+                UNUSED_IDLE_TIMEOUT
+            };
+
+            if idle_time >= idle_timeout {
+                backend.pool.close_all();
+            } else {
+                backend.pool.close_idle(now);
+            }
+            idle_time < IDLE_TIMEOUT || backend.open_attempts > 0
+        });
+
+        state
+            .results
+            .retain_backends(|address| state.backends.contains_key(address));
+        !state.backends.is_empty()
+    }
+}
+
+impl Drop for OpenRequest {
+    fn drop(&mut self) {
+        if let Entry::Occupied(mut open) = self.caller.state().open_requests.entry(self.limit_key) {
+            *open.get_mut() -= 1;
+            if *open.get() == 0 {
+                open.remove();
+            }
+        }
+    }
+}
+
+impl BackendIdentity {
+    pub(crate) fn get(&self) -> u32 {
+        self.0.load(Relaxed)
+    }
+}
+
+impl State {
+    /// Notes that a request has started to wait for a backend.
+    pub(super) fn begin_wait(&mut self, address: SocketAddr, now: Instant) {
+        if let Some(backend) = self.backends.get_mut(&address) {
+            let silence = backend.silence.get_or_insert(Silence {
+                since: now,
+                waiting_requests: 0,
+                quick_responses_before: self.quick_responses,
+            });
+            silence.waiting_requests += 1;
+        }
+    }
+
+    /// Notes that a request no longer waits, although it has had no response.
+    pub(super) fn abandon_wait(&mut self, address: SocketAddr, sent_at: Instant) {
+        let Some(backend) = self.backends.get_mut(&address) else {
+            return;
+        };
+
+        if let Some(silence) = &mut backend.silence
+            && silence.since <= sent_at
+        {
+            silence.waiting_requests = silence.waiting_requests.saturating_sub(1);
+            if silence.waiting_requests == 0 {
+                backend.silence = None;
+            }
+        }
+    }
+
+    pub(super) fn note_response(&mut self, address: SocketAddr, sent_at: Option<Instant>) {
+        let now = Instant::now();
+        self.last_response = Some(now);
+        if sent_at.is_some_and(|sent_at| now < sent_at + SLOW_RESPONSE) {
+            self.quick_responses += 1;
+        }
+
+        if let Some(backend) = self.backends.get_mut(&address) {
+            backend.last_response = Some(now);
+            backend.silence = None;
+        }
+    }
+
+    /// Whether a backend has responded to nothing since some time.
+    pub(super) fn is_silent_since(&self, address: SocketAddr, since: Instant) -> bool {
+        let backend = self.backends.get(&address);
+        backend.is_some_and(|backend| backend.last_response < Some(since))
+    }
+
+    /// Whether any backend has responded since some time.
+    pub(super) fn has_response_since(&self, since: Instant) -> bool {
+        self.last_response >= Some(since)
+    }
+
+    pub(super) fn is_hanging(&self, address: SocketAddr, now: Instant) -> bool {
+        let backend = self.backends.get(&address);
+        let Some(silence) = backend.and_then(|backend| backend.silence.as_ref()) else {
+            return false;
+        };
+
+        now >= silence.since + SLOW_RESPONSE
+            && silence.waiting_requests >= HANG_EVIDENCE
+            && self.quick_responses - silence.quick_responses_before >= HANG_EVIDENCE.into()
+    }
+
+    fn attempts_at_hanging_backends(&self) -> u32 {
+        let now = Instant::now();
+        self.backends
+            .iter()
+            .filter(|(address, _)| self.is_hanging(**address, now))
+            .map(|(_, backend)| backend.open_attempts)
+            .sum()
+    }
+
+    fn open_requests_of(&self, client: IpAddr) -> u32 {
+        let open = self.open_requests.get(&client_network(client));
+        open.copied().unwrap_or_default()
+    }
+
+    fn load(&self, client: IpAddr, address: SocketAddr, now: Instant) -> Load {
+        let open_attempts = self
+            .backends
+            .get(&address)
+            .map_or(0, |backend| backend.open_attempts);
+        let is_avoided = open_attempts >= HANG_EVIDENCE
+            && self.is_hanging(address, now)
+            && self.open_requests_of(client) >= AVOID_HANGING_FROM;
+
+        Load {
+            open: open_attempts.into(),
+            is_ejected: is_avoided || self.is_ejected(client, address),
+        }
+    }
+
+    fn is_ejected(&self, client: IpAddr, backend: SocketAddr) -> bool {
+        [client, ALL_EXTERNAL_CLIENTS]
+            .iter()
+            .any(|client| self.allowances.get(&(*client, backend)) == Some(&0))
+    }
+
+    fn use_allowances(&mut self, client: IpAddr, backend: SocketAddr) {
+        for client in [client, ALL_EXTERNAL_CLIENTS] {
+            if let Some(requests_left) = self.allowances.get_mut(&(client, backend)) {
+                *requests_left = requests_left.saturating_sub(1);
+            }
+        }
+    }
+
+    /// Returns the state of a backend that was just selected, with a pool that is fit for use.
+    fn backend_entry(&mut self, selected: BalancedBackend, now: Instant) -> &mut Backend {
+        let backend = self
+            .backends
+            .entry(selected.address)
+            .or_insert_with(|| Backend {
+                source: selected,
+                identity: BackendIdentity(Arc::new(selected.identity.into())),
+                pool: Arc::new(Pool::new(CancellationToken::new())),
+                open_attempts: 0,
+                last_request: now,
+                last_response: None,
+                silence: None,
+            });
+
+        // Its node is back, or its address may belong to another pod by now.
+        if backend.pool.unreachable.is_cancelled() || backend.source.identity != selected.identity {
+            // Streams of the old pool are still open, and have to end if the node is lost later.
+            let lost = if backend.pool.lost.is_cancelled() {
+                CancellationToken::new()
+            } else {
+                backend.pool.lost.clone()
+            };
+            backend.pool = Arc::new(Pool::new(lost));
+        }
+
+        backend.source = selected;
+        backend.last_request = now;
+        backend
+    }
+}
