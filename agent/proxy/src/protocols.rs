@@ -1,0 +1,50 @@
+//! The protocols that the proxy speaks with a client after the connection is set up.
+
+pub(crate) mod http;
+pub(crate) mod kafka;
+pub(crate) mod tls;
+pub(crate) mod tunnel;
+
+use std::future::poll_fn;
+use std::io;
+use std::time::Duration;
+
+use bytes::BytesMut;
+use tokio::io::AsyncReadExt as _;
+
+use crate::transport::Transport;
+
+/// Longest wait for the first request. After that, the timeouts of the server apply.
+pub(crate) const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_mins(1);
+/// This many bytes are enough to tell the protocols apart.
+pub(crate) const FIRST_BYTES: usize = 4;
+const FIRST_READ_BYTES: usize = 4 << 10;
+
+/// One side of a connection, with the bytes that were read from it but not passed on yet.
+pub(crate) struct Side {
+    pub(crate) transport: Transport,
+    pub(crate) unread: BytesMut,
+}
+
+impl Side {
+    pub(crate) fn new(transport: Transport) -> Self {
+        Self {
+            transport,
+            unread: BytesMut::new(),
+        }
+    }
+
+    /// Reads until there are [`FIRST_BYTES`], the connection ends, or `needs_more` returns false.
+    pub(crate) async fn read_first(&mut self, needs_more: fn(&[u8]) -> bool) -> io::Result<()> {
+        while self.unread.len() < FIRST_BYTES && needs_more(&self.unread) {
+            // An idle connection needs no buffer.
+            poll_fn(|context| self.transport.poll_readable(context)).await?;
+
+            self.unread.reserve(FIRST_READ_BYTES);
+            if self.transport.read_buf(&mut self.unread).await? == 0 {
+                break;
+            }
+        }
+        Ok(())
+    }
+}

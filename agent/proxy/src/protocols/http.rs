@@ -1,0 +1,439 @@
+//! HTTP/1 and HTTP/2, including gRPC and protocol upgrades.
+//!
+//! ```text
+//! client ─► hyper ─┬─► direct ─────────────► authorize ─► the connection's own server
+//!                  └─► routed ─► balanced ─► authorize ─► a backend for each attempt
+//! ```
+//!
+//! - A direct request is sent at most once. Only routes and balanced services have retries.
+//! - Bodies are streamed. Only Gateways change the HTTP version, and only Gateways and routes add
+//!   headers.
+//! - A request ends when its client leaves, or when the policies no longer allow it.
+
+mod balanced;
+mod client_stream;
+mod direct;
+mod exchange;
+mod filters;
+mod refusal;
+mod routed;
+
+use std::collections::HashMap;
+use std::io;
+use std::pin::{Pin, pin};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use hyper::body::Incoming;
+use hyper::http::request::Parts;
+use hyper::server::conn::{http1, http2};
+use hyper::upgrade::OnUpgrade;
+use hyper::{Request, Response};
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use tokio::sync::Notify;
+use tokio::time::{sleep, timeout};
+
+use self::client_stream::{ClientSignals, ClientStream};
+use self::direct::Upstream;
+use self::exchange::{Reply, RequestKind};
+use super::{FIRST_REQUEST_TIMEOUT, Side, tunnel};
+use crate::balancer::{Attempt, Service};
+use crate::body::{BoxError, RequestBody};
+use crate::connection::{Connection, Grant};
+use crate::http_client::{
+    Http2Limits, Http2Status, MAX_HEAD_BYTES, MAX_HEADERS, SEND_BUFFER_BYTES, ServerStream,
+};
+use crate::quota::Resource;
+use crate::routes::GatewayPort;
+use crate::sync::lock;
+use crate::transport::{PeerState, SharedTransport, Stream as _, Transport};
+
+/// The limits of a client's HTTP/2 connection. It may use the client's whole quota of requests.
+const LARGE_WINDOWS: Http2Limits = Http2Limits {
+    stream_window_bytes: 256 << 10,
+    max_streams: 4096,
+};
+/// The limits for a client that has used up [`Resource::LargeWindows`].
+const SMALL_WINDOWS: Http2Limits = Http2Limits {
+    stream_window_bytes: 32 << 10,
+    ..LARGE_WINDOWS
+};
+/// How long an HTTP/1 connection stays open after its service has lost L7 load balancing. A
+/// response closes it sooner.
+const LAST_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+/// How often the proxy checks whether the client of an open HTTP/1 request is still there.
+const CLIENT_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// After a FIN, the client counts as gone if no data moves for this many checks. Some clients close
+/// their sending direction and still wait for the response.
+const QUIET_CHECKS: u32 = 3;
+/// The first bytes of the common request methods, and of the HTTP/2 preface.
+const REQUEST_BEGINNINGS: [&[u8]; 9] = [
+    b"GET ", b"POST", b"PUT ", b"DELE", b"HEAD", b"PATC", b"OPTI", b"TRAC", b"PRI ",
+];
+
+/// Where the requests of a connection go.
+pub(crate) enum Destination {
+    /// The server that the client has called, over this open connection.
+    Server(Transport),
+    /// The backends of a service. `tag` is that of the client pod.
+    Service {
+        service: Service,
+        tag: u32,
+    },
+    Gateway(GatewayPort),
+}
+
+/// What the requests of a connection share. Each open request holds a reference.
+struct Session {
+    connection: Arc<Connection>,
+    forwarding: Forwarding,
+    client: SharedTransport,
+    signals: Arc<ClientSignals>,
+    request_started: Notify,
+    /// Whether a request has arrived since the last check for idleness.
+    has_new_requests: AtomicBool,
+    /// The upgrade that follows the last response.
+    tunnel: Mutex<Option<PendingTunnel>>,
+    /// The HTTP/2 connections that have carried requests of this client, by their address in memory.
+    http2_servers: Mutex<HashMap<usize, Weak<Http2Status>>>,
+}
+
+/// The session as a service of hyper.
+struct Responder<'a>(&'a Arc<Session>);
+
+enum Forwarding {
+    Direct(Upstream),
+    Service { service: Service, tag: u32 },
+    Gateway(GatewayPort),
+}
+
+/// A client's request, apart from its body.
+struct ClientRequest {
+    parts: Parts,
+    kind: RequestKind,
+    /// Whether it has both `Content-Length` and `Transfer-Encoding`.
+    has_two_lengths: bool,
+}
+
+struct PendingTunnel {
+    client: OnUpgrade,
+    server: OnUpgrade,
+    /// `None` for a Gateway, whose policies the datapath enforces.
+    grant: Option<Arc<Grant>>,
+    /// Keeps the backend known to the balancer, which cuts the tunnel if its node is lost.
+    _attempt: Option<Attempt>,
+}
+
+/// Whether the first bytes of a connection, however few, could start a request.
+pub(crate) fn may_begin_request(first: &[u8]) -> bool {
+    let fits = |beginning: &&[u8]| {
+        beginning
+            .iter()
+            .zip(first)
+            .all(|(expected, byte)| expected == byte)
+    };
+    REQUEST_BEGINNINGS.iter().any(fits)
+}
+
+/// Serves the requests of a connection, and the tunnel that may follow them.
+pub(crate) async fn serve(
+    connection: Arc<Connection>,
+    client: Side,
+    destination: Destination,
+) -> io::Result<()> {
+    let is_http2 = client.unread.starts_with(b"PRI ");
+    let window_permit = if is_http2 {
+        connection.share.try_take(Resource::LargeWindows)
+    } else {
+        None
+    };
+    let limits = match window_permit {
+        Some(_) => LARGE_WINDOWS,
+        None => SMALL_WINDOWS,
+    };
+
+    let forwarding = match destination {
+        Destination::Server(server) => Forwarding::Direct(Upstream::new(server, limits)),
+        Destination::Service { service, tag } => Forwarding::Service { service, tag },
+        Destination::Gateway(port) => Forwarding::Gateway(port),
+    };
+    let session = Arc::new(Session {
+        connection,
+        forwarding,
+        client: SharedTransport::new(client.transport),
+        signals: Arc::new(ClientSignals::new()),
+        request_started: Notify::new(),
+        has_new_requests: AtomicBool::new(false),
+        tunnel: Mutex::default(),
+        http2_servers: Mutex::default(),
+    });
+    let stream = ClientStream::new(
+        session.client.clone(),
+        client.unread.freeze(),
+        is_http2,
+        Arc::clone(&session.signals),
+    );
+
+    if is_http2 {
+        return Box::pin(session.serve_http2(stream, limits)).await;
+    }
+    Box::pin(session.serve_http1(stream)).await?;
+
+    let pending_tunnel = lock(&session.tunnel).take();
+    drop(session);
+    match pending_tunnel {
+        Some(tunnel) => Box::pin(tunnel.run()).await,
+        None => Ok(()),
+    }
+}
+
+impl Session {
+    /// A drain does not close an idle HTTP/1 connection, because a request may be on its way. The
+    /// next response closes it.
+    async fn serve_http1(self: &Arc<Self>, stream: ClientStream) -> io::Result<()> {
+        let served = http1::Builder::new()
+            // For a small message, a copy costs less than `writev`.
+            .writev(false)
+            // `client_left` decides what a FIN means.
+            .half_close(true)
+            .preserve_header_case(true)
+            .auto_date_header(false)
+            .max_headers(MAX_HEADERS)
+            .max_buf_size(MAX_HEAD_BYTES as usize)
+            .serve_connection(TokioIo::new(stream), Responder(self))
+            .with_upgrades();
+
+        let should_reconnect = async {
+            self.service_removed().await;
+            sleep(LAST_REQUEST_TIMEOUT).await;
+        };
+        let shut_down = http1::UpgradeableConnection::graceful_shutdown;
+
+        tokio::select! {
+            biased;
+            ended = self.drive(served, should_reconnect, shut_down) => ended,
+            () = self.client_left() => Err(io::Error::other("the client has left before the response")),
+        }
+    }
+
+    async fn serve_http2(
+        self: &Arc<Self>,
+        stream: ClientStream,
+        limits: Http2Limits,
+    ) -> io::Result<()> {
+        let served = http2::Builder::new(TokioExecutor::new())
+            .max_concurrent_streams(limits.max_streams)
+            .initial_stream_window_size(limits.stream_window_bytes)
+            .initial_connection_window_size(limits.connection_window_bytes())
+            .max_header_list_size(MAX_HEAD_BYTES)
+            .max_send_buf_size(SEND_BUFFER_BYTES)
+            .auto_date_header(false)
+            .serve_connection(TokioIo::new(stream), Responder(self));
+
+        let should_reconnect = async {
+            tokio::select! {
+                () = self.connection.draining.cancelled() => {}
+                () = self.service_removed() => {}
+            }
+        };
+        let shut_down = http2::Connection::graceful_shutdown;
+
+        tokio::select! {
+            biased;
+            ended = self.drive(served, should_reconnect, shut_down) => ended,
+            never = self.relay_pings() => never,
+        }
+    }
+
+    /// Drives the client's connection. `shut_down` closes it after its open requests.
+    async fn drive<F: Future<Output = hyper::Result<()>>>(
+        self: &Arc<Self>,
+        served: F,
+        should_reconnect: impl Future<Output = ()>,
+        shut_down: fn(Pin<&mut F>),
+    ) -> io::Result<()> {
+        let mut served = pin!(served);
+
+        let is_idle = tokio::select! {
+            biased;
+            ended = &mut served => return ended.map_err(io::Error::other),
+            () = self.server_closed() => false,
+            () = should_reconnect => false,
+            () = self.idle() => true,
+        };
+        shut_down(served.as_mut());
+
+        // A request whose head never completes must not keep an idle connection open.
+        let ended = if is_idle {
+            timeout(FIRST_REQUEST_TIMEOUT, served).await?
+        } else {
+            served.await
+        };
+        ended.map_err(io::Error::other)
+    }
+
+    /// The future is boxed, because hyper and tokio move it several times for each HTTP/2 stream.
+    fn respond(
+        self: Arc<Self>,
+        request: Request<Incoming>,
+    ) -> BoxFuture<'static, Result<Response<Reply>, BoxError>> {
+        self.has_new_requests.store(true, Relaxed);
+        let kind = RequestKind::of(&request);
+        if kind.is_http1() {
+            self.request_started.notify_one();
+        }
+
+        let request = RequestBody::wrap(
+            request,
+            kind.expects_continue,
+            &self.signals.is_between_requests,
+        );
+        let (parts, body) = request.into_parts();
+        let request = ClientRequest {
+            parts,
+            kind,
+            has_two_lengths: self.signals.has_two_lengths.swap(false, Relaxed),
+        };
+
+        match &self.forwarding {
+            Forwarding::Direct(_) => Box::pin(self.forward_directly(request, body)),
+            Forwarding::Service { .. } | Forwarding::Gateway(_) => {
+                Box::pin(self.route(request, body))
+            }
+        }
+    }
+
+    fn has_open_requests(self: &Arc<Self>) -> bool {
+        Arc::strong_count(self) > 1
+    }
+
+    /// Whether an HTTP/1 client should use a new connection for its next request.
+    fn wants_reconnect(&self) -> bool {
+        let is_service_removed = match &self.forwarding {
+            Forwarding::Service { service, .. } => service.caller.is_removed(),
+            Forwarding::Direct(_) | Forwarding::Gateway(_) => false,
+        };
+        is_service_removed || self.connection.draining.is_cancelled()
+    }
+
+    async fn service_removed(&self) {
+        match &self.forwarding {
+            Forwarding::Service { service, .. } => service.caller.service_removed().await,
+            Forwarding::Direct(_) | Forwarding::Gateway(_) => std::future::pending().await,
+        }
+    }
+
+    async fn server_closed(&self) {
+        match &self.forwarding {
+            Forwarding::Direct(upstream) => upstream.closed().await,
+            Forwarding::Service { .. } | Forwarding::Gateway(_) => std::future::pending().await,
+        }
+    }
+
+    /// Completes when the proxy should close an unused connection.
+    ///
+    /// Between pods, that applies only before the first request that reaches a server. Later, the
+    /// client and the server decide, as they do without the proxy.
+    async fn idle(self: &Arc<Self>) {
+        loop {
+            sleep(FIRST_REQUEST_TIMEOUT).await;
+            let had_requests = self.has_new_requests.swap(false, Relaxed);
+
+            let is_in_use_for_good = match &self.forwarding {
+                Forwarding::Direct(upstream) => upstream.has_started(),
+                Forwarding::Service { .. } => had_requests,
+                Forwarding::Gateway(_) => false,
+            };
+            if is_in_use_for_good {
+                return std::future::pending().await;
+            }
+            if !had_requests && !self.has_open_requests() {
+                return;
+            }
+        }
+    }
+
+    /// Completes when the client of an open HTTP/1 request has left.
+    ///
+    /// hyper would notice that only while it has no unread input, so the proxy asks the socket.
+    async fn client_left(self: &Arc<Self>) {
+        let mut quiet_checks = 0;
+
+        loop {
+            if !self.has_open_requests() {
+                self.request_started.notified().await;
+            }
+            sleep(CLIENT_CHECK_INTERVAL).await;
+
+            let is_active = self.client.take_activity() || !self.has_open_requests();
+            match self.client.peer_state() {
+                PeerState::Reset => return,
+                PeerState::Closed if !is_active => quiet_checks += 1,
+                PeerState::Closed | PeerState::Open => quiet_checks = 0,
+            }
+            if quiet_checks >= QUIET_CHECKS {
+                return;
+            }
+        }
+    }
+
+    /// Tells the servers of this client's streams whenever the client sends a ping. Never returns.
+    async fn relay_pings(&self) -> io::Result<()> {
+        loop {
+            self.signals.ping.notified().await;
+
+            for server in lock(&self.http2_servers).values().filter_map(Weak::upgrade) {
+                server.note_client_ping();
+            }
+        }
+    }
+
+    fn note_http2_server(&self, server: &Arc<Http2Status>) {
+        let key = Arc::as_ptr(server).addr();
+        let mut servers = lock(&self.http2_servers);
+
+        if !servers.contains_key(&key) {
+            servers.retain(|_, known| known.strong_count() > 0);
+            servers.insert(key, Arc::downgrade(server));
+        }
+    }
+}
+
+impl hyper::service::Service<Request<Incoming>> for Responder<'_> {
+    type Response = Response<Reply>;
+    type Error = BoxError;
+    type Future = BoxFuture<'static, Result<Response<Reply>, BoxError>>;
+
+    fn call(&self, request: Request<Incoming>) -> Self::Future {
+        Arc::clone(self.0).respond(request)
+    }
+}
+
+impl PendingTunnel {
+    /// Takes both connections back from hyper, and joins them.
+    async fn run(self) -> io::Result<()> {
+        let not_ours = |_| io::Error::other("bug: an upgraded connection has an unexpected type");
+
+        let client = self.client.await.map_err(io::Error::other)?;
+        let client = client
+            .downcast::<TokioIo<ClientStream>>()
+            .map_err(not_ours)?;
+        let client = client.io.into_inner().into_side(&client.read_buf);
+
+        let server = self.server.await.map_err(io::Error::other)?;
+        let server = server
+            .downcast::<TokioIo<ServerStream>>()
+            .map_err(not_ours)?;
+        let server = Side {
+            transport: server.io.into_inner().into_inner(),
+            unread: server.read_buf.into(),
+        };
+
+        match &self.grant {
+            Some(grant) => tunnel::run_while_granted(grant, client, server).await,
+            None => tunnel::run(client, server).await,
+        }
+    }
+}

@@ -1,0 +1,273 @@
+//! The client's connection as hyper reads it. It notices or repairs what hyper hides or refuses:
+//!
+//! - A request with both `Content-Length` and `Transfer-Encoding`, so that the proxy can reject it.
+//!   If the head arrives in pieces or behind another request, the server gets only the chunks
+//!   (RFC 9112, section 6.3).
+//! - `"`, `<` and `>` in a query, which nginx and Envoy accept. They are percent-encoded.
+//! - The pings of an HTTP/2 client.
+
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::task::{Context, Poll, ready};
+
+use bytes::{Buf as _, Bytes, BytesMut};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::sync::Notify;
+
+use crate::protocols::Side;
+use crate::transport::SharedTransport;
+
+/// The sizes of the HTTP/2 preface and of a frame header, and the fields of a PING frame (RFC 9113).
+const PREFACE_BYTES: usize = 24;
+const FRAME_HEADER_BYTES: usize = 9;
+const PING: u8 = 6;
+const ACK_FLAG: u8 = 1;
+
+pub(super) struct ClientStream {
+    transport: SharedTransport,
+    /// Bytes that were already inspected, and that hyper gets before any others.
+    pending: Bytes,
+    protocol: Protocol,
+    signals: Arc<ClientSignals>,
+}
+
+/// What the stream and the session tell each other.
+pub(super) struct ClientSignals {
+    /// Set by the session when the last request has been read completely.
+    pub(super) is_between_requests: Arc<AtomicBool>,
+    pub(super) has_two_lengths: AtomicBool,
+    pub(super) ping: Notify,
+}
+
+enum Protocol {
+    Http1 {
+        /// Whether the last call was a write, so that the next read probably starts a request.
+        expects_head: bool,
+    },
+    Http2(FrameScanner),
+}
+
+/// Finds the frame boundaries in the bytes that an HTTP/2 client sends.
+struct FrameScanner {
+    bytes_to_skip: usize,
+    header: [u8; FRAME_HEADER_BYTES],
+    header_len: usize,
+}
+
+impl ClientSignals {
+    pub(super) fn new() -> Self {
+        Self {
+            is_between_requests: Arc::new(AtomicBool::new(true)),
+            has_two_lengths: AtomicBool::new(false),
+            ping: Notify::new(),
+        }
+    }
+}
+
+impl ClientStream {
+    /// `first` are the bytes that were read to detect the protocol.
+    pub(super) fn new(
+        transport: SharedTransport,
+        first: Bytes,
+        is_http2: bool,
+        signals: Arc<ClientSignals>,
+    ) -> Self {
+        let protocol = if is_http2 {
+            Protocol::Http2(FrameScanner::new())
+        } else {
+            Protocol::Http1 { expects_head: true }
+        };
+
+        let mut stream = Self {
+            transport,
+            pending: Bytes::new(),
+            protocol,
+            signals,
+        };
+        stream.pending = stream.inspect(&first).unwrap_or(first);
+        stream
+    }
+
+    /// Returns the connection after an upgrade. hyper has already read `buffered` from it.
+    pub(super) fn into_side(self, buffered: &[u8]) -> Side {
+        let mut unread = BytesMut::from(buffered);
+        unread.extend_from_slice(&self.pending);
+
+        Side {
+            transport: Box::new(self.transport),
+            unread,
+        }
+    }
+
+    /// Looks at bytes from the client. Returns other bytes if hyper should get those instead.
+    fn inspect(&mut self, bytes: &[u8]) -> Option<Bytes> {
+        match &mut self.protocol {
+            Protocol::Http2(scanner) => {
+                if scanner.finds_ping(bytes) {
+                    self.signals.ping.notify_one();
+                }
+                None
+            }
+            Protocol::Http1 { expects_head } => {
+                if !std::mem::take(expects_head) {
+                    return None;
+                }
+                self.signals
+                    .has_two_lengths
+                    .store(has_two_lengths(bytes), Relaxed);
+
+                // Bytes of a body must never be changed, whatever they look like.
+                if !self.signals.is_between_requests.load(Relaxed) {
+                    return None;
+                }
+                with_escaped_query(bytes)
+            }
+        }
+    }
+}
+
+fn has_two_lengths(head: &[u8]) -> bool {
+    let has_header = |name: &[u8]| {
+        head.split(|byte| *byte == b'\n')
+            .take_while(|line| !matches!(line, [] | [b'\r']))
+            .skip(1)
+            .any(|line| {
+                line.get(..name.len())
+                    .is_some_and(|start| start.eq_ignore_ascii_case(name))
+            })
+    };
+    has_header(b"transfer-encoding:") && has_header(b"content-length:")
+}
+
+/// Percent-encodes the characters that hyper refuses in the query of a request line. Returns `None`
+/// if `bytes` does not start with a complete request line that has any.
+fn with_escaped_query(bytes: &[u8]) -> Option<Bytes> {
+    let is_refused = |byte: &u8| matches!(byte, b'"' | b'<' | b'>');
+
+    let line_len = bytes.iter().position(|byte| *byte == b'\n')?;
+    let line = &bytes[..line_len];
+    let query_start = line.iter().position(|byte| *byte == b'?')?;
+    let query = &line[query_start..];
+
+    let method = line.split(|byte| *byte == b' ').next()?;
+    let is_request_line = method.iter().all(u8::is_ascii_uppercase)
+        && (line.ends_with(b" HTTP/1.1\r") || line.ends_with(b" HTTP/1.0\r"));
+    if !is_request_line || !query.iter().any(is_refused) {
+        return None;
+    }
+
+    let mut escaped = bytes[..query_start].to_vec();
+    for byte in query {
+        if is_refused(byte) {
+            escaped.extend(format!("%{byte:02X}").bytes());
+        } else {
+            escaped.push(*byte);
+        }
+    }
+    escaped.extend_from_slice(&bytes[line_len..]);
+    Some(escaped.into())
+}
+
+impl FrameScanner {
+    const fn new() -> Self {
+        Self {
+            bytes_to_skip: PREFACE_BYTES,
+            header: [0; FRAME_HEADER_BYTES],
+            header_len: 0,
+        }
+    }
+
+    /// Consumes the next bytes of the connection. Returns whether a ping starts in them.
+    fn finds_ping(&mut self, mut bytes: &[u8]) -> bool {
+        let mut has_ping = false;
+
+        loop {
+            let skipped = self.bytes_to_skip.min(bytes.len());
+            self.bytes_to_skip -= skipped;
+            bytes.advance(skipped);
+
+            let copied = (FRAME_HEADER_BYTES - self.header_len).min(bytes.len());
+            bytes.copy_to_slice(&mut self.header[self.header_len..][..copied]);
+            self.header_len += copied;
+            if self.header_len < FRAME_HEADER_BYTES {
+                return has_ping;
+            }
+
+            let [len_high, len_middle, len_low, frame_type, flags, ..] = self.header;
+            has_ping |= frame_type == PING && flags & ACK_FLAG == 0;
+            self.bytes_to_skip = u32::from_be_bytes([0, len_high, len_middle, len_low]) as usize;
+            self.header_len = 0;
+        }
+    }
+}
+
+impl AsyncRead for ClientStream {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        if self.pending.is_empty() {
+            let start = buffer.filled().len();
+            ready!(Pin::new(&mut self.transport).poll_read(context, buffer))?;
+
+            let Some(replacement) = self.inspect(&buffer.filled()[start..]) else {
+                return Poll::Ready(Ok(()));
+            };
+            buffer.set_filled(start);
+            self.pending = replacement;
+        }
+
+        let pending = std::mem::take(&mut self.pending);
+        let len = pending.len().min(buffer.remaining());
+        buffer.put_slice(&pending[..len]);
+        // An empty slice releases the memory of the first read.
+        self.pending = pending.slice(len..);
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncWrite for ClientStream {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        if let Protocol::Http1 { expects_head } = &mut self.protocol {
+            *expects_head = true;
+        }
+        Pin::new(&mut self.transport).poll_write(context, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.transport).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.transport).poll_shutdown(context)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_ping_is_found_however_the_bytes_are_split() {
+        let preface = &b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..];
+        let ping = &b"\0\0\x08\x06\0\0\0\0\0abcdefgh"[..];
+        let ping_ack = &b"\0\0\x08\x06\x01\0\0\0\0abcdefgh"[..];
+        let data_that_looks_like_a_ping = [b"\0\0\x11\0\0\0\0\0\x01", ping].concat();
+        let bytes = [preface, &data_that_looks_like_a_ping, ping_ack, ping].concat();
+
+        for chunk_len in 1..=bytes.len() {
+            let mut scanner = FrameScanner::new();
+            let pings = bytes
+                .chunks(chunk_len)
+                .filter(|chunk| scanner.finds_ping(chunk));
+            assert_eq!(pings.count(), 1, "chunks of {chunk_len} bytes");
+        }
+    }
+}

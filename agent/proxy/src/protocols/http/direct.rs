@@ -1,0 +1,222 @@
+//! Requests to the server that the client has called. The two connections end together.
+
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{Arc, Mutex};
+
+use hyper::body::Incoming;
+use hyper::client::conn::{TrySendError, http1};
+use hyper::upgrade::OnUpgrade;
+use hyper::{Request, Response, Version};
+use tokio::sync::Notify;
+use tracing::debug;
+
+use super::exchange::{Exchange, Failure, Reply};
+use super::refusal::Refusal;
+use super::{ClientRequest, Forwarding, Session};
+use crate::authorization::wants_tunnel;
+use crate::balancer::Fault;
+use crate::body::{BoxError, RequestBody, Revocable};
+use crate::connection::Connection;
+use crate::dialer::DialError;
+use crate::http_client::{Http2Connections, Http2Limits, StreamSlot, start_http1};
+use crate::sync::lock;
+use crate::transport::{PeerState, Transport};
+
+type DirectBody = Revocable<RequestBody>;
+type SendResult = Result<Response<Incoming>, TrySendError<Request<DirectBody>>>;
+
+/// The connection to the server.
+pub(super) struct Upstream {
+    /// The open connection, until the first allowed request starts HTTP on it.
+    unused: Mutex<Option<Transport>>,
+    http1: tokio::sync::Mutex<Option<http1::SendRequest<DirectBody>>>,
+    http2: Http2Connections<DirectBody>,
+    end: Arc<EndSignal>,
+}
+
+#[derive(Default)]
+struct EndSignal {
+    /// Set from a request for an upgrade until the server declines it. HTTP then ends although the
+    /// connection goes on.
+    is_upgrading: AtomicBool,
+    ended: Notify,
+}
+
+impl Session {
+    /// Sends a request to the connection's own server, if the rules allow it.
+    pub(super) async fn forward_directly(
+        self: Arc<Self>,
+        mut request: ClientRequest,
+        body: RequestBody,
+    ) -> Result<Response<Reply>, BoxError> {
+        let Forwarding::Direct(upstream) = &self.forwarding else {
+            return Err("bug: the connection has no server of its own".into());
+        };
+
+        let (mut exchange, refusal) = Exchange::authorize(&self, &mut request, None);
+        if let Some(refusal) = refusal {
+            request.kind.discard(body).await;
+            return Ok(exchange.refuse(&refusal));
+        }
+
+        let mut parts = request.parts;
+        let method = parts.method.clone();
+        let mut client_upgrade = parts.extensions.remove::<OnUpgrade>();
+        if !wants_tunnel(&parts) {
+            client_upgrade = None;
+        }
+        upstream
+            .end
+            .is_upgrading
+            .store(client_upgrade.is_some(), Relaxed);
+
+        let outgoing = Request::from_parts(parts, Revocable::new(body, exchange.revocation()));
+        let mut stream_slot = None;
+        let sending = upstream.send(&self, outgoing, &mut stream_slot);
+        let mut response = match exchange.unless_revoked(sending).await {
+            Some(Ok(response)) => response,
+            Some(Err(failure)) => return exchange.fail(failure),
+            None => return Ok(exchange.refuse(&Refusal::Denied)),
+        };
+        exchange.stream_slot = stream_slot;
+
+        if !Exchange::opens_tunnel(&method, response.status()) {
+            upstream.end.is_upgrading.store(false, Relaxed);
+        } else if let Err(refusal) = exchange.open_tunnel(client_upgrade, &mut response) {
+            return Ok(exchange.refuse(&refusal));
+        }
+        Ok(exchange.forward(response))
+    }
+}
+
+impl Upstream {
+    pub(super) fn new(server: Transport, limits: Http2Limits) -> Self {
+        Self {
+            unused: Mutex::new(Some(server)),
+            http1: tokio::sync::Mutex::default(),
+            http2: Http2Connections::new(limits),
+            end: Arc::default(),
+        }
+    }
+
+    /// Whether the server has been sent a request.
+    pub(super) fn has_started(&self) -> bool {
+        lock(&self.unused).is_none()
+    }
+
+    /// Waits until the server takes no more requests. The client should then connect again, and
+    /// may reach another backend.
+    pub(super) async fn closed(&self) {
+        self.end.ended.notified().await;
+    }
+
+    /// Sends a request. If the connection ends before any of it is written, it opens a new one.
+    async fn send(
+        &self,
+        session: &Session,
+        request: Request<DirectBody>,
+        stream_slot: &mut Option<StreamSlot>,
+    ) -> Result<Response<Incoming>, Failure> {
+        let is_http2 = request.version() == Version::HTTP_2;
+
+        let mut sent = self.try_send(session, request, stream_slot).await;
+        if let Ok(Err(error)) = &mut sent
+            && let Some(unsent) = error.take_message()
+        {
+            sent = Box::pin(self.try_send(session, unsent, stream_slot)).await;
+        }
+
+        let fault = match sent {
+            Ok(Ok(response)) => return Ok(response),
+            Ok(Err(error)) => Fault::of(error.into_error()),
+            Err(error) => {
+                debug!(?error, server = %session.connection.destination, "cannot connect again");
+                self.end.ended.notify_one();
+                Fault::Dial(error)
+            }
+        };
+        Err(failure_for_client(fault, is_http2))
+    }
+
+    async fn try_send(
+        &self,
+        session: &Session,
+        request: Request<DirectBody>,
+        stream_slot: &mut Option<StreamSlot>,
+    ) -> Result<SendResult, DialError> {
+        let connection = &*session.connection;
+
+        if request.version() == Version::HTTP_2 {
+            let mut stream = if let Some(stream) = self.http2.try_reserve() {
+                stream
+            } else {
+                Box::pin(async {
+                    let hop = connection.server_hop();
+                    let dial = self.transport(connection);
+                    let dialer = &connection.context.dialer;
+                    self.http2.reserve(dialer, &hop, dial, self.on_end()).await
+                })
+                .await?
+            };
+
+            session.note_http2_server(stream.slot.connection());
+            *stream_slot = Some(stream.slot);
+            return Ok(stream.sender.try_send_request(request).await);
+        }
+
+        let mut current = self.http1.lock().await;
+        if let Some(sender) = &mut *current
+            && sender.ready().await.is_ok()
+        {
+            return Ok(sender.try_send_request(request).await);
+        }
+
+        let sender = Box::pin(async {
+            let transport = self.transport(connection).await?;
+            start_http1(transport, self.on_end())
+                .await
+                .map_err(|_| DialError::Refused)
+        })
+        .await?;
+        Ok(current.insert(sender).try_send_request(request).await)
+    }
+
+    /// Returns the connection that was opened with the client's, or else a new one.
+    async fn transport(&self, connection: &Connection) -> Result<Transport, DialError> {
+        let unused = lock(&self.unused).take();
+
+        match unused {
+            // The server may have closed the connection while the client was silent.
+            Some(transport) if transport.peer_state() == PeerState::Open => Ok(transport),
+            _ => connection.connect_server(None).await,
+        }
+    }
+
+    fn on_end(&self) -> impl FnOnce() + Send + use<> {
+        let end = Arc::clone(&self.end);
+        move || {
+            if !end.is_upgrading.load(Relaxed) {
+                end.ended.notify_one();
+            }
+        }
+    }
+}
+
+/// A client that has called the server itself should see what it would see without the proxy, so
+/// that its own retry logic applies.
+fn failure_for_client(fault: Fault, is_http2: bool) -> Failure {
+    match fault {
+        // The server has not processed the request, so the client may repeat it (RFC 9113, 8.7).
+        Fault::Dial(_) | Fault::Unprocessed => {
+            Failure::Abort(h2::Error::from(h2::Reason::REFUSED_STREAM).into())
+        }
+        Fault::Reset(error) => Failure::Abort(error.into()),
+        Fault::Invalid => Failure::Refuse(Refusal::BadResponse),
+        Fault::Died | Fault::Unreachable | Fault::Timeout if is_http2 => {
+            Failure::Refuse(Refusal::Unreachable)
+        }
+        Fault::Died | Fault::Unreachable | Fault::Timeout => {
+            Failure::Abort("the server has closed the connection before its response".into())
+        }
+    }
+}

@@ -1,0 +1,486 @@
+//! One request at one server: its authorization, its flows, and the response to the client.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::Bytes;
+use http_body_util::{BodyExt as _, Either, Full, Limited};
+use hyper::body::{Body, Frame, Incoming, SizeHint};
+use hyper::header::{CONNECTION, EXPECT, HeaderMap, HeaderValue};
+use hyper::http::request::Parts;
+use hyper::upgrade::{self, OnUpgrade};
+use hyper::{Method, Request, Response, StatusCode, Version};
+use tokio::time::timeout;
+
+use super::refusal::Refusal;
+use super::{ClientRequest, PendingTunnel, Session};
+use crate::authorization::{Decision, Defect, Head, Traffic, authorize, is_grpc};
+use crate::balancer::{Attempt, OpenRequest};
+use crate::body::{BoxError, Revocation};
+use crate::connection::{Grant, Selection};
+use crate::control::Options;
+use crate::events::{Details, HttpDetails, Outcome, Pending};
+use crate::http_client::StreamSlot;
+use crate::quota::{Permit, Resource};
+use crate::rules::Access;
+use crate::sockets::Intercepted;
+use crate::sync::lock;
+
+/// Size and time limits for draining the body of a rejected request. If data stayed unread, the
+/// kernel would reset the connection.
+const MAX_DISCARDED_BYTES: usize = 1 << 20;
+const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
+/// The status in flows if the client has left before the response, as in nginx.
+const CLIENT_LEFT: u16 = 499;
+/// The methods that have a time series of their own.
+const KNOWN_METHODS: [&str; 9] = [
+    "GET", "POST", "PUT", "DELETE", "HEAD", "PATCH", "OPTIONS", "CONNECT", "TRACE",
+];
+/// Limits for the texts and the headers in a flow.
+const MAX_FLOW_TEXT_BYTES: usize = 512;
+const MAX_FLOW_HEADERS: usize = 32;
+const GRPC_UNKNOWN: u8 = 2;
+const MAX_GRPC_STATUS: u8 = 16;
+
+/// What a response has to know about the client's request. A Gateway may change the request later.
+#[derive(Clone, Copy)]
+pub(super) struct RequestKind {
+    version: Version,
+    is_grpc: bool,
+    pub(super) expects_continue: bool,
+}
+
+/// A request in flight. Dropping it records the outcome.
+pub(super) struct Exchange {
+    session: Arc<Session>,
+    kind: RequestKind,
+    /// `None` once the outcome is recorded.
+    flow: Option<Flow>,
+    /// `None` for a Gateway, and for a request that goes to no server.
+    grant: Option<Arc<Grant>>,
+    permit: Option<Permit>,
+    /// These keep the request counted as open until its response has ended.
+    pub(super) stream_slot: Option<StreamSlot>,
+    pub(super) attempt: Option<Attempt>,
+    open_request: Option<OpenRequest>,
+}
+
+struct Flow {
+    pending: Pending,
+    outcome: Outcome,
+}
+
+/// Why a request has no response from a server.
+pub(super) enum Failure {
+    /// The client gets a response from the proxy.
+    Refuse(Refusal),
+    /// The client sees what it would see without the proxy: a reset connection or stream.
+    Abort(BoxError),
+}
+
+/// The body of a response.
+pub(super) struct Reply {
+    body: Either<Incoming, Full<Bytes>>,
+    exchange: Exchange,
+}
+
+impl RequestKind {
+    pub(super) fn of<B>(request: &Request<B>) -> Self {
+        Self {
+            version: request.version(),
+            is_grpc: is_grpc(request.headers()),
+            expects_continue: request.version() == Version::HTTP_11
+                && request.headers().contains_key(EXPECT),
+        }
+    }
+
+    pub(super) fn is_http1(self) -> bool {
+        self.version < Version::HTTP_2
+    }
+
+    /// Reads the body of a request that no server gets, so that the connection can be used again.
+    pub(super) async fn discard(self, body: impl Body<Error: Into<BoxError>> + Unpin) {
+        if !self.is_http1() || self.expects_continue {
+            return;
+        }
+
+        let mut body = Limited::new(body, MAX_DISCARDED_BYTES);
+        let read_all = async { while body.frame().await.is_some_and(|frame| frame.is_ok()) {} };
+        let _ = timeout(DISCARD_TIMEOUT, read_all).await;
+    }
+}
+
+impl Exchange {
+    /// Authorizes a request to a backend, or to the connection's own server if there is none, and
+    /// gives the request the form that the rules have matched.
+    ///
+    /// The second value says why the request must not be sent.
+    pub(super) fn authorize(
+        session: &Arc<Session>,
+        request: &mut ClientRequest,
+        backend: Option<Selection>,
+    ) -> (Self, Option<Refusal>) {
+        let head = Head::with_headers(&request.parts, request.has_two_lengths);
+        let (grant, rights) = session.connection.grant(Traffic::Request(head), backend);
+        let decision = authorize(&rights.access, rights.security, &grant.traffic);
+        let Traffic::Request(head) = &grant.traffic else {
+            unreachable!("the grant was just created for a request");
+        };
+
+        let denial = if let Decision::Deny(denial) = decision {
+            Some(denial.into())
+        } else {
+            head.rewrite(&mut request.parts, &rights.access, &decision);
+            None
+        };
+
+        let mut exchange = Self::begin(
+            session,
+            request,
+            head,
+            rights.ends,
+            &rights.access,
+            &decision,
+        );
+        exchange.grant = Some(Arc::clone(&grant));
+        let refusal = denial.or_else(|| exchange.overload());
+        (exchange, refusal)
+    }
+
+    /// Starts a request that the proxy's rules do not apply to: that of a Gateway, whose policies
+    /// the datapath enforces, or one that goes to no server.
+    pub(super) fn unchecked(
+        session: &Arc<Session>,
+        request: &ClientRequest,
+        ends: Intercepted,
+    ) -> Self {
+        let head = Head::new(&request.parts, request.has_two_lengths);
+        let decision = Decision::Allow(Vec::new());
+        Self::begin(
+            session,
+            request,
+            &head,
+            ends,
+            &Access::everything(),
+            &decision,
+        )
+    }
+
+    fn begin(
+        session: &Arc<Session>,
+        request: &ClientRequest,
+        head: &Head,
+        ends: Intercepted,
+        access: &Access,
+        decision: &Decision<'_>,
+    ) -> Self {
+        let context = &session.connection.context;
+        let details = || {
+            let options = &context.rules().settings.options;
+            Details::Http(flow_details(head, &request.parts, decision, options))
+        };
+        let flow = Flow {
+            pending: context.recorder.begin(ends, access, decision, details),
+            outcome: outcome_without_response(head),
+        };
+
+        Self {
+            session: Arc::clone(session),
+            kind: request.kind,
+            flow: Some(flow),
+            grant: None,
+            permit: session.connection.share.try_take(Resource::Requests),
+            stream_slot: None,
+            attempt: None,
+            open_request: None,
+        }
+    }
+
+    /// Returns a refusal if the client's quota has no room for this request.
+    pub(super) fn overload(&self) -> Option<Refusal> {
+        self.permit.is_none().then_some(Refusal::Overloaded)
+    }
+
+    pub(super) fn revocation(&self) -> Option<Arc<Revocation>> {
+        self.grant
+            .as_ref()
+            .map(|grant| Arc::clone(&grant.revocation))
+    }
+
+    /// Runs `sending` unless the request is revoked first, in which case the result is `None`.
+    pub(super) async fn unless_revoked<T>(&self, sending: impl Future<Output = T>) -> Option<T> {
+        let Some(grant) = &self.grant else {
+            return Some(sending.await);
+        };
+
+        tokio::select! {
+            biased;
+            () = grant.revocation.revoked() => None,
+            sent = sending => Some(sent),
+        }
+    }
+
+    /// Whether a response switches the connection to another protocol.
+    pub(super) fn opens_tunnel(method: &Method, status: StatusCode) -> bool {
+        status == StatusCode::SWITCHING_PROTOCOLS
+            || (method == Method::CONNECT && status.is_success())
+    }
+
+    /// Arranges for the two connections to be joined after this response.
+    ///
+    /// `client_upgrade` is `None` if the request that the server got did not ask for an upgrade.
+    pub(super) fn open_tunnel(
+        &mut self,
+        client_upgrade: Option<OnUpgrade>,
+        response: &mut Response<Incoming>,
+    ) -> Result<(), Refusal> {
+        let client = client_upgrade.ok_or(Refusal::BadResponse)?;
+
+        let grant = match &self.grant {
+            Some(request_grant) => {
+                let (grant, rights) = self.session.connection.grant_upgrade(request_grant);
+                if let Decision::Deny(denial) =
+                    authorize(&rights.access, rights.security, &grant.traffic)
+                {
+                    return Err(denial.into());
+                }
+                Some(grant)
+            }
+            None => None,
+        };
+
+        *lock(&self.session.tunnel) = Some(PendingTunnel {
+            client,
+            server: upgrade::on(response),
+            grant,
+            _attempt: self.attempt.take(),
+        });
+        Ok(())
+    }
+
+    /// Ends a request that has no response from a server.
+    pub(super) fn fail(mut self, failure: Failure) -> Result<Response<Reply>, BoxError> {
+        match failure {
+            Failure::Refuse(refusal) => Ok(self.refuse(&refusal)),
+            Failure::Abort(error) => {
+                self.set_status(StatusCode::BAD_GATEWAY);
+                Err(error)
+            }
+        }
+    }
+
+    pub(super) fn refuse(self, refusal: &Refusal) -> Response<Reply> {
+        let mut response = refusal.response(self.kind.is_grpc);
+
+        // Nothing tells where the next request would begin.
+        if self.kind.is_http1() && *refusal == Refusal::Ambiguous(Defect::BodyLength) {
+            close_after(&mut response);
+        }
+        self.reply_by_itself(response)
+    }
+
+    /// Sends a response that the proxy has created.
+    pub(super) fn reply_by_itself(mut self, response: Response<Bytes>) -> Response<Reply> {
+        // The grant of a denied request would be revoked, which would cut this response.
+        self.grant = None;
+        self.reply(response.map(|body| Either::Right(Full::new(body))))
+    }
+
+    /// Passes on the response of a server.
+    pub(super) fn forward(self, response: Response<Incoming>) -> Response<Reply> {
+        self.reply(response.map(Either::Left))
+    }
+
+    fn reply(mut self, mut response: Response<Either<Incoming, Full<Bytes>>>) -> Response<Reply> {
+        if self.kind.is_http1() {
+            // Without chunks, only the end of the connection can mark the end of such a body.
+            let ends_with_connection = self.kind.version == Version::HTTP_10
+                && response.body().size_hint().exact().is_none();
+            let is_last = ends_with_connection || self.session.wants_reconnect();
+
+            if is_last && lock(&self.session.tunnel).is_none() {
+                close_after(&mut response);
+                if self.kind.version == Version::HTTP_10 {
+                    *response.version_mut() = Version::HTTP_10;
+                }
+            }
+        }
+
+        // The gRPC status is in the trailers, unless the response has no body.
+        self.set_status(response.status());
+        let has_grpc_status = self.set_grpc_status(response.headers());
+        if has_grpc_status || !self.kind.is_grpc {
+            self.record_outcome();
+        }
+
+        response.map(|body| Reply {
+            body,
+            exchange: self,
+        })
+    }
+
+    pub(super) fn set_status(&mut self, new_status: StatusCode) {
+        if let Some(Outcome::Http { status, .. }) = self.flow.as_mut().map(|flow| &mut flow.outcome)
+        {
+            *status = new_status.as_u16();
+        }
+    }
+
+    /// Returns whether the headers contain a gRPC status.
+    pub(super) fn set_grpc_status(&mut self, headers: &HeaderMap) -> bool {
+        let outcome = self.flow.as_mut().map(|flow| &mut flow.outcome);
+        let (Some(Outcome::Http { grpc_status, .. }), Some(value)) =
+            (outcome, headers.get("grpc-status"))
+        else {
+            return false;
+        };
+
+        let code = value.to_str().ok().and_then(|text| text.parse().ok());
+        *grpc_status = Some(
+            code.filter(|code| *code <= MAX_GRPC_STATUS)
+                .unwrap_or(GRPC_UNKNOWN),
+        );
+        true
+    }
+
+    /// Whether the response so far says that the server has failed.
+    pub(super) fn has_failed(&self) -> bool {
+        self.flow
+            .as_ref()
+            .is_some_and(|flow| flow.outcome.is_failure())
+    }
+
+    fn record_outcome(&mut self) {
+        if let Some(flow) = self.flow.take() {
+            self.session
+                .connection
+                .context
+                .recorder
+                .end(flow.pending, flow.outcome);
+        }
+    }
+}
+
+impl Drop for Exchange {
+    fn drop(&mut self) {
+        self.record_outcome();
+    }
+}
+
+impl Reply {
+    /// Keeps the request counted towards the service's limit until this body has ended.
+    pub(super) fn hold(&mut self, open_request: Option<OpenRequest>) {
+        self.exchange.open_request = open_request;
+    }
+}
+
+impl Body for Reply {
+    type Data = Bytes;
+    type Error = BoxError;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+        if let Some(grant) = &self.exchange.grant {
+            grant.revocation.check_response(context)?;
+        }
+
+        let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
+        if let Some(Ok(frame)) = &frame
+            && let Some(trailers) = frame.trailers_ref()
+        {
+            self.exchange.set_grpc_status(trailers);
+        }
+        Poll::Ready(frame)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
+fn close_after<B>(response: &mut Response<B>) {
+    response
+        .headers_mut()
+        .insert(CONNECTION, HeaderValue::from_static("close"));
+}
+
+const fn protocol_name(version: Version) -> &'static str {
+    match version {
+        Version::HTTP_10 => "HTTP/1.0",
+        Version::HTTP_2 => "HTTP/2",
+        _ => "HTTP/1.1",
+    }
+}
+
+fn outcome_without_response(head: &Head) -> Outcome {
+    let known_method = KNOWN_METHODS
+        .into_iter()
+        .find(|method| head.method == *method);
+
+    Outcome::Http {
+        method: known_method.unwrap_or("other").into(),
+        protocol: protocol_name(head.version).into(),
+        status: CLIENT_LEFT,
+        grpc_status: None,
+    }
+}
+
+fn flow_details(
+    head: &Head,
+    request: &Parts,
+    decision: &Decision<'_>,
+    options: &Options,
+) -> HttpDetails {
+    let headers = request
+        .headers
+        .iter()
+        .take(MAX_FLOW_HEADERS)
+        .map(|(name, value)| {
+            let is_shown = options
+                .shown_headers
+                .iter()
+                .any(|shown| name == shown.as_str());
+            (
+                flow_text(name.as_ref()),
+                is_shown.then(|| flow_text(value.as_bytes())),
+            )
+        });
+    let mismatches = head.mismatches(decision).into_iter().take(MAX_FLOW_HEADERS);
+
+    // An invalid host may contain a password.
+    let host = head.host.as_bytes().rsplit(|byte| *byte == b'@').next();
+    let target = head.normal_target().unwrap_or(head.original_target());
+    let shown_target = if options.shows_queries {
+        target.as_str()
+    } else {
+        target.path()
+    };
+    let defect = if decision.matched_rules().is_empty() {
+        head.defect()
+    } else {
+        None
+    };
+
+    HttpDetails {
+        method: flow_text(head.method.as_str().as_bytes()),
+        host: flow_text(host.unwrap_or_default()),
+        target: flow_text(shown_target.as_bytes()),
+        protocol: protocol_name(head.version).into(),
+        headers: headers.collect(),
+        mismatches: mismatches.map(|header| header.name.clone()).collect(),
+        defect: defect.map(|defect| defect.text().into()),
+    }
+}
+
+fn flow_text(bytes: &[u8]) -> String {
+    let len = bytes.len().min(MAX_FLOW_TEXT_BYTES);
+    String::from_utf8_lossy(&bytes[..len]).into_owned()
+}

@@ -1,0 +1,343 @@
+//! A request to a Gateway, or to a service that may have routes.
+//!
+//! ```text
+//! listener ─► rule ─► filters ─┬─► a backend, by weight ─► balanced ─► filters ─► response
+//!                              └─► redirect, preflight        └─► mirrors
+//! ```
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use hyper::header::{HOST, ORIGIN, UPGRADE};
+use hyper::http::request::Parts;
+use hyper::http::uri::PathAndQuery;
+use hyper::{Method, Request, Response, Version};
+use landbridge_agent_mesh::{RouteEntry, RouteTable, RoutedRequest};
+use landbridge_kvstore_schema::{Filters, ListenerProtocol, Mirror, RouteBackend};
+
+use super::balanced::spawn_mirror;
+use super::exchange::Reply;
+use super::filters::{self, Arrival};
+use super::refusal::Refusal;
+use super::{ClientRequest, Forwarding, Session};
+use crate::authorization::{Defect, Head, UpgradePolicy, remove_hop_by_hop};
+use crate::balancer::Service;
+use crate::body::{BoxError, ContinueSignal, Replay, RequestBody};
+use crate::dialer::DialMethod;
+use crate::routes::{GatewayPort, Routes, draw_backend};
+
+/// The result of the search for a request's route.
+enum Routing<'a> {
+    /// The service has no routes, so its own backends get the request.
+    Unrouted(&'a Service),
+    Matched(RouteEntry),
+}
+
+/// A rule with the backend that was drawn for one request.
+struct Route<'a> {
+    entry: &'a RouteEntry,
+    backend: Option<&'a RouteBackend>,
+    arrival: Arrival<'a>,
+}
+
+impl Session {
+    pub(super) async fn route(
+        self: Arc<Self>,
+        mut request: ClientRequest,
+        body: RequestBody,
+    ) -> Result<Response<Reply>, BoxError> {
+        let body = Replay::new(body);
+
+        let entry = match self.find_route(&mut request) {
+            Ok(Routing::Matched(entry)) => entry,
+            Ok(Routing::Unrouted(service)) => {
+                return Box::pin(self.balance(service, None, request, &body)).await;
+            }
+            Err(refusal) => {
+                return Ok(self.refuse_without_backend(&refusal, &request, &body).await);
+            }
+        };
+
+        let is_secure =
+            matches!(&self.forwarding, Forwarding::Gateway(port) if port.secured_by.is_some());
+        let route = Route {
+            entry: &entry,
+            backend: draw_backend(entry.rule()),
+            arrival: Arrival {
+                is_secure,
+                port: self.connection.destination.port(),
+                prefix: &entry.condition().path.value,
+            },
+        };
+
+        let origin = request.parts.headers.get(ORIGIN).cloned();
+        if matches!(self.forwarding, Forwarding::Gateway(_)) {
+            filters::add_forwarded(
+                &mut request.parts.headers,
+                self.connection.client.ip(),
+                is_secure,
+            );
+        }
+
+        let own_response = route
+            .filters()
+            .find_map(|filters| filters::own_response(filters, &request.parts, &route.arrival));
+        let mut response = match own_response {
+            Some(response) => {
+                let exchange = self.begin_without_backend(&request, &body).await;
+                exchange.reply_by_itself(response.map(|()| Bytes::new()))
+            }
+            None => self.send_to_backend(&route, request, &body).await?,
+        };
+
+        for filters in route.filters() {
+            filters::change_response(filters, origin.as_ref(), response.headers_mut());
+        }
+        Ok(response)
+    }
+
+    /// Finds the rule for a request, and gives the request the form that filters expect: a target
+    /// without scheme and host, and a `Host` header.
+    ///
+    /// It returns a copy of the rule, so that a slow request keeps no old version of all routes.
+    fn find_route(&self, request: &mut ClientRequest) -> Result<Routing<'_>, Refusal> {
+        let routes = self.connection.context.directory.routes();
+
+        let service_table = match &self.forwarding {
+            Forwarding::Service { service, .. } => match self.table_of_service(&routes, service) {
+                Some(table) => Some(table),
+                None => return Ok(Routing::Unrouted(service)),
+            },
+            Forwarding::Gateway(_) | Forwarding::Direct(_) => None,
+        };
+
+        let head = Head::new(&request.parts, request.has_two_lengths);
+        if let Some(defect) = head.framing_defect() {
+            return Err(Refusal::Ambiguous(defect));
+        }
+        if head.method == Method::CONNECT {
+            return Err(Refusal::Denied);
+        }
+
+        let parts = &mut request.parts;
+        remove_hop_by_hop(parts, UpgradePolicy::AnyExceptHttp);
+        parts.headers.insert(HOST, head.host.clone());
+        let host = filters::host(&parts.headers);
+
+        let table = match &self.forwarding {
+            Forwarding::Gateway(port) => table_of_gateway(&routes, port, &host, parts)?,
+            Forwarding::Service { .. } | Forwarding::Direct(_) => {
+                service_table.ok_or(Refusal::NoRoute)?
+            }
+        };
+        let (entry, target) = match_target(table, &host, &head, parts)?;
+
+        parts.uri = target.clone().into();
+        Ok(Routing::Matched(entry.matched()))
+    }
+
+    fn table_of_service<'a>(
+        &self,
+        routes: &'a Routes,
+        service: &Service,
+    ) -> Option<&'a RouteTable> {
+        let frontend = service.caller.frontend();
+        let client_namespace = routes.consumer(self.connection.client.ip());
+        routes
+            .tables()
+            .of_service(frontend.source.port.as_ref()?, client_namespace)
+    }
+
+    async fn send_to_backend(
+        self: &Arc<Self>,
+        route: &Route<'_>,
+        mut request: ClientRequest,
+        body: &Replay,
+    ) -> Result<Response<Reply>, BoxError> {
+        let are_filters_valid = route.filters().all(|filters| {
+            filters::change_request(filters, &mut request.parts, &route.arrival).is_some()
+        });
+
+        let mirrors: Vec<(&Mirror, Parts)> = route
+            .filters()
+            .flat_map(|filters| &filters.mirrors)
+            .filter(|mirror| is_drawn(mirror))
+            .map(|mirror| (mirror, request.parts.clone()))
+            .collect();
+
+        let service = match route.backend {
+            Some(backend) if are_filters_valid => self.prepare_for(backend, &mut request.parts),
+            _ => None,
+        };
+        let Some(service) = service else {
+            return Ok(self
+                .refuse_without_backend(&Refusal::InvalidRoute, &request, body)
+                .await);
+        };
+
+        // If the agent does not send the backends in time, the service simply has none.
+        let _ = service.caller.wait_for_service().await;
+        let timeout_millis = route.entry.rule().timeout_millis;
+        let response = self
+            .balance(&service, timeout_millis, request, body)
+            .await?;
+
+        for (mirror, mut parts) in mirrors {
+            if let Some(body) = body.copy()
+                && let Some(service) = self.prepare_for(&mirror.backend, &mut parts)
+            {
+                spawn_mirror(&self.connection, service, Request::from_parts(parts, body));
+            }
+        }
+        Ok(response)
+    }
+
+    /// Gives a request the HTTP version that a backend needs, and returns the backend's service.
+    /// `None` if the backend is invalid, or the request has no valid form in that version.
+    fn prepare_for(&self, backend: &RouteBackend, request: &mut Parts) -> Option<Service> {
+        let directory = &self.connection.context.directory;
+
+        let (service, version) = match &self.forwarding {
+            Forwarding::Gateway(port) => {
+                // HTTP/2 has no `Upgrade`.
+                let version = if backend.is_http2 && !request.headers.contains_key(UPGRADE) {
+                    Version::HTTP_2
+                } else {
+                    Version::HTTP_11
+                };
+                (
+                    directory.service_for_gateway(&port.gateway, backend, true)?,
+                    version,
+                )
+            }
+            Forwarding::Service { tag, .. } => {
+                let client = self.connection.client.ip();
+                (
+                    directory.service_for_pod(backend.port.as_ref()?, client, *tag),
+                    request.version,
+                )
+            }
+            Forwarding::Direct(_) => return None,
+        };
+
+        // hyper reports no `100 Continue` of an HTTP/2 server, so the body cannot wait for one.
+        if version == Version::HTTP_2
+            && let Some(signal) = request.extensions.get::<ContinueSignal>()
+        {
+            signal.release_body();
+        }
+
+        let is_secure = matches!(service.method, DialMethod::AsGatewayWithTls(_));
+        filters::set_version(request, version, is_secure)?;
+        Some(service)
+    }
+}
+
+impl Route<'_> {
+    /// Returns the filters of the rule, and then those of the backend.
+    fn filters(&self) -> impl Iterator<Item = &Filters> + Send {
+        let of_rule = self.entry.rule().filters.as_deref();
+        let of_backend = self.backend.and_then(|backend| backend.filters.as_deref());
+        of_rule.into_iter().chain(of_backend)
+    }
+}
+
+fn is_drawn(mirror: &Mirror) -> bool {
+    let [numerator, denominator] = mirror.fraction;
+    fastrand::u32(..denominator.max(1)) < numerator
+}
+
+fn table_of_gateway<'a>(
+    routes: &'a Routes,
+    port: &GatewayPort,
+    host: &str,
+    request: &Parts,
+) -> Result<&'a RouteTable, Refusal> {
+    if filters::is_in_loop(&request.headers) {
+        return Err(Refusal::Loop);
+    }
+    let found = port.listener(routes, host).ok_or(Refusal::NoRoute)?;
+
+    // A client may have reused a TLS connection for the host of another listener.
+    let listener = &found.listener;
+    let fits_connection = match &port.secured_by {
+        Some(name) => listener.protocol == ListenerProtocol::Https && listener.name == *name,
+        None => listener.protocol == ListenerProtocol::Http,
+    };
+    if !fits_connection {
+        return Err(Refusal::Misdirected);
+    }
+    Ok(&found.routes)
+}
+
+/// Returns the rule for a request, and the target that the backend gets.
+///
+/// Rules match the normal form of the path. The backend still gets the client's own spelling,
+/// which signed URLs depend on, unless it could read that spelling as the path of another rule.
+fn match_target<'t, 'h>(
+    table: &'t RouteTable,
+    host: &str,
+    head: &'h Head,
+    request: &Parts,
+) -> Result<(&'t RouteEntry, &'h PathAndQuery), Refusal> {
+    let find = |target: &PathAndQuery| {
+        let wanted = RoutedRequest {
+            method: head.method.as_str(),
+            host,
+            path: target.path(),
+            query: target.query().unwrap_or_default(),
+        };
+        table.find(&wanted, |name| {
+            filters::joined(&request.headers, name, b",")
+        })
+    };
+
+    let original = head.original_target();
+    if head.normal_target() == Some(original) {
+        return Ok((find(original).ok_or(Refusal::NoRoute)?, original));
+    }
+
+    if !table.looks_at_paths(host) {
+        let entry = find(original).ok_or(Refusal::NoRoute)?;
+        if !changes_path(entry) {
+            return Ok((entry, original));
+        }
+    }
+
+    let normal = head
+        .normal_target()
+        .ok_or(Refusal::Ambiguous(Defect::Path))?;
+    let entry = find(normal).ok_or(Refusal::NoRoute)?;
+
+    let matches_same_rule = find(original).is_some_and(|other| std::ptr::eq(other, entry));
+    let keeps_spelling =
+        matches_same_rule && !has_dot_segments(original.path()) && !changes_path(entry);
+    Ok((entry, if keeps_spelling { original } else { normal }))
+}
+
+/// Whether a rule builds a new path from the client's. `..` could then leave the new prefix.
+fn changes_path(entry: &RouteEntry) -> bool {
+    let rule = entry.rule();
+    let of_backends = rule
+        .backends
+        .iter()
+        .filter_map(|backend| backend.filters.as_deref());
+
+    rule.filters
+        .as_deref()
+        .into_iter()
+        .chain(of_backends)
+        .any(|filters| {
+            // In a `Location`, a leading `//` or `/\` would matter, too.
+            filters.rewrite.path.is_some() || filters.redirect.is_some()
+        })
+}
+
+/// Servers resolve dot segments and double slashes in different orders, and so may reach different
+/// folders.
+fn has_dot_segments(path: &str) -> bool {
+    path.split('/').any(|segment| {
+        let decoded = segment.replace("%2e", ".").replace("%2E", ".");
+        decoded == "." || decoded == ".."
+    })
+}

@@ -1,0 +1,95 @@
+//! Copies bytes between a client and a server, without looking at them.
+
+use std::io;
+use std::time::Duration;
+
+use tokio::io::{AsyncWriteExt as _, copy_bidirectional_with_sizes};
+use tokio::time::sleep;
+
+use super::Side;
+use crate::authorization::{Traffic, authorize};
+use crate::connection::{Connection, Grant};
+use crate::events::Details;
+use crate::transport::{PeerState, SharedTransport, Stream as _};
+
+/// Size of the buffer for each direction.
+const BUFFER_BYTES: usize = 16 << 10;
+/// How often a half-closed tunnel checks whether the side that has closed is gone.
+const HALF_CLOSED_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Passes on a connection whose protocol the rules cannot look into, if they allow that.
+pub(crate) async fn serve_opaque(
+    connection: &Connection,
+    client: Side,
+    server: Side,
+) -> io::Result<()> {
+    let (grant, rights) = connection.grant(Traffic::Opaque, None);
+    let decision = authorize(&rights.access, rights.security, &grant.traffic);
+
+    if !rights.access.allows_all {
+        let is_tls = client.unread.first() == Some(&super::tls::HANDSHAKE);
+        let recorder = &connection.context.recorder;
+        recorder.begin(rights.ends, &rights.access, &decision, || {
+            Details::Unknown { is_tls }
+        });
+    }
+    if decision.is_denied() {
+        return Err(io::ErrorKind::PermissionDenied.into());
+    }
+
+    run_while_granted(&grant, client, server).await
+}
+
+/// Runs a tunnel until both sides have closed it, or the grant is revoked.
+pub(crate) async fn run_while_granted(grant: &Grant, client: Side, server: Side) -> io::Result<()> {
+    tokio::select! {
+        biased;
+        () = grant.revocation.revoked() => Err(io::ErrorKind::PermissionDenied.into()),
+        ended = run(client, server) => ended,
+    }
+}
+
+/// Runs a tunnel until both sides have closed it. After an error, both sides are reset.
+pub(crate) async fn run(client: Side, server: Side) -> io::Result<()> {
+    let shared_client = SharedTransport::new(client.transport);
+    let shared_server = SharedTransport::new(server.transport);
+
+    let copy = async {
+        let mut client_io = shared_client.clone();
+        let mut server_io = shared_server.clone();
+
+        // The block frees the first bytes before the long part begins.
+        {
+            let from_client = client.unread;
+            let from_server = server.unread;
+            tokio::try_join!(
+                server_io.write_all(&from_client),
+                client_io.write_all(&from_server)
+            )?;
+            tokio::try_join!(server_io.flush(), client_io.flush())?;
+        }
+        copy_bidirectional_with_sizes(&mut client_io, &mut server_io, BUFFER_BYTES, BUFFER_BYTES)
+            .await
+    };
+
+    tokio::select! {
+        biased;
+        copied = copy => copied.map(drop),
+        error = gone_after_close(&shared_client, &shared_server) => Err(error),
+        error = gone_after_close(&shared_server, &shared_client) => Err(error),
+    }
+}
+
+/// Completes when `sender` has closed its direction and was reset later.
+///
+/// Nothing reads from it after its FIN. So if `receiver` hangs, only this check ends the tunnel.
+async fn gone_after_close(sender: &SharedTransport, receiver: &SharedTransport) -> io::Error {
+    receiver.shut_down().await;
+
+    loop {
+        sleep(HALF_CLOSED_CHECK_INTERVAL).await;
+        if sender.peer_state() == PeerState::Reset {
+            return io::ErrorKind::ConnectionReset.into();
+        }
+    }
+}
