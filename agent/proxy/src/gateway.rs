@@ -1,0 +1,209 @@
+//! Connections to a Gateway.
+//!
+//! ```text
+//! port ─┬─► HTTP ──────────────────────────────────────────┬─► http: a route for each request
+//!       ├─► server name ─► listener ─┬─► handshake ─┬──────┘
+//!       │                            └──────────────┴──────┬─► route ─► a backend ─► tunnel
+//!       └─► TCP ───────────────────────────────────────────┘
+//! ```
+//!
+//! The datapath enforces the policies of a Gateway at its interface, as it does for a pod. So
+//! nothing here looks at them.
+
+mod datagrams;
+
+use std::io;
+use std::sync::Arc;
+
+use landbridge_kvstore_schema::{ListenerProtocol, RouteBackend};
+use rustls::{ServerConfig, ServerConnection};
+use tokio::io::AsyncWriteExt as _;
+use tokio::time::timeout;
+use tokio_rustls::TlsAcceptor;
+
+pub(crate) use self::datagrams::DatagramRoutes;
+use crate::connection::Connection;
+use crate::events::Details;
+use crate::mtls::HANDSHAKE_TIMEOUT;
+use crate::protocols::http::{self, Destination};
+use crate::protocols::{FIRST_REQUEST_TIMEOUT, Side, tls, tunnel};
+use crate::routes::{GatewayPort, LocalGateway, Routes, draw_backend};
+use crate::transport::encrypted;
+
+/// What the listener and the routes say about one connection. It is a copy, so that a long
+/// connection keeps no old version of all routes.
+struct Plan {
+    termination: Option<Termination>,
+    forwarding: Forwarding,
+}
+
+/// A listener that decrypts the connection.
+struct Termination {
+    listener: String,
+    config: Arc<ServerConfig>,
+}
+
+enum Forwarding {
+    /// Each request finds its own route.
+    Requests,
+    Connection {
+        backend: Box<RouteBackend>,
+        /// False if the client's own TLS is passed through.
+        may_encrypt: bool,
+    },
+}
+
+/// Serves a connection until it ends or its Gateway is deleted.
+pub(crate) async fn serve(
+    connection: Arc<Connection>,
+    gateway: Arc<LocalGateway>,
+    client: Side,
+) -> io::Result<()> {
+    // With itself as a backend, one request would go round until all connections are taken.
+    if gateway.endpoint.addresses.contains(&connection.client.ip()) {
+        return Err(io::Error::other("the Gateway has called itself"));
+    }
+
+    let port = GatewayPort {
+        gateway: Arc::clone(&gateway),
+        port: connection.destination.port(),
+        secured_by: None,
+    };
+    let directory = &connection.context.directory;
+
+    tokio::select! {
+        biased;
+        ended = serve_listener(&connection, port, client) => ended,
+        () = directory.gateway_removed(&gateway, connection.destination.ip()) => {
+            Err(io::Error::other("the Gateway was deleted"))
+        }
+    }
+}
+
+async fn serve_listener(
+    connection: &Arc<Connection>,
+    mut port: GatewayPort,
+    mut client: Side,
+) -> io::Result<()> {
+    let directory = &connection.context.directory;
+    let protocol = protocol_of_port(&directory.routes(), &port);
+
+    let server_name = if protocol.is_some_and(ListenerProtocol::has_tls) {
+        tls::read_server_name(&mut client)
+            .await?
+            .unwrap_or_default()
+    } else {
+        String::new()
+    };
+
+    // The client gets a reset rather than a TLS alert, as the conformance suite demands.
+    let plan = Plan::new(&directory.routes(), &port, protocol, &server_name)
+        .ok_or_else(|| io::Error::other("no listener or route takes the connection"))?;
+
+    if let Some(termination) = plan.termination {
+        let handshake = Box::pin(accept_tls(connection, termination.config, client));
+        client = timeout(HANDSHAKE_TIMEOUT, handshake).await??;
+        port.secured_by = Some(termination.listener);
+    }
+
+    match plan.forwarding {
+        Forwarding::Requests => {
+            timeout(FIRST_REQUEST_TIMEOUT, client.read_first(|_| true)).await??;
+            http::serve(Arc::clone(connection), client, Destination::Gateway(port)).await
+        }
+        Forwarding::Connection {
+            backend,
+            may_encrypt,
+        } => {
+            let service = directory
+                .service_for_gateway(&port.gateway, &backend, may_encrypt)
+                .ok_or_else(|| io::Error::other("the backend of the route is invalid"))?;
+            service.caller.wait_for_service().await?;
+
+            let server = Box::pin(connection.connect_backend(&service)).await?;
+            Box::pin(tunnel::run(client, Side::new(server))).await
+        }
+    }
+}
+
+/// Returns the protocol of any listener at a port. Either all of them have TLS, or none does.
+fn protocol_of_port(routes: &Routes, port: &GatewayPort) -> Option<ListenerProtocol> {
+    let mut listeners = routes
+        .tables()
+        .listeners(&port.gateway.name, (port.port, false));
+    Some(listeners.next()?.listener.protocol)
+}
+
+impl Plan {
+    fn new(
+        routes: &Routes,
+        port: &GatewayPort,
+        port_protocol: Option<ListenerProtocol>,
+        server_name: &str,
+    ) -> Option<Self> {
+        // Without TLS, only the `Host` of each request tells the listeners apart.
+        if port_protocol? == ListenerProtocol::Http {
+            return Some(Self {
+                termination: None,
+                forwarding: Forwarding::Requests,
+            });
+        }
+
+        let found = port.listener(routes, server_name)?;
+        let listener = &found.listener;
+
+        let termination = match listener.protocol {
+            ListenerProtocol::Https | ListenerProtocol::Tls => Some(Termination {
+                listener: listener.name.clone(),
+                config: routes.server_tls(&port.gateway.name, listener)?,
+            }),
+            _ => None,
+        };
+
+        let forwarding = if listener.protocol == ListenerProtocol::Https {
+            Forwarding::Requests
+        } else {
+            let rule = found.routes.for_connection(server_name)?.rule();
+            Forwarding::Connection {
+                backend: Box::new(draw_backend(rule)?.clone()),
+                may_encrypt: listener.protocol != ListenerProtocol::TlsPassthrough,
+            }
+        };
+        Some(Self {
+            termination,
+            forwarding,
+        })
+    }
+}
+
+/// Completes the TLS handshake whose `ClientHello` was already read. A failure becomes a flow.
+async fn accept_tls(
+    connection: &Connection,
+    config: Arc<ServerConfig>,
+    client: Side,
+) -> io::Result<Side> {
+    // After an error here, the handshake below sends the alert.
+    let feed_hello = |session: &mut ServerConnection| {
+        let mut hello = &client.unread[..];
+        while !hello.is_empty()
+            && matches!(session.read_tls(&mut hello), Ok(1..))
+            && session.process_new_packets().is_ok()
+        {}
+    };
+    let handshake = TlsAcceptor::from(config).accept_with(client.transport, feed_hello);
+
+    match handshake.into_fallible().await {
+        Ok(stream) => Ok(Side::new(encrypted(stream))),
+        Err((error, mut transport)) => {
+            connection
+                .context
+                .recorder
+                .note_denied(connection.ends(), || Details::TlsFailed {
+                    reason: Details::printable_reason(&error),
+                });
+            // A reset could overtake the alert.
+            let _ = transport.shutdown().await;
+            Err(error)
+        }
+    }
+}

@@ -1,0 +1,364 @@
+//! The UDP listeners of Gateways. Each client address and port has a session, with a socket to one
+//! backend.
+//!
+//! A datagram is forwarded with a lower TTL, as by a router. Otherwise it would circle forever
+//! between Gateways that are each other's backends.
+
+use std::collections::HashMap;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use landbridge_kvstore_schema::ListenerProtocol;
+use socket2::{SockRef, Type};
+use tokio::io::Interest;
+use tokio::net::UdpSocket;
+use tokio::sync::Notify;
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::{Instant, sleep, sleep_until};
+use tokio_util::sync::{CancellationToken, DropGuard};
+use tracing::{debug, warn};
+
+use crate::balancer::{Attempt, Caller, DatagramResult, Directory, Service};
+use crate::control::gateway_interface;
+use crate::routes::{LocalGateway, draw_backend};
+use crate::sockets::{Received, bind, is_refusal, listen_as_gateway, receive, room_above};
+use crate::sync::lock;
+
+/// A session ends after this long without a datagram, as in Envoy.
+const IDLE_TIMEOUT: Duration = Duration::from_mins(1);
+/// A backend counts as silent if a datagram has had no reply for this long.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
+/// The sessions of one listener. A Gateway has 4,536 ports for all its listeners.
+const MAX_SESSIONS: usize = 1024;
+const MAX_DATAGRAM_BYTES: usize = 64 << 10;
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The tasks of the listeners. Dropping this ends them.
+#[derive(Default)]
+pub(crate) struct DatagramRoutes(HashMap<ListenerId, DropGuard>);
+
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+struct ListenerId {
+    address: SocketAddr,
+    /// A Gateway that is created again gets a new interface, and needs a new socket.
+    interface: u32,
+}
+
+struct Relay {
+    directory: Arc<Directory>,
+    gateway: Arc<LocalGateway>,
+    address: SocketAddr,
+    sessions: HashMap<SocketAddr, Session>,
+    /// One task for each session. It returns the session's client.
+    reply_tasks: JoinSet<SocketAddr>,
+}
+
+struct Session {
+    path: Arc<BackendPath>,
+    caller: Arc<Caller>,
+    /// The TTL that the socket has. It is 0 before the first datagram.
+    ttl: u32,
+    reply_task: AbortHandle,
+}
+
+/// What a session shares with the task that passes on its replies.
+struct BackendPath {
+    socket: UdpSocket,
+    attempt: Attempt,
+    times: Mutex<Times>,
+    /// Notified when `Times::waiting_since` is set.
+    started_waiting: Notify,
+}
+
+#[derive(Clone, Copy)]
+struct Times {
+    last_use: Instant,
+    /// When the oldest datagram without a result was sent.
+    waiting_since: Option<Instant>,
+}
+
+impl DatagramRoutes {
+    /// Starts and ends tasks so that each listener has one. `spawn` runs a task on a worker.
+    pub(crate) fn follow(
+        &mut self,
+        directory: &Arc<Directory>,
+        mut spawn: impl FnMut(BoxFuture<'static, ()>),
+    ) {
+        let mut previous_tasks = std::mem::take(&mut self.0);
+        let routes = directory.routes();
+
+        for (ip, gateway, record) in routes.gateways() {
+            let listeners = record.listeners.iter();
+            for listener in listeners.filter(|listener| listener.protocol == ListenerProtocol::Udp)
+            {
+                let interface_name = gateway_interface(gateway.endpoint.id);
+                let Ok(interface) = nix::net::if_::if_nametoindex(interface_name.as_str()) else {
+                    continue;
+                };
+                let address = SocketAddr::new(ip, listener.port);
+                let id = ListenerId { address, interface };
+
+                let task = previous_tasks.remove(&id).unwrap_or_else(|| {
+                    let relay = Relay {
+                        directory: Arc::clone(directory),
+                        gateway: Arc::clone(gateway),
+                        address,
+                        sessions: HashMap::new(),
+                        reply_tasks: JoinSet::new(),
+                    };
+                    let stop = CancellationToken::new();
+                    let running = stop.clone().run_until_cancelled_owned(relay.run());
+                    spawn(Box::pin(async { running.await.unwrap_or_default() }));
+                    stop.drop_guard()
+                });
+                self.0.insert(id, task);
+            }
+        }
+    }
+}
+
+impl Relay {
+    async fn run(mut self) {
+        let listener = Arc::new(self.listen().await);
+        let mut buffer = vec![0; MAX_DATAGRAM_BYTES];
+
+        loop {
+            tokio::select! {
+                received = receive(&listener, &mut buffer) => {
+                    if let Ok(received) = received
+                        && let Err(error) = self.forward(&listener, &received, &buffer[..received.len])
+                    {
+                        debug!(%error, client = %received.client, listener = %self.address, "datagram dropped");
+                    }
+                }
+                Some(ended) = self.reply_tasks.join_next_with_id() => {
+                    // The client may already have a newer session.
+                    if let Ok((task, client)) = ended
+                        && self.sessions.get(&client).is_some_and(|session| session.reply_task.id() == task)
+                    {
+                        self.sessions.remove(&client);
+                    }
+                }
+            }
+        }
+    }
+
+    async fn listen(&self) -> UdpSocket {
+        let interface = gateway_interface(self.gateway.endpoint.id);
+        let mut is_first_error = true;
+
+        loop {
+            match listen_as_gateway(self.address, &interface) {
+                Ok(listener) => return listener,
+                Err(error) if std::mem::take(&mut is_first_error) => {
+                    let port = self.address.port();
+                    warn!(%error, gateway = %self.gateway.name, port, "cannot open a UDP listener, retrying");
+                }
+                Err(_) => {}
+            }
+            sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    fn forward(
+        &mut self,
+        listener: &Arc<UdpSocket>,
+        received: &Received,
+        datagram: &[u8],
+    ) -> io::Result<()> {
+        let client = received.client;
+        let ttl = received.ttl.saturating_sub(1);
+        if ttl == 0 {
+            return Err(io::Error::other("its TTL is used up"));
+        }
+
+        let mut session = match self.sessions.remove(&client) {
+            Some(session)
+                if session
+                    .caller
+                    .keeps(client.ip(), &session.path.attempt.backend()) =>
+            {
+                session
+            }
+            _ => self.open_session(listener, client)?,
+        };
+
+        // After an error the session ends, so that the next datagram may get another backend.
+        session.send(datagram, ttl)?;
+        self.sessions.insert(client, session);
+        Ok(())
+    }
+
+    fn open_session(
+        &mut self,
+        listener: &Arc<UdpSocket>,
+        client: SocketAddr,
+    ) -> io::Result<Session> {
+        let no_backend = || io::Error::other("the listener has no route with a backend");
+        let service = self.find_service().ok_or_else(no_backend)?;
+        let attempt = service
+            .caller
+            .select(client.ip(), &[])
+            .ok_or_else(no_backend)?;
+
+        let socket = bind((service.source, 0).into(), Type::DGRAM)?;
+        // Like the quotas of connections, this leaves file descriptors for others.
+        if self.sessions.len() >= MAX_SESSIONS.min(room_above(&socket)) {
+            self.make_room();
+        }
+        socket.connect(&attempt.backend().address.into())?;
+
+        let path = Arc::new(BackendPath {
+            socket: UdpSocket::from_std(socket.into())?,
+            attempt,
+            times: Mutex::new(Times {
+                last_use: Instant::now(),
+                waiting_since: None,
+            }),
+            started_waiting: Notify::new(),
+        });
+        let replies = Arc::clone(&path).pass_replies(Arc::clone(listener), client);
+
+        Ok(Session {
+            path,
+            caller: service.caller,
+            ttl: 0,
+            reply_task: self.reply_tasks.spawn(replies),
+        })
+    }
+
+    fn find_service(&self) -> Option<Service> {
+        let routes = self.directory.routes();
+        let listener =
+            routes
+                .tables()
+                .listener(&self.gateway.name, (self.address.port(), true), "")?;
+        let backend = draw_backend(listener.routes.for_connection("")?.rule())?;
+        self.directory
+            .service_for_gateway(&self.gateway, backend, false)
+    }
+
+    /// Ends the least recently used session of the client that has the most, so that one client
+    /// cannot push out the sessions of others.
+    fn make_room(&mut self) {
+        let mut sessions_by_client = HashMap::<_, usize>::new();
+        for client in self.sessions.keys() {
+            *sessions_by_client.entry(client.ip()).or_default() += 1;
+        }
+
+        let victim = self.sessions.iter().max_by_key(|(client, session)| {
+            let last_use = lock(&session.path.times).last_use;
+            (
+                sessions_by_client[&client.ip()],
+                std::cmp::Reverse(last_use),
+            )
+        });
+        if let Some((&client, _)) = victim {
+            self.sessions.remove(&client);
+        }
+    }
+}
+
+impl Session {
+    fn send(&mut self, datagram: &[u8], ttl: u32) -> io::Result<()> {
+        let path = &self.path;
+        let socket = SockRef::from(&path.socket);
+
+        if std::mem::replace(&mut self.ttl, ttl) != ttl {
+            if path.attempt.backend().address.is_ipv4() {
+                socket.set_ttl_v4(ttl)?;
+            } else {
+                socket.set_unicast_hops_v6(ttl)?;
+            }
+        }
+
+        let now = Instant::now();
+        let mut times = lock(&path.times);
+        times.last_use = now;
+        if times.waiting_since.is_none() {
+            times.waiting_since = Some(now);
+            path.started_waiting.notify_one();
+        }
+        drop(times);
+
+        // Tokio's own method would refuse until the runtime has seen that a new socket is writable.
+        socket
+            .send(datagram)
+            .inspect_err(|error| path.count_error(error))?;
+        Ok(())
+    }
+}
+
+impl Drop for Session {
+    fn drop(&mut self) {
+        self.reply_task.abort();
+    }
+}
+
+impl BackendPath {
+    /// Passes on the backend's datagrams, until the session is idle or the backend refuses it.
+    async fn pass_replies(
+        self: Arc<Self>,
+        listener: Arc<UdpSocket>,
+        client: SocketAddr,
+    ) -> SocketAddr {
+        loop {
+            let times = *lock(&self.times);
+            let deadline = match times.waiting_since {
+                Some(since) => since + REPLY_TIMEOUT,
+                None => times.last_use + IDLE_TIMEOUT,
+            };
+
+            tokio::select! {
+                biased;
+                ready = self.socket.ready(Interest::READABLE | Interest::ERROR) => {
+                    if ready.is_err() || ready.is_ok_and(tokio::io::Ready::is_error) {
+                        if let Ok(Some(error)) = self.socket.take_error() {
+                            self.count_error(&error);
+                        }
+                        return client;
+                    }
+                    self.pass_reply(&listener, client).await;
+                }
+                () = self.started_waiting.notified() => {}
+                () = sleep_until(deadline) => {
+                    let mut times = lock(&self.times);
+                    if let Some(since) = times.waiting_since.take() {
+                        self.attempt.count_datagrams(DatagramResult::Silent { since });
+                    } else if times.last_use.elapsed() >= IDLE_TIMEOUT {
+                        return client;
+                    }
+                }
+            }
+        }
+    }
+
+    async fn pass_reply(&self, listener: &UdpSocket, client: SocketAddr) {
+        // An idle session needs no buffer.
+        let mut datagram = Vec::with_capacity(MAX_DATAGRAM_BYTES);
+        if let Err(error) = self.socket.try_recv_buf(&mut datagram) {
+            return self.count_error(&error);
+        }
+
+        let was_waiting = {
+            let mut times = lock(&self.times);
+            times.last_use = Instant::now();
+            times.waiting_since.take().is_some()
+        };
+        if was_waiting {
+            self.attempt.count_datagrams(DatagramResult::Replied);
+        }
+
+        // As on any other part of its way, the datagram may get lost.
+        let _ = listener.send_to(&datagram, client).await;
+    }
+
+    fn count_error(&self, error: &io::Error) {
+        if is_refusal(error) {
+            self.attempt.count_datagrams(DatagramResult::Refused);
+        }
+    }
+}
