@@ -1,0 +1,351 @@
+//! Decides about the packets that the datapath holds back for the proxy.
+//!
+//! ```text
+//!  client           datapath            gate              server
+//!    │── SYN ──────────►│── held ────────►│── SYN ───────────►│
+//!    │                  │                 │◄─ SYN-ACK ────────│    or a reset, or nothing
+//!    │                  │◄─ released ─────│
+//!    │◄─ SYN-ACK ───────│◄─ listener                               or a reset, or nothing
+//! ```
+//!
+//! The client gets the answer that the server has given. So connection retries, outlier detection
+//! and `status` treat a connection through the proxy like any other, on whichever node the client
+//! is (`docs/decisions/0012-the-proxy-answers-as-the-server-does.md`).
+//!
+//! The datapath also holds the first packet that a peer sends with a new identity. It lets later
+//! packets pass only after the gate has released that one, so no request is ever authorized with
+//! an outdated identity.
+
+mod frame;
+
+use std::collections::HashMap;
+use std::collections::hash_map::Entry;
+use std::io;
+use std::net::IpAddr;
+use std::os::fd::{AsRawFd as _, OwnedFd};
+use std::time::Duration;
+
+use nix::sys::socket::{LinkAddr, MsgFlags, recvfrom, sendto};
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
+use tokio::net::TcpStream;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+use tracing::debug;
+
+use self::frame::Segment;
+use crate::control::INTERFACE;
+use crate::sockets::{ConnectionId, Intercepted, Origin, is_refusal, room_above};
+
+/// A held frame may be a whole GSO packet.
+const MAX_FRAME_BYTES: usize = 66 << 10;
+/// How long a connection to the server waits for its client. It covers two lost SYN-ACKs.
+const SERVER_LIFETIME: Duration = Duration::from_secs(4);
+/// How long the identity of a connection that was not accepted yet is remembered. Linux gives up on
+/// a half-open connection after 63 s.
+const ENTRY_LIFETIME: Duration = Duration::from_secs(70);
+/// Limits for connections to servers that have no client yet. Beyond them, the proxy accepts first
+/// and dials afterwards, so that a SYN flood costs a server only a few connections.
+const MAX_EARLY_DIALS_OF_CLIENT: usize = 256;
+const MAX_EARLY_DIALS_OF_POD: usize = 1024;
+/// Early dials use at most this fraction of the free file descriptors.
+const DESCRIPTOR_FRACTION: usize = 8;
+/// Limits for the entries. Beyond them, the held packets of that client are dropped.
+const MAX_ENTRIES_OF_CLIENT: usize = 16_384;
+const MAX_ENTRIES: usize = 1 << 18;
+
+pub(crate) struct Gate {
+    socket: AsyncFd<OwnedFd>,
+    interface: usize,
+    buffer: Vec<u8>,
+    /// The connections that the listener has not accepted yet.
+    entries: HashMap<ConnectionId, Unaccepted>,
+    entries_by_client: Counts,
+    early_dials_by_client: Counts,
+    early_dials_by_pod: Counts,
+    early_dials: usize,
+    dials: JoinSet<(ConnectionId, io::Result<TcpStream>)>,
+    next_clean_up: Instant,
+}
+
+/// A packet that waits for the gate's decision.
+pub(crate) struct HeldPacket {
+    segment: Segment,
+    /// Where it came from, and where answers go.
+    link: LinkAddr,
+}
+
+/// What the gate knows about a connection when the listener accepts it.
+#[derive(Default)]
+pub(crate) struct Prepared {
+    /// The latest identity of the peer, which may differ from the one in the socket's mark.
+    pub(crate) peer: Option<u32>,
+    pub(crate) server: Option<TcpStream>,
+}
+
+struct Unaccepted {
+    ends: Intercepted,
+    server: Server,
+    updated_at: Instant,
+}
+
+enum Server {
+    None,
+    /// With the client's latest SYN.
+    Dialing(Box<HeldPacket>),
+    Connected(TcpStream),
+}
+
+/// Counts something by address. An address with the count 0 takes no memory.
+#[derive(Default)]
+struct Counts(HashMap<IpAddr, usize>);
+
+impl HeldPacket {
+    /// Returns the connection of the packet, with the identity that the packet has.
+    pub(crate) const fn ends(&self) -> &Intercepted {
+        &self.segment.ends
+    }
+}
+
+impl Gate {
+    /// `socket` is the result of [`listen_for_held_packets`](crate::sockets::listen_for_held_packets).
+    pub(crate) fn new(socket: OwnedFd) -> io::Result<Self> {
+        Ok(Self {
+            socket: register(socket)?,
+            interface: nix::net::if_::if_nametoindex(INTERFACE)? as usize,
+            buffer: vec![0; MAX_FRAME_BYTES],
+            entries: HashMap::new(),
+            entries_by_client: Counts::default(),
+            early_dials_by_client: Counts::default(),
+            early_dials_by_pod: Counts::default(),
+            early_dials: 0,
+            dials: JoinSet::new(),
+            next_clean_up: Instant::now(),
+        })
+    }
+
+    /// Waits for the next held packet, and meanwhile answers the SYNs whose dial has ended. It is
+    /// safe to cancel.
+    pub(crate) async fn next_packet(&mut self) -> HeldPacket {
+        loop {
+            let buffer = &mut self.buffer;
+            let receive = self.socket.async_io(Interest::READABLE, |socket| {
+                Ok(recvfrom::<LinkAddr>(socket.as_raw_fd(), buffer)?)
+            });
+
+            tokio::select! {
+                biased;
+                Some(Ok((id, dialed))) = self.dials.join_next() => self.finish_dial(id, dialed),
+                received = receive => {
+                    // Only the datapath can send through this interface.
+                    if let Ok((len, Some(link))) = received
+                        && link.ifindex() == self.interface
+                        && let Some(segment) = Segment::parse(&self.buffer[..len])
+                    {
+                        return HeldPacket { segment, link };
+                    }
+                    tokio::task::consume_budget().await;
+                }
+            }
+        }
+    }
+
+    /// Decides about a packet. `is_open` says that it belongs to an accepted connection, which has
+    /// already been given the packet's identity.
+    pub(crate) fn handle(&mut self, packet: HeldPacket, is_open: bool) {
+        let is_syn = packet.segment.is_syn();
+        if is_open && !is_syn {
+            return self.release(&packet);
+        }
+
+        let ends = *packet.ends();
+        let may_dial = is_syn && self.may_dial_early(&ends);
+        let Some(entry) = self.entry(ends) else {
+            return debug!(client = %ends.client, "too many half-open connections, dropping a packet");
+        };
+
+        match &mut entry.server {
+            Server::Dialing(syn) if is_syn => **syn = packet,
+            Server::None if may_dial => {
+                entry.server = Server::Dialing(Box::new(packet));
+                self.start_dial(ends);
+            }
+            _ => self.release(&packet),
+        }
+    }
+
+    /// Takes what is known about a connection that the listener has just accepted.
+    pub(crate) fn take(&mut self, ends: &Intercepted) -> Prepared {
+        let Some(entry) = self.remove(ends.id()) else {
+            return Prepared::default();
+        };
+
+        Prepared {
+            peer: Some(entry.ends.peer),
+            server: match entry.server {
+                Server::Connected(stream) => Some(stream),
+                Server::None | Server::Dialing(_) => None,
+            },
+        }
+    }
+
+    /// Receives from another socket from now on. SYNs that are held already still get their answer.
+    pub(crate) fn replace_socket(&mut self, socket: OwnedFd) -> io::Result<()> {
+        self.socket = register(socket)?;
+        Ok(())
+    }
+
+    /// Closes the connections whose client has not come, for example because another backend has
+    /// answered first.
+    pub(crate) fn clean_up(&mut self) {
+        let now = Instant::now();
+        if now < self.next_clean_up {
+            return;
+        }
+        self.next_clean_up = now + SERVER_LIFETIME / 4;
+
+        let mut abandoned = Vec::new();
+        let mut expired = Vec::new();
+        for (id, entry) in &mut self.entries {
+            let age = now.saturating_duration_since(entry.updated_at);
+            if age >= ENTRY_LIFETIME {
+                expired.push(*id);
+            } else if age >= SERVER_LIFETIME && matches!(entry.server, Server::Connected(_)) {
+                entry.server = Server::None;
+                abandoned.push(entry.ends);
+            }
+        }
+
+        for ends in abandoned {
+            self.end_early_dial(&ends);
+        }
+        for id in expired {
+            self.remove(id);
+        }
+    }
+
+    /// Returns the entry of a connection, with the identity in `ends`. `None` if there is no room.
+    fn entry(&mut self, ends: Intercepted) -> Option<&mut Unaccepted> {
+        let client = ends.client.ip();
+        let has_room = self.entries.len() < MAX_ENTRIES
+            && self.entries_by_client.get(client) < MAX_ENTRIES_OF_CLIENT;
+
+        let entry = match self.entries.entry(ends.id()) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(_) if !has_room => return None,
+            Entry::Vacant(vacant) => {
+                self.entries_by_client.add(client);
+                vacant.insert(Unaccepted {
+                    ends,
+                    server: Server::None,
+                    updated_at: Instant::now(),
+                })
+            }
+        };
+
+        entry.ends = ends;
+        entry.updated_at = Instant::now();
+        Some(entry)
+    }
+
+    fn remove(&mut self, id: ConnectionId) -> Option<Unaccepted> {
+        let entry = self.entries.remove(&id)?;
+
+        self.entries_by_client.subtract(entry.ends.client.ip());
+        if !matches!(entry.server, Server::None) {
+            self.end_early_dial(&entry.ends);
+        }
+        Some(entry)
+    }
+
+    fn may_dial_early(&self, ends: &Intercepted) -> bool {
+        self.early_dials_by_client.get(ends.client.ip()) < MAX_EARLY_DIALS_OF_CLIENT
+            && self.early_dials_by_pod.get(ends.pod()) < MAX_EARLY_DIALS_OF_POD
+            && self.early_dials < room_above(&self.socket) / DESCRIPTOR_FRACTION
+    }
+
+    fn start_dial(&mut self, ends: Intercepted) {
+        self.early_dials += 1;
+        self.early_dials_by_client.add(ends.client.ip());
+        self.early_dials_by_pod.add(ends.pod());
+
+        self.dials
+            .spawn(async move { (ends.id(), ends.connect(Origin::Client).await) });
+    }
+
+    fn end_early_dial(&mut self, ends: &Intercepted) {
+        self.early_dials -= 1;
+        self.early_dials_by_client.subtract(ends.client.ip());
+        self.early_dials_by_pod.subtract(ends.pod());
+    }
+
+    /// Gives the client the answer of the server.
+    fn finish_dial(&mut self, id: ConnectionId, dialed: io::Result<TcpStream>) {
+        let Some(entry) = self.entries.get_mut(&id) else {
+            return;
+        };
+        if !matches!(entry.server, Server::Dialing(_)) {
+            return;
+        }
+
+        let ends = entry.ends;
+        let (next_state, error) = match dialed {
+            Ok(stream) => (Server::Connected(stream), None),
+            Err(error) => (Server::None, Some(error)),
+        };
+        let Server::Dialing(syn) = std::mem::replace(&mut entry.server, next_state) else {
+            return;
+        };
+        entry.updated_at = Instant::now();
+
+        let Some(error) = error else {
+            return self.release(&syn);
+        };
+        self.end_early_dial(&ends);
+
+        if is_refusal(&error) {
+            self.remove(id);
+            self.send(&syn.link, syn.segment.refusal());
+        } else if error.kind() == io::ErrorKind::TimedOut {
+            self.remove(id);
+        } else {
+            // The proxy lacks a resource, which is no fault of the server. It dials again later.
+            self.release(&syn);
+        }
+    }
+
+    fn release(&self, packet: &HeldPacket) {
+        self.send(&packet.link, packet.segment.release());
+    }
+
+    /// If the frame is lost, the client repeats its packet.
+    fn send(&self, link: &LinkAddr, frame: Option<Vec<u8>>) {
+        if let Some(frame) = frame
+            && let Err(error) = sendto(self.socket.as_raw_fd(), &frame, link, MsgFlags::empty())
+        {
+            debug!(%error, "cannot answer a held packet");
+        }
+    }
+}
+
+#[expect(deprecated, reason = "a socket stays open while it has an owner")]
+fn register(socket: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
+    AsyncFd::with_interest(socket, Interest::READABLE)
+}
+
+impl Counts {
+    fn get(&self, address: IpAddr) -> usize {
+        self.0.get(&address).copied().unwrap_or_default()
+    }
+
+    fn add(&mut self, address: IpAddr) {
+        *self.0.entry(address).or_default() += 1;
+    }
+
+    fn subtract(&mut self, address: IpAddr) {
+        match self.get(address) {
+            0 | 1 => self.0.remove(&address),
+            count => self.0.insert(address, count - 1),
+        };
+    }
+}
