@@ -44,9 +44,9 @@ pub enum Request {
     Events = b'E',
     /// All [addresses](crate::dns::LearnedAddress) that pods have learned.
     Names = b'N',
-    /// The [results](crate::streams::ResultCounts) of balanced requests since the last such request.
+    /// The [results](crate::balancer::ResultCounts) of balanced requests since the last such request.
     Results = b'R',
-    /// Its body has all [allowances](crate::streams::Allowance). It has no reply.
+    /// Its body has all [allowances](crate::balancer::Allowance). It has no reply.
     Allowances = b'A',
 }
 
@@ -101,7 +101,7 @@ pub struct Handover {
     pub namespace: OwnedFd,
     /// See [`ProxyMaps::fds`](landbridge_bpf_loader::ProxyMaps::fds).
     pub maps: [OwnedFd; 2],
-    /// The sockets that receive packets: one for TCP, and those for UDP of each port.
+    /// The sockets that receive packets: one for TCP, one for held packets, and those for each UDP port.
     pub listeners: Vec<OwnedFd>,
 }
 
@@ -112,6 +112,20 @@ pub struct Sender {
     pub version: String,
     /// Whether Kubernetes or systemd has started it, and will upgrade it.
     pub is_supervised: bool,
+    /// Whether it answers the packets that the datapath holds. The agent replaces an older proxy
+    /// at once, because that proxy would get no connections.
+    pub releases_held_packets: bool,
+}
+
+impl Sender {
+    /// Describes a process of this build.
+    pub fn this_version(is_supervised: bool) -> Self {
+        Self {
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            is_supervised,
+            releases_held_packets: true,
+        }
+    }
 }
 
 impl Folder {
@@ -274,8 +288,8 @@ impl Handover {
             .into_iter()
             .chain(&self.maps)
             .chain(&self.listeners);
-        // The socket for TCP, and whole ports.
-        let fds: Vec<BorrowedFd<'_>> = fds.map(AsFd::as_fd).take(MAX_FDS - 1).collect();
+        // That leaves room for both IP families of each UDP port.
+        let fds: Vec<BorrowedFd<'_>> = fds.map(AsFd::as_fd).take(MAX_FDS).collect();
         let mut space = [MaybeUninit::uninit(); FDS_SPACE];
         let mut control = SendAncillaryBuffer::new(&mut space);
         control.push(SendAncillaryMessage::ScmRights(&fds));

@@ -1,32 +1,62 @@
-//! The proxy of a node. It gets the packets that mTLS or rules for layer 7 apply to, those to Gateways and to services that are balanced per
-//! request, and no others.
+//! The proxy of a node. It receives only the traffic that asks for it: connections with mTLS or L7
+//! policies, connections to Gateways, and connections to services with L7 load balancing.
 //!
 //! ```text
 //!            rules.json, sockets          sockets
 //!   agent ───────────────────────► proxy ─────────► its successor
 //!         ◄─────────────────────── │ ▲ │
-//!            events, names         ▼ │ └─► NAMED_ADDRESSES
+//!         events, results, names   ▼ │ └─► NAMED_ADDRESSES
 //!                              BPF programs
 //! ```
 //!
-//! - It needs the agent only for its first start, and for new rules.
-//! - It has a network namespace of its own, and keeps one capability: to send with the addresses of pods.
-//! - Agent and successor hold its listening sockets, too. So packets wait there while it restarts.
-//! - The main thread reads the rules, answers DNS queries and accepts connections. It hands all others to worker threads.
-//! - Each protocol has a folder with a pure core.
+//! - The proxy needs the agent only for its first start and for new rules.
+//! - It has its own network namespace, and keeps one capability: sending from the addresses of pods.
+//! - The agent and a successor also hold its listening sockets, so packets queue up during a restart.
+//! - The main thread reads the rules, answers DNS queries and accepts connections. Worker threads
+//!   serve the connections.
+//!
+//! Start reading at `lifecycle`, which lists the steps that every TCP connection goes through.
 
 // Layers, from the top. A module uses only lower layers, and `cargo xtask check` enforces that.
 
 mod process;
 
-pub mod dns;
-pub mod streams;
+mod workers;
 
+mod lifecycle;
+
+mod gateway;
+
+pub mod dns;
+mod protocols;
+
+mod connection;
+
+pub mod balancer;
+
+mod http_client;
+
+mod dialer;
+
+mod mtls;
+mod routes;
+
+pub mod events;
+
+mod authorization;
+
+mod gate;
+mod quota;
 mod rules;
 
 pub mod control;
 
+mod body;
+mod transport;
+
 pub mod sockets;
+
+mod sync;
 
 pub use process::{Args, Events, run};
 pub use rules::Verdict;

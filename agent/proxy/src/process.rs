@@ -11,8 +11,9 @@ use std::num::NonZeroUsize;
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
@@ -33,23 +34,38 @@ use tokio::net::{TcpListener, TcpStream, UnixStream};
 use tokio::task::{JoinSet, LocalSet};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
-use tracing::{info, warn};
+use tracing::{debug, info, warn};
 
-use crate::control::{Folder, Handover, Request, Sender, TIMEOUT, read_body};
-use crate::dns::{self, DnsEvents, DnsProxy};
-use crate::sockets::{
-    Arrival, DatagramListener, Intercepted, listen_for_datagrams, port_of, room_above,
+use crate::balancer::{Allowance, Balancer};
+use crate::connection::{Connection, Context};
+use crate::control::{
+    Folder, FollowedFile, Handover, INTERFACE, Request, Sender, Svids, TIMEOUT, read_body,
 };
-use crate::streams::{Balancer, DatagramRoutes, StreamEvents, Streams};
+use crate::dialer::KernelNetwork;
+use crate::dns::{self, DnsEvents, DnsProxy};
+use crate::events::StreamEvents;
+use crate::gate::{Gate, HeldPacket};
+use crate::gateway::DatagramRoutes;
+use crate::sockets::{
+    self, Arrival, DatagramListener, Intercepted, is_for_held_packets, listen_for_datagrams,
+    listen_for_held_packets, port_of, room_above,
+};
+use crate::transport;
+use crate::workers::Workers;
 
+/// How often the proxy reads the agent's files and tells the datapath that it is alive.
 const INTERVAL: Duration = Duration::from_millis(100);
-/// Longest wait for the answers to open queries, at the end. Resolvers wait as long.
+/// How long a proxy with a successor waits for the answers to open DNS queries. Resolvers wait
+/// equally long.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
-/// The same without a successor, which cannot start before the end.
+/// The same without a successor, which may be unable to start until this proxy has ended.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
-/// Pause after an error, such as too many open files.
+/// How long a draining proxy keeps its connections while its successor is down. The datapath drops
+/// their packets meanwhile, which TCP survives.
+const SUCCESSOR_RESTART_TIMEOUT: Duration = Duration::from_secs(30);
+/// Pause after a failed `accept`, for example because no file descriptor is free.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(10);
-/// Most worker threads without `--threads`.
+/// The most worker threads without `--threads`.
 const MAX_THREADS: usize = 4;
 
 /// The reply to [`Request::Events`].
@@ -61,10 +77,10 @@ pub struct Events {
     pub streams: StreamEvents,
 }
 
-/// Run the proxy of a node: it enforces the rules for DNS, HTTP, TLS and Kafka in policies, encrypts with mTLS, balances requests, and serves Gateways
+/// Run the proxy of a node: it enforces DNS, HTTP, TLS and Kafka policies, encrypts with mTLS, balances requests, and serves Gateways
 ///
-/// It gets its rules and sockets from the agent, and then also works without it. To upgrade it, start the new one: it takes over
-/// from the old one, which ends when its connections have.
+/// It gets its rules and sockets from the agent, and then also works without the agent. To upgrade it, start the new proxy. That
+/// takes over from the old proxy, which ends when its last connection has closed.
 #[derive(Debug, Parser)]
 #[command(
     name = "landbridge-proxy",
@@ -83,19 +99,51 @@ pub struct Args {
     /// Kubernetes or systemd restarts it. So it stays idle after a successor has taken over, until it gets a signal
     #[arg(long, env = "LANDBRIDGE_PROXY_SUPERVISED")]
     supervised: bool,
-    /// How long open connections go on after a signal, or after a successor has taken over
+    /// How long open connections may go on after a successor has taken over. Those that are left are reset
     #[arg(
         long,
         env = "LANDBRIDGE_PROXY_DRAIN_TIMEOUT",
         value_name = "DURATION",
-        default_value = "30s"
+        default_value = "1h"
     )]
     drain_timeout: humantime::Duration,
-    /// Number of threads for HTTP, TLS and Kafka [default: that of the CPUs, at most 4]
+    /// Number of threads for HTTP, TLS and Kafka [default: the number of CPUs, at most 4]
     #[arg(long, env = "LANDBRIDGE_PROXY_THREADS", value_name = "N")]
     threads: Option<NonZeroUsize>,
     #[command(flatten)]
     pub log: LogArgs,
+}
+
+/// The main thread's state.
+struct Proxy {
+    folder: Folder,
+    /// It holds the TCP listener and the socket for held packets. The UDP sockets are added only
+    /// while it is being sent.
+    handover: Handover,
+    context: Arc<Context>,
+    workers: Workers,
+    gate: Gate,
+    dns: Rc<DnsProxy>,
+    balancer: Balancer,
+    certificates_file: FollowedFile,
+    datagram_routes: DatagramRoutes,
+    dns_ports: BTreeMap<u16, DnsPort>,
+    /// Ports whose error has already been logged.
+    failed_ports: Vec<u16>,
+    /// DNS listeners and connections, and replies to the agent.
+    tasks: JoinSet<()>,
+}
+
+struct DnsPort {
+    sockets: Vec<OwnedFd>,
+    /// Ends the tasks of the sockets.
+    _stop: DropGuard,
+}
+
+/// The signal that stops the proxy. It can be checked again after it has arrived.
+struct StopSignal<'a> {
+    arrival: Pin<&'a mut dyn Future<Output = &'static str>>,
+    has_arrived: bool,
 }
 
 /// Runs the proxy on the calling thread, which has to be the only one.
@@ -105,61 +153,70 @@ pub struct Args {
 pub fn run(args: &Args) -> anyhow::Result<()> {
     let folder = Folder(args.dir.clone());
     let mut handover = wait_for_handover(&folder);
-    handover.sender = Sender {
-        version: env!("CARGO_PKG_VERSION").to_owned(),
-        is_supervised: args.supervised,
-    };
+    handover.sender = Sender::this_version(args.supervised);
+
     let maps = ProxyMaps::from_fds([handover.maps[0].try_clone()?, handover.maps[1].try_clone()?])?;
     confine(&handover.namespace)
         .context("cannot enter the network namespace: it needs CAP_SYS_ADMIN and CAP_NET_RAW")?;
+
     // New threads inherit the namespace and the privileges.
-    let threads = args.threads.or_else(|| {
-        std::thread::available_parallelism()
-            .ok()
-            .min(NonZeroUsize::new(MAX_THREADS))
-    });
-    let streams = Streams::start(threads.unwrap_or(NonZeroUsize::MIN))
-        .context("cannot start the worker threads")?;
+    let context = Arc::new(Context::new(Box::new(KernelNetwork)));
+    let threads = args.threads.unwrap_or_else(default_threads);
+    let workers =
+        Workers::start(Arc::clone(&context), threads).context("cannot start the worker threads")?;
+
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
     LocalSet::new().block_on(&runtime, async {
-        let dns = Rc::new(DnsProxy::new(folder.clone(), maps));
-        Proxy {
-            balancer: Balancer::new(folder.clone()),
-            datagram_routes: DatagramRoutes::default(),
+        let gate = open_gate(&mut handover).context("cannot open a packet socket")?;
+
+        let proxy = Proxy {
+            dns: Rc::new(DnsProxy::new(folder.clone(), maps)),
+            balancer: Balancer::new(folder.clone(), Arc::clone(&context.directory)),
             folder,
             handover,
-            dns,
-            streams,
-            ports: BTreeMap::new(),
+            context,
+            workers,
+            gate,
+            certificates_file: FollowedFile::default(),
+            datagram_routes: DatagramRoutes::default(),
+            dns_ports: BTreeMap::new(),
             failed_ports: Vec::new(),
             tasks: JoinSet::new(),
-        }
-        .run(*args.drain_timeout)
-        .await
+        };
+        proxy.run(*args.drain_timeout).await
     })
 }
 
+fn default_threads() -> NonZeroUsize {
+    let cpus = std::thread::available_parallelism().map_or(1, NonZeroUsize::get);
+    NonZeroUsize::new(cpus.min(MAX_THREADS)).unwrap_or(NonZeroUsize::MIN)
+}
+
+/// Asks the running proxy for its sockets, or else the agent, until one of them answers.
 fn wait_for_handover(folder: &Folder) -> Handover {
-    let mut is_first = true;
+    let mut is_first_attempt = true;
+
     loop {
-        match Handover::request(&folder.proxy_socket())
-            .or_else(|_| Handover::request(&folder.agent_socket()))
-        {
+        let handover = Handover::request(&folder.proxy_socket())
+            .or_else(|_| Handover::request(&folder.agent_socket()));
+        match handover {
             Ok(handover) => return handover,
-            Err(error) if is_first => {
+            Err(error) if is_first_attempt => {
                 info!(%error, socket = %folder.agent_socket().display(), "waiting for the agent");
             }
             Err(_) => {}
         }
-        is_first = false;
+
+        is_first_attempt = false;
         std::thread::sleep(INTERVAL);
     }
 }
 
 fn confine(namespace: &OwnedFd) -> io::Result<()> {
     move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))?;
+
     let maximum = getrlimit(Resource::Nofile).maximum;
     setrlimit(
         Resource::Nofile,
@@ -168,64 +225,42 @@ fn confine(namespace: &OwnedFd) -> io::Result<()> {
             maximum,
         },
     )?;
-    let kept = CapabilitySet::NET_RAW;
-    set_capabilities(
-        None,
-        CapabilitySets {
-            effective: kept,
-            permitted: kept,
-            inheritable: CapabilitySet::empty(),
-        },
-    )?;
+
+    let capabilities = CapabilitySets {
+        effective: CapabilitySet::NET_RAW,
+        permitted: CapabilitySet::NET_RAW,
+        inheritable: CapabilitySet::empty(),
+    };
+    set_capabilities(None, capabilities)?;
     Ok(set_no_new_privs(true)?)
 }
 
-struct Proxy {
-    folder: Folder,
-    /// With the listener for TCP, and the others only while it is sent.
-    handover: Handover,
-    dns: Rc<DnsProxy>,
-    streams: Streams,
-    balancer: Balancer,
-    datagram_routes: DatagramRoutes,
-    /// The listeners of each UDP port. The guard ends their tasks.
-    ports: BTreeMap<u16, (Vec<OwnedFd>, DropGuard)>,
-    /// Ports whose error is logged.
-    failed_ports: Vec<u16>,
-    /// Listeners, connections for DNS, and replies to the agent.
-    tasks: JoinSet<()>,
+/// Uses the inherited socket, in which packets have queued up while no proxy was running. An older
+/// version hands over none.
+fn open_gate(handover: &mut Handover) -> io::Result<Gate> {
+    if let Some(inherited) = handover
+        .listeners
+        .iter()
+        .find(|socket| is_for_held_packets(socket))
+    {
+        return Gate::new(inherited.try_clone()?);
+    }
+
+    let socket = listen_for_held_packets()?;
+    handover.listeners.push(socket.try_clone()?);
+    Gate::new(socket)
 }
 
 impl Proxy {
     async fn run(mut self, drain_timeout: Duration) -> anyhow::Result<()> {
-        let mut signal = pin!(shutdown_signal().context("cannot listen for signals")?);
-        let listener = self.inherit()?;
-        self.check()?;
-        let path = self.folder.proxy_socket();
-        let control = take_over_socket(&path)
-            .with_context(|| format!("cannot listen at {}", path.display()))?;
-        let inode = || fs::metadata(&path).ok().map(|socket| socket.ino());
-        let own = inode();
-        info!("proxy started");
-        let mut ticks = interval(INTERVAL);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut is_stopped = loop {
-            tokio::select! {
-                signal = &mut signal => {
-                    info!(signal, "proxy stopping");
-                    break true;
-                }
-                accepted = listener.accept() => match accepted {
-                    Ok((stream, _)) => self.admit(stream),
-                    Err(_) => sleep(ACCEPT_PAUSE).await,
-                },
-                Ok((stream, _)) = control.accept() => self.answer(stream).await,
-                Some(ended) = self.tasks.join_next() => ended?,
-                _ = ticks.tick() => if inode() == own { self.check()? } else { break false },
-            }
+        let arrival = pin!(shutdown_signal().context("cannot listen for signals")?);
+        let mut stop_signal = StopSignal {
+            arrival,
+            has_arrived: false,
         };
-        drop((control, listener));
-        let has_successor = inode() != own;
+
+        let has_successor = self.serve(&mut stop_signal).await?;
+
         self.finish_queries(if has_successor {
             QUERY_TIMEOUT
         } else {
@@ -234,91 +269,197 @@ impl Proxy {
         .await;
         if has_successor {
             info!(
-                connections = self.streams.open(),
+                connections = self.workers.clean_up(),
                 "another proxy has taken over"
             );
         } else {
             self.dns.save_names();
         }
-        // Without a successor, the agent starts one. Otherwise the programs soon drop all packets.
-        let deadline = Instant::now() + drain_timeout;
-        while self.streams.open() > 0 && self.dns.is_alive() && Instant::now() < deadline {
-            self.streams.set_rules(&self.dns.rules());
-            self.streams.follow_certificates(&self.folder);
-            self.balancer.maintain();
-            is_stopped = is_stopped || timeout(Duration::ZERO, &mut signal).await.is_ok();
-            sleep(INTERVAL).await;
-        }
-        if self.streams.open() > 0 {
-            info!(
-                connections = self.streams.open(),
-                "closing the connections that are still open"
-            );
-        }
-        drop(self.streams);
-        // A restart would take over from the successor again.
-        while !is_stopped && self.handover.sender.is_supervised && self.dns.is_alive() {
-            is_stopped = timeout(INTERVAL, &mut signal).await.is_ok();
+
+        self.drain(drain_timeout, has_successor).await;
+        drop(self.workers);
+        drop(self.gate);
+
+        // A restart by the supervisor would take over from the successor again.
+        while !stop_signal.has_arrived && self.handover.sender.is_supervised && self.dns.is_alive()
+        {
+            let _ = timeout(INTERVAL, stop_signal.wait()).await;
         }
         Ok(())
     }
 
-    /// Serves the sockets of the handover, and returns the one for TCP.
-    fn inherit(&mut self) -> anyhow::Result<TcpListener> {
-        let mut inherited = BTreeMap::<_, Vec<_>>::new();
+    /// Accepts connections until a signal arrives or a successor takes over. Returns whether there
+    /// is a successor.
+    async fn serve(&mut self, stop_signal: &mut StopSignal<'_>) -> anyhow::Result<bool> {
+        let listener = self.inherit_sockets()?;
+        self.maintain()?;
+
+        // A successor announces itself by replacing the control socket.
+        let path = self.folder.proxy_socket();
+        let control = take_over_socket(&path)
+            .with_context(|| format!("cannot listen at {}", path.display()))?;
+        let control_inode = || fs::metadata(&path).ok().map(|socket| socket.ino());
+        let own_inode = control_inode();
+        info!("proxy started");
+
+        let mut ticks = interval(INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            tokio::select! {
+                () = stop_signal.wait() => break,
+                packet = self.gate.next_packet() => self.handle_held_packet(packet),
+                accepted = listener.accept() => match accepted {
+                    Ok((stream, _)) => self.admit(stream),
+                    Err(_) => sleep(ACCEPT_PAUSE).await,
+                },
+                Ok((stream, _)) = control.accept() => self.answer(stream).await,
+                Some(ended) = self.tasks.join_next() => ended?,
+                _ = ticks.tick() => {
+                    if control_inode() != own_inode {
+                        break;
+                    }
+                    self.maintain()?;
+                }
+            }
+        }
+        Ok(control_inode() != own_inode)
+    }
+
+    /// Starts to serve the UDP sockets of the handover, and returns the TCP listener.
+    fn inherit_sockets(&mut self) -> anyhow::Result<TcpListener> {
+        let mut udp_sockets = BTreeMap::<u16, Vec<OwnedFd>>::new();
         for socket in std::mem::take(&mut self.handover.listeners) {
             if SockRef::from(&socket).r#type()? == Type::DGRAM {
-                inherited.entry(port_of(&socket)?).or_default().push(socket);
+                udp_sockets
+                    .entry(port_of(&socket)?)
+                    .or_default()
+                    .push(socket);
             } else {
                 self.handover.listeners.push(socket);
             }
         }
-        for (port, sockets) in inherited {
-            self.serve(port, sockets)?;
+        for (port, sockets) in udp_sockets {
+            self.serve_dns_port(port, sockets)?;
         }
-        let listener = self
-            .handover
-            .listeners
-            .first()
-            .context("the handover has no socket for TCP")?;
+
+        let mut listeners = self.handover.listeners.iter();
+        let listener = listeners
+            .find(|socket| !is_for_held_packets(socket))
+            .context("the handover has no TCP listener")?;
+
+        // An older version may have created it with other options.
+        sockets::tune(&SockRef::from(listener))?;
         Ok(TcpListener::from_std(listener.try_clone()?.into())?)
     }
 
-    /// Takes no more queries, and waits for the answers to the open ones.
+    /// Takes no more DNS queries and datagrams, and waits for the answers to the open queries.
     async fn finish_queries(&mut self, limit: Duration) {
-        self.ports.clear();
+        self.dns_ports.clear();
         self.datagram_routes = DatagramRoutes::default();
-        self.streams.drain();
+        self.context.draining.cancel();
+
+        // Held packets are the successor's business now. With a socket of its own, this proxy gets
+        // copies of them, and so still learns of new identities.
+        if let Err(error) =
+            listen_for_held_packets().and_then(|socket| self.gate.replace_socket(socket))
+        {
+            warn!(%error, "cannot follow the identities of peers while draining");
+        }
+
         let deadline = Instant::now() + limit;
         while self.dns.is_busy() && Instant::now() < deadline {
-            sleep(INTERVAL / 20).await;
+            self.observe_for(INTERVAL / 20).await;
         }
         self.tasks.shutdown().await;
     }
 
-    /// Tells the programs that the proxy runs, and follows the rules.
-    fn check(&mut self) -> anyhow::Result<()> {
-        // The call also fails without a free file descriptor.
-        let is_removed =
-            nix::net::if_::if_nametoindex(crate::control::INTERFACE) == Err(Errno::ENODEV);
+    /// Keeps enforcing the policies on the open connections until the last one has closed, the
+    /// timeout has passed, or no proxy is left for which the datapath would forward packets.
+    async fn drain(&mut self, drain_timeout: Duration, mut has_successor: bool) {
+        let start = Instant::now();
+        let mut last_seen_alive = start;
+
+        while self.workers.clean_up() > 0 && start.elapsed() < drain_timeout {
+            if self.dns.is_alive() {
+                last_seen_alive = Instant::now();
+                // This proxy's own last sign of life has expired by now.
+                has_successor |= start.elapsed() > QUERY_TIMEOUT;
+            } else if !has_successor || last_seen_alive.elapsed() > SUCCESSOR_RESTART_TIMEOUT {
+                break;
+            }
+
+            self.follow_agent();
+            self.observe_for(INTERVAL).await;
+        }
+
+        let connections = self.workers.clean_up();
+        if connections > 0 {
+            info!(connections, "resetting the connections that are still open");
+        }
+    }
+
+    /// Follows the identities in held packets for a while, without answering the packets.
+    async fn observe_for(&mut self, duration: Duration) {
+        let observe = async {
+            loop {
+                let packet = self.gate.next_packet().await;
+                self.follow_peer(packet.ends());
+            }
+        };
+        let _: Result<(), _> = timeout(duration, observe).await;
+    }
+
+    /// Reads the files that the agent has replaced.
+    fn follow_agent(&mut self) {
+        self.context.set_rules(&self.dns.rules());
+        self.balancer.maintain();
+        self.gate.clean_up();
+
+        match self
+            .certificates_file
+            .changed::<Svids>(|| self.folder.certificates())
+        {
+            Some(Ok(svids)) => self.context.dialer.authenticator.set_certificates(&svids),
+            // The error is left out, because it may quote a key.
+            Some(Err(_)) => warn!(
+                "cannot read the certificates, keeping the old ones: use the same version for agent and proxy"
+            ),
+            None => {}
+        }
+    }
+
+    /// Tells the datapath that the proxy is alive, and follows the agent.
+    fn maintain(&mut self) -> anyhow::Result<()> {
+        // The call also fails for lack of a file descriptor.
+        let is_removed = nix::net::if_::if_nametoindex(INTERFACE) == Err(Errno::ENODEV);
         ensure!(
             !is_removed,
             "the agent has removed the interface of this proxy: start it again"
         );
+
         self.dns.maintain()?;
-        self.streams.set_rules(&self.dns.rules());
-        self.streams.follow_certificates(&self.folder);
-        self.streams.release_memory();
-        self.balancer.maintain();
+        self.follow_agent();
+        self.workers.clean_up();
         self.datagram_routes
-            .follow(self.balancer.directory(), &mut self.streams);
-        let wanted = self.dns.ports();
-        self.ports.retain(|port, _| wanted.contains(port));
-        self.failed_ports.retain(|port| wanted.contains(port));
-        for port in wanted {
-            if !self.ports.contains_key(&port)
-                && let Err(error) =
-                    listen_for_datagrams(port).and_then(|sockets| self.serve(port, sockets))
+            .follow(&self.context.directory, |task| self.workers.spawn(task));
+        self.follow_dns_ports();
+        Ok(())
+    }
+
+    /// Opens and closes UDP sockets, so that each port of a DNS rule has them.
+    fn follow_dns_ports(&mut self) {
+        let wanted_ports = self.dns.ports();
+        self.dns_ports.retain(|port, _| wanted_ports.contains(port));
+        self.failed_ports.retain(|port| wanted_ports.contains(port));
+
+        for port in wanted_ports {
+            if self.dns_ports.contains_key(&port) {
+                continue;
+            }
+
+            let served =
+                listen_for_datagrams(port).and_then(|sockets| self.serve_dns_port(port, sockets));
+            if let Err(error) = served
                 && !self.failed_ports.contains(&port)
             {
                 warn!(
@@ -329,12 +470,12 @@ impl Proxy {
                 self.failed_ports.push(port);
             }
         }
-        Ok(())
     }
 
-    fn serve(&mut self, port: u16, sockets: Vec<OwnedFd>) -> io::Result<()> {
+    fn serve_dns_port(&mut self, port: u16, sockets: Vec<OwnedFd>) -> io::Result<()> {
         let stop = CancellationToken::new();
-        let guard = stop.clone().drop_guard();
+        let stop_guard = stop.clone().drop_guard();
+
         for socket in &sockets {
             let listener = DatagramListener::new(Socket::from(socket.try_clone()?), port)?;
             self.tasks.spawn_local(dns::udp::serve(
@@ -343,80 +484,131 @@ impl Proxy {
                 stop.clone(),
             ));
         }
-        self.ports.insert(port, (sockets, guard));
+        self.dns_ports.insert(
+            port,
+            DnsPort {
+                sockets,
+                _stop: stop_guard,
+            },
+        );
         Ok(())
     }
 
-    /// Starts the task of a connection, or closes it.
-    fn admit(&mut self, stream: TcpStream) {
-        let Some((packet, arrival)) = Intercepted::of_connection(&stream) else {
+    fn handle_held_packet(&mut self, packet: HeldPacket) {
+        let is_open = self.follow_peer(packet.ends());
+        self.gate.handle(packet, is_open);
+    }
+
+    /// Gives an open connection the identity in `ends`. Returns false if there is no such connection.
+    fn follow_peer(&self, ends: &Intercepted) -> bool {
+        // The agent writes the rules for a new identity before the datapath lets its packets in.
+        self.context.set_rules(&self.dns.rules());
+        self.workers.follow_peer(ends)
+    }
+
+    /// Starts the task of a new connection, or resets the connection.
+    fn admit(&mut self, client: TcpStream) {
+        let Some((mut ends, arrival)) = Intercepted::of_connection(&client) else {
             return;
         };
-        self.streams.set_rules(&self.dns.rules());
-        let room = room_above(&stream);
-        let Some(connection) = self
-            .streams
-            .admit(packet, self.dns.selectors(&packet), room)
-        else {
-            // A reset: the client must not take it for an empty answer.
-            let _ = SockRef::from(&stream).set_linger(Some(Duration::ZERO));
-            return;
-        };
-        if let Arrival::Balanced(tag) = arrival {
-            self.streams.serve(
-                connection.for_service(self.balancer.directory(), tag),
-                stream,
-            );
-        } else if arrival == Arrival::Gateway {
-            if let Some(connection) = connection.for_gateway(self.balancer.directory()) {
-                self.streams.serve(connection, stream);
-            }
-        } else if connection
-            .access()
-            .has(|rules| matches!(rules, Layer7Rules::Dns(_)))
-        {
-            let dns = Rc::clone(&self.dns);
-            self.tasks.spawn_local(async move {
-                let connect = async || connection.connect_briefly().await;
-                dns::tcp::serve(dns, stream, packet, connect, connection.draining().clone()).await;
-            });
+
+        let mut server = None;
+        if arrival == Arrival::WithRules {
+            let prepared = self.gate.take(&ends);
+            ends.peer = prepared.peer.unwrap_or(ends.peer);
+            server = prepared.server;
         } else {
-            self.streams.serve(connection, stream);
+            self.balancer.follow_files();
+        }
+        self.context.set_rules(&self.dns.rules());
+
+        let selectors = self.dns.selectors(&ends);
+        let Some(connection) = self.workers.admit(ends, selectors, room_above(&client)) else {
+            // The client must not mistake this for an empty answer.
+            let _ = sockets::reset_on_close(&client);
+            return;
+        };
+
+        let has_dns_rules = connection
+            .access()
+            .has(|rules| matches!(rules, Layer7Rules::Dns(_)));
+        if arrival == Arrival::WithRules && has_dns_rules {
+            self.tasks
+                .spawn_local(serve_dns(Rc::clone(&self.dns), connection, client, server));
+        } else if let Err(error) = self.workers.serve(connection, arrival, client, server) {
+            debug!(%error, client = %ends.client, "cannot hand a connection to a worker");
         }
     }
 
-    /// If the other side has left, it asks again or needs no answer.
+    /// Answers a request of the agent or a successor. If that has left, it asks again or needs no
+    /// answer.
     async fn answer(&mut self, mut stream: UnixStream) {
         let reply = match Request::read(&mut stream).await {
-            Some(Request::Handover) => {
-                self.dns.save_names();
-                // Port 53 first, which must not be left out.
-                let mut ports: Vec<_> = self.ports.iter().collect();
-                ports.sort_by_key(|(port, _)| **port != dns::PORT);
-                let listeners = ports.into_iter().flat_map(|(_, (sockets, _))| sockets);
-                let own = self.handover.listeners.len();
-                self.handover
-                    .listeners
-                    .extend(listeners.map_while(|socket| socket.try_clone().ok()));
-                let _ = self.handover.send(&stream);
-                return self.handover.listeners.truncate(own);
-            }
+            Some(Request::Handover) => return self.hand_over(&stream),
             Some(Request::Events) => serde_json::to_vec(&Events {
                 dns: self.dns.take_events(),
-                streams: self.streams.take_events(),
+                streams: self.context.recorder.take(),
             }),
             Some(Request::Names) => serde_json::to_vec(&self.dns.names()),
-            Some(Request::Results) => serde_json::to_vec(&self.balancer.take_results()),
+            Some(Request::Results) => serde_json::to_vec(&self.context.directory.take_results()),
             Some(Request::Allowances) => {
-                if let Ok(Ok(allowances)) = timeout(TIMEOUT, read_body(&mut stream)).await {
-                    self.balancer.set_allowances(allowances);
+                let body = read_body::<Vec<Allowance>>(&mut stream);
+                if let Ok(Ok(allowances)) = timeout(TIMEOUT, body).await {
+                    self.context.directory.set_allowances(&allowances);
                 }
                 return;
             }
             None => return,
         };
+
         self.tasks.spawn_local(async move {
             let _ = timeout(TIMEOUT, stream.write_all(&reply.unwrap_or_default())).await;
         });
+    }
+
+    fn hand_over(&mut self, stream: &UnixStream) {
+        self.dns.save_names();
+
+        // Port 53 comes first, because a message has room for only so many sockets.
+        let mut ports: Vec<_> = self.dns_ports.iter().collect();
+        ports.sort_by_key(|(port, _)| **port != dns::PORT);
+        let udp_sockets = ports.into_iter().flat_map(|(_, port)| &port.sockets);
+
+        let permanent_sockets = self.handover.listeners.len();
+        self.handover
+            .listeners
+            .extend(udp_sockets.map_while(|socket| socket.try_clone().ok()));
+        let _ = self.handover.send(stream);
+        self.handover.listeners.truncate(permanent_sockets);
+    }
+}
+
+/// Answers DNS queries over TCP. The main thread does that, because it owns the learned names.
+async fn serve_dns(
+    dns: Rc<DnsProxy>,
+    connection: Arc<Connection>,
+    client: TcpStream,
+    server: Option<TcpStream>,
+) {
+    let opened = std::cell::Cell::new(server.and_then(|stream| transport::tcp(stream).ok()));
+    let connect = async || Ok(connection.connect_server(opened.take()).await?);
+
+    dns::tcp::serve(
+        dns,
+        client,
+        || connection.ends(),
+        connect,
+        &connection.draining,
+    )
+    .await;
+}
+
+impl StopSignal<'_> {
+    async fn wait(&mut self) {
+        if !self.has_arrived {
+            let signal = self.arrival.as_mut().await;
+            self.has_arrived = true;
+            info!(signal, "proxy stopping");
+        }
     }
 }

@@ -223,6 +223,16 @@ impl Access {
         !self.allows_all && !self.is_audited
     }
 
+    /// Whether everything that `other` allows is also allowed here.
+    pub(crate) fn includes(&self, other: &Self) -> bool {
+        let has_list = |wanted: &Arc<List>| {
+            self.lists
+                .iter()
+                .any(|list| list.source.rules == wanted.source.rules)
+        };
+        self.allows_all || (!other.allows_all && other.lists.iter().all(has_list))
+    }
+
     pub(crate) fn has(&self, is_wanted: impl Fn(&Layer7Rules) -> bool) -> bool {
         self.lists.iter().any(|list| is_wanted(&list.source.rules))
     }
@@ -252,7 +262,7 @@ impl List {
         self.pattern(names, name)
     }
 
-    /// Likewise for the name of a TLS server.
+    /// Returns the pattern that allows the name of a TLS server.
     pub(crate) fn server_pattern<'a>(&'a self, name: &'a str) -> Option<&'a DnsPattern> {
         let Layer7Rules::ServerNames(names) = &*self.source.rules else {
             return None;

@@ -3,7 +3,7 @@
 use std::io::{self, IoSlice, IoSliceMut};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::ops::Range;
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::time::Duration;
 
 use landbridge_bpf_maps::{Direction, Proxy, identity};
@@ -27,8 +27,17 @@ use tokio::time::timeout;
 /// Room for the datagrams of several pods that send as many as they may, while the proxy restarts.
 const QUEUE_BYTES: usize = 8 << 20;
 const BACKLOG: i32 = 4096;
-/// Time between two keep-alive packets. A silent connection ends after six times as long.
-const KEEPALIVE: Duration = Duration::from_secs(10);
+/// A connection is probed after this much silence, and then at [`KEEPALIVE_INTERVAL`].
+const KEEPALIVE_IDLE: Duration = Duration::from_secs(30);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_mins(1);
+/// A connection between pods survives two hours without an answer, as it does without the proxy
+/// when the application uses the keep-alive defaults of Linux.
+const KEEPALIVE_PROBES: u32 = 120;
+/// Clients on the internet often vanish without a reset, so a Gateway waits only for as long as
+/// Linux retransmits data (`tcp_retries2`): about 15 minutes.
+const GATEWAY_KEEPALIVE_PROBES: u32 = 15;
+/// The prefix length that one subscriber typically controls (RFC 6177).
+const CLIENT_PREFIX_BITS: u32 = 64;
 /// Enough for three SYNs.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Source ports for a connection that comes from another proxy. Linux selects higher ones for pods.
@@ -99,6 +108,33 @@ pub fn listen_for_datagrams(port: u16) -> io::Result<Vec<OwnedFd>> {
     Ok(sockets)
 }
 
+/// Returns a socket that receives the packets that the datapath holds for the proxy, see
+/// [`Proxy::HELD_ETHER_TYPE`].
+///
+/// # Errors
+/// If the kernel has no packet sockets, or the thread lacks `CAP_NET_RAW`.
+pub fn listen_for_held_packets() -> io::Result<OwnedFd> {
+    let ether_type = i32::from(Proxy::HELD_ETHER_TYPE.to_be());
+    let socket = Socket::new(
+        Domain::PACKET,
+        Type::RAW.nonblocking(),
+        Some(ether_type.into()),
+    )?;
+
+    // Only the agent may exceed the limit of the system.
+    if setsockopt(&socket, RcvBufForce, &QUEUE_BYTES).is_err() {
+        socket.set_recv_buffer_size(QUEUE_BYTES)?;
+    }
+    Ok(socket.into())
+}
+
+/// Whether a socket is the result of [`listen_for_held_packets`].
+pub fn is_for_held_packets(socket: &OwnedFd) -> bool {
+    SockRef::from(socket)
+        .domain()
+        .is_ok_and(|domain| domain == Domain::PACKET)
+}
+
 /// Returns the port that a socket is bound to.
 ///
 /// # Errors
@@ -143,18 +179,67 @@ fn transparent(address: SocketAddr, kind: Type) -> io::Result<Socket> {
     Ok(socket)
 }
 
-/// The proxy acknowledges the keep-alive packets of both sides, so it has to notice by itself that one is gone. Accepted sockets
-/// inherit this.
-fn tune(socket: &Socket) -> io::Result<()> {
+/// Sets the options of a TCP socket. Accepted sockets inherit them from the listener.
+///
+/// The proxy's kernel answers the keep-alive probes of both sides, so the proxy has to send its own
+/// to notice that a side is gone.
+pub(crate) fn tune(socket: &Socket) -> io::Result<()> {
     socket.set_tcp_nodelay(true)?;
     // Otherwise the kernel queues megabytes for a side that does not read.
     socket.set_tcp_notsent_lowat(128 << 10)?;
-    socket.set_tcp_keepalive(
-        &TcpKeepalive::new()
-            .with_time(KEEPALIVE * 3)
-            .with_interval(KEEPALIVE)
-            .with_retries(3),
+
+    let keepalive = TcpKeepalive::new()
+        .with_time(KEEPALIVE_IDLE)
+        .with_interval(KEEPALIVE_INTERVAL)
+        .with_retries(KEEPALIVE_PROBES);
+    socket.set_tcp_keepalive(&keepalive)
+}
+
+/// Makes the kernel send a reset instead of a FIN when the socket is closed.
+pub(crate) fn reset_on_close(socket: &impl AsFd) -> io::Result<()> {
+    SockRef::from(socket).set_linger(Some(Duration::ZERO))
+}
+
+/// Adjusts a connection that a Gateway has accepted.
+pub(crate) fn tune_for_gateway(stream: &TcpStream) -> io::Result<()> {
+    SockRef::from(stream)
+        .set_tcp_keepalive(&TcpKeepalive::new().with_retries(GATEWAY_KEEPALIVE_PROBES))
+}
+
+/// Whether a failed `connect` was refused by the server, or by a router on the way there.
+pub(crate) fn is_refusal(error: &io::Error) -> bool {
+    use io::ErrorKind::{
+        ConnectionRefused, ConnectionReset, HostUnreachable, NetworkUnreachable, PermissionDenied,
+    };
+    matches!(
+        error.kind(),
+        ConnectionRefused
+            | ConnectionReset
+            | HostUnreachable
+            | NetworkUnreachable
+            | PermissionDenied
     )
+}
+
+/// Returns the address under which the limits of an external client are counted. A client with a
+/// global IPv6 address can choose any address of its network, so all of those count as one.
+pub(crate) fn client_network(client: IpAddr) -> IpAddr {
+    match client {
+        IpAddr::V6(address) if address.segments()[0] & 0xe000 == 0x2000 => {
+            let network_mask = u128::MAX << (128 - CLIENT_PREFIX_BITS);
+            Ipv6Addr::from_bits(address.to_bits() & network_mask).into()
+        }
+        _ => client,
+    }
+}
+
+/// In whose name the proxy opens a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Origin {
+    /// The proxy stands in for the client, and uses its address and its policies.
+    Client,
+    /// The connection leaves through the interface of a Gateway, which is the client.
+    Gateway,
 }
 
 /// What the proxy knows about a datagram or a connection.
@@ -170,6 +255,14 @@ pub struct Intercepted {
     pub peer: u32,
 }
 
+/// Tells a connection from all others that pass the proxy, whatever the identity of its peer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct ConnectionId {
+    client: SocketAddr,
+    server: SocketAddr,
+    is_ingress: bool,
+}
+
 /// Why a connection has come to the proxy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Arrival {
@@ -182,7 +275,7 @@ pub(crate) enum Arrival {
 
 impl Intercepted {
     /// `None` if the programs have not set the mark.
-    fn new(ends: [SocketAddr; 2], is_tcp: bool, mark: u32) -> Option<Self> {
+    pub(crate) fn new(ends: [SocketAddr; 2], is_tcp: bool, mark: u32) -> Option<Self> {
         let [client, server] = ends.map(|end| SocketAddr::new(end.ip().to_canonical(), end.port()));
         let (direction, peer) = Proxy::read_mark(mark)?;
         Some(Self {
@@ -221,6 +314,14 @@ impl Intercepted {
         )
     }
 
+    pub(crate) const fn id(&self) -> ConnectionId {
+        ConnectionId {
+            client: self.client,
+            server: self.server,
+            is_ingress: self.is_ingress,
+        }
+    }
+
     /// Whether a pod is its own backend.
     pub(crate) fn is_hairpin(&self) -> bool {
         self.client.ip() == self.server.ip()
@@ -235,9 +336,14 @@ impl Intercepted {
         }
     }
 
-    /// Connects to the server, with the address of the client. A pod would drop its own, and sees the hairpin address.
-    pub(crate) async fn connect(&self) -> io::Result<TcpStream> {
+    /// Connects to the server from the address of the client.
+    pub(crate) async fn connect(&self, origin: Origin) -> io::Result<TcpStream> {
         let client = self.client.ip();
+        if origin == Origin::Gateway {
+            return connect((client, 0).into(), self.server, 0).await;
+        }
+
+        // A pod drops packets that have its own address as their source.
         let source = if self.is_hairpin() {
             hairpin_address(&client.into()).into()
         } else {
@@ -248,35 +354,30 @@ impl Intercepted {
         } else {
             Proxy::EGRESS
         };
-        if !self.is_ingress || self.client.port() < Proxy::FIRST_PORT {
+
+        let comes_from_proxy = self.is_ingress && self.client.port() >= Proxy::FIRST_PORT;
+        if !comes_from_proxy {
             return connect((source, 0).into(), self.server, mark).await;
         }
-        // The client's proxy selects among the same ports as this one. Two connections with one port would share their entry.
-        let mut tries = PORT_TRIES;
-        loop {
-            tries -= 1;
-            match connect(
-                (source, fastrand::u16(SECOND_HOP_PORTS)).into(),
-                self.server,
-                mark,
-            )
-            .await
-            {
-                Err(error)
-                    if tries > 0
-                        && matches!(
-                            error.kind(),
-                            io::ErrorKind::AddrInUse | io::ErrorKind::AddrNotAvailable
-                        ) => {}
+
+        // The client's proxy selects from the same ports as this one, and two connections with the
+        // same port would share an entry in the connection table.
+        for _ in 0..PORT_TRIES {
+            let port = fastrand::u16(SECOND_HOP_PORTS);
+            match connect((source, port).into(), self.server, mark).await {
+                Err(error) if is_port_taken(&error) => {}
                 connected => return connected,
             }
         }
+        Err(io::ErrorKind::AddrInUse.into())
     }
+}
 
-    /// Connects to the server from the interface of a Gateway, which is the client.
-    pub(crate) async fn connect_as_gateway(&self) -> io::Result<TcpStream> {
-        connect((self.client.ip(), 0).into(), self.server, 0).await
-    }
+fn is_port_taken(error: &io::Error) -> bool {
+    matches!(
+        error.kind(),
+        io::ErrorKind::AddrInUse | io::ErrorKind::AddrNotAvailable
+    )
 }
 
 async fn connect(source: SocketAddr, server: SocketAddr, mark: u32) -> io::Result<TcpStream> {
@@ -284,6 +385,7 @@ async fn connect(source: SocketAddr, server: SocketAddr, mark: u32) -> io::Resul
     socket.set_reuse_address(source.port() != 0)?;
     socket.bind(&source.into())?;
     socket.set_mark(mark)?;
+    reset_on_close(&socket)?;
     tune(&socket)?;
     timeout(
         CONNECT_TIMEOUT,

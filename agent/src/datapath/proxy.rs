@@ -94,10 +94,10 @@ impl ProxyKeeper {
         let running = block_in_place(|| Handover::request(&folder.proxy_socket()))
             .ok()
             .filter(is_usable);
-        let own = Sender {
-            version: env!("CARGO_PKG_VERSION").to_owned(),
-            is_supervised: false,
-        };
+        let own = Sender::this_version(false);
+        let is_incompatible = running
+            .as_ref()
+            .is_some_and(|running| !running.sender.releases_held_packets);
         let is_outdated = running
             .as_ref()
             .is_some_and(|running| !running.sender.is_supervised && running.sender != own);
@@ -109,8 +109,11 @@ impl ProxyKeeper {
         }) = running
         {
             // The proxy closes the others when no rule has their port.
-            listeners
-                .retain(|socket| has_port(socket, dns::PORT) || has_port(socket, LISTENER_PORT));
+            listeners.retain(|socket| {
+                has_port(socket, dns::PORT)
+                    || has_port(socket, LISTENER_PORT)
+                    || sockets::is_for_held_packets(socket)
+            });
             (namespace, listeners)
         } else {
             maps.set_proxy(Proxy::default())?;
@@ -144,7 +147,7 @@ impl ProxyKeeper {
         let listener = landbridge_daemon::take_over_socket(&path)
             .with_context(|| format!("cannot listen at {}", path.display()))?;
         let (children, next_check) = (Vec::new(), Instant::now());
-        let keeper = Self {
+        let mut keeper = Self {
             folder,
             maps,
             options,
@@ -159,6 +162,15 @@ impl ProxyKeeper {
             next_check,
             is_outdated,
         };
+
+        // Such a proxy gets no new connections from this version's programs, so it cannot wait for its own upgrade.
+        if is_incompatible {
+            keeper
+                .start()
+                .context("cannot replace the proxy of an older version")?;
+            keeper.last_start = Some(Instant::now());
+            keeper.is_outdated = false;
+        }
         Ok((keeper, HandoverServer { listener, handover }))
     }
 

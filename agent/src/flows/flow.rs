@@ -25,8 +25,8 @@ use landbridge_bpf_maps::{
 };
 use landbridge_kvstore_schema::{Label, Labels, NumericIdentity};
 use landbridge_proxy::dns::DnsEvent;
+use landbridge_proxy::events::{Details, RequestCount, RequestEvent};
 use landbridge_proxy::sockets::Intercepted;
-use landbridge_proxy::streams::{Details, RequestCount, RequestEvent};
 use rustix::time::{ClockId, clock_gettime};
 
 pub(crate) use landbridge_bpf_verdict::packet::protocol::{ICMP, ICMP6, SCTP, TCP, UDP};
@@ -348,7 +348,9 @@ impl Flow {
         };
         let drop_reason = match event.details {
             Details::Overloaded => Some(Reason::RATE_LIMITED),
-            Details::Unauthenticated { .. } => Some(Reason::AUTHENTICATION_REQUIRED),
+            Details::Unauthenticated { .. } | Details::TlsFailed { .. } => {
+                Some(Reason::AUTHENTICATION_REQUIRED)
+            }
             _ => None,
         };
         let (time, details) = (event.time, FlowDetails::Request(Box::new(event)));

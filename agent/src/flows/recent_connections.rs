@@ -5,7 +5,7 @@ use std::time::SystemTime;
 
 use landbridge_agent_mesh::{AddressName, Request, SeenConnection};
 use landbridge_bpf_maps::EventKind;
-use landbridge_proxy::streams::Details;
+use landbridge_proxy::events::Details;
 use tokio::sync::watch;
 use tokio::task::yield_now;
 
@@ -121,6 +121,7 @@ fn request_of(flow: &Flow) -> Option<Request> {
             .clone()
             .map(|server_name| Request::Tls { server_name }),
         Details::Unknown { .. }
+        | Details::TlsFailed { .. }
         | Details::Overloaded
         | Details::Authenticated { .. }
         | Details::Unauthenticated { .. } => None,

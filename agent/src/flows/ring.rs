@@ -15,7 +15,7 @@ use std::time::{Duration, SystemTime};
 use landbridge_agent_mesh::AddressName;
 use landbridge_daemon::metrics::metrics::counter::Counter;
 use landbridge_kvstore_schema::{ClusterName, ObjectName};
-use landbridge_proxy::streams::Details;
+use landbridge_proxy::events::Details;
 
 use crate::flows::flow::{Flow, FlowDetails, RequestCounts, SocketDetails};
 
@@ -308,7 +308,9 @@ fn size(entry: &Entry) -> usize {
                             + headers.sum::<usize>()
                     }
                     Details::Authenticated { client, server } => client.len() + server.len(),
-                    Details::Unauthenticated { reason } => reason.len(),
+                    Details::Unauthenticated { reason } | Details::TlsFailed { reason } => {
+                        reason.len()
+                    }
                     _ => 0,
                 };
                 FLOW_BYTES

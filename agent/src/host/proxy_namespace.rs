@@ -70,6 +70,7 @@ pub(crate) fn create(mtu: u32, has_ipv6: bool) -> anyhow::Result<(OwnedFd, Vec<O
         configure(&Netlink::connect()?, has_ipv6).await?;
         let mut listeners =
             vec![sockets::listen_for_connections().context("cannot listen for connections")?];
+        listeners.push(sockets::listen_for_held_packets().context("cannot open a packet socket")?);
         listeners.extend(
             sockets::listen_for_datagrams(dns::PORT).context("cannot listen for DNS queries")?,
         );

@@ -229,7 +229,7 @@ fn the_first_rule_of_a_client_ends_its_open_connections() {
     );
     assert_eq!(
         client.read().unwrap_err().kind(),
-        std::io::ErrorKind::UnexpectedEof
+        std::io::ErrorKind::ConnectionReset
     );
 }
 
@@ -358,10 +358,10 @@ fn bad_clients_hurt_no_others() {
         [first, pipeline.read().unwrap()].map(|response| response.status()),
         [403, 200]
     );
+    let closed_port = Client::connect(&scene.host("client-a1"), (server.ip(), PORT + 1).into());
     assert_eq!(
-        scene.status("client-a1", (server.ip(), PORT + 1).into(), "GET /public"),
-        503,
-        "nothing listens there"
+        closed_port.err().map(|error| error.kind()),
+        Some(std::io::ErrorKind::ConnectionRefused)
     );
     drop(pipeline);
 

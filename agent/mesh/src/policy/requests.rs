@@ -100,14 +100,19 @@ impl Request {
                 },
                 Layer7Rules::Http(rules),
             ) => {
-                let (matcher, target) = (HttpMatcher::new(rules), RequestTarget::new(target)?);
-                let first = |target| {
-                    matcher
-                        .matching(method, host.as_deref().map(str::as_bytes), target)
-                        .next()
+                let matcher = HttpMatcher::new(rules);
+                let host = host.as_deref().map(str::as_bytes);
+                let matching = |target| matcher.matching(method, host, target).map(|at| &rules[at]);
+
+                // Only a rule that ignores the path can allow an ambiguous one.
+                let Some(forms) = RequestTarget::new(target) else {
+                    let allowing = matching(target).find(|rule| rule.path.is_none());
+                    return allowing.map(ToString::to_string);
                 };
-                target.decoded.as_deref().map_or(Some(0), first)?;
-                first(&target.normal).map(|at| rules[at].to_string())
+                if let Some(decoded) = &forms.decoded {
+                    matching(decoded).next()?;
+                }
+                matching(&forms.normal).next().map(ToString::to_string)
             }
             (Self::Kafka { api, .. }, Layer7Rules::Kafka(_)) if api.is_always_allowed() => {
                 Some(api.to_string())

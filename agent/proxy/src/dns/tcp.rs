@@ -18,17 +18,18 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The same after the proxy has begun to stop. Resolvers send A and AAAA right after each other.
 const LAST_CALL: Duration = Duration::from_millis(200);
 
-/// Answers the queries of a connection until it is idle. `connect` opens one to the server.
+/// Answers the queries of a connection until it is idle. `ends` returns the ends of the connection, and
+/// `connect` opens a connection to the server.
 pub(crate) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
     proxy: Rc<DnsProxy>,
     stream: TcpStream,
-    packet: Intercepted,
+    ends: impl Fn() -> Intercepted,
     connect: impl AsyncFn() -> io::Result<S>,
-    stop: CancellationToken,
+    stop: &CancellationToken,
 ) {
     proxy.count_open(1);
-    if let Err(error) = converse(&proxy, stream, packet, &connect, &stop).await {
-        debug!(%error, client = %packet.client, "connection closed");
+    if let Err(error) = converse(&proxy, stream, &ends, &connect, stop).await {
+        debug!(%error, client = %ends().client, "connection closed");
     }
     proxy.count_open(-1);
 }
@@ -36,7 +37,7 @@ pub(crate) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
 async fn converse<S: AsyncRead + AsyncWrite + Unpin>(
     proxy: &DnsProxy,
     mut stream: TcpStream,
-    packet: Intercepted,
+    ends: &impl Fn() -> Intercepted,
     connect: &impl AsyncFn() -> io::Result<S>,
     stop: &CancellationToken,
 ) -> io::Result<()> {
@@ -50,6 +51,10 @@ async fn converse<S: AsyncRead + AsyncWrite + Unpin>(
             query = timeout(IDLE_TIMEOUT, read(&mut stream)) => query??,
             () = last_call => return Ok(()),
         };
+
+        // The identity of the server may have changed since the last query.
+        let packet = ends();
+
         // Its rules are gone. The client connects again.
         if proxy
             .rules()

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use landbridge_agent_mesh::PolicyName;
 use landbridge_api::hubble::flow::{self, FlowType, Http, HttpHeader, Kafka, L7FlowType, Layer7};
-use landbridge_proxy::streams::{Details, HttpDetails, KafkaDetails, Outcome, RequestEvent};
+use landbridge_proxy::events::{Details, HttpDetails, KafkaDetails, Outcome, RequestEvent};
 
 use crate::flows::flow::{Flow, FlowDetails};
 
@@ -22,9 +22,10 @@ pub(super) const fn protocol_name(event: &RequestEvent) -> &'static str {
     match event.details {
         Details::Http(_) => "HTTP",
         Details::Kafka(_) => "Kafka",
-        Details::Tls { .. } | Details::Authenticated { .. } | Details::Unauthenticated { .. } => {
-            "TLS"
-        }
+        Details::Tls { .. }
+        | Details::TlsFailed { .. }
+        | Details::Authenticated { .. }
+        | Details::Unauthenticated { .. } => "TLS",
         Details::Unknown { .. } | Details::Overloaded => "Unknown L7",
     }
 }
@@ -66,6 +67,7 @@ pub(super) fn with_request(mut message: flow::Flow, event: &RequestEvent) -> flo
             format!("mTLS from {client} to {server}")
         }
         (.., Details::Unauthenticated { reason }) => format!("no mTLS: {reason}"),
+        (.., Details::TlsFailed { reason }) => format!("the TLS handshake has failed: {reason}"),
         (.., Details::Overloaded) => {
             "the client or the server has too many connections through the proxy".to_owned()
         }

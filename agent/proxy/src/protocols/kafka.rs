@@ -24,10 +24,10 @@ use tokio::time::{sleep, timeout};
 
 use self::message::Topic;
 use self::request::{Checked, Header, Reply, TOPIC_AUTHORIZATION_FAILED};
-use super::events::Pending;
-use super::quota::{Permit, Resource};
-use super::transport::{Transport, reset, socket};
-use super::{Connection, Details, KafkaDetails, Outcome};
+use super::Side;
+use crate::connection::Connection;
+use crate::events::{Details, KafkaDetails, Outcome, Pending};
+use crate::quota::{Permit, Resource};
 use crate::rules::{Access, Verdict};
 
 /// Largest frame in memory: the default of `socket.request.max.bytes`.
@@ -59,45 +59,34 @@ struct Frames<R> {
     buffer: BytesMut,
 }
 
-/// `first` are the bytes that were read from the client.
-pub(super) async fn serve(
-    connection: &Connection,
-    client: Transport,
-    first: BytesMut,
-) -> io::Result<()> {
-    let broker = connection
-        .connect()
-        .await
-        .inspect_err(|_| reset(socket(&client)))?;
-    let ((from_client, to_client), (from_broker, to_broker)) =
-        (tokio::io::split(client), tokio::io::split(broker));
-    let (queue, open) = mpsc::channel(MAX_OPEN);
-    let requests = requests(
-        connection,
-        Frames {
-            reader: from_client,
-            buffer: first,
-        },
-        to_broker,
-        queue,
-    );
-    let responses = responses(
-        connection,
-        Frames {
-            reader: from_broker,
-            buffer: BytesMut::new(),
-        },
-        to_client,
-        open,
-    );
-    let mut responses = std::pin::pin!(responses);
-    tokio::select! {
-        ended = &mut responses => ended,
-        ended = requests => {
-            ended?;
-            timeout(FRAME_TIMEOUT, responses).await?
+pub(crate) async fn serve(connection: &Connection, client: Side, broker: Side) -> io::Result<()> {
+    let (from_client, mut to_client) = tokio::io::split(client.transport);
+    let (from_broker, mut to_broker) = tokio::io::split(broker.transport);
+    let client_frames = Frames {
+        reader: from_client,
+        buffer: client.unread,
+    };
+    let broker_frames = Frames {
+        reader: from_broker,
+        buffer: broker.unread,
+    };
+
+    {
+        let (queue, open) = mpsc::channel(MAX_OPEN);
+        let requests = requests(connection, client_frames, &mut to_broker, queue);
+        let mut responses =
+            std::pin::pin!(responses(connection, broker_frames, &mut to_client, open));
+
+        tokio::select! {
+            ended = &mut responses => ended?,
+            ended = requests => {
+                ended?;
+                timeout(FRAME_TIMEOUT, responses).await??;
+            }
         }
     }
+
+    tokio::try_join!(to_client.shutdown(), to_broker.shutdown()).map(drop)
 }
 
 async fn requests(
@@ -110,9 +99,9 @@ async fn requests(
         let (message, permit) = frames.read(connection, Resource::RequestBytes, len).await?;
         let access = connection.access();
         let Some(checked) = request::check(&access, &message) else {
-            connection.begin_with(Verdict::Denied, &access, None, || Details::Unknown {
-                is_tls: false,
-            });
+            let details = || Details::Unknown { is_tls: false };
+            let recorder = &connection.context.recorder;
+            recorder.begin_with(connection.ends(), Verdict::Denied, &access, None, details);
             return Err(io::ErrorKind::InvalidData.into());
         };
         let topics = begin(connection, &access, &checked);
@@ -211,7 +200,7 @@ async fn responses(
                 }
                 found => found.map_or(error_code, |topic| topic.error_code),
             };
-            connection.end(
+            connection.context.recorder.end(
                 pending,
                 Outcome::Kafka {
                     api: header.api,
@@ -265,7 +254,13 @@ fn begin(
             let rule = rule
                 .filter(|_| !is_refused)
                 .map(|(list, rule)| (list, rule as _));
-            let pending = connection.begin_with(verdict, access, rule, details);
+            let pending = connection.context.recorder.begin_with(
+                connection.ends(),
+                verdict,
+                access,
+                rule,
+                details,
+            );
             (topic, pending)
         });
     reported.collect()
@@ -305,7 +300,7 @@ impl<R: AsyncRead + Unpin> Frames<R> {
         Ok(self.fill(4).await?.then(|| (&self.buffer[..]).get_u32()))
     }
 
-    /// Likewise for a frame that has to be the response to a request.
+    /// Like [`Frames::next_len`], for a frame that has to be the response to a request.
     async fn response_len(&mut self, request: &Header) -> io::Result<u32> {
         if !self.fill(8).await? {
             return Err(io::ErrorKind::UnexpectedEof.into());

@@ -21,30 +21,33 @@ use rustls::{
     CertificateError, ClientConfig, DigitallySignedStruct, DistinguishedName, RootCertStore,
     ServerConfig, SignatureScheme,
 };
-use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
+use x509_parser::prelude::{FromDer as _, X509Certificate};
 
-use crate::streams::transport::{Transport, encrypted};
+use crate::transport::{Transport, encrypted};
 
 type Store = BTreeMap<String, Arc<Certificates>>;
 
 /// How a Gateway encrypts towards the backends of a service.
-pub(in crate::streams) struct BackendTls {
+pub(crate) struct BackendTls {
     connector: TlsConnector,
     name: ServerName<'static>,
     /// Changes with each setting and certificate, so that no request takes a connection from before.
-    pub(in crate::streams) id: u64,
+    pub(crate) id: u64,
 }
 
 /// The certificates of a listener.
 #[derive(Debug)]
 struct BestCertificate(Vec<Arc<CertifiedKey>>);
 
-/// Accepts a certificate with one of these DNS names or URIs, whatever the server name is.
+/// Verifies the certificate of a backend according to a `BackendTLSPolicy`.
 #[derive(Debug)]
-struct WithName {
+struct BackendVerifier {
+    /// The certificate needs one of these DNS names or URIs.
     names: Vec<String>,
     roots: Arc<RootCertStore>,
+    /// The certificates behind `roots`. A backend may present one of them as its own.
+    trusted: Vec<CertificateDer<'static>>,
     signatures: Arc<WebPkiServerVerifier>,
 }
 
@@ -96,15 +99,22 @@ impl BackendTls {
         let signatures =
             WebPkiServerVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider))
                 .build()?;
-        let verifier: Arc<dyn ServerCertVerifier> = if policy.names.is_empty() {
-            signatures
+        let names = if policy.names.is_empty() {
+            vec![policy.hostname.clone()]
         } else {
-            Arc::new(WithName {
-                names: policy.names.clone(),
-                roots,
-                signatures,
-            })
+            policy.names.clone()
         };
+        let mut trusted = Vec::new();
+        for name in &policy.cas {
+            trusted.extend(find(name, store)?.1);
+        }
+        let verifier = Arc::new(BackendVerifier {
+            names,
+            roots,
+            trusted,
+            signatures,
+        });
+
         let builder =
             ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
         let builder = builder
@@ -131,7 +141,7 @@ impl BackendTls {
         })
     }
 
-    pub(super) async fn connect(&self, stream: TcpStream) -> io::Result<Transport> {
+    pub(crate) async fn connect(&self, stream: Transport) -> io::Result<Transport> {
         Box::pin(self.connector.connect(self.name.clone(), stream))
             .await
             .map(encrypted)
@@ -174,6 +184,39 @@ fn has_dns_name(certificate: &CertificateDer<'_>, name: &str) -> bool {
     parsed.is_some_and(|(certificate, name)| verify_server_name(&certificate, &name).is_ok())
 }
 
+fn has_uri(certificate: &CertificateDer<'_>, wanted: &str) -> bool {
+    let Ok(parsed) = webpki::EndEntityCert::try_from(certificate) else {
+        return false;
+    };
+    parsed.valid_uri_names().any(|uri| uri == wanted)
+}
+
+/// Checks the validity period of a certificate that is itself trusted. Returns its common name if
+/// it has no subject alternative names (RFC 6125, section 6.4.4).
+fn check_trusted_certificate(
+    certificate: &CertificateDer<'_>,
+    now: UnixTime,
+) -> Result<Option<String>, CertificateError> {
+    let (_, parsed) =
+        X509Certificate::from_der(certificate).map_err(|_| CertificateError::BadEncoding)?;
+
+    let now = now.as_secs().cast_signed();
+    if now < parsed.validity().not_before.timestamp() {
+        return Err(CertificateError::NotValidYet);
+    }
+    if now > parsed.validity().not_after.timestamp() {
+        return Err(CertificateError::Expired);
+    }
+
+    if !matches!(parsed.subject_alternative_name(), Ok(None)) {
+        return Ok(None);
+    }
+    let common_name = parsed.subject().iter_common_name().next();
+    Ok(common_name
+        .and_then(|name| name.as_str().ok())
+        .map(str::to_owned))
+}
+
 impl ResolvesServerCert for BestCertificate {
     /// Selects a certificate: first by the server name, then by the signature schemes of the client.
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
@@ -191,7 +234,7 @@ impl ResolvesServerCert for BestCertificate {
     }
 }
 
-impl ServerCertVerifier for WithName {
+impl ServerCertVerifier for BackendVerifier {
     fn verify_server_cert(
         &self,
         own: &CertificateDer<'_>,
@@ -200,28 +243,34 @@ impl ServerCertVerifier for WithName {
         _: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        let algorithms = default_provider().signature_verification_algorithms.all;
-        verify_server_cert_signed_by_trust_anchor(
-            &own.try_into()?,
-            &self.roots,
-            intermediates,
-            now,
-            algorithms,
-        )?;
-        let has_uri = |name: &str| {
-            webpki::EndEntityCert::try_from(own)
-                .is_ok_and(|own| own.valid_uri_names().any(|uri| uri == name))
-        };
-        let has_name = self.names.iter().any(|name| {
+        // webpki refuses a CA certificate as that of a server. But `openssl req -x509` creates one
+        // that is both, and OpenSSL accepts it if the user has trusted exactly this certificate.
+        let mut common_name = None;
+        if self.trusted.iter().any(|trusted| trusted == own) {
+            common_name = check_trusted_certificate(own, now)?;
+        } else {
+            let algorithms = default_provider().signature_verification_algorithms.all;
+            verify_server_cert_signed_by_trust_anchor(
+                &own.try_into()?,
+                &self.roots,
+                intermediates,
+                now,
+                algorithms,
+            )?;
+        }
+
+        let has_name = |name: &String| {
             if name.contains("://") {
-                has_uri(name)
+                has_uri(own, name)
             } else {
-                has_dns_name(own, name)
+                let is_common_name = |common: &String| common.eq_ignore_ascii_case(name);
+                has_dns_name(own, name) || common_name.as_ref().is_some_and(is_common_name)
             }
-        });
-        has_name
-            .then(ServerCertVerified::assertion)
-            .ok_or_else(|| CertificateError::NotValidForName.into())
+        };
+        if !self.names.iter().any(has_name) {
+            return Err(CertificateError::NotValidForName.into());
+        }
+        Ok(ServerCertVerified::assertion())
     }
 
     fn verify_tls12_signature(

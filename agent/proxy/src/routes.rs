@@ -1,28 +1,42 @@
 //! One version of the routes, with the Gateways of this node.
 
+mod certificates;
+
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 
-use landbridge_agent_mesh::{BalancedServices, GatewayEndpoint, RouteTables, Routing};
+use landbridge_agent_mesh::{
+    BalancedServices, GatewayEndpoint, RouteTables, RoutedListener, Routing,
+};
 use landbridge_kvstore_schema::{self as schema, Gateway, Listener, NamespacedName, ObjectName};
 use rustls::ServerConfig;
 use tracing::warn;
 
-use super::certificates::{BackendTls, server_config};
-use crate::streams::lock;
+pub(crate) use self::certificates::BackendTls;
+use self::certificates::server_config;
+use crate::sync::lock;
 
 #[derive(Clone, Default)]
-pub(in crate::streams) struct Routes {
+pub(crate) struct Routes {
     compiled: Arc<Compiled>,
     gateways: BTreeMap<IpAddr, Arc<LocalGateway>>,
     consumers: BTreeMap<IpAddr, ObjectName>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub(in crate::streams) struct LocalGateway {
-    pub(in crate::streams) name: NamespacedName,
-    pub(in crate::streams) endpoint: GatewayEndpoint,
+pub(crate) struct LocalGateway {
+    pub(crate) name: NamespacedName,
+    pub(crate) endpoint: GatewayEndpoint,
+}
+
+/// Where a client has reached a Gateway.
+#[derive(Clone)]
+pub(crate) struct GatewayPort {
+    pub(crate) gateway: Arc<LocalGateway>,
+    pub(crate) port: u16,
+    /// The name of the listener that has terminated TLS. `None` without TLS.
+    pub(crate) secured_by: Option<String>,
 }
 
 #[derive(Default)]
@@ -45,8 +59,37 @@ struct Keys {
 /// `None` stands for settings that are invalid.
 type Built<K, V> = Mutex<HashMap<K, Option<Arc<V>>>>;
 
+impl GatewayPort {
+    /// Returns the TCP listener with the most specific host name that fits.
+    pub(crate) fn listener<'a>(
+        &self,
+        routes: &'a Routes,
+        host: &str,
+    ) -> Option<&'a RoutedListener> {
+        routes
+            .tables()
+            .listener(&self.gateway.name, (self.port, false), host)
+    }
+}
+
+/// Selects one of a rule's backends at random, by their weights.
+pub(crate) fn draw_backend(rule: &schema::RouteRule) -> Option<&schema::RouteBackend> {
+    let total_weight: u64 = rule
+        .backends
+        .iter()
+        .map(|backend| u64::from(backend.weight))
+        .sum();
+    let position = fastrand::u64(..).checked_rem(total_weight)?;
+
+    let mut end = 0;
+    rule.backends.iter().find(|backend| {
+        end += u64::from(backend.weight);
+        position < end
+    })
+}
+
 impl Routes {
-    pub(super) fn followed_by(
+    pub(crate) fn followed_by(
         &self,
         routing: Option<Routing>,
         services: Option<&BalancedServices>,
@@ -87,18 +130,16 @@ impl Routes {
         next
     }
 
-    pub(in crate::streams) fn tables(&self) -> &RouteTables {
+    pub(crate) fn tables(&self) -> &RouteTables {
         &self.compiled.tables
     }
 
-    pub(in crate::streams) fn gateway_at(&self, address: IpAddr) -> Option<Arc<LocalGateway>> {
+    pub(crate) fn gateway_at(&self, address: IpAddr) -> Option<Arc<LocalGateway>> {
         self.gateways.get(&address).cloned()
     }
 
     /// Returns each address of a Gateway, with its record.
-    pub(in crate::streams) fn gateways(
-        &self,
-    ) -> impl Iterator<Item = (IpAddr, &Arc<LocalGateway>, &Gateway)> {
+    pub(crate) fn gateways(&self) -> impl Iterator<Item = (IpAddr, &Arc<LocalGateway>, &Gateway)> {
         let records = &self.compiled.keys.source.gateways;
         self.gateways.iter().filter_map(|(address, gateway)| {
             Some((*address, gateway, &**records.get(&gateway.name)?))
@@ -106,12 +147,12 @@ impl Routes {
     }
 
     /// Returns the namespace of a pod, if that has routes of its own for services of others.
-    pub(in crate::streams) fn consumer(&self, pod: IpAddr) -> Option<&ObjectName> {
+    pub(crate) fn consumer(&self, pod: IpAddr) -> Option<&ObjectName> {
         self.consumers.get(&pod)
     }
 
     /// `None` if a certificate is missing or unusable.
-    pub(in crate::streams) fn server_tls(
+    pub(crate) fn server_tls(
         &self,
         gateway: &NamespacedName,
         listener: &Listener,
@@ -129,8 +170,8 @@ impl Routes {
             .clone()
     }
 
-    /// Likewise.
-    pub(in crate::streams) fn backend_tls(
+    /// `None` if a CA or the Gateway's own certificate is missing or unusable.
+    pub(crate) fn backend_tls(
         &self,
         gateway: &NamespacedName,
         policy: &schema::BackendTls,

@@ -6,15 +6,17 @@ use std::borrow::Cow;
 use std::collections::HashMap;
 use std::fmt::Display;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
 use landbridge_agent_mesh::RuleList;
 use landbridge_kvstore_schema::{KafkaApi, NamespacedName};
 use serde::{Deserialize, Serialize};
 
-use super::{Connection, lock};
+use crate::authorization::Decision;
 use crate::rules::{Access, Verdict};
 use crate::sockets::Intercepted;
+use crate::sync::lock;
 
 /// Requests with events between two calls of the agent, which come ten times a second: of a pod, and of all.
 const MAX_EVENTS_OF_POD: usize = 50;
@@ -23,6 +25,8 @@ const MAX_EVENTS: usize = 500;
 const MAX_COUNTS: usize = 1024;
 /// How often the agent gets the counts.
 const COUNT_INTERVAL: Duration = Duration::from_secs(1);
+/// Length limit for the reason of a failed handshake, in characters.
+const MAX_REASON_CHARS: usize = 300;
 /// No events are kept once the agent has not asked for so long.
 const LEASE: Duration = Duration::from_secs(5);
 
@@ -69,6 +73,10 @@ pub enum Details {
     },
     /// A rule requires mTLS, and the handshake has failed.
     Unauthenticated {
+        reason: String,
+    },
+    /// The TLS handshake of a Gateway with a client or a backend has failed.
+    TlsFailed {
         reason: String,
     },
     /// The connection was closed at once, because its client or its server has too many.
@@ -128,15 +136,19 @@ pub struct RequestCount {
 }
 
 /// A request that waits for its response.
-pub(super) struct Pending {
-    pub(super) verdict: Verdict,
+pub(crate) struct Pending {
+    pub(crate) verdict: Verdict,
     packet: Intercepted,
     since: Instant,
     event: Option<Box<RequestEvent>>,
 }
 
+/// Collects events and counts from all threads until the agent asks for them.
+#[derive(Clone, Default)]
+pub(crate) struct Recorder(Arc<Mutex<Records>>);
+
 #[derive(Default)]
-pub(super) struct Recorder {
+struct Records {
     events: Vec<RequestEvent>,
     lost: u64,
     requests: usize,
@@ -165,34 +177,31 @@ impl Outcome {
     }
 }
 
-impl Connection {
-    /// Notes a request. `allowing` is the rule that matches it, with its list.
-    pub(super) fn begin(
+impl Details {
+    /// Prepares the text of a TLS error for a flow. It may quote names from the peer's certificate.
+    pub(crate) fn printable_reason(error: &dyn Display) -> String {
+        let text = error.to_string();
+        let printable = text.chars().filter(|character| !character.is_control());
+        printable.take(MAX_REASON_CHARS).collect()
+    }
+}
+
+impl Recorder {
+    /// Records the start of a request with the decision about it.
+    pub(crate) fn begin(
         &self,
+        packet: Intercepted,
         access: &Access,
-        allowing: Option<(&RuleList, &dyn Display)>,
+        decision: &Decision<'_>,
         details: impl FnOnce() -> Details,
     ) -> Pending {
-        self.begin_with(
-            access.verdict(allowing.is_some()),
-            access,
-            allowing,
-            details,
-        )
+        let first_rule = decision.matched_rules().first();
+        let allowing = first_rule.map(|matched| (matched.list, matched.text()));
+        self.begin_with(packet, decision.verdict(), access, allowing, details)
     }
 
-    pub(super) fn begin_with(
-        &self,
-        verdict: Verdict,
-        access: &Access,
-        allowing: Option<(&RuleList, &dyn Display)>,
-        details: impl FnOnce() -> Details,
-    ) -> Pending {
-        self.begin_at(self.packet, verdict, access, allowing, details)
-    }
-
-    /// `packet` has the backend that the proxy has selected.
-    pub(super) fn begin_at(
+    /// Records the start of a request. `allowing` is the rule that matches it, with its list.
+    pub(crate) fn begin_with(
         &self,
         packet: Intercepted,
         verdict: Verdict,
@@ -200,71 +209,75 @@ impl Connection {
         allowing: Option<(&RuleList, &dyn Display)>,
         details: impl FnOnce() -> Details,
     ) -> Pending {
-        let since = Instant::now();
-        if !lock(&self.recorder).take_room(packet.pod(), verdict, since) {
-            return Pending {
-                verdict,
-                packet,
-                since,
-                event: None,
-            };
+        let mut pending = Pending {
+            verdict,
+            packet,
+            since: Instant::now(),
+            event: None,
+        };
+        if !lock(&self.0).take_room(packet.pod(), verdict, pending.since) {
+            return pending;
         }
+
         let policies = match allowing {
             Some((list, _)) => Vec::from_iter(list.record.clone()),
             None if verdict == Verdict::Allowed => Vec::new(),
-            None => access
-                .lists
-                .iter()
-                .filter_map(|list| list.source.record.clone())
-                .collect(),
+            None => {
+                let lists = access.lists.iter();
+                lists
+                    .filter_map(|list| list.source.record.clone())
+                    .collect()
+            }
         };
-        let (time, rule) = (
-            SystemTime::now(),
-            allowing.map(|(_, rule)| rule.to_string()),
-        );
         let event = RequestEvent {
-            time,
+            time: SystemTime::now(),
             connection: packet,
             verdict,
             policies,
-            rule,
+            rule: allowing.map(|(_, rule)| rule.to_string()),
             details: details(),
             response: None,
         };
-        lock(&self.recorder).push(event.clone());
-        Pending {
-            verdict,
-            packet,
-            since,
-            event: Some(Box::new(event)),
-        }
+
+        lock(&self.0).push(event.clone());
+        pending.event = Some(Box::new(event));
+        pending
     }
 
-    /// Notes the end of a request.
-    pub(super) fn end(
-        &self,
-        Pending {
-            verdict,
-            packet,
-            since,
-            event,
-        }: Pending,
-        outcome: Outcome,
-    ) {
-        let (duration, mut recorder) = (since.elapsed(), lock(&self.recorder));
-        if let Some(event) = event {
-            recorder.push(RequestEvent {
+    /// Records the end of a request.
+    pub(crate) fn end(&self, pending: Pending, outcome: Outcome) {
+        let duration = pending.since.elapsed();
+        let mut records = lock(&self.0);
+
+        if let Some(event) = pending.event {
+            records.push(RequestEvent {
                 time: SystemTime::now(),
                 response: Some((outcome.clone(), duration)),
                 ..*event
             });
         }
-        recorder.count(packet, verdict == Verdict::Denied, outcome, duration);
+        let is_denied = pending.verdict == Verdict::Denied;
+        records.count(pending.packet, is_denied, outcome, duration);
+    }
+
+    /// Records that a connection as a whole was allowed.
+    pub(crate) fn note_allowed(&self, packet: Intercepted, details: impl FnOnce() -> Details) {
+        self.begin_with(packet, Verdict::Allowed, &Access::default(), None, details);
+    }
+
+    /// Records that a connection as a whole was denied.
+    pub(crate) fn note_denied(&self, packet: Intercepted, details: impl FnOnce() -> Details) {
+        self.begin_with(packet, Verdict::Denied, &Access::default(), None, details);
+    }
+
+    /// Returns what was recorded since the last call.
+    pub(crate) fn take(&self) -> StreamEvents {
+        lock(&self.0).take()
     }
 }
 
-impl Recorder {
-    pub(super) fn take(&mut self) -> StreamEvents {
+impl Records {
+    fn take(&mut self) -> StreamEvents {
         let now = Instant::now();
         let counted = self
             .taken
@@ -290,34 +303,6 @@ impl Recorder {
             events: std::mem::take(&mut self.events),
             lost: std::mem::take(&mut self.lost),
             counts: counts.collect(),
-        }
-    }
-
-    /// Notes a verdict on a connection as a whole.
-    pub(super) fn note(
-        &mut self,
-        connection: Intercepted,
-        is_allowed: bool,
-        details: impl FnOnce() -> Details,
-    ) {
-        let (time, verdict) = (
-            SystemTime::now(),
-            if is_allowed {
-                Verdict::Allowed
-            } else {
-                Verdict::Denied
-            },
-        );
-        if self.take_room(connection.pod(), verdict, Instant::now()) {
-            self.push(RequestEvent {
-                time,
-                connection,
-                verdict,
-                policies: Vec::new(),
-                rule: None,
-                details: details(),
-                response: None,
-            });
         }
     }
 
@@ -397,7 +382,7 @@ mod tests {
 
     #[test]
     fn a_busy_pod_loses_events_but_no_counts_and_hides_nothing() {
-        let (mut recorder, now) = (Recorder::default(), Instant::now());
+        let (mut recorder, now) = (Records::default(), Instant::now());
         let [busy, other] = [1, 2].map(|last| SocketAddr::from(([10, 0, 0, last], 80)));
         for number in 0..5000_u16 {
             recorder.take_room(busy.ip(), Verdict::Allowed, now);

@@ -1,4 +1,4 @@
-//! The body of a request, which a later try can send again.
+//! The body of a request, which a later attempt can send again.
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
@@ -6,19 +6,18 @@ use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use hyper::HeaderMap;
-use hyper::body::{Body, Frame, Incoming, SizeHint};
+use hyper::body::{Body, Frame, SizeHint};
 
-use crate::streams::lock;
+use super::{BoxError, RequestBody};
+use crate::sync::lock;
 
 /// A request is not repeated once more of its body was sent.
 const MAX_BYTES: usize = 32 << 10;
 /// The number of a reader that gets only what is kept, and that no other one stops.
 const COPY: u32 = u32::MAX;
 
-type Error = Box<dyn std::error::Error + Send + Sync>;
-
 /// Streams a body, and keeps its first bytes for a retry.
-pub(in crate::streams) struct Replay<B = Incoming> {
+pub(crate) struct Replay<B = RequestBody> {
     /// `None` for an empty body.
     shared: Option<Arc<Mutex<Recording<B>>>>,
     /// Only the reader with the highest number gets data.
@@ -39,7 +38,7 @@ struct Recording<B> {
 }
 
 impl<B: Body> Replay<B> {
-    pub(in crate::streams) fn new(source: B) -> Self {
+    pub(crate) fn new(source: B) -> Self {
         let shared = (!source.is_end_stream()).then(|| {
             let (len, bytes) = (source.size_hint().exact(), Some(Vec::new()));
             Arc::new(Mutex::new(Recording {
@@ -60,14 +59,15 @@ impl<B: Body> Replay<B> {
     }
 
     /// Whether all that was read so far is kept.
-    pub(in crate::streams) fn can_repeat(&self) -> bool {
+    pub(crate) fn can_repeat(&self) -> bool {
         self.shared
             .as_ref()
             .is_none_or(|shared| lock(shared).bytes.is_some())
     }
 
-    /// Likewise, and then stops the present reader, which may be on another thread. So the next one gets the whole body.
-    pub(in crate::streams) fn rewind(&self) -> bool {
+    /// Like [`Replay::can_repeat`], and also stops the current reader, which may be on another thread.
+    /// The next reader then gets the whole body.
+    pub(crate) fn rewind(&self) -> bool {
         self.shared.as_ref().is_none_or(|shared| {
             let recording = &mut *lock(shared);
             recording.reader += u32::from(recording.bytes.is_some());
@@ -76,7 +76,7 @@ impl<B: Body> Replay<B> {
     }
 
     /// Returns a further reader, if the whole body is read and kept.
-    pub(in crate::streams) fn copy(&self) -> Option<Self> {
+    pub(crate) fn copy(&self) -> Option<Self> {
         let is_whole = |recording: &Recording<B>| {
             recording.bytes.is_some() && (recording.has_ended || recording.source.is_end_stream())
         };
@@ -93,7 +93,7 @@ impl<B: Body> Replay<B> {
     }
 
     /// Returns a new reader, and stops the present one. Without [`Replay::rewind`], it may get only the rest of the body.
-    pub(in crate::streams) fn again(&self) -> Self {
+    pub(crate) fn again(&self) -> Self {
         let number = self.shared.as_ref().map_or(0, |shared| {
             let recording = &mut *lock(shared);
             recording.reader += 1;
@@ -108,14 +108,14 @@ impl<B: Body> Replay<B> {
     }
 }
 
-impl<B: Body<Data = Bytes, Error: Into<Error>> + Unpin> Body for Replay<B> {
+impl<B: Body<Data = Bytes, Error: Into<BoxError>> + Unpin> Body for Replay<B> {
     type Data = Bytes;
-    type Error = Error;
+    type Error = BoxError;
 
     fn poll_frame(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Error>>> {
+    ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         let Self {
             shared: Some(shared),
             number,
@@ -127,7 +127,7 @@ impl<B: Body<Data = Bytes, Error: Into<Error>> + Unpin> Body for Replay<B> {
         };
         let recording = &mut *lock(shared);
         if ![recording.reader, COPY].contains(number) {
-            return Poll::Ready(Some(Err("a later try sends the request".into())));
+            return Poll::Ready(Some(Err("a later attempt sends the request".into())));
         }
         let known = recording
             .bytes
@@ -204,7 +204,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_later_try_gets_all_of_the_body_and_an_earlier_one_no_more() {
+    async fn a_later_attempt_gets_all_of_the_body_and_an_earlier_one_no_more() {
         let trailers = HeaderMap::from_iter([(hyper::header::ETAG, 7.into())]);
         let last = std::future::ready(Some(Ok::<_, Infallible>(trailers.clone())));
         let body = Replay::new(Box::pin(

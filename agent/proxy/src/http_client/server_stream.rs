@@ -1,4 +1,4 @@
-//! A connection to a server of HTTP/1, which may respond and close before it has read the whole request.
+//! A connection to an HTTP/1 server, which may respond and close before it has read the whole request.
 //!
 //! The next write then fails, and hyper would report that in place of the response, such as a 413. So writes seem to succeed, and the
 //! next read finds the response, or the end of the connection.
@@ -9,23 +9,24 @@ use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use crate::streams::transport::Transport;
+use crate::transport::Transport;
 
-pub(super) struct ServerStream {
+pub(crate) struct ServerStream {
     stream: Transport,
-    /// The error of a write. The kernel reports a reset only once, and the end of a response must not look regular.
+    /// The error of an earlier write. The kernel reports a reset only once, and a response that was
+    /// cut must not look complete.
     error: Option<ErrorKind>,
 }
 
 impl ServerStream {
-    pub(super) const fn new(stream: Transport) -> Self {
+    pub(crate) const fn new(stream: Transport) -> Self {
         Self {
             stream,
             error: None,
         }
     }
 
-    pub(super) fn into_inner(self) -> Transport {
+    pub(crate) fn into_inner(self) -> Transport {
         self.stream
     }
 }
@@ -38,10 +39,12 @@ impl AsyncRead for ServerStream {
     ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
         ready!(Pin::new(&mut self.stream).poll_read(context, buffer))?;
-        let error = self.error.filter(|error| {
-            *error == ErrorKind::ConnectionReset && buffer.filled().len() == before
-        });
-        Poll::Ready(error.map_or(Ok(()), |error| Err(error.into())))
+
+        let is_end = buffer.filled().len() == before;
+        if is_end && self.error == Some(ErrorKind::ConnectionReset) {
+            return Poll::Ready(Err(ErrorKind::ConnectionReset.into()));
+        }
+        Poll::Ready(Ok(()))
     }
 }
 

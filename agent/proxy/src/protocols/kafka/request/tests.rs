@@ -3,8 +3,8 @@ use proptest::prelude::*;
 use serde_json::json;
 
 use super::*;
+use crate::protocols::kafka::layouts::{Field, Kind};
 use crate::rules::tests::access;
-use crate::streams::kafka::layouts::{Field, Kind};
 
 /// Writes a structure. Each list gets these topics, with two partitions each.
 fn write(out: &mut Vec<u8>, format: Format, fields: &[Field], topics: &[&str]) {

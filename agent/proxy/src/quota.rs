@@ -12,10 +12,11 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use landbridge_bpf_verdict::identity::is_allocated;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tracing::warn;
 
-use crate::sockets::Intercepted;
+use crate::sockets::{Intercepted, client_network};
 
 /// A pod with ingress rules gets as much as so many clients.
 const CLIENTS_PER_SERVER: usize = 4;
@@ -23,7 +24,7 @@ const CLIENTS_PER_SERVER: usize = 4;
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Resource {
+pub(crate) enum Resource {
     Connections,
     /// HTTP requests in flight.
     Requests,
@@ -50,24 +51,24 @@ enum Owner {
 struct Quota([Arc<Semaphore>; LIMITS.len()]);
 
 #[derive(Default)]
-pub(super) struct Quotas {
+pub(crate) struct Quotas {
     owners: HashMap<Owner, Arc<Quota>>,
     last_warning: Option<Instant>,
 }
 
 /// The quotas that a connection uses.
-pub(super) struct Share {
+pub(crate) struct Share {
     quotas: [Option<Arc<Quota>>; 2],
     _connection: Permit,
 }
 
 /// An amount of a resource. Dropping it returns the amount.
 #[derive(Default)]
-pub(super) struct Permit([Option<OwnedSemaphorePermit>; 2]);
+pub(crate) struct Permit([Option<OwnedSemaphorePermit>; 2]);
 
 impl Quotas {
     /// Returns the share of a new connection. `None` if there are too many. `room` is the number of free descriptors.
-    pub(super) fn share(&mut self, packet: &Intercepted, room: usize) -> Option<Share> {
+    pub(crate) fn share(&mut self, packet: &Intercepted, room: usize) -> Option<Share> {
         let mut quota = |owner, factor: usize| {
             let new = || {
                 Arc::new(Quota(
@@ -77,9 +78,14 @@ impl Quotas {
             Some(Arc::clone(self.owners.entry(owner).or_insert_with(new)))
         };
         let (client, server) = (packet.client.ip(), packet.server.ip());
+        let client_key = if is_allocated(packet.peer) {
+            client
+        } else {
+            client_network(client)
+        };
         let quotas = if packet.is_ingress {
             [
-                quota(Owner::Client(client), 1),
+                quota(Owner::Client(client_key), 1),
                 quota(Owner::Server(server), CLIENTS_PER_SERVER),
             ]
         } else {
@@ -109,14 +115,14 @@ impl Quotas {
         })
     }
 
-    pub(super) fn forget_idle(&mut self) {
+    pub(crate) fn forget_idle(&mut self) {
         self.owners.retain(|_, quota| Arc::strong_count(quota) > 1);
     }
 }
 
 impl Share {
     /// Takes one unit, if there is one.
-    pub(super) fn try_take(&self, resource: Resource) -> Option<Permit> {
+    pub(crate) fn try_take(&self, resource: Resource) -> Option<Permit> {
         let mut permit = Permit::default();
         for (part, quota) in permit.0.iter_mut().zip(self.quotas.iter().flatten()) {
             *part = Some(
@@ -129,7 +135,7 @@ impl Share {
     }
 
     /// Waits for an amount, which must be within the limit.
-    pub(super) async fn take(&self, resource: Resource, amount: u32) -> io::Result<Permit> {
+    pub(crate) async fn take(&self, resource: Resource, amount: u32) -> io::Result<Permit> {
         let mut permit = Permit::default();
         for (part, quota) in permit.0.iter_mut().zip(self.quotas.iter().flatten()) {
             *part = Some(

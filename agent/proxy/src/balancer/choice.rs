@@ -5,8 +5,8 @@ use landbridge_kvstore_schema::RequestAlgorithm;
 
 /// A frontend, prepared for selections.
 #[derive(Debug, Default)]
-pub(in crate::streams) struct Frontend {
-    pub(in crate::streams) source: BalancedFrontend,
+pub(crate) struct Frontend {
+    pub(crate) source: BalancedFrontend,
     /// For each backend, the sum of its weight and those before it.
     ends: Vec<u64>,
     /// Round robin goes through the sum of all weights in steps of this size. It visits each position once in a round, and spreads
@@ -21,12 +21,12 @@ pub(super) struct Load {
     pub(super) is_ejected: bool,
 }
 
-/// The try of a request that needs a backend.
+/// The attempt that needs a backend.
 pub(super) struct Draw<'a> {
-    /// Counts the tries of the caller.
+    /// Counts the first attempts of the caller.
     pub(super) turn: u32,
     pub(super) random: [u64; 2],
-    /// The backends of its earlier tries.
+    /// The backends of the earlier attempts.
     pub(super) tried: &'a [BalancedBackend],
     pub(super) is_last: bool,
 }
@@ -46,13 +46,20 @@ impl Frontend {
         Self { source, ends, step }
     }
 
+    /// Returns the current record of a backend, whose weight or identity may have changed.
+    pub(super) fn find(&self, backend: &BalancedBackend) -> Option<&BalancedBackend> {
+        let backends = &self.source.backends;
+        let position = backends
+            .binary_search_by_key(&(backend.cluster, backend.address), |known| {
+                (known.cluster, known.address)
+            })
+            .ok()?;
+        backends.get(position)
+    }
+
     /// Whether a backend gets a share of the requests.
     pub(super) fn uses(&self, backend: &BalancedBackend) -> bool {
-        let all = &self.source.backends;
-        let found = all.binary_search_by_key(&(backend.cluster, backend.address), |own| {
-            (own.cluster, own.address)
-        });
-        found.is_ok_and(|at| all[at].weight > 0)
+        self.find(backend).is_some_and(|current| current.weight > 0)
     }
 
     /// Returns `None` if the service has no backend.
@@ -109,7 +116,7 @@ impl Frontend {
             .min(self.ends.len() - 1)]
     }
 
-    /// Returns one of the best other backends, by weight. The last try prefers another cluster, as that of a connection does.
+    /// Returns one of the best other backends, by weight. The last attempt prefers another cluster, as in the datapath.
     fn substitute(
         &self,
         draw: &Draw<'_>,

@@ -1,6 +1,6 @@
 //! What routes and Gateways change in requests and responses (Gateway API 1.6, `HTTPRouteFilter`). Pure.
 //!
-//! Requests have the form of [`normalise`](super::request::normalise).
+//! Each request has a `Host` header, and a target without scheme and host.
 
 use std::borrow::Cow;
 use std::net::IpAddr;

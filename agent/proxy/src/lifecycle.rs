@@ -1,0 +1,171 @@
+//! The life cycle of every TCP connection through the proxy.
+//!
+//! | step | direct | balanced service | Gateway |
+//! |---|---|---|---|
+//! | select a backend | the datapath | `Caller::select` | a route, then `Caller::select` |
+//! | dial, and retry elsewhere | the `gate`; the datapath retries | `Attempt` | `Attempt` |
+//! | authorize | `authorize` | `authorize`, for each backend | the datapath |
+//! | report the result | the datapath | `Attempt` | `Attempt` |
+//! | follow rules and identities | `Connection::supervise` | `Connection::supervise` | the datapath |
+//! | end when the node is lost | the agent resets the client | `Pool` | `Pool` |
+//!
+//! However a connection ends, a side that has not been shut down regularly gets a reset.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use landbridge_kvstore_schema::Layer7Rules;
+use tokio::io::AsyncWriteExt as _;
+use tokio::time::timeout;
+
+use crate::connection::Connection;
+use crate::gateway;
+use crate::protocols::http::{self, Destination};
+use crate::protocols::{FIRST_BYTES, FIRST_REQUEST_TIMEOUT, Side, kafka, tls, tunnel};
+use crate::routes::LocalGateway;
+use crate::rules::Access;
+use crate::transport::Transport;
+
+/// A client of a balanced service that stays silent for this long is waiting for the server to
+/// speak first. Linkerd waits equally long.
+const DETECTION_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Why a connection passes the proxy.
+pub(crate) enum Mode {
+    /// L7 policies or mTLS apply. `server` is the connection that was opened before the client's
+    /// was accepted, if any.
+    Direct {
+        server: Option<Transport>,
+    },
+    /// The client has called a service with L7 load balancing. `tag` is that of the client pod.
+    Balanced {
+        tag: u32,
+    },
+    Gateway(Arc<LocalGateway>),
+}
+
+/// The protocols that rules can look into.
+enum Protocol {
+    Http,
+    Kafka,
+    Tls,
+    Opaque,
+}
+
+/// Serves a connection until it ends, or until the policies no longer allow it.
+pub(crate) async fn serve(
+    connection: Arc<Connection>,
+    mode: Mode,
+    client: Transport,
+) -> io::Result<()> {
+    let serving = async {
+        match mode {
+            Mode::Direct { server } => Box::pin(serve_direct(&connection, client, server)).await,
+            Mode::Balanced { tag } => Box::pin(serve_balanced(&connection, client, tag)).await,
+            Mode::Gateway(gateway) => {
+                Box::pin(gateway::serve(
+                    Arc::clone(&connection),
+                    gateway,
+                    Side::new(client),
+                ))
+                .await
+            }
+        }
+    };
+
+    tokio::select! {
+        biased;
+        cutoff = connection.supervise() => Err(cutoff.into()),
+        ended = serving => ended,
+    }
+}
+
+async fn serve_direct(
+    connection: &Arc<Connection>,
+    client: Transport,
+    server: Option<Transport>,
+) -> io::Result<()> {
+    let client = Box::pin(connection.accept_client(client)).await?;
+    let server = Box::pin(connection.connect_server(server)).await?;
+    serve_with_server(connection, Side::new(client), Side::new(server)).await
+}
+
+async fn serve_balanced(
+    connection: &Arc<Connection>,
+    client: Transport,
+    tag: u32,
+) -> io::Result<()> {
+    let directory = &connection.context.directory;
+    let service = directory.service_at(connection.destination, connection.client.ip(), tag);
+    service.caller.wait_for_service().await?;
+
+    let mut client = Side::new(client);
+    if let Ok(read) = timeout(
+        DETECTION_TIMEOUT,
+        client.read_first(http::may_begin_request),
+    )
+    .await
+    {
+        read?;
+    }
+
+    if client.unread.len() >= FIRST_BYTES && http::may_begin_request(&client.unread) {
+        let destination = Destination::Service { service, tag };
+        return http::serve(Arc::clone(connection), client, destination).await;
+    }
+
+    // Any other protocol stays with one backend.
+    let server = Box::pin(connection.connect_backend(&service)).await?;
+    serve_with_server(connection, client, Side::new(server)).await
+}
+
+/// Serves a connection that has one server, in the protocol that the rules expect.
+async fn serve_with_server(
+    connection: &Arc<Connection>,
+    mut client: Side,
+    mut server: Side,
+) -> io::Result<()> {
+    let access = connection.access();
+
+    if !access.lists.is_empty() {
+        timeout(FIRST_REQUEST_TIMEOUT, client.read_first(|_| true)).await??;
+
+        // A health check may only open and close the connection.
+        if client.unread.is_empty() {
+            return tokio::try_join!(client.transport.shutdown(), server.transport.shutdown())
+                .map(drop);
+        }
+    }
+
+    match Protocol::detect(&client.unread, &access) {
+        Protocol::Http => {
+            let destination = Destination::Server(server.transport);
+            http::serve(Arc::clone(connection), client, destination).await
+        }
+        Protocol::Kafka => Box::pin(kafka::serve(connection, client, server)).await,
+        Protocol::Tls => Box::pin(tls::serve(connection, client, server)).await,
+        Protocol::Opaque => Box::pin(tunnel::serve_opaque(connection, client, server)).await,
+    }
+}
+
+impl Protocol {
+    /// A protocol counts only if the connection has rules for it.
+    fn detect(first_bytes: &[u8], access: &Access) -> Self {
+        match first_bytes.first() {
+            Some(&tls::HANDSHAKE)
+                if access.has(|rules| matches!(rules, Layer7Rules::ServerNames(_))) =>
+            {
+                Self::Tls
+            }
+            // A Kafka frame starts with its length, which is less than 2^27.
+            Some(0..8) if access.has(|rules| matches!(rules, Layer7Rules::Kafka(_))) => Self::Kafka,
+            Some(b'A'..=b'z' | b'\r')
+                if access.has(|rules| matches!(rules, Layer7Rules::Http(_))) =>
+            {
+                Self::Http
+            }
+            _ => Self::Opaque,
+        }
+    }
+}

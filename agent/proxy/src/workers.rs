@@ -1,0 +1,195 @@
+//! The worker threads, and the table of the connections that they serve.
+
+use std::collections::HashMap;
+use std::io;
+use std::num::NonZeroUsize;
+use std::sync::{Arc, Weak};
+use std::thread::{self, JoinHandle};
+
+use tokio::net::TcpStream;
+use tokio::runtime::{self, Handle};
+use tokio_util::sync::CancellationToken;
+use tracing::debug;
+
+use crate::connection::{Connection, Context};
+use crate::events::Details;
+use crate::lifecycle::{self, Mode};
+use crate::quota::Quotas;
+use crate::sockets::{Arrival, ConnectionId, Intercepted, tune_for_gateway};
+use crate::transport::{self, Transport};
+
+/// Memory is returned to the system only after a burst of at least this many connections.
+const BURST: usize = 64;
+
+/// Dropping this resets all connections.
+pub(crate) struct Workers {
+    context: Arc<Context>,
+    threads: Vec<Worker>,
+    next_worker: usize,
+    stop: CancellationToken,
+    quotas: Quotas,
+    /// Entries of connections that have ended stay until [`Workers::clean_up`].
+    connections: HashMap<ConnectionId, Weak<Connection>>,
+    /// The most connections since memory was last released.
+    peak_connections: usize,
+}
+
+struct Worker {
+    runtime: Handle,
+    thread: JoinHandle<()>,
+}
+
+impl Workers {
+    pub(crate) fn start(context: Arc<Context>, count: NonZeroUsize) -> io::Result<Self> {
+        let stop = CancellationToken::new();
+        let threads = (0..count.get())
+            .map(|number| Worker::start(number, stop.clone()))
+            .collect::<io::Result<_>>()?;
+
+        Ok(Self {
+            context,
+            threads,
+            next_worker: 0,
+            stop,
+            quotas: Quotas::default(),
+            connections: HashMap::new(),
+            peak_connections: 0,
+        })
+    }
+
+    /// Registers a new connection. Returns `None` if its client or server has too many, or if it
+    /// would take too large a part of the `free_descriptors`.
+    pub(crate) fn admit(
+        &mut self,
+        ends: Intercepted,
+        selectors: Vec<u32>,
+        free_descriptors: usize,
+    ) -> Option<Arc<Connection>> {
+        let Some(share) = self.quotas.share(&ends, free_descriptors) else {
+            self.context
+                .recorder
+                .note_denied(ends, || Details::Overloaded);
+            return None;
+        };
+
+        let connection = Arc::new(Connection::new(
+            Arc::clone(&self.context),
+            ends,
+            selectors,
+            share,
+        ));
+        self.connections
+            .insert(ends.id(), Arc::downgrade(&connection));
+        Some(connection)
+    }
+
+    /// Hands a connection to the next worker. `server` is the connection that the gate has opened.
+    pub(crate) fn serve(
+        &mut self,
+        connection: Arc<Connection>,
+        arrival: Arrival,
+        client: TcpStream,
+        server: Option<TcpStream>,
+    ) -> io::Result<()> {
+        if arrival == Arrival::Gateway {
+            tune_for_gateway(&client)?;
+        }
+
+        // A socket has to leave this thread's runtime before another one can use it.
+        let client = client.into_std()?;
+        let server = server.map(TcpStream::into_std).transpose()?;
+
+        self.spawn(async move {
+            let served = async {
+                let server = server.map(adopt).transpose()?;
+                let mode = mode_of(&connection, arrival, server)?;
+                lifecycle::serve(Arc::clone(&connection), mode, adopt(client)?).await
+            };
+
+            if let Err(error) = served.await {
+                debug!(%error, client = %connection.client, server = %connection.destination, "connection reset");
+            }
+        });
+        Ok(())
+    }
+
+    /// Runs a task on the next worker, until the task or the worker ends.
+    pub(crate) fn spawn(&mut self, task: impl Future<Output = ()> + Send + 'static) {
+        self.next_worker = (self.next_worker + 1) % self.threads.len();
+        self.threads[self.next_worker].runtime.spawn(task);
+    }
+
+    /// Gives an open connection the identity in `ends`. Returns false if there is no such connection.
+    pub(crate) fn follow_peer(&self, ends: &Intercepted) -> bool {
+        let Some(connection) = self.connections.get(&ends.id()).and_then(Weak::upgrade) else {
+            return false;
+        };
+        connection.set_peer(ends.peer);
+        true
+    }
+
+    /// Forgets connections that have ended, and releases their memory. Returns how many are open.
+    pub(crate) fn clean_up(&mut self) -> usize {
+        self.peak_connections = self.peak_connections.max(self.connections.len());
+        self.connections
+            .retain(|_, connection| connection.strong_count() > 0);
+        self.quotas.forget_idle();
+
+        let open = self.connections.len();
+        if self.peak_connections >= BURST && open <= self.peak_connections / 4 {
+            self.peak_connections = open;
+            self.connections.shrink_to_fit();
+            landbridge_daemon::heap::trim();
+        }
+        open
+    }
+}
+
+fn adopt(stream: std::net::TcpStream) -> io::Result<Transport> {
+    TcpStream::from_std(stream).and_then(transport::tcp)
+}
+
+fn mode_of(
+    connection: &Connection,
+    arrival: Arrival,
+    server: Option<Transport>,
+) -> io::Result<Mode> {
+    match arrival {
+        Arrival::WithRules => Ok(Mode::Direct { server }),
+        Arrival::Balanced(tag) => Ok(Mode::Balanced { tag }),
+        Arrival::Gateway => {
+            let routes = connection.context.directory.routes();
+            let gateway = routes.gateway_at(connection.destination.ip());
+            gateway
+                .map(Mode::Gateway)
+                .ok_or_else(|| io::Error::other("no Gateway has this address"))
+        }
+    }
+}
+
+impl Worker {
+    fn start(number: usize, stop: CancellationToken) -> io::Result<Self> {
+        let runtime = runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()?;
+        let handle = runtime.handle().clone();
+
+        let thread = thread::Builder::new()
+            .name(format!("worker-{number}"))
+            .spawn(move || runtime.block_on(stop.cancelled()))?;
+        Ok(Self {
+            runtime: handle,
+            thread,
+        })
+    }
+}
+
+impl Drop for Workers {
+    fn drop(&mut self) {
+        self.stop.cancel();
+        for worker in self.threads.drain(..) {
+            // A panic has already been logged.
+            let _ = worker.thread.join();
+        }
+    }
+}
