@@ -169,3 +169,6 @@ impl Protocol {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,289 @@
+//! Services with L7 load balancing: retries, hanging backends, lost nodes and HTTP/2.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::task::Context;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http_body_util::BodyExt as _;
+use landbridge_bpf_maps::ConnectResult;
+use tokio::io::AsyncWriteExt as _;
+use tokio::time::{sleep, timeout};
+
+use super::fixture::{
+    ADMIN, CLIENT, Client, LONG_TIME, Listener, Node, Rule, SERVER_IDENTITY, USER, Web, backend,
+    echo, frontend,
+};
+use crate::transport::memory::pipe;
+
+/// Returns a node with a service that has one backend for each listener.
+fn node(listeners: &[Listener]) -> Node {
+    let node = Node::new();
+    let mut numbers = Vec::new();
+    for (number, listener) in (1..).zip(listeners) {
+        node.listen(backend(number), listener.clone());
+        numbers.push(number);
+    }
+
+    node.set_service(frontend(&numbers), &[]);
+    node
+}
+
+#[tokio::test(start_paused = true)]
+async fn every_protocol_leaves_a_backend_that_refuses_or_does_not_answer() {
+    for (broken, result) in [
+        (Listener::Refuses, ConnectResult::Refused),
+        (Listener::Silent, ConnectResult::Unanswered),
+    ] {
+        let http1_node = node(&[broken.clone(), Web::default().listener()]);
+        let http2_node = node(&[broken.clone(), Web::http2(100).listener()]);
+        let tcp_node = node(&[broken, echo()]);
+        let http2 = http2_node.connect_balanced().http2(None).await;
+
+        // More requests than the retry budget would allow.
+        for _ in 0..500 {
+            assert_eq!(http1_node.connect_balanced().status("POST /").await, 200);
+            assert_eq!(http2.get("/").await.status(), 200);
+            assert!(tcp_node.connect_balanced().echoes().await);
+        }
+
+        for node in [http1_node, http2_node, tcp_node] {
+            assert_eq!(node.take_results(result), [(CLIENT, backend(1).ip())]);
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_client_sees_a_failure_only_if_all_backends_fail() {
+    let node = node(&[Listener::Refuses, Listener::Silent]);
+
+    assert_eq!(node.connect_balanced().status("GET /").await, 503);
+    assert_eq!(node.take_results(ConnectResult::Failed).len(), 1);
+
+    let mut client = node.connect_balanced();
+    client.send("\x01").await;
+    assert!(client.is_reset().await);
+    assert_eq!(node.take_results(ConnectResult::Failed).len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_that_gives_up_reports_the_hanging_backend() {
+    for request in ["GET / HTTP/1.1\r\nHost: web\r\n\r\n", "\x01hello"] {
+        let node = node(&[Listener::Hangs]);
+        let mut client = node.connect_balanced();
+        client.send(request).await;
+
+        sleep(Duration::from_secs(2)).await;
+        client.transport.shutdown().await.unwrap();
+        sleep(Duration::from_secs(3)).await;
+
+        assert_eq!(
+            node.take_results(ConnectResult::Stalled),
+            [(CLIENT, backend(1).ip())]
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn patient_requests_at_a_hanging_backend_leave_the_limit_to_the_others() {
+    let node = node(&[Listener::Hangs, Web::default().listener()]);
+    let mut service = frontend(&[1, 2]);
+    service.settings.max_requests = 20;
+    node.set_service(service, &[]);
+
+    let mut waiting: Vec<Client> = Vec::new();
+    for _ in 0..400 {
+        let mut client = node.connect_balanced();
+        client.send_request("GET /").await;
+
+        match timeout(Duration::from_millis(50), client.receive()).await {
+            Ok(response) => assert!(response.unwrap().starts_with("HTTP/1.1 200")),
+            Err(_) => waiting.push(client),
+        }
+    }
+
+    assert!(
+        (20..100).contains(&waiting.len()),
+        "{} requests hang",
+        waiting.len()
+    );
+    assert_eq!(
+        node.take_results(ConnectResult::Stalled),
+        [(CLIENT, backend(1).ip())]
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn long_polls_count_towards_the_limit_and_are_no_failures() {
+    let web = Web::default().listener();
+    let node = node(&[web.clone(), web]);
+    let mut service = frontend(&[1, 2]);
+    service.settings.max_requests = 20;
+    node.set_service(service, &[]);
+
+    let mut waiting = Vec::new();
+    for _ in 0..20 {
+        let mut client = node.connect_balanced();
+        client.send_request("GET /poll").await;
+        waiting.push(client);
+    }
+    sleep(Duration::from_mins(10)).await;
+
+    assert_eq!(node.connect_balanced().status("GET /").await, 503);
+    assert_eq!(node.take_results(ConnectResult::Stalled), []);
+}
+
+#[tokio::test(start_paused = true)]
+async fn connections_to_a_lost_node_are_reset_if_the_service_has_other_backends() {
+    let websocket =
+        "GET / HTTP/1.1\r\nHost: web\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n";
+
+    for (listener, first_bytes) in [
+        (echo(), "\x01hello"),
+        (Web::default().listener(), websocket),
+    ] {
+        let node = node(&[listener]);
+        let mut client = node.connect_balanced();
+        client.send(first_bytes).await;
+        client.receive().await.unwrap();
+
+        // The only backend stays in use, as it does without the proxy.
+        node.set_service(frontend(&[1]), &[1]);
+        sleep(Duration::from_mins(10)).await;
+        node.context.directory.clean_up(tokio::time::Instant::now());
+        assert!(client.echoes().await);
+
+        node.set_service(frontend(&[2]), &[1]);
+        assert!(client.is_reset().await);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn open_traffic_follows_the_identity_of_its_backend() {
+    let relabelled = SERVER_IDENTITY + 1;
+    let stream = "GET /stream HTTP/1.1\r\nHost: web\r\n\r\n";
+
+    for (listener, first_bytes) in [(echo(), "\x01hello"), (Web::default().listener(), stream)] {
+        let node = node(&[listener]);
+        let rules = [
+            Rule::open(SERVER_IDENTITY),
+            Rule::paths(relabelled, "/other"),
+        ];
+        node.set_rules(CLIENT, ADMIN, &rules, &[]);
+        let mut client = node.connect_balanced();
+        client.send(first_bytes).await;
+        client.receive().await.unwrap();
+
+        let mut service = frontend(&[1]);
+        service.backends[0].identity = relabelled;
+        node.set_service(service, &[]);
+        assert!(client.is_reset().await);
+    }
+}
+
+/// Returns a node with one HTTP/2 server, and a client that reaches it directly or by its service.
+fn http2_scene(listener: Listener, is_balanced: bool) -> (Node, Client) {
+    let node = node(&[listener]);
+    node.set_rules(
+        backend(1).ip(),
+        SERVER_IDENTITY,
+        &[Rule::paths(USER, "/.*")],
+        &[],
+    );
+
+    let client = if is_balanced {
+        node.connect_balanced()
+    } else {
+        node.connect_ingress(USER)
+    };
+    (node, client)
+}
+
+#[tokio::test(start_paused = true)]
+async fn http2_streams_do_not_block_each_other() {
+    // The server's stream limit, and the streams that are open beside a further request.
+    let cases = [
+        (1000, "/download", 20),
+        (1000, "/stream", 300),
+        (10, "/stream", 25),
+    ];
+
+    for is_balanced in [false, true] {
+        for (server_limit, path, count) in cases {
+            let (_node, mut client) = http2_scene(Web::http2(server_limit).listener(), is_balanced);
+            let http2 = client.http2(None).await;
+
+            let opening = (0..count).map(|_| http2.get(path));
+            let _unread = futures_util::future::join_all(opening).await;
+            sleep(Duration::from_secs(1)).await;
+
+            let mut body = http2.get("/stream").await.into_body();
+            let frame = timeout(Duration::from_mins(2), body.frame()).await;
+            assert!(frame.is_ok(), "{is_balanced} {server_limit} {path}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn uploads_that_the_server_does_not_read_block_no_other_upload() {
+    for is_balanced in [false, true] {
+        let (_node, mut client) = http2_scene(Web::http2(1000).listener(), is_balanced);
+        let http2 = client.http2(None).await;
+
+        let upload = Bytes::from(vec![0; 2 << 20]);
+        for _ in 0..12 {
+            let http2 = http2.clone();
+            let upload = upload.clone();
+            tokio::spawn(async move { http2.post("/poll", upload).await });
+        }
+        sleep(Duration::from_secs(1)).await;
+
+        assert_eq!(http2.post("/read", "small".into()).await.status(), 200);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_that_pings_finds_a_frozen_server() {
+    for is_balanced in [false, true] {
+        for keep_alive in [Some(Duration::from_secs(10)), None] {
+            let is_frozen = Arc::new(AtomicBool::new(false));
+            let (_node, mut client) = http2_scene(freezable(Arc::clone(&is_frozen)), is_balanced);
+            let client = client.http2(keep_alive).await;
+            let mut body = client.get("/stream").await.into_body();
+
+            // A server that is only quiet keeps its stream.
+            for _ in 0..3 {
+                assert!(body.frame().await.unwrap().is_ok());
+            }
+
+            is_frozen.store(true, Relaxed);
+            let next = timeout(LONG_TIME, body.frame()).await;
+            let has_failed = matches!(next, Ok(Some(Err(_))));
+            assert_eq!(has_failed, keep_alive.is_some(), "{is_balanced}: {next:?}");
+        }
+    }
+}
+
+/// Returns an HTTP/2 server that moves no bytes while the flag is set, like a stopped process.
+fn freezable(is_frozen: Arc<AtomicBool>) -> Listener {
+    Listener::Accepts(Arc::new(move |mut transport| {
+        let (mut relay_end, server_end) = pipe();
+        Web::http2(100).serve(server_end);
+
+        let is_frozen = Arc::clone(&is_frozen);
+        tokio::spawn(async move {
+            let mut copy = Box::pin(tokio::io::copy_bidirectional(
+                &mut transport,
+                &mut relay_end,
+            ));
+            let unless_frozen = |context: &mut Context<'_>| {
+                if is_frozen.load(Relaxed) {
+                    return std::task::Poll::Pending;
+                }
+                copy.as_mut().poll(context)
+            };
+            std::future::poll_fn(unless_frozen).await
+        });
+    }))
+}

@@ -1,0 +1,352 @@
+//! Gateways: their many clients, and what they forward unchanged.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use landbridge_agent_mesh::{BalancedServices, GatewayEndpoint, RouteTarget};
+use landbridge_bpf_maps::{BackendKey, ConnectResult};
+use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, KeyPair};
+use rustls::ServerConfig;
+use serde_json::{Value, json};
+use tokio::time::sleep;
+use tokio_rustls::TlsAcceptor;
+
+use super::fixture::{Client, Listener, Node, Web, backend, echo, frontend, ingress};
+use crate::balancer::Allowance;
+use crate::events::Details;
+use crate::lifecycle::Mode;
+use crate::sockets::Intercepted;
+use crate::transport::encrypted;
+
+const GATEWAY: &str = "10.1.0.9:80";
+const MAX_REQUESTS: u32 = 8;
+
+/// A Gateway with one listener, whose rules all lead to one service with these backends.
+struct Scene<'a> {
+    protocol: &'a str,
+    /// Each rule gets the backend.
+    rules: Value,
+    backends: &'a [Listener],
+    /// The PEM of a certificate that the backend's TLS policy trusts.
+    trusted: Option<String>,
+}
+
+fn prefix(path: &str) -> Value {
+    json!({"matches": [{"path": {"type": "PathPrefix", "value": path}}]})
+}
+
+impl<'a> Scene<'a> {
+    fn http(backends: &'a [Listener]) -> Self {
+        Self {
+            protocol: "http",
+            rules: json!([prefix("/")]),
+            backends,
+            trusted: None,
+        }
+    }
+
+    fn start(mut self) -> Node {
+        let node = Node::new();
+        let port = json!({"service": "shop/web", "port": 80, "isUdp": false});
+        let tls = self
+            .trusted
+            .as_ref()
+            .map(|_| json!({"hostname": "web.example", "cas": ["ca"]}));
+        for rule in self.rules.as_array_mut().unwrap() {
+            rule["backends"] = json!([{"weight": 1, "port": port, "tls": tls}]);
+        }
+
+        let listener = json!({"name": "door", "port": 80, "protocol": self.protocol, "hostname": ""});
+        let parent =
+            json!({"listener": {"gateway": "shop/door", "listener": "door", "hostnames": [""]}});
+        let routing = json!({
+            "certificates": {"ca": {"chain": self.trusted.unwrap_or_default()}},
+            "gateways": {"shop/door": {"service": "door", "listeners": [listener]}},
+            "routes": {"HTTPRoute/shop/web": {"created": "", "parents": [parent], "rules": self.rules}},
+        });
+
+        let mut numbers = Vec::new();
+        for (number, listener) in (1..).zip(self.backends) {
+            node.listen(backend(number), listener.clone());
+            numbers.push(number);
+        }
+        let mut service = frontend(&numbers);
+        service.settings.max_requests = MAX_REQUESTS;
+
+        let target = RouteTarget {
+            port: serde_json::from_value(port).unwrap(),
+            is_ipv4: true,
+        };
+        let endpoint = GatewayEndpoint {
+            id: 1,
+            addresses: vec![gateway_address().ip()],
+        };
+        let services = BalancedServices {
+            backends: vec![(target, service)],
+            gateways: [("shop/door".parse().unwrap(), endpoint)].into(),
+            ..BalancedServices::default()
+        };
+
+        let routing = serde_json::from_value(routing).unwrap();
+        node.context.directory.update(Some(routing), Some(services));
+        node
+    }
+}
+
+fn gateway_address() -> SocketAddr {
+    GATEWAY.parse().unwrap()
+}
+
+fn connect(node: &Node, client: &str) -> Client {
+    let ends = Intercepted {
+        client: SocketAddr::new(client.parse().unwrap(), 40_000),
+        server: gateway_address(),
+        ..ingress(landbridge_bpf_maps::identity::WORLD)
+    };
+    let gateway = node.context.directory.routes().gateway_at(ends.server.ip());
+    node.connect(ends, Mode::Gateway(gateway.unwrap()))
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_at_its_request_limit_locks_out_only_itself() {
+    // The greedy client's address, another one that it controls, and that of another client.
+    for [greedy, same_client, other_client] in [
+        ["192.0.2.1", "192.0.2.1", "192.0.2.2"],
+        ["2001:db8::1", "2001:db8::2", "2001:db8:0:1::1"],
+    ] {
+        let node = Scene::http(&[Web::default().listener()]).start();
+        let mut waiting = Vec::new();
+        for _ in 0..MAX_REQUESTS {
+            let mut client = connect(&node, greedy);
+            client.send_request("GET /poll").await;
+            waiting.push(client);
+        }
+        sleep(Duration::from_secs(1)).await;
+
+        assert_eq!(connect(&node, same_client).status("GET /").await, 503);
+        assert_eq!(connect(&node, other_client).status("GET /").await, 200);
+
+        drop(waiting);
+        sleep(Duration::from_secs(1)).await;
+        assert_eq!(connect(&node, greedy).status("GET /").await, 200);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn results_and_ejections_belong_to_the_external_client() {
+    let web = Web::default().listener();
+    let node = Scene::http(&[web.clone(), web]).start();
+    let first_client: IpAddr = "192.0.2.1".parse().unwrap();
+    let second_client: IpAddr = "192.0.2.2".parse().unwrap();
+
+    let used_backends = async || {
+        for client in [first_client, second_client] {
+            for _ in 0..4 {
+                assert_eq!(
+                    connect(&node, &client.to_string()).status("GET /").await,
+                    200
+                );
+            }
+        }
+        node.take_results(ConnectResult::Accepted)
+    };
+    let eject_first_backend_for = |client| {
+        let key = BackendKey::new(client, 7, backend(1).ip().into(), 80_u16.to_be_bytes());
+        node.context
+            .directory
+            .set_allowances(&[Allowance::new(&key, 0)]);
+    };
+    assert_eq!(used_backends().await.len(), 4);
+
+    eject_first_backend_for(first_client.into());
+    let expected = [
+        (first_client, backend(2).ip()),
+        (second_client, backend(1).ip()),
+        (second_client, backend(2).ip()),
+    ];
+    assert_eq!(used_backends().await, expected);
+
+    eject_first_backend_for(BackendKey::OUTSIDE);
+    assert_eq!(used_backends().await, [expected[0], expected[2]]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_path_is_changed_only_if_a_backend_could_read_it_as_that_of_another_rule() {
+    let mut rewriting = prefix("/");
+    let new_prefix = json!({"type": "ReplacePrefixMatch", "replacePrefixMatch": "/tenant"});
+    rewriting["filters"] = json!({"rewrite": {"path": new_prefix}});
+    let catch_all = json!([prefix("/")]);
+    let two_rules = json!([prefix("/"), prefix("/admin")]);
+    let rewriting = json!([rewriting]);
+
+    for (rules, target, expected) in [
+        (&catch_all, "/bucket//lead", Some("/bucket//lead")),
+        (&catch_all, "/a%2F..%2Fb", Some("/a%2F..%2Fb")),
+        (&catch_all, "/v1/..;x", Some("/v1/..;x")),
+        (&catch_all, "/100%", Some("/100%")),
+        (&catch_all, "/?q={\"a\":<1>}", Some("/?q={%22a%22:%3C1%3E}")),
+        (
+            &two_rules,
+            "/proxy/https://x.test/%61",
+            Some("/proxy/https://x.test/%61"),
+        ),
+        (&two_rules, "/admin//users", Some("/admin//users")),
+        (&two_rules, "//admin", Some("/admin")),
+        (&two_rules, "/%61dmin", Some("/admin")),
+        (&two_rules, "/x//../admin", Some("/x/admin")),
+        (&two_rules, "/a%2F..%2Fadmin", None),
+        (&rewriting, "/../other", Some("/tenant/other")),
+        (&rewriting, "/..%2Fother", None),
+    ] {
+        let backends = [Web::default().listener()];
+        let scene = Scene {
+            rules: rules.clone(),
+            ..Scene::http(&backends)
+        };
+        let node = scene.start();
+
+        let response = connect(&node, "192.0.2.1")
+            .ask(&format!("GET {target}"))
+            .await;
+        let forwarded = response
+            .lines()
+            .find_map(|line| line.strip_prefix("target: "));
+        assert_eq!(forwarded, expected, "{response}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn any_upgrade_passes_unless_it_would_carry_requests_past_the_routes() {
+    let node = Scene::http(&[Web::default().listener()]).start();
+
+    for (protocol, status) in [
+        ("SPDY/3.1", 101),
+        ("tcp", 101),
+        ("h2c", 200),
+        ("TLS/1.2, other", 200),
+    ] {
+        let mut client = connect(&node, "192.0.2.1");
+        let request = format!("POST /|Connection: Upgrade|Upgrade: {protocol}");
+        assert_eq!(client.status(&request).await, status, "{protocol}");
+        assert!(status != 101 || client.echoes().await);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_response_without_a_length_tells_an_http_1_0_client_that_the_connection_closes() {
+    let node = Scene::http(&[Web::default().listener()]).start();
+    let mut client = connect(&node, "192.0.2.1");
+
+    client
+        .send("GET /stream HTTP/1.0\r\nHost: web\r\nConnection: keep-alive\r\n\r\n")
+        .await;
+    let head = client.receive().await.unwrap().to_lowercase();
+    assert!(
+        head.contains("connection: close") && !head.contains("keep-alive"),
+        "{head}"
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_tcp_route_retries_and_is_reset_with_its_gateway() {
+    let backends = [Listener::Refuses, Listener::Silent, echo()];
+    let scene = Scene {
+        protocol: "tcp",
+        ..Scene::http(&backends)
+    };
+    let node = scene.start();
+
+    let mut clients = [(); 3].map(|()| connect(&node, "192.0.2.1"));
+    for client in &mut clients {
+        assert!(client.echoes().await);
+    }
+
+    node.context
+        .directory
+        .update(None, Some(BalancedServices::default()));
+    for client in &mut clients {
+        assert!(client.is_reset().await);
+    }
+}
+
+/// Returns a certificate like that of `openssl req -x509`, which is also a CA, and its server.
+fn self_signed(
+    common_name: &str,
+    alternative_names: &[&str],
+    last_year: i32,
+) -> (String, Listener) {
+    let names: Vec<String> = alternative_names.iter().map(ToString::to_string).collect();
+    let mut params = CertificateParams::new(names).unwrap();
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    params
+        .distinguished_name
+        .push(DnType::CommonName, common_name);
+    params.not_after = rcgen::date_time_ymd(last_year, 1, 1);
+
+    let key = KeyPair::generate().unwrap();
+    let certificate = params.self_signed(&key).unwrap();
+    let config = ServerConfig::builder()
+        .with_no_client_auth()
+        .with_single_cert(vec![certificate.der().clone()], key.into())
+        .unwrap();
+
+    let acceptor = TlsAcceptor::from(Arc::new(config));
+    let server = Arc::new(move |transport| {
+        let handshake = acceptor.accept(transport);
+        tokio::spawn(async {
+            handshake
+                .await
+                .map(|stream| Web::default().serve(encrypted(stream)))
+        });
+    });
+    (certificate.pem(), Listener::Accepts(server))
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_self_signed_backend_works_if_it_is_trusted_and_otherwise_shows_the_reason() {
+    let (other_certificate, _) = self_signed("web.example", &[], 4000);
+
+    for ((certificate, server), is_trusted, reason) in [
+        (self_signed("any", &["web.example"], 4000), true, None),
+        (self_signed("web.example", &[], 4000), true, None),
+        (
+            self_signed("web.example", &["other.example"], 4000),
+            true,
+            Some("NotValidForName"),
+        ),
+        (self_signed("web.example", &[], 2000), true, Some("Expired")),
+        (
+            self_signed("web.example", &[], 4000),
+            false,
+            Some("invalid peer certificate"),
+        ),
+    ] {
+        let backends = [server];
+        let scene = Scene {
+            trusted: Some(if is_trusted {
+                certificate
+            } else {
+                other_certificate.clone()
+            }),
+            ..Scene::http(&backends)
+        };
+        let node = scene.start();
+
+        let response = connect(&node, "192.0.2.1").ask("GET /").await;
+        let Some(reason) = reason else {
+            assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+            continue;
+        };
+
+        assert!(
+            response.starts_with("HTTP/1.1 503") && response.contains(reason),
+            "{response}"
+        );
+        let events = node.context.recorder.take().events;
+        let has_flow = events
+            .iter()
+            .any(|event| matches!(&event.details, Details::TlsFailed { reason: shown } if shown.contains(reason)));
+        assert!(has_flow, "{events:?}");
+    }
+}

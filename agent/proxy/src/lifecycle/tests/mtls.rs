@@ -1,0 +1,233 @@
+//! mTLS between the proxies of two nodes.
+
+use std::sync::{Arc, Mutex};
+
+use landbridge_agent_mesh::TrustDomain;
+use landbridge_bpf_maps::ConnectResult;
+use landbridge_kvstore_schema::SpiffeId;
+use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, SanType};
+
+use super::fixture::{
+    ADMIN, CLIENT, Client, Listener, Node, Rule, SERVER_IDENTITY, USER, Web, backend, echo,
+    frontend, ingress,
+};
+use crate::connection::Connection;
+use crate::control::Svid;
+use crate::lifecycle::Mode;
+use crate::sockets::Intercepted;
+use crate::sync::lock;
+
+struct Authority {
+    domain: TrustDomain,
+    issuer: Issuer<'static, KeyPair>,
+}
+
+/// The client's node in cluster a, and the server's node in cluster b.
+struct Pair {
+    client_node: Node,
+    server_node: Arc<Node>,
+    domains: Vec<TrustDomain>,
+    /// The last connection that the server's proxy has accepted.
+    accepted: Arc<Mutex<Option<Arc<Connection>>>>,
+}
+
+impl Authority {
+    fn new(cluster: &str) -> Self {
+        let mut params = CertificateParams::default();
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        let key = KeyPair::generate().unwrap();
+
+        let domain = TrustDomain {
+            cluster: cluster.parse().unwrap(),
+            cas: vec![params.self_signed(&key).unwrap().pem()],
+        };
+        Self {
+            domain,
+            issuer: Issuer::new(params, key),
+        }
+    }
+
+    fn issue(&self, identity: u32) -> Svid {
+        let cluster = &self.domain.cluster;
+        let spiffe_id = format!(
+            "spiffe://{}/ns/shop/sa/default",
+            SpiffeId::trust_domain(cluster)
+        );
+        let mut params =
+            CertificateParams::new([SpiffeId::identity_name(cluster, identity)]).unwrap();
+        params
+            .subject_alt_names
+            .push(SanType::URI(spiffe_id.try_into().unwrap()));
+
+        let key = KeyPair::generate().unwrap();
+        Svid {
+            certificate: params.signed_by(&key, &self.issuer).unwrap().pem(),
+            key: key.serialize_pem(),
+        }
+    }
+}
+
+impl Pair {
+    /// The client has the certificate of `proven_identity`, and its packets carry `claimed_identity`.
+    fn new(
+        server: Listener,
+        server_rules: &[Rule],
+        proven_identity: u32,
+        claimed_identity: u32,
+    ) -> Self {
+        let client_ca = Authority::new("a");
+        let server_ca = Authority::new("b");
+        let pair = Self {
+            client_node: Node::new(),
+            server_node: Arc::new(Node::new()),
+            domains: vec![client_ca.domain.clone(), server_ca.domain.clone()],
+            accepted: Arc::default(),
+        };
+
+        let egress = [Rule::open(SERVER_IDENTITY).with_mtls()];
+        pair.client_node
+            .set_rules(CLIENT, proven_identity, &egress, &pair.domains);
+        pair.set_server_rules(server_rules, &pair.domains);
+
+        for (node, ca, identity) in [
+            (&pair.client_node, &client_ca, proven_identity),
+            (&*pair.server_node, &server_ca, SERVER_IDENTITY),
+        ] {
+            let svids = [(identity, ca.issue(identity))].into();
+            node.context.dialer.authenticator.set_certificates(&svids);
+        }
+
+        pair.server_node.listen(backend(1), server);
+        let server_node = Arc::clone(&pair.server_node);
+        let accepted = Arc::clone(&pair.accepted);
+        let server_proxy = Arc::new(move |transport| {
+            let mode = Mode::Direct { server: None };
+            *lock(&accepted) = Some(server_node.accept(ingress(claimed_identity), mode, transport));
+        });
+        pair.client_node
+            .listen(backend(1), Listener::Accepts(server_proxy));
+        pair
+    }
+
+    fn set_server_rules(&self, rules: &[Rule], domains: &[TrustDomain]) {
+        self.server_node
+            .set_rules(backend(1).ip(), SERVER_IDENTITY, rules, domains);
+    }
+
+    fn connect(&self) -> Client {
+        let ends = Intercepted {
+            is_ingress: false,
+            ..ingress(SERVER_IDENTITY)
+        };
+        self.client_node
+            .connect(ends, Mode::Direct { server: None })
+    }
+
+    fn relabel_client(&self, identity: u32) {
+        lock(&self.accepted).as_ref().unwrap().set_peer(identity);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_needs_the_certificate_of_the_identity_that_it_claims() {
+    let rules = [Rule::open(ADMIN).with_mtls(), Rule::open(USER).with_mtls()];
+
+    assert!(
+        Pair::new(echo(), &rules, ADMIN, ADMIN)
+            .connect()
+            .echoes()
+            .await
+    );
+    assert!(
+        Pair::new(echo(), &rules, USER, ADMIN)
+            .connect()
+            .is_reset()
+            .await
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_tunnel_survives_a_new_label_and_the_release_of_the_old_identity() {
+    let rules = [Rule::open(ADMIN).with_mtls(), Rule::open(USER).with_mtls()];
+    let pair = Pair::new(echo(), &rules, ADMIN, ADMIN);
+    let mut client = pair.connect();
+    assert!(client.echoes().await);
+
+    pair.relabel_client(USER);
+    pair.set_server_rules(&rules[1..], &pair.domains);
+    assert!(client.echoes().await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_identity_gains_no_rights_without_its_certificate() {
+    let rules = [
+        Rule::open(ADMIN).with_mtls(),
+        Rule::paths(USER, "/public").with_mtls(),
+    ];
+    let pair = Pair::new(Web::default().listener(), &rules, USER, USER);
+    let mut client = pair.connect();
+    assert_eq!(client.status("GET /admin").await, 403);
+
+    pair.relabel_client(ADMIN);
+    assert!(client.is_reset().await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_tunnel_ends_when_its_client_loses_its_rights() {
+    let rules = [
+        Rule::open(ADMIN).with_mtls(),
+        Rule::paths(USER, "/public").with_mtls(),
+    ];
+    let pair = Pair::new(echo(), &rules, ADMIN, ADMIN);
+    let mut client = pair.connect();
+    assert!(client.echoes().await);
+
+    pair.relabel_client(USER);
+    assert!(client.is_reset().await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn direct_and_pooled_connections_end_with_the_trust_in_the_server() {
+    for is_balanced in [false, true] {
+        let pair = Pair::new(
+            Web::default().listener(),
+            &[Rule::open(USER).with_mtls()],
+            USER,
+            USER,
+        );
+        pair.client_node.set_service(frontend(&[1]), &[]);
+        let mut client = if is_balanced {
+            pair.client_node.connect_balanced()
+        } else {
+            pair.connect()
+        };
+        assert_eq!(client.status("GET /stream").await, 200);
+
+        let domains = [pair.domains[0].clone(), Authority::new("b").domain];
+        let egress = [Rule::open(SERVER_IDENTITY).with_mtls()];
+        pair.client_node.set_rules(CLIENT, USER, &egress, &domains);
+        assert!(client.is_reset().await);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_plain_connection_ends_when_a_rule_requires_mtls() {
+    let pair = Pair::new(echo(), &[Rule::open(USER)], USER, USER);
+    let mut client = pair.server_node.connect_ingress(USER);
+    assert!(client.echoes().await);
+
+    pair.set_server_rules(&[Rule::open(USER).with_mtls()], &pair.domains);
+    assert!(client.is_reset().await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failed_handshake_is_reported_as_a_failed_connection() {
+    let pair = Pair::new(echo(), &[], USER, USER);
+    pair.client_node.listen(backend(1), Listener::Hangs);
+
+    assert!(pair.connect().is_reset().await);
+    assert_eq!(
+        pair.client_node.take_results(ConnectResult::Failed),
+        [(CLIENT, backend(1).ip())]
+    );
+}
