@@ -83,6 +83,7 @@ pub(crate) const CONNECT_STATS: &str = "CONNECT_STATS";
 pub(crate) const ALLOWANCES: &str = "ALLOWANCES";
 pub(crate) const PROXY: &str = "PROXY";
 const PROXY_BUDGETS: &str = "PROXY_BUDGETS";
+const HELD_BUDGETS: &str = "HELD_BUDGETS";
 pub(crate) const NAMED_ADDRESSES: &str = "NAMED_ADDRESSES";
 pub(crate) const PREFILTER: &str = "PREFILTER";
 pub(crate) const DSR_SENDERS: &str = "DSR_SENDERS";
@@ -159,7 +160,7 @@ pub(crate) fn owner_slots(size: u32) -> u32 {
 }
 
 /// Names and specifications of all maps.
-pub(crate) fn all(sizes: &MapSizes) -> [(&'static str, MapSpec); 50] {
+pub(crate) fn all(sizes: &MapSizes) -> [(&'static str, MapSpec); 51] {
     use MapType::{Array, Hash, LpmTrie, LruHash, PerCpuArray, ProgramArray, RingBuf};
     [
         (
@@ -292,6 +293,10 @@ pub(crate) fn all(sizes: &MapSizes) -> [(&'static str, MapSpec); 50] {
         (PROXY, MapSpec::new::<u32, Proxy>(Array, 1)),
         (
             PROXY_BUDGETS,
+            MapSpec::new::<u32, ProxyBudget>(Array, PROXY_BUDGETS_LEN),
+        ),
+        (
+            HELD_BUDGETS,
             MapSpec::new::<u32, ProxyBudget>(Array, PROXY_BUDGETS_LEN),
         ),
         (

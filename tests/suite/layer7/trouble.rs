@@ -4,6 +4,7 @@ use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, SocketAddr};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::thread;
+use std::time::Duration;
 
 use landbridge_demo::layer7::{Client, policy, policy_with, start_successor};
 use landbridge_lab::{Flags, WAIT_TIMEOUT, wait_until};
@@ -14,6 +15,8 @@ use super::{PORT, Scene, http};
 
 /// "Proxy of the node does not run" among the drop reasons.
 const NO_PROXY: u64 = 252;
+/// "Rate limit of the proxy exceeded" among the drop reasons.
+const RATE_LIMITED: u64 = 198;
 const SERVICE: &str = "{apiVersion: v1, kind: Service, metadata: {name: mirror, namespace: shop},
     spec: {type: NodePort, clusterIP: 10.96.200.1, selector: {app: web}, ports: [{port: 80, targetPort: 9000, nodePort: 30900}]}}";
 
@@ -397,5 +400,22 @@ fn bad_clients_hurt_no_others() {
         scene.expect("observe a --type l7 --verdict DROPPED --last 1000", reason);
     }
     drop(slow);
+    scene.wait_for("client-a1", server, "GET /public", 200);
+
+    a_syn_flood_is_limited_for_its_sender_only(&scene, server);
+}
+
+fn a_syn_flood_is_limited_for_its_sender_only(scene: &Scene, server: SocketAddr) {
+    let flood = || {
+        for _ in 0..10_000 {
+            let _ = std::net::TcpStream::connect_timeout(&server, Duration::from_nanos(1));
+        }
+    };
+
+    wait_until("SYNs of the flood to be dropped", || {
+        scene.host("client-a1").inside(flood).unwrap();
+        assert_eq!(scene.status("client-a2", server, "GET /public"), 200);
+        scene.mesh.dropped_packets("a", RATE_LIMITED).unwrap() > 0
+    });
     scene.wait_for("client-a1", server, "GET /public", 200);
 }

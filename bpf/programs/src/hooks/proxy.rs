@@ -14,7 +14,11 @@
 //!   are [marked](landbridge_bpf_maps::ConnectionEntry::PROXIED), so that their packets find the proxy.
 //! - It sends from the pod's interface. So it gets no further than the pod's rules for layers 3 and 4, and the server's policy sees
 //!   the client. It can connect to a pod only if that has layer 7 ingress rules, or allows the source address.
+//! - A SYN, and a packet whose identity the proxy has not confirmed for its connection, is *held*: it goes to a packet socket of
+//!   the proxy, which releases it once the server has accepted, or the connection has the new identity.
 //! - Between two pods of a node, a connection can pass it twice. The destination MAC address of its packets says for which side.
+
+use core::hint::black_box;
 
 use aya_ebpf::{
     bindings::{__sk_buff, BPF_F_INGRESS, sk_action::SK_PASS},
@@ -24,27 +28,30 @@ use aya_ebpf::{
     programs::{SkLookupContext, TcContext},
 };
 use landbridge_bpf_maps::{
-    Direction, Endpoint, Proxy, Reason, ServiceKey, Step, TracePoint, identity,
+    Direction, Endpoint, Proxy, ProxyBudget, Reason, ServiceKey, Step, TracePoint, identity,
 };
 use landbridge_bpf_verdict::{
-    Connections, ConntrackStatus, Flow, Fragments, Scope, balancing,
+    Connections, ConntrackStatus, Flow, Fragment, Fragments, Scope, balancing,
     conntrack::{is_syn, to_nanoseconds},
+    handshake::is_whole_syn,
+    identity::is_allocated,
     packet::protocol,
     service_nat::hairpin_address,
 };
 
 use crate::packet::events::trace;
 use crate::packet::frame::{
-    DROP, Dropped, OrDrop, Outcome, deliver, finish, mark, read_packet, redirect_to_pod,
+    DELIVERED, DROP, Dropped, OrDrop, Outcome, deliver, finish, mark, read_packet, redirect_to_pod,
     set_host_packet,
 };
 use crate::packet::policy::{check_endpoint, check_endpoint_global, to_status};
 use crate::packet::tail_calls::{TailCallArgs, tail_call};
 use crate::services::service;
-use crate::state::connections::{clear_proxied, set_proxied};
+use crate::state::connections::{clear_proxied, confirmed_peer, set_confirmed_peer, set_proxied};
 use crate::state::metrics::count;
 use crate::state::proxy::{
     apply_proxy_rules, has_proxy_rules, is_proxy_alive, proxy_interface, take_from_budget,
+    take_from_held_budget,
 };
 use crate::state::tables::{Maps, endpoint, identity_of};
 
@@ -57,6 +64,10 @@ const FROM_PROXY: u32 = 0x4c42_0005;
 pub const NEEDS_PROXY: u64 = 1 << 8;
 /// A SYN has come here only because an earlier connection to the proxy had the same ports.
 const NOT_BALANCED: u64 = 1 << 8;
+/// The packet goes to the packet socket of the proxy.
+const HELD: u64 = 1 << 9;
+/// A flag beside the direction: the proxy has sent a held packet back.
+const RELEASED: u32 = 1 << 8;
 
 /// The socket that accepts all TCP connections of the proxy. It is not pinned: each program has its own map.
 #[btf_map]
@@ -86,6 +97,7 @@ pub fn to_proxy(ctx: TcContext) -> i32 {
 #[classifier]
 pub fn from_proxy(ctx: TcContext) -> i32 {
     let outcome = match mark(&ctx) {
+        0 if ctx.load::<u8>(5) == Ok(Proxy::RELEASE_MAC[5]) => release(&ctx),
         0 => leave(&ctx),
         mark => enter(&ctx, mark, IN),
     };
@@ -206,8 +218,36 @@ fn set_destination(ctx: &TcContext, mac: [u8; 6]) -> Result<(), Reason> {
 
 #[inline(always)]
 fn enter(ctx: &TcContext, mark: u32, direction: Direction) -> Outcome {
-    match enter_global(ctx.skb.skb, mark, direction as u32) {
+    forward(
+        ctx,
+        enter_global(ctx.skb.skb, mark, direction as u32),
+        direction,
+    )
+}
+
+/// Lets a held packet reach the socket of the proxy.
+#[inline(always)]
+fn release(ctx: &TcContext) -> Outcome {
+    let source_mac = ctx
+        .load(6)
+        .map_err(|_| Reason::INVALID_PACKET)
+        .or_drop(IN)?;
+    let mark = Proxy::mark_of_mac(source_mac);
+    forward(
+        ctx,
+        enter_global(ctx.skb.skb, mark, IN as u32 | RELEASED),
+        IN,
+    )
+}
+
+/// Acts on the result of [`enter_global`].
+#[inline(always)]
+fn forward(ctx: &TcContext, prepared: u64, direction: Direction) -> Outcome {
+    match prepared {
         0 => Ok(redirect_to_pod(proxy_interface())),
+        // The kernel reads the new EtherType only if the packet really passes the interface.
+        // SAFETY: the helper takes two numbers.
+        HELD => Ok(unsafe { bpf_redirect(proxy_interface(), 0) } as i32),
         NOT_BALANCED => tail_call(ctx, Step::PodDnat, OUT),
         reason => Err(Dropped {
             reason: Reason(reason as u8),
@@ -216,7 +256,7 @@ fn enter(ctx: &TcContext, mark: u32, direction: Direction) -> Outcome {
     }
 }
 
-/// Prepares a packet for the proxy. Returns a drop reason, [`NOT_BALANCED`], or 0.
+/// Prepares a packet for the proxy. Returns a drop reason, [`NOT_BALANCED`], [`HELD`], or 0.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn enter_global(skb: *mut __sk_buff, mark: u32, direction: u32) -> u64 {
@@ -246,8 +286,90 @@ pub extern "C" fn enter_global(skb: *mut __sk_buff, mark: u32, direction: u32) -
             set_proxied(&raw const flow, tag, OUT as u32);
         }
     }
-    ctx.set_mark(mark);
-    set_destination(&ctx, Proxy::MAC).map_or_else(|reason| reason.0.into(), |()| 0)
+    if let Err(reason) = set_destination(&ctx, Proxy::MAC) {
+        return reason.0.into();
+    }
+
+    match must_hold_global(&raw const flow, mark, direction & RELEASED) {
+        0 => {
+            ctx.set_mark(mark);
+            0
+        }
+        HELD => hold(&ctx, mark).map_or_else(|reason| reason.0.into(), |()| HELD),
+        reason => reason,
+    }
+}
+
+/// Returns [`HELD`] if the proxy has to see a packet before its socket may get it, a drop reason, or 0. For a packet that the
+/// proxy has released, it stores the identity as confirmed.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn must_hold_global(flow: *const Flow, mark: u32, is_released: u32) -> u64 {
+    // SAFETY: null or valid, see `tables`.
+    let (Some(flow), Some((direction, peer))) = (unsafe { flow.as_ref() }, Proxy::read_mark(mark))
+    else {
+        return 0;
+    };
+    // The mark of a reply has no identity. A later fragment is useless without the first one.
+    let is_from_client = peer != identity::UNKNOWN && !flow.is_error();
+    if flow.protocol != protocol::TCP || !is_from_client || flow.fragment == Fragment::LATER {
+        return 0;
+    }
+
+    let pod_address = if direction == IN {
+        flow.destination
+    } else {
+        flow.source
+    };
+    let Some(pod) = endpoint(&black_box(pod_address)) else {
+        return 0;
+    };
+    let tag = pod.tag().into();
+
+    if is_released != 0 {
+        return set_confirmed_peer(flow, tag, direction as u32, peer);
+    }
+
+    // Only pods have labels that can change.
+    let needs_confirmation = || {
+        is_allocated(peer)
+            && !is_syn(flow)
+            && confirmed_peer(flow, tag, direction as u32) != u64::from(peer)
+    };
+    if !is_whole_syn(flow) && !needs_confirmation() {
+        return 0;
+    }
+
+    // All clients share the queue of held packets, so none may fill it. In a SYN flood from outside, the kernel answers
+    // at once, with SYN cookies if it has to.
+    let is_external = direction == IN && !is_allocated(peer);
+    let (budget, over_budget) = if is_external {
+        (ProxyBudget::EXTERNAL_CLIENTS, 0)
+    } else {
+        (
+            ProxyBudget::index_of_pod(flow.source),
+            Reason::RATE_LIMITED.0.into(),
+        )
+    };
+
+    if take_from_held_budget(budget, flow) {
+        HELD
+    } else {
+        over_budget
+    }
+}
+
+/// Addresses a packet to the packet socket of the proxy.
+#[inline(always)]
+fn hold(ctx: &TcContext, mark: u32) -> Result<(), Reason> {
+    let ether_type = black_box(Proxy::HELD_ETHER_TYPE).to_be_bytes();
+    ctx.store(6, &Proxy::mac_with_mark(mark), 0)
+        .map_err(|_| Reason::WRITE_FAILED)?;
+    ctx.store(12, &ether_type, 0)
+        .map_err(|_| Reason::WRITE_FAILED)?;
+
+    ctx.set_mark(DELIVERED);
+    Ok(())
 }
 
 #[inline(always)]

@@ -581,25 +581,51 @@ pub extern "C" fn clear_proxied(flow: *const Flow, tag: u32) -> u64 {
     set_flags(flow, tag, Direction::Egress as u32, 0)
 }
 
+/// Stores the identity of the peer that the proxy has confirmed for a connection.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn set_confirmed_peer(
+    flow: *const Flow,
+    tag: u32,
+    direction: u32,
+    peer: u32,
+) -> u64 {
+    let flags = peer << Connection::CONFIRMED_PEER_SHIFT | ConnectionEntry::PROXIED;
+    set_flags(flow, tag, direction, flags)
+}
+
+/// Returns what [`set_confirmed_peer`] has stored, or 0.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn confirmed_peer(flow: *const Flow, tag: u32, direction: u32) -> u64 {
+    let Some(connection) = connection_at_pod(flow, tag, direction) else {
+        return 0;
+    };
+    // SAFETY: the kernel keeps the entry while the program runs.
+    let flags = unsafe { (&raw const (*connection).flags).read_volatile() };
+    u64::from(flags >> Connection::CONFIRMED_PEER_SHIFT)
+}
+
 #[inline(always)]
 fn set_flags(flow: *const Flow, tag: u32, direction: u32, flags: u32) -> u64 {
-    // SAFETY: null or valid, see `tables`.
-    let Some(flow) = (unsafe { flow.as_ref() }) else {
-        return 0;
-    };
-    let key = ConnectionKey {
-        direction: direction as u8,
-        ..flow.connection(Direction::Egress, tag as u16)
-    };
-    let Some((slots, slot)) = Found::of(locate_connection(&key)).and_then(|found| found.slot())
-    else {
-        return 0;
-    };
-    if let Some(connection) = CONNECTIONS.get_ptr_mut((slots.first + slot as u64) as u32) {
+    if let Some(connection) = connection_at_pod(flow, tag, direction) {
         // SAFETY: the kernel keeps the entry while the program runs.
         unsafe { (&raw mut (*connection).flags).write_volatile(flags) };
     }
     0
+}
+
+/// Finds the connection of a packet from its client, at the pod with this tag.
+#[inline(always)]
+fn connection_at_pod(flow: *const Flow, tag: u32, direction: u32) -> Option<*mut Connection> {
+    // SAFETY: null or valid, see `tables`.
+    let flow = unsafe { flow.as_ref() }?;
+    let key = ConnectionKey {
+        direction: direction as u8,
+        ..flow.connection(Direction::Egress, tag as u16)
+    };
+    let (slots, slot) = Found::of(locate_connection(&key))?.slot()?;
+    CONNECTIONS.get_ptr_mut((slots.first + slot as u64) as u32)
 }
 
 /// No such connection; flags are smaller.

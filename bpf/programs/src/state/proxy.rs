@@ -28,6 +28,8 @@ static PROXY: Array<Proxy, 1> = Array::new();
 #[btf_map]
 static PROXY_BUDGETS: Array<ProxyBudget, { PROXY_BUDGETS_LEN as usize }> = Array::new();
 #[btf_map]
+static HELD_BUDGETS: Array<ProxyBudget, { PROXY_BUDGETS_LEN as usize }> = Array::new();
+#[btf_map]
 static NAMED_ADDRESSES: HashMap<
     NameKey,
     NameEntry,
@@ -50,15 +52,32 @@ pub fn is_proxy_alive(flow: &Flow) -> bool {
         .is_some_and(|proxy| flow.time < proxy.alive_until)
 }
 
-/// Counts a datagram of a pod for the proxy. Returns false if it is one too many. Two CPUs at once may count only one.
+/// Counts a datagram of a pod for the proxy. Returns false if it is one too many.
 #[inline(always)]
 pub fn take_from_budget(sender: &Endpoint, flow: &Flow) -> bool {
-    let Some(budget) = PROXY_BUDGETS.get_ptr_mut(u32::from(sender.id) & (PROXY_BUDGETS_LEN - 1))
-    else {
+    let budget = PROXY_BUDGETS.get_ptr_mut(u32::from(sender.id) & (PROXY_BUDGETS_LEN - 1));
+    take(budget, ProxyBudget::DATAGRAMS, flow)
+}
+
+/// Counts a packet that is about to be held. Returns false if it is one too many for the client with this index.
+#[inline(always)]
+pub fn take_from_held_budget(index: u32, flow: &Flow) -> bool {
+    take(
+        HELD_BUDGETS.get_ptr_mut(index),
+        ProxyBudget::HELD_PACKETS,
+        flow,
+    )
+}
+
+/// Two CPUs at once may count only one packet.
+#[inline(always)]
+fn take(budget: Option<*mut ProxyBudget>, limit: u32, flow: &Flow) -> bool {
+    let Some(budget) = budget else {
         return true;
     };
     // SAFETY: the kernel keeps the entry while the program runs.
     let budget = unsafe { &mut *budget };
+
     if budget.time < flow.time {
         *budget = ProxyBudget {
             time: flow.time,
@@ -66,7 +85,7 @@ pub fn take_from_budget(sender: &Endpoint, flow: &Flow) -> bool {
         };
     }
     budget.datagrams += 1;
-    budget.datagrams <= ProxyBudget::DATAGRAMS
+    budget.datagrams <= limit
 }
 
 /// Returns the peer for the policy check of a packet that a pod sends: the selector that allows it, or else `peer`, the identity
