@@ -90,6 +90,8 @@ pub(crate) struct Reconciler {
     proxy: Option<ProxyKeeper>,
     /// When Gateways may get endpoints again, after an error.
     next_gateways: Instant,
+    /// When the endpoints of deleted Gateways may be removed.
+    removed_gateways: BTreeMap<NamespacedName, Instant>,
     /// Problems that are logged and not solved yet.
     problems: BTreeSet<Problem>,
     /// The problems for the node report.
@@ -226,6 +228,7 @@ impl Reconciler {
             faults: Faults::default(),
             proxy: node.proxy,
             next_gateways: Instant::now(),
+            removed_gateways: BTreeMap::new(),
             problems: BTreeSet::new(),
             reported: Arc::default(),
             failovers: Arc::default(),

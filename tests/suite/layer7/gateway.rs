@@ -127,7 +127,20 @@ pub(super) fn requests_reach_both_clusters(scene: &Scene) {
         "b/shop/web-b1",
     ];
     assert!(hops.iter().all(|hop| answer.contains(hop)), "{answer}");
+
+    let mut open_connections = Vec::new();
+    for from in [OUTSIDE, "client-a1"] {
+        for to in gateway(80) {
+            let mut client = scene.connect(from, to);
+            assert_eq!(client.ask("GET /shop").unwrap().status(), 200);
+            open_connections.push((from, to, client));
+        }
+    }
     scene.mesh.a.delete("gateway.yaml").unwrap();
+    for (from, to, mut client) in open_connections {
+        let ending = client.read().unwrap_err().kind();
+        assert_eq!(ending, ErrorKind::ConnectionReset, "from {from} to {to}");
+    }
     wait_until("the Gateway to leave its node", || {
         let names = scene.expect("bpf ipcache list a/a1", "client-a1");
         if names.contains("door.gateway") {

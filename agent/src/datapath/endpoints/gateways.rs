@@ -1,6 +1,6 @@
 //! The endpoints of Gateways. They are those of pods, but the agent creates them, in the namespace of the proxy.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::os::fd::OwnedFd;
 
@@ -77,20 +77,24 @@ impl Endpoints {
         Ok(())
     }
 
-    /// Gives each Gateway of the mesh an endpoint as soon as it has an identity, and deletes the others.
+    /// Gives each Gateway of the mesh an endpoint as soon as it has an identity. It deletes the other
+    /// endpoints, except those of the Gateways in `closing`.
     ///
     /// # Errors
     /// If the kernel refuses a step, or no address is free.
     pub(crate) async fn follow_gateways(
         &mut self,
         mesh: &Mesh,
+        closing: &BTreeSet<NamespacedName>,
         namespace: &OwnedFd,
         datapath: &mut DatapathWriter,
     ) -> anyhow::Result<()> {
         // They must not keep the node from getting its new pod CIDR.
         let can_serve = self.network().cidr().is_some() && self.next_cidr.is_none();
         self.retain_gateways(
-            |name| can_serve && mesh.routing().gateways.contains_key(name),
+            |name| {
+                can_serve && (mesh.routing().gateways.contains_key(name) || closing.contains(name))
+            },
             Some(namespace),
             datapath,
         )

@@ -1,11 +1,18 @@
 //! Follows the Gateways of the cluster, and reports those of this node.
 
-use landbridge_kvstore_schema::NodeGateways;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use landbridge_kvstore_schema::{NamespacedName, NodeGateways};
 use tokio::time::Instant;
 use tracing::warn;
 
 use super::{AUDIT_INTERVAL, Reconciler, send_if_changed};
 use crate::datapath::proxy::ProxyKeeper;
+
+/// How long the endpoint of a deleted Gateway stays at least. The proxy needs it to reset the
+/// connections of the Gateway's clients, which would otherwise wait for their own timeouts.
+const RESET_PERIOD: Duration = Duration::from_secs(2);
 
 impl Reconciler {
     /// Deletes the endpoints of Gateways if the proxy has a new network namespace. Their interfaces were in the old one.
@@ -23,12 +30,20 @@ impl Reconciler {
         let is_due = self.progress.is_running()
             && self.mesh.is_complete()
             && Instant::now() >= self.next_gateways;
-        let Some(proxy) = self.proxy.as_ref().filter(|_| is_due) else {
+        if !is_due {
+            return;
+        }
+
+        let closing = self.closing_gateways();
+        let Some(proxy) = &self.proxy else {
             return;
         };
-        let followed =
-            self.endpoints
-                .follow_gateways(&self.mesh, proxy.namespace().0, &mut self.datapath);
+        let followed = self.endpoints.follow_gateways(
+            &self.mesh,
+            &closing,
+            proxy.namespace().0,
+            &mut self.datapath,
+        );
         if let Err(error) = Box::pin(followed).await {
             warn!(
                 error = format!("{error:#}"),
@@ -39,9 +54,34 @@ impl Reconciler {
         self.update_endpoints();
     }
 
+    /// Returns the deleted Gateways whose connections the proxy may still be resetting.
+    fn closing_gateways(&mut self) -> BTreeSet<NamespacedName> {
+        let now = Instant::now();
+        let wanted = &self.mesh.routing().gateways;
+
+        let mut removed = self.endpoints.gateways(&self.datapath);
+        removed.retain(|name, _| !wanted.contains_key(name));
+        self.removed_gateways
+            .retain(|name, _| removed.contains_key(name));
+
+        let mut closing = BTreeSet::new();
+        for name in removed.into_keys() {
+            let deadline = self
+                .removed_gateways
+                .entry(name.clone())
+                .or_insert(now + RESET_PERIOD);
+            if now < *deadline {
+                closing.insert(name);
+            }
+        }
+        closing
+    }
+
     pub(super) fn report_gateways(&self) {
         if self.progress.is_running() && self.mesh.is_complete() {
-            let addresses = self.endpoints.gateways(&self.datapath);
+            let mut addresses = self.endpoints.gateways(&self.datapath);
+            addresses.retain(|name, _| !self.removed_gateways.contains_key(name));
+
             let is_ready =
                 !addresses.is_empty() && self.proxy.as_ref().is_some_and(ProxyKeeper::is_alive);
             send_if_changed(
