@@ -16,7 +16,7 @@ use landbridge_kvstore_client::{ClientOptions, TlsFiles};
 use landbridge_kvstore_schema::{
     ClusterId, ClusterName, MaxClusters, NodePortRange, ObjectName, TunnelProtocol,
 };
-use landbridge_proxy::control::{DnsDenial, Folder, Options};
+use landbridge_proxy_contract::control::{DnsDenial, Folder, Options};
 
 use crate::cni::installation::CniDirs;
 use crate::edge::{Acceleration, EdgeArgs};

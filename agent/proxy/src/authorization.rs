@@ -9,11 +9,12 @@ use std::fmt::Display;
 
 use landbridge_agent_mesh::RuleList;
 use landbridge_kvstore_schema::{DnsPattern, HttpRule};
+use landbridge_proxy_contract::Verdict;
 
 pub(crate) use self::http::{
     Defect, Head, UpgradePolicy, is_grpc, remove_hop_by_hop, wants_tunnel,
 };
-use crate::rules::{Access, Verdict};
+use crate::rules::Access;
 
 /// What a client wants to send.
 #[derive(Clone, Debug)]

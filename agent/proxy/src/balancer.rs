@@ -28,6 +28,9 @@ use std::time::Duration;
 use landbridge_agent_mesh::{BalancedServices, RouteTarget, Routing};
 use landbridge_bpf_maps::ConnectResult;
 use landbridge_kvstore_schema::{BackendPort, RouteBackend};
+use landbridge_proxy_contract::Intercepted;
+use landbridge_proxy_contract::control::Folder;
+use landbridge_proxy_contract::results::{Allowance, ResultCounts};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tracing::warn;
@@ -37,11 +40,9 @@ pub(crate) use self::caller::{BackendIdentity, Caller, OpenRequest};
 use self::choice::Frontend;
 pub(crate) use self::pool::{Fault, PooledBody};
 use self::results::Results;
-pub use self::results::{Allowance, ResultCounts};
-use crate::control::{Folder, FollowedFile};
 use crate::dialer::DialMethod;
+use crate::followed_file::FollowedFile;
 use crate::routes::{LocalGateway, Routes};
-use crate::sockets::Intercepted;
 use crate::sync::lock;
 
 /// How often idle connections are closed.

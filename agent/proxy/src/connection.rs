@@ -9,6 +9,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 
+use landbridge_proxy_contract::Intercepted;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -22,7 +23,7 @@ use crate::events::Recorder;
 use crate::mtls::{Authenticator, HANDSHAKE_TIMEOUT};
 use crate::quota::Share;
 use crate::rules::{Access, Rules};
-use crate::sockets::{Intercepted, Origin};
+use crate::sockets::Origin;
 use crate::sync::lock;
 use crate::transport::Transport;
 

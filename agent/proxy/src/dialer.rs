@@ -4,12 +4,14 @@ use std::io;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
+use landbridge_proxy_contract::Intercepted;
+use landbridge_proxy_contract::events::Details;
 
 use crate::authorization::Security;
-use crate::events::{Details, Recorder};
+use crate::events::{Recorder, printable_reason};
 use crate::mtls::{Authenticator, Peer};
 use crate::routes::BackendTls;
-use crate::sockets::{self, Intercepted, Origin};
+use crate::sockets::{self, Origin};
 use crate::transport::{self, Transport};
 
 /// Opens TCP connections. Tests replace the kernel with pipes in memory.
@@ -65,7 +67,7 @@ pub(crate) enum DialError {
 
 impl Network for KernelNetwork {
     fn connect(&self, ends: Intercepted, origin: Origin) -> BoxFuture<'_, io::Result<Transport>> {
-        Box::pin(async move { transport::tcp(ends.connect(origin).await?) })
+        Box::pin(async move { transport::tcp(sockets::connect(ends, origin).await?) })
     }
 }
 
@@ -129,7 +131,7 @@ impl Dialer {
                     peer: None,
                 }),
                 Err(error) => {
-                    let reason = Details::printable_reason(&error);
+                    let reason = printable_reason(&error);
                     self.recorder.note_denied(hop.ends, || Details::TlsFailed {
                         reason: reason.clone(),
                     });

@@ -18,28 +18,23 @@ pub(crate) mod udp;
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use landbridge_bpf_loader::{MapError, ProxyMaps};
 use landbridge_bpf_maps::{NameEntry, NameKey, identity};
 use landbridge_bpf_verdict::packet::protocol::UDP;
-use serde::{Deserialize, Serialize};
+use landbridge_proxy_contract::control::Folder;
+use landbridge_proxy_contract::dns::{Answer, DnsEvent, DnsEvents, LearnedAddress, PORT, Question};
+use landbridge_proxy_contract::{Intercepted, Verdict};
 use tracing::{debug, warn};
 
-pub use message::{Answer, Question};
-pub use names::LearnedAddress;
-
-use self::message::Failure;
+use self::message::{Failure, read_answer, read_query};
 use self::names::{AddressMap, Names};
 use self::rules::RuleSet;
-use crate::control::{Folder, FollowedFile};
-use crate::rules::{Rules, Verdict};
-use crate::sockets::Intercepted;
+use crate::followed_file::FollowedFile;
+use crate::rules::Rules;
 
-/// The proxy always listens there.
-pub const PORT: u16 = 53;
 /// Longest wait for an answer, as in Cilium.
 const SERVER_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often expired addresses are removed.
@@ -53,26 +48,6 @@ const MAX_EVENTS: usize = 1000;
 const MAX_EVENT_RECORDS: usize = 64;
 /// No events are kept once the agent has not asked for so long.
 const EVENTS_LEASE: Duration = Duration::from_secs(5);
-
-/// A query, or its answer.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct DnsEvent {
-    pub time: SystemTime,
-    pub client: SocketAddr,
-    pub server: SocketAddr,
-    pub is_tcp: bool,
-    pub verdict: Verdict,
-    pub question: Question,
-    pub answer: Option<Answer>,
-}
-
-/// The queries and answers since the agent has last asked.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DnsEvents {
-    pub events: Vec<DnsEvent>,
-    /// Number of those that found no room.
-    pub lost: u64,
-}
 
 /// What happens with a message.
 enum Action<T> {
@@ -244,7 +219,7 @@ impl DnsProxy {
     }
 
     fn check_query(&self, from: &Intercepted, query: &[u8]) -> Action<Question> {
-        let Some(question) = Question::of_query(query) else {
+        let Some(question) = read_query(query) else {
             return Action::Ignore;
         };
         let mut state = self.state.borrow_mut();
@@ -268,7 +243,7 @@ impl DnsProxy {
 
     /// Learns the addresses in the answer to a query that was forwarded.
     fn check_answer(&self, to: &Intercepted, question: &Question, message: &[u8]) -> Action<()> {
-        let Some(answer) = Answer::of(message, question) else {
+        let Some(answer) = read_answer(message, question) else {
             return Action::Ignore;
         };
         let state = &mut *self.state.borrow_mut();

@@ -25,6 +25,8 @@ use std::net::IpAddr;
 use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::time::Duration;
 
+use landbridge_proxy_contract::Intercepted;
+use landbridge_proxy_contract::control::INTERFACE;
 use nix::sys::socket::{LinkAddr, MsgFlags, recvfrom, sendto};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
@@ -34,8 +36,7 @@ use tokio::time::Instant;
 use tracing::debug;
 
 use self::frame::Segment;
-use crate::control::INTERFACE;
-use crate::sockets::{ConnectionId, Intercepted, Origin, is_refusal, room_above};
+use crate::sockets::{self, ConnectionId, Origin, is_refusal, room_above};
 
 /// A held frame may be a whole GSO packet.
 const MAX_FRAME_BYTES: usize = 66 << 10;
@@ -108,7 +109,7 @@ impl HeldPacket {
 }
 
 impl Gate {
-    /// `socket` is the result of [`listen_for_held_packets`](crate::sockets::listen_for_held_packets).
+    /// `socket` is the result of [`listen_for_held_packets`](crate::listeners::listen_for_held_packets).
     pub(crate) fn new(socket: OwnedFd) -> io::Result<Self> {
         Ok(Self {
             socket: register(socket)?,
@@ -176,7 +177,7 @@ impl Gate {
 
     /// Takes what is known about a connection that the listener has just accepted.
     pub(crate) fn take(&mut self, ends: &Intercepted) -> Prepared {
-        let Some(entry) = self.remove(ends.id()) else {
+        let Some(entry) = self.remove(ConnectionId::of(&ends)) else {
             return Prepared::default();
         };
 
@@ -230,7 +231,7 @@ impl Gate {
         let has_room = self.entries.len() < MAX_ENTRIES
             && self.entries_by_client.get(client) < MAX_ENTRIES_OF_CLIENT;
 
-        let entry = match self.entries.entry(ends.id()) {
+        let entry = match self.entries.entry(ConnectionId::of(&ends)) {
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(_) if !has_room => return None,
             Entry::Vacant(vacant) => {
@@ -269,8 +270,12 @@ impl Gate {
         self.early_dials_by_client.add(ends.client.ip());
         self.early_dials_by_pod.add(ends.pod());
 
-        self.dials
-            .spawn(async move { (ends.id(), ends.connect(Origin::Client).await) });
+        self.dials.spawn(async move {
+            (
+                ConnectionId::of(&ends),
+                sockets::connect(ends, Origin::Client).await,
+            )
+        });
     }
 
     fn end_early_dial(&mut self, ends: &Intercepted) {

@@ -16,6 +16,7 @@ use std::io;
 use std::sync::Arc;
 
 use landbridge_kvstore_schema::{ListenerProtocol, RouteBackend};
+use landbridge_proxy_contract::events::Details;
 use rustls::{ServerConfig, ServerConnection};
 use tokio::io::AsyncWriteExt as _;
 use tokio::time::timeout;
@@ -23,7 +24,7 @@ use tokio_rustls::TlsAcceptor;
 
 pub(crate) use self::datagrams::DatagramRoutes;
 use crate::connection::Connection;
-use crate::events::Details;
+use crate::events::printable_reason;
 use crate::mtls::HANDSHAKE_TIMEOUT;
 use crate::protocols::http::{self, Destination};
 use crate::protocols::{FIRST_REQUEST_TIMEOUT, Side, tls, tunnel};
@@ -199,7 +200,7 @@ async fn accept_tls(
                 .context
                 .recorder
                 .note_denied(connection.ends(), || Details::TlsFailed {
-                    reason: Details::printable_reason(&error),
+                    reason: printable_reason(&error),
                 });
             // A reset could overtake the alert.
             let _ = transport.shutdown().await;

@@ -27,12 +27,12 @@ mod lifecycle;
 
 mod gateway;
 
-pub mod dns;
+mod dns;
 mod protocols;
 
 mod connection;
 
-pub mod balancer;
+mod balancer;
 
 mod http_client;
 
@@ -41,7 +41,7 @@ mod dialer;
 mod mtls;
 mod routes;
 
-pub mod events;
+mod events;
 
 mod authorization;
 
@@ -49,14 +49,13 @@ mod gate;
 mod quota;
 mod rules;
 
-pub mod control;
+mod followed_file;
 
 mod body;
 mod transport;
 
-pub mod sockets;
+mod sockets;
 
 mod sync;
 
-pub use process::{Args, Events, run};
-pub use rules::Verdict;
+pub use process::{Args, run};

@@ -19,6 +19,9 @@ use anyhow::{Context as _, bail, ensure};
 use landbridge_agent_mesh::TrustDomain;
 use landbridge_bpf_verdict::identity::is_allocated;
 use landbridge_kvstore_schema::SpiffeId;
+use landbridge_proxy_contract::Intercepted;
+use landbridge_proxy_contract::control::{Svid, Svids};
+use landbridge_proxy_contract::events::Details;
 use rustls::client::{Resumption, verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use rustls::crypto::CryptoProvider;
 use rustls::crypto::ring::{cipher_suite, default_provider};
@@ -33,10 +36,8 @@ use tokio::time::timeout;
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use tracing::warn;
 
-use crate::control::{Svid, Svids};
-use crate::events::{Details, Recorder};
+use crate::events::{Recorder, printable_reason};
 use crate::rules::Rules;
-use crate::sockets::Intercepted;
 use crate::transport::{Transport, encrypted};
 
 /// The ALPN name of this protocol, so that later versions can offer others.
@@ -199,7 +200,7 @@ impl Authenticator {
         };
 
         authenticate.await.map_err(|error| {
-            let reason = Details::printable_reason(&format_args!("{error:#}"));
+            let reason = printable_reason(&format_args!("{error:#}"));
             self.recorder
                 .note_denied(*ends, || Details::Unauthenticated {
                     reason: reason.clone(),

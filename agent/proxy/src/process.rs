@@ -21,13 +21,21 @@ use clap::Parser;
 use landbridge_bpf_loader::ProxyMaps;
 use landbridge_daemon::{LogArgs, chain, shutdown_signal, take_over_socket};
 use landbridge_kvstore_schema::Layer7Rules;
+use landbridge_proxy_contract::Intercepted;
+use landbridge_proxy_contract::control::{
+    Folder, Handover, INTERFACE, Request, Sender, Svids, TIMEOUT, read_body,
+};
+use landbridge_proxy_contract::events::Events;
+use landbridge_proxy_contract::listeners::{
+    self, is_for_held_packets, listen_for_datagrams, listen_for_held_packets, port_of,
+};
+use landbridge_proxy_contract::results::Allowance;
 use nix::errno::Errno;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use rustix::thread::{
     CapabilitySet, CapabilitySets, LinkNameSpaceType, move_into_link_name_space, set_capabilities,
     set_no_new_privs,
 };
-use serde::{Deserialize, Serialize};
 use socket2::{SockRef, Socket, Type};
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::{TcpListener, TcpStream, UnixStream};
@@ -36,20 +44,14 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tracing::{debug, info, warn};
 
-use crate::balancer::{Allowance, Balancer};
+use crate::balancer::Balancer;
 use crate::connection::{Connection, Context};
-use crate::control::{
-    Folder, FollowedFile, Handover, INTERFACE, Request, Sender, Svids, TIMEOUT, read_body,
-};
 use crate::dialer::KernelNetwork;
-use crate::dns::{self, DnsEvents, DnsProxy};
-use crate::events::StreamEvents;
+use crate::dns::{self, DnsProxy};
+use crate::followed_file::FollowedFile;
 use crate::gate::{Gate, HeldPacket};
 use crate::gateway::DatagramRoutes;
-use crate::sockets::{
-    self, Arrival, DatagramListener, Intercepted, is_for_held_packets, listen_for_datagrams,
-    listen_for_held_packets, port_of, room_above,
-};
+use crate::sockets::{self, Arrival, DatagramListener, room_above};
 use crate::transport;
 use crate::workers::Workers;
 
@@ -67,15 +69,6 @@ const SUCCESSOR_RESTART_TIMEOUT: Duration = Duration::from_secs(30);
 const ACCEPT_PAUSE: Duration = Duration::from_millis(10);
 /// The most worker threads without `--threads`.
 const MAX_THREADS: usize = 4;
-
-/// The reply to [`Request::Events`].
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Events {
-    #[serde(flatten)]
-    pub dns: DnsEvents,
-    #[serde(default)]
-    pub streams: StreamEvents,
-}
 
 /// Run the proxy of a node: it enforces DNS, HTTP, TLS and Kafka policies, encrypts with mTLS, balances requests, and serves Gateways
 ///
@@ -348,7 +341,7 @@ impl Proxy {
             .context("the handover has no TCP listener")?;
 
         // An older version may have created it with other options.
-        sockets::tune(&SockRef::from(listener))?;
+        listeners::tune(&SockRef::from(listener))?;
         Ok(TcpListener::from_std(listener.try_clone()?.into())?)
     }
 
@@ -508,7 +501,7 @@ impl Proxy {
 
     /// Starts the task of a new connection, or resets the connection.
     fn admit(&mut self, client: TcpStream) {
-        let Some((mut ends, arrival)) = Intercepted::of_connection(&client) else {
+        let Some((mut ends, arrival)) = sockets::identify(&client) else {
             return;
         };
 
@@ -571,7 +564,7 @@ impl Proxy {
 
         // Port 53 comes first, because a message has room for only so many sockets.
         let mut ports: Vec<_> = self.dns_ports.iter().collect();
-        ports.sort_by_key(|(port, _)| **port != dns::PORT);
+        ports.sort_by_key(|(port, _)| **port != landbridge_proxy_contract::dns::PORT);
         let udp_sockets = ports.into_iter().flat_map(|(_, port)| &port.sockets);
 
         let permanent_sockets = self.handover.listeners.len();

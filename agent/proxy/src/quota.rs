@@ -13,10 +13,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use landbridge_bpf_verdict::identity::is_allocated;
+use landbridge_proxy_contract::Intercepted;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tracing::warn;
 
-use crate::sockets::{Intercepted, client_network};
+use crate::sockets::client_network;
 
 /// A pod with ingress rules gets as much as so many clients.
 const CLIENTS_PER_SERVER: usize = 4;

@@ -9,18 +9,9 @@ use landbridge_bpf_maps::Direction;
 use landbridge_bpf_verdict::packet::protocol::{TCP, UDP};
 use landbridge_bpf_verdict::policy::is_plain;
 use landbridge_kvstore_schema::{DnsPattern, HttpRule, KafkaRule, Layer7Rules};
-use serde::{Deserialize, Serialize};
-
-use crate::control::Settings;
-use crate::sockets::Intercepted;
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub enum Verdict {
-    Allowed,
-    Denied,
-    /// No rule allows the request, but the pod is in audit mode.
-    Audited,
-}
+use landbridge_proxy_contract::Intercepted;
+use landbridge_proxy_contract::Verdict;
+use landbridge_proxy_contract::control::Settings;
 
 /// One version of the rules.
 #[derive(Debug, Default)]

@@ -1,38 +1,26 @@
 //! Sockets that receive packets for any address, and send from any address (`IP_TRANSPARENT`).
 
 use std::io::{self, IoSlice, IoSliceMut};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::ops::Range;
-use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd};
 use std::time::Duration;
 
 use landbridge_bpf_maps::{Direction, Proxy, identity};
 use landbridge_bpf_verdict::service_nat::hairpin_address;
+use landbridge_proxy_contract::Intercepted;
+use landbridge_proxy_contract::listeners::{transparent, tune};
 use nix::libc;
-use nix::sys::socket::sockopt::{
-    IpBindAddressNoPort, Ipv4PacketInfo, Ipv4RecvTtl, Ipv6RecvHopLimit, Ipv6RecvPacketInfo,
-    RcvBufForce,
-};
+use nix::sys::socket::sockopt::{Ipv4RecvTtl, Ipv6RecvHopLimit};
 use nix::sys::socket::{
     ControlMessage, ControlMessageOwned, MsgFlags, SockaddrStorage, recvmsg, sendmsg, setsockopt,
 };
-use nix::{getsockopt_impl, setsockopt_impl, sockopt_impl};
 use rustix::process::{Resource, getrlimit};
-use serde::{Deserialize, Serialize};
-use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
+use socket2::{SockRef, Socket, TcpKeepalive, Type};
 use tokio::io::Interest;
 use tokio::net::{TcpSocket, TcpStream, UdpSocket};
 use tokio::time::timeout;
 
-/// Room for the datagrams of several pods that send as many as they may, while the proxy restarts.
-const QUEUE_BYTES: usize = 8 << 20;
-const BACKLOG: i32 = 4096;
-/// A connection is probed after this much silence, and then at [`KEEPALIVE_INTERVAL`].
-const KEEPALIVE_IDLE: Duration = Duration::from_secs(30);
-const KEEPALIVE_INTERVAL: Duration = Duration::from_mins(1);
-/// A connection between pods survives two hours without an answer, as it does without the proxy
-/// when the application uses the keep-alive defaults of Linux.
-const KEEPALIVE_PROBES: u32 = 120;
 /// Clients on the internet often vanish without a reset, so a Gateway waits only for as long as
 /// Linux retransmits data (`tcp_retries2`): about 15 minutes.
 const GATEWAY_KEEPALIVE_PROBES: u32 = 15;
@@ -44,108 +32,6 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const SECOND_HOP_PORTS: Range<u16> = 10_000..32_768;
 /// A client has at most 4,096 connections, so that a port is taken with a probability of 0.2.
 const PORT_TRIES: u32 = 16;
-/// The port of [`listen_for_connections`]. A BPF program gives it the connections to all others.
-pub const LISTENER_PORT: u16 = 1;
-
-sockopt_impl!(
-    /// Each datagram comes with its mark. Since Linux 5.19.
-    ReceiveMark,
-    Both,
-    libc::SOL_SOCKET,
-    libc::SO_RCVMARK,
-    bool
-);
-
-/// Returns the socket that accepts all connections, with IPv6 if the kernel has it.
-///
-/// # Errors
-/// If the port is in use, or the thread lacks `CAP_NET_RAW`.
-pub fn listen_for_connections() -> io::Result<OwnedFd> {
-    let (socket, any) = match Socket::new(Domain::IPV6, Type::STREAM.nonblocking(), None) {
-        Err(error) if error.raw_os_error() == Some(libc::EAFNOSUPPORT) => (
-            Socket::new(Domain::IPV4, Type::STREAM.nonblocking(), None)?,
-            IpAddr::from(Ipv4Addr::UNSPECIFIED),
-        ),
-        socket => (
-            socket.and_then(|socket| socket.set_only_v6(false).map(|()| socket))?,
-            Ipv6Addr::UNSPECIFIED.into(),
-        ),
-    };
-    // It applies to both families.
-    socket.set_ip_transparent_v4(true)?;
-    tune(&socket)?;
-    socket.bind(&SocketAddr::new(any, LISTENER_PORT).into())?;
-    socket.listen(BACKLOG)?;
-    Ok(socket.into())
-}
-
-/// Returns the sockets that receive the datagrams of pods to a port, with IPv6 if the kernel has it.
-///
-/// # Errors
-/// If the port is in use, or the thread lacks `CAP_NET_RAW`.
-pub fn listen_for_datagrams(port: u16) -> io::Result<Vec<OwnedFd>> {
-    let mut sockets = Vec::new();
-    for any in [
-        IpAddr::from(Ipv4Addr::UNSPECIFIED),
-        Ipv6Addr::UNSPECIFIED.into(),
-    ] {
-        let udp = match bind((any, port).into(), Type::DGRAM) {
-            Err(error) if error.raw_os_error() == Some(libc::EAFNOSUPPORT) => continue,
-            bound => bound?,
-        };
-        setsockopt(&udp, ReceiveMark, &true)?;
-        if any.is_ipv4() {
-            setsockopt(&udp, Ipv4PacketInfo, &true)?;
-        } else {
-            setsockopt(&udp, Ipv6RecvPacketInfo, &true)?;
-        }
-        // Only the agent may exceed the limit of the system.
-        if setsockopt(&udp, RcvBufForce, &QUEUE_BYTES).is_err() {
-            udp.set_recv_buffer_size(QUEUE_BYTES)?;
-        }
-        sockets.push(udp.into());
-    }
-    Ok(sockets)
-}
-
-/// Returns a socket that receives the packets that the datapath holds for the proxy, see
-/// [`Proxy::HELD_ETHER_TYPE`].
-///
-/// # Errors
-/// If the kernel has no packet sockets, or the thread lacks `CAP_NET_RAW`.
-pub fn listen_for_held_packets() -> io::Result<OwnedFd> {
-    let ether_type = i32::from(Proxy::HELD_ETHER_TYPE.to_be());
-    let socket = Socket::new(
-        Domain::PACKET,
-        Type::RAW.nonblocking(),
-        Some(ether_type.into()),
-    )?;
-
-    // Only the agent may exceed the limit of the system.
-    if setsockopt(&socket, RcvBufForce, &QUEUE_BYTES).is_err() {
-        socket.set_recv_buffer_size(QUEUE_BYTES)?;
-    }
-    Ok(socket.into())
-}
-
-/// Whether a socket is the result of [`listen_for_held_packets`].
-pub fn is_for_held_packets(socket: &OwnedFd) -> bool {
-    SockRef::from(socket)
-        .domain()
-        .is_ok_and(|domain| domain == Domain::PACKET)
-}
-
-/// Returns the port that a socket is bound to.
-///
-/// # Errors
-/// If it is no socket of the internet protocols.
-pub fn port_of(socket: &OwnedFd) -> io::Result<u16> {
-    Ok(SockRef::from(socket)
-        .local_addr()?
-        .as_socket()
-        .ok_or(io::ErrorKind::InvalidInput)?
-        .port())
-}
 
 /// Returns how many more file descriptors the process may open, by its newest one.
 ///
@@ -157,42 +43,6 @@ pub(crate) fn room_above(newest: &impl AsRawFd) -> usize {
     limit
         .unwrap_or(usize::MAX)
         .saturating_sub(newest.as_raw_fd().unsigned_abs() as usize)
-}
-
-/// Returns a socket with an address that need not be one of this machine. It does not block.
-pub(crate) fn bind(address: SocketAddr, kind: Type) -> io::Result<Socket> {
-    let socket = transparent(address, kind)?;
-    socket.bind(&address.into())?;
-    Ok(socket)
-}
-
-fn transparent(address: SocketAddr, kind: Type) -> io::Result<Socket> {
-    let socket = Socket::new(Domain::for_address(address), kind.nonblocking(), None)?;
-    if address.is_ipv4() {
-        socket.set_ip_transparent_v4(true)?;
-    } else {
-        socket.set_only_v6(true)?;
-        socket.set_ip_transparent_v6(true)?;
-    }
-    // Connections to different servers can share a port.
-    setsockopt(&socket, IpBindAddressNoPort, &(kind == Type::STREAM))?;
-    Ok(socket)
-}
-
-/// Sets the options of a TCP socket. Accepted sockets inherit them from the listener.
-///
-/// The proxy's kernel answers the keep-alive probes of both sides, so the proxy has to send its own
-/// to notice that a side is gone.
-pub(crate) fn tune(socket: &Socket) -> io::Result<()> {
-    socket.set_tcp_nodelay(true)?;
-    // Otherwise the kernel queues megabytes for a side that does not read.
-    socket.set_tcp_notsent_lowat(128 << 10)?;
-
-    let keepalive = TcpKeepalive::new()
-        .with_time(KEEPALIVE_IDLE)
-        .with_interval(KEEPALIVE_INTERVAL)
-        .with_retries(KEEPALIVE_PROBES);
-    socket.set_tcp_keepalive(&keepalive)
 }
 
 /// Makes the kernel send a reset instead of a FIN when the socket is closed.
@@ -242,19 +92,6 @@ pub(crate) enum Origin {
     Gateway,
 }
 
-/// What the proxy knows about a datagram or a connection.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Intercepted {
-    pub client: SocketAddr,
-    /// For a service, that is the backend.
-    pub server: SocketAddr,
-    pub is_tcp: bool,
-    /// Whether the rules are those of the server.
-    pub is_ingress: bool,
-    /// The identity of the other side.
-    pub peer: u32,
-}
-
 /// Tells a connection from all others that pass the proxy, whatever the identity of its peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct ConnectionId {
@@ -273,104 +110,71 @@ pub(crate) enum Arrival {
     Gateway,
 }
 
-impl Intercepted {
-    /// `None` if the programs have not set the mark.
-    pub(crate) fn new(ends: [SocketAddr; 2], is_tcp: bool, mark: u32) -> Option<Self> {
-        let [client, server] = ends.map(|end| SocketAddr::new(end.ip().to_canonical(), end.port()));
-        let (direction, peer) = Proxy::read_mark(mark)?;
-        Some(Self {
-            client,
-            server,
-            is_tcp,
-            is_ingress: direction == Direction::Ingress,
-            peer,
-        })
-    }
-
-    /// `None` if the connection has ended.
-    pub(crate) fn of_connection(stream: &TcpStream) -> Option<(Self, Arrival)> {
-        let (mark, ends) = (
-            SockRef::from(stream).mark().ok()?,
-            [stream.peer_addr().ok()?, stream.local_addr().ok()?],
-        );
-        Some(
-            match (
-                Self::new(ends, true, mark & !Proxy::BALANCED),
-                mark & Proxy::BALANCED,
-            ) {
-                (Some(found), 0) => (found, Arrival::WithRules),
-                (Some(found), _) => (
-                    Self {
-                        peer: identity::WORLD,
-                        ..found
-                    },
-                    Arrival::Balanced(found.peer),
-                ),
-                (None, _) => (
-                    Self::new(ends, true, Proxy::mark(Direction::Ingress, identity::WORLD))?,
-                    Arrival::Gateway,
-                ),
-            },
-        )
-    }
-
-    pub(crate) const fn id(&self) -> ConnectionId {
-        ConnectionId {
-            client: self.client,
-            server: self.server,
-            is_ingress: self.is_ingress,
+impl ConnectionId {
+    pub(crate) const fn of(ends: &Intercepted) -> Self {
+        Self {
+            client: ends.client,
+            server: ends.server,
+            is_ingress: ends.is_ingress,
         }
     }
+}
 
-    /// Whether a pod is its own backend.
-    pub(crate) fn is_hairpin(&self) -> bool {
-        self.client.ip() == self.server.ip()
+/// Returns the ends of an accepted connection, and why it has come. `None` if it has already ended.
+pub(crate) fn identify(stream: &TcpStream) -> Option<(Intercepted, Arrival)> {
+    let mark = SockRef::from(stream).mark().ok()?;
+    let addresses = [stream.peer_addr().ok()?, stream.local_addr().ok()?];
+
+    let Some(mut ends) = Intercepted::new(addresses, true, mark & !Proxy::BALANCED) else {
+        let from_world = Proxy::mark(Direction::Ingress, identity::WORLD);
+        return Some((
+            Intercepted::new(addresses, true, from_world)?,
+            Arrival::Gateway,
+        ));
+    };
+    if mark & Proxy::BALANCED == 0 {
+        return Some((ends, Arrival::WithRules));
     }
 
-    /// The address of the local pod: the server for ingress, the client for egress.
-    pub const fn pod(&self) -> IpAddr {
-        if self.is_ingress {
-            self.server.ip()
-        } else {
-            self.client.ip()
-        }
+    // There is no peer yet, so the mark carries the client's tag in its place.
+    let tag = std::mem::replace(&mut ends.peer, identity::WORLD);
+    Some((ends, Arrival::Balanced(tag)))
+}
+
+/// Connects to the server from the address of the client.
+pub(crate) async fn connect(ends: Intercepted, origin: Origin) -> io::Result<TcpStream> {
+    let client = ends.client.ip();
+    if origin == Origin::Gateway {
+        return connect_from((client, 0).into(), ends.server, 0).await;
     }
 
-    /// Connects to the server from the address of the client.
-    pub(crate) async fn connect(&self, origin: Origin) -> io::Result<TcpStream> {
-        let client = self.client.ip();
-        if origin == Origin::Gateway {
-            return connect((client, 0).into(), self.server, 0).await;
-        }
+    // A pod drops packets that have its own address as their source.
+    let source = if ends.is_hairpin() {
+        hairpin_address(&client.into()).into()
+    } else {
+        client
+    };
+    let mark = if ends.is_ingress || ends.is_hairpin() {
+        Proxy::INGRESS
+    } else {
+        Proxy::EGRESS
+    };
 
-        // A pod drops packets that have its own address as their source.
-        let source = if self.is_hairpin() {
-            hairpin_address(&client.into()).into()
-        } else {
-            client
-        };
-        let mark = if self.is_ingress || self.is_hairpin() {
-            Proxy::INGRESS
-        } else {
-            Proxy::EGRESS
-        };
-
-        let comes_from_proxy = self.is_ingress && self.client.port() >= Proxy::FIRST_PORT;
-        if !comes_from_proxy {
-            return connect((source, 0).into(), self.server, mark).await;
-        }
-
-        // The client's proxy selects from the same ports as this one, and two connections with the
-        // same port would share an entry in the connection table.
-        for _ in 0..PORT_TRIES {
-            let port = fastrand::u16(SECOND_HOP_PORTS);
-            match connect((source, port).into(), self.server, mark).await {
-                Err(error) if is_port_taken(&error) => {}
-                connected => return connected,
-            }
-        }
-        Err(io::ErrorKind::AddrInUse.into())
+    let comes_from_proxy = ends.is_ingress && ends.client.port() >= Proxy::FIRST_PORT;
+    if !comes_from_proxy {
+        return connect_from((source, 0).into(), ends.server, mark).await;
     }
+
+    // The client's proxy selects from the same ports as this one, and two connections with the
+    // same port would share an entry in the connection table.
+    for _ in 0..PORT_TRIES {
+        let port = fastrand::u16(SECOND_HOP_PORTS);
+        match connect_from((source, port).into(), ends.server, mark).await {
+            Err(error) if is_port_taken(&error) => {}
+            connected => return connected,
+        }
+    }
+    Err(io::ErrorKind::AddrInUse.into())
 }
 
 fn is_port_taken(error: &io::Error) -> bool {
@@ -380,7 +184,7 @@ fn is_port_taken(error: &io::Error) -> bool {
     )
 }
 
-async fn connect(source: SocketAddr, server: SocketAddr, mark: u32) -> io::Result<TcpStream> {
+async fn connect_from(source: SocketAddr, server: SocketAddr, mark: u32) -> io::Result<TcpStream> {
     let socket = transparent(source, Type::STREAM)?;
     socket.set_reuse_address(source.port() != 0)?;
     socket.bind(&source.into())?;

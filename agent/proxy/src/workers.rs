@@ -6,16 +6,17 @@ use std::num::NonZeroUsize;
 use std::sync::{Arc, Weak};
 use std::thread::{self, JoinHandle};
 
+use landbridge_proxy_contract::Intercepted;
+use landbridge_proxy_contract::events::Details;
 use tokio::net::TcpStream;
 use tokio::runtime::{self, Handle};
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
 use crate::connection::{Connection, Context};
-use crate::events::Details;
 use crate::lifecycle::{self, Mode};
 use crate::quota::Quotas;
-use crate::sockets::{Arrival, ConnectionId, Intercepted, tune_for_gateway};
+use crate::sockets::{Arrival, ConnectionId, tune_for_gateway};
 use crate::transport::{self, Transport};
 
 /// Memory is returned to the system only after a burst of at least this many connections.
@@ -79,7 +80,7 @@ impl Workers {
             share,
         ));
         self.connections
-            .insert(ends.id(), Arc::downgrade(&connection));
+            .insert(ConnectionId::of(&ends), Arc::downgrade(&connection));
         Some(connection)
     }
 
@@ -121,7 +122,11 @@ impl Workers {
 
     /// Gives an open connection the identity in `ends`. Returns false if there is no such connection.
     pub(crate) fn follow_peer(&self, ends: &Intercepted) -> bool {
-        let Some(connection) = self.connections.get(&ends.id()).and_then(Weak::upgrade) else {
+        let Some(connection) = self
+            .connections
+            .get(&ConnectionId::of(&ends))
+            .and_then(Weak::upgrade)
+        else {
             return false;
         };
         connection.set_peer(ends.peer);

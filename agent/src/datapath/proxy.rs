@@ -1,4 +1,4 @@
-//! Gives the node's [proxy](landbridge_proxy) its namespace and its rules, and starts one if none runs.
+//! Gives the node's [proxy](landbridge_proxy_contract) its namespace and its rules, and starts one if none runs.
 
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::os::unix::process::CommandExt as _;
@@ -13,9 +13,9 @@ use landbridge_agent_mesh::{BalancedServices, ProxyRules, Routing};
 use landbridge_bpf_loader::{Datapath, ProxyMaps};
 use landbridge_bpf_maps::{NameEntry, NameKey, Proxy};
 use landbridge_kvstore_schema::ProxyState;
-use landbridge_proxy::control::{Folder, Handover, Options, Request, Sender, Settings};
-use landbridge_proxy::dns;
-use landbridge_proxy::sockets::{self, LISTENER_PORT};
+use landbridge_proxy_contract::control::{Folder, Handover, Options, Request, Sender, Settings};
+use landbridge_proxy_contract::dns;
+use landbridge_proxy_contract::listeners::{self, LISTENER_PORT};
 use serde::Serialize;
 use tokio::net::UnixListener;
 use tokio::task::block_in_place;
@@ -83,7 +83,7 @@ impl ProxyKeeper {
             .await?
             .is_some_and(|found| (found.index, found.mtu) == (known, mtu));
         let has_port =
-            |socket: &OwnedFd, port| sockets::port_of(socket).is_ok_and(|own| own == port);
+            |socket: &OwnedFd, port| listeners::port_of(socket).is_ok_and(|own| own == port);
         // That of an earlier version has another namespace.
         let is_usable = |running: &Handover| {
             fits && running
@@ -112,7 +112,7 @@ impl ProxyKeeper {
             listeners.retain(|socket| {
                 has_port(socket, dns::PORT)
                     || has_port(socket, LISTENER_PORT)
-                    || sockets::is_for_held_packets(socket)
+                    || listeners::is_for_held_packets(socket)
             });
             (namespace, listeners)
         } else {

@@ -31,7 +31,7 @@ use landbridge_kvstore_schema::{
     AppliedDrains, ClusterName, ConnectErrors, EjectionCause, FailoverReport, Labels,
     NamespacedName, RecordError, ServiceReport,
 };
-use landbridge_proxy::control::{Folder, Request};
+use landbridge_proxy_contract::control::{Folder, Request};
 use serde::de::DeserializeOwned;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;

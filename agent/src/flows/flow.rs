@@ -24,9 +24,9 @@ use landbridge_bpf_maps::{
     SocketTranslation, TracePoint, identity,
 };
 use landbridge_kvstore_schema::{Label, Labels, NumericIdentity};
-use landbridge_proxy::dns::DnsEvent;
-use landbridge_proxy::events::{Details, RequestCount, RequestEvent};
-use landbridge_proxy::sockets::Intercepted;
+use landbridge_proxy_contract::Intercepted;
+use landbridge_proxy_contract::dns::DnsEvent;
+use landbridge_proxy_contract::events::{Details, RequestCount, RequestEvent};
 use rustix::time::{ClockId, clock_gettime};
 
 pub(crate) use landbridge_bpf_verdict::packet::protocol::{ICMP, ICMP6, SCTP, TCP, UDP};
@@ -146,12 +146,12 @@ pub(crate) enum Verdict {
     Translated,
 }
 
-impl From<landbridge_proxy::Verdict> for Verdict {
-    fn from(verdict: landbridge_proxy::Verdict) -> Self {
+impl From<landbridge_proxy_contract::Verdict> for Verdict {
+    fn from(verdict: landbridge_proxy_contract::Verdict) -> Self {
         match verdict {
-            landbridge_proxy::Verdict::Allowed => Self::Forwarded,
-            landbridge_proxy::Verdict::Denied => Self::Dropped,
-            landbridge_proxy::Verdict::Audited => Self::Audit,
+            landbridge_proxy_contract::Verdict::Allowed => Self::Forwarded,
+            landbridge_proxy_contract::Verdict::Denied => Self::Dropped,
+            landbridge_proxy_contract::Verdict::Audited => Self::Audit,
         }
     }
 }

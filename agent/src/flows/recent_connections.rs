@@ -5,7 +5,7 @@ use std::time::SystemTime;
 
 use landbridge_agent_mesh::{AddressName, Request, SeenConnection};
 use landbridge_bpf_maps::EventKind;
-use landbridge_proxy::events::Details;
+use landbridge_proxy_contract::events::Details;
 use tokio::sync::watch;
 use tokio::task::yield_now;
 

@@ -13,7 +13,7 @@ use landbridge_bpf_maps::EventKind;
 use landbridge_daemon::metrics::Registry;
 use landbridge_daemon::metrics::metrics::counter::Counter;
 use landbridge_daemon::metrics::metrics::family::Family;
-use landbridge_proxy::dns::{DnsEvent, Question};
+use landbridge_proxy_contract::dns::{DnsEvent, Question};
 use tokio::sync::watch;
 
 use self::requests::RequestMetrics;
@@ -221,7 +221,7 @@ impl Counters {
                 response_code_name(answer.code),
                 answer.addresses.len().min(MAX_ADDRESSES),
             ),
-            None if *verdict == landbridge_proxy::Verdict::Denied => {
+            None if *verdict == landbridge_proxy_contract::Verdict::Denied => {
                 (&self.dns_queries, "Policy denied", 0)
             }
             None => (&self.dns_queries, "", 0),

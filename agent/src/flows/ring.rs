@@ -15,7 +15,7 @@ use std::time::{Duration, SystemTime};
 use landbridge_agent_mesh::AddressName;
 use landbridge_daemon::metrics::metrics::counter::Counter;
 use landbridge_kvstore_schema::{ClusterName, ObjectName};
-use landbridge_proxy::events::Details;
+use landbridge_proxy_contract::events::Details;
 
 use crate::flows::flow::{Flow, FlowDetails, RequestCounts, SocketDetails};
 

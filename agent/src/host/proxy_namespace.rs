@@ -9,8 +9,8 @@ use std::{panic, thread};
 
 use anyhow::Context as _;
 use landbridge_bpf_maps::Proxy;
-use landbridge_proxy::control::{INTERFACE, gateway_interface};
-use landbridge_proxy::{dns, sockets};
+use landbridge_proxy_contract::control::{INTERFACE, gateway_interface};
+use landbridge_proxy_contract::{dns, listeners};
 use rtnetlink::packet_route::route::RouteHeader;
 use rustix::thread::{LinkNameSpaceType, UnshareFlags, move_into_link_name_space};
 use tokio::task::block_in_place;
@@ -69,10 +69,11 @@ pub(crate) fn create(mtu: u32, has_ipv6: bool) -> anyhow::Result<(OwnedFd, Vec<O
         .await?;
         configure(&Netlink::connect()?, has_ipv6).await?;
         let mut listeners =
-            vec![sockets::listen_for_connections().context("cannot listen for connections")?];
-        listeners.push(sockets::listen_for_held_packets().context("cannot open a packet socket")?);
+            vec![listeners::listen_for_connections().context("cannot listen for connections")?];
+        listeners
+            .push(listeners::listen_for_held_packets().context("cannot open a packet socket")?);
         listeners.extend(
-            sockets::listen_for_datagrams(dns::PORT).context("cannot listen for DNS queries")?,
+            listeners::listen_for_datagrams(dns::PORT).context("cannot listen for DNS queries")?,
         );
         Ok((namespace.into(), listeners))
     })

@@ -120,7 +120,7 @@ pub(crate) fn prepare_for_proxy(first_port: u16, has_ipv6: bool) -> Result<(), S
     }
     // A client has only a few thousand ports here for each server.
     write(&setting("tcp_max_tw_buckets"), "0")?;
-    ["all", landbridge_proxy::control::INTERFACE]
+    ["all", landbridge_proxy_contract::control::INTERFACE]
         .into_iter()
         .try_for_each(disable_reverse_path_filter)
 }

@@ -6,7 +6,7 @@ use landbridge_agent_mesh::NodeRef;
 use landbridge_api::maps::maps_server::Maps;
 use landbridge_api::maps::{ListRequest, ListResponse, Map};
 use landbridge_kvstore_schema::{IpPrefix, NamespacedName};
-use landbridge_proxy::control;
+use landbridge_proxy_contract::control;
 use tonic::{Request, Response, Status};
 
 use super::trace::{check_node, unavailable};

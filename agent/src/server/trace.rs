@@ -24,7 +24,7 @@ use landbridge_bpf_maps::BackendKey;
 use landbridge_bpf_verdict::packet::protocol::TCP;
 use landbridge_daemon::chain;
 use landbridge_kvstore_schema::{EjectionCause, NamespacedName};
-use landbridge_proxy::control;
+use landbridge_proxy_contract::control;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tonic::{Request, Response, Status};

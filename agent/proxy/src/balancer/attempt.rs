@@ -16,13 +16,13 @@ use landbridge_agent_mesh::BalancedBackend;
 use landbridge_bpf_maps::ConnectResult::{
     Accepted, Failed, Refused, Responded, Stalled, Unanswered,
 };
+use landbridge_proxy_contract::Intercepted;
 use tokio::time::{Instant, sleep};
 
 use super::caller::{Backend, BackendIdentity, Caller, SLOW_RESPONSE, State};
 use super::pool::{Fault, Pool, PooledBody, Sending};
 use crate::dialer::{DialError, Dialed, Dialer, Hop};
 use crate::http_client::{Http2Status, StreamSlot};
-use crate::sockets::Intercepted;
 use crate::transport::{Tap, tapped};
 
 /// Connect timeout of an attempt that another attempt can follow.

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use landbridge_agent_mesh::BalancedBackend;
 use landbridge_bpf_maps::ConnectResult;
+use landbridge_proxy_contract::results::{Allowance, ResultCounts};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
@@ -21,7 +22,7 @@ use tower::retry::budget::{Budget as _, TpsBudget};
 use super::attempt::Attempt;
 use super::choice::{Draw, Frontend, Load};
 use super::pool::Pool;
-use super::results::{ALL_EXTERNAL_CLIENTS, Allowance, ResultCounts, Results};
+use super::results::{ALL_EXTERNAL_CLIENTS, Results};
 use crate::sockets::client_network;
 use crate::sync::lock;
 

@@ -1,41 +1,17 @@
-//! The messages that connect the proxy to the agent's outlier detection.
+//! Counts the results of attempts for the agent's outlier detection.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
 use landbridge_agent_mesh::BackendResults;
-use landbridge_bpf_maps::{BackendKey, ConnectResult, ConnectStats};
-use serde::{Deserialize, Serialize};
+use landbridge_bpf_maps::ConnectResult;
+use landbridge_proxy_contract::results::ResultCounts;
 
-/// Stands for all external clients, like [`BackendKey::OUTSIDE`].
+/// Stands for all external clients, like `BackendKey::OUTSIDE`.
 pub(super) const ALL_EXTERNAL_CLIENTS: IpAddr = IpAddr::V6(Ipv6Addr::UNSPECIFIED);
 /// Pairs of client and backend between two requests of the agent. Further clients are counted
 /// together.
 const MAX_ENTRIES: usize = 4096;
-
-/// What a client has seen of a backend since the agent last asked.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct ResultCounts {
-    /// A pod, or the client of a Gateway.
-    client: IpAddr,
-    service: u32,
-    /// `None` for counts that belong to no backend.
-    backend: Option<SocketAddr>,
-    /// Indexed by [`ConnectResult`], like [`ConnectStats`].
-    counts: [i64; 7],
-    server_errors: u64,
-}
-
-/// How many requests of a client an ejected backend may get until the agent's next message.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct Allowance {
-    pub(super) client: IpAddr,
-    pub(super) service: u32,
-    pub(super) backend: SocketAddr,
-    pub(super) requests: u32,
-}
 
 /// The results that the agent has not fetched yet.
 #[derive(Default)]
@@ -45,37 +21,6 @@ pub(super) struct Results(HashMap<ResultKey, BackendResults>);
 struct ResultKey {
     client: IpAddr,
     backend: Option<SocketAddr>,
-}
-
-impl ResultCounts {
-    /// Returns the counts in the form in which the datapath reports its own.
-    pub fn parts(&self) -> (BackendKey, BackendResults) {
-        let client = self.client.into();
-        let key = match self.backend {
-            Some(backend) => {
-                let port = backend.port().to_be_bytes();
-                BackendKey::new(client, self.service, backend.ip().into(), port)
-            }
-            None => BackendKey::without_backend(client, self.service),
-        };
-
-        let results = BackendResults {
-            connects: ConnectStats(self.counts),
-            server_errors: self.server_errors,
-        };
-        (key, results)
-    }
-}
-
-impl Allowance {
-    pub fn new(key: &BackendKey, requests: u32) -> Self {
-        Self {
-            client: key.client.into(),
-            service: key.service,
-            backend: SocketAddr::new(key.address.into(), u16::from_be_bytes(key.port)),
-            requests,
-        }
-    }
 }
 
 impl Results {

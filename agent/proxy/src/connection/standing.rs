@@ -4,11 +4,11 @@ use std::io;
 use std::sync::Arc;
 
 use landbridge_bpf_verdict::identity::cluster_of;
+use landbridge_proxy_contract::Intercepted;
 
 use crate::authorization::{Security, Traffic, authorize};
 use crate::mtls::Peer;
 use crate::rules::{Access, Rules};
-use crate::sockets::Intercepted;
 
 pub(super) struct Standing {
     ends: Intercepted,

@@ -7,9 +7,8 @@ use domain::base::iana::{Class, ExtendedErrorCode, Opcode, Rcode};
 use domain::base::{Message, MessageBuilder, ParsedName, Rtype};
 use domain::rdata::{A, Aaaa, Cname};
 use landbridge_kvstore_schema::DnsPattern;
-use serde::{Deserialize, Serialize};
-
-use crate::control::DnsDenial;
+use landbridge_proxy_contract::control::DnsDenial;
+use landbridge_proxy_contract::dns::{Answer, Question};
 
 /// Longer chains of aliases teach nothing. BIND follows 11.
 const MAX_ALIASES: usize = 16;
@@ -17,32 +16,6 @@ const MAX_ALIASES: usize = 16;
 const MAX_TTL: u32 = 86_400;
 /// Different types of records that are noted for an answer.
 const MAX_TYPES: usize = 8;
-
-/// The only question of a query.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Question {
-    /// In lower case, without the final dot. Unusual bytes are written as `\DDD`.
-    pub name: String,
-    /// The number of the wanted type of records.
-    pub record_type: u16,
-    /// Whether the message only asks. Others, such as updates, need a rule for all names.
-    pub is_lookup: bool,
-}
-
-/// What an answer says about its question.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Answer {
-    /// The response code, 0 for success.
-    pub code: u8,
-    /// Those of the name and of its aliases.
-    pub addresses: Vec<IpAddr>,
-    /// The targets of the chain of CNAME records.
-    pub aliases: Vec<String>,
-    /// The lowest one of these records, in seconds.
-    pub ttl: u32,
-    /// The different types of all records.
-    pub record_types: Vec<u16>,
-}
 
 /// An answer of the proxy itself.
 #[derive(Clone, Copy, Debug)]
@@ -53,119 +26,108 @@ pub(super) enum Failure {
 
 type Name<'a> = ParsedName<&'a [u8]>;
 
-impl Question {
-    /// Returns the mnemonic of a type of records, such as `AAAA`.
-    pub fn type_name(record_type: u16) -> String {
-        Rtype::from_int(record_type).to_string()
-    }
-
-    /// `None` if the message is no query with one question.
-    pub(super) fn of_query(message: &[u8]) -> Option<Self> {
-        let message = Message::from_slice(message)
-            .ok()
-            .filter(|message| !message.header().qr())?;
-        Self::of(message)
-    }
-
-    fn of(message: &Message<[u8]>) -> Option<Self> {
-        let question = message.sole_question().ok()?;
-        let is_lookup = message.header().opcode() == Opcode::QUERY;
-        Some(Self {
-            name: text(question.qname()),
-            record_type: question.qtype().to_int(),
-            is_lookup,
-        })
-    }
+/// `None` if the message is no query with one question.
+pub(super) fn read_query(message: &[u8]) -> Option<Question> {
+    let message = Message::from_slice(message)
+        .ok()
+        .filter(|message| !message.header().qr())?;
+    question_of(message)
 }
 
-impl Answer {
-    /// `None` if the message is no answer to `question`. One with malformed records has no addresses.
-    pub(super) fn of(message: &[u8], question: &Question) -> Option<Self> {
-        let message = Message::from_slice(message)
-            .ok()
-            .filter(|message| message.header().qr())?;
-        let empty = Self {
-            code: message.header().rcode().to_int(),
-            ..Self::default()
-        };
-        // Some servers do not repeat a question that they refuse.
-        if message.is_error() && message.header_counts().qdcount() == 0 {
-            return Some(empty);
-        }
-        if Question::of(message)? != *question {
-            return None;
-        }
-        let has_records = message.no_error() && question.is_lookup;
-        Some(
-            has_records
-                .then(|| Self::of_records(message))
-                .flatten()
-                .unwrap_or(empty),
-        )
-    }
+fn question_of(message: &Message<[u8]>) -> Option<Question> {
+    let question = message.sole_question().ok()?;
+    let is_lookup = message.header().opcode() == Opcode::QUERY;
+    Some(Question {
+        name: text(question.qname()),
+        record_type: question.qtype().to_int(),
+        is_lookup,
+    })
+}
 
-    fn of_records(message: &Message<[u8]>) -> Option<Self> {
-        let mut answer = Self {
-            ttl: MAX_TTL,
-            ..Self::default()
-        };
-        let (mut aliases, mut addresses) = (Vec::new(), Vec::new());
-        for record in message.answer().ok()? {
-            let record = record.ok()?;
-            let kind = record.rtype();
-            if !answer.record_types.contains(&kind.to_int())
-                && answer.record_types.len() < MAX_TYPES
-            {
-                answer.record_types.push(kind.to_int());
-            }
-            let (owner, ttl) = (record.owner(), record.ttl());
-            match kind {
-                _ if record.class() != Class::IN => {}
-                Rtype::CNAME => aliases.push((
+/// `None` if the message is no answer to `question`. One with malformed records has no addresses.
+pub(super) fn read_answer(message: &[u8], question: &Question) -> Option<Answer> {
+    let message = Message::from_slice(message)
+        .ok()
+        .filter(|message| message.header().qr())?;
+    let empty = Answer {
+        code: message.header().rcode().to_int(),
+        ..Answer::default()
+    };
+    // Some servers do not repeat a question that they refuse.
+    if message.is_error() && message.header_counts().qdcount() == 0 {
+        return Some(empty);
+    }
+    if question_of(message)? != *question {
+        return None;
+    }
+    let has_records = message.no_error() && question.is_lookup;
+    Some(
+        has_records
+            .then(|| read_records(message))
+            .flatten()
+            .unwrap_or(empty),
+    )
+}
+
+fn read_records(message: &Message<[u8]>) -> Option<Answer> {
+    let mut answer = Answer {
+        ttl: MAX_TTL,
+        ..Answer::default()
+    };
+    let (mut aliases, mut addresses) = (Vec::new(), Vec::new());
+    for record in message.answer().ok()? {
+        let record = record.ok()?;
+        let kind = record.rtype();
+        if !answer.record_types.contains(&kind.to_int()) && answer.record_types.len() < MAX_TYPES {
+            answer.record_types.push(kind.to_int());
+        }
+        let (owner, ttl) = (record.owner(), record.ttl());
+        match kind {
+            _ if record.class() != Class::IN => {}
+            Rtype::CNAME => aliases.push((
+                owner,
+                ttl,
+                record
+                    .into_record::<Cname<Name<'_>>>()
+                    .ok()??
+                    .into_data()
+                    .into_cname(),
+            )),
+            Rtype::A => {
+                addresses.push((
                     owner,
                     ttl,
-                    record
-                        .into_record::<Cname<Name<'_>>>()
-                        .ok()??
-                        .into_data()
-                        .into_cname(),
-                )),
-                Rtype::A => {
-                    addresses.push((
-                        owner,
-                        ttl,
-                        IpAddr::from(record.into_record::<A>().ok()??.data().addr()),
-                    ));
-                }
-                Rtype::AAAA => {
-                    addresses.push((
-                        owner,
-                        ttl,
-                        record.into_record::<Aaaa>().ok()??.data().addr().into(),
-                    ));
-                }
-                _ => {}
+                    IpAddr::from(record.into_record::<A>().ok()??.data().addr()),
+                ));
             }
-        }
-        // The records may have any order.
-        let mut name = message.first_question()?.into_qname();
-        while let Some((_, ttl, target)) = aliases.iter().find(|(owner, ..)| *owner == name) {
-            if answer.aliases.len() == MAX_ALIASES {
-                return None;
+            Rtype::AAAA => {
+                addresses.push((
+                    owner,
+                    ttl,
+                    record.into_record::<Aaaa>().ok()??.data().addr().into(),
+                ));
             }
-            name = *target;
-            answer.aliases.push(text(target));
-            answer.ttl = answer.ttl.min(ttl.as_secs());
+            _ => {}
         }
-        for (_, ttl, address) in addresses.into_iter().filter(|(owner, ..)| *owner == name) {
-            answer.addresses.push(address);
-            answer.ttl = answer.ttl.min(ttl.as_secs());
-        }
-        if answer.addresses.is_empty() && answer.aliases.is_empty() {
-            answer.ttl = 0;
-        }
-        Some(answer)
     }
+    // The records may have any order.
+    let mut name = message.first_question()?.into_qname();
+    while let Some((_, ttl, target)) = aliases.iter().find(|(owner, ..)| *owner == name) {
+        if answer.aliases.len() == MAX_ALIASES {
+            return None;
+        }
+        name = *target;
+        answer.aliases.push(text(target));
+        answer.ttl = answer.ttl.min(ttl.as_secs());
+    }
+    for (_, ttl, address) in addresses.into_iter().filter(|(owner, ..)| *owner == name) {
+        answer.addresses.push(address);
+        answer.ttl = answer.ttl.min(ttl.as_secs());
+    }
+    if answer.addresses.is_empty() && answer.aliases.is_empty() {
+        answer.ttl = 0;
+    }
+    Some(answer)
 }
 
 impl Failure {
@@ -256,7 +218,7 @@ mod tests {
     }
 
     fn read(message: &[u8]) -> Option<Answer> {
-        Answer::of(message, &Question::of_query(&query("X.io")).unwrap())
+        read_answer(message, &read_query(&query("X.io")).unwrap())
     }
 
     const CHAIN: [(&str, u32, &str); 4] = [
@@ -293,10 +255,7 @@ mod tests {
 
     #[test]
     fn a_dot_within_a_label_separates_nothing() {
-        assert_eq!(
-            Question::of_query(&query("a\\.x.IO")).unwrap().name,
-            "a\\046x.io"
-        );
+        assert_eq!(read_query(&query("a\\.x.IO")).unwrap().name, "a\\046x.io");
     }
 
     #[test]
@@ -323,7 +282,7 @@ mod tests {
                     message[usize::from(*at) % len] = *byte;
                 }
                 message.truncate(cut);
-                let _ = (Question::of_query(&message), Failure::Denied(DnsDenial::Refused).reply_to(&message));
+                let _ = (read_query(&message), Failure::Denied(DnsDenial::Refused).reply_to(&message));
                 prop_assert!(read(&message).is_none_or(|answer| answer.addresses.len() <= 2 && answer.ttl <= MAX_TTL));
             }
         }

@@ -8,7 +8,7 @@ use std::net::IpAddr;
 
 use landbridge_agent_mesh::NameSelector;
 use landbridge_bpf_maps::{NameEntry, NameKey};
-use serde::{Deserialize, Serialize};
+use landbridge_proxy_contract::dns::LearnedAddress;
 
 use super::rules::RuleSet;
 
@@ -26,18 +26,6 @@ pub(super) trait AddressMap {
     fn remove(&mut self, key: &NameKey) -> bool;
 }
 
-/// An address in an answer to a pod.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LearnedAddress {
-    /// [`Endpoint::tag`](landbridge_bpf_maps::Endpoint::tag) of the pod.
-    pub tag: u16,
-    pub address: IpAddr,
-    /// The latest one first.
-    pub names: Vec<String>,
-    /// As [`NameEntry::expires_at`], without the extensions by packets.
-    pub expires_at: u32,
-}
-
 #[derive(Debug, Default)]
 pub(super) struct Names {
     pods: BTreeMap<u16, PodNames>,
@@ -53,17 +41,9 @@ struct PodNames {
     bytes: usize,
 }
 
-impl LearnedAddress {
-    pub fn key(&self) -> NameKey {
-        NameKey {
-            address: self.address.into(),
-            endpoint_tag: self.tag.into(),
-        }
-    }
-
-    fn bytes(&self) -> usize {
-        ADDRESS_BYTES + self.names.iter().map(String::len).sum::<usize>()
-    }
+/// Estimates the memory of an address, in bytes.
+fn memory_of(learned: &LearnedAddress) -> usize {
+    ADDRESS_BYTES + learned.names.iter().map(String::len).sum::<usize>()
 }
 
 impl PodNames {
@@ -72,14 +52,14 @@ impl PodNames {
             .addresses
             .last_key_value()
             .map_or(0, |(last, _)| last + 1);
-        self.bytes += learned.bytes();
+        self.bytes += memory_of(&learned);
         self.positions.insert(learned.address, position);
         self.addresses.insert(position, learned);
     }
 
     fn take(&mut self, address: IpAddr) -> Option<LearnedAddress> {
         let learned = self.addresses.remove(&self.positions.remove(&address)?)?;
-        self.bytes -= learned.bytes();
+        self.bytes -= memory_of(&learned);
         Some(learned)
     }
 
@@ -132,7 +112,7 @@ impl Names {
                 learned.names.insert(0, name.to_owned());
             }
             learned.expires_at = learned.expires_at.max(expires_at);
-            while pod.bytes + learned.bytes() > QUOTA && pod.evict(map).is_some() {}
+            while pod.bytes + memory_of(&learned) > QUOTA && pod.evict(map).is_some() {}
             let key = learned.key();
             let is_written = allow(map, &key, rules, &selectors, expires_at)
                 || self.make_room(map) && allow(map, &key, rules, &selectors, expires_at);

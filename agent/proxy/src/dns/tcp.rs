@@ -4,6 +4,7 @@ use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
+use landbridge_proxy_contract::Intercepted;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
@@ -12,7 +13,6 @@ use tracing::debug;
 
 use super::message::Failure;
 use super::{Action, DnsProxy, Question, SERVER_TIMEOUT};
-use crate::sockets::Intercepted;
 
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The same after the proxy has begun to stop. Resolvers send A and AAAA right after each other.

@@ -12,6 +12,8 @@ use std::net::IpAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
+use landbridge_proxy_contract::Intercepted;
+use landbridge_proxy_contract::listeners::bind;
 use socket2::Type;
 use tokio::net::UdpSocket;
 use tokio::task::JoinSet;
@@ -21,7 +23,7 @@ use tracing::debug;
 
 use super::message::id;
 use super::{Action, DnsProxy, Question, SERVER_TIMEOUT};
-use crate::sockets::{DatagramListener, Intercepted, bind};
+use crate::sockets::DatagramListener;
 
 /// How long a socket gets new queries.
 const SOCKET_LIFETIME: Duration = Duration::from_secs(10);

@@ -7,8 +7,7 @@ use etherparse::{
     TcpHeader, TransportSlice,
 };
 use landbridge_bpf_maps::Proxy;
-
-use crate::sockets::Intercepted;
+use landbridge_proxy_contract::Intercepted;
 
 const HOP_LIMIT: u8 = 64;
 

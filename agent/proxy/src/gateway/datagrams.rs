@@ -12,6 +12,8 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use landbridge_kvstore_schema::ListenerProtocol;
+use landbridge_proxy_contract::control::gateway_interface;
+use landbridge_proxy_contract::listeners::bind;
 use socket2::{SockRef, Type};
 use tokio::io::Interest;
 use tokio::net::UdpSocket;
@@ -22,9 +24,8 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tracing::{debug, warn};
 
 use crate::balancer::{Attempt, Caller, DatagramResult, Directory, Service};
-use crate::control::gateway_interface;
 use crate::routes::{LocalGateway, draw_backend};
-use crate::sockets::{Received, bind, is_refusal, listen_as_gateway, receive, room_above};
+use crate::sockets::{Received, is_refusal, listen_as_gateway, receive, room_above};
 use crate::sync::lock;
 
 /// A session ends after this long without a datagram, as in Envoy.

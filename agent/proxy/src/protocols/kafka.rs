@@ -18,6 +18,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use landbridge_proxy_contract::Verdict;
+use landbridge_proxy_contract::events::{Details, KafkaDetails, Outcome};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
@@ -26,9 +28,9 @@ use self::message::Topic;
 use self::request::{Checked, Header, Reply, TOPIC_AUTHORIZATION_FAILED};
 use super::Side;
 use crate::connection::Connection;
-use crate::events::{Details, KafkaDetails, Outcome, Pending};
+use crate::events::Pending;
 use crate::quota::{Permit, Resource};
-use crate::rules::{Access, Verdict};
+use crate::rules::Access;
 
 /// Largest frame in memory: the default of `socket.request.max.bytes`.
 const MAX_FRAME_BYTES: u32 = 100 << 20;

@@ -2,6 +2,7 @@
 
 use std::io;
 
+use landbridge_proxy_contract::events::Details;
 use rustls::server::Acceptor;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::timeout;
@@ -9,7 +10,6 @@ use tokio::time::timeout;
 use super::{Side, tunnel};
 use crate::authorization::{Traffic, authorize};
 use crate::connection::Connection;
-use crate::events::Details;
 use crate::mtls::HANDSHAKE_TIMEOUT;
 
 /// The first byte of a `ClientHello`, which is the type of its record.

@@ -3,13 +3,13 @@
 use std::io;
 use std::time::Duration;
 
+use landbridge_proxy_contract::events::Details;
 use tokio::io::{AsyncWriteExt as _, copy_bidirectional_with_sizes};
 use tokio::time::sleep;
 
 use super::Side;
 use crate::authorization::{Traffic, authorize};
 use crate::connection::{Connection, Grant};
-use crate::events::Details;
 use crate::transport::{PeerState, SharedTransport, Stream as _};
 
 /// Size of the buffer for each direction.

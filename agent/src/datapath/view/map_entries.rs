@@ -20,7 +20,7 @@ use landbridge_bpf_maps::{
 };
 use landbridge_bpf_verdict::conntrack::to_nanoseconds;
 use landbridge_kvstore_schema::{IpPrefix, NamespacedName};
-use landbridge_proxy::dns::LearnedAddress;
+use landbridge_proxy_contract::dns::LearnedAddress;
 
 use self::names::{CidrNames, Names, peers, ports};
 use super::{NodeState, QueryError};

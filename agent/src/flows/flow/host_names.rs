@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use landbridge_agent_mesh::AddressName;
-use landbridge_proxy::dns::DnsEvent;
+use landbridge_proxy_contract::dns::DnsEvent;
 
 use super::{Flow, FlowDetails, FlowEndpoint};
 

@@ -7,9 +7,9 @@ use std::time::{Duration, SystemTime};
 use landbridge_agent_mesh::{AddressName, PolicyExplanation};
 use landbridge_bpf_loader::DatapathEvent;
 use landbridge_kvstore_schema::NodePortRange;
-use landbridge_proxy::Events;
-use landbridge_proxy::control::Request;
-use landbridge_proxy::dns::DnsEvents;
+use landbridge_proxy_contract::control::Request;
+use landbridge_proxy_contract::dns::DnsEvents;
+use landbridge_proxy_contract::events::Events;
 
 use super::host_names::HostNames;
 use super::shared::Shared;

@@ -12,7 +12,7 @@ use landbridge_api::hubble::flow::{
 };
 use landbridge_bpf_maps::{Direction, EventKind, SocketPoint, TracePoint};
 use landbridge_kvstore_schema::NamespacedName;
-use landbridge_proxy::dns::{Answer, DnsEvent, Question};
+use landbridge_proxy_contract::dns::{Answer, DnsEvent, Question};
 
 use crate::flows::flow::{
     Flow, FlowDetails, FlowEndpoint, ICMP, ICMP6, PacketDetails, SCTP, SocketDetails, TCP, UDP,

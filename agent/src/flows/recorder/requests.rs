@@ -7,7 +7,7 @@ use landbridge_daemon::metrics::Registry;
 use landbridge_daemon::metrics::metrics::counter::Counter;
 use landbridge_daemon::metrics::metrics::family::Family;
 use landbridge_daemon::metrics::metrics::histogram::Histogram;
-use landbridge_proxy::events::Outcome;
+use landbridge_proxy_contract::events::Outcome;
 
 use crate::flows::flow::RequestCounts;
 use crate::flows::workload::workload_in;

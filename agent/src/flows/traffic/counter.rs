@@ -26,7 +26,7 @@ use landbridge_api::traffic::{DropCount, Edge, LatencyBucket, Requests, WatchRes
 use landbridge_bpf_maps::{EventKind, Reason, SocketPoint, TracePoint};
 use landbridge_flows::{TrafficTotals, latency_bound};
 use landbridge_kvstore_schema::{ClusterName, IpPrefix};
-use landbridge_proxy::events::{Outcome, RequestCount};
+use landbridge_proxy_contract::events::{Outcome, RequestCount};
 
 use super::super::hubble::message::{is_reply, protocol_name};
 use super::super::ring;

@@ -19,7 +19,7 @@ use landbridge_kvstore_schema::{
     LandbridgeRecord as _, NamespacedName, ObjectName, Validity, WorkloadCertificates,
     WorkloadRequest, WorkloadRequests,
 };
-use landbridge_proxy::control::{Svid, Svids};
+use landbridge_proxy_contract::control::{Svid, Svids};
 use rcgen::KeyPair;
 use tokio::sync::watch;
 use tokio::time::timeout;

@@ -6,6 +6,9 @@ use std::time::Duration;
 
 use landbridge_agent_mesh::{BalancedServices, GatewayEndpoint, RouteTarget};
 use landbridge_bpf_maps::{BackendKey, ConnectResult};
+use landbridge_proxy_contract::Intercepted;
+use landbridge_proxy_contract::events::Details;
+use landbridge_proxy_contract::results::Allowance;
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, KeyPair};
 use rustls::ServerConfig;
 use serde_json::{Value, json};
@@ -13,10 +16,7 @@ use tokio::time::sleep;
 use tokio_rustls::TlsAcceptor;
 
 use super::fixture::{Client, Listener, Node, Web, backend, echo, frontend, ingress};
-use crate::balancer::Allowance;
-use crate::events::Details;
 use crate::lifecycle::Mode;
-use crate::sockets::Intercepted;
 use crate::transport::encrypted;
 
 const GATEWAY: &str = "10.1.0.9:80";
@@ -57,7 +57,8 @@ impl<'a> Scene<'a> {
             rule["backends"] = json!([{"weight": 1, "port": port, "tls": tls}]);
         }
 
-        let listener = json!({"name": "door", "port": 80, "protocol": self.protocol, "hostname": ""});
+        let listener =
+            json!({"name": "door", "port": 80, "protocol": self.protocol, "hostname": ""});
         let parent =
             json!({"listener": {"gateway": "shop/door", "listener": "door", "hostnames": [""]}});
         let routing = json!({

@@ -5,6 +5,8 @@ use std::sync::{Arc, Mutex};
 use landbridge_agent_mesh::TrustDomain;
 use landbridge_bpf_maps::ConnectResult;
 use landbridge_kvstore_schema::SpiffeId;
+use landbridge_proxy_contract::Intercepted;
+use landbridge_proxy_contract::control::Svid;
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, SanType};
 
 use super::fixture::{
@@ -12,9 +14,7 @@ use super::fixture::{
     frontend, ingress,
 };
 use crate::connection::Connection;
-use crate::control::Svid;
 use crate::lifecycle::Mode;
-use crate::sockets::Intercepted;
 use crate::sync::lock;
 
 struct Authority {

@@ -12,6 +12,9 @@ use hyper::header::{CONNECTION, EXPECT, HeaderMap, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::upgrade::{self, OnUpgrade};
 use hyper::{Method, Request, Response, StatusCode, Version};
+use landbridge_proxy_contract::Intercepted;
+use landbridge_proxy_contract::control::Options;
+use landbridge_proxy_contract::events::{Details, HttpDetails, Outcome};
 use tokio::time::timeout;
 
 use super::refusal::Refusal;
@@ -20,12 +23,10 @@ use crate::authorization::{Decision, Defect, Head, Traffic, authorize, is_grpc};
 use crate::balancer::{Attempt, OpenRequest};
 use crate::body::{BoxError, Revocation};
 use crate::connection::{Grant, Selection};
-use crate::control::Options;
-use crate::events::{Details, HttpDetails, Outcome, Pending};
+use crate::events::Pending;
 use crate::http_client::StreamSlot;
 use crate::quota::{Permit, Resource};
 use crate::rules::Access;
-use crate::sockets::Intercepted;
 use crate::sync::lock;
 
 /// Size and time limits for draining the body of a rejected request. If data stayed unread, the

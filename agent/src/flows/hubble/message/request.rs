@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use landbridge_agent_mesh::PolicyName;
 use landbridge_api::hubble::flow::{self, FlowType, Http, HttpHeader, Kafka, L7FlowType, Layer7};
-use landbridge_proxy::events::{Details, HttpDetails, KafkaDetails, Outcome, RequestEvent};
+use landbridge_proxy_contract::events::{
+    Details, HttpDetails, KafkaDetails, Outcome, RequestEvent,
+};
 
 use crate::flows::flow::{Flow, FlowDetails};
 

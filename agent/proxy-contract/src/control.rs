@@ -3,11 +3,9 @@
 //! A request is one byte on a new connection, and maybe a body of JSON. Both sides may be of different versions.
 
 use std::collections::BTreeMap;
-use std::fs::File;
-use std::io::{self, IoSlice, IoSliceMut, Read as _, Write as _};
+use std::io::{self, IoSlice, IoSliceMut, Write as _};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -40,13 +38,13 @@ pub struct Folder(pub PathBuf);
 pub enum Request {
     /// A [`Handover`]. The agent answers this one, too.
     Handover = b'H',
-    /// The [events](crate::Events) since the last such request.
+    /// The [events](crate::events::Events) since the last such request.
     Events = b'E',
     /// All [addresses](crate::dns::LearnedAddress) that pods have learned.
     Names = b'N',
-    /// The [results](crate::balancer::ResultCounts) of balanced requests since the last such request.
+    /// The [results](crate::results::ResultCounts) of balanced requests since the last such request.
     Results = b'R',
-    /// Its body has all [allowances](crate::balancer::Allowance). It has no reply.
+    /// Its body has all [allowances](crate::results::Allowance). It has no reply.
     Allowances = b'A',
 }
 
@@ -99,7 +97,7 @@ pub struct Handover {
     pub sender: Sender,
     /// The network namespace of the proxy.
     pub namespace: OwnedFd,
-    /// See [`ProxyMaps::fds`](landbridge_bpf_loader::ProxyMaps::fds).
+    /// The BPF maps that the proxy writes, as the loader's `ProxyMaps::fds` returns them.
     pub maps: [OwnedFd; 2],
     /// The sockets that receive packets: one for TCP, one for held packets, and those for each UDP port.
     pub listeners: Vec<OwnedFd>,
@@ -150,7 +148,7 @@ impl Folder {
     }
 
     /// The names that a proxy leaves to its successor.
-    pub(crate) fn names(&self) -> PathBuf {
+    pub fn names(&self) -> PathBuf {
         self.0.join("names.json")
     }
 
@@ -192,39 +190,13 @@ pub fn gateway_interface(endpoint: u16) -> String {
 }
 
 /// Reads JSON up to the end of a connection.
-pub(crate) async fn read_body<T: DeserializeOwned>(
-    stream: &mut tokio::net::UnixStream,
-) -> io::Result<T> {
+///
+/// # Errors
+/// If the connection fails, or the body is no `T`.
+pub async fn read_body<T: DeserializeOwned>(stream: &mut tokio::net::UnixStream) -> io::Result<T> {
     let mut body = Vec::new();
     stream.take(MAX_BODY_BYTES).read_to_end(&mut body).await?;
     Ok(serde_json::from_slice(&body)?)
-}
-
-/// The version of a file that was read last. It has no name once the agent has replaced it.
-#[derive(Default)]
-pub(crate) struct FollowedFile(Option<File>);
-
-impl FollowedFile {
-    /// Returns the content of the file at `path`, if there is a new one.
-    pub(crate) fn changed<T: DeserializeOwned>(
-        &mut self,
-        path: impl FnOnce() -> PathBuf,
-    ) -> Option<serde_json::Result<T>> {
-        if self
-            .0
-            .as_ref()
-            .is_some_and(|file| file.metadata().is_ok_and(|file| file.nlink() > 0))
-        {
-            return None;
-        }
-        let file = self.0.insert(File::open(path()).ok()?);
-        let mut text = Vec::new();
-        Some(
-            file.read_to_end(&mut text)
-                .map_err(serde_json::Error::io)
-                .and_then(|_| serde_json::from_slice(&text)),
-        )
-    }
 }
 
 impl Request {

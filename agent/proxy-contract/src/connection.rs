@@ -1,0 +1,58 @@
+//! What all events about a connection have in common.
+
+use std::net::{IpAddr, SocketAddr};
+
+use landbridge_bpf_maps::{Direction, Proxy};
+use serde::{Deserialize, Serialize};
+
+/// The ends of a datagram or a connection that the datapath has passed to the proxy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Intercepted {
+    pub client: SocketAddr,
+    /// For a service, that is the backend.
+    pub server: SocketAddr,
+    pub is_tcp: bool,
+    /// Whether the rules are those of the server.
+    pub is_ingress: bool,
+    /// The identity of the other side.
+    pub peer: u32,
+}
+
+/// What the rules say about a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum Verdict {
+    Allowed,
+    Denied,
+    /// No rule allows the request, but the pod is in audit mode.
+    Audited,
+}
+
+impl Intercepted {
+    /// Reads the direction and the peer from the mark of a packet. `ends` are the client and the
+    /// server. Returns `None` if the datapath has not set the mark.
+    pub fn new(ends: [SocketAddr; 2], is_tcp: bool, mark: u32) -> Option<Self> {
+        let [client, server] = ends.map(|end| SocketAddr::new(end.ip().to_canonical(), end.port()));
+        let (direction, peer) = Proxy::read_mark(mark)?;
+        Some(Self {
+            client,
+            server,
+            is_tcp,
+            is_ingress: direction == Direction::Ingress,
+            peer,
+        })
+    }
+
+    /// Whether a pod is its own backend.
+    pub fn is_hairpin(&self) -> bool {
+        self.client.ip() == self.server.ip()
+    }
+
+    /// The address of the local pod: the server for ingress, the client for egress.
+    pub const fn pod(&self) -> IpAddr {
+        if self.is_ingress {
+            self.server.ip()
+        } else {
+            self.client.ip()
+        }
+    }
+}

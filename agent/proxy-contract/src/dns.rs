@@ -1,0 +1,88 @@
+//! What the agent learns about DNS queries, and about the addresses in their answers.
+
+use std::net::{IpAddr, SocketAddr};
+use std::time::SystemTime;
+
+use domain::base::Rtype;
+use landbridge_bpf_maps::NameKey;
+use serde::{Deserialize, Serialize};
+
+use crate::Verdict;
+
+/// The proxy always listens at this port.
+pub const PORT: u16 = 53;
+
+/// A query, or its answer.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct DnsEvent {
+    pub time: SystemTime,
+    pub client: SocketAddr,
+    pub server: SocketAddr,
+    pub is_tcp: bool,
+    pub verdict: Verdict,
+    pub question: Question,
+    pub answer: Option<Answer>,
+}
+
+/// The queries and answers since the agent has last asked.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DnsEvents {
+    pub events: Vec<DnsEvent>,
+    /// Number of those that found no room.
+    pub lost: u64,
+}
+
+/// The only question of a query.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Question {
+    /// In lower case, without the final dot. Unusual bytes are written as `\DDD`.
+    pub name: String,
+    /// The number of the wanted type of records.
+    pub record_type: u16,
+    /// Whether the message only asks. Others, such as updates, need a rule for all names.
+    pub is_lookup: bool,
+}
+
+/// What an answer says about its question.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Answer {
+    /// The response code, 0 for success.
+    pub code: u8,
+    /// Those of the name and of its aliases.
+    pub addresses: Vec<IpAddr>,
+    /// The targets of the chain of CNAME records.
+    pub aliases: Vec<String>,
+    /// The lowest one of these records, in seconds.
+    pub ttl: u32,
+    /// The different types of all records.
+    pub record_types: Vec<u16>,
+}
+
+/// An address in an answer to a pod.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LearnedAddress {
+    /// [`Endpoint::tag`](landbridge_bpf_maps::Endpoint::tag) of the pod.
+    pub tag: u16,
+    pub address: IpAddr,
+    /// The latest one first.
+    pub names: Vec<String>,
+    /// As [`NameEntry::expires_at`](landbridge_bpf_maps::NameEntry::expires_at), without the extensions by packets.
+    pub expires_at: u32,
+}
+
+impl Question {
+    /// Returns the mnemonic of a type of records, such as `AAAA`.
+    pub fn type_name(record_type: u16) -> String {
+        Rtype::from_int(record_type).to_string()
+    }
+}
+
+impl LearnedAddress {
+    /// Returns its key in the `NAMED_ADDRESSES` map.
+    pub fn key(&self) -> NameKey {
+        NameKey {
+            address: self.address.into(),
+            endpoint_tag: self.tag.into(),
+        }
+    }
+}

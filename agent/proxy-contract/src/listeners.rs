@@ -1,0 +1,176 @@
+//! The sockets that receive packets for any address (`IP_TRANSPARENT`).
+//!
+//! The agent opens them, and each proxy inherits them. So packets wait in their queues while the
+//! proxy restarts.
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::os::fd::OwnedFd;
+use std::time::Duration;
+
+use landbridge_bpf_maps::Proxy;
+use nix::libc;
+use nix::sys::socket::setsockopt;
+use nix::sys::socket::sockopt::{
+    IpBindAddressNoPort, Ipv4PacketInfo, Ipv6RecvPacketInfo, RcvBufForce,
+};
+use nix::{getsockopt_impl, setsockopt_impl, sockopt_impl};
+use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
+
+/// The port of [`listen_for_connections`]. A BPF program gives it the connections to all others.
+pub const LISTENER_PORT: u16 = 1;
+/// Room for the datagrams of several pods that send as many as they may, while the proxy restarts.
+const QUEUE_BYTES: usize = 8 << 20;
+const BACKLOG: i32 = 4096;
+/// A connection is probed after this much silence, and then at [`KEEPALIVE_INTERVAL`].
+const KEEPALIVE_IDLE: Duration = Duration::from_secs(30);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_mins(1);
+/// A connection between pods survives two hours without an answer, as it does without the proxy
+/// when the application uses the keep-alive defaults of Linux.
+const KEEPALIVE_PROBES: u32 = 120;
+
+sockopt_impl!(
+    /// Each datagram comes with its mark. Since Linux 5.19.
+    ReceiveMark,
+    Both,
+    libc::SOL_SOCKET,
+    libc::SO_RCVMARK,
+    bool
+);
+
+/// Returns the socket that accepts all connections, with IPv6 if the kernel has it.
+///
+/// # Errors
+/// If the port is in use, or the thread lacks `CAP_NET_RAW`.
+pub fn listen_for_connections() -> io::Result<OwnedFd> {
+    let (socket, any) = match Socket::new(Domain::IPV6, Type::STREAM.nonblocking(), None) {
+        Err(error) if error.raw_os_error() == Some(libc::EAFNOSUPPORT) => (
+            Socket::new(Domain::IPV4, Type::STREAM.nonblocking(), None)?,
+            IpAddr::from(Ipv4Addr::UNSPECIFIED),
+        ),
+        socket => (
+            socket.and_then(|socket| socket.set_only_v6(false).map(|()| socket))?,
+            Ipv6Addr::UNSPECIFIED.into(),
+        ),
+    };
+    // It applies to both families.
+    socket.set_ip_transparent_v4(true)?;
+    tune(&socket)?;
+    socket.bind(&SocketAddr::new(any, LISTENER_PORT).into())?;
+    socket.listen(BACKLOG)?;
+    Ok(socket.into())
+}
+
+/// Returns the sockets that receive the datagrams of pods to a port, with IPv6 if the kernel has it.
+///
+/// # Errors
+/// If the port is in use, or the thread lacks `CAP_NET_RAW`.
+pub fn listen_for_datagrams(port: u16) -> io::Result<Vec<OwnedFd>> {
+    let mut sockets = Vec::new();
+    for any in [
+        IpAddr::from(Ipv4Addr::UNSPECIFIED),
+        Ipv6Addr::UNSPECIFIED.into(),
+    ] {
+        let udp = match bind((any, port).into(), Type::DGRAM) {
+            Err(error) if error.raw_os_error() == Some(libc::EAFNOSUPPORT) => continue,
+            bound => bound?,
+        };
+        setsockopt(&udp, ReceiveMark, &true)?;
+        if any.is_ipv4() {
+            setsockopt(&udp, Ipv4PacketInfo, &true)?;
+        } else {
+            setsockopt(&udp, Ipv6RecvPacketInfo, &true)?;
+        }
+        // Only the agent may exceed the limit of the system.
+        if setsockopt(&udp, RcvBufForce, &QUEUE_BYTES).is_err() {
+            udp.set_recv_buffer_size(QUEUE_BYTES)?;
+        }
+        sockets.push(udp.into());
+    }
+    Ok(sockets)
+}
+
+/// Returns a socket that receives the packets that the datapath holds for the proxy, see
+/// [`Proxy::HELD_ETHER_TYPE`].
+///
+/// # Errors
+/// If the kernel has no packet sockets, or the thread lacks `CAP_NET_RAW`.
+pub fn listen_for_held_packets() -> io::Result<OwnedFd> {
+    let ether_type = i32::from(Proxy::HELD_ETHER_TYPE.to_be());
+    let socket = Socket::new(
+        Domain::PACKET,
+        Type::RAW.nonblocking(),
+        Some(ether_type.into()),
+    )?;
+
+    // Only the agent may exceed the limit of the system.
+    if setsockopt(&socket, RcvBufForce, &QUEUE_BYTES).is_err() {
+        socket.set_recv_buffer_size(QUEUE_BYTES)?;
+    }
+    Ok(socket.into())
+}
+
+/// Whether a socket is the result of [`listen_for_held_packets`].
+pub fn is_for_held_packets(socket: &OwnedFd) -> bool {
+    SockRef::from(socket)
+        .domain()
+        .is_ok_and(|domain| domain == Domain::PACKET)
+}
+
+/// Returns the port that a socket is bound to.
+///
+/// # Errors
+/// If it is no socket of the internet protocols.
+pub fn port_of(socket: &OwnedFd) -> io::Result<u16> {
+    Ok(SockRef::from(socket)
+        .local_addr()?
+        .as_socket()
+        .ok_or(io::ErrorKind::InvalidInput)?
+        .port())
+}
+
+/// Returns a socket with an address that need not be one of this machine. It does not block.
+///
+/// # Errors
+/// If the port is in use, or the thread lacks `CAP_NET_RAW`.
+pub fn bind(address: SocketAddr, kind: Type) -> io::Result<Socket> {
+    let socket = transparent(address, kind)?;
+    socket.bind(&address.into())?;
+    Ok(socket)
+}
+
+/// Like [`bind`], but the socket is not bound yet. `address` only selects the IP family.
+///
+/// # Errors
+/// If the thread lacks `CAP_NET_RAW`.
+pub fn transparent(address: SocketAddr, kind: Type) -> io::Result<Socket> {
+    let socket = Socket::new(Domain::for_address(address), kind.nonblocking(), None)?;
+    if address.is_ipv4() {
+        socket.set_ip_transparent_v4(true)?;
+    } else {
+        socket.set_only_v6(true)?;
+        socket.set_ip_transparent_v6(true)?;
+    }
+    // Connections to different servers can share a port.
+    setsockopt(&socket, IpBindAddressNoPort, &(kind == Type::STREAM))?;
+    Ok(socket)
+}
+
+/// Sets the options of a TCP socket. Accepted sockets inherit them from the listener.
+///
+/// The proxy's kernel answers the keep-alive probes of both sides, so the proxy has to send its own
+/// to notice that a side is gone.
+///
+/// # Errors
+/// If it is no TCP socket.
+pub fn tune(socket: &Socket) -> io::Result<()> {
+    socket.set_tcp_nodelay(true)?;
+    // Otherwise the kernel queues megabytes for a side that does not read.
+    socket.set_tcp_notsent_lowat(128 << 10)?;
+
+    let keepalive = TcpKeepalive::new()
+        .with_time(KEEPALIVE_IDLE)
+        .with_interval(KEEPALIVE_INTERVAL)
+        .with_retries(KEEPALIVE_PROBES);
+    socket.set_tcp_keepalive(&keepalive)
+}

@@ -1,0 +1,63 @@
+//! The messages that connect the proxy to the agent's outlier detection.
+
+use std::net::{IpAddr, SocketAddr};
+
+use landbridge_agent_mesh::BackendResults;
+use landbridge_bpf_maps::{BackendKey, ConnectStats};
+use serde::{Deserialize, Serialize};
+
+/// What a client has seen of a backend since the agent last asked.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ResultCounts {
+    /// A pod, or the client of a Gateway.
+    pub client: IpAddr,
+    pub service: u32,
+    /// `None` for counts that belong to no backend.
+    pub backend: Option<SocketAddr>,
+    /// Indexed by [`ConnectResult`](landbridge_bpf_maps::ConnectResult), like [`ConnectStats`].
+    pub counts: [i64; 7],
+    pub server_errors: u64,
+}
+
+/// How many requests of a client an ejected backend may get until the agent's next message.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Allowance {
+    pub client: IpAddr,
+    pub service: u32,
+    pub backend: SocketAddr,
+    pub requests: u32,
+}
+
+impl ResultCounts {
+    /// Returns the counts in the form in which the datapath reports its own.
+    pub fn parts(&self) -> (BackendKey, BackendResults) {
+        let client = self.client.into();
+        let key = match self.backend {
+            Some(backend) => {
+                let port = backend.port().to_be_bytes();
+                BackendKey::new(client, self.service, backend.ip().into(), port)
+            }
+            None => BackendKey::without_backend(client, self.service),
+        };
+
+        let results = BackendResults {
+            connects: ConnectStats(self.counts),
+            server_errors: self.server_errors,
+        };
+        (key, results)
+    }
+}
+
+impl Allowance {
+    /// `key` names the client, the service and the ejected backend.
+    pub fn new(key: &BackendKey, requests: u32) -> Self {
+        Self {
+            client: key.client.into(),
+            service: key.service,
+            backend: SocketAddr::new(key.address.into(), u16::from_be_bytes(key.port)),
+            requests,
+        }
+    }
+}
