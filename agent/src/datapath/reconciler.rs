@@ -616,36 +616,13 @@ impl Reconciler {
             .writes
             .iter()
             .any(|write| self.datapath.maps().can_make_stale(write));
-        let has_rules = self
-            .proxy
-            .as_mut()
-            .is_none_or(|proxy| proxy.publish(self.mesh.proxy_rules()));
         send_if_changed(
             &self.outputs.certificates,
             self.mesh
                 .is_complete()
                 .then(|| self.mesh.wanted_certificates()),
         );
-        let has_tunnel_ends = pass.scope != PassScope::Everything && pass.nodes.is_empty() || {
-            let written = self
-                .datapath
-                .write_tunnel_ends(self.mesh.tunnel_sources(), &self.mesh.dsr_senders());
-            written
-                .inspect_err(|error| {
-                    warn!(
-                        error = chain(error),
-                        "ends of tunnels not written, retrying"
-                    )
-                })
-                .is_ok()
-        };
-        let is_written = self.datapath.write_maps(&pass.writes) && has_rules && has_tunnel_ends;
-        let services = || self.mesh.balanced_services(self.datapath.maps());
-        let has_services = self
-            .proxy
-            .as_mut()
-            .is_none_or(|proxy| proxy.publish_services(self.mesh.routing(), services()));
-        if !is_written || !has_services || !self.proxy.as_mut().is_none_or(ProxyKeeper::confirm) {
+        if !self.write_proxy_files_and_maps(&pass) {
             self.is_dirty = true;
             self.mesh.recompute();
         }
@@ -669,6 +646,46 @@ impl Reconciler {
             self.without_backends = Arc::new(without_backends().cloned().collect());
         }
         pass
+    }
+
+    /// Writes the files of the proxy and the maps, in the order that the proxy relies on. Returns
+    /// false if a step has to be repeated.
+    fn write_proxy_files_and_maps(&mut self, pass: &Pass) -> bool {
+        // 1. The proxy needs a rule before the maps send it a connection for that rule.
+        let has_rules = match &mut self.proxy {
+            Some(proxy) => proxy.publish(self.mesh.proxy_rules()),
+            None => true,
+        };
+
+        // 2. The maps.
+        let have_nodes_changed = pass.scope == PassScope::Everything || !pass.nodes.is_empty();
+        let has_tunnel_ends = !have_nodes_changed || self.write_tunnel_ends();
+        let has_maps = self.datapath.write_maps(&pass.writes) && has_tunnel_ends;
+
+        let Some(proxy) = &mut self.proxy else {
+            return has_maps;
+        };
+
+        // 3. The proxy may select only backends that the maps already have.
+        let services = self.mesh.balanced_services(self.datapath.maps());
+        let has_services = proxy.publish_services(self.mesh.routing(), services);
+
+        // 4. The proxy may forget the previous rules only when the maps no longer refer to them.
+        has_rules && has_maps && has_services && proxy.confirm()
+    }
+
+    fn write_tunnel_ends(&mut self) -> bool {
+        let written = self
+            .datapath
+            .write_tunnel_ends(self.mesh.tunnel_sources(), &self.mesh.dsr_senders());
+
+        if let Err(error) = &written {
+            warn!(
+                error = chain(error),
+                "ends of tunnels not written, retrying"
+            );
+        }
+        written.is_ok()
     }
 
     fn log_problems(&mut self) {
