@@ -53,6 +53,7 @@ fn generated_documents_are_current() {
             "reference/annotations.md",
             reference::annotations(&read("apiserver/src/objects/annotations.rs")),
         ),
+        ("guarantees.md", landbridge_demo::matrix::document()),
         (
             "pictures/benchmarks.svg",
             chart::ratios(&read("docs/benchmarks.md")),

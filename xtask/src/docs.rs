@@ -12,7 +12,7 @@ const PICTURES: [(&str, &str); 2] = [
     ("drill-light.png", "drill.png"),
 ];
 
-/// Write the reference of commands, chart values and annotations, and the chart of the benchmarks
+/// Write the reference of commands, chart values and annotations, the guarantees, and the chart of the benchmarks
 #[derive(clap::Args)]
 pub(crate) struct Args {
     /// Also take the pictures of the map and of a drill's report. Needs root

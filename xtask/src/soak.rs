@@ -19,7 +19,7 @@ pub(crate) struct Args {
     /// Duration of the random scenarios
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..), required_unless_present = "rest")]
     minutes: Option<u32>,
-    /// `upgrade`, `kubernetes`, `mcs`, `gateway`, `cilium` or `etcd` with its options, or more options of the scenarios, such as --seed 7
+    /// `matrix`, `upgrade`, `kubernetes`, `mcs`, `gateway`, `cilium` or `etcd` with its options, or more options of the scenarios, such as --seed 7
     #[arg(
         value_name = "ARGS",
         trailing_var_arg = true,
@@ -32,6 +32,9 @@ const EXAMPLES: &str = "\
 Examples:
   # Find failures and leaks by random scenarios
   cargo xtask soak --minutes 60
+
+  # Check what every kind of client gets during every fault
+  cargo xtask soak matrix
 
   # Run Kubernetes' own tests of services on a real Kubernetes with Landbridge
   cargo xtask soak kubernetes --focus '\\] Services '
@@ -65,10 +68,11 @@ pub(crate) fn run(args: Args) -> anyhow::Result<ExitCode> {
         Some("cilium") => &setup::CILIUM_CLUSTER,
         _ => &[],
     };
-    if !extras.is_empty() {
+    let is_matrix = args.rest.first().is_some_and(|first| first == "matrix");
+    if is_matrix || !extras.is_empty() {
         setup::install(extras)?;
         cargo::build_programs(&[&cargo::PROGRAMS[..], &["landbridge-soak"]].concat())?;
-        if extras != setup::KUBERNETES_TESTS {
+        if !is_matrix && extras != setup::KUBERNETES_TESTS {
             images::write_debug()?;
         }
         let mut command = Command::new(workspace::target_dir().join("debug/landbridge-soak"));

@@ -11,6 +11,7 @@ pub mod layer7;
 mod load;
 mod manifests;
 mod map;
+pub mod matrix;
 mod mesh;
 pub mod names;
 mod outage;
@@ -83,6 +84,8 @@ enum Command {
     Serve(serve::Serve),
     #[command(hide = true)]
     Relay(lab::Relay),
+    #[command(hide = true)]
+    Probe(matrix::ProbeArgs),
 }
 
 impl Demo {
@@ -119,6 +122,7 @@ impl Demo {
             Command::Load(command) => command.run(),
             Command::Serve(command) => command.run(),
             Command::Relay(command) => command.run(),
+            Command::Probe(command) => command.run(),
         };
         if outcome.is_err() && landbridge_lab::is_ending() {
             // A signal is removing the lab, which caused the error. Let the signal end the process.

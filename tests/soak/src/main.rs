@@ -8,6 +8,7 @@ mod kubernetes;
 mod kvstore_differential;
 mod kvstore_faults;
 mod lab_churn;
+mod matrix;
 mod mcs;
 mod random_seeds;
 mod resources;
@@ -42,6 +43,7 @@ struct Args {
 #[derive(Subcommand)]
 enum Command {
     Kubernetes(kubernetes::Args),
+    Matrix(matrix::Args),
     Mcs(mcs::Args),
     Gateway(gateway::Args),
     Cilium(cilium::Args),
@@ -67,6 +69,7 @@ fn main() -> ExitCode {
     let args = Args::parse();
     let outcome = match &args.command {
         Some(Command::Kubernetes(args)) => kubernetes::run(args),
+        Some(Command::Matrix(args)) => matrix::run(args),
         Some(Command::Mcs(args)) => mcs::run(args),
         Some(Command::Gateway(args)) => gateway::run(args),
         Some(Command::Cilium(args)) => cilium::run(args),

@@ -1,0 +1,316 @@
+//! What Landbridge guarantees in each cell of the matrix. `docs/guarantees.md` is generated from this file.
+//!
+//! An expectation never depends on the IP family. Every expectation that lets a client notice something has a reason.
+
+use std::time::Duration;
+
+use super::clients::Backend::{self, A, B, C};
+use super::clients::{Client, Frontend, Lifetime, Policy};
+use super::faults::Fault;
+
+/// From this time on, connection retries and health probes hide a fault.
+const RETRY_DEADLINE: Duration = Duration::from_secs(2);
+/// From this time on, outlier detection hides a fault.
+pub(super) const EJECTION_DEADLINE: Duration = Duration::from_secs(10);
+/// From this time on, a new identity or a new proxy is in effect.
+const RESTART_DEADLINE: Duration = Duration::from_secs(5);
+/// From this time on, new connections avoid a lossy path.
+const LOSS_DEADLINE: Duration = Duration::from_secs(15);
+/// From this time on, another node announces the address of a Gateway.
+const TAKEOVER_DEADLINE: Duration = Duration::from_secs(20);
+
+/// What the clients of a cell get during a fault.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Expectation {
+    /// No request fails, and no connection ends.
+    Unaffected,
+    /// No request fails, and this backend gets none.
+    Avoids(Backend),
+    /// Of the requests that are sent after the deadline, at most 1 in 1,000 fails.
+    Recovers {
+        deadline: Duration,
+        reason: &'static str,
+    },
+    /// The backend is ejected. After [`EJECTION_DEADLINE`], at most 1 in 100 requests fails, or the few that test whether the
+    /// backend has recovered.
+    Ejects { reason: &'static str },
+    /// At most this share of all requests fails.
+    Degraded {
+        percent: usize,
+        reason: &'static str,
+    },
+    /// Any request may fail while the fault lasts.
+    Unavailable { reason: &'static str },
+    /// Every request that is sent after the deadline fails.
+    Denied {
+        deadline: Duration,
+        reason: &'static str,
+    },
+    /// The pinned connections to these backends are affected, and no others.
+    Interrupted {
+        backends: &'static [Backend],
+        ending: Ending,
+        reason: &'static str,
+    },
+}
+
+/// What becomes of an affected connection. It never sees a clean end of file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Ending {
+    /// It ends with an error, and does not hang.
+    Error,
+    /// It gets no more responses, with or without an error.
+    ErrorOrSilence,
+    /// It goes on, or ends with an error.
+    PossibleError,
+    /// It stays open, but its responses may be late or missing.
+    PossibleSilence,
+}
+
+/// What `status`, `services` and `why` say during a fault, besides agreeing with the clients.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Diagnosis {
+    /// A line of `status` has all these words. Without any words and without suspects, `status` has no problem at all.
+    pub(super) words: &'static [&'static str],
+    /// The backends that may be ejected.
+    pub(super) suspects: &'static [Backend],
+    /// The backend that `status` and `services` show as ejected or failing, for every service.
+    pub(super) failing: Option<Backend>,
+    /// The backend to which `why` must not find an open path.
+    pub(super) unreachable: Option<Backend>,
+    /// Whether the clients' node cannot report, so that nothing is known about its services.
+    pub(super) is_blind: bool,
+}
+
+/// Returns what the clients of one kind get during a fault.
+pub(super) fn expectation(fault: Fault, client: Client, lifetime: Lifetime) -> Expectation {
+    match lifetime {
+        Lifetime::Pinned => of_pinned_connections(fault, client),
+        // A drain leaves open UDP sessions where they are.
+        Lifetime::Pooled if fault == Fault::Drain && client.protocol.is_udp() => {
+            Expectation::Unaffected
+        }
+        Lifetime::New | Lifetime::Pooled => of_requests(fault, client),
+    }
+}
+
+fn of_requests(fault: Fault, client: Client) -> Expectation {
+    let has_retries = client.has_connection_retries();
+    let recovers = |deadline, reason| Expectation::Recovers { deadline, reason };
+
+    match fault {
+        Fault::CrashedBackend | Fault::SecondCrash | Fault::RebootedNode if has_retries => {
+            recovers(
+                RETRY_DEADLINE,
+                "A request that has already reached the backend cannot be repeated safely.",
+            )
+        }
+        Fault::CrashedBackend | Fault::SecondCrash | Fault::RebootedNode => Expectation::Ejects {
+            reason: "These clients get no connection retry, so some requests have to fail before the backend is ejected.",
+        },
+        Fault::HangingBackend => Expectation::Ejects {
+            reason: "The backend accepts the request, so only the missing response shows that it hangs.",
+        },
+
+        Fault::CutOffCluster | Fault::Partition | Fault::OneWayPartition | Fault::DeadApiserver => {
+            if has_retries {
+                recovers(
+                    RETRY_DEADLINE,
+                    "A request that is already on its way to cluster b is lost.",
+                )
+            } else {
+                recovers(
+                    EJECTION_DEADLINE,
+                    "These clients get no connection retry, so they use cluster b until the health probes have failed.",
+                )
+            }
+        }
+        Fault::FlappingLink if has_retries && !client.is_balanced_per_request() => {
+            Expectation::Degraded {
+                percent: 3,
+                reason: "Each time the link goes down, the requests on their way are lost.",
+            }
+        }
+        Fault::FlappingLink => Expectation::Degraded {
+            percent: 20,
+            reason: "Each time the link goes down, requests without a connection retry, or on a connection that the proxy \
+                     already has, go to cluster b until the health probes have failed.",
+        },
+        Fault::LossyLink => recovers(
+            LOSS_DEADLINE,
+            "The health probes need several losses to tell a lossy path from a single lost packet.",
+        ),
+        Fault::HangingWireguard => recovers(
+            EJECTION_DEADLINE,
+            "No packet reaches another cluster until the agent has replaced the process.",
+        ),
+
+        Fault::Drain => Expectation::Avoids(B),
+        Fault::LabelChange if client.needs_admin_role => Expectation::Denied {
+            deadline: RESTART_DEADLINE,
+            reason: "The policy no longer allows these requests.",
+        },
+        Fault::LabelChange if client.policy == Policy::Mtls => recovers(
+            RESTART_DEADLINE,
+            "The new identity needs a new certificate.",
+        ),
+
+        Fault::CrashedProxy if client.uses_client_proxy() => recovers(
+            RESTART_DEADLINE,
+            "Requests in the proxy are lost, and new ones need the next proxy.",
+        ),
+        Fault::DeadServerProxy if client.uses_server_proxy() => recovers(
+            RESTART_DEADLINE,
+            "Requests in the proxy are lost. The node drops later connections, which are retried at another backend.",
+        ),
+        Fault::DeadClientProxy if matches!(client.policy, Policy::EgressRule | Policy::Mtls) => {
+            Expectation::Unavailable {
+                reason: "Only the proxy of this node can enforce the policy, so the node drops the traffic.",
+            }
+        }
+        Fault::DeadClientProxy if client.frontend == Frontend::Gateway => recovers(
+            TAKEOVER_DEADLINE,
+            "Another node has to notice the failure and take over the Gateway's address.",
+        ),
+        Fault::DeadClientProxy if client.uses_client_proxy() => recovers(
+            RESTART_DEADLINE,
+            "Requests in the proxy are lost. Later connections are balanced as a whole, without the proxy.",
+        ),
+
+        Fault::None
+        | Fault::DeniedClient
+        | Fault::LabelChange
+        | Fault::AgentUpgrade
+        | Fault::ProxyUpgrade
+        | Fault::CrashedProxy
+        | Fault::DeadServerProxy
+        | Fault::DeadClientProxy => Expectation::Unaffected,
+    }
+}
+
+fn of_pinned_connections(fault: Fault, client: Client) -> Expectation {
+    const BACKEND_IS_GONE: &str = "An open connection cannot move to another backend.";
+    const PROXY_IS_GONE: &str = "The state of the connection was in the proxy.";
+
+    let interrupted = |backends, ending, reason| Expectation::Interrupted {
+        backends,
+        ending,
+        reason,
+    };
+
+    match fault {
+        Fault::CrashedBackend => interrupted(&[B], Ending::Error, BACKEND_IS_GONE),
+        Fault::SecondCrash => interrupted(&[B, C], Ending::Error, BACKEND_IS_GONE),
+        Fault::HangingBackend => interrupted(
+            &[C],
+            Ending::PossibleSilence,
+            "A backend that hangs cannot be told from a backend that has nothing to say.",
+        ),
+
+        Fault::CutOffCluster
+        | Fault::Partition
+        | Fault::OneWayPartition
+        | Fault::DeadApiserver
+        | Fault::RebootedNode => interrupted(
+            &[B],
+            Ending::Error,
+            "An open connection cannot move. It is reset once its node has not answered the health probes for 5 s.",
+        ),
+        Fault::FlappingLink => interrupted(
+            &[B],
+            Ending::PossibleError,
+            "The connection is reset if its node does not answer the health probes for 5 s.",
+        ),
+        Fault::LossyLink => interrupted(
+            &[B],
+            Ending::PossibleSilence,
+            "TCP retransmits lost packets, with growing pauses.",
+        ),
+        Fault::HangingWireguard => interrupted(
+            &[B, C],
+            Ending::PossibleError,
+            "The connection is reset if replacing the process takes more than 5 s.",
+        ),
+
+        Fault::LabelChange if client.needs_admin_role && client.policy == Policy::Port => {
+            interrupted(
+                &[A, B, C],
+                Ending::ErrorOrSilence,
+                "The policy no longer allows the connection, so its packets are dropped.",
+            )
+        }
+        Fault::LabelChange if client.needs_admin_role => interrupted(
+            &[A, B, C],
+            Ending::Error,
+            "The policy no longer allows the request, the stream or the tunnel.",
+        ),
+
+        Fault::CrashedProxy | Fault::DeadClientProxy if client.uses_client_proxy() => {
+            interrupted(&[A, B, C], Ending::Error, PROXY_IS_GONE)
+        }
+        Fault::DeadServerProxy if client.uses_server_proxy() => {
+            interrupted(&[B], Ending::Error, PROXY_IS_GONE)
+        }
+
+        Fault::None
+        | Fault::DeniedClient
+        | Fault::Drain
+        | Fault::LabelChange
+        | Fault::AgentUpgrade
+        | Fault::ProxyUpgrade
+        | Fault::CrashedProxy
+        | Fault::DeadServerProxy
+        | Fault::DeadClientProxy => Expectation::Unaffected,
+    }
+}
+
+/// Returns what `status`, `services` and `why` have to say during a fault.
+pub(super) fn diagnosis(fault: Fault) -> Diagnosis {
+    let healthy = Diagnosis::default();
+    let crashed = |backend, suspects| Diagnosis {
+        suspects,
+        failing: Some(backend),
+        unreachable: Some(backend),
+        ..healthy
+    };
+    let node_problem = |words, suspects| Diagnosis {
+        words,
+        suspects,
+        ..healthy
+    };
+
+    match fault {
+        Fault::None
+        | Fault::DeniedClient
+        | Fault::Drain
+        | Fault::LabelChange
+        | Fault::AgentUpgrade
+        | Fault::ProxyUpgrade => healthy,
+        Fault::CrashedBackend | Fault::RebootedNode => crashed(B, &[B]),
+        Fault::SecondCrash => crashed(C, &[B, C]),
+        Fault::HangingBackend => Diagnosis {
+            unreachable: None,
+            ..crashed(C, &[C])
+        },
+        Fault::CutOffCluster | Fault::Partition | Fault::OneWayPartition | Fault::FlappingLink => {
+            Diagnosis {
+                unreachable: Some(B),
+                ..node_problem(&["M0306", "b1"], &[B])
+            }
+        }
+        Fault::LossyLink => node_problem(&["M0312", "b1"], &[B]),
+        Fault::DeadApiserver => Diagnosis {
+            is_blind: true,
+            ..node_problem(&["does not respond"], &[B])
+        },
+        Fault::CrashedProxy => node_problem(&["a1", "landbridge-proxy", "crashed"], &[]),
+        Fault::HangingWireguard => {
+            node_problem(&["a1", "landbridge-wireguard", "crashed"], &[B, C])
+        }
+        Fault::DeadServerProxy => node_problem(&["M0302", "b1"], &[B]),
+        Fault::DeadClientProxy => Diagnosis {
+            is_blind: true,
+            ..node_problem(&["M0302", "a1"], &[])
+        },
+    }
+}

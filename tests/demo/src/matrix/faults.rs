@@ -1,0 +1,295 @@
+//! The faults: the columns of the matrix.
+
+use std::time::{Duration, Instant};
+use std::{fmt, fs, thread};
+
+use anyhow::{Context as _, Result, ensure};
+use clap::ValueEnum;
+use landbridge_lab::{Impairment, Share};
+use rustix::process::{Pid, Signal, kill_process};
+
+use super::clients::{Backend, Client};
+use super::manifests::{ADMIN_LABELS, CLIENT_LABELS, GATEWAY_IPS};
+use super::scene::{CLIENT_NODE, ROUTER, Scene};
+use crate::layer7::start_successor;
+
+const AGENT: &str = "landbridge-agent";
+const PROXY: &str = "landbridge-proxy";
+const WIREGUARD: &str = "landbridge-wireguard";
+
+/// How long a flapping link stays down, and then up.
+const FLAP_PERIOD: Duration = Duration::from_secs(4);
+/// How long the first of two crashed backends is down. That is enough for a second, longer ejection.
+const FIRST_CRASH: Duration = Duration::from_secs(20);
+/// How long a rebooting node is down. Other nodes give up on it after 5 s.
+const REBOOT: Duration = Duration::from_secs(8);
+
+/// Something that happens while all clients are running. The doc comments are also the text of `docs/guarantees.md`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Fault {
+    /// Nothing fails
+    None,
+    /// A pod that policies deny calls the same services as the client pod
+    DeniedClient,
+    /// The process of the backend in cluster b is killed, while its pod stays ready
+    CrashedBackend,
+    /// The process of the backend in cluster c is stopped, so that only its kernel accepts connections
+    HangingBackend,
+    /// The backend in cluster b crashes and returns after 20 s, and then the backend in cluster c crashes
+    SecondCrash,
+    /// The uplink of cluster b is cut
+    CutOffCluster,
+    /// Clusters a and b cannot reach each other, but both reach cluster c
+    Partition,
+    /// Packets from cluster b to cluster a are dropped, while the other direction works
+    OneWayPartition,
+    /// The uplink of cluster b goes down and up every 4 s
+    FlappingLink,
+    /// The uplink of cluster b loses 30 % of the packets in each direction
+    LossyLink,
+    /// The apiserver of cluster a is dead, and then the uplink of cluster b is cut
+    DeadApiserver,
+    /// Cluster b is drained
+    Drain,
+    /// The client pod loses its label `role: admin`, and so gets a new identity
+    LabelChange,
+    /// The agents of the clients' node and of the node in cluster b are replaced
+    AgentUpgrade,
+    /// New proxies take over on the clients' node and on the node in cluster b
+    ProxyUpgrade,
+    /// The proxy of the clients' node is killed, and its agent starts a new one
+    CrashedProxy,
+    /// The WireGuard process of the clients' node is stopped, and its agent replaces it
+    HangingWireguard,
+    /// The agent and the proxy of the node in cluster b are dead
+    DeadServerProxy,
+    /// The agent and the proxy of the clients' node, which also announces the Gateway, are dead
+    DeadClientProxy,
+    /// The node in cluster b reboots and returns without its pod, which still counts as ready
+    RebootedNode,
+}
+
+/// Whether a lab can be used for the next fault.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Aftermath {
+    Repaired,
+    NeedsNewLab,
+}
+
+impl Fault {
+    /// All faults, in the order in which they run.
+    pub fn all() -> &'static [Self] {
+        Self::value_variants()
+    }
+
+    pub(super) fn description(self) -> String {
+        let value = self.to_possible_value();
+        let help = value.as_ref().and_then(|value| value.get_help());
+        help.map(ToString::to_string).unwrap_or_default()
+    }
+
+    /// Whether a kind of client runs during this fault. Those with the admin role differ from the others only if it is revoked.
+    pub fn applies_to(self, client: Client) -> bool {
+        !client.needs_admin_role || self == Self::LabelChange
+    }
+
+    /// The shortest time in which the fault shows all its effects.
+    pub(super) fn min_duration(self) -> Duration {
+        match self {
+            // Longer than 30 s, which is a common drain timeout.
+            Self::ProxyUpgrade | Self::DeadClientProxy => Duration::from_secs(40),
+            _ => Duration::ZERO,
+        }
+    }
+
+    /// Begins the fault. Deadlines count from the moment at which this returns.
+    pub(super) fn inject(self, scene: &mut Scene) -> Result<()> {
+        match self {
+            // The denied client is a part of the traffic, and `hold` makes the link flap.
+            Self::None | Self::DeniedClient | Self::FlappingLink => {}
+            Self::CrashedBackend => scene.backend_pod(Backend::B)?.kill()?,
+            Self::HangingBackend => scene.backend_pod(Backend::C)?.pause()?,
+            Self::SecondCrash => {
+                scene.backend_pod(Backend::B)?.kill()?;
+                thread::sleep(FIRST_CRASH);
+                scene.start_server(Backend::B)?;
+                scene.backend_pod(Backend::C)?.kill()?;
+            }
+            Self::CutOffCluster => impair_uplink(scene, Impairment::CUT)?,
+            Self::Partition | Self::OneWayPartition => self.change_blackholes(scene, "add")?,
+            Self::LossyLink => {
+                let lossy = Impairment {
+                    loss: Share::percent(30),
+                    ..Impairment::NONE
+                };
+                impair_uplink(scene, lossy)?;
+            }
+            Self::DeadApiserver => {
+                scene.cluster_mut(Backend::A).kill_replica(CLIENT_NODE)?;
+                impair_uplink(scene, Impairment::CUT)?;
+            }
+            Self::Drain => scene.operate(&["drain", "b", "--wait"])?,
+            Self::LabelChange => scene.label_client(CLIENT_LABELS)?,
+            Self::AgentUpgrade => {
+                scene.cluster_mut(Backend::A).restart_agent(0)?;
+                scene.cluster_mut(Backend::B).restart_agent(0)?;
+            }
+            Self::ProxyUpgrade => {
+                let program = scene.programs.folder().join(PROXY);
+                for node in [CLIENT_NODE, Backend::B.node()] {
+                    let successor = start_successor(&scene.lab.host(node)?, Some(&program), &[])?;
+                    scene.successors.push(successor);
+                }
+            }
+            Self::CrashedProxy => {
+                ensure_gateway_is_on_client_node(scene)?;
+                signal(scene, CLIENT_NODE, PROXY, Signal::KILL)?;
+            }
+            Self::HangingWireguard => signal(scene, CLIENT_NODE, WIREGUARD, Signal::STOP)?,
+            Self::DeadServerProxy => kill_agent_and_proxy(scene, Backend::B.node())?,
+            Self::DeadClientProxy => {
+                ensure_gateway_is_on_client_node(scene)?;
+                kill_agent_and_proxy(scene, CLIENT_NODE)?;
+            }
+            Self::RebootedNode => reboot(scene, Backend::B)?,
+        }
+        Ok(())
+    }
+
+    /// Lets the fault last for this long.
+    pub(super) fn hold(self, scene: &Scene, duration: Duration) -> Result<()> {
+        let end = Instant::now() + duration;
+        if self == Self::FlappingLink {
+            // The link ends up down, so that there is one state with which to compare `status`.
+            impair_uplink(scene, Impairment::CUT)?;
+            while Instant::now() + 3 * FLAP_PERIOD <= end {
+                thread::sleep(FLAP_PERIOD);
+                impair_uplink(scene, Impairment::NONE)?;
+                thread::sleep(FLAP_PERIOD);
+                impair_uplink(scene, Impairment::CUT)?;
+            }
+        }
+        thread::sleep(end.saturating_duration_since(Instant::now()));
+        Ok(())
+    }
+
+    /// Ends the fault.
+    pub(super) fn repair(self, scene: &mut Scene) -> Result<Aftermath> {
+        match self {
+            Self::None
+            | Self::DeniedClient
+            | Self::AgentUpgrade
+            | Self::ProxyUpgrade
+            | Self::CrashedProxy
+            | Self::HangingWireguard => {}
+            Self::CrashedBackend => scene.start_server(Backend::B)?,
+            Self::SecondCrash => scene.start_server(Backend::C)?,
+            Self::HangingBackend => scene.backend_pod(Backend::C)?.resume()?,
+            Self::CutOffCluster | Self::FlappingLink | Self::LossyLink => restore_uplink(scene)?,
+            Self::Partition | Self::OneWayPartition => self.change_blackholes(scene, "delete")?,
+            Self::DeadApiserver => {
+                restore_uplink(scene)?;
+                scene.cluster_mut(Backend::A).restart_apiserver()?;
+            }
+            Self::Drain => scene.operate(&["undrain", "b"])?,
+            Self::LabelChange => scene.label_client(ADMIN_LABELS)?,
+            Self::DeadServerProxy => scene.cluster_mut(Backend::B).restart_agent(0)?,
+            Self::DeadClientProxy => scene.cluster_mut(Backend::A).restart_agent(0)?,
+            Self::RebootedNode => return Ok(Aftermath::NeedsNewLab),
+        }
+        Ok(Aftermath::Repaired)
+    }
+
+    /// Adds or deletes the router's rules that drop packets between the nodes of clusters a and b.
+    fn change_blackholes(self, scene: &Scene, verb: &str) -> Result<()> {
+        let networks = [
+            ("-4", "172.30.1.0/24", "172.30.2.0/24"),
+            ("-6", "fd30:1::/64", "fd30:2::/64"),
+        ];
+        for (family, network_a, network_b) in networks {
+            let change = |from: &str, to: &str| {
+                let rule = format!("{family} rule {verb} from {from} to {to} blackhole");
+                scene.ip(ROUTER, &rule)
+            };
+            change(network_b, network_a)?;
+            if self == Self::Partition {
+                change(network_a, network_b)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl fmt::Display for Fault {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let value = self.to_possible_value().ok_or(fmt::Error)?;
+        f.write_str(value.get_name())
+    }
+}
+
+fn impair_uplink(scene: &Scene, impairment: Impairment) -> Result<()> {
+    scene.lab.link("b")?.set_both(impairment)?;
+    Ok(())
+}
+
+fn restore_uplink(scene: &Scene) -> Result<()> {
+    scene.lab.link("b")?.clear()?;
+    Ok(())
+}
+
+/// Sends a signal to every process of a program on a node. After an upgrade, a node can have two proxies.
+fn signal(scene: &Scene, node: &str, program: &str, signal: Signal) -> Result<()> {
+    let mut processes = scene.lab.host(node)?.processes();
+    processes.retain(|id| {
+        fs::read_link(format!("/proc/{id}/exe")).is_ok_and(|path| path.ends_with(program))
+    });
+    ensure!(!processes.is_empty(), "node {node} runs no {program}");
+
+    for id in processes {
+        let pid = Pid::from_raw(id.cast_signed()).context("a process has the ID 0")?;
+        kill_process(pid, signal)?;
+    }
+    Ok(())
+}
+
+fn kill_agent_and_proxy(scene: &Scene, node: &str) -> Result<()> {
+    // The agent goes first, because it would start another proxy.
+    signal(scene, node, AGENT, Signal::KILL)?;
+    signal(scene, node, PROXY, Signal::KILL)
+}
+
+/// Fails if the router sends the Gateway's traffic to another node, because a fault of the clients' node would then miss it.
+fn ensure_gateway_is_on_client_node(scene: &Scene) -> Result<()> {
+    let mac_address_of = |ip| -> Result<String> {
+        let neighbors = scene.ip(ROUTER, &format!("-json neighbor show {ip}"))?;
+        let neighbors: serde_json::Value = serde_json::from_str(&neighbors)?;
+        Ok(neighbors[0]["lladdr"].as_str().unwrap_or_default().into())
+    };
+    let node_mac_address = mac_address_of(scene.client_node_ips()?[0])?;
+    for gateway_ip in GATEWAY_IPS {
+        // The router knows no MAC address if no client of the Gateway is running.
+        let mac_address = mac_address_of(gateway_ip)?;
+        ensure!(
+            mac_address.is_empty() || mac_address == node_mac_address,
+            "node {CLIENT_NODE} does not announce the Gateway's address {gateway_ip}"
+        );
+    }
+    Ok(())
+}
+
+/// Takes from the only node of a cluster what a reboot takes: its processes, its BPF maps and the interface of its pod.
+fn reboot(scene: &mut Scene, backend: Backend) -> Result<()> {
+    let node = scene.lab.host(backend.node())?;
+    let cable = scene.lab.link(backend.node())?;
+    cable.set_both(Impairment::CUT)?;
+
+    scene.ip(scene.backend_pod(backend)?.name(), "link delete eth0")?;
+    node.kill()?;
+    fs::remove_dir_all(node.bpf_folder()?)?;
+    node.bpf_folder()?;
+    thread::sleep(REBOOT);
+
+    cable.clear()?;
+    scene.cluster_mut(backend).restart_apiserver()?;
+    Ok(scene.cluster_mut(backend).restart_agent(0)?)
+}

@@ -1,0 +1,123 @@
+//! `landbridge-demo probe`: the clients and the backends of the matrix.
+//!
+//! They are processes of their own, because socket load balancing applies only to the processes in a node's cgroup, and because
+//! faults kill and stop them. One process with one thread runs all probes of a host.
+
+mod client;
+mod connection;
+mod server;
+mod tls;
+
+use std::net::SocketAddr;
+use std::time::{Duration, SystemTime};
+use std::{fmt, io};
+
+use anyhow::Context as _;
+use serde::{Deserialize, Serialize};
+
+pub(super) use self::tls::{Certificate, SERVER_NAME};
+use super::clients::{Backend, Lifetime, Protocol};
+use crate::runtime;
+
+/// The line that a backend prints once all its ports are open.
+pub(super) const LISTENING: &str = "listening";
+
+/// Run the clients or a backend of the guarantee matrix
+#[derive(clap::Args)]
+pub(crate) struct ProbeArgs {
+    /// What to run, as JSON
+    role: String,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Role {
+    /// Serves the port of every kind of client.
+    Backend {
+        backend: Backend,
+        certificate: Certificate,
+    },
+    /// Prints one [`Sample`] as a line of JSON for each request.
+    Clients {
+        probes: Vec<Probe>,
+        certificate: Certificate,
+    },
+}
+
+/// The traffic of one cell.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Probe {
+    /// Identifies the cell in its samples.
+    pub(super) cell: usize,
+    pub(super) target: SocketAddr,
+    pub(super) protocol: Protocol,
+    pub(super) path: String,
+    pub(super) lifetime: Lifetime,
+    /// The time between two new connections, or between two requests on a long-lived connection.
+    pub(super) interval: Duration,
+    /// The longest wait for a response, including the time to connect.
+    pub(super) timeout: Duration,
+}
+
+/// The result of one request.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Sample {
+    pub(super) cell: usize,
+    pub(super) sent_at: SystemTime,
+    pub(super) ended_at: SystemTime,
+    /// For a pinned connection, the backend that it leads to.
+    pub(super) pinned_to: Option<Backend>,
+    /// The backend that has responded.
+    pub(super) result: Result<Backend, Failure>,
+}
+
+/// Why a request has failed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Failure {
+    Timeout,
+    /// A stream has ended as if the backend had finished it. Backends never do that.
+    EndOfFile,
+    /// A reset, a refusal, or a response with an error status.
+    Error(String),
+}
+
+impl ProbeArgs {
+    pub(crate) fn run(self) -> anyhow::Result<()> {
+        let role = serde_json::from_str(&self.role).context("cannot parse the role")?;
+        match role {
+            Role::Backend {
+                backend,
+                certificate,
+            } => runtime()?.block_on(server::run(backend, certificate.acceptor()?)),
+            Role::Clients {
+                probes,
+                certificate,
+            } => runtime()?.block_on(client::run(probes, certificate.connector()?)),
+        }
+    }
+}
+
+impl From<io::Error> for Failure {
+    fn from(error: io::Error) -> Self {
+        if error.kind() == io::ErrorKind::UnexpectedEof {
+            Self::EndOfFile
+        } else {
+            Self::Error(error.to_string())
+        }
+    }
+}
+
+impl From<h2::Error> for Failure {
+    fn from(error: h2::Error) -> Self {
+        Self::Error(error.to_string())
+    }
+}
+
+impl fmt::Display for Failure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Timeout => f.write_str("timeout"),
+            Self::EndOfFile => f.write_str("clean end of file"),
+            Self::Error(text) => f.write_str(text),
+        }
+    }
+}

@@ -1,0 +1,324 @@
+//! The three connected clusters of the matrix, with their backends.
+
+use std::collections::BTreeMap;
+use std::ffi::OsStr;
+use std::net::{IpAddr, SocketAddr};
+use std::os::unix::process::CommandExt as _;
+use std::path::Path;
+use std::process::{Command, Output};
+use std::{fs, thread};
+
+use anyhow::{Context as _, Result, anyhow, ensure};
+use landbridge_lab::{
+    Deployment, Flags, Host, Lab, LabName, LabSpec, PodWiring, Process, Programs, WAIT_TIMEOUT,
+    try_wait_until,
+};
+use serde_json::{Value, json};
+
+use super::clients::{Backend, Cell, Client, Family, Frontend, Origin};
+use super::manifests::{self, EXTERNAL_IP_CIDRS, EXTERNAL_IPS, GATEWAY_IPS};
+use super::probe::{Certificate, LISTENING, Role};
+use crate::mesh::{config_in, write_config};
+
+/// The node of the clients, at which external traffic enters.
+pub(super) const CLIENT_NODE: &str = "a1";
+/// The external host. It is also the router between the clusters.
+pub(super) const ROUTER: &str = "wan";
+/// The pod of the clients.
+pub(super) const CLIENT_POD: &str = "client";
+/// A pod beside the client pod that no policy allows to reach the backends.
+pub(super) const STRANGER_POD: &str = "stranger";
+const BACKEND_POD: &str = "backend";
+
+pub(super) struct Scene {
+    // Fields are dropped in this order: programs end before their lab is removed.
+    servers: BTreeMap<Backend, Process>,
+    /// The proxies that have taken over in an upgrade.
+    pub(super) successors: Vec<Process>,
+    clusters: Vec<Deployment>,
+    pub(super) lab: Lab,
+    pub(super) programs: Programs,
+    pub(super) certificate: Certificate,
+    /// How often the services have been replaced.
+    generation: u32,
+    /// The current services, as the status of cluster a lists them.
+    services: Vec<Value>,
+}
+
+impl Scene {
+    /// Starts and connects the clusters. They have no services yet.
+    pub(super) fn start(programs: &Programs) -> Result<Self> {
+        let mut spec = LabSpec::new(LabName::unique("matrix")?)
+            .with_clusters(3, 1, 2)
+            .with_pods(PodWiring::Unwired);
+        spec.clusters[0].nodes = 2;
+        let lab = Lab::start(spec)?;
+        let certificate = Certificate::generate()?;
+
+        let clusters = thread::scope(|scope| {
+            let start = |backend| start_cluster(&lab, programs, backend, &certificate);
+            let threads = Backend::ALL.map(|backend| scope.spawn(move || start(backend)));
+            threads
+                .into_iter()
+                .map(|thread| {
+                    let joined = thread.join();
+                    joined.map_err(|_| anyhow!("starting a cluster panicked"))?
+                })
+                .collect::<Result<Vec<_>>>()
+        })?;
+        write_config(&config_in(lab.data()), &clusters)?;
+
+        let mut scene = Self {
+            servers: BTreeMap::new(),
+            successors: Vec::new(),
+            clusters,
+            lab,
+            programs: programs.clone(),
+            certificate,
+            generation: 0,
+            services: Vec::new(),
+        };
+        for backend in Backend::ALL {
+            scene.start_server(backend)?;
+        }
+        for (external_ip, node_ip) in EXTERNAL_IPS.into_iter().zip(scene.client_node_ips()?) {
+            scene.ip(ROUTER, &format!("route add {external_ip} via {node_ip}"))?;
+        }
+        scene.operate(&["connect", "a", "b", "c", "--timeout", "2m"])?;
+        Ok(scene)
+    }
+
+    /// Replaces all services with new ones for these clients, and waits until each has its three backends.
+    ///
+    /// An ejection lasts longer each time, up to five minutes. New services have no such history, so a fault neither waits for
+    /// the ejections of the previous fault, nor profits from them.
+    pub(super) fn replace_services(&mut self, clients: &[Client]) -> Result<()> {
+        self.generation += 1;
+        for backend in Backend::ALL {
+            let objects: Vec<_> = clients
+                .iter()
+                .flat_map(|&client| manifests::service(client, &self.object_name(client), backend))
+                .collect();
+            self.cluster(backend)
+                .apply("services.yaml", &manifests::file(&objects))?;
+        }
+
+        let all_backends = json!({"a": 1, "b": 1, "c": 1});
+        self.services = try_wait_until("all services to have backends", WAIT_TIMEOUT, || {
+            let status = self.status().map_err(|error| format!("{error:#}"))?;
+            let listed = items(&status["clusters"][0]["services"]);
+            let ready_service = |&client: &Client| {
+                let name = self.service_name(client);
+                match listed.iter().find(|service| service["name"] == name) {
+                    Some(service) if service["backends"] == all_backends => Ok(service.clone()),
+                    found => Err(format!("{name} is {found:?}")),
+                }
+            };
+            clients
+                .iter()
+                .map(ready_service)
+                .collect::<Result<Vec<_>, String>>()
+        })?;
+        Ok(())
+    }
+
+    fn object_name(&self, client: Client) -> String {
+        format!("{}-{}", client.name, self.generation)
+    }
+
+    /// The name by which `clusterctl` knows the current service of a client, without its namespace.
+    pub(super) fn service_name(&self, client: Client) -> String {
+        let name = self.object_name(client);
+        if client.frontend == Frontend::Import {
+            format!("{name}.clusterset")
+        } else {
+            name
+        }
+    }
+
+    /// The address that the client of a cell calls.
+    pub(super) fn target(&self, cell: Cell) -> Result<SocketAddr> {
+        let name = self.service_name(cell.client);
+        let service = self.services.iter().find(|service| service["name"] == name);
+        let service = service.with_context(|| format!("there is no service {name}"))?;
+
+        let mut port = cell.client.port();
+        let addresses = match cell.client.frontend {
+            Frontend::Gateway => GATEWAY_IPS,
+            Frontend::Dsr => EXTERNAL_IPS,
+            Frontend::NodePort => {
+                port = serde_json::from_value(service["ports"][0]["nodePort"].clone())?;
+                self.client_node_ips()?
+            }
+            _ => serde_json::from_value(service["clusterAddresses"].clone())
+                .with_context(|| format!("service {name} is not dual-stack: {service}"))?,
+        };
+        let address = addresses
+            .into_iter()
+            .find(|address| address.is_ipv4() == (cell.family == Family::Ipv4))
+            .with_context(|| format!("there is no address for {cell}"))?;
+        Ok(SocketAddr::new(address, port))
+    }
+
+    pub(super) fn client_node_ips(&self) -> Result<[IpAddr; 2]> {
+        let node = self.lab.host(CLIENT_NODE)?;
+        node.addresses().context("a node has no addresses")
+    }
+
+    pub(super) fn cluster(&self, backend: Backend) -> &Deployment {
+        &self.clusters[backend as usize]
+    }
+
+    pub(super) fn cluster_mut(&mut self, backend: Backend) -> &mut Deployment {
+        &mut self.clusters[backend as usize]
+    }
+
+    pub(super) fn host_of(&self, origin: Origin) -> Result<Host> {
+        Ok(match origin {
+            Origin::Pod => self.cluster(Backend::A).pod(CLIENT_POD)?.host().clone(),
+            Origin::Node => self.lab.host(CLIENT_NODE)?,
+            Origin::External => self.lab.host(ROUTER)?,
+        })
+    }
+
+    pub(super) fn backend_pod(&self, backend: Backend) -> Result<&Host> {
+        Ok(self.cluster(backend).pod(BACKEND_POD)?.host())
+    }
+
+    /// Starts the program of a backend, and waits until it listens.
+    pub(super) fn start_server(&mut self, backend: Backend) -> Result<()> {
+        let role = Role::Backend {
+            backend,
+            certificate: self.certificate.clone(),
+        };
+        let server = self.start_probe(self.backend_pod(backend)?, "backend", &role)?;
+        try_wait_until("a backend to listen", WAIT_TIMEOUT, || {
+            let log = server.log();
+            if log.contains(LISTENING) {
+                Ok(())
+            } else {
+                Err(log)
+            }
+        })?;
+
+        // The next server of this backend appends to the same log.
+        fs::remove_file(server.log_path())?;
+        self.servers.insert(backend, server);
+        Ok(())
+    }
+
+    /// Starts `landbridge-demo probe`. It is always the program of this build, whichever build is being tested.
+    pub(super) fn start_probe(&self, host: &Host, name: &str, role: &Role) -> Result<Process> {
+        let program = Programs::beside_this()?.folder().join(crate::PROGRAM);
+        let mut command = host.command(program)?;
+        command.arg("probe").arg(serde_json::to_string(role)?);
+        Ok(host.spawn(&format!("{name}-{}", self.generation), command)?)
+    }
+
+    /// Replaces the labels of the client pod.
+    pub(super) fn label_client(&self, labels: &str) -> Result<()> {
+        let cluster = self.cluster(Backend::A);
+        let pod = manifests::pod(CLIENT_POD, CLIENT_NODE, labels);
+        let status = manifests::ready_status(cluster.pod(CLIENT_POD)?.addresses());
+        Ok(cluster.apply(CLIENT_POD, &(pod + &status))?)
+    }
+
+    /// Runs `ip` on a host, and returns its output.
+    pub(super) fn ip(&self, host: &str, arguments: &str) -> Result<String> {
+        let output = self.lab.host(host)?.run("ip", arguments.split(' '))?;
+        ensure!(output.status.success(), "ip {arguments}: {output:?}");
+        Ok(String::from_utf8(output.stdout)?)
+    }
+
+    /// Runs a `clusterctl` command that has to succeed.
+    pub(super) fn operate(&self, arguments: &[&str]) -> Result<()> {
+        let output = self.clusterctl(arguments)?;
+        ensure!(
+            output.status.success(),
+            "clusterctl {arguments:?}: {output:?}"
+        );
+        Ok(())
+    }
+
+    /// Returns the JSON output of a `clusterctl` command, whatever its exit code.
+    pub(super) fn query(&self, arguments: &[&str]) -> Result<Value> {
+        let output = self.clusterctl(&[arguments, &["-o", "json"]].concat())?;
+        serde_json::from_slice(&output.stdout).with_context(|| {
+            let errors = String::from_utf8_lossy(&output.stderr);
+            format!("clusterctl {}: {}", arguments.join(" "), errors.trim())
+        })
+    }
+
+    /// The output of `clusterctl status` for all clusters.
+    pub(super) fn status(&self) -> Result<Value> {
+        self.query(&["status", "--timeout", "15s"])
+    }
+
+    fn clusterctl(&self, arguments: &[impl AsRef<OsStr>]) -> Result<Output> {
+        // It reaches the clusters through Unix sockets, so no fault of the network affects it.
+        let mut command = Command::new(self.programs.clusterctl());
+        command
+            .process_group(0)
+            .args(arguments)
+            .env("CLUSTERCTL_CONFIG", config_in(self.lab.data()));
+        Ok(command.output()?)
+    }
+
+    /// Copies the logs of all programs, which are otherwise removed with the lab.
+    pub(super) fn copy_logs(&self, folder: &Path) -> Result<()> {
+        fs::create_dir_all(folder)?;
+        for entry in fs::read_dir(self.lab.data().join("log"))? {
+            let entry = entry?;
+            fs::copy(entry.path(), folder.join(entry.file_name()))?;
+        }
+        Ok(())
+    }
+}
+
+/// The elements of a JSON array. A missing array has none.
+pub(super) fn items(array: &Value) -> &[Value] {
+    array.as_array().map_or(&[], Vec::as_slice)
+}
+
+fn start_cluster(
+    lab: &Lab,
+    programs: &Programs,
+    backend: Backend,
+    certificate: &Certificate,
+) -> Result<Deployment> {
+    let name = backend.cluster();
+    let folder = lab.data().join(format!("manifests-{name}"));
+    fs::create_dir_all(&folder)?;
+    let write_pod = |pod: &str, node: &str, labels: &str| {
+        let path = folder.join(pod).with_extension("yaml");
+        fs::write(path, manifests::pod(pod, node, labels))
+    };
+
+    let mut objects = manifests::policies();
+    objects.push(manifests::namespace());
+    let mut nodes = vec![backend.node()];
+    write_pod(BACKEND_POD, backend.node(), "{app: backend}")?;
+
+    if backend == Backend::A {
+        nodes.push(CLIENT_NODE);
+        objects.extend(manifests::gateway(certificate));
+        write_pod(CLIENT_POD, CLIENT_NODE, manifests::ADMIN_LABELS)?;
+        write_pod(STRANGER_POD, CLIENT_NODE, "{app: stranger}")?;
+    }
+
+    for node in nodes {
+        let addresses = lab.host(node)?.node_addresses();
+        let addresses = addresses.context("a node has no addresses")?;
+        let pod_cidrs = addresses.pod_cidrs().map(|cidr| cidr.to_string());
+        objects.push(manifests::node(node, addresses.underlay(), &pod_cidrs));
+    }
+    fs::write(folder.join("cluster.yaml"), manifests::file(&objects))?;
+
+    // WireGuard runs in user space, so that its process can be the subject of a fault on every kernel.
+    let dsr_clusters = if backend == Backend::A { "b,c" } else { "a" };
+    let flags = Flags {
+        agents: &["--wireguard", "user-space", "--dsr-clusters", dsr_clusters],
+        apiservers: &["--external-ip-cidr", EXTERNAL_IP_CIDRS],
+    };
+    Ok(Deployment::start_with(lab, name, programs, &folder, flags)?)
+}
