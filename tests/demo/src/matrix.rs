@@ -175,6 +175,8 @@ fn wait_until_healthy(scene: &Scene) -> Result<()> {
     let what = "status to have no problems before the fault";
     Ok(try_wait_until(what, WAIT_TIMEOUT, || {
         let status = scene.status().map_err(|error| format!("{error:#}"))?;
+        scene.prune(&status).map_err(|error| format!("{error:#}"))?;
+
         let mut problems = agreement::status_lines(&status);
         problems.retain(|line| agreement::is_current_problem(line));
         if problems.is_empty() {

@@ -20,10 +20,10 @@ pub(crate) struct Args {
     #[arg(long = "client", value_name = "CLIENT", value_delimiter = ',', value_parser = Client::named)]
     clients: Vec<Client>,
     /// New connections per second for each kind of client, half of them with IPv6
-    #[arg(long, value_name = "N", default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(long, value_name = "N", default_value_t = 6, value_parser = clap::value_parser!(u32).range(1..))]
     rate: u32,
     /// Duration of each fault
-    #[arg(long, value_name = "N", default_value_t = 25)]
+    #[arg(long, value_name = "N", default_value_t = 28)]
     seconds: u64,
     /// How long a client waits for a response
     #[arg(long, value_name = "SECONDS", default_value_t = 2)]

@@ -16,8 +16,8 @@ use super::traffic::{Record, Traffic};
 /// have ended between these two ages.
 const COUNTED_MIN_AGE: Duration = Duration::from_secs(3);
 const COUNTED_MAX_AGE: Duration = Duration::from_secs(9);
-/// A request that has ended this long ago is certainly no longer counted.
-const FORGOTTEN_AGE: Duration = Duration::from_secs(16);
+/// A request that has ended this long ago is certainly no longer counted, even if a proxy has given up later than its client.
+const FORGOTTEN_AGE: Duration = Duration::from_secs(24);
 /// `why` describes the present, so it is compared only with requests that are younger than this.
 const PRESENT: Duration = Duration::from_secs(3);
 /// Fewer failures may go unreported.

@@ -191,7 +191,11 @@ fn of_requests(fault: Fault, client: Client) -> Expectation {
 fn of_pinned_connections(fault: Fault, client: Client) -> Expectation {
     const BACKEND_IS_GONE: &str = "An open connection cannot move to another backend.";
     const PROXY_IS_GONE: &str = "The state of the connection was in the proxy.";
+    const NO_SOCKET_TO_RESET: &str = "An open connection cannot move. The node only forwards its packets and has no socket to \
+                                      reset, so the client's own timeout ends it.";
+    const RETRANSMISSIONS: &str = "TCP retransmits lost packets, with growing pauses.";
 
+    let is_only_forwarded = matches!(client.frontend, Frontend::NodePort | Frontend::Dsr);
     let interrupted = |backends, ending, reason| Expectation::Interrupted {
         backends,
         ending,
@@ -211,21 +215,26 @@ fn of_pinned_connections(fault: Fault, client: Client) -> Expectation {
         | Fault::Partition
         | Fault::OneWayPartition
         | Fault::DeadApiserver
-        | Fault::RebootedNode => interrupted(
-            &[B],
-            Ending::Error,
-            "An open connection cannot move. It is reset once its node has not answered the health probes for 5 s.",
-        ),
+        | Fault::RebootedNode => {
+            if is_only_forwarded {
+                interrupted(&[B], Ending::ErrorOrSilence, NO_SOCKET_TO_RESET)
+            } else {
+                interrupted(
+                    &[B],
+                    Ending::Error,
+                    "An open connection cannot move. It is reset once its node has not answered the health probes for 5 s.",
+                )
+            }
+        }
+        Fault::FlappingLink if is_only_forwarded => {
+            interrupted(&[B], Ending::PossibleSilence, RETRANSMISSIONS)
+        }
         Fault::FlappingLink => interrupted(
             &[B],
             Ending::PossibleError,
             "The connection is reset if its node does not answer the health probes for 5 s.",
         ),
-        Fault::LossyLink => interrupted(
-            &[B],
-            Ending::PossibleSilence,
-            "TCP retransmits lost packets, with growing pauses.",
-        ),
+        Fault::LossyLink => interrupted(&[B], Ending::PossibleSilence, RETRANSMISSIONS),
         Fault::HangingWireguard => interrupted(
             &[B, C],
             Ending::PossibleError,

@@ -9,7 +9,7 @@ use landbridge_lab::{Impairment, Share};
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::clients::{Backend, Client};
-use super::manifests::{ADMIN_LABELS, CLIENT_LABELS, GATEWAY_IPS};
+use super::manifests::{ADMIN_LABELS, CLIENT_LABELS};
 use super::scene::{CLIENT_NODE, ROUTER, Scene};
 use crate::layer7::start_successor;
 
@@ -98,6 +98,8 @@ impl Fault {
         match self {
             // Longer than 30 s, which is a common drain timeout.
             Self::ProxyUpgrade | Self::DeadClientProxy => Duration::from_secs(40),
+            // Long enough for the link to go down four times.
+            Self::FlappingLink => Duration::from_secs(33),
             _ => Duration::ZERO,
         }
     }
@@ -141,16 +143,10 @@ impl Fault {
                     scene.successors.push(successor);
                 }
             }
-            Self::CrashedProxy => {
-                ensure_gateway_is_on_client_node(scene)?;
-                signal(scene, CLIENT_NODE, PROXY, Signal::KILL)?;
-            }
+            Self::CrashedProxy => signal(scene, CLIENT_NODE, PROXY, Signal::KILL)?,
             Self::HangingWireguard => signal(scene, CLIENT_NODE, WIREGUARD, Signal::STOP)?,
             Self::DeadServerProxy => kill_agent_and_proxy(scene, Backend::B.node())?,
-            Self::DeadClientProxy => {
-                ensure_gateway_is_on_client_node(scene)?;
-                kill_agent_and_proxy(scene, CLIENT_NODE)?;
-            }
+            Self::DeadClientProxy => kill_agent_and_proxy(scene, CLIENT_NODE)?,
             Self::RebootedNode => reboot(scene, Backend::B)?,
         }
         Ok(())
@@ -160,9 +156,9 @@ impl Fault {
     pub(super) fn hold(self, scene: &Scene, duration: Duration) -> Result<()> {
         let end = Instant::now() + duration;
         if self == Self::FlappingLink {
-            // The link ends up down, so that there is one state with which to compare `status`.
+            // The link stays down at the end, so that `status` and the open connections have one state to be compared with.
             impair_uplink(scene, Impairment::CUT)?;
-            while Instant::now() + 3 * FLAP_PERIOD <= end {
+            while Instant::now() + 4 * FLAP_PERIOD <= end {
                 thread::sleep(FLAP_PERIOD);
                 impair_uplink(scene, Impairment::NONE)?;
                 thread::sleep(FLAP_PERIOD);
@@ -256,25 +252,6 @@ fn kill_agent_and_proxy(scene: &Scene, node: &str) -> Result<()> {
     // The agent goes first, because it would start another proxy.
     signal(scene, node, AGENT, Signal::KILL)?;
     signal(scene, node, PROXY, Signal::KILL)
-}
-
-/// Fails if the router sends the Gateway's traffic to another node, because a fault of the clients' node would then miss it.
-fn ensure_gateway_is_on_client_node(scene: &Scene) -> Result<()> {
-    let mac_address_of = |ip| -> Result<String> {
-        let neighbors = scene.ip(ROUTER, &format!("-json neighbor show {ip}"))?;
-        let neighbors: serde_json::Value = serde_json::from_str(&neighbors)?;
-        Ok(neighbors[0]["lladdr"].as_str().unwrap_or_default().into())
-    };
-    let node_mac_address = mac_address_of(scene.client_node_ips()?[0])?;
-    for gateway_ip in GATEWAY_IPS {
-        // The router knows no MAC address if no client of the Gateway is running.
-        let mac_address = mac_address_of(gateway_ip)?;
-        ensure!(
-            mac_address.is_empty() || mac_address == node_mac_address,
-            "node {CLIENT_NODE} does not announce the Gateway's address {gateway_ip}"
-        );
-    }
-    Ok(())
 }
 
 /// Takes from the only node of a cluster what a reboot takes: its processes, its BPF maps and the interface of its pod.

@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 
 use super::clients::{Backend, CLIENTS, Client, Frontend, Origin, Policy, Protocol};
 use super::probe::{Certificate, SERVER_NAME};
+use super::scene::CLIENT_NODE;
 
 /// Node a1 announces both addresses of the Gateway while it is healthy.
 pub(super) const GATEWAY_IPS: [IpAddr; 2] = [
@@ -45,10 +46,17 @@ pub(super) fn namespace() -> Value {
 
 pub(super) fn node(name: &str, addresses: [IpAddr; 2], pod_cidrs: &[String]) -> Value {
     let addresses = addresses.map(|address| json!({"type": "InternalIP", "address": address}));
+
+    // An excluded node announces an address only if no other node can.
+    let labels = if name == CLIENT_NODE {
+        json!({})
+    } else {
+        json!({"node.kubernetes.io/exclude-from-external-load-balancers": ""})
+    };
     json!({
         "apiVersion": "v1",
         "kind": "Node",
-        "metadata": {"name": name},
+        "metadata": {"name": name, "labels": labels},
         "spec": {"podCIDRs": pod_cidrs},
         "status": {"addresses": addresses},
     })

@@ -1,7 +1,6 @@
 //! The three connected clusters of the matrix, with their backends.
 
 use std::collections::BTreeMap;
-use std::ffi::OsStr;
 use std::net::{IpAddr, SocketAddr};
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
@@ -122,6 +121,16 @@ impl Scene {
         Ok(())
     }
 
+    /// Confirms the deletion of the previous services in each cluster that would otherwise keep them for 30 s.
+    pub(super) fn prune(&self, status: &Value) -> Result<()> {
+        for cluster in items(&status["clusters"]) {
+            if cluster["problems"].to_string().contains("clusterctl prune") {
+                self.operate(&["prune", cluster["cluster"].as_str().unwrap_or_default()])?;
+            }
+        }
+        Ok(())
+    }
+
     fn object_name(&self, client: Client) -> String {
         format!("{}-{}", client.name, self.generation)
     }
@@ -160,7 +169,24 @@ impl Scene {
         Ok(SocketAddr::new(address, port))
     }
 
-    pub(super) fn client_node_ips(&self) -> Result<[IpAddr; 2]> {
+    /// Waits until the external host sends the Gateway's traffic to the clients' node, so that a fault of that node affects it.
+    pub(super) fn wait_until_gateway_is_on_client_node(&self) -> Result<()> {
+        let mac_address_of = |ip: IpAddr| {
+            let neighbors = self.ip(ROUTER, &format!("-json neighbor show {ip}")).ok()?;
+            let neighbors: Value = serde_json::from_str(&neighbors).ok()?;
+            neighbors[0]["lladdr"].as_str().map(str::to_owned)
+        };
+        let [node_ip, _] = self.client_node_ips()?;
+
+        let what = "the clients' node to announce the Gateway's addresses";
+        Ok(try_wait_until(what, WAIT_TIMEOUT, || {
+            // The host knows no MAC address if no client of the Gateway has run yet.
+            let mut known = GATEWAY_IPS.into_iter().filter_map(mac_address_of);
+            known.all(|address| Some(address) == mac_address_of(node_ip))
+        })?)
+    }
+
+    fn client_node_ips(&self) -> Result<[IpAddr; 2]> {
         let node = self.lab.host(CLIENT_NODE)?;
         node.addresses().context("a node has no addresses")
     }
@@ -254,7 +280,7 @@ impl Scene {
         self.query(&["status", "--timeout", "15s"])
     }
 
-    fn clusterctl(&self, arguments: &[impl AsRef<OsStr>]) -> Result<Output> {
+    fn clusterctl(&self, arguments: &[&str]) -> Result<Output> {
         // It reaches the clusters through Unix sockets, so no fault of the network affects it.
         let mut command = Command::new(self.programs.clusterctl());
         command

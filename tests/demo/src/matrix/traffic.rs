@@ -14,7 +14,7 @@ use super::probe::{Probe, Role, Sample};
 use super::scene::{STRANGER_POD, Scene};
 
 /// The time between two requests on a long-lived connection.
-const LONG_LIVED_INTERVAL: Duration = Duration::from_millis(500);
+const LONG_LIVED_INTERVAL: Duration = Duration::from_secs(1);
 /// A pinned connection hangs if it waits for this many request timeouts. Until then, it is only slow.
 const PINNED_TIMEOUTS: u32 = 8;
 /// The time between two connections of the denied pod, for each of its cells.
@@ -68,6 +68,7 @@ impl Traffic {
                 traffic.sources.push(source);
             }
             traffic.wait_until_steady(is_in_phase)?;
+            scene.wait_until_gateway_is_on_client_node()?;
         }
         Ok(traffic)
     }
