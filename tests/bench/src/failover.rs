@@ -2,7 +2,7 @@
 //!
 //! Both builds run the clusters of the demo, with the same clients and servers. Half of the backends are in cluster b.
 
-mod keep_alive;
+mod paths;
 
 use std::fmt::Write as _;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -29,14 +29,18 @@ const ROUNDS: usize = 9;
 ///
 /// 200 new connections a second, with a timeout of 1 s and without retries, for 30 s from the start of each outage. --peer and
 /// --ours are the paths of agents; the CNI plugin is beside them.
+///
+/// The rows for each traffic path use the clients of docs/guarantees.md, with 100 requests a second for each kind of client, a
+/// timeout of 2 s, and 60 s for each fault. They count the requests from 2 s after the fault on, or from 10 s on where the goal
+/// is 10 of 1,000.
 #[derive(clap::Args)]
 pub(crate) struct Args {
     /// Only these outages (repeatable) [default: all, and then the cases without an outage]
     #[arg(long = "case", value_name = "OUTAGE")]
     cases: Vec<Outage>,
-    /// Only the clients with keep-alive, whose requests are balanced one by one
+    /// Only the rows for each traffic path
     #[arg(long, requires = "alone", conflicts_with_all = ["cases", "write"])]
-    keep_alive: bool,
+    paths: bool,
     #[command(flatten)]
     options: Options,
 }
@@ -59,13 +63,15 @@ impl Args {
         } else {
             (30, 600)
         };
-        let outages = if self.cases.is_empty() {
+        let outages = if self.paths {
+            &[]
+        } else if self.cases.is_empty() {
             clap::ValueEnum::value_variants()
         } else {
             &self.cases[..]
         };
         let (mut rows, mut curves) = (Vec::new(), Vec::new());
-        for &outage in outages.iter().filter(|_| !self.keep_alive) {
+        for &outage in outages {
             let measure = |programs: &Programs| failures(programs, outage, seconds);
             let (ours, peer) = (measure(&ours)?, peer.as_ref().map(measure).transpose()?);
             let goal = match outage {
@@ -83,18 +89,9 @@ impl Args {
             curves.push((outage, [peer.unwrap_or_default(), ours]));
         }
         if self.cases.is_empty() {
-            let failed = keep_alive::failures(&start(&ours)?, Duration::from_secs(seconds.into()))?;
-            for (case, failed) in ["drain", "dead cluster"].into_iter().zip(failed) {
-                let metric = format!("{case}, clients with keep-alive");
-                rows.push(self.options.row(
-                    &metric,
-                    "failed requests",
-                    (failed.into(), None),
-                    Goal::AtMost(0.0),
-                ));
-            }
+            rows.extend(paths::measure(&ours, &self.options)?);
         }
-        if self.cases.is_empty() && !self.keep_alive {
+        if self.cases.is_empty() && !self.paths {
             rows.push(self.connection_rate(&ours, peer.as_ref())?);
             let found = false_alarms(&ours, Duration::from_secs(calm))?;
             let metric = format!("{calm} s with 100 ms of delay and busy CPUs");
