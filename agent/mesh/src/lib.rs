@@ -78,7 +78,7 @@ pub use routing::{
 };
 pub use services::drains::DrainedBackend;
 pub use services::dsr::DsrSettings;
-pub use services::outliers::{BackendResults, CalledService, Outliers};
+pub use services::outliers::{BackendId, BackendResults, CalledService, EjectionKey, Outliers};
 pub use services::per_request::{
     BalancedBackend, BalancedFrontend, BalancedServices, GatewayEndpoint, RouteTarget,
 };

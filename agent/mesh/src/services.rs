@@ -36,7 +36,7 @@ use std::num::NonZeroU16;
 
 use landbridge_bpf_maps::{Algorithm, ServiceKey, ServiceSettings, SourceKey};
 use landbridge_bpf_verdict::maglev;
-use landbridge_bpf_verdict::packet::protocol::SCTP;
+use landbridge_bpf_verdict::packet::protocol::{SCTP, UDP};
 use landbridge_bpf_verdict::selection::{MAX_POSITIONS_PER_BACKEND, groups_of};
 use landbridge_kvstore_schema::{
     Affinity, BalanceAlgorithm, ClusterName, FailoverReport, LocalBackend, LocalService,
@@ -52,7 +52,7 @@ use crate::records::Records;
 use crate::services::backend_selection::{Candidate, Candidates, Location, Member};
 use crate::services::failover::{Health, level};
 use crate::services::nearest_backends::Place;
-use crate::services::outliers::CalledService;
+use crate::services::outliers::{BackendId, CalledService};
 use crate::services::reserved_ports::ReservedPorts;
 use crate::services::slow_start::SlowStart;
 use crate::services::traffic::Traffic;
@@ -310,21 +310,30 @@ impl<'a> Services<'a> {
             clusters,
             ..
         } = self.candidates(name, service, |_, _| ());
-        let (mut backends, mut avoided) = (BTreeMap::new(), BTreeSet::new());
+        let mut backends = BTreeMap::new();
+        let mut avoided = BTreeSet::new();
         for candidate in &candidates {
             let Some(cluster) = clusters.get(&candidate.cluster) else {
                 continue;
             };
-            let all = candidate
-                .ports
-                .iter()
-                .map(|(.., port)| (candidate.address.into(), port.get().to_be_bytes()));
-            avoided.extend(
-                all.clone()
-                    .filter(|_| candidate.is_unreachable || candidate.path_fault.is_some()),
-            );
-            backends.extend(all.map(|to| (to, cluster.name.clone())));
+            for (_, protocol, port) in &candidate.ports {
+                for number in protocol_numbers(*protocol) {
+                    if *number == SCTP {
+                        continue;
+                    }
+                    let backend = BackendId {
+                        address: candidate.address.into(),
+                        port: port.get().to_be_bytes(),
+                        is_udp: *number == UDP,
+                    };
+                    backends.insert(backend, cluster.name.clone());
+                    if candidate.is_unreachable || candidate.path_fault.is_some() {
+                        avoided.insert(backend);
+                    }
+                }
+            }
         }
+
         let in_service = candidates
             .iter()
             .filter(|candidate| !candidate.is_draining && candidate.share > 0);

@@ -20,8 +20,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use landbridge_agent_mesh::{
-    AddressName, Arrival, CalledService, Departure, DrainedBackend, FirstPacket, Mesh, MeshNode,
-    PolicyExplanation, PolicyLookup, Preview, Question, SeenConnection, ServiceAddressError,
+    AddressName, Arrival, CalledService, Departure, DrainedBackend, EjectionKey, FirstPacket, Mesh,
+    MeshNode, PolicyExplanation, PolicyLookup, Preview, Question, SeenConnection,
+    ServiceAddressError,
 };
 use landbridge_api::maps::ListResponse;
 use landbridge_bpf_loader::DatapathError;
@@ -83,8 +84,8 @@ pub(crate) struct ServiceHealth {
     pub(crate) reports: BTreeMap<NamespacedName, ServiceReport>,
     /// Accepted connections, and errors, since the agent knows the service.
     pub(crate) totals: BTreeMap<NamespacedName, (u64, ConnectErrors)>,
-    /// By client and backend.
-    pub(crate) ejected: BTreeMap<(IpAddr, SocketAddr), (NamespacedName, EjectionCause)>,
+    /// The ejected backends, each with its service and the cause.
+    pub(crate) ejected: BTreeMap<EjectionKey, (NamespacedName, EjectionCause)>,
 }
 
 /// The services that clients call, and the [tags](landbridge_bpf_maps::Endpoint::tag) of this node's pods.

@@ -13,7 +13,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use landbridge_agent_mesh::{Destination, FirstPacket, NodeRef, Question, Sender};
+use landbridge_agent_mesh::{Destination, EjectionKey, FirstPacket, NodeRef, Question, Sender};
 use landbridge_api::maps::Map;
 use landbridge_api::trace::trace_server::Trace;
 use landbridge_api::trace::{
@@ -21,7 +21,7 @@ use landbridge_api::trace::{
     Obstacle, Step,
 };
 use landbridge_bpf_maps::BackendKey;
-use landbridge_bpf_verdict::packet::protocol::TCP;
+use landbridge_bpf_verdict::packet::protocol::{TCP, UDP};
 use landbridge_daemon::chain;
 use landbridge_kvstore_schema::{EjectionCause, NamespacedName};
 use landbridge_proxy_contract::control;
@@ -113,22 +113,24 @@ impl Trace for TraceService {
             let FirstPacket {
                 source,
                 destination,
+                protocol,
                 port,
-                ..
             } = way.packet;
             let client = if is_from_node {
                 BackendKey::NODE
             } else {
                 source
             };
-            let ejected = health
-                .ejected
-                .get(&(client.into(), SocketAddr::new(destination.into(), port)));
-            message.steps.extend(
-                ejected
-                    .filter(|_| way.packet.protocol == TCP)
-                    .map(|(service, cause)| ejection_step(service, *cause)),
-            );
+            let key = EjectionKey {
+                client: client.into(),
+                backend: SocketAddr::new(destination.into(), port),
+                is_udp: protocol == UDP,
+            };
+            if matches!(protocol, TCP | UDP)
+                && let Some((service, cause)) = health.ejected.get(&key)
+            {
+                message.steps.push(ejection_step(service, *cause));
+            }
         }
         Ok(Response::new(response))
     }

@@ -6,13 +6,13 @@
 //! NodeView: services ─┘                   └─► ServiceHealth ─► report, metrics, why
 //! ```
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use landbridge_agent_mesh::{BackendResults, Outliers};
-use landbridge_bpf_loader::BackendHealth;
-use landbridge_bpf_maps::{Address, BackendKey};
+use landbridge_bpf_loader::{BackendHealth, MapError};
+use landbridge_bpf_maps::BackendKey;
 use landbridge_daemon::chain;
 use landbridge_proxy_contract::control::Request;
 use landbridge_proxy_contract::results::{Allowance, ResultCounts};
@@ -21,7 +21,7 @@ use tokio::task::block_in_place;
 use tokio::time::{MissedTickBehavior, interval};
 use tracing::{info, warn};
 
-use crate::datapath::view::{NodeView, ServiceHealth};
+use crate::datapath::view::{NodeView, QueryError, ServiceHealth};
 
 /// How often open connections are counted, unless a service has a limit. Settings of services are read again then, too.
 const COUNT_INTERVAL: Duration = Duration::from_secs(2);
@@ -34,12 +34,12 @@ const ALLOWANCE_LIFETIME: Duration = Duration::from_secs(10);
 /// Longest wait for the proxy. The backends of connections do not wait longer for it.
 const PROXY_TIMEOUT: Duration = Duration::from_millis(250);
 
+type Results = BTreeMap<BackendKey, BackendResults>;
+
 pub(crate) struct OutlierDetector {
     maps: BackendHealth,
     view: NodeView,
     outliers: Outliers,
-    /// The tags of this node's pods.
-    pods: BTreeMap<Address, u16>,
     /// `None` before the first count.
     next_count: Option<Instant>,
     /// Whether the map may have entries.
@@ -59,7 +59,6 @@ impl OutlierDetector {
             maps,
             view,
             outliers: Outliers::default(),
-            pods: BTreeMap::new(),
             next_count: None,
             has_allowances: true,
             had_faults: false,
@@ -93,89 +92,121 @@ impl OutlierDetector {
     }
 
     async fn update(&mut self) -> anyhow::Result<()> {
-        let stats = self.take_results().await?;
+        let mut results = self.take_datapath_results()?;
+        let proxy_results = self.take_proxy_results().await;
         let now = Instant::now();
+
         let is_due = self.next_count.is_none_or(|next| next <= now);
-        if is_due || self.outliers.has_unknown(&stats) {
-            // At first, any service may have connections from before this agent.
-            let called = stats.keys().map(|key| key.service);
-            let ids = self
-                .next_count
-                .map(|_| self.outliers.services().into_iter().chain(called).collect());
-            // The agent is stopping otherwise.
-            let Ok((services, pods)) = self.view.called_services(ids).await else {
+        let keys = || results.keys().chain(proxy_results.keys());
+        // A client that is not a known pod may be a new pod, which must not be taken for an external client.
+        let has_unknown = keys().any(|key| self.outliers.is_unknown(key) || !self.is_local(key));
+        if is_due || has_unknown {
+            let called = keys().map(|key| key.service).collect();
+            if self.refresh_services(called).await.is_err() {
+                // The agent is stopping.
                 return Ok(());
-            };
-            self.outliers.set_services(now, services);
-            self.outliers.retain_clients(|client| {
-                pods.get(client)
-                    .is_some_and(|tag| self.pods.get(client).is_none_or(|old| old == tag))
-            });
-            self.pods = pods;
+            }
         }
-        self.outliers.observe(now, &stats);
+
+        // These are the results of deleted pods, and of network namespaces that are not pods.
+        results.retain(|key, _| self.is_local(key));
+        for (key, counts) in proxy_results {
+            *results.entry(key).or_default() += counts;
+        }
+        self.outliers.observe(now, &results);
+
         // Nothing of a drill outlasts it.
         let has_faults = self.view.status().has_faults;
-        if std::mem::replace(&mut self.had_faults, has_faults) && !has_faults {
+        if self.had_faults && !has_faults {
             self.outliers.forget_failures();
         }
+        self.had_faults = has_faults;
+
         if is_due || self.outliers.has_limits() {
             self.count_open_connections(now, is_due);
         }
         let allowances = self.outliers.allowances(now);
-        if self.has_allowances || !allowances.is_empty() {
-            self.has_allowances = true;
-            self.maps.set_allowances(&allowances, ALLOWANCE_LIFETIME)?;
-            self.has_allowances = !allowances.is_empty();
-            let of_pods = allowances
-                .iter()
-                .filter(|(key, _)| self.pods.contains_key(&key.client));
-            let of_pods: Vec<_> = of_pods
-                .map(|(key, requests)| Allowance::new(key, *requests))
-                .collect();
-            // The status says if it does not run.
-            let _ = self
-                .view
-                .tell_proxy(Request::Allowances, &of_pods, PROXY_TIMEOUT)
-                .await;
-        }
-        let (reports, totals, ejected) = (
-            self.outliers.reports(now),
-            self.outliers.totals(),
-            self.outliers.ejected(now),
-        );
-        let health = Arc::new(ServiceHealth {
-            reports,
-            totals,
-            ejected,
-        });
-        log_changes(&self.health.send_replace(Arc::clone(&health)), &health);
+        self.write_allowances(&allowances).await?;
+        self.publish(now);
         Ok(())
     }
 
-    /// Returns the results of connections and of requests since the last call.
-    async fn take_results(&mut self) -> anyhow::Result<BTreeMap<BackendKey, BackendResults>> {
-        let of_maps = self.maps.take_stats()?.into_iter();
-        let mut all: BTreeMap<_, _> = of_maps
-            .map(|(key, connects)| {
-                (
-                    key,
-                    BackendResults {
-                        connects,
-                        server_errors: 0,
-                    },
-                )
-            })
-            .collect();
-        let of_proxy: Vec<ResultCounts> = self
+    /// Whether the client of a key is known on this node, as opposed to the address of an external client.
+    fn is_local(&self, key: &BackendKey) -> bool {
+        [BackendKey::NODE, BackendKey::OUTSIDE].contains(&key.client)
+            || self.outliers.pod_tag(&key.client).is_some()
+    }
+
+    /// Returns the results that the BPF programs have counted since the last call.
+    fn take_datapath_results(&mut self) -> Result<Results, MapError> {
+        let stats = self.maps.take_stats()?;
+        Ok(stats
+            .into_iter()
+            .map(|(key, connects)| (key, connects.into()))
+            .collect())
+    }
+
+    /// Returns the results that the proxy has counted since the last call. Without a proxy, there are none.
+    async fn take_proxy_results(&mut self) -> Results {
+        let reported: Vec<ResultCounts> = self
             .view
             .ask_proxy(Request::Results, PROXY_TIMEOUT)
             .await
             .unwrap_or_default();
-        for (key, results) in of_proxy.iter().map(ResultCounts::parts) {
-            *all.entry(key).or_default() += results;
+
+        let mut results = Results::new();
+        for (key, counts) in reported.iter().map(ResultCounts::parts) {
+            *results.entry(key).or_default() += counts;
         }
-        Ok(all)
+        results
+    }
+
+    /// Reads the pods of the node, and the settings and backends of the known services and of the services with the IDs in `called`.
+    async fn refresh_services(&mut self, mut called: BTreeSet<u32>) -> Result<(), QueryError> {
+        called.extend(self.outliers.services());
+        // At first, any service may have connections from before this agent.
+        let ids = self.next_count.is_some().then_some(called);
+
+        let (services, pods) = self.view.called_services(ids).await?;
+        self.outliers.set_services(services);
+        self.outliers.set_pods(pods);
+        Ok(())
+    }
+
+    /// Passes the allowances to the BPF programs and to the proxy.
+    async fn write_allowances(
+        &mut self,
+        allowances: &BTreeMap<BackendKey, u32>,
+    ) -> Result<(), MapError> {
+        if !self.has_allowances && allowances.is_empty() {
+            return Ok(());
+        }
+        // If the write fails, the map may have some of the entries.
+        self.has_allowances = true;
+        self.maps.set_allowances(allowances, ALLOWANCE_LIFETIME)?;
+        self.has_allowances = !allowances.is_empty();
+
+        let for_proxy: Vec<_> = allowances
+            .iter()
+            .filter(|(key, _)| self.outliers.is_for_proxy(key))
+            .map(|(key, requests)| Allowance::new(key, *requests))
+            .collect();
+        // The status reports a proxy that does not run.
+        let _ = self
+            .view
+            .tell_proxy(Request::Allowances, &for_proxy, PROXY_TIMEOUT)
+            .await;
+        Ok(())
+    }
+
+    fn publish(&self, now: Instant) {
+        let health = Arc::new(ServiceHealth {
+            reports: self.outliers.reports(now),
+            totals: self.outliers.totals(),
+            ejected: self.outliers.ejected(now),
+        });
+        let before = self.health.send_replace(Arc::clone(&health));
+        log_changes(&before, &health);
     }
 
     fn count_open_connections(&mut self, now: Instant, is_due: bool) {
@@ -183,7 +214,7 @@ impl OutlierDetector {
         if !self.outliers.services().is_empty() {
             let open = block_in_place(|| {
                 self.maps
-                    .open_connections(|client, tag| self.pods.get(client) == Some(&tag))
+                    .open_connections(|client, tag| self.outliers.pod_tag(client) == Some(tag))
             });
             self.outliers.set_open(now, open);
         }
@@ -202,14 +233,14 @@ fn log_changes(before: &ServiceHealth, now: &ServiceHealth) {
         .ejected
         .iter()
         .filter(|(key, _)| !before.ejected.contains_key(key));
-    for ((client, backend), (service, cause)) in new.take(MAX_LINES) {
-        warn!(%service, %backend, %client, cause = cause.text(), "backend ejected");
+    for (key, (service, cause)) in new.take(MAX_LINES) {
+        warn!(%service, backend = %key.backend, udp = key.is_udp, client = %key.client, cause = cause.text(), "backend ejected");
     }
     let returned = before
         .ejected
         .iter()
         .filter(|(key, _)| !now.ejected.contains_key(key));
-    for ((client, backend), (service, _)) in returned.take(MAX_LINES) {
-        info!(%service, %backend, %client, "backend no longer ejected");
+    for (key, (service, _)) in returned.take(MAX_LINES) {
+        info!(%service, backend = %key.backend, udp = key.is_udp, client = %key.client, "backend no longer ejected");
     }
 }

@@ -181,8 +181,8 @@ fn encode_services(encoder: &mut DescriptorEncoder<'_>, health: &ServiceHealth) 
         .keys()
         .map(|service| (service, BTreeSet::new()))
         .collect();
-    for ((_, backend), (service, _)) in &health.ejected {
-        ejected.entry(service).or_default().insert(backend);
+    for (key, (service, _)) in &health.ejected {
+        ejected.entry(service).or_default().insert(key.backend);
     }
     let ejected = ejected
         .into_iter()

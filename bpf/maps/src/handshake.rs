@@ -68,7 +68,7 @@ pub struct Handshake {
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BackendKey {
-    /// The address of a pod, [`BackendKey::NODE`] or [`BackendKey::OUTSIDE`].
+    /// The address of a pod or of an external client, [`BackendKey::NODE`] or [`BackendKey::OUTSIDE`].
     pub client: Address,
     /// [`ServiceSettings::service`](crate::ServiceSettings::service).
     pub service: u32,
@@ -76,8 +76,10 @@ pub struct BackendKey {
     pub address: Address,
     /// Network byte order.
     pub port: [u8; 2],
+    /// 1 for a UDP port, 0 for a TCP port.
+    pub is_udp: u8,
     /// 0.
-    pub reserved: [u8; 2],
+    pub reserved: u8,
 }
 
 impl BackendKey {
@@ -85,7 +87,10 @@ impl BackendKey {
     pub const NODE: Address = Address([0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1]);
     /// Stands for all clients that call the node from elsewhere.
     pub const OUTSIDE: Address = Address([0; 16]);
+    /// The service ID in keys that belong to no particular service. No service has this ID.
+    pub const UNKNOWN_SERVICE: u32 = 0;
 
+    /// Returns the key of a TCP backend.
     #[inline]
     #[must_use]
     pub const fn new(client: Address, service: u32, address: Address, port: [u8; 2]) -> Self {
@@ -94,8 +99,17 @@ impl BackendKey {
             service,
             address,
             port,
-            reserved: [0; 2],
+            is_udp: 0,
+            reserved: 0,
         }
+    }
+
+    /// Returns the same key for the UDP port or the TCP port of the backend.
+    #[inline]
+    #[must_use]
+    pub const fn with_udp(mut self, is_udp: bool) -> Self {
+        self.is_udp = is_udp as u8;
+        self
     }
 
     /// The key for counts that belong to no backend.
@@ -109,7 +123,7 @@ impl BackendKey {
     #[inline]
     #[must_use]
     pub const fn limit(address: Address, port: [u8; 2]) -> Self {
-        Self::new(Self::OUTSIDE, 0, address, port)
+        Self::new(Self::OUTSIDE, Self::UNKNOWN_SERVICE, address, port)
     }
 }
 

@@ -1,22 +1,22 @@
-//! Outlier detection: ejects backends by the results of real connections, and limits their open connections.
+//! Outlier detection: ejects backends by the results of real traffic, and limits their open connections.
 //!
 //! ```text
-//!              5 failures, and more failures than successes
-//! in service ─────────────────────────────────────────────► ejected ◄───┐
-//!     ▲                                                        │ 10 s, 20 s, … 5 min
-//!     │   6 s without a failure                                ▼        │ a failure
-//!     └──────────────────────────────────────────────────── on trial ───┘
-//!                                                    2, 4, 8, … connections a second
+//! counts of an interval ─► settlement ─► final outcomes ─┬─► ejections ─► allowances
+//!                          late answers,                 └─► statistics ─► reports
+//!                          one-way protocols
 //! ```
 //!
-//! - As with Envoy beside each pod, every client has its own state. So no client ejects a backend for another one, whatever it
-//!   sends, and whichever policy drops its packets.
-//! - Clients outside of the mesh share a state. Only refusals count for them, because they can cause silence themselves.
-//! - The probes decide about backends whose node they avoid. So those return with their node, as after Envoy's active health checks.
-//! - An unanswered try counts after a second, unless its answer has come by then.
-//! - A stalled connection counts only if the service has responded to that client before: some protocols never do.
+//! - As with an Envoy sidecar, every client has its own state. So no client ejects a backend for another client, whatever it sends.
+//! - External clients also share a state, because many of them connect only once. See [`ejections`] for what counts there.
+//! - Health probes decide about backends whose node they avoid. These backends return with their node, as they do after Envoy's
+//!   active health checks.
+//! - Traffic that a network policy has dropped is not a failure of the service, and does not appear in reports.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+mod ejections;
+mod settlement;
+mod statistics;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
@@ -26,32 +26,61 @@ use landbridge_kvstore_schema::{
     ServiceReport,
 };
 
+use self::ejections::{EjectedBackend, Ejections};
+use self::settlement::Settlement;
+use self::statistics::Statistics;
 use crate::services::backend_weights::Destination;
 
-/// Reports have the counts of this time.
-const WINDOW: Duration = Duration::from_secs(10);
-/// Failures that are further apart do not add up.
-const PATIENCE: Duration = Duration::from_mins(1);
-/// As in Envoy (`max_ejection_time`). A backend without failures for this long begins with the shortest ejection again.
-const MAX_EJECTION: Duration = Duration::from_mins(5);
-const TRIAL: Duration = Duration::from_secs(6);
-/// How long a service without connections is remembered.
+/// How long an idle service, or an idle client of a service, is remembered.
 const MEMORY: Duration = Duration::from_mins(10);
-/// Fewer errors are no problem, unless no connection was accepted.
-const MIN_ERRORS: u64 = 3;
-/// Ejected backends in the report of a service.
+/// Maximum number of ejected backends in the report of a service.
 const MAX_REPORTED: usize = 8;
+/// Maximum number of allowances for individual external clients, so that they leave room for those of pods.
+const MAX_EXTERNAL_ALLOWANCES: usize = BACKEND_KEYS_LEN as usize / 4;
+
+/// One port of a backend. A TCP port and a UDP port with the same number are different backends.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct BackendId {
+    /// `::` for results that belong to no backend.
+    pub address: Address,
+    /// Network byte order.
+    pub port: [u8; 2],
+    pub is_udp: bool,
+}
+
+impl BackendId {
+    /// Returns the backend that a map key refers to.
+    #[must_use]
+    pub const fn of(key: &BackendKey) -> Self {
+        Self {
+            address: key.address,
+            port: key.port,
+            is_udp: key.is_udp != 0,
+        }
+    }
+
+    /// Returns the map key of this backend for a client and a service ID.
+    #[must_use]
+    pub const fn key(self, client: Address, service: u32) -> BackendKey {
+        BackendKey::new(client, service, self.address, self.port).with_udp(self.is_udp)
+    }
+
+    #[must_use]
+    pub fn socket_address(self) -> SocketAddr {
+        SocketAddr::new(self.address.into(), u16::from_be_bytes(self.port))
+    }
+}
 
 /// A service that clients of this node call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CalledService {
     pub name: NamespacedName,
     pub health: PassiveHealth,
-    /// All its backends, with their clusters.
-    pub backends: BTreeMap<(Address, [u8; 2]), ClusterName>,
-    /// Those on nodes that are unreachable, or have a bad path.
-    pub avoided: BTreeSet<(Address, [u8; 2])>,
-    /// Number of pods among them that are ready and not drained.
+    /// All TCP and UDP backends, with their clusters.
+    pub backends: BTreeMap<BackendId, ClusterName>,
+    /// The backends on nodes that are unreachable or have a bad path.
+    pub avoided: BTreeSet<BackendId>,
+    /// Number of backend pods that are ready and not drained.
     pub in_service: usize,
 }
 
@@ -70,15 +99,31 @@ impl BackendResults {
     }
 }
 
+impl From<ConnectStats> for BackendResults {
+    fn from(connects: ConnectStats) -> Self {
+        Self {
+            connects,
+            server_errors: 0,
+        }
+    }
+}
+
 impl std::ops::AddAssign for BackendResults {
     fn add_assign(&mut self, other: Self) {
-        self.connects
-            .0
-            .iter_mut()
-            .zip(other.connects.0)
-            .for_each(|(sum, count)| *sum += count);
+        for (sum, count) in self.connects.0.iter_mut().zip(other.connects.0) {
+            *sum += count;
+        }
         self.server_errors += other.server_errors;
     }
+}
+
+/// A backend that is ejected for a client.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct EjectionKey {
+    /// A pod, an external client, [`BackendKey::NODE`] or [`BackendKey::OUTSIDE`].
+    pub client: IpAddr,
+    pub backend: SocketAddr,
+    pub is_udp: bool,
 }
 
 /// The health of the backends that clients of this node call.
@@ -86,497 +131,400 @@ impl std::ops::AddAssign for BackendResults {
 pub struct Outliers {
     /// By [`BackendKey::service`].
     services: BTreeMap<u32, Service>,
-    /// Open connections at the last count.
+    /// The tags of this node's pods, by address. Any other client is the node itself or an external client.
+    pods: BTreeMap<Address, u16>,
+    /// Open TCP connections at the last count.
     open: BTreeMap<Destination, u32>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Client {
+    /// A pod of this node, or [`BackendKey::NODE`].
+    Internal(Address),
+    /// All external clients together. Results have this client if the datapath had no room for the address.
+    AllExternal,
+    External(Address),
+}
+
+impl Client {
+    const fn address(self) -> Address {
+        match self {
+            Self::Internal(address) | Self::External(address) => address,
+            Self::AllExternal => BackendKey::OUTSIDE,
+        }
+    }
+
+    const fn is_external(self) -> bool {
+        !matches!(self, Self::Internal(_))
+    }
+
+    /// Merges all external clients into one.
+    const fn group(self) -> Self {
+        match self {
+            Self::Internal(_) => self,
+            Self::AllExternal | Self::External(_) => Self::AllExternal,
+        }
+    }
+
+    /// Merges the external clients of an IPv6 /64 into one, because a single host can use all of its addresses (RFC 8981).
+    fn host(self) -> Self {
+        match self {
+            Self::External(mut address) if !address.is_ipv4() => {
+                address.0[8..].fill(0);
+                Self::External(address)
+            }
+            _ => self,
+        }
+    }
+}
+
+/// A client and one of the backends that it calls.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Pair {
+    client: Client,
+    backend: BackendId,
+}
+
+impl Pair {
+    const fn with_client(self, client: Client) -> Self {
+        Self { client, ..self }
+    }
 }
 
 #[derive(Clone, Debug)]
 struct Service {
     called: CalledService,
-    last_used: Instant,
-    /// The counts of the last [`WINDOW`], oldest first.
-    recent: VecDeque<(Instant, Counts)>,
-    /// Accepted connections, and errors, since the service is known.
-    totals: (u64, ConnectErrors),
-    /// When each client last got a response.
-    responses: BTreeMap<Address, Instant>,
-    /// By client. Only backends with recent failures.
-    suspects: BTreeMap<(Address, Destination), Suspect>,
-}
-
-#[derive(Clone, Debug, Default)]
-struct Counts {
-    accepted: BTreeMap<ClusterName, u64>,
-    errors: ConnectErrors,
-}
-
-/// A backend that has failed for one client.
-#[derive(Clone, Debug)]
-struct Suspect {
-    unanswered: Unsettled,
-    failed: Unsettled,
-    /// Failures and successes, since the failures have the majority.
-    failures: i64,
-    successes: i64,
-    last_failure: Instant,
-    cause: EjectionCause,
-    ejections: u32,
-    /// When its last ejection ends and its trial begins.
-    returns_at: Option<Instant>,
-}
-
-/// Counts of the last two intervals that late answers can still take back, the older one first.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Unsettled([i64; 2]);
-
-impl Unsettled {
-    /// Adds the counts of an interval. Returns the count that is final now.
-    fn advance(&mut self, new: i64, mut taken_back: i64) -> i64 {
-        let [settled, older, newer] = [self.0[0], self.0[1], new].map(|count| {
-            let taken = count.min(taken_back);
-            taken_back -= taken;
-            count - taken
-        });
-        self.0 = [older, newer];
-        settled
-    }
+    /// When the service last had results or open connections.
+    last_used: Option<Instant>,
+    /// When each pod of this node last called the service.
+    callers: BTreeMap<Address, Instant>,
+    settlement: Settlement,
+    ejections: Ejections,
+    statistics: Statistics,
 }
 
 impl Outliers {
     /// Time between two calls of [`Outliers::observe`].
     pub const INTERVAL: Duration = Duration::from_millis(500);
 
-    /// The IDs of the known services.
+    /// Returns the IDs of the known services.
     pub fn services(&self) -> BTreeSet<u32> {
         self.services.keys().copied().collect()
     }
 
-    /// Whether [`Outliers::set_services`] has to come before these counts, because they have an unknown service or backend.
-    pub fn has_unknown(&self, stats: &BTreeMap<BackendKey, BackendResults>) -> bool {
-        !stats.keys().all(|key| {
-            let has = |service: &Service| {
-                key.address.is_none()
-                    || service
-                        .called
-                        .backends
-                        .contains_key(&(key.address, key.port))
-            };
-            self.services.get(&key.service).is_some_and(has)
-        })
+    /// Returns the tag of the pod of this node that has an address.
+    pub fn pod_tag(&self, address: &Address) -> Option<u16> {
+        self.pods.get(address).copied()
     }
 
-    /// Whether a service has a limit, so that open connections have to be counted in each interval.
+    /// Whether a key has an unknown service or backend, so that [`Outliers::set_services`] has to come before its results.
+    pub fn is_unknown(&self, key: &BackendKey) -> bool {
+        if key.service == BackendKey::UNKNOWN_SERVICE {
+            return false;
+        }
+        let Some(service) = self.services.get(&key.service) else {
+            return true;
+        };
+        !key.address.is_none() && service.find_backend(key).is_none()
+    }
+
+    /// Whether a service has a connection limit, so that open connections have to be counted in each interval.
     pub fn has_limits(&self) -> bool {
-        self.services
-            .values()
-            .any(|service| service.called.health.max_connections > 0)
+        self.services.values().any(Service::has_limit)
     }
 
     /// Replaces the known services.
-    pub fn set_services(&mut self, now: Instant, services: BTreeMap<u32, CalledService>) {
-        let mut before = std::mem::take(&mut self.services);
+    pub fn set_services(&mut self, services: BTreeMap<u32, CalledService>) {
+        let mut previous = std::mem::take(&mut self.services);
         for (id, called) in services {
-            let service = match before
-                .remove(&id)
-                .filter(|known| known.called.name == called.name)
-            {
-                Some(mut known) => {
-                    known
-                        .suspects
-                        .retain(|(_, to), _| to.0.is_none() || called.backends.contains_key(to));
-                    for (_, suspect) in known
-                        .suspects
-                        .iter_mut()
-                        .filter(|((_, to), _)| called.avoided.contains(to))
-                    {
-                        (suspect.failures, suspect.ejections, suspect.returns_at) = (0, 0, None);
-                    }
+            let service = match previous.remove(&id) {
+                Some(mut known) if known.called.name == called.name => {
+                    known.ejections.retain_backends(&called);
                     Service { called, ..known }
                 }
-                None => Service::new(called, now),
+                _ => Service::new(called),
             };
             self.services.insert(id, service);
         }
     }
 
-    /// Sets the open connections by backend. Forgets services that have had none for a long time.
-    pub fn set_open(&mut self, now: Instant, open: BTreeMap<Destination, u32>) {
-        self.services.retain(|_, service| {
-            if service.called.health.max_connections > 0
-                || service
-                    .called
-                    .backends
-                    .keys()
-                    .any(|to| open.contains_key(to))
-            {
-                service.last_used = now;
-                return true;
+    /// Replaces the pods of this node, which come with their [tags](landbridge_bpf_maps::Endpoint::tag).
+    ///
+    /// A new pod inherits nothing from an earlier pod with the same address.
+    pub fn set_pods(&mut self, pods: BTreeMap<Address, u16>) {
+        let is_gone = |client: Client| match client {
+            Client::Internal(address) if address != BackendKey::NODE => {
+                pods.get(&address) != self.pods.get(&address)
             }
-            service.totals != Default::default() && now < service.last_used + MEMORY
-        });
+            _ => false,
+        };
+        for service in self.services.values_mut() {
+            service
+                .callers
+                .retain(|address, _| !is_gone(Client::Internal(*address)));
+            service.settlement.forget_clients(is_gone);
+            service.ejections.forget_clients(is_gone);
+        }
+        self.pods = pods;
+    }
+
+    /// Sets the number of open TCP connections of each backend, and forgets services that have been idle for a long time.
+    pub fn set_open(&mut self, now: Instant, open: BTreeMap<Destination, u32>) {
         self.open = open;
+        self.services.retain(|_, service| {
+            if service.has_limit() || !service.open_by_cluster(&self.open).is_empty() {
+                service.last_used = Some(now);
+            }
+            service.last_used.is_some_and(|at| now < at + MEMORY)
+        });
     }
 
     /// Returns all backends to service.
     pub fn forget_failures(&mut self) {
-        self.services
-            .values_mut()
-            .for_each(|service| service.suspects.clear());
-    }
-
-    /// Forgets pods that are gone, whose addresses others may get.
-    pub fn retain_clients(&mut self, exists: impl Fn(&Address) -> bool) {
-        let stays = |client: &Address| {
-            [BackendKey::NODE, BackendKey::OUTSIDE].contains(client) || exists(client)
-        };
         for service in self.services.values_mut() {
-            service.suspects.retain(|(client, _), _| stays(client));
-            service.responses.retain(|client, _| stays(client));
+            service.settlement.forget_pending();
+            service.ejections = Ejections::default();
         }
     }
 
-    /// Handles the counts of one [`Outliers::INTERVAL`].
-    pub fn observe(&mut self, now: Instant, stats: &BTreeMap<BackendKey, BackendResults>) {
-        let mut by_service: BTreeMap<u32, BTreeMap<_, _>> = BTreeMap::new();
-        for (key, stats) in stats {
-            by_service
-                .entry(key.service)
-                .or_default()
-                .insert((key.client, (key.address, key.port)), *stats);
+    /// Handles the results of one [`Outliers::INTERVAL`].
+    pub fn observe(&mut self, now: Instant, results: &BTreeMap<BackendKey, BackendResults>) {
+        let mut by_service: BTreeMap<u32, BTreeMap<Pair, BackendResults>> = BTreeMap::new();
+        let mut add = |service, pair, counts| {
+            let of_service = by_service.entry(service).or_default();
+            *of_service.entry(pair).or_default() += counts;
+        };
+
+        for (key, counts) in results {
+            let client = self.client(key.client);
+            let Some(service) = self.services.get_mut(&key.service) else {
+                continue;
+            };
+            if let Client::Internal(address) = client {
+                service.callers.insert(address, now);
+            }
+            let backend = service.find_backend(key).unwrap_or(BackendId::of(key));
+            add(key.service, Pair { client, backend }, *counts);
         }
+
+        // The proxy knows no service if it fails a connection that the datapath has already counted as accepted.
+        for (key, counts) in results {
+            if key.service != BackendKey::UNKNOWN_SERVICE {
+                continue;
+            }
+            let pair = Pair {
+                client: Client::Internal(key.client),
+                backend: BackendId::of(key),
+            };
+            let mut counts = *counts;
+            let accepted = counts.get(ConnectResult::Accepted) - counts.get(ConnectResult::Refused);
+            counts.connects = counts.connects.with(ConnectResult::Accepted, accepted);
+
+            for (id, service) in &self.services {
+                if service.callers.contains_key(&key.client)
+                    && service.called.backends.contains_key(&pair.backend)
+                {
+                    add(*id, pair, counts);
+                }
+            }
+        }
+
         for (id, service) in &mut self.services {
             service.observe(now, &by_service.remove(id).unwrap_or_default());
         }
     }
 
-    /// Returns how many new connections backends may get in the next interval. Others have no limit.
-    pub fn allowances(&self, now: Instant) -> BTreeMap<BackendKey, u32> {
-        let mut all = BTreeMap::new();
-        for (
-            id,
-            Service {
-                called, suspects, ..
-            },
-        ) in &self.services
-        {
-            for ((client, (address, port)), suspect) in suspects {
-                all.extend(
-                    suspect
-                        .allowance(now)
-                        .map(|allowed| (BackendKey::new(*client, *id, *address, *port), allowed)),
-                );
-            }
-            for to in called
-                .backends
-                .keys()
-                .filter(|_| called.health.max_connections > 0)
-            {
-                let left = called
-                    .health
-                    .max_connections
-                    .saturating_sub(self.open.get(to).copied().unwrap_or_default());
-                // Of several services with one backend, the highest limit counts.
-                all.entry(BackendKey::limit(to.0, to.1))
-                    .and_modify(|other: &mut u32| *other = left.max(*other))
-                    .or_insert(left);
-            }
+    /// Records that a policy at the backend of `key` drops the packets of its client.
+    pub fn set_denied(&mut self, now: Instant, key: &BackendKey) {
+        let pair = Pair {
+            client: self.client(key.client),
+            backend: BackendId::of(key),
+        };
+        if let Some(service) = self.services.get_mut(&key.service) {
+            service.settlement.set_denied(now, pair);
         }
-        all.into_iter().take(BACKEND_KEYS_LEN as usize).collect()
     }
 
-    /// Returns the services that have connections, errors or ejected backends.
+    /// Returns how many new connections backends may get in the next interval. Backends without an entry have no limit.
+    pub fn allowances(&self, now: Instant) -> BTreeMap<BackendKey, u32> {
+        let mut limits = BTreeMap::new();
+        let mut ejections = Vec::new();
+        let mut external_ejections = Vec::new();
+
+        for (id, service) in &self.services {
+            for ejected in service.ejections.ejected(now) {
+                let Pair { client, backend } = ejected.pair;
+                let entry = (backend.key(client.address(), *id), ejected.allowance);
+                match client {
+                    Client::External(_) => external_ejections.push(entry),
+                    Client::Internal(_) | Client::AllExternal => ejections.push(entry),
+                }
+            }
+            if !service.has_limit() {
+                continue;
+            }
+            for backend in service.tcp_backends() {
+                let open = self.open.get(&(backend.address, backend.port));
+                let limit = service.called.health.max_connections;
+                let left = limit.saturating_sub(open.copied().unwrap_or_default());
+
+                // If several services share a backend, the highest limit applies.
+                let key = BackendKey::limit(backend.address, backend.port);
+                let highest: &mut u32 = limits.entry(key).or_default();
+                *highest = left.max(*highest);
+            }
+        }
+
+        external_ejections.truncate(MAX_EXTERNAL_ALLOWANCES);
+        limits
+            .into_iter()
+            .chain(ejections)
+            .chain(external_ejections)
+            .take(BACKEND_KEYS_LEN as usize)
+            .collect()
+    }
+
+    /// Whether the proxy has to obey an allowance. Connection limits are only for the datapath.
+    ///
+    /// The proxy identifies a backend by its address and port only. If a port has both protocols, its results count for the TCP
+    /// backend, so it must not get the allowance of the UDP backend.
+    pub fn is_for_proxy(&self, key: &BackendKey) -> bool {
+        let Some(service) = self.services.get(&key.service) else {
+            return false;
+        };
+        service.find_backend(&key.with_udp(false)) == Some(BackendId::of(key))
+    }
+
+    /// Returns the reports of the services that have connections, errors or ejected backends.
     pub fn reports(&self, now: Instant) -> BTreeMap<NamespacedName, ServiceReport> {
-        let reports = self
-            .services
+        self.services
             .values()
-            .map(|service| (service.called.name.clone(), service.report(now, &self.open)));
-        reports
+            .map(|service| (service.called.name.clone(), service.report(now, &self.open)))
             .filter(|(_, report)| *report != ServiceReport::default())
             .collect()
     }
 
-    /// Returns the accepted connections and the errors of each service since it is known.
+    /// Returns the accepted connections and the errors of each service since it became known.
     pub fn totals(&self) -> BTreeMap<NamespacedName, (u64, ConnectErrors)> {
         self.services
             .values()
-            .map(|service| (service.called.name.clone(), service.totals))
+            .map(|service| (service.called.name.clone(), service.statistics.totals()))
             .collect()
     }
 
-    /// Returns the ejected backends by client and backend, with their services.
-    pub fn ejected(
-        &self,
-        now: Instant,
-    ) -> BTreeMap<(IpAddr, SocketAddr), (NamespacedName, EjectionCause)> {
+    /// Returns the backends that are ejected through their own fault, each with its service and the cause.
+    pub fn ejected(&self, now: Instant) -> BTreeMap<EjectionKey, (NamespacedName, EjectionCause)> {
         let mut all = BTreeMap::new();
         for service in self.services.values() {
-            let ejected = service
-                .ejected(now)
-                .map(|(client, to, cause)| ((client.into(), socket_address(to)), cause));
-            all.extend(ejected.map(|(key, cause)| (key, (service.called.name.clone(), cause))));
+            for EjectedBackend { pair, cause, .. } in service.blamed_backends(now) {
+                let key = EjectionKey {
+                    client: pair.client.address().into(),
+                    backend: pair.backend.socket_address(),
+                    is_udp: pair.backend.is_udp,
+                };
+                all.insert(key, (service.called.name.clone(), cause));
+            }
         }
         all
     }
-}
 
-fn socket_address((address, port): Destination) -> SocketAddr {
-    SocketAddr::new(address.into(), u16::from_be_bytes(port))
+    fn client(&self, address: Address) -> Client {
+        if address == BackendKey::OUTSIDE {
+            Client::AllExternal
+        } else if address == BackendKey::NODE || self.pods.contains_key(&address) {
+            Client::Internal(address)
+        } else {
+            Client::External(address)
+        }
+    }
 }
 
 impl Service {
-    fn new(called: CalledService, now: Instant) -> Self {
-        let (recent, totals, responses, suspects) = Default::default();
+    fn new(called: CalledService) -> Self {
         Self {
             called,
-            last_used: now,
-            recent,
-            totals,
-            responses,
-            suspects,
+            last_used: None,
+            callers: BTreeMap::new(),
+            settlement: Settlement::default(),
+            ejections: Ejections::default(),
+            statistics: Statistics::default(),
         }
     }
 
-    fn observe(&mut self, now: Instant, stats: &BTreeMap<(Address, Destination), BackendResults>) {
-        use ConnectResult::{Accepted, Failed, Refused, Responded, Stalled, Unanswered};
-        let mut counts = Counts::default();
-        for (key @ (client, to), stats) in stats {
-            self.last_used = now;
-            if stats.get(Responded) > 0 {
-                self.responses.insert(*client, now);
-            }
-            if let Some(cluster) = self
-                .called
-                .backends
-                .get(to)
-                .filter(|_| stats.get(Accepted) > 0)
-            {
-                *counts.accepted.entry(cluster.clone()).or_default() +=
-                    stats.get(Accepted).unsigned_abs();
-            }
-            if stats.server_errors > 0
-                || [Refused, Unanswered, Stalled, Failed]
-                    .into_iter()
-                    .any(|result| stats.get(result) > 0)
-            {
-                self.suspects
-                    .entry(*key)
-                    .or_insert_with(|| Suspect::new(now));
-            }
-        }
-        self.responses.retain(|_, at| now < *at + MEMORY);
-        let mut to_eject = Vec::new();
-        for (key @ (client, to), suspect) in &mut self.suspects {
-            let stats = stats.get(key).copied().unwrap_or_default();
-            let errors = suspect.settle(&stats, self.responses.contains_key(client));
-            counts.errors += errors;
-            let evidence = if *client == BackendKey::OUTSIDE {
-                ConnectErrors {
-                    unanswered: 0,
-                    ..errors
-                }
-            } else {
-                errors
-            };
-            if suspect.is_outlier(now, evidence, stats.get(Accepted), self.called.health.eject_after)
-                && !to.0.is_none()
-                // A socket selects its own pod before any program knows the client.
-                && to.0 != *client
-                && !self.called.avoided.contains(to)
-            {
-                to_eject.push(*key);
-            }
-        }
-        for key in to_eject {
-            self.eject(now, key);
-        }
-        let is_on = self.called.health.eject_after > 0;
-        self.suspects.retain(|_, suspect| {
-            suspect.returns_at.take_if(|_| !is_on);
-            suspect.is_needed(now)
-        });
-        self.totals.0 += counts.accepted.values().sum::<u64>();
-        self.totals.1 += counts.errors;
-        if !counts.accepted.is_empty() || counts.errors != ConnectErrors::default() {
-            self.recent.push_back((now, counts));
-        }
-        while self
-            .recent
-            .pop_front_if(|(at, _)| *at + WINDOW <= now)
-            .is_some()
-        {}
+    const fn has_limit(&self) -> bool {
+        self.called.health.max_connections > 0
     }
 
-    /// Ejects a backend for a client, unless too many are.
-    fn eject(&mut self, now: Instant, key @ (client, (address, _)): (Address, Destination)) {
-        let PassiveHealth {
-            ejection_seconds,
-            max_ejected_percent,
-            ..
-        } = self.called.health;
-        let of_client = self
-            .suspects
-            .range((client, Default::default())..)
-            .take_while(|((other, _), _)| *other == client);
-        let ejected = of_client.filter(|(_, suspect)| suspect.allowance(now).is_some());
-        let ejected: BTreeSet<Address> = ejected
-            .map(|((_, (address, _)), _)| *address)
-            .chain([address])
-            .collect();
-        if ejected.len() * 100 <= self.called.in_service * usize::from(max_ejected_percent)
-            && let Some(suspect) = self.suspects.get_mut(&key)
-        {
-            let first = Duration::from_secs(ejection_seconds.into());
-            suspect.ejections = suspect.ejections.saturating_add(1);
-            suspect.returns_at = Some(
-                now + first
-                    .saturating_mul(suspect.ejections)
-                    .min(MAX_EJECTION.max(first)),
-            );
-            (suspect.failures, suspect.successes) = (0, 0);
-        }
+    /// Returns the backend of a key. A key without a protocol means the UDP backend if the port has no TCP backend.
+    fn find_backend(&self, key: &BackendKey) -> Option<BackendId> {
+        [BackendId::of(key), BackendId::of(&key.with_udp(true))]
+            .into_iter()
+            .find(|backend| self.called.backends.contains_key(backend))
     }
 
-    fn ejected(&self, now: Instant) -> impl Iterator<Item = (Address, Destination, EjectionCause)> {
-        let ejected = self
-            .suspects
-            .iter()
-            .filter(move |(_, suspect)| suspect.allowance(now).is_some());
-        ejected.map(|((client, to), suspect)| (*client, *to, suspect.cause))
+    fn tcp_backends(&self) -> impl Iterator<Item = &BackendId> {
+        let backends = self.called.backends.keys();
+        backends.filter(|backend| !backend.is_udp)
+    }
+
+    fn open_by_cluster(&self, open: &BTreeMap<Destination, u32>) -> BTreeMap<ClusterName, u64> {
+        let mut by_cluster = BTreeMap::new();
+        for (backend, cluster) in &self.called.backends {
+            if !backend.is_udp
+                && let Some(count) = open.get(&(backend.address, backend.port))
+            {
+                *by_cluster.entry(cluster.clone()).or_default() += u64::from(*count);
+            }
+        }
+        by_cluster
+    }
+
+    fn observe(&mut self, now: Instant, results: &BTreeMap<Pair, BackendResults>) {
+        if !results.is_empty() {
+            self.last_used = Some(now);
+        }
+        self.callers.retain(|_, at| now < *at + MEMORY);
+
+        let outcomes = self.settlement.settle(now, results);
+        self.ejections.observe(now, &self.called, &outcomes);
+        self.statistics.observe(now, &self.called, &outcomes);
+    }
+
+    /// Returns the ejections that an operator should know about. It leaves out those that a policy has caused, and those of a
+    /// single external client at a backend that serves other clients.
+    fn blamed_backends(&self, now: Instant) -> impl Iterator<Item = EjectedBackend> {
+        self.ejections.ejected(now).filter(move |ejected| {
+            let is_fault_of_client = matches!(ejected.pair.client, Client::External(_))
+                && self.statistics.serves_others(
+                    now,
+                    ejected.pair,
+                    ejected.cause,
+                    ejected.last_failure,
+                );
+            !ejected.is_denied && !is_fault_of_client
+        })
     }
 
     fn report(&self, now: Instant, open: &BTreeMap<Destination, u32>) -> ServiceReport {
-        let mut report = ServiceReport::default();
-        for (_, Counts { accepted, errors }) in &self.recent {
-            report.errors += *errors;
-            for (cluster, count) in accepted {
-                *report.accepted.entry(cluster.clone()).or_default() += count;
+        let mut ejected = BTreeMap::new();
+        for EjectedBackend { pair, cause, .. } in self.blamed_backends(now) {
+            if ejected.len() == MAX_REPORTED {
+                break;
+            }
+            if let Some(cluster) = self.called.backends.get(&pair.backend) {
+                let ejection = Ejection {
+                    cluster: cluster.clone(),
+                    cause,
+                    is_udp: pair.backend.is_udp,
+                };
+                ejected.insert(pair.backend.socket_address(), ejection);
             }
         }
-        for (cluster, count) in self
-            .called
-            .backends
-            .iter()
-            .filter_map(|(to, cluster)| Some((cluster, open.get(to)?)))
-        {
-            *report.open.entry(cluster.clone()).or_default() += u64::from(*count);
-        }
-        for (_, to, cause) in self.ejected(now) {
-            if let Some(cluster) = self
-                .called
-                .backends
-                .get(&to)
-                .filter(|_| report.ejected.len() < MAX_REPORTED)
-            {
-                report.ejected.insert(
-                    socket_address(to),
-                    Ejection {
-                        cluster: cluster.clone(),
-                        cause,
-                    },
-                );
-            }
-        }
-        // A service without backends has failures without tries.
-        let errors = (report.errors.refused + report.errors.unanswered).max(report.errors.failed);
-        let accepted: u64 = report.accepted.values().sum();
-        report.has_too_many_errors = (errors >= MIN_ERRORS
-            || accepted == 0 && report.errors.failed > 0)
-            && errors * 100
-                > (errors + accepted) * u64::from(self.called.health.max_errors_percent);
-        report
-    }
-}
 
-impl Suspect {
-    fn new(now: Instant) -> Self {
-        let (unanswered, failed, failures, successes, ejections, returns_at) = Default::default();
-        Self {
-            unanswered,
-            failed,
-            failures,
-            successes,
-            last_failure: now,
-            cause: EjectionCause::Refused,
-            ejections,
-            returns_at,
+        ServiceReport {
+            open: self.open_by_cluster(open),
+            ejected,
+            ..self.statistics.report(now, &self.called.health)
         }
-    }
-
-    /// Returns the errors that are final after an interval.
-    fn settle(&mut self, stats: &BackendResults, expects_responses: bool) -> ConnectErrors {
-        let count = |result| stats.get(result).max(0);
-        let taken_back = stats.get(ConnectResult::Failed).min(0).saturating_neg();
-        ConnectErrors {
-            refused: count(ConnectResult::Refused).unsigned_abs(),
-            unanswered: self
-                .unanswered
-                .advance(count(ConnectResult::Unanswered), count(ConnectResult::Late))
-                .unsigned_abs(),
-            stalled: if expects_responses {
-                count(ConnectResult::Stalled).unsigned_abs()
-            } else {
-                0
-            },
-            failed: self
-                .failed
-                .advance(count(ConnectResult::Failed), taken_back)
-                .unsigned_abs(),
-            server_errors: stats.server_errors,
-        }
-    }
-
-    /// Adds the results of an interval. Returns whether the backend should be ejected now.
-    fn is_outlier(
-        &mut self,
-        now: Instant,
-        errors: ConnectErrors,
-        accepted: i64,
-        eject_after: u32,
-    ) -> bool {
-        let causes = [
-            (errors.refused, EjectionCause::Refused),
-            (errors.unanswered, EjectionCause::Unanswered),
-            (errors.stalled, EjectionCause::Stalled),
-            (errors.server_errors, EjectionCause::ServerErrors),
-        ];
-        let failures = causes
-            .iter()
-            .map(|(count, _)| count)
-            .sum::<u64>()
-            .cast_signed();
-        if self.allowance(now) == Some(0) {
-            return false;
-        }
-        if now >= self.last_failure + PATIENCE || self.failures == 0 {
-            (self.failures, self.successes) = (0, 0);
-        }
-        // A stalled connection was accepted before.
-        self.successes = (self.successes + accepted - errors.stalled.cast_signed()).max(0);
-        self.failures += failures;
-        if let Some((_, cause)) = causes.into_iter().filter(|(count, _)| *count > 0).max() {
-            (self.cause, self.last_failure) = (cause, now);
-        }
-        // On trial, the backend accepts ever more connections before the first ones stall.
-        let is_on_trial = self.allowance(now).is_some();
-        if self.successes >= self.failures && !(is_on_trial && errors.stalled > 0) {
-            self.failures = 0;
-        }
-        eject_after > 0
-            && failures > 0
-            && self.failures >= if is_on_trial { 1 } else { eject_after.into() }
-    }
-
-    /// How many connections it may get in an interval; `None` if it is in service.
-    fn allowance(&self, now: Instant) -> Option<u32> {
-        match now.checked_duration_since(self.returns_at?) {
-            None => Some(0),
-            Some(on_trial) => (on_trial < TRIAL).then(|| 1 << on_trial.as_secs()),
-        }
-    }
-
-    fn is_needed(&self, now: Instant) -> bool {
-        [self.unanswered, self.failed] != [Unsettled::default(); 2]
-            || self.failures > 0 && now < self.last_failure + PATIENCE
-            || self.returns_at.is_some_and(|at| now < at + MAX_EJECTION)
     }
 }

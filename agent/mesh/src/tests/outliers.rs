@@ -4,25 +4,74 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use landbridge_bpf_maps::ConnectResult::{
-    self, Accepted, Late, Refused, Responded, Stalled, Unanswered,
+    self, Accepted, Failed, Late, Refused, Responded, Stalled, Unanswered,
 };
-use landbridge_bpf_maps::{Address, BackendKey};
-use landbridge_kvstore_schema::{PassiveHealth, ServiceReport};
+use landbridge_bpf_maps::{Address, BackendKey, ConnectStats};
+use landbridge_kvstore_schema::{ConnectErrors, PassiveHealth, ServiceReport};
 
 use super::fixture::{cluster, named};
-use crate::{BackendResults, CalledService, Outliers};
+use crate::{BackendId, BackendResults, CalledService, Outliers};
 
 const SERVICE: u32 = 7;
 const PORT: [u8; 2] = [0, 80];
 const CLIENT: Address = Address::from_ipv4([10, 1, 1, 1]);
+const OTHER_POD: Address = Address::from_ipv4([10, 1, 1, 2]);
 
 const fn backend(number: u8) -> Address {
     Address::from_ipv4([10, 2, 1, number])
 }
 
+const fn tcp(number: u8) -> BackendId {
+    BackendId {
+        address: backend(number),
+        port: PORT,
+        is_udp: false,
+    }
+}
+
+const fn udp(number: u8) -> BackendId {
+    BackendId {
+        is_udp: true,
+        ..tcp(number)
+    }
+}
+
+const fn external(number: u8) -> Address {
+    Address::from_ipv4([203, 0, 113, number])
+}
+
+/// The results of one interval.
+#[derive(Clone, Default)]
+struct Traffic(BTreeMap<BackendKey, BackendResults>);
+
+impl Traffic {
+    fn with(mut self, client: Address, to: BackendId, counts: &[(ConnectResult, i64)]) -> Self {
+        let entry = self.0.entry(to.key(client, SERVICE)).or_default();
+        for (result, count) in counts {
+            entry.connects.0[*result as usize] += count;
+        }
+        self
+    }
+
+    fn served(self, client: Address, to: BackendId, count: i64) -> Self {
+        self.with(client, to, &[(Accepted, count), (Responded, count)])
+    }
+
+    fn stalled(self, client: Address, to: BackendId, count: i64) -> Self {
+        self.with(client, to, &[(Accepted, count), (Stalled, count)])
+    }
+
+    fn server_errors(mut self, client: Address, to: BackendId, count: i64) -> Self {
+        let entry = self.0.entry(to.key(client, SERVICE)).or_default();
+        entry.server_errors += count.unsigned_abs();
+        self.with(client, to, &[(Responded, count)])
+    }
+}
+
 fn service(health: PassiveHealth) -> CalledService {
     let backends = (1..=4)
-        .map(|number| ((backend(number), PORT), cluster("b")))
+        .flat_map(|number| [tcp(number), udp(number)])
+        .map(|backend| (backend, cluster("b")))
         .collect();
     CalledService {
         name: named("shop/cart"),
@@ -46,28 +95,45 @@ impl Node {
             now: Instant::now(),
         };
         node.outliers
-            .set_services(node.now, [(SERVICE, service(health))].into());
+            .set_services([(SERVICE, service(health))].into());
+        node.outliers.set_pods([(CLIENT, 1), (OTHER_POD, 2)].into());
         node
     }
 
     /// Passes one interval, in which a client has these results with backends.
     fn step(&mut self, client: Address, results: &[(u8, ConnectResult, i64)]) {
-        let mut stats: BTreeMap<BackendKey, BackendResults> = BTreeMap::new();
+        let mut traffic = Traffic::default();
         for (number, result, count) in results {
-            let entry = stats
-                .entry(BackendKey::new(client, SERVICE, backend(*number), PORT))
-                .or_default();
-            entry.connects = entry.connects.with(*result, *count);
+            traffic = traffic.with(client, tcp(*number), &[(*result, *count)]);
         }
-        self.now += Outliers::INTERVAL;
-        self.outliers.observe(self.now, &stats);
+        self.pass(1, &traffic);
+    }
+
+    /// Passes some intervals, each with the same traffic.
+    fn pass(&mut self, intervals: usize, traffic: &Traffic) {
+        for _ in 0..intervals {
+            self.now += Outliers::INTERVAL;
+            self.outliers.observe(self.now, &traffic.0);
+        }
     }
 
     fn allowance(&self, client: Address, number: u8) -> Option<u32> {
         self.outliers
             .allowances(self.now)
-            .get(&BackendKey::new(client, SERVICE, backend(number), PORT))
+            .get(&tcp(number).key(client, SERVICE))
             .copied()
+    }
+
+    /// Returns the clients for which any backend is ejected or on trial.
+    fn ejecting_clients(&self) -> Vec<Address> {
+        let allowances = self.outliers.allowances(self.now);
+        allowances.keys().map(|key| key.client).collect()
+    }
+
+    /// Returns the backends that are ejected or on trial for any client.
+    fn ejected_backends(&self) -> Vec<BackendId> {
+        let allowances = self.outliers.allowances(self.now);
+        allowances.keys().map(BackendId::of).collect()
     }
 
     /// Passes time until the allowance of the first backend changes. Returns the seconds.
@@ -193,14 +259,291 @@ fn a_backend_returns_with_its_node() {
     let mut node = Node::new(PassiveHealth::default());
     node.step(CLIENT, &[(1, Refused, 9), (2, Refused, 9)]);
     let avoided = CalledService {
-        avoided: [(backend(1), PORT)].into(),
+        avoided: [tcp(1)].into(),
         ..service(PassiveHealth::default())
     };
-    node.outliers
-        .set_services(node.now, [(SERVICE, avoided)].into());
+    node.outliers.set_services([(SERVICE, avoided)].into());
     node.step(CLIENT, &[(1, Refused, 9)]);
     assert_eq!(
         [1, 2].map(|number| node.allowance(CLIENT, number)),
         [None, Some(0)]
+    );
+}
+
+/// A node whose service has room for one ejection.
+fn node_with_one_place() -> Node {
+    Node::new(PassiveHealth {
+        max_ejected_percent: 25,
+        ..PassiveHealth::default()
+    })
+}
+
+#[test]
+fn a_newer_failure_takes_the_place_of_a_stale_ejection() {
+    for (state, intervals) in [("ejected", 10), ("on trial", 22)] {
+        for client in [CLIENT, BackendKey::NODE, BackendKey::OUTSIDE] {
+            let mut node = node_with_one_place();
+            node.step(client, &[(1, Refused, 9)]);
+            node.pass(intervals, &Traffic::default());
+            assert_eq!(node.ejected_backends(), [tcp(1)], "{state}");
+
+            node.step(client, &[(2, Refused, 9)]);
+            assert_eq!(node.ejected_backends(), [tcp(2)], "{state}");
+        }
+    }
+}
+
+#[test]
+fn a_fresh_ejection_keeps_its_place() {
+    let mut node = node_with_one_place();
+    node.step(CLIENT, &[(1, Refused, 9)]);
+    node.pass(9, &Traffic::default().with(CLIENT, tcp(2), &[(Refused, 9)]));
+    assert_eq!(node.ejected_backends(), [tcp(1)]);
+}
+
+#[test]
+fn each_ip_family_has_its_own_limit_of_ejections() {
+    let ipv6 = BackendId {
+        address: Address([0xfd; 16]),
+        ..tcp(1)
+    };
+    let mut node = node_with_one_place();
+    let mut called = service(PassiveHealth {
+        max_ejected_percent: 25,
+        ..PassiveHealth::default()
+    });
+    called.backends.insert(ipv6, cluster("b"));
+    node.outliers.set_services([(SERVICE, called)].into());
+
+    let traffic = Traffic::default()
+        .with(BackendKey::NODE, tcp(1), &[(Refused, 9)])
+        .with(BackendKey::NODE, ipv6, &[(Refused, 9)]);
+    node.pass(1, &traffic);
+    assert_eq!(node.ejected_backends(), [tcp(1), ipv6]);
+}
+
+type Failure = fn(Traffic, Address, BackendId, i64) -> Traffic;
+
+/// The failures that an external client can cause with its own requests.
+const INDUCIBLE: [(&str, Failure); 2] = [
+    ("server errors", Traffic::server_errors),
+    ("stalls", Traffic::stalled),
+];
+
+#[test]
+fn an_external_client_ejects_a_backend_only_for_itself() {
+    for (name, fail) in INDUCIBLE {
+        let mut node = Node::new(PassiveHealth::default());
+        let others = Traffic::default().served(external(1), tcp(1), 1);
+        node.pass(1, &others);
+        node.pass(4, &fail(others, external(2), tcp(1), 1000));
+
+        assert_eq!(node.ejecting_clients(), [external(2)], "{name}");
+        assert!(!node.report().is_suffering(), "{name}");
+        assert!(node.outliers.ejected(node.now).is_empty(), "{name}");
+    }
+}
+
+#[test]
+fn a_backend_that_hangs_for_the_only_client_is_reported() {
+    let mut node = Node::new(PassiveHealth::default());
+    node.pass(1, &Traffic::default().served(external(1), tcp(1), 5));
+    node.pass(1, &Traffic::default().stalled(external(1), tcp(1), 5));
+
+    assert_eq!(node.ejecting_clients(), [external(1)]);
+    let report = node.report();
+    assert!(report.has_too_many_errors);
+    assert!(report.ejected.contains_key(&tcp(1).socket_address()));
+}
+
+#[test]
+fn clients_that_connect_only_once_eject_a_backend_for_all() {
+    for (name, fail) in INDUCIBLE {
+        let mut node = Node::new(PassiveHealth::default());
+        node.pass(1, &Traffic::default().served(external(0), tcp(2), 1));
+        for number in 1..=5 {
+            assert!(node.ejecting_clients().is_empty(), "{name}");
+            node.pass(1, &fail(Traffic::default(), external(number), tcp(1), 1));
+        }
+        assert_eq!(node.ejecting_clients(), [BackendKey::OUTSIDE], "{name}");
+        assert!(node.report().has_too_many_errors, "{name}");
+    }
+}
+
+#[test]
+fn failures_of_many_external_clients_must_outweigh_all_successes() {
+    let mut node = Node::new(PassiveHealth::default());
+    for number in 1..100 {
+        let traffic = Traffic::default()
+            .served(external(0), tcp(1), 2)
+            .server_errors(external(number), tcp(1), 1);
+        node.pass(1, &traffic);
+    }
+    assert!(node.ejecting_clients().is_empty());
+    assert!(node.report().has_too_many_errors);
+}
+
+#[test]
+fn the_addresses_of_an_ipv6_network_count_as_one_client() {
+    for (byte, is_ejected) in [(15, false), (7, true)] {
+        let mut node = Node::new(PassiveHealth::default());
+        for number in 1..=10 {
+            let mut client = Address([0x20; 16]);
+            client.0[byte] = number;
+            node.pass(1, &Traffic::default().server_errors(client, tcp(1), 1));
+        }
+        assert_eq!(node.allowance(BackendKey::OUTSIDE, 1).is_some(), is_ejected);
+    }
+}
+
+#[test]
+fn refusals_of_one_external_client_eject_a_backend_for_all() {
+    let mut node = Node::new(PassiveHealth::default());
+    node.step(external(1), &[(1, Refused, 5)]);
+    assert_eq!(node.ejecting_clients(), [BackendKey::OUTSIDE]);
+}
+
+#[test]
+fn spoofed_syns_eject_no_backend_that_answers_others() {
+    let mut traffic = Traffic::default().served(external(0), tcp(1), 1);
+    for number in 1..=200 {
+        traffic = traffic.with(external(number), tcp(1), &[(Unanswered, 9), (Failed, 9)]);
+    }
+    let mut node = Node::new(PassiveHealth::default());
+    node.pass(10, &traffic);
+    assert!(node.ejecting_clients().is_empty());
+    assert!(!node.report().is_suffering());
+}
+
+#[test]
+fn the_state_of_external_clients_is_bounded_and_expires() {
+    let mut traffic = Traffic::default().served(external(0), tcp(1), 100_000);
+    for number in 0..3000_u16 {
+        let [high, low] = number.to_be_bytes();
+        traffic = traffic.server_errors(Address::from_ipv4([198, 18, high, low]), tcp(1), 5);
+    }
+    let mut node = Node::new(PassiveHealth::default());
+    node.pass(1, &traffic);
+    assert_eq!(node.ejecting_clients().len(), 1024);
+
+    node.pass(40, &Traffic::default());
+    assert!(node.ejecting_clients().is_empty());
+}
+
+#[test]
+fn stalls_and_server_errors_are_a_problem_unless_one_client_causes_them() {
+    for (name, fail) in INDUCIBLE {
+        let served = Traffic::default()
+            .served(CLIENT, tcp(1), 20)
+            .served(OTHER_POD, tcp(1), 20);
+        let one_fails = fail(served, CLIENT, tcp(1), 10);
+        let both_fail = fail(one_fails.clone(), OTHER_POD, tcp(1), 10);
+
+        for (traffic, is_problem) in [(one_fails, false), (both_fail, true)] {
+            let mut node = Node::new(PassiveHealth::default());
+            node.pass(4, &traffic);
+            assert_eq!(node.report().has_too_many_errors, is_problem, "{name}");
+        }
+    }
+}
+
+#[test]
+fn failures_without_a_service_count_for_the_services_that_the_client_has_called() {
+    let of_proxy = |client| {
+        let counts = ConnectStats::default().with(Refused, 9).with(Failed, 9);
+        let key = tcp(1).key(client, BackendKey::UNKNOWN_SERVICE);
+        Traffic([(key, counts.into())].into())
+    };
+    let mut node = Node::new(PassiveHealth::default());
+    node.step(CLIENT, &[(1, Accepted, 9)]);
+    node.pass(1, &of_proxy(CLIENT));
+    node.pass(1, &of_proxy(OTHER_POD));
+    node.pass(2, &Traffic::default());
+
+    assert_eq!(node.ejecting_clients(), [CLIENT]);
+    let report = node.report();
+    assert!(report.accepted.is_empty());
+    assert_eq!((report.errors.refused, report.errors.failed), (9, 9));
+}
+
+#[test]
+fn a_new_pod_does_not_inherit_ejections() {
+    let mut node = Node::new(PassiveHealth::default());
+    node.step(CLIENT, &[(1, Refused, 9)]);
+    node.outliers.set_pods([(CLIENT, 3)].into());
+    assert!(node.ejecting_clients().is_empty());
+}
+
+#[test]
+fn icmp_errors_eject_the_udp_port_of_a_backend_but_not_its_tcp_port() {
+    for client in [CLIENT, BackendKey::NODE, external(1)] {
+        let mut node = Node::new(PassiveHealth::default());
+        // The backend's kernel limits the rate of its errors.
+        let refused = Traffic::default().with(client, udp(1), &[(Unanswered, 4), (Refused, 1)]);
+        node.pass(3, &refused);
+
+        assert_eq!(node.ejected_backends(), [udp(1)]);
+        assert!(node.report().has_too_many_errors);
+    }
+}
+
+#[test]
+fn silence_ejects_a_udp_backend_only_if_the_service_replies() {
+    let cases = [
+        ("the backend has replied before", Some((1, 3)), true),
+        ("another backend replies", Some((2, 3)), true),
+        ("a handshake before a one-way stream", Some((1, 2)), false),
+        ("a one-way protocol", None, false),
+    ];
+    for (name, replies, is_ejected) in cases {
+        for client in [CLIENT, BackendKey::NODE, external(1)] {
+            let mut node = Node::new(PassiveHealth::default());
+            if let Some((number, intervals)) = replies {
+                let exchange = [(Unanswered, 4), (Responded, 4)];
+                node.pass(
+                    intervals,
+                    &Traffic::default().with(client, udp(number), &exchange),
+                );
+            }
+            node.pass(
+                8,
+                &Traffic::default().with(client, udp(1), &[(Unanswered, 4)]),
+            );
+
+            assert_eq!(node.ejected_backends() == [udp(1)], is_ejected, "{name}");
+            assert_eq!(node.report().is_suffering(), is_ejected, "{name}");
+        }
+    }
+}
+
+#[test]
+fn replies_that_the_flow_cache_hides_are_not_silence() {
+    let requests = Traffic::default().with(CLIENT, udp(1), &[(Unanswered, 4)]);
+    let with_reply = requests.clone().with(CLIENT, udp(1), &[(Responded, 1)]);
+    let mut node = Node::new(PassiveHealth::default());
+    for _ in 0..10 {
+        node.pass(1, &with_reply);
+        node.pass(2, &requests);
+    }
+    node.pass(4, &Traffic::default());
+    assert_eq!(node.report().errors, ConnectErrors::default());
+}
+
+#[test]
+fn the_proxy_names_no_protocol() {
+    let mut called = service(PassiveHealth::default());
+    called.backends.remove(&tcp(1));
+    let mut node = Node::new(PassiveHealth::default());
+    node.outliers.set_services([(SERVICE, called)].into());
+    node.step(external(1), &[(1, Refused, 9)]);
+    assert_eq!(node.ejected_backends(), [udp(1)]);
+
+    let is_for_proxy = |backend: BackendId| {
+        let key = backend.key(BackendKey::OUTSIDE, SERVICE);
+        node.outliers.is_for_proxy(&key)
+    };
+    assert_eq!(
+        [udp(1), udp(2), tcp(2)].map(is_for_proxy),
+        [true, false, true]
     );
 }

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use landbridge_api::admin::{EjectedBackend, ServiceHealth};
 use landbridge_api::checks;
 use landbridge_kvstore_schema::{
-    ClusterName, ConnectErrors, Ejection, EjectionCause, Failover, NamespacedName, NodeReport,
-    ObjectName, ServiceReport,
+    ClusterName, ConnectErrors, Ejection, Failover, NamespacedName, NodeReport, ObjectName,
+    ServiceReport,
 };
 
 use super::StatusSnapshot;
@@ -49,10 +49,10 @@ pub(super) fn service_health(reports: &BTreeMap<ObjectName, NodeReport>) -> Vec<
         let ejected = sum
             .ejected
             .into_iter()
-            .map(|(address, Ejection { cluster, cause })| EjectedBackend {
+            .map(|(address, ejection)| EjectedBackend {
                 address: address.to_string(),
-                cluster: cluster.to_string(),
-                cause: cause.text().to_owned(),
+                cluster: ejection.cluster.to_string(),
+                cause: ejection.cause.text().to_owned(),
             });
         ServiceHealth {
             service: name.to_string(),
@@ -72,52 +72,73 @@ pub(super) fn service_health(reports: &BTreeMap<ObjectName, NodeReport>) -> Vec<
 
 pub(super) fn problems(reports: &BTreeMap<ObjectName, NodeReport>, problems: &mut Problems) {
     for (name, sum) in sums(reports) {
-        let ConnectErrors {
-            refused,
-            unanswered,
-            stalled,
-            failed,
-            server_errors,
-        } = sum.errors;
         if sum.has_too_many_errors {
-            let all = sum
-                .accepted
-                .values()
-                .fold(failed, |all, count| all.saturating_add(*count));
-            let effect = match failed.saturating_add(stalled) {
-                0 => "second tries saved all connections".to_owned(),
-                failed => format!("{failed} of {all} connections failed"),
-            };
-            let cause = match (refused, unanswered) {
-                (0, 0) if server_errors > 0 => {
-                    "backends closed connections or answered with errors".to_owned()
-                }
-                (0, 0) => {
-                    "it had no backend, or was at its max-connections or max-requests".to_owned()
-                }
-                _ => format!("{refused} tries were refused and {unanswered} not answered"),
-            };
+            let effect = describe_effect(&sum);
+            let cause = describe_cause(&sum.errors);
             problems.push(
                 &checks::SERVICE_ERRORS,
                 format!("service {name}: {effect} within 10 s; {cause}"),
             );
         }
-        if let Some((address, Ejection { cluster, cause })) = sum.ejected.first_key_value() {
+
+        if let Some((address, ejection)) = sum.ejected.first_key_value() {
+            let Ejection {
+                cluster,
+                cause,
+                is_udp,
+            } = ejection;
+            let protocol = if *is_udp { " (UDP)" } else { "" };
             let more = match sum.ejected.len() - 1 {
                 0 => String::new(),
                 more => format!(", like {more} more"),
             };
-            let doubt = if *cause == EjectionCause::Unanswered {
-                ", or a policy denies a client"
-            } else {
-                ""
-            };
             let text = format!(
-                "service {name}: backend {address} in cluster {cluster} {} and is ejected{more}{doubt}",
+                "service {name}: backend {address}{protocol} in cluster {cluster} {} and is ejected{more}",
                 cause.text()
             );
             problems.push(&checks::EJECTED, text);
         }
+    }
+}
+
+/// Says how many connections of a service have failed for their clients.
+fn describe_effect(report: &ServiceReport) -> String {
+    let errors = &report.errors;
+    let not_accepted = errors.failed.max(errors.server_errors);
+    let accepted = report
+        .accepted
+        .values()
+        .fold(0, |sum: u64, count| sum.saturating_add(*count));
+    let all = not_accepted.saturating_add(accepted.max(errors.stalled));
+
+    match not_accepted.saturating_add(errors.stalled) {
+        0 => "second tries saved all connections".to_owned(),
+        failed => format!("{failed} of {all} connections failed"),
+    }
+}
+
+fn describe_cause(errors: &ConnectErrors) -> String {
+    let mut causes = Vec::new();
+    if errors.refused > 0 || errors.unanswered > 0 {
+        causes.push(format!(
+            "{} tries were refused and {} not answered",
+            errors.refused, errors.unanswered
+        ));
+    }
+    if errors.stalled > 0 {
+        causes.push(format!(
+            "backends accepted {} connections but did not respond",
+            errors.stalled
+        ));
+    }
+    if errors.server_errors > 0 {
+        causes.push("backends closed connections or answered with errors".to_owned());
+    }
+
+    if causes.is_empty() {
+        "it had no backend, or was at its max-connections or max-requests".to_owned()
+    } else {
+        causes.join("; ")
     }
 }
 

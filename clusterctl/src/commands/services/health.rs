@@ -1,4 +1,4 @@
-//! What has become of the TCP connections to a service, for the tables of `status`, `services` and `top`.
+//! What has become of the connections to a service, for the tables of `status`, `services` and `top`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -62,12 +62,14 @@ impl Health {
         sum
     }
 
-    /// The share of connections that have failed or stalled. Only zero is rounded to 0 %.
+    /// The share of connections that have failed, stalled or got a server error. Only zero is rounded to 0 %.
     pub(crate) fn failed_share(&self) -> String {
-        let (bad, all) = (
-            self.failed + self.stalled,
-            self.failed + self.accepted.values().sum::<u64>().max(self.stalled),
-        );
+        // A request whose backend closes the connection is in both counts.
+        let not_accepted = self.failed.max(self.server_errors);
+        let accepted = self.accepted.values().sum::<u64>().max(self.stalled);
+        let bad = not_accepted + self.stalled;
+        let all = not_accepted + accepted;
+
         match bad {
             _ if all == 0 => "-".to_owned(),
             0 => "0 %".to_owned(),

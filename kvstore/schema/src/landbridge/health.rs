@@ -202,9 +202,9 @@ pub struct FailoverReport {
     pub reason: String,
 }
 
-/// What has become of the TCP connections from one node to a service. The counts are those of the last ten seconds.
+/// What has become of the connections from one node to a service. The counts are those of the last ten seconds.
 ///
-/// If the proxy balances its requests, each of them counts like a connection, except in `open`.
+/// A request that the proxy balances counts like a connection, except in `open`. So does a sampled UDP datagram.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ServiceReport {
@@ -264,6 +264,9 @@ impl std::ops::AddAssign for ConnectErrors {
 pub struct Ejection {
     pub cluster: ClusterName,
     pub cause: EjectionCause,
+    /// Whether the port is a UDP port.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_udp: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

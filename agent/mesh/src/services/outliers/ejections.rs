@@ -1,0 +1,430 @@
+//! Decides which backends of a service are ejected, and for which clients.
+//!
+//! ```text
+//!              5 failures, and more failures than successes
+//! in service ─────────────────────────────────────────────► ejected ◄───┐
+//!     ▲                                                        │ 10 s, 20 s, … 5 min
+//!     │   6 s without a failure                                ▼        │ a failure
+//!     └──────────────────────────────────────────────────── on trial ───┘
+//!                                                    2, 4, 8, … connections a second
+//! ```
+//!
+//! The state that all external clients share counts every refusal, because a client cannot make a backend refuse. A client can
+//! cause all other failures with its own requests. Of those, the shared state counts at most two for each host, and needs three
+//! hosts.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use landbridge_bpf_maps::Address;
+use landbridge_kvstore_schema::{ConnectErrors, EjectionCause};
+
+use super::settlement::Outcome;
+use super::{BackendId, CalledService, Client, Pair};
+
+/// Failures that are further apart than this do not add up.
+const PATIENCE: Duration = Duration::from_mins(1);
+/// As in Envoy (`max_ejection_time`). A backend without failures for this long starts with the shortest ejection again.
+const MAX_EJECTION: Duration = Duration::from_mins(5);
+const TRIAL: Duration = Duration::from_secs(6);
+/// An ejected backend gets no traffic, so nothing shows whether it has recovered. After this time without a failure, it gives its
+/// place to a backend that is failing now, if `max-ejected` has no room for both.
+const STALE_AFTER: Duration = Duration::from_secs(5);
+
+/// How many failures of one external host count for the shared state.
+const FAILURES_PER_HOST: u64 = 2;
+/// How many external hosts must see a backend fail before it is ejected for all of them.
+const MIN_HOSTS: usize = 3;
+/// The same for a backend on trial, which gets only a few connections.
+const MIN_HOSTS_ON_TRIAL: usize = 2;
+/// The shared state remembers this many hosts for each backend, and ignores the failures of further hosts.
+const MAX_HOSTS: usize = 1024;
+/// Maximum number of states of individual external clients for one service.
+const MAX_EXTERNAL_SUSPECTS: usize = 1024;
+
+/// The backends of one service that have failed recently, for each client.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Ejections {
+    suspects: BTreeMap<Pair, Suspect>,
+}
+
+/// A backend that is ejected or on trial for a client.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct EjectedBackend {
+    pub(super) pair: Pair,
+    /// How many new connections the backend may get in an interval.
+    pub(super) allowance: u32,
+    pub(super) cause: EjectionCause,
+    pub(super) last_failure: Instant,
+    /// See [`Outcome::is_denied`].
+    pub(super) is_denied: bool,
+}
+
+/// A backend that has failed for one client.
+#[derive(Clone, Debug)]
+struct Suspect {
+    streak: Streak,
+    last_failure: Instant,
+    cause: EjectionCause,
+    is_denied: bool,
+    /// How often the backend was ejected.
+    ejections: u32,
+    /// When the last ejection ends and the trial begins.
+    returns_at: Option<Instant>,
+}
+
+/// The results since failures have outnumbered successes.
+#[derive(Clone, Debug, Default)]
+struct Streak {
+    failures: u64,
+    successes: u64,
+    has_refusals: bool,
+    /// For the shared state: the failures that were counted for each external host.
+    hosts: BTreeMap<Client, u64>,
+}
+
+/// What an interval says about a suspect.
+#[derive(Debug, Default)]
+struct Evidence {
+    /// Accepted connections minus stalled connections, which were counted as accepted before.
+    successes: i64,
+    errors: ConnectErrors,
+    /// For the shared state: the errors other than refusals, by external host. They are not part of `errors`.
+    errors_of_hosts: Vec<(Client, ConnectErrors)>,
+    is_denied: bool,
+}
+
+impl Ejections {
+    /// Handles the outcomes of an interval.
+    pub(super) fn observe(
+        &mut self,
+        now: Instant,
+        service: &CalledService,
+        outcomes: &BTreeMap<Pair, Outcome>,
+    ) {
+        let eject_after = service.health.eject_after;
+        if eject_after == 0 {
+            self.suspects.clear();
+            return;
+        }
+
+        let mut outliers = Vec::new();
+        for (pair, evidence) in collect_evidence(outcomes) {
+            // A socket selects its own pod before any program knows the client, so that pod cannot be avoided.
+            let is_own_pod = pair.backend.address == pair.client.address();
+            if is_own_pod || !can_eject(service, pair.backend) {
+                continue;
+            }
+            if !evidence.has_failures() && !self.suspects.contains_key(&pair) {
+                continue;
+            }
+
+            let suspect = self.suspects.entry(pair).or_insert(Suspect::new(now));
+            if suspect.add(now, evidence) && suspect.is_outlier(now, pair.client, eject_after) {
+                outliers.push(pair);
+            }
+        }
+
+        for pair in outliers {
+            self.eject(now, service, pair);
+        }
+        self.suspects.retain(|_, suspect| suspect.is_needed(now));
+        self.limit_external_suspects(now);
+    }
+
+    pub(super) fn ejected(&self, now: Instant) -> impl Iterator<Item = EjectedBackend> {
+        self.suspects
+            .iter()
+            .filter_map(move |(pair, suspect)| suspect.as_ejected(now, *pair))
+    }
+
+    /// Forgets the backends that have left the service, and those that the health probes avoid.
+    pub(super) fn retain_backends(&mut self, service: &CalledService) {
+        self.suspects
+            .retain(|pair, _| can_eject(service, pair.backend));
+    }
+
+    pub(super) fn forget_clients(&mut self, is_gone: impl Fn(Client) -> bool) {
+        self.suspects.retain(|pair, _| !is_gone(pair.client));
+    }
+
+    /// Ejects a backend for a client, if `max-ejected` has room or a stale ejection can make room.
+    fn eject(&mut self, now: Instant, service: &CalledService, pair: Pair) {
+        if !self.make_room(now, service, pair) {
+            return;
+        }
+        if let Some(suspect) = self.suspects.get_mut(&pair) {
+            let base_time = Duration::from_secs(service.health.ejection_seconds.into());
+            suspect.eject(now, base_time);
+        }
+
+        // An external client obeys its own ejections and the shared ones. Together, they must leave it a backend.
+        let affected: BTreeSet<Pair> = match pair.client {
+            Client::Internal(_) => return,
+            Client::External(_) => BTreeSet::from([pair]),
+            Client::AllExternal => self
+                .ejected(now)
+                .map(|ejected| ejected.pair)
+                .filter(|other| matches!(other.client, Client::External(_)))
+                .collect(),
+        };
+        for own in affected {
+            let shared = own.with_client(Client::AllExternal);
+            let mut pods = self.ejected_pods(now, own);
+            pods.append(&mut self.ejected_pods(now, shared));
+            if pods.len() >= service.in_service && service.health.max_ejected_percent < 100 {
+                self.suspects.remove(&own);
+            }
+        }
+    }
+
+    /// Returns whether the backend of `pair` may be ejected. If the limit is reached, it ends the ejection with the oldest failure,
+    /// provided that this failure is stale.
+    fn make_room(&mut self, now: Instant, service: &CalledService, pair: Pair) -> bool {
+        let limit = service.in_service * usize::from(service.health.max_ejected_percent) / 100;
+        let mut others = self.ejected_pods(now, pair);
+        others.remove(&pair.backend.address);
+        if others.len() < limit {
+            return true;
+        }
+
+        let mut stale: Vec<(Address, Instant)> = others
+            .iter()
+            .map(|(address, last_failure)| (*address, *last_failure))
+            .filter(|(_, last_failure)| now >= *last_failure + STALE_AFTER)
+            .collect();
+        stale.sort_by_key(|(_, last_failure)| *last_failure);
+
+        // There can be more ejections than the limit if the service has shrunk.
+        let Some(replaced) = stale.get(..=others.len() - limit) else {
+            return false;
+        };
+        for (address, _) in replaced {
+            self.suspects.retain(|other, _| {
+                !(shares_limit(*other, pair) && other.backend.address == *address)
+            });
+        }
+        true
+    }
+
+    /// Returns the pods that count towards the same limit as `pair`, each with the time of its last failure.
+    fn ejected_pods(&self, now: Instant, pair: Pair) -> BTreeMap<Address, Instant> {
+        let first = Pair {
+            client: pair.client,
+            backend: BackendId::default(),
+        };
+        let of_client = self
+            .suspects
+            .range(first..)
+            .take_while(|(other, _)| other.client == pair.client);
+
+        let mut pods = BTreeMap::new();
+        for (other, suspect) in of_client {
+            if shares_limit(*other, pair) && suspect.allowance(now).is_some() {
+                let latest = pods
+                    .entry(other.backend.address)
+                    .or_insert(suspect.last_failure);
+                *latest = suspect.last_failure.max(*latest);
+            }
+        }
+        pods
+    }
+
+    /// Forgets the external clients with the least evidence, if there are too many.
+    fn limit_external_suspects(&mut self, now: Instant) {
+        if self.suspects.len() <= MAX_EXTERNAL_SUSPECTS {
+            return;
+        }
+        let mut external: Vec<_> = self
+            .suspects
+            .iter()
+            .filter(|(pair, _)| matches!(pair.client, Client::External(_)))
+            .map(|(pair, suspect)| {
+                let is_ejected = suspect.allowance(now).is_some();
+                let importance = (is_ejected, suspect.streak.failures, suspect.last_failure);
+                (importance, *pair)
+            })
+            .collect();
+        external.sort_unstable();
+
+        let excess = external.len().saturating_sub(MAX_EXTERNAL_SUSPECTS);
+        for (_, pair) in external.into_iter().take(excess) {
+            self.suspects.remove(&pair);
+        }
+    }
+}
+
+fn can_eject(service: &CalledService, backend: BackendId) -> bool {
+    service.backends.contains_key(&backend) && !service.avoided.contains(&backend)
+}
+
+/// Whether two ejections count towards the same `max-ejected`. A connection can only use backends of its own protocol and IP family.
+fn shares_limit(one: Pair, other: Pair) -> bool {
+    one.client == other.client
+        && one.backend.is_udp == other.backend.is_udp
+        && one.backend.address.is_ipv4() == other.backend.address.is_ipv4()
+}
+
+/// Assigns the outcomes of an interval to the states that they count for.
+fn collect_evidence(outcomes: &BTreeMap<Pair, Outcome>) -> BTreeMap<Pair, Evidence> {
+    let mut all: BTreeMap<Pair, Evidence> = BTreeMap::new();
+    for (pair, outcome) in outcomes {
+        let successes = outcome.accepted - outcome.errors.stalled.cast_signed();
+        let mut own_errors = outcome.errors;
+
+        if pair.client.is_external() {
+            own_errors.refused = 0;
+            let shared = all
+                .entry(pair.with_client(Client::AllExternal))
+                .or_default();
+            shared.successes += successes;
+            shared.errors.refused += outcome.errors.refused;
+
+            let has_address = pair.client != Client::AllExternal;
+            if has_address && !outcome.is_denied && count_failures(&own_errors) > 0 {
+                let host = pair.client.host();
+                shared.errors_of_hosts.push((host, own_errors));
+            }
+        }
+
+        if pair.client != Client::AllExternal {
+            let own = Evidence {
+                successes,
+                errors: own_errors,
+                errors_of_hosts: Vec::new(),
+                is_denied: outcome.is_denied,
+            };
+            all.insert(*pair, own);
+        }
+    }
+    all
+}
+
+const fn failures_by_cause(errors: &ConnectErrors) -> [(u64, EjectionCause); 4] {
+    [
+        (errors.refused, EjectionCause::Refused),
+        (errors.unanswered, EjectionCause::Unanswered),
+        (errors.stalled, EjectionCause::Stalled),
+        (errors.server_errors, EjectionCause::ServerErrors),
+    ]
+}
+
+fn count_failures(errors: &ConnectErrors) -> u64 {
+    let by_cause = failures_by_cause(errors);
+    by_cause.iter().map(|(count, _)| count).sum()
+}
+
+impl Evidence {
+    fn has_failures(&self) -> bool {
+        count_failures(&self.errors) > 0 || !self.errors_of_hosts.is_empty()
+    }
+}
+
+impl Suspect {
+    fn new(now: Instant) -> Self {
+        Self {
+            streak: Streak::default(),
+            last_failure: now,
+            cause: EjectionCause::Refused,
+            is_denied: false,
+            ejections: 0,
+            returns_at: None,
+        }
+    }
+
+    /// Adds the evidence of an interval. Returns whether it has new failures.
+    fn add(&mut self, now: Instant, evidence: Evidence) -> bool {
+        // These are the results of connections from before the ejection.
+        if self.allowance(now) == Some(0) {
+            return false;
+        }
+        if now >= self.last_failure + PATIENCE {
+            self.streak = Streak::default();
+        }
+
+        let mut errors = evidence.errors;
+        let mut failures = count_failures(&errors);
+        for (host, errors_of_host) in evidence.errors_of_hosts {
+            errors += errors_of_host;
+            failures += self.streak.admit(host, count_failures(&errors_of_host));
+        }
+
+        let streak = &mut self.streak;
+        streak.failures += failures;
+        streak.successes = streak.successes.saturating_add_signed(evidence.successes);
+        streak.has_refusals |= errors.refused > 0;
+
+        let by_cause = failures_by_cause(&errors);
+        if let Some((1.., cause)) = by_cause.into_iter().max() {
+            self.cause = cause;
+            self.last_failure = now;
+            self.is_denied = evidence.is_denied;
+        }
+
+        // On trial, the backend accepts more and more connections before the first ones stall.
+        let stalls_on_trial = self.allowance(now).is_some() && errors.stalled > 0;
+        if self.streak.successes >= self.streak.failures && !stalls_on_trial {
+            self.streak = Streak::default();
+        }
+        count_failures(&errors) > 0
+    }
+
+    fn is_outlier(&self, now: Instant, client: Client, eject_after: u32) -> bool {
+        let (min_failures, min_hosts) = if self.allowance(now).is_some() {
+            (1, MIN_HOSTS_ON_TRIAL)
+        } else {
+            (u64::from(eject_after), MIN_HOSTS)
+        };
+        let has_enough_witnesses = client != Client::AllExternal
+            || self.streak.has_refusals
+            || self.streak.hosts.len() >= min_hosts;
+
+        self.streak.failures >= min_failures && has_enough_witnesses
+    }
+
+    fn eject(&mut self, now: Instant, base_time: Duration) {
+        self.ejections = self.ejections.saturating_add(1);
+        let time = base_time
+            .saturating_mul(self.ejections)
+            .min(MAX_EJECTION.max(base_time));
+        self.returns_at = Some(now + time);
+        self.streak = Streak::default();
+    }
+
+    /// Returns how many connections the backend may get in an interval, or `None` if it is in service.
+    fn allowance(&self, now: Instant) -> Option<u32> {
+        match now.checked_duration_since(self.returns_at?) {
+            None => Some(0),
+            Some(on_trial) => (on_trial < TRIAL).then(|| 1 << on_trial.as_secs()),
+        }
+    }
+
+    fn as_ejected(&self, now: Instant, pair: Pair) -> Option<EjectedBackend> {
+        Some(EjectedBackend {
+            pair,
+            allowance: self.allowance(now)?,
+            cause: self.cause,
+            last_failure: self.last_failure,
+            is_denied: self.is_denied,
+        })
+    }
+
+    fn is_needed(&self, now: Instant) -> bool {
+        let has_streak = self.streak.failures > 0 && now < self.last_failure + PATIENCE;
+        let has_history = self.returns_at.is_some_and(|at| now < at + MAX_EJECTION);
+        has_streak || has_history
+    }
+}
+
+impl Streak {
+    /// Records failures of an external host, and returns how many of them count.
+    fn admit(&mut self, host: Client, failures: u64) -> u64 {
+        if self.hosts.len() >= MAX_HOSTS && !self.hosts.contains_key(&host) {
+            return 0;
+        }
+        let counted = self.hosts.entry(host).or_default();
+        let admitted = failures.min(FAILURES_PER_HOST - *counted);
+        *counted += admitted;
+        admitted
+    }
+}

@@ -1,0 +1,216 @@
+//! What the clients of a service have got in the last seconds, and whether that is a problem.
+//!
+//! A client can cause silence, stalls and server errors with its own requests. The counts include these errors. But for the decision
+//! whether the service has too many errors, those of the worst client are left out at backends that serve other clients.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, VecDeque};
+use std::time::{Duration, Instant};
+
+use landbridge_kvstore_schema::{
+    ClusterName, ConnectErrors, EjectionCause, PassiveHealth, ServiceReport,
+};
+
+use super::settlement::Outcome;
+use super::{BackendId, CalledService, Client, MEMORY, Pair};
+
+/// Reports have the counts of this period.
+const WINDOW: Duration = Duration::from_secs(10);
+/// Fewer errors are not a problem, unless no connection was accepted.
+const MIN_ERRORS: u64 = 3;
+/// For each interval, the errors of this many clients are kept apart. One of them is the worst client.
+const MAX_CLIENTS: usize = 16;
+/// A backend that has served another client within this time is not hanging.
+const SILENCE_GRACE: Duration = Duration::from_secs(5);
+/// The same for server errors. It is longer, because most applications have a request that always fails.
+const SERVER_ERROR_GRACE: Duration = Duration::from_mins(1);
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Statistics {
+    /// The intervals of the last [`WINDOW`], oldest first.
+    recent: VecDeque<Interval>,
+    /// The last two hosts that each backend has served, the latest first.
+    served: BTreeMap<BackendId, [Option<Served>; 2]>,
+    total_accepted: u64,
+    total_errors: ConnectErrors,
+}
+
+#[derive(Clone, Debug)]
+struct Interval {
+    at: Instant,
+    accepted: BTreeMap<ClusterName, i64>,
+    errors: ConnectErrors,
+    /// The clients with the most errors that they may have caused themselves, by [`Client::host`].
+    by_client: Vec<(Pair, ConnectErrors)>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Served {
+    host: Client,
+    at: Instant,
+}
+
+impl Statistics {
+    /// Adds the outcomes of an interval.
+    pub(super) fn observe(
+        &mut self,
+        now: Instant,
+        service: &CalledService,
+        outcomes: &BTreeMap<Pair, Outcome>,
+    ) {
+        let mut accepted: BTreeMap<ClusterName, i64> = BTreeMap::new();
+        let mut all_errors = ConnectErrors::default();
+        let mut by_client: BTreeMap<Pair, ConnectErrors> = BTreeMap::new();
+
+        for (pair, outcome) in outcomes {
+            let host = pair.client.host();
+            if let Some(cluster) = service.backends.get(&pair.backend) {
+                if outcome.accepted != 0 {
+                    *accepted.entry(cluster.clone()).or_default() += outcome.accepted;
+                }
+                if outcome.is_served {
+                    self.record_served(now, pair.backend, host);
+                }
+            }
+
+            let mut errors = outcome.errors;
+            if outcome.is_denied {
+                errors.unanswered = 0;
+                errors.failed = 0;
+            }
+            all_errors += errors;
+            if count_inducible(&errors) > 0 {
+                *by_client.entry(pair.with_client(host)).or_default() += errors;
+            }
+        }
+
+        let mut by_client = Vec::from_iter(by_client);
+        by_client.sort_by_key(|(_, errors)| Reverse(count_inducible(errors)));
+        by_client.truncate(MAX_CLIENTS);
+        by_client.shrink_to_fit();
+
+        self.total_accepted += u64::try_from(accepted.values().sum::<i64>()).unwrap_or_default();
+        self.total_errors += all_errors;
+        if !accepted.is_empty() || all_errors != ConnectErrors::default() {
+            self.recent.push_back(Interval {
+                at: now,
+                accepted,
+                errors: all_errors,
+                by_client,
+            });
+        }
+
+        self.recent.retain(|interval| now < interval.at + WINDOW);
+        self.served
+            .retain(|_, [latest, _]| latest.is_some_and(|served| now < served.at + MEMORY));
+    }
+
+    /// Returns the accepted connections and the errors since the service became known.
+    pub(super) const fn totals(&self) -> (u64, ConnectErrors) {
+        (self.total_accepted, self.total_errors)
+    }
+
+    /// Returns a report with the counts of the last [`WINDOW`].
+    pub(super) fn report(&self, now: Instant, health: &PassiveHealth) -> ServiceReport {
+        let mut errors = ConnectErrors::default();
+        let mut sums: BTreeMap<&ClusterName, i64> = BTreeMap::new();
+        for interval in &self.recent {
+            errors += interval.errors;
+            for (cluster, count) in &interval.accepted {
+                *sums.entry(cluster).or_default() += count;
+            }
+        }
+        let accepted: BTreeMap<ClusterName, u64> = sums
+            .into_iter()
+            .filter(|(_, sum)| *sum > 0)
+            .map(|(cluster, sum)| (cluster.clone(), sum.unsigned_abs()))
+            .collect();
+
+        let excused = self.excused_errors(now);
+        let blamed = ConnectErrors {
+            refused: errors.refused,
+            unanswered: errors.unanswered - excused.unanswered,
+            stalled: errors.stalled - excused.stalled,
+            failed: errors.failed - excused.failed,
+            server_errors: errors.server_errors - excused.server_errors,
+        };
+        let has_too_many_errors = is_too_many(&blamed, accepted.values().sum(), health);
+
+        ServiceReport {
+            accepted,
+            errors,
+            has_too_many_errors,
+            ..ServiceReport::default()
+        }
+    }
+
+    /// Whether a backend that has failed a client at `failed_at` has served another client since then, or shortly before `now`.
+    pub(super) fn serves_others(
+        &self,
+        now: Instant,
+        pair: Pair,
+        cause: EjectionCause,
+        failed_at: Instant,
+    ) -> bool {
+        let grace = match cause {
+            EjectionCause::Refused => return false,
+            EjectionCause::Unanswered | EjectionCause::Stalled => SILENCE_GRACE,
+            EjectionCause::ServerErrors => SERVER_ERROR_GRACE,
+        };
+        let Some(latest) = self.served.get(&pair.backend) else {
+            return false;
+        };
+        latest.iter().flatten().any(|served| {
+            served.host != pair.client.host() && (served.at >= failed_at || now < served.at + grace)
+        })
+    }
+
+    fn record_served(&mut self, now: Instant, backend: BackendId, host: Client) {
+        let [latest, previous] = self.served.entry(backend).or_default();
+        if latest.is_some_and(|served| served.host != host) {
+            *previous = *latest;
+        }
+        *latest = Some(Served { host, at: now });
+    }
+
+    /// Returns the errors of the worst client at backends that serve other clients.
+    fn excused_errors(&self, now: Instant) -> ConnectErrors {
+        let mut by_client: BTreeMap<Client, ConnectErrors> = BTreeMap::new();
+        for interval in &self.recent {
+            for (pair, errors) in &interval.by_client {
+                let excused = by_client.entry(pair.client).or_default();
+                let serves_others = |cause| self.serves_others(now, *pair, cause, interval.at);
+
+                if serves_others(EjectionCause::Stalled) {
+                    excused.stalled += errors.stalled;
+                    excused.unanswered += errors.unanswered;
+                    excused.failed += errors.failed.min(errors.unanswered);
+                }
+                if serves_others(EjectionCause::ServerErrors) {
+                    excused.server_errors += errors.server_errors;
+                }
+            }
+        }
+        let worst = by_client.into_values().max_by_key(count_inducible);
+        worst.unwrap_or_default()
+    }
+}
+
+/// Counts the errors that a client can cause with its own requests.
+const fn count_inducible(errors: &ConnectErrors) -> u64 {
+    errors.unanswered + errors.stalled + errors.server_errors
+}
+
+/// Whether errors exceed the `max-errors` of a service.
+fn is_too_many(errors: &ConnectErrors, accepted: u64, health: &PassiveHealth) -> bool {
+    // A service without backends has failures without any attempt.
+    let failed_attempts = errors.refused + errors.unanswered + errors.server_errors;
+    let not_accepted = failed_attempts.max(errors.failed);
+
+    // Stalled connections are among the accepted connections.
+    let bad = not_accepted + errors.stalled;
+    let all = not_accepted + accepted.max(errors.stalled);
+
+    let is_significant = bad >= MIN_ERRORS || (accepted == 0 && errors.failed > 0);
+    is_significant && bad * 100 > all * u64::from(health.max_errors_percent)
+}
