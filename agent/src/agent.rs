@@ -260,11 +260,16 @@ impl Agent {
         let backend_health = datapath
             .take_backend_health()
             .context("the health of backends has a reader")?;
-        let outliers = OutlierDetector::new(backend_health, view.clone(), service_health);
+        let (socket_checks, checks) = watch::channel(());
+        let outliers = OutlierDetector::new(
+            backend_health,
+            view.clone(),
+            service_health,
+            socket_checks.clone(),
+        );
         let (drained_sockets, drained_connections) = DrainedSockets::new(view.clone());
         let (probe_targets, probed) = watch::channel(Targets::new());
         let (health_checks, open_ports) = watch::channel(HealthChecks::new());
-        let (socket_checks, checks) = watch::channel(());
         let (slow_start_file, slow_starts) = SlowStartFile::open(&config.state_dir);
         let (announcer, announced, addresses) = AddressAnnouncer::new(&uplinks)?;
         let this_node = NodeRef {

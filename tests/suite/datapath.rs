@@ -6,6 +6,7 @@ mod clsact;
 mod connections;
 mod direct;
 mod drop_reasons;
+mod ejections;
 mod events;
 mod external_services;
 mod faults;

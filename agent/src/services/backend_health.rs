@@ -1,7 +1,7 @@
 //! Ejects backends by the results of real connections, and keeps their limits of open connections.
 //!
 //! ```text
-//! CONNECT_STATS, proxy┐                   ┌─► ALLOWANCES, proxy
+//! results, proxy ─────┐                   ┌─► ALLOWANCES, proxy
 //! connection table ───┼─► Outliers (pure) ┤
 //! NodeView: services ─┘                   └─► ServiceHealth ─► report, metrics, why
 //! ```
@@ -46,6 +46,10 @@ pub(crate) struct OutlierDetector {
     has_allowances: bool,
     /// Whether a drill had a fault at the last update.
     had_faults: bool,
+    /// The UDP backends that were ejected for the node's own sockets at the last update.
+    ejected_for_node: BTreeSet<BackendKey>,
+    /// Wakes the [`SocketTerminator`](super::sockets::SocketTerminator).
+    socket_checks: watch::Sender<()>,
     health: watch::Sender<Arc<ServiceHealth>>,
 }
 
@@ -54,6 +58,7 @@ impl OutlierDetector {
         maps: BackendHealth,
         view: NodeView,
         health: watch::Sender<Arc<ServiceHealth>>,
+        socket_checks: watch::Sender<()>,
     ) -> Self {
         Self {
             maps,
@@ -62,6 +67,8 @@ impl OutlierDetector {
             next_count: None,
             has_allowances: true,
             had_faults: false,
+            ejected_for_node: BTreeSet::new(),
+            socket_checks,
             health,
         }
     }
@@ -73,6 +80,7 @@ impl OutlierDetector {
         }
         // Nobody knows how old these counts are. An error comes again below.
         let _ = self.maps.take_stats();
+        let _ = self.maps.take_external_stats();
         let mut ticks = interval(Outliers::INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut is_failing = false;
@@ -93,13 +101,16 @@ impl OutlierDetector {
 
     async fn update(&mut self) -> anyhow::Result<()> {
         let mut results = self.take_datapath_results()?;
+        let external_results = self.maps.take_external_stats()?;
         let proxy_results = self.take_proxy_results().await;
         let now = Instant::now();
 
         let is_due = self.next_count.is_none_or(|next| next <= now);
-        let keys = || results.keys().chain(proxy_results.keys());
+        let keys_with_pods = || results.keys().chain(proxy_results.keys());
+        let keys = || keys_with_pods().chain(external_results.keys());
         // A client that is not a known pod may be a new pod, which must not be taken for an external client.
-        let has_unknown = keys().any(|key| self.outliers.is_unknown(key) || !self.is_local(key));
+        let has_unknown = keys().any(|key| self.outliers.is_unknown(key))
+            || !keys_with_pods().all(|key| self.is_local(key));
         if is_due || has_unknown {
             let called = keys().map(|key| key.service).collect();
             if self.refresh_services(called).await.is_err() {
@@ -112,6 +123,12 @@ impl OutlierDetector {
         results.retain(|key, _| self.is_local(key));
         for (key, counts) in proxy_results {
             *results.entry(key).or_default() += counts;
+        }
+        for (key, counts) in external_results {
+            // An external client with a spoofed address must not speak for the node or for a pod.
+            if !self.is_local(&key) {
+                *results.entry(key).or_default() += counts.into();
+            }
         }
         self.outliers.observe(now, &results);
 
@@ -128,6 +145,7 @@ impl OutlierDetector {
         let allowances = self.outliers.allowances(now);
         self.write_allowances(&allowances).await?;
         self.publish(now);
+        self.close_sockets_of_ejected(&allowances);
         Ok(())
     }
 
@@ -197,6 +215,21 @@ impl OutlierDetector {
             .tell_proxy(Request::Allowances, &for_proxy, PROXY_TIMEOUT)
             .await;
         Ok(())
+    }
+
+    /// Starts a check of the sockets when a UDP backend is newly ejected for the node. No program can move a connected socket of the node.
+    fn close_sockets_of_ejected(&mut self, allowances: &BTreeMap<BackendKey, u32>) {
+        let ejected: BTreeSet<BackendKey> = allowances
+            .iter()
+            .filter(|(key, allowed)| {
+                key.client == BackendKey::NODE && key.is_udp != 0 && **allowed == 0
+            })
+            .map(|(key, _)| *key)
+            .collect();
+        if !ejected.is_subset(&self.ejected_for_node) {
+            self.socket_checks.send_replace(());
+        }
+        self.ejected_for_node = ejected;
     }
 
     fn publish(&self, now: Instant) {

@@ -1,4 +1,5 @@
-//! Closes sockets if their backend was removed or its node is lost. Then applications connect again.
+//! Closes sockets if their backend was removed or its node is lost, and UDP sockets of the node if their backend is ejected. Then
+//! applications connect again.
 //!
 //! ```text
 //! maps changed ─► is any backend of a socket stale? ─► list the sockets of every pod ─► destroy the stale ones
@@ -12,13 +13,15 @@ mod listening;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
+use landbridge_agent_mesh::EjectionKey;
 use landbridge_bpf_loader::{ConnectedSockets, ConnectionEnds};
-use landbridge_bpf_maps::{Address, SocketTranslation};
+use landbridge_bpf_maps::{Address, BackendKey, SocketTranslation};
 use landbridge_daemon::chain;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
@@ -122,11 +125,36 @@ impl SocketTerminator {
             })
         };
         let connections = translations.into_iter().flat_map(with_protocols).collect();
-        Ok(self
-            .view
-            .stale_connections(connections)
-            .await?
-            .contains(&true))
+        Ok(self.find_stale(connections).await?.contains(&true))
+    }
+
+    /// Returns for each connection whether it has to be closed.
+    async fn find_stale(
+        &self,
+        connections: Vec<ServiceConnection>,
+    ) -> Result<Vec<bool>, QueryError> {
+        // Only the UDP sockets of the node are ever closed, so only the ejections for the node matter.
+        let health = self.view.service_health();
+        let is_ejected = |connection: &ServiceConnection| {
+            let SocketTranslation {
+                backend,
+                backend_port,
+                ..
+            } = connection.translation;
+            let key = EjectionKey {
+                client: BackendKey::NODE.into(),
+                backend: SocketAddr::new(backend.into(), u16::from_be_bytes(backend_port)),
+                is_udp: true,
+            };
+            connection.protocol == UDP && health.ejected.contains_key(&key)
+        };
+        let ejected: Vec<bool> = connections.iter().map(is_ejected).collect();
+
+        let removed = self.view.stale_connections(connections).await?;
+        let both = removed.into_iter().zip(ejected);
+        Ok(both
+            .map(|(is_removed, is_ejected)| is_removed || is_ejected)
+            .collect())
     }
 
     async fn check(&self) -> Result<(), QueryError> {
@@ -151,7 +179,7 @@ impl SocketTerminator {
         if connections.is_empty() {
             return Ok(());
         }
-        let stale = self.view.stale_connections(connections).await?;
+        let stale = self.find_stale(connections).await?;
         let terminated = spawn_blocking(move || terminate(&namespaces, &stale))
             .await
             .unwrap_or_default();

@@ -17,13 +17,14 @@ use crate::connections::Connections;
 use crate::datapath_maps::take;
 use crate::error::{DatapathError, MapError};
 use crate::map_sizes::MapSizes;
-use crate::map_specs::{ALLOWANCES, CONNECT_STATS};
+use crate::map_specs::{ALLOWANCES, CONNECT_STATS, EXTERNAL_STATS};
 use crate::map_usage::now;
 use crate::typed_map::{Entries as _, KernelMap};
 
-/// The maps `CONNECT_STATS` and `ALLOWANCES`. The flow cache depends on neither.
+/// The maps `CONNECT_STATS`, `EXTERNAL_STATS` and `ALLOWANCES`. The flow cache depends on none of them.
 pub struct BackendHealth {
     stats: HashMap<MapData, BackendKey, ConnectStats>,
+    external_stats: HashMap<MapData, BackendKey, ConnectStats>,
     allowances: KernelMap<BackendKey, Allowance>,
     connections: Connections,
 }
@@ -34,25 +35,32 @@ impl BackendHealth {
         Ok(Self {
             stats: HashMap::try_from(take(object, CONNECT_STATS)?)
                 .map_err(MapError::reading(CONNECT_STATS))?,
+            external_stats: HashMap::try_from(take(object, EXTERNAL_STATS)?)
+                .map_err(MapError::reading(EXTERNAL_STATS))?,
             allowances: KernelMap::new(ALLOWANCES, BACKEND_KEYS_LEN, take(object, ALLOWANCES)?)?,
             connections: Connections::of(object, sizes)?,
         })
     }
 
-    /// Returns the counts since the last call.
+    /// Returns the counts of pods and of the node since the last call, and those of external clients that found no room in their own
+    /// map.
     ///
     /// # Errors
     /// [`MapError::Kernel`] if the kernel refuses to read the map.
     pub fn take_stats(&mut self) -> Result<BTreeMap<BackendKey, ConnectStats>, MapError> {
-        let mut all = BTreeMap::new();
-        batch::drain(self.stats.map().fd().as_fd(), |key, stats| {
-            all.insert(key, stats);
-        })
-        .map_err(|source| MapError::reading(CONNECT_STATS)(source.into()))?;
-        Ok(all)
+        drain(CONNECT_STATS, &self.stats)
+    }
+
+    /// Returns the counts of external clients since the last call. Their addresses may be spoofed.
+    ///
+    /// # Errors
+    /// [`MapError::Kernel`] if the kernel refuses to read the map.
+    pub fn take_external_stats(&mut self) -> Result<BTreeMap<BackendKey, ConnectStats>, MapError> {
+        drain(EXTERNAL_STATS, &self.external_stats)
     }
 
     /// Replaces all allowances: how many new connections each backend may get. The programs ignore them after `lifetime`.
+    /// A UDP backend with an allowance of 0 also loses the flows that it has.
     ///
     /// # Errors
     /// [`MapError::Full`] if there are more than [`BACKEND_KEYS_LEN`]; [`MapError::Kernel`].
@@ -73,13 +81,16 @@ impl BackendHealth {
         let expires_at =
             now().saturating_add(u64::try_from(lifetime.as_nanos()).unwrap_or(u64::MAX));
         let entries = all.iter().map(|(key, allowed)| {
-            (
-                *key,
-                Allowance {
-                    connections: (*allowed).into(),
-                    expires_at,
-                },
-            )
+            let connections = if key.is_udp != 0 && *allowed == 0 {
+                Allowance::EJECTED
+            } else {
+                (*allowed).into()
+            };
+            let allowance = Allowance {
+                connections,
+                expires_at,
+            };
+            (*key, allowance)
         });
         let (keys, values): (Vec<_>, Vec<_>) = entries.unzip();
         self.allowances
@@ -109,6 +120,18 @@ impl BackendHealth {
         });
         open
     }
+}
+
+fn drain(
+    name: &'static str,
+    map: &HashMap<MapData, BackendKey, ConnectStats>,
+) -> Result<BTreeMap<BackendKey, ConnectStats>, MapError> {
+    let mut all = BTreeMap::new();
+    batch::drain(map.map().fd().as_fd(), |key, stats| {
+        all.insert(key, stats);
+    })
+    .map_err(|source| MapError::reading(name)(source.into()))?;
+    Ok(all)
 }
 
 impl fmt::Debug for BackendHealth {

@@ -5,7 +5,7 @@ use std::hash::{BuildHasher as _, RandomState};
 
 use aya::Ebpf;
 use landbridge_bpf_maps::{
-    CONNECTIONS_PER_GROUP, Connection, ConnectionEntry, ConnectionGroup, ConnectionKey,
+    CONNECTIONS_PER_GROUP, Connection, ConnectionEntry, ConnectionGroup, ConnectionKey, Progress,
 };
 use landbridge_bpf_verdict::connection_table::{
     Group, Location, SECRET_WORDS, find, find_fingerprint, insert, is_occupied, locate, side_hash,
@@ -177,7 +177,7 @@ impl Group for Slots<'_> {
             key: *key,
             peer,
             flags: 0,
-            reserved: [0; 4],
+            progress: Progress::default(),
         };
         for (word, value) in connection.words().into_iter().enumerate() {
             let written = self.table.slots.write_word(self.index(slot), word, value);

@@ -24,15 +24,15 @@ use landbridge_bpf_maps::{
     Address, AffinityEntry, AffinityKey, Allowance, BACKEND_KEYS_LEN, Backend, BackendKey,
     BlockEntry, BlockKey, CALLS_LEN, CONNECTED_LEN, CachedFlow, Call, CidrKey, ConnectStats,
     ConnectedSocket, Connection, ConnectionGroup, DSR_SENDERS_LEN, ENCRYPTED_LEN, EXEMPTIONS_LEN,
-    Endpoint, EventBudget, EventControl, Exemption, FAULT_TARGETS_LEN, FAULTS_LEN, Fault,
-    FaultTarget, FragmentKey, FragmentPorts, GENERATION_LEN, HANDSHAKES_LEN,
+    EXTERNAL_STATS_LEN, Endpoint, EventBudget, EventControl, Exemption, FAULT_TARGETS_LEN,
+    FAULTS_LEN, Fault, FaultTarget, FragmentKey, FragmentPorts, GENERATION_LEN, HANDSHAKES_LEN,
     HELD_FRAGMENTS_PER_HOOK, HOLDING_HOOKS, Handshake, HandshakeKey, HeldFragment, HeldSlots,
     IpcacheEntry, IpcacheLine, KNOWN_FLOWS_LEN, METRICS_LEN, MasqueradeEntry, MasqueradeKey,
-    NAMED_ADDRESSES_LEN, NODE_ADDRESSES_LEN, NameEntry, NameKey, NodeAddress, NodeEntry, Owner,
-    PACING_LEN, PREFILTER_LEN, PROXY_BUDGETS_LEN, Pacing, PolicyEntry, PolicyKey, PrefilterKey,
-    Proxy, ProxyBudget, ServiceEntry, ServiceFlow, ServiceFlowKey, ServiceKey, SlotGroup,
-    SocketTranslation, SourceKey, Step, TUNNEL_SOURCES_LEN, TrafficCount, UNWRITTEN_LEN,
-    UdpPeerKey,
+    NAMED_ADDRESSES_LEN, NODE_ADDRESSES_LEN, NameEntry, NameKey, NodeAddress, NodeEntry,
+    OBSERVED_LEN, ObservedBackend, Owner, PACING_LEN, PREFILTER_LEN, PROXY_BUDGETS_LEN, Pacing,
+    PolicyEntry, PolicyKey, PrefilterKey, Proxy, ProxyBudget, ServiceEntry, ServiceFlow,
+    ServiceFlowKey, ServiceKey, SlotGroup, SocketTranslation, SourceKey, Step, TUNNEL_SOURCES_LEN,
+    TrafficCount, UNWRITTEN_LEN, UdpPeerKey,
 };
 
 use crate::error::{DatapathError, MapError};
@@ -80,6 +80,8 @@ const HANDSHAKES: &str = "HANDSHAKES";
 const NEW_HANDSHAKE: &str = "NEW_HANDSHAKE";
 const CALLS: &str = "CALLS";
 pub(crate) const CONNECT_STATS: &str = "CONNECT_STATS";
+pub(crate) const EXTERNAL_STATS: &str = "EXTERNAL_STATS";
+const OBSERVED: &str = "OBSERVED";
 pub(crate) const ALLOWANCES: &str = "ALLOWANCES";
 pub(crate) const PROXY: &str = "PROXY";
 const PROXY_BUDGETS: &str = "PROXY_BUDGETS";
@@ -160,7 +162,7 @@ pub(crate) fn owner_slots(size: u32) -> u32 {
 }
 
 /// Names and specifications of all maps.
-pub(crate) fn all(sizes: &MapSizes) -> [(&'static str, MapSpec); 51] {
+pub(crate) fn all(sizes: &MapSizes) -> [(&'static str, MapSpec); 53] {
     use MapType::{Array, Hash, LpmTrie, LruHash, PerCpuArray, ProgramArray, RingBuf};
     [
         (
@@ -285,6 +287,17 @@ pub(crate) fn all(sizes: &MapSizes) -> [(&'static str, MapSpec); 51] {
         (
             CONNECT_STATS,
             MapSpec::new::<BackendKey, ConnectStats>(Hash, BACKEND_KEYS_LEN),
+        ),
+        (
+            EXTERNAL_STATS,
+            MapSpec::new::<BackendKey, ConnectStats>(Hash, EXTERNAL_STATS_LEN),
+        ),
+        (
+            OBSERVED,
+            MapSpec::new::<BackendKey, ObservedBackend>(
+                LruHash,
+                OBSERVED_LEN + LOCAL_FREE * cpus(),
+            ),
         ),
         (
             ALLOWANCES,

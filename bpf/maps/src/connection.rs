@@ -92,7 +92,7 @@ pub struct ConnectionState {
     pub expires_at: u32,
 }
 
-/// The part of a connection that does not change. Value of the `CONNECTIONS` map, a `BPF_MAP_TYPE_ARRAY`.
+/// The part of a connection that lookups do not change. Value of the `CONNECTIONS` map, a `BPF_MAP_TYPE_ARRAY`.
 ///
 /// The map has the slots of all groups in a row. A value is one cache line of the CPU.
 #[repr(C, align(64))]
@@ -104,8 +104,22 @@ pub struct Connection {
     /// [`ConnectionEntry::PROXIED`] if the first packet has set it. The bits from
     /// [`Connection::CONFIRMED_PEER_SHIFT`] upwards have the identity of the peer as the proxy knows it.
     pub flags: u32,
-    /// 0; for later use.
-    pub reserved: [u32; 4],
+    pub progress: Progress,
+}
+
+/// How far the TCP connection of an external client has come, as the client's packets show it. See
+/// `landbridge_bpf_verdict::progress`.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Progress {
+    /// [`ServiceSettings::service`](crate::ServiceSettings::service). 0 if the connection is not observed, or has its result.
+    pub service: u32,
+    /// When the client acknowledged the SYN-ACK, in units of 2^20 ns; 0 before that.
+    pub established_at: u32,
+    /// The sequence number of the client's first byte of data.
+    pub first_sequence: u32,
+    /// The sequence number of the backend's first byte of data.
+    pub first_acknowledgement: u32,
 }
 
 impl Connection {

@@ -14,6 +14,10 @@ pub const MAX_TRIES: u8 = 3;
 pub const HANDSHAKES_LEN: u32 = 1 << 13;
 /// Number of entries of the `CONNECT_STATS` and `ALLOWANCES` maps.
 pub const BACKEND_KEYS_LEN: u32 = 1 << 14;
+/// Number of entries of the `EXTERNAL_STATS` map.
+pub const EXTERNAL_STATS_LEN: u32 = 1 << 12;
+/// Number of entries of the `OBSERVED` map.
+pub const OBSERVED_LEN: u32 = 1 << 13;
 /// Number of entries of the `CALLS` map, a power of two.
 pub const CALLS_LEN: u32 = 1 << 14;
 
@@ -63,8 +67,8 @@ pub struct Handshake {
     pub sent_at: u32,
 }
 
-/// A backend of a service, as one client sees it. Key of the `CONNECT_STATS` and `ALLOWANCES` maps, both a
-/// `BPF_MAP_TYPE_HASH`.
+/// A backend of a service, as one client sees it. Key of the `CONNECT_STATS`, `EXTERNAL_STATS`, `ALLOWANCES` and
+/// `OBSERVED` maps.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BackendKey {
@@ -128,6 +132,9 @@ impl BackendKey {
 }
 
 /// What has become of a connection, or of one of its tries. An index of [`ConnectStats`].
+///
+/// For UDP, the programs count samples: a datagram to the backend as `Unanswered`, a reply as `Responded`, and an ICMP error as
+/// `Refused`. The agent decides which datagrams have stayed without a reply.
 #[repr(u32)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ConnectResult {
@@ -135,11 +142,11 @@ pub enum ConnectResult {
     Accepted = 0,
     /// The backend has sent a RST, or somebody an ICMP error.
     Refused = 1,
-    /// The client has repeated its SYN.
+    /// The client has repeated its SYN. With direct server return, every SYN counts until the client's next packet shows an answer.
     Unanswered = 2,
     /// The client has sent data, has waited for half a second, and has closed without any response.
     Stalled = 3,
-    /// The client has received data. It is counted when the connection ends, and for no backend.
+    /// The client has received data. It is counted once for a connection, at the latest when the connection ends.
     Responded = 4,
     /// No try was left, or the service had no backend. A late answer takes this back.
     Failed = 5,
@@ -147,7 +154,8 @@ pub enum ConnectResult {
     Late = 6,
 }
 
-/// Counts since the agent has last read them. Value of the `CONNECT_STATS` map.
+/// Counts since the agent has last read them. Value of the `CONNECT_STATS` and `EXTERNAL_STATS` maps, both a
+/// `BPF_MAP_TYPE_HASH`. External clients have their own map, so that they cannot displace the counts of pods.
 ///
 /// That of [`ConnectResult::Failed`] is negative if late answers take back what the agent has read before.
 #[repr(C)]
@@ -175,6 +183,27 @@ pub struct Allowance {
     pub connections: i64,
     /// The entry is ignored from then on, so that it does not outlive its agent for long. Nanoseconds of the monotonic clock.
     pub expires_at: u64,
+}
+
+impl Allowance {
+    /// The value of [`Allowance::connections`] for an ejected UDP backend, which also loses the flows that it has. A backend on trial
+    /// keeps its flows when its allowance is used up.
+    pub const EJECTED: i64 = i64::MIN;
+}
+
+/// The service through which a client has last reached a backend, for traffic without a [`Handshake`]: UDP, and TCP with direct
+/// server return. Value of the `OBSERVED` map, a `BPF_MAP_TYPE_LRU_HASH`.
+///
+/// The keys have [`BackendKey::UNKNOWN_SERVICE`], and [`BackendKey::OUTSIDE`] for all external clients.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ObservedBackend {
+    /// [`ServiceSettings::service`](crate::ServiceSettings::service).
+    pub service: u32,
+    /// When a datagram to the backend was last counted, in the unit of [`ConnectionEntry::expires_at`](crate::ConnectionEntry).
+    pub request_at: u32,
+    /// When a reply was last counted, in the same unit.
+    pub reply_at: u32,
 }
 
 /// A TCP socket that has called a service. Value of the `CALLS` map, a `BPF_MAP_TYPE_ARRAY`.

@@ -69,7 +69,7 @@ mod step;
 pub use address::{Address, IPV4_PREFIX_BITS};
 pub use connection::{
     CONNECTIONS_PER_GROUP, Connection, ConnectionEntry, ConnectionGroup, ConnectionKey,
-    ConnectionState,
+    ConnectionState, Progress,
 };
 pub use edge::{
     DSR_SENDERS_LEN, PACING_LEN, PREFILTER_LEN, Pacing, PrefilterKey, TUNNEL_SOURCES_LEN,
@@ -87,7 +87,8 @@ pub use fragment::{
 };
 pub use handshake::{
     Allowance, BACKEND_KEYS_LEN, BackendKey, CALLS_LEN, Call, ConnectResult, ConnectStats,
-    HANDSHAKES_LEN, Handshake, HandshakeKey, MAX_TRIES, TriedBackend,
+    EXTERNAL_STATS_LEN, HANDSHAKES_LEN, Handshake, HandshakeKey, MAX_TRIES, OBSERVED_LEN,
+    ObservedBackend, TriedBackend,
 };
 pub use host::{EXEMPTIONS_LEN, Exemption, NODE_ADDRESSES_LEN, NodeAddress};
 #[cfg(feature = "trial")]
@@ -174,6 +175,7 @@ map_element! {
     NodeAddress => 8,
     NodeConfig => 256,
     NodeEntry => 24,
+    ObservedBackend => 12,
     Owner => 48,
     Pacing => 16,
     PolicyEntry => 4,

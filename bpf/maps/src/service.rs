@@ -107,8 +107,8 @@ pub struct ServiceSettings {
     /// A `NodePort` that stands for this node only: calls of other nodes go there unchanged, because only their own
     /// backends may answer (`externalTrafficPolicy: Local`).
     pub is_for_this_node: bool,
-    /// How many backends a TCP connection tries, at most [`MAX_TRIES`](crate::MAX_TRIES). With 0, its handshake is not
-    /// even counted.
+    /// How many backends a TCP connection tries, at most [`MAX_TRIES`](crate::MAX_TRIES). It is 1 for UDP. With 0,
+    /// results are not counted, and ejections do not apply.
     pub tries: u8,
     /// Pods repeat their SYN after a second that is halved this often, at most [`ServiceSettings::MAX_TIMEOUT_SHIFT`].
     pub timeout_shift: u8,

@@ -45,8 +45,8 @@ pub struct ServiceFlow {
     /// The port that replaces [`ServiceFlowKey::client_port`], or [`ServiceFlow::SAME_PORT`]: the one that the backend sees in
     /// the entry for requests, the client's own in the entry for replies.
     pub client_port: [u8; 2],
-    /// Position of the backend among the service's backends when it was selected, maybe with [`ServiceFlow::DSR`]; or
-    /// [`ServiceFlow::REDIRECTED`].
+    /// Position of the backend among the service's backends when it was selected, maybe with [`ServiceFlow::DSR`] and
+    /// [`ServiceFlow::STANDBY`]; or [`ServiceFlow::REDIRECTED`].
     pub position: u32,
 }
 
@@ -60,6 +60,16 @@ impl ServiceFlow {
 
     /// A flag in the position: the replies do not pass this node. So a connection keeps its way if the service changes.
     pub const DSR: u32 = 1 << 30;
+
+    /// A flag in the position: the backend is a [standby](crate::Backend::is_standby) backend, which replaces an ejected backend.
+    pub const STANDBY: u32 = 1 << 29;
+
+    /// Whether it has the flag [`ServiceFlow::STANDBY`].
+    #[inline]
+    #[must_use]
+    pub const fn is_standby(&self) -> bool {
+        (self.position & !Self::DSR) >> Self::STANDBY.trailing_zeros() == 1
+    }
 
     /// Whether it has the flag [`ServiceFlow::DSR`].
     #[inline]

@@ -1,7 +1,9 @@
 //! What programs do with one packet: parse, check, rewrite, forward and report it.
 
 pub mod answers;
+pub mod datagrams;
 pub mod events;
+pub mod external_results;
 pub mod flow_cache;
 pub mod fragments;
 pub mod frame;

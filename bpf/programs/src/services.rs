@@ -1,5 +1,6 @@
 //! The maps of services, and the selection of a backend for a connection.
 
+pub mod ejections;
 pub mod nat;
 pub mod sockets;
 pub mod tries;

@@ -271,9 +271,6 @@ pub fn is_whole_syn(flow: &Flow) -> bool {
 /// Returns the sequence number of the SYN that a packet is, accepts or refuses. `None` for other packets.
 #[inline(always)]
 pub fn syn_sequence<P: Packet + ?Sized>(packet: &P, flow: &Flow) -> Option<u32> {
-    const UNREACHABLE: u8 = 3;
-    const FRAGMENTATION_NEEDED: u8 = 4;
-    const UNREACHABLE6: u8 = 1;
     if flow.fragment != Fragment::WHOLE {
         return None;
     }
@@ -289,17 +286,36 @@ pub fn syn_sequence<P: Packet + ?Sized>(packet: &P, flow: &Flow) -> Option<u32> 
             acknowledged
         };
     }
-    let ([kind, code, ..], [version_and_len, ..]) = (first.to_ne_bytes(), third.to_ne_bytes());
-    let quoted_header = match flow.version {
-        4 if kind == UNREACHABLE && code != FRAGMENTATION_NEEDED => {
-            usize::from(version_and_len & 0xf) * 4
-        }
-        6 if kind == UNREACHABLE6 => IPV6_LEN,
-        _ => return None,
+    if !is_unreachable(flow.version, first) {
+        return None;
+    }
+    let [version_and_len, ..] = third.to_ne_bytes();
+    let quoted_header = if flow.version == 4 {
+        usize::from(version_and_len & 0xf) * 4
+    } else {
+        IPV6_LEN
     };
     packet
         .words(transport + 8 + quoted_header + 4)
         .map(|[sequence]: [u32; 1]| u32::from_be(sequence))
+}
+
+/// Whether an ICMP error says that the destination is unreachable (RFC 792, RFC 4443). `header` is the first word of the message.
+///
+/// Errors about the size or the TTL of a packet say nothing about the backend.
+#[inline(always)]
+#[must_use]
+pub const fn is_unreachable(ip_version: u8, header: u32) -> bool {
+    const UNREACHABLE: u8 = 3;
+    const FRAGMENTATION_NEEDED: u8 = 4;
+    const UNREACHABLE6: u8 = 1;
+
+    let [kind, code, ..] = header.to_ne_bytes();
+    if ip_version == 4 {
+        kind == UNREACHABLE && code != FRAGMENTATION_NEEDED
+    } else {
+        kind == UNREACHABLE6
+    }
 }
 
 /// Whether a TCP segment has data, or cannot be read.

@@ -52,6 +52,7 @@ pub mod owners;
 pub mod pacing;
 pub mod packet;
 pub mod policy;
+pub mod progress;
 pub mod selection;
 pub mod sender;
 pub mod service_nat;

@@ -270,13 +270,26 @@ pub const fn entry_of(service: &ServiceEntry, index: u32, backend: &Backend) -> 
         port: backend.port,
         client_port: ServiceFlow::SAME_PORT,
         position: index.wrapping_sub(service.first_backend)
-            | (backend.has_dsr as u32 * ServiceFlow::DSR),
+            | (backend.has_dsr as u32 * ServiceFlow::DSR)
+            | (backend.is_standby as u32 * ServiceFlow::STANDBY),
     }
 }
 
 /// Whether a service has a backend: first at its old index, then by binary search.
+///
+/// A standby backend counts only for the flows that have selected it as such, and only at its old index. Other flows leave a backend
+/// when it becomes a standby backend.
 #[inline(always)]
 pub fn has_backend<S: Services>(maps: &S, service: &ServiceEntry, entry: &ServiceFlow) -> bool {
+    if entry.is_standby() {
+        let position = entry.position % ServiceFlow::STANDBY;
+        return position < service.all_backends()
+            && maps
+                .backend(service.first_backend.wrapping_add(position))
+                .is_some_and(|backend| {
+                    backend.address == entry.address && backend.port == entry.port
+                });
+    }
     is_at(
         maps,
         service,

@@ -85,6 +85,7 @@ impl Scene {
                 .unwrap();
         }
         self.health.take_stats().unwrap();
+        self.health.take_external_stats().unwrap();
     }
 
     /// Returns the host and the address of a pod, such as `b2`.
@@ -136,7 +137,8 @@ impl Scene {
 
     /// Returns how often a backend had a result since the last call.
     fn count(&mut self, backend: SocketAddr, result: ConnectResult) -> i64 {
-        let stats = self.health.take_stats().unwrap();
+        let mut stats = self.health.take_stats().unwrap();
+        stats.append(&mut self.health.take_external_stats().unwrap());
         let is_backend = |key: &BackendKey| {
             (key.address, key.port) == (backend.ip().into(), backend.port().to_be_bytes())
         };

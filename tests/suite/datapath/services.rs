@@ -20,6 +20,7 @@ use landbridge_lab::Host;
 use landbridge_lab::requirement::{Requirement, met};
 use rustix::net::{AddressFamily, SocketType, sockopt};
 
+use super::ejections::send_until;
 use super::fixture::{Mesh, Routing, address};
 
 const TCP: u8 = 6;
@@ -114,6 +115,12 @@ fn run_command(line: &str) {
             let (len, from) = socket.recv_from(&mut buffer).unwrap();
             assert_eq!(socket.peer_addr().unwrap(), from);
             format!("{from} says {}", String::from_utf8_lossy(&buffer[..len]))
+        }
+        "until" => send_until(&udp(), to, words[2]),
+        "until-connected" => {
+            let socket = udp();
+            socket.connect(to).unwrap();
+            send_until(&socket, to, words[2])
         }
         "send-both" => {
             let socket = udp();

@@ -276,6 +276,17 @@ const PARTS: &[Part] = &[
     )
     .with_root(),
     part(
+        "ejections",
+        Level::Full,
+        &[],
+        &[
+            "datapath::ejections::external_clients_are_counted_and_ejected_by_their_address",
+            "datapath::ejections::udp_flows_leave_an_ejected_backend_with_direct_routing",
+            "datapath::ejections::udp_flows_leave_an_ejected_backend_with_tunnels",
+        ],
+    )
+    .with_root(),
+    part(
         "outages",
         Level::Full,
         &[],

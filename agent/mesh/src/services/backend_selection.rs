@@ -26,14 +26,15 @@
 //! With session affinity, the reachable ready candidates of all levels are in the map. Those without a load have weight 0: they
 //! get no new clients, but keep theirs.
 //!
-//! For TCP, some of the other reachable ready candidates are *standby* backends, for second tries.
+//! For TCP and UDP, some of the other reachable ready candidates are *standby* backends, for connection retries and in place of
+//! ejected backends.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::num::NonZeroU16;
 
 use landbridge_bpf_maps::{Address, Backend, ServiceKey, ServiceSettings};
-use landbridge_bpf_verdict::packet::protocol::TCP;
+use landbridge_bpf_verdict::packet::protocol::{TCP, UDP};
 use landbridge_kvstore_schema::{
     ClusterName, FailoverReport, LocalService, PassiveHealth, PathFault, Protocol, Ramp,
 };
@@ -213,21 +214,29 @@ impl Candidates<'_> {
     ) -> ServiceSpec {
         let conditions = self.by_condition(frontend);
         let backends = self.best(service, frontend, &conditions);
-        if frontend.key.protocol != TCP {
-            return self.dsr.mark(
-                &frontend.key,
-                ServiceSpec {
-                    settings,
-                    backends,
-                    standby: Vec::new(),
-                },
-            );
-        }
         let PassiveHealth {
             connect_tries,
             eject_after,
             ..
         } = service.balance.failover.passive_health;
+        if frontend.key.protocol != TCP {
+            // Datagrams are not retried, but their results are counted. SCTP has no outlier detection.
+            let is_udp = frontend.key.protocol == UDP;
+            let standby = if is_udp && eject_after > 0 {
+                self.standby(&conditions, &backends)
+            } else {
+                Vec::new()
+            };
+            let spec = ServiceSpec {
+                settings: ServiceSettings {
+                    tries: is_udp.into(),
+                    ..settings
+                },
+                backends,
+                standby,
+            };
+            return self.dsr.mark(&frontend.key, spec);
+        }
         let tries = connect_tries.clamp(1, PassiveHealth::MAX_TRIES);
         let shifts = backends
             .iter()

@@ -90,7 +90,7 @@ impl DsrBackends {
             if spec.settings.algorithm == Algorithm::Random {
                 spec.settings.algorithm = Algorithm::TupleHash;
             }
-            for backend in &mut spec.backends {
+            for backend in spec.backends.iter_mut().chain(&mut spec.standby) {
                 backend.has_dsr = self.addresses.contains(&backend.address).into();
             }
         }

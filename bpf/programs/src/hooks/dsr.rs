@@ -22,6 +22,7 @@ use landbridge_bpf_verdict::{
 
 use crate::config::{overlay_interface, overlay_mtu, router_of};
 use crate::packet::events::{trace, trace_arrival};
+use crate::packet::external_results::observe_external;
 use crate::packet::frame::{Dropped, OrDrop, Outcome, apply_hop, finish, read_packet};
 use crate::packet::tail_calls::{TailCallArgs, tail_call};
 use crate::packet::tunnel::{
@@ -78,6 +79,7 @@ fn prepare(
     set_backend(flow, backend);
     let receiver = ipcache_entry(&backend.address);
     let status = track_request(flow, receiver.identity, true)?;
+    observe_external(ctx, flow, status, true);
     set_tunnel_key(ctx, &node_underlay(receiver.node)?, identity::DSR)?;
     apply_hop(ctx, flow.version, &dsr::encode(backend))?;
     count(Reason::FORWARDED, OUT, ctx.len());

@@ -38,6 +38,7 @@ use crate::config::{is_direct, is_of_this_node, overlay_interface, to_underlay};
 use crate::hooks::dsr;
 use crate::hooks::overlay::pass_to_node;
 use crate::packet::events::{trace, trace_arrival};
+use crate::packet::external_results::observe_external;
 use crate::packet::frame::{
     DROP, Dropped, OrDrop, Outcome, PASS, apply_hop, deliver, finish, interface, is_ttl_expired,
     read_packet, set_host_packet,
@@ -283,6 +284,7 @@ fn check_policy(ctx: &TcContext) -> Outcome {
     };
     Maps.fill_in_ports(&mut flow).or_drop(IN)?;
     let status = track_request(&flow, backend, false).or_drop(IN)?;
+    observe_external(ctx, &flow, status, false);
     Maps.remember_ports(&flow);
     let Some(receiver) = receiver else {
         if backend != identity::HOST {

@@ -8,6 +8,7 @@ use landbridge_bpf_verdict::sender::is_reserved_by_cilium;
 use landbridge_bpf_verdict::{ConntrackStatus, Flow, Scope, icmp_error::IcmpError};
 
 use crate::config::{is_masquerading, is_of_this_node, is_uplink, overlay_interface};
+use crate::packet::datagrams::{self, Client};
 use crate::packet::events::{trace, trace_arrival, trace_untracked};
 use crate::packet::flow_cache::{cache_flow, fast_path, generation};
 use crate::packet::fragments::{is_copy, is_held, read_arrival_key};
@@ -196,6 +197,7 @@ fn send_back(ctx: &TcContext, tunnel_source: &Address) -> Outcome {
 #[inline(always)]
 pub fn pass_to_node(ctx: &TcContext, flow: &Flow, peer: u32) -> Outcome {
     forget_external_flow(flow);
+    datagrams::observe_reply(ctx, flow, Client::Node, ConntrackStatus::default());
     set_host_packet(ctx).or_drop(Direction::Ingress)?;
     count(Reason::FORWARDED, Direction::Ingress, ctx.len());
     trace_untracked(
@@ -248,6 +250,7 @@ fn egress(ctx: &TcContext) -> Outcome {
     } else {
         // From the node itself, which may be the backend of a client behind a tunnel.
         reverse_dnat_external(ctx, &mut flow).or_drop(OUT)?;
+        datagrams::observe_request(&flow, Client::Node, ConntrackStatus::default());
         identity::REMOTE_NODE
     };
     let receiver = ipcache_entry(&flow.destination);

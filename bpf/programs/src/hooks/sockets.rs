@@ -25,11 +25,12 @@ use landbridge_bpf_verdict::packet::protocol;
 
 use crate::config::{has_socket_errors, is_for_host_sockets_only, namespace};
 use crate::packet::events::{trace_socket, wants_arrivals};
+use crate::services::ejections::{for_node, is_ejected_for_node};
 use crate::services::sockets::{
     connect_translation, find_session, forget_connect, forget_sessions, forget_udp_peer,
     may_be_own, store_connect, store_udp_peer, udp_peer,
 };
-use crate::services::tries::{count_failure, for_node};
+use crate::services::tries::{Search, count_failure};
 use crate::services::{find_service, has_backend_of, select_backend};
 use crate::state::metrics::count;
 
@@ -161,7 +162,10 @@ fn translate(ctx: &SockAddrContext, family: Family, connects: bool) -> i32 {
     // SAFETY: the kernel keeps the service's entry while the program runs.
     let may_stay =
         is_message && unsafe { (*service).affinity_seconds } == 0 && !translation.backend.is_none();
-    if !may_stay || has_backend_of(service, &translation) == 0 {
+    let stays = may_stay
+        && has_backend_of(service, &translation) != 0
+        && (is_of_pod() || is_ejected_for_node(service, &translation) == 0);
+    if !stays {
         // Messages without a session go to the same backend while the backends stay the same.
         let number = if connects {
             random
@@ -169,9 +173,10 @@ fn translate(ctx: &SockAddrContext, family: Family, connects: bool) -> i32 {
             (cookie.wrapping_mul(SPREAD) >> 32) as u32
         };
         let mut chosen = select_backend(&key, service, namespace, number, !connects);
-        // The packets of pods leave an ejected backend, see `tries`.
-        if connects && protocol == protocol::TCP && !is_of_pod() {
-            chosen = chosen.and_then(|first| for_node(service, first));
+        // The packets of pods leave an ejected backend, see `tries` and `ejections`.
+        if (connects || is_message) && !is_of_pod() {
+            let search = Search::for_node(number, protocol == protocol::UDP);
+            chosen = chosen.and_then(|first| for_node(service, first, search));
         }
         // An IPv4 socket cannot connect to an IPv6 address.
         let Some(chosen) =

@@ -214,29 +214,26 @@ fn on_state(ctx: &SockOpsContext) {
     };
     let mut key = BackendKey::new(client, call.service, ends.remote, ends.remote_port);
     if new == BPF_TCP_ESTABLISHED {
-        count_result(&key, ConnectResult::Accepted, 1);
+        count_result(&key, ConnectResult::Accepted);
     } else if old == BPF_TCP_SYN_SENT {
         if has_waited {
-            count_result(&key, ConnectResult::Unanswered, 1);
+            count_result(&key, ConnectResult::Unanswered);
         } else if connect_translation(cookie).is_some() {
-            count_result(&key, ConnectResult::Refused, 1);
+            count_result(&key, ConnectResult::Refused);
         } else {
             // The application has closed the socket.
             return;
         }
-        count_result(&key, ConnectResult::Failed, 1);
+        count_result(&key, ConnectResult::Failed);
     } else if field!(ctx.ops, data_segs_in) > 0 {
-        count_result(
-            &BackendKey::without_backend(client, call.service),
-            ConnectResult::Responded,
-            1,
-        );
+        follow_translation(&ends, &mut key);
+        count_result(&key, ConnectResult::Responded);
     } else if has_waited
         && field!(ctx.ops, data_segs_out) > 0
         && field!(ctx.ops, bytes_received) <= FIN_LEN
     {
         follow_translation(&ends, &mut key);
-        count_result(&key, ConnectResult::Stalled, 1);
+        count_result(&key, ConnectResult::Stalled);
     }
 }
 
@@ -260,8 +257,8 @@ pub extern "C" fn count_refusal(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
             flow.destination,
             flow.destination_port,
         );
-        count_result(&key, ConnectResult::Refused, 1);
-        count_result(&key, ConnectResult::Failed, 1);
+        count_result(&key, ConnectResult::Refused);
+        count_result(&key, ConnectResult::Failed);
         call.socket_cookie = 0;
     }
     0

@@ -14,6 +14,7 @@ use landbridge_bpf_verdict::{
 };
 
 use crate::config::{is_direct, is_masquerading, to_underlay};
+use crate::packet::datagrams;
 use crate::packet::events::{trace, trace_arrival, trace_untracked};
 use crate::packet::flow_cache::{cache_flow, fast_path, generation};
 use crate::packet::fragments::{is_copy, is_held};
@@ -269,6 +270,12 @@ fn to_node(ctx: &TcContext) -> Outcome {
         });
     }
     forget_external_flow(&flow);
+    datagrams::observe_reply(
+        ctx,
+        &flow,
+        datagrams::Client::Node,
+        ConntrackStatus::default(),
+    );
     // A port in the masquerading range may belong to a pod in a moment.
     if !may_be_masquerade_reply(&flow) {
         cache_node_flow(ctx, &flow, generation, Hook::FromUplink);
@@ -300,6 +307,7 @@ fn egress(ctx: &TcContext) -> Outcome {
                     DROP
                 });
             }
+            datagrams::observe_request(&flow, datagrams::Client::Node, ConntrackStatus::default());
             cache_node_flow(ctx, &flow, generation, Hook::ToUplink);
         }
         return Ok(PASS);

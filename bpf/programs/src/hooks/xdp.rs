@@ -25,7 +25,7 @@ use landbridge_bpf_maps::{
     Address, Direction, NodeNumber, Reason, ServiceFlow, TracePoint, identity,
 };
 use landbridge_bpf_verdict::{
-    Connections, Flow,
+    Connections, ConntrackStatus, Flow,
     conntrack::{is_syn, to_nanoseconds},
     dsr::{self, is_outsider},
     hash::Hash,
@@ -36,6 +36,7 @@ use landbridge_bpf_verdict::{
 
 use crate::config::{is_beside_kube_proxy, is_direct, is_geneve, overlay_port};
 use crate::packet::events::{report_xdp_drop, trace_xdp, wants_arrivals};
+use crate::packet::external_results::observe_external;
 use crate::packet::frame::{LINK_LOCAL, Linear, read_xdp_packet};
 use crate::packet::routing::route_back;
 use crate::packet::tunnel::{node_underlay, tunnel_mtu};
@@ -236,6 +237,11 @@ pub extern "C" fn forward(ctx: *mut xdp_md, passage: *mut Passage) -> u64 {
     let Ok(status) = track_request(&passage.flow, backend, passage.backend.has_dsr()) else {
         return XDP_PASS.into();
     };
+    // XDP takes no further samples of UDP, because each datagram would need a lookup.
+    if status.contains(ConntrackStatus::UPDATED) {
+        let has_dsr = passage.backend.has_dsr();
+        observe_external(&XdpContext::new(ctx), &passage.flow, status, has_dsr);
+    }
     if !passage.backend.has_dsr() {
         let Ok(Translation::To(source)) =
             masquerade_source(&mut passage.flow, masquerading(ctx, passage.node))

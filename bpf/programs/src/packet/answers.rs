@@ -11,8 +11,10 @@ use landbridge_bpf_verdict::{
     ConntrackStatus, Flow, Packet, ServiceFlows,
     handshake::{Event, has_data, is_control_packet, is_whole_syn, syn_sequence},
     packet::{protocol, tcp},
+    progress::SequenceNumbers,
 };
 
+use crate::packet::datagrams::{self, Client};
 use crate::packet::frame::{Frame, XdpFrame};
 use crate::state::backends::allowance;
 use crate::state::handshakes::{apply, handshake, remove_handshake, state_of, tried};
@@ -73,12 +75,20 @@ impl Syn {
 /// A context of tc or of XDP.
 pub trait ReadSyn {
     fn syn(&self, flow: &Flow) -> Syn;
+
+    /// Returns the sequence numbers of a TCP segment.
+    fn sequence_numbers(&self, flow: &Flow) -> SequenceNumbers;
 }
 
 impl ReadSyn for TcContext {
     #[inline(always)]
     fn syn(&self, flow: &Flow) -> Syn {
         Syn(syn_global(self.skb.skb, flow))
+    }
+
+    #[inline(always)]
+    fn sequence_numbers(&self, flow: &Flow) -> SequenceNumbers {
+        SequenceNumbers(sequence_numbers_global(self.skb.skb, flow))
     }
 }
 
@@ -87,6 +97,31 @@ impl ReadSyn for XdpContext {
     fn syn(&self, flow: &Flow) -> Syn {
         Syn(xdp_syn_global(self.ctx, flow))
     }
+
+    #[inline(always)]
+    fn sequence_numbers(&self, flow: &Flow) -> SequenceNumbers {
+        SequenceNumbers(xdp_sequence_numbers_global(self.ctx, flow))
+    }
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn sequence_numbers_global(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
+    // SAFETY: null or valid, see `tables`.
+    let flow = unsafe { flow.as_ref() };
+    flow.map_or(0, |flow| {
+        SequenceNumbers::read(&Frame(&TcContext::new(skb)), flow).0
+    })
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn xdp_sequence_numbers_global(ctx: *mut xdp_md, flow: *const Flow) -> u64 {
+    // SAFETY: null or valid, see `tables`.
+    let flow = unsafe { flow.as_ref() };
+    flow.map_or(0, |flow| {
+        SequenceNumbers::read(&XdpFrame(&XdpContext::new(ctx)), flow).0
+    })
 }
 
 #[unsafe(no_mangle)]
@@ -122,6 +157,10 @@ pub fn check_external_reply(
     flow: &Flow,
     status: ConntrackStatus,
 ) -> Result<(), Reason> {
+    if flow.protocol == protocol::UDP {
+        datagrams::observe_reply(ctx, flow, Client::External, status);
+        return Ok(());
+    }
     let status = status
         .union(ConntrackStatus::REPLY)
         .union(ConntrackStatus::TRANSLATED);

@@ -6,10 +6,13 @@ use landbridge_bpf_maps::InjectedFault;
 use landbridge_bpf_maps::{Direction, Endpoint, PolicySet, Reason};
 #[cfg(feature = "trial")]
 use landbridge_bpf_verdict::packet::tcp;
-use landbridge_bpf_verdict::{ConntrackStatus, Flow, admit, conntrack::to_nanoseconds};
+use landbridge_bpf_verdict::{
+    ConntrackStatus, Flow, admit, conntrack::to_nanoseconds, packet::protocol,
+};
 
 use crate::config::cluster_shift;
 use crate::packet::answers::after_check;
+use crate::packet::datagrams::observe_to_pod;
 use crate::packet::events;
 use crate::state::proxy::apply_proxy_rules;
 use crate::state::tables::{Maps, to_result};
@@ -29,6 +32,9 @@ pub fn check_endpoint(
 ) -> Result<ConntrackStatus, Reason> {
     let is_ingress = matches!(direction, Direction::Ingress);
     let number = check_and_report(ctx, endpoint, is_ingress, flow, peer);
+    if is_ingress && flow.protocol == protocol::UDP {
+        observe_to_pod(ctx.skb.skb, flow, peer, number);
+    }
     let number = if is_ingress {
         apply_proxy_rules(endpoint, flow, peer, direction as u32, number)
     } else {

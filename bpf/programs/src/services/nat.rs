@@ -29,7 +29,8 @@ use crate::packet::answers::{ReadSyn, check_external_reply, give_back_global};
 use crate::packet::events::trace_translation;
 use crate::packet::policy::to_status;
 use crate::packet::rewrite::{End, rewrite, rewrite_sender};
-use crate::services::sockets::{called_service, translation_of_sender};
+use crate::services::ejections::{avoid_ejected, must_leave_backend, remember_frontend};
+use crate::services::sockets::{called_service, translation_of_datagram};
 use crate::services::tries::{self, EXISTING, NEW, count_failure};
 use crate::services::{
     Maps as ServiceMaps, advance_turn, find_service, has_backend_of, is_allowed_source, is_service,
@@ -80,8 +81,8 @@ pub fn is_for_service(flow: &mut Flow, client: Client) -> bool {
     is_for_service_global(flow, client.0) != 0
 }
 
-/// Whether a packet does not go to the backend that its socket is connected to: that of a UDP socket has left the service, or
-/// a TCP connection has tried another one. Fills in the ports of a fragment.
+/// Whether a packet does not go to the backend that its socket has selected: the backend of a UDP socket has left the service or
+/// is ejected, or a TCP connection has tried another one. Fills in the ports of a fragment.
 #[inline(always)]
 pub fn has_lost_backend(ctx: &TcContext, flow: &mut Flow, sender: &Endpoint) -> bool {
     match flow.protocol {
@@ -112,7 +113,8 @@ pub fn find_backend(
         find_backend_global(skb, flow, client.0, receiver)
     };
     let assign = |flow: &Flow, receiver: &mut ServiceFlow| {
-        assign_backend_global(skb, flow, client.0, receiver)
+        let number = assign_backend_global(skb, flow, client.0, receiver);
+        avoid_ejected(flow, client.0, receiver, number)
     };
     find_receiver(ctx, flow, client, receiver, (existing, assign))
 }
@@ -131,6 +133,7 @@ pub fn find_external_backend(
         |flow: &mut Flow, receiver: &mut ServiceFlow| find_external_global(flow, receiver);
     let assign = |flow: &Flow, receiver: &mut ServiceFlow| {
         let number = assign_external_global(flow, receiver);
+        let number = avoid_ejected(flow, Client::EXTERNAL.tag().into(), receiver, number);
         check_dsr_global(flow, receiver, number)
     };
     find_receiver(ctx, flow, Client::EXTERNAL, receiver, (existing, assign))
@@ -389,7 +392,7 @@ pub extern "C" fn has_lost_backend_global(skb: *mut __sk_buff, flow: *mut Flow, 
     if Maps.fill_in_ports(flow).is_err() {
         return 0;
     }
-    let Some(socket) = translation_of_sender(skb, flow) else {
+    let Some(socket) = translation_of_datagram(skb, flow) else {
         return 0;
     };
     let Some(service) = find_service(&mut called_service(socket, protocol::UDP)) else {
@@ -399,7 +402,10 @@ pub extern "C" fn has_lost_backend_global(skb: *mut __sk_buff, flow: *mut Flow, 
         Maps.service_flow(&request_key(reloaded(flow), tag as u16))
             .is_some()
     };
-    u64::from(has_backend_of(service, socket) == 0 || has_moved())
+    if has_backend_of(service, socket) == 0 || has_moved() {
+        return 1;
+    }
+    must_leave_backend(service, flow, tag)
 }
 
 /// Returns the service with a key, see [`find_service`], or else the one that the socket of a pod's packet has called.
@@ -428,7 +434,7 @@ pub extern "C" fn key_of_socket_global(
     let (Some(flow), Some(key)) = (unsafe { flow.as_ref() }, unsafe { key.as_mut() }) else {
         return 0;
     };
-    let Some(socket) = translation_of_sender(skb, flow) else {
+    let Some(socket) = translation_of_datagram(skb, flow) else {
         return 0;
     };
     *key = called_service(socket, protocol::UDP);
@@ -569,6 +575,7 @@ fn assign(
             if is_new && unsafe { (*service).algorithm } == Algorithm::RoundRobin as u8 {
                 advance_turn(service);
             }
+            remember_frontend(&raw const key);
             NEW
         }
         Err(reason) => {

@@ -1,12 +1,13 @@
 //! The maps with the services that sockets have called, and their backends.
 //!
-//! A UDP socket keeps its backend as long as the service has it, like a flow whose packets are translated:
+//! A UDP socket keeps its backend as long as the service has it and it is not ejected, like a flow whose packets are translated:
 //!
-//! | socket | when its backend is removed |
-//! |---|---|
-//! | not connected | its next message gets another one |
-//! | connected, in a pod | it stays connected to the old one, and its packets are translated from then on |
-//! | connected, on the node | the agent closes it, because no program translates the node's packets |
+//! | socket | when its backend is removed | when its backend is ejected |
+//! |---|---|---|
+//! | not connected, on the node | its next message gets another backend | the same |
+//! | not connected, in a pod | its next message gets another backend | its packets are translated, because a socket program does not know the pod |
+//! | connected, in a pod | it stays connected to the old backend, and its packets are translated from then on | the same |
+//! | connected, on the node | the agent closes it, because no program translates the node's packets | the same |
 
 use aya_ebpf::{
     bindings::{__sk_buff, bpf_sock_addr, bpf_sock_tuple},
@@ -112,6 +113,23 @@ pub fn translation_of_sender(
     };
     (found.backend == flow.destination && found.backend_port == flow.destination_port)
         .then_some(found)
+}
+
+/// Returns the translation of the UDP socket, connected or not, that has sent a datagram to its backend.
+#[inline(always)]
+pub fn translation_of_datagram(
+    skb: *mut __sk_buff,
+    flow: &Flow,
+) -> Option<&'static SocketTranslation> {
+    translation_of_sender(skb, flow).or_else(|| {
+        // SAFETY: the helper takes the context.
+        let socket = unsafe { bpf_get_socket_cookie(skb.cast()) };
+        udp_peer(&UdpPeerKey::backend(
+            socket,
+            flow.destination,
+            flow.destination_port,
+        ))
+    })
 }
 
 /// Whether the backend may be the calling pod itself: it is on this node, and the caller has a UDP socket at its port.

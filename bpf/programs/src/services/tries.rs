@@ -3,8 +3,8 @@
 
 use aya_ebpf::{bindings::__sk_buff, helpers::bpf_get_prandom_u32, programs::TcContext};
 use landbridge_bpf_maps::{
-    Address, Backend, BackendKey, ConnectResult, Endpoint, Handshake, MAX_TRIES, Reason,
-    ServiceEntry, ServiceFlow, ServiceKey, TriedBackend,
+    Backend, BackendKey, ConnectResult, Endpoint, Handshake, MAX_TRIES, Reason, ServiceEntry,
+    ServiceFlow, TriedBackend,
 };
 use landbridge_bpf_verdict::{
     Flow, ServiceFlows,
@@ -21,9 +21,10 @@ use crate::config::cluster_shift;
 use crate::packet::answers::{ReadSyn, Syn};
 use crate::services::sockets::{called_service, translation_of_sender};
 use crate::services::{Maps as ServiceMaps, find_service, service};
-use crate::state::backends::{allowance, count_result};
+use crate::state::backends::{allowance, client_allowance, count_result};
 use crate::state::handshakes::{
-    apply, insert_handshake, new_handshake, now, remove_handshake, state_of, tried,
+    apply, insert_handshake, is_of_external_client, new_handshake, now, remove_handshake, state_of,
+    tried,
 };
 use crate::state::tables::{Maps, ipcache_entry};
 
@@ -80,17 +81,6 @@ pub fn redirect(ctx: &impl ReadSyn, flow: &Flow, tag: u16, receiver: &mut Servic
     redirect_global(flow, tag.into(), backend, receiver)
 }
 
-/// Returns the backend for a socket of the node, which gets no second try: `first`, unless it is ejected.
-#[inline(always)]
-pub fn for_node(service: *const ServiceEntry, first: &'static Backend) -> Option<&'static Backend> {
-    if take_for_node_global(service, first) != 0 {
-        return Some(first);
-    }
-    let backend = ServiceMaps.backend(find_substitute(service, core::ptr::null_mut())?)?;
-    take_for_node_global(service, backend);
-    Some(backend)
-}
-
 /// Counts a connection that no backend can take.
 #[unsafe(no_mangle)]
 #[inline(never)]
@@ -100,7 +90,6 @@ pub extern "C" fn count_failure(service: *const ServiceEntry) -> u64 {
         count_result(
             &BackendKey::without_backend(BackendKey::NODE, service.service),
             ConnectResult::Failed,
-            1,
         );
     }
     0
@@ -191,11 +180,7 @@ pub extern "C" fn prepare_for_packet_global(
     };
     let Some(new) = new_handshake() else { return 0 };
     new.frontend = service_key(&request_key(flow, 0), scope as u8);
-    new.client = if scope as u8 == ServiceKey::INTERNAL {
-        flow.source
-    } else {
-        BackendKey::OUTSIDE
-    };
+    new.client = flow.source;
     (new.tried[0].address, new.tried[0].port) = (backend.address, backend.port);
     1
 }
@@ -221,7 +206,7 @@ pub extern "C" fn begin_global(syn: u64, flow: *const Flow) -> u64 {
     if Syn(syn).has_data() {
         new.state = State::new(1).0;
     }
-    if take_allowance_global(&raw const new.client, service, &raw const new.tried[0]) == 0 {
+    if take_allowance_global(&raw const *new, service, &raw const new.tried[0]) == 0 {
         new.state = State(new.state).after(Event::Skipped).0;
     }
     (new.called, new.called_port, new.client_port) =
@@ -251,42 +236,27 @@ pub extern "C" fn remove_handshake_global(syn: u64, flow: *const Flow) -> u64 {
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn take_allowance_global(
-    client: *const Address,
+    handshake: *const Handshake,
     service: *const ServiceEntry,
     backend: *const TriedBackend,
 ) -> u64 {
     // SAFETY: null or valid, see `tables`.
-    let (Some(client), Some(service), Some(backend)) =
-        (unsafe { (client.as_ref(), service.as_ref(), backend.as_ref()) })
+    let (Some(handshake), Some(service), Some(backend)) =
+        (unsafe { (handshake.as_ref(), service.as_ref(), backend.as_ref()) })
     else {
         return 1;
     };
-    let mut key = BackendKey::new(*client, service.service, backend.address, backend.port);
-    if !allowance(&key, -1) {
-        return 0;
-    }
-    (key.client, key.service) = (BackendKey::OUTSIDE, 0);
-    u64::from(service.has_limit == 0 || allowance(&key, -1))
-}
-
-/// The same for a socket of the node, whose connections no limit counts.
-#[unsafe(no_mangle)]
-#[inline(never)]
-pub extern "C" fn take_for_node_global(
-    service: *const ServiceEntry,
-    backend: *const Backend,
-) -> u64 {
-    // SAFETY: null or valid, see `tables`.
-    let (Some(service), Some(backend)) = (unsafe { (service.as_ref(), backend.as_ref()) }) else {
-        return 1;
-    };
-    let key = BackendKey::new(
-        BackendKey::NODE,
+    let mut key = BackendKey::new(
+        handshake.client,
         service.service,
         backend.address,
         backend.port,
     );
-    u64::from(service.tries == 0 || allowance(&key, -1))
+    if !client_allowance(&mut key, is_of_external_client(handshake), -1) {
+        return 0;
+    }
+    (key.client, key.service) = (BackendKey::OUTSIDE, BackendKey::UNKNOWN_SERVICE);
+    u64::from(service.has_limit == 0 || allowance(&key, -1))
 }
 
 /// Moves a handshake to the best other backend, if there is one. Returns 0 if all backends are at their limit.
@@ -303,7 +273,7 @@ pub extern "C" fn leave_backend_global(handshake: *mut Handshake) -> u64 {
     }
     let frontend = handshake.frontend;
     let service = service(&frontend).unwrap_or(core::ptr::null_mut());
-    let found = find_substitute(service, handshake);
+    let found = find_substitute(service, handshake, Search::RANDOM);
     let Some(backend) = found.and_then(|index| ServiceMaps.backend(index)) else {
         if state.is_skipped() {
             count_failure(service);
@@ -312,12 +282,12 @@ pub extern "C" fn leave_backend_global(handshake: *mut Handshake) -> u64 {
         apply(handshake, Event::Stayed);
         return 1;
     };
-    let client = &raw const handshake.client;
+    let whole = &raw const *handshake;
     let Some(next) = tried(handshake, state.present() + u32::from(!state.is_skipped())) else {
         return 1;
     };
     (next.address, next.port) = (backend.address, backend.port);
-    take_allowance_global(client, service, next);
+    take_allowance_global(whole, service, next);
     handshake.sent_at = now();
     apply(handshake, Event::Moved);
     1
@@ -330,10 +300,39 @@ fn locate(backend: &mut TriedBackend) {
     (backend.cluster, backend.node) = ((entry.identity >> cluster_shift()) as u16, entry.node.0);
 }
 
+/// The parameters of a search for a substitute, in one word so that global functions can take them.
+#[derive(Clone, Copy)]
+pub struct Search(u64);
+
+impl Search {
+    /// A search for a handshake, which has the protocol. It gets a random seed.
+    pub const RANDOM: Self = Self(0);
+
+    /// A search for a socket of the node. The same `seed` finds the same substitute.
+    #[inline(always)]
+    pub const fn for_node(seed: u32, is_udp: bool) -> Self {
+        Self((is_udp as u64) << 32 | seed as u64)
+    }
+
+    #[inline(always)]
+    pub const fn is_udp(self) -> bool {
+        self.0 >> 32 != 0
+    }
+
+    #[inline(always)]
+    const fn seed(self) -> u32 {
+        self.0 as u32
+    }
+}
+
 /// Returns the index of the best backend for a handshake; without one, for a socket of the node.
 #[inline(always)]
-fn find_substitute(service: *const ServiceEntry, handshake: *mut Handshake) -> Option<u32> {
-    let best = find_substitute_global(service, handshake);
+pub fn find_substitute(
+    service: *const ServiceEntry,
+    handshake: *mut Handshake,
+    search: Search,
+) -> Option<u32> {
+    let best = find_substitute_global(service, handshake, search.0);
     (Rank((best >> 32) as u32) >= Rank::USABLE).then_some(best as u32)
 }
 
@@ -343,31 +342,39 @@ fn find_substitute(service: *const ServiceEntry, handshake: *mut Handshake) -> O
 pub extern "C" fn find_substitute_global(
     service: *const ServiceEntry,
     handshake: *mut Handshake,
+    search: u64,
 ) -> u64 {
-    let seed = seed_global(service, handshake) as u32;
+    let search = seed_global(service, handshake, search);
     let mut best = 0;
     for step in 0..SUBSTITUTE_STEPS {
-        best = better_global(service, handshake, seed, step, best);
+        best = better_global(service, handshake, search, step, best);
     }
     best
 }
 
-/// Returns the seed of a search. With session affinity, all connections of a pod get the same substitute.
+/// Returns a [`Search`] with its final seed. With session affinity, all connections of a client get the same substitute.
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub extern "C" fn seed_global(service: *const ServiceEntry, handshake: *const Handshake) -> u64 {
-    // SAFETY: null or valid, see `tables`. The helper takes no arguments.
-    unsafe {
-        match service
-            .as_ref()
-            .is_some_and(|service| service.affinity_seconds > 0)
-        {
-            true => handshake.as_ref().map_or(0, |handshake| {
-                Hash::new().address(&handshake.client).end() >> 32
-            }),
-            false => bpf_get_prandom_u32().into(),
-        }
-    }
+pub extern "C" fn seed_global(
+    service: *const ServiceEntry,
+    handshake: *const Handshake,
+    search: u64,
+) -> u64 {
+    // SAFETY: null or valid, see `tables`.
+    let (service, handshake) = unsafe { (service.as_ref(), handshake.as_ref()) };
+    let search = Search(search);
+
+    let seed = if service.is_some_and(|service| service.affinity_seconds > 0) {
+        handshake.map_or(0, |handshake| {
+            (Hash::new().address(&handshake.client).end() >> 32) as u32
+        })
+    } else if handshake.is_none() {
+        search.seed()
+    } else {
+        // SAFETY: the helper takes no arguments.
+        unsafe { bpf_get_prandom_u32() }
+    };
+    search.0 >> 32 << 32 | u64::from(seed)
 }
 
 /// One step of [`find_substitute_global`]: returns its backend if that is better than `best`.
@@ -376,7 +383,7 @@ pub extern "C" fn seed_global(service: *const ServiceEntry, handshake: *const Ha
 pub extern "C" fn better_global(
     service: *const ServiceEntry,
     handshake: *mut Handshake,
-    seed: u32,
+    search: u64,
     step: u32,
     best: u64,
 ) -> u64 {
@@ -385,10 +392,10 @@ pub extern "C" fn better_global(
     let Some(service) = unsafe { service.as_ref() }.filter(|_| rank_of_best < Rank::BEST) else {
         return best;
     };
-    let Some(index) = substitute(&ServiceMaps, service, seed, step) else {
+    let Some(index) = substitute(&ServiceMaps, service, Search(search).seed(), step) else {
         return best;
     };
-    let rank = rank_global(service, handshake, index);
+    let rank = rank_global(service, handshake, index, search);
     if Rank(rank as u32) > rank_of_best {
         rank << 32 | u64::from(index)
     } else {
@@ -403,6 +410,7 @@ pub extern "C" fn rank_global(
     service: *const ServiceEntry,
     handshake: *mut Handshake,
     index: u32,
+    search: u64,
 ) -> u64 {
     let Some(backend) = ServiceMaps
         .backend(index)
@@ -418,15 +426,17 @@ pub extern "C" fn rank_global(
     // SAFETY: null or valid, see `tables`.
     let Some(handshake) = (unsafe { handshake.as_mut() }) else {
         (key.client, key.service) = (BackendKey::NODE, service.service);
+        key.is_udp = Search(search).is_udp().into();
         return Rank::new(!allowance(&key, 0), backend.weight == 0, false)
             .0
             .into();
     };
+    key.is_udp = (handshake.frontend.protocol == protocol::UDP).into();
     if service.has_limit != 0 && !allowance(&key, 0) {
         return 0;
     }
     (key.client, key.service) = (handshake.client, service.service);
-    let is_ejected = !allowance(&key, 0);
+    let is_ejected = !client_allowance(&mut key, is_of_external_client(handshake), 0);
     let state = state_of(handshake);
     let rank = Rank::new(
         is_ejected,

@@ -1,22 +1,31 @@
-//! The maps about the health of backends: results of connections, and allowances for new ones.
+//! The maps about the health of backends: results of connections, allowances for new connections, and the backends whose
+//! datagrams are counted.
 
 use core::arch::asm;
 
 use aya_ebpf::{
     bindings::{BPF_F_NO_PREALLOC, BPF_NOEXIST},
-    btf_maps::HashMap,
+    btf_maps::{HashMap, LruHashMap},
     helpers::bpf_ktime_get_coarse_ns,
     macros::btf_map,
 };
-use landbridge_bpf_maps::{Allowance, BACKEND_KEYS_LEN, BackendKey, ConnectResult, ConnectStats};
+use landbridge_bpf_maps::{
+    Allowance, BACKEND_KEYS_LEN, BackendKey, ConnectResult, ConnectStats, EXTERNAL_STATS_LEN,
+    OBSERVED_LEN, ObservedBackend,
+};
 
-type ByBackend<V> =
-    HashMap<BackendKey, V, { BACKEND_KEYS_LEN as usize }, { BPF_F_NO_PREALLOC as usize }>;
+type ByBackend<V, const LEN: usize> = HashMap<BackendKey, V, LEN, { BPF_F_NO_PREALLOC as usize }>;
 
 #[btf_map]
-static CONNECT_STATS: ByBackend<ConnectStats> = HashMap::new();
+static CONNECT_STATS: ByBackend<ConnectStats, { BACKEND_KEYS_LEN as usize }> = HashMap::new();
 #[btf_map]
-static ALLOWANCES: ByBackend<Allowance> = HashMap::new();
+static EXTERNAL_STATS: ByBackend<ConnectStats, { EXTERNAL_STATS_LEN as usize }> = HashMap::new();
+#[btf_map]
+static ALLOWANCES: ByBackend<Allowance, { BACKEND_KEYS_LEN as usize }> = HashMap::new();
+// The loader sets the size.
+#[btf_map]
+static OBSERVED: LruHashMap<BackendKey, ObservedBackend, { OBSERVED_LEN as usize }> =
+    LruHashMap::new();
 
 /// Not on the stack, which has no room for it.
 static NO_STATS: ConnectStats = ConnectStats([0; 7]);
@@ -33,20 +42,122 @@ unsafe fn add(word: *mut i64, amount: i64) {
     }
 }
 
-/// Adds to a count. Nothing is counted while the map is full, which the agent empties twice a second.
-#[inline(always)]
-pub fn count_result(key: &BackendKey, result: ConnectResult, amount: i64) {
-    if amount == 0 {
-        return;
+/// The counts of one client with one backend.
+#[derive(Clone, Copy)]
+pub struct Counts(*mut ConnectStats);
+
+impl Counts {
+    /// Returns the counts of a pod or of the node. There are none while the map is full, which the agent empties twice a second.
+    #[inline(always)]
+    pub fn of(key: &BackendKey) -> Option<Self> {
+        Self::find_or_insert(&CONNECT_STATS, key)
     }
-    let stats = CONNECT_STATS.get_ptr_mut(key).or_else(|| {
-        let _ = CONNECT_STATS.insert(key, &NO_STATS, BPF_NOEXIST.into());
-        CONNECT_STATS.get_ptr_mut(key)
-    });
-    if let Some(stats) = stats {
+
+    /// Returns the counts of an external client. If there are too many external clients, it changes `key` and returns the counts of
+    /// [`BackendKey::OUTSIDE`], so that a flood cannot hide successes and refusals.
+    #[inline(always)]
+    pub fn of_external(key: &mut BackendKey) -> Option<Self> {
+        Self::find_or_insert(&EXTERNAL_STATS, key).or_else(|| {
+            key.client = BackendKey::OUTSIDE;
+            Self::of(key)
+        })
+    }
+
+    /// Returns the counts of any client.
+    #[inline(always)]
+    pub fn of_client(key: &mut BackendKey, is_external: bool) -> Option<Self> {
+        if is_external {
+            Self::of_external(key)
+        } else {
+            Self::of(key)
+        }
+    }
+
+    #[inline(always)]
+    fn find_or_insert<const LEN: usize>(
+        map: &ByBackend<ConnectStats, LEN>,
+        key: &BackendKey,
+    ) -> Option<Self> {
+        let stats = map.get_ptr_mut(key).or_else(|| {
+            let _ = map.insert(key, &NO_STATS, BPF_NOEXIST.into());
+            map.get_ptr_mut(key)
+        });
+        stats.map(Self)
+    }
+
+    #[inline(always)]
+    pub fn add(self, result: ConnectResult, amount: i64) {
         // SAFETY: the kernel keeps the entry while the program runs, and each result has a word.
-        unsafe { add(stats.cast::<i64>().add(result as usize), amount) };
+        unsafe { add(self.0.cast::<i64>().add(result as usize), amount) };
     }
+}
+
+/// Counts one result of a pod or of the node.
+#[inline(always)]
+pub fn count_result(key: &BackendKey, result: ConnectResult) {
+    if let Some(counts) = Counts::of(key) {
+        counts.add(result, 1);
+    }
+}
+
+/// Returns the entry of an observed backend. See [`ObservedBackend`] for the key.
+#[inline(always)]
+pub fn observed(key: &BackendKey) -> Option<&'static mut ObservedBackend> {
+    // SAFETY: the kernel keeps the entry while the program runs. If two CPUs write it at once, a sample is counted twice.
+    OBSERVED
+        .get_ptr_mut(key)
+        .map(|entry| unsafe { &mut *entry })
+}
+
+/// Counts the traffic of `key` for its service from now on. It changes the service in `key`.
+#[inline(always)]
+pub fn observe(key: &mut BackendKey) {
+    /// Not on the stack, which has no room for it.
+    static NEW_ENTRY: ObservedBackend = ObservedBackend {
+        service: BackendKey::UNKNOWN_SERVICE,
+        request_at: 0,
+        reply_at: 0,
+    };
+
+    let service = core::mem::replace(&mut key.service, BackendKey::UNKNOWN_SERVICE);
+    let entry = observed(key).or_else(|| {
+        let _ = OBSERVED.insert(&*key, &NEW_ENTRY, BPF_NOEXIST.into());
+        observed(key)
+    });
+    if let Some(entry) = entry
+        && service != BackendKey::UNKNOWN_SERVICE
+    {
+        entry.service = service;
+    }
+}
+
+/// Whether a backend is ejected or on trial for a client.
+#[inline(always)]
+pub fn has_allowance(key: &BackendKey) -> bool {
+    ALLOWANCES.get_ptr(key).is_some()
+}
+
+/// Whether a UDP backend is ejected, so that its flows have to move. See [`Allowance::EJECTED`].
+#[inline(always)]
+pub fn is_ejected(key: &BackendKey) -> bool {
+    // SAFETY: the kernel keeps the entry while the program runs. The helper only reads a clock.
+    ALLOWANCES.get_ptr(key).is_some_and(|entry| unsafe {
+        (*entry).connections == Allowance::EJECTED
+            && (*entry).expires_at >= bpf_ktime_get_coarse_ns()
+    })
+}
+
+/// Like [`allowance`]. An external client also needs the allowance of [`BackendKey::OUTSIDE`], which then is the client in `key`.
+#[inline(always)]
+pub fn client_allowance(key: &mut BackendKey, is_external: bool, change: i64) -> bool {
+    if !allowance(key, change) {
+        return false;
+    }
+    if !is_external {
+        return true;
+    }
+    key.client = BackendKey::OUTSIDE;
+    allowance(key, change)
 }
 
 /// Returns whether a backend may get a new connection, and adds `change` to its allowance: -1 takes one if there is any.

@@ -10,7 +10,7 @@ use aya_ebpf::{
 };
 use landbridge_bpf_maps::{
     Address, CONNECTIONS_PER_GROUP, Connection, ConnectionEntry, ConnectionGroup, ConnectionKey,
-    Direction, Endpoint, FragmentKey, FragmentPorts, LruMap, Reason,
+    Direction, Endpoint, FragmentKey, FragmentPorts, LruMap, Progress, Reason,
 };
 use landbridge_bpf_verdict::{
     Connections, ConntrackStatus, Flow, Fragment, Fragments,
@@ -250,6 +250,7 @@ impl Group for Slots {
         unsafe {
             (&raw mut (*connection).peer).write_volatile(peer);
             (&raw mut (*connection).flags).write_volatile(0);
+            (&raw mut (*connection).progress.service).write_volatile(0);
         }
     }
 
@@ -565,6 +566,30 @@ pub extern "C" fn peer_of_connection(flow: *const Flow, tag: u32) -> u64 {
     CONNECTIONS
         .get((slots.first + slot as u64) as u32)
         .map_or(0, |connection| connection.peer.into())
+}
+
+/// Returns the index in `CONNECTIONS` of the connection that an external client has opened with a packet, or an invalid index.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn index_of_external(flow: *const Flow) -> u64 {
+    // SAFETY: null or valid, see `tables`.
+    let Some(flow) = (unsafe { flow.as_ref() }) else {
+        return u32::MAX.into();
+    };
+    let located = locate_connection(&flow.connection(Direction::Egress, 0));
+    match Found::of(located).and_then(|found| found.slot()) {
+        Some((slots, slot)) => slots.first + slot as u64,
+        None => u32::MAX.into(),
+    }
+}
+
+/// Returns the progress of the connection with an [index](index_of_external).
+#[inline(always)]
+pub fn progress_at(index: u32) -> Option<&'static mut Progress> {
+    // SAFETY: the kernel keeps the entry while the program runs. The packets of one client arrive on one CPU.
+    CONNECTIONS
+        .get_ptr_mut(index)
+        .map(|connection| unsafe { &mut (*connection).progress })
 }
 
 /// Sets [`ConnectionEntry::PROXIED`] for the connection that a packet has opened at an endpoint.

@@ -8,11 +8,11 @@ use aya_ebpf::{
 };
 use landbridge_bpf_maps::{
     Address, BackendKey, ConnectResult, HANDSHAKES_LEN, Handshake, HandshakeKey, MAX_TRIES,
-    TriedBackend,
+    ServiceKey, TriedBackend,
 };
 use landbridge_bpf_verdict::handshake::{Event, State, millis};
 
-use crate::state::backends::count_result;
+use crate::state::backends::Counts;
 use crate::state::connections::compare_exchange;
 
 #[btf_map]
@@ -71,6 +71,11 @@ pub fn remove_handshake(client: &Address, sequence: u32) {
         client: *client,
         sequence,
     });
+}
+
+#[inline(always)]
+pub const fn is_of_external_client(handshake: &Handshake) -> bool {
+    handshake.frontend.scope == ServiceKey::EXTERNAL
 }
 
 #[inline(always)]
@@ -141,17 +146,22 @@ pub extern "C" fn count_changes_global(
         return 0;
     }
     let (client, service) = (handshake.client, handshake.service);
+    let is_external = is_of_external_client(handshake);
     let Some(backend) = tried(handshake, number) else {
         return 0;
     };
-    let key = BackendKey::new(client, service, backend.address, backend.port);
+    let mut key = BackendKey::new(client, service, backend.address, backend.port);
+    let Some(counts) = Counts::of_client(&mut key, is_external) else {
+        return 0;
+    };
+
     let change = |result| State(after).change(State(before), result, number);
     for result in [Accepted, Refused, Failed] {
-        count_result(&key, result, change(result));
+        counts.add(result, change(result));
     }
     match change(Unanswered) {
-        -1 => count_result(&key, Late, 1),
-        change => count_result(&key, Unanswered, change),
+        -1 => counts.add(Late, 1),
+        change => counts.add(Unanswered, change),
     }
     0
 }

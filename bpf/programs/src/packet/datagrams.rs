@@ -1,0 +1,278 @@
+//! Counts samples of the UDP traffic between clients and the backends of services, for outlier detection.
+//!
+//! | client | its datagrams pass | replies and ICMP errors pass |
+//! |---|---|---|
+//! | a pod, or the DNS proxy on its behalf | `pod_slow`, `pod_to_backend` | the pod's ingress check |
+//! | the node | `to_overlay`, `uplink_out_slow`, `to_pod` | `overlay_slow`, `uplink_to_node`, `pod_slow` |
+//! | an external client | `external_policy`, `external_dnat` with direct server return, XDP | the translation of the reply |
+//!
+//! - Traffic counts once the selection of a backend has put the client and the backend into `OBSERVED`.
+//! - The samples are the packets that create or refresh a connection's entry, and up to eight more a second in each direction.
+//!   Packets in the flow cache are never samples, so the fast path does not change.
+//! - Every ICMP error counts that says that the backend is unreachable.
+
+use aya_ebpf::{bindings::__sk_buff, programs::TcContext};
+use landbridge_bpf_maps::{Address, BackendKey, ConnectResult, ServiceFlowKey, identity};
+use landbridge_bpf_verdict::{
+    ConntrackStatus, Flow, Fragment, Packet, ServiceFlows, Translated, handshake::is_unreachable,
+    packet::protocol, service_nat::direct_reply_key,
+};
+
+use crate::packet::frame::{Frame, interface};
+use crate::state::backends::{Counts, is_ejected, observed};
+use crate::state::proxy::proxy_interface;
+use crate::state::tables::Maps;
+
+/// The kind of client that sends a datagram or gets a reply.
+#[repr(u32)]
+#[derive(Clone, Copy)]
+pub enum Client {
+    Pod = 0,
+    Node = 1,
+    External = 2,
+}
+
+/// Counts a packet that may be a datagram to a backend.
+#[inline(always)]
+pub fn observe_request(flow: &Flow, client: Client, status: ConntrackStatus) {
+    if flow.protocol == protocol::UDP {
+        observe_request_global(flow, client as u32, status.0.into());
+    }
+}
+
+/// Counts a packet that may be the reply of a UDP backend, or an ICMP error about a datagram to it.
+#[inline(always)]
+pub fn observe_reply(ctx: &TcContext, flow: &Flow, client: Client, status: ConntrackStatus) {
+    if flow.protocol == protocol::UDP {
+        observe_reply_global(ctx.skb.skb, flow, client as u32, status.0.into());
+    }
+}
+
+/// Lets the next datagram of a translated flow select another backend, if the present backend is ejected. `flow` has the backend as
+/// its destination, and `tag` is that of the pod, or 0 for an external client.
+///
+/// It looks only when the connection's entry is refreshed, which is once a second.
+#[inline(always)]
+pub fn leave_if_ejected(flow: &Flow, tag: u32, status: ConntrackStatus) {
+    if status.contains(ConntrackStatus::UPDATED) && has_ejected_backend_global(flow, tag) != 0 {
+        forget_backend_global(flow, tag);
+    }
+}
+
+/// Returns the key of a backend in `OBSERVED`. `kind` is a [`Client`], and `client` its address in the packet.
+#[inline(always)]
+fn observed_key(kind: u32, client: &Address, backend: &Address, port: [u8; 2]) -> BackendKey {
+    let mut key =
+        BackendKey::new(*client, BackendKey::UNKNOWN_SERVICE, *backend, port).with_udp(true);
+    if kind == Client::Node as u32 {
+        key.client = BackendKey::NODE;
+    } else if kind == Client::External as u32 {
+        key.client = BackendKey::OUTSIDE;
+    }
+    key
+}
+
+/// Whether a packet is a sample. `sampled_at` is the time of the last sample in its direction.
+#[inline(always)]
+fn take_sample(sampled_at: &mut u32, flow: &Flow, status: u32) -> bool {
+    let is_updated = ConntrackStatus(status as u8).contains(ConntrackStatus::UPDATED);
+    if *sampled_at == flow.time && !is_updated {
+        return false;
+    }
+    *sampled_at = flow.time;
+    true
+}
+
+/// Returns the counts for a key of `OBSERVED` that has got its service. External clients are counted by their own address.
+#[inline(always)]
+fn counts_of(key: &mut BackendKey, kind: u32, client: &Address) -> Option<Counts> {
+    if kind == Client::External as u32 {
+        key.client = *client;
+        Counts::of_external(key)
+    } else {
+        Counts::of(key)
+    }
+}
+
+// Global functions, see `tables`.
+
+/// Looks at a UDP packet that a pod sends and that its policy allows. `peer` is the identity of the destination. The lowest byte of
+/// `status` is a [`ConntrackStatus`], and any higher bit says that the packet goes to the proxy.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn observe_from_pod(
+    skb: *mut __sk_buff,
+    flow: *const Flow,
+    tag: u32,
+    peer: u32,
+    status: u32,
+) -> u64 {
+    // SAFETY: null or valid, see `tables`.
+    let Some(flow) = (unsafe { flow.as_ref() }) else {
+        return 0;
+    };
+    let is_for_proxy = status > u32::from(u8::MAX);
+    let status = ConntrackStatus(status as u8);
+
+    if status.contains(ConntrackStatus::REPLY) {
+        if peer == identity::HOST {
+            observe_reply_global(skb, flow, Client::Node as u32, status.0.into());
+        }
+        return 0;
+    }
+    // The proxy may deny a query. Otherwise the query passes here again, when the proxy forwards it.
+    if !is_for_proxy {
+        observe_request_global(flow, Client::Pod as u32, status.0.into());
+    }
+    if flow.translated != Translated::NOT {
+        leave_if_ejected(flow, tag, status);
+    }
+    0
+}
+
+/// Looks at a UDP packet for a pod. `peer` is the identity of the sender. `checked` is a drop reason, or has the
+/// [`ConntrackStatus`] in its second byte.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn observe_to_pod(
+    skb: *mut __sk_buff,
+    flow: *const Flow,
+    peer: u32,
+    checked: u64,
+) -> u64 {
+    let status = ConntrackStatus((checked >> 8) as u8);
+    if !status.contains(ConntrackStatus::REPLY) {
+        if peer == identity::HOST {
+            observe_request_global(flow, Client::Node as u32, status.0.into());
+        }
+    } else if interface(&TcContext::new(skb)) != proxy_interface() {
+        // An answer of the proxy is either its own, or was counted on its way to the proxy.
+        observe_reply_global(skb, flow, Client::Pod as u32, status.0.into());
+    }
+    0
+}
+
+/// See [`observe_request`].
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn observe_request_global(flow: *const Flow, kind: u32, status: u32) -> u64 {
+    // SAFETY: null or valid, see `tables`.
+    let Some(flow) = (unsafe { flow.as_ref() }) else {
+        return 0;
+    };
+    if flow.is_error() || flow.fragment == Fragment::LATER {
+        return 0;
+    }
+    let mut key = observed_key(kind, &flow.source, &flow.destination, flow.destination_port);
+    let Some(backend) = observed(&key) else {
+        return 0;
+    };
+    if !take_sample(&mut backend.request_at, flow, status) {
+        return 0;
+    }
+
+    key.service = backend.service;
+    if let Some(counts) = counts_of(&mut key, kind, &flow.source) {
+        counts.add(ConnectResult::Unanswered, 1);
+    }
+    0
+}
+
+/// See [`observe_reply`].
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn observe_reply_global(
+    skb: *mut __sk_buff,
+    flow: *const Flow,
+    kind: u32,
+    status: u32,
+) -> u64 {
+    // SAFETY: null or valid, see `tables`.
+    let Some(flow) = (unsafe { flow.as_ref() }) else {
+        return 0;
+    };
+    if flow.fragment == Fragment::LATER || flow.is_error() && is_refusal_global(skb, flow) == 0 {
+        return 0;
+    }
+    let mut key = observed_key(kind, &flow.destination, &flow.origin, flow.source_port);
+    let Some(backend) = observed(&key) else {
+        return 0;
+    };
+    if !flow.is_error() && !take_sample(&mut backend.reply_at, flow, status) {
+        return 0;
+    }
+
+    key.service = backend.service;
+    if let Some(counts) = counts_of(&mut key, kind, &flow.destination) {
+        let is_error = i64::from(flow.is_error());
+        counts.add(ConnectResult::Refused, is_error);
+        counts.add(ConnectResult::Responded, 1 - is_error);
+    }
+    0
+}
+
+/// Whether an ICMP error says that its destination [is unreachable](is_unreachable).
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn is_refusal_global(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
+    // SAFETY: null or valid, see `tables`.
+    let Some(flow) = (unsafe { flow.as_ref() }) else {
+        return 0;
+    };
+    let header = Frame(&TcContext::new(skb)).words(flow.transport.into());
+    header
+        .is_some_and(|[header]: [u32; 1]| is_unreachable(flow.version, header))
+        .into()
+}
+
+/// See [`leave_if_ejected`].
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn has_ejected_backend_global(flow: *const Flow, tag: u32) -> u64 {
+    // SAFETY: null or valid, see `tables`.
+    let Some(flow) = (unsafe { flow.as_ref() }) else {
+        return 0;
+    };
+    let kind = if tag == 0 {
+        Client::External
+    } else {
+        Client::Pod
+    };
+    let mut key = observed_key(
+        kind as u32,
+        &flow.source,
+        &flow.destination,
+        flow.destination_port,
+    );
+    let Some(backend) = observed(&key) else {
+        return 0;
+    };
+
+    key.service = backend.service;
+    if is_ejected(&key) {
+        return 1;
+    }
+    // An external client also has ejections of its own.
+    key.client = flow.source;
+    is_ejected(&key).into()
+}
+
+/// Deletes the entry that leads from the service to the backend. The entry for replies stays, so that late replies still arrive.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn forget_backend_global(flow: *const Flow, tag: u32) -> u64 {
+    // SAFETY: null or valid, see `tables`.
+    let Some(flow) = (unsafe { flow.as_ref() }) else {
+        return 0;
+    };
+    let mut key = direct_reply_key(flow, tag as u16);
+    let Some(service) = Maps.service_flow(&key) else {
+        return 0;
+    };
+    key.server = service.address;
+    key.server_port = service.port;
+    key.client_port = service.client_port_or(key.client_port);
+    key.direction = ServiceFlowKey::TO_SERVICE;
+    Maps.remove_service_flow(&key);
+    0
+}

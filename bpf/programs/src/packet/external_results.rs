@@ -1,0 +1,130 @@
+//! Counts what the packets of an external client show about its backend. See [`progress`] for TCP, and
+//! [`datagrams`](crate::packet::datagrams) for UDP.
+//!
+//! Without direct server return, the [handshake](crate::packet::answers) counts whether a connection is accepted.
+
+use landbridge_bpf_maps::{BackendKey, ConnectResult};
+use landbridge_bpf_verdict::{
+    ConntrackStatus, Flow, Fragment,
+    conntrack::is_syn,
+    packet::protocol,
+    progress::{self, Finding, SequenceNumbers},
+};
+
+use crate::packet::answers::ReadSyn;
+use crate::packet::datagrams::{self, Client};
+use crate::state::backends::{Counts, observed};
+use crate::state::connections::{index_of_external, progress_at};
+use crate::state::handshakes::{handshake, now};
+
+/// Looks at a tracked packet of an external client. `flow` has the backend as its destination.
+///
+/// Most TCP segments cost nothing here: only those that change or refresh the connection's entry are read.
+#[inline(always)]
+pub fn observe_external(ctx: &impl ReadSyn, flow: &Flow, status: ConntrackStatus, has_dsr: bool) {
+    if flow.policy_protocol == protocol::UDP {
+        datagrams::observe_request(flow, Client::External, status);
+        datagrams::leave_if_ejected(flow, 0, status);
+    } else if flow.policy_protocol == protocol::TCP
+        && status.contains(ConntrackStatus::UPDATED)
+        && flow.fragment == Fragment::WHOLE
+    {
+        let numbers = ctx.sequence_numbers(flow);
+        let index = index_of_external(flow) as u32;
+        observe_segment_global(flow, index, numbers.0, has_dsr.into());
+    }
+}
+
+/// Applies a TCP segment to the connection with an [index](index_of_external). A global function, see `tables`.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn observe_segment_global(
+    flow: *const Flow,
+    index: u32,
+    numbers: u64,
+    has_dsr: u32,
+) -> u64 {
+    // SAFETY: null or valid, see `tables`.
+    let (Some(flow), Some(state)) = (unsafe { flow.as_ref() }, progress_at(index)) else {
+        return 0;
+    };
+    let numbers = SequenceNumbers(numbers);
+
+    if is_syn(flow) {
+        let service = service_of_syn_global(flow, numbers.sequence(), has_dsr) as u32;
+        *state = progress::begin(service, numbers);
+        if has_dsr != 0 && service != BackendKey::UNKNOWN_SERVICE {
+            count_finding_global(flow, service, SENT_SYN);
+        }
+        return 0;
+    }
+
+    let service = state.service;
+    if service == BackendKey::UNKNOWN_SERVICE {
+        return 0;
+    }
+    match progress::advance(state, flow.tcp_flags, numbers, now()) {
+        Finding::Nothing => 0,
+        Finding::Answered if has_dsr == 0 => 0,
+        finding => count_finding_global(flow, service, finding as u32),
+    }
+}
+
+/// Stands for a SYN with direct server return, beside the numbers of [`Finding`].
+const SENT_SYN: u32 = u32::MAX;
+
+/// Returns the ID of the service that a SYN has called, or 0 if this node has not selected its backend.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn service_of_syn_global(flow: *const Flow, sequence: u32, has_dsr: u32) -> u64 {
+    // SAFETY: null or valid, see `tables`.
+    let Some(flow) = (unsafe { flow.as_ref() }) else {
+        return 0;
+    };
+    if has_dsr == 0 {
+        return handshake(&flow.source, sequence).map_or(0, |handshake| handshake.service.into());
+    }
+    let key = BackendKey::new(
+        BackendKey::OUTSIDE,
+        BackendKey::UNKNOWN_SERVICE,
+        flow.destination,
+        flow.destination_port,
+    );
+    observed(&key).map_or(0, |backend| backend.service.into())
+}
+
+/// Counts a [`Finding`], or [`SENT_SYN`].
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn count_finding_global(flow: *const Flow, service: u32, finding: u32) -> u64 {
+    use ConnectResult::{Accepted, Failed, Late, Responded, Stalled, Unanswered};
+
+    // SAFETY: null or valid, see `tables`.
+    let Some(flow) = (unsafe { flow.as_ref() }) else {
+        return 0;
+    };
+    let mut key = BackendKey::new(
+        flow.source,
+        service,
+        flow.destination,
+        flow.destination_port,
+    );
+    let Some(counts) = Counts::of_external(&mut key) else {
+        return 0;
+    };
+
+    if finding == SENT_SYN {
+        // This node sees neither a SYN-ACK nor a RST, so the connection has failed until the client continues.
+        counts.add(Unanswered, 1);
+        counts.add(Failed, 1);
+    } else if finding == Finding::Answered as u32 {
+        counts.add(Late, 1);
+        counts.add(Failed, -1);
+        counts.add(Accepted, 1);
+    } else if finding == Finding::Responded as u32 {
+        counts.add(Responded, 1);
+    } else {
+        counts.add(Stalled, 1);
+    }
+    0
+}

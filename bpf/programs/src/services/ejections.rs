@@ -1,0 +1,254 @@
+//! Avoids ejected backends where no [handshake](super::tries) does: for UDP, for TCP with direct server return, and for the sockets
+//! of the node. These get no connection retries.
+//!
+//! A new flow takes one connection from the allowance of its backend, and gets a substitute if there is none left. An existing UDP
+//! flow moves when its backend is ejected.
+
+use landbridge_bpf_maps::{
+    Backend, BackendKey, Direction, Handshake, ServiceEntry, ServiceFlow, ServiceKey,
+    SocketTranslation,
+};
+use landbridge_bpf_verdict::{
+    Connections, Flow,
+    conntrack::to_nanoseconds,
+    handshake::{Event, State, is_whole_syn},
+    packet::protocol,
+    selection::Services,
+    service_nat::entry_of,
+};
+
+use crate::services::tries::{EXISTING, NEW, Search, find_substitute, redirect_global};
+use crate::services::{Maps as ServiceMaps, service};
+use crate::state::backends::{allowance, client_allowance, has_allowance, is_ejected, observe};
+use crate::state::handshakes::{is_of_external_client, new_handshake};
+use crate::state::tables::Maps;
+
+/// Returns the backend for a socket of the node: `first`, unless it is ejected.
+#[inline(always)]
+pub fn for_node(
+    service: *const ServiceEntry,
+    first: &'static Backend,
+    search: Search,
+) -> Option<&'static Backend> {
+    let is_udp = search.is_udp().into();
+    if admit_node_global(service, first, is_udp) != 0 {
+        return Some(first);
+    }
+    let index = find_substitute(service, core::ptr::null_mut(), search)?;
+    let substitute = ServiceMaps.backend(index)?;
+    admit_node_global(service, substitute, is_udp);
+    Some(substitute)
+}
+
+// Global functions, see `tables`.
+
+/// Takes a new connection of the node from the allowance of a backend. Returns 0 if there is none left.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn admit_node_global(
+    service: *const ServiceEntry,
+    backend: *const Backend,
+    is_udp: u32,
+) -> u64 {
+    // SAFETY: null or valid, see `tables`.
+    let (Some(service), Some(backend)) = (unsafe { (service.as_ref(), backend.as_ref()) }) else {
+        return 1;
+    };
+    if service.tries == 0 {
+        return 1;
+    }
+    let mut key = BackendKey::new(
+        BackendKey::NODE,
+        service.service,
+        backend.address,
+        backend.port,
+    )
+    .with_udp(is_udp != 0);
+    let is_admitted = allowance(&key, -1);
+    if is_udp != 0 {
+        observe(&mut key);
+    }
+    is_admitted.into()
+}
+
+/// Whether the backend of an unconnected UDP socket is ejected for the node.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn is_ejected_for_node(
+    service: *const ServiceEntry,
+    socket: *const SocketTranslation,
+) -> u64 {
+    // SAFETY: null or valid, see `tables`.
+    let (Some(service), Some(socket)) = (unsafe { (service.as_ref(), socket.as_ref()) }) else {
+        return 0;
+    };
+    let key = BackendKey::new(
+        BackendKey::NODE,
+        service.service,
+        socket.backend,
+        socket.backend_port,
+    );
+    is_ejected(&key.with_udp(true)).into()
+}
+
+/// Whether a datagram must not go to the backend that the socket of its pod has selected. `tag` is that of the pod.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn must_leave_backend(
+    service: *const ServiceEntry,
+    flow: *const Flow,
+    tag: u32,
+) -> u64 {
+    // SAFETY: null or valid, see `tables`.
+    let (Some(service), Some(flow)) = (unsafe { (service.as_ref(), flow.as_ref()) }) else {
+        return 0;
+    };
+    if service.tries == 0 {
+        return 0;
+    }
+    let mut key = BackendKey::new(
+        flow.source,
+        service.service,
+        flow.destination,
+        flow.destination_port,
+    )
+    .with_udp(true);
+    if has_allowance(&key)
+        && (is_ejected(&key) || is_new_flow_global(flow, tag) != 0 && !allowance(&key, -1))
+    {
+        return 1;
+    }
+    observe(&mut key);
+    0
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn is_new_flow_global(flow: *const Flow, tag: u32) -> u64 {
+    // SAFETY: null or valid, see `tables`.
+    let Some(flow) = (unsafe { flow.as_ref() }) else {
+        return 0;
+    };
+    let connection = flow.connection(Direction::Egress, tag as u16);
+    u64::from(!Maps.has_connection(&connection, to_nanoseconds(flow.time)))
+}
+
+/// Remembers the frontend of a new translated flow for [`avoid_ejected`], whose stack has no room for it.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn remember_frontend(frontend: *const ServiceKey) -> u64 {
+    // SAFETY: null or valid, see `tables`.
+    if let (Some(frontend), Some(scratch)) = (unsafe { frontend.as_ref() }, new_handshake()) {
+        scratch.frontend = *frontend;
+    }
+    0
+}
+
+/// Replaces the backend in `receiver` if it is ejected. `number` is the result of its selection, and so is the result of this
+/// function: [`NEW`], 0 or a drop reason. `tag` is that of the pod, or 0 for an external client.
+///
+/// The search for a substitute takes the client from a handshake. This function fills one in, but never stores it.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn avoid_ejected(
+    flow: *const Flow,
+    tag: u32,
+    receiver: *mut ServiceFlow,
+    number: u64,
+) -> u64 {
+    // SAFETY: null or valid (see `tables`), and the caller lends the receiver.
+    let (Some(flow), Some(receiver)) = (unsafe { (flow.as_ref(), receiver.as_mut()) }) else {
+        return number;
+    };
+    let is_udp = flow.policy_protocol == protocol::UDP;
+    if number != NEW || !(is_udp || receiver.has_dsr() && is_whole_syn(flow)) {
+        return number;
+    }
+    let position = replace_backend_global(flow, receiver);
+    let Some(scratch) = new_handshake() else {
+        return NEW;
+    };
+    if position == KEEP {
+        return NEW;
+    }
+
+    // The substitute may need an alias for the client's port.
+    match redirect_global(flow, tag, &raw const scratch.tried[0], receiver) {
+        NEW | EXISTING => {
+            receiver.position = position as u32;
+            NEW
+        }
+        reason => reason,
+    }
+}
+
+/// The flow keeps the backend that was selected first.
+const KEEP: u64 = u64::MAX;
+
+/// Returns [`KEEP`], or the [position](ServiceFlow::position) of a substitute. The substitute is then the first backend of the
+/// scratch handshake.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn replace_backend_global(flow: *const Flow, first: *const ServiceFlow) -> u64 {
+    // SAFETY: null or valid, see `tables`.
+    let (Some(flow), Some(first)) = (unsafe { (flow.as_ref(), first.as_ref()) }) else {
+        return KEEP;
+    };
+    let Some(scratch) = new_handshake() else {
+        return KEEP;
+    };
+    // SAFETY: the kernel keeps the entry while the program runs.
+    let Some(service) = service(&scratch.frontend).map(|service| unsafe { &*service }) else {
+        return KEEP;
+    };
+    if service.tries == 0 {
+        return KEEP;
+    }
+
+    scratch.client = flow.origin;
+    scratch.service = service.service;
+    scratch.state = State::new(1).after(Event::Skipped).0;
+    scratch.tried[0].address = first.address;
+    scratch.tried[0].port = first.port;
+    if admit_global(scratch) != 0 {
+        return KEEP;
+    }
+
+    let Some(index) = find_substitute(service, scratch, Search::RANDOM) else {
+        return KEEP;
+    };
+    let Some(substitute) = ServiceMaps.backend(index) else {
+        return KEEP;
+    };
+    scratch.tried[0].address = substitute.address;
+    scratch.tried[0].port = substitute.port;
+    admit_global(scratch);
+    entry_of(service, index, substitute).position.into()
+}
+
+/// Takes a new flow from the allowances of the first backend of a handshake, and observes that backend. Returns 0 if an allowance is
+/// used up.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn admit_global(handshake: *const Handshake) -> u64 {
+    // SAFETY: null or valid, see `tables`.
+    let Some(handshake) = (unsafe { handshake.as_ref() }) else {
+        return 1;
+    };
+    let backend = &handshake.tried[0];
+    let mut key = BackendKey::new(
+        handshake.client,
+        handshake.service,
+        backend.address,
+        backend.port,
+    )
+    .with_udp(handshake.frontend.protocol == protocol::UDP);
+
+    let is_external = is_of_external_client(handshake);
+    let is_admitted = client_allowance(&mut key, is_external, -1);
+    if is_external {
+        key.client = BackendKey::OUTSIDE;
+    }
+    observe(&mut key);
+    is_admitted.into()
+}

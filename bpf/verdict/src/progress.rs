@@ -1,0 +1,152 @@
+//! Finds out from the packets of an external client whether its backend answers and responds.
+//!
+//! ```text
+//!  SYN ─► opening ── ACK ─► established ─┬─ acknowledges data ───────────────────────────► responded
+//!                                        └─ FIN or RST after data and half a second,
+//!                                           which acknowledges only the SYN-ACK ─────────► stalled
+//! ```
+//!
+//! The client has no socket on this node, and with direct server return the backend's packets do not pass this node. But the
+//! client's acknowledgement numbers show what it has received (RFC 9293, section 3.4).
+
+use landbridge_bpf_maps::Progress;
+
+use crate::handshake::MIN_PATIENCE;
+use crate::packet::{Flow, Packet, tcp};
+
+/// A FIN takes up one sequence number.
+const FIN_LEN: u32 = 1;
+
+/// The sequence number and the acknowledgement number of a TCP segment, in one word so that global functions can take them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SequenceNumbers(pub u64);
+
+impl SequenceNumbers {
+    #[inline(always)]
+    #[must_use]
+    pub const fn new(sequence: u32, acknowledgement: u32) -> Self {
+        Self((acknowledgement as u64) << 32 | sequence as u64)
+    }
+
+    /// Reads the numbers of a TCP segment. The parser has checked that the header is complete.
+    #[inline(always)]
+    pub fn read<P: Packet + ?Sized>(packet: &P, flow: &Flow) -> Self {
+        let words = packet.words(usize::from(flow.transport) + 4);
+        let [sequence, acknowledgement] = words.unwrap_or_default();
+        Self::new(u32::from_be(sequence), u32::from_be(acknowledgement))
+    }
+
+    #[inline(always)]
+    #[must_use]
+    #[expect(clippy::cast_possible_truncation, reason = "it is the lower half")]
+    pub const fn sequence(self) -> u32 {
+        self.0 as u32
+    }
+
+    #[inline(always)]
+    const fn acknowledgement(self) -> u32 {
+        (self.0 >> 32) as u32
+    }
+}
+
+/// What a segment of the client shows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Finding {
+    Nothing,
+    /// The client has got a SYN-ACK.
+    Answered,
+    /// The client has received data.
+    Responded,
+    /// See [`ConnectResult::Stalled`](landbridge_bpf_maps::ConnectResult::Stalled).
+    Stalled,
+}
+
+/// Returns the progress of a connection to the service with this ID after its SYN.
+#[inline(always)]
+#[must_use]
+pub const fn begin(service: u32, syn: SequenceNumbers) -> Progress {
+    Progress {
+        service,
+        established_at: 0,
+        first_sequence: syn.sequence().wrapping_add(1),
+        first_acknowledgement: 0,
+    }
+}
+
+/// Applies a later segment of the client to an observed connection. `now` is in [`millis`](crate::handshake::millis).
+///
+/// It needs the first segment after the SYN and the segment that closes the connection. Others may be left out.
+#[inline(always)]
+pub fn advance(
+    progress: &mut Progress,
+    tcp_flags: u8,
+    numbers: SequenceNumbers,
+    now: u32,
+) -> Finding {
+    let service = progress.service;
+    let is_closing = tcp_flags & (tcp::FIN | tcp::RST) != 0;
+    progress.service = if is_closing { 0 } else { service };
+
+    if progress.established_at == 0 {
+        // A health checker may answer the SYN-ACK with a RST.
+        progress.established_at = now | 1;
+        progress.first_acknowledgement = numbers.acknowledgement();
+        return Finding::Answered;
+    }
+    if tcp_flags & tcp::ACK == 0 {
+        return Finding::Nothing;
+    }
+
+    let received = numbers
+        .acknowledgement()
+        .wrapping_sub(progress.first_acknowledgement);
+    if received > FIN_LEN {
+        progress.service = 0;
+        return Finding::Responded;
+    }
+
+    let has_sent_data = numbers.sequence() != progress.first_sequence;
+    let has_waited = (now | 1).wrapping_sub(progress.established_at) >= MIN_PATIENCE;
+    if is_closing && received == 0 && has_sent_data && has_waited {
+        Finding::Stalled
+    } else {
+        Finding::Nothing
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_last_segment_of_a_client_shows_what_it_got() {
+        const FIN: u8 = tcp::FIN | tcp::ACK;
+        const RST: u8 = tcp::RST | tcp::ACK;
+        // Flags, bytes sent, bytes received, milliseconds waited.
+        let cases = [
+            (FIN, 80, 0, 500, Finding::Stalled),
+            (RST, 80, 0, 500, Finding::Stalled),
+            (FIN, 80, 200, 500, Finding::Responded),
+            (tcp::ACK, 80, 200, 1, Finding::Responded),
+            (tcp::ACK, 80, 0, 500, Finding::Nothing),
+            (tcp::RST, 80, 0, 500, Finding::Nothing),
+            (FIN, 80, 0, 0, Finding::Nothing),
+            (FIN, 0, 0, 500, Finding::Nothing),
+            (FIN, 80, FIN_LEN, 500, Finding::Nothing),
+        ];
+        for (flags, sent, received, waited, expected) in cases {
+            // Both sequence numbers wrap around.
+            let first = u32::MAX - 9;
+            let mut progress = begin(7, SequenceNumbers::new(first - 1, 0));
+            let handshake = SequenceNumbers::new(first, first);
+            assert_eq!(
+                advance(&mut progress, tcp::ACK, handshake, 1000),
+                Finding::Answered
+            );
+
+            let last = SequenceNumbers::new(first.wrapping_add(sent), first.wrapping_add(received));
+            assert_eq!(advance(&mut progress, flags, last, 1000 + waited), expected);
+            assert!(expected == Finding::Nothing || progress.service == 0);
+        }
+    }
+}
