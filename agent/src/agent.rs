@@ -40,7 +40,7 @@ use crate::flows::flow::FlowResolver;
 use crate::flows::monitor::Monitor;
 use crate::flows::recorder::FlowRecorder;
 use crate::flows::ring::FlowRing;
-use crate::health::{HealthProber, Targets};
+use crate::health::{HealthProber, InquiryChannel, Targets};
 use crate::host::firewall::log_dropping_chains;
 use crate::host::local_ports::warn_about_conflicts;
 use crate::host::netlink::{Netlink, Notifications};
@@ -261,11 +261,13 @@ impl Agent {
             .take_backend_health()
             .context("the health of backends has a reader")?;
         let (socket_checks, checks) = watch::channel(());
+        let (detector_inquiries, prober_inquiries) = InquiryChannel::pair();
         let outliers = OutlierDetector::new(
             backend_health,
             view.clone(),
             service_health,
             socket_checks.clone(),
+            detector_inquiries,
         );
         let (drained_sockets, drained_connections) = DrainedSockets::new(view.clone());
         let (probe_targets, probed) = watch::channel(Targets::new());
@@ -282,6 +284,7 @@ impl Agent {
             network.pod_mtu,
             config.max_round_trip,
             probed,
+            prober_inquiries,
         )
         .context("cannot open a raw socket for probes")?;
         let ((encryption_plans, plans), (new_wireguard, wireguard)) =

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! The BPF programs of the other node reply, not its agent. So a restarting agent does not look like a dead node. Agents
-//! send notices about changes to the router addresses of other nodes.
+//! send notices about changes to the router addresses of other nodes. The same sockets carry the inquiries of outlier detection.
 
 pub(crate) mod icmp;
 
@@ -23,10 +23,10 @@ use std::time::{Duration, Instant};
 use itertools::EitherOrBoth::{Both, Left, Right};
 use itertools::merge_join_by;
 use landbridge_agent_mesh::{
-    HealthOptions, NodePath, NodeRef, PathMtus, PathQuality, Prober, Reachability,
+    HealthOptions, InquiryMessage, NodePath, NodeRef, PathMtus, PathQuality, Prober, Reachability,
 };
 use landbridge_kvstore_schema::ClusterName;
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
@@ -65,6 +65,32 @@ const PATHS_INTERVAL: Duration = Duration::from_millis(500);
 /// Replies that are read before the next probes are due, so that a flood of packets does not delay them.
 const REPLY_BATCH_LEN: usize = 256;
 
+/// Capacity of each direction of an [`InquiryChannel`]. A message that finds it full is dropped, like a lost packet.
+const INQUIRY_QUEUE_LEN: usize = 256;
+
+/// One end of the channel for inquiries between outlier detection and the prober's sockets. Each message comes with the other node.
+pub(crate) struct InquiryChannel {
+    pub(crate) sender: mpsc::Sender<(NodeRef, InquiryMessage)>,
+    pub(crate) receiver: mpsc::Receiver<(NodeRef, InquiryMessage)>,
+}
+
+impl InquiryChannel {
+    /// Returns both ends of a new channel.
+    pub(crate) fn pair() -> (Self, Self) {
+        let (to_second, from_first) = mpsc::channel(INQUIRY_QUEUE_LEN);
+        let (to_first, from_second) = mpsc::channel(INQUIRY_QUEUE_LEN);
+        let first = Self {
+            sender: to_second,
+            receiver: from_second,
+        };
+        let second = Self {
+            sender: to_first,
+            receiver: from_first,
+        };
+        (first, second)
+    }
+}
+
 pub(crate) struct HealthProber {
     /// One for each IP family of the pods.
     sockets: Vec<EchoSocket>,
@@ -76,6 +102,7 @@ pub(crate) struct HealthProber {
     /// The targets that the prober has. `None` until they are set.
     probed: Option<Targets>,
     health: watch::Sender<Health>,
+    inquiries: InquiryChannel,
     /// When round-trip times were last published.
     published_at: Option<Instant>,
     /// [`Prober::reachability_changes`] at that time.
@@ -94,6 +121,7 @@ impl HealthProber {
         packet_len: u32,
         max_round_trip: Duration,
         targets: watch::Receiver<Targets>,
+        inquiries: InquiryChannel,
     ) -> io::Result<(Self, watch::Receiver<Health>)> {
         let (health, results) = watch::channel(Health {
             quality: PathQuality::unproven(),
@@ -123,6 +151,7 @@ impl HealthProber {
             targets,
             probed: None,
             health,
+            inquiries,
             published_at: None,
             published_changes: 0,
         };
@@ -159,6 +188,9 @@ impl HealthProber {
                 readable = any_readable(&self.sockets) => {
                     readable?;
                     self.read_replies()?;
+                }
+                Some((node, message)) = self.inquiries.receiver.recv() => {
+                    self.send_inquiry(&node, &message);
                 }
                 () = tokio::time::sleep_until(wake_at.into()) => {}
             }
@@ -222,6 +254,18 @@ impl HealthProber {
         }
     }
 
+    fn send_inquiry(&self, node: &NodeRef, message: &InquiryMessage) {
+        let target = self.targets.borrow().get(node).copied();
+        if let Some(TargetAddresses {
+            router,
+            is_cilium: false,
+            ..
+        }) = target
+        {
+            self.send(router, |socket| socket.send_inquiry(router, message));
+        }
+    }
+
     fn send(&self, address: IpAddr, send: impl FnOnce(&EchoSocket) -> io::Result<()>) {
         let Some(socket) = self
             .sockets
@@ -232,7 +276,7 @@ impl HealthProber {
         };
         if let Err(error) = send(socket) {
             // The prober treats it as a lost packet.
-            debug!(%address, %error, "probe or notice not sent");
+            debug!(%address, %error, "probe, notice or inquiry not sent");
         }
     }
 
@@ -246,6 +290,9 @@ impl HealthProber {
                         }
                         (Some(node), Message::Notice(notice)) => {
                             self.prober.on_notice(Instant::now(), node, &notice);
+                        }
+                        (Some(node), Message::Inquiry(message)) => {
+                            let _ = self.inquiries.sender.try_send((node.clone(), message));
                         }
                         (None, _) => {}
                     },

@@ -57,6 +57,7 @@ pub use health::{
 };
 pub use maps::limits::{FullMap, MapLimits};
 pub use maps::{MapContents, MapWrite, ServiceSpec};
+pub use mesh::PolicyFinding;
 pub use mesh::{
     AddressName, Arrival, ChangedVerdict, ClusterPart, Departure, Destination, Effect, FirstPacket,
     HostSettings, LiveMaps, Mesh, MissingPeer, MissingRule, NextHop, NodeChange, Obstacle,
@@ -78,6 +79,9 @@ pub use routing::{
 };
 pub use services::drains::DrainedBackend;
 pub use services::dsr::DsrSettings;
+pub use services::outliers::inquiries::{
+    DatagramCounts, Inquiry, InquiryAnswer, InquiryClient, InquiryMessage,
+};
 pub use services::outliers::{BackendId, BackendResults, CalledService, EjectionKey, Outliers};
 pub use services::per_request::{
     BalancedBackend, BalancedFrontend, BalancedServices, GatewayEndpoint, RouteTarget,

@@ -62,6 +62,7 @@ pub use preview::{ChangedVerdict, Effect, Preview, SeenConnection};
 use crate::names::{LocalEndpoint, LocalNode};
 pub use pass::{NodeChange, Pass, PassScope};
 pub use service_address::ServiceAddressError;
+pub use trace::inquiries::PolicyFinding;
 pub use trace::{
     Arrival, Departure, Destination, FirstPacket, LiveMaps, MissingPeer, MissingRule, NextHop,
     Obstacle, Question, Sender, Step, StepKind, Way,

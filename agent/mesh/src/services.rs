@@ -308,9 +308,11 @@ impl<'a> Services<'a> {
         let Candidates {
             backends: candidates,
             clusters,
+            dsr: dsr_backends,
             ..
         } = self.candidates(name, service, |_, _| ());
         let mut backends = BTreeMap::new();
+        let mut dsr = BTreeSet::new();
         let mut avoided = BTreeSet::new();
         for candidate in &candidates {
             let Some(cluster) = clusters.get(&candidate.cluster) else {
@@ -330,6 +332,9 @@ impl<'a> Services<'a> {
                     if candidate.is_unreachable || candidate.path_fault.is_some() {
                         avoided.insert(backend);
                     }
+                    if dsr_backends.includes(&backend.address, *number) {
+                        dsr.insert(backend);
+                    }
                 }
             }
         }
@@ -343,6 +348,7 @@ impl<'a> Services<'a> {
             health: service.balance.failover.passive_health,
             backends,
             avoided,
+            dsr,
             in_service,
         }
     }

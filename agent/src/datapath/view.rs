@@ -20,9 +20,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use landbridge_agent_mesh::{
-    AddressName, Arrival, CalledService, Departure, DrainedBackend, EjectionKey, FirstPacket, Mesh,
-    MeshNode, PolicyExplanation, PolicyLookup, Preview, Question, SeenConnection,
-    ServiceAddressError,
+    AddressName, Arrival, CalledService, Departure, DrainedBackend, EjectionKey, FirstPacket,
+    Inquiry, Mesh, MeshNode, NodeRef, PolicyExplanation, PolicyFinding, PolicyLookup, Preview,
+    Question, SeenConnection, ServiceAddressError,
 };
 use landbridge_api::maps::ListResponse;
 use landbridge_bpf_loader::DatapathError;
@@ -178,6 +178,10 @@ pub(crate) enum Query {
     Depart {
         question: Box<Question>,
         reply: Reply<Departure>,
+    },
+    CheckInquiries {
+        inquiries: Vec<(Inquiry, Option<NodeRef>)>,
+        reply: Reply<Vec<PolicyFinding>>,
     },
     Arrive {
         packet: FirstPacket,
@@ -371,6 +375,15 @@ impl NodeView {
         .await
     }
 
+    /// See [`Mesh::check_inquiries`]. Returns one finding for each inquiry.
+    pub(crate) async fn check_inquiries(
+        &self,
+        inquiries: Vec<(Inquiry, Option<NodeRef>)>,
+    ) -> Result<Vec<PolicyFinding>, QueryError> {
+        self.send(|reply| Query::CheckInquiries { inquiries, reply })
+            .await
+    }
+
     /// Returns entries of a BPF map.
     pub(crate) async fn map_entries(&self, query: MapQuery) -> Result<ListResponse, QueryError> {
         let query = Box::new(query);
@@ -453,6 +466,9 @@ impl Query {
                 reply,
             } => {
                 drop(reply.send(state.arrive(&packet, arrival, request.as_ref())));
+            }
+            Self::CheckInquiries { inquiries, reply } => {
+                drop(reply.send(state.check_inquiries(&inquiries)));
             }
             Self::MapEntries { query, reply } => drop(reply.send(state.map_entries(&query))),
             Self::Preview {

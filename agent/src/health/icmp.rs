@@ -1,14 +1,14 @@
 //! ICMP echo requests and replies (RFC 792, RFC 4443) for health probes.
 //!
-//! The payload is a secret of this process, so that other machines cannot forge a reply. A notice is an
-//! echo request, too, because firewalls that let probes pass then also let it pass.
+//! The payload is a secret of this process, so that other machines cannot forge a reply. Notices and inquiries
+//! are echo requests, too, because firewalls that let probes pass then also let them pass.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::ops::Range;
 use std::task::{Context, Poll};
 
-use landbridge_agent_mesh::Notice;
+use landbridge_agent_mesh::{InquiryMessage, Notice};
 use rustix::net::sockopt::{
     Ipv4PathMtuDiscovery, Ipv6PathMtuDiscovery, set_ip_mtu_discover, set_ipv6_mtu_discover,
 };
@@ -34,12 +34,18 @@ const NOTICE: Echo = Echo {
     identifier: 0,
     secret: u64::from_be_bytes(*b"lbnotice"),
 };
+/// The header of an inquiry or of its answer. JSON follows, padded in the same way. Older agents ignore it.
+const INQUIRY: Echo = Echo {
+    identifier: 0,
+    secret: u64::from_be_bytes(*b"lbinquir"),
+};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Message {
     /// The reply to the probe with this sequence number.
     Reply(u16),
     Notice(Notice),
+    Inquiry(InquiryMessage),
 }
 
 /// Creates the echo requests of one process and recognises the replies.
@@ -64,7 +70,7 @@ impl Echo {
         packet
     }
 
-    /// Returns `None` if the packet is neither a reply to this process nor a notice.
+    /// Returns `None` if the packet is not a reply to this process, a notice or an inquiry.
     ///
     /// An IPv4 packet begins with its IP header, an IPv6 packet does not.
     fn parse(self, packet: &[u8], is_ipv6: bool) -> Option<Message> {
@@ -84,6 +90,10 @@ impl Echo {
         if is(REQUEST, NOTICE) {
             return Notice::parse(str::from_utf8(data).ok()?.trim_end_matches('\0'))
                 .map(Message::Notice);
+        }
+        if is(REQUEST, INQUIRY) {
+            let json = data.strip_suffix(&[0]).unwrap_or(data);
+            return serde_json::from_slice(json).ok().map(Message::Inquiry);
         }
         is(REPLY, self).then_some(Message::Reply(sequence))
     }
@@ -162,6 +172,14 @@ impl EchoSocket {
     /// Sends a notice to the router address of a node.
     pub(crate) fn send_notice(&self, address: IpAddr, notice: &Notice) -> io::Result<()> {
         let request = NOTICE.request(0, notice.to_string().as_bytes(), self.is_ipv6);
+        self.socket
+            .try_send_to(&request, SocketAddr::new(address, 0))
+            .map(drop)
+    }
+
+    /// Sends an inquiry or its answer to the router address of a node.
+    pub(crate) fn send_inquiry(&self, address: IpAddr, message: &InquiryMessage) -> io::Result<()> {
+        let request = INQUIRY.request(0, &serde_json::to_vec(message)?, self.is_ipv6);
         self.socket
             .try_send_to(&request, SocketAddr::new(address, 0))
             .map(drop)
@@ -246,6 +264,35 @@ mod tests {
             assert_eq!(echo.parse(&reply(request, 0, true), true), None);
         }
         assert_eq!(echo.parse(&NOTICE.request(0, b"\x1b[2J", true), true), None);
+    }
+
+    #[test]
+    fn the_longest_inquiry_fits_and_the_kernels_reply_to_it_is_ignored() {
+        use landbridge_agent_mesh::{DatagramCounts, Inquiry, InquiryAnswer, InquiryClient};
+
+        let address = IpAddr::from([0xff; 16]);
+        let message = InquiryMessage {
+            inquiry: Inquiry {
+                client: InquiryClient::Forwarded(address),
+                backend: SocketAddr::new(address, u16::MAX),
+                is_udp: false,
+            },
+            answer: Some(InquiryAnswer {
+                is_denied: false,
+                datagrams: DatagramCounts {
+                    requests: u32::MAX,
+                    replies: u32::MAX,
+                    refusals: u32::MAX,
+                },
+            }),
+        };
+        let request = INQUIRY.request(0, &serde_json::to_vec(&message).unwrap(), true);
+        assert!(request.len() + IP_HEADER[0] <= PACKET_LEN);
+        assert_eq!(
+            NOTICE.parse(&request, true),
+            Some(Message::Inquiry(message))
+        );
+        assert_eq!(NOTICE.parse(&reply(request, 0, true), true), None);
     }
 
     #[test]

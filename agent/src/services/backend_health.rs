@@ -6,10 +6,13 @@
 //! NodeView: services ─┘                   └─► ServiceHealth ─► report, metrics, why
 //! ```
 
+mod inquirer;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures_util::FutureExt as _;
 use landbridge_agent_mesh::{BackendResults, Outliers};
 use landbridge_bpf_loader::{BackendHealth, MapError};
 use landbridge_bpf_maps::BackendKey;
@@ -21,7 +24,9 @@ use tokio::task::block_in_place;
 use tokio::time::{MissedTickBehavior, interval};
 use tracing::{info, warn};
 
+use self::inquirer::Inquirer;
 use crate::datapath::view::{NodeView, QueryError, ServiceHealth};
+use crate::health::InquiryChannel;
 
 /// How often open connections are counted, unless a service has a limit. Settings of services are read again then, too.
 const COUNT_INTERVAL: Duration = Duration::from_secs(2);
@@ -40,6 +45,7 @@ pub(crate) struct OutlierDetector {
     maps: BackendHealth,
     view: NodeView,
     outliers: Outliers,
+    inquirer: Inquirer,
     /// `None` before the first count.
     next_count: Option<Instant>,
     /// Whether the map may have entries.
@@ -59,9 +65,11 @@ impl OutlierDetector {
         view: NodeView,
         health: watch::Sender<Arc<ServiceHealth>>,
         socket_checks: watch::Sender<()>,
+        inquiries: InquiryChannel,
     ) -> Self {
         Self {
             maps,
+            inquirer: Inquirer::new(inquiries, view.clone()),
             view,
             outliers: Outliers::default(),
             next_count: None,
@@ -85,7 +93,19 @@ impl OutlierDetector {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut is_failing = false;
         loop {
-            ticks.tick().await;
+            tokio::select! {
+                biased;
+                _ = ticks.tick() => {}
+                messages = self.inquirer.receive() => {
+                    self.inquirer.handle(&mut self.outliers, messages).await;
+                    continue;
+                }
+            }
+
+            // On a busy node the next interval is due at once. The answers that have arrived must still count before it.
+            if let Some(messages) = self.inquirer.receive().now_or_never() {
+                self.inquirer.handle(&mut self.outliers, messages).await;
+            }
             let outcome = self.update().await;
             if let Err(error) = &outcome
                 && !is_failing
@@ -146,6 +166,7 @@ impl OutlierDetector {
         self.write_allowances(&allowances).await?;
         self.publish(now);
         self.close_sockets_of_ejected(&allowances);
+        self.inquirer.ask(&mut self.outliers).await;
         Ok(())
     }
 

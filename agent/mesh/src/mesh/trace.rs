@@ -13,6 +13,7 @@ mod arrival;
 mod departure;
 mod destination;
 pub(super) mod first_packet;
+pub(super) mod inquiries;
 mod missing_backends;
 mod next_hops;
 mod policies;

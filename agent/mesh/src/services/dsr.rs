@@ -79,13 +79,21 @@ impl Services<'_> {
 }
 
 impl DsrBackends {
+    const fn has_protocol(&self, protocol: u8) -> bool {
+        matches!(
+            (self.mode, protocol),
+            (ForwardingMode::Dsr, TCP | UDP) | (ForwardingMode::Hybrid, TCP)
+        )
+    }
+
+    /// Whether the backend with this address replies directly to external clients that use this IP protocol.
+    pub(crate) fn includes(&self, address: &Address, protocol: u8) -> bool {
+        self.has_protocol(protocol) && self.addresses.contains(address)
+    }
+
     /// Marks them in a frontend, if it has direct server return.
     pub(crate) fn mark(&self, key: &ServiceKey, mut spec: ServiceSpec) -> ServiceSpec {
-        let has_protocol = matches!(
-            (self.mode, key.protocol),
-            (ForwardingMode::Dsr, TCP | UDP) | (ForwardingMode::Hybrid, TCP)
-        );
-        if has_protocol && key.scope == ServiceKey::EXTERNAL {
+        if self.has_protocol(key.protocol) && key.scope == ServiceKey::EXTERNAL {
             // A router sends ICMP errors to any node, and that has to find the backend of the connection.
             if spec.settings.algorithm == Algorithm::Random {
                 spec.settings.algorithm = Algorithm::TupleHash;

@@ -10,9 +10,11 @@
 //! - External clients also share a state, because many of them connect only once. See [`ejections`] for what counts there.
 //! - Health probes decide about backends whose node they avoid. These backends return with their node, as they do after Envoy's
 //!   active health checks.
-//! - Traffic that a network policy has dropped is not a failure of the service, and does not appear in reports.
+//! - Traffic that a network policy has dropped is not a failure of the service, and does not appear in reports. The
+//!   backend's node says which traffic that is, see [`inquiries`].
 
 mod ejections;
+pub(crate) mod inquiries;
 mod settlement;
 mod statistics;
 
@@ -27,6 +29,7 @@ use landbridge_kvstore_schema::{
 };
 
 use self::ejections::{EjectedBackend, Ejections};
+use self::inquiries::{DatagramCounts, Inquiry, InquiryAnswer, InquiryClient, RecentDatagrams};
 use self::settlement::Settlement;
 use self::statistics::Statistics;
 use crate::services::backend_weights::Destination;
@@ -37,6 +40,8 @@ const MEMORY: Duration = Duration::from_mins(10);
 const MAX_REPORTED: usize = 8;
 /// Maximum number of allowances for individual external clients, so that they leave room for those of pods.
 const MAX_EXTERNAL_ALLOWANCES: usize = BACKEND_KEYS_LEN as usize / 4;
+/// Maximum number of inquiries in an interval.
+const MAX_INQUIRIES: usize = 128;
 
 /// One port of a backend. A TCP port and a UDP port with the same number are different backends.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -80,6 +85,8 @@ pub struct CalledService {
     pub backends: BTreeMap<BackendId, ClusterName>,
     /// The backends on nodes that are unreachable or have a bad path.
     pub avoided: BTreeSet<BackendId>,
+    /// The backends that reply to external clients directly (direct server return).
+    pub dsr: BTreeSet<BackendId>,
     /// Number of backend pods that are ready and not drained.
     pub in_service: usize,
 }
@@ -135,6 +142,7 @@ pub struct Outliers {
     pods: BTreeMap<Address, u16>,
     /// Open TCP connections at the last count.
     open: BTreeMap<Destination, u32>,
+    recent_datagrams: RecentDatagrams,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -147,6 +155,17 @@ enum Client {
 }
 
 impl Client {
+    /// Classifies the client of a [`BackendKey`]. `pods` has the addresses of this node's pods.
+    fn of(address: Address, pods: &BTreeMap<Address, u16>) -> Self {
+        if address == BackendKey::OUTSIDE {
+            Self::AllExternal
+        } else if address == BackendKey::NODE || pods.contains_key(&address) {
+            Self::Internal(address)
+        } else {
+            Self::External(address)
+        }
+    }
+
     const fn address(self) -> Address {
         match self {
             Self::Internal(address) | Self::External(address) => address,
@@ -186,6 +205,11 @@ struct Pair {
 }
 
 impl Pair {
+    /// Merges all external clients into one.
+    const fn group(self) -> Self {
+        self.with_client(self.client.group())
+    }
+
     const fn with_client(self, client: Client) -> Self {
         Self { client, ..self }
     }
@@ -296,7 +320,7 @@ impl Outliers {
         };
 
         for (key, counts) in results {
-            let client = self.client(key.client);
+            let client = Client::of(key.client, &self.pods);
             let Some(service) = self.services.get_mut(&key.service) else {
                 continue;
             };
@@ -332,17 +356,46 @@ impl Outliers {
         for (id, service) in &mut self.services {
             service.observe(now, &by_service.remove(id).unwrap_or_default());
         }
+
+        let of_external_clients = results
+            .iter()
+            .filter(|(key, _)| Client::of(key.client, &self.pods).is_external())
+            .map(|(key, counts)| (BackendId::of(key), *counts));
+        self.recent_datagrams.observe(of_external_clients);
     }
 
-    /// Records that a policy at the backend of `key` drops the packets of its client.
-    pub fn set_denied(&mut self, now: Instant, key: &BackendKey) {
-        let pair = Pair {
-            client: self.client(key.client),
-            backend: BackendId::of(key),
+    /// Returns the questions to ask the nodes of backends after an interval. Their answers count if they arrive within a second.
+    pub fn inquiries(&self, now: Instant) -> BTreeSet<Inquiry> {
+        let of_services = self.services.values().flat_map(|service| {
+            let called = &service.called;
+            let pairs = service.settlement.unexplained_silences(now, called);
+            pairs
+                .into_iter()
+                .map(|pair| Inquiry::new(pair, called.dsr.contains(&pair.backend)))
+        });
+        of_services.take(MAX_INQUIRIES).collect()
+    }
+
+    /// Handles the answer of the node that has the backend of an inquiry.
+    pub fn apply_answer(&mut self, now: Instant, inquiry: &Inquiry, answer: &InquiryAnswer) {
+        let address = match inquiry.client {
+            InquiryClient::Node => BackendKey::NODE,
+            InquiryClient::Direct(address) | InquiryClient::Forwarded(address) => address.into(),
         };
-        if let Some(service) = self.services.get_mut(&key.service) {
-            service.settlement.set_denied(now, pair);
+        let pair = Pair {
+            client: Client::of(address, &self.pods),
+            backend: inquiry.backend_id(),
+        };
+        for service in self.services.values_mut() {
+            service
+                .settlement
+                .apply_answer(now, &service.called, pair, answer);
         }
+    }
+
+    /// Returns what this node has seen of the backend of an inquiry, for its answer.
+    pub fn recent_datagrams(&self, inquiry: &Inquiry) -> DatagramCounts {
+        self.recent_datagrams.counts(inquiry.backend_id())
     }
 
     /// Returns how many new connections backends may get in the next interval. Backends without an entry have no limit.
@@ -427,16 +480,6 @@ impl Outliers {
         }
         all
     }
-
-    fn client(&self, address: Address) -> Client {
-        if address == BackendKey::OUTSIDE {
-            Client::AllExternal
-        } else if address == BackendKey::NODE || self.pods.contains_key(&address) {
-            Client::Internal(address)
-        } else {
-            Client::External(address)
-        }
-    }
 }
 
 impl Service {
@@ -485,7 +528,7 @@ impl Service {
         }
         self.callers.retain(|_, at| now < *at + MEMORY);
 
-        let outcomes = self.settlement.settle(now, results);
+        let outcomes = self.settlement.settle(now, &self.called, results);
         self.ejections.observe(now, &self.called, &outcomes);
         self.statistics.observe(now, &self.called, &outcomes);
     }

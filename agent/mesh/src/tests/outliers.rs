@@ -10,7 +10,7 @@ use landbridge_bpf_maps::{Address, BackendKey, ConnectStats};
 use landbridge_kvstore_schema::{ConnectErrors, PassiveHealth, ServiceReport};
 
 use super::fixture::{cluster, named};
-use crate::{BackendId, BackendResults, CalledService, Outliers};
+use crate::{BackendId, BackendResults, CalledService, DatagramCounts, InquiryAnswer, Outliers};
 
 const SERVICE: u32 = 7;
 const PORT: [u8; 2] = [0, 80];
@@ -78,6 +78,7 @@ fn service(health: PassiveHealth) -> CalledService {
         health,
         backends,
         avoided: [].into(),
+        dsr: [].into(),
         in_service: 4,
     }
 }
@@ -114,6 +115,16 @@ impl Node {
         for _ in 0..intervals {
             self.now += Outliers::INTERVAL;
             self.outliers.observe(self.now, &traffic.0);
+        }
+    }
+
+    /// Like [`Node::pass`], while the backends' nodes give this answer to every inquiry.
+    fn pass_with_answer(&mut self, intervals: usize, traffic: &Traffic, answer: InquiryAnswer) {
+        for _ in 0..intervals {
+            self.pass(1, traffic);
+            for inquiry in self.outliers.inquiries(self.now) {
+                self.outliers.apply_answer(self.now, &inquiry, &answer);
+            }
         }
     }
 
@@ -480,7 +491,7 @@ fn icmp_errors_eject_the_udp_port_of_a_backend_but_not_its_tcp_port() {
         let mut node = Node::new(PassiveHealth::default());
         // The backend's kernel limits the rate of its errors.
         let refused = Traffic::default().with(client, udp(1), &[(Unanswered, 4), (Refused, 1)]);
-        node.pass(3, &refused);
+        node.pass(4, &refused);
 
         assert_eq!(node.ejected_backends(), [udp(1)]);
         assert!(node.report().has_too_many_errors);
@@ -546,4 +557,91 @@ fn the_proxy_names_no_protocol() {
         [udp(1), udp(2), tcp(2)].map(is_for_proxy),
         [true, false, true]
     );
+}
+
+#[test]
+fn silence_that_a_policy_causes_is_not_a_failure_of_the_service() {
+    for client in [CLIENT, BackendKey::NODE, external(1)] {
+        for (backend, counts) in [
+            (tcp(1), [(Unanswered, 3), (Failed, 3)]),
+            (udp(1), [(Unanswered, 3), (Failed, 0)]),
+        ] {
+            let mut node = Node::new(PassiveHealth::default());
+            // The service becomes known to reply while the client is already sending.
+            let silence =
+                Traffic::default()
+                    .with(client, backend, &counts)
+                    .served(OTHER_POD, udp(2), 1);
+            let denied = InquiryAnswer {
+                is_denied: true,
+                ..InquiryAnswer::default()
+            };
+
+            for _ in 0..30 {
+                node.pass_with_answer(1, &silence, denied);
+                let report = node.report();
+                assert_eq!(report.errors, ConnectErrors::default());
+                assert!(!report.is_suffering());
+            }
+            assert_eq!(
+                node.ejecting_clients(),
+                [client],
+                "it may reach other backends"
+            );
+
+            // The policy changes, but the backend stays silent.
+            node.pass_with_answer(10, &silence, InquiryAnswer::default());
+            assert!(node.report().has_too_many_errors);
+        }
+    }
+}
+
+/// A node whose backends reply to external clients directly.
+fn node_with_dsr() -> Node {
+    let mut called = service(PassiveHealth::default());
+    called.dsr = called.backends.keys().copied().collect();
+    let mut node = Node::new(PassiveHealth::default());
+    node.outliers.set_services([(SERVICE, called)].into());
+    node
+}
+
+#[test]
+fn the_node_of_a_backend_reports_udp_with_direct_server_return() {
+    let answer = |replies, refusals| InquiryAnswer {
+        is_denied: false,
+        datagrams: DatagramCounts {
+            requests: 8,
+            replies,
+            refusals,
+        },
+    };
+    let requests = Traffic::default().with(external(1), udp(1), &[(Unanswered, 4)]);
+    let cases = [
+        ("healthy", Some(answer(8, 0)), false),
+        ("crashed", Some(answer(0, 1)), true),
+        ("silent", Some(answer(0, 0)), true),
+        ("its agent is down", None, false),
+    ];
+    for (name, later_answer, is_ejected) in cases {
+        let mut node = node_with_dsr();
+        node.pass_with_answer(5, &requests, answer(8, 0));
+        assert!(!node.report().accepted.is_empty());
+
+        match later_answer {
+            Some(answer) => node.pass_with_answer(10, &requests, answer),
+            None => node.pass(10, &requests),
+        }
+        assert_eq!(node.ejected_backends() == [udp(1)], is_ejected, "{name}");
+    }
+}
+
+#[test]
+fn spoofed_stalls_eject_no_backend_that_responds_to_others() {
+    let mut traffic = Traffic::default().served(external(0), tcp(1), 1);
+    for number in 1..=200 {
+        traffic = traffic.stalled(external(number), tcp(1), 9);
+    }
+    let mut node = node_with_dsr();
+    node.pass(10, &traffic);
+    assert!(node.ejecting_clients().is_empty());
 }

@@ -20,8 +20,8 @@ use super::policy::{
     longest_match, mesh_with, naive_allows, naive_selects, pairs,
 };
 use crate::{
-    Arrival, Departure, Destination, FirstPacket, LiveMaps, MapContents, Mesh, MissingPeer,
-    MissingRule, Question, Sender, ServiceSpec, Step, StepKind,
+    Arrival, Departure, Destination, FirstPacket, Inquiry, InquiryClient, LiveMaps, MapContents,
+    Mesh, MissingPeer, MissingRule, PolicyFinding, Question, Sender, ServiceSpec, Step, StepKind,
 };
 
 const NAMESPACE: &str = "io.kubernetes.pod.namespace";
@@ -242,6 +242,39 @@ proptest! {
                     let expected = naive_allows(rules, peer, protocol, port);
                     prop_assert_eq!(step.obstacle.is_none(), expected, "{:?} {} {}: {:?}", peer, protocol, port, step);
                 }
+            }
+        }
+    }
+
+    /// A node tells other nodes which of their clients its policies deny.
+    #[test]
+    fn inquiries_are_answered_as_policies_say(
+        labels in vec(any_labels(), IDENTITIES.len()),
+        policies in vec(any_policy(), 0..4),
+    ) {
+        let identities = identities(&labels);
+        let mut mesh = mesh_of(&identities, &policies);
+        let desired = mesh.desired();
+        let own = full_labels("a", labels[0]);
+        let selecting = policies.iter().filter(|policy| naive_selects(&policy.subject, &own));
+        let ingress: Vec<_> = selecting.filter_map(|policy| policy.ingress.as_deref()).collect();
+        let check = |client: Peer, backend: &str, asker| {
+            let inquiry = Inquiry {
+                client: InquiryClient::Direct(client.address()),
+                backend: backend.parse().unwrap(),
+                is_udp: false,
+            };
+            mesh.check_inquiries(&desired, false, &[(inquiry, asker)]).remove(0)
+        };
+
+        for peer in peers(&identities) {
+            let expected = if naive_allows(&ingress, peer, 6, 80) { PolicyFinding::Allowed } else { PolicyFinding::Denied };
+            prop_assert_eq!(&check(peer, "10.1.1.10:80", None), &expected, "{:?}", peer);
+            prop_assert_eq!(check(peer, "10.2.1.9:80", None), PolicyFinding::Elsewhere(node_ref("b", "b1")));
+
+            if matches!(peer, Peer::Pod("b", ..)) {
+                prop_assert_eq!(check(peer, "10.1.1.10:80", Some(node_ref("b", "b1"))), expected);
+                prop_assert_eq!(check(peer, "10.1.1.10:80", Some(node_ref("c", "c1"))), PolicyFinding::Unknown);
             }
         }
     }

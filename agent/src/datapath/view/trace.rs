@@ -3,7 +3,8 @@
 use std::path::PathBuf;
 
 use landbridge_agent_mesh::{
-    AddressName, Arrival, Departure, FirstPacket, Question, Request, Step, StepKind,
+    AddressName, Arrival, Departure, FirstPacket, Inquiry, NodeRef, PolicyFinding, Question,
+    Request, Step, StepKind,
 };
 use landbridge_bpf_maps::{ConnectionKey, Direction};
 use landbridge_kvstore_schema::NamespacedName;
@@ -29,6 +30,18 @@ impl NodeState<'_> {
         let departure = self.mesh.depart(&maps, is_direct, question);
         maps.finish()?;
         Ok(departure)
+    }
+
+    /// Checks the policies for inquiries, each of which comes with the other node that asks, if any.
+    pub(crate) fn check_inquiries(
+        self,
+        inquiries: &[(Inquiry, Option<NodeRef>)],
+    ) -> Result<Vec<PolicyFinding>, QueryError> {
+        let maps = KernelMaps::new(self.datapath.live_maps());
+        let is_direct = self.datapath.network().routing == Routing::Direct;
+        let findings = self.mesh.check_inquiries(&maps, is_direct, inquiries);
+        maps.finish()?;
+        Ok(findings)
     }
 
     pub(crate) fn arrive(

@@ -6,7 +6,7 @@
 
 use landbridge_bpf_maps::{
     Backend, BackendKey, Direction, Handshake, ServiceEntry, ServiceFlow, ServiceKey,
-    SocketTranslation,
+    SocketTranslation, TriedBackend,
 };
 use landbridge_bpf_verdict::{
     Connections, Flow,
@@ -251,4 +251,18 @@ pub extern "C" fn admit_global(handshake: *const Handshake) -> u64 {
     }
     observe(&mut key);
     is_admitted.into()
+}
+
+/// Observes a UDP backend of this node that another node has selected for direct server return. Only this node sees the replies, so
+/// the other node's agent asks for them.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn observe_for_other_node(backend: *const TriedBackend) -> u64 {
+    // SAFETY: null or valid, see `tables`.
+    if let Some(backend) = unsafe { backend.as_ref() } {
+        let service = BackendKey::UNKNOWN_SERVICE;
+        let key = BackendKey::new(BackendKey::OUTSIDE, service, backend.address, backend.port);
+        observe(&mut key.with_udp(true));
+    }
+    0
 }

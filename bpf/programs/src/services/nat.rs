@@ -29,7 +29,9 @@ use crate::packet::answers::{ReadSyn, check_external_reply, give_back_global};
 use crate::packet::events::trace_translation;
 use crate::packet::policy::to_status;
 use crate::packet::rewrite::{End, rewrite, rewrite_sender};
-use crate::services::ejections::{avoid_ejected, must_leave_backend, remember_frontend};
+use crate::services::ejections::{
+    avoid_ejected, must_leave_backend, observe_for_other_node, remember_frontend,
+};
 use crate::services::sockets::{called_service, translation_of_datagram};
 use crate::services::tries::{self, EXISTING, NEW, count_failure};
 use crate::services::{
@@ -186,7 +188,12 @@ pub fn accept_backend(
 ) -> Result<bool, Reason> {
     match tries::redirect_global(flow, Client::EXTERNAL.tag().into(), backend, receiver) {
         NEW if flow.is_error() => Ok(false),
-        number => store_if_new(number, flow, Client::EXTERNAL, receiver),
+        number => {
+            if number == NEW && flow.protocol == protocol::UDP {
+                observe_for_other_node(backend);
+            }
+            store_if_new(number, flow, Client::EXTERNAL, receiver)
+        }
     }
 }
 

@@ -6,6 +6,8 @@
 //! | a stalled connection | only if the service has responded before, because some protocols never respond |
 //! | an unanswered datagram | only if the service replies on that port, and the backend has sent no reply from a second before to a second after it |
 //! | an unanswered SYN or datagram of an external client | only if the backend has answered no external client in that time, because anyone can send packets that get no answer, from any address |
+//! | a stalled connection with direct server return | only if the backend has responded to no external client in that time, because all packets of such a connection can be spoofed |
+//! | a datagram with direct server return | only if the backend's node [confirms](super::inquiries) that there were no replies |
 //!
 //! The datapath counts samples of UDP traffic: a datagram to a backend as `Unanswered`, a reply as `Responded`, and an ICMP error as
 //! `Refused`.
@@ -18,11 +20,14 @@ use landbridge_bpf_maps::ConnectResult::{
 };
 use landbridge_kvstore_schema::ConnectErrors;
 
-use super::{BackendResults, Client, MEMORY, Pair};
+use super::inquiries::InquiryAnswer;
+use super::{BackendResults, CalledService, Client, MEMORY, Pair};
 
+/// Unanswered SYNs and datagrams are settled this many intervals after they were counted.
+const PENDING_INTERVALS: u64 = 2;
 /// For this many intervals, an answer covers the requests that are settled: two intervals for the requests before it, and two for the
 /// second in which the flow cache may hide further replies.
-const COVERED_INTERVALS: u64 = 4;
+const COVERED_INTERVALS: u64 = PENDING_INTERVALS + 2;
 /// A UDP port is known to reply once a backend has replied in this many intervals, without silence in between. The handshake of
 /// an otherwise one-way protocol, such as syslog over DTLS, is shorter.
 const REPLYING_INTERVALS: u32 = 3;
@@ -50,9 +55,8 @@ pub(super) struct Settlement {
     pending: BTreeMap<Pair, Pending>,
     /// By [`Client::group`]. Only for UDP backends and for external clients.
     answers: BTreeMap<Pair, Answers>,
-    /// When each audience last got a response.
-    responses: BTreeMap<Audience, Instant>,
-    /// Until when a policy is known to deny a client at a backend.
+    responses: BTreeMap<Audience, Responses>,
+    /// Until when a policy is known to deny a client at a backend, by [`Client::group`].
     denials: BTreeMap<Pair, Instant>,
 }
 
@@ -77,6 +81,13 @@ impl Audience {
             Self::Client(pair.client)
         }
     }
+}
+
+/// When an [`Audience`] has got responses.
+#[derive(Clone, Copy, Debug)]
+struct Responses {
+    first_interval: u64,
+    last_at: Instant,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -108,6 +119,10 @@ impl Unsettled {
 struct Answers {
     /// The last interval with a SYN-ACK or a UDP reply.
     answered_in: Option<u64>,
+    /// The last interval with a response.
+    responded_in: Option<u64>,
+    /// With direct server return: the last interval in which the backend's node has reported the UDP traffic.
+    reported_in: Option<u64>,
     /// The last interval with a refusal.
     refused_in: Option<u64>,
     /// Number of intervals with UDP replies since the last silence.
@@ -120,30 +135,42 @@ impl Settlement {
     pub(super) fn settle(
         &mut self,
         now: Instant,
+        service: &CalledService,
         results: &BTreeMap<Pair, BackendResults>,
     ) -> BTreeMap<Pair, Outcome> {
         self.interval += 1;
         self.answers
             .retain(|_, answers| now < answers.updated_at + MEMORY);
-        self.responses.retain(|_, at| now < *at + MEMORY);
+        self.responses
+            .retain(|_, responses| now < responses.last_at + MEMORY);
         self.denials.retain(|_, until| now < *until);
-        self.record_answers(now, results);
+
+        let mut by_group: BTreeMap<Pair, BackendResults> = BTreeMap::new();
+        for (pair, counts) in results {
+            *by_group.entry(pair.group()).or_default() += *counts;
+        }
+        for (group, counts) in &by_group {
+            self.record_answers(now, *group, counts);
+        }
 
         let pairs: BTreeSet<Pair> = results.keys().chain(self.pending.keys()).copied().collect();
         let mut outcomes = BTreeMap::new();
         for pair in pairs {
             let counts = results.get(&pair).copied().unwrap_or_default();
+            let has_dsr = has_dsr(service, pair);
             let mut outcome = if pair.backend.is_udp {
-                self.settle_datagrams(pair, &counts)
+                self.settle_datagrams(pair, &counts, has_dsr)
             } else {
                 self.settle_connections(pair, &counts)
             };
-            if self.expects_responses(pair) {
+
+            let may_be_spoofed = has_dsr && self.is_recent(pair, |answers| answers.responded_in);
+            if self.expects_responses(pair) && !may_be_spoofed {
                 outcome.errors.stalled = non_negative(counts.get(Stalled));
             }
             outcome.errors.server_errors = counts.server_errors;
             outcome.is_served = non_negative(counts.get(Responded)) > counts.server_errors;
-            outcome.is_denied = self.denials.contains_key(&pair);
+            outcome.is_denied = self.denials.contains_key(&pair.group());
             outcomes.insert(pair, outcome);
         }
 
@@ -152,10 +179,58 @@ impl Settlement {
         outcomes
     }
 
-    /// Records that a policy at the backend denies the client. It is ignored unless the client is waiting for that backend.
-    pub(super) fn set_denied(&mut self, now: Instant, pair: Pair) {
-        if self.pending.contains_key(&pair) {
-            self.denials.insert(pair, now + DENIAL_LIFETIME);
+    /// Returns the pairs whose silence is about to be settled, and which only the backend's node can explain.
+    ///
+    /// For each backend, the external client with the most unanswered packets stands for all external clients.
+    pub(super) fn unexplained_silences(&self, now: Instant, service: &CalledService) -> Vec<Pair> {
+        let mut by_group: BTreeMap<Pair, (i64, Pair)> = BTreeMap::new();
+        for (pair, pending) in &self.pending {
+            let unanswered = pending.unanswered.0.iter().sum();
+            if unanswered > 0 && self.needs_inquiry(now, service, *pair) {
+                let most = by_group.entry(pair.group()).or_insert((unanswered, *pair));
+                *most = (unanswered, *pair).max(*most);
+            }
+        }
+        by_group.into_values().map(|(_, pair)| pair).collect()
+    }
+
+    fn needs_inquiry(&self, now: Instant, service: &CalledService, pair: Pair) -> bool {
+        if !service.backends.contains_key(&pair.backend) || service.avoided.contains(&pair.backend)
+        {
+            return false;
+        }
+        if pair.backend.is_udp && has_dsr(service, pair) {
+            return true;
+        }
+        let denial = self.denials.get(&pair.group());
+        let is_denied = denial.is_some_and(|until| now + DENIAL_LIFETIME / 2 < *until);
+        let is_one_way = pair.backend.is_udp && !self.expects_responses(pair);
+        !is_denied && !is_one_way && !self.is_answering(pair)
+    }
+
+    /// Handles the answer to an inquiry. It is ignored unless the client is waiting for that backend.
+    pub(super) fn apply_answer(
+        &mut self,
+        now: Instant,
+        service: &CalledService,
+        pair: Pair,
+        answer: &InquiryAnswer,
+    ) {
+        if !self.pending.contains_key(&pair) {
+            return;
+        }
+        let group = pair.group();
+        if answer.is_denied {
+            self.denials.insert(group, now + DENIAL_LIFETIME);
+        } else {
+            self.denials.remove(&group);
+        }
+
+        if pair.backend.is_udp && has_dsr(service, pair) {
+            self.record_answers(now, group, &answer.datagrams.into());
+            if let Some(answers) = self.answers.get_mut(&group) {
+                answers.reported_in = Some(self.interval);
+            }
         }
     }
 
@@ -172,47 +247,54 @@ impl Settlement {
         );
     }
 
-    fn record_answers(&mut self, now: Instant, results: &BTreeMap<Pair, BackendResults>) {
-        let mut by_group: BTreeMap<Pair, BackendResults> = BTreeMap::new();
-        for (pair, counts) in results {
-            let group = pair.with_client(pair.client.group());
-            *by_group.entry(group).or_default() += *counts;
+    /// Records what a backend has sent to a group of clients.
+    fn record_answers(&mut self, now: Instant, group: Pair, counts: &BackendResults) {
+        let is_udp = group.backend.is_udp;
+        let responses = counts.get(Responded);
+        if !is_udp && responses > 0 {
+            self.record_response(now, group);
+        }
+        if !is_udp && !group.client.is_external() {
+            return;
         }
 
-        for (group, counts) in by_group {
-            let is_udp = group.backend.is_udp;
-            let replies = counts.get(Responded);
-            if !is_udp && replies > 0 {
-                self.responses.insert(Audience::of(group), now);
-            }
-            if !is_udp && !group.client.is_external() {
-                continue;
-            }
+        let answers = self.answers.entry(group).or_insert(Answers {
+            answered_in: None,
+            responded_in: None,
+            reported_in: None,
+            refused_in: None,
+            replying_intervals: 0,
+            updated_at: now,
+        });
+        answers.updated_at = now;
+        if counts.get(if is_udp { Responded } else { Accepted }) > 0 {
+            answers.answered_in = Some(self.interval);
+        }
+        if responses > 0 {
+            answers.responded_in = Some(self.interval);
+        }
+        if counts.get(Refused) > 0 {
+            answers.refused_in = Some(self.interval);
+        }
 
-            let answers = self.answers.entry(group).or_insert(Answers {
-                answered_in: None,
-                refused_in: None,
-                replying_intervals: 0,
-                updated_at: now,
-            });
-            answers.updated_at = now;
-            if counts.get(Refused) > 0 {
-                answers.refused_in = Some(self.interval);
-            }
-            if counts.get(if is_udp { Responded } else { Accepted }) > 0 {
-                answers.answered_in = Some(self.interval);
-            }
-
-            // The handshakes of ever new external clients must not make their one-way streams look like requests.
-            let is_mostly_one_way =
-                group.client.is_external() && replies * 2 < counts.get(Unanswered);
-            if is_udp && replies > 0 && !is_mostly_one_way {
-                answers.replying_intervals = answers.replying_intervals.saturating_add(1);
-                if answers.replying_intervals >= REPLYING_INTERVALS {
-                    self.responses.insert(Audience::of(group), now);
-                }
+        // The handshakes of ever new external clients must not make their one-way streams look like requests.
+        let is_mostly_one_way =
+            group.client.is_external() && responses * 2 < counts.get(Unanswered);
+        if is_udp && responses > 0 && !is_mostly_one_way {
+            answers.replying_intervals = answers.replying_intervals.saturating_add(1);
+            if answers.replying_intervals >= REPLYING_INTERVALS {
+                self.record_response(now, group);
             }
         }
+    }
+
+    fn record_response(&mut self, now: Instant, group: Pair) {
+        let first = Responses {
+            first_interval: self.interval,
+            last_at: now,
+        };
+        let responses = self.responses.entry(Audience::of(group)).or_insert(first);
+        responses.last_at = now;
     }
 
     fn settle_connections(&mut self, pair: Pair, counts: &BackendResults) -> Outcome {
@@ -242,24 +324,32 @@ impl Settlement {
         }
     }
 
-    fn settle_datagrams(&mut self, pair: Pair, counts: &BackendResults) -> Outcome {
+    fn settle_datagrams(&mut self, pair: Pair, counts: &BackendResults, has_dsr: bool) -> Outcome {
         let pending = self.pending.entry(pair).or_default();
-        let without_reply = pending
+        let requests = pending
             .unanswered
             .advance(counts.get(Unanswered), counts.get(Refused));
 
+        let mut accepted = counts.get(Accepted).max(counts.get(Responded));
         let mut errors = ConnectErrors {
             refused: non_negative(counts.get(Refused)),
             ..ConnectErrors::default()
         };
-        if without_reply > 0 && !self.is_answering(pair) {
-            // Linux sends only about one ICMP error a second to each client (`icmp_ratelimit`).
-            if self.is_refusing(pair) {
-                errors.refused += without_reply;
-            } else if self.expects_responses(pair) {
-                errors.unanswered = without_reply;
+        let is_observable = !has_dsr || self.is_recent(pair, |answers| answers.reported_in);
+
+        if self.is_answering(pair) {
+            // The replies have not passed this node, so the requests stand for them.
+            if has_dsr {
+                accepted = accepted.max(requests.cast_signed());
             }
-            if let Some(answers) = self.answers.get_mut(&pair.with_client(pair.client.group())) {
+        } else if requests > 0 && is_observable {
+            // Linux sends only about one ICMP error a second to each client (`icmp_ratelimit`).
+            if self.is_recent(pair, |answers| answers.refused_in) {
+                errors.refused += requests;
+            } else if self.expected_replies(pair) {
+                errors.unanswered = requests;
+            }
+            if let Some(answers) = self.answers.get_mut(&pair.group()) {
                 answers.replying_intervals = 0;
             }
         }
@@ -267,7 +357,7 @@ impl Settlement {
         errors.failed = (errors.refused + errors.unanswered).max(non_negative(counts.get(Failed)));
 
         Outcome {
-            accepted: counts.get(Accepted).max(counts.get(Responded)),
+            accepted,
             errors,
             ..Outcome::default()
         }
@@ -277,19 +367,27 @@ impl Settlement {
         self.responses.contains_key(&Audience::of(pair))
     }
 
+    /// Whether replies were already expected when the datagrams that are settled now were counted. No inquiry was made about earlier
+    /// datagrams, so a policy may have dropped them.
+    fn expected_replies(&self, pair: Pair) -> bool {
+        let responses = self.responses.get(&Audience::of(pair));
+        responses
+            .is_some_and(|responses| self.interval >= responses.first_interval + PENDING_INTERVALS)
+    }
+
     fn is_answering(&self, pair: Pair) -> bool {
-        let answers = self.answers.get(&pair.with_client(pair.client.group()));
-        answers.is_some_and(|answers| self.is_recent(answers.answered_in))
+        self.is_recent(pair, |answers| answers.answered_in)
     }
 
-    fn is_refusing(&self, pair: Pair) -> bool {
-        let answers = self.answers.get(&pair.with_client(pair.client.group()));
-        answers.is_some_and(|answers| self.is_recent(answers.refused_in))
-    }
-
-    fn is_recent(&self, interval: Option<u64>) -> bool {
+    /// Whether an event of the backend covers the requests that are settled in this interval.
+    fn is_recent(&self, pair: Pair, event: impl Fn(&Answers) -> Option<u64>) -> bool {
+        let interval = self.answers.get(&pair.group()).and_then(event);
         interval.is_some_and(|interval| self.interval <= interval + COVERED_INTERVALS)
     }
+}
+
+fn has_dsr(service: &CalledService, pair: Pair) -> bool {
+    pair.client.is_external() && service.dsr.contains(&pair.backend)
 }
 
 fn non_negative(count: i64) -> u64 {

@@ -1,0 +1,122 @@
+//! Evaluates the policies of this node for an [inquiry](crate::services::outliers::inquiries).
+
+use std::net::IpAddr;
+
+use landbridge_bpf_maps::{Address, Direction, identity};
+use landbridge_bpf_verdict::packet::protocol::{TCP, UDP};
+
+use super::first_packet::identity_of;
+use super::{FirstPacket, LiveMaps};
+use crate::nodes::topology::Topology;
+use crate::{Inquiry, InquiryClient, Mesh, NodeRef};
+
+/// What a node can say about the policies between a client and a backend.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum PolicyFinding {
+    Denied,
+    Allowed,
+    /// The backend and its policies are on this other node.
+    Elsewhere(NodeRef),
+    /// The backend is outside of the mesh, or the node that asks may not speak for the client.
+    Unknown,
+}
+
+impl Mesh {
+    /// Checks for each inquiry whether a policy of this node drops the packets of its client.
+    ///
+    /// An inquiry comes with the node of its client, or with `None` for this node. `is_direct` says whether this node uses direct
+    /// routing.
+    pub fn check_inquiries(
+        &self,
+        maps: &impl LiveMaps,
+        is_direct: bool,
+        inquiries: &[(Inquiry, Option<NodeRef>)],
+    ) -> Vec<PolicyFinding> {
+        let topology = self.current_topology();
+        inquiries
+            .iter()
+            .map(|(inquiry, asker)| {
+                self.check_inquiry(maps, &topology, is_direct, inquiry, asker.as_ref())
+            })
+            .collect()
+    }
+
+    fn check_inquiry(
+        &self,
+        maps: &impl LiveMaps,
+        topology: &Topology,
+        is_direct: bool,
+        inquiry: &Inquiry,
+        asker: Option<&NodeRef>,
+    ) -> PolicyFinding {
+        let backend = Address::from(inquiry.backend.ip());
+        let router_of = |node: &NodeRef| {
+            let routers = &topology.node(node)?.routers;
+            let has_family = |router: &&IpAddr| router.is_ipv4() == backend.is_ipv4();
+            routers.iter().find(has_family).copied()
+        };
+
+        // The source address that the backend's node sees.
+        let source = match (inquiry.client, asker) {
+            (InquiryClient::Direct(client), Some(asker)) => {
+                // A cluster may learn only what its own pods could find out by trying.
+                let node = topology.node_with(client);
+                let is_foreign = node.is_some_and(|node| node.name.cluster != asker.cluster);
+                (!is_foreign).then_some(client)
+            }
+            (InquiryClient::Node | InquiryClient::Forwarded(_), Some(asker)) => router_of(asker),
+            (InquiryClient::Direct(client) | InquiryClient::Forwarded(client), None) => {
+                Some(client)
+            }
+            (InquiryClient::Node, None) => router_of(&NodeRef {
+                cluster: self.local.cluster.clone(),
+                node: self.local.node.clone(),
+            }),
+        };
+        let Some(source) = source.map(Address::from) else {
+            return PolicyFinding::Unknown;
+        };
+
+        let is_forwarded = matches!(inquiry.client, InquiryClient::Forwarded(_)) && asker.is_some();
+        let client_identity = if is_forwarded && !is_direct {
+            identity::WORLD
+        } else {
+            identity_of(maps, &source)
+        };
+        let packet = FirstPacket {
+            source,
+            destination: backend,
+            protocol: if inquiry.is_udp { UDP } else { TCP },
+            port: inquiry.backend.port(),
+        };
+        let host_denies = |direction, peer| {
+            let step = self.host_step(maps, direction, &packet, peer);
+            step.is_some_and(|step| step.obstacle.is_some())
+        };
+
+        let backend_identity = identity_of(maps, &backend);
+        let is_from_this_node = inquiry.client == InquiryClient::Node && asker.is_none();
+        let is_denied = if is_from_this_node && host_denies(Direction::Egress, backend_identity) {
+            true
+        } else if let Some(pod) = maps.endpoint(&backend) {
+            let shift = self.identity_bits();
+            let checked = packet.check(maps, &pod, Direction::Ingress, client_identity, shift);
+            checked.is_err()
+        } else if backend_identity == identity::HOST {
+            !is_from_this_node && host_denies(Direction::Ingress, client_identity)
+        } else {
+            return match topology.node_with(inquiry.backend.ip()) {
+                Some(node) if !self.local.is_this_node(&node.name) => {
+                    PolicyFinding::Elsewhere(node.name.clone())
+                }
+                _ => PolicyFinding::Unknown,
+            };
+        };
+
+        if is_denied {
+            PolicyFinding::Denied
+        } else {
+            PolicyFinding::Allowed
+        }
+    }
+}

@@ -1,0 +1,133 @@
+//! Questions to the node of a backend, about traffic whose fate the client's node cannot see.
+//!
+//! ```text
+//!  client's node                                   backend's node
+//!    a SYN or datagram has no answer ── Inquiry ──►  evaluates its ingress policy for this client
+//!    settles it a second later ◄──── InquiryAnswer ─ adds what it has seen of direct server return
+//! ```
+//!
+//! - A policy drop and a dead backend both look like silence. Only the backend's node has the policy.
+//! - With direct server return, UDP replies and ICMP errors pass only the backend's node.
+//!
+//! A node can only speak for its own backends. Without an answer, silence counts as a failure, and UDP with direct server return is
+//! not counted at all.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+
+use landbridge_bpf_maps::ConnectResult::{Refused, Responded, Unanswered};
+use landbridge_bpf_maps::{BackendKey, ConnectStats};
+use serde::{Deserialize, Serialize};
+
+use super::{BackendId, BackendResults, Client, Pair};
+
+/// A question about the traffic of one client to one backend.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Inquiry {
+    pub client: InquiryClient,
+    pub backend: SocketAddr,
+    pub is_udp: bool,
+}
+
+/// A client, described by how its packets reach the backend.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum InquiryClient {
+    /// The packets have the client's own address: a pod, or an external client with direct server return.
+    Direct(IpAddr),
+    /// The node that asks.
+    Node,
+    /// An external client. If the backend is on another node, the packets have the address of the node that asks.
+    Forwarded(IpAddr),
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct InquiryAnswer {
+    /// Whether a policy drops the client's packets.
+    pub is_denied: bool,
+    pub datagrams: DatagramCounts,
+}
+
+/// The sampled UDP traffic between all external clients and a backend in the last second.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct DatagramCounts {
+    pub requests: u32,
+    pub replies: u32,
+    pub refusals: u32,
+}
+
+/// What agents send each other.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct InquiryMessage {
+    pub inquiry: Inquiry,
+    /// `None` in a question.
+    pub answer: Option<InquiryAnswer>,
+}
+
+impl Inquiry {
+    pub(super) fn new(pair: Pair, has_dsr: bool) -> Self {
+        let client = match pair.client {
+            Client::Internal(node) if node == BackendKey::NODE => InquiryClient::Node,
+            Client::Internal(pod) => InquiryClient::Direct(pod.into()),
+            external if has_dsr => InquiryClient::Direct(external.address().into()),
+            external => InquiryClient::Forwarded(external.address().into()),
+        };
+        Self {
+            client,
+            backend: pair.backend.socket_address(),
+            is_udp: pair.backend.is_udp,
+        }
+    }
+
+    pub(super) fn backend_id(&self) -> BackendId {
+        BackendId {
+            address: self.backend.ip().into(),
+            port: self.backend.port().to_be_bytes(),
+            is_udp: self.is_udp,
+        }
+    }
+}
+
+impl From<DatagramCounts> for BackendResults {
+    fn from(counts: DatagramCounts) -> Self {
+        ConnectStats::default()
+            .with(Unanswered, counts.requests.into())
+            .with(Responded, counts.replies.into())
+            .with(Refused, counts.refusals.into())
+            .into()
+    }
+}
+
+/// The UDP traffic of external clients in the last two intervals, for the answers of this node.
+#[derive(Clone, Debug, Default)]
+pub(super) struct RecentDatagrams {
+    current: BTreeMap<BackendId, BackendResults>,
+    previous: BTreeMap<BackendId, BackendResults>,
+}
+
+impl RecentDatagrams {
+    /// Starts a new interval with these results of external clients.
+    pub(super) fn observe(&mut self, results: impl Iterator<Item = (BackendId, BackendResults)>) {
+        self.previous = std::mem::take(&mut self.current);
+        for (backend, counts) in results.filter(|(backend, _)| backend.is_udp) {
+            *self.current.entry(backend).or_default() += counts;
+        }
+    }
+
+    pub(super) fn counts(&self, backend: BackendId) -> DatagramCounts {
+        let mut sum = BackendResults::default();
+        for interval in [&self.current, &self.previous] {
+            sum += interval.get(&backend).copied().unwrap_or_default();
+        }
+        let count = |result| u32::try_from(sum.get(result)).unwrap_or(u32::MAX);
+        DatagramCounts {
+            requests: count(Unanswered),
+            replies: count(Responded),
+            refusals: count(Refused),
+        }
+    }
+}

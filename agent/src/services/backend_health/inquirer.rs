@@ -1,0 +1,153 @@
+//! Sends the inquiries of outlier detection to the nodes of backends, and answers the inquiries of other nodes.
+
+use std::collections::BTreeMap;
+use std::future::pending;
+use std::time::Instant;
+
+use landbridge_agent_mesh::{
+    Inquiry, InquiryAnswer, InquiryMessage, NodeRef, Outliers, PolicyFinding,
+};
+use landbridge_daemon::chain;
+use tracing::debug;
+
+use crate::datapath::view::NodeView;
+use crate::health::InquiryChannel;
+
+/// Maximum number of messages that are handled together.
+const BATCH_LEN: usize = 64;
+/// Maximum number of answers to one node in an interval, and to all nodes. Each answer costs the reconciler a policy lookup.
+const MAX_ANSWERS_PER_NODE: usize = 256;
+const MAX_ANSWERS: usize = 2048;
+
+pub(super) struct Inquirer {
+    channel: InquiryChannel,
+    view: NodeView,
+    /// The open inquiries of this interval and of the one before it, each with the node that may answer.
+    open: [BTreeMap<Inquiry, NodeRef>; 2],
+    /// How many inquiries of each node were taken in this interval.
+    taken: BTreeMap<NodeRef, usize>,
+}
+
+impl Inquirer {
+    pub(super) fn new(channel: InquiryChannel, view: NodeView) -> Self {
+        Self {
+            channel,
+            view,
+            open: Default::default(),
+            taken: BTreeMap::new(),
+        }
+    }
+
+    /// Starts an interval, and makes its inquiries. Those about backends on this node are answered at once.
+    pub(super) async fn ask(&mut self, outliers: &mut Outliers) {
+        self.open.swap(0, 1);
+        self.open[0].clear();
+        self.taken.clear();
+
+        let inquiries = outliers.inquiries(Instant::now());
+        let own = inquiries.iter().map(|inquiry| (*inquiry, None)).collect();
+        for (inquiry, finding) in inquiries.iter().zip(self.check(own).await) {
+            if let PolicyFinding::Elsewhere(node) = finding {
+                self.send(node.clone(), *inquiry, None);
+                self.open[0].insert(*inquiry, node);
+            } else if let Some(answer) = answer(outliers, inquiry, &finding) {
+                outliers.apply_answer(Instant::now(), inquiry, &answer);
+            }
+        }
+    }
+
+    /// Waits for messages of other nodes. It is cancel safe.
+    pub(super) async fn receive(&mut self) -> Vec<(NodeRef, InquiryMessage)> {
+        let mut messages = Vec::new();
+        if self
+            .channel
+            .receiver
+            .recv_many(&mut messages, BATCH_LEN)
+            .await
+            == 0
+        {
+            // The prober has ended, so the agent is stopping.
+            return pending().await;
+        }
+        messages
+    }
+
+    /// Applies the answers among `messages`, and answers the questions.
+    pub(super) async fn handle(
+        &mut self,
+        outliers: &mut Outliers,
+        messages: Vec<(NodeRef, InquiryMessage)>,
+    ) {
+        let mut questions = Vec::new();
+        for (node, InquiryMessage { inquiry, answer }) in messages {
+            match answer {
+                Some(answer) if self.take_open(&inquiry, &node) => {
+                    outliers.apply_answer(Instant::now(), &inquiry, &answer);
+                }
+                None if self.take_from_budget(&node) => questions.push((inquiry, node)),
+                _ => {}
+            }
+        }
+
+        let with_askers = questions
+            .iter()
+            .map(|(inquiry, node)| (*inquiry, Some(node.clone())))
+            .collect();
+        let findings = self.check(with_askers).await;
+        for ((inquiry, node), finding) in questions.into_iter().zip(findings) {
+            if let Some(answer) = answer(outliers, &inquiry, &finding) {
+                self.send(node, inquiry, Some(answer));
+            }
+        }
+    }
+
+    /// Closes an inquiry, and returns whether `node` was asked. So a node can only speak for its own backends.
+    fn take_open(&mut self, inquiry: &Inquiry, node: &NodeRef) -> bool {
+        let mut intervals = self.open.iter_mut();
+        intervals
+            .find(|open| open.get(inquiry) == Some(node))
+            .is_some_and(|open| open.remove(inquiry).is_some())
+    }
+
+    fn take_from_budget(&mut self, node: &NodeRef) -> bool {
+        let total: usize = self.taken.values().sum();
+        let of_node = self.taken.entry(node.clone()).or_default();
+        let has_room = total < MAX_ANSWERS && *of_node < MAX_ANSWERS_PER_NODE;
+        *of_node += usize::from(has_room);
+        has_room
+    }
+
+    /// Returns a finding for each inquiry, or no findings if the maps cannot be read.
+    async fn check(&self, inquiries: Vec<(Inquiry, Option<NodeRef>)>) -> Vec<PolicyFinding> {
+        if inquiries.is_empty() {
+            return Vec::new();
+        }
+        let findings = self.view.check_inquiries(inquiries).await;
+        findings
+            .inspect_err(|error| debug!(error = chain(error), "inquiries not checked"))
+            .unwrap_or_default()
+    }
+
+    fn send(&self, node: NodeRef, inquiry: Inquiry, answer: Option<InquiryAnswer>) {
+        // If the queue is full, the client's node asks again in the next interval.
+        let message = InquiryMessage { inquiry, answer };
+        let _ = self.channel.sender.try_send((node, message));
+    }
+}
+
+/// Returns the answer to an inquiry, or `None` if this node does not know it.
+fn answer(
+    outliers: &Outliers,
+    inquiry: &Inquiry,
+    finding: &PolicyFinding,
+) -> Option<InquiryAnswer> {
+    let is_denied = match finding {
+        PolicyFinding::Denied => true,
+        PolicyFinding::Allowed => false,
+        PolicyFinding::Elsewhere(_) | PolicyFinding::Unknown => return None,
+    };
+    Some(InquiryAnswer {
+        is_denied,
+        datagrams: outliers.recent_datagrams(inquiry),
+    })
+}
