@@ -645,3 +645,16 @@ fn spoofed_stalls_eject_no_backend_that_responds_to_others() {
     node.pass(10, &traffic);
     assert!(node.ejecting_clients().is_empty());
 }
+
+#[test]
+fn the_trial_of_a_hanging_backend_grows_later() {
+    let mut node = Node::new(PassiveHealth::default());
+    node.step(
+        CLIENT,
+        &[(2, Responded, 1), (1, Accepted, 9), (1, Stalled, 9)],
+    );
+    for (allowed, seconds) in [(0, 10), (1, 3), (2, 1)] {
+        assert_eq!(node.allowance(CLIENT, 1), Some(allowed));
+        assert_eq!(node.wait_for_change(), seconds);
+    }
+}

@@ -27,6 +27,8 @@ const PATIENCE: Duration = Duration::from_mins(1);
 /// As in Envoy (`max_ejection_time`). A backend without failures for this long starts with the shortest ejection again.
 const MAX_EJECTION: Duration = Duration::from_mins(5);
 const TRIAL: Duration = Duration::from_secs(6);
+/// A stall shows only when its client gives up. So the trial of a hanging backend stays at its lowest rate for this much longer.
+const STALL_DELAY: Duration = Duration::from_secs(2);
 /// An ejected backend gets no traffic, so nothing shows whether it has recovered. After this time without a failure, it gives its
 /// place to a backend that is failing now, if `max-ejected` has no room for both.
 const STALE_AFTER: Duration = Duration::from_secs(5);
@@ -393,10 +395,15 @@ impl Suspect {
 
     /// Returns how many connections the backend may get in an interval, or `None` if it is in service.
     fn allowance(&self, now: Instant) -> Option<u32> {
-        match now.checked_duration_since(self.returns_at?) {
-            None => Some(0),
-            Some(on_trial) => (on_trial < TRIAL).then(|| 1 << on_trial.as_secs()),
-        }
+        let Some(on_trial) = now.checked_duration_since(self.returns_at?) else {
+            return Some(0);
+        };
+        let growing_for = if self.cause == EjectionCause::Stalled {
+            on_trial.saturating_sub(STALL_DELAY)
+        } else {
+            on_trial
+        };
+        (on_trial < TRIAL).then(|| 1 << growing_for.as_secs())
     }
 
     fn as_ejected(&self, now: Instant, pair: Pair) -> Option<EjectedBackend> {
