@@ -253,16 +253,16 @@ Run `clusterctl connect` for both."
 Look at the pods that the selector of the service selects: `kubectl get pods -l …` in each cluster."
 
     SERVICE_ERRORS "M0504" Mesh "services accept their connections"
-    "More than 5 % of the tries to connect are refused or not answered (landbridge.io/max-errors). A second try saves most
-connections of pods; those that have failed are counted apart.
+    "More than 5 % of the attempts are refused, are not answered, stall or get a server error (landbridge.io/max-errors). A connection
+retry saves most connections of pods; the connections that have failed are counted separately.
 
-`clusterctl why CLIENT SERVICE` finds the cause: a process that does not listen, a policy at the backend, or a path."
+`clusterctl why CLIENT SERVICE` finds the cause: a process that does not listen, or a path."
 
     EJECTED "M0505" Mesh "no backend is ejected"
     "A backend is ready, but refuses connections, does not answer, or accepts them and never responds. The clients that have seen
 this avoid it, and try it again after a growing time.
 
-Look at the log of the pod, and at its readiness probe. If only some clients avoid it, look for a policy that denies them."
+Look at the log of the pod, and at its readiness probe. If the agent on its node is down, a policy that denies a client looks the same."
 
     DRAINS "M0506" Mesh "drained parts get no new connections"
     "A drained cluster, node or service still gets new connections. Do not switch it off yet.

@@ -135,7 +135,7 @@ fn encode_services(encoder: &mut DescriptorEncoder<'_>, health: &ServiceHealth) 
                 )
             })
         });
-    let help = "Results of TCP connections to a service, or of its requests with lb-l7. Refused and unanswered count tries; failed, connections without a try left";
+    let help = "Results of TCP connections to a service, of its requests with lb-l7, and of sampled UDP datagrams. Refused and unanswered count tries; failed, connections without a try left";
     encode_samples(
         encoder,
         "landbridge_agent_service_connects",
@@ -165,7 +165,7 @@ fn encode_services(encoder: &mut DescriptorEncoder<'_>, health: &ServiceHealth) 
             .get(service)
             .is_some_and(|report| report.has_too_many_errors)
     };
-    let help = "1 for each service with more refused and unanswered tries than it allows";
+    let help = "1 for each service with more errors than landbridge.io/max-errors allows";
     encode_samples(
         encoder,
         "landbridge_agent_service_failing",
