@@ -464,6 +464,35 @@ pub fn assign_backend<T: ServiceFlows + Connections, O: Candidates>(
     Err(Reason::CONNECTION_CONFLICT)
 }
 
+/// Does the same as [`assign_backend`] if the backend in `entry` is the only candidate, with a quarter of the instructions.
+///
+/// # Errors
+/// Those of [`assign_backend`].
+#[inline(always)]
+pub fn assign_client_port<T: ServiceFlows + Connections>(
+    tables: &T,
+    flow_key: &ServiceFlowKey,
+    now: u64,
+    entry: &mut ServiceFlow,
+) -> Result<(), Reason> {
+    if entry.address.is_ipv4() != flow_key.server.is_ipv4() {
+        return Err(Reason::NO_SERVICE_BACKEND);
+    }
+    for attempt in 0..ATTEMPTS {
+        entry.client_port = tables.alias(flow_key, attempt);
+        if tables.is_backend_free(flow_key, entry, now) {
+            return Ok(());
+        }
+    }
+
+    // An association with the same ports restarts the old one anyway (RFC 9260, 5.2.2).
+    if flow_key.protocol == protocol::SCTP {
+        Ok(())
+    } else {
+        Err(Reason::CONNECTION_CONFLICT)
+    }
+}
+
 /// Returns [`ServiceFlow::client_port`] for an attempt to assign a backend. The first one keeps the client's port.
 #[inline(always)]
 #[must_use]

@@ -172,6 +172,7 @@ fn ingress(ctx: &TcContext) -> Outcome {
             .or_drop(IN)?;
         return send_back(ctx, tunnel_source);
     }
+    datagrams::observe_reply(ctx, &flow, Client::Node, ConntrackStatus::default());
     // Host ports are at the underlay addresses.
     if may_be_external(&flow) || !is_of_this_node(&flow.destination) {
         TailCallArgs {
@@ -197,7 +198,6 @@ fn send_back(ctx: &TcContext, tunnel_source: &Address) -> Outcome {
 #[inline(always)]
 pub fn pass_to_node(ctx: &TcContext, flow: &Flow, peer: u32) -> Outcome {
     forget_external_flow(flow);
-    datagrams::observe_reply(ctx, flow, Client::Node, ConntrackStatus::default());
     set_host_packet(ctx).or_drop(Direction::Ingress)?;
     count(Reason::FORWARDED, Direction::Ingress, ctx.len());
     trace_untracked(

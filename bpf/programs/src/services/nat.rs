@@ -654,8 +654,11 @@ pub extern "C" fn find_alias_global(
     if service_nat::existing_backend(&Maps, &Direct(flow_key), flow, flow_key, now, found) {
         return EXISTING;
     }
-    service_nat::assign_backend(&Maps, &Direct(flow_key), flow_key, now, found)
-        .map_or_else(|reason| reason.0.into(), |_| NEW)
+    found.address = flow_key.server;
+    found.port = flow_key.server_port;
+    found.position = 0;
+    service_nat::assign_client_port(&Maps, flow_key, now, found)
+        .map_or_else(|reason| reason.0.into(), |()| NEW)
 }
 
 /// A service of the kernel's maps, and the connection that needs a backend.

@@ -506,6 +506,9 @@ pub extern "C" fn redirect_global(
     if service_nat::existing_backend(&Maps, &Redirected(backend), flow, flow_key, now, found) {
         return EXISTING;
     }
-    service_nat::assign_backend(&Maps, &Redirected(backend), flow_key, now, found)
-        .map_or_else(|reason| reason.0.into(), |_| NEW)
+    found.address = backend.address;
+    found.port = backend.port;
+    found.position = ServiceFlow::REDIRECTED;
+    service_nat::assign_client_port(&Maps, flow_key, now, found)
+        .map_or_else(|reason| reason.0.into(), |()| NEW)
 }
