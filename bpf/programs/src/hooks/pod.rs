@@ -17,7 +17,7 @@ use crate::config::{is_chained, is_direct, overlay_interface, overlay_port, to_u
 use crate::hooks::external_services::decrement_ttl;
 use crate::hooks::host::protected_node;
 use crate::hooks::proxy::{NEEDS_PROXY, is_for_balancer, mark_towards_pod, route_from_pod};
-use crate::packet::datagrams::observe_from_pod;
+use crate::packet::datagrams::{leave_if_ejected, observe_from_pod};
 use crate::packet::events::{trace, trace_arrival};
 use crate::packet::flow_cache::{cache_flow, fast_path, generation};
 use crate::packet::fragments::{is_copy, is_held};
@@ -149,8 +149,10 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
     };
     let routed = route_from_pod(ctx.skb.skb, sender, &raw const flow, peer, status.0.into());
     if flow.protocol == protocol::UDP {
-        let tag = sender.tag().into();
-        observe_from_pod(ctx.skb.skb, &raw const flow, tag, peer, routed as u32);
+        observe_from_pod(ctx.skb.skb, &raw const flow, peer, routed as u32);
+        if is_translated {
+            leave_if_ejected(&flow, sender.tag().into(), ConntrackStatus(routed as u8));
+        }
     }
     let status = ConntrackStatus(routed as u8);
     if routed & NEEDS_PROXY != 0 {

@@ -14,7 +14,7 @@
 use aya_ebpf::{bindings::__sk_buff, programs::TcContext};
 use landbridge_bpf_maps::{Address, BackendKey, ConnectResult, ServiceFlowKey, identity};
 use landbridge_bpf_verdict::{
-    ConntrackStatus, Flow, Fragment, Packet, ServiceFlows, Translated, handshake::is_unreachable,
+    ConntrackStatus, Flow, Fragment, Packet, ServiceFlows, handshake::is_unreachable,
     packet::protocol, service_nat::direct_reply_key,
 };
 
@@ -86,12 +86,11 @@ fn take_sample(sampled_at: &mut u32, flow: &Flow, status: u32) -> bool {
 /// Returns the counts for a key of `OBSERVED` that has got its service. External clients are counted by their own address.
 #[inline(always)]
 fn counts_of(key: &mut BackendKey, kind: u32, client: &Address) -> Option<Counts> {
-    if kind == Client::External as u32 {
+    let is_external = kind == Client::External as u32;
+    if is_external {
         key.client = *client;
-        Counts::of_external(key)
-    } else {
-        Counts::of(key)
     }
+    Counts::of_client(key, is_external)
 }
 
 // Global functions, see `tables`.
@@ -103,29 +102,17 @@ fn counts_of(key: &mut BackendKey, kind: u32, client: &Address) -> Option<Counts
 pub extern "C" fn observe_from_pod(
     skb: *mut __sk_buff,
     flow: *const Flow,
-    tag: u32,
     peer: u32,
     status: u32,
 ) -> u64 {
-    // SAFETY: null or valid, see `tables`.
-    let Some(flow) = (unsafe { flow.as_ref() }) else {
-        return 0;
-    };
     let is_for_proxy = status > u32::from(u8::MAX);
-    let status = ConntrackStatus(status as u8);
-
-    if status.contains(ConntrackStatus::REPLY) {
+    if ConntrackStatus(status as u8).contains(ConntrackStatus::REPLY) {
         if peer == identity::HOST {
-            observe_reply_global(skb, flow, Client::Node as u32, status.0.into());
+            observe_reply_global(skb, flow, Client::Node as u32, status);
         }
-        return 0;
-    }
-    // The proxy may deny a query. Otherwise the query passes here again, when the proxy forwards it.
-    if !is_for_proxy {
-        observe_request_global(flow, Client::Pod as u32, status.0.into());
-    }
-    if flow.translated != Translated::NOT {
-        leave_if_ejected(flow, tag, status);
+    } else if !is_for_proxy {
+        // The proxy may deny a query. Otherwise the query passes here again, when the proxy forwards it.
+        observe_request_global(flow, Client::Pod as u32, status);
     }
     0
 }

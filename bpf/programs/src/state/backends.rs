@@ -57,20 +57,19 @@ impl Counts {
     /// [`BackendKey::OUTSIDE`], so that a flood cannot hide successes and refusals.
     #[inline(always)]
     pub fn of_external(key: &mut BackendKey) -> Option<Self> {
-        Self::find_or_insert(&EXTERNAL_STATS, key).or_else(|| {
-            key.client = BackendKey::OUTSIDE;
-            Self::of(key)
-        })
+        Self::of_client(key, true)
     }
 
     /// Returns the counts of any client.
     #[inline(always)]
     pub fn of_client(key: &mut BackendKey, is_external: bool) -> Option<Self> {
         if is_external {
-            Self::of_external(key)
-        } else {
-            Self::of(key)
+            if let Some(counts) = Self::find_or_insert(&EXTERNAL_STATS, key) {
+                return Some(counts);
+            }
+            key.client = BackendKey::OUTSIDE;
         }
+        Self::of(key)
     }
 
     #[inline(always)]
