@@ -56,6 +56,7 @@ use crate::services::kube_proxy_ports;
 use crate::services::slow_start_file::SlowStartFile;
 use crate::services::sockets::{DrainedSockets, SocketTerminator};
 use crate::services::{cilium_health, health_check_ports};
+use crate::status::crashes::HelperCrashes;
 use crate::status::map_pressure::MapPressure;
 use crate::status::metrics::{NodeMetrics, register_pass_duration};
 use crate::status::report::{ReportSources, Reporter};
@@ -136,7 +137,10 @@ impl Agent {
     /// # Errors
     /// As for [`Agent::bind`] and [`Agent::run_until`].
     pub async fn run(config: Config, shutdown: impl Future<Output = ()>) -> anyhow::Result<()> {
-        let mut shutdown = pin!(shutdown);
+        let mut shutdown = pin!(async {
+            shutdown.await;
+            helper_crashes(&config).prepare_for_exit();
+        });
         let mut patience = Duration::ZERO;
         loop {
             let agent = tokio::select! {
@@ -295,7 +299,7 @@ impl Agent {
             DeviceSettings {
                 mode: config.encryption.wireguard,
                 tunnel_port: config.ports.tunnel,
-                folder: config.socket.with_file_name("wireguard"),
+                folder: config.wireguard_folder(),
                 mtu: wireguard_mtu(network.link_mtu()),
                 has_ipv6: pods.has_ipv6()
                     || uplinks.iter().any(|uplink| uplink.addresses[1].is_some()),
@@ -383,6 +387,7 @@ impl Agent {
             aborted_connections: sockets.terminated(),
             certificate_request,
             workloads,
+            crashes: helper_crashes(&config),
             certificate: config.store.tls.map(CertificateState::new),
             view: view.clone(),
             health,
@@ -569,6 +574,10 @@ impl Agent {
         tasks.spawn("reconciler", async move { Ok(Box::pin(reconciler).await?) });
         tasks.run_until(shutdown).await
     }
+}
+
+fn helper_crashes(config: &Config) -> HelperCrashes {
+    HelperCrashes::new(&config.proxy_folder().0, &config.wireguard_folder())
 }
 
 /// Prepares the renewal of a certificate that was issued by hand.

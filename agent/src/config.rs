@@ -673,6 +673,11 @@ impl Config {
         Folder(self.socket.with_file_name("proxy"))
     }
 
+    /// The folder that the agent shares with `landbridge-wireguard`.
+    pub(crate) fn wireguard_folder(&self) -> PathBuf {
+        self.socket.with_file_name("wireguard")
+    }
+
     /// Whether the node only reports what its own policies deny.
     pub(crate) const fn audits_host_policies(&self) -> bool {
         self.policy_audit_mode || self.host_policies.is_audited

@@ -200,6 +200,16 @@ so clients outside get no answer from backends on other nodes than the one that 
 Clouds check the source of packets. Switch that off for the nodes (AWS: source/destination check; Google Cloud: canIpForward;
 Azure: IP forwarding; OpenStack: allowed address pairs), or use the forwarding mode snat."
 
+    CRASHES "M0317" Nodes "the proxy and WireGuard do not crash repeatedly"
+    "landbridge-proxy or landbridge-wireguard died without being asked to stop, or hung and had to be replaced. A crash of the proxy
+ends all connections through it. A crash of WireGuard interrupts the encrypted traffic of the node until it is restarted.
+
+A crash is shown for ten minutes: as a warning, or as a problem from the third one on. Upgrades and clean restarts do not count.
+
+The usual causes are a memory limit and a node without free CPU. On Kubernetes, run `kubectl -n landbridge-system describe pod`
+and `kubectl logs --previous` for the node's landbridge-proxy pod. On other hosts, run `journalctl -u landbridge-proxy -u
+landbridge-wireguard`. If the agent has started the program, their logs are combined."
+
     PEER_SYNC "M0401" Peers "connected clusters are synced"
     "Changes in the other cluster do not arrive. Traffic to it continues as long as its nodes respond.
 

@@ -8,6 +8,7 @@
 //! linkerd2 uses `kubert` for this. It needs an older `kube`, and its probes have other paths.
 
 mod connection;
+mod crash_log;
 mod error_chain;
 pub mod heap;
 pub mod http;
@@ -22,6 +23,7 @@ mod successor;
 mod tasks;
 
 pub use connection::Connection;
+pub use crash_log::{ActiveRun, CrashLog, RunId};
 pub use error_chain::chain;
 pub use local_clients::{LocalClient, local_clients};
 pub use log::LogArgs;

@@ -12,6 +12,7 @@ use anyhow::Context as _;
 use landbridge_agent_mesh::{BalancedServices, ProxyRules, Routing};
 use landbridge_bpf_loader::{Datapath, ProxyMaps};
 use landbridge_bpf_maps::{NameEntry, NameKey, Proxy};
+use landbridge_daemon::CrashLog;
 use landbridge_kvstore_schema::ProxyState;
 use landbridge_proxy_contract::control::{Folder, Handover, Options, Request, Sender, Settings};
 use landbridge_proxy_contract::dns;
@@ -281,6 +282,9 @@ impl ProxyKeeper {
                 .is_some_and(|last| now < last + START_INTERVAL)
         {
             return;
+        }
+        if is_late {
+            CrashLog::new(&self.folder.0).record_hang();
         }
         if let Err(error) = self.start() {
             warn!(

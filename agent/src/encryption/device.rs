@@ -11,6 +11,7 @@ use std::{env, io};
 use anyhow::{Context as _, bail, ensure};
 use landbridge_agent_mesh::{DevicePeer, PeerChange};
 use landbridge_bpf_maps::{WIREGUARD_MARK, WIREGUARD_PORT};
+use landbridge_daemon::CrashLog;
 use landbridge_kvstore_schema::WireGuardKind;
 use landbridge_wireguard::PrivateKey;
 use landbridge_wireguard::control::{Reply, Request};
@@ -260,6 +261,7 @@ impl DeviceOpener {
             Ok(reply) => Ok(Some(reply)
                 .filter(|reply| reply.is_supervised || reply.version == env!("CARGO_PKG_VERSION"))),
             Err(error) if matches!(error.kind(), TimedOut | WouldBlock) => {
+                CrashLog::new(&self.settings.folder).record_hang();
                 // It holds the port, so that no successor could start.
                 self.children.iter_mut().try_for_each(Child::kill)?;
                 Err(error).context(NO_REPLY)

@@ -19,6 +19,7 @@ use landbridge_kvstore_schema::{
 use tokio::sync::watch;
 
 use crate::datapath::view::{NodeView, ServiceHealth, SyncStatus};
+use crate::status::crashes::HELPER_PROGRAMS;
 use crate::store::feeds::PREFIXES;
 
 /// Registers the duration of the reconciler's passes.
@@ -206,6 +207,7 @@ fn encode_report(
     encode_failovers(encoder, report)?;
     encode_encryption(encoder, &report.encryption)?;
     encode_edge(encoder, &report.edge)?;
+    encode_crashes(encoder, report)?;
 
     let certificates = [
         ("agent", report.certificate),
@@ -251,6 +253,23 @@ fn encode_report(
         "Total dropped bytes",
         None,
         bytes,
+    )
+}
+
+fn encode_crashes(encoder: &mut DescriptorEncoder<'_>, report: &NodeReport) -> fmt::Result {
+    let samples = HELPER_PROGRAMS.map(|program| {
+        let crashes = report.crashes.get(program).copied().unwrap_or_default();
+        (
+            [("program", program.to_owned())],
+            ConstGauge::new(i64::from(crashes.count)),
+        )
+    });
+    encode_samples(
+        encoder,
+        "landbridge_agent_recent_crashes",
+        "Crashes and hangs of a program on this node in the last ten minutes",
+        None,
+        samples,
     )
 }
 

@@ -7,7 +7,7 @@
 //!   cluster are.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use futures_util::future::join3;
 use landbridge_agent_mesh::NodeRef;
@@ -28,6 +28,7 @@ use crate::datapath::faults::FaultClient;
 use crate::datapath::view::{NodeView, QueryError};
 use crate::datapath::writer::DatapathStats;
 use crate::health::Health;
+use crate::status::crashes::HelperCrashes;
 use crate::status::map_pressure::MapPressure;
 use crate::store::certificate::CertificateState;
 use crate::store::certificate::workloads::WorkloadState;
@@ -73,6 +74,7 @@ pub(crate) struct ReportSources {
     /// Whether that is limited to host policies.
     pub(crate) audits_only_host: bool,
     pub(crate) maps: MapPressure,
+    pub(crate) crashes: HelperCrashes,
     /// Why this node cannot read the stores of peers. `None` if it should not.
     pub(crate) unread_peers: Option<watch::Receiver<Vec<String>>>,
     pub(crate) aborted_connections: watch::Receiver<u64>,
@@ -294,6 +296,7 @@ impl ReportSources {
             aborted_connections: *self.aborted_connections.borrow(),
             faults: Vec::new(),
             proxy: status.proxy,
+            crashes: self.crashes.recent(SystemTime::now()),
             encryption: self.encryption.borrow().clone(),
             edge: EdgeReport {
                 needs_xdp: self.edge.needs_xdp,

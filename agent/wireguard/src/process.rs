@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::Parser;
-use landbridge_daemon::{LogArgs, chain, shutdown_signal, take_over_socket};
+use landbridge_daemon::{ActiveRun, CrashLog, LogArgs, chain, shutdown_signal, take_over_socket};
 use rustix::thread::{CapabilitySet, CapabilitySets, set_capabilities, set_no_new_privs};
 use tokio::io::AsyncWriteExt as _;
 use tokio::time::{sleep, timeout};
@@ -77,13 +77,19 @@ async fn serve(args: &Args) -> anyhow::Result<()> {
     let listen =
         || take_over_socket(&path).with_context(|| format!("cannot listen at {}", path.display()));
     let (mut listener, mut device) = (listen()?, None::<Device>);
+    let crash_log = CrashLog::new(&args.dir);
+    // Only a process with a device carries traffic, so the end of an idle process is not a crash.
+    let mut run: Option<ActiveRun> = None;
     loop {
         let is_idle = device.is_none();
         tokio::select! {
-            _ = &mut signal => return Ok(()),
+            _ = &mut signal => break,
             Ok((mut stream, _)) = listener.accept() => {
                 let Ok(request) = timeout(TIMEOUT, Request::receive(&mut stream)).await else { continue };
                 let mut reply = handle(request, &mut device).await.unwrap_or_else(|error| Reply { error: Some(chain(&error)), ..Reply::default() });
+                if device.is_some() {
+                    run.get_or_insert_with(|| crash_log.start_run());
+                }
                 reply.interface = device.as_ref().map(|device| device.interface);
                 (reply.version, reply.is_supervised) = (env!("CARGO_PKG_VERSION").to_owned(), args.supervised);
                 // If the agent has left, it asks again.
@@ -92,18 +98,26 @@ async fn serve(args: &Args) -> anyhow::Result<()> {
             Some(()) = async { device.as_mut()?.ended().await; Some(()) } => {
                 info!("the WireGuard interface is gone");
                 if !args.supervised {
-                    return Ok(());
+                    break;
                 }
                 device = None;
+                if let Some(run) = run.take() {
+                    run.finish();
+                }
             }
             () = sleep(IDLE_TIME), if is_idle => match args.supervised {
-                false => return Ok(()),
+                false => break,
                 // Its successor has ended.
                 true if UnixStream::connect(&path).is_err() => listener = listen()?,
                 true => {}
             },
         }
     }
+
+    if let Some(run) = run {
+        run.finish();
+    }
+    Ok(())
 }
 
 async fn handle(

@@ -8,6 +8,7 @@
 //! `response` is pure. `problems` derives the list of problems from the snapshot.
 
 pub(super) mod collect;
+mod crashes;
 mod drain_effects;
 mod edge;
 mod encryption;
@@ -75,6 +76,8 @@ pub(super) struct PeerSnapshot {
 pub(super) fn response(snapshot: &StatusSnapshot, request: GetStatusRequest) -> GetStatusResponse {
     let drains = traffic::drain_statuses(snapshot);
     let problems = problems::problems(snapshot, &drains);
+    let mut warnings = crashes::warnings(snapshot);
+    warnings.extend(service_health::unknown_clusters(snapshot));
     GetStatusResponse {
         cluster: snapshot.cluster.to_string(),
         id: snapshot.id.get().into(),
@@ -120,7 +123,7 @@ pub(super) fn response(snapshot: &StatusSnapshot, request: GetStatusRequest) -> 
         links: links::links(&snapshot.reports),
         service_health: service_health::service_health(&snapshot.reports),
         encryption: snapshot.encryption.name().to_owned(),
-        warnings: service_health::unknown_clusters(snapshot),
+        warnings,
     }
 }
 

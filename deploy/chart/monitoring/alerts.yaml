@@ -170,6 +170,14 @@ groups:
           summary: The node {{ $labels.instance }} gets no changes from the store
           command: clusterctl explain M0302
           runbook: docs/alerts.md#landbridgenodeoutdated
+      - alert: LandbridgeCrashLoop
+        expr: landbridge_agent_recent_crashes >= 3
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.program }} on {{ $labels.instance }} has crashed {{ $value }} times in ten minutes"
+          command: clusterctl explain M0317
+          runbook: docs/alerts.md#landbridgecrashloop
       - alert: LandbridgeMapNearlyFull
         expr: landbridge_agent_map_entries / landbridge_agent_map_max_entries > 0.9
         for: 5m

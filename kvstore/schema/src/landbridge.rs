@@ -84,8 +84,8 @@ pub use encryption::{
 pub use health::{
     AppliedDrains, ConnectErrors, DrainedConnections, DropCount, EdgeReport, Ejection,
     EjectionCause, EncryptedPaths, EncryptionReport, FailoverReport, MapUsage, NodeReport,
-    PathCounts, PathFault, PathReport, ProxyState, ServiceReport, UplinkReport, Validity,
-    WireGuardKind, agent_certificate_key,
+    PathCounts, PathFault, PathReport, ProxyState, RecentCrashes, ServiceReport, UplinkReport,
+    Validity, WireGuardKind, agent_certificate_key,
 };
 pub use key::{Area, LandbridgeKey, PUBLISHER_LOCK};
 pub use local::{

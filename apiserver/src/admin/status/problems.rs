@@ -6,7 +6,9 @@ use landbridge_api::admin::DrainStatus;
 use landbridge_api::checks::{self, Check};
 use landbridge_kvstore_schema::{ClusterName, MapUsage, ObjectName, Validity};
 
-use super::{PeerSnapshot, StatusSnapshot, drain_effects, edge, encryption, links, service_health};
+use super::{
+    PeerSnapshot, StatusSnapshot, crashes, drain_effects, edge, encryption, links, service_health,
+};
 
 /// The problems of a cluster, with the checks that failed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -98,6 +100,7 @@ pub(super) fn problems(snapshot: &StatusSnapshot, drains: &[DrainStatus]) -> Pro
         |id| format!("a drill is running: nodes lose or delay packets on purpose (fault {id})");
     problems.extend(&checks::DRILL, faults.into_iter().map(describe));
     node_problems(snapshot, &mut problems);
+    crashes::problems(snapshot, &mut problems);
     encryption::problems(snapshot, &mut problems);
     edge::problems(&snapshot.reports, &mut problems);
     links::problems(&snapshot.reports, &mut problems);

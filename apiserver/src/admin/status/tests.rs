@@ -1,7 +1,9 @@
 use std::time::Duration;
 
 use landbridge_api::checks;
-use landbridge_kvstore_schema::{Drains, EncryptionMode, MapUsage, MaxClusters, PathReport, Ramp};
+use landbridge_kvstore_schema::{
+    Drains, EncryptionMode, MapUsage, MaxClusters, PathReport, Ramp, RecentCrashes,
+};
 
 use super::*;
 use crate::peers::tests::node;
@@ -128,6 +130,46 @@ fn a_healthy_mesh_has_no_problems() {
         ("synced", "", 7)
     );
     assert!(peer.confirmed && (300..1000).contains(&peer.heard_millis_ago));
+}
+
+#[test]
+fn a_crash_is_a_warning_and_a_crash_loop_is_a_problem() {
+    let status = |count, age_seconds: i64| {
+        let mut snapshot = snapshot();
+        let crashes = RecentCrashes {
+            count,
+            last_at: NOW - age_seconds,
+        };
+        let report = snapshot.reports.get_mut(&name("n1")).unwrap();
+        report.crashes = [("landbridge-proxy".to_owned(), crashes)].into();
+        response(&snapshot, FULL)
+    };
+
+    for (count, age_seconds, expected) in [
+        (
+            1,
+            12,
+            "node n1: landbridge-proxy crashed or hung once, 12 s ago",
+        ),
+        (1, -30, "once, 0 s ago"),
+        (
+            2,
+            300,
+            "2 times in the last 10 minutes, most recently 5 min ago",
+        ),
+    ] {
+        let status = status(count, age_seconds);
+        assert!(status.problems.is_empty(), "{:?}", status.problems);
+        assert!(
+            status.warnings[0].contains(expected),
+            "{:?}",
+            status.warnings
+        );
+    }
+
+    let crash_loop = status(3, 1);
+    assert_eq!(crash_loop.problem_codes, [checks::CRASHES.code]);
+    assert!(crash_loop.warnings.is_empty());
 }
 
 #[test]

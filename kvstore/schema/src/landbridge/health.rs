@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -69,6 +70,9 @@ pub struct NodeReport {
     pub faults: Vec<String>,
     #[serde(skip_serializing_if = "is_default")]
     pub proxy: ProxyState,
+    /// Recent crashes of the node's helper programs, by name, such as `landbridge-proxy`. Programs without any are left out.
+    #[serde(skip_serializing_if = "is_default")]
+    pub crashes: BTreeMap<String, RecentCrashes>,
     #[serde(skip_serializing_if = "is_default")]
     pub encryption: EncryptionReport,
     #[serde(skip_serializing_if = "is_default")]
@@ -189,6 +193,25 @@ impl ProxyState {
             Self::Stopped => "stopped",
             Self::Unused => "unused",
         }
+    }
+}
+
+/// How often a program has crashed or hung within the last [`RecentCrashes::WINDOW`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct RecentCrashes {
+    pub count: u32,
+    /// When the last crash was noticed, in seconds since 1970 by the clock of the node.
+    pub last_at: i64,
+}
+
+impl RecentCrashes {
+    /// How long a crash is reported.
+    pub const WINDOW: Duration = Duration::from_mins(10);
+
+    /// Whether the program crashes repeatedly. The alert `LandbridgeCrashLoop` has the same threshold.
+    pub const fn is_crash_loop(self) -> bool {
+        self.count >= 3
     }
 }
 

@@ -1,0 +1,98 @@
+//! Finds recent crashes of the proxy and of WireGuard in user space.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use landbridge_daemon::CrashLog;
+use landbridge_kvstore_schema::RecentCrashes;
+use tracing::{debug, warn};
+
+/// The programs that carry traffic beside the agent.
+pub(crate) const HELPER_PROGRAMS: [&str; 2] = [PROXY, WIREGUARD];
+const PROXY: &str = "landbridge-proxy";
+const WIREGUARD: &str = "landbridge-wireguard";
+
+/// The crash logs of the [`HELPER_PROGRAMS`].
+pub(crate) struct HelperCrashes {
+    logs: BTreeMap<&'static str, CrashLog>,
+}
+
+impl HelperCrashes {
+    pub(crate) fn new(proxy_folder: &Path, wireguard_folder: &Path) -> Self {
+        Self {
+            logs: BTreeMap::from([
+                (PROXY, CrashLog::new(proxy_folder)),
+                (WIREGUARD, CrashLog::new(wireguard_folder)),
+            ]),
+        }
+    }
+
+    /// Returns the programs that have crashed recently.
+    pub(crate) fn recent(&self, now: SystemTime) -> BTreeMap<String, RecentCrashes> {
+        let mut by_program = BTreeMap::new();
+        for (program, log) in &self.logs {
+            match log.crashes() {
+                Ok(times) => {
+                    if let Some(crashes) = summarize(&times, now) {
+                        by_program.insert((*program).to_owned(), crashes);
+                    }
+                }
+                // The program uses the same folder, and warns about it once.
+                Err(error) => debug!(program, %error, "cannot read the crash log"),
+            }
+        }
+        by_program
+    }
+
+    /// Call it before the agent exits cleanly. If the agent is the first process of a container, the kernel then kills the
+    /// programs that it has started, which is not a crash.
+    pub(crate) fn prepare_for_exit(&self) {
+        if std::process::id() != 1 {
+            return;
+        }
+        for (program, log) in &self.logs {
+            if let Err(error) = log.finish_run_in_this_container() {
+                warn!(program, %error, "the end of the program may be reported as a crash");
+            }
+        }
+    }
+}
+
+/// Counts the crashes within [`RecentCrashes::WINDOW`] of `now`. Returns `None` if there are none.
+fn summarize(times: &[SystemTime], now: SystemTime) -> Option<RecentCrashes> {
+    // The window also extends into the future, because the clock may have been set back.
+    let window = now - RecentCrashes::WINDOW..now + RecentCrashes::WINDOW;
+    let recent = times.iter().filter(|time| window.contains(*time));
+    let last = recent.clone().max()?.duration_since(UNIX_EPOCH).ok()?;
+    Some(RecentCrashes {
+        count: u32::try_from(recent.count()).unwrap_or(u32::MAX),
+        last_at: i64::try_from(last.as_secs()).ok()?,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn a_crash_is_reported_for_ten_minutes() {
+        let at = |seconds| UNIX_EPOCH + Duration::from_secs(seconds);
+        let times = [at(10_000), at(10_100)];
+        for (now, count) in [
+            (10_100, 2),
+            (10_599, 2),
+            (10_601, 1),
+            (10_701, 0),
+            (5_000, 0),
+        ] {
+            let expected = (count > 0).then_some(RecentCrashes {
+                count,
+                last_at: 10_100,
+            });
+            assert_eq!(summarize(&times, at(now)), expected, "at {now}");
+        }
+    }
+}

@@ -1,0 +1,316 @@
+//! Records the crashes of a program in its folder, independently of who restarts the program.
+//!
+//! ```text
+//! <folder>/active          marker of the process that serves the node: locked while it lives, emptied when it stops cleanly
+//! <folder>/crashes/<run>   one empty file for each crash; its modification time is when the crash was noticed
+//! ```
+//!
+//! - The kernel releases a lock when its process dies. So a marker that is neither locked nor empty shows a crash.
+//! - A successor replaces the marker. What happens to the old process afterwards, such as a kill at the end of a drain, is
+//!   not a crash.
+//! - Both the next process and the agent look for a crash. The record is named after the run, so a crash counts once.
+//! - Nobody waits for a lock, so a suspended process cannot block the agent or its successor.
+
+use std::fs::{self, File, TryLockError};
+use std::io::{self, ErrorKind, Read as _, Write as _};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::time::{SystemTime, UNIX_EPOCH};
+use std::{fmt, process};
+
+use tracing::warn;
+
+/// Number of crashes that are kept. Older records are deleted.
+const MAX_RECORDS: usize = 200;
+/// A marker holds three numbers.
+const MAX_MARKER_BYTES: u64 = 128;
+
+/// The crash records of one program on a node.
+#[derive(Clone, Debug)]
+pub struct CrashLog {
+    folder: PathBuf,
+}
+
+/// Marks the calling process as the one that serves the node. If it is dropped without [`ActiveRun::finish`], the run counts
+/// as a crash.
+#[derive(Debug)]
+#[must_use = "a run that is dropped counts as a crash"]
+pub struct ActiveRun {
+    /// `None` if the marker could not be written.
+    marker: Option<File>,
+}
+
+/// Identifies the time during which one process serves the node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RunId {
+    /// Inode of the PID namespace. Processes in different containers can have the same PID.
+    pid_namespace: u64,
+    pid: u32,
+    /// In nanoseconds since 1970.
+    started_at: u128,
+}
+
+impl CrashLog {
+    /// Uses the folder that the program shares with the agent.
+    pub fn new(folder: &Path) -> Self {
+        Self {
+            folder: folder.to_owned(),
+        }
+    }
+
+    /// Records the crash of the previous process, if any, and marks the calling process as active.
+    ///
+    /// Call it when the process starts to serve, after it has installed its signal handlers. An error is only logged, because
+    /// the program works without a crash log.
+    pub fn start_run(&self) -> ActiveRun {
+        let marker = self.record_if_dead().and_then(|()| self.replace_marker());
+        if let Err(error) = &marker {
+            warn!(%error, folder = %self.folder.display(), "crashes of this process will not be reported");
+        }
+        ActiveRun {
+            marker: marker.ok(),
+        }
+    }
+
+    /// Returns when the recorded crashes were noticed, oldest first. They include a crash that no successor has noticed yet.
+    ///
+    /// # Errors
+    /// If the folder cannot be read or written. A missing folder has no crashes.
+    pub fn crashes(&self) -> io::Result<Vec<SystemTime>> {
+        self.record_if_dead()?;
+        let records = self.records()?;
+        Ok(records.into_iter().map(|(time, _)| time).collect())
+    }
+
+    /// Returns the latest run, whether its process is alive or not. `None` if it has finished cleanly, or cannot be read.
+    pub fn latest_run(&self) -> Option<RunId> {
+        RunId::read(&File::open(self.marker_path()).ok()?)
+    }
+
+    /// Records the latest run as a crash, because its process does not respond. It does not count again when the process dies.
+    pub fn record_hang(&self) {
+        if let Some(run) = self.latest_run()
+            && let Err(error) = self.record(run)
+        {
+            warn!(%error, folder = %self.folder.display(), "cannot record that a process hangs");
+        }
+    }
+
+    /// Finishes the run of a live process in the PID namespace of the caller.
+    ///
+    /// The first process of a container calls it before it exits, because the kernel then kills all other processes there.
+    ///
+    /// # Errors
+    /// If the marker cannot be written.
+    pub fn finish_run_in_this_container(&self) -> io::Result<()> {
+        self.record_if_dead()?;
+        let opened = File::options()
+            .read(true)
+            .write(true)
+            .open(self.marker_path());
+        let Some(marker) = if_exists(opened)? else {
+            return Ok(());
+        };
+        if RunId::read(&marker).is_some_and(|run| run.local_pid().is_some()) {
+            marker.set_len(0)?;
+        }
+        Ok(())
+    }
+
+    fn record_if_dead(&self) -> io::Result<()> {
+        let Some(marker) = if_exists(File::open(self.marker_path()))? else {
+            return Ok(());
+        };
+        // A shared lock, so that another reader does not look like a live process.
+        match marker.try_lock_shared() {
+            Ok(()) => RunId::read(&marker).map_or(Ok(()), |run| self.record(run)),
+            Err(TryLockError::WouldBlock) => Ok(()),
+            Err(TryLockError::Error(error)) => Err(error),
+        }
+    }
+
+    fn replace_marker(&self) -> io::Result<File> {
+        let run = RunId::now();
+        let draft = self.folder.join(format!("active.{run}"));
+        fs::create_dir_all(&self.folder)?;
+
+        // The marker gets its name last, so that no reader finds it unlocked or incomplete.
+        let mut marker = File::create_new(&draft)?;
+        marker.try_lock()?;
+        marker.write_all(run.to_string().as_bytes())?;
+        fs::rename(draft, self.marker_path())?;
+        Ok(marker)
+    }
+
+    fn record(&self, run: RunId) -> io::Result<()> {
+        let folder = self.records_path();
+        fs::create_dir_all(&folder)?;
+        match File::create_new(folder.join(run.to_string())) {
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => return Ok(()),
+            created => drop(created?),
+        }
+
+        for (_, path) in self.records()?.into_iter().rev().skip(MAX_RECORDS) {
+            if_exists(fs::remove_file(path))?;
+        }
+        Ok(())
+    }
+
+    /// Returns the time and the path of each record, oldest first.
+    fn records(&self) -> io::Result<Vec<(SystemTime, PathBuf)>> {
+        let entries = if_exists(fs::read_dir(self.records_path()))?;
+        let mut records = Vec::new();
+        for entry in entries.into_iter().flatten() {
+            let entry = entry?;
+            // Another process may delete old records at the same time.
+            if let Some(metadata) = if_exists(entry.metadata())? {
+                records.push((metadata.modified()?, entry.path()));
+            }
+        }
+        records.sort();
+        Ok(records)
+    }
+
+    fn marker_path(&self) -> PathBuf {
+        self.folder.join("active")
+    }
+
+    fn records_path(&self) -> PathBuf {
+        self.folder.join("crashes")
+    }
+}
+
+impl ActiveRun {
+    /// Records that the process stops serving on purpose. Whatever happens to it afterwards is not a crash.
+    pub fn finish(self) {
+        if let Some(marker) = self.marker
+            && let Err(error) = marker.set_len(0)
+        {
+            warn!(%error, "the end of this process may be reported as a crash");
+        }
+    }
+}
+
+impl RunId {
+    /// Returns the PID of the process, if it is in the PID namespace of the caller.
+    pub fn local_pid(self) -> Option<u32> {
+        (self.pid_namespace == own_pid_namespace()).then_some(self.pid)
+    }
+
+    fn now() -> Self {
+        let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH);
+        Self {
+            pid_namespace: own_pid_namespace(),
+            pid: process::id(),
+            started_at: since_1970.unwrap_or_default().as_nanos(),
+        }
+    }
+
+    /// Returns `None` for an empty or invalid marker.
+    fn read(marker: &File) -> Option<Self> {
+        let text = io::read_to_string(marker.take(MAX_MARKER_BYTES)).ok()?;
+        let mut numbers = text.split('-');
+        Some(Self {
+            started_at: numbers.next()?.parse().ok()?,
+            pid_namespace: numbers.next()?.parse().ok()?,
+            pid: numbers.next()?.parse().ok()?,
+        })
+    }
+}
+
+impl fmt::Display for RunId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}-{}-{}", self.started_at, self.pid_namespace, self.pid)
+    }
+}
+
+/// Returns 0 without `/proc`.
+fn own_pid_namespace() -> u64 {
+    fs::metadata("/proc/self/ns/pid").map_or(0, |namespace| namespace.ino())
+}
+
+/// Turns the error for a missing file into `None`.
+fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[derive(Clone, Copy, Debug)]
+    enum Step {
+        Start,
+        /// The oldest live process stops cleanly.
+        Finish,
+        /// The oldest live process dies. Closing its marker releases the lock, as the death of a process does.
+        Die,
+        /// The agent finds that the active process does not respond.
+        Hang,
+        /// The agent is the first process of its container, and exits.
+        LeaveContainer,
+    }
+    use Step::{Die, Finish, Hang, LeaveContainer, Start};
+
+    #[test]
+    fn only_the_death_or_hang_of_the_active_process_is_a_crash() {
+        let cases: &[(&str, &[Step], usize)] = &[
+            ("never started", &[Hang, LeaveContainer], 0),
+            ("running", &[Start], 0),
+            ("restarted", &[Start, Finish, Start], 0),
+            ("no process after a stop", &[Start, Finish, Hang], 0),
+            ("upgraded", &[Start, Start, Finish], 0),
+            ("killed while draining", &[Start, Start, Die], 0),
+            (
+                "killed with its container",
+                &[Start, LeaveContainer, Die],
+                0,
+            ),
+            ("crashed", &[Start, Die], 1),
+            ("crashed and restarted", &[Start, Die, Hang, Start], 1),
+            (
+                "crashed before its container",
+                &[Start, Die, LeaveContainer],
+                1,
+            ),
+            ("crashed after an upgrade", &[Start, Start, Finish, Die], 1),
+            ("hung and replaced", &[Start, Hang, Start], 1),
+            ("hung and killed", &[Start, Hang, Die, Start], 1),
+            ("crash loop", &[Start, Die, Start, Die, Start, Die], 3),
+        ];
+        for (name, steps, expected) in cases {
+            for is_agent_watching in [false, true] {
+                let folder = tempfile::tempdir().unwrap();
+                let log = CrashLog::new(&folder.path().join("proxy"));
+                let mut runs = Vec::new();
+
+                for step in *steps {
+                    match step {
+                        Start => runs.push(log.start_run()),
+                        Finish => runs.remove(0).finish(),
+                        Die => drop(runs.remove(0)),
+                        Hang => log.record_hang(),
+                        LeaveContainer => log.finish_run_in_this_container().unwrap(),
+                    }
+                    if is_agent_watching {
+                        log.crashes().unwrap();
+                    }
+                }
+                assert_eq!(log.crashes().unwrap().len(), *expected, "{name}");
+            }
+        }
+    }
+
+    #[test]
+    fn the_number_of_records_is_limited() {
+        let folder = tempfile::tempdir().unwrap();
+        let log = CrashLog::new(folder.path());
+        for _ in 0..MAX_RECORDS + 3 {
+            drop(log.start_run());
+        }
+        assert_eq!(log.crashes().unwrap().len(), MAX_RECORDS);
+    }
+}
