@@ -19,7 +19,7 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use clap::Parser;
 use landbridge_bpf_loader::ProxyMaps;
-use landbridge_daemon::{LogArgs, chain, shutdown_signal, take_over_socket};
+use landbridge_daemon::{CrashLog, LogArgs, chain, shutdown_signal, take_over_socket};
 use landbridge_kvstore_schema::Layer7Rules;
 use landbridge_proxy_contract::Intercepted;
 use landbridge_proxy_contract::control::{
@@ -293,6 +293,7 @@ impl Proxy {
             .with_context(|| format!("cannot listen at {}", path.display()))?;
         let control_inode = || fs::metadata(&path).ok().map(|socket| socket.ino());
         let own_inode = control_inode();
+        let run = CrashLog::new(&self.folder.0).start_run();
         info!("proxy started");
 
         let mut ticks = interval(INTERVAL);
@@ -315,6 +316,8 @@ impl Proxy {
                 }
             }
         }
+
+        run.finish();
         Ok(control_inode() != own_inode)
     }
 
