@@ -277,7 +277,10 @@ impl Agent {
         let (probe_targets, probed) = watch::channel(Targets::new());
         let (health_checks, open_ports) = watch::channel(HealthChecks::new());
         let (slow_start_file, slow_starts) = SlowStartFile::open(&config.state_dir);
-        let (announcer, announced, addresses) = AddressAnnouncer::new(&uplinks)?;
+        let gateway_addresses = datapath
+            .take_gateway_addresses()
+            .context("bug: the map of Gateway addresses was already taken")?;
+        let (announcer, announced, addresses) = AddressAnnouncer::new(&uplinks, gateway_addresses)?;
         let this_node = NodeRef {
             cluster: config.cluster.clone(),
             node: config.node.clone(),
@@ -337,7 +340,7 @@ impl Agent {
             queries,
             health: health.clone(),
             address_changes: Notifications::of_addresses()?,
-            announced: addresses,
+            announced: addresses.clone(),
             wireguard,
         };
         let (gateways, own_gateways) = watch::channel(None);
@@ -388,6 +391,7 @@ impl Agent {
             certificate_request,
             workloads,
             crashes: helper_crashes(&config),
+            addresses,
             certificate: config.store.tls.map(CertificateState::new),
             view: view.clone(),
             health,
@@ -538,6 +542,8 @@ impl Agent {
             );
         }
         let (store, (node, gateways)) = (self.client.clone(), self.gateways);
+        let lease = node_gateways::keep_lease(store.clone(), node.clone(), gateways.clone());
+        tasks.spawn_cancellable("Gateway lease", async move { lease.await });
         tasks.spawn_cancellable("Gateways", async move {
             node_gateways::publish(store, node, gateways).await
         });

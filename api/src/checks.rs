@@ -210,6 +210,13 @@ The usual causes are a memory limit and a node without free CPU. On Kubernetes, 
 and `kubectl logs --previous` for the node's landbridge-proxy pod. On other hosts, run `journalctl -u landbridge-proxy -u
 landbridge-wireguard`. If the agent has started the program, their logs are combined."
 
+    GATEWAYS "M0318" Nodes "Gateways do not depend on a node without an agent"
+    "The proxy of a node serves Gateways without the agent, but it cannot start again without the agent. If both are down, the node
+stops answering ARP and NDP for the Gateway's address, and another node takes the address over. External load balancers see the
+node's health check port closed. Connections through the failed node end.
+
+Start the agent of the node. The address then returns to it."
+
     PEER_SYNC "M0401" Peers "connected clusters are synced"
     "Changes in the other cluster do not arrive. Traffic to it continues as long as its nodes respond.
 

@@ -47,7 +47,7 @@ mod routing;
 mod address_ranges;
 mod names;
 
-pub use announcement::address_claims::{AddressClaims, ClaimAction, MacAddress};
+pub use announcement::address_claims::{AddressClaims, ClaimAction, ClaimKind, MacAddress};
 pub use encryption::{
     DevicePeer, EncryptedNode, Encryption, EncryptionPlan, KEEPALIVE_SECONDS, PeerChange, Peers,
     Rotation, RotationStep, wireguard_mtu,

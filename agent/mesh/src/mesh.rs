@@ -25,9 +25,10 @@ use std::sync::{Arc, OnceLock};
 use landbridge_bpf_maps::NodeNumber;
 use landbridge_kvstore_schema::{
     AppliedDrains, ClusterConfig, ClusterName, FailoverReport, IpPrefix, Keyspace, LocalPod,
-    LocalService, NamespacedName, Node, NumericIdentity, cluster_of_config_key,
+    LocalService, NamespacedName, Node, NumericIdentity, ObjectName, cluster_of_config_key,
 };
 
+use crate::announcement::announcing_node::Gateways;
 use crate::nodes::ipcache::Ipcache;
 use crate::nodes::numbers::NodeNumbers;
 use crate::nodes::topology::{MeshNode, Topology};
@@ -41,8 +42,8 @@ use crate::services::slow_start::{SlowStart, SlowStarts};
 use crate::services::traffic::Traffic;
 use crate::services::{HealthCheck, ServiceSummary, Services, ServicesInMaps};
 use crate::{
-    ApplyError, CalledService, DrainedBackend, DsrSettings, Encryption, MacAddress, MapContents,
-    MapLimits, PathMtus, PathQuality, Problem, ProxyRules, Reachability,
+    ApplyError, CalledService, ClaimKind, DrainedBackend, DsrSettings, Encryption, MacAddress,
+    MapContents, MapLimits, PathMtus, PathQuality, Problem, ProxyRules, Reachability,
 };
 
 pub use address_names::AddressName;
@@ -122,6 +123,8 @@ pub struct Mesh {
     path_mtus: PathMtus,
     /// Load balancer addresses of this node that other machines have.
     address_conflicts: BTreeMap<IpAddr, MacAddress>,
+    /// The nodes whose agents run and serve Gateways.
+    gateway_leases: BTreeSet<ObjectName>,
     traffic: Traffic,
     slow_start: SlowStart,
     numbers: NodeNumbers,
@@ -192,6 +195,7 @@ impl Mesh {
                 .collect(),
             path_mtus: PathMtus::default(),
             address_conflicts: BTreeMap::new(),
+            gateway_leases: BTreeSet::new(),
             traffic: Traffic::default(),
             slow_start: SlowStart::default(),
             numbers: NodeNumbers::new(&actual.nodes),
@@ -606,11 +610,16 @@ impl Mesh {
     }
 
     /// Load balancer addresses that this node should announce, as of the last pass. `None` before.
-    pub fn announced_here(&self) -> Option<BTreeSet<IpAddr>> {
+    pub fn announced_here(&self) -> Option<BTreeMap<IpAddr, ClaimKind>> {
         let (topology, remote) = (self.last_topology.as_ref()?, BTreeMap::new());
+        let gateways = Gateways {
+            services: self.routing.gateway_services().collect(),
+            nodes_with_agent: &self.gateway_leases,
+            endpoints: &self.endpoints,
+        };
         Some(
             self.service_parts(topology, &remote)
-                .announced_here(&self.services),
+                .announced_here(&self.services, &gateways),
         )
     }
 

@@ -95,6 +95,13 @@ struct Paths {
 }
 
 impl Routing {
+    /// Returns the names of the Services that have the addresses of Gateways.
+    pub(crate) fn gateway_services(&self) -> impl Iterator<Item = NamespacedName> {
+        self.gateways.iter().filter_map(|(name, gateway)| {
+            NamespacedName::new(name.namespace.as_str(), &gateway.service).ok()
+        })
+    }
+
     /// Sets a record, or deletes it.
     pub(crate) fn apply(
         &mut self,

@@ -29,8 +29,9 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use landbridge_agent_mesh::{
-    EncryptionPlan, HealthCheck, LocalNode, MacAddress, Mesh, MeshNode, NodeChange, NodeRef, Pass,
-    PassScope, Prefilter, Problem, Reachability, ReturnProbe, SlowStarts, WantedCertificates,
+    ClaimKind, EncryptionPlan, HealthCheck, LocalNode, MacAddress, Mesh, MeshNode, NodeChange,
+    NodeRef, Pass, PassScope, Prefilter, Problem, Reachability, ReturnProbe, SlowStarts,
+    WantedCertificates,
 };
 use landbridge_bpf_loader::{Datapath, DatapathError};
 use landbridge_daemon::chain;
@@ -111,13 +112,15 @@ pub(crate) struct Reconciler {
 }
 
 /// Addresses that this node should announce. `None` before the store is read.
-pub(crate) type WantedAddresses = Option<BTreeSet<IpAddr>>;
+pub(crate) type WantedAddresses = Option<BTreeMap<IpAddr, ClaimKind>>;
 
 /// The load balancer addresses of this node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct AddressStatus {
     /// Addresses that the node has. `None` until they are read from the kernel.
     pub(crate) held: Option<BTreeSet<IpAddr>>,
+    /// The held addresses that the node has as a standby for another node.
+    pub(crate) taken_over: BTreeSet<IpAddr>,
     /// Wanted addresses that another machine has.
     pub(crate) conflicts: BTreeMap<IpAddr, MacAddress>,
 }

@@ -10,6 +10,8 @@
 //! The kernel answers ARP and neighbour solicitations for the addresses that it has as proxy neighbours (`ip neighbour show
 //! proxy`), and continues while no agent runs. For IPv4, it needs a route to another interface, too. The reconciler adds it when
 //! the node has the address, not before: the route would cut the node off from another machine with this address.
+//!
+//! A Gateway needs the proxy. So the datapath gets the addresses of Gateways, and drops questions for them while no proxy runs.
 
 mod arp;
 mod ndp;
@@ -23,7 +25,9 @@ use std::task::Poll;
 use std::time::Instant;
 
 use anyhow::Context as _;
-use landbridge_agent_mesh::{AddressClaims, ClaimAction, MacAddress};
+use landbridge_agent_mesh::{AddressClaims, ClaimAction, ClaimKind, MacAddress};
+use landbridge_bpf_loader::GatewayAddressMap;
+use landbridge_bpf_maps::Address;
 use landbridge_daemon::chain;
 use landbridge_kvstore_client::Backoff;
 use tokio::sync::watch;
@@ -43,6 +47,7 @@ const BATCH_LEN: usize = 64;
 pub(crate) struct AddressAnnouncer {
     netlink: Netlink,
     uplinks: Uplinks,
+    gateway_addresses: GatewayAddressMap,
     wanted: watch::Receiver<WantedAddresses>,
     status: watch::Sender<AddressStatus>,
 }
@@ -58,6 +63,7 @@ impl AddressAnnouncer {
     /// Returns a sender for the wanted addresses and a receiver of the status, too.
     pub(crate) fn new(
         uplinks: &Uplinks,
+        gateway_addresses: GatewayAddressMap,
     ) -> Result<
         (
             Self,
@@ -71,6 +77,7 @@ impl AddressAnnouncer {
         let announcer = Self {
             netlink: Netlink::connect()?,
             uplinks: uplinks.clone(),
+            gateway_addresses,
             wanted,
             status,
         };
@@ -98,6 +105,10 @@ impl AddressAnnouncer {
             held: Some(held.clone()),
             ..AddressStatus::default()
         });
+        // An earlier agent may have left addresses in the map that are no longer wanted.
+        if self.wanted.wait_for(Option::is_some).await.is_ok() {
+            self.write_gateway_addresses();
+        }
         let is_needed = |wanted: &WantedAddresses| {
             wanted
                 .as_ref()
@@ -134,6 +145,7 @@ impl AddressAnnouncer {
             let conflicts = claims.conflicts(Instant::now());
             self.publish(AddressStatus {
                 held: Some(claims.held()),
+                taken_over: claims.taken_over(),
                 conflicts,
             });
         }
@@ -151,6 +163,24 @@ impl AddressAnnouncer {
         let wanted = self.wanted.borrow_and_update().clone().unwrap_or_default();
         let released = claims.set_wanted(Instant::now(), &wanted);
         self.execute(released, links).await;
+        self.write_gateway_addresses();
+    }
+
+    fn write_gateway_addresses(&mut self) {
+        let addresses: BTreeSet<Address> = self
+            .wanted
+            .borrow()
+            .iter()
+            .flatten()
+            .filter(|(_, kind)| **kind != ClaimKind::Service)
+            .map(|(address, _)| Address::from(*address))
+            .collect();
+        if let Err(error) = self.gateway_addresses.replace(&addresses) {
+            warn!(
+                error = chain(&error),
+                "addresses of Gateways may stay on this node if its agent and proxy die"
+            );
+        }
     }
 
     /// Opens the sockets of all uplinks. Returns them, and the MAC addresses of the node.

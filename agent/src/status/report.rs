@@ -25,6 +25,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use crate::datapath::faults::FaultClient;
+use crate::datapath::reconciler::AddressStatus;
 use crate::datapath::view::{NodeView, QueryError};
 use crate::datapath::writer::DatapathStats;
 use crate::health::Health;
@@ -75,6 +76,7 @@ pub(crate) struct ReportSources {
     pub(crate) audits_only_host: bool,
     pub(crate) maps: MapPressure,
     pub(crate) crashes: HelperCrashes,
+    pub(crate) addresses: watch::Receiver<AddressStatus>,
     /// Why this node cannot read the stores of peers. `None` if it should not.
     pub(crate) unread_peers: Option<watch::Receiver<Vec<String>>>,
     pub(crate) aborted_connections: watch::Receiver<u64>,
@@ -297,6 +299,7 @@ impl ReportSources {
             faults: Vec::new(),
             proxy: status.proxy,
             crashes: self.crashes.recent(SystemTime::now()),
+            taken_over_addresses: self.addresses.borrow().taken_over.clone(),
             encryption: self.encryption.borrow().clone(),
             edge: EdgeReport {
                 needs_xdp: self.edge.needs_xdp,

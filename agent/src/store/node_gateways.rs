@@ -1,16 +1,20 @@
 //! Keeps the addresses of this node's Gateways in the store. They have no lease, because Gateways work without the agent.
+//!
+//! A separate [`GatewayLease`] tells the other nodes that this agent runs.
 
 use std::time::Duration;
 
 use landbridge_daemon::chain;
-use landbridge_kvstore_client::{ClientError, KvClient};
-use landbridge_kvstore_schema::{LandbridgeRecord as _, NodeGateways, ObjectName};
+use landbridge_kvstore_client::{Backoff, ClientError, KvClient};
+use landbridge_kvstore_schema::{GatewayLease, LandbridgeRecord as _, NodeGateways, ObjectName};
 use tokio::sync::watch;
-use tokio::time::timeout;
-use tracing::warn;
+use tokio::time::{sleep, timeout};
+use tracing::{debug, warn};
 
 /// How often the record is compared with the store, which may have lost its data.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// Time from the death of the agent until another node stands by. A lease that expires too early only causes ARP requests.
+const LEASE_TTL: Duration = Duration::from_secs(4);
 
 /// Runs until the future is dropped.
 pub(crate) async fn publish(
@@ -48,6 +52,41 @@ pub(crate) async fn publish(
             std::future::pending::<()>().await;
         }
     }
+}
+
+/// Keeps the node's [`GatewayLease`] in the store while the node serves Gateways. Runs until the future is dropped.
+pub(crate) async fn keep_lease(
+    store: KvClient,
+    node: ObjectName,
+    mut gateways: watch::Receiver<Option<NodeGateways>>,
+) -> ! {
+    let key = GatewayLease::key(&node).to_string();
+    let is_ready = |own: &Option<NodeGateways>| own.as_ref().is_some_and(|own| own.is_ready);
+    let mut backoff = Backoff::default();
+    loop {
+        if gateways.wait_for(is_ready).await.is_err() {
+            // The reconciler has ended, and its error is the one to report.
+            std::future::pending::<()>().await;
+        }
+        tokio::select! {
+            held = hold_lease(&store, &key) => match held {
+                Ok(()) => backoff = Backoff::default(),
+                // `publish` warns about the same store.
+                Err(error) => debug!(error = chain(&error), "Gateway lease not written, retrying"),
+            },
+            // The lease then expires.
+            () = async { drop(gateways.wait_for(|own| !is_ready(own)).await) } => continue,
+        }
+        sleep(backoff.failed()).await;
+    }
+}
+
+/// Writes the key with a new lease, and returns when that lease is lost.
+async fn hold_lease(store: &KvClient, key: &str) -> Result<(), ClientError> {
+    let mut lease = store.keep_lease(LEASE_TTL).await?;
+    store.put(key, Vec::new(), Some(lease.id())).await?;
+    lease.lost().await;
+    Ok(())
 }
 
 async fn write(store: &KvClient, key: &str, own: &NodeGateways) -> Result<(), ClientError> {

@@ -13,6 +13,7 @@ mod drain_effects;
 mod edge;
 mod encryption;
 mod failovers;
+mod gateways;
 mod links;
 mod problems;
 mod replicas;

@@ -6,8 +6,8 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 
 use landbridge_kvstore_client::Write;
 use landbridge_kvstore_schema::{
-    Area, AuthenticationRules, ClientKey, DirectPeer, Keyspace, NamespacedName, NodeGateways,
-    Policy, RetiredKeys, SharedFacts, TrustBundle, WantedLabels, cluster_config_key,
+    Area, AuthenticationRules, ClientKey, DirectPeer, GatewayLease, Keyspace, NamespacedName,
+    NodeGateways, Policy, RetiredKeys, SharedFacts, TrustBundle, WantedLabels, cluster_config_key,
     is_local_traffic_key, load_balancer_ips_prefix, node_port_prefix, pod_cidr_prefix,
     service_address_prefix, synced_prefix,
 };
@@ -47,6 +47,7 @@ impl ProtectedRecords {
             || AuthenticationRules::copies().contains(key.as_bytes())
             || DirectPeer::prefix().contains(key.as_bytes())
             || NodeGateways::prefix().contains(key.as_bytes())
+            || GatewayLease::prefix().contains(key.as_bytes())
             || key == RetiredKeys::key().to_string()
             || ClientKey::revoked().contains(key.as_bytes())
             || (!self.policies.is_empty()

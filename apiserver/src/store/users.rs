@@ -20,8 +20,8 @@
 use std::collections::BTreeMap;
 
 use landbridge_kvstore_schema::{
-    Area, CLUSTER_CONFIG_PREFIX, ClientKey, ClusterName, KeyPrefix, NodeGateways, NodeKeys,
-    NodeReport, ObjectName, WorkloadCertificates, WorkloadRequests, cluster_config_key,
+    Area, CLUSTER_CONFIG_PREFIX, ClientKey, ClusterName, GatewayLease, KeyPrefix, NodeGateways,
+    NodeKeys, NodeReport, ObjectName, WorkloadCertificates, WorkloadRequests, cluster_config_key,
     heartbeat_prefix, synced_prefix,
 };
 use landbridge_kvstore_server::{AccessRules, Grant};
@@ -108,6 +108,7 @@ fn grant(cluster: &ClusterName, user: &User) -> Grant {
                     NodeReport::key(node),
                     NodeKeys::key(node),
                     NodeGateways::key(node),
+                    GatewayLease::key(node),
                     WorkloadRequests::key(node),
                 ]
                 .map(|key| single(&key.to_string()))

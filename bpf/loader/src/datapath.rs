@@ -12,6 +12,7 @@ use crate::backend_health::BackendHealth;
 use crate::datapath_maps::DatapathMaps;
 use crate::error::{DatapathError, MapError};
 use crate::events::Events;
+use crate::gateway_addresses::GatewayAddressMap;
 use crate::growth;
 use crate::hooks::{
     self, Attachment, DELAY_PROGRAMS, ENDPOINT_PROGRAMS, FAULT_PROGRAMS, GUARD_PROGRAMS,
@@ -87,6 +88,7 @@ pub struct Datapath {
     backend_health: Option<BackendHealth>,
     proxy_maps: Option<ProxyMaps>,
     prefilter: Option<PrefilterMap>,
+    gateway_addresses: Option<GatewayAddressMap>,
     kernel: Kernel,
     attachment: Attachment,
     options: DatapathOptions,
@@ -254,6 +256,7 @@ impl Datapath {
         let backend_health = Some(BackendHealth::take(&mut object, &reserved)?);
         let proxy_maps = Some(ProxyMaps::take(&mut object)?);
         let prefilter = Some(PrefilterMap::take(&mut object)?);
+        let gateway_addresses = Some(GatewayAddressMap::take(&mut object)?);
         let maps = DatapathMaps::take(&mut object, &reserved)?
             .ok_or_else(|| DatapathError::DamagedServices(options.pins.clone()))?;
         let events = Some(Events::take(&mut object)?);
@@ -273,6 +276,7 @@ impl Datapath {
             backend_health,
             proxy_maps,
             prefilter,
+            gateway_addresses,
             kernel,
             attachment,
             options,
@@ -838,6 +842,11 @@ impl Datapath {
     /// Takes the map of the prefilter, which another task may own. `None` after the first call.
     pub fn take_prefilter(&mut self) -> Option<PrefilterMap> {
         self.prefilter.take()
+    }
+
+    /// Takes the map of the Gateways' addresses, which another task may own. `None` after the first call.
+    pub fn take_gateway_addresses(&mut self) -> Option<GatewayAddressMap> {
+        self.gateway_addresses.take()
     }
 
     /// Number of instructions that the verifier processed for each loaded program. Its limit is a million.

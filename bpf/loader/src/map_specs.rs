@@ -25,14 +25,14 @@ use landbridge_bpf_maps::{
     BlockEntry, BlockKey, CALLS_LEN, CONNECTED_LEN, CachedFlow, Call, CidrKey, ConnectStats,
     ConnectedSocket, Connection, ConnectionGroup, DSR_SENDERS_LEN, ENCRYPTED_LEN, EXEMPTIONS_LEN,
     EXTERNAL_STATS_LEN, Endpoint, EventBudget, EventControl, Exemption, FAULT_TARGETS_LEN,
-    FAULTS_LEN, Fault, FaultTarget, FragmentKey, FragmentPorts, GENERATION_LEN, HANDSHAKES_LEN,
-    HELD_FRAGMENTS_PER_HOOK, HOLDING_HOOKS, Handshake, HandshakeKey, HeldFragment, HeldSlots,
-    IpcacheEntry, IpcacheLine, KNOWN_FLOWS_LEN, METRICS_LEN, MasqueradeEntry, MasqueradeKey,
-    NAMED_ADDRESSES_LEN, NODE_ADDRESSES_LEN, NameEntry, NameKey, NodeAddress, NodeEntry,
-    OBSERVED_LEN, ObservedBackend, Owner, PACING_LEN, PREFILTER_LEN, PROXY_BUDGETS_LEN, Pacing,
-    PolicyEntry, PolicyKey, PrefilterKey, Proxy, ProxyBudget, ServiceEntry, ServiceFlow,
-    ServiceFlowKey, ServiceKey, SlotGroup, SocketTranslation, SourceKey, Step, TUNNEL_SOURCES_LEN,
-    TrafficCount, UNWRITTEN_LEN, UdpPeerKey,
+    FAULTS_LEN, Fault, FaultTarget, FragmentKey, FragmentPorts, GATEWAY_ADDRESSES_LEN,
+    GENERATION_LEN, HANDSHAKES_LEN, HELD_FRAGMENTS_PER_HOOK, HOLDING_HOOKS, Handshake,
+    HandshakeKey, HeldFragment, HeldSlots, IpcacheEntry, IpcacheLine, KNOWN_FLOWS_LEN, METRICS_LEN,
+    MasqueradeEntry, MasqueradeKey, NAMED_ADDRESSES_LEN, NODE_ADDRESSES_LEN, NameEntry, NameKey,
+    NodeAddress, NodeEntry, OBSERVED_LEN, ObservedBackend, Owner, PACING_LEN, PREFILTER_LEN,
+    PROXY_BUDGETS_LEN, Pacing, PolicyEntry, PolicyKey, PrefilterKey, Proxy, ProxyBudget,
+    ServiceEntry, ServiceFlow, ServiceFlowKey, ServiceKey, SlotGroup, SocketTranslation, SourceKey,
+    Step, TUNNEL_SOURCES_LEN, TrafficCount, UNWRITTEN_LEN, UdpPeerKey,
 };
 
 use crate::error::{DatapathError, MapError};
@@ -88,6 +88,7 @@ const PROXY_BUDGETS: &str = "PROXY_BUDGETS";
 const HELD_BUDGETS: &str = "HELD_BUDGETS";
 pub(crate) const NAMED_ADDRESSES: &str = "NAMED_ADDRESSES";
 pub(crate) const PREFILTER: &str = "PREFILTER";
+pub(crate) const GATEWAY_ADDRESSES: &str = "GATEWAY_ADDRESSES";
 pub(crate) const DSR_SENDERS: &str = "DSR_SENDERS";
 pub(crate) const TUNNEL_SOURCES: &str = "TUNNEL_SOURCES";
 pub(crate) const PACING: &str = "PACING";
@@ -162,7 +163,7 @@ pub(crate) fn owner_slots(size: u32) -> u32 {
 }
 
 /// Names and specifications of all maps.
-pub(crate) fn all(sizes: &MapSizes) -> [(&'static str, MapSpec); 53] {
+pub(crate) fn all(sizes: &MapSizes) -> [(&'static str, MapSpec); 54] {
     use MapType::{Array, Hash, LpmTrie, LruHash, PerCpuArray, ProgramArray, RingBuf};
     [
         (
@@ -319,6 +320,10 @@ pub(crate) fn all(sizes: &MapSizes) -> [(&'static str, MapSpec); 53] {
         (
             PREFILTER,
             MapSpec::new::<PrefilterKey, u8>(LpmTrie, PREFILTER_LEN),
+        ),
+        (
+            GATEWAY_ADDRESSES,
+            MapSpec::new::<Address, u8>(Hash, GATEWAY_ADDRESSES_LEN),
         ),
         (
             DSR_SENDERS,

@@ -24,6 +24,7 @@
 //! ENCRYPTED                    nodes and pod CIDRs that get no plain packets
 //! PREFILTER                    sources that are dropped at the uplinks
 //! DSR_SENDERS, TUNNEL_SOURCES  nodes that may ask for direct server return; where the tunnels of XDP start
+//! GATEWAY_ADDRESSES            addresses that are announced only while the proxy runs
 //! PACING                       rates of pods, and when their next packet may leave
 //! FAULT_TARGETS, FAULTS        faults of drills, at the interfaces to other nodes
 //!
@@ -105,7 +106,10 @@ pub use owner::Owner;
 pub use policy::{
     BlockEntry, BlockKey, KeyForms, PeerKind, PolicyEntry, PolicyKey, PolicySet, PolicyVerdict,
 };
-pub use proxy::{NAMED_ADDRESSES_LEN, NameEntry, NameKey, PROXY_BUDGETS_LEN, Proxy, ProxyBudget};
+pub use proxy::{
+    GATEWAY_ADDRESSES_LEN, NAMED_ADDRESSES_LEN, NameEntry, NameKey, PROXY_BUDGETS_LEN, Proxy,
+    ProxyBudget,
+};
 pub use reason::Reason;
 pub use service::{
     AffinityEntry, AffinityKey, Algorithm, BACKENDS_LEN, Backend, CONNECTED_LEN, ConnectedSocket,

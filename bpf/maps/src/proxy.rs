@@ -12,6 +12,9 @@ use crate::{Address, Direction, identity};
 pub const NAMED_ADDRESSES_LEN: u32 = 1 << 18;
 /// Number of entries of the maps `PROXY_BUDGETS` and `HELD_BUDGETS`, a power of two.
 pub const PROXY_BUDGETS_LEN: u32 = 1 << 12;
+/// Size of the `GATEWAY_ADDRESSES` map, a `BPF_MAP_TYPE_HASH` with [`Address`] as key: the load balancer addresses for which
+/// the node answers ARP and NDP only while its proxy runs. A cluster has at most 64 Gateways, with two addresses each.
+pub const GATEWAY_ADDRESSES_LEN: u32 = 256;
 
 /// Where the proxy is. The only value of the `PROXY` map, a `BPF_MAP_TYPE_ARRAY`.
 #[repr(C)]

@@ -5,6 +5,7 @@ pub mod dsr;
 pub mod encryption;
 pub mod external_services;
 pub mod faults;
+mod gateway_addresses;
 pub mod host;
 pub mod overlay;
 pub mod pacing;

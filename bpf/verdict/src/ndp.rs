@@ -13,6 +13,10 @@ use crate::packet::{ETHERNET_LEN, IPV6_LEN, Packet, TYPE_IPV6, protocol};
 const MESSAGE: usize = ETHERNET_LEN + IPV6_LEN;
 /// Offset of the sender's IPv4 address in an ARP packet.
 const ARP_SENDER: usize = 14;
+/// Offsets of the operation and of the target's IPv4 address in an ARP packet.
+const ARP_OPERATION: usize = 6;
+const ARP_TARGET: usize = 24;
+const ARP_REQUEST: u8 = 1;
 /// Multicast listener reports come after a hop-by-hop header of this length, with the router alert option.
 const HOP_BY_HOP_LEN: usize = 8;
 const HOP_BY_HOP: u8 = 0;
@@ -100,6 +104,29 @@ pub fn check<P: Packet + ?Sized>(
     }
 }
 
+/// Returns the address that an ARP request or a neighbour solicitation asks for, and `None` for all other frames, such as
+/// replies and gratuitous ARP. [`parse`](crate::parse) must have returned [`Scope::Link`](crate::Scope::Link) for the frame.
+#[inline(always)]
+pub fn solicited_address<P: Packet + ?Sized>(packet: &P) -> Option<Address> {
+    let [kind] = packet.words(ETHERNET_LEN - 4)?;
+    let [_, _, kind @ ..] = kind.to_ne_bytes();
+    if kind == TYPE_IPV6 {
+        let [next_header] = packet.words(ETHERNET_LEN + 4)?;
+        let [_, _, next_header, _] = next_header.to_ne_bytes();
+        let [message, _, target @ ..]: [u32; 6] = packet.words(MESSAGE)?;
+        let [message, ..] = message.to_ne_bytes();
+        let is_solicitation = next_header == protocol::ICMP6 && message == SOLICITATION;
+        return is_solicitation.then(|| Address::from_words(target));
+    }
+
+    let [operation] = packet.words(ETHERNET_LEN + ARP_OPERATION)?;
+    let [_, operation, ..] = operation.to_ne_bytes();
+    let [sender] = packet.words(ETHERNET_LEN + ARP_SENDER)?;
+    let [target] = packet.words(ETHERNET_LEN + ARP_TARGET)?;
+    let is_question = operation == ARP_REQUEST && sender != target;
+    is_question.then(|| Address::from_ipv4(target.to_ne_bytes()))
+}
+
 #[inline(always)]
 const fn is_link_local(address: &Address) -> bool {
     let Address([a, b, ..]) = address;
@@ -173,6 +200,31 @@ mod tests {
     fn checked(frame: &[u8]) -> Result<NdpAction, Reason> {
         assert_eq!(parse(frame, &mut Flow::default()), Ok(Scope::Link));
         check(frame, &GATEWAY, |address| *address == OWN)
+    }
+
+    #[test]
+    fn only_questions_have_a_solicited_address() {
+        let arp = |operation: u8, sender: u8, target: u8| {
+            let mut frame = vec![0; 12];
+            frame.extend([8, 6, 0, 1, 8, 0, 6, 4, 0, operation]);
+            for host in [sender, target] {
+                frame.extend([0, 0, 0, 0, 0, 0, 192, 0, 2, host]);
+            }
+            frame
+        };
+        let ndp = |kind| frame(LINK, protocol::ICMP6, &message(kind, OTHER));
+        let asked = Address::from_ipv4([192, 0, 2, 7]);
+
+        for (name, frame, expected) in [
+            ("ARP request", arp(1, 1, 7), Some(asked)),
+            ("ARP reply", arp(2, 1, 7), None),
+            ("gratuitous ARP", arp(1, 7, 7), None),
+            ("truncated ARP", arp(1, 1, 7)[..40].to_vec(), None),
+            ("solicitation", ndp(SOLICITATION), Some(OTHER)),
+            ("advertisement", ndp(ADVERTISEMENT), None),
+        ] {
+            assert_eq!(solicited_address(&frame[..]), expected, "{name}");
+        }
     }
 
     #[test]

@@ -28,6 +28,7 @@
 //! landbridge/local/routing/routes/<kind>/…         Route           parents, rules and backends
 //! landbridge/local/routing/certificates/<kind>/…   Certificates    a Secret or a ConfigMap that Gateways use
 //! landbridge/local/node-gateways/<node>            NodeGateways    addresses of Gateways, from the node's agent
+//! landbridge/local/gateway-leases/<node>           GatewayLease    exists while the node's agent runs and serves Gateways
 //! landbridge/local/service-cidrs                   ServiceCidrs    CIDRs of the cluster IPs
 //! landbridge/local/direct-peers/clusters/<peer>    DirectPeer      how agents read its store, if they do
 //! landbridge/local/direct-peers/own-addresses      Addresses       what no peer may use
@@ -91,12 +92,12 @@ pub use key::{Area, LandbridgeKey, PUBLISHER_LOCK};
 pub use local::{
     Addresses, Affinity, BackendPort, BackendTls, BalanceAlgorithm, Certificates, ClientKey, Cors,
     DirectPeer, DnsPattern, DnsRule, Entity, ExternalAccess, Failover, Filters, ForwardingMode,
-    Gateway, Header, HeaderChanges, HeaderMatch, HostPort, HttpRule, IcmpType, InvalidDnsPattern,
-    KafkaApi, KafkaRole, KafkaRule, LabelExpression, LabelKey, LabelOperator, Layer7Rules,
-    Listener, ListenerProtocol, LoadBalancing, LocalBackend, LocalBackendPort, LocalPod, LocalPort,
-    LocalService, MIGRATED_LABEL, MatchKind, Mirror, Mismatch, NodeGateways, NodePortRange,
-    PassiveHealth, PathChange, PathMatch, PeerReference, Policy, PolicyPeer, PolicyPort,
-    PolicyRule, PortName, PrefilterRecord, RateLimits, Redirect, RequestAlgorithm,
+    Gateway, GatewayLease, Header, HeaderChanges, HeaderMatch, HostPort, HttpRule, IcmpType,
+    InvalidDnsPattern, KafkaApi, KafkaRole, KafkaRule, LabelExpression, LabelKey, LabelOperator,
+    Layer7Rules, Listener, ListenerProtocol, LoadBalancing, LocalBackend, LocalBackendPort,
+    LocalPod, LocalPort, LocalService, MIGRATED_LABEL, MatchKind, Mirror, Mismatch, NodeGateways,
+    NodePortRange, PassiveHealth, PathChange, PathMatch, PeerReference, Policy, PolicyPeer,
+    PolicyPort, PolicyRule, PortName, PrefilterRecord, RateLimits, Redirect, RequestAlgorithm,
     RequestBalancing, Rewrite, Route, RouteBackend, RouteMatch, RouteParent, RouteRule, RoutingKey,
     Selector, ServiceCidrs, ServiceName, TopologyHints, TrafficPolicy, ValueMatch, count_backends,
     stopped_fault_key,

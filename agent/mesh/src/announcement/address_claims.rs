@@ -13,6 +13,8 @@
 //! - If two nodes ask at the same time, both take the address. Each node also asks for the addresses that it has, so one of
 //!   them gives up after [`CHECK_INTERVAL`] at the latest.
 //! - An address that is not wanted any more is released at once.
+//! - A [standby](ClaimKind::GatewayStandby) node keeps asking, and so takes the address when its owner stops answering. It gives
+//!   the address back if the owner answers again, because an owner without an agent cannot give up.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -34,6 +36,17 @@ const CONFLICT_TIMEOUT: Duration = Duration::from_secs(10);
 const DEFENCE_INTERVAL: Duration = Duration::from_secs(1);
 /// Announcements of a new address, one after each question, in case one of them is lost.
 const ANNOUNCEMENTS: u8 = 3;
+
+/// Why a node wants an address.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ClaimKind {
+    /// The node owns the address of a service, which the datapath serves without any process.
+    Service,
+    /// The node owns the address of a Gateway. It answers for the address only while its proxy runs.
+    Gateway,
+    /// The owner of a Gateway's address has no agent. This node takes the address while the owner does not answer for it.
+    GatewayStandby,
+}
 
 /// What to do for an address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,6 +73,7 @@ pub struct AddressClaims {
 
 #[derive(Clone, Copy, Debug)]
 struct Claim {
+    kind: ClaimKind,
     state: State,
     /// When the next question is due.
     next: Instant,
@@ -90,6 +104,7 @@ impl AddressClaims {
     /// `own` are the MAC addresses of this node, `held` the addresses that it answers for already.
     pub fn new(now: Instant, own: BTreeSet<MacAddress>, held: BTreeSet<IpAddr>) -> Self {
         let claim = Claim {
+            kind: ClaimKind::Service,
             state: State::Held { announcements: 0 },
             next: now,
             other: None,
@@ -101,16 +116,21 @@ impl AddressClaims {
     }
 
     /// Sets the addresses that this node should have.
-    pub fn set_wanted(&mut self, now: Instant, wanted: &BTreeSet<IpAddr>) -> Vec<ClaimAction> {
+    pub fn set_wanted(
+        &mut self,
+        now: Instant,
+        wanted: &BTreeMap<IpAddr, ClaimKind>,
+    ) -> Vec<ClaimAction> {
         let released = self
             .claims
-            .extract_if(.., |address, _| !wanted.contains(address));
+            .extract_if(.., |address, _| !wanted.contains_key(address));
         let released = released.filter(|(_, claim)| matches!(claim.state, State::Held { .. }));
         let released = released
             .map(|(address, _)| ClaimAction::Release(address))
             .collect();
-        for address in wanted {
-            self.claims.entry(*address).or_insert(Claim::asking(now));
+        for (address, kind) in wanted {
+            let claim = self.claims.entry(*address).or_insert(Claim::asking(now));
+            claim.set_kind(*kind);
         }
         released
     }
@@ -177,7 +197,10 @@ impl AddressClaims {
             last: now,
         });
         let is_held = matches!(claim.state, State::Held { .. });
-        if is_held && self.own.first().is_some_and(|own| *own < owner) {
+        // A node with an agent would have given up after the first announcement.
+        let must_yield = claim.kind == ClaimKind::GatewayStandby
+            && now.duration_since(since) >= DEFENCE_INTERVAL;
+        if is_held && !must_yield && self.own.first().is_some_and(|own| *own < owner) {
             // The other machine hears it, too, and gives up if it is a node. Others may answer each time.
             let is_due =
                 known.is_none_or(|known| now.duration_since(known.last) >= DEFENCE_INTERVAL);
@@ -202,11 +225,19 @@ impl AddressClaims {
         held.map(|(address, _)| *address).collect()
     }
 
-    /// Returns the wanted addresses that other machines have had for some time.
+    /// Returns the addresses that this node has as a standby.
+    pub fn taken_over(&self) -> BTreeSet<IpAddr> {
+        let mut held = self.held();
+        held.retain(|address| self.claims[address].kind == ClaimKind::GatewayStandby);
+        held
+    }
+
+    /// Returns the wanted addresses that other machines have had for some time. For a standby, that is not a conflict.
     pub fn conflicts(&self, now: Instant) -> BTreeMap<IpAddr, MacAddress> {
         let lasting = self
             .claims
             .iter()
+            .filter(|(_, claim)| claim.kind != ClaimKind::GatewayStandby)
             .filter_map(|(address, claim)| Some((*address, claim.other?)));
         let lasting =
             lasting.filter(|(_, other)| now.duration_since(other.since) >= CONFLICT_TIMEOUT);
@@ -219,9 +250,25 @@ impl AddressClaims {
 impl Claim {
     const fn asking(now: Instant) -> Self {
         Self {
+            kind: ClaimKind::Service,
             state: State::Asking { left: QUESTIONS },
             next: now,
             other: None,
+        }
+    }
+
+    fn set_kind(&mut self, kind: ClaimKind) {
+        if self.kind == kind {
+            return;
+        }
+        self.kind = kind;
+        self.other = None;
+
+        // After a restart of the agent, the network may still send to a standby node that had the address meanwhile.
+        if let State::Held { announcements } = &mut self.state
+            && kind == ClaimKind::Gateway
+        {
+            *announcements = ANNOUNCEMENTS;
         }
     }
 }

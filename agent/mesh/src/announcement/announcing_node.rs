@@ -12,40 +12,77 @@
 //! 4. nodes without the label `node.kubernetes.io/exclude-from-external-load-balancers` (KEP-1143). kubeadm sets it on nodes
 //!    of the control plane, which may be the only ones
 //! 5. a hash of node and address, so that addresses are spread, and few of them move when a node comes or goes
+//!
+//! The address of a Gateway also needs the proxy of its node. The agent withdraws the node's backend when the proxy dies. While
+//! that agent is down, the node remains the owner, and the best node with an agent is the *standby* for the address.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use landbridge_kvstore_schema::{LocalService, NamespacedName, TrafficPolicy};
+use landbridge_kvstore_schema::{LocalService, NamespacedName, ObjectName, TrafficPolicy};
 
-use crate::names::NodeRef;
+use crate::announcement::address_claims::ClaimKind;
+use crate::names::{LocalEndpoint, NodeRef};
 use crate::nodes::topology::MeshNode;
 use crate::policy::hash;
 use crate::services::Services;
 
 const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 
+/// What the choice of a node needs to know about Gateways.
+pub(crate) struct Gateways<'a> {
+    /// The Services of all Gateways.
+    pub(crate) services: BTreeSet<NamespacedName>,
+    /// The nodes that have a [`GatewayLease`](landbridge_kvstore_schema::GatewayLease).
+    pub(crate) nodes_with_agent: &'a BTreeSet<ObjectName>,
+    /// The endpoints of this node.
+    pub(crate) endpoints: &'a BTreeMap<IpAddr, LocalEndpoint>,
+}
+
 impl Services<'_> {
-    /// Returns the addresses that this node announces.
+    /// Returns the addresses that this node announces, or stands by for.
     pub(crate) fn announced_here(
         &self,
         services: &BTreeMap<NamespacedName, LocalService>,
-    ) -> BTreeSet<IpAddr> {
-        let announced = services
-            .iter()
-            .filter(|(_, service)| !service.external.announced.is_empty());
-        let here = announced.flat_map(|(name, service)| {
-            let nodes = self.candidates_for_addresses(name, service);
-            let is_here = move |address: &IpAddr| {
-                let best = nodes
-                    .iter()
-                    .min_by_key(|(node, rank)| (*rank, Reverse(preference(node, *address))));
-                best.is_some_and(|(node, _)| self.local.is_this_node(node))
-            };
-            service.external.announced.iter().copied().filter(is_here)
-        });
-        here.collect()
+        gateways: &Gateways<'_>,
+    ) -> BTreeMap<IpAddr, ClaimKind> {
+        let is_this_node = |node: &NodeRef| self.local.is_this_node(node);
+        let has_agent =
+            |node: &NodeRef| is_this_node(node) || gateways.nodes_with_agent.contains(&node.node);
+
+        let mut claims = BTreeMap::new();
+        for (name, service) in services {
+            if service.external.announced.is_empty() {
+                continue;
+            }
+            let is_gateway = gateways.services.contains(name);
+            // After agent and proxy have died, the store still has the backend that was lost with the proxy's namespace.
+            let is_own_backend =
+                |(address, _): (&IpAddr, _)| gateways.endpoints.contains_key(address);
+            if is_gateway && !service.all_backends().any(is_own_backend) {
+                continue;
+            }
+
+            let candidates = self.candidates_for_addresses(name, service);
+            for &address in &service.external.announced {
+                let is_best_among = |is_eligible: &dyn Fn(&NodeRef) -> bool| {
+                    candidates
+                        .iter()
+                        .filter(|(node, _)| is_eligible(node))
+                        .min_by_key(|(node, rank)| (*rank, Reverse(preference(node, address))))
+                        .is_some_and(|(node, _)| is_this_node(node))
+                };
+                let kind = match (is_best_among(&|_| true), is_gateway) {
+                    (true, false) => ClaimKind::Service,
+                    (true, true) => ClaimKind::Gateway,
+                    (false, true) if is_best_among(&has_agent) => ClaimKind::GatewayStandby,
+                    (false, _) => continue,
+                };
+                claims.insert(address, kind);
+            }
+        }
+        claims
     }
 
     /// Returns the nodes that may announce the addresses of a service. A smaller rank comes first.

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use landbridge_kvstore_schema::{
-    Canary, ClientTraffic, ClusterConfig, ClusterId, ClusterName, Drains, IpOrPrefix, KeyError,
-    Keyspace, Kind, LandbridgeKey, LandbridgeRecord, Layout, LocalPod, LocalService,
+    Canary, ClientTraffic, ClusterConfig, ClusterId, ClusterName, Drains, GatewayLease, IpOrPrefix,
+    KeyError, Keyspace, Kind, LandbridgeKey, LandbridgeRecord, Layout, LocalPod, LocalService,
     NamespacedName, NumericIdentity, RecordName, RetiredKeys, RoutingKey, ServiceCidrs,
     TrustBundle, cluster_of_config_key,
 };
@@ -248,6 +248,15 @@ impl Mesh {
             self.note_traffic();
             return Ok(applied?);
         }
+        if let Some(node) = GatewayLease::node_of(key) {
+            if value.is_some() {
+                self.gateway_leases.insert(node);
+            } else {
+                self.gateway_leases.remove(&node);
+            }
+            self.note_gateway_addresses();
+            return Ok(());
+        }
         let segments: Vec<_> = parsed.segments().collect();
         if let [
             folder @ ("peer-drains" | "peer-trust-bundles" | "peer-authentication-rules"),
@@ -272,7 +281,12 @@ impl Mesh {
             .flatten()
         {
             self.route_needs.take();
-            return Ok(Arc::make_mut(&mut self.routing).apply(name, key, value)?);
+            let is_gateway = matches!(name, RoutingKey::Gateway(_));
+            let applied = Arc::make_mut(&mut self.routing).apply(name, key, value);
+            if is_gateway {
+                self.note_gateway_addresses();
+            }
+            return Ok(applied?);
         }
         let [folder @ ("pods" | "services" | "policies"), namespace, name] = segments[..] else {
             return Ok(());

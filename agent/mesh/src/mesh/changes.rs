@@ -264,6 +264,13 @@ impl Mesh {
         }
     }
 
+    /// Records that this node may have to claim other addresses of Gateways.
+    pub(super) fn note_gateway_addresses(&mut self) {
+        if let Some(changes) = &mut self.changes {
+            changes.services.extend(self.routing.gateway_services());
+        }
+    }
+
     /// Records a change of the shares that services send to their backends.
     pub(super) fn note_traffic(&mut self) {
         if let Some(changes) = &mut self.changes {

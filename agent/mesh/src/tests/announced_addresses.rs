@@ -5,14 +5,15 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use landbridge_kvstore_schema::{
-    Drains, ExternalAccess, LandbridgeRecord, LocalBackend, LocalService, Node, Protocol, Ramp,
-    TrafficPolicy,
+    Drains, ExternalAccess, Gateway, GatewayLease, LandbridgeRecord, LocalBackend, LocalService,
+    NamespacedName, Node, Protocol, Ramp, RoutingKey, TrafficPolicy,
 };
 use proptest::prelude::*;
 
 use super::fixture::*;
 use crate::{
-    AddressClaims, ClaimAction, LocalNode, MacAddress, MapContents, Mesh, Problem, Reachability,
+    AddressClaims, ClaimAction, ClaimKind, LocalEndpoint, LocalNode, MacAddress, MapContents, Mesh,
+    PassScope, Problem, Reachability,
 };
 
 const NODES: [&str; 3] = ["a1", "a2", "a3"];
@@ -84,7 +85,7 @@ fn announced(
         mesh.set_reachability(&views(name));
         assert_eq!(mesh.announced_here(), None);
         mesh.desired();
-        (name, mesh.announced_here().unwrap())
+        (name, mesh.announced_here().unwrap().into_keys().collect())
     };
     NODES.map(of_node).into()
 }
@@ -219,6 +220,83 @@ fn an_address_of_another_machine_is_a_problem() {
     );
 }
 
+/// Returns the view of a node on three nodes that serve a Gateway with the address `192.0.2.7`, and whose agents run.
+fn mesh_with_gateway(node: &str) -> Mesh {
+    let backends =
+        ["10.1.1.7", "10.1.2.7", "10.1.3.7"].map(|address| (address, ready_backend(&[HTTP])));
+    let gateway = Gateway {
+        service: "web".to_owned(),
+        ..Gateway::default()
+    };
+    let gateway_name = NamespacedName::new("shop", "door").unwrap();
+    let mut records = vec![
+        labelled_node("a3", &[]),
+        service([ip("192.0.2.7")].into(), TrafficPolicy::Local, &backends),
+        (
+            RoutingKey::Gateway(gateway_name.clone()).to_string(),
+            gateway.encode(),
+        ),
+    ];
+    records.extend(NODES.map(|node| (GatewayLease::key(&object(node)).to_string(), Vec::new())));
+
+    let this_node = LocalNode {
+        node: object(node),
+        ..local()
+    };
+    let mut mesh = Mesh::new(this_node, &MapContents::default());
+    for (key, value) in nodes().iter().chain(&records) {
+        mesh.apply(key, Some(value)).unwrap();
+    }
+    let endpoint = LocalEndpoint {
+        interface: 7,
+        mac: [0; 6],
+        host_mac: [0; 6],
+        id: 7,
+        pod: Gateway::pod(&gateway_name, &object(node)).unwrap(),
+        is_audited: false,
+        is_rate_limited: false,
+    };
+    mesh.set_endpoints([(ip(&format!("10.1.{}.7", &node[1..])), endpoint)].into());
+    mesh.set_complete(true);
+    mesh
+}
+
+#[test]
+fn the_next_node_stands_by_while_the_owner_of_a_gateway_address_has_no_agent() {
+    let claims = |without_agent: &[&str]| -> BTreeMap<&str, ClaimKind> {
+        let claim_of = |node| {
+            let mut mesh = mesh_with_gateway(node);
+            let maps = mesh.desired();
+            for dead in without_agent {
+                mesh.apply(&GatewayLease::key(&object(dead)).to_string(), None)
+                    .unwrap();
+                // The reconciler does not look at the addresses after a smaller pass.
+                assert_ne!(mesh.pass(&maps).scope, PassScope::Entries);
+            }
+            Some((node, mesh.announced_here()?.into_values().next()?))
+        };
+        NODES.into_iter().filter_map(claim_of).collect()
+    };
+    let normal = claims(&[]);
+    let owner = *normal.keys().next().unwrap();
+    assert_eq!(normal, [(owner, ClaimKind::Gateway)].into());
+
+    // The owner keeps its claim, because its agent may only have lost the store.
+    let mut without_owner = claims(&[owner]);
+    assert_eq!(without_owner.remove(owner), Some(ClaimKind::Gateway));
+    let standby = *without_owner.keys().next().unwrap();
+    assert_eq!(without_owner, [(standby, ClaimKind::GatewayStandby)].into());
+
+    assert_eq!(claims(&[standby]), normal);
+    assert_eq!(claims(&[owner, standby]).len(), NODES.len());
+
+    // An agent that has lost the Gateway's endpoint leaves the address to the standby.
+    let mut restarted = mesh_with_gateway(owner);
+    restarted.set_endpoints(BTreeMap::new());
+    restarted.desired();
+    assert_eq!(restarted.announced_here(), Some(BTreeMap::new()));
+}
+
 /// Hosts in one network that ask and answer for one address.
 struct Network {
     now: Instant,
@@ -246,11 +324,14 @@ impl Network {
     }
 
     fn set_wanted(&mut self, host: usize, is_wanted: bool) {
-        let wanted = if is_wanted {
-            [ip("192.0.2.7")].into()
-        } else {
-            BTreeSet::new()
-        };
+        self.set_claim(host, is_wanted.then_some(ClaimKind::Service));
+    }
+
+    fn set_claim(&mut self, host: usize, kind: Option<ClaimKind>) {
+        let wanted = kind
+            .map(|kind| (ip("192.0.2.7"), kind))
+            .into_iter()
+            .collect();
         let actions = self.hosts[host].1.set_wanted(self.now, &wanted);
         self.execute(host, actions);
     }
@@ -325,6 +406,31 @@ fn a_node_takes_over_within_half_a_second_and_a_new_one_waits_for_it() {
     network.run(Duration::from_secs(1));
     assert_eq!(network.holders, [0].into());
     assert!(network.hosts[0].1.conflicts(network.now).is_empty());
+}
+
+#[test]
+fn a_standby_has_the_address_only_while_its_owner_does_not_answer() {
+    // Either of them may have the lower MAC address.
+    for (owner, standby) in [(0, 1), (1, 0)] {
+        // The owner has no agent, so only its kernel acts.
+        let mut network = Network::new(2);
+        network.holders.insert(owner);
+        network.set_claim(standby, Some(ClaimKind::GatewayStandby));
+        network.run(Duration::from_mins(1));
+        assert_eq!(network.holders, [owner].into());
+        assert!(network.hosts[standby].1.conflicts(network.now).is_empty());
+
+        network.holders.remove(&owner);
+        network.run(Duration::from_secs(1));
+        assert_eq!(network.holders, [standby].into());
+        assert_eq!(network.hosts[standby].1.taken_over().len(), 1);
+
+        // Its proxy was only suspended.
+        network.holders.insert(owner);
+        network.run(Duration::from_mins(1));
+        assert_eq!(network.holders, [owner].into());
+        assert!(network.hosts[standby].1.taken_over().is_empty());
+    }
 }
 
 proptest! {

@@ -7,7 +7,8 @@ use landbridge_api::checks::{self, Check};
 use landbridge_kvstore_schema::{ClusterName, MapUsage, ObjectName, Validity};
 
 use super::{
-    PeerSnapshot, StatusSnapshot, crashes, drain_effects, edge, encryption, links, service_health,
+    PeerSnapshot, StatusSnapshot, crashes, drain_effects, edge, encryption, gateways, links,
+    service_health,
 };
 
 /// The problems of a cluster, with the checks that failed.
@@ -101,6 +102,7 @@ pub(super) fn problems(snapshot: &StatusSnapshot, drains: &[DrainStatus]) -> Pro
     problems.extend(&checks::DRILL, faults.into_iter().map(describe));
     node_problems(snapshot, &mut problems);
     crashes::problems(snapshot, &mut problems);
+    gateways::problems(snapshot, &mut problems);
     encryption::problems(snapshot, &mut problems);
     edge::problems(&snapshot.reports, &mut problems);
     links::problems(&snapshot.reports, &mut problems);

@@ -2,7 +2,7 @@ use std::time::Duration;
 
 use landbridge_api::checks;
 use landbridge_kvstore_schema::{
-    Drains, EncryptionMode, MapUsage, MaxClusters, PathReport, Ramp, RecentCrashes,
+    Drains, EncryptionMode, LocalBackend, MapUsage, MaxClusters, PathReport, Ramp, RecentCrashes,
 };
 
 use super::*;
@@ -170,6 +170,45 @@ fn a_crash_is_a_warning_and_a_crash_loop_is_a_problem() {
     let crash_loop = status(3, 1);
     assert_eq!(crash_loop.problem_codes, [checks::CRASHES.code]);
     assert!(crash_loop.warnings.is_empty());
+}
+
+#[test]
+fn a_gateway_on_a_node_without_an_agent_is_named() {
+    let gateway_problems = |snapshot: &StatusSnapshot| {
+        let mut problems = response(snapshot, FULL).problems;
+        problems.retain(|problem| problem.starts_with("Gateway shop/door: "));
+        problems.concat()
+    };
+    let address = "192.0.2.7".parse().unwrap();
+    let backend = LocalBackend {
+        node: Some(name("n2")),
+        ports: BTreeMap::new(),
+        ready: true,
+        serving: true,
+        terminating: false,
+        hints: None,
+    };
+    let mut service = LocalService::default();
+    service.external.announced.insert(address);
+    service
+        .backends
+        .insert("10.1.2.3".parse().unwrap(), backend);
+
+    let mut snapshot = snapshot();
+    let service_name = NamespacedName::new("shop", "landbridge-gateway-door").unwrap();
+    snapshot.services.insert(service_name, service);
+    snapshot
+        .nodes
+        .insert(name("n2"), node("n2", "172.30.1.2", "10.1.2.0/24"));
+    snapshot.reports.insert(name("n2"), NodeReport::default());
+    assert_eq!(gateway_problems(&snapshot), "");
+
+    snapshot.reports.remove(&name("n2"));
+    assert!(gateway_problems(&snapshot).contains("node n2 serves it only while its proxy lives"));
+
+    let standby = snapshot.reports.get_mut(&name("n1")).unwrap();
+    standby.taken_over_addresses.insert(address);
+    assert!(gateway_problems(&snapshot).contains("node n1 has taken over 192.0.2.7"));
 }
 
 #[test]

@@ -14,6 +14,7 @@ use landbridge_bpf_verdict::{
 };
 
 use crate::config::{is_direct, is_masquerading, to_underlay};
+use crate::hooks::gateway_addresses::asks_for_dead_gateway;
 use crate::packet::datagrams;
 use crate::packet::events::{trace, trace_arrival, trace_untracked};
 use crate::packet::flow_cache::{cache_flow, fast_path, generation};
@@ -113,6 +114,9 @@ fn ingress(ctx: &TcContext) -> Outcome {
     // Also behind XDP, which an uplink may lack.
     if parsed != Ok(Scope::Link) && is_prefiltered(&flow) != 0 {
         return dropped(Reason::PREFILTERED);
+    }
+    if parsed == Ok(Scope::Link) && asks_for_dead_gateway(ctx.skb.skb, &raw const flow) != 0 {
+        return Ok(DROP);
     }
     let Ok(Scope::Network) = parsed else {
         return Ok(PASS);

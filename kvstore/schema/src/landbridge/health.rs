@@ -1,7 +1,7 @@
 //! `landbridge/health/`: state reports of nodes, written by their agents.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -73,6 +73,9 @@ pub struct NodeReport {
     /// Recent crashes of the node's helper programs, by name, such as `landbridge-proxy`. Programs without any are left out.
     #[serde(skip_serializing_if = "is_default")]
     pub crashes: BTreeMap<String, RecentCrashes>,
+    /// Addresses of Gateways that the node has taken over, because both the agent and the proxy of their node are down.
+    #[serde(skip_serializing_if = "is_default")]
+    pub taken_over_addresses: BTreeSet<IpAddr>,
     #[serde(skip_serializing_if = "is_default")]
     pub encryption: EncryptionReport,
     #[serde(skip_serializing_if = "is_default")]

@@ -21,7 +21,9 @@ pub use direct_peers::{Addresses, DirectPeer};
 pub use dns_pattern::{DnsPattern, InvalidDnsPattern};
 pub use external_access::{ExternalAccess, NodePortRange, TrafficPolicy};
 pub use failover::{Failover, PassiveHealth, stopped_fault_key};
-pub use gateway::{Certificates, Gateway, Listener, ListenerProtocol, NodeGateways, RoutingKey};
+pub use gateway::{
+    Certificates, Gateway, GatewayLease, Listener, ListenerProtocol, NodeGateways, RoutingKey,
+};
 pub use kafka_api::KafkaApi;
 pub use layer7::{HeaderMatch, HttpRule, KafkaRole, KafkaRule, Layer7Rules, Mismatch};
 pub use load_balancing::{

@@ -13,6 +13,7 @@ use crate::landbridge::{folder, is_default, key};
 use crate::{Area, KeyPrefix, LandbridgeKey, LandbridgeRecord, NamespacedName, ObjectName};
 
 const NODES_FOLDER: &str = "node-gateways";
+const LEASES_FOLDER: &str = "gateway-leases";
 /// Between the name of a Gateway and that of a node, in the name of its pod.
 const POD_INFIX: &str = ".gateway.";
 
@@ -91,6 +92,13 @@ pub struct NodeGateways {
     pub is_ready: bool,
 }
 
+/// Says that the agent of a node runs and serves Gateways. The agent writes this key with a lease, and without a value.
+///
+/// Without the key, nothing withdraws the [`NodeGateways`] of the node if its proxy dies. So another node stands by to take
+/// over its load balancer addresses.
+#[derive(Clone, Copy, Debug)]
+pub struct GatewayLease;
+
 impl LandbridgeRecord for Gateway {}
 impl LandbridgeRecord for Certificates {}
 impl LandbridgeRecord for NodeGateways {}
@@ -161,5 +169,20 @@ impl NodeGateways {
 
     pub fn prefix() -> KeyPrefix {
         folder(Area::Local, NODES_FOLDER)
+    }
+}
+
+impl GatewayLease {
+    pub fn key(node: &ObjectName) -> LandbridgeKey {
+        key(Area::Local, &[LEASES_FOLDER, node.as_str()])
+    }
+
+    pub fn prefix() -> KeyPrefix {
+        folder(Area::Local, LEASES_FOLDER)
+    }
+
+    /// Returns the node whose lease `key` is, or `None` for another key.
+    pub fn node_of(key: &str) -> Option<ObjectName> {
+        ObjectName::new(key.strip_prefix(Self::prefix().as_str())?).ok()
     }
 }

@@ -1,0 +1,63 @@
+//! Names the Gateways that depend on a node whose agent is down.
+
+use landbridge_api::checks;
+use landbridge_kvstore_schema::{LocalService, NamespacedName, ObjectName};
+
+use super::StatusSnapshot;
+use super::problems::Problems;
+use crate::objects::gateway::SERVICE_PREFIX;
+
+pub(super) fn problems(snapshot: &StatusSnapshot, problems: &mut Problems) {
+    for (name, service) in &snapshot.services {
+        let Some(gateway) = gateway_name(name) else {
+            continue;
+        };
+
+        let takeovers = takeovers(snapshot, service);
+        if !takeovers.is_empty() {
+            let takeovers = takeovers.join(", and ");
+            problems.push(
+                &checks::GATEWAYS,
+                format!(
+                    "Gateway {gateway}: {takeovers} from a node whose agent and proxy are down"
+                ),
+            );
+        } else if let Some(node) = node_without_agent(snapshot, service) {
+            problems.push(
+                &checks::GATEWAYS,
+                format!(
+                    "Gateway {gateway}: node {node} serves it only while its proxy lives, because its agent does not report"
+                ),
+            );
+        }
+    }
+}
+
+/// Returns the name of the Gateway that a Service was created for. A long name is shortened, as in the name of the Service.
+fn gateway_name(service: &NamespacedName) -> Option<String> {
+    let name = service.name.as_str().strip_prefix(SERVICE_PREFIX)?;
+    Some(format!("{}/{name}", service.namespace))
+}
+
+/// Describes each address of the Service that a standby node has taken over.
+fn takeovers(snapshot: &StatusSnapshot, service: &LocalService) -> Vec<String> {
+    let mut takeovers = Vec::new();
+    for (node, report) in &snapshot.reports {
+        let addresses = report
+            .taken_over_addresses
+            .intersection(&service.external.announced);
+        takeovers.extend(addresses.map(|address| format!("node {node} has taken over {address}")));
+    }
+    takeovers
+}
+
+/// Returns the first node that has a backend of the Service, and whose agent does not report.
+fn node_without_agent<'a>(
+    snapshot: &StatusSnapshot,
+    service: &'a LocalService,
+) -> Option<&'a ObjectName> {
+    service
+        .all_backends()
+        .filter_map(|(_, backend)| backend.node.as_ref())
+        .find(|node| snapshot.nodes.contains_key(*node) && !snapshot.reports.contains_key(*node))
+}

@@ -1,0 +1,41 @@
+//! The map of the Gateways' load balancer addresses. The task that announces these addresses owns it.
+
+use std::collections::BTreeSet;
+
+use aya::Ebpf;
+use landbridge_bpf_maps::{Address, GATEWAY_ADDRESSES_LEN};
+
+use crate::datapath_maps::take;
+use crate::error::{DatapathError, MapError};
+use crate::map_specs::GATEWAY_ADDRESSES;
+use crate::typed_map::{Entries as _, KernelMap};
+
+/// The addresses for which the node answers ARP and NDP only while its proxy runs.
+#[derive(Debug)]
+pub struct GatewayAddressMap(KernelMap<Address, u8>);
+
+impl GatewayAddressMap {
+    pub(crate) fn take(object: &mut Ebpf) -> Result<Self, DatapathError> {
+        let map = take(object, GATEWAY_ADDRESSES)?;
+        Ok(Self(KernelMap::new(
+            GATEWAY_ADDRESSES,
+            GATEWAY_ADDRESSES_LEN,
+            map,
+        )?))
+    }
+
+    /// Replaces the content of the map.
+    ///
+    /// # Errors
+    /// [`MapError::Full`], or [`MapError::Kernel`]. Some addresses may be written then.
+    pub fn replace(&mut self, addresses: &BTreeSet<Address>) -> Result<(), MapError> {
+        let present: BTreeSet<Address> = self.0.entries()?.into_keys().collect();
+        for stale in present.difference(addresses) {
+            self.0.remove(stale)?;
+        }
+        for new in addresses.difference(&present) {
+            self.0.upsert(new, &0)?;
+        }
+        Ok(())
+    }
+}
