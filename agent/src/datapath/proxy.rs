@@ -12,7 +12,7 @@ use anyhow::Context as _;
 use landbridge_agent_mesh::{BalancedServices, ProxyRules, Routing};
 use landbridge_bpf_loader::{Datapath, ProxyMaps};
 use landbridge_bpf_maps::{NameEntry, NameKey, Proxy};
-use landbridge_daemon::CrashLog;
+use landbridge_daemon::{CrashLog, RunId};
 use landbridge_kvstore_schema::ProxyState;
 use landbridge_proxy_contract::control::{Folder, Handover, Options, Request, Sender, Settings};
 use landbridge_proxy_contract::dns;
@@ -50,6 +50,8 @@ pub(crate) struct ProxyKeeper {
     routing: Option<Arc<Routing>>,
     /// The proxies that this agent has started, and that have not ended.
     children: Vec<Child>,
+    /// The PID of the last child, until any proxy has shown a sign of life.
+    starting_child: Option<u32>,
     /// `None` before the first start.
     last_start: Option<Instant>,
     next_check: Instant,
@@ -159,6 +161,7 @@ impl ProxyKeeper {
             services: None,
             routing: None,
             children,
+            starting_child: None,
             last_start: None,
             next_check,
             is_outdated,
@@ -276,6 +279,9 @@ impl ProxyKeeper {
             .maps
             .proxy()
             .is_ok_and(|proxy| proxy.alive_until < ProxyMaps::now() + ProxyMaps::time(1));
+        if !is_late {
+            self.starting_child = None;
+        }
         if !is_late && !self.is_outdated
             || self
                 .last_start
@@ -284,7 +290,7 @@ impl ProxyKeeper {
             return;
         }
         if is_late {
-            CrashLog::new(&self.folder.0).record_hang();
+            self.give_up_unresponsive_proxy();
         }
         if let Err(error) = self.start() {
             warn!(
@@ -295,10 +301,24 @@ impl ProxyKeeper {
         (self.last_start, self.is_outdated) = (Some(now), false);
     }
 
-    fn start(&mut self) -> anyhow::Result<()> {
-        for hanging in &mut self.children {
-            hanging.kill()?;
+    /// Records that the active proxy has failed, and kills it if this agent has started it. Children that a successor has
+    /// replaced are left alone, because they drain their connections.
+    fn give_up_unresponsive_proxy(&mut self) {
+        let crash_log = CrashLog::new(&self.folder.0);
+        crash_log.record_hang();
+
+        let active = crash_log.latest_run().and_then(RunId::local_pid);
+        let unresponsive = [active, self.starting_child.take()];
+        for child in &mut self.children {
+            if unresponsive.contains(&Some(child.id()))
+                && let Err(error) = child.kill()
+            {
+                warn!(pid = child.id(), %error, "cannot kill the unresponsive proxy");
+            }
         }
+    }
+
+    fn start(&mut self) -> anyhow::Result<()> {
         let program = env::current_exe()?.with_file_name("landbridge-proxy");
         let mut command = Command::new(&program);
         // Signals for the agent's group do not reach it.
@@ -312,6 +332,7 @@ impl ProxyKeeper {
             .spawn()
             .with_context(|| program.display().to_string())?;
         info!(pid = child.id(), "started the proxy");
+        self.starting_child = Some(child.id());
         self.children.push(child);
         // The first queries wait for it. If it keeps failing, they do not.
         Ok(if self.last_start.is_none() {
