@@ -1,6 +1,7 @@
 //! Rules for HTTP, gRPC, TLS and Kafka, as pods see them.
 
 mod balancing;
+mod crashes;
 mod gateway;
 mod mtls;
 mod peers;
