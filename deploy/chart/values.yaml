@@ -139,6 +139,9 @@ proxy:
   # Run the proxy for DNS, HTTP, TLS and Kafka, and WireGuard in user space, in pods of its own. Otherwise each agent starts them when
   # needed, and they end with the agent's pod
   enabled: true
+  # How long an old proxy keeps its open connections after an upgrade, up to 604800 (a week). `helm --wait` and `kubectl rollout status`
+  # wait for it, so raise their timeout with this value
+  drainTimeoutSeconds: 180
   # Requests and limits of each proxy
   resources: {requests: {cpu: 10m, memory: 16Mi}}
 gatewayAPI:

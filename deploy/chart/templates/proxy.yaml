@@ -35,8 +35,8 @@ spec:
         {{- range .Values.tolerations }}
         - {{ toJson . }}
         {{- end }}
-      # Its connections get 30 s.
-      terminationGracePeriodSeconds: 40
+      # The old proxy exits when its last connection closes, or resets the others at the drain timeout. Kubernetes must not kill it before.
+      terminationGracePeriodSeconds: {{ add (int .Values.proxy.drainTimeoutSeconds) 10 }}
       securityContext:
         seccompProfile: {type: RuntimeDefault}
         # With SELinux, only this type may write to host paths.
@@ -47,6 +47,8 @@ spec:
           imagePullPolicy: {{ toJson .Values.image.pullPolicy }}
           terminationMessagePolicy: FallbackToLogsOnError
           command: [/usr/bin/landbridge-proxy, --supervised]
+          env:
+            - {name: LANDBRIDGE_PROXY_DRAIN_TIMEOUT, value: "{{ int .Values.proxy.drainTimeoutSeconds }}s"}
           resources: {{ toJson .Values.proxy.resources }}
           securityContext:
             readOnlyRootFilesystem: true

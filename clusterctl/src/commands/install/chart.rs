@@ -161,6 +161,27 @@ mod tests {
     }
 
     #[test]
+    fn kubernetes_lets_the_proxy_drain_until_its_timeout() {
+        for (assignment, drain_timeout, grace_period) in [
+            ("proxy.enabled=true", "180s", 190),
+            ("proxy.drainTimeoutSeconds=0", "0s", 10),
+            ("proxy.drainTimeoutSeconds=28800", "28800s", 28_810),
+        ] {
+            let objects = rendered(assignment);
+            let proxy = objects
+                .iter()
+                .find(|object| object.name_any() == "landbridge-proxy");
+            let pod = &proxy.unwrap().data["spec"]["template"]["spec"];
+
+            assert_eq!(pod["terminationGracePeriodSeconds"], grace_period);
+            assert_eq!(
+                pod["containers"][0]["env"],
+                json!([{"name": "LANDBRIDGE_PROXY_DRAIN_TIMEOUT", "value": drain_timeout}])
+            );
+        }
+    }
+
+    #[test]
     fn each_alert_has_a_next_step_and_a_section_in_the_documents() {
         let objects = rendered(
             "prometheus.prometheusRule.enabled=true,prometheus.prometheusRule.labels.release=x",

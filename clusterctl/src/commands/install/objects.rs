@@ -12,7 +12,7 @@ use kube::core::GroupVersionKind;
 use kube::{Api, Client, Error, ResourceExt};
 use tokio::time::sleep;
 
-use super::rollout::release_lost_pods;
+use super::rollout::{PROXY, cut_proxy_drains_short, release_lost_pods};
 use crate::client::kubernetes::api_error;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -195,6 +195,9 @@ pub(super) async fn delete(
         sleep(POLL_INTERVAL).await;
         if let Some(namespace) = object.namespace() {
             release_lost_pods(client, &namespace).await?;
+            if name == PROXY {
+                cut_proxy_drains_short(client, &namespace).await?;
+            }
         } else if is_kind(object, "Namespace") {
             release_lost_pods(client, &name).await?;
             release_namespace(client, &name).await?;

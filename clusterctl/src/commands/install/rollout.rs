@@ -18,6 +18,10 @@ const SHOWN_PODS: usize = 5;
 pub(super) const NAME_LABEL: &str = "app.kubernetes.io/name";
 /// Selects all pods of Landbridge.
 const OWN_PODS: &str = "app.kubernetes.io/part-of=landbridge";
+/// The name of the proxy's `DaemonSet`, and the [`NAME_LABEL`] of its pods.
+pub(super) const PROXY: &str = "landbridge-proxy";
+/// The grace period of proxies whose `DaemonSet` is deleted, in seconds.
+const REMOVED_PROXY_GRACE_SECONDS: u32 = 10;
 
 /// What to wait for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -193,6 +197,35 @@ pub(super) async fn release_lost_pods(client: &Client, namespace: &str) -> anyho
         }
     }
     Ok(())
+}
+
+/// Shortens the grace period of terminating proxies.
+///
+/// When their `DaemonSet` is deleted, each agent starts a proxy of its own. The old proxies take that for an upgrade, and would
+/// drain their connections for up to `proxy.drainTimeoutSeconds`.
+///
+/// # Errors
+/// If the Kubernetes API does not respond, or refuses the request.
+pub(super) async fn cut_proxy_drains_short(client: &Client, namespace: &str) -> anyhow::Result<()> {
+    let pods = Api::<Pod>::namespaced(client.clone(), namespace);
+    let soon = DeleteParams::default().grace_period(REMOVED_PROXY_GRACE_SECONDS);
+    for pod in own_pods(client, namespace).await? {
+        if is_proxy_in_long_drain(&pod) {
+            pods.delete_opt(&pod.name_any(), &soon)
+                .await
+                .map_err(api_error)?;
+        }
+    }
+    Ok(())
+}
+
+fn is_proxy_in_long_drain(pod: &Pod) -> bool {
+    let is_proxy = pod
+        .labels()
+        .get(NAME_LABEL)
+        .is_some_and(|name| name == PROXY);
+    let grace_period = pod.metadata.deletion_grace_period_seconds;
+    is_proxy && grace_period.is_some_and(|seconds| seconds > REMOVED_PROXY_GRACE_SECONDS.into())
 }
 
 /// Whether Kubernetes cannot replace the apiservers: fewer than a majority run, and it waits for them.
@@ -443,6 +476,20 @@ mod tests {
             missing(Goal::Running, &observed).as_deref(),
             Some("agents are ready on 0 of 1 nodes")
         );
+    }
+
+    #[test]
+    fn only_long_drains_of_proxies_are_cut_short() {
+        for (program, grace_period, expected) in [
+            (PROXY, Some(3610), true),
+            (PROXY, Some(10), false),
+            (PROXY, None, false),
+            ("landbridge-agent", Some(30), false),
+        ] {
+            let mut pod = pod(program, "a1");
+            pod.metadata.deletion_grace_period_seconds = grace_period;
+            assert_eq!(is_proxy_in_long_drain(&pod), expected, "{pod:?}");
+        }
     }
 
     #[test]

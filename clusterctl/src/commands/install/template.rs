@@ -11,10 +11,10 @@ use serde_json::{Value, json};
 
 /// `gotmpl` has no methods, so `.Files.Get` becomes a function with this name.
 const GET_FILE: &str = "getFile";
-const FUNCTIONS: [&str; 20] = [
-    "add1", "concat", "contains", "default", "dict", "fail", "has", "hasKey", "list", "lookup",
-    "include", "int", "join", "merge", "nindent", "prepend", "quote", "required", "toJson",
-    GET_FILE,
+const FUNCTIONS: [&str; 21] = [
+    "add", "add1", "concat", "contains", "default", "dict", "fail", "has", "hasKey", "list",
+    "lookup", "include", "int", "join", "merge", "nindent", "prepend", "quote", "required",
+    "toJson", GET_FILE,
 ];
 
 /// The named templates of a chart, and its other files by path.
@@ -72,6 +72,7 @@ fn call(
             .with_context(|| format!("{value} is not a whole number"))
     };
     Ok(match (function, arguments) {
+        ("add", [first, second]) => number(first)?.saturating_add(number(second)?).into(),
         ("add1", [value]) => number(value)?.saturating_add(1).into(),
         ("concat", [Array(first), Array(second)]) => [&first[..], second].concat().into(),
         ("contains", [Text(part), Text(whole)]) => whole.contains(part).into(),

@@ -19,6 +19,9 @@ const WITHOUT_EFFECT: &str = include_str!("../../../../deploy/chart/without-effe
 /// What the values of a dependency have from its parent: Helm adds the first, and the second is the usual `condition`.
 const OF_PARENTS: [&str; 2] = ["global", "enabled"];
 
+/// A week. A larger number is probably meant as milliseconds.
+const MAX_DRAIN_TIMEOUT_SECONDS: u32 = 7 * 24 * 3600;
+
 /// Values of the Helm chart.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
@@ -151,9 +154,11 @@ struct HubbleUi {
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct Proxy {
     enabled: bool,
+    #[schemars(range(max = MAX_DRAIN_TIMEOUT_SECONDS))]
+    drain_timeout_seconds: u32,
     resources: Map<String, Value>,
 }
 
@@ -487,6 +492,11 @@ impl Values {
             "clustermesh.maxConnectedClusters: {max} is not 255 or 511"
         );
         ensure!(*id <= max, "cluster.id: {id} is not in 1 to {max}");
+        let drain_timeout = self.proxy.drain_timeout_seconds;
+        ensure!(
+            drain_timeout <= MAX_DRAIN_TIMEOUT_SECONDS,
+            "proxy.drainTimeoutSeconds: {drain_timeout} is not in 0 to {MAX_DRAIN_TIMEOUT_SECONDS} (a week)"
+        );
         let IpamOperator { ipv4, ipv6 } = &self.ipam.operator;
         ensure!(
             !(ipv4.is_empty() && ipv6.is_empty()),
@@ -763,6 +773,11 @@ mod tests {
             (
                 "loadBalancer.pool={192.0.2.9-192.0.2.1}",
                 "loadBalancer.pool: invalid range \"192.0.2.9-192.0.2.1\"",
+            ),
+            ("proxy.drainTimeoutSeconds=3600000", "not in 0 to 604800"),
+            (
+                "proxy.drainTimeoutSeconds=1h",
+                "proxy.drainTimeoutSeconds: invalid type",
             ),
             ("apiserver.replicas=2", "is not 1, 3 or 5"),
             ("k8sServiceHost=https://192.0.2.7:6443", "k8sServicePort"),
