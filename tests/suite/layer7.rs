@@ -3,6 +3,7 @@
 mod balancing;
 mod crashes;
 mod gateway;
+mod interop;
 mod mtls;
 mod peers;
 mod trouble;

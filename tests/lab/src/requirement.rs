@@ -49,6 +49,8 @@ pub enum Requirement {
     Layer7,
     /// A client with go-spiffe. `cargo xtask setup --full` builds it if there is a Go compiler.
     Spiffe,
+    /// h2spec, and the interop client and server of grpc-go. `cargo xtask setup --full` builds them if there is a Go compiler.
+    Interop,
     /// dpkg, which builds and installs our package.
     Dpkg,
     /// Helm 4, which renders the chart in `deploy/chart`.
@@ -92,6 +94,7 @@ impl Requirement {
             Self::Prometheus => "prometheus",
             Self::Layer7 => "layer7",
             Self::Spiffe => "go-spiffe",
+            Self::Interop => "interop",
             Self::Dpkg => "dpkg",
             Self::Helm => "helm",
             Self::Browser => "browser",
@@ -127,6 +130,7 @@ impl Requirement {
             Self::Spiffe => spiffe()
                 .is_none()
                 .then(|| not_built("the client with go-spiffe")),
+            Self::Interop => interop("h2spec").is_none().then(|| not_built("h2spec")),
             Self::Prometheus => prometheus().is_none().then(|| not_built("Prometheus")),
             Self::Layer7 => layer7_peers().is_none().then(|| {
                 "Kafka and Envoy are not installed: run `cargo xtask setup --full`".to_owned()
@@ -192,6 +196,13 @@ pub fn hubble(program: &str) -> Option<PathBuf> {
 pub fn spiffe() -> Option<PathBuf> {
     cache()
         .map(|cache| cache.join("peers/spiffe/bin/spiffe"))
+        .filter(|path| path.is_file())
+}
+
+/// Returns the path of a program of `tests/interop`: `h2spec`, or the `client` or `server` of gRPC's interop tests.
+pub fn interop(program: &str) -> Option<PathBuf> {
+    cache()
+        .map(|cache| cache.join("peers/interop/bin").join(program))
         .filter(|path| path.is_file())
 }
 

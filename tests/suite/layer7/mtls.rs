@@ -33,7 +33,7 @@ fn greeter(stream: TcpStream) -> io::Result<()> {
 }
 
 /// Returns a policy that requires mTLS with the pods of the namespace in all clusters.
-fn required(app: &str, direction: &str, to_ports: &Value) -> String {
+pub(super) fn required(app: &str, direction: &str, to_ports: &Value) -> String {
     let peers = if direction == "ingress" {
         "fromEndpoints"
     } else {
@@ -59,7 +59,7 @@ fn id(cluster: &str) -> String {
 impl Scene {
     /// Waits until the nodes of both ends use mTLS, or until none does.
     #[track_caller]
-    fn wait_for_mtls(&self, from: &str, (to, port): (&str, u16), is_used: bool) {
+    pub(super) fn wait_for_mtls(&self, from: &str, (to, port): (&str, u16), is_used: bool) {
         let name = |pod: &str| format!("{}/shop/{pod}", &pod[pod.len() - 2..][..1]);
         wait_until(&format!("mTLS from {from} to {to} to be {is_used}"), || {
             let (code, answer) =

@@ -133,6 +133,14 @@ pub(crate) const SPIFFE: GoModule = GoModule {
     ..PLAIN
 };
 
+pub(crate) const INTEROP: GoModule = GoModule {
+    folder: "interop",
+    name: "h2spec and gRPC's interop tests",
+    packages: &["tool"],
+    minutes: 2,
+    ..PLAIN
+};
+
 impl GoModule {
     /// Whether the cache has the programs of the module in this source tree.
     pub(crate) fn is_built(&self, cache: &Cache) -> bool {

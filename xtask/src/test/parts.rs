@@ -3,8 +3,8 @@
 //! This file is pure: it decides which tests a command runs, and what has to be installed for them.
 
 use crate::setup::{
-    Extra, GATEWAY_TESTS, HELM, HUBBLE, LINUX_5_10, LINUX_6_1, LINUX_6_12, LINUX_6_18, LINUX_7_3,
-    Linux, PROMETHEUS, SPIFFE,
+    Extra, GATEWAY_TESTS, HELM, HUBBLE, INTEROP, LINUX_5_10, LINUX_6_1, LINUX_6_12, LINUX_6_18,
+    LINUX_7_3, Linux, PROMETHEUS, SPIFFE,
 };
 
 /// Where a test runs.
@@ -235,6 +235,16 @@ const PARTS: &[Part] = &[
             "layer7::trouble::every_way_to_a_pod_passes_its_rules",
             "layer7::trouble::no_request_fails_while_agent_and_proxy_are_replaced",
             "layer7::trouble::the_first_rule_of_a_client_ends_its_open_connections",
+        ],
+    )
+    .with_root(),
+    part(
+        "interop",
+        Level::Full,
+        &[Need::Setup(Extra::Programs(&INTEROP))],
+        &[
+            "layer7::interop::grpc_interop_tests_pass_through_the_proxy",
+            "layer7::interop::h2spec_passes_through_the_proxy",
         ],
     )
     .with_root(),
