@@ -17,6 +17,7 @@ mod external_traffic;
 mod failover;
 mod flow_clients;
 mod flow_relay;
+mod guarantees;
 mod host_policies;
 mod hubble;
 mod installation;

@@ -305,6 +305,7 @@ const PARTS: &[Part] = &[
         &[
             "outages::a_drain_succeeds_only_if_all_clients_have_left",
             "outages::status_agrees_with_clients_in_each_outage",
+            "outages::status_agrees_with_clients_while_backends_refuse",
         ],
     ),
     part(

@@ -1,0 +1,55 @@
+//! A short selection of the guarantee matrix. `cargo xtask soak matrix` runs all of it, and also enforces its deadlines.
+
+use std::time::Duration;
+
+use landbridge_demo::matrix::{Client, Deadlines, Fault, Matrix, Settings};
+use landbridge_lab::Programs;
+use landbridge_lab::requirement::{Requirement, met};
+
+/// Each fault runs with one client for each mechanism that has to handle it.
+const SELECTION: [(Fault, &[&str]); 2] = [
+    (
+        Fault::CrashedBackend,
+        &[
+            "tcp",
+            "udp",
+            "ingress-rule",
+            "mtls",
+            "l7-rule",
+            "gateway-tcp",
+        ],
+    ),
+    (
+        Fault::LabelChange,
+        &[
+            "ingress-rule",
+            "admin-ingress",
+            "admin-websocket",
+            "admin-mtls",
+        ],
+    ),
+];
+
+#[test]
+fn clients_and_status_agree_after_a_crash_and_a_label_change() {
+    if !met(&[Requirement::Namespaces, Requirement::Ebpf]) {
+        return;
+    }
+    let mut matrix = Matrix::new(Settings {
+        programs: Programs::beside_this().unwrap(),
+        rate: 20,
+        timeout: Duration::from_secs(3),
+        duration: Duration::from_secs(4),
+        deadlines: Deadlines::Ignored,
+        logs: None,
+    });
+
+    for (fault, names) in SELECTION {
+        let clients: Vec<_> = names
+            .iter()
+            .map(|name| Client::named(name).unwrap())
+            .collect();
+        let outcome = matrix.run(fault, &clients).unwrap();
+        assert!(outcome.has_passed(), "{outcome}");
+    }
+}
