@@ -15,6 +15,8 @@ pub struct ResultCounts {
     pub service: u32,
     /// `None` for counts that belong to no backend.
     pub backend: Option<SocketAddr>,
+    #[serde(default)]
+    pub is_udp: bool,
     /// Indexed by [`ConnectResult`](landbridge_bpf_maps::ConnectResult), like [`ConnectStats`].
     pub counts: [i64; 7],
     pub server_errors: u64,
@@ -27,6 +29,8 @@ pub struct Allowance {
     pub client: IpAddr,
     pub service: u32,
     pub backend: SocketAddr,
+    #[serde(default)]
+    pub is_udp: bool,
     pub requests: u32,
 }
 
@@ -38,6 +42,7 @@ impl ResultCounts {
             Some(backend) => {
                 let port = backend.port().to_be_bytes();
                 BackendKey::new(client, self.service, backend.ip().into(), port)
+                    .with_udp(self.is_udp)
             }
             None => BackendKey::without_backend(client, self.service),
         };
@@ -57,6 +62,7 @@ impl Allowance {
             client: key.client.into(),
             service: key.service,
             backend: SocketAddr::new(key.address.into(), u16::from_be_bytes(key.port)),
+            is_udp: key.is_udp != 0,
             requests,
         }
     }

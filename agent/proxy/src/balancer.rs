@@ -247,30 +247,39 @@ impl Directory {
 
     /// Returns the results since the last call.
     pub(crate) fn take_results(&self) -> Vec<ResultCounts> {
-        let mut counts = lock(&self.direct_results).take(UNKNOWN_SERVICE);
-        for caller in lock(&self.frontends).callers.values() {
-            counts.extend(caller.take_results());
+        let mut counts = lock(&self.direct_results).take(UNKNOWN_SERVICE, false);
+        for ((_, target), caller) in &lock(&self.frontends).callers {
+            counts.extend(caller.take_results(target.is_udp()));
         }
         counts
     }
 
     /// Replaces all allowances.
     pub(crate) fn set_allowances(&self, allowances: &[Allowance]) {
-        let mut by_service: HashMap<u32, Vec<&Allowance>> = HashMap::new();
+        let mut by_service: HashMap<(u32, bool), Vec<&Allowance>> = HashMap::new();
         for allowance in allowances {
             by_service
-                .entry(allowance.service)
+                .entry((allowance.service, allowance.is_udp))
                 .or_default()
                 .push(allowance);
         }
 
-        for ((source, _), caller) in &lock(&self.frontends).callers {
+        for ((source, target), caller) in &lock(&self.frontends).callers {
             let applies = |allowance: &&Allowance| match source {
                 Source::Pod { address, .. } => allowance.client == *address,
                 Source::Gateway { .. } => true,
             };
-            let of_service = by_service.get(&caller.frontend().source.service);
+            let of_service = by_service.get(&(caller.frontend().source.service, target.is_udp()));
             caller.set_allowances(of_service.into_iter().flatten().copied().filter(applies));
+        }
+    }
+}
+
+impl Target {
+    const fn is_udp(&self) -> bool {
+        match self {
+            Self::Frontend(_) => false,
+            Self::Route(route) => route.port.is_udp,
         }
     }
 }

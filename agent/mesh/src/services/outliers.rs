@@ -249,7 +249,7 @@ impl Outliers {
         let Some(service) = self.services.get(&key.service) else {
             return true;
         };
-        !key.address.is_none() && service.find_backend(key).is_none()
+        !key.address.is_none() && !service.called.backends.contains_key(&BackendId::of(key))
     }
 
     /// Whether a service has a connection limit, so that open connections have to be counted in each interval.
@@ -327,7 +327,7 @@ impl Outliers {
             if let Client::Internal(address) = client {
                 service.callers.insert(address, now);
             }
-            let backend = service.find_backend(key).unwrap_or(BackendId::of(key));
+            let backend = BackendId::of(key);
             add(key.service, Pair { client, backend }, *counts);
         }
 
@@ -438,14 +438,8 @@ impl Outliers {
     }
 
     /// Whether the proxy has to obey an allowance. Connection limits are only for the datapath.
-    ///
-    /// The proxy identifies a backend by its address and port only. If a port has both protocols, its results count for the TCP
-    /// backend, so it must not get the allowance of the UDP backend.
     pub fn is_for_proxy(&self, key: &BackendKey) -> bool {
-        let Some(service) = self.services.get(&key.service) else {
-            return false;
-        };
-        service.find_backend(&key.with_udp(false)) == Some(BackendId::of(key))
+        self.services.contains_key(&key.service)
     }
 
     /// Returns the reports of the services that have connections, errors or ejected backends.
@@ -496,13 +490,6 @@ impl Service {
 
     const fn has_limit(&self) -> bool {
         self.called.health.max_connections > 0
-    }
-
-    /// Returns the backend of a key. A key without a protocol means the UDP backend if the port has no TCP backend.
-    fn find_backend(&self, key: &BackendKey) -> Option<BackendId> {
-        [BackendId::of(key), BackendId::of(&key.with_udp(true))]
-            .into_iter()
-            .find(|backend| self.called.backends.contains_key(backend))
     }
 
     fn tcp_backends(&self) -> impl Iterator<Item = &BackendId> {

@@ -541,25 +541,6 @@ fn replies_that_the_flow_cache_hides_are_not_silence() {
 }
 
 #[test]
-fn the_proxy_names_no_protocol() {
-    let mut called = service(PassiveHealth::default());
-    called.backends.remove(&tcp(1));
-    let mut node = Node::new(PassiveHealth::default());
-    node.outliers.set_services([(SERVICE, called)].into());
-    node.step(external(1), &[(1, Refused, 9)]);
-    assert_eq!(node.ejected_backends(), [udp(1)]);
-
-    let is_for_proxy = |backend: BackendId| {
-        let key = backend.key(BackendKey::OUTSIDE, SERVICE);
-        node.outliers.is_for_proxy(&key)
-    };
-    assert_eq!(
-        [udp(1), udp(2), tcp(2)].map(is_for_proxy),
-        [true, false, true]
-    );
-}
-
-#[test]
 fn silence_that_a_policy_causes_is_not_a_failure_of_the_service() {
     for client in [CLIENT, BackendKey::NODE, external(1)] {
         for (backend, counts) in [

@@ -282,9 +282,9 @@ impl Caller {
         has_changed
     }
 
-    pub(super) fn take_results(&self) -> Vec<ResultCounts> {
+    pub(super) fn take_results(&self, is_udp: bool) -> Vec<ResultCounts> {
         let service = self.frontend().source.service;
-        self.state().results.take(service)
+        self.state().results.take(service, is_udp)
     }
 
     pub(super) fn set_allowances<'a>(&self, allowances: impl Iterator<Item = &'a Allowance>) {

@@ -43,12 +43,13 @@ impl Results {
             .retain(|key, _| key.backend.as_ref().is_none_or(&exists));
     }
 
-    pub(super) fn take(&mut self, service: u32) -> Vec<ResultCounts> {
+    pub(super) fn take(&mut self, service: u32, is_udp: bool) -> Vec<ResultCounts> {
         let entries = std::mem::take(&mut self.0).into_iter();
         let counts = entries.map(|(key, results)| ResultCounts {
             client: key.client,
             service,
             backend: key.backend,
+            is_udp,
             counts: results.connects.0,
             server_errors: results.server_errors,
         });
