@@ -148,13 +148,11 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
         status => status.or_drop(OUT)?,
     };
     let routed = route_from_pod(ctx.skb.skb, sender, &raw const flow, peer, status.0.into());
-    if flow.protocol == protocol::UDP {
-        observe_from_pod(ctx.skb.skb, &raw const flow, peer, routed as u32);
-        if is_translated {
-            leave_if_ejected(&flow, sender.tag().into(), ConntrackStatus(routed as u8));
-        }
-    }
+    observe_from_pod(ctx.skb.skb, &raw const flow, peer, routed as u32);
     let status = ConntrackStatus(routed as u8);
+    if is_translated && flow.protocol == protocol::UDP {
+        leave_if_ejected(&flow, sender.tag().into(), status);
+    }
     if routed & NEEDS_PROXY != 0 {
         let is_reply = status.contains(ConntrackStatus::REPLY);
         let mark = if is_reply {

@@ -93,9 +93,16 @@ fn counts_of(key: &mut BackendKey, kind: u32, client: &Address) -> Option<Counts
     Counts::of_client(key, is_external)
 }
 
+/// The global functions check this themselves. A branch in their callers would make the verifier walk the rest of those twice.
+#[inline(always)]
+fn is_udp(flow: *const Flow) -> bool {
+    // SAFETY: null or valid, see `tables`.
+    unsafe { flow.as_ref() }.is_some_and(|flow| flow.protocol == protocol::UDP)
+}
+
 // Global functions, see `tables`.
 
-/// Looks at a UDP packet that a pod sends and that its policy allows. `peer` is the identity of the destination. The lowest byte of
+/// Looks at a packet that a pod sends and that its policy allows. `peer` is the identity of the destination. The lowest byte of
 /// `status` is a [`ConntrackStatus`], and any higher bit says that the packet goes to the proxy.
 #[unsafe(no_mangle)]
 #[inline(never)]
@@ -105,6 +112,10 @@ pub extern "C" fn observe_from_pod(
     peer: u32,
     status: u32,
 ) -> u64 {
+    if !is_udp(flow) {
+        return 0;
+    }
+
     let is_for_proxy = status > u32::from(u8::MAX);
     if ConntrackStatus(status as u8).contains(ConntrackStatus::REPLY) {
         if peer == identity::HOST {
@@ -117,7 +128,7 @@ pub extern "C" fn observe_from_pod(
     0
 }
 
-/// Looks at a UDP packet for a pod. `peer` is the identity of the sender. `checked` is a drop reason, or has the
+/// Looks at a packet for a pod. `peer` is the identity of the sender. `checked` is a drop reason, or has the
 /// [`ConntrackStatus`] in its second byte.
 #[unsafe(no_mangle)]
 #[inline(never)]
@@ -127,6 +138,10 @@ pub extern "C" fn observe_to_pod(
     peer: u32,
     checked: u64,
 ) -> u64 {
+    if !is_udp(flow) {
+        return 0;
+    }
+
     let status = ConntrackStatus((checked >> 8) as u8);
     if !status.contains(ConntrackStatus::REPLY) {
         if peer == identity::HOST {

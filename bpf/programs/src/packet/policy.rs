@@ -6,9 +6,7 @@ use landbridge_bpf_maps::InjectedFault;
 use landbridge_bpf_maps::{Direction, Endpoint, PolicySet, Reason};
 #[cfg(feature = "trial")]
 use landbridge_bpf_verdict::packet::tcp;
-use landbridge_bpf_verdict::{
-    ConntrackStatus, Flow, admit, conntrack::to_nanoseconds, packet::protocol,
-};
+use landbridge_bpf_verdict::{ConntrackStatus, Flow, admit, conntrack::to_nanoseconds};
 
 use crate::config::cluster_shift;
 use crate::packet::answers::after_check;
@@ -32,7 +30,7 @@ pub fn check_endpoint(
 ) -> Result<ConntrackStatus, Reason> {
     let is_ingress = matches!(direction, Direction::Ingress);
     let number = check_and_report(ctx, endpoint, is_ingress, flow, peer);
-    if is_ingress && flow.protocol == protocol::UDP {
+    if is_ingress {
         observe_to_pod(ctx.skb.skb, flow, peer, number);
     }
     let number = if is_ingress {
