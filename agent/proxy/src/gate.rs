@@ -25,6 +25,7 @@ use std::net::IpAddr;
 use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::time::Duration;
 
+use landbridge_bpf_verdict::identity::is_allocated;
 use landbridge_proxy_contract::Intercepted;
 use landbridge_proxy_contract::control::INTERFACE;
 use nix::sys::socket::{LinkAddr, MsgFlags, recvfrom, sendto};
@@ -161,6 +162,13 @@ impl Gate {
 
         let ends = *packet.ends();
         let may_dial = is_syn && self.may_dial_early(&ends);
+
+        // Only a pod's identity has to be remembered. So a flood from spoofed addresses takes no room.
+        let is_known = self.entries.contains_key(&ConnectionId::of(&ends));
+        if !may_dial && !is_known && !is_allocated(ends.peer) {
+            return self.release(&packet);
+        }
+
         let Some(entry) = self.entry(ends) else {
             return debug!(client = %ends.client, "too many half-open connections, dropping a packet");
         };
@@ -209,7 +217,14 @@ impl Gate {
         let mut expired = Vec::new();
         for (id, entry) in &mut self.entries {
             let age = now.saturating_duration_since(entry.updated_at);
-            if age >= ENTRY_LIFETIME {
+            let is_dialing = matches!(entry.server, Server::Dialing(_));
+            let lifetime = if is_dialing || is_allocated(entry.ends.peer) {
+                ENTRY_LIFETIME
+            } else {
+                SERVER_LIFETIME
+            };
+
+            if age >= lifetime {
                 expired.push(*id);
             } else if age >= SERVER_LIFETIME && matches!(entry.server, Server::Connected(_)) {
                 entry.server = Server::None;
