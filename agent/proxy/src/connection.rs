@@ -259,8 +259,14 @@ impl Connection {
             return Ok(dialed?.transport);
         }
 
-        let dialed =
-            dialed.inspect_err(|_| self.context.directory.count_failed_connection(&hop.ends))?;
+        if dialed
+            .as_ref()
+            .is_err_and(|error| *error != DialError::Exhausted)
+        {
+            self.context.directory.count_failed_connection(&hop.ends);
+        }
+
+        let dialed = dialed?;
         self.set_link(Link::of(dialed.peer))
             .map_err(|cutoff| DialError::Handshake(cutoff.to_string()))?;
         Ok(dialed.transport)

@@ -8,6 +8,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
 use hyper::body::Incoming;
@@ -43,6 +44,8 @@ pub(crate) struct Attempt {
     stream_slot: Option<StreamSlot>,
     /// Set while a request waits for its response.
     sent_at: Option<Instant>,
+    /// Whether the request has a connection. Only then can the backend stall.
+    is_connected: AtomicBool,
     has_counted_stall: bool,
 }
 
@@ -82,6 +85,7 @@ impl Attempt {
             is_last,
             stream_slot: None,
             sent_at: None,
+            is_connected: AtomicBool::new(false),
             has_counted_stall: false,
         }
     }
@@ -164,6 +168,7 @@ impl Attempt {
             dialer,
             hop,
             connect_timeout: self.connect_timeout(),
+            is_connected: &self.is_connected,
             on_http2,
         };
         let must_move = async {
@@ -178,7 +183,8 @@ impl Attempt {
 
                 let address = self.backend.address;
                 let mut state = self.caller.state();
-                if state.is_hanging(address, Instant::now())
+                if self.is_connected.load(Relaxed)
+                    && state.is_hanging(address, Instant::now())
                     && state.is_silent_since(address, sent_at)
                 {
                     count_stall(&mut state, self.client, address);
@@ -232,9 +238,7 @@ impl Attempt {
             Fault::Dial(DialError::Unanswered) | Fault::Unreachable => {
                 state.results.count(self.client, Some(address), Unanswered);
             }
-            Fault::Timeout if !self.has_counted_stall => {
-                count_stall(&mut state, self.client, address)
-            }
+            Fault::Timeout if !self.has_counted_stall => self.count_silence(&mut state),
             Fault::Died | Fault::Invalid => state.results.count_server_error(self.client, address),
             Fault::Dial(DialError::Exhausted)
             | Fault::Timeout
@@ -247,7 +251,11 @@ impl Attempt {
     pub(crate) fn count_failure(&self, fault: &Fault) {
         // A stall already counts as a failure, and a reset stream was cancelled on purpose.
         if !matches!(fault, Fault::Timeout | Fault::Reset(_)) {
-            self.caller.state().results.count(self.client, None, Failed);
+            let backend = Some(self.backend.address);
+            self.caller
+                .state()
+                .results
+                .count(self.client, backend, Failed);
         }
     }
 
@@ -264,7 +272,6 @@ impl Attempt {
             }
             DatagramResult::Refused => {
                 state.results.count(self.client, Some(address), Refused);
-                state.results.count(self.client, None, Failed);
             }
             // Silence is normal for a one-way protocol, where no backend replies.
             DatagramResult::Silent { since } => {
@@ -272,6 +279,18 @@ impl Attempt {
                     count_stall(&mut state, self.client, address);
                 }
             }
+        }
+    }
+
+    /// Reports that a request has ended without any sign of the backend.
+    fn count_silence(&self, state: &mut State) {
+        let address = self.backend.address;
+
+        if self.is_connected.load(Relaxed) {
+            count_stall(state, self.client, address);
+        } else {
+            state.results.count(self.client, Some(address), Unanswered);
+            state.results.count(self.client, Some(address), Failed);
         }
     }
 
@@ -302,7 +321,7 @@ impl Drop for Attempt {
             let has_stalled =
                 sent_at.elapsed() >= SLOW_RESPONSE && state.is_silent_since(address, sent_at);
             if has_stalled && !self.has_counted_stall {
-                count_stall(&mut state, self.client, address);
+                self.count_silence(&mut state);
             }
         }
 

@@ -1,6 +1,7 @@
 //! The connections of one pod or Gateway to one backend.
 
 use std::error::Error as _;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -74,6 +75,8 @@ pub(super) struct Sending<'a> {
     pub(super) dialer: &'a Arc<Dialer>,
     pub(super) hop: &'a Hop,
     pub(super) connect_timeout: Duration,
+    /// Set as soon as the request has a connection.
+    pub(super) is_connected: &'a AtomicBool,
     pub(super) on_http2: &'a (dyn Fn(&Arc<Http2Status>) + Sync),
 }
 
@@ -214,6 +217,8 @@ impl Pool {
             Box::pin(self.within(sending.connect_timeout, opening)).await?
         };
 
+        sending.is_connected.store(true, Relaxed);
+
         let response = sender.try_send_request(request).await;
         if response.is_ok() {
             lock(&connections.http1).push(Http1Connection {
@@ -245,6 +250,7 @@ impl Pool {
             })
             .await?
         };
+        sending.is_connected.store(true, Relaxed);
         (sending.on_http2)(stream.slot.connection());
         *stream_slot = Some(stream.slot);
 
