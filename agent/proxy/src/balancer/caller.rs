@@ -4,7 +4,7 @@
 //! The *client* of a request is the pod itself, or the client of the Gateway.
 
 use std::collections::hash_map::Entry;
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
@@ -78,6 +78,8 @@ pub(super) struct State {
     last_response: Option<Instant>,
     /// By client and backend.
     allowances: HashMap<(IpAddr, SocketAddr), u32>,
+    /// The keys whose allowance was 0 from the start. Other backends are on trial.
+    ejections: HashSet<(IpAddr, SocketAddr)>,
     allowances_expire_at: Instant,
 }
 
@@ -111,6 +113,7 @@ impl Caller {
             quick_responses: 0,
             last_response: None,
             allowances: HashMap::new(),
+            ejections: HashSet::new(),
             allowances_expire_at: Instant::now(),
         };
 
@@ -288,10 +291,17 @@ impl Caller {
     }
 
     pub(super) fn set_allowances<'a>(&self, allowances: impl Iterator<Item = &'a Allowance>) {
-        let entries = allowances.map(|one| ((one.client, one.backend), one.requests));
-
         let mut state = self.state();
-        state.allowances = entries.collect();
+        state.allowances.clear();
+        state.ejections.clear();
+
+        for allowance in allowances {
+            let key = (allowance.client, allowance.backend);
+            state.allowances.insert(key, allowance.requests);
+            if allowance.requests == 0 {
+                state.ejections.insert(key);
+            }
+        }
         state.allowances_expire_at = Instant::now() + ALLOWANCE_LIFETIME;
     }
 
@@ -301,6 +311,7 @@ impl Caller {
         let state = &mut *self.state();
         if now >= state.allowances_expire_at {
             state.allowances.clear();
+            state.ejections.clear();
         }
 
         state.backends.retain(|_, backend| {
@@ -432,11 +443,18 @@ impl State {
 
         Load {
             open: open_attempts.into(),
-            is_ejected: is_avoided || self.is_ejected(client, address),
+            is_ejected: is_avoided || self.has_used_allowance(client, address),
         }
     }
 
     fn is_ejected(&self, client: IpAddr, backend: SocketAddr) -> bool {
+        [client, ALL_EXTERNAL_CLIENTS]
+            .iter()
+            .any(|client| self.ejections.contains(&(*client, backend)))
+    }
+
+    /// Whether a backend may get no further request, because it is ejected or on trial.
+    fn has_used_allowance(&self, client: IpAddr, backend: SocketAddr) -> bool {
         [client, ALL_EXTERNAL_CLIENTS]
             .iter()
             .any(|client| self.allowances.get(&(*client, backend)) == Some(&0))
