@@ -121,6 +121,15 @@ async fn serve_listener(
                 .ok_or_else(|| io::Error::other("the backend of the route is invalid"))?;
             service.caller.wait_for_service().await?;
 
+            // The Gateway's connections to a backend are limited, so one client must not take all.
+            let limit = service.caller.frontend().source.settings.max_requests;
+            let _open_connection = service
+                .caller
+                .admit(connection.client.ip(), limit)
+                .ok_or_else(|| {
+                    io::Error::other("the client has too many connections to the service")
+                })?;
+
             let server = Box::pin(connection.connect_backend(&service)).await?;
             Box::pin(tunnel::run(client, Side::new(server))).await
         }
