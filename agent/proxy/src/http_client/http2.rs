@@ -113,7 +113,10 @@ impl<B: OutgoingBody> Http2Connections<B> {
             dialer: Arc::clone(dialer),
             hop: hop.clone(),
         };
-        let connection = Connection::start(dial.await?, self.limits, prober, on_end).await?;
+        let start = Connection::start(dial.await?, self.limits, prober, on_end);
+        let connection = timeout(PROBE_TIMEOUT, start)
+            .await
+            .map_err(|_| DialError::Unanswered)??;
         let stream = connection.reserve(true);
         connections.push(connection);
         Ok(stream)
