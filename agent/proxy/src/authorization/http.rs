@@ -187,6 +187,10 @@ impl Head {
         }
 
         let Some(normal) = &self.normal_target else {
+            if has_actions_for_paths(access) {
+                return Vec::new();
+            }
+
             let mut rules = self.rules_for_target(access, self.original_target.as_str());
             rules.retain(ignores_path);
             return rules;
@@ -264,7 +268,10 @@ impl Head {
 
         if access.is_enforced() {
             let is_allowed_for_any_path = rules.iter().any(ignores_path);
-            if !is_allowed_for_any_path && let Some(target) = self.normal_target() {
+            if let Some(target) = self.normal_target()
+                && *target != self.original_target
+                && (!is_allowed_for_any_path || has_actions_for_paths(access))
+            {
                 set_target(request, target);
             }
 
@@ -302,6 +309,16 @@ fn http_rules<'a>(rules: &[MatchedRule<'a>]) -> impl Iterator<Item = &'a HttpRul
 
 fn ignores_path(matched: &MatchedRule<'_>) -> bool {
     matched.http().is_some_and(|rule| rule.path.is_none())
+}
+
+/// Whether a rule changes the headers of requests to some paths. The server then has to read each
+/// path as the rules do, even if another rule allows all paths.
+fn has_actions_for_paths(access: &Access) -> bool {
+    let lists = access.lists.iter().filter_map(|list| list.http());
+    lists.flat_map(|(rules, _)| rules).any(|rule| {
+        let has_action = rule.headers.iter().any(|header| header.mismatch.is_some());
+        has_action && rule.path.is_some()
+    })
 }
 
 /// Returns the host that a request names. `None` if it names none, or several different ones.
