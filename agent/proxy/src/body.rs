@@ -50,8 +50,11 @@ pub(crate) struct Revocation {
 /// A request body that fails once its request is revoked.
 pub(crate) struct Revocable<B> {
     body: B,
-    revocation: Option<Arc<Revocation>>,
+    revocation: Option<SharedRevocation>,
 }
+
+/// The owner of a [`Revocation`]. An upload keeps it alive, because it may outlast its response.
+pub(crate) type SharedRevocation = Arc<dyn AsRef<Revocation> + Send + Sync>;
 
 impl RequestBody {
     /// Wraps the body of a request. `has_ended` is set as soon as the whole body has been read.
@@ -160,7 +163,7 @@ impl Revocation {
 
 impl<B> Revocable<B> {
     /// Without a revocation, the body is passed on unchanged.
-    pub(crate) const fn new(body: B, revocation: Option<Arc<Revocation>>) -> Self {
+    pub(crate) const fn new(body: B, revocation: Option<SharedRevocation>) -> Self {
         Self { body, revocation }
     }
 }
@@ -173,7 +176,8 @@ impl<B: Body<Data = Bytes, Error: Into<BoxError>> + Unpin> Body for Revocable<B>
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
-        if let Some(revocation) = &self.revocation {
+        if let Some(owner) = &self.revocation {
+            let revocation: &Revocation = (**owner).as_ref();
             revocation.check(&revocation.request_waker, context)?;
         }
         Pin::new(&mut self.body)

@@ -81,6 +81,12 @@ pub(crate) struct Rights {
     pub(crate) security: Security,
 }
 
+impl AsRef<Revocation> for Grant {
+    fn as_ref(&self) -> &Revocation {
+        &self.revocation
+    }
+}
+
 impl Context {
     pub(crate) fn new(network: Box<dyn Network>) -> Self {
         let rules = watch::Sender::default();

@@ -116,6 +116,9 @@ struct Proxy {
     context: Arc<Context>,
     workers: Workers,
     gate: Gate,
+    /// A socket that gets copies of the held packets since the last handover. A successor may have
+    /// released some of them before this proxy has noticed it.
+    held_since_handover: Option<(OwnedFd, Instant)>,
     dns: Rc<DnsProxy>,
     balancer: Balancer,
     certificates_file: FollowedFile,
@@ -172,6 +175,7 @@ pub fn run(args: &Args) -> anyhow::Result<()> {
             context,
             workers,
             gate,
+            held_since_handover: None,
             certificates_file: FollowedFile::default(),
             datagram_routes: DatagramRoutes::default(),
             dns_ports: BTreeMap::new(),
@@ -356,9 +360,11 @@ impl Proxy {
 
         // Held packets are the successor's business now. With a socket of its own, this proxy gets
         // copies of them, and so still learns of new identities.
-        if let Err(error) =
-            listen_for_held_packets().and_then(|socket| self.gate.replace_socket(socket))
-        {
+        let own_socket = match self.held_since_handover.take() {
+            Some((socket, _)) => Ok(socket),
+            None => listen_for_held_packets(),
+        };
+        if let Err(error) = own_socket.and_then(|socket| self.gate.replace_socket(socket)) {
             warn!(%error, "cannot follow the identities of peers while draining");
         }
 
@@ -432,6 +438,9 @@ impl Proxy {
             !is_removed,
             "the agent has removed the interface of this proxy: start it again"
         );
+
+        self.held_since_handover
+            .take_if(|(_, since)| since.elapsed() > SUCCESSOR_RESTART_TIMEOUT);
 
         self.dns.maintain()?;
         self.follow_agent();
@@ -564,6 +573,9 @@ impl Proxy {
 
     fn hand_over(&mut self, stream: &UnixStream) {
         self.dns.save_names();
+        self.held_since_handover = listen_for_held_packets()
+            .ok()
+            .map(|socket| (socket, Instant::now()));
 
         // Port 53 comes first, because a message has room for only so many sockets.
         let mut ports: Vec<_> = self.dns_ports.iter().collect();

@@ -21,7 +21,7 @@ use super::refusal::Refusal;
 use super::{ClientRequest, PendingTunnel, Session};
 use crate::authorization::{Decision, Defect, Head, Traffic, authorize, is_grpc};
 use crate::balancer::{Attempt, OpenRequest};
-use crate::body::{BoxError, Revocation};
+use crate::body::{BoxError, SharedRevocation};
 use crate::connection::{Grant, Selection};
 use crate::events::Pending;
 use crate::http_client::StreamSlot;
@@ -204,10 +204,8 @@ impl Exchange {
         self.permit.is_none().then_some(Refusal::Overloaded)
     }
 
-    pub(super) fn revocation(&self) -> Option<Arc<Revocation>> {
-        self.grant
-            .as_ref()
-            .map(|grant| Arc::clone(&grant.revocation))
+    pub(super) fn revocation(&self) -> Option<SharedRevocation> {
+        Some(self.grant.clone()?)
     }
 
     /// Runs `sending` unless the request is revoked first, in which case the result is `None`.
