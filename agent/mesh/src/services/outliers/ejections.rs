@@ -174,7 +174,9 @@ impl Ejections {
             let shared = own.with_client(Client::AllExternal);
             let mut pods = self.ejected_pods(now, own);
             pods.append(&mut self.ejected_pods(now, shared));
-            if pods.len() >= service.in_service && service.health.max_ejected_percent < 100 {
+            if pods.len() >= pods_in_service(service, own)
+                && service.health.max_ejected_percent < 100
+            {
                 self.suspects.remove(&own);
             }
         }
@@ -183,7 +185,8 @@ impl Ejections {
     /// Returns whether the backend of `pair` may be ejected. If the limit is reached, it ends the ejection with the oldest failure,
     /// provided that this failure is stale.
     fn make_room(&mut self, now: Instant, service: &CalledService, pair: Pair) -> bool {
-        let limit = service.in_service * usize::from(service.health.max_ejected_percent) / 100;
+        let limit =
+            pods_in_service(service, pair) * usize::from(service.health.max_ejected_percent) / 100;
         let mut others = self.ejected_pods(now, pair);
         others.remove(&pair.backend.address);
         if others.len() < limit {
@@ -254,6 +257,25 @@ impl Ejections {
             self.suspects.remove(&pair);
         }
     }
+}
+
+/// Returns the number of pods that `max-ejected` refers to. Some pods of a service may lack an IP family or a protocol.
+fn pods_in_service(service: &CalledService, pair: Pair) -> usize {
+    let alternatives: BTreeSet<Address> = service
+        .backends
+        .keys()
+        .filter(|backend| {
+            shares_limit(
+                Pair {
+                    backend: **backend,
+                    ..pair
+                },
+                pair,
+            )
+        })
+        .map(|backend| backend.address)
+        .collect();
+    alternatives.len().min(service.in_service)
 }
 
 fn can_eject(service: &CalledService, backend: BackendId) -> bool {
