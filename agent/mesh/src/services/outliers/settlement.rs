@@ -56,8 +56,11 @@ pub(super) struct Settlement {
     /// By [`Client::group`]. Only for UDP backends and for external clients.
     answers: BTreeMap<Pair, Answers>,
     responses: BTreeMap<Audience, Responses>,
-    /// Until when a policy is known to deny a client at a backend, by [`Client::group`].
+    /// Until when a policy is known to deny a client at a backend. The denial of an external client also counts for its
+    /// [`Client::group`], unless that is in `allowed`.
     denials: BTreeMap<Pair, Instant>,
+    /// Until when some client of a group is known to be allowed.
+    allowed: BTreeMap<Pair, Instant>,
 }
 
 /// The clients that expect responses once one of them has got a response.
@@ -144,6 +147,7 @@ impl Settlement {
         self.responses
             .retain(|_, responses| now < responses.last_at + MEMORY);
         self.denials.retain(|_, until| now < *until);
+        self.allowed.retain(|_, until| now < *until);
 
         let mut by_group: BTreeMap<Pair, BackendResults> = BTreeMap::new();
         for (pair, counts) in results {
@@ -170,7 +174,8 @@ impl Settlement {
             }
             outcome.errors.server_errors = counts.server_errors;
             outcome.is_served = non_negative(counts.get(Responded)) > counts.server_errors;
-            outcome.is_denied = self.denials.contains_key(&pair.group());
+            outcome.is_denied =
+                self.denials.contains_key(&pair) || self.denials.contains_key(&pair.group());
             outcomes.insert(pair, outcome);
         }
 
@@ -181,17 +186,19 @@ impl Settlement {
 
     /// Returns the pairs whose silence is about to be settled, and which only the backend's node can explain.
     ///
-    /// For each backend, the external client with the most unanswered packets stands for all external clients.
+    /// For each backend, one external client stands for all: of those that are not known to be denied, the one with the most
+    /// unanswered packets.
     pub(super) fn unexplained_silences(&self, now: Instant, service: &CalledService) -> Vec<Pair> {
-        let mut by_group: BTreeMap<Pair, (i64, Pair)> = BTreeMap::new();
+        let mut by_group: BTreeMap<Pair, (bool, i64, Pair)> = BTreeMap::new();
         for (pair, pending) in &self.pending {
             let unanswered = pending.unanswered.0.iter().sum();
             if unanswered > 0 && self.needs_inquiry(now, service, *pair) {
-                let most = by_group.entry(pair.group()).or_insert((unanswered, *pair));
-                *most = (unanswered, *pair).max(*most);
+                let candidate = (!self.denials.contains_key(pair), unanswered, *pair);
+                let best = by_group.entry(pair.group()).or_insert(candidate);
+                *best = candidate.max(*best);
             }
         }
-        by_group.into_values().map(|(_, pair)| pair).collect()
+        by_group.into_values().map(|(_, _, pair)| pair).collect()
     }
 
     fn needs_inquiry(&self, now: Instant, service: &CalledService, pair: Pair) -> bool {
@@ -202,7 +209,7 @@ impl Settlement {
         if pair.backend.is_udp && has_dsr(service, pair) {
             return true;
         }
-        let denial = self.denials.get(&pair.group());
+        let denial = self.denials.get(&pair);
         let is_denied = denial.is_some_and(|until| now + DENIAL_LIFETIME / 2 < *until);
         let is_one_way = pair.backend.is_udp && !self.expects_responses(pair);
         !is_denied && !is_one_way && !self.is_answering(pair)
@@ -221,9 +228,14 @@ impl Settlement {
         }
         let group = pair.group();
         if answer.is_denied {
-            self.denials.insert(group, now + DENIAL_LIFETIME);
+            self.denials.insert(pair, now + DENIAL_LIFETIME);
+            if !self.allowed.contains_key(&group) {
+                self.denials.insert(group, now + DENIAL_LIFETIME);
+            }
         } else {
+            self.denials.remove(&pair);
             self.denials.remove(&group);
+            self.allowed.insert(group, now + DENIAL_LIFETIME);
         }
 
         if pair.backend.is_udp && has_dsr(service, pair) {
