@@ -12,6 +12,9 @@ use serde::{Deserialize, Serialize};
 pub struct ResultCounts {
     /// A pod, or the client of a Gateway.
     pub client: IpAddr,
+    /// The address of the Gateway, which is what the policies of the backend see of its client.
+    #[serde(default)]
+    pub gateway: Option<IpAddr>,
     pub service: u32,
     /// `None` for counts that belong to no backend.
     pub backend: Option<SocketAddr>,

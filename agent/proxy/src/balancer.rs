@@ -248,8 +248,13 @@ impl Directory {
     /// Returns the results since the last call.
     pub(crate) fn take_results(&self) -> Vec<ResultCounts> {
         let mut counts = lock(&self.direct_results).take(UNKNOWN_SERVICE, false);
-        for ((_, target), caller) in &lock(&self.frontends).callers {
-            counts.extend(caller.take_results(target.is_udp()));
+        for ((source, target), caller) in &lock(&self.frontends).callers {
+            let gateway = match source {
+                Source::Pod { .. } => None,
+                Source::Gateway { address, .. } => Some(*address),
+            };
+            let of_caller = caller.take_results(target.is_udp()).into_iter();
+            counts.extend(of_caller.map(|results| ResultCounts { gateway, ..results }));
         }
         counts
     }

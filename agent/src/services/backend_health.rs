@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use futures_util::FutureExt as _;
 use landbridge_agent_mesh::{BackendResults, Outliers};
 use landbridge_bpf_loader::{BackendHealth, MapError};
-use landbridge_bpf_maps::BackendKey;
+use landbridge_bpf_maps::{BackendKey, ConnectResult};
 use landbridge_daemon::chain;
 use landbridge_proxy_contract::control::Request;
 use landbridge_proxy_contract::results::{Allowance, ResultCounts};
@@ -194,8 +194,15 @@ impl OutlierDetector {
             .unwrap_or_default();
 
         let mut results = Results::new();
-        for (key, counts) in reported.iter().map(ResultCounts::parts) {
+        for report in &reported {
+            let (key, counts) = report.parts();
             *results.entry(key).or_default() += counts;
+
+            if let Some(gateway) = report.gateway
+                && report.counts[ConnectResult::Unanswered as usize] > 0
+            {
+                self.outliers.note_gateway(Instant::now(), &key, gateway);
+            }
         }
         results
     }

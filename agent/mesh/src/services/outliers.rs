@@ -42,6 +42,8 @@ const MAX_REPORTED: usize = 8;
 const MAX_EXTERNAL_ALLOWANCES: usize = BACKEND_KEYS_LEN as usize / 4;
 /// Maximum number of inquiries in an interval.
 const MAX_INQUIRIES: usize = 128;
+/// How long the Gateway of a client is remembered. Its silence is settled after three intervals.
+const GATEWAY_MEMORY: Duration = Duration::from_secs(5);
 
 /// One port of a backend. A TCP port and a UDP port with the same number are different backends.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -143,6 +145,10 @@ pub struct Outliers {
     /// Open TCP connections at the last count.
     open: BTreeMap<Destination, u32>,
     recent_datagrams: RecentDatagrams,
+    /// The Gateways through which clients have recently met silence, each with the time of the last report.
+    gateways: BTreeMap<Pair, (IpAddr, Instant)>,
+    /// The number of intervals so far.
+    intervals: usize,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -311,8 +317,22 @@ impl Outliers {
         }
     }
 
+    /// Notes that the client of `key` has called its backend through the Gateway with this address, and has got no answer. An
+    /// inquiry then asks about the Gateway, because the policies of the backend never see the client.
+    pub fn note_gateway(&mut self, now: Instant, key: &BackendKey, gateway: IpAddr) {
+        let pair = Pair {
+            client: Client::of(key.client, &self.pods),
+            backend: BackendId::of(key),
+        };
+        self.gateways.insert(pair, (gateway, now));
+    }
+
     /// Handles the results of one [`Outliers::INTERVAL`].
     pub fn observe(&mut self, now: Instant, results: &BTreeMap<BackendKey, BackendResults>) {
+        self.intervals = self.intervals.wrapping_add(1);
+        self.gateways
+            .retain(|_, (_, noted_at)| now < *noted_at + GATEWAY_MEMORY);
+
         let mut by_service: BTreeMap<u32, BTreeMap<Pair, BackendResults>> = BTreeMap::new();
         let mut add = |service, pair, counts| {
             let of_service = by_service.entry(service).or_default();
@@ -366,14 +386,28 @@ impl Outliers {
 
     /// Returns the questions to ask the nodes of backends after an interval. Their answers count if they arrive within a second.
     pub fn inquiries(&self, now: Instant) -> BTreeSet<Inquiry> {
-        let of_services = self.services.values().flat_map(|service| {
+        // The services take turns, so that one with many silent backends cannot starve the others.
+        let mut candidates = Vec::new();
+        for (position, service) in self.services.values().enumerate() {
             let called = &service.called;
-            let pairs = service.settlement.unexplained_silences(now, called);
-            pairs
-                .into_iter()
-                .map(|pair| Inquiry::new(pair, called.dsr.contains(&pair.backend)))
-        });
-        of_services.take(MAX_INQUIRIES).collect()
+            let rotated_position = position.wrapping_add(self.intervals) % self.services.len();
+
+            let silences = service.settlement.unexplained_silences(now, called);
+            for (turn, pair) in silences.into_iter().enumerate() {
+                let mut inquiry = Inquiry::new(pair, called.dsr.contains(&pair.backend));
+                if let Some((gateway, _)) = self.gateways.get(&pair) {
+                    inquiry.client = InquiryClient::Direct(*gateway);
+                }
+                candidates.push((turn, rotated_position, inquiry));
+            }
+        }
+
+        candidates.sort_unstable();
+        candidates.truncate(MAX_INQUIRIES);
+        candidates
+            .into_iter()
+            .map(|(_, _, inquiry)| inquiry)
+            .collect()
     }
 
     /// Handles the answer of the node that has the backend of an inquiry.
@@ -386,10 +420,20 @@ impl Outliers {
             client: Client::of(address, &self.pods),
             backend: inquiry.backend_id(),
         };
+
+        let mut pairs = vec![pair];
+        for (other, (gateway, _)) in &self.gateways {
+            if other.backend == pair.backend && inquiry.client == InquiryClient::Direct(*gateway) {
+                pairs.push(*other);
+            }
+        }
+
         for service in self.services.values_mut() {
-            service
-                .settlement
-                .apply_answer(now, &service.called, pair, answer);
+            for pair in &pairs {
+                service
+                    .settlement
+                    .apply_answer(now, &service.called, *pair, answer);
+            }
         }
     }
 

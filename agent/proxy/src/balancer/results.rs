@@ -47,6 +47,7 @@ impl Results {
         let entries = std::mem::take(&mut self.0).into_iter();
         let counts = entries.map(|(key, results)| ResultCounts {
             client: key.client,
+            gateway: None,
             service,
             backend: key.backend,
             is_udp,
