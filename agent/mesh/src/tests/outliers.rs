@@ -1,6 +1,7 @@
 //! Ejection of backends by the results of connections, and limits of open connections.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::time::Instant;
 
 use landbridge_bpf_maps::ConnectResult::{
@@ -10,7 +11,10 @@ use landbridge_bpf_maps::{Address, BackendKey, ConnectStats};
 use landbridge_kvstore_schema::{ConnectErrors, PassiveHealth, ServiceReport};
 
 use super::fixture::{cluster, named};
-use crate::{BackendId, BackendResults, CalledService, DatagramCounts, InquiryAnswer, Outliers};
+use crate::{
+    BackendId, BackendResults, CalledService, DatagramCounts, InquiryAnswer, InquiryClient,
+    Outliers,
+};
 
 const SERVICE: u32 = 7;
 const PORT: [u8; 2] = [0, 80];
@@ -538,6 +542,57 @@ fn replies_that_the_flow_cache_hides_are_not_silence() {
     }
     node.pass(4, &Traffic::default());
     assert_eq!(node.report().errors, ConnectErrors::default());
+}
+
+#[test]
+fn max_ejected_refers_to_the_backends_of_the_same_protocol() {
+    let mut called = service(PassiveHealth::default());
+    called.backends.remove(&tcp(3));
+    called.backends.remove(&tcp(4));
+    let mut node = Node::new(PassiveHealth::default());
+    node.outliers.set_services([(SERVICE, called)].into());
+
+    node.step(CLIENT, &[(1, Refused, 9), (2, Refused, 9)]);
+    assert_eq!(node.ejected_backends().len(), 1);
+}
+
+#[test]
+fn only_the_policy_for_the_right_source_excuses_silence() {
+    let gateway = IpAddr::from([10, 1, 1, 9]);
+    let scanner = external(1);
+    let users = [2, 3, 4, 5, 6].map(external);
+
+    let mut silence = Traffic::default().with(scanner, tcp(1), &[(Unanswered, 100)]);
+    for user in users {
+        silence = silence.with(user, tcp(1), &[(Unanswered, 3), (Failed, 3)]);
+    }
+
+    // Without the Gateway, the policy denies only the scanner. With it, it allows only the Gateway.
+    for is_through_gateway in [false, true] {
+        let mut node = Node::new(PassiveHealth::default());
+        for _ in 0..10 {
+            for key in silence.0.keys().filter(|_| is_through_gateway) {
+                node.outliers.note_gateway(node.now, key, gateway);
+            }
+            node.pass(1, &silence);
+
+            for inquiry in node.outliers.inquiries(node.now) {
+                let is_denied = if is_through_gateway {
+                    inquiry.client != InquiryClient::Direct(gateway)
+                } else {
+                    inquiry.client == InquiryClient::Forwarded(scanner.into())
+                };
+                let answer = InquiryAnswer {
+                    is_denied,
+                    ..InquiryAnswer::default()
+                };
+                node.outliers.apply_answer(node.now, &inquiry, &answer);
+            }
+        }
+
+        let shared_allowance = node.allowance(BackendKey::OUTSIDE, 1);
+        assert_eq!(shared_allowance, Some(0), "{is_through_gateway}");
+    }
 }
 
 #[test]

@@ -171,6 +171,24 @@ fn a_path_that_no_rule_looks_at_is_forwarded_unchanged() {
 }
 
 #[test]
+fn no_spelling_of_a_path_avoids_a_header_action() {
+    let replace_role = json!({"name": "role", "value": "guest", "mismatch": "REPLACE"});
+    let access = access(&json!({"http": [
+        {"method": "GET"},
+        {"path": "/admin.*", "headers": [replace_role]},
+    ]}));
+
+    for (target, expected) in [
+        ("/x/../admin", "GET /admin|host: x|role: guest"),
+        ("/admin/../x", "GET /x|host: x|role: admin"),
+        ("/x/..%2fadmin", "400"),
+    ] {
+        let request = format!("GET {target}|host: x|role: admin");
+        assert_eq!(forwarded(&access, &request), expected);
+    }
+}
+
+#[test]
 fn the_server_gets_what_the_rules_have_matched() {
     let action = |name, mismatch| json!({"name": name, "value": "1", "mismatch": mismatch});
     let mut access = access(&json!({"http": [

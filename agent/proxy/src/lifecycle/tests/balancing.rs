@@ -265,6 +265,17 @@ async fn a_client_that_pings_finds_a_frozen_server() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_call_on_a_new_connection_to_a_frozen_server_fails() {
+    for is_balanced in [false, true] {
+        let frozen_server = freezable(Arc::new(AtomicBool::new(true)));
+        let (_node, mut client) = http2_scene(frozen_server, is_balanced);
+
+        let response = client.http2(None).await.get("/").await;
+        assert_eq!(response.status(), 503, "{is_balanced}");
+    }
+}
+
 /// Returns an HTTP/2 server that moves no bytes while the flag is set, like a stopped process.
 fn freezable(is_frozen: Arc<AtomicBool>) -> Listener {
     Listener::Accepts(Arc::new(move |mut transport| {

@@ -271,6 +271,26 @@ async fn a_tcp_route_retries_and_is_reset_with_its_gateway() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn one_client_cannot_take_all_connections_of_a_tcp_route() {
+    let backends = [echo()];
+    let scene = Scene {
+        protocol: "tcp",
+        ..Scene::http(&backends)
+    };
+    let node = scene.start();
+
+    let mut open = Vec::new();
+    for _ in 0..MAX_REQUESTS {
+        let mut client = connect(&node, "192.0.2.1");
+        assert!(client.echoes().await);
+        open.push(client);
+    }
+
+    assert!(connect(&node, "192.0.2.1").is_reset().await);
+    assert!(connect(&node, "192.0.2.2").echoes().await);
+}
+
 /// Returns a certificate like that of `openssl req -x509`, which is also a CA, and its server.
 fn self_signed(
     common_name: &str,
