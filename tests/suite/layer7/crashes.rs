@@ -15,7 +15,9 @@ const PROXY: &str = "landbridge-proxy";
 const WIREGUARD: &str = "landbridge-wireguard";
 /// A client outside of the mesh.
 const OUTSIDE: &str = "wan";
-const NODES: [&str; 2] = ["a1", "a2"];
+const NODES: [&str; 3] = ["a1", "a2", "a3"];
+/// Clients on the first two nodes. The third node has no pods.
+const CLIENT_PODS: [&str; 2] = ["client-a1", "client-a2"];
 /// A suspended proxy accepts connections, and never responds.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -46,7 +48,7 @@ impl Scene {
 
         let response = client.ask("GET /shop").ok()?;
         let gateway_address = response.header("client")?;
-        ["10.1.1.", "10.1.2."]
+        ["10.1.1.", "10.1.2.", "10.1.3."]
             .iter()
             .position(|pod_cidr| gateway_address.starts_with(pod_cidr))
     }
@@ -152,15 +154,17 @@ fn the_address_of_a_gateway_leaves_a_node_without_agent_and_proxy() {
         return;
     };
     scene.open_gateway(&[]);
+    // The addresses move until all nodes serve the Gateway.
+    scene.expect("bpf ipcache list a/a1", "door.gateway.a3");
+    scene.pid_of("a3", PROXY);
 
     for to in gateway(80) {
         for fault in [Signal::KILL, Signal::STOP] {
-            for (index, node) in NODES.iter().enumerate() {
-                scene.wait_until_served_by(index, &format!("client-{node}"), to);
+            for (index, pod) in CLIENT_PODS.iter().enumerate() {
+                scene.wait_until_served_by(index, pod, to);
             }
             scene.wait_until_status_lacks("Gateway");
             let owner = wait_until("the owner", || scene.serving_node(OUTSIDE, to));
-            let standby = 1 - owner;
             let agent = scene.pid_of(NODES[owner], AGENT);
             let proxy = scene.pid_of(NODES[owner], PROXY);
 
@@ -173,7 +177,11 @@ fn the_address_of_a_gateway_leaves_a_node_without_agent_and_proxy() {
             assert_eq!(open.ask("GET /shop").unwrap().status(), 200);
 
             send_signal(proxy, fault);
-            scene.wait_until_served_by(standby, OUTSIDE, to);
+            let standby = wait_until("another node to serve the address", || {
+                scene
+                    .serving_node(OUTSIDE, to)
+                    .filter(|node| *node != owner)
+            });
             scene.assert_only_answer_is_from(standby, to);
             let takeover = format!("node {} has taken over {}", NODES[standby], to.ip());
             assert!(
@@ -181,11 +189,14 @@ fn the_address_of_a_gateway_leaves_a_node_without_agent_and_proxy() {
                     .expect("status a", &takeover)
                     .contains("Gateway shop/door")
             );
-            scene.wait_until_served_by(standby, &format!("client-{}", NODES[standby]), to);
 
             if fault == Signal::KILL {
-                // Connection retries take the pods of the dead node to the other one.
-                scene.wait_until_served_by(standby, &format!("client-{}", NODES[owner]), to);
+                // On the dead node, connection retries take a pod to another node.
+                for pod in CLIENT_PODS {
+                    wait_until(&format!("the Gateway to serve {pod}"), || {
+                        scene.serving_node(pod, to)
+                    });
+                }
                 scene.mesh.a.restart_agent(owner).unwrap();
             } else {
                 // The standby gives the address back, although the owner still has no agent.
@@ -196,6 +207,10 @@ fn the_address_of_a_gateway_leaves_a_node_without_agent_and_proxy() {
             }
             scene.wait_until_status_lacks("Gateway");
             scene.wait_until_served_by(owner, OUTSIDE, to);
+            println!(
+                "{to}, {fault:?}: from {} to {} and back",
+                NODES[owner], NODES[standby]
+            );
         }
     }
 }

@@ -166,8 +166,10 @@ impl AddressClaims {
                         actions.push(ClaimAction::Announce(*address));
                     }
                     actions.extend([ClaimAction::Confirm(*address), ClaimAction::Ask(*address)]);
+                    // A standby has to notice soon that the owner answers again.
+                    let is_standby = claim.kind == ClaimKind::GatewayStandby;
                     claim.next = now
-                        + if *announcements > 0 {
+                        + if *announcements > 0 || is_standby {
                             CHECK_INTERVAL / 3
                         } else {
                             CHECK_INTERVAL
