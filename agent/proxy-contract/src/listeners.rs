@@ -71,10 +71,16 @@ pub fn listen_for_datagrams(port: u16) -> io::Result<Vec<OwnedFd>> {
         IpAddr::from(Ipv4Addr::UNSPECIFIED),
         Ipv6Addr::UNSPECIFIED.into(),
     ] {
-        let udp = match bind((any, port).into(), Type::DGRAM) {
+        let address = SocketAddr::new(any, port);
+        let udp = match transparent(address, Type::DGRAM) {
             Err(error) if error.raw_os_error() == Some(libc::EAFNOSUPPORT) => continue,
-            bound => bound?,
+            created => created?,
         };
+
+        // Unanswered queries may still hold an earlier socket. The newest socket gets the datagrams.
+        udp.set_reuse_address(true)?;
+        udp.bind(&address.into())?;
+
         setsockopt(&udp, ReceiveMark, &true)?;
         if any.is_ipv4() {
             setsockopt(&udp, Ipv4PacketInfo, &true)?;
