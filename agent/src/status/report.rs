@@ -352,10 +352,14 @@ fn state(report: &NodeReport) -> NodeReport {
         .clusters
         .values_mut()
         .for_each(|paths| paths.oldest_handshake_seconds = 0);
-    state.services.retain(|_, service| service.is_suffering());
+    // Failures that clients have noticed must appear and disappear on time, however few they are.
+    state.services.retain(|_, service| {
+        service.is_suffering() || service.errors.failed > 0 || service.errors.stalled > 0
+    });
     for service in state.services.values_mut() {
         service.errors = ConnectErrors {
             failed: service.errors.failed.min(1),
+            stalled: service.errors.stalled.min(1),
             ..ConnectErrors::default()
         };
         service.accepted.clear();
