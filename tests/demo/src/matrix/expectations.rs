@@ -155,6 +155,11 @@ fn of_requests(fault: Fault, client: Client) -> Expectation {
             "The new identity needs a new certificate.",
         ),
 
+        Fault::LabelChange if client.protocol.is_udp() => recovers(
+            RETRY_DEADLINE,
+            "Datagrams are dropped until both nodes know the labels of the new identity.",
+        ),
+
         Fault::CrashedProxy if client.uses_client_proxy() => recovers(
             RESTART_DEADLINE,
             "Requests in the proxy are lost, and new ones need the next proxy.",
@@ -241,7 +246,9 @@ fn of_pinned_connections(fault: Fault, client: Client) -> Expectation {
             "The connection is reset if replacing the process takes more than 5 s.",
         ),
 
-        Fault::LabelChange if client.needs_admin_role && client.policy == Policy::Port => {
+        Fault::LabelChange
+            if client.needs_admin_role && matches!(client.policy, Policy::Port | Policy::Mtls) =>
+        {
             interrupted(
                 &[A, B, C],
                 Ending::ErrorOrSilence,
