@@ -1,7 +1,8 @@
 //! Other ways to a pod, restarts, and clients that misbehave.
 
-use std::io::{Read as _, Write as _};
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{Shutdown, SocketAddr};
+use std::process::Stdio;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::thread;
 use std::time::Duration;
@@ -198,6 +199,58 @@ fn no_request_fails_while_agent_and_proxy_are_replaced() {
     wait_until("the drops to be counted", || {
         scene.mesh.dropped_packets("b", NO_PROXY).unwrap() > 0
     });
+}
+
+/// Unlike the threads of this test, a program passes the hooks for sockets, so that its socket is connected to the first try.
+#[test]
+fn a_late_answer_to_the_first_try_does_not_disturb_the_winner() {
+    const CLIENT: &str = r"
+        for fd in {10..25}; do eval exec $fd'<>/dev/tcp/10.96.200.1/80'; done
+        echo connected
+        read
+        for fd in {10..25}; do printf 'GET /public HTTP/1.1\r\nHost: web\r\n\r\n' >&$fd; head -n 1 <&$fd; done";
+
+    let Some(scene) = Scene::start("l7late", Flags::default(), " --encryption off") else {
+        return;
+    };
+    let rules = policy("client", "egress", &http(&json!([{"path": "/public"}])));
+    scene.mesh.a.apply("mirror.yaml", SERVICE).unwrap();
+    scene.mesh.a.apply("egress.yaml", &rules).unwrap();
+    scene.wait_for(
+        "client-a1",
+        "10.96.200.1:80".parse().unwrap(),
+        "GET /admin",
+        403,
+    );
+
+    let slow_backend = scene.host("web-a2");
+    let drop_syns = |action| {
+        let rule = [action, "INPUT", "-p", "tcp", "--syn", "-j", "DROP"];
+        slow_backend.run("iptables", rule).unwrap();
+    };
+    let has_connections = || {
+        let sockets = slow_backend.run("ss", ["-Htn", "state", "established"]);
+        !sockets.unwrap().stdout.is_empty()
+    };
+    wait_until("earlier connections to end", || !has_connections());
+
+    drop_syns("--append");
+    let mut bash = scene.host("client-a1").command("bash").unwrap();
+    bash.args(["-c", CLIENT])
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped());
+    let mut client = bash.spawn().unwrap();
+    let mut lines = BufReader::new(client.stdout.take().unwrap()).lines();
+    assert_eq!(lines.next().unwrap().unwrap(), "connected");
+
+    drop_syns("--delete");
+    wait_until("a first try to be answered", has_connections);
+    wait_until("the proxy to give it up", || !has_connections());
+
+    drop(client.stdin.take());
+    let responses: Vec<String> = lines.map(Result::unwrap).collect();
+    client.wait().unwrap();
+    assert_eq!(responses, ["HTTP/1.1 200 OK"; 16]);
 }
 
 /// On one node, these connections have passed only the rules of the server.

@@ -230,6 +230,7 @@ const PARTS: &[Part] = &[
             "layer7::peers::curl_and_grpc_work_across_clusters",
             "layer7::peers::envoy_has_the_same_verdicts",
             "layer7::peers::three_clients_of_kafka_work_across_clusters",
+            "layer7::trouble::a_late_answer_to_the_first_try_does_not_disturb_the_winner",
             "layer7::trouble::audit_mode_and_open_ports_only_report",
             "layer7::trouble::bad_clients_hurt_no_others",
             "layer7::trouble::every_way_to_a_pod_passes_its_rules",

@@ -122,7 +122,6 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
     if may_be_service
         && (destination.identity == identity::UNKNOWN
             || is_for_service(&mut flow, Client::pod(sender)))
-        || !is_translated && has_lost_backend(ctx, &mut flow, sender)
     {
         if is_for_balancer(ctx.skb.skb, &raw mut flow, sender.tag().into()) != 0 {
             let mark = Proxy::EGRESS | Proxy::BALANCED | u32::from(sender.tag());
@@ -133,6 +132,10 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
             .write(ctx);
             return tail_call(ctx, Step::ToProxy, OUT);
         }
+        return tail_call(ctx, Step::PodDnat, OUT);
+    }
+    // This is never a connection to the balancer, even if its first try has gone to the proxy.
+    if !is_translated && has_lost_backend(ctx, &mut flow, sender) {
         return tail_call(ctx, Step::PodDnat, OUT);
     }
     let identities = (sender.identity, destination.identity);
