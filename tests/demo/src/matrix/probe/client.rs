@@ -74,7 +74,6 @@ impl Prober {
     /// Opens connections until it has one to each backend, and keeps those.
     async fn pin_connections(self: Arc<Self>) {
         let mut missing = BTreeSet::from(Backend::ALL);
-        let mut attempts = 0;
         while !missing.is_empty() {
             let mut connection = None;
             if let Some(backend) = self.request(&mut connection, None).await
@@ -82,10 +81,7 @@ impl Prober {
             {
                 tokio::spawn(Arc::clone(&self).use_pinned_connection(connection, backend));
             }
-
-            // At a fixed pace, this client and another one could take the same turns of round robin for good.
-            attempts += 1;
-            sleep(PINNING_PAUSE + PINNING_PAUSE / 3 * (attempts % 5)).await;
+            sleep(PINNING_PAUSE).await;
         }
     }
 
