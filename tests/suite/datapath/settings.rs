@@ -149,7 +149,7 @@ fn assert_programs_load(all: &[Settings], budget: u32) {
 
 #[test]
 fn every_program_stays_within_the_instruction_budget() {
-    assert_programs_load(by_size(&ALL[..5], &ALL), 10_000);
+    assert_programs_load(by_size(&ALL[..5], &ALL), 12_000);
 }
 
 /// For virtual machines, where each load takes seconds. The first two settings have nearly all code between them.

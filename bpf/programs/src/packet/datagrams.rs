@@ -93,7 +93,6 @@ fn counts_of(key: &mut BackendKey, kind: u32, client: &Address) -> Option<Counts
     Counts::of_client(key, is_external)
 }
 
-/// The global functions check this themselves. A branch in their callers would make the verifier walk the rest of those twice.
 #[inline(always)]
 fn is_udp(flow: *const Flow) -> bool {
     // SAFETY: null or valid, see `tables`.
