@@ -327,7 +327,13 @@ fn each_ip_family_has_its_own_limit_of_ejections() {
         max_ejected_percent: 25,
         ..PassiveHealth::default()
     });
-    called.backends.insert(ipv6, cluster("b"));
+    for byte in 0xfa..=0xfd {
+        let backend = BackendId {
+            address: Address([byte; 16]),
+            ..ipv6
+        };
+        called.backends.insert(backend, cluster("b"));
+    }
     node.outliers.set_services([(SERVICE, called)].into());
 
     let traffic = Traffic::default()

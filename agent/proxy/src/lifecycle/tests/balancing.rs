@@ -271,8 +271,12 @@ async fn a_call_on_a_new_connection_to_a_frozen_server_fails() {
         let frozen_server = freezable(Arc::new(AtomicBool::new(true)));
         let (_node, mut client) = http2_scene(frozen_server, is_balanced);
 
-        let response = client.http2(None).await.get("/").await;
-        assert_eq!(response.status(), 503, "{is_balanced}");
+        let client = client.http2(None).await;
+        let response = client.try_post("/", Bytes::new()).await;
+
+        // Without another backend to try, the stream is refused.
+        let status = response.ok().map(|response| response.status().as_u16());
+        assert_eq!(status, is_balanced.then_some(503));
     }
 }
 

@@ -381,12 +381,19 @@ impl Http2Client {
     }
 
     pub(super) async fn post(&self, path: &str, body: Bytes) -> Response<Incoming> {
+        self.try_post(path, body).await.unwrap()
+    }
+
+    pub(super) async fn try_post(
+        &self,
+        path: &str,
+        body: Bytes,
+    ) -> hyper::Result<Response<Incoming>> {
         let request = Request::post(format!("http://web{path}")).body(Full::new(body));
         let sending = self.0.clone().send_request(request.unwrap());
         timeout(LONG_TIME, sending)
             .await
             .expect("the request hangs")
-            .unwrap()
     }
 }
 
