@@ -482,13 +482,15 @@ a  peer b  DATE  N days  automatic";
 
 const WITHOUT_AGENT: &str = "
 CLUSTER  STATUS  NODES READY  PODS  PEERS  GLOBAL SERVICES  CERTIFICATES  VERSION
-a  1 problem  1/2  3  b  2  N days  0.1.0
+a  2 problems  1/2  3  b  2  N days  0.1.0
 
 CLUSTERS  PODS' PATH  ROUND TRIP  LOSS  RECORDS  ENCRYPTION
 a - b  ok  N ms  N %  synced  WireGuard (user space)
 
 ✗ cluster a: node a2: its agent does not report; check that it runs and can reach the store
-  clusterctl explain M0302";
+  clusterctl explain M0302
+✗ cluster a: Gateway shop/door: node a2 serves it only while its proxy lives, because its agent does not report
+  clusterctl explain M0318";
 
 #[test]
 fn two_administrators_connect_their_clusters_and_publish_a_service() {
