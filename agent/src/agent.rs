@@ -542,8 +542,11 @@ impl Agent {
             );
         }
         let (store, (node, gateways)) = (self.client.clone(), self.gateways);
-        let lease = node_gateways::keep_lease(store.clone(), node.clone(), gateways.clone());
-        tasks.spawn_cancellable("Gateway lease", async move { lease.await });
+        let (lease_store, lease_node, lease_gateways) =
+            (store.clone(), node.clone(), gateways.clone());
+        tasks.spawn_cancellable("Gateway lease", async move {
+            node_gateways::keep_lease(lease_store, lease_node, lease_gateways).await
+        });
         tasks.spawn_cancellable("Gateways", async move {
             node_gateways::publish(store, node, gateways).await
         });

@@ -80,7 +80,7 @@ fn nodes_are_replaced_without_a_command() {
 #[test]
 fn a_running_cluster_is_migrated() {
     with_helm("migrate", 3, PodNetwork::Reference, |_, cluster| {
-        migration::all_nodes_move(cluster)
+        migration::all_nodes_move(cluster);
     });
 }
 
@@ -97,7 +97,7 @@ fn landbridge_runs_behind_ptp() {
 fn the_values_of_the_chart_take_effect() {
     if met(&[Requirement::Etcd]) {
         with_helm("values", 5, PodNetwork::None, |lab, cluster| {
-            values::take_effect(lab, cluster)
+            values::take_effect(lab, cluster);
         });
     }
 }

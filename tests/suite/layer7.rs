@@ -305,7 +305,7 @@ fn grpc_has_streams_and_a_status(scene: &Scene) {
             .enable_all()
             .build()
             .unwrap()
-            .block_on(call)
+            .block_on(call);
     };
     scene.host("client-a1").inside(run).unwrap();
 }
@@ -401,7 +401,7 @@ fn open_connections_follow_new_rules(scene: &Scene) {
         "no HTTP\r\n\r\n"
     );
     let mut becomes = |request: &str, status| {
-        wait_until(request, || client.ask(request).unwrap().status() == status)
+        wait_until(request, || client.ask(request).unwrap().status() == status);
     };
     becomes("GET /admin", 403);
     scene.allow(&json!([{"path": "/admin"}]));

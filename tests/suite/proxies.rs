@@ -264,10 +264,10 @@ impl Cluster {
     fn take(&mut self, step: Step, state: &State) {
         match (step, &mut self.proxy) {
             (Step::Set(..) | Step::SetAll(_), _) => {
-                self.set_backends("names", PORT, state.backends())
+                self.set_backends("names", PORT, state.backends());
             }
             (Step::RestartAgent, Proxy::Landbridge(deployment)) => {
-                deployment.restart_agent(0).unwrap()
+                deployment.restart_agent(0).unwrap();
             }
             (Step::RestartApiserver, Proxy::Landbridge(deployment)) => {
                 deployment.restart_apiserver().unwrap();

@@ -185,7 +185,7 @@ impl Gate {
 
     /// Takes what is known about a connection that the listener has just accepted.
     pub(crate) fn take(&mut self, ends: &Intercepted) -> Prepared {
-        let Some(entry) = self.remove(ConnectionId::of(&ends)) else {
+        let Some(entry) = self.remove(ConnectionId::of(ends)) else {
             return Prepared::default();
         };
 

@@ -95,10 +95,11 @@ impl Authenticator {
     pub(crate) fn set_certificates(&self, svids: &Svids) {
         let mut keys = HashMap::new();
         for (identity, svid) in svids {
-            match self.parse_key(svid) {
-                Some(key) => drop(keys.insert(*identity, Arc::new(key))),
+            if let Some(key) = self.parse_key(svid) {
+                keys.insert(*identity, Arc::new(key));
+            } else {
                 // The error is left out, because it may quote the key.
-                None => warn!(identity, "invalid certificate or key for mTLS"),
+                warn!(identity, "invalid certificate or key for mTLS");
             }
         }
         self.keys.send_replace(keys);

@@ -124,7 +124,7 @@ impl Workers {
     pub(crate) fn follow_peer(&self, ends: &Intercepted) -> bool {
         let Some(connection) = self
             .connections
-            .get(&ConnectionId::of(&ends))
+            .get(&ConnectionId::of(ends))
             .and_then(Weak::upgrade)
         else {
             return false;

@@ -203,7 +203,7 @@ impl Endpoints {
                         .filter(|found| mesh.is_complete() && has_uid(found, &new.uid))
                     {
                         Some(published) => {
-                            drop(reply.send(self.allocate(new, published, datapath)))
+                            drop(reply.send(self.allocate(new, published, datapath)));
                         }
                         None => self.pending.push(PendingRequest::Allocate(new, reply)),
                     }

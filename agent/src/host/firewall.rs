@@ -106,7 +106,7 @@ pub(crate) fn log_dropping_chains(is_masquerading: bool, tunnel_port: u16) {
 fn dropping_chains() -> io::Result<Vec<BaseChain>> {
     let mut chains = Vec::new();
     dump(NFT_MSG_GETCHAIN, ALL_FAMILIES, &[], |family, chain| {
-        chains.extend(base_chain(family, chain))
+        chains.extend(base_chain(family, chain));
     })?;
     let mut found = Vec::new();
     for chain in chains
@@ -120,7 +120,7 @@ fn dropping_chains() -> io::Result<Vec<BaseChain>> {
                 (NFTA_RULE_CHAIN, &chain.name[..]),
             ];
             dump(NFT_MSG_GETRULE, chain.family, &filter, |_, rule| {
-                drops |= drops_everything(rule)
+                drops |= drops_everything(rule);
             })?;
         }
         found.extend(drops.then_some(chain));

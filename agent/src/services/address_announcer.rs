@@ -241,7 +241,7 @@ impl AddressAnnouncer {
             }
             ClaimAction::Ask(address) => link.send(address, ArpSocket::ask, NdpSocket::ask)?,
             ClaimAction::Announce(address) => {
-                link.send(address, ArpSocket::announce, NdpSocket::announce)?
+                link.send(address, ArpSocket::announce, NdpSocket::announce)?;
             }
         }
         Ok(())

@@ -21,7 +21,7 @@ pub(crate) async fn run(mut nodes: watch::Receiver<Targets>) -> ! {
                 listen(None, PORT).await,
                 Router::new().route("/hello", get(())),
             )
-            .await
+            .await;
         };
         tokio::select! {
             () = serve => {}

@@ -246,7 +246,7 @@ fn list(paths: &[PathBuf], connected: &ConnectedSockets) -> Vec<Namespace> {
             network_namespace::enter(path)
                 .and_then(|()| Diagnosis::open())
                 .inspect_err(|error| {
-                    debug!(?path, error = chain(error), "network namespace not entered")
+                    debug!(?path, error = chain(error), "network namespace not entered");
                 })
                 .ok()
         });

@@ -237,7 +237,7 @@ fn tcp_adapts_to_a_path_that_fragments() {
             .unwrap()
             .unwrap();
         let sender = std::thread::spawn(move || {
-            std::io::Write::write_all(&mut stream, &vec![0; 1 << 20]).unwrap()
+            std::io::Write::write_all(&mut stream, &vec![0; 1 << 20]).unwrap();
         });
         let (mut accepted, _) = listener.accept().unwrap();
         accepted.set_read_timeout(Some(10 * TIMEOUT)).unwrap();

@@ -193,7 +193,7 @@ impl World {
             protocol: *protocol,
         };
         self.change_pod(pod, |record| {
-            record.host_ports = ports.iter().map(host_port).collect()
+            record.host_ports = ports.iter().map(host_port).collect();
         });
     }
 

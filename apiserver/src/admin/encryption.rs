@@ -26,7 +26,7 @@ impl AdminContext {
         let _lock = self.connect_lock.lock().await;
         if !self
             .change_record(&name, &Peer::key(&name).to_string(), |peer: &mut Peer| {
-                peer.encryption = mode
+                peer.encryption = mode;
             })
             .await?
         {

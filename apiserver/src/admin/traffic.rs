@@ -251,7 +251,7 @@ impl AdminContext {
             .clone()
             .filter(|peers| peers.unreadable.is_empty());
         self.settle(&Drains::key(), &self.records.drains, |drains| {
-            drains.settle(now)
+            drains.settle(now);
         })
         .await?;
         let settle = |traffic: &mut ClientTraffic| {

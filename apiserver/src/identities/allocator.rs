@@ -93,7 +93,7 @@ impl IdentityAllocator {
     /// Notes that a pod with these labels is gone.
     pub fn remove_user(&mut self, labels: &Labels) {
         self.update(labels.clone(), |set| {
-            set.users = set.users.saturating_sub(1)
+            set.users = set.users.saturating_sub(1);
         });
     }
 

@@ -349,7 +349,7 @@ pub(super) async fn remove_former_replicas(
                     "removed a former replica from the cluster"
                 ),
                 Err(error) => {
-                    warn!(%error, name = member.name, "cannot remove a former replica, retrying")
+                    warn!(%error, name = member.name, "cannot remove a former replica, retrying");
                 }
             }
         }

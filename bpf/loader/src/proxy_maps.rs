@@ -109,7 +109,7 @@ impl ProxyMaps {
     pub fn addresses(&self) -> Result<Vec<(NameKey, NameEntry)>, MapError> {
         let mut all = Vec::new();
         batch::read(self.addresses.map().fd().as_fd(), |key, entry| {
-            all.push((key, entry))
+            all.push((key, entry));
         })
         .map_err(|source| MapError::reading(NAMED_ADDRESSES)(source.into()))?;
         Ok(all)

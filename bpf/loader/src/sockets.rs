@@ -67,7 +67,7 @@ impl SocketMap {
 
     fn each(&self, mut visit: impl FnMut(SocketTranslation)) -> Result<(), MapError> {
         batch::read(self.current().map().fd().as_fd(), |_: u64, translation| {
-            visit(translation)
+            visit(translation);
         })
         .map_err(|source| MapError::reading(SOCKET_SERVICE)(source.into()))
     }

@@ -82,7 +82,7 @@ fn frame_bytes(code: &[Instruction]) -> u32 {
             }
             (_, LOAD) if source == FRAME_POINTER => lowest = lowest.min(offset.into()),
             (_, STORE | STORE_CONSTANT) if destination == FRAME_POINTER => {
-                lowest = lowest.min(offset.into())
+                lowest = lowest.min(offset.into());
             }
             _ => {}
         }

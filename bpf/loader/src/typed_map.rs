@@ -150,7 +150,7 @@ where
     fn entries(&self) -> Result<BTreeMap<K, V>, MapError> {
         let mut entries = Vec::new();
         batch::read(self.map.map().fd().as_fd(), |key, value| {
-            entries.push((key, value))
+            entries.push((key, value));
         })
         .map_err(|source| MapError::reading(self.name)(source.into()))?;
         Ok(entries.into_iter().collect())

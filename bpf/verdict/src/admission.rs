@@ -116,7 +116,7 @@ fn check<T: Rules + Ipcache + Connections>(
             // A pod may always reach itself, so it may do so through a service, too.
             _ if flow.is_hairpin() => {}
             _ if endpoint.flags & audit_flags(direction, peer) != 0 => {
-                audited = ConntrackStatus::AUDITED
+                audited = ConntrackStatus::AUDITED;
             }
             Decision::Allow => return Err(Reason::AUTHENTICATION_REQUIRED),
             Decision::Deny => return Err(Reason::POLICY_DENIED_BY_DENYLIST),

@@ -130,7 +130,7 @@ impl KvClient {
         loop {
             match self.list_once(prefix).await {
                 Err(ClientError::RevisionGone { .. }) if restarts < MAX_LIST_RESTARTS => {
-                    restarts += 1
+                    restarts += 1;
                 }
                 done => return done,
             }

@@ -209,8 +209,9 @@ impl<'a> Reader<'a> {
 
     fn end(&self, pause: Duration) -> Duration {
         self.view.send_modify(|view| {
-            view.iter_mut()
-                .for_each(|records| records.is_current = false)
+            for records in view.iter_mut() {
+                records.is_current = false;
+            }
         });
         pause
     }

@@ -427,7 +427,7 @@ impl Engine {
     /// Sorts leases by their remaining time. Leases with the same time keep their order.
     pub fn sort_leases(&self, leases: &mut [LeaseId]) {
         self.0.shared.with_clock(|clock, now| {
-            leases.sort_by_cached_key(|lease| clock.remaining(now, *lease))
+            leases.sort_by_cached_key(|lease| clock.remaining(now, *lease));
         });
     }
 

@@ -185,7 +185,7 @@ fn answer(query: &[u8], client: IpAddr, is_tcp: bool) -> Option<Vec<u8>> {
         match (address, question.qtype()) {
             (IpAddr::V4(address), Rtype::A) => answer.push((&owner, TTL, A::new(address))).ok()?,
             (IpAddr::V6(address), Rtype::AAAA) => {
-                answer.push((&owner, TTL, Aaaa::new(address))).ok()?
+                answer.push((&owner, TTL, Aaaa::new(address))).ok()?;
             }
             _ => {}
         }

@@ -55,9 +55,9 @@ impl Outage {
                 for name in BACKENDS {
                     let pod = mesh.b.pod(name)?.host();
                     if self == Self::RefusingBackends {
-                        pod.kill()?
+                        pod.kill()?;
                     } else {
-                        pod.pause()?
+                        pod.pause()?;
                     }
                 }
             }

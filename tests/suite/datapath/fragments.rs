@@ -148,7 +148,7 @@ fn fragments_are_delivered_in_any_order() {
     let mut mesh = Mesh::start("swapped", 2);
     let (neighbour, far) = (mesh.b.pods[1].clone(), mesh.a.pods[0].clone());
     expect_any_order(&mut mesh, &neighbour, |frame| {
-        neighbour.host.send_frame("eth0", frame).unwrap()
+        neighbour.host.send_frame("eth0", frame).unwrap();
     });
 
     let tunnel = udp(&mesh.a.host, mesh.a.host.address().unwrap());
@@ -177,6 +177,6 @@ fn fragments_are_delivered_in_any_order() {
         .nth(1)
         .unwrap();
     expect_any_order(&mut mesh, &far, |frame| {
-        router.send_frame(interface, frame).unwrap()
+        router.send_frame(interface, frame).unwrap();
     });
 }

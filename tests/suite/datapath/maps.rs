@@ -681,7 +681,7 @@ fn a_recreated_interface_gets_new_programs() {
     let attach = |datapath: &mut Datapath| {
         node.inside(|| datapath.attach_endpoint("lxc.1"))
             .unwrap()
-            .unwrap()
+            .unwrap();
     };
     let attached = |datapath: &Datapath| {
         node.inside(|| datapath.attached_endpoints())

@@ -238,7 +238,7 @@ fn only_the_backend_that_answers_first_gets_the_connection() {
     }
     for flags in [0, NodeConfig::HOST_SOCKETS_ONLY] {
         let mesh = Mesh::start_with("tryslow", 2, Routing::Overlay, |_, options| {
-            options.config.flags |= flags
+            options.config.flags |= flags;
         });
         let mut scene = Scene::new(mesh);
         let delay = Impairment {

@@ -233,7 +233,7 @@ fn sockets_of_pods_keep_the_address_of_a_service_if_only_packets_are_translated(
     }
     for (flag, of_pod_is_kept) in [(0, false), (NodeConfig::HOST_SOCKETS_ONLY, true)] {
         let mut mesh = Mesh::start_with("hostsockets", 2, Routing::Overlay, |_, options| {
-            options.config.flags |= flag
+            options.config.flags |= flag;
         });
         let (service, server) = (SocketAddr::from(([10, 96, 0, 5], 80)), &mesh.a.pods[1]);
         let port = named_server(&server.host, server.address, "near");

@@ -53,10 +53,10 @@ impl Settings {
         };
         match self.families {
             Families::Ipv4 => {
-                (config.router6, config.health6, uplink.masquerade6) = (none, none, none)
+                (config.router6, config.health6, uplink.masquerade6) = (none, none, none);
             }
             Families::Ipv6 => {
-                (config.router, config.health, uplink.masquerade) = (none, none, none)
+                (config.router, config.health, uplink.masquerade) = (none, none, none);
             }
             Families::Both => {}
         }

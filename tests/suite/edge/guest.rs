@@ -58,7 +58,7 @@ fn measure(sender: &Host, (receiver, address): (&Host, IpAddr)) -> (f64, Duratio
         assert_eq!(
             io::copy(&mut (&stream).take(len), &mut io::sink()).unwrap(),
             len
-        )
+        );
     };
     thread::scope(|scope| {
         scope.spawn(|| io::copy(&mut io::repeat(7).take(WARM_UP + MEASURED), &mut bulk).unwrap());

@@ -471,7 +471,7 @@ fn grpc_calls_share_one_connection(scene: &Scene) {
             .enable_all()
             .build()
             .unwrap()
-            .block_on(calls)
+            .block_on(calls);
     };
     scene.host("client-a1").inside(run).unwrap();
 }

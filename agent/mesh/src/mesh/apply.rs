@@ -243,7 +243,7 @@ impl Mesh {
         }
         if parsed == ClientTraffic::key() {
             let applied = set_record(key, value, |clients| {
-                self.traffic.set_clients(clients.unwrap_or_default())
+                self.traffic.set_clients(clients.unwrap_or_default());
             });
             self.note_traffic();
             return Ok(applied?);
@@ -323,7 +323,7 @@ impl Mesh {
         value: Option<&[u8]>,
     ) -> Result<(), ApplyError> {
         let applied = set_record(key, value, |drains| {
-            self.traffic.set_drains(cluster, drains.unwrap_or_default())
+            self.traffic.set_drains(cluster, drains.unwrap_or_default());
         });
         self.note_traffic();
         Ok(applied?)

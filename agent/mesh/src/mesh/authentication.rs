@@ -67,7 +67,7 @@ impl Mesh {
         value: Option<&[u8]>,
     ) -> Result<(), ApplyError> {
         let applied = set_record(key, value, |bundle| {
-            self.policies.authentication.set_bundle(cluster, bundle)
+            self.policies.authentication.set_bundle(cluster, bundle);
         });
         self.note_policies();
         Ok(applied?)
@@ -80,7 +80,7 @@ impl Mesh {
         value: Option<&[u8]>,
     ) -> Result<(), ApplyError> {
         let applied = set_record(key, value, |rules| {
-            self.policies.authentication.set_rules(peer, rules)
+            self.policies.authentication.set_rules(peer, rules);
         });
         self.note_policies();
         Ok(applied?)

@@ -390,7 +390,7 @@ fn describe_pods(selector: &Selector) -> String {
         match (key, operator) {
             (CLUSTER_LABEL, LabelOperator::In) => clusters.push(format!("cluster {values}")),
             (CLUSTER_LABEL, LabelOperator::NotIn) => {
-                clusters.push(format!("clusters other than {values}"))
+                clusters.push(format!("clusters other than {values}"));
             }
             (NAMESPACE_LABEL, LabelOperator::In) => namespaces.push(format!("namespace {values}")),
             (NAMESPACE_LABEL, LabelOperator::NotIn) => {

@@ -88,7 +88,7 @@ impl Node {
                 } => {
                     let old = self.device.extract_if(.., |peer| peer.key == key).next();
                     self.device.iter_mut().for_each(|peer| {
-                        peer.address = peer.address.filter(|own| Some(*own) != address)
+                        peer.address = peer.address.filter(|own| Some(*own) != address);
                     });
                     let (endpoint, handshake_age) = (
                         endpoint.or(old.and_then(|old| old.endpoint)),

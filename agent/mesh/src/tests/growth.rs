@@ -142,7 +142,7 @@ fn allocated_bytes(size: u8) -> Vec<(&'static str, u64)> {
         (ip("10.1.1.8"), endpoint("shop/web", 2)),
     ];
     measure("new pod of this node", &|mesh| {
-        mesh.set_endpoints(pods.clone().into())
+        mesh.set_endpoints(pods.clone().into());
     });
     found
 }

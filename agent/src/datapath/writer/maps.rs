@@ -249,7 +249,7 @@ impl Maps {
                         self.growth = Some(Growth {
                             thread,
                             start: Instant::now(),
-                        })
+                        });
                     }
                     Err(error) => self.on_failed_growth(&chain(&error)),
                 }

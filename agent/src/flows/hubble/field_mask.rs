@@ -16,41 +16,41 @@ const FIELDS: [(&str, Clear); 37] = [
     ("l4", |flow| flow.l4 = None),
     ("source", |flow| flow.source = None),
     ("source.identity", |flow| {
-        with(&mut flow.source, |source| source.identity = 0)
+        with(&mut flow.source, |source| source.identity = 0);
     }),
     ("source.namespace", |flow| {
-        with(&mut flow.source, |source| source.namespace.clear())
+        with(&mut flow.source, |source| source.namespace.clear());
     }),
     ("source.labels", |flow| {
-        with(&mut flow.source, |source| source.labels.clear())
+        with(&mut flow.source, |source| source.labels.clear());
     }),
     ("source.pod_name", |flow| {
-        with(&mut flow.source, |source| source.pod_name.clear())
+        with(&mut flow.source, |source| source.pod_name.clear());
     }),
     ("source.cluster_name", |flow| {
-        with(&mut flow.source, |source| source.cluster_name.clear())
+        with(&mut flow.source, |source| source.cluster_name.clear());
     }),
     ("source.workloads", |flow| {
-        with(&mut flow.source, |source| source.workloads.clear())
+        with(&mut flow.source, |source| source.workloads.clear());
     }),
     ("destination", |flow| flow.destination = None),
     ("destination.identity", |flow| {
-        with(&mut flow.destination, |end| end.identity = 0)
+        with(&mut flow.destination, |end| end.identity = 0);
     }),
     ("destination.namespace", |flow| {
-        with(&mut flow.destination, |end| end.namespace.clear())
+        with(&mut flow.destination, |end| end.namespace.clear());
     }),
     ("destination.labels", |flow| {
-        with(&mut flow.destination, |end| end.labels.clear())
+        with(&mut flow.destination, |end| end.labels.clear());
     }),
     ("destination.pod_name", |flow| {
-        with(&mut flow.destination, |end| end.pod_name.clear())
+        with(&mut flow.destination, |end| end.pod_name.clear());
     }),
     ("destination.cluster_name", |flow| {
-        with(&mut flow.destination, |end| end.cluster_name.clear())
+        with(&mut flow.destination, |end| end.cluster_name.clear());
     }),
     ("destination.workloads", |flow| {
-        with(&mut flow.destination, |end| end.workloads.clear())
+        with(&mut flow.destination, |end| end.workloads.clear());
     }),
     ("Type", |flow| flow.r#type = 0),
     ("node_name", |flow| flow.node_name.clear()),
@@ -59,12 +59,12 @@ const FIELDS: [(&str, Clear); 37] = [
     ("event_type", |flow| flow.event_type = None),
     ("source_service", |flow| flow.source_service = None),
     ("destination_service", |flow| {
-        flow.destination_service = None
+        flow.destination_service = None;
     }),
     ("traffic_direction", |flow| flow.traffic_direction = 0),
     ("policy_match_type", |flow| flow.policy_match_type = 0),
     ("trace_observation_point", |flow| {
-        flow.trace_observation_point = 0
+        flow.trace_observation_point = 0;
     }),
     ("interface", |flow| flow.interface = None),
     ("sock_xlate_point", |flow| flow.sock_xlate_point = 0),

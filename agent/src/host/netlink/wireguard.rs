@@ -185,7 +185,7 @@ impl KernelWireGuard {
                         });
                     }
                     (PeerAttribute::Endpoint(endpoint), Some(peer)) => {
-                        peer.endpoint = Some(endpoint)
+                        peer.endpoint = Some(endpoint);
                     }
                     (PeerAttribute::LastHandshake(time), Some(peer)) if time.seconds > 0 => {
                         let time = Duration::new(

@@ -129,7 +129,7 @@ fn visit_all(
                 warn!(
                     error = chain(error),
                     "connections of drained backends not counted"
-                )
+                );
             })
             .ok()?;
         for socket in sockets {

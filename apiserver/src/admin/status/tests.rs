@@ -255,7 +255,7 @@ fn each_problem_is_reported() {
         |snapshot| {
             snapshot
                 .certificates
-                .push(("user local-paris".to_owned(), valid_for(1)))
+                .push(("user local-paris".to_owned(), valid_for(1)));
         },
         "landbridge-apiserver certificate --user local-paris",
     );
@@ -293,7 +293,7 @@ fn each_problem_is_reported() {
             report(snapshot).maps = vec![MapUsage {
                 evicts: true,
                 ..policy_map(901)
-            }]
+            }];
         },
         "and evicts entries in use when it is full",
     );
@@ -315,7 +315,7 @@ fn each_problem_is_reported() {
                 .paths
                 .values_mut()
                 .flatten()
-                .for_each(|(_, path)| path.reachable = false)
+                .for_each(|(_, path)| path.reachable = false);
         },
         "node n1 cannot reach node n9 of cluster lyon",
     );

@@ -46,7 +46,7 @@ pub async fn publish_client_views(context: Arc<AdminContext>) {
             let updated = context.update_client_views().await;
             may_have_views = updated
                 .inspect_err(|error| {
-                    warn!(error = chain(error), "cannot answer the drains of peers")
+                    warn!(error = chain(error), "cannot answer the drains of peers");
                 })
                 .unwrap_or(true);
         }

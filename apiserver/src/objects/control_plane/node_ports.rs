@@ -22,7 +22,7 @@ pub(super) fn assign(
     problems: &mut Vec<String>,
 ) -> BTreeMap<ServicePortKey, NonZeroU16> {
     update_all(&mut objects.services, |_, service| {
-        share_between_protocols(service)
+        share_between_protocols(service);
     });
     let services = objects.services.values();
     let needed: BTreeSet<ServicePortKey> = services

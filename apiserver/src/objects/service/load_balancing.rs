@@ -238,7 +238,7 @@ fn annotation<T>(
             FieldPath::of(&["metadata", "annotations"])
                 .field(name)
                 .error(message),
-        )
+        );
     };
     read.map_err(warn).ok()
 }

@@ -294,7 +294,7 @@ async fn the_key_of_a_peer_with_an_unreadable_record_stays() {
         File::open(peers.join(name))
             .unwrap()
             .set_modified(long_ago)
-            .unwrap()
+            .unwrap();
     };
     make_old("lyon");
     // The second key is deleted by a later check, so the first one is complete then.

@@ -64,13 +64,13 @@ async fn a_conflicting_peer_is_refused_with_the_reason_and_nothing_is_changed() 
 
     let cases: [(&str, Change); 6] = [
         ("both clusters are named paris", |description| {
-            description.name = "paris".to_owned()
+            description.name = "paris".to_owned();
         }),
         ("lyon and paris both have ID 1", |description| {
-            description.id = 1
+            description.id = 1;
         }),
         ("lyon has --max-clusters 511", |description| {
-            description.max_clusters = 511
+            description.max_clusters = 511;
         }),
         (
             "10.1.128.0/17 of cluster lyon overlaps 10.1.0.0/16",

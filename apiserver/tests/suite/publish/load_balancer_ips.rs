@@ -110,10 +110,10 @@ fn services_of_other_load_balancers_get_nothing() {
         services([
             with("foreign", |found| found.is_foreign = true),
             with("metallb", |found| {
-                found.class = Some("metallb.io/metallb".to_owned())
+                found.class = Some("metallb.io/metallb".to_owned());
             }),
             with("ours", |found| {
-                found.class = Some("landbridge.io/l2-announcer".to_owned())
+                found.class = Some("landbridge.io/l2-announcer".to_owned());
             }),
             with("without-class", |_| ()),
         ])

@@ -29,7 +29,7 @@ fn apply(content: &mut Content, writes: Vec<Write>) {
         match write {
             Write::Put { key, value } => drop(content.insert(key, value)),
             Write::Delete { key } => {
-                assert!(content.remove(&key).is_some(), "{key} is not in the store")
+                assert!(content.remove(&key).is_some(), "{key} is not in the store");
             }
         }
     }

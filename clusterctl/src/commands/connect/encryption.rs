@@ -70,7 +70,7 @@ pub(super) async fn switch(sides: [&Side; 2], options: Options) -> anyhow::Resul
             sides[0], sides[1]
         ),
         Err(error) => {
-            eprintln!("the traffic may be interrupted until you run this command again: {error:#}")
+            eprintln!("the traffic may be interrupted until you run this command again: {error:#}");
         }
     }
     Err(error)

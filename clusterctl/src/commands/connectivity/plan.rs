@@ -136,7 +136,7 @@ pub(super) fn checks(all: &[TestCluster], own: &TestCluster, pod: &TestPod) -> V
                         is_between,
                         format!("{}/{}", cluster.name, other.node),
                         probe,
-                    )
+                    );
                 };
                 let [open, guarded] =
                     [OPEN_PORT, GUARDED_PORT].map(|port| SocketAddr::new(*address, port));

@@ -182,7 +182,7 @@ impl Summary {
                     *summary.causes.entry(cause).or_default() += 1;
                 }
                 None => {
-                    durations.push(u64::try_from(call.duration.as_micros()).unwrap_or(u64::MAX))
+                    durations.push(u64::try_from(call.duration.as_micros()).unwrap_or(u64::MAX));
                 }
             }
             if call.error.is_none() && !call.cluster.is_empty() {

@@ -219,7 +219,7 @@ impl Report {
         }
         match times.recover_millis {
             Some(0) => {
-                lines.push("time to recover: none needed, because no call failed".to_owned())
+                lines.push("time to recover: none needed, because no call failed".to_owned());
             }
             Some(millis) => {
                 lines.push(format!(

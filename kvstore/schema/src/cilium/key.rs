@@ -260,7 +260,7 @@ impl Keyspace {
         let mut prefix = self.folder(kind);
         match (kind, self.layout) {
             (Kind::Identities, Layout::State | Layout::Private) => {
-                prefix.truncate(prefix.len() - 1)
+                prefix.truncate(prefix.len() - 1);
             }
             (Kind::Identities, Layout::Cache) => prefix.push_str("id"),
             _ => {}

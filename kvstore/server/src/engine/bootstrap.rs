@@ -291,7 +291,7 @@ async fn join(options: &EngineOptions, platform: &Platform) -> Result<Identity, 
                     });
                 }
                 None => {
-                    warn!(urls = ?own_urls, "the cluster does not know this member yet: add it first")
+                    warn!(urls = ?own_urls, "the cluster does not know this member yet: add it first");
                 }
             }
         } else {

@@ -28,7 +28,7 @@ pub(super) async fn run(engine: Weak<Inner>, mut ticks: Interval, stop: Cancella
         let is_full = engine.is_disk_full();
         match (was_full, is_full) {
             (false, true) => {
-                error!("the disk is full: this member accepts no writes until there is space")
+                error!("the disk is full: this member accepts no writes until there is space");
             }
             (true, false) => info!("the disk has space again"),
             _ => {}
@@ -68,7 +68,7 @@ impl Engine {
             match self.move_leader(successor).await {
                 Ok(()) => return info!(to, "transferred leadership to a member with disk space"),
                 Err(error) => {
-                    warn!(to, %error, "cannot transfer leadership to a member with disk space")
+                    warn!(to, %error, "cannot transfer leadership to a member with disk space");
                 }
             }
         }

@@ -231,7 +231,7 @@ impl Engine {
                     return Err(MemberError::Stopped);
                 }
                 Err(MemberError::NoLeader) if Instant::now() < deadline => {
-                    self.leader_changes().await
+                    self.leader_changes().await;
                 }
                 outcome => return outcome,
             }

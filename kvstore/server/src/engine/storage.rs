@@ -160,7 +160,7 @@ fn spawn_writer(
     #[cfg(test)]
     if let Some(host) = platform.simulated.clone() {
         tasks.spawn(NAME, async move {
-            close(writer.run_simulated(queue, host).await)
+            close(writer.run_simulated(queue, host).await);
         });
         return None;
     }

@@ -40,7 +40,7 @@ impl Tokens {
             AuthOutcome::Done => {}
             AuthOutcome::Disabled => self.clear(),
             AuthOutcome::TokensRevoked { user } => {
-                self.by_text.retain(|_, token| *token.user != **user)
+                self.by_text.retain(|_, token| *token.user != **user);
             }
             AuthOutcome::Authenticated { user, token: text } => {
                 self.make_room(now);

@@ -159,7 +159,7 @@ impl Message for KeyValueMessage {
         let mut number = 0;
         match tag {
             tag::KEY | tag::VALUE => {
-                encoding::bytes::merge(wire_type, &mut contents, buf, context)?
+                encoding::bytes::merge(wire_type, &mut contents, buf, context)?;
             }
             tag::CREATE_REVISION | tag::MOD_REVISION | tag::VERSION | tag::LEASE => {
                 int64::merge(wire_type, &mut number, buf, context)?;

@@ -250,7 +250,7 @@ impl Session {
             match output {
                 Output::Events(delivery) => self.delivery = Some(delivery),
                 Output::Message(revision, response) => {
-                    self.messages.push_back((revision, response))
+                    self.messages.push_back((revision, response));
                 }
             }
         }

@@ -131,7 +131,7 @@ fn decompress(compressed: &[u8], max_message: usize) -> Result<Bytes, Status> {
     let len = message.len() - PREFIX_LEN;
     match u32::try_from(len) {
         Ok(prefix) if len <= max_message => {
-            message[1..PREFIX_LEN].copy_from_slice(&prefix.to_be_bytes())
+            message[1..PREFIX_LEN].copy_from_slice(&prefix.to_be_bytes());
         }
         _ => return Err(too_large(len)),
     }

@@ -225,7 +225,7 @@ impl Members {
                 }
             }
             Fault::SlowDisk(target, takes) => {
-                self.all[self.find(target)].machine.set_sync_delay(takes)
+                self.all[self.find(target)].machine.set_sync_delay(takes);
             }
             Fault::FullDisk(target) => self.all[self.find(target)].machine.set_full(true),
             Fault::ClockJump(target, seconds) => self.all[self.find(target)].machine.jump(seconds),

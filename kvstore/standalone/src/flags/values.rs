@@ -123,7 +123,7 @@ impl Values {
             match flag.effect {
                 Effect::Supported | Effect::RefusedOnFirstStart(_) => {}
                 Effect::Ignored(why) => {
-                    warnings.push(format!("--{} has no effect: {why}", flag.name))
+                    warnings.push(format!("--{} has no effect: {why}", flag.name));
                 }
                 Effect::Refused(why) => {
                     return Err(UsageError::Refused {

@@ -44,7 +44,7 @@ impl Contender {
         let (pod, server) = (self.network.lab.host("a1p1")?, self.server.ip());
         for _ in 0..20 {
             pod.inside(|| {
-                (10_000..40_000).for_each(|port| drop(TcpStream::connect((server, port))))
+                (10_000..40_000).for_each(|port| drop(TcpStream::connect((server, port))));
             })?;
             if self.datapath.connections().entries()?.len() >= size / 10 * 9 {
                 ensure!(

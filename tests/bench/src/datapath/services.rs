@@ -95,7 +95,7 @@ pub(super) fn rows(count: u32, scale: Scale, peers: bool) -> Result<Vec<Row>> {
                         .or_default()
                         .push(result.rate),
                     Err(error) => {
-                        eprintln!("{count} services, {}: {error:#}", contender.path.name())
+                        eprintln!("{count} services, {}: {error:#}", contender.path.name());
                     }
                 }
             }

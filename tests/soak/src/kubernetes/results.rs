@@ -60,7 +60,7 @@ impl Results {
                 "skipped" if spec.failure.message.is_empty() => {}
                 "skipped" | "interrupted" => results.skipped.push(spec.into()),
                 "timedout" if spec.failure.message == TIME_IS_OVER => {
-                    results.skipped.push(spec.into())
+                    results.skipped.push(spec.into());
                 }
                 _ => results.failed.push(spec.into()),
             }

@@ -82,7 +82,7 @@ fn after(mut facts: Facts, plan: &Plan) -> Facts {
             Step::InstallRustNightly => {
                 facts.rustc = Some(KernelRustc {
                     llvm_major: Some(22),
-                })
+                });
             }
             Step::InstallBpfLinker { .. } => facts.has_bpf_linker = true,
             Step::InstallLayer7 => facts.present.push(Extra::Layer7),

@@ -76,10 +76,10 @@ impl Mesh {
                 }
                 match packet {
                     Packet::Reply(sequence) => {
-                        self.probers[to].on_reply(self.now, &nodes[from], sequence)
+                        self.probers[to].on_reply(self.now, &nodes[from], sequence);
                     }
                     Packet::Notice(notice) => {
-                        self.probers[to].on_notice(self.now, &nodes[from], &notice)
+                        self.probers[to].on_notice(self.now, &nodes[from], &notice);
                     }
                 }
             }

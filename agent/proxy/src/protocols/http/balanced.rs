@@ -45,6 +45,10 @@ struct Call<'a> {
 }
 
 /// What follows an attempt.
+#[expect(
+    clippy::large_enum_variant,
+    reason = "a box would cost every request an allocation"
+)]
 enum Next {
     Respond(Result<Response<Reply>, BoxError>),
     Retry,

@@ -248,7 +248,7 @@ impl<'a> Reader<'a> {
                 (0..self.count()?).try_for_each(|_| self.structure(layout, found, topic))?;
             }
             Kind::Indexes => {
-                (0..self.count()?).try_for_each(|_| self.field(Kind::Index, found, topic))?
+                (0..self.count()?).try_for_each(|_| self.field(Kind::Index, found, topic))?;
             }
             Kind::Topics(layout) => self.topics(layout, found)?,
             Kind::Names => self.topics(&[], found)?,

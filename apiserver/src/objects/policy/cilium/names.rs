@@ -25,7 +25,7 @@ pub(super) fn names(path: &FieldPath, list: &[Value], warnings: &mut Warnings) -
         match read(&path.index(at), selector, warnings) {
             Ok(patterns) => all.extend(patterns),
             Err(error) => {
-                warnings.push(super::with_effect(error, super::Effect::PartAllowsNothing))
+                warnings.push(super::with_effect(error, super::Effect::PartAllowsNothing));
             }
         }
     }

@@ -82,7 +82,7 @@ mod tests {
         let bolt = Bolt::open(disk.open(path, Access::Read).unwrap())?;
         let mut found = Vec::new();
         bolt.for_each(bucket, &mut |key, value| {
-            found.push((key.to_vec(), value.to_vec()))
+            found.push((key.to_vec(), value.to_vec()));
         })?;
         Ok(found)
     }

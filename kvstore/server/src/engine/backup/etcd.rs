@@ -237,7 +237,7 @@ pub(super) struct Database {
 pub(super) fn read(bolt: &Bolt) -> Result<Database, EtcdError> {
     let mut meta: BTreeMap<Vec<u8>, Vec<u8>> = BTreeMap::new();
     bolt.for_each("meta", &mut |name, value| {
-        drop(meta.insert(name.to_vec(), value.to_vec()))
+        drop(meta.insert(name.to_vec(), value.to_vec()));
     })?;
     let number = |name: &str| {
         meta.get(name.as_bytes())
@@ -332,7 +332,7 @@ fn read_auth(bolt: &Bolt) -> Result<AuthStore, EtcdError> {
         b"authRevision" => {
             revision = value
                 .first_chunk()
-                .map_or(1, |value| u64::from_be_bytes(*value))
+                .map_or(1, |value| u64::from_be_bytes(*value));
         }
         _ => {}
     })?;

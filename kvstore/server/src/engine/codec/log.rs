@@ -82,7 +82,7 @@ pub(in crate::engine) fn encode_record(record: &Record, frame: &mut Vec<u8>) {
         }
         Record::Purged(log_id) => encode(record::Record::Purged(log_id_to_proto(log_id)), frame),
         Record::Committed(log_id) => {
-            encode(record::Record::Committed(log_id_to_proto(log_id)), frame)
+            encode(record::Record::Committed(log_id_to_proto(log_id)), frame);
         }
     }
 }

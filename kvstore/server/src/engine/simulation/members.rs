@@ -247,10 +247,10 @@ impl Members {
                 self.net.block(&other, &one);
             }
             Fault::SlowDisk(target, max) => {
-                self.all[self.resolve(target)].host.set_disk_latency(max)
+                self.all[self.resolve(target)].host.set_disk_latency(max);
             }
             Fault::HangingDisk(target) => {
-                self.all[self.resolve(target)].host.set_disk_hanging(true)
+                self.all[self.resolve(target)].host.set_disk_hanging(true);
             }
             Fault::FullDisk(target) => self.all[self.resolve(target)].disk.set_capacity(Some(0)),
             Fault::ClockJump(target, seconds) => {

@@ -111,10 +111,10 @@ async fn expired_and_misused_certificates_are_refused() {
     read(&etcd.endpoint, good.clone()).await.unwrap();
     read(&ours.endpoint("https"), good).await.unwrap();
     let over = ca.sign_with("over", |params| {
-        params.not_after = date_time_ymd(2001, 1, 1)
+        params.not_after = date_time_ymd(2001, 1, 1);
     });
     let early = ca.sign_with("early", |params| {
-        params.not_before = date_time_ymd(2900, 1, 1)
+        params.not_before = date_time_ymd(2900, 1, 1);
     });
     let servers = ca.sign_with("servers", |params| {
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];

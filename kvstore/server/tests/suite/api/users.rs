@@ -171,7 +171,7 @@ async fn the_gateway_refuses_certificates_with_a_common_name() {
     .await;
     let named = ca.sign("named");
     let nameless = ca.sign_with("nameless", |params| {
-        params.distinguished_name = rcgen::DistinguishedName::new()
+        params.distinguished_name = rcgen::DistinguishedName::new();
     });
     let channel = async |files| {
         connect(&ours.endpoint("https"), client_tls(&ca.pem(), Some(files)))

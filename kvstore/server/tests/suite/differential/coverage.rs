@@ -255,7 +255,7 @@ impl Coverage {
                 Some(Request::RequestRange(request)) => self.range("txn range", request, revisions),
                 Some(Request::RequestPut(request)) => self.put("txn put", request),
                 Some(Request::RequestDeleteRange(request)) => {
-                    self.delete_range("txn delete", request)
+                    self.delete_range("txn delete", request);
                 }
                 Some(Request::RequestTxn(request)) => self.txn(request, revisions, depth + 1),
                 None => {}

@@ -101,7 +101,7 @@ impl Network {
             stderr
                 .lines()
                 .map_while(Result::ok)
-                .for_each(|line| drop(lines.send(line)))
+                .for_each(|line| drop(lines.send(line)));
         });
         Started { running, log }
     }

@@ -162,7 +162,7 @@ impl Bolt {
             let element = page.element(index).ok_or_else(damaged)?;
             match element.content {
                 Content::Child(child) => {
-                    self.walk(&self.page(child)?, level + 1, visited, visit)?
+                    self.walk(&self.page(child)?, level + 1, visited, visit)?;
                 }
                 Content::Value(_) | Content::Bucket(..) => visit(element)?,
             }
