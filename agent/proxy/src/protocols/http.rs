@@ -50,10 +50,10 @@ use crate::routes::GatewayPort;
 use crate::sync::lock;
 use crate::transport::{PeerState, SharedTransport, Stream as _, Transport};
 
-/// The limits of a client's HTTP/2 connection. It may use the client's whole quota of requests.
+/// The limits of a client's HTTP/2 connection. Envoy allows equally many streams.
 const LARGE_WINDOWS: Http2Limits = Http2Limits {
     stream_window_bytes: 256 << 10,
-    max_streams: 4096,
+    max_streams: 1024,
 };
 /// The limits for a client that has used up [`Resource::LargeWindows`].
 const SMALL_WINDOWS: Http2Limits = Http2Limits {
