@@ -12,7 +12,7 @@ pub struct Intercepted {
     /// For a service, that is the backend.
     pub server: SocketAddr,
     pub is_tcp: bool,
-    /// Whether the rules are those of the server.
+    /// Whether the server's ingress rules apply, rather than the client's egress rules.
     pub is_ingress: bool,
     /// The identity of the other side.
     pub peer: u32,

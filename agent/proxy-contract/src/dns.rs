@@ -48,7 +48,7 @@ pub struct Question {
 pub struct Answer {
     /// The response code, 0 for success.
     pub code: u8,
-    /// Those of the name and of its aliases.
+    /// The addresses of the name and of its aliases.
     pub addresses: Vec<IpAddr>,
     /// The targets of the chain of CNAME records.
     pub aliases: Vec<String>,

@@ -32,7 +32,7 @@ pub struct StreamEvents {
 pub struct RequestEvent {
     pub time: SystemTime,
     pub connection: Intercepted,
-    /// That of the request.
+    /// The verdict on the request, also in the event of its response.
     pub verdict: Verdict,
     /// The record of the policy that allows it; otherwise those that have rules for the connection.
     pub policies: Vec<NamespacedName>,

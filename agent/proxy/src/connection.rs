@@ -225,7 +225,7 @@ impl Connection {
         }
 
         // A client that was just relabelled waits for its new certificate. The identity to expect
-        // is that of its first data, not that of its SYN.
+        // is the identity in its first data packet, which may differ from the SYN's.
         let first_data = std::future::poll_fn(|context| client.poll_readable(context));
         let _ = tokio::time::timeout(HANDSHAKE_TIMEOUT, first_data).await;
 

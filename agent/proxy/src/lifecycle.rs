@@ -38,7 +38,7 @@ pub(crate) enum Mode {
     Direct {
         server: Option<Transport>,
     },
-    /// The client has called a service with L7 load balancing. `tag` is that of the client pod.
+    /// The client has called a service with L7 load balancing. `tag` is the client pod's tag.
     Balanced {
         tag: u32,
     },

@@ -237,7 +237,7 @@ impl OutlierDetector {
             .filter(|(key, _)| self.outliers.is_for_proxy(key))
             .map(|(key, requests)| Allowance::new(key, *requests))
             .collect();
-        // The status reports a proxy that does not run.
+        // The error is ignored, because `status` already reports a proxy that does not run.
         let _ = self
             .view
             .tell_proxy(Request::Allowances, &for_proxy, PROXY_TIMEOUT)

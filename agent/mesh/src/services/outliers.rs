@@ -38,7 +38,7 @@ use crate::services::backend_weights::Destination;
 const MEMORY: Duration = Duration::from_mins(10);
 /// Maximum number of ejected backends in the report of a service.
 const MAX_REPORTED: usize = 8;
-/// Maximum number of allowances for individual external clients, so that they leave room for those of pods.
+/// Maximum number of allowances for individual external clients, so that the allowances of pods still fit.
 const MAX_EXTERNAL_ALLOWANCES: usize = BACKEND_KEYS_LEN as usize / 4;
 /// Maximum number of inquiries in an interval.
 const MAX_INQUIRIES: usize = 128;

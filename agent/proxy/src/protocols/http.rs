@@ -77,7 +77,7 @@ const REQUEST_BEGINNINGS: [&[u8]; 9] = [
 pub(crate) enum Destination {
     /// The server that the client has called, over this open connection.
     Server(Transport),
-    /// The backends of a service. `tag` is that of the client pod.
+    /// The backends of a service. `tag` is the client pod's tag.
     Service {
         service: Service,
         tag: u32,
