@@ -40,7 +40,7 @@ use socket2::{SockRef, Socket, Type};
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::{TcpListener, TcpStream, UnixStream};
 use tokio::task::{JoinSet, LocalSet};
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tracing::{debug, info, warn};
 
@@ -300,9 +300,18 @@ impl Proxy {
         let run = CrashLog::new(&self.folder.0).start_run();
         info!("proxy started");
 
-        let mut ticks = interval(INTERVAL);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut maintenance = pin!(sleep(INTERVAL));
         loop {
+            // The runtime fires timers only after many events in a row. An overloaded proxy would
+            // miss its heartbeat meanwhile, and the agent would kill it with all its connections.
+            if Instant::now() >= maintenance.deadline() {
+                if control_inode() != own_inode {
+                    break;
+                }
+                self.maintain()?;
+                maintenance.as_mut().reset(Instant::now() + INTERVAL);
+            }
+
             tokio::select! {
                 () = stop_signal.wait() => break,
                 packet = self.gate.next_packet() => self.handle_held_packet(packet),
@@ -312,12 +321,7 @@ impl Proxy {
                 },
                 Ok((stream, _)) = control.accept() => self.answer(stream).await,
                 Some(ended) = self.tasks.join_next() => ended?,
-                _ = ticks.tick() => {
-                    if control_inode() != own_inode {
-                        break;
-                    }
-                    self.maintain()?;
-                }
+                () = &mut maintenance => {}
             }
         }
 
