@@ -1,4 +1,4 @@
-//! Starts HTTP on a connection to a server. Pooled connections and those of a single client share
+//! Starts HTTP on a connection to a server. Pooled and direct connections share
 //! this code, and so have the same limits.
 
 mod http2;
@@ -8,7 +8,7 @@ use hyper::body::Body;
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 
-pub(crate) use self::http2::{Http2Connections, Http2Limits, Http2Status, StreamSlot};
+pub(crate) use self::http2::{Http2Connections, Http2Limits, Http2Status, Http2Stream, StreamSlot};
 pub(crate) use self::server_stream::ServerStream;
 use crate::body::BoxError;
 use crate::transport::Transport;

@@ -26,6 +26,9 @@ const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 const PROBE_DELAY: Duration = Duration::from_secs(2);
 /// A server that accepts a connection but sends no SETTINGS within this time counts as frozen.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a new connection waits for the server's SETTINGS. gRPC clients wait equally long. It has
+/// to exceed [`PROBE_TIMEOUT`], because the client may be the probe of another proxy.
+const SETTINGS_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Http2Limits {
@@ -114,7 +117,7 @@ impl<B: OutgoingBody> Http2Connections<B> {
             hop: hop.clone(),
         };
         let start = Connection::start(dial.await?, self.limits, prober, on_end);
-        let connection = timeout(PROBE_TIMEOUT, start)
+        let connection = timeout(SETTINGS_TIMEOUT, start)
             .await
             .map_err(|_| DialError::Unanswered)??;
         let stream = connection.reserve(true);

@@ -223,6 +223,10 @@ impl Session {
         stream: ClientStream,
         limits: Http2Limits,
     ) -> io::Result<()> {
+        if let Forwarding::Direct(upstream) = &self.forwarding {
+            Box::pin(upstream.wait_for_http2(&self.connection)).await?;
+        }
+
         let served = http2::Builder::new(TokioExecutor::new())
             .max_concurrent_streams(limits.max_streams)
             .initial_stream_window_size(limits.stream_window_bytes)

@@ -274,7 +274,7 @@ async fn a_call_on_a_new_connection_to_a_frozen_server_fails() {
         let client = client.http2(None).await;
         let response = client.try_post("/", Bytes::new()).await;
 
-        // Without another backend to try, the stream is refused.
+        // Without another backend to try, the connection is reset.
         let status = response.ok().map(|response| response.status().as_u16());
         assert_eq!(status, is_balanced.then_some(503));
     }

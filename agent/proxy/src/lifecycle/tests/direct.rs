@@ -6,7 +6,7 @@ use std::time::Duration;
 use http_body_util::BodyExt as _;
 use serde_json::json;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::fixture::{
     ADMIN, CLIENT, Listener, Node, Rule, SERVER_IDENTITY, USER, Web, backend, echo,
@@ -190,6 +190,20 @@ async fn only_a_regular_end_looks_like_the_end_of_a_file() {
             client.send(request).await;
             assert_eq!(client.is_reset().await, !is_regular, "{request}");
         }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_proxy_is_as_silent_as_a_server_that_hangs() {
+    let http2_preface = "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+
+    for first_bytes in [http2_preface, "GET / HTTP/1.1\r\nHost: web\r\n\r\n"] {
+        let node = node(Listener::Hangs);
+        let mut client = node.connect_ingress(ADMIN);
+        client.send(first_bytes).await;
+
+        let received = timeout(Duration::from_secs(15), client.receive()).await;
+        assert!(received.is_err(), "{first_bytes:?} got {received:?}");
     }
 }
 

@@ -18,7 +18,7 @@ use crate::balancer::Fault;
 use crate::body::{BoxError, RequestBody, Revocable};
 use crate::connection::Connection;
 use crate::dialer::DialError;
-use crate::http_client::{Http2Connections, Http2Limits, StreamSlot, start_http1};
+use crate::http_client::{Http2Connections, Http2Limits, Http2Stream, StreamSlot, start_http1};
 use crate::sync::lock;
 use crate::transport::{PeerState, Transport};
 
@@ -27,7 +27,7 @@ type SendResult = Result<Response<Incoming>, TrySendError<Request<DirectBody>>>;
 
 /// The connection to the server.
 pub(super) struct Upstream {
-    /// The open connection, until the first allowed request starts HTTP on it.
+    /// The open connection, until the proxy starts HTTP on it.
     unused: Mutex<Option<Transport>>,
     http1: tokio::sync::Mutex<Option<http1::SendRequest<DirectBody>>>,
     http2: Http2Connections<DirectBody>,
@@ -99,7 +99,21 @@ impl Upstream {
         }
     }
 
-    /// Whether the server has been sent a request.
+    /// Starts HTTP/2, and waits for the server's SETTINGS.
+    ///
+    /// The proxy must not send its own SETTINGS earlier. The client, and the outlier detection on its
+    /// node, would take them for a response of a server that hangs.
+    ///
+    /// # Errors
+    /// If the server stays silent. A server that rejects HTTP/2 fails the allowed requests instead.
+    pub(super) async fn wait_for_http2(&self, connection: &Connection) -> Result<(), DialError> {
+        match self.reserve_http2(connection).await {
+            Err(DialError::Unanswered) => Err(DialError::Unanswered),
+            Ok(_) | Err(_) => Ok(()),
+        }
+    }
+
+    /// Whether the proxy has started HTTP with the server.
     pub(super) fn has_started(&self) -> bool {
         lock(&self.unused).is_none()
     }
@@ -150,13 +164,7 @@ impl Upstream {
             let mut stream = if let Some(stream) = self.http2.try_reserve() {
                 stream
             } else {
-                Box::pin(async {
-                    let hop = connection.server_hop();
-                    let dial = self.transport(connection);
-                    let dialer = &connection.context.dialer;
-                    self.http2.reserve(dialer, &hop, dial, self.on_end()).await
-                })
-                .await?
+                Box::pin(self.reserve_http2(connection)).await?
             };
 
             session.note_http2_server(stream.slot.connection());
@@ -179,6 +187,16 @@ impl Upstream {
         })
         .await?;
         Ok(current.insert(sender).try_send_request(request).await)
+    }
+
+    async fn reserve_http2(
+        &self,
+        connection: &Connection,
+    ) -> Result<Http2Stream<DirectBody>, DialError> {
+        let hop = connection.server_hop();
+        let dial = self.transport(connection);
+        let dialer = &connection.context.dialer;
+        self.http2.reserve(dialer, &hop, dial, self.on_end()).await
     }
 
     /// Returns the connection that was opened with the client's, or else a new one.
