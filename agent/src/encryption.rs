@@ -21,9 +21,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
-use landbridge_agent_mesh::{EncryptionPlan, NodeRef, Peers, Rotation, RotationStep};
+use landbridge_agent_mesh::{EncryptionPlan, NodeRef, Peers, Reachability, Rotation, RotationStep};
 use landbridge_kvstore_client::KvClient;
-use landbridge_kvstore_schema::EncryptionReport;
+use landbridge_kvstore_schema::{EncryptionReport, WireGuardKind};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::block_in_place;
 use tokio::time::sleep_until;
@@ -70,6 +70,8 @@ pub(crate) struct Encryptor {
     checks: KeyChecks,
     /// Set while the next key is published.
     rotation: Option<Rotation>,
+    /// The last result of the health probes that this task has seen.
+    reachability: Arc<Reachability>,
     attentive_until: Instant,
     next_audit: Instant,
     /// Since when steps fail, and why.
@@ -105,6 +107,7 @@ impl Encryptor {
             device: None,
             checks: KeyChecks::default(),
             rotation: None,
+            reachability: Arc::default(),
             attentive_until: now,
             next_audit: now,
             failure: None,
@@ -173,10 +176,16 @@ impl Encryptor {
             .into_iter()
             .flatten()
             .fold(now + IDLE_INTERVAL, Instant::min);
+
         loop {
             tokio::select! {
                 () = sleep_until(due.max(earliest).into()) => return,
                 Ok(()) = self.inputs.plans.changed() => due = now,
+                Ok(()) = self.inputs.health.changed() => {
+                    if self.suspects_hanging_process() {
+                        due = now;
+                    }
+                }
                 () = self.notifications.changed() => due = if self.is_clean { due } else { now },
                 (from, message) = self.checks.receive() => {
                     let Some((node, _)) = plan.required().find(|(_, node)| node.router == Some(from)) else { continue };
@@ -194,6 +203,22 @@ impl Encryptor {
                 }
             }
         }
+    }
+
+    /// Whether a node has become unreachable since the last call, while a process runs WireGuard. The next step finds out whether
+    /// that process hangs.
+    fn suspects_hanging_process(&mut self) -> bool {
+        let current = Arc::clone(&self.inputs.health.borrow().reachability);
+        let previous = std::mem::replace(&mut self.reachability, current);
+        let is_in_user_space =
+            self.device.as_ref().map(Device::kind) == Some(WireGuardKind::UserSpace);
+
+        is_in_user_space
+            && !Arc::ptr_eq(&self.reachability, &previous)
+            && !self
+                .reachability
+                .unreachable
+                .is_subset(&previous.unreachable)
     }
 
     async fn step(&mut self, plan: &EncryptionPlan) {

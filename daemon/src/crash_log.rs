@@ -3,12 +3,15 @@
 //! ```text
 //! <folder>/active          marker of the process that serves the node: locked while it lives, emptied when it stops cleanly
 //! <folder>/crashes/<run>   one empty file for each crash; its modification time is when the crash was noticed
+//! <folder>/hanging/<run>   a hard link to the marker of a process that does not respond, until the process ends or finishes its run
 //! ```
 //!
 //! - The kernel releases a lock when its process dies. So a marker that is neither locked nor empty shows a crash.
 //! - A successor replaces the marker. What happens to the old process afterwards, such as a kill at the end of a drain, is
 //!   not a crash.
 //! - Both the next process and the agent look for a crash. The record is named after the run, so a crash counts once.
+//! - A hanging process holds ports and connections, so it has to be killed. The agent does that within its PID namespace, whoever
+//!   has started the process. In another container, a liveness probe does.
 //! - Nobody waits for a lock, so a suspended process cannot block the agent or its successor.
 
 use std::fs::{self, File, TryLockError};
@@ -18,6 +21,7 @@ use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 use std::{fmt, process};
 
+use rustix::process::{Pid, Signal, kill_process};
 use tracing::warn;
 
 /// Number of crashes that are kept. Older records are deleted.
@@ -42,7 +46,7 @@ pub struct ActiveRun {
 
 /// Identifies the time during which one process serves the node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RunId {
+struct RunId {
     /// Inode of the PID namespace. Processes in different containers can have the same PID.
     pid_namespace: u64,
     pid: u32,
@@ -82,17 +86,43 @@ impl CrashLog {
         Ok(records.into_iter().map(|(time, _)| time).collect())
     }
 
-    /// Returns the latest run, whether its process is alive or not. `None` if it has finished cleanly, or cannot be read.
-    pub fn latest_run(&self) -> Option<RunId> {
-        RunId::read(&File::open(self.marker_path()).ok()?)
+    /// Records the latest run as a crash, because its process does not respond. It does not count again when the process dies.
+    ///
+    /// The process counts as hanging until it ends or finishes its run.
+    pub fn record_hang(&self) {
+        let marker = File::open(self.marker_path()).ok();
+        let Some(run) = marker.as_ref().and_then(RunId::read) else {
+            return;
+        };
+
+        if let Err(error) = self.record(run).and_then(|()| self.mark_as_hanging(run)) {
+            warn!(%error, folder = %self.folder.display(), "cannot record that a process hangs");
+        }
     }
 
-    /// Records the latest run as a crash, because its process does not respond. It does not count again when the process dies.
-    pub fn record_hang(&self) {
-        if let Some(run) = self.latest_run()
-            && let Err(error) = self.record(run)
-        {
-            warn!(%error, folder = %self.folder.display(), "cannot record that a process hangs");
+    /// Kills the processes in the caller's PID namespace that still hang. An error is only logged.
+    pub fn kill_hanging_processes(&self) {
+        let killed = self.hanging_processes().and_then(|pids| {
+            pids.into_iter().try_for_each(|pid| {
+                warn!(pid, folder = %self.folder.display(), "killing a process that does not respond");
+                let pid = Pid::from_raw(pid.cast_signed()).ok_or(ErrorKind::InvalidData)?;
+                Ok(kill_process(pid, Signal::KILL)?)
+            })
+        });
+        if let Err(error) = killed {
+            warn!(%error, folder = %self.folder.display(), "cannot kill a process that does not respond: restart it");
+        }
+    }
+
+    /// The liveness probe of a container.
+    ///
+    /// # Errors
+    /// If the agent has found that a process in the caller's PID namespace hangs. A folder that cannot be read is no reason to
+    /// restart a program, and so no error.
+    pub fn check_liveness(&self) -> anyhow::Result<()> {
+        match self.hanging_processes().unwrap_or_default().first() {
+            Some(pid) => anyhow::bail!("process {pid} does not respond to the agent"),
+            None => Ok(()),
         }
     }
 
@@ -117,16 +147,46 @@ impl CrashLog {
         Ok(())
     }
 
+    fn mark_as_hanging(&self, run: RunId) -> io::Result<()> {
+        let folder = self.hanging_path();
+        fs::create_dir_all(&folder)?;
+        match fs::hard_link(self.marker_path(), folder.join(run.to_string())) {
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(()),
+            linked => linked,
+        }
+    }
+
+    /// Returns the PIDs of the hanging processes in the caller's PID namespace, and forgets the processes that no longer hang.
+    fn hanging_processes(&self) -> io::Result<Vec<u32>> {
+        let entries = if_exists(fs::read_dir(self.hanging_path()))?;
+        let mut pids = Vec::new();
+
+        for entry in entries.into_iter().flatten() {
+            let entry = entry?;
+            let Some(marker) = if_exists(File::open(entry.path()))? else {
+                continue;
+            };
+
+            // The lock proves that the PID has not been reused. The name differs if a successor replaced the marker before
+            // it was linked.
+            match RunId::read(&marker) {
+                Some(run) if is_locked(&marker)? && entry.file_name() == *run.to_string() => {
+                    pids.extend(run.local_pid());
+                }
+                _ => drop(if_exists(fs::remove_file(entry.path()))?),
+            }
+        }
+        Ok(pids)
+    }
+
     fn record_if_dead(&self) -> io::Result<()> {
         let Some(marker) = if_exists(File::open(self.marker_path()))? else {
             return Ok(());
         };
-        // A shared lock, so that another reader does not look like a live process.
-        match marker.try_lock_shared() {
-            Ok(()) => RunId::read(&marker).map_or(Ok(()), |run| self.record(run)),
-            Err(TryLockError::WouldBlock) => Ok(()),
-            Err(TryLockError::Error(error)) => Err(error),
+        if is_locked(&marker)? {
+            return Ok(());
         }
+        RunId::read(&marker).map_or(Ok(()), |run| self.record(run))
     }
 
     fn replace_marker(&self) -> io::Result<File> {
@@ -178,6 +238,10 @@ impl CrashLog {
     fn records_path(&self) -> PathBuf {
         self.folder.join("crashes")
     }
+
+    fn hanging_path(&self) -> PathBuf {
+        self.folder.join("hanging")
+    }
 }
 
 impl ActiveRun {
@@ -193,7 +257,7 @@ impl ActiveRun {
 
 impl RunId {
     /// Returns the PID of the process, if it is in the PID namespace of the caller.
-    pub fn local_pid(self) -> Option<u32> {
+    fn local_pid(self) -> Option<u32> {
         (self.pid_namespace == own_pid_namespace()).then_some(self.pid)
     }
 
@@ -221,6 +285,16 @@ impl RunId {
 impl fmt::Display for RunId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}-{}-{}", self.started_at, self.pid_namespace, self.pid)
+    }
+}
+
+/// Whether the process that has written a marker is alive.
+fn is_locked(marker: &File) -> io::Result<bool> {
+    // A shared lock, so that another reader does not look like a live process.
+    match marker.try_lock_shared() {
+        Ok(()) => Ok(false),
+        Err(TryLockError::WouldBlock) => Ok(true),
+        Err(TryLockError::Error(error)) => Err(error),
     }
 }
 
@@ -255,6 +329,18 @@ mod tests {
     }
     use Step::{Die, Finish, Hang, LeaveContainer, Start};
 
+    impl Step {
+        fn apply(self, log: &CrashLog, runs: &mut Vec<ActiveRun>) {
+            match self {
+                Start => runs.push(log.start_run()),
+                Finish => runs.remove(0).finish(),
+                Die => drop(runs.remove(0)),
+                Hang => log.record_hang(),
+                LeaveContainer => log.finish_run_in_this_container().unwrap(),
+            }
+        }
+    }
+
     #[test]
     fn only_the_death_or_hang_of_the_active_process_is_a_crash() {
         let cases: &[(&str, &[Step], usize)] = &[
@@ -288,19 +374,39 @@ mod tests {
                 let mut runs = Vec::new();
 
                 for step in *steps {
-                    match step {
-                        Start => runs.push(log.start_run()),
-                        Finish => runs.remove(0).finish(),
-                        Die => drop(runs.remove(0)),
-                        Hang => log.record_hang(),
-                        LeaveContainer => log.finish_run_in_this_container().unwrap(),
-                    }
+                    step.apply(&log, &mut runs);
                     if is_agent_watching {
                         log.crashes().unwrap();
                     }
                 }
                 assert_eq!(log.crashes().unwrap().len(), *expected, "{name}");
             }
+        }
+    }
+
+    #[test]
+    fn a_process_hangs_until_it_dies_or_finishes_its_run() {
+        let cases: &[(&str, &[Step], bool)] = &[
+            ("running", &[Start], false),
+            ("hanging", &[Start, Hang], true),
+            ("replaced", &[Start, Hang, Start], true),
+            (
+                "late, and now draining",
+                &[Start, Hang, Start, Finish],
+                false,
+            ),
+            ("killed", &[Start, Hang, Start, Die], false),
+            ("already dead", &[Start, Die, Hang, Start], false),
+        ];
+        for (name, steps, is_hanging) in cases {
+            let folder = tempfile::tempdir().unwrap();
+            let log = CrashLog::new(folder.path());
+            let mut runs = Vec::new();
+            for step in *steps {
+                step.apply(&log, &mut runs);
+            }
+
+            assert_eq!(log.check_liveness().is_err(), *is_hanging, "{name}");
         }
     }
 

@@ -23,7 +23,7 @@ mod successor;
 mod tasks;
 
 pub use connection::Connection;
-pub use crash_log::{ActiveRun, CrashLog, RunId};
+pub use crash_log::{ActiveRun, CrashLog};
 pub use error_chain::chain;
 pub use local_clients::{LocalClient, local_clients};
 pub use log::LogArgs;

@@ -103,6 +103,9 @@ pub struct Args {
     /// Number of threads for HTTP, TLS and Kafka [default: the number of CPUs, at most 4]
     #[arg(long, env = "LANDBRIDGE_PROXY_THREADS", value_name = "N")]
     threads: Option<NonZeroUsize>,
+    /// Only check whether the agent has found that the program in this container hangs, and exit with 1 if so
+    #[arg(long)]
+    liveness_probe: bool,
     #[command(flatten)]
     pub log: LogArgs,
 }
@@ -147,6 +150,10 @@ struct StopSignal<'a> {
 /// # Errors
 /// If it lacks a privilege, or the agent has removed its interface.
 pub fn run(args: &Args) -> anyhow::Result<()> {
+    if args.liveness_probe {
+        return CrashLog::new(&args.dir).check_liveness();
+    }
+
     let folder = Folder(args.dir.clone());
     let mut handover = wait_for_handover(&folder);
     handover.sender = Sender::this_version(args.supervised);

@@ -12,7 +12,7 @@ use anyhow::Context as _;
 use landbridge_agent_mesh::{BalancedServices, ProxyRules, Routing};
 use landbridge_bpf_loader::{Datapath, ProxyMaps};
 use landbridge_bpf_maps::{NameEntry, NameKey, Proxy};
-use landbridge_daemon::{CrashLog, RunId};
+use landbridge_daemon::CrashLog;
 use landbridge_kvstore_schema::ProxyState;
 use landbridge_proxy_contract::control::{Folder, Handover, Options, Request, Sender, Settings};
 use landbridge_proxy_contract::dns;
@@ -31,6 +31,10 @@ use crate::host::{files, sysctl};
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Time between two starts.
 const START_INTERVAL: Duration = Duration::from_secs(5);
+/// A proxy that is late is killed after this time, unless there is a new sign of life. It may only have been short of CPU time.
+const SILENT_PROXY_GRACE: Duration = Duration::from_millis(750);
+/// If any proxy shows signs of life, the late proxy has this long to notice its successor and to drain its connections.
+const REPLACED_PROXY_GRACE: Duration = Duration::from_secs(4);
 
 /// The reconciler's side of the proxy.
 pub(crate) struct ProxyKeeper {
@@ -52,6 +56,8 @@ pub(crate) struct ProxyKeeper {
     children: Vec<Child>,
     /// The PID of the last child, until any proxy has shown a sign of life.
     starting_child: Option<u32>,
+    /// When the active proxy was found to be late, until it is killed or has had its grace period.
+    late_since: Option<Instant>,
     /// `None` before the first start.
     last_start: Option<Instant>,
     next_check: Instant,
@@ -162,6 +168,7 @@ impl ProxyKeeper {
             routing: None,
             children,
             starting_child: None,
+            late_since: None,
             last_start: None,
             next_check,
             is_outdated,
@@ -282,6 +289,8 @@ impl ProxyKeeper {
         if !is_late {
             self.starting_child = None;
         }
+        self.kill_hanging_proxy(is_late, now);
+
         if !is_late && !self.is_outdated
             || self
                 .last_start
@@ -290,7 +299,7 @@ impl ProxyKeeper {
             return;
         }
         if is_late {
-            self.give_up_unresponsive_proxy();
+            self.give_up_unresponsive_proxy(now);
         }
         if let Err(error) = self.start() {
             warn!(
@@ -301,20 +310,32 @@ impl ProxyKeeper {
         (self.last_start, self.is_outdated) = (Some(now), false);
     }
 
-    /// Records that the active proxy has failed, and kills it if this agent has started it. Children that a successor has
-    /// replaced are left alone, because they drain their connections.
-    fn give_up_unresponsive_proxy(&mut self) {
-        let crash_log = CrashLog::new(&self.folder.0);
-        crash_log.record_hang();
+    /// Records that the active proxy has failed. A child that has never become active has no connections, and is killed at once.
+    fn give_up_unresponsive_proxy(&mut self, now: Instant) {
+        CrashLog::new(&self.folder.0).record_hang();
+        self.late_since = Some(now);
 
-        let active = crash_log.latest_run().and_then(RunId::local_pid);
-        let unresponsive = [active, self.starting_child.take()];
+        let starting_pid = self.starting_child.take();
         for child in &mut self.children {
-            if unresponsive.contains(&Some(child.id()))
+            if starting_pid == Some(child.id())
                 && let Err(error) = child.kill()
             {
-                warn!(pid = child.id(), %error, "cannot kill the unresponsive proxy");
+                warn!(pid = child.id(), %error, "cannot kill a proxy that does not start");
             }
+        }
+    }
+
+    /// Kills a late proxy that has not begun to drain within its grace period, so that its clients do not wait forever.
+    fn kill_hanging_proxy(&mut self, is_late: bool, now: Instant) {
+        let grace = if is_late {
+            SILENT_PROXY_GRACE
+        } else {
+            REPLACED_PROXY_GRACE
+        };
+
+        if self.late_since.is_some_and(|since| now >= since + grace) {
+            self.late_since = None;
+            CrashLog::new(&self.folder.0).kill_hanging_processes();
         }
     }
 

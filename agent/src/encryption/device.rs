@@ -3,7 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::AsFd as _;
 use std::os::unix::process::CommandExt as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 use std::{env, io};
@@ -119,7 +119,7 @@ impl Device {
         let Backend::UserSpace(folder) = &self.backend else {
             bail!("the kernel has no process")
         };
-        let reply = block_in_place(|| request.send(folder, &[])).context(NO_REPLY)?;
+        let reply = send_or_kill(request, folder).context(NO_REPLY)?;
         ensure!(
             reply.interface == Some(self.index),
             "landbridge-wireguard has a successor, which gets a new interface"
@@ -129,6 +129,26 @@ impl Device {
 }
 
 const NO_REPLY: &str = "landbridge-wireguard does not respond: restart it";
+
+/// Sends a request to the process, and kills a process that hangs. It holds the port, so that no successor could start.
+fn send_or_kill(request: &Request, folder: &Path) -> io::Result<Reply> {
+    block_in_place(|| {
+        let reply = request.send(folder, &[]);
+        if reply.as_ref().is_err_and(is_timeout) {
+            let crash_log = CrashLog::new(folder);
+            crash_log.record_hang();
+            crash_log.kill_hanging_processes();
+        }
+        reply
+    })
+}
+
+fn is_timeout(error: &io::Error) -> bool {
+    matches!(
+        error.kind(),
+        io::ErrorKind::TimedOut | io::ErrorKind::WouldBlock
+    )
+}
 
 fn port_advice() -> String {
     format!(
@@ -256,13 +276,11 @@ impl DeviceOpener {
 
     /// The state of the process. `None` if none runs, or one that an earlier version of the agent has started.
     fn process(&mut self) -> anyhow::Result<Option<Reply>> {
-        use io::ErrorKind::{TimedOut, WouldBlock};
-        match block_in_place(|| Request::Read.send(&self.settings.folder, &[])) {
+        match send_or_kill(&Request::Read, &self.settings.folder) {
             Ok(reply) => Ok(Some(reply)
                 .filter(|reply| reply.is_supervised || reply.version == env!("CARGO_PKG_VERSION"))),
-            Err(error) if matches!(error.kind(), TimedOut | WouldBlock) => {
-                CrashLog::new(&self.settings.folder).record_hang();
-                // It holds the port, so that no successor could start.
+            Err(error) if is_timeout(&error) => {
+                // A child that hangs before it gets a device is unknown to the crash log.
                 self.children.iter_mut().try_for_each(Child::kill)?;
                 Err(error).context(NO_REPLY)
             }

@@ -20,8 +20,9 @@ use tokio::io::{AsyncReadExt as _, Interest};
 
 use crate::PrivateKey;
 
-/// Longest wait for the other side.
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(3);
+/// Longest wait for the other side. The agent then replaces a hanging process, before the 5 s after which other nodes give up on
+/// this node's connections.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(2);
 const FDS_SPACE: usize = rustix::cmsg_space!(ScmRights(2));
 
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -44,6 +44,9 @@ pub struct Args {
     /// Kubernetes or systemd restarts it. So it does not end with its interface
     #[arg(long, env = "LANDBRIDGE_WIREGUARD_SUPERVISED")]
     supervised: bool,
+    /// Only check whether the agent has found that the program in this container hangs, and exit with 1 if so
+    #[arg(long)]
+    liveness_probe: bool,
     #[command(flatten)]
     pub log: LogArgs,
 }
@@ -53,6 +56,10 @@ pub struct Args {
 /// # Errors
 /// If it cannot listen in its directory.
 pub fn run(args: &Args) -> anyhow::Result<()> {
+    if args.liveness_probe {
+        return CrashLog::new(&args.dir).check_liveness();
+    }
+
     // Without `CAP_SYS_NICE` this fails, and the weight of its container decides.
     let _ = rustix::process::setpriority_process(None, NICE);
     let none = CapabilitySet::empty();

@@ -49,6 +49,13 @@ spec:
           command: [/usr/bin/landbridge-proxy, --supervised]
           env:
             - {name: LANDBRIDGE_PROXY_DRAIN_TIMEOUT, value: "{{ int .Values.proxy.drainTimeoutSeconds }}s"}
+          # The agent notices if a program of this pod hangs, but cannot kill it.
+          livenessProbe:
+            exec: {command: [/usr/bin/landbridge-proxy, --liveness-probe]}
+            periodSeconds: 5
+            timeoutSeconds: 10
+            failureThreshold: 2
+            terminationGracePeriodSeconds: 1
           resources: {{ toJson .Values.proxy.resources }}
           securityContext:
             readOnlyRootFilesystem: true
@@ -64,6 +71,12 @@ spec:
           imagePullPolicy: {{ toJson .Values.image.pullPolicy }}
           terminationMessagePolicy: FallbackToLogsOnError
           command: [/usr/bin/landbridge-wireguard, --supervised]
+          livenessProbe:
+            exec: {command: [/usr/bin/landbridge-wireguard, --liveness-probe]}
+            periodSeconds: 5
+            timeoutSeconds: 10
+            failureThreshold: 2
+            terminationGracePeriodSeconds: 1
           resources: {{ toJson .Values.encryption.userSpaceResources }}
           securityContext:
             readOnlyRootFilesystem: true

@@ -149,6 +149,29 @@ fn status_counts_crashes_but_not_upgrades_and_clean_stops() {
 }
 
 #[test]
+fn an_agent_replaces_hanging_programs_that_it_has_not_started() {
+    let flags = Flags {
+        agents: &["--wireguard=user-space"],
+        ..Flags::default()
+    };
+    let Some(mut scene) = Scene::start("hangs", flags, "") else {
+        return;
+    };
+    scene.open_gateway(&[]);
+    let [to, _] = gateway(80);
+    scene.wait_until_served_by(0, "client-a1", to);
+    let pids = [PROXY, WIREGUARD].map(|program| scene.pid_of("a1", program));
+    scene.mesh.a.restart_agent(0).unwrap();
+
+    for pid in pids {
+        send_signal(pid, Signal::STOP);
+        scene.wait_for_exit("a1", pid);
+        scene.wait_until_served_by(0, "client-a1", to);
+    }
+    scene.wait_until_status_lacks("does not respond");
+}
+
+#[test]
 fn the_address_of_a_gateway_leaves_a_node_without_agent_and_proxy() {
     let Some(mut scene) = Scene::start("gwdead", Flags::default(), "") else {
         return;

@@ -221,6 +221,7 @@ const PARTS: &[Part] = &[
             "layer7::balancing::failing_backends_cost_no_request",
             "layer7::balancing::keep_alive_clients_leave_a_drained_and_a_dead_cluster",
             "layer7::balancing::policies_and_other_protocols_work_as_before",
+            "layer7::crashes::an_agent_replaces_hanging_programs_that_it_has_not_started",
             "layer7::crashes::status_counts_crashes_but_not_upgrades_and_clean_stops",
             "layer7::crashes::the_address_of_a_gateway_leaves_a_node_without_agent_and_proxy",
             "layer7::gateway::a_gateway_outlives_agent_proxy_and_a_cluster",
