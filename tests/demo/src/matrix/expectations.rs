@@ -216,6 +216,8 @@ fn of_pinned_connections(fault: Fault, client: Client) -> Expectation {
             "A backend that hangs cannot be told from a backend that has nothing to say.",
         ),
 
+        // The backend replies to the client directly, so no packet goes from cluster b to cluster a.
+        Fault::OneWayPartition if client.frontend == Frontend::Dsr => Expectation::Unaffected,
         Fault::CutOffCluster
         | Fault::Partition
         | Fault::OneWayPartition
