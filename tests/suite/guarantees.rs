@@ -35,11 +35,14 @@ fn clients_and_status_agree_after_a_crash_and_a_label_change() {
     if !met(&[Requirement::Namespaces, Requirement::Ebpf]) {
         return;
     }
+
+    // Clients keep their rate however slow the responses are. On a busy machine, a higher rate overloads the unoptimized
+    // proxies for good. The duration is long enough for a third of the requests to exceed what an ejection may cost.
     let mut matrix = Matrix::new(Settings {
         programs: Programs::beside_this().unwrap(),
-        rate: 20,
-        timeout: Duration::from_secs(3),
-        duration: Duration::from_secs(4),
+        rate: 6,
+        timeout: Duration::from_secs(4),
+        duration: Duration::from_secs(10),
         deadlines: Deadlines::Ignored,
         logs: None,
     });
@@ -49,7 +52,9 @@ fn clients_and_status_agree_after_a_crash_and_a_label_change() {
             .iter()
             .map(|name| Client::named(name).unwrap())
             .collect();
-        let outcome = matrix.run(fault, &clients).unwrap();
+        let outcome = matrix
+            .run(fault, &clients)
+            .unwrap_or_else(|error| panic!("{fault}: {error:#}"));
         assert!(outcome.has_passed(), "{outcome}");
     }
 }
