@@ -291,7 +291,7 @@ pub(crate) struct DatagramListener {
 
 impl DatagramListener {
     pub(crate) fn new(socket: Socket, port: u16) -> io::Result<Self> {
-        // Gateways may listen at the same port.
+        // Gateways may listen at the same port. A socket from an older version lacks this option.
         socket.set_reuse_address(true)?;
         Ok(Self {
             socket: UdpSocket::from_std(socket.into())?,

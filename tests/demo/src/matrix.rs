@@ -103,7 +103,7 @@ impl Matrix {
         }
     }
 
-    /// Runs one fault with those of the clients to which it applies.
+    /// Runs one fault with the clients to which it applies.
     ///
     /// # Errors
     /// If the lab does not start, the fault cannot be injected, or the mesh is not healthy before the fault, which includes that

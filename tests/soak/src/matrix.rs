@@ -31,7 +31,7 @@ pub(crate) struct Args {
     /// On a busy machine: let each fault last until all expectations hold for --seconds, instead of enforcing deadlines
     #[arg(long)]
     no_deadlines: bool,
-    /// Folder with the programs to test [default: those of this build]
+    /// Folder with the programs to test [default: the programs of this build]
     #[arg(long, value_name = "DIR")]
     programs: Option<PathBuf>,
     /// Keep the logs of all programs, and the result of every request, in a subfolder for each fault

@@ -187,10 +187,11 @@ impl AddressClaims {
         address: IpAddr,
         owner: MacAddress,
     ) -> Option<ClaimAction> {
-        let claim = self
-            .claims
-            .get_mut(&address)
-            .filter(|_| !self.own.contains(&owner))?;
+        if self.own.contains(&owner) {
+            return None;
+        }
+
+        let claim = self.claims.get_mut(&address)?;
         let known = claim.other;
         let since = known.map_or(now, |known| known.since);
         claim.other = Some(Other {

@@ -91,7 +91,7 @@ pub extern "C" fn is_ejected_for_node(
     is_ejected(&key.with_udp(true)).into()
 }
 
-/// Whether a datagram must not go to the backend that the socket of its pod has selected. `tag` is that of the pod.
+/// Whether a datagram must not go to the backend that the socket of its pod has selected. `tag` is the pod's tag.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn must_leave_backend(
@@ -145,7 +145,7 @@ pub extern "C" fn remember_frontend(frontend: *const ServiceKey) -> u64 {
 }
 
 /// Replaces the backend in `receiver` if it is ejected. `number` is the result of its selection, and so is the result of this
-/// function: [`NEW`], 0 or a drop reason. `tag` is that of the pod, or 0 for an external client.
+/// function: [`NEW`], 0 or a drop reason. `tag` is the pod's tag, or 0 for an external client.
 ///
 /// The search for a substitute takes the client from a handshake. This function fills one in, but never stores it.
 #[unsafe(no_mangle)]

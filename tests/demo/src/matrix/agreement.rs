@@ -301,7 +301,7 @@ fn check_why(
         return Some("it finds no obstacle, but no request succeeds".to_owned());
     }
 
-    // Behind a Gateway, the paths to the backends are those of the next hop.
+    // Behind a Gateway, the next hop has the paths to the backends.
     let last_hop = items(&answer["nextHops"]).first().unwrap_or(answer);
     items(&last_hop["ways"]).iter().find_map(|way| {
         let backend = Backend::ALL

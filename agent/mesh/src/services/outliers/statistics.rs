@@ -1,7 +1,7 @@
 //! What the clients of a service have got in the last seconds, and whether that is a problem.
 //!
 //! A client can cause silence, stalls and server errors with its own requests. The counts include these errors. But for the decision
-//! whether the service has too many errors, those of the worst client are left out at backends that serve other clients.
+//! whether the service has too many errors, the errors of the worst client are left out at backends that serve other clients.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};

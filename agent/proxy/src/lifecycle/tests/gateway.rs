@@ -111,7 +111,7 @@ fn connect(node: &Node, client: &str) -> Client {
 
 #[tokio::test(start_paused = true)]
 async fn a_client_at_its_request_limit_locks_out_only_itself() {
-    // The greedy client's address, another one that it controls, and that of another client.
+    // The greedy client's address, another one that it controls, and the address of another client.
     for [greedy, same_client, other_client] in [
         ["192.0.2.1", "192.0.2.1", "192.0.2.2"],
         ["2001:db8::1", "2001:db8::2", "2001:db8:0:1::1"],
@@ -291,7 +291,7 @@ async fn one_client_cannot_take_all_connections_of_a_tcp_route() {
     assert!(connect(&node, "192.0.2.2").echoes().await);
 }
 
-/// Returns a certificate like that of `openssl req -x509`, which is also a CA, and its server.
+/// Returns a certificate as `openssl req -x509` makes it, which is also a CA, and its server.
 fn self_signed(
     common_name: &str,
     alternative_names: &[&str],

@@ -178,7 +178,7 @@ impl Call<'_> {
     ) -> (Exchange, Option<Refusal>) {
         match self.service.method.origin() {
             Origin::Client => Exchange::authorize(self.session, request, Some(selection)),
-            // The connections of a Gateway pass the datapath like those of a pod.
+            // A Gateway's connections pass the datapath like a pod's connections.
             Origin::Gateway => {
                 let exchange = Exchange::unchecked(self.session, request, selection.hop.ends);
                 let refusal = exchange.overload();

@@ -150,7 +150,7 @@ impl Exchange {
         (exchange, refusal)
     }
 
-    /// Starts a request that the proxy's rules do not apply to: that of a Gateway, whose policies
+    /// Starts a request that the proxy's rules do not apply to. It comes from a Gateway, whose policies
     /// the datapath enforces, or one that goes to no server.
     pub(super) fn unchecked(
         session: &Arc<Session>,

@@ -234,7 +234,7 @@ impl Session {
 }
 
 impl Route<'_> {
-    /// Returns the filters of the rule, and then those of the backend.
+    /// Returns the rule's filters, and then the backend's filters.
     fn filters(&self) -> impl Iterator<Item = &Filters> + Send {
         let of_rule = self.entry.rule().filters.as_deref();
         let of_backend = self.backend.and_then(|backend| backend.filters.as_deref());
