@@ -21,6 +21,7 @@ use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 use std::{fmt, process};
 
+use rustix::io::Errno;
 use rustix::process::{Pid, Signal, kill_process};
 use tracing::warn;
 
@@ -88,10 +89,9 @@ impl CrashLog {
 
     /// Records the latest run as a crash, because its process does not respond. It does not count again when the process dies.
     ///
-    /// The process counts as hanging until it ends or finishes its run.
+    /// The process counts as hanging until it ends, finishes its run, or recovers.
     pub fn record_hang(&self) {
-        let marker = File::open(self.marker_path()).ok();
-        let Some(run) = marker.as_ref().and_then(RunId::read) else {
+        let Some(run) = self.latest_run() else {
             return;
         };
 
@@ -100,21 +100,36 @@ impl CrashLog {
         }
     }
 
-    /// Kills the processes in the caller's PID namespace that still hang. An error is only logged.
-    pub fn kill_hanging_processes(&self) {
-        let killed = self.hanging_processes().and_then(|pids| {
-            pids.into_iter().try_for_each(|pid| {
-                warn!(pid, folder = %self.folder.display(), "killing a process that does not respond");
-                let pid = Pid::from_raw(pid.cast_signed()).ok_or(ErrorKind::InvalidData)?;
-                Ok(kill_process(pid, Signal::KILL)?)
-            })
-        });
-        if let Err(error) = killed {
-            warn!(%error, folder = %self.folder.display(), "cannot kill a process that does not respond: restart it");
+    /// Withdraws [`CrashLog::record_hang`] for the latest run, because its process responds again. The crash stays recorded.
+    pub fn clear_hang(&self) {
+        if let Some(run) = self.latest_run()
+            && let Err(error) =
+                if_exists(fs::remove_file(self.hanging_path().join(run.to_string())))
+        {
+            warn!(%error, folder = %self.folder.display(), "cannot record that a process has recovered");
         }
     }
 
-    /// The liveness probe of a container.
+    /// Kills the processes in the caller's PID namespace that still hang. An error is only logged.
+    pub fn kill_hanging_processes(&self) {
+        let folder = self.folder.display();
+        let pids = match self.hanging_processes() {
+            Ok(pids) => pids,
+            Err(error) => return warn!(%error, %folder, "cannot read which processes hang"),
+        };
+
+        for pid in pids {
+            match kill_process(pid, Signal::KILL) {
+                Ok(()) => warn!(%pid, %folder, "killed a process that did not respond"),
+                Err(Errno::SRCH) => {}
+                Err(error) => {
+                    warn!(%error, %pid, %folder, "cannot kill a process that does not respond: restart it");
+                }
+            }
+        }
+    }
+
+    /// Checks that no process in the caller's container hangs. Liveness probes call it.
     ///
     /// # Errors
     /// If the agent has found that a process in the caller's PID namespace hangs. A folder that cannot be read is no reason to
@@ -147,6 +162,11 @@ impl CrashLog {
         Ok(())
     }
 
+    /// Returns the latest run, whether its process is alive or not. `None` if it has finished cleanly, or cannot be read.
+    fn latest_run(&self) -> Option<RunId> {
+        RunId::read(&File::open(self.marker_path()).ok()?)
+    }
+
     fn mark_as_hanging(&self, run: RunId) -> io::Result<()> {
         let folder = self.hanging_path();
         fs::create_dir_all(&folder)?;
@@ -157,7 +177,7 @@ impl CrashLog {
     }
 
     /// Returns the PIDs of the hanging processes in the caller's PID namespace, and forgets the processes that no longer hang.
-    fn hanging_processes(&self) -> io::Result<Vec<u32>> {
+    fn hanging_processes(&self) -> io::Result<Vec<Pid>> {
         let entries = if_exists(fs::read_dir(self.hanging_path()))?;
         let mut pids = Vec::new();
 
@@ -257,8 +277,13 @@ impl ActiveRun {
 
 impl RunId {
     /// Returns the PID of the process, if it is in the PID namespace of the caller.
-    fn local_pid(self) -> Option<u32> {
-        (self.pid_namespace == own_pid_namespace()).then_some(self.pid)
+    fn local_pid(self) -> Option<Pid> {
+        if self.pid_namespace == 0 || self.pid_namespace != own_pid_namespace() {
+            return None;
+        }
+
+        // A negative number would stand for many processes.
+        Pid::from_raw(self.pid.try_into().ok()?)
     }
 
     fn now() -> Self {
@@ -324,10 +349,12 @@ mod tests {
         Die,
         /// The agent finds that the active process does not respond.
         Hang,
+        /// The agent finds that the active process responds.
+        Respond,
         /// The agent is the first process of its container, and exits.
         LeaveContainer,
     }
-    use Step::{Die, Finish, Hang, LeaveContainer, Start};
+    use Step::{Die, Finish, Hang, LeaveContainer, Respond, Start};
 
     impl Step {
         fn apply(self, log: &CrashLog, runs: &mut Vec<ActiveRun>) {
@@ -336,6 +363,7 @@ mod tests {
                 Finish => runs.remove(0).finish(),
                 Die => drop(runs.remove(0)),
                 Hang => log.record_hang(),
+                Respond => log.clear_hang(),
                 LeaveContainer => log.finish_run_in_this_container().unwrap(),
             }
         }
@@ -385,11 +413,12 @@ mod tests {
     }
 
     #[test]
-    fn a_process_hangs_until_it_dies_or_finishes_its_run() {
+    fn a_process_hangs_until_it_dies_recovers_or_finishes_its_run() {
         let cases: &[(&str, &[Step], bool)] = &[
             ("running", &[Start], false),
             ("hanging", &[Start, Hang], true),
-            ("replaced", &[Start, Hang, Start], true),
+            ("recovered", &[Start, Hang, Respond], false),
+            ("replaced", &[Start, Hang, Start, Respond], true),
             (
                 "late, and now draining",
                 &[Start, Hang, Start, Finish],

@@ -493,6 +493,7 @@ fn floods_and_a_missing_proxy_allow_nothing_more() {
     let stop_both = || {
         ["landbridge-agent", "landbridge-proxy"].map(|program| scene.signal(program, Signal::STOP))
     };
+    let hanging_proxy = scene.process("landbridge-proxy").unwrap();
     stop_both();
     assert_eq!(
         [scene.ask("ads"), scene.ask_at(scene.server, "ads", true)],
@@ -503,6 +504,15 @@ fn floods_and_a_missing_proxy_allow_nothing_more() {
     scene.apply(&["*"], &REACHED);
     wait_until("the agent to replace the proxy", || {
         scene.ask("ads") == ADS.to_string()
+    });
+    wait_until("the agent to kill the hanging proxy", || {
+        !scene
+            .mesh
+            .lab
+            .host("a1")
+            .unwrap()
+            .processes()
+            .contains(&hanging_proxy)
     });
     scene.expect("bpf names list a/shop/client-a1", "api.example.com");
     wait_until("the drops to be counted", || {

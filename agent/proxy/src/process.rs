@@ -103,7 +103,7 @@ pub struct Args {
     /// Number of threads for HTTP, TLS and Kafka [default: the number of CPUs, at most 4]
     #[arg(long, env = "LANDBRIDGE_PROXY_THREADS", value_name = "N")]
     threads: Option<NonZeroUsize>,
-    /// Only check whether the agent has found that the program in this container hangs, and exit with 1 if so
+    /// Exit at once, with status 1 if the agent has marked this container's process as unresponsive
     #[arg(long)]
     liveness_probe: bool,
     #[command(flatten)]

@@ -31,7 +31,7 @@ use crate::host::{files, sysctl};
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Time between two starts.
 const START_INTERVAL: Duration = Duration::from_secs(5);
-/// A proxy that is late is killed after this time, unless there is a new sign of life. It may only have been short of CPU time.
+/// A proxy that is late is killed after this time, unless there is a new sign of life. The proxy may only have been short of CPU time.
 const SILENT_PROXY_GRACE: Duration = Duration::from_millis(750);
 /// If any proxy shows signs of life, the late proxy has this long to notice its successor and to drain its connections.
 const REPLACED_PROXY_GRACE: Duration = Duration::from_secs(4);
@@ -168,7 +168,8 @@ impl ProxyKeeper {
             routing: None,
             children,
             starting_child: None,
-            late_since: None,
+            // The previous agent may have stopped during a grace period.
+            late_since: Some(Instant::now()),
             last_start: None,
             next_check,
             is_outdated,
@@ -333,10 +334,20 @@ impl ProxyKeeper {
             REPLACED_PROXY_GRACE
         };
 
-        if self.late_since.is_some_and(|since| now >= since + grace) {
-            self.late_since = None;
-            CrashLog::new(&self.folder.0).kill_hanging_processes();
+        if self
+            .late_since
+            .take_if(|since| now >= *since + grace)
+            .is_none()
+        {
+            return;
         }
+
+        let crash_log = CrashLog::new(&self.folder.0);
+        if !is_late {
+            // If no successor has taken over, the signs of life come from the late proxy itself.
+            crash_log.clear_hang();
+        }
+        crash_log.kill_hanging_processes();
     }
 
     fn start(&mut self) -> anyhow::Result<()> {

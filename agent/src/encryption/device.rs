@@ -130,14 +130,23 @@ impl Device {
 
 const NO_REPLY: &str = "landbridge-wireguard does not respond: restart it";
 
-/// Sends a request to the process, and kills a process that hangs. It holds the port, so that no successor could start.
+/// Sends a request to the process, and kills the process if it hangs. A hanging process holds the port, so that no successor
+/// could start.
 fn send_or_kill(request: &Request, folder: &Path) -> io::Result<Reply> {
     block_in_place(|| {
         let reply = request.send(folder, &[]);
-        if reply.as_ref().is_err_and(is_timeout) {
+
+        // A large change may take long. If it times out, the next step begins with a read.
+        if matches!(request, Request::Read) {
             let crash_log = CrashLog::new(folder);
-            crash_log.record_hang();
-            crash_log.kill_hanging_processes();
+            match &reply {
+                Ok(_) => crash_log.clear_hang(),
+                Err(error) if is_timeout(error) => {
+                    crash_log.record_hang();
+                    crash_log.kill_hanging_processes();
+                }
+                Err(_) => {}
+            }
         }
         reply
     })

@@ -44,7 +44,7 @@ pub struct Args {
     /// Kubernetes or systemd restarts it. So it does not end with its interface
     #[arg(long, env = "LANDBRIDGE_WIREGUARD_SUPERVISED")]
     supervised: bool,
-    /// Only check whether the agent has found that the program in this container hangs, and exit with 1 if so
+    /// Exit at once, with status 1 if the agent has marked this container's process as unresponsive
     #[arg(long)]
     liveness_probe: bool,
     #[command(flatten)]

@@ -53,7 +53,8 @@ spec:
           livenessProbe:
             exec: {command: [/usr/bin/landbridge-proxy, --liveness-probe]}
             periodSeconds: 5
-            timeoutSeconds: 10
+            # A hang fails the probe at once. A probe that is slow on a busy node must not.
+            timeoutSeconds: 60
             failureThreshold: 2
             terminationGracePeriodSeconds: 1
           resources: {{ toJson .Values.proxy.resources }}
@@ -74,7 +75,8 @@ spec:
           livenessProbe:
             exec: {command: [/usr/bin/landbridge-wireguard, --liveness-probe]}
             periodSeconds: 5
-            timeoutSeconds: 10
+            # A hang fails the probe at once. A probe that is slow on a busy node must not.
+            timeoutSeconds: 60
             failureThreshold: 2
             terminationGracePeriodSeconds: 1
           resources: {{ toJson .Values.encryption.userSpaceResources }}
