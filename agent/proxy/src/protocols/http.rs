@@ -224,7 +224,13 @@ impl Session {
         limits: Http2Limits,
     ) -> io::Result<()> {
         if let Forwarding::Direct(upstream) = &self.forwarding {
-            Box::pin(upstream.wait_for_http2(&self.connection)).await?;
+            tokio::select! {
+                biased;
+                started = Box::pin(upstream.wait_for_http2(&self.connection)) => started?,
+                () = self.client_closed() => {
+                    return Err(io::Error::other("the client has left before the server's SETTINGS"));
+                }
+            }
         }
 
         let served = http2::Builder::new(TokioExecutor::new())
@@ -378,6 +384,16 @@ impl Session {
                 PeerState::Closed | PeerState::Open => quiet_checks = 0,
             }
             if quiet_checks >= QUIET_CHECKS {
+                return;
+            }
+        }
+    }
+
+    /// Completes when the client has closed or reset its connection, even behind unread input.
+    async fn client_closed(&self) {
+        loop {
+            sleep(CLIENT_CHECK_INTERVAL).await;
+            if self.client.peer_state() != PeerState::Open {
                 return;
             }
         }

@@ -12,6 +12,7 @@ use super::fixture::{
     ADMIN, CLIENT, Listener, Node, Rule, SERVER_IDENTITY, USER, Web, backend, echo,
 };
 
+const HTTP2_PREFACE: &str = "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 const WEBSOCKET: &str = "|Connection: Upgrade|Upgrade: websocket";
 
 /// Returns a node whose server allows `/admin` only to [`ADMIN`].
@@ -195,9 +196,7 @@ async fn only_a_regular_end_looks_like_the_end_of_a_file() {
 
 #[tokio::test(start_paused = true)]
 async fn the_proxy_is_as_silent_as_a_server_that_hangs() {
-    let http2_preface = "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
-
-    for first_bytes in [http2_preface, "GET / HTTP/1.1\r\nHost: web\r\n\r\n"] {
+    for first_bytes in [HTTP2_PREFACE, "GET / HTTP/1.1\r\nHost: web\r\n\r\n"] {
         let node = node(Listener::Hangs);
         let mut client = node.connect_ingress(ADMIN);
         client.send(first_bytes).await;
@@ -205,6 +204,28 @@ async fn the_proxy_is_as_silent_as_a_server_that_hangs() {
         let received = timeout(Duration::from_secs(15), client.receive()).await;
         assert!(received.is_err(), "{first_bytes:?} got {received:?}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_http2_connection_without_a_request_is_closed() {
+    let node = node(Web::http2(100).listener());
+    let mut client = node.connect_ingress(ADMIN);
+    client.send(HTTP2_PREFACE).await;
+
+    let mut received = Vec::new();
+    let end = client.transport.read_to_end(&mut received);
+    assert!(timeout(Duration::from_mins(5), end).await.is_ok());
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_wait_for_the_settings_of_the_server_ends_with_the_client() {
+    let node = node(Listener::Hangs);
+    let mut client = node.connect_ingress(ADMIN);
+    client.send(HTTP2_PREFACE).await;
+    client.transport.shutdown().await.unwrap();
+
+    let is_reset = timeout(Duration::from_secs(2), client.is_reset()).await;
+    assert_eq!(is_reset, Ok(true));
 }
 
 #[tokio::test(start_paused = true)]

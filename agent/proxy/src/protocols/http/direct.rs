@@ -31,6 +31,7 @@ pub(super) struct Upstream {
     unused: Mutex<Option<Transport>>,
     http1: tokio::sync::Mutex<Option<http1::SendRequest<DirectBody>>>,
     http2: Http2Connections<DirectBody>,
+    has_started: AtomicBool,
     end: Arc<EndSignal>,
 }
 
@@ -95,6 +96,7 @@ impl Upstream {
             unused: Mutex::new(Some(server)),
             http1: tokio::sync::Mutex::default(),
             http2: Http2Connections::new(limits),
+            has_started: AtomicBool::new(false),
             end: Arc::default(),
         }
     }
@@ -113,9 +115,9 @@ impl Upstream {
         }
     }
 
-    /// Whether the proxy has started HTTP with the server.
+    /// Whether the server has been sent a request.
     pub(super) fn has_started(&self) -> bool {
-        lock(&self.unused).is_none()
+        self.has_started.load(Relaxed)
     }
 
     /// Waits until the server takes no more requests. The client should then connect again, and
@@ -132,6 +134,7 @@ impl Upstream {
         stream_slot: &mut Option<StreamSlot>,
     ) -> Result<Response<Incoming>, Failure> {
         let is_http2 = request.version() == Version::HTTP_2;
+        self.has_started.store(true, Relaxed);
 
         let mut sent = self.try_send(session, request, stream_slot).await;
         if let Ok(Err(error)) = &mut sent
