@@ -12,7 +12,8 @@
 //! - The first SYN-ACK wins, also that of an earlier try. So a path that has only become slower loses nothing.
 //! - The client gets the SYN-ACK of one backend only, and sends no data before it. So no data reaches two backends. A SYN
 //!   with data (TCP Fast Open) has a single try.
-//! - The client gets the refusal of the last try.
+//! - The client gets the refusal of the last try. If an earlier backend has not answered yet, that backend first gets one more
+//!   retransmission timeout, so that a slow backend does not lose to a crashed one.
 //! - Each [`ConnectResult`] is a bit of the [`State`], so that it is counted once, and can be taken back.
 
 use landbridge_bpf_maps::{ConnectResult, MAX_TRIES, TriedBackend};
@@ -49,6 +50,8 @@ const SKIPPED: u64 = 1 << 5;
 const DENIED: u64 = 1 << 6;
 /// The present backend has had its time.
 const OVERDUE: u64 = 1 << 7;
+/// The present backend has refused the SYN more than once. The bits in between belong to the results.
+const REFUSED_AGAIN: u64 = 1 << 40;
 
 /// Each result has four bits, one for each try.
 #[inline(always)]
@@ -121,6 +124,13 @@ impl State {
         self.present() < self.last()
     }
 
+    /// Whether no other backend can still accept the connection, after the present one has refused it.
+    #[inline(always)]
+    const fn is_hopeless(self) -> bool {
+        let may_be_late = self.has(of_any_try(ConnectResult::Unanswered));
+        !self.has_tries_left() && (!may_be_late || self.has(REFUSED_AGAIN))
+    }
+
     /// Whether the SYN has to go to another backend.
     #[inline(always)]
     #[must_use]
@@ -168,10 +178,12 @@ impl State {
             Event::Refused(number) => {
                 let refused = self.0 & !bit(ConnectResult::Unanswered, number)
                     | bit(ConnectResult::Refused, number);
-                if number == present {
-                    refused | failed
-                } else {
+                if number != present {
                     refused
+                } else if self.has(bit(ConnectResult::Refused, number)) {
+                    refused | failed | REFUSED_AGAIN
+                } else {
+                    refused | failed
                 }
             }
             _ if self.is_accepted() => self.0,
@@ -182,7 +194,7 @@ impl State {
             Event::Denied => self.0 | DENIED,
             Event::Skipped => self.0 | SKIPPED,
             Event::Moved if self.is_skipped() => self.0 & !SKIPPED | REDIRECTED,
-            Event::Moved => (self.0 + 1) & !(DENIED | OVERDUE) | REDIRECTED,
+            Event::Moved => (self.0 + 1) & !(DENIED | OVERDUE | REFUSED_AGAIN) | REDIRECTED,
             // The packet is already on the way of those that are translated.
             Event::Stayed => {
                 self.0 & !(TRY_MASK << LAST_SHIFT) | (present as u64) << LAST_SHIFT | REDIRECTED
@@ -197,7 +209,7 @@ impl State {
         match answer {
             Event::Accepted(number) => number == self.present(),
             Event::Refused(number) => {
-                number == self.present() && (self.is_accepted() || !self.has_tries_left())
+                number == self.present() && (self.is_accepted() || self.is_hopeless())
             }
             _ => true,
         }

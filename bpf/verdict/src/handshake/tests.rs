@@ -39,6 +39,20 @@ fn only_the_last_refusal_reaches_the_client() {
 }
 
 #[test]
+fn the_last_refusal_waits_once_for_a_slow_backend() {
+    let refusal = Event::Refused(2);
+    let refused_once = after(&[&NEXT[..], &[Event::Refused(1)], &NEXT, &[refusal]].concat());
+    assert!(!refused_once.passes(refusal));
+
+    let accepted = refused_once.after(Event::Accepted(0));
+    assert!(accepted.passes(Event::Accepted(0)));
+    assert_eq!(counts(accepted, Failed), [0; 3]);
+
+    let refused_again = refused_once.after(Event::Repeated).after(refusal);
+    assert!(refused_again.passes(refusal));
+}
+
+#[test]
 fn a_late_answer_wins_and_is_no_failure() {
     let late = after(&[&NEXT[..], &NEXT, &[Event::Repeated]].concat());
     assert_eq!(
