@@ -13,7 +13,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use landbridge_agent_mesh::{Destination, EjectionKey, FirstPacket, NodeRef, Question, Sender};
+use landbridge_agent_mesh::{
+    Departure, Destination, EjectionKey, FirstPacket, NodeRef, Question, Sender, Way,
+};
 use landbridge_api::maps::Map;
 use landbridge_api::trace::trace_server::Trace;
 use landbridge_api::trace::{
@@ -83,6 +85,11 @@ impl TraceService {
                 Some(Destination::Host(name?.clone(), address))
             })
     }
+
+    async fn depart_in_view(&self, question: Question) -> Result<Departure, Status> {
+        let departure = self.view.depart(question).await;
+        departure.map_err(|error| unavailable(&error))
+    }
 }
 
 #[tonic::async_trait]
@@ -98,37 +105,26 @@ impl Trace for TraceService {
         if let Some(learned) = self.as_learned(&question).await {
             question.destination = learned;
         }
-        let (is_from_node, health) = (question.sender == Sender::Node, self.view.service_health());
-        let departure = self
-            .view
-            .depart(question)
-            .await
-            .map_err(|error| unavailable(&error))?;
+
+        let health = self.view.service_health();
+        let is_from_node = question.sender == Sender::Node;
+        let ejection_of =
+            |packet: &FirstPacket| health.ejected.get(&ejection_key(packet, is_from_node)?);
+
+        let mut departure = self.depart_in_view(question.clone()).await?;
+        let is_ejected = |way: &Way| ejection_of(&way.packet).is_some();
+        if !departure.ways.is_empty() && departure.ways.iter().all(is_ejected) {
+            question.uses_standby = true;
+            departure = self.depart_in_view(question).await?;
+        }
+
         let mut response = wire::departure(&departure, &self.node.node);
         for (way, message) in departure.ways.iter().zip(&mut response.ways) {
             if let Some(packet) = &mut message.packet {
                 packet.http.clone_from(&http);
             }
             message.drops = recent_drops(&self.flows, &way.packet, SystemTime::now()).await;
-            let FirstPacket {
-                source,
-                destination,
-                protocol,
-                port,
-            } = way.packet;
-            let client = if is_from_node {
-                BackendKey::NODE
-            } else {
-                source
-            };
-            let key = EjectionKey {
-                client: client.into(),
-                backend: SocketAddr::new(destination.into(), port),
-                is_udp: protocol == UDP,
-            };
-            if matches!(protocol, TCP | UDP)
-                && let Some((service, cause)) = health.ejected.get(&key)
-            {
+            if let Some((service, cause)) = ejection_of(&way.packet) {
                 message.steps.push(ejection_step(service, *cause));
             }
         }
@@ -190,6 +186,24 @@ pub(super) fn check_node(own: &NodeRef, node: &str) -> Result<(), Status> {
 
 pub(super) fn unavailable(error: &QueryError) -> Status {
     Status::unavailable(chain(error))
+}
+
+/// Returns the key under which the receiver of a packet would be ejected. `None` for protocols without outlier detection.
+fn ejection_key(packet: &FirstPacket, is_from_node: bool) -> Option<EjectionKey> {
+    if !matches!(packet.protocol, TCP | UDP) {
+        return None;
+    }
+
+    let client = if is_from_node {
+        BackendKey::NODE
+    } else {
+        packet.source
+    };
+    Some(EjectionKey {
+        client: client.into(),
+        backend: SocketAddr::new(packet.destination.into(), packet.port),
+        is_udp: packet.protocol == UDP,
+    })
 }
 
 fn ejection_step(service: &NamespacedName, cause: EjectionCause) -> Step {

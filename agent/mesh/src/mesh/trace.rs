@@ -42,6 +42,8 @@ pub struct Question {
     pub port: u16,
     /// What the connection would carry.
     pub request: Option<Request>,
+    /// Whether the standby backends of a service get connections, because all its other backends are ejected for the sender.
+    pub uses_standby: bool,
 }
 
 /// The sender, on this node.

@@ -71,6 +71,7 @@ fn question(pod: &str, destination: Destination, port: u16) -> Question {
         protocol: 6,
         port,
         request: None,
+        uses_standby: false,
     }
 }
 

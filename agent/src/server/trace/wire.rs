@@ -68,6 +68,7 @@ pub(super) fn question(request: DepartRequest, own: &ClusterName) -> Result<Ques
         protocol: parse_protocol(protocol)?,
         port: parse_port(port)?,
         request: parse_request(&http)?,
+        uses_standby: false,
     })
 }
 

@@ -127,7 +127,17 @@ impl Mesh {
             .map_or_else(|| at.clone(), |name| format!("service {name} at {at}"));
         let id = cluster.and_then(|cluster| self.cluster_id(cluster));
         let is_wanted = |backend: &&Backend| cluster.is_none() || id == Some(backend.cluster);
-        let wanted: Vec<&Backend> = found.backends.iter().filter(is_wanted).collect();
+        let standby = if question.uses_standby {
+            &found.standby[..]
+        } else {
+            &[]
+        };
+        // The standby backends come first, because only the first backends are traced.
+        let wanted: Vec<&Backend> = standby
+            .iter()
+            .chain(&found.backends)
+            .filter(is_wanted)
+            .collect();
         if wanted.is_empty() {
             let (text, advice) =
                 self.why_no_backends(name.as_ref(), cluster, !found.backends.is_empty());
