@@ -32,8 +32,8 @@ const TRAFFIC_PERIOD: Duration = Duration::from_mins(1);
 /// List and operate services that span clusters
 ///
 /// Shows which clusters share the backends of a service, and which use them. `2/3` means that 2 of 3 backends are healthy.
-/// The column TRAFFIC has the clusters that served the new connections of the last minute. FAILED and OPEN are about
-/// TCP connections. Arguments of the form NAMESPACE/NAME select services.
+/// The column TRAFFIC has the clusters that served the new connections of the last 10 s, or else of the last minute. FAILED and
+/// OPEN are about TCP connections. Arguments of the form NAMESPACE/NAME select services.
 #[derive(Args, Debug)]
 #[command(args_conflicts_with_subcommands = true, after_help = LIST_EXAMPLES)]
 pub(crate) struct Services {

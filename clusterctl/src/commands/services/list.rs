@@ -192,13 +192,20 @@ impl MeshService {
             backends.describe(cluster, healthy) + &ejected.unwrap_or_default()
         });
         let orders = self.orders.iter().map(|order| escaped(&order.join(" > ")));
+
+        // The flows reach further back, but they do not show which backend has accepted a connection through a proxy.
+        let traffic = if self.health.accepted.is_empty() {
+            &self.connections
+        } else {
+            &self.health.accepted
+        };
         vec![
             escaped(&format!("{}/{}", self.namespace, self.name)),
             names(&self.exported_by),
             names(&self.imported_by),
             list(backends),
             shares(&self.weights),
-            shares(&self.connections),
+            shares(traffic),
             self.health.failed_share(),
             self.health.open_cell(),
             list(orders),
