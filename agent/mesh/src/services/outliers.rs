@@ -503,11 +503,15 @@ impl Outliers {
             .collect()
     }
 
-    /// Returns the backends that are ejected through their own fault, each with its service and the cause.
+    /// Returns the backends that are ejected for a client, unless a policy has caused that. Each comes with its service and the cause.
     pub fn ejected(&self, now: Instant) -> BTreeMap<EjectionKey, (NamespacedName, EjectionCause)> {
         let mut all = BTreeMap::new();
         for service in self.services.values() {
-            for EjectedBackend { pair, cause, .. } in service.blamed_backends(now) {
+            let ejected = service
+                .ejections
+                .ejected(now)
+                .filter(|ejected| !ejected.is_denied);
+            for EjectedBackend { pair, cause, .. } in ejected {
                 let key = EjectionKey {
                     client: pair.client.address().into(),
                     backend: pair.backend.socket_address(),
@@ -564,12 +568,12 @@ impl Service {
         self.statistics.observe(now, &self.called, &outcomes);
     }
 
-    /// Returns the ejections that an operator should know about. It leaves out those that a policy has caused, and those of a
-    /// single external client at a backend that serves other clients.
+    /// Returns the ejections that an operator should know about. It leaves out the ejections that a policy has caused, and those
+    /// that a single client has brought upon itself.
     fn blamed_backends(&self, now: Instant) -> impl Iterator<Item = EjectedBackend> {
         self.ejections.ejected(now).filter(move |ejected| {
-            let is_fault_of_client = matches!(ejected.pair.client, Client::External(_))
-                && self.statistics.serves_others(
+            let is_fault_of_client = ejected.pair.client != Client::AllExternal
+                && self.statistics.is_fault_of_client(
                     now,
                     ejected.pair,
                     ejected.cause,

@@ -361,7 +361,7 @@ fn an_external_client_ejects_a_backend_only_for_itself() {
 
         assert_eq!(node.ejecting_clients(), [external(2)], "{name}");
         assert!(!node.report().is_suffering(), "{name}");
-        assert!(node.outliers.ejected(node.now).is_empty(), "{name}");
+        assert!(node.report().ejected.is_empty(), "{name}");
     }
 }
 
@@ -464,6 +464,51 @@ fn stalls_and_server_errors_are_a_problem_unless_one_client_causes_them() {
             let mut node = Node::new(PassiveHealth::default());
             node.pass(4, &traffic);
             assert_eq!(node.report().has_too_many_errors, is_problem, "{name}");
+        }
+    }
+}
+
+#[test]
+fn one_client_cannot_make_a_working_service_look_broken() {
+    for (name, fail) in INDUCIBLE {
+        for hostile in [OTHER_POD, external(1)] {
+            let mut node = Node::new(PassiveHealth::default());
+            let served = Traffic::default().served(CLIENT, tcp(1), 5);
+            node.pass(1, &served.clone().served(hostile, tcp(1), 1));
+
+            // After its own ejection, the client moves on to a backend that nobody else uses.
+            for backend in [tcp(1), tcp(2)] {
+                node.pass(6, &fail(served.clone(), hostile, backend, 10));
+
+                let report = node.report();
+                assert!(node.ejected_backends().contains(&backend), "{name}");
+                assert!(
+                    report.ejected.is_empty() && !report.has_too_many_errors,
+                    "{name}: {report:?}"
+                );
+            }
+        }
+    }
+}
+
+#[test]
+fn backends_that_fail_all_clients_stay_reported() {
+    for (name, fail) in INDUCIBLE {
+        let mut node = Node::new(PassiveHealth::default());
+        let mut served = Traffic::default();
+        let mut failed = Traffic::default();
+        for client in [CLIENT, OTHER_POD] {
+            for backend in [tcp(1), tcp(2)] {
+                served = served.served(client, backend, 10);
+                failed = fail(failed, client, backend, 10);
+            }
+        }
+        node.pass(1, &served);
+        node.pass(4, &failed);
+
+        for _ in 0..300 {
+            node.pass(1, &failed);
+            assert!(node.report().has_too_many_errors, "{name}");
         }
     }
 }

@@ -2,6 +2,7 @@
 //!
 //! A client can cause silence, stalls and server errors with its own requests. The counts include these errors. But for the decision
 //! whether the service has too many errors, the errors of the worst client are left out at backends that serve other clients.
+//! They are also left out at backends that only this client uses, because its own ejections have sent it there.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
@@ -31,6 +32,8 @@ pub(super) struct Statistics {
     recent: VecDeque<Interval>,
     /// The last two hosts that each backend has served, the latest first.
     served: BTreeMap<BackendId, [Option<Served>; 2]>,
+    /// When hosts have last had errors at a backend that went on to serve others. One interval adds at most [`MAX_CLIENTS`].
+    troublemakers: BTreeMap<Client, Instant>,
     total_accepted: u64,
     total_errors: ConnectErrors,
 }
@@ -103,6 +106,7 @@ impl Statistics {
         self.recent.retain(|interval| now < interval.at + WINDOW);
         self.served
             .retain(|_, [latest, _]| latest.is_some_and(|served| now < served.at + MEMORY));
+        self.update_troublemakers(now);
     }
 
     /// Returns the accepted connections and the errors since the service became known.
@@ -144,8 +148,9 @@ impl Statistics {
         }
     }
 
-    /// Whether a backend that has failed a client at `failed_at` has served another client since then, or shortly before `now`.
-    pub(super) fn serves_others(
+    /// Whether a client has probably caused the failure that it has had at `failed_at`. That is so if the backend has served
+    /// another client since then or shortly before `now`, or if only a troublemaker uses the backend.
+    pub(super) fn is_fault_of_client(
         &self,
         now: Instant,
         pair: Pair,
@@ -157,12 +162,34 @@ impl Statistics {
             EjectionCause::Unanswered | EjectionCause::Stalled => SILENCE_GRACE,
             EjectionCause::ServerErrors => SERVER_ERROR_GRACE,
         };
-        let Some(latest) = self.served.get(&pair.backend) else {
-            return false;
-        };
-        latest.iter().flatten().any(|served| {
-            served.host != pair.client.host() && (served.at >= failed_at || now < served.at + grace)
-        })
+
+        match self.last_served_other(pair) {
+            Some(at) if at >= failed_at || now < at + grace => true,
+            // The backend has other clients, and has stopped serving them.
+            Some(at) if now < at + SERVER_ERROR_GRACE => false,
+            _ => self.troublemakers.contains_key(&pair.client.host()),
+        }
+    }
+
+    /// Returns when the backend of a pair has last served another host than the client.
+    fn last_served_other(&self, pair: Pair) -> Option<Instant> {
+        let mut latest_first = self.served.get(&pair.backend)?.iter().flatten();
+        let served = latest_first.find(|served| served.host != pair.client.host())?;
+        Some(served.at)
+    }
+
+    fn update_troublemakers(&mut self, now: Instant) {
+        for interval in &self.recent {
+            for (pair, errors) in &interval.by_client {
+                // Silence is left out, because packet loss causes it as well.
+                let has_caused_errors = errors.stalled + errors.server_errors > 0;
+                if has_caused_errors && self.last_served_other(*pair) > Some(interval.at) {
+                    self.troublemakers.insert(pair.client, interval.at);
+                }
+            }
+        }
+        self.troublemakers
+            .retain(|_, at| now < *at + SERVER_ERROR_GRACE);
     }
 
     fn record_served(&mut self, now: Instant, backend: BackendId, host: Client) {
@@ -173,20 +200,20 @@ impl Statistics {
         *latest = Some(Served { host, at: now });
     }
 
-    /// Returns the errors of the worst client at backends that serve other clients.
+    /// Returns the errors that the worst client has probably caused itself.
     fn excused_errors(&self, now: Instant) -> ConnectErrors {
         let mut by_client: BTreeMap<Client, ConnectErrors> = BTreeMap::new();
         for interval in &self.recent {
             for (pair, errors) in &interval.by_client {
                 let excused = by_client.entry(pair.client).or_default();
-                let serves_others = |cause| self.serves_others(now, *pair, cause, interval.at);
+                let is_own_fault = |cause| self.is_fault_of_client(now, *pair, cause, interval.at);
 
-                if serves_others(EjectionCause::Stalled) {
+                if is_own_fault(EjectionCause::Stalled) {
                     excused.stalled += errors.stalled;
                     excused.unanswered += errors.unanswered;
                     excused.failed += errors.failed.min(errors.unanswered);
                 }
-                if serves_others(EjectionCause::ServerErrors) {
+                if is_own_fault(EjectionCause::ServerErrors) {
                     excused.server_errors += errors.server_errors;
                 }
             }
