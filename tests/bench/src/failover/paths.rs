@@ -19,9 +19,9 @@ const FAULTS: [Fault; 3] = [
 /// New connections per second for each kind of client.
 const RATE: u32 = 100;
 const TIMEOUT: Duration = Duration::from_secs(2);
-/// How many kinds of client run at the same time. Clients, backends and four nodes share the machine, and a saturated machine
-/// would cause timeouts of its own.
-const CLIENTS_AT_ONCE: usize = 6;
+/// The kinds of client run in this many groups, one after another. Clients, backends and four nodes share the machine, and a
+/// saturated machine would cause timeouts of its own.
+const GROUPS: usize = 5;
 
 /// Returns one row for each fault and kind of client.
 pub(super) fn measure(programs: &Programs, options: &Options) -> Result<Vec<Row>> {
@@ -40,14 +40,23 @@ pub(super) fn measure(programs: &Programs, options: &Options) -> Result<Vec<Row>
         let mut clients = CLIENTS.to_vec();
         clients.retain(|&client| fault.applies_to(client));
 
-        for group in clients.chunks(CLIENTS_AT_ONCE) {
-            let outcome = matrix.run(fault, group)?;
-            for &client in group {
-                let metric = format!("{fault}, {}", client.name);
-                let failed = failed_per_thousand(client, &outcome.cells);
-                let goal = Goal::AtMost(limit_per_thousand(fault, client));
-                rows.push(options.row(&metric, "failed of 1,000", (failed, None), goal));
-            }
+        // Similar kinds are neighbours in the list. Taking every fifth spreads the expensive kinds over the groups.
+        let mut cells = Vec::new();
+        for first in 0..GROUPS {
+            let group: Vec<_> = clients
+                .iter()
+                .copied()
+                .skip(first)
+                .step_by(GROUPS)
+                .collect();
+            cells.extend(matrix.run(fault, &group)?.cells);
+        }
+
+        for client in clients {
+            let metric = format!("{fault}, {}", client.name);
+            let failed = failed_per_thousand(client, &cells);
+            let goal = Goal::AtMost(limit_per_thousand(fault, client));
+            rows.push(options.row(&metric, "failed of 1,000", (failed, None), goal));
         }
     }
     Ok(rows)
