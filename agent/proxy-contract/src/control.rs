@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::io::{self, IoSlice, IoSliceMut, Write as _};
 use std::mem::MaybeUninit;
+use std::net::IpAddr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
@@ -55,8 +56,18 @@ pub struct Settings {
     pub rules: Arc<ProxyRules>,
     /// The maps enforce the same rules. Only then may the proxy leave a connection to them that has no rules here any more.
     pub are_in_maps: bool,
+    /// The last pods of this node that had rules when they were deleted. Their connections are cut.
+    pub deleted_pods: Vec<DeletedPod>,
     #[serde(flatten)]
     pub options: Options,
+}
+
+/// One address of a deleted pod.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeletedPod {
+    pub address: IpAddr,
+    /// Tells the pod from other pods that have had the same address.
+    pub tag: u16,
 }
 
 /// The content of [`Folder::certificates`], by numeric identity.

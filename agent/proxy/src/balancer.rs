@@ -215,12 +215,12 @@ impl Directory {
         }
     }
 
-    fn set_services(&self, services: BalancedServices) {
+    fn set_services(&self, mut services: BalancedServices) {
         let mut by_target = HashMap::new();
-        for (address, source) in services.frontends {
+        for (address, source) in std::mem::take(&mut services.frontends) {
             by_target.insert(Target::Frontend(address), Arc::new(Frontend::new(source)));
         }
-        for (target, source) in services.backends {
+        for (target, source) in std::mem::take(&mut services.backends) {
             by_target.insert(Target::Route(target), Arc::new(Frontend::new(source)));
         }
 
@@ -228,8 +228,8 @@ impl Directory {
         let mut is_any_relabelled = false;
         for ((_, target), caller) in &frontends.callers {
             caller.set_frontend(by_target.get(target));
-            caller.leave_nodes(&services.unreachable, &services.lost);
-            is_any_relabelled |= caller.follow_identities();
+            caller.leave_backends(&services);
+            is_any_relabelled |= caller.follow_identities(&services.former_backends);
         }
         frontends.by_target = by_target;
 

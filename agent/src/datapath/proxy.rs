@@ -1,5 +1,7 @@
 //! Gives the node's [proxy](landbridge_proxy_contract) its namespace and its rules, and starts one if none runs.
 
+use std::collections::VecDeque;
+use std::net::IpAddr;
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
@@ -9,12 +11,14 @@ use std::time::Duration;
 use std::{env, io};
 
 use anyhow::Context as _;
-use landbridge_agent_mesh::{BalancedServices, ProxyRules, Routing};
+use landbridge_agent_mesh::{BalancedServices, MapContents, ProxyRules, Routing};
 use landbridge_bpf_loader::{Datapath, ProxyMaps};
 use landbridge_bpf_maps::{NameEntry, NameKey, Proxy};
 use landbridge_daemon::CrashLog;
 use landbridge_kvstore_schema::ProxyState;
-use landbridge_proxy_contract::control::{Folder, Handover, Options, Request, Sender, Settings};
+use landbridge_proxy_contract::control::{
+    DeletedPod, Folder, Handover, Options, Request, Sender, Settings,
+};
 use landbridge_proxy_contract::dns;
 use landbridge_proxy_contract::listeners::{self, LISTENER_PORT};
 use serde::Serialize;
@@ -35,6 +39,8 @@ const START_INTERVAL: Duration = Duration::from_secs(5);
 const SILENT_PROXY_GRACE: Duration = Duration::from_millis(750);
 /// If any proxy shows signs of life, the late proxy has this long to notice its successor and to drain its connections.
 const REPLACED_PROXY_GRACE: Duration = Duration::from_secs(4);
+/// The proxy reads its rules ten times a second. Far fewer pods of a node are deleted in between.
+const MAX_DELETED_PODS: usize = 128;
 
 /// The reconciler's side of the proxy.
 pub(crate) struct ProxyKeeper {
@@ -48,6 +54,8 @@ pub(crate) struct ProxyKeeper {
     rules: Option<Arc<ProxyRules>>,
     /// See [`Settings::are_in_maps`].
     are_in_maps: bool,
+    /// See [`Settings::deleted_pods`].
+    deleted_pods: VecDeque<DeletedPod>,
     /// The services in their file. `None` until it is written.
     services: Option<BalancedServices>,
     /// Likewise.
@@ -164,6 +172,7 @@ impl ProxyKeeper {
             is_namespace_new,
             rules: None,
             are_in_maps: false,
+            deleted_pods: VecDeque::new(),
             services: None,
             routing: None,
             children,
@@ -187,7 +196,13 @@ impl ProxyKeeper {
     }
 
     /// Gives the proxy new rules. Call it before the maps get them. Returns false if that has to be repeated.
-    pub(crate) fn publish(&mut self, rules: &Arc<ProxyRules>) -> bool {
+    ///
+    /// `has_endpoint` says whether a pod of this node has an address.
+    pub(crate) fn publish(
+        &mut self,
+        rules: &Arc<ProxyRules>,
+        has_endpoint: impl Fn(IpAddr) -> bool,
+    ) -> bool {
         if self
             .rules
             .as_ref()
@@ -196,12 +211,31 @@ impl ProxyKeeper {
             self.rules = Some(Arc::clone(rules));
             return true;
         }
+
+        self.note_deleted_pods(has_endpoint);
         let is_written = self.write(rules, false);
         if is_written {
             (self.rules, self.next_check) = (Some(Arc::clone(rules)), Instant::now());
             self.check();
         }
         is_written
+    }
+
+    fn note_deleted_pods(&mut self, has_endpoint: impl Fn(IpAddr) -> bool) {
+        let published_pods = self.rules.iter().flat_map(|rules| &rules.pods);
+        for (&address, pod) in published_pods {
+            if !has_endpoint(address) {
+                self.deleted_pods.push_back(DeletedPod {
+                    address,
+                    tag: pod.tag,
+                });
+            }
+        }
+
+        // A later pod can get both the address and the tag.
+        self.deleted_pods.retain(|pod| !has_endpoint(pod.address));
+        let excess = self.deleted_pods.len().saturating_sub(MAX_DELETED_PODS);
+        self.deleted_pods.drain(..excess);
     }
 
     /// Returns its network namespace, and whether an earlier agent had another one.
@@ -213,8 +247,14 @@ impl ProxyKeeper {
     pub(crate) fn publish_services(
         &mut self,
         routing: &Arc<Routing>,
-        services: BalancedServices,
+        mut services: BalancedServices,
+        maps: &MapContents,
     ) -> bool {
+        match &self.services {
+            Some(previous) => services.follow_backends(previous, maps),
+            None => services.follow_backends(&self.services_of_previous_agent(), maps),
+        }
+
         // A node that serves nothing needs no keys on its disk.
         let routing = if services.frontends.is_empty() && services.gateways.is_empty() {
             &Arc::default()
@@ -236,6 +276,12 @@ impl ProxyKeeper {
         true
     }
 
+    /// Reads the file that the running proxy uses. Without a readable file, no backends are known.
+    fn services_of_previous_agent(&self) -> BalancedServices {
+        let text = std::fs::read(self.folder.services()).unwrap_or_default();
+        serde_json::from_slice(&text).unwrap_or_default()
+    }
+
     /// Tells the proxy that the maps have the published rules. Returns false if that has to be repeated.
     pub(crate) fn confirm(&mut self) -> bool {
         self.are_in_maps
@@ -249,6 +295,7 @@ impl ProxyKeeper {
         let settings = Settings {
             rules: Arc::clone(rules),
             are_in_maps,
+            deleted_pods: self.deleted_pods.iter().copied().collect(),
             options: self.options.clone(),
         };
         let is_written = write_json(&self.folder.rules(), &settings);

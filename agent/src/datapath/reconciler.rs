@@ -656,7 +656,9 @@ impl Reconciler {
     fn write_proxy_files_and_maps(&mut self, pass: &Pass) -> bool {
         // 1. The proxy needs a rule before the maps send it a connection for that rule.
         let has_rules = match &mut self.proxy {
-            Some(proxy) => proxy.publish(self.mesh.proxy_rules()),
+            Some(proxy) => proxy.publish(self.mesh.proxy_rules(), |address| {
+                self.mesh.has_endpoint(address)
+            }),
             None => true,
         };
 
@@ -671,7 +673,8 @@ impl Reconciler {
 
         // 3. The proxy may select only backends that the maps already have.
         let services = self.mesh.balanced_services(self.datapath.maps());
-        let has_services = proxy.publish_services(self.mesh.routing(), services);
+        let has_services =
+            proxy.publish_services(self.mesh.routing(), services, self.datapath.maps());
 
         // 4. The proxy may forget the previous rules only when the maps no longer refer to them.
         has_rules && has_maps && has_services && proxy.confirm()

@@ -25,6 +25,11 @@ impl Mesh {
             .filter_map(|name| Some((name, Gateway::pod(name, &self.local.node)?)))
     }
 
+    /// Whether a pod of this node has the address.
+    pub fn has_endpoint(&self, address: IpAddr) -> bool {
+        self.endpoints.contains_key(&address)
+    }
+
     /// `actual` is the result of the last pass.
     pub fn balanced_services(&self, actual: &MapContents) -> BalancedServices {
         let (has_pods, is_in_mesh, ids) = (
@@ -94,6 +99,7 @@ impl Mesh {
             consumers,
             unreachable,
             lost,
+            ..BalancedServices::default()
         }
     }
 

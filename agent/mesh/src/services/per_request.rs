@@ -3,10 +3,11 @@
 //! The backends and their weights are those of the maps. So order, weights, slow start and drains mean the same for a request as for
 //! a connection.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::{IpAddr, SocketAddr};
 
 use landbridge_bpf_maps::{Address, Backend, IpcacheEntry, ServiceKey, identity};
+use landbridge_bpf_verdict::identity::is_allocated;
 use landbridge_kvstore_schema::{
     BackendPort, LocalService, NamespacedName, ObjectName, Protocol, RequestBalancing,
 };
@@ -16,6 +17,9 @@ use super::frontends::{at, frontends_of};
 use super::slow_start::SlowStart;
 use super::{Services, settings_of};
 use crate::{MapContents, ServiceSpec};
+
+/// The proxy reads its file ten times a second. Far fewer pods are deleted in between.
+const MAX_DELETED_BACKENDS: usize = 512;
 
 /// The services that are balanced per request, and those that routes lead to.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,6 +35,10 @@ pub struct BalancedServices {
     pub unreachable: BTreeSet<u32>,
     /// Those that have not replied for long. No request waits for them.
     pub lost: BTreeSet<u32>,
+    /// The current identities of pods that are no longer backends, but may still have open connections.
+    pub former_backends: BTreeMap<IpAddr, u32>,
+    /// The last backends whose pod was deleted, oldest first. Connections to them are cut.
+    pub deleted_backends: VecDeque<IpAddr>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -76,6 +84,53 @@ pub struct BalancedBackend {
     pub identity: u32,
     /// The number of its node; 0 for this node, and outside of the mesh.
     pub node: u32,
+}
+
+impl BalancedServices {
+    /// Notes what has become of the pods that `previous` knew as backends. `maps` tell whether they still exist.
+    pub fn follow_backends(&mut self, previous: &Self, maps: &MapContents) {
+        let current: BTreeSet<IpAddr> = self
+            .all_backends()
+            .map(|backend| backend.address.ip())
+            .collect();
+
+        let previous_pods = previous
+            .all_backends()
+            .filter(|backend| is_allocated(backend.identity));
+        let mut departed: BTreeSet<IpAddr> =
+            previous_pods.map(|backend| backend.address.ip()).collect();
+        departed.extend(previous.former_backends.keys());
+
+        // The record of a pod can vanish before or after its service drops it.
+        let identity_of = |address: IpAddr| Some(maps.ipcache.get(&address.into())?.identity);
+        self.deleted_backends.clone_from(&previous.deleted_backends);
+        self.deleted_backends
+            .retain(|address| identity_of(*address).is_none());
+
+        for address in departed {
+            match identity_of(address) {
+                Some(_) if current.contains(&address) => {}
+                Some(identity) => {
+                    self.former_backends.insert(address, identity);
+                }
+                None => self.deleted_backends.push_back(address),
+            }
+        }
+
+        let excess = self
+            .deleted_backends
+            .len()
+            .saturating_sub(MAX_DELETED_BACKENDS);
+        self.deleted_backends.drain(..excess);
+    }
+
+    fn all_backends(&self) -> impl Iterator<Item = &BalancedBackend> {
+        let of_routes = self.backends.iter().map(|(_, frontend)| frontend);
+        self.frontends
+            .values()
+            .chain(of_routes)
+            .flat_map(|frontend| &frontend.backends)
+    }
 }
 
 impl BalancedFrontend {
@@ -204,5 +259,97 @@ impl Services<'_> {
             .get(&frontend((*address).into())?.key)
             .filter(|spec| spec.settings.service == id)?;
         Some(BalancedFrontend::new(spec, settings, maps, is_in_mesh))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use landbridge_bpf_maps::NodeNumber;
+
+    use super::*;
+
+    const POD: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 2, 0, 1));
+    const IDENTITY: u32 = 0x2_0100;
+    const RELABELLED: u32 = IDENTITY + 1;
+
+    /// Whether the pod is a backend, and its identity in the ipcache.
+    type Step = (bool, Option<u32>);
+
+    fn after(steps: &[Step]) -> BalancedServices {
+        let mut previous = BalancedServices::default();
+        for &(is_backend, known_identity) in steps {
+            let mut maps = MapContents::default();
+            if let Some(identity) = known_identity {
+                let node = NodeNumber(1);
+                maps.ipcache
+                    .insert(POD.into(), IpcacheEntry { identity, node });
+            }
+
+            let mut frontend = BalancedFrontend::default();
+            if is_backend {
+                frontend.backends.push(BalancedBackend {
+                    cluster: 2,
+                    address: SocketAddr::new(POD, 80),
+                    weight: 1,
+                    identity: known_identity.unwrap_or(identity::UNKNOWN),
+                    node: 1,
+                });
+            }
+
+            let mut services = BalancedServices::default();
+            services
+                .frontends
+                .insert(([10, 96, 0, 1], 80).into(), frontend);
+            services.follow_backends(&previous, &maps);
+            previous = services;
+        }
+        previous
+    }
+
+    #[test]
+    fn a_backend_is_followed_until_its_pod_is_deleted() {
+        let serving = (true, Some(IDENTITY));
+        let terminating = (false, Some(IDENTITY));
+        let gone = (false, None);
+
+        let cases: &[(&str, &[Step], Option<u32>, bool)] = &[
+            ("serving", &[serving, serving], None, false),
+            (
+                "terminating",
+                &[serving, terminating, terminating],
+                Some(IDENTITY),
+                false,
+            ),
+            (
+                "relabelled",
+                &[serving, terminating, (false, Some(RELABELLED))],
+                Some(RELABELLED),
+                false,
+            ),
+            ("ready again", &[serving, terminating, serving], None, false),
+            ("deleted at once", &[serving, gone, gone], None, true),
+            ("deleted later", &[serving, terminating, gone], None, true),
+            (
+                "record deleted first",
+                &[serving, (true, None), gone],
+                None,
+                true,
+            ),
+            ("address reused", &[serving, gone, terminating], None, false),
+            ("never known", &[(true, None), gone], None, false),
+        ];
+        for (name, steps, former_identity, is_deleted) in cases {
+            let services = after(steps);
+            assert_eq!(
+                services.former_backends.get(&POD).copied(),
+                *former_identity,
+                "{name}"
+            );
+            assert_eq!(
+                services.deleted_backends.len(),
+                usize::from(*is_deleted),
+                "{name}"
+            );
+        }
     }
 }

@@ -4,14 +4,14 @@
 //! The *client* of a request is the pod itself, or the client of the Gateway.
 
 use std::collections::hash_map::Entry;
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use landbridge_agent_mesh::BalancedBackend;
+use landbridge_agent_mesh::{BalancedBackend, BalancedServices};
 use landbridge_bpf_maps::ConnectResult;
 use landbridge_proxy_contract::results::{Allowance, ResultCounts};
 use tokio::sync::watch;
@@ -253,33 +253,43 @@ impl Caller {
         });
     }
 
-    /// Stops waiting for backends on these nodes, unless the service has no better backends.
-    pub(super) fn leave_nodes(&self, unreachable: &BTreeSet<u32>, lost: &BTreeSet<u32>) {
+    /// Stops waiting for backends that are deleted or on unreachable nodes, unless the service has no better backends.
+    pub(super) fn leave_backends(&self, services: &BalancedServices) {
         let frontend = self.frontend();
         if frontend.source.backends.is_empty() {
             return;
         }
 
         for backend in self.state().backends.values() {
+            if frontend.uses(&backend.source) {
+                continue;
+            }
+
             let node = backend.source.node;
-            if unreachable.contains(&node) && !frontend.uses(&backend.source) {
+            let is_deleted = services
+                .deleted_backends
+                .contains(&backend.source.address.ip());
+            if is_deleted || services.unreachable.contains(&node) {
                 backend.pool.unreachable.cancel();
-                if lost.contains(&node) {
-                    backend.pool.lost.cancel();
-                }
+            }
+            if is_deleted || services.lost.contains(&node) {
+                backend.pool.lost.cancel();
             }
         }
     }
 
     /// Updates the identities of the backends that are in use. Returns whether one has changed.
-    pub(super) fn follow_identities(&self) -> bool {
+    pub(super) fn follow_identities(&self, former_backends: &BTreeMap<IpAddr, u32>) -> bool {
         let frontend = self.frontend();
         let mut has_changed = false;
 
         for backend in self.state().backends.values() {
-            if let Some(current) = frontend.find(&backend.source) {
-                has_changed |=
-                    backend.identity.0.swap(current.identity, Relaxed) != current.identity;
+            let identity = match frontend.find(&backend.source) {
+                Some(current) => Some(current.identity),
+                None => former_backends.get(&backend.source.address.ip()).copied(),
+            };
+            if let Some(identity) = identity {
+                has_changed |= backend.identity.0.swap(identity, Relaxed) != identity;
             }
         }
         has_changed

@@ -55,7 +55,7 @@ pub(super) struct Pool {
     with_mtls: Connections,
     /// Cancelled when the backend's node stops answering probes. It ends the wait for a connection.
     pub(super) unreachable: CancellationToken,
-    /// Cancelled when the node has been unreachable for long. It cuts all connections.
+    /// Cancelled when the node has been unreachable for long, or the pod is deleted. It cuts all connections.
     pub(super) lost: CancellationToken,
 }
 
@@ -268,7 +268,7 @@ impl Pool {
         let lost = self.lost.child_token();
         let transport = cut_when(transport, async move {
             lost.cancelled().await;
-            "the node of the backend is lost"
+            "the backend is deleted, or its node is lost"
         });
         Ok(Dialed { transport, peer })
     }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use landbridge_bpf_verdict::identity::cluster_of;
 use landbridge_proxy_contract::Intercepted;
+use landbridge_proxy_contract::control::DeletedPod;
 
 use crate::authorization::{Security, Traffic, authorize};
 use crate::mtls::Peer;
@@ -20,6 +21,8 @@ pub(super) struct Standing {
     /// Whether the client is on this node and had no egress rules when it connected. Its connection
     /// then passes only the rules of the server.
     has_unchecked_client: bool,
+    /// The tag of the pod on this node. `None` if the pod had no rules when the connection began.
+    pod_tag: Option<u16>,
     cutoff: Option<Cutoff>,
 }
 
@@ -34,7 +37,7 @@ pub(super) enum Link {
     },
 }
 
-/// Why a connection has to end. The client can get the new rights by connecting again.
+/// Why a connection has to end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Cutoff {
     #[error("a policy now requires mTLS")]
@@ -45,6 +48,8 @@ pub(crate) enum Cutoff {
     UnprovenIdentity,
     #[error("the client now has egress rules, which this connection would bypass")]
     ClientRules,
+    #[error("the pod on this node was deleted")]
+    PodDeleted,
 }
 
 impl From<Cutoff> for io::Error {
@@ -73,6 +78,12 @@ impl Standing {
             selectors,
             link: None,
             has_unchecked_client: ends.is_ingress && !rules.has_client_rules(&ends),
+            pod_tag: rules
+                .settings
+                .rules
+                .pods
+                .get(&ends.pod())
+                .map(|pod| pod.tag),
             cutoff: None,
         }
     }
@@ -163,6 +174,12 @@ impl Standing {
     }
 
     fn find_cutoff(&mut self, rules: &Rules) -> Option<Cutoff> {
+        // The datapath no longer delivers packets for this pod, not even the reset of its peer.
+        let is_own_pod =
+            |pod: &DeletedPod| pod.address == self.ends.pod() && Some(pod.tag) == self.pod_tag;
+        if rules.settings.deleted_pods.iter().any(is_own_pod) {
+            return Some(Cutoff::PodDeleted);
+        }
         if self.has_unchecked_client && rules.has_client_rules(&self.ends) {
             return Some(Cutoff::ClientRules);
         }

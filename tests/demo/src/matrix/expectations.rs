@@ -108,6 +108,14 @@ fn of_requests(fault: Fault, client: Client) -> Expectation {
         Fault::CrashedBackend | Fault::SecondCrash | Fault::RebootedNode => Expectation::Ejects {
             reason: "These clients get no connection retry, so some requests have to fail before the backend is ejected.",
         },
+        Fault::DeletedBackend if has_retries => recovers(
+            RETRY_DEADLINE,
+            "A request that has already reached the backend cannot be repeated safely.",
+        ),
+        Fault::DeletedBackend => recovers(
+            RESTART_DEADLINE,
+            "These clients get no connection retry, so they use the pod until their node has learned of its deletion.",
+        ),
         Fault::HangingBackend => Expectation::Ejects {
             reason: "The backend accepts the request, so only the missing response shows that it hangs.",
         },
@@ -208,7 +216,12 @@ fn of_pinned_connections(fault: Fault, client: Client) -> Expectation {
     };
 
     match fault {
-        Fault::CrashedBackend => interrupted(&[B], Ending::Error, BACKEND_IS_GONE),
+        Fault::DeletedBackend if is_only_forwarded => {
+            interrupted(&[B], Ending::ErrorOrSilence, NO_SOCKET_TO_RESET)
+        }
+        Fault::CrashedBackend | Fault::DeletedBackend => {
+            interrupted(&[B], Ending::Error, BACKEND_IS_GONE)
+        }
         Fault::SecondCrash => interrupted(&[B, C], Ending::Error, BACKEND_IS_GONE),
         Fault::HangingBackend => interrupted(
             &[C],
@@ -300,6 +313,7 @@ pub(super) fn diagnosis(fault: Fault) -> Diagnosis {
     match fault {
         Fault::None
         | Fault::DeniedClient
+        | Fault::DeletedBackend
         | Fault::Drain
         | Fault::LabelChange
         | Fault::AgentUpgrade

@@ -37,6 +37,8 @@ pub enum Fault {
     HangingBackend,
     /// The backend in cluster b crashes and returns after 20 s, and then the backend in cluster c crashes
     SecondCrash,
+    /// The pod in cluster b is deleted by force, so that it cannot close its connections
+    DeletedBackend,
     /// The uplink of cluster b is cut
     CutOffCluster,
     /// Clusters a and b cannot reach each other, but both reach cluster c
@@ -117,6 +119,7 @@ impl Fault {
                 scene.start_server(Backend::B)?;
                 scene.backend_pod(Backend::C)?.kill()?;
             }
+            Self::DeletedBackend => scene.delete_backend(Backend::B)?,
             Self::CutOffCluster => impair_uplink(scene, Impairment::CUT)?,
             Self::Partition | Self::OneWayPartition => self.change_blackholes(scene, "add")?,
             Self::LossyLink => {
@@ -191,7 +194,7 @@ impl Fault {
             Self::LabelChange => scene.label_client(ADMIN_LABELS)?,
             Self::DeadServerProxy => scene.cluster_mut(Backend::B).restart_agent(0)?,
             Self::DeadClientProxy => scene.cluster_mut(Backend::A).restart_agent(0)?,
-            Self::RebootedNode => return Ok(Aftermath::NeedsNewLab),
+            Self::DeletedBackend | Self::RebootedNode => return Ok(Aftermath::NeedsNewLab),
         }
         Ok(Aftermath::Repaired)
     }

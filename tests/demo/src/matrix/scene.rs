@@ -249,6 +249,12 @@ impl Scene {
         Ok(cluster.apply(CLIENT_POD, &(pod + &status))?)
     }
 
+    /// Deletes the pod of a backend. Its interface goes first, so that no FIN or reset leaves the pod.
+    pub(super) fn delete_backend(&self, backend: Backend) -> Result<()> {
+        self.ip(self.backend_pod(backend)?.name(), "link delete eth0")?;
+        Ok(self.cluster(backend).delete(BACKEND_POD)?)
+    }
+
     /// Runs `ip` on a host, and returns its output.
     pub(super) fn ip(&self, host: &str, arguments: &str) -> Result<String> {
         let output = self.lab.host(host)?.run("ip", arguments.split(' '))?;

@@ -7,13 +7,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::BodyExt as _;
+use landbridge_agent_mesh::BalancedServices;
 use landbridge_bpf_maps::ConnectResult;
 use tokio::io::AsyncWriteExt as _;
 use tokio::time::{sleep, timeout};
 
 use super::fixture::{
-    ADMIN, CLIENT, Client, LONG_TIME, Listener, Node, Rule, SERVER_IDENTITY, USER, Web, backend,
-    echo, frontend,
+    ADMIN, CLIENT, Client, LONG_TIME, Listener, Node, Rule, SERVER_IDENTITY, SERVICE, USER, Web,
+    backend, echo, frontend,
 };
 use crate::transport::memory::pipe;
 
@@ -155,6 +156,33 @@ async fn connections_to_a_lost_node_are_reset_if_the_service_has_other_backends(
         assert!(client.echoes().await);
 
         node.set_service(frontend(&[2]), &[1]);
+        assert!(client.is_reset().await);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn connections_outlive_the_readiness_of_their_backend_but_not_its_pod() {
+    let websocket =
+        "GET / HTTP/1.1\r\nHost: web\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n";
+
+    for (listener, first_bytes) in [
+        (echo(), "\x01hello"),
+        (Web::default().listener(), websocket),
+    ] {
+        let node = node(&[listener]);
+        let mut client = node.connect_balanced();
+        client.send(first_bytes).await;
+        client.receive().await.unwrap();
+
+        node.set_service(frontend(&[2]), &[]);
+        assert!(client.echoes().await);
+
+        let services = BalancedServices {
+            frontends: [(SERVICE, frontend(&[2]))].into(),
+            deleted_backends: [backend(1).ip()].into(),
+            ..BalancedServices::default()
+        };
+        node.context.directory.update(None, Some(services));
         assert!(client.is_reset().await);
     }
 }

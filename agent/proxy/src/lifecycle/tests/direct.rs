@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http_body_util::BodyExt as _;
+use landbridge_proxy_contract::control::DeletedPod;
 use serde_json::json;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::{sleep, timeout};
@@ -285,6 +286,23 @@ async fn the_server_decides_whether_an_upload_continues() {
     assert_eq!(client.status(&format!("PUT /read{expectation}")).await, 100);
     client.send("body").await;
     assert!(client.receive().await.unwrap().starts_with("HTTP/1.1 200"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_connection_ends_with_its_pod_but_not_with_an_earlier_pod_of_that_address() {
+    let node = node(echo());
+    allow(&node, &[Rule::open(USER)]);
+    let mut client = node.connect_ingress(USER);
+
+    for (tag, survives) in [(2, true), (1, false)] {
+        let mut settings = node.context.rules().settings.clone();
+        let address = backend(1).ip();
+        settings.deleted_pods.push(DeletedPod { address, tag });
+        node.context
+            .set_rules(&Arc::new(node.context.rules().followed_by(settings)));
+
+        assert_eq!(client.echoes().await, survives, "tag {tag}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
