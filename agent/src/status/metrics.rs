@@ -183,7 +183,11 @@ fn encode_services(encoder: &mut DescriptorEncoder<'_>, health: &ServiceHealth) 
         .map(|service| (service, BTreeSet::new()))
         .collect();
     for (key, (service, _)) in &health.ejected {
-        ejected.entry(service).or_default().insert(key.backend);
+        // An alert must not fire for the ejections that one client has caused, which `status` leaves out.
+        let report = health.reports.get(service);
+        if report.is_some_and(|report| !report.ejected.is_empty()) {
+            ejected.entry(service).or_default().insert(key.backend);
+        }
     }
     let ejected = ejected
         .into_iter()

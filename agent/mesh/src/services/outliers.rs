@@ -566,13 +566,26 @@ impl Service {
         let outcomes = self.settlement.settle(now, &self.called, results);
         self.ejections.observe(now, &self.called, &outcomes);
         self.statistics.observe(now, &self.called, &outcomes);
+        self.statistics
+            .update_troublemakers(now, self.ejections.ejected(now));
     }
 
     /// Returns the ejections that an operator should know about. It leaves out the ejections that a policy has caused, and those
     /// that a single client has brought upon itself.
     fn blamed_backends(&self, now: Instant) -> impl Iterator<Item = EjectedBackend> {
+        let mut ejecting_pods: BTreeMap<BackendId, usize> = BTreeMap::new();
+        for EjectedBackend { pair, .. } in self.ejections.ejected(now) {
+            *ejecting_pods.entry(pair.backend).or_default() +=
+                usize::from(!pair.client.is_external());
+        }
+
         self.ejections.ejected(now).filter(move |ejected| {
-            let is_fault_of_client = ejected.pair.client != Client::AllExternal
+            let is_single_client = match ejected.pair.client {
+                Client::Internal(_) => ejecting_pods.get(&ejected.pair.backend) == Some(&1),
+                Client::External(_) => true,
+                Client::AllExternal => false,
+            };
+            let is_fault_of_client = is_single_client
                 && self.statistics.is_fault_of_client(
                     now,
                     ejected.pair,

@@ -492,6 +492,20 @@ fn one_client_cannot_make_a_working_service_look_broken() {
 }
 
 #[test]
+fn an_occasional_server_error_excuses_no_failure_of_another_backend() {
+    let mut node = Node::new(PassiveHealth::default());
+    let served = Traffic::default()
+        .served(CLIENT, tcp(1), 5)
+        .served(OTHER_POD, tcp(1), 5);
+    node.pass(1, &served.clone().server_errors(CLIENT, tcp(1), 1));
+    node.pass(4, &served.server_errors(CLIENT, tcp(2), 10));
+
+    let report = node.report();
+    assert!(report.has_too_many_errors);
+    assert!(report.ejected.contains_key(&tcp(2).socket_address()));
+}
+
+#[test]
 fn backends_that_fail_all_clients_stay_reported() {
     for (name, fail) in INDUCIBLE {
         let mut node = Node::new(PassiveHealth::default());
@@ -505,6 +519,7 @@ fn backends_that_fail_all_clients_stay_reported() {
         }
         node.pass(1, &served);
         node.pass(4, &failed);
+        assert!(!node.report().ejected.is_empty(), "{name}");
 
         for _ in 0..300 {
             node.pass(1, &failed);

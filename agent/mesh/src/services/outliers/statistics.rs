@@ -12,6 +12,7 @@ use landbridge_kvstore_schema::{
     ClusterName, ConnectErrors, EjectionCause, PassiveHealth, ServiceReport,
 };
 
+use super::ejections::EjectedBackend;
 use super::settlement::Outcome;
 use super::{BackendId, CalledService, Client, MEMORY, Pair};
 
@@ -32,8 +33,8 @@ pub(super) struct Statistics {
     recent: VecDeque<Interval>,
     /// The last two hosts that each backend has served, the latest first.
     served: BTreeMap<BackendId, [Option<Served>; 2]>,
-    /// When hosts have last had errors at a backend that went on to serve others. One interval adds at most [`MAX_CLIENTS`].
-    troublemakers: BTreeMap<Client, Instant>,
+    /// The hosts that have ejected a backend which works for others, with the cause and the last time at which that was so.
+    troublemakers: BTreeMap<Client, (EjectionCause, Instant)>,
     total_accepted: u64,
     total_errors: ConnectErrors,
 }
@@ -106,7 +107,6 @@ impl Statistics {
         self.recent.retain(|interval| now < interval.at + WINDOW);
         self.served
             .retain(|_, [latest, _]| latest.is_some_and(|served| now < served.at + MEMORY));
-        self.update_troublemakers(now);
     }
 
     /// Returns the accepted connections and the errors since the service became known.
@@ -167,7 +167,10 @@ impl Statistics {
             Some(at) if at >= failed_at || now < at + grace => true,
             // The backend has other clients, and has stopped serving them.
             Some(at) if now < at + SERVER_ERROR_GRACE => false,
-            _ => self.troublemakers.contains_key(&pair.client.host()),
+            _ => self
+                .troublemakers
+                .get(&pair.client.host())
+                .is_some_and(|(known_cause, _)| *known_cause == cause),
         }
     }
 
@@ -178,18 +181,27 @@ impl Statistics {
         Some(served.at)
     }
 
-    fn update_troublemakers(&mut self, now: Instant) {
-        for interval in &self.recent {
-            for (pair, errors) in &interval.by_client {
-                // Silence is left out, because packet loss causes it as well.
-                let has_caused_errors = errors.stalled + errors.server_errors > 0;
-                if has_caused_errors && self.last_served_other(*pair) > Some(interval.at) {
-                    self.troublemakers.insert(pair.client, interval.at);
-                }
+    /// Notes the hosts that have ejected a backend which has served other hosts since.
+    pub(super) fn update_troublemakers(
+        &mut self,
+        now: Instant,
+        ejected: impl Iterator<Item = EjectedBackend>,
+    ) {
+        for ejection in ejected {
+            // Silence is left out, because packet loss causes it as well.
+            let is_inducible = matches!(
+                ejection.cause,
+                EjectionCause::Stalled | EjectionCause::ServerErrors
+            );
+            let has_served_since =
+                self.last_served_other(ejection.pair) > Some(ejection.last_failure);
+
+            if is_inducible && has_served_since && ejection.pair.client != Client::AllExternal {
+                self.troublemakers
+                    .insert(ejection.pair.client.host(), (ejection.cause, now));
             }
         }
-        self.troublemakers
-            .retain(|_, at| now < *at + SERVER_ERROR_GRACE);
+        self.troublemakers.retain(|_, (_, at)| now < *at + WINDOW);
     }
 
     fn record_served(&mut self, now: Instant, backend: BackendId, host: Client) {
@@ -210,6 +222,8 @@ impl Statistics {
 
                 if is_own_fault(EjectionCause::Stalled) {
                     excused.stalled += errors.stalled;
+                }
+                if is_own_fault(EjectionCause::Unanswered) {
                     excused.unanswered += errors.unanswered;
                     excused.failed += errors.failed.min(errors.unanswered);
                 }
