@@ -20,7 +20,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsStream;
 
 pub(crate) use self::shared::SharedTransport;
-pub(crate) use self::tap::{Tap, cut_when, tapped};
+pub(crate) use self::tap::{Tap, cut_unless_finished, cut_when, tapped};
 use crate::sockets::reset_on_close;
 
 pub(crate) type Transport = Box<dyn Stream>;

@@ -249,10 +249,11 @@ impl ProxyKeeper {
         routing: &Arc<Routing>,
         mut services: BalancedServices,
         maps: &MapContents,
+        is_in_mesh: impl Fn(IpAddr) -> bool,
     ) -> bool {
         match &self.services {
-            Some(previous) => services.follow_backends(previous, maps),
-            None => services.follow_backends(&self.services_of_previous_agent(), maps),
+            Some(previous) => services.follow_backends(previous, maps, is_in_mesh),
+            None => services.follow_backends(&self.services_of_previous_agent(), maps, is_in_mesh),
         }
 
         // A node that serves nothing needs no keys on its disk.

@@ -88,7 +88,14 @@ pub struct BalancedBackend {
 
 impl BalancedServices {
     /// Notes what has become of the pods that `previous` knew as backends. `maps` tell whether they still exist.
-    pub fn follow_backends(&mut self, previous: &Self, maps: &MapContents) {
+    ///
+    /// `is_in_mesh` says whether an address is in the pod CIDR of a known node. Nothing is known about any other address.
+    pub fn follow_backends(
+        &mut self,
+        previous: &Self,
+        maps: &MapContents,
+        is_in_mesh: impl Fn(IpAddr) -> bool,
+    ) {
         let current: BTreeSet<IpAddr> = self
             .all_backends()
             .map(|backend| backend.address.ip())
@@ -113,7 +120,8 @@ impl BalancedServices {
                 Some(identity) => {
                     self.former_backends.insert(address, identity);
                 }
-                None => self.deleted_backends.push_back(address),
+                None if is_in_mesh(address) => self.deleted_backends.push_back(address),
+                None => {}
             }
         }
 
@@ -300,7 +308,7 @@ mod tests {
             services
                 .frontends
                 .insert(([10, 96, 0, 1], 80).into(), frontend);
-            services.follow_backends(&previous, &maps);
+            services.follow_backends(&previous, &maps, |_| true);
             previous = services;
         }
         previous

@@ -16,7 +16,7 @@ use crate::body::{Replay, Revocable};
 use crate::dialer::{DialError, Dialed, Dialer, Hop};
 use crate::http_client::{Http2Connections, Http2Limits, Http2Status, StreamSlot, start_http1};
 use crate::sync::lock;
-use crate::transport::{Transport, cut_when};
+use crate::transport::{Transport, cut_unless_finished, cut_when};
 
 /// Further streams get another connection, which limits the damage if one connection fails.
 const HTTP2_LIMITS: Http2Limits = Http2Limits {
@@ -260,13 +260,13 @@ impl Pool {
         })
     }
 
-    /// Opens a connection that is cut when the backend's node is lost.
+    /// Opens a connection that is cut when the backend is deleted or its node is lost.
     async fn dial(&self, dialer: &Dialer, hop: &Hop) -> Result<Dialed, DialError> {
         let Dialed { transport, peer } = dialer.dial(hop).await?;
 
         // With a token of its own, a connection shares no lock with the others.
         let lost = self.lost.child_token();
-        let transport = cut_when(transport, async move {
+        let transport = cut_unless_finished(transport, async move {
             lost.cancelled().await;
             "the backend is deleted, or its node is lost"
         });

@@ -11,7 +11,7 @@ use super::{PeerState, Stream, Transport};
 /// Callbacks for the events of a transport. The tap is dropped together with the transport.
 pub(crate) trait Tap: Send + Unpin + 'static {
     /// Runs before each read and write, which fails if this returns an error.
-    fn check(&mut self, _context: &mut Context<'_>) -> io::Result<()> {
+    fn check(&mut self, _context: &mut Context<'_>, _transport: &Transport) -> io::Result<()> {
         Ok(())
     }
 
@@ -36,6 +36,9 @@ enum Cut {
     Done { reason: &'static str },
 }
 
+/// A [`Cut`] that spares a transport whose peer has sent all its data.
+struct CutUnlessFinished(Cut);
+
 pub(crate) fn tapped(inner: Transport, tap: impl Tap) -> Transport {
     Box::new(Tapped { inner, tap })
 }
@@ -48,8 +51,25 @@ pub(crate) fn cut_when(
     tapped(inner, Cut::Waiting(Box::pin(reason)))
 }
 
+/// Like [`cut_when`], unless the peer has closed its side by then. A slow client can still read what the peer has sent.
+pub(crate) fn cut_unless_finished(
+    inner: Transport,
+    reason: impl Future<Output = &'static str> + Send + 'static,
+) -> Transport {
+    tapped(inner, CutUnlessFinished(Cut::Waiting(Box::pin(reason))))
+}
+
+impl Tap for CutUnlessFinished {
+    fn check(&mut self, context: &mut Context<'_>, transport: &Transport) -> io::Result<()> {
+        match self.0.check(context, transport) {
+            Err(_) if transport.peer_state() == PeerState::Closed => Ok(()),
+            checked => checked,
+        }
+    }
+}
+
 impl Tap for Cut {
-    fn check(&mut self, context: &mut Context<'_>) -> io::Result<()> {
+    fn check(&mut self, context: &mut Context<'_>, _transport: &Transport) -> io::Result<()> {
         let reason = match self {
             Self::Done { reason } => *reason,
             Self::Waiting(future) => match future.as_mut().poll(context) {
@@ -60,6 +80,12 @@ impl Tap for Cut {
 
         *self = Self::Done { reason };
         Err(io::Error::new(io::ErrorKind::ConnectionAborted, reason))
+    }
+}
+
+impl<T: Tap> Tapped<T> {
+    fn check(&mut self, context: &mut Context<'_>) -> io::Result<()> {
+        self.tap.check(context, &self.inner)
     }
 }
 
@@ -75,7 +101,7 @@ impl<T: Tap> AsyncRead for Tapped<T> {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        self.tap.check(context)?;
+        self.check(context)?;
 
         let filled_before = buffer.filled().len();
         ready!(Pin::new(&mut self.inner).poll_read(context, buffer))?;
@@ -92,7 +118,7 @@ impl<T: Tap> AsyncWrite for Tapped<T> {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        self.tap.check(context)?;
+        self.check(context)?;
 
         let written = ready!(Pin::new(&mut self.inner).poll_write(context, bytes))?;
         self.tap.on_write();
@@ -104,7 +130,7 @@ impl<T: Tap> AsyncWrite for Tapped<T> {
         context: &mut Context<'_>,
         parts: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.tap.check(context)?;
+        self.check(context)?;
 
         let written = ready!(Pin::new(&mut self.inner).poll_write_vectored(context, parts))?;
         self.tap.on_write();
@@ -120,7 +146,7 @@ impl<T: Tap> AsyncWrite for Tapped<T> {
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.tap.check(context)?;
+        self.check(context)?;
 
         self.tap.on_shutdown();
         Pin::new(&mut self.inner).poll_shutdown(context)

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use http_body_util::BodyExt as _;
 use landbridge_agent_mesh::BalancedServices;
 use landbridge_bpf_maps::ConnectResult;
-use tokio::io::AsyncWriteExt as _;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::{sleep, timeout};
 
 use super::fixture::{
@@ -177,14 +177,42 @@ async fn connections_outlive_the_readiness_of_their_backend_but_not_its_pod() {
         node.set_service(frontend(&[2]), &[]);
         assert!(client.echoes().await);
 
-        let services = BalancedServices {
-            frontends: [(SERVICE, frontend(&[2]))].into(),
-            deleted_backends: [backend(1).ip()].into(),
-            ..BalancedServices::default()
-        };
-        node.context.directory.update(None, Some(services));
+        delete_first_backend(&node);
         assert!(client.is_reset().await);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_client_gets_all_that_a_deleted_backend_has_finished_sending() {
+    // This is more than the client's pipe holds, and less than both pipes hold.
+    const DOWNLOAD_BYTES: usize = 120 << 10;
+    let server = Listener::Accepts(Arc::new(|mut transport| {
+        tokio::spawn(async move {
+            transport.write_all(&vec![1; DOWNLOAD_BYTES]).await.unwrap();
+            transport.shutdown().await.unwrap();
+            std::future::pending::<()>().await;
+        });
+    }));
+    let node = node(&[server]);
+    let mut client = node.connect_balanced();
+    client.send("\x01get").await;
+    sleep(Duration::from_secs(1)).await;
+
+    delete_first_backend(&node);
+    sleep(Duration::from_secs(1)).await;
+
+    let mut download = Vec::new();
+    client.transport.read_to_end(&mut download).await.unwrap();
+    assert_eq!(download.len(), DOWNLOAD_BYTES);
+}
+
+fn delete_first_backend(node: &Node) {
+    let services = BalancedServices {
+        frontends: [(SERVICE, frontend(&[2]))].into(),
+        deleted_backends: [backend(1).ip()].into(),
+        ..BalancedServices::default()
+    };
+    node.context.directory.update(None, Some(services));
 }
 
 #[tokio::test(start_paused = true)]
