@@ -431,16 +431,20 @@ fn bad_clients_hurt_no_others() {
     )
     .unwrap();
     let slow = || {
-        let mut stream = std::net::TcpStream::connect(server).unwrap();
+        // Beyond the limit, the proxy's reset can arrive before `connect` returns.
+        let mut stream = std::net::TcpStream::connect(server)?;
         let _ = stream.write_all(b"GET /public HTTP/1.1\r\nHost");
-        stream
+        std::io::Result::Ok(stream)
     };
     let mut slow: Vec<_> = scene
         .host("client-a1")
         .inside(|| (0..4200).map(|_| slow()).collect())
         .unwrap();
-    slow[4199].set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
-    let ended = slow[4199].read(&mut [0]).map_err(|error| error.kind());
+    let ended = slow.pop().unwrap().and_then(|mut last| {
+        last.set_read_timeout(Some(WAIT_TIMEOUT))?;
+        last.read(&mut [0])
+    });
+    let ended = ended.map_err(|error| error.kind());
     assert!(
         matches!(ended, Ok(0) | Err(std::io::ErrorKind::ConnectionReset)),
         "{ended:?}"
