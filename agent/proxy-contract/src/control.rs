@@ -56,18 +56,11 @@ pub struct Settings {
     pub rules: Arc<ProxyRules>,
     /// The maps enforce the same rules. Only then may the proxy leave a connection to them that has no rules here any more.
     pub are_in_maps: bool,
-    /// The last pods of this node that had rules when they were deleted. Their connections are cut.
-    pub deleted_pods: Vec<DeletedPod>,
+    /// The addresses of all pods of this node, each with the index of the pod's interface. The index tells a pod from earlier pods
+    /// with the same address. The proxy cuts the connections of a pod that leaves this list. Older agents write no list.
+    pub pod_interfaces: Option<BTreeMap<IpAddr, u32>>,
     #[serde(flatten)]
     pub options: Options,
-}
-
-/// One address of a deleted pod.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DeletedPod {
-    pub address: IpAddr,
-    /// Tells the pod from other pods that have had the same address.
-    pub tag: u16,
 }
 
 /// The content of [`Folder::certificates`], by numeric identity.

@@ -1,6 +1,6 @@
 //! Gives the node's [proxy](landbridge_proxy_contract) its namespace and its rules, and starts one if none runs.
 
-use std::collections::VecDeque;
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::os::unix::process::CommandExt as _;
@@ -11,14 +11,12 @@ use std::time::Duration;
 use std::{env, io};
 
 use anyhow::Context as _;
-use landbridge_agent_mesh::{BalancedServices, MapContents, ProxyRules, Routing};
+use landbridge_agent_mesh::{BalancedServices, MapContents, Mesh, ProxyRules, Routing};
 use landbridge_bpf_loader::{Datapath, ProxyMaps};
 use landbridge_bpf_maps::{NameEntry, NameKey, Proxy};
 use landbridge_daemon::CrashLog;
 use landbridge_kvstore_schema::ProxyState;
-use landbridge_proxy_contract::control::{
-    DeletedPod, Folder, Handover, Options, Request, Sender, Settings,
-};
+use landbridge_proxy_contract::control::{Folder, Handover, Options, Request, Sender, Settings};
 use landbridge_proxy_contract::dns;
 use landbridge_proxy_contract::listeners::{self, LISTENER_PORT};
 use serde::Serialize;
@@ -39,8 +37,6 @@ const START_INTERVAL: Duration = Duration::from_secs(5);
 const SILENT_PROXY_GRACE: Duration = Duration::from_millis(750);
 /// If any proxy shows signs of life, the late proxy has this long to notice its successor and to drain its connections.
 const REPLACED_PROXY_GRACE: Duration = Duration::from_secs(4);
-/// The proxy reads its rules ten times a second. Far fewer pods of a node are deleted in between.
-const MAX_DELETED_PODS: usize = 128;
 
 /// The reconciler's side of the proxy.
 pub(crate) struct ProxyKeeper {
@@ -54,8 +50,8 @@ pub(crate) struct ProxyKeeper {
     rules: Option<Arc<ProxyRules>>,
     /// See [`Settings::are_in_maps`].
     are_in_maps: bool,
-    /// See [`Settings::deleted_pods`].
-    deleted_pods: VecDeque<DeletedPod>,
+    /// The [`Settings::pod_interfaces`] in the file.
+    pod_interfaces: BTreeMap<IpAddr, u32>,
     /// The services in their file. `None` until it is written.
     services: Option<BalancedServices>,
     /// Likewise.
@@ -172,7 +168,7 @@ impl ProxyKeeper {
             is_namespace_new,
             rules: None,
             are_in_maps: false,
-            deleted_pods: VecDeque::new(),
+            pod_interfaces: BTreeMap::new(),
             services: None,
             routing: None,
             children,
@@ -195,47 +191,31 @@ impl ProxyKeeper {
         Ok((keeper, HandoverServer { listener, handover }))
     }
 
-    /// Gives the proxy new rules. Call it before the maps get them. Returns false if that has to be repeated.
-    ///
-    /// `has_endpoint` says whether a pod of this node has an address.
-    pub(crate) fn publish(
-        &mut self,
-        rules: &Arc<ProxyRules>,
-        has_endpoint: impl Fn(IpAddr) -> bool,
-    ) -> bool {
-        if self
+    /// Gives the proxy new rules and pods. Call it before the maps get them. Returns false if that has to be repeated.
+    pub(crate) fn publish(&mut self, mesh: &Mesh) -> bool {
+        let rules = mesh.proxy_rules();
+        let has_same_rules = self
             .rules
             .as_ref()
-            .is_some_and(|known| Arc::ptr_eq(known, rules) || known == rules)
-        {
-            self.rules = Some(Arc::clone(rules));
-            return true;
-        }
+            .is_some_and(|known| Arc::ptr_eq(known, rules) || known == rules);
+        let known_pods = self.pod_interfaces.iter();
+        let has_same_pods = known_pods
+            .map(|(address, interface)| (*address, *interface))
+            .eq(mesh.pod_interfaces());
 
-        self.note_deleted_pods(has_endpoint);
-        let is_written = self.write(rules, false);
-        if is_written {
-            (self.rules, self.next_check) = (Some(Arc::clone(rules)), Instant::now());
-            self.check();
-        }
-        is_written
-    }
-
-    fn note_deleted_pods(&mut self, has_endpoint: impl Fn(IpAddr) -> bool) {
-        let published_pods = self.rules.iter().flat_map(|rules| &rules.pods);
-        for (&address, pod) in published_pods {
-            if !has_endpoint(address) {
-                self.deleted_pods.push_back(DeletedPod {
-                    address,
-                    tag: pod.tag,
-                });
+        if !has_same_rules || !has_same_pods {
+            let are_in_maps = has_same_rules && self.are_in_maps;
+            if !self.write(rules, mesh.pod_interfaces().collect(), are_in_maps) {
+                return false;
             }
         }
 
-        // A later pod can get both the address and the tag.
-        self.deleted_pods.retain(|pod| !has_endpoint(pod.address));
-        let excess = self.deleted_pods.len().saturating_sub(MAX_DELETED_PODS);
-        self.deleted_pods.drain(..excess);
+        self.rules = Some(Arc::clone(rules));
+        if !has_same_rules {
+            self.next_check = Instant::now();
+            self.check();
+        }
+        true
     }
 
     /// Returns its network namespace, and whether an earlier agent had another one.
@@ -289,19 +269,25 @@ impl ProxyKeeper {
             || self
                 .rules
                 .clone()
-                .is_none_or(|rules| self.write(&rules, true))
+                .is_none_or(|rules| self.write(&rules, self.pod_interfaces.clone(), true))
     }
 
-    fn write(&mut self, rules: &Arc<ProxyRules>, are_in_maps: bool) -> bool {
+    fn write(
+        &mut self,
+        rules: &Arc<ProxyRules>,
+        pod_interfaces: BTreeMap<IpAddr, u32>,
+        are_in_maps: bool,
+    ) -> bool {
         let settings = Settings {
             rules: Arc::clone(rules),
             are_in_maps,
-            deleted_pods: self.deleted_pods.iter().copied().collect(),
+            pod_interfaces: Some(pod_interfaces.clone()),
             options: self.options.clone(),
         };
         let is_written = write_json(&self.folder.rules(), &settings);
         if is_written {
             self.are_in_maps = are_in_maps;
+            self.pod_interfaces = pod_interfaces;
         }
         is_written
     }

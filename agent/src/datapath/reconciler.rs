@@ -656,9 +656,7 @@ impl Reconciler {
     fn write_proxy_files_and_maps(&mut self, pass: &Pass) -> bool {
         // 1. The proxy needs a rule before the maps send it a connection for that rule.
         let has_rules = match &mut self.proxy {
-            Some(proxy) => proxy.publish(self.mesh.proxy_rules(), |address| {
-                self.mesh.has_endpoint(address)
-            }),
+            Some(proxy) => proxy.publish(&self.mesh),
             None => true,
         };
 

@@ -25,9 +25,11 @@ impl Mesh {
             .filter_map(|name| Some((name, Gateway::pod(name, &self.local.node)?)))
     }
 
-    /// Whether a pod of this node has the address.
-    pub fn has_endpoint(&self, address: IpAddr) -> bool {
-        self.endpoints.contains_key(&address)
+    /// Returns each address of this node's pods in ascending order, with the index of the pod's interface.
+    pub fn pod_interfaces(&self) -> impl Iterator<Item = (IpAddr, u32)> {
+        self.endpoints
+            .iter()
+            .map(|(address, endpoint)| (*address, endpoint.interface))
     }
 
     /// `actual` is the result of the last pass.

@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use landbridge_bpf_verdict::identity::cluster_of;
 use landbridge_proxy_contract::Intercepted;
-use landbridge_proxy_contract::control::DeletedPod;
 
 use crate::authorization::{Security, Traffic, authorize};
 use crate::mtls::Peer;
@@ -21,8 +20,8 @@ pub(super) struct Standing {
     /// Whether the client is on this node and had no egress rules when it connected. Its connection
     /// then passes only the rules of the server.
     has_unchecked_client: bool,
-    /// The tag of the pod on this node. `None` if the pod had no rules when the connection began.
-    pod_tag: Option<u16>,
+    /// The interface index of the pod on this node. `None` if the agent had not listed the pod when the connection began.
+    pod_interface: Option<u32>,
     cutoff: Option<Cutoff>,
 }
 
@@ -72,18 +71,15 @@ impl Link {
 
 impl Standing {
     pub(super) fn new(rules: &Rules, ends: Intercepted, selectors: Vec<u32>) -> Self {
+        let pods = rules.settings.pod_interfaces.as_ref();
+
         Self {
             ends,
             access: Arc::new(rules.for_new(&ends, &selectors)),
             selectors,
             link: None,
             has_unchecked_client: ends.is_ingress && !rules.has_client_rules(&ends),
-            pod_tag: rules
-                .settings
-                .rules
-                .pods
-                .get(&ends.pod())
-                .map(|pod| pod.tag),
+            pod_interface: pods.and_then(|pods| pods.get(&ends.pod()).copied()),
             cutoff: None,
         }
     }
@@ -175,9 +171,10 @@ impl Standing {
 
     fn find_cutoff(&mut self, rules: &Rules) -> Option<Cutoff> {
         // The datapath no longer delivers packets for this pod, not even the reset of its peer.
-        let is_own_pod =
-            |pod: &DeletedPod| pod.address == self.ends.pod() && Some(pod.tag) == self.pod_tag;
-        if rules.settings.deleted_pods.iter().any(is_own_pod) {
+        if let Some(interface) = self.pod_interface
+            && let Some(pods) = &rules.settings.pod_interfaces
+            && pods.get(&self.ends.pod()) != Some(&interface)
+        {
             return Some(Cutoff::PodDeleted);
         }
         if self.has_unchecked_client && rules.has_client_rules(&self.ends) {

@@ -4,13 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http_body_util::BodyExt as _;
-use landbridge_proxy_contract::control::DeletedPod;
+use landbridge_proxy_contract::control::Settings;
 use serde_json::json;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::{sleep, timeout};
 
 use super::fixture::{
-    ADMIN, CLIENT, Listener, Node, Rule, SERVER_IDENTITY, USER, Web, backend, echo,
+    ADMIN, CLIENT, Listener, Node, Rule, SERVER_IDENTITY, USER, Web, backend, echo, frontend,
 };
 
 const HTTP2_PREFACE: &str = "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
@@ -289,19 +289,37 @@ async fn the_server_decides_whether_an_upload_continues() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_connection_ends_with_its_pod_but_not_with_an_earlier_pod_of_that_address() {
-    let node = node(echo());
-    allow(&node, &[Rule::open(USER)]);
-    let mut client = node.connect_ingress(USER);
+async fn a_connection_ends_with_its_pod_even_if_the_pod_has_no_rules() {
+    let both_pods = |interface| Some([(CLIENT, interface), (backend(1).ip(), interface)].into());
+    let cases = [
+        ("unchanged", both_pods(1), true),
+        ("deleted", Some([].into()), false),
+        ("address reused", both_pods(2), false),
+        ("older agent", None, true),
+    ];
 
-    for (tag, survives) in [(2, true), (1, false)] {
-        let mut settings = node.context.rules().settings.clone();
-        let address = backend(1).ip();
-        settings.deleted_pods.push(DeletedPod { address, tag });
-        node.context
-            .set_rules(&Arc::new(node.context.rules().followed_by(settings)));
+    for (name, later_pods, survives) in cases {
+        let node = node(echo());
+        allow(&node, &[Rule::open(USER)]);
+        node.set_service(frontend(&[1]), &[]);
+        node.set_settings(Settings {
+            pod_interfaces: both_pods(1),
+            ..node.context.rules().settings.clone()
+        });
 
-        assert_eq!(client.echoes().await, survives, "tag {tag}");
+        let mut to_local_server = node.connect_ingress(USER);
+        let mut of_local_client = node.connect_balanced();
+        assert!(to_local_server.echoes().await && of_local_client.echoes().await);
+
+        // The policy is deleted before the pod, as it may be when a namespace is deleted.
+        for pod_interfaces in [both_pods(1), later_pods] {
+            node.set_settings(Settings {
+                pod_interfaces,
+                ..Settings::default()
+            });
+        }
+        assert_eq!(to_local_server.echoes().await, survives, "{name}");
+        assert_eq!(of_local_client.echoes().await, survives, "{name}");
     }
 }
 

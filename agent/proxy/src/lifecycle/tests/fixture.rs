@@ -224,7 +224,7 @@ impl Node {
         });
     }
 
-    fn set_settings(&self, settings: Settings) {
+    pub(super) fn set_settings(&self, settings: Settings) {
         let settings = Settings {
             are_in_maps: true,
             ..settings
