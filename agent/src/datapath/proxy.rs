@@ -224,23 +224,17 @@ impl ProxyKeeper {
     }
 
     /// Gives the proxy the routes, and then the backends that the maps have. Returns false if that has to be repeated.
-    pub(crate) fn publish_services(
-        &mut self,
-        routing: &Arc<Routing>,
-        mut services: BalancedServices,
-        maps: &MapContents,
-        is_in_mesh: impl Fn(IpAddr) -> bool,
-    ) -> bool {
-        match &self.services {
-            Some(previous) => services.follow_backends(previous, maps, is_in_mesh),
-            None => services.follow_backends(&self.services_of_previous_agent(), maps, is_in_mesh),
-        }
+    pub(crate) fn publish_services(&mut self, mesh: &Mesh, maps: &MapContents) -> bool {
+        let services = match &self.services {
+            Some(previous) => mesh.balanced_services(maps, previous),
+            None => mesh.balanced_services(maps, &self.services_of_previous_agent()),
+        };
 
         // A node that serves nothing needs no keys on its disk.
         let routing = if services.frontends.is_empty() && services.gateways.is_empty() {
             &Arc::default()
         } else {
-            routing
+            mesh.routing()
         };
         if self.routing.as_ref() != Some(routing) && !write_json(&self.folder.routing(), routing) {
             return false;

@@ -670,13 +670,7 @@ impl Reconciler {
         };
 
         // 3. The proxy may select only backends that the maps already have.
-        let services = self.mesh.balanced_services(self.datapath.maps());
-        let has_services = proxy.publish_services(
-            self.mesh.routing(),
-            services,
-            self.datapath.maps(),
-            self.mesh.is_in_mesh(),
-        );
+        let has_services = proxy.publish_services(&self.mesh, self.datapath.maps());
 
         // 4. The proxy may forget the previous rules only when the maps no longer refer to them.
         has_rules && has_maps && has_services && proxy.confirm()

@@ -32,8 +32,18 @@ impl Mesh {
             .map(|(address, endpoint)| (*address, endpoint.interface))
     }
 
-    /// `actual` is the result of the last pass.
-    pub fn balanced_services(&self, actual: &MapContents) -> BalancedServices {
+    /// Returns the services for the proxy. `actual` is the result of the last pass, and `previous` is what the proxy has now.
+    pub fn balanced_services(
+        &self,
+        actual: &MapContents,
+        previous: &BalancedServices,
+    ) -> BalancedServices {
+        let mut services = self.current_balanced_services(actual);
+        services.follow_backends(previous, actual, self.is_in_mesh());
+        services
+    }
+
+    fn current_balanced_services(&self, actual: &MapContents) -> BalancedServices {
         let (has_pods, is_in_mesh, ids) = (
             !self.endpoints.is_empty(),
             self.is_in_mesh(),

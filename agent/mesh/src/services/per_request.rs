@@ -90,7 +90,7 @@ impl BalancedServices {
     /// Notes what has become of the pods that `previous` knew as backends. `maps` tell whether they still exist.
     ///
     /// `is_in_mesh` says whether an address is in the pod CIDR of a known node. Nothing is known about any other address.
-    pub fn follow_backends(
+    pub(crate) fn follow_backends(
         &mut self,
         previous: &Self,
         maps: &MapContents,
@@ -104,9 +104,9 @@ impl BalancedServices {
         let previous_pods = previous
             .all_backends()
             .filter(|backend| is_allocated(backend.identity));
-        let mut departed: BTreeSet<IpAddr> =
+        let mut known_pods: BTreeSet<IpAddr> =
             previous_pods.map(|backend| backend.address.ip()).collect();
-        departed.extend(previous.former_backends.keys());
+        known_pods.extend(previous.former_backends.keys());
 
         // The record of a pod can vanish before or after its service drops it.
         let identity_of = |address: IpAddr| Some(maps.ipcache.get(&address.into())?.identity);
@@ -114,7 +114,7 @@ impl BalancedServices {
         self.deleted_backends
             .retain(|address| identity_of(*address).is_none());
 
-        for address in departed {
+        for address in known_pods {
             match identity_of(address) {
                 Some(_) if current.contains(&address) => {}
                 Some(identity) => {
