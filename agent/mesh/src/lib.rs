@@ -82,7 +82,9 @@ pub use services::dsr::DsrSettings;
 pub use services::outliers::inquiries::{
     DatagramCounts, Inquiry, InquiryAnswer, InquiryClient, InquiryMessage,
 };
-pub use services::outliers::{BackendId, BackendResults, CalledService, EjectionKey, Outliers};
+pub use services::outliers::{
+    BackendId, BackendResults, CalledService, EjectionDetails, EjectionKey, Outliers,
+};
 pub use services::per_request::{
     BalancedBackend, BalancedFrontend, BalancedServices, GatewayEndpoint, RouteTarget,
 };

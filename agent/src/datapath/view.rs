@@ -20,17 +20,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use landbridge_agent_mesh::{
-    AddressName, Arrival, CalledService, Departure, DrainedBackend, EjectionKey, FirstPacket,
-    Inquiry, Mesh, MeshNode, NodeRef, PolicyExplanation, PolicyFinding, PolicyLookup, Preview,
-    Question, SeenConnection, ServiceAddressError,
+    AddressName, Arrival, CalledService, Departure, DrainedBackend, EjectionDetails, EjectionKey,
+    FirstPacket, Inquiry, Mesh, MeshNode, NodeRef, PolicyExplanation, PolicyFinding, PolicyLookup,
+    Preview, Question, SeenConnection, ServiceAddressError,
 };
 use landbridge_api::maps::ListResponse;
 use landbridge_bpf_loader::DatapathError;
 use landbridge_bpf_maps::{Address, ServiceKey, SocketTranslation};
 use landbridge_kvstore_schema::ProxyState;
 use landbridge_kvstore_schema::{
-    AppliedDrains, ClusterName, ConnectErrors, EjectionCause, FailoverReport, Labels,
-    NamespacedName, RecordError, ServiceReport,
+    AppliedDrains, ClusterName, ConnectErrors, FailoverReport, Labels, NamespacedName, RecordError,
+    ServiceReport,
 };
 use landbridge_proxy_contract::control::{Folder, Request};
 use serde::de::DeserializeOwned;
@@ -84,8 +84,7 @@ pub(crate) struct ServiceHealth {
     pub(crate) reports: BTreeMap<NamespacedName, ServiceReport>,
     /// Accepted connections, and errors, since the agent knows the service.
     pub(crate) totals: BTreeMap<NamespacedName, (u64, ConnectErrors)>,
-    /// The ejected backends, each with its service and the cause.
-    pub(crate) ejected: BTreeMap<EjectionKey, (NamespacedName, EjectionCause)>,
+    pub(crate) ejected: BTreeMap<EjectionKey, EjectionDetails>,
 }
 
 /// The services that clients call, and the [tags](landbridge_bpf_maps::Endpoint::tag) of this node's pods.

@@ -124,8 +124,10 @@ impl Trace for TraceService {
                 packet.http.clone_from(&http);
             }
             message.drops = recent_drops(&self.flows, &way.packet, SystemTime::now()).await;
-            if let Some((service, cause)) = ejection_of(&way.packet) {
-                message.steps.push(ejection_step(service, *cause));
+            if let Some(ejection) = ejection_of(&way.packet) {
+                message
+                    .steps
+                    .push(ejection_step(&ejection.service, ejection.cause));
             }
         }
         Ok(Response::new(response))

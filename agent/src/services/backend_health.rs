@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
-use landbridge_agent_mesh::{BackendResults, Outliers};
+use landbridge_agent_mesh::{BackendResults, EjectionDetails, EjectionKey, Outliers};
 use landbridge_bpf_loader::{BackendHealth, MapError};
 use landbridge_bpf_maps::{BackendKey, ConnectResult};
 use landbridge_daemon::chain;
@@ -287,21 +287,41 @@ impl OutlierDetector {
     }
 }
 
-/// Logs a few of the changes, since each client has its own.
+/// Logs the ejections that have begun or ended. Each client has its own ejections, so only the first few are logged.
 fn log_changes(before: &ServiceHealth, now: &ServiceHealth) {
     const MAX_LINES: usize = 5;
-    let new = now
-        .ejected
-        .iter()
-        .filter(|(key, _)| !before.ejected.contains_key(key));
-    for (key, (service, cause)) in new.take(MAX_LINES) {
-        warn!(%service, backend = %key.backend, udp = key.is_udp, client = %key.client, cause = cause.text(), "backend ejected");
+
+    for (key, ejection) in reported_only_in(now, before).take(MAX_LINES) {
+        warn!(
+            service = %ejection.service,
+            backend = %key.backend,
+            udp = key.is_udp,
+            client = %key.client,
+            cause = ejection.cause.text(),
+            "backend ejected"
+        );
     }
-    let returned = before
-        .ejected
-        .iter()
-        .filter(|(key, _)| !now.ejected.contains_key(key));
-    for (key, (service, _)) in returned.take(MAX_LINES) {
-        info!(%service, backend = %key.backend, udp = key.is_udp, client = %key.client, "backend no longer ejected");
+
+    let ended = reported_only_in(before, now).filter(|(key, _)| !now.ejected.contains_key(key));
+    for (key, ejection) in ended.take(MAX_LINES) {
+        info!(
+            service = %ejection.service,
+            backend = %key.backend,
+            udp = key.is_udp,
+            client = %key.client,
+            "backend no longer ejected"
+        );
     }
+}
+
+/// Returns the ejections that count as a problem of their service in `health`, but not in `other`.
+fn reported_only_in<'a>(
+    health: &'a ServiceHealth,
+    other: &ServiceHealth,
+) -> impl Iterator<Item = (&'a EjectionKey, &'a EjectionDetails)> {
+    let is_reported = |ejection: &EjectionDetails| !ejection.is_fault_of_client;
+
+    health.ejected.iter().filter(move |(key, ejection)| {
+        is_reported(ejection) && !other.ejected.get(key).is_some_and(is_reported)
+    })
 }

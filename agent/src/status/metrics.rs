@@ -182,11 +182,13 @@ fn encode_services(encoder: &mut DescriptorEncoder<'_>, health: &ServiceHealth) 
         .keys()
         .map(|service| (service, BTreeSet::new()))
         .collect();
-    for (key, (service, _)) in &health.ejected {
-        // An alert must not fire for the ejections that one client has caused, which `status` leaves out.
-        let report = health.reports.get(service);
-        if report.is_some_and(|report| !report.ejected.is_empty()) {
-            ejected.entry(service).or_default().insert(key.backend);
+    for (key, ejection) in &health.ejected {
+        // An alert must not fire for the ejections that `status` leaves out.
+        if !ejection.is_fault_of_client {
+            ejected
+                .entry(&ejection.service)
+                .or_default()
+                .insert(key.backend);
         }
     }
     let ejected = ejected

@@ -135,6 +135,16 @@ pub struct EjectionKey {
     pub is_udp: bool,
 }
 
+/// Why a backend is ejected for a client.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct EjectionDetails {
+    pub service: NamespacedName,
+    pub cause: EjectionCause,
+    /// Whether the client has probably caused the failures itself. Such an ejection steers the client's traffic, but is not
+    /// reported as a problem of the service.
+    pub is_fault_of_client: bool,
+}
+
 /// The health of the backends that clients of this node call.
 #[derive(Clone, Debug, Default)]
 pub struct Outliers {
@@ -503,21 +513,31 @@ impl Outliers {
             .collect()
     }
 
-    /// Returns the backends that are ejected for a client, unless a policy has caused that. Each comes with its service and the cause.
-    pub fn ejected(&self, now: Instant) -> BTreeMap<EjectionKey, (NamespacedName, EjectionCause)> {
+    /// Returns the backends that are ejected for a client, unless a policy has caused that.
+    pub fn ejected(&self, now: Instant) -> BTreeMap<EjectionKey, EjectionDetails> {
         let mut all = BTreeMap::new();
         for service in self.services.values() {
+            let blamed: BTreeSet<Pair> = service
+                .blamed_backends(now)
+                .map(|ejected| ejected.pair)
+                .collect();
             let ejected = service
                 .ejections
                 .ejected(now)
                 .filter(|ejected| !ejected.is_denied);
+
             for EjectedBackend { pair, cause, .. } in ejected {
                 let key = EjectionKey {
                     client: pair.client.address().into(),
                     backend: pair.backend.socket_address(),
                     is_udp: pair.backend.is_udp,
                 };
-                all.insert(key, (service.called.name.clone(), cause));
+                let details = EjectionDetails {
+                    service: service.called.name.clone(),
+                    cause,
+                    is_fault_of_client: !blamed.contains(&pair),
+                };
+                all.insert(key, details);
             }
         }
         all

@@ -366,6 +366,26 @@ fn an_external_client_ejects_a_backend_only_for_itself() {
 }
 
 #[test]
+fn a_crashed_backend_does_not_turn_the_fault_of_a_client_into_a_problem() {
+    let mut node = Node::new(PassiveHealth::default());
+    let served = Traffic::default().served(CLIENT, tcp(1), 1);
+    node.pass(1, &served);
+    node.pass(2, &served.server_errors(external(1), tcp(1), 1000));
+    node.step(CLIENT, &[(2, Refused, 9)]);
+
+    let ejected = node.outliers.ejected(node.now);
+    let blame: BTreeMap<_, _> = ejected
+        .iter()
+        .map(|(key, ejection)| (key.backend, ejection.is_fault_of_client))
+        .collect();
+    let expected = [
+        (tcp(1).socket_address(), true),
+        (tcp(2).socket_address(), false),
+    ];
+    assert_eq!(blame, expected.into());
+}
+
+#[test]
 fn a_backend_that_hangs_for_the_only_client_is_reported() {
     let mut node = Node::new(PassiveHealth::default());
     node.pass(1, &Traffic::default().served(external(1), tcp(1), 5));
@@ -476,7 +496,7 @@ fn one_client_cannot_make_a_working_service_look_broken() {
             let served = Traffic::default().served(CLIENT, tcp(1), 5);
             node.pass(1, &served.clone().served(hostile, tcp(1), 1));
 
-            // After its own ejection, the client moves on to a backend that nobody else uses.
+            // Once the hostile client has ejected the first backend, it goes to the second, which no other client uses.
             for backend in [tcp(1), tcp(2)] {
                 node.pass(6, &fail(served.clone(), hostile, backend, 10));
 
