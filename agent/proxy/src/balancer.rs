@@ -40,7 +40,7 @@ pub(crate) use self::caller::{BackendIdentity, Caller, OpenRequest};
 use self::choice::Frontend;
 pub(crate) use self::pool::{Fault, PooledBody};
 use self::results::Results;
-use crate::dialer::DialMethod;
+use crate::dialer::{DialError, DialMethod};
 use crate::followed_file::FollowedFile;
 use crate::routes::{LocalGateway, Routes};
 use crate::sync::lock;
@@ -169,10 +169,13 @@ impl Directory {
     }
 
     /// Reports that a pod's connection has failed although the datapath saw it being accepted.
-    pub(crate) fn count_failed_connection(&self, ends: &Intercepted) {
+    pub(crate) fn count_failed_connection(&self, ends: &Intercepted, error: &DialError) {
+        let client = ends.client.ip();
         let mut results = lock(&self.direct_results);
-        for result in [ConnectResult::Refused, ConnectResult::Failed] {
-            results.count(ends.client.ip(), Some(ends.server), result);
+
+        results.count(client, Some(ends.server), ConnectResult::Failed);
+        if error.is_fault_of_server() {
+            results.count(client, Some(ends.server), ConnectResult::Refused);
         }
     }
 

@@ -231,7 +231,7 @@ impl Connection {
 
         let ends = self.ends();
         let handshake = self.context.dialer.authenticator.accept(&ends, client);
-        let (client, peer) = Box::pin(handshake).await.map_err(DialError::Handshake)?;
+        let (client, peer) = Box::pin(handshake).await.map_err(DialError::from)?;
 
         self.set_link(Link::of(Some(peer)))?;
         Ok(client)
@@ -265,11 +265,10 @@ impl Connection {
             return Ok(dialed?.transport);
         }
 
-        if dialed
-            .as_ref()
-            .is_err_and(|error| *error != DialError::Exhausted)
-        {
-            self.context.directory.count_failed_connection(&hop.ends);
+        if let Err(error) = &dialed {
+            self.context
+                .directory
+                .count_failed_connection(&hop.ends, error);
         }
 
         let dialed = dialed?;

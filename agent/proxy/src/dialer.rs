@@ -9,7 +9,7 @@ use landbridge_proxy_contract::events::Details;
 
 use crate::authorization::Security;
 use crate::events::{Recorder, printable_reason};
-use crate::mtls::{Authenticator, Peer};
+use crate::mtls::{Authenticator, HandshakeError, Peer};
 use crate::routes::BackendTls;
 use crate::sockets::{self, Origin};
 use crate::transport::{self, Transport};
@@ -61,6 +61,8 @@ pub(crate) enum DialError {
     Unanswered,
     /// The TLS handshake has failed for this reason.
     Handshake(String),
+    /// The client has no valid certificate for mTLS, for this reason.
+    NoCertificate(String),
     /// The proxy has run out of ports or file descriptors, which is not the server's fault.
     Exhausted,
 }
@@ -119,7 +121,7 @@ impl Dialer {
             }),
             DialMethod::WithMtls => {
                 let handshake = self.authenticator.connect(&hop.ends, transport);
-                let (transport, peer) = Box::pin(handshake).await.map_err(DialError::Handshake)?;
+                let (transport, peer) = Box::pin(handshake).await?;
                 Ok(Dialed {
                     transport,
                     peer: Some(peer),
@@ -142,6 +144,26 @@ impl Dialer {
     }
 }
 
+impl DialError {
+    /// Whether the server or the path to it has caused the error, so that it counts towards an ejection.
+    pub(crate) const fn is_fault_of_server(&self) -> bool {
+        match self {
+            Self::Refused | Self::Unanswered | Self::Handshake(_) => true,
+            Self::NoCertificate(_) | Self::Exhausted => false,
+        }
+    }
+}
+
+impl From<HandshakeError> for DialError {
+    fn from(error: HandshakeError) -> Self {
+        if error.lacks_own_certificate {
+            Self::NoCertificate(error.reason)
+        } else {
+            Self::Handshake(error.reason)
+        }
+    }
+}
+
 impl From<io::Error> for DialError {
     fn from(error: io::Error) -> Self {
         if sockets::is_refusal(&error) {
@@ -159,7 +181,9 @@ impl From<DialError> for io::Error {
         match error {
             DialError::Refused => io::ErrorKind::ConnectionRefused.into(),
             DialError::Unanswered => io::ErrorKind::TimedOut.into(),
-            DialError::Handshake(reason) => Self::new(io::ErrorKind::PermissionDenied, reason),
+            DialError::Handshake(reason) | DialError::NoCertificate(reason) => {
+                Self::new(io::ErrorKind::PermissionDenied, reason)
+            }
             DialError::Exhausted => Self::other("the proxy has no free port or file descriptor"),
         }
     }

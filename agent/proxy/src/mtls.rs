@@ -11,7 +11,8 @@
 //! - Certificates are checked during the handshake. An open connection outlives the expiry of a
 //!   certificate, but not the removal of its CA.
 
-use std::collections::HashMap;
+mod certificates;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,13 +21,13 @@ use landbridge_agent_mesh::TrustDomain;
 use landbridge_bpf_verdict::identity::is_allocated;
 use landbridge_kvstore_schema::SpiffeId;
 use landbridge_proxy_contract::Intercepted;
-use landbridge_proxy_contract::control::{Svid, Svids};
+use landbridge_proxy_contract::control::Svids;
 use landbridge_proxy_contract::events::Details;
 use rustls::client::{Resumption, verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use rustls::crypto::CryptoProvider;
 use rustls::crypto::ring::{cipher_suite, default_provider};
 use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::WebPkiClientVerifier;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::version::TLS13;
@@ -34,24 +35,21 @@ use rustls::{ClientConfig, CommonState, RootCertStore, ServerConfig};
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
-use tracing::warn;
 
+use self::certificates::{CertificateError, Certificates};
 use crate::events::{Recorder, printable_reason};
 use crate::rules::Rules;
 use crate::transport::{Transport, encrypted};
 
 /// The ALPN name of this protocol, so that later versions can offer others.
 const PROTOCOL: &[u8] = b"landbridge-mtls/1";
-/// How long the first connections of a new or relabelled pod wait for its certificate.
-const CERTIFICATE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time limit for a TLS handshake, or for a complete `ClientHello`.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Performs the handshakes for all pods of the node.
 pub(crate) struct Authenticator {
     rules: watch::Receiver<Arc<Rules>>,
-    /// The certificates and keys of this node's pods, by numeric identity.
-    keys: watch::Sender<HashMap<u32, Arc<CertifiedKey>>>,
+    certificates: Certificates,
     provider: Arc<CryptoProvider>,
     recorder: Recorder,
 }
@@ -63,6 +61,14 @@ pub(crate) struct Peer {
     /// The CAs that the certificate was last checked against.
     domain: Arc<TrustDomain>,
     verified_at: UnixTime,
+}
+
+/// Why a connection has no mTLS. The proxy also reports it as a flow.
+#[derive(Debug)]
+pub(crate) struct HandshakeError {
+    pub(crate) reason: String,
+    /// Whether the pod on this node has no valid certificate, which is no fault of its peer.
+    pub(crate) lacks_own_certificate: bool,
 }
 
 /// What one handshake needs: the certificate of the local pod, and the CAs of the peer.
@@ -86,40 +92,22 @@ impl Authenticator {
 
         Self {
             rules,
-            keys: watch::Sender::default(),
+            certificates: Certificates::default(),
             provider: Arc::new(provider),
             recorder,
         }
     }
 
     pub(crate) fn set_certificates(&self, svids: &Svids) {
-        let mut keys = HashMap::new();
-        for (identity, svid) in svids {
-            if let Some(key) = self.parse_key(svid) {
-                keys.insert(*identity, Arc::new(key));
-            } else {
-                // The error is left out, because it may quote the key.
-                warn!(identity, "invalid certificate or key for mTLS");
-            }
-        }
-        self.keys.send_replace(keys);
-    }
-
-    fn parse_key(&self, svid: &Svid) -> Option<CertifiedKey> {
-        let certificate = CertificateDer::from_pem_slice(svid.certificate.as_bytes()).ok()?;
-        let key = PrivateKeyDer::from_pem_slice(svid.key.as_bytes()).ok()?;
-        CertifiedKey::from_der(vec![certificate], key, &self.provider).ok()
+        self.certificates.replace(svids, &self.provider);
     }
 
     /// Performs the handshake with the server's proxy, for a client on this node.
-    ///
-    /// # Errors
-    /// The reason for the failure, which is also reported as a flow.
     pub(crate) async fn connect(
         &self,
         ends: &Intercepted,
         transport: Transport,
-    ) -> Result<(Transport, Peer), String> {
+    ) -> Result<(Transport, Peer), HandshakeError> {
         self.handshake(ends, |parties| async move {
             let mut config = ClientConfig::builder_with_provider(Arc::clone(&self.provider))
                 .with_protocol_versions(&[&TLS13])?
@@ -137,14 +125,11 @@ impl Authenticator {
     }
 
     /// Performs the handshake with the client's proxy, for a server on this node.
-    ///
-    /// # Errors
-    /// The reason for the failure, which is also reported as a flow.
     pub(crate) async fn accept(
         &self,
         ends: &Intercepted,
         transport: Transport,
-    ) -> Result<(Transport, Peer), String> {
+    ) -> Result<(Transport, Peer), HandshakeError> {
         self.handshake(ends, |parties| async move {
             let roots = Arc::new(roots(&parties.peer_domain));
             let verifier =
@@ -184,7 +169,7 @@ impl Authenticator {
         &self,
         ends: &Intercepted,
         run_tls: impl FnOnce(Arc<Parties>) -> F,
-    ) -> Result<(Transport, Peer), String>
+    ) -> Result<(Transport, Peer), HandshakeError>
     where
         F: Future<Output = anyhow::Result<TlsStream<Transport>>>,
     {
@@ -200,14 +185,9 @@ impl Authenticator {
             anyhow::Ok((encrypted(stream), peer))
         };
 
-        authenticate.await.map_err(|error| {
-            let reason = printable_reason(&format_args!("{error:#}"));
-            self.recorder
-                .note_denied(*ends, || Details::Unauthenticated {
-                    reason: reason.clone(),
-                });
-            reason
-        })
+        authenticate
+            .await
+            .map_err(|error| self.report_failure(ends, &error))
     }
 
     async fn parties(&self, ends: &Intercepted) -> anyhow::Result<Parties> {
@@ -218,10 +198,7 @@ impl Authenticator {
             .context("the cluster of the peer publishes no CA for its pods")?;
 
         let own_pod = rules.pods.get(&ends.pod()).context("the rule is gone")?;
-        let own_key = self
-            .wait_for_key(own_pod.identity)
-            .await
-            .context("the node has no certificate for its pod; see clusterctl status")?;
+        let own_key = self.certificates.get(own_pod.identity).await?;
         let own_id = rules
             .trust_domain(own_pod.identity)
             .and_then(|domain| spiffe_id(own_key.cert.first()?, domain))
@@ -235,12 +212,17 @@ impl Authenticator {
         })
     }
 
-    async fn wait_for_key(&self, identity: u32) -> Option<Arc<CertifiedKey>> {
-        let mut keys = self.keys.subscribe();
-        let arrival = keys.wait_for(|keys| keys.contains_key(&identity));
+    fn report_failure(&self, ends: &Intercepted, error: &anyhow::Error) -> HandshakeError {
+        let reason = printable_reason(&format_args!("{error:#}"));
+        self.recorder
+            .note_denied(*ends, || Details::Unauthenticated {
+                reason: reason.clone(),
+            });
 
-        let keys = timeout(CERTIFICATE_TIMEOUT, arrival).await.ok()?.ok()?;
-        keys.get(&identity).cloned()
+        HandshakeError {
+            reason,
+            lacks_own_certificate: error.is::<CertificateError>(),
+        }
     }
 
     fn report_success(&self, ends: &Intercepted, own_id: &SpiffeId, peer_id: &SpiffeId) {

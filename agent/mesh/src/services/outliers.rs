@@ -371,7 +371,7 @@ impl Outliers {
                 backend: BackendId::of(key),
             };
             let mut counts = *counts;
-            let accepted = counts.get(ConnectResult::Accepted) - counts.get(ConnectResult::Refused);
+            let accepted = counts.get(ConnectResult::Accepted) - counts.get(ConnectResult::Failed);
             counts.connects = counts.connects.with(ConnectResult::Accepted, accepted);
 
             for (id, service) in &self.services {

@@ -568,6 +568,22 @@ fn failures_without_a_service_count_for_the_services_that_the_client_has_called(
 }
 
 #[test]
+fn failures_of_the_local_proxy_are_reported_but_eject_nothing() {
+    let key = tcp(1).key(CLIENT, BackendKey::UNKNOWN_SERVICE);
+    let failed = ConnectStats::default().with(Failed, 9);
+
+    let mut node = Node::new(PassiveHealth::default());
+    node.step(CLIENT, &[(1, Accepted, 9)]);
+    node.pass(1, &Traffic([(key, failed.into())].into()));
+    node.pass(2, &Traffic::default());
+
+    let report = node.report();
+    assert!(node.ejecting_clients().is_empty());
+    assert!(report.accepted.is_empty() && report.has_too_many_errors);
+    assert_eq!(report.errors.failed, 9);
+}
+
+#[test]
 fn a_new_pod_does_not_inherit_ejections() {
     let mut node = Node::new(PassiveHealth::default());
     node.step(CLIENT, &[(1, Refused, 9)]);

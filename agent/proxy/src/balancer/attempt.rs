@@ -240,7 +240,7 @@ impl Attempt {
             }
             Fault::Timeout if !self.has_counted_stall => self.count_silence(&mut state),
             Fault::Died | Fault::Invalid => state.results.count_server_error(self.client, address),
-            Fault::Dial(DialError::Exhausted)
+            Fault::Dial(DialError::NoCertificate(_) | DialError::Exhausted)
             | Fault::Timeout
             | Fault::Unprocessed
             | Fault::Reset(_) => {}

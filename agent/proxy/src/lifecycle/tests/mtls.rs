@@ -1,13 +1,14 @@
 //! mTLS between the proxies of two nodes.
 
+use std::ops::Range;
 use std::sync::{Arc, Mutex};
 
-use landbridge_agent_mesh::TrustDomain;
-use landbridge_bpf_maps::ConnectResult;
+use landbridge_agent_mesh::{BackendResults, TrustDomain};
+use landbridge_bpf_maps::{ConnectResult, ConnectStats};
 use landbridge_kvstore_schema::SpiffeId;
 use landbridge_proxy_contract::Intercepted;
-use landbridge_proxy_contract::control::Svid;
-use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, SanType};
+use landbridge_proxy_contract::control::{Svid, Svids};
+use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, SanType, date_time_ymd};
 
 use super::fixture::{
     ADMIN, CLIENT, Client, Listener, Node, Rule, SERVER_IDENTITY, USER, Web, backend, echo,
@@ -48,6 +49,29 @@ impl Authority {
     }
 
     fn issue(&self, identity: u32) -> Svid {
+        self.issue_for_years(identity, 2000..3000)
+    }
+
+    /// Returns each way in which a node can lack a usable certificate, with its name.
+    fn unusable_certificates(&self, identity: u32) -> [(&'static str, Svids); 4] {
+        let only = |svid| Svids::from([(identity, svid)]);
+        let with_wrong_key = Svid {
+            key: self.issue(identity).key,
+            ..self.issue(identity)
+        };
+
+        [
+            ("missing", Svids::new()),
+            ("wrong key", only(with_wrong_key)),
+            ("expired", only(self.issue_for_years(identity, 2000..2001))),
+            (
+                "not yet valid",
+                only(self.issue_for_years(identity, 2999..3000)),
+            ),
+        ]
+    }
+
+    fn issue_for_years(&self, identity: u32, years: Range<i32>) -> Svid {
         let cluster = &self.domain.cluster;
         let spiffe_id = format!(
             "spiffe://{}/ns/shop/sa/default",
@@ -58,6 +82,8 @@ impl Authority {
         params
             .subject_alt_names
             .push(SanType::URI(spiffe_id.try_into().unwrap()));
+        params.not_before = date_time_ymd(years.start, 1, 1);
+        params.not_after = date_time_ymd(years.end, 1, 1);
 
         let key = KeyPair::generate().unwrap();
         Svid {
@@ -230,4 +256,29 @@ async fn a_failed_handshake_is_reported_as_a_failed_connection() {
         pair.client_node.take_results(ConnectResult::Failed),
         [(CLIENT, backend(1).ip())]
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_without_a_certificate_fails_without_blaming_the_backend() {
+    for (name, svids) in Authority::new("a").unusable_certificates(USER) {
+        let pair = Pair::new(echo(), &[Rule::open(USER).with_mtls()], USER, USER);
+        let node = &pair.client_node;
+        node.context.dialer.authenticator.set_certificates(&svids);
+        node.set_service(frontend(&[1]), &[]);
+
+        assert!(pair.connect().is_reset().await, "{name}");
+        assert!(!node.connect_balanced().echoes().await, "{name}");
+        let response = node.connect_balanced().ask("GET /").await;
+        assert!(
+            response.contains("see clusterctl status"),
+            "{name}: {response}"
+        );
+
+        let mut total = BackendResults::default();
+        for counts in node.context.directory.take_results() {
+            total += counts.parts().1;
+        }
+        let only_failures = ConnectStats::default().with(ConnectResult::Failed, 3);
+        assert_eq!(total, only_failures.into(), "{name}");
+    }
 }

@@ -341,7 +341,9 @@ fn remove_connection_options(headers: &mut HeaderMap) {
 
 fn refusal_for(fault: &Fault) -> Refusal {
     match fault {
-        Fault::Dial(DialError::Handshake(reason)) => Refusal::Handshake(reason.clone()),
+        Fault::Dial(DialError::Handshake(reason) | DialError::NoCertificate(reason)) => {
+            Refusal::Handshake(reason.clone())
+        }
         Fault::Dial(_) | Fault::Unprocessed | Fault::Unreachable => Refusal::Unreachable,
         Fault::Timeout => Refusal::Timeout,
         Fault::Died | Fault::Reset(_) => Refusal::Interrupted,
