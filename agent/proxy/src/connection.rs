@@ -113,6 +113,20 @@ impl Context {
     pub(crate) fn rules(&self) -> Arc<Rules> {
         Arc::clone(&self.rules.borrow())
     }
+
+    /// Waits until the proxy may answer a SYN for a server on this node.
+    ///
+    /// # Errors
+    /// A refusal if the connection needs mTLS and the handshake is bound to fail. The client's node then retries at another
+    /// backend, which is no longer possible once the connection is open.
+    pub(crate) async fn ready_to_accept(&self, ends: &Intercepted) -> io::Result<()> {
+        if !ends.is_ingress || !self.rules().for_new(ends, &[]).is_authenticated {
+            return Ok(());
+        }
+
+        let readiness = self.dialer.authenticator.ready(ends).await;
+        readiness.map_err(|error| io::Error::new(io::ErrorKind::ConnectionRefused, error.reason))
+    }
 }
 
 impl Connection {

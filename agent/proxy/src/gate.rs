@@ -23,6 +23,7 @@ use std::collections::hash_map::Entry;
 use std::io;
 use std::net::IpAddr;
 use std::os::fd::{AsRawFd as _, OwnedFd};
+use std::sync::Arc;
 use std::time::Duration;
 
 use landbridge_bpf_verdict::identity::is_allocated;
@@ -37,6 +38,7 @@ use tokio::time::Instant;
 use tracing::debug;
 
 use self::frame::Segment;
+use crate::connection::Context;
 use crate::sockets::{self, ConnectionId, Origin, is_refusal, room_above};
 
 /// A held frame may be a whole GSO packet.
@@ -57,6 +59,7 @@ const MAX_ENTRIES_OF_CLIENT: usize = 16_384;
 const MAX_ENTRIES: usize = 1 << 18;
 
 pub(crate) struct Gate {
+    context: Arc<Context>,
     socket: AsyncFd<OwnedFd>,
     interface: usize,
     buffer: Vec<u8>,
@@ -111,8 +114,9 @@ impl HeldPacket {
 
 impl Gate {
     /// `socket` is the result of [`listen_for_held_packets`](crate::listeners::listen_for_held_packets).
-    pub(crate) fn new(socket: OwnedFd) -> io::Result<Self> {
+    pub(crate) fn new(context: Arc<Context>, socket: OwnedFd) -> io::Result<Self> {
         Ok(Self {
+            context,
             socket: register(socket)?,
             interface: nix::net::if_::if_nametoindex(INTERFACE)? as usize,
             buffer: vec![0; MAX_FRAME_BYTES],
@@ -285,12 +289,13 @@ impl Gate {
         self.early_dials_by_client.add(ends.client.ip());
         self.early_dials_by_pod.add(ends.pod());
 
-        self.dials.spawn(async move {
-            (
-                ConnectionId::of(&ends),
-                sockets::connect(ends, Origin::Client).await,
-            )
-        });
+        let context = Arc::clone(&self.context);
+        let dial = async move {
+            context.ready_to_accept(&ends).await?;
+            sockets::connect(ends, Origin::Client).await
+        };
+        self.dials
+            .spawn(async move { (ConnectionId::of(&ends), dial.await) });
     }
 
     fn end_early_dial(&mut self, ends: &Intercepted) {

@@ -28,6 +28,7 @@ mod lifecycle;
 mod gateway;
 
 mod dns;
+mod gate;
 mod protocols;
 
 mod connection;
@@ -45,7 +46,6 @@ mod events;
 
 mod authorization;
 
-mod gate;
 mod quota;
 mod rules;
 

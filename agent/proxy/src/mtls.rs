@@ -102,6 +102,14 @@ impl Authenticator {
         self.certificates.replace(svids, &self.provider);
     }
 
+    /// Waits until this node has what a handshake needs: the certificate of its pod, and the CAs of the peer.
+    pub(crate) async fn ready(&self, ends: &Intercepted) -> Result<(), HandshakeError> {
+        match self.parties(ends).await {
+            Ok(_) => Ok(()),
+            Err(error) => Err(self.report_failure(ends, &error)),
+        }
+    }
+
     /// Performs the handshake with the server's proxy, for a client on this node.
     pub(crate) async fn connect(
         &self,

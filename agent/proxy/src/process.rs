@@ -172,7 +172,8 @@ pub fn run(args: &Args) -> anyhow::Result<()> {
         .enable_all()
         .build()?;
     LocalSet::new().block_on(&runtime, async {
-        let gate = open_gate(&mut handover).context("cannot open a packet socket")?;
+        let gate = open_gate(Arc::clone(&context), &mut handover)
+            .context("cannot open a packet socket")?;
 
         let proxy = Proxy {
             dns: Rc::new(DnsProxy::new(folder.clone(), maps)),
@@ -241,18 +242,18 @@ fn confine(namespace: &OwnedFd) -> io::Result<()> {
 
 /// Uses the inherited socket, in which packets have queued up while no proxy was running. An older
 /// version hands over none.
-fn open_gate(handover: &mut Handover) -> io::Result<Gate> {
+fn open_gate(context: Arc<Context>, handover: &mut Handover) -> io::Result<Gate> {
     if let Some(inherited) = handover
         .listeners
         .iter()
         .find(|socket| is_for_held_packets(socket))
     {
-        return Gate::new(inherited.try_clone()?);
+        return Gate::new(context, inherited.try_clone()?);
     }
 
     let socket = listen_for_held_packets()?;
     handover.listeners.push(socket.try_clone()?);
-    Gate::new(socket)
+    Gate::new(context, socket)
 }
 
 impl Proxy {

@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use landbridge_agent_mesh::{BackendResults, TrustDomain};
 use landbridge_bpf_maps::{ConnectResult, ConnectStats};
@@ -16,6 +17,7 @@ use super::fixture::{
 };
 use crate::connection::Connection;
 use crate::lifecycle::Mode;
+use crate::sockets::is_refusal;
 use crate::sync::lock;
 
 struct Authority {
@@ -280,5 +282,41 @@ async fn a_client_without_a_certificate_fails_without_blaming_the_backend() {
         }
         let only_failures = ConnectStats::default().with(ConnectResult::Failed, 3);
         assert_eq!(total, only_failures.into(), "{name}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_server_without_a_certificate_refuses_only_the_connections_that_need_mtls() {
+    for (name, svids) in Authority::new("b").unusable_certificates(SERVER_IDENTITY) {
+        let rules = [Rule::open(ADMIN).with_mtls(), Rule::paths(USER, "/")];
+        let pair = Pair::new(echo(), &rules, ADMIN, ADMIN);
+        let context = &pair.server_node.context;
+        context.ready_to_accept(&ingress(ADMIN)).await.unwrap();
+
+        context.dialer.authenticator.set_certificates(&svids);
+        let answer = context.ready_to_accept(&ingress(ADMIN)).await;
+        assert!(answer.is_err_and(|error| is_refusal(&error)), "{name}");
+        context.ready_to_accept(&ingress(USER)).await.unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_server_accepts_as_soon_as_its_certificate_arrives() {
+    let pair = Pair::new(echo(), &[Rule::open(USER).with_mtls()], USER, USER);
+    let context = &pair.server_node.context;
+    let authenticator = &context.dialer.authenticator;
+    let svids = [(SERVER_IDENTITY, Authority::new("b").issue(SERVER_IDENTITY))].into();
+    let ends = ingress(USER);
+
+    // A later pod with the same identity gets a full wait of its own.
+    for _ in 0..2 {
+        authenticator.set_certificates(&Svids::new());
+        let delivery = async {
+            tokio::time::sleep(Duration::from_secs(4)).await;
+            authenticator.set_certificates(&svids);
+        };
+
+        let (answer, ()) = tokio::join!(context.ready_to_accept(&ends), delivery);
+        answer.unwrap();
     }
 }
