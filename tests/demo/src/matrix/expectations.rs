@@ -168,9 +168,13 @@ fn of_requests(fault: Fault, client: Client) -> Expectation {
             "Datagrams are dropped until both nodes know the labels of the new identity.",
         ),
 
-        Fault::CrashedProxy if client.uses_client_proxy() => recovers(
+        Fault::CrashedProxy | Fault::HangingProxy if client.uses_client_proxy() => recovers(
             RESTART_DEADLINE,
             "Requests in the proxy are lost, and new ones need the next proxy.",
+        ),
+        Fault::LostCertificates if client.policy == Policy::Mtls => recovers(
+            RETRY_DEADLINE,
+            "A connection that the node has just accepted cannot complete its handshake.",
         ),
         Fault::DeadServerProxy if client.uses_server_proxy() => recovers(
             RESTART_DEADLINE,
@@ -196,6 +200,8 @@ fn of_requests(fault: Fault, client: Client) -> Expectation {
         | Fault::AgentUpgrade
         | Fault::ProxyUpgrade
         | Fault::CrashedProxy
+        | Fault::HangingProxy
+        | Fault::LostCertificates
         | Fault::DeadServerProxy
         | Fault::DeadClientProxy => Expectation::Unaffected,
     }
@@ -276,7 +282,9 @@ fn of_pinned_connections(fault: Fault, client: Client) -> Expectation {
             "The policy no longer allows the request, the stream or the tunnel.",
         ),
 
-        Fault::CrashedProxy | Fault::DeadClientProxy if client.uses_client_proxy() => {
+        Fault::CrashedProxy | Fault::HangingProxy | Fault::DeadClientProxy
+            if client.uses_client_proxy() =>
+        {
             interrupted(&[A, B, C], Ending::Error, PROXY_IS_GONE)
         }
         Fault::DeadServerProxy if client.uses_server_proxy() => {
@@ -290,6 +298,8 @@ fn of_pinned_connections(fault: Fault, client: Client) -> Expectation {
         | Fault::AgentUpgrade
         | Fault::ProxyUpgrade
         | Fault::CrashedProxy
+        | Fault::HangingProxy
+        | Fault::LostCertificates
         | Fault::DeadServerProxy
         | Fault::DeadClientProxy => Expectation::Unaffected,
     }
@@ -335,7 +345,10 @@ pub(super) fn diagnosis(fault: Fault) -> Diagnosis {
             is_blind: true,
             ..node_problem(&["does not respond"], &[B])
         },
-        Fault::CrashedProxy => node_problem(&["a1", "landbridge-proxy", "crashed"], &[]),
+        Fault::LostCertificates => node_problem(&["shop/mtls"], &[B]),
+        Fault::CrashedProxy | Fault::HangingProxy => {
+            node_problem(&["a1", "landbridge-proxy", "crashed"], &[])
+        }
         Fault::HangingWireguard => {
             node_problem(&["a1", "landbridge-wireguard", "crashed"], &[B, C])
         }

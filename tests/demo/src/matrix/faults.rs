@@ -61,6 +61,10 @@ pub enum Fault {
     ProxyUpgrade,
     /// The proxy of the clients' node is killed, and its agent starts a new one
     CrashedProxy,
+    /// The proxy of the clients' node is stopped, and its agent replaces it
+    HangingProxy,
+    /// The node in cluster b loses its certificates for mTLS, as it does when they expire during a long outage of its apiserver
+    LostCertificates,
     /// The WireGuard process of the clients' node is stopped, and its agent replaces it
     HangingWireguard,
     /// The agent and the proxy of the node in cluster b are dead
@@ -90,8 +94,9 @@ impl Fault {
         help.map(ToString::to_string).unwrap_or_default()
     }
 
-    /// Whether a kind of client runs during this fault. Those with the admin role differ from the others only if it is revoked.
+    /// Whether a kind of client runs during this fault.
     pub fn applies_to(self, client: Client) -> bool {
+        // The clients with the admin role differ from the others only if the role is revoked.
         !client.needs_admin_role || self == Self::LabelChange
     }
 
@@ -147,6 +152,8 @@ impl Fault {
                 }
             }
             Self::CrashedProxy => signal(scene, CLIENT_NODE, PROXY, Signal::KILL)?,
+            Self::HangingProxy => signal(scene, CLIENT_NODE, PROXY, Signal::STOP)?,
+            Self::LostCertificates => remove_certificates(scene, Backend::B.node())?,
             Self::HangingWireguard => signal(scene, CLIENT_NODE, WIREGUARD, Signal::STOP)?,
             Self::DeadServerProxy => kill_agent_and_proxy(scene, Backend::B.node())?,
             Self::DeadClientProxy => kill_agent_and_proxy(scene, CLIENT_NODE)?,
@@ -180,6 +187,7 @@ impl Fault {
             | Self::AgentUpgrade
             | Self::ProxyUpgrade
             | Self::CrashedProxy
+            | Self::HangingProxy
             | Self::HangingWireguard => {}
             Self::CrashedBackend => scene.start_server(Backend::B)?,
             Self::SecondCrash => scene.start_server(Backend::C)?,
@@ -192,7 +200,9 @@ impl Fault {
             }
             Self::Drain => scene.operate(&["undrain", "b"])?,
             Self::LabelChange => scene.label_client(ADMIN_LABELS)?,
-            Self::DeadServerProxy => scene.cluster_mut(Backend::B).restart_agent(0)?,
+            Self::DeadServerProxy | Self::LostCertificates => {
+                scene.cluster_mut(Backend::B).restart_agent(0)?;
+            }
             Self::DeadClientProxy => scene.cluster_mut(Backend::A).restart_agent(0)?,
             Self::DeletedBackend | Self::RebootedNode => return Ok(Aftermath::NeedsNewLab),
         }
@@ -249,6 +259,15 @@ fn signal(scene: &Scene, node: &str, program: &str, signal: Signal) -> Result<()
         kill_process(pid, signal)?;
     }
     Ok(())
+}
+
+/// Empties the file from which the proxy reads its certificates. The agent requests new certificates when it restarts.
+fn remove_certificates(scene: &Scene, node: &str) -> Result<()> {
+    let folder = scene.lab.host(node)?.data_folder()?.join("proxy");
+    let empty_file = folder.join("no-certificates.json");
+
+    fs::write(&empty_file, "{}")?;
+    Ok(fs::rename(empty_file, folder.join("certificates.json"))?)
 }
 
 fn kill_agent_and_proxy(scene: &Scene, node: &str) -> Result<()> {
