@@ -379,6 +379,45 @@ fn a_connection_is_followed_to_the_tunnel() {
 }
 
 #[test]
+fn standby_backends_are_traced_first_if_all_other_backends_are_ejected() {
+    let (mut mesh, _) = shop(&[]);
+    let service = LocalService {
+        addresses: vec![ip("10.96.0.1")],
+        ports: vec![local_port(("http", Protocol::Tcp, 80))],
+        global: true,
+        ..LocalService::default()
+    };
+    put(&mut mesh, &local_service("shop/db", &service)).unwrap();
+
+    let ports = vec![("http", Protocol::Tcp, 8080)];
+    let backends = [("10.2.1.10", ports.clone()), ("10.2.1.11", ports)];
+    put(&mut mesh, &service_record("b", "shop/db", &backends)).unwrap();
+
+    let mut maps = mesh.desired();
+    for spec in maps.services.values_mut() {
+        spec.standby = spec.backends.split_off(1);
+    }
+
+    let destination = Destination::Service {
+        service: named("shop/db"),
+        cluster: None,
+    };
+    let traced_backends = |uses_standby| -> Vec<Address> {
+        let question = Question {
+            uses_standby,
+            ..question("shop/web", destination.clone(), 80)
+        };
+        let ways = mesh.depart(&maps, false, &question).ways;
+        ways.iter().map(|way| way.packet.destination).collect()
+    };
+    assert_eq!(traced_backends(false), [address("10.2.1.10")]);
+    assert_eq!(
+        traced_backends(true),
+        [address("10.2.1.11"), address("10.2.1.10")]
+    );
+}
+
+#[test]
 fn the_nearest_rule_is_named_with_the_difference() {
     let clients = |cluster: &str, app: &str| {
         let is = |key: &str, value: &str| LabelExpression {

@@ -347,6 +347,19 @@ mod tests {
     }
 
     #[test]
+    fn traffic_shows_the_clusters_that_have_accepted_and_falls_back_to_the_flows() {
+        const TRAFFIC: usize = 5;
+        let mut service = MeshService {
+            connections: [("crashed".to_owned(), 10)].into(),
+            ..MeshService::default()
+        };
+        assert_eq!(service.cells()[TRAFFIC], "crashed 100 %");
+
+        service.health.accepted = [("healthy".to_owned(), 10)].into();
+        assert_eq!(service.cells()[TRAFFIC], "healthy 100 %");
+    }
+
+    #[test]
     fn a_service_is_at_risk_if_one_cluster_or_node_has_all_backends() {
         let depends_on = |drained: u32, b: u32, node: &str| {
             let drain = DrainStatus {
