@@ -486,18 +486,6 @@ impl Agent {
     }
 }
 
-impl Drop for Agent {
-    fn drop(&mut self) {
-        if std::thread::panicking() {
-            eprintln!(
-                "log of the agent on {}:\n{}",
-                self.node.name(),
-                self.process.log()
-            );
-        }
-    }
-}
-
 fn is_json(path: &Path) -> bool {
     path.extension()
         .is_some_and(|extension| extension == "json")

@@ -11,7 +11,10 @@ use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
 use crate::error::{IoContext, LabError, write_error};
 
-/// A running program. Dropping this kills it.
+/// How many lines of each program's log a failed test prints.
+const LINES_AFTER_FAILURE: usize = 20;
+
+/// A running program. Dropping this kills it. If a test has failed, it first prints the end of the log.
 #[derive(Debug)]
 pub struct Process {
     name: String,
@@ -48,6 +51,21 @@ impl Process {
             log,
             running,
         })
+    }
+
+    /// The log is removed with the lab, so these lines are all that remains of a failure in CI.
+    fn print_last_lines(&mut self) {
+        let state = match self.running.child.try_wait() {
+            Ok(Some(status)) => status.to_string(),
+            Ok(None) | Err(_) => "still running".to_owned(),
+        };
+        let log = self.log();
+        let skipped_lines = log.lines().count().saturating_sub(LINES_AFTER_FAILURE);
+
+        eprintln!("log of {} ({state}):", self.name);
+        for line in log.lines().skip(skipped_lines) {
+            eprintln!("  {line:.400}");
+        }
     }
 
     /// The process ID.
@@ -174,6 +192,9 @@ impl Running {
 
 impl Drop for Process {
     fn drop(&mut self) {
+        if std::thread::panicking() {
+            self.print_last_lines();
+        }
         let _ = self.kill();
     }
 }
