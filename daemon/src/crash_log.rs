@@ -10,8 +10,8 @@
 //! - A successor replaces the marker. What happens to the old process afterwards, such as a kill at the end of a drain, is
 //!   not a crash.
 //! - Both the next process and the agent look for a crash. The record is named after the run, so a crash counts once.
-//! - A hanging process holds ports and connections, so it has to be killed. The agent does that within its PID namespace, whoever
-//!   has started the process. In another container, a liveness probe does.
+//! - A hanging process holds ports and connections, so it has to be killed. The agent kills any such process in its own PID
+//!   namespace, even one that it has not started. A process in another container fails its liveness probe, and the kubelet kills it.
 //! - Nobody waits for a lock, so a suspended process cannot block the agent or its successor.
 
 use std::fs::{self, File, TryLockError};

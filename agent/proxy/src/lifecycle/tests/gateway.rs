@@ -291,7 +291,8 @@ async fn one_client_cannot_take_all_connections_of_a_tcp_route() {
     assert!(connect(&node, "192.0.2.2").echoes().await);
 }
 
-/// Returns a certificate as `openssl req -x509` makes it, which is also a CA, and its server.
+/// Returns a self-signed certificate in PEM format, and a server that presents it. Like the output of
+/// `openssl req -x509`, the certificate is marked as a CA.
 fn self_signed(
     common_name: &str,
     alternative_names: &[&str],
