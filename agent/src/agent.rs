@@ -411,9 +411,10 @@ impl Agent {
             has_return_path,
             audited,
             audits_only_host: !config.policy_audit_mode,
-            maps: MapPressure::new(usage, config.map_sizes)?,
         };
-        let (reporter, reports) = Reporter::new(client.clone(), this_node.clone(), sources);
+        let map_pressure = MapPressure::new(usage, config.map_sizes)?;
+        let (reporter, reports) =
+            Reporter::new(client.clone(), this_node.clone(), sources, map_pressure);
         let metrics = NodeMetrics {
             cluster: config.cluster.clone(),
             view: view.clone(),

@@ -251,11 +251,11 @@ impl Encryptor {
             .iter()
             .flat_map(|rotation| rotation.waits_for(now))
             .take(FEW);
+        let reachability = Arc::clone(&self.inputs.health.borrow().reachability);
+
         self.report.send_replace(EncryptionReport {
             device: self.device.as_ref().map(Device::kind),
-            clusters: self
-                .peers
-                .paths(now, plan, &self.inputs.health.borrow().reachability),
+            clusters: self.peers.paths(now, plan, &reachability),
             key_waits_for: waits_for.map(ToString::to_string).collect(),
             problems: self
                 .failure

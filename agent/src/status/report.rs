@@ -12,7 +12,7 @@ use std::time::{Duration, SystemTime};
 use futures_util::future::join3;
 use landbridge_agent_mesh::NodeRef;
 use landbridge_bpf_maps::{Direction, Reason, TrafficCount};
-use landbridge_daemon::chain;
+use landbridge_daemon::{chain, latest};
 use landbridge_kvstore_client::{ClientError, KvClient, LeaseKeeper};
 use landbridge_kvstore_schema::{
     AppliedDrains, ClusterName, ConnectErrors, DrainedConnections, DropCount, EdgeReport,
@@ -54,6 +54,7 @@ pub(crate) struct Reporter {
     cluster: ClusterName,
     key: String,
     sources: ReportSources,
+    map_pressure: MapPressure,
     /// The last report, for the metrics. `None` while the node cannot be measured.
     latest: watch::Sender<Option<NodeReport>>,
     lease: Option<LeaseKeeper>,
@@ -74,7 +75,6 @@ pub(crate) struct ReportSources {
     pub(crate) audited: Option<watch::Receiver<u64>>,
     /// Whether that is limited to host policies.
     pub(crate) audits_only_host: bool,
-    pub(crate) maps: MapPressure,
     pub(crate) crashes: HelperCrashes,
     pub(crate) addresses: watch::Receiver<AddressStatus>,
     /// Why this node cannot read the stores of peers. `None` if it should not.
@@ -112,6 +112,7 @@ impl Reporter {
         client: KvClient,
         NodeRef { cluster, node }: NodeRef,
         sources: ReportSources,
+        map_pressure: MapPressure,
     ) -> (Self, watch::Receiver<Option<NodeReport>>) {
         let (latest, reports) = watch::channel(None);
         let key = NodeReport::key(&node).to_string();
@@ -120,6 +121,7 @@ impl Reporter {
             cluster,
             key,
             sources,
+            map_pressure,
             latest,
             lease: None,
             written: None,
@@ -166,7 +168,7 @@ impl Reporter {
             Ok((Err(error), ..)) => return self.withdraw(&chain(&error)),
             Err(_) => return self.withdraw("the reconciler does not respond"),
         };
-        let unwritten = match self.sources.maps.update(&mut stats.maps).await {
+        let unwritten = match self.map_pressure.update(&mut stats.maps).await {
             Ok(unwritten) => unwritten,
             Err(error) => return self.withdraw(&chain(&error)),
         };
@@ -238,10 +240,8 @@ impl Reporter {
 }
 
 impl ReportSources {
-    fn report(&mut self, DatapathStats { drops, maps, edge }: DatapathStats) -> NodeReport {
-        let status = self.view.status();
+    fn paths(health: &Health) -> BTreeMap<ClusterName, BTreeMap<ObjectName, PathReport>> {
         let mut paths: BTreeMap<ClusterName, BTreeMap<ObjectName, PathReport>> = BTreeMap::new();
-        let health = self.health.borrow();
         for (node, path) in &health.paths {
             let round_trip = path.round_trip.unwrap_or_default().as_micros();
             let report = PathReport {
@@ -256,13 +256,27 @@ impl ReportSources {
                 .or_default()
                 .insert(node.node.clone(), report);
         }
+        paths
+    }
+
+    fn report(&mut self, DatapathStats { drops, maps, edge }: DatapathStats) -> NodeReport {
+        let status = self.view.status();
+        let health = latest(&self.health);
+        let workloads = latest(&self.workloads);
+        let prefilter = latest(&self.prefilter);
         let certificate = self.certificate.as_mut().and_then(CertificateState::get);
+
+        let mut problems = status.problems.to_vec();
+        problems.extend(self.unread_peers.iter().flat_map(latest));
+        problems.extend(workloads.problem);
+        problems.extend(prefilter.problems.into_iter().take(MAX_PREFILTER_PROBLEMS));
+
         NodeReport {
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            workload_certificate: self.workloads.borrow().validity,
+            workload_certificate: workloads.validity,
             applied_revision: status.applied_revision,
             synced: status.synced_clusters.to_vec(),
-            paths,
+            paths: Self::paths(&health),
             omitted_paths: BTreeMap::new(),
             subnets: self.subnets.clone(),
             tunnel_port: self.tunnel_port,
@@ -271,50 +285,32 @@ impl ReportSources {
             drops: drops.into_iter().map(drop_count).collect(),
             maps,
             unwritten: BTreeMap::new(),
-            problems: status
-                .problems
-                .iter()
-                .cloned()
-                .chain(
-                    self.unread_peers
-                        .iter()
-                        .flat_map(|problems| problems.borrow().clone()),
-                )
-                .chain(self.workloads.borrow().problem.clone())
-                .chain(
-                    self.prefilter
-                        .borrow()
-                        .problems
-                        .iter()
-                        .take(MAX_PREFILTER_PROBLEMS)
-                        .cloned(),
-                )
-                .collect(),
+            problems,
             failovers: BTreeMap::clone(&status.failovers),
             has_own_path_fault: health.quality.is_own_fault,
             services: self.view.service_health().reports.clone(),
             drains: BTreeMap::new(),
-            drained_connections: self.drained_connections.borrow().clone(),
-            aborted_connections: *self.aborted_connections.borrow(),
+            drained_connections: latest(&self.drained_connections),
+            aborted_connections: latest(&self.aborted_connections),
             faults: Vec::new(),
             proxy: status.proxy,
             crashes: self.crashes.recent(SystemTime::now()),
-            taken_over_addresses: self.addresses.borrow().taken_over.clone(),
-            encryption: self.encryption.borrow().clone(),
+            taken_over_addresses: latest(&self.addresses).taken_over,
+            encryption: latest(&self.encryption),
             edge: EdgeReport {
                 needs_xdp: self.edge.needs_xdp,
                 forwarding_mode: self.edge.forwarding_mode,
-                has_return_path: *self.has_return_path.borrow(),
-                prefilter_cidrs: self.prefilter.borrow().cidrs,
+                has_return_path: latest(&self.has_return_path),
+                prefilter_cidrs: prefilter.cidrs,
                 ..edge
             },
             policy_audit_mode: self.audited.is_some() && !self.audits_only_host,
             host_policy_audit_mode: self.audited.is_some() && self.audits_only_host,
-            audited: self.audited.as_ref().map_or(0, |audited| *audited.borrow()),
+            audited: self.audited.as_ref().map_or(0, latest),
             certificate_request: self
                 .certificate_request
                 .as_ref()
-                .map(|request| request.borrow().clone())
+                .map(latest)
                 .unwrap_or_default(),
             certificate: certificate.as_ref().map(|(validity, _)| *validity),
             used_ca: certificate.map(|(_, ca)| ca).unwrap_or_default(),
@@ -406,6 +402,9 @@ async fn lost(lease: &mut Option<LeaseKeeper>) {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::mpsc;
+    use std::thread;
+
     use landbridge_kvstore_schema::{MapUsage, PathCounts};
 
     use super::*;
@@ -530,5 +529,58 @@ mod tests {
                 longest_round_trip_micros: 200
             }
         );
+    }
+
+    /// Returns a channel that another thread keeps writing until the receiver is dropped.
+    fn busy_channel<T: Default + Send + Sync + 'static>() -> watch::Receiver<T> {
+        let (sender, receiver) = watch::channel(T::default());
+        thread::spawn(move || {
+            while sender.send(T::default()).is_ok() {
+                thread::sleep(Duration::from_micros(100));
+            }
+        });
+        receiver
+    }
+
+    #[test]
+    fn a_report_does_not_deadlock_with_the_writers_of_its_sources() {
+        let folder = tempfile::tempdir().unwrap();
+        let mut sources = ReportSources {
+            view: NodeView::new(busy_channel(), busy_channel()).0,
+            health: busy_channel(),
+            faults: FaultClient::new().0,
+            audited: Some(busy_channel()),
+            audits_only_host: false,
+            crashes: HelperCrashes::new(folder.path(), folder.path()),
+            addresses: busy_channel(),
+            unread_peers: Some(busy_channel()),
+            aborted_connections: busy_channel(),
+            drained_connections: busy_channel(),
+            encryption: busy_channel(),
+            edge: EdgeReport::default(),
+            workloads: busy_channel(),
+            prefilter: busy_channel(),
+            has_return_path: busy_channel(),
+            tunnel_port: None,
+            tunnel_protocol: TunnelProtocol::default(),
+            subnets: Vec::new(),
+            certificate_request: Some(busy_channel()),
+            certificate: None,
+        };
+
+        let (finished, is_finished) = mpsc::channel();
+        thread::spawn(move || {
+            for _ in 0..5000 {
+                sources.report(DatapathStats {
+                    drops: Vec::new(),
+                    maps: Vec::new(),
+                    edge: EdgeReport::default(),
+                });
+            }
+            finished.send(())
+        });
+        is_finished
+            .recv_timeout(landbridge_lab::WAIT_TIMEOUT)
+            .expect("the report is deadlocked");
     }
 }

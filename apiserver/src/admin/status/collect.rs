@@ -5,7 +5,7 @@ use std::time::{Instant, SystemTime};
 
 use landbridge_api::admin::{GetStatusRequest, GetStatusResponse};
 use landbridge_api::checks::{self, Check};
-use landbridge_daemon::chain;
+use landbridge_daemon::{chain, latest};
 use landbridge_kvstore_client::KvClient;
 use landbridge_kvstore_schema::{
     Area, ClusterName, LandbridgeKey, LandbridgeRecord, LocalService, NamespacedName, NodeReport,
@@ -111,7 +111,7 @@ impl AdminContext {
                 .await
                 .map(|probe| probe.revision)
                 .map_err(|error| chain(&error)),
-            is_publisher: *self.is_publisher.borrow(),
+            is_publisher: latest(&self.is_publisher),
             encryption: self.config.encryption,
             replicas,
             store_urls: self.store_endpoints(),
